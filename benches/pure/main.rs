@@ -8,6 +8,7 @@ mod clock;
 mod sets;
 mod wire;
 mod placement;
+mod requests;
 mod store;
 mod samples;
 

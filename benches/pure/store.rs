@@ -20,7 +20,7 @@ use sloop::store::{Engine, EngineConfig, Lookup};
 use crate::samples::{VALUE_BYTES, dot, key, siblings, write};
 
 const MIB: u64 = 1_024 * 1_024;
-const LIFE: Life = Life(7);
+pub(crate) const LIFE: Life = Life(7);
 
 /// Number of writes in one group commit.
 const BATCH: usize = 256;
@@ -33,7 +33,7 @@ fn append(n: usize, bytes: usize) -> Append {
     Append { id: AppendId(id), key: key(n), change: Change::set(&key(n), None, Arc::clone(&state), state) }
 }
 
-fn engine() -> Engine {
+pub(crate) fn engine() -> Engine {
     let log = LogConfig {
         id: LogId { start: 1, core: CoreId(0) },
         write_bytes_max: 4 * 1_024 * 1_024,

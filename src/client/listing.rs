@@ -8,8 +8,8 @@ use tokio::task::JoinSet;
 use super::error::{Error, Result};
 use super::handle::Client;
 use crate::protocol::message::{Failure, Keys, Page, Reply, Request, Terms};
-use crate::protocol::ring::{Partition, Ring, tag};
-use crate::protocol::types::Key;
+use crate::protocol::ring::{Partition, Ring};
+use crate::protocol::types::{Key, tag};
 use crate::protocol::walk::{Cursor, Walk};
 use crate::wire::call::PAGE_LIMIT_MAX;
 

@@ -75,15 +75,15 @@ pub struct Quorum {
     failed: u8,
 }
 
-/// What a [`Quorum`] means for its request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What a [`Quorum`] means for its request. If a request has several quorums, the highest verdict counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     /// Enough nodes have responded: reply now.
     Enough,
-    /// Too few nodes can still respond: fail now.
-    Impossible,
     /// Neither: wait for further responses.
     Wait,
+    /// Too few nodes can still respond: fail now.
+    Impossible,
 }
 
 impl Quorum {

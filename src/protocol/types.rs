@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::config::{KEY_BYTES_MAX, OPERATION_ID_BYTES_MAX, VALUE_BYTES_MAX};
+use super::config::{KEY_BYTES_MAX, OPERATION_ID_BYTES_MAX, PARTITIONS_MAX, VALUE_BYTES_MAX};
 
 /// A time on the monotonic clock of one process, in microseconds since the process started. Never sent, never stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
@@ -74,11 +74,19 @@ fn check_length(what: &'static str, bytes: usize, min: usize, max: usize) -> Res
 /// its length and the variant's tag such a key has 32 bytes, as many as a shared buffer and its tag.
 const KEY_BYTES_INLINE: usize = 30;
 
-const _: () = assert!(size_of::<Key>() == 32);
+const _: () = assert!(size_of::<Key>() == 40);
+
+/// The bits of a key's hash that come from its tag. They name the partition in rings of every size.
+const TAG_BITS: u64 = 0xffff << 48;
+
+const _: () = assert!(PARTITIONS_MAX.trailing_zeros() <= TAG_BITS.count_ones());
 
 /// A key: 1 to [`KEY_BYTES_MAX`] arbitrary bytes. Short keys need no allocation; copies of a longer key share one.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Key(KeyBytes);
+pub struct Key {
+    ring_hash: u64,
+    bytes: KeyBytes,
+}
 
 /// Equal keys always have the same variant, and unused bytes are zero. So equality can be derived.
 #[derive(Clone, PartialEq, Eq)]
@@ -95,14 +103,22 @@ impl Key {
     pub fn new(bytes: impl AsRef<[u8]>) -> Result<Key, LengthError> {
         let bytes = bytes.as_ref();
         check_length("key", bytes.len(), 1, KEY_BYTES_MAX)?;
-        Ok(Key(match u8::try_from(bytes.len()) {
+        let ring_hash = ring_hash(bytes);
+        let bytes = match u8::try_from(bytes.len()) {
             Ok(length) if bytes.len() <= KEY_BYTES_INLINE => {
                 let mut short = [0; KEY_BYTES_INLINE];
                 short[..bytes.len()].copy_from_slice(bytes);
                 KeyBytes::Short { length, bytes: short }
             }
             _ => KeyBytes::Long(bytes.into()),
-        }))
+        };
+        Ok(Key { ring_hash, bytes })
+    }
+
+    /// The key's place on the ring: the seahash of its bytes. Keys with the same [`tag`] have the same first 16 bits,
+    /// and so the same partition in every ring. A request needs the hash a dozen times, so the key keeps it.
+    pub fn ring_hash(&self) -> u64 {
+        self.ring_hash
     }
 
     /// Whether the name is reserved: keys that begin with `=` will be linearizable, and cannot be written before.
@@ -112,11 +128,27 @@ impl Key {
 
     /// The bytes of the key.
     pub fn as_bytes(&self) -> &[u8] {
-        match &self.0 {
+        match &self.bytes {
             KeyBytes::Short { length, bytes } => &bytes[..usize::from(*length)],
             KeyBytes::Long(bytes) => bytes,
         }
     }
+}
+
+fn ring_hash(key: &[u8]) -> u64 {
+    let whole = seahash::hash(key);
+    match tag(key) {
+        Some(tag) => seahash::hash(tag) & TAG_BITS | whole & !TAG_BITS,
+        None => whole,
+    }
+}
+
+/// The tag of a key: the bytes between its first `{` and the next `}`, if there are any (the rule of Redis Cluster). A
+/// prefix with a tag gives this tag to all keys that begin with the prefix.
+pub fn tag(key: &[u8]) -> Option<&[u8]> {
+    let from = key.iter().position(|byte| *byte == b'{')? + 1;
+    let length = key[from..].iter().position(|byte| *byte == b'}')?;
+    (0 < length).then(|| &key[from..from + length])
 }
 
 impl AsRef<[u8]> for Key {

@@ -9,8 +9,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::message::Page;
-use super::ring::{Partition, Ring, tag};
-use super::types::Key;
+use super::ring::{Partition, Ring};
+use super::types::{Key, tag};
 
 /// Most partitions that a walk has asked for and not returned. An empty partition costs a round trip, so a walk of one
 /// partition at a time would mostly wait.

@@ -74,7 +74,10 @@ pub fn get_set(from: &mut Reader) -> Result<VersionSet> {
     let head = from.varint("versions")?;
     let history = if head % 2 == 0 { None } else { Some(get_history(from)?) };
     let count = from.checked_count("versions", head / 2, SIBLINGS_DECODED_MAX, VERSION_BYTES_MIN)?;
-    let versions = (0..count).map(|_| get_version(from)).collect::<Result<SmallVec<[Version; 1]>>>()?;
+    let mut versions: SmallVec<[Version; 1]> = SmallVec::with_capacity(count);
+    for _ in 0..count {
+        versions.push(get_version(from)?);
+    }
     Ok(VersionSet::new(history.unwrap_or_else(|| implied(&versions).collect()), versions)?)
 }
 

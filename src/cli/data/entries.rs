@@ -4,7 +4,7 @@ use std::mem;
 
 use super::retry::Retries;
 use crate::client::{Client, Entry, Key, Listing, Result};
-use crate::protocol::ring::{Partition, hash};
+use crate::protocol::ring::Partition;
 
 /// Most keys that are read in one batch.
 const BATCH_KEYS_MAX: usize = 100;
@@ -35,7 +35,7 @@ impl Entries {
         if self.keys.is_empty() {
             self.keys = self.next_partition().await?;
             // A stable sort: keys with the same hash stay in the order of the listing.
-            self.keys.sort_by_cached_key(hash);
+            self.keys.sort_by_key(Key::ring_hash);
             self.keys.reverse();
         }
         let mut batch = self.keys.split_off(self.keys.len().saturating_sub(self.batch));

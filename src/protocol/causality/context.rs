@@ -15,7 +15,6 @@ use bytes::{Buf, BufMut, Bytes};
 
 use super::{CausalHistory, DotRange, OperationHash, Replaced};
 use crate::protocol::config::{CLOCK_ENTRIES_DECODED_MAX, REPLACED_OPERATIONS_MAX, SIBLINGS_DECODED_MAX};
-use crate::protocol::ring;
 use crate::protocol::types::{ActorId, ClusterId, Dot, Key};
 
 const FORMAT: u8 = 2;
@@ -105,7 +104,7 @@ impl Context {
     pub fn seal(&self, cluster: ClusterId, key: &Key) -> Bytes {
         let mut out = Vec::with_capacity(FIXED_BYTES + self.bytes());
         out.put_u8(FORMAT);
-        [digest(cluster), ring::hash(key), self.rank].iter().for_each(|number| out.put_u64_le(*number));
+        [digest(cluster), key.ring_hash(), self.rank].iter().for_each(|number| out.put_u64_le(*number));
         let count = |count: usize| u32::try_from(count).expect("2^32 entries do not fit in memory");
         out.put_u32_le(count(self.history.ranges().len()));
         for range in self.history.ranges() {
@@ -130,7 +129,7 @@ impl Context {
     /// [`ContextError`] unless [`Context::seal`] made the token for this cluster and key.
     pub fn open(token: &[u8], cluster: ClusterId, key: &Key) -> Result<Context, ContextError> {
         let (context, of_key) = Context::open_of_any_key(token, cluster)?;
-        if of_key == ring::hash(key) { Ok(context) } else { Err(ContextError::OtherKey) }
+        if of_key == key.ring_hash() { Ok(context) } else { Err(ContextError::OtherKey) }
     }
 
     /// Decodes a token of this cluster for any key. Also returns the hash of the key.

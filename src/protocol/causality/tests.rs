@@ -241,7 +241,7 @@ fn a_set_stays_sound_if_a_forged_context_calls_its_own_write_replaced() {
     history.replace([Replaced { operation, rank: u64::MAX }]);
     write.supersedes = Supersedes::Seen(Context::of(history));
     let set = VersionSet::default().create(dot(1, 1), write).unwrap().set;
-    assert_eq!(VersionSet::new(set.history().clone(), set.versions().iter().cloned()), Ok(set));
+    assert_eq!(VersionSet::new(set.history().clone(), set.versions()), Ok(set));
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn without_one_copy_of_a_replaced_operation_no_other_copy_stays() {
 
     let rest = both.without(&[(copy, 7)]);
     assert_eq!(dots(&rest), []);
-    assert_eq!(VersionSet::new(rest.history().clone(), rest.versions().iter().cloned()), Ok(rest));
+    assert_eq!(VersionSet::new(rest.history().clone(), rest.versions()), Ok(rest));
 }
 
 #[test]
@@ -362,8 +362,8 @@ fn writes_are_refused_above_the_bytes_of_a_set_and_joins_are_not() {
 #[test]
 fn writes_are_refused_above_the_entries_of_a_clock_and_joins_are_not() {
     let actors = |from: u64| (from..from + CLOCK_ENTRIES_MAX as u64).map(|actor| dot(actor, 1));
-    let one = VersionSet::new(actors(1).collect(), []).unwrap();
-    let other = VersionSet::new(actors(1 << 32).collect(), []).unwrap();
+    let one = VersionSet::new(actors(1).collect(), vec![]).unwrap();
+    let other = VersionSet::new(actors(1 << 32).collect(), vec![]).unwrap();
 
     let refused = one.create(dot(0, 1), put("v", Supersedes::Held)).unwrap_err();
     let (entries, max) = (4_097, 4_096);
@@ -376,10 +376,10 @@ fn a_set_that_breaks_its_own_invariants_is_refused() {
     let version =
         |at: Dot| VersionSet::default().create(at, put("v", Supersedes::Held)).unwrap().set.versions()[0].clone();
     let covered = || vector(&[(1, 2)]);
-    assert!(VersionSet::new(covered(), [version(dot(1, 1)), version(dot(1, 2))]).is_ok());
-    let twice = VersionSet::new(covered(), [version(dot(1, 1)), version(dot(1, 1))]);
+    assert!(VersionSet::new(covered(), vec![version(dot(1, 1)), version(dot(1, 2))]).is_ok());
+    let twice = VersionSet::new(covered(), vec![version(dot(1, 1)), version(dot(1, 1))]);
     assert_eq!(twice, Err(Unsound::Unsorted(dot(1, 1))));
-    let unordered = VersionSet::new(covered(), [version(dot(1, 2)), version(dot(1, 1))]);
+    let unordered = VersionSet::new(covered(), vec![version(dot(1, 2)), version(dot(1, 1))]);
     assert_eq!(unordered, Err(Unsound::Unsorted(dot(1, 1))));
     assert_eq!(VersionSet::new(covered(), [version(dot(2, 1))]), Err(Unsound::Uncovered(dot(2, 1))));
 }

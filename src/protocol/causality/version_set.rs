@@ -1,10 +1,8 @@
 //! The state of a key, and how two states merge.
 
 use std::cmp::Ordering;
-use std::hash::Hasher;
 
 use bytes::Bytes;
-use seahash::SeaHasher;
 use smallvec::SmallVec;
 
 use super::context::ShownOperation;
@@ -53,8 +51,8 @@ impl VersionSet {
     ///
     /// # Errors
     /// [`Unsound`] if the parts break the invariants of a set.
-    pub fn new(history: CausalHistory, versions: impl IntoIterator<Item = Version>) -> Result<VersionSet, Unsound> {
-        let versions: SmallVec<[Version; 1]> = versions.into_iter().collect();
+    pub fn new(history: CausalHistory, versions: impl Into<SmallVec<[Version; 1]>>) -> Result<VersionSet, Unsound> {
+        let versions = versions.into();
         if let Some(pair) = versions.windows(2).find(|pair| pair[0].dot >= pair[1].dot) {
             return Err(Unsound::Unsorted(pair[1].dot));
         }
@@ -138,22 +136,20 @@ impl VersionSet {
 
     /// Digest of versions and history. Equal sets have equal digests, since a dot always names the same version.
     pub fn digest(&self) -> u64 {
-        let mut hasher = SeaHasher::new();
+        // Hashing one buffer takes half as long as hashing number by number, and gives the same digest.
+        let mut numbers: SmallVec<[[u8; 8]; 8]> = SmallVec::new();
+        let mut add = |number: u64| numbers.push(number.to_le_bytes());
         for Dot { actor, counter } in self.versions.iter().map(|version| version.dot) {
-            hasher.write_u64(actor.0);
-            hasher.write_u64(counter);
+            [actor.0, counter].into_iter().for_each(&mut add);
         }
         for DotRange { actor, after, through } in self.history.ranges() {
-            hasher.write_u64(actor.0);
-            hasher.write_u64(*after);
-            hasher.write_u64(*through);
+            [actor.0, *after, *through].into_iter().for_each(&mut add);
         }
         for Replaced { operation, rank } in self.history.replaced() {
-            hasher.write_u64(operation.0);
-            hasher.write_u64(*rank);
+            [operation.0, *rank].into_iter().for_each(&mut add);
         }
-        hasher.write_u64(self.versions.len() as u64 | (self.history.replaced().len() as u64) << 32);
-        hasher.finish()
+        add(self.versions.len() as u64 | (self.history.replaced().len() as u64) << 32);
+        seahash::hash(numbers.as_flattened())
     }
 
     /// Whether the set still has the version of this dot.

@@ -163,12 +163,8 @@ impl JointQuorum {
 
     /// Enough if every layout has its quorum; impossible if one layout cannot reach its quorum.
     pub(super) fn verdict(&self) -> Verdict {
-        let verdicts: SmallVec<[Verdict; 2]> = self.counts.iter().map(|count| self.count(count).verdict()).collect();
-        match () {
-            () if verdicts.contains(&Verdict::Impossible) => Verdict::Impossible,
-            () if verdicts.contains(&Verdict::Wait) => Verdict::Wait,
-            () => Verdict::Enough,
-        }
+        let verdicts = self.counts.iter().map(|count| self.count(count).verdict());
+        verdicts.max().expect("a view always has a layout")
     }
 
     /// The count of the layout that lacks the most owners.

@@ -369,6 +369,6 @@ impl Coordinator {
         if let Some(dot) = dot.filter(|_| core.mutant.is(Mutant::GapClosed)) {
             history.see(DotRange::up_to(dot));
         }
-        VersionSet::new(history, set.versions().iter().cloned()).expect("the history covers at least as much as before")
+        VersionSet::new(history, set.versions()).expect("the history covers at least as much as before")
     }
 }

@@ -103,7 +103,7 @@ mod tests {
     /// A set that has seen dots of an actor, but not the first ones.
     fn forged(actors: &[ActorId]) -> VersionSet {
         let history = actors.iter().map(|actor| DotRange { actor: *actor, after: 1_000, through: 2_000 }).collect();
-        VersionSet::new(history, []).unwrap()
+        VersionSet::new(history, vec![]).unwrap()
     }
 
     fn write() -> Write {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::protocol::merkle::{LeafSet, PartitionLeaf};
-use crate::protocol::ring::{self, Partition, Ring};
+use crate::protocol::ring::{Partition, Ring};
 use crate::protocol::types::{Instant, Key};
 
 /// Number of places for marks of keys that were found up to date. If two keys share a place, the other owners are asked
@@ -87,7 +87,7 @@ impl Doubts {
 
 /// The place of a key's mark, and the mark, which changes with time.
 fn place(key: &Key, now: Instant) -> (usize, u32) {
-    let hash = ring::hash(key);
+    let hash = key.ring_hash();
     let period = now.0 / MARK_MAX_AGE.as_micros() as u64;
     // The lowest bit is set, so no mark is 0.
     (hash as usize % MARKS, ((hash >> 32) as u32).wrapping_add(period as u32) << 1 | 1)

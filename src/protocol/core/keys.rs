@@ -341,7 +341,7 @@ impl Core {
         }
         let mut history = CausalHistory::default();
         history.replace([Replaced { operation, rank }]);
-        Some(VersionSet::new(history, []).expect("an empty set breaks no invariant"))
+        Some(VersionSet::new(history, vec![]).expect("an empty set breaks no invariant"))
     }
 
     fn next_append(&mut self, key: &Key) -> AppendId {

@@ -106,7 +106,7 @@ mod tests {
     /// A set that has seen dots up to this one.
     fn seen(through: u64) -> VersionSet {
         let history = [DotRange::up_to(Dot { counter: through, ..BY })].into_iter().collect();
-        VersionSet::new(history, []).unwrap()
+        VersionSet::new(history, vec![]).unwrap()
     }
 
     fn operations(count: u64, bytes_of_key: usize) -> Operations {

@@ -8,12 +8,8 @@
 //! data to maintain a tree, and deltas may arrive in any order. A root is the XOR of its leaves. Peers first compare
 //! one digest of many roots, and then the leaves of the partitions that differ.
 
-use std::hash::Hasher;
-
-use seahash::SeaHasher;
-
 use crate::protocol::causality::VersionSet;
-use crate::protocol::ring::{self, Partition, Ring};
+use crate::protocol::ring::{Partition, Ring};
 use crate::protocol::types::{Key, WallTime};
 
 /// Leaves of one partition's tree. 1,024 such trees take 512 KiB, which fit into the cache of a core, and are a small
@@ -114,7 +110,7 @@ impl PartitionSummary {
 impl PartitionLeaf {
     /// The leaf of a key: the bits of its hash below those of its partition.
     pub fn of(ring: Ring, key: &Key) -> PartitionLeaf {
-        PartitionLeaf::at(ring, ring::hash(key))
+        PartitionLeaf::at(ring, key.ring_hash())
     }
 
     fn at(ring: Ring, hash: u64) -> PartitionLeaf {
@@ -153,15 +149,12 @@ impl FromIterator<PartitionLeaf> for LeafSet {
 
 /// Digest of a key and its set. Equal sets of one key have equal digests.
 pub fn digest(key: &Key, set: &VersionSet) -> u64 {
-    digest_under(ring::hash(key), set)
+    digest_under(key.ring_hash(), set)
 }
 
 /// The same as [`digest`], by the hash of the key.
 fn digest_under(hash: u64, set: &VersionSet) -> u64 {
-    let mut hasher = SeaHasher::new();
-    hasher.write_u64(hash);
-    hasher.write_u64(set.digest());
-    hasher.finish()
+    seahash::hash([hash, set.digest()].map(u64::to_le_bytes).as_flattened())
 }
 
 /// One digest of the roots, or of all leaves, of several partitions.
@@ -185,7 +178,7 @@ impl Content {
 impl LeafDelta {
     /// The change from the state `before` a write to the state `after` it; `None` is a key without a state.
     pub fn between(key: &Key, before: Option<&VersionSet>, after: Option<&VersionSet>) -> LeafDelta {
-        let hash = ring::hash(key);
+        let hash = key.ring_hash();
         let measured = |set: &VersionSet| {
             let bytes = i64::try_from(key.as_bytes().len() + set.bytes()).expect("a set fits in memory");
             (digest_under(hash, set), bytes)
@@ -255,7 +248,7 @@ impl MerkleTrees {
 
     /// Applies the change that a write makes to the tree of its key.
     pub fn grow(&mut self, ring: Ring, key: &Key, delta: LeafDelta) {
-        let hash = ring::hash(key);
+        let hash = key.ring_hash();
         self.apply(ring.partition_at(hash), PartitionLeaf::at(ring, hash), delta);
     }
 

@@ -6,7 +6,7 @@
 
 use super::partition_tree::{MerkleTrees, PartitionLeaf, digest, digest_of_all};
 use crate::protocol::causality::VersionSet;
-use crate::protocol::ring::{self, Ring};
+use crate::protocol::ring::Ring;
 use crate::protocol::types::Key;
 
 /// Most leaves of one tree: a quarter of a megabyte of digests.
@@ -107,7 +107,7 @@ impl Tree {
 
     /// Adds a key; or removes the key if it was added before. A key outside of the range changes nothing.
     pub fn toggle(&mut self, key: &Key, set: &VersionSet) {
-        self.toggle_digest(ring::hash(key), digest(key, set));
+        self.toggle_digest(key.ring_hash(), digest(key, set));
     }
 
     fn toggle_digest(&mut self, hash: u64, digest: u64) {

@@ -1,4 +1,4 @@
-//! Where a key is stored: its hash, its partition, and the core.
+//! Where a key is stored: its partition, and the core.
 //!
 //! The ring consists of the 64-bit hashes of seahash, divided into equal partitions. Their number is a power of two,
 //! and the top bits of a hash are the partition. Within a node, each partition belongs to one core. Every node salts
@@ -20,11 +20,6 @@ pub use view::{ClusterClock, Liveness, Member, View};
 
 use super::config::PARTITIONS_MAX;
 use super::types::{CoreId, Key};
-
-/// The bits of a key's hash that come from its tag. They name the partition in rings of every size.
-const TAG_BITS: u64 = 0xffff << 48;
-
-const _: () = assert!(PARTITIONS_MAX.trailing_zeros() <= TAG_BITS.count_ones());
 
 /// One partition of the ring, counted from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -70,7 +65,7 @@ impl Ring {
 
     /// The partition of a key: the top bits of its hash.
     pub fn partition(self, key: &Key) -> Partition {
-        self.partition_at(hash(key))
+        self.partition_at(key.ring_hash())
     }
 
     /// The partition of a hash.
@@ -79,24 +74,6 @@ impl Ring {
         let top = hash.checked_shr(64 - bits).unwrap_or(0);
         Partition(u16::try_from(top).expect("at most 15 bits are left"))
     }
-}
-
-/// The hash of a key: its place on the ring. Keys with the same [`tag`] have the same first 16 bits, and so the same
-/// partition in every ring.
-pub fn hash(key: &Key) -> u64 {
-    let whole = seahash::hash(key.as_bytes());
-    match tag(key.as_bytes()) {
-        Some(tag) => seahash::hash(tag) & TAG_BITS | whole & !TAG_BITS,
-        None => whole,
-    }
-}
-
-/// The tag of a key: the bytes between its first `{` and the next `}`, if there are any (the rule of Redis Cluster). A
-/// prefix with a tag gives this tag to all keys that begin with the prefix.
-pub fn tag(key: &[u8]) -> Option<&[u8]> {
-    let from = key.iter().position(|byte| *byte == b'{')? + 1;
-    let length = key[from..].iter().position(|byte| *byte == b'}')?;
-    (0 < length).then(|| &key[from..from + length])
 }
 
 /// How one node distributes its partitions over its cores.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::*;
-use crate::protocol::types::NodeId;
+use crate::protocol::types::{NodeId, tag};
 
 fn key(n: u32) -> Key {
     Key::new(n.to_le_bytes()).unwrap()
@@ -26,13 +26,13 @@ fn a_ring_of_one_partition_holds_every_key() {
 
 #[test]
 fn the_place_of_a_key_never_changes() {
-    assert_eq!(hash(&Key::new("cart:17").unwrap()), 0x7920_2bf2_4fa6_9069);
+    assert_eq!(Key::new("cart:17").unwrap().ring_hash(), 0x7920_2bf2_4fa6_9069);
     assert_eq!(Cores { count: 7, salt: 42 }.of(Partition(900)), CoreId(3));
 }
 
 #[test]
 fn a_tag_places_a_key_and_nothing_else() {
-    let place = |key: &str| hash(&Key::new(key).unwrap());
+    let place = |key: &str| Key::new(key).unwrap().ring_hash();
     let ring = Ring::new(PARTITIONS_MAX);
     let of = |key: &str| ring.partition(&Key::new(key).unwrap());
     let tags = [("{17}", "17"), ("cart:{17}/apples", "17"), ("{17}{18}", "17"), ("}{17}", "17"), ("{{17}", "{17")];

@@ -350,7 +350,7 @@ fn a_delete_upon_a_remembered_retry_deletes_every_copy_of_the_write() {
     let copy = Version { dot: Dot { actor: ActorId(9), counter: 1 }, rank: 7, ..set.versions()[0].clone() };
     let mut history = set.history().clone();
     history.see(DotRange::only(copy.dot));
-    let both = VersionSet::new(history, [set.versions()[0].clone(), copy]).unwrap();
+    let both = VersionSet::new(history, vec![set.versions()[0].clone(), copy]).unwrap();
     world.durable.insert(key("a"), Arc::new(both));
 
     let retry = world.written(request);

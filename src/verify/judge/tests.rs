@@ -391,7 +391,8 @@ impl Node {
             Fault::BringsBack => {
                 let versions = self.before.versions().iter().chain(self.set.versions()).cloned();
                 let by_dot: BTreeMap<_, _> = versions.map(|version| (version.dot, version)).collect();
-                self.set = VersionSet::new(self.set.history().clone(), by_dot.into_values()).unwrap();
+                self.set =
+                    VersionSet::new(self.set.history().clone(), by_dot.into_values().collect::<Vec<_>>()).unwrap();
             }
             Fault::None | Fault::LeavesOne => {}
         }

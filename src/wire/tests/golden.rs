@@ -395,7 +395,7 @@ fn operation() -> Operation {
 fn two_versions() -> VersionSet {
     let version = |dot, value, extras| Version { dot, value, written_at: WallTime(1_728_000_000_000), rank: 2, extras };
     let named = Extras { operation: Some(operation()), ..Extras::default() }.boxed();
-    let versions = [version(dot(0xa, 7), Some(text("two apples")), named), version(dot(0xb, 1), None, None)];
+    let versions = vec![version(dot(0xa, 7), Some(text("two apples")), named), version(dot(0xb, 1), None, None)];
     VersionSet::new([dot(0xa, 9), dot(0xb, 1)].into_iter().collect(), versions).unwrap()
 }
 
@@ -498,7 +498,7 @@ fn stored() -> Vec<Sample> {
         extras: extras.boxed(),
     };
     let tombstone = Version { dot: dot(0xb, 1), value: None, written_at: WallTime(1), rank: 2, extras: None };
-    let all = VersionSet::new(history, [full, tombstone]).unwrap();
+    let all = VersionSet::new(history, vec![full, tombstone]).unwrap();
     vec![
         Sample::part("set/empty", VersionSet::default(), put_set, get_set),
         Sample::part("set/two", two_versions(), put_set, get_set),

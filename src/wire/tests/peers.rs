@@ -29,7 +29,8 @@ fn set_of(versions: u64) -> Arc<VersionSet> {
         rank: 2,
         extras: None,
     };
-    Arc::new(VersionSet::new([dot(versions)].into_iter().collect(), (1..=versions).map(version)).unwrap())
+    let history = [dot(versions)].into_iter().collect();
+    Arc::new(VersionSet::new(history, (1..=versions).map(version).collect::<Vec<_>>()).unwrap())
 }
 
 proptest! {

@@ -13,7 +13,6 @@ use crate::cli::command::Failed;
 use crate::cli::data::dump::DumpWriter;
 use crate::cli::data::run::Output;
 use crate::client::Entry;
-use crate::protocol::ring::hash;
 
 /// Writes keys, which must arrive in the order of their hashes.
 pub(super) struct Files {
@@ -36,7 +35,7 @@ impl Files {
     }
 
     pub(super) async fn write(&mut self, entry: &Entry) -> Result<(), Failed> {
-        let digit = hash(entry.key()) >> 60;
+        let digit = entry.key().ring_hash() >> 60;
         let last = self.open.as_ref().filter(|open| open.digit == digit);
         let number = last.map_or(0, |open| open.number + u32::from(self.full <= open.dump.bytes));
         if last.is_none_or(|open| open.number < number) {

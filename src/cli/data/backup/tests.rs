@@ -6,7 +6,6 @@ use super::*;
 use crate::client::testing::{Fault, Node};
 use crate::client::{Causality, Entry, Failure, Key, Sibling, Value};
 use crate::protocol::message::{Found, Level};
-use crate::protocol::ring::hash;
 use crate::protocol::types::{ActorId, Dot, WallTime};
 
 fn entry(key: &str, value: &'static str) -> Entry {
@@ -27,7 +26,7 @@ async fn the_files_of_a_backup_never_change() {
     let dir = tempfile::tempdir().unwrap();
     let mut files = Files::new(dir.path(), 80);
     let mut entries = [("{t}a", "1"), ("{t}b", "2"), ("{t}c", "3"), ("d", "4")].map(|(key, value)| entry(key, value));
-    entries.sort_by_key(|entry| hash(entry.key()));
+    entries.sort_by_key(|entry| entry.key().ring_hash());
     for entry in &entries {
         files.write(entry).await.unwrap();
     }

@@ -121,7 +121,8 @@ fn up_to(actor: u64, counter: u64) -> DotRange {
 
 pub(super) fn set(vector: &[(u64, u64)], versions: &[&Version]) -> Arc<VersionSet> {
     let history = vector.iter().map(|(actor, counter)| up_to(*actor, *counter)).collect();
-    Arc::new(VersionSet::new(history, versions.iter().copied().cloned()).unwrap())
+    let versions: Vec<Version> = versions.iter().copied().cloned().collect();
+    Arc::new(VersionSet::new(history, versions).unwrap())
 }
 
 pub(super) fn append(change: Change) -> Append {

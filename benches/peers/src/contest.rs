@@ -72,7 +72,7 @@ pub struct Measured {
 /// A server, or the bare limit.
 pub trait Contestant {
     /// Name in the report.
-    fn name(&self) -> &'static str;
+    fn name(&self) -> &str;
 
     /// Number of nodes.
     fn nodes(&self) -> usize;
@@ -188,7 +188,7 @@ fn places(home: &Path, nodes: usize) -> io::Result<Vec<Place>> {
 }
 
 impl Contestant for Served {
-    fn name(&self) -> &'static str {
+    fn name(&self) -> &str {
         self.peer.name()
     }
 
@@ -247,7 +247,7 @@ impl BareLimit {
 }
 
 impl Contestant for BareLimit {
-    fn name(&self) -> &'static str {
+    fn name(&self) -> &str {
         "bare"
     }
 

@@ -6,6 +6,7 @@
 //! cargo run --release -- --server-cpus 0 --generator-cpus 1
 //! cargo run --release -- --cases put-64 --rounds 3 --duration 5s --json > put.json
 //! cargo run --release -- --nodes 3 --peer etcd,redis --cases put-64,get-64 --keys 100000
+//! cargo run --release -- --peer /tmp/sloop-before,cores=2 --cases put-64
 //! ```
 //! The benchmark starts sloop and each other server on free ports, in new directories below `--dir`. This directory
 //! should be on a disk, not in memory. It writes the same keys to all servers, and then measures them with the same
@@ -83,7 +84,8 @@ use crate::process::{Cpus, stay_on};
 /// Compare sloop with other durable stores, with the same keys and workload, on this machine.
 #[derive(FromArgs, Debug)]
 struct Options {
-    /// what to compare with: redis, etcd, floor, bare (redis,floor,bare)
+    /// what to compare with: redis, etcd, floor, bare, cores=N for sloop with N data cores, or the path of another
+    /// build of sloop (redis,floor,bare)
     #[argh(option, default = "String::from(\"redis,floor,bare\")")]
     peer: String,
     /// cases, as WORKLOAD-CONNECTIONS or WORKLOAD-CONNECTIONS-pREQUESTS
@@ -226,18 +228,33 @@ fn rules(options: &Options) -> io::Result<Rules> {
 /// Starts sloop first, and then the other contestants.
 fn contestants(options: &Options, rules: &Rules) -> io::Result<Vec<Box<dyn Contestant>>> {
     let below = directory(options);
-    let ours = SloopPeer { binary: binary(options)?, cores: options.cores, nodes: sloop_nodes(options) };
-    let mut contestants: Vec<Box<dyn Contestant>> = vec![Box::new(Served::start(Box::new(ours), &below, rules)?)];
+    let (name, nodes) = ("sloop".to_owned(), sloop_nodes(options));
+    let ours = SloopPeer { name, binary: binary(options)?, cores: options.cores, nodes };
+    let mut contestants: Vec<Box<dyn Contestant>> =
+        vec![Box::new(Served::start(Box::new(ours.clone()), &below, rules)?)];
     for name in options.peer.split(',').map(str::trim).filter(|name| !name.is_empty()) {
         contestants.push(match name {
             "redis" => Box::new(Served::start(Box::new(Redis), &below, rules)?),
             "etcd" => Box::new(Served::start(Box::new(etcd(options)?), &below, rules)?),
             "floor" => Box::new(Served::start(Box::new(Floor { binary: env::current_exe()? }), &below, rules)?),
             "bare" => Box::new(BareLimit::start(&below)?),
-            other => return Err(io::Error::other(format!("--peer {other}: there are redis, etcd, floor and bare"))),
+            other => Box::new(Served::start(Box::new(other_sloop(other, &ours)?), &below, rules)?),
         });
     }
     Ok(contestants)
+}
+
+/// Returns sloop with another number of cores (`cores=2`), or another build of sloop (its path).
+fn other_sloop(peer: &str, ours: &SloopPeer) -> io::Result<SloopPeer> {
+    if let Some(Ok(cores)) = peer.strip_prefix("cores=").map(str::parse) {
+        return Ok(SloopPeer { name: peer.to_owned(), cores, ..ours.clone() });
+    }
+    let Ok(binary) = Path::new(peer).canonicalize() else {
+        let choices = "redis, etcd, floor, bare, cores=N, or the path of another build of sloop";
+        return Err(io::Error::other(format!("--peer {peer}: there is no such peer or file. Choose {choices}")));
+    };
+    let file = peer.rsplit('/').next().filter(|file| *file != ours.name);
+    Ok(SloopPeer { name: file.unwrap_or(peer).to_owned(), binary, ..ours.clone() })
 }
 
 fn sloop_nodes(options: &Options) -> usize {
@@ -268,7 +285,7 @@ fn binary(options: &Options) -> io::Result<PathBuf> {
 fn load(contestants: &mut [Box<dyn Contestant>], rules: &Rules) -> io::Result<Vec<Memory>> {
     let mut memories = vec![];
     for contestant in contestants {
-        let name = contestant.name();
+        let name = contestant.name().to_owned();
         let Some(empty) = contestant.resident_bytes()? else { continue };
         note(&format!("loading {} keys into {name}", rules.keys));
         contestant.load(rules)?;
@@ -282,7 +299,8 @@ fn load(contestants: &mut [Box<dyn Contestant>], rules: &Rules) -> io::Result<Ve
 fn outcomes(cases: &[Case], distributions: &[Distribution], contestants: &[Box<dyn Contestant>]) -> Vec<Outcome> {
     let one = |case: &Case, distribution: Distribution| {
         let takers = contestants.iter().filter(|contestant| contestant.supports(case));
-        let entries = takers.map(|taker| Entry { name: taker.name(), nodes: taker.nodes(), rounds: vec![] }).collect();
+        let entries = takers.map(|taker| Entry { name: taker.name().to_owned(), nodes: taker.nodes(), rounds: vec![] });
+        let entries = entries.collect();
         Outcome { case: case.to_string(), distribution: distribution.name(), entries }
     };
     distributions.iter().flat_map(|&distribution| cases.iter().map(move |case| one(case, distribution))).collect()

@@ -44,7 +44,7 @@ impl Spread {
 #[derive(Clone, Debug)]
 pub struct Entry {
     /// Name of the contestant.
-    pub name: &'static str,
+    pub name: String,
     /// Number of nodes.
     pub nodes: usize,
     /// One measurement for each round.
@@ -66,7 +66,7 @@ pub struct Outcome {
 #[derive(Clone, Debug)]
 pub struct Memory {
     /// Name of the server.
-    pub name: &'static str,
+    pub name: String,
     /// Number of keys.
     pub keys: u64,
     /// Resident memory in bytes: before the first key, after the load, and at the end.
@@ -102,7 +102,7 @@ impl Entry {
 
     /// Name of the contestant, with the number of nodes if there are several.
     fn title(&self) -> String {
-        if self.nodes == 1 { self.name.to_owned() } else { format!("{} x{}", self.name, self.nodes) }
+        if self.nodes == 1 { self.name.clone() } else { format!("{} x{}", self.name, self.nodes) }
     }
 
     /// Number of errors in all rounds.
@@ -238,8 +238,12 @@ mod tests {
         Measured { report: Report::new(tally), server_cpu_us: Some(operations as f64), generator_cpu_us: None }
     }
 
-    fn entry(name: &'static str, rounds: &[u64]) -> Entry {
-        Entry { name, nodes: 1, rounds: rounds.iter().map(|&operations| measured(operations)).collect() }
+    fn entry(name: &str, rounds: &[u64]) -> Entry {
+        Entry {
+            name: name.to_owned(),
+            nodes: 1,
+            rounds: rounds.iter().map(|&operations| measured(operations)).collect(),
+        }
     }
 
     #[test]
@@ -258,7 +262,7 @@ mod tests {
         assert_eq!(json["entries"][1]["ratio"]["median"], 2.0);
         assert_eq!(json["entries"][1]["throughput"]["median"], 25.0);
         assert_eq!(json["entries"][0]["server_cpu_us_per_operation"]["max"], 120.0);
-        let memory = Memory { name: "redis", keys: 10, resident_bytes: [100, 1_000, 2_000] };
+        let memory = Memory { name: "redis".to_owned(), keys: 10, resident_bytes: [100, 1_000, 2_000] };
         let table = table(&[outcome], &[memory]);
         assert!(table.contains("2.00 x (1.50..3.00)"), "{table}");
         assert!(table.contains("redis: 100 resident bytes a key after the load, 200 at the end"), "{table}");

@@ -29,7 +29,7 @@ pub struct Place {
 /// A server that stores keys durably. Implement this trait to compare another one.
 pub trait Peer {
     /// Name in the report.
-    fn name(&self) -> &'static str;
+    fn name(&self) -> &str;
 
     /// Number of nodes.
     fn nodes(&self) -> usize;
@@ -55,6 +55,8 @@ pub trait Peer {
 /// sloop itself.
 #[derive(Clone, Debug)]
 pub struct SloopPeer {
+    /// Name in the report.
+    pub name: String,
     /// Path of the binary.
     pub binary: PathBuf,
     /// Data cores of each node.
@@ -82,8 +84,8 @@ pub struct EtcdPeer {
 }
 
 impl Peer for SloopPeer {
-    fn name(&self) -> &'static str {
-        "sloop"
+    fn name(&self) -> &str {
+        &self.name
     }
 
     fn nodes(&self) -> usize {
@@ -146,7 +148,7 @@ fn dialect() -> Sloop {
 }
 
 impl Peer for Redis {
-    fn name(&self) -> &'static str {
+    fn name(&self) -> &str {
         "redis"
     }
 
@@ -172,7 +174,7 @@ impl Peer for Redis {
 }
 
 impl Peer for Floor {
-    fn name(&self) -> &'static str {
+    fn name(&self) -> &str {
         "floor"
     }
 
@@ -201,7 +203,7 @@ impl Peer for Floor {
 const ETCD_QUOTA_BYTES: u64 = 8 << 30;
 
 impl Peer for EtcdPeer {
-    fn name(&self) -> &'static str {
+    fn name(&self) -> &str {
         "etcd"
     }
 
@@ -278,7 +280,7 @@ mod tests {
         let all = "--initial-cluster n1=http://127.0.0.1:11,n2=http://127.0.0.1:21,n3=http://127.0.0.1:31 ";
         assert!(etcd.contains("--name n2 ") && etcd.contains(all), "{etcd}");
 
-        let sloop = SloopPeer { binary: PathBuf::from("sloop"), cores: 1, nodes: 3 };
+        let sloop = SloopPeer { name: "sloop".to_owned(), binary: PathBuf::from("sloop"), cores: 1, nodes: 3 };
         assert!(!line(sloop.command(&places, 0)).contains("--join"));
         assert!(line(sloop.command(&places, 2)).contains("--join 127.0.0.1:10"));
     }

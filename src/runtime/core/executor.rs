@@ -203,7 +203,7 @@ impl Shared {
                 }
             }
         }
-        watch.disarm();
+        watch.pause();
         self.connections.borrow_mut().wait();
     }
 

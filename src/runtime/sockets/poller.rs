@@ -74,7 +74,9 @@ impl Poller {
     /// # Errors
     /// The error of the operating system, usually the limit of open files.
     pub fn watch(&self) -> io::Result<Watch> {
-        Ok(Watch { set: self.set.try_clone()?, armed: None })
+        let (set, gate) = (self.set.try_clone()?, epoll::create(CreateFlags::CLOEXEC)?);
+        epoll::add(&gate, &set, EventData::new_u64(NO_SOCKET), EventFlags::empty())?;
+        Ok(Watch { set, gate, is_open: false, armed: None })
     }
 
     /// Ends a wait after this time. Replaces the time of the last call.
@@ -129,9 +131,14 @@ impl Poller {
 }
 
 /// Waits for a [`Poller`] on the ring of its executor.
+///
+/// The executor does not poll the set itself, but a second set that contains it, the *gate*. While the core waits by
+/// itself, it closes the gate, and the poll stays in the ring. Cancelling the poll would take three more system calls.
 #[derive(Debug)]
 pub struct Watch {
     set: OwnedFd,
+    gate: OwnedFd,
+    is_open: bool,
     armed: Option<TcpStream>,
 }
 
@@ -141,6 +148,7 @@ impl Watch {
     /// # Errors
     /// The error of the operating system, usually the limit of open files.
     pub async fn ready(&mut self, nudge: &Signal) -> io::Result<bool> {
+        self.set_gate(true);
         // A kept poll that is over would return at once, and no other task would run.
         poll_fn(|context| {
             self.armed.take_if(|armed| is_over(armed, context));
@@ -149,7 +157,7 @@ impl Watch {
         .await;
         let mut armed = match self.armed.take() {
             Some(armed) => armed,
-            None => poll_of(&self.set)?,
+            None => poll_of(&self.gate)?,
         };
         let has_events = poll_fn(|context| match nudge.poll_raised(context) {
             true => Poll::Ready(false),
@@ -163,9 +171,17 @@ impl Watch {
         Ok(has_events)
     }
 
-    /// Ends a poll that [`Watch::ready`] has kept. Otherwise the next event would wake the executor for nothing.
-    pub fn disarm(&mut self) {
-        self.armed = None;
+    /// Keeps events from the poll that [`Watch::ready`] has left in the ring. They would wake the executor for nothing.
+    pub fn pause(&mut self) {
+        self.set_gate(false);
+    }
+
+    fn set_gate(&mut self, is_open: bool) {
+        if std::mem::replace(&mut self.is_open, is_open) != is_open {
+            let events = if is_open { EventFlags::IN } else { EventFlags::empty() };
+            let changed = epoll::modify(&self.gate, &self.set, EventData::new_u64(NO_SOCKET), events);
+            changed.expect("the gate contains the set");
+        }
     }
 }
 

@@ -123,7 +123,7 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, logs: &Logs, reload: Re
         // None of these futures ever ends, so no error is lost here.
         tokio::join!(
             acceptor.serve(binary),
-            metrics.upkeep(data_dir),
+            metrics.watch_disk(data_dir),
             metrics.watch_store(shown.store.clone()),
             history::keep(shown.members.clone(), Arc::clone(shown.metrics.recorder()), past),
             notify.watch(Arc::clone(&shown.heartbeats)),

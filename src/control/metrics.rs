@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, counter, gauge, with_local_recorder};
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use metrics_process::Collector;
 use rustix::fs::statvfs;
 use tokio::sync::watch;
@@ -16,12 +15,8 @@ use super::history::Recorder;
 use crate::protocol::ring::{Liveness, Step, View};
 use crate::protocol::types::CoreId;
 use crate::runtime::disk::maintenance::StoreHealth;
-use crate::runtime::metrics::core::{CoreMetrics, RECORDS_BUCKETS, RECORDS_HISTOGRAMS, SECONDS_BUCKETS};
+use crate::runtime::metrics::core::CoreMetrics;
 use crate::wire::gossip::Dropped;
-
-/// How often samples of histograms are sorted into buckets. Until then they take memory, which would grow with the
-/// load.
-const UPKEEP_PERIOD: Duration = Duration::from_secs(1);
 
 /// How often the free space of the data disk is measured.
 const DISK_PERIOD: Duration = Duration::from_secs(10);
@@ -88,15 +83,9 @@ const PACKETS: [(Result<(), Dropped>, &str); 5] = [
 ];
 
 impl Metrics {
-    /// Creates a recorder, with all buckets and descriptions.
+    /// Creates a recorder, with all descriptions.
     pub(crate) fn recording() -> Metrics {
-        let mut builder = PrometheusBuilder::new().set_buckets(&SECONDS_BUCKETS).expect("there are buckets");
-        for name in RECORDS_HISTOGRAMS {
-            builder = builder
-                .set_buckets_for_metric(Matcher::Full(name.to_owned()), &RECORDS_BUCKETS)
-                .expect("there are buckets");
-        }
-        let recorder = Arc::new(Recorder::new(builder.build_recorder()));
+        let recorder = Arc::new(Recorder::new());
         let process = Collector::default();
         with_local_recorder(&*Arc::clone(&recorder), || {
             process.describe();
@@ -213,40 +202,23 @@ impl Metrics {
         #[expect(clippy::cast_precision_loss, reason = "a gauge; exact for 285,000 years")]
         self.uptime_seconds.set(uptime_ms as f64 / 1_000.0);
         with_local_recorder(&*self.recorder, || self.process.collect());
-        self.recorder.handle().render()
+        self.recorder.render()
     }
 
-    /// Limits the memory of the recorder, and measures the data disk, until the runtime ends. Must run on the control
-    /// thread.
-    pub(crate) fn upkeep(&self, data_dir: PathBuf) -> impl Future<Output = ()> + use<> {
-        let (handle, disk) =
-            (self.recorder.handle(), watch_disk(data_dir, self.disk_size.clone(), self.disk_free.clone()));
-        async {
-            tokio::join!(upkeep(handle), disk);
+    /// Measures the data disk until the runtime ends, on a thread of its own. If the disk hangs, `/metrics` still
+    /// works, and shows the last values.
+    #[expect(clippy::cast_precision_loss, reason = "gauges; exact up to 8 PiB")]
+    pub(crate) async fn watch_disk(&self, data_dir: PathBuf) {
+        let mut period = interval(DISK_PERIOD);
+        loop {
+            period.tick().await;
+            let path = data_dir.clone();
+            let found = spawn_blocking(move || statvfs(&path)).await.expect("a panic ends the process");
+            if let Ok(found) = found {
+                self.disk_size.set((found.f_blocks * found.f_frsize) as f64);
+                self.disk_free.set((found.f_bavail * found.f_frsize) as f64);
+            }
         }
-    }
-}
-
-/// Measures the disk on its own thread. If the disk hangs, `/metrics` still works, and shows the last values.
-#[expect(clippy::cast_precision_loss, reason = "gauges; exact up to 8 PiB")]
-async fn watch_disk(data_dir: PathBuf, size: Gauge, free: Gauge) {
-    let mut period = interval(DISK_PERIOD);
-    loop {
-        period.tick().await;
-        let path = data_dir.clone();
-        let found = spawn_blocking(move || statvfs(&path)).await.expect("a panic ends the process");
-        if let Ok(found) = found {
-            size.set((found.f_blocks * found.f_frsize) as f64);
-            free.set((found.f_bavail * found.f_frsize) as f64);
-        }
-    }
-}
-
-async fn upkeep(handle: PrometheusHandle) {
-    let mut period = interval(UPKEEP_PERIOD);
-    loop {
-        period.tick().await;
-        handle.run_upkeep();
     }
 }
 
@@ -293,7 +265,7 @@ mod tests {
     async fn the_data_disk_is_measured_at_once() {
         let metrics = Metrics::recording();
         let folder = tempfile::tempdir().unwrap();
-        let upkeep = metrics.upkeep(folder.path().to_owned());
+        let watching = metrics.watch_disk(folder.path().to_owned());
         let value = |name: &str| {
             let text = metrics.render(0);
             let line = text.lines().find(|line| line.starts_with(name)).unwrap();
@@ -305,7 +277,7 @@ mod tests {
             }
         };
         tokio::select! {
-            () = upkeep => unreachable!("it goes on for ever"),
+            () = watching => unreachable!("it goes on for ever"),
             measured = tokio::time::timeout(Duration::from_secs(10), measured) => measured.unwrap(),
         }
         assert!((0.0..value("sloop_data_disk_size_bytes")).contains(&value("sloop_data_disk_free_bytes")));

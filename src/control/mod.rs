@@ -14,6 +14,7 @@ pub(crate) mod acceptor;
 pub(crate) mod dialer;
 pub(crate) mod http;
 pub(crate) mod metrics;
+mod histograms;
 pub(crate) mod history;
 pub(crate) mod notify;
 #[cfg(test)]

@@ -6,16 +6,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use metrics::{Counter, CounterFn, Gauge, GaugeFn, HistogramFn, Key, KeyName, Metadata, SharedString, Unit};
-use metrics_exporter_prometheus::{PrometheusHandle, PrometheusRecorder};
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 use metrics_util::registry::{Registry, Storage};
 
 use super::buckets::{BUCKETS, Histogram};
+use crate::control::histograms::{Buckets, Histograms};
 use crate::runtime::metrics::core::{
     OPERATION_SECONDS, OPERATIONS, PEER_RECEIVED_BYTES, PEER_REQUESTS, PEER_SENT_BYTES,
 };
 
 pub(crate) struct Recorder {
     exporter: PrometheusRecorder,
+    histograms: Histograms,
     shown: Registry<Key, Plain>,
 }
 
@@ -30,12 +32,14 @@ pub(super) struct Reading {
 }
 
 impl Recorder {
-    pub(crate) fn new(exporter: PrometheusRecorder) -> Recorder {
-        Recorder { exporter, shown: Registry::new(Plain) }
+    pub(crate) fn new() -> Recorder {
+        let exporter = PrometheusBuilder::new().build_recorder();
+        Recorder { exporter, histograms: Histograms::default(), shown: Registry::new(Plain) }
     }
 
-    pub(crate) fn handle(&self) -> PrometheusHandle {
-        self.exporter.handle()
+    /// Returns the text for Prometheus.
+    pub(crate) fn render(&self) -> String {
+        self.exporter.handle().render() + &self.histograms.to_string()
     }
 
     /// Reads the metrics of the dashboard.
@@ -83,8 +87,8 @@ impl metrics::Recorder for Recorder {
         self.exporter.describe_gauge(key, unit, description);
     }
 
-    fn describe_histogram(&self, key: KeyName, unit: Option<Unit>, description: SharedString) {
-        self.exporter.describe_histogram(key, unit, description);
+    fn describe_histogram(&self, key: KeyName, _: Option<Unit>, description: SharedString) {
+        self.histograms.describe(key.as_str(), &description);
     }
 
     fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
@@ -103,16 +107,16 @@ impl metrics::Recorder for Recorder {
         Gauge::from_arc(Arc::new(Both(exported, self.shown.get_or_create_gauge(key, Arc::clone))))
     }
 
-    fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> metrics::Histogram {
-        let exported = self.exporter.register_histogram(key, metadata);
+    fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> metrics::Histogram {
+        let exported = self.histograms.register(key);
         if !is_shown(key, &TIMES) {
-            return exported;
+            return metrics::Histogram::from_arc(exported);
         }
         metrics::Histogram::from_arc(Arc::new(Both(exported, self.shown.get_or_create_histogram(key, Arc::clone))))
     }
 }
 
-/// A handle of the exporter, and the number that the dashboard reads.
+/// What Prometheus reads, and the number that the dashboard reads.
 struct Both<E, S>(E, Arc<S>);
 
 impl CounterFn for Both<Counter, AtomicU64> {
@@ -144,7 +148,7 @@ impl GaugeFn for Both<Gauge, AtomicU64> {
     }
 }
 
-impl HistogramFn for Both<metrics::Histogram, Histogram> {
+impl HistogramFn for Both<Arc<Buckets>, Histogram> {
     fn record(&self, value: f64) {
         self.0.record(value);
         self.1.record(value);

@@ -8,7 +8,8 @@
 pub mod types;
 pub mod config;
 pub mod mutants;
-mod table;
+mod digest;
+pub(crate) mod table;
 pub mod queueing_delay;
 pub(crate) mod core;
 mod stats;

@@ -157,7 +157,7 @@ pub struct Merge {
     pub stands_for: Option<NodeId>,
     /// With a hint: operations on the key that were replaced while the receiver lacked it, up to
     /// `HINT_OPERATIONS_MAX`.
-    pub replaced: Arc<[Replacement]>,
+    pub replaced: Box<[Replacement]>,
 }
 
 /// The response to a peer's request.
@@ -202,7 +202,7 @@ impl Pull {
 impl PeerRequest {
     /// A request to merge this set.
     pub fn merge(key: &Key, set: &Arc<VersionSet>, stands_for: Option<NodeId>) -> PeerRequest {
-        PeerRequest::Merge(Merge { key: key.clone(), set: Arc::clone(set), stands_for, replaced: Arc::default() })
+        PeerRequest::Merge(Merge { key: key.clone(), set: Arc::clone(set), stands_for, replaced: Box::default() })
     }
 
     /// Whether a healthy node responds at once. Scans, anti-entropy and garbage collection may wait for the store.

@@ -19,13 +19,17 @@ pub(super) struct Table<K, V> {
 
 /// The hash function. The random seed replaces the hasher's own constants too: with public constants, anybody could
 /// choose keys that collide for every start value.
-struct Hashes {
+pub(crate) struct Hashes {
     start: u64,
     mixed_in: SharedSeed,
 }
 
 impl Hashes {
-    fn of(&self, key: &impl Hash) -> u64 {
+    pub(crate) fn new(seed: u64) -> Hashes {
+        Hashes { start: seed, mixed_in: SharedSeed::from_u64(seed) }
+    }
+
+    pub(crate) fn of(&self, key: &(impl Hash + ?Sized)) -> u64 {
         let mut hasher = FoldHasher::with_seed(self.start, &self.mixed_in);
         key.hash(&mut hasher);
         hasher.finish()
@@ -35,7 +39,7 @@ impl Hashes {
 impl<K: Hash + Eq, V> Table<K, V> {
     /// An empty table that hashes by `seed`.
     pub(super) fn new(seed: u64) -> Table<K, V> {
-        Table { entries: HashTable::new(), hashes: Hashes { start: seed, mixed_in: SharedSeed::from_u64(seed) } }
+        Table { entries: HashTable::new(), hashes: Hashes::new(seed) }
     }
 
     pub(super) fn len(&self) -> usize {

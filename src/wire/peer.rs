@@ -246,7 +246,7 @@ fn get_merge(from: &mut Reader) -> Result<Merge> {
     let key = from.key()?;
     let flags = from.flags("flags of a merge", STANDS_FOR | HAS_REPLACED)?;
     let stands_for = if flags & STANDS_FOR == 0 { None } else { Some(NodeId(from.u64("node")?)) };
-    let replaced = if flags & HAS_REPLACED == 0 { Arc::default() } else { get_replacements(from)?.into() };
+    let replaced = if flags & HAS_REPLACED == 0 { Box::default() } else { get_replacements(from)?.into() };
     Ok(Merge { key, set: Arc::new(get_set(from)?), stands_for, replaced })
 }
 

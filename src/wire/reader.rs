@@ -181,18 +181,18 @@ impl<'a> Reader<'a> {
     /// [`WireError::Truncated`], or [`WireError::Unknown`] for a number above 64 bits.
     pub fn varint(&mut self, what: &'static str) -> Result<u64> {
         let mut number = 0;
-        for shift in (0..u64::BITS).step_by(7) {
-            let byte = self.u8(what)?;
-            let bits = u64::from(byte & 0x7f);
-            if bits << shift >> shift != bits {
-                return Err(WireError::Unknown { what, tag: byte.into() });
+        for (at, &byte) in self.rest.iter().enumerate() {
+            // The tenth byte has room for one bit, and is the last one.
+            if at == 9 && 1 < byte {
+                return Err(unknown(what, byte));
             }
-            number |= bits << shift;
+            number |= u64::from(byte & 0x7f) << (7 * at);
             if byte < 0x80 {
+                self.rest = &self.rest[at + 1..];
                 return Ok(number);
             }
         }
-        Err(WireError::Unknown { what, tag: 0x80 })
+        Err(WireError::Truncated { what, needed: 1, left: 0 })
     }
 
     /// Reads a u32 count of items that have at least `least` bytes each. The count must not exceed `max`.
@@ -399,4 +399,23 @@ pub(super) fn put_key_or_none(out: &mut impl BufMut, key: Option<&Key>) {
 /// Encodes an operation id that may be missing.
 pub(super) fn put_operation(out: &mut impl BufMut, operation: Option<&OperationId>) {
     put_bytes16(out, operation.map_or(&[], OperationId::as_bytes));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_varint_has_at_most_64_bits() {
+        let read = |bytes: &[u8]| Reader::new(bytes).varint("number");
+        for number in [0, 127, 128, u64::MAX >> 1, u64::MAX] {
+            let mut bytes = vec![];
+            put_varint(&mut bytes, number);
+            assert_eq!(read(&bytes), Ok(number));
+            assert!(matches!(read(&bytes[..bytes.len() - 1]), Err(WireError::Truncated { .. })));
+        }
+        for last in [2, 0x80] {
+            assert_eq!(read(&[&[0xff; 9][..], &[last, 0]].concat()), Err(unknown("number", last)));
+        }
+    }
 }

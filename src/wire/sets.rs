@@ -72,13 +72,19 @@ fn implied(versions: &[Version]) -> impl Iterator<Item = DotRange> {
 /// Decodes a set.
 pub fn get_set(from: &mut Reader) -> Result<VersionSet> {
     let head = from.varint("versions")?;
-    let history = if head % 2 == 0 { None } else { Some(get_history(from)?) };
+    let (is_implied, mut history) = (head % 2 == 0, CausalHistory::default());
+    if !is_implied {
+        get_history(from, &mut history)?;
+    }
     let count = from.checked_count("versions", head / 2, SIBLINGS_DECODED_MAX, VERSION_BYTES_MIN)?;
     let mut versions: SmallVec<[Version; 1]> = SmallVec::with_capacity(count);
     for _ in 0..count {
         versions.push(get_version(from)?);
     }
-    Ok(VersionSet::new(history.unwrap_or_else(|| implied(&versions).collect()), versions)?)
+    if is_implied {
+        implied(&versions).for_each(|range| history.see(range));
+    }
+    Ok(VersionSet::new(history, versions)?)
 }
 
 /// Encodes a dot in 16 bytes, as replies and replacements have it. Versions have a shorter form.
@@ -151,7 +157,7 @@ fn get_version(from: &mut Reader) -> Result<Version> {
         written_at: WallTime(from.varint("written at")?),
         rank: from.varint("rank")?,
         extras: if flags & !HAS_VALUE == 0 { None } else { get_extras(from, flags)?.boxed() },
-        value: (flags & HAS_VALUE != 0).then(|| get_value(from)).transpose()?,
+        value: if flags & HAS_VALUE == 0 { None } else { Some(get_value(from)?) },
     })
 }
 
@@ -188,8 +194,8 @@ fn put_history(out: &mut impl BufMut, history: &CausalHistory) {
     }
 }
 
-fn get_history(from: &mut Reader) -> Result<CausalHistory> {
-    let mut history = CausalHistory::default();
+/// Decodes into an empty history.
+fn get_history(from: &mut Reader, history: &mut CausalHistory) -> Result<()> {
     for _ in 0..from.varint_count("ranges", CLOCK_ENTRIES_STORED_MAX, RANGE_BYTES_MIN)? {
         let (actor, after) = (ActorId(from.u64("actor")?), from.varint("after")?);
         history.see(DotRange { actor, after, through: after.saturating_add(from.varint("dots in a range")?) });
@@ -199,5 +205,5 @@ fn get_history(from: &mut Reader) -> Result<CausalHistory> {
     if count != 0 {
         history.replace((0..count).map(replaced).collect::<Result<Vec<_>>>()?);
     }
-    Ok(history)
+    Ok(())
 }

@@ -15,6 +15,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use super::{CausalHistory, DotRange, OperationHash, Replaced};
 use crate::protocol::config::{CLOCK_ENTRIES_DECODED_MAX, REPLACED_OPERATIONS_MAX, SIBLINGS_DECODED_MAX};
+use crate::protocol::digest::Digest;
 use crate::protocol::types::{ActorId, ClusterId, Dot, Key};
 
 const FORMAT: u8 = 2;
@@ -79,9 +80,7 @@ impl Context {
 
     /// Bytes of all entries.
     pub fn bytes(&self) -> usize {
-        RANGE_BYTES * self.history.ranges().len()
-            + REPLACED_BYTES * self.history.replaced().len()
-            + SHOWN_BYTES * self.shown.len()
+        entries_bytes(&self.history, &self.shown)
     }
 
     /// The history of a write with this rank that replaces everything the client was shown.
@@ -102,25 +101,7 @@ impl Context {
 
     /// Encodes the context as the token that a client carries.
     pub fn seal(&self, cluster: ClusterId, key: &Key) -> Bytes {
-        let mut out = Vec::with_capacity(FIXED_BYTES + self.bytes());
-        out.put_u8(FORMAT);
-        [digest(cluster), key.ring_hash(), self.rank].iter().for_each(|number| out.put_u64_le(*number));
-        let count = |count: usize| u32::try_from(count).expect("2^32 entries do not fit in memory");
-        out.put_u32_le(count(self.history.ranges().len()));
-        for range in self.history.ranges() {
-            [range.actor.0, range.after, range.through].iter().for_each(|number| out.put_u64_le(*number));
-        }
-        out.put_u32_le(count(self.history.replaced().len()));
-        for Replaced { operation, rank } in self.history.replaced() {
-            [operation.0, *rank].iter().for_each(|number| out.put_u64_le(*number));
-        }
-        out.put_u32_le(count(self.shown.len()));
-        for ShownOperation { operation, is_retry } in &self.shown {
-            out.put_u64_le(operation.0);
-            out.put_u8(u8::from(*is_retry));
-        }
-        out.put_u32_le(crc32c::crc32c(&out));
-        out.into()
+        seal(cluster, key, &self.history, self.rank, &self.shown)
     }
 
     /// Decodes a token.
@@ -161,8 +142,41 @@ impl Context {
     }
 }
 
+/// Encodes the parts of a context. A set has them too, and so needs no copy of its history for a token.
+pub(super) fn seal(
+    cluster: ClusterId,
+    key: &Key,
+    history: &CausalHistory,
+    rank: u64,
+    shown: &[ShownOperation],
+) -> Bytes {
+    let mut out = Vec::with_capacity(FIXED_BYTES + entries_bytes(history, shown));
+    out.put_u8(FORMAT);
+    out.put_slice([digest(cluster), key.ring_hash(), rank].map(u64::to_le_bytes).as_flattened());
+    let count = |count: usize| u32::try_from(count).expect("2^32 entries do not fit in memory");
+    out.put_u32_le(count(history.ranges().len()));
+    for range in history.ranges() {
+        out.put_slice([range.actor.0, range.after, range.through].map(u64::to_le_bytes).as_flattened());
+    }
+    out.put_u32_le(count(history.replaced().len()));
+    for Replaced { operation, rank } in history.replaced() {
+        out.put_slice([operation.0, *rank].map(u64::to_le_bytes).as_flattened());
+    }
+    out.put_u32_le(count(shown.len()));
+    for ShownOperation { operation, is_retry } in shown {
+        out.put_u64_le(operation.0);
+        out.put_u8(u8::from(*is_retry));
+    }
+    out.put_u32_le(crc32c::crc32c(&out));
+    out.into()
+}
+
+fn entries_bytes(history: &CausalHistory, shown: &[ShownOperation]) -> usize {
+    RANGE_BYTES * history.ranges().len() + REPLACED_BYTES * history.replaced().len() + SHOWN_BYTES * shown.len()
+}
+
 fn digest(cluster: ClusterId) -> u64 {
-    seahash::hash(&cluster.0.to_le_bytes())
+    Digest::new().add([cluster.0 as u64, (cluster.0 >> 64) as u64]).finish()
 }
 
 fn get_entries(from: &mut &[u8]) -> Option<Context> {

@@ -24,7 +24,8 @@ use crate::protocol::types::{ActorId, Dot};
 /// them touch. Operations are sorted by hash.
 #[derive(PartialEq, Eq, Default, Hash)]
 pub struct CausalHistory {
-    ranges: SmallVec<[DotRange; 1]>,
+    /// A key with three owners usually has three ranges.
+    ranges: SmallVec<[DotRange; 3]>,
     replaced: Box<[Replaced]>,
 }
 
@@ -103,6 +104,10 @@ impl CausalHistory {
         if new.through <= new.after {
             return;
         }
+        // Decoders add ranges in their order.
+        if self.ranges.last().is_none_or(|last| (last.actor, last.through) < (new.actor, new.after)) {
+            return self.ranges.push(new);
+        }
         let from = self.ranges.partition_point(|old| (old.actor, old.through) < (new.actor, new.after));
         let to = self.ranges.partition_point(|old| (old.actor, old.after) <= (new.actor, new.through));
         if from == to {
@@ -112,7 +117,9 @@ impl CausalHistory {
         let first = &mut self.ranges[from];
         first.after = first.after.min(new.after);
         first.through = through;
-        self.ranges.drain(from + 1..to);
+        if from + 1 < to {
+            self.ranges.drain(from + 1..to);
+        }
     }
 
     /// Marks everything that `other` has seen as seen.
@@ -135,6 +142,10 @@ impl CausalHistory {
     /// Marks operations as replaced. The highest rank of each counts. Beyond [`REPLACED_OPERATIONS_MAX`], the history
     /// forgets those that were replaced first.
     pub fn replace(&mut self, operations: impl IntoIterator<Item = Replaced>) {
+        let mut operations = operations.into_iter().peekable();
+        if operations.peek().is_none() {
+            return;
+        }
         let mut all: Vec<Replaced> = self.replaced.iter().copied().chain(operations).collect();
         all.sort_unstable_by_key(|replaced| (replaced.operation, Reverse(replaced.rank)));
         all.dedup_by_key(|replaced| replaced.operation);

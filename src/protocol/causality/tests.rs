@@ -93,6 +93,24 @@ proptest! {
         prop_assert_eq!(a.join(b).join(b), a.join(b), "what was joined once adds nothing");
     }
 
+    /// Compares each set with all that the replicas held before.
+    #[test]
+    fn the_shortcuts_say_what_joins_and_digests_say(operations in any::<bool>(), steps in steps(30)) {
+        let (mut world, mut earlier) = (World::new(3, 4, operations), vec![]);
+        for step in steps {
+            world.step(step);
+            for set in world.sets() {
+                for older in &earlier {
+                    prop_assert!(!set.supersedes(older) || set.join(older) == set);
+                    prop_assert_eq!(set.is_in_sync(older), set.digest() == older.digest());
+                }
+                if !earlier.contains(&set) {
+                    earlier.push(set);
+                }
+            }
+        }
+    }
+
     #[test]
     fn a_context_with_any_bit_flipped_is_refused(
         entries in proptest::collection::vec((any::<u64>(), 1..u64::MAX), 0..4),

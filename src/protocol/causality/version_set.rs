@@ -5,8 +5,9 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::context::ShownOperation;
-use super::{CausalHistory, Context, DotRange, Operation, OperationHash, Replaced, Version};
+use super::context::{ShownOperation, seal};
+use super::{CausalHistory, Context, Operation, OperationHash, Version};
+use crate::protocol::digest::Digest;
 use crate::protocol::types::{ClusterId, Dot, Key, Value, WallTime};
 
 /// The versions of a key that no write has replaced, and the history of all dots that were ever seen. The delta of a
@@ -107,17 +108,26 @@ impl VersionSet {
 
     /// The context of a reader who has read this whole set.
     pub fn context(&self) -> Context {
-        let shown = self.versions.iter().filter_map(|version| {
-            let extras = version.extras.as_ref()?;
-            Some(ShownOperation { operation: extras.operation.as_ref()?.hash(), is_retry: extras.is_retry })
-        });
-        let rank = self.versions.iter().map(|version| version.rank).max().unwrap_or(0);
-        Context { history: self.history.clone(), rank, shown: shown.collect() }
+        Context { history: self.history.clone(), rank: self.rank(), shown: self.operations() }
     }
 
     /// The same context, as the token that a client carries.
     pub fn token(&self, cluster: ClusterId, key: &Key) -> Bytes {
-        self.context().seal(cluster, key)
+        seal(cluster, key, &self.history, self.rank(), &self.operations())
+    }
+
+    /// The highest rank of a version; 0 without versions.
+    fn rank(&self) -> u64 {
+        self.versions.iter().map(|version| version.rank).max().unwrap_or(0)
+    }
+
+    /// The operations of the versions that have one.
+    fn operations(&self) -> Vec<ShownOperation> {
+        let shown = self.versions.iter().filter_map(|version| {
+            let extras = version.extras.as_ref()?;
+            Some(ShownOperation { operation: extras.operation.as_ref()?.hash(), is_retry: extras.is_retry })
+        });
+        shown.collect()
     }
 
     /// The version that this operation created. Otherwise a version of another operation with the same id.
@@ -136,20 +146,27 @@ impl VersionSet {
 
     /// Digest of versions and history. Equal sets have equal digests, since a dot always names the same version.
     pub fn digest(&self) -> u64 {
-        // Hashing one buffer takes half as long as hashing number by number, and gives the same digest.
-        let mut numbers: SmallVec<[[u8; 8]; 8]> = SmallVec::new();
-        let mut add = |number: u64| numbers.push(number.to_le_bytes());
-        for Dot { actor, counter } in self.versions.iter().map(|version| version.dot) {
-            [actor.0, counter].into_iter().for_each(&mut add);
-        }
-        for DotRange { actor, after, through } in self.history.ranges() {
-            [actor.0, *after, *through].into_iter().for_each(&mut add);
-        }
-        for Replaced { operation, rank } in self.history.replaced() {
-            [operation.0, *rank].into_iter().for_each(&mut add);
-        }
-        add(self.versions.len() as u64 | (self.history.replaced().len() as u64) << 32);
-        seahash::hash(numbers.as_flattened())
+        let (ranges, replaced) = (self.history.ranges(), self.history.replaced());
+        let digest = self.versions.iter().fold(Digest::new(), |all, one| all.add([one.dot.actor.0, one.dot.counter]));
+        let digest = ranges.iter().fold(digest, |all, one| all.add([one.actor.0, one.after, one.through]));
+        let digest = replaced.iter().fold(digest, |all, one| all.add([one.operation.0, one.rank]));
+        digest.add([self.versions.len() as u64 | (replaced.len() as u64) << 32]).finish()
+    }
+
+    /// Whether both sets have the same versions and the same history, and so the same digest. Values are not compared:
+    /// one replica may have dropped an expired value.
+    pub fn is_in_sync(&self, other: &VersionSet) -> bool {
+        self.history == other.history
+            && self.versions.len() == other.versions.len()
+            && self.versions.iter().zip(&other.versions).all(|(ours, theirs)| ours.dot == theirs.dot)
+    }
+
+    /// Whether this set replaces all of `older`, as most writes do. If so, their join is this set. The reverse does not
+    /// hold.
+    pub fn supersedes(&self, older: &VersionSet) -> bool {
+        self.history.has_seen(&older.history)
+            && older.history.replaced().is_empty()
+            && !self.versions.iter().any(|version| older.history.covers(version.dot))
     }
 
     /// Whether the set still has the version of this dot.
@@ -211,6 +228,10 @@ impl VersionSet {
     /// The operations that were replaced when a replica merged the set `came` into the set `before`, with this set as
     /// the result. `before` is `None` if it is not known.
     pub fn replacements(&self, came: &VersionSet, before: Option<&VersionSet>) -> SmallVec<[Replacement; 1]> {
+        let has_extras = |set: &VersionSet| set.versions.iter().any(|version| version.extras.is_some());
+        if !has_extras(came) && !before.is_some_and(has_extras) {
+            return SmallVec::new();
+        }
         let is_new = |version: &&Version| before.is_none_or(|before| !before.holds(version.dot));
         let of_one = |Version { dot, rank, extras, .. }: &Version| {
             let replaced = extras.as_ref().map(|extras| extras.replaced.clone()).unwrap_or_default();

@@ -111,9 +111,8 @@ impl VersionSet {
         let extras = Extras { expires_at, operation, is_retry, replaced }.boxed();
         let delta = VersionSet { history, versions: smallvec![Version { dot, value, written_at, rank, extras }] };
         // Most writes have seen everything that is stored. Then their delta is the whole state.
-        let is_whole = delta.history.has_seen(&self.history)
-            && self.history.replaced().is_empty()
-            && !delta.versions.iter().any(|version| is_replaced(&delta.history, version));
+        let is_whole =
+            delta.supersedes(self) && !delta.versions.iter().any(|version| is_replaced(&delta.history, version));
         if is_whole {
             self.within_limits(&delta)?;
             let superseded = self.versions.iter().map(|old| old.dot).collect();
@@ -133,8 +132,13 @@ impl VersionSet {
         history: &CausalHistory,
         mut shown: SmallVec<[OperationHash; 1]>,
     ) -> SmallVec<[OperationHash; 1]> {
-        let gone = self.versions.iter().filter(|held| history.covers(held.dot) || is_replaced(history, held));
-        shown.extend(gone.filter_map(|held| held.operation()).map(Operation::hash));
+        for held in &self.versions {
+            if let Some(operation) = held.operation()
+                && (history.covers(held.dot) || is_replaced(history, held))
+            {
+                shown.push(operation.hash());
+            }
+        }
         shown.sort_unstable();
         shown.dedup();
         // The format counts the operations in one byte. A copy of an operation beyond that may come back for a while.

@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 use crate::protocol::message::{Failure, Level};
 use crate::protocol::mutants::{ActiveMutant, Mutant};
 use crate::protocol::quorum::{DefaultQuorums, Quorum, Verdict};
-use crate::protocol::ring::{Layout, Partition, View};
+use crate::protocol::ring::{Partition, View};
 use crate::protocol::types::NodeId;
 
 /// A short list of nodes.
@@ -64,29 +64,33 @@ impl JointQuorum {
 
     /// Counts for the layouts of this view from now on. Stored copies stay.
     pub(super) fn rebase(&mut self, view: &View, partition: Partition, asked: u8) {
-        let count = |layout: &_| LayoutCount {
-            owners: owners(layout, partition),
-            initial: DefaultQuorums::of(layout).write_at_most(asked),
-        };
-        self.counts = view.written().map(|layout| count(layout)).collect();
+        self.counts.clear();
+        for layout in view.written() {
+            let initial = DefaultQuorums::of(layout).write_at_most(asked);
+            self.counts.push(LayoutCount { owners: layout.owners(partition).collect(), initial });
+        }
         if self.mutant.is(Mutant::UnionQuorum) && 1 < self.counts.len() {
             self.unite_counts();
         }
+        self.drop_needless_copies();
+        for count in &self.counts {
+            for &owner in count.owners.iter().filter(|owner| **owner != self.me) {
+                // A fallback may have become an owner: its copy then counts for itself.
+                let state = if self.has(owner) { CopyState::Stored(owner) } else { CopyState::Missing };
+                match self.copies.iter_mut().find(|copy| copy.owner == owner) {
+                    None => self.copies.push(OwnerCopy { owner, in_flight: 0, state }),
+                    Some(copy) if copy.state == CopyState::Missing => copy.state = state,
+                    Some(_) => {}
+                }
+            }
+        }
+    }
+
+    /// Forgets the copies for nodes that are no owners any more, unless they are stored or in flight.
+    fn drop_needless_copies(&mut self) {
         let counts = &self.counts;
         self.copies
             .retain(|copy| copy.state != CopyState::Missing || 0 < copy.in_flight || is_owner(counts, copy.owner));
-        let all: Nodes = self.counts.iter().flat_map(|count| count.owners.iter().copied()).collect();
-        let me = self.me;
-        for owner in all.into_iter().filter(|owner| *owner != me) {
-            // A fallback may have become an owner: its copy then counts for itself.
-            let has_it = self.copies.iter().any(|copy| copy.state == CopyState::Stored(owner));
-            let state = if has_it { CopyState::Stored(owner) } else { CopyState::Missing };
-            match self.copy_for(owner) {
-                None => self.copies.push(OwnerCopy { owner, in_flight: 0, state }),
-                Some(copy) if copy.state == CopyState::Missing => copy.state = state,
-                Some(_) => {}
-            }
-        }
     }
 
     /// The fault of a mutant: counts the owners of all layouts together.
@@ -221,19 +225,13 @@ impl JointQuorum {
             .iter_mut()
             .filter(|copy| lacking.contains(&copy.owner))
             .for_each(|copy| copy.state = CopyState::Hinted);
-        let counts = &self.counts;
-        self.copies
-            .retain(|copy| copy.state != CopyState::Missing || 0 < copy.in_flight || is_owner(counts, copy.owner));
+        self.drop_needless_copies();
         lacking
     }
 }
 
 fn is_owner(counts: &[LayoutCount], node: NodeId) -> bool {
     counts.iter().any(|count| count.owners.contains(&node))
-}
-
-fn owners(layout: &Layout, partition: Partition) -> Nodes {
-    layout.owners(partition).collect()
 }
 
 #[cfg(test)]

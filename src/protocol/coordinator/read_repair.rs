@@ -8,6 +8,7 @@ use super::read_state::Read;
 use crate::protocol::causality::{Supersedes, VersionSet, Write};
 use crate::protocol::config::LATE_READS_MAX;
 use crate::protocol::core::Core;
+use crate::protocol::core::keys::{State, are_in_sync};
 use crate::protocol::core::waiters::{About, Requester};
 use crate::protocol::mutants::Mutant;
 use crate::protocol::peer::PeerRequest;
@@ -36,21 +37,20 @@ impl Coordinator {
             samples.stale += u64::from(was_stale);
         }
         let joined = core.shown(&read.key, read.joined());
-        if is_up_to_date(core, read, joined.as_ref()) {
+        if is_up_to_date(core, read, &joined) {
             core.mark_up_to_date(&read.key);
         }
         let Some(joined) = joined else { return };
         core.actor.detect_rollback(&joined);
-        let digest = joined.digest();
-        let is_behind = |set: &Option<Arc<VersionSet>>| set.as_ref().is_none_or(|set| set.digest() != digest);
-        let joined = match core.mutant.is(Mutant::RepairCreates) && read.responses.iter().any(|(_, set)| is_behind(set))
-        {
-            true => self.create_over(core, joined),
-            false => joined,
+        let is_behind = |(_, set): &&(_, State)| set.as_ref().is_none_or(|set| !set.is_in_sync(&joined));
+        let mut behind = read.responses.iter().filter(is_behind).peekable();
+        let repaired = match core.mutant.is(Mutant::RepairCreates) && behind.peek().is_some() {
+            true => self.create_over(core, Arc::clone(&joined)),
+            false => Arc::clone(&joined),
         };
-        for (node, _) in read.responses.iter().filter(|(_, set)| is_behind(set)) {
+        for (node, _) in behind {
             core.stats.read_repairs += 1;
-            let (key, set) = (read.key.clone(), Arc::clone(&joined));
+            let (key, set) = (read.key.clone(), Arc::clone(&repaired));
             if *node == core.view.me {
                 core.merge_in_background(key, set);
             } else {
@@ -81,9 +81,9 @@ impl Coordinator {
 
 /// Whether this core's own copy holds everything that the other owners hold. All of them were asked, and enough have
 /// responded to know every acknowledged write.
-fn is_up_to_date(core: &Core, read: &Read, joined: Option<&Arc<VersionSet>>) -> bool {
+fn is_up_to_date(core: &Core, read: &Read, joined: &State) -> bool {
     let own = read.responses.iter().find(|(node, _)| *node == core.view.me);
     let DefaultQuorums { n, w, .. } = core.quorums;
     let is_complete = read.not_asked.is_empty() && usize::from(n) < read.responses.len() + usize::from(w);
-    is_complete && own.is_some_and(|(_, own)| own.as_ref().map(|set| set.digest()) == joined.map(|set| set.digest()))
+    is_complete && own.is_some_and(|(_, own)| are_in_sync(own, joined))
 }

@@ -10,7 +10,7 @@ use super::staleness::{self, OwnerFreshness};
 use crate::protocol::causality::{CausalHistory, Operation, VersionSet};
 use crate::protocol::core::Core;
 use crate::protocol::core::doubts::Doubt;
-use crate::protocol::core::keys::State;
+use crate::protocol::core::keys::{State, are_in_sync};
 use crate::protocol::core::sync_proofs::age;
 use crate::protocol::io::Unreadable;
 use crate::protocol::message::{Failure, Terms};
@@ -156,8 +156,7 @@ impl Read {
     /// responded since.
     pub(super) fn was_stale(&self) -> Option<bool> {
         let is_known = 0 < self.answered && usize::from(self.quorum.copies()) == self.responses.len();
-        let digest = |responses| joined(responses).map(|set| set.digest());
-        is_known.then(|| digest(&self.responses[..self.answered]) != digest(&self.responses))
+        is_known.then(|| !are_in_sync(&joined(&self.responses[..self.answered]), &self.joined()))
     }
 
     /// Whether R is so small that the read can miss acknowledged writes.
@@ -209,8 +208,7 @@ impl Read {
 
     /// Whether two owners hold different sets.
     pub(super) fn is_out_of_sync(&self) -> bool {
-        let digest = |set: &State| set.as_ref().map(|set| set.digest());
-        self.responses.windows(2).any(|pair| digest(&pair[0].1) != digest(&pair[1].1))
+        self.responses.windows(2).any(|pair| !are_in_sync(&pair[0].1, &pair[1].1))
     }
 
     pub(super) fn verdict(&self) -> Verdict {
@@ -280,12 +278,7 @@ impl Read {
 fn joined(responses: &[(NodeId, State)]) -> State {
     let mut sets = responses.iter().filter_map(|(_, set)| set.as_ref());
     let first = Arc::clone(sets.next()?);
-    Some(sets.fold(
-        first,
-        |joined, set| {
-            if joined.digest() == set.digest() { joined } else { Arc::new(joined.join(set)) }
-        },
-    ))
+    Some(sets.fold(first, |joined, set| if joined.is_in_sync(set) { joined } else { Arc::new(joined.join(set)) }))
 }
 
 /// A bound in whole milliseconds, rounded up.

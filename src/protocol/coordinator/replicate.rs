@@ -86,6 +86,19 @@ impl Replication {
         (self.written, self.answered_at) = (None, Some(now));
     }
 
+    /// Replies that W copies are durable.
+    fn acknowledge(&mut self, core: &mut Core, requester: Requester) {
+        let mut written = self.written.take().expect("a write gets one reply");
+        written.level = self.quorum.level();
+        core.hedge_budget.on_success();
+        core.stats.remembered_writes += u64::from(written.remembered);
+        match written.level.fallbacks {
+            0 => core.stats.writes_by_owners += 1,
+            _ => core.stats.writes_with_fallbacks += 1,
+        }
+        core.finish(requester, Ok(Reply::Written(written)));
+    }
+
     /// How long ago the client got its reply.
     #[cfg(feature = "sim")]
     pub(super) fn answered_for(&self, now: Instant) -> Duration {
@@ -326,32 +339,18 @@ impl Coordinator {
 
     fn check_write(&mut self, core: &mut Core, requester: Requester) {
         let Some(replication) = self.replication_mut(requester) else { return };
-        let ended = match replication.quorum.verdict() {
-            _ if replication.is_answered() => None,
-            Verdict::Wait => None,
-            Verdict::Enough => Some(Ok(replication.quorum.level())),
-            Verdict::Impossible => Some(Err(replication.quorum.not_met())),
-        };
-        let ended = ended.and_then(|ended| Some((replication.written.take()?, ended)));
-        if ended.is_some() {
-            replication.answered_at = Some(core.now.instant);
-        }
-        let is_done = replication.is_answered() && replication.quorum.is_complete() && !replication.is_in_flight();
-        if let Some((mut written, ended)) = ended {
-            let outcome = ended.map(|level| {
-                written.level = level;
-                core.hedge_budget.on_success();
-                core.stats.remembered_writes += u64::from(written.remembered);
-                match level.fallbacks {
-                    0 => core.stats.writes_by_owners += 1,
-                    _ => core.stats.writes_with_fallbacks += 1,
+        if !replication.is_answered() {
+            match replication.quorum.verdict() {
+                Verdict::Wait => return,
+                Verdict::Enough => replication.acknowledge(core, requester),
+                Verdict::Impossible => {
+                    core.stats.quorum_failures += 1;
+                    core.finish(requester, Err(replication.not_met()));
                 }
-                Reply::Written(written)
-            });
-            core.stats.quorum_failures += u64::from(outcome.is_err());
-            core.finish(requester, outcome);
+            }
+            replication.set_answered(core.now.instant);
         }
-        if is_done {
+        if replication.quorum.is_complete() && !replication.is_in_flight() {
             self.take(core, requester);
         }
     }

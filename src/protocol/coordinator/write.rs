@@ -273,7 +273,7 @@ impl Coordinator {
             None => VersionSet::default().create(dot, write)?,
         };
         if let Some(guard) = guard.filter(|guard| !guard.holds(now, newest.as_deref(), has_read, &created)) {
-            let context = newest.map(|newest| newest.context()).unwrap_or_default().seal(core.cluster, &key);
+            let context = newest.unwrap_or_default().token(core.cluster, &key);
             return Err(Failure::GuardRefused { guard, is_retry, context });
         }
         core.actor.use_dot(dot);
@@ -332,22 +332,22 @@ impl Coordinator {
         created: Created,
     ) -> AppendedWrite {
         let context = if core.mutant.is(Mutant::LoneDotLost) && created.delta.is_some() {
-            Context::default()
+            Context::default().seal(core.cluster, &key)
         } else {
-            created.context()
+            created.delta().token(core.cluster, &key)
         };
         let Created { set, delta, superseded } = created;
         let written = Written {
             dot,
-            context: context.seal(core.cluster, &key),
+            context,
             superseded,
             written_at: core.cluster_time(),
             expires_at: set.version(dot).and_then(Version::expires_at),
             remembered: false,
             level: Level::default(),
         };
-        let state = Arc::new(self.with_mutants(core, set, None));
-        let delta = delta.map(|delta| Arc::new(self.with_mutants(core, delta, Some(dot))));
+        let state = self.with_mutants(core, Arc::new(set), None);
+        let delta = delta.map(|delta| self.with_mutants(core, Arc::new(delta), Some(dot)));
         let delta = delta.unwrap_or_else(|| Arc::clone(&state));
         let mut change = Change::set(&key, before, Arc::clone(&delta), Arc::clone(&state));
         if let Change::Set { replaced, .. } = &mut change {
@@ -360,7 +360,7 @@ impl Coordinator {
 
     /// The set of a write, with the faults of the mutants. The delta claims all earlier dots of its actor, or the set
     /// does not name the retried operations that it replaced.
-    fn with_mutants(&self, core: &Core, set: VersionSet, dot: Option<Dot>) -> VersionSet {
+    fn with_mutants(&self, core: &Core, set: Arc<VersionSet>, dot: Option<Dot>) -> Arc<VersionSet> {
         let mut history = match core.mutant.is(Mutant::NameLost) {
             true => set.history().ranges().iter().copied().collect(),
             false if core.mutant.is(Mutant::GapClosed) => set.history().clone(),
@@ -369,6 +369,6 @@ impl Coordinator {
         if let Some(dot) = dot.filter(|_| core.mutant.is(Mutant::GapClosed)) {
             history.see(DotRange::up_to(dot));
         }
-        VersionSet::new(history, set.versions()).expect("the history covers at least as much as before")
+        Arc::new(VersionSet::new(history, set.versions()).expect("the history covers at least as much as before"))
     }
 }

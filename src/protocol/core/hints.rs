@@ -7,7 +7,6 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
-use std::sync::Arc;
 
 use super::Core;
 use crate::protocol::causality::Replacement;
@@ -148,7 +147,7 @@ impl Hints {
     }
 
     /// The operations on a key that were replaced while a target lacked the key.
-    pub(crate) fn replaced(&self, key: &Key) -> Arc<[Replacement]> {
+    pub(crate) fn replaced(&self, key: &Key) -> Box<[Replacement]> {
         self.replaced.get(key).into_iter().flatten().copied().collect()
     }
 

@@ -26,6 +26,14 @@ pub(crate) const FORGOTTEN_AT_ONCE: usize = 4_096;
 /// The state of a key; `None` if this core holds no set of the key.
 pub(crate) type State = Option<Arc<VersionSet>>;
 
+/// Whether two replicas hold the same of a key.
+pub(crate) fn are_in_sync(one: &State, other: &State) -> bool {
+    match (one, other) {
+        (Some(one), Some(other)) => one.is_in_sync(other),
+        _ => one.is_none() && other.is_none(),
+    }
+}
+
 /// The keys that are in use, and the appends of this core.
 #[derive(Debug)]
 pub(crate) struct Keys {
@@ -206,7 +214,7 @@ impl Core {
             merged = self.joined(newest.as_deref(), &rest);
             came = rest;
         }
-        let is_known = newest.as_ref().is_some_and(|newest| newest.digest() == merged.digest());
+        let is_known = newest.as_ref().is_some_and(|newest| newest.is_in_sync(&merged));
         if self.stopped || (is_known && replaced.is_empty()) {
             let append = self.append_of(key);
             return (newest, append);
@@ -215,10 +223,10 @@ impl Core {
         let shift = LeafDelta::between(key, newest.as_deref(), Some(&merged));
         // If the log stores the whole state, recovery needs no earlier record. But the record must then name every
         // replaced operation, and have no expired value that this core has dropped.
-        let log_has_all = merged.digest() == came.digest()
+        let log_has_all = merged.is_in_sync(&came)
             && merged.live().count() == came.live().count()
             && replaced.iter().all(|one| came.versions().iter().any(|by| by.replaced().contains(&one.operation)));
-        let merged = if log_has_all { Arc::clone(&came) } else { Arc::new(merged) };
+        let merged = if log_has_all { Arc::clone(&came) } else { Arc::new(Arc::unwrap_or_clone(merged)) };
         let change = Change::Set { state: Arc::clone(&merged), came, replaced, shift };
         let append = self.append_state(key.clone(), Some(Arc::clone(&merged)), change);
         (Some(merged), append)
@@ -276,9 +284,9 @@ impl Core {
     }
 
     /// The merged state of both sets, with the faults of the mutants.
-    fn joined(&self, newest: Option<&VersionSet>, came: &VersionSet) -> VersionSet {
-        let Some(newest) = newest else { return came.clone() };
-        let merged = newest.join(came);
+    fn joined(&self, newest: Option<&VersionSet>, came: &Arc<VersionSet>) -> Arc<VersionSet> {
+        let Some(newest) = newest else { return Arc::clone(came) };
+        let merged = if came.supersedes(newest) { Arc::clone(came) } else { Arc::new(newest.join(came)) };
         let versions = merged.versions();
         let mut lost = None;
         if self.mutant.is(Mutant::SiblingDropped) && 1 < versions.len() {
@@ -287,7 +295,7 @@ impl Core {
             let is_met = |one: &&Version| versions.iter().any(|other| other.dot < one.dot && other.is_copy_of(one));
             lost = versions.iter().find(is_met);
         }
-        lost.map_or(merged.clone(), |lost| merged.without(&[(lost, 0)]))
+        lost.map(|lost| Arc::new(merged.without(&[(lost, 0)]))).unwrap_or(merged)
     }
 
     /// The append that makes the key's newest state durable.

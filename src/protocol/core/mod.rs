@@ -64,6 +64,8 @@ pub(crate) struct Core {
     pub(crate) id: CoreId,
     pub(crate) actor: Actor,
     pub(crate) view: Arc<View>,
+    /// Whether this node has its data in the layout that reads use.
+    has_its_data: bool,
     pub(crate) ring: Ring,
     /// N, and the default R and W.
     pub(crate) quorums: DefaultQuorums,
@@ -123,6 +125,7 @@ impl Core {
             actor: Actor::new(view.me, actor, counter, spare),
             ring: Ring::new(view.layout.partitions()),
             quorums: DefaultQuorums::of(&view.layout),
+            has_its_data: view.has_its_data(&view.layout, view.me),
             view,
             stopped: false,
             is_saturated: false,
@@ -168,6 +171,7 @@ impl Core {
     pub(crate) fn set_view(&mut self, view: Arc<View>) -> Arc<View> {
         self.ring = Ring::new(view.layout.partitions());
         self.quorums = DefaultQuorums::of(&view.layout);
+        self.has_its_data = view.has_its_data(&view.layout, view.me);
         if view.layout.stamp() != self.view.layout.stamp() {
             self.sync_proofs.clear(self.now.instant);
         }
@@ -181,7 +185,7 @@ impl Core {
 
     /// Whether this node owns the partition and has its data, so that it may serve reads and coordinate.
     pub(crate) fn coordinates(&self, partition: Partition) -> bool {
-        self.owns(partition) && self.view.has_its_data(&self.view.layout, self.view.me) && !self.is_missing(partition)
+        self.owns(partition) && self.has_its_data && !self.is_missing(partition)
     }
 
     /// Whether reads skip this node's copy of a partition, because damage has destroyed it.
@@ -213,8 +217,7 @@ impl Core {
 
     /// Whether this node is an owner that has lost its data.
     pub(crate) fn has_lost_data(&self) -> bool {
-        let (layout, me) = (&self.view.layout, self.view.me);
-        layout.rows().iter().any(|row| row.node == me) && !self.view.has_its_data(layout, me)
+        self.view.layout.row(self.view.me).is_some() && !self.has_its_data
     }
 
     /// Whether the node is up and connected, as far as this core knows.

@@ -9,6 +9,7 @@
 //! one digest of many roots, and then the leaves of the partitions that differ.
 
 use crate::protocol::causality::VersionSet;
+use crate::protocol::digest::Digest;
 use crate::protocol::ring::{Partition, Ring};
 use crate::protocol::types::{Key, WallTime};
 
@@ -154,7 +155,7 @@ pub fn digest(key: &Key, set: &VersionSet) -> u64 {
 
 /// The same as [`digest`], by the hash of the key.
 fn digest_under(hash: u64, set: &VersionSet) -> u64 {
-    seahash::hash([hash, set.digest()].map(u64::to_le_bytes).as_flattened())
+    Digest::new().add([hash, set.digest()]).finish()
 }
 
 /// One digest of the roots, or of all leaves, of several partitions.

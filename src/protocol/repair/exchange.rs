@@ -166,7 +166,7 @@ impl Repair {
         let (newest, append) = core.merge_in(key, set, newest);
         if let Some(job) = self.jobs.get_mut(&id) {
             job.append = job.append.max(append);
-            let has_more = newest.as_ref().is_some_and(|newest| newest.digest() != set.digest());
+            let has_more = newest.as_ref().is_some_and(|newest| !newest.is_in_sync(set));
             let sends_back = job.purpose == Purpose::Repair && has_more;
             job.exchange.merging -= 1;
             job.exchange.to_send.extend(sends_back.then(|| key.clone()));

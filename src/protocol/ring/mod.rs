@@ -88,6 +88,9 @@ pub struct Cores {
 impl Cores {
     /// The core that owns a partition on this node.
     pub fn of(self, partition: Partition) -> CoreId {
+        if self.count == 1 {
+            return CoreId(0);
+        }
         let mut bytes = [0; 10];
         bytes[..8].copy_from_slice(&self.salt.to_le_bytes());
         bytes[8..].copy_from_slice(&partition.0.to_le_bytes());

@@ -91,9 +91,14 @@ impl View {
     /// The layouts in which a write needs W owners: the layout of the reads first, and the other one during a layout
     /// change.
     pub fn written(&self) -> impl Iterator<Item = &Arc<Layout>> {
-        let both = self.change.iter().flat_map(|change| [&change.stored, &change.pending]);
-        let reads = self.layout.stamp();
-        std::iter::once(&self.layout).chain(both.filter(move |layout| layout.stamp() != reads))
+        let (mut layouts, mut count) = ([&self.layout; 3], 1);
+        if let Some(change) = &self.change {
+            for layout in [&change.stored, &change.pending] {
+                layouts[count] = layout;
+                count += usize::from(layout.stamp() != self.layout.stamp());
+            }
+        }
+        (0..count).map(move |at| layouts[at])
     }
 
     /// Whether the node owns the partition in a layout that writes use.

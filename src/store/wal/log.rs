@@ -338,7 +338,8 @@ impl Log {
         assert!(end <= active.file.bytes, "a write ends within its segment");
         self.active = Some(Active { at: end, ..active });
         let appends: Vec<Append> = self.queue.drain(..records).collect();
-        self.writing = Some(Writing { bytes: appends.iter().map(memory).sum(), appends });
+        let held = if self.queue.is_empty() { self.queue_bytes } else { appends.iter().map(memory).sum() };
+        self.writing = Some(Writing { bytes: held, appends });
         LogWrite { segment: active.file.id, offset: active.at, bytes, starts_segment: active.at == 0, records }
     }
 

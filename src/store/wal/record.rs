@@ -299,8 +299,8 @@ fn verify(mut bytes: &[u8], life: Life) -> Option<(AppendId, u8, usize)> {
 }
 
 fn checksum(life: Life, length: u32, covered: &[u8]) -> u32 {
-    let seeded = crc32c::crc32c(&life.0.to_le_bytes());
-    crc32c::crc32c_append(crc32c::crc32c_append(seeded, &length.to_le_bytes()), covered)
+    let head = u128::from(life.0) | u128::from(length) << 64;
+    crc32c::crc32c_append(crc32c::crc32c(&head.to_le_bytes()[..12]), covered)
 }
 
 #[cfg(test)]

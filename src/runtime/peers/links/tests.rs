@@ -58,7 +58,7 @@ fn large(bytes: usize) -> PeerRequest {
         key: Key::new("a").unwrap(),
         set: Arc::new(set),
         stands_for: None,
-        replaced: Arc::default(),
+        replaced: Box::default(),
     })
 }
 

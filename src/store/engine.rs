@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use super::KeyState;
 use super::flush::{Flush, Set};
-use super::memtable::Memtable;
+use super::memtable::{Memtable, PREFETCH_MAX};
 use super::wal::log::LogConfig;
 use super::wal::{Life, Log, LogWrite, SegmentRequest, SpareSegment};
 use crate::protocol::causality::{OperationHash, VersionSet};
@@ -183,8 +183,7 @@ impl Engine {
         }
     }
 
-    /// Loads what look-ups of these keys will read into the CPU caches. Takes at most
-    /// [`PREFETCH_MAX`](super::memtable::PREFETCH_MAX) keys, and changes no state.
+    /// Loads what look-ups of the first [`PREFETCH_MAX`] keys will read into the CPU caches. Changes no state.
     pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
         self.memtable.prefetch(keys);
     }
@@ -221,7 +220,7 @@ impl Engine {
     pub fn on_fetched(&mut self, key: Key, found: Option<Arc<VersionSet>>) -> Lookup {
         let overtaken = self.fetches.remove(&key).expect("a fetch that ends was in flight");
         if !overtaken {
-            self.memtable.keep(key, found.clone());
+            self.memtable.keep(&key, found.as_ref());
             return known(found);
         }
         self.lookup(&key)
@@ -263,7 +262,10 @@ impl Engine {
         self.writes += 1;
         let (appends, through) = self.log.on_written(write);
         self.grow(&appends);
-        appends.into_iter().for_each(|append| self.show(append));
+        for group in appends.chunks(PREFETCH_MAX) {
+            self.memtable.prefetch(group.iter().map(|append| &append.key));
+            group.iter().for_each(|append| self.show(append));
+        }
         through
     }
 
@@ -447,24 +449,20 @@ impl Engine {
     }
 
     /// Makes a durable record visible to readers.
-    fn show(&mut self, Append { key, change, .. }: Append) {
+    fn show(&mut self, Append { key, change, .. }: &Append) {
+        change.replaced().iter().for_each(|replaced| self.memtable.remember(key, *replaced));
         match change {
-            Change::Set { state, replaced, .. } => {
-                replaced.into_iter().for_each(|replaced| self.memtable.remember(&key, replaced));
-                self.show_state(key, Some(state));
-            }
+            Change::Set { state, .. } => self.show_state(key, Some(state)),
             Change::Drop { .. } => self.show_state(key, None),
-            Change::Replaced(replaced) => {
-                replaced.into_iter().for_each(|replaced| self.memtable.remember(&key, replaced))
-            }
-            Change::Hint(hint) => self.memtable.hint(&key, hint),
-            Change::Delivered { target } => self.memtable.deliver(&key, target),
+            Change::Replaced(_) => {}
+            Change::Hint(hint) => self.memtable.hint(key, *hint),
+            Change::Delivered { target } => self.memtable.deliver(key, *target),
         }
     }
 
     /// Makes a durable state of a key visible to readers.
-    fn show_state(&mut self, key: Key, state: Set) {
-        if let Some(overtaken) = self.fetches.get_mut(&key) {
+    fn show_state(&mut self, key: &Key, state: Option<&Arc<VersionSet>>) {
+        if let Some(overtaken) = self.fetches.get_mut(key) {
             *overtaken = true;
         }
         self.memtable.put(key, state);

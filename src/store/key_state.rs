@@ -19,6 +19,9 @@ const ENCODED_BYTES_MAX: usize = 1024;
 /// headers of allocations.
 const DECODED_BYTES: usize = 256;
 
+/// Bytes of the two counters in front of the content of an [`Arc`].
+const ARC_BYTES: usize = 2 * size_of::<usize>();
+
 /// A key and its durable state. Clones share the memory.
 ///
 /// A small set is encoded behind its key, in a single allocation. So a value of 100 bytes takes 160 bytes and not 370,
@@ -28,32 +31,63 @@ pub struct KeyState(Form);
 
 #[derive(Clone, PartialEq, Eq)]
 enum Form {
-    /// The length of the key in two bytes, the key, and its set. Nothing follows the key if it has no set.
+    /// The length of the key in two bytes, the key, its set if it has one, zeros, and the number of zeros in one byte.
     Encoded(Arc<[u8]>),
     Decoded(Arc<(Key, Arc<VersionSet>)>),
 }
 
 const _: () = assert!(size_of::<KeyState>() == 16);
 
+/// Makes states without an allocation, where it can.
+///
+/// A write usually replaces a state of about the same length, whose memory is in the CPU caches. Memory from the
+/// allocator is not. So the encoder uses the memory of the last replaced state for the next one.
+#[derive(Debug, Default)]
+pub(super) struct Encoder {
+    buffer: Vec<u8>,
+    spare: Option<Arc<[u8]>>,
+}
+
+impl Encoder {
+    /// A key and its set; `None` if the key has no set.
+    pub(super) fn encode(&mut self, key: &Key, set: Option<&Arc<VersionSet>>) -> KeyState {
+        if let Some(large) = set.filter(|set| ENCODED_BYTES_MAX < set.bytes()) {
+            return KeyState(Form::Decoded(Arc::new((key.clone(), Arc::clone(large)))));
+        }
+        self.buffer.clear();
+        put_bytes16(&mut self.buffer, key.as_bytes());
+        set.iter().for_each(|set| sets::put_set(&mut self.buffer, set));
+        let zeros = block_bytes(ARC_BYTES + self.buffer.len() + 1) - (ARC_BYTES + self.buffer.len() + 1);
+        self.buffer.resize(self.buffer.len() + zeros, 0);
+        self.buffer.push(u8::try_from(zeros).expect("a block has less than 256 spare bytes"));
+        // A flush or a reader may still hold the spare memory.
+        if let Some(mut spare) = self.spare.take()
+            && let Some(bytes) = Arc::get_mut(&mut spare).filter(|bytes| bytes.len() == self.buffer.len())
+        {
+            bytes.copy_from_slice(&self.buffer);
+            return KeyState(Form::Encoded(spare));
+        }
+        KeyState(Form::Encoded(self.buffer[..].into()))
+    }
+
+    /// Takes a state that a newer one has replaced.
+    pub(super) fn recycle(&mut self, replaced: KeyState) {
+        if let Form::Encoded(bytes) = replaced.0 {
+            self.spare = Some(bytes);
+        }
+    }
+}
+
 impl KeyState {
     /// A key and its set; `None` if the key has no set.
     pub fn new(key: Key, set: Set) -> KeyState {
-        let bytes = set.as_ref().map_or(0, |set| set.bytes());
-        match set {
-            Some(set) if ENCODED_BYTES_MAX < bytes => KeyState(Form::Decoded(Arc::new((key, set)))),
-            set => {
-                let mut encoded = Vec::with_capacity(2 + key.as_bytes().len() + bytes);
-                put_bytes16(&mut encoded, key.as_bytes());
-                set.iter().for_each(|set| sets::put_set(&mut encoded, set));
-                KeyState(Form::Encoded(encoded.into()))
-            }
-        }
+        Encoder::default().encode(&key, set.as_ref())
     }
 
     /// The bytes of the key.
     pub fn name(&self) -> &[u8] {
         match &self.0 {
-            Form::Encoded(bytes) => parts(bytes).0,
+            Form::Encoded(bytes) => split_key(bytes).0,
             Form::Decoded(both) => both.0.as_bytes(),
         }
     }
@@ -61,7 +95,7 @@ impl KeyState {
     /// The key.
     pub fn key(&self) -> Key {
         match &self.0 {
-            Form::Encoded(bytes) => Key::new(parts(bytes).0).expect("it was a key before"),
+            Form::Encoded(bytes) => Key::new(split_key(bytes).0).expect("it was a key before"),
             Form::Decoded(both) => both.0.clone(),
         }
     }
@@ -70,13 +104,11 @@ impl KeyState {
     pub fn set(&self) -> Set {
         match &self.0 {
             Form::Encoded(bytes) => {
-                if parts(bytes).1.is_empty() {
-                    return None;
-                }
+                set_of(bytes)?;
                 let shared = Bytes::from_owner(Arc::clone(bytes));
                 let mut reader = Reader::of_kept(&shared);
                 let set = reader.bytes16("key", KEY_BYTES_MAX).and_then(|_| sets::get_set(&mut reader));
-                Some(Arc::new(set.expect("`new` has encoded it")))
+                Some(Arc::new(set.expect("the encoder has written it")))
             }
             Form::Decoded(both) => Some(Arc::clone(&both.1)),
         }
@@ -85,7 +117,7 @@ impl KeyState {
     /// The set as the LSM tree stores it; `None` if the key has no set. A large set is encoded into `buffer`.
     pub fn encoded_set<'a>(&'a self, buffer: &'a mut Vec<u8>) -> Option<&'a [u8]> {
         match &self.0 {
-            Form::Encoded(bytes) => Some(parts(bytes).1).filter(|set| !set.is_empty()),
+            Form::Encoded(bytes) => set_of(bytes),
             Form::Decoded(both) => {
                 buffer.clear();
                 sets::put_set(buffer, &both.1);
@@ -97,24 +129,36 @@ impl KeyState {
     /// Bytes of memory that the key and its set take.
     pub fn bytes(&self) -> usize {
         match &self.0 {
-            Form::Encoded(bytes) => 2 * size_of::<usize>() + bytes.len(),
+            Form::Encoded(bytes) => ARC_BYTES + bytes.len(),
             Form::Decoded(both) => DECODED_BYTES + both.0.as_bytes().len() + both.1.bytes(),
         }
     }
 
-    /// Reads both ends of an encoded state, or the head of a decoded set, so that the CPU caches have them.
-    pub fn touch(&self) -> u8 {
+    /// The memory of a small state, which is never empty; `None` for a large one.
+    pub(super) fn encoded(&self) -> Option<&[u8]> {
         match &self.0 {
-            Form::Encoded(bytes) => bytes[0] ^ bytes[bytes.len() - 1],
-            Form::Decoded(both) => both.1.versions().len() as u8,
+            Form::Encoded(bytes) => Some(bytes),
+            Form::Decoded(_) => None,
         }
     }
 }
 
-/// Splits key and set.
-fn parts(bytes: &[u8]) -> (&[u8], &[u8]) {
-    let (length, rest) = bytes.split_first_chunk().expect("`new` has written a length");
+/// The size of the block that mimalloc takes for this many bytes: it has four sizes for each doubling. A state fills
+/// its block, so that states of nearly the same length can take each other's place.
+fn block_bytes(bytes: usize) -> usize {
+    bytes.next_multiple_of((bytes.next_power_of_two() / 8).clamp(16, 256))
+}
+
+/// Splits an encoded state into its key and the rest.
+fn split_key(bytes: &[u8]) -> (&[u8], &[u8]) {
+    let (length, rest) = bytes.split_first_chunk().expect("the encoder has written a length");
     rest.split_at(u16::from_le_bytes(*length).into())
+}
+
+/// The set of an encoded state; `None` if the key has no set.
+fn set_of(bytes: &[u8]) -> Option<&[u8]> {
+    let (zeros, padded) = split_key(bytes).1.split_last().expect("the encoder has written the number of zeros");
+    Some(&padded[..padded.len() - usize::from(*zeros)]).filter(|set| !set.is_empty())
 }
 
 impl fmt::Debug for KeyState {
@@ -144,6 +188,23 @@ mod tests {
     fn a_key_without_a_set_has_none_in_memory_and_in_the_tree() {
         let both = KeyState::new(key("a"), None);
         assert_eq!((both.name(), both.set(), both.encoded_set(&mut Vec::new())), (&b"a"[..], None, None));
+    }
+
+    #[test]
+    fn the_memory_of_a_replaced_state_is_used_again_unless_somebody_holds_it() {
+        let (mut encoder, mut shard) = (Encoder::default(), Shard::new());
+        let sets = ["1", "22", "3"].map(|value| state(&shard.put("a", value.as_bytes(), &VersionSet::default())));
+        let first = encoder.encode(&key("a"), Some(&sets[0]));
+        let place = first.name().as_ptr();
+        encoder.recycle(first);
+        let second = encoder.encode(&key("b"), Some(&sets[1]));
+        assert_eq!((second.name().as_ptr(), second.key()), (place, key("b")));
+
+        let held = second.clone();
+        encoder.recycle(second);
+        let third = encoder.encode(&key("c"), Some(&sets[2]));
+        assert_eq!((held.key(), held.set().as_ref()), (key("b"), Some(&sets[1])));
+        assert_eq!((third.key(), third.set().as_ref()), (key("c"), Some(&sets[2])));
     }
 
     /// mimalloc has blocks of 160 bytes, and none between 160 and 192.

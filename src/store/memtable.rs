@@ -20,17 +20,19 @@
 
 use std::hint::black_box;
 use std::num::NonZeroU32;
+use std::sync::Arc;
 
 use hashbrown::HashTable;
-use smallvec::SmallVec;
 
 use self::pages::Pages;
 use super::KeyState;
-use super::flush::{Flush, Set};
+use super::flush::Flush;
+use super::key_state::Encoder;
 use super::keyspace::Place;
-use crate::protocol::causality::{OperationHash, Replacement};
+use crate::protocol::causality::{OperationHash, Replacement, VersionSet};
 use crate::protocol::io::Hint;
 use crate::protocol::ring::{Partition, Ring};
+use crate::protocol::table::Hashes;
 use crate::protocol::types::{AppendId, Key, LogId, NodeId};
 
 mod pages;
@@ -70,7 +72,8 @@ pub struct Share {
 /// The memtable and the cache of one core.
 pub struct Memtable {
     ring: Ring,
-    seeds: [u64; 4],
+    hashes: Hashes,
+    encoder: Encoder,
     bytes_max: u64,
     pages: Pages<Entry>,
     /// Numbers of entries, by hash. Bits of the hash also choose the table.
@@ -125,7 +128,8 @@ impl Memtable {
         let tables = (entries / TABLE_ENTRIES).clamp(1, TABLES_MAX).next_power_of_two();
         Memtable {
             ring,
-            seeds: [1, 2, 3, 4].map(|n: u8| seahash::hash_seeded(&[n], seed, !seed, seed.swap_bytes(), u64::MAX)),
+            hashes: Hashes::new(seed),
+            encoder: Encoder::default(),
             bytes_max,
             pages: Pages::default(),
             index: (0..tables).map(|_| HashTable::new()).collect(),
@@ -140,18 +144,27 @@ impl Memtable {
         }
     }
 
-    /// Loads what look-ups of these keys will read into the CPU caches. A single look-up waits for three cache lines in
-    /// turn, each of which leads to the next. Those of different keys load at the same time.
+    /// Loads what look-ups of the first [`PREFETCH_MAX`] keys will read into the CPU caches. A single look-up waits for
+    /// three cache lines in turn, each of which leads to the next. Those of different keys load at the same time.
     pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
-        let hashes: SmallVec<[u64; PREFETCH_MAX]> = keys.map(|key| self.hash(key.as_bytes())).collect();
-        if hashes.len() < 2 {
+        let (mut hashes, mut count) = ([0; PREFETCH_MAX], 0);
+        for (hash, key) in hashes.iter_mut().zip(keys) {
+            *hash = self.hash(key.as_bytes());
+            count += 1;
+        }
+        if count < 2 {
             return;
         }
-        let number = |hash: &u64| self.index[self.table(*hash)].iter_hash(*hash).next().copied();
-        let numbers: SmallVec<[u32; PREFETCH_MAX]> = hashes.iter().filter_map(number).collect();
-        let states: SmallVec<[&KeyState; PREFETCH_MAX]> =
-            numbers.iter().map(|number| &self.pages.get(*number).state).collect();
-        black_box(states.iter().fold(0, |sum, state| sum ^ state.touch()));
+        let (mut numbers, mut states) = ([None; PREFETCH_MAX], [None; PREFETCH_MAX]);
+        for (number, hash) in numbers.iter_mut().zip(&hashes[..count]) {
+            *number = self.index[self.table(*hash)].iter_hash(*hash).next().copied();
+        }
+        for (state, number) in states.iter_mut().zip(&numbers[..count]) {
+            *state = number.and_then(|number| self.pages.get(number).state.encoded());
+        }
+        // A state of the usual size lies in three cache lines.
+        let touch = |bytes: &[u8]| bytes[0] ^ bytes[bytes.len() / 2] ^ bytes[bytes.len() - 1];
+        black_box(states[..count].iter().flatten().fold(0, |sum, bytes| sum ^ touch(bytes)));
     }
 
     /// Returns what the table has of a key; `None` if it has nothing.
@@ -164,10 +177,10 @@ impl Memtable {
 
     /// Stores the newest durable state of a key, which the LSM tree does not have yet. `None` deletes the key from the
     /// LSM tree.
-    pub fn put(&mut self, key: Key, set: Set) {
+    pub fn put(&mut self, key: &Key, set: Option<&Arc<VersionSet>>) {
         let hash = self.hash(key.as_bytes());
-        let (found, partition) = (self.find(hash, &key), self.ring.partition(&key));
-        let state = KeyState::new(key, set);
+        let (found, partition) = (self.find(hash, key), self.ring.partition(key));
+        let state = self.encoder.encode(key, set);
         let bytes = state.bytes() as u64;
         match found {
             Some(number) => self.rewrite(number, partition, state),
@@ -180,9 +193,9 @@ impl Memtable {
     }
 
     /// Caches what the LSM tree has of a key. The key must not be in the table.
-    pub fn keep(&mut self, key: Key, set: Set) {
+    pub fn keep(&mut self, key: &Key, set: Option<&Arc<VersionSet>>) {
         let hash = self.hash(key.as_bytes());
-        let state = KeyState::new(key, set);
+        let state = self.encoder.encode(key, set);
         let bytes = state.bytes() as u64;
         self.enter(hash, Entry { state, at: 0, age: Age::new(0, false) });
         self.make_room(bytes);
@@ -316,8 +329,8 @@ impl Memtable {
         let bytes = entry.bytes();
         self.share(entry.age.generation()).add(bytes);
         let number = self.pages.insert(entry);
-        let (table, pages, seeds) = (self.table(hash), &self.pages, self.seeds);
-        self.index[table].insert_unique(hash, number, |&other| hash_of(seeds, pages.get(other).state.name()));
+        let (table, pages, hashes) = (self.table(hash), &self.pages, &self.hashes);
+        self.index[table].insert_unique(hash, number, |&other| hashes.of(pages.get(other).state.name()));
     }
 
     /// Stores a newer state of a key that has an entry, and makes the entry dirty.
@@ -330,7 +343,7 @@ impl Memtable {
         } else {
             entry.at = self.unflushed.add_set(partition, state.clone());
         }
-        entry.state = state;
+        self.encoder.recycle(std::mem::replace(&mut entry.state, state));
         entry.age = Age::new(generation, true);
         let after = entry.bytes();
         self.share(since).take(before);
@@ -359,7 +372,7 @@ impl Memtable {
     }
 
     fn hash(&self, name: &[u8]) -> u64 {
-        hash_of(self.seeds, name)
+        self.hashes.of(name)
     }
 }
 
@@ -381,10 +394,6 @@ impl Entry {
     fn bytes(&self) -> u64 {
         (ENTRY_BYTES + self.state.bytes()) as u64
     }
-}
-
-fn hash_of([a, b, c, d]: [u64; 4], name: &[u8]) -> u64 {
-    seahash::hash_seeded(name, a, b, c, d)
 }
 
 #[cfg(test)]

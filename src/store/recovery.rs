@@ -101,11 +101,11 @@ where
                     false => self.joined(log, &key, &came, shift)?,
                 };
                 replaced.into_iter().for_each(|replaced| self.sets.remember(&key, replaced));
-                self.sets.put(key, Some(Arc::new(set)));
+                self.sets.put(&key, Some(&Arc::new(set)));
             }
             Record::Drop { key, shift } => {
                 self.grow(&key, shift)?;
-                self.sets.put(key, None);
+                self.sets.put(&key, None);
             }
             Record::Replaced { key, replaced } => {
                 replaced.into_iter().for_each(|replaced| self.sets.remember(&key, replaced));

@@ -245,12 +245,12 @@ impl Shared {
     /// Checks requests that wait for slow peers, and has a heartbeat if it is time. Sets the timer that ends the next
     /// wait.
     fn look_at_time(&self, core: &mut Core, connections: &mut Connections, beats: &mut Beats) {
-        if core.has_late_requests() {
+        if core.wakes_at().is_some_and(|at| at <= core.instant()) {
             connections.check_timers(core);
             core.flush();
         }
         let Beats { heartbeats, schedule, swept_at, idle_max } = beats;
-        if schedule.is_beat_due(core.instant(), core.activity()) {
+        if schedule.is_beat_due(core.instant(), core.is_busy()) {
             heartbeats.beat(self.id);
             connections.tick(core);
             core.flush();
@@ -261,9 +261,9 @@ impl Shared {
                 *swept_at = core.instant();
                 connections.sweep(core, *swept_at, *idle_max);
             }
-            schedule.on_beat(core.instant(), core.activity());
+            schedule.on_beat(core.instant(), core.is_busy());
         }
-        if let Some(after) = schedule.next_timer(core.instant(), core.activity()) {
+        if let Some(after) = schedule.next_timer(core.instant(), core.wakes_at()) {
             connections.set_timer(after);
         }
     }

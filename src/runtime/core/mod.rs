@@ -19,7 +19,6 @@ use tokio::sync::oneshot;
 
 use self::mail::{ControlRequest, CoreMessage, Mailbox, Notice};
 use self::pending::{Origin, Requests};
-use self::schedule::Activity;
 use crate::protocol::config::SATURATED_AFTER;
 use crate::protocol::io::{Effect, Effects, Input, ServedRequests};
 use crate::protocol::message::{Failure, NodeInfo};
@@ -230,9 +229,9 @@ impl Core {
         self.show();
     }
 
-    /// Whether the shard wants to check a request that has waited long for peers.
-    pub fn has_late_requests(&mut self) -> bool {
-        self.parts.shard.wakes_at().is_some_and(|at| at <= self.now.instant)
+    /// When the shard wants to check a request that waits for peers.
+    pub fn wakes_at(&mut self) -> Option<Instant> {
+        self.parts.shard.wakes_at()
     }
 
     /// Checks requests that have waited long for peers.
@@ -240,23 +239,9 @@ impl Core {
         self.feed(Input::Timers);
     }
 
-    /// Whether requests may need other nodes.
-    fn has_peers(&self) -> bool {
-        1 < self.parts.shard.view().members.len()
-    }
-
     pub fn is_busy(&self) -> bool {
         let has_requests = !self.pending.is_empty() || !self.gathers.is_empty() || !self.tickets.is_empty();
         has_requests || self.parts.engine.is_writing()
-    }
-
-    /// What the core has in flight, which decides how often it looks at its timers.
-    pub fn activity(&self) -> Activity {
-        match (self.is_busy(), self.has_peers()) {
-            (false, _) => Activity::Idle,
-            (true, false) => Activity::Alone,
-            (true, true) => Activity::WithPeers,
-        }
     }
 
     pub fn phase(&self) -> Phase {

@@ -88,7 +88,7 @@ pub struct Connection {
     /// Bytes of memory that are reserved for the incoming request.
     room: Cell<usize>,
     /// Requests that were read, and wait until there is memory for their responses.
-    put_off: RefCell<VecDeque<(CallId, ReceivedRequest)>>,
+    put_off: RefCell<VecDeque<(CallId, Box<ReceivedRequest>)>>,
     in_flight: Cell<usize>,
     in_flight_max: usize,
     answers_bytes_max: usize,
@@ -121,16 +121,18 @@ pub enum ReceivedRequest {
     PeerRequest(Question),
 }
 
-/// A decoded frame, or why it is invalid. Later frames can be read in both cases.
-pub type Decoded = Result<ReceivedRequest, Failure>;
+/// A decoded frame, or why it is invalid. Later frames can be read in both cases. The boxes save copying 200 bytes a
+/// dozen times.
+pub type Decoded = Result<Box<ReceivedRequest>, Box<Failure>>;
 
 impl ReceivedRequest {
-    pub fn keys(&self) -> impl Iterator<Item = &Key> {
-        let (call, request) = match self {
-            ReceivedRequest::Call(call) => (Some(call), None),
-            ReceivedRequest::PeerRequest(question) => (None, question.request.key()),
-        };
-        call.into_iter().flat_map(Call::keys).chain(request)
+    /// The key of a single request.
+    pub fn key(&self) -> Option<&Key> {
+        match self {
+            ReceivedRequest::Call(Call::One(request)) => request.key(),
+            ReceivedRequest::Call(_) => None,
+            ReceivedRequest::PeerRequest(question) => question.request.key(),
+        }
     }
 }
 
@@ -246,7 +248,7 @@ impl Connection {
     }
 
     /// There is no memory for the response now. The request is handled later, before all requests that arrive after it.
-    pub fn put_off(&self, id: CallId, request: ReceivedRequest) {
+    pub fn put_off(&self, id: CallId, request: Box<ReceivedRequest>) {
         self.put_off.borrow_mut().push_back((id, request));
         self.stall();
     }
@@ -256,7 +258,7 @@ impl Connection {
         !self.put_off.borrow().is_empty()
     }
 
-    pub fn take_put_off(&self) -> VecDeque<(CallId, ReceivedRequest)> {
+    pub fn take_put_off(&self) -> VecDeque<(CallId, Box<ReceivedRequest>)> {
         self.put_off.take()
     }
 
@@ -265,14 +267,14 @@ impl Connection {
         if self.finishing.get() {
             return Ok(None);
         }
-        let decoded = match self.caller {
-            Caller::Client(_) => {
-                self.stream.next_frame(|frame| (frame.id, decode_call(frame).map(ReceivedRequest::Call)))
-            }
-            Caller::Peer(_) => {
-                self.stream.next_frame(|frame| (frame.id, decode_peer_request(frame).map(ReceivedRequest::PeerRequest)))
-            }
-        };
+        let decoded = self.stream.next_frame(|frame| {
+            let id = frame.id;
+            let request = match self.caller {
+                Caller::Client(_) => decode_call(frame).map(|call| Box::new(ReceivedRequest::Call(call))),
+                Caller::Peer(_) => decode_peer_request(frame).map(|one| Box::new(ReceivedRequest::PeerRequest(one))),
+            };
+            (id, request.map_err(|error| Box::new(error.into())))
+        });
         let Some((id, request)) = decoded.map_err(|error| End::Refused(error.into()))? else {
             let since = self.stream.has_begun().then(|| self.frame_since.get().unwrap_or(now));
             self.frame_since.set(since);
@@ -283,7 +285,7 @@ impl Connection {
             return Err(End::Refused(Failure::Malformed { reason: "id 0 is not a request".to_owned() }));
         }
         self.in_flight.set(self.in_flight.get() + 1);
-        Ok(Some((id, request.map_err(Failure::from))))
+        Ok(Some((id, request)))
     }
 
     /// How long a request was on its way, if it says when it was sent.

@@ -81,6 +81,7 @@ impl Core {
         if requests.is_empty() {
             self.end_gather(number);
         }
+        self.prefetch(requests.iter().filter_map(Request::key));
         for (at, request) in requests.into_iter().enumerate() {
             match connection.check(&request) {
                 Ok(()) => self.request(Origin::Gather(number, at), request, waited),

@@ -19,12 +19,12 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use slotmap::{DefaultKey, Key, KeyData, SlotMap};
+use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 use tokio::sync::watch;
 
 use super::Core;
 use crate::protocol::message::Failure;
-use crate::protocol::types::Instant;
+use crate::protocol::types::{Instant, Key};
 use crate::runtime::clients::access::Guard;
 use crate::runtime::clients::connection::{Arrival, Caller, Connection, End, ReceivedRequest};
 use crate::runtime::clients::room::Room;
@@ -86,9 +86,9 @@ pub struct Connections {
 
 /// Something that arrived on a connection.
 enum Received {
-    Request(CallId, ReceivedRequest),
-    Malformed(CallId, Failure),
-    End(End),
+    Request(CallId, Box<ReceivedRequest>),
+    Malformed(CallId, Box<Failure>),
+    End(Box<End>),
 }
 
 /// The result of a turn.
@@ -214,7 +214,7 @@ impl Connections {
         let requests = self.received.len();
         while !self.received.is_empty() {
             let group = self.received.len().min(PREFETCH_MAX);
-            core.prefetch(self.received.iter().take(group).filter_map(|(_, received)| received.request()));
+            core.prefetch(self.received.iter().take(group).filter_map(|(_, received)| received.key()));
             for (connection, received) in self.received.drain(..group) {
                 act(core, &connection, received);
             }
@@ -365,7 +365,7 @@ impl Connections {
                 Ok(Turn::More) => connection.want_turn(),
                 Err(end) => {
                     self.give_back_room(connection);
-                    self.received.push_back((Rc::clone(connection), Received::End(end)));
+                    self.received.push_back((Rc::clone(connection), Received::End(Box::new(end))));
                 }
             }
         }
@@ -446,9 +446,9 @@ impl Connections {
 }
 
 impl Received {
-    fn request(&self) -> Option<&ReceivedRequest> {
+    fn key(&self) -> Option<&Key> {
         match self {
-            Received::Request(_, request) => Some(request),
+            Received::Request(_, request) => request.key(),
             Received::Malformed(..) | Received::End(_) => None,
         }
     }
@@ -464,15 +464,21 @@ fn act(core: &mut Core, connection: &Rc<Connection>, received: Received) {
     match received {
         // The responses of this turn may have filled the memory.
         Received::Request(id, request) if is_overloaded(core, connection) => connection.put_off(id, request),
-        Received::Request(id, request) => core.on_received_request(connection, id, request),
+        Received::Request(id, request) => core.on_received_request(connection, id, *request),
         Received::Malformed(id, failure) => core.on_malformed(connection, id, &failure),
-        Received::End(End::Closed) => connection.finish(),
-        Received::End(End::Refused(failure)) => {
+        Received::End(end) => on_end(core, connection, *end),
+    }
+}
+
+fn on_end(core: &mut Core, connection: &Rc<Connection>, end: End) {
+    match end {
+        End::Closed => connection.finish(),
+        End::Refused(failure) => {
             tracing::debug!(peer = %connection.peer(), %failure, "closed a connection: invalid data");
             core.farewell(connection, &failure);
             connection.finish();
         }
-        Received::End(End::Lost(error)) => {
+        End::Lost(error) => {
             tracing::debug!(peer = %connection.peer(), %error, "a connection broke");
             connection.close();
         }

@@ -25,7 +25,7 @@ use crate::protocol::message::{Failure, NodeInfo};
 use crate::protocol::ring::{Cores, LayoutStamp, Ring};
 use crate::protocol::shard::Shard;
 use crate::protocol::types::{AppendId, CoreId, Instant, Key, LoadId, Now};
-use crate::runtime::clients::connection::{Connection, ReceivedRequest};
+use crate::runtime::clients::connection::Connection;
 use crate::runtime::clients::gather::Gather;
 use crate::runtime::clock::Clock;
 use crate::runtime::disk::maintenance::{Order, PartitionFault};
@@ -37,9 +37,9 @@ use crate::runtime::peers::dial::DialRequest;
 use crate::runtime::peers::link::Question;
 use crate::runtime::peers::links::Links;
 use crate::runtime::signal::Signal;
+use crate::store::Engine;
 use crate::store::home::Left;
 use crate::store::scan::newer_than_tree;
-use crate::store::{Engine, PREFETCH_MAX};
 use crate::wire::frame::CallId;
 
 /// A core serves, then finishes the requests in flight, then ends together with all others. Until it ends, it still
@@ -165,9 +165,9 @@ impl Core {
         }
     }
 
-    /// Prefetches the keys of the next requests. Of a large batch, only the first keys: more would displace them.
-    pub fn prefetch<'a>(&self, requests: impl Iterator<Item = &'a ReceivedRequest>) {
-        self.parts.engine.prefetch(requests.flat_map(ReceivedRequest::keys).take(PREFETCH_MAX));
+    /// Loads the keys of the next requests into the CPU caches.
+    pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
+        self.parts.engine.prefetch(keys);
     }
 
     pub fn on_control_request(&mut self, request: ControlRequest) {
@@ -294,17 +294,21 @@ impl Core {
 
     /// Passes inputs to the shard and carries out its effects, until no more follow.
     fn feed(&mut self, input: Input) {
-        self.inputs.push_back(input);
+        self.handle(input);
         while let Some(input) = self.inputs.pop_front() {
-            #[cfg(test)]
-            let Some(input) = self.spied(input) else { continue };
-            let mut effects = std::mem::take(&mut self.effects);
-            self.parts.shard.handle(self.now, input, &mut effects);
-            for effect in effects.drain(..) {
-                self.perform(effect);
-            }
-            self.effects = effects;
+            self.handle(input);
         }
+    }
+
+    fn handle(&mut self, input: Input) {
+        #[cfg(test)]
+        let Some(input) = self.spied(input) else { return };
+        let mut effects = std::mem::take(&mut self.effects);
+        self.parts.shard.handle(self.now, input, &mut effects);
+        for effect in effects.drain(..) {
+            self.perform(effect);
+        }
+        self.effects = effects;
     }
 
     fn perform(&mut self, effect: Effect) {

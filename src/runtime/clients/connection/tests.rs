@@ -41,7 +41,7 @@ fn receive_calls(connection: &Connection, now: Instant) -> (Vec<u64>, Option<End
     let end = loop {
         match connection.next_call(now) {
             Ok(Some((id, call))) => {
-                assert_eq!(call, Ok(ReceivedRequest::Call(Call::Ping)));
+                assert_eq!(call, Ok(Box::new(ReceivedRequest::Call(Call::Ping))));
                 ids.push(id.0);
             }
             Ok(None) => match connection.receive(now, &mut scratch) {
@@ -104,7 +104,7 @@ fn who_sends_nothing_more_is_answered_first_and_calls_that_were_put_off_too() {
     connection.on_readable(true);
     let (ids, _end) = receive_calls(&connection, BEGIN);
 
-    ids[1..].iter().for_each(|&id| connection.put_off(CallId(id), ReceivedRequest::Call(Call::Ping)));
+    ids[1..].iter().for_each(|&id| connection.put_off(CallId(id), Box::new(ReceivedRequest::Call(Call::Ping))));
     connection.finish();
     connection.answer(CallId(1), &Answer::Pong);
     connection.send(BEGIN);
@@ -112,7 +112,7 @@ fn who_sends_nothing_more_is_answered_first_and_calls_that_were_put_off_too() {
     assert_eq!(turns.len(), 1, "it looks for room");
 
     for (id, call) in connection.take_put_off() {
-        assert_eq!(call, ReceivedRequest::Call(Call::Ping));
+        assert_eq!(call, Box::new(ReceivedRequest::Call(Call::Ping)));
         connection.answer(id, &Answer::Pong);
     }
     connection.send(BEGIN);

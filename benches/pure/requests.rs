@@ -52,7 +52,7 @@ impl Node {
         self.responses.clear();
         for id in 0..BATCH as u64 {
             let frame = frame(self.next % KEYS);
-            // A step that has no factor in common with the number of keys: neighbours are far apart in memory.
+            // The step is coprime to `KEYS`, so consecutive keys lie far apart in memory.
             self.next += 7_919;
             let Call::One(request) = decode_call(Frame::owned(&frame)).unwrap() else {
                 unreachable!("a single request")

@@ -1,7 +1,7 @@
-//! The histograms that Prometheus reads. Each counts a sample in its bucket at once.
+//! The histograms that Prometheus reads. Each histogram counts a sample in its bucket at once.
 //!
-//! The exporter's own histograms keep every sample, with its time, until another thread sorts it into a bucket. That
-//! takes several times as long, and the samples take memory (docs/RESULTS.md).
+//! The exporter's own histograms keep every sample until another thread sorts it into a bucket. Keeping samples takes
+//! longer, and costs memory.
 #![expect(clippy::disallowed_types, reason = "the lock is taken to create and to show histograms, never to count")]
 
 use std::collections::BTreeMap;
@@ -15,19 +15,19 @@ use metrics_exporter_prometheus::formatting::{sanitize_description, sanitize_lab
 
 use crate::runtime::metrics::core::{RECORDS_BUCKETS, RECORDS_HISTOGRAMS, SECONDS_BUCKETS};
 
-/// All histograms of a node, by name. They display as Prometheus text.
+/// All histograms of a node, by name. `Display` writes the text for Prometheus.
 #[derive(Debug, Default)]
 pub(super) struct Histograms(Mutex<BTreeMap<String, Family>>);
 
 /// The histograms of one name.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Family {
     help: String,
-    /// By their labels, as Prometheus reads them.
+    /// The histograms, by their labels in the syntax of Prometheus.
     series: BTreeMap<String, Arc<Buckets>>,
 }
 
-/// One histogram.
+/// The counts and the sum of one histogram.
 #[derive(Debug)]
 pub(super) struct Buckets {
     /// The highest value of each bucket but the last one, in ascending order.
@@ -61,7 +61,9 @@ impl Histograms {
 
 impl fmt::Display for Histograms {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (name, Family { help, series }) in self.families().iter() {
+        // A copy: a core that creates a histogram must not wait for the text.
+        let families = self.families().clone();
+        for (name, Family { help, series }) in &families {
             writeln!(out, "# HELP {name} {help}\n# TYPE {name} histogram")?;
             series.iter().try_for_each(|(labels, buckets)| buckets.show(out, name, labels))?;
             writeln!(out)?;

@@ -205,8 +205,8 @@ impl Metrics {
         self.recorder.render()
     }
 
-    /// Measures the data disk until the runtime ends, on a thread of its own. If the disk hangs, `/metrics` still
-    /// works, and shows the last values.
+    /// Measures the data disk until the runtime ends. `statvfs` runs on another thread, so `/metrics` still works if
+    /// the disk hangs.
     #[expect(clippy::cast_precision_loss, reason = "gauges; exact up to 8 PiB")]
     pub(crate) async fn watch_disk(&self, data_dir: PathBuf) {
         let mut period = interval(DISK_PERIOD);

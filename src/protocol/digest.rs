@@ -1,10 +1,9 @@
 //! The seahash of a list of numbers, without a buffer for their bytes.
 
-/// The state with which [`seahash::hash`] begins.
+/// The initial state of [`seahash::hash`].
 const START: [u64; 4] = [0x16f1_1fe8_9b0d_677c, 0xb480_a793_d8e6_c86c, 0x6fe2_e5aa_f078_ebc9, 0x14f9_94a4_c525_9381];
 
-/// Hashes numbers one by one. The result equals [`seahash::hash`] of their little-endian bytes, and takes a third of
-/// the instructions.
+/// Hashes numbers one by one. The result equals [`seahash::hash`] of their little-endian bytes.
 pub(super) struct Digest(seahash::State);
 
 impl Digest {
@@ -14,7 +13,7 @@ impl Digest {
         Digest(seahash::State::new(a, b, c, d))
     }
 
-    /// Adds numbers behind those that the digest has.
+    /// Appends numbers to the hashed input.
     pub(super) fn add<const N: usize>(mut self, numbers: [u64; N]) -> Digest {
         numbers.into_iter().for_each(|number| self.0.push(number));
         self

@@ -75,7 +75,8 @@ pub struct Quorum {
     failed: u8,
 }
 
-/// What a [`Quorum`] means for its request. If a request has several quorums, the highest verdict counts.
+/// What a [`Quorum`] means for its request. The variants ascend from best to worst: with several quorums, the worst
+/// verdict counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     /// Enough nodes have responded: reply now.

@@ -17,7 +17,7 @@ const ENCODED_BYTES_MAX: usize = 1024;
 
 /// Bytes of memory that a decoded state takes in addition to its key and to [`VersionSet::bytes`]: pointers, and
 /// headers of allocations.
-const DECODED_BYTES: usize = 256;
+const DECODED_BYTES: usize = 312;
 
 /// Bytes of the two counters in front of the content of an [`Arc`].
 const ARC_BYTES: usize = 2 * size_of::<usize>();
@@ -38,14 +38,12 @@ enum Form {
 
 const _: () = assert!(size_of::<KeyState>() == 16);
 
-/// Makes states without an allocation, where it can.
-///
-/// A write usually replaces a state of about the same length, whose memory is in the CPU caches. Memory from the
-/// allocator is not. So the encoder uses the memory of the last replaced state for the next one.
+/// Encodes states, and reuses the memory of the last replaced state. That memory is usually in the CPU caches; newly
+/// allocated memory is not.
 #[derive(Debug, Default)]
 pub(super) struct Encoder {
     buffer: Vec<u8>,
-    spare: Option<Arc<[u8]>>,
+    recycled: Option<Arc<[u8]>>,
 }
 
 impl Encoder {
@@ -57,23 +55,24 @@ impl Encoder {
         self.buffer.clear();
         put_bytes16(&mut self.buffer, key.as_bytes());
         set.iter().for_each(|set| sets::put_set(&mut self.buffer, set));
-        let zeros = block_bytes(ARC_BYTES + self.buffer.len() + 1) - (ARC_BYTES + self.buffer.len() + 1);
+        let unpadded = ARC_BYTES + self.buffer.len() + 1;
+        let zeros = block_bytes(unpadded) - unpadded;
         self.buffer.resize(self.buffer.len() + zeros, 0);
-        self.buffer.push(u8::try_from(zeros).expect("a block has less than 256 spare bytes"));
-        // A flush or a reader may still hold the spare memory.
-        if let Some(mut spare) = self.spare.take()
-            && let Some(bytes) = Arc::get_mut(&mut spare).filter(|bytes| bytes.len() == self.buffer.len())
+        self.buffer.push(u8::try_from(zeros).expect("a block has less than 256 bytes of padding"));
+        // A flush or a reader may still hold the recycled memory.
+        if let Some(mut recycled) = self.recycled.take()
+            && let Some(bytes) = Arc::get_mut(&mut recycled).filter(|bytes| bytes.len() == self.buffer.len())
         {
             bytes.copy_from_slice(&self.buffer);
-            return KeyState(Form::Encoded(spare));
+            return KeyState(Form::Encoded(recycled));
         }
         KeyState(Form::Encoded(self.buffer[..].into()))
     }
 
-    /// Takes a state that a newer one has replaced.
+    /// Keeps the memory of a replaced state for the next [`Encoder::encode`].
     pub(super) fn recycle(&mut self, replaced: KeyState) {
         if let Form::Encoded(bytes) = replaced.0 {
-            self.spare = Some(bytes);
+            self.recycled = Some(bytes);
         }
     }
 }
@@ -134,7 +133,7 @@ impl KeyState {
         }
     }
 
-    /// The memory of a small state, which is never empty; `None` for a large one.
+    /// The bytes of an encoded state, which are never empty; `None` for a decoded state.
     pub(super) fn encoded(&self) -> Option<&[u8]> {
         match &self.0 {
             Form::Encoded(bytes) => Some(bytes),
@@ -143,8 +142,8 @@ impl KeyState {
     }
 }
 
-/// The size of the block that mimalloc takes for this many bytes: it has four sizes for each doubling. A state fills
-/// its block, so that states of nearly the same length can take each other's place.
+/// The size of mimalloc's block for this many bytes. mimalloc has four block sizes for each doubling. The encoder pads
+/// each state to its block, so that states of similar length can reuse the memory.
 fn block_bytes(bytes: usize) -> usize {
     bytes.next_multiple_of((bytes.next_power_of_two() / 8).clamp(16, 256))
 }

@@ -144,8 +144,8 @@ impl Memtable {
         }
     }
 
-    /// Loads what look-ups of the first [`PREFETCH_MAX`] keys will read into the CPU caches. A single look-up waits for
-    /// three cache lines in turn, each of which leads to the next. Those of different keys load at the same time.
+    /// Loads the entries of the first [`PREFETCH_MAX`] keys into the CPU caches. One look-up waits for three cache
+    /// misses, one after the other. The misses of different keys overlap.
     pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
         let (mut hashes, mut count) = ([0; PREFETCH_MAX], 0);
         for (hash, key) in hashes.iter_mut().zip(keys) {

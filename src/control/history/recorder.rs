@@ -116,7 +116,7 @@ impl metrics::Recorder for Recorder {
     }
 }
 
-/// What Prometheus reads, and the number that the dashboard reads.
+/// One metric in two forms: for Prometheus, and for the dashboard.
 struct Both<E, S>(E, Arc<S>);
 
 impl CounterFn for Both<Counter, AtomicU64> {

@@ -142,7 +142,7 @@ impl Context {
     }
 }
 
-/// Encodes the parts of a context. A set has them too, and so needs no copy of its history for a token.
+/// Encodes a token from borrowed parts, so that a set need not copy its history.
 pub(super) fn seal(
     cluster: ClusterId,
     key: &Key,

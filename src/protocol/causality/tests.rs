@@ -93,9 +93,9 @@ proptest! {
         prop_assert_eq!(a.join(b).join(b), a.join(b), "what was joined once adds nothing");
     }
 
-    /// Compares each set with all that the replicas held before.
+    /// Compares each set with every earlier set of any replica.
     #[test]
-    fn the_shortcuts_say_what_joins_and_digests_say(operations in any::<bool>(), steps in steps(30)) {
+    fn supersedes_and_is_in_sync_match_join_and_digest(operations in any::<bool>(), steps in steps(30)) {
         let (mut world, mut earlier) = (World::new(3, 4, operations), vec![]);
         for step in steps {
             world.step(step);

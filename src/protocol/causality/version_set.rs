@@ -161,8 +161,8 @@ impl VersionSet {
             && self.versions.iter().zip(&other.versions).all(|(ours, theirs)| ours.dot == theirs.dot)
     }
 
-    /// Whether this set replaces all of `older`, as most writes do. If so, their join is this set. The reverse does not
-    /// hold.
+    /// Whether this set replaces every version of `older`, as most writes do. If true, the join equals this set. If
+    /// false, the join may still equal this set.
     pub fn supersedes(&self, older: &VersionSet) -> bool {
         self.history.has_seen(&older.history)
             && older.history.replaced().is_empty()

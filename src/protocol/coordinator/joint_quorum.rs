@@ -86,7 +86,7 @@ impl JointQuorum {
         }
     }
 
-    /// Forgets the copies for nodes that are no owners any more, unless they are stored or in flight.
+    /// Forgets the copy for a former owner, unless that copy is stored or in flight.
     fn drop_needless_copies(&mut self) {
         let counts = &self.counts;
         self.copies

@@ -269,7 +269,7 @@ fn merge(
 fn has_value(of_key: &[(Key, Arc<VersionSet>)], now: WallTime) -> bool {
     let mut joined = Arc::clone(&of_key[0].1);
     for (_, set) in &of_key[1..] {
-        if !joined.is_in_sync(&set) {
+        if !joined.is_in_sync(set) {
             joined = Arc::new(joined.join(set));
         }
     }

@@ -26,7 +26,7 @@ pub(crate) const FORGOTTEN_AT_ONCE: usize = 4_096;
 /// The state of a key; `None` if this core holds no set of the key.
 pub(crate) type State = Option<Arc<VersionSet>>;
 
-/// Whether two replicas hold the same of a key.
+/// Whether two states of a key are in sync. Two absent states are in sync.
 pub(crate) fn are_in_sync(one: &State, other: &State) -> bool {
     match (one, other) {
         (Some(one), Some(other)) => one.is_in_sync(other),
@@ -226,6 +226,7 @@ impl Core {
         let log_has_all = merged.is_in_sync(&came)
             && merged.live().count() == came.live().count()
             && replaced.iter().all(|one| came.versions().iter().any(|by| by.replaced().contains(&one.operation)));
+        // `Append::is_joined` compares the pointers, so any other state needs an `Arc` of its own.
         let merged = if log_has_all { Arc::clone(&came) } else { Arc::new(Arc::unwrap_or_clone(merged)) };
         let change = Change::Set { state: Arc::clone(&merged), came, replaced, shift };
         let append = self.append_state(key.clone(), Some(Arc::clone(&merged)), change);

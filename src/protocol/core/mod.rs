@@ -217,7 +217,7 @@ impl Core {
 
     /// Whether this node is an owner that has lost its data.
     pub(crate) fn has_lost_data(&self) -> bool {
-        self.view.layout.row(self.view.me).is_some() && !self.has_its_data
+        self.view.layout.has(self.view.me) && !self.has_its_data
     }
 
     /// Whether the node is up and connected, as far as this core knows.

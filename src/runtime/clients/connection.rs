@@ -121,8 +121,8 @@ pub enum ReceivedRequest {
     PeerRequest(Question),
 }
 
-/// A decoded frame, or why it is invalid. Later frames can be read in both cases. The boxes save copying 200 bytes a
-/// dozen times.
+/// A decoded frame, or why it is invalid. Later frames can be read in both cases. Both variants are boxed, because a
+/// request has 200 bytes and is moved often.
 pub type Decoded = Result<Box<ReceivedRequest>, Box<Failure>>;
 
 impl ReceivedRequest {

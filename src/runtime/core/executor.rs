@@ -203,7 +203,7 @@ impl Shared {
                 }
             }
         }
-        watch.pause();
+        watch.mute();
         self.connections.borrow_mut().wait();
     }
 

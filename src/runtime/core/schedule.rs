@@ -8,7 +8,7 @@ use crate::protocol::types::Instant;
 pub const BEAT_BUSY: Duration = Duration::from_millis(10);
 const BEAT_IDLE: Duration = Duration::from_millis(100);
 
-/// The shortest time between two checks of requests that wait for slow peers.
+/// The shortest sleep before the core checks a late request.
 const TIMER_STEP: Duration = Duration::from_millis(2);
 
 /// The next heartbeat, and the next time at which the core has to be awake.
@@ -34,8 +34,8 @@ impl Schedule {
         self.beat = now + if is_busy { BEAT_BUSY } else { BEAT_IDLE };
     }
 
-    /// The time after which a sleeping core must wake up. `None` if its timer is set already. At `wakes_at`, the shard
-    /// wants to check a request that waits for peers.
+    /// The time after which a sleeping core must wake up. `None` if its timer is set already. `wakes_at` is the time at
+    /// which the shard wants to check a request.
     pub fn next_timer(&mut self, now: Instant, wakes_at: Option<Instant>) -> Option<Duration> {
         let next = wakes_at.map_or(self.beat, |at| self.beat.min(at.max(now + TIMER_STEP)));
         if now < self.timer && self.timer <= next {

@@ -74,9 +74,9 @@ impl Poller {
     /// # Errors
     /// The error of the operating system, usually the limit of open files.
     pub fn watch(&self) -> io::Result<Watch> {
-        let (set, gate) = (self.set.try_clone()?, epoll::create(CreateFlags::CLOEXEC)?);
-        epoll::add(&gate, &set, EventData::new_u64(NO_SOCKET), EventFlags::empty())?;
-        Ok(Watch { set, gate, is_open: false, armed: None })
+        let (set, outer) = (self.set.try_clone()?, epoll::create(CreateFlags::CLOEXEC)?);
+        epoll::add(&outer, &set, EventData::new_u64(NO_SOCKET), EventFlags::empty())?;
+        Ok(Watch { set, outer, is_muted: true, armed: None })
     }
 
     /// Ends a wait after this time. Replaces the time of the last call.
@@ -132,13 +132,13 @@ impl Poller {
 
 /// Waits for a [`Poller`] on the ring of its executor.
 ///
-/// The executor does not poll the set itself, but a second set that contains it, the *gate*. While the core waits by
-/// itself, it closes the gate, and the poll stays in the ring. Cancelling the poll would take three more system calls.
+/// The executor polls an outer epoll set, which contains the poller's set. Before the core blocks in `epoll_wait`, the
+/// core mutes the inner set, and the poll stays in the ring. Cancelling the poll would take three more system calls.
 #[derive(Debug)]
 pub struct Watch {
     set: OwnedFd,
-    gate: OwnedFd,
-    is_open: bool,
+    outer: OwnedFd,
+    is_muted: bool,
     armed: Option<TcpStream>,
 }
 
@@ -148,7 +148,7 @@ impl Watch {
     /// # Errors
     /// The error of the operating system, usually the limit of open files.
     pub async fn ready(&mut self, nudge: &Signal) -> io::Result<bool> {
-        self.set_gate(true);
+        self.set_muted(false);
         // A kept poll that is over would return at once, and no other task would run.
         poll_fn(|context| {
             self.armed.take_if(|armed| is_over(armed, context));
@@ -157,7 +157,7 @@ impl Watch {
         .await;
         let mut armed = match self.armed.take() {
             Some(armed) => armed,
-            None => poll_of(&self.gate)?,
+            None => poll_of(&self.outer)?,
         };
         let has_events = poll_fn(|context| match nudge.poll_raised(context) {
             true => Poll::Ready(false),
@@ -171,16 +171,16 @@ impl Watch {
         Ok(has_events)
     }
 
-    /// Keeps events from the poll that [`Watch::ready`] has left in the ring. They would wake the executor for nothing.
-    pub fn pause(&mut self) {
-        self.set_gate(false);
+    /// Mutes the set, so that its events do not wake the executor while the core blocks in `epoll_wait`.
+    pub fn mute(&mut self) {
+        self.set_muted(true);
     }
 
-    fn set_gate(&mut self, is_open: bool) {
-        if std::mem::replace(&mut self.is_open, is_open) != is_open {
-            let events = if is_open { EventFlags::IN } else { EventFlags::empty() };
-            let changed = epoll::modify(&self.gate, &self.set, EventData::new_u64(NO_SOCKET), events);
-            changed.expect("the gate contains the set");
+    fn set_muted(&mut self, is_muted: bool) {
+        if std::mem::replace(&mut self.is_muted, is_muted) != is_muted {
+            let events = if is_muted { EventFlags::empty() } else { EventFlags::IN };
+            let changed = epoll::modify(&self.outer, &self.set, EventData::new_u64(NO_SOCKET), events);
+            changed.expect("the outer set contains the inner one");
         }
     }
 }

@@ -355,7 +355,7 @@ impl Log {
 /// Bytes of memory that a record takes while it waits. Its values count once, because the delta and the new state share
 /// them.
 fn memory(append: &Append) -> u64 {
-    const FIXED: usize = 256;
+    const FIXED: usize = 312;
     const VERSION: usize = 80;
     const RANGE: usize = 24;
     const REPLACED: usize = size_of::<Replacement>();

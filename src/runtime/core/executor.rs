@@ -233,7 +233,7 @@ impl Shared {
                 }
             }
         }
-        inbox.messages.try_iter().take(TAKEN_A_TURN).for_each(|message| core.on_core_message(message));
+        core.on_core_messages(inbox.messages.try_iter().take(TAKEN_A_TURN).collect());
         if !inbox.mail.is_empty() || !inbox.messages.is_empty() {
             inbox.notifier.notify();
         }

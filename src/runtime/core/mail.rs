@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use crate::protocol::message::{Failure, Outcome, Request};
 use crate::protocol::repair::OutOfSync;
 use crate::protocol::ring::{LayoutStamp, Partition, Step, View};
-use crate::protocol::types::{CoreId, Instant, NodeId, RequestId};
+use crate::protocol::types::{CoreId, Instant, Key, NodeId, RequestId};
 use crate::runtime::clients::connection::Arrival;
 use crate::runtime::disk::maintenance::PartitionFault;
 use crate::runtime::disk::storekeeper::Finished;
@@ -110,4 +110,14 @@ pub enum CoreMessage {
     Stop,
     /// All cores have finished: end.
     End,
+}
+
+impl CoreMessage {
+    /// The key of a forwarded request.
+    pub(super) fn key(&self) -> Option<&Key> {
+        match self {
+            CoreMessage::Forward { request, .. } => request.key(),
+            _ => None,
+        }
+    }
 }

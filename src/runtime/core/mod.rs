@@ -37,9 +37,9 @@ use crate::runtime::peers::dial::DialRequest;
 use crate::runtime::peers::link::Question;
 use crate::runtime::peers::links::Links;
 use crate::runtime::signal::Signal;
-use crate::store::Engine;
 use crate::store::home::Left;
 use crate::store::scan::newer_than_tree;
+use crate::store::{Engine, PREFETCH_MAX};
 use crate::wire::frame::CallId;
 
 /// A core serves, then finishes the requests in flight, then ends together with all others. Until it ends, it still
@@ -183,6 +183,15 @@ impl Core {
                 let _ = answer.send(self.parts.shard.out_of_sync());
             }
             ControlRequest::View(view) => self.on_view(view),
+        }
+    }
+
+    /// Handles messages in their order. The keys of forwarded requests are prefetched in groups.
+    pub fn on_core_messages(&mut self, messages: Vec<CoreMessage>) {
+        let mut messages = messages.into_iter();
+        while messages.len() != 0 {
+            self.prefetch(messages.as_slice().iter().take(PREFETCH_MAX).filter_map(CoreMessage::key));
+            messages.by_ref().take(PREFETCH_MAX).for_each(|message| self.on_core_message(message));
         }
     }
 

@@ -71,7 +71,7 @@ fn check_length(what: &'static str, bytes: usize, min: usize, max: usize) -> Res
 }
 
 /// Keys up to this length are stored inside [`Key`] itself: a copy needs no allocation and no atomic operation. With
-/// its length and the variant's tag these bytes take 32, as many as a shared buffer and its tag.
+/// its length and the variant's tag they take 32 bytes, as many as a shared buffer and its tag.
 const KEY_BYTES_INLINE: usize = 30;
 
 const _: () = assert!(size_of::<Key>() == 40);

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 /// What a flush frees on the store thread was allocated on a core, entry by entry: glibc's arenas pay for that with
-/// locks and scattered memory (docs/RESULTS.md, the profile).
+/// locks and scattered memory (docs/RESULTS.md, changes that paid).
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -98,7 +98,7 @@ impl Peer for SloopPeer {
         command.args(["serve", "--name", &node_name(at), "--log-level", "warn", "--cores", &self.cores.to_string()]);
         command.args(["--listen", &address.to_string(), "--http", &other_address.to_string()]);
         command.arg("--data-dir").arg(home.join("data"));
-        // Only the first node of a machine would pin its cores, and so would run under other conditions.
+        // Otherwise only the first node of the machine pins its cores, and the comparison is unfair.
         command.arg("--no-pin");
         if at > 0 {
             command.args(["--join", &places[0].address.to_string()]);

@@ -1,7 +1,7 @@
 //! Tells which sockets of a core are ready.
 //!
 //! glommio polls a socket for every read, which costs a ring entry, a completion and a wake-up for each request. With
-//! many connections that costs more than the requests (docs/RESULTS.md, the profile). So each core has one
+//! many connections that costs more than the requests (docs/RESULTS.md). So each core has one
 //! edge-triggered epoll set, with each socket registered once. One call in a turn reports everything that has arrived.
 //!
 //! A timer and the [`Notifier`] of the core are in the set too. If the executor has nothing else to do, the core waits

@@ -61,6 +61,10 @@ fn missed(
 /// Checks the own copy of a core for each of its keys, as if a client read it.
 fn check_copies(model: &Model, now: Instant, (node, core): (NodeIndex, CoreId), shard: &Shard) -> Checked {
     let (of_node, stamp) = (&model.nodes[node], shard.view().stamp());
+    // A removed node that was only paused may not know of newer writes (docs/PROMISES.md).
+    if of_node.is_removed {
+        return Ok(());
+    }
     let mut views = model.nodes.iter().filter(|other| other.is_alive).filter_map(|other| other.view.as_deref());
     let is_settled = |view: &View| view.stamp() == stamp && view.change.is_none();
     // No client asks a node that has not joined yet. While the layout changes, only real reads are checked.

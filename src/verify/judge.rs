@@ -146,8 +146,10 @@ impl<'a> Case<'a> {
         }
     }
 
-    /// Finds the write behind every version that a read shows.
+    /// Finds the write behind every version that a read shows. Reads go in the order of their ends, so that no read
+    /// counts the tombstones of deletes that began after its end.
     fn name_shown(&mut self) {
+        self.reads.sort_by_key(|read| read.operation.ended);
         for read in 0..self.reads.len() {
             let Read { operation, versions, .. } = self.reads[read];
             for shown in versions {

@@ -425,6 +425,15 @@ proptest! {
     }
 }
 
+#[test]
+fn a_read_is_not_blamed_for_a_tombstone_that_a_longer_read_shows_later() {
+    let (step, kill) = (|client| [client, 0, 0], [250, 0, 0]);
+    let delete = [[0, 1, 2], step(0)];
+    // The second read of a client shows tombstones. Client 1 begins that read before client 2, and ends it afterwards.
+    let steps = [&delete[..], &[kill], &[step(1); 4], &[step(2); 6], &delete, &[step(1); 2], &[kill]].concat();
+    assert_eq!(live(Fault::None, &steps), vec![]);
+}
+
 /// The checker must detect many of the faulty nodes. Not every history shows its fault.
 #[test]
 fn a_faulty_node_is_detected() {

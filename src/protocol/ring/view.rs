@@ -91,6 +91,7 @@ impl View {
     /// The layouts in which a write needs W owners: the layout of the reads first, and the other one during a layout
     /// change.
     pub fn written(&self) -> impl Iterator<Item = &Arc<Layout>> {
+        // Every write calls this several times, and a chain of iterators takes many more instructions.
         let (mut layouts, mut count) = ([&self.layout; 3], 1);
         if let Some(change) = &self.change {
             for layout in [&change.stored, &change.pending] {

@@ -239,7 +239,7 @@ impl World {
         let write = Write { value, supersedes, operation, is_retry: true, written_at: WallTime(0), expires_at: None };
         let created = at.set.create(dot, write).expect("a simulation stays below every limit");
         assert_eq!(created.superseded[..], replaced[..], "the reply names what the write replaced");
-        client.context = created.context();
+        client.context = created.delta().context();
         self.created.insert(dot);
         for dot in &self.created {
             let covers = client.context.history().covers(*dot);

@@ -175,7 +175,7 @@ fn of_100_writers_only_the_concurrent_ones_are_siblings() {
         let writer = n % 10;
         let created =
             set.create(dot(1, n as u64 + 1), put(&n.to_string(), Supersedes::Seen(contexts[writer].clone()))).unwrap();
-        contexts[writer] = created.context();
+        contexts[writer] = created.delta().context();
         set = created.set;
     }
 
@@ -227,9 +227,9 @@ fn writes_that_arrive_in_any_order_lead_to_the_same_set() {
 fn a_writer_replaces_its_own_last_write_through_any_coordinator() {
     let other = VersionSet::default().create(dot(1, 1), put("other", Supersedes::Nothing)).unwrap();
     let mine = other.set.create(dot(1, 2), put("mine", Supersedes::Nothing)).unwrap();
-    assert!(mine.context().history().covers(dot(1, 2)) && !mine.context().history().covers(dot(1, 1)));
+    assert!(mine.delta().context().history().covers(dot(1, 2)) && !mine.delta().context().history().covers(dot(1, 1)));
 
-    let elsewhere = VersionSet::default().create(dot(2, 1), delete(Supersedes::Seen(mine.context()))).unwrap();
+    let elsewhere = VersionSet::default().create(dot(2, 1), delete(Supersedes::Seen(mine.delta().context()))).unwrap();
 
     for met in [mine.set.join(elsewhere.delta()), elsewhere.set.join(&mine.set)] {
         assert_eq!(values(&met), [b"other"]);

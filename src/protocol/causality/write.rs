@@ -166,14 +166,9 @@ impl VersionSet {
 }
 
 impl Created {
-    /// The write as a set of its own, which other replicas merge.
+    /// The write as a set of its own, which other replicas merge. Its context is what the writer has seen after the
+    /// write.
     pub fn delta(&self) -> &VersionSet {
         self.delta.as_ref().unwrap_or(&self.set)
-    }
-
-    /// What the writer has seen after the write. If the coordinator has no other version, this is all that the
-    /// coordinator has seen.
-    pub fn context(&self) -> Context {
-        self.delta().context()
     }
 }

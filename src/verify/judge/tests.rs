@@ -379,7 +379,7 @@ impl Node {
             expires_at: None,
         };
         let created = self.set.create(dot(self.counter), write).unwrap();
-        let context = created.context();
+        let context = created.delta().context();
         self.before = std::mem::replace(&mut self.set, created.set);
         (written(self.counter, created.superseded.to_vec()), context)
     }

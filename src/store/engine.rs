@@ -17,8 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::KeyState;
-use super::flush::{Flush, Set};
+use super::flush::{Flush, KeyState, Set};
 use super::memtable::{Memtable, PREFETCH_MAX};
 use super::wal::log::LogConfig;
 use super::wal::{Life, Log, LogWrite, SegmentRequest, SpareSegment};
@@ -190,13 +189,9 @@ impl Engine {
 
     /// Returns what memory holds of a key, and begins no fetch.
     pub fn held(&mut self, key: &Key) -> Held {
-        match self.memtable.get(key) {
-            Some(state) => {
-                self.hits += 1;
-                Held::Known(state.set())
-            }
-            None => Held::Unknown,
-        }
+        let held = self.memtable.get(key);
+        self.hits += u64::from(matches!(held, Held::Known(_)));
+        held
     }
 
     /// Returns where the newest durable state of a key is.
@@ -344,8 +339,7 @@ impl Engine {
         self.position
     }
 
-    /// Ends a flush: the LSM tree has it durably. The store thread frees the flush afterwards, because that would delay
-    /// requests on the core.
+    /// Ends a flush: the LSM tree has it durably. Nobody may read the sets of the flush from now on.
     ///
     /// # Panics
     /// If no flush is in flight.
@@ -373,7 +367,7 @@ impl Engine {
     ///
     /// Call this *before* reading the LSM tree. Then a key that is flushed in between appears in both, and never in
     /// neither.
-    pub fn newer_than_tree(&self, partition: Partition, wanted: impl Fn(&Key) -> bool) -> Vec<&KeyState> {
+    pub fn newer_than_tree(&self, partition: Partition, wanted: impl Fn(&Key) -> bool) -> Vec<KeyState> {
         let frozen = self.frozen.as_ref().map(|frozen| &*frozen.flush);
         self.memtable.dirty_of(partition, frozen, wanted)
     }

@@ -3,23 +3,24 @@
 //! The memtable adds durable data to the next flush, and replaces older states of a key. Then it freezes the flush, and
 //! the store thread writes it to the LSM tree.
 //!
-//! Sets are listed by partition, in the order in which they arrived. The store thread sorts and encodes them, so that
-//! freezing costs the core nothing.
+//! A flush lists the memtable's slots by partition, in the order in which the keys arrived. The store thread sorts and
+//! reads them, so that freezing costs the core next to nothing.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
-use super::KeyState;
 use super::keyspace::{self, Place};
+use super::slab::{Pages, Slot};
 use crate::protocol::causality::{OperationHash, Replacement, VersionSet};
 use crate::protocol::io::Hint;
 use crate::protocol::merkle::MerkleTree;
 use crate::protocol::ring::Partition;
-use crate::protocol::types::{AppendId, LogId, NodeId};
+use crate::protocol::types::{AppendId, Key, LogId, NodeId};
 
-/// Bytes of memory that a set takes in addition to its [`KeyState`]: its place in a list that doubles when it grows,
-/// and its part of the memtable.
-const SET_BYTES: usize = 96;
+/// Bytes of memory that a set takes in addition to its slot: its place in a list that doubles when it grows, its part
+/// of the memtable's index, and its part of fjall's buffers while the flush is written.
+const SET_BYTES: u64 = 48;
 
 /// Bytes of memory that a hint or a replaced operation takes in addition to its key.
 const ENTRY_BYTES: usize = 192;
@@ -27,11 +28,22 @@ const ENTRY_BYTES: usize = 192;
 /// The state of a key; `None` if the key has no set.
 pub type Set = Option<Arc<VersionSet>>;
 
+/// A key and its durable state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyState {
+    /// The key.
+    pub key: Key,
+    /// The set; `None` if the key has no set.
+    pub set: Set,
+}
+
 /// Entries for the LSM tree.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub struct Flush {
-    /// Sets by partition, each key once. A key without a set is deleted.
-    sets: Vec<Vec<KeyState>>,
+    /// Slots by partition, one for each key. A key without a set is deleted.
+    sets: Vec<Vec<Slot>>,
+    /// The pages of these slots, once the flush is frozen.
+    pages: Pages,
     keys: usize,
     /// Merkle trees of the partitions whose sets this flush changes, as they are after the flush.
     trees: BTreeMap<Partition, Box<MerkleTree>>,
@@ -45,24 +57,29 @@ pub struct Flush {
 }
 
 impl Flush {
-    /// Adds a key that the flush does not have. Returns its position among the keys of its partition.
-    pub fn add_set(&mut self, partition: Partition, state: KeyState) -> u32 {
+    /// Adds a key that the flush does not have, with an entry of this many bytes. Returns its position among the keys
+    /// of its partition.
+    pub(super) fn add_set(&mut self, partition: Partition, slot: Slot, bytes: u64) -> u32 {
         let partition = usize::from(partition.0);
         if self.sets.len() <= partition {
             self.sets.resize_with(partition + 1, Vec::new);
         }
-        self.bytes += (SET_BYTES + state.bytes()) as u64;
+        self.bytes += SET_BYTES + bytes;
         self.keys += 1;
         let sets = &mut self.sets[partition];
-        sets.push(state);
+        sets.push(slot);
         u32::try_from(sets.len() - 1).expect("a flush has fewer keys than that")
     }
 
-    /// Replaces the state of the key at this position of a partition.
-    pub fn replace_set(&mut self, partition: Partition, at: u32, state: KeyState) {
-        let held = &mut self.sets[usize::from(partition.0)][at as usize];
-        self.bytes = self.bytes + state.bytes() as u64 - held.bytes() as u64;
-        *held = state;
+    /// The key at this position of a partition has a newer entry. Its size changes from `old_bytes` to `bytes`.
+    pub(super) fn replace_set(&mut self, partition: Partition, position: u32, slot: Slot, old_bytes: u64, bytes: u64) {
+        self.sets[usize::from(partition.0)][position as usize] = slot;
+        self.bytes = self.bytes + bytes - old_bytes;
+    }
+
+    /// Adds the pages that hold the slots. The sets can be read from then on.
+    pub(super) fn set_pages(&mut self, pages: Pages) {
+        self.pages = pages;
     }
 
     /// Adds the Merkle tree of a partition, as it is after this flush.
@@ -105,9 +122,16 @@ impl Flush {
         self.closed_below = Some(start);
     }
 
-    /// The sets of a partition, not sorted.
-    pub fn sets_of(&self, partition: Partition) -> &[KeyState] {
+    /// The slots of a partition's keys, not sorted.
+    pub(super) fn slots_of(&self, partition: Partition) -> &[Slot] {
         self.sets.get(usize::from(partition.0)).map_or(&[], Vec::as_slice)
+    }
+
+    /// The keys of a partition with their sets, not sorted.
+    #[cfg(test)]
+    pub(super) fn sets_of(&self, partition: Partition) -> Vec<KeyState> {
+        let entries = self.slots_of(partition).iter().map(|slot| self.pages.entry(*slot));
+        entries.map(|entry| KeyState { key: entry.key(), set: entry.set() }).collect()
     }
 
     /// The log that this flush covers, and the last record of it.
@@ -145,16 +169,7 @@ impl Flush {
             let value = counted.map(|counted| [u8::from(counted)]);
             put(key, value.as_ref().map(|value| &value[..]))
         })?;
-        let (mut key, mut value) = (Vec::new(), Vec::new());
-        for (partition, unsorted) in (0..).map(Partition).zip(&self.sets) {
-            let mut sorted: Vec<_> = unsorted.iter().map(|state| (head(state.name()), state)).collect();
-            sorted.sort_unstable_by(|one, other| one.0.cmp(&other.0).then_with(|| one.1.name().cmp(other.1.name())));
-            for (_, state) in sorted {
-                key.clear();
-                keyspace::put_set_key(&mut key, partition, state.name());
-                put(&key, state.encoded_set(&mut value))?;
-            }
-        }
+        self.partitions().try_for_each(|partition| self.encode_sets(partition, &mut put))?;
         let closed_below = self.closed_below.map(keyspace::closed_below_entry);
         let position = self.position.map(|(log, position)| keyspace::position_entry(log, position));
         closed_below.into_iter().chain(position).try_for_each(|(key, value)| put(&key, Some(&value)))?;
@@ -168,13 +183,29 @@ impl Flush {
         })
     }
 
-    /// Frees the memory of the flush, one partition after the other. This takes long, because each state causes a cache
-    /// miss. So `between` is called after each partition.
-    pub fn free(self, mut between: impl FnMut()) {
-        for sets in self.sets {
-            drop(sets);
-            between();
-        }
+    /// Encodes the sets of a partition in the order of their keys.
+    fn encode_sets<E>(
+        &self,
+        partition: Partition,
+        mut put: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let slots = self.slots_of(partition);
+        slots.iter().for_each(|slot| self.pages.entry(*slot).prefetch());
+        let mut names = Vec::new();
+        let copy_name = |slot: &Slot| {
+            let start = names.len();
+            self.pages.entry(*slot).with_key(|name| names.extend_from_slice(name));
+            (head(&names[start..]), start..names.len(), *slot)
+        };
+        let mut sorted: Vec<_> = slots.iter().map(copy_name).collect();
+        let name = |range: &Range<usize>| &names[range.clone()];
+        sorted.sort_unstable_by(|one, other| one.0.cmp(&other.0).then_with(|| name(&one.1).cmp(name(&other.1))));
+        let mut key = Vec::new();
+        sorted.iter().try_for_each(|(_, range, slot)| {
+            key.clear();
+            keyspace::put_set_key(&mut key, partition, name(range));
+            self.pages.entry(*slot).with_encoded_set(|set| put(&key, set))
+        })
     }
 
     fn put_operation(&mut self, key: Vec<u8>, replacement: Option<Replacement>) {
@@ -192,8 +223,7 @@ impl Flush {
     }
 }
 
-/// The first 16 bytes of a key, as a number that sorts like them. Comparing numbers is faster than comparing keys that
-/// are scattered over the memory.
+/// The first 16 bytes of a key, as a number that sorts like them. Comparing numbers is faster than comparing bytes.
 fn head(key: &[u8]) -> u128 {
     let (mut head, length) = ([0; 16], key.len().min(16));
     head[..length].copy_from_slice(&key[..length]);
@@ -203,24 +233,19 @@ fn head(key: &[u8]) -> u128 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::samples::{Encoded, Shard, entries, key, key_state, log_id, ring, state};
+    use crate::store::memtable::Memtable;
+    use crate::store::samples::{Encoded, Shard, entries, flush_of, key, key_state, log_id, ring, state};
 
     #[test]
     fn entries_ascend_and_their_bytes_never_change() {
-        let mut flush = Flush::default();
-        let mut shard = Shard::new();
+        let (mut table, mut shard) = (Memtable::new(ring(), u64::MAX, 7), Shard::new());
         for name in ["b", "a", "b"] {
             let append = shard.put(name, b"v", &VersionSet::default());
-            let place = Place::of(ring(), &append.key);
             let by = state(&append).versions()[0].dot;
-            flush.remember(&place, Replacement { operation: OperationHash(7), rank: 5, by });
-            match name {
-                "b" if flush.sets_of(place.partition).len() == 1 => {
-                    flush.replace_set(place.partition, 0, key_state(&append));
-                }
-                _ => assert_eq!(flush.add_set(place.partition, key_state(&append)), 0),
-            }
+            table.remember(&append.key, Replacement { operation: OperationHash(7), rank: 5, by });
+            table.put(&append.key, append.state());
         }
+        let mut flush = table.into_unflushed();
         flush.set_position(log_id(2), AppendId(3));
         flush.close_below(2);
         let a = Place::of(ring(), &key("a"));
@@ -250,25 +275,22 @@ mod tests {
 
     #[test]
     fn keys_that_begin_alike_ascend() {
-        let mut flush = Flush::default();
-        for name in ["0123456789abcdefb", "a\0", "0123456789abcdef", "a", "0123456789abcdefa", "a\0\0", "1"] {
-            flush.add_set(Partition(0), KeyState::new(key(name), None));
-        }
+        let names = ["0123456789abcdefb", "a\0", "0123456789abcdef", "a", "0123456789abcdefa", "a\0\0", "1"];
+        let flush = flush_of(names.map(|name| (Partition(0), key(name), None)));
         assert!(entries(&flush).is_sorted_by(|one, other| one.0 < other.0));
     }
 
     #[test]
     fn a_newer_state_of_a_key_replaces_the_older_one() {
-        let mut flush = Flush::default();
-        let mut shard = Shard::new();
+        let (mut table, mut shard) = (Memtable::new(ring(), u64::MAX, 7), Shard::new());
         let mut put = |bytes: usize| shard.put("a", &vec![0; bytes], &VersionSet::default());
         let (first, second) = (put(500), put(10));
-        let partition = ring().partition(&first.key);
-        let at = flush.add_set(partition, key_state(&first));
-        let large = flush.bytes();
-        flush.replace_set(partition, at, key_state(&second));
+        table.put(&first.key, first.state());
+        let large = table.unflushed().bytes();
+        table.put(&second.key, second.state());
 
-        assert_eq!((flush.sets_of(partition), flush.len()), (&[key_state(&second)][..], 1));
-        assert_eq!(large - flush.bytes(), 640 - 48, "the states fill blocks of these sizes");
+        let flush = table.into_unflushed();
+        assert_eq!((flush.sets_of(ring().partition(&first.key)), flush.len()), (vec![key_state(&second)], 1));
+        assert_eq!(large - flush.bytes(), 544 - 40, "the states fill slots of these sizes");
     }
 }

@@ -23,8 +23,7 @@ use rustix::process::{Resource, getrlimit};
 pub use self::check::{Checked, CheckedPartition, TreeFile};
 pub use self::error::LsmError;
 use self::error::error;
-use super::KeyState;
-use super::flush::Flush;
+use super::flush::{Flush, KeyState};
 use super::keyspace::{self, KeyspaceError, Known, Place};
 use crate::protocol::causality::{Replacement, VersionSet};
 use crate::protocol::io::{Hint, Scan, ScanPage};
@@ -150,10 +149,10 @@ impl Lsm {
             return Err(LsmError::Uncompacted { path: self.path.clone() });
         }
         // fjall deletes the files of a failed flush only at the next start, so each try takes more space. A flush
-        // usually takes less than half of its memory on the disk.
+        // usually takes about two thirds of its memory on the disk.
         let failed = self.failing.flush_bytes.load(Relaxed);
         if 0 < failed {
-            self.check_room(flush.bytes() / 2)?;
+            self.check_room(flush.bytes() / 3 * 2)?;
         }
         let mut slice = 0;
         let written = self.write_entries(|put| {
@@ -294,14 +293,13 @@ impl Lsm {
             let bytes = value.as_ref().map_or(0, |value| value.len());
             (read_bytes, slice_bytes) = (read_bytes + bytes, slice_bytes + bytes);
             let place = Place::from_set_key(&key).map_err(|cause| self.foreign(cause))?;
-            let name = place.key.as_bytes();
-            while let Some(before) = newer.next_if(|before| before.name() < name) {
-                if scanner.take(before.key(), before.set()).is_break() {
+            while let Some(before) = newer.next_if(|before| before.key < place.key) {
+                if scanner.take(before.key, before.set).is_break() {
                     return Ok(Some(scanner.end()));
                 }
             }
-            let set = match (newer.next_if(|newer| newer.name() == name), value) {
-                (Some(newer), _) => newer.set(),
+            let set = match (newer.next_if(|newer| newer.key == place.key), value) {
+                (Some(newer), _) => newer.set,
                 (None, Some(value)) => Some(Arc::new(self.decode(&key, &value)?)),
                 (None, None) => None,
             };
@@ -312,7 +310,7 @@ impl Lsm {
                 return Ok(Some(scanner.end_behind(place.key)));
             }
         }
-        let _full = newer.try_for_each(|newer| scanner.take(newer.key(), newer.set()));
+        let _full = newer.try_for_each(|newer| scanner.take(newer.key, newer.set));
         Ok(Some(scanner.end()))
     }
 

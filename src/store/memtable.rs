@@ -9,8 +9,9 @@
 //! `put` makes any entry dirty again, and `keep` adds a clean one that was read from the LSM tree. An entry stores the
 //! generation in which it became dirty. So freezing and the end of a flush only change a counter.
 //!
-//! Each list of dirty keys ([`Flush`]) holds the states themselves. So a frozen list stays as it is while its keys are
-//! written again.
+//! Each entry has a slot in the slab (`slab.rs`), and a [`Flush`] lists the slots of its keys. A write overwrites the
+//! slot of its key, unless that slot is frozen. Then the key gets a new slot, and the old one is *retired*: it stays as
+//! it is until the flush has ended.
 //!
 //! The table never drops a dirty entry, and no call visits all entries. It consists of many small hash tables, so that
 //! growing moves few entries at a time. All randomness comes from the seed.
@@ -18,37 +19,36 @@
 //! Clean entries leave by the CLOCK algorithm with one bit (Corbató, 1968): the hand passes over entries that were
 //! read since its last round.
 
-use std::hint::black_box;
-use std::num::NonZeroU32;
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use hashbrown::HashTable;
+use hashbrown::hash_table::OccupiedEntry;
 
-use self::pages::Pages;
-use super::KeyState;
-use super::flush::Flush;
-use super::key_state::Encoder;
+use super::flush::{Flush, KeyState};
 use super::keyspace::Place;
+use super::slab::{Age, Encoded, Entry, Slab, Slot};
 use crate::protocol::causality::{OperationHash, Replacement, VersionSet};
-use crate::protocol::io::Hint;
+use crate::protocol::io::{Held, Hint};
 use crate::protocol::ring::{Partition, Ring};
 use crate::protocol::table::Hashes;
 use crate::protocol::types::{AppendId, Key, LogId, NodeId};
 
-mod pages;
+/// Bytes of memory that an entry takes in addition to its slot: its part of the index, and of free slots.
+const ENTRY_BYTES: u64 = 24;
 
-/// Bytes of memory that an entry takes in addition to its [`KeyState`]: its place in a page, its part of the index, and
-/// what the allocator adds.
-const ENTRY_BYTES: usize = 48;
+/// The age of a retired slot. No flush ever ends this generation, so the slot is never evicted.
+const RETIRED: Age = Age { generation: Age::GENERATION_MAX, is_touched: false };
 
-/// Usual number of entries in one table of the index. A table of this size doubles in about 300 microseconds.
-const TABLE_ENTRIES: u64 = 4_096;
+/// Usual number of entries in one table of the index. A table of this size doubles in about a millisecond. With
+/// smaller tables, their list would not fit into the CPU caches.
+const TABLE_ENTRIES: u64 = 16_384;
 
 /// Largest number of tables in the index. With more than 268 million entries, the tables grow larger.
-const TABLES_MAX: u64 = 65_536;
+const TABLES_MAX: u64 = 16_384;
 
 /// An entry with a short key and a short value takes about this many bytes.
-const USUAL_BYTES: u64 = 192;
+const USUAL_BYTES: u64 = 176;
 
 /// Steps of the hand in each call, and one more step for this many added bytes.
 ///
@@ -73,50 +73,37 @@ pub struct Share {
 pub struct Memtable {
     ring: Ring,
     hashes: Hashes,
-    encoder: Encoder,
+    /// For encoding the next entry.
+    buffer: Vec<u8>,
     bytes_max: u64,
-    pages: Pages<Entry>,
-    /// Numbers of entries, by hash. Bits of the hash also choose the table.
-    index: Vec<HashTable<u32>>,
+    slab: Slab,
+    /// Slots by the hash of their key. Bits of the hash also choose the table.
+    index: Vec<HashTable<Slot>>,
     /// Entries that became dirty in this generation.
     unflushed: Flush,
-    /// The current generation, from 1. The one before it may be frozen. Entries store 30 bits of it: enough for 34
-    /// years with a flush a second.
+    /// The current generation, from 1. The one before it may be frozen.
     generation: u32,
     /// The LSM tree has all generations up to this one.
     flushed: u32,
-    /// Bytes of the frozen flush, with states that were replaced since it was frozen.
+    /// Retired slots with their generation, the oldest first.
+    retired: VecDeque<(u32, Slot)>,
+    /// Bytes of the frozen flush, with its retired slots.
     frozen_bytes: u64,
     dirty: Share,
     frozen: Share,
     clean: Share,
-    /// The entry that eviction looks at next.
-    hand: u32,
 }
-
-struct Entry {
-    state: KeyState,
-    /// Position in the flush of its generation, until that flush is frozen.
-    at: u32,
-    age: Age,
-}
-
-const _: () = assert!(size_of::<Option<Entry>>() == 24);
-
-/// The generation in which an entry became dirty, 0 if it was read from the LSM tree; and whether the entry was read
-/// since the hand passed. It is never zero, so `Option<Entry>` is no larger than `Entry`.
-#[derive(Clone, Copy)]
-struct Age(NonZeroU32);
 
 impl Share {
+    /// Counts an entry whose slot takes this many bytes.
     fn add(&mut self, bytes: u64) {
         self.keys += 1;
-        self.bytes += bytes;
+        self.bytes += ENTRY_BYTES + bytes;
     }
 
     fn take(&mut self, bytes: u64) {
         self.keys -= 1;
-        self.bytes -= bytes;
+        self.bytes -= ENTRY_BYTES + bytes;
     }
 }
 
@@ -129,22 +116,22 @@ impl Memtable {
         Memtable {
             ring,
             hashes: Hashes::new(seed),
-            encoder: Encoder::default(),
+            buffer: Vec::new(),
             bytes_max,
-            pages: Pages::default(),
+            slab: Slab::default(),
             index: (0..tables).map(|_| HashTable::new()).collect(),
             unflushed: Flush::default(),
             generation: 1,
             flushed: 0,
+            retired: VecDeque::new(),
             frozen_bytes: 0,
             dirty: Share::default(),
             frozen: Share::default(),
             clean: Share::default(),
-            hand: 0,
         }
     }
 
-    /// Loads the entries of the first [`PREFETCH_MAX`] keys into the CPU caches. One look-up waits for three cache
+    /// Loads the entries of the first [`PREFETCH_MAX`] keys into the CPU caches. One look-up waits for several cache
     /// misses, one after the other. The misses of different keys overlap.
     pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
         let (mut hashes, mut count) = ([0; PREFETCH_MAX], 0);
@@ -155,49 +142,56 @@ impl Memtable {
         if count < 2 {
             return;
         }
-        let (mut numbers, mut states) = ([None; PREFETCH_MAX], [None; PREFETCH_MAX]);
-        for (number, hash) in numbers.iter_mut().zip(&hashes[..count]) {
-            *number = self.index[self.table(*hash)].iter_hash(*hash).next().copied();
+        let (mut slots, mut entries) = ([None; PREFETCH_MAX], [None; PREFETCH_MAX]);
+        for (slot, hash) in slots.iter_mut().zip(&hashes[..count]) {
+            *slot = self.index[self.table(*hash)].iter_hash(*hash).next().copied();
         }
-        for (state, number) in states.iter_mut().zip(&numbers[..count]) {
-            *state = number.and_then(|number| self.pages.get(number).state.encoded());
+        for (entry, slot) in entries.iter_mut().zip(&slots[..count]) {
+            *entry = slot.map(|slot| self.entry(slot));
         }
-        // A state of the usual size lies in three cache lines.
-        let touch = |bytes: &[u8]| bytes[0] ^ bytes[bytes.len() / 2] ^ bytes[bytes.len() - 1];
-        black_box(states[..count].iter().flatten().fold(0, |sum, bytes| sum ^ touch(bytes)));
+        entries[..count].iter().flatten().for_each(|entry| entry.prefetch());
     }
 
-    /// Returns what the table has of a key; `None` if it has nothing.
-    pub fn get(&mut self, key: &Key) -> Option<&KeyState> {
-        let number = self.find(self.hash(key.as_bytes()), key)?;
-        let entry = self.pages.get_mut(number);
-        entry.age = Age::new(entry.age.generation(), true);
-        Some(&entry.state)
+    /// Returns what the table has of a key.
+    pub fn get(&mut self, key: &Key) -> Held {
+        let Some(slot) = self.find(self.hash(key.as_bytes()), key) else { return Held::Unknown };
+        let entry = self.entry(slot);
+        let age = entry.age();
+        // A store would make the CPU write the cache line back.
+        if !age.is_touched {
+            entry.set_age(Age { is_touched: true, ..age });
+        }
+        Held::Known(entry.set())
     }
 
     /// Stores the newest durable state of a key, which the LSM tree does not have yet. `None` deletes the key from the
     /// LSM tree.
     pub fn put(&mut self, key: &Key, set: Option<&Arc<VersionSet>>) {
-        let hash = self.hash(key.as_bytes());
-        let (found, partition) = (self.find(hash, key), self.ring.partition(key));
-        let state = self.encoder.encode(key, set);
-        let bytes = state.bytes() as u64;
-        match found {
-            Some(number) => self.rewrite(number, partition, state),
+        let mut buffer = std::mem::take(&mut self.buffer);
+        let encoded = Encoded::new(key, set, &mut buffer);
+        let (hash, partition, bytes) = (self.hash(key.as_bytes()), self.ring.partition(key), encoded.bytes());
+        let found = self.find(hash, key);
+        let (slot, position) = match found {
+            Some(old) => self.replace(hash, old, partition, &encoded),
             None => {
-                let at = self.unflushed.add_set(partition, state.clone());
-                self.enter(hash, Entry { state, at, age: Age::new(self.generation, false) });
+                let slot = self.insert(hash, &encoded);
+                (slot, self.unflushed.add_set(partition, slot, bytes))
             }
-        }
+        };
+        self.entry(slot).write(&encoded, Age { generation: self.generation, is_touched: found.is_some() }, position);
+        self.dirty.add(bytes);
+        self.buffer = buffer;
         self.make_room(bytes);
     }
 
     /// Caches what the LSM tree has of a key. The key must not be in the table.
     pub fn keep(&mut self, key: &Key, set: Option<&Arc<VersionSet>>) {
-        let hash = self.hash(key.as_bytes());
-        let state = self.encoder.encode(key, set);
-        let bytes = state.bytes() as u64;
-        self.enter(hash, Entry { state, at: 0, age: Age::new(0, false) });
+        let mut buffer = std::mem::take(&mut self.buffer);
+        let encoded = Encoded::new(key, set, &mut buffer);
+        let (slot, bytes) = (self.insert(self.hash(key.as_bytes()), &encoded), encoded.bytes());
+        self.entry(slot).write(&encoded, Age { generation: 0, is_touched: false }, 0);
+        self.clean.add(bytes);
+        self.buffer = buffer;
         self.make_room(bytes);
     }
 
@@ -221,24 +215,24 @@ impl Memtable {
         self.unflushed.deliver(&Place::of(self.ring, key), target);
     }
 
-    /// What the next flush will write.
-    pub fn unflushed(&self) -> &Flush {
+    /// The next flush, for its size. Its sets can be read only after [`Memtable::freeze`].
+    pub(super) fn unflushed(&self) -> &Flush {
         &self.unflushed
     }
 
     /// Returns the next flush, which has all dirty entries if none was ever frozen.
-    pub fn into_unflushed(self) -> Flush {
-        self.unflushed
+    pub fn into_unflushed(mut self) -> Flush {
+        self.take_unflushed()
     }
 
     /// Freezes the next flush, which covers the log up to `position`, and begins another one. [`Memtable::on_flushed`]
-    /// ends the frozen flush.
+    /// ends the frozen flush. Nobody may read its sets after that, because later writes change them.
     ///
     /// # Panics
     /// If another flush is frozen.
     pub fn freeze(&mut self, log: LogId, position: AppendId) -> Flush {
         assert_eq!(self.flushed + 1, self.generation, "one flush is frozen at a time");
-        let mut flush = std::mem::take(&mut self.unflushed);
+        let mut flush = self.take_unflushed();
         flush.set_position(log, position);
         self.generation += 1;
         self.frozen = std::mem::take(&mut self.dirty);
@@ -257,18 +251,18 @@ impl Memtable {
 
     /// Returns the newest states of a partition's dirty keys that are `wanted`, by key. `frozen` is the frozen flush,
     /// if there is one.
-    pub fn dirty_of<'a>(
-        &'a self,
+    pub fn dirty_of(
+        &self,
         partition: Partition,
-        frozen: Option<&'a Flush>,
+        frozen: Option<&Flush>,
         wanted: impl Fn(&Key) -> bool,
-    ) -> Vec<&'a KeyState> {
-        let older = frozen.map_or(&[][..], |flush| flush.sets_of(partition));
-        let all = self.unflushed.sets_of(partition).iter().chain(older);
-        let mut found: Vec<&KeyState> = all.filter(|state| wanted(&state.key())).collect();
-        // The sort is stable, so the newer of two states comes first and stays.
-        found.sort_by_key(|state| state.name());
-        found.dedup_by_key(|state| state.name());
+    ) -> Vec<KeyState> {
+        let older = frozen.map_or(&[][..], |flush| flush.slots_of(partition));
+        let all = self.unflushed.slots_of(partition).iter().chain(older).map(|slot| self.entry(*slot));
+        let newest = all.filter(|entry| entry.age() != RETIRED).map(|entry| (entry.key(), entry));
+        let mut found: Vec<KeyState> =
+            newest.filter(|(key, _)| wanted(key)).map(|(key, entry)| KeyState { key, set: entry.set() }).collect();
+        found.sort_unstable_by(|one, other| one.key.cmp(&other.key));
         found
     }
 
@@ -292,10 +286,12 @@ impl Memtable {
         self.clean
     }
 
-    /// Evicts clean entries while the table is too large. `bytes` is the size of what was just added: a larger addition
-    /// allows more steps.
+    /// Frees some retired slots whose flush has ended, and evicts clean entries while the table is too large. `bytes`
+    /// is the size of what was just added: a larger addition allows more steps.
     pub fn make_room(&mut self, bytes: u64) {
         let steps = STEPS + usize::try_from(bytes / STEP_BYTES).expect("a set has less than 4 GiB");
+        let flushed = std::iter::from_fn(|| self.retired.pop_front_if(|(since, _)| *since <= self.flushed));
+        flushed.take(STEPS).for_each(|(_, slot)| self.slab.free(slot));
         for _ in 0..steps {
             if self.bytes() <= self.bytes_max || self.clean.keys == 0 {
                 return;
@@ -306,48 +302,59 @@ impl Memtable {
 
     /// Moves the hand by one entry. Evicts this entry if it is clean and was not read.
     fn step(&mut self) {
-        let number = self.hand;
-        self.hand = (number + 1) % self.pages.len();
-        let flushed = self.flushed;
-        match self.pages.try_get_mut(number) {
-            Some(entry) if entry.age.generation() <= flushed && !entry.age.is_touched() => self.evict(number),
-            Some(entry) => entry.age = Age::new(entry.age.generation(), false),
-            None => {}
-        }
-    }
-
-    fn evict(&mut self, number: u32) {
-        let entry = self.pages.remove(number);
-        let hash = self.hash(entry.state.name());
-        let table = self.table(hash);
-        let indexed = self.index[table].find_entry(hash, |&other| other == number);
-        indexed.expect("every entry is in the index").remove();
-        self.clean.take(entry.bytes());
-    }
-
-    fn enter(&mut self, hash: u64, entry: Entry) {
-        let bytes = entry.bytes();
-        self.share(entry.age.generation()).add(bytes);
-        let number = self.pages.insert(entry);
-        let (table, pages, hashes) = (self.table(hash), &self.pages, &self.hashes);
-        self.index[table].insert_unique(hash, number, |&other| hashes.of(pages.get(other).state.name()));
-    }
-
-    /// Stores a newer state of a key that has an entry, and makes the entry dirty.
-    fn rewrite(&mut self, number: u32, partition: Partition, state: KeyState) {
-        let generation = self.generation;
-        let entry = self.pages.get_mut(number);
-        let (since, before) = (entry.age.generation(), entry.bytes());
-        if since == generation {
-            self.unflushed.replace_set(partition, entry.at, state.clone());
+        let Some(slot) = self.slab.next_in_use() else { return };
+        let age = self.entry(slot).age();
+        if age.generation <= self.flushed && !age.is_touched {
+            self.evict(slot);
         } else {
-            entry.at = self.unflushed.add_set(partition, state.clone());
+            self.entry(slot).set_age(Age { is_touched: false, ..age });
         }
-        self.encoder.recycle(std::mem::replace(&mut entry.state, state));
-        entry.age = Age::new(generation, true);
-        let after = entry.bytes();
-        self.share(since).take(before);
-        self.dirty.add(after);
+    }
+
+    fn evict(&mut self, slot: Slot) {
+        let entry = self.entry(slot);
+        let (hash, bytes) = (entry.with_key(|key| self.hash(key)), entry.bytes());
+        self.index_entry(hash, slot).remove();
+        self.clean.take(bytes);
+        self.slab.free(slot);
+    }
+
+    /// Returns a slot for a key that has none.
+    fn insert(&mut self, hash: u64, encoded: &Encoded) -> Slot {
+        let slot = self.slab.allocate(encoded.class());
+        let (table, pages, hashes) = (self.table(hash), self.slab.pages(), &self.hashes);
+        self.index[table].insert_unique(hash, slot, |&other| pages.entry(other).with_key(|key| hashes.of(key)));
+        slot
+    }
+
+    /// Gives up the `old` entry of a key. Returns the slot for the newer state, and its position in the next flush.
+    fn replace(&mut self, hash: u64, old: Slot, partition: Partition, encoded: &Encoded) -> (Slot, u32) {
+        let entry = self.entry(old);
+        let (since, position, old_bytes) = (entry.age().generation, entry.position(), entry.bytes());
+        self.share(since).take(old_bytes);
+        let is_frozen = self.flushed < since && since < self.generation;
+        let mut slot = old;
+        if is_frozen || self.slab.pages().class(old) != encoded.class() {
+            slot = self.slab.allocate(encoded.class());
+            *self.index_entry(hash, old).get_mut() = slot;
+            if is_frozen {
+                self.entry(old).set_age(RETIRED);
+                self.retired.push_back((since, old));
+            } else {
+                self.slab.free(old);
+            }
+        }
+        if since != self.generation {
+            return (slot, self.unflushed.add_set(partition, slot, encoded.bytes()));
+        }
+        self.unflushed.replace_set(partition, position, slot, old_bytes, encoded.bytes());
+        (slot, position)
+    }
+
+    fn take_unflushed(&mut self) -> Flush {
+        let mut flush = std::mem::take(&mut self.unflushed);
+        flush.set_pages(self.slab.pages().clone());
+        flush
     }
 
     fn share(&mut self, since: u32) -> &mut Share {
@@ -360,10 +367,17 @@ impl Memtable {
         }
     }
 
-    fn find(&self, hash: u64, key: &Key) -> Option<u32> {
-        self.index[self.table(hash)]
-            .find(hash, |&number| self.pages.get(number).state.name() == key.as_bytes())
-            .copied()
+    fn entry(&self, slot: Slot) -> Entry<'_> {
+        self.slab.pages().entry(slot)
+    }
+
+    fn find(&self, hash: u64, key: &Key) -> Option<Slot> {
+        self.index[self.table(hash)].find(hash, |&slot| self.entry(slot).has_key(key.as_bytes())).copied()
+    }
+
+    fn index_entry(&mut self, hash: u64, slot: Slot) -> OccupiedEntry<'_, Slot> {
+        let table = self.table(hash);
+        self.index[table].find_entry(hash, |&other| other == slot).expect("every entry is in the index")
     }
 
     /// Table of the index for a hash. Each table uses the highest and lowest bits itself, so others choose the table.
@@ -373,26 +387,6 @@ impl Memtable {
 
     fn hash(&self, name: &[u8]) -> u64 {
         self.hashes.of(name)
-    }
-}
-
-impl Age {
-    fn new(generation: u32, is_touched: bool) -> Age {
-        Age(NonZeroU32::MIN | generation << 2 | u32::from(is_touched) << 1)
-    }
-
-    fn generation(self) -> u32 {
-        self.0.get() >> 2
-    }
-
-    fn is_touched(self) -> bool {
-        self.0.get() & 2 != 0
-    }
-}
-
-impl Entry {
-    fn bytes(&self) -> u64 {
-        (ENTRY_BYTES + self.state.bytes()) as u64
     }
 }
 

@@ -14,7 +14,7 @@ pub mod cluster;
 pub mod keyspace;
 pub mod wal;
 pub mod flush;
-pub mod key_state;
+mod slab;
 pub mod memtable;
 pub mod engine;
 pub mod recovery;
@@ -28,7 +28,6 @@ pub mod memory;
 pub(crate) mod samples;
 
 pub use engine::{Engine, EngineConfig, EngineStats, Lookup, Refusal};
-pub use flush::Flush;
-pub use key_state::KeyState;
+pub use flush::{Flush, KeyState};
 pub use keyspace::{Known, Place};
 pub use memtable::PREFETCH_MAX;

@@ -14,7 +14,7 @@ use super::memtable::Memtable;
 use super::wal::record::Record;
 use super::wal::{Replay, ReplayError};
 use crate::protocol::causality::{Replacement, VersionSet};
-use crate::protocol::io::Unreadable;
+use crate::protocol::io::{Held, Unreadable};
 use crate::protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
 use crate::protocol::ring::{Partition, Ring};
 use crate::protocol::types::{Key, LogId};
@@ -126,8 +126,8 @@ where
         shift: LeafDelta,
     ) -> Result<(VersionSet, SmallVec<[Replacement; 1]>), RecoveryError> {
         let before = match self.sets.get(key) {
-            Some(state) => state.set(),
-            None => match (self.base)(key) {
+            Held::Known(set) => set,
+            Held::Unknown => match (self.base)(key) {
                 Err(unreadable) if unreadable.is_damage => {
                     self.on_damage(self.ring.partition(key));
                     None
@@ -198,7 +198,7 @@ mod tests {
         };
         let flush = recover(&replay, ring(), 2, 7, &mut DamagedPartitions::default(), base, |_| Ok(None))?;
         let of_a = flush.sets_of(ring().partition(&key("a")));
-        Ok((of_a.first().and_then(KeyState::set), asked))
+        Ok((of_a.into_iter().next().and_then(|state| state.set), asked))
     }
 
     #[test]
@@ -288,7 +288,7 @@ mod tests {
             |_| Err(unreadable.clone()),
             |_| Ok(None),
         );
-        assert_eq!(ended, Err(RecoveryError::Unreadable(unreadable.clone())));
+        assert_eq!(ended.err(), Some(RecoveryError::Unreadable(unreadable.clone())));
         let ended = recover(
             &replay,
             ring(),
@@ -298,7 +298,7 @@ mod tests {
             |_| Ok(None),
             |_| Err(unreadable.clone()),
         );
-        assert_eq!(ended, Err(RecoveryError::Unreadable(unreadable)));
+        assert_eq!(ended.err(), Some(RecoveryError::Unreadable(unreadable)));
     }
 
     #[test]
@@ -313,7 +313,7 @@ mod tests {
         let partition = ring().partition(&key("a"));
         assert_eq!(partitions, DamagedPartitions { is_known: true, partitions: [partition].into() });
         let Change::Set { came, .. } = &beside.change else { panic!("a write changes a set") };
-        assert_eq!(flush.sets_of(partition), [KeyState::new(key("a"), Some(Arc::clone(came)))]);
+        assert_eq!(flush.sets_of(partition), [KeyState { key: key("a"), set: Some(Arc::clone(came)) }]);
     }
 
     #[test]

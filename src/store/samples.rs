@@ -6,8 +6,10 @@ use std::sync::Arc;
 use crate::protocol::causality::{Operation, Supersedes, VersionSet, Write};
 use crate::protocol::io::{Append, Change};
 use crate::protocol::merkle::{LeafDelta, MerkleTrees};
-use crate::protocol::ring::Ring;
+use crate::protocol::ring::{Partition, Ring};
 use crate::protocol::types::{ActorId, AppendId, CoreId, Dot, Key, LogId, OperationId, Value, WallTime};
+use crate::store::flush::Set;
+use crate::store::slab::{self, Age, Slab};
 use crate::store::{Flush, KeyState, Place};
 
 pub(super) fn ring() -> Ring {
@@ -35,16 +37,29 @@ pub(super) fn change(name: &str, before: Option<&VersionSet>, came: Arc<VersionS
 
 /// A key and its state after the record.
 pub(super) fn key_state(append: &Append) -> KeyState {
-    KeyState::new(append.key.clone(), append.state().cloned())
+    KeyState { key: append.key.clone(), set: append.state().cloned() }
+}
+
+/// A flush of different keys, each in any partition.
+pub(super) fn flush_of(sets: impl IntoIterator<Item = (Partition, Key, Set)>) -> Flush {
+    let (mut flush, mut slab, mut buffer) = (Flush::default(), Slab::default(), Vec::new());
+    for (partition, key, set) in sets {
+        let encoded = slab::Encoded::new(&key, set.as_ref(), &mut buffer);
+        let slot = slab.allocate(encoded.class());
+        let position = flush.add_set(partition, slot, encoded.bytes());
+        slab.pages().entry(slot).write(&encoded, Age { generation: 1, is_touched: false }, position);
+    }
+    flush.set_pages(slab.pages().clone());
+    flush
 }
 
 /// A flush of sets and their Merkle trees into an empty LSM tree.
 pub(crate) fn flush(ring: Ring, sets: impl IntoIterator<Item = (Place, VersionSet)>) -> Flush {
-    let (mut flush, mut trees) = (Flush::default(), MerkleTrees::default());
-    for (place, set) in sets {
+    let mut trees = MerkleTrees::default();
+    let mut flush = flush_of(sets.into_iter().map(|(place, set)| {
         trees.grow(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
-        flush.add_set(place.partition, KeyState::new(place.key, Some(Arc::new(set))));
-    }
+        (place.partition, place.key, Some(Arc::new(set)))
+    }));
     trees.trees().for_each(|(partition, tree)| flush.put_tree(partition, tree));
     flush
 }

@@ -7,5 +7,5 @@ use crate::protocol::ring::Ring;
 /// Returns the sets of a scan's partition that are in memory and may be missing in the LSM tree, by key. Deleted keys
 /// are among them, because they hide what the LSM tree has.
 pub fn newer_than_tree(engine: &Engine, ring: Ring, scan: &Scan) -> Vec<KeyState> {
-    engine.newer_than_tree(scan.partition, |key| scan.covers(ring, key)).into_iter().cloned().collect()
+    engine.newer_than_tree(scan.partition, |key| scan.covers(ring, key))
 }

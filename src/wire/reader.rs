@@ -88,24 +88,17 @@ pub struct Reader<'a> {
     rest: &'a [u8],
     /// Memory of the bytes, if a large part may keep it.
     owner: Option<&'a Bytes>,
-    /// Parts up to this size are copied in any case.
-    copied_max: usize,
 }
 
 impl<'a> Reader<'a> {
     /// Reads borrowed bytes. Everything that is kept of them is copied.
     pub fn new(bytes: &'a [u8]) -> Reader<'a> {
-        Reader { rest: bytes, owner: None, copied_max: COPIED_BYTES_MAX }
+        Reader { rest: bytes, owner: None }
     }
 
     /// Reads bytes that own their memory. A large part that is kept may share this memory.
     pub fn shared(bytes: &'a Bytes) -> Reader<'a> {
-        Reader { rest: bytes, owner: Some(bytes), copied_max: COPIED_BYTES_MAX }
-    }
-
-    /// Reads bytes that stay in memory anyway. A small part that is kept may share this memory too.
-    pub fn of_kept(bytes: &'a Bytes) -> Reader<'a> {
-        Reader { rest: bytes, owner: Some(bytes), copied_max: 0 }
+        Reader { rest: bytes, owner: Some(bytes) }
     }
 
     /// Number of bytes that are left.
@@ -165,12 +158,11 @@ impl<'a> Reader<'a> {
         Ok(str::from_utf8(bytes).map_err(|_| WireError::NotText { what })?.to_owned())
     }
 
-    /// Returns a part of the bytes in memory that can be kept. The part is copied, unless it makes up at least half of
-    /// shared bytes, and is large or read with [`Reader::of_kept`]. So it never holds more than twice its own size in
-    /// memory.
+    /// Returns a part of the bytes in memory that can be kept. The part is copied, unless it is large and makes up at
+    /// least half of shared bytes. So it never holds more than twice its own size in memory.
     pub fn kept(&self, part: &'a [u8]) -> Bytes {
         match self.owner {
-            Some(owner) if self.copied_max < part.len() && owner.len() / 2 <= part.len() => owner.slice_ref(part),
+            Some(owner) if COPIED_BYTES_MAX < part.len() && owner.len() / 2 <= part.len() => owner.slice_ref(part),
             _ => Bytes::copy_from_slice(part),
         }
     }

@@ -162,16 +162,9 @@ impl Storekeeper {
         let outcome = outcome.map_err(|failed| failed.is_full());
         (self.on_finished)(Finished::Flushed { outcome, took: self.clock.instant().since(begun) });
         if outcome.is_ok() {
-            self.free(flush, later);
-        }
-    }
-
-    /// Frees a flush when the core does not use it any more. Doing this on the core would delay every request, because
-    /// each of some 100,000 states causes a cache miss.
-    fn free(&self, flush: Arc<Flush>, later: &mut VecDeque<Job>) {
-        self.wait_while(|| Arc::strong_count(&flush) > 1, later);
-        if let Some(flush) = Arc::into_inner(flush) {
-            flush.free(|| self.serve_reads(later));
+            // This thread frees the flush. Its hints and replaced operations are many small allocations, and freeing
+            // them on the core would delay requests.
+            self.wait_while(|| Arc::strong_count(&flush) > 1, later);
         }
     }
 
@@ -226,7 +219,7 @@ mod tests {
             after: None,
             want: want(),
         };
-        let newer = vec![KeyState::new(one.clone(), Some(Arc::default())), KeyState::new(other, None)];
+        let newer = vec![KeyState { key: one.clone(), set: Some(Arc::default()) }, KeyState { key: other, set: None }];
         for scan in [1, 2].map(ScanId) {
             sender.send(Job::Scan { scan, of: of(), newer: newer.clone() }).unwrap();
         }

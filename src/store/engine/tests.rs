@@ -89,7 +89,7 @@ fn a_fetch_that_a_write_overtook_neither_serves_nor_caches_the_old_state() {
     let old = shard.put("a", b"1", &VersionSet::default());
     write(&mut engine, old.clone());
     flush_all(&mut engine);
-    assert_eq!(engine.next_flush(NOW), None);
+    assert!(engine.next_flush(NOW).is_none());
 
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
     let new = shard.put("a", b"2", &state(&old));
@@ -99,12 +99,12 @@ fn a_fetch_that_a_write_overtook_neither_serves_nor_caches_the_old_state() {
 
     // The new state is flushed and evicted before the old fetch ends.
     flush_all(&mut engine);
-    assert_eq!(engine.next_flush(NOW), None);
+    assert!(engine.next_flush(NOW).is_none());
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
     let newest = shard.put("a", b"3", &state(&new));
     write(&mut engine, newest.clone());
     flush_all(&mut engine);
-    assert_eq!(engine.next_flush(NOW), None);
+    assert!(engine.next_flush(NOW).is_none());
     assert_eq!(engine.on_fetched(key("a"), Some(state(&new))), Lookup::Fetch, "to be fetched again");
     let served = engine.on_fetched(key("a"), Some(state(&newest)));
     assert_eq!(served, Lookup::Found(state(&newest)));
@@ -136,19 +136,19 @@ fn a_fetch_that_failed_is_asked_for_again() {
 #[test]
 fn a_flush_begins_by_size_by_age_by_length_of_the_log_and_on_request() {
     let (mut engine, mut shard) = (engine(), Shard::new());
-    assert_eq!(engine.next_flush(NOW), None, "there is nothing to freeze");
+    assert!(engine.next_flush(NOW).is_none(), "there is nothing to freeze");
     write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
-    assert_eq!(engine.next_flush(NOW), None);
+    assert!(engine.next_flush(NOW).is_none());
     assert!(engine.next_flush(NOW + 10 * SECOND).is_some(), "it is old");
     engine.on_flushed();
 
     write(&mut engine, shard.put("a", &[0; 3_000], &VersionSet::default()));
     assert!(engine.next_flush(NOW).is_some(), "it is large");
-    assert_eq!(engine.next_flush(NOW), None, "one at a time");
+    assert!(engine.next_flush(NOW).is_none(), "one at a time");
     engine.on_flushed();
 
     for _ in 0..8 {
-        assert_eq!(engine.next_flush(NOW), None);
+        assert!(engine.next_flush(NOW).is_none());
         write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
     }
     assert!(engine.next_flush(NOW).is_some(), "its log is long");
@@ -169,7 +169,7 @@ fn a_failed_flush_is_repeated_and_a_full_disk_refuses_writes_until_then() {
     let flush = engine.next_flush(NOW).unwrap();
     engine.on_flush_failed(NOW, true);
     assert_eq!(engine.admit(), Err(Refusal::DiskFull));
-    assert_eq!(engine.next_flush(NOW), None);
+    assert!(engine.next_flush(NOW).is_none());
 
     let again = engine.next_flush(NOW + SECOND).unwrap();
     assert!(Arc::ptr_eq(&flush, &again));
@@ -255,13 +255,13 @@ fn unflushed_keys_are_listed_in_order_with_their_newest_state() {
 
     let newer = |wanted: fn(&Key) -> bool| -> Vec<KeyState> {
         let partitions = (0..ring().partitions()).map(Partition);
-        partitions.flat_map(|partition| engine.newer_than_tree(partition, wanted)).cloned().collect()
+        partitions.flat_map(|partition| engine.newer_than_tree(partition, wanted)).collect()
     };
     let mut keys: Vec<(Partition, Key)> =
         ["a", "b", "c", "d", "e"].map(|name| (ring().partition(&key(name)), key(name))).into();
     keys.sort();
     let all = newer(|_| true);
-    assert!(all.iter().map(KeyState::key).eq(keys.into_iter().map(|(_, key)| key)));
+    assert!(all.iter().map(|state| state.key.clone()).eq(keys.into_iter().map(|(_, key)| key)));
     assert_eq!(newer(|wanted| *wanted == key("b")), [key_state(&new)]);
 }
 
@@ -283,7 +283,7 @@ fn a_replaced_operation_is_flushed_with_the_write_and_deleted_by_a_later_flush()
     assert_eq!(values(&mut engine), [true]);
 
     engine.forget(&key("a"), operation);
-    assert_eq!(engine.next_flush(NOW), None, "nothing is in a hurry");
+    assert!(engine.next_flush(NOW).is_none(), "nothing is in a hurry");
     assert_eq!(values(&mut engine), [false]);
 }
 
@@ -426,7 +426,7 @@ fn a_dropped_key_stays_absent_and_its_deletion_is_flushed() {
     engine.on_written(write);
     assert_eq!(survey(&engine), Surveyed::Sums(vec![PartitionSummary::default()]));
     assert_eq!(engine.lookup(&key("a")), Lookup::Absent);
-    assert_eq!(engine.newer_than_tree(partition, |_| true), [&KeyState::new(key("a"), None)]);
+    assert_eq!(engine.newer_than_tree(partition, |_| true), [KeyState { key: key("a"), set: None }]);
 
     engine.checkpoint();
     let flush = engine.next_flush(NOW).unwrap();

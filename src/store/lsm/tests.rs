@@ -9,18 +9,25 @@ use crate::protocol::causality::{Supersedes, Write};
 use crate::protocol::io::{Name, ScanWant};
 use crate::protocol::merkle::{LeafSet, MerkleTree, digest};
 use crate::protocol::types::{ActorId, AppendId, Dot, Key, NodeId, WallTime};
-use crate::store::samples::{self, Shard, key, key_state, log_id, ring, state};
+use crate::store::flush::Set;
+use crate::store::samples::{self, Shard, flush_of, key, log_id, ring, state};
 
 const BLOCKS_BYTES: u64 = 1024 * 1024;
 
-fn add(flush: &mut Flush, Place { partition, key }: Place, set: Option<Arc<VersionSet>>) {
-    flush.add_set(partition, KeyState::new(key, set));
+/// A flush of sets, each at its place.
+fn placed_sets(sets: impl IntoIterator<Item = (Place, Set)>) -> Flush {
+    flush_of(sets.into_iter().map(|(Place { partition, key }, set)| (partition, key, set)))
+}
+
+/// Writes sets into partition 0.
+fn write_sets<'a>(lsm: &Lsm, sets: impl IntoIterator<Item = &'a (Key, Arc<VersionSet>)>) {
+    let sets = sets.into_iter().map(|(key, set)| (Partition(0), key.clone(), Some(Arc::clone(set))));
+    lsm.write_flush(&flush_of(sets), || {}).unwrap();
 }
 
 fn write_key(lsm: &Lsm, name: &str) {
-    let mut flush = Flush::default();
-    flush.add_set(ring().partition(&key(name)), key_state(&Shard::new().put(name, b"x", &VersionSet::default())));
-    lsm.write_flush(&flush, || {}).unwrap();
+    let set = state(&Shard::new().put(name, b"x", &VersionSet::default()));
+    lsm.write_flush(&placed_sets([(Place::of(ring(), &key(name)), Some(set))]), || {}).unwrap();
 }
 
 #[test]
@@ -155,12 +162,9 @@ fn reclaim_gives_back_the_room_of_deleted_keys() {
     let full = lsm.size();
     assert!(full.bytes_on_disk > 8_000_000 && !lsm.is_wasteful().unwrap(), "{full:?}");
 
-    let mut flush = Flush::default();
+    let mut flush = placed_sets((0..50_000).map(|n| (placed(n), None)));
     flush.set_position(log_id(1), AppendId(1));
-    for place in (0..50_000).map(placed) {
-        flush.put_tree(place.partition, &MerkleTree::default());
-        add(&mut flush, place, None);
-    }
+    (0..50_000).for_each(|n| flush.put_tree(placed(n).partition, &MerkleTree::default()));
     lsm.write_flush(&flush, || {}).unwrap();
     assert!(!lsm.holds_data().unwrap() && lsm.is_wasteful().unwrap(), "{:?}", lsm.size());
     assert!(lsm.merkle_trees().unwrap().trees().next().is_none());
@@ -177,19 +181,11 @@ fn reclaim_gives_back_the_room_of_deleted_keys() {
 fn reads_go_on_during_a_reclaim() {
     let dir = tempfile::tempdir().unwrap();
     let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
-    let mut flush = Flush::default();
-    for n in 0..1_000 {
-        let set = state(&Shard::new().put("k", &noise(n, 1_000), &VersionSet::default()));
-        add(&mut flush, placed(n), Some(set));
-    }
-    lsm.write_flush(&flush, || {}).unwrap();
+    let set = |n| Some(state(&Shard::new().put("k", &noise(n, 1_000), &VersionSet::default())));
+    lsm.write_flush(&placed_sets((0..1_000).map(|n| (placed(n), set(n)))), || {}).unwrap();
     let mut reader = lsm.snapshot();
     assert!(reader.next().is_some());
-    let mut flush = Flush::default();
-    for n in 0..1_000 {
-        add(&mut flush, placed(n), None);
-    }
-    lsm.write_flush(&flush, || {}).unwrap();
+    lsm.write_flush(&placed_sets((0..1_000).map(|n| (placed(n), None))), || {}).unwrap();
     lsm.reclaim().unwrap();
     assert_eq!(reader.map(Result::unwrap).count(), 999);
 
@@ -240,11 +236,7 @@ fn a_scan_merges_the_tree_with_newer_sets_in_memory() {
     let sets = scanned(60);
     let mut elsewhere = Shard::new();
     let newest = state(&elsewhere.put("k", &[8; 150], &VersionSet::default()));
-    let mut flush = Flush::default();
-    for (key, set) in sets.iter().filter(|(key, _)| *key != sets[0].0 && *key != sets[59].0) {
-        flush.add_set(Partition(0), KeyState::new(key.clone(), Some(set.clone())));
-    }
-    lsm.write_flush(&flush, || {}).unwrap();
+    write_sets(&lsm, sets.iter().filter(|(key, _)| *key != sets[0].0 && *key != sets[59].0));
     // Memory has the first and the last set, a newer state of one, and two deletions.
     let newer = [
         (0, Some(sets[0].1.clone())),
@@ -253,7 +245,7 @@ fn a_scan_merges_the_tree_with_newer_sets_in_memory() {
         (58, None),
         (59, Some(sets[59].1.clone())),
     ];
-    let newer = newer.map(|(at, set)| KeyState::new(sets[at].0.clone(), set));
+    let newer = newer.map(|(at, set)| KeyState { key: sets[at].0.clone(), set });
     let mut expected = sets.clone();
     expected[3].1 = newest;
     expected.remove(58);
@@ -265,7 +257,7 @@ fn a_scan_merges_the_tree_with_newer_sets_in_memory() {
     loop {
         let want = ScanWant::Sets { known: known.clone(), bytes_max: 1_000 };
         let wanted = |key: &Key| after.as_ref().is_none_or(|after| after < key);
-        let newer = newer.iter().filter(|state| wanted(&state.key())).cloned().collect();
+        let newer = newer.iter().filter(|state| wanted(&state.key)).cloned().collect();
         let page = lsm.scan(ring(), scan(LeafSet::ALL, after.clone(), want), newer, || true).unwrap().unwrap();
         assert!(page.sets.len() < 10, "the page is bounded");
         met.iter_mut().zip(&page.met).for_each(|(met, now)| *met |= now);
@@ -295,11 +287,7 @@ fn a_scan_names_only_keys_of_its_leaves_and_the_age_of_tombstones() {
         expires_at: None,
     };
     sets[9].1 = Arc::new(sets[9].1.create(Dot { actor: ActorId(9), counter: 9 }, write).unwrap().set);
-    let mut flush = Flush::default();
-    for (key, set) in &sets {
-        flush.add_set(Partition(0), KeyState::new(key.clone(), Some(set.clone())));
-    }
-    lsm.write_flush(&flush, || {}).unwrap();
+    write_sets(&lsm, &sets);
     let names = |leaves, after, max| {
         lsm.scan(ring(), scan(leaves, after, ScanWant::Names { max }), vec![], || true).unwrap().unwrap()
     };
@@ -329,11 +317,7 @@ fn a_scan_reads_no_value_of_a_leaf_that_is_not_wanted() {
     let leaf = |key: &Key| PartitionLeaf::of(ring(), key);
     assert_ne!(leaf(&sets[0].0), leaf(&sets[1].0));
     sets[0].1 = state(&Shard::new().put("k", &noise(1, 2 * SEPARATED_BYTES_MIN as usize), &VersionSet::default()));
-    let mut flush = Flush::default();
-    for (key, set) in &sets {
-        flush.add_set(Partition(0), KeyState::new(key.clone(), Some(set.clone())));
-    }
-    lsm.write_flush(&flush, || {}).unwrap();
+    write_sets(&lsm, &sets);
 
     // The first value is in a separate file, which is lost now. So every read of this value fails.
     for file in fs::read_dir(lsm.data.path().join("blobs")).unwrap() {
@@ -352,11 +336,7 @@ fn a_scan_reads_no_value_of_a_leaf_that_is_not_wanted() {
 fn a_scan_ends_when_nobody_waits_for_it() {
     let dir = tempfile::tempdir().unwrap();
     let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
-    let mut flush = Flush::default();
-    for (key, set) in scanned(SLICE) {
-        flush.add_set(Partition(0), KeyState::new(key, Some(set)));
-    }
-    lsm.write_flush(&flush, || {}).unwrap();
+    write_sets(&lsm, &scanned(SLICE));
     let all = || scan(LeafSet::ALL, None, ScanWant::Names { max: usize::MAX });
     assert_eq!(lsm.scan(ring(), all(), vec![], || false).unwrap(), None);
     assert_eq!(lsm.scan(ring(), all(), vec![], || true).unwrap().unwrap().names.len(), SLICE);

@@ -13,8 +13,7 @@ use crate::protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
 use crate::protocol::ring::{Partition, Ring};
 use crate::protocol::scan::Scanner;
 use crate::protocol::types::Key;
-use crate::store::KeyState;
-use crate::store::flush::Flush;
+use crate::store::flush::{Flush, KeyState};
 use crate::store::keyspace::{self, Known, Place};
 use crate::wire::sets;
 
@@ -91,7 +90,7 @@ impl Tree {
             let set = of.covers(ring, &key).then(|| sets::decode_set(value).map(Arc::new)).transpose();
             sets.insert(key, set.map_err(|cause| Unreadable { reason: cause.to_string(), is_damage: false })?);
         }
-        sets.extend(newer.iter().map(|state| (state.key(), state.set())));
+        sets.extend(newer.into_iter().map(|state| (state.key, state.set)));
         let mut scanner = Scanner::new(of.want);
         // A full page knows its end.
         let _full = sets.into_iter().try_for_each(|(key, set)| scanner.take(key, set));

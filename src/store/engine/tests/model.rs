@@ -207,7 +207,7 @@ impl World {
         let frozen = self.frozen.take().unwrap();
         let sets = (0..ring().partitions()).flat_map(|partition| flush.sets_of(Partition(partition)));
         assert_eq!(
-            sets.map(|state| (state.key(), state.set())).collect::<Sets>(),
+            sets.map(|state| (state.key, state.set)).collect::<Sets>(),
             frozen,
             "what was written since is in the next flush"
         );
@@ -231,13 +231,13 @@ impl World {
 
     fn assert_listed(&self) {
         let partitions = (0..ring().partitions()).map(Partition);
-        let listed: Vec<&KeyState> =
+        let listed: Vec<KeyState> =
             partitions.flat_map(|partition| self.engine.newer_than_tree(partition, |_| true)).collect();
-        let place = |state: &KeyState| (ring().partition(&state.key()), state.key());
+        let place = |state: &KeyState| (ring().partition(&state.key), state.key.clone());
         assert!(listed.is_sorted_by(|one, other| place(one) < place(other)), "in order, and none twice");
         let mut expected = self.frozen.clone().unwrap_or_default();
         expected.extend(self.unflushed.clone());
-        assert_eq!(listed.into_iter().map(|state| (state.key(), state.set())).collect::<Sets>(), expected);
+        assert_eq!(listed.into_iter().map(|state| (state.key, state.set)).collect::<Sets>(), expected);
     }
 
     /// Checks that the Merkle trees match these sets.

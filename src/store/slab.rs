@@ -1,0 +1,253 @@
+//! The memory of the memtable: pages with slots of equal size. Each slot holds one [`Entry`].
+//!
+//! A key of 16 bytes with a value of 100 takes a slot of 152 bytes. An allocation of its own would take 184, with its
+//! reference counts and the pointer to it. A new state of the same size overwrites the old one, and allocates nothing.
+//!
+//! The store thread reads the slots of a frozen flush, while the core writes other slots of the same pages. So a page
+//! consists of atomic words. Relaxed loads and stores cost as much as plain ones, and the channels between both threads
+//! order them. The memtable does not overwrite or free a slot until the flush of that slot has ended.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, RwLock};
+
+pub(super) use self::entry::{Age, Encoded, Entry};
+use super::flush::Set;
+
+mod entry;
+
+/// A page has at least half as many slots, and at most this many.
+const SLOTS: usize = u128::BITS as usize;
+
+/// Words of the two counters in front of the content of an [`Arc`].
+const ARC_WORDS: usize = 2;
+
+/// Pages in one group. A snapshot shares whole groups, and visits no page.
+const GROUP_PAGES: usize = 256;
+
+/// The number of a slot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Slot(u32);
+
+/// The kind of the slots in a page.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SizeClass {
+    words: u16,
+    /// Whether each slot also points to a large set.
+    has_large_set: bool,
+}
+
+/// All pages by number. A clone is a snapshot: it keeps these pages, and shares their slots with the original.
+#[derive(Clone, Default)]
+pub(super) struct Pages(Vec<Arc<[Option<Page>; GROUP_PAGES]>>);
+
+#[derive(Clone)]
+struct Page {
+    class: SizeClass,
+    words: Arc<[AtomicU64]>,
+    /// No thread ever waits for these locks: both threads only read a frozen slot.
+    large_sets: Option<Arc<[RwLock<Set>; SLOTS]>>,
+}
+
+/// The allocator of slots.
+#[derive(Debug, Default)]
+pub(super) struct Slab {
+    pages: Pages,
+    /// For each page, one bit for each slot that is in use.
+    used: Vec<u128>,
+    /// Pages with a free slot. The page with the lowest number is filled first, so that others can become empty.
+    open: BTreeSet<(SizeClass, usize)>,
+    /// Numbers of pages that went back to the system.
+    released: Vec<usize>,
+    /// The slot at which [`Slab::next_in_use`] continues.
+    hand: usize,
+}
+
+impl Slot {
+    fn new(page: usize, index: usize) -> Slot {
+        Slot(u32::try_from(page * SLOTS + index).expect("a core has fewer than 2 billion keys in memory"))
+    }
+
+    fn page(self) -> usize {
+        self.0 as usize / SLOTS
+    }
+
+    fn index(self) -> usize {
+        self.0 as usize % SLOTS
+    }
+}
+
+impl SizeClass {
+    /// The smallest class for this many bytes. Classes are 8 bytes apart up to 256 bytes. Then each doubling has 16.
+    fn new(bytes: usize, has_large_set: bool) -> SizeClass {
+        let words = bytes.div_ceil(size_of::<u64>());
+        let words = words.next_multiple_of((words.next_power_of_two() / 32).max(1));
+        SizeClass { words: u16::try_from(words).expect("an entry has a few KiB at most"), has_large_set }
+    }
+
+    /// Slots in a page. They fill a power of two as far as possible, because allocators have blocks of that size.
+    fn slots(self) -> usize {
+        let words = usize::from(self.words);
+        ((words * SLOTS / 2 + 1).next_power_of_two() - ARC_WORDS) / words
+    }
+
+    /// The bits of [`Slab::used`] for a full page.
+    fn full(self) -> u128 {
+        u128::MAX >> (SLOTS - self.slots())
+    }
+}
+
+impl Pages {
+    /// The entry in a slot.
+    ///
+    /// # Panics
+    /// If the page of the slot does not exist.
+    #[inline]
+    pub(super) fn entry(&self, slot: Slot) -> Entry<'_> {
+        let (page, index) = (self.page(slot.page()), slot.index());
+        let words = usize::from(page.class.words);
+        Entry::new(&page.words[index * words..][..words], page.large_sets.as_ref().map(|sets| &sets[index]))
+    }
+
+    /// The size class of a slot.
+    pub(super) fn class(&self, slot: Slot) -> SizeClass {
+        self.page(slot.page()).class
+    }
+
+    #[inline]
+    fn page(&self, number: usize) -> &Page {
+        self.0[number / GROUP_PAGES][number % GROUP_PAGES].as_ref().expect("a slot in use has a page")
+    }
+
+    fn set(&mut self, number: usize, page: Option<Page>) {
+        if self.0.len() <= number / GROUP_PAGES {
+            self.0.push(Arc::new([const { None }; GROUP_PAGES]));
+        }
+        Arc::make_mut(&mut self.0[number / GROUP_PAGES])[number % GROUP_PAGES] = page;
+    }
+}
+
+impl fmt::Debug for Pages {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "({} pages)", self.0.iter().flat_map(|group| group.iter().flatten()).count())
+    }
+}
+
+impl Page {
+    fn new(class: SizeClass) -> Page {
+        Page {
+            class,
+            words: (0..class.slots() * usize::from(class.words)).map(|_| AtomicU64::new(0)).collect(),
+            large_sets: class.has_large_set.then(|| Arc::new([const { RwLock::new(None) }; SLOTS])),
+        }
+    }
+}
+
+impl Slab {
+    /// All pages.
+    pub(super) fn pages(&self) -> &Pages {
+        &self.pages
+    }
+
+    /// Returns a free slot of this class. The caller writes an entry into it.
+    pub(super) fn allocate(&mut self, class: SizeClass) -> Slot {
+        let open = self.open_pages(class).next();
+        let page = open.unwrap_or_else(|| self.add_page(class));
+        let index = self.used[page].trailing_ones() as usize;
+        self.used[page] |= 1 << index;
+        if self.used[page] == class.full() {
+            self.open.remove(&(class, page));
+        }
+        Slot::new(page, index)
+    }
+
+    /// Frees a slot. An empty page goes back to the system, unless no other page of its class has room.
+    ///
+    /// # Panics
+    /// If the slot is free.
+    pub(super) fn free(&mut self, slot: Slot) {
+        let (page, bit, class) = (slot.page(), 1 << slot.index(), self.pages.class(slot));
+        assert!(self.used[page] & bit != 0, "a slot is freed once");
+        self.pages.entry(slot).drop_large_set();
+        if self.used[page] == class.full() {
+            self.open.insert((class, page));
+        }
+        self.used[page] &= !bit;
+        if self.used[page] == 0 && self.open_pages(class).any(|other| other != page) {
+            self.open.remove(&(class, page));
+            self.pages.set(page, None);
+            self.released.push(page);
+        }
+    }
+
+    /// Returns the slots in use, one in each call, round after round. Returns `None` for the free rest of a page.
+    pub(super) fn next_in_use(&mut self) -> Option<Slot> {
+        let (page, index) = (self.hand / SLOTS % self.used.len().max(1), self.hand % SLOTS);
+        let ahead = self.used.get(page)? >> index;
+        let found = (ahead != 0).then(|| Slot::new(page, index + ahead.trailing_zeros() as usize));
+        self.hand = found.map_or((page + 1) * SLOTS, |slot| slot.0 as usize + 1);
+        found
+    }
+
+    /// Number of slots in use, and number of pages.
+    #[cfg(test)]
+    pub(super) fn count(&self) -> (usize, usize) {
+        (self.used.iter().map(|used| used.count_ones() as usize).sum(), self.used.len() - self.released.len())
+    }
+
+    fn open_pages(&self, class: SizeClass) -> impl Iterator<Item = usize> {
+        self.open.range((class, 0)..(class, usize::MAX)).map(|(_, page)| *page)
+    }
+
+    fn add_page(&mut self, class: SizeClass) -> usize {
+        let number = self.released.pop().unwrap_or_else(|| {
+            self.used.push(0);
+            self.used.len() - 1
+        });
+        self.pages.set(number, Some(Page::new(class)));
+        self.open.insert((class, number));
+        number
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slot_wastes_at_most_a_sixteenth_and_a_page_fills_its_block() {
+        for bytes in 13..4_000 {
+            let class = SizeClass::new(bytes, false);
+            let slot_bytes = 8 * usize::from(class.words);
+            assert!(bytes <= slot_bytes && slot_bytes - bytes <= (bytes / 16).max(7), "{bytes}: {class:?}");
+            assert!((SLOTS / 2..=SLOTS).contains(&class.slots()), "{class:?}");
+            let page_bytes = 8 * ARC_WORDS + class.slots() * slot_bytes;
+            assert!(page_bytes.next_power_of_two() - page_bytes < slot_bytes, "{class:?}");
+        }
+    }
+
+    #[test]
+    fn free_slots_are_used_again_and_empty_pages_are_released() {
+        let (mut slab, small, large) = (Slab::default(), SizeClass::new(152, false), SizeClass::new(800, false));
+        let slots: Vec<Slot> = (0..10 * small.slots()).map(|_| slab.allocate(small)).collect();
+        slab.free(slots[200]);
+        assert_eq!((slab.allocate(small), slab.count()), (slots[200], (slots.len(), 10)));
+
+        slots.iter().for_each(|slot| slab.free(*slot));
+        assert_eq!(slab.count(), (0, 1), "one page stays for the next slot");
+        (0..9 * large.slots()).for_each(|_| _ = slab.allocate(large));
+        assert_eq!(slab.used.len(), 10, "the other class gets the numbers of the released pages");
+    }
+
+    #[test]
+    fn the_hand_finds_each_slot_in_use_once_in_a_round() {
+        let mut slab = Slab::default();
+        assert_eq!(slab.next_in_use(), None);
+        let mut slots: Vec<Slot> = (0..1_000).map(|n| slab.allocate(SizeClass::new(16 + n % 3 * 68, false))).collect();
+        slots.extract_if(.., |slot| slot.0 % 5 == 0 || slot.page() == 2).for_each(|slot| slab.free(slot));
+        slots.sort_by_key(|slot| slot.0);
+        let found = (0..2_000).filter_map(|_| slab.next_in_use());
+        assert!(found.take(2 * slots.len()).eq(slots.repeat(2)));
+    }
+}

@@ -1,0 +1,248 @@
+//! A key and its durable state in a slot.
+//!
+//! ```text
+//! age u32, key length u16, set length u16, key, set, zeros, position in the flush u32
+//! ```
+//! The set has the encoding of the LSM tree, so a flush only copies it. Its length is 0 if the key has no set, or if
+//! the set is large. A large set stays decoded beside the slot, and shares its values with the log and with replies.
+
+use std::hint::black_box;
+use std::ops::Range;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use smallvec::SmallVec;
+
+use super::SizeClass;
+use crate::protocol::causality::VersionSet;
+use crate::protocol::types::Key;
+use crate::store::flush::Set;
+use crate::wire::sets;
+
+/// Largest set that is stored encoded, in bytes as [`VersionSet::bytes`] counts them. Each read decodes it.
+const ENCODED_BYTES_MAX: usize = 1024;
+
+/// Bytes of memory that a large set takes in addition to [`VersionSet::bytes`]: pointers, and headers of allocations.
+const DECODED_BYTES: usize = 264;
+
+const WORD: usize = size_of::<u64>();
+
+/// When an entry was written, and whether it was read lately.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::store) struct Age {
+    /// The generation of the memtable in which the entry became dirty; 0 if the entry was read from the LSM tree. At
+    /// most [`Age::GENERATION_MAX`].
+    pub(in crate::store) generation: u32,
+    /// Whether the entry was used since the hand of the eviction passed it.
+    pub(in crate::store) is_touched: bool,
+}
+
+/// The content of a slot.
+#[derive(Clone, Copy)]
+pub(in crate::store) struct Entry<'a> {
+    words: &'a [AtomicU64],
+    large_set: Option<&'a RwLock<Set>>,
+}
+
+/// A key and its state, ready for a slot of their class.
+pub(in crate::store) struct Encoded<'a> {
+    /// The words of the slot, without the age and the position.
+    bytes: &'a [u8],
+    large_set: Option<&'a Arc<VersionSet>>,
+    class: SizeClass,
+}
+
+impl Age {
+    /// Enough for 68 years with a flush a second.
+    pub(in crate::store) const GENERATION_MAX: u32 = u32::MAX >> 1;
+
+    fn bits(self) -> u64 {
+        u64::from(self.generation << 1 | u32::from(self.is_touched))
+    }
+}
+
+impl<'a> Encoded<'a> {
+    /// Encodes a key and its set into `buffer`.
+    pub(in crate::store) fn new(key: &Key, set: Option<&'a Arc<VersionSet>>, buffer: &'a mut Vec<u8>) -> Encoded<'a> {
+        let (key, large_set) = (key.as_bytes(), set.filter(|set| ENCODED_BYTES_MAX < set.bytes()));
+        buffer.clear();
+        buffer.extend_from_slice(&[0; WORD]);
+        buffer.extend_from_slice(key);
+        if let (Some(small), None) = (set, large_set) {
+            sets::put_set(buffer, small);
+        }
+        let length = |bytes: usize| u16::try_from(bytes).expect("an entry has a few KiB at most").to_le_bytes();
+        let set_bytes = buffer.len() - WORD - key.len();
+        buffer[4..6].copy_from_slice(&length(key.len()));
+        buffer[6..8].copy_from_slice(&length(set_bytes));
+        let class = SizeClass::new(buffer.len() + size_of::<u32>(), large_set.is_some());
+        buffer.resize(WORD * usize::from(class.words), 0);
+        Encoded { bytes: buffer, large_set, class }
+    }
+
+    pub(in crate::store) fn class(&self) -> SizeClass {
+        self.class
+    }
+
+    /// Bytes of memory that the entry will take.
+    pub(in crate::store) fn bytes(&self) -> u64 {
+        (self.bytes.len() + self.large_set.map_or(0, |set| DECODED_BYTES + set.bytes())) as u64
+    }
+}
+
+impl<'a> Entry<'a> {
+    pub(super) fn new(words: &'a [AtomicU64], large_set: Option<&'a RwLock<Set>>) -> Entry<'a> {
+        Entry { words, large_set }
+    }
+
+    /// Replaces the content of the slot, which must have the class of `encoded`.
+    pub(in crate::store) fn write(self, encoded: &Encoded, age: Age, position: u32) {
+        let (words, _) = encoded.bytes.as_chunks();
+        assert_eq!((words.len(), encoded.large_set.is_some()), (self.words.len(), self.large_set.is_some()));
+        self.words.iter().zip(words).for_each(|(word, bytes)| word.store(u64::from_le_bytes(*bytes), Relaxed));
+        self.set_age(age);
+        let last = words.len() - 1;
+        self.words[last].store(self.word(last) | u64::from(position) << 32, Relaxed);
+        self.replace_large_set(encoded.large_set.cloned());
+    }
+
+    pub(in crate::store) fn age(self) -> Age {
+        let bits = self.word(0) as u32;
+        Age { generation: bits >> 1, is_touched: bits & 1 == 1 }
+    }
+
+    /// Changes the age. This is allowed in a frozen slot too, because the store thread ignores the age.
+    pub(in crate::store) fn set_age(self, age: Age) {
+        self.words[0].store(self.word(0) >> 32 << 32 | age.bits(), Relaxed);
+    }
+
+    /// The position of the entry in the flush of its generation.
+    pub(in crate::store) fn position(self) -> u32 {
+        (self.word(self.words.len() - 1) >> 32) as u32
+    }
+
+    /// Whether the entry belongs to this key.
+    pub(in crate::store) fn has_key(self, key: &[u8]) -> bool {
+        let (whole, rest) = key.as_chunks();
+        self.key_range().len() == key.len()
+            && (1..).zip(whole).all(|(at, bytes)| self.word(at) == u64::from_le_bytes(*bytes))
+            && (rest.is_empty() || self.word(1 + whole.len()).to_le_bytes().starts_with(rest))
+    }
+
+    /// Calls `read` with the bytes of the key.
+    pub(in crate::store) fn with_key<T>(self, read: impl FnOnce(&[u8]) -> T) -> T {
+        self.with_bytes(self.key_range(), read)
+    }
+
+    pub(in crate::store) fn key(self) -> Key {
+        self.with_key(|bytes| Key::new(bytes).expect("these bytes were a key before"))
+    }
+
+    /// Calls `read` with the set as the LSM tree stores it; with `None` if the key has no set.
+    pub(in crate::store) fn with_encoded_set<T>(self, read: impl FnOnce(Option<&[u8]>) -> T) -> T {
+        match self.large_set() {
+            Some(large) => read(Some(&sets::encode_set(&large))),
+            None => self.with_bytes(self.set_range(), |bytes| read(Some(bytes).filter(|bytes| !bytes.is_empty()))),
+        }
+    }
+
+    /// The set; `None` if the key has no set.
+    pub(in crate::store) fn set(self) -> Set {
+        let range = self.set_range();
+        if range.is_empty() {
+            return self.large_set();
+        }
+        Some(self.with_bytes(range, |bytes| Arc::new(sets::decode_set(bytes).expect("the encoder has written it"))))
+    }
+
+    /// Bytes of memory that the entry takes.
+    pub(in crate::store) fn bytes(self) -> u64 {
+        (WORD * self.words.len() + self.large_set().map_or(0, |set| DECODED_BYTES + set.bytes())) as u64
+    }
+
+    /// Loads the slot into the CPU caches. A slot of the usual size lies in three or four cache lines.
+    pub(in crate::store) fn prefetch(self) {
+        let last = self.words.len() - 1;
+        black_box(self.word(0) ^ self.word(last.min(8)) ^ self.word(last.min(16)) ^ self.word(last));
+    }
+
+    pub(super) fn drop_large_set(self) {
+        self.replace_large_set(None);
+    }
+
+    fn replace_large_set(self, set: Set) {
+        if let Some(lock) = self.large_set {
+            *lock.write().unwrap_or_else(PoisonError::into_inner) = set;
+        }
+    }
+
+    fn large_set(self) -> Set {
+        self.large_set?.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn key_range(self) -> Range<usize> {
+        WORD..WORD + usize::from((self.word(0) >> 32) as u16)
+    }
+
+    fn set_range(self) -> Range<usize> {
+        let start = self.key_range().end;
+        start..start + (self.word(0) >> 48) as usize
+    }
+
+    fn word(self, at: usize) -> u64 {
+        self.words[at].load(Relaxed)
+    }
+
+    /// Calls `read` with a copy of these bytes of the slot.
+    fn with_bytes<T>(self, range: Range<usize>, read: impl FnOnce(&[u8]) -> T) -> T {
+        let words = &self.words[range.start / WORD..range.end.div_ceil(WORD)];
+        let mut copy = SmallVec::<[[u8; WORD]; 32]>::with_capacity(words.len());
+        copy.extend(words.iter().map(|word| word.load(Relaxed).to_le_bytes()));
+        read(&copy.as_flattened()[range.start % WORD..][..range.len()])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::store::samples::{Shard, key, state};
+    use crate::store::slab::Slab;
+
+    proptest! {
+        #[test]
+        fn a_slot_returns_what_was_written(
+            name in prop_oneof!["[a\0]{1,40}", "[a\0]{1000,1024}"],
+            value_bytes in prop::option::of(0..2_000_usize),
+            generation in 0..=Age::GENERATION_MAX,
+            is_touched: bool,
+            position: u32,
+        ) {
+            let put = |bytes| state(&Shard::new().put("k", &vec![0xff; bytes], &VersionSet::default()));
+            let (mut slab, mut buffer, set) = (Slab::default(), Vec::new(), value_bytes.map(put));
+            let encoded = Encoded::new(&key(&name), set.as_ref(), &mut buffer);
+            let (slot, age) = (slab.allocate(encoded.class()), Age { generation, is_touched });
+            let entry = slab.pages().entry(slot);
+            entry.write(&encoded, age, position);
+
+            prop_assert_eq!((entry.age(), entry.position(), entry.bytes()), (age, position, encoded.bytes()));
+            entry.set_age(Age { generation: Age::GENERATION_MAX, is_touched: true });
+            prop_assert_eq!((entry.key(), &entry.set()), (key(&name), &set));
+            let stored = entry.with_encoded_set(|bytes| bytes.map(bytes::Bytes::copy_from_slice));
+            prop_assert_eq!(stored, set.as_deref().map(sets::encode_set));
+            let shorter = &name[..name.len() - 1];
+            let others = [shorter.to_owned(), format!("{shorter}b"), format!("b{}", &name[1..]), format!("{name}\0")];
+            prop_assert!(entry.has_key(name.as_bytes()) && !others.iter().any(|other| entry.has_key(other.as_bytes())));
+        }
+    }
+
+    #[test]
+    fn a_key_of_16_and_a_value_of_100_bytes_take_152_bytes() {
+        let mut shard = Shard::new();
+        (0..2_000_000).for_each(|_| shard.skip());
+        let set = state(&shard.put("a", &[7; 100], &VersionSet::default()));
+        assert!(Encoded::new(&key("0123456789abcdef"), Some(&set), &mut Vec::new()).bytes() <= 152);
+    }
+}

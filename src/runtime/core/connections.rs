@@ -97,9 +97,21 @@ pub struct Turned {
     /// Connections that brought something.
     pub served: usize,
     /// Requests that they brought.
-    pub requests: usize,
+    requests: usize,
+    /// Connections that got responses.
+    responded: usize,
     /// The turn has woken the log task, because there is something to write.
     pub woke_log: bool,
+}
+
+impl Turned {
+    /// Whether the core may sleep without another look at its sockets.
+    pub fn allows_sleep(self) -> bool {
+        // After a single write, the core waits for the log and for new requests together. That saves a pass of the
+        // executor. While the core responds to several connections, the first ones send their next requests.
+        let is_single_write = self.woke_log && self.served == 1 && self.requests == 1;
+        (self.served == 0 || is_single_write) && self.responded <= 1
+    }
 }
 
 /// Why the turn of a connection has ended.
@@ -220,7 +232,7 @@ impl Connections {
             }
         }
         self.signal.lower();
-        Turned { served, requests, woke_log: core.flush() }
+        Turned { served, requests, responded: core.dirty.len(), woke_log: core.flush() }
     }
 
     /// The tokens were reloaded. A client whose token was revoked is told so, and its connection ends.

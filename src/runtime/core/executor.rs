@@ -6,7 +6,7 @@
 //! While the other two have nothing to do, the first one blocks the thread until something arrives. That takes one
 //! system call; glommio needs a dozen. Meanwhile, the executor handles no completions and no timers.
 
-use std::cell::{RefCell, RefMut};
+use std::cell::{Cell, RefCell, RefMut};
 use std::fs;
 use std::future::poll_fn;
 use std::path::{Path, PathBuf};
@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_lite::future::yield_now;
 use glommio::timer::sleep;
 use tokio::sync::watch;
 
@@ -42,7 +43,7 @@ const SWEEP: Duration = Duration::from_secs(1);
 pub const DRAIN_MAX: Duration = Duration::from_secs(5);
 
 /// Turns may follow each other for this long before the executor looks whether a write to the disk has ended. That
-/// takes about 3 microseconds.
+/// takes three system calls.
 const TURNS_MAX: Duration = Duration::from_micros(200);
 
 /// The same while no other task has anything to do. glommio counts the wake-ups by other threads
@@ -104,6 +105,8 @@ struct Shared {
     ready: Rc<Signal>,
     /// Raised when there may be something to write to the log.
     log: Rc<Signal>,
+    /// The log task has begun a write, which the executor may not have submitted yet.
+    has_new_write: Rc<Cell<bool>>,
     /// Raised when a segment is needed.
     segments: Rc<Signal>,
     /// Raised when the core stops, and when it ends.
@@ -123,6 +126,7 @@ pub async fn live(setup: Setup, poller: Poller, watch: Watch) -> Left {
         ready: connections.signal(),
         connections: Rc::new(RefCell::new(connections)),
         log,
+        has_new_write: Rc::default(),
         segments,
         stop: Rc::new(Signal::default()),
     };
@@ -155,11 +159,16 @@ struct Beats {
 }
 
 impl Shared {
-    /// Turns follow each other while connections are ready. In between, the executor must handle its own completions,
-    /// which it does only if no task is ready. It does so at once if the log waits for that, otherwise after a short
-    /// time.
+    /// Turns follow each other while connections are ready. In between, the executor must submit and complete disk
+    /// I/O, which it does only if no task is ready. It does so at once if the log waits for that, otherwise after a
+    /// short time.
+    ///
+    /// Under load, the clients form two groups. The disk writes the records of one group, while the core responds to
+    /// the other group and reads its next requests. The core must read before it completes the write. Otherwise both
+    /// groups join one write, and the core is idle while the disk works.
     async fn serve(self, mut watch: Watch, inbox: Inbox, mut beats: Beats) {
-        let mut looked = self.core().instant();
+        // When the first turn after the last pass of the executor began.
+        let mut first_turn = None;
         let mut was_idle = true;
         loop {
             let (turned, is_idle, now) = {
@@ -168,24 +177,37 @@ impl Shared {
                 self.take_messages(&mut core, &mut connections, &inbox);
                 let turned = connections.turn(&mut core);
                 self.look_at_time(&mut core, &mut connections, &mut beats);
-                // After a single write, the core waits for the log and for new requests together. That saves a pass
-                // of the executor.
-                let is_single_write = turned.woke_log && turned.served == 1 && turned.requests == 1;
-                (turned, (turned.served == 0 || is_single_write) && connections.are_idle(), core.instant())
+                (turned, turned.allows_sleep() && connections.are_idle(), core.instant())
             };
             let is_alone = self.is_serving_alone();
             was_idle = is_idle && inbox.notifier.begin_sleep();
             if was_idle {
-                self.sleep(&mut watch).await;
+                match is_alone {
+                    true => self.block(&mut watch),
+                    false => self.run_log_during(self.sleep(&mut watch)).await,
+                }
                 inbox.notifier.end_sleep();
             }
             let yields_after = if is_alone { ALONE_MAX } else { TURNS_MAX };
+            let is_due = turned.woke_log || yields_after < now.since(*first_turn.get_or_insert(now));
             match was_idle && !is_alone {
                 true => {}
-                false if turned.woke_log || yields_after < now.since(looked) => give_way().await,
+                false if is_due => self.run_log_during(give_way()).await,
                 false => continue,
             }
-            looked = now;
+            first_turn = None;
+        }
+    }
+
+    /// Lets the log task run before and after a `pause`, in which the executor submits and completes disk I/O. If the
+    /// log task then begins the next write, the kernel gets that write before the core sends the responses to the last.
+    async fn run_log_during(&self, pause: impl Future<Output = ()>) {
+        yield_now().await;
+        self.has_new_write.set(false);
+        pause.await;
+        yield_now().await;
+        if self.has_new_write.get() {
+            give_way().await;
         }
     }
 
@@ -193,16 +215,19 @@ impl Shared {
     async fn sleep(&self, watch: &mut Watch) {
         while !self.is_serving_alone() {
             match watch.ready(&self.ready).await {
-                Ok(true) => return,
                 Ok(false) if self.is_serving_alone() && self.connections.borrow().are_idle() => {}
-                // The executor passes the next write to the kernel before the core sends the responses to the last.
-                Ok(false) => return give_way().await,
+                Ok(_) => return,
                 Err(error) => {
                     tracing::warn!(core = %self.id, %error, "cannot poll the sockets: retrying soon");
                     return sleep(BEAT_BUSY).await;
                 }
             }
         }
+        self.block(watch);
+    }
+
+    /// Blocks the thread until something arrives.
+    fn block(&self, watch: &mut Watch) {
         watch.mute();
         self.connections.borrow_mut().wait();
     }
@@ -245,9 +270,11 @@ impl Shared {
     /// Checks requests that wait for slow peers, and has a heartbeat if it is time. Sets the timer that ends the next
     /// wait.
     fn look_at_time(&self, core: &mut Core, connections: &mut Connections, beats: &mut Beats) {
-        if core.wakes_at().is_some_and(|at| at <= core.instant()) {
+        let mut wakes_at = core.wakes_at();
+        if wakes_at.is_some_and(|at| at <= core.instant()) {
             connections.check_timers(core);
             core.flush();
+            wakes_at = core.wakes_at();
         }
         let Beats { heartbeats, schedule, swept_at, idle_max } = beats;
         if schedule.is_beat_due(core.instant(), core.is_busy()) {
@@ -262,8 +289,9 @@ impl Shared {
                 connections.sweep(core, *swept_at, *idle_max);
             }
             schedule.on_beat(core.instant(), core.is_busy());
+            wakes_at = core.wakes_at();
         }
-        if let Some(after) = schedule.next_timer(core.instant(), core.wakes_at()) {
+        if let Some(after) = schedule.next_timer(core.instant(), wakes_at) {
             connections.set_timer(after);
         }
     }
@@ -293,6 +321,7 @@ impl Shared {
                 self.ready.raise();
             }
             let begun = self.core().instant();
+            self.has_new_write.set(true);
             let written = writer.write(&write).await;
             if let Some(file) = &disk_delay {
                 sleep(millis_in(file)).await;

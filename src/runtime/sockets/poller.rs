@@ -185,20 +185,24 @@ impl Watch {
     }
 }
 
-/// Yields until the executor has handled its own completions, which it does only if no task is ready.
+/// Yields until the executor has submitted and completed its I/O, which it does only if no task is ready.
 pub async fn give_way() {
-    let (mut pause, mut has_yielded) = (Duration::from_micros(1), false);
-    while !has_yielded {
-        let mut timer = Timer::new(pause);
-        poll_fn(|context| {
-            let polled = Pin::new(&mut timer).poll(context);
-            has_yielded |= polled.is_pending();
-            polled.map(drop)
-        })
-        .await;
+    // Only the executor wakes a new task. A signal may wake the calling task earlier, and its timer would be over.
+    glommio::spawn_local(async {
+        let (mut pause, mut has_yielded) = (Duration::from_micros(1), false);
         // A timer that is over at its first poll does not yield. Reading a slow clock takes longer than 1 µs.
-        pause *= 2;
-    }
+        while !has_yielded {
+            let mut timer = Timer::new(pause);
+            poll_fn(|context| {
+                let polled = Pin::new(&mut timer).poll(context);
+                has_yielded |= polled.is_pending();
+                polled.map(drop)
+            })
+            .await;
+            pause *= 2;
+        }
+    })
+    .await;
 }
 
 /// glommio cannot wait for a plain file descriptor, but its streams poll before they read.
@@ -211,4 +215,36 @@ fn poll_of(descriptor: &OwnedFd) -> io::Result<TcpStream> {
 /// once.
 fn is_over(armed: &mut TcpStream, context: &mut Context) -> bool {
     Pin::new(armed).poll_read(context, &mut []).is_ready()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::rc::Rc;
+
+    use glommio::LocalExecutorBuilder;
+
+    use super::*;
+
+    #[test]
+    fn a_task_gives_way_although_a_signal_has_woken_it() {
+        let executor = LocalExecutorBuilder::default().ring_depth(32).io_memory(64 * 1024).make().unwrap();
+        executor.run(async {
+            // Only a pass of the executor ends this timer, like a write to the log.
+            let (has_passed, timer) = (Rc::new(Cell::new(false)), Duration::from_millis(20));
+            let passed = Rc::clone(&has_passed);
+            let task = glommio::spawn_local(async move {
+                Timer::new(timer).await;
+                passed.set(true);
+            });
+            futures_lite::future::yield_now().await;
+            let clock = crate::runtime::clock::Clock::start();
+            while clock.instant().since(Default::default()) <= timer {}
+
+            poll_fn(|context| Poll::Ready(context.waker().wake_by_ref())).await;
+            give_way().await;
+            assert!(has_passed.get());
+            task.await;
+        });
+    }
 }

@@ -4,14 +4,14 @@
 //! the store thread writes it to the LSM tree.
 //!
 //! A flush lists the memtable's slots by partition, in the order in which the keys arrived. The store thread sorts and
-//! reads them, so that freezing costs the core next to nothing.
+//! reads them, so that freezing costs the core nothing.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use super::keyspace::{self, Place};
-use super::slab::{Pages, Slot};
+use super::slab::{Entry, Pages, Slot};
 use crate::protocol::causality::{OperationHash, Replacement, VersionSet};
 use crate::protocol::io::Hint;
 use crate::protocol::merkle::MerkleTree;
@@ -42,7 +42,7 @@ pub struct KeyState {
 pub struct Flush {
     /// Slots by partition, one for each key. A key without a set is deleted.
     sets: Vec<Vec<Slot>>,
-    /// The pages of these slots, once the flush is frozen.
+    /// The pages of these slots.
     pages: Pages,
     keys: usize,
     /// Merkle trees of the partitions whose sets this flush changes, as they are after the flush.
@@ -57,29 +57,30 @@ pub struct Flush {
 }
 
 impl Flush {
-    /// Adds a key that the flush does not have, with an entry of this many bytes. Returns its position among the keys
-    /// of its partition.
-    pub(super) fn add_set(&mut self, partition: Partition, slot: Slot, bytes: u64) -> u32 {
+    /// Adds a key that the flush does not have. Its entry has a slot in `pages`, and takes this many bytes. Returns the
+    /// position of the key among those of its partition.
+    pub(super) fn add_set(&mut self, partition: Partition, pages: &Pages, slot: Slot, bytes: u64) -> u32 {
         let partition = usize::from(partition.0);
         if self.sets.len() <= partition {
             self.sets.resize_with(partition + 1, Vec::new);
         }
+        self.pages.share(pages, slot);
         self.bytes += SET_BYTES + bytes;
         self.keys += 1;
         let sets = &mut self.sets[partition];
         sets.push(slot);
-        u32::try_from(sets.len() - 1).expect("a flush has fewer keys than that")
+        u32::try_from(sets.len() - 1).expect("a partition has fewer than 2^32 dirty keys")
     }
 
-    /// The key at this position of a partition has a newer entry. Its size changes from `old_bytes` to `bytes`.
-    pub(super) fn replace_set(&mut self, partition: Partition, position: u32, slot: Slot, old_bytes: u64, bytes: u64) {
+    /// The key at this position of a partition has moved to another slot in `pages`.
+    pub(super) fn move_set(&mut self, partition: Partition, position: u32, pages: &Pages, slot: Slot) {
+        self.pages.share(pages, slot);
         self.sets[usize::from(partition.0)][position as usize] = slot;
-        self.bytes = self.bytes + bytes - old_bytes;
     }
 
-    /// Adds the pages that hold the slots. The sets can be read from then on.
-    pub(super) fn set_pages(&mut self, pages: Pages) {
-        self.pages = pages;
+    /// A key has a newer entry, which takes `bytes` and not `old_bytes`.
+    pub(super) fn resize_set(&mut self, old_bytes: u64, bytes: u64) {
+        self.bytes = self.bytes + bytes - old_bytes;
     }
 
     /// Adds the Merkle tree of a partition, as it is after this flush.
@@ -189,22 +190,22 @@ impl Flush {
         partition: Partition,
         mut put: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), E>,
     ) -> Result<(), E> {
-        let slots = self.slots_of(partition);
-        slots.iter().for_each(|slot| self.pages.entry(*slot).prefetch());
+        let entries: Vec<Entry> = self.slots_of(partition).iter().map(|slot| self.pages.entry(*slot)).collect();
+        entries.iter().for_each(|entry| entry.prefetch());
         let mut names = Vec::new();
-        let copy_name = |slot: &Slot| {
+        let named = entries.iter().map(|entry| {
             let start = names.len();
-            self.pages.entry(*slot).with_key(|name| names.extend_from_slice(name));
-            (head(&names[start..]), start..names.len(), *slot)
-        };
-        let mut sorted: Vec<_> = slots.iter().map(copy_name).collect();
+            entry.with_key(|name| names.extend_from_slice(name));
+            (head(&names[start..]), start..names.len(), entry)
+        });
+        let mut sorted: Vec<_> = named.collect();
         let name = |range: &Range<usize>| &names[range.clone()];
         sorted.sort_unstable_by(|one, other| one.0.cmp(&other.0).then_with(|| name(&one.1).cmp(name(&other.1))));
         let mut key = Vec::new();
-        sorted.iter().try_for_each(|(_, range, slot)| {
+        sorted.iter().try_for_each(|(_, range, entry)| {
             key.clear();
             keyspace::put_set_key(&mut key, partition, name(range));
-            self.pages.entry(*slot).with_encoded_set(|set| put(&key, set))
+            entry.with_encoded_set(|set| put(&key, set))
         })
     }
 

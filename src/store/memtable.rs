@@ -10,8 +10,8 @@
 //! generation in which it became dirty. So freezing and the end of a flush only change a counter.
 //!
 //! Each entry has a slot in the slab (`slab.rs`), and a [`Flush`] lists the slots of its keys. A write overwrites the
-//! slot of its key, unless that slot is frozen. Then the key gets a new slot, and the old one is *retired*: it stays as
-//! it is until the flush has ended.
+//! slot of its key, unless that slot is frozen. Then the key gets a new slot, and the old one is *retired*. A retired
+//! slot keeps its key and its set until the flush has ended.
 //!
 //! The table never drops a dirty entry, and no call visits all entries. It consists of many small hash tables, so that
 //! growing moves few entries at a time. All randomness comes from the seed.
@@ -40,12 +40,12 @@ const ENTRY_BYTES: u64 = 24;
 /// The age of a retired slot. No flush ever ends this generation, so the slot is never evicted.
 const RETIRED: Age = Age { generation: Age::GENERATION_MAX, is_touched: false };
 
-/// Usual number of entries in one table of the index. A table of this size doubles in about a millisecond. With
-/// smaller tables, their list would not fit into the CPU caches.
-const TABLE_ENTRIES: u64 = 16_384;
+/// Usual number of entries in one table of the index. A table of this size doubles in less than a millisecond.
+/// With smaller tables, their list would not fit into the CPU caches.
+const TABLE_ENTRIES: u64 = 8_192;
 
 /// Largest number of tables in the index. With more than 268 million entries, the tables grow larger.
-const TABLES_MAX: u64 = 16_384;
+const TABLES_MAX: u64 = 32_768;
 
 /// An entry with a short key and a short value takes about this many bytes.
 const USUAL_BYTES: u64 = 176;
@@ -55,7 +55,7 @@ const USUAL_BYTES: u64 = 176;
 /// Each call marks at most one entry as read, which costs the hand one step later. Fewer than half of the
 /// entries are dirty. So this many steps find room, except while the hand passes a row of dirty entries.
 const STEPS: usize = 32;
-const STEP_BYTES: u64 = 64;
+const STEP_BYTES: u64 = 16;
 
 /// Look-ups that are worth prefetching together. More would push each other out of the CPU caches.
 pub const PREFETCH_MAX: usize = 32;
@@ -175,7 +175,7 @@ impl Memtable {
             Some(old) => self.replace(hash, old, partition, &encoded),
             None => {
                 let slot = self.insert(hash, &encoded);
-                (slot, self.unflushed.add_set(partition, slot, bytes))
+                (slot, self.unflushed.add_set(partition, self.slab.pages(), slot, bytes))
             }
         };
         self.entry(slot).write(&encoded, Age { generation: self.generation, is_touched: found.is_some() }, position);
@@ -215,14 +215,14 @@ impl Memtable {
         self.unflushed.deliver(&Place::of(self.ring, key), target);
     }
 
-    /// The next flush, for its size. Its sets can be read only after [`Memtable::freeze`].
-    pub(super) fn unflushed(&self) -> &Flush {
+    /// What the next flush will write.
+    pub fn unflushed(&self) -> &Flush {
         &self.unflushed
     }
 
     /// Returns the next flush, which has all dirty entries if none was ever frozen.
-    pub fn into_unflushed(mut self) -> Flush {
-        self.take_unflushed()
+    pub fn into_unflushed(self) -> Flush {
+        self.unflushed
     }
 
     /// Freezes the next flush, which covers the log up to `position`, and begins another one. [`Memtable::on_flushed`]
@@ -232,7 +232,7 @@ impl Memtable {
     /// If another flush is frozen.
     pub fn freeze(&mut self, log: LogId, position: AppendId) -> Flush {
         assert_eq!(self.flushed + 1, self.generation, "one flush is frozen at a time");
-        let mut flush = self.take_unflushed();
+        let mut flush = std::mem::take(&mut self.unflushed);
         flush.set_position(log, position);
         self.generation += 1;
         self.frozen = std::mem::take(&mut self.dirty);
@@ -291,7 +291,7 @@ impl Memtable {
     pub fn make_room(&mut self, bytes: u64) {
         let steps = STEPS + usize::try_from(bytes / STEP_BYTES).expect("a set has less than 4 GiB");
         let flushed = std::iter::from_fn(|| self.retired.pop_front_if(|(since, _)| *since <= self.flushed));
-        flushed.take(STEPS).for_each(|(_, slot)| self.slab.free(slot));
+        flushed.take(steps).for_each(|(_, slot)| self.slab.free(slot));
         for _ in 0..steps {
             if self.bytes() <= self.bytes_max || self.clean.keys == 0 {
                 return;
@@ -327,7 +327,7 @@ impl Memtable {
         slot
     }
 
-    /// Gives up the `old` entry of a key. Returns the slot for the newer state, and its position in the next flush.
+    /// Replaces the `old` entry of a key. Returns the slot for the newer state, and its position in the next flush.
     fn replace(&mut self, hash: u64, old: Slot, partition: Partition, encoded: &Encoded) -> (Slot, u32) {
         let entry = self.entry(old);
         let (since, position, old_bytes) = (entry.age().generation, entry.position(), entry.bytes());
@@ -345,16 +345,13 @@ impl Memtable {
             }
         }
         if since != self.generation {
-            return (slot, self.unflushed.add_set(partition, slot, encoded.bytes()));
+            return (slot, self.unflushed.add_set(partition, self.slab.pages(), slot, encoded.bytes()));
         }
-        self.unflushed.replace_set(partition, position, slot, old_bytes, encoded.bytes());
+        if slot != old {
+            self.unflushed.move_set(partition, position, self.slab.pages(), slot);
+        }
+        self.unflushed.resize_set(old_bytes, encoded.bytes());
         (slot, position)
-    }
-
-    fn take_unflushed(&mut self) -> Flush {
-        let mut flush = std::mem::take(&mut self.unflushed);
-        flush.set_pages(self.slab.pages().clone());
-        flush
     }
 
     fn share(&mut self, since: u32) -> &mut Share {

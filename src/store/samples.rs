@@ -46,10 +46,9 @@ pub(super) fn flush_of(sets: impl IntoIterator<Item = (Partition, Key, Set)>) ->
     for (partition, key, set) in sets {
         let encoded = slab::Encoded::new(&key, set.as_ref(), &mut buffer);
         let slot = slab.allocate(encoded.class());
-        let position = flush.add_set(partition, slot, encoded.bytes());
+        let position = flush.add_set(partition, slab.pages(), slot, encoded.bytes());
         slab.pages().entry(slot).write(&encoded, Age { generation: 1, is_touched: false }, position);
     }
-    flush.set_pages(slab.pages().clone());
     flush
 }
 

@@ -5,7 +5,7 @@
 //!
 //! The store thread reads the slots of a frozen flush, while the core writes other slots of the same pages. So a page
 //! consists of atomic words. Relaxed loads and stores cost as much as plain ones, and the channels between both threads
-//! order them. The memtable does not overwrite or free a slot until the flush of that slot has ended.
+//! order them. The memtable neither overwrites nor frees a frozen slot until its flush has ended.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -17,13 +17,13 @@ use super::flush::Set;
 
 mod entry;
 
-/// A page has at least half as many slots, and at most this many.
+/// Largest number of slots in a page. Every page has at least half as many.
 const SLOTS: usize = u128::BITS as usize;
 
 /// Words of the two counters in front of the content of an [`Arc`].
 const ARC_WORDS: usize = 2;
 
-/// Pages in one group. A snapshot shares whole groups, and visits no page.
+/// Pages in one group of [`Pages`]. A flush allocates only the groups that it needs.
 const GROUP_PAGES: usize = 256;
 
 /// The number of a slot.
@@ -38,9 +38,9 @@ pub(super) struct SizeClass {
     has_large_set: bool,
 }
 
-/// All pages by number. A clone is a snapshot: it keeps these pages, and shares their slots with the original.
-#[derive(Clone, Default)]
-pub(super) struct Pages(Vec<Arc<[Option<Page>; GROUP_PAGES]>>);
+/// Pages by number: all pages of a slab, or those that a flush shares with it.
+#[derive(Default)]
+pub(super) struct Pages(Vec<Vec<Option<Page>>>);
 
 #[derive(Clone)]
 struct Page {
@@ -115,22 +115,35 @@ impl Pages {
         self.page(slot.page()).class
     }
 
+    /// Adds the page that `all` has for this slot. Both then see the same entries in that page.
+    pub(super) fn share(&mut self, all: &Pages, slot: Slot) {
+        let (page, own) = (all.page(slot.page()), self.place(slot.page()));
+        // The slab may have released an earlier page with this number.
+        if !own.as_ref().is_some_and(|own| Arc::ptr_eq(&own.words, &page.words)) {
+            *own = Some(page.clone());
+        }
+    }
+
     #[inline]
     fn page(&self, number: usize) -> &Page {
         self.0[number / GROUP_PAGES][number % GROUP_PAGES].as_ref().expect("a slot in use has a page")
     }
 
-    fn set(&mut self, number: usize, page: Option<Page>) {
-        if self.0.len() <= number / GROUP_PAGES {
-            self.0.push(Arc::new([const { None }; GROUP_PAGES]));
+    fn place(&mut self, number: usize) -> &mut Option<Page> {
+        let (group, at) = (number / GROUP_PAGES, number % GROUP_PAGES);
+        if self.0.len() <= group {
+            self.0.resize_with(group + 1, Vec::new);
         }
-        Arc::make_mut(&mut self.0[number / GROUP_PAGES])[number % GROUP_PAGES] = page;
+        if self.0[group].len() <= at {
+            self.0[group].resize(at + 1, None);
+        }
+        &mut self.0[group][at]
     }
 }
 
 impl fmt::Debug for Pages {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "({} pages)", self.0.iter().flat_map(|group| group.iter().flatten()).count())
+        write!(f, "({} pages)", self.0.iter().flatten().flatten().count())
     }
 }
 
@@ -176,12 +189,12 @@ impl Slab {
         self.used[page] &= !bit;
         if self.used[page] == 0 && self.open_pages(class).any(|other| other != page) {
             self.open.remove(&(class, page));
-            self.pages.set(page, None);
+            *self.pages.place(page) = None;
             self.released.push(page);
         }
     }
 
-    /// Returns the slots in use, one in each call, round after round. Returns `None` for the free rest of a page.
+    /// Returns the next slot in use, or `None` at the end of a page. The first page follows the last one.
     pub(super) fn next_in_use(&mut self) -> Option<Slot> {
         let (page, index) = (self.hand / SLOTS % self.used.len().max(1), self.hand % SLOTS);
         let ahead = self.used.get(page)? >> index;
@@ -205,7 +218,7 @@ impl Slab {
             self.used.push(0);
             self.used.len() - 1
         });
-        self.pages.set(number, Some(Page::new(class)));
+        *self.pages.place(number) = Some(Page::new(class));
         self.open.insert((class, number));
         number
     }
@@ -238,6 +251,21 @@ mod tests {
         assert_eq!(slab.count(), (0, 1), "one page stays for the next slot");
         (0..9 * large.slots()).for_each(|_| _ = slab.allocate(large));
         assert_eq!(slab.used.len(), 10, "the other class gets the numbers of the released pages");
+    }
+
+    #[test]
+    fn a_flush_keeps_only_the_pages_of_its_slots() {
+        let (mut slab, class, mut shared) = (Slab::default(), SizeClass::new(152, false), Pages::default());
+        let slots: Vec<Slot> = (0..10 * class.slots()).map(|_| slab.allocate(class)).collect();
+        shared.share(slab.pages(), slots[500]);
+        let holders = |slot: &Slot| Arc::strong_count(&slab.pages.page(slot.page()).words);
+        assert_eq!(slots.iter().filter(|slot| holders(slot) == 2).count(), class.slots());
+
+        slots.iter().for_each(|slot| slab.free(*slot));
+        let other = SizeClass::new(800, false);
+        let again = std::iter::repeat_with(|| slab.allocate(other)).find(|slot| slot.page() == slots[500].page());
+        shared.share(slab.pages(), again.unwrap());
+        assert_eq!(shared.class(again.unwrap()), other, "the new page replaces the released one");
     }
 
     #[test]

@@ -22,6 +22,11 @@ impl Core {
         self.parts.engine.next_write(life)
     }
 
+    /// Whether records wait for the log, or are being written.
+    pub fn is_writing(&self) -> bool {
+        self.parts.engine.is_writing()
+    }
+
     /// A group commit is durable.
     pub fn on_written(&mut self, write: LogWrite, took: Duration) {
         let metrics = &self.parts.metrics;

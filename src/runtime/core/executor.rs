@@ -105,8 +105,8 @@ struct Shared {
     ready: Rc<Signal>,
     /// Raised when there may be something to write to the log.
     log: Rc<Signal>,
-    /// The log task has begun a write, which the executor may not have submitted yet.
-    has_new_write: Rc<Cell<bool>>,
+    /// A write to the log has ended, and the next one follows at once.
+    has_next_write: Rc<Cell<bool>>,
     /// Raised when a segment is needed.
     segments: Rc<Signal>,
     /// Raised when the core stops, and when it ends.
@@ -126,7 +126,7 @@ pub async fn live(setup: Setup, poller: Poller, watch: Watch) -> Left {
         ready: connections.signal(),
         connections: Rc::new(RefCell::new(connections)),
         log,
-        has_new_write: Rc::default(),
+        has_next_write: Rc::default(),
         segments,
         stop: Rc::new(Signal::default()),
     };
@@ -160,8 +160,8 @@ struct Beats {
 
 impl Shared {
     /// Turns follow each other while connections are ready. In between, the executor must submit and complete disk
-    /// I/O, which it does only if no task is ready. It does so at once if the log waits for that, otherwise after a
-    /// short time.
+    /// I/O, which it does only if no task is ready. The core yields at once after it has woken the log task, and
+    /// otherwise after [`TURNS_MAX`].
     ///
     /// Under load, the clients form two groups. The disk writes the records of one group, while the core responds to
     /// the other group and reads its next requests. The core must read before it completes the write. Otherwise both
@@ -182,31 +182,26 @@ impl Shared {
             let is_alone = self.is_serving_alone();
             was_idle = is_idle && inbox.notifier.begin_sleep();
             if was_idle {
-                match is_alone {
-                    true => self.block(&mut watch),
-                    false => self.run_log_during(self.sleep(&mut watch)).await,
-                }
+                self.sleep(&mut watch).await;
                 inbox.notifier.end_sleep();
             }
             let yields_after = if is_alone { ALONE_MAX } else { TURNS_MAX };
             let is_due = turned.woke_log || yields_after < now.since(*first_turn.get_or_insert(now));
             match was_idle && !is_alone {
                 true => {}
-                false if is_due => self.run_log_during(give_way()).await,
+                false if is_due => give_way().await,
                 false => continue,
             }
+            self.submit_next_write().await;
             first_turn = None;
         }
     }
 
-    /// Lets the log task run before and after a `pause`, in which the executor submits and completes disk I/O. If the
-    /// log task then begins the next write, the kernel gets that write before the core sends the responses to the last.
-    async fn run_log_during(&self, pause: impl Future<Output = ()>) {
+    /// Lets the log task handle a write that has just ended. If the log task begins the next write, the kernel gets
+    /// that write before the core sends the responses to the previous one.
+    async fn submit_next_write(&self) {
         yield_now().await;
-        self.has_new_write.set(false);
-        pause.await;
-        yield_now().await;
-        if self.has_new_write.get() {
+        if self.has_next_write.take() {
             give_way().await;
         }
     }
@@ -223,11 +218,6 @@ impl Shared {
                 }
             }
         }
-        self.block(watch);
-    }
-
-    /// Blocks the thread until something arrives.
-    fn block(&self, watch: &mut Watch) {
         watch.mute();
         self.connections.borrow_mut().wait();
     }
@@ -321,7 +311,6 @@ impl Shared {
                 self.ready.raise();
             }
             let begun = self.core().instant();
-            self.has_new_write.set(true);
             let written = writer.write(&write).await;
             if let Some(file) = &disk_delay {
                 sleep(millis_in(file)).await;
@@ -331,6 +320,7 @@ impl Shared {
                 Ok(()) => {
                     let took = core.instant().since(begun);
                     core.on_written(write, took);
+                    self.has_next_write.set(core.is_writing());
                 }
                 Err(error) => {
                     tracing::error!(core = %self.id, %error, "a write to the log failed: this core accepts no writes \

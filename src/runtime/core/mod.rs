@@ -250,7 +250,7 @@ impl Core {
 
     pub fn is_busy(&self) -> bool {
         let has_requests = !self.pending.is_empty() || !self.gathers.is_empty() || !self.tickets.is_empty();
-        has_requests || self.parts.engine.is_writing()
+        has_requests || self.is_writing()
     }
 
     pub fn phase(&self) -> Phase {

@@ -187,7 +187,7 @@ impl Watch {
 
 /// Yields until the executor has submitted and completed its I/O, which it does only if no task is ready.
 pub async fn give_way() {
-    // Only the executor wakes a new task. A signal may wake the calling task earlier, and its timer would be over.
+    // The timer has its own task, because a signal could wake the caller before the executor has polled its I/O.
     glommio::spawn_local(async {
         let (mut pause, mut has_yielded) = (Duration::from_micros(1), false);
         // A timer that is over at its first poll does not yield. Reading a slow clock takes longer than 1 µs.

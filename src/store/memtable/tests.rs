@@ -64,7 +64,9 @@ fn at_the_limit_clean_entries_are_evicted_and_dirty_ones_stay() {
 #[test]
 fn a_large_set_makes_its_own_room() {
     let mut table = table(1024 * 1024);
-    (0..10_000).for_each(|n| table.keep(&name(n), None));
+    // These are the smallest entries. The hand passes each of them twice, because each was read.
+    (0..30_000).for_each(|n| table.keep(&name(n), None));
+    (0..30_000).for_each(|n| _ = held(&mut table, n));
     let large = state(&Shard::new().put("k", &vec![0; 900 * 1024], &VersionSet::default()));
     table.put(&key("large"), Some(&large));
     assert!(table.bytes() <= 1024 * 1024, "{} bytes", table.bytes());

@@ -20,7 +20,7 @@ use crate::protocol::types::Key;
 use crate::store::flush::Set;
 use crate::wire::sets;
 
-/// Largest set that is stored encoded, in bytes as [`VersionSet::bytes`] counts them. Each read decodes it.
+/// Largest set that is stored encoded, in bytes as [`VersionSet::bytes`] counts them. Each read decodes such a set.
 const ENCODED_BYTES_MAX: usize = 1024;
 
 /// Bytes of memory that a large set takes in addition to [`VersionSet::bytes`]: pointers, and headers of allocations.
@@ -153,7 +153,7 @@ impl<'a> Entry<'a> {
         if range.is_empty() {
             return self.large_set();
         }
-        Some(self.with_bytes(range, |bytes| Arc::new(sets::decode_set(bytes).expect("the encoder has written it"))))
+        Some(self.with_bytes(range, |bytes| Arc::new(sets::decode_set(bytes).expect("a slot holds a valid set"))))
     }
 
     /// Bytes of memory that the entry takes.

@@ -14,6 +14,7 @@ mod write;
 mod read_repair;
 mod joint_quorum;
 mod replicate;
+mod local_write;
 pub(super) mod staleness;
 
 use std::collections::BTreeMap;
@@ -21,6 +22,7 @@ use std::time::Duration;
 
 use forward::Forward;
 use list::Listing;
+use local_write::LocalWrite;
 use pending::PendingWrite;
 use read_state::Read;
 use replicate::Replication;
@@ -65,6 +67,7 @@ enum Coordinated {
     /// Boxed, because few writes wait for the store, and a waiting write is large.
     Create(Box<PendingWrite>),
     Write(Box<Replication>),
+    LocalWrite(Box<LocalWrite>),
     Forward(Box<Forward>),
     List(Box<Listing>),
 }
@@ -85,6 +88,7 @@ impl Coordinated {
             Coordinated::Read(read) => Some(read.partition()),
             Coordinated::Create(pending) => Some(pending.partition),
             Coordinated::Write(replication) => Some(replication.partition()),
+            Coordinated::LocalWrite(write) => Some(write.partition),
             Coordinated::List(listing) => Some(listing.partition()),
             // A forwarded request carries no set.
             Coordinated::Forward(_) => None,
@@ -97,6 +101,7 @@ impl Coordinated {
             Coordinated::Read(read) => read.timeout_failure(core),
             Coordinated::Create(pending) => pending.not_met(),
             Coordinated::Write(replication) => replication.not_met(),
+            Coordinated::LocalWrite(_) => Failure::QuorumNotMet { needed: 1, got: 0 },
             Coordinated::Forward(forward) => forward.not_met(),
             Coordinated::List(listing) => listing.not_met(),
         }
@@ -149,6 +154,7 @@ impl Coordinator {
     pub(super) fn on_view(&mut self, core: &mut Core, before: &View) {
         let counts_anew = !core.mutant.is(Mutant::NoDrain);
         if counts_anew && !stamps(&core.view).eq(stamps(before)) {
+            self.replicate_local_writes(core, before);
             for requester in self.waiting.all(|request| matches!(request, Coordinated::Write(_))) {
                 self.rebase_write(core, requester);
             }

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::joint_quorum::{CopyState, JointQuorum};
+use super::local_write::LocalWrite;
 use super::{Coordinated, Coordinator};
 use crate::protocol::causality::VersionSet;
 use crate::protocol::config::{ANSWERED_WRITE_MAX, HEDGE_AFTER};
@@ -46,15 +47,9 @@ pub(super) struct Replication {
 }
 
 impl Replication {
-    pub(super) fn new(
-        written: Written,
-        asked: u8,
-        quorum: JointQuorum,
-        strict: bool,
-        key: Key,
-        partition: Partition,
-        state: Arc<VersionSet>,
-    ) -> Replication {
+    /// A write that is appended on this node, and needs the copies of `quorum`.
+    pub(super) fn new(write: LocalWrite, quorum: JointQuorum) -> Replication {
+        let LocalWrite { written, asked, strict, key, partition, state } = write;
         Replication {
             written: Some(written),
             answered_at: None,
@@ -88,15 +83,8 @@ impl Replication {
 
     /// Replies that W copies are durable.
     fn acknowledge(&mut self, core: &mut Core, requester: Requester) {
-        let mut written = self.written.take().expect("a write gets one reply");
-        written.level = self.quorum.level();
-        core.hedge_budget.on_success();
-        core.stats.remembered_writes += u64::from(written.remembered);
-        match written.level.fallbacks {
-            0 => core.stats.writes_by_owners += 1,
-            _ => core.stats.writes_with_fallbacks += 1,
-        }
-        core.finish(requester, Ok(Reply::Written(written)));
+        let written = self.written.take().expect("a write gets one reply");
+        acknowledge(core, requester, Written { level: self.quorum.level(), ..written });
     }
 
     /// How long ago the client got its reply.
@@ -109,6 +97,17 @@ impl Replication {
     pub(in crate::protocol) fn is_in_flight(&self) -> bool {
         self.quorum.is_in_flight()
     }
+}
+
+/// Replies that a write is durable, and counts it.
+pub(super) fn acknowledge(core: &mut Core, requester: Requester, written: Written) {
+    core.hedge_budget.on_success();
+    core.stats.remembered_writes += u64::from(written.remembered);
+    match written.level.fallbacks {
+        0 => core.stats.writes_by_owners += 1,
+        _ => core.stats.writes_with_fallbacks += 1,
+    }
+    core.finish(requester, Ok(Reply::Written(written)));
 }
 
 impl Coordinator {
@@ -314,19 +313,25 @@ impl Coordinator {
 
     /// This node's own copy is durable.
     pub(in crate::protocol) fn on_own_copy(&mut self, core: &mut Core, requester: Requester) {
-        if let Some(replication) = self.replication_mut(requester) {
-            replication.quorum.own_settled = true;
-            self.check_write(core, requester);
+        match self.waiting.get_mut(requester) {
+            Some(Coordinated::Write(replication)) => {
+                replication.quorum.own_settled = true;
+                self.check_write(core, requester);
+            }
+            Some(Coordinated::LocalWrite(_)) => self.acknowledge_local_write(core, requester),
+            _ => {}
         }
     }
 
     /// This node's log has failed during the write.
     pub(in crate::protocol) fn on_own_copy_failed(&mut self, core: &mut Core, requester: Requester) {
-        match self.take(core, requester) {
-            Some((_, Coordinated::Write(replication))) if !replication.is_answered() => {
-                core.finish(requester, Err(Failure::WritesStopped { core: core.id }));
-            }
-            _ => {}
+        let needs_reply = match self.take(core, requester) {
+            Some((_, Coordinated::Write(replication))) => !replication.is_answered(),
+            Some((_, Coordinated::LocalWrite(_))) => true,
+            _ => false,
+        };
+        if needs_reply {
+            core.finish(requester, Err(Failure::WritesStopped { core: core.id }));
         }
     }
 

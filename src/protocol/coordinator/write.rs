@@ -6,6 +6,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use super::joint_quorum::JointQuorum;
+use super::local_write::{LocalWrite, is_only_owner};
 use super::pending::PendingWrite;
 use super::read_state::{Read, ReadPurpose, knows_operation};
 use super::replicate::Replication;
@@ -239,9 +240,14 @@ impl Coordinator {
             }
             Ok(AppendedWrite { written, append, state, delta }) => {
                 let newest = Arc::clone(&state);
-                let quorum = JointQuorum::new(&core.view, partition, asked, core.mutant);
-                let replication = Replication::new(written, asked, quorum, strict, key, partition, state);
-                self.replicate(core, reply_to, Box::new(replication), append, &delta);
+                let write = LocalWrite { written, asked, strict, key, partition, state };
+                if is_only_owner(core, partition) && !core.counts(append) {
+                    core.keys.await_append(append, reply_to.requester);
+                    self.wait(core, reply_to, Coordinated::LocalWrite(Box::new(write)));
+                } else {
+                    let quorum = JointQuorum::new(&core.view, partition, asked, core.mutant);
+                    self.replicate(core, reply_to, Box::new(Replication::new(write, quorum)), append, &delta);
+                }
                 Some(newest)
             }
         }

@@ -5,6 +5,7 @@ use crate::protocol::io::SenderState;
 use crate::protocol::merkle::digest;
 use crate::protocol::message::Expiry;
 use crate::protocol::peer::{Collect, CollectStep, Merge};
+use crate::protocol::ring::{self, Layout, LayoutRow, Step, Wanted};
 use crate::protocol::types::TicketId;
 
 impl World {
@@ -53,4 +54,33 @@ fn an_owner_agrees_to_forget_an_expired_value_by_its_own_time_only() {
         assert!(world.effects.last().is_some_and(|effect| effect.contains(&response)), "{:?}", world.effects.last());
         world.now = world.now + Duration::from_secs(2);
     }
+}
+
+#[test]
+fn a_write_of_the_only_owner_waits_for_a_new_owner_that_joins_meanwhile() {
+    let mut world = World::new();
+    let id = world.request(put("a", "1"));
+
+    let before = world.shard.view().clone();
+    let other = NodeId(before.me.0 ^ 1);
+    let row = |node| LayoutRow { node, incarnation: 1, zone: "".into(), weight: 1 };
+    let mut nodes = [before.me, other];
+    nodes.sort_unstable();
+    let (number, owners) = (before.stamp().number + 1, [0, 1].repeat(16).into_iter().collect());
+    let pending = Arc::new(Layout::of(number, Wanted { n: 2, r: 1, w: 2 }, nodes.map(row).into(), owners));
+    let change = ring::Change { stored: Arc::clone(&before.layout), pending, step: Step::Write };
+    let view = View { epoch: before.epoch + 1, change: Some(Arc::new(change)), ..before };
+    let now = Now { instant: world.now, wall: WallTime(0) };
+    let mut effects = Effects::new();
+    world.shard.handle(now, Input::View(Arc::new(view)), &mut effects);
+    world.shard.handle(now, Input::Appended { through: world.log[0].id }, &mut effects);
+
+    let is_acknowledged = |effect: &Effect| matches!(effect, Effect::Reply { id: of, outcome: Ok(_) } if *of == id);
+    assert!(!effects.iter().any(is_acknowledged), "one copy is not enough any more: {effects:?}");
+    let is_for_other = |effect: &Effect| match effect {
+        Effect::PeerRequest { to, request: PeerRequest::Merge(_), .. } => *to == other,
+        Effect::Append(Append { change: Change::Hint(hint), .. }) => hint.target == other,
+        _ => false,
+    };
+    assert!(effects.iter().any(is_for_other), "the new owner gets the write, or a hint: {effects:?}");
 }

@@ -8,11 +8,11 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
 
 use super::keyspace::{self, Place};
+pub use super::slab::Set;
 use super::slab::{Entry, Pages, Slot};
-use crate::protocol::causality::{OperationHash, Replacement, VersionSet};
+use crate::protocol::causality::{OperationHash, Replacement};
 use crate::protocol::io::Hint;
 use crate::protocol::merkle::MerkleTree;
 use crate::protocol::ring::Partition;
@@ -24,9 +24,6 @@ const SET_BYTES: u64 = 48;
 
 /// Bytes of memory that a hint or a replaced operation takes in addition to its key.
 const ENTRY_BYTES: usize = 192;
-
-/// The state of a key; `None` if the key has no set.
-pub type Set = Option<Arc<VersionSet>>;
 
 /// A key and its durable state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -234,6 +231,7 @@ fn head(key: &[u8]) -> u128 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::protocol::causality::VersionSet;
     use crate::store::memtable::Memtable;
     use crate::store::samples::{Encoded, Shard, entries, flush_of, key, key_state, log_id, ring, state};
 

@@ -12,8 +12,8 @@ use std::fmt;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, RwLock};
 
+pub use self::entry::Set;
 pub(super) use self::entry::{Age, Encoded, Entry};
-use super::flush::Set;
 
 mod entry;
 

@@ -16,16 +16,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::joint_quorum::{CopyState, JointQuorum};
-use super::local_write::LocalWrite;
+use super::local_write::{LocalWrite, acknowledge};
 use super::{Coordinated, Coordinator};
 use crate::protocol::causality::VersionSet;
 use crate::protocol::config::{ANSWERED_WRITE_MAX, HEDGE_AFTER};
 use crate::protocol::core::Core;
 use crate::protocol::core::waiters::{About, ReplyTo, Requester};
-use crate::protocol::message::{Failure, Reply, Written};
+use crate::protocol::message::{Failure, Written};
 use crate::protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
 use crate::protocol::quorum::Verdict;
-use crate::protocol::ring::Partition;
+use crate::protocol::ring::{Partition, View};
 use crate::protocol::types::{AppendId, Instant, Key, NodeId};
 
 /// A write whose version is created, and which waits for its copies.
@@ -97,17 +97,6 @@ impl Replication {
     pub(in crate::protocol) fn is_in_flight(&self) -> bool {
         self.quorum.is_in_flight()
     }
-}
-
-/// Replies that a write is durable, and counts it.
-pub(super) fn acknowledge(core: &mut Core, requester: Requester, written: Written) {
-    core.hedge_budget.on_success();
-    core.stats.remembered_writes += u64::from(written.remembered);
-    match written.level.fallbacks {
-        0 => core.stats.writes_by_owners += 1,
-        _ => core.stats.writes_with_fallbacks += 1,
-    }
-    core.finish(requester, Ok(Reply::Written(written)));
 }
 
 impl Coordinator {
@@ -286,6 +275,16 @@ impl Coordinator {
         if let Some((_, Coordinated::Write(replication))) = self.take(core, requester) {
             for owner in replication.quorum.missing() {
                 core.store_hint(owner, replication.key.clone(), false);
+            }
+        }
+    }
+
+    /// Turns each local write into a write that counts its copies, under the view `before` the layouts changed.
+    pub(super) fn replicate_local_writes(&mut self, core: &mut Core, before: &View) {
+        for requester in self.waiting.all(|request| matches!(request, Coordinated::LocalWrite(_))) {
+            if let Some((reply_to, Coordinated::LocalWrite(write))) = self.take(core, requester) {
+                let quorum = JointQuorum::new(before, write.partition, write.asked, core.mutant);
+                self.wait(core, reply_to, Coordinated::Write(Box::new(Replication::new(*write, quorum))));
             }
         }
     }

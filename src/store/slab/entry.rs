@@ -17,7 +17,6 @@ use smallvec::SmallVec;
 use super::SizeClass;
 use crate::protocol::causality::VersionSet;
 use crate::protocol::types::Key;
-use crate::store::flush::Set;
 use crate::wire::sets;
 
 /// Largest set that is stored encoded, in bytes as [`VersionSet::bytes`] counts them. Each read decodes such a set.
@@ -27,6 +26,9 @@ const ENCODED_BYTES_MAX: usize = 1024;
 const DECODED_BYTES: usize = 264;
 
 const WORD: usize = size_of::<u64>();
+
+/// The state of a key; `None` if the key has no set.
+pub type Set = Option<Arc<VersionSet>>;
 
 /// When an entry was written, and whether it was read lately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

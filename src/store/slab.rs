@@ -6,6 +6,7 @@
 //! The store thread reads the slots of a frozen flush, while the core writes other slots of the same pages. So a page
 //! consists of atomic words. Relaxed loads and stores cost as much as plain ones, and the channels between both threads
 //! order them. The memtable neither overwrites nor frees a frozen slot until its flush has ended.
+#![expect(clippy::disallowed_types, reason = "each lock belongs to one slot, and no thread ever waits for it")]
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -241,7 +241,7 @@ mod tests {
             let clock = crate::runtime::clock::Clock::start();
             while clock.instant().since(Default::default()) <= timer {}
 
-            poll_fn(|context| Poll::Ready(context.waker().wake_by_ref())).await;
+            poll_fn(|context| Poll::Ready(context.waker().clone())).await.wake();
             give_way().await;
             assert!(has_passed.get());
             task.await;

@@ -40,8 +40,8 @@ const ENTRY_BYTES: u64 = 24;
 /// The age of a retired slot. No flush ever ends this generation, so the slot is never evicted.
 const RETIRED: Age = Age { generation: Age::GENERATION_MAX, is_touched: false };
 
-/// Usual number of entries in one table of the index. A table of this size doubles in less than a millisecond.
-/// With smaller tables, their list would not fit into the CPU caches.
+/// Usual number of entries in one table of the index. A larger table delays requests for longer when it doubles.
+/// Smaller tables make the list of tables longer, which causes more cache misses.
 const TABLE_ENTRIES: u64 = 8_192;
 
 /// Largest number of tables in the index. With more than 268 million entries, the tables grow larger.
@@ -95,7 +95,7 @@ pub struct Memtable {
 }
 
 impl Share {
-    /// Counts an entry whose slot takes this many bytes.
+    /// Counts an entry. `bytes` does not include [`ENTRY_BYTES`].
     fn add(&mut self, bytes: u64) {
         self.keys += 1;
         self.bytes += ENTRY_BYTES + bytes;
@@ -286,8 +286,8 @@ impl Memtable {
         self.clean
     }
 
-    /// Frees some retired slots whose flush has ended, and evicts clean entries while the table is too large. `bytes`
-    /// is the size of what was just added: a larger addition allows more steps.
+    /// Frees some retired slots of ended flushes. Then evicts clean entries while the table is too large. `bytes` is
+    /// the size of the last addition: a larger addition allows more steps.
     pub fn make_room(&mut self, bytes: u64) {
         let steps = STEPS + usize::try_from(bytes / STEP_BYTES).expect("a set has less than 4 GiB");
         let flushed = std::iter::from_fn(|| self.retired.pop_front_if(|(since, _)| *since <= self.flushed));

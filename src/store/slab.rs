@@ -4,7 +4,7 @@
 //! reference counts and the pointer to it. A new state of the same size overwrites the old one, and allocates nothing.
 //!
 //! The store thread reads the slots of a frozen flush, while the core writes other slots of the same pages. So a page
-//! consists of atomic words. Relaxed loads and stores cost as much as plain ones, and the channels between both threads
+//! consists of atomic words. Loads and stores are relaxed, because the channels between both threads
 //! order them. The memtable neither overwrites nor frees a frozen slot until its flush has ended.
 #![expect(clippy::disallowed_types, reason = "each lock belongs to one slot, and no thread ever waits for it")]
 
@@ -28,7 +28,7 @@ const ARC_WORDS: usize = 2;
 const GROUP_PAGES: usize = 256;
 
 /// The number of a slot.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Slot(u32);
 
 /// The kind of the slots in a page.
@@ -59,7 +59,7 @@ pub(super) struct Slab {
     used: Vec<u128>,
     /// Pages with a free slot. The page with the lowest number is filled first, so that others can become empty.
     open: BTreeSet<(SizeClass, usize)>,
-    /// Numbers of pages that went back to the system.
+    /// Numbers of pages that went back to the allocator.
     released: Vec<usize>,
     /// The slot at which [`Slab::next_in_use`] continues.
     hand: usize,
@@ -176,7 +176,7 @@ impl Slab {
         Slot::new(page, index)
     }
 
-    /// Frees a slot. An empty page goes back to the system, unless no other page of its class has room.
+    /// Frees a slot. An empty page goes back to the allocator, unless no other page of its class has room.
     ///
     /// # Panics
     /// If the slot is free.

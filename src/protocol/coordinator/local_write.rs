@@ -1,5 +1,5 @@
-//! Writes whose only owner is this node, as with N 1. They wait for the log, and count no copies. With pipelines, that
-//! makes a single node faster (docs/RESULTS.md).
+//! Local writes: this node is the only owner of the key, as with N 1. A local write waits for the log, and counts no
+//! copies. So a single node serves pipelined writes faster (docs/RESULTS.md).
 //!
 //! If the layouts change meanwhile, the write goes to its new owners too (`replicate.rs`).
 
@@ -13,7 +13,7 @@ use crate::protocol::message::{Level, Reply, Written};
 use crate::protocol::ring::Partition;
 use crate::protocol::types::Key;
 
-/// A write that waits for this node's log.
+/// A write that this node has appended to its log. A write with further owners starts from this too.
 #[derive(Debug)]
 pub(super) struct LocalWrite {
     /// The reply, without its counts.

@@ -154,7 +154,7 @@ impl Coordinator {
     pub(super) fn on_view(&mut self, core: &mut Core, before: &View) {
         let counts_anew = !core.mutant.is(Mutant::NoDrain);
         if counts_anew && !stamps(&core.view).eq(stamps(before)) {
-            self.replicate_local_writes(core, before);
+            self.replicate_local_writes(core);
             for requester in self.waiting.all(|request| matches!(request, Coordinated::Write(_))) {
                 self.rebase_write(core, requester);
             }

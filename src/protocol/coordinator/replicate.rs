@@ -25,7 +25,7 @@ use crate::protocol::core::waiters::{About, ReplyTo, Requester};
 use crate::protocol::message::{Failure, Written};
 use crate::protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
 use crate::protocol::quorum::Verdict;
-use crate::protocol::ring::{Partition, View};
+use crate::protocol::ring::Partition;
 use crate::protocol::types::{AppendId, Instant, Key, NodeId};
 
 /// A write whose version is created, and which waits for its copies.
@@ -279,11 +279,11 @@ impl Coordinator {
         }
     }
 
-    /// Turns each local write into a write that counts its copies, under the view `before` the layouts changed.
-    pub(super) fn replicate_local_writes(&mut self, core: &mut Core, before: &View) {
+    /// The layouts have changed: turns each local write into a write that counts its copies.
+    pub(super) fn replicate_local_writes(&mut self, core: &mut Core) {
         for requester in self.waiting.all(|request| matches!(request, Coordinated::LocalWrite(_))) {
             if let Some((reply_to, Coordinated::LocalWrite(write))) = self.take(core, requester) {
-                let quorum = JointQuorum::new(before, write.partition, write.asked, core.mutant);
+                let quorum = JointQuorum::new(&core.view, write.partition, write.asked, core.mutant);
                 self.wait(core, reply_to, Coordinated::Write(Box::new(Replication::new(*write, quorum))));
             }
         }

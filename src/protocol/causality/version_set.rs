@@ -156,9 +156,9 @@ impl VersionSet {
     /// Whether both sets have the same versions and the same history, and so the same digest. Values are not compared:
     /// one replica may have dropped an expired value.
     pub fn is_in_sync(&self, other: &VersionSet) -> bool {
-        self.history == other.history
-            && self.versions.len() == other.versions.len()
-            && self.versions.iter().zip(&other.versions).all(|(ours, theirs)| ours.dot == theirs.dot)
+        let has_same_dots = || self.versions.iter().map(|ours| ours.dot).eq(other.versions.iter().map(|one| one.dot));
+        // Equal pointers are common: a read keeps one set for all owners that are in sync.
+        std::ptr::eq(self, other) || (self.history == other.history && has_same_dots())
     }
 
     /// Whether this set replaces every version of `older`, as most writes do. If true, the join equals this set. If

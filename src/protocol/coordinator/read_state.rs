@@ -139,6 +139,10 @@ impl Read {
             // The responses include every acknowledged write.
             return;
         }
+        if self.stale_ms.is_none() && !self.is_below_quorum(core) {
+            // The reply will include every acknowledged write, and needs no sync proof.
+            return;
+        }
         let proof = |owner| Some((owner, core.sync_proofs.of(self.partition, owner)?));
         if node == core.view.me {
             self.in_sync = core.view.layout.owners(self.partition).filter_map(proof).collect();

@@ -39,10 +39,11 @@ impl Actor {
     /// If a set has seen dots that this actor has not created yet, a client has forged a context. The new version then
     /// gets another actor, for this key only.
     pub(crate) fn next_dot(&self, set: Option<&VersionSet>) -> Dot {
-        let is_free = |actor: &ActorId| set.is_none_or(|set| set.history().newest(*actor) <= self.counter);
-        let after = |id: &ActorId| Some(ActorId::of(self.node, seahash::hash(&(!id.0).to_le_bytes())));
-        let actor = std::iter::successors(Some(self.id), after).find(is_free);
-        Dot { actor: actor.expect("the successors never end"), counter: self.counter + 1 }
+        let mut actor = self.id;
+        while set.is_some_and(|set| self.counter < set.history().newest(actor)) {
+            actor = ActorId::of(self.node, seahash::hash(&(!actor.0).to_le_bytes()));
+        }
+        Dot { actor, counter: self.counter + 1 }
     }
 
     /// Notes that a version was created. No dot has this counter again, whatever its actor.

@@ -108,7 +108,8 @@ impl Turned {
     /// Whether the core may sleep without another look at its sockets.
     pub fn allows_sleep(self) -> bool {
         // After a single write, the core waits for the log and for new requests together. That saves a pass of the
-        // executor. After responses to several connections, the first clients have already sent new requests.
+        // executor. After responses to several connections, the first clients have already sent new requests. A
+        // sleep would return at once, and the busy core would count as idle.
         let is_single_write = self.woke_log && self.served == 1 && self.requests == 1;
         (self.served == 0 || is_single_write) && self.responded <= 1
     }

@@ -163,9 +163,9 @@ impl Shared {
     /// I/O, which it does only if no task is ready. The core yields at once after it has woken the log task, and
     /// otherwise after [`TURNS_MAX`].
     ///
-    /// Under load, the clients form two groups. The disk writes the records of one group, while the core responds to
-    /// the other group and reads its next requests. The core must read before it completes the write. Otherwise both
-    /// groups join one write, and the core is idle while the disk works.
+    /// Under load, the clients form two groups, often of unequal size. The disk writes the records of one group, while
+    /// the core responds to the other group and reads its next requests. The core must read before it completes the
+    /// write. Otherwise both groups join one write, and the core is idle while the disk works.
     async fn serve(self, mut watch: Watch, inbox: Inbox, mut beats: Beats) {
         // When the first turn after the last pass of the executor began.
         let mut first_turn = None;

@@ -4,8 +4,8 @@
 //! reference counts and the pointer to it. A new state of the same size overwrites the old one, and allocates nothing.
 //!
 //! The store thread reads the slots of a frozen flush, while the core writes other slots of the same pages. So a page
-//! consists of atomic words. Loads and stores are relaxed, because the channels between both threads
-//! order them. The memtable neither overwrites nor frees a frozen slot until its flush has ended.
+//! consists of atomic words. Loads and stores are relaxed, because the channels between both threads order them. The
+//! memtable neither overwrites nor frees a frozen slot until its flush has ended.
 #![expect(clippy::disallowed_types, reason = "each lock belongs to one slot, and no thread ever waits for it")]
 
 use std::collections::BTreeSet;

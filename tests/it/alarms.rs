@@ -2,9 +2,11 @@
 
 use crate::dice::{Dice, seed};
 use crate::harness::{Home, eventually};
+use crate::machine::require_root;
 
 #[test]
 fn metrics_show_a_full_data_disk() {
+    require_root();
     let home = Home::new();
     let data = home.data_dir();
     let folder = data.parent().unwrap().to_str().unwrap();

@@ -8,6 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::harness::{Home, Node, eventually};
+use crate::machine::private_address;
 
 /// A run of `sloop bench` in progress.
 struct Run {
@@ -36,11 +37,14 @@ impl Run {
     }
 }
 
-/// Waits until the node has served this many more requests.
+/// Maximum number of requests that a run has in flight: 8 connections with a pipeline of up to 4.
+const IN_FLIGHT_MAX: f64 = 32.0;
+
+/// Waits until the run has received this many more responses.
 fn wait_for_requests(node: &Node, more: f64) {
     let count = || node.metric("sloop_operations_total");
     let before = count();
-    eventually("the run sends requests", || before + more <= count());
+    eventually("the run sends requests", || before + more + IN_FLIGHT_MAX <= count());
 }
 
 fn number(value: &Value) -> f64 {
@@ -163,12 +167,12 @@ fn a_run_reports_errors_when_its_node_dies() {
 #[test]
 fn a_run_continues_after_a_restart_of_its_node() {
     let home = Home::new();
-    let node = home.start();
-    let address = node.binary.to_string();
+    let address = private_address().to_string();
+    let node = home.start_with(&["--listen", &address]);
     let run = Run::start(&node, &["--duration", "600s", "--warmup", "0s"]);
     wait_for_requests(&node, 100.0);
     node.kill();
-    let node = home.start_with(&["--cores", "2", "--listen", &address]);
+    let node = home.start_with(&["--listen", &address]);
     wait_for_requests(&node, 100.0);
     run.signal(Signal::INT);
     let (code, report, stderr) = run.end();

@@ -1,13 +1,13 @@
 //! `sloop cluster` and `sloop wait` with a node, without one, and with invalid arguments.
 
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
 use std::process::{Command, Output, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::harness::{Home, Node};
+use crate::machine::{self, private_address};
 
 fn sloop(http: &str, arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_sloop"));
@@ -131,8 +131,8 @@ fn errors_say_what_to_do_when_a_node_is_down_or_wants_a_token() {
 
 #[test]
 fn a_node_that_waits_for_its_cluster_says_so_and_can_be_stopped() {
-    // A free port.
-    let own = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    machine::reserve();
+    let own = private_address().to_string();
     for (listen, join, word) in
         [("127.0.0.1:0", "127.0.0.1:1", "waiting for "), (&own, &own, "join has only this node")]
     {

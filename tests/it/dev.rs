@@ -1,16 +1,18 @@
 //! `sloop dev`: a local cluster in one command.
 
 use std::io::{BufRead, BufReader};
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use sloop::lab::trial::place::probe;
 use tempfile::TempDir;
 
 use crate::harness::{LIMIT, eventually, try_exchange};
+use crate::machine;
 
 /// A running `sloop dev`. Dropping it kills the process, and its nodes stop, too.
 struct Dev {
@@ -26,10 +28,7 @@ fn folder() -> TempDir {
 /// to a node that does not listen yet could get the node's port as its own, and connect to itself.
 fn free_base() -> u16 {
     static TRIED: AtomicU32 = AtomicU32::new(0);
-    let is_free = |port: u16| {
-        let address = SocketAddr::from(([127, 0, 0, 1], port));
-        TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
-    };
+    let is_free = |port: u16| probe(SocketAddr::from(([127, 0, 0, 1], port))).is_ok();
     loop {
         let tried = std::process::id() + TRIED.fetch_add(1, Ordering::Relaxed);
         let base = 11_000 + 30 * u16::try_from(tried % 700).expect("less than 700");
@@ -70,6 +69,7 @@ fn lines(from: impl std::io::Read + Send + 'static) -> Receiver<String> {
 
 impl Dev {
     fn start(folder: &Path, base: u16) -> Dev {
+        machine::reserve();
         let base = base.to_string();
         let mut command = command(folder, &["dev", "--base-port", &base, "--memory", "96MiB", "--log-level", "warn"]);
         let mut child = command.stdout(Stdio::piped()).stderr(Stdio::inherit()).spawn().expect("the binary starts");
@@ -171,9 +171,11 @@ fn a_development_cluster_survives_a_dead_node_and_restarts_with_its_data() {
     }
     let status = || text(&run(folder, &["cluster", "status", "--http", &http]).stdout);
     eventually("n2 is known to be down", || status().contains("n2 is down"));
-    let waited = wait("100ms");
-    assert_eq!(waited.status.code(), Some(1));
-    assert!(text(&waited.stderr).contains("n1 does not see n2 up"), "{}", text(&waited.stderr));
+    eventually("`sloop wait` names the node that is down", || {
+        let waited = wait("100ms");
+        assert_eq!(waited.status.code(), Some(1));
+        text(&waited.stderr).contains("n1 does not see n2 up")
+    });
 
     // Start n2 again with the printed command.
     let words: Vec<&str> = restart.split_whitespace().skip(1).collect();

@@ -223,7 +223,10 @@ fn fault_10_a_node_starts_despite_leftover_files_and_duplicates_nothing() {
 #[test]
 fn fault_11_writes_of_many_connections_share_a_sync() {
     let home = Home::new();
-    let node = home.start_with(&["--cores", "1"]);
+    // Writes share a sync only if they arrive during the previous one, so the disk must be slower than the clients.
+    let delay_ms = home.data_dir().with_extension("delay");
+    fs::write(&delay_ms, "10").unwrap();
+    let node = home.start_with(&["--cores", "1", "--disk-delay", delay_ms.to_str().unwrap()]);
     let written = writes_of_64_connections(node.binary);
     let (records, syncs) = (node.metric("sloop_wal_records_total"), node.metric("sloop_wal_syncs_total"));
     println!("{written} writes of 64 connections: {records} records in {syncs} syncs");

@@ -17,6 +17,9 @@ use base64::engine::general_purpose::STANDARD;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tokio::sync::watch;
+
+use crate::machine::{self, is_root};
 
 /// Longest time that a test waits for anything. No step takes this long, even on a busy machine.
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
@@ -44,7 +47,13 @@ pub(crate) struct Node {
     pub(crate) binary: SocketAddr,
     /// Address of the HTTP API.
     pub(crate) http: SocketAddr,
-    stderr: Option<JoinHandle<String>>,
+    stderr: Option<Stderr>,
+}
+
+/// The standard error of a node, which a thread collects.
+struct Stderr {
+    bytes: watch::Receiver<Vec<u8>>,
+    reader: JoinHandle<()>,
 }
 
 /// How a node ended.
@@ -56,6 +65,7 @@ pub(crate) struct Ended {
 
 impl Home {
     pub(crate) fn new() -> Home {
+        machine::reserve();
         let folder = folder();
         Home { data: folder.path().join("data"), folder, wrapper: vec![], binary: SLOOP.to_owned() }
     }
@@ -116,23 +126,20 @@ impl Home {
     /// Starts a node. If it ends instead, returns its exit status and output.
     pub(crate) fn try_start(&self, flags: &[&str]) -> Result<Node, Ended> {
         let mut child = self.command(flags).stdout(Stdio::piped()).spawn().expect("the binary starts");
-        let stderr = read_all(child.stderr.take().expect("piped"));
+        let stderr = Stderr::collect(&mut child);
         let lines = read_lines(child.stdout.take().expect("piped"));
-        match lines.recv_timeout(LIMIT) {
-            Ok(line) => {
-                let after = |mark: &str| line.split(mark).nth(1).and_then(|rest| rest.split([',', ' ']).next());
-                let address = |mark| after(mark).and_then(|text| text.parse().ok());
-                let (binary, http) = (address("clients on "), address("http on http://"));
-                let (Some(binary), Some(http)) = (binary, http) else { panic!("no addresses in {line:?}") };
-                Ok(Node { child, binary, http, stderr: Some(stderr) })
+        let silence = loop {
+            // If a test redirects the log to standard output, warnings may precede the line with the addresses.
+            match lines.recv_timeout(LIMIT).map(|line| addresses(&line)) {
+                Ok(Some((binary, http))) => return Ok(Node { child, binary, http, stderr: Some(stderr) }),
+                Ok(None) => {}
+                Err(silence) => break silence,
             }
-            Err(silence) => {
-                if silence == RecvTimeoutError::Timeout {
-                    child.kill().expect("a child can be killed");
-                }
-                Err(Ended { status: wait(&mut child), stderr: stderr.join().expect("a reader does not panic") })
-            }
+        };
+        if silence == RecvTimeoutError::Timeout {
+            child.kill().expect("a child can be killed");
         }
+        Err(Ended { status: wait(&mut child), stderr: stderr.finish() })
     }
 
     /// Starts a node with this HTTP address, and does not wait until it is ready.
@@ -140,16 +147,16 @@ impl Home {
         let address = http.to_string();
         let flags = [flags, &["--http", &address]].concat();
         let mut child = self.command(&flags).stdout(Stdio::null()).spawn().expect("the binary starts");
-        let stderr = read_all(child.stderr.take().expect("piped"));
+        let stderr = Stderr::collect(&mut child);
         Node { child, binary: ([127, 0, 0, 1], 0).into(), http, stderr: Some(stderr) }
     }
 
     /// Starts a node that must refuse to start. Returns its exit status and output.
     pub(crate) fn refused(&self, flags: &[&str]) -> Ended {
         let mut child = self.command(flags).stdout(Stdio::null()).spawn().expect("the binary starts");
-        let stderr = read_all(child.stderr.take().expect("piped"));
+        let stderr = Stderr::collect(&mut child);
         let status = wait(&mut child);
-        Ended { status, stderr: stderr.join().expect("a reader does not panic") }
+        Ended { status, stderr: stderr.finish() }
     }
 
     fn command(&self, flags: &[&str]) -> Command {
@@ -161,7 +168,8 @@ impl Home {
         if !flags.contains(&"--pin") {
             command.arg("--no-pin");
         }
-        let defaults = [("--memory", "512MiB"), ("--listen", "127.0.0.1:0"), ("--http", "127.0.0.1:0")];
+        let defaults =
+            [("--cores", "2"), ("--memory", "512MiB"), ("--listen", "127.0.0.1:0"), ("--http", "127.0.0.1:0")];
         for (flag, value) in defaults {
             if !flags.contains(&flag) {
                 command.args([flag, value]);
@@ -180,20 +188,22 @@ impl Home {
     }
 }
 
-pub(crate) fn is_root() -> bool {
-    rustix::process::geteuid().is_root()
+/// Parses the binary and HTTP addresses from the line that a node prints when it is ready.
+fn addresses(line: &str) -> Option<(SocketAddr, SocketAddr)> {
+    let after = |mark: &str| line.split(mark).nth(1)?.split([',', ' ']).next()?.parse().ok();
+    Some((after("clients on ")?, after("http on http://")?))
 }
 
-/// Runs a command that prepares a test. Many of them need root.
+/// Runs a command that prepares a test. It needs root, and must succeed.
 pub(crate) fn prepare(command: &[&str]) {
+    machine::require_root();
     let ran = Command::new(command[0]).args(&command[1..]).stdin(Stdio::null()).output();
     let why = match ran {
         Ok(output) if output.status.success() => return,
         Ok(output) => String::from_utf8_lossy(&output.stderr).into_owned(),
         Err(error) => error.to_string(),
     };
-    let hint = if is_root() { "" } else { ". This test needs root: run it as root, or leave it out with --skip" };
-    panic!("{}: {}{hint}", command.join(" "), why.trim_end());
+    panic!("{}: {}", command.join(" "), why.trim_end());
 }
 
 fn folder() -> TempDir {
@@ -223,10 +233,16 @@ impl Node {
         self.child.try_wait().expect("the state of a child can be read").is_none()
     }
 
+    /// Waits until the node has logged this text.
+    pub(crate) fn wait_for_log(&self, text: &str) {
+        let stderr = self.stderr.as_ref().expect("the node has not ended");
+        eventually(&format!("the node logs {text:?}"), || stderr.text().contains(text));
+    }
+
     fn end(&mut self) -> Ended {
         let status = wait(&mut self.child);
         let stderr = self.stderr.take().expect("a node ends once");
-        Ended { status, stderr: stderr.join().expect("a reader does not panic") }
+        Ended { status, stderr: stderr.finish() }
     }
 
     pub(crate) fn get(&self, path: &str) -> Reply {
@@ -468,16 +484,33 @@ fn wait(child: &mut Child) -> ExitStatus {
     status.expect("the node has ended")
 }
 
-#[expect(clippy::disallowed_methods, reason = "a thread reads the pipe, or the child would block")]
-fn read_all(mut from: impl Read + Send + 'static) -> JoinHandle<String> {
-    std::thread::spawn(move || {
-        let (mut bytes, mut log, mut part) = (vec![], log(), [0; 4_096]);
-        while let Ok(read @ 1..) = from.read(&mut part) {
-            bytes.extend_from_slice(&part[..read]);
-            log.iter_mut().for_each(|log| log.write_all(&part[..read]).expect("the folder has room"));
-        }
-        String::from_utf8_lossy(&bytes).into_owned()
-    })
+impl Stderr {
+    #[expect(clippy::disallowed_methods, reason = "a thread reads the pipe, or the child would block")]
+    fn collect(child: &mut Child) -> Stderr {
+        let mut pipe = child.stderr.take().expect("piped");
+        let (sender, bytes) = watch::channel(vec![]);
+        let reader = std::thread::spawn(move || {
+            let (mut log, mut part) = (log(), [0; 4_096]);
+            while let Ok(read @ 1..) = pipe.read(&mut part) {
+                sender.send_modify(|bytes| bytes.extend_from_slice(&part[..read]));
+                if let Some(log) = &mut log {
+                    log.write_all(&part[..read]).expect("the folder has room");
+                }
+            }
+        });
+        Stderr { bytes, reader }
+    }
+
+    /// Returns the output so far.
+    fn text(&self) -> String {
+        String::from_utf8_lossy(&self.bytes.borrow()).into_owned()
+    }
+
+    /// Returns the complete output of a node that has exited.
+    fn finish(self) -> String {
+        self.reader.join().expect("a reader does not panic");
+        String::from_utf8_lossy(&self.bytes.borrow()).into_owned()
+    }
 }
 
 /// A file for the log of a node, in the folder that `SLOOP_TEST_LOGS` names. The names have the order of the starts.
@@ -493,7 +526,7 @@ fn read_lines(from: impl Read + Send + 'static) -> Receiver<String> {
     let (sender, lines) = channel();
     std::thread::spawn(move || {
         for line in BufReader::new(from).lines().map_while(Result::ok) {
-            // The test needs only the first line. The others are read so that the node does not block.
+            // The test needs only the line with the addresses. Later ones are read so that the node does not block.
             let _ = sender.send(line);
         }
     });

@@ -1,13 +1,14 @@
 //! HTTP requests in the ways of browsers, curl, load balancers and the standard libraries of other languages.
 
 use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 
 use crate::harness::{Home, Node, Reply, eventually, exchange, request, unbase64};
+use crate::machine::{private_address, require_descriptors};
 
 const RAW: (&str, &str) = ("Content-Type", "application/octet-stream");
 
@@ -107,6 +108,7 @@ fn requests_from_web_pages_of_other_origins_are_refused() {
 
 #[test]
 fn idle_connections_block_neither_health_checks_nor_requests() {
+    require_descriptors(900);
     let home = Home::new();
     let node = home.start();
     let silent: Vec<TcpStream> = (0..300).map(|_| connect(node.http)).collect();
@@ -126,6 +128,7 @@ fn idle_connections_block_neither_health_checks_nor_requests() {
 /// There are more clients than the node serves at the same time, so some wait.
 #[test]
 fn a_thousand_clients_are_served_at_once() {
+    require_descriptors(1_000);
     let home = Home::new();
     let node = home.start();
     let mut clients: Vec<TcpStream> = (0..1_000).map(|_| connect(node.http)).collect();
@@ -138,6 +141,7 @@ fn a_thousand_clients_are_served_at_once() {
 
 #[test]
 fn a_health_check_succeeds_while_all_connections_are_busy() {
+    require_descriptors(520);
     let home = Home::new();
     let node = home.start();
     let uploads: Vec<TcpStream> = (0..520).map(|_| stalled(node.http, "Content-Length: 9", b"")).collect();
@@ -189,8 +193,8 @@ fn an_idle_connection_lasts_as_long_as_the_setting_says() {
     let home = Home::new();
     let node = home.start_with(&["--cores", "1", "--http-idle-timeout", "700ms"]);
     for request in ["", "GET /admin/info HTTP/1.1\r\nHost: a\r\n\r\n"] {
-        let mut socket = connect(node.http);
         let begun = Instant::now();
+        let mut socket = connect(node.http);
         socket.write_all(request.as_bytes()).unwrap();
         socket.read_to_end(&mut vec![]).unwrap();
         let lasted = begun.elapsed();
@@ -281,8 +285,7 @@ fn options_and_head_work_everywhere_and_the_root_is_the_dashboard() {
 #[test]
 fn a_node_that_waits_for_its_cluster_is_live_and_not_ready() {
     let home = Home::new();
-    let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let http = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let (nobody, http) = (private_address(), private_address());
     let node = home.begin(http, &["--cores", "1", "--join", &nobody.to_string()]);
     eventually("the node accepts HTTP connections", || TcpStream::connect(http).is_ok());
     assert_eq!(request(http, "GET", "/health/live", &[], b"").ok(), json!({"status": "ok"}));
@@ -302,9 +305,9 @@ fn a_node_that_recovers_its_data_is_live_and_not_ready() {
     for n in 0..60 {
         node.request("PUT", &format!("/kv/k{n}"), &[RAW], &value).ok();
     }
-    let http = node.http;
     node.kill();
 
+    let http = private_address();
     let _node = home.begin(http, &["--cores", "1", "--memory", "96MiB"]);
     eventually("the node accepts HTTP connections", || TcpStream::connect(http).is_ok());
     let mut recovering = 0;
@@ -321,14 +324,16 @@ fn a_node_that_recovers_its_data_is_live_and_not_ready() {
 #[test]
 fn a_node_without_a_quorum_is_live_and_not_ready() {
     let homes = [Home::new(), Home::new()];
-    let first = homes[0].start_with(&["--cores", "1", "--name", "a"]);
-    let second = homes[1].start_with(&["--cores", "1", "--name", "b", "--join", &first.binary.to_string()]);
+    let [a, b] = [(); 2].map(|()| private_address().to_string());
+    let first = homes[0].start_with(&["--cores", "1", "--name", "a", "--listen", &a]);
+    let second = homes[1].start_with(&["--cores", "1", "--name", "b", "--listen", &b, "--join", &a]);
     eventually("both are members", || first.metric("sloop_layout_nodes") == 2.0);
-    assert_eq!(first.get("/health/ready").status, 200);
+    eventually("it is ready", || first.get("/health/ready").status == 200);
     second.kill();
-    eventually("it is not ready", || first.get("/health/ready").status == 503);
-    let reason = first.get("/health/ready").json()["status"].as_str().unwrap().to_owned();
-    assert!(reason.contains("1 of 2"), "{reason}");
+    eventually("it is not ready, because only 1 of 2 nodes is up", || {
+        let ready = first.get("/health/ready");
+        ready.status == 503 && ready.json()["status"].as_str().unwrap().contains("1 of 2")
+    });
     assert_eq!(first.get("/health/live").status, 200);
     let _second = homes[1].start_with(&["--cores", "1", "--name", "b"]);
     eventually("it is ready again", || first.get("/health/ready").status == 200);

@@ -7,8 +7,10 @@ use std::process::{Command, Output, Stdio};
 use tempfile::TempDir;
 
 use crate::harness::{Home, files};
+use crate::machine;
 
 fn folder() -> TempDir {
+    machine::reserve();
     tempfile::Builder::new().prefix("lab-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder")
 }
 

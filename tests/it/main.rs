@@ -17,6 +17,7 @@ mod http;
 mod http_clients;
 mod lab;
 mod logs;
+mod machine;
 mod place;
 mod sim;
 mod start;

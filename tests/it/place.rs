@@ -1,13 +1,14 @@
 //! The environment of a node: little memory, few file descriptors, no `/sys`, and signals.
 
 use std::fs;
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
 
 use rustix::process::Signal;
 
 use crate::harness::{Home, LIMIT, MERKLE_TREE, eventually, files, request};
+use crate::machine::{require_descriptors, require_root};
 
 const MIB: u64 = 1_024 * 1_024;
 
@@ -33,14 +34,17 @@ fn a_start_stays_within_its_memory_however_long_the_log_is() {
 
 #[test]
 fn without_file_descriptors_connections_are_refused_and_the_store_works() {
+    require_descriptors(600);
     let home = Home::new().run_with(&["sh", "-c", "ulimit -n 300 && exec \"$@\"", "sh"]);
     let node = home.start_with(&["--cores", "1"]);
     node.put("k", "v");
     let mut early = TcpStream::connect(node.http).unwrap();
+    early.set_read_timeout(Some(LIMIT)).unwrap();
     let mut idle: Vec<TcpStream> = (0..600).map(|_| TcpStream::connect(node.http).unwrap()).collect();
     let refused = idle.last_mut().unwrap();
     refused.set_read_timeout(Some(LIMIT)).unwrap();
-    assert!(matches!(refused.read(&mut [0]), Ok(0) | Err(_)), "the node closes the connection");
+    let read = refused.read(&mut [0]).map_err(|error| error.kind());
+    assert!(matches!(read, Ok(0) | Err(ErrorKind::ConnectionReset)), "the node closes the connection: {read:?}");
 
     // A Merkle tree needs a flush, which creates files.
     write!(early, "GET {MERKLE_TREE} HTTP/1.1\r\nHost: sloop\r\nConnection: close\r\n\r\n").unwrap();
@@ -58,6 +62,7 @@ fn without_file_descriptors_connections_are_refused_and_the_store_works() {
 
 #[test]
 fn a_node_starts_without_sys() {
+    require_root();
     let home = Home::new().run_with(&["unshare", "-m", "sh", "-c", "mount -t tmpfs none /sys && exec \"$@\"", "sh"]);
     let node = home.start_with(&["--cores", "2", "--pin"]);
     node.put("k", "v");

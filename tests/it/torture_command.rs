@@ -9,8 +9,10 @@ use tempfile::TempDir;
 
 use crate::dice::seed;
 use crate::harness::{eventually, files};
+use crate::machine;
 
 fn folder() -> TempDir {
+    machine::reserve();
     tempfile::Builder::new().prefix("torture-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder")
 }
 

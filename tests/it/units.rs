@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::harness::{Home, prepare, request};
+use crate::machine::require_root;
 
 const UNITS: [&str; 2] = ["sloop.service", "sloop@.service"];
 
@@ -52,6 +53,7 @@ fn the_example_configuration_is_valid() {
 /// secrets. Root has restored the data directory.
 #[test]
 fn the_unit_gives_its_node_access_to_secrets_and_data_of_root() {
+    require_root();
     let home = Home::new().run_by_nobody();
     home.start_with(&["--cores", "1"]).put("k", "v");
     let (data, secrets) = (home.data_dir(), home.data_dir().with_extension("secrets"));

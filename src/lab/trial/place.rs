@@ -1,8 +1,10 @@
 //! Addresses for nodes on this machine.
 
 use std::io::{Error, ErrorKind, Result};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicU32, Ordering};
+
+use rustix::net::{Shutdown, shutdown};
 
 const NODE_PORT: u16 = 7600;
 const HTTP_PORT: u16 = 7601;
@@ -39,11 +41,7 @@ impl Place {
     }
 
     fn try_all(self) -> Result<()> {
-        for address in [self.node(), self.proxy()] {
-            TcpListener::bind(address)?;
-            UdpSocket::bind(address)?;
-        }
-        TcpListener::bind(self.http()).map(drop)
+        [self.node(), self.http(), self.proxy()].into_iter().try_for_each(probe)
     }
 
     /// Address of the node for clients. Gossip is sent from there.
@@ -65,4 +63,16 @@ impl Place {
     pub(super) fn any(self) -> SocketAddr {
         SocketAddr::from((self.0, 0))
     }
+}
+
+/// Checks that a TCP port is free, and leaves it free for the caller to bind immediately.
+///
+/// A child process that another thread is spawning holds a copy of every socket until it calls `exec`, so closing the
+/// socket may not release the port. Shutting it down does. UDP has no equivalent, which is why it is not probed.
+///
+/// # Errors
+/// The port is in use, or the address does not belong to this machine.
+pub fn probe(address: SocketAddr) -> Result<()> {
+    let listener = TcpListener::bind(address)?;
+    Ok(shutdown(&listener, Shutdown::Both)?)
 }

@@ -10,6 +10,7 @@ use super::clients::Record;
 use super::fleet::{Fleet, Kind, Meter};
 use super::{now, pass};
 use crate::dice::{Dice, seed, setting};
+use crate::harness::eventually;
 
 /// Bytes of a value.
 const VALUE: u64 = 1_000;
@@ -160,6 +161,7 @@ fn the_check_finds_a_lost_key() {
     let addresses = [0, 1, 2].map(|at| fleet.address(at));
     let mut record = Record::default();
     record.fill(&addresses, 5, VALUE);
+    eventually("the node has the key", || !fleet.node(0).copies("still-3").is_empty());
     fleet.node(0).delete("/kv/still-3").ok();
     record.check("a delete that is not in the history", &addresses);
 }

@@ -131,9 +131,11 @@ fn a_transfer_continues_after_its_target_and_a_source_were_killed() {
         meter.look(&fleet);
         due * 2.0 / 3.0 < meter.sum()
     });
-    assert!(fleet.is_changing(0), "seed {}: the transfer has not ended", seed());
     let source = Dice(seed()).index(3);
     fleet.kill(source);
+    // A layout change waits for a member that is down, so this check does not race with the rest of the transfer.
+    let step = fleet.node(target).metric("sloop_layout_change_step");
+    assert!(step > 0.0, "seed {}: the transfer ended before the source was killed", seed());
     fleet.start(source);
     fleet.settle(&[0, 1, 2, target], &mut meter);
 

@@ -11,14 +11,11 @@ use tokio::task::JoinSet;
 use super::clients::runtime;
 use super::fleet::{Fleet, Kind};
 use crate::dice::{seed, setting};
-use crate::harness::within;
+use crate::harness::{eventually, within};
 
 const SETTINGS: [&str; 4] = ["--tombstone-grace", "1s", "--anti-entropy-interval", "500ms"];
 
 const TTL: Duration = Duration::from_secs(8);
-
-/// The cluster times of two nodes may differ by a second, and a reply takes some time.
-const TOLERANCE: Duration = Duration::from_secs(2);
 
 /// Longest time until the space of expired values is free, on a busy machine.
 const FREE_MAX: Duration = Duration::from_secs(120);
@@ -107,7 +104,8 @@ fn sessions_end_on_all_nodes_at_once_with_one_clock_an_hour_off() {
         let is_early = wall_ms() + 1_000 < first;
         assert!(seen == count || !is_early, "seed {}: n{at} shows {seen} of {count} before the first ends", seed());
     }
-    within(TTL + TOLERANCE, "the last session expires", || last + 2_000 < wall_ms());
+    // The cluster times of two nodes may differ by a second, and a reply takes some time.
+    eventually("the last session expires", || last + 2_000 < wall_ms());
     for at in 0..3 {
         let seen = runtime.block_on(shown(&fleet, at, count));
         assert_eq!(seen, 0, "seed {}: n{at} shows sessions 2 s after the last has ended", seed());

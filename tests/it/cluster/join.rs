@@ -4,7 +4,7 @@ use std::fs;
 
 use sloop::lab::trial::place::Place;
 
-use super::{agree, flags, secret, seen, start, three, together};
+use super::{agree, flags, secret, seen, start, start_new, three, together};
 use crate::harness::{Home, Metrics, Node, eventually};
 
 #[test]
@@ -51,7 +51,7 @@ fn a_paused_node_counts_as_down_until_it_continues() {
 #[test]
 fn a_node_with_another_secret_is_refused_and_counted() {
     let (home, other) = (Home::new(), Home::new());
-    let node = start(&home, "n0", "127.0.0.1:0", "");
+    let node = start_new(&home, "n0", "");
     let refused = |node: &Node| {
         let metrics = Metrics::of(node.http).expect("the node answers");
         metrics.sum_where("sloop_handshakes_total", "outcome=\"refused\"")
@@ -63,13 +63,13 @@ fn a_node_with_another_secret_is_refused_and_counted() {
 
     assert_eq!(ended.status.code(), Some(1));
     assert!(ended.stderr.contains("cluster_secret"), "{}", ended.stderr);
-    assert!(refused(&node) > before);
+    eventually("the refusal is counted", || refused(&node) > before);
 }
 
 #[test]
 fn a_data_directory_keeps_the_name_of_its_node() {
     let home = Home::new();
-    start(&home, "n0", "127.0.0.1:0", "").terminate();
+    start_new(&home, "n0", "").terminate();
 
     let secret = secret();
     let ended = home.refused(&["--name", "n1", "--cluster-secret", &secret]);
@@ -84,8 +84,8 @@ fn a_data_directory_keeps_the_name_of_its_node() {
 #[test]
 fn a_node_of_another_cluster_cannot_join() {
     let (home, other) = (Home::new(), Home::new());
-    let node = start(&home, "n0", "127.0.0.1:0", "");
-    start(&other, "n1", "127.0.0.1:0", "").terminate();
+    let node = start_new(&home, "n0", "");
+    start_new(&other, "n1", "").terminate();
 
     let (secret, join) = (secret(), node.binary.to_string());
     let ended = other.refused(&["--name", "n1", "--cluster-secret", &secret, "--join", &join]);
@@ -97,9 +97,9 @@ fn a_node_of_another_cluster_cannot_join() {
 #[test]
 fn an_old_image_and_a_taken_name_are_refused_and_left_alone() {
     let (home, joined, image) = (Home::new(), Home::new(), Home::new());
-    let node = start(&home, "n0", "127.0.0.1:0", "");
+    let node = start_new(&home, "n0", "");
     let join = node.binary.to_string();
-    let member = start(&joined, "n1", "127.0.0.1:0", &join);
+    let member = start_new(&joined, "n1", &join);
     eventually("both agree", || agree(&[&node, &member], 2.0));
 
     let secret = secret();
@@ -110,7 +110,7 @@ fn an_old_image_and_a_taken_name_are_refused_and_left_alone() {
 
     member.terminate();
     copy(&joined.data_dir(), &image.data_dir());
-    let member = start(&joined, "n1", "127.0.0.1:0", "");
+    let member = start_new(&joined, "n1", "");
     eventually("both agree", || agree(&[&node, &member], 2.0));
     member.terminate();
     eventually("the other node sees it as down", || seen(&node).up == 1.0);

@@ -1,6 +1,6 @@
 //! Nodes keep running when the disk for their logs is full.
 
-use super::{agree, three};
+use super::{seen, three};
 use crate::harness::eventually;
 use crate::logs::logging_to;
 
@@ -10,7 +10,7 @@ fn nodes_that_cannot_log_keep_serving_when_another_is_killed() {
     let [first, second, third] = three(&homes);
     first.put("k", "v");
     third.kill();
-    eventually("the others see that it is down", || [&first, &second].iter().all(|node| !agree(&[node], 3.0)));
+    eventually("the others see that it is down", || [&first, &second].iter().all(|node| seen(node).up == 2.0));
     for node in [&first, &second] {
         node.put("k", "w");
         assert_eq!(node.values("k"), ["w"]);

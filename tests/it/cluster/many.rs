@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use super::{agree, flags, now, secret};
 use crate::dice::setting;
 use crate::harness::{Home, Node, eventually, files, within};
+use crate::machine::require_root;
 
 const NODES: usize = 8;
 
@@ -51,9 +52,11 @@ fn eight_nodes_serve_while_one_is_paused() {
     serve_while_one_is_paused(&homes, setting("SLOOP_TEST_CLUSTER_KEYS", 300));
 }
 
+/// The nodes run as "nobody", because the limit on locked memory is shared with all other processes of their user.
 #[test]
 fn twenty_nodes_start_as_an_ordinary_user() {
-    let limited = |_| Home::new().run_with(&["prlimit", "--memlock=8388608"]).run_by_nobody();
+    require_root();
+    let limited = |_| Home::new().run_with(&["prlimit", "--memlock=8388608", "--nofile=1024:"]).run_by_nobody();
     let homes: Vec<Home> = (0..SINGLE_NODES).map(limited).collect();
     let _guard = run_alone();
     // The limits for locked memory and open files matter only at the start. So the nodes need not form one cluster.

@@ -36,6 +36,7 @@ use std::time::{Duration, Instant};
 
 use crate::dice::setting;
 use crate::harness::{Home, Metrics, Node, eventually};
+use crate::machine::private_address;
 
 const SECRET: &str = "open sesame";
 
@@ -46,6 +47,11 @@ fn secret() -> String {
 /// Starts a cluster node with one core. `join` has the addresses of members.
 fn start(home: &Home, name: &str, listen: &str, join: &str) -> Node {
     home.start_with(&flags(name, listen, join, &secret()))
+}
+
+/// Starts a cluster node on a new address, which it can use again after a restart.
+fn start_new(home: &Home, name: &str, join: &str) -> Node {
+    start(home, name, &private_address().to_string(), join)
 }
 
 fn flags<'a>(name: &'a str, listen: &'a str, join: &'a str, secret: &'a str) -> Vec<&'a str> {
@@ -83,9 +89,9 @@ fn agree(nodes: &[&Node], members: f64) -> bool {
 
 /// Starts a cluster of three nodes.
 fn three(homes: &[Home; 3]) -> [Node; 3] {
-    let first = start(&homes[0], "n0", "127.0.0.1:0", "");
+    let first = start_new(&homes[0], "n0", "");
     let join = first.binary.to_string();
-    let (second, third) = (start(&homes[1], "n1", "127.0.0.1:0", &join), start(&homes[2], "n2", "127.0.0.1:0", &join));
+    let (second, third) = (start_new(&homes[1], "n1", &join), start_new(&homes[2], "n2", &join));
     let nodes = [first, second, third];
     eventually("all agree", || agree(&nodes.each_ref(), 3.0));
     nodes

@@ -9,6 +9,7 @@ use tempfile::TempDir;
 
 use super::{agree, flags, now, secret, together};
 use crate::harness::{Home, Node, eventually};
+use crate::machine::require_root;
 
 const NAMES: [&str; 3] = ["n0", "n1", "n2"];
 
@@ -23,6 +24,7 @@ struct Hosts {
 
 impl Hosts {
     fn new() -> Hosts {
+        require_root();
         let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder for the files");
         let server = SocketAddr::new(Place::find().unwrap().node().ip(), 53);
         fs::write(folder.path().join("resolv.conf"), format!("nameserver {}\n", server.ip())).unwrap();

@@ -40,6 +40,10 @@ fn every_node_lists_all_keys_and_shows_the_same_versions() {
     }
 
     let key = still_key(7);
+    // The write was acknowledged by two of its three replicas.
+    eventually("all replicas have the key", || {
+        fleet.nodes().iter().filter(|node| !node.copies(&key).is_empty()).count() >= 3
+    });
     let versions: BTreeSet<String> = (0..5).map(|at| stdout_of(&fleet, at, &["siblings", &key])).collect();
     let clocks = fleet.nodes().into_iter().map(|node| node.get(&format!("/kv/{key}")).ok()["vectorClock"].to_string());
     let clocks: BTreeSet<String> = clocks.collect();
@@ -76,7 +80,8 @@ fn nodes_that_are_down_raise_alarms_and_listings_have_no_gaps() {
     let failures = |fleet: &Fleet| fleet.sum("sloop_quorum_failures_total");
     let before = failures(&fleet);
     let refused = (0..100).filter(|n| fleet.node(0).get(&format!("/kv/{}", still_key(*n))).status != 200).count();
-    assert!(0 < refused && before < failures(&fleet), "{refused} reads were refused");
+    assert!(refused > 0, "no read was refused");
+    eventually("the failures are counted", || before < failures(&fleet));
 
     fleet.start(3);
     let mut rest = vec![];

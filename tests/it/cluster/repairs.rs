@@ -24,8 +24,8 @@ fn lone(number: usize) -> String {
 
 #[test]
 fn writes_that_one_node_holds_get_a_second_copy_before_a_large_repair_is_done() {
-    // The repair of all missed keys takes about 20 s.
-    let settings = ["--no-hints", "--anti-entropy-interval", "1s", "--background-rate", "200KiB"];
+    // Repairing all missed keys would take about 80 s, so little is repaired while the test samples them.
+    let settings = ["--no-hints", "--anti-entropy-interval", "1s", "--background-rate", "50KiB"];
     let mut fleet = Fleet::of_three(Kind::Plain, &settings);
     let ring = Ring::new(PARTITIONS);
     let partition = |key: &str| ring.partition(&Key::new(key).unwrap());

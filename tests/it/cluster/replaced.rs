@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -10,6 +11,11 @@ use super::fleet::{Fleet, Kind};
 use crate::harness::{LIMIT, Metrics, Node, base64, eventually};
 
 const KEYS: usize = 60;
+
+/// Deadline of a write that is expected to time out, and of one that is expected to succeed.
+const SHORT_DEADLINE: Duration = Duration::from_secs(1);
+const LONG_DEADLINE: Duration = Duration::from_secs(30);
+
 const COMPARE: [&str; 2] = ["--anti-entropy-interval", "500ms"];
 
 /// The node that is paused or cut off.
@@ -25,10 +31,11 @@ fn named_put(key: &str) -> Value {
 }
 
 /// Sends all writes at the same time, and does not wait for the replies.
-fn send_first_tries(to: &Node, keys: &[String]) -> Vec<TcpStream> {
+fn send_first_tries(to: &Node, keys: &[String], deadline: Duration) -> Vec<TcpStream> {
+    let ms = deadline.as_millis();
     let send = |key: &String| {
         let body = named_put(key).to_string();
-        let head = format!("PUT /kv/{key}?deadline_ms=1000 HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", to.http);
+        let head = format!("PUT /kv/{key}?deadline_ms={ms} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", to.http);
         let mut stream = TcpStream::connect_timeout(&to.http, LIMIT).expect("the kernel accepts connections");
         stream.set_read_timeout(Some(LIMIT)).expect("a limit above zero");
         stream.write_all(format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).expect("it is read");
@@ -47,8 +54,8 @@ fn count_created(tries: Vec<TcpStream>) -> usize {
     tries.into_iter().map(has_created).filter(|has_created| *has_created).count()
 }
 
-fn retry(node: &Node, key: &str) -> u16 {
-    node.put_json(&format!("{key}?retry=true&deadline_ms=1000"), &named_put(key)).status
+fn retry(node: &Node, key: &str, deadline: Duration) -> u16 {
+    node.put_json(&format!("{key}?retry=true&deadline_ms={}", deadline.as_millis()), &named_put(key)).status
 }
 
 /// Reads the key on one node and deletes what it read there.
@@ -91,11 +98,11 @@ fn a_deleted_value_does_not_return_when_a_try_of_its_write_arrives_late() {
 
     let paused = keys("paused");
     fleet.signal(VICTIM, Signal::STOP);
-    let tries = send_first_tries(victim, &paused);
+    let tries = send_first_tries(victim, &paused, LONG_DEADLINE);
     // Otherwise later writes of the other nodes would wait in the victim's sockets, and arrive before the first tries.
     eventually("the others drop their links to the victim", || [first, second].iter().all(|node| !has_link(node)));
     for key in &paused {
-        assert_eq!(retry(first, key), 200, "{key}");
+        assert_eq!(retry(first, key, LONG_DEADLINE), 200, "{key}");
         read_and_delete(first, key);
     }
     fleet.signal(VICTIM, Signal::CONT);
@@ -105,9 +112,13 @@ fn a_deleted_value_does_not_return_when_a_try_of_its_write_arrives_late() {
 
     let (cut_off, late) = (keys("cut-off"), keys("late"));
     isolate(&fleet);
-    assert_eq!(count_created(send_first_tries(victim, &cut_off)), 0, "an isolated node acknowledges no write");
+    assert_eq!(
+        count_created(send_first_tries(victim, &cut_off, SHORT_DEADLINE)),
+        0,
+        "an isolated node acknowledges no write"
+    );
     for key in &cut_off {
-        assert_eq!(retry(first, key), 200, "{key}");
+        assert_eq!(retry(first, key, LONG_DEADLINE), 200, "{key}");
         read_and_delete(second, key);
     }
     for key in &late {
@@ -116,7 +127,7 @@ fn a_deleted_value_does_not_return_when_a_try_of_its_write_arrives_late() {
     }
     std::thread::scope(|scope| {
         for key in &late {
-            scope.spawn(move || retry(victim, key));
+            scope.spawn(move || retry(victim, key, SHORT_DEADLINE));
         }
     });
     rejoin(&fleet);

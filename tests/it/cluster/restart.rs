@@ -61,11 +61,13 @@ fn hints_survive_a_restart() {
         first.put(&format!("key-{number}"), "missed");
     }
     eventually("each write has a hint", || first.metric("sloop_hints") >= KEYS as f64);
+    // The metric includes hints that are not durable yet. They precede this write in the log.
+    first.put("key-0", "missed");
 
     first.kill();
     second.kill();
     let [first, second] = [0, 1].map(|node: usize| start(&homes[node], NAMES[node], &addresses[node], ""));
-    assert_eq!(first.metric("sloop_hints"), KEYS as f64, "a restart keeps all hints");
+    eventually("a restart keeps all hints", || first.metric("sloop_hints") == KEYS as f64);
     let third = start(&homes[2], "n2", &addresses[2], "");
 
     drain(&[&first, &second, &third]);
@@ -109,7 +111,7 @@ fn a_founder_that_lost_its_disk_founds_no_second_cluster() {
     assert!(refused.stderr.contains("mount its disk"), "{}", refused.stderr);
 
     let order = |order: &str, body: &[u8]| second.request("POST", &format!("/admin/cluster/{order}"), &[], body).status;
-    assert_eq!(order("replace", br#"{"node": "n0"}"#), 200);
+    eventually("the replacement is staged", || order("replace", br#"{"node": "n0"}"#) == 200);
     let first = homes[0].start_with(&flags);
     eventually("the change begins", || order("commit", b"{}") == 200);
     let nodes = [first, second, third];

@@ -180,8 +180,8 @@ fn tombstones_are_collected_without_an_operator() {
     let name = |number: u64| format!("key-{number}");
     runtime().block_on(put_all(&addresses, 0..count, name, 1_000));
     fleet.converge(0);
-    let full = (keys(&fleet), disk(&fleet));
-    assert_eq!(full.0, 3.0 * count as f64, "seed {}", seed());
+    eventually("every node counts all keys", || keys(&fleet) == 3.0 * count as f64);
+    let full = disk(&fleet);
 
     runtime().block_on(delete_all(&addresses, 0..count, name));
     let (begun, held) = (now(), fleet.sum(TOMBSTONES));
@@ -190,7 +190,7 @@ fn tombstones_are_collected_without_an_operator() {
     let collected = begun.elapsed();
     within(limit, "no key is left", || keys(&fleet) == 0.0);
     println!("{count} keys: {held} tombstones collected after {collected:.1?}, at {} MiB", disk(&fleet) / 1_048_576.0);
-    within(limit, "the disk is free again", || disk(&fleet) <= full.1 / 4.0);
+    within(limit, "the disk is free again", || disk(&fleet) <= full / 4.0);
     let mib = |bytes: f64| bytes / 1_048_576.0;
-    println!("disk {:.2} MiB full, {:.2} MiB after {:.1?}", mib(full.1), mib(disk(&fleet)), begun.elapsed());
+    println!("disk {:.2} MiB full, {:.2} MiB after {:.1?}", mib(full), mib(disk(&fleet)), begun.elapsed());
 }

@@ -25,9 +25,8 @@ fn restart(fleet: &mut Fleet, versions: &str) {
 
 /// The new version numbers requests between nodes differently. So no request succeeds on a connection that uses the
 /// wrong version. The old version is this binary without the new protocol, or the binary that `SLOOP_TEST_OLD_BINARY`
-/// names, for example the last release.
+/// names, for example the last release. Only builds with debug assertions have the `--protocol` option.
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "only debug builds know the next version")]
 fn a_cluster_is_upgraded_node_by_node_and_no_request_fails() {
     let mut fleet = match std::env::var("SLOOP_TEST_OLD_BINARY") {
         Ok(old) => Fleet::of_binary(&old, NODES.len(), Kind::Plain, &[]),

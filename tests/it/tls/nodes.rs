@@ -46,8 +46,7 @@ fn a_node_with_a_certificate_of_another_ca_cannot_join() {
     let stranger = homes[1].begin(([127, 0, 0, 1], 0).into(), &flags("n2", &join, &tls));
     let refusal = |name: &str| Metrics::of(member.http).unwrap().sum_where(name, "outcome=\"refused\"");
     eventually("the stranger was refused", || refusal("sloop_handshakes_total") > 1.0);
-    let stderr = stranger.terminate().stderr;
-    assert!(stderr.contains("its certificate is not signed by the given CA"), "{stderr}");
+    stranger.wait_for_log("its certificate is not signed by the given CA");
 }
 
 #[test]
@@ -68,7 +67,7 @@ fn nodes_that_require_tls_refuse_everything_else_and_find_each_other() {
     assert!(plain.contains("accepts only TLS"), "{plain}");
     assert_eq!(exchange(first.http, b"GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n").status, 426);
     let stranger = homes[2].begin(([127, 0, 0, 1], 0).into(), &flags("n3", &join, &[]));
-    eventually("the cluster has no third node", || !status(&first).contains("n3"));
-    let stderr = stranger.terminate().stderr;
-    assert!(stderr.contains("accepts only TLS"), "{stderr}");
+    stranger.wait_for_log("accepts only TLS");
+    let shown = status(&first);
+    assert!(shown.contains("n2") && !shown.contains("n3"), "the cluster has no third node: {shown}");
 }

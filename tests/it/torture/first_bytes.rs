@@ -26,6 +26,7 @@ use super::bystander::Bystander;
 use super::noise::{CONNECTIONS, GROWTH_MAX, mutated_request, our_handshake, real_requests};
 use crate::dice::{Dice, seed, setting};
 use crate::harness::{Home, LIMIT, Node, eventually};
+use crate::machine::private_address;
 use crate::tls::{Certificates, words};
 
 /// Gossip packets for each connection.
@@ -88,6 +89,8 @@ impl Noise {
 
     /// Sends random data for this time, on several connections. Connections that are open at the end are closed.
     fn make(&self, time: Duration, dice: &mut Dice) {
+        // On 127.0.0.1, a socket could take the UDP port that a starting node needs for gossip.
+        let source = private_address().ip();
         Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
             let mut alone = JoinSet::new();
             for _ in 0..CONNECTIONS {
@@ -95,7 +98,7 @@ impl Noise {
                 let (messages, packets) = (self.messages.clone(), self.packets.clone());
                 let (connections, mut dice) = (Arc::clone(&self.connections), dice.split());
                 alone.spawn(async move {
-                    let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+                    let udp = UdpSocket::bind((source, 0)).await.unwrap();
                     loop {
                         for _ in 0..PACKETS {
                             let packet = mutated_request(&packets, &mut dice);

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::mount::Mount;
 use crate::harness::{Ended, Home, files, prepare};
+use crate::machine::require_root;
 
 /// Starts a node once, and writes some keys.
 fn fill(home: &Home) {
@@ -75,6 +76,7 @@ fn a_directory_without_write_permission_is_refused_and_unchanged() {
 
 #[test]
 fn a_directory_of_another_user_is_refused_and_unchanged() {
+    require_root();
     let home = Home::new().run_by_nobody();
     fill(&home);
     let before = contents(&home.data_dir());

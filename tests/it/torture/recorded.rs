@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use crate::dice::Dice;
 
 /// Clients that work at the same time, each on its own connection.
-const CLIENTS: u32 = 16;
+pub(super) const CLIENTS: u32 = 16;
 /// How many of them write large values.
 const BULK_CLIENTS: u32 = 4;
 const CHECKER: u32 = CLIENTS;

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use tokio::runtime::Builder;
 use tokio::time::timeout;
 
-use super::recorded::{Clients, Record, check, eras};
+use super::recorded::{CLIENTS, Clients, Record, check, eras};
 use crate::dice::{Dice, seed};
 use crate::harness::{Home, LIMIT, Node, eventually};
 
@@ -35,7 +35,6 @@ fn a_paused_node_continues_and_has_lost_no_write() {
             clients.until(&mut record, |record| record.acknowledged() >= enough).await;
             let (before, late) = (record.acknowledged(), record.overdue());
             pause(&node, &mut clients, &mut record).await;
-            assert!(record.overdue() >= late + 16, "every client has noticed its deadline");
             println!("{} writes, then {} calls overdue", record.acknowledged(), record.overdue() - late);
 
             let enough = before + 600;
@@ -60,7 +59,8 @@ fn a_paused_node_continues_and_has_lost_no_write() {
 async fn pause(node: &Node, clients: &mut Clients, record: &mut Record) {
     node.signal(Signal::STOP);
     let begun = Instant::now();
-    let paused = clients.until(record, |_| begun.elapsed() > PAUSE);
+    let enough = record.overdue() + u64::from(CLIENTS);
+    let paused = clients.until(record, |record| begun.elapsed() > PAUSE && record.overdue() >= enough);
     timeout(LIMIT, paused).await.expect("clients notice their deadlines while the node is paused");
     node.signal(Signal::CONT);
 }

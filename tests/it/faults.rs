@@ -182,6 +182,7 @@ fn fault_09_a_torn_tail_loses_no_acknowledged_write() {
 /// Adds an incomplete record after the last write of each segment, like a write that was cut off.
 fn tear(home: &Home) {
     const BLOCK: usize = 4_096;
+    let mut torn_segments = 0;
     for path in files(&home.data_dir().join("wal")) {
         let mut bytes = fs::read(&path).unwrap();
         let used = bytes.iter().rposition(|&byte| byte != 0).map_or(0, |last| last / BLOCK + 1) * BLOCK;
@@ -189,8 +190,10 @@ fn tear(home: &Home) {
         if used > BLOCK && used + BLOCK <= bytes.len() {
             bytes[used..used + torn.len()].copy_from_slice(&torn);
             fs::write(&path, bytes).unwrap();
+            torn_segments += 1;
         }
     }
+    assert!(torn_segments > 0, "no segment has records and room for another one");
 }
 
 /// The fault: a node did not start if a temporary file was left, and a replay of stored records duplicated siblings.

@@ -17,6 +17,9 @@ const SETTINGS: [&str; 4] = ["--tombstone-grace", "1s", "--anti-entropy-interval
 
 const TTL: Duration = Duration::from_secs(8);
 
+/// Outlasts the test, but is shorter than the error of the wrong clock.
+const LONG_TTL: Duration = Duration::from_secs(1_800);
+
 /// Longest time until the space of expired values is free, on a busy machine.
 const FREE_MAX: Duration = Duration::from_secs(120);
 
@@ -97,13 +100,17 @@ fn sessions_end_on_all_nodes_at_once_with_one_clock_an_hour_off() {
 
     fleet.node(0).put("stays", "for ever");
     let runtime = runtime();
+    // On a busy machine, the sessions may expire before they are read. This value must be visible however late it is.
+    runtime.block_on(async { client(&fleet, 0).await.put("long", "session").ttl(LONG_TTL).await.unwrap() });
     let (first, last) = runtime.block_on(put_sessions(&fleet, count));
     let full = sum(&fleet, "bytes");
     for at in 0..3 {
         let seen = runtime.block_on(shown(&fleet, at, count));
         let is_early = wall_ms() + 1_000 < first;
         assert!(seen == count || !is_early, "seed {}: n{at} shows {seen} of {count} before the first ends", seed());
+        assert_eq!(fleet.node(at).values("long"), ["session"], "seed {}: on n{at}", seed());
     }
+    fleet.node(0).delete("/kv/long").ok();
     // The cluster times of two nodes may differ by a second, and a reply takes some time.
     eventually("the last session expires", || last + 2_000 < wall_ms());
     for at in 0..3 {

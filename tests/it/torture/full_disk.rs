@@ -95,7 +95,7 @@ fn with_a_full_disk_a_node_refuses_writes_and_serves_reads() {
         eventually("the node is ready again", || is_ready(&node));
         written.check(&node);
     }
-    println!("{} acknowledged writes on {} of {DISK_MIB} MiB", written.acknowledged.len(), disk.kind());
+    println!("{} acknowledged writes on {DISK_MIB} MiB of ext4", written.acknowledged.len());
 }
 
 #[test]
@@ -132,5 +132,5 @@ fn a_node_killed_with_a_full_disk_loses_no_acknowledged_write() {
         assert_eq!(written.one(&node), 200, "round {round}");
         node.kill();
     }
-    println!("{} acknowledged writes on {} of {DISK_MIB} MiB", written.acknowledged.len(), disk.kind());
+    println!("{} acknowledged writes on {DISK_MIB} MiB of ext4", written.acknowledged.len());
 }

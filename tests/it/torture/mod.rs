@@ -1,7 +1,7 @@
 //! Faults of one real process: kills, pauses, full disks, flipped bits, and clients that send random data or nothing.
 //!
-//! Some tests need root, a loop device or many file descriptors. If the machine lacks one of these, the output says
-//! what the test does instead. The counts and the random seed are settings (`crate::dice`).
+//! Some tests need root, a loop device or many file descriptors, and fail if the machine lacks them. The counts and the
+//! random seed are settings (`crate::dice`).
 
 mod bystander;
 mod dripping;

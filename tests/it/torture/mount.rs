@@ -1,4 +1,4 @@
-//! A small disk for a test: an ext4 image on a loop device, or a tmpfs if there is no loop device. Needs root.
+//! A small disk for a test: an ext4 image on a loop device. Needs root.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -12,36 +12,26 @@ use crate::harness::prepare;
 /// A mounted file system. Dropping it unmounts the file system.
 pub(crate) struct Mount {
     folder: TempDir,
-    kind: &'static str,
 }
 
 impl Mount {
     /// Mounts a disk of this size.
     pub(crate) fn small(mib: u64) -> Mount {
-        let mut mount = Mount { folder: folder(), kind: "ext4" };
+        let mount = Mount { folder: folder() };
         let image = mount.folder.path().join("image");
         fs::create_dir(mount.path()).unwrap();
         File::create(&image).unwrap().set_len(mib * 1_024 * 1_024).unwrap();
         let (image, path) = (image.to_str().unwrap(), mount.path());
         let path = path.to_str().unwrap();
         // The node runs as root. Without reserved blocks, a full disk is also full for root.
-        if run("mkfs.ext4", &["-q", "-F", "-m", "0", image]) && run("mount", &["-o", "loop", image, path]) {
-            return mount;
-        }
-        println!("no loop device: using a tmpfs instead");
-        prepare(&["mount", "-t", "tmpfs", "-o", &format!("size={mib}m"), "tmpfs", path]);
-        mount.kind = "tmpfs";
+        prepare(&["mkfs.ext4", "-q", "-F", "-m", "0", image]);
+        prepare(&["mount", "-o", "loop", image, path]);
         mount
-    }
-
-    /// The type of the file system.
-    pub(crate) fn kind(&self) -> &'static str {
-        self.kind
     }
 
     /// Mounts a folder a second time, read-only.
     pub(crate) fn read_only(of: &Path) -> Mount {
-        let mount = Mount { folder: folder(), kind: "bind" };
+        let mount = Mount { folder: folder() };
         fs::create_dir(mount.path()).unwrap();
         let (of, path) = (of.to_str().unwrap(), mount.path());
         let path = path.to_str().unwrap();
@@ -75,16 +65,11 @@ impl Mount {
 impl Drop for Mount {
     fn drop(&mut self) {
         // After a failed test, a node may still have open files. A lazy unmount succeeds anyway.
-        run("umount", &["-l", self.path().to_str().unwrap()]);
+        // The command fails only if the mount did.
+        let _ = Command::new("umount").arg("-l").arg(self.path()).stderr(Stdio::null()).status();
     }
 }
 
 fn folder() -> TempDir {
     tempfile::Builder::new().prefix("disk-").tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
-}
-
-/// Whether a command exists and succeeds.
-fn run(command: &str, arguments: &[&str]) -> bool {
-    let ran = Command::new(command).args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).status();
-    ran.is_ok_and(|status| status.success())
 }

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sloop::client::{Client, Error};
 use sloop::protocol::config::VALUE_BYTES_MAX;
 use sloop::protocol::message::{Call, Causality, Failure, Get, Put, Request, Terms};
@@ -21,9 +20,7 @@ use tokio::time::{interval, timeout};
 use super::bystander::Bystander;
 use crate::dice::setting;
 use crate::harness::{Home, LIMIT, Node, eventually};
-
-/// File descriptors that the node and other tests need in addition.
-const DESCRIPTORS_ELSEWHERE: u64 = 2_000;
+use crate::machine::require_descriptors;
 
 /// How much more memory the node may use after the connections are closed. The allocator keeps some freed memory, but
 /// less than half of the node's memory.
@@ -45,18 +42,6 @@ const HANDSHAKES: u64 = 64;
 
 pub(super) fn runtime() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()
-}
-
-/// Limits the number of connections by the available file descriptors, and prints a message if it does.
-fn limit_connections(wanted: u64) -> u64 {
-    let limit = getrlimit(Resource::Nofile);
-    let all = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    let allowed = if setrlimit(Resource::Nofile, all).is_ok() { limit.maximum } else { limit.current };
-    let room = allowed.map_or(wanted, |allowed| allowed.saturating_sub(DESCRIPTORS_ELSEWHERE));
-    if room < wanted {
-        println!("{room} connections instead of {wanted}: {allowed:?} descriptors are allowed");
-    }
-    room.min(wanted)
 }
 
 fn encoded_handshake() -> BytesMut {
@@ -143,7 +128,8 @@ pub(super) fn assert_gone(node: &Node, open: u32, memory_before: u64) {
 
 #[test]
 fn ten_thousand_silent_clients_use_little_memory() {
-    let count = limit_connections(setting("SLOOP_TEST_CONNECTIONS", 10_000));
+    let count = setting("SLOOP_TEST_CONNECTIONS", 10_000);
+    require_descriptors(count);
     let home = Home::new();
     let node = home.start_with(&["--memory", "192MiB", "--max-connections", &(count + 100).to_string()]);
     let bystander = Bystander::begin(node.binary);
@@ -164,6 +150,7 @@ fn ten_thousand_silent_clients_use_little_memory() {
 /// Connections without a handshake do not reach a core. Later clients that send one are served.
 #[test]
 fn connections_without_a_handshake_block_nobody_and_are_closed() {
+    require_descriptors(STRANGERS);
     let home = Home::new();
     let node = home.start_with(&["--memory", "192MiB"]);
     let bystander = Bystander::begin(node.binary);
@@ -193,6 +180,7 @@ fn connections_without_a_handshake_block_nobody_and_are_closed() {
 
 #[test]
 fn idle_clients_are_disconnected_after_the_idle_timeout() {
+    require_descriptors(500);
     let home = Home::new();
     let node = home.start_with(&["--memory", "192MiB", "--idle-timeout", "2s"]);
     let bystander = Bystander::begin(node.binary);
@@ -257,6 +245,7 @@ fn incomplete_requests_use_bounded_memory() {
 /// early, refuses the requests of others as overload, and then serves a client that reads.
 #[test]
 fn clients_that_never_read_use_bounded_memory() {
+    require_descriptors(200);
     let home = Home::new();
     let node = home.start_with(&["--memory", "192MiB"]);
     let bystander = Bystander::begin(node.binary);

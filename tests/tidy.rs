@@ -85,13 +85,12 @@ const PURE: [&str; 5] = ["src/protocol/", "src/wire/", "src/verify/", "src/store
 const ADAPTERS: [&str; 4] = ["src/store/home", "src/store/cluster.rs", "src/store/lsm", "src/store/wal/writer.rs"];
 
 /// What is not left behind. Written in two halves, or this file would hold it.
-const LEFTOVERS: [&str; 6] = [
+const LEFTOVERS: [&str; 5] = [
     concat!("TO", "DO"),
     concat!("FIX", "ME"),
     concat!("XX", "X"),
     concat!("todo", "!("),
     concat!("unimplemented", "!("),
-    concat!("#[", "ignore"),
 ];
 
 /// A pause needs a reason in the line above it: waiting is done for a condition, with a limit.

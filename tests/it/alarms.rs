@@ -5,6 +5,7 @@ use crate::harness::{Home, eventually};
 use crate::machine::require_root;
 
 #[test]
+#[ignore = "needs root"]
 fn metrics_show_a_full_data_disk() {
     require_root();
     let home = Home::new();

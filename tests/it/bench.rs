@@ -1,5 +1,6 @@
 //! `sloop bench` against a real node: its counts, and its report after an interrupted run or the end of the node.
 
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
@@ -7,8 +8,9 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::harness::{Home, Node, eventually};
-use crate::machine::private_address;
+use crate::harness::{Home, LIMIT, Node, eventually};
+use crate::machine::private_listen;
+use crate::timing::Timing;
 
 /// A run of `sloop bench` in progress.
 struct Run {
@@ -149,11 +151,28 @@ fn an_interrupted_run_prints_its_report() {
 
 #[test]
 fn a_run_reports_errors_when_its_node_dies() {
+    kill_node_during_run(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn a_run_ends_on_time_when_its_node_dies() {
+    kill_node_during_run(Timing::Checked);
+}
+
+fn kill_node_during_run(timing: Timing) {
     let home = Home::new();
-    let node = home.start();
-    let run = Run::start(&node, &["--duration", "3s", "--warmup", "0s", "--pipeline", "4"]);
+    let node = home.start_with(&["--listen", &private_listen()]);
+    // The run must still be in progress when the node dies, however long the test takes to get there.
+    let duration = if timing == Timing::Checked { "3s" } else { "600s" };
+    let run = Run::start(&node, &["--duration", duration, "--warmup", "0s", "--pipeline", "4"]);
     wait_for_requests(&node, 100.0);
+    let address = node.binary;
     node.kill();
+    if timing == Timing::Unchecked {
+        reject_reconnects(address);
+        run.signal(Signal::INT);
+    }
     let (code, report, stderr) = run.end();
     assert_eq!(code, Some(1), "{stderr}");
     assert!(number(&report["errors"]) >= 8.0 && number(&report["operations"]) >= 100.0, "{report}");
@@ -161,14 +180,32 @@ fn a_run_reports_errors_when_its_node_dies() {
     let kinds: Vec<&str> = failures.iter().filter_map(|failure| failure["kind"].as_str()).collect();
     assert!(kinds.contains(&"connection lost") && kinds.contains(&"no connection"), "{report}");
     assert!(!stderr.contains("panicked"), "{stderr}");
-    assert!((2.9..9.0).contains(&number(&report["seconds"])), "{report}");
+    if timing == Timing::Checked {
+        assert!((2.9..9.0).contains(&number(&report["seconds"])), "{report}");
+    }
+}
+
+/// Resets new connections to a dead node's address until the run has seen some of its attempts to reconnect fail.
+fn reject_reconnects(address: SocketAddr) {
+    let listener = TcpListener::bind(address).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let mut attempts = 0;
+    eventually("the run tries to reconnect", || {
+        if let Ok((socket, _)) = listener.accept() {
+            // Closing a socket with an unread handshake resets the connection.
+            socket.set_read_timeout(Some(LIMIT)).unwrap();
+            socket.peek(&mut [0]).unwrap();
+            attempts += 1;
+        }
+        attempts >= 3 * 8
+    });
 }
 
 #[test]
 fn a_run_continues_after_a_restart_of_its_node() {
     let home = Home::new();
-    let address = private_address().to_string();
-    let node = home.start_with(&["--listen", &address]);
+    let node = home.start_with(&["--listen", &private_listen()]);
+    let address = node.binary.to_string();
     let run = Run::start(&node, &["--duration", "600s", "--warmup", "0s"]);
     wait_for_requests(&node, 100.0);
     node.kill();
@@ -182,19 +219,36 @@ fn a_run_continues_after_a_restart_of_its_node() {
 
 #[test]
 fn latencies_include_the_time_that_an_operation_waited_for_a_stall() {
+    stall_node_during_run(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn a_run_catches_up_after_a_stall() {
+    stall_node_during_run(Timing::Checked);
+}
+
+fn stall_node_during_run(timing: Timing) {
     let home = Home::new();
     let node = home.start();
-    let run = Run::start(&node, &["--duration", "4s", "--warmup", "0s", "--rate", "500"]);
+    let duration = if timing == Timing::Checked { "4s" } else { "600s" };
+    let run = Run::start(&node, &["--duration", duration, "--warmup", "0s", "--rate", "500"]);
     wait_for_requests(&node, 100.0);
     node.signal(Signal::STOP);
     #[expect(clippy::disallowed_methods, reason = "the length of the stall is what is measured")]
     std::thread::sleep(Duration::from_secs(1));
     node.signal(Signal::CONT);
+    if timing == Timing::Unchecked {
+        wait_for_requests(&node, 500.0);
+        run.signal(Signal::INT);
+    }
     let (code, report, stderr) = run.end();
-    assert_eq!((code, &report["unstarted"]), (Some(0), &0.into()), "{stderr}");
-    // 500 of the 2,000 operations were due during the stall of 1 s, and half of these waited for 0.5 s or longer. A
-    // closed loop would show only eight slow operations.
-    assert_eq!(report["operations"], 2_000, "{report}");
+    assert_eq!(code, Some(0), "{stderr}");
+    if timing == Timing::Checked {
+        assert_eq!((&report["operations"], &report["unstarted"]), (&2_000.into(), &0.into()), "{report}");
+    }
+    // 500 operations were due during the stall of 1 s, and half of these waited for 0.5 s or longer. A closed loop
+    // would show only eight slow operations.
     let latency = &report["latencies"]["put"];
     assert!(number(&latency["max_us"]) >= 0.9e6, "{latency}");
     assert!(number(&latency["p95_us"]) >= 0.4e6, "{latency}");

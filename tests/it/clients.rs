@@ -6,6 +6,7 @@ use std::process::{Command, Output, Stdio};
 use crate::harness::{Home, Node};
 
 #[test]
+#[ignore = "needs python3"]
 fn the_python_client_and_the_node_follow_the_protocol() {
     let home = Home::new();
     let node = home.start();
@@ -16,6 +17,7 @@ fn the_python_client_and_the_node_follow_the_protocol() {
 }
 
 #[test]
+#[ignore = "needs python3"]
 fn the_checker_of_the_examination_finds_known_violations() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/python");
     let run = Command::new("python3").args(["-B", "-m", "unittest"]).current_dir(folder).output();

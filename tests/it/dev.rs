@@ -138,6 +138,7 @@ fn wait_for_end_of(pids: &[Pid]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_development_cluster_survives_a_dead_node_and_restarts_with_its_data() {
     let folder = folder();
     let folder = folder.path();

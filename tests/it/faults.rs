@@ -137,6 +137,7 @@ fn fault_08_an_operation_id_belongs_to_its_key_and_survives_kill_9() {
 
 /// The fault: recovery read only the first segment of the log.
 #[test]
+#[ignore = "slow"]
 fn fault_09_every_segment_of_the_log_is_read() {
     let home = Home::new();
     let node = home.start_with(&["--cores", "1"]);

@@ -277,6 +277,7 @@ fn a_forged_context_is_refused() {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn promtool_accepts_the_metrics() {
     let home = Home::new();
     let node = home.start();

@@ -8,22 +8,23 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use crate::harness::{Home, Node, Reply, eventually, exchange, request, unbase64};
-use crate::machine::{private_address, require_descriptors};
+use crate::machine::{private_address, private_listen, require_descriptors};
+use crate::timing::Timing;
 
 const RAW: (&str, &str) = ("Content-Type", "application/octet-stream");
 
-/// Every response comes sooner than this. A response that waited for the end of another connection would take 30 s.
+/// Limit for a response in timing tests. One that waited for the end of another connection would take 30 s.
 const SOON: Duration = Duration::from_secs(10);
 
-fn connect(to: SocketAddr) -> TcpStream {
+fn connect(to: SocketAddr, timing: Timing) -> TcpStream {
     let socket = TcpStream::connect(to).unwrap();
-    socket.set_read_timeout(Some(SOON)).unwrap();
+    socket.set_read_timeout(Some(timing.timeout(SOON))).unwrap();
     socket
 }
 
 /// The status line of the response to a request on a new connection.
-fn status_of(to: SocketAddr, request: &str) -> String {
-    let mut socket = connect(to);
+fn status_of(to: SocketAddr, request: &str, timing: Timing) -> String {
+    let mut socket = connect(to, timing);
     socket.write_all(request.as_bytes()).unwrap();
     status(&mut socket)
 }
@@ -108,30 +109,38 @@ fn requests_from_web_pages_of_other_origins_are_refused() {
 
 #[test]
 fn idle_connections_block_neither_health_checks_nor_requests() {
+    request_beside_idle_connections(Timing::Unchecked);
+}
+
+fn request_beside_idle_connections(timing: Timing) {
     require_descriptors(900);
     let home = Home::new();
     let node = home.start();
-    let silent: Vec<TcpStream> = (0..300).map(|_| connect(node.http)).collect();
+    let silent: Vec<TcpStream> = (0..300).map(|_| connect(node.http, timing)).collect();
     let used = (0..600).map(|_| {
-        let mut socket = connect(node.http);
+        let mut socket = connect(node.http, timing);
         socket.write_all(b"GET /admin/info HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
         assert_eq!(status(&mut socket), "HTTP/1.1 200");
         socket
     });
     let used: Vec<TcpStream> = used.collect();
-    assert_eq!(status_of(node.http, "GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n"), "HTTP/1.1 200");
+    assert_eq!(status_of(node.http, "GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n", timing), "HTTP/1.1 200");
     let put = "PUT /kv/k HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello";
-    assert_eq!(status_of(node.http, put), "HTTP/1.1 200");
+    assert_eq!(status_of(node.http, put, timing), "HTTP/1.1 200");
     drop((silent, used));
 }
 
 /// There are more clients than the node serves at the same time, so some wait.
 #[test]
 fn a_thousand_clients_are_served_at_once() {
+    serve_a_thousand_clients(Timing::Unchecked);
+}
+
+fn serve_a_thousand_clients(timing: Timing) {
     require_descriptors(1_000);
     let home = Home::new();
     let node = home.start();
-    let mut clients: Vec<TcpStream> = (0..1_000).map(|_| connect(node.http)).collect();
+    let mut clients: Vec<TcpStream> = (0..1_000).map(|_| connect(node.http, timing)).collect();
     let put = b"PUT /kv/k HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: 5\r\n\r\nhello";
     clients.iter_mut().for_each(|client| client.write_all(put).unwrap());
     for client in &mut clients {
@@ -141,17 +150,21 @@ fn a_thousand_clients_are_served_at_once() {
 
 #[test]
 fn a_health_check_succeeds_while_all_connections_are_busy() {
+    check_health_while_busy(Timing::Unchecked);
+}
+
+fn check_health_while_busy(timing: Timing) {
     require_descriptors(520);
     let home = Home::new();
     let node = home.start();
-    let uploads: Vec<TcpStream> = (0..520).map(|_| stalled(node.http, "Content-Length: 9", b"")).collect();
-    assert_eq!(status_of(node.http, "GET /health/ready HTTP/1.1\r\nHost: a\r\n\r\n"), "HTTP/1.1 200");
+    let uploads: Vec<TcpStream> = (0..520).map(|_| stalled(node.http, "Content-Length: 9", b"", timing)).collect();
+    assert_eq!(status_of(node.http, "GET /health/ready HTTP/1.1\r\nHost: a\r\n\r\n", timing), "HTTP/1.1 200");
     drop(uploads);
 }
 
 /// An upload that stalls after these bytes.
-fn stalled(to: SocketAddr, length: &str, sent: &[u8]) -> TcpStream {
-    let mut socket = connect(to);
+fn stalled(to: SocketAddr, length: &str, sent: &[u8], timing: Timing) -> TcpStream {
+    let mut socket = connect(to, timing);
     let head = format!("PUT /kv/stalled HTTP/1.1\r\nHost: a\r\nContent-Type: {}\r\n{length}\r\n\r\n", RAW.1);
     socket.write_all(&[head.as_bytes(), sent].concat()).unwrap();
     socket
@@ -159,6 +172,10 @@ fn stalled(to: SocketAddr, length: &str, sent: &[u8]) -> TcpStream {
 
 #[test]
 fn stalled_uploads_do_not_block_others() {
+    upload_beside_stalled_uploads(Timing::Unchecked);
+}
+
+fn upload_beside_stalled_uploads(timing: Timing) {
     let home = Home::new();
     let node = home.start();
     let chunked = "Transfer-Encoding: chunked";
@@ -166,8 +183,8 @@ fn stalled_uploads_do_not_block_others() {
     for (length, sent) in
         [(chunked, b"5\r\nhello\r\n".as_slice()), (chunked, &piece), ("Content-Length: 9999999", &piece)]
     {
-        let uploads: Vec<TcpStream> = (0..10).map(|_| stalled(node.http, length, sent)).collect();
-        let mut other = stalled(node.http, chunked, &[&piece, b"0\r\n\r\n".as_slice()].concat());
+        let uploads: Vec<TcpStream> = (0..10).map(|_| stalled(node.http, length, sent, timing)).collect();
+        let mut other = stalled(node.http, chunked, &[&piece, b"0\r\n\r\n".as_slice()].concat(), timing);
         assert_eq!(status(&mut other), "HTTP/1.1 200", "{length}, {} bytes sent", sent.len());
         drop(uploads);
     }
@@ -175,11 +192,15 @@ fn stalled_uploads_do_not_block_others() {
 
 #[test]
 fn a_client_that_has_closed_its_sending_side_gets_a_response() {
+    request_and_half_close(Timing::Unchecked);
+}
+
+fn request_and_half_close(timing: Timing) {
     let home = Home::new();
     let node = home.start();
     let put = b"PUT /kv/k HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello";
     for request in [put.as_slice(), b"GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n"] {
-        let mut socket = connect(node.http);
+        let mut socket = connect(node.http, timing);
         socket.write_all(request).unwrap();
         socket.shutdown(Shutdown::Write).unwrap();
         assert_eq!(status(&mut socket), "HTTP/1.1 200");
@@ -188,17 +209,28 @@ fn a_client_that_has_closed_its_sending_side_gets_a_response() {
 }
 
 #[test]
-#[expect(clippy::disallowed_methods, reason = "the test measures how long a connection lasts")]
 fn an_idle_connection_lasts_as_long_as_the_setting_says() {
+    wait_for_idle_timeout(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn an_idle_connection_is_closed_on_time() {
+    wait_for_idle_timeout(Timing::Checked);
+}
+
+#[expect(clippy::disallowed_methods, reason = "the test measures how long a connection lasts")]
+fn wait_for_idle_timeout(timing: Timing) {
     let home = Home::new();
     let node = home.start_with(&["--cores", "1", "--http-idle-timeout", "700ms"]);
     for request in ["", "GET /admin/info HTTP/1.1\r\nHost: a\r\n\r\n"] {
         let begun = Instant::now();
-        let mut socket = connect(node.http);
+        let mut socket = connect(node.http, timing);
         socket.write_all(request.as_bytes()).unwrap();
         socket.read_to_end(&mut vec![]).unwrap();
         let lasted = begun.elapsed();
-        assert!(Duration::from_millis(700) <= lasted && lasted < Duration::from_secs(20), "{lasted:?}");
+        assert!(lasted >= Duration::from_millis(700), "{lasted:?}");
+        timing.assert_below("an idle connection", lasted, Duration::from_secs(20));
     }
     let shown = Command::new(env!("CARGO_BIN_EXE_sloop")).args(["config", "show"]).output().unwrap();
     let shown = String::from_utf8(shown.stdout).unwrap();
@@ -208,11 +240,15 @@ fn an_idle_connection_lasts_as_long_as_the_setting_says() {
 /// Like many HTTP libraries, that of Python sends the whole body before it reads the response.
 #[test]
 fn a_client_can_send_a_body_that_is_too_large_and_then_read_the_error() {
+    send_oversized_bodies(Timing::Unchecked);
+}
+
+fn send_oversized_bodies(timing: Timing) {
     let home = Home::new();
     let node = home.start_with(&["--cores", "1", "--token", "secret"]);
     let body = vec![7; 20 << 20];
     for (token, expected) in [("secret", "HTTP/1.1 413"), ("wrong", "HTTP/1.1 401")] {
-        let mut socket = connect(node.http);
+        let mut socket = connect(node.http, timing);
         let head = format!(
             "PUT /kv/k HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {token}\r\nContent-Length: {}\r\n\r\n",
             body.len()
@@ -221,6 +257,17 @@ fn a_client_can_send_a_body_that_is_too_large_and_then_read_the_error() {
         socket.write_all(&body).expect("the node reads the whole body");
         assert_eq!(status(&mut socket), expected);
     }
+}
+
+#[test]
+#[ignore = "timing"]
+fn no_response_waits_for_a_connection_to_time_out() {
+    request_beside_idle_connections(Timing::Checked);
+    serve_a_thousand_clients(Timing::Checked);
+    check_health_while_busy(Timing::Checked);
+    upload_beside_stalled_uploads(Timing::Checked);
+    request_and_half_close(Timing::Checked);
+    send_oversized_bodies(Timing::Checked);
 }
 
 #[test]
@@ -298,6 +345,7 @@ fn a_node_that_waits_for_its_cluster_is_live_and_not_ready() {
 
 /// A log that is longer than the node's memory is flushed in parts during recovery, which takes some time.
 #[test]
+#[ignore = "slow"]
 fn a_node_that_recovers_its_data_is_live_and_not_ready() {
     let home = Home::new();
     let node = home.start_with(&["--cores", "1", "--memory", "1GiB"]);
@@ -324,9 +372,10 @@ fn a_node_that_recovers_its_data_is_live_and_not_ready() {
 #[test]
 fn a_node_without_a_quorum_is_live_and_not_ready() {
     let homes = [Home::new(), Home::new()];
-    let [a, b] = [(); 2].map(|()| private_address().to_string());
+    let [a, b] = [(); 2].map(|()| private_listen());
     let first = homes[0].start_with(&["--cores", "1", "--name", "a", "--listen", &a]);
-    let second = homes[1].start_with(&["--cores", "1", "--name", "b", "--listen", &b, "--join", &a]);
+    let second =
+        homes[1].start_with(&["--cores", "1", "--name", "b", "--listen", &b, "--join", &first.binary.to_string()]);
     eventually("both are members", || first.metric("sloop_layout_nodes") == 2.0);
     eventually("it is ready", || first.get("/health/ready").status == 200);
     second.kill();

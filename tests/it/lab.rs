@@ -8,6 +8,7 @@ use tempfile::TempDir;
 
 use crate::harness::{Home, files};
 use crate::machine;
+use crate::timing::Timing;
 
 fn folder() -> TempDir {
     machine::reserve();
@@ -32,7 +33,18 @@ fn result(folder: &Path) -> PathBuf {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_custom_experiment_kills_two_of_five_nodes_and_writes_a_report() {
+    run_custom_experiment(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn the_clients_of_a_custom_experiment_keep_their_rate() {
+    run_custom_experiment(Timing::Checked);
+}
+
+fn run_custom_experiment(timing: Timing) {
     let folder = folder();
     let job = r#"
 title = "Two of five"
@@ -99,10 +111,13 @@ at_most = 0
     let report = fs::read_to_string(result.join("report.html")).unwrap();
     assert!(report.contains("n1 cut from n3, n4, n5") && report.contains("n3 slow disk"), "the faults are shown");
     let samples = fs::read_to_string(result.join("samples.csv")).unwrap();
-    assert!(samples.lines().count() > 400, "{}", samples.lines().count());
+    // Clients that fall behind their rate send fewer requests.
+    let least = if timing == Timing::Checked { 400 } else { 1 };
+    assert!(samples.lines().count() > least, "{}", samples.lines().count());
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_experiment_can_use_an_existing_cluster() {
     let (home, folder) = (Home::new(), folder());
     let node = home.start();

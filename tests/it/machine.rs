@@ -63,7 +63,14 @@ pub(crate) fn require_root() {
 
 /// Returns an address that no other test will use, even while nothing listens on it.
 ///
-/// A port that the kernel assigned is not safe to use again: once it is closed, any other test may get it.
+/// A port of 127.0.0.1 is not safe to use again: once it is closed, any other test may get it.
 pub(crate) fn private_address() -> SocketAddr {
     Place::find().expect("a loopback address is free").node()
+}
+
+/// Returns a value for `--listen`: any port of a private IP address. The node can use the same port after a restart.
+///
+/// This starts faster than a fixed port, on which a new node first listens for members of an existing cluster.
+pub(crate) fn private_listen() -> String {
+    format!("{}:0", private_address().ip())
 }

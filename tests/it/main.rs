@@ -1,6 +1,6 @@
 //! Tests of the real binary on real disks.
 //!
-//! Each test starts its own nodes, on free ports. tests/README.md lists the settings, such as the random seed.
+//! Each test starts its own nodes, on free ports. tests/README.md describes the tiers and the settings.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -21,6 +21,7 @@ mod machine;
 mod place;
 mod sim;
 mod start;
+mod timing;
 mod tls;
 mod torture;
 mod torture_command;

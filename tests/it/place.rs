@@ -14,6 +14,7 @@ const MIB: u64 = 1_024 * 1_024;
 
 /// If the kernel has killed a node for its memory, recovery must not use too much memory again.
 #[test]
+#[ignore = "slow"]
 fn a_start_stays_within_its_memory_however_long_the_log_is() {
     let home = Home::new();
     let node = home.start_with(&["--cores", "2", "--memory", "1GiB"]);
@@ -61,6 +62,7 @@ fn without_file_descriptors_connections_are_refused_and_the_store_works() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_node_starts_without_sys() {
     require_root();
     let home = Home::new().run_with(&["unshare", "-m", "sh", "-c", "mount -t tmpfs none /sys && exec \"$@\"", "sh"]);

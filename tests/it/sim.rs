@@ -13,6 +13,7 @@ fn text(bytes: &[u8]) -> &str {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_clean_run_prints_what_was_done() {
     let end = sim(&["--from", "1", "--seeds", "1", "--scenario", "calm"]);
     let stdout = text(&end.stdout);
@@ -22,6 +23,7 @@ fn a_clean_run_prints_what_was_done() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn json_output_is_one_object() {
     let end = sim(&["--seed", "1", "--scenario", "calm", "--json"]);
     let report: Value = serde_json::from_slice(&end.stdout).expect("one object");
@@ -30,6 +32,7 @@ fn json_output_is_one_object() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn traces_are_reproducible_and_digests_do_not_depend_on_threads() {
     let [one, other] = [(), ()].map(|()| sim(&["--seed", "5", "--scenario", "small", "--trace"]));
     assert!(one.stdout == other.stdout && 10 < text(&one.stdout).lines().count(), "{}", text(&one.stderr));

@@ -39,6 +39,7 @@ fn after_a_kill_the_node_uses_a_new_actor() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_first_start_can_be_repeated_after_it_was_killed() {
     // A first start takes some tens of milliseconds. The test kills it at different times.
     for moment in 0..24 {

@@ -41,6 +41,7 @@ fn is_used(folder: &Path) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_short_torture_finds_no_violation_and_leaves_only_its_history() {
     let outer = folder();
     let (data, history) = (outer.path().join("data"), outer.path().join("history"));

@@ -22,6 +22,7 @@ fn both_units_have_the_same_settings() {
 }
 
 #[test]
+#[ignore = "needs systemd-analyze"]
 fn systemd_rates_the_units_as_safe() {
     for name in UNITS {
         let rated = Command::new("systemd-analyze")
@@ -52,6 +53,7 @@ fn the_example_configuration_is_valid() {
 /// The test does what systemd does: the node runs as its own user, and only this user can read the copies of the
 /// secrets. Root has restored the data directory.
 #[test]
+#[ignore = "needs root"]
 fn the_unit_gives_its_node_access_to_secrets_and_data_of_root() {
     require_root();
     let home = Home::new().run_by_nobody();

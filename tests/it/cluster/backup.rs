@@ -62,6 +62,7 @@ fn first_file(dir: &Path) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backup_can_be_restored_into_clusters_of_other_sizes() {
     let folder = tempfile::tempdir().unwrap();
     let first = folder.path().join("first");

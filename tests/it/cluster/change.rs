@@ -131,6 +131,7 @@ impl Trial {
 
 /// The same load and faults without a layout change.
 #[test]
+#[ignore = "slow"]
 fn late_messages_a_kill_and_a_pause_lose_no_write() {
     let fleet = Fleet::of_three(Kind::Delayed, &[]);
     let addresses = [0, 1, 2].map(|at| fleet.address(at));
@@ -167,6 +168,7 @@ fn the_check_finds_a_lost_key() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_grows_and_shrinks_by_three_under_load_and_loses_nothing() {
     let mut trial = Trial::begin();
     for _ in 0..setting("SLOOP_TEST_CHANGE_ROUNDS", 1) {
@@ -177,6 +179,7 @@ fn a_cluster_grows_and_shrinks_by_three_under_load_and_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_grows_and_shrinks_one_by_one_under_load_and_loses_nothing() {
     let (mut trial, steps) = (Trial::begin(), setting("SLOOP_TEST_CHANGE_STEPS", 1));
     for _ in 0..setting("SLOOP_TEST_CHANGE_ROUNDS", 1) {

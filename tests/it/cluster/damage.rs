@@ -37,6 +37,7 @@ fn left_out(stderr: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_damaged_node_keeps_serving_and_a_restart_repairs_it() {
     let mut fleet = Fleet::of_three(Kind::Plain, &[]);
     let addresses: Vec<_> = (0..3).map(|at| fleet.address(at)).collect();

@@ -9,6 +9,7 @@ use tokio::runtime::Builder;
 use super::{agree, now, start, three};
 use crate::dice::setting;
 use crate::harness::{Home, Metrics, Node, eventually};
+use crate::timing::Timing;
 
 /// Twice the documented time, for busy machines.
 const DOWN_MAX: Duration = Duration::from_secs(4);
@@ -26,7 +27,17 @@ fn knows_one_down(node: &Node) -> bool {
 }
 
 #[test]
+fn a_silent_node_is_known_to_be_down() {
+    pause_nodes(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
 fn a_silent_node_is_known_to_be_down_within_two_seconds() {
+    pause_nodes(Timing::Checked);
+}
+
+fn pause_nodes(timing: Timing) {
     let homes = [Home::new(), Home::new(), Home::new()];
     let nodes = three(&homes);
     let mut took = vec![];
@@ -49,28 +60,36 @@ fn a_silent_node_is_known_to_be_down_within_two_seconds() {
     took.sort_unstable();
     let (least, median, most) = (took[0], took[took.len() / 2], took[took.len() - 1]);
     println!("a silent node is known to be down after {least:.2?} to {most:.2?}, median {median:.2?}, {}", took.len());
-    assert!(most < DOWN_MAX, "{took:?}");
+    timing.assert_below("failure detection", most, DOWN_MAX);
 }
 
 #[test]
+fn requests_succeed_after_a_node_is_killed() {
+    kill_between_requests(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
 fn requests_succeed_at_once_after_a_node_is_killed() {
+    kill_between_requests(Timing::Checked);
+}
+
+fn kill_between_requests(timing: Timing) {
     let homes = [Home::new(), Home::new(), Home::new()];
     let [first, mut victim, third] = three(&homes);
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let client = |node: &Node| runtime.block_on(Client::connect(node.binary.to_string())).unwrap();
     let clients = [client(&first), client(&third)];
-    let mut slowest = vec![];
     for round in 0..rounds() {
         let address = victim.binary.to_string();
         let warm = runtime.block_on(calls(&clients, &format!("warm-{round}"), Duration::from_millis(500)));
         victim.kill();
         let (count, most) = runtime.block_on(calls(&clients, &format!("cold-{round}"), Duration::from_secs(1)));
         println!("the slowest of {count} calls after a kill: {most:.1?}; before it, of {}: {:.1?}", warm.0, warm.1);
-        slowest.push(most);
+        timing.assert_below("a request after a kill", most, WAIT_MAX);
         victim = start(&homes[1], "n1", &address, "");
         eventually("all agree again", || agree(&[&first, &victim, &third], 3.0));
     }
-    assert!(slowest.iter().all(|most| *most < WAIT_MAX), "{slowest:?}");
 }
 
 /// Writes and reads keys one after the other, through both nodes in turn. Returns the number of requests, which must
@@ -79,7 +98,7 @@ async fn calls(clients: &[Client; 2], prefix: &str, time: Duration) -> (usize, D
     let (begun, mut took) = (now(), vec![]);
     let mut time_of = |sent: Instant| took.push(sent.elapsed());
     for number in 0.. {
-        if begun.elapsed() > time {
+        if number >= clients.len() && begun.elapsed() > time {
             break;
         }
         let (client, key) = (&clients[number % 2], format!("{prefix}-{number}"));

@@ -45,6 +45,7 @@ fn assert_holds_all(fleet: &Fleet, at: usize, keys: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_lost_its_disk_gets_its_data_back() {
     let mut record = Record::default();
     let (mut fleet, keys) = three_full(&mut record);
@@ -89,6 +90,7 @@ fn a_replaced_node_can_join_through_a_member_that_was_paused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_with_another_name_can_replace_a_dead_node() {
     let mut record = Record::default();
     let (mut fleet, keys) = three_full(&mut record);
@@ -115,6 +117,7 @@ fn fetched(fleet: &Fleet, at: usize) -> f64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_transfer_continues_after_its_target_and_a_source_were_killed() {
     let mut record = Record::default();
     let (mut fleet, keys) = three_full(&mut record);
@@ -147,6 +150,7 @@ fn a_transfer_continues_after_its_target_and_a_source_were_killed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_old_image_and_a_clone_of_a_node_with_data_are_refused_after_a_change() {
     let mut record = Record::default();
     let (mut fleet, _) = three_full(&mut record);

@@ -86,6 +86,7 @@ fn sum(fleet: &Fleet, what: &str) -> f64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sessions_end_on_all_nodes_at_once_with_one_clock_an_hour_off() {
     let count = usize::try_from(setting("SLOOP_TEST_EXPIRING_KEYS", 600)).unwrap();
     let mut fleet = Fleet::of_three(Kind::Plain, &SETTINGS);

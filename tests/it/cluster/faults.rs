@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use super::load::{Load, Record};
-use super::{agree, drain, fault_time, now, pass, seen, start, three};
-use crate::harness::{Home, Node, eventually};
+use super::{agree, drain, fault_time, now, seen, start, three};
+use crate::harness::{Home, Node, eventually, within};
+use crate::timing::Timing;
 
-/// Limit for the p99 latency during a fault, on a busy machine.
+/// Limit for the p99 latency during a fault.
 const P99_MAX: Duration = Duration::from_secs(2);
 
 /// The node with the fault.
@@ -24,23 +25,36 @@ pub(super) struct Fault {
     pub(super) drained: Duration,
 }
 
-/// Prints and checks the latencies and failures of the clients of other nodes.
-pub(super) fn check(what: &str, record: &Record, fault: &Fault, victim: Option<usize>) {
+/// Checks that only the victim's own clients saw failures, and in timing tests, that the others were not delayed.
+pub(super) fn check(what: &str, record: &Record, fault: &Fault, victim: Option<usize>, timing: Timing) {
+    let (own, others) = record.failures(victim);
+    println!("{what}, {} clients, {:?}:", record.clients(), fault_time());
+    println!("  hints delivered {:.1?} after its end", fault.drained);
+    println!("  failed on the victim's own connections: {own:?}");
+    assert!(others.is_empty(), "{what}: {others:?}");
+    assert!(own.len() <= record.clients(), "{what}: more requests failed than were in flight: {own:?}");
+    if timing == Timing::Checked {
+        check_latencies(what, record, fault, victim);
+    }
+}
+
+fn check_latencies(what: &str, record: &Record, fault: &Fault, victim: Option<usize>) {
     let time = fault_time();
     let before = record.times(fault.begun - time, fault.begun, victim);
     let during = record.times(fault.begun, fault.begun + time, victim);
     let after = record.times(fault.over, fault.over + time, victim);
-    let (own, others) = record.failures(victim);
-    println!("{what}, {} clients, {time:?}:", record.clients());
     for (when, times) in [("before", &before), ("during", &during), ("after", &after)] {
         println!("  {when}: {times}");
     }
-    let ratio = during.p99.as_secs_f64() / before.p99.as_secs_f64();
-    println!("  p99 during / before {ratio:.2}; hints delivered {:.1?} after its end", fault.drained);
-    println!("  failed on the victim's own connections: {own:?}");
-    assert!(others.is_empty(), "{what}: {others:?}");
-    assert!(own.len() <= record.clients(), "{what}: more requests failed than were in flight: {own:?}");
+    println!("  p99 during / before {:.2}", during.p99.as_secs_f64() / before.p99.as_secs_f64());
     assert!(during.p99 < P99_MAX, "{what}: {during}");
+}
+
+/// Waits until these nodes have stored hints for writes that the victim missed. Returns their number.
+fn wait_for_hints(nodes: [&Node; 2]) -> f64 {
+    let stored = || nodes.iter().map(|node| node.metric("sloop_hints_stored_total")).sum::<f64>();
+    eventually("the node misses writes", || stored() > 0.0);
+    stored()
 }
 
 pub(super) fn addresses(nodes: &[Node; 3]) -> [SocketAddr; 3] {
@@ -49,55 +63,76 @@ pub(super) fn addresses(nodes: &[Node; 3]) -> [SocketAddr; 3] {
 
 #[test]
 fn a_killed_node_disturbs_no_other_client_and_catches_up() {
+    kill_under_load(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn a_killed_node_delays_no_other_client() {
+    kill_under_load(Timing::Checked);
+}
+
+fn kill_under_load(timing: Timing) {
     let homes = [Home::new(), Home::new(), Home::new()];
     let [first, victim, third] = three(&homes);
     let addresses = [first.binary, victim.binary, third.binary];
     let load = Load::begin(&addresses);
-    pass(fault_time() + Duration::from_secs(1));
+    load.run_for(fault_time() + Duration::from_secs(1));
 
     let begun = now();
     victim.kill();
-    pass(fault_time());
-    let stored = first.metric("sloop_hints_stored_total") + third.metric("sloop_hints_stored_total");
+    load.run_for(fault_time());
+    let stored = wait_for_hints([&first, &third]);
     let over = now();
     let nodes = [first, start(&homes[VICTIM], "n1", &addresses[VICTIM].to_string(), ""), third];
     let ready = over.elapsed();
     eventually("all agree again", || agree(&nodes.each_ref(), 3.0));
     drain(&nodes.each_ref());
     let drained = over.elapsed();
-    pass(fault_time().saturating_sub(drained));
+    load.run_for(fault_time().saturating_sub(drained));
     let record = load.end();
 
     println!("{stored} hints; ready after {ready:.1?}");
-    check("kill -9", &record, &Fault { begun, over, drained }, Some(VICTIM));
-    assert!(0.0 < stored, "the node missed writes");
+    check("kill -9", &record, &Fault { begun, over, drained }, Some(VICTIM), timing);
     drain(&nodes.each_ref());
     record.check(&addresses);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_paused_node_disturbs_no_other_client_and_catches_up() {
+    pause_under_load(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn a_paused_node_delays_no_other_client() {
+    pause_under_load(Timing::Checked);
+}
+
+fn pause_under_load(timing: Timing) {
     let homes = [Home::new(), Home::new(), Home::new()];
     let nodes = three(&homes);
     let load = Load::begin(&addresses(&nodes));
-    pass(fault_time() + Duration::from_secs(1));
+    load.run_for(fault_time() + Duration::from_secs(1));
 
     let begun = now();
     nodes[VICTIM].signal(Signal::STOP);
-    pass(fault_time());
-    let stored: f64 = [0, 2].iter().map(|&node: &usize| nodes[node].metric("sloop_hints_stored_total")).sum();
-    assert!([0, 2].iter().all(|&node: &usize| seen(&nodes[node]).up <= 2.0), "the others have detected the pause");
+    load.run_for(fault_time());
+    let others = [&nodes[0], &nodes[2]];
+    let stored = wait_for_hints(others);
+    let detection_limit = timing.timeout(Duration::ZERO);
+    within(detection_limit, "the others detect the pause", || others.iter().all(|node| seen(node).up <= 2.0));
     let over = now();
     nodes[VICTIM].signal(Signal::CONT);
     eventually("all agree again", || agree(&nodes.each_ref(), 3.0));
     drain(&nodes.each_ref());
     let drained = over.elapsed();
-    pass(fault_time().saturating_sub(drained));
+    load.run_for(fault_time().saturating_sub(drained));
     let record = load.end();
 
     println!("{stored} hints");
-    check("SIGSTOP", &record, &Fault { begun, over, drained }, Some(VICTIM));
-    assert!(0.0 < stored, "the node missed writes");
+    check("SIGSTOP", &record, &Fault { begun, over, drained }, Some(VICTIM), timing);
     drain(&nodes.each_ref());
     record.check(&addresses(&nodes));
 }
@@ -109,7 +144,8 @@ fn the_check_finds_a_lost_write() {
     let homes = [Home::new(), Home::new(), Home::new()];
     let nodes = three(&homes);
     let load = Load::begin(&addresses(&nodes));
-    pass(Duration::from_secs(1));
+    // This is the first key that a client writes. Its next 39 requests write other keys.
+    eventually("the key is written", || !nodes[0].copies("c0-0").is_empty());
     let record = load.end();
 
     nodes[0].delete("/kv/c0-0").ok();

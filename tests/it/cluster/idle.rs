@@ -10,6 +10,7 @@ use crate::harness::Home;
 const SHARE_MAX: f64 = 0.2;
 
 #[test]
+#[ignore = "timing"]
 fn three_idle_nodes_use_little_cpu_time() {
     let homes = [Home::new(), Home::new(), Home::new()];
     let nodes = three(&homes);

@@ -95,6 +95,7 @@ fn a_node_of_another_cluster_cannot_join() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_old_image_and_a_taken_name_are_refused_and_left_alone() {
     let (home, joined, image) = (Home::new(), Home::new(), Home::new());
     let node = start_new(&home, "n0", "");

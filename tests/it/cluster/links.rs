@@ -5,8 +5,14 @@ use std::time::Duration;
 use super::faults::{Fault, addresses, check};
 use super::load::Load;
 use super::net::Net;
-use super::{agree, drain, fault_time, flags, now, pass, secret, together};
+use super::{agree, drain, fault_time, flags, now, secret, together};
 use crate::harness::{Home, Node, eventually};
+use crate::timing::Timing;
+
+/// The links to cut, as pairs of sender and receiver.
+const ISOLATED: &[(usize, usize)] = &[(0, 1), (1, 0), (1, 2), (2, 1)];
+const BOTH_WAYS: &[(usize, usize)] = &[(0, 1), (1, 0)];
+const ONE_WAY: &[(usize, usize)] = &[(0, 1)];
 
 /// Starts three nodes on a separate network.
 fn three_on(net: &Net, homes: &[Home; 3]) -> [Node; 3] {
@@ -23,43 +29,64 @@ fn three_on(net: &Net, homes: &[Home; 3]) -> [Node; 3] {
 }
 
 /// Cuts these links under load, heals them, and checks the result. `isolated` is a node without any link.
-fn cut_and_heal(what: &str, number: u32, links: &[(usize, usize)], isolated: Option<usize>) {
+fn cut_and_heal(what: &str, number: u32, links: &[(usize, usize)], isolated: Option<usize>, timing: Timing) {
     let net = Net::for_three(number);
     let homes = [0, 1, 2].map(|node| net.home(node));
     let nodes = three_on(&net, &homes);
     let load = Load::begin(&addresses(&nodes));
-    pass(fault_time() + Duration::from_secs(1));
+    load.run_for(fault_time() + Duration::from_secs(1));
 
     let begun = now();
     links.iter().for_each(|&(from, to)| net.cut(from, to));
-    pass(fault_time());
+    load.run_for(fault_time());
     let over = now();
     links.iter().for_each(|&(from, to)| net.heal(from, to));
     eventually("all agree again", || agree(&nodes.each_ref(), 3.0));
     drain(&nodes.each_ref());
     let drained = over.elapsed();
-    pass(fault_time().saturating_sub(drained));
+    load.run_for(fault_time().saturating_sub(drained));
     let record = load.end();
 
     let stored: f64 = nodes.iter().map(|node| node.metric("sloop_hints_stored_total")).sum();
     println!("{stored} hints");
-    check(what, &record, &Fault { begun, over, drained }, isolated);
+    check(what, &record, &Fault { begun, over, drained }, isolated, timing);
     eventually("nothing is in flight", || nodes.iter().all(|node| node.metric("sloop_peer_requests_in_flight") == 0.0));
     drain(&nodes.each_ref());
     record.check(&addresses(&nodes));
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_isolated_node_disturbs_only_its_own_clients() {
-    cut_and_heal("an isolated node", 0, &[(0, 1), (1, 0), (1, 2), (2, 1)], Some(1));
+    cut_and_heal("an isolated node", 0, ISOLATED, Some(1), Timing::Unchecked);
 }
 
 #[test]
+#[ignore = "timing"]
+fn an_isolated_node_delays_only_its_own_clients() {
+    cut_and_heal("an isolated node", 3, ISOLATED, Some(1), Timing::Checked);
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_link_cut_both_ways_loses_nothing() {
-    cut_and_heal("a link cut both ways", 1, &[(0, 1), (1, 0)], None);
+    cut_and_heal("a link cut both ways", 1, BOTH_WAYS, None, Timing::Unchecked);
 }
 
 #[test]
+#[ignore = "timing"]
+fn a_link_cut_both_ways_delays_no_client() {
+    cut_and_heal("a link cut both ways", 4, BOTH_WAYS, None, Timing::Checked);
+}
+
+#[test]
+#[ignore = "needs root"]
 fn a_link_cut_one_way_loses_nothing() {
-    cut_and_heal("a link cut one way", 2, &[(0, 1)], None);
+    cut_and_heal("a link cut one way", 2, ONE_WAY, None, Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn a_link_cut_one_way_delays_no_client() {
+    cut_and_heal("a link cut one way", 5, ONE_WAY, None, Timing::Checked);
 }

@@ -11,6 +11,7 @@ use crate::dice::seed;
 const KEYS: u64 = 3_000;
 
 #[test]
+#[ignore = "slow"]
 fn a_listing_shows_every_key_once_although_a_node_is_killed() {
     let mut fleet = Fleet::of(5, Kind::Plain, &[]);
     let addresses: Vec<SocketAddr> = (0..5).map(|at| fleet.address(at)).collect();

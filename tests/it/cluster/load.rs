@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -21,7 +21,7 @@ use tokio::time::sleep_until;
 
 use super::now;
 use crate::dice::{Dice, seed, setting};
-use crate::harness::eventually;
+use crate::harness::{LIMIT, eventually, within};
 
 /// Time between two requests of a client.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -38,6 +38,8 @@ const KEYS: usize = 40;
 /// Clients that work on a separate thread.
 pub(super) struct Load {
     is_over: Arc<AtomicBool>,
+    /// Number of requests that the fastest client has completed.
+    progress: Arc<AtomicUsize>,
     thread: JoinHandle<Vec<Worker>>,
 }
 
@@ -49,17 +51,28 @@ impl Load {
         let (is_over, mut dice) = (Arc::new(AtomicBool::new(false)), Dice(seed()));
         let workers: Vec<_> = (0..clients).map(|number| (number, dice.split())).collect();
         let (until, nodes) = (Arc::clone(&is_over), nodes.to_vec());
+        let progress = Arc::new(AtomicUsize::new(0));
+        let shared_progress = Arc::clone(&progress);
         let thread = std::thread::spawn(move || {
             runtime().block_on(async {
                 let mut tasks = JoinSet::new();
                 for (number, dice) in workers {
                     let (nodes, until) = (nodes.clone(), Arc::clone(&until));
-                    tasks.spawn(async move { Worker::new(number, nodes, dice).await.work(&until).await });
+                    let progress = Arc::clone(&shared_progress);
+                    tasks.spawn(async move { Worker::new(number, nodes, dice).await.work(&until, &progress).await });
                 }
                 tasks.join_all().await
             })
         });
-        Load { is_over, thread }
+        Load { is_over, progress, thread }
+    }
+
+    /// Waits until a client has completed as many requests as fall due in `time`. A busy machine takes longer, but does
+    /// the same work.
+    pub(super) fn run_for(&self, time: Duration) {
+        let requests = usize::try_from(time.as_millis() / PAUSE.as_millis()).unwrap();
+        let goal = self.progress.load(Ordering::Relaxed) + requests;
+        within(time + LIMIT, "the clients make progress", || self.progress.load(Ordering::Relaxed) >= goal);
     }
 
     /// Stops the clients after their present requests.
@@ -131,7 +144,7 @@ impl Worker {
         Worker { number, nodes, node, client, dice, keys, live, writes: 0, calls, broken }
     }
 
-    async fn work(mut self, until: &AtomicBool) -> Worker {
+    async fn work(mut self, until: &AtomicBool, progress: &AtomicUsize) -> Worker {
         let mut due = now();
         while !until.load(Ordering::Relaxed) {
             sleep_until(due.into()).await;
@@ -140,6 +153,7 @@ impl Worker {
             let failed = self.call(choice).await.err().map(|error| error.to_string());
             let is_over = failed.is_some();
             self.calls.push(Request { due, took: due.elapsed(), node, what, failed });
+            progress.fetch_max(self.calls.len(), Ordering::Relaxed);
             due += PAUSE;
             if is_over {
                 self.node = (self.node + 1) % self.nodes.len();

@@ -47,6 +47,7 @@ fn start_all(homes: &[Home]) -> Vec<Node> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn eight_nodes_serve_while_one_is_paused() {
     let homes: Vec<Home> = (0..NODES).map(|_| Home::new()).collect();
     serve_while_one_is_paused(&homes, setting("SLOOP_TEST_CLUSTER_KEYS", 300));
@@ -54,6 +55,7 @@ fn eight_nodes_serve_while_one_is_paused() {
 
 /// The nodes run as "nobody", because the limit on locked memory is shared with all other processes of their user.
 #[test]
+#[ignore = "needs root"]
 fn twenty_nodes_start_as_an_ordinary_user() {
     require_root();
     let limited = |_| Home::new().run_with(&["prlimit", "--memlock=8388608", "--nofile=1024:"]).run_by_nobody();

@@ -1,6 +1,6 @@
 //! Clusters of real processes, and the effects of faults on their clients.
 //!
-//! With `--nocapture` the tests print latencies. Their limits have room for a busy machine. tests/README.md lists the
+//! With `--nocapture` the tests print latencies. Only the timing tests put limits on them. tests/README.md lists the
 //! settings for the length and the number of faults.
 
 mod join;
@@ -36,7 +36,7 @@ use std::time::{Duration, Instant};
 
 use crate::dice::setting;
 use crate::harness::{Home, Metrics, Node, eventually};
-use crate::machine::private_address;
+use crate::machine::private_listen;
 
 const SECRET: &str = "open sesame";
 
@@ -51,7 +51,7 @@ fn start(home: &Home, name: &str, listen: &str, join: &str) -> Node {
 
 /// Starts a cluster node on a new address, which it can use again after a restart.
 fn start_new(home: &Home, name: &str, join: &str) -> Node {
-    start(home, name, &private_address().to_string(), join)
+    start(home, name, &private_listen(), join)
 }
 
 fn flags<'a>(name: &'a str, listen: &'a str, join: &'a str, secret: &'a str) -> Vec<&'a str> {

@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
+use std::time::Duration;
 
 use sloop::lab::trial::place::Place;
 use tempfile::TempDir;
@@ -10,11 +11,12 @@ use tempfile::TempDir;
 use super::{agree, flags, now, secret, together};
 use crate::harness::{Home, Node, eventually};
 use crate::machine::require_root;
+use crate::timing::Timing;
 
 const NAMES: [&str; 3] = ["n0", "n1", "n2"];
 
-/// Longest time of a restart in seconds. One that waits for a name server takes more than 10 s.
-const PROMPT_S: u64 = 8;
+/// Longest time of a restart. One that waits for a name server takes more than 10 s.
+const RESTART_MAX: Duration = Duration::from_secs(8);
 
 /// The name resolution of three nodes: a hosts file, and a name server that never responds.
 struct Hosts {
@@ -76,7 +78,18 @@ fn places() -> [Place; 3] {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nodes_restart_without_dns_and_find_each_other_once_it_has_their_new_addresses() {
+    restart_without_dns(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn a_restart_does_not_wait_for_dns() {
+    restart_without_dns(Timing::Checked);
+}
+
+fn restart_without_dns(timing: Timing) {
     let hosts = Hosts::new();
     let (homes, old) = (hosts.homes(), places());
     hosts.write(&old);
@@ -87,7 +100,7 @@ fn nodes_restart_without_dns_and_find_each_other_once_it_has_their_new_addresses
     let begun = now();
     assert_eq!(first.terminate().status.code(), Some(0));
     let first = start(&homes[0], NAMES[0], old[0]);
-    assert!(begun.elapsed().as_secs() < PROMPT_S, "a restart took {:?}", begun.elapsed());
+    timing.assert_below("a restart", begun.elapsed(), RESTART_MAX);
     eventually("all agree again", || agree(&[&first, &second, &third], 3.0));
 
     for node in [first, second, third] {

@@ -26,7 +26,7 @@ impl Net {
     /// Creates a network for three nodes. `number` distinguishes the tests of one run.
     pub(super) fn for_three(number: u32) -> Net {
         let process = std::process::id();
-        let net = Net { mark: format!("sl{}{number}", process % 1_000_000), subnet: (process * 4 + number) % 256 };
+        let net = Net { mark: format!("sl{}{number}", process % 1_000_000), subnet: (process * 8 + number) % 256 };
         net.build();
         net
     }

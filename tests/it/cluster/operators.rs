@@ -31,6 +31,7 @@ fn stdout_of(fleet: &Fleet, at: usize, arguments: &[&str]) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_node_lists_all_keys_and_shows_the_same_versions() {
     let fleet = five();
     for at in [0, 4] {
@@ -53,6 +54,7 @@ fn every_node_lists_all_keys_and_shows_the_same_versions() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_that_are_down_raise_alarms_and_listings_have_no_gaps() {
     let mut fleet = five();
     let offsets = |fleet: &Fleet| -> Vec<Option<i64>> {

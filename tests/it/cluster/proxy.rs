@@ -175,6 +175,7 @@ fn gossip_on_a_cut_link_is_lost() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn three_nodes_work_while_every_twentieth_frame_is_late() {
     let mut fleet = Fleet::of_three(Kind::Delayed, &[]);
     fleet.delay_frames(true);

@@ -92,6 +92,7 @@ fn count_wrong(fleet: &Fleet, keys: &[String], expected: &[&str]) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_deleted_value_does_not_return_when_a_try_of_its_write_arrives_late() {
     let fleet = Fleet::of_three(Kind::Counted, &COMPARE);
     let (first, second, victim) = (fleet.node(0), fleet.node(1), fleet.node(VICTIM));
@@ -140,6 +141,7 @@ fn a_deleted_value_does_not_return_when_a_try_of_its_write_arrives_late() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_delete_with_the_context_of_a_write_deletes_only_that_write() {
     let fleet = Fleet::of_three(Kind::Counted, &COMPARE);
     let (first, second) = (fleet.node(0), fleet.node(1));

@@ -26,6 +26,7 @@ fn check(nodes: &[&Node], rounds: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_nodes_can_restart_in_any_order() {
     let homes = [Home::new(), Home::new(), Home::new()];
     let mut nodes = three(&homes);
@@ -77,6 +78,7 @@ fn hints_survive_a_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_that_lost_its_data_cannot_rejoin_without_a_replacement() {
     let homes = [Home::new(), Home::new(), Home::new()];
     let nodes = three(&homes);
@@ -95,6 +97,7 @@ fn a_node_that_lost_its_data_cannot_rejoin_without_a_replacement() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_founder_that_lost_its_disk_founds_no_second_cluster() {
     let homes = [Home::new(), Home::new(), Home::new()];
     let nodes = three(&homes);

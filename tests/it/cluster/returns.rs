@@ -104,17 +104,20 @@ fn miss_deletes(more: &[&str]) -> Fleet {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_replica_that_was_down_during_deletes_does_not_bring_keys_back() {
     miss_deletes(&[]);
 }
 
 #[test]
+#[ignore = "slow"]
 fn anti_entropy_alone_repairs_a_replica_that_was_down_during_deletes() {
     let fleet = miss_deletes(&["--no-hints"]);
     assert_eq!(fleet.sum("sloop_hints_stored_total"), 0.0, "no hints were stored");
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_fallback_with_hints_that_was_down_during_deletes_does_not_bring_keys_back() {
     let mut fleet = Fleet::of(4, Kind::Plain, &[GRACE, COMPARE].concat());
     let owned = |number: &usize| {
@@ -173,6 +176,7 @@ fn keys(fleet: &Fleet) -> f64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tombstones_are_collected_without_an_operator() {
     let count = setting("SLOOP_TEST_FORGET_KEYS", 3_000);
     let fleet = Fleet::of_three(Kind::Plain, &[GRACE, COMPARE].concat());

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use super::clients::Record;
 use super::{agree, secret};
 use crate::harness::{Home, Node, eventually};
-use crate::machine::private_address;
+use crate::machine::private_listen;
 
 /// Writes the configuration file of a node.
 fn configure(home: &Home, own: &str, accepted: Option<&str>) {
@@ -38,10 +38,10 @@ fn a_cluster_changes_its_secret_node_by_node_and_no_request_fails() {
     let homes = [Home::new(), Home::new(), Home::new()];
     let (old, new) = (secret(), "sesame-opens");
     homes.iter().for_each(|home| configure(home, &old, None));
-    let listen = [(); 3].map(|()| private_address().to_string());
-    let first = start(&homes[0], "n0", &listen[0], "");
-    let second = start(&homes[1], "n1", &listen[1], &listen[0]);
-    let mut nodes = [first, second, start(&homes[2], "n2", &listen[2], &listen[0])];
+    let first = start(&homes[0], "n0", &private_listen(), "");
+    let join = first.binary.to_string();
+    let second = start(&homes[1], "n1", &private_listen(), &join);
+    let mut nodes = [first, second, start(&homes[2], "n2", &private_listen(), &join)];
     eventually("all agree", || agree(&nodes.each_ref(), 3.0));
 
     let addresses = nodes.each_ref().map(|node| node.binary);

@@ -48,6 +48,7 @@ fn all(fleet: &Fleet) -> Traffic {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_comparison_of_equal_replicas_takes_less_than_a_kibibyte() {
     let (fleet, keys) = two_equal(&["--anti-entropy-interval", "1s"]);
     let (before, comparisons) = (all(&fleet), fleet.traffic(&[COMPARISONS]).frames);
@@ -66,6 +67,7 @@ fn a_comparison_of_equal_replicas_takes_less_than_a_kibibyte() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_hundred_different_keys_are_repaired_with_little_traffic() {
     // Each comparison during the repair adds to the traffic, so they come as often as they do by default.
     let (mut fleet, keys) = two_equal(&[]);

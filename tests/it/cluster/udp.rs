@@ -8,6 +8,9 @@ use sloop::lab::trial::place::Place;
 
 use super::{agree, flags, pass, secret, together};
 use crate::harness::{Home, eventually};
+use crate::timing::Timing;
+
+const WARNING: &str = "UDP to a member is blocked";
 
 /// Forwards TCP connections from one address to another, and no UDP packets.
 #[expect(clippy::disallowed_methods, reason = "threads forward connections until the test process ends")]
@@ -30,7 +33,18 @@ fn publish(from: SocketAddr, to: SocketAddr) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn without_udp_nodes_form_a_cluster_over_tcp_and_log_a_warning() {
+    run_without_udp(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn without_udp_nodes_warn_promptly_and_suspect_nobody() {
+    run_without_udp(Timing::Checked);
+}
+
+fn run_without_udp(timing: Timing) {
     let (homes, secret) = ([Home::new(), Home::new(), Home::new()], secret());
     let places = [(); 3].map(|()| Place::find().unwrap());
     places.iter().for_each(|place| publish(place.proxy(), place.node()));
@@ -43,10 +57,21 @@ fn without_udp_nodes_form_a_cluster_over_tcp_and_log_a_warning() {
         homes[at].start_with(&[&flags(&name, &listen, &join, &secret)[..], &own].concat())
     });
     eventually("all agree", || agree(&nodes.each_ref(), 3.0));
-    pass(Duration::from_secs(6));
-    assert!(agree(&nodes.each_ref(), 3.0), "the nodes still agree after some seconds");
+    match timing {
+        Timing::Checked => {
+            pass(Duration::from_secs(6));
+            assert!(agree(&nodes.each_ref(), 3.0), "the nodes still agree after some seconds");
+        }
+        Timing::Unchecked => {
+            // A node warns after three seconds without UDP.
+            for node in &nodes {
+                node.wait_for_log(WARNING);
+            }
+            eventually("the nodes still agree", || agree(&nodes.each_ref(), 3.0));
+        }
+    }
     for node in nodes {
         let stderr = node.terminate().stderr;
-        assert!(stderr.contains("UDP to a member is blocked"), "{stderr}");
+        assert!(stderr.contains(WARNING), "{stderr}");
     }
 }

@@ -27,6 +27,7 @@ fn restart(fleet: &mut Fleet, versions: &str) {
 /// wrong version. The old version is this binary without the new protocol, or the binary that `SLOOP_TEST_OLD_BINARY`
 /// names, for example the last release. Only builds with debug assertions have the `--protocol` option.
 #[test]
+#[ignore = "slow"]
 fn a_cluster_is_upgraded_node_by_node_and_no_request_fails() {
     let mut fleet = match std::env::var("SLOOP_TEST_OLD_BINARY") {
         Ok(old) => Fleet::of_binary(&old, NODES.len(), Kind::Plain, &[]),

@@ -10,6 +10,9 @@ use std::time::{Duration, Instant};
 use sloop::client::{Client, Error, Options};
 use tokio::runtime::Builder;
 
+use crate::harness::LIMIT;
+use crate::timing::Timing;
+
 /// Longest time of a request. A core that does not respond for this long counts as hung (docs/HTTP.md).
 const STALL_MAX: Duration = Duration::from_secs(2);
 
@@ -31,6 +34,8 @@ impl Bystander {
         let mut options = Options::new(to.to_string());
         // With a single connection, the test can count those of the other clients.
         options.routing = false;
+        options.deadline = LIMIT;
+        options.connect_timeout = LIMIT;
         let client = runtime.block_on(options.connect()).unwrap();
         let is_over = Arc::new(AtomicBool::new(false));
         let until = Arc::clone(&is_over);
@@ -38,21 +43,22 @@ impl Bystander {
         Bystander { is_over, thread }
     }
 
-    /// Stops the client, and checks its latencies. `others` describes the other clients in the output.
-    pub(crate) fn end(self, others: &str) {
+    /// Stops the client, and checks that all its requests succeeded. `others` describes the other clients.
+    pub(crate) fn end(self, others: &str, timing: Timing) {
         self.is_over.store(true, Ordering::Relaxed);
         let mut took = self.thread.join().unwrap().unwrap_or_else(|error| panic!("with {others}: {error}"));
         took.sort_unstable();
         let (p99, slowest) = (took[took.len() * 99 / 100], *took.last().unwrap());
         println!("with {others}: {} calls, p99 {p99:.1?}, slowest {slowest:.1?}", took.len());
-        assert!(p99 < P99_MAX && slowest < STALL_MAX, "with {others}: p99 {p99:?}, slowest {slowest:?}");
+        timing.assert_below(&format!("p99 with {others}"), p99, P99_MAX);
+        timing.assert_below(&format!("slowest request with {others}"), slowest, STALL_MAX);
     }
 }
 
 #[expect(clippy::disallowed_methods, reason = "the client measures latencies")]
 async fn work(client: Client, is_over: &AtomicBool) -> Result<Vec<Duration>, Error> {
     let mut took = vec![];
-    while !is_over.load(Ordering::Relaxed) {
+    while took.is_empty() || !is_over.load(Ordering::Relaxed) {
         let (key, value) = (format!("bystander-{}", took.len() % 500), format!("{}", took.len()));
         let begun = Instant::now();
         client.put(&key, value.clone()).await?;

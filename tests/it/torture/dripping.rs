@@ -1,5 +1,5 @@
 //! Slow clients on a node with free memory: they send half a frame, send a byte a second, or read no replies. The node
-//! disconnects them after 30 s, so the test takes this long. Its name makes it one of the first tests to start.
+//! disconnects them after 30 s, so the test takes this long.
 
 use std::time::{Duration, Instant};
 
@@ -8,15 +8,25 @@ use tokio::io::AsyncWriteExt;
 use super::bystander::Bystander;
 use super::silent::{assert_gone, connect, drips, lasts, put_large, runtime, send_and_never_read};
 use crate::harness::{Home, eventually};
+use crate::timing::Timing;
 
-fn assert_about(lasted: Duration, documented: u64) {
-    let late = Duration::from_secs(documented + 3);
-    assert!(Duration::from_secs(documented) <= lasted && lasted < late, "{lasted:?} instead of {documented} s");
+/// The documented timeout.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[test]
+#[ignore = "slow"]
+fn slow_clients_are_disconnected_after_30_seconds() {
+    run_slow_clients(Timing::Unchecked);
 }
 
 #[test]
+#[ignore = "timing"]
+fn slow_clients_are_disconnected_on_time_and_delay_nobody() {
+    run_slow_clients(Timing::Checked);
+}
+
 #[expect(clippy::disallowed_methods, reason = "the test measures how long connections last")]
-fn slow_clients_are_disconnected_after_30_seconds() {
+fn run_slow_clients(timing: Timing) {
     let home = Home::new();
     let node = home.start_with(&["--memory", "192MiB"]);
     let bystander = Bystander::begin(node.binary);
@@ -31,17 +41,22 @@ fn slow_clients_are_disconnected_after_30_seconds() {
         frame[0] = 196;
         let half = async {
             let mut socket = connect(node.binary).await;
+            let sent = Instant::now();
             socket.write_all(&frame[..100]).await.unwrap();
-            lasts(socket).await
+            lasts(socket).await;
+            sent.elapsed()
         };
         let drip = async { drips(connect(node.binary).await, &frame).await };
         let (half, dripped) = tokio::join!(half, drip);
         eventually("all clients are dropped", || node.metric("sloop_connections_dropped_total") == 3.0);
         let unread = begun.elapsed();
         println!("half a frame: {half:.1?}, a byte a second: {dripped:.1?}, unread replies: {unread:.1?}");
-        [half, dripped, unread].into_iter().for_each(|lasted| assert_about(lasted, 30));
+        for lasted in [half, dripped, unread] {
+            assert!(lasted >= TIMEOUT, "disconnected after only {lasted:?}");
+            timing.assert_below("a slow connection", lasted, TIMEOUT + Duration::from_secs(3));
+        }
         drop(never_reads);
     });
     assert_gone(&node, 1, before);
-    bystander.end("slow clients");
+    bystander.end("slow clients", timing);
 }

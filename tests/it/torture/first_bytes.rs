@@ -27,6 +27,7 @@ use super::noise::{CONNECTIONS, GROWTH_MAX, mutated_request, our_handshake, real
 use crate::dice::{Dice, seed, setting};
 use crate::harness::{Home, LIMIT, Node, eventually};
 use crate::machine::private_address;
+use crate::timing::Timing;
 use crate::tls::{Certificates, words};
 
 /// Gossip packets for each connection.
@@ -37,6 +38,16 @@ const LINES_MAX: usize = 30;
 
 #[test]
 fn random_first_bytes_do_not_harm_a_node() {
+    send_random_first_bytes(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn random_first_bytes_delay_nobody() {
+    send_random_first_bytes(Timing::Checked);
+}
+
+fn send_random_first_bytes(timing: Timing) {
     let half = Duration::from_millis(500 * setting("SLOOP_TEST_NOISE_SECONDS", 1));
     let (homes, certificates) = ([Home::new(), Home::new()], Certificates::new(&["n1"]));
     let plain = ["--cores", "1", "--memory", "96MiB", "--cluster-secret", "secret"];
@@ -54,7 +65,7 @@ fn random_first_bytes_do_not_harm_a_node() {
     println!("{} connections, seed {}", noise.connections.load(Ordering::Relaxed), seed());
 
     for ((mut node, client), (open, half)) in nodes.into_iter().zip(clients).zip(open.into_iter().zip(memory)) {
-        client.end("first bytes");
+        client.end("first bytes", timing);
         eventually("all connections are closed", || node.sockets() <= open);
         let all = node.memory();
         println!("memory: {} KiB after a half, {} KiB after all", half / 1_024, all / 1_024);

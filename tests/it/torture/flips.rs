@@ -154,6 +154,7 @@ fn flips() -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_flipped_bit_in_the_log_is_harmless_or_reported_with_file_and_byte() {
     let data = Data::new();
     let mut dice = Dice(seed());
@@ -170,6 +171,7 @@ fn a_flipped_bit_in_the_log_is_harmless_or_reported_with_file_and_byte() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_flipped_bit_in_the_lsm_tree_is_harmless_or_reported() {
     let data = Data::new();
     let mut dice = Dice(seed());

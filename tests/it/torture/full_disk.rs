@@ -68,6 +68,7 @@ fn is_ready(node: &Node) -> bool {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn with_a_full_disk_a_node_refuses_writes_and_serves_reads() {
     let disk = Mount::small(DISK_MIB);
     let home = Home::at(disk.path().join("data"));
@@ -99,6 +100,7 @@ fn with_a_full_disk_a_node_refuses_writes_and_serves_reads() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_node_killed_with_a_full_disk_loses_no_acknowledged_write() {
     let disk = Mount::small(DISK_MIB);
     let home = Home::at(disk.path().join("data"));

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use super::recorded::{Clients, Record, check, eras};
 use crate::dice::{Dice, seed, setting};
 use crate::harness::{Home, LIMIT, Node, files};
-use crate::machine::private_address;
+use crate::machine::private_listen;
 
 /// One in this many rounds ends with a clean stop.
 const CLEAN_ROUNDS: u32 = 5;
@@ -42,7 +42,7 @@ fn many_kills_and_clean_stops_lose_no_acknowledged_write() {
 fn kill_repeatedly(rounds: u32) {
     let (home, runtime, mut dice) = (Home::new(), runtime(), Dice(seed()));
     let mut record = Record::default();
-    let listen = private_address().to_string();
+    let listen = private_listen();
 
     for round in 1..=rounds {
         let cores = if round == 1 { 1 } else { 1 + dice.below(3) };
@@ -73,7 +73,7 @@ fn kill_repeatedly(rounds: u32) {
 #[test]
 fn the_check_finds_a_lost_log() {
     let (home, runtime, mut record) = (Home::new(), runtime(), Record::default());
-    let node = home.start_with(&["--listen", &private_address().to_string()]);
+    let node = home.start_with(&["--listen", &private_listen()]);
     runtime.block_on(async {
         let clients = Clients::begin(node.binary, 1, DEADLINE, &mut Dice(1));
         finish_round(node, 1, 200, clients, &mut record).await;

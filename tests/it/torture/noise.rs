@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use super::bystander::Bystander;
 use crate::dice::{Dice, seed, setting};
 use crate::harness::{Home, LIMIT, Node};
+use crate::timing::Timing;
 
 pub(super) const CONNECTIONS: u64 = 8;
 const BURST_FRAMES_MAX: u64 = 400;
@@ -35,6 +36,16 @@ pub(super) const GROWTH_MAX: u64 = 48 * 1_024 * 1_024;
 
 #[test]
 fn random_frames_do_not_harm_a_node() {
+    send_random_frames(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn random_frames_delay_nobody() {
+    send_random_frames(Timing::Checked);
+}
+
+fn send_random_frames(timing: Timing) {
     let frames = setting("SLOOP_TEST_FRAMES", 30_000);
     let home = Home::new();
     let node = home.start_with(&["--cores", "2", "--memory", MEMORY]);
@@ -48,13 +59,23 @@ fn random_frames_do_not_harm_a_node() {
     let second = make_noise(node.binary, &real, frames - frames / 2, &mut dice);
     let all = node.memory();
 
-    bystander.end("noise on the binary port");
+    bystander.end("noise on the binary port", timing);
     println!("{frames} frames, {} answers, seed {}", first + second, seed());
     assert_healthy(node, empty, half, all);
 }
 
 #[test]
 fn random_http_requests_do_not_harm_a_node() {
+    send_random_http_requests(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn random_http_requests_delay_nobody() {
+    send_random_http_requests(Timing::Checked);
+}
+
+fn send_random_http_requests(timing: Timing) {
     let requests = setting("SLOOP_TEST_FRAMES", 30_000) / 15;
     let home = Home::new();
     let node = home.start_with(&["--cores", "2", "--memory", MEMORY]);
@@ -68,7 +89,7 @@ fn random_http_requests_do_not_harm_a_node() {
     let second = make_http_noise(node.http, requests - requests / 2, &mut dice);
     let all = node.memory();
 
-    bystander.end("noise on the HTTP port");
+    bystander.end("noise on the HTTP port", timing);
     println!("{requests} requests, {} replies, seed {}", first + second, seed());
     assert_eq!(node.values("k").len(), 1);
     assert_healthy(node, empty, half, all);

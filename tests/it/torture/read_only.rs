@@ -75,6 +75,7 @@ fn a_directory_without_write_permission_is_refused_and_unchanged() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_directory_of_another_user_is_refused_and_unchanged() {
     require_root();
     let home = Home::new().run_by_nobody();
@@ -101,6 +102,7 @@ fn a_parent_directory_without_write_permission_is_refused() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_read_only_file_system_is_refused_and_unchanged() {
     let home = Home::new();
     fill(&home);
@@ -115,6 +117,7 @@ fn a_read_only_file_system_is_refused_and_unchanged() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_empty_read_only_file_system_is_refused() {
     let empty = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mount = Mount::read_only(empty.path());

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use sloop::client::{Client, Error};
+use sloop::client::{Client, Error, Options};
 use sloop::protocol::config::VALUE_BYTES_MAX;
 use sloop::protocol::message::{Call, Causality, Failure, Get, Put, Request, Terms};
 use sloop::protocol::types::{Key, Value};
@@ -21,6 +21,7 @@ use super::bystander::Bystander;
 use crate::dice::setting;
 use crate::harness::{Home, LIMIT, Node, eventually};
 use crate::machine::require_descriptors;
+use crate::timing::Timing;
 
 /// How much more memory the node may use after the connections are closed. The allocator keeps some freed memory, but
 /// less than half of the node's memory.
@@ -127,7 +128,18 @@ pub(super) fn assert_gone(node: &Node, open: u32, memory_before: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn ten_thousand_silent_clients_use_little_memory() {
+    run_silent_clients(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn ten_thousand_silent_clients_delay_nobody() {
+    run_silent_clients(Timing::Checked);
+}
+
+fn run_silent_clients(timing: Timing) {
     let count = setting("SLOOP_TEST_CONNECTIONS", 10_000);
     require_descriptors(count);
     let home = Home::new();
@@ -144,12 +156,23 @@ fn ten_thousand_silent_clients_use_little_memory() {
 
     drop((silent, runtime));
     assert_gone(&node, 1, before);
-    bystander.end("ten thousand silent clients");
+    bystander.end("ten thousand silent clients", timing);
 }
 
 /// Connections without a handshake do not reach a core. Later clients that send one are served.
 #[test]
+#[ignore = "slow"]
 fn connections_without_a_handshake_block_nobody_and_are_closed() {
+    connect_without_handshakes(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn connections_without_a_handshake_are_closed_on_time_and_delay_nobody() {
+    connect_without_handshakes(Timing::Checked);
+}
+
+fn connect_without_handshakes(timing: Timing) {
     require_descriptors(STRANGERS);
     let home = Home::new();
     let node = home.start_with(&["--memory", "192MiB"]);
@@ -166,20 +189,32 @@ fn connections_without_a_handshake_block_nobody_and_are_closed() {
             });
         }
         for _ in 0..20 {
-            let connected = timeout(LIMIT, Client::connect(node.binary.to_string()));
-            let client = connected.await.unwrap().expect("a handshake succeeds within 2 s, the timeout of a client");
+            let mut options = Options::new(node.binary.to_string());
+            options.connect_timeout = timing.timeout(options.connect_timeout);
+            options.deadline = timing.timeout(options.deadline);
+            let client = options.connect().await.expect("a handshake succeeds within the timeout of the client");
             client.ping().await.unwrap();
         }
-        let lasted = strangers.join_all().await;
-        println!("{STRANGERS} connections without a handshake lasted up to {:.1?}", lasted.iter().max().unwrap());
-        assert!(lasted.iter().all(|lasted| *lasted < Duration::from_secs(5 + 3)), "the handshake timeout is 5 s");
+        let longest = strangers.join_all().await.into_iter().max().unwrap();
+        println!("{STRANGERS} connections without a handshake lasted up to {longest:.1?}");
+        timing.assert_below("a connection with a handshake timeout of 5 s", longest, Duration::from_secs(5 + 3));
     });
     assert_gone(&node, 1, before);
-    bystander.end("connections without a handshake");
+    bystander.end("connections without a handshake", timing);
 }
 
 #[test]
 fn idle_clients_are_disconnected_after_the_idle_timeout() {
+    run_idle_clients(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn idle_clients_are_disconnected_on_time_and_delay_nobody() {
+    run_idle_clients(Timing::Checked);
+}
+
+fn run_idle_clients(timing: Timing) {
     require_descriptors(500);
     let home = Home::new();
     let node = home.start_with(&["--memory", "192MiB", "--idle-timeout", "2s"]);
@@ -187,13 +222,13 @@ fn idle_clients_are_disconnected_after_the_idle_timeout() {
     let before = node.memory();
     runtime().block_on(async {
         let idle: JoinSet<Duration> = connect_many(node.binary, 500).await.into_iter().map(lasts).collect();
-        let lasted = idle.join_all().await;
-        println!("500 idle connections lasted up to {:.1?}", lasted.iter().max().unwrap());
-        assert!(*lasted.iter().max().unwrap() < Duration::from_secs(2 + 3));
+        let longest = idle.join_all().await.into_iter().max().unwrap();
+        println!("500 idle connections lasted up to {longest:.1?}");
+        timing.assert_below("a connection with an idle timeout of 2 s", longest, Duration::from_secs(2 + 3));
     });
     assert_eq!(node.metric("sloop_connections_dropped_total"), 500.0);
     assert_gone(&node, 1, before);
-    bystander.end("idle clients");
+    bystander.end("idle clients", timing);
 }
 
 /// Requests a large value many times, and never reads the replies.
@@ -225,7 +260,18 @@ async fn send_incomplete_put(to: SocketAddr) -> TcpStream {
 }
 
 #[test]
+#[ignore = "slow"]
 fn incomplete_requests_use_bounded_memory() {
+    send_incomplete_requests(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn incomplete_requests_delay_nobody() {
+    send_incomplete_requests(Timing::Checked);
+}
+
+fn send_incomplete_requests(timing: Timing) {
     let home = Home::new();
     let node = home.start_with(&["--memory", "192MiB"]);
     let bystander = Bystander::begin(node.binary);
@@ -238,13 +284,24 @@ fn incomplete_requests_use_bounded_memory() {
         assert!(most < before + MEMORY / 2, "{} MiB", most / MIB);
     });
     assert_gone(&node, 1, before);
-    bystander.end("incomplete requests");
+    bystander.end("incomplete requests", timing);
 }
 
 /// 200 clients request 200 MB each, which is more than the memory for replies. The node disconnects the first ones
 /// early, refuses the requests of others as overload, and then serves a client that reads.
 #[test]
+#[ignore = "slow"]
 fn clients_that_never_read_use_bounded_memory() {
+    run_clients_that_never_read(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn clients_that_never_read_delay_nobody() {
+    run_clients_that_never_read(Timing::Checked);
+}
+
+fn run_clients_that_never_read(timing: Timing) {
     require_descriptors(200);
     let home = Home::new();
     let node = home.start_with(&["--memory", "192MiB"]);
@@ -263,6 +320,7 @@ fn clients_that_never_read_use_bounded_memory() {
                 match reader.get("large").await {
                     // The memory for replies is full until the node disconnects a client that does not read.
                     Err(Error::Failure(Failure::Overloaded { .. })) => {}
+                    Err(Error::Deadline { .. }) if timing == Timing::Unchecked => {}
                     large => {
                         assert_eq!(large.expect("a client that reads is served").siblings()[0].value.len(), LARGE);
                         read += 1;
@@ -279,5 +337,5 @@ fn clients_that_never_read_use_bounded_memory() {
     println!("{dropped} dropped; memory: {} MiB before, {} MiB at most", before / MIB, most / MIB);
     assert!(most < before + MEMORY, "{} MiB at most", most / MIB);
     assert_gone(&node, 1, before);
-    bystander.end("clients that never read");
+    bystander.end("clients that never read", timing);
 }

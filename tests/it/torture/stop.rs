@@ -23,6 +23,7 @@ const PAUSE: Duration = Duration::from_millis(2_500);
 const PAUSES: u32 = 2;
 
 #[test]
+#[ignore = "slow"]
 fn a_paused_node_continues_and_has_lost_no_write() {
     let (home, mut dice, mut record) = (Home::new(), Dice(seed()), Record::default());
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();

@@ -1,0 +1,33 @@
+//! Upper limits on latencies and durations, which hold only on an idle machine.
+
+use std::time::Duration;
+
+use crate::harness::LIMIT;
+
+/// Whether a test checks upper limits on time.
+///
+/// A scenario that has such limits runs twice: without them in the tier that checks its correctness, and with them in a
+/// test that is marked as a timing test.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Timing {
+    Unchecked,
+    Checked,
+}
+
+impl Timing {
+    /// Asserts that `took` is less than `limit`, if limits are checked.
+    #[track_caller]
+    pub(crate) fn assert_below(self, what: &str, took: Duration, limit: Duration) {
+        if self == Timing::Checked {
+            assert!(took < limit, "{what}: {took:?} exceeds the limit of {limit:?}");
+        }
+    }
+
+    /// Returns `limit` if limits are checked, and the harness's generous [`LIMIT`] otherwise.
+    pub(crate) fn timeout(self, limit: Duration) -> Duration {
+        match self {
+            Timing::Checked => limit,
+            Timing::Unchecked => LIMIT,
+        }
+    }
+}

@@ -376,7 +376,10 @@ fn a_node_without_a_quorum_is_live_and_not_ready() {
     let first = homes[0].start_with(&["--cores", "1", "--name", "a", "--listen", &a]);
     let second =
         homes[1].start_with(&["--cores", "1", "--name", "b", "--listen", &b, "--join", &first.binary.to_string()]);
-    eventually("both are members", || first.metric("sloop_layout_nodes") == 2.0);
+    eventually("both are members", || {
+        let is_member = |node: &Node| node.metric("sloop_layout_nodes") == 2.0;
+        [&first, &second].iter().all(|node| is_member(node) && node.metric("sloop_layout_change_step") == 0.0)
+    });
     eventually("it is ready", || first.get("/health/ready").status == 200);
     second.kill();
     eventually("it is not ready, because only 1 of 2 nodes is up", || {

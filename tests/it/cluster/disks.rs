@@ -33,14 +33,19 @@ fn addresses(fleet: &Fleet, nodes: &[usize]) -> Vec<SocketAddr> {
     nodes.iter().map(|at| fleet.address(*at)).collect()
 }
 
-/// Asserts that this node itself has a copy of every key.
+/// Asserts that this node itself has a copy of every key, with the same versions as node 0.
 fn assert_holds_all(fleet: &Fleet, at: usize, keys: u64) {
     let runtime = runtime();
-    let client = runtime.block_on(sloop::client::Client::connect(fleet.address(at).to_string())).unwrap();
+    let connect = |node| runtime.block_on(sloop::client::Client::connect(fleet.address(node).to_string())).unwrap();
+    let (client, reference) = (connect(at), connect(0));
     for number in 0..keys {
         let key = still_key(number);
-        let copies = runtime.block_on(client.siblings(key.as_bytes())).unwrap().copies;
-        assert_eq!(copies.len(), 1, "seed {}: {key} on {}", seed(), fleet.name(at));
+        let [copies, expected] =
+            [&client, &reference].map(|client| runtime.block_on(client.siblings(key.as_bytes())).unwrap().copies);
+        // A slow write is hedged, and may then have one version from each coordinator, all with the same value.
+        let has_one_value = !copies.is_empty() && copies.iter().all(|copy| copy.value == copies[0].value);
+        assert!(has_one_value, "seed {}: {key} on {}: {copies:?}", seed(), fleet.name(at));
+        assert_eq!(copies, expected, "seed {}: {key} on {}", seed(), fleet.name(at));
     }
 }
 

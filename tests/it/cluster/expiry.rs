@@ -78,13 +78,6 @@ async fn shown(fleet: &Fleet, at: usize, count: usize) -> usize {
     entries.into_iter().filter(|entry| !entry.as_ref().unwrap().is_absent()).count()
 }
 
-/// The sum of a number in `sloop cluster status` over all nodes.
-fn sum(fleet: &Fleet, what: &str) -> f64 {
-    let status = fleet.status(0);
-    let nodes = status["nodes"].as_array().expect("nodes").iter();
-    nodes.map(|node| node[what].as_f64().expect("every node responds")).sum()
-}
-
 #[test]
 #[ignore = "slow"]
 fn sessions_end_on_all_nodes_at_once_with_one_clock_an_hour_off() {
@@ -104,7 +97,7 @@ fn sessions_end_on_all_nodes_at_once_with_one_clock_an_hour_off() {
     // On a busy machine, the sessions may expire before they are read. This value must be visible however late it is.
     runtime.block_on(async { client(&fleet, 0).await.put("long", "session").ttl(LONG_TTL).await.unwrap() });
     let (first, last) = runtime.block_on(put_sessions(&fleet, count));
-    let full = sum(&fleet, "bytes");
+    let full = fleet.total("bytes");
     for at in 0..3 {
         let seen = runtime.block_on(shown(&fleet, at, count));
         let is_early = wall_ms() + 1_000 < first;
@@ -118,8 +111,8 @@ fn sessions_end_on_all_nodes_at_once_with_one_clock_an_hour_off() {
         let seen = runtime.block_on(shown(&fleet, at, count));
         assert_eq!(seen, 0, "seed {}: n{at} shows sessions 2 s after the last has ended", seed());
     }
-    within(FREE_MAX, "all keys but one are gone", || sum(&fleet, "keys") == 3.0);
-    within(FREE_MAX, "the space is free", || sum(&fleet, "bytes") <= full / 4.0);
+    within(FREE_MAX, "all keys but one are gone", || fleet.total("keys") == 3.0);
+    within(FREE_MAX, "the space is free", || fleet.total("bytes") <= full / 4.0);
     fleet.converge(0);
     assert_eq!(fleet.node(2).copies("stays").len(), 1);
 }

@@ -14,7 +14,7 @@ use sloop::lab::workload::Random;
 
 use super::{flags, secret, seen};
 use crate::dice::{Dice, seed};
-use crate::harness::{Ended, Home, Metrics, Node, SLOOP, eventually};
+use crate::harness::{Ended, Home, LIMIT, Metrics, Node, SLOOP, eventually, within};
 
 /// Bytes that layout changes have transferred to a node since its start.
 pub(super) const TRANSFER_BYTES: &str = "sloop_transfer_bytes_total";
@@ -254,7 +254,7 @@ impl Fleet {
     /// Waits until the layout has exactly these nodes, they see each other up, and no layout change is in progress. The
     /// meter counts meanwhile.
     pub(super) fn settle(&self, members: &[usize], meter: &mut Meter) {
-        eventually("the layout is in force on all of its nodes", || {
+        within(2 * LIMIT, "the layout is in force on all of its nodes", || {
             meter.look(self);
             self.is_settled(members)
         });
@@ -275,7 +275,8 @@ impl Fleet {
         for &at in members {
             let metrics = Metrics::of(self.node(at).http).expect("a node that runs answers");
             let down = ["down", "suspect"].map(|how| metrics.sum_where("sloop_members", &format!("\"{how}\"")));
-            if metrics.sum("sloop_layout_nodes") != members.len() as f64 || down != [0.0, 0.0] {
+            let is_changing = metrics.sum("sloop_layout_change_step") != 0.0;
+            if is_changing || metrics.sum("sloop_layout_nodes") != members.len() as f64 || down != [0.0, 0.0] {
                 return false;
             }
             numbers.push(metrics.sum("sloop_layout_number"));
@@ -292,28 +293,41 @@ impl Fleet {
         done(&self.sloop(at, &["wait", "--for", goal, "--timeout", "120s"]));
     }
 
-    /// Runs a `sloop cluster` command through this node. While the node refuses it, the command is retried.
+    /// Runs a `sloop cluster` command through this node. Retries while the node refuses it or is too slow.
     pub(super) fn order(&self, at: usize, arguments: &[&str]) -> String {
-        let mut last = None;
+        let (mut stdout, mut last_message, mut has_timed_out) = (String::new(), String::new(), false);
         eventually(&format!("{arguments:?}"), || {
             let output = self.sloop(at, &[&["cluster"], arguments].concat());
-            assert_ne!(output.status.code(), Some(2), "{}", text(&output.stderr));
             let message = text(&output.stderr);
-            if last.as_ref() != Some(&message) && !message.is_empty() {
+            assert_ne!(output.status.code(), Some(2), "{message}");
+            if message != last_message && !message.is_empty() {
                 println!("  {arguments:?}: {}", message.trim());
-                last = Some(message);
             }
-            if output.status.success() {
-                last = Some(text(&output.stdout));
-            }
-            output.status.success()
+            // A commit that timed out may have taken effect.
+            let is_committed = has_timed_out && message.contains("nothing is staged");
+            has_timed_out |= message.contains("no response");
+            stdout = text(&output.stdout);
+            last_message = message;
+            output.status.success() || is_committed
         });
-        last.expect("it was tried")
+        stdout
     }
 
     /// The output of `sloop cluster status` on this node.
     pub(super) fn status(&self, at: usize) -> Value {
-        serde_json::from_str(&done(&self.sloop(at, &["cluster", "status", "--json"]))).expect("JSON")
+        serde_json::from_str(&self.order(at, &["status", "--json"])).expect("JSON")
+    }
+
+    /// Sums a field of `sloop cluster status` over all nodes, which must be running.
+    pub(super) fn total(&self, field: &str) -> f64 {
+        let mut total = None;
+        // The status leaves out the numbers of a node that is slow to respond.
+        eventually("every node reports its numbers", || {
+            let status = self.status(0);
+            total = status["nodes"].as_array().expect("nodes").iter().map(|node| node[field].as_f64()).sum();
+            total.is_some()
+        });
+        total.expect("every node has responded")
     }
 
     /// The share of all partitions that each node owns.

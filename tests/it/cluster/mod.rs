@@ -72,19 +72,22 @@ struct Seen {
     nodes: f64,
     /// Members that are up.
     up: f64,
+    /// Whether a layout change is in progress. Its last step already shows the new layout.
+    is_changing: bool,
 }
 
 fn seen(node: &Node) -> Seen {
     let metrics = Metrics::of(node.http).expect("the node answers");
     let sum = |name| metrics.sum(name);
     let up = metrics.sum_where("sloop_members", "liveness=\"up\"");
-    Seen { layout: sum("sloop_layout_number"), nodes: sum("sloop_layout_nodes"), up }
+    let is_changing = sum("sloop_layout_change_step") != 0.0;
+    Seen { layout: sum("sloop_layout_number"), nodes: sum("sloop_layout_nodes"), up, is_changing }
 }
 
-/// Whether all nodes have the same layout with this number of members, and see all of them up.
+/// Whether all nodes have the same layout in force, with this number of members, and see all of them up.
 fn agree(nodes: &[&Node], members: f64) -> bool {
     let seen: Vec<Seen> = nodes.iter().map(|node| seen(node)).collect();
-    seen.iter().all(|one| *one == seen[0] && one.nodes == members && one.up == members)
+    seen.iter().all(|one| *one == seen[0] && one.nodes == members && one.up == members && !one.is_changing)
 }
 
 /// Starts a cluster of three nodes.

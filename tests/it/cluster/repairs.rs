@@ -25,8 +25,8 @@ fn lone(number: usize) -> String {
 #[test]
 #[ignore = "slow"]
 fn writes_that_one_node_holds_get_a_second_copy_before_a_large_repair_is_done() {
-    // Repairing all missed keys would take about 80 s, so little is repaired while the test samples them.
-    let settings = ["--no-hints", "--anti-entropy-interval", "1s", "--background-rate", "50KiB"];
+    // The repair of all missed keys takes about 20 s.
+    let settings = ["--no-hints", "--anti-entropy-interval", "1s", "--background-rate", "200KiB"];
     let mut fleet = Fleet::of_three(Kind::Plain, &settings);
     let ring = Ring::new(PARTITIONS);
     let partition = |key: &str| ring.partition(&Key::new(key).unwrap());

@@ -164,15 +164,11 @@ fn a_fallback_with_hints_that_was_down_during_deletes_does_not_bring_keys_back()
 
 /// Bytes of the LSM trees of all nodes.
 fn disk(fleet: &Fleet) -> f64 {
-    let status = fleet.status(0);
-    let nodes = status["nodes"].as_array().expect("nodes").iter();
-    nodes.map(|node| node["bytes"].as_f64().expect("every node responds")).sum()
+    fleet.total("bytes")
 }
 
 fn keys(fleet: &Fleet) -> f64 {
-    let status = fleet.status(0);
-    let nodes = status["nodes"].as_array().expect("nodes").iter();
-    nodes.map(|node| node["keys"].as_f64().expect("every node responds")).sum()
+    fleet.total("keys")
 }
 
 #[test]

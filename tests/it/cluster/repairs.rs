@@ -9,6 +9,7 @@ use sloop::protocol::ring::Ring;
 use super::clients::{put_all, runtime};
 use super::fleet::{Fleet, Kind};
 use crate::harness::within;
+use crate::timing::Timing;
 
 /// Keys that each of two nodes has missed.
 const MISSED: u16 = 3_000;
@@ -25,6 +26,16 @@ fn lone(number: usize) -> String {
 #[test]
 #[ignore = "slow"]
 fn writes_that_one_node_holds_get_a_second_copy_before_a_large_repair_is_done() {
+    repair_lone_and_missed_writes(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn writes_that_one_node_holds_get_a_second_copy_within_a_tenth_of_a_large_repair() {
+    repair_lone_and_missed_writes(Timing::Checked);
+}
+
+fn repair_lone_and_missed_writes(timing: Timing) {
     // The repair of all missed keys takes about 20 s.
     let settings = ["--no-hints", "--anti-entropy-interval", "1s", "--background-rate", "200KiB"];
     let mut fleet = Fleet::of_three(Kind::Plain, &settings);
@@ -72,5 +83,8 @@ fn writes_that_one_node_holds_get_a_second_copy_before_a_large_repair_is_done() 
     });
     let (after, all) = (repaired(), 2 * usize::from(MISSED) / 30);
     println!("of {all} missed keys, {before} are repaired at first, and {after} when all others have a second copy");
-    assert!(10 * (after - before) <= all - before, "{before} to {after} of {all}");
+    // The large repair continues while the test polls, so it gets further on a busy machine. Without priorities, the
+    // lone writes would come last.
+    let percent_max = if timing == Timing::Checked { 10 } else { 75 };
+    assert!(100 * (after - before) <= percent_max * (all - before), "{before} to {after} of {all}");
 }

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use sloop::protocol::causality::naive::{Step, World};
+use sloop_protocol::causality::naive::{Step, World};
 
 /// Histories grow with every write, and are compared as a whole. More steps cost much and find little.
 const STEPS_MAX: usize = 64;

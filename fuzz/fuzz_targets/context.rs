@@ -6,8 +6,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use sloop::protocol::causality::Context;
-use sloop::protocol::types::{ClusterId, Key};
+use sloop_protocol::causality::Context;
+use sloop_wire::types::{ClusterId, Key};
 
 fuzz_target!(|bytes: &[u8]| {
     let key = Key::new("cart:17").expect("seven bytes are a key");

@@ -5,13 +5,13 @@
 
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
-use sloop::wire::frame::{ANSWER_BYTES_MAX, CALL_BYTES_MAX, Frame};
-use sloop::wire::handshake::decode_handshake_reply;
-use sloop::wire::peer::{
+use sloop_protocol::codec::peer::{
     PEER_BYTES_MAX, decode_peer_request, decode_peer_response, encode_misunderstood, encode_peer_request,
     encode_peer_response,
 };
-use sloop::wire::{Handshake, decode_answer, decode_call, encode_answer, encode_call, frame_bytes, next_frame, peek};
+use sloop_wire::frame::{ANSWER_BYTES_MAX, CALL_BYTES_MAX, Frame};
+use sloop_wire::handshake::decode_handshake_reply;
+use sloop_wire::{Handshake, decode_answer, decode_call, encode_answer, encode_call, frame_bytes, next_frame, peek};
 
 fuzz_target!(|bytes: &[u8]| {
     let Some((&way, bytes)) = bytes.split_first() else { return };

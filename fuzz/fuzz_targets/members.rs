@@ -7,16 +7,16 @@ use std::collections::BTreeSet;
 
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
-use sloop::protocol::ring::Layout;
-use sloop::protocol::types::ClusterId;
-use sloop::wire::Reader;
-use sloop::wire::gossip::{HEADER_BYTES, decode_packet, encode_packet};
-use sloop::wire::layout::{get_map, put_map};
-use sloop::wire::members::{
+use sloop_protocol::codec::gossip::{HEADER_BYTES, decode_packet, encode_packet};
+use sloop_protocol::codec::members::{
     decode_member_answer, decode_member_request, encode_member_answer, encode_member_request, get_durable, put_durable,
 };
-use sloop::wire::peer_handshake::{Claim, decode_accepted, decode_challenge};
-use sloop::wire::proof::Secret;
+use sloop_protocol::codec::peer_handshake::{Claim, decode_accepted, decode_challenge};
+use sloop_protocol::codec::proof::Secret;
+use sloop_protocol::ring::Layout;
+use sloop_wire::Reader;
+use sloop_wire::ring_map::{get_map, put_map};
+use sloop_wire::types::ClusterId;
 
 /// Bytes of the length before a message.
 const LENGTH_BYTES: usize = 4;

@@ -13,21 +13,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use sloop::protocol::causality::{Created, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write};
-use sloop::protocol::io::{Append, Change, Hint};
-use sloop::protocol::merkle::LeafDelta;
-use sloop::protocol::mutants::ActiveMutant;
-use sloop::protocol::ring::Ring;
-use sloop::protocol::types::{
-    ActorId, AppendId, CoreId, Dot, Instant, Key, LogId, NodeId, OperationId, Value, WallTime,
-};
-use sloop::store::keyspace::{hint_key, hint_prefix};
-use sloop::store::recovery::{DamagedPartitions, recover};
-use sloop::store::wal::log::{Log, LogConfig};
-use sloop::store::wal::record::{Record, Statement};
-use sloop::store::wal::segment::{BLOCK, Header, Life, SegmentId, SpareSegment};
-use sloop::store::wal::{SegmentFile, replay};
-use sloop::store::{Flush, Known, Place};
+use sloop_protocol::causality::{Created, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write};
+use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::io::{Append, Change, Hint};
+use sloop_protocol::merkle::LeafDelta;
+use sloop_protocol::mutants::ActiveMutant;
+use sloop_store::keyspace::{hint_key, hint_prefix};
+use sloop_store::recovery::{DamagedPartitions, recover};
+use sloop_store::wal::log::{Log, LogConfig};
+use sloop_store::wal::record::{Record, Statement};
+use sloop_store::wal::segment::{BLOCK, Header, Life, SegmentId, SpareSegment};
+use sloop_store::wal::{SegmentFile, replay};
+use sloop_store::{Flush, Known, Place};
+use sloop_wire::ring::Ring;
+use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, NodeId, OperationId, Value, WallTime};
 
 const LOG: LogId = LogId { start: 1, core: CoreId(0) };
 const APPENDS_MAX: u8 = 12;

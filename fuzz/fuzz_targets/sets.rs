@@ -5,9 +5,9 @@
 
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
-use sloop::wire::Reader;
-use sloop::wire::layout::{get_layout, put_layout};
-use sloop::wire::sets::{decode_set, encode_set, get_set};
+use sloop_protocol::codec::layout::{get_layout, put_layout};
+use sloop_protocol::codec::sets::{decode_set, encode_set, get_set};
+use sloop_wire::Reader;
 
 fuzz_target!(|bytes: &[u8]| {
     let Some((&way, bytes)) = bytes.split_first() else { return };

@@ -4,8 +4,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use sloop::protocol::mutants::ActiveMutant;
-use sloop::sim::{Options, Random, Scenario, run};
+use sloop_protocol::mutants::ActiveMutant;
+use sloop_sim::{Options, Random, Scenario, run};
 
 fuzz_target!(|bytes: &[u8]| {
     let random = Random::scripted(bytes);

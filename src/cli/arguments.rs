@@ -4,10 +4,10 @@
 use std::ffi::OsString;
 
 use argh::{EarlyExit, FromArgs};
+use sloop_runtime::storage::home;
+use sloop_wire::handshake::{VERSIONS, Versions};
 
 use super::manual;
-use crate::store::home;
-use crate::wire::handshake::{VERSIONS, Versions};
 
 /// Reads a command line, including the name of the program. Returns an `EarlyExit` if the command line is invalid, or
 /// only asks for a text, such as the help.

@@ -5,11 +5,11 @@ use std::io::{self, BufRead, BufReader};
 
 use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand};
 use serde_json::{Value as Json, json};
+use sloop_checker::cluster::{Violation, judge};
+use sloop_checker::history::Outcomes;
+use sloop_checker::{History, file};
 
 use super::command::{CommandOutput, Failed};
-use crate::verify::cluster::{Violation, judge};
-use crate::verify::history::Outcomes;
-use crate::verify::{History, file};
 
 /// Violations that are shown. The others are counted.
 const SHOWN_MAX: usize = 20;

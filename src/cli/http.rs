@@ -5,11 +5,12 @@ use std::time::Duration;
 use hyper::StatusCode;
 use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
+use sloop_control::http::client;
+use sloop_control::http::client::{Answer, RequestError, To};
+use sloop_tls::Trust;
 
 use super::command::{CommandOutput, Failed};
 use super::options::{TOKEN_ADVICE, ToHttp, token};
-use crate::control::http::client::{self, Answer, RequestError, To};
-use crate::tls::Trust;
 
 /// Longest time for a response. The node itself waits for other nodes for up to a second.
 pub(super) const RESPONSE_TIME_MAX: Duration = Duration::from_secs(3);

@@ -6,15 +6,16 @@ use std::path::{Path, PathBuf};
 
 use argh::FromArgs;
 use serde_json::{Value as Json, json};
+use sloop_lab::job::{Job, Parsed, SHIPPED, Shipped, nearest};
+use sloop_lab::results::{Claim, REPORT, claims, date};
+use sloop_lab::run::Options;
+use sloop_lab::{results, run};
+use sloop_wire::handshake::Token;
 
 use super::command::{CommandOutput, Failed, block_on, note, say};
 use super::options::{ToNode, token};
 use super::signals::unless_stopped;
 use super::text::table;
-use crate::lab::job::{Job, Parsed, SHIPPED, Shipped, nearest};
-use crate::lab::results::{self, Claim, REPORT, claims, date};
-use crate::lab::run::{self, Options};
-use crate::wire::handshake::Token;
 
 /// Run experiments on clusters of real processes. Each leaves a report with pictures, and fails if a claim does not
 /// hold.
@@ -204,7 +205,7 @@ impl Run {
         }
         let outcome = outcome?;
         let found = claims(&outcome);
-        results::write(&outcome, &found, text, &folder)?;
+        results::write(&outcome, &found, text, env!("BUILD_COMMIT"), &folder)?;
         let report = folder.join(REPORT);
         let output = if self.json {
             let claim = |Claim { that, holds, found }: &Claim| json!({ "that": that, "holds": holds, "found": found });

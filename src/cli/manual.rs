@@ -160,7 +160,7 @@ fn escape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::Sloop;
+    use crate::Sloop;
 
     fn names(words: &[&str]) -> Vec<String> {
         completions::<Sloop>(words).lines().map(|line| line.split('\t').next().unwrap().to_owned()).collect()
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn the_manual_page_of_the_package_is_that_of_this_program() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/systemd/package/sloop.1");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../systemd/package/sloop.1");
         let page = page::<Sloop>();
         if std::env::var("SLOOP_GOLDEN").is_ok_and(|wish| wish == "write") {
             return std::fs::write(path, page).unwrap();

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand};
+use sloop_tls::Trust;
 
 use super::command::Failed;
 use super::secret::secret_in;
-use crate::tls::Trust;
 
 /// The default address of a node.
 const ADDR: &str = "127.0.0.1:7600";

@@ -3,6 +3,10 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use sloop_control::metrics::Metrics;
+use sloop_protocol::codec::proof::Secret;
+use sloop_runtime::clients::access::{Grant, Guard, Rights, TokenHash};
+use sloop_tls::Tls;
 use tokio::signal::unix::Signal;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -10,10 +14,6 @@ use tokio::task::spawn_blocking;
 use super::command::Failed;
 use super::config::{Config, Serve, acl};
 use super::logs::Logs;
-use crate::control::metrics::Metrics;
-use crate::runtime::clients::access::{Grant, Guard, Rights, TokenHash};
-use crate::tls::Tls;
-use crate::wire::proof::Secret;
 
 /// Settings that a reload applies, beside the secrets. It applies `tls_required` to new connections only, so this
 /// setting is not among them.

@@ -4,7 +4,7 @@ use std::fmt;
 use std::io::Read;
 use std::path::Path;
 
-use crate::wire::handshake::TOKEN_BYTES_MAX;
+use sloop_wire::handshake::TOKEN_BYTES_MAX;
 
 /// The largest token file, in bytes: a token and a line ending, with room to report a mistake.
 const TOKEN_FILE_BYTES_MAX: u64 = 4 * 1_024;

@@ -7,9 +7,9 @@ pub(super) use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use bytesize::ByteSize;
 use serde_json::{Value as Json, json};
+use sloop_client::{Key, Level};
 
 use super::command::{CommandOutput, Failed};
-use crate::client::{Key, Level};
 
 /// Formats a size.
 pub(super) fn bytes(bytes: u64) -> String {

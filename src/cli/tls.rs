@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use argh::FromArgs;
+use sloop_tls::authority::{Authority, Issued};
 
 use super::command::{CommandOutput, Failed};
 use super::config::Machine;
 use super::options::time_within;
-use crate::tls::authority::{Authority, Issued};
 
 const CA: &str = "ca";
 

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use argh::FromArgs;
+use sloop_runtime::clients::access::{Grant, Rights, TokenHash};
+use sloop_runtime::entropy;
 
 use super::command::{CommandOutput, Failed, note};
 use super::config::{Layers, acl};
-use crate::runtime::clients::access::{Grant, Rights, TokenHash};
-use crate::runtime::entropy;
 
 /// The prefix of every token. Secret scanners can recognise it.
 const BEGINNING: &str = "sloop_";

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use argh::FromArgs;
 use serde_json::{Value as Json, json};
+use sloop_lab::trial::{NODES_MAX, NODES_MIN, Plan, Report, Tally, torture};
+use sloop_runtime::entropy;
 
 use super::command::{CommandOutput, Failed, block_on, note};
 use super::options::time_within;
 use super::signals::unless_stopped;
-use crate::lab::trial::{NODES_MAX, NODES_MIN, Plan, Report, Tally, torture};
-use crate::runtime::entropy;
 
 /// Longest torture: a week.
 const DURATION_MAX: Duration = Duration::from_secs(7 * 86_400);

@@ -8,15 +8,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sloop_wire::call::{BATCH_BYTES_MAX, SENT_BYTES, request_bytes};
+use sloop_wire::limits::BATCH_KEYS_MAX;
+use sloop_wire::message::{Answer, Call, Failure, Outcome, Reply, Request, Written};
+use sloop_wire::types::NodeId;
 use tokio::task::JoinSet;
 
 use super::error::{Error, Result};
 use super::handle::Client;
 use super::operation::{Entry, Operation};
-use crate::protocol::config::BATCH_KEYS_MAX;
-use crate::protocol::message::{Answer, Call, Failure, Outcome, Reply, Request, Written};
-use crate::protocol::types::NodeId;
-use crate::wire::call::{BATCH_BYTES_MAX, SENT_BYTES, request_bytes};
 
 impl Client {
     /// Reads many keys. The results are in the order of the keys. Each read succeeds or fails by itself. The deadline
@@ -136,12 +136,12 @@ fn batches(requests: Vec<Request>) -> Vec<Vec<Request>> {
 #[cfg(test)]
 mod tests {
     use bytes::BytesMut;
+    use sloop_wire::CallId;
+    use sloop_wire::call::encode_call;
+    use sloop_wire::message::{Causality, Put, Sent, Terms};
+    use sloop_wire::types::{Key, Value};
 
     use super::*;
-    use crate::protocol::message::{Causality, Put, Sent, Terms};
-    use crate::protocol::types::{Key, Value};
-    use crate::wire::CallId;
-    use crate::wire::call::encode_call;
 
     #[test]
     fn a_batch_fits_into_a_frame_when_its_requests_say_when_they_were_sent() {

@@ -7,6 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use sloop_tls::{Reader, Socket, Transport, Writer};
+use sloop_wire::frame::ANSWER_BYTES_MAX;
+use sloop_wire::handshake::{
+    Features, HANDSHAKE_REPLY_BYTES_MAX, Handshake, Kind, VERSIONS, Welcome, decode_handshake_reply,
+};
+use sloop_wire::message::{Answer, Call, Failure};
+use sloop_wire::types::{ClusterId, CoreId, NodeId};
+use sloop_wire::{CallId, Frame, WireError, decode_answer, encode_call, next_frame, reserve_rest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
@@ -15,14 +23,6 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use super::error::{Error, Result};
 use super::map::Target;
 use super::options::Options;
-use crate::protocol::message::{Answer, Call, Failure};
-use crate::protocol::types::{ClusterId, CoreId, NodeId};
-use crate::tls::{Reader, Socket, Transport, Writer};
-use crate::wire::frame::ANSWER_BYTES_MAX;
-use crate::wire::handshake::{
-    Features, HANDSHAKE_REPLY_BYTES_MAX, Handshake, Kind, VERSIONS, Welcome, decode_handshake_reply,
-};
-use crate::wire::{CallId, Frame, WireError, decode_answer, encode_call, next_frame, reserve_rest};
 
 /// Calls in the queue of a connection. Further calls wait in their own tasks.
 pub(super) const JOBS_MAX: usize = 1_024;

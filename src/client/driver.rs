@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_wire::message::{Answer, Call, RingMap};
+use sloop_wire::types::NodeId;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -13,8 +15,6 @@ use super::error::{Error, Result};
 use super::links::{Command, Link, Links};
 use super::map::{Map, Target, is_nowhere};
 use super::options::Options;
-use crate::protocol::message::{Answer, Call, RingMap};
-use crate::protocol::types::NodeId;
 
 /// Connections of one client. This is enough for all cores of a medium cluster. Above it, requests for other cores use
 /// the open connections.

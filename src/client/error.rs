@@ -3,10 +3,10 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
-use crate::protocol::message::Failure;
-use crate::protocol::types::{Key, LengthError};
-use crate::tls::FileError;
-use crate::wire::call::CallTooLarge;
+use sloop_tls::FileError;
+use sloop_wire::call::CallTooLarge;
+use sloop_wire::message::Failure;
+use sloop_wire::types::{Key, LengthError};
 
 /// What an operation of the client returns.
 pub type Result<T> = std::result::Result<T, Error>;

@@ -3,6 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use sloop_wire::message::{Answer, Call, Copies, NodeInfo, Reply, Request, RingNode};
+use sloop_wire::ring::LayoutStamp;
+use sloop_wire::types::{Key, NodeId, OperationId};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -13,9 +16,6 @@ use super::hedge::Hedges;
 use super::links::{Command, Links};
 use super::map::{Map, is_nowhere};
 use super::options::{Nodes, Options};
-use crate::protocol::message::{Answer, Call, Copies, NodeInfo, Reply, Request, RingNode};
-use crate::protocol::ring::LayoutStamp;
-use crate::protocol::types::{Key, NodeId, OperationId};
 
 /// A client of a cluster, for any number of tasks. Clones share its connections. They close when the last clone is
 /// dropped.

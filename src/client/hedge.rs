@@ -10,15 +10,15 @@ use std::pin::pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use sloop_hedging::HEDGE_AFTER;
+use sloop_hedging::budget::HedgeBudget;
+use sloop_hedging::peers::Peers;
+use sloop_wire::message::{Answer, Call, Failure, Reply, Request};
+use sloop_wire::types::{CoreId, Instant as Micros, NodeId};
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout};
 
 use super::error::{Error, Result, is_unmet};
-use crate::protocol::config::HEDGE_AFTER;
-use crate::protocol::core::hedge_budget::HedgeBudget;
-use crate::protocol::core::peers::Peers;
-use crate::protocol::message::{Answer, Call, Failure, Reply, Request};
-use crate::protocol::types::{CoreId, Instant as Micros, NodeId};
 
 /// A write is not sent to a second node before this: that node first has to ask the owners for the write of the first
 /// one.
@@ -145,7 +145,7 @@ impl Hedges {
         self.known().nodes.forget(node);
     }
 
-    /// The client's clock for [`Sent`](crate::protocol::message::Sent), in milliseconds.
+    /// The client's clock for [`Sent`](sloop_wire::message::Sent), in milliseconds.
     pub(super) fn clock_ms(&self) -> u32 {
         (self.now().0 / 1_000) as u32
     }
@@ -271,11 +271,11 @@ fn of_both(is_write: bool, earlier: Result<Answer>, later: Result<Answer>) -> Re
 mod tests {
     use std::cell::Cell;
 
+    use sloop_wire::message::Get;
+    use sloop_wire::types::Key;
     use tokio::sync::Notify;
 
     use super::*;
-    use crate::protocol::message::Get;
-    use crate::protocol::types::Key;
 
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use sloop_wire::message::{Call, Request};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{CoreId, Key, NodeId};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::connection::{Job, Remote};
 use super::map::{Map, Target};
-use crate::protocol::message::{Call, Request};
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{CoreId, Key, NodeId};
 
 /// An open connection, which a task serves.
 #[derive(Clone, Debug)]
@@ -137,9 +137,10 @@ impl Link {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::message::{Get, RingMap, RingNode};
+    use sloop_wire::ring::{Cores, LayoutStamp};
+
     use super::*;
-    use crate::protocol::message::{Get, RingMap, RingNode};
-    use crate::protocol::ring::{Cores, LayoutStamp};
 
     const HOME: Target = Target { node: NodeId(0), core: CoreId(0) };
 

@@ -3,15 +3,15 @@
 use std::panic::resume_unwind;
 
 use bytes::Bytes;
+use sloop_wire::call::PAGE_LIMIT_MAX;
+use sloop_wire::message::{Failure, Keys, Page, Reply, Request, Terms};
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::{Key, tag};
+use sloop_wire::walk::{Cursor, Walk};
 use tokio::task::JoinSet;
 
 use super::error::{Error, Result};
 use super::handle::Client;
-use crate::protocol::message::{Failure, Keys, Page, Reply, Request, Terms};
-use crate::protocol::ring::{Partition, Ring};
-use crate::protocol::types::{Key, tag};
-use crate::protocol::walk::{Cursor, Walk};
-use crate::wire::call::PAGE_LIMIT_MAX;
 
 /// Keys on a page. A core needs some 5 us for each key, and other clients wait so long: with 1,000 keys on a page, a
 /// listing of the whole cluster made their p99 three times as long.
@@ -47,8 +47,8 @@ impl Client {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use sloop::client::{Client, testing};
-    /// # let node = testing::Node::start().await?;
+    /// # use sloop_client::Client;
+    /// # let node = sloop_testkit::Node::start().await?;
     /// # let client = Client::connect(node.addr()).await?;
     /// client.put("{cart:17}/apples", "2").await?;
     /// client.put("{cart:17}/pears", "5").await?;

@@ -2,9 +2,9 @@
 
 use core::net::SocketAddr;
 
-use crate::protocol::message::{RingMap, RingNode};
-use crate::protocol::ring::{LayoutStamp, Partition, Ring};
-use crate::protocol::types::{CoreId, NodeId};
+use sloop_wire::message::{RingMap, RingNode};
+use sloop_wire::ring::{LayoutStamp, Partition, Ring};
+use sloop_wire::types::{CoreId, NodeId};
 
 /// A core of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

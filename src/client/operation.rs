@@ -4,13 +4,11 @@ use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use sloop_wire::message::{Causality, Delete, Expiry, Found, Get, Level, Put, Reply, Request, Sibling, Terms, Written};
+use sloop_wire::types::{Key, OperationId, Value, WallTime};
 
 use super::error::{Error, Result};
 use super::handle::Client;
-use crate::protocol::message::{
-    Causality, Delete, Expiry, Found, Get, Level, Put, Reply, Request, Sibling, Terms, Written,
-};
-use crate::protocol::types::{Key, OperationId, Value, WallTime};
 
 /// One operation on one key. Nothing is sent before it is awaited. A get gives an [`Entry`], a put and a delete give
 /// [`Written`].
@@ -19,8 +17,8 @@ use crate::protocol::types::{Key, OperationId, Value, WallTime};
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # use std::time::Duration;
-/// # use sloop::client::{Client, testing};
-/// # let node = testing::Node::start().await?;
+/// # use sloop_client::Client;
+/// # let node = sloop_testkit::Node::start().await?;
 /// # let client = Client::connect(node.addr()).await?;
 /// client.put("cart", "apples").await?;
 /// let cart = client.get("cart").quorum(1).deadline(Duration::from_millis(500)).await?;
@@ -124,7 +122,9 @@ impl<T> Operation<T> {
 }
 
 impl Entry {
-    pub(crate) fn new(key: Key, found: Found) -> Entry {
+    /// Wraps the reply to a read of `key`.
+    #[doc(hidden)]
+    pub fn new(key: Key, found: Found) -> Entry {
         Entry { key, found }
     }
 
@@ -174,8 +174,8 @@ impl Operation<Entry> {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use sloop::client::{Client, testing};
-    /// # let node = testing::Node::start().await?;
+    /// # use sloop_client::Client;
+    /// # let node = sloop_testkit::Node::start().await?;
     /// # let client = Client::connect(node.addr()).await?;
     /// let written = client.put("profile", "new photo").await?;
     /// let profile = client.get("profile").quorum(1).after(&written).await?;
@@ -282,17 +282,5 @@ fn written(_: Key, reply: Reply) -> Result<Written> {
 impl From<&Entry> for Causality {
     fn from(entry: &Entry) -> Causality {
         Causality::Context(entry.context().clone())
-    }
-}
-
-impl From<&Written> for Causality {
-    fn from(written: &Written) -> Causality {
-        Causality::Context(written.context.clone())
-    }
-}
-
-impl From<Bytes> for Causality {
-    fn from(context: Bytes) -> Causality {
-        Causality::Context(context)
     }
 }

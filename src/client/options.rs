@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
+use sloop_tls::Trust;
+use sloop_wire::handshake::Token;
+use sloop_wire::limits::DEADLINE_DEFAULT;
+use sloop_wire::types::{ClusterId, CoreId};
+
 use super::error::Result;
-use crate::protocol::config::DEADLINE_DEFAULT;
-use crate::protocol::types::{ClusterId, CoreId};
-use crate::tls::Trust;
-use crate::wire::handshake::Token;
 
 /// Settings of a client. [`Options::new`] has the defaults.
 ///
@@ -15,9 +16,9 @@ use crate::wire::handshake::Token;
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// use std::time::Duration;
-/// use sloop::client::{Options, testing};
+/// use sloop_client::Options;
 ///
-/// let node = testing::Node::start_with("secret").await?;
+/// let node = sloop_testkit::Node::start_with("secret").await?;
 /// let mut options = Options::new(node.addr());
 /// options.set_token("secret")?;
 /// options.deadline = Duration::from_millis(500);
@@ -89,7 +90,7 @@ impl Options {
     /// must name the host under which you reach the node, or one of the hosts in [`Options::nodes`].
     ///
     /// ```no_run
-    /// # use sloop::client::{Client, Options, Result};
+    /// # use sloop_client::{Client, Options, Result};
     /// async fn connect() -> Result<Client> {
     ///     let mut options = Options::new("n1.example.com:7600");
     ///     options.set_tls_ca("tls/ca.pem")?;
@@ -104,7 +105,8 @@ impl Options {
         Ok(())
     }
 
-    pub(crate) fn set_trust(&mut self, trust: Trust) {
+    /// Like [`Options::set_tls_ca`], with certificates that are already loaded.
+    pub fn set_trust(&mut self, trust: Trust) {
         self.trust = Some(trust);
     }
 }

@@ -4,6 +4,10 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_hedging::HEDGE_AFTER;
+use sloop_wire::limits::DEADLINE_MAX;
+use sloop_wire::message::{Answer, Call, Failure, Get, Request, Sent};
+use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -12,9 +16,6 @@ use super::error::{Error, Result, is_unmet};
 use super::handle::Client;
 use super::hedge::{PROBE_MAX, Plan, SILENT_AFTER};
 use super::links::{Command, Links};
-use crate::protocol::config::{DEADLINE_MAX, HEDGE_AFTER};
-use crate::protocol::message::{Answer, Call, Failure, Get, Request, Sent};
-use crate::protocol::types::NodeId;
 
 /// Pause before the first retry. Each further pause is twice as long, up to [`WAIT_MAX`].
 const WAIT_MIN: Duration = Duration::from_millis(10);

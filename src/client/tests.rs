@@ -11,10 +11,10 @@ mod siblings;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use sloop_testkit::{Cluster, Fault, Node, ReceivedRequest};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::testing::{Cluster, Fault, Node, ReceivedRequest};
 use super::*;
 
 const VALUE_MAX: usize = 10 * 1024 * 1024;

@@ -1,11 +1,11 @@
 //! Reads a key, and writes a value that depends on it. Typed values merge their siblings.
 
 use bytes::Bytes;
+use sloop_wire::message::Written;
 
 use super::error::{Error, Result};
 use super::handle::Client;
 use super::operation::Entry;
-use crate::protocol::message::Written;
 
 /// What [`Client::update`] does with the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,10 +23,10 @@ pub enum Change {
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use sloop::client::{Client, testing};
-/// # let node = testing::Node::start().await?;
+/// # use sloop_client::Client;
+/// # let node = sloop_testkit::Node::start().await?;
 /// # let client = Client::connect(node.addr()).await?;
-/// use sloop::client::{Causality, Stored};
+/// use sloop_client::{Causality, Stored};
 ///
 /// /// The best score of a game.
 /// #[derive(Debug, Default, PartialEq)]
@@ -96,12 +96,12 @@ impl Client {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use sloop::client::{Client, testing};
-    /// # let node = testing::Node::start().await?;
+    /// # use sloop_client::Client;
+    /// # let node = sloop_testkit::Node::start().await?;
     /// # let client = Client::connect(node.addr()).await?;
-    /// use sloop::client::Change;
+    /// use sloop_client::Change;
     ///
-    /// let first = |page: &sloop::client::Entry| match page.siblings() {
+    /// let first = |page: &sloop_client::Entry| match page.siblings() {
     ///     [] => Change::Put("draft".into()),
     ///     _ => Change::Keep,
     /// };

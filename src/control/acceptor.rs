@@ -13,6 +13,17 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use sloop_protocol::codec::peer::PEER_BYTES_MAX;
+use sloop_runtime::clients::access::TokenHash;
+use sloop_runtime::clients::connection::{Arrival, CALLS_MAX, Caller};
+use sloop_runtime::clients::slots::{Slot, Slots};
+use sloop_runtime::sockets::PEER_REQUESTS_MAX;
+use sloop_tls::{Socket, Transport};
+use sloop_wire::frame::{ANSWER_BYTES_MAX, CALL_BYTES_MAX};
+use sloop_wire::handshake::{
+    Features, HANDSHAKE_BYTES_MAX, Handshake, HandshakeReply, Kind, Limits, Versions, Welcome, encode_handshake_reply,
+};
+use sloop_wire::message::Failure;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -21,17 +32,6 @@ use super::handshake::{self, HandshakeError};
 use super::listener::{Listener, Strangers};
 use super::members::{self, ExchangeError};
 use super::node::Node;
-use crate::protocol::message::Failure;
-use crate::runtime::clients::access::TokenHash;
-use crate::runtime::clients::connection::{Arrival, CALLS_MAX, Caller};
-use crate::runtime::clients::slots::{Slot, Slots};
-use crate::runtime::sockets::PEER_REQUESTS_MAX;
-use crate::tls::{self, Socket, Transport};
-use crate::wire::frame::{ANSWER_BYTES_MAX, CALL_BYTES_MAX};
-use crate::wire::handshake::{
-    Features, HANDSHAKE_BYTES_MAX, Handshake, HandshakeReply, Kind, Limits, Versions, Welcome, encode_handshake_reply,
-};
-use crate::wire::peer::PEER_BYTES_MAX;
 
 /// Connections whose handshake has not arrived yet.
 const STRANGERS_MAX: usize = 1_024;
@@ -63,7 +63,7 @@ enum AcceptError {
 
 /// Accepts the connections of one node.
 #[derive(Clone)]
-pub(crate) struct Acceptor {
+pub struct Acceptor {
     node: Node,
     slots: Slots,
     peers: Slots,
@@ -71,13 +71,13 @@ pub(crate) struct Acceptor {
 
 impl Acceptor {
     /// `slots` are for clients.
-    pub(crate) fn new(node: Node, slots: Slots) -> Acceptor {
+    pub fn new(node: Node, slots: Slots) -> Acceptor {
         let peers = Slots::new(node.cores.count, PEERS_MAX);
         Acceptor { node, slots, peers }
     }
 
     /// Accepts connections until the future is dropped. Must run on the control thread.
-    pub(crate) async fn serve(self, mut listener: Listener) -> Infallible {
+    pub async fn serve(self, mut listener: Listener) -> Infallible {
         let mut strangers = Strangers::new(STRANGERS_MAX, HANDSHAKE_TIME_MIN);
         loop {
             if strangers.make_room().await {
@@ -116,7 +116,7 @@ impl Acceptor {
 
     /// Encrypts a connection that begins with TLS, if this node has a certificate. A silent connection stays plain.
     async fn open(&self, socket: TcpStream, deadline: Instant) -> Result<Socket, AcceptError> {
-        let begins_tls = timeout_at(deadline, tls::begins(&socket)).await.unwrap_or(Ok(false))?;
+        let begins_tls = timeout_at(deadline, sloop_tls::begins(&socket)).await.unwrap_or(Ok(false))?;
         let identity = self.node.party.tls.borrow().identity.clone().filter(|_| begins_tls);
         let Some(identity) = identity else { return Ok(Transport::Plain(socket)) };
         Ok(timeout_at(deadline, identity.accept_client(socket)).await.map_err(|_late| AcceptError::Late)??)
@@ -256,10 +256,11 @@ fn malformed(reason: impl Into<String>) -> Failure {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::handshake::{Token, VERSIONS, decode_handshake_reply};
+    use sloop_wire::types::CoreId;
+
     use super::*;
-    use crate::control::testing;
-    use crate::protocol::types::CoreId;
-    use crate::wire::handshake::{Token, VERSIONS, decode_handshake_reply};
+    use crate::testing;
 
     struct Port {
         address: SocketAddr,

@@ -9,6 +9,11 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use sloop_protocol::codec::gossip::{PACKET_BYTES_MAX, cluster_of, decode_packet};
+use sloop_protocol::membership::{Answer, Knowledge, MemberRequest};
+use sloop_wire::handshake::{HANDSHAKE_BYTES_MAX, Handshake, Kind, Limits, Welcome};
+use sloop_wire::limits::PARTITIONS;
+use sloop_wire::types::{ClusterId, CoreId, NodeId};
 use tokio::net::TcpStream;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -16,11 +21,6 @@ use tokio::time::{sleep, timeout};
 
 use super::handshake::{self, Party, read_message};
 use super::members::{self, ExchangeError, Messages, Received};
-use crate::protocol::config::PARTITIONS;
-use crate::protocol::membership::{Answer, Knowledge, MemberRequest};
-use crate::protocol::types::{ClusterId, CoreId, NodeId};
-use crate::wire::gossip::{PACKET_BYTES_MAX, cluster_of, decode_packet};
-use crate::wire::handshake::{HANDSHAKE_BYTES_MAX, Handshake, Kind, Limits, Welcome};
 
 /// Connections that are served at the same time. Further ones are closed.
 const MAX_CONNECTIONS: usize = 64;

@@ -10,17 +10,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use sloop_runtime::core::door::Door;
+use sloop_runtime::peers::dial::{DialRequest, Line};
+use sloop_wire::handshake::{Kind, Welcome};
+use sloop_wire::ring::Cores;
+use sloop_wire::types::{CoreId, NodeId};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::handshake::{self, HandshakeError, Party};
 use super::node::Node;
-use crate::protocol::ring::Cores;
-use crate::protocol::types::{CoreId, NodeId};
-use crate::runtime::core::door::Door;
-use crate::runtime::peers::dial::{DialRequest, Line};
-use crate::wire::handshake::{Kind, Welcome};
 
 /// Most connection attempts in flight to one node. Each node has its own limit, so a silent node delays no other node.
 const DIALS_MAX: usize = 64;
@@ -49,18 +49,18 @@ enum Failed {
 
 /// Opens the connections of one node.
 #[derive(Clone)]
-pub(crate) struct Dialer {
+pub struct Dialer {
     door: Door,
     party: Party,
 }
 
 impl Dialer {
-    pub(crate) fn new(node: &Node) -> Dialer {
+    pub fn new(node: &Node) -> Dialer {
         Dialer { door: node.door.clone(), party: node.party.clone() }
     }
 
     /// Carries out the requests of the cores until all cores are gone. Must run on the control thread.
-    pub(crate) async fn serve(self, dial_requests: flume::Receiver<DialRequest>) {
+    pub async fn serve(self, dial_requests: flume::Receiver<DialRequest>) {
         let mut permits = BTreeMap::<NodeId, Arc<Semaphore>>::new();
         while let Ok(dial_request) = dial_requests.recv_async().await {
             let of_node = permits.entry(dial_request.node).or_insert_with(|| Arc::new(Semaphore::new(DIALS_MAX)));
@@ -117,24 +117,24 @@ mod tests {
     use std::net::SocketAddr;
     use std::path::Path;
 
+    use sloop_protocol::config;
+    use sloop_protocol::repair::RepairOrder;
+    use sloop_protocol::ring::{ClusterClock, Layout, LayoutRow, Liveness, Member, View, Wanted};
+    use sloop_runtime::clients::connection::{Arrival, Caller};
+    use sloop_runtime::clients::slots::Slots;
+    use sloop_runtime::core::mail::Mail;
+    use sloop_runtime::sockets::PEER_REQUESTS_MAX;
+    use sloop_runtime::start::config::NodeConfig;
+    use sloop_runtime::start::{node as runtime, opening};
+    use sloop_wire::ring::Ring;
+    use sloop_wire::types::ClusterId;
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::control::acceptor::Acceptor;
-    use crate::control::listener::Listener;
-    use crate::control::metrics::Metrics;
-    use crate::control::testing;
-    use crate::protocol::config;
-    use crate::protocol::repair::RepairOrder;
-    use crate::protocol::ring::{ClusterClock, Layout, LayoutRow, Liveness, Member, Ring, View, Wanted};
-    use crate::protocol::types::ClusterId;
-    use crate::runtime::clients::connection::{Arrival, Caller};
-    use crate::runtime::clients::slots::Slots;
-    use crate::runtime::core::mail::Mail;
-    use crate::runtime::sockets::PEER_REQUESTS_MAX;
-    use crate::runtime::start::config::NodeConfig;
-    use crate::runtime::start::node as runtime;
-    use crate::runtime::start::opening;
+    use crate::acceptor::Acceptor;
+    use crate::listener::Listener;
+    use crate::metrics::Metrics;
+    use crate::testing;
 
     const HERE: Cores = Cores { count: 1, salt: 9 };
 
@@ -256,7 +256,7 @@ mod tests {
                 hedge_percent: config::HEDGE_PERCENT,
                 tombstone_grace: config::TOMBSTONE_GRACE,
             };
-            let metrics = Arc::new(Metrics::recording());
+            let metrics = Arc::new(Metrics::recording("test"));
             let node = runtime::Node::start(&config, |core| metrics.core(core)).unwrap();
             let party = Party { cluster: Some(cluster), ..testing::party(name, testing::SECRET) };
             let shown = Node {

@@ -1,6 +1,6 @@
 //! Runs the membership of this node on the control thread: packets, exchanges, timers, and the file `cluster`.
 //!
-//! [`protocol::membership`](crate::protocol::membership) makes all decisions. Slow operations are tasks of their own,
+//! [`protocol::membership`](sloop_protocol::membership) makes all decisions. Slow operations are tasks of their own,
 //! and their results come back as inputs. Packets are read before timers are checked.
 
 use std::collections::BTreeMap;
@@ -9,6 +9,17 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_protocol::codec::gossip::{Dropped, PACKET_BYTES_MAX, cluster_of, decode_packet, encode_packet};
+use sloop_protocol::membership::{
+    Answer, Durable, Effect, Input, MemberRequest, MemberRequestId, Membership, MembershipConfig, Note, OrderId,
+    Refusal, Transport, Unanswered,
+};
+use sloop_protocol::ring::{Liveness, View};
+use sloop_runtime::clock::Clock;
+use sloop_runtime::core::door::Door;
+use sloop_runtime::core::mail::Notice;
+use sloop_runtime::entropy;
+use sloop_wire::types::{ClusterId, Instant, NodeId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
@@ -19,17 +30,6 @@ use super::members::{Ordered, Received, Relays, Wanted, exchange};
 use super::members_shown::MembersShown;
 use super::metrics::Metrics;
 use super::names::Names;
-use crate::protocol::membership::{
-    Answer, Durable, Effect, Input, MemberRequest, MemberRequestId, Membership, MembershipConfig, Note, OrderId,
-    Refusal, Transport, Unanswered,
-};
-use crate::protocol::ring::{Liveness, View};
-use crate::protocol::types::{ClusterId, Instant, NodeId};
-use crate::runtime::clock::Clock;
-use crate::runtime::core::door::Door;
-use crate::runtime::core::mail::Notice;
-use crate::runtime::entropy;
-use crate::wire::gossip::{Dropped, PACKET_BYTES_MAX, cluster_of, decode_packet, encode_packet};
 
 /// Packets that are read before other events are handled.
 const PACKETS_A_TURN: usize = 64;
@@ -49,7 +49,7 @@ pub(crate) type Writer = Arc<dyn Fn(&Durable) -> Result<(), String> + Send + Syn
 /// Returns whether the node holds neither keys nor hints; `None` if its cores have not answered. Blocks.
 pub(crate) type Emptiness = Arc<dyn Fn() -> Option<bool> + Send + Sync>;
 
-pub(crate) struct Parts {
+pub struct Parts {
     pub socket: UdpSocket,
     pub party: Party,
     /// Names in `join`.
@@ -72,7 +72,7 @@ pub(crate) struct Parts {
 }
 
 /// A running membership.
-pub(crate) struct Gossip {
+pub struct Gossip {
     parts: Parts,
     socket: tokio::net::UdpSocket,
     relays: Relays,
@@ -97,7 +97,7 @@ pub(crate) struct Gossip {
 
 impl Gossip {
     /// Must run on the control thread.
-    pub(crate) fn begin(parts: Parts, config: MembershipConfig) -> io::Result<Gossip> {
+    pub fn begin(parts: Parts, config: MembershipConfig) -> io::Result<Gossip> {
         parts.socket.set_nonblocking(true)?;
         let socket = tokio::net::UdpSocket::from_std(parts.socket.try_clone()?)?;
         let clock = parts.clock;
@@ -125,7 +125,7 @@ impl Gossip {
     }
 
     /// Runs until the node must stop, and returns the reason.
-    pub(crate) async fn work(&mut self) -> Refusal {
+    pub async fn work(&mut self) -> Refusal {
         loop {
             if let Some(refusal) = self.refusal.take() {
                 return refusal;
@@ -171,7 +171,7 @@ impl Gossip {
     }
 
     /// Tells the other members that this node stops. They would notice it anyway, but later.
-    pub(crate) fn leave(&mut self) {
+    pub fn leave(&mut self) {
         self.handle(Input::Leave);
     }
 
@@ -404,6 +404,6 @@ fn log(note: Note) {
 }
 
 /// Opens the UDP port with the same number as the binary port.
-pub(crate) fn bind(address: SocketAddr) -> Result<UdpSocket, BindError> {
+pub fn bind(address: SocketAddr) -> Result<UdpSocket, BindError> {
     UdpSocket::bind(address).map_err(|cause| refused("listen", address, cause))
 }

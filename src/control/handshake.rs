@@ -8,24 +8,23 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use sloop_protocol::codec::peer_handshake::{
+    Accepted, Challenge, Claim, Nonce, Transcript, decode_accepted, decode_challenge, encode_accepted, encode_challenge,
+};
+use sloop_protocol::codec::proof::Secret;
+use sloop_runtime::entropy;
+use sloop_tls::{Identity, Socket, Tls, Transport};
+use sloop_wire::WireError;
+use sloop_wire::handshake::{Features, HANDSHAKE_REPLY_BYTES_MAX, Handshake, Kind, Token, Versions, Welcome};
+use sloop_wire::message::Failure;
+use sloop_wire::types::{ClusterId, CoreId, NodeId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use crate::protocol::message::Failure;
-use crate::protocol::types::{ClusterId, CoreId, NodeId};
-use crate::runtime::entropy;
-use crate::tls::{Identity, Socket, Tls, Transport};
-use crate::wire::WireError;
-use crate::wire::handshake::{Features, HANDSHAKE_REPLY_BYTES_MAX, Handshake, Kind, Token, Versions, Welcome};
-use crate::wire::peer_handshake::{
-    Accepted, Challenge, Claim, Nonce, Transcript, decode_accepted, decode_challenge, encode_accepted, encode_challenge,
-};
-use crate::wire::proof::Secret;
-
 /// Identity of a node in a handshake.
 #[derive(Clone, Debug)]
-pub(crate) struct Party {
+pub struct Party {
     pub node: NodeId,
     /// `None` while the node joins one.
     pub cluster: Option<ClusterId>,
@@ -216,10 +215,11 @@ pub(super) async fn read_message<T>(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::control::testing;
-    use crate::wire::handshake::Limits;
+    use sloop_wire::handshake::Limits;
     use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::testing;
 
     const OURS: ClusterId = ClusterId(7);
 

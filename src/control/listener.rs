@@ -7,15 +7,14 @@ use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use sloop_runtime::storage::lsm::descriptors_max;
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::store::lsm::descriptors_max;
-
 /// Why a port could not be opened. `setting` is `listen` or `http`.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum BindError {
+pub enum BindError {
     #[error("another program uses {address}, maybe another sloop: stop it, or choose another address with --{setting}")]
     Taken { address: SocketAddr, setting: &'static str },
     /// Ports below 1,024 need special rights.
@@ -33,7 +32,7 @@ const QUEUE_MAX: i32 = 4_096;
 
 /// Opens the port of `setting`. The standard library sets SO_REUSEADDR, so a restart need not wait for old connections.
 /// It never sets SO_REUSEPORT, so two nodes cannot share a port by mistake.
-pub(crate) fn bind(setting: &'static str, address: SocketAddr) -> Result<TcpListener, BindError> {
+pub fn bind(setting: &'static str, address: SocketAddr) -> Result<TcpListener, BindError> {
     let bound = TcpListener::bind(address).and_then(|listener| {
         rustix::net::listen(&listener, QUEUE_MAX)?;
         Ok(listener)
@@ -57,7 +56,7 @@ const DESCRIPTORS_ELSEWHERE: u64 = 1_500;
 
 /// Raises the limit of file descriptors as far as the system allows. Many systems begin with 1,024, which is less than
 /// the allowed number of connections. Logs a warning if the limit is still too low.
-pub(crate) fn allow_descriptors(max_connections: u32) {
+pub fn allow_descriptors(max_connections: u32) {
     let limit = getrlimit(Resource::Nofile);
     // The limit that is in force is read below.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
@@ -79,7 +78,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const REFUSALS_PERIOD: Duration = Duration::from_secs(60);
 
 /// A port that is served until the node ends. No error of a connection ends it.
-pub(crate) struct Listener {
+pub struct Listener {
     socket: tokio::net::TcpListener,
     /// Only connections with a lower descriptor are accepted. The kernel assigns the lowest free one, so all from this
     /// number on are left for files. A node that cannot open files loses more than connections.
@@ -90,7 +89,7 @@ pub(crate) struct Listener {
 
 impl Listener {
     /// Begins to accept connections. Must be called within a runtime. An error has the address.
-    pub(crate) fn new(listener: TcpListener) -> io::Result<Listener> {
+    pub fn new(listener: TcpListener) -> io::Result<Listener> {
         let address = listener.local_addr()?;
         let listener = listener.set_nonblocking(true).and_then(|()| tokio::net::TcpListener::from_std(listener));
         let socket = listener.map_err(|cause| io::Error::other(format!("cannot serve {address}: {cause}")))?;

@@ -15,6 +15,15 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use sloop_protocol::codec::gossip::PACKET_BYTES_MAX;
+use sloop_protocol::codec::members::{
+    MESSAGE_BYTES_MAX, decode_member_answer, decode_member_request, encode_member_answer, encode_member_request,
+};
+use sloop_protocol::membership::{Answer, Knowledge, MemberRequest, Order, OrderRefused, Plan};
+use sloop_tls::Socket;
+use sloop_wire::WireError;
+use sloop_wire::handshake::Kind;
+use sloop_wire::types::{ClusterId, NodeId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
@@ -22,15 +31,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::handshake::{self, HandshakeError, Party};
-use crate::protocol::membership::{Answer, Knowledge, MemberRequest, Order, OrderRefused, Plan};
-use crate::protocol::types::{ClusterId, NodeId};
-use crate::tls::Socket;
-use crate::wire::WireError;
-use crate::wire::gossip::PACKET_BYTES_MAX;
-use crate::wire::handshake::Kind;
-use crate::wire::members::{
-    MESSAGE_BYTES_MAX, decode_member_answer, decode_member_request, encode_member_answer, encode_member_request,
-};
 
 /// Longest time for an exchange.
 const EXCHANGE_MAX: Duration = Duration::from_secs(3);
@@ -43,7 +43,7 @@ const ORDERS_MAX: usize = 16;
 
 /// Something that another node has sent over TCP.
 #[derive(Debug)]
-pub(crate) enum Received {
+pub enum Received {
     /// A message that needs an answer.
     Request {
         from: NodeId,
@@ -58,7 +58,7 @@ pub(crate) enum Received {
 /// Channel for messages of other members.
 pub(crate) type Messages = mpsc::Sender<Received>;
 
-pub(crate) fn messages() -> (Messages, mpsc::Receiver<Received>) {
+pub fn messages() -> (Messages, mpsc::Receiver<Received>) {
     mpsc::channel(MESSAGES_MAX)
 }
 
@@ -71,7 +71,7 @@ pub(crate) type Wanted = (Order, oneshot::Sender<Ordered>);
 /// Channel for orders of operators.
 pub(crate) type Orders = mpsc::Sender<Wanted>;
 
-pub(crate) fn orders() -> (Orders, mpsc::Receiver<Wanted>) {
+pub fn orders() -> (Orders, mpsc::Receiver<Wanted>) {
     mpsc::channel(ORDERS_MAX)
 }
 

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::protocol::membership::{Mark, MemberTable, Row, RowState};
-use crate::protocol::quorum::DefaultQuorums;
-use crate::protocol::ring::View;
-use crate::protocol::types::NodeId;
+use sloop_protocol::membership::{Mark, MemberTable, Row, RowState};
+use sloop_protocol::quorum::DefaultQuorums;
+use sloop_protocol::ring::View;
+use sloop_wire::types::NodeId;
 
 /// The cluster, as the HTTP API shows it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct MembersShown {
+pub struct MembersShown {
     /// Layout, members, and who responds; `None` before the membership has begun.
     pub view: Option<Arc<View>>,
     /// The member table.

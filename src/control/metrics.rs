@@ -7,16 +7,16 @@ use std::time::Duration;
 use metrics::{Counter, Gauge, counter, gauge, with_local_recorder};
 use metrics_process::Collector;
 use rustix::fs::statvfs;
+use sloop_protocol::codec::gossip::Dropped;
+use sloop_protocol::ring::{Liveness, Step, View};
+use sloop_runtime::disk::maintenance::StoreHealth;
+use sloop_runtime::metrics::core::CoreMetrics;
+use sloop_wire::types::CoreId;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::interval;
 
 use super::history::Recorder;
-use crate::protocol::ring::{Liveness, Step, View};
-use crate::protocol::types::CoreId;
-use crate::runtime::disk::maintenance::StoreHealth;
-use crate::runtime::metrics::core::CoreMetrics;
-use crate::wire::gossip::Dropped;
 
 /// How often the free space of the data disk is measured.
 const DISK_PERIOD: Duration = Duration::from_secs(10);
@@ -53,7 +53,7 @@ const COUNTERS: [(&str, &str); 5] = [
 ];
 
 /// The metrics of a node.
-pub(crate) struct Metrics {
+pub struct Metrics {
     recorder: Arc<Recorder>,
     process: Collector,
     disk_size: Gauge,
@@ -83,15 +83,15 @@ const PACKETS: [(Result<(), Dropped>, &str); 5] = [
 ];
 
 impl Metrics {
-    /// Creates a recorder, with all descriptions.
-    pub(crate) fn recording() -> Metrics {
+    /// Creates a recorder, with all descriptions. `commit` is the revision that the binary was built from.
+    pub fn recording(commit: &'static str) -> Metrics {
         let recorder = Arc::new(Recorder::new());
         let process = Collector::default();
         with_local_recorder(&*Arc::clone(&recorder), || {
             process.describe();
             GAUGES.iter().for_each(|&(name, help)| metrics::describe_gauge!(name, help));
             COUNTERS.iter().for_each(|&(name, help)| metrics::describe_counter!(name, help));
-            gauge!("sloop_build_info", "version" => env!("CARGO_PKG_VERSION"), "commit" => env!("BUILD_COMMIT")).set(1);
+            gauge!("sloop_build_info", "version" => env!("CARGO_PKG_VERSION"), "commit" => commit).set(1);
             let last_reload = gauge!(LAST_RELOAD);
             last_reload.set(1);
             let handshakes = |outcome| counter!("sloop_handshakes_total", "outcome" => outcome);
@@ -124,12 +124,12 @@ impl Metrics {
     }
 
     /// Creates the counter of requests that were refused because of this token.
-    pub(crate) fn denied(&self, token: &str) -> Counter {
+    pub fn denied(&self, token: &str) -> Counter {
         with_local_recorder(&*self.recorder, || counter!(ACCESS_DENIED, "token" => token.to_owned()))
     }
 
     /// Returns the recorder of all metrics of the node.
-    pub(crate) fn recorder(&self) -> &Arc<Recorder> {
+    pub fn recorder(&self) -> &Arc<Recorder> {
         &self.recorder
     }
 
@@ -139,13 +139,13 @@ impl Metrics {
     }
 
     /// Sets whether the last reload was applied.
-    pub(crate) fn reloaded(&self, is_applied: bool) {
+    pub fn reloaded(&self, is_applied: bool) {
         self.last_reload.set(f64::from(u8::from(is_applied)));
     }
 
     /// Sets when the node's certificate expires, in seconds since 1970.
     #[expect(clippy::cast_precision_loss, reason = "a gauge; exact up to 2^53")]
-    pub(crate) fn certificate(&self, expires_at: u64) {
+    pub fn certificate(&self, expires_at: u64) {
         with_local_recorder(&*self.recorder, || gauge!(CERTIFICATE_EXPIRY)).set(expires_at as f64);
     }
 
@@ -177,7 +177,7 @@ impl Metrics {
     }
 
     /// Shows what is known of the LSM tree, until the runtime ends.
-    pub(crate) async fn watch_store(&self, mut store: watch::Receiver<StoreHealth>) {
+    pub async fn watch_store(&self, mut store: watch::Receiver<StoreHealth>) {
         loop {
             let (is_damaged, scrubbed) = {
                 let health = store.borrow_and_update();
@@ -193,7 +193,7 @@ impl Metrics {
     }
 
     /// Creates the metrics of one core.
-    pub(crate) fn core(&self, core: CoreId) -> CoreMetrics {
+    pub fn core(&self, core: CoreId) -> CoreMetrics {
         CoreMetrics::new(Arc::clone(&self.recorder) as _, core)
     }
 
@@ -208,7 +208,7 @@ impl Metrics {
     /// Measures the data disk until the runtime ends. `statvfs` runs on another thread, so `/metrics` still works if
     /// the disk hangs.
     #[expect(clippy::cast_precision_loss, reason = "gauges; exact up to 8 PiB")]
-    pub(crate) async fn watch_disk(&self, data_dir: PathBuf) {
+    pub async fn watch_disk(&self, data_dir: PathBuf) {
         let mut period = interval(DISK_PERIOD);
         loop {
             period.tick().await;
@@ -224,14 +224,15 @@ impl Metrics {
 
 #[cfg(test)]
 mod tests {
+    use sloop_runtime::metrics::core::{DeadlineClass, OperationKind};
+    use sloop_wire::message::{Failure, Request};
+    use sloop_wire::types::Key;
+
     use super::*;
-    use crate::protocol::message::{Failure, Request};
-    use crate::protocol::types::Key;
-    use crate::runtime::metrics::core::{DeadlineClass, OperationKind};
 
     #[test]
     fn every_metric_stands_in_the_text_with_its_help_and_bounded_labels() {
-        let metrics = Metrics::recording();
+        let metrics = Metrics::recording("test");
         let core = metrics.core(CoreId(3));
         let siblings = OperationKind::of(&Request::Siblings(Key::new("a").unwrap()));
         core.operation(siblings, DeadlineClass::of(Duration::ZERO), &Err(Failure::DiskFull), Duration::from_millis(1));
@@ -251,7 +252,7 @@ mod tests {
         has(r#"sloop_gossip_packets_total{outcome="accepted"} 0"#);
         has("sloop_uptime_seconds 1.5");
         has(concat!("version=\"", env!("CARGO_PKG_VERSION"), "\""));
-        has(concat!("commit=\"", env!("BUILD_COMMIT"), "\""));
+        has("commit=\"test\"");
         for name in ["cpu_seconds_total", "resident_memory_bytes", "open_fds", "max_fds", "start_time_seconds"] {
             has(&format!("\nprocess_{name} "));
         }
@@ -263,7 +264,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_data_disk_is_measured_at_once() {
-        let metrics = Metrics::recording();
+        let metrics = Metrics::recording("test");
         let folder = tempfile::tempdir().unwrap();
         let watching = metrics.watch_disk(folder.path().to_owned());
         let value = |name: &str| {
@@ -296,7 +297,7 @@ mod tests {
             include_str!("../../docs/monitoring/grafana.json"),
             include_str!("dashboard/metrics.js"),
         ];
-        let metrics = Metrics::recording();
+        let metrics = Metrics::recording("test");
         let _peer = metrics.core(CoreId(0)).peer("node-b");
         metrics.clock_offset("node-b", 0);
         metrics.certificate(0);
@@ -324,7 +325,7 @@ mod tests {
     #[test]
     fn the_table_of_the_documents_names_every_metric() {
         let documented = include_str!("../../docs/METRICS.md");
-        let metrics = Metrics::recording();
+        let metrics = Metrics::recording("test");
         let _peer = metrics.core(CoreId(0)).peer("node-b");
         metrics.clock_offset("node-b", 0);
         metrics.certificate(0);

@@ -31,7 +31,7 @@ impl From<SocketAddr> for LookUp {
 
 /// Names that are looked up repeatedly, in their original order.
 #[derive(Debug)]
-pub(crate) struct Names(Vec<Name>);
+pub struct Names(Vec<Name>);
 
 #[derive(Debug)]
 struct Name {
@@ -67,7 +67,7 @@ impl Names {
         self.0.iter().map(|name| name.known.borrow().clone())
     }
 
-    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
+    pub fn addresses(&self) -> Vec<SocketAddr> {
         self.known().flat_map(|known| known.addresses).collect()
     }
 

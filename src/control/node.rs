@@ -5,6 +5,14 @@ use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use sloop_protocol::merkle::{Range, Tree};
+use sloop_runtime::clients::access::Guard;
+use sloop_runtime::core::door::Door;
+use sloop_runtime::disk::maintenance::{Order, StoreHealth};
+use sloop_runtime::metrics::heartbeat::Heartbeats;
+use sloop_runtime::metrics::holdings::Holding;
+use sloop_wire::ring::{Cores, Ring};
+use sloop_wire::types::ClusterId;
 use tokio::process::Command;
 use tokio::sync::watch;
 
@@ -13,18 +21,10 @@ use super::history::History;
 use super::members::{Messages, Orders};
 use super::members_shown::MembersShown;
 use super::metrics::Metrics;
-use crate::protocol::merkle::{Range, Tree};
-use crate::protocol::ring::{Cores, Ring};
-use crate::protocol::types::ClusterId;
-use crate::runtime::clients::access::Guard;
-use crate::runtime::core::door::Door;
-use crate::runtime::disk::maintenance::{Order, StoreHealth};
-use crate::runtime::metrics::heartbeat::Heartbeats;
-use crate::runtime::metrics::holdings::Holding;
 
 /// The parts of a node that the HTTP API and the acceptor use. They are set once, at the start.
 #[derive(Clone)]
-pub(crate) struct Node {
+pub struct Node {
     pub name: Arc<str>,
     /// Further host names that the HTTP API accepts in requests.
     pub hosts: Arc<[String]>,
@@ -65,11 +65,11 @@ pub(crate) type TreeSource = Arc<dyn Fn(Range) -> flume::Receiver<Result<Tree, S
 
 /// Prepares a process that does this to these nodes, and prints its result as JSON. It uses the token of the request
 /// that has started the experiment, if there is one.
-pub(crate) type LoadSource = Arc<dyn Fn(&Experiment, &[SocketAddr], Option<&[u8]>) -> Command + Send + Sync>;
+pub type LoadSource = Arc<dyn Fn(&Experiment, &[SocketAddr], Option<&[u8]>) -> Command + Send + Sync>;
 
 /// An experiment that a node can start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Experiment {
+pub enum Experiment {
     /// `sloop bench`.
     Load(Load),
     /// `sloop lab run`, with the name of the job.
@@ -82,7 +82,7 @@ pub(super) const SECONDS_MAX: u32 = 600;
 /// The parameters of an experiment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename = "ExperimentOrder", deny_unknown_fields)]
-pub(crate) struct Load {
+pub struct Load {
     /// What the clients do.
     pub workload: Workload,
     /// Requests a second.
@@ -96,7 +96,7 @@ pub(crate) struct Load {
 /// a: half reads and half writes. b: 95 % reads. get: reads only. put: writes only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Workload {
+pub enum Workload {
     A,
     B,
     Get,

@@ -6,11 +6,11 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::runtime::metrics::heartbeat::Heartbeats;
+use sloop_runtime::metrics::heartbeat::Heartbeats;
 
 /// Connection to the service manager, if there is one.
 #[derive(Debug)]
-pub(crate) struct Notify {
+pub struct Notify {
     socket: Option<UnixDatagram>,
     /// The manager restarts the node after this time without a message.
     patience: Option<Duration>,
@@ -18,7 +18,7 @@ pub(crate) struct Notify {
 
 impl Notify {
     /// Reads the environment: `NOTIFY_SOCKET`, and `WATCHDOG_USEC` for the watchdog.
-    pub(crate) fn here() -> Notify {
+    pub fn here() -> Notify {
         let micros = var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok());
         Notify::to(var("NOTIFY_SOCKET").ok().as_deref(), micros.map(Duration::from_micros))
     }
@@ -31,17 +31,17 @@ impl Notify {
         Notify { socket, patience }
     }
 
-    pub(crate) fn ready(&self) {
+    pub fn ready(&self) {
         self.send("READY=1");
     }
 
-    pub(crate) fn stopping(&self) {
+    pub fn stopping(&self) {
         self.send("STOPPING=1");
     }
 
     /// Sends signs of life to the watchdog while all cores are responsive. So systemd restarts a node that hangs. Runs
     /// on the control thread until it is dropped.
-    pub(crate) async fn watch(&self, heartbeats: Arc<Heartbeats>) {
+    pub async fn watch(&self, heartbeats: Arc<Heartbeats>) {
         let Some(patience) = self.patience.filter(|patience| !patience.is_zero()) else {
             return std::future::pending().await;
         };
@@ -76,8 +76,9 @@ fn connected(path: &str) -> std::io::Result<UnixDatagram> {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::types::CoreId;
+
     use super::*;
-    use crate::protocol::types::CoreId;
 
     fn received(manager: &UnixDatagram) -> String {
         let mut word = [0; 64];

@@ -8,20 +8,20 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use sloop_protocol::codec::proof::Secret;
+use sloop_protocol::membership::{Durable, Knowledge, Past, Refusal};
+use sloop_runtime::start::opening::founding;
+use sloop_runtime::storage::cluster;
+use sloop_runtime::storage::home::{Founding, Home, HomeError, Identity};
+use sloop_tls::Tls;
+use sloop_wire::handshake::Versions;
+use sloop_wire::types::{ClusterId, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::handshake::{HandshakeError, Party};
 use super::members::{self, ExchangeError};
 use super::names::{LookUp, Names};
-use crate::protocol::membership::{Durable, Knowledge, Past, Refusal};
-use crate::protocol::types::{ClusterId, NodeId};
-use crate::runtime::start::opening::founding;
-use crate::store::cluster;
-use crate::store::home::{Founding, Home, HomeError, Identity};
-use crate::tls::Tls;
-use crate::wire::handshake::Versions;
-use crate::wire::proof::Secret;
 
 /// How long a restarted node asks the members of its cluster before it starts without an answer.
 pub(super) const CHECK_MAX: Duration = Duration::from_secs(2);
@@ -40,7 +40,7 @@ pub(super) const REQUESTS_MAX: usize = 16;
 
 /// The settings of a node that matter here.
 #[derive(Clone, Debug)]
-pub(crate) struct Wants {
+pub struct Wants {
     pub name: String,
     pub data_dir: PathBuf,
     /// Addresses of the cluster's nodes.
@@ -60,7 +60,7 @@ pub(crate) struct Wants {
 
 /// How a node starts.
 #[derive(Debug)]
-pub(crate) struct Settled {
+pub struct Settled {
     /// Identity of the data directory, if it is empty.
     pub founding: Founding,
     /// What the node knows of its cluster; `None` if it founds one.
@@ -86,7 +86,7 @@ impl Settled {
 
 /// Why a node does not start. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SettleError {
+pub enum SettleError {
     #[error(transparent)]
     Home(#[from] HomeError),
     #[error(transparent)]
@@ -126,10 +126,7 @@ pub(crate) enum SettleError {
 
 /// Decides how the node starts, and begins to look up the names in `join`. A node that should join a cluster waits for
 /// a member without limit. It answers other nodes at its two sockets meanwhile.
-pub(crate) async fn settle(
-    wants: &Wants,
-    sockets: (&TcpListener, &UdpSocket),
-) -> Result<(Settled, Names), SettleError> {
+pub async fn settle(wants: &Wants, sockets: (&TcpListener, &UdpSocket)) -> Result<(Settled, Names), SettleError> {
     let identity = Home::peek(&wants.data_dir)?;
     let known = cluster::read(&wants.data_dir)?;
     if let Some(known) = &known {
@@ -149,7 +146,7 @@ pub(crate) async fn settle(
 
 /// Returns the address at which other nodes reach this one, and its name. If the name is not resolved soon, the address
 /// of the last start is used. The first start waits for the address.
-pub(crate) async fn locate(
+pub async fn locate(
     advertise: Option<&String>,
     listen: SocketAddr,
     data_dir: &Path,
@@ -178,7 +175,7 @@ pub(crate) async fn locate(
 }
 
 /// Returns the name of the node that owns a data directory; `None` if the directory has none.
-pub(crate) fn owner(data_dir: &Path) -> Result<Option<String>, HomeError> {
+pub fn owner(data_dir: &Path) -> Result<Option<String>, HomeError> {
     let known = cluster::read(data_dir)?;
     Ok(known.and_then(|known| Some(known.rows.get(known.me)?.name.to_string())))
 }
@@ -203,7 +200,7 @@ fn own(wants: &Wants, known: &Durable, identity: Option<&Identity>) -> Result<()
 }
 
 /// Identity of the node in handshakes.
-pub(crate) fn party(wants: &Wants, cluster: Option<ClusterId>) -> Party {
+pub fn party(wants: &Wants, cluster: Option<ClusterId>) -> Party {
     let Wants { name, secret, tls, versions, found, .. } = wants;
     let (secret, tls) = (secret.clone(), tls.clone());
     Party { node: NodeId::of(name), cluster, secret, tls, versions: *versions, is_single: *found }

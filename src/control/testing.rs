@@ -4,6 +4,26 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::codec::proof::Secret;
+use sloop_protocol::ids::RequestId;
+use sloop_protocol::io::{Effect, Effects, Held, Input};
+use sloop_protocol::merkle::Tree;
+use sloop_protocol::ring::View;
+use sloop_protocol::scan::Scanner;
+use sloop_protocol::shard::{Shard, ShardConfig};
+use sloop_runtime::clients::access::Guard;
+use sloop_runtime::clients::connection::Arrival;
+use sloop_runtime::core::door::Door;
+use sloop_runtime::core::mail::{ControlRequest, MAIL_MAX, Mail};
+use sloop_runtime::disk::maintenance::StoreHealth;
+use sloop_runtime::metrics::heartbeat::Heartbeats;
+use sloop_runtime::metrics::holdings::Holding;
+use sloop_tls::Tls;
+use sloop_wire::handshake::VERSIONS;
+use sloop_wire::message::{Outcome, Request};
+use sloop_wire::ring::{Cores, Ring};
+use sloop_wire::types::{ActorId, ClusterId, CoreId, Instant, Key, NodeId, Now, WallTime};
 use tokio::sync::watch;
 
 use super::handshake::Party;
@@ -11,24 +31,6 @@ use super::history::History;
 use super::members_shown::MembersShown;
 use super::metrics::Metrics;
 use super::node::Node;
-use crate::protocol::causality::VersionSet;
-use crate::protocol::io::{Effect, Effects, Held, Input};
-use crate::protocol::merkle::Tree;
-use crate::protocol::message::{Outcome, Request};
-use crate::protocol::ring::{Cores, Ring, View};
-use crate::protocol::scan::Scanner;
-use crate::protocol::shard::{Shard, ShardConfig};
-use crate::protocol::types::{ActorId, ClusterId, CoreId, Instant, Key, NodeId, Now, RequestId, WallTime};
-use crate::runtime::clients::access::Guard;
-use crate::runtime::clients::connection::Arrival;
-use crate::runtime::core::door::Door;
-use crate::runtime::core::mail::{ControlRequest, MAIL_MAX, Mail};
-use crate::runtime::disk::maintenance::StoreHealth;
-use crate::runtime::metrics::heartbeat::Heartbeats;
-use crate::runtime::metrics::holdings::Holding;
-use crate::tls::Tls;
-use crate::wire::handshake::VERSIONS;
-use crate::wire::proof::Secret;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(0xc1);
 pub(super) const SECRET: &[u8] = b"cluster";
@@ -54,7 +56,7 @@ pub(super) fn node(token: Option<&str>) -> (Node, flume::Receiver<Arrival>) {
         listen: ([127, 0, 0, 1], 7600).into(),
         door: Door::new(ring, CORES, boxes),
         heartbeats: Arc::new(heartbeats),
-        metrics: Arc::new(Metrics::recording()),
+        metrics: Arc::new(Metrics::recording("test")),
         guard: watch::channel(Guard::simple(token)).1,
         party: party("node-a", SECRET),
         messages: super::members::messages().0,

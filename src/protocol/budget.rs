@@ -10,11 +10,12 @@
 
 use std::time::Duration;
 
+use sloop_wire::types::Instant;
+
 use super::background_work::BackgroundWork;
 use super::config::PEER_PAUSE_MAX;
 use super::io::ServedRequests;
 use super::stats::Stats;
-use super::types::Instant;
 
 /// What a set costs beside its bytes: merging a set takes some 10 us, however small the set is.
 pub const SET_COST: u64 = 1_024;

@@ -1,66 +1,12 @@
-//! Every limit and every default of the protocol, each with its reason.
+//! Limits and defaults of the replication protocol, each with its reason. The limits that clients share are in
+//! [`sloop_wire::limits`].
 
 use std::time::Duration;
 
-/// Longest key, in bytes. Keys are held in memory and travel in every message. 1 KiB is the limit that Riak users
-/// settled on.
-pub const KEY_BYTES_MAX: usize = 1_024;
-
-/// Longest value, in bytes. Nodes hold each value in memory as a whole. The HTTP API promises 10 MiB.
-pub const VALUE_BYTES_MAX: usize = 10 * 1024 * 1024;
-
-/// Longest operation id, in bytes: room for a UUID in text and a prefix.
-pub const OPERATION_ID_BYTES_MAX: usize = 64;
-
-/// Most siblings that a client's write may leave under a key (Riak's `max_siblings`). Merges are never refused.
-pub const SIBLINGS_MAX: usize = 100;
-
-/// Most bytes of versions and history that a client's write may leave under a key. One value of the largest size fits,
-/// with some siblings.
-pub const SET_BYTES_MAX: usize = 16 * 1024 * 1024;
-
-/// Most ranges of dots that a client's write may leave in a key's history. The range of an actor that no longer exists
-/// stays until the key is deleted and garbage-collected.
-pub const CLOCK_ENTRIES_MAX: usize = 4_096;
+use sloop_wire::limits::{CLOCK_ENTRIES_MAX, COPIES_MAX, DEADLINE_DEFAULT};
 
 /// Most ranges of dots in a stored set. Each owner may accept [`CLOCK_ENTRIES_MAX`] ranges before the owners merge.
 pub const CLOCK_ENTRIES_STORED_MAX: usize = COPIES_MAX as usize * CLOCK_ENTRIES_MAX;
-
-/// Most ranges of dots in a context.
-pub const CLOCK_ENTRIES_DECODED_MAX: usize = 4 * CLOCK_ENTRIES_MAX;
-
-/// Most versions under one key that a decoder accepts. A merge may exceed [`SIBLINGS_MAX`], but never by this much.
-pub const SIBLINGS_DECODED_MAX: usize = 64 * SIBLINGS_MAX;
-
-/// Most keys in one batch of GETs or PUTs. To load much data, a client sends many batches in a pipeline.
-pub const BATCH_KEYS_MAX: usize = 1_024;
-
-/// Most keys on one page of a listing.
-pub const PAGE_KEYS_MAX: usize = 1_000;
-
-/// Partitions of a new cluster's ring. The number never changes afterwards. Each of 100 nodes is then the first owner
-/// of ten partitions.
-pub const PARTITIONS: u16 = 1_024;
-
-/// Most partitions of a ring: 32 for each of [`NODES_MAX`] nodes.
-pub const PARTITIONS_MAX: u16 = 32_768;
-
-/// Most nodes of a cluster, with or without partitions. At 1,000 nodes, a layout with 3 copies of 1,024 partitions
-/// takes 70 KB, and the member table stays below 1 MiB. Each core then has connections to all cores of all nodes.
-pub const NODES_MAX: usize = 1_000;
-
-/// Highest N, the number of copies of a key. More than a handful are useful in tests only, and a reply counts copies in
-/// one byte.
-pub const COPIES_MAX: u8 = 32;
-
-/// Longest name of a node, in bytes: the limit of DNS, so every host name can be the name of a node.
-pub const NODE_NAME_BYTES_MAX: usize = 255;
-
-/// Longest name of a zone, in bytes: room for `eu-central-1a` and a rack. The member table holds one for each node.
-pub const ZONE_BYTES_MAX: usize = 64;
-
-/// Largest weight of a node: enough for the size of a disk in GiB.
-pub const WEIGHT_MAX: u32 = 1_000_000;
 
 /// Default N, the number of copies of a key. The default R and W are majorities of N.
 pub const N_DEFAULT: u8 = 3;
@@ -79,12 +25,6 @@ pub const OPERATIONS_MAX: usize = 65_536;
 /// Most bytes of keys in a core's memory of replaced operations.
 pub const OPERATIONS_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Timeout of a request that names none.
-pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
-
-/// Longest timeout that a request can have. A request that waits holds memory.
-pub const DEADLINE_MAX: Duration = Duration::from_secs(60);
-
 /// Most requests that wait on one core, for peers, the store or the log. The core refuses more as overloaded. The same
 /// limit holds for loads in flight, which count until the store ends them, even after their request has timed out.
 pub const WAITING_MAX: usize = 65_536;
@@ -93,22 +33,8 @@ pub const WAITING_MAX: usize = 65_536;
 /// writes. A store that hangs must not fill the memory with waiting writes.
 pub const WAITING_WRITE_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// How long an overloaded node tells a client to wait before the next try: about one group commit of a busy disk.
-pub const RETRY_AFTER: Duration = Duration::from_millis(50);
-
 /// Timeout of a request to a peer. The failure detector needs the same time to find a silent node.
 pub const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How long a request without a quorum waits before the coordinator asks a further node (a hedge), as long as nothing
-/// is known of the latencies of the owners. This is several times the round trip and disk write of a healthy node.
-pub const HEDGE_AFTER: Duration = Duration::from_millis(25);
-
-/// The coordinator never hedges a read earlier than this.
-pub const HEDGE_AFTER_MIN: Duration = Duration::from_millis(1);
-
-/// The coordinator never hedges a read later than this. What is known of an owner's latency includes past faults, and a
-/// core with few reads remembers them for long.
-pub const HEDGE_AFTER_MAX: Duration = Duration::from_millis(250);
 
 /// Hedges for 100 requests that end well, unless a setting says otherwise.
 pub const HEDGE_PERCENT: u8 = 5;
@@ -116,9 +42,6 @@ pub const HEDGE_PERCENT: u8 = 5;
 /// A core that has had no idle moment for this long is saturated: it gets more work than it can do. Below its capacity,
 /// a core is idle many times in a millisecond.
 pub const SATURATED_AFTER: Duration = Duration::from_millis(20);
-
-/// A core that has said that it is saturated gets no hedges for this long.
-pub const SATURATED_FOR: Duration = Duration::from_millis(100);
 
 /// A write that has its reply waits this long for further owners. Owners that have not responded by then get a hint.
 pub const ANSWERED_WRITE_MAX: Duration = Duration::from_millis(500);
@@ -244,12 +167,6 @@ pub const HINTS_PAUSE: Duration = Duration::from_millis(500);
 /// must exceed [`OPERATION_MEMORY`]: otherwise a late retry of a deleted write would create the value again.
 pub const TOMBSTONE_GRACE: Duration = Duration::from_secs(3_600);
 
-/// The shortest time to live of a value. Clocks that differ by less than a second count as equal.
-pub const TTL_MIN: Duration = Duration::from_secs(1);
-
-/// The longest time to live of a value: 100 years.
-pub const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
-
 /// How often a core looks for tombstones.
 pub const TOMBSTONE_PERIOD: Duration = Duration::from_secs(5);
 
@@ -292,10 +209,7 @@ pub const DROPPED_FOR: Duration = DEADLINE_DEFAULT;
 
 const _: () = assert!(OPERATION_MEMORY.as_secs() < TOMBSTONE_GRACE.as_secs());
 const _: () = assert!(ROUND_KEYS_MAX <= PAGE_SETS_MAX);
-const _: () = assert!(VALUE_BYTES_MAX + KEY_BYTES_MAX < SET_BYTES_MAX);
-const _: () = assert!(PARTITIONS.is_power_of_two() && PARTITIONS_MAX.is_power_of_two());
-const _: () = assert!(PARTITIONS <= PARTITIONS_MAX && N_DEFAULT <= COPIES_MAX && NODES_MAX <= u16::MAX as usize);
-const _: () = assert!(CLOCK_ENTRIES_MAX < CLOCK_ENTRIES_DECODED_MAX && SIBLINGS_MAX < SIBLINGS_DECODED_MAX);
+const _: () = assert!(N_DEFAULT <= COPIES_MAX);
 
 /// How often a core reports again that it has completed a step of a layout change, until the next step begins.
 pub const REACHED_AGAIN: Duration = Duration::from_secs(1);

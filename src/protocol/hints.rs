@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use sloop_wire::types::NodeId;
+
 use super::background_work::BackgroundWork;
 use super::budget::copy_cost;
 use super::causality::VersionSet;
@@ -12,7 +14,6 @@ use super::core::waiters::{About, Load};
 use super::io::{Change, Unreadable};
 use super::mutants::Mutant;
 use super::peer::{Merge, NoResponse, PeerRequest, PeerResponse};
-use super::types::NodeId;
 
 /// Sends hints to every target that can be reached.
 pub(super) fn deliver(core: &mut Core) {

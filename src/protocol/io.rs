@@ -6,16 +6,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sloop_wire::message::{Failure, Outcome, Request};
+use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
 use super::causality::{OperationHash, Replacement, VersionSet};
 use super::merkle::{LeafDelta, LeafSet, PartitionSummary};
-use super::message::{Failure, Outcome, Request};
 use super::peer::{NoResponse, PeerRequest, PeerResponse, Traffic};
-use super::ring::{LayoutStamp, Partition, Step, View};
-use super::types::{
-    ActorId, AppendId, Instant, Key, LoadId, NodeId, PeerRequestId, RequestId, ScanId, SurveyId, TicketId, WallTime,
-};
+use super::ring::{Step, View};
+use crate::ids::{AppendId, LoadId, PeerRequestId, RequestId, ScanId, SurveyId, TicketId};
 
 /// What a shard receives.
 #[derive(Clone, Debug)]

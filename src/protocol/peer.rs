@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sloop_wire::message::{Outcome, Request};
+use sloop_wire::ring::{LayoutStamp, Partition, Ring};
+use sloop_wire::types::{Key, NodeId};
 
 use super::background_work::BackgroundWork;
 use super::causality::{OperationHash, Replacement, VersionSet};
 use super::merkle::{LEAVES, LeafSet};
-use super::message::{Outcome, Request};
-use super::ring::{LayoutStamp, Partition, Ring};
-use super::types::{Key, NodeId};
 
 /// A request to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -211,7 +211,7 @@ impl PeerRequest {
     }
 
     /// Whether a client's read depends on the response, so that the receiver must have its data.
-    pub(crate) fn is_read(&self) -> bool {
+    pub fn is_read(&self) -> bool {
         matches!(self, PeerRequest::Fetch { .. } | PeerRequest::Recall { .. } | PeerRequest::List(_))
     }
 

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use super::types::Instant;
+use sloop_wire::types::Instant;
 
 /// The least delay is that of the present window and of the one before. So a core notices within two windows when the
 /// sender's clock has lost time.

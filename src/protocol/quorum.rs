@@ -1,7 +1,8 @@
 //! Counts responses against a quorum. The result is enough, impossible or wait (after Riak's `put_core`).
 
-use crate::protocol::message::{Failure, Level};
-use crate::protocol::ring::{Layout, Wanted};
+use sloop_wire::message::{Failure, Level};
+
+use crate::ring::{Layout, Wanted};
 
 /// N, and the default R and W.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -144,9 +145,10 @@ impl Quorum {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::types::NodeId;
+
     use super::*;
-    use crate::protocol::ring::LayoutRow;
-    use crate::protocol::types::NodeId;
+    use crate::ring::LayoutRow;
 
     fn layout(nodes: u64) -> Layout {
         let wanted = Wanted { n: 3, r: 2, w: 2 };

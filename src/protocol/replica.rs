@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use sloop_wire::types::{Key, NodeId};
+
 use super::causality::VersionSet;
 use super::core::Core;
 use super::core::keys::State;
@@ -9,7 +11,7 @@ use super::core::served::{ReplicaRequest, Served};
 use super::core::waiters::{Load, ReplyTo, Requester, Scanning, Task};
 use super::io::{Held, ScanPage, ScanResult, Unreadable};
 use super::peer::{List, Merge, Page, PeerResponse, Refused};
-use super::types::{AppendId, Key, NodeId};
+use crate::ids::AppendId;
 
 /// A peer reads the durable state of a key.
 pub(super) fn on_fetch(core: &mut Core, reply_to: ReplyTo, key: Key, known: Option<u64>, held: Held) {

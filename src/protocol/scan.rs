@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use sloop_wire::ring::Ring;
+use sloop_wire::types::Key;
+
 use super::causality::VersionSet;
 use super::config::PULL_BYTES;
 use super::io::{Name, Scan, ScanPage, ScanWant};
 use super::merkle::{LeafSet, PartitionLeaf, digest};
 use super::peer::List;
-use super::ring::Ring;
-use super::types::Key;
 
 /// How many bytes of a value that is read and not sent cost as much as one byte that is sent.
 const READ_BYTES: usize = 16;

@@ -18,8 +18,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::coordinator::Coordinator;
+pub use sloop_hedging::peers::Health;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
+
+use super::background_work::BackgroundWork;
+use super::config::SYNCS_MAX;
+use super::coordinator::staleness::bound_of_own_copy;
+use super::coordinator::{Coordinator, owners};
 use super::core::Core;
+pub use super::core::config::ShardConfig;
 use super::core::keys::State;
 use super::core::peer_requests::PendingPeerRequest;
 use super::core::served::{ReplicaRequest, Served};
@@ -28,22 +36,12 @@ use super::gc::GarbageCollection;
 use super::io::{Effect, Effects, Held, Input, ScanResult, SenderState, Surveyed, Unreadable};
 use super::mutants::Mutant;
 use super::peer::{Collect, CollectStep, NoResponse, PeerRequest, PeerResponse, PeerResult, Refused};
-use super::repair::{OutOfSync, Repair};
-use super::ring::{Partition, View};
+use super::repair::{OutOfSync, Purpose, Repair};
+use super::ring::View;
 use super::stats::Stats;
-use super::types::{ActorId, AppendId, Instant, Key, LoadId, NodeId, Now, ScanId, SurveyId, WallTime};
 use super::view_change::ChangeProgress;
-#[cfg(feature = "sim")]
-use super::{
-    background_work::BackgroundWork,
-    config::SYNCS_MAX,
-    coordinator::{owners, staleness::bound_of_own_copy},
-    repair::Purpose,
-};
 use super::{hints, replica};
-
-pub use super::core::config::ShardConfig;
-pub use super::core::peers::Health;
+use crate::ids::{AppendId, LoadId, ScanId, SurveyId};
 
 /// The state machine of one core.
 #[derive(Debug)]
@@ -398,26 +396,25 @@ impl Shard {
 }
 
 /// What the simulator looks at.
-#[cfg(feature = "sim")]
 impl Shard {
     /// The time of the cluster, as this core knows it.
-    pub(crate) fn cluster_time(&self) -> WallTime {
+    pub fn cluster_time(&self) -> WallTime {
         self.core.cluster_time()
     }
 
     /// Repairs that this core has started with the core of another owner that holds a partition.
-    pub(crate) fn repairs_with(&self, partition: Partition, owner: NodeId) -> u64 {
+    pub fn repairs_with(&self, partition: Partition, owner: NodeId) -> u64 {
         let group = self.core.peering((partition, owner)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
         group.map_or(0, |group| group.repairs)
     }
 
     /// How many repairs in a row have passed over an older difference with the same peer core, at most.
-    pub(crate) fn passed_over(&self) -> u64 {
+    pub fn passed_over(&self) -> u64 {
         self.repair.comparisons.groups.values().map(|group| group.passed_over).max().unwrap_or(0)
     }
 
     /// Whether the next read of a key below the quorum has to hear one replica more, and can.
-    pub(crate) fn needs_more(&self, key: &Key) -> bool {
+    pub fn needs_more(&self, key: &Key) -> bool {
         let core = &self.core;
         let partition = core.ring.partition(key);
         let is_good = |owner: NodeId| {
@@ -432,28 +429,28 @@ impl Shard {
     }
 
     /// Whether a write that has its reply has waited for silent owners for longer than this.
-    pub(crate) fn has_answered_write(&self, longer: Duration) -> bool {
+    pub fn has_answered_write(&self, longer: Duration) -> bool {
         self.coordinator.has_answered_write(self.core.now.instant, longer)
     }
 
     /// The time after which a read of a partition is late, and the time in which the fastest other owner answers 99 of
     /// 100 reads. `None` without other owners.
-    pub(crate) fn read_pace(&self, partition: Partition) -> Option<(Duration, Duration)> {
+    pub fn read_pace(&self, partition: Partition) -> Option<(Duration, Duration)> {
         owners::read_pace(&self.core, partition)
     }
 
     /// How stale a read of this core's copy alone would be. `None` if nothing is proven.
-    pub(crate) fn staleness_of_own_copy(&self, partition: Partition) -> Option<Duration> {
+    pub fn staleness_of_own_copy(&self, partition: Partition) -> Option<Duration> {
         bound_of_own_copy(&self.core, partition)
     }
 
     /// The mark of a key that a read has found up to date lately.
-    pub(crate) fn mark_of(&self, key: &Key) -> Option<u32> {
+    pub fn mark_of(&self, key: &Key) -> Option<u32> {
         self.core.mark_of(key)
     }
 
     /// The partition and the peers of each sync in flight; `None` if no further repair may start now.
-    pub(crate) fn syncs(&self) -> Option<Vec<(Partition, &[NodeId])>> {
+    pub fn syncs(&self) -> Option<Vec<(Partition, &[NodeId])>> {
         let Shard { core, repair, .. } = self;
         let repairs = repair.jobs.values().filter(|job| job.purpose == Purpose::Repair).count();
         let is_allowed = core.budget.allows(core.now.instant, BackgroundWork::Repair);
@@ -462,14 +459,14 @@ impl Shard {
     }
 
     /// Whether this core has compared the partitions that it shares with the core of another owner since its start.
-    pub(crate) fn has_compared(&self, partition: Partition, owner: NodeId) -> bool {
+    pub fn has_compared(&self, partition: Partition, owner: NodeId) -> bool {
         let group = self.core.peering((partition, owner)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
         group.is_some_and(|group| group.compared_at.is_some())
     }
 
     /// The number of entries in all tables: 0 once a shard has been idle for a while. Comparisons do not count, since
     /// anti-entropy never ends.
-    pub(crate) fn under_way(&self) -> usize {
+    pub fn under_way(&self) -> usize {
         let Shard { core, coordinator, repair, gc, progress: _ } = self;
         core.in_flight() + coordinator.in_flight() + repair.jobs.len() + gc.in_flight()
     }

@@ -1,7 +1,8 @@
 //! What one shard counts for the metrics (docs/METRICS.md).
 
+use sloop_wire::types::Instant;
+
 use super::background_work::BackgroundWork;
-use super::types::Instant;
 
 /// Repairs that a core started in one order, and the leaves that differed in the partitions among which it chose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]

@@ -19,17 +19,19 @@ pub(super) struct Table<K, V> {
 
 /// The hash function. The random seed replaces the hasher's own constants too: with public constants, anybody could
 /// choose keys that collide for every start value.
-pub(crate) struct Hashes {
+pub struct Hashes {
     start: u64,
     mixed_in: SharedSeed,
 }
 
 impl Hashes {
-    pub(crate) fn new(seed: u64) -> Hashes {
+    /// Creates the hash function for a random `seed`.
+    pub fn new(seed: u64) -> Hashes {
         Hashes { start: seed, mixed_in: SharedSeed::from_u64(seed) }
     }
 
-    pub(crate) fn of(&self, key: &(impl Hash + ?Sized)) -> u64 {
+    /// Hashes a key.
+    pub fn of(&self, key: &(impl Hash + ?Sized)) -> u64 {
         let mut hasher = FoldHasher::with_seed(self.start, &self.mixed_in);
         key.hash(&mut hasher);
         hasher.finish()

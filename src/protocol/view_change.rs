@@ -1,11 +1,14 @@
 //! How far this core is in the current layout change (docs/ARCHITECTURE.md, "Layout changes").
 
+use sloop_wire::ring::LayoutStamp;
+use sloop_wire::types::Instant;
+
 use super::config::REACHED_AGAIN;
 use super::core::Core;
 use super::io::Effect;
 use super::mutants::Mutant;
-use super::ring::{LayoutStamp, Step};
-use super::types::{AppendId, Instant};
+use super::ring::Step;
+use crate::ids::AppendId;
 
 /// The step of the layout change that this core is in; `None` if there is no change.
 #[derive(Debug, Default)]

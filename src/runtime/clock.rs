@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::protocol::types::{Instant, Now, WallTime};
+use sloop_wire::types::{Instant, Now, WallTime};
 
 /// The monotonic clock and the wall clock of one process. All copies agree, so cores can exchange deadlines.
 #[derive(Clone, Copy, Debug)]

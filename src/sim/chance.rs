@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::store::memory::Rng;
+use sloop_store::memory::Rng;
 
 /// A random generator that repeats its numbers.
 #[derive(Clone, Debug)]

@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-
-use crate::protocol::message::{
+use sloop_wire::frame::{CallId, Frame};
+use sloop_wire::message::{
     Answer, Call, Causality, Delete, Expiry, Found, Get, Keys, Outcome, Page, Put, Reply, Request, Sent, Terms, Written,
 };
-use crate::protocol::types::{Key, OperationId, Value};
-use crate::sim::chance::Random;
-use crate::sim::cluster::Env;
-use crate::sim::coverage::Point;
-use crate::sim::describe;
-use crate::sim::event::{Caller, ClientEvent, CoreEvent, Event, NodeIndex, Place};
-use crate::wire::frame::{CallId, Frame};
-use crate::wire::{decode_answer, encode_call};
+use sloop_wire::types::{Key, OperationId, Value};
+use sloop_wire::{decode_answer, encode_call};
+
+use crate::chance::Random;
+use crate::cluster::Env;
+use crate::coverage::Point;
+use crate::describe;
+use crate::event::{Caller, ClientEvent, CoreEvent, Event, NodeIndex, Place};
 
 /// A client waits for a reply until this time after the deadline.
 const GRACE: Duration = Duration::from_millis(500);

@@ -1,11 +1,11 @@
 //! What a run has reached: faults, errors, and states of the state machines. A point that no run reaches is not tested.
 
-use crate::protocol::io::{Append, Change};
-use crate::protocol::membership::Note;
-use crate::protocol::message::{Failure, Outcome, Reply};
-use crate::protocol::peer::{CollectStep, NoResponse, PeerRequest, PeerResponse, Refused, TreeLevel};
-use crate::protocol::ring::{Liveness, Step};
-use crate::store::wal::Replay;
+use sloop_protocol::io::{Append, Change};
+use sloop_protocol::membership::Note;
+use sloop_protocol::peer::{CollectStep, NoResponse, PeerRequest, PeerResponse, Refused, TreeLevel};
+use sloop_protocol::ring::{Liveness, Step};
+use sloop_store::wal::Replay;
+use sloop_wire::message::{Failure, Outcome, Reply};
 
 macro_rules! points {
     ($($kind:ident { $($variant:ident $name:literal,)* })*) => {

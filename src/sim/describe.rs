@@ -1,14 +1,14 @@
 //! Requests, responses and notes in a few words, as traces show them.
 
 #[cfg(test)]
-use crate::protocol::causality::Version;
-use crate::protocol::causality::VersionSet;
-use crate::protocol::io::{Append, Change};
-use crate::protocol::membership::{Mark, Note};
-use crate::protocol::message::{Causality, Expiry, Outcome, Reply, Request, Terms};
-use crate::protocol::peer::{CollectStep, NoResponse, PeerRequest, PeerResponse, Refused, TreeLevel};
-use crate::protocol::ring::Liveness;
-use crate::protocol::types::{Dot, OperationId, Value};
+use sloop_protocol::causality::Version;
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::io::{Append, Change};
+use sloop_protocol::membership::{Mark, Note};
+use sloop_protocol::peer::{CollectStep, NoResponse, PeerRequest, PeerResponse, Refused, TreeLevel};
+use sloop_protocol::ring::Liveness;
+use sloop_wire::message::{Causality, Expiry, Outcome, Reply, Request, Terms};
+use sloop_wire::types::{Dot, OperationId, Value};
 
 pub(super) fn request(request: &Request) -> String {
     match request {
@@ -58,68 +58,62 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
     }
 }
 
-impl PeerRequest {
-    /// The request in a few words.
-    pub fn short(&self) -> String {
-        match self {
-            PeerRequest::Merge(merge) => {
-                let stands = merge.stands_for.map_or(String::new(), |node| format!(" for {node}"));
-                format!("merge {} {}{stands}", merge.key, versions(&merge.set))
-            }
-            PeerRequest::Fetch { key, .. } => format!("fetch {key}"),
-            PeerRequest::Recall { key, operation } => format!("recall {key} {:x}", operation.0),
-            PeerRequest::Forward(of) => format!("do {}", request(of)),
-            PeerRequest::Compare(compare) => match compare.level {
-                TreeLevel::Root => format!("compare {} partitions", compare.partitions.len()),
-                TreeLevel::Leaves => format!("compare the leaves of {} partitions", compare.partitions.len()),
-            },
-            PeerRequest::Pull(pull) => format!("pull {:?}, {} known", pull.partition, pull.known.len()),
-            PeerRequest::List(list) => format!("list {:?}", list.partition),
-            PeerRequest::Collect(collect) => {
-                let step = match collect.step {
-                    CollectStep::Agree(_) => "agree",
-                    CollectStep::Drain => "drain",
-                    CollectStep::Fence => "fence",
-                    CollectStep::Retire(_) => "retire",
-                    CollectStep::Forget(_) => "forget",
-                };
-                format!("collect {:?} round {}: {step}", collect.partition, collect.round)
-            }
+/// The request in a few words.
+pub(super) fn peer_request(request: &PeerRequest) -> String {
+    match request {
+        PeerRequest::Merge(merge) => {
+            let stands = merge.stands_for.map_or(String::new(), |node| format!(" for {node}"));
+            format!("merge {} {}{stands}", merge.key, versions(&merge.set))
+        }
+        PeerRequest::Fetch { key, .. } => format!("fetch {key}"),
+        PeerRequest::Recall { key, operation } => format!("recall {key} {:x}", operation.0),
+        PeerRequest::Forward(of) => format!("do {}", self::request(of)),
+        PeerRequest::Compare(compare) => match compare.level {
+            TreeLevel::Root => format!("compare {} partitions", compare.partitions.len()),
+            TreeLevel::Leaves => format!("compare the leaves of {} partitions", compare.partitions.len()),
+        },
+        PeerRequest::Pull(pull) => format!("pull {:?}, {} known", pull.partition, pull.known.len()),
+        PeerRequest::List(list) => format!("list {:?}", list.partition),
+        PeerRequest::Collect(collect) => {
+            let step = match collect.step {
+                CollectStep::Agree(_) => "agree",
+                CollectStep::Drain => "drain",
+                CollectStep::Fence => "fence",
+                CollectStep::Retire(_) => "retire",
+                CollectStep::Forget(_) => "forget",
+            };
+            format!("collect {:?} round {}: {step}", collect.partition, collect.round)
         }
     }
 }
 
-impl PeerResponse {
-    /// The response in a few words.
-    pub fn short(&self) -> String {
-        match self {
-            PeerResponse::Stored => "stored".to_owned(),
-            PeerResponse::Same => "same".to_owned(),
-            PeerResponse::Set(None) => "nothing".to_owned(),
-            PeerResponse::Set(Some(set)) => format!("has {}", versions(set)),
-            PeerResponse::Outcome(of) => outcome(of),
-            PeerResponse::Refused(Refused::Layout(stamp)) => format!("refuses: it knows layout {}", stamp.number),
-            PeerResponse::Refused(refused) => format!("refuses: {refused:?}"),
-            PeerResponse::Digests(digests) => format!("{} digests", digests.len()),
-            PeerResponse::Page(page) => format!("{} sets", page.sets.len()),
-            PeerResponse::Collected(are_so) => {
-                format!("yes to {} of {}", are_so.iter().filter(|is_so| **is_so).count(), are_so.len())
-            }
+/// The response in a few words.
+pub(super) fn peer_response(response: &PeerResponse) -> String {
+    match response {
+        PeerResponse::Stored => "stored".to_owned(),
+        PeerResponse::Same => "same".to_owned(),
+        PeerResponse::Set(None) => "nothing".to_owned(),
+        PeerResponse::Set(Some(set)) => format!("has {}", versions(set)),
+        PeerResponse::Outcome(of) => outcome(of),
+        PeerResponse::Refused(Refused::Layout(stamp)) => format!("refuses: it knows layout {}", stamp.number),
+        PeerResponse::Refused(refused) => format!("refuses: {refused:?}"),
+        PeerResponse::Digests(digests) => format!("{} digests", digests.len()),
+        PeerResponse::Page(page) => format!("{} sets", page.sets.len()),
+        PeerResponse::Collected(are_so) => {
+            format!("yes to {} of {}", are_so.iter().filter(|is_so| **is_so).count(), are_so.len())
         }
     }
 }
 
-impl Append {
-    /// What the append does, in a few words.
-    pub fn short(&self) -> String {
-        let key = &self.key;
-        match &self.change {
-            Change::Set { state, .. } => format!("keeps {key} {}", versions(state)),
-            Change::Drop { .. } => format!("drops {key}"),
-            Change::Replaced(replaced) => format!("learns that {} operations on {key} were replaced", replaced.len()),
-            Change::Hint(hint) => format!("owes {key} to {}", hint.target),
-            Change::Delivered { target } => format!("owes {key} to {target} no more"),
-        }
+/// What the append does, in a few words.
+pub(super) fn append(append: &Append) -> String {
+    let key = &append.key;
+    match &append.change {
+        Change::Set { state, .. } => format!("keeps {key} {}", versions(state)),
+        Change::Drop { .. } => format!("drops {key}"),
+        Change::Replaced(replaced) => format!("learns that {} operations on {key} were replaced", replaced.len()),
+        Change::Hint(hint) => format!("owes {key} to {}", hint.target),
+        Change::Delivered { target } => format!("owes {key} to {target} no more"),
     }
 }
 

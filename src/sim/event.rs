@@ -4,14 +4,15 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::protocol::io::Scan;
-use crate::protocol::membership::{ExchangeId, Order, OrderId, Transport};
-use crate::protocol::peer::NoResponse;
-use crate::protocol::ring::{LayoutStamp, Partition, Step, View};
-use crate::protocol::types::{CoreId, Instant, Key, NodeId, PeerRequestId, ScanId, TicketId};
-use crate::store::KeyState;
-use crate::store::wal::SpareSegment;
+use sloop_protocol::ids::{PeerRequestId, ScanId, TicketId};
+use sloop_protocol::io::Scan;
+use sloop_protocol::membership::{ExchangeId, Order, OrderId, Transport};
+use sloop_protocol::peer::NoResponse;
+use sloop_protocol::ring::{Step, View};
+use sloop_store::KeyState;
+use sloop_store::wal::SpareSegment;
+use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::types::{CoreId, Instant, Key, NodeId};
 
 /// The index of a node.
 pub(super) type NodeIndex = usize;

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use crate::protocol::membership::{Candidate, Decision};
-use crate::protocol::types::CoreId;
-use crate::sim::cluster::{Cluster, Network, Node, Part};
-use crate::sim::coverage::Point;
-use crate::sim::event::{Event, FaultEnd, NodeIndex, WorldEvent};
-use crate::sim::operator::Operator;
-use crate::sim::run_config::{DRIFT_PPM_MAX, FaultMix};
+use sloop_protocol::membership::{Candidate, Decision};
+use sloop_wire::types::CoreId;
+
+use crate::cluster::{Cluster, Network, Node, Part};
+use crate::coverage::Point;
+use crate::event::{Event, FaultEnd, NodeIndex, WorldEvent};
+use crate::operator::Operator;
+use crate::run_config::{DRIFT_PPM_MAX, FaultMix};
 
 /// Maximum number of nodes that are down or paused at the same time. Sometimes there is one more.
 const DOWN_MAX: usize = 2;

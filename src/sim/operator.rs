@@ -3,10 +3,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::protocol::membership::{Order, OrderId, OrderRefused};
-use crate::sim::cluster::{Cluster, Env};
-use crate::sim::coverage::Point;
-use crate::sim::event::{Event, FaultEnd, MembersEvent, NodeIndex, WorldEvent};
+use sloop_protocol::membership::{Order, OrderId, OrderRefused};
+
+use crate::cluster::{Cluster, Env};
+use crate::coverage::Point;
+use crate::event::{Event, FaultEnd, MembersEvent, NodeIndex, WorldEvent};
 
 /// Time between two checks of an order's outcome.
 const POLL: Duration = Duration::from_millis(200);

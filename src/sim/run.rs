@@ -7,19 +7,21 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::protocol::causality::VersionSet;
-use crate::protocol::message::{Get, Request, Terms};
-use crate::protocol::mutants::{ActiveMutant, Mutant};
-use crate::protocol::ring::{Liveness, Partition, View};
-use crate::protocol::types::{Key, WallTime};
-use crate::sim::chance::Random;
-use crate::sim::checker::{Rest, Violation};
-use crate::sim::cluster::Part;
-use crate::sim::coverage::{Coverage, Point};
-use crate::sim::event::NodeIndex;
-use crate::sim::run_config::{RunConfig, Scenario};
-use crate::sim::trace::Trace;
-use crate::sim::world::World;
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::mutants::{ActiveMutant, Mutant};
+use sloop_protocol::ring::{Liveness, View};
+use sloop_wire::message::{Get, Request, Terms};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Key, WallTime};
+
+use crate::chance::Random;
+use crate::checker::{Rest, Violation};
+use crate::cluster::Part;
+use crate::coverage::{Coverage, Point};
+use crate::event::NodeIndex;
+use crate::run_config::{RunConfig, Scenario};
+use crate::trace::Trace;
+use crate::world::World;
 
 /// A cluster must form within this time.
 const FOUNDED: Duration = Duration::from_secs(60);

@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
-use crate::protocol::mutants::ActiveMutant;
-use crate::protocol::ring::{Ring, Wanted};
-use crate::protocol::types::{ClusterId, LogId};
-use crate::sim::chance::Random;
-use crate::store::EngineConfig;
-use crate::store::wal::log::LogConfig;
-use crate::wire::proof::Secret;
+use sloop_protocol::codec::proof::Secret;
+use sloop_protocol::ids::LogId;
+use sloop_protocol::mutants::ActiveMutant;
+use sloop_protocol::ring::Wanted;
+use sloop_store::EngineConfig;
+use sloop_store::wal::log::LogConfig;
+use sloop_wire::ring::Ring;
+use sloop_wire::types::ClusterId;
+
+use crate::chance::Random;
 
 /// Time between two ticks of a busy core.
 pub(super) const TICK: Duration = Duration::from_millis(10);

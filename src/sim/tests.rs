@@ -1,9 +1,10 @@
 //! Whole clusters with random faults.
 
+use sloop_protocol::mutants::Mutant;
+
 use super::coverage::{Coverage, Kind};
 use super::run::Sweep;
 use super::run_config::Scenario;
-use crate::protocol::mutants::Mutant;
 
 fn sweep(scenario: Scenario) -> Sweep {
     Sweep { scenario, mutant: None }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::protocol::types::Instant;
+use sloop_wire::types::Instant;
 
 /// The lines of a trace. Two runs of one seed produce the same lines, byte for byte.
 #[derive(Debug, Default)]

@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-use crate::protocol::mutants::ActiveMutant;
-use crate::sim::chance::Random;
-use crate::sim::clients::Clients;
-use crate::sim::cluster::Cluster;
-use crate::sim::event::{Event, NodeIndex, WorldEvent};
-use crate::sim::faults::Faults;
-use crate::sim::operator::Operator;
-use crate::sim::run_config::RunConfig;
-use crate::sim::trace::Trace;
+use sloop_protocol::mutants::ActiveMutant;
+
+use crate::chance::Random;
+use crate::clients::Clients;
+use crate::cluster::Cluster;
+use crate::event::{Event, NodeIndex, WorldEvent};
+use crate::faults::Faults;
+use crate::operator::Operator;
+use crate::run_config::RunConfig;
+use crate::trace::Trace;
 
 /// Time between two checks of a condition.
 const POLL: Duration = Duration::from_millis(50);

@@ -17,16 +17,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_protocol::causality::{OperationHash, VersionSet};
+use sloop_protocol::ids::AppendId;
+use sloop_protocol::io::{Append, Change, Held, Survey, Surveyed};
+use sloop_protocol::merkle::{MerkleTree, MerkleTrees, PartitionSummary};
+use sloop_protocol::mutants::{ActiveMutant, Mutant};
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::{Instant, Key};
+
 use super::flush::{Flush, KeyState, Set};
 use super::memtable::{Memtable, PREFETCH_MAX};
 use super::wal::log::LogConfig;
 use super::wal::{Life, Log, LogWrite, SegmentRequest, SpareSegment};
-use crate::protocol::causality::{OperationHash, VersionSet};
-use crate::protocol::io::{Append, Change, Held, Survey, Surveyed};
-use crate::protocol::merkle::{MerkleTree, MerkleTrees, PartitionSummary};
-use crate::protocol::mutants::{ActiveMutant, Mutant};
-use crate::protocol::ring::{Partition, Ring};
-use crate::protocol::types::{AppendId, Instant, Key};
 
 mod admission;
 

@@ -9,14 +9,16 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use sloop_protocol::causality::{OperationHash, Replacement};
+use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::io::Hint;
+use sloop_protocol::merkle::MerkleTree;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Key, NodeId};
+
 use super::keyspace::{self, Place};
 pub use super::slab::Set;
 use super::slab::{Entry, Pages, Slot};
-use crate::protocol::causality::{OperationHash, Replacement};
-use crate::protocol::io::Hint;
-use crate::protocol::merkle::MerkleTree;
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{AppendId, Key, LogId, NodeId};
 
 /// Bytes of memory that a set takes in addition to its slot: its place in a list that doubles when it grows, its part
 /// of the memtable's index, and its part of fjall's buffers while the flush is written.
@@ -230,10 +232,11 @@ fn head(key: &[u8]) -> u128 {
 
 #[cfg(test)]
 mod tests {
+    use sloop_protocol::causality::VersionSet;
+
     use super::*;
-    use crate::protocol::causality::VersionSet;
-    use crate::store::memtable::Memtable;
-    use crate::store::samples::{Encoded, Shard, entries, flush_of, key, key_state, log_id, ring, state};
+    use crate::memtable::Memtable;
+    use crate::samples::{Encoded, Shard, entries, flush_of, key, key_state, log_id, ring, state};
 
     #[test]
     fn entries_ascend_and_their_bytes_never_change() {

@@ -15,12 +15,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::protocol::causality::{OperationHash, Replacement};
-use crate::protocol::io::Hint;
-use crate::protocol::merkle::{LEAVES, MerkleTree, PartitionSummary};
-use crate::protocol::ring::{Partition, Ring};
-use crate::protocol::types::{AppendId, CoreId, Key, LogId, NodeId};
-use crate::wire::{Reader, WireError, sets};
+use sloop_protocol::causality::{OperationHash, Replacement};
+use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::io::Hint;
+use sloop_protocol::merkle::{LEAVES, MerkleTree, PartitionSummary};
+use sloop_wire::reader::get_dot;
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::{CoreId, Key, NodeId};
+use sloop_wire::{Reader, WireError};
 
 const HINT: u8 = b'h';
 const SET: u8 = b'k';
@@ -189,7 +191,7 @@ pub fn decode_operation(key: &[u8], value: &[u8]) -> Result<(Place, Replacement)
     let unreadable = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
     let mut reader = Reader::new(value);
     let rank = reader.u64("rank").map_err(unreadable)?;
-    let by = sets::get_dot(&mut reader).map_err(unreadable)?;
+    let by = get_dot(&mut reader).map_err(unreadable)?;
     reader.end().map_err(unreadable)?;
     Ok((place, Replacement { operation, rank, by }))
 }
@@ -306,8 +308,9 @@ impl Known {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::types::{ActorId, Dot};
+
     use super::*;
-    use crate::protocol::types::{ActorId, Dot};
 
     fn place(partition: u16, key: &'static str) -> Place {
         Place { partition: Partition(partition), key: Key::new(key).unwrap() }

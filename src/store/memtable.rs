@@ -24,15 +24,16 @@ use std::sync::Arc;
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::OccupiedEntry;
+use sloop_protocol::causality::{OperationHash, Replacement, VersionSet};
+use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::io::{Held, Hint};
+use sloop_protocol::table::Hashes;
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::{Key, NodeId};
 
 use super::flush::{Flush, KeyState};
 use super::keyspace::Place;
 use super::slab::{Age, Encoded, Entry, Slab, Slot};
-use crate::protocol::causality::{OperationHash, Replacement, VersionSet};
-use crate::protocol::io::{Held, Hint};
-use crate::protocol::ring::{Partition, Ring};
-use crate::protocol::table::Hashes;
-use crate::protocol::types::{AppendId, Key, LogId, NodeId};
 
 /// Bytes of memory that an entry takes in addition to its slot: its part of the index, and of free slots.
 const ENTRY_BYTES: u64 = 24;

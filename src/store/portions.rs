@@ -9,18 +9,19 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::io::Unreadable;
+use sloop_protocol::merkle::MerkleTree;
+use sloop_protocol::mutants::ActiveMutant;
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::Key;
 
 use super::flush::Flush;
 use super::keyspace::Known;
 use super::recovery::{DamagedPartitions, RecoveryError, recover};
 use super::wal::segment::Header;
 use super::wal::{Replay, ReplayError, SegmentFile, SegmentId, replay};
-use crate::protocol::causality::VersionSet;
-use crate::protocol::io::Unreadable;
-use crate::protocol::merkle::MerkleTree;
-use crate::protocol::mutants::ActiveMutant;
-use crate::protocol::ring::{Partition, Ring};
-use crate::protocol::types::{AppendId, Key, LogId};
 
 /// Bytes of memory that recovery needs for a record, in addition to the record itself: in the replay, in the memtable
 /// and in the flush.

@@ -7,17 +7,18 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use sloop_protocol::causality::{Replacement, VersionSet};
+use sloop_protocol::ids::LogId;
+use sloop_protocol::io::{Held, Unreadable};
+use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::Key;
 use smallvec::SmallVec;
 
 use super::flush::Flush;
 use super::memtable::Memtable;
 use super::wal::record::Record;
 use super::wal::{Replay, ReplayError};
-use crate::protocol::causality::{Replacement, VersionSet};
-use crate::protocol::io::{Held, Unreadable};
-use crate::protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
-use crate::protocol::ring::{Partition, Ring};
-use crate::protocol::types::{Key, LogId};
 
 /// Why replayed records cannot be recovered. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -170,15 +171,16 @@ where
 
 #[cfg(test)]
 mod tests {
+    use sloop_protocol::io::{Append, Change, Hint};
+    use sloop_wire::types::NodeId;
+
     use super::*;
-    use crate::protocol::io::{Append, Change, Hint};
-    use crate::protocol::types::NodeId;
-    use crate::store::KeyState;
-    use crate::store::keyspace::{self, Place};
-    use crate::store::samples::{Shard, change, entries, key, log_id, ring, state};
-    use crate::store::wal::record::{Frame, put_append};
-    use crate::store::wal::segment::Life;
-    use crate::store::wal::{Logged, SegmentId};
+    use crate::keyspace::Place;
+    use crate::samples::{Shard, change, entries, key, log_id, ring, state};
+    use crate::wal::record::{Frame, put_append};
+    use crate::wal::segment::Life;
+    use crate::wal::{Logged, SegmentId};
+    use crate::{KeyState, keyspace};
 
     fn replayed(append: &Append) -> Logged {
         let mut bytes = Vec::new();

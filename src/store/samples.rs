@@ -1,47 +1,51 @@
 //! Sample records for the tests of the store.
 
+#![allow(missing_docs, clippy::unwrap_used, reason = "only tests use this module")]
+
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use crate::protocol::causality::{Operation, Supersedes, VersionSet, Write};
-use crate::protocol::io::{Append, Change};
-use crate::protocol::merkle::{LeafDelta, MerkleTrees};
-use crate::protocol::ring::{Partition, Ring};
-use crate::protocol::types::{ActorId, AppendId, CoreId, Dot, Key, LogId, OperationId, Value, WallTime};
-use crate::store::flush::Set;
-use crate::store::slab::{self, Age, Slab};
-use crate::store::{Flush, KeyState, Place};
+use sloop_protocol::causality::{Operation, Supersedes, VersionSet, Write};
+use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::io::{Append, Change};
+use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::{ActorId, CoreId, Dot, Key, OperationId, Value, WallTime};
 
-pub(super) fn ring() -> Ring {
+use crate::flush::Set;
+use crate::slab::{Age, Slab};
+use crate::{Flush, KeyState, Place, slab};
+
+pub fn ring() -> Ring {
     Ring::new(8)
 }
 
-pub(super) fn log_id(start: u64) -> LogId {
+pub fn log_id(start: u64) -> LogId {
     let core = CoreId(0);
     LogId { start, core }
 }
 
-pub(super) fn key(name: &str) -> Key {
+pub fn key(name: &str) -> Key {
     Key::new(name).unwrap()
 }
 
 /// State of the key after the record.
-pub(super) fn state(append: &Append) -> Arc<VersionSet> {
+pub fn state(append: &Append) -> Arc<VersionSet> {
     append.state().unwrap().clone()
 }
 
 /// The change that a shard appends when a set arrives that leads from one state to another.
-pub(super) fn change(name: &str, before: Option<&VersionSet>, came: Arc<VersionSet>, state: Arc<VersionSet>) -> Change {
+pub fn change(name: &str, before: Option<&VersionSet>, came: Arc<VersionSet>, state: Arc<VersionSet>) -> Change {
     Change::set(&key(name), before, came, state)
 }
 
 /// A key and its state after the record.
-pub(super) fn key_state(append: &Append) -> KeyState {
+pub fn key_state(append: &Append) -> KeyState {
     KeyState { key: append.key.clone(), set: append.state().cloned() }
 }
 
 /// A flush of different keys, each in any partition.
-pub(super) fn flush_of(sets: impl IntoIterator<Item = (Partition, Key, Set)>) -> Flush {
+pub fn flush_of(sets: impl IntoIterator<Item = (Partition, Key, Set)>) -> Flush {
     let (mut flush, mut slab, mut buffer) = (Flush::default(), Slab::default(), Vec::new());
     for (partition, key, set) in sets {
         let encoded = slab::Encoded::new(&key, set.as_ref(), &mut buffer);
@@ -53,7 +57,7 @@ pub(super) fn flush_of(sets: impl IntoIterator<Item = (Partition, Key, Set)>) ->
 }
 
 /// A flush of sets and their Merkle trees into an empty LSM tree.
-pub(crate) fn flush(ring: Ring, sets: impl IntoIterator<Item = (Place, VersionSet)>) -> Flush {
+pub fn flush(ring: Ring, sets: impl IntoIterator<Item = (Place, VersionSet)>) -> Flush {
     let mut trees = MerkleTrees::default();
     let mut flush = flush_of(sets.into_iter().map(|(place, set)| {
         trees.grow(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
@@ -64,10 +68,10 @@ pub(crate) fn flush(ring: Ring, sets: impl IntoIterator<Item = (Place, VersionSe
 }
 
 /// Key and value of an encoded entry.
-pub(super) type Encoded = (Vec<u8>, Option<Vec<u8>>);
+pub type Encoded = (Vec<u8>, Option<Vec<u8>>);
 
 /// Encodes all entries of a flush.
-pub(super) fn entries(flush: &Flush) -> Vec<Encoded> {
+pub fn entries(flush: &Flush) -> Vec<Encoded> {
     let mut entries = Vec::new();
     let put = |key: &[u8], value: Option<&[u8]>| {
         entries.push((key.to_vec(), value.map(<[u8]>::to_vec)));
@@ -78,32 +82,32 @@ pub(super) fn entries(flush: &Flush) -> Vec<Encoded> {
 }
 
 /// Creates one record after the other, as a shard does.
-pub(super) struct Shard {
+pub struct Shard {
     appended: u64,
 }
 
 impl Shard {
-    pub(super) fn new() -> Shard {
+    pub fn new() -> Shard {
         Shard { appended: 0 }
     }
 
     /// Leaves out the next record.
-    pub(super) fn skip(&mut self) {
+    pub fn skip(&mut self) {
         self.appended += 1;
     }
 
     /// Overwrites what `before` holds.
-    pub(super) fn put(&mut self, name: &str, value: &[u8], before: &VersionSet) -> Append {
+    pub fn put(&mut self, name: &str, value: &[u8], before: &VersionSet) -> Append {
         self.write(name, value, before, Supersedes::Held, None)
     }
 
     /// Writes a sibling of what `before` holds.
-    pub(super) fn put_beside(&mut self, name: &str, value: &[u8], before: &VersionSet) -> Append {
+    pub fn put_beside(&mut self, name: &str, value: &[u8], before: &VersionSet) -> Append {
         self.write(name, value, before, Supersedes::Nothing, None)
     }
 
     /// Overwrites what `before` holds, under an operation id.
-    pub(super) fn put_as(&mut self, name: &str, value: &[u8], before: &VersionSet, id: &str) -> Append {
+    pub fn put_as(&mut self, name: &str, value: &[u8], before: &VersionSet, id: &str) -> Append {
         let operation = Operation { id: OperationId::new(id).unwrap(), digest: 7 };
         self.write(name, value, before, Supersedes::Held, Some(operation))
     }
@@ -127,7 +131,7 @@ impl Shard {
     }
 
     /// Appends a change of a key.
-    pub(super) fn append(&mut self, name: &str, change: Change) -> Append {
+    pub fn append(&mut self, name: &str, change: Change) -> Append {
         self.appended += 1;
         Append { id: AppendId(self.appended), key: key(name), change }
     }

@@ -1,8 +1,9 @@
 //! What memory adds to a scan over the sets of a partition.
 
+use sloop_protocol::io::Scan;
+use sloop_wire::ring::Ring;
+
 use super::{Engine, KeyState};
-use crate::protocol::io::Scan;
-use crate::protocol::ring::Ring;
 
 /// Returns the sets of a scan's partition that are in memory and may be missing in the LSM tree, by key. Deleted keys
 /// are among them, because they hide what the LSM tree has.

@@ -31,17 +31,15 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::failure::{FAILURE_BYTES_MAX, get_failure, put_failure};
 use super::frame::{ANSWER_BYTES_MAX, CallId, FRAME_BYTES, Frame, frame_bytes, put_frame};
-use super::layout::{get_map, put_map};
 use super::reader::{
     CONTEXT_BYTES_MAX, Reader, Result, UNPROVEN, flag, put_bytes32, put_key, put_key_or_none, put_list, put_operation,
     put_option, put_text, put_u64s, unknown,
 };
-use super::sets::{DOT_BYTES, get_dot, put_dot};
-use crate::protocol::config::{BATCH_KEYS_MAX, NODE_NAME_BYTES_MAX, PAGE_KEYS_MAX, SIBLINGS_DECODED_MAX};
-use crate::protocol::message::{
-    Answer, Copies, Copy, Failure, Found, Level, NodeInfo, Outcome, Page, Reply, Sibling, Written,
-};
-use crate::protocol::types::{ClusterId, CoreId, WallTime};
+use crate::limits::{BATCH_KEYS_MAX, NODE_NAME_BYTES_MAX, PAGE_KEYS_MAX, SIBLINGS_DECODED_MAX};
+use crate::message::{Answer, Copies, Copy, Failure, Found, Level, NodeInfo, Outcome, Page, Reply, Sibling, Written};
+use crate::reader::{DOT_BYTES, get_dot, put_dot};
+use crate::ring_map::{get_map, put_map};
+use crate::types::{ClusterId, CoreId, WallTime};
 
 const FOUND: u8 = 0x81;
 const WRITTEN: u8 = 0x82;
@@ -51,7 +49,8 @@ const MANY: u8 = 0x86;
 const PONG: u8 = 0x87;
 const INFO: u8 = 0x88;
 const RING: u8 = 0x89;
-pub(super) const FAILURE: u8 = 0xff;
+/// The frame kind of a failure.
+pub const FAILURE: u8 = 0xff;
 
 const LEVEL_BYTES: usize = 9;
 const HEDGED: u8 = 1;
@@ -96,7 +95,7 @@ fn put_many(out: &mut BytesMut, outcomes: &[Outcome]) {
 }
 
 /// Returns the outcome and its bytes. A reply that does not fit becomes a failure, and a failure loses its context.
-pub(super) fn fitting(outcome: &Outcome, room: usize) -> (Cow<'_, Outcome>, usize) {
+pub fn fitting(outcome: &Outcome, room: usize) -> (Cow<'_, Outcome>, usize) {
     let bytes = outcome_bytes(outcome);
     let failure = match outcome {
         _ if bytes <= room => return (Cow::Borrowed(outcome), bytes),
@@ -139,7 +138,7 @@ fn copy_bytes(copy: &Copy) -> usize {
 }
 
 /// Encodes the kind and the body of an outcome.
-pub(super) fn put_outcome(out: &mut BytesMut, outcome: &Outcome) {
+pub fn put_outcome(out: &mut BytesMut, outcome: &Outcome) {
     match outcome {
         Ok(Reply::Found(found)) => put_found(out, found),
         Ok(Reply::Written(written)) => put_written(out, written),
@@ -169,7 +168,8 @@ pub fn decode_answer(mut frame: Frame<'_>) -> Result<Answer> {
     Ok(answer)
 }
 
-pub(super) fn get_outcome(from: &mut Reader, kind: u8) -> Result<Outcome> {
+/// Decodes the body of a reply or failure of the given `kind`.
+pub fn get_outcome(from: &mut Reader, kind: u8) -> Result<Outcome> {
     Ok(match kind {
         FOUND => Ok(Reply::Found(get_found(from)?)),
         WRITTEN => Ok(Reply::Written(get_written(from)?)),

@@ -25,14 +25,14 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::frame::{CALL_BYTES_MAX, CallId, FRAME_BYTES, Frame, put_frame};
-use super::layout::{get_stamp, put_stamp};
 use super::reader::{
     Reader, Result, flag, put_bytes16, put_bytes32, put_key, put_key_or_none, put_list, put_operation, unknown,
 };
-use crate::protocol::config::{BATCH_KEYS_MAX, KEY_BYTES_MAX, PAGE_KEYS_MAX};
-use crate::protocol::message::{Call, Causality, Delete, Expiry, Get, Keys, Put, Request, Sent, Terms};
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{Key, WallTime};
+use crate::limits::{BATCH_KEYS_MAX, KEY_BYTES_MAX, PAGE_KEYS_MAX};
+use crate::message::{Call, Causality, Delete, Expiry, Get, Keys, Put, Request, Sent, Terms};
+use crate::ring::Partition;
+use crate::ring_map::{get_stamp, put_stamp};
+use crate::types::{Key, WallTime};
 
 const GET: u8 = 0x01;
 const PUT: u8 = 0x02;
@@ -132,7 +132,7 @@ pub fn request_bytes(request: &Request) -> usize {
 }
 
 /// Encodes the kind and the body of a request.
-pub(super) fn put_request(out: &mut BytesMut, request: &Request) {
+pub fn put_request(out: &mut BytesMut, request: &Request) {
     match request {
         Request::Get(get) => {
             out.put_u8(GET);
@@ -194,7 +194,8 @@ fn get_batched(from: &mut Reader) -> Result<Request> {
     }
 }
 
-pub(super) fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
+/// Decodes the body of a request of the given `kind`.
+pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
     Ok(match kind {
         GET => {
             let key = from.key()?;
@@ -224,14 +225,15 @@ pub(super) fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
 }
 
 /// Encodes which keys of a partition a page lists.
-pub(super) fn put_range(out: &mut BytesMut, partition: Partition, prefix: &[u8], after: Option<&Key>, limit: u16) {
+pub fn put_range(out: &mut BytesMut, partition: Partition, prefix: &[u8], after: Option<&Key>, limit: u16) {
     out.put_u16_le(partition.0);
     put_bytes16(out, prefix);
     put_key_or_none(out, after);
     out.put_u16_le(limit);
 }
 
-pub(super) fn get_range(from: &mut Reader) -> Result<(Partition, Bytes, Option<Key>, u16)> {
+/// Decodes the partition, prefix, start key and limit of a listing.
+pub fn get_range(from: &mut Reader) -> Result<(Partition, Bytes, Option<Key>, u16)> {
     let (partition, prefix) = (from.partition()?, from.bytes16("prefix", KEY_BYTES_MAX)?);
     let (prefix, after) = (from.kept(prefix), from.key_or_none()?);
     Ok((partition, prefix, after, from.u16("limit")?.clamp(1, PAGE_LIMIT_MAX)))

@@ -11,15 +11,14 @@
 use bytes::{BufMut, BytesMut};
 
 use super::reader::{Reader, Result, UNPROVEN, WireError, put_bytes32, put_text, put_u64s, unknown};
-use crate::protocol::causality::{ContextError, Guard, SetLimit};
-use crate::protocol::message::Failure;
-use crate::protocol::types::{CoreId, LengthError};
+use crate::message::{ContextError, Failure, Guard, SetLimit};
+use crate::types::{CoreId, LengthError};
 
 /// Longest sentence of a failure in bytes. A longer one is cut.
 const TEXT_BYTES_MAX: usize = 512;
 
 /// Most bytes of an encoded failure, without the context of a refused guard.
-pub(super) const FAILURE_BYTES_MAX: usize = 2 + 16 + 2 + TEXT_BYTES_MAX + 4;
+pub(crate) const FAILURE_BYTES_MAX: usize = 2 + 16 + 2 + TEXT_BYTES_MAX + 4;
 
 /// Codes for a wrong length of these fields, each with the shortest allowed length. Other fields have code 1, and the
 /// text names the field.

@@ -12,7 +12,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::reader::{COPIED_BYTES_MAX, Reader, Result, WireError};
-use crate::protocol::config::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 
 /// Largest frame of a call, in bytes. It has room for the largest value with its key and context. A core can hold one
 /// such frame in memory for each of its connections.
@@ -42,7 +42,8 @@ pub struct Frame<'a> {
     pub id: CallId,
     /// Kind of the body; see `call`, `answer` and `peer`.
     pub kind: u8,
-    pub(super) body: Reader<'a>,
+    /// The bytes after the header.
+    pub body: Reader<'a>,
 }
 
 impl<'a> Frame<'a> {
@@ -131,7 +132,7 @@ pub fn reserve_rest(buffer: &mut BytesMut, max: usize) -> Result<()> {
 }
 
 /// Appends one frame. `rest` encodes its kind and its body.
-pub(super) fn put_frame(out: &mut BytesMut, id: CallId, rest: impl FnOnce(&mut BytesMut)) {
+pub fn put_frame(out: &mut BytesMut, id: CallId, rest: impl FnOnce(&mut BytesMut)) {
     let start = out.len();
     out.put_u32_le(0);
     out.put_u64_le(id.0);
@@ -148,4 +149,4 @@ pub fn turn_kind_bits(frame: &mut [u8], bits: u8) {
 }
 
 /// Bytes that a frame adds to its body.
-pub(super) const FRAME_BYTES: usize = LENGTH_BYTES + HEAD_BYTES;
+pub const FRAME_BYTES: usize = LENGTH_BYTES + HEAD_BYTES;

@@ -17,9 +17,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::failure::{get_failure, put_failure};
 use super::reader::{Reader, Result, WireError, put_bytes16, put_one_of, put_text, unknown};
-use crate::protocol::config::NODE_NAME_BYTES_MAX;
-use crate::protocol::message::Failure;
-use crate::protocol::types::{ClusterId, CoreId, LengthError};
+use crate::limits::NODE_NAME_BYTES_MAX;
+use crate::message::Failure;
+use crate::types::{ClusterId, CoreId, LengthError};
 
 const MAGIC: [u8; 4] = *b"SLOP";
 const HEAD_BYTES: usize = MAGIC.len() + 2;
@@ -203,7 +203,7 @@ impl Handshake {
     }
 
     /// Encodes the kind and the core.
-    pub(super) fn put_purpose(&self, out: &mut BytesMut) {
+    pub fn put_purpose(&self, out: &mut BytesMut) {
         put_one_of(out, &KINDS, self.kind);
         out.put_u16_le(self.core.map_or(CORE_ANY, |core| core.0));
     }
@@ -238,7 +238,8 @@ pub fn decode_handshake_reply(from: &[u8]) -> Decoded<HandshakeReply> {
     get_reply(from, "handshake reply", WELCOME, get_welcome)
 }
 
-pub(super) fn put_welcome(out: &mut BytesMut, welcome: &Welcome) {
+/// Encodes the fields of a [`Welcome`].
+pub fn put_welcome(out: &mut BytesMut, welcome: &Welcome) {
     out.put_u16_le(welcome.version);
     out.put_u64_le(welcome.features.0);
     out.put_u128_le(welcome.cluster.0);
@@ -252,7 +253,8 @@ pub(super) fn put_welcome(out: &mut BytesMut, welcome: &Welcome) {
     put_text(out, &welcome.node, NODE_NAME_BYTES_MAX);
 }
 
-pub(super) fn get_welcome(body: &mut Reader) -> Result<Welcome> {
+/// Decodes the fields of a [`Welcome`].
+pub fn get_welcome(body: &mut Reader) -> Result<Welcome> {
     Ok(Welcome {
         version: body.u16("version")?,
         features: Features(body.u64("features")?),
@@ -271,7 +273,7 @@ pub(super) fn get_welcome(body: &mut Reader) -> Result<Welcome> {
 }
 
 /// Encodes `accepted` and the fields of a reply, or a refusal.
-pub(super) fn put_reply<T>(out: &mut BytesMut, accepted: u8, reply: &Reply<T>, put: impl FnOnce(&mut BytesMut, &T)) {
+pub fn put_reply<T>(out: &mut BytesMut, accepted: u8, reply: &Reply<T>, put: impl FnOnce(&mut BytesMut, &T)) {
     put_message(out, HANDSHAKE_REPLY_BYTES_MAX, |out| match reply {
         Ok(reply) => {
             out.put_u8(accepted);
@@ -284,7 +286,8 @@ pub(super) fn put_reply<T>(out: &mut BytesMut, accepted: u8, reply: &Reply<T>, p
     });
 }
 
-pub(super) fn get_reply<T>(
+/// Decodes a reply that [`put_reply`] encoded. Returns `None` until all of it has arrived.
+pub fn get_reply<T>(
     from: &[u8],
     what: &'static str,
     accepted: u8,
@@ -297,7 +300,8 @@ pub(super) fn get_reply<T>(
     })
 }
 
-pub(super) fn put_message(out: &mut BytesMut, max: usize, body: impl FnOnce(&mut BytesMut)) {
+/// Encodes a handshake message of at most `max` bytes: the header, then what `body` writes.
+pub fn put_message(out: &mut BytesMut, max: usize, body: impl FnOnce(&mut BytesMut)) {
     let start = out.len();
     out.put_slice(&MAGIC);
     out.put_u16_le(0);
@@ -308,7 +312,8 @@ pub(super) fn put_message(out: &mut BytesMut, max: usize, body: impl FnOnce(&mut
     out[start + MAGIC.len()..start + HEAD_BYTES].copy_from_slice(&behind.to_le_bytes());
 }
 
-pub(super) fn get_message<T>(
+/// Decodes a message that [`put_message`] encoded. Returns `None` until all of it has arrived.
+pub fn get_message<T>(
     from: &[u8],
     what: &'static str,
     max: usize,

@@ -2,9 +2,9 @@
 
 use bytes::{BufMut, Bytes};
 
-use crate::protocol::config::{CLOCK_ENTRIES_DECODED_MAX, KEY_BYTES_MAX, PARTITIONS_MAX};
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{Key, LengthError, OperationId, Value};
+use crate::limits::{CLOCK_ENTRIES_DECODED_MAX, KEY_BYTES_MAX, PARTITIONS_MAX};
+use crate::ring::Partition;
+use crate::types::{ActorId, Dot, Key, LengthError, OperationId, Value};
 
 /// Why bytes cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -60,10 +60,24 @@ pub enum WireError {
     },
     /// A sibling set is inconsistent.
     #[error("sibling set: {0}")]
-    Unsound(#[from] crate::protocol::causality::Unsound),
+    Unsound(#[from] Unsound),
     /// A layout is invalid.
     #[error("layout: {0}")]
-    InvalidLayout(#[from] crate::protocol::ring::InvalidLayout),
+    InvalidLayout(#[from] crate::ring::InvalidLayout),
+}
+
+/// A set that breaks its own invariants. The bytes are damaged, or come from another program. Nothing was merged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unsound {
+    /// Two versions are out of order, or one occurs twice.
+    #[error("version {0} is out of order in its set")]
+    Unsorted(Dot),
+    /// The history of the set does not cover a version.
+    #[error("version {0} is not in the history of its set")]
+    Uncovered(Dot),
+    /// The history of the set says that the operation of a version was replaced.
+    #[error("version {0} belongs to an operation that was replaced, according to the history of its set")]
+    Replaced(Dot),
 }
 
 /// Result of a decoder.
@@ -71,13 +85,13 @@ pub type Result<T> = std::result::Result<T, WireError>;
 
 /// Largest part of a message that is always copied when it is kept, in bytes. Up to this size, copying costs less than
 /// sharing.
-pub(super) const COPIED_BYTES_MAX: usize = 16 * 1024;
+pub(crate) const COPIED_BYTES_MAX: usize = 16 * 1024;
 
 /// A staleness of which nothing is proven.
-pub(super) const UNPROVEN: u32 = u32::MAX;
+pub(crate) const UNPROVEN: u32 = u32::MAX;
 
 /// Longest context in bytes: a version vector and separate dots, with as many entries as a decoder accepts.
-pub(super) const CONTEXT_BYTES_MAX: usize = 1 + 8 + 8 + 2 * (4 + 16 * CLOCK_ENTRIES_DECODED_MAX) + 4;
+pub(crate) const CONTEXT_BYTES_MAX: usize = 1 + 8 + 8 + 2 * (4 + 16 * CLOCK_ENTRIES_DECODED_MAX) + 4;
 
 /// Decodes bytes from front to back. Only parts that are kept are copied ([`Reader::kept`]).
 ///
@@ -203,7 +217,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Checks a count that was read already.
-    pub(super) fn checked_count(&self, what: &'static str, found: u64, max: usize, least: usize) -> Result<usize> {
+    pub fn checked_count(&self, what: &'static str, found: u64, max: usize, least: usize) -> Result<usize> {
         let found = usize::try_from(found).unwrap_or(usize::MAX);
         if found > max {
             return Err(WireError::TooLong { what, found, max });
@@ -213,7 +227,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a u32 count of items ([`count`](Reader::count)), and the items.
-    pub(super) fn list<T, C: FromIterator<T>>(
+    pub fn list<T, C: FromIterator<T>>(
         &mut self,
         what: &'static str,
         max: usize,
@@ -225,18 +239,18 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a u8 that is 0 or 1.
-    pub(super) fn flag(&mut self, what: &'static str) -> Result<bool> {
+    pub fn flag(&mut self, what: &'static str) -> Result<bool> {
         Ok(self.flags(what, 1)? == 1)
     }
 
     /// Reads a u8 that has no other bits than `known`.
-    pub(super) fn flags(&mut self, what: &'static str, known: u8) -> Result<u8> {
+    pub fn flags(&mut self, what: &'static str, known: u8) -> Result<u8> {
         let flags = self.u8(what)?;
         if flags & !known == 0 { Ok(flags) } else { Err(unknown(what, flags)) }
     }
 
     /// Reads a flag, and a field if the flag is set.
-    pub(super) fn option<T>(
+    pub fn option<T>(
         &mut self,
         what: &'static str,
         get: impl FnOnce(&mut Reader<'a>) -> Result<T>,
@@ -245,37 +259,38 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads one of `all` values, as [`put_one_of`] encodes it.
-    pub(super) fn one_of<T: Copy>(&mut self, what: &'static str, all: &[T]) -> Result<T> {
+    pub fn one_of<T: Copy>(&mut self, what: &'static str, all: &[T]) -> Result<T> {
         let tag = self.u8(what)?;
         all.get(usize::from(tag)).copied().ok_or(unknown(what, tag))
     }
 
     /// Reads a key. Its type checks the length, so that the error names the limits of keys.
-    pub(super) fn key(&mut self) -> Result<Key> {
+    pub fn key(&mut self) -> Result<Key> {
         Ok(Key::new(self.bytes16("key", usize::from(u16::MAX))?)?)
     }
 
-    pub(super) fn key_or_none(&mut self) -> Result<Option<Key>> {
+    pub(crate) fn key_or_none(&mut self) -> Result<Option<Key>> {
         let key = self.bytes16("key", KEY_BYTES_MAX)?;
         Ok((!key.is_empty()).then(|| Key::new(key)).transpose()?)
     }
 
-    pub(super) fn value(&mut self) -> Result<Value> {
+    pub(crate) fn value(&mut self) -> Result<Value> {
         let value = self.bytes32("value", usize::MAX)?;
         Ok(Value::new(self.kept(value))?)
     }
 
-    pub(super) fn context(&mut self) -> Result<Bytes> {
+    pub(crate) fn context(&mut self) -> Result<Bytes> {
         let context = self.bytes32("context", CONTEXT_BYTES_MAX)?;
         Ok(self.kept(context))
     }
 
-    pub(super) fn operation(&mut self) -> Result<Option<OperationId>> {
+    pub(crate) fn operation(&mut self) -> Result<Option<OperationId>> {
         let id = self.bytes16("operation id", usize::from(u16::MAX))?;
         Ok((!id.is_empty()).then(|| OperationId::new(id)).transpose()?)
     }
 
-    pub(super) fn partition(&mut self) -> Result<Partition> {
+    /// Reads the number of a partition, which must be below [`PARTITIONS_MAX`].
+    pub fn partition(&mut self) -> Result<Partition> {
         let partition = self.u16("partition")?;
         if partition < PARTITIONS_MAX { Ok(Partition(partition)) } else { Err(unknown("partition", partition)) }
     }
@@ -288,7 +303,8 @@ impl<'a> Reader<'a> {
         if self.rest.is_empty() { Ok(()) } else { Err(WireError::Trailing { left: self.rest.len() }) }
     }
 
-    pub(super) fn array<const N: usize>(&mut self, what: &'static str) -> Result<[u8; N]> {
+    /// Reads exactly `N` bytes.
+    pub fn array<const N: usize>(&mut self, what: &'static str) -> Result<[u8; N]> {
         let Some((taken, rest)) = self.rest.split_first_chunk() else {
             return Err(self.truncated(what, N));
         };
@@ -309,7 +325,7 @@ impl<'a> Reader<'a> {
 }
 
 /// The error for a number that stands for nothing.
-pub(super) fn unknown(what: &'static str, tag: impl Into<u64>) -> WireError {
+pub fn unknown(what: &'static str, tag: impl Into<u64>) -> WireError {
     WireError::Unknown { what, tag: tag.into() }
 }
 
@@ -345,22 +361,18 @@ pub fn put_count(out: &mut impl BufMut, count: usize) {
 }
 
 /// Encodes numbers of 8 bytes, without their count.
-pub(super) fn put_u64s(out: &mut impl BufMut, numbers: &[u64]) {
+pub fn put_u64s(out: &mut impl BufMut, numbers: &[u64]) {
     numbers.iter().for_each(|number| out.put_u64_le(*number));
 }
 
 /// Encodes a u32 count, and the items.
-pub(super) fn put_list<B: BufMut, T>(
-    out: &mut B,
-    items: impl ExactSizeIterator<Item = T>,
-    mut put: impl FnMut(&mut B, T),
-) {
+pub fn put_list<B: BufMut, T>(out: &mut B, items: impl ExactSizeIterator<Item = T>, mut put: impl FnMut(&mut B, T)) {
     put_count(out, items.len());
     items.for_each(|item| put(out, item));
 }
 
 /// Encodes a flag, and the field if there is one.
-pub(super) fn put_option<B: BufMut, T>(out: &mut B, field: Option<T>, put: impl FnOnce(&mut B, T)) {
+pub fn put_option<B: BufMut, T>(out: &mut B, field: Option<T>, put: impl FnOnce(&mut B, T)) {
     out.put_u8(u8::from(field.is_some()));
     if let Some(field) = field {
         put(out, field);
@@ -368,29 +380,42 @@ pub(super) fn put_option<B: BufMut, T>(out: &mut B, field: Option<T>, put: impl 
 }
 
 /// Encodes one of `all` values by its position among them.
-pub(super) fn put_one_of<T: PartialEq>(out: &mut impl BufMut, all: &[T], value: T) {
+pub fn put_one_of<T: PartialEq>(out: &mut impl BufMut, all: &[T], value: T) {
     let (tag, _) = (0..).zip(all).find(|(_, one)| **one == value).expect("the list has every value");
     out.put_u8(tag);
 }
 
 /// Returns `flag` if it is set, or else no bits.
-pub(super) fn flag(is_set: bool, flag: u8) -> u8 {
+pub fn flag(is_set: bool, flag: u8) -> u8 {
     if is_set { flag } else { 0 }
 }
 
 /// Encodes a key.
-pub(super) fn put_key(out: &mut impl BufMut, key: &Key) {
+pub fn put_key(out: &mut impl BufMut, key: &Key) {
     put_bytes16(out, key.as_bytes());
 }
 
 /// Encodes a key that may be missing. No key is empty.
-pub(super) fn put_key_or_none(out: &mut impl BufMut, key: Option<&Key>) {
+pub(crate) fn put_key_or_none(out: &mut impl BufMut, key: Option<&Key>) {
     put_bytes16(out, key.map_or(&[], Key::as_bytes));
 }
 
 /// Encodes an operation id that may be missing.
-pub(super) fn put_operation(out: &mut impl BufMut, operation: Option<&OperationId>) {
+pub(crate) fn put_operation(out: &mut impl BufMut, operation: Option<&OperationId>) {
     put_bytes16(out, operation.map_or(&[], OperationId::as_bytes));
+}
+
+/// Size of an encoded dot in bytes.
+pub const DOT_BYTES: usize = 16;
+
+/// Encodes a dot in 16 bytes, as replies and replacements have it. Versions have a shorter form.
+pub fn put_dot(out: &mut impl BufMut, dot: Dot) {
+    put_u64s(out, &[dot.actor.0, dot.counter]);
+}
+
+/// Decodes a dot.
+pub fn get_dot(from: &mut Reader) -> Result<Dot> {
+    Ok(Dot { actor: ActorId(from.u64("actor")?), counter: from.u64("counter")? })
 }
 
 #[cfg(test)]

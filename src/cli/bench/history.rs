@@ -6,10 +6,11 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread::{Builder, JoinHandle};
 use std::time::Instant;
 
-use crate::cli::command::Failed;
-use crate::lab::recorder::{Recorder, UNIQUE_BYTES};
-use crate::lab::workload::{PREFIX_BYTES, Source};
-use crate::verify::{Event, Moment, file};
+use sloop_checker::{Event, Moment, file};
+use sloop_loadgen::recorder::{Recorder, UNIQUE_BYTES};
+use sloop_loadgen::workload::{PREFIX_BYTES, Source};
+
+use crate::command::Failed;
 
 /// Maximum number of events that wait to be written. At this limit, the run waits.
 const WAITING_EVENTS_MAX: usize = 1 << 16;

@@ -9,6 +9,14 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
 use serde_json::json;
+use sloop_loadgen::driver;
+use sloop_loadgen::driver::{Limit, Plan, Running};
+use sloop_loadgen::report::Report;
+use sloop_loadgen::sloop::Sloop;
+use sloop_loadgen::tally::Tally;
+use sloop_loadgen::workload::Source;
+use sloop_tls::Trust;
+use sloop_wire::message::Failure;
 
 use self::history::{History, Pass};
 pub(crate) use self::options::Bench;
@@ -17,13 +25,6 @@ use self::watch::{Watched, watch};
 use super::command::{CommandOutput, Failed, note};
 use super::options::{TOKEN_ADVICE, no_response};
 use super::text::with;
-use crate::lab::driver::{self, Limit, Plan, Running};
-use crate::lab::report::Report;
-use crate::lab::sloop::Sloop;
-use crate::lab::tally::Tally;
-use crate::lab::workload::Source;
-use crate::protocol::message::Failure;
-use crate::tls::Trust;
 
 /// A preload has at least this many requests in flight on each connection.
 const PRELOAD_PIPELINE_MIN: u16 = 16;

@@ -7,13 +7,13 @@ use std::time::Duration;
 use argh::FromArgs;
 use bytesize::ByteSize;
 use serde_json::{Value as Json, json};
+use sloop_loadgen::driver::{Limit, Plan};
+use sloop_loadgen::workload::{Distribution, KEYS_MAX, Properties, Workload};
+use sloop_wire::handshake::Token;
+use sloop_wire::limits::VALUE_BYTES_MAX;
 
-use crate::cli::command::Failed;
-use crate::cli::options::{ToNode, choice, time_within, token, within};
-use crate::lab::driver::{Limit, Plan};
-use crate::lab::workload::{Distribution, KEYS_MAX, Properties, Workload};
-use crate::protocol::config::VALUE_BYTES_MAX;
-use crate::wire::handshake::Token;
+use crate::command::Failed;
+use crate::options::{ToNode, choice, time_within, token, within};
 
 const KEYS: u64 = 1_000_000;
 const VALUE_BYTES: usize = 100;

@@ -3,12 +3,12 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
+use sloop_loadgen::driver::{Progress, Running};
+use sloop_loadgen::tally::Tally;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::cli::command::{Failed, block_on};
-use crate::cli::signals::StopSignals;
-use crate::lab::driver::{Progress, Running};
-use crate::lab::tally::Tally;
+use crate::command::{Failed, block_on};
+use crate::signals::StopSignals;
 
 /// How often to check whether the run has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -5,9 +5,9 @@ use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
 use super::status::{Cluster, Node, Stamp};
-use crate::cli::command::{CommandOutput, Failed, confirm};
-use crate::cli::http::NodeApi;
-use crate::cli::text::{age, bytes, or_unknown, table};
+use crate::command::{CommandOutput, Failed, confirm};
+use crate::http::NodeApi;
+use crate::text::{age, bytes, or_unknown, table};
 
 /// Stage that a node hands over its data, and leaves. `commit` starts the change.
 #[derive(FromArgs, Debug)]

@@ -4,8 +4,8 @@ use argh::FromArgs;
 use serde::Deserialize;
 
 use super::name_silent;
-use crate::cli::command::CommandOutput;
-use crate::cli::text::{age, bytes, or_unknown, table};
+use crate::command::CommandOutput;
+use crate::text::{age, bytes, or_unknown, table};
 
 /// Show which nodes have copies that differ: since when, by how much, how long the repair takes, and what it waits for.
 #[derive(FromArgs, Debug)]

@@ -4,9 +4,9 @@ use argh::FromArgs;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Deserialize;
 
-use crate::cli::command::{CommandOutput, Failed};
-use crate::cli::http::NodeApi;
-use crate::cli::text::{key, table};
+use crate::command::{CommandOutput, Failed};
+use crate::http::NodeApi;
+use crate::text::{key, table};
 
 /// Show the owners of a key, and its fallbacks.
 #[derive(FromArgs, Debug)]

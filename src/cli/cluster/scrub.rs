@@ -5,9 +5,9 @@ use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
 use super::name_silent;
-use crate::cli::command::{CommandOutput, Failed};
-use crate::cli::http::NodeApi;
-use crate::cli::text::{age, bytes, table};
+use crate::command::{CommandOutput, Failed};
+use crate::http::NodeApi;
+use crate::text::{age, bytes, table};
 
 /// Show whether the nodes' stores are sound. Each node reads its whole store once a week; --start does so at once.
 #[derive(FromArgs, Debug)]

@@ -3,8 +3,8 @@
 use argh::FromArgs;
 use serde::Deserialize;
 
-use crate::cli::command::CommandOutput;
-use crate::cli::text::{age, bytes, number, or_unknown, table};
+use crate::command::CommandOutput;
+use crate::text::{age, bytes, number, or_unknown, table};
 
 /// Clock offsets from this many milliseconds on are reported. NTP keeps clocks within a few milliseconds.
 const CLOCK_OFFSET_MAX_MS: u64 = 1_000;

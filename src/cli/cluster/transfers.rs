@@ -4,8 +4,8 @@ use argh::FromArgs;
 use serde::Deserialize;
 
 use super::status::Stamp;
-use crate::cli::command::CommandOutput;
-use crate::cli::text::{age, bytes, number, or_unknown, table};
+use crate::command::CommandOutput;
+use crate::text::{age, bytes, number, or_unknown, table};
 
 /// Show the progress of the layout change.
 #[derive(FromArgs, Debug)]

@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
+use sloop_runtime::clients::access::{ANONYMOUS, Grant, NODE, TokenHash};
 
 use super::values::name;
-use crate::cli::secret::read_text;
-use crate::runtime::clients::access::{ANONYMOUS, Grant, NODE, TokenHash};
+use crate::secret::read_text;
 
 /// The name of the token from the settings `token` and `token_file`.
 pub(crate) const DEFAULT: &str = "default";
@@ -86,8 +86,9 @@ pub(crate) fn line(grant: &Grant) -> String {
 
 #[cfg(test)]
 mod tests {
+    use sloop_runtime::clients::access::{Right, Rights};
+
     use super::*;
-    use crate::runtime::clients::access::{Right, Rights};
 
     #[test]
     fn a_line_is_read_as_it_was_written() {

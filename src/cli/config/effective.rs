@@ -6,12 +6,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::cli::secret::Token;
-use crate::protocol::repair::RepairOrder;
-use crate::protocol::ring::Wanted;
-use crate::runtime::clients::access::Grant;
-use crate::tls::{Files, Tls};
-use crate::wire::handshake::Versions;
+use sloop_protocol::repair::RepairOrder;
+use sloop_protocol::ring::Wanted;
+use sloop_runtime::clients::access::Grant;
+use sloop_tls::{Files, Tls};
+use sloop_wire::handshake::Versions;
+
+use crate::secret::Token;
 
 /// The configuration of a node. `SETTINGS` explains the fields without a comment.
 #[derive(Clone, Debug, PartialEq, Eq)]

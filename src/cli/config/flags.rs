@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 
 use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand, print_subcommands};
+use sloop_protocol::repair::RepairOrder;
+use sloop_wire::handshake::{VERSION_TRIAL, VERSIONS, Versions};
 
 use super::effective::{Config, Hidden};
 use super::layers::{Layers, nearest};
 use super::machine::Machine;
 use super::settings::{SETTINGS, Setting, Value};
-use crate::cli::command::Failed;
-use crate::protocol::repair::RepairOrder;
-use crate::wire::handshake::{VERSION_TRIAL, VERSIONS, Versions};
+use crate::command::Failed;
 
 const ABOUT: &str = "Run a node. You can set each option in a file (data_dir = \"..\") or in the environment \
                      (SLOOP_DATA_DIR), too. `sloop config show` prints the result.";

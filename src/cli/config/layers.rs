@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+use sloop_lab::job;
 use toml::de::{DeTable, DeValue};
 
 use super::effective::Origin;
 use super::settings::{SETTINGS, Setting};
-use crate::cli::command::Failed;
-use crate::cli::secret::read_text;
-use crate::lab::job;
+use crate::command::Failed;
+use crate::secret::read_text;
 
 /// The largest configuration file, in bytes: a thousand times what one needs.
 const FILE_BYTES_MAX: u64 = 1_024 * 1_024;

@@ -4,6 +4,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_protocol::config::{
+    ANTI_ENTROPY_INTERVAL, BACKGROUND_BYTES_PER_SECOND, HEDGE_PERCENT, LATENCY_OBJECTIVE, N_DEFAULT, SCRUB_INTERVAL,
+    TOMBSTONE_GRACE,
+};
+use sloop_protocol::ring::Wanted;
+use sloop_runtime::start::memory::CORE_BYTES_MIN;
+use sloop_tls::{Files, Identity, Tls};
+use sloop_wire::limits::{COPIES_MAX, WEIGHT_MAX};
+
 use super::acl;
 use super::effective::{Config, Hidden, LogFormat, Origin};
 use super::layers::Layers;
@@ -12,15 +21,8 @@ use super::values::{
     addresses, bytes_shown, host_and_port, log_format, log_level, memory, name, own_address, path, rate, time,
     time_or_never, whole, yes_or_no, zone,
 };
-use crate::cli::command::Failed;
-use crate::cli::secret::{Token, secret, secret_in};
-use crate::protocol::config::{
-    ANTI_ENTROPY_INTERVAL, BACKGROUND_BYTES_PER_SECOND, COPIES_MAX, HEDGE_PERCENT, LATENCY_OBJECTIVE, N_DEFAULT,
-    SCRUB_INTERVAL, TOMBSTONE_GRACE, WEIGHT_MAX,
-};
-use crate::protocol::ring::Wanted;
-use crate::runtime::start::memory::CORE_BYTES_MIN;
-use crate::tls::{Files, Identity, Tls};
+use crate::command::Failed;
+use crate::secret::{Token, secret, secret_in};
 
 /// What to do about a missing certificate.
 const INIT: &str = "`sloop tls init` makes all files";

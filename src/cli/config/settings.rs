@@ -98,7 +98,7 @@ pub(crate) const SETTINGS: [Setting; 40] = [
     row("log_format", Text(|node| text(if node.log_format == LogFormat::Json { "json" } else { "text" })))
         .about("format of the log: text or json (text)"),
     row("log_level", Text(|node| Some(node.log_level.clone())))
-        .about("error, warn, info, debug or trace; also for a module: \"info,sloop::store=debug\" (info)"),
+        .about("error, warn, info, debug or trace; also for a module: \"info,sloop_runtime=debug\" (info)"),
 ];
 
 const fn row(name: &'static str, value: Value) -> Setting {

@@ -3,10 +3,10 @@ use std::time::Duration;
 
 use argh::FromArgs;
 use proptest::prelude::*;
+use sloop_protocol::ring::Wanted;
 
 use super::settings::SETTINGS;
 use super::*;
-use crate::protocol::ring::Wanted;
 
 fn machine() -> Machine {
     Machine { host: "alder".to_owned(), cpus: 8, cores: 8, memory: 16 << 30 }

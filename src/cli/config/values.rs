@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use sloop_wire::limits::ZONE_BYTES_MAX;
 use tracing_subscriber::filter::Targets;
 
 use super::effective::LogFormat;
-use crate::cli::options::is_address;
-use crate::protocol::config::ZONE_BYTES_MAX;
+use crate::options::is_address;
 
 /// The longest name, in bytes. Every welcome contains the name, and so does each version that the node has written, for
 /// people.

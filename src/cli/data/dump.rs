@@ -5,14 +5,14 @@ use std::path::PathBuf;
 
 use argh::FromArgs;
 use serde_json::json;
+use sloop_client::{Client, Entry};
 
 use super::entries::Entries;
 use super::line;
 use super::run::{CommandResult, Output, run};
-use crate::cli::command::{CommandOutput, Failed};
-use crate::cli::options::ToNode;
-use crate::cli::text::prefix;
-use crate::client::{Client, Entry};
+use crate::command::{CommandOutput, Failed};
+use crate::options::ToNode;
+use crate::text::prefix;
 
 /// Print all keys with their values, as JSON lines for `sloop load`.
 #[derive(FromArgs, Debug)]

@@ -2,9 +2,10 @@
 
 use std::mem;
 
+use sloop_client::{Client, Entry, Key, Listing, Result};
+use sloop_wire::ring::Partition;
+
 use super::retry::Retries;
-use crate::client::{Client, Entry, Key, Listing, Result};
-use crate::protocol::ring::Partition;
 
 /// Most keys that are read in one batch.
 const BATCH_KEYS_MAX: usize = 100;

@@ -5,12 +5,12 @@ use std::io::Write;
 
 use argh::FromArgs;
 use serde_json::json;
+use sloop_client::{Client, Cursor, Error, Key};
 
 use super::run::{CommandResult, Output, run};
-use crate::cli::command::{CommandOutput, Failed};
-use crate::cli::options::ToNode;
-use crate::cli::text::{key_fields, prefix, quoted, shown};
-use crate::client::{Client, Cursor, Error, Key};
+use crate::command::{CommandOutput, Failed};
+use crate::options::ToNode;
+use crate::text::{key_fields, prefix, quoted, shown};
 
 /// List the keys of the cluster that have a value. Keys that are not plain text are escaped.
 #[derive(FromArgs, Debug)]

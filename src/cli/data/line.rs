@@ -12,10 +12,10 @@
 use base64::Engine as _;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use sloop_client::{Entry, Key, Sibling, Value};
+use sloop_wire::types::WallTime;
 
-use crate::cli::text::BASE64;
-use crate::client::{Entry, Key, Sibling, Value};
-use crate::protocol::types::WallTime;
+use crate::text::BASE64;
 
 const FORMAT: u32 = 1;
 

@@ -12,16 +12,16 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use argh::FromArgs;
 use serde_json::json;
+use sloop_client::{Causality, Client, Key, OperationId};
+use sloop_runtime::clock::Clock;
+use sloop_wire::message::{Expiry, Failure, digest};
 use tokio::task::JoinSet;
 
 use super::line::{self, Line, SavedValue};
 use super::retry::retried;
 use super::run::{CommandResult, input, run};
-use crate::cli::command::{CommandOutput, Failed};
-use crate::cli::options::ToNode;
-use crate::client::{self, Causality, Client, Key, OperationId};
-use crate::protocol::message::{Expiry, Failure, digest};
-use crate::runtime::clock::Clock;
+use crate::command::{CommandOutput, Failed};
+use crate::options::ToNode;
 
 /// Keys that are written at the same time, and the bytes of their values.
 const WRITTEN_KEYS_MAX: usize = 64;
@@ -124,7 +124,7 @@ pub(super) struct Loader {
     /// Whether keys that have other values stay as they are.
     keep: bool,
     pub(super) loaded: Loaded,
-    writes: JoinSet<(Key, client::Result<bool>)>,
+    writes: JoinSet<(Key, sloop_client::Result<bool>)>,
     /// The keys that are being written, with the bytes of their values.
     in_flight: BTreeMap<Key, usize>,
 }
@@ -194,7 +194,7 @@ impl Loader {
                 self.loaded.written += u64::from(is_written);
                 Ok(())
             }
-            Err(client::Error::Failure(Failure::SetLimit(_))) => {
+            Err(sloop_client::Error::Failure(Failure::SetLimit(_))) => {
                 self.loaded.keys += 1;
                 self.loaded.written += 1;
                 self.loaded.overfull.push(key.to_string());
@@ -207,7 +207,7 @@ impl Loader {
 
 /// Makes a key have exactly these values, which are sorted. Returns true if that needed a write. With `keep`, a key
 /// stays as it is if it has any other value.
-async fn settle(client: &Client, key: &Key, values: Vec<SavedValue>, keep: bool) -> client::Result<bool> {
+async fn settle(client: &Client, key: &Key, values: Vec<SavedValue>, keep: bool) -> sloop_client::Result<bool> {
     let entry = retried(|| client.get(key)).await?;
     let held = line::values(&entry);
     if held == values || (keep && held.iter().any(|value| !values.contains(value))) {

@@ -6,13 +6,14 @@ use std::time::{Duration, SystemTime};
 use argh::FromArgs;
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
+use sloop_client::{Client, Copy, Entry, Level, OwnerCopies, Sibling};
+use sloop_wire::types::WallTime;
 
 use super::run::{CommandResult, run};
-use crate::cli::command::{CommandOutput, Failed};
-use crate::cli::options::{self, ToNode};
-use crate::cli::text::{BASE64, context, key, key_fields, level_fields, shown, with};
-use crate::client::{Client, Copy, Entry, Level, OwnerCopies, Sibling};
-use crate::protocol::types::WallTime;
+use crate::command::{CommandOutput, Failed};
+use crate::options;
+use crate::options::ToNode;
+use crate::text::{BASE64, context, key, key_fields, level_fields, shown, with};
 
 /// The longest preview of a value in the output of `sloop siblings`.
 const PREVIEW_BYTES: usize = 60;

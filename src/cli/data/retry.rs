@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
+use sloop_client::{Error, Failure, Operation, Result};
 use tokio::time::{Instant, sleep};
-
-use crate::client::{Error, Failure, Operation, Result};
 
 /// How long a job waits for the cluster before it fails.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);

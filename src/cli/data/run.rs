@@ -5,10 +5,10 @@ use std::io::{self, BufWriter, Read, Write};
 use std::path::Path;
 
 use serde_json::Value as Json;
+use sloop_client::{Client, Error, Failure, Options};
 
-use crate::cli::command::{CommandOutput, Failed, block_on, note};
-use crate::cli::options::{TOKEN_ADVICE, ToNode, no_response, time, token};
-use crate::client::{Client, Error, Failure, Options};
+use crate::command::{CommandOutput, Failed, block_on, note};
+use crate::options::{TOKEN_ADVICE, ToNode, no_response, time, token};
 
 /// The result of a command.
 #[derive(Debug, Default)]

@@ -3,16 +3,16 @@
 use std::io::{self, Write};
 
 use argh::FromArgs;
+use serde_json::Value as Json;
+use sloop_client::{Client, Entry, Key, Level, Sibling, Value};
+use sloop_testkit::Node;
+use sloop_wire::message::Found;
+use sloop_wire::types::{ActorId, Dot, WallTime};
 
 use super::run::{CommandResult, Output};
 use super::*;
-use crate::cli::command::Failed;
-use crate::cli::options::{ToNode, With};
-use crate::client::testing::Node;
-use crate::client::{Client, Entry, Key, Level, Sibling, Value};
-use crate::protocol::message::Found;
-use crate::protocol::types::{ActorId, Dot, WallTime};
-use serde_json::Value as Json;
+use crate::command::Failed;
+use crate::options::{ToNode, With};
 
 /// A node, a client, and commands split into words as a shell does.
 struct Shell {

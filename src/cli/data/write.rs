@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 use argh::FromArgs;
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
+use sloop_client::{Causality, Client, Key, Operation, Result as Done, Value, Written};
+use sloop_wire::limits::VALUE_BYTES_MAX;
+use sloop_wire::types::Dot;
 use tokio::task::JoinSet;
 
 use super::run::{CommandResult, input};
-use crate::cli::command::{Failed, confirm};
-use crate::cli::options;
-use crate::cli::text::{BASE64, context, key, key_fields, level_fields, prefix, shown, with};
-use crate::client::{Causality, Client, Key, Operation, Result as Done, Value, Written};
-use crate::protocol::config::VALUE_BYTES_MAX;
-use crate::protocol::types::Dot;
+use crate::command::{Failed, confirm};
+use crate::options;
+use crate::text::{BASE64, context, key, key_fields, level_fields, prefix, shown, with};
 
 /// Keys that are read, and then deleted, at the same time.
 const KEYS_AT_ONCE: usize = 64;

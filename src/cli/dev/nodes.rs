@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitStatus;
 
+use sloop_lab::trial::process::{Process, is_clean};
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::process::ChildStdin;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::plan::{Plan, VARIABLES_DROPPED};
-use crate::cli::command::Failed;
-use crate::lab::trial::process::{Process, is_clean};
+use crate::command::Failed;
 
 /// Colours of node names on a terminal. Red and yellow would look like warnings.
 const COLOURS: [u8; 5] = [36, 32, 35, 34, 96];

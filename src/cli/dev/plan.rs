@@ -5,13 +5,13 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use argh::FromArgs;
+use sloop_protocol::membership::Durable;
+use sloop_runtime::storage::cluster;
+use sloop_runtime::storage::home::Home;
+use sloop_wire::types::NodeId;
 
-use crate::cli::command::Failed;
-use crate::cli::config::{Config, Layers, Machine, Setting};
-use crate::protocol::membership::Durable;
-use crate::protocol::types::NodeId;
-use crate::store::cluster;
-use crate::store::home::Home;
+use crate::command::Failed;
+use crate::config::{Config, Layers, Machine, Setting};
 
 /// The number of nodes, unless the options or the data say otherwise.
 const NODES_DEFAULT: u16 = 3;

@@ -7,14 +7,14 @@ mod words;
 use std::ops::ControlFlow;
 
 use serde_json::{Value as Json, json};
+use sloop_protocol::mutants::Mutant;
+use sloop_sim::{Sweep, Totals, Violation};
 
 pub(crate) use self::options::Sim;
 use self::options::{Mutants, Setup};
 use self::pool::Work;
 use self::words::Stopwatch;
 use super::command::{CommandOutput, Failed, note, say};
-use crate::protocol::mutants::Mutant;
-use crate::sim::{Sweep, Totals, Violation};
 
 impl Sim {
     /// Runs the simulation. Fails if a guarantee was violated, or a mutant was not found.

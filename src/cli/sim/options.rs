@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use argh::FromArgs;
+use sloop_protocol::mutants::Mutant;
+use sloop_sim::{Scenario, Sweep};
 
 use super::pool::{Limit, Work};
-use crate::cli::command::Failed;
-use crate::cli::options::{choice, time_within, within};
-use crate::protocol::mutants::Mutant;
-use crate::sim::{Scenario, Sweep};
+use crate::command::Failed;
+use crate::options::{choice, time_within, within};
 
 const SEEDS: u64 = 100;
 const SEEDS_A_MUTANT: u64 = 500;

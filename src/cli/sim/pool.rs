@@ -10,7 +10,7 @@ use std::thread::{self, Builder};
 use std::time::{Duration, Instant};
 use std::{io, panic};
 
-use crate::sim::{Report, Sweep};
+use sloop_sim::{Report, Sweep};
 
 /// Time between two reports of the progress.
 const SHOW_EVERY: Duration = Duration::from_secs(5);

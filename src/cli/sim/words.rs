@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Map, Value as Json, json};
+use sloop_protocol::mutants::Mutant;
+use sloop_sim::coverage::{Kind, Point};
+use sloop_sim::{Coverage, Report, Scenario, Totals, Violation};
 
 use super::pool::{self, Work, now};
-use crate::cli::command::Failed;
-use crate::protocol::mutants::Mutant;
-use crate::sim::coverage::{Kind, Point};
-use crate::sim::{Coverage, Report, Scenario, Totals, Violation};
+use crate::command::Failed;
 
 /// Number of lines about the key that a report of a violation shows.
 const EVENTS: usize = 40;

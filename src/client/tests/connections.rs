@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
+use sloop_wire::handshake::{Features, Limits, Welcome, encode_handshake_reply};
+use sloop_wire::message::Call;
+use sloop_wire::types::{ClusterId, CoreId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::protocol::message::Call;
-use crate::protocol::types::{ClusterId, CoreId};
-use crate::wire::handshake::{Features, Limits, Welcome, encode_handshake_reply};
 
 #[tokio::test]
 async fn nodes_are_named_in_one_text_or_in_many() {

@@ -1,7 +1,8 @@
 //! A client of several nodes: it goes straight to owners' cores, follows the ring, and leaves whoever falls silent.
 
+use sloop_wire::types::CoreId;
+
 use super::*;
-use crate::protocol::types::CoreId;
 
 fn names(count: usize) -> Vec<String> {
     (0..count).map(|n| format!("key {n}")).collect()

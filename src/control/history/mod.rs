@@ -14,6 +14,8 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use sloop_protocol::ring::{Liveness, View};
+use sloop_runtime::clock::Clock;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -22,8 +24,6 @@ pub(crate) use self::recorder::Recorder;
 use self::sample::Sampler;
 pub(crate) use self::sample::{Flow, Now, Sample};
 use super::members_shown::MembersShown;
-use crate::protocol::ring::{Liveness, View};
-use crate::runtime::clock::Clock;
 
 /// Time from one sample to the next.
 pub(crate) const PERIOD: Duration = Duration::from_secs(2);
@@ -36,7 +36,7 @@ const EVENTS_MAX: usize = 50;
 
 /// The history of a node, in bounded memory.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct History {
+pub struct History {
     samples: VecDeque<Sample>,
     pub now: Now,
     /// Oldest first.
@@ -72,7 +72,7 @@ impl History {
 }
 
 /// Records the history of a node while it serves. Runs on the control thread.
-pub(crate) async fn keep(
+pub async fn keep(
     mut members: watch::Receiver<MembersShown>,
     recorder: Arc<Recorder>,
     history: watch::Sender<History>,
@@ -110,7 +110,7 @@ pub(crate) async fn keep(
 
 /// An event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
-pub(crate) struct Event {
+pub struct Event {
     /// When, in milliseconds since 1970.
     pub t: u64,
     /// The event, for people.

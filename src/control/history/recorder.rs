@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use metrics::{Counter, CounterFn, Gauge, GaugeFn, HistogramFn, Key, KeyName, Metadata, SharedString, Unit};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 use metrics_util::registry::{Registry, Storage};
-
-use super::buckets::{BUCKETS, Histogram};
-use crate::control::histograms::{Buckets, Histograms};
-use crate::runtime::metrics::core::{
+use sloop_runtime::metrics::core::{
     OPERATION_SECONDS, OPERATIONS, PEER_RECEIVED_BYTES, PEER_REQUESTS, PEER_SENT_BYTES,
 };
 
-pub(crate) struct Recorder {
+use super::buckets::{BUCKETS, Histogram};
+use crate::histograms::{Buckets, Histograms};
+
+pub struct Recorder {
     exporter: PrometheusRecorder,
     histograms: Histograms,
     shown: Registry<Key, Plain>,

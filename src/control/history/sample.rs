@@ -25,7 +25,7 @@ pub(crate) struct Sample {
 
 /// The current activity of a node.
 #[derive(Clone, Debug, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
-pub(crate) struct Now {
+pub struct Now {
     /// Busy CPUs: 0.5 is half of one.
     pub cpu: f64,
     /// Memory of the process, in bytes.
@@ -38,7 +38,7 @@ pub(crate) struct Now {
 
 /// The requests to another node, each second.
 #[derive(Clone, Debug, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
-pub(crate) struct Flow {
+pub struct Flow {
     /// The name of the other node.
     pub peer: String,
     /// The kind of traffic: `request`, `hint`, `repair` or `transfer`.

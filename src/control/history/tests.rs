@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::with_local_recorder;
+use sloop_protocol::peer::Traffic;
+use sloop_runtime::metrics::core::{DeadlineClass, OperationKind};
+use sloop_wire::message::{Failure, Request};
+use sloop_wire::types::{CoreId, Key};
 use tokio::time::timeout;
 
 use super::*;
-use crate::control::members_shown::MembersShown;
-use crate::control::metrics::Metrics;
-use crate::control::testing;
-use crate::protocol::message::{Failure, Request};
-use crate::protocol::peer::Traffic;
-use crate::protocol::types::{CoreId, Key};
-use crate::runtime::metrics::core::{DeadlineClass, OperationKind};
+use crate::members_shown::MembersShown;
+use crate::metrics::Metrics;
+use crate::testing;
 
 fn at(t: u64) -> Sample {
     Sample { t, ..Sample::default() }
@@ -21,7 +21,7 @@ fn at(t: u64) -> Sample {
 
 #[test]
 fn a_sample_counts_all_cores_between_two_readings() {
-    let (metrics, mut sampler) = (Metrics::recording(), Sampler::default());
+    let (metrics, mut sampler) = (Metrics::recording("test"), Sampler::default());
     let cores = [0, 1].map(|core| metrics.core(CoreId(core)));
     let siblings = OperationKind::of(&Request::Siblings(Key::new("a").unwrap()));
     let fail = |core: usize| {
@@ -44,7 +44,7 @@ fn a_sample_counts_all_cores_between_two_readings() {
 
 #[test]
 fn a_metric_that_no_core_has_is_left_out_and_appears_with_the_metric() {
-    let (metrics, mut sampler) = (Metrics::recording(), Sampler::default());
+    let (metrics, mut sampler) = (Metrics::recording("test"), Sampler::default());
     let take = |sampler: &mut Sampler| sampler.take(0, Duration::ZERO, metrics.recorder());
     take(&mut sampler);
     assert!(!take(&mut sampler).unwrap().0.counts.contains_key("missed"));

@@ -15,10 +15,10 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use sloop_runtime::clients::access::{Access, NODE, Right};
+use sloop_wire::message::{Failure, Outcome, Request as KeyRequest};
 
 use super::{Api, OPEN_PATHS, Refusal, Result, request};
-use crate::protocol::message::{Failure, Outcome, Request as KeyRequest};
-use crate::runtime::clients::access::{Access, NODE, Right};
 
 /// A request that has passed the checks of this file, without its body.
 pub(super) struct CheckedRequest {

@@ -10,12 +10,12 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use schemars::JsonSchema;
 use serde::Serialize;
+use sloop_protocol::merkle::{Digest, Leaf};
+use sloop_wire::message::Failure;
 
 use super::access::CheckedRequest;
 use super::request::token_range;
 use super::{Api, BASE64, Refusal, Result, reply};
-use crate::protocol::merkle::{Digest, Leaf};
-use crate::protocol::message::Failure;
 
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Health {

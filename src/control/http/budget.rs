@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use hyper::body::{Frame, SizeHint};
+use sloop_wire::message::Failure;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::Result;
-use crate::protocol::message::Failure;
 
 /// Longest wait for memory. After this time, clients have given up.
 const WAIT_MAX: Duration = Duration::from_secs(5);

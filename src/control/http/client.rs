@@ -1,8 +1,7 @@
 //! Sends one HTTP request to a node, for other nodes and the command line.
 
-use std::fmt;
-use std::io;
 use std::time::Duration;
+use std::{fmt, io};
 
 use axum::http::header::{AUTHORIZATION, HOST};
 use axum::http::{Method, StatusCode};
@@ -11,16 +10,15 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::Request;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use sloop_tls::{Transport, Trust};
 use tokio::net::{TcpStream, ToSocketAddrs};
 use tokio::time::timeout;
-
-use crate::tls::{Transport, Trust};
 
 /// The largest response, in bytes. A cluster of 1,000 nodes needs a tenth of it.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Answer {
+pub struct Answer {
     /// 200, or how it was refused.
     pub status: StatusCode,
     pub body: Bytes,
@@ -28,7 +26,7 @@ pub(crate) struct Answer {
 
 /// Why there was no response.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RequestError {
+pub enum RequestError {
     /// No process listens at the address.
     #[error("{0}")]
     Unreachable(#[from] io::Error),
@@ -45,7 +43,7 @@ pub(crate) enum RequestError {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct To<'a, A> {
+pub struct To<'a, A> {
     pub address: A,
     pub token: Option<&'a [u8]>,
     /// Whom to trust, if the connection is to be encrypted.
@@ -53,7 +51,7 @@ pub(crate) struct To<'a, A> {
 }
 
 /// Sends a GET, or a POST with this JSON, on its own connection. A refusal by the node is a response, not an error.
-pub(crate) async fn send(
+pub async fn send(
     to: To<'_, impl ToSocketAddrs + fmt::Display>,
     path: &str,
     body: Option<String>,

@@ -4,16 +4,17 @@ use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use sloop_protocol::membership::{Row, RowState};
+use sloop_protocol::ring::{Liveness, Step, View};
+use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::types::NodeId;
 
 use super::access::CheckedRequest;
 use super::numbers::{HoldingJson, NumbersJson, request_numbers};
 use super::reply::Base64;
 use super::{Phase, Result, reply, request};
-use crate::control::members_shown::MembersShown;
-use crate::control::node::Node;
-use crate::protocol::membership::{Row, RowState};
-use crate::protocol::ring::{LayoutStamp, Liveness, Partition, Step, View};
-use crate::protocol::types::NodeId;
+use crate::members_shown::MembersShown;
+use crate::node::Node;
 
 #[derive(Serialize, JsonSchema)]
 #[serde(rename = "Cluster")]

@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn all_files_are_served_and_they_are_small() {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/control/dashboard");
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboard");
         assert_eq!(count(&folder), FILES.len());
         let bytes: usize = FILES.iter().map(|(.., text)| text.len()).sum();
         assert!(bytes <= BYTES_MAX, "the dashboard has {bytes} bytes");

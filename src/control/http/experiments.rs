@@ -12,15 +12,15 @@ use axum::response::Response;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
+use sloop_protocol::ring::{Liveness, View};
+use sloop_runtime::clock::Clock;
 use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
 use super::access::{CheckedRequest, Requester, bearer};
 use super::{Api, Refusal, Result, reply, request};
-use crate::control::node::{Experiment, Load, LoadSource, RATE_MAX, SECONDS_MAX};
-use crate::protocol::ring::{Liveness, View};
-use crate::runtime::clock::Clock;
+use crate::node::{Experiment, Load, LoadSource, RATE_MAX, SECONDS_MAX};
 
 /// Experiments that are remembered.
 const RUNS_MAX: usize = 20;

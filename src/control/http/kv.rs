@@ -10,6 +10,12 @@ use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use schemars::JsonSchema;
 use serde::Serialize;
+use sloop_runtime::core::door::Door;
+use sloop_wire::call::PAGE_LIMIT_MAX;
+use sloop_wire::message::{Copies, Delete, Failure, Get, Keys, Page, Put, Reply, Request, Terms};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::Key;
+use sloop_wire::walk::{Cursor, CursorError, Walk};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -17,12 +23,6 @@ use super::access::{CheckedRequest, Requester};
 use super::reply::Base64;
 use super::request::{self, WriteParts};
 use super::{Api, RAW, Refusal, Result, reply};
-use crate::protocol::message::{Copies, Delete, Failure, Get, Keys, Page, Put, Reply, Request, Terms};
-use crate::protocol::ring::Partition;
-use crate::protocol::types::Key;
-use crate::protocol::walk::{Cursor, CursorError, Walk};
-use crate::runtime::core::door::Door;
-use crate::wire::call::PAGE_LIMIT_MAX;
 
 /// A listing ends after this time with the keys that it has, so that no proxy gives up on a long one.
 const LIST_TIME_MAX: Duration = Duration::from_secs(2);

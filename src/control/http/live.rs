@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use sloop_protocol::ring::View;
+use sloop_wire::types::NodeId;
 use tokio::time::Instant;
 
 use super::access::CheckedRequest;
@@ -13,11 +15,9 @@ use super::cluster::ClusterJson;
 use super::moments::{MomentJson, Moments, round};
 use super::numbers::{ActivityJson, NumbersJson, request_numbers};
 use super::{Api, Phase, Result, reply, request};
-use crate::control::history::{Event, Flow, PERIOD};
-use crate::control::members_shown::MembersShown;
-use crate::control::node::Node;
-use crate::protocol::ring::View;
-use crate::protocol::types::NodeId;
+use crate::history::{Event, Flow, PERIOD};
+use crate::members_shown::MembersShown;
+use crate::node::Node;
 
 /// Figures of other nodes stay valid for this time.
 const FRESH: Duration = Duration::from_millis(900);

@@ -4,8 +4,8 @@
 //! `kv` or `admin`, and the door to the cores. Every failure becomes a [`Refusal`]: a status, and `{"error": ..}` with
 //! a message that says what to do.
 
-pub(crate) mod server;
-pub(crate) mod client;
+pub mod server;
+pub mod client;
 mod access;
 mod request;
 mod kv;
@@ -30,7 +30,7 @@ mod tests;
 
 use std::sync::Arc;
 
-pub(crate) use axum::Router;
+pub use axum::Router;
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
@@ -39,6 +39,8 @@ use axum::routing::{MethodRouter, get, post};
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use sloop_protocol::ring::View;
+use sloop_runtime::clock::Clock;
 use tokio::sync::{Mutex, Semaphore};
 
 use self::access::Need;
@@ -47,8 +49,6 @@ use self::experiments::Experiments;
 use self::live::LastResponses;
 use self::refusal::Refusal;
 use super::node::Node;
-use crate::protocol::ring::View;
-use crate::runtime::clock::Clock;
 
 /// Memory for incoming request bodies. Further requests wait.
 const BODIES_BYTES_MAX: usize = 64 << 20;
@@ -98,7 +98,7 @@ impl Api {
 
 /// Why a node does not serve now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Phase {
+pub enum Phase {
     #[error("starting: the node looks for its cluster. Its log names the nodes that it waits for")]
     Joining,
     #[error("starting: the node recovers its data")]
@@ -112,7 +112,7 @@ pub(crate) enum Phase {
 }
 
 /// The API of a node that does not serve: it answers health checks, and says why it is not ready.
-pub(crate) fn unready(phase: Phase) -> Router {
+pub fn unready(phase: Phase) -> Router {
     let ready = get(move || async move { admin::health(Err(phase)) });
     Router::new()
         .route("/health/live", get(async || admin::health(Ok::<(), Phase>(()))))
@@ -124,7 +124,7 @@ pub(crate) fn unready(phase: Phase) -> Router {
 }
 
 /// The complete API.
-pub(crate) fn router(node: Node) -> Router {
+pub fn router(node: Node) -> Router {
     let api = Arc::new(Api {
         node,
         bodies: Budget::new(BODIES_BYTES_MAX),

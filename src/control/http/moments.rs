@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use sloop_wire::types::NodeId;
 
-use crate::control::history::{PERIOD, SAMPLES_MAX, Sample, Times};
-use crate::protocol::types::NodeId;
+use crate::history::{PERIOD, SAMPLES_MAX, Sample, Times};
 
 /// Milliseconds after which a period is complete, because all nodes have taken their samples.
 const COMPLETE_AFTER: u64 = 500;

@@ -8,6 +8,10 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use sloop_protocol::ring::{Liveness, Member, View};
+use sloop_runtime::metrics::holdings::Holding;
+use sloop_tls::Tls;
+use sloop_wire::types::NodeId;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, timeout_at};
@@ -15,12 +19,8 @@ use tokio::time::{Instant, timeout_at};
 use super::access::CheckedRequest;
 use super::client::{self, Answer, RequestError, To};
 use super::{Result, reply, request};
-use crate::control::history::{Now, Sample};
-use crate::control::node::Node;
-use crate::protocol::ring::{Liveness, Member, View};
-use crate::protocol::types::NodeId;
-use crate::runtime::metrics::holdings::Holding;
-use crate::tls::Tls;
+use crate::history::{Now, Sample};
+use crate::node::Node;
 
 /// Longest time for the responses of all other nodes. Later ones are ignored.
 const NUMBERS_TIME_MAX: Duration = Duration::from_secs(1);

@@ -7,6 +7,7 @@ use axum::Json;
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
+use sloop_wire::call::PAGE_LIMIT_MAX;
 
 use super::OPEN_PATHS;
 use super::admin::{Health, Info, Merkle};
@@ -22,8 +23,7 @@ use super::reply::{CopiesJson, FoundJson, WrittenJson};
 use super::request::{VALUE_BYTES, WriteJson};
 use super::scrub::{NodeScrubJson, ScrubsJson};
 use super::transfers::TransfersJson;
-use crate::control::node::Load;
-use crate::wire::call::PAGE_LIMIT_MAX;
+use crate::node::Load;
 
 /// A refusal: the status and the reason.
 type Refused = (u16, &'static str);

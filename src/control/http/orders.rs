@@ -6,19 +6,19 @@ use axum::body::Body;
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use sloop_protocol::budget::SET_COST;
+use sloop_protocol::membership::{Order, Plan, PlannedLoad, Staged, StagedChange};
+use sloop_protocol::ring::View;
+use sloop_runtime::metrics::holdings::Holding;
+use sloop_wire::limits::WEIGHT_MAX;
+use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
 
 use super::access::CheckedRequest;
 use super::cluster::StampJson;
 use super::numbers::numbers_of_all;
 use super::{Api, Phase, Refusal, Result, reply, request};
-use crate::control::node::Node;
-use crate::protocol::budget::SET_COST;
-use crate::protocol::config::WEIGHT_MAX;
-use crate::protocol::membership::{Order, Plan, PlannedLoad, Staged, StagedChange};
-use crate::protocol::ring::View;
-use crate::protocol::types::NodeId;
-use crate::runtime::metrics::holdings::Holding;
+use crate::node::Node;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename = "NodeOrder", deny_unknown_fields)]

@@ -5,10 +5,10 @@ use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
+use sloop_protocol::membership::OrderRefused;
+use sloop_wire::message::Failure;
 
 use super::{BASE64, CONTEXT, Phase, context_header};
-use crate::protocol::membership::OrderRefused;
-use crate::protocol::message::Failure;
 
 /// Why a request was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use sloop_protocol::repair::{OutOfSync, RepairState};
+use sloop_protocol::ring::View;
+use sloop_wire::types::NodeId;
 
 use super::access::CheckedRequest;
 use super::numbers::{by_name, own_holding, responses_of_others};
 use super::{Result, reply, request};
-use crate::control::node::Node;
-use crate::protocol::repair::{OutOfSync, RepairState};
-use crate::protocol::ring::View;
-use crate::protocol::types::NodeId;
+use crate::node::Node;
 
 /// The largest number of partitions in a response.
 const PARTITIONS_MAX: usize = 100;

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use sloop_protocol::ring::{Liveness, Member};
+use sloop_wire::message::Request;
 use tokio::task::JoinSet;
 
 use super::access::CheckedRequest;
@@ -13,9 +15,7 @@ use super::numbers::send_to_member;
 use super::reply::Base64;
 use super::request::VALUE_BYTES;
 use super::{Result, kv, reply, request};
-use crate::control::node::Node;
-use crate::protocol::message::Request;
-use crate::protocol::ring::{Liveness, Member};
+use crate::node::Node;
 
 /// Bytes that are shown of each value. A read returns all of it.
 const SHOWN_BYTES: usize = 4_096;

@@ -10,13 +10,14 @@ use axum::response::Response;
 use base64::display::Base64Display;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Serialize, Serializer};
+use sloop_protocol::causality::Context;
+use sloop_wire::message;
+use sloop_wire::message::{Copies, Failure, Found, Level, Sibling, Written};
+use sloop_wire::types::{ActorId, Dot, Key, Value};
 
 use super::budget::{Budget, Held, Taken};
 use super::{BASE64, CONTEXT, RAW, Result, context_header};
-use crate::control::node::Node;
-use crate::protocol::causality::Context;
-use crate::protocol::message::{self, Copies, Failure, Found, Level, Sibling, Written};
-use crate::protocol::types::{ActorId, Dot, Key, Value};
+use crate::node::Node;
 
 /// Header with the number of values, for raw responses.
 const SIBLINGS: &str = "x-sloop-siblings";

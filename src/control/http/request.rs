@@ -14,14 +14,14 @@ use http_body_util::BodyExt;
 use percent_encoding::percent_decode_str;
 use schemars::JsonSchema;
 use serde::Deserialize;
+use sloop_protocol::merkle::Range;
+use sloop_wire::limits::VALUE_BYTES_MAX;
+use sloop_wire::message::{Causality, Expiry, Failure, Terms};
+use sloop_wire::types::{Key, OperationId, Value};
 use tokio::time::timeout;
 
 use super::budget::{Budget, Taken};
 use super::{BASE64, CONTEXT, RAW, Refusal, Result};
-use crate::protocol::config::VALUE_BYTES_MAX;
-use crate::protocol::merkle::Range;
-use crate::protocol::message::{Causality, Expiry, Failure, Terms};
-use crate::protocol::types::{Key, OperationId, Value};
 
 /// The content type of the API's own format.
 const JSON: &str = "application/json";

@@ -6,15 +6,16 @@ use std::time::Duration;
 use axum::body::Body;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use sloop_protocol::ring::View;
+use sloop_runtime::disk::maintenance::{Order, StoreHealth};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{NodeId, WallTime};
 use tokio::time::timeout;
 
 use super::access::CheckedRequest;
 use super::numbers::{by_name, responses_of_others};
 use super::orders::NoBody;
 use super::{Api, Result, reply, request};
-use crate::protocol::ring::{Partition, View};
-use crate::protocol::types::{NodeId, WallTime};
-use crate::runtime::disk::maintenance::{Order, StoreHealth};
 
 /// The stores of all nodes.
 #[derive(Serialize, JsonSchema)]

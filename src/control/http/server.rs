@@ -25,6 +25,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use sloop_tls::{Socket, Tls, Transport};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
@@ -33,8 +34,7 @@ use tokio::time::{Sleep, sleep, timeout};
 use super::OPEN_PATHS;
 use super::access::Admitted;
 use super::budget::Held;
-use crate::control::listener::{Listener, Strangers};
-use crate::tls::{self, Socket, Tls, Transport};
+use crate::listener::{Listener, Strangers};
 
 /// Connections with a slot. Each has one request at a time, so this limits requests, too.
 const PLACES: usize = 512;
@@ -84,7 +84,7 @@ struct Server {
 
 /// Serves the newest router until the future is dropped, and closes connections that are idle for `idle_max`. Runs on
 /// the control thread.
-pub(crate) async fn serve(
+pub async fn serve(
     mut listener: Listener,
     routers: watch::Receiver<Router>,
     tls: watch::Receiver<Tls>,
@@ -172,7 +172,7 @@ impl Server {
     async fn open(&self, mut socket: TcpStream) -> io::Result<Socket> {
         let Tls { identity, is_required } = self.tls.borrow().clone();
         match identity {
-            Some(identity) if tls::begins(&socket).await? => identity.accept_client(socket).await,
+            Some(identity) if sloop_tls::begins(&socket).await? => identity.accept_client(socket).await,
             _ if is_required => {
                 socket.write_all(TLS_REQUIRED).await?;
                 socket.shutdown().await?;

@@ -9,17 +9,18 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value as Json, json};
+use sloop_protocol::membership::Order;
+use sloop_tls::Tls;
+use sloop_wire::message::Failure;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use super::*;
-use crate::control::listener::Listener;
-use crate::control::members::{self, Ordered};
-use crate::control::testing::{self, WALL};
-use crate::protocol::membership::Order;
-use crate::protocol::message::Failure;
-use crate::tls::Tls;
+use crate::listener::Listener;
+use crate::members::Ordered;
+use crate::testing::WALL;
+use crate::{members, testing};
 
 mod access;
 mod cluster;

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 
 use schemars::JsonSchema;
 use serde::Serialize;
+use sloop_protocol::membership::{Mark, Row};
+use sloop_protocol::ring::{Change, Liveness, Step, View};
+use sloop_runtime::metrics::holdings::Holding;
+use sloop_wire::types::NodeId;
 
 use super::access::CheckedRequest;
 use super::cluster::{LivenessJson, StampJson, StepJson};
 use super::numbers::numbers_of_all;
 use super::orders::{Mean, millis};
 use super::{Phase, Result, reply, request};
-use crate::control::members_shown::MembersShown;
-use crate::protocol::membership::{Mark, Row};
-use crate::protocol::ring::{Change, Liveness, Step, View};
-use crate::protocol::types::NodeId;
-use crate::runtime::metrics::holdings::Holding;
+use crate::members_shown::MembersShown;
 
 #[derive(Serialize, JsonSchema)]
 #[serde(rename = "Transfers")]

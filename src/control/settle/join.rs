@@ -5,20 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
+use sloop_protocol::membership::{Candidate, Decision, Durable, Knowledge, Refusal, RowStart, may_join};
+use sloop_protocol::mutants::ActiveMutant;
+use sloop_runtime::start::opening::founding;
+use sloop_runtime::storage::cluster;
+use sloop_runtime::storage::home::{Founding, Home};
+use sloop_wire::ring::Cores;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{CHECK_MAX, NAMES_MAX, REPEAT, REQUESTS_MAX, RUNNING_MAX, SettleError, Settled, Wants, party};
-use crate::control::bootstrap::Bootstrap;
-use crate::control::handshake::{HandshakeError, Party};
-use crate::control::members::{self, ExchangeError};
-use crate::control::names::{LookUp, Names};
-use crate::protocol::membership::{Candidate, Decision, Durable, Knowledge, Refusal, RowStart, may_join};
-use crate::protocol::mutants::ActiveMutant;
-use crate::protocol::ring::Cores;
-use crate::runtime::start::opening::founding;
-use crate::store::cluster;
-use crate::store::home::{Founding, Home};
+use crate::bootstrap::Bootstrap;
+use crate::handshake::{HandshakeError, Party};
+use crate::members;
+use crate::members::ExchangeError;
+use crate::names::{LookUp, Names};
 
 /// Time that a node listens before it founds a cluster alone. Members contact a missing member every second.
 const MISSED_MAX: Duration = Duration::from_millis(1_500);
@@ -249,11 +250,12 @@ async fn what_all_know(party: &Party, members: &[SocketAddr]) -> Option<Knowledg
 mod tests {
     use std::path::Path;
 
+    use sloop_protocol::codec::proof::Secret;
+    use sloop_tls::Tls;
+    use sloop_wire::handshake::VERSIONS;
+
     use super::super::{Settled, settle};
     use super::*;
-    use crate::tls::Tls;
-    use crate::wire::handshake::VERSIONS;
-    use crate::wire::proof::Secret;
 
     /// A node that starts for the first time.
     struct First {

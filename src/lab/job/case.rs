@@ -2,23 +2,24 @@
 
 use std::time::Duration;
 
+use sloop_loadgen::workload::{Distribution, Workload};
+use sloop_wire::limits::VALUE_BYTES_MAX;
+
 use super::format::{Clients, Cluster, Dimension, Filter, Job, Repairs};
 use super::values::{Delay, Quorum, Rate, Sweep, Text};
-use crate::lab::workload::{Distribution, Workload};
-use crate::protocol::config::VALUE_BYTES_MAX;
 
 /// Maximum number of keys of a workload. The lab keeps the newest write of each key in memory.
 const KEYS_MAX: u64 = 10_000_000;
 
 /// One combination of all swept values.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Case {
+pub struct Case {
     pub cluster: ClusterCase,
     pub clients: Vec<ClientsCase>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct ClusterCase {
+pub struct ClusterCase {
     pub nodes: u8,
     pub quorum: Quorum,
     /// Delay of messages between nodes.
@@ -30,7 +31,7 @@ pub(crate) struct ClusterCase {
 
 /// A setting of all nodes of a case.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Setting {
+pub struct Setting {
     pub name: String,
     pub value: String,
     /// Whether other cases have other values.
@@ -54,7 +55,7 @@ pub(crate) const OF_CASES: [Dimension; 12] = [
 ];
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct ClientsCase {
+pub struct ClientsCase {
     pub name: String,
     pub workload: Option<Workload>,
     pub connections: u16,

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use sloop_wire::limits::COPIES_MAX;
 use toml::Spanned;
 
 use super::case::workload;
@@ -9,8 +10,7 @@ use super::error::nearest;
 use super::format::{Clients, Dimension, Fault, Filter, Job, Must, Plot, PlotKind};
 use super::values::{Nodes, Rate, Text, Time};
 use super::work::steps;
-use crate::lab::trial::NODES_MAX;
-use crate::protocol::config::COPIES_MAX;
+use crate::trial::NODES_MAX;
 
 /// Most runs of a job.
 const RUNS_MAX: usize = 2_000;

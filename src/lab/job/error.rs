@@ -6,7 +6,7 @@ use std::ops::Range;
 /// Why a job cannot be run.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct JobError(String);
+pub struct JobError(String);
 
 impl JobError {
     /// Creates an error, with its line if the position is known.
@@ -51,7 +51,7 @@ fn edits(from: &str, to: &str) -> usize {
 }
 
 /// The most similar name.
-pub(crate) fn nearest<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+pub fn nearest<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     names.into_iter().min_by_key(|valid| edits(name, valid))
 }
 

@@ -7,11 +7,11 @@ use serde::Deserialize;
 use toml::Spanned;
 
 use super::values::{Delay, Nodes, Quorum, Rate, Size, Sweep, Text, Time};
-use crate::lab::trial::Verb;
+use crate::trial::Verb;
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Job {
+pub struct Job {
     /// One line for lists and headings.
     pub title: String,
     /// A few sentences for the report.
@@ -35,7 +35,7 @@ pub(crate) struct Job {
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct Cluster {
+pub struct Cluster {
     /// Number of nodes; by default, the number of copies.
     pub nodes: Option<Sweep<u8>>,
     pub quorum: Sweep<Quorum>,
@@ -80,7 +80,7 @@ impl Default for Cluster {
 /// The order in which nodes repair data that is out of sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Repairs {
+pub enum Repairs {
     /// Partitions with few copies in sync first, then old and large differences. Reads also repair hot keys.
     Urgency,
     /// The oldest difference first.
@@ -96,7 +96,7 @@ impl fmt::Display for Repairs {
 /// Duration and repeats.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct Run {
+pub struct Run {
     /// Duration of each run, without the warm-up.
     pub duration: Time,
     /// Requests in this time are not counted.
@@ -116,7 +116,7 @@ impl Default for Run {
 /// Values that `--quick` uses instead of those of `run` and of all clients.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct Quick {
+pub struct Quick {
     pub duration: Option<Time>,
     pub warmup: Option<Time>,
     pub repeats: Option<u32>,
@@ -130,7 +130,7 @@ pub(crate) struct Quick {
 /// A group of clients. Their work is one of `workload`, `script`, `carts` and `read_after`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct Clients {
+pub struct Clients {
     pub name: String,
     /// Random operations: `put`, `get`, or YCSB's `a`, `b`, `c`, `d` or `f`.
     pub workload: Option<Sweep<String>>,
@@ -199,7 +199,7 @@ impl Default for Clients {
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct ScriptStep {
+pub struct ScriptStep {
     pub op: Verb,
     pub key: String,
     /// Only used by a put.
@@ -210,7 +210,7 @@ pub(crate) struct ScriptStep {
 /// A fault or a layout change. Exactly one of the fields from `kill` on names it; the others are options.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct Fault {
+pub struct Fault {
     /// When the fault begins, counted from the end of the warm-up.
     pub at: Time,
     /// Duration of the fault; by default, the rest of the run.
@@ -253,7 +253,7 @@ pub(crate) struct Fault {
 /// A condition that must hold.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Must {
+pub struct Must {
     /// The claim in words.
     pub that: String,
     pub measure: Measure,
@@ -285,7 +285,7 @@ pub(crate) type Filter = BTreeMap<Dimension, Sweep<Text>>;
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Plot {
+pub struct Plot {
     pub title: String,
     pub kind: PlotKind,
     /// One measure, or several that are drawn as lines.
@@ -306,7 +306,7 @@ pub(crate) struct Plot {
 /// The kind of a plot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum PlotKind {
+pub enum PlotKind {
     /// A measure against a setting.
     Line,
     /// A measure over time, with faults.
@@ -325,7 +325,7 @@ macro_rules! names {
     ($(#[$about:meta])* $name:ident { $($(#[$doc:meta])* $variant:ident = $text:literal, $label:literal;)* }) => {
         $(#[$about])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-        pub(crate) enum $name {
+        pub enum $name {
             $($(#[$doc])* #[serde(rename = $text)] $variant,)*
         }
 

@@ -11,15 +11,16 @@ mod reactor;
 mod tests;
 
 pub(crate) use self::case::{Case, ClusterCase, OF_CASES, Setting, is_one_of};
-pub(crate) use self::error::{JobError, nearest};
+pub use self::error::{JobError, nearest};
+pub use self::format::Job;
 pub(crate) use self::format::{
-    Clients, Cluster, Dimension, Fault, Filter, Job, Measure, Must, Plot, PlotKind, Quick, Repairs,
+    Clients, Cluster, Dimension, Fault, Filter, Measure, Must, Plot, PlotKind, Quick, Repairs,
 };
 pub(crate) use self::values::{Delay, Nodes, Rate, Sweep};
 
 /// A parsed job.
 #[derive(Clone, Debug)]
-pub(crate) struct Parsed {
+pub struct Parsed {
     pub job: Job,
     /// Notes on the translation, if the job had the format of another program.
     pub notes: Vec<String>,
@@ -29,13 +30,13 @@ pub(crate) struct Parsed {
 
 /// A job that is part of the program.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shipped {
+pub struct Shipped {
     pub name: &'static str,
     pub text: &'static str,
 }
 
 /// All jobs that are part of the program, in the order of `sloop lab run all`.
-pub(crate) const SHIPPED: [Shipped; 8] = [
+pub const SHIPPED: [Shipped; 8] = [
     Shipped { name: "ycsb", text: include_str!("jobs/ycsb.toml") },
     Shipped { name: "quorums", text: include_str!("jobs/quorums.toml") },
     Shipped { name: "deadlines", text: include_str!("jobs/deadlines.toml") },
@@ -47,19 +48,19 @@ pub(crate) const SHIPPED: [Shipped; 8] = [
 ];
 
 impl Shipped {
-    pub(crate) fn named(name: &str) -> Option<Shipped> {
+    pub fn named(name: &str) -> Option<Shipped> {
         SHIPPED.into_iter().find(|shipped| shipped.name == name)
     }
 
     /// Parses the job. A test checks that this never fails.
-    pub(crate) fn parse(&self) -> Result<Parsed, JobError> {
+    pub fn parse(&self) -> Result<Parsed, JobError> {
         Job::parse(self.name, self.text)
     }
 }
 
 impl Job {
     /// Parses a job. Errors begin with `name` and the line.
-    pub(crate) fn parse(name: &str, text: &str) -> Result<Parsed, JobError> {
+    pub fn parse(name: &str, text: &str) -> Result<Parsed, JobError> {
         if let Some(parsed) = reactor::translated(name, text)? {
             return Ok(parsed);
         }
@@ -69,7 +70,7 @@ impl Job {
     }
 
     /// Applies the section `quick` of the job.
-    pub(crate) fn quick(mut self) -> Job {
+    pub fn quick(mut self) -> Job {
         let Quick { duration, warmup, repeats, connections, workload, rate, keys, trials } = self.quick.clone();
         self.run.duration = duration.unwrap_or(self.run.duration);
         self.run.warmup = warmup.unwrap_or(self.run.warmup);
@@ -93,7 +94,7 @@ impl Job {
 
     /// Adapts the job to a cluster that exists already: removes faults, and the claims that depend on faults or on
     /// settings of the nodes. Returns these claims, too.
-    pub(crate) fn for_given_cluster(mut self) -> (Job, Vec<String>) {
+    pub fn for_given_cluster(mut self) -> (Job, Vec<String>) {
         self.faults.clear();
         let left_out = self.must.extract_if(.., |must| must.get_ref().needs_own_nodes());
         let left_out = left_out.map(|must| must.into_inner().that).collect();

@@ -7,12 +7,11 @@ use std::time::Duration;
 use serde::de::value::SeqAccessDeserializer;
 use serde::de::{Error as _, IntoDeserializer, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-
-use crate::protocol::config::COPIES_MAX;
+use sloop_wire::limits::COPIES_MAX;
 
 /// One value, or a list of values. The job runs with each of them.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Sweep<T>(pub Vec<T>);
+pub struct Sweep<T>(pub Vec<T>);
 
 impl<T> From<T> for Sweep<T> {
     fn from(value: T) -> Sweep<T> {
@@ -60,7 +59,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for OneOrMany<T> {
 /// A time, such as `"20ms"` or `"10s"`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
-pub(crate) struct Time(pub Duration);
+pub struct Time(pub Duration);
 
 impl TryFrom<String> for Time {
     type Error = String;
@@ -80,7 +79,7 @@ impl fmt::Display for Time {
 /// A number of bytes, such as `100` or `"4KiB"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "Text")]
-pub(crate) struct Size(pub u64);
+pub struct Size(pub u64);
 
 impl TryFrom<Text> for Size {
     type Error = String;
@@ -93,7 +92,7 @@ impl TryFrom<Text> for Size {
 
 /// Any single value as text.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Text(pub String);
+pub struct Text(pub String);
 
 impl<'de> Deserialize<'de> for Text {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Text, D::Error> {
@@ -128,7 +127,7 @@ impl<'de> Deserialize<'de> for Text {
 /// Copies and quorums, such as `"N3 R2 W2"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
-pub(crate) struct Quorum {
+pub struct Quorum {
     /// Copies.
     pub n: u8,
     /// Copies that a read waits for.
@@ -184,7 +183,7 @@ impl fmt::Display for Quorum {
 /// A delay: a time, or a range such as `"5ms..20ms"`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
-pub(crate) struct Delay {
+pub struct Delay {
     pub least: Time,
     pub most: Time,
 }
@@ -211,7 +210,7 @@ impl fmt::Display for Delay {
 /// Operations a second: a number, or a percentage of the cluster's capacity, such as `"70%"`.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 #[serde(try_from = "Text")]
-pub(crate) enum Rate {
+pub enum Rate {
     Number(f64),
     /// Percent of the capacity, which is measured first.
     Percent(f64),
@@ -245,7 +244,7 @@ impl fmt::Display for Rate {
 
 /// Which nodes: a number of them, a name, or a list of names.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Nodes {
+pub enum Nodes {
     /// This many random nodes.
     Any(usize),
     /// The nodes with these names.

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use sloop_client::{Key, Value};
+
 use super::case::{Case, ClientsCase};
 use super::format::{Clients, ScriptStep};
-use crate::client::{Key, Value};
-use crate::lab::trial::clients::Requests;
-use crate::lab::trial::{Carts, Keys, Load, ReadAfter, Script, Step, Work};
+use crate::trial::clients::Requests;
+use crate::trial::{Carts, Keys, Load, ReadAfter, Script, Step, Work};
 
 /// Parses the steps of a script. Fails if a key or value is too long.
 pub(super) fn steps(script: &[ScriptStep]) -> Result<Vec<Step>, String> {

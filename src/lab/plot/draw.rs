@@ -27,7 +27,7 @@ const MARGIN: i32 = 24;
 
 #[derive(Debug, thiserror::Error)]
 #[error("cannot draw {0:?}: {1}")]
-pub(crate) struct DrawError(String, String);
+pub struct DrawError(String, String);
 
 impl Picture {
     pub(crate) fn svg(&self) -> Result<String, DrawError> {
@@ -152,7 +152,7 @@ fn encode(width: usize, pixels: &[u8]) -> Result<Vec<u8>, png::EncodingError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lab::plot::{Axis, Mark};
+    use crate::plot::{Axis, Mark};
 
     fn picture() -> Picture {
         let points = vec![(1.0, 1.0), (2.0, 3.0)];

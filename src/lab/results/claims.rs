@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::measure::Selection;
-use crate::lab::job::{Dimension, Filter, Must, OF_CASES};
-use crate::lab::run::Outcome;
+use crate::job::{Dimension, Filter, Must, OF_CASES};
+use crate::run::Outcome;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Claim {
+pub struct Claim {
     pub that: String,
     pub holds: bool,
     /// The measured value of the worst case, and the allowed values.
@@ -15,7 +15,7 @@ pub(crate) struct Claim {
 }
 
 /// Checks all claims of the job, and that no run ended early.
-pub(crate) fn claims(outcome: &Outcome) -> Vec<Claim> {
+pub fn claims(outcome: &Outcome) -> Vec<Claim> {
     let broken = outcome.runs.iter().find_map(|run| run.broken.clone());
     let ended = Claim {
         that: "Every run came to its end".to_owned(),

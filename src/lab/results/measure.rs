@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::lab::job::{Dimension, Filter, Measure, is_one_of};
-use crate::lab::run::{GroupOutcome, Outcome, RunOutcome};
-use crate::lab::samples::{Ending, Sample};
+use sloop_loadgen::samples::{Ending, Sample};
+
+use crate::job::{Dimension, Filter, Measure, is_one_of};
+use crate::run::{GroupOutcome, Outcome, RunOutcome};
 
 /// Some samples of one group of clients in one run.
 #[derive(Clone, Debug)]
@@ -199,8 +200,9 @@ fn wilson(part: f64, of: f64) -> Estimate {
 
 #[cfg(test)]
 mod tests {
+    use sloop_loadgen::samples::Ending;
+
     use super::*;
-    use crate::lab::samples::Ending;
 
     fn sample(latency_us: u32, weight: u32) -> Sample {
         let (operation, ending) = ("get", Ending::Found);

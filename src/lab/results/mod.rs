@@ -1,33 +1,32 @@
 //! Writes the results of a job: a report, plots, tables, the job itself, and a description of the machine.
 
 mod measure;
-mod claims;
+pub mod claims;
 mod pictures;
 mod tables;
 mod report;
 #[cfg(test)]
 mod tests;
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
-pub(crate) use self::claims::{Claim, claims};
-pub(crate) use self::report::date;
+pub use self::claims::{Claim, claims};
+pub use self::report::date;
 use self::tables::Table;
-pub(crate) use self::tables::compare;
-use crate::lab::job::{Dimension, Filter, Plot, PlotKind};
-use crate::lab::plot::DrawError;
-use crate::lab::run::Outcome;
+pub use self::tables::compare;
+use crate::job::{Dimension, Filter, Plot, PlotKind};
+use crate::plot::DrawError;
+use crate::run::Outcome;
 
 /// The report, in the folder of the results.
-pub(crate) const REPORT: &str = "report.html";
+pub const REPORT: &str = "report.html";
 
 /// The table of all cases, in the folder of the results.
 pub(crate) const SUMMARY: &str = "summary.csv";
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ResultsError {
+pub enum ResultsError {
     #[error("the results cannot be written: {0}")]
     File(#[from] io::Error),
     #[error(transparent)]
@@ -41,9 +40,9 @@ struct Drawn {
 }
 
 /// Writes all results into a directory. `text` is the text of the job.
-pub(crate) fn write(outcome: &Outcome, claims: &[Claim], text: &str, folder: &Path) -> Result<(), ResultsError> {
+pub fn write(outcome: &Outcome, claims: &[Claim], text: &str, commit: &str, folder: &Path) -> Result<(), ResultsError> {
     fs::write(folder.join("job.toml"), text)?;
-    let machine = report::machine(outcome);
+    let machine = report::machine(outcome, commit);
     let lines: String = machine.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
     fs::write(folder.join("machine.txt"), lines)?;
     tables::write_samples(outcome, &folder.join("samples.csv"))?;

@@ -9,8 +9,8 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 
 use super::tables::Table;
 use super::{Claim, Drawn};
-use crate::lab::plot::{Colour, REGULAR, SEMI_BOLD};
-use crate::lab::run::Outcome;
+use crate::plot::{Colour, REGULAR, SEMI_BOLD};
+use crate::run::Outcome;
 
 const STYLE: &str = include_str!("report.css");
 
@@ -102,7 +102,7 @@ fn escaped(text: &str) -> String {
 }
 
 /// Describes the machine and the build.
-pub(super) fn machine(outcome: &Outcome) -> Vec<(&'static str, String)> {
+pub(super) fn machine(outcome: &Outcome, commit: &str) -> Vec<(&'static str, String)> {
     let line = |path: &str, name: &str| {
         let text = fs::read_to_string(path).unwrap_or_default();
         let found = text.lines().find_map(|line| line.strip_prefix(name));
@@ -114,7 +114,7 @@ pub(super) fn machine(outcome: &Outcome) -> Vec<(&'static str, String)> {
     let build = if cfg!(debug_assertions) { "debug: much slower than a release build" } else { "release" };
     vec![
         ("date", date()),
-        ("sloop", format!("{} (commit {})", env!("CARGO_PKG_VERSION"), env!("BUILD_COMMIT"))),
+        ("sloop", format!("{} (commit {commit})", env!("CARGO_PKG_VERSION"))),
         ("build", build.to_owned()),
         ("processor", format!("{cpus} x {}", line("/proc/cpuinfo", "model name"))),
         ("memory", line("/proc/meminfo", "MemTotal")),
@@ -126,7 +126,7 @@ pub(super) fn machine(outcome: &Outcome) -> Vec<(&'static str, String)> {
 }
 
 /// The current time in UTC.
-pub(crate) fn date() -> String {
+pub fn date() -> String {
     #[expect(clippy::disallowed_methods, reason = "people want to know when it was")]
     let now = SystemTime::now();
     humantime::format_rfc3339_seconds(now).to_string()

@@ -8,8 +8,8 @@ use std::path::Path;
 use super::SUMMARY;
 use super::claims::{rounded, swept};
 use super::measure::Selection;
-use crate::lab::job::{Dimension, Filter, Measure};
-use crate::lab::run::Outcome;
+use crate::job::{Dimension, Filter, Measure};
+use crate::run::Outcome;
 
 /// The measures of a summary.
 const MEASURES: [Measure; 12] = [
@@ -119,7 +119,7 @@ pub(super) fn write_metrics(outcome: &Outcome, path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// One of the folders has no results.
-pub(crate) fn compare(one: &Path, other: &Path) -> io::Result<String> {
+pub fn compare(one: &Path, other: &Path) -> io::Result<String> {
     let named = |folder: &Path| {
         let table = Table::read(&folder.join(SUMMARY));
         table.map_err(|error| io::Error::new(error.kind(), format!("{} has no results: {error}", folder.display())))

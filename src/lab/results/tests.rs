@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use sloop_loadgen::samples::{Ending, Sample};
+use sloop_loadgen::workload::Random;
+
 use super::*;
-use crate::lab::job::{Case, Job, Measure, Must, SHIPPED};
-use crate::lab::run::{FaultSpan, GroupOutcome, MetricSample, RunOutcome};
-use crate::lab::samples::{Ending, Sample};
-use crate::lab::workload::Random;
+use crate::job::{Case, Job, Measure, Must, SHIPPED};
+use crate::run::{FaultSpan, GroupOutcome, MetricSample, RunOutcome};
 
 const JOB: &str = r#"
 title = "A test"
@@ -210,7 +211,7 @@ fn there_is_a_picture_of_every_kind() {
 fn everything_is_written_and_two_results_can_be_compared() {
     let (outcome, folder) = (outcome(""), tempfile::tempdir().unwrap());
     let folder = folder.path();
-    write(&outcome, &claims(&outcome), JOB, folder).unwrap();
+    write(&outcome, &claims(&outcome), JOB, "test", folder).unwrap();
 
     let report = fs::read_to_string(folder.join(REPORT)).unwrap();
     assert_eq!(report.matches("<svg ").count(), 2);

@@ -3,16 +3,18 @@
 use std::io;
 use std::time::Duration;
 
+use sloop_loadgen::driver;
+use sloop_loadgen::driver::{Limit, Plan, Running};
+use sloop_loadgen::report::Report;
+use sloop_loadgen::sloop::{Quorums, Sloop};
+use sloop_loadgen::tally::Tally;
+use sloop_loadgen::workload::{Source, Workload};
+
 use super::GroupOutcome;
 use super::case::{Capacities, Run};
-use crate::lab::driver::{self, Limit, Plan, Running};
-use crate::lab::job::{Case, Job, Rate};
-use crate::lab::report::Report;
-use crate::lab::sloop::{Quorums, Sloop};
-use crate::lab::tally::Tally;
-use crate::lab::trial::clients::Requests;
-use crate::lab::trial::{Error, POLL_INTERVAL, Result};
-use crate::lab::workload::{Source, Workload};
+use crate::job::{Case, Job, Rate};
+use crate::trial::clients::Requests;
+use crate::trial::{Error, POLL_INTERVAL, Result};
 
 /// Number of samples of each run.
 const SAMPLES: usize = 50_000;

@@ -1,18 +1,18 @@
 //! The nodes of a case: a new cluster, or one that exists already.
 
-use std::fs;
-use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::{fs, io};
+
+use sloop_loadgen::workload::Random;
 
 use super::Options;
-use crate::lab::job::{Case, Cluster, ClusterCase, Delay, Job, Repairs, Setting};
-use crate::lab::trial::clients::Record;
-use crate::lab::trial::fleet::Setup;
-use crate::lab::trial::log::Log;
-use crate::lab::trial::proxy::Delays;
-use crate::lab::trial::{Error, Result, Trial};
-use crate::lab::workload::Random;
+use crate::job::{Case, Cluster, ClusterCase, Delay, Job, Repairs, Setting};
+use crate::trial::clients::Record;
+use crate::trial::fleet::Setup;
+use crate::trial::log::Log;
+use crate::trial::proxy::Delays;
+use crate::trial::{Error, Result, Trial};
 
 /// The nodes of a case. Similar cases can share them.
 pub(super) struct Nodes<'a> {

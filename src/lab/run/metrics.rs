@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use sloop_loadgen::now;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::MetricSample;
 use super::case::Run;
-use crate::lab::now;
-use crate::lab::trial::Result;
+use crate::trial::Result;
 
 /// How often metrics are collected.
 const PERIOD: Duration = Duration::from_millis(250);

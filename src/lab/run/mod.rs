@@ -12,17 +12,18 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use sloop_loadgen::now;
+use sloop_loadgen::samples::Sample;
+use sloop_tls::Trust;
+use sloop_wire::handshake::Token;
+
 use self::cluster::Nodes;
 use super::job::{Case, Job, Rate};
-use super::now;
-use super::samples::Sample;
 use super::trial::Result;
-use crate::tls::Trust;
-use crate::wire::handshake::Token;
 
 /// Options of a run that are not part of the job.
 #[derive(Clone, Debug)]
-pub(crate) struct Options {
+pub struct Options {
     /// The binary that the nodes run.
     pub program: PathBuf,
     /// The directory of the results. During the run, it also has the data and logs of the nodes.
@@ -35,7 +36,7 @@ pub(crate) struct Options {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Outcome {
+pub struct Outcome {
     pub job: Job,
     /// All combinations of the swept values.
     pub cases: Vec<Case>,
@@ -45,7 +46,7 @@ pub(crate) struct Outcome {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RunOutcome {
+pub struct RunOutcome {
     /// Index of the case.
     pub case: usize,
     /// Number of the repeat, from 0.
@@ -64,7 +65,7 @@ pub(crate) struct RunOutcome {
 
 /// The results of a group of clients in one run.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct GroupOutcome {
+pub struct GroupOutcome {
     /// Sorted by time.
     pub samples: Vec<Sample>,
     /// Duration of the measurement.
@@ -75,7 +76,7 @@ pub(crate) struct GroupOutcome {
 
 /// A fault, or a layout change. Times are seconds from the end of the warm-up.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct FaultSpan {
+pub struct FaultSpan {
     pub from: f64,
     pub until: f64,
     /// The label in plots.
@@ -83,7 +84,7 @@ pub(crate) struct FaultSpan {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct MetricSample {
+pub struct MetricSample {
     /// Seconds from the end of the warm-up.
     pub at: f64,
     pub node: String,
@@ -96,7 +97,7 @@ pub(crate) struct MetricSample {
 ///
 /// # Errors
 /// An error of the machine or of the given cluster. Violations are in the outcome.
-pub(crate) async fn run(job: &Job, options: &Options, progress: &dyn Fn(&str)) -> Result<Outcome> {
+pub async fn run(job: &Job, options: &Options, progress: &dyn Fn(&str)) -> Result<Outcome> {
     let cases = distinct(job.cases(), !options.addresses.is_empty());
     let (begun, repeats) = (now(), job.run.repeats);
     let (mut runs, mut nodes) = (vec![], None::<Nodes<'_>>);

@@ -2,17 +2,17 @@
 
 use std::time::{Duration, Instant};
 
+use sloop_loadgen::now;
+use sloop_loadgen::workload::Random;
 use tokio::time::sleep;
 
 use super::FaultSpan;
 use super::case::Run;
 use super::cluster::delays;
-use crate::lab::job::{Fault, Nodes};
-use crate::lab::now;
-use crate::lab::trial::faults::{Change, Fault as Kind};
-use crate::lab::trial::links::Cut;
-use crate::lab::trial::{BoxFuture, Error, Result, try_join_all};
-use crate::lab::workload::Random;
+use crate::job::{Fault, Nodes};
+use crate::trial::faults::{Change, Fault as Kind};
+use crate::trial::links::Cut;
+use crate::trial::{BoxFuture, Error, Result, try_join_all};
 
 /// A fault or layout change of one node.
 #[derive(Clone, Copy)]

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use serde_json::Value as Json;
+use sloop_loadgen::workload::Random;
 use tokio::time::sleep;
 
 use super::faults::{CHANGES, Change};
@@ -11,7 +12,6 @@ use super::fleet::{Membership, NodeSlot};
 use super::idle::{CONVERGE_MAX, node, rows};
 use super::log::ShuffleBag;
 use super::{Error, POLL_INTERVAL, Result, Trial, millis};
-use crate::lab::workload::Random;
 
 /// If a layout change takes longer than this, transient faults pause until it is done.
 const FAULTS_DURING_CHANGE_MAX: Duration = Duration::from_secs(8);

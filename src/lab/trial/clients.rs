@@ -11,6 +11,12 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use sloop_checker::cluster::{Violation, judge};
+use sloop_checker::{Event, History, Moment, Replaces, file};
+use sloop_client::{Causality, Key, Value};
+use sloop_loadgen::now;
+use sloop_loadgen::samples::{Ending, Sample};
+use sloop_loadgen::workload::Random;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
@@ -20,12 +26,6 @@ pub use super::work::still_key;
 use super::work::{Keys, Task, Work, cart, load, mix, read_after, script};
 pub(crate) use super::worker::{Access, Phase, Requests};
 use super::worker::{GroupState, Report, Worker};
-use crate::client::{Causality, Key, Value};
-use crate::lab::now;
-use crate::lab::samples::{Ending, Sample};
-use crate::lab::workload::Random;
-use crate::verify::cluster::{Violation, judge};
-use crate::verify::{Event, History, Moment, Replaces, file};
 
 /// Number of clients that write keys before a run.
 const FILLERS: u64 = 32;

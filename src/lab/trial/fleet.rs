@@ -7,13 +7,13 @@ use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use rustix::process::Signal;
+use sloop_loadgen::workload::Random;
 use tokio::process::Command;
 
 use super::links::Network;
 use super::place::Place;
 use super::process::Process;
 use super::proxy::{Delays, Proxy};
-use crate::lab::workload::Random;
 
 /// If a node exits by itself, this many bytes from the end of its log are shown.
 const LOG_END_BYTES: u64 = 1_500;

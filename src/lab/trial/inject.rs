@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use rustix::process::Signal;
+use sloop_loadgen::workload::Random;
 use tokio::time::sleep;
 
 use super::faults::{FAULTS, Fault};
@@ -11,7 +12,6 @@ use super::links::Cut;
 use super::log::ShuffleBag;
 use super::proxy::Delays;
 use super::{POLL_INTERVAL, Result, Trial, millis};
-use crate::lab::workload::Random;
 
 impl Trial<'_> {
     /// Injects random faults, one after the other, until the run is over.

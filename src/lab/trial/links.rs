@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use sloop_wire::types::NodeId;
 use tokio::sync::watch;
 
 use super::place::Place;
-use crate::protocol::types::NodeId;
 
 /// How a link is cut. Gossip is lost in both cases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

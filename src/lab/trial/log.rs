@@ -7,8 +7,8 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::lab::now;
-use crate::lab::workload::Random;
+use sloop_loadgen::now;
+use sloop_loadgen::workload::Random;
 
 pub(crate) struct Log<'a> {
     begun: Instant,

@@ -8,7 +8,7 @@ pub(crate) mod log;
 pub mod place;
 pub mod links;
 pub mod proxy;
-pub(crate) mod process;
+pub mod process;
 mod worker;
 mod work;
 pub mod clients;
@@ -16,7 +16,7 @@ pub(crate) mod fleet;
 mod inject;
 mod idle;
 mod changes;
-pub(crate) mod torture;
+pub mod torture;
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -25,19 +25,20 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
-pub(crate) use self::clients::Tally;
+use sloop_loadgen::workload::Random;
+
+pub use self::clients::Tally;
 use self::clients::{Clients, Record};
 use self::fleet::{Fleet, Membership, NodeSlot, Setup, command_result};
 use self::log::Log;
 use self::process::is_clean;
-pub(crate) use self::torture::{Plan, Report};
+pub use self::torture::{Plan, Report};
 pub(crate) use self::work::{Carts, Keys, Load, ReadAfter, Script, Step, Verb, Work};
-use super::workload::Random;
 
 /// Minimum number of nodes of `sloop torture`, for three copies of each key.
-pub(crate) const NODES_MIN: usize = 3;
+pub const NODES_MIN: usize = 3;
 /// Maximum number of nodes. A higher number is probably a mistake.
-pub(crate) const NODES_MAX: usize = 30;
+pub const NODES_MAX: usize = 30;
 
 /// How often processes and clients are checked.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -50,7 +51,7 @@ const STOP_MAX: Duration = Duration::from_secs(60);
 
 /// Why a run ends early.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+pub enum Error {
     /// A promise is broken, or the cluster does not work.
     #[error("{0}")]
     Broken(String),

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 /// A running node. It is killed when this value is dropped.
 #[derive(Debug)]
-pub(crate) struct Process {
+pub struct Process {
     child: Child,
 }
 
@@ -21,7 +21,7 @@ impl Process {
     /// Starts `sloop serve` with these arguments, and without the environment variables that are `dropped`. The node
     /// has its own process group, so Ctrl-C does not reach it. Its output goes to the log file, or to
     /// [`Process::output`].
-    pub(crate) fn start(
+    pub fn start(
         program: &Path,
         arguments: Vec<String>,
         dropped: impl Fn(&str) -> bool,
@@ -41,17 +41,17 @@ impl Process {
     }
 
     /// The process id; `None` after the process has ended.
-    pub(crate) fn id(&self) -> Option<u32> {
+    pub fn id(&self) -> Option<u32> {
         self.child.id()
     }
 
     /// Standard output and standard error, unless there is a log file. They can be taken once.
-    pub(crate) fn output(&mut self) -> Option<(ChildStdout, ChildStderr)> {
+    pub fn output(&mut self) -> Option<(ChildStdout, ChildStderr)> {
         Some((self.child.stdout.take()?, self.child.stderr.take()?))
     }
 
     /// Standard input, which can be taken once. When it is dropped, the node stops.
-    pub(crate) fn input(&mut self) -> Option<ChildStdin> {
+    pub fn input(&mut self) -> Option<ChildStdin> {
         self.child.stdin.take()
     }
 
@@ -67,12 +67,12 @@ impl Process {
     }
 
     /// Waits until the process ends. Unless the input was taken, this stops the node.
-    pub(crate) async fn wait(&mut self) -> io::Result<ExitStatus> {
+    pub async fn wait(&mut self) -> io::Result<ExitStatus> {
         self.child.wait().await
     }
 
     /// Kills the process with SIGKILL.
-    pub(crate) async fn kill(&mut self) -> io::Result<ExitStatus> {
+    pub async fn kill(&mut self) -> io::Result<ExitStatus> {
         // An error means that the process has ended already.
         let _ = self.child.start_kill();
         self.child.wait().await
@@ -88,6 +88,6 @@ impl Process {
 }
 
 /// Whether the stop of a node was clean. A node that does not serve yet is ended by SIGTERM itself.
-pub(crate) fn is_clean(status: ExitStatus) -> bool {
+pub fn is_clean(status: ExitStatus) -> bool {
     status.success() || status.signal() == Some(Signal::TERM.as_raw())
 }

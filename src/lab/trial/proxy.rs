@@ -14,6 +14,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use sloop_loadgen::now;
+use sloop_loadgen::workload::Random;
+use sloop_protocol::codec::peer_handshake::Claim;
+use sloop_wire::types::NodeId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::runtime::Builder;
@@ -23,10 +27,6 @@ use tokio::time::sleep_until;
 
 use super::links::{Links, Network};
 use super::place::Place;
-use crate::lab::now;
-use crate::lab::workload::Random;
-use crate::protocol::types::NodeId;
-use crate::wire::peer_handshake::Claim;
 
 /// Kinds of connections in the first message of the handshake: between peers, and for an exchange of members.
 const PEER: u8 = 1;

@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use sloop_checker::cluster::Violation;
+use sloop_loadgen::workload::Random;
 use tokio::time::sleep;
 
 use super::clients::{Record, Tally};
@@ -18,8 +20,6 @@ use super::fleet::Setup;
 use super::log::Log;
 use super::proxy::Delays;
 use super::{Error, POLL_INTERVAL, Result, Trial};
-use crate::lab::workload::Random;
-use crate::verify::cluster::Violation;
 
 /// Settings of all nodes. Many nodes share a machine. Copies are compared often, and tombstones are collected within a
 /// short run, but not before the last retry of a request.
@@ -40,7 +40,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const GENERATION_INTERVAL: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug)]
-pub(crate) struct Plan {
+pub struct Plan {
     /// The binary that the nodes run.
     pub program: PathBuf,
     /// An empty directory for data and logs.
@@ -54,7 +54,7 @@ pub(crate) struct Plan {
 }
 
 #[derive(Debug)]
-pub(crate) struct Report {
+pub struct Report {
     /// Number of faults of each kind, also of those that never happened.
     pub faults: BTreeMap<&'static str, u64>,
     /// Number of delayed messages between nodes.
@@ -72,14 +72,14 @@ pub(crate) struct Report {
 
 impl Plan {
     /// The file with all requests of the clients and their responses (docs/HISTORY.md).
-    pub(crate) fn history(&self) -> PathBuf {
+    pub fn history(&self) -> PathBuf {
         self.folder.join("history")
     }
 }
 
 impl Report {
     /// Descriptions of all errors and violations.
-    pub(crate) fn complaints(&self) -> Vec<String> {
+    pub fn complaints(&self) -> Vec<String> {
         self.broken.iter().cloned().chain(self.violations.iter().map(Violation::to_string)).collect()
     }
 }
@@ -88,7 +88,7 @@ impl Report {
 ///
 /// # Errors
 /// An error of the machine, such as a full disk. Violations are in the report.
-pub(crate) async fn run(plan: &Plan, progress: &dyn Fn(&str)) -> Result<Report> {
+pub async fn run(plan: &Plan, progress: &dyn Fn(&str)) -> Result<Report> {
     let mut random = Random::new(plan.seed);
     let kinds = FAULTS.iter().map(|(_, name)| *name).chain(CHANGES.iter().map(|(_, name)| *name));
     let setup = Setup {

@@ -4,19 +4,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sloop_checker::{Action, Event, Name, Outcome, Replaces, Shown};
+use sloop_client::{Causality, Client, Entry, Error, Key, Options, Value, Written};
+use sloop_hedging::HEDGE_AFTER;
+use sloop_loadgen::now;
+use sloop_loadgen::samples::{Ending, Sample};
+use sloop_loadgen::workload::Random;
+use sloop_tls::Trust;
+use sloop_wire::handshake::Token;
+use sloop_wire::message::Terms;
+use sloop_wire::types::Dot;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
-
-use crate::client::{Causality, Client, Entry, Error, Key, Options, Value, Written};
-use crate::lab::now;
-use crate::lab::samples::{Ending, Sample};
-use crate::lab::workload::Random;
-use crate::protocol::config::HEDGE_AFTER;
-use crate::protocol::message::Terms;
-use crate::protocol::types::Dot;
-use crate::tls::Trust;
-use crate::verify::{Action, Event, Name, Outcome, Replaces, Shown};
-use crate::wire::handshake::Token;
 
 /// The default deadline of a request, retries included.
 const DEADLINE: Duration = Duration::from_secs(10);

@@ -12,11 +12,13 @@
 //! only.
 
 use bytes::{Buf, BufMut, Bytes};
+use sloop_wire::limits::{CLOCK_ENTRIES_DECODED_MAX, SIBLINGS_DECODED_MAX};
+use sloop_wire::message::ContextError;
+use sloop_wire::types::{ActorId, ClusterId, Dot, Key};
 
 use super::{CausalHistory, DotRange, OperationHash, Replaced};
-use crate::protocol::config::{CLOCK_ENTRIES_DECODED_MAX, REPLACED_OPERATIONS_MAX, SIBLINGS_DECODED_MAX};
-use crate::protocol::digest::Digest;
-use crate::protocol::types::{ActorId, ClusterId, Dot, Key};
+use crate::config::REPLACED_OPERATIONS_MAX;
+use crate::digest::Digest;
 
 const FORMAT: u8 = 2;
 const RANGE_BYTES: usize = 24;
@@ -42,29 +44,6 @@ pub(super) struct ShownOperation {
     pub(super) operation: OperationHash,
     /// Whether a retry created the version, so that copies of it may exist.
     pub(super) is_retry: bool,
-}
-
-/// Why a context cannot be used. Nothing was written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ContextError {
-    /// The bytes are no context, or were changed.
-    #[error("the context is damaged ({bytes} bytes): pass it on exactly as a reply gave it")]
-    Damaged {
-        /// Length of the token in bytes.
-        bytes: usize,
-    },
-    /// The context comes from a newer or older version of sloop.
-    #[error("the context has format {format}, this node reads format 2: read the key again")]
-    Format {
-        /// The format number of the context.
-        format: u8,
-    },
-    /// The context comes from another cluster.
-    #[error("the context comes from another cluster: read the key here and use that context")]
-    OtherCluster,
-    /// The context belongs to another key. A write with it could replace versions that the writer has not seen.
-    #[error("the context belongs to another key: read this key and use that context")]
-    OtherKey,
 }
 
 impl Context {
@@ -117,10 +96,7 @@ impl Context {
     ///
     /// # Errors
     /// [`ContextError`] unless [`Context::seal`] made the token for this cluster.
-    pub(in crate::protocol) fn open_of_any_key(
-        token: &[u8],
-        cluster: ClusterId,
-    ) -> Result<(Context, u64), ContextError> {
+    pub(crate) fn open_of_any_key(token: &[u8], cluster: ClusterId) -> Result<(Context, u64), ContextError> {
         let damaged = ContextError::Damaged { bytes: token.len() };
         let (body, crc) = token.split_last_chunk::<4>().ok_or(damaged)?;
         let format = *body.first().ok_or(damaged)?;

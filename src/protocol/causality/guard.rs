@@ -1,37 +1,35 @@
 //! The guard of a conditional write. The coordinator checks the guard in the step that creates the version.
 
+use sloop_wire::message::Guard;
+use sloop_wire::types::WallTime;
+
 use super::{Created, VersionSet};
-use crate::protocol::types::WallTime;
 
-/// The condition of a write. If the condition does not hold, the coordinator refuses the write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Guard {
-    /// The key has no value, or its value has expired.
-    Absent,
-    /// Nobody has written the key since the writer has read it.
-    Unchanged,
-}
-
-impl Guard {
-    /// Whether the condition holds. `before` is the state of the key before the write, and `created` is the result of
-    /// the write. `has_read` says whether the writer's context covers any version.
-    pub fn holds(self, now: WallTime, before: Option<&VersionSet>, has_read: bool, created: &Created) -> bool {
-        let before = before.filter(|set| !set.versions().is_empty());
-        match (self, before) {
-            (Guard::Absent, _) => before.is_none_or(|set| set.shown(now).next().is_none()),
-            // The versions that the writer has read were deleted and garbage-collected since.
-            (Guard::Unchanged, None) => !has_read,
-            // Any version that the writer has not read stays as a sibling.
-            (Guard::Unchanged, Some(_)) => created.set.versions().len() == 1,
-        }
+/// Whether the condition holds. `before` is the state of the key before the write, and `created` is the result of
+/// the write. `has_read` says whether the writer's context covers any version.
+pub fn guard_holds(
+    guard: Guard,
+    now: WallTime,
+    before: Option<&VersionSet>,
+    has_read: bool,
+    created: &Created,
+) -> bool {
+    let before = before.filter(|set| !set.versions().is_empty());
+    match (guard, before) {
+        (Guard::Absent, _) => before.is_none_or(|set| set.shown(now).next().is_none()),
+        // The versions that the writer has read were deleted and garbage-collected since.
+        (Guard::Unchanged, None) => !has_read,
+        // Any version that the writer has not read stays as a sibling.
+        (Guard::Unchanged, Some(_)) => created.set.versions().len() == 1,
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::types::{ActorId, Dot, Value};
+
     use super::*;
-    use crate::protocol::causality::{Context, Supersedes, Write};
-    use crate::protocol::types::{ActorId, Dot, Value};
+    use crate::causality::{Context, Supersedes, Write};
 
     fn written(to: &VersionSet, actor: u64, value: Option<&'static str>, supersedes: Supersedes) -> Created {
         let dot = Dot { actor: ActorId(actor), counter: to.history().newest(ActorId(actor)) + 1 };
@@ -47,7 +45,7 @@ mod tests {
     fn is_unchanged(now: Option<&VersionSet>, context: &Context) -> bool {
         let empty = VersionSet::default();
         let created = written(now.unwrap_or(&empty), 9, Some("new"), Supersedes::Seen(context.clone()));
-        Guard::Unchanged.holds(WallTime(0), now, !context.history().ranges().is_empty(), &created)
+        guard_holds(Guard::Unchanged, WallTime(0), now, !context.history().ranges().is_empty(), &created)
     }
 
     #[test]
@@ -68,7 +66,7 @@ mod tests {
     fn a_key_is_absent_without_a_value_whatever_was_deleted() {
         let is_absent = |now: Option<&VersionSet>| {
             let created = written(now.unwrap_or(&VersionSet::default()), 9, Some("new"), Supersedes::Held);
-            Guard::Absent.holds(WallTime(0), now, false, &created)
+            guard_holds(Guard::Absent, WallTime(0), now, false, &created)
         };
         let first = written(&VersionSet::default(), 1, Some("a"), Supersedes::Held).set;
         let deleted = written(&first, 2, None, Supersedes::Held).set;

@@ -14,11 +14,11 @@
 use std::cmp::Reverse;
 use std::fmt;
 
+use sloop_wire::types::{ActorId, Dot};
 use smallvec::SmallVec;
 
 use super::{Extras, OperationHash, Version};
-use crate::protocol::config::REPLACED_OPERATIONS_MAX;
-use crate::protocol::types::{ActorId, Dot};
+use crate::config::REPLACED_OPERATIONS_MAX;
 
 /// All dots of one key that were seen, and the retried operations that were replaced. Ranges are sorted, and no two of
 /// them touch. Operations are sorted by hash.

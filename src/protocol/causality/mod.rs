@@ -1,7 +1,7 @@
 //! Causality: dotted version vectors over sets of siblings. They tell which versions a write has seen, and replaces.
 //!
 //! The state of a key is a [`VersionSet`]. It has the versions that no write has replaced, each with the
-//! [`Dot`](super::types::Dot) of its creation. It also has the [`CausalHistory`] of every dot that the set has ever
+//! [`Dot`](sloop_wire::types::Dot) of its creation. It also has the [`CausalHistory`] of every dot that the set has ever
 //! seen. If the history has a dot without a version, that version was replaced. Any other dot is new to the set.
 //!
 //! A write is a small set too, its *delta*: the new version, and everything that the write has seen. Sets change only
@@ -21,14 +21,13 @@ mod version_set;
 mod write;
 mod guard;
 mod context;
-#[cfg(any(test, feature = "sim"))]
 pub mod naive;
 #[cfg(test)]
 mod tests;
 
-pub use context::{Context, ContextError};
-pub use guard::Guard;
+pub use context::Context;
+pub use guard::guard_holds;
 pub use history::{CausalHistory, DotRange, Replaced};
 pub use version::{Extras, Operation, OperationHash, Version};
-pub use version_set::{Replacement, Unsound, VersionSet};
-pub use write::{Created, SetLimit, Supersedes, Write};
+pub use version_set::{Replacement, VersionSet};
+pub use write::{Created, Supersedes, Write};

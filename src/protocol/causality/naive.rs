@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use sloop_wire::types::{ActorId, ClusterId, Dot, Key, OperationId, Value, WallTime};
 
 use super::{Context, Operation, Supersedes, VersionSet, Write};
-use crate::protocol::types::{ActorId, ClusterId, Dot, Key, OperationId, Value, WallTime};
 
 /// Dots, each with the operation that created it.
 type Seen = BTreeMap<Dot, Option<Operation>>;

@@ -1,12 +1,13 @@
 use bytes::Bytes;
 use proptest::prelude::*;
+use sloop_wire::limits::{CLOCK_ENTRIES_MAX, SET_BYTES_MAX, SIBLINGS_MAX, VALUE_BYTES_MAX};
+use sloop_wire::message::{ContextError, SetLimit};
+use sloop_wire::reader::Unsound;
+use sloop_wire::types::{ActorId, ClusterId, Dot, Key, OperationId, Value, WallTime};
 
 use super::naive::{Step, World};
 use super::*;
-use crate::protocol::config::{
-    CLOCK_ENTRIES_MAX, REPLACED_OPERATIONS_MAX, SET_BYTES_MAX, SIBLINGS_MAX, VALUE_BYTES_MAX,
-};
-use crate::protocol::types::{ActorId, ClusterId, Dot, Key, OperationId, Value, WallTime};
+use crate::config::REPLACED_OPERATIONS_MAX;
 
 const CLUSTER: ClusterId = ClusterId(7);
 

@@ -1,8 +1,8 @@
 //! One version of a key.
 
+use sloop_wire::message::{Causality, Expiry, digest};
+use sloop_wire::types::{Dot, OperationId, Value, WallTime};
 use smallvec::SmallVec;
-
-use crate::protocol::types::{Dot, OperationId, Value, WallTime};
 
 /// What one write has created. A dot always names the same version.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,6 +95,16 @@ impl Extras {
 }
 
 impl Operation {
+    /// Returns the operation of a write, or `None` if the client gave no id.
+    pub fn of(
+        id: Option<OperationId>,
+        value: Option<&Value>,
+        causality: &Causality,
+        expiry: Option<Expiry>,
+    ) -> Option<Operation> {
+        id.map(|id| Operation { id, digest: digest(value, causality, expiry) })
+    }
+
     /// Hash of the id and the digest.
     pub fn hash(&self) -> OperationHash {
         OperationHash(seahash::hash(self.id.as_bytes()) ^ self.digest.rotate_left(32))

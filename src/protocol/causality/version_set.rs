@@ -3,12 +3,13 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
+use sloop_wire::reader::Unsound;
+use sloop_wire::types::{ClusterId, Dot, Key, Value, WallTime};
 use smallvec::SmallVec;
 
 use super::context::{ShownOperation, seal};
 use super::{CausalHistory, Context, Operation, OperationHash, Version};
-use crate::protocol::digest::Digest;
-use crate::protocol::types::{ClusterId, Dot, Key, Value, WallTime};
+use crate::digest::Digest;
 
 /// The versions of a key that no write has replaced, and the history of all dots that were ever seen. The delta of a
 /// write is such a set too.
@@ -33,20 +34,6 @@ pub struct Replacement {
     pub by: Dot,
 }
 
-/// A set that breaks its own invariants. The bytes are damaged, or come from another program. Nothing was merged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unsound {
-    /// Two versions are out of order, or one occurs twice.
-    #[error("version {0} is out of order in its set")]
-    Unsorted(Dot),
-    /// The history of the set does not cover a version.
-    #[error("version {0} is not in the history of its set")]
-    Uncovered(Dot),
-    /// The history of the set says that the operation of a version was replaced.
-    #[error("version {0} belongs to an operation that was replaced, according to the history of its set")]
-    Replaced(Dot),
-}
-
 impl VersionSet {
     /// Builds a set from its decoded parts.
     ///
@@ -67,8 +54,8 @@ impl VersionSet {
     }
 
     /// A set that may break its own invariants, for tests of what notices that.
-    #[cfg(test)]
-    pub(crate) fn unchecked(history: CausalHistory, versions: impl IntoIterator<Item = Version>) -> VersionSet {
+    #[cfg(feature = "test-util")]
+    pub fn unchecked(history: CausalHistory, versions: impl IntoIterator<Item = Version>) -> VersionSet {
         VersionSet { history, versions: versions.into_iter().collect() }
     }
 

@@ -1,12 +1,13 @@
 //! Creates the version of a write. The coordinator creates it from the state that it holds, and other replicas merge
 //! it.
 
+use sloop_wire::limits::{CLOCK_ENTRIES_MAX, SET_BYTES_MAX, SIBLINGS_MAX};
+use sloop_wire::message::SetLimit;
+use sloop_wire::types::{Dot, Value, WallTime};
 use smallvec::{SmallVec, smallvec};
 
 use super::version_set::is_replaced;
 use super::{CausalHistory, Context, DotRange, Extras, Operation, OperationHash, Version, VersionSet};
-use crate::protocol::config::{CLOCK_ENTRIES_MAX, SET_BYTES_MAX, SIBLINGS_MAX};
-use crate::protocol::types::{Dot, Value, WallTime};
 
 /// Which versions a write replaces.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,36 +47,6 @@ pub struct Created {
     pub delta: Option<VersionSet>,
     /// The versions that the write replaced here, by dot.
     pub superseded: SmallVec<[Dot; 1]>,
-}
-
-/// The write of a client would exceed a limit of its set. No version was created. The client should read the key, and
-/// write with the context of that read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SetLimit {
-    /// The set would have too many siblings.
-    #[error("the write would leave {siblings} siblings, allowed are {max}: read the key and write with its context")]
-    Siblings {
-        /// Siblings after the write.
-        siblings: usize,
-        /// [`SIBLINGS_MAX`].
-        max: usize,
-    },
-    /// The set would have too many bytes.
-    #[error("the write would leave a set of {bytes} bytes, allowed are {max}: read the key and write with its context")]
-    Bytes {
-        /// Bytes after the write.
-        bytes: usize,
-        /// [`SET_BYTES_MAX`].
-        max: usize,
-    },
-    /// The history of the set would have too many ranges.
-    #[error("the write would leave a clock of {entries} entries, allowed are {max}")]
-    Clock {
-        /// Ranges after the write.
-        entries: usize,
-        /// [`CLOCK_ENTRIES_MAX`].
-        max: usize,
-    },
 }
 
 impl VersionSet {

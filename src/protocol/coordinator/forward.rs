@@ -3,19 +3,21 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use sloop_hedging::HEDGE_AFTER;
+use sloop_wire::message::{Causality, Delete, Failure, Outcome, Request, Sent};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, NodeId, OperationId};
 use smallvec::SmallVec;
 
 use super::list::is_listed_here;
 use super::{Coordinated, Coordinator};
-use crate::protocol::config::{FALLBACK_AFTER, FORWARD_MAX, HEDGE_AFTER, LIST_HEDGE_AFTER};
-use crate::protocol::core::Core;
-use crate::protocol::core::waiters::{About, ReplyTo, Requester};
-use crate::protocol::io::Held;
-use crate::protocol::message::{Causality, Delete, Failure, Outcome, Request, Sent};
-use crate::protocol::mutants::Mutant;
-use crate::protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
-use crate::protocol::ring::{Partition, View};
-use crate::protocol::types::{Instant, NodeId, OperationId};
+use crate::config::{FALLBACK_AFTER, FORWARD_MAX, LIST_HEDGE_AFTER};
+use crate::core::Core;
+use crate::core::waiters::{About, ReplyTo, Requester};
+use crate::io::Held;
+use crate::mutants::Mutant;
+use crate::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
+use crate::ring::View;
 
 /// A request that another node coordinates.
 #[derive(Debug)]
@@ -58,7 +60,7 @@ impl Forward {
         if matches!(self.request, Request::Keys(_)) { LIST_HEDGE_AFTER } else { HEDGE_AFTER }
     }
 
-    pub(in crate::protocol) fn not_met(&self) -> Failure {
+    pub(crate) fn not_met(&self) -> Failure {
         let needed = self.needed;
         match &self.refused {
             Some(refused @ Failure::QuorumNotMet { .. }) => refused.clone(),
@@ -76,7 +78,7 @@ impl Forward {
 
 impl Coordinator {
     /// Coordinates a client's request on this node, or forwards the request.
-    pub(in crate::protocol) fn route(&mut self, core: &mut Core, reply_to: ReplyTo, request: Request, held: Held) {
+    pub(crate) fn route(&mut self, core: &mut Core, reply_to: ReplyTo, request: Request, held: Held) {
         let is_possible_here = match &request {
             Request::Keys(keys) => is_listed_here(core, keys.partition),
             other => core.coordinates(other.partition(core.ring)),
@@ -93,13 +95,7 @@ impl Coordinator {
     }
 
     /// Forwards a request. If no node can coordinate it, the reply is `refused`.
-    pub(in crate::protocol) fn forward(
-        &mut self,
-        core: &mut Core,
-        reply_to: ReplyTo,
-        request: Request,
-        refused: Option<Failure>,
-    ) {
+    pub(crate) fn forward(&mut self, core: &mut Core, reply_to: ReplyTo, request: Request, refused: Option<Failure>) {
         if !core.has_room() {
             return core.finish(reply_to.requester, Err(Failure::overloaded()));
         }
@@ -128,13 +124,7 @@ impl Coordinator {
     }
 
     /// A peer has forwarded a request to this node, which may not forward the request again.
-    pub(in crate::protocol) fn on_forwarded(
-        &mut self,
-        core: &mut Core,
-        reply_to: ReplyTo,
-        request: Request,
-        held: Held,
-    ) {
+    pub(crate) fn on_forwarded(&mut self, core: &mut Core, reply_to: ReplyTo, request: Request, held: Held) {
         if matches!(request, Request::Siblings(_)) {
             return core.respond(reply_to.requester, PeerResponse::Refused(Refused::TooLate));
         }
@@ -156,7 +146,7 @@ impl Coordinator {
 
     /// Asks the next node that can coordinate the request. If no node is left and none may still respond, the request
     /// fails.
-    pub(in crate::protocol) fn ask_next_coordinator(&mut self, core: &mut Core, requester: Requester) {
+    pub(crate) fn ask_next_coordinator(&mut self, core: &mut Core, requester: Requester) {
         let Some((reply_to, Coordinated::Forward(mut forward))) = self.take(core, requester) else {
             return;
         };
@@ -195,7 +185,7 @@ impl Coordinator {
     /// unless the last node is silent, or has not done the request after [`FORWARD_MAX`]: that node may be cut off from
     /// the other owners. A fallback does not know what the owners hold, so fallbacks are asked only after
     /// [`FALLBACK_AFTER`].
-    pub(in crate::protocol) fn hedge_forward(&mut self, core: &mut Core, requester: Requester) {
+    pub(crate) fn hedge_forward(&mut self, core: &mut Core, requester: Requester) {
         let Some(Coordinated::Forward(forward)) = self.waiting.get_mut(requester) else { return };
         let (partition, waited) = (forward.partition, core.now.instant.since(forward.began));
         let next = forward.candidates.front().copied();
@@ -224,7 +214,7 @@ impl Coordinator {
         self.ask_next_coordinator(core, requester);
     }
 
-    pub(in crate::protocol) fn on_forward_response(
+    pub(crate) fn on_forward_response(
         &mut self,
         core: &mut Core,
         requester: Requester,
@@ -284,7 +274,7 @@ impl Coordinator {
     }
 
     /// The layout has changed: looks for nodes that can coordinate the request again.
-    pub(in crate::protocol) fn restart_forward(&mut self, core: &mut Core, requester: Requester) {
+    pub(crate) fn restart_forward(&mut self, core: &mut Core, requester: Requester) {
         let Some((reply_to, Coordinated::Forward(mut forward))) = self.take(core, requester) else {
             return;
         };

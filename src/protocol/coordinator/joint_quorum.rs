@@ -3,13 +3,14 @@
 //! Each copy belongs to a node. So when the layouts change, the same copies are counted again for the new layouts, and
 //! no work is lost.
 
+use sloop_wire::message::{Failure, Level};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::NodeId;
 use smallvec::SmallVec;
 
-use crate::protocol::message::{Failure, Level};
-use crate::protocol::mutants::{ActiveMutant, Mutant};
-use crate::protocol::quorum::{DefaultQuorums, Quorum, Verdict};
-use crate::protocol::ring::{Partition, View};
-use crate::protocol::types::NodeId;
+use crate::mutants::{ActiveMutant, Mutant};
+use crate::quorum::{DefaultQuorums, Quorum, Verdict};
+use crate::ring::View;
 
 /// A short list of nodes.
 pub(super) type Nodes = SmallVec<[NodeId; 3]>;
@@ -238,8 +239,10 @@ fn is_owner(counts: &[LayoutCount], node: NodeId) -> bool {
 mod tests {
     use std::sync::Arc;
 
+    use sloop_wire::ring::Cores;
+
     use super::*;
-    use crate::protocol::ring::{Change, Cores, Layout, LayoutRow, Step, Wanted};
+    use crate::ring::{Change, Layout, LayoutRow, Step, Wanted};
 
     const ONE: Partition = Partition(0);
 

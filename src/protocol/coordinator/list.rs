@@ -6,21 +6,21 @@
 
 use std::sync::Arc;
 
+use sloop_wire::message::{Failure, Keys, Level, Page, Reply};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
 use super::owners::find_other_owners;
 use super::{Coordinated, Coordinator};
-use crate::protocol::causality::VersionSet;
-use crate::protocol::config::{LIST_HEDGE_AFTER, LOOKS_MAX};
-use crate::protocol::core::Core;
-use crate::protocol::core::waiters::{About, ReplyTo, Requester, Scanning};
-use crate::protocol::io::{ScanPage, Unreadable};
-use crate::protocol::message::{Failure, Keys, Level, Page, Reply};
-use crate::protocol::mutants::Mutant;
-use crate::protocol::peer::{List, NoResponse, PeerRequest, PeerResponse, Refused};
-use crate::protocol::quorum::{Quorum, Verdict};
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{Key, NodeId, WallTime};
+use crate::causality::VersionSet;
+use crate::config::{LIST_HEDGE_AFTER, LOOKS_MAX};
+use crate::core::Core;
+use crate::core::waiters::{About, ReplyTo, Requester, Scanning};
+use crate::io::{ScanPage, Unreadable};
+use crate::mutants::Mutant;
+use crate::peer::{List, NoResponse, PeerRequest, PeerResponse, Refused};
+use crate::quorum::{Quorum, Verdict};
 
 /// One page of a listing in flight.
 #[derive(Debug)]
@@ -138,7 +138,7 @@ impl Coordinator {
     }
 
     /// The store has read this node's own sets.
-    pub(in crate::protocol) fn on_own_page(
+    pub(crate) fn on_own_page(
         &mut self,
         core: &mut Core,
         (requester, attempt): (Requester, u32),
@@ -157,7 +157,7 @@ impl Coordinator {
     }
 
     /// An owner has sent its sets, or will not send them.
-    pub(in crate::protocol) fn on_page_response(
+    pub(crate) fn on_page_response(
         &mut self,
         core: &mut Core,
         (requester, attempt): (Requester, u32),
@@ -282,13 +282,13 @@ mod tests {
 
     use bytes::Bytes;
     use proptest::prelude::*;
+    use sloop_wire::ring::Ring;
+    use sloop_wire::types::{ActorId, Dot, Value};
 
     use super::*;
-    use crate::protocol::causality::{Supersedes, Write};
-    use crate::protocol::io::ScanWant;
-    use crate::protocol::ring::Ring;
-    use crate::protocol::scan::Scanner;
-    use crate::protocol::types::{ActorId, Dot, Value};
+    use crate::causality::{Supersedes, Write};
+    use crate::io::ScanWant;
+    use crate::scan::Scanner;
 
     /// What one owner holds, by key.
     type Owner = BTreeMap<Key, Arc<VersionSet>>;

@@ -5,13 +5,14 @@
 
 use std::sync::Arc;
 
+use sloop_wire::message::{Level, Reply, Written};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::Key;
+
 use super::{Coordinated, Coordinator};
-use crate::protocol::causality::VersionSet;
-use crate::protocol::core::Core;
-use crate::protocol::core::waiters::Requester;
-use crate::protocol::message::{Level, Reply, Written};
-use crate::protocol::ring::Partition;
-use crate::protocol::types::Key;
+use crate::causality::VersionSet;
+use crate::core::Core;
+use crate::core::waiters::Requester;
 
 /// A write that this node has appended to its log. A write with further owners starts from this too.
 #[derive(Debug)]

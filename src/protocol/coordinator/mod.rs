@@ -26,17 +26,18 @@ use local_write::LocalWrite;
 use pending::PendingWrite;
 use read_state::Read;
 use replicate::Replication;
+use sloop_wire::message::{Failure, Outcome, Request};
+use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::types::{ActorId, Instant};
 
 use super::core::Core;
 use super::core::timers::Timers;
 use super::core::waiters::{ReplyTo, Requester};
 use super::core::waiting::Waiting;
 use super::io::Held;
-use super::message::{Failure, Outcome, Request};
 use super::mutants::Mutant;
-use super::ring::{LayoutStamp, Partition, View};
+use super::ring::View;
 use super::table::Table;
-use super::types::{ActorId, Instant};
 
 /// Requests of clients, and requests that peers have forwarded.
 #[derive(Debug)]
@@ -278,7 +279,6 @@ impl Coordinator {
     }
 
     /// Whether a write that has its reply has waited for silent owners for longer than this.
-    #[cfg(feature = "sim")]
     pub(super) fn has_answered_write(&self, now: Instant, longer: Duration) -> bool {
         let is_old = |request: &Coordinated| match request {
             Coordinated::Write(replication) => longer < replication.answered_for(now),
@@ -288,7 +288,6 @@ impl Coordinator {
     }
 
     /// The number of entries in all tables.
-    #[cfg(feature = "sim")]
     pub(super) fn in_flight(&self) -> usize {
         self.waiting.len() + self.late.len() + self.awaiting_layout.len() + self.write_bytes
     }

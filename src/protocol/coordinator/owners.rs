@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use sloop_hedging::peers::{Health, Rank, hedge_after};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::NodeId;
 use smallvec::SmallVec;
 
-use crate::protocol::core::Core;
-use crate::protocol::core::peers::{Health, Rank, hedge_after};
-use crate::protocol::mutants::Mutant;
-use crate::protocol::ring::{Partition, View};
-use crate::protocol::types::NodeId;
+use crate::core::Core;
+use crate::mutants::Mutant;
+use crate::ring::View;
 
 /// Finds the other owners of a partition that are up and have their data, in the order in which they are asked, and the
 /// time after which the response to a read of one key is late.
@@ -31,8 +32,7 @@ pub(super) fn find_other_owners(core: &Core, partition: Partition) -> (SmallVec<
 
 /// The time after which a read of a partition is late, and the time in which the fastest other owner answers 99 of 100
 /// reads. `None` without other owners.
-#[cfg(feature = "sim")]
-pub(in crate::protocol) fn read_pace(core: &Core, partition: Partition) -> Option<(Duration, Duration)> {
+pub(crate) fn read_pace(core: &Core, partition: Partition) -> Option<(Duration, Duration)> {
     let (owners, late) = find_other_owners(core, partition);
     Some((late, owners.iter().map(|owner| core.rank(partition, *owner).late).min()?))
 }

@@ -1,11 +1,12 @@
 //! A write whose version is not created yet.
 
-use crate::protocol::causality::{Guard, Operation, Supersedes};
-use crate::protocol::core::keys::State;
-use crate::protocol::message::{Causality, Delete, Expiry, Failure, Put, Request, Terms};
-use crate::protocol::quorum::{DefaultQuorums, Quorum};
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{ClusterId, Key, Value};
+use sloop_wire::message::{Causality, Delete, Expiry, Failure, Guard, Put, Request, Terms};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{ClusterId, Key, Value};
+
+use crate::causality::{Operation, Supersedes};
+use crate::core::keys::State;
+use crate::quorum::{DefaultQuorums, Quorum};
 
 /// A write whose version is not created yet.
 #[derive(Debug)]

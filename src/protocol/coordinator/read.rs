@@ -6,25 +6,26 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_wire::message::{Copies, Copy, Failure, Found, Get, Level, Outcome, Reply, Sibling, Terms};
+use sloop_wire::types::{Key, NodeId};
+
 use super::owners::find_other_owners;
 use super::read_state::{Read, ReadPurpose, in_millis, knows_operation};
 use super::{Coordinated, Coordinator};
-use crate::protocol::background_work::BackgroundWork;
-use crate::protocol::budget::QUESTION_COST;
-use crate::protocol::causality::{Context, Version, VersionSet};
-use crate::protocol::config::{FIRST_READ_MAX, READ_ALL_ONE_IN};
-use crate::protocol::core::Core;
-use crate::protocol::core::keys::State;
-use crate::protocol::core::waiters::{About, Load, ReplyTo, Requester};
-use crate::protocol::io::{Held, Unreadable};
-use crate::protocol::message::{Copies, Copy, Failure, Found, Get, Level, Outcome, Reply, Sibling, Terms};
-use crate::protocol::mutants::Mutant;
-use crate::protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
-use crate::protocol::quorum::{Quorum, Verdict};
-use crate::protocol::types::{Key, NodeId};
+use crate::background_work::BackgroundWork;
+use crate::budget::QUESTION_COST;
+use crate::causality::{Context, Version, VersionSet};
+use crate::config::{FIRST_READ_MAX, READ_ALL_ONE_IN};
+use crate::core::Core;
+use crate::core::keys::State;
+use crate::core::waiters::{About, Load, ReplyTo, Requester};
+use crate::io::{Held, Unreadable};
+use crate::mutants::Mutant;
+use crate::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
+use crate::quorum::{Quorum, Verdict};
 
 impl Coordinator {
-    pub(in crate::protocol) fn on_get(&mut self, core: &mut Core, reply_to: ReplyTo, get: Get, held: Held) {
+    pub(crate) fn on_get(&mut self, core: &mut Core, reply_to: ReplyTo, get: Get, held: Held) {
         match read_of(core, get) {
             Ok(mut read) => {
                 if read.stale_ms.is_some() || core.mutant.is(Mutant::ReducedUnasked) {
@@ -37,7 +38,7 @@ impl Coordinator {
         }
     }
 
-    pub(in crate::protocol) fn on_siblings(&mut self, core: &mut Core, reply_to: ReplyTo, key: Key, held: Held) {
+    pub(crate) fn on_siblings(&mut self, core: &mut Core, reply_to: ReplyTo, key: Key, held: Held) {
         let partition = core.ring.partition(&key);
         self.read(core, reply_to, Read::new(key, partition, ReadPurpose::Siblings), held);
     }
@@ -112,7 +113,7 @@ impl Coordinator {
     }
 
     /// Starts a read again, because the layout has changed. Responses under the old layout do not count.
-    pub(in crate::protocol) fn restart_read(&mut self, core: &mut Core, requester: Requester) {
+    pub(crate) fn restart_read(&mut self, core: &mut Core, requester: Requester) {
         let is_local = |read: &Read| matches!(read.purpose, ReadPurpose::Siblings);
         if !matches!(self.waiting.get_mut(requester), Some(Coordinated::Read(read)) if !is_local(read)) {
             return;
@@ -171,7 +172,7 @@ impl Coordinator {
 
     /// The owners that were asked are late. One more owner is asked: for a silent owner at any time, for a slow one
     /// only if the budget allows it.
-    pub(in crate::protocol) fn hedge_read(&mut self, core: &mut Core, requester: Requester) {
+    pub(crate) fn hedge_read(&mut self, core: &mut Core, requester: Requester) {
         if let Some(Coordinated::Read(read)) = self.waiting.get_mut(requester)
             && read.wait_for_more_until.take_if(|until| *until <= core.now.instant).is_some()
         {
@@ -214,7 +215,7 @@ impl Coordinator {
     }
 
     /// An owner has responded to a read, or will not respond.
-    pub(in crate::protocol) fn on_read_response(
+    pub(crate) fn on_read_response(
         &mut self,
         core: &mut Core,
         (requester, attempt): (Requester, u32),
@@ -255,7 +256,7 @@ impl Coordinator {
     }
 
     /// The store has read this node's own copy for a read, which may have timed out since.
-    pub(in crate::protocol) fn on_copy(
+    pub(crate) fn on_copy(
         &mut self,
         core: &mut Core,
         (requester, attempt): (Requester, u32),

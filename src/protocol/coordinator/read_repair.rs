@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use super::Coordinator;
 use super::read_state::Read;
-use crate::protocol::causality::{Supersedes, VersionSet, Write};
-use crate::protocol::config::LATE_READS_MAX;
-use crate::protocol::core::Core;
-use crate::protocol::core::keys::{State, are_in_sync};
-use crate::protocol::core::waiters::{About, Requester};
-use crate::protocol::mutants::Mutant;
-use crate::protocol::peer::PeerRequest;
-use crate::protocol::quorum::DefaultQuorums;
+use crate::causality::{Supersedes, VersionSet, Write};
+use crate::config::LATE_READS_MAX;
+use crate::core::Core;
+use crate::core::keys::{State, are_in_sync};
+use crate::core::waiters::{About, Requester};
+use crate::mutants::Mutant;
+use crate::peer::PeerRequest;
+use crate::quorum::DefaultQuorums;
 
 impl Coordinator {
     /// Repairs once all nodes that were asked have responded, or will not respond.

@@ -3,22 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_wire::message::{Failure, Terms};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, Key, NodeId, Now};
 use smallvec::SmallVec;
 
 use super::pending::PendingWrite;
 use super::staleness::{self, OwnerFreshness};
-use crate::protocol::causality::{CausalHistory, Operation, VersionSet};
-use crate::protocol::core::Core;
-use crate::protocol::core::doubts::Doubt;
-use crate::protocol::core::keys::{State, are_in_sync};
-use crate::protocol::core::sync_proofs::age;
-use crate::protocol::io::Unreadable;
-use crate::protocol::message::{Failure, Terms};
-use crate::protocol::mutants::Mutant;
-use crate::protocol::peer::{NoResponse, PeerResponse};
-use crate::protocol::quorum::{Quorum, Verdict};
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{Instant, Key, NodeId, Now};
+use crate::causality::{CausalHistory, Operation, VersionSet};
+use crate::core::Core;
+use crate::core::doubts::Doubt;
+use crate::core::keys::{State, are_in_sync};
+use crate::core::sync_proofs::age;
+use crate::io::Unreadable;
+use crate::mutants::Mutant;
+use crate::peer::{NoResponse, PeerResponse};
+use crate::quorum::{Quorum, Verdict};
 
 /// A read in flight.
 #[derive(Debug)]

@@ -12,21 +12,23 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-#[cfg(feature = "sim")]
 use std::time::Duration;
+
+use sloop_hedging::HEDGE_AFTER;
+use sloop_wire::message::{Failure, Written};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::joint_quorum::{CopyState, JointQuorum};
 use super::local_write::{LocalWrite, acknowledge};
 use super::{Coordinated, Coordinator};
-use crate::protocol::causality::VersionSet;
-use crate::protocol::config::{ANSWERED_WRITE_MAX, HEDGE_AFTER};
-use crate::protocol::core::Core;
-use crate::protocol::core::waiters::{About, ReplyTo, Requester};
-use crate::protocol::message::{Failure, Written};
-use crate::protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
-use crate::protocol::quorum::Verdict;
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{AppendId, Instant, Key, NodeId};
+use crate::causality::VersionSet;
+use crate::config::ANSWERED_WRITE_MAX;
+use crate::core::Core;
+use crate::core::waiters::{About, ReplyTo, Requester};
+use crate::ids::AppendId;
+use crate::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
+use crate::quorum::Verdict;
 
 /// A write whose version is created, and which waits for its copies.
 #[derive(Debug)]
@@ -64,20 +66,20 @@ impl Replication {
     }
 
     /// The failure of a write that has timed out.
-    pub(in crate::protocol) fn not_met(&self) -> Failure {
+    pub(crate) fn not_met(&self) -> Failure {
         self.quorum.not_met()
     }
 
-    pub(in crate::protocol) fn partition(&self) -> Partition {
+    pub(crate) fn partition(&self) -> Partition {
         self.partition
     }
 
     /// Whether the client has a reply.
-    pub(in crate::protocol) fn is_answered(&self) -> bool {
+    pub(crate) fn is_answered(&self) -> bool {
         self.written.is_none()
     }
 
-    pub(in crate::protocol) fn set_answered(&mut self, now: Instant) {
+    pub(crate) fn set_answered(&mut self, now: Instant) {
         (self.written, self.answered_at) = (None, Some(now));
     }
 
@@ -88,13 +90,12 @@ impl Replication {
     }
 
     /// How long ago the client got its reply.
-    #[cfg(feature = "sim")]
     pub(super) fn answered_for(&self, now: Instant) -> Duration {
         self.answered_at.map_or(Duration::ZERO, |answered_at| now.since(answered_at))
     }
 
     /// Whether copies are in flight.
-    pub(in crate::protocol) fn is_in_flight(&self) -> bool {
+    pub(crate) fn is_in_flight(&self) -> bool {
         self.quorum.is_in_flight()
     }
 }
@@ -220,7 +221,7 @@ impl Coordinator {
     }
 
     /// A node has responded to the request to store a copy, or will not respond.
-    pub(in crate::protocol) fn on_copy_response(
+    pub(crate) fn on_copy_response(
         &mut self,
         core: &mut Core,
         requester: Requester,
@@ -252,7 +253,7 @@ impl Coordinator {
 
     /// Some owners have not responded to a write. A fallback is asked for each silent owner; a slow owner is waited
     /// for, as another copy would only add load. A write that has its reply waits for [`ANSWERED_WRITE_MAX`].
-    pub(in crate::protocol) fn hedge_write(&mut self, core: &mut Core, requester: Requester) {
+    pub(crate) fn hedge_write(&mut self, core: &mut Core, requester: Requester) {
         let Some(replication) = self.replication_mut(requester) else { return };
         if let Some(answered_at) = replication.answered_at {
             let left = (answered_at + ANSWERED_WRITE_MAX).since(core.now.instant);
@@ -290,7 +291,7 @@ impl Coordinator {
     }
 
     /// The layouts have changed: counts the copies again, and sends the write to owners that lack it.
-    pub(in crate::protocol) fn rebase_write(&mut self, core: &mut Core, requester: Requester) {
+    pub(crate) fn rebase_write(&mut self, core: &mut Core, requester: Requester) {
         let view = Arc::clone(&core.view);
         let Some(replication) = self.replication_mut(requester) else { return };
         replication.quorum.rebase(&view, replication.partition, replication.asked);
@@ -300,7 +301,7 @@ impl Coordinator {
     }
 
     /// Sends the write to the owners for which no copy is stored or in flight, under the newest layout.
-    pub(in crate::protocol) fn send_to_missing_owners(&mut self, core: &mut Core, requester: Requester) {
+    pub(crate) fn send_to_missing_owners(&mut self, core: &mut Core, requester: Requester) {
         let Some(lacking) = self.replication(requester).map(|replication| replication.quorum.lacking()) else { return };
         if lacking.is_empty() {
             return;
@@ -311,7 +312,7 @@ impl Coordinator {
     }
 
     /// This node's own copy is durable.
-    pub(in crate::protocol) fn on_own_copy(&mut self, core: &mut Core, requester: Requester) {
+    pub(crate) fn on_own_copy(&mut self, core: &mut Core, requester: Requester) {
         match self.waiting.get_mut(requester) {
             Some(Coordinated::Write(replication)) => {
                 replication.quorum.own_settled = true;
@@ -323,7 +324,7 @@ impl Coordinator {
     }
 
     /// This node's log has failed during the write.
-    pub(in crate::protocol) fn on_own_copy_failed(&mut self, core: &mut Core, requester: Requester) {
+    pub(crate) fn on_own_copy_failed(&mut self, core: &mut Core, requester: Requester) {
         let needs_reply = match self.take(core, requester) {
             Some((_, Coordinated::Write(replication))) => !replication.is_answered(),
             Some((_, Coordinated::LocalWrite(_))) => true,

@@ -3,19 +3,15 @@
 //!
 //! A write is acknowledged by W of N owners. So N - W + 1 owners have every acknowledged write among them. An owner
 //! that did not respond counts too, as of the time when its copy was last proven equal to this core's copy
-//! ([`SyncProofs`](crate::protocol::core::sync_proofs::SyncProofs)), if this core's own copy was read.
+//! ([`SyncProofs`](crate::core::sync_proofs::SyncProofs)), if this core's own copy was read.
 
 use std::time::Duration;
 
-#[cfg(feature = "sim")]
+use sloop_wire::ring::Partition;
 use smallvec::SmallVec;
 
-#[cfg(feature = "sim")]
-use crate::protocol::core::Core;
-#[cfg(feature = "sim")]
-use crate::protocol::core::sync_proofs::age;
-#[cfg(feature = "sim")]
-use crate::protocol::ring::Partition;
+use crate::core::Core;
+use crate::core::sync_proofs::age;
 
 /// How fresh the copy of one owner is, as far as a read knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,8 +46,7 @@ pub(super) fn bound(owners: &[OwnerFreshness], w: u8) -> Option<Duration> {
 }
 
 /// How stale a read of this core's copy alone would be. `None` if nothing is proven, or if the copy is not read.
-#[cfg(feature = "sim")]
-pub(in crate::protocol) fn bound_of_own_copy(core: &Core, partition: Partition) -> Option<Duration> {
+pub(crate) fn bound_of_own_copy(core: &Core, partition: Partition) -> Option<Duration> {
     let me = core.view.me;
     let owner = |owner| OwnerFreshness {
         is_read: owner == me,

@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use sloop_wire::message::{Causality, ContextError, Delete, Failure, Guard, Level, Put, Terms, Written};
+use sloop_wire::types::{Dot, Key, Value};
 use smallvec::SmallVec;
 
 use super::joint_quorum::JointQuorum;
@@ -11,17 +13,14 @@ use super::pending::PendingWrite;
 use super::read_state::{Read, ReadPurpose, knows_operation};
 use super::replicate::Replication;
 use super::{Coordinated, Coordinator};
-use crate::protocol::causality::{
-    Context, ContextError, Created, DotRange, Guard, Operation, Supersedes, Version, VersionSet, Write,
-};
-use crate::protocol::config::WAITING_WRITE_BYTES_MAX;
-use crate::protocol::core::Core;
-use crate::protocol::core::keys::State;
-use crate::protocol::core::waiters::{ReplyTo, Requester, Task};
-use crate::protocol::io::{Change, Held, Unreadable};
-use crate::protocol::message::{Causality, Delete, Failure, Level, Put, Terms, Written, operation};
-use crate::protocol::mutants::Mutant;
-use crate::protocol::types::{AppendId, Dot, Key, Value};
+use crate::causality::{Context, Created, DotRange, Operation, Supersedes, Version, VersionSet, Write, guard_holds};
+use crate::config::WAITING_WRITE_BYTES_MAX;
+use crate::core::Core;
+use crate::core::keys::State;
+use crate::core::waiters::{ReplyTo, Requester, Task};
+use crate::ids::AppendId;
+use crate::io::{Change, Held, Unreadable};
+use crate::mutants::Mutant;
 
 /// A write that is appended, or an earlier write that a retry has found.
 struct AppendedWrite {
@@ -45,15 +44,15 @@ struct WriteRequest {
 }
 
 impl Coordinator {
-    pub(in crate::protocol) fn on_put(&mut self, core: &mut Core, reply_to: ReplyTo, put: Put, held: Held) {
+    pub(crate) fn on_put(&mut self, core: &mut Core, reply_to: ReplyTo, put: Put, held: Held) {
         let Put { key, value, causality, operation: name, terms } = put;
-        let operation = operation(name, Some(&value), &causality, terms.expiry);
+        let operation = Operation::of(name, Some(&value), &causality, terms.expiry);
         self.write(core, reply_to, WriteRequest { key, value: Some(value), causality, operation, terms }, held);
     }
 
-    pub(in crate::protocol) fn on_delete(&mut self, core: &mut Core, reply_to: ReplyTo, delete: Delete, held: Held) {
+    pub(crate) fn on_delete(&mut self, core: &mut Core, reply_to: ReplyTo, delete: Delete, held: Held) {
         let Delete { key, causality, operation: name, terms } = delete;
-        let operation = operation(name, None, &causality, None);
+        let operation = Operation::of(name, None, &causality, None);
         self.write(core, reply_to, WriteRequest { key, value: None, causality, operation, terms }, held);
     }
 
@@ -122,7 +121,7 @@ impl Coordinator {
     }
 
     /// The newest state of a key is known, and a write waits for it. Returns the state after the write.
-    pub(in crate::protocol) fn on_state(&mut self, core: &mut Core, requester: Requester, newest: State) -> State {
+    pub(crate) fn on_state(&mut self, core: &mut Core, requester: Requester, newest: State) -> State {
         match self.take(core, requester) {
             Some((reply_to, Coordinated::Create(pending))) => self.create(core, reply_to, *pending, newest),
             // The request has timed out.
@@ -138,12 +137,7 @@ impl Coordinator {
 
     /// The store cannot read the key, so another owner has to do the write. If a peer forwarded the request, this node
     /// sends a failure, and the peer asks the next owner.
-    pub(in crate::protocol) fn write_elsewhere(
-        &mut self,
-        core: &mut Core,
-        requester: Requester,
-        unreadable: &Unreadable,
-    ) {
+    pub(crate) fn write_elsewhere(&mut self, core: &mut Core, requester: Requester, unreadable: &Unreadable) {
         let failure = Failure::Unreadable { reason: unreadable.reason.clone() };
         match self.take(core, requester) {
             Some((reply_to, Coordinated::Create(pending))) if matches!(requester, Requester::Client(_)) => {
@@ -278,7 +272,7 @@ impl Coordinator {
             Some(newest) => newest.create(dot, write)?,
             None => VersionSet::default().create(dot, write)?,
         };
-        if let Some(guard) = guard.filter(|guard| !guard.holds(now, newest.as_deref(), has_read, &created)) {
+        if let Some(guard) = guard.filter(|&guard| !guard_holds(guard, now, newest.as_deref(), has_read, &created)) {
             let context = newest.unwrap_or_default().token(core.cluster, &key);
             return Err(Failure::GuardRefused { guard, is_retry, context });
         }

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::protocol::causality::{CausalHistory, VersionSet};
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{ActorId, Dot, NodeId};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{ActorId, Dot, NodeId};
+
+use crate::causality::{CausalHistory, VersionSet};
 
 /// The actor of one core.
 #[derive(Debug)]
@@ -97,9 +98,10 @@ impl Actor {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::types::WallTime;
+
     use super::*;
-    use crate::protocol::causality::{DotRange, Supersedes, Write};
-    use crate::protocol::types::WallTime;
+    use crate::causality::{DotRange, Supersedes, Write};
 
     /// A set that has seen dots of an actor, but not the first ones.
     fn forged(actors: &[ActorId]) -> VersionSet {

@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::protocol::causality::Replacement;
-use crate::protocol::config;
-use crate::protocol::io::Hint;
-use crate::protocol::mutants::ActiveMutant;
-use crate::protocol::ring::{Partition, View};
-use crate::protocol::types::{ActorId, ClusterId, CoreId, Key};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{ActorId, ClusterId, CoreId, Key};
+
+use crate::causality::Replacement;
+use crate::config;
+use crate::io::Hint;
+use crate::mutants::ActiveMutant;
+use crate::ring::View;
 
 /// The order in which a core repairs partitions that are out of sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]

@@ -5,16 +5,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::protocol::merkle::{LeafSet, PartitionLeaf};
-use crate::protocol::ring::{Partition, Ring};
-use crate::protocol::types::{Instant, Key};
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::{Instant, Key};
+
+use crate::merkle::{LeafSet, PartitionLeaf};
 
 /// Number of places for marks of keys that were found up to date. If two keys share a place, the other owners are asked
 /// about one of them again.
 const MARKS: usize = 16_384;
 
 /// A mark is valid for at most this long. After that, a read asks all owners again, since the copy may be behind again.
-pub(crate) const MARK_MAX_AGE: Duration = Duration::from_secs(5);
+pub const MARK_MAX_AGE: Duration = Duration::from_secs(5);
 
 /// What is in doubt about this core's copy of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -78,7 +79,6 @@ impl Doubts {
     }
 
     /// The mark of a key that was found up to date lately.
-    #[cfg(feature = "sim")]
     pub(crate) fn mark_of(&self, key: &Key, now: Instant) -> Option<u32> {
         let (place, mark) = place(key, now);
         self.marks.get(place).copied().filter(|found| *found == mark)

@@ -4,14 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, Key};
+
 use super::Core;
 use super::keys::State;
-use crate::protocol::causality::VersionSet;
-use crate::protocol::io::{ScanPage, SenderState};
-use crate::protocol::merkle::digest;
-use crate::protocol::peer::PeerRequest;
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{Instant, Key};
+use crate::causality::VersionSet;
+use crate::io::{ScanPage, SenderState};
+use crate::merkle::digest;
+use crate::peer::PeerRequest;
 
 /// What this core remembers of garbage collection rounds.
 #[derive(Debug, Default)]
@@ -94,7 +95,6 @@ impl Fences {
     }
 
     /// The number of hidden keys.
-    #[cfg(feature = "sim")]
     pub(crate) fn retired(&self) -> usize {
         self.retired.len()
     }

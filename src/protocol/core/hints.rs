@@ -8,15 +8,15 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, Key, NodeId};
+
 use super::Core;
-use crate::protocol::causality::Replacement;
-use crate::protocol::config::{
-    HINT_OPERATIONS_MAX, HINTS_BYTES_MAX, HINTS_IN_FLIGHT_MAX, HINTS_IN_FLIGHT_MIN, HINTS_PAUSE,
-};
-use crate::protocol::io::{Change, Hint};
-use crate::protocol::mutants::Mutant;
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{AppendId, Instant, Key, NodeId};
+use crate::causality::Replacement;
+use crate::config::{HINT_OPERATIONS_MAX, HINTS_BYTES_MAX, HINTS_IN_FLIGHT_MAX, HINTS_IN_FLIGHT_MIN, HINTS_PAUSE};
+use crate::ids::AppendId;
+use crate::io::{Change, Hint};
+use crate::mutants::Mutant;
 
 /// Memory of a hint beside its key, in bytes.
 const HINT_BYTES: usize = 96;

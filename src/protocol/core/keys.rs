@@ -7,17 +7,18 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use sloop_wire::types::{Instant, Key};
 use smallvec::SmallVec;
 
 use super::Core;
 use super::operations::Operations;
 use super::waiters::{Load, Requester, Task};
-use crate::protocol::causality::{CausalHistory, Operation, OperationHash, Replaced, Replacement, Version, VersionSet};
-use crate::protocol::io::{Append, Change, Effect, Held};
-use crate::protocol::merkle::LeafDelta;
-use crate::protocol::mutants::{ActiveMutant, Mutant};
-use crate::protocol::table::Table;
-use crate::protocol::types::{AppendId, Instant, Key};
+use crate::causality::{CausalHistory, Operation, OperationHash, Replaced, Replacement, Version, VersionSet};
+use crate::ids::AppendId;
+use crate::io::{Append, Change, Effect, Held};
+use crate::merkle::LeafDelta;
+use crate::mutants::{ActiveMutant, Mutant};
+use crate::table::Table;
 
 /// Most operations that a core forgets in one tick, which takes some milliseconds. Fewer arrive between two ticks.
 /// After a restart all remembered operations have the same age.
@@ -151,7 +152,6 @@ impl Keys {
     }
 
     /// The number of entries in all tables.
-    #[cfg(feature = "sim")]
     pub(crate) fn in_use(&self) -> usize {
         self.busy.len() + self.settling.len() + self.awaiting.len()
     }

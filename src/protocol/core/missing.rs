@@ -4,10 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sloop_wire::ring::Partition;
+use sloop_wire::types::NodeId;
+
 use super::Core;
-use crate::protocol::io::Effect;
-use crate::protocol::ring::Partition;
-use crate::protocol::types::NodeId;
+use crate::io::Effect;
 
 /// All partitions that are not complete yet.
 #[derive(Debug, Default)]

@@ -8,16 +8,13 @@ pub(crate) mod actor;
 pub(crate) mod peer_requests;
 pub(crate) mod fences;
 pub(crate) mod hints;
-pub(crate) mod hedge_budget;
 pub(crate) mod keys;
-pub(crate) mod latency;
 pub(crate) mod missing;
 mod operations;
-pub(crate) mod peers;
 pub(crate) mod served;
 pub(crate) mod config;
 mod store;
-pub(crate) mod doubts;
+pub mod doubts;
 pub(crate) mod sync_proofs;
 pub(crate) mod timers;
 pub(crate) mod waiters;
@@ -30,28 +27,29 @@ use actor::Actor;
 use config::ShardConfig;
 use doubts::{Doubt, Doubts};
 use fences::Fences;
-use hedge_budget::HedgeBudget;
 use hints::Hints;
 use keys::Keys;
 use missing::MissingPartitions;
 use peer_requests::PeerRequests;
-use peers::{Health, Peers, Rank};
 use served::Served;
+use sloop_hedging::budget::HedgeBudget;
+use sloop_hedging::peers::{Health, PeerCore, Peers, Rank};
+use sloop_wire::message::{Failure, Outcome, Reply};
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::{ClusterId, CoreId, Instant, Key, NodeId, Now, WallTime};
 use store::Reads;
 use sync_proofs::SyncProofs;
-use waiters::{PeerCore, Requester};
+use waiters::Requester;
 use waiting::Waiting;
 
 use super::budget::Budget;
 use super::config::WAITING_MAX;
 use super::io::{Effect, Effects};
-use super::message::{Failure, Outcome, Reply};
 use super::mutants::{ActiveMutant, Mutant};
 use super::peer::PeerResponse;
 use super::quorum::DefaultQuorums;
-use super::ring::{ClusterClock, Liveness, Partition, Ring, View};
+use super::ring::{ClusterClock, Liveness, View};
 use super::stats::Stats;
-use super::types::{ClusterId, CoreId, Instant, Key, NodeId, Now, WallTime};
 
 /// The state that all parts of a shard share.
 #[derive(Debug)]
@@ -149,7 +147,6 @@ impl Core {
     }
 
     /// The number of entries in all tables.
-    #[cfg(feature = "sim")]
     pub(crate) fn in_flight(&self) -> usize {
         let Core { keys, peer_requests, reads, served, maybe_written, fences, .. } = self;
         let requests = peer_requests.in_flight() + served.len() + maybe_written.len();
@@ -205,7 +202,6 @@ impl Core {
     }
 
     /// The mark of a key that was found up to date lately.
-    #[cfg(feature = "sim")]
     pub(crate) fn mark_of(&self, key: &Key) -> Option<u32> {
         self.doubts.mark_of(key, self.marked_at())
     }

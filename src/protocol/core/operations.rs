@@ -9,11 +9,13 @@
 
 use std::collections::VecDeque;
 
-use crate::protocol::causality::{OperationHash, Replacement, VersionSet};
-use crate::protocol::config::{OPERATION_MEMORY, OPERATIONS_BYTES_MAX, OPERATIONS_MAX};
-use crate::protocol::mutants::{ActiveMutant, Mutant};
-use crate::protocol::table::Table;
-use crate::protocol::types::{AppendId, Instant, Key};
+use sloop_wire::types::{Instant, Key};
+
+use crate::causality::{OperationHash, Replacement, VersionSet};
+use crate::config::{OPERATION_MEMORY, OPERATIONS_BYTES_MAX, OPERATIONS_MAX};
+use crate::ids::AppendId;
+use crate::mutants::{ActiveMutant, Mutant};
+use crate::table::Table;
 
 /// The replaced operations. Their number, bytes and age are limited.
 #[derive(Debug)]
@@ -89,9 +91,10 @@ impl Operations {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::types::{ActorId, Dot};
+
     use super::*;
-    use crate::protocol::causality::DotRange;
-    use crate::protocol::types::{ActorId, Dot};
+    use crate::causality::DotRange;
 
     const BY: Dot = Dot { actor: ActorId(1), counter: 1 };
 

@@ -2,14 +2,17 @@
 
 use std::collections::VecDeque;
 
+use sloop_hedging::peers::PeerCore;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, NodeId};
+
 use super::Core;
-use super::waiters::{About, PeerCore, Requester};
-use crate::protocol::config::PEER_REQUEST_TIMEOUT;
-use crate::protocol::io::{Effect, SenderState};
-use crate::protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused, Traffic};
-use crate::protocol::ring::Partition;
-use crate::protocol::table::Table;
-use crate::protocol::types::{Instant, NodeId, PeerRequestId};
+use super::waiters::{About, Requester};
+use crate::config::PEER_REQUEST_TIMEOUT;
+use crate::ids::PeerRequestId;
+use crate::io::{Effect, SenderState};
+use crate::peer::{NoResponse, PeerRequest, PeerResponse, Refused, Traffic};
+use crate::table::Table;
 
 /// All requests to peers that have no response yet.
 #[derive(Debug)]
@@ -58,7 +61,6 @@ impl PeerRequests {
     }
 
     /// The number of requests in flight, without comparisons, since anti-entropy never ends.
-    #[cfg(feature = "sim")]
     pub(crate) fn in_flight(&self) -> usize {
         self.pending.keys_of(|request| !matches!(request.about, About::Same(_))).len()
     }

@@ -1,12 +1,14 @@
 //! Requests of peers that this core has not responded to yet.
 
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::Key;
+
 use super::Core;
 use super::waiters::{ReplyTo, Requester};
-use crate::protocol::causality::OperationHash;
-use crate::protocol::config::LOOKS_MAX;
-use crate::protocol::peer::{Merge, PeerResponse, Refused};
-use crate::protocol::ring::{Partition, Ring};
-use crate::protocol::types::{AppendId, Key};
+use crate::causality::OperationHash;
+use crate::config::LOOKS_MAX;
+use crate::ids::AppendId;
+use crate::peer::{Merge, PeerResponse, Refused};
 
 /// What the response to a peer's request waits for.
 #[derive(Debug)]

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use sloop_wire::ring::Partition;
+use sloop_wire::types::Key;
+
 use super::Core;
 use super::waiters::{Load, Scanning, Surveying};
-use crate::protocol::io::{Effect, Scan, Survey};
-use crate::protocol::ring::Partition;
-use crate::protocol::table::Table;
-use crate::protocol::types::{Key, LoadId, ScanId, SurveyId};
+use crate::ids::{LoadId, ScanId, SurveyId};
+use crate::io::{Effect, Scan, Survey};
+use crate::table::Table;
 
 /// Reads of the store that are in flight.
 #[derive(Debug)]

@@ -7,9 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::protocol::config::STALENESS_READ_FOR;
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{Instant, NodeId, Now};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, NodeId, Now};
+
+use crate::config::STALENESS_READ_FOR;
 
 /// The time since a proof.
 ///

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::protocol::types::Instant;
+use sloop_wire::types::Instant;
 
 /// The delay of the first queue; each further queue has twice the delay of the one before.
 const SHORTEST: Duration = Duration::from_millis(1);

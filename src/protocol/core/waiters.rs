@@ -1,13 +1,16 @@
 //! What waits for what: for a peer's response, for the store, or for the newest state of a key. These lists hold ids
-//! only. [`Shard`](crate::protocol::shard::Shard) passes each result to the part that waits for it.
+//! only. [`Shard`](crate::shard::Shard) passes each result to the part that waits for it.
 
 use std::sync::Arc;
 
+use sloop_hedging::peers::PeerCore;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, Key, NodeId};
+
 use super::hints::DueHint;
-use crate::protocol::causality::VersionSet;
-use crate::protocol::peer::{Compare, Pull, Traffic};
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{CoreId, Instant, Key, LoadId, NodeId, PeerRequestId, RequestId, TicketId};
+use crate::causality::VersionSet;
+use crate::ids::{LoadId, PeerRequestId, RequestId, TicketId};
+use crate::peer::{Compare, Pull, Traffic};
 
 /// Who gets the reply or response to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,9 +27,6 @@ pub(crate) struct ReplyTo {
     pub(crate) requester: Requester,
     pub(crate) deadline: Instant,
 }
-
-/// A core of another node.
-pub(crate) type PeerCore = (NodeId, CoreId);
 
 /// The id of one sync of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,8 +1,9 @@
 //! Requests that have no reply yet, each with its deadline.
 
+use sloop_wire::types::Instant;
+
 use super::waiters::{ReplyTo, Requester};
-use crate::protocol::table::Table;
-use crate::protocol::types::Instant;
+use crate::table::Table;
 
 /// Requests by the client or peer that waits for the reply.
 #[derive(Debug)]

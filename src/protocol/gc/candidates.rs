@@ -9,22 +9,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, Key};
 
 use super::GarbageCollection;
 use super::leader::Round;
-use crate::protocol::background_work::BackgroundWork;
-use crate::protocol::budget::scan_cost;
-use crate::protocol::config::{
+use crate::background_work::BackgroundWork;
+use crate::budget::scan_cost;
+use crate::config::{
     EXPIRED_NAMES, ROUND_BYTES_MAX, ROUND_KEYS_MAX, ROUND_PAUSE_MAX, ROUND_PAUSE_MIN, ROUNDS_AT_ONCE, TOMBSTONE_PERIOD,
     TOMBSTONES_SEEN_MAX,
 };
-use crate::protocol::core::Core;
-use crate::protocol::core::waiters::{Scanning, Surveying};
-use crate::protocol::io::{Scan, ScanPage, ScanResult, ScanWant, Survey};
-use crate::protocol::merkle::{LeafSet, PartitionSummary};
-use crate::protocol::mutants::Mutant;
-use crate::protocol::ring::{Partition, View};
-use crate::protocol::types::{Instant, Key};
+use crate::core::Core;
+use crate::core::waiters::{Scanning, Surveying};
+use crate::io::{Scan, ScanPage, ScanResult, ScanWant, Survey};
+use crate::merkle::{LeafSet, PartitionSummary};
+use crate::mutants::Mutant;
+use crate::ring::View;
 
 /// A partition that this core leads, and that holds tombstones or expiring values.
 #[derive(Debug)]

@@ -8,16 +8,18 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, Key, WallTime};
+
 use super::GarbageCollection;
 use super::candidates::{charge_scan, scan};
-use crate::protocol::background_work::BackgroundWork;
-use crate::protocol::core::Core;
-use crate::protocol::core::keys::State;
-use crate::protocol::core::waiters::{Scanning, Surveying, Task};
-use crate::protocol::io::{Change, ScanResult, Survey};
-use crate::protocol::merkle::{LeafDelta, PartitionSummary};
-use crate::protocol::ring::{ClusterClock, Partition};
-use crate::protocol::types::{Instant, Key, WallTime};
+use crate::background_work::BackgroundWork;
+use crate::core::Core;
+use crate::core::keys::State;
+use crate::core::waiters::{Scanning, Surveying, Task};
+use crate::io::{Change, ScanResult, Survey};
+use crate::merkle::{LeafDelta, PartitionSummary};
+use crate::ring::ClusterClock;
 
 /// A value is dropped once it has expired for this many times the age at which tombstones are collected. By then a
 /// round has collected it, if rounds can run.

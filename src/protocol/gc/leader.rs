@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, Key, NodeId};
+
 use super::GarbageCollection;
-use crate::protocol::config::{ROUND_AGAIN, ROUND_PATIENCE, ROUND_PAUSE_MAX};
-use crate::protocol::core::Core;
-use crate::protocol::core::waiters::About;
-use crate::protocol::mutants::Mutant;
-use crate::protocol::peer::{Collect, CollectStep, PeerRequest, PeerResponse, PeerResult, Refused};
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{Instant, Key, NodeId};
+use crate::config::{ROUND_AGAIN, ROUND_PATIENCE, ROUND_PAUSE_MAX};
+use crate::core::Core;
+use crate::core::waiters::About;
+use crate::mutants::Mutant;
+use crate::peer::{Collect, CollectStep, PeerRequest, PeerResponse, PeerResult, Refused};
 
 /// A round that this core leads.
 #[derive(Debug, Default)]

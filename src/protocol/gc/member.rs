@@ -2,20 +2,22 @@
 
 use std::collections::BTreeSet;
 
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, Key};
+
 use super::GarbageCollection;
-use crate::protocol::background_work::BackgroundWork;
-use crate::protocol::budget::SET_COST;
-use crate::protocol::causality::VersionSet;
-use crate::protocol::config::{DROPPED_FOR, RETIRED_FOR, ROUND_IN_FLIGHT};
-use crate::protocol::core::Core;
-use crate::protocol::core::keys::State;
-use crate::protocol::core::served::Served;
-use crate::protocol::core::waiters::{InFlight, Load, ReplyTo, Surveying, Task};
-use crate::protocol::io::{Change, Held, Survey, Unreadable};
-use crate::protocol::merkle::{LeafDelta, digest};
-use crate::protocol::peer::{Collect, CollectStep, PeerResponse, Refused};
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{AppendId, Instant, Key};
+use crate::background_work::BackgroundWork;
+use crate::budget::SET_COST;
+use crate::causality::VersionSet;
+use crate::config::{DROPPED_FOR, RETIRED_FOR, ROUND_IN_FLIGHT};
+use crate::core::Core;
+use crate::core::keys::State;
+use crate::core::served::Served;
+use crate::core::waiters::{InFlight, Load, ReplyTo, Surveying, Task};
+use crate::ids::AppendId;
+use crate::io::{Change, Held, Survey, Unreadable};
+use crate::merkle::{LeafDelta, digest};
+use crate::peer::{Collect, CollectStep, PeerResponse, Refused};
 
 /// What a core has promised in the latest round of a partition that it knows of.
 #[derive(Debug, Default)]

@@ -51,11 +51,11 @@ use candidates::LedPartition;
 use expired::ExpiredValues;
 use leader::Round;
 use member::KnownRound;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::Instant;
 
 use super::core::Core;
 use super::peer::Collect;
-use super::ring::Partition;
-use super::types::Instant;
 
 /// What a core knows of rounds: those that it leads, and what it has promised in the rounds of other leaders.
 /// [`core::fences`](super::core::fences) holds what other parts of the core must know of them.
@@ -85,7 +85,6 @@ impl GarbageCollection {
     }
 
     /// Number of rounds and scans in flight, and of keys that this core has made a promise about.
-    #[cfg(feature = "sim")]
     pub(super) fn in_flight(&self) -> usize {
         self.active() + self.known_rounds.values().map(|known| known.keys.len()).sum::<usize>()
     }

@@ -3,11 +3,12 @@
 use core::net::SocketAddr;
 use std::sync::Arc;
 
+use sloop_wire::limits::NODES_MAX;
+use sloop_wire::types::NodeId;
+
 use super::io::{Durable, Knowledge};
 use super::refusal::Refusal;
 use super::row::{Intent, Register, Row, RowStart, RowState};
-use crate::protocol::config::NODES_MAX;
-use crate::protocol::types::NodeId;
 
 /// What a data directory says of itself before the node starts.
 #[derive(Clone, Debug, PartialEq, Eq)]

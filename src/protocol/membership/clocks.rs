@@ -10,9 +10,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sloop_wire::types::{Instant, NodeId, Now, WallTime};
+
 use super::Times;
-use crate::protocol::ring::{ClusterClock, Liveness};
-use crate::protocol::types::{Instant, NodeId, Now, WallTime};
+use crate::ring::{ClusterClock, Liveness};
 
 /// Longest round trip of a probe that is used. The error of an offset is up to half the round trip.
 const WAY_MAX: Duration = Duration::from_secs(1);

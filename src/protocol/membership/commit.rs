@@ -5,6 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_wire::limits::{WEIGHT_MAX, ZONE_BYTES_MAX};
+use sloop_wire::types::NodeId;
+
 use super::io::{Effect, Note};
 use super::marks::Layouts;
 use super::order::{Order, OrderId, OrderRefused, Staged};
@@ -12,9 +15,7 @@ use super::row::{Intent, Mark, Row, RowState};
 use super::stage::removals;
 use super::time::Alarm;
 use super::{LayoutRow, Membership};
-use crate::protocol::config::{WEIGHT_MAX, ZONE_BYTES_MAX};
-use crate::protocol::mutants::Mutant;
-use crate::protocol::types::NodeId;
+use crate::mutants::Mutant;
 
 /// How long the member with the lowest id waits for more joins, for each node of the layout. One layout for several
 /// joins saves work, since each change asks every node three times.

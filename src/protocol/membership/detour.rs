@@ -6,9 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_wire::types::{Instant, NodeId};
+
 use super::io::{Effect, Note, Packet, Transport};
 use super::{Liveness, Membership};
-use crate::protocol::types::{Instant, NodeId};
 
 /// Replies must arrive over TCP alone for this long before the node reports it.
 const TCP_ALONE_MIN: Duration = Duration::from_secs(3);

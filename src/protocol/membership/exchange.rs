@@ -4,12 +4,12 @@ use core::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::admission;
+use sloop_wire::types::NodeId;
+
 use super::io::{Answer, Effect, ExchangeId, Knowledge, MemberRequest, Note, Unanswered};
 use super::refusal::Refusal;
 use super::row::Row;
-use super::{LayoutStamp, Membership};
-use crate::protocol::types::NodeId;
+use super::{LayoutStamp, Membership, admission};
 
 /// Packets start at most one exchange with the same node in this time.
 const COMPARE_PERIOD: Duration = Duration::from_millis(200);

@@ -7,10 +7,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use sloop_wire::types::NodeId;
+
 use super::io::Knowledge;
 use super::row::{MemberTable, Row, RowStart};
-use crate::protocol::mutants::{ActiveMutant, Mutant};
-use crate::protocol::types::NodeId;
+use crate::mutants::{ActiveMutant, Mutant};
 
 /// A node without a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sloop_wire::ring::{InvalidLayout, LayoutStamp};
+use sloop_wire::types::{ClusterId, CoreId, NodeId, WallTime};
 
 use super::order::{Order, OrderId, OrderRefused, Plan};
 use super::refusal::Refusal;
 use super::row::{Mark, MemberTable};
-use crate::protocol::ring::{InvalidLayout, Layout, LayoutStamp, Liveness, Step, View};
-use crate::protocol::types::{ClusterId, CoreId, NodeId, WallTime};
+use crate::ring::{Layout, Liveness, Step, View};
 
 /// One request to another member, until its response arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

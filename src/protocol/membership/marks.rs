@@ -8,14 +8,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_wire::types::{CoreId, NodeId};
+
 use super::io::{Durable, Effect, Note};
 use super::order::OrderId;
 use super::row::{Mark, Progress, Row, RowState};
 use super::time::Alarm;
 use super::{Layout, LayoutStamp, Membership, Step};
-use crate::protocol::mutants::Mutant;
-use crate::protocol::ring::LayoutRow;
-use crate::protocol::types::{CoreId, NodeId};
+use crate::mutants::Mutant;
+use crate::ring::LayoutRow;
 
 /// The delay before a failed write to disk is tried again.
 const PERSIST_RETRY: Duration = Duration::from_secs(1);

@@ -56,14 +56,15 @@ pub use io::{
 pub use order::{Order, OrderId, OrderRefused, Plan, PlannedLoad, Staged, StagedChange};
 pub use refusal::Refusal;
 pub use row::{Intent, Mark, MemberTable, Progress, Register, Row, RowStart, RowState};
+use sloop_wire::ring::LayoutStamp;
+use sloop_wire::types::{ClusterId, CoreId, Instant, NodeId, Now};
 
 use self::exchange::OpenExchange;
 use self::marks::{Layouts, Writing};
 use self::swim::{Identity, Session, Swim};
 use self::time::Alarm;
 use super::mutants::ActiveMutant;
-use super::ring::{Layout, LayoutRow, LayoutStamp, Liveness, Step, View, Wanted};
-use super::types::{ClusterId, CoreId, Instant, NodeId, Now};
+use super::ring::{Layout, LayoutRow, Liveness, Step, View, Wanted};
 
 /// Most bytes of SWIM in one packet. With all headers, such a packet has at most 1,280 bytes, which every IPv6 path
 /// carries without fragments.

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::protocol::ring::LayoutStamp;
-use crate::protocol::types::NodeId;
+use sloop_wire::ring::LayoutStamp;
+use sloop_wire::types::NodeId;
 
 /// One order, until its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

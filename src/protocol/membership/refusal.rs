@@ -2,8 +2,8 @@
 
 use core::net::SocketAddr;
 
-use crate::protocol::config::NODES_MAX;
-use crate::protocol::types::ClusterId;
+use sloop_wire::limits::NODES_MAX;
+use sloop_wire::types::ClusterId;
 
 /// Why a node may not serve. Its data directory is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

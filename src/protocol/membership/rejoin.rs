@@ -5,9 +5,10 @@ use core::net::SocketAddr;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use sloop_wire::types::{Instant, NodeId};
+
 use super::time::Alarm;
 use super::{Membership, RowState};
-use crate::protocol::types::{Instant, NodeId};
 
 /// The pause between two searches, if some member responds.
 const REACH_PERIOD: Duration = Duration::from_secs(1);

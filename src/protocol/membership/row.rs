@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use crate::protocol::config::NODES_MAX;
-use crate::protocol::ring::{Cores, LayoutStamp};
-use crate::protocol::types::NodeId;
+use sloop_wire::limits::NODES_MAX;
+use sloop_wire::ring::{Cores, LayoutStamp};
+use sloop_wire::types::NodeId;
 
 /// The state of a node in the cluster. A node only moves forward through these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use sloop_wire::types::NodeId;
+
 use super::io::{Effect, Note};
 use super::row::Row;
 use super::{Layout, Liveness, Membership, Step, View};
-use crate::protocol::ring::{Change, Member};
-use crate::protocol::types::NodeId;
+use crate::ring::{Change, Member};
 
 impl Membership {
     /// Sends the cores a new view, if something has changed.

@@ -4,14 +4,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use sloop_wire::limits::NODES_MAX;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::NodeId;
+
 use super::marks::Layouts;
 use super::order::{OrderRefused, Plan, PlannedLoad, Staged, StagedChange};
 use super::row::{Intent, Row, RowState};
 use super::{Layout, LayoutRow, Membership, layout_row};
-use crate::protocol::config::NODES_MAX;
-use crate::protocol::mutants::Mutant;
-use crate::protocol::ring::Partition;
-use crate::protocol::types::NodeId;
+use crate::mutants::Mutant;
 
 impl Membership {
     /// All staged changes, by node.

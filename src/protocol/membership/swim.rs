@@ -20,10 +20,10 @@ use bytes::{Buf, BufMut, Bytes, TryGetError};
 use foca::{Codec, Foca, Header, Member, Message, NoCustomBroadcast, Notification, PeriodicParams, Runtime, State};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::SeedableRng;
+use sloop_wire::types::{Instant, NodeId};
 
 use super::{PAYLOAD_BYTES_MAX, Packet};
-use crate::protocol::ring::Liveness;
-use crate::protocol::types::{Instant, NodeId};
+use crate::ring::Liveness;
 
 /// The time between two probes that a node sends. Each node probes the others in turn. With three nodes, a silent node
 /// is down after at most 1.5 s: two periods until its probe, one until the probe has failed, and [`SUSPICION`]. With

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use sloop_wire::types::{Instant, NodeId};
+
 use super::Membership;
 use super::io::{Effect, Note, Packet, Transport};
 use super::swim::{self, PROBE_RTT};
-use crate::protocol::types::{Instant, NodeId};
 
 /// A loop that is later than this was held up, so its verdicts on other nodes wait.
 const LATE_MIN: Duration = Duration::from_millis(60);

@@ -8,10 +8,11 @@
 //! data to maintain a tree, and deltas may arrive in any order. A root is the XOR of its leaves. Peers first compare
 //! one digest of many roots, and then the leaves of the partitions that differ.
 
-use crate::protocol::causality::VersionSet;
-use crate::protocol::digest::Digest;
-use crate::protocol::ring::{Partition, Ring};
-use crate::protocol::types::{Key, WallTime};
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::{Key, WallTime};
+
+use crate::causality::VersionSet;
+use crate::digest::Digest;
 
 /// Leaves of one partition's tree. 1,024 such trees take 512 KiB, which fit into the cache of a core, and are a small
 /// part of a flush. With 10,000,000 keys, a leaf covers 150.
@@ -299,9 +300,10 @@ impl MerkleTrees {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::types::{ActorId, Dot, Value};
+
     use super::*;
-    use crate::protocol::causality::{Supersedes, Write};
-    use crate::protocol::types::{ActorId, Dot, Value};
+    use crate::causality::{Supersedes, Write};
 
     fn set(counter: u64, value: Option<&'static str>) -> VersionSet {
         let value = value.map(|value| Value::new(value).unwrap());

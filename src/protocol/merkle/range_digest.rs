@@ -4,10 +4,11 @@
 //! A leaf is the XOR of the digests of its keys ([`digest`]). So a key can be removed from a leaf without reading the
 //! others. For the same reason, leaves of the [`MerkleTrees`] that a node maintains combine into larger leaves.
 
+use sloop_wire::ring::Ring;
+use sloop_wire::types::Key;
+
 use super::partition_tree::{MerkleTrees, PartitionLeaf, digest, digest_of_all};
-use crate::protocol::causality::VersionSet;
-use crate::protocol::ring::Ring;
-use crate::protocol::types::Key;
+use crate::causality::VersionSet;
 
 /// Most leaves of one tree: a quarter of a megabyte of digests.
 pub const LEAVES_MAX: usize = 32_768;
@@ -140,9 +141,10 @@ impl Tree {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::types::{ActorId, Dot, Value, WallTime};
+
     use super::*;
-    use crate::protocol::causality::{Supersedes, Write};
-    use crate::protocol::types::{ActorId, Dot, Value, WallTime};
+    use crate::causality::{Supersedes, Write};
 
     fn entry(n: u64) -> (Key, VersionSet) {
         let write = Write {

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::protocol::config::{SYNC_PAUSE, SYNC_PAUSE_MAX};
-use crate::protocol::core::waiters::PeerCore;
-use crate::protocol::types::Instant;
+use sloop_hedging::peers::PeerCore;
+use sloop_wire::types::Instant;
+
+use crate::config::{SYNC_PAUSE, SYNC_PAUSE_MAX};
 
 /// The delay after this many failures in a row: [`SYNC_PAUSE`] at first, doubled each time up to [`SYNC_PAUSE_MAX`].
 pub(super) fn backoff(failures: u32) -> Duration {

@@ -8,18 +8,20 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, Key};
+
 use super::Repair;
-use crate::protocol::background_work::BackgroundWork;
-use crate::protocol::budget::SET_COST;
-use crate::protocol::config::LEFTOVERS_PERIOD;
-use crate::protocol::core::Core;
-use crate::protocol::core::keys::State;
-use crate::protocol::core::waiters::{JobId, Surveying};
-use crate::protocol::io::Survey;
-use crate::protocol::merkle::{PartitionSummary, digest};
-use crate::protocol::mutants::Mutant;
-use crate::protocol::ring::{Partition, View};
-use crate::protocol::types::{Instant, Key};
+use crate::background_work::BackgroundWork;
+use crate::budget::SET_COST;
+use crate::config::LEFTOVERS_PERIOD;
+use crate::core::Core;
+use crate::core::keys::State;
+use crate::core::waiters::{JobId, Surveying};
+use crate::io::Survey;
+use crate::merkle::{PartitionSummary, digest};
+use crate::mutants::Mutant;
+use crate::ring::View;
 
 /// The cleanup of partitions that this node does not own.
 #[derive(Debug, Default)]

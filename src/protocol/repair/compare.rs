@@ -6,19 +6,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_hedging::peers::PeerCore;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, NodeId, Now};
+
 use super::difference::{Certainty, Difference, Pair};
 use super::{Repair, RepairOrder};
-use crate::protocol::config::{COMPARE_AGAIN, COMPARE_PERIOD_READ, COMPARES_MAX, LEAVES_COMPARED_MAX};
-use crate::protocol::core::Core;
-use crate::protocol::core::doubts::Doubt;
-use crate::protocol::core::waiters::{About, ComparisonId, PeerCore, Surveying};
-use crate::protocol::io::Survey;
-use crate::protocol::merkle::{LeafSet, PartitionLeaf, digest_of_all};
-use crate::protocol::mutants::Mutant;
-use crate::protocol::peer::{Compare, NoResponse, PeerRequest, PeerResponse, PeerResult, TreeLevel};
-use crate::protocol::ring::Partition;
-use crate::protocol::stats::Stats;
-use crate::protocol::types::{Instant, NodeId, Now};
+use crate::config::{COMPARE_AGAIN, COMPARE_PERIOD_READ, COMPARES_MAX, LEAVES_COMPARED_MAX};
+use crate::core::Core;
+use crate::core::doubts::Doubt;
+use crate::core::waiters::{About, ComparisonId, Surveying};
+use crate::io::Survey;
+use crate::merkle::{LeafSet, PartitionLeaf, digest_of_all};
+use crate::mutants::Mutant;
+use crate::peer::{Compare, NoResponse, PeerRequest, PeerResponse, PeerResult, TreeLevel};
+use crate::stats::Stats;
 
 /// The partitions that this core shares with other nodes, and those that are out of sync.
 #[derive(Debug, Default)]

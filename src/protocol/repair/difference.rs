@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, NodeId};
+
 use super::backoff::backoff;
-use crate::protocol::config::VAIN_SYNCS_MAX;
-use crate::protocol::merkle::{LeafSet, PartitionLeaf};
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{Instant, NodeId};
+use crate::config::VAIN_SYNCS_MAX;
+use crate::merkle::{LeafSet, PartitionLeaf};
 
 /// A partition, and another owner of it.
 pub(super) type Pair = (Partition, NodeId);

@@ -4,20 +4,21 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_wire::types::Key;
+
 use super::serve::page_cost;
 use super::{Purpose, Repair};
-use crate::protocol::background_work::BackgroundWork;
-use crate::protocol::budget::copy_cost;
-use crate::protocol::causality::VersionSet;
-use crate::protocol::config::{PEER_PAUSE_MAX, SYNC_SETS_AT_ONCE};
-use crate::protocol::core::Core;
-use crate::protocol::core::keys::State;
-use crate::protocol::core::waiters::{About, JobId, Load, Task};
-use crate::protocol::io::{Held, Name, Unreadable};
-use crate::protocol::merkle::digest;
-use crate::protocol::mutants::Mutant;
-use crate::protocol::peer::{Page, PeerRequest, PeerResponse, PeerResult, Pull};
-use crate::protocol::types::Key;
+use crate::background_work::BackgroundWork;
+use crate::budget::copy_cost;
+use crate::causality::VersionSet;
+use crate::config::{PEER_PAUSE_MAX, SYNC_SETS_AT_ONCE};
+use crate::core::Core;
+use crate::core::keys::State;
+use crate::core::waiters::{About, JobId, Load, Task};
+use crate::io::{Held, Name, Unreadable};
+use crate::merkle::digest;
+use crate::mutants::Mutant;
+use crate::peer::{Page, PeerRequest, PeerResponse, PeerResult, Pull};
 
 /// How far the exchange of a window has come.
 #[derive(Debug, Default)]

@@ -8,17 +8,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sloop_hedging::peers::PeerCore;
+use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::types::{Instant, NodeId};
+
 use super::Repair;
 use super::compare::{compare_request, peer_digests};
-use crate::protocol::config::PEER_REQUEST_TIMEOUT;
-use crate::protocol::core::Core;
-use crate::protocol::core::waiters::{About, ComparisonId, PeerCore, Surveying};
-use crate::protocol::io::Survey;
-use crate::protocol::merkle::PartitionSummary;
-use crate::protocol::mutants::Mutant;
-use crate::protocol::peer::{PeerResult, TreeLevel};
-use crate::protocol::ring::{Change, LayoutStamp, Partition, Step};
-use crate::protocol::types::{Instant, NodeId};
+use crate::config::PEER_REQUEST_TIMEOUT;
+use crate::core::Core;
+use crate::core::waiters::{About, ComparisonId, Surveying};
+use crate::io::Survey;
+use crate::merkle::PartitionSummary;
+use crate::mutants::Mutant;
+use crate::peer::{PeerResult, TreeLevel};
+use crate::ring::{Change, Step};
 
 /// A partition, and an owner that it is copied from.
 type Source = (Partition, NodeId);

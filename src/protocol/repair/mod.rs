@@ -34,6 +34,8 @@ use compare::Comparisons;
 use handoff::{Gains, Transfers};
 pub use order::OLDEST_ONE_IN;
 use serve::respond_compared;
+use sloop_hedging::peers::PeerCore;
+use sloop_wire::types::Instant;
 pub use status::{OutOfSync, RepairState};
 use sync::Job;
 
@@ -41,11 +43,10 @@ use super::background_work::BackgroundWork;
 use super::core::Core;
 pub use super::core::config::RepairOrder;
 use super::core::config::ShardConfig;
-use super::core::waiters::{ComparisonId, JobId, PeerCore, Surveying};
+use super::core::waiters::{ComparisonId, JobId, Surveying};
 use super::io::Surveyed;
 use super::peer::Traffic;
 use super::stats::Stats;
-use super::types::Instant;
 
 /// What a sync is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

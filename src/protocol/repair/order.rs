@@ -11,17 +11,18 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use sloop_hedging::peers::PeerCore;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, NodeId};
+
 use super::Purpose;
 use super::compare::Comparisons;
 use super::difference::{Certainty, Difference, Pair};
-use crate::protocol::background_work::BackgroundWork;
-use crate::protocol::core::Core;
-use crate::protocol::core::config::RepairOrder;
-use crate::protocol::core::waiters::PeerCore;
-use crate::protocol::mutants::Mutant;
-use crate::protocol::ring::Partition;
-use crate::protocol::stats::RepairCounts;
-use crate::protocol::types::{Instant, NodeId};
+use crate::background_work::BackgroundWork;
+use crate::core::Core;
+use crate::core::config::RepairOrder;
+use crate::mutants::Mutant;
+use crate::stats::RepairCounts;
 
 /// One in this many repairs with a peer core takes the oldest difference.
 pub const OLDEST_ONE_IN: u64 = 4;

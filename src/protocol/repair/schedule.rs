@@ -1,16 +1,17 @@
 //! The scheduler of syncs. All rules about their order and pace are here.
 
+use sloop_hedging::peers::PeerCore;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::NodeId;
+
 use super::cleanup::may_clean_up;
 use super::order::Choice;
 use super::sync::Job;
 use super::{Purpose, Repair};
-use crate::protocol::config::{CLEANUPS_MAX, SYNC_PAUSE, SYNCS_MAX};
-use crate::protocol::core::Core;
-use crate::protocol::core::waiters::PeerCore;
-use crate::protocol::io::Effect;
-use crate::protocol::mutants::Mutant;
-use crate::protocol::ring::Partition;
-use crate::protocol::types::NodeId;
+use crate::config::{CLEANUPS_MAX, SYNC_PAUSE, SYNCS_MAX};
+use crate::core::Core;
+use crate::io::Effect;
+use crate::mutants::Mutant;
 
 /// Which peer cores have room for one more sync.
 struct Room<'a> {

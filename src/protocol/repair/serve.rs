@@ -3,19 +3,19 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sloop_wire::types::Key;
 
 use super::Repair;
-use crate::protocol::budget::{copy_cost, scan_cost};
-use crate::protocol::causality::VersionSet;
-use crate::protocol::config::{PULL_BYTES, SYNC_NAMES_SERVED};
-use crate::protocol::core::Core;
-use crate::protocol::core::served::Served;
-use crate::protocol::core::waiters::{ReplyTo, Requester, Scanning, Surveying};
-use crate::protocol::io::{Scan, ScanPage, ScanResult, ScanWant, Survey};
-use crate::protocol::merkle::{digest, digest_of_all};
-use crate::protocol::mutants::Mutant;
-use crate::protocol::peer::{Compare, Page, PeerResponse, Pull, Refused, TreeLevel};
-use crate::protocol::types::Key;
+use crate::budget::{copy_cost, scan_cost};
+use crate::causality::VersionSet;
+use crate::config::{PULL_BYTES, SYNC_NAMES_SERVED};
+use crate::core::Core;
+use crate::core::served::Served;
+use crate::core::waiters::{ReplyTo, Requester, Scanning, Surveying};
+use crate::io::{Scan, ScanPage, ScanResult, ScanWant, Survey};
+use crate::merkle::{digest, digest_of_all};
+use crate::mutants::Mutant;
+use crate::peer::{Compare, Page, PeerResponse, Pull, Refused, TreeLevel};
 
 impl Repair {
     pub(crate) fn on_compare_request(&mut self, core: &mut Core, reply_to: ReplyTo, compare: Compare) {

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{CoreId, NodeId};
+
 use super::difference::{Certainty, Difference, Pair};
 use super::order::by_age;
 use super::{Purpose, Repair};
-use crate::protocol::core::Core;
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{CoreId, NodeId};
+use crate::core::Core;
 
 /// A partition that is out of sync with another owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,21 +7,23 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use sloop_hedging::peers::PeerCore;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Key, NodeId};
 
 use super::compare::{compare_request, differing_leaves, peer_digests};
 use super::exchange::Exchange;
 use super::{Purpose, Repair};
-use crate::protocol::background_work::BackgroundWork;
-use crate::protocol::budget::scan_cost;
-use crate::protocol::config::SYNC_NAMES;
-use crate::protocol::core::Core;
-use crate::protocol::core::waiters::{About, JobId, PeerCore, Scanning, Surveying, Task};
-use crate::protocol::io::{Held, Name, Scan, ScanPage, ScanResult, ScanWant, Survey};
-use crate::protocol::merkle::{LeafSet, PartitionLeaf};
-use crate::protocol::mutants::Mutant;
-use crate::protocol::peer::{NoResponse, PeerResponse, PeerResult, Refused, TreeLevel};
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{AppendId, Key, NodeId};
+use crate::background_work::BackgroundWork;
+use crate::budget::scan_cost;
+use crate::config::SYNC_NAMES;
+use crate::core::Core;
+use crate::core::waiters::{About, JobId, Scanning, Surveying, Task};
+use crate::ids::AppendId;
+use crate::io::{Held, Name, Scan, ScanPage, ScanResult, ScanWant, Survey};
+use crate::merkle::{LeafSet, PartitionLeaf};
+use crate::mutants::Mutant;
+use crate::peer::{NoResponse, PeerResponse, PeerResult, Refused, TreeLevel};
 
 /// One sync of a partition.
 #[derive(Debug)]

@@ -3,25 +3,10 @@
 
 use std::sync::Arc;
 
-use super::{InvalidLayout, Partition};
-use crate::protocol::config::N_DEFAULT;
-use crate::protocol::types::NodeId;
+use sloop_wire::ring::{InvalidLayout, LayoutStamp, Partition};
+use sloop_wire::types::NodeId;
 
-/// Identifies a layout by its number, and by the hash of its contents.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct LayoutStamp {
-    /// Counts the layouts of one cluster, from 1.
-    pub number: u64,
-    /// Hash of the contents. Of two layouts with the same number, the one with the lower hash wins.
-    pub hash: u64,
-}
-
-impl LayoutStamp {
-    /// Whether this layout replaces `other`: it has a higher number, or the same number and a lower hash.
-    pub fn is_newer_than(self, other: LayoutStamp) -> bool {
-        (self.number, std::cmp::Reverse(self.hash)) > (other.number, std::cmp::Reverse(other.hash))
-    }
-}
+use crate::config::N_DEFAULT;
 
 /// One node in a layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,7 +81,7 @@ impl Layout {
         Ok(layout)
     }
 
-    pub(in crate::protocol) fn of(number: u64, wanted: Wanted, rows: Vec<LayoutRow>, owners: Vec<u16>) -> Layout {
+    pub(crate) fn of(number: u64, wanted: Wanted, rows: Vec<LayoutRow>, owners: Vec<u16>) -> Layout {
         let hash = hash(number, wanted, &rows, &owners);
         Layout { stamp: LayoutStamp { number, hash }, wanted, rows, owners }
     }

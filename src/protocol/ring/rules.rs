@@ -11,44 +11,11 @@
 //! 6. The hash matches the contents. The number follows that of the layout before, and the number of partitions is the
 //!    same.
 
-use super::placement::share::{Zones, shares};
-use super::{Layout, Partition};
-use crate::protocol::config::{COPIES_MAX, NODES_MAX, PARTITIONS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
-use crate::protocol::types::NodeId;
+use sloop_wire::limits::{COPIES_MAX, NODES_MAX, PARTITIONS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
+use sloop_wire::ring::{InvalidLayout, Partition};
 
-/// The rule that a layout breaks. The member that finds it keeps its own layout.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages say it")]
-pub enum InvalidLayout {
-    #[error("a layout has 1 to {NODES_MAX} nodes, not {nodes}")]
-    Nodes { nodes: usize },
-    #[error("node {node} is listed twice, or out of order")]
-    Order { node: NodeId },
-    #[error("node {node} has weight {weight}: 1 to {WEIGHT_MAX} are allowed")]
-    Weight { node: NodeId, weight: u32 },
-    #[error("the zone of node {node} has a name of {bytes} bytes: {ZONE_BYTES_MAX} are allowed")]
-    ZoneName { node: NodeId, bytes: usize },
-    #[error("N = {n}, R = {r}, W = {w}: N must be 1 to {COPIES_MAX}, and R and W must be 1 to N")]
-    Wanted { n: u8, r: u8, w: u8 },
-    #[error("{owners} owners with {copies} copies give no power of two of partitions up to {PARTITIONS_MAX}")]
-    Owners { owners: usize, copies: usize },
-    #[error("partition {partition} is owned by row {row}, but the layout has {rows} rows")]
-    Row { partition: Partition, row: u16, rows: usize },
-    #[error("node {node} owns partition {partition} twice")]
-    Twice { partition: Partition, node: NodeId },
-    #[error("the layout came with hash {claimed:016x}, but its contents have hash {found:016x}")]
-    Hash { claimed: u64, found: u64 },
-    #[error("the owners of partition {partition} are in {found} zones, but could be in {needed}")]
-    Zones { partition: Partition, found: usize, needed: usize },
-    #[error("node {node} owns {found} partitions, but its share is {least} to {most}")]
-    Load { node: NodeId, found: u32, least: u32, most: u32 },
-    #[error("node {node} has no cores")]
-    Cores { node: NodeId },
-    #[error("layout {found} does not follow layout {before}")]
-    Number { found: u64, before: u64 },
-    #[error("the layout has {found} partitions, but the cluster was founded with {before}")]
-    Partitions { found: u16, before: u16 },
-}
+use super::Layout;
+use super::placement::share::{Zones, shares};
 
 impl Layout {
     /// Whether the layout keeps all rules. Without the layout `before`, its number is not checked.

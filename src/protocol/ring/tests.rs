@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
+use sloop_wire::limits::PARTITIONS_MAX;
+use sloop_wire::ring::{Cores, InvalidLayout, LayoutStamp, Partition, Ring};
+use sloop_wire::types::{CoreId, Key, NodeId, tag};
 
 use super::*;
-use crate::protocol::types::{NodeId, tag};
 
 fn key(n: u32) -> Key {
     Key::new(n.to_le_bytes()).unwrap()

@@ -4,9 +4,11 @@
 use core::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use super::{Change, Cores, Layout, LayoutRow, LayoutStamp, Partition, Wanted};
-use crate::protocol::message::{RingMap, RingNode};
-use crate::protocol::types::{ActorId, NodeId};
+use sloop_wire::message::{RingMap, RingNode};
+use sloop_wire::ring::{Cores, LayoutStamp, Partition};
+use sloop_wire::types::{ActorId, NodeId};
+
+use super::{Change, Layout, LayoutRow, Wanted};
 
 /// Whether a member responds, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -204,7 +206,7 @@ impl View {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::ring::Step;
+    use crate::ring::Step;
 
     const ME: NodeId = NodeId(1);
 

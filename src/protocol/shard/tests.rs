@@ -8,18 +8,20 @@ mod peers;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use sloop_wire::limits::{DEADLINE_DEFAULT, SIBLINGS_MAX};
+use sloop_wire::message::{
+    Causality, ContextError, Delete, Failure, Found, Get, Guard, Outcome, Put, Reply, Request, Terms, Written,
+};
+use sloop_wire::ring::Cores;
+use sloop_wire::types::{ClusterId, CoreId, Dot, NodeId, OperationId, Value};
 
 use super::*;
-use crate::protocol::causality::{
-    CausalHistory, Context, ContextError, DotRange, Guard, Replacement, Version, VersionSet,
-};
-use crate::protocol::config::{DEADLINE_DEFAULT, OPERATION_MEMORY, SIBLINGS_MAX, WAITING_MAX, WAITING_WRITE_BYTES_MAX};
-use crate::protocol::core::keys::FORGOTTEN_AT_ONCE;
-use crate::protocol::io::{Append, Change, Hint};
-use crate::protocol::message::{Causality, Delete, Failure, Found, Get, Outcome, Put, Reply, Request, Terms, Written};
-use crate::protocol::ring::Cores;
-use crate::protocol::scan::Scanner;
-use crate::protocol::types::{ClusterId, CoreId, Dot, NodeId, OperationId, RequestId, Value};
+use crate::causality::{CausalHistory, Context, DotRange, Replacement, Version, VersionSet};
+use crate::config::{OPERATION_MEMORY, WAITING_MAX, WAITING_WRITE_BYTES_MAX};
+use crate::core::keys::FORGOTTEN_AT_ONCE;
+use crate::ids::RequestId;
+use crate::io::{Append, Change, Hint};
+use crate::scan::Scanner;
 
 /// One shard in a world of its own.
 struct World {

@@ -10,9 +10,8 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use metrics::Counter;
-
-use crate::protocol::message::{Failure, Request};
-use crate::wire::proof::{Secret, sha256};
+use sloop_protocol::codec::proof::{Secret, sha256};
+use sloop_wire::message::{Failure, Request};
 
 /// Name of requests without a valid token, in metrics and logs.
 pub const ANONYMOUS: &str = "anonymous";
@@ -255,7 +254,7 @@ impl Guard {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "test-util"))]
 impl Guard {
     /// Admits everybody, or only this token, with all rights. Nodes share a secret.
     pub fn simple(token: Option<&str>) -> Guard {
@@ -274,11 +273,11 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use bytes::Bytes;
+    use sloop_wire::message::{Causality, Delete, Get, Keys, Terms};
+    use sloop_wire::ring::Partition;
+    use sloop_wire::types::Key;
 
     use super::*;
-    use crate::protocol::message::{Causality, Delete, Get, Keys, Terms};
-    use crate::protocol::ring::Partition;
-    use crate::protocol::types::Key;
 
     fn get(key: &'static str) -> Request {
         Request::Get(Get::new(Key::new(key).unwrap()))

@@ -1,6 +1,6 @@
 //! A connection of a client, or of a core of another node, as its own core sees it: requests come in, responses go out.
 //!
-//! No function here blocks: [`connections`](crate::runtime::core::connections) calls them when the socket is ready.
+//! No function here blocks: [`connections`](crate::core::connections) calls them when the socket is ready.
 //! Each connection has limits: requests in flight, unread bytes of responses, requests in one turn (so that one busy
 //! client cannot occupy the core), and timeouts after which a slow or silent connection is closed. The core reads
 //! nothing from a client that does not read its responses.
@@ -14,22 +14,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use sloop_protocol::codec::peer::{
+    PEER_BYTES_MAX, Question, decode_peer_request, encode_misunderstood, encode_peer_response,
+};
+use sloop_protocol::peer::PeerResponse;
+use sloop_protocol::queueing_delay::QueueingDelay;
+use sloop_tls::Session;
+use sloop_wire::answer::encode_answer;
+use sloop_wire::call::decode_call;
+use sloop_wire::frame::{CALL_BYTES_MAX, CallId};
+use sloop_wire::handshake::turned_kind_bits;
+use sloop_wire::message::{Answer, Call, Failure, Request};
+use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::access::{Access, Guard, TokenHash};
 use super::slots::Slot;
-use crate::protocol::message::{Answer, Call, Failure, Request};
-use crate::protocol::peer::PeerResponse;
-use crate::protocol::queueing_delay::QueueingDelay;
-use crate::protocol::types::{Instant, Key, NodeId};
-use crate::runtime::sockets::PEER_REQUESTS_MAX;
-use crate::runtime::sockets::stream::{Ended, Stream};
-use crate::runtime::sockets::turns::Turns;
-use crate::tls::Session;
-use crate::wire::answer::encode_answer;
-use crate::wire::call::decode_call;
-use crate::wire::frame::{CALL_BYTES_MAX, CallId};
-use crate::wire::handshake::turned_kind_bits;
-use crate::wire::peer::{PEER_BYTES_MAX, Question, decode_peer_request, encode_misunderstood, encode_peer_response};
+use crate::sockets::PEER_REQUESTS_MAX;
+use crate::sockets::stream::{Ended, Stream};
+use crate::sockets::turns::Turns;
 
 /// Requests in flight on one connection, at most. The handshake tells clients this limit.
 pub const CALLS_MAX: usize = 1_024;

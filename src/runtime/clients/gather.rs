@@ -2,9 +2,10 @@
 
 use std::rc::Rc;
 
+use sloop_wire::frame::{ANSWER_BYTES_MAX, CallId};
+use sloop_wire::message::{Answer, Failure, Outcome, Reply};
+
 use super::connection::Connection;
-use crate::protocol::message::{Answer, Failure, Outcome, Reply};
-use crate::wire::frame::{ANSWER_BYTES_MAX, CallId};
 
 /// The outcomes of a batch, which arrive in any order.
 #[derive(Debug)]

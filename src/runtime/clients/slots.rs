@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::protocol::types::CoreId;
+use sloop_wire::types::CoreId;
 
 /// The slots for connections of one listener.
 #[derive(Clone, Debug)]

@@ -3,20 +3,22 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use sloop_protocol::ids::RequestId;
+use sloop_protocol::io::{Held, Input};
+use sloop_store::Refusal;
+use sloop_wire::frame::CallId;
+use sloop_wire::message::{Answer, Call, Failure, NodeInfo, Outcome, Reply, Request};
+use sloop_wire::types::Instant;
 use slotmap::DefaultKey;
 
 use super::door::GRACE;
 use super::mail::CoreMessage;
 use super::pending::{Origin, Pending};
 use super::{Core, Phase};
-use crate::protocol::io::{Held, Input};
-use crate::protocol::message::{Answer, Call, Failure, NodeInfo, Outcome, Reply, Request};
-use crate::protocol::types::{Instant, RequestId};
-use crate::runtime::clients::connection::{Connection, ReceivedRequest};
-use crate::runtime::clients::gather::{self, Gather};
-use crate::runtime::metrics::core::{DeadlineClass, OperationKind};
-use crate::store::Refusal;
-use crate::wire::frame::CallId;
+use crate::clients::connection::{Connection, ReceivedRequest};
+use crate::clients::gather;
+use crate::clients::gather::Gather;
+use crate::metrics::core::{DeadlineClass, OperationKind};
 
 /// If unread responses fill their memory, values up to this size are still sent, except to
 /// clients that leave too many responses unread.

@@ -19,22 +19,23 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
+use sloop_store::PREFETCH_MAX;
+use sloop_wire::frame::CallId;
+use sloop_wire::message::Failure;
+use sloop_wire::types::{Instant, Key};
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 use tokio::sync::watch;
 
 use super::Core;
-use crate::protocol::message::Failure;
-use crate::protocol::types::{Instant, Key};
-use crate::runtime::clients::access::Guard;
-use crate::runtime::clients::connection::{Arrival, Caller, Connection, End, ReceivedRequest};
-use crate::runtime::clients::room::Room;
-use crate::runtime::peers::dial::Line;
-use crate::runtime::peers::link::{self, Broken, Link};
-use crate::runtime::signal::Signal;
-use crate::runtime::sockets::poller::{Poller, Readiness};
-use crate::runtime::sockets::turns::Turns;
-use crate::store::PREFETCH_MAX;
-use crate::wire::frame::CallId;
+use crate::clients::access::Guard;
+use crate::clients::connection::{Arrival, Caller, Connection, End, ReceivedRequest};
+use crate::clients::room::Room;
+use crate::peers::dial::Line;
+use crate::peers::link;
+use crate::peers::link::{Broken, Link};
+use crate::signal::Signal;
+use crate::sockets::poller::{Poller, Readiness};
+use crate::sockets::turns::Turns;
 
 /// Requests that one connection may bring in a turn.
 const CALLS_A_TURN: usize = 128;

@@ -3,14 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::ids::LoadId;
+use sloop_protocol::io::{Input, Unreadable};
+use sloop_store::wal::{Life, LogWrite, SegmentRequest, SpareSegment};
+use sloop_store::{Lookup, Refusal};
+use sloop_wire::message::Failure;
+use sloop_wire::types::{ActorId, Key};
+
 use super::Core;
-use crate::protocol::causality::VersionSet;
-use crate::protocol::io::{Input, Unreadable};
-use crate::protocol::message::Failure;
-use crate::protocol::types::{ActorId, Key, LoadId};
-use crate::runtime::disk::storekeeper::{Finished, Job};
-use crate::store::wal::{Life, LogWrite, SegmentRequest, SpareSegment};
-use crate::store::{Lookup, Refusal};
+use crate::disk::storekeeper::{Finished, Job};
 
 impl Core {
     /// How long the next group commit should wait, because the disk is behind.

@@ -7,17 +7,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_protocol::repair::OutOfSync;
+use sloop_protocol::ring::View;
+use sloop_wire::message::{Failure, Outcome, Request};
+use sloop_wire::ring::{Cores, Ring};
+use sloop_wire::types::CoreId;
 use tokio::sync::Semaphore;
 use tokio::sync::oneshot::{self, Receiver};
 use tokio::time::timeout;
 
 use super::mail::{ControlRequest, Mail, Mailbox};
-use crate::protocol::message::{Failure, Outcome, Request};
-use crate::protocol::repair::OutOfSync;
-use crate::protocol::ring::{Cores, Ring, View};
-use crate::protocol::types::CoreId;
-use crate::runtime::clients::connection::Arrival;
-use crate::runtime::peers::dial::{DialRequest, Line};
+use crate::clients::connection::Arrival;
+use crate::peers::dial::{DialRequest, Line};
 
 /// Requests in flight, at most. The control thread is a single thread, so a higher limit gains nothing.
 pub const REQUESTS_MAX: usize = 1_024;
@@ -122,10 +123,11 @@ async fn answer_within<T>(patience: Duration, answer: Receiver<T>) -> Result<T, 
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::limits::DEADLINE_DEFAULT;
+    use sloop_wire::message::{Get, Terms};
+    use sloop_wire::types::Key;
+
     use super::*;
-    use crate::protocol::config::DEADLINE_DEFAULT;
-    use crate::protocol::message::{Get, Terms};
-    use crate::protocol::types::Key;
 
     fn get(deadline_ms: u32) -> Request {
         let terms = Terms { deadline_ms, ..Terms::default() };

@@ -18,23 +18,23 @@ use std::time::Duration;
 
 use futures_lite::future::yield_now;
 use glommio::timer::sleep;
+use sloop_store::wal::{Life, SegmentId};
+use sloop_wire::types::{CoreId, Instant};
 use tokio::sync::watch;
 
 use super::connections::Connections;
 use super::mail::{CoreMessage, Mail};
 use super::schedule::{BEAT_BUSY, Schedule};
 use super::{Core, Parts, Phase};
-use crate::protocol::types::{CoreId, Instant};
-use crate::runtime::clients::access::Guard;
-use crate::runtime::clients::connection::{Arrival, Connection};
-use crate::runtime::entropy;
-use crate::runtime::metrics::heartbeat::Heartbeats;
-use crate::runtime::signal::Signal;
-use crate::runtime::sockets::notifier::Notifier;
-use crate::runtime::sockets::poller::{Poller, Watch, give_way};
-use crate::store::home::Left;
-use crate::store::wal::writer::{Writer, prepare};
-use crate::store::wal::{Life, SegmentId};
+use crate::clients::access::Guard;
+use crate::clients::connection::{Arrival, Connection};
+use crate::entropy;
+use crate::metrics::heartbeat::Heartbeats;
+use crate::signal::Signal;
+use crate::sockets::notifier::Notifier;
+use crate::sockets::poller::{Poller, Watch, give_way};
+use crate::storage::home::Left;
+use crate::storage::wal_writer::{Writer, prepare};
 
 /// Time between two checks for slow or silent connections.
 const SWEEP: Duration = Duration::from_secs(1);

@@ -2,17 +2,19 @@
 
 use std::sync::Arc;
 
+use sloop_protocol::ids::RequestId;
+use sloop_protocol::repair::OutOfSync;
+use sloop_protocol::ring::{Step, View};
+use sloop_wire::message::{Failure, Outcome, Request};
+use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::types::{CoreId, Instant, Key, NodeId};
 use tokio::sync::oneshot;
 
-use crate::protocol::message::{Failure, Outcome, Request};
-use crate::protocol::repair::OutOfSync;
-use crate::protocol::ring::{LayoutStamp, Partition, Step, View};
-use crate::protocol::types::{CoreId, Instant, Key, NodeId, RequestId};
-use crate::runtime::clients::connection::Arrival;
-use crate::runtime::disk::maintenance::PartitionFault;
-use crate::runtime::disk::storekeeper::Finished;
-use crate::runtime::peers::dial::Line;
-use crate::runtime::sockets::notifier::Notifier;
+use crate::clients::connection::Arrival;
+use crate::disk::maintenance::PartitionFault;
+use crate::disk::storekeeper::Finished;
+use crate::peers::dial::Line;
+use crate::sockets::notifier::Notifier;
 
 /// The size of a mailbox. A core empties its mailbox in every turn, so a full one belongs to a core that hangs. Senders
 /// then get an error at once instead of waiting.
@@ -50,7 +52,7 @@ impl<T> Mailbox<T> {
 }
 
 /// For a test that reads the queue itself.
-#[cfg(test)]
+#[cfg(any(test, feature = "test-util"))]
 impl<T> From<flume::Sender<T>> for Mailbox<T> {
     fn from(queue: flume::Sender<T>) -> Mailbox<T> {
         Mailbox::new(queue, Arc::new(Notifier::new().expect("a test may open files")))
@@ -66,7 +68,7 @@ pub enum Mail {
     ControlRequest(ControlRequest),
     /// The acceptor hands over a connection after its handshake.
     Connection(Arrival),
-    /// The result of a [`DialRequest`](crate::runtime::peers::dial::DialRequest): a connection after its handshake, or
+    /// The result of a [`DialRequest`](crate::peers::dial::DialRequest): a connection after its handshake, or
     /// none if the dialer failed.
     Dialed { node: NodeId, core: CoreId, attempt: u64, line: Option<Line> },
 }

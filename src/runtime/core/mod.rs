@@ -14,33 +14,34 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_protocol::config::SATURATED_AFTER;
+use sloop_protocol::ids::{AppendId, LoadId};
+use sloop_protocol::io::{Effect, Effects, Input, ServedRequests};
+use sloop_protocol::shard::Shard;
+use sloop_store::scan::newer_than_tree;
+use sloop_store::{Engine, PREFETCH_MAX};
+use sloop_wire::frame::CallId;
+use sloop_wire::message::{Failure, NodeInfo};
+use sloop_wire::ring::{Cores, LayoutStamp, Ring};
+use sloop_wire::types::{CoreId, Instant, Key, Now};
 use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::oneshot;
 
 use self::mail::{ControlRequest, CoreMessage, Mailbox, Notice};
 use self::pending::{Origin, Requests};
-use crate::protocol::config::SATURATED_AFTER;
-use crate::protocol::io::{Effect, Effects, Input, ServedRequests};
-use crate::protocol::message::{Failure, NodeInfo};
-use crate::protocol::ring::{Cores, LayoutStamp, Ring};
-use crate::protocol::shard::Shard;
-use crate::protocol::types::{AppendId, CoreId, Instant, Key, LoadId, Now};
-use crate::runtime::clients::connection::Connection;
-use crate::runtime::clients::gather::Gather;
-use crate::runtime::clock::Clock;
-use crate::runtime::disk::maintenance::{Order, PartitionFault};
-use crate::runtime::disk::storekeeper::Job;
-use crate::runtime::entropy;
-use crate::runtime::metrics::core::CoreMetrics;
-use crate::runtime::metrics::holdings::{Holding, Holdings};
-use crate::runtime::peers::dial::DialRequest;
-use crate::runtime::peers::link::Question;
-use crate::runtime::peers::links::Links;
-use crate::runtime::signal::Signal;
-use crate::store::home::Left;
-use crate::store::scan::newer_than_tree;
-use crate::store::{Engine, PREFETCH_MAX};
-use crate::wire::frame::CallId;
+use crate::clients::connection::Connection;
+use crate::clients::gather::Gather;
+use crate::clock::Clock;
+use crate::disk::maintenance::{Order, PartitionFault};
+use crate::disk::storekeeper::Job;
+use crate::entropy;
+use crate::metrics::core::CoreMetrics;
+use crate::metrics::holdings::{Holding, Holdings};
+use crate::peers::dial::DialRequest;
+use crate::peers::link::Question;
+use crate::peers::links::Links;
+use crate::signal::Signal;
+use crate::storage::home::Left;
 
 /// A core serves, then finishes the requests in flight, then ends together with all others. Until it ends, it still
 /// refuses new requests of other cores.
@@ -116,7 +117,7 @@ pub struct Core {
     is_saturated: bool,
     /// Receives everything that concerns peers, in place of the shard.
     #[cfg(test)]
-    pub(in crate::runtime) spy: Option<Vec<Input>>,
+    pub(crate) spy: Option<Vec<Input>>,
 }
 
 impl Core {

@@ -4,22 +4,24 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_protocol::codec::peer as wire;
+use sloop_protocol::ids::{PeerRequestId, TicketId};
+use sloop_protocol::io::{Held, Input};
+use sloop_protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
+use sloop_protocol::ring::View;
+use sloop_wire::frame::CallId;
+use sloop_wire::limits::DEADLINE_MAX;
+use sloop_wire::message::Failure;
+use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::types::NodeId;
 use slotmap::{Key as _, KeyData};
 
 use super::calls::VALUES_BYTES_SMALL;
 use super::mail::Notice;
 use super::{Core, Phase};
-use crate::protocol::config::DEADLINE_MAX;
-use crate::protocol::io::{Held, Input};
-use crate::protocol::message::Failure;
-use crate::protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
-use crate::protocol::ring::{LayoutStamp, Partition, View};
-use crate::protocol::types::{NodeId, PeerRequestId, TicketId};
-use crate::runtime::clients::connection::Connection;
-use crate::runtime::clients::gather;
-use crate::runtime::peers::link::{End, Link, Question, ReceivedResponse};
-use crate::wire::frame::CallId;
-use crate::wire::peer as wire;
+use crate::clients::connection::Connection;
+use crate::clients::gather;
+use crate::peers::link::{End, Link, Question, ReceivedResponse};
 
 /// Time between two notices about the same layout. Every request of a peer may cause one.
 const COMPARED_AGAIN: Duration = Duration::from_millis(100);
@@ -167,12 +169,12 @@ impl Core {
         }
     }
 
-    pub(in crate::runtime) fn links(&self) -> &crate::runtime::peers::links::Links {
+    pub(crate) fn links(&self) -> &crate::peers::links::Links {
         &self.links
     }
 
     /// Carries out effects as if the shard had returned them, and sends the results.
-    pub(in crate::runtime) fn act(&mut self, effects: impl IntoIterator<Item = crate::protocol::io::Effect>) {
+    pub(crate) fn act(&mut self, effects: impl IntoIterator<Item = sloop_protocol::io::Effect>) {
         effects.into_iter().for_each(|effect| self.perform(effect));
         self.feed(Input::Tick);
         self.flush();

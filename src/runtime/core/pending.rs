@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use sloop_protocol::ids::RequestId;
+use sloop_wire::frame::CallId;
+use sloop_wire::message::Outcome;
+use sloop_wire::types::{CoreId, Instant};
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 use tokio::sync::oneshot;
 
-use crate::protocol::message::Outcome;
-use crate::protocol::types::{CoreId, Instant, RequestId};
-use crate::runtime::clients::connection::Connection;
-use crate::runtime::metrics::core::{DeadlineClass, OperationKind};
-use crate::wire::frame::CallId;
+use crate::clients::connection::Connection;
+use crate::metrics::core::{DeadlineClass, OperationKind};
 
 /// Where a request came from.
 #[derive(Debug)]
@@ -81,9 +82,10 @@ impl Requests {
 mod tests {
     use std::time::Duration;
 
+    use sloop_wire::message::Request;
+    use sloop_wire::types::Key;
+
     use super::*;
-    use crate::protocol::message::Request;
-    use crate::protocol::types::Key;
 
     fn request(given_up: Option<u64>) -> Pending {
         let given_up = given_up.map(Instant);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::protocol::types::Instant;
+use sloop_wire::types::Instant;
 
 /// Time between two heartbeats while requests are in flight, and while none are.
 pub const BEAT_BUSY: Duration = Duration::from_millis(10);

@@ -1,13 +1,16 @@
 //! One core without an executor: the test sends messages and mail, and reads the core's channels.
 
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::ids::RequestId;
+use sloop_protocol::quorum::DefaultQuorums;
+use sloop_protocol::ring::{Layout, LayoutRow, View, Wanted};
+use sloop_store::Refusal;
+use sloop_wire::message::{Found, Get, Outcome, Reply, Request, Terms};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{ClusterId, NodeId};
+
 use super::*;
-use crate::protocol::causality::VersionSet;
-use crate::protocol::message::{Found, Get, Outcome, Reply, Request, Terms};
-use crate::protocol::quorum::DefaultQuorums;
-use crate::protocol::ring::{Layout, LayoutRow, Partition, View, Wanted};
-use crate::protocol::types::{ClusterId, NodeId, RequestId};
-use crate::runtime::samples::{World, key_of, ring, view};
-use crate::store::Refusal;
+use crate::samples::{World, key_of, ring, view};
 
 impl World {
     /// Sends a request for a key of the other core.

@@ -10,16 +10,16 @@ use std::path::PathBuf;
 use std::thread::Builder;
 use std::time::Duration;
 
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::Instant;
 use tokio::sync::watch;
 
 use super::priority::{COMPACTION, be_nice};
 use super::scrub::{Found, Scrub, Scrubbed};
-use crate::protocol::ring::{Partition, Ring};
-use crate::protocol::types::Instant;
-use crate::runtime::clock::Clock;
-use crate::runtime::entropy;
-use crate::store::home::damage::{Damage, forget_damaged_tree};
-use crate::store::lsm::{CheckedPartition, Lsm, LsmError};
+use crate::clock::Clock;
+use crate::entropy;
+use crate::storage::home::damage::{Damage, forget_damaged_tree};
+use crate::storage::lsm::{CheckedPartition, Lsm, LsmError};
 
 /// Time between two checks of how much is deleted data. Each check reads the Merkle trees of all partitions, 2 MiB.
 const RECLAIM_PERIOD: Duration = Duration::from_secs(60);
@@ -359,8 +359,9 @@ impl Keeper {
 
 #[cfg(test)]
 mod tests {
+    use sloop_store::flush::Flush;
+
     use super::*;
-    use crate::store::flush::Flush;
 
     const LIMIT: Duration = Duration::from_secs(60);
 

@@ -5,9 +5,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::protocol::ring::{Partition, Ring};
-use crate::protocol::types::{Instant, Now, WallTime};
-use crate::store::lsm::{Checked, CheckedPartition, Lsm, TreeFile};
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::{Instant, Now, WallTime};
+
+use crate::storage::lsm::{Checked, CheckedPartition, Lsm, TreeFile};
 
 /// While clients wait for too long, a scrub that an operator has started rests this many times as long as it has read.
 const RESTS_BUSY: u32 = 20;

@@ -9,15 +9,17 @@ use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::ids::ScanId;
+use sloop_protocol::io::{Scan, ScanPage, Unreadable};
+use sloop_store::{Flush, KeyState, Place};
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::{CoreId, Key};
+
 use super::maintenance::Order;
 use super::priority::{STORE, be_nice};
-use crate::protocol::causality::VersionSet;
-use crate::protocol::io::{Scan, ScanPage, Unreadable};
-use crate::protocol::ring::{Partition, Ring};
-use crate::protocol::types::{CoreId, Key, ScanId};
-use crate::runtime::clock::Clock;
-use crate::store::lsm::{Lsm, LsmError};
-use crate::store::{Flush, KeyState, Place};
+use crate::clock::Clock;
+use crate::storage::lsm::{Lsm, LsmError};
 
 /// A job of a core for its store thread.
 #[derive(Debug)]
@@ -191,10 +193,11 @@ impl Storekeeper {
 
 #[cfg(test)]
 mod tests {
+    use sloop_protocol::ids::{AppendId, LogId};
+    use sloop_protocol::io::ScanWant;
+    use sloop_protocol::merkle::LeafSet;
+
     use super::*;
-    use crate::protocol::io::ScanWant;
-    use crate::protocol::merkle::LeafSet;
-    use crate::protocol::types::{AppendId, LogId};
 
     fn storekeeper(folder: &std::path::Path) -> (Storekeeper, flume::Sender<Job>, flume::Receiver<Finished>) {
         let lsm = Lsm::open(folder, 1024 * 1024).unwrap();

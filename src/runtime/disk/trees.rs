@@ -2,9 +2,10 @@
 
 use std::thread::Builder;
 
-use crate::protocol::merkle::{Range, Tree};
-use crate::protocol::ring::Ring;
-use crate::store::lsm::{Lsm, LsmError};
+use sloop_protocol::merkle::{Range, Tree};
+use sloop_wire::ring::Ring;
+
+use crate::storage::lsm::{Lsm, LsmError};
 
 /// Starts to build the tree of a range from the current contents. The receiver gets the tree, or an error message.
 pub fn begin(lsm: &Lsm, ring: Ring, range: Range) -> flume::Receiver<Result<Tree, String>> {
@@ -43,10 +44,11 @@ fn read(lsm: &Lsm, range: Range) -> Result<Tree, LsmError> {
 
 #[cfg(test)]
 mod tests {
+    use sloop_protocol::causality::{Supersedes, VersionSet, Write};
+    use sloop_store::{Place, samples};
+    use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
+
     use super::*;
-    use crate::protocol::causality::{Supersedes, VersionSet, Write};
-    use crate::protocol::types::{ActorId, Dot, Key, Value, WallTime};
-    use crate::store::{Place, samples};
 
     fn sets(ring: Ring) -> impl Iterator<Item = (Place, VersionSet)> {
         let set = |counter| {

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Recorder, with_local_recorder};
+use sloop_protocol::peer::Traffic;
+use sloop_protocol::shard::Health;
+use sloop_wire::message::{Failure, Outcome, Reply, Request};
+use sloop_wire::types::CoreId;
 
 use super::register::{counter, gauge, histogram};
 use super::shard::ShardMetrics;
-use crate::protocol::message::{Failure, Outcome, Reply, Request};
-use crate::protocol::peer::Traffic;
-use crate::protocol::shard::Health;
-use crate::protocol::types::CoreId;
 
 /// Upper bounds of the buckets for times: 20 us, doubling, to 10 s.
 pub const SECONDS_BUCKETS: [f64; 20] = [

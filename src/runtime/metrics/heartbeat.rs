@@ -9,8 +9,7 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use metrics::Counter;
-
-use crate::protocol::types::CoreId;
+use sloop_wire::types::CoreId;
 
 /// A core without a heartbeat for this long hangs. An idle core has twenty heartbeats in this time.
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);

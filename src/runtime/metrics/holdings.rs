@@ -4,9 +4,9 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::protocol::Stats;
-use crate::protocol::merkle::PartitionSummary;
-use crate::protocol::types::{CoreId, Instant};
+use sloop_protocol::Stats;
+use sloop_protocol::merkle::PartitionSummary;
+use sloop_wire::types::{CoreId, Instant};
 
 /// A rate covers at least this time, and at most twice [`RATE_TIME`].
 const RATE_TIME_MIN: Duration = Duration::from_secs(1);

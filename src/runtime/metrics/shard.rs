@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use metrics::{Counter, Gauge};
+use sloop_protocol::Stats;
+use sloop_protocol::background_work::BackgroundWork;
+use sloop_protocol::merkle::PartitionSummary;
+use sloop_wire::types::Instant;
 
 use super::register::{counter, gauge};
-use crate::protocol::Stats;
-use crate::protocol::background_work::BackgroundWork;
-use crate::protocol::merkle::PartitionSummary;
-use crate::protocol::types::Instant;
 
 type Read<T> = fn(&T) -> u64;
 

@@ -3,10 +3,9 @@
 use std::net::{SocketAddr, TcpStream};
 
 use bytes::Bytes;
-
-use crate::protocol::ring::Cores;
-use crate::protocol::types::{CoreId, NodeId};
-use crate::tls::Session;
+use sloop_tls::Session;
+use sloop_wire::ring::Cores;
+use sloop_wire::types::{CoreId, NodeId};
 
 /// A core needs a connection to a core of another node. The dialer returns a [`Line`], or nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]

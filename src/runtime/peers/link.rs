@@ -8,20 +8,23 @@ use std::net::TcpStream;
 use std::rc::Rc;
 use std::time::Duration;
 
+use sloop_protocol::codec::peer::{
+    PEER_BYTES_MAX, PeerRequestTooLarge, decode_peer_response, encode_peer_request, is_saturated,
+};
+use sloop_protocol::ids::PeerRequestId;
+use sloop_protocol::io::SenderState;
+use sloop_protocol::peer::{NoResponse, PeerRequest, PeerResponse, Traffic};
+use sloop_wire::frame::{CallId, Frame};
+use sloop_wire::handshake::turned_kind_bits;
+use sloop_wire::message::Failure;
+use sloop_wire::reader::WireError;
+use sloop_wire::types::{CoreId, Instant, NodeId};
 use slotmap::{DefaultKey, Key, KeyData, SlotMap};
 
 use super::dial::Line;
-use crate::protocol::io::SenderState;
-use crate::protocol::message::Failure;
-use crate::protocol::peer::{NoResponse, PeerRequest, PeerResponse, Traffic};
-use crate::protocol::types::{CoreId, Instant, NodeId, PeerRequestId};
-use crate::runtime::sockets::PEER_REQUESTS_MAX;
-use crate::runtime::sockets::stream::{Ended, Stream};
-use crate::runtime::sockets::turns::Turns;
-use crate::wire::frame::{CallId, Frame};
-use crate::wire::handshake::turned_kind_bits;
-use crate::wire::peer::{PEER_BYTES_MAX, PeerRequestTooLarge, decode_peer_response, encode_peer_request, is_saturated};
-use crate::wire::reader::WireError;
+use crate::sockets::PEER_REQUESTS_MAX;
+use crate::sockets::stream::{Ended, Stream};
+use crate::sockets::turns::Turns;
 
 /// A link ends if a response is this late after its deadline, and no other response arrived meanwhile.
 const SILENT_MAX: Duration = Duration::from_secs(2);

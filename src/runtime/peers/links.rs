@@ -17,14 +17,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_protocol::codec::peer::peer_request_bytes;
+use sloop_protocol::ids::PeerRequestId;
+use sloop_protocol::peer::{NoResponse, PeerResponse};
+use sloop_protocol::ring::{Liveness, Member, View};
+use sloop_protocol::shard::Health;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{CoreId, Instant, NodeId};
+
 use super::dial::DialRequest;
 use super::link::{End, Link, Question, ReceivedResponse};
-use crate::protocol::peer::{NoResponse, PeerResponse};
-use crate::protocol::ring::{Liveness, Member, Partition, View};
-use crate::protocol::shard::Health;
-use crate::protocol::types::{CoreId, Instant, NodeId, PeerRequestId};
-use crate::runtime::metrics::core::{CoreMetrics, PeerMetrics};
-use crate::wire::peer::peer_request_bytes;
+use crate::metrics::core::{CoreMetrics, PeerMetrics};
 
 /// Pauses between two attempts to connect. They double after each failure. Jitter keeps nodes from
 /// reconnecting all at once.

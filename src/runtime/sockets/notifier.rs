@@ -70,8 +70,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::runtime::clock::Clock;
-    use crate::runtime::sockets::poller::Poller;
+    use crate::clock::Clock;
+    use crate::sockets::poller::Poller;
 
     #[test]
     fn every_message_wakes_a_sleeping_core() {

@@ -22,7 +22,7 @@ use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, timerfd_create, timerfd_settime};
 
 use super::notifier::Notifier;
-use crate::runtime::signal::Signal;
+use crate::signal::Signal;
 
 /// Events that one call reports at most. The next call reports the rest.
 const EVENTS_MAX: usize = 512;
@@ -238,7 +238,7 @@ mod tests {
                 passed.set(true);
             });
             futures_lite::future::yield_now().await;
-            let clock = crate::runtime::clock::Clock::start();
+            let clock = crate::clock::Clock::start();
             while clock.instant().since(Default::default()) <= timer {}
 
             poll_fn(|context| Poll::Ready(context.waker().clone())).await.wake();

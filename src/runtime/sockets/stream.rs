@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use rustix::net::sockopt;
-
-use crate::protocol::types::Instant;
-use crate::tls::Session;
-use crate::wire::frame::{Frame, frame_bytes, next_frame, reserve_rest, turn_kind_bits};
-use crate::wire::reader::WireError;
+use sloop_tls::Session;
+use sloop_wire::frame::{Frame, frame_bytes, next_frame, reserve_rest, turn_kind_bits};
+use sloop_wire::reader::WireError;
+use sloop_wire::types::Instant;
 
 /// Detects within about 20 seconds that an idle peer has vanished, because its machine or the cable failed.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);

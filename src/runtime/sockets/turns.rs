@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use crate::runtime::signal::Signal;
+use crate::signal::Signal;
 
 /// The ready connections of one kind, in the order in which they became ready.
 #[derive(Debug)]

@@ -4,17 +4,18 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::repair::RepairOrder;
+use sloop_store::recovery::RecoveryError;
+use sloop_store::wal::{ReplayError, SegmentId};
+use sloop_wire::types::CoreId;
 use tokio::sync::watch;
 
 use super::memory::TooLittle;
 use super::probe::Refused;
-use crate::protocol::repair::RepairOrder;
-use crate::protocol::types::{AppendId, CoreId, LogId};
-use crate::runtime::clients::access::Guard;
-use crate::store::home::{Founding, HomeError};
-use crate::store::lsm::LsmError;
-use crate::store::recovery::RecoveryError;
-use crate::store::wal::{ReplayError, SegmentId};
+use crate::clients::access::Guard;
+use crate::storage::home::{Founding, HomeError};
+use crate::storage::lsm::LsmError;
 
 /// What a node gets of its configuration. docs/CONFIGURATION.md explains the settings.
 #[derive(Clone, Debug)]

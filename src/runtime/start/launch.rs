@@ -8,16 +8,17 @@ use std::time::Duration;
 use futures_lite::future::or;
 use glommio::timer::sleep;
 use glommio::{CpuSet, ExecutorJoinHandle, GlommioError, LocalExecutorBuilder, Placement};
+use sloop_wire::types::CoreId;
 
 use super::config::StartError;
 use super::probe::Refused;
-use crate::protocol::types::CoreId;
-use crate::runtime::core::executor::{self, Setup};
-use crate::runtime::core::schedule::BEAT_BUSY;
-use crate::runtime::sockets::notifier::Notifier;
-use crate::runtime::sockets::poller::{Poller, Watch};
-use crate::store::home::Left;
-use crate::store::wal::writer::probe;
+use crate::core::executor;
+use crate::core::executor::Setup;
+use crate::core::schedule::BEAT_BUSY;
+use crate::sockets::notifier::Notifier;
+use crate::sockets::poller::{Poller, Watch};
+use crate::storage::home::Left;
+use crate::storage::wal_writer::probe;
 
 /// How often the start is tried again. The kernel frees the locked memory of a process some time after its end.
 const RING_TRIES: u32 = 20;
@@ -133,8 +134,8 @@ mod tests {
     use rustix::thread::{CpuSet, sched_setaffinity};
 
     use super::*;
-    use crate::runtime::metrics::heartbeat::Heartbeats;
-    use crate::runtime::sockets::poller::give_way;
+    use crate::metrics::heartbeat::Heartbeats;
+    use crate::sockets::poller::give_way;
 
     const CORE: CoreId = CoreId(0);
 

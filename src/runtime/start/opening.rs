@@ -1,30 +1,30 @@
 //! Opens a data directory: before the node serves, recovery flushes the logs of earlier starts into the LSM tree.
 
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::{fs, io};
 
 use bytes::Bytes;
+use sloop_protocol::causality::Replacement;
+use sloop_protocol::ids::LogId;
+use sloop_protocol::io::{Hint, Unreadable};
+use sloop_protocol::merkle::MerkleTrees;
+use sloop_store::portions::{Part, Portion};
+use sloop_store::recovery::DamagedPartitions;
+use sloop_store::wal::segment::{BLOCK, Header, NoHeader};
+use sloop_store::wal::{Replay, SegmentFile, SegmentId, SpareSegment};
+use sloop_store::{Flush, Known, Place};
+use sloop_wire::limits::PARTITIONS;
+use sloop_wire::ring::Ring;
+use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId};
 
 use super::config::{NodeConfig, StartError, Torn};
 use super::memory::Memory;
 use super::repairing::{has_other_owners, open_tree, repair};
-use crate::protocol::causality::Replacement;
-use crate::protocol::config::PARTITIONS;
-use crate::protocol::io::{Hint, Unreadable};
-use crate::protocol::merkle::MerkleTrees;
-use crate::protocol::ring::Ring;
-use crate::protocol::types::{ActorId, ClusterId, CoreId, Key, LogId, NodeId};
-use crate::runtime::entropy;
-use crate::store::home::damage::{Damage, forget_damaged_tree};
-use crate::store::home::{Founding, Home, Start};
-use crate::store::lsm::{Lsm, LsmError};
-use crate::store::portions::{Part, Portion};
-use crate::store::recovery::DamagedPartitions;
-use crate::store::wal::segment::{BLOCK, Header, NoHeader};
-use crate::store::wal::{Replay, SegmentFile, SegmentId, SpareSegment};
-use crate::store::{Flush, Known, Place};
+use crate::entropy;
+use crate::storage::home::damage::{Damage, forget_damaged_tree};
+use crate::storage::home::{Founding, Home, Start};
+use crate::storage::lsm::{Lsm, LsmError};
 
 pub struct Opened {
     /// The directory, locked.

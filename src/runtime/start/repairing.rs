@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use sloop_wire::ring::{Partition, Ring};
+
 use super::config::StartError;
-use crate::protocol::ring::{Partition, Ring};
-use crate::runtime::disk::priority::with_nice_workers;
-use crate::store::cluster;
-use crate::store::home::damage::{Damage, begin_repair, cancel_repair, end_repair, forget_damaged_tree};
-use crate::store::home::{Home, HomeError};
-use crate::store::lsm::{Lsm, LsmError};
+use crate::disk::priority::with_nice_workers;
+use crate::storage::cluster;
+use crate::storage::home::damage::{Damage, begin_repair, cancel_repair, end_repair, forget_damaged_tree};
+use crate::storage::home::{Home, HomeError};
+use crate::storage::lsm::{Lsm, LsmError};
 
 /// A repair reads each block once, so a cache is of no use.
 const REPAIR_BLOCKS_BYTES: u64 = 16 * 1024 * 1024;

@@ -10,10 +10,9 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-
-use crate::protocol::causality::{Context, Operation, Version, VersionSet};
-use crate::protocol::message::{Causality, Found, Outcome, Reply, Request, operation};
-use crate::protocol::types::{ClusterId, Dot, Instant, Key, OperationId, Value};
+use sloop_protocol::causality::{Context, Operation, Version, VersionSet};
+use sloop_wire::message::{Causality, Found, Outcome, Reply, Request};
+use sloop_wire::types::{ClusterId, Dot, Instant, Key, OperationId, Value};
 
 /// Everything that happened to one key.
 #[derive(Debug, Default)]
@@ -263,8 +262,8 @@ impl History {
 /// The operation of a request, if the client named it.
 pub(super) fn named_operation(request: &Request) -> Option<Operation> {
     match request {
-        Request::Put(put) => operation(put.operation.clone(), Some(&put.value), &put.causality, put.terms.expiry),
-        Request::Delete(delete) => operation(delete.operation.clone(), None, &delete.causality, None),
+        Request::Put(put) => Operation::of(put.operation.clone(), Some(&put.value), &put.causality, put.terms.expiry),
+        Request::Delete(delete) => Operation::of(delete.operation.clone(), None, &delete.causality, None),
         _ => None,
     }
 }

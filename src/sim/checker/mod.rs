@@ -6,22 +6,22 @@ pub(crate) mod model;
 pub(crate) mod observation;
 mod invariants;
 
-pub(crate) use self::model::{AboutPartition, Found};
-pub use self::observation::Violation;
-pub(crate) use self::observation::{Observation, Rest};
-
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_protocol::io::{Append, Change};
+use sloop_protocol::ring::View;
+use sloop_wire::message::{Outcome, Reply, Request};
+use sloop_wire::types::{CoreId, Dot, Instant};
+
 use self::invariants::Invariants;
 use self::model::Model;
+pub(crate) use self::model::{AboutPartition, Found};
 use self::observation::Problem;
-use crate::protocol::io::{Append, Change};
-use crate::protocol::message::{Outcome, Reply, Request};
-use crate::protocol::ring::View;
-use crate::protocol::types::{CoreId, Dot, Instant};
-use crate::sim::event::{Caller, NodeIndex};
-use crate::sim::run_config::RunConfig;
+pub use self::observation::Violation;
+pub(crate) use self::observation::{Observation, Rest};
+use crate::event::{Caller, NodeIndex};
+use crate::run_config::RunConfig;
 
 /// Whether a reply to a retry says that another write has replaced the version. Such a reply names no version.
 fn is_outdated(outcome: &Outcome) -> bool {

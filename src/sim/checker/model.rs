@@ -4,16 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_protocol::causality::{CausalHistory, VersionSet};
+use sloop_protocol::io::{Append, Change, Hint};
+use sloop_protocol::merkle::MerkleTrees;
+use sloop_protocol::peer::PeerRequest;
+use sloop_protocol::ring::{Step, View};
+use sloop_wire::message::{Outcome, Reply, Request, Written};
+use sloop_wire::ring::{Cores, LayoutStamp, Partition, Ring};
+use sloop_wire::types::{Dot, Instant, Key, NodeId, OperationId, WallTime};
+
 use super::history::History;
-use crate::protocol::causality::{CausalHistory, VersionSet};
-use crate::protocol::io::{Append, Change, Hint};
-use crate::protocol::merkle::MerkleTrees;
-use crate::protocol::message::{Outcome, Reply, Request, Written};
-use crate::protocol::peer::PeerRequest;
-use crate::protocol::ring::{Cores, LayoutStamp, Partition, Ring, Step, View};
-use crate::protocol::types::{Dot, Instant, Key, NodeId, OperationId, WallTime};
-use crate::sim::event::{Caller, NodeIndex};
-use crate::sim::run_config::RunConfig;
+use crate::event::{Caller, NodeIndex};
+use crate::run_config::RunConfig;
 
 /// Everything that invariants compare observations with.
 #[derive(Debug)]

@@ -2,18 +2,19 @@
 
 use std::collections::BTreeMap;
 
+use sloop_protocol::Stats;
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::io::Append;
+use sloop_protocol::peer::{PeerRequest, PeerResponse};
+use sloop_protocol::repair::OutOfSync;
+use sloop_protocol::ring::View;
+use sloop_protocol::shard::Shard;
+use sloop_store::Engine;
+use sloop_wire::message::Outcome;
+use sloop_wire::types::{CoreId, Instant, Key};
+
 use super::model::{AboutPartition, Call, Found, Model};
-use crate::protocol::Stats;
-use crate::protocol::causality::VersionSet;
-use crate::protocol::io::Append;
-use crate::protocol::message::Outcome;
-use crate::protocol::peer::{PeerRequest, PeerResponse};
-use crate::protocol::repair::OutOfSync;
-use crate::protocol::ring::View;
-use crate::protocol::shard::Shard;
-use crate::protocol::types::{CoreId, Instant, Key};
-use crate::sim::event::{Caller, NodeIndex};
-use crate::store::Engine;
+use crate::event::{Caller, NodeIndex};
 
 /// Something that happened. The [`Model`] already includes it, except for [`Observation::Durable`]: there the model
 /// still shows the key as it was before.

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use crate::protocol::types::{Instant, Now, WallTime};
-use crate::sim::run_config::DRIFT_PPM_MAX;
+use sloop_wire::types::{Instant, Now, WallTime};
+
+use crate::run_config::DRIFT_PPM_MAX;
 
 /// The wall clock at the beginning of a run: 2026.
 const WALL_MS: u64 = 1_767_225_600_000;

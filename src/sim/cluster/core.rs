@@ -5,28 +5,31 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use sloop_protocol::codec::peer;
+use sloop_protocol::config::LATENCY_OBJECTIVE;
+use sloop_protocol::ids::{LoadId, PeerRequestId, RequestId, ScanId, TicketId};
+use sloop_protocol::io::{Append, Change, Effect, Effects, Held, Input, Scan, SenderState, ServedRequests};
+use sloop_protocol::mutants::Mutant;
+use sloop_protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
+use sloop_protocol::queueing_delay::QueueingDelay;
+use sloop_protocol::shard::Shard;
+use sloop_store::engine::{Engine, Lookup, Refusal};
+use sloop_store::scan::newer_than_tree;
+use sloop_store::wal::{Life as LogLife, LogWrite, SegmentId};
+use sloop_store::{KeyState, Place as StorePlace};
+use sloop_wire::frame::{CallId, Frame};
+use sloop_wire::limits::DEADLINE_MAX;
+use sloop_wire::message::{Answer, Call, Failure, Outcome, Request};
+use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::types::{ActorId, Instant, Key, NodeId};
+use sloop_wire::{decode_call, encode_answer};
 
 use super::disk::Store;
 use super::stage::Env;
-use crate::protocol::config::{DEADLINE_MAX, LATENCY_OBJECTIVE};
-use crate::protocol::io::{Append, Change, Effect, Effects, Held, Input, Scan, SenderState, ServedRequests};
-use crate::protocol::message::{Answer, Call, Failure, Outcome, Request};
-use crate::protocol::mutants::Mutant;
-use crate::protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
-use crate::protocol::queueing_delay::QueueingDelay;
-use crate::protocol::ring::{LayoutStamp, Partition};
-use crate::protocol::shard::Shard;
-use crate::protocol::types::{ActorId, Instant, Key, LoadId, NodeId, PeerRequestId, RequestId, ScanId, TicketId};
-use crate::sim::checker::{AboutPartition, Observation};
-use crate::sim::describe;
-use crate::sim::event::{Caller, ClientEvent, CoreEvent, Event, MembersEvent, Place, ReplyTo};
-use crate::sim::run_config::TICK;
-use crate::store::engine::{Engine, Lookup, Refusal};
-use crate::store::scan::newer_than_tree;
-use crate::store::wal::{Life as LogLife, LogWrite, SegmentId};
-use crate::store::{KeyState, Place as StorePlace};
-use crate::wire::frame::{CallId, Frame};
-use crate::wire::{decode_call, encode_answer, peer};
+use crate::checker::{AboutPartition, Observation};
+use crate::describe;
+use crate::event::{Caller, ClientEvent, CoreEvent, Event, MembersEvent, Place, ReplyTo};
+use crate::run_config::TICK;
 
 /// Time between two ticks of an idle core.
 const TICK_IDLE: Duration = Duration::from_millis(100);
@@ -322,7 +325,7 @@ impl Core {
             let own = came.versions().iter().map(|version| version.dot).filter(|dot| dot.actor == *actor);
             *counter = own.map(|dot| dot.counter).fold(*counter, u64::max);
         }
-        env.note(|_| format!("{} {}", self.place, append.short()));
+        env.note(|_| format!("{} {}", self.place, describe::append(append)));
         env.checker.durable(env.now, self.place.node, append);
     }
 
@@ -458,7 +461,7 @@ impl Core {
             (Ok(()), None) => Some(NoResponse::NotSent),
             (Ok(()), Some(node)) => {
                 let core = env.endpoints[node].cores.of(partition);
-                env.note(|_| format!("{} asks n{node} #{}: {}", self.place, id.0, request.short()));
+                env.note(|_| format!("{} asks n{node} #{}: {}", self.place, id.0, describe::peer_request(request)));
                 // A write that was refused could succeed if it arrived twice. Real connections never deliver twice.
                 let repeatable = !matches!(request, PeerRequest::Forward(request) if request.is_write());
                 env.send_request(self.place, (node, core), id, frame.freeze(), repeatable)
@@ -475,7 +478,7 @@ impl Core {
         let (reply_to, about) = self.tickets.remove(&ticket).expect("a request gets one response");
         env.checker.observe(env.now, &Observation::PeerResponse { node: self.place.node, about, response });
         let (place, number) = (reply_to.place, reply_to.request.0);
-        env.note(|_| format!("{} tells {place} #{number}: {}", self.place, response.short()));
+        env.note(|_| format!("{} tells {place} #{number}: {}", self.place, describe::peer_response(response)));
         let mut frame = BytesMut::new();
         peer::encode_peer_response(&mut frame, CallId(number + 1), response, self.is_saturated);
         env.send_response(self.place.node, reply_to, frame.freeze());

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use sloop_protocol::ids::PeerRequestId;
+use sloop_protocol::membership::Transport;
+use sloop_protocol::peer::NoResponse;
+use sloop_wire::types::CoreId;
 
 use super::stage::Env;
-use crate::protocol::membership::Transport;
-use crate::protocol::peer::NoResponse;
-use crate::protocol::types::{CoreId, PeerRequestId};
-use crate::sim::coverage::Point;
-use crate::sim::event::{CoreEvent, Event, MembersEvent, NodeIndex, Place, ReplyTo, WorldEvent};
+use crate::coverage::Point;
+use crate::event::{CoreEvent, Event, MembersEvent, NodeIndex, Place, ReplyTo, WorldEvent};
 
 /// Shortest and longest time until a node notices a dead connection.
 const FOUND_DEAD: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(4));

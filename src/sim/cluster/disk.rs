@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::io::{Scan, ScanPage, Unreadable};
+use sloop_store::memory::{Disk, Tree};
+use sloop_store::wal::{SegmentId, SpareSegment};
+use sloop_store::{KeyState, Place as StorePlace};
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::Key;
+
 use super::stage::Env;
-use crate::protocol::causality::VersionSet;
-use crate::protocol::io::{Scan, ScanPage, Unreadable};
-use crate::protocol::ring::{Partition, Ring};
-use crate::protocol::types::Key;
-use crate::store::memory::{Disk, Tree};
-use crate::store::wal::{SegmentId, SpareSegment};
-use crate::store::{KeyState, Place as StorePlace};
 
 /// The log files and the LSM tree of one node.
 #[derive(Clone, Debug, Default)]

@@ -6,20 +6,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-
-use super::stage::{Env, address};
-use crate::protocol::membership::{
+use sloop_protocol::codec::gossip::{decode_packet, encode_packet};
+use sloop_protocol::codec::members::{
+    decode_member_answer, decode_member_request, encode_member_answer, encode_member_request,
+};
+use sloop_protocol::codec::proof::NONCE_BYTES;
+use sloop_protocol::membership::{
     Durable, Effect, ExchangeId, Input, Knowledge, MemberRequestId, Membership, MembershipConfig, Packet, Refusal,
     Transport, Unanswered,
 };
-use crate::protocol::ring::View;
-use crate::protocol::types::{CoreId, Instant, NodeId};
-use crate::sim::coverage::Point;
-use crate::sim::describe;
-use crate::sim::event::{CoreEvent, Event, MembersEvent, NodeIndex, Pid, Place};
-use crate::wire::gossip::{decode_packet, encode_packet};
-use crate::wire::members::{decode_member_answer, decode_member_request, encode_member_answer, encode_member_request};
-use crate::wire::proof::NONCE_BYTES;
+use sloop_protocol::ring::View;
+use sloop_wire::types::{CoreId, Instant, NodeId};
+
+use super::stage::{Env, address};
+use crate::coverage::Point;
+use crate::describe;
+use crate::event::{CoreEvent, Event, MembersEvent, NodeIndex, Pid, Place};
 
 /// How long a node waits for the answer to a request.
 const PATIENCE: Duration = Duration::from_secs(3);

@@ -19,23 +19,24 @@ mod core;
 mod members;
 mod node;
 
-pub(super) use self::node::{Node, Part};
-pub(super) use self::stage::{Env, Network};
-
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_protocol::mutants::{ActiveMutant, Mutant};
+use sloop_protocol::ring::View;
+use sloop_wire::ring::Cores;
+
 use self::node::Paused;
+pub(super) use self::node::{Node, Part};
 use self::stage::Endpoint;
-use crate::protocol::mutants::{ActiveMutant, Mutant};
-use crate::protocol::ring::{Cores, View};
-use crate::sim::chance::Random;
-use crate::sim::checker::Observation;
-use crate::sim::checker::model::NodeModel;
-use crate::sim::coverage::Point;
-use crate::sim::event::{CoreEvent, Event, FaultEnd, NodeIndex, WorldEvent};
-use crate::sim::run_config::RunConfig;
-use crate::sim::trace::Trace;
+pub(super) use self::stage::{Env, Network};
+use crate::chance::Random;
+use crate::checker::Observation;
+use crate::checker::model::NodeModel;
+use crate::coverage::Point;
+use crate::event::{CoreEvent, Event, FaultEnd, NodeIndex, WorldEvent};
+use crate::run_config::RunConfig;
+use crate::trace::Trace;
 
 /// All nodes of a run, and what they share.
 pub(super) struct Cluster {

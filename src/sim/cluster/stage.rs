@@ -4,17 +4,19 @@ use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use sloop_protocol::ids::TicketId;
+use sloop_protocol::membership::{OrderId, OrderRefused};
+use sloop_protocol::mutants::ActiveMutant;
+use sloop_wire::ring::{Cores, Ring};
+use sloop_wire::types::{Instant, NodeId, Now, WallTime};
+
 use super::clock::Clock;
-use crate::protocol::membership::{OrderId, OrderRefused};
-use crate::protocol::mutants::ActiveMutant;
-use crate::protocol::ring::{Cores, Ring};
-use crate::protocol::types::{Instant, NodeId, Now, TicketId, WallTime};
-use crate::sim::chance::Random;
-use crate::sim::checker::Checker;
-use crate::sim::coverage::Coverage;
-use crate::sim::event::{Caller, ClientEvent, Event, NodeIndex, Pid, ReplyTo};
-use crate::sim::run_config::RunConfig;
-use crate::sim::trace::Trace;
+use crate::chance::Random;
+use crate::checker::Checker;
+use crate::coverage::Coverage;
+use crate::event::{Caller, ClientEvent, Event, NodeIndex, Pid, ReplyTo};
+use crate::run_config::RunConfig;
+use crate::trace::Trace;
 
 /// Clocks that differ by less count as equal, in milliseconds.
 const CLOCKS_EQUAL_MS: u64 = 100;

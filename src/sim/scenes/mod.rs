@@ -37,8 +37,8 @@ mod transcript;
 #[cfg(test)]
 mod tests;
 
-use crate::protocol::mutants::ActiveMutant;
 use script::{Output, Script};
+use sloop_protocol::mutants::ActiveMutant;
 
 /// Plays a scene, and returns it with its present messages.
 ///

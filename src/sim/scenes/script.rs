@@ -2,21 +2,22 @@
 
 use std::time::Duration;
 
+use sloop_protocol::config::TOMBSTONE_GRACE;
+use sloop_protocol::membership::{Order, OrderId};
+use sloop_protocol::mutants::ActiveMutant;
+use sloop_protocol::ring::Wanted;
+use sloop_wire::message::{Causality, Delete, Expiry, Get, Put, Request, Terms};
+use sloop_wire::ring::Ring;
+use sloop_wire::types::{Key, OperationId, Value};
+
 use super::transcript::Transcript;
-use crate::protocol::config::TOMBSTONE_GRACE;
-use crate::protocol::membership::{Order, OrderId};
-use crate::protocol::message::{Causality, Delete, Expiry, Get, Put, Request, Terms};
-use crate::protocol::mutants::ActiveMutant;
-use crate::protocol::ring::{Ring, Wanted};
-use crate::protocol::types::{Key, OperationId, Value};
-use crate::sim::cluster::{Network, Part};
-use crate::sim::describe;
-use crate::sim::event::{Event, MembersEvent, NodeIndex};
-use crate::sim::run::{form_cluster, has_one_layout, not_at_rest};
-use crate::sim::run_config::{RunConfig, StoreSizes};
-use crate::sim::trace::Trace;
-use crate::sim::world::World;
-use crate::sim::{Random, Scenario};
+use crate::cluster::{Network, Part};
+use crate::event::{Event, MembersEvent, NodeIndex};
+use crate::run::{form_cluster, has_one_layout, not_at_rest};
+use crate::run_config::{RunConfig, StoreSizes};
+use crate::trace::Trace;
+use crate::world::World;
+use crate::{Random, Scenario, describe};
 
 /// All effects of a request or an order happen within this time.
 const TURN: Duration = Duration::from_millis(500);

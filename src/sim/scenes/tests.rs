@@ -10,14 +10,15 @@ mod tombstones;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use sloop_protocol::mutants::{ActiveMutant, Mutant};
+
 use super::play;
-use crate::protocol::mutants::{ActiveMutant, Mutant};
 
 /// If this variable is set, the test writes the present messages into the scenes. Review the difference.
 const BLESS: &str = "SLOOP_BLESS";
 
 fn scenes() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/sim/scenes");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenes");
     let entries = fs::read_dir(folder).expect("the folder of this file");
     let paths = entries.map(|entry| entry.expect("a readable folder").path());
     let mut scenes: Vec<PathBuf> = paths.filter(|path| path.extension().is_some_and(|end| end == "txt")).collect();

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::protocol::ring::Partition;
-use crate::protocol::types::NodeId;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::NodeId;
 
 pub(super) struct Transcript {
     /// By name in the trace: the names of nodes and clients in the scene.

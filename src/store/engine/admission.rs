@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use sloop_protocol::mutants::Mutant;
+use sloop_protocol::peer::Refused;
+use sloop_wire::message::Failure;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::CoreId;
+
 use super::Engine;
-use crate::protocol::message::Failure;
-use crate::protocol::mutants::Mutant;
-use crate::protocol::peer::Refused;
-use crate::protocol::ring::Partition;
-use crate::protocol::types::CoreId;
 
 /// Writes are refused while the LSM tree lacks this many times `log_bytes_max` of log. One or two times are normal.
 /// Without this limit, a few keys that are often overwritten would fill the disk with log while flushes fail.

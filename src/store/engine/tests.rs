@@ -1,11 +1,11 @@
+use sloop_protocol::io::Hint;
+use sloop_protocol::merkle::{LEAVES, LeafDelta, PartitionLeaf, PartitionSummary, digest};
+use sloop_wire::types::NodeId;
+
 use super::admission::STRAIN_MAX;
 use super::*;
-use crate::protocol::io::Hint;
-use crate::protocol::merkle::LeafDelta;
-use crate::protocol::merkle::{LEAVES, PartitionLeaf, PartitionSummary, digest};
-use crate::protocol::types::NodeId;
-use crate::store::samples::{Shard, change, entries, key, key_state, log_id, ring, state};
-use crate::store::wal::SegmentId;
+use crate::samples::{Shard, change, entries, key, key_state, log_id, ring, state};
+use crate::wal::SegmentId;
 
 mod model;
 

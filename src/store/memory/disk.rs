@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::Rng;
-use crate::store::wal::segment::SpareSegment;
-use crate::store::wal::{LogWrite, SegmentFile, SegmentId};
+use crate::wal::segment::SpareSegment;
+use crate::wal::{LogWrite, SegmentFile, SegmentId};
 
 /// Size of a sector in bytes. A write can be torn between sectors, never within one.
 const SECTOR: usize = 512;

@@ -14,11 +14,12 @@ mod world;
 
 use std::sync::Arc;
 
+use sloop_wire::ring::Ring;
+use sloop_wire::types::Key;
+
 use self::model::There;
 use self::world::World;
-use crate::protocol::ring::Ring;
-use crate::protocol::types::Key;
-use crate::store::Flush;
+use crate::Flush;
 
 /// Few keys and few absent nodes, so that their changes meet often.
 const KEYS: usize = 24;

@@ -5,17 +5,18 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::codec::sets;
+use sloop_protocol::io::{Scan, ScanPage, Unreadable};
+use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
+use sloop_protocol::scan::Scanner;
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::Key;
 
 use super::Rng;
-use crate::protocol::causality::VersionSet;
-use crate::protocol::io::{Scan, ScanPage, Unreadable};
-use crate::protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
-use crate::protocol::ring::{Partition, Ring};
-use crate::protocol::scan::Scanner;
-use crate::protocol::types::Key;
-use crate::store::flush::{Flush, KeyState};
-use crate::store::keyspace::{self, Known, Place};
-use crate::wire::sets;
+use crate::flush::{Flush, KeyState};
+use crate::keyspace;
+use crate::keyspace::{Known, Place};
 
 /// The LSM tree of one node, shared by its cores.
 #[derive(Clone, Debug, Default)]

@@ -2,11 +2,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use proptest::prelude::*;
+use sloop_protocol::causality::VersionSet;
 
 use super::*;
-use crate::protocol::causality::VersionSet;
-use crate::store::flush::Set;
-use crate::store::samples::{Shard, entries, key, log_id, ring, state};
+use crate::flush::Set;
+use crate::samples::{Shard, entries, key, log_id, ring, state};
 
 fn table(bytes_max: u64) -> Memtable {
     Memtable::new(ring(), bytes_max, 7)

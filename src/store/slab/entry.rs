@@ -12,12 +12,12 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError, RwLock};
 
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::codec::sets;
+use sloop_wire::types::Key;
 use smallvec::SmallVec;
 
 use super::SizeClass;
-use crate::protocol::causality::VersionSet;
-use crate::protocol::types::Key;
-use crate::wire::sets;
 
 /// Largest set that is stored encoded, in bytes as [`VersionSet::bytes`] counts them. Each read decodes such a set.
 const ENCODED_BYTES_MAX: usize = 1024;
@@ -32,23 +32,23 @@ pub type Set = Option<Arc<VersionSet>>;
 
 /// When an entry was written, and whether it was read lately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::store) struct Age {
+pub(crate) struct Age {
     /// The generation of the memtable in which the entry became dirty; 0 if the entry was read from the LSM tree. At
     /// most [`Age::GENERATION_MAX`].
-    pub(in crate::store) generation: u32,
+    pub(crate) generation: u32,
     /// Whether the entry was used since the hand of the eviction passed it.
-    pub(in crate::store) is_touched: bool,
+    pub(crate) is_touched: bool,
 }
 
 /// The content of a slot.
 #[derive(Clone, Copy)]
-pub(in crate::store) struct Entry<'a> {
+pub(crate) struct Entry<'a> {
     words: &'a [AtomicU64],
     large_set: Option<&'a RwLock<Set>>,
 }
 
 /// A key and its state, ready for a slot of their class.
-pub(in crate::store) struct Encoded<'a> {
+pub(crate) struct Encoded<'a> {
     /// The words of the slot, without the age and the position.
     bytes: &'a [u8],
     large_set: Option<&'a Arc<VersionSet>>,
@@ -57,7 +57,7 @@ pub(in crate::store) struct Encoded<'a> {
 
 impl Age {
     /// Enough for 68 years with a flush a second.
-    pub(in crate::store) const GENERATION_MAX: u32 = u32::MAX >> 1;
+    pub(crate) const GENERATION_MAX: u32 = u32::MAX >> 1;
 
     fn bits(self) -> u64 {
         u64::from(self.generation << 1 | u32::from(self.is_touched))
@@ -66,7 +66,7 @@ impl Age {
 
 impl<'a> Encoded<'a> {
     /// Encodes a key and its set into `buffer`.
-    pub(in crate::store) fn new(key: &Key, set: Option<&'a Arc<VersionSet>>, buffer: &'a mut Vec<u8>) -> Encoded<'a> {
+    pub(crate) fn new(key: &Key, set: Option<&'a Arc<VersionSet>>, buffer: &'a mut Vec<u8>) -> Encoded<'a> {
         let (key, large_set) = (key.as_bytes(), set.filter(|set| ENCODED_BYTES_MAX < set.bytes()));
         buffer.clear();
         buffer.extend_from_slice(&[0; WORD]);
@@ -83,12 +83,12 @@ impl<'a> Encoded<'a> {
         Encoded { bytes: buffer, large_set, class }
     }
 
-    pub(in crate::store) fn class(&self) -> SizeClass {
+    pub(crate) fn class(&self) -> SizeClass {
         self.class
     }
 
     /// Bytes of memory that the entry will take.
-    pub(in crate::store) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         (self.bytes.len() + self.large_set.map_or(0, |set| DECODED_BYTES + set.bytes())) as u64
     }
 }
@@ -99,7 +99,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Replaces the content of the slot, which must have the class of `encoded`.
-    pub(in crate::store) fn write(self, encoded: &Encoded, age: Age, position: u32) {
+    pub(crate) fn write(self, encoded: &Encoded, age: Age, position: u32) {
         let (words, _) = encoded.bytes.as_chunks();
         assert_eq!((words.len(), encoded.large_set.is_some()), (self.words.len(), self.large_set.is_some()));
         self.words.iter().zip(words).for_each(|(word, bytes)| word.store(u64::from_le_bytes(*bytes), Relaxed));
@@ -109,23 +109,23 @@ impl<'a> Entry<'a> {
         self.replace_large_set(encoded.large_set.cloned());
     }
 
-    pub(in crate::store) fn age(self) -> Age {
+    pub(crate) fn age(self) -> Age {
         let bits = self.word(0) as u32;
         Age { generation: bits >> 1, is_touched: bits & 1 == 1 }
     }
 
     /// Changes the age. This is allowed in a frozen slot too, because the store thread ignores the age.
-    pub(in crate::store) fn set_age(self, age: Age) {
+    pub(crate) fn set_age(self, age: Age) {
         self.words[0].store(self.word(0) >> 32 << 32 | age.bits(), Relaxed);
     }
 
     /// The position of the entry in the flush of its generation.
-    pub(in crate::store) fn position(self) -> u32 {
+    pub(crate) fn position(self) -> u32 {
         (self.word(self.words.len() - 1) >> 32) as u32
     }
 
     /// Whether the entry belongs to this key.
-    pub(in crate::store) fn has_key(self, key: &[u8]) -> bool {
+    pub(crate) fn has_key(self, key: &[u8]) -> bool {
         let (whole, rest) = key.as_chunks();
         self.key_range().len() == key.len()
             && (1..).zip(whole).all(|(at, bytes)| self.word(at) == u64::from_le_bytes(*bytes))
@@ -133,16 +133,16 @@ impl<'a> Entry<'a> {
     }
 
     /// Calls `read` with the bytes of the key.
-    pub(in crate::store) fn with_key<T>(self, read: impl FnOnce(&[u8]) -> T) -> T {
+    pub(crate) fn with_key<T>(self, read: impl FnOnce(&[u8]) -> T) -> T {
         self.with_bytes(self.key_range(), read)
     }
 
-    pub(in crate::store) fn key(self) -> Key {
+    pub(crate) fn key(self) -> Key {
         self.with_key(|bytes| Key::new(bytes).expect("these bytes were a key before"))
     }
 
     /// Calls `read` with the set as the LSM tree stores it; with `None` if the key has no set.
-    pub(in crate::store) fn with_encoded_set<T>(self, read: impl FnOnce(Option<&[u8]>) -> T) -> T {
+    pub(crate) fn with_encoded_set<T>(self, read: impl FnOnce(Option<&[u8]>) -> T) -> T {
         match self.large_set() {
             Some(large) => read(Some(&sets::encode_set(&large))),
             None => self.with_bytes(self.set_range(), |bytes| read(Some(bytes).filter(|bytes| !bytes.is_empty()))),
@@ -150,7 +150,7 @@ impl<'a> Entry<'a> {
     }
 
     /// The set; `None` if the key has no set.
-    pub(in crate::store) fn set(self) -> Set {
+    pub(crate) fn set(self) -> Set {
         let range = self.set_range();
         if range.is_empty() {
             return self.large_set();
@@ -159,12 +159,12 @@ impl<'a> Entry<'a> {
     }
 
     /// Bytes of memory that the entry takes.
-    pub(in crate::store) fn bytes(self) -> u64 {
+    pub(crate) fn bytes(self) -> u64 {
         (WORD * self.words.len() + self.large_set().map_or(0, |set| DECODED_BYTES + set.bytes())) as u64
     }
 
     /// Loads the slot into the CPU caches. A slot of the usual size lies in three or four cache lines.
-    pub(in crate::store) fn prefetch(self) {
+    pub(crate) fn prefetch(self) {
         let last = self.words.len() - 1;
         black_box(self.word(0) ^ self.word(last.min(8)) ^ self.word(last.min(16)) ^ self.word(last));
     }
@@ -210,8 +210,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::store::samples::{Shard, key, state};
-    use crate::store::slab::Slab;
+    use crate::samples::{Shard, key, state};
+    use crate::slab::Slab;
 
     proptest! {
         #[test]

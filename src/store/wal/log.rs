@@ -14,11 +14,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use sloop_protocol::causality::Replacement;
+use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::io::{Append, Change};
+use sloop_wire::types::Instant;
+
 use super::record::{self, STATEMENT_BYTES, Statement};
 use super::segment::{BLOCK, Header, Life, SEGMENT_BYTES_LEAST, SegmentId, SpareSegment, align};
-use crate::protocol::causality::Replacement;
-use crate::protocol::io::{Append, Change};
-use crate::protocol::types::{AppendId, Instant, LogId};
 
 /// Settings of a log.
 #[derive(Clone, Copy, Debug)]
@@ -372,9 +374,10 @@ fn memory(append: &Append) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use sloop_protocol::causality::VersionSet;
+
     use super::*;
-    use crate::protocol::causality::VersionSet;
-    use crate::store::samples::{Shard, log_id};
+    use crate::samples::{Shard, log_id};
 
     const NOW: Instant = Instant(0);
 

@@ -3,15 +3,13 @@
 //! A [`log`] is a list of [`segment`]s. Each segment is a file that is filled with zeros before its first use. It is
 //! used again when the LSM tree has all of its records. Each group commit is one write of [`record`]s.
 //!
-//! [`replay()`] reads the segments of all logs, and tells an unfinished tail from damage. `writer` does the disk I/O
-//! with glommio.
+//! [`replay()`] reads the segments of all logs, and tells an unfinished tail from damage. The disk I/O is in
+//! `sloop-runtime`.
 
 pub mod log;
 pub mod segment;
 pub mod record;
 pub mod replay;
-#[cfg(feature = "daemon")]
-pub mod writer;
 
 pub use log::{Log, LogWrite, SegmentRequest};
 pub use replay::{Damage, Logged, Replay, ReplayError, SegmentFile, Tail, replay};

@@ -27,16 +27,18 @@
 //! repeats its life and log, so that recovery can trust it even if the header of the segment is damaged.
 
 use bytes::{Buf, BufMut, Bytes};
+use sloop_protocol::causality::{Replacement, VersionSet};
+use sloop_protocol::codec::sets;
+use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::io::{Append, Change, Hint};
+use sloop_protocol::merkle::{Content, LeafDelta};
+use sloop_wire::limits::KEY_BYTES_MAX;
+use sloop_wire::reader::put_bytes16;
+use sloop_wire::types::{CoreId, Key, NodeId};
+use sloop_wire::{Reader, WireError};
 
 use super::segment::Life;
-use crate::protocol::causality::{Replacement, VersionSet};
-use crate::protocol::config::KEY_BYTES_MAX;
-use crate::protocol::io::{Append, Change, Hint};
-use crate::protocol::merkle::{Content, LeafDelta};
-use crate::protocol::types::{AppendId, CoreId, Key, LogId, NodeId};
-use crate::store::keyspace;
-use crate::wire::reader::put_bytes16;
-use crate::wire::{Reader, WireError, sets};
+use crate::keyspace;
 
 const HEAD_BYTES: usize = 17;
 const STATEMENT_PAYLOAD_BYTES: usize = 26;
@@ -46,10 +48,10 @@ pub const STATEMENT_BYTES: usize = HEAD_BYTES + STATEMENT_PAYLOAD_BYTES;
 
 const STATEMENT: u8 = 0;
 const WHOLE: u8 = 2;
-pub(in crate::store) const SET: u8 = 3;
-pub(in crate::store) const HINT: u8 = 4;
-pub(in crate::store) const DELIVERED: u8 = 5;
-pub(in crate::store) const DROP: u8 = 6;
+pub(crate) const SET: u8 = 3;
+pub(crate) const HINT: u8 = 4;
+pub(crate) const DELIVERED: u8 = 5;
+pub(crate) const DROP: u8 = 6;
 const REPLACED: u8 = 7;
 
 /// The content of a record.
@@ -307,10 +309,11 @@ fn checksum(life: Life, length: u32, covered: &[u8]) -> u32 {
 mod tests {
     use std::sync::Arc;
 
+    use sloop_protocol::causality::{OperationHash, VersionSet};
+    use sloop_wire::types::{ActorId, Dot};
+
     use super::*;
-    use crate::protocol::causality::{OperationHash, VersionSet};
-    use crate::protocol::types::{ActorId, Dot};
-    use crate::store::samples::{Shard, change, key, log_id, state};
+    use crate::samples::{Shard, change, key, log_id, state};
 
     const LIFE: Life = Life(0x0807_0605_0403_0201);
 

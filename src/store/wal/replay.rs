@@ -19,13 +19,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::mutants::{ActiveMutant, Mutant};
+use sloop_wire::WireError;
 
 use super::record::{Frame, Record, STATEMENT_BYTES, Statement};
 use super::segment::{BLOCK, FORMAT, Header, Life, NoHeader, SegmentId, align};
-use crate::protocol::mutants::{ActiveMutant, Mutant};
-use crate::protocol::types::{AppendId, LogId};
-use crate::store::keyspace::Known;
-use crate::wire::WireError;
+use crate::keyspace::Known;
 
 /// The file of one segment.
 #[derive(Clone, Debug)]

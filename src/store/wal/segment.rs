@@ -16,8 +16,8 @@
 use std::fmt;
 
 use bytes::{Buf, BufMut};
-
-use crate::protocol::types::{AppendId, CoreId, LogId};
+use sloop_protocol::ids::{AppendId, LogId};
+use sloop_wire::types::CoreId;
 
 /// Unit of log writes, in bytes: each write begins and ends at a multiple. Direct I/O needs the block size of the
 /// device, and 4 KiB is the largest in use.

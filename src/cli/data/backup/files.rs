@@ -7,12 +7,13 @@ use std::fs::File;
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 
+use sloop_client::Entry;
+
 use super::folder::{Summed, create, publish};
 use super::manifest::BackupFile;
-use crate::cli::command::Failed;
-use crate::cli::data::dump::DumpWriter;
-use crate::cli::data::run::Output;
-use crate::client::Entry;
+use crate::command::Failed;
+use crate::data::dump::DumpWriter;
+use crate::data::run::Output;
 
 /// Writes keys, which must arrive in the order of their hashes.
 pub(super) struct Files {

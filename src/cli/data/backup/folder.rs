@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest, Sha256};
 use tokio::task::spawn_blocking;
 
-use crate::cli::command::Failed;
+use crate::command::Failed;
 
 /// Creates the directory of a backup. Fails if there are files in it.
 pub(super) fn begin(dir: &Path) -> Result<(), Failed> {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
 use super::folder::{Summed, create, publish};
-use crate::cli::command::Failed;
+use crate::command::Failed;
 
 const NAME: &str = "manifest.json";
 const FORMAT: u32 = 1;

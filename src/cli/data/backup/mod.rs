@@ -13,6 +13,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use argh::FromArgs;
+use sloop_client::{Client, Listing};
 use tokio::task::JoinSet;
 
 use self::files::Files;
@@ -20,10 +21,9 @@ use self::manifest::{BackupFile, Manifest};
 use super::entries::Entries;
 use super::load::{Loaded, Loader};
 use super::run::{CommandResult, run};
-use crate::cli::command::{CommandOutput, Failed, confirm};
-use crate::cli::options::{ToNode, With};
-use crate::cli::text;
-use crate::client::{Client, Listing};
+use crate::command::{CommandOutput, Failed, confirm};
+use crate::options::{ToNode, With};
+use crate::text;
 
 /// Parts of the keys that tasks read. Each part has whole files, because it has whole digits of hashes.
 const PARTS: usize = 16;

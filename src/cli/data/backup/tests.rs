@@ -2,11 +2,12 @@
 
 use std::fs;
 
+use sloop_client::{Causality, Entry, Failure, Key, Sibling, Value};
+use sloop_testkit::{Fault, Node};
+use sloop_wire::message::{Found, Level};
+use sloop_wire::types::{ActorId, Dot, WallTime};
+
 use super::*;
-use crate::client::testing::{Fault, Node};
-use crate::client::{Causality, Entry, Failure, Key, Sibling, Value};
-use crate::protocol::message::{Found, Level};
-use crate::protocol::types::{ActorId, Dot, WallTime};
 
 fn entry(key: &str, value: &'static str) -> Entry {
     let sibling = Sibling {
@@ -35,7 +36,7 @@ async fn the_files_of_a_backup_never_change() {
     names.sort();
     let text: String = names.iter().map(|name| fs::read_to_string(dir.path().join(name)).unwrap()).collect();
     if std::env::var("SLOOP_GOLDEN").is_ok_and(|wish| wish == "write") {
-        fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/src/cli/data/backup/golden.txt"), &text).unwrap();
+        fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/data/backup/golden.txt"), &text).unwrap();
     }
     assert_eq!(text, include_str!("golden.txt"));
     assert_eq!(Manifest::verify(dir.path()).unwrap().keys, 4);

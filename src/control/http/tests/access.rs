@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use metrics::Counter;
+use sloop_runtime::clients::access::{Grant, Guard, TokenHash};
 
 use super::orders::plan;
 use super::*;
-use crate::runtime::clients::access::{Grant, Guard, TokenHash};
 
 /// Paths that every valid token opens, because they say nothing about keys or the cluster.
 const OPEN_TO_TOKENS: [&str; 2] = ["/admin/info", "/admin/openapi.json"];

@@ -2,10 +2,12 @@
 
 use std::net::SocketAddr;
 
+use sloop_protocol::ring::{ClusterClock, Layout, LayoutRow, Liveness, Member, View, Wanted};
+use sloop_runtime::metrics::holdings::Holding;
+use sloop_wire::ring::Cores;
+use sloop_wire::types::{Key, NodeId};
+
 use super::*;
-use crate::protocol::ring::{ClusterClock, Cores, Layout, LayoutRow, Liveness, Member, View, Wanted};
-use crate::protocol::types::{Key, NodeId};
-use crate::runtime::metrics::holdings::Holding;
 
 fn member(name: &str, http: SocketAddr, liveness: Liveness) -> Member {
     let (node, name, cores) = (NodeId::of(name), name.into(), Cores { count: 3, salt: 4 });

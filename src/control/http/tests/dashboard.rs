@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::process::Command;
 
 use super::*;
-use crate::control::history::{Event, History, Sample};
-use crate::control::node::{Experiment, LoadSource};
+use crate::history::{Event, History, Sample};
+use crate::node::{Experiment, LoadSource};
 
 /// A node that starts this command as an experiment.
 fn loading(script: &'static str) -> Site {

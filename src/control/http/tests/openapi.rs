@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
-use crate::control::http::openapi::document;
+use crate::http::openapi::document;
 
 fn paths(document: &Json) -> BTreeMap<String, BTreeSet<String>> {
     let methods = |path: &Json| path.as_object().unwrap().keys().map(|method| method.to_uppercase()).collect();

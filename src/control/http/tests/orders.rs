@@ -1,9 +1,11 @@
 //! Tests the orders of operators: what reaches the membership, and how its answers are returned.
 
+use sloop_protocol::membership::{OrderRefused, Plan, PlannedLoad, Staged, StagedChange};
+use sloop_protocol::ring::{Change, LayoutRow, Step, View, Wanted};
+use sloop_wire::ring::LayoutStamp;
+use sloop_wire::types::NodeId;
+
 use super::*;
-use crate::protocol::membership::{OrderRefused, Plan, PlannedLoad, Staged, StagedChange};
-use crate::protocol::ring::{Change, LayoutRow, LayoutStamp, Step, View, Wanted};
-use crate::protocol::types::NodeId;
 
 fn id() -> NodeId {
     NodeId::of("node-a")

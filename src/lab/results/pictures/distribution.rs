@@ -1,11 +1,12 @@
 //! Plots of latency distributions: histograms, cumulative distributions, percentiles and box plots.
 
+use sloop_loadgen::samples::Sample;
+
 use super::{framed, legend, line, parts};
-use crate::lab::job::{Dimension, Plot};
-use crate::lab::plot::{Axis, Mark, Panel, Picture};
-use crate::lab::results::measure::quantiles_ms;
-use crate::lab::run::Outcome;
-use crate::lab::samples::Sample;
+use crate::job::{Dimension, Plot};
+use crate::plot::{Axis, Mark, Panel, Picture};
+use crate::results::measure::quantiles_ms;
+use crate::run::Outcome;
 
 /// Bars of a histogram for each power of ten.
 const BARS_A_DECADE: f64 = 20.0;

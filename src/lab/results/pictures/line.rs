@@ -1,10 +1,10 @@
 //! Line plots: a measure by the value of a dimension.
 
 use super::{Part, axis_of, capital, framed, legend, line_name, measures, parts, repeats, series_of};
-use crate::lab::job::{Dimension, Measure, Plot};
-use crate::lab::plot::{Axis, Entry, Mark, Panel, Picture};
-use crate::lab::results::measure::Estimate;
-use crate::lab::run::Outcome;
+use crate::job::{Dimension, Measure, Plot};
+use crate::plot::{Axis, Entry, Mark, Panel, Picture};
+use crate::results::measure::Estimate;
+use crate::run::Outcome;
 
 /// With more values than this, their names are below each other.
 const NAMES_MAX: usize = 8;

@@ -5,9 +5,9 @@ mod distribution;
 mod timeline;
 
 use super::measure::Selection;
-use crate::lab::job::{Dimension, Measure, Plot, PlotKind, Sweep};
-use crate::lab::plot::{Axis, Entry, Mark, Panel, Picture};
-use crate::lab::run::Outcome;
+use crate::job::{Dimension, Measure, Plot, PlotKind, Sweep};
+use crate::plot::{Axis, Entry, Mark, Panel, Picture};
+use crate::run::Outcome;
 
 /// Creates a plot; `None` if it would be empty.
 pub(super) fn picture(outcome: &Outcome, plot: &Plot) -> Option<Picture> {

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use sloop_loadgen::samples::Sample;
+
 use super::{axis_of, capital, framed, legend, line, line_name, measures, parts};
-use crate::lab::job::{Dimension, Measure, Plot};
-use crate::lab::plot::{Axis, Entry, Mark, Panel, Picture};
-use crate::lab::results::measure::{Part, Selection};
-use crate::lab::run::{FaultSpan, Outcome, RunOutcome};
-use crate::lab::samples::Sample;
+use crate::job::{Dimension, Measure, Plot};
+use crate::plot::{Axis, Entry, Mark, Panel, Picture};
+use crate::results::measure::{Part, Selection};
+use crate::run::{FaultSpan, Outcome, RunOutcome};
 
 /// Number of points of a measure.
 const STEPS: f64 = 60.0;

@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::client::{Causality, Entry, Key, Value};
-use crate::lab::trial::worker::Worker;
-use crate::verify::Replaces;
+use sloop_checker::Replaces;
+use sloop_client::{Causality, Entry, Key, Value};
+
+use crate::trial::worker::Worker;
 
 /// A cart with this many changes is full, and clients begin a new one.
 const CHANGES_MAX: usize = 200;
@@ -24,7 +25,7 @@ pub(crate) struct Carts {
     pub is_checked: bool,
 }
 
-pub(in crate::lab::trial) struct Client {
+pub(in crate::trial) struct Client {
     carts: Arc<Carts>,
     /// By the number of the cart.
     known: BTreeMap<u64, Known>,
@@ -40,7 +41,7 @@ struct Known {
 }
 
 impl Client {
-    pub(in crate::lab::trial) fn new(carts: &Arc<Carts>) -> Client {
+    pub(in crate::trial) fn new(carts: &Arc<Carts>) -> Client {
         Client { carts: Arc::clone(carts), known: BTreeMap::new() }
     }
 

@@ -7,10 +7,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::client::{Causality, Key};
-use crate::lab::trial::worker::{Worker, numbered};
-use crate::lab::workload::{Chooser, Kind, Workload};
-use crate::verify::Replaces;
+use sloop_checker::Replaces;
+use sloop_client::{Causality, Key};
+use sloop_loadgen::workload::{Chooser, Kind, Workload};
+
+use crate::trial::worker::{Worker, numbered};
 
 /// Attempts to find a key that no other client is writing.
 const TRIES: usize = 32;
@@ -42,7 +43,7 @@ pub(crate) struct Load {
     pub keys: Arc<Keys>,
 }
 
-pub(in crate::lab::trial) struct Client {
+pub(in crate::trial) struct Client {
     load: Arc<Load>,
     chooser: Chooser,
 }
@@ -65,7 +66,7 @@ impl Keys {
         self.tracked.get(usize::try_from(key).ok()?)
     }
 
-    pub(in crate::lab::trial) async fn put(&self, worker: &mut Worker, key: u64, bytes: usize) {
+    pub(in crate::trial) async fn put(&self, worker: &mut Worker, key: u64, bytes: usize) {
         self.write(worker, key, bytes, (Replaces::Held, Causality::Blind)).await;
     }
 
@@ -86,7 +87,7 @@ impl Keys {
 }
 
 impl Client {
-    pub(in crate::lab::trial) fn new(load: &Arc<Load>) -> Client {
+    pub(in crate::trial) fn new(load: &Arc<Load>) -> Client {
         let chooser = Chooser::new(load.workload.distribution, load.workload.keys);
         Client { load: Arc::clone(load), chooser }
     }

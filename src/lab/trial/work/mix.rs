@@ -8,11 +8,11 @@
 
 use std::time::Duration;
 
+use sloop_checker::Replaces;
+use sloop_client::{Causality, Key, Value};
 use tokio::time::sleep;
 
-use crate::client::{Causality, Key, Value};
-use crate::lab::trial::worker::{GroupState, Worker};
-use crate::verify::Replaces;
+use crate::trial::worker::{GroupState, Worker};
 
 /// Number of hot keys in each generation.
 const HOT_KEYS: u64 = 24;
@@ -20,9 +20,9 @@ const HOT_KEYS: u64 = 24;
 /// Pause between two steps of a client.
 const PAUSE: Duration = Duration::from_millis(10);
 
-pub(in crate::lab::trial) struct Client {
+pub(in crate::trial) struct Client {
     /// Number of still keys.
-    pub(in crate::lab::trial) still: u64,
+    pub(in crate::trial) still: u64,
 }
 
 /// A key that is written once, before the run, and then only read.

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use sloop_checker::Replaces;
+use sloop_client::{Causality, Key};
 use tokio::time::sleep;
 
-use crate::client::{Causality, Key};
-use crate::lab::trial::worker::{NextRequest, Worker, numbered};
-use crate::verify::Replaces;
+use crate::trial::worker::{NextRequest, Worker, numbered};
 
 /// The settings of a group.
 #[derive(Debug)]
@@ -25,13 +25,13 @@ pub(crate) struct ReadAfter {
 }
 
 /// One client, and a second one that reads.
-pub(in crate::lab::trial) struct Client {
+pub(in crate::trial) struct Client {
     group: Arc<ReadAfter>,
     reader: Worker,
 }
 
 impl Client {
-    pub(in crate::lab::trial) fn new(group: &Arc<ReadAfter>, reader: Worker) -> Client {
+    pub(in crate::trial) fn new(group: &Arc<ReadAfter>, reader: Worker) -> Client {
         Client { group: Arc::clone(group), reader }
     }
 

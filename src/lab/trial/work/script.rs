@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::Deserialize;
+use sloop_checker::Replaces;
+use sloop_client::{Causality, Key, Value};
 
-use crate::client::{Causality, Key, Value};
-use crate::lab::trial::worker::Worker;
-use crate::verify::Replaces;
+use crate::trial::worker::Worker;
 
 /// The settings of a group.
 #[derive(Clone, Debug, PartialEq)]
@@ -30,13 +30,13 @@ pub(crate) struct Step {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Verb {
+pub enum Verb {
     Get,
     Put,
     Delete,
 }
 
-pub(in crate::lab::trial) struct Client {
+pub(in crate::trial) struct Client {
     script: Arc<Script>,
     /// Number of steps so far.
     done: usize,
@@ -48,7 +48,7 @@ pub(in crate::lab::trial) struct Client {
 impl Client {
     /// The first client writes the values of the script. The others add unique ids, because the checker finds writes by
     /// their values.
-    pub(in crate::lab::trial) fn new(script: &Arc<Script>, is_first: bool) -> Client {
+    pub(in crate::trial) fn new(script: &Arc<Script>, is_first: bool) -> Client {
         Client { script: Arc::clone(script), done: 0, is_first, seen: BTreeMap::new() }
     }
 

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
+use sloop_wire::types::NodeId;
 
 use super::world::World;
 use super::{SEEDS, seconds};
-use crate::protocol::membership::{Note, Order, OrderRefused, Refusal, RowState, StagedChange};
-use crate::protocol::ring::{Liveness, Step, View};
-use crate::protocol::types::NodeId;
+use crate::membership::{Note, Order, OrderRefused, Refusal, RowState, StagedChange};
+use crate::ring::{Liveness, Step, View};
 
 /// A cluster at rest whose members hold data.
 fn cluster(seed: u64, nodes: usize) -> World {

@@ -6,11 +6,13 @@ mod world;
 use core::net::SocketAddr;
 use std::time::Duration;
 
+use sloop_wire::limits::NODES_MAX;
+use sloop_wire::ring::Cores;
+use sloop_wire::types::{ClusterId, NodeId};
+
 use self::world::{CLUSTER, World};
 use super::{Durable, Input, Knowledge, MemberRequest, Note, Order, Past, Refusal, Row, RowStart, RowState, may_join};
-use crate::protocol::config::NODES_MAX;
-use crate::protocol::ring::{Cores, Liveness};
-use crate::protocol::types::{ClusterId, NodeId};
+use crate::ring::Liveness;
 
 const SEEDS: std::ops::Range<u64> = 0..20;
 

@@ -2,22 +2,23 @@
 //! duplicates packets. Disks and cores respond as real ones do. Nothing here waits, and one seed always gives the same
 //! run.
 
+use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use core::net::SocketAddr;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
+use sloop_wire::ring::Cores;
+use sloop_wire::types::{ClusterId, CoreId, Instant, NodeId, Now, WallTime};
 
-use crate::protocol::membership::{
+use crate::membership::{
     Answer, Durable, Effect, ExchangeId, Input, Knowledge, Mark, MemberRequest, MemberRequestId, MemberTable,
     Membership, MembershipConfig, Note, Order, OrderId, OrderRefused, Packet, Plan, Refusal, RowStart, RowState,
     Transport, Unanswered, may_join,
 };
-use crate::protocol::mutants::ActiveMutant;
-use crate::protocol::ring::{Change, Cores, Layout, Liveness, Step, View, Wanted};
-use crate::protocol::types::{ClusterId, CoreId, Instant, NodeId, Now, WallTime};
+use crate::mutants::ActiveMutant;
+use crate::ring::{Change, Layout, Liveness, Step, View, Wanted};
 
 pub(super) const CLUSTER: ClusterId = ClusterId(0xc1);
 pub(super) const PARTITIONS: u16 = 16;

@@ -7,10 +7,12 @@ mod assignment;
 mod first;
 pub(super) mod share;
 
+use sloop_wire::ring::Partition;
+
 use self::assignment::{Terms, assign};
 use self::first::balance_first_owners;
 use self::share::{Zones, shares};
-use super::{Layout, LayoutRow, Partition, Wanted};
+use super::{Layout, LayoutRow, Wanted};
 
 impl Layout {
     /// The next layout of a cluster that consists of `rows`. A node keeps its copies only if its data directory is the

@@ -9,7 +9,7 @@
 //! Such a placement always exists. Give every node share / P of each partition: this keeps every bound. If a flow of
 //! fractions keeps bounds in whole numbers, a flow of whole numbers keeps them too.
 
-use crate::protocol::ring::LayoutRow;
+use crate::ring::LayoutRow;
 
 /// How many copies one node should own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

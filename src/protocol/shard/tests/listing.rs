@@ -1,10 +1,11 @@
 //! Listings of a node that owns every key.
 
+use sloop_wire::message::{Keys, Page};
+use sloop_wire::ring::Partition;
+
 use super::*;
-use crate::protocol::config::LOOKS_MAX;
-use crate::protocol::io::ScanPage;
-use crate::protocol::message::{Keys, Page};
-use crate::protocol::ring::Partition;
+use crate::config::LOOKS_MAX;
+use crate::io::ScanPage;
 
 fn keys(prefix: &'static str, after: Option<Key>, limit: u16) -> Keys {
     Keys { partition: Partition(3), prefix: prefix.into(), after, limit, terms: Terms::default() }

@@ -1,12 +1,14 @@
 //! Requests of peers.
 
+use sloop_wire::message::Expiry;
+
 use super::*;
-use crate::protocol::io::SenderState;
-use crate::protocol::merkle::digest;
-use crate::protocol::message::Expiry;
-use crate::protocol::peer::{Collect, CollectStep, Merge};
-use crate::protocol::ring::{self, Layout, LayoutRow, Step, Wanted};
-use crate::protocol::types::TicketId;
+use crate::ids::TicketId;
+use crate::io::SenderState;
+use crate::merkle::digest;
+use crate::peer::{Collect, CollectStep, Merge};
+use crate::ring;
+use crate::ring::{Layout, LayoutRow, Step, Wanted};
 
 impl World {
     /// A peer with the same layout sends a request.

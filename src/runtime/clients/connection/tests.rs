@@ -4,15 +4,15 @@ use std::io::{Read, Write};
 use std::net::Shutdown;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use sloop_wire::frame::ANSWER_BYTES_MAX;
+use sloop_wire::message::{Found, Level, Reply, Sibling};
+use sloop_wire::types::{ActorId, Dot, Value, WallTime};
+use sloop_wire::{decode_answer, encode_call, next_frame};
 
 use super::*;
-use crate::protocol::message::{Found, Level, Reply, Sibling};
-use crate::protocol::types::{ActorId, Dot, Value, WallTime};
-use crate::runtime::samples::arrival;
-use crate::runtime::sockets::notifier::Notifier;
-use crate::runtime::sockets::poller::Poller;
-use crate::wire::frame::ANSWER_BYTES_MAX;
-use crate::wire::{decode_answer, encode_call, next_frame};
+use crate::samples::arrival;
+use crate::sockets::notifier::Notifier;
+use crate::sockets::poller::Poller;
 
 const BEGIN: Instant = Instant(0);
 const IDLE_MAX: Duration = Duration::from_secs(600);

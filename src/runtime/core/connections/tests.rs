@@ -5,19 +5,19 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
+use sloop_protocol::causality::{Supersedes, VersionSet, Write as Written};
+use sloop_wire::frame::ANSWER_BYTES_MAX;
+use sloop_wire::message::{Answer, Call, Causality, Get, Keys, Put, Reply, Request, Terms};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{ActorId, CoreId, Dot, Key, Value, WallTime};
+use sloop_wire::{Frame, decode_answer, encode_call, next_frame};
 
 use super::*;
-use crate::protocol::causality::{Supersedes, VersionSet, Write as Written};
-use crate::protocol::message::{Answer, Call, Causality, Get, Keys, Put, Reply, Request, Terms};
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{ActorId, CoreId, Dot, Key, Value, WallTime};
-use crate::runtime::clients::access::{Grant, Right, Rights, TokenHash};
-use crate::runtime::core::mail::CoreMessage;
-use crate::runtime::disk::storekeeper::{Finished, Job};
-use crate::runtime::samples::{World, arrival, key_of, open_guard};
-use crate::runtime::sockets::notifier::Notifier;
-use crate::wire::frame::ANSWER_BYTES_MAX;
-use crate::wire::{Frame, decode_answer, encode_call, next_frame};
+use crate::clients::access::{Grant, Right, Rights, TokenHash};
+use crate::core::mail::CoreMessage;
+use crate::disk::storekeeper::{Finished, Job};
+use crate::samples::{World, arrival, key_of, open_guard};
+use crate::sockets::notifier::Notifier;
 
 const LIMIT: Duration = Duration::from_secs(20);
 

@@ -7,23 +7,23 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use bytes::{Bytes, BytesMut};
-
-use super::*;
-use crate::protocol::io::{Effect, Input, SenderState};
-use crate::protocol::peer::{Merge, PeerRequest, Traffic};
-use crate::protocol::ring::{Cores, LayoutStamp};
-use crate::protocol::types::Key;
-use crate::runtime::core::connections::Connections;
-use crate::runtime::core::mail::ControlRequest;
-use crate::runtime::peers::dial;
-use crate::runtime::samples::{World, arrival, open_guard, view};
-use crate::runtime::sockets::PEER_REQUESTS_MAX;
-use crate::runtime::sockets::notifier::Notifier;
-use crate::runtime::sockets::poller::Poller;
-use crate::wire::peer::{
+use sloop_protocol::codec::peer::{
     PEER_BYTES_MAX, Question as WireQuestion, decode_peer_request, encode_misunderstood, encode_peer_response,
 };
-use crate::wire::{CallId, Frame, next_frame};
+use sloop_protocol::io::{Effect, Input, SenderState};
+use sloop_protocol::peer::{Merge, PeerRequest, Traffic};
+use sloop_wire::ring::{Cores, LayoutStamp};
+use sloop_wire::types::Key;
+use sloop_wire::{CallId, Frame, next_frame};
+
+use super::*;
+use crate::core::connections::Connections;
+use crate::core::mail::ControlRequest;
+use crate::peers::dial;
+use crate::samples::{World, arrival, open_guard, view};
+use crate::sockets::PEER_REQUESTS_MAX;
+use crate::sockets::notifier::Notifier;
+use crate::sockets::poller::Poller;
 
 const LIMIT: Duration = Duration::from_secs(20);
 const ONE_CORE: Cores = Cores { count: 1, salt: 5 };
@@ -48,8 +48,8 @@ fn fetch() -> PeerRequest {
 
 /// A request of this size.
 fn large(bytes: usize) -> PeerRequest {
-    use crate::protocol::causality::{Version, VersionSet};
-    use crate::protocol::types::{ActorId, Dot, Value, WallTime};
+    use sloop_protocol::causality::{Version, VersionSet};
+    use sloop_wire::types::{ActorId, Dot, Value, WallTime};
     let dot = Dot { actor: ActorId(1), counter: 1 };
     let value = Some(Value::new(vec![0; bytes]).unwrap());
     let version = Version { dot, value, written_at: WallTime(1), rank: 2, extras: None };
@@ -275,7 +275,7 @@ const FATES: [Fate; 9] = [
     (
         "it is not understood",
         |_, mut peer, ids| {
-            use crate::protocol::message::Failure;
+            use sloop_wire::message::Failure;
             let mut out = BytesMut::new();
             let failure = Failure::Malformed { reason: String::new() };
             encode_misunderstood(&mut out, ids[0], &failure);
@@ -332,7 +332,7 @@ const FATES: [Fate; 9] = [
     (
         "the peer refuses the link",
         |_, mut peer, _| {
-            use crate::protocol::message::Failure;
+            use sloop_wire::message::Failure;
             let mut out = BytesMut::new();
             encode_misunderstood(&mut out, CallId::NONE, &Failure::Stopping);
             peer.say(&out);
@@ -519,7 +519,7 @@ fn a_line_that_comes_late_is_dropped() {
 
 #[test]
 fn a_layout_that_is_to_be_compared_is_told_once_in_a_while() {
-    use crate::runtime::core::mail::Notice;
+    use crate::core::mail::Notice;
     let mut here = Here::new();
     let other = LayoutStamp { number: 9, hash: 9 };
     here.world.core.begin_turn();

@@ -6,20 +6,21 @@ use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
 use metrics::NoopRecorder;
-
-use super::*;
-use crate::protocol::config::{self, PARTITIONS};
-use crate::protocol::message::{
+use sloop_protocol::config;
+use sloop_protocol::repair::RepairOrder;
+use sloop_store::Place;
+use sloop_wire::frame::ANSWER_BYTES_MAX;
+use sloop_wire::limits::PARTITIONS;
+use sloop_wire::message::{
     Answer, Call, Causality, Delete, Failure, Found, Get, Keys, Outcome, Put, Reply, Request, Terms,
 };
-use crate::protocol::repair::RepairOrder;
-use crate::protocol::types::{OperationId, Value};
-use crate::protocol::walk::{Cursor, Walk};
-use crate::runtime::samples::{arrival, open_guard};
-use crate::runtime::start::opening::founding;
-use crate::store::Place;
-use crate::wire::frame::ANSWER_BYTES_MAX;
-use crate::wire::{CallId, Frame, decode_answer, encode_call, next_frame};
+use sloop_wire::types::{OperationId, Value};
+use sloop_wire::walk::{Cursor, Walk};
+use sloop_wire::{CallId, Frame, decode_answer, encode_call, next_frame};
+
+use super::*;
+use crate::samples::{arrival, open_guard};
+use crate::start::opening::founding;
 
 fn config(data_dir: &Path, cores: u16) -> NodeConfig {
     NodeConfig {

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use sloop_wire::message::{Failure, Request, Terms};
+
 use super::retry::is_reused;
 use super::{Call, Checked, Instant, Model, Observation, about};
-use crate::protocol::message::{Failure, Request, Terms};
 
 /// So long after the end of a fault every node knows that the affected node is back.
 const QUIET: Duration = Duration::from_secs(5);
@@ -74,9 +75,10 @@ pub(super) fn answered(_: &Model, _: Instant, seen: &Observation<'_>) -> Checked
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::message::Causality;
+
     use super::super::fixture::{Fixture, dot, get, put};
     use super::*;
-    use crate::protocol::message::Causality;
 
     const BEGUN: Instant = Instant(60_000_000);
 

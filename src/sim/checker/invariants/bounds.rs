@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use sloop_protocol::config::ANSWERED_WRITE_MAX;
+use sloop_protocol::peer::PeerRequest;
+use sloop_protocol::shard::Shard;
+use sloop_store::{Engine, EngineStats};
+use sloop_wire::message::Request;
+
 use super::{Checked, Instant, Invariant, Model, NodeIndex, Observation, about, problem};
-use crate::protocol::config::ANSWERED_WRITE_MAX;
-use crate::protocol::message::Request;
-use crate::protocol::peer::PeerRequest;
-use crate::protocol::shard::Shard;
-use crate::store::{Engine, EngineStats};
 
 /// Entries that a core may have in flight for each client, key and partition: a few peer requests, a write, a read from
 /// the store; and the bytes of a write that waits.
@@ -83,10 +84,11 @@ fn is_same(one: &Request, other: &Request) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::message::Causality;
+
     use super::super::fixture::{Fixture, put};
     use super::*;
-    use crate::protocol::message::Causality;
-    use crate::sim::event::Caller;
+    use crate::event::Caller;
 
     #[test]
     fn a_node_forwards_only_requests_of_its_clients() {

@@ -33,9 +33,10 @@ fn agree(model: &Model, rest: &Rest) -> Checked {
 
 #[cfg(test)]
 mod tests {
+    use sloop_protocol::io::{Change, Hint};
+
     use super::super::fixture::{Fixture, append, dot, key, set};
     use super::*;
-    use crate::protocol::io::{Change, Hint};
 
     fn check(fixture: &Fixture) -> Checked {
         let rest = Rest { members: vec![0, 1, 2], owners: [(key(), vec![0, 1])].into() };

@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sloop_wire::types::CoreId;
+
 use super::{Call, Checked, Instant, Invariant, Model, NodeIndex, Observation, about};
-use crate::protocol::types::CoreId;
-use crate::sim::run_config::{DRIFT_PPM_MAX, TICK};
+use crate::run_config::{DRIFT_PPM_MAX, TICK};
 
 /// A busy core looks at the clock on each tick, and the clock of a node may run slow.
 const LATE: Duration = Duration::from_millis(2 * TICK.as_millis() as u64);
@@ -82,9 +83,10 @@ impl TooLate {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::message::{Failure, Sent};
+
     use super::super::fixture::{Fixture, get};
     use super::*;
-    use crate::protocol::message::{Failure, Sent};
 
     #[test]
     fn late_and_missing_replies_are_found_unless_the_node_was_paused() {

@@ -1,10 +1,11 @@
 //! When a client gets an acknowledgement, as many nodes as it says hold the write durably. When the cluster is at rest,
 //! the write is still there, or a write that replaced it.
 
+use sloop_protocol::causality::{Version, VersionSet};
+use sloop_wire::message::{Reply, Written};
+use sloop_wire::types::Dot;
+
 use super::{Call, Checked, Instant, Model, Observation, Rest, about};
-use crate::protocol::causality::{Version, VersionSet};
-use crate::protocol::message::{Reply, Written};
-use crate::protocol::types::Dot;
 
 pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     match seen {
@@ -43,9 +44,10 @@ fn rested(model: &Model, rest: &Rest) -> Checked {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::message::{Causality, Level};
+
     use super::super::fixture::{Fixture, dot, key, put, set, written};
     use super::*;
-    use crate::protocol::message::{Causality, Level};
 
     fn check(fixture: &Fixture, seen: &Observation<'_>) -> Checked {
         observe(&fixture.model, Instant(1), seen)

@@ -4,11 +4,12 @@
 
 use std::collections::BTreeSet;
 
+use sloop_protocol::causality::{Context, Version, VersionSet};
+use sloop_protocol::io::{Append, Change};
+use sloop_wire::message::{Found, Reply};
+use sloop_wire::types::{Dot, Key, WallTime};
+
 use super::{Call, Checked, Instant, Invariant, Model, NodeIndex, Observation, about};
-use crate::protocol::causality::{Context, Version, VersionSet};
-use crate::protocol::io::{Append, Change};
-use crate::protocol::message::{Found, Reply};
-use crate::protocol::types::{Dot, Key, WallTime};
 
 /// How much the time of a node may differ from the median: offsets below a second count as none, and so do changes of
 /// the offset below a second.
@@ -123,10 +124,11 @@ fn dropped(model: &Model, now: Option<WallTime>, node: NodeIndex, key: &Key) -> 
 
 #[cfg(test)]
 mod tests {
+    use sloop_protocol::causality::Extras;
+    use sloop_protocol::merkle::LeafDelta;
+
     use super::super::fixture::{Fixture, append, dot, found, get, key, set};
     use super::*;
-    use crate::protocol::causality::Extras;
-    use crate::protocol::merkle::LeafDelta;
 
     /// The first version, which expires after 10 s.
     fn expiring(fixture: &mut Fixture) -> Version {

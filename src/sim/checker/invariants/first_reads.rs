@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sloop_protocol::config::FIRST_READ_MAX;
+use sloop_protocol::core::doubts::MARK_MAX_AGE;
+use sloop_wire::message::{Found, Reply};
+use sloop_wire::types::{CoreId, Key};
+
 use super::{Call, Checked, Instant, Invariant, Model, NodeIndex, Observation, about};
-use crate::protocol::config::FIRST_READ_MAX;
-use crate::protocol::core::doubts::MARK_MAX_AGE;
-use crate::protocol::message::{Found, Reply};
-use crate::protocol::types::{CoreId, Key};
 
 /// An owner responds again within this time after a fault.
 const QUIET: Duration = Duration::from_secs(5);

@@ -3,22 +3,22 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use sloop_protocol::causality::{CausalHistory, Context, DotRange, Extras, Operation, Version, VersionSet};
+use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::io::{Append, Change};
+use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
+use sloop_protocol::mutants::ActiveMutant;
+use sloop_protocol::ring::{Layout, LayoutRow, View, Wanted};
+use sloop_store::Engine;
+use sloop_wire::message::{Causality, Found, Get, Level, Put, Reply, Request, Sibling, Terms, Written};
+use sloop_wire::ring::{Cores, InvalidLayout, LayoutStamp};
+use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, Instant, Key, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
-use crate::protocol::causality::{CausalHistory, Context, DotRange, Extras, Version, VersionSet};
-use crate::protocol::io::{Append, Change};
-use crate::protocol::merkle::{LeafDelta, MerkleTrees};
-use crate::protocol::message::{Causality, Found, Get, Level, Put, Reply, Request, Sibling, Terms, Written, operation};
-use crate::protocol::mutants::ActiveMutant;
-use crate::protocol::ring::{Cores, InvalidLayout, Layout, LayoutRow, LayoutStamp, View, Wanted};
-use crate::protocol::types::{
-    ActorId, AppendId, ClusterId, CoreId, Dot, Instant, Key, LogId, OperationId, Value, WallTime,
-};
-use crate::sim::Random;
-use crate::sim::checker::model::{Call, Model, NodeModel};
-use crate::sim::event::NodeIndex;
-use crate::sim::run_config::{RunConfig, Scenario};
-use crate::store::Engine;
+use crate::Random;
+use crate::checker::model::{Call, Model, NodeModel};
+use crate::event::NodeIndex;
+use crate::run_config::{RunConfig, Scenario};
 
 const CORES: Cores = Cores { count: 1, salt: 0 };
 
@@ -63,7 +63,7 @@ impl Fixture {
     /// Creates a version that this request asked for.
     pub(super) fn name(&mut self, dot: Dot, request: Request) -> Version {
         let Request::Put(put) = request else { panic!("only puts are supported") };
-        let operation = operation(put.operation, Some(&put.value), &put.causality, None);
+        let operation = Operation::of(put.operation, Some(&put.value), &put.causality, None);
         let extras = Extras { operation, ..Extras::default() }.boxed();
         let version = Version { dot, value: Some(put.value), written_at: WallTime(0), rank: 2, extras };
         self.model.key(&key()).history.add_version(version.clone(), BTreeSet::new(), put.causality);

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeSet;
 
+use sloop_protocol::causality::Version;
+use sloop_protocol::io::{Append, Change};
+use sloop_wire::message::{Causality, Delete, Failure, Guard, Reply, Request, Written};
+use sloop_wire::types::{Dot, Key, Value};
+
 use super::{Call, Checked, Instant, Invariant, KeyModel, Model, Observation, about};
-use crate::protocol::causality::{Guard, Version};
-use crate::protocol::io::{Append, Change};
-use crate::protocol::message::{Causality, Delete, Failure, Reply, Request, Written};
-use crate::protocol::types::{Dot, Key, Value};
-use crate::sim::checker::history::{Created, causality};
+use crate::checker::history::{Created, causality};
 
 #[derive(Default)]
 pub(super) struct Guards {
@@ -140,10 +141,10 @@ fn is_allowed(of_key: &KeyModel, guard: Guard, dot: Dot, by: Dot) -> bool {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use sloop_wire::message::{Level, Outcome};
 
     use super::super::fixture::{Fixture, append_version, dot, put, written};
     use super::*;
-    use crate::protocol::message::{Level, Outcome};
 
     fn answers(fixture: &Fixture, guards: &mut Guards, request: Request, outcome: &Outcome) -> Checked {
         guards.observe(&fixture.model, Instant(12), &Observation::Answered { call: &fixture.call(request), outcome })

@@ -4,13 +4,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sloop_hedging::{HEDGE_AFTER, HEDGE_AFTER_MIN};
+use sloop_protocol::Stats;
+use sloop_protocol::config::HEDGE_PERCENT;
+use sloop_protocol::shard::Shard;
+use sloop_wire::message::{Reply, Request};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{CoreId, Key};
+
 use super::{Call, Checked, Instant, Invariant, Model, NodeIndex, Observation, RunConfig, about, problem};
-use crate::protocol::Stats;
-use crate::protocol::config::{HEDGE_AFTER, HEDGE_AFTER_MIN, HEDGE_PERCENT};
-use crate::protocol::message::{Reply, Request};
-use crate::protocol::ring::Partition;
-use crate::protocol::shard::Shard;
-use crate::protocol::types::{CoreId, Key};
 
 /// All responses of healthy peers arrive within this time.
 const PAUSE_MIN: Duration = Duration::from_millis(500);

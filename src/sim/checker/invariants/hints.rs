@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_protocol::causality::{CausalHistory, VersionSet};
+use sloop_protocol::io::{Append, Change};
+use sloop_wire::message::{Reply, Written};
+use sloop_wire::types::{Dot, Key, NodeId};
+
 use super::{Call, Checked, Instant, Invariant, Model, NodeIndex, Observation, about};
-use crate::protocol::causality::{CausalHistory, VersionSet};
-use crate::protocol::io::{Append, Change};
-use crate::protocol::message::{Reply, Written};
-use crate::protocol::types::{Dot, Key, NodeId};
 
 /// A node that has just switched to another layout may still finish what it decided before.
 const SETTLED: Duration = Duration::from_secs(1);
@@ -104,10 +105,11 @@ fn delivered(
 
 #[cfg(test)]
 mod tests {
+    use sloop_protocol::io::Hint;
+    use sloop_wire::message::{Causality, Level};
+
     use super::super::fixture::{Fixture, append, dot, key, put, set, written};
     use super::*;
-    use crate::protocol::io::Hint;
-    use crate::protocol::message::{Causality, Level};
 
     const LATER: Instant = Instant(10_000_000);
 

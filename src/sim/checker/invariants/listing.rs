@@ -4,11 +4,12 @@
 
 use std::collections::BTreeSet;
 
+use sloop_protocol::causality::Version;
+use sloop_wire::message::{Keys, Page, Reply, Request};
+use sloop_wire::ring::Ring;
+use sloop_wire::types::{Dot, Key};
+
 use super::{Call, Checked, Instant, KeyModel, Known, Model, Observation, about, problem};
-use crate::protocol::causality::Version;
-use crate::protocol::message::{Keys, Page, Reply, Request};
-use crate::protocol::ring::Ring;
-use crate::protocol::types::{Dot, Key};
 
 pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     let Observation::Answered { call, outcome: Ok(Reply::Keys(page)) } = seen else { return Ok(()) };
@@ -66,10 +67,10 @@ fn is_lasting(of_key: &KeyModel, dot: Dot) -> bool {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use sloop_wire::message::{Level, Terms};
 
     use super::super::fixture::{Fixture, dot, key};
     use super::*;
-    use crate::protocol::message::{Level, Terms};
 
     /// Checks a page of R owners that begins after a key.
     fn check(fixture: &Fixture, keys: &[Key], r: u8, after: Option<Key>) -> Checked {

@@ -27,11 +27,12 @@ mod bounds;
 #[cfg(test)]
 mod fixture;
 
-use crate::protocol::types::Instant;
-use crate::sim::checker::model::{Call, Found, KeyModel, Known, Model, NodeModel};
-use crate::sim::checker::observation::{Checked, Observation, Problem, Rest, about, problem};
-use crate::sim::event::NodeIndex;
-use crate::sim::run_config::RunConfig;
+use sloop_wire::types::Instant;
+
+use crate::checker::model::{Call, Found, KeyModel, Known, Model, NodeModel};
+use crate::checker::observation::{Checked, Observation, Problem, Rest, about, problem};
+use crate::event::NodeIndex;
+use crate::run_config::RunConfig;
 
 /// A guarantee that the checker verifies: a function, or a type if it needs state.
 pub(super) trait Invariant {

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use sloop_protocol::causality::Version;
+use sloop_protocol::io::{Append, Change};
+use sloop_wire::message::{Failure, Request};
+use sloop_wire::types::{Key, Value};
+
 use super::{Call, Checked, Instant, Invariant, Model, Observation, about};
-use crate::protocol::causality::Version;
-use crate::protocol::io::{Append, Change};
-use crate::protocol::message::{Failure, Request};
-use crate::protocol::types::{Key, Value};
 
 #[derive(Default)]
 pub(super) struct NothingWritten {
@@ -59,9 +60,10 @@ impl NothingWritten {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::message::Causality;
+
     use super::super::fixture::{Fixture, append_version, dot, key, put};
     use super::*;
-    use crate::protocol::message::Causality;
 
     #[test]
     fn a_refused_write_leaves_no_version_unless_the_client_retries() {

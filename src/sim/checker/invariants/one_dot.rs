@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use sloop_protocol::causality::Version;
+use sloop_protocol::io::{Append, Change};
+use sloop_wire::message::{Outcome, Reply};
+use sloop_wire::types::{Dot, Key, Value};
+
 use super::{Call, Checked, Instant, Invariant, Model, Observation, about};
-use crate::protocol::causality::Version;
-use crate::protocol::io::{Append, Change};
-use crate::protocol::message::{Outcome, Reply};
-use crate::protocol::types::{Dot, Key, Value};
 
 #[derive(Default)]
 pub(super) struct OneDot {
@@ -85,9 +86,10 @@ fn answered(model: &Model, call: &Call, outcome: &Outcome) -> Checked {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::message::{Causality, Delete, Request, Terms};
+
     use super::super::fixture::{Fixture, append_set, append_version, dot, found, get, key, put, set, written};
     use super::*;
-    use crate::protocol::message::{Causality, Delete, Request, Terms};
 
     /// Adds requests of clients to write these values.
     fn requested(fixture: &mut Fixture, values: &[&'static str]) {

@@ -3,9 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use sloop_protocol::ring::Layout;
+use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::types::NodeId;
+
 use super::{Checked, Instant, Invariant, Model, Observation, Problem, problem};
-use crate::protocol::ring::{Layout, LayoutStamp, Partition};
-use crate::protocol::types::NodeId;
 
 #[derive(Default)]
 pub(super) struct Placement {
@@ -52,9 +54,10 @@ fn check_layout(model: &Model, layout: &Layout) -> Checked {
 
 #[cfg(test)]
 mod tests {
+    use sloop_protocol::ring::{LayoutRow, Wanted};
+
     use super::super::fixture::{Fixture, layout};
     use super::*;
-    use crate::protocol::ring::{LayoutRow, Wanted};
 
     fn rows(zones: [&str; 3]) -> Vec<LayoutRow> {
         let row =

@@ -4,13 +4,13 @@
 //! may ask just these.
 
 use bytes::Bytes;
+use sloop_protocol::causality::Context;
+use sloop_protocol::ring::View;
+use sloop_wire::message::{Found, Reply, Request, Terms, Written};
+use sloop_wire::types::{Dot, Key, NodeId};
 
 use super::{Call, Checked, Instant, Model, NodeModel, Observation, Problem, about};
-use crate::protocol::causality::Context;
-use crate::protocol::message::{Found, Reply, Request, Terms, Written};
-use crate::protocol::ring::View;
-use crate::protocol::types::{Dot, Key, NodeId};
-use crate::sim::checker::model::layouts_of;
+use crate::checker::model::layouts_of;
 
 pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     match seen {
@@ -131,9 +131,10 @@ pub(super) fn session(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::message::Get;
+
     use super::super::fixture::{Fixture, dot, found, get, key, set};
     use super::*;
-    use crate::protocol::message::Get;
 
     fn reads(fixture: &Fixture, shown: &[(Dot, &'static str)], r: u8) -> Checked {
         let outcome = Ok(Reply::Found(found(fixture.cluster, shown, r)));

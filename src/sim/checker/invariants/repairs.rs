@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use sloop_protocol::Stats;
+use sloop_protocol::budget::SET_COST;
+use sloop_protocol::repair::{OLDEST_ONE_IN, OutOfSync, RepairState};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{CoreId, NodeId};
+
 use super::trees::tree_of;
 use super::{Checked, Instant, Invariant, Model, NodeIndex, Observation, problem};
-use crate::protocol::Stats;
-use crate::protocol::budget::SET_COST;
-use crate::protocol::repair::{OLDEST_ONE_IN, OutOfSync, RepairState};
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{CoreId, NodeId};
 
 /// One core of one node.
 type Place = (NodeIndex, CoreId);

@@ -2,12 +2,13 @@
 //! and no owner holds it when the cluster is at rest. This includes copies of the same operation that late retries
 //! created.
 
+use sloop_protocol::causality::VersionSet;
+use sloop_wire::message::{Found, Reply};
+use sloop_wire::types::{Dot, Key};
+
 use super::{Call, Checked, Instant, KeyModel, Model, NodeIndex, Observation, about};
-use crate::protocol::causality::VersionSet;
-use crate::protocol::message::{Found, Reply};
-use crate::protocol::types::{Dot, Key};
-use crate::sim::checker::history::Created;
-use crate::sim::checker::model::Acknowledged;
+use crate::checker::history::Created;
+use crate::checker::model::Acknowledged;
 
 pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     match seen {
@@ -76,10 +77,11 @@ fn is_checked(of_key: &KeyModel, gone: Dot) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::message::Causality;
+
     use super::super::Rest;
     use super::super::fixture::{Fixture, dot, found, get, key, put, set};
     use super::*;
-    use crate::protocol::message::Causality;
 
     fn check(fixture: &Fixture, seen: &Observation<'_>) -> Checked {
         observe(&fixture.model, Instant(1), seen)

@@ -4,12 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::ids::AppendId;
+use sloop_protocol::io::{Append, Change, Hint};
+use sloop_protocol::peer::PeerResponse;
+use sloop_wire::types::{CoreId, Key, NodeId};
+
 use super::{Checked, Found, Instant, Invariant, Model, NodeIndex, Observation, about, problem};
-use crate::protocol::causality::VersionSet;
-use crate::protocol::io::{Append, Change, Hint};
-use crate::protocol::peer::PeerResponse;
-use crate::protocol::types::{AppendId, CoreId, Key, NodeId};
-use crate::sim::checker::AboutPartition;
+use crate::checker::AboutPartition;
 
 /// A node can read every set that it has logged, so that it can start again.
 pub(super) fn readable(_: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
@@ -165,9 +167,10 @@ fn is_prefix(pending: &VecDeque<Pending>, had: Held<'_>, has: Held<'_>) -> bool 
 
 #[cfg(test)]
 mod tests {
+    use sloop_protocol::peer::{PeerRequest, Refused};
+
     use super::super::fixture::{Fixture, append, append_of, append_set, dot, key, numbered, set};
     use super::*;
-    use crate::protocol::peer::{PeerRequest, Refused};
 
     fn starts(
         fixture: &Fixture,

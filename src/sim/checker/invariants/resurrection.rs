@@ -1,9 +1,10 @@
 //! Data of a key does not return after its owners have garbage-collected the key: no node accepts it, no read shows it,
 //! and no owner holds it when the cluster is at rest.
 
+use sloop_protocol::io::{Append, Change};
+use sloop_wire::message::{Found, Reply};
+
 use super::{Call, Checked, Instant, Model, NodeIndex, Observation, about};
-use crate::protocol::io::{Append, Change};
-use crate::protocol::message::{Found, Reply};
 
 pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     match seen {
@@ -41,9 +42,10 @@ fn durable(model: &Model, node: NodeIndex, Append { key, change, .. }: &Append) 
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::types::Dot;
+
     use super::super::fixture::{Fixture, append_set, dot, found, get, key, set};
     use super::*;
-    use crate::protocol::types::Dot;
 
     fn check(fixture: &Fixture, seen: &Observation<'_>) -> Checked {
         observe(&fixture.model, Instant(1), seen)

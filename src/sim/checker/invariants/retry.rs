@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use sloop_protocol::causality::Operation;
+use sloop_protocol::config::OPERATION_MEMORY;
+use sloop_wire::message::{Failure, Reply, Written};
+use sloop_wire::types::{Dot, Key};
+
 use super::{Call, Checked, Instant, Invariant, KeyModel, Model, Observation, about};
-use crate::protocol::causality::Operation;
-use crate::protocol::config::OPERATION_MEMORY;
-use crate::protocol::message::{Failure, Reply, Written};
-use crate::protocol::types::{Dot, Key};
-use crate::sim::checker::history::named_operation;
+use crate::checker::history::named_operation;
 
 /// Replicas remember operations at least for this time.
 const REMEMBERED: Duration = Duration::from_secs(OPERATION_MEMORY.as_secs() / 2);
@@ -121,9 +122,10 @@ pub(super) fn one_version(model: &Model, _: Instant, seen: &Observation<'_>) -> 
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::message::Causality;
+
     use super::super::fixture::{Fixture, dot, found, get, put, written};
     use super::*;
-    use crate::protocol::message::Causality;
 
     /// Checks a reply to a retry of "a" under "id", which was acknowledged as 1:1.
     fn check(fixture: &Fixture, name: &str, reply: Written) -> bool {

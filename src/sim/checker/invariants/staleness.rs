@@ -4,13 +4,14 @@
 
 use std::time::Duration;
 
+use sloop_protocol::causality::Context;
+use sloop_protocol::ring::View;
+use sloop_protocol::shard::Shard;
+use sloop_wire::message::{Reply, Terms};
+use sloop_wire::types::{CoreId, Dot};
+
 use super::reading::has_no_value;
 use super::{Checked, Instant, KeyModel, Model, NodeIndex, Observation, about};
-use crate::protocol::causality::Context;
-use crate::protocol::message::{Reply, Terms};
-use crate::protocol::ring::View;
-use crate::protocol::shard::Shard;
-use crate::protocol::types::{CoreId, Dot};
 
 /// Without faults a request takes no longer than this. Clocks are read to the millisecond.
 const SLACK: Duration = Duration::from_millis(5);
@@ -89,10 +90,11 @@ fn check_copies(model: &Model, now: Instant, (node, core): (NodeIndex, CoreId), 
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::message::Found;
+
     use super::super::fixture::{Fixture, dot, found, get};
     use super::*;
-    use crate::protocol::message::Found;
-    use crate::sim::checker::model::Call;
+    use crate::checker::model::Call;
 
     fn check(fixture: &Fixture, accepted: Option<u32>, level: impl FnOnce(&mut Found)) -> Checked {
         let mut reply = found(fixture.cluster, &[], 1);

@@ -1,12 +1,13 @@
 //! A write replaces what its author has seen. A blind write replaces what its coordinator held. Nothing else
 //! disappears.
 
+use sloop_protocol::causality::{Context, Version, VersionSet};
+use sloop_protocol::io::{Append, Change};
+use sloop_wire::message::{Causality, Reply, Written};
+use sloop_wire::types::Dot;
+
 use super::{Call, Checked, Instant, KeyModel, Model, NodeIndex, Observation, about};
-use crate::protocol::causality::{Context, Version, VersionSet};
-use crate::protocol::io::{Append, Change};
-use crate::protocol::message::{Causality, Reply, Written};
-use crate::protocol::types::Dot;
-use crate::sim::checker::history::{Created, causality};
+use crate::checker::history::{Created, causality};
 
 pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     match seen {
@@ -71,9 +72,10 @@ fn is_replaced(of_key: &KeyModel, gone: &Version, after: &VersionSet) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::types::Key;
+
     use super::super::fixture::{Fixture, append_set, dot, key, put, set, written};
     use super::*;
-    use crate::protocol::types::Key;
 
     fn check(fixture: &Fixture, seen: &Observation<'_>) -> Checked {
         observe(&fixture.model, Instant(1), seen)

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::io::{Survey, Surveyed};
+use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
+use sloop_store::Engine;
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::{CoreId, Key};
+
 use super::{Checked, Found, Instant, Invariant, Model, NodeIndex, NodeModel, Observation, problem};
-use crate::protocol::causality::VersionSet;
-use crate::protocol::io::{Survey, Surveyed};
-use crate::protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
-use crate::protocol::ring::{Partition, Ring};
-use crate::protocol::types::{CoreId, Key};
-use crate::store::Engine;
 
 /// One in this many observations of a core compares a tree.
 const ONE_IN: u64 = 16;

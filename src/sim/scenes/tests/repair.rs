@@ -4,21 +4,21 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
+use sloop_protocol::Stats;
+use sloop_protocol::codec::peer::encode_peer_request;
+use sloop_protocol::config::{COMPARE_AGAIN, PULL_BYTES, SYNC_NAMES, SYNCS_MAX};
+use sloop_protocol::io::SenderState;
+use sloop_protocol::mutants::{ActiveMutant, Mutant};
+use sloop_protocol::peer::{Compare, PeerRequest, TreeLevel};
+use sloop_wire::frame::CallId;
+use sloop_wire::message::{Causality, Put, Request, Terms};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Key, Value};
 
 use super::holds;
-use crate::protocol::Stats;
-use crate::protocol::config::{COMPARE_AGAIN, PULL_BYTES, SYNC_NAMES, SYNCS_MAX};
-use crate::protocol::io::SenderState;
-use crate::protocol::message::{Causality, Put, Request, Terms};
-use crate::protocol::mutants::{ActiveMutant, Mutant};
-use crate::protocol::peer::{Compare, PeerRequest, TreeLevel};
-use crate::protocol::ring::Partition;
-use crate::protocol::types::{Key, Value};
-use crate::sim::event::NodeIndex;
-use crate::sim::run::has_one_layout;
-use crate::sim::scenes::script::{CALLERS, Script};
-use crate::wire::frame::CallId;
-use crate::wire::peer::encode_peer_request;
+use crate::event::NodeIndex;
+use crate::run::has_one_layout;
+use crate::scenes::script::{CALLERS, Script};
 
 const SECOND: Duration = Duration::from_secs(1);
 

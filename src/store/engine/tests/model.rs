@@ -2,10 +2,10 @@
 //! in every order, and let flushes and fetches fail.
 
 use proptest::prelude::{Strategy, any, prop_oneof, proptest};
+use sloop_protocol::merkle::LeafDelta;
 
 use super::*;
-use crate::protocol::merkle::LeafDelta;
-use crate::store::keyspace::{Place, decode_tree, hint_key};
+use crate::keyspace::{Place, decode_tree, hint_key};
 
 /// Few keys, so that steps with the same key meet often. Some keys share a partition.
 const KEYS: u8 = 40;

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sloop_protocol::causality::{OperationHash, VersionSet};
+use sloop_protocol::ids::AppendId;
+use sloop_protocol::io::{Append, Change, Hint};
+use sloop_wire::types::{CoreId, Key, NodeId};
+
 use super::KEYS;
-use crate::protocol::causality::{OperationHash, VersionSet};
-use crate::protocol::io::{Append, Change, Hint};
-use crate::protocol::types::{AppendId, CoreId, Key, NodeId};
-use crate::store::keyspace;
-use crate::store::memory::Tree;
+use crate::keyspace;
+use crate::memory::Tree;
 
 /// The content of a tree, with one map for each kind of entry.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -5,29 +5,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use sloop_protocol::causality::{
+    Context, Created, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write,
+};
+use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::io::{Append, Change, Hint, Survey, Surveyed};
+use sloop_protocol::merkle::{LEAVES, LeafDelta, MerkleTrees, PartitionSummary};
+use sloop_protocol::mutants::ActiveMutant;
+use sloop_wire::ring::{Cores, Partition};
+use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, NodeId, OperationId, Value, WallTime};
 
 use super::model::{Appended, Model, There};
 use super::{KEYS, NODES, Tally, ring};
-use crate::protocol::causality::{
-    Context, Created, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write,
-};
-use crate::protocol::io::{Append, Change, Hint, Survey, Surveyed};
-use crate::protocol::merkle::{LEAVES, LeafDelta, MerkleTrees, PartitionSummary};
-use crate::protocol::mutants::ActiveMutant;
-use crate::protocol::ring::{Cores, Partition};
-use crate::protocol::types::{
-    ActorId, AppendId, CoreId, Dot, Instant, Key, LogId, NodeId, OperationId, Value, WallTime,
-};
-use crate::store::engine::{Engine, EngineConfig, Lookup, Refusal};
-use crate::store::flush::Flush;
-use crate::store::keyspace::{Known, Place};
-use crate::store::memory::{Disk, Rng, Tree};
-use crate::store::portions::{Part, Portion};
-use crate::store::recovery::DamagedPartitions;
-use crate::store::wal::log::LogConfig;
-use crate::store::wal::record::{DELIVERED, DROP, HINT, SET};
-use crate::store::wal::segment::{BLOCK, Header, NoHeader};
-use crate::store::wal::{Life, LogWrite, Replay, ReplayError, SegmentFile, SegmentId, SpareSegment, replay};
+use crate::engine::{Engine, EngineConfig, Lookup, Refusal};
+use crate::flush::Flush;
+use crate::keyspace::{Known, Place};
+use crate::memory::{Disk, Rng, Tree};
+use crate::portions::{Part, Portion};
+use crate::recovery::DamagedPartitions;
+use crate::wal::log::LogConfig;
+use crate::wal::record::{DELIVERED, DROP, HINT, SET};
+use crate::wal::segment::{BLOCK, Header, NoHeader};
+use crate::wal::{Life, LogWrite, Replay, ReplayError, SegmentFile, SegmentId, SpareSegment, replay};
 
 /// A node, and the model that checks it.
 pub(super) struct World {

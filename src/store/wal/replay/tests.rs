@@ -1,12 +1,13 @@
 use std::time::Duration;
 
+use sloop_protocol::causality::VersionSet;
+use sloop_wire::types::CoreId;
+
 use super::*;
-use crate::protocol::causality::VersionSet;
-use crate::protocol::types::CoreId;
-use crate::store::keyspace;
-use crate::store::samples::{Shard, log_id};
-use crate::store::wal::log::{Log, LogConfig};
-use crate::store::wal::segment::SpareSegment;
+use crate::keyspace;
+use crate::samples::{Shard, log_id};
+use crate::wal::log::{Log, LogConfig};
+use crate::wal::segment::SpareSegment;
 
 const SEGMENT_BLOCKS: usize = 4;
 

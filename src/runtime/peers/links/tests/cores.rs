@@ -1,17 +1,18 @@
 //! Two cores and the link between them.
 
+use sloop_protocol::codec::peer::{decode_peer_response, encode_peer_request};
+use sloop_protocol::ids::TicketId;
+use sloop_protocol::io::Held;
+use sloop_protocol::peer::{Refused, Traffic};
+use sloop_wire::message::{Answer, Call, Failure, Get, Request, Terms};
+use sloop_wire::{decode_answer, encode_call};
+
 use super::*;
-use crate::protocol::io::Held;
-use crate::protocol::message::{Answer, Call, Failure, Get, Request, Terms};
-use crate::protocol::peer::{Refused, Traffic};
-use crate::protocol::types::TicketId;
-use crate::runtime::clients::access::TokenHash;
-use crate::runtime::clients::connection::{Arrival, Caller};
-use crate::runtime::core::mail::CoreMessage;
-use crate::runtime::peers::dial;
-use crate::runtime::samples::{CORES, key_of, ring};
-use crate::wire::peer::{decode_peer_response, encode_peer_request};
-use crate::wire::{decode_answer, encode_call};
+use crate::clients::access::TokenHash;
+use crate::clients::connection::{Arrival, Caller};
+use crate::core::mail::CoreMessage;
+use crate::peers::dial;
+use crate::samples::{CORES, key_of, ring};
 
 /// A core that sends requests, and one that responds.
 struct Two {
@@ -289,8 +290,8 @@ fn large_values_are_refused_to_peers_where_unread_answers_fill_the_memory() {
 
 #[test]
 fn clients_that_send_slowly_keep_no_peer_waiting_for_room() {
-    use crate::protocol::message::{Causality, Put};
-    use crate::protocol::types::Value;
+    use sloop_wire::message::{Causality, Put};
+    use sloop_wire::types::Value;
     let mut here = Here::with_room(100_000);
     let mut client = here.welcome(Caller::Client(TokenHash::default()));
     let value = Value::new(vec![0; 90_000]).unwrap();

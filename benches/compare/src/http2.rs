@@ -1,0 +1,234 @@
+//! HTTP/2 (RFC 9113) and HPACK (RFC 7541), as far as a gRPC client needs them. Header fields of the server are not
+//! read, because the frames show whether a call has succeeded.
+
+/// The first bytes of a connection, before the first frame.
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// Bytes of a frame before its payload: length, kind, flags and stream.
+pub(crate) const HEAD_BYTES: usize = 9;
+
+/// Longest payload in bytes, unless both sides agree on more. This client never does.
+pub(crate) const PAYLOAD_BYTES_MAX: usize = 16_384;
+
+/// Bytes that each side may send, on a connection and on each stream, before the window is opened again.
+pub(crate) const WINDOW_BYTES: u32 = 65_535;
+
+/// Bytes of header fields that each side remembers by default.
+pub(crate) const FIELDS_BYTES: u32 = 4_096;
+
+/// Kinds of frames.
+pub(crate) mod kind {
+    pub(crate) const DATA: u8 = 0;
+    pub(crate) const HEADERS: u8 = 1;
+    pub(crate) const RST_STREAM: u8 = 3;
+    pub(crate) const SETTINGS: u8 = 4;
+    pub(crate) const PING: u8 = 6;
+    pub(crate) const GOAWAY: u8 = 7;
+    pub(crate) const WINDOW_UPDATE: u8 = 8;
+}
+
+/// Flags of frames.
+pub(crate) mod flag {
+    /// Flag of ping and settings frames.
+    pub(crate) const ACK: u8 = 0x1;
+    /// Flag of data and header frames.
+    pub(crate) const END_STREAM: u8 = 0x1;
+    pub(crate) const END_HEADERS: u8 = 0x4;
+    pub(crate) const PADDED: u8 = 0x8;
+}
+
+/// Settings.
+pub(crate) mod setting {
+    pub(crate) const HEADER_TABLE_SIZE: u16 = 1;
+    pub(crate) const ENABLE_PUSH: u16 = 2;
+    pub(crate) const INITIAL_WINDOW_SIZE: u16 = 4;
+}
+
+/// One frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Frame<'a> {
+    /// Kind of the frame: one of [`kind`], or an unknown one.
+    pub kind: u8,
+    /// Flags of the frame, from [`flag`].
+    pub flags: u8,
+    /// Stream of the frame; 0 for the connection itself.
+    pub stream: u32,
+    /// Bytes after the head.
+    pub payload: &'a [u8],
+}
+
+impl Frame<'_> {
+    /// Reads the frame at the start of `from`; `None` if it is not complete yet.
+    ///
+    /// # Errors
+    /// A sentence, if the frame is too long.
+    pub(crate) fn read(from: &[u8]) -> Result<Option<Frame<'_>>, String> {
+        let Some((&[high, middle, low, kind, flags, a, b, c, d], behind)) = from.split_first_chunk() else {
+            return Ok(None);
+        };
+        let length = u32::from_be_bytes([0, high, middle, low]) as usize;
+        if PAYLOAD_BYTES_MAX < length {
+            return Err(format!("a frame of {length} bytes"));
+        }
+        let stream = u32::from_be_bytes([a, b, c, d]) & 0x7fff_ffff;
+        Ok(behind.get(..length).map(|payload| Frame { kind, flags, stream, payload }))
+    }
+
+    /// Size of the frame in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        HEAD_BYTES + self.payload.len()
+    }
+
+    /// Whether the frame has this flag.
+    pub(crate) fn has(&self, flag: u8) -> bool {
+        self.flags & flag != 0
+    }
+
+    /// The payload as a number.
+    pub(crate) fn number(&self) -> Option<u32> {
+        self.payload.first_chunk().map(|&bytes| u32::from_be_bytes(bytes))
+    }
+
+    /// The payload as settings.
+    pub(crate) fn settings(&self) -> impl Iterator<Item = (u16, u32)> {
+        let (settings, _) = self.payload.as_chunks();
+        settings.iter().map(|&[a, b, c, d, e, f]| (u16::from_be_bytes([a, b]), u32::from_be_bytes([c, d, e, f])))
+    }
+
+    /// The payload of a data frame without padding; `None` if the padding is longer than the payload.
+    pub(crate) fn data(&self) -> Option<&[u8]> {
+        if !self.has(flag::PADDED) {
+            return Some(self.payload);
+        }
+        let (&padding, data) = self.payload.split_first()?;
+        data.get(..data.len().checked_sub(padding.into())?)
+    }
+
+    /// Encodes the frame.
+    pub(crate) fn write(&self, out: &mut Vec<u8>) {
+        let at = begin(out, self.kind, self.flags, self.stream);
+        out.extend_from_slice(self.payload);
+        end(out, at);
+    }
+}
+
+/// Begins a frame. The payload is then appended. Pass the returned position to [`end`].
+pub(crate) fn begin(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32) -> usize {
+    let at = out.len();
+    out.extend_from_slice(&[0, 0, 0, kind, flags]);
+    out.extend_from_slice(&stream.to_be_bytes());
+    at
+}
+
+/// Ends a frame, whose length is now known.
+pub(crate) fn end(out: &mut [u8], at: usize) {
+    let length = out.len() - at - HEAD_BYTES;
+    assert!(length <= PAYLOAD_BYTES_MAX, "a frame of {length} bytes");
+    out[at..at + 3].copy_from_slice(&(length as u32).to_be_bytes()[1..]);
+}
+
+/// Encodes a window update: the server may send `by` more bytes. Stream 0 is the connection.
+pub(crate) fn widen_window(out: &mut Vec<u8>, stream: u32, by: u32) {
+    Frame { kind: kind::WINDOW_UPDATE, flags: 0, stream, payload: &by.to_be_bytes() }.write(out);
+}
+
+/// A header field: name and value, each of which may be in the static table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Field {
+    /// Both are in the static table, under this number.
+    Static(u8),
+    /// Only the name is in the static table.
+    Named(u8, &'static str),
+    /// Neither is in the static table.
+    Own(&'static str, &'static str),
+}
+
+/// The header fields that the server remembers for this connection. A field that was sent before takes one byte.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Fields {
+    kept: Vec<Field>,
+}
+
+/// Number of entries in the static table.
+const STATIC: usize = 61;
+
+/// Numbers and lengths below this limit take one byte.
+const SHORT: usize = 127;
+
+impl Fields {
+    /// Encodes a field. All different fields together must fit into [`FIELDS_BYTES`].
+    pub(crate) fn write(&mut self, field: Field, out: &mut Vec<u8>) {
+        const INDEXED: u8 = 0x80;
+        const KEEP: u8 = 0x40;
+        if let Some(at) = self.kept.iter().position(|kept| *kept == field) {
+            // The newest field has the lowest number.
+            return out.push(INDEXED | (STATIC + self.kept.len() - at) as u8);
+        }
+        let value = match field {
+            Field::Static(number) => return out.push(INDEXED | number),
+            Field::Named(number, value) => {
+                out.push(KEEP | number);
+                value
+            }
+            Field::Own(name, value) => {
+                out.push(KEEP);
+                write_text(name, out);
+                value
+            }
+        };
+        write_text(value, out);
+        self.kept.push(field);
+        assert!(STATIC + self.kept.len() < SHORT, "there are few kinds of requests");
+    }
+}
+
+fn write_text(text: &str, out: &mut Vec<u8>) {
+    assert!(text.len() < SHORT, "{text}");
+    out.push(text.len() as u8);
+    out.extend_from_slice(text.as_bytes());
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_frame_is_read_as_it_was_written_and_waits_for_the_rest() {
+        let frame = Frame { kind: kind::PING, flags: flag::ACK, stream: 7, payload: b"12345678" };
+        let mut out = vec![];
+        frame.write(&mut out);
+        assert_eq!(out, b"\x00\x00\x08\x06\x01\x00\x00\x00\x0712345678");
+        assert_eq!(frame.bytes(), out.len());
+        for cut in 0..out.len() {
+            assert_eq!(Frame::read(&out[..cut]), Ok(None));
+        }
+        out.push(1);
+        assert_eq!(Frame::read(&out), Ok(Some(frame)));
+        assert!(Frame::read(b"\x00\x40\x01\x00\x00\x00\x00\x00\x01").is_err(), "longer than allowed");
+    }
+
+    #[test]
+    fn padding_is_no_data() {
+        let padded = |payload| Frame { kind: kind::DATA, flags: flag::PADDED, stream: 1, payload };
+        assert_eq!(padded(b"\x02ab..").data(), Some(&b"ab"[..]));
+        assert_eq!(padded(b"\x02..").data(), Some(&b""[..]));
+        assert_eq!(padded(b"\x03..").data(), None);
+        assert_eq!(padded(b"").data(), None);
+    }
+
+    #[test]
+    fn a_field_is_sent_once_and_then_as_a_number() {
+        let (mut fields, mut out) = (Fields::default(), vec![]);
+        let all = [Field::Static(3), Field::Named(4, "/a"), Field::Own("te", "trailers")];
+        all.iter().for_each(|&field| fields.write(field, &mut out));
+        assert_eq!(out, b"\x83\x44\x02/a\x40\x02te\x08trailers");
+        out.clear();
+        all.iter().for_each(|&field| fields.write(field, &mut out));
+        assert_eq!(out, b"\x83\xbf\xbe");
+        fields.write(Field::Named(4, "/b"), &mut out);
+        out.clear();
+        all.iter().for_each(|&field| fields.write(field, &mut out));
+        assert_eq!(out, b"\x83\xc0\xbf", "a later one moves them on");
+    }
+}

@@ -1,0 +1,61 @@
+//! A log with direct I/O and `O_DSYNC`, like sloop's own log. A write is durable when the system call returns.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+
+use rustix::fs::OFlags;
+
+/// Size of the log in bytes. The writes start again at the beginning when they reach the end.
+const FILE_BYTES: usize = 64 << 20;
+
+/// Direct writes begin and end at multiples of this many bytes.
+const BLOCK: usize = 4_096;
+
+/// A log that is filled with zeros, so that no write changes file metadata.
+#[derive(Debug)]
+pub(crate) struct Log {
+    file: File,
+    at: usize,
+    memory: Vec<u8>,
+}
+
+impl Log {
+    /// Creates the log below `home`.
+    ///
+    /// # Errors
+    /// An error of the kernel.
+    pub(crate) fn new(home: &Path) -> io::Result<Log> {
+        let path = home.join("log");
+        let zeros = vec![0; 1 << 20];
+        let file = File::create(&path)?;
+        for at in (0..FILE_BYTES).step_by(zeros.len()) {
+            file.write_all_at(&zeros, at as u64)?;
+        }
+        file.sync_all()?;
+        let flags = OFlags::DIRECT | OFlags::DSYNC;
+        let file = OpenOptions::new().write(true).custom_flags(flags.bits().cast_signed()).open(path)?;
+        Ok(Log { file, at: 0, memory: vec![] })
+    }
+
+    /// Writes durably. `fill` gets a buffer of whole blocks, with at least `bytes` bytes.
+    ///
+    /// # Errors
+    /// An error of the kernel.
+    pub(crate) fn write(&mut self, bytes: usize, fill: impl FnOnce(&mut [u8])) -> io::Result<()> {
+        let bytes = bytes.next_multiple_of(BLOCK);
+        if self.memory.len() < bytes + BLOCK {
+            self.memory = vec![0; bytes + BLOCK];
+        }
+        let aligned = self.memory.as_ptr().align_offset(BLOCK);
+        let buffer = &mut self.memory[aligned..aligned + bytes];
+        fill(buffer);
+        if FILE_BYTES < self.at + bytes {
+            self.at = 0;
+        }
+        self.file.write_all_at(buffer, self.at as u64)?;
+        self.at += bytes;
+        Ok(())
+    }
+}

@@ -1,0 +1,353 @@
+//! Compares sloop with other durable stores on the same machine, with the same keys and the same workload, and reports
+//! ratios.
+//!
+//! ```sh
+//! cd benches/peers
+//! cargo run --release -- --server-cpus 0 --generator-cpus 1
+//! cargo run --release -- --cases put-64 --rounds 3 --duration 5s --json > put.json
+//! cargo run --release -- --nodes 3 --peer etcd,redis --cases put-64,get-64 --keys 100000
+//! cargo run --release -- --peer /tmp/sloop-before,cores=2 --cases put-64
+//! ```
+//! The benchmark starts sloop and each other server on free ports, in new directories below `--dir`. This directory
+//! should be on a disk, not in memory. It writes the same keys to all servers, and then measures them with the same
+//! generator.
+//!
+//! Each round measures the servers one after the other, case by case, and reverses their order every time. So the
+//! ratios stay valid on a machine whose speed changes by the minute. Each measurement begins with a warm-up on separate
+//! connections. With the default settings, a run takes about 40 minutes.
+//!
+//! - **sloop is**: sloop's throughput divided by that of the other server, as the median, minimum and maximum of all
+//!   rounds. `unknown` means that the rounds of one server differ by more than a factor of 1.5, so other programs
+//!   probably used the machine. The benchmark then prints the rates of these rounds, and exits with status 1.
+//! - **server us/op**: CPU time of the server for an operation, with all its nodes, threads and children. This is
+//!   comparable even if the disk or the generator is the limit.
+//! - **generator us/op**: CPU time of the generator for an operation. It shows whether the generator was the limit: one
+//!   CPU has a million microseconds per second.
+//! - **floor**: a minimal server that speaks sloop's protocol, with a hash map and a log ([`floor`]). `0.60 x` means
+//!   that sloop does 60 % of what is possible with one thread. The CPU time of the floor is the cost of the kernel and
+//!   the protocol.
+//! - **bare**: no server, only group commit ([`bare`]). `0.40 x` means that sloop reaches 40 % of what this disk can do
+//!   for as many writers.
+//!
+//! To measure or profile the floor with other tools, run it alone. Its log of 64 MiB stays in `--dir`:
+//!
+//! ```sh
+//! cargo run --release -- --serve-floor 127.0.0.1:7700 --dir target
+//! ```
+//!
+//! With `--nodes 3`, sloop and etcd have three nodes each (`sloop x3` in the table), all on the same CPUs. Connections
+//! are distributed over the nodes, and `put-1` uses only the first one.
+//!
+//! By default, etcd syncs a write on a majority before it responds. **Its reads are linearizable**: a majority confirms
+//! each one. Reads of sloop ask a quorum, and are not linearizable. The benchmark uses etcd's gRPC over HTTP/2
+//! ([`etcd`]), not its JSON gateway. Redis always has one node, and shows what a server without replicas costs. The
+//! Debian package of etcd is `etcd-server`.
+//!
+//! Redis runs with `appendonly yes`, `appendfsync always` and `save ""`: like sloop, it syncs before it responds. All
+//! servers run during the whole benchmark, and are idle while another one is measured. The Debian package is
+//! `redis-server`.
+
+mod bare;
+mod case;
+mod contest;
+mod etcd;
+mod floor;
+mod http;
+mod http2;
+mod log;
+mod outcome;
+mod peer;
+mod process;
+mod resp;
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+use std::{env, io};
+
+use argh::FromArgs;
+use serde_json::json;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use sloop_loadgen::workload::Distribution;
+
+use crate::case::Case;
+use crate::contest::{BareLimit, Contestant, RoundConfig, Rules, Served};
+use crate::etcd::VALUE_BYTES_MAX;
+use crate::outcome::{Entry, Memory, Outcome, table};
+use crate::peer::{EtcdPeer, Floor, Redis, SloopPeer};
+use crate::process::{Cpus, stay_on};
+
+/// Compare sloop with other durable stores, with the same keys and workload, on this machine.
+#[derive(FromArgs, Debug)]
+struct Options {
+    /// what to compare with: redis, etcd, floor, bare, cores=N for sloop with N data cores, or the path of another
+    /// build of sloop (redis,floor,bare)
+    #[argh(option, default = "String::from(\"redis,floor,bare\")")]
+    peer: String,
+    /// cases, as WORKLOAD-CONNECTIONS or WORKLOAD-CONNECTIONS-pREQUESTS
+    #[argh(option, default = "String::from(\"put-1,put-64,put-256,get-64,put-64-p16,get-64-p16\")")]
+    cases: String,
+    /// distributions of keys: uniform, zipfian, latest (uniform,zipfian)
+    #[argh(option, default = "String::from(\"uniform,zipfian\")")]
+    distribution: String,
+    /// number of keys (1000000)
+    #[argh(option, default = "1_000_000")]
+    keys: u64,
+    /// size of a value in bytes (100)
+    #[argh(option, default = "100")]
+    value_size: usize,
+    /// how long to measure each (10s)
+    #[argh(option, from_str_fn(time), default = "Duration::from_secs(10)")]
+    duration: Duration,
+    /// how long to run before each measurement begins (1s)
+    #[argh(option, from_str_fn(time), default = "Duration::from_secs(1)")]
+    warmup: Duration,
+    /// rounds (5)
+    #[argh(option, default = "5")]
+    rounds: usize,
+    /// cpus of the servers, as 0 or 0,2 (all)
+    #[argh(option)]
+    server_cpus: Option<String>,
+    /// cpus of the generator (all)
+    #[argh(option)]
+    generator_cpus: Option<String>,
+    /// binary of sloop (built from this source)
+    #[argh(option)]
+    sloop: Option<PathBuf>,
+    /// data cores of each sloop node (1)
+    #[argh(option, default = "1")]
+    cores: usize,
+    /// nodes of sloop and of etcd (1)
+    #[argh(option, default = "1")]
+    nodes: usize,
+    /// nodes of sloop, if different
+    #[argh(option)]
+    sloop_nodes: Option<usize>,
+    /// directory for the servers' files (target)
+    #[argh(option)]
+    dir: Option<PathBuf>,
+    /// print one JSON object, with the result of every round
+    #[argh(switch)]
+    json: bool,
+    /// only run the server of the floor, on this address
+    #[argh(option)]
+    serve_floor: Option<SocketAddr>,
+}
+
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+
+/// What to do if rounds differ too much.
+const NO_CONCLUSION: &str = "no conclusion for these cases: other programs probably used the machine. Stop them, \
+                             give the servers and the generator their own CPUs (--server-cpus 0 --generator-cpus 1), \
+                             and run the cases again";
+
+fn main() -> ExitCode {
+    let options: Options = argh::from_env();
+    let ended = match options.serve_floor {
+        Some(address) => floor::serve(address, &directory(&options)).map(|()| vec![]),
+        None => run(&options),
+    };
+    let problems = ended.unwrap_or_else(|error| vec![error.to_string()]);
+    problems.iter().for_each(|problem| note(problem));
+    if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn time(text: &str) -> Result<Duration, String> {
+    humantime::parse_duration(text).map_err(|error| format!("not a time such as 10s: {error}"))
+}
+
+/// Runs the comparison and prints the result. Returns the reasons to doubt it.
+fn run(options: &Options) -> io::Result<Vec<String>> {
+    let cases: Vec<Case> = list(&options.cases, str::parse)?;
+    let named = |name: &str| Distribution::named(name).ok_or_else(|| format!("{name:?} is no distribution"));
+    let distributions = list(&options.distribution, named)?;
+    let rules = rules(options)?;
+    stay_on(&cpus(options.generator_cpus.as_deref())?)?;
+
+    let mut contestants = contestants(options, &rules)?;
+    let mut memories = load(&mut contestants, &rules)?;
+    let mut outcomes = outcomes(&cases, &distributions, &contestants);
+    for round in 0..options.rounds {
+        for (at, outcome) in outcomes.iter_mut().enumerate() {
+            let (case, distribution) = (&cases[at % cases.len()], distributions[at / cases.len()]);
+            note(&format!("round {} of {}: {case} {}", round + 1, options.rounds, distribution.name()));
+            let config = RoundConfig { case, distribution, seed: round as u64 };
+            measure(&mut contestants, outcome, config, round % 2 == 1, &rules)?;
+        }
+    }
+    for memory in &mut memories {
+        let contestant = contestants.iter().find(|contestant| contestant.name() == memory.name);
+        memory.resident_bytes[2] = contestant.map_or(Ok(None), |one| one.resident_bytes())?.unwrap_or(0);
+    }
+    if options.json {
+        let outcomes: Vec<_> = outcomes.iter().map(Outcome::json).collect();
+        let memories: Vec<_> = memories.iter().map(Memory::json).collect();
+        println!("{}", json!({ "options": chosen(options), "cases": outcomes, "memory": memories }));
+    } else {
+        print!("{}", table(&outcomes, &memories));
+    }
+    Ok(problems(&outcomes))
+}
+
+fn problems(outcomes: &[Outcome]) -> Vec<String> {
+    let mut problems: Vec<String> = outcomes.iter().flat_map(Outcome::doubts).collect();
+    if !problems.is_empty() {
+        problems.push(NO_CONCLUSION.to_owned());
+    }
+    let errors: u64 = outcomes.iter().flat_map(|outcome| &outcome.entries).map(Entry::errors).sum();
+    if errors > 0 {
+        problems.push(format!("{errors} errors"));
+    }
+    problems
+}
+
+/// Returns the directory for the servers' files.
+fn directory(options: &Options) -> PathBuf {
+    options.dir.clone().unwrap_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("target"))
+}
+
+fn rules(options: &Options) -> io::Result<Rules> {
+    let stop = Arc::new(AtomicBool::new(false));
+    for signal in [SIGINT, SIGTERM, SIGHUP] {
+        signal_hook::flag::register(signal, stop.clone())?;
+    }
+    Ok(Rules {
+        keys: options.keys.max(1),
+        value_bytes: options.value_size,
+        time: options.duration,
+        warmup: options.warmup,
+        server_cpus: cpus(options.server_cpus.as_deref())?,
+        stop,
+    })
+}
+
+/// Starts sloop first, and then the other contestants.
+fn contestants(options: &Options, rules: &Rules) -> io::Result<Vec<Box<dyn Contestant>>> {
+    let below = directory(options);
+    let (name, nodes) = ("sloop".to_owned(), sloop_nodes(options));
+    let ours = SloopPeer { name, binary: binary(options)?, cores: options.cores, nodes };
+    let mut contestants: Vec<Box<dyn Contestant>> =
+        vec![Box::new(Served::start(Box::new(ours.clone()), &below, rules)?)];
+    for name in options.peer.split(',').map(str::trim).filter(|name| !name.is_empty()) {
+        contestants.push(match name {
+            "redis" => Box::new(Served::start(Box::new(Redis), &below, rules)?),
+            "etcd" => Box::new(Served::start(Box::new(etcd(options)?), &below, rules)?),
+            "floor" => Box::new(Served::start(Box::new(Floor { binary: env::current_exe()? }), &below, rules)?),
+            "bare" => Box::new(BareLimit::start(&below)?),
+            other => Box::new(Served::start(Box::new(other_sloop(other, &ours)?), &below, rules)?),
+        });
+    }
+    Ok(contestants)
+}
+
+/// Returns sloop with another number of cores (`cores=2`), or another build of sloop (its path).
+fn other_sloop(peer: &str, ours: &SloopPeer) -> io::Result<SloopPeer> {
+    if let Some(Ok(cores)) = peer.strip_prefix("cores=").map(str::parse) {
+        return Ok(SloopPeer { name: peer.to_owned(), cores, ..ours.clone() });
+    }
+    let Ok(binary) = Path::new(peer).canonicalize() else {
+        let choices = "redis, etcd, floor, bare, cores=N, or the path of another build of sloop";
+        return Err(io::Error::other(format!("--peer {peer}: there is no such peer or file. Choose {choices}")));
+    };
+    let file = peer.rsplit('/').next().filter(|file| *file != ours.name);
+    Ok(SloopPeer { name: file.unwrap_or(peer).to_owned(), binary, ..ours.clone() })
+}
+
+fn sloop_nodes(options: &Options) -> usize {
+    options.sloop_nodes.unwrap_or(options.nodes).max(1)
+}
+
+fn etcd(options: &Options) -> io::Result<EtcdPeer> {
+    if VALUE_BYTES_MAX < options.value_size {
+        return Err(io::Error::other(format!("--value-size: for etcd, choose at most {VALUE_BYTES_MAX} bytes")));
+    }
+    Ok(EtcdPeer { nodes: options.nodes.max(1) })
+}
+
+/// Returns the given binary, or builds the one of this source.
+fn binary(options: &Options) -> io::Result<PathBuf> {
+    if let Some(path) = &options.sloop {
+        return path.canonicalize().map_err(|error| io::Error::other(format!("--sloop {}: {error}", path.display())));
+    }
+    note("building sloop");
+    let mut cargo = Command::new("cargo");
+    cargo.args(["build", "--release", "--quiet", "--bin", "sloop"]).current_dir(ROOT).stdout(Stdio::null());
+    if !cargo.status()?.success() {
+        return Err(io::Error::other("cannot build sloop: fix the build, or name a binary with --sloop"));
+    }
+    Path::new(ROOT).join("target/release/sloop").canonicalize()
+}
+
+fn load(contestants: &mut [Box<dyn Contestant>], rules: &Rules) -> io::Result<Vec<Memory>> {
+    let mut memories = vec![];
+    for contestant in contestants {
+        let name = contestant.name().to_owned();
+        let Some(empty) = contestant.resident_bytes()? else { continue };
+        note(&format!("loading {} keys into {name}", rules.keys));
+        contestant.load(rules)?;
+        let loaded = contestant.resident_bytes()?.unwrap_or(0);
+        memories.push(Memory { name, keys: rules.keys, resident_bytes: [empty, loaded, 0] });
+    }
+    Ok(memories)
+}
+
+/// Creates the results: all cases with the first distribution, then with the next one.
+fn outcomes(cases: &[Case], distributions: &[Distribution], contestants: &[Box<dyn Contestant>]) -> Vec<Outcome> {
+    let one = |case: &Case, distribution: Distribution| {
+        let takers = contestants.iter().filter(|contestant| contestant.supports(case));
+        let entries = takers.map(|taker| Entry { name: taker.name().to_owned(), nodes: taker.nodes(), rounds: vec![] });
+        let entries = entries.collect();
+        Outcome { case: case.to_string(), distribution: distribution.name(), entries }
+    };
+    distributions.iter().flat_map(|&distribution| cases.iter().map(move |case| one(case, distribution))).collect()
+}
+
+fn measure(
+    contestants: &mut [Box<dyn Contestant>],
+    outcome: &mut Outcome,
+    config: RoundConfig<'_>,
+    is_turned: bool,
+    rules: &Rules,
+) -> io::Result<()> {
+    let takers = contestants.iter_mut().filter(|contestant| contestant.supports(config.case));
+    let mut pairs: Vec<_> = takers.zip(&mut outcome.entries).collect();
+    if is_turned {
+        pairs.reverse();
+    }
+    for (contestant, entry) in pairs {
+        entry.rounds.push(contestant.measure(config, rules)?);
+    }
+    Ok(())
+}
+
+fn list<T>(text: &str, read: impl Fn(&str) -> Result<T, String>) -> io::Result<Vec<T>> {
+    text.split(',').map(|part| read(part.trim()).map_err(io::Error::other)).collect()
+}
+
+fn cpus(text: Option<&str>) -> io::Result<Cpus> {
+    let number = |part: &str| part.parse().map_err(|_| format!("{part:?} is no number of a CPU"));
+    text.map(|text| list(text, number)).transpose()
+}
+
+fn chosen(options: &Options) -> serde_json::Value {
+    json!({
+        "keys": options.keys,
+        "value_bytes": options.value_size,
+        "seconds": options.duration.as_secs_f64(),
+        "warmup": options.warmup.as_secs_f64(),
+        "rounds": options.rounds,
+        "server_cpus": options.server_cpus,
+        "generator_cpus": options.generator_cpus,
+        "cores": options.cores,
+        "nodes": options.nodes,
+        "sloop_nodes": sloop_nodes(options),
+    })
+}
+
+/// Prints progress and problems.
+fn note(text: &str) {
+    eprintln!("peers: {text}");
+}

@@ -1,0 +1,151 @@
+//! The Redis protocol RESP2, as far as SET and GET need it. Replies arrive in the order of the requests.
+
+use std::collections::VecDeque;
+
+use sloop_loadgen::dialect::{Decoded, Dialect, KeyRequest, Message, Opening, Outcome, RequestError, Slot};
+use sloop_loadgen::workload::KEY_BYTES;
+
+/// One connection.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Resp {
+    /// Requests without a reply, the oldest first.
+    slots: VecDeque<Slot>,
+}
+
+impl Dialect for Resp {
+    fn open(&mut self, _out: &mut Vec<u8>) -> Opening {
+        self.slots.clear();
+        Opening::Ready
+    }
+
+    fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, out: &mut Vec<u8>) {
+        self.slots.push_back(slot);
+        match request {
+            KeyRequest::Get { key } => {
+                out.extend_from_slice(b"*2\r\n$3\r\nGET\r\n$16\r\n");
+                out.extend_from_slice(key);
+            }
+            KeyRequest::Put { key, value, .. } => {
+                out.extend_from_slice(b"*3\r\n$3\r\nSET\r\n$16\r\n");
+                out.extend_from_slice(key);
+                out.extend_from_slice(b"\r\n$");
+                put_number(out, value.len());
+                out.extend_from_slice(b"\r\n");
+                out.extend_from_slice(value);
+            }
+        }
+        out.extend_from_slice(b"\r\n");
+    }
+
+    fn decode<'a>(&mut self, from: &'a [u8], _out: &mut Vec<u8>) -> Result<Option<Decoded<'a>>, RequestError> {
+        let Some((outcome, bytes)) = reply(from)? else {
+            return Ok(None);
+        };
+        let slot = self.slots.pop_front().ok_or_else(|| malformed("a reply to no request", from))?;
+        Ok(Some(Decoded { bytes, message: Message::Response { slot, outcome } }))
+    }
+}
+
+const _: () = assert!(KEY_BYTES == 16, "the length stands in the requests");
+
+/// Longest line of a reply in bytes. Errors of Redis are much shorter.
+const LINE_BYTES_MAX: usize = 64 * 1024;
+
+/// Reads the reply at the start of `from`, and returns its length in bytes.
+fn reply(from: &[u8]) -> Result<Option<(Outcome<'static>, usize)>, RequestError> {
+    let Some(end) = from.iter().take(LINE_BYTES_MAX).position(|&byte| byte == b'\r') else {
+        return if from.len() < LINE_BYTES_MAX { Ok(None) } else { Err(malformed("a line without an end", from)) };
+    };
+    if from.len() < end + 2 {
+        return Ok(None);
+    }
+    let (line, behind) = (&from[..end], end + 2);
+    let outcome = match line.split_first() {
+        Some((b'+', _)) => Outcome::Written,
+        Some((b'-', text)) => Outcome::Failed(request_error(text)),
+        Some((b'$', b"-1")) => Outcome::Absent,
+        Some((b'$', length)) => {
+            let length = std::str::from_utf8(length).ok().and_then(|digits| digits.parse::<usize>().ok());
+            let length = length.ok_or_else(|| malformed("a length that is no number", line))?;
+            let bytes = behind + length + 2;
+            return Ok((bytes <= from.len()).then_some((Outcome::Found { context: &[] }, bytes)));
+        }
+        _ => return Err(malformed("a reply of another kind", line)),
+    };
+    Ok(Some((outcome, behind)))
+}
+
+fn request_error(text: &[u8]) -> RequestError {
+    let kind = if text.starts_with(b"OOM") { "out of memory" } else { "refused" };
+    let message = String::from_utf8_lossy(text).into_owned();
+    RequestError { kind, message, is_temporary: text.starts_with(b"LOADING") }
+}
+
+fn malformed(what: &str, found: &[u8]) -> RequestError {
+    let found = found[..found.len().min(64)].escape_ascii();
+    RequestError::permanent("malformed response", format!("{what}: \"{found}\""))
+}
+
+/// Writes the decimal digits of a number, without an allocation.
+fn put_number(out: &mut Vec<u8>, number: usize) {
+    let mut digits = [0; 20];
+    let mut at = digits.len();
+    let mut left = number;
+    loop {
+        at -= 1;
+        digits[at] = b'0' + (left % 10) as u8;
+        left /= 10;
+        if left == 0 {
+            break;
+        }
+    }
+    out.extend_from_slice(&digits[at..]);
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
+mod tests {
+    use super::*;
+
+    fn response(slot: u16, outcome: Outcome<'_>, bytes: usize) -> Decoded<'_> {
+        Decoded { bytes, message: Message::Response { slot: Slot(slot), outcome } }
+    }
+
+    #[test]
+    fn requests_are_encoded_as_the_protocol_says() {
+        let (mut resp, mut out) = (Resp::default(), vec![]);
+        let key = b"user000000000007";
+        resp.encode(Slot(1), KeyRequest::Get { key }, &mut out);
+        resp.encode(Slot(0), KeyRequest::Put { key, value: b"twelve bytes", context: None }, &mut out);
+        let encoded = "*2\r\n$3\r\nGET\r\n$16\r\nuser000000000007\r\n\
+                       *3\r\n$3\r\nSET\r\n$16\r\nuser000000000007\r\n$12\r\ntwelve bytes\r\n";
+        assert_eq!(String::from_utf8(out).unwrap(), encoded);
+    }
+
+    #[test]
+    fn replies_belong_to_the_requests_in_their_order() {
+        let mut resp = Resp::default();
+        for slot in [3, 1, 2, 0] {
+            resp.encode(Slot(slot), KeyRequest::Get { key: &[b'k'; 16] }, &mut vec![]);
+        }
+        let replies = b"$3\r\na\r\n\r\n+OK\r\n$-1\r\n-OOM too much\r\n";
+        assert_eq!(resp.decode(replies, &mut vec![]), Ok(Some(response(3, Outcome::Found { context: &[] }, 9))));
+        assert_eq!(resp.decode(&replies[9..], &mut vec![]), Ok(Some(response(1, Outcome::Written, 5))));
+        assert_eq!(resp.decode(&replies[14..], &mut vec![]), Ok(Some(response(2, Outcome::Absent, 5))));
+        let error = RequestError::permanent("out of memory", "OOM too much");
+        assert_eq!(resp.decode(&replies[19..], &mut vec![]), Ok(Some(response(0, Outcome::Failed(error), 15))));
+        assert!(resp.decode(b"+OK\r\n", &mut vec![]).is_err(), "no request is in flight");
+    }
+
+    #[test]
+    fn a_reply_that_is_cut_waits_for_the_rest() {
+        let whole = b"$12\r\ntwelve bytes\r\n";
+        for cut in 0..whole.len() {
+            assert_eq!(reply(&whole[..cut]), Ok(None));
+        }
+        assert!(reply(b"$x\r\n").is_err());
+        assert!(reply(b":1\r\n").is_err());
+        assert_eq!(reply(&[b'+'; LINE_BYTES_MAX - 1]), Ok(None));
+        assert!(reply(&[b'+'; LINE_BYTES_MAX]).is_err());
+    }
+}

@@ -1,0 +1,78 @@
+//! Placement of keys, computation of layouts, and Merkle trees.
+
+use divan::{Bencher, black_box};
+use sloop_protocol::merkle::{Range, Tree};
+use sloop_protocol::ring::{Layout, LayoutRow, Wanted};
+use sloop_wire::limits::PARTITIONS;
+use sloop_wire::ring::{Cores, Ring};
+use sloop_wire::types::{CoreId, NodeId};
+
+use crate::samples::{key, siblings};
+
+/// Finds the partition and the core of a key.
+#[divan::bench]
+fn core_of_key(bencher: Bencher<'_, '_>) {
+    let (ring, cores, key) = (Ring::new(PARTITIONS), Cores { count: 7, salt: 42 }, key(17));
+    bencher.bench_local(|| -> CoreId { black_box(cores).of(ring.partition(black_box(&key))) });
+}
+
+/// Adds a key with this many siblings to its leaf, or removes it.
+#[divan::bench(args = [1, 8])]
+fn toggle(bencher: Bencher<'_, '_>, count: usize) {
+    let (key, set) = (key(17), siblings(0..count, 256));
+    let mut tree = Tree::new(Range::new(i64::MIN, i64::MAX, 1_024).unwrap());
+    bencher.bench_local(|| tree.toggle(black_box(&key), black_box(&set)));
+}
+
+/// Computes the root of this many leaves.
+#[divan::bench(args = [1_024, 32_768])]
+fn root(bencher: Bencher<'_, '_>, leaves: usize) {
+    let tree = Tree::new(Range::new(i64::MIN, i64::MAX, leaves).unwrap());
+    bencher.bench_local(|| black_box(&tree).root());
+}
+
+/// The rows of a cluster with this many zones.
+fn rows(nodes: u64, zones: u64) -> Vec<LayoutRow> {
+    let row = |n: u64| LayoutRow {
+        node: NodeId::of(&format!("node-{n}")),
+        incarnation: n.into(),
+        zone: format!("zone-{}", n % zones).into(),
+        weight: 1,
+    };
+    (0..nodes).map(row).collect()
+}
+
+const WANTED: Wanted = Wanted { n: 3, r: 2, w: 2 };
+
+fn cluster(nodes: u64, zones: u64) -> Layout {
+    let first = rows(1, zones).remove(0);
+    Layout::founding(PARTITIONS, WANTED, first).next(rows(nodes, zones), WANTED)
+}
+
+/// Computes the layout with one more node, for N = 3. The arguments are the numbers of nodes and zones.
+#[divan::bench(args = [(3, 1), (10, 1), (100, 1), (500, 1), (500, 5), (500, 500)])]
+fn next_with_one_more(bencher: Bencher<'_, '_>, (nodes, zones): (u64, u64)) {
+    let (layout, grown) = (cluster(nodes - 1, zones), rows(nodes, zones));
+    bencher.with_inputs(|| grown.clone()).bench_local_values(|rows| layout.next(rows, WANTED));
+}
+
+/// Computes the layout of a new cluster that this many nodes join at once.
+#[divan::bench(args = [(3, 1), (10, 1), (100, 1), (500, 1), (500, 5), (500, 500)])]
+fn next_with_all(bencher: Bencher<'_, '_>, (nodes, zones): (u64, u64)) {
+    let (layout, grown) = (cluster(1, zones), rows(nodes, zones));
+    bencher.with_inputs(|| grown.clone()).bench_local_values(|rows| layout.next(rows, WANTED));
+}
+
+/// Computes the layout of a cluster that half of its nodes leave.
+#[divan::bench(args = [(500, 1), (500, 5), (500, 500)])]
+fn next_with_half(bencher: Bencher<'_, '_>, (nodes, zones): (u64, u64)) {
+    let (layout, shrunk) = (cluster(nodes, zones), rows(nodes / 2, zones));
+    bencher.with_inputs(|| shrunk.clone()).bench_local_values(|rows| layout.next(rows, WANTED));
+}
+
+/// Checks a layout, as every member does.
+#[divan::bench(args = [(3, 1), (500, 5)])]
+fn check(bencher: Bencher<'_, '_>, (nodes, zones): (u64, u64)) {
+    let layout = cluster(nodes, zones);
+    bencher.bench_local(|| black_box(&layout).check(None));
+}

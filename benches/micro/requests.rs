@@ -1,0 +1,128 @@
+//! A request from its frame to its response: decoding, the shard, the store and encoding. Sockets and the disk take no
+//! time.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use divan::Bencher;
+use divan::counter::ItemsCount;
+use sloop_protocol::ids::RequestId;
+use sloop_protocol::io::{Effect, Effects, Input};
+use sloop_protocol::ring::View;
+use sloop_protocol::shard::{Shard, ShardConfig};
+use sloop_store::{Engine, Lookup};
+use sloop_wire::limits::{DEADLINE_DEFAULT, PARTITIONS};
+use sloop_wire::message::{Answer, Call, Causality, Get, Put, Request, Terms};
+use sloop_wire::ring::Cores;
+use sloop_wire::types::{ActorId, ClusterId, CoreId, Instant, Now, WallTime};
+use sloop_wire::{CallId, Frame, decode_call, encode_answer, encode_call};
+
+use crate::samples::{key, value};
+use crate::store::{LIFE, engine};
+
+/// Keys in memory.
+const KEYS: usize = 50_000;
+
+/// Requests that arrive together, and share a group commit.
+const BATCH: usize = 64;
+
+const NOW: Now = Now { instant: Instant(1), wall: WallTime(1_728_000_000_000) };
+
+/// One core of a node alone.
+struct Node {
+    shard: Shard,
+    engine: Engine,
+    effects: Effects,
+    responses: BytesMut,
+    /// The number of the next key.
+    next: usize,
+}
+
+impl Node {
+    /// A node that holds all keys.
+    fn new() -> Node {
+        let view = View::alone("node-a", Cores { count: 1, salt: 0 }, PARTITIONS);
+        let config = ShardConfig::new(ClusterId(7), CoreId(0), ActorId(1), view);
+        let (shard, responses) = (Shard::new(NOW.instant, config), BytesMut::new());
+        let mut node = Node { shard, engine: engine(), effects: Effects::new(), responses, next: 0 };
+        (0..KEYS.div_ceil(BATCH)).for_each(|_| node.serve_batch(put));
+        node
+    }
+
+    /// Serves requests for the next keys, up to the responses.
+    fn serve_batch(&mut self, frame: impl Fn(usize) -> Bytes) {
+        self.responses.clear();
+        for id in 0..BATCH as u64 {
+            let frame = frame(self.next % KEYS);
+            // The step is coprime to `KEYS`, so consecutive keys lie far apart in memory.
+            self.next += 7_919;
+            let Call::One(request) = decode_call(Frame::owned(&frame)).unwrap() else {
+                unreachable!("a single request")
+            };
+            let held = self.engine.held(request.key().unwrap());
+            let deadline = NOW.instant + DEADLINE_DEFAULT;
+            self.feed(Input::Request { id: RequestId(id), request, held, deadline });
+        }
+        while let Some(write) = self.engine.next_write(|| LIFE) {
+            let through = self.engine.on_written(write);
+            self.feed(Input::Appended { through });
+        }
+        if let Some(flush) = self.engine.next_flush(NOW.instant) {
+            drop(flush);
+            self.engine.on_flushed();
+        }
+    }
+
+    fn feed(&mut self, input: Input) {
+        self.shard.handle(NOW, input, &mut self.effects);
+        let mut loaded = vec![];
+        for effect in self.effects.drain(..) {
+            match effect {
+                // Only the first write of a key looks for it in the LSM tree, which is empty.
+                Effect::Load { load, key } => {
+                    assert_eq!(self.engine.lookup(&key), Lookup::Fetch);
+                    self.engine.on_fetched(key, None);
+                    loaded.push(Input::Loaded { load, found: Ok(None) });
+                }
+                Effect::Append(append) => self.engine.append(append),
+                Effect::Reply { id, outcome } => {
+                    encode_answer(&mut self.responses, CallId(id.0), &Answer::One(outcome))
+                }
+                other => unreachable!("a node alone needs no {other:?}"),
+            }
+        }
+        loaded.into_iter().for_each(|input| self.feed(input));
+    }
+}
+
+fn encoded(request: Request) -> Bytes {
+    let mut out = BytesMut::new();
+    encode_call(&mut out, CallId(7), &Call::One(request)).unwrap();
+    out.freeze()
+}
+
+fn get(n: usize) -> Bytes {
+    encoded(Request::Get(Get::new(key(n))))
+}
+
+fn put(n: usize) -> Bytes {
+    let (key, value, terms) = (key(n), value(100), Terms::default());
+    encoded(Request::Put(Put { key, value, causality: Causality::Blind, operation: None, terms }))
+}
+
+fn serve(bencher: Bencher<'_, '_>, request: fn(usize) -> Bytes) {
+    let (mut node, frames) = (Node::new(), Arc::new((0..KEYS).map(request).collect::<Vec<_>>()));
+    bencher.counter(ItemsCount::new(BATCH)).bench_local(|| node.serve_batch(|n| frames[n].clone()));
+}
+
+/// Reads 64 keys.
+#[divan::bench]
+fn gets(bencher: Bencher<'_, '_>) {
+    serve(bencher, get);
+}
+
+/// Replaces the values of 64 keys with others of 100 bytes, in one group commit.
+#[divan::bench]
+fn puts(bencher: Bencher<'_, '_>) {
+    serve(bencher, put);
+}

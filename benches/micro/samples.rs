@@ -1,0 +1,35 @@
+//! Sample data for the benchmarks.
+
+use sloop_protocol::causality::{CausalHistory, Supersedes, VersionSet, Write};
+use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
+
+/// Sizes of values in bytes: a counter, a small document, a page.
+pub(crate) const VALUE_BYTES: [usize; 3] = [16, 256, 16 * 1_024];
+
+pub(crate) fn key(n: usize) -> Key {
+    Key::new(format!("cart:{n:012}")).unwrap()
+}
+
+pub(crate) fn value(bytes: usize) -> Value {
+    Value::new(vec![b'v'; bytes]).unwrap()
+}
+
+pub(crate) fn dot(actor: usize, counter: u64) -> Dot {
+    Dot { actor: ActorId((actor as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)), counter }
+}
+
+/// The history of a key that these actors wrote.
+pub(crate) fn vector(actors: std::ops::Range<usize>, counter: u64) -> CausalHistory {
+    actors.map(|actor| dot(actor, counter)).collect()
+}
+
+pub(crate) fn write(bytes: usize, supersedes: Supersedes) -> Write {
+    let written_at = WallTime(1_728_000_000_000);
+    Write { value: Some(value(bytes)), supersedes, operation: None, is_retry: false, written_at, expires_at: None }
+}
+
+/// A set of siblings, one by each of these actors.
+pub(crate) fn siblings(actors: std::ops::Range<usize>, bytes: usize) -> VersionSet {
+    let beside = |set: VersionSet, actor| set.create(dot(actor, 1), write(bytes, Supersedes::Nothing)).unwrap().set;
+    actors.fold(VersionSet::default(), beside)
+}

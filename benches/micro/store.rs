@@ -1,0 +1,132 @@
+//! Records of the log, and the store of a core. Disk writes take no time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use divan::counter::{BytesCount, ItemsCount};
+use divan::{Bencher, black_box};
+use sloop_protocol::causality::{Supersedes, VersionSet};
+use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::io::{Append, Change};
+use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
+use sloop_protocol::mutants::ActiveMutant;
+use sloop_store::wal::log::LogConfig;
+use sloop_store::wal::record::put_append;
+use sloop_store::wal::{Life, SegmentId, SpareSegment};
+use sloop_store::{Engine, EngineConfig, Lookup};
+use sloop_wire::limits::PARTITIONS;
+use sloop_wire::ring::Ring;
+use sloop_wire::types::CoreId;
+
+use crate::samples::{VALUE_BYTES, dot, key, siblings, write};
+
+const MIB: u64 = 1_024 * 1_024;
+pub(crate) const LIFE: Life = Life(7);
+
+/// Number of writes in one group commit.
+const BATCH: usize = 256;
+
+/// A write without a context, of a new key.
+fn append(n: usize, bytes: usize) -> Append {
+    let id = n as u64 + 1;
+    let created = VersionSet::default().create(dot(0, id), write(bytes, Supersedes::Held)).unwrap();
+    let state = Arc::new(created.set);
+    Append { id: AppendId(id), key: key(n), change: Change::set(&key(n), None, Arc::clone(&state), state) }
+}
+
+pub(crate) fn engine() -> Engine {
+    let log = LogConfig {
+        id: LogId { start: 1, core: CoreId(0) },
+        write_bytes_max: 4 * 1_024 * 1_024,
+        segment_bytes_min: 64 * MIB,
+        segment_bytes_max: 64 * MIB,
+        retry: Duration::from_secs(1),
+    };
+    let config = EngineConfig {
+        memtable_bytes_max: 64 * MIB,
+        queue_bytes_max: 16 * MIB,
+        cache_bytes: 16 * MIB,
+        flush_bytes: 16 * MIB,
+        flush_age: Duration::from_secs(300),
+        log_bytes_max: 64 * MIB,
+        retry: Duration::from_secs(1),
+        ring: Ring::new(PARTITIONS),
+        seed: 7,
+        log,
+        mutant: ActiveMutant::NONE,
+    };
+    Engine::new(config, vec![SpareSegment { id: SegmentId(1), bytes: 64 * MIB }], MerkleTrees::default())
+}
+
+/// Appends records, and makes them durable.
+fn commit(engine: &mut Engine, batch: Vec<Append>) {
+    batch.into_iter().for_each(|append| engine.append(append));
+    while let Some(write) = engine.next_write(|| LIFE) {
+        engine.on_written(write);
+    }
+}
+
+fn batch() -> Vec<Append> {
+    (0..BATCH).map(|n| append(n, 256)).collect()
+}
+
+/// Encodes a write with this many bytes as a record, with its checksum.
+#[divan::bench(args = VALUE_BYTES)]
+fn record(bencher: Bencher<'_, '_>, bytes: usize) {
+    let append = append(0, bytes);
+    let mut out = Vec::with_capacity(2 * bytes + 1_024);
+    bencher.counter(BytesCount::new(bytes)).bench_local(|| {
+        out.clear();
+        put_append(&mut out, LIFE, black_box(&append));
+        black_box(out.len())
+    });
+}
+
+/// Computes only the checksum of this many bytes.
+#[divan::bench(args = VALUE_BYTES)]
+fn sum(bencher: Bencher<'_, '_>, bytes: usize) {
+    let record = vec![b'v'; bytes];
+    bencher.counter(BytesCount::new(bytes)).bench_local(|| crc32c::crc32c(black_box(&record)));
+}
+
+/// Commits 256 writes of 256 bytes in one group, from the queue to the memtable.
+#[divan::bench]
+fn group_commit(bencher: Bencher<'_, '_>) {
+    let fresh = bencher.counter(ItemsCount::new(BATCH)).with_inputs(|| (engine(), batch()));
+    fresh.bench_local_values(|(mut engine, batch)| {
+        commit(&mut engine, batch);
+        engine
+    });
+}
+
+/// Looks up a key that is not flushed yet.
+#[divan::bench]
+fn lookup_in_memtable(bencher: Bencher<'_, '_>) {
+    let (mut engine, key) = (engine(), key(17));
+    commit(&mut engine, batch());
+    assert!(matches!(engine.lookup(&key), Lookup::Found(_)));
+    bencher.bench_local(|| engine.lookup(black_box(&key)));
+}
+
+/// Looks up a key that is cached.
+#[divan::bench]
+fn lookup_in_cache(bencher: Bencher<'_, '_>) {
+    let (mut engine, key) = (engine(), key(17));
+    assert_eq!(engine.lookup(&key), Lookup::Fetch);
+    engine.on_fetched(key.clone(), Some(Arc::new(siblings(0..1, 256))));
+    assert!(matches!(engine.lookup(&key), Lookup::Found(_)));
+    bencher.bench_local(|| engine.lookup(black_box(&key)));
+}
+
+/// Updates the Merkle tree for a write that replaces this many siblings.
+#[divan::bench(args = [0, 1, 8])]
+fn shift_and_apply(bencher: Bencher<'_, '_>, count: usize) {
+    let (ring, key, before) = (Ring::new(PARTITIONS), key(17), siblings(0..count, 256));
+    let after = before.create(dot(1_000, 1), write(256, Supersedes::Held)).unwrap().set;
+    let held = (count > 0).then_some(&before);
+    let mut merkle_trees = MerkleTrees::default();
+    bencher.bench_local(|| {
+        let shift = LeafDelta::between(black_box(&key), black_box(held), Some(black_box(&after)));
+        merkle_trees.grow(ring, &key, shift);
+    });
+}

@@ -1,0 +1,351 @@
+//! The checker for clusters: what each read from R owners must show of the writes that W owners had acknowledged
+//! before.
+//!
+//! A cluster may do more than a single node:
+//! - One read may show a write without an acknowledgement, and the next one may miss it.
+//! - A write that fallbacks took becomes visible when it has been delivered.
+//! - A write without a context replaces what its coordinator holds, which may be less than what others hold.
+//! - A write that a node forwarded twice may exist under two dots.
+//!
+//! So a read breaks a promise only if it
+//!
+//! - misses a version that counts, unless a deletion or a version that it shows has replaced that version, step by
+//!   step;
+//! - shows a version that is known to have been replaced by a write that counts;
+//! - shows something that nobody wrote, or that was refused.
+//!
+//! A write breaks a promise if its reply says that it replaced something that its context cannot have seen. It also
+//! does if its reply counts fewer copies than requested.
+//!
+//! A write counts for a read that began after the acknowledgement, if R + W > N and W owners have it. When all copies
+//! are equal, writes that fallbacks took count too. If the reply to a read names a bound on its staleness, writes with
+//! the cluster's W count that were acknowledged longer ago than the bound. A write may have replaced these versions:
+//!
+//! | the write | may have replaced |
+//! |---|---|
+//! | acknowledged | the versions in its reply |
+//! | with a context | those that the reply with this context showed, or wrote and replaced |
+//! | without a context, and either without a reply or tried again | all |
+//! | known to have replaced a dot that is in no reply | also all writes without a reply, or tried again |
+//!
+//! The third row says "all", because a paused node may carry out another try much later, and replace what it holds
+//! then.
+
+mod missed;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use sloop_wire::types::{Dot, Key, Value};
+
+use super::history::{Action, History, Level, List, Moment, Name, Operation, Outcome, Read, Replaces, Shown};
+
+/// A broken promise.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Violation {
+    /// Key with the broken promise.
+    pub key: Key,
+    /// The broken promise.
+    pub promise: Broken,
+    /// Operation that shows the problem.
+    pub shown_by: Name,
+    /// A few other operations that matter.
+    pub others: Vec<Name>,
+    /// Description of the problem, in one sentence.
+    pub what: String,
+}
+
+/// The kind of a broken promise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Broken {
+    /// A read misses an acknowledged write, and shows nothing that may have replaced it.
+    Missed,
+    /// A read misses an acknowledged write that is older than the bound on staleness in the reply.
+    Staler,
+    /// A read shows a version that a write had replaced, although the read must see that write.
+    CameBack,
+    /// A read shows a version that no client wrote, or that was written later.
+    Invented,
+    /// A read shows a write whose reply said that nothing was written.
+    RefusedButWritten,
+    /// Two writes have the same dot.
+    NotOneDot,
+    /// A write replaced something that its context cannot have seen.
+    ReplacedUnseen,
+    /// A reply counts fewer copies than requested.
+    TooFew,
+}
+
+impl Broken {
+    /// Name of the promise, in words with hyphens.
+    pub fn name(self) -> &'static str {
+        match self {
+            Broken::Missed => "missed",
+            Broken::Staler => "staler",
+            Broken::CameBack => "came-back",
+            Broken::Invented => "invented",
+            Broken::RefusedButWritten => "refused-but-written",
+            Broken::NotOneDot => "not-one-dot",
+            Broken::ReplacedUnseen => "replaced-unseen",
+            Broken::TooFew => "too-few",
+        }
+    }
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.key, self.what)
+    }
+}
+
+impl Violation {
+    /// Returns the operations that matter, in the order in which they began.
+    pub fn operations<'a>(&self, history: &'a History) -> Vec<&'a Operation> {
+        let matters = |operation: &&Operation| operation.name == self.shown_by || self.others.contains(&operation.name);
+        let mut operations: Vec<&Operation> = history.of_key(&self.key).iter().filter(matters).collect();
+        operations.sort_by_key(|operation| operation.begun);
+        operations
+    }
+}
+
+/// Finds all broken promises of a history, by key. A missed write is reported once, with the first read that misses it.
+pub fn judge(history: &History) -> Vec<Violation> {
+    history.keys().flat_map(|(key, operations)| Case::new(key, operations, history.rests()).verdict()).collect()
+}
+
+/// The check of one key.
+struct Case<'a> {
+    key: &'a Key,
+    /// When all copies were equal, in order.
+    rests: Vec<Moment>,
+    operations: BTreeMap<Name, &'a Operation>,
+    /// Writes, in the order in which they began.
+    writes: Vec<Write<'a>>,
+    /// Reads, in the order in which they began.
+    reads: Vec<Read<'a>>,
+    values: BTreeMap<&'a Value, usize>,
+    /// The write that created each dot.
+    dots: BTreeMap<Dot, usize>,
+    violations: Vec<Violation>,
+}
+
+struct Write<'a> {
+    operation: &'a Operation,
+    value: Option<&'a Value>,
+    replaces: Replaces,
+    /// Versions that the write is known to have replaced, if it was acknowledged.
+    replaced: BTreeSet<Dot>,
+    /// Further versions that the write may have replaced.
+    maybe: BTreeSet<Dot>,
+    /// Whether the write may have had more effects than its reply says.
+    is_vague: bool,
+}
+
+impl Write<'_> {
+    /// Copies of the write, if it was acknowledged.
+    fn level(&self) -> Option<Level> {
+        match self.operation.outcome {
+            Outcome::Written { level, .. } => Some(level),
+            _ => None,
+        }
+    }
+
+    /// Whether the write may have replaced any version.
+    fn may_be_all(&self) -> bool {
+        self.is_vague && self.replaces == Replaces::Held
+    }
+}
+
+impl<'a> Case<'a> {
+    fn new(key: &'a Key, operations: &'a [Operation], rests: &[Moment]) -> Case<'a> {
+        let mut rests = rests.to_vec();
+        rests.sort();
+        let mut case = Case {
+            key,
+            rests,
+            operations: operations.iter().map(|operation| (operation.name, operation)).collect(),
+            writes: vec![],
+            reads: vec![],
+            values: BTreeMap::new(),
+            dots: BTreeMap::new(),
+            violations: vec![],
+        };
+        let mut operations: Vec<&Operation> = operations.iter().collect();
+        operations.sort_by_key(|operation| operation.begun);
+        case.reads = operations.iter().filter_map(|operation| operation.as_read()).collect();
+        operations.into_iter().for_each(|operation| case.add_write(operation));
+        case
+    }
+
+    fn add_write(&mut self, operation: &'a Operation) {
+        let Action::Write { value, replaces } = &operation.action else { return };
+        let (at, value, replaces) = (self.writes.len(), value.as_ref(), *replaces);
+        let (mut replaced, mut maybe) = (BTreeSet::new(), BTreeSet::new());
+        if let Replaces::Shown(name) = replaces {
+            match self.operations.get(&name).map(|operation| &operation.outcome) {
+                Some(Outcome::Shown { versions, .. }) => replaced.extend(versions.iter().map(|version| version.dot)),
+                // The dot may be separate in the context. Then it is replaced only if the coordinator has seen it.
+                Some(Outcome::Written { dot, superseded, .. }) => maybe.extend(superseded.iter().chain([dot])),
+                Some(Outcome::Refused | Outcome::Unknown) | None => {}
+            }
+        }
+        let mut is_vague = operation.outcome == Outcome::Unknown;
+        if let Outcome::Written { dot, superseded, retried, .. } = &operation.outcome {
+            replaced.extend(superseded);
+            is_vague |= retried;
+            self.name(*dot, at, operation);
+        }
+        if let Some(value) = value {
+            self.values.insert(value, at);
+        }
+        self.writes.push(Write { operation, value, replaces, replaced, maybe, is_vague });
+    }
+
+    fn name(&mut self, dot: Dot, at: usize, by: &Operation) {
+        if let Some(other) = self.dots.insert(dot, at).filter(|other| *other != at) {
+            let others = vec![self.writes[other].operation.name];
+            self.report(Broken::NotOneDot, by.name, others, format!("two writes have the version id {dot}"));
+        }
+    }
+
+    fn report(&mut self, promise: Broken, shown_by: Name, others: Vec<Name>, what: String) {
+        self.violations.push(Violation { key: self.key.clone(), promise, shown_by, others, what });
+    }
+
+    fn verdict(mut self) -> Vec<Violation> {
+        for read in self.reads.clone() {
+            read.versions.iter().for_each(|version| self.name_shown(read.operation, version));
+        }
+        self.check_replies();
+        self.check_missed();
+        self.check_came_back();
+        self.violations
+    }
+
+    fn name_shown(&mut self, read: &Operation, version: &Shown) {
+        let Some(value) = &version.value else { return self.name_tombstone(read, version.dot) };
+        let by = read.name;
+        let Some(&at) = self.values.get(value) else {
+            let what = format!("{by} shows {value:?}, which nobody wrote");
+            return self.report(Broken::Invented, by, vec![], what);
+        };
+        let write = self.writes[at].operation;
+        if write.outcome == Outcome::Refused {
+            let what = format!("{by} shows {value:?}, which was refused");
+            self.report(Broken::RefusedButWritten, by, vec![write.name], what);
+        }
+        if read.ended < write.begun {
+            let what = format!("{by} shows {value:?} before it was written");
+            self.report(Broken::Invented, by, vec![write.name], what);
+        }
+        self.name(version.dot, at, read);
+    }
+
+    /// Only a reply tells which delete created a tombstone.
+    fn name_tombstone(&mut self, read: &Operation, dot: Dot) {
+        let by = read.name;
+        if let Some(write) = self.dots.get(&dot).map(|at| &self.writes[*at])
+            && write.value.is_some()
+        {
+            let (what, others) =
+                (format!("{by} shows version {dot} as deleted, which is a value"), vec![write.operation.name]);
+            self.report(Broken::NotOneDot, by, others, what);
+        } else if !self.writes.iter().any(|write| write.operation.hides_from(read)) {
+            self.report(Broken::Invented, by, vec![], format!("{by} shows the delete {dot}, which nobody requested"));
+        }
+    }
+
+    /// Checks each reply: what the write replaced, and how many copies it has.
+    fn check_replies(&mut self) {
+        for at in 0..self.writes.len() {
+            let Write { operation, replaces, .. } = self.writes[at];
+            let Outcome::Written { superseded, level, retried, .. } = &operation.outcome else { continue };
+            let name = operation.name;
+            for dot in superseded {
+                if let Some((what, other)) = self.cannot_have_seen(replaces, *dot) {
+                    let what = format!("{name} says that it replaced {dot}, {what}");
+                    self.report(Broken::ReplacedUnseen, name, other.into_iter().collect(), what);
+                }
+            }
+            let got = if operation.asked.strict { level.owners } else { level.owners.saturating_add(level.fallbacks) };
+            if level.n > 0 && !retried && got < level.quorum {
+                let what = format!("{name} was acknowledged with {got} of {} copies", level.quorum);
+                self.report(Broken::TooFew, name, vec![], what);
+            }
+        }
+    }
+
+    /// Explains why a write cannot have seen a version, and returns the operation that wrote this version.
+    fn cannot_have_seen(&self, replaces: Replaces, dot: Dot) -> Option<(String, Option<Name>)> {
+        let other = self.dots.get(&dot).map(|at| self.writes[*at].operation);
+        match replaces {
+            Replaces::Held => None,
+            Replaces::Nothing => Some(("but should replace nothing".to_owned(), other.map(|other| other.name))),
+            Replaces::Shown(context) => {
+                let seen_by = self.operations.get(&context).map_or(Moment::NEVER, |context| context.ended);
+                let other = other.filter(|other| seen_by < other.begun)?;
+                Some((format!("which began after its context was read by {context}"), Some(other.name)))
+            }
+        }
+    }
+
+    /// Whether every read with this beginning and quorum must show the write, or what replaced it. This also holds
+    /// across layouts: new owners copy all data, and the majorities of both layouts overlap.
+    fn counts(&self, write: &Write<'_>, read: &Read<'_>) -> bool {
+        let Some(level) = write.level() else { return false };
+        write.operation.ended < read.operation.begun
+            && (meets(level, read.level) || self.has_rested(write.operation.ended, read.operation.begun))
+    }
+
+    fn has_rested(&self, after: Moment, before: Moment) -> bool {
+        let next = self.rests.partition_point(|rest| *rest <= after);
+        self.rests.get(next).is_some_and(|rest| *rest < before)
+    }
+
+    fn check_came_back(&mut self) {
+        let mut replacers: BTreeMap<Dot, Vec<usize>> = BTreeMap::new();
+        for (at, write) in self.writes.iter().enumerate() {
+            for dot in &write.replaced {
+                replacers.entry(*dot).or_default().push(at);
+            }
+        }
+        for read in self.reads.clone().into_iter().filter(|read| !read.tombstones) {
+            for version in read.versions {
+                let by = replacers.get(&version.dot).into_iter().flatten().map(|at| &self.writes[*at]);
+                let Some(by) = by.into_iter().find(|by| self.counts(by, &read)) else { continue };
+                let (name, by, replaces) = (read.operation.name, by.operation.name, by.replaces);
+                let mut others = vec![by];
+                others.extend(self.dots.get(&version.dot).map(|at| self.writes[*at].operation.name));
+                others.extend(if let Replaces::Shown(context) = replaces { Some(context) } else { None });
+                let what = format!("{name} shows {}, which {by} had replaced", List(std::slice::from_ref(version)));
+                self.report(Broken::CameBack, name, others, what);
+            }
+        }
+    }
+}
+
+/// The moment before which a read with this beginning and level must show every write that W owners have. Each node has
+/// its own clock, which may go wrong by a fiftieth. `None` if the reply promises nothing, or if its quorum promises
+/// more.
+fn proven_until(begun: Moment, level: Level) -> Option<Moment> {
+    let stale_us = u64::from(level.stale_ms.filter(|_| !is_majority(level))?) * 1_000;
+    begun.0.checked_sub(stale_us + stale_us / 50).map(Moment)
+}
+
+/// Whether the quorum is more than half of the copies.
+fn is_majority(level: Level) -> bool {
+    u16::from(level.n) < 2 * u16::from(level.quorum)
+}
+
+/// Whether a read and a write have at least one owner in common.
+fn meets(write: Level, read: Level) -> bool {
+    let overlaps = u16::from(write.n) < u16::from(write.quorum) + u16::from(read.quorum);
+    0 < write.n
+        && 0 < read.n
+        && write.quorum <= write.owners
+        && read.quorum <= read.owners
+        && overlaps
+        && (write.n == read.n || is_majority(write) && is_majority(read))
+}

@@ -1,0 +1,31 @@
+//! The client library, on tokio. It pipelines requests, and retries what is safe to retry.
+//!
+#![doc = include_str!("../../docs/CLIENT.md")]
+
+mod error;
+mod options;
+mod map;
+mod connection;
+mod links;
+mod driver;
+mod handle;
+#[expect(clippy::disallowed_types, reason = "any thread may call; nothing waits under the lock")]
+mod hedge;
+mod retry;
+mod operation;
+mod update;
+mod batch;
+mod listing;
+#[cfg(test)]
+mod tests;
+
+pub use sloop_wire::message::{Causality, Copies, Copy, Failure, Guard, Level, NodeInfo, Sibling, Written};
+pub use sloop_wire::types::{Key, OperationId, Value};
+pub use sloop_wire::walk::{Cursor, CursorError};
+
+pub use self::error::{Error, Result};
+pub use self::handle::{Client, OwnerCopies};
+pub use self::listing::Listing;
+pub use self::operation::{Entry, Operation};
+pub use self::options::{Nodes, Options};
+pub use self::update::{Change, Stored};

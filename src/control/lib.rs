@@ -1,0 +1,23 @@
+//! The control thread: HTTP API, metrics, membership, and the acceptor of the binary port. It reaches the cores through
+//! one bounded [`Door`](sloop_runtime::core::door::Door), and never delays them.
+
+#![expect(missing_docs, reason = "only the binary uses this crate, and most of its fields are self-explanatory")]
+
+pub mod members_shown;
+pub mod node;
+pub mod listener;
+pub mod handshake;
+pub mod members;
+pub mod gossip;
+pub mod names;
+pub mod bootstrap;
+pub mod settle;
+pub mod acceptor;
+pub mod dialer;
+pub mod http;
+pub mod metrics;
+mod histograms;
+pub mod history;
+pub mod notify;
+#[cfg(test)]
+mod testing;

@@ -1,0 +1,109 @@
+//! How fast one core of a peer answers: a histogram of its last answers, and the delay after which an answer is late.
+//!
+//! A hedge that waits for a percentile of whole requests, hedged ones included, waits longer with each hedge (Scylla
+//! issue 3746). So only single responses of single replicas count here.
+
+use std::time::Duration;
+
+use crate::HEDGE_AFTER;
+
+/// Buckets: four an octave, from 32 us to 2 s.
+const BUCKETS: usize = 64;
+
+/// The lower bound of the first bucket is 2 to the power of this, in microseconds.
+const FIRST_OCTAVE: u32 = 5;
+
+/// All counts are halved when they add up to this, so that old answers lose their weight.
+const COUNTED_MAX: u32 = 1_024;
+
+/// With fewer answers nothing is known of the slowest hundredth.
+const COUNTED_MIN: u32 = 64;
+
+/// The delay is computed again after so many answers.
+const COMPUTED_EACH: u32 = 32;
+
+/// The latency of one core of a peer.
+#[derive(Clone, Debug)]
+pub(crate) struct Latency {
+    counts: [u16; BUCKETS],
+    counted: u32,
+    late: Duration,
+}
+
+impl Default for Latency {
+    fn default() -> Latency {
+        Latency { counts: [0; BUCKETS], counted: 0, late: HEDGE_AFTER }
+    }
+}
+
+impl Latency {
+    /// Counts one response.
+    pub(crate) fn on_response(&mut self, took: Duration) {
+        self.counts[bucket(took)] += 1;
+        self.counted += 1;
+        if self.counted == COUNTED_MAX {
+            self.counts.iter_mut().for_each(|count| *count /= 2);
+            self.counted = self.counts.iter().map(|count| u32::from(*count)).sum();
+        }
+        if COUNTED_MIN <= self.counted && self.counted.is_multiple_of(COMPUTED_EACH) {
+            self.late = self.percentile_99();
+        }
+    }
+
+    /// 99 of 100 responses take no longer. [`HEDGE_AFTER`] until 64 responses were counted.
+    pub(crate) fn late(&self) -> Duration {
+        self.late
+    }
+
+    fn percentile_99(&self) -> Duration {
+        let mut slower = self.counted / 100;
+        for (bucket, count) in self.counts.iter().enumerate().rev() {
+            match slower.checked_sub(u32::from(*count)) {
+                Some(left) => slower = left,
+                None => return Duration::from_micros(lower_bound(bucket + 1)),
+            }
+        }
+        HEDGE_AFTER
+    }
+}
+
+fn bucket(took: Duration) -> usize {
+    let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1 << FIRST_OCTAVE);
+    let octave = micros.ilog2() - FIRST_OCTAVE;
+    let quarter = (micros >> (octave + FIRST_OCTAVE - 2)) & 3;
+    (4 * octave as usize + quarter as usize).min(BUCKETS - 1)
+}
+
+/// The shortest latency of a bucket, in microseconds.
+fn lower_bound(bucket: usize) -> u64 {
+    (4 + bucket as u64 % 4) << (bucket as u32 / 4 + FIRST_OCTAVE - 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_latency_lies_within_its_bucket() {
+        for micros in (32..5_000).chain([100_000, 1_999_999]) {
+            let bucket = bucket(Duration::from_micros(micros));
+            assert!((lower_bound(bucket)..lower_bound(bucket + 1)).contains(&micros), "{micros} us");
+        }
+        assert_eq!((bucket(Duration::ZERO), bucket(Duration::MAX)), (0, BUCKETS - 1));
+    }
+
+    #[test]
+    fn an_answer_is_late_when_99_of_100_are_faster() {
+        let mut latency = Latency::default();
+        for n in 0..COUNTED_MIN {
+            assert_eq!(latency.late(), HEDGE_AFTER, "unknown after {n} answers");
+            latency.on_response(Duration::from_micros(300));
+        }
+        assert_eq!(latency.late(), Duration::from_micros(320));
+        for n in 0..3_200 {
+            // One in 50 is slow.
+            latency.on_response(Duration::from_micros(if n % 50 == 0 { 9_000 } else { 300 }));
+        }
+        assert_eq!(latency.late(), Duration::from_micros(10_240));
+    }
+}

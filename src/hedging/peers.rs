@@ -1,0 +1,263 @@
+//! How the cores of other nodes respond, as one shard has seen: which replicas to ask first, and after which time to
+//! ask one more.
+//!
+//! Peers are known by core: a slow core must not hide in the average of its node. A replica is healthy, slow or silent.
+//! Between healthy replicas, a difference of some microseconds does not count. Otherwise all coordinators would ask the
+//! same replica at the same time, and make it slow.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{CoreId, Instant, NodeId};
+
+use super::latency::Latency;
+use crate::{HEDGE_AFTER, HEDGE_AFTER_MAX, HEDGE_AFTER_MIN, SATURATED_FOR};
+
+/// A late response adds this to the slowness of a core. A response in time takes 1 away.
+const LATE: u8 = 4;
+/// A core with this slowness counts as slow, until its slowness is 0 again.
+const SLOW: u8 = 12;
+const SLOWNESS_MAX: u8 = 16;
+
+/// A core of another node.
+pub type PeerCore = (NodeId, CoreId);
+
+/// What one shard knows about all its peers.
+#[derive(Debug, Default)]
+pub struct Peers {
+    cores: BTreeMap<PeerCore, Peer>,
+}
+
+#[derive(Debug, Default)]
+struct Peer {
+    /// The latency of reads.
+    latency: Latency,
+    /// The connection was lost, and there is no new one yet.
+    is_lost: bool,
+    /// When the first request was sent since the core's last response to any request.
+    silent_since: Option<Instant>,
+    slowness: u8,
+    is_slow: bool,
+    /// When the core last said that it is saturated.
+    saturated_at: Option<Instant>,
+}
+
+/// How well a core responds. The order is the order in which replicas are asked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Health {
+    /// It responds as fast as the other owners.
+    Healthy,
+    /// Most of its responses are later than those of the other owners.
+    Slow,
+    /// It has a request, and has not responded to any request for some time.
+    Silent,
+}
+
+/// The place of a node among those that may serve a partition; the least is the best.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rank {
+    /// There is no connection to the node, or the node is down.
+    pub is_lost: bool,
+    /// How well the node responds.
+    pub health: Health,
+    place: u64,
+    /// 99 of 100 responses take no longer.
+    pub late: Duration,
+}
+
+impl Rank {
+    /// The place of a node that is no member any more.
+    pub const LAST: Rank = Rank { is_lost: true, health: Health::Silent, place: 0, late: HEDGE_AFTER };
+}
+
+impl Peers {
+    /// The peer core gets a request.
+    pub fn on_request(&mut self, peer: PeerCore, now: Instant) {
+        self.cores.entry(peer).or_default().silent_since.get_or_insert(now);
+    }
+
+    /// The peer core has responded. `took` is the latency, if the request was a read.
+    pub fn on_response(&mut self, peer: PeerCore, took: Option<Duration>) {
+        let peer = self.cores.entry(peer).or_default();
+        (peer.silent_since, peer.is_lost) = (None, false);
+        if let Some(took) = took {
+            peer.latency.on_response(took);
+            peer.slowness = peer.slowness.saturating_sub(1);
+            peer.is_slow &= 0 < peer.slowness;
+        }
+    }
+
+    /// The peer core has not responded to a read when the other owners would have responded.
+    pub fn on_late(&mut self, peer: PeerCore) {
+        let peer = self.cores.entry(peer).or_default();
+        peer.slowness = (peer.slowness + LATE).min(SLOWNESS_MAX);
+        peer.is_slow |= SLOW <= peer.slowness;
+    }
+
+    /// The connection to the peer core is lost.
+    pub fn on_lost(&mut self, peer: PeerCore) {
+        let peer = self.cores.entry(peer).or_default();
+        (peer.silent_since, peer.is_lost) = (None, true);
+    }
+
+    /// There is a new connection to a node.
+    pub fn on_linked(&mut self, node: NodeId) {
+        for (_, peer) in self.cores.iter_mut().filter(|((other, _), _)| *other == node) {
+            (peer.silent_since, peer.is_lost) = (None, false);
+        }
+    }
+
+    /// The peer core says that it gets more work than it can do.
+    pub fn on_saturated(&mut self, peer: PeerCore, now: Instant) {
+        self.cores.entry(peer).or_default().saturated_at = Some(now);
+    }
+
+    /// Whether the peer core has lately said that it gets more work than it can do.
+    pub fn is_saturated(&self, peer: PeerCore, now: Instant) -> bool {
+        let saturated_at = self.cores.get(&peer).and_then(|peer| peer.saturated_at);
+        saturated_at.is_some_and(|saturated_at| now.since(saturated_at) < SATURATED_FOR)
+    }
+
+    /// Forgets everything about a node.
+    pub fn forget(&mut self, node: NodeId) {
+        self.cores.retain(|(other, _), _| *other != node);
+    }
+
+    /// Whether there is a connection to the peer core, as far as this shard knows.
+    pub fn is_linked(&self, peer: PeerCore) -> bool {
+        self.cores.get(&peer).is_none_or(|peer| !peer.is_lost)
+    }
+
+    /// Whether there is a connection to any core of the node, as far as this shard knows.
+    pub fn is_node_linked(&self, node: NodeId) -> bool {
+        let mut cores = self.cores.range((node, CoreId(0))..=(node, CoreId(u16::MAX))).map(|(_, peer)| peer).peekable();
+        cores.peek().is_none() || cores.any(|peer| !peer.is_lost)
+    }
+
+    /// How long the peer core has had a request without a response to any request.
+    pub fn silence(&self, peer: PeerCore, now: Instant) -> Duration {
+        let since = self.cores.get(&peer).and_then(|peer| peer.silent_since);
+        since.map_or(Duration::ZERO, |since| now.since(since))
+    }
+
+    /// Whether the responses of the peer core are later than those of others.
+    pub fn is_slow(&self, peer: PeerCore) -> bool {
+        self.cores.get(&peer).is_some_and(|peer| peer.is_slow)
+    }
+
+    /// How the worst core of a node responds, and the time after which its responses are late.
+    pub fn worst(&self, node: NodeId, now: Instant) -> (Health, Duration) {
+        let cores = self.cores.iter().filter(|((other, _), _)| *other == node);
+        cores.map(|(_, peer)| (peer.health(now), peer.latency.late())).max().unwrap_or((Health::Healthy, HEDGE_AFTER))
+    }
+
+    /// How well the peer core responds.
+    pub fn health(&self, peer: PeerCore, now: Instant) -> Health {
+        self.cores.get(&peer).map_or(Health::Healthy, |peer| peer.health(now))
+    }
+
+    /// The place of a peer core among the owners of a partition. Healthy owners come in an order of their own for each
+    /// partition, so that reads are spread over all owners, and the caches of each owner stay useful.
+    pub fn rank(&self, peer: PeerCore, partition: Partition, now: Instant) -> Rank {
+        let place = place(peer.0, partition);
+        let Some(known) = self.cores.get(&peer) else {
+            return Rank { is_lost: false, health: Health::Healthy, place, late: HEDGE_AFTER };
+        };
+        let (health, late) = (known.health(now), known.latency.late());
+        let place = if health == Health::Slow { u64::try_from(late.as_micros()).unwrap_or(u64::MAX) } else { place };
+        Rank { is_lost: known.is_lost, health, place, late }
+    }
+
+    /// The time after which a read of these peer cores is late ([`hedge_after`]).
+    pub fn hedge_after(&self, peers: impl Iterator<Item = PeerCore>) -> Duration {
+        hedge_after(peers.map(|peer| self.cores.get(&peer).map_or(HEDGE_AFTER, |peer| peer.latency.late())))
+    }
+}
+
+impl Peer {
+    fn health(&self, now: Instant) -> Health {
+        let patience = || (2 * self.latency.late()).clamp(HEDGE_AFTER, 2 * HEDGE_AFTER_MAX);
+        match self.silent_since {
+            Some(since) if patience() < now.since(since) => Health::Silent,
+            _ if self.is_slow => Health::Slow,
+            _ => Health::Healthy,
+        }
+    }
+}
+
+/// The time after which a read is late: what the fastest owner needs for 99 of 100 reads. A slow replica cannot raise
+/// that time; a slow network does, up to [`HEDGE_AFTER_MAX`].
+pub fn hedge_after(late: impl Iterator<Item = Duration>) -> Duration {
+    late.min().unwrap_or(HEDGE_AFTER).clamp(HEDGE_AFTER_MIN, HEDGE_AFTER_MAX)
+}
+
+/// The place of a healthy node among the owners of a partition: the same on all nodes, and different for each
+/// partition.
+fn place(node: NodeId, partition: Partition) -> u64 {
+    let mixed = (node.0 ^ u64::from(partition.0)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    (mixed ^ mixed >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+#[cfg(test)]
+mod tests {
+    use sloop_wire::types::CoreId;
+
+    use super::*;
+
+    const A: PeerCore = (NodeId(1), CoreId(0));
+    const B: PeerCore = (NodeId(2), CoreId(0));
+    const B_OTHER: PeerCore = (NodeId(2), CoreId(1));
+    const FAST: Duration = Duration::from_micros(100);
+
+    fn rank(peers: &Peers, peer: PeerCore, now: Instant) -> Rank {
+        peers.rank(peer, Partition(0), now)
+    }
+
+    #[test]
+    fn fault_07_a_node_that_fails_is_never_the_preferred_reader() {
+        let mut peers = Peers::default();
+        (0..100).for_each(|_| peers.on_response(B, Some(FAST)));
+        peers.on_request(B, Instant(0));
+        let later = Instant(0) + 2 * HEDGE_AFTER;
+        assert!(rank(&peers, A, later) < rank(&peers, B, later));
+        assert_eq!(peers.health(B_OTHER, later), Health::Healthy, "another core of the node is another peer");
+
+        peers.on_response(B, None);
+        assert_eq!(peers.health(B, later), Health::Healthy, "the peer responds again");
+    }
+
+    #[test]
+    fn three_late_responses_in_a_row_make_a_peer_slow_and_one_in_a_hundred_does_not() {
+        let mut peers = Peers::default();
+        for _ in 0..1_000 {
+            peers.on_late(A);
+            (0..99).for_each(|_| peers.on_response(A, Some(FAST)));
+        }
+        assert_eq!(peers.health(A, Instant(0)), Health::Healthy);
+        (0..3).for_each(|_| peers.on_late(A));
+        assert_eq!(peers.health(A, Instant(0)), Health::Slow);
+        (0..SLOWNESS_MAX).for_each(|_| peers.on_response(A, Some(FAST)));
+        assert_eq!(peers.health(A, Instant(0)), Health::Healthy);
+    }
+
+    #[test]
+    fn a_slow_replica_does_not_raise_the_time_after_which_reads_are_hedged() {
+        let mut peers = Peers::default();
+        (0..100).for_each(|_| peers.on_response(A, Some(Duration::from_millis(3))));
+        (0..100).for_each(|_| peers.on_response(B, Some(Duration::from_millis(500))));
+        let after = peers.hedge_after([A, B].into_iter());
+        assert!((3..5).contains(&after.as_millis()), "{after:?}");
+        assert_eq!(peers.hedge_after(std::iter::empty()), HEDGE_AFTER);
+    }
+
+    #[test]
+    fn a_lost_connection_counts_until_there_is_another() {
+        let mut peers = Peers::default();
+        assert!(peers.is_linked(A));
+        peers.on_lost(A);
+        assert!(!peers.is_linked(A) && peers.is_linked(B));
+        peers.on_linked(A.0);
+        assert!(peers.is_linked(A));
+    }
+}

@@ -1,0 +1,312 @@
+//! One connection: its socket, and the requests in flight.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use mio::net::TcpStream;
+use mio::{Interest, Registry, Token};
+use sloop_tls::Trust;
+
+use super::buffer::{Input, Output, Received};
+use super::scheduler::Scheduler;
+use super::socket::Socket;
+use crate::dialect::{Dialect, KeyRequest, Message, Opening, Outcome, RequestError, Slot};
+use crate::recorder::{Begun, ClientRecorder};
+use crate::workload::{Kind, Operation};
+
+/// The connection begins no more requests while this many bytes wait to be sent.
+const UNSENT_BYTES_MAX: usize = 256 * 1024;
+
+/// Pause before a reconnect. It doubles after each failed attempt.
+const BACKOFF: Duration = Duration::from_millis(50);
+const BACKOFF_DOUBLINGS_MAX: u32 = 4;
+
+/// If a server sends nothing for this long while requests are in flight, the client closes the connection.
+const SILENCE_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+pub(super) struct Connection<D> {
+    address: SocketAddr,
+    trust: Option<Trust>,
+    token: Token,
+    dialect: D,
+    socket: Option<Socket<TcpStream>>,
+    is_ready: bool,
+    input: Input,
+    output: Output,
+    slots: Vec<SlotState>,
+    free: Vec<Slot>,
+    /// When the server last sent something, or when the first request after an idle time was sent.
+    received_at: Instant,
+    connect_at: Instant,
+    failures: u32,
+    recorder: Option<ClientRecorder>,
+}
+
+/// A slot, and its operation in flight.
+#[derive(Clone, Debug)]
+struct SlotState {
+    operation: Option<Operation>,
+    began: Instant,
+    /// The context from the read of a read-modify-write.
+    context: Option<Vec<u8>>,
+    /// Whether a read-modify-write has completed its read, and now writes.
+    is_writing: bool,
+    /// The request in flight, if a history records it.
+    recorded: Option<Begun>,
+}
+
+impl<D: Dialect> Connection<D> {
+    pub(super) fn new(
+        (address, trust): (SocketAddr, Option<Trust>),
+        token: Token,
+        dialect: D,
+        pipeline: u16,
+        now: Instant,
+        recorder: Option<ClientRecorder>,
+    ) -> Connection<D> {
+        let state = SlotState { operation: None, began: now, context: None, is_writing: false, recorded: None };
+        Connection {
+            address,
+            trust,
+            token,
+            dialect,
+            socket: None,
+            is_ready: false,
+            input: Input::new(),
+            output: Output::default(),
+            slots: vec![state; pipeline.into()],
+            free: (0..pipeline).rev().map(Slot).collect(),
+            received_at: now,
+            connect_at: now,
+            failures: 0,
+            recorder,
+        }
+    }
+
+    /// Whether the first attempt to connect has ended.
+    pub(super) fn is_settled(&self) -> bool {
+        self.is_ready || self.failures > 0
+    }
+
+    pub(super) fn has_unsent(&self) -> bool {
+        self.output.unsent() > 0
+    }
+
+    /// Maintains the connection: connects, disconnects from a silent server, and begins operations that are due. Must
+    /// be called regularly.
+    pub(super) fn maintain(&mut self, registry: &Registry, now: Instant, scheduler: &mut Scheduler) {
+        if self.socket.is_none() {
+            if self.connect_at <= now
+                && let Err(error) = self.connect(registry, now)
+            {
+                self.disconnect(&no_connection(&error), now, scheduler);
+            }
+            return;
+        }
+        let is_waiting = !self.is_ready || self.free.len() < self.slots.len();
+        if is_waiting && SILENCE_MAX <= now.saturating_duration_since(self.received_at) {
+            self.disconnect(&lost(format!("{} did not respond for {SILENCE_MAX:?}", self.address)), now, scheduler);
+        } else if !scheduler.is_open_loop() {
+            self.begin_due(now, scheduler);
+            self.flush(now, scheduler);
+        }
+    }
+
+    fn connect(&mut self, registry: &Registry, now: Instant) -> io::Result<()> {
+        let mut socket = TcpStream::connect(self.address)?;
+        socket.set_nodelay(true)?;
+        registry.register(&mut socket, self.token, Interest::READABLE | Interest::WRITABLE)?;
+        self.socket = Some(Socket::new(socket, self.address, self.trust.as_ref())?);
+        self.received_at = now;
+        self.is_ready = self.dialect.open(&mut self.output.bytes) == Opening::Ready;
+        Ok(())
+    }
+
+    /// Handles received bytes. In a closed loop, a new operation follows each completed one.
+    pub(super) fn on_event(&mut self, has_ended: bool, now: impl Fn() -> Instant, scheduler: &mut Scheduler) {
+        let at = match self.receive(has_ended, &now, scheduler) {
+            Ok(at) => at,
+            Err(error) => return self.disconnect(&error, now(), scheduler),
+        };
+        if !scheduler.is_open_loop() {
+            self.begin_due(at, scheduler);
+        }
+        self.flush(at, scheduler);
+    }
+
+    /// Reads and handles all available bytes, in most cases with one system call. All responses of one read get the
+    /// same time, and the next operations begin at this time. Returns the time.
+    fn receive(
+        &mut self,
+        has_ended: bool,
+        now: impl Fn() -> Instant,
+        scheduler: &mut Scheduler,
+    ) -> Result<Instant, RequestError> {
+        loop {
+            let Some(socket) = &mut self.socket else { return Ok(now()) };
+            let received = self.input.receive(socket);
+            let at = now();
+            match received {
+                Ok(Received::Nothing) => return Ok(at),
+                Ok(Received::End) => return Err(lost(format!("{} closed the connection", self.address))),
+                Ok(received) => {
+                    self.read_messages(at, scheduler)?;
+                    if received == Received::All && !has_ended {
+                        return Ok(at);
+                    }
+                }
+                Err(error) if self.is_ready => return Err(lost(format!("{}: {error}", self.address))),
+                Err(error) => return Err(no_connection(&error)),
+            }
+        }
+    }
+
+    fn read_messages(&mut self, now: Instant, scheduler: &mut Scheduler) -> Result<(), RequestError> {
+        while let Some(decoded) = self.dialect.decode(self.input.unread(), &mut self.output.bytes)? {
+            match decoded.message {
+                Message::Ready => {
+                    self.is_ready = true;
+                    self.failures = 0;
+                }
+                Message::Control => {}
+                Message::Response { slot, outcome } => {
+                    let state = self.slots.get_mut(usize::from(slot.0)).filter(|state| state.operation.is_some());
+                    let state = state.ok_or_else(|| lost(format!("response to no request, id {}", slot.0)))?;
+                    let read = state.recorded.take();
+                    if let (Some(recorder), Some(begun)) = (&self.recorder, read) {
+                        recorder.ends(begun, now, self.dialect.recorded_outcome(&self.input.unread()[..decoded.bytes]));
+                    }
+                    if state.on_response(outcome, now, scheduler) {
+                        self.free.push(slot);
+                    } else {
+                        let key = scheduler.source.key(state.operation.expect("it goes on").key);
+                        let (value, context) = (scheduler.source.value(), state.context.as_deref());
+                        let read = read.filter(|_| context.is_some());
+                        state.recorded = self.recorder.as_mut().map(|recorder| recorder.writes(&key, value, read, now));
+                        self.dialect.encode(
+                            slot,
+                            KeyRequest::Put { key: &key, value, context },
+                            &mut self.output.bytes,
+                        );
+                    }
+                }
+            }
+            self.received_at = now;
+            self.input.take(decoded.bytes);
+        }
+        Ok(())
+    }
+
+    /// Begins all operations that are due, as long as slots are free.
+    fn begin_due(&mut self, now: Instant, scheduler: &mut Scheduler) {
+        while self.begin_one(now, scheduler) {}
+    }
+
+    /// Begins one operation if it is due and a slot is free. Returns whether it did.
+    pub(super) fn begin_one(&mut self, now: Instant, scheduler: &mut Scheduler) -> bool {
+        if !self.is_ready || UNSENT_BYTES_MAX <= self.output.unsent() {
+            return false;
+        }
+        let Some(&slot) = self.free.last() else { return false };
+        let Some((operation, began)) = scheduler.next(now) else { return false };
+        self.free.pop();
+        if self.free.len() + 1 == self.slots.len() {
+            // No request was in flight, so the silence of the server counts from now on.
+            self.received_at = now;
+        }
+        let state = &mut self.slots[usize::from(slot.0)];
+        (state.operation, state.began, state.is_writing) = (Some(operation), began, false);
+        let key = scheduler.source.key(operation.key);
+        let request = match operation.kind.reads() {
+            true => KeyRequest::Get { key: &key },
+            false => KeyRequest::Put { key: &key, value: scheduler.source.value(), context: None },
+        };
+        state.recorded = self.recorder.as_mut().map(|recorder| match request {
+            KeyRequest::Get { key } => recorder.reads(key, now),
+            KeyRequest::Put { key, value, .. } => recorder.writes(key, value, None, now),
+        });
+        self.dialect.encode(slot, request, &mut self.output.bytes);
+        true
+    }
+
+    pub(super) fn flush(&mut self, now: Instant, scheduler: &mut Scheduler) {
+        let Some(socket) = &mut self.socket else { return };
+        match self.output.send(socket) {
+            Ok(()) => {}
+            // An event follows when the socket is connected.
+            Err(error) if error.kind() == io::ErrorKind::NotConnected => {}
+            Err(error) => self.disconnect(&lost(format!("{}: {error}", self.address)), now, scheduler),
+        }
+    }
+
+    /// Closes the connection. All operations in flight fail.
+    fn disconnect(&mut self, error: &RequestError, now: Instant, scheduler: &mut Scheduler) {
+        scheduler.tally.errors.add(error.kind, 1, &error.message);
+        self.fail_in_flight(now, scheduler);
+        let doublings = self.failures.min(BACKOFF_DOUBLINGS_MAX);
+        self.connect_at = now + BACKOFF * (1 << doublings);
+        self.failures += 1;
+        self.socket = None;
+        self.is_ready = false;
+        self.input.clear();
+        self.output.clear();
+    }
+
+    /// Counts all operations in flight as failed.
+    pub(super) fn fail_in_flight(&mut self, now: Instant, scheduler: &mut Scheduler) {
+        let error = RequestError::temporary("no response", "the connection broke before the response");
+        for (slot, state) in self.slots.iter_mut().enumerate() {
+            if let Some(operation) = state.operation.take() {
+                scheduler.failed(operation, state.began, now, &error);
+                self.free.push(Slot(slot as u16));
+                if let (Some(recorder), Some(begun)) = (&self.recorder, state.recorded.take()) {
+                    recorder.ends(begun, now, sloop_checker::Outcome::Unknown);
+                }
+            }
+        }
+    }
+}
+
+impl SlotState {
+    /// Handles the response to the request. Returns whether the operation has ended.
+    fn on_response(&mut self, outcome: Outcome<'_>, now: Instant, scheduler: &mut Scheduler) -> bool {
+        let operation = self.operation.expect("its caller looked");
+        match outcome {
+            Outcome::Written => scheduler.done(operation, self.began, now, false),
+            Outcome::Failed(error) => scheduler.failed(operation, self.began, now, &error),
+            Outcome::Found { .. } | Outcome::Absent => {
+                let context = if let Outcome::Found { context } = outcome { Some(context) } else { None };
+                let is_found = context.is_some();
+                scheduler.read(self.began, is_found);
+                if operation.kind == Kind::ReadModifyWrite && !self.is_writing {
+                    self.keep_context(context);
+                    self.is_writing = true;
+                    return false;
+                }
+                scheduler.done(operation, self.began, now, is_found);
+            }
+        }
+        self.operation = None;
+        true
+    }
+
+    /// Keeps the context of a read for the write that follows. If the key was absent, the write is blind.
+    fn keep_context(&mut self, context: Option<&[u8]>) {
+        let mut kept = self.context.take().unwrap_or_default();
+        self.context = context.map(|context| {
+            kept.clear();
+            kept.extend_from_slice(context);
+            kept
+        });
+    }
+}
+
+fn lost(message: String) -> RequestError {
+    RequestError::temporary("connection lost", message)
+}
+
+fn no_connection(error: &io::Error) -> RequestError {
+    RequestError::temporary("no connection", error.to_string())
+}

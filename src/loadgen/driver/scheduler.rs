@@ -1,0 +1,297 @@
+//! Decides when the connections of one thread begin operations, and counts the results.
+
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use super::{Limit, Plan};
+use crate::dialect::RequestError;
+use crate::samples::{Ending, Sample, Samples};
+use crate::tally::Tally;
+use crate::workload::{End, Kind, Operation, Source};
+
+/// How long the thread waits for the last responses after the end of a measurement.
+const DRAIN_MAX: Duration = Duration::from_secs(5);
+
+/// How long the thread waits for the last responses if the run was stopped early.
+const DRAIN_STOPPED_MAX: Duration = Duration::from_millis(500);
+
+/// A load ends if no operation succeeds for this long.
+const NO_PROGRESS_MAX: Duration = Duration::from_secs(10);
+
+/// Pause of a load after a temporary error.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+static LATE: LazyLock<RequestError> =
+    LazyLock::new(|| RequestError::permanent("late", "no response before the deadline"));
+
+/// Closed or open loop.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Pace {
+    /// The next request follows each response. This measures the capacity of a server.
+    Closed,
+    /// Operations begin on schedule, however slow the server is. Latency counts from the scheduled time. So a stall
+    /// adds to the latency of every operation that it delays, not only of those in flight.
+    Open(Schedule),
+}
+
+/// Start times of operations, at a constant rate.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Schedule {
+    begin: Instant,
+    /// Nanoseconds between two operations of this thread.
+    nanos: f64,
+    /// Nanoseconds from `begin` to the first operation.
+    offset: f64,
+    /// Operations that have begun.
+    taken: u64,
+}
+
+impl Schedule {
+    /// The schedule of one thread of `threads`. They take turns, and together begin `rate` operations a second.
+    pub(super) fn new(begin: Instant, rate: f64, thread: usize, threads: usize) -> Schedule {
+        let interval = 1e9 / rate;
+        Schedule { begin, nanos: interval * threads as f64, offset: interval * thread as f64, taken: 0 }
+    }
+
+    /// When the next operation should begin.
+    fn due(&self) -> Instant {
+        self.begin + Duration::from_nanos((self.offset + self.taken as f64 * self.nanos) as u64)
+    }
+
+    /// Operations that are due before `end`, and have not begun.
+    fn left_before(&self, end: Instant) -> u64 {
+        let span = end.saturating_duration_since(self.begin).as_nanos() as f64;
+        let due = ((span - self.offset) / self.nanos).ceil().max(0.0) as u64;
+        due.saturating_sub(self.taken)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Scheduler {
+    pub(super) source: Source,
+    pub(super) tally: Tally,
+    /// Operations that have ended, warm-up and failures too.
+    pub(super) ended: u64,
+    pace: Pace,
+    /// See [`Plan::deadline`].
+    deadline: Option<Duration>,
+    /// The end of the warm-up. Operations that begin later are counted.
+    measured_from: Instant,
+    /// No operation begins from this time on.
+    end: Option<Instant>,
+    /// Measured operations that may still begin.
+    left: u64,
+    in_flight: usize,
+    paused_until: Instant,
+    /// When the last operation succeeded.
+    done_at: Instant,
+    /// The time from which on no more operations begin.
+    over_at: Option<Instant>,
+    stopped: bool,
+}
+
+impl Scheduler {
+    /// A scheduler that begins nothing until [`Scheduler::open`].
+    pub(super) fn new(source: Source, now: Instant) -> Scheduler {
+        Scheduler {
+            source,
+            tally: Tally::new(),
+            ended: 0,
+            pace: Pace::Closed,
+            deadline: None,
+            measured_from: now,
+            end: None,
+            left: 0,
+            in_flight: 0,
+            paused_until: now,
+            done_at: now,
+            over_at: None,
+            stopped: false,
+        }
+    }
+
+    /// Starts the warm-up now.
+    pub(super) fn open(&mut self, pace: Pace, now: Instant, plan: &Plan, limit: Limit) {
+        self.pace = pace;
+        self.done_at = now;
+        self.deadline = plan.deadline;
+        self.tally.samples = Samples::with_room(plan.samples);
+        self.measured_from = now + plan.warmup;
+        (self.end, self.left) = match limit {
+            Limit::Time(time) => (Some(self.measured_from + time), u64::MAX),
+            Limit::Operations(count) => (None, count),
+            Limit::Exhaustion => (None, u64::MAX),
+        };
+    }
+
+    /// The next operation, and its start time: in an open loop, the scheduled one. `None` if no operation is due.
+    pub(super) fn next(&mut self, now: Instant) -> Option<(Operation, Instant)> {
+        loop {
+            let (operation, began) = self.take(now)?;
+            self.in_flight += 1;
+            if !self.is_too_late_to_send(began, now) {
+                return Some((operation, began));
+            }
+            self.failed(operation, began, now, &LATE);
+        }
+    }
+
+    fn take(&mut self, now: Instant) -> Option<(Operation, Instant)> {
+        if self.stopped || now < self.paused_until || self.left == 0 {
+            return None;
+        }
+        let began = match &self.pace {
+            Pace::Closed => now,
+            Pace::Open(schedule) => Some(schedule.due()).filter(|due| *due <= now)?,
+        };
+        if self.end.is_some_and(|end| end <= began || end + DRAIN_MAX <= now) {
+            return None;
+        }
+        let operation = self.source.next_operation()?;
+        self.left -= u64::from(self.measured_from <= began);
+        if let Pace::Open(schedule) = &mut self.pace {
+            schedule.taken += 1;
+        }
+        Some((operation, began))
+    }
+
+    /// Whether the deadline of an operation has passed.
+    fn is_late(&self, began: Instant, now: Instant) -> bool {
+        self.deadline.is_some_and(|deadline| deadline < now.saturating_duration_since(began))
+    }
+
+    /// Whether an operation has waited for a connection for half of its time. Such an operation is not sent. Otherwise,
+    /// an overloaded server would only get requests that are about to time out.
+    fn is_too_late_to_send(&self, began: Instant, now: Instant) -> bool {
+        self.deadline.is_some_and(|deadline| deadline / 2 < now.saturating_duration_since(began))
+    }
+
+    /// When the next operation is due, in an open loop.
+    pub(super) fn due(&self) -> Option<Instant> {
+        match &self.pace {
+            Pace::Open(schedule) if !self.stopped => Some(schedule.due()),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_open_loop(&self) -> bool {
+        matches!(self.pace, Pace::Open(_))
+    }
+
+    /// Counts a successful read, with or without a value.
+    pub(super) fn read(&mut self, began: Instant, hit: bool) {
+        if self.measured_from <= began {
+            *(if hit { &mut self.tally.hits } else { &mut self.tally.misses }) += 1;
+        }
+    }
+
+    pub(super) fn done(&mut self, operation: Operation, began: Instant, now: Instant, is_found: bool) {
+        if self.is_late(began, now) {
+            return self.failed(operation, began, now, &LATE);
+        }
+        self.complete(operation, End::Done);
+        self.done_at = now;
+        if self.measured_from <= began {
+            self.tally.done(operation.kind, now.saturating_duration_since(began));
+            let ending = match operation.kind {
+                Kind::Get if is_found => Ending::Found,
+                Kind::Get => Ending::Absent,
+                Kind::Put | Kind::Insert | Kind::ReadModifyWrite => Ending::Written,
+            };
+            self.sample(operation, began, now, ending);
+        }
+    }
+
+    fn sample(&mut self, operation: Operation, began: Instant, now: Instant, ending: Ending) {
+        let latency = now.saturating_duration_since(began).as_micros();
+        self.tally.samples.add(Sample {
+            at_us: i64::try_from(began.saturating_duration_since(self.measured_from).as_micros()).unwrap_or(i64::MAX),
+            latency_us: u32::try_from(latency).unwrap_or(u32::MAX),
+            operation: operation.kind.name(),
+            ending,
+            is_stale: false,
+            delay_ms: None,
+            weight: 1,
+        });
+    }
+
+    /// Counts a failed operation. A load repeats it after a temporary error.
+    pub(super) fn failed(&mut self, operation: Operation, began: Instant, now: Instant, error: &RequestError) {
+        let is_retried = self.source.retries() && error.is_temporary;
+        self.complete(operation, if is_retried { End::Retry } else { End::Done });
+        if is_retried {
+            self.paused_until = now + RETRY_PAUSE;
+        } else if self.measured_from <= began {
+            self.tally.errors.add(error.kind, 1, &error.message);
+            self.sample(operation, began, now, Ending::Failed);
+        }
+    }
+
+    fn complete(&mut self, operation: Operation, end: End) {
+        self.source.complete(operation, end);
+        self.in_flight -= 1;
+        self.ended += 1;
+    }
+
+    /// Begins no more operations.
+    pub(super) fn stop(&mut self, now: Instant) {
+        self.stopped = true;
+        self.over_at.get_or_insert(now);
+    }
+
+    /// Whether all operations have ended, or the time to wait for them is over.
+    pub(super) fn is_over(&mut self, now: Instant) -> bool {
+        if self.source.retries() && self.done_at + NO_PROGRESS_MAX <= now {
+            self.stop(now);
+        }
+        if self.over_at.is_none() && self.is_exhausted(now) {
+            self.over_at = Some(now);
+        }
+        let Some(over_at) = self.over_at else {
+            return self.end.is_some_and(|end| end + DRAIN_MAX <= now);
+        };
+        let drain = if self.stopped { DRAIN_STOPPED_MAX } else { DRAIN_MAX };
+        self.in_flight == 0 || over_at + drain <= now
+    }
+
+    fn is_exhausted(&self, now: Instant) -> bool {
+        // In an open loop, operations from before the end may still wait for a connection.
+        let next = self.due().map_or(now, |due| due.min(now));
+        // A load may have to repeat the operations in flight.
+        let is_done = self.source.is_done() && self.in_flight == 0;
+        self.left == 0 || is_done || self.end.is_some_and(|end| end <= next)
+    }
+
+    /// Ends the measurement, and returns its results.
+    pub(super) fn close(mut self, now: Instant) -> Tally {
+        let over_at = self.over_at.unwrap_or(now);
+        let issued_until = self.end.map_or(over_at, |end| end.min(over_at));
+        let until = issued_until.max(self.done_at);
+        self.tally.elapsed = until.saturating_duration_since(self.measured_from);
+        if let Pace::Open(schedule) = &self.pace {
+            self.tally.unstarted = self.left.min(schedule.left_before(issued_until));
+        }
+        self.tally
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "any instant will do to begin at")]
+    fn threads_take_turns_at_a_constant_rate() {
+        let begin = Instant::now();
+        let mut schedules = [0, 1].map(|thread| Schedule::new(begin, 1_000.0, thread, 2));
+        for turn in 0..10 {
+            for (thread, schedule) in schedules.iter_mut().enumerate() {
+                assert_eq!(schedule.due(), begin + Duration::from_millis(2 * turn + thread as u64));
+                schedule.taken += 1;
+            }
+        }
+        let end = begin + Duration::from_millis(30);
+        assert_eq!(schedules.map(|schedule| schedule.left_before(end)), [5, 5]);
+        assert_eq!(schedules[0].left_before(begin), 0);
+    }
+}

@@ -1,0 +1,75 @@
+//! A client socket with or without TLS. It may be blocking or non-blocking.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::SocketAddr;
+
+use bytes::{Buf, BytesMut};
+use sloop_tls::{Session, Trust};
+
+/// Size of the buffer for encrypted bytes.
+const ENCRYPTED_BYTES: usize = 32 * 1024;
+
+/// A socket, and its TLS session if there is one.
+#[derive(Debug)]
+pub(super) struct Socket<S> {
+    socket: S,
+    tls: Option<TlsState>,
+}
+
+#[derive(Debug)]
+struct TlsState {
+    session: Session,
+    encrypted: Vec<u8>,
+    plain: BytesMut,
+}
+
+impl<S> Socket<S> {
+    /// Uses TLS if `trust` is given.
+    ///
+    /// # Errors
+    /// There are no random numbers.
+    pub(super) fn new(socket: S, address: SocketAddr, trust: Option<&Trust>) -> io::Result<Socket<S>> {
+        let session = trust.map(|trust| trust.begin(address)).transpose()?;
+        let state = |session| TlsState { session, encrypted: vec![0; ENCRYPTED_BYTES], plain: BytesMut::new() };
+        Ok(Socket { socket, tls: session.map(state) })
+    }
+}
+
+impl<S: Read + Write> Read for Socket<S> {
+    /// Fills `into` if enough bytes are available, as a plain socket does. [`Input::receive`](super::buffer::Input)
+    /// depends on this.
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let Some(TlsState { session, encrypted, plain }) = &mut self.tls else { return self.socket.read(into) };
+        while plain.len() < into.len() {
+            session.flush(&mut self.socket)?;
+            let read = match self.socket.read(encrypted) {
+                Ok(0) => break,
+                Err(error) if error.kind() == ErrorKind::WouldBlock && !plain.is_empty() => break,
+                read => read?,
+            };
+            session.open(&encrypted[..read], plain)?;
+            // Replies of the TLS handshake, and data that waited for its end.
+            session.flush(&mut self.socket)?;
+            if read < encrypted.len() && !plain.is_empty() {
+                break;
+            }
+        }
+        let bytes = plain.len().min(into.len());
+        plain.copy_to_slice(&mut into[..bytes]);
+        Ok(bytes)
+    }
+}
+
+impl<S: Read + Write> Write for Socket<S> {
+    fn write(&mut self, from: &[u8]) -> io::Result<usize> {
+        let Some(TlsState { session, .. }) = &mut self.tls else { return self.socket.write(from) };
+        session.flush(&mut self.socket)?;
+        let bytes = session.seal(from)?;
+        session.flush(&mut self.socket)?;
+        if bytes == 0 && !from.is_empty() { Err(ErrorKind::WouldBlock.into()) } else { Ok(bytes) }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.socket.flush()
+    }
+}

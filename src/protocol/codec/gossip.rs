@@ -1,0 +1,190 @@
+//! Encodes gossip packets. Each packet is encrypted with the cluster secret.
+//!
+//! ```text
+//! packet = header  text (encrypted)  tag 16 bytes, over header and text
+//! header = "SLGP"  format u16  cluster u128  nonce 24 bytes
+//! text   = sender u64  layout (number u64, hash u64)  rows u64
+//!          times (sent at u64, echo u64, echo received at u64)
+//!          payload (of SWIM, up to the end)
+//! ```
+//! A node ignores packets in another format, of another cluster, or that its secret does not decrypt.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use sloop_wire::reader::{Reader, WireError, put_u64s};
+use sloop_wire::ring::LayoutStamp;
+use sloop_wire::types::{ClusterId, NodeId, WallTime};
+
+use super::proof::{NONCE_BYTES, Secret, TAG_BYTES};
+use crate::membership::{PAYLOAD_BYTES_MAX, Packet, Times};
+
+const MAGIC: &[u8; 4] = b"SLGP";
+const FORMAT: u16 = 4;
+
+/// Size of the header, which anybody can read.
+pub const HEADER_BYTES: usize = 4 + 2 + 16 + NONCE_BYTES;
+
+/// Size of the encrypted fields before the payload.
+const FIELDS_BYTES: usize = 8 + 16 + 8 + 24;
+
+/// Largest packet in bytes. With the headers of IPv6 (40 bytes) and UDP (8 bytes), it has 1,280 bytes, which every IPv6
+/// path carries without fragments.
+pub const PACKET_BYTES_MAX: usize = 1_280 - 40 - 8;
+
+const _: () = assert!(HEADER_BYTES + FIELDS_BYTES + PAYLOAD_BYTES_MAX + TAG_BYTES <= PACKET_BYTES_MAX);
+
+/// Why a packet is dropped. The node counts it, and does not answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dropped {
+    /// The packet is no gossip, or is damaged.
+    Malformed,
+    /// Another version of sloop sent the packet.
+    Format,
+    /// The packet belongs to another cluster.
+    Foreign,
+    /// The packet was encrypted with another secret, or was changed.
+    Unproven,
+}
+
+/// Encodes and encrypts a packet. Each packet needs a new random `nonce`.
+pub fn encode_packet(cluster: ClusterId, packet: &Packet, secret: &Secret, nonce: &[u8; NONCE_BYTES]) -> Bytes {
+    let mut out = BytesMut::with_capacity(HEADER_BYTES + FIELDS_BYTES + packet.payload.len() + TAG_BYTES);
+    out.put_slice(MAGIC);
+    out.put_u16_le(FORMAT);
+    out.put_u128_le(cluster.0);
+    out.put_slice(nonce);
+    put_u64s(&mut out, &[packet.sender.0, packet.layout.number, packet.layout.hash, packet.rows]);
+    let Times { sent_at, echo, echo_received_at } = packet.times;
+    put_u64s(&mut out, &[sent_at.0, echo.0, echo_received_at.0]);
+    out.put_slice(&packet.payload);
+    let (header, text) = out.split_at_mut(HEADER_BYTES);
+    let tag = secret.encrypt(nonce, header, text);
+    out.put_slice(&tag);
+    out.freeze()
+}
+
+/// Returns the cluster that a packet names. This is not proven yet.
+pub fn cluster_of(bytes: &[u8]) -> Option<ClusterId> {
+    let cluster = bytes.get(6..22)?.try_into().ok()?;
+    Some(ClusterId(u128::from_le_bytes(cluster)))
+}
+
+/// Decrypts and decodes a packet of this cluster.
+///
+/// # Errors
+/// Why the packet is dropped.
+pub fn decode_packet(cluster: ClusterId, bytes: &[u8], secret: &Secret) -> Result<Packet, Dropped> {
+    let format = bytes.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk()).ok_or(Dropped::Malformed)?;
+    if *format != FORMAT.to_le_bytes() {
+        return Err(Dropped::Format);
+    }
+    let has_its_size = (HEADER_BYTES + FIELDS_BYTES + TAG_BYTES..=PACKET_BYTES_MAX).contains(&bytes.len());
+    let (header, rest) = bytes.split_at_checked(HEADER_BYTES).filter(|_| has_its_size).ok_or(Dropped::Malformed)?;
+    let (text, tag) = rest.split_last_chunk().ok_or(Dropped::Malformed)?;
+    let nonce = header.last_chunk().ok_or(Dropped::Malformed)?;
+    if cluster_of(header) != Some(cluster) {
+        return Err(Dropped::Foreign);
+    }
+    let mut text = text.to_vec();
+    if !secret.decrypt(nonce, header, &mut text, tag) {
+        return Err(Dropped::Unproven);
+    }
+    read(&text).map_err(|_| Dropped::Malformed)
+}
+
+fn read(text: &[u8]) -> Result<Packet, WireError> {
+    let mut from = Reader::new(text);
+    let sender = NodeId(from.u64("sender")?);
+    let layout = LayoutStamp { number: from.u64("layout")?, hash: from.u64("layout")? };
+    let rows = from.u64("rows")?;
+    let mut time = || from.u64("times").map(WallTime);
+    let times = Times { sent_at: time()?, echo: time()?, echo_received_at: time()? };
+    let payload = Bytes::copy_from_slice(from.take("payload", from.left())?);
+    Ok(Packet { sender, layout, rows, payload, times })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const CLUSTER: ClusterId = ClusterId(7);
+
+    fn packet(payload: Vec<u8>) -> Packet {
+        let layout = LayoutStamp { number: 2, hash: 3 };
+        let times = Times { sent_at: WallTime(8), echo: WallTime(9), echo_received_at: WallTime(10) };
+        Packet { sender: NodeId(1), layout, rows: 4, payload: payload.into(), times }
+    }
+
+    fn secret() -> Secret {
+        Secret::new(b"cluster")
+    }
+
+    fn encoded(payload: Vec<u8>) -> Bytes {
+        encode_packet(CLUSTER, &packet(payload), &secret(), &[11; NONCE_BYTES])
+    }
+
+    #[test]
+    fn a_packet_that_is_not_ours_is_dropped_for_its_reason() {
+        let bytes = encoded(vec![5, 6]);
+        let read = |cluster, bytes: &[u8], secret: &[u8]| decode_packet(cluster, bytes, &Secret::new(secret));
+        assert_eq!(read(CLUSTER, &bytes, b"cluster"), Ok(packet(vec![5, 6])));
+        assert_eq!(read(CLUSTER, &bytes, b"other"), Err(Dropped::Unproven));
+        assert_eq!(read(ClusterId(8), &bytes, b"cluster"), Err(Dropped::Foreign));
+        assert_eq!(read(CLUSTER, &bytes[..40], b"cluster"), Err(Dropped::Malformed));
+        let older = [&bytes[..4], &2_u16.to_le_bytes(), &[0; PACKET_BYTES_MAX]].concat();
+        assert_eq!(read(CLUSTER, &older, b"cluster"), Err(Dropped::Format));
+        for at in 0..bytes.len() {
+            let mut flipped = bytes.to_vec();
+            flipped[at] ^= 1;
+            assert!(read(CLUSTER, &flipped, b"cluster").is_err(), "byte {at}");
+        }
+    }
+
+    #[test]
+    fn the_bytes_never_change() {
+        assert_eq!([hex::encode(encoded(vec![5, 6]))], GOLDEN);
+    }
+
+    #[test]
+    fn a_packet_shows_nothing_of_its_text() {
+        let payload = b"10.20.30.40:7600 is down".repeat(8);
+        let (one, other) = (encoded(payload.clone()), encoded(vec![0; payload.len()]));
+        let has = |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
+        assert!(payload.chunks(4).all(|part| !has(&one, part)));
+        assert!(!has(&one, &packet(vec![]).sender.0.to_le_bytes()));
+        assert_eq!(one[..HEADER_BYTES], other[..HEADER_BYTES], "the header says nothing of the text");
+        let next = encode_packet(CLUSTER, &packet(payload), &secret(), &[12; NONCE_BYTES]);
+        let same = one[HEADER_BYTES..].iter().zip(&next[HEADER_BYTES..]).filter(|(one, next)| one == next).count();
+        assert!(same < one.len() / 16, "{same} bytes of a repeated text are the same");
+    }
+
+    #[test]
+    fn a_packet_under_the_second_secret_is_accepted() {
+        let bytes = encoded(vec![5, 6]);
+        let changing = Secret::new(b"new").accepting(b"cluster");
+        assert_eq!(decode_packet(CLUSTER, &bytes, &changing), Ok(packet(vec![5, 6])));
+        let answer = encode_packet(CLUSTER, &packet(vec![7]), &changing, &[12; NONCE_BYTES]);
+        assert_eq!(decode_packet(CLUSTER, &answer, &secret()), Err(Dropped::Unproven), "the first secret encrypts");
+    }
+
+    const GOLDEN: [&str; 1] = [concat!(
+        "534c47500400070000000000000000000000000000000b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b4a6ebd12",
+        "00bb764636be0498f07b7dc7dee1eb827210325f1bb87695da26785d7917d42bb73b83ffa0d636a8abdd8d642ebcf593e169",
+        "228f60b5869e6c70d705f5e7358194ee739df1a1",
+    )];
+
+    proptest! {
+        #[test]
+        fn a_packet_is_read_back(payload in prop::collection::vec(any::<u8>(), 0..=PAYLOAD_BYTES_MAX)) {
+            let bytes = encoded(payload.clone());
+            prop_assert!(bytes.len() <= PACKET_BYTES_MAX);
+            prop_assert_eq!(decode_packet(CLUSTER, &bytes, &secret()), Ok(packet(payload)));
+        }
+
+        #[test]
+        fn any_bytes_are_dropped(noise in prop::collection::vec(any::<u8>(), 0..1_400)) {
+            prop_assert!(decode_packet(CLUSTER, &noise, &secret()).is_err());
+        }
+    }
+}

@@ -1,0 +1,344 @@
+//! Encodes what members exchange about the cluster, and what a node stores of it.
+//!
+//! ```text
+//! message   = length u32 (of what follows), request or answer
+//! request   = 0 u8, knowledge
+//! answer    = 0 u8, knowledge
+//! knowledge = cluster u128 (0 for none)  partitions u16  rows  count u32, up (node u64)  layout, stored
+//!             layout, pending
+//! rows      = count u32, row
+//! row       = name text16  generation u32  incarnation u128  state u8  intent (counter u64, setter u64, u8)
+//!             progress (number u64, hash u64, mark u8)  holds data u8
+//!             zone (counter u64, setter u64, text16)  weight (counter u64, setter u64, u32)
+//!             start (count u64, stamp u64, moves u32, address, http address, cores u16, salt u64)
+//! address   = 4 or 6 u8, 4 or 16 bytes, port u16
+//! layout    = 0 u8  |  1 u8, as in `layout`
+//! durable   = cluster u128  partitions u16  node u64  rows  layout, stored  layout, pending
+//! ```
+//! The node id of a row is the hash of its name, so it is not sent.
+
+use std::sync::Arc;
+
+use bytes::{BufMut, BytesMut};
+use sloop_wire::limits::{NODE_NAME_BYTES_MAX, NODES_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
+use sloop_wire::reader::{Reader, Result, put_list, put_one_of, put_option, put_text, put_u64s, unknown};
+use sloop_wire::ring::{Cores, LayoutStamp};
+use sloop_wire::ring_map::{get_address, put_address, put_stamp};
+use sloop_wire::types::{ClusterId, NodeId};
+
+use super::layout::{LAYOUT_BYTES_MAX, get_layout, put_layout};
+use crate::membership::{
+    Answer, Durable, Intent, Knowledge, Mark, MemberRequest, MemberTable, Progress, Register, Row, RowStart, RowState,
+};
+use crate::ring::Layout;
+
+/// Largest message of an exchange in bytes, without its length. It has room for all nodes that a cluster may have.
+pub const MESSAGE_BYTES_MAX: usize = 6 * 1024 * 1024;
+
+/// The only kind of message.
+const KNOWLEDGE: u8 = 0;
+
+const ROW_BYTES_MIN: usize = 2 + 4 + 16 + 1 + 17 + 17 + 1 + 18 + 20 + 20 + 14 + 10;
+const ROW_BYTES_MAX: usize = ROW_BYTES_MIN + NODE_NAME_BYTES_MAX + ZONE_BYTES_MAX + 2 * 12;
+
+const _: () = assert!(NODES_MAX * (ROW_BYTES_MAX + 8) + 2 * LAYOUT_BYTES_MAX + 64 <= MESSAGE_BYTES_MAX);
+
+// The fields of a row are encoded as positions in these lists.
+const STATES: [RowState; 4] = [RowState::Staged, RowState::Member, RowState::Leaving, RowState::Removed];
+const INTENTS: [Intent; 4] = [Intent::Stay, Intent::Leave, Intent::Remove, Intent::Replace];
+const MARKS: [Mark; 5] = [Mark::Known, Mark::Writes, Mark::Holds, Mark::Reads, Mark::Stored];
+
+/// Encodes a request, with its length before it.
+pub fn encode_member_request(out: &mut BytesMut, MemberRequest::Compare(knowledge): &MemberRequest) {
+    put_message(out, knowledge);
+}
+
+/// Decodes a request, without its length.
+pub fn decode_member_request(bytes: &[u8]) -> Result<MemberRequest> {
+    Ok(MemberRequest::Compare(get_message(bytes, "request")?))
+}
+
+/// Encodes an answer, with its length before it.
+pub fn encode_member_answer(out: &mut BytesMut, Answer::Knowledge(knowledge): &Answer) {
+    put_message(out, knowledge);
+}
+
+/// Decodes an answer, without its length.
+pub fn decode_member_answer(bytes: &[u8]) -> Result<Answer> {
+    Ok(Answer::Knowledge(get_message(bytes, "answer")?))
+}
+
+/// Encodes what a node stores about its cluster.
+pub fn put_durable(out: &mut BytesMut, durable: &Durable) {
+    out.put_u128_le(durable.cluster.0);
+    out.put_u16_le(durable.partitions);
+    out.put_u64_le(durable.me.0);
+    put_list(out, durable.rows.iter(), put_row);
+    put_option(out, durable.layout.as_deref(), put_layout);
+    put_option(out, durable.pending.as_deref(), put_layout);
+}
+
+/// Decodes what a node has stored about its cluster.
+pub fn get_durable(from: &mut Reader) -> Result<Durable> {
+    let (cluster, partitions) = (ClusterId(from.u128("cluster")?), get_partitions(from)?);
+    let (me, rows) = (NodeId(from.u64("node")?), get_rows(from)?);
+    if rows.get(me).is_none() {
+        return Err(unknown("node", 0_u8));
+    }
+    Ok(Durable { cluster, partitions, me, rows, layout: get_known_layout(from)?, pending: get_known_layout(from)? })
+}
+
+fn put_message(out: &mut BytesMut, knowledge: &Knowledge) {
+    let start = out.len();
+    out.put_u32_le(0);
+    out.put_u8(KNOWLEDGE);
+    out.put_u128_le(knowledge.cluster.map_or(0, |cluster| cluster.0));
+    out.put_u16_le(knowledge.partitions);
+    put_list(out, knowledge.rows.iter(), put_row);
+    put_list(out, knowledge.up.iter(), |out, node| out.put_u64_le(node.0));
+    put_option(out, knowledge.layout.as_deref(), put_layout);
+    put_option(out, knowledge.pending.as_deref(), put_layout);
+    let length = out.len() - start - 4;
+    assert!(length <= MESSAGE_BYTES_MAX, "a message between members has {length} bytes");
+    let length = u32::try_from(length).expect("the length was just checked");
+    out[start..start + 4].copy_from_slice(&length.to_le_bytes());
+}
+
+fn get_message(bytes: &[u8], what: &'static str) -> Result<Box<Knowledge>> {
+    let mut from = Reader::new(bytes);
+    match from.u8(what)? {
+        KNOWLEDGE => {}
+        tag => return Err(unknown(what, tag)),
+    }
+    let cluster = Some(from.u128("cluster")?).filter(|&cluster| cluster != 0).map(ClusterId);
+    let knowledge = Knowledge {
+        cluster,
+        partitions: if cluster.is_some() { get_partitions(&mut from)? } else { from.u16("partitions")? },
+        rows: get_rows(&mut from)?,
+        up: from.list("nodes that are up", NODES_MAX, 8, |from| Ok(NodeId(from.u64("node")?)))?,
+        layout: get_known_layout(&mut from)?,
+        pending: get_known_layout(&mut from)?,
+    };
+    from.end()?;
+    Ok(Box::new(knowledge))
+}
+
+fn get_rows(from: &mut Reader) -> Result<MemberTable> {
+    from.list("rows", NODES_MAX, ROW_BYTES_MIN, get_row)
+}
+
+fn put_row(out: &mut BytesMut, row: &Row) {
+    put_text(out, &row.name, NODE_NAME_BYTES_MAX);
+    out.put_u32_le(row.generation);
+    out.put_u128_le(row.incarnation);
+    put_one_of(out, &STATES, row.state);
+    put_register(out, &row.intent, |out, intent| put_one_of(out, &INTENTS, *intent));
+    put_stamp(out, row.progress.stamp);
+    put_one_of(out, &MARKS, row.progress.mark);
+    out.put_u8(u8::from(row.holds_data));
+    put_register(out, &row.zone, |out, zone| put_text(out, zone, ZONE_BYTES_MAX));
+    put_register(out, &row.weight, |out, weight| out.put_u32_le(*weight));
+    put_u64s(out, &[row.start.count, row.start.stamp]);
+    out.put_u32_le(row.start.moves);
+    put_address(out, row.start.address);
+    put_address(out, row.start.http);
+    out.put_u16_le(row.start.cores.count);
+    out.put_u64_le(row.start.cores.salt);
+}
+
+fn get_row(from: &mut Reader) -> Result<Row> {
+    let name: Arc<str> = from.text("name", NODE_NAME_BYTES_MAX)?.into();
+    let row = Row {
+        node: NodeId::of(&name),
+        name,
+        generation: from.u32("generation")?,
+        incarnation: from.u128("incarnation")?,
+        state: from.one_of("state", &STATES)?,
+        intent: get_register(from, "intent", |from| from.one_of("intent", &INTENTS))?,
+        progress: Progress {
+            stamp: LayoutStamp { number: from.u64("progress")?, hash: from.u64("progress")? },
+            mark: from.one_of("mark", &MARKS)?,
+        },
+        holds_data: from.flag("holds data")?,
+        zone: get_register(from, "zone", |from| Ok(from.text("zone", ZONE_BYTES_MAX)?.into()))?,
+        weight: get_register(from, "weight", get_weight)?,
+        start: RowStart {
+            count: from.u64("starts")?,
+            stamp: from.u64("stamp")?,
+            moves: from.u32("moves")?,
+            address: get_address(from)?,
+            http: get_address(from)?,
+            cores: Cores { count: from.u16("cores")?, salt: from.u64("salt")? },
+        },
+    };
+    if row.start.cores.count == 0 { Err(unknown("cores", 0_u8)) } else { Ok(row) }
+}
+
+fn get_weight(from: &mut Reader) -> Result<u32> {
+    let weight = from.u32("weight")?;
+    if (1..=WEIGHT_MAX).contains(&weight) { Ok(weight) } else { Err(unknown("weight", 0_u8)) }
+}
+
+fn put_register<T>(out: &mut BytesMut, register: &Register<T>, put: impl FnOnce(&mut BytesMut, &T)) {
+    put_u64s(out, &[register.counter, register.setter.0]);
+    put(out, &register.value);
+}
+
+fn get_register<T>(
+    from: &mut Reader,
+    what: &'static str,
+    get: impl FnOnce(&mut Reader) -> Result<T>,
+) -> Result<Register<T>> {
+    Ok(Register { counter: from.u64(what)?, setter: NodeId(from.u64(what)?), value: get(from)? })
+}
+
+fn get_known_layout(from: &mut Reader) -> Result<Option<Arc<Layout>>> {
+    from.option("layout", |from| get_layout(from).map(Arc::new))
+}
+
+fn get_partitions(from: &mut Reader) -> Result<u16> {
+    let partitions = from.u16("partitions")?;
+    if partitions.is_power_of_two() { Ok(partitions) } else { Err(unknown("partitions", partitions)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::ring::{LayoutRow, Wanted};
+
+    fn row(name: &str, address: &str) -> Row {
+        let setter = NodeId(9);
+        Row {
+            node: NodeId::of(name),
+            name: name.into(),
+            generation: 1,
+            incarnation: 2,
+            state: RowState::Leaving,
+            intent: Register { counter: 2, setter, value: Intent::Replace },
+            progress: Progress { stamp: LayoutStamp { number: 3, hash: 4 }, mark: Mark::Holds },
+            holds_data: true,
+            zone: Register { counter: 3, setter, value: "a".into() },
+            weight: Register { counter: 4, setter, value: 5 },
+            start: RowStart {
+                count: 6,
+                stamp: 7,
+                moves: 8,
+                address: address.parse().unwrap(),
+                http: address.parse().unwrap(),
+                cores: Cores { count: 8, salt: 9 },
+            },
+        }
+    }
+
+    fn layout_row(node: u64) -> LayoutRow {
+        LayoutRow { node: NodeId(node), incarnation: 2, zone: "z".into(), weight: 1 }
+    }
+
+    fn layout() -> Arc<Layout> {
+        Arc::new(Layout::founding(2, Wanted { n: 3, r: 2, w: 2 }, layout_row(1)))
+    }
+
+    fn next() -> Arc<Layout> {
+        let layout = layout();
+        Arc::new(layout.next(vec![layout_row(1), layout_row(2)], layout.wanted()))
+    }
+
+    fn knowledge() -> Knowledge {
+        Knowledge {
+            cluster: Some(ClusterId(7)),
+            partitions: 2,
+            rows: [row("node-a", "127.0.0.1:7600"), row("node-b", "[::1]:7600")].into_iter().collect(),
+            up: vec![NodeId(1)],
+            layout: Some(layout()),
+            pending: Some(next()),
+        }
+    }
+
+    fn requests() -> [MemberRequest; 2] {
+        [MemberRequest::Compare(Box::new(knowledge())), MemberRequest::Compare(Box::default())]
+    }
+
+    fn encoded(request: &MemberRequest) -> BytesMut {
+        let mut out = BytesMut::new();
+        encode_member_request(&mut out, request);
+        out
+    }
+
+    fn durable() -> Durable {
+        let Knowledge { rows, layout, pending, .. } = knowledge();
+        Durable { cluster: ClusterId(7), partitions: 2, me: NodeId::of("node-b"), rows, layout, pending }
+    }
+
+    #[test]
+    fn messages_are_decoded_again_and_cut_ones_are_refused() {
+        for request in requests() {
+            let bytes = encoded(&request);
+            assert_eq!(bytes.len(), 4 + u32::from_le_bytes(*bytes.first_chunk().unwrap()) as usize);
+            assert_eq!(decode_member_request(&bytes[4..]), Ok(request));
+            for cut in 4..bytes.len() {
+                assert!(decode_member_request(&bytes[4..cut]).is_err());
+            }
+        }
+        let answer = Answer::Knowledge(Box::new(knowledge()));
+        let mut out = BytesMut::new();
+        encode_member_answer(&mut out, &answer);
+        assert_eq!(decode_member_answer(&out[4..]), Ok(answer));
+        let mut out = BytesMut::new();
+        put_durable(&mut out, &durable());
+        assert_eq!(get_durable(&mut Reader::new(&out)), Ok(durable()));
+    }
+
+    #[test]
+    fn the_bytes_never_change() {
+        let mut durable_bytes = BytesMut::new();
+        put_durable(&mut durable_bytes, &durable());
+        let [one, two] = requests().map(|request| encoded(&request));
+        assert_eq!([one, two, durable_bytes].map(hex::encode), GOLDEN);
+    }
+
+    const GOLDEN: [&str; 3] = [
+        concat!(
+            "02020000000700000000000000000000000000000002000200000006006e6f64652d61010000000200000000000000000000",
+            "0000000000020200000000000000090000000000000003030000000000000004000000000000000201030000000000000009",
+            "0000000000000001006104000000000000000900000000000000050000000600000000000000070000000000000008000000",
+            "047f000001b01d047f000001b01d0800090000000000000006006e6f64652d62010000000200000000000000000000000000",
+            "0000020200000000000000090000000000000003030000000000000004000000000000000201030000000000000009000000",
+            "0000000001006104000000000000000900000000000000050000000600000000000000070000000000000008000000060000",
+            "0000000000000000000000000001b01d0600000000000000000000000000000001b01d080009000000000000000100000001",
+            "000000000000000101000000000000000e848e2ccce533660302020100000001000000000000000200000000000000000000",
+            "00000000000100000001007a020000000000000001020000000000000071e98134461b0bec03020202000000010000000000",
+            "0000020000000000000000000000000000000100000001007a02000000000000000200000000000000000000000000000001",
+            "00000001007a040000000100000000000100",
+        ),
+        "1d0000000000000000000000000000000000000000000000000000000000000000",
+        concat!(
+            "0700000000000000000000000000000002006fdfab42b6c7a9e60200000006006e6f64652d61010000000200000000000000",
+            "0000000000000000020200000000000000090000000000000003030000000000000004000000000000000201030000000000",
+            "0000090000000000000001006104000000000000000900000000000000050000000600000000000000070000000000000008",
+            "000000047f000001b01d047f000001b01d0800090000000000000006006e6f64652d62010000000200000000000000000000",
+            "0000000000020200000000000000090000000000000003030000000000000004000000000000000201030000000000000009",
+            "0000000000000001006104000000000000000900000000000000050000000600000000000000070000000000000008000000",
+            "0600000000000000000000000000000001b01d0600000000000000000000000000000001b01d080009000000000000000101",
+            "000000000000000e848e2ccce533660302020100000001000000000000000200000000000000000000000000000001000000",
+            "01007a020000000000000001020000000000000071e98134461b0bec03020202000000010000000000000002000000000000",
+            "0000000000000000000100000001007a0200000000000000020000000000000000000000000000000100000001007a040000",
+            "000100000000000100",
+        ),
+    ];
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_read_without_harm(noise in prop::collection::vec(any::<u8>(), 0..600), at in 4..300_usize) {
+            let mut bent = encoded(&requests()[0]);
+            let end = (at + noise.len()).min(bent.len());
+            bent[at..end].copy_from_slice(&noise[..end - at]);
+            for bytes in [&noise[..], &bent[4..]] {
+                let _ = decode_member_request(bytes);
+                let _ = decode_member_answer(bytes);
+                let _ = get_durable(&mut Reader::new(bytes));
+            }
+        }
+    }
+}

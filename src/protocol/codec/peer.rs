@@ -1,0 +1,492 @@
+//! Encodes requests and responses between the cores of two nodes.
+//!
+//! ```text
+//! kind  request  body, after: number u64, hash u64 (the requester's layout), flags u8 (1 reads use it), round u32,
+//!                deadline_ms u32 (time left)
+//! 0x21  merge    key, flags u8 (1 stands for), [node u64], set
+//! 0x22  fetch    key, flags u8 (1 known), [digest u64]
+//! 0x23  recall   key, operation u64 (its hash)
+//! 0x24  forward  kind u8 (0x01 to 0x05), body of that call
+//! 0x25  compare  first u16, bits (of the partitions from the first on; the first and the last are set), digest u64
+//! 0x26  leaves   as compare
+//! 0x27  pull     partition u16, leaves u64, flags u8 (1 after, 2 through), work u8 (0 repair, 1 transfer, 2 restore,
+//!                3 cleanup), [key], [key], count u32, as often: digest u64
+//! 0x28  collect  partition u16, round u32, step u8 (0 agree, 1 drain, 2 fence, 3 retire, 4 forget), body of the step:
+//!                agree: count u32, as often: key, digest u64; retire and forget: bits
+//! 0x29  list     partition u16, prefix, after, limit u16 (as in call 0x05)
+//!
+//! kind  response body
+//! 0xa0  stored
+//! 0xa1  same
+//! 0xa2  set      flags u8 (1 there is one), [set]
+//! 0xa3  outcome  kind u8 (0x81 to 0x85, or 0xff), body of that answer
+//! 0xa4  refused  reason u8, number u64, hash u64 (reason 0: the layout of the refusing node, 8: its round; else zeros)
+//! 0xa5  digests  count u32, as often: u64
+//! 0xa6  page     pause_ms u16, flags u8 (1 next), [key], bits (met), count u32, as often: key, set
+//! 0xa7  collected bits
+//! 0xff  failure  the request was not understood: nothing was done
+//! ```
+//! A saturated core adds 0x10 to the kinds 0xa0 to 0xaf.
+//! `bits` are a count u32, and as many bits, the first one in the lowest place of its byte. `sets` encodes sets; other
+//! fields are as in `call` and `answer`. Both sides have proven that they belong to the cluster. So a frame may be as
+//! large as the largest answer in both directions.
+
+use std::sync::Arc;
+
+use bytes::{BufMut, BytesMut};
+use sloop_wire::answer::{FAILURE, fitting, get_outcome, put_outcome};
+use sloop_wire::call::{get_range, get_request, put_range, put_request, request_bytes};
+use sloop_wire::failure::{get_failure, put_failure};
+use sloop_wire::frame::{ANSWER_BYTES_MAX, CallId, FRAME_BYTES, Frame, put_frame, turn_kind_bits};
+use sloop_wire::limits::PARTITIONS_MAX;
+use sloop_wire::message::Failure;
+use sloop_wire::reader::{
+    Reader, Result, WireError, flag, put_count, put_key, put_list, put_one_of, put_option, unknown,
+};
+use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::ring_map::{get_stamp, put_stamp};
+use sloop_wire::types::NodeId;
+
+use super::sets::{get_replacements, get_set, put_replacements, put_set};
+use crate::background_work::BackgroundWork;
+use crate::causality::OperationHash;
+use crate::config::PAGE_SETS_MAX;
+use crate::io::SenderState;
+use crate::merkle::LeafSet;
+use crate::peer::{
+    Collect, CollectStep, Compare, List, Merge, Page, PeerRequest, PeerResponse, Pull, Refused, TreeLevel,
+};
+
+const MERGE: u8 = 0x21;
+const FETCH: u8 = 0x22;
+const RECALL: u8 = 0x23;
+const FORWARD: u8 = 0x24;
+const COMPARE: u8 = 0x25;
+const LEAVES: u8 = 0x26;
+const PULL: u8 = 0x27;
+const COLLECT: u8 = 0x28;
+const LIST: u8 = 0x29;
+
+const STORED: u8 = 0xa0;
+const SAME: u8 = 0xa1;
+const SET: u8 = 0xa2;
+const OUTCOME: u8 = 0xa3;
+const REFUSED: u8 = 0xa4;
+const DIGESTS: u8 = 0xa5;
+const PAGE: u8 = 0xa6;
+const COLLECTED: u8 = 0xa7;
+
+const STANDS_FOR: u8 = 1;
+const HAS_REPLACED: u8 = 2;
+
+const AFTER: u8 = 1;
+const THROUGH: u8 = 2;
+
+/// The kinds of work that pull sets, by their number on the wire.
+const PULLED_FOR: [BackgroundWork; 4] =
+    [BackgroundWork::Repair, BackgroundWork::Transfer, BackgroundWork::Restore, BackgroundWork::Cleanup];
+
+/// Added to the kind of a response by a saturated core.
+const SATURATED: u8 = 0x10;
+
+/// Bytes for the small parts of a request.
+const SMALL_PARTS_BYTES: usize = 256;
+
+/// Largest frame between nodes, in bytes. It has room for a set of the largest size, merged with some more.
+pub const PEER_BYTES_MAX: usize = ANSWER_BYTES_MAX;
+
+/// A request that another node has sent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Question {
+    /// Layout and round of the requester.
+    pub sender: SenderState,
+    /// Milliseconds that are left for the request, from its arrival on.
+    pub deadline_ms: u32,
+    /// The request.
+    pub request: PeerRequest,
+}
+
+/// The request does not fit into a frame. Nothing was encoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the request has {bytes} bytes, but a frame between nodes holds only {PEER_BYTES_MAX}")]
+pub struct PeerRequestTooLarge {
+    /// Bytes that the request would take.
+    pub bytes: usize,
+}
+
+/// Estimates the bytes of a request from its large parts, before it is encoded.
+pub fn peer_request_bytes(request: &PeerRequest) -> usize {
+    let large_parts = match request {
+        PeerRequest::Merge(merge) => merge.set.bytes() + size_of_val(&*merge.replaced),
+        PeerRequest::Forward(request) => request_bytes(request),
+        PeerRequest::Pull(pull) => 8 * pull.known.len(),
+        PeerRequest::List(list) => list.prefix.len(),
+        PeerRequest::Collect(collect) => match &collect.step {
+            CollectStep::Agree(keys) => keys.iter().map(|(key, _)| key.as_bytes().len() + 10).sum(),
+            CollectStep::Drain | CollectStep::Fence | CollectStep::Retire(_) | CollectStep::Forget(_) => 0,
+        },
+        PeerRequest::Fetch { .. } | PeerRequest::Recall { .. } | PeerRequest::Compare(_) => 0,
+    };
+    SMALL_PARTS_BYTES + large_parts
+}
+
+/// Appends one frame.
+///
+/// # Errors
+/// [`PeerRequestTooLarge`] if the frame would exceed [`PEER_BYTES_MAX`].
+pub fn encode_peer_request(
+    out: &mut BytesMut,
+    id: CallId,
+    sender: SenderState,
+    deadline_ms: u32,
+    request: &PeerRequest,
+) -> std::result::Result<(), PeerRequestTooLarge> {
+    let start = out.len();
+    put_frame(out, id, |out| {
+        out.put_u8(request_kind(request));
+        put_stamp(out, sender.layout);
+        out.put_u8(sender.reads.into());
+        out.put_u32_le(sender.round);
+        out.put_u32_le(deadline_ms);
+        put_request_body(out, request);
+    });
+    let bytes = out.len() - start;
+    if bytes <= PEER_BYTES_MAX {
+        return Ok(());
+    }
+    out.truncate(start);
+    Err(PeerRequestTooLarge { bytes })
+}
+
+fn request_kind(request: &PeerRequest) -> u8 {
+    match request {
+        PeerRequest::Merge(_) => MERGE,
+        PeerRequest::Fetch { .. } => FETCH,
+        PeerRequest::Recall { .. } => RECALL,
+        PeerRequest::Forward(_) => FORWARD,
+        PeerRequest::Compare(compare) => match compare.level {
+            TreeLevel::Root => COMPARE,
+            TreeLevel::Leaves => LEAVES,
+        },
+        PeerRequest::Pull(_) => PULL,
+        PeerRequest::List(_) => LIST,
+        PeerRequest::Collect(_) => COLLECT,
+    }
+}
+
+fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
+    match request {
+        PeerRequest::Merge(merge) => put_merge(out, merge),
+        PeerRequest::Fetch { key, known } => {
+            put_key(out, key);
+            put_option(out, *known, |out, digest| out.put_u64_le(digest));
+        }
+        PeerRequest::Recall { key, operation } => {
+            put_key(out, key);
+            out.put_u64_le(operation.0);
+        }
+        PeerRequest::Forward(request) => put_request(out, request),
+        PeerRequest::Compare(compare) => {
+            put_partitions(out, &compare.partitions);
+            out.put_u64_le(compare.digest);
+        }
+        PeerRequest::Pull(pull) => put_pull(out, pull),
+        PeerRequest::List(list) => put_range(out, list.partition, &list.prefix, list.after.as_ref(), list.limit),
+        PeerRequest::Collect(collect) => put_collect(out, collect),
+    }
+}
+
+/// Decodes a request. Parts that are kept hold no more memory than they need ([`Reader::kept`]).
+///
+/// # Errors
+/// Any [`WireError`]. The frame has ended, so the node can respond with a failure and read the next
+/// frame.
+pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<Question> {
+    let body = &mut frame.body;
+    if !(MERGE..=LIST).contains(&frame.kind) {
+        return Err(unknown("kind of request", frame.kind));
+    }
+    let (layout, reads) = (get_stamp(body)?, body.flag("flags between nodes")?);
+    let sender = SenderState { layout, reads, round: body.u32("round")? };
+    let deadline_ms = body.u32("deadline")?;
+    let request = match frame.kind {
+        MERGE => PeerRequest::Merge(get_merge(body)?),
+        FETCH => PeerRequest::Fetch {
+            key: body.key()?,
+            known: body.option("flags between nodes", |body| body.u64("digest"))?,
+        },
+        RECALL => PeerRequest::Recall { key: body.key()?, operation: OperationHash(body.u64("operation")?) },
+        FORWARD => {
+            let kind = body.u8("kind in a forward")?;
+            PeerRequest::Forward(Box::new(get_request(body, kind)?))
+        }
+        COMPARE => PeerRequest::Compare(get_compare(body, TreeLevel::Root)?),
+        LEAVES => PeerRequest::Compare(get_compare(body, TreeLevel::Leaves)?),
+        PULL => PeerRequest::Pull(Box::new(get_pull(body)?)),
+        COLLECT => PeerRequest::Collect(Box::new(get_collect(body)?)),
+        _ => {
+            let (partition, prefix, after, limit) = get_range(body)?;
+            PeerRequest::List(Box::new(List { partition, prefix, after, limit }))
+        }
+    };
+    body.end()?;
+    Ok(Question { sender, deadline_ms, request })
+}
+
+fn put_merge(out: &mut BytesMut, Merge { key, set, stands_for, replaced }: &Merge) {
+    put_key(out, key);
+    out.put_u8(flag(stands_for.is_some(), STANDS_FOR) | flag(!replaced.is_empty(), HAS_REPLACED));
+    if let Some(node) = stands_for {
+        out.put_u64_le(node.0);
+    }
+    if !replaced.is_empty() {
+        put_replacements(out, replaced);
+    }
+    put_set(out, set);
+}
+
+fn get_merge(from: &mut Reader) -> Result<Merge> {
+    let key = from.key()?;
+    let flags = from.flags("flags of a merge", STANDS_FOR | HAS_REPLACED)?;
+    let stands_for = if flags & STANDS_FOR == 0 { None } else { Some(NodeId(from.u64("node")?)) };
+    let replaced = if flags & HAS_REPLACED == 0 { Box::default() } else { get_replacements(from)?.into() };
+    Ok(Merge { key, set: Arc::new(get_set(from)?), stands_for, replaced })
+}
+
+/// Appends one frame. A response that does not fit into a frame becomes a refusal. An outcome that does not fit becomes
+/// a failure. The peer sends no hedges to a saturated core.
+pub fn encode_peer_response(out: &mut BytesMut, id: CallId, response: &PeerResponse, is_saturated: bool) {
+    let start = out.len();
+    put_frame(out, id, |out| put_response(out, response));
+    if PEER_BYTES_MAX < out.len() - start {
+        out.truncate(start);
+        return encode_peer_response(out, id, &PeerResponse::Refused(Refused::Unreadable), is_saturated);
+    }
+    turn_kind_bits(&mut out[start..], flag(is_saturated, SATURATED));
+}
+
+/// Whether the core that sent this response is saturated.
+pub fn is_saturated(frame: &Frame<'_>) -> bool {
+    frame.kind & 0xf0 == STORED + SATURATED
+}
+
+/// Encodes the failure for a request that was not understood. With [`CallId::NONE`], no further frame can be read.
+pub fn encode_misunderstood(out: &mut BytesMut, id: CallId, failure: &Failure) {
+    put_frame(out, id, |out| {
+        out.put_u8(FAILURE);
+        put_failure(out, failure);
+    });
+}
+
+fn put_response(out: &mut BytesMut, response: &PeerResponse) {
+    match response {
+        PeerResponse::Stored => out.put_u8(STORED),
+        PeerResponse::Same => out.put_u8(SAME),
+        PeerResponse::Set(set) => {
+            out.put_u8(SET);
+            put_option(out, set.as_deref(), put_set);
+        }
+        PeerResponse::Outcome(outcome) => {
+            out.put_u8(OUTCOME);
+            put_outcome(out, &fitting(outcome, PEER_BYTES_MAX - FRAME_BYTES - 1).0);
+        }
+        PeerResponse::Refused(refused) => {
+            out.put_u8(REFUSED);
+            put_refused(out, *refused);
+        }
+        PeerResponse::Digests(digests) => {
+            out.put_u8(DIGESTS);
+            put_digests(out, digests);
+        }
+        PeerResponse::Page(page) => {
+            out.put_u8(PAGE);
+            put_page(out, page);
+        }
+        PeerResponse::Collected(bits) => {
+            out.put_u8(COLLECTED);
+            put_bits(out, bits);
+        }
+    }
+}
+
+/// Decodes a response. A failure says that the request was not understood, and that nothing was done.
+pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<PeerResponse, Failure>> {
+    let kind = if is_saturated(&frame) { frame.kind ^ SATURATED } else { frame.kind };
+    let body = &mut frame.body;
+    let response = match kind {
+        STORED => Ok(PeerResponse::Stored),
+        SAME => Ok(PeerResponse::Same),
+        SET => Ok(PeerResponse::Set(body.option("flags between nodes", |body| get_set(body).map(Arc::new))?)),
+        OUTCOME => {
+            let kind = body.u8("kind of an outcome")?;
+            Ok(PeerResponse::Outcome(Box::new(get_outcome(body, kind)?)))
+        }
+        REFUSED => Ok(PeerResponse::Refused(get_refused(body)?)),
+        DIGESTS => Ok(PeerResponse::Digests(get_digests(body)?)),
+        PAGE => Ok(PeerResponse::Page(Box::new(get_page(body)?))),
+        COLLECTED => Ok(PeerResponse::Collected(get_bits(body)?)),
+        FAILURE => Err(get_failure(body)?),
+        tag => return Err(unknown("kind of response", tag)),
+    };
+    body.end()?;
+    Ok(response)
+}
+
+/// Refusals that have no number, by their reason.
+const REFUSALS: [(u8, Refused); 8] = [
+    (1, Refused::Overloaded),
+    (2, Refused::DiskFull),
+    (3, Refused::WritesStopped),
+    (4, Refused::HintsFull),
+    (5, Refused::Unreadable),
+    (6, Refused::Stopping),
+    (7, Refused::TooLate),
+    (9, Refused::LostData),
+];
+
+fn put_refused(out: &mut BytesMut, refused: Refused) {
+    let (reason, stamp) = match refused {
+        Refused::Layout(stamp) => (0, stamp),
+        Refused::Round(round) => (8, LayoutStamp { number: round.into(), hash: 0 }),
+        other => {
+            let reason = REFUSALS.iter().find(|(_, refused)| *refused == other);
+            (reason.expect("the list has every other refusal").0, LayoutStamp::default())
+        }
+    };
+    out.put_u8(reason);
+    put_stamp(out, stamp);
+}
+
+fn get_refused(from: &mut Reader) -> Result<Refused> {
+    let (reason, stamp) = (from.u8("reason of a refusal")?, get_stamp(from)?);
+    match reason {
+        0 => Ok(Refused::Layout(stamp)),
+        8 => u32::try_from(stamp.number).map(Refused::Round).map_err(|_| unknown("round", stamp.number)),
+        _ => {
+            let refused = REFUSALS.iter().find(|(tag, _)| *tag == reason);
+            refused.map(|(_, refused)| *refused).ok_or(unknown("reason of a refusal", reason))
+        }
+    }
+}
+
+fn get_compare(from: &mut Reader, level: TreeLevel) -> Result<Compare> {
+    let (first, bits) = (from.partition()?, get_bits(from)?);
+    let is_minimal = bits.first() == Some(&true) && bits.last() == Some(&true);
+    if !is_minimal || usize::from(PARTITIONS_MAX - first.0) < bits.len() {
+        return Err(unknown("partitions from", first.0));
+    }
+    let partitions: Arc<[Partition]> =
+        (first.0..).zip(bits).filter(|(_, is_set)| *is_set).map(|(at, _)| Partition(at)).collect();
+    if level == TreeLevel::Leaves && PAGE_SETS_MAX / level.digests() < partitions.len() {
+        return Err(unknown("number of partitions", partitions.len() as u64));
+    }
+    Ok(Compare { partitions, level, digest: from.u64("digest")? })
+}
+
+fn put_partitions(out: &mut BytesMut, partitions: &[Partition]) {
+    let (first, last) = partitions.first().zip(partitions.last()).map_or((0, 0), |(first, last)| (first.0, last.0 + 1));
+    let mut bits = vec![false; usize::from(last - first)];
+    partitions.iter().for_each(|partition| bits[usize::from(partition.0 - first)] = true);
+    out.put_u16_le(first);
+    put_bits(out, &bits);
+}
+
+fn put_pull(out: &mut BytesMut, pull: &Pull) {
+    out.put_u16_le(pull.partition.0);
+    out.put_u64_le(pull.leaves.0);
+    out.put_u8(flag(pull.after.is_some(), AFTER) | flag(pull.through.is_some(), THROUGH));
+    put_one_of(out, &PULLED_FOR, pull.work);
+    [&pull.after, &pull.through].into_iter().flatten().for_each(|key| put_key(out, key));
+    put_digests(out, &pull.known);
+}
+
+fn get_pull(from: &mut Reader) -> Result<Pull> {
+    let (partition, leaves) = (from.partition()?, LeafSet(from.u64("leaves")?));
+    let flags = from.flags("flags of a pull", AFTER | THROUGH)?;
+    let work = from.one_of("work of a pull", &PULLED_FOR)?;
+    let mut bound = |flag| (flags & flag != 0).then(|| from.key()).transpose();
+    let (after, through) = (bound(AFTER)?, bound(THROUGH)?);
+    Ok(Pull { partition, leaves, after, through, known: get_digests(from)?.into(), work })
+}
+
+fn put_page(out: &mut BytesMut, page: &Page) {
+    out.put_u16_le(page.pause_ms);
+    put_option(out, page.next.as_ref(), put_key);
+    put_bits(out, &page.met);
+    put_list(out, page.sets.iter(), |out, (key, set)| {
+        put_key(out, key);
+        put_set(out, set);
+    });
+}
+
+fn get_page(from: &mut Reader) -> Result<Page> {
+    Ok(Page {
+        pause_ms: from.u16("pause")?,
+        next: from.option("flags between nodes", Reader::key)?,
+        met: get_bits(from)?,
+        sets: from.list("sets", PAGE_SETS_MAX, 2 + 1 + 1, |from| Ok((from.key()?, Arc::new(get_set(from)?))))?,
+    })
+}
+
+fn put_collect(out: &mut BytesMut, collect: &Collect) {
+    out.put_u16_le(collect.partition.0);
+    out.put_u32_le(collect.round);
+    match &collect.step {
+        CollectStep::Agree(keys) => {
+            out.put_u8(0);
+            put_list(out, keys.iter(), |out, (key, digest)| {
+                put_key(out, key);
+                out.put_u64_le(*digest);
+            });
+        }
+        CollectStep::Drain => out.put_u8(1),
+        CollectStep::Fence => out.put_u8(2),
+        CollectStep::Retire(bits) => {
+            out.put_u8(3);
+            put_bits(out, bits);
+        }
+        CollectStep::Forget(bits) => {
+            out.put_u8(4);
+            put_bits(out, bits);
+        }
+    }
+}
+
+fn get_collect(from: &mut Reader) -> Result<Collect> {
+    let (partition, round) = (from.partition()?, from.u32("round")?);
+    let step = match from.u8("step of a round")? {
+        0 => CollectStep::Agree(
+            from.list("keys", PAGE_SETS_MAX, 2 + 1 + 8, |from| Ok((from.key()?, from.u64("digest")?)))?,
+        ),
+        1 => CollectStep::Drain,
+        2 => CollectStep::Fence,
+        3 => CollectStep::Retire(get_bits(from)?),
+        4 => CollectStep::Forget(get_bits(from)?),
+        tag => return Err(unknown("step of a round", tag)),
+    };
+    Ok(Collect { partition, round, step })
+}
+
+fn put_digests(out: &mut BytesMut, digests: &[u64]) {
+    put_list(out, digests.iter(), |out, digest| out.put_u64_le(*digest));
+}
+
+fn get_digests(from: &mut Reader) -> Result<Vec<u64>> {
+    from.list("digests", PAGE_SETS_MAX, 8, |from| from.u64("digest"))
+}
+
+fn put_bits(out: &mut BytesMut, bits: &[bool]) {
+    put_count(out, bits.len());
+    for eight in bits.chunks(8) {
+        out.put_u8(eight.iter().rev().fold(0, |byte, bit| byte << 1 | u8::from(*bit)));
+    }
+}
+
+fn get_bits(from: &mut Reader) -> Result<Vec<bool>> {
+    let (count, max) = (from.u32("bits")? as usize, PAGE_SETS_MAX.min(8 * from.left()));
+    if max < count {
+        return Err(WireError::TooLong { what: "bits", found: count, max });
+    }
+    let bytes = from.take("bits", count.div_ceil(8))?;
+    Ok((0..count).map(|at| bytes[at / 8] >> (at % 8) & 1 == 1).collect())
+}

@@ -1,0 +1,340 @@
+//! The handshake between nodes: both prove that they know the cluster secret, before either reads anything else.
+//!
+//! ```text
+//! dialer    handshake (kind 1, 2 or 3, no token)
+//! acceptor  "SLOP", length u16, 2 u8, version u16, features u64, challenge 32 bytes
+//!      or   "SLOP", length u16, 1 u8, failure
+//! dialer    "SLOP", length u16, node u64, cluster u128, nonce 32 bytes, proof 32 bytes
+//! acceptor  "SLOP", length u16, 3 u8, proof 32 bytes, welcome as in `handshake`
+//!      or   "SLOP", length u16, 1 u8, failure
+//! ```
+//! Both sides add new random bytes to their proofs, so a recorded proof is worthless later. The secret is never sent.
+//! Without a secret, both sides prove an empty one.
+//!
+//! If both sides have the feature TLS, the dialer begins TLS after the challenge, and all later messages are encrypted.
+//! The proofs cover the features and the TLS connection. So nobody in the middle can turn TLS off, or read along.
+//! Without TLS, someone who can change bytes on the network can change the messages after the proofs.
+//!
+//! A dialer without a cluster sends cluster 0. If the dialer belongs to another cluster, the welcome tells it the
+//! acceptor's cluster, and both sides close the connection.
+
+use bytes::{BufMut, BytesMut};
+use sloop_wire::handshake::{
+    Decoded, Features, HANDSHAKE_BYTES_MAX, Handshake, Reply, Welcome, get_message, get_reply, get_welcome,
+    put_message, put_reply, put_welcome,
+};
+use sloop_wire::types::{ClusterId, NodeId};
+
+use super::proof::{CHALLENGE_BYTES, PROOF_BYTES, Secret};
+
+const CHALLENGE: u8 = 2;
+const ACCEPTED: u8 = 3;
+
+/// Random bytes that one side adds.
+pub type Nonce = [u8; CHALLENGE_BYTES];
+
+/// What both sides know of their connection. The proofs cover it, so that nobody can change it on its way.
+#[derive(Clone, Copy, Debug)]
+pub struct Transcript<'a> {
+    /// The first message, as it was sent or received.
+    pub handshake: &'a Handshake,
+    /// Random bytes of the acceptor.
+    pub challenge: &'a Nonce,
+    /// Bytes that identify the TLS connection; none without TLS.
+    pub channel: &'a [u8],
+    /// The node that the dialer expects; `None` if it knows only an address. Without this field, a stranger at another
+    /// node's address could relay the dialer's proof to this node, and pass for the dialer.
+    pub acceptor: Option<NodeId>,
+}
+
+/// Reply of the acceptor to the first message of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Challenge {
+    /// Protocol version that both sides will use.
+    pub version: u16,
+    /// Features that both sides have.
+    pub features: Features,
+    /// Random bytes for the dialer's proof.
+    pub nonce: Nonce,
+}
+
+/// Reply of the dialer to a challenge.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claim {
+    /// Node that dials.
+    pub node: NodeId,
+    /// Cluster of this node; `None` if it has none yet.
+    pub cluster: Option<ClusterId>,
+    /// Random bytes for the acceptor's proof.
+    pub nonce: Nonce,
+    /// Proof that the dialer knows the secret.
+    pub proof: [u8; PROOF_BYTES],
+}
+
+/// Reply of the acceptor to a proven claim.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Accepted {
+    /// Proof that the acceptor knows the secret.
+    pub proof: [u8; PROOF_BYTES],
+    /// Description of the acceptor's node.
+    pub welcome: Welcome,
+}
+
+impl Claim {
+    /// Creates a claim, with its proof for this connection.
+    pub fn new(
+        secret: &Secret,
+        transcript: Transcript<'_>,
+        (node, cluster): (NodeId, Option<ClusterId>),
+        nonce: Nonce,
+    ) -> Claim {
+        let claim = Claim { node, cluster, nonce, proof: [0; PROOF_BYTES] };
+        let proof = secret.prove("dial", &[transcript.challenge, &claim.proven_bytes(transcript), transcript.channel]);
+        Claim { proof, ..claim }
+    }
+
+    /// Whether the proof is valid for this connection.
+    pub fn is_proven(&self, secret: &Secret, transcript: Transcript<'_>) -> bool {
+        let Transcript { challenge, channel, .. } = transcript;
+        secret.verifies("dial", &[challenge, &self.proven_bytes(transcript), channel], &self.proof)
+    }
+
+    /// Encodes the claim.
+    pub fn encode(&self, out: &mut BytesMut) {
+        put_message(out, HANDSHAKE_BYTES_MAX, |out| {
+            out.put_u64_le(self.node.0);
+            out.put_u128_le(self.cluster.map_or(0, |cluster| cluster.0));
+            out.put_slice(&self.nonce);
+            out.put_slice(&self.proof);
+        });
+    }
+
+    /// Decodes the claim at the start of `from`.
+    ///
+    /// # Errors
+    /// Any [`WireError`](sloop_wire::WireError). The other side is no node of sloop.
+    pub fn decode(from: &[u8]) -> Decoded<Claim> {
+        get_message(from, "claim", HANDSHAKE_BYTES_MAX, |body| {
+            Ok(Claim {
+                node: NodeId(body.u64("node")?),
+                cluster: Some(body.u128("cluster")?).filter(|&cluster| cluster != 0).map(ClusterId),
+                nonce: body.array("nonce")?,
+                proof: body.array("proof")?,
+            })
+        })
+    }
+
+    /// What the proof covers in addition to the challenge and the channel: both nodes, the dialer's random bytes, and
+    /// the purpose and features of the connection.
+    fn proven_bytes(&self, Transcript { handshake, acceptor, .. }: Transcript<'_>) -> BytesMut {
+        let mut proven_bytes = BytesMut::with_capacity(64);
+        handshake.put_purpose(&mut proven_bytes);
+        proven_bytes.put_u64_le(self.node.0);
+        proven_bytes.put_u128_le(self.cluster.map_or(0, |cluster| cluster.0));
+        proven_bytes.put_slice(&self.nonce);
+        proven_bytes.put_u64_le(handshake.features.0);
+        proven_bytes.put_u64_le(acceptor.map_or(0, |node| node.0));
+        proven_bytes
+    }
+}
+
+impl Accepted {
+    /// Creates the reply to a proven claim.
+    pub fn new(secret: &Secret, transcript: Transcript<'_>, claim: &Claim, welcome: Welcome) -> Accepted {
+        let Transcript { challenge, channel, .. } = transcript;
+        let proof = secret.prove("accept", &[&claim.nonce, challenge, &encoded(&welcome), channel]);
+        Accepted { proof, welcome }
+    }
+
+    /// Whether the proof is valid for this claim.
+    pub fn is_proven(&self, secret: &Secret, transcript: Transcript<'_>, claim: &Claim) -> bool {
+        let Transcript { challenge, channel, .. } = transcript;
+        secret.verifies("accept", &[&claim.nonce, challenge, &encoded(&self.welcome), channel], &self.proof)
+    }
+}
+
+fn encoded(welcome: &Welcome) -> BytesMut {
+    let mut out = BytesMut::new();
+    put_welcome(&mut out, welcome);
+    out
+}
+
+/// Encodes the reply to the first message of a node.
+pub fn encode_challenge(out: &mut BytesMut, challenge: &Reply<Challenge>) {
+    put_reply(out, CHALLENGE, challenge, |out, challenge| {
+        out.put_u16_le(challenge.version);
+        out.put_u64_le(challenge.features.0);
+        out.put_slice(&challenge.nonce);
+    });
+}
+
+/// Decodes the reply to the first message of a node.
+///
+/// # Errors
+/// Any [`WireError`](sloop_wire::WireError). The other side is no node of sloop.
+pub fn decode_challenge(from: &[u8]) -> Decoded<Reply<Challenge>> {
+    get_reply(from, "challenge", CHALLENGE, |body| {
+        let (version, features) = (body.u16("version")?, Features(body.u64("features")?));
+        Ok(Challenge { version, features, nonce: body.array("challenge")? })
+    })
+}
+
+/// Encodes the reply to a claim.
+pub fn encode_accepted(out: &mut BytesMut, accepted: &Reply<Accepted>) {
+    put_reply(out, ACCEPTED, accepted, |out, accepted| {
+        out.put_slice(&accepted.proof);
+        put_welcome(out, &accepted.welcome);
+    });
+}
+
+/// Decodes the reply to a claim.
+///
+/// # Errors
+/// Any [`WireError`](sloop_wire::WireError). The other side is no node of sloop.
+pub fn decode_accepted(from: &[u8]) -> Decoded<Reply<Accepted>> {
+    get_reply(from, "answer to a claim", ACCEPTED, |body| {
+        Ok(Accepted { proof: body.array("proof")?, welcome: get_welcome(body)? })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use sloop_wire::handshake::{Kind, Limits, Token, VERSIONS};
+    use sloop_wire::message::Failure;
+    use sloop_wire::types::CoreId;
+
+    use super::*;
+
+    const CHALLENGED: Nonce = [1; 32];
+    const NONCE: Nonce = [2; 32];
+
+    fn handshake(kind: Kind) -> Handshake {
+        let core = Some(CoreId(3));
+        Handshake { versions: VERSIONS, features: Features::default(), kind, core, token: Token::default() }
+    }
+
+    fn welcome() -> Welcome {
+        Welcome {
+            version: 1,
+            features: Features::default(),
+            cluster: ClusterId(7),
+            core: CoreId(1),
+            cores: 4,
+            salt: 8,
+            partitions: 1_024,
+            limits: Limits { request_bytes: 1, answer_bytes: 2, in_flight: 3 },
+            node: "node-a".to_owned(),
+        }
+    }
+
+    fn on<'a>(handshake: &'a Handshake, challenge: &'a Nonce) -> Transcript<'a> {
+        Transcript { handshake, challenge, channel: b"", acceptor: Some(NodeId(5)) }
+    }
+
+    fn claim(secret: &Secret) -> Claim {
+        let handshake = handshake(Kind::Peer);
+        Claim::new(secret, on(&handshake, &CHALLENGED), (NodeId(9), Some(ClusterId(7))), NONCE)
+    }
+
+    fn challenge() -> Challenge {
+        Challenge { version: 1, features: Features::default(), nonce: CHALLENGED }
+    }
+
+    #[test]
+    fn a_claim_holds_for_its_own_challenge_connection_and_node_only() {
+        let secret = Secret::new(b"cluster");
+        let (claim, peer) = (claim(&secret), handshake(Kind::Peer));
+        let ours = on(&peer, &CHALLENGED);
+        assert!(claim.is_proven(&secret, ours));
+        assert!(!claim.is_proven(&secret, on(&peer, &NONCE)));
+        assert!(!claim.is_proven(&secret, on(&handshake(Kind::Members), &CHALLENGED)));
+        assert!(!claim.is_proven(&Secret::new(b"other"), ours));
+        let another = Claim { node: NodeId(10), ..claim.clone() };
+        assert!(!another.is_proven(&secret, ours));
+        let joiner = Claim { cluster: None, ..claim.clone() };
+        assert!(!joiner.is_proven(&secret, ours));
+        let offers_tls = Handshake { features: Features::TLS, ..handshake(Kind::Peer) };
+        assert!(!claim.is_proven(&secret, on(&offers_tls, &CHALLENGED)), "nobody turns TLS off on the way");
+        assert!(!claim.is_proven(&secret, Transcript { channel: b"another", ..ours }), "nobody is in the middle");
+        for other in [None, Some(NodeId(6))] {
+            assert!(!claim.is_proven(&secret, Transcript { acceptor: other, ..ours }), "nobody passes it on");
+        }
+    }
+
+    #[test]
+    fn an_acceptance_holds_for_its_own_claim_and_welcome_only() {
+        let secret = Secret::new(b"cluster");
+        let (claim, peer) = (claim(&secret), handshake(Kind::Peer));
+        let ours = on(&peer, &CHALLENGED);
+        let accepted = Accepted::new(&secret, ours, &claim, welcome());
+        assert!(accepted.is_proven(&secret, ours, &claim));
+        assert!(!accepted.is_proven(&Secret::new(b""), ours, &claim));
+        assert!(!accepted.is_proven(&secret, ours, &Claim { nonce: [3; 32], ..claim.clone() }));
+        assert!(!accepted.is_proven(&secret, Transcript { channel: b"another", ..ours }, &claim));
+        let node = "node-b".to_owned();
+        let another = Accepted { welcome: Welcome { node, ..welcome() }, ..accepted };
+        assert!(!another.is_proven(&secret, ours, &claim));
+    }
+
+    #[test]
+    fn messages_are_decoded_again_and_cut_ones_wait_for_more_bytes() {
+        let secret = Secret::new(b"cluster");
+        let claim = claim(&secret);
+        let accepted = Ok(Accepted::new(&secret, on(&handshake(Kind::Peer), &CHALLENGED), &claim, welcome()));
+        let (mut one, mut two, mut three) = (BytesMut::new(), BytesMut::new(), BytesMut::new());
+        encode_challenge(&mut one, &Ok(challenge()));
+        claim.encode(&mut two);
+        encode_accepted(&mut three, &accepted);
+
+        assert_eq!(decode_challenge(&one), Ok(Some((Ok(challenge()), one.len()))));
+        assert_eq!(Claim::decode(&two), Ok(Some((claim, two.len()))));
+        assert_eq!(decode_accepted(&three), Ok(Some((accepted, three.len()))));
+        for cut in 0..two.len() {
+            assert_eq!(Claim::decode(&two[..cut]), Ok(None));
+        }
+        assert!(decode_accepted(&one).is_err(), "a challenge accepts nobody");
+        assert!(decode_challenge(&three).is_err());
+        let mut refused = BytesMut::new();
+        encode_challenge(&mut refused, &Err(Failure::Stopping));
+        assert_eq!(decode_accepted(&refused), Ok(Some((Err(Failure::Stopping), refused.len()))));
+    }
+
+    #[test]
+    fn the_bytes_never_change() {
+        let secret = Secret::new(b"cluster");
+        let claim = claim(&secret);
+        let (mut one, mut two, mut three) = (BytesMut::new(), BytesMut::new(), BytesMut::new());
+        encode_challenge(&mut one, &Ok(challenge()));
+        claim.encode(&mut two);
+        encode_accepted(
+            &mut three,
+            &Ok(Accepted::new(&secret, on(&handshake(Kind::Peer), &CHALLENGED), &claim, welcome())),
+        );
+        assert_eq!([one, two, three].map(hex::encode), GOLDEN);
+    }
+
+    const GOLDEN: [&str; 3] = [
+        "534c4f502b0002010000000000000000000101010101010101010101010101010101010101010101010101010101010101",
+        concat!(
+            "534c4f5058000900000000000000070000000000000000000000000000000202020202020202020202020202020202020202",
+            "0202020202020202020202025ad793b76bf36635487752f7cb35f51a68af0f5d02dc8f4aa86793fb5d866ef1",
+        ),
+        concat!(
+            "534c4f505d0003460cbf88d20ee72738920713bf1a2d6b64e766acbe51487b3f4df3c108e3ac570100000000000000000007",
+            "000000000000000000000000000000010004000800000000000000000401000000020000000300000006006e6f64652d61",
+        ),
+    ];
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_read_without_harm(noise in prop::collection::vec(any::<u8>(), 0..400)) {
+            let whole = [&b"SLOP"[..], &u16::try_from(noise.len()).unwrap().to_le_bytes(), &noise].concat();
+            for bytes in [noise, whole] {
+                let _ = Claim::decode(&bytes);
+                let _ = decode_challenge(&bytes);
+                let _ = decode_accepted(&bytes);
+            }
+        }
+    }
+}

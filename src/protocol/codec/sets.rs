@@ -1,0 +1,196 @@
+//! Encodes sibling sets, with one format for log, store and peers.
+//!
+//! ```text
+//! varint   = a u64 in 1 to 10 bytes (LEB128): 7 bits each, the lowest first; the top bit says that more follow
+//! dot      = actor u64, counter varint
+//! history  = count varint, as often: actor u64, after varint, dots in the range varint;
+//!            count varint, as often: operation u64, rank varint (replaced)
+//! version  = dot, flags u8, written_at varint, rank varint, [expires_at varint], [id length u16, id, digest u64],
+//!            [count u8, as often: operation u64 (replaced)], [length varint, value]
+//!            flags: 1 a value, 2 an expiry, 4 an operation, 8 a retry wrote it, 16 replaced operations
+//! set      = varint: twice the count of versions, and 1 more if a history follows; [history], versions by dot
+//!            Without a history, the set has seen these versions, all lower dots of their actors, and nothing else.
+//!
+//! replacements = count u32, as often: operation u64, rank u64, actor u64, counter u64
+//! ```
+
+use bytes::{BufMut, Bytes, BytesMut};
+use sloop_wire::limits::{OPERATION_ID_BYTES_MAX, SIBLINGS_DECODED_MAX, VALUE_BYTES_MAX};
+use sloop_wire::reader::{DOT_BYTES, Reader, Result, flag, get_dot, put_bytes16, put_list, put_u64s, put_varint};
+use sloop_wire::types::{ActorId, Dot, OperationId, Value, WallTime};
+use smallvec::SmallVec;
+
+use crate::causality::{
+    CausalHistory, DotRange, Extras, Operation, OperationHash, Replaced, Replacement, Version, VersionSet,
+};
+use crate::config::{CLOCK_ENTRIES_STORED_MAX, HINT_OPERATIONS_MAX, REPLACED_OPERATIONS_MAX};
+
+const HAS_VALUE: u8 = 1;
+const HAS_EXPIRY: u8 = 2;
+const HAS_OPERATION: u8 = 4;
+const IS_RETRY: u8 = 8;
+const HAS_REPLACED: u8 = 16;
+
+const RANGE_BYTES_MIN: usize = 8 + 1 + 1;
+const REPLACED_BYTES_MIN: usize = 8 + 1;
+const VERSION_BYTES_MIN: usize = 8 + 1 + 1 + 1 + 1;
+
+/// Encodes a set.
+pub fn encode_set(set: &VersionSet) -> Bytes {
+    let mut out = BytesMut::with_capacity(set.bytes() + 32);
+    put_set(&mut out, set);
+    out.freeze()
+}
+
+/// Decodes a set that fills `bytes`.
+pub fn decode_set(bytes: &[u8]) -> Result<VersionSet> {
+    let mut reader = Reader::new(bytes);
+    let set = get_set(&mut reader)?;
+    reader.end()?;
+    Ok(set)
+}
+
+/// Encodes a set at the end of `out`.
+pub fn put_set(out: &mut impl BufMut, set: &VersionSet) {
+    let (versions, history) = (set.versions(), set.history());
+    let is_implied = history.replaced().is_empty() && history.ranges().iter().copied().eq(implied(versions));
+    put_varint(out, 2 * versions.len() as u64 + u64::from(!is_implied));
+    if !is_implied {
+        put_history(out, history);
+    }
+    versions.iter().for_each(|version| put_version(out, version));
+}
+
+/// The ranges that a set has usually seen: each version, and all lower dots of its actor.
+fn implied(versions: &[Version]) -> impl Iterator<Item = DotRange> {
+    versions.iter().map(|version| DotRange::up_to(version.dot))
+}
+
+/// Decodes a set.
+pub fn get_set(from: &mut Reader) -> Result<VersionSet> {
+    let head = from.varint("versions")?;
+    let (is_implied, mut history) = (head % 2 == 0, CausalHistory::default());
+    if !is_implied {
+        get_history(from, &mut history)?;
+    }
+    let count = from.checked_count("versions", head / 2, SIBLINGS_DECODED_MAX, VERSION_BYTES_MIN)?;
+    let mut versions: SmallVec<[Version; 1]> = SmallVec::with_capacity(count);
+    for _ in 0..count {
+        versions.push(get_version(from)?);
+    }
+    if is_implied {
+        implied(&versions).for_each(|range| history.see(range));
+    }
+    Ok(VersionSet::new(history, versions)?)
+}
+
+/// Encodes a count, and as many replaced operations.
+pub fn put_replacements(out: &mut impl BufMut, replaced: &[Replacement]) {
+    put_list(out, replaced.iter(), |out, Replacement { operation, rank, by }| {
+        put_u64s(out, &[operation.0, *rank, by.actor.0, by.counter]);
+    });
+}
+
+/// Decodes a count, and as many replaced operations. The count must not exceed [`HINT_OPERATIONS_MAX`].
+pub fn get_replacements(from: &mut Reader) -> Result<Vec<Replacement>> {
+    from.list("replaced operations", HINT_OPERATIONS_MAX, 16 + DOT_BYTES, |from| {
+        let operation = OperationHash(from.u64("replaced operation")?);
+        Ok(Replacement { operation, rank: from.u64("rank")?, by: get_dot(from)? })
+    })
+}
+
+fn put_version(out: &mut impl BufMut, version: &Version) {
+    let Version { dot, value, written_at, rank, extras } = version;
+    out.put_u64_le(dot.actor.0);
+    put_varint(out, dot.counter);
+    let flags = extras.as_deref().map_or(0, |Extras { expires_at, operation, is_retry, replaced }| {
+        flag(expires_at.is_some(), HAS_EXPIRY)
+            | flag(operation.is_some(), HAS_OPERATION)
+            | flag(*is_retry, IS_RETRY)
+            | flag(!replaced.is_empty(), HAS_REPLACED)
+    });
+    out.put_u8(flag(value.is_some(), HAS_VALUE) | flags);
+    put_varint(out, written_at.0);
+    put_varint(out, *rank);
+    if let Some(extras) = extras {
+        put_extras(out, extras);
+    }
+    if let Some(value) = value {
+        put_varint(out, value.len() as u64);
+        out.put_slice(value.as_bytes());
+    }
+}
+
+fn put_extras(out: &mut impl BufMut, Extras { expires_at, operation, replaced, .. }: &Extras) {
+    if let Some(expires_at) = expires_at {
+        put_varint(out, expires_at.0);
+    }
+    if let Some(Operation { id, digest }) = operation {
+        put_bytes16(out, id.as_bytes());
+        out.put_u64_le(*digest);
+    }
+    if !replaced.is_empty() {
+        out.put_u8(u8::try_from(replaced.len()).expect("a version names 255 replaced operations at most"));
+        replaced.iter().for_each(|operation| out.put_u64_le(operation.0));
+    }
+}
+
+fn get_version(from: &mut Reader) -> Result<Version> {
+    let dot = Dot { actor: ActorId(from.u64("actor")?), counter: from.varint("counter")? };
+    let known = HAS_VALUE | HAS_EXPIRY | HAS_OPERATION | IS_RETRY | HAS_REPLACED;
+    let flags = from.flags("version flags", known)?;
+    Ok(Version {
+        dot,
+        written_at: WallTime(from.varint("written at")?),
+        rank: from.varint("rank")?,
+        extras: if flags & !HAS_VALUE == 0 { None } else { get_extras(from, flags)?.boxed() },
+        value: if flags & HAS_VALUE == 0 { None } else { Some(get_value(from)?) },
+    })
+}
+
+fn get_extras(from: &mut Reader, flags: u8) -> Result<Extras> {
+    let expires_at = (flags & HAS_EXPIRY != 0).then(|| from.varint("expires at")).transpose()?.map(WallTime);
+    let operation = (flags & HAS_OPERATION != 0).then(|| get_operation(from)).transpose()?;
+    let count = if flags & HAS_REPLACED == 0 { 0 } else { from.u8("replaced operations")? };
+    let replaced = (0..count).map(|_| Ok(OperationHash(from.u64("replaced operation")?))).collect::<Result<_>>()?;
+    Ok(Extras { expires_at, operation, is_retry: flags & IS_RETRY != 0, replaced })
+}
+
+fn get_operation(from: &mut Reader) -> Result<Operation> {
+    let id = OperationId::new(from.bytes16("operation id", OPERATION_ID_BYTES_MAX)?)?;
+    Ok(Operation { id, digest: from.u64("operation digest")? })
+}
+
+fn get_value(from: &mut Reader) -> Result<Value> {
+    let length = from.varint_count("value", VALUE_BYTES_MAX, 1)?;
+    let value = from.take("value", length)?;
+    Ok(Value::new(from.kept(value))?)
+}
+
+fn put_history(out: &mut impl BufMut, history: &CausalHistory) {
+    put_varint(out, history.ranges().len() as u64);
+    for DotRange { actor, after, through } in history.ranges() {
+        out.put_u64_le(actor.0);
+        put_varint(out, *after);
+        put_varint(out, through - after);
+    }
+    put_varint(out, history.replaced().len() as u64);
+    for Replaced { operation, rank } in history.replaced() {
+        out.put_u64_le(operation.0);
+        put_varint(out, *rank);
+    }
+}
+
+/// Decodes into an empty history.
+fn get_history(from: &mut Reader, history: &mut CausalHistory) -> Result<()> {
+    for _ in 0..from.varint_count("ranges", CLOCK_ENTRIES_STORED_MAX, RANGE_BYTES_MIN)? {
+        let (actor, after) = (ActorId(from.u64("actor")?), from.varint("after")?);
+        history.see(DotRange { actor, after, through: after.saturating_add(from.varint("dots in a range")?) });
+    }
+    let count = from.varint_count("replaced operations", REPLACED_OPERATIONS_MAX, REPLACED_BYTES_MIN)?;
+    let replaced = |_| Ok(Replaced { operation: OperationHash(from.u64("operation")?), rank: from.varint("rank")? });
+    if count != 0 {
+        history.replace((0..count).map(replaced).collect::<Result<Vec<_>>>()?);
+    }
+    Ok(())
+}

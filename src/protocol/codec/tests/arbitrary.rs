@@ -1,0 +1,517 @@
+//! Random messages for property tests. All strategies are boxed: nested ones are larger than the stack of a test.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use sloop_wire::call::PAGE_LIMIT_MAX;
+use sloop_wire::handshake::{Features, Handshake, HandshakeReply, Kind, Limits, Token, Versions, Welcome};
+use sloop_wire::limits::PARTITIONS_MAX;
+use sloop_wire::message::{
+    Answer, Call, Causality, ContextError, Copies, Copy, Delete, Expiry, Failure, Found, Get, Guard, Keys, Level,
+    NodeInfo, Outcome, Page, Put, Reply, Request, RingMap, RingNode, Sent, SetLimit, Sibling, Terms, Written,
+};
+use sloop_wire::ring::{Cores, LayoutStamp, Partition};
+use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, Key, LengthError, NodeId, OperationId, Value, WallTime};
+use smallvec::SmallVec;
+
+use crate::background_work::BackgroundWork;
+use crate::causality::{
+    CausalHistory, DotRange, Extras, Operation, OperationHash, Replaced, Replacement, Version, VersionSet,
+};
+use crate::codec::peer::Question;
+use crate::io::SenderState;
+use crate::merkle::LeafSet;
+use crate::peer::{Collect, CollectStep, Compare, List, Merge, PeerRequest, PeerResponse, Pull, Refused, TreeLevel};
+
+fn bytes(length: impl Into<prop::collection::SizeRange>) -> BoxedStrategy<Bytes> {
+    prop::collection::vec(any::<u8>(), length).prop_map(Bytes::from).boxed()
+}
+
+fn key() -> BoxedStrategy<Key> {
+    bytes(1..40).prop_map(|bytes| Key::new(bytes).unwrap()).boxed()
+}
+
+fn value() -> BoxedStrategy<Value> {
+    let large = (20_000..70_000_usize, any::<u8>()).prop_map(|(length, byte)| Bytes::from(vec![byte; length]));
+    prop_oneof![9 => bytes(0..60).boxed(), 1 => large.boxed()].prop_map(|bytes| Value::new(bytes).unwrap()).boxed()
+}
+
+fn operation_id() -> BoxedStrategy<OperationId> {
+    bytes(1..64).prop_map(|bytes| OperationId::new(bytes).unwrap()).boxed()
+}
+
+fn dot() -> BoxedStrategy<Dot> {
+    (0..5_u64, 1..50_u64)
+        .prop_map(|(actor, counter)| Dot { actor: ActorId(actor.wrapping_mul(0x9e37_79b9_7f4a_7c15)), counter })
+        .boxed()
+}
+
+fn dots() -> BoxedStrategy<SmallVec<[Dot; 1]>> {
+    prop::collection::vec(dot(), 0..4).prop_map(SmallVec::from).boxed()
+}
+
+fn wall_time() -> BoxedStrategy<WallTime> {
+    any::<u64>().prop_map(WallTime).boxed()
+}
+
+/// A time at which a value expires. Answers have 0 for never.
+fn expires_at() -> BoxedStrategy<Option<WallTime>> {
+    prop::option::of((1..=u64::MAX).prop_map(WallTime)).boxed()
+}
+
+fn operation_hash() -> BoxedStrategy<OperationHash> {
+    any::<u64>().prop_map(OperationHash).boxed()
+}
+
+fn history() -> BoxedStrategy<CausalHistory> {
+    let replaced = (operation_hash(), any::<u64>()).prop_map(|(operation, rank)| Replaced { operation, rank });
+    (dots(), dots(), prop::collection::vec(replaced, 0..3))
+        .prop_map(|(through, alone, replaced)| {
+            let mut history: CausalHistory = through.into_iter().collect();
+            alone.into_iter().for_each(|dot| history.see(DotRange::only(dot)));
+            history.replace(replaced);
+            history
+        })
+        .boxed()
+}
+
+fn operation() -> BoxedStrategy<Operation> {
+    (operation_id(), any::<u64>()).prop_map(|(id, digest)| Operation { id, digest }).boxed()
+}
+
+fn extras() -> BoxedStrategy<Extras> {
+    let replaced = prop::collection::vec(operation_hash(), 0..3).prop_map(SmallVec::from);
+    (prop::option::of(wall_time()), prop::option::of(operation()), any::<bool>(), replaced)
+        .prop_map(|(expires_at, operation, is_retry, replaced)| Extras { expires_at, operation, is_retry, replaced })
+        .boxed()
+}
+
+fn version() -> BoxedStrategy<Version> {
+    (dot(), prop::option::of(value()), wall_time(), any::<u64>(), extras())
+        .prop_map(|(dot, value, written_at, rank, extras)| Version {
+            dot,
+            value,
+            written_at,
+            rank,
+            extras: extras.boxed(),
+        })
+        .boxed()
+}
+
+pub(super) fn set() -> BoxedStrategy<VersionSet> {
+    (history(), prop::collection::vec(version(), 0..4))
+        .prop_map(|(mut history, mut versions)| {
+            versions.sort_by_key(|version| version.dot);
+            versions.dedup_by_key(|version| version.dot);
+            versions.iter().for_each(|version| history.see(DotRange::only(version.dot)));
+            VersionSet::new(history, versions).unwrap()
+        })
+        .boxed()
+}
+
+pub(super) fn handshake() -> BoxedStrategy<Handshake> {
+    let kind = prop_oneof![Just(Kind::Client), Just(Kind::Peer), Just(Kind::Members), Just(Kind::Gossip)];
+    let core = prop::option::of((0..u16::MAX).prop_map(CoreId));
+    (any::<(u16, u16, u64)>(), kind, core, bytes(0..=256))
+        .prop_map(|((min, max, features), kind, core, token)| Handshake {
+            versions: Versions { min, max },
+            features: Features(features),
+            kind,
+            core,
+            token: Token::new(token).unwrap(),
+        })
+        .boxed()
+}
+
+pub(super) fn handshake_reply() -> BoxedStrategy<HandshakeReply> {
+    let fields = any::<(u16, u64, u128, u16, u16, u64, u16)>();
+    let welcome = (fields, any::<(u32, u32, u32)>(), "[a-zü]{0,20}").prop_map(
+        |((version, features, cluster, core, cores, salt, partitions), limits, node)| Welcome {
+            version,
+            features: Features(features),
+            cluster: ClusterId(cluster),
+            core: CoreId(core),
+            cores,
+            salt,
+            partitions,
+            limits: Limits { request_bytes: limits.0, answer_bytes: limits.1, in_flight: limits.2 },
+            node,
+        },
+    );
+    prop_oneof![welcome.prop_map(Ok), failure().prop_map(Err)].boxed()
+}
+
+fn terms() -> BoxedStrategy<Terms> {
+    let expiry = prop_oneof![any::<u64>().prop_map(Expiry::After), wall_time().prop_map(Expiry::At)];
+    let fields = any::<(u8, [bool; 3], u32, Option<u32>, Option<(u32, u16)>)>();
+    (fields, prop::option::of(expiry))
+        .prop_map(|((quorum, [strict, retry, names], deadline_ms, stale_ms, sent), expiry)| Terms {
+            quorum,
+            strict,
+            retry,
+            deadline_ms,
+            stale_ms,
+            sent: sent.map(|(at_ms, begin_ms)| Sent { at_ms, begin_ms }),
+            expiry,
+            names,
+        })
+        .boxed()
+}
+
+fn causality() -> BoxedStrategy<Causality> {
+    prop_oneof![
+        Just(Causality::Blind),
+        Just(Causality::Sibling),
+        bytes(0..90).prop_map(Causality::Context),
+        bytes(0..90).prop_map(Causality::Unchanged),
+        Just(Causality::Absent),
+    ]
+    .boxed()
+}
+
+fn get() -> BoxedStrategy<Request> {
+    (key(), terms(), prop::option::of(bytes(0..90)))
+        .prop_map(|(key, terms, after)| Request::Get(Get { key, terms, after }))
+        .boxed()
+}
+
+fn put() -> BoxedStrategy<Request> {
+    (key(), value(), causality(), prop::option::of(operation_id()), terms())
+        .prop_map(|(key, value, causality, operation, terms)| {
+            Request::Put(Put { key, value, causality, operation, terms })
+        })
+        .boxed()
+}
+
+fn delete() -> BoxedStrategy<Request> {
+    (key(), causality(), prop::option::of(operation_id()), terms())
+        .prop_map(|(key, causality, operation, terms)| Request::Delete(Delete { key, causality, operation, terms }))
+        .boxed()
+}
+
+fn keys() -> BoxedStrategy<Request> {
+    (list(), terms())
+        .prop_map(|(List { partition, prefix, after, limit }, terms)| {
+            Request::Keys(Keys { partition, prefix, after, limit, terms })
+        })
+        .boxed()
+}
+
+fn list() -> BoxedStrategy<List> {
+    (partition(), bytes(0..20), prop::option::of(key()), 1..=PAGE_LIMIT_MAX)
+        .prop_map(|(partition, prefix, after, limit)| List { partition, prefix, after, limit })
+        .boxed()
+}
+
+pub(super) fn call() -> BoxedStrategy<Call> {
+    prop_oneof![
+        get().prop_map(Call::One),
+        put().prop_map(Call::One),
+        delete().prop_map(Call::One),
+        key().prop_map(Request::Siblings).prop_map(Call::One),
+        keys().prop_map(Call::One),
+        prop::collection::vec(prop_oneof![get(), put()], 0..5).prop_map(Call::Many),
+        Just(Call::Ping),
+        Just(Call::Info),
+        any::<(u64, u64)>().prop_map(|(number, hash)| Call::Ring { known: LayoutStamp { number, hash } }),
+    ]
+    .boxed()
+}
+
+fn level() -> BoxedStrategy<Level> {
+    let fields = any::<([u8; 4], [bool; 4], Option<u32>)>();
+    fields
+        .prop_map(|([n, quorum, owners, fallbacks], [hedged, reduced, unseen, saturated], stale_ms)| Level {
+            n,
+            quorum,
+            owners,
+            fallbacks,
+            hedged,
+            reduced,
+            stale_ms: stale_ms.filter(|stale_ms| *stale_ms != u32::MAX),
+            unseen,
+            saturated,
+        })
+        .boxed()
+}
+
+fn found() -> BoxedStrategy<Reply> {
+    let sibling = (dot(), value(), wall_time(), expires_at())
+        .prop_map(|(dot, value, written_at, expires_at)| Sibling { dot, value, written_at, expires_at });
+    (prop::collection::vec(sibling, 0..4), bytes(0..90), level(), prop::collection::vec("[a-z]{0,9}", 0..4))
+        .prop_map(|(siblings, context, level, owners)| Reply::Found(Found { siblings, context, level, owners }))
+        .boxed()
+}
+
+fn written() -> BoxedStrategy<Reply> {
+    (dot(), bytes(0..90), dots(), wall_time(), expires_at(), any::<bool>(), level())
+        .prop_map(|(dot, context, superseded, written_at, expires_at, remembered, level)| {
+            Reply::Written(Written { dot, context, superseded, written_at, expires_at, remembered, level })
+        })
+        .boxed()
+}
+
+fn copies() -> BoxedStrategy<Reply> {
+    let operation = prop::option::of(operation_id());
+    let copy = (dot(), "[a-zü]{0,20}", prop::option::of(value()), wall_time(), expires_at(), operation).prop_map(
+        |(dot, node, value, written_at, expires_at, operation)| Copy {
+            dot,
+            node,
+            value,
+            written_at,
+            expires_at,
+            operation,
+        },
+    );
+    (prop::collection::vec(copy, 0..4), bytes(0..90))
+        .prop_map(|(copies, context)| Reply::Siblings(Copies { copies, context }))
+        .boxed()
+}
+
+fn page() -> BoxedStrategy<Reply> {
+    (prop::collection::vec(key(), 0..5), prop::option::of(key()), level())
+        .prop_map(|(keys, next, level)| Reply::Keys(Page { keys, next, level }))
+        .boxed()
+}
+
+fn outcome() -> BoxedStrategy<Outcome> {
+    prop_oneof![found().prop_map(Ok), written().prop_map(Ok), page().prop_map(Ok), failure().prop_map(Err)].boxed()
+}
+
+fn info() -> BoxedStrategy<NodeInfo> {
+    let fields = any::<(u128, u16, u16, u64, u16, u64)>();
+    ("[a-z]{0,9}", "[0-9.]{0,9}", fields)
+        .prop_map(|(name, version, (cluster, cores, core, salt, partitions, uptime_ms))| NodeInfo {
+            name,
+            version,
+            cluster: ClusterId(cluster),
+            cores,
+            core: CoreId(core),
+            salt,
+            partitions,
+            uptime_ms,
+        })
+        .boxed()
+}
+
+fn ring_map() -> BoxedStrategy<RingMap> {
+    let node = ("[a-zü]{0,20}", any::<(std::net::SocketAddr, u64, bool)>(), 1..=u16::MAX).prop_map(
+        |(name, (address, salt, is_up), count)| RingNode {
+            node: NodeId::of(&name),
+            name,
+            // Flow and scope of an address have a meaning only on one machine.
+            address: std::net::SocketAddr::new(address.ip(), address.port()),
+            cores: Cores { count, salt },
+            is_up,
+        },
+    );
+    let numbers = (any::<(u64, u64)>(), 0..=6_u32, any::<usize>(), any::<bool>());
+    (prop::collection::vec(node, 1..6), numbers)
+        .prop_map(|(nodes, ((number, hash), partitions, chance, is_known))| {
+            let (partitions, copies) = (1_u16 << partitions, chance % nodes.len() + 1);
+            let owner = |at: usize| (at.wrapping_mul(chance | 1) % nodes.len()) as u16;
+            let owners = (!is_known).then(|| (0..usize::from(partitions) * copies).map(owner).collect());
+            RingMap { stamp: LayoutStamp { number, hash }, partitions, copies: copies as u8, nodes, owners }
+        })
+        .boxed()
+}
+
+pub(super) fn answer() -> BoxedStrategy<Answer> {
+    prop_oneof![
+        outcome().prop_map(Answer::One),
+        copies().prop_map(Ok).prop_map(Answer::One),
+        page().prop_map(Ok).prop_map(Answer::One),
+        prop::collection::vec(outcome(), 0..5).prop_map(Answer::Many),
+        Just(Answer::Pong),
+        info().prop_map(Answer::Info),
+        ring_map().prop_map(Answer::Ring),
+    ]
+    .boxed()
+}
+
+pub(super) fn failure() -> BoxedStrategy<Failure> {
+    let length = |what, min| {
+        (0..1_000_000_000_usize, 0..1_000_000_usize)
+            .prop_map(move |(bytes, max)| Failure::Length(LengthError { what, bytes, min, max }))
+    };
+    let sizes = || (0..1_000_000_usize, 0..1_000_000_usize);
+    prop_oneof![
+        ".{0,40}".prop_map(|reason| Failure::Malformed { reason }),
+        prop_oneof![length("key", 1), length("value", 0), length("operation id", 1)],
+        (0..1_000_000_usize).prop_map(|bytes| ContextError::Damaged { bytes }.into()),
+        any::<u8>().prop_map(|format| ContextError::Format { format }.into()),
+        Just(ContextError::OtherCluster.into()),
+        Just(ContextError::OtherKey.into()),
+        sizes().prop_map(|(siblings, max)| SetLimit::Siblings { siblings, max }.into()),
+        sizes().prop_map(|(bytes, max)| SetLimit::Bytes { bytes, max }.into()),
+        sizes().prop_map(|(entries, max)| SetLimit::Clock { entries, max }.into()),
+        plain_failure(),
+    ]
+    .boxed()
+}
+
+fn guard_refused() -> BoxedStrategy<Failure> {
+    let guard = prop_oneof![Just(Guard::Absent), Just(Guard::Unchanged)];
+    (guard, any::<bool>(), bytes(0..90))
+        .prop_map(|(guard, is_retry, context)| Failure::GuardRefused { guard, is_retry, context })
+        .boxed()
+}
+
+fn plain_failure() -> BoxedStrategy<Failure> {
+    let other = (300..u16::MAX, any::<(u64, u64)>(), ".{0,40}");
+    prop_oneof![
+        Just(Failure::ReservedKey),
+        Just(Failure::OperationReused),
+        any::<(u8, u8)>().prop_map(|(asked, copies)| Failure::QuorumImpossible { asked, copies }),
+        guard_refused(),
+        any::<(u8, u8)>().prop_map(|(needed, got)| Failure::GuardUnchecked { needed, got }),
+        any::<(u8, u8)>().prop_map(|(needed, got)| Failure::QuorumNotMet { needed, got }),
+        any::<u32>().prop_map(|retry_after_ms| Failure::Overloaded { retry_after_ms }),
+        any::<u32>().prop_map(|waited_ms| Failure::TooLate { waited_ms }),
+        any::<(u32, Option<u32>)>().prop_map(|(accepted_ms, proven_ms)| Failure::TooStale {
+            accepted_ms,
+            proven_ms: proven_ms.filter(|proven_ms| *proven_ms != u32::MAX),
+        }),
+        any::<(u8, u8)>().prop_map(|(responded, copies)| Failure::BehindContext { responded, copies }),
+        Just(Failure::DiskFull),
+        any::<u16>().prop_map(|core| Failure::WritesStopped { core: CoreId(core) }),
+        ".{0,40}".prop_map(|reason| Failure::Unreadable { reason }),
+        any::<(u64, u64)>().prop_map(|(bytes, max)| Failure::ReplyTooLarge { bytes, max }),
+        Just(Failure::Stopping),
+        Just(Failure::Unauthorized),
+        ".{0,40}".prop_map(|reason| Failure::Forbidden { reason }),
+        any::<(u16, u16)>().prop_map(|(min, max)| Failure::Version { min, max }),
+        any::<(u32, u32)>().prop_map(|(open, max)| Failure::Connections { open, max }),
+        other.prop_map(|(code, (first, second), text)| Failure::Other { code, first, second, text }),
+    ]
+    .boxed()
+}
+
+fn stamp() -> BoxedStrategy<LayoutStamp> {
+    any::<(u64, u64)>().prop_map(|(number, hash)| LayoutStamp { number, hash }).boxed()
+}
+
+fn stands_for() -> BoxedStrategy<Option<NodeId>> {
+    prop::option::of(any::<u64>().prop_map(NodeId)).boxed()
+}
+
+fn partition() -> BoxedStrategy<Partition> {
+    (0..PARTITIONS_MAX).prop_map(Partition).boxed()
+}
+
+fn bits() -> BoxedStrategy<Vec<bool>> {
+    prop::collection::vec(any::<bool>(), 0..20).boxed()
+}
+
+fn digests() -> BoxedStrategy<Vec<u64>> {
+    prop::collection::vec(any::<u64>(), 0..20).boxed()
+}
+
+fn request_of_trees() -> BoxedStrategy<PeerRequest> {
+    let level = prop_oneof![Just(TreeLevel::Root), Just(TreeLevel::Leaves)];
+    let compare = (prop::collection::btree_set(partition(), 1..20), level, any::<u64>()).prop_map(
+        |(partitions, level, digest)| Compare { partitions: partitions.into_iter().collect(), level, digest },
+    );
+    let bounds = (prop::option::of(key()), prop::option::of(key()));
+    let work = prop::sample::select(&[
+        BackgroundWork::Repair,
+        BackgroundWork::Transfer,
+        BackgroundWork::Restore,
+        BackgroundWork::Cleanup,
+    ]);
+    let pull = (partition(), any::<u64>(), bounds, digests(), work).prop_map(
+        |(partition, leaves, (after, through), known, work)| Pull {
+            partition,
+            leaves: LeafSet(leaves),
+            after,
+            through,
+            known: known.into(),
+            work,
+        },
+    );
+    let step = prop_oneof![
+        prop::collection::vec((key(), any::<u64>()), 0..5).prop_map(CollectStep::Agree),
+        Just(CollectStep::Drain),
+        bits().prop_map(CollectStep::Retire),
+        bits().prop_map(CollectStep::Forget),
+    ];
+    let collect =
+        (partition(), any::<u32>(), step).prop_map(|(partition, round, step)| Collect { partition, round, step });
+    prop_oneof![
+        compare.prop_map(PeerRequest::Compare),
+        pull.prop_map(|pull| PeerRequest::Pull(Box::new(pull))),
+        collect.prop_map(|collect| PeerRequest::Collect(Box::new(collect))),
+    ]
+    .boxed()
+}
+
+fn response_of_trees() -> BoxedStrategy<PeerResponse> {
+    let pulled = (key(), set().prop_map(Arc::new));
+    let page = (prop::collection::vec(pulled, 0..4), bits(), prop::option::of(key()), any::<u16>())
+        .prop_map(|(sets, met, next, pause_ms)| crate::peer::Page { sets, met, next, pause_ms });
+    prop_oneof![
+        digests().prop_map(PeerResponse::Digests),
+        page.prop_map(|page| PeerResponse::Page(Box::new(page))),
+        bits().prop_map(PeerResponse::Collected),
+    ]
+    .boxed()
+}
+
+fn request() -> BoxedStrategy<PeerRequest> {
+    let replacement = (operation_hash(), any::<u64>(), dot());
+    let replacement = replacement.prop_map(|(operation, rank, by)| Replacement { operation, rank, by });
+    let merge = (key(), set().prop_map(Arc::new), stands_for(), prop::collection::vec(replacement, 0..3));
+    let merge = merge.prop_map(|(key, set, stands_for, replaced)| {
+        let replaced = replaced.into();
+        Merge { key, set, stands_for, replaced }
+    });
+    let forwarded = prop_oneof![get(), put(), delete(), keys(), key().prop_map(Request::Siblings)];
+    prop_oneof![
+        request_of_trees(),
+        merge.prop_map(PeerRequest::Merge),
+        (key(), any::<Option<u64>>()).prop_map(|(key, known)| PeerRequest::Fetch { key, known }),
+        (key(), operation_hash()).prop_map(|(key, operation)| PeerRequest::Recall { key, operation }),
+        forwarded.prop_map(|request| PeerRequest::Forward(Box::new(request))),
+        list().prop_map(|list| PeerRequest::List(Box::new(list))),
+    ]
+    .boxed()
+}
+
+pub(super) fn question() -> BoxedStrategy<Question> {
+    (stamp(), any::<(bool, u32, u32)>(), request())
+        .prop_map(|(layout, (reads, round, deadline_ms), request)| Question {
+            sender: SenderState { layout, reads, round },
+            deadline_ms,
+            request,
+        })
+        .boxed()
+}
+
+fn refused() -> BoxedStrategy<Refused> {
+    prop_oneof![
+        stamp().prop_map(Refused::Layout),
+        any::<u32>().prop_map(Refused::Round),
+        Just(Refused::LostData),
+        Just(Refused::Overloaded),
+        Just(Refused::DiskFull),
+        Just(Refused::WritesStopped),
+        Just(Refused::HintsFull),
+        Just(Refused::Unreadable),
+        Just(Refused::Stopping),
+        Just(Refused::TooLate),
+    ]
+    .boxed()
+}
+
+pub(super) fn response() -> BoxedStrategy<PeerResponse> {
+    prop_oneof![
+        response_of_trees(),
+        Just(PeerResponse::Stored),
+        Just(PeerResponse::Same),
+        prop::option::of(set().prop_map(Arc::new)).prop_map(PeerResponse::Set),
+        outcome().prop_map(|outcome| PeerResponse::Outcome(Box::new(outcome))),
+        refused().prop_map(PeerResponse::Refused),
+    ]
+    .boxed()
+}

@@ -1,0 +1,581 @@
+//! The bytes of every message when it was first sent or stored. Old bytes must stay readable, and new bytes must stay
+//! the same. A changed line of `golden.txt` means a new version of the protocol or of the format.
+//!
+//! `SLOOP_GOLDEN=write cargo test golden` writes the file again.
+
+use core::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use sloop_wire::handshake::{Features, HandshakeReply, Kind, Limits, Token, VERSIONS, Welcome};
+use sloop_wire::message::{
+    ContextError, Copies, Copy, Delete, Expiry, Guard, Keys, NodeInfo, Page, RingMap, RingNode, Sent, SetLimit, Written,
+};
+use sloop_wire::ring::{Cores, LayoutStamp, Partition};
+use sloop_wire::types::{ClusterId, CoreId, LengthError, NodeId, OperationId};
+use smallvec::smallvec;
+
+use super::*;
+use crate::background_work::BackgroundWork;
+use crate::causality::{
+    CausalHistory, DotRange, Extras, Operation, OperationHash, Replaced, Replacement, Version, VersionSet,
+};
+use crate::codec::peer::{
+    PEER_BYTES_MAX, Question, decode_peer_request, decode_peer_response, encode_misunderstood, encode_peer_response,
+};
+use crate::io::SenderState;
+use crate::merkle::{LeafSet, PartitionLeaf};
+use crate::peer::{
+    Collect, CollectStep, Compare, List, Merge, Page as PulledPage, PeerRequest, PeerResponse, Pull, Refused, TreeLevel,
+};
+
+const STAND: SenderState = SenderState { layout: LayoutStamp { number: 3, hash: 0x5eed }, reads: true, round: 2 };
+
+/// Result of decoding some bytes.
+#[derive(Debug, PartialEq)]
+enum Decoded {
+    Same,
+    Other,
+    More,
+    Refused,
+}
+
+struct Sample {
+    name: String,
+    bytes: Bytes,
+    decode: Box<dyn Fn(Bytes) -> Decoded>,
+}
+
+impl Sample {
+    fn new(
+        name: impl Into<String>,
+        bytes: BytesMut,
+        decode: impl Fn(Bytes) -> Result<Option<bool>> + 'static,
+    ) -> Sample {
+        Sample {
+            name: name.into(),
+            bytes: bytes.freeze(),
+            decode: Box::new(move |bytes| match decode(bytes) {
+                Ok(Some(true)) => Decoded::Same,
+                Ok(Some(false)) => Decoded::Other,
+                Ok(None) => Decoded::More,
+                Err(_) => Decoded::Refused,
+            }),
+        }
+    }
+
+    fn handshake(name: &str, handshake: Handshake) -> Sample {
+        let mut out = BytesMut::new();
+        handshake.encode(&mut out);
+        let decode = move |bytes: Bytes| Ok(Handshake::decode(&bytes)?.map(|(decoded, _)| decoded == handshake));
+        Sample::new(format!("hello/{name}"), out, decode)
+    }
+
+    fn handshake_reply(name: &str, handshake_reply: HandshakeReply) -> Sample {
+        let mut out = BytesMut::new();
+        encode_handshake_reply(&mut out, &handshake_reply);
+        let decode =
+            move |bytes: Bytes| Ok(decode_handshake_reply(&bytes)?.map(|(decoded, _)| decoded == handshake_reply));
+        Sample::new(format!("greeting/{name}"), out, decode)
+    }
+
+    fn call(name: &str, call: Call) -> Sample {
+        Sample::new(format!("call/{name}"), call_frame(&call), move |bytes| {
+            let decoded = next_frame(&mut BytesMut::from(bytes), CALL_BYTES_MAX, decode_call)?;
+            Ok(decoded.transpose()?.map(|decoded| decoded == call))
+        })
+    }
+
+    fn answer(name: &str, answer: Answer) -> Sample {
+        Sample::new(format!("answer/{name}"), answer_frame(&answer), move |bytes| {
+            let decoded = next_frame(&mut BytesMut::from(bytes), ANSWER_BYTES_MAX, decode_answer)?;
+            Ok(decoded.transpose()?.map(|decoded| decoded == answer))
+        })
+    }
+
+    fn request(name: &str, request: PeerRequest) -> Sample {
+        let question = Question { sender: STAND, deadline_ms: 1_500, request };
+        Sample::new(format!("ask/{name}"), request_frame(&question), move |bytes| {
+            let decoded = next_frame(&mut BytesMut::from(bytes), PEER_BYTES_MAX, decode_peer_request)?;
+            Ok(decoded.transpose()?.map(|decoded| decoded == question))
+        })
+    }
+
+    fn response(name: &str, response: std::result::Result<PeerResponse, Failure>) -> Sample {
+        let mut out = BytesMut::new();
+        match &response {
+            Ok(response) => encode_peer_response(&mut out, CallId(7), response, false),
+            Err(failure) => encode_misunderstood(&mut out, CallId(7), failure),
+        }
+        Sample::new(format!("told/{name}"), out, move |bytes| {
+            let decoded = next_frame(&mut BytesMut::from(bytes), PEER_BYTES_MAX, decode_peer_response)?;
+            Ok(decoded.transpose()?.map(|decoded| decoded == response))
+        })
+    }
+
+    fn is_frame(&self) -> bool {
+        ["call/", "answer/", "ask/", "told/"].iter().any(|kind| self.name.starts_with(kind))
+    }
+
+    fn part<T: PartialEq + 'static>(
+        name: &str,
+        part: T,
+        put: fn(&mut BytesMut, &T),
+        get: fn(&mut Reader) -> Result<T>,
+    ) -> Sample {
+        let mut out = BytesMut::new();
+        put(&mut out, &part);
+        Sample::new(name, out, move |bytes| {
+            let mut reader = Reader::new(&bytes);
+            let decoded = get(&mut reader)?;
+            reader.end()?;
+            Ok(Some(decoded == part))
+        })
+    }
+}
+
+fn dot(actor: u64, counter: u64) -> Dot {
+    Dot { actor: ActorId(actor), counter }
+}
+
+fn text(value: &'static str) -> Value {
+    Value::new(value).unwrap()
+}
+
+fn id() -> Option<OperationId> {
+    Some(OperationId::new("op-1").unwrap())
+}
+
+fn terms() -> Terms {
+    Terms {
+        quorum: 2,
+        strict: true,
+        retry: true,
+        deadline_ms: 1_500,
+        stale_ms: Some(250),
+        sent: None,
+        expiry: None,
+        names: false,
+    }
+}
+
+fn ring_map(owners: Option<Vec<u16>>) -> RingMap {
+    let node = |name: &str, address: SocketAddr, is_up| RingNode {
+        node: NodeId::of(name),
+        name: name.to_owned(),
+        address,
+        cores: Cores { count: 4, salt: 42 },
+        is_up,
+    };
+    let nodes = vec![
+        node("a", SocketAddr::new(Ipv4Addr::new(10, 0, 0, 1).into(), 7_600), true),
+        node("b", SocketAddr::new(Ipv6Addr::LOCALHOST.into(), 7_610), false),
+    ];
+    RingMap { stamp: LayoutStamp { number: 3, hash: 0x5eed }, partitions: 2, copies: 2, nodes, owners }
+}
+
+fn level() -> Level {
+    Level {
+        n: 3,
+        quorum: 2,
+        owners: 2,
+        fallbacks: 1,
+        hedged: true,
+        reduced: true,
+        stale_ms: Some(300),
+        unseen: false,
+        saturated: false,
+    }
+}
+
+pub(super) fn plain_handshake() -> Handshake {
+    Handshake {
+        versions: VERSIONS,
+        features: Features::default(),
+        kind: Kind::Client,
+        core: None,
+        token: Token::default(),
+    }
+}
+
+fn handshakes() -> Vec<Sample> {
+    let token = Handshake {
+        features: Features::TLS,
+        kind: Kind::Peer,
+        core: Some(CoreId(3)),
+        token: Token::new("secret").unwrap(),
+        ..plain_handshake()
+    };
+    let welcome = Welcome {
+        version: 1,
+        features: Features::default(),
+        cluster: ClusterId(0x0011_2233_4455_6677_8899_aabb_ccdd_eeff),
+        core: CoreId(1),
+        cores: 4,
+        salt: 0x0102_0304_0506_0708,
+        partitions: 1_024,
+        limits: Limits { request_bytes: 16_842_752, answer_bytes: 67_108_864, in_flight: 1_024 },
+        node: "node-a".to_owned(),
+    };
+    vec![
+        Sample::handshake("plain", plain_handshake()),
+        Sample::handshake("peer", token),
+        Sample::handshake_reply("welcome", Ok(welcome)),
+        Sample::handshake_reply("refusal", Err(Failure::Unauthorized)),
+    ]
+}
+
+fn calls() -> Vec<Sample> {
+    let get = Request::Get(Get { key: key("cart:17"), terms: terms(), after: None });
+    let sent = Some(Sent { at_ms: 70_000, begin_ms: 50 });
+    let get_after = Request::Get(Get {
+        key: key("cart:17"),
+        terms: Terms { sent, ..terms() },
+        after: Some(Bytes::from_static(b"token")),
+    });
+    let get_names =
+        Request::Get(Get { key: key("cart:17"), terms: Terms { names: true, ..Terms::default() }, after: None });
+    let put = |causality, operation| {
+        Request::Put(Put {
+            key: key("cart:17"),
+            value: text("two apples"),
+            causality,
+            operation,
+            terms: Terms::default(),
+        })
+    };
+    let expiring = |expiry| {
+        let mut request = put(Causality::Blind, None);
+        request.terms_mut().unwrap().expiry = Some(expiry);
+        request
+    };
+    let delete = Request::Delete(Delete {
+        key: key("cart:17"),
+        causality: Causality::Context(Bytes::from_static(b"token")),
+        operation: id(),
+        terms: terms(),
+    });
+    let keys = |after| {
+        let (partition, prefix) = (Partition(484), Bytes::from_static(b"cart:"));
+        Request::Keys(Keys { partition, prefix, after, limit: 100, terms: terms() })
+    };
+    vec![
+        Sample::call("get", Call::One(get.clone())),
+        Sample::call("get-after", Call::One(get_after)),
+        Sample::call("get-names", Call::One(get_names)),
+        Sample::call("put-blind", Call::One(put(Causality::Blind, None))),
+        Sample::call("put-sibling", Call::One(put(Causality::Sibling, id()))),
+        Sample::call("put-if-unchanged", Call::One(put(Causality::Unchanged(Bytes::from_static(b"token")), None))),
+        Sample::call("put-if-absent", Call::One(put(Causality::Absent, None))),
+        Sample::call("put-ttl", Call::One(expiring(Expiry::After(1_800_000)))),
+        Sample::call("put-expiry", Call::One(expiring(Expiry::At(WallTime(1_728_001_800_000))))),
+        Sample::call("delete-context", Call::One(delete)),
+        Sample::call("siblings", Call::One(Request::Siblings(key("cart:17")))),
+        Sample::call("keys-first", Call::One(keys(None))),
+        Sample::call("keys-next", Call::One(keys(Some(key("cart:17"))))),
+        Sample::call("many", Call::Many(vec![get, put(Causality::Blind, None)])),
+        Sample::call("ping", Call::Ping),
+        Sample::call("info", Call::Info),
+        Sample::call("ring", Call::Ring { known: LayoutStamp { number: 3, hash: 0x5eed } }),
+    ]
+}
+
+fn answers() -> Vec<Sample> {
+    let context = Bytes::from_static(b"token");
+    let found = Reply::Found(Found {
+        siblings: vec![Sibling {
+            dot: dot(0xa, 7),
+            value: text("two apples"),
+            written_at: WallTime(1_728_000_000_000),
+            expires_at: Some(WallTime(1_728_001_800_000)),
+        }],
+        context: context.clone(),
+        level: level(),
+        owners: vec![],
+    });
+    let absent =
+        Reply::Found(Found { siblings: vec![], context: Bytes::new(), level: Level::default(), owners: vec![] });
+    let named = Reply::Found(Found {
+        siblings: vec![],
+        context: Bytes::new(),
+        level: level(),
+        owners: ["node-a", "node-c"].map(str::to_owned).to_vec(),
+    });
+    let written = Reply::Written(Written {
+        dot: dot(0xa, 8),
+        context: context.clone(),
+        superseded: smallvec![dot(0xa, 7), dot(0xb, 1)],
+        written_at: WallTime(1_728_000_000_001),
+        expires_at: None,
+        remembered: true,
+        level: level(),
+    });
+    let copy = |counter, value, operation| Copy {
+        dot: dot(0xa, counter),
+        node: "node-a".to_owned(),
+        value,
+        written_at: WallTime(1_728_000_000_002),
+        expires_at: None,
+        operation,
+    };
+    let copies =
+        Reply::Siblings(Copies { copies: vec![copy(8, Some(text("two apples")), id()), copy(9, None, None)], context });
+    let page = |next| Reply::Keys(Page { keys: vec![key("cart:17"), key("cart:4")], next, level: level() });
+    let info = NodeInfo {
+        name: "node-a".to_owned(),
+        version: "0.1.0".to_owned(),
+        cluster: ClusterId(0x0011_2233_4455_6677_8899_aabb_ccdd_eeff),
+        cores: 4,
+        core: CoreId(1),
+        salt: 0x0102_0304_0506_0708,
+        partitions: 1_024,
+        uptime_ms: 86_400_000,
+    };
+    vec![
+        Sample::answer("found", Answer::One(Ok(found))),
+        Sample::answer("found-absent", Answer::One(Ok(absent.clone()))),
+        Sample::answer("found-names", Answer::One(Ok(named))),
+        Sample::answer("written", Answer::One(Ok(written.clone()))),
+        Sample::answer("copies", Answer::One(Ok(copies))),
+        Sample::answer("page", Answer::One(Ok(page(Some(key("cart:5")))))),
+        Sample::answer("page-last", Answer::One(Ok(page(None)))),
+        Sample::answer("many", Answer::Many(vec![Ok(absent), Ok(written), Err(Failure::DiskFull)])),
+        Sample::answer("pong", Answer::Pong),
+        Sample::answer("info", Answer::Info(info)),
+        Sample::answer("ring", Answer::Ring(ring_map(Some(vec![1, 0, 0, 1])))),
+        Sample::answer("ring-known", Answer::Ring(ring_map(None))),
+    ]
+}
+
+fn failures() -> Vec<Sample> {
+    let length = |what, bytes, min, max| Failure::Length(LengthError { what, bytes, min, max });
+    let guard_refused =
+        |guard, is_retry| Failure::GuardRefused { guard, is_retry, context: Bytes::from_static(b"token") };
+    let all = [
+        ("malformed", Failure::Malformed { reason: "kind of call: unknown tag 9".to_owned() }),
+        ("key-length", length("key", 1_025, 1, 1_024)),
+        ("value-length", length("value", 10_485_761, 0, 10_485_760)),
+        ("operation-length", length("operation id", 65, 1, 64)),
+        ("key-reserved", Failure::ReservedKey),
+        ("context-damaged", ContextError::Damaged { bytes: 5 }.into()),
+        ("context-format", ContextError::Format { format: 2 }.into()),
+        ("context-other-cluster", ContextError::OtherCluster.into()),
+        ("context-other-key", ContextError::OtherKey.into()),
+        ("set-siblings", SetLimit::Siblings { siblings: 101, max: 100 }.into()),
+        ("set-bytes", SetLimit::Bytes { bytes: 16_777_217, max: 16_777_216 }.into()),
+        ("set-clock", SetLimit::Clock { entries: 4_097, max: 4_096 }.into()),
+        ("operation-reused", Failure::OperationReused),
+        ("quorum-impossible", Failure::QuorumImpossible { asked: 4, copies: 3 }),
+        ("guard-refused", guard_refused(Guard::Absent, false)),
+        ("guard-refused-retry", guard_refused(Guard::Unchanged, true)),
+        ("unauthorized", Failure::Unauthorized),
+        ("version", Failure::Version { min: 1, max: 1 }),
+        ("forbidden", Failure::Forbidden { reason: "the token \"shop\" does not have the right \"write\"".to_owned() }),
+        ("overloaded", Failure::Overloaded { retry_after_ms: 50 }),
+        ("disk-full", Failure::DiskFull),
+        ("stopping", Failure::Stopping),
+        ("too-late", Failure::TooLate { waited_ms: 800 }),
+        ("too-stale", Failure::TooStale { accepted_ms: 500, proven_ms: Some(2_300) }),
+        ("unproven", Failure::TooStale { accepted_ms: 500, proven_ms: None }),
+        ("behind-context", Failure::BehindContext { responded: 2, copies: 3 }),
+        ("connections", Failure::Connections { open: 1_024, max: 1_024 }),
+        ("guard-unchecked", Failure::GuardUnchecked { needed: 2, got: 1 }),
+        ("quorum-not-met", Failure::QuorumNotMet { needed: 2, got: 1 }),
+        ("writes-stopped", Failure::WritesStopped { core: CoreId(1) }),
+        ("unreadable", Failure::Unreadable { reason: "checksum of 0001.sst".to_owned() }),
+        ("reply-too-large", Failure::ReplyTooLarge { bytes: 70_000_000, max: 67_108_864 }),
+    ];
+    let sample = |(name, failure)| Sample::answer(&format!("failure-{name}"), Answer::One(Err(failure)));
+    all.into_iter().map(sample).collect()
+}
+
+fn operation() -> Operation {
+    Operation { id: id().unwrap(), digest: 0x1122_3344_5566_7788 }
+}
+
+fn two_versions() -> VersionSet {
+    let version = |dot, value, extras| Version { dot, value, written_at: WallTime(1_728_000_000_000), rank: 2, extras };
+    let named = Extras { operation: Some(operation()), ..Extras::default() }.boxed();
+    let versions = vec![version(dot(0xa, 7), Some(text("two apples")), named), version(dot(0xb, 1), None, None)];
+    VersionSet::new([dot(0xa, 9), dot(0xb, 1)].into_iter().collect(), versions).unwrap()
+}
+
+fn requests() -> Vec<Sample> {
+    let merge_after = |stands_for, replaced: &[Replacement]| {
+        let set = Arc::new(two_versions());
+        PeerRequest::Merge(Merge { key: key("cart:17"), set, stands_for, replaced: replaced.into() })
+    };
+    let merge = |stands_for| merge_after(stands_for, &[]);
+    let replacement = Replacement { operation: operation().hash(), rank: 3, by: dot(0xb, 1) };
+    let fetch = |known| PeerRequest::Fetch { key: key("cart:17"), known };
+    let get = Request::Get(Get { key: key("cart:17"), terms: terms(), after: None });
+    let prefix = Bytes::from_static(b"cart:");
+    let list = List { partition: Partition(484), prefix, after: Some(key("cart:17")), limit: 100 };
+    vec![
+        Sample::request("merge", merge(None)),
+        Sample::request("merge-stands-for", merge(Some(NodeId(0xd)))),
+        Sample::request("merge-replaced", merge_after(None, &[replacement])),
+        Sample::request("fetch", fetch(None)),
+        Sample::request("fetch-known", fetch(Some(0x1234))),
+        Sample::request("recall", PeerRequest::Recall { key: key("cart:17"), operation: operation().hash() }),
+        Sample::request("forward", PeerRequest::Forward(Box::new(get))),
+        Sample::request("list", PeerRequest::List(Box::new(list))),
+    ]
+}
+
+fn requests_of_trees() -> Vec<Sample> {
+    let partitions = [3, 4, 17].map(Partition);
+    let compare = |level| PeerRequest::Compare(Compare { partitions: partitions.into(), level, digest: 0x1234 });
+    let pull = |after: Option<&str>, through: Option<&str>, known: &[u64], work| {
+        let leaves: LeafSet = [0, 63].map(PartitionLeaf).into_iter().collect();
+        let (after, through) = (after.map(key), through.map(key));
+        PeerRequest::Pull(Box::new(Pull { partition: Partition(5), leaves, after, through, known: known.into(), work }))
+    };
+    let collect = |step| PeerRequest::Collect(Box::new(Collect { partition: Partition(5), round: 9, step }));
+    vec![
+        Sample::request("compare", compare(TreeLevel::Root)),
+        Sample::request("compare-leaves", compare(TreeLevel::Leaves)),
+        Sample::request("pull", pull(None, None, &[], BackgroundWork::Repair)),
+        Sample::request("pull-within", pull(Some("cart:17"), Some("cart:18"), &[1, 2], BackgroundWork::Cleanup)),
+        Sample::request("collect-agree", collect(CollectStep::Agree(vec![(key("cart:17"), 0x1234)]))),
+        Sample::request("collect-drain", collect(CollectStep::Drain)),
+        Sample::request("collect-retire", collect(CollectStep::Retire(vec![true, false, true]))),
+        Sample::request("collect-forget", collect(CollectStep::Forget(vec![false; 9]))),
+    ]
+}
+
+fn responses_of_trees() -> Vec<Sample> {
+    let pulled = (key("cart:17"), Arc::new(two_versions()));
+    let page = |sets, met, next: Option<&str>, pause_ms| {
+        Ok(PeerResponse::Page(Box::new(PulledPage { sets, met, next: next.map(key), pause_ms })))
+    };
+    vec![
+        Sample::response("digests", Ok(PeerResponse::Digests(vec![1, 0x1234]))),
+        Sample::response("page-empty", page(vec![], vec![], None, 0)),
+        Sample::response("page", page(vec![pulled], vec![true, false], Some("cart:17"), 250)),
+        Sample::response("collected", Ok(PeerResponse::Collected(vec![true]))),
+        Sample::response("refused-round", Ok(PeerResponse::Refused(Refused::Round(7)))),
+        Sample::response("refused-hollow", Ok(PeerResponse::Refused(Refused::LostData))),
+    ]
+}
+
+fn response() -> Vec<Sample> {
+    let set = || Some(Arc::new(two_versions()));
+    let refused =
+        |name: &str, refused| Sample::response(&format!("refused-{name}"), Ok(PeerResponse::Refused(refused)));
+    vec![
+        Sample::response("stored", Ok(PeerResponse::Stored)),
+        Sample::response("same", Ok(PeerResponse::Same)),
+        Sample::response("set", Ok(PeerResponse::Set(set()))),
+        Sample::response("set-none", Ok(PeerResponse::Set(None))),
+        Sample::response("outcome", Ok(PeerResponse::Outcome(Box::new(Err(Failure::DiskFull))))),
+        refused("layout", Refused::Layout(LayoutStamp { number: 4, hash: 0xfeed })),
+        refused("overloaded", Refused::Overloaded),
+        refused("disk-full", Refused::DiskFull),
+        refused("writes-stopped", Refused::WritesStopped),
+        refused("hints-full", Refused::HintsFull),
+        refused("unreadable", Refused::Unreadable),
+        refused("stopping", Refused::Stopping),
+        refused("too-late", Refused::TooLate),
+        Sample::response("misunderstood", Err(Failure::Malformed { reason: "kind of ask: unknown tag 47".to_owned() })),
+    ]
+}
+
+fn stored() -> Vec<Sample> {
+    let mut history: CausalHistory = [dot(0xa, 9), dot(0xb, 1)].into_iter().collect();
+    history.see(DotRange { after: 3, ..DotRange::only(dot(0xc, 4)) });
+    history.replace([Replaced { operation: OperationHash(0x1234), rank: 6 }]);
+    let extras = Extras {
+        expires_at: Some(WallTime(1_728_000_600_000)),
+        operation: Some(operation()),
+        is_retry: true,
+        replaced: smallvec![OperationHash(0x1234), OperationHash(0x5678)],
+    };
+    let full = Version {
+        dot: dot(0xa, 7),
+        value: Some(text("two apples")),
+        written_at: WallTime(1_728_000_000_000),
+        rank: 6,
+        extras: extras.boxed(),
+    };
+    let tombstone = Version { dot: dot(0xb, 1), value: None, written_at: WallTime(1), rank: 2, extras: None };
+    let all = VersionSet::new(history, vec![full, tombstone]).unwrap();
+    vec![
+        Sample::part("set/empty", VersionSet::default(), put_set, get_set),
+        Sample::part("set/two", two_versions(), put_set, get_set),
+        Sample::part("set/all", all, put_set, get_set),
+    ]
+}
+
+fn samples() -> Vec<Sample> {
+    [
+        handshakes(),
+        calls(),
+        answers(),
+        failures(),
+        requests(),
+        requests_of_trees(),
+        response(),
+        responses_of_trees(),
+        stored(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
+}
+
+#[test]
+fn golden_bytes_stay_the_same_and_stay_readable() {
+    let samples = samples();
+    let lines: Vec<String> =
+        samples.iter().map(|sample| format!("{} {}\n", sample.name, hex::encode(&sample.bytes))).collect();
+    if std::env::var("SLOOP_GOLDEN").is_ok_and(|wish| wish == "write") {
+        std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/codec/tests/golden.txt"), lines.concat()).unwrap();
+        return;
+    }
+    let golden: Vec<&str> = include_str!("golden.txt").lines().collect();
+    assert_eq!(golden.len(), samples.len());
+    for (sample, line) in samples.iter().zip(golden) {
+        let (name, bytes) = line.split_once(' ').unwrap();
+        assert_eq!((name, bytes), (sample.name.as_str(), hex::encode(&sample.bytes).as_str()));
+        assert_eq!((sample.decode)(hex::decode(bytes).unwrap().into()), Decoded::Same, "{name}");
+    }
+}
+
+#[test]
+fn what_is_cut_at_any_byte_is_refused_or_waits_for_more() {
+    for sample in samples() {
+        for length in 0..sample.bytes.len() {
+            let decoded = (sample.decode)(sample.bytes.slice(..length));
+            assert!(
+                matches!(decoded, Decoded::More | Decoded::Refused),
+                "{} cut at {length} of {}: {decoded:?}",
+                sample.name,
+                sample.bytes.len()
+            );
+        }
+    }
+}
+
+/// The length of the frame is right, but its body ends too early.
+#[test]
+fn a_body_that_is_cut_at_any_byte_is_refused() {
+    for sample in samples().into_iter().filter(Sample::is_frame) {
+        for length in 13..sample.bytes.len() {
+            let mut cut = BytesMut::from(&sample.bytes[..length]);
+            cut[..4].copy_from_slice(&u32::try_from(length - 4).unwrap().to_le_bytes());
+            assert_eq!((sample.decode)(cut.freeze()), Decoded::Refused, "{} cut at {length}", sample.name);
+        }
+    }
+}
+
+#[test]
+fn a_byte_too_many_is_refused() {
+    for sample in samples().into_iter().filter(Sample::is_frame) {
+        let mut longer = BytesMut::from(&sample.bytes[..]);
+        longer.extend_from_slice(&[0]);
+        let length = u32::try_from(longer.len() - 4).unwrap();
+        longer[..4].copy_from_slice(&length.to_le_bytes());
+        assert_eq!((sample.decode)(longer.freeze()), Decoded::Refused, "{}", sample.name);
+    }
+}

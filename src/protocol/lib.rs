@@ -1,0 +1,35 @@
+//! The protocol: everything that sloop decides, as state machines with `handle(now, input) -> effects`.
+//!
+//! This crate uses no clock, socket, disk, thread or random numbers. A state machine takes an [`io::Input`] and
+//! returns [`io::Effect`]s; the same inputs give the same effects on every machine. `runtime` carries out the effects,
+//! and returns their results as inputs; `sim` does the same on virtual time. [`shard`] decides for one core,
+//! [`membership`] for the whole node.
+
+pub mod ids;
+pub mod config;
+pub mod mutants;
+mod digest;
+pub mod table;
+pub mod queueing_delay;
+pub mod core;
+mod stats;
+pub mod background_work;
+pub mod budget;
+mod hints;
+mod view_change;
+pub mod causality;
+pub mod ring;
+pub mod merkle;
+pub mod quorum;
+pub mod peer;
+pub mod io;
+pub mod scan;
+pub mod shard;
+pub mod coordinator;
+mod replica;
+pub mod repair;
+mod gc;
+pub mod membership;
+pub mod codec;
+
+pub use stats::Stats;

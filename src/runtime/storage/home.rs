@@ -1,0 +1,460 @@
+//! The data directory: which node it belongs to, how often the node was started, and how each core was stopped.
+//!
+//! ```text
+//! lock      locked while a node runs; a start locks it before it reads anything else
+//! node      the identity of the node (`home/node_file.rs`); always replaced as a whole, by rename
+//! wal/      the segments of the write-ahead logs
+//! lsm/      the LSM tree (fjall)
+//! cluster   the member table and the layouts (`cluster.rs`); replaced like `node`
+//! damage    damage to the LSM tree (`damage.rs`); replaced like `node`
+//! ```
+//! A start replaces the file `node` before any core creates a version. It counts itself, removes the note of the clean
+//! stop, and adds the new actors. So an actor that may have created more versions than the note says is never used
+//! again.
+
+pub mod damage;
+mod node_file;
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Access, FlockOperation, access};
+use sloop_wire::types::{ActorId, ClusterId};
+
+pub use self::node_file::{FORMAT, Identity, Left};
+
+/// Why a data directory cannot be used. Nothing in it was changed.
+#[derive(Debug, thiserror::Error)]
+pub enum HomeError {
+    /// Another process holds the directory.
+    #[error("another sloop uses {path}: stop it first, or choose another --data-dir")]
+    Locked {
+        /// The directory.
+        path: PathBuf,
+    },
+    /// An operation on a file failed.
+    #[error("{doing} {path}: {cause}{hint}")]
+    Io {
+        /// Failed operation, such as "cannot read".
+        doing: &'static str,
+        /// File or folder of the operation.
+        path: PathBuf,
+        /// Error of the kernel.
+        cause: io::Error,
+        /// Advice in brackets, or empty.
+        hint: &'static str,
+    },
+    /// The directory holds files that sloop did not write.
+    #[error("{path} is not a data directory of sloop: {reason}; choose an empty one with --data-dir")]
+    Foreign {
+        /// Directory or file.
+        path: PathBuf,
+        /// What sloop found.
+        reason: String,
+    },
+    /// Another version of sloop wrote the file.
+    #[error(
+        "{path} has format {found}, and this version of sloop reads format {known}: use the version that wrote it, \
+         or a newer one"
+    )]
+    Format {
+        /// The file.
+        path: PathBuf,
+        /// Format of the file.
+        found: u32,
+        /// Format that this version reads.
+        known: u32,
+    },
+    /// The file is damaged.
+    #[error("{path} is damaged ({reason}): treat the disk as lost (docs/OPERATING.md)")]
+    Damaged {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong.
+        reason: String,
+    },
+}
+
+pub(super) fn io_error(doing: &'static str, path: &Path, cause: io::Error) -> HomeError {
+    let hint = match cause.kind() {
+        io::ErrorKind::PermissionDenied => " (run as the user who owns it, or choose another --data-dir)",
+        io::ErrorKind::StorageFull => " (free some space first)",
+        io::ErrorKind::ReadOnlyFilesystem => " (choose a --data-dir on a file system that can be written)",
+        _ => "",
+    };
+    HomeError::Io { doing, path: path.to_owned(), cause, hint }
+}
+
+/// An open data directory. It is locked until this value is dropped.
+#[derive(Debug)]
+pub struct Home {
+    path: PathBuf,
+    /// Content of the file `node`.
+    pub identity: Identity,
+    _lock: File,
+}
+
+/// Name of a file that exists until the first start is counted.
+const FOUNDING: &str = "founding";
+
+/// Names that a directory without a file `node` may contain.
+const OURS: &[&str] =
+    &["lock", "wal", "lsm", "node.tmp", FOUNDING, "founding.tmp", "cluster", "cluster.tmp", "lost+found"];
+
+/// Identity of a new data directory.
+#[derive(Clone, Copy, Debug)]
+pub struct Founding {
+    /// Id of the new cluster.
+    pub cluster: ClusterId,
+    /// 128 random bits that identify the new directory.
+    pub incarnation: u128,
+    /// Number of partitions of the new ring.
+    pub partitions: u16,
+    /// Random number that spreads the partitions over the cores.
+    pub salt: u64,
+}
+
+/// Random numbers of one start.
+#[derive(Clone, Debug)]
+pub struct Start {
+    /// Random bits of this start.
+    pub stamp: u64,
+    /// A new actor for each core, used if the old one cannot continue.
+    pub fresh: Vec<ActorId>,
+}
+
+impl Home {
+    /// Counts a start, and returns the actor and its last counter for each core. After a clean stop, the cores continue
+    /// as their old actors. They get new actors if the number of cores has changed, or if the directory is a copy.
+    ///
+    /// # Errors
+    /// [`HomeError`]; nothing was changed then.
+    pub fn begin(&mut self, start: Start) -> Result<Vec<(ActorId, u64)>, HomeError> {
+        let place = self.inode()?;
+        let identity = &mut self.identity;
+        let clean = identity.clean.take().filter(|clean| clean.len() == start.fresh.len() && identity.place == place);
+        let actors = match clean {
+            Some(clean) => clean.into_iter().map(|left| (left.actor, left.counter)).collect(),
+            None => {
+                identity.actors.extend(&start.fresh);
+                let beyond = identity.actors.len().saturating_sub(node_file::ACTORS_MAX);
+                identity.actors.drain(..beyond);
+                start.fresh.iter().map(|actor| (*actor, 0)).collect()
+            }
+        };
+        identity.starts += 1;
+        identity.stamp = start.stamp;
+        identity.place = place;
+        self.write()?;
+        remove(&self.path.join(FOUNDING))?;
+        Ok(actors)
+    }
+
+    /// Lets the cores continue as new actors: the node may forget versions that the old ones have created.
+    pub fn renew_actors(&mut self) {
+        self.identity.clean = None;
+    }
+
+    /// State of each core at the last stop; `None` if that stop was not clean, or if a start was counted since.
+    pub fn left(&self) -> Option<&[Left]> {
+        self.identity.clean.as_deref()
+    }
+
+    /// Opens a data directory. An empty or missing one gets the identity in `founding`.
+    ///
+    /// # Errors
+    /// [`HomeError`]; nothing was changed then.
+    pub fn open(path: &Path, founding: Founding) -> Result<Home, HomeError> {
+        fs::create_dir_all(path).map_err(|cause| io_error("cannot create", path, cause))?;
+        // glommio cannot open relative paths.
+        let path = &fs::canonicalize(path).map_err(|cause| io_error("cannot look at", path, cause))?;
+        // A directory with foreign files is left as it is, without even a lock file.
+        if !path.join("node").exists() && !is_empty(path)? {
+            let reason = "it holds other files".to_owned();
+            return Err(HomeError::Foreign { path: path.to_owned(), reason });
+        }
+        let lock = lock(path)?;
+        damage::resume_repair(path)?;
+        for folder in ["wal", "lsm"] {
+            let folder = path.join(folder);
+            fs::create_dir_all(&folder).map_err(|cause| io_error("cannot create", &folder, cause))?;
+            // This check comes before the logs are replayed and the start is counted: a refused start changes nothing.
+            let all = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
+            access(&folder, all).map_err(|errno| io_error("cannot write in", &folder, errno.into()))?;
+        }
+        let file = path.join("node");
+        if !file.exists() && path.join(FOUNDING).exists() {
+            clear(path)?;
+        }
+        let identity = match fs::read(&file) {
+            Ok(bytes) => node_file::decode(&file, &bytes)?,
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound && is_unused(path)? => node_file::founded(founding),
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => {
+                let reason = "the file \"node\" is missing, but there is data".to_owned();
+                return Err(HomeError::Damaged { path: file, reason });
+            }
+            Err(cause) => return Err(io_error("cannot read", &file, cause)),
+        };
+        Ok(Home { path: path.to_owned(), identity, _lock: lock })
+    }
+
+    /// Marks the data as that of a first start. If this start ends before it is counted, the next one deletes the data
+    /// and begins again. Does nothing if the directory has a file `node`.
+    ///
+    /// # Errors
+    /// [`HomeError`].
+    pub fn begin_founding(&self) -> Result<(), HomeError> {
+        if self.path.join("node").exists() {
+            return Ok(());
+        }
+        replace(&self.path.join(FOUNDING), b"")
+    }
+
+    /// Reads the identity of a directory without opening it; `None` if the directory has no file `node`.
+    ///
+    /// # Errors
+    /// [`HomeError`].
+    pub fn peek(path: &Path) -> Result<Option<Identity>, HomeError> {
+        let file = path.join("node");
+        match fs::read(&file) {
+            Ok(bytes) => node_file::decode(&file, &bytes).map(Some),
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(cause) => Err(io_error("cannot read", &file, cause)),
+        }
+    }
+
+    /// Absolute path of the directory.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Folder of the log segments.
+    pub fn wal(&self) -> PathBuf {
+        self.path.join("wal")
+    }
+
+    /// Folder of the LSM tree.
+    pub fn lsm(&self) -> PathBuf {
+        self.path.join("lsm")
+    }
+
+    /// Notes a clean stop: the last counter of each actor. Everything must be durable before. This is the last write of
+    /// a process.
+    ///
+    /// # Errors
+    /// [`HomeError`]. The next start then uses new actors, and nothing is lost.
+    pub fn mark_clean(&mut self, cores: Vec<Left>) -> Result<(), HomeError> {
+        self.identity.clean = Some(cores);
+        self.write()
+    }
+
+    fn inode(&self) -> Result<u64, HomeError> {
+        let path = &self.path;
+        let metadata = fs::metadata(path).map_err(|cause| io_error("cannot look at", path, cause))?;
+        Ok(metadata.ino())
+    }
+
+    fn write(&self) -> Result<(), HomeError> {
+        replace(&self.path.join("node"), &node_file::encode(&self.identity))
+    }
+}
+
+/// Replaces a whole file by rename, durably. After a crash the file has its old or its new content.
+pub(super) fn replace(path: &Path, bytes: &[u8]) -> Result<(), HomeError> {
+    let fresh = path.with_extension("tmp");
+    let write = || -> io::Result<()> {
+        let mut file = File::create(&fresh)?;
+        file.write_all(bytes)?;
+        file.sync_all()?;
+        fs::rename(&fresh, path)?;
+        let folder = path.parent().expect("a file stands in a folder");
+        File::open(folder)?.sync_all()
+    };
+    write().map_err(|cause| io_error("cannot write", path, cause))
+}
+
+fn lock(path: &Path) -> Result<File, HomeError> {
+    let file = path.join("lock");
+    let opened = OpenOptions::new().create(true).truncate(false).write(true).open(&file);
+    let lock = opened.map_err(|cause| io_error("cannot open", &file, cause))?;
+    match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(lock),
+        Err(rustix::io::Errno::WOULDBLOCK) => Err(HomeError::Locked { path: path.to_owned() }),
+        Err(errno) => Err(io_error("cannot lock", &file, errno.into())),
+    }
+}
+
+/// Whether the directory holds only names that a first start may have created.
+fn is_empty(path: &Path) -> Result<bool, HomeError> {
+    let entries = fs::read_dir(path).map_err(|cause| io_error("cannot list", path, cause))?;
+    for entry in entries {
+        let entry = entry.map_err(|cause| io_error("cannot list", path, cause))?;
+        let name = entry.file_name();
+        if !OURS.iter().any(|ours| name == *ours) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Deletes the data of a first start that was never counted. That start acknowledged nothing.
+fn clear(path: &Path) -> Result<(), HomeError> {
+    for folder in ["wal", "lsm"] {
+        let folder = path.join(folder);
+        fs::remove_dir_all(&folder).map_err(|cause| io_error("cannot remove", &folder, cause))?;
+        fs::create_dir(&folder).map_err(|cause| io_error("cannot create", &folder, cause))?;
+    }
+    remove(&path.join(FOUNDING))
+}
+
+fn remove(file: &Path) -> Result<(), HomeError> {
+    match fs::remove_file(file) {
+        Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(io_error("cannot remove", file, cause)),
+        _ => Ok(()),
+    }
+}
+
+/// Whether both data folders are empty. A crash during the first start can leave them like this.
+fn is_unused(path: &Path) -> Result<bool, HomeError> {
+    for folder in ["wal", "lsm"] {
+        let folder = path.join(folder);
+        let mut entries = fs::read_dir(&folder).map_err(|cause| io_error("cannot list", &folder, cause))?;
+        if entries.next().is_some() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use sloop_protocol::ids::AppendId;
+
+    use super::*;
+
+    fn founding() -> Founding {
+        Founding { cluster: ClusterId(7), incarnation: 8, partitions: 1_024, salt: 9 }
+    }
+
+    fn left(actor: u64, counter: u64) -> Left {
+        Left { actor: ActorId(actor), counter, last: AppendId(counter) }
+    }
+
+    fn start(path: &Path, fresh: &[u64]) -> (Home, Vec<(ActorId, u64)>) {
+        let fresh = fresh.iter().map(|actor| ActorId(*actor)).collect();
+        let mut home = Home::open(path, founding()).unwrap();
+        let actors = home.begin(Start { stamp: 1, fresh }).unwrap();
+        (home, actors)
+    }
+
+    #[test]
+    fn a_crash_draws_fresh_actors_and_a_clean_stop_keeps_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let (home, actors) = start(dir.path(), &[1, 2]);
+        assert_eq!(actors, [(ActorId(1), 0), (ActorId(2), 0)]);
+        drop(home);
+
+        let (mut home, actors) = start(dir.path(), &[3, 4]);
+        assert_eq!(actors, [(ActorId(3), 0), (ActorId(4), 0)], "the first start did not end with a clean stop");
+        home.mark_clean(vec![left(3, 30), left(4, 40)]).unwrap();
+        drop(home);
+
+        let (home, actors) = start(dir.path(), &[5, 6]);
+        assert_eq!(actors, [(ActorId(3), 30), (ActorId(4), 40)]);
+        assert_eq!(home.identity.starts, 3);
+        drop(home);
+
+        let (home, actors) = start(dir.path(), &[7, 8]);
+        assert_eq!(actors[0], (ActorId(7), 0), "the note of a clean stop counts for one start");
+        assert_eq!(home.identity.actors, [1, 2, 3, 4, 7, 8].map(ActorId));
+    }
+
+    #[test]
+    fn a_first_start_that_was_interrupted_begins_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let home = Home::open(dir.path(), founding()).unwrap();
+        home.begin_founding().unwrap();
+        fs::create_dir(home.lsm().join("keyspaces")).unwrap();
+        fs::write(home.wal().join("1.seg"), [0; 9]).unwrap();
+        drop(home);
+
+        let (home, actors) = start(dir.path(), &[3]);
+        assert_eq!((actors, home.identity.starts), (vec![(ActorId(3), 0)], 1));
+        assert!(is_unused(dir.path()).unwrap() && !dir.path().join(FOUNDING).exists());
+        fs::write(home.lsm().join("data"), "of a node").unwrap();
+        home.begin_founding().unwrap();
+        drop(home);
+        drop(start(dir.path(), &[4]));
+        assert!(dir.path().join("lsm/data").exists(), "a node's data is never deleted");
+
+        fs::remove_file(dir.path().join("node")).unwrap();
+        let damaged = Home::open(dir.path(), founding()).unwrap_err();
+        assert!(matches!(damaged, HomeError::Damaged { .. }), "{damaged}");
+    }
+
+    #[test]
+    fn another_number_of_cores_draws_fresh_actors() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut home, _) = start(dir.path(), &[1, 2]);
+        home.mark_clean(vec![left(1, 10), left(2, 20)]).unwrap();
+        drop(home);
+        let (_, actors) = start(dir.path(), &[3]);
+        assert_eq!(actors, [(ActorId(3), 0)]);
+    }
+
+    #[test]
+    fn a_copy_of_a_directory_draws_fresh_actors() {
+        let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (mut home, _) = start(dir.path(), &[1]);
+        home.mark_clean(vec![left(1, 10)]).unwrap();
+        fs::create_dir(copy.path().join("wal")).unwrap();
+        fs::create_dir(copy.path().join("lsm")).unwrap();
+        fs::copy(dir.path().join("node"), copy.path().join("node")).unwrap();
+        let (_, actors) = start(copy.path(), &[2]);
+        assert_eq!(actors, [(ActorId(2), 0)]);
+    }
+
+    #[test]
+    fn a_directory_serves_one_process() {
+        let dir = tempfile::tempdir().unwrap();
+        let _home = start(dir.path(), &[1]);
+        let second = Home::open(dir.path(), founding());
+        assert!(matches!(second, Err(HomeError::Locked { .. })));
+    }
+
+    #[test]
+    fn a_temporary_file_that_a_crash_left_does_not_prevent_a_start() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(start(dir.path(), &[1]));
+        fs::write(dir.path().join("node.tmp"), b"half").unwrap();
+        let (home, _) = start(dir.path(), &[2]);
+        assert_eq!(home.identity.starts, 2);
+    }
+
+    #[test]
+    fn foreign_newer_and_damaged_directories_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("thesis.tex"), b"do not touch").unwrap();
+        assert!(matches!(Home::open(dir.path(), founding()), Err(HomeError::Foreign { .. })));
+        fs::remove_file(dir.path().join("thesis.tex")).unwrap();
+
+        drop(start(dir.path(), &[1]));
+        let good = fs::read(dir.path().join("node")).unwrap();
+        for at in 12..good.len() {
+            let mut flipped = good.clone();
+            flipped[at] ^= 4;
+            fs::write(dir.path().join("node"), &flipped).unwrap();
+            assert!(matches!(Home::open(dir.path(), founding()), Err(HomeError::Damaged { .. })), "byte {at}");
+        }
+        let mut newer = good.clone();
+        newer[8] = 6;
+        fs::write(dir.path().join("node"), &newer).unwrap();
+        assert!(matches!(Home::open(dir.path(), founding()), Err(HomeError::Format { found: 6, .. })));
+
+        fs::remove_file(dir.path().join("node")).unwrap();
+        fs::write(dir.path().join("wal/00000001.seg"), b"data").unwrap();
+        assert!(matches!(Home::open(dir.path(), founding()), Err(HomeError::Damaged { .. })));
+    }
+}

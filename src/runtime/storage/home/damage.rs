@@ -1,0 +1,202 @@
+//! Damage to the LSM tree, and how a start repairs the tree.
+//!
+//! A damaged block cannot be cut out of the tree: older states of its keys, and deleted keys, would come back. So a
+//! start copies everything that can be read into a new tree, without the partitions of the damaged blocks. Other owners
+//! have the data of these partitions, and the node copies it from them.
+//!
+//! ```text
+//! damage        what is known of damage (below); replaced as a whole, by rename
+//! lsm-repaired  the new tree, while it is being written
+//! lsm-damaged   the old tree, until all of its data is here again
+//!
+//! damage:  "SLOOPDMG"  format u32  suspected u8  count u32, missing partitions u16   crc32c u32 over all before it
+//! ```
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use sloop_wire::limits::PARTITIONS_MAX;
+use sloop_wire::reader::put_count;
+use sloop_wire::ring::Partition;
+use sloop_wire::{Reader, WireError};
+
+use super::{HomeError, io_error, replace};
+
+const MAGIC: &[u8; 8] = b"SLOOPDMG";
+const FORMAT: u32 = 1;
+const FILE: &str = "damage";
+
+const TREE: &str = "lsm";
+const REPAIRED: &str = "lsm-repaired";
+const DAMAGED: &str = "lsm-damaged";
+
+/// What a node knows of damage to its LSM tree.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct Damage {
+    /// A file of the tree is damaged. The next start repairs the tree.
+    pub is_suspected: bool,
+    /// Partitions that a repair has left out, and that are not copied from other owners yet.
+    pub missing: BTreeSet<Partition>,
+}
+
+impl Damage {
+    /// Reads what is known of the damage in a data directory.
+    ///
+    /// # Errors
+    /// [`HomeError`].
+    pub fn read(folder: &Path) -> Result<Damage, HomeError> {
+        let path = folder.join(FILE);
+        match fs::read(&path) {
+            Ok(bytes) => decode(&bytes).map_err(|reason| HomeError::Damaged { path, reason }),
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(Damage::default()),
+            Err(cause) => Err(io_error("cannot read", &path, cause)),
+        }
+    }
+
+    /// Writes this durably.
+    ///
+    /// # Errors
+    /// [`HomeError`].
+    pub fn write(&self, folder: &Path) -> Result<(), HomeError> {
+        replace(&folder.join(FILE), &self.encode())
+    }
+
+    fn encode(&self) -> Bytes {
+        let mut out = BytesMut::new();
+        out.put_slice(MAGIC);
+        out.put_u32_le(FORMAT);
+        out.put_u8(self.is_suspected.into());
+        put_count(&mut out, self.missing.len());
+        self.missing.iter().for_each(|partition| out.put_u16_le(partition.0));
+        out.put_u32_le(crc32c::crc32c(&out));
+        out.freeze()
+    }
+}
+
+fn decode(bytes: &[u8]) -> Result<Damage, String> {
+    let Some((body, crc)) = bytes.split_last_chunk::<4>().filter(|(body, _)| body.starts_with(MAGIC)) else {
+        return Err("it was not written by sloop".to_owned());
+    };
+    if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
+        return Err("its checksum does not match".to_owned());
+    }
+    get(&mut Reader::new(&body[MAGIC.len()..])).map_err(|error| error.to_string())
+}
+
+fn get(from: &mut Reader) -> Result<Damage, WireError> {
+    let format = from.u32("format")?;
+    if format != FORMAT {
+        return Err(WireError::Unknown { what: "format", tag: format.into() });
+    }
+    let is_suspected = from.u8("suspected")? != 0;
+    let count = from.count("partitions", PARTITIONS_MAX.into(), 2)?;
+    let missing = (0..count).map(|_| from.u16("partition").map(Partition)).collect::<Result<_, _>>()?;
+    from.end()?;
+    Ok(Damage { is_suspected, missing })
+}
+
+/// An empty folder for the new tree.
+///
+/// # Errors
+/// [`HomeError`].
+pub fn begin_repair(folder: &Path) -> Result<PathBuf, HomeError> {
+    let path = folder.join(REPAIRED);
+    remove(&path)?;
+    fs::create_dir(&path).map_err(|cause| io_error("cannot create", &path, cause))?;
+    Ok(path)
+}
+
+/// Removes an incomplete new tree. The node needs the disk space.
+///
+/// # Errors
+/// [`HomeError`].
+pub fn cancel_repair(folder: &Path) -> Result<(), HomeError> {
+    remove(&folder.join(REPAIRED))
+}
+
+/// Puts the new tree, which is complete and durable, in the place of the old one.
+///
+/// # Errors
+/// [`HomeError`]. The next start ends the exchange, or undoes it.
+pub fn end_repair(folder: &Path) -> Result<(), HomeError> {
+    remove(&folder.join(DAMAGED))?;
+    rename(folder, TREE, DAMAGED)?;
+    rename(folder, REPAIRED, TREE)
+}
+
+/// Ends an exchange of the trees that a crash has interrupted, and removes what an interrupted repair has left. This
+/// comes before anything else is done with the tree.
+pub(super) fn resume_repair(folder: &Path) -> Result<(), HomeError> {
+    let exists = |name: &str| folder.join(name).exists();
+    if exists(DAMAGED) && !exists(TREE) {
+        return rename(folder, if exists(REPAIRED) { REPAIRED } else { DAMAGED }, TREE);
+    }
+    remove(&folder.join(REPAIRED))
+}
+
+/// Removes the old tree: all of its data is here again.
+///
+/// # Errors
+/// [`HomeError`].
+pub fn forget_damaged_tree(folder: &Path) -> Result<(), HomeError> {
+    remove(&folder.join(DAMAGED))
+}
+
+fn rename(folder: &Path, from: &str, to: &str) -> Result<(), HomeError> {
+    let path = folder.join(from);
+    let renamed = fs::rename(&path, folder.join(to)).and_then(|()| fs::File::open(folder)?.sync_all());
+    renamed.map_err(|cause| io_error("cannot rename", &path, cause))
+}
+
+fn remove(folder: &Path) -> Result<(), HomeError> {
+    match fs::remove_dir_all(folder) {
+        Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(io_error("cannot remove", folder, cause)),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damage_is_read_as_it_was_written_and_a_changed_file_is_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        assert_eq!(Damage::read(folder.path()).unwrap(), Damage::default());
+        let damage = Damage { is_suspected: true, missing: [3, 517].map(Partition).into() };
+        damage.write(folder.path()).unwrap();
+        assert_eq!(Damage::read(folder.path()).unwrap(), damage);
+
+        let path = folder.path().join(FILE);
+        let bytes = fs::read(&path).unwrap();
+        assert_eq!(hex::encode(&bytes[..21]), "534c4f4f50444d47010000000102000000030005 02".replace(' ', ""));
+        for at in 0..bytes.len() {
+            let mut changed = bytes.clone();
+            changed[at] ^= 1;
+            fs::write(&path, changed).unwrap();
+            assert!(Damage::read(folder.path()).is_err(), "byte {at}");
+        }
+    }
+
+    /// The content of the tree after a start, if a crash has left these folders, each with its own name in it.
+    fn resumed(folders: &[&str]) -> (String, bool) {
+        let home = tempfile::tempdir().unwrap();
+        for name in folders {
+            fs::create_dir(home.path().join(name)).unwrap();
+            fs::write(home.path().join(name).join("name"), name).unwrap();
+        }
+        resume_repair(home.path()).unwrap();
+        let tree = fs::read_to_string(home.path().join(TREE).join("name")).unwrap();
+        (tree, home.path().join(REPAIRED).exists())
+    }
+
+    #[test]
+    fn a_crash_leaves_the_old_tree_or_the_whole_new_one() {
+        assert_eq!(resumed(&[TREE, REPAIRED]), (TREE.to_owned(), false), "the new tree may be incomplete");
+        assert_eq!(resumed(&[DAMAGED, REPAIRED]), (REPAIRED.to_owned(), false));
+        assert_eq!(resumed(&[TREE, DAMAGED]), (TREE.to_owned(), false));
+        assert_eq!(resumed(&[DAMAGED]), (DAMAGED.to_owned(), false));
+    }
+}

@@ -1,0 +1,163 @@
+//! The file `node` of a data directory: the identity of the node.
+//!
+//! ```text
+//! node:  "SLOOPNOD"  format u32  cluster u128  incarnation u128  partitions u16  salt u64
+//!        starts u64  stamp u64  place u64  clean u8  [count u32, (actor, counter, last record: u64) by core]
+//!        count u32, actors u64, the oldest first   crc32c u32 over all before it
+//! ```
+
+use std::path::Path;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use sloop_protocol::ids::AppendId;
+use sloop_wire::reader::put_count;
+use sloop_wire::types::{ActorId, ClusterId};
+use sloop_wire::{Reader, WireError};
+
+use super::{Founding, HomeError};
+
+const MAGIC: &[u8; 8] = b"SLOOPNOD";
+
+/// Format of the data directory. A later format is refused by older versions of sloop.
+pub const FORMAT: u32 = 5;
+
+/// Actors that the file `node` remembers. An older actor is shown as a number, and has no other effect.
+pub(super) const ACTORS_MAX: usize = 4_096;
+const CORES_MAX: usize = u16::MAX as usize;
+
+/// Identity of a data directory: the content of its file `node`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Identity {
+    /// Cluster that the node founded or joined.
+    pub cluster: ClusterId,
+    /// 128 random bits that identify this directory.
+    pub incarnation: u128,
+    /// Number of partitions of the cluster's ring.
+    pub partitions: u16,
+    /// Random number that spreads the partitions over the cores.
+    pub salt: u64,
+    /// Number of starts.
+    pub starts: u64,
+    /// Random bits of the last start.
+    pub stamp: u64,
+    /// Inode of the directory. A copy of the directory has another inode.
+    pub(super) place: u64,
+    /// State of each core at the last stop; `None` if that stop was not clean.
+    pub(super) clean: Option<Vec<Left>>,
+    /// Actors that created versions here, the oldest first. Only the newest 4,096 are remembered.
+    pub actors: Vec<ActorId>,
+}
+
+/// State of a core after a clean stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Left {
+    /// Actor of the core.
+    pub actor: ActorId,
+    /// Counter of the last version that this actor created.
+    pub counter: u64,
+    /// Last record of the core's log. All records up to this one are durable.
+    pub last: AppendId,
+}
+
+pub(super) fn founded(founding: Founding) -> Identity {
+    let Founding { cluster, incarnation, partitions, salt } = founding;
+    Identity { cluster, incarnation, partitions, salt, starts: 0, stamp: 0, place: 0, clean: None, actors: Vec::new() }
+}
+
+pub(super) fn encode(identity: &Identity) -> Bytes {
+    let mut out = BytesMut::new();
+    out.put_slice(MAGIC);
+    out.put_u32_le(FORMAT);
+    out.put_u128_le(identity.cluster.0);
+    out.put_u128_le(identity.incarnation);
+    out.put_u16_le(identity.partitions);
+    out.put_u64_le(identity.salt);
+    out.put_u64_le(identity.starts);
+    out.put_u64_le(identity.stamp);
+    out.put_u64_le(identity.place);
+    out.put_u8(u8::from(identity.clean.is_some()));
+    if let Some(clean) = &identity.clean {
+        put_count(&mut out, clean.len());
+        for left in clean {
+            out.put_u64_le(left.actor.0);
+            out.put_u64_le(left.counter);
+            out.put_u64_le(left.last.0);
+        }
+    }
+    put_count(&mut out, identity.actors.len());
+    identity.actors.iter().for_each(|actor| out.put_u64_le(actor.0));
+    out.put_u32_le(crc32c::crc32c(&out));
+    out.freeze()
+}
+
+pub(super) fn decode(path: &Path, bytes: &[u8]) -> Result<Identity, HomeError> {
+    let foreign = |reason: &str| HomeError::Foreign { path: path.to_owned(), reason: reason.to_owned() };
+    let damaged = |reason: String| HomeError::Damaged { path: path.to_owned(), reason };
+    if bytes.len() < 16 || !bytes.starts_with(MAGIC) {
+        return Err(foreign("its file \"node\" was not written by sloop"));
+    }
+    let found = u32::from_le_bytes([bytes[8], bytes[9], bytes[10], bytes[11]]);
+    if found != FORMAT {
+        return Err(HomeError::Format { path: path.to_owned(), found, known: FORMAT });
+    }
+    let (body, crc) = bytes.split_last_chunk::<4>().expect("it has 16 bytes at least");
+    if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
+        return Err(damaged("its checksum does not match".to_owned()));
+    }
+    let identity = read(&body[12..]).map_err(|error| damaged(error.to_string()))?;
+    if identity.partitions.is_power_of_two() {
+        Ok(identity)
+    } else {
+        Err(damaged(format!("it has {} partitions, which is no power of two", identity.partitions)))
+    }
+}
+
+fn read(body: &[u8]) -> Result<Identity, WireError> {
+    let mut from = Reader::new(body);
+    let identity = Identity {
+        cluster: ClusterId(from.u128("cluster")?),
+        incarnation: from.u128("incarnation")?,
+        partitions: from.u16("partitions")?,
+        salt: from.u64("salt")?,
+        starts: from.u64("starts")?,
+        stamp: from.u64("stamp")?,
+        place: from.u64("place")?,
+        clean: match from.u8("clean")? {
+            0 => None,
+            _ => {
+                let count = from.count("cores", CORES_MAX, 24)?;
+                let core = |from: &mut Reader| {
+                    let (actor, counter) = (ActorId(from.u64("actor")?), from.u64("counter")?);
+                    Ok(Left { actor, counter, last: AppendId(from.u64("last record")?) })
+                };
+                Some((0..count).map(|_| core(&mut from)).collect::<Result<_, WireError>>()?)
+            }
+        },
+        actors: {
+            let count = from.count("actors", ACTORS_MAX, 8)?;
+            (0..count).map(|_| Ok(ActorId(from.u64("actor")?))).collect::<Result<_, WireError>>()?
+        },
+    };
+    from.end()?;
+    Ok(identity)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bytes_of_the_node_file_never_change() {
+        let founding = Founding { cluster: ClusterId(7), incarnation: 8, partitions: 1_024, salt: 9 };
+        let mut identity = founded(founding);
+        identity.starts = 2;
+        identity.clean = Some(vec![Left { actor: ActorId(3), counter: 4, last: AppendId(5) }]);
+        identity.actors = vec![ActorId(3)];
+        let golden = "534c4f4f504e4f440500000007000000000000000000000000000000080000000000000000000000\
+                      00000000000409000000000000000200000000000000000000000000000000000000000000000101\
+                      000000030000000000000004000000000000000500000000000000010000000300000000000000";
+        let bytes = encode(&identity);
+        assert_eq!(hex::encode(&bytes[..bytes.len() - 4]), golden);
+        assert_eq!(decode(Path::new("node"), &bytes).unwrap(), identity);
+    }
+}

@@ -1,0 +1,392 @@
+//! The LSM tree of a node (fjall). Flushes write sorted entries to it, and reads find sets by key or in order.
+//!
+//! All functions here block. Only store threads call them, and the main thread at start and stop. A flush is atomic,
+//! and durable when it returns. It bypasses fjall's own journal and memtables (docs/STORAGE.md).
+
+mod check;
+mod compaction;
+mod error;
+mod manifest;
+mod repair;
+
+use std::ops::Bound;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use fjall::compaction::Leveled;
+use fjall::{Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, PersistMode, Readable};
+use rustix::fs::statvfs;
+use rustix::process::{Resource, getrlimit};
+use sloop_protocol::causality::{Replacement, VersionSet};
+use sloop_protocol::codec::sets;
+use sloop_protocol::io::{Hint, Scan, ScanPage};
+use sloop_protocol::merkle::{MerkleTree, MerkleTrees, PartitionLeaf};
+use sloop_protocol::scan::Scanner;
+use sloop_store::flush::{Flush, KeyState};
+use sloop_store::keyspace;
+use sloop_store::keyspace::{KeyspaceError, Known, Place};
+use sloop_wire::ring::{Partition, Ring};
+
+pub use self::check::{Checked, CheckedPartition, TreeFile};
+pub use self::error::LsmError;
+use self::error::error;
+
+/// Sets of at least this many bytes are stored in separate files, so that compaction does not copy them.
+const SEPARATED_BYTES_MIN: u32 = 32 * 1024;
+
+/// Level 0 is merged into the next level when it has this many tables. A flush makes one table for each 64 MiB.
+///
+/// With 12 tables, compaction costs 260 ns of CPU for each key; with fjall's default of 4 it costs 610 ns. In return,
+/// the tree takes 350 MB more disk, and a cold read takes a sixth more CPU. (Measured with flushes of 250,000 out of
+/// 1,000,000 keys of 100 bytes.)
+const LEVEL_0_TABLES: u8 = 12;
+
+/// Flushes fail if level 0 has this many tables. fjall counts the flushes there with one byte, and cannot open a tree
+/// with 256.
+const LEVEL_0_TABLES_END: usize = 250;
+
+/// Entries that are read or written before the store thread looks for other work.
+const SLICE: usize = 512;
+
+/// The same for the bytes of values that a scan reads.
+const SLICE_BYTES: usize = 4 * 1024 * 1024;
+
+/// Keys that one page of a scan may read. That takes a few hundredths of a second, during which a flush may wait.
+const SCANNED_MAX: usize = 32_768;
+
+/// The same for the bytes of their values.
+const SCANNED_BYTES_MAX: usize = 16 * SLICE_BYTES;
+
+/// Tables that fjall keeps open. More would gain nothing.
+const OPEN_TABLES_MAX: u64 = 900;
+
+/// Number of tables that fjall keeps open: at most a quarter of the file descriptors.
+fn open_tables_max() -> usize {
+    // fjall needs at least ten.
+    (descriptors_max() / 4).clamp(10, OPEN_TABLES_MAX) as usize
+}
+
+/// Number of file descriptors that this process may have.
+pub fn descriptors_max() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+/// Size of the LSM tree, as its tables report it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct TreeSize {
+    /// Number of entries in all tables: at least the number of keys. Hints, replaced operations and deletions also
+    /// count, and so do old states until compaction removes them.
+    pub keys_approximately: u64,
+    /// Bytes that the tables and the files of large values take on the disk.
+    pub bytes_on_disk: u64,
+}
+
+/// The LSM tree of a node. Clones share it.
+#[derive(Clone)]
+pub struct Lsm {
+    path: PathBuf,
+    database: Database,
+    data: Keyspace,
+    failing: Arc<Failing>,
+}
+
+/// Which operations failed at their last try.
+#[derive(Debug, Default)]
+struct Failing {
+    /// A step of compaction. Also set while no step can be taken.
+    compaction: AtomicBool,
+    /// Bytes of a flush that failed because the disk was full; 0 if none did.
+    flush_bytes: AtomicU64,
+}
+
+impl Lsm {
+    /// Opens the tree, or creates it. `blocks_bytes` is the size of fjall's block cache.
+    ///
+    /// # Errors
+    /// [`LsmError`].
+    pub fn open(path: &Path, blocks_bytes: u64) -> Result<Lsm, LsmError> {
+        match manifest::find_damage(path) {
+            Ok(None) => {}
+            Ok(Some(path)) => return Err(LsmError::Damaged { path }),
+            Err((path, cause)) => return Err(LsmError::Unread { path, cause }),
+        }
+        let open = || -> fjall::Result<(Database, Keyspace)> {
+            let builder = Database::builder(path).cache_size(blocks_bytes).worker_threads(1);
+            let database = builder.max_cached_files(Some(open_tables_max())).open()?;
+            let separated = KvSeparationOptions::default().separation_threshold(SEPARATED_BYTES_MIN);
+            let levels = Leveled::default().with_l0_threshold(LEVEL_0_TABLES);
+            let options = || {
+                let options = KeyspaceCreateOptions::default().with_kv_separation(Some(separated.clone()));
+                options.compaction_strategy(Arc::new(levels.clone()))
+            };
+            let data = database.keyspace("data", options)?;
+            Ok((database, data))
+        };
+        let (database, data) = open().map_err(|cause| error("cannot open", path, cause))?;
+        Ok(Lsm { path: path.to_owned(), database, data, failing: Arc::default() })
+    }
+
+    /// Reads the set of a key.
+    ///
+    /// # Errors
+    /// [`LsmError`].
+    pub fn get(&self, place: &Place) -> Result<Option<VersionSet>, LsmError> {
+        let key = place.set_key();
+        match self.data.get(&key).map_err(|cause| self.error("cannot read", cause))? {
+            None => Ok(None),
+            Some(value) => self.decode(&key, &value).map(Some),
+        }
+    }
+
+    /// Writes a flush. When this returns, the tree has all of it durably, or nothing of it. `between` is called every
+    /// 512 entries, to do other work.
+    ///
+    /// # Errors
+    /// [`LsmError`]. Nothing was written.
+    pub fn write_flush(&self, flush: &Flush, mut between: impl FnMut()) -> Result<(), LsmError> {
+        if LEVEL_0_TABLES_END <= self.data.l0_table_count() {
+            return Err(LsmError::Uncompacted { path: self.path.clone() });
+        }
+        // fjall deletes the files of a failed flush only at the next start, so each try takes more space. A flush
+        // usually takes about two thirds of its memory on the disk.
+        let failed = self.failing.flush_bytes.load(Relaxed);
+        if 0 < failed {
+            self.check_room(flush.bytes() / 3 * 2)?;
+        }
+        let mut slice = 0;
+        let written = self.write_entries(|put| {
+            flush.encode(|key, value| {
+                slice = (slice + 1) % SLICE;
+                if slice == 0 {
+                    between();
+                }
+                put(key, value)
+            })
+        });
+        match &written {
+            Err(error) if error.is_full() => self.failing.flush_bytes.store(flush.bytes(), Relaxed),
+            // A smaller flush proves nothing.
+            _ if failed <= flush.bytes() => self.failing.flush_bytes.store(0, Relaxed),
+            _ => {}
+        }
+        written
+    }
+
+    /// Writes all entries that `encode` passes on, unless it returns an error.
+    fn write_entries(&self, encode: impl FnOnce(Put) -> Result<(), LsmError>) -> Result<(), LsmError> {
+        let failed = |cause| self.error("cannot write to", cause);
+        let mut ingestion = self.data.start_ingestion().map_err(failed)?;
+        encode(&mut |key, value| match value {
+            Some(value) => ingestion.write(key, value).map_err(failed),
+            None => ingestion.write_tombstone(key).map_err(failed),
+        })?;
+        ingestion.finish().map_err(failed)
+    }
+
+    /// Checks that the disk has this much free space.
+    fn check_room(&self, needed: u64) -> Result<(), LsmError> {
+        let free = statvfs(&self.path).map_or(u64::MAX, |disk| disk.f_bavail * disk.f_frsize);
+        if needed <= free { Ok(()) } else { Err(LsmError::Room { path: self.path.clone(), needed, free }) }
+    }
+
+    /// Reads which records of the logs the tree has.
+    ///
+    /// # Errors
+    /// [`LsmError`].
+    pub fn known(&self) -> Result<Known, LsmError> {
+        let mut known = Known::default();
+        for entry in self.data.prefix(keyspace::meta_prefix()) {
+            let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
+            known.learn(&key, &value).map_err(|cause| self.foreign(cause))?;
+        }
+        Ok(known)
+    }
+
+    /// Reads the Merkle tree of a partition; `None` if the partition has no sets.
+    ///
+    /// # Errors
+    /// [`LsmError`].
+    pub fn tree(&self, partition: Partition) -> Result<Option<MerkleTree>, LsmError> {
+        let key = keyspace::tree_key(partition);
+        let Some(value) = self.data.get(&key).map_err(|cause| self.error("cannot read", cause))? else {
+            return Ok(None);
+        };
+        keyspace::decode_tree(&key, &value).map(|(_, tree)| Some(tree)).map_err(|cause| self.foreign(cause))
+    }
+
+    /// Reads the Merkle trees of all partitions.
+    ///
+    /// # Errors
+    /// [`LsmError`].
+    pub fn merkle_trees(&self) -> Result<MerkleTrees, LsmError> {
+        let mut merkle_trees = MerkleTrees::default();
+        for (partition, tree) in self.all(keyspace::tree_prefix(), keyspace::decode_tree)? {
+            merkle_trees.put(partition, tree);
+        }
+        Ok(merkle_trees)
+    }
+
+    /// Reads all notes of replaced operations, by key.
+    ///
+    /// # Errors
+    /// [`LsmError`].
+    pub fn replaced(&self) -> Result<Vec<(Place, Replacement)>, LsmError> {
+        self.all(keyspace::operation_prefix(), keyspace::decode_operation)
+    }
+
+    /// Reads all hints and the places of their keys: by node, then by place.
+    ///
+    /// # Errors
+    /// [`LsmError`].
+    pub fn hints(&self) -> Result<Vec<(Place, Hint)>, LsmError> {
+        self.all(keyspace::hint_prefix(), keyspace::decode_hint)
+    }
+
+    /// Whether the tree has a set, even one without a value. Ask [`Engine::holds_data`](sloop_store::Engine::holds_data) of
+    /// all cores first, because data moves from memory to the tree.
+    ///
+    /// # Errors
+    /// [`LsmError`].
+    pub fn holds_data(&self) -> Result<bool, LsmError> {
+        let first = self.data.prefix(keyspace::set_prefix()).next();
+        let found = first.map(fjall::Guard::key).transpose().map_err(|cause| self.error("cannot read", cause))?;
+        Ok(found.is_some())
+    }
+
+    /// Returns the size of the tree without reading data.
+    pub fn size(&self) -> TreeSize {
+        TreeSize { keys_approximately: self.data.approximate_len() as u64, bytes_on_disk: self.data.disk_space() }
+    }
+
+    /// Returns one page of the sets of a partition. `newer` has the sets in memory that the tree may lack, by key. A
+    /// page reads at most 32,768 keys or 64 MiB of values.
+    ///
+    /// `go_on` is called every 512 keys or 4 MiB. The result is `None` if it returns false.
+    ///
+    /// # Errors
+    /// [`LsmError`].
+    pub fn scan(
+        &self,
+        ring: Ring,
+        of: Scan,
+        newer: Vec<KeyState>,
+        mut go_on: impl FnMut() -> bool,
+    ) -> Result<Option<ScanPage>, LsmError> {
+        let mut scanner = Scanner::new(of.want);
+        let mut newer = newer.into_iter().peekable();
+        let after = of.after.map(|key| Place { partition: of.partition, key });
+        let range = page_range(of.partition, &of.prefix, after.as_ref());
+        // Large values are in separate files. They are read only for the wanted leaves.
+        let is_wanted = |key: &fjall::UserKey| {
+            Place::from_set_key(key).is_ok_and(|place| of.leaves.contains(PartitionLeaf::of(ring, &place.key)))
+        };
+        let (mut read_bytes, mut slice_bytes) = (0, 0);
+        for (at, entry) in range.into_iter().flat_map(|range| self.data.range(range)).enumerate() {
+            if at % SLICE == SLICE - 1 || SLICE_BYTES <= slice_bytes {
+                slice_bytes = 0;
+                if !go_on() {
+                    return Ok(None);
+                }
+            }
+            let (key, value) = entry.into_inner_if(is_wanted).map_err(|cause| self.error("cannot read", cause))?;
+            let bytes = value.as_ref().map_or(0, |value| value.len());
+            (read_bytes, slice_bytes) = (read_bytes + bytes, slice_bytes + bytes);
+            let place = Place::from_set_key(&key).map_err(|cause| self.foreign(cause))?;
+            while let Some(before) = newer.next_if(|before| before.key < place.key) {
+                if scanner.take(before.key, before.set).is_break() {
+                    return Ok(Some(scanner.end()));
+                }
+            }
+            let set = match (newer.next_if(|newer| newer.key == place.key), value) {
+                (Some(newer), _) => newer.set,
+                (None, Some(value)) => Some(Arc::new(self.decode(&key, &value)?)),
+                (None, None) => None,
+            };
+            if scanner.take(place.key.clone(), set).is_break() {
+                return Ok(Some(scanner.end()));
+            }
+            if at == SCANNED_MAX || SCANNED_BYTES_MAX <= read_bytes {
+                return Ok(Some(scanner.end_behind(place.key)));
+            }
+        }
+        let _full = newer.try_for_each(|newer| scanner.take(newer.key, newer.set));
+        Ok(Some(scanner.end()))
+    }
+
+    /// Returns all sets as they are now, by place. Later writes do not change the result.
+    pub fn snapshot(&self) -> impl Iterator<Item = Result<(Place, VersionSet), LsmError>> + use<> {
+        let lsm = self.clone();
+        let snapshot = self.database.snapshot();
+        snapshot.prefix(&self.data, keyspace::set_prefix()).map(move |entry| {
+            let (key, value) = entry.into_inner().map_err(|cause| lsm.error("cannot read", cause))?;
+            let place = Place::from_set_key(&key).map_err(|cause| lsm.foreign(cause))?;
+            Ok((place, lsm.decode(&key, &value)?))
+        })
+    }
+
+    /// Makes everything in fjall durable before the node ends.
+    ///
+    /// # Errors
+    /// [`LsmError`].
+    pub fn close(self) -> Result<(), LsmError> {
+        match self.database.persist(PersistMode::SyncAll) {
+            // All flushes are durable, and the tree holds nothing else.
+            Ok(()) | Err(fjall::Error::Poisoned) => Ok(()),
+            Err(cause) => Err(self.error("cannot close", cause)),
+        }
+    }
+
+    fn all<T>(&self, prefix: [u8; 1], decode: Decode<T>) -> Result<Vec<T>, LsmError> {
+        self.entries(prefix, decode).collect()
+    }
+
+    fn entries<T>(&self, prefix: [u8; 1], decode: Decode<T>) -> impl Iterator<Item = Result<T, LsmError>> {
+        let read = move |entry: fjall::Guard| {
+            let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
+            decode(&key, &value).map_err(|cause| self.foreign(cause))
+        };
+        self.data.prefix(prefix).map(read)
+    }
+
+    fn decode(&self, key: &[u8], value: &[u8]) -> Result<VersionSet, LsmError> {
+        let unreadable = |cause| self.foreign(KeyspaceError::Value { key: key.to_vec(), cause });
+        sets::decode_set(value).map_err(unreadable)
+    }
+
+    fn error(&self, doing: &'static str, cause: fjall::Error) -> LsmError {
+        error(doing, &self.path, cause)
+    }
+
+    fn foreign(&self, cause: KeyspaceError) -> LsmError {
+        LsmError::Entry { path: self.path.clone(), cause }
+    }
+}
+
+/// Writes an entry with this key and value. `None` deletes the entry.
+type Put<'a> = &'a mut dyn FnMut(&[u8], Option<&[u8]>) -> Result<(), LsmError>;
+
+/// Decodes the key and the value of an entry.
+type Decode<T> = fn(&[u8], &[u8]) -> Result<T, KeyspaceError>;
+
+/// A range of keys of the tree.
+type KeyRange = (Bound<Vec<u8>>, Bound<Vec<u8>>);
+
+/// Range of the sets of a partition whose keys begin with `prefix` and come after `after`; `None` if it is empty.
+fn page_range(partition: Partition, prefix: &[u8], after: Option<&Place>) -> Option<KeyRange> {
+    let from = keyspace::set_keys_from(partition, prefix);
+    let mut behind = from.clone();
+    while behind.pop_if(|last| *last == u8::MAX).is_some() {}
+    *behind.last_mut().expect("the first byte of a set's key is not 255") += 1;
+    let after = after.map(Place::set_key).filter(|after| from <= *after);
+    let begin = match after {
+        Some(after) if behind <= after => return None,
+        Some(after) => Bound::Excluded(after),
+        None => Bound::Included(from),
+    };
+    Some((begin, Bound::Excluded(behind)))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,105 @@
+//! Reads the LSM tree again to find damage: its files, against their checksums, and the sets of each partition, against
+//! the partition's Merkle tree.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::PathBuf;
+
+use fjall::{AbstractTree, Readable};
+use rustix::fs::{Advice, fadvise};
+use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
+use sloop_store::keyspace;
+use sloop_store::keyspace::Place;
+use sloop_wire::ring::{Partition, Ring};
+use xxhash_rust::xxh3::Xxh3;
+
+use super::{Lsm, LsmError, page_range};
+
+/// Bytes of a file that are read at a time.
+const PIECE_BYTES: usize = 256 * 1024;
+
+/// A file of the tree. It never changes, and compaction deletes it some time.
+#[derive(Clone, Debug)]
+pub struct TreeFile {
+    /// The file.
+    pub path: PathBuf,
+    checksum: u128,
+}
+
+/// What a file contains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Checked {
+    /// What was written, in this many bytes.
+    Sound(u64),
+    /// Something else, in this many bytes.
+    Damaged(u64),
+    /// Compaction has deleted the file.
+    Gone,
+}
+
+/// The Merkle tree of a partition as the store has it, and the one of the sets that are there.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckedPartition {
+    /// The tree that writes have maintained.
+    pub stored: MerkleTree,
+    /// The tree of the sets.
+    pub found: MerkleTree,
+}
+
+impl TreeFile {
+    /// Reads the file, and compares its checksum. The kernel's cache is dropped first, so that the disk is read.
+    ///
+    /// # Errors
+    /// Why the file cannot be read.
+    pub fn check(&self) -> io::Result<Checked> {
+        let mut file = match File::open(&self.path) {
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(Checked::Gone),
+            file => file?,
+        };
+        // Without this, the check only finds less.
+        let _ = fadvise(&file, 0, None, Advice::DontNeed);
+        let (mut hasher, mut piece, mut bytes) = (Xxh3::new(), vec![0; PIECE_BYTES], 0);
+        loop {
+            match file.read(&mut piece)? {
+                0 => break,
+                read => {
+                    hasher.update(&piece[..read]);
+                    bytes += read as u64;
+                }
+            }
+        }
+        Ok(if hasher.digest128() == self.checksum { Checked::Sound(bytes) } else { Checked::Damaged(bytes) })
+    }
+}
+
+impl Lsm {
+    /// All files of the tree that hold data.
+    pub fn files(&self) -> Vec<TreeFile> {
+        let version = self.data.tree.current_version();
+        let tables = version.iter_tables().map(|table| (table.path.to_path_buf(), table.checksum().into_u128()));
+        let values = version.blob_files.iter().map(|file| (file.path().to_owned(), file.checksum().into_u128()));
+        tables.chain(values).map(|(path, checksum)| TreeFile { path, checksum }).collect()
+    }
+
+    /// Reads all sets of a partition, and builds their Merkle tree.
+    ///
+    /// # Errors
+    /// [`LsmError`]; see [`LsmError::is_damage`].
+    pub fn check_partition(&self, ring: Ring, partition: Partition) -> Result<CheckedPartition, LsmError> {
+        let snapshot = self.database.snapshot();
+        let key = keyspace::tree_key(partition);
+        let stored = snapshot.get(&self.data, &key).map_err(|cause| self.error("cannot read", cause))?;
+        let stored = stored.map(|value| keyspace::decode_tree(&key, &value)).transpose();
+        let stored = stored.map_err(|cause| self.foreign(cause))?.map(|(_, tree)| tree);
+        let mut found = MerkleTrees::default();
+        let range = page_range(partition, b"", None);
+        for entry in range.into_iter().flat_map(|range| snapshot.range(&self.data, range)) {
+            let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
+            let place = Place::from_set_key(&key).map_err(|cause| self.foreign(cause))?;
+            let set = self.decode(&key, &value)?;
+            found.grow(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
+        }
+        let found = found.tree(partition).cloned().unwrap_or_default();
+        Ok(CheckedPartition { stored: stored.unwrap_or_default(), found })
+    }
+}

@@ -1,0 +1,137 @@
+//! Errors of the LSM tree, with advice.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustix::io::Errno;
+use sloop_store::keyspace::KeyspaceError;
+
+use super::descriptors_max;
+
+/// An operation on the LSM tree failed.
+#[derive(Debug, thiserror::Error)]
+pub enum LsmError {
+    /// fjall returned an error.
+    #[error("{doing} the store in {path}: {cause}{hint}")]
+    Fjall {
+        /// Failed operation, such as "cannot read".
+        doing: &'static str,
+        /// Folder of the LSM tree.
+        path: PathBuf,
+        /// Error of fjall.
+        cause: fjall::Error,
+        /// Advice in brackets, or empty.
+        hint: Box<str>,
+    },
+    /// The disk has too little free space.
+    #[error("the disk of {path} is nearly full: {free} bytes are free, and {needed} are needed")]
+    Room {
+        /// Folder of the LSM tree.
+        path: PathBuf,
+        /// Bytes that the operation may write.
+        needed: u64,
+        /// Free bytes.
+        free: u64,
+    },
+    /// Compaction has failed for so long that a further flush would make the tree unreadable.
+    #[error("compaction of the store in {path} fails: free some disk space, and restart the node")]
+    Uncompacted {
+        /// Folder of the LSM tree.
+        path: PathBuf,
+    },
+    /// The content of a file is not what was written.
+    #[error("{path} is damaged. Treat the disk as lost (docs/OPERATING.md)")]
+    Damaged {
+        /// The file.
+        path: PathBuf,
+    },
+    /// A file cannot be read.
+    #[error("cannot read {path}: {cause}")]
+    Unread {
+        /// The file.
+        path: PathBuf,
+        /// Error of the kernel.
+        cause: io::Error,
+    },
+    /// The LSM tree holds an entry that cannot be decoded.
+    #[error("{path}: {cause}. Treat the disk as lost (docs/OPERATING.md)")]
+    Entry {
+        /// Folder of the LSM tree.
+        path: PathBuf,
+        /// The entry, and what is wrong with it.
+        cause: KeyspaceError,
+    },
+}
+
+impl LsmError {
+    /// Whether the disk is full.
+    pub fn is_full(&self) -> bool {
+        match self {
+            LsmError::Fjall { cause, .. } => is_full(cause),
+            LsmError::Room { .. } | LsmError::Uncompacted { .. } => true,
+            LsmError::Damaged { .. } | LsmError::Unread { .. } | LsmError::Entry { .. } => false,
+        }
+    }
+
+    /// Whether a block of the tree is not what was written, or the disk cannot read the block. A value that matches its
+    /// checksum and cannot be decoded is another matter: more copies would not help.
+    pub fn is_damage(&self) -> bool {
+        match self {
+            LsmError::Fjall { cause: fjall::Error::Storage(cause), .. } => match cause {
+                fjall::LsmError::Io(cause) => Errno::from_io_error(cause) == Some(Errno::IO),
+                _ => true,
+            },
+            LsmError::Fjall { cause, .. } => kernel_error(cause) == Some(Errno::IO),
+            LsmError::Room { .. }
+            | LsmError::Uncompacted { .. }
+            | LsmError::Damaged { .. }
+            | LsmError::Unread { .. }
+            | LsmError::Entry { .. } => false,
+        }
+    }
+}
+
+fn is_full(cause: &(dyn std::error::Error + 'static)) -> bool {
+    kernel_error(cause) == Some(Errno::NOSPC)
+}
+
+/// Finds the error of the kernel among the causes of an error.
+fn kernel_error(cause: &(dyn std::error::Error + 'static)) -> Option<Errno> {
+    let here = cause.downcast_ref::<io::Error>().and_then(Errno::from_io_error);
+    here.or_else(|| cause.source().and_then(kernel_error))
+}
+
+pub(super) fn error(doing: &'static str, path: &Path, cause: fjall::Error) -> LsmError {
+    let hint = kernel_error(&cause).and_then(lacking).unwrap_or_else(|| hint(&cause).into());
+    LsmError::Fjall { doing, path: path.to_owned(), cause, hint }
+}
+
+/// Advice for an error of the kernel that means a lack of something, and no damage.
+fn lacking(errno: Errno) -> Option<Box<str>> {
+    match errno {
+        Errno::NOSPC => Some(" (the disk is full: free some space)".into()),
+        Errno::MFILE => {
+            let allowed = descriptors_max();
+            let what =
+                format!(" (no file descriptors left, {allowed} allowed: raise the limit, ulimit -n or LimitNOFILE)");
+            Some(what.into())
+        }
+        Errno::NFILE | Errno::NOMEM | Errno::ACCESS | Errno::PERM | Errno::ROFS => Some("".into()),
+        _ => None,
+    }
+}
+
+fn hint(cause: &fjall::Error) -> &'static str {
+    match cause {
+        fjall::Error::Locked => " (another process uses it)",
+        fjall::Error::InvalidVersion(Some(_)) => {
+            " (another version of sloop wrote it: start that version. If none did, a file is damaged: treat the disk \
+             as lost, docs/OPERATING.md)"
+        }
+        fjall::Error::Storage(_)
+        | fjall::Error::JournalRecovery(_)
+        | fjall::Error::Unrecoverable
+        | fjall::Error::InvalidVersion(None) => " (a file is damaged: treat the disk as lost, docs/OPERATING.md)",
+        _ => "",
+    }
+}

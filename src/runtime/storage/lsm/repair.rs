@@ -1,0 +1,160 @@
+//! Copies what can be read of a damaged LSM tree into a new one.
+
+use std::collections::BTreeSet;
+
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::codec::sets;
+use sloop_protocol::io::Hint;
+use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
+use sloop_store::keyspace;
+use sloop_store::keyspace::Place;
+use sloop_wire::ring::{Partition, Ring};
+
+use super::{Decode, Lsm, LsmError, page_range};
+
+impl Lsm {
+    /// Copies the tree into the empty tree `to`, and returns the partitions that it leaves out: those of which a set
+    /// cannot be read, and all in `lost`. Sets of these partitions that other nodes lack, as hints say, are copied too.
+    ///
+    /// All logs must be closed.
+    ///
+    /// # Errors
+    /// [`LsmError`]. Then `to` is useless, and this tree has not changed.
+    pub fn copy_readable(
+        &self,
+        to: &Lsm,
+        ring: Ring,
+        mut lost: BTreeSet<Partition>,
+    ) -> Result<BTreeSet<Partition>, LsmError> {
+        let mut trees = MerkleTrees::default();
+        for partition in (0..ring.partitions()).map(Partition) {
+            if lost.contains(&partition) {
+                continue;
+            }
+            match self.check_partition(ring, partition) {
+                Ok(checked) if checked.found.is_empty() => {}
+                Ok(checked) => trees.put(partition, checked.found),
+                Err(error) if error.is_damage() => {
+                    lost.insert(partition);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let read = |place: &Place| self.get(place).ok().flatten();
+        let mut hints = self.readable(keyspace::hint_prefix(), keyspace::decode_hint)?;
+        hints.retain(|(place, _)| !lost.contains(&place.partition) || read(place).is_some());
+        let hinted: BTreeSet<&Place> =
+            hints.iter().map(|(place, _)| place).filter(|place| lost.contains(&place.partition)).collect();
+        let operations = self.readable(keyspace::operation_prefix(), keyspace::decode_operation)?;
+        let (closed, closed_below) = keyspace::closed_below_entry(self.known()?.closed_below);
+        to.write_entries(|put| {
+            for (place, Hint { target, counted }) in &hints {
+                put(&keyspace::hint_key(place, *target), Some(&[u8::from(*counted)]))?;
+            }
+            for partition in (0..ring.partitions()).map(Partition) {
+                if !lost.contains(&partition) {
+                    self.copy_partition(partition, put)?;
+                    continue;
+                }
+                for place in hinted.iter().filter(|place| place.partition == partition) {
+                    let Some(set): Option<VersionSet> = read(place) else { continue };
+                    trees.grow(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
+                    put(&place.set_key(), Some(&sets::encode_set(&set)))?;
+                }
+            }
+            put(&closed, Some(&closed_below))?;
+            for (place, replacement) in &operations {
+                let value = keyspace::operation_value(replacement);
+                put(&keyspace::operation_key(place, replacement.operation), Some(&value))?;
+            }
+            trees.trees().try_for_each(|(partition, tree)| {
+                let (key, value) = keyspace::tree_entry(partition, tree);
+                put(&key, Some(&value))
+            })
+        })?;
+        Ok(lost)
+    }
+
+    fn copy_partition(&self, partition: Partition, put: super::Put) -> Result<(), LsmError> {
+        let range = page_range(partition, b"", None);
+        for entry in range.into_iter().flat_map(|range| self.data.range(range)) {
+            let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
+            put(&key, Some(&value))?;
+        }
+        Ok(())
+    }
+
+    /// The entries under a prefix, up to the first one that is damaged. A lost hint is no loss of data: the set is
+    /// still there, and anti-entropy or cleanup brings it to its owners.
+    fn readable<T>(&self, prefix: [u8; 1], decode: Decode<T>) -> Result<Vec<T>, LsmError> {
+        let mut found = Vec::new();
+        for entry in self.entries(prefix, decode) {
+            match entry {
+                Ok(entry) => found.push(entry),
+                Err(error) if error.is_damage() => {
+                    tracing::warn!(%error, found = found.len(), "some hints or notes of replaced operations are lost");
+                    break;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use sloop_store::samples;
+    use sloop_store::samples::{Shard, ring, state};
+
+    use super::*;
+    use crate::storage::lsm::Checked;
+
+    fn lsm(folder: &std::path::Path) -> Lsm {
+        Lsm::open(folder, 1024 * 1024).unwrap()
+    }
+
+    /// Keys of several blocks.
+    fn places() -> Vec<(Place, VersionSet)> {
+        let mut shard = Shard::new();
+        let mut place = |n: u32| {
+            let append = shard.put(&format!("key {n}"), &n.to_le_bytes().repeat(25), &VersionSet::default());
+            (Place::of(ring(), &append.key), VersionSet::clone(&state(&append)))
+        };
+        let mut places: Vec<_> = (0..3_000).map(&mut place).collect();
+        places.sort_by(|one, other| one.0.cmp(&other.0));
+        places
+    }
+
+    #[test]
+    fn a_repair_leaves_out_the_damaged_partitions_and_nothing_else() {
+        let (old, new, places) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), places());
+        let tree = lsm(old.path());
+        tree.write_flush(&samples::flush(ring(), places.clone()), || {}).unwrap();
+        let file = tree.files().remove(0);
+        let bytes = fs::read(&file.path).unwrap();
+        assert_eq!(file.check().unwrap(), Checked::Sound(bytes.len() as u64));
+        tree.close().unwrap();
+
+        // A bit within the first half, where the data is.
+        let mut damaged = bytes.clone();
+        damaged[bytes.len() / 4] ^= 8;
+        fs::write(&file.path, &damaged).unwrap();
+        assert_eq!(file.check().unwrap(), Checked::Damaged(bytes.len() as u64));
+
+        let (tree, repaired) = (lsm(old.path()), lsm(new.path()));
+        let lost = tree.copy_readable(&repaired, ring(), BTreeSet::new()).unwrap();
+        assert!((1..4).contains(&lost.len()), "a block lies in few partitions: {lost:?}");
+        for (place, set) in &places {
+            let expected = (!lost.contains(&place.partition)).then(|| set.clone());
+            assert_eq!(repaired.get(place).unwrap(), expected, "{place:?}");
+        }
+        for partition in (0..ring().partitions()).map(Partition) {
+            let checked = repaired.check_partition(ring(), partition).unwrap();
+            assert_eq!(checked.stored, checked.found);
+        }
+        assert!(repaired.files().iter().all(|file| matches!(file.check(), Ok(Checked::Sound(_)))));
+    }
+}

@@ -1,0 +1,380 @@
+use std::{fs, io};
+
+use bytes::Bytes;
+use rustix::io::Errno;
+use sloop_protocol::causality::{Supersedes, Write};
+use sloop_protocol::ids::AppendId;
+use sloop_protocol::io::{Name, ScanWant};
+use sloop_protocol::merkle::{LeafSet, MerkleTree, digest};
+use sloop_store::flush::Set;
+use sloop_store::samples;
+use sloop_store::samples::{Shard, flush_of, key, log_id, ring, state};
+use sloop_wire::types::{ActorId, Dot, Key, NodeId, WallTime};
+
+use super::compaction::{LEVEL_0_TABLES_LIMIT, LEVEL_0_TABLES_MAX, is_wasteful};
+use super::*;
+
+const BLOCKS_BYTES: u64 = 1024 * 1024;
+
+/// A flush of sets, each at its place.
+fn placed_sets(sets: impl IntoIterator<Item = (Place, Set)>) -> Flush {
+    flush_of(sets.into_iter().map(|(Place { partition, key }, set)| (partition, key, set)))
+}
+
+/// Writes sets into partition 0.
+fn write_sets<'a>(lsm: &Lsm, sets: impl IntoIterator<Item = &'a (Key, Arc<VersionSet>)>) {
+    let sets = sets.into_iter().map(|(key, set)| (Partition(0), key.clone(), Some(Arc::clone(set))));
+    lsm.write_flush(&flush_of(sets), || {}).unwrap();
+}
+
+fn write_key(lsm: &Lsm, name: &str) {
+    let set = state(&Shard::new().put(name, b"x", &VersionSet::default()));
+    lsm.write_flush(&placed_sets([(Place::of(ring(), &key(name)), Some(set))]), || {}).unwrap();
+}
+
+#[test]
+fn a_store_without_file_descriptors_is_not_called_damaged() {
+    let message = |errno: Errno| {
+        let cause = fjall::LsmError::Io(io::Error::from(errno));
+        error("cannot write to", Path::new("lsm"), fjall::Error::Storage(cause)).to_string()
+    };
+    let (lacking, gone) = (message(Errno::MFILE), message(Errno::NOENT));
+    assert!(lacking.contains("no file descriptors left") && !lacking.contains("damaged"), "{lacking}");
+    assert!(gone.contains("damaged"), "{gone}");
+}
+
+impl Lsm {
+    /// Ends fjall's compaction thread, as its first error does.
+    pub(crate) fn end_compaction(&self) {
+        // The thread finds no folder for its table.
+        let tables = self.data.path().join("tables");
+        fs::remove_dir_all(&tables).unwrap();
+        self.data.insert("x", "x").unwrap();
+        self.data.rotate_memtable().unwrap();
+        while !self.compaction_has_ended() {
+            std::thread::yield_now();
+        }
+        fs::create_dir(&tables).unwrap();
+    }
+}
+
+#[test]
+fn without_a_compaction_thread_flushes_wait_only_before_the_tree_is_too_deep_to_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    lsm.end_compaction();
+    for n in 0..=LEVEL_0_TABLES_MAX {
+        write_key(&lsm, &n.to_string());
+    }
+    assert!(lsm.needs_compaction() && !lsm.level_0_is_deep(), "nobody compacts, and nobody is waited for");
+    for n in 0..=LEVEL_0_TABLES_LIMIT - lsm.data.l0_table_count() {
+        write_key(&lsm, &n.to_string());
+    }
+    assert!(lsm.level_0_is_deep());
+    lsm.catch_up().unwrap();
+    assert!(!lsm.level_0_is_deep());
+    let place = Place::of(ring(), &key("0"));
+    assert!(lsm.get(&place).unwrap().is_some());
+    lsm.close().unwrap();
+}
+
+#[test]
+fn hints_are_listed_by_node_until_they_are_delivered() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    let hinted = |name, target, counted| (Place::of(ring(), &key(name)), Hint { target: NodeId(target), counted });
+    let mut flush = Flush::default();
+    for (place, hint) in
+        [hinted("b", 2, true), hinted("a", 1, true), hinted("a", 0x1_0000, false), hinted("b", 1, false)]
+    {
+        flush.hint(&place, hint);
+    }
+    lsm.write_flush(&flush, || {}).unwrap();
+    let all = [hinted("a", 1, true), hinted("b", 1, false), hinted("b", 2, true), hinted("a", 0x1_0000, false)];
+    assert_eq!(lsm.hints().unwrap(), all);
+
+    let mut flush = Flush::default();
+    flush.deliver(&all[0].0, NodeId(1));
+    let again = hinted("b", 2, false);
+    flush.hint(&again.0, again.1);
+    lsm.write_flush(&flush, || {}).unwrap();
+    lsm.close().unwrap();
+    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    assert_eq!(lsm.hints().unwrap(), [all[1].clone(), again, all[3].clone()]);
+}
+
+#[test]
+fn only_a_set_is_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    let empty = lsm.size();
+    assert!(!lsm.holds_data().unwrap());
+    let place = Place::of(ring(), &key("a"));
+    let mut flush = Flush::default();
+    flush.close_below(2);
+    flush.deliver(&place, NodeId(1));
+    lsm.write_flush(&flush, || {}).unwrap();
+    assert!(!lsm.holds_data().unwrap());
+
+    write_key(&lsm, "a");
+    assert!(lsm.holds_data().unwrap());
+    let size = lsm.size();
+    assert!((1..=3).contains(&size.keys_approximately), "{size:?}");
+    assert!(empty.bytes_on_disk < size.bytes_on_disk, "{empty:?} {size:?}");
+}
+
+#[test]
+fn a_page_begins_behind_the_last_key_of_the_page_before() {
+    let partition = Partition(0xffff);
+    let place =
+        |partition, name: &'static [u8]| Place { partition: Partition(partition), key: Key::new(name).unwrap() };
+    let range = |prefix: &[u8], after: Option<Place>| page_range(partition, prefix, after.as_ref());
+    let (all, some) = (Bound::Excluded(b"l".to_vec()), Bound::Excluded(b"k\xff\xffb".to_vec()));
+
+    assert_eq!(range(b"", None), Some((Bound::Included(b"k\xff\xff".to_vec()), all.clone())));
+    assert_eq!(range(b"a", None), Some((Bound::Included(b"k\xff\xffa".to_vec()), some.clone())));
+    let behind = place(0xffff, b"a\xff");
+    assert_eq!(range(b"a", Some(behind)), Some((Bound::Excluded(b"k\xff\xffa\xff".to_vec()), some.clone())));
+    let before = place(0xfffe, b"b");
+    assert_eq!(range(b"a", Some(before)), Some((Bound::Included(b"k\xff\xffa".to_vec()), some)));
+    assert_eq!(range(b"a", Some(place(0xffff, b"b"))), None, "nothing is left of the prefix");
+    assert_eq!(range(b"\xff", None), Some((Bound::Included(b"k\xff\xff\xff".to_vec()), all)));
+}
+
+fn placed(n: usize) -> Place {
+    Place::of(ring(), &key(&format!("key {n:05}")))
+}
+
+/// Random bytes, which cannot be compressed.
+fn noise(n: usize, bytes: usize) -> Vec<u8> {
+    (0..bytes.div_ceil(8) as u64)
+        .flat_map(|at| seahash::hash(&[n as u64, at].map(u64::to_le_bytes).concat()).to_le_bytes())
+        .collect()
+}
+
+#[test]
+fn reclaim_gives_back_the_room_of_deleted_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    let set = |n: usize| {
+        let bytes = if n.is_multiple_of(1_000) { 2 * SEPARATED_BYTES_MIN as usize } else { 100 };
+        VersionSet::clone(&state(&Shard::new().put("k", &noise(n, bytes), &VersionSet::default())))
+    };
+    lsm.write_flush(&samples::flush(ring(), (0..50_000).map(|n| (placed(n), set(n)))), || {}).unwrap();
+    let full = lsm.size();
+    assert!(full.bytes_on_disk > 8_000_000 && !lsm.is_wasteful().unwrap(), "{full:?}");
+
+    let mut flush = placed_sets((0..50_000).map(|n| (placed(n), None)));
+    flush.set_position(log_id(1), AppendId(1));
+    (0..50_000).for_each(|n| flush.put_tree(placed(n).partition, &MerkleTree::default()));
+    lsm.write_flush(&flush, || {}).unwrap();
+    assert!(!lsm.holds_data().unwrap() && lsm.is_wasteful().unwrap(), "{:?}", lsm.size());
+    assert!(lsm.merkle_trees().unwrap().trees().next().is_none());
+
+    lsm.reclaim().unwrap();
+    let left = lsm.size();
+    assert!(left.bytes_on_disk < 100_000 && left.keys_approximately < 100, "{full:?} became {left:?}");
+    assert!(!lsm.is_wasteful().unwrap());
+    let files = files_bytes(lsm.data.path());
+    assert!(files < 200_000, "{files} bytes of files are left");
+}
+
+#[test]
+fn reads_go_on_during_a_reclaim() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    let set = |n| Some(state(&Shard::new().put("k", &noise(n, 1_000), &VersionSet::default())));
+    lsm.write_flush(&placed_sets((0..1_000).map(|n| (placed(n), set(n)))), || {}).unwrap();
+    let mut reader = lsm.snapshot();
+    assert!(reader.next().is_some());
+    lsm.write_flush(&placed_sets((0..1_000).map(|n| (placed(n), None))), || {}).unwrap();
+    lsm.reclaim().unwrap();
+    assert_eq!(reader.map(Result::unwrap).count(), 999);
+
+    lsm.reclaim().unwrap();
+    let files = files_bytes(lsm.data.path());
+    assert!(files < 100_000, "{files} bytes of files are left");
+}
+
+fn files_bytes(folder: &Path) -> u64 {
+    let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap());
+    let bytes = |entry: fs::DirEntry| match entry.metadata().unwrap() {
+        metadata if metadata.is_dir() => files_bytes(&entry.path()),
+        metadata => metadata.len(),
+    };
+    entries.map(bytes).sum()
+}
+
+#[test]
+fn a_tree_is_wasteful_when_half_of_it_is_dead() {
+    let (million, gib) = (1_000_000, 1024 * 1024 * 1024);
+    assert!(!is_wasteful(0, million, gib, gib));
+    assert!(!is_wasteful(million / 5, million, gib, gib) && is_wasteful(million / 4, million, gib, gib));
+    assert!(!is_wasteful(9_999, 9_999, 0, 0), "it is not worth it");
+    assert!(is_wasteful(0, million, gib, 3 * gib) && !is_wasteful(0, million, gib, 2 * gib));
+}
+
+fn scan(leaves: LeafSet, after: Option<Key>, want: ScanWant) -> Scan {
+    Scan { partition: Partition(0), prefix: Bytes::new(), leaves, after, want }
+}
+
+/// The first `keys` keys of partition 0, in order, each with a set.
+fn scanned(keys: usize) -> Vec<(Key, Arc<VersionSet>)> {
+    let mut shard = Shard::new();
+    let mut found: Vec<_> = (0..)
+        .map(placed)
+        .filter(|place| place.partition == Partition(0))
+        .take(keys)
+        .map(|place| (place.key, state(&shard.put("k", &[7; 100], &VersionSet::default()))))
+        .collect();
+    found.sort_by(|one, other| one.0.cmp(&other.0));
+    found
+}
+
+#[test]
+fn a_scan_merges_the_tree_with_newer_sets_in_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    let sets = scanned(60);
+    let mut elsewhere = Shard::new();
+    let newest = state(&elsewhere.put("k", &[8; 150], &VersionSet::default()));
+    write_sets(&lsm, sets.iter().filter(|(key, _)| *key != sets[0].0 && *key != sets[59].0));
+    // Memory has the first and the last set, a newer state of one, and two deletions.
+    let newer = [
+        (0, Some(sets[0].1.clone())),
+        (3, Some(newest.clone())),
+        (4, None),
+        (58, None),
+        (59, Some(sets[59].1.clone())),
+    ];
+    let newer = newer.map(|(at, set)| KeyState { key: sets[at].0.clone(), set });
+    let mut expected = sets.clone();
+    expected[3].1 = newest;
+    expected.remove(58);
+    expected.remove(4);
+
+    let known: Arc<[u64]> =
+        [1, digest(&expected[7].0, &expected[7].1), digest(&expected[20].0, &expected[20].1)].into();
+    let (mut merged, mut met, mut after) = (vec![], vec![false; 3], None);
+    loop {
+        let want = ScanWant::Sets { known: known.clone(), bytes_max: 1_000 };
+        let wanted = |key: &Key| after.as_ref().is_none_or(|after| after < key);
+        let newer = newer.iter().filter(|state| wanted(&state.key)).cloned().collect();
+        let page = lsm.scan(ring(), scan(LeafSet::ALL, after.clone(), want), newer, || true).unwrap().unwrap();
+        assert!(page.sets.len() < 10, "the page is bounded");
+        met.iter_mut().zip(&page.met).for_each(|(met, now)| *met |= now);
+        merged.extend(page.sets);
+        match page.next {
+            Some(next) => after = Some(next),
+            None => break,
+        }
+    }
+    assert_eq!(met, [false, true, true]);
+    expected.remove(20);
+    expected.remove(7);
+    assert_eq!(merged, expected);
+}
+
+#[test]
+fn a_scan_names_only_keys_of_its_leaves_and_the_age_of_tombstones() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    let mut sets = scanned(60);
+    let write = Write {
+        value: None,
+        supersedes: Supersedes::Held,
+        operation: None,
+        is_retry: false,
+        written_at: WallTime(77),
+        expires_at: None,
+    };
+    sets[9].1 = Arc::new(sets[9].1.create(Dot { actor: ActorId(9), counter: 9 }, write).unwrap().set);
+    write_sets(&lsm, &sets);
+    let names = |leaves, after, max| {
+        lsm.scan(ring(), scan(leaves, after, ScanWant::Names { max }), vec![], || true).unwrap().unwrap()
+    };
+    let leaf = |key: &Key| PartitionLeaf::of(ring(), key);
+    let leaves: LeafSet = [leaf(&sets[9].0), leaf(&sets[30].0)].into_iter().collect();
+    let named = |(key, set): &(Key, Arc<VersionSet>)| Name {
+        key: key.clone(),
+        digest: digest(key, set),
+        expires_at: set.expires_at(),
+    };
+    let expected: Vec<Name> = sets.iter().filter(|(key, _)| leaves.contains(leaf(key))).map(named).collect();
+    let page = names(leaves, None, 100);
+    assert!(page.names.iter().any(|name| name.expires_at == Some(WallTime(0))));
+    assert_eq!((page.names, page.next), (expected, None));
+
+    let page = names(LeafSet::ALL, None, 10);
+    assert_eq!((page.names.len(), page.next.as_ref()), (10, Some(&sets[9].0)));
+    let page = names(LeafSet::ALL, page.next, 50);
+    assert_eq!((page.names.len(), page.next), (50, None));
+}
+
+#[test]
+fn a_scan_reads_no_value_of_a_leaf_that_is_not_wanted() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    let mut sets = scanned(2);
+    let leaf = |key: &Key| PartitionLeaf::of(ring(), key);
+    assert_ne!(leaf(&sets[0].0), leaf(&sets[1].0));
+    sets[0].1 = state(&Shard::new().put("k", &noise(1, 2 * SEPARATED_BYTES_MIN as usize), &VersionSet::default()));
+    write_sets(&lsm, &sets);
+
+    // The first value is in a separate file, which is lost now. So every read of this value fails.
+    for file in fs::read_dir(lsm.data.path().join("blobs")).unwrap() {
+        fs::OpenOptions::new().write(true).open(file.unwrap().path()).unwrap().set_len(0).unwrap();
+    }
+    let names = |n: usize| {
+        let leaves = [leaf(&sets[n].0)].into_iter().collect();
+        lsm.scan(ring(), scan(leaves, None, ScanWant::Names { max: 10 }), vec![], || true)
+    };
+    assert!(names(0).is_err());
+    let page = names(1).unwrap().unwrap();
+    assert_eq!(page.names.into_iter().map(|name| name.key).collect::<Vec<_>>(), [sets[1].0.clone()]);
+}
+
+#[test]
+fn a_scan_ends_when_nobody_waits_for_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    write_sets(&lsm, &scanned(SLICE));
+    let all = || scan(LeafSet::ALL, None, ScanWant::Names { max: usize::MAX });
+    assert_eq!(lsm.scan(ring(), all(), vec![], || false).unwrap(), None);
+    assert_eq!(lsm.scan(ring(), all(), vec![], || true).unwrap().unwrap().names.len(), SLICE);
+}
+
+/// Every flipped bit of a manifest, or of the file that names it, is found. fjall would open some of them as another
+/// state.
+#[test]
+fn a_manifest_that_is_not_as_it_was_written_is_refused_by_its_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    let folder = lsm.data.path().to_owned();
+    write_key(&lsm, "a");
+    write_key(&lsm, "b");
+    lsm.close().unwrap();
+
+    let current = fs::read(folder.join("current")).unwrap();
+    let id = u64::from_le_bytes(*current.first_chunk().unwrap());
+    let manifest = folder.join(format!("v{id}"));
+    // This test checks the files that fjall writes. It fails first if an upgrade changes their format.
+    let sums = current.len() - 1;
+    for (path, bytes) in [(&manifest, fs::metadata(&manifest).unwrap().len() as usize), (&folder.join("current"), sums)]
+    {
+        let written = fs::read(path).unwrap();
+        for at in 0..bytes {
+            let mut turned = written.clone();
+            turned[at] ^= 1 << (at % 8);
+            fs::write(path, turned).unwrap();
+            let refused = Lsm::open(dir.path(), BLOCKS_BYTES).err().expect("it is not opened").to_string();
+            assert!(
+                refused.contains(&*folder.to_string_lossy()) && refused.contains("Treat the disk as lost"),
+                "{at}: {refused}"
+            );
+        }
+        fs::write(path, written).unwrap();
+    }
+    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    assert!(lsm.get(&Place::of(ring(), &key("a"))).unwrap().is_some());
+}

@@ -1,0 +1,6 @@
+//! The files behind [`sloop_store`]: the data directory, the segments of the write-ahead log, and the LSM tree.
+
+pub mod home;
+pub mod cluster;
+pub mod wal_writer;
+pub mod lsm;

@@ -1,0 +1,334 @@
+//! Writes what a [`Log`](sloop_store::wal::Log) decides to real files, with glommio and io_uring.
+//!
+//! Files are opened for direct I/O with `O_DSYNC`. So a write is durable when it ends, and needs no separate sync. A
+//! segment is filled with zeros before its first use, so that later writes change no file metadata.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use glommio::GlommioError;
+use glommio::io::{Directory, DmaFile, OpenOptions};
+use rustix::fs::OFlags;
+use sloop_store::wal::log::LogWrite;
+use sloop_store::wal::segment::{BLOCK, SegmentId, SpareSegment};
+use sloop_wire::types::CoreId;
+
+/// Zeros for new segments, written in pieces of this size. A piece is large enough for the disk's full rate, and small
+/// enough to let commits in between.
+static ZEROS: [u8; 1024 * 1024] = [0; 1024 * 1024];
+
+/// Why a file could not be written.
+#[derive(Debug, thiserror::Error)]
+pub enum WriteError {
+    /// The disk or the user's quota is full. The new segment was not created. Writes to existing segments need no room.
+    #[error("the disk is full: cannot write {}: {cause}", .path.display())]
+    Full {
+        /// File that was to be written.
+        path: PathBuf,
+        /// Error of the kernel.
+        cause: io::Error,
+    },
+    /// The file system has no direct I/O, so the directory cannot hold a log. Nothing was left in it.
+    #[error(
+        "the file system of {} does not support direct I/O ({cause}): use a data directory on ext4 or xfs",
+        .directory.display()
+    )]
+    NoDirectIo {
+        /// The directory.
+        directory: PathBuf,
+        /// Error of the attempt.
+        cause: io::Error,
+    },
+    /// Another error. The content that the write left on the disk is unknown.
+    #[error("{operation} {}: {cause}", .path.display())]
+    Failed {
+        /// Failed operation, such as "writing".
+        operation: &'static str,
+        /// File of the operation.
+        path: PathBuf,
+        /// Error of the kernel.
+        cause: io::Error,
+    },
+}
+
+impl WriteError {
+    /// Whether the disk or the quota is full.
+    pub fn is_full(&self) -> bool {
+        matches!(self, WriteError::Full { .. })
+    }
+
+    fn new(operation: &'static str, path: &Path, cause: io::Error) -> WriteError {
+        let path = path.to_owned();
+        match cause.kind() {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => WriteError::Full { path, cause },
+            _ => WriteError::Failed { operation, path, cause },
+        }
+    }
+}
+
+type Result<T> = std::result::Result<T, WriteError>;
+
+/// The open segment files of one core.
+#[derive(Debug)]
+pub struct Writer {
+    directory: PathBuf,
+    open: BTreeMap<SegmentId, DmaFile>,
+}
+
+impl Writer {
+    /// Creates a writer for segments in this directory.
+    pub fn new(directory: &Path) -> Writer {
+        Writer { directory: directory.to_owned(), open: BTreeMap::new() }
+    }
+
+    /// Writes durably. Each file is opened at its first write, and stays open.
+    ///
+    /// # Errors
+    /// [`WriteError`]. The content on the disk is unknown then, and the log must not be written again.
+    pub async fn write(&mut self, write: &LogWrite) -> Result<()> {
+        let path = self.directory.join(write.segment.to_string());
+        let file = match self.open.remove(&write.segment) {
+            Some(file) => file,
+            None => open(&path).await?,
+        };
+        let written = write_all(&file, &path, &write.bytes, write.offset).await;
+        self.open.insert(write.segment, file);
+        written
+    }
+
+    /// Closes all files.
+    pub async fn close(self) {
+        for (_, file) in self.open {
+            // All writes are durable already, so a failed close loses nothing.
+            let _ = file.close().await;
+        }
+    }
+}
+
+/// Creates a segment: a file of `bytes` zeros that is durable under its name.
+///
+/// # Errors
+/// [`WriteError`]; the file is removed then.
+pub async fn prepare(directory: &Path, id: SegmentId, bytes: u64) -> Result<SpareSegment> {
+    let path = directory.join(id.to_string());
+    let file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .dma_open(&path)
+        .await
+        .map_err(|error| WriteError::new("creating", &path, cause(error)))?;
+    let mut made = fill_with_zeros(&file, &path, bytes).await;
+    if made.is_ok() {
+        made = sync_directory(directory).await;
+    }
+    if made.is_err() {
+        // Others need this room, and so does the next try. If the removal fails, the next start reuses the file.
+        let _ = file.remove().await;
+    }
+    let _ = file.close().await;
+    made.map(|()| SpareSegment { id, bytes })
+}
+
+/// Tests durable direct I/O with a small file: writes a block, and reads it back.
+///
+/// Each executor does this before it opens any other file. At a thread's first read from a device, glommio decides
+/// whether to poll this device. With an empty file it decides wrongly.
+///
+/// # Errors
+/// [`WriteError`], for example [`WriteError::NoDirectIo`].
+pub async fn probe(directory: &Path, core: CoreId) -> Result<()> {
+    let path = directory.join(format!("probe-{core}"));
+    let block = [0x5a; BLOCK];
+    let prepared = fs::File::create(&path).and_then(|mut file| {
+        file.write_all(&block)?;
+        file.sync_all()
+    });
+    prepared.map_err(|cause| WriteError::new("writing", &path, cause))?;
+    let tried = write_and_read_back(&path, &block).await;
+    fs::remove_file(&path).map_err(|cause| WriteError::new("removing", &path, cause))?;
+    tried.map_err(|error| match error {
+        WriteError::Failed { cause, .. } => WriteError::NoDirectIo { directory: directory.to_owned(), cause },
+        other => other,
+    })
+}
+
+async fn write_and_read_back(path: &Path, block: &[u8]) -> Result<()> {
+    let file = open(path).await?;
+    let written = write_all(&file, path, block, 0).await;
+    let read = file.read_at_aligned(0, block.len()).await;
+    let _ = file.close().await;
+    written?;
+    let read = read.map_err(|error| WriteError::new("reading", path, cause(error)))?;
+    if read[..] == *block {
+        Ok(())
+    } else {
+        let other = io::Error::other("the block that was read differs from the one that was written");
+        Err(WriteError::new("reading", path, other))
+    }
+}
+
+async fn open(path: &Path) -> Result<DmaFile> {
+    let durable_writes = i32::try_from(OFlags::DSYNC.bits()).expect("flags of open are an int");
+    OpenOptions::new()
+        .read(true)
+        .write(true)
+        .custom_flags(durable_writes)
+        .dma_open(path)
+        .await
+        .map_err(|error| WriteError::new("opening", path, cause(error)))
+}
+
+async fn fill_with_zeros(file: &DmaFile, path: &Path, bytes: u64) -> Result<()> {
+    let mut at = 0;
+    while at < bytes {
+        let left = usize::try_from(bytes - at).unwrap_or(usize::MAX);
+        let zeros = &ZEROS[..left.min(ZEROS.len())];
+        write_all(file, path, zeros, at).await?;
+        at += zeros.len() as u64;
+    }
+    let synced = file.fdatasync().await;
+    synced.map_err(|error| WriteError::new("syncing", path, cause(error)))
+}
+
+/// Syncs a directory, which makes the names of its files durable.
+async fn sync_directory(directory: &Path) -> Result<()> {
+    let failed = |error| WriteError::new("syncing", directory, cause(error));
+    let handle = Directory::open(directory).await.map_err(failed)?;
+    let synced = handle.sync().await.map_err(failed);
+    let _ = handle.close().await;
+    synced
+}
+
+/// Writes whole blocks at a multiple of the block size. After a short write, for example because of a signal, it
+/// continues at the last whole block.
+async fn write_all(file: &DmaFile, path: &Path, bytes: &[u8], offset: u64) -> Result<()> {
+    assert!(bytes.len().is_multiple_of(BLOCK) && offset.is_multiple_of(BLOCK as u64));
+    let mut done = 0;
+    while done < bytes.len() {
+        // Each write gets its own buffer, because glommio has a pool of registered memory for small ones.
+        let mut buffer = file.alloc_dma_buffer(bytes.len() - done);
+        buffer.as_bytes_mut().copy_from_slice(&bytes[done..]);
+        let written = file.write_rc_at(Rc::new(buffer), offset + done as u64).await;
+        let written = written.map_err(|error| WriteError::new("writing", path, cause(error)))?;
+        let whole = written - written % BLOCK;
+        if whole == 0 {
+            return Err(WriteError::new("writing", path, io::ErrorKind::WriteZero.into()));
+        }
+        done += whole;
+    }
+    Ok(())
+}
+
+fn cause(error: GlommioError<()>) -> io::Error {
+    match error.raw_os_error() {
+        Some(code) => io::Error::from_raw_os_error(code),
+        None => error.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use glommio::LocalExecutorBuilder;
+    use sloop_protocol::causality::VersionSet;
+    use sloop_protocol::ids::AppendId;
+    use sloop_protocol::mutants::ActiveMutant;
+    use sloop_store::keyspace::Known;
+    use sloop_store::samples::{Shard, log_id};
+    use sloop_store::wal::log::{Log, LogConfig};
+    use sloop_store::wal::{Life, SegmentFile, replay};
+
+    use super::*;
+
+    fn run<T>(work: impl AsyncFnOnce(&Path) -> T) -> T {
+        let directory = tempfile::tempdir().unwrap();
+        let executor = LocalExecutorBuilder::default().ring_depth(32).io_memory(64 * 1024).make().unwrap();
+        executor.run(async {
+            probe(directory.path(), CoreId(0)).await.unwrap();
+            work(directory.path()).await
+        })
+    }
+
+    fn files(directory: &Path) -> Vec<SegmentFile> {
+        let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap());
+        entries
+            .map(|entry| SegmentFile {
+                id: SegmentId::from_file_name(entry.file_name().to_str().unwrap()).unwrap(),
+                bytes: fs::read(entry.path()).unwrap().into(),
+            })
+            .collect()
+    }
+
+    #[test]
+    fn records_in_real_files_are_replayed() {
+        run(async |directory| {
+            let config = LogConfig {
+                id: log_id(1),
+                write_bytes_max: 64 * 1024,
+                segment_bytes_min: 2 * 1024 * 1024,
+                segment_bytes_max: 4 * 1024 * 1024,
+                retry: Duration::ZERO,
+            };
+            let mut log = Log::new(config, vec![]);
+            let mut writer = Writer::new(directory);
+            let mut shard = Shard::new();
+            for turn in 0..300 {
+                let value = vec![7; 20_000];
+                (0..turn % 4 + 1).for_each(|_| log.append(shard.put("k", &value, &VersionSet::default())));
+                if let Some(request) = log.next_segment(Default::default()) {
+                    let id = SegmentId(turn);
+                    log.on_segment_ready(prepare(directory, id, request.bytes).await.unwrap());
+                }
+                if let Some(write) = log.next_write(|| Life(turn.into())) {
+                    writer.write(&write).await.unwrap();
+                    log.on_written(write);
+                }
+            }
+            writer.close().await;
+
+            let files = files(directory);
+            assert!(files.len() > 2 && files.iter().any(|file| file.bytes.len() == 4 * 1024 * 1024));
+            let replayed = replay(&files, &Known::default(), ActiveMutant::NONE).unwrap();
+            let records = replayed.logs[&log_id(1)].len() as u64;
+            assert_eq!((AppendId(records), replayed.tails), (log.synced(), vec![]));
+            assert!(records > 500);
+        });
+    }
+
+    #[test]
+    fn the_error_for_a_missing_file_names_it() {
+        run(async |directory| {
+            let write =
+                LogWrite { segment: SegmentId(3), offset: 0, bytes: vec![0; BLOCK], starts_segment: true, records: 1 };
+            let error = Writer::new(directory).write(&write).await.unwrap_err();
+            let path = directory.join("00000003.seg");
+            assert_eq!(
+                error.to_string(),
+                format!("opening {}: No such file or directory (os error 2)", path.display())
+            );
+        });
+    }
+
+    #[test]
+    fn a_new_segment_never_overwrites_another() {
+        run(async |directory| {
+            prepare(directory, SegmentId(1), 8_192).await.unwrap();
+            let error = prepare(directory, SegmentId(1), 8_192).await.unwrap_err();
+            assert!(error.to_string().contains("File exists"), "{error}");
+        });
+    }
+
+    #[test]
+    fn a_full_disk_is_told_from_other_errors() {
+        let of = |code| WriteError::new("writing", Path::new("x"), io::Error::from_raw_os_error(code));
+        let full = of(rustix::io::Errno::NOSPC.raw_os_error());
+        assert_eq!(full.to_string(), "the disk is full: cannot write x: No space left on device (os error 28)");
+        assert!(full.is_full() && of(rustix::io::Errno::DQUOT.raw_os_error()).is_full());
+        assert!(!of(rustix::io::Errno::IO.raw_os_error()).is_full());
+    }
+}

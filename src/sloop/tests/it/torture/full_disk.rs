@@ -1,0 +1,138 @@
+//! A full disk: the node refuses writes with a clear message, serves reads, and accepts writes again once there is free
+//! space. A node that is killed while the disk is full loses no acknowledged write.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use sloop_client::{Client, Error, Failure};
+use tokio::runtime::Builder;
+
+use super::mount::Mount;
+use crate::harness::{Home, Node, eventually};
+
+/// Large enough for an empty LSM tree, some log segments and a few flushes.
+const DISK_MIB: u64 = 96;
+
+/// How often a value repeats its number: 100 to 200 KB.
+const REPEATS: usize = 50_000;
+
+/// The acknowledged writes.
+#[derive(Default)]
+struct Written {
+    acknowledged: BTreeMap<String, String>,
+    count: usize,
+}
+
+impl Written {
+    /// Writes until the node reports a full disk.
+    fn until_full(&mut self, node: &Node) {
+        eventually("the disk is full", || self.one(node) == 507);
+    }
+
+    /// Writes one key, and returns the status code.
+    fn one(&mut self, node: &Node) -> u16 {
+        self.count += 1;
+        let (key, value) = (format!("k{}", self.count), format!("{}-", self.count).repeat(REPEATS));
+        let raw = [("Content-Type", "application/octet-stream")];
+        let reply = node.request("PUT", &format!("/kv/{key}"), &raw, value.as_bytes());
+        match reply.status {
+            200 => drop(self.acknowledged.insert(key, value)),
+            507 => {
+                let error = reply.error();
+                assert!(error.contains("full") && error.contains("free some space"), "{error}");
+            }
+            // The LSM tree may be full before the log. Then the memory for unflushed data runs out first.
+            503 => assert!(reply.error().contains("overloaded"), "{reply:?}"),
+            status => panic!("{status}: {}", reply.error()),
+        }
+        reply.status
+    }
+
+    /// Asserts that every acknowledged value can be read.
+    fn check(&self, node: &Node) {
+        let raw = [("Accept", "application/octet-stream")];
+        for (key, value) in &self.acknowledged {
+            let reply = node.request("GET", &format!("/kv/{key}"), &raw, b"");
+            assert!(reply.status == 200 && reply.body == value.as_bytes(), "{key}: {}", reply.status);
+        }
+    }
+}
+
+fn put_by_binary(node: &Node) -> Result<(), Error> {
+    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async { Client::connect(node.binary.to_string()).await?.put("k", "v").await.map(drop) })
+}
+
+fn is_ready(node: &Node) -> bool {
+    node.get("/health/ready").status == 200
+}
+
+#[test]
+#[ignore = "needs root"]
+fn with_a_full_disk_a_node_refuses_writes_and_serves_reads() {
+    let disk = Mount::small(DISK_MIB);
+    let home = Home::at(disk.path().join("data"));
+    let flags = ["--cores", "1", "--memory", "96MiB"];
+    let mut node = home.start_with(&flags);
+    let mut written = Written::default();
+    for _ in 0..50 {
+        assert_eq!(written.one(&node), 200);
+    }
+
+    for _ in 0..2 {
+        let ballast = disk.fill();
+        written.until_full(&node);
+        assert_eq!(put_by_binary(&node), Err(Error::Failure(Failure::DiskFull)));
+        written.check(&node);
+        eventually("the readiness check reports the full disk", || {
+            let ready = node.get("/health/ready");
+            ready.status == 503 && ready.json()["status"].as_str().unwrap().contains("the disk is full")
+        });
+        assert_eq!(node.get("/health/live").status, 200, "a restart would not help");
+        assert!(node.is_running());
+
+        fs::remove_file(ballast).unwrap();
+        eventually("the node accepts writes without a restart", || written.one(&node) == 200);
+        eventually("the node is ready again", || is_ready(&node));
+        written.check(&node);
+    }
+    println!("{} acknowledged writes on {DISK_MIB} MiB of ext4", written.acknowledged.len());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_node_killed_with_a_full_disk_loses_no_acknowledged_write() {
+    let disk = Mount::small(DISK_MIB);
+    let home = Home::at(disk.path().join("data"));
+    let flags = ["--cores", "1", "--memory", "96MiB"];
+    let mut written = Written::default();
+    for round in 0..3 {
+        let node = home.start_with(&flags);
+        for _ in 0..20 {
+            assert_eq!(written.one(&node), 200, "round {round}");
+        }
+        let ballast = disk.fill();
+        written.until_full(&node);
+        node.kill();
+
+        // If the node cannot recover without free space, it says so, and a later start still succeeds.
+        match home.try_start(&flags) {
+            Ok(node) => {
+                written.check(&node);
+                println!("round {round}: the node starts with a full disk, and serves reads");
+                node.kill();
+            }
+            Err(ended) => {
+                assert_eq!(ended.status.code(), Some(1), "{}", ended.stderr);
+                assert!(ended.stderr.contains("full") && !ended.stderr.contains("panicked"), "{}", ended.stderr);
+                println!("round {round}: {}", ended.stderr.lines().last().unwrap_or_default());
+            }
+        }
+        fs::remove_file(ballast).unwrap();
+        let node = home.start_with(&flags);
+        written.check(&node);
+        assert_eq!(written.one(&node), 200, "round {round}");
+        node.kill();
+    }
+    println!("{} acknowledged writes on {DISK_MIB} MiB of ext4", written.acknowledged.len());
+}

@@ -1,0 +1,114 @@
+//! The connections of a node in memory, from the handshake to their end.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use sloop_protocol::queueing_delay::QueueingDelay;
+use sloop_wire::frame::CALL_BYTES_MAX;
+use sloop_wire::handshake::{Handshake, HandshakeReply, Token, VERSIONS, Welcome, encode_handshake_reply};
+use sloop_wire::message::{Answer, Call, Failure};
+use sloop_wire::types::{CoreId, Instant, NodeId};
+use sloop_wire::{CallId, decode_call, encode_answer, next_frame};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+
+use super::memory::{Order, Reaction};
+use crate::memory::Target;
+
+/// The one task of a node. Its connections end with it.
+pub(super) async fn accept(listener: TcpListener, token: Token, welcome: Welcome, orders: mpsc::Sender<Order>) {
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            Ok((stream, _)) = listener.accept() => {
+                connections.spawn(serve(stream, token.clone(), welcome.clone(), orders.clone()));
+            }
+            Some(_) = connections.join_next() => {}
+        }
+    }
+}
+
+/// One connection, from the handshake to its end. Any error ends it.
+async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, orders: mpsc::Sender<Order>) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let mut read = BytesMut::new();
+    let handshake_reply = loop {
+        match Handshake::decode(&read) {
+            Err(error) => break Err(error.into()),
+            Ok(Some((handshake, taken))) => {
+                drop(read.split_to(taken));
+                break answer_handshake(&handshake, &token, welcome);
+            }
+            Ok(None) if stream.read_buf(&mut read).await? == 0 => return Ok(()),
+            Ok(None) => {}
+        }
+    };
+    let mut out = BytesMut::new();
+    encode_handshake_reply(&mut out, &handshake_reply);
+    stream.write_all_buf(&mut out).await?;
+    let Ok(welcome) = handshake_reply else {
+        return Ok(());
+    };
+    let at = Target { node: NodeId::of(&welcome.node), core: welcome.core };
+    let (begun, mut delay) = (tokio::time::Instant::now(), QueueingDelay::default());
+    loop {
+        let mut together = Vec::new();
+        let broken = loop {
+            match next_frame(&mut read, CALL_BYTES_MAX, |frame| (frame.id, decode_call(frame))) {
+                Ok(Some(call)) => together.push(call),
+                Ok(None) => break None,
+                Err(error) => break Some(error),
+            }
+        };
+        let mut answers = Vec::new();
+        for (id, call) in together {
+            let (reaction, received) = oneshot::channel();
+            let call = call.map_err(Failure::from).and_then(|call| in_time(call, begun.elapsed(), &mut delay));
+            let answer = match call {
+                Err(failure) => Answer::One(Err(failure)),
+                Ok(call) => {
+                    orders.send(Order::Call { at, call, reaction }).await.map_err(io::Error::other)?;
+                    match received.await.map_err(io::Error::other)? {
+                        Reaction::Answer(answer) => answer,
+                        Reaction::Nothing => continue,
+                        Reaction::HangUp => return Ok(()),
+                    }
+                }
+            };
+            answers.push((id, answer));
+        }
+        answers.iter().rev().for_each(|(id, answer)| encode_answer(&mut out, *id, answer));
+        if let Some(error) = broken {
+            encode_answer(&mut out, CallId::NONE, &Answer::One(Err(error.into())));
+            return stream.write_all_buf(&mut out).await;
+        }
+        stream.write_all_buf(&mut out).await?;
+        if stream.read_buf(&mut read).await? == 0 {
+            return Ok(());
+        }
+    }
+}
+
+/// Refuses a request that was on its way for too long, as a real node does. `now` is the age of the connection.
+fn in_time(call: Call, now: Duration, delay: &mut QueueingDelay) -> Result<Call, Failure> {
+    if let Call::One(request) = &call
+        && let Some(sent) = request.terms().sent
+    {
+        request.time_left(delay.of(Instant(0) + now, sent.at_ms))?;
+    }
+    Ok(call)
+}
+
+fn answer_handshake(handshake: &Handshake, token: &Token, welcome: Welcome) -> HandshakeReply {
+    match handshake.versions.common(VERSIONS) {
+        None => Err(Failure::Version { min: VERSIONS.min, max: VERSIONS.max }),
+        Some(_) if handshake.token != *token => Err(Failure::Unauthorized),
+        Some(version) => {
+            let core = handshake.core.filter(|core| core.0 < welcome.cores).unwrap_or(CoreId(0));
+            Ok(Welcome { version, core, ..welcome })
+        }
+    }
+}

@@ -1,0 +1,263 @@
+//! A node in memory for tests. It speaks the real protocol over a real socket.
+//!
+//! The node runs the same state machine as a real one, with one core and one copy of each key. It responds to requests
+//! that arrive together in reverse order, because a client must not rely on their order. A [`Cluster`] has several
+//! nodes that share their memory, and shows which node a client uses. You can inject faults that are hard to cause with
+//! a real node:
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! use sloop_client::Client;
+//! use sloop_testkit::{Fault, Node};
+//!
+//! let node = Node::start().await?;
+//! let client = Client::connect(node.addr()).await?;
+//!
+//! // The write is done, but the connection breaks before its answer. The client tries again under the same operation
+//! // id, and the node remembers: one write, not two.
+//! node.inject(Fault::LoseAnswer).await;
+//! let written = client.put("counter", "1").await?;
+//! assert!(written.remembered);
+//! assert_eq!(client.siblings("counter").await?.copies.len(), 1);
+//! # Ok(())
+//! # }
+//! ```
+
+mod connections;
+mod memory;
+
+use std::io;
+
+use connections::accept;
+use memory::{NAME, Order, State, Target, carry_out, run};
+use sloop_protocol::ring::{Layout, LayoutRow, Liveness, Member, Wanted};
+use sloop_wire::handshake::{Token, Welcome};
+use sloop_wire::limits::PARTITIONS;
+use sloop_wire::message::Failure;
+use sloop_wire::ring::{Cores, Ring};
+use sloop_wire::types::{CoreId, Key, NodeId};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+/// A running node. Drop it to close all its connections.
+#[derive(Debug)]
+pub struct Node {
+    addr: String,
+    orders: mpsc::Sender<Order>,
+    task: JoinHandle<()>,
+}
+
+/// Several nodes that share their memory. Each serves every key, and the ring names the owners, so that tests see which
+/// node a client uses. Drop it to close all connections.
+#[derive(Debug)]
+pub struct Cluster {
+    nodes: Vec<Option<Node>>,
+    members: Vec<Member>,
+    welcome: Welcome,
+    orders: mpsc::Sender<Order>,
+}
+
+/// A request that a node of a [`Cluster`] has received.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReceivedRequest {
+    /// Number of the node, from 0.
+    pub node: usize,
+    /// Core of the connection.
+    pub core: CoreId,
+    /// Key of the request.
+    pub key: Key,
+    /// Whether the request was part of a batch.
+    pub batched: bool,
+}
+
+/// A fault of the next request. Several faults form a queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// Does the request, and closes the connection without a response.
+    LoseAnswer,
+    /// Closes the connection without doing the request.
+    LoseCall,
+    /// Ignores the request.
+    Ignore,
+    /// Does not do the request, and responds with this failure.
+    Refuse(Failure),
+}
+
+impl Node {
+    /// Starts a node on a free port of 127.0.0.1.
+    ///
+    /// # Errors
+    /// The error of the operating system about the port.
+    pub async fn start() -> io::Result<Node> {
+        Node::start_with("").await
+    }
+
+    /// Starts a node with an authentication token.
+    ///
+    /// # Errors
+    /// The error of the operating system about the port, and [`io::ErrorKind::InvalidInput`] for a token above 256
+    /// bytes.
+    pub async fn start_with(token: &str) -> io::Result<Node> {
+        let token = Token::new(token.to_owned()).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
+        let state = State::new(getrandom::u64().map_err(io::Error::other)?);
+        let (welcome, cores) = (state.welcome(), Cores { count: 1, salt: 0 });
+        let (orders, queue) = mpsc::channel(1);
+        tokio::spawn(run(state, queue));
+        Node::listen("127.0.0.1:0", token, welcome, cores, orders).await
+    }
+
+    async fn listen(
+        addr: &str,
+        token: Token,
+        welcome: Welcome,
+        cores: Cores,
+        orders: mpsc::Sender<Order>,
+    ) -> io::Result<Node> {
+        let listener = TcpListener::bind(addr).await?;
+        let addr = listener.local_addr()?.to_string();
+        let welcome = Welcome { cores: cores.count, salt: cores.salt, ..welcome };
+        let task = tokio::spawn(accept(listener, token, welcome, orders.clone()));
+        Ok(Node { addr, orders, task })
+    }
+
+    /// The address of the node.
+    pub fn addr(&self) -> &str {
+        &self.addr
+    }
+
+    /// Injects a fault into the next request.
+    pub async fn inject(&self, fault: Fault) {
+        carry_out(&self.orders, |done| Order::Fault(fault, done)).await;
+    }
+}
+
+impl Cluster {
+    /// Starts nodes with this many cores each, on free ports of 127.0.0.1. Each key has three owners, if there are
+    /// three nodes.
+    ///
+    /// # Errors
+    /// The error of the operating system about the ports.
+    pub async fn start(nodes: usize, cores: u16) -> io::Result<Cluster> {
+        let state = State::new(getrandom::u64().map_err(io::Error::other)?);
+        let welcome = state.welcome();
+        let (orders, queue) = mpsc::channel(1);
+        tokio::spawn(run(state, queue));
+        let mut cluster = Cluster { nodes: Vec::new(), members: Vec::new(), welcome, orders: orders.clone() };
+        for at in 0..nodes {
+            let name = format!("{NAME}-{at}");
+            let cores = Cores { count: cores, salt: at as u64 };
+            let welcome = Welcome { node: name.clone(), ..cluster.welcome.clone() };
+            let node = Node::listen("127.0.0.1:0", Token::default(), welcome, cores, orders.clone()).await?;
+            let address = node.addr().parse().map_err(io::Error::other)?;
+            cluster.nodes.push(Some(node));
+            let (node, liveness) = (NodeId::of(&name), Liveness::Up);
+            cluster.members.push(Member {
+                node,
+                name: name.into(),
+                incarnation: 0,
+                is_removed: false,
+                address,
+                http: address,
+                cores,
+                liveness,
+            });
+        }
+        cluster.lay_out(&(0..nodes).collect::<Vec<_>>()).await;
+        Ok(cluster)
+    }
+
+    /// The address of a node.
+    pub fn addr(&self, node: usize) -> String {
+        self.members[node].address.to_string()
+    }
+
+    /// The first owner of a key, and the core that serves it there.
+    pub async fn owner(&self, key: &Key) -> (usize, CoreId) {
+        let map = carry_out(&self.orders, Order::Map).await;
+        let partition = Ring::new(map.partitions).partition(key);
+        let owners = map.owners.expect("nothing is known beforehand");
+        let owner = &map.nodes[usize::from(owners[usize::from(partition.0) * usize::from(map.copies)])];
+        (self.place(owner.node), owner.cores.of(partition))
+    }
+
+    /// Makes these nodes the only owners.
+    pub async fn lay_out(&mut self, nodes: &[usize]) {
+        let row = |node: &usize| LayoutRow {
+            node: self.members[*node].node,
+            incarnation: *node as u128,
+            zone: "".into(),
+            weight: 1,
+        };
+        let wanted = Wanted { n: 3, r: 2, w: 2 };
+        let rows: Vec<LayoutRow> = nodes.iter().map(row).collect();
+        let layout = Layout::founding(PARTITIONS, wanted, rows[0].clone()).next(rows, wanted);
+        self.view(Some(layout)).await;
+    }
+
+    /// Stops a node: its connections close, and the other nodes report it as down.
+    pub async fn stop(&mut self, node: usize) {
+        self.nodes[node] = None;
+        self.members[node].liveness = Liveness::Down;
+        self.view(None).await;
+    }
+
+    /// Starts a stopped node again, at its old address.
+    ///
+    /// # Errors
+    /// The error of the operating system about the port.
+    pub async fn start_again(&mut self, node: usize) -> io::Result<()> {
+        let Member { name, cores, .. } = self.members[node].clone();
+        let welcome = Welcome { node: name.to_string(), ..self.welcome.clone() };
+        let (addr, orders) = (self.addr(node), self.orders.clone());
+        self.nodes[node] = Some(Node::listen(&addr, Token::default(), welcome, cores, orders).await?);
+        self.members[node].liveness = Liveness::Up;
+        self.view(None).await;
+        Ok(())
+    }
+
+    /// Makes a node accept requests without responding, or respond again. The other nodes report it as up.
+    pub async fn silence(&self, node: usize, is_silent: bool) {
+        let node = self.members[node].node;
+        carry_out(&self.orders, |done| Order::Silence(node, is_silent, done)).await;
+    }
+
+    /// Injects a fault into the next request to any node.
+    pub async fn inject(&self, fault: Fault) {
+        carry_out(&self.orders, |done| Order::Fault(fault, done)).await;
+    }
+
+    /// Number of faults that have not happened yet.
+    pub async fn faults(&self) -> usize {
+        carry_out(&self.orders, Order::Faults).await
+    }
+
+    /// All requests for keys since the last call of this function.
+    pub async fn received(&self) -> Vec<ReceivedRequest> {
+        let received = carry_out(&self.orders, Order::Received).await;
+        let one = |(at, key, batched): (Target, Key, bool)| ReceivedRequest {
+            node: self.place(at.node),
+            core: at.core,
+            key,
+            batched,
+        };
+        received.into_iter().map(one).collect()
+    }
+
+    fn place(&self, node: NodeId) -> usize {
+        self.members.iter().position(|member| member.node == node).expect("a node of this cluster")
+    }
+
+    async fn view(&self, layout: Option<Layout>) {
+        let mut members = self.members.clone();
+        members.sort_by_key(|member| member.node);
+        carry_out(&self.orders, |done| Order::View { members, layout, done }).await;
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}

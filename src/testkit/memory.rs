@@ -1,0 +1,253 @@
+//! The memory that all nodes of a test share: one task owns it, and carries out requests and faults.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use sloop_protocol::causality::VersionSet;
+use sloop_protocol::ids::RequestId;
+use sloop_protocol::io::{Effect, Held, Input};
+use sloop_protocol::ring::{ClusterClock, Layout, Member, View};
+use sloop_protocol::scan::Scanner;
+use sloop_protocol::shard::{Shard, ShardConfig};
+use sloop_wire::frame::{ANSWER_BYTES_MAX, CALL_BYTES_MAX};
+use sloop_wire::handshake::{Features, Limits, VERSIONS, Welcome};
+use sloop_wire::limits::{DEADLINE_DEFAULT, PARTITIONS};
+use sloop_wire::message::{Answer, Call, NodeInfo, Outcome, Request, RingMap};
+use sloop_wire::ring::{Cores, LayoutStamp, Ring};
+use sloop_wire::types::{ActorId, ClusterId, CoreId, Instant, Key, NodeId, Now, WallTime};
+use tokio::sync::{mpsc, oneshot};
+
+use super::Fault;
+
+/// The core that received a request.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Target {
+    pub node: NodeId,
+    pub core: CoreId,
+}
+
+/// The name of a node without a cluster.
+pub(super) const NAME: &str = "test-node";
+
+/// What the nodes and the tests ask of the memory.
+pub(super) enum Order {
+    Call { at: Target, call: Call, reaction: oneshot::Sender<Reaction> },
+    Fault(Fault, oneshot::Sender<()>),
+    View { members: Vec<Member>, layout: Option<Layout>, done: oneshot::Sender<()> },
+    Faults(oneshot::Sender<usize>),
+    Map(oneshot::Sender<RingMap>),
+    Silence(NodeId, bool, oneshot::Sender<()>),
+    Received(oneshot::Sender<Vec<(Target, Key, bool)>>),
+}
+
+/// What a connection does after a request.
+pub(super) enum Reaction {
+    Answer(Answer),
+    Nothing,
+    HangUp,
+}
+
+/// Sends an order, and waits until it is done.
+pub(super) async fn carry_out<T>(orders: &mpsc::Sender<Order>, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> T {
+    let (done, result) = oneshot::channel();
+    drop(orders.send(order(done)).await);
+    result.await.expect("the memory lives as long as its nodes")
+}
+
+/// The one task that owns the state. It ends with the last node.
+pub(super) async fn run(mut state: State, mut queue: mpsc::Receiver<Order>) {
+    let mut faults = VecDeque::new();
+    let mut silent = BTreeSet::new();
+    while let Some(order) = queue.recv().await {
+        match order {
+            Order::Fault(fault, done) => {
+                faults.push_back(fault);
+                let _ = done.send(());
+            }
+            Order::Silence(node, is_silent, done) => {
+                if is_silent {
+                    silent.insert(node)
+                } else {
+                    silent.remove(&node)
+                };
+                let _ = done.send(());
+            }
+            Order::View { members, layout, done } => {
+                state.members = members;
+                state.layout = layout.map(Arc::new).or(state.layout);
+                let _ = done.send(());
+            }
+            Order::Faults(done) => drop(done.send(faults.len())),
+            Order::Map(done) => drop(done.send(state.map(NodeId::of(NAME), LayoutStamp::default()))),
+            Order::Received(done) => drop(done.send(std::mem::take(&mut state.received))),
+            Order::Call { at, reaction, .. } if silent.contains(&at.node) => drop(reaction.send(Reaction::Nothing)),
+            Order::Call { at, call: Call::Ring { known }, reaction } => {
+                drop(reaction.send(Reaction::Answer(Answer::Ring(state.map(at.node, known)))));
+            }
+            Order::Call { at, call, reaction } => {
+                state.note(at, &call);
+                drop(reaction.send(state.obey(call, faults.pop_front())));
+            }
+        }
+    }
+}
+
+/// One core, with a map as its store.
+pub(super) struct State {
+    shard: Shard,
+    cluster: ClusterId,
+    ring: Ring,
+    held: BTreeMap<Key, Arc<VersionSet>>,
+    requests: u64,
+    started: tokio::time::Instant,
+    /// None for a single node.
+    layout: Option<Arc<Layout>>,
+    members: Vec<Member>,
+    /// Requests of a cluster's clients.
+    received: Vec<(Target, Key, bool)>,
+}
+
+impl State {
+    pub(super) fn new(actor: u64) -> State {
+        let cluster = ClusterId(u128::from(actor).rotate_left(64) | 1);
+        let shard_config = {
+            let actor = ActorId::of(NodeId::of(NAME), actor);
+            let view = View::alone(NAME, Cores { count: 1, salt: 0 }, PARTITIONS);
+            ShardConfig::new(cluster, CoreId(0), actor, view)
+        };
+        State {
+            shard: Shard::new(Instant(0), shard_config),
+            cluster,
+            ring: Ring::new(PARTITIONS),
+            held: BTreeMap::new(),
+            requests: 0,
+            started: tokio::time::Instant::now(),
+            layout: None,
+            members: Vec::new(),
+            received: Vec::new(),
+        }
+    }
+
+    /// The ring as the node reports it.
+    fn map(&self, me: NodeId, known: LayoutStamp) -> RingMap {
+        match &self.layout {
+            None => self.shard.view().map(known),
+            Some(layout) => {
+                let (layout, members) = (Arc::clone(layout), self.members.clone());
+                View { me, epoch: 1, layout, change: None, members, clock: ClusterClock::default() }.map(known)
+            }
+        }
+    }
+
+    fn note(&mut self, at: Target, call: &Call) {
+        if self.layout.is_some() {
+            let batched = matches!(call, Call::Many(_));
+            self.received.extend(call.keys().map(|key| (at, key.clone(), batched)));
+        }
+    }
+
+    fn obey(&mut self, call: Call, fault: Option<Fault>) -> Reaction {
+        match fault {
+            None => Reaction::Answer(self.answer(call)),
+            Some(Fault::LoseAnswer) => {
+                self.answer(call);
+                Reaction::HangUp
+            }
+            Some(Fault::LoseCall) => Reaction::HangUp,
+            Some(Fault::Ignore) => Reaction::Nothing,
+            Some(Fault::Refuse(failure)) => Reaction::Answer(Answer::One(Err(failure))),
+        }
+    }
+
+    fn answer(&mut self, call: Call) -> Answer {
+        match call {
+            Call::One(request) => Answer::One(self.decide(request)),
+            Call::Many(requests) => Answer::Many(requests.into_iter().map(|request| self.decide(request)).collect()),
+            Call::Ping => Answer::Pong,
+            Call::Info => Answer::Info(self.info()),
+            Call::Ring { known } => Answer::Ring(self.map(NodeId::of(NAME), known)),
+        }
+    }
+
+    /// Gives a request to the shard, and carries out its effects until it responds. Memory counts as durable.
+    fn decide(&mut self, request: Request) -> Outcome {
+        self.requests += 1;
+        let now = self.now();
+        let deadline = now.instant + DEADLINE_DEFAULT;
+        let request = Input::Request { id: RequestId(self.requests), request, held: Held::Unknown, deadline };
+        let mut inputs = VecDeque::from([Input::Tick, request]);
+        let mut outcome = None;
+        while let Some(input) = inputs.pop_front() {
+            let mut effects = Vec::new();
+            self.shard.handle(now, input, &mut effects);
+            for effect in effects {
+                match effect {
+                    Effect::PeerRequest { .. }
+                    | Effect::PeerResponse { .. }
+                    | Effect::Compare(_)
+                    | Effect::Restored { .. }
+                    | Effect::CheckTree { .. }
+                    | Effect::Reached { .. } => {
+                        unreachable!("a node alone asks nobody")
+                    }
+                    Effect::Load { load, key } => {
+                        let found = self.held.get(&key).cloned();
+                        inputs.push_back(Input::Loaded { load, found: Ok(found) });
+                    }
+                    Effect::Append(append) => {
+                        inputs.push_back(Input::Appended { through: append.id });
+                        let state = append.state().map(Arc::clone);
+                        self.held.extend(state.map(|state| (append.key, state)));
+                    }
+                    Effect::Scan { scan, of } => {
+                        let page = Scanner::read(self.ring, &of, &self.held);
+                        inputs.push_back(Input::Scanned { scan, page: Ok(page) });
+                    }
+                    // Everything is held in memory, without Merkle trees.
+                    Effect::Forget { .. } | Effect::Survey { .. } => {}
+                    Effect::Reply { outcome: reply, .. } => outcome = Some(reply),
+                }
+            }
+        }
+        outcome.expect("a request is answered once its loads and appends have ended")
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "a node reads the wall clock where it takes the request")]
+    fn now(&self) -> Now {
+        let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+        Now { instant: Instant(micros(self.started.elapsed())), wall: WallTime(micros(since_1970) / 1_000) }
+    }
+
+    fn info(&self) -> NodeInfo {
+        NodeInfo {
+            name: NAME.to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster: self.cluster,
+            cores: 1,
+            core: CoreId(0),
+            salt: 0,
+            partitions: PARTITIONS,
+            uptime_ms: self.now().instant.0 / 1_000,
+        }
+    }
+
+    pub(super) fn welcome(&self) -> Welcome {
+        Welcome {
+            version: VERSIONS.max,
+            features: Features::default(),
+            cluster: self.cluster,
+            core: CoreId(0),
+            cores: 1,
+            salt: 0,
+            partitions: PARTITIONS,
+            limits: Limits {
+                request_bytes: CALL_BYTES_MAX as u32,
+                answer_bytes: ANSWER_BYTES_MAX as u32,
+                in_flight: 64,
+            },
+            node: NAME.to_owned(),
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! TLS 1.3 for the connections of clients and nodes.
+//!
+//! Each port serves plain connections and TLS. The first byte tells them apart ([`begins`]). A node shows the
+//! certificate of its [`Identity`], and a client checks that certificate by its [`Trust`]. After the handshake, a
+//! [`Session`] encrypts the bytes of one connection for code that does its own I/O.
+
+mod error;
+mod files;
+mod identity;
+mod session;
+mod socket;
+mod trust;
+mod verifier;
+#[cfg(feature = "authority")]
+pub mod authority;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::sync::Arc;
+
+use rustls::crypto::{CryptoProvider, ring};
+use tokio::net::TcpStream;
+
+pub use self::error::FileError;
+pub use self::identity::{Files, Identity, Tls};
+pub use self::session::Session;
+pub use self::socket::{Reader, Socket, Transport, Writer};
+pub use self::trust::Trust;
+
+/// First byte of each TLS connection: the type of a handshake record. No other protocol of sloop begins with it.
+const FIRST_BYTE: u8 = 0x16;
+
+/// Whether a connection begins with TLS. Waits for its first byte, and leaves that byte in the socket.
+///
+/// # Errors
+/// If the connection breaks.
+pub async fn begins(socket: &TcpStream) -> io::Result<bool> {
+    let mut first = [0];
+    Ok(socket.peek(&mut first).await? == 1 && first[0] == FIRST_BYTE)
+}
+
+/// The cryptography: AES-128 first, because it costs the least for short messages.
+#[expect(deprecated, reason = "it builds with a C compiler alone; the suggested one takes minutes more")]
+fn provider() -> Arc<CryptoProvider> {
+    let mut provider = ring::default_provider();
+    provider.cipher_suites = vec![
+        ring::cipher_suite::TLS13_AES_128_GCM_SHA256,
+        ring::cipher_suite::TLS13_AES_256_GCM_SHA384,
+        ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
+    ];
+    Arc::new(provider)
+}

@@ -1,0 +1,27 @@
+//! The binary protocol of sloop: keys, requests, responses, partitioning, and their encoding.
+//!
+//! Clients and nodes share this crate, which does no I/O. Applications use it through `sloop-client`.
+//!
+//! All integers are little-endian. Those that clients decode have a fixed width, and
+//! `docs/PROTOCOL.md` is enough to write a client in any language. Every length is checked against its limit, and
+//! against the bytes that are there, before memory is allocated for it. Decoders refuse wrong bytes with a
+//! [`WireError`].
+
+pub mod limits;
+pub mod types;
+pub mod ring;
+pub mod message;
+pub mod walk;
+pub mod reader;
+pub mod frame;
+pub mod handshake;
+pub mod call;
+pub mod answer;
+pub mod failure;
+pub mod ring_map;
+
+pub use answer::{Peek, decode_answer, encode_answer, peek};
+pub use call::{decode_call, encode_call};
+pub use frame::{CallId, Frame, frame_bytes, next_frame, reserve_rest};
+pub use handshake::{Handshake, HandshakeReply, Welcome};
+pub use reader::{Reader, WireError};

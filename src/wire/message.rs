@@ -1,0 +1,589 @@
+//! Requests of clients and the replies of nodes, as plain types. `wire` encodes them.
+
+mod failure;
+
+use core::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+pub use failure::{ContextError, Failure, Guard, SetLimit};
+use smallvec::SmallVec;
+
+use super::ring::{Cores, InvalidLayout, LayoutStamp, Partition, Ring};
+use super::types::{ClusterId, CoreId, Dot, Key, NodeId, OperationId, Value, WallTime};
+use crate::limits::{DEADLINE_DEFAULT, DEADLINE_MAX, NODES_MAX, TTL_MAX, TTL_MIN};
+
+/// Everything that a client can send to a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Call {
+    /// A request for one key, or for one page of keys.
+    One(Request),
+    /// Up to `BATCH_KEYS_MAX` GETs and PUTs, answered by [`Answer::Many`] in the same order. A batch is no transaction:
+    /// each request succeeds or fails alone.
+    Many(Vec<Request>),
+    /// Check that the node responds. Answered by [`Answer::Pong`].
+    Ping,
+    /// Get the node's name, version and cores. Answered by [`Answer::Info`].
+    Info,
+    /// Get the owners of all partitions. Answered by [`Answer::Ring`].
+    Ring {
+        /// The layout that the client already has; the default, number 0, means none.
+        known: LayoutStamp,
+    },
+}
+
+/// A request that one core handles.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Request {
+    /// Read all live siblings of a key, and its context.
+    Get(Get),
+    /// Write a value.
+    Put(Put),
+    /// Write a tombstone, also for a key that was never written.
+    Delete(Delete),
+    /// Read this node's own copy of a key: all versions, tombstones too, and who wrote each of them.
+    Siblings(Key),
+    /// List one page of the keys of a partition.
+    Keys(Keys),
+}
+
+/// The quorum and timeout of a request. Zero means the cluster's default.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct Terms {
+    /// The R of a read, or the W of a write.
+    pub quorum: u8,
+    /// Only owners count towards the quorum, not fallbacks (sloppy quorum off).
+    pub strict: bool,
+    /// This is a retry: the coordinator creates a version only if no replica that it asks knows the first try.
+    pub retry: bool,
+    /// The timeout in milliseconds, from the arrival of the request.
+    pub deadline_ms: u32,
+    /// The worst staleness that a read accepts, in milliseconds; [`Terms::ANY_STALENESS`] accepts everything. `None`: R
+    /// owners must respond.
+    pub stale_ms: Option<u32>,
+    /// When the request was sent, so that no node begins it too late. `None` if the sender does not say.
+    pub sent: Option<Sent>,
+    /// When the value of a PUT expires; `None` for never. Other requests ignore it.
+    pub expiry: Option<Expiry>,
+    /// The reply to a GET names the owners that have responded.
+    pub names: bool,
+}
+
+/// When a request was sent. A node that was paused, or has more work than it can do, finds old requests in its sockets.
+/// It does not begin those whose clients have turned to another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sent {
+    /// The time in milliseconds, by a clock that all requests on a connection share. It may wrap around.
+    pub at_ms: u32,
+    /// The node begins the request only if it was on its way for no longer than this. 0: the timeout decides.
+    pub begin_ms: u16,
+}
+
+/// When a value expires, as the client says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Expiry {
+    /// This many milliseconds after the coordinator has created the version: [`TTL_MIN`] to [`TTL_MAX`].
+    After(u64),
+    /// At this time, [`TTL_MAX`] from now at the latest. Nobody sees a value that has expired when it is written.
+    At(WallTime),
+}
+
+impl Expiry {
+    /// The time at which a value expires that is written now.
+    ///
+    /// # Errors
+    /// [`Failure::Malformed`] if the value would live too long, or not long enough.
+    pub fn time(self, now: WallTime) -> Result<WallTime, Failure> {
+        let millis = |time: Duration| u64::try_from(time.as_millis()).expect("a hundred years fit");
+        let (expires_at, is_long_enough) = match self {
+            Expiry::After(ms) => (WallTime(now.0.saturating_add(ms)), millis(TTL_MIN) <= ms),
+            // A version with the time 0 never expires.
+            Expiry::At(time) => (time, time != WallTime(0)),
+        };
+        if is_long_enough && expires_at.0.saturating_sub(now.0) <= millis(TTL_MAX) {
+            return Ok(expires_at);
+        }
+        Err(Failure::Malformed { reason: "a value can expire after 1 second to 100 years".to_owned() })
+    }
+}
+
+impl Terms {
+    /// A read accepts whatever can be had in time.
+    pub const ANY_STALENESS: u32 = u32::MAX;
+}
+
+/// Read a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Get {
+    /// The key to read.
+    pub key: Key,
+    /// Quorum and timeout.
+    pub terms: Terms,
+    /// The context of an earlier reply for this key: the read must show everything that the context has seen, or what
+    /// replaced it.
+    pub after: Option<Bytes>,
+}
+
+impl Get {
+    /// A read of a key with the cluster's defaults.
+    pub fn new(key: Key) -> Get {
+        Get { key, terms: Terms::default(), after: None }
+    }
+}
+
+/// Which versions a write replaces, as the client says.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub enum Causality {
+    /// No context: a PUT replaces what its coordinator holds, a DELETE replaces what R owners hold.
+    #[default]
+    Blind,
+    /// `context: none`: the write replaces nothing, and leaves a sibling even if nobody else wrote meanwhile.
+    Sibling,
+    /// The context of an earlier reply: the write replaces exactly what that reply showed.
+    Context(Bytes),
+    /// Like [`Causality::Context`], but the write is refused if the key has changed since that reply.
+    Unchanged(Bytes),
+    /// The write is refused if the key has a value.
+    Absent,
+}
+
+impl Causality {
+    /// The context of the write; `None` if the client gives none.
+    pub fn context(&self) -> Option<&Bytes> {
+        match self {
+            Causality::Context(token) | Causality::Unchanged(token) => Some(token),
+            Causality::Blind | Causality::Sibling | Causality::Absent => None,
+        }
+    }
+
+    /// Whether the write replaces what its coordinator holds.
+    pub fn is_blind(&self) -> bool {
+        matches!(self, Causality::Blind | Causality::Absent)
+    }
+}
+
+impl From<&Written> for Causality {
+    fn from(written: &Written) -> Causality {
+        Causality::Context(written.context.clone())
+    }
+}
+
+impl From<Bytes> for Causality {
+    fn from(context: Bytes) -> Causality {
+        Causality::Context(context)
+    }
+}
+
+/// Write a value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the other fields are named for what they hold")]
+pub struct Put {
+    pub key: Key,
+    pub value: Value,
+    pub causality: Causality,
+    /// The client's id for this write, which makes retries safe.
+    pub operation: Option<OperationId>,
+    pub terms: Terms,
+}
+
+/// Delete a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the other fields are named for what they hold")]
+pub struct Delete {
+    pub key: Key,
+    pub causality: Causality,
+    /// The client's id for this delete, which makes retries safe.
+    pub operation: Option<OperationId>,
+    pub terms: Terms,
+}
+
+/// List the keys of a partition that hold a value: exactly those of which a GET with the same quorum would show one.
+/// The order is that of their bytes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Keys {
+    /// The partition. [`Walk`](super::walk::Walk) goes through all of them.
+    pub partition: Partition,
+    /// List only keys that begin with this prefix.
+    pub prefix: Bytes,
+    /// The [`Page::next`] of the previous page; the listing continues after this key.
+    pub after: Option<Key>,
+    /// Most keys on the page, 1 to `PAGE_KEYS_MAX`.
+    pub limit: u16,
+    /// Quorum and timeout.
+    pub terms: Terms,
+}
+
+/// A node's answer to a [`Call`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answer {
+    /// Answers [`Call::One`].
+    One(Outcome),
+    /// Answers [`Call::Many`].
+    Many(Vec<Outcome>),
+    /// Answers [`Call::Ping`].
+    Pong,
+    /// Answers [`Call::Info`].
+    Info(NodeInfo),
+    /// Answers [`Call::Ring`].
+    Ring(RingMap),
+}
+
+/// The result of one request: a reply or a failure.
+pub type Outcome = Result<Reply, Failure>;
+
+/// The result of a request that succeeded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reply {
+    /// Replies to a GET, also if the key holds nothing.
+    Found(Found),
+    /// Replies to a PUT or DELETE.
+    Written(Written),
+    /// Replies to [`Request::Siblings`].
+    Siblings(Copies),
+    /// Replies to a listing.
+    Keys(Page),
+}
+
+/// How many replicas took part in a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct Level {
+    /// N: how many copies of the key the layout keeps.
+    pub n: u8,
+    /// The R or W that the request needed.
+    pub quorum: u8,
+    /// Owners that had responded when the coordinator replied.
+    pub owners: u8,
+    /// Fallbacks that stored a copy in place of an owner.
+    pub fallbacks: u8,
+    /// Whether the coordinator sent a hedge.
+    pub hedged: bool,
+    /// Whether fewer than R owners have responded, because the read accepts that staleness.
+    pub reduced: bool,
+    /// A read shows every write that W owners had acknowledged more than this many milliseconds before the read. 0 if
+    /// enough owners have responded; `None` if nothing is proven (docs/CONSISTENCY.md).
+    pub stale_ms: Option<u32>,
+    /// Whether the reply lacks something that the context in [`Get::after`] has seen.
+    pub unseen: bool,
+    /// Whether the core that replied is saturated: it gets more work than it can do.
+    pub saturated: bool,
+}
+
+/// One value of a key, as a GET returns it.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[cfg_attr(not(feature = "server"), non_exhaustive)]
+pub struct Sibling {
+    /// The id of the version.
+    pub dot: Dot,
+    /// The value.
+    pub value: Value,
+    /// When the coordinator created the version, by the time of the cluster.
+    pub written_at: WallTime,
+    /// When the value expires; `None` for never.
+    pub expires_at: Option<WallTime>,
+}
+
+/// The result of a GET.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Found {
+    /// All live siblings, by dot; empty if the key is absent or deleted.
+    pub siblings: Vec<Sibling>,
+    /// The context. A write that passes this context on replaces exactly these siblings. A key that was never written
+    /// has a context too.
+    pub context: Bytes,
+    /// How many replicas took part in the read.
+    pub level: Level,
+    /// The names of the owners that had responded; empty if the request does not ask for them ([`Terms::names`]).
+    pub owners: Vec<String>,
+}
+
+/// The result of a PUT or DELETE.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+#[cfg_attr(not(feature = "server"), non_exhaustive)]
+pub struct Written {
+    /// The id of the version; [`Dot::NONE`] if `remembered` is set and another write has replaced the version since.
+    pub dot: Dot,
+    /// What the writer has now seen: pass this context on to the next write of the key.
+    pub context: Bytes,
+    /// The versions that the write replaced; empty if `remembered` is set.
+    pub superseded: SmallVec<[Dot; 1]>,
+    /// When the coordinator created the version, by the time of the cluster; 0 if `dot` is [`Dot::NONE`].
+    pub written_at: WallTime,
+    /// When the value expires; `None` for never.
+    pub expires_at: Option<WallTime>,
+    /// Whether an earlier try with the same operation id did the write. This try then wrote nothing.
+    pub remembered: bool,
+    /// How many replicas took part in the write.
+    pub level: Level,
+}
+
+/// The result of [`Request::Siblings`]: this node's own copy of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Copies {
+    /// All versions, tombstones too, by dot.
+    pub copies: Vec<Copy>,
+    /// The context. A write that passes this context on replaces exactly these versions. A key that was never written
+    /// has a context too.
+    pub context: Bytes,
+}
+
+/// One version, and where it comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "server"), non_exhaustive)]
+pub struct Copy {
+    /// The id of the version.
+    pub dot: Dot,
+    /// The name of the node that created the version. If this node cannot tell, the actor in hexadecimal digits.
+    pub node: String,
+    /// The value; `None` for a tombstone.
+    pub value: Option<Value>,
+    /// When the coordinator created the version, by the time of the cluster.
+    pub written_at: WallTime,
+    /// When the value expires, or has expired; `None` for never.
+    pub expires_at: Option<WallTime>,
+    /// The client's id for the write, if the client gave one.
+    pub operation: Option<OperationId>,
+}
+
+/// One page of a listing.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct Page {
+    /// The keys, in the order of their bytes.
+    pub keys: Vec<Key>,
+    /// The next page begins after this key. `None` if the partition has no more keys. There may be more although this
+    /// page is empty: an owner reads only so many deleted keys for one page.
+    pub next: Option<Key>,
+    /// How many replicas took part.
+    pub level: Level,
+}
+
+/// The answer to [`Call::Info`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(not(feature = "server"), non_exhaustive)]
+pub struct NodeInfo {
+    /// The node's name.
+    pub name: String,
+    /// The version of sloop that the node runs.
+    pub version: String,
+    /// The cluster that the node belongs to.
+    pub cluster: ClusterId,
+    /// The number of the node's data cores.
+    pub cores: u16,
+    /// The core that serves this connection.
+    pub core: CoreId,
+    /// The node's salt, from which clients compute the core of a partition.
+    pub salt: u64,
+    /// The number of partitions of the ring.
+    pub partitions: u16,
+    /// Milliseconds since the node started.
+    pub uptime_ms: u64,
+}
+
+/// The answer to [`Call::Ring`]: all that a client needs to send each request straight to an owner of its key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RingMap {
+    /// The number and hash of the layout.
+    pub stamp: LayoutStamp,
+    /// The number of partitions of the ring.
+    pub partitions: u16,
+    /// The number of owners of each partition.
+    pub copies: u8,
+    /// The nodes of the layout, always in the same order for the same layout.
+    pub nodes: Vec<RingNode>,
+    /// The preference list of each partition in turn, as indices into `nodes`. `None` if the client already has this
+    /// layout.
+    pub owners: Option<Vec<u16>>,
+}
+
+/// One node of the layout, as clients see it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the other fields are named for what they hold")]
+pub struct RingNode {
+    pub node: NodeId,
+    pub name: String,
+    /// Where the node listens for clients. If the port is 0, the client uses the address at which it has reached the
+    /// node.
+    pub address: SocketAddr,
+    pub cores: Cores,
+    /// Whether the node responds, as far as the answering node knows.
+    pub is_up: bool,
+}
+
+impl Reply {
+    /// How many replicas took part; `None` if the request concerned this node alone.
+    pub fn level_mut(&mut self) -> Option<&mut Level> {
+        match self {
+            Reply::Found(found) => Some(&mut found.level),
+            Reply::Written(written) => Some(&mut written.level),
+            Reply::Keys(page) => Some(&mut page.level),
+            Reply::Siblings(_) => None,
+        }
+    }
+}
+
+impl Call {
+    /// All requests in this call.
+    pub fn requests(&self) -> &[Request] {
+        match self {
+            Call::One(request) => std::slice::from_ref(request),
+            Call::Many(requests) => requests,
+            Call::Ping | Call::Info | Call::Ring { .. } => &[],
+        }
+    }
+
+    /// Whether the call writes anything.
+    pub fn is_write(&self) -> bool {
+        self.requests().iter().any(Request::is_write)
+    }
+
+    /// The keys of all requests in this call.
+    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.requests().iter().filter_map(Request::key)
+    }
+}
+
+impl Request {
+    /// The key of the request; `None` for a listing.
+    pub fn key(&self) -> Option<&Key> {
+        match self {
+            Request::Get(get) => Some(&get.key),
+            Request::Put(put) => Some(&put.key),
+            Request::Delete(delete) => Some(&delete.key),
+            Request::Siblings(key) => Some(key),
+            Request::Keys(_) => None,
+        }
+    }
+
+    /// The partition that the request is about. A listing can name one that the ring does not have.
+    pub fn partition(&self, ring: Ring) -> Partition {
+        match self {
+            Request::Get(Get { key, .. })
+            | Request::Put(Put { key, .. })
+            | Request::Delete(Delete { key, .. })
+            | Request::Siblings(key) => ring.partition(key),
+            Request::Keys(keys) => keys.partition,
+        }
+    }
+
+    /// The quorum and timeout of the request; the defaults if the request names none.
+    pub fn terms(&self) -> Terms {
+        match self {
+            Request::Get(get) => get.terms,
+            Request::Put(put) => put.terms,
+            Request::Delete(delete) => delete.terms,
+            Request::Keys(keys) => keys.terms,
+            Request::Siblings(_) => Terms::default(),
+        }
+    }
+
+    /// Mutable access to the quorum and timeout; `None` if the request has none.
+    pub fn terms_mut(&mut self) -> Option<&mut Terms> {
+        match self {
+            Request::Get(get) => Some(&mut get.terms),
+            Request::Put(put) => Some(&mut put.terms),
+            Request::Delete(delete) => Some(&mut delete.terms),
+            Request::Keys(keys) => Some(&mut keys.terms),
+            Request::Siblings(_) => None,
+        }
+    }
+
+    /// The client's id for the write; `None` if the request is no write, or has none.
+    pub fn operation(&self) -> Option<&OperationId> {
+        match self {
+            Request::Put(put) => put.operation.as_ref(),
+            Request::Delete(delete) => delete.operation.as_ref(),
+            Request::Get(_) | Request::Siblings(_) | Request::Keys(_) => None,
+        }
+    }
+
+    /// Mutable access to the operation id; `None` if the request is no write.
+    pub fn operation_mut(&mut self) -> Option<&mut Option<OperationId>> {
+        match self {
+            Request::Put(put) => Some(&mut put.operation),
+            Request::Delete(delete) => Some(&mut delete.operation),
+            Request::Get(_) | Request::Siblings(_) | Request::Keys(_) => None,
+        }
+    }
+
+    /// The timeout, from the arrival of the request.
+    pub fn patience(&self) -> Duration {
+        match self.terms().deadline_ms {
+            0 => DEADLINE_DEFAULT,
+            ms => Duration::from_millis(ms.into()).min(DEADLINE_MAX),
+        }
+    }
+
+    /// The time that is left for a request that was on its way for `waited`.
+    ///
+    /// # Errors
+    /// [`Failure::TooLate`] if nobody waits for the request any more.
+    pub fn time_left(&self, waited: Duration) -> Result<Duration, Failure> {
+        let begin_ms = self.terms().sent.map_or(0, |sent| sent.begin_ms);
+        let is_given_up = begin_ms != 0 && Duration::from_millis(begin_ms.into()) < waited;
+        match self.patience().checked_sub(waited) {
+            Some(left) if !left.is_zero() && !is_given_up => Ok(left),
+            _ => Err(Failure::TooLate { waited_ms: u32::try_from(waited.as_millis()).unwrap_or(u32::MAX) }),
+        }
+    }
+
+    /// Whether the request changes anything.
+    pub fn is_write(&self) -> bool {
+        matches!(self, Request::Put(_) | Request::Delete(_))
+    }
+
+    /// Whether the request is a conditional write.
+    pub fn is_guarded(&self) -> bool {
+        let (Request::Put(Put { causality, .. }) | Request::Delete(Delete { causality, .. })) = self else {
+            return false;
+        };
+        matches!(causality, Causality::Unchanged(_) | Causality::Absent)
+    }
+}
+
+impl RingMap {
+    /// Checks that all numbers are consistent, so that every index in `owners` refers to a node.
+    ///
+    /// # Errors
+    /// [`InvalidLayout`] names the first inconsistency.
+    pub fn check(&self) -> Result<(), InvalidLayout> {
+        let (nodes, copies) = (self.nodes.len(), usize::from(self.copies));
+        if !(1..=NODES_MAX).contains(&nodes) {
+            return Err(InvalidLayout::Nodes { nodes });
+        }
+        if let Some(node) = self.nodes.iter().find(|node| node.cores.count == 0) {
+            return Err(InvalidLayout::Cores { node: node.node });
+        }
+        let owners = self.owners.as_ref().map_or(usize::from(self.partitions) * copies, Vec::len);
+        let is_ring = Ring::try_new(self.partitions).is_some();
+        if !is_ring || !(1..=nodes).contains(&copies) || owners != usize::from(self.partitions) * copies {
+            return Err(InvalidLayout::Owners { owners, copies });
+        }
+        let stray = self.owners.iter().flatten().position(|row| nodes <= usize::from(*row));
+        match (&self.owners, stray) {
+            (Some(owners), Some(at)) => {
+                let partition = Partition(u16::try_from(at / copies).expect("there are at most 32,768 partitions"));
+                Err(InvalidLayout::Row { partition, row: owners[at], rows: nodes })
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The digest of a write's value, causality and expiry. A retry has the digest of its first try; another operation
+/// under the same id has not.
+pub fn digest(value: Option<&Value>, causality: &Causality, expiry: Option<Expiry>) -> u64 {
+    let (mode, token): (u8, &[u8]) = match causality {
+        Causality::Blind => (0, &[]),
+        Causality::Sibling => (1, &[]),
+        Causality::Context(token) => (2, token),
+        Causality::Unchanged(token) => (3, token),
+        Causality::Absent => (4, &[]),
+    };
+    let (way, time) = match expiry.filter(|_| value.is_some()) {
+        None => (0, 0),
+        Some(Expiry::After(ms)) => (1, ms),
+        Some(Expiry::At(time)) => (2, time.0),
+    };
+    let kind = [mode, u8::from(value.is_some()), way];
+    let parts = [seahash::hash(&kind), seahash::hash(token), seahash::hash(value.map_or(&[], Value::as_bytes)), time];
+    seahash::hash(&parts.map(u64::to_le_bytes).concat())
+}

@@ -1,0 +1,444 @@
+//! Basic types of the protocol: ids, keys, values and times. Each is a type of its own, so the compiler rejects a
+//! mix-up.
+
+use std::cmp::Ordering;
+use std::fmt;
+use std::hash::{Hash, Hasher};
+use std::ops::Add;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::limits::{KEY_BYTES_MAX, OPERATION_ID_BYTES_MAX, PARTITIONS_MAX, VALUE_BYTES_MAX};
+
+/// A time on the monotonic clock of one process, in microseconds since the process started. Never sent, never stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
+pub struct Instant(pub u64);
+
+impl Instant {
+    /// The time from `earlier` to this instant; zero if `earlier` is the later one.
+    pub fn since(self, earlier: Instant) -> Duration {
+        Duration::from_micros(self.0.saturating_sub(earlier.0))
+    }
+}
+
+impl Add<Duration> for Instant {
+    type Output = Instant;
+    fn add(self, wait: Duration) -> Instant {
+        Instant(self.0.saturating_add(u64::try_from(wait.as_micros()).unwrap_or(u64::MAX)))
+    }
+}
+
+/// Milliseconds since 1970. Versions have the time of their write, for people and last-write-wins readers, and may have
+/// a time at which they expire. Replicas never order versions by time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
+pub struct WallTime(pub u64);
+
+impl WallTime {
+    /// This time, moved by so many milliseconds.
+    #[must_use]
+    pub fn moved(self, ms: i64) -> WallTime {
+        WallTime(self.0.saturating_add_signed(ms))
+    }
+}
+
+/// Both clocks. The caller reads them once for each input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct Now {
+    /// The monotonic clock, for deadlines and timers.
+    pub instant: Instant,
+    /// The wall clock. Nodes compute the time of the cluster from it.
+    pub wall: WallTime,
+}
+
+/// A length outside its bounds. Nothing was stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{what} has {bytes} bytes, allowed are {min} to {max}")]
+pub struct LengthError {
+    /// The measured part: "key", "value" or "operation id".
+    pub what: &'static str,
+    /// The length found, in bytes.
+    pub bytes: usize,
+    /// The shortest length that is allowed.
+    pub min: usize,
+    /// The longest length that is allowed.
+    pub max: usize,
+}
+
+fn check_length(what: &'static str, bytes: usize, min: usize, max: usize) -> Result<(), LengthError> {
+    if (min..=max).contains(&bytes) { Ok(()) } else { Err(LengthError { what, bytes, min, max }) }
+}
+
+/// Keys up to this length are stored inside [`Key`] itself: a copy needs no allocation and no atomic operation. With
+/// its length and the variant's tag they take 32 bytes, as many as a shared buffer and its tag.
+const KEY_BYTES_INLINE: usize = 30;
+
+const _: () = assert!(size_of::<Key>() == 40);
+
+/// The bits of a key's hash that come from its tag. They name the partition in rings of every size.
+const TAG_BITS: u64 = 0xffff << 48;
+
+const _: () = assert!(PARTITIONS_MAX.trailing_zeros() <= TAG_BITS.count_ones());
+
+/// A key: 1 to [`KEY_BYTES_MAX`] arbitrary bytes. Short keys need no allocation; copies of a longer key share one.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Key {
+    ring_hash: u64,
+    bytes: KeyBytes,
+}
+
+/// Equal keys always have the same variant, and unused bytes are zero. So equality can be derived.
+#[derive(Clone, PartialEq, Eq)]
+enum KeyBytes {
+    Short { length: u8, bytes: [u8; KEY_BYTES_INLINE] },
+    Long(Arc<[u8]>),
+}
+
+impl Key {
+    /// Copies the bytes, if their length is within bounds.
+    ///
+    /// # Errors
+    /// [`LengthError`] for an empty or too long key.
+    pub fn new(bytes: impl AsRef<[u8]>) -> Result<Key, LengthError> {
+        let bytes = bytes.as_ref();
+        check_length("key", bytes.len(), 1, KEY_BYTES_MAX)?;
+        let ring_hash = ring_hash(bytes);
+        let bytes = match u8::try_from(bytes.len()) {
+            Ok(length) if bytes.len() <= KEY_BYTES_INLINE => {
+                let mut short = [0; KEY_BYTES_INLINE];
+                short[..bytes.len()].copy_from_slice(bytes);
+                KeyBytes::Short { length, bytes: short }
+            }
+            _ => KeyBytes::Long(bytes.into()),
+        };
+        Ok(Key { ring_hash, bytes })
+    }
+
+    /// The key's place on the ring: the seahash of its bytes. Keys with the same [`tag`] have the same first 16 bits,
+    /// and so the same partition in every ring. A request needs the hash a dozen times, so the key keeps it.
+    pub fn ring_hash(&self) -> u64 {
+        self.ring_hash
+    }
+
+    /// Whether the name is reserved: keys that begin with `=` will be linearizable, and cannot be written before.
+    pub fn is_reserved(&self) -> bool {
+        self.as_bytes().starts_with(b"=")
+    }
+
+    /// The bytes of the key.
+    pub fn as_bytes(&self) -> &[u8] {
+        match &self.bytes {
+            KeyBytes::Short { length, bytes } => &bytes[..usize::from(*length)],
+            KeyBytes::Long(bytes) => bytes,
+        }
+    }
+}
+
+fn ring_hash(key: &[u8]) -> u64 {
+    let whole = seahash::hash(key);
+    match tag(key) {
+        Some(tag) => seahash::hash(tag) & TAG_BITS | whole & !TAG_BITS,
+        None => whole,
+    }
+}
+
+/// The tag of a key: the bytes between its first `{` and the next `}`, if there are any (the rule of Redis Cluster). A
+/// prefix with a tag gives this tag to all keys that begin with the prefix.
+pub fn tag(key: &[u8]) -> Option<&[u8]> {
+    let from = key.iter().position(|byte| *byte == b'{')? + 1;
+    let length = key[from..].iter().position(|byte| *byte == b'}')?;
+    (0 < length).then(|| &key[from..from + length])
+}
+
+impl AsRef<[u8]> for Key {
+    fn as_ref(&self) -> &[u8] {
+        self.as_bytes()
+    }
+}
+
+/// Keys are ordered by their bytes.
+impl Ord for Key {
+    fn cmp(&self, other: &Key) -> Ordering {
+        self.as_bytes().cmp(other.as_bytes())
+    }
+}
+
+impl PartialOrd for Key {
+    fn partial_cmp(&self, other: &Key) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Hash for Key {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.as_bytes().hash(state);
+    }
+}
+
+impl fmt::Debug for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{self}")
+    }
+}
+
+/// The key in quotes, with `\xNN` for bytes that are not printable.
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "\"{}\"", self.as_bytes().escape_ascii())
+    }
+}
+
+/// A value: 0 to [`VALUE_BYTES_MAX`] bytes. An empty value is a value.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct Value(Bytes);
+
+impl Value {
+    /// Takes the bytes, if there are not too many.
+    ///
+    /// # Errors
+    /// [`LengthError`] for a value that is too long.
+    pub fn new(bytes: impl Into<Bytes>) -> Result<Value, LengthError> {
+        let bytes = bytes.into();
+        check_length("value", bytes.len(), 0, VALUE_BYTES_MAX)?;
+        Ok(Value(bytes))
+    }
+
+    /// The bytes of the value.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// The shared buffer that holds the value.
+    pub fn bytes(&self) -> &Bytes {
+        &self.0
+    }
+
+    /// The length in bytes.
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Whether the value has no bytes. An empty value is still a value.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl From<Value> for Bytes {
+    fn from(value: Value) -> Bytes {
+        value.0
+    }
+}
+
+impl fmt::Debug for Value {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shown = &self.0[..self.0.len().min(32)];
+        write!(f, "\"{}\"", shown.escape_ascii())?;
+        if shown.len() < self.0.len() { write!(f, "..({} bytes)", self.0.len()) } else { Ok(()) }
+    }
+}
+
+/// A client's id for one write: 1 to [`OPERATION_ID_BYTES_MAX`] bytes. A retry repeats the id, so that nodes recognise
+/// the retry. The same id on another key is another operation.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct OperationId(Arc<[u8]>);
+
+impl OperationId {
+    /// Copies the bytes, if their length is within bounds.
+    ///
+    /// # Errors
+    /// [`LengthError`] for an empty or too long id.
+    pub fn new(bytes: impl AsRef<[u8]>) -> Result<OperationId, LengthError> {
+        let bytes = bytes.as_ref();
+        check_length("operation id", bytes.len(), 1, OPERATION_ID_BYTES_MAX)?;
+        Ok(OperationId(bytes.into()))
+    }
+
+    /// The bytes of the id.
+    pub fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl fmt::Debug for OperationId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "\"{}\"", self.0.escape_ascii())
+    }
+}
+
+/// The id of an actor: a random number under which a core creates versions. An actor never reuses a dot. So a core that
+/// may have forgotten dots continues as a fresh actor.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ActorId(pub u64);
+
+impl ActorId {
+    /// These 20 bits of an actor are those of its node's id, so every node can name the actor's node. The other 44 bits
+    /// distinguish the actors of one node.
+    const NODE_BITS: u64 = 0xfffff << 44;
+
+    /// An actor of `node`, whose other bits come from `random`.
+    pub fn of(node: NodeId, random: u64) -> ActorId {
+        ActorId((node.0 & ActorId::NODE_BITS) | (random & !ActorId::NODE_BITS))
+    }
+
+    /// Whether the actor may belong to `node`. An actor of another node matches once in a million times.
+    pub fn is_of(self, node: NodeId) -> bool {
+        (self.0 ^ node.0) & ActorId::NODE_BITS == 0
+    }
+}
+
+impl fmt::Debug for ActorId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// The id of one version: an actor, and that actor's count of writes over all keys. No two versions ever share a dot.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Dot {
+    /// The actor that created the version.
+    pub actor: ActorId,
+    /// The actor's count of writes, from 1. Only [`Dot::NONE`] has 0.
+    pub counter: u64,
+}
+
+impl Dot {
+    /// The id of no version. A retry gets this dot if another write has replaced the version of the first try.
+    pub const NONE: Dot = Dot { actor: ActorId(0), counter: 0 };
+}
+
+impl Default for Dot {
+    fn default() -> Dot {
+        Dot::NONE
+    }
+}
+
+impl fmt::Debug for Dot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}:{}", self.actor, self.counter)
+    }
+}
+
+/// The id of a cluster: 128 random bits, drawn when the cluster is founded.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ClusterId(pub u128);
+
+impl ClusterId {
+    /// The id that a node sends while it belongs to no cluster.
+    pub const NONE: ClusterId = ClusterId(0);
+}
+
+impl fmt::Debug for ClusterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.0)
+    }
+}
+
+/// The id of a node: the seahash of its name. No two nodes of a cluster have the same name.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct NodeId(pub u64);
+
+impl NodeId {
+    /// The id of the node with this name.
+    pub fn of(name: &str) -> NodeId {
+        NodeId(seahash::hash(name.as_bytes()))
+    }
+}
+
+impl fmt::Debug for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// `Display` shows these ids as `Debug` does.
+macro_rules! display_as_debug {
+    ($($id:ident),*) => {
+        $(impl fmt::Display for $id {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, "{self:?}")
+            }
+        })*
+    };
+}
+
+display_as_debug!(ActorId, Dot, ClusterId, NodeId);
+
+/// A data core of one node, counted from 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct CoreId(pub u16);
+
+impl CoreId {
+    /// The core as an index into the list of the node's cores.
+    pub fn index(self) -> usize {
+        usize::from(self.0)
+    }
+}
+
+impl fmt::Display for CoreId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::hash::BuildHasher;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Lengths on both sides of the inline bound, and few different bytes: equal ones and prefixes come up.
+    fn key_bytes() -> impl Strategy<Value = Vec<u8>> {
+        let ends = prop::collection::vec(prop_oneof![Just(0), Just(1), any::<u8>()], 1..4);
+        (prop_oneof![0..3_usize, 25..34_usize], ends).prop_map(|(length, end)| [vec![0; length], end].concat())
+    }
+
+    proptest! {
+        #[test]
+        fn a_key_is_compared_and_hashed_as_its_bytes(one in key_bytes(), other in key_bytes()) {
+            let (key, other_key) = (Key::new(&one).unwrap(), Key::new(&other).unwrap());
+            prop_assert_eq!(key.as_bytes(), &one[..]);
+            prop_assert_eq!(key.cmp(&other_key), one.cmp(&other));
+            prop_assert_eq!(key == other_key, one == other);
+            let hashes = std::hash::BuildHasherDefault::<seahash::SeaHasher>::default();
+            prop_assert_eq!(hashes.hash_one(&key), hashes.hash_one(&one[..]));
+            prop_assert_eq!(key.clone(), key);
+        }
+    }
+
+    #[test]
+    fn short_keys_are_stored_inline_and_copies_of_long_keys_share_memory() {
+        let is_inline = |key: &Key| {
+            let start = std::ptr::from_ref(key) as usize;
+            (start..start + size_of::<Key>()).contains(&(key.as_bytes().as_ptr() as usize))
+        };
+        for length in [1, KEY_BYTES_INLINE, KEY_BYTES_INLINE + 1, KEY_BYTES_MAX] {
+            let key = Key::new(vec![7; length]).unwrap();
+            let copy = key.clone();
+            assert_eq!(is_inline(&copy), length <= KEY_BYTES_INLINE, "{length} bytes");
+            assert_eq!(key.as_bytes().as_ptr() == copy.as_bytes().as_ptr(), KEY_BYTES_INLINE < length);
+        }
+    }
+
+    #[test]
+    fn a_key_has_1_to_1024_bytes() {
+        assert!(Key::new("").is_err());
+        assert!(Key::new(vec![0; KEY_BYTES_MAX]).is_ok());
+        let refused = Key::new(vec![0; KEY_BYTES_MAX + 1]).unwrap_err();
+        assert_eq!(refused.to_string(), "key has 1025 bytes, allowed are 1 to 1024");
+    }
+
+    #[test]
+    fn an_empty_value_is_allowed() {
+        assert!(Value::new(Bytes::new()).is_ok());
+        assert!(Value::new(vec![0; VALUE_BYTES_MAX + 1]).is_err());
+    }
+
+    #[test]
+    fn keys_that_are_not_text_are_shown_escaped() {
+        assert_eq!(Key::new(vec![b'a', 0xff]).unwrap().to_string(), r#""a\xff""#);
+    }
+}

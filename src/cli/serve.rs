@@ -172,6 +172,7 @@ async fn start(
     drop(pages.send_replace(http::unready(Phase::Recovering)));
     let (node_config, of_node) = (node_config(config, settled.founding, reload.guard.subscribe()), Arc::clone(metrics));
     let node = on_thread("start", move || Node::start(&node_config, |core| of_node.core(core))).await??;
+    metrics.io_backend(node.io_backend());
     drop(pages.send_replace(http::unready(Phase::Connecting)));
 
     // Through these channels, orders and messages reach the membership, and all parts see its members.
@@ -370,6 +371,7 @@ fn node_config(config: &Config, founding: Founding, guard: watch::Receiver<Guard
         founding,
         cores: config.cores,
         pin: config.pin,
+        io_backend: config.io_backend,
         memory: config.memory,
         guard,
         idle_max: config.idle_timeout,

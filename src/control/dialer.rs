@@ -243,6 +243,7 @@ mod tests {
                 founding: opening::founding(),
                 cores: 2,
                 pin: false,
+                io_backend: None,
                 memory: 512 * 1024 * 1024,
                 guard: testing::node(None).0.guard,
                 idle_max: Duration::from_secs(60),

@@ -10,6 +10,7 @@ use rustix::fs::statvfs;
 use sloop_protocol::codec::gossip::Dropped;
 use sloop_protocol::ring::{Liveness, Step, View};
 use sloop_runtime::disk::maintenance::StoreHealth;
+use sloop_runtime::io::IoBackend;
 use sloop_runtime::metrics::core::CoreMetrics;
 use sloop_wire::types::CoreId;
 use tokio::sync::watch;
@@ -24,14 +25,16 @@ const DISK_PERIOD: Duration = Duration::from_secs(10);
 const ACCESS_DENIED: &str = "sloop_access_denied_total";
 const CERTIFICATE_EXPIRY: &str = "sloop_certificate_expiry_timestamp_seconds";
 const LAST_RELOAD: &str = "sloop_config_last_reload_successful";
+const IO_BACKEND: &str = "sloop_io_backend_info";
 const CLOCK_OFFSET: &str = "sloop_clock_offset_seconds";
 
 /// The gauges of this file, with their help.
-const GAUGES: [(&str, &str); 13] = [
+const GAUGES: [(&str, &str); 14] = [
     ("sloop_data_disk_size_bytes", "Size of the file system with the data directory."),
     ("sloop_data_disk_free_bytes", "Free bytes on it that the node may use."),
     ("sloop_store_damaged", "1 if a part of the store is damaged, else 0."),
     ("sloop_build_info", "Always 1; the labels name version and commit."),
+    (IO_BACKEND, "Always 1; the label names the I/O backend in use."),
     ("sloop_uptime_seconds", "Time since the node started."),
     ("sloop_view_epoch", "Changes of layout, addresses and liveness that this node has seen."),
     ("sloop_layout_number", "Number of the layout in force."),
@@ -141,6 +144,11 @@ impl Metrics {
     /// Sets whether the last reload was applied.
     pub fn reloaded(&self, is_applied: bool) {
         self.last_reload.set(f64::from(u8::from(is_applied)));
+    }
+
+    /// Records the I/O backend that the node has selected.
+    pub fn io_backend(&self, backend: IoBackend) {
+        with_local_recorder(&*self.recorder, || gauge!(IO_BACKEND, "backend" => backend.to_string())).set(1);
     }
 
     /// Sets when the node's certificate expires, in seconds since 1970.
@@ -301,6 +309,7 @@ mod tests {
         let _peer = metrics.core(CoreId(0)).peer("node-b");
         metrics.clock_offset("node-b", 0);
         metrics.certificate(0);
+        metrics.io_backend(IoBackend::Blocking);
         let exported = metrics.render(0);
         for name in texts.into_iter().flat_map(named).chain(super::super::history::shown_metrics()) {
             let bare = ["_bucket", "_sum", "_count"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(name);
@@ -329,6 +338,7 @@ mod tests {
         let _peer = metrics.core(CoreId(0)).peer("node-b");
         metrics.clock_offset("node-b", 0);
         metrics.certificate(0);
+        metrics.io_backend(IoBackend::Blocking);
         for line in metrics.render(0).lines().filter(|line| line.starts_with("# TYPE")) {
             let name = line.split(' ').nth(2).unwrap();
             assert!(documented.contains(&format!("`{name}`")), "{name} is not in docs/METRICS.md");

@@ -1,4 +1,4 @@
-//! Runs the data cores of a node: one glommio executor and one store thread for each.
+//! Runs the data cores of a node: one executor and one store thread for each.
 //!
 //! A core makes no decisions: [`protocol`](sloop_protocol) does, and [`core`] carries out the effects. Each core owns
 //! its state. Cores exchange messages, and no request takes a lock.
@@ -7,6 +7,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
+//! | [`io`] | the executor and the file I/O of a core, with io_uring or without |
 //! | [`storage`] | the data directory, the files of the write-ahead log, the LSM tree |
 //! | [`metrics`] | what a core reports: metrics, how much data it holds, whether it responds |
 //! | [`sockets`] | sockets that never block |
@@ -21,6 +22,7 @@
 pub mod clock;
 pub mod entropy;
 pub mod signal;
+pub mod io;
 pub mod storage;
 pub mod metrics;
 pub mod sockets;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use sloop_protocol::repair::RepairOrder;
 use sloop_protocol::ring::Wanted;
 use sloop_runtime::clients::access::Grant;
+use sloop_runtime::io::IoBackend;
 use sloop_tls::{Files, Tls};
 use sloop_wire::handshake::Versions;
 
@@ -42,6 +43,8 @@ pub(crate) struct Config {
     pub(crate) tombstone_grace: Duration,
     pub(crate) cores: u16,
     pub(crate) pin: bool,
+    /// `None` for `auto`.
+    pub(crate) io_backend: Option<IoBackend>,
     pub(crate) memory: u64,
     pub(crate) token: Option<Token>,
     /// Where the node's certificate is, if it has one.

@@ -18,8 +18,8 @@ use super::effective::{Config, Hidden, LogFormat, Origin};
 use super::layers::Layers;
 use super::machine::Machine;
 use super::values::{
-    addresses, bytes_shown, host_and_port, log_format, log_level, memory, name, own_address, path, rate, time,
-    time_or_never, whole, yes_or_no, zone,
+    addresses, bytes_shown, host_and_port, io_backend, log_format, log_level, memory, name, own_address, path, rate,
+    time, time_or_never, whole, yes_or_no, zone,
 };
 use crate::command::Failed;
 use crate::secret::{Token, secret, secret_in};
@@ -66,6 +66,7 @@ impl Config {
             cores,
             // If other processes share the CPUs, the scheduler must be free to move a core.
             pin: layers.read("pin", yes_or_no)?.unwrap_or([cores, machine.cores] == [machine.cpus; 2]),
+            io_backend: layers.read("io_backend", io_backend)?.flatten(),
             memory,
             token: secret_of(layers, "token", "token_file")?,
             tls: tls(layers, tls_files.as_ref())?,

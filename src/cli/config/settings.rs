@@ -30,7 +30,7 @@ pub(super) enum Value {
 }
 
 /// All settings, in the order of the documentation.
-pub(crate) const SETTINGS: [Setting; 40] = [
+pub(crate) const SETTINGS: [Setting; 41] = [
     row("name", Text(|node| Some(node.name.clone()))).about("name of the node in the cluster (the host name)"),
     row("data_dir", Text(|node| text(node.data_dir.display()))).about("directory for the node's data (./sloop-data)"),
     row("listen", Text(|node| text(node.listen))).about("address of the binary protocol (127.0.0.1:7600)"),
@@ -71,6 +71,8 @@ pub(crate) const SETTINGS: [Setting; 40] = [
         .about("how long deleted keys leave a tombstone (1h)"),
     row("cores", Number(|node| number(node.cores))).about("threads that serve requests (all CPUs)"),
     row("pin", Flag(|node| node.pin)).about("keep each core on one CPU (if the node uses all CPUs)"),
+    row("io_backend", Text(|node| node.io_backend.map_or(text("auto"), text)))
+        .about("io_uring, blocking, or auto to use io_uring wherever it is available (auto)"),
     row("memory", Text(|node| text(bytes_shown(node.memory))))
         .about("memory for caches, memtables, LSM tree and queues together (2GiB, or half of the machine's)"),
     row("token", Secret)

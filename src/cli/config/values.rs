@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use sloop_runtime::io::IoBackend;
 use sloop_wire::limits::ZONE_BYTES_MAX;
 use tracing_subscriber::filter::Targets;
 
@@ -110,6 +111,15 @@ pub(super) fn time(text: &str) -> Result<Duration, String> {
 
 pub(super) fn time_or_never(text: &str) -> Result<Option<Duration>, String> {
     if text == NEVER { Ok(None) } else { time(text).map(Some) }
+}
+
+pub(super) fn io_backend(text: &str) -> Result<Option<IoBackend>, String> {
+    match text {
+        "auto" => Ok(None),
+        "io_uring" => Ok(Some(IoBackend::Uring)),
+        "blocking" => Ok(Some(IoBackend::Blocking)),
+        _ => Err(format!("\"{text}\" is not an I/O backend: use auto, io_uring or blocking")),
+    }
 }
 
 pub(super) fn log_format(text: &str) -> Result<LogFormat, String> {

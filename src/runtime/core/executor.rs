@@ -17,7 +17,6 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_lite::future::yield_now;
-use glommio::timer::sleep;
 use sloop_store::wal::{Life, SegmentId};
 use sloop_wire::types::{CoreId, Instant};
 use tokio::sync::watch;
@@ -29,10 +28,11 @@ use super::{Core, Parts, Phase};
 use crate::clients::access::Guard;
 use crate::clients::connection::{Arrival, Connection};
 use crate::entropy;
+use crate::io::{Backend, Watch};
 use crate::metrics::heartbeat::Heartbeats;
 use crate::signal::Signal;
 use crate::sockets::notifier::Notifier;
-use crate::sockets::poller::{Poller, Watch, give_way};
+use crate::sockets::poller::Poller;
 use crate::storage::home::Left;
 use crate::storage::wal_writer::{Writer, prepare};
 
@@ -97,7 +97,8 @@ pub struct Rest {
 
 /// What the tasks of a core share.
 #[derive(Clone)]
-struct Shared {
+struct Shared<B> {
+    backend: B,
     id: CoreId,
     core: Rc<RefCell<Core>>,
     connections: Rc<RefCell<Connections>>,
@@ -115,12 +116,13 @@ struct Shared {
 
 /// Runs until the node has stopped. Returns the core's actor, the last counter of the actor, and the last record of its
 /// log.
-pub async fn live(setup: Setup, poller: Poller, watch: Watch) -> Left {
+pub(crate) async fn live<B: Backend>(backend: B, setup: Setup, poller: Poller, watch: B::Watch) -> Left {
     let Setup { parts, inbox, wal, disk_delay, numbers, heartbeats, guard, idle_max, rest } = setup;
     let (log, segments) = (Rc::new(Signal::default()), Rc::new(Signal::default()));
     // Incoming requests may use as much memory as outgoing responses.
     let connections = Connections::new(poller, guard, parts.replies_bytes_max);
     let shared = Shared {
+        backend,
         id: parts.id,
         core: Rc::new(RefCell::new(Core::new(parts, Rc::clone(&log), Rc::clone(&segments)))),
         ready: connections.signal(),
@@ -135,10 +137,10 @@ pub async fn live(setup: Setup, poller: Poller, watch: Watch) -> Left {
     heartbeats.set_alarm(shared.id, waker, shared.core.borrow().metrics().stalls.clone());
     let beats =
         Beats { heartbeats: Arc::clone(&heartbeats), schedule: Schedule::default(), swept_at: Instant(0), idle_max };
-    glommio::spawn_local(shared.clone().serve(watch, inbox, beats)).detach();
-    let writer = Writer::new(&wal);
-    glommio::spawn_local(shared.clone().keep_log(writer, disk_delay, heartbeats)).detach();
-    glommio::spawn_local(shared.clone().keep_segments(wal, numbers)).detach();
+    B::spawn(shared.clone().serve(watch, inbox, beats));
+    let writer = Writer::new(shared.backend.clone(), &wal);
+    B::spawn(shared.clone().keep_log(writer, disk_delay, heartbeats));
+    B::spawn(shared.clone().keep_segments(wal, numbers));
     shared.stop.wait().await;
     // If the node no longer waits, it ends without the mark of a clean stop.
     let _ = rest.send(shared.drain().await);
@@ -158,7 +160,7 @@ struct Beats {
     idle_max: Duration,
 }
 
-impl Shared {
+impl<B: Backend> Shared<B> {
     /// Turns follow each other while connections are ready. In between, the executor must submit and complete disk
     /// I/O, which it does only if no task is ready. The core yields at once after it has woken the log task, and
     /// otherwise after [`TURNS_MAX`].
@@ -166,7 +168,7 @@ impl Shared {
     /// Under load, the clients form two groups, often of unequal size. The disk writes the records of one group, while
     /// the core responds to the other group and reads its next requests. The core must read before it completes the
     /// write. Otherwise both groups join one write, and the core is idle while the disk works.
-    async fn serve(self, mut watch: Watch, inbox: Inbox, mut beats: Beats) {
+    async fn serve(self, mut watch: B::Watch, inbox: Inbox, mut beats: Beats) {
         // When the first turn after the last pass of the executor began.
         let mut first_turn = None;
         let mut was_idle = true;
@@ -189,7 +191,7 @@ impl Shared {
             let is_due = turned.woke_log || yields_after < now.since(*first_turn.get_or_insert(now));
             match was_idle && !is_alone {
                 true => {}
-                false if is_due => give_way().await,
+                false if is_due => B::give_way().await,
                 false => continue,
             }
             self.submit_next_write().await;
@@ -202,19 +204,19 @@ impl Shared {
     async fn submit_next_write(&self) {
         yield_now().await;
         if self.has_next_write.take() {
-            give_way().await;
+            B::give_way().await;
         }
     }
 
     /// Waits until something arrives, or another task has something to send.
-    async fn sleep(&self, watch: &mut Watch) {
+    async fn sleep(&self, watch: &mut B::Watch) {
         while !self.is_serving_alone() {
             match watch.ready(&self.ready).await {
                 Ok(false) if self.is_serving_alone() && self.connections.borrow().are_idle() => {}
                 Ok(_) => return,
                 Err(error) => {
                     tracing::warn!(core = %self.id, %error, "cannot poll the sockets: retrying soon");
-                    return sleep(BEAT_BUSY).await;
+                    return B::sleep(BEAT_BUSY).await;
                 }
             }
         }
@@ -288,13 +290,13 @@ impl Shared {
 
     /// Group commit without a timer: the next write begins when the last one has ended, and takes everything that
     /// waits. The responses to the last write are sent after that, while the disk is busy.
-    async fn keep_log(self, mut writer: Writer, disk_delay: Option<PathBuf>, heartbeats: Arc<Heartbeats>) {
+    async fn keep_log(self, mut writer: Writer<B>, disk_delay: Option<PathBuf>, heartbeats: Arc<Heartbeats>) {
         loop {
             let strain = self.core.borrow().strain();
             if !strain.is_zero() {
                 // Responses to durable writes do not wait for the next write.
                 self.core.borrow_mut().flush();
-                sleep(strain).await;
+                B::sleep(strain).await;
             }
             let next = self.core.borrow_mut().next_write(|| Life(entropy::word()));
             let Some(write) = next else {
@@ -313,7 +315,7 @@ impl Shared {
             let begun = self.core().instant();
             let written = writer.write(&write).await;
             if let Some(file) = &disk_delay {
-                sleep(millis_in(file)).await;
+                B::sleep(millis_in(file)).await;
             }
             let mut core = self.core();
             match written {
@@ -343,7 +345,7 @@ impl Shared {
                 continue;
             };
             let id = SegmentId(numbers.fetch_add(1, Ordering::Relaxed) + 1);
-            let made = prepare(&wal, id, wanted.bytes).await;
+            let made = prepare(&self.backend, &wal, id, wanted.bytes).await;
             if let Err(error) = &made {
                 tracing::error!(core = %self.id, %error, "cannot create a log segment: retrying");
             }
@@ -362,7 +364,7 @@ impl Shared {
             answered && !self.core.borrow().is_busy()
         };
         while !at_rest() && !overdue() {
-            sleep(BEAT_BUSY / 2).await;
+            B::sleep(BEAT_BUSY / 2).await;
         }
         let drained = !self.core.borrow().is_busy();
         self.connections.borrow().iter().for_each(Connection::close);

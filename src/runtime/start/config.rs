@@ -12,8 +12,9 @@ use sloop_wire::types::CoreId;
 use tokio::sync::watch;
 
 use super::memory::TooLittle;
-use super::probe::Refused;
 use crate::clients::access::Guard;
+use crate::io::IoBackend;
+use crate::io::probe::Refused;
 use crate::storage::home::{Founding, HomeError};
 use crate::storage::lsm::LsmError;
 
@@ -27,6 +28,8 @@ pub struct NodeConfig {
     /// At least 1.
     pub cores: u16,
     pub pin: bool,
+    /// `None` uses io_uring if it is available, and the blocking backend otherwise.
+    pub io_backend: Option<IoBackend>,
     /// In bytes.
     pub memory: u64,
     /// The tokens of clients, from the current configuration.

@@ -1,219 +1,184 @@
-//! Starts executors, and reports why one did not start.
+//! Chooses the I/O backend, and starts an executor for each core.
+//!
+//! All executors start before any of them gets its [`Setup`]. So if io_uring fails for one core, for example because
+//! the user has run out of locked memory, the whole node can still fall back to the blocking backend.
 
 use std::io;
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use futures_lite::future::or;
-use glommio::timer::sleep;
-use glommio::{CpuSet, ExecutorJoinHandle, GlommioError, LocalExecutorBuilder, Placement};
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use sloop_wire::types::CoreId;
 
-use super::config::StartError;
-use super::probe::Refused;
-use crate::core::executor;
-use crate::core::executor::Setup;
+use super::config::{NodeConfig, StartError};
+use crate::core::executor::{self, Inbox, Setup};
 use crate::core::schedule::BEAT_BUSY;
+use crate::io::probe::{self, Refused};
+use crate::io::{Backend, Blocking, IoBackend, Uring};
 use crate::sockets::notifier::Notifier;
-use crate::sockets::poller::{Poller, Watch};
+use crate::sockets::poller::Poller;
 use crate::storage::home::Left;
-use crate::storage::wal_writer::probe;
+use crate::storage::wal_writer;
 
-/// How often the start is tried again. The kernel frees the locked memory of a process some time after its end.
+/// Attempts to start an executor while locked memory is exhausted. The kernel frees the locked memory of a process
+/// only some time after it has exited, so a quick restart can run into its predecessor's.
 const RING_TRIES: u32 = 20;
 const RING_WAIT: Duration = Duration::from_millis(100);
+
+/// Maximum time for an executor to start and test the disk.
 const UP_MAX: Duration = Duration::from_secs(10);
 
-/// glommio's preemption timer only acts between two tasks, and the tasks of a core yield by themselves. If a thread
-/// loses its CPU until that timer fires, glommio considers it idle and puts it to sleep with tasks to run. So the timer
-/// never fires.
-const PREEMPT_NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+/// The thread of a core. It returns `None` if it never got a [`Setup`].
+pub(super) type CoreThread = JoinHandle<Option<Left>>;
 
-/// Starts the executor of a core. The executor reports that it runs before it gets the setup, so that a failed start
-/// can be tried again.
-pub fn start_executor(pin: bool, setup: Setup) -> Result<ExecutorJoinHandle<Result<Left, String>>, StartError> {
-    let core = setup.parts.id;
-    let mut failure = String::new();
-    for _ in 0..RING_TRIES {
-        let (up, is_up) = flume::bounded::<Result<(), String>>(1);
-        let (hand, handed) = flume::bounded::<Setup>(1);
-        let (wal, notifier) = (setup.wal.clone(), Arc::clone(&setup.inbox.notifier));
-        let begin = move || async move {
-            let (reported, sockets) = match turning(prepare(&wal, core, &notifier)).await {
-                Ok(sockets) => (up.send(Ok(())), Some(sockets)),
-                Err(reason) => (up.send(Err(reason)), None),
-            };
-            match (turning(handed.recv_async()).await, sockets) {
-                (Ok(setup), Some((poller, watch))) if reported.is_ok() => {
-                    Ok(executor::live(setup, poller, watch).await)
+/// An executor that has started and waits for its [`Setup`]. Dropping it ends its thread.
+pub(super) struct Executor {
+    setup: flume::Sender<Setup>,
+    thread: CoreThread,
+}
+
+impl Executor {
+    /// Lets the core serve.
+    pub(super) fn serve(self, setup: Setup) -> CoreThread {
+        assert!(self.setup.send(setup).is_ok(), "an executor that has started waits for its setup");
+        self.thread
+    }
+}
+
+/// Starts one executor for each inbox, on the configured backend or else on the best one that works.
+pub(super) fn start_executors(
+    config: &NodeConfig,
+    wal: &Path,
+    inboxes: &[Inbox],
+) -> Result<(IoBackend, Vec<Executor>), StartError> {
+    let launcher = Launcher { pin: config.pin, wal, inboxes };
+    let backend = config.io_backend.unwrap_or(IoBackend::Uring);
+    match launcher.start(backend) {
+        Ok(executors) => {
+            tracing::info!(%backend, "selected the I/O backend");
+            Ok((backend, executors))
+        }
+        Err(reason) if config.io_backend.is_none() => {
+            let backend = IoBackend::Blocking;
+            let executors = launcher.start(backend)?;
+            tracing::info!(%backend, %reason, "selected the I/O backend: io_uring is unavailable");
+            Ok((backend, executors))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+struct Launcher<'a> {
+    pin: bool,
+    wal: &'a Path,
+    inboxes: &'a [Inbox],
+}
+
+impl Launcher<'_> {
+    fn start(&self, backend: IoBackend) -> Result<Vec<Executor>, StartError> {
+        let cores = (0..).map(CoreId).take(self.inboxes.len());
+        match backend {
+            IoBackend::Uring => cores.map(|core| self.start_uring(core)).collect(),
+            IoBackend::Blocking => cores.map(|core| self.start_core::<Blocking>(core)).collect(),
+        }
+    }
+
+    fn start_uring(&self, core: CoreId) -> Result<Executor, StartError> {
+        let mut tries = 1;
+        loop {
+            let probed = probe::io_uring().map_err(StartError::from);
+            match probed.and_then(|()| self.start_core::<Uring>(core)) {
+                Err(StartError::Refused(Refused::Memlock { .. })) if tries < RING_TRIES => tries += 1,
+                result => return result,
+            }
+            #[expect(clippy::disallowed_methods, reason = "the kernel does not report when it has freed the memory")]
+            thread::sleep(RING_WAIT);
+        }
+    }
+
+    fn start_core<B: Backend>(&self, core: CoreId) -> Result<Executor, StartError> {
+        let (report, started) = flume::bounded(1);
+        let (setup, setups) = flume::bounded(1);
+        let (pin, wal, notifier) = (self.pin, self.wal.to_owned(), Arc::clone(&self.inboxes[core.index()].notifier));
+        let run = move || {
+            let main = async |backend: B| {
+                if pin {
+                    pin_to_cpu(core);
                 }
-                _ => Err("it was not needed".to_owned()),
-            }
+                let (poller, watch) = match with_timer::<B, _>(prepare(&backend, &wal, core, &notifier)).await {
+                    Ok(prepared) => prepared,
+                    Err(reason) => return Err(StartError::Executor { core, reason }),
+                };
+                // After a timeout nobody listens, and no setup will arrive.
+                let _ = report.send(Ok(()));
+                match with_timer::<B, _>(setups.recv_async()).await {
+                    Ok(setup) => Ok(Some(executor::live(backend, setup, poller, watch).await)),
+                    Err(flume::RecvError::Disconnected) => Ok(None),
+                }
+            };
+            let ended = B::run(core, main).unwrap_or_else(|error| Err(executor_error(core, error)));
+            ended.unwrap_or_else(|error| {
+                let _ = report.send(Err(error));
+                None
+            })
         };
-        let executor = builder(core, pin)
-            .spawn(begin)
-            .map_err(|error| StartError::Executor { core, reason: error.to_string() })?;
-        match is_up.recv_timeout(UP_MAX) {
-            Ok(Ok(())) => {
-                let handed = hand.send(setup);
-                assert!(handed.is_ok(), "an executor that is up waits for its setup");
-                return Ok(executor);
-            }
-            Ok(Err(reason)) => return Err(StartError::Executor { core, reason }),
-            Err(flume::RecvTimeoutError::Disconnected) => failure = reason(executor.join()),
-            // If it starts later, it ends at once, because its channel is closed.
-            Err(flume::RecvTimeoutError::Timeout) => {
+        let thread = thread::Builder::new().name(format!("core-{core}")).spawn(run).map_err(StartError::Thread)?;
+        match started.recv_timeout(UP_MAX) {
+            Ok(result) => result.map(|()| Executor { setup, thread }),
+            Err(_) => {
                 let reason = format!("not started after {} s: is the disk stuck?", UP_MAX.as_secs());
-                return Err(StartError::Executor { core, reason });
+                Err(StartError::Executor { core, reason })
             }
         }
-        #[expect(clippy::disallowed_methods, reason = "nothing tells when the kernel has taken the memory back")]
-        std::thread::sleep(RING_WAIT);
     }
-    Err(StartError::Executor { core, reason: failure })
+}
+
+/// Explains why an executor could not be created. Only io_uring locks memory.
+fn executor_error(core: CoreId, error: io::Error) -> StartError {
+    match error.kind() {
+        io::ErrorKind::OutOfMemory => Refused::from_io(error).into(),
+        _ => StartError::Executor { core, reason: error.to_string() },
+    }
 }
 
 /// Tests the disk as the log will use it, and creates the poller.
-async fn prepare(wal: &Path, core: CoreId, notifier: &Notifier) -> Result<(Poller, Watch), String> {
-    probe(wal, core).await.map_err(|error| error.to_string())?;
-    let sockets = Poller::new(notifier).and_then(|poller| poller.watch().map(|watch| (poller, watch)));
-    sockets.map_err(|error| format!("cannot poll sockets: {error}"))
+async fn prepare<B: Backend>(
+    backend: &B,
+    wal: &Path,
+    core: CoreId,
+    notifier: &Notifier,
+) -> Result<(Poller, B::Watch), String> {
+    wal_writer::probe(backend, wal, core).await.map_err(|error| error.to_string())?;
+    let failed = |error: io::Error| format!("cannot poll sockets: {error}");
+    let poller = Poller::new(notifier).map_err(failed)?;
+    let watch = poller.as_fd().try_clone_to_owned().and_then(B::watch).map_err(failed)?;
+    Ok((poller, watch))
 }
 
-/// Runs the work beside a timer. glommio 0.9 can sleep with tasks to run (docs/ARCHITECTURE.md, threads), and no other
+/// Runs `work` alongside a timer. glommio 0.9 can sleep with tasks to run (docs/ARCHITECTURE.md, threads), and no other
 /// thread wakes a core before it serves.
-async fn turning<T>(work: impl Future<Output = T>) -> T {
+async fn with_timer<B: Backend, T>(work: impl Future<Output = T>) -> T {
     let beat = async {
         loop {
-            sleep(BEAT_BUSY).await;
+            B::sleep(BEAT_BUSY).await;
         }
     };
     or(work, beat).await
 }
 
-fn reason(joined: Result<Result<Left, String>, GlommioError<()>>) -> String {
-    match joined {
-        Ok(ended) => ended.err().unwrap_or_else(|| "the thread ended at once".to_owned()),
-        Err(error) => match error.raw_os_error() {
-            Some(code) => Refused::from_io(io::Error::from_raw_os_error(code)).to_string(),
-            None => error.to_string(),
-        },
-    }
-}
-
-fn builder(core: CoreId, pin: bool) -> LocalExecutorBuilder {
-    LocalExecutorBuilder::new(placement(core, pin))
-        .name(&format!("core-{core}"))
-        .ring_depth(128)
-        .io_memory(64 * 1024)
-        .preempt_timer(PREEMPT_NEVER)
-}
-
-/// Binds cores in turn to the CPUs that this process may use, and that glommio finds in `/sys`. A chroot may lack it.
-fn placement(core: CoreId, pin: bool) -> Placement {
-    let Some(allowed) = pin.then(|| rustix::thread::sched_getaffinity(None).ok()).flatten() else {
-        return Placement::Unbound;
-    };
-    let processors: Vec<usize> = (0..rustix::thread::CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)).collect();
-    let processor = processors.get(core.index() % processors.len().max(1)).copied();
-    let is_found = |processor: &usize| {
-        CpuSet::online().is_ok_and(|found| found.into_iter().any(|location| location.cpu == *processor))
-    };
-    processor.filter(is_found).map_or(Placement::Unbound, Placement::Fixed)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::future::poll_fn;
-    use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-    use std::task::Poll;
-    use std::thread::JoinHandle;
-
-    use metrics::Counter;
-    use rustix::thread::{CpuSet, sched_setaffinity};
-
-    use super::*;
-    use crate::metrics::heartbeat::Heartbeats;
-    use crate::sockets::poller::give_way;
-
-    const CORE: CoreId = CoreId(0);
-
-    /// Threads that share the CPU of core 0 until they are dropped. With three of them, an executor waits longer than
-    /// one time slice.
-    struct Rivals {
-        done: Arc<AtomicBool>,
-        threads: Vec<JoinHandle<()>>,
-    }
-
-    impl Rivals {
-        fn begin() -> Rivals {
-            let Placement::Fixed(processor) = placement(CORE, true) else { panic!("no processor is known") };
-            let done = Arc::new(AtomicBool::new(false));
-            let threads = std::iter::repeat_with(|| Arc::clone(&done)).take(3).map(|done| {
-                let spin = move || {
-                    let mut shared = CpuSet::new();
-                    shared.set(processor);
-                    sched_setaffinity(None, &shared).unwrap();
-                    while !done.load(Ordering::Relaxed) {
-                        std::hint::spin_loop();
-                    }
-                };
-                std::thread::Builder::new().name("rival".to_owned()).spawn(spin).unwrap()
-            });
-            Rivals { threads: threads.collect(), done }
-        }
-    }
-
-    impl Drop for Rivals {
-        fn drop(&mut self) {
-            self.done.store(true, Ordering::Relaxed);
-            self.threads.drain(..).for_each(|thread| thread.join().unwrap());
-        }
-    }
-
-    #[test]
-    fn an_executor_that_waits_for_its_processor_goes_on() {
-        let rivals = Rivals::begin();
-        let (step, steps) = flume::unbounded();
-        let work = || async move {
-            for _ in 0..20 {
-                for _ in 0..1_000 {
-                    give_way().await;
-                }
-                step.send(()).unwrap();
-            }
-        };
-        let executor = builder(CORE, true).spawn(work).unwrap();
-        let taken = (0..20).take_while(|_| steps.recv_timeout(Duration::from_secs(5)).is_ok()).count();
-        drop(rivals);
-        assert_eq!(taken, 20, "the executor sleeps with work to do");
-        executor.join().unwrap();
-    }
-
-    #[test]
-    fn an_executor_that_sleeps_with_work_to_do_is_woken_from_outside() {
-        let rivals = Rivals::begin();
-        let (heartbeats, stalls) = (Arc::new(Heartbeats::new(1)), Arc::<AtomicU64>::default());
-        let (ended, has_ended) = flume::bounded(1);
-        let (beating, counted) = (Arc::clone(&heartbeats), Arc::clone(&stalls));
-        let work = move || async move {
-            let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-            beating.set_alarm(CORE, waker, Counter::from_arc(Arc::clone(&counted)));
-            while counted.load(Ordering::Relaxed) == 0 {
-                beating.beat(CORE);
-                give_way().await;
-            }
-            ended.send(()).unwrap();
-        };
-        // With this timer, an executor beside such threads falls asleep within seconds.
-        let executor = builder(CORE, true).preempt_timer(Duration::from_millis(5)).spawn(work).unwrap();
-        let is_woken = (0..1_000).any(|_| {
-            heartbeats.wake_late();
-            has_ended.recv_timeout(Duration::from_millis(20)).is_ok()
-        });
-        drop(rivals);
-        assert!(is_woken, "it sleeps, or never did: {stalls:?} stalls");
-        executor.join().unwrap();
+/// Pins the current thread. Cores are assigned in turn to the CPUs that this process may use.
+fn pin_to_cpu(core: CoreId) {
+    let pinned = sched_getaffinity(None).and_then(|allowed| {
+        let cpus: Vec<usize> = (0..CpuSet::MAX_CPU).filter(|&cpu| allowed.is_set(cpu)).collect();
+        let mut own = CpuSet::new();
+        own.set(cpus[core.index() % cpus.len()]);
+        sched_setaffinity(None, &own)
+    });
+    if let Err(error) = pinned {
+        tracing::warn!(%core, %error, "cannot pin the core to a CPU: it runs unpinned");
     }
 }

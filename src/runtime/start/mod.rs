@@ -1,7 +1,6 @@
 //! The start and the end of a node.
 
 pub mod memory;
-pub mod probe;
 pub mod config;
 pub mod opening;
 mod repairing;

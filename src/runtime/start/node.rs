@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
-use glommio::ExecutorJoinHandle;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::mutants::ActiveMutant;
 use sloop_protocol::ring::View;
@@ -25,10 +24,9 @@ use sloop_wire::types::{ActorId, CoreId, Key, NodeId};
 use tokio::sync::watch;
 
 use super::config::{NodeConfig, StartError};
-use super::launch::start_executor;
+use super::launch::{CoreThread, start_executors};
 use super::memory::{FLUSH_AGE_MAX, Memory};
 use super::opening::{Opened, open};
-use super::probe;
 use crate::clock::Clock;
 use crate::core::Parts;
 use crate::core::door::Door;
@@ -38,12 +36,13 @@ use crate::disk::maintenance;
 use crate::disk::maintenance::{Maintenance, Order, StoreHealth};
 use crate::disk::storekeeper::{Job, Storekeeper};
 use crate::entropy;
+use crate::io::IoBackend;
 use crate::metrics::core::CoreMetrics;
 use crate::metrics::heartbeat::Heartbeats;
 use crate::metrics::holdings::{Holding, Holdings};
 use crate::peers::dial::DialRequest;
 use crate::sockets::notifier::Notifier;
-use crate::storage::home::{Home, Identity, Left};
+use crate::storage::home::{Home, Identity};
 use crate::storage::lsm::Lsm;
 
 pub struct Node {
@@ -57,7 +56,8 @@ pub struct Node {
     holdings: Arc<Holdings>,
     mailboxes: Vec<Mailbox<Mail>>,
     inboxes: Vec<Mailbox<CoreMessage>>,
-    executors: Vec<ExecutorJoinHandle<Result<Left, String>>>,
+    executors: Vec<CoreThread>,
+    io_backend: IoBackend,
     rests: flume::Receiver<Rest>,
     jobs: Vec<flume::Sender<Job>>,
     storekeepers: Vec<std::thread::JoinHandle<()>>,
@@ -70,7 +70,6 @@ impl Node {
     pub fn start(config: &NodeConfig, metrics: impl Fn(CoreId) -> CoreMetrics) -> Result<Node, StartError> {
         let clock = Clock::start();
         let memory = Memory::divide(config.memory, config.cores)?;
-        probe::io_uring()?;
         let Opened { home, lsm, damage, entries, ring, actors, spares, segment_last } = open(config, &memory)?;
         let identity = &home.identity;
         let cores = Cores { count: config.cores, salt: identity.salt };
@@ -101,6 +100,7 @@ impl Node {
         let (dial_request, dial_requests) = flume::unbounded();
         let (notice, notices) = flume::bounded(NOTICES_MAX);
         let wal = home.wal();
+        let (io_backend, executors) = start_executors(config, &wal, &queues)?;
         let holdings = Arc::new(Holdings::new(config.cores));
         let (shown, full_rate) = (Arc::clone(&holdings), config.background_rate);
         let core_inboxes = inboxes.clone();
@@ -129,6 +129,7 @@ impl Node {
             mailboxes,
             inboxes,
             executors: Vec::new(),
+            io_backend,
             rests,
             jobs: Vec::new(),
             storekeepers: Vec::new(),
@@ -137,7 +138,7 @@ impl Node {
             notices,
             home,
         };
-        for ((id, inbox), (actor, counter)) in (0..).map(CoreId).zip(queues).zip(actors) {
+        for (((id, inbox), (actor, counter)), executor) in (0..).map(CoreId).zip(queues).zip(actors).zip(executors) {
             let mine = |key: &Key| cores.of(ring.partition(key)) == id;
             let spares: Vec<SpareSegment> =
                 spares.iter().skip(id.index()).step_by(usize::from(config.cores)).copied().collect();
@@ -192,7 +193,7 @@ impl Node {
                 idle_max: config.idle_max,
                 rest: rest.clone(),
             };
-            node.executors.push(start_executor(config.pin, setup)?);
+            node.executors.push(executor.serve(setup));
         }
         node.heartbeats.serve(true);
         Ok(node)
@@ -222,6 +223,11 @@ impl Node {
 
     pub fn data_dir(&self) -> &Path {
         self.home.path()
+    }
+
+    /// The backend that the cores run on.
+    pub fn io_backend(&self) -> IoBackend {
+        self.io_backend
     }
 
     pub fn ring(&self) -> Ring {
@@ -281,7 +287,8 @@ impl Node {
                 // Waiting for the core would hang too. Its acknowledged writes are in its log.
                 return Err(failed("it hangs".to_owned()));
             }
-            left.push(executor.join().map_err(|error| failed(error.to_string()))?.map_err(failed)?);
+            let ended = executor.join().map_err(|_| failed("it has panicked".to_owned()))?;
+            left.push(ended.expect("every core has got its setup"));
         }
         for jobs in &self.jobs {
             let _ = jobs.send(Job::End);

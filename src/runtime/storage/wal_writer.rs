@@ -1,20 +1,19 @@
-//! Writes what a [`Log`](sloop_store::wal::Log) decides to real files, with glommio and io_uring.
+//! Writes what a [`Log`](sloop_store::wal::Log) decides to real files.
 //!
 //! Files are opened for direct I/O with `O_DSYNC`. So a write is durable when it ends, and needs no separate sync. A
 //! segment is filled with zeros before its first use, so that later writes change no file metadata.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 
-use glommio::GlommioError;
-use glommio::io::{Directory, DmaFile, OpenOptions};
-use rustix::fs::OFlags;
 use sloop_store::wal::log::LogWrite;
 use sloop_store::wal::segment::{BLOCK, SegmentId, SpareSegment};
 use sloop_wire::types::CoreId;
+
+use crate::io::{Backend, OpenMode};
 
 /// Zeros for new segments, written in pieces of this size. A piece is large enough for the disk's full rate, and small
 /// enough to let commits in between.
@@ -72,39 +71,29 @@ impl WriteError {
 type Result<T> = std::result::Result<T, WriteError>;
 
 /// The open segment files of one core.
-#[derive(Debug)]
-pub struct Writer {
+pub(crate) struct Writer<B: Backend> {
+    backend: B,
     directory: PathBuf,
-    open: BTreeMap<SegmentId, DmaFile>,
+    open: BTreeMap<SegmentId, B::File>,
 }
 
-impl Writer {
+impl<B: Backend> Writer<B> {
     /// Creates a writer for segments in this directory.
-    pub fn new(directory: &Path) -> Writer {
-        Writer { directory: directory.to_owned(), open: BTreeMap::new() }
+    pub(crate) fn new(backend: B, directory: &Path) -> Writer<B> {
+        Writer { backend, directory: directory.to_owned(), open: BTreeMap::new() }
     }
 
     /// Writes durably. Each file is opened at its first write, and stays open.
     ///
     /// # Errors
     /// [`WriteError`]. The content on the disk is unknown then, and the log must not be written again.
-    pub async fn write(&mut self, write: &LogWrite) -> Result<()> {
+    pub(crate) async fn write(&mut self, write: &LogWrite) -> Result<()> {
         let path = self.directory.join(write.segment.to_string());
-        let file = match self.open.remove(&write.segment) {
-            Some(file) => file,
-            None => open(&path).await?,
+        let file = match self.open.entry(write.segment) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(open(&self.backend, &path).await?),
         };
-        let written = write_all(&file, &path, &write.bytes, write.offset).await;
-        self.open.insert(write.segment, file);
-        written
-    }
-
-    /// Closes all files.
-    pub async fn close(self) {
-        for (_, file) in self.open {
-            // All writes are durable already, so a failed close loses nothing.
-            let _ = file.close().await;
-        }
+        write_all(&self.backend, file, &path, &write.bytes, write.offset).await
     }
 }
 
@@ -112,24 +101,23 @@ impl Writer {
 ///
 /// # Errors
 /// [`WriteError`]; the file is removed then.
-pub async fn prepare(directory: &Path, id: SegmentId, bytes: u64) -> Result<SpareSegment> {
+pub(crate) async fn prepare(
+    backend: &impl Backend,
+    directory: &Path,
+    id: SegmentId,
+    bytes: u64,
+) -> Result<SpareSegment> {
     let path = directory.join(id.to_string());
-    let file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create_new(true)
-        .dma_open(&path)
-        .await
-        .map_err(|error| WriteError::new("creating", &path, cause(error)))?;
-    let mut made = fill_with_zeros(&file, &path, bytes).await;
+    let file = backend.open(&path, OpenMode::CreateNew).await;
+    let file = file.map_err(|cause| WriteError::new("creating", &path, cause))?;
+    let mut made = fill_with_zeros(backend, &file, &path, bytes).await;
     if made.is_ok() {
-        made = sync_directory(directory).await;
+        made = backend.sync_directory(directory).await.map_err(|cause| WriteError::new("syncing", directory, cause));
     }
     if made.is_err() {
         // Others need this room, and so does the next try. If the removal fails, the next start reuses the file.
-        let _ = file.remove().await;
+        let _ = backend.remove(&path).await;
     }
-    let _ = file.close().await;
     made.map(|()| SpareSegment { id, bytes })
 }
 
@@ -140,7 +128,7 @@ pub async fn prepare(directory: &Path, id: SegmentId, bytes: u64) -> Result<Spar
 ///
 /// # Errors
 /// [`WriteError`], for example [`WriteError::NoDirectIo`].
-pub async fn probe(directory: &Path, core: CoreId) -> Result<()> {
+pub(crate) async fn probe(backend: &impl Backend, directory: &Path, core: CoreId) -> Result<()> {
     let path = directory.join(format!("probe-{core}"));
     let block = [0x5a; BLOCK];
     let prepared = fs::File::create(&path).and_then(|mut file| {
@@ -148,7 +136,7 @@ pub async fn probe(directory: &Path, core: CoreId) -> Result<()> {
         file.sync_all()
     });
     prepared.map_err(|cause| WriteError::new("writing", &path, cause))?;
-    let tried = write_and_read_back(&path, &block).await;
+    let tried = write_and_read_back(backend, &path, &block).await;
     fs::remove_file(&path).map_err(|cause| WriteError::new("removing", &path, cause))?;
     tried.map_err(|error| match error {
         WriteError::Failed { cause, .. } => WriteError::NoDirectIo { directory: directory.to_owned(), cause },
@@ -156,13 +144,10 @@ pub async fn probe(directory: &Path, core: CoreId) -> Result<()> {
     })
 }
 
-async fn write_and_read_back(path: &Path, block: &[u8]) -> Result<()> {
-    let file = open(path).await?;
-    let written = write_all(&file, path, block, 0).await;
-    let read = file.read_at_aligned(0, block.len()).await;
-    let _ = file.close().await;
-    written?;
-    let read = read.map_err(|error| WriteError::new("reading", path, cause(error)))?;
+async fn write_and_read_back(backend: &impl Backend, path: &Path, block: &[u8]) -> Result<()> {
+    let file = open(backend, path).await?;
+    write_all(backend, &file, path, block, 0).await?;
+    let read = backend.read_at(&file, block.len(), 0).await.map_err(|cause| WriteError::new("reading", path, cause))?;
     if read[..] == *block {
         Ok(())
     } else {
@@ -171,49 +156,29 @@ async fn write_and_read_back(path: &Path, block: &[u8]) -> Result<()> {
     }
 }
 
-async fn open(path: &Path) -> Result<DmaFile> {
-    let durable_writes = i32::try_from(OFlags::DSYNC.bits()).expect("flags of open are an int");
-    OpenOptions::new()
-        .read(true)
-        .write(true)
-        .custom_flags(durable_writes)
-        .dma_open(path)
-        .await
-        .map_err(|error| WriteError::new("opening", path, cause(error)))
+async fn open<B: Backend>(backend: &B, path: &Path) -> Result<B::File> {
+    backend.open(path, OpenMode::Durable).await.map_err(|cause| WriteError::new("opening", path, cause))
 }
 
-async fn fill_with_zeros(file: &DmaFile, path: &Path, bytes: u64) -> Result<()> {
+async fn fill_with_zeros<B: Backend>(backend: &B, file: &B::File, path: &Path, bytes: u64) -> Result<()> {
     let mut at = 0;
     while at < bytes {
         let left = usize::try_from(bytes - at).unwrap_or(usize::MAX);
         let zeros = &ZEROS[..left.min(ZEROS.len())];
-        write_all(file, path, zeros, at).await?;
+        write_all(backend, file, path, zeros, at).await?;
         at += zeros.len() as u64;
     }
-    let synced = file.fdatasync().await;
-    synced.map_err(|error| WriteError::new("syncing", path, cause(error)))
-}
-
-/// Syncs a directory, which makes the names of its files durable.
-async fn sync_directory(directory: &Path) -> Result<()> {
-    let failed = |error| WriteError::new("syncing", directory, cause(error));
-    let handle = Directory::open(directory).await.map_err(failed)?;
-    let synced = handle.sync().await.map_err(failed);
-    let _ = handle.close().await;
-    synced
+    backend.sync_data(file).await.map_err(|cause| WriteError::new("syncing", path, cause))
 }
 
 /// Writes whole blocks at a multiple of the block size. After a short write, for example because of a signal, it
 /// continues at the last whole block.
-async fn write_all(file: &DmaFile, path: &Path, bytes: &[u8], offset: u64) -> Result<()> {
+async fn write_all<B: Backend>(backend: &B, file: &B::File, path: &Path, bytes: &[u8], offset: u64) -> Result<()> {
     assert!(bytes.len().is_multiple_of(BLOCK) && offset.is_multiple_of(BLOCK as u64));
     let mut done = 0;
     while done < bytes.len() {
-        // Each write gets its own buffer, because glommio has a pool of registered memory for small ones.
-        let mut buffer = file.alloc_dma_buffer(bytes.len() - done);
-        buffer.as_bytes_mut().copy_from_slice(&bytes[done..]);
-        let written = file.write_rc_at(Rc::new(buffer), offset + done as u64).await;
-        let written = written.map_err(|error| WriteError::new("writing", path, cause(error)))?;
+        let written = backend.write_at(file, &bytes[done..], offset + done as u64).await;
+        let written = written.map_err(|cause| WriteError::new("writing", path, cause))?;
         let whole = written - written % BLOCK;
         if whole == 0 {
             return Err(WriteError::new("writing", path, io::ErrorKind::WriteZero.into()));
@@ -223,18 +188,10 @@ async fn write_all(file: &DmaFile, path: &Path, bytes: &[u8], offset: u64) -> Re
     Ok(())
 }
 
-fn cause(error: GlommioError<()>) -> io::Error {
-    match error.raw_os_error() {
-        Some(code) => io::Error::from_raw_os_error(code),
-        None => error.into(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use glommio::LocalExecutorBuilder;
     use sloop_protocol::causality::VersionSet;
     use sloop_protocol::ids::AppendId;
     use sloop_protocol::mutants::ActiveMutant;
@@ -244,14 +201,32 @@ mod tests {
     use sloop_store::wal::{Life, SegmentFile, replay};
 
     use super::*;
+    use crate::io::{Blocking, Uring};
 
-    fn run<T>(work: impl AsyncFnOnce(&Path) -> T) -> T {
+    #[test]
+    fn blocking_backend_writes_segments() {
+        check_backend::<Blocking>();
+    }
+
+    #[test]
+    #[ignore = "needs io_uring"]
+    fn io_uring_backend_writes_segments() {
+        check_backend::<Uring>();
+    }
+
+    fn check_backend<B: Backend>() {
+        run::<B>(records_in_real_files_are_replayed);
+        run::<B>(the_error_for_a_missing_file_names_it);
+        run::<B>(a_new_segment_never_overwrites_another);
+    }
+
+    fn run<B: Backend>(check: impl AsyncFnOnce(B, &Path)) {
         let directory = tempfile::tempdir().unwrap();
-        let executor = LocalExecutorBuilder::default().ring_depth(32).io_memory(64 * 1024).make().unwrap();
-        executor.run(async {
-            probe(directory.path(), CoreId(0)).await.unwrap();
-            work(directory.path()).await
-        })
+        let main = async |backend: B| {
+            probe(&backend, directory.path(), CoreId(0)).await.unwrap();
+            check(backend, directory.path()).await;
+        };
+        B::run(CoreId(0), main).unwrap();
     }
 
     fn files(directory: &Path) -> Vec<SegmentFile> {
@@ -264,63 +239,50 @@ mod tests {
             .collect()
     }
 
-    #[test]
-    fn records_in_real_files_are_replayed() {
-        run(async |directory| {
-            let config = LogConfig {
-                id: log_id(1),
-                write_bytes_max: 64 * 1024,
-                segment_bytes_min: 2 * 1024 * 1024,
-                segment_bytes_max: 4 * 1024 * 1024,
-                retry: Duration::ZERO,
-            };
-            let mut log = Log::new(config, vec![]);
-            let mut writer = Writer::new(directory);
-            let mut shard = Shard::new();
-            for turn in 0..300 {
-                let value = vec![7; 20_000];
-                (0..turn % 4 + 1).for_each(|_| log.append(shard.put("k", &value, &VersionSet::default())));
-                if let Some(request) = log.next_segment(Default::default()) {
-                    let id = SegmentId(turn);
-                    log.on_segment_ready(prepare(directory, id, request.bytes).await.unwrap());
-                }
-                if let Some(write) = log.next_write(|| Life(turn.into())) {
-                    writer.write(&write).await.unwrap();
-                    log.on_written(write);
-                }
+    async fn records_in_real_files_are_replayed(backend: impl Backend, directory: &Path) {
+        let config = LogConfig {
+            id: log_id(1),
+            write_bytes_max: 64 * 1024,
+            segment_bytes_min: 2 * 1024 * 1024,
+            segment_bytes_max: 4 * 1024 * 1024,
+            retry: Duration::ZERO,
+        };
+        let mut log = Log::new(config, vec![]);
+        let mut writer = Writer::new(backend.clone(), directory);
+        let mut shard = Shard::new();
+        for turn in 0..300 {
+            let value = vec![7; 20_000];
+            (0..turn % 4 + 1).for_each(|_| log.append(shard.put("k", &value, &VersionSet::default())));
+            if let Some(request) = log.next_segment(Default::default()) {
+                let id = SegmentId(turn);
+                log.on_segment_ready(prepare(&backend, directory, id, request.bytes).await.unwrap());
             }
-            writer.close().await;
+            if let Some(write) = log.next_write(|| Life(turn.into())) {
+                writer.write(&write).await.unwrap();
+                log.on_written(write);
+            }
+        }
 
-            let files = files(directory);
-            assert!(files.len() > 2 && files.iter().any(|file| file.bytes.len() == 4 * 1024 * 1024));
-            let replayed = replay(&files, &Known::default(), ActiveMutant::NONE).unwrap();
-            let records = replayed.logs[&log_id(1)].len() as u64;
-            assert_eq!((AppendId(records), replayed.tails), (log.synced(), vec![]));
-            assert!(records > 500);
-        });
+        let files = files(directory);
+        assert!(files.len() > 2 && files.iter().any(|file| file.bytes.len() == 4 * 1024 * 1024));
+        let replayed = replay(&files, &Known::default(), ActiveMutant::NONE).unwrap();
+        let records = replayed.logs[&log_id(1)].len() as u64;
+        assert_eq!((AppendId(records), replayed.tails), (log.synced(), vec![]));
+        assert!(records > 500);
     }
 
-    #[test]
-    fn the_error_for_a_missing_file_names_it() {
-        run(async |directory| {
-            let write =
-                LogWrite { segment: SegmentId(3), offset: 0, bytes: vec![0; BLOCK], starts_segment: true, records: 1 };
-            let error = Writer::new(directory).write(&write).await.unwrap_err();
-            let path = directory.join("00000003.seg");
-            assert_eq!(
-                error.to_string(),
-                format!("opening {}: No such file or directory (os error 2)", path.display())
-            );
-        });
+    async fn the_error_for_a_missing_file_names_it(backend: impl Backend, directory: &Path) {
+        let write =
+            LogWrite { segment: SegmentId(3), offset: 0, bytes: vec![0; BLOCK], starts_segment: true, records: 1 };
+        let error = Writer::new(backend.clone(), directory).write(&write).await.unwrap_err();
+        let path = directory.join("00000003.seg");
+        assert_eq!(error.to_string(), format!("opening {}: No such file or directory (os error 2)", path.display()));
     }
 
-    #[test]
-    fn a_new_segment_never_overwrites_another() {
-        run(async |directory| {
-            prepare(directory, SegmentId(1), 8_192).await.unwrap();
-            let error = prepare(directory, SegmentId(1), 8_192).await.unwrap_err();
-            assert!(error.to_string().contains("File exists"), "{error}");
-        });
+    async fn a_new_segment_never_overwrites_another(backend: impl Backend, directory: &Path) {
+        prepare(&backend, directory, SegmentId(1), 8_192).await.unwrap();
+        let error = prepare(&backend, directory, SegmentId(1), 8_192).await.unwrap_err();
+        assert!(error.to_string().contains("File exists"), "{error}");
     }
 
     #[test]

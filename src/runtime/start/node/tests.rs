@@ -29,6 +29,7 @@ fn config(data_dir: &Path, cores: u16) -> NodeConfig {
         founding: founding(),
         cores,
         pin: false,
+        io_backend: None,
         memory: 512 * 1024 * 1024,
         guard: open_guard(),
         idle_max: Duration::from_secs(60),

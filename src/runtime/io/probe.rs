@@ -2,6 +2,8 @@
 
 use std::io;
 
+use io_uring::{IoUring, Probe, opcode};
+
 /// Why io_uring cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum Refused {
@@ -11,7 +13,7 @@ pub enum Refused {
          in the container's seccomp profile"
     )]
     Forbidden,
-    #[error("this kernel has no io_uring (ENOSYS): sloop needs Linux 5.8 or newer")]
+    #[error("io_uring is missing or too old here: it needs Linux 5.8 or newer, and a seccomp profile that allows it")]
     Missing,
     #[error(
         "this user has no locked memory left (ENOMEM at {limit}): raise the limit (ulimit -l, LimitMEMLOCK=), or run \
@@ -28,21 +30,27 @@ pub enum Refused {
 }
 
 impl Refused {
-    /// Explains an error of `io_uring_setup`.
+    /// Explains an error of an io_uring system call.
     pub fn from_io(error: io::Error) -> Refused {
         use rustix::io::Errno;
         match Errno::from_io_error(&error) {
             Some(Errno::PERM | Errno::ACCESS) => Refused::Forbidden,
-            Some(Errno::NOSYS) => Refused::Missing,
+            Some(Errno::NOSYS | Errno::INVAL) => Refused::Missing,
             Some(Errno::NOMEM) => Refused::Memlock { limit: readable(memlock_bytes()) },
             _ => Refused::Other(error),
         }
     }
 }
 
-pub fn io_uring() -> Result<(), Refused> {
+/// Tries each of the three system calls of io_uring, because a seccomp filter may deny any of them.
+pub(crate) fn io_uring() -> Result<(), Refused> {
     lockable(memlock_bytes())?;
-    io_uring::IoUring::new(8).map(drop).map_err(Refused::from_io)
+    let ring = IoUring::new(8).map_err(Refused::from_io)?;
+    ring.submit().map_err(Refused::from_io)?;
+    let mut supported = Probe::new();
+    ring.submitter().register_probe(&mut supported).map_err(Refused::from_io)?;
+    // This operation was added in Linux 5.8, after all of those that glommio requires.
+    if supported.is_supported(opcode::Tee::CODE) { Ok(()) } else { Err(Refused::Missing) }
 }
 
 /// With less locked memory, glommio creates no executor.

@@ -1,0 +1,206 @@
+//! The backend for hosts without io_uring: a single-threaded tokio runtime, and blocking file I/O on two threads.
+//!
+//! Group commits have a thread to themselves, so that they never queue behind the creation of a segment.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_lite::future::or;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::io::Errno;
+use sloop_store::wal::segment::BLOCK;
+use sloop_wire::types::CoreId;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::oneshot;
+use tokio::task::LocalSet;
+
+use super::{Backend, OpenMode, Watch};
+use crate::signal::Signal;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Blocking {
+    /// Writes group commits.
+    log: IoThread,
+    /// Creates segments.
+    segments: IoThread,
+}
+
+/// An open file, and the thread that does its I/O.
+#[derive(Debug)]
+pub(crate) struct BlockingFile {
+    file: Arc<File>,
+    thread: IoThread,
+}
+
+impl Backend for Blocking {
+    type Watch = AsyncFd<OwnedFd>;
+    type File = BlockingFile;
+
+    fn run<T>(core: CoreId, main: impl AsyncFnOnce(Blocking) -> T) -> io::Result<T> {
+        let log = IoThread::start(format!("log-{core}"))?;
+        let segments = IoThread::start(format!("segments-{core}"))?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        Ok(LocalSet::new().block_on(&runtime, main(Blocking { log, segments })))
+    }
+
+    fn spawn(task: impl Future<Output = ()> + 'static) {
+        tokio::task::spawn_local(task);
+    }
+
+    async fn sleep(duration: Duration) {
+        tokio::time::sleep(duration).await;
+    }
+
+    async fn give_way() {
+        tokio::task::yield_now().await;
+    }
+
+    #[expect(deprecated, reason = "it is sound for an `OwnedFd`, and its replacement is `unsafe`")]
+    fn watch(set: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
+        AsyncFd::with_interest(set, Interest::READABLE)
+    }
+
+    async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<BlockingFile> {
+        let thread = match mode {
+            OpenMode::Durable => self.log.clone(),
+            OpenMode::CreateNew => self.segments.clone(),
+        };
+        let path = path.to_owned();
+        let file = Arc::new(thread.call(move || open(&path, mode)).await?);
+        Ok(BlockingFile { file, thread })
+    }
+
+    async fn write_at(&self, target: &BlockingFile, bytes: &[u8], offset: u64) -> io::Result<usize> {
+        let mut buffer = AlignedBuffer::zeroed(bytes.len());
+        buffer.bytes().copy_from_slice(bytes);
+        let file = Arc::clone(&target.file);
+        target.thread.call(move || file.write_at(buffer.bytes(), offset)).await
+    }
+
+    async fn read_at(&self, source: &BlockingFile, length: usize, offset: u64) -> io::Result<Vec<u8>> {
+        let mut buffer = AlignedBuffer::zeroed(length);
+        let file = Arc::clone(&source.file);
+        let read = move || file.read_exact_at(buffer.bytes(), offset).map(|()| buffer.bytes().to_vec());
+        source.thread.call(read).await
+    }
+
+    async fn sync_data(&self, target: &BlockingFile) -> io::Result<()> {
+        let file = Arc::clone(&target.file);
+        target.thread.call(move || file.sync_data()).await
+    }
+
+    async fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        let path = path.to_owned();
+        self.segments.call(move || File::open(&path)?.sync_all()).await
+    }
+
+    async fn remove(&self, path: &Path) -> io::Result<()> {
+        let path = path.to_owned();
+        self.segments.call(move || fs::remove_file(&path)).await
+    }
+}
+
+fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
+    let mut options = File::options();
+    options.read(true).write(true);
+    match mode {
+        OpenMode::Durable => options.custom_flags(OFlags::DSYNC.bits().cast_signed()),
+        OpenMode::CreateNew => options.create_new(true),
+    };
+    let file = options.open(path)?;
+    match fcntl_setfl(&file, OFlags::DIRECT) {
+        // Without direct I/O, writes pass through the page cache. They are slower then, but just as durable.
+        Ok(()) | Err(Errno::INVAL) => Ok(file),
+        Err(error) => Err(error.into()),
+    }
+}
+
+impl Watch for AsyncFd<OwnedFd> {
+    async fn ready(&mut self, nudge: &Signal) -> io::Result<bool> {
+        // Under load the set is never empty for long. Without this, a completed write could wait for many iterations.
+        Blocking::give_way().await;
+        let nudged = async {
+            nudge.wait().await;
+            Ok(false)
+        };
+        // tokio reports only edges, so it has to be told when the set is empty.
+        let events = self.async_io(Interest::READABLE, |set| {
+            match poll(&mut [PollFd::new(set, PollFlags::IN)], Some(&Timespec::default())) {
+                Ok(0) => Err(io::ErrorKind::WouldBlock.into()),
+                Ok(_) | Err(Errno::INTR) => Ok(true),
+                Err(error) => Err(error.into()),
+            }
+        });
+        or(nudged, events).await
+    }
+}
+
+/// A thread that runs blocking calls in order. It ends when the last handle is dropped.
+#[derive(Clone, Debug)]
+struct IoThread {
+    calls: flume::Sender<Box<dyn FnOnce() + Send>>,
+}
+
+impl IoThread {
+    fn start(name: String) -> io::Result<IoThread> {
+        // The queue is short: each task of a core waits for its call before it makes another.
+        let (calls, queue) = flume::unbounded::<Box<dyn FnOnce() + Send>>();
+        std::thread::Builder::new().name(name).spawn(move || {
+            for call in queue {
+                call();
+            }
+        })?;
+        Ok(IoThread { calls })
+    }
+
+    /// Runs `call` on the thread, and repeats it if a signal interrupts it.
+    async fn call<T: Send + 'static>(&self, mut call: impl FnMut() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+        let (sender, result) = oneshot::channel();
+        let run = move || {
+            let mut outcome = call();
+            while outcome.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Interrupted) {
+                outcome = call();
+            }
+            // The core may have stopped in the meantime.
+            let _ = sender.send(outcome);
+        };
+        self.calls.send(Box::new(run)).expect("the thread runs as long as it has a handle");
+        result.await.expect("the thread answers every call")
+    }
+}
+
+/// A buffer that starts at a multiple of [`BLOCK`] in memory, as direct I/O requires.
+struct AlignedBuffer {
+    memory: Vec<u8>,
+}
+
+impl AlignedBuffer {
+    fn zeroed(length: usize) -> AlignedBuffer {
+        AlignedBuffer { memory: vec![0; length + BLOCK] }
+    }
+
+    fn bytes(&mut self) -> &mut [u8] {
+        let address = self.memory.as_ptr().addr();
+        let length = self.memory.len() - BLOCK;
+        &mut self.memory[address.next_multiple_of(BLOCK) - address..][..length]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_files_are_opened_with_o_dsync() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let opened = open(file.path(), OpenMode::Durable).unwrap();
+        assert!(rustix::fs::fcntl_getfl(&opened).unwrap().contains(OFlags::DSYNC));
+    }
+}

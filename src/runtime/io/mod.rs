@@ -1,0 +1,98 @@
+//! The I/O backends: everything that differs between a node with io_uring and a node without it.
+//!
+//! A core runs the same event loop on both, and polls its sockets with its own epoll set. A [`Backend`] supplies the
+//! rest: an executor for the core's tasks, and file I/O for the write-ahead log. Both open the log with `O_DSYNC`, so a
+//! write is durable when it completes.
+//!
+//! | Backend | Executor | Log writes |
+//! |---|---|---|
+//! | [`Uring`] | glommio | submitted to io_uring by the core |
+//! | [`Blocking`] | tokio, single-threaded | `pwrite` on a log thread |
+
+mod blocking;
+pub mod probe;
+mod uring;
+
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::time::Duration;
+use std::{fmt, io};
+
+use sloop_wire::types::CoreId;
+
+pub(crate) use self::blocking::Blocking;
+pub(crate) use self::uring::Uring;
+use crate::signal::Signal;
+
+/// Names an I/O backend in the configuration, the log and the metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IoBackend {
+    /// glommio and io_uring.
+    Uring,
+    /// Blocking system calls on a log thread.
+    Blocking,
+}
+
+impl fmt::Display for IoBackend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            IoBackend::Uring => "io_uring",
+            IoBackend::Blocking => "blocking",
+        })
+    }
+}
+
+/// How a log file is opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OpenMode {
+    /// An existing file, with `O_DSYNC`.
+    Durable,
+    /// A file that must not exist yet. Its writes are durable only after [`Backend::sync_data`].
+    CreateNew,
+}
+
+/// The executor and the file I/O of one core. A value is a cheap handle that stays on the core's thread.
+///
+/// File offsets and lengths are multiples of [`BLOCK`](sloop_store::wal::segment::BLOCK), as direct I/O requires.
+pub(crate) trait Backend: Clone + 'static {
+    type Watch: Watch;
+    type File;
+
+    /// Creates an executor on the current thread, and runs `main` on it to completion.
+    fn run<T>(core: CoreId, main: impl AsyncFnOnce(Self) -> T) -> io::Result<T>;
+
+    /// Starts a task that runs until the executor ends.
+    fn spawn(task: impl Future<Output = ()> + 'static);
+
+    async fn sleep(duration: Duration);
+
+    /// Yields until the executor has submitted pending I/O, and woken the tasks whose I/O has completed.
+    async fn give_way();
+
+    /// Registers an epoll set with the executor.
+    fn watch(set: OwnedFd) -> io::Result<Self::Watch>;
+
+    async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Self::File>;
+
+    /// Returns the number of bytes written, which may be less than `bytes.len()`.
+    async fn write_at(&self, file: &Self::File, bytes: &[u8], offset: u64) -> io::Result<usize>;
+
+    async fn read_at(&self, file: &Self::File, length: usize, offset: u64) -> io::Result<Vec<u8>>;
+
+    /// Calls `fdatasync`.
+    async fn sync_data(&self, file: &Self::File) -> io::Result<()>;
+
+    /// Calls `fsync` on a directory, which makes the names of its files durable.
+    async fn sync_directory(&self, path: &Path) -> io::Result<()>;
+
+    async fn remove(&self, path: &Path) -> io::Result<()>;
+}
+
+/// Waits for the epoll set of a core, while the executor keeps running the other tasks.
+pub(crate) trait Watch: 'static {
+    /// Waits until the set has events, or `nudge` is raised. Returns true for events.
+    async fn ready(&mut self, nudge: &Signal) -> io::Result<bool>;
+
+    /// Tells the executor that the core is about to block in `epoll_wait` itself.
+    fn mute(&mut self) {}
+}

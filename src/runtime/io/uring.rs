@@ -1,0 +1,306 @@
+//! The default backend: a glommio executor, which does file I/O through io_uring.
+
+use std::future::poll_fn;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_lite::AsyncRead;
+use glommio::io::{Directory, DmaFile, OpenOptions};
+use glommio::net::TcpStream;
+use glommio::timer::Timer;
+use glommio::{GlommioError, LocalExecutorBuilder};
+use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
+use rustix::fs::OFlags;
+use sloop_wire::types::CoreId;
+
+use super::{Backend, OpenMode, Watch};
+use crate::signal::Signal;
+
+/// glommio's preemption timer only acts between two tasks, and the tasks of a core yield by themselves. If a thread
+/// loses its CPU until that timer fires, glommio considers it idle and puts it to sleep with tasks to run. So the timer
+/// never fires.
+const PREEMPT_NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Uring;
+
+impl Backend for Uring {
+    type Watch = RingWatch;
+    type File = DmaFile;
+
+    fn run<T>(_: CoreId, main: impl AsyncFnOnce(Uring) -> T) -> io::Result<T> {
+        Ok(builder().make().map_err(cause)?.run(main(Uring)))
+    }
+
+    fn spawn(task: impl Future<Output = ()> + 'static) {
+        glommio::spawn_local(task).detach();
+    }
+
+    async fn sleep(duration: Duration) {
+        glommio::timer::sleep(duration).await;
+    }
+
+    /// glommio submits and completes I/O only if no task is ready.
+    async fn give_way() {
+        // The timer has its own task, because a signal could wake the caller before the executor has polled its I/O.
+        glommio::spawn_local(async {
+            let (mut pause, mut has_yielded) = (Duration::from_micros(1), false);
+            // A timer that is over at its first poll does not yield. Reading a slow clock takes longer than 1 µs.
+            while !has_yielded {
+                let mut timer = Timer::new(pause);
+                poll_fn(|context| {
+                    let polled = Pin::new(&mut timer).poll(context);
+                    has_yielded |= polled.is_pending();
+                    polled.map(drop)
+                })
+                .await;
+                pause *= 2;
+            }
+        })
+        .await;
+    }
+
+    fn watch(set: OwnedFd) -> io::Result<RingWatch> {
+        let outer = epoll::create(CreateFlags::CLOEXEC)?;
+        epoll::add(&outer, &set, EventData::new_u64(0), EventFlags::empty())?;
+        Ok(RingWatch { set, outer, is_muted: true, armed: None })
+    }
+
+    async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<DmaFile> {
+        let mut options = OpenOptions::new();
+        options.read(true).write(true);
+        match mode {
+            OpenMode::Durable => options.custom_flags(OFlags::DSYNC.bits().cast_signed()),
+            OpenMode::CreateNew => options.create_new(true),
+        };
+        options.dma_open(path).await.map_err(cause)
+    }
+
+    async fn write_at(&self, file: &DmaFile, bytes: &[u8], offset: u64) -> io::Result<usize> {
+        // Each write gets its own buffer, because glommio has a pool of registered memory for small ones.
+        let mut buffer = file.alloc_dma_buffer(bytes.len());
+        buffer.as_bytes_mut().copy_from_slice(bytes);
+        file.write_rc_at(Rc::new(buffer), offset).await.map_err(cause)
+    }
+
+    async fn read_at(&self, file: &DmaFile, length: usize, offset: u64) -> io::Result<Vec<u8>> {
+        Ok(file.read_at_aligned(offset, length).await.map_err(cause)?.to_vec())
+    }
+
+    async fn sync_data(&self, file: &DmaFile) -> io::Result<()> {
+        file.fdatasync().await.map_err(cause)
+    }
+
+    async fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        Directory::open(path).await.map_err(cause)?.sync().await.map_err(cause)
+    }
+
+    async fn remove(&self, path: &Path) -> io::Result<()> {
+        glommio::io::remove(path).await.map_err(cause)
+    }
+}
+
+fn builder() -> LocalExecutorBuilder {
+    LocalExecutorBuilder::default().ring_depth(128).io_memory(64 * 1024).preempt_timer(PREEMPT_NEVER)
+}
+
+fn cause(error: GlommioError<()>) -> io::Error {
+    match error.raw_os_error() {
+        Some(code) => io::Error::from_raw_os_error(code),
+        None => error.into(),
+    }
+}
+
+/// Waits for an epoll set on the ring of its executor.
+///
+/// The executor polls an outer epoll set, which contains that set. Before the core blocks in `epoll_wait`, the
+/// core mutes the inner set, and the poll stays in the ring. Cancelling the poll would take three more system calls.
+#[derive(Debug)]
+pub(crate) struct RingWatch {
+    set: OwnedFd,
+    outer: OwnedFd,
+    is_muted: bool,
+    armed: Option<TcpStream>,
+}
+
+impl Watch for RingWatch {
+    async fn ready(&mut self, nudge: &Signal) -> io::Result<bool> {
+        self.set_muted(false);
+        // A kept poll that is over would return at once, and no other task would run.
+        poll_fn(|context| {
+            self.armed.take_if(|armed| is_over(armed, context));
+            Poll::Ready(())
+        })
+        .await;
+        let mut armed = match self.armed.take() {
+            Some(armed) => armed,
+            None => poll_of(&self.outer)?,
+        };
+        let has_events = poll_fn(|context| match nudge.poll_raised(context) {
+            true => Poll::Ready(false),
+            false if is_over(&mut armed, context) => Poll::Ready(true),
+            false => Poll::Pending,
+        });
+        let has_events = has_events.await;
+        if !has_events {
+            self.armed = Some(armed);
+        }
+        Ok(has_events)
+    }
+
+    /// Mutes the set, so that its events do not wake the executor while the core blocks in `epoll_wait`.
+    fn mute(&mut self) {
+        self.set_muted(true);
+    }
+}
+
+impl RingWatch {
+    fn set_muted(&mut self, is_muted: bool) {
+        if std::mem::replace(&mut self.is_muted, is_muted) != is_muted {
+            let events = if is_muted { EventFlags::empty() } else { EventFlags::IN };
+            let changed = epoll::modify(&self.outer, &self.set, EventData::new_u64(0), events);
+            changed.expect("the outer set contains the inner one");
+        }
+    }
+}
+
+/// glommio cannot wait for a plain file descriptor, but its streams poll before they read.
+fn poll_of(descriptor: &OwnedFd) -> io::Result<TcpStream> {
+    let stream = std::net::TcpStream::from(descriptor.try_clone()?);
+    Ok(TcpStream::from(socket2::Socket::from(stream)))
+}
+
+/// Whether the poll has completed. The descriptor is not a socket and cannot be read, so from then on reads fail at
+/// once.
+fn is_over(armed: &mut TcpStream, context: &mut Context) -> bool {
+    Pin::new(armed).poll_read(context, &mut []).is_ready()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+    use std::thread::JoinHandle;
+
+    use metrics::Counter;
+    use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
+
+    use super::*;
+    use crate::clock::Clock;
+    use crate::metrics::heartbeat::Heartbeats;
+
+    const CORE: CoreId = CoreId(0);
+
+    /// Threads that share one CPU until they are dropped. With three of them, an executor waits longer than
+    /// one time slice.
+    struct Rivals {
+        cpu: CpuSet,
+        done: Arc<AtomicBool>,
+        threads: Vec<JoinHandle<()>>,
+    }
+
+    impl Rivals {
+        fn begin() -> Rivals {
+            let mut cpu = CpuSet::new();
+            cpu.set(sched_getcpu());
+            let done = Arc::new(AtomicBool::new(false));
+            let threads = std::iter::repeat_with(|| Arc::clone(&done)).take(3).map(|done| {
+                let spin = move || {
+                    sched_setaffinity(None, &cpu).unwrap();
+                    while !done.load(Ordering::Relaxed) {
+                        std::hint::spin_loop();
+                    }
+                };
+                std::thread::Builder::new().name("rival".to_owned()).spawn(spin).unwrap()
+            });
+            Rivals { cpu, threads: threads.collect(), done }
+        }
+    }
+
+    impl Drop for Rivals {
+        fn drop(&mut self) {
+            self.done.store(true, Ordering::Relaxed);
+            self.threads.drain(..).for_each(|thread| thread.join().unwrap());
+        }
+    }
+
+    #[test]
+    #[ignore = "needs io_uring"]
+    fn an_executor_that_waits_for_its_processor_goes_on() {
+        let rivals = Rivals::begin();
+        let (step, steps) = flume::unbounded();
+        let cpu = rivals.cpu;
+        let work = move || async move {
+            sched_setaffinity(None, &cpu).unwrap();
+            for _ in 0..20 {
+                for _ in 0..1_000 {
+                    Uring::give_way().await;
+                }
+                step.send(()).unwrap();
+            }
+        };
+        let executor = builder().spawn(work).unwrap();
+        let taken = (0..20).take_while(|_| steps.recv_timeout(Duration::from_secs(5)).is_ok()).count();
+        drop(rivals);
+        assert_eq!(taken, 20, "the executor sleeps with work to do");
+        executor.join().unwrap();
+    }
+
+    #[test]
+    #[ignore = "needs io_uring"]
+    fn an_executor_that_sleeps_with_work_to_do_is_woken_from_outside() {
+        let rivals = Rivals::begin();
+        let (heartbeats, stalls) = (Arc::new(Heartbeats::new(1)), Arc::<AtomicU64>::default());
+        let (ended, has_ended) = flume::bounded(1);
+        let (beating, counted) = (Arc::clone(&heartbeats), Arc::clone(&stalls));
+        let cpu = rivals.cpu;
+        let work = move || async move {
+            sched_setaffinity(None, &cpu).unwrap();
+            let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+            beating.set_alarm(CORE, waker, Counter::from_arc(Arc::clone(&counted)));
+            while counted.load(Ordering::Relaxed) == 0 {
+                beating.beat(CORE);
+                Uring::give_way().await;
+            }
+            ended.send(()).unwrap();
+        };
+        // With this timer, an executor beside such threads falls asleep within seconds.
+        let executor = builder().preempt_timer(Duration::from_millis(5)).spawn(work).unwrap();
+        let is_woken = (0..1_000).any(|_| {
+            heartbeats.wake_late();
+            has_ended.recv_timeout(Duration::from_millis(20)).is_ok()
+        });
+        drop(rivals);
+        assert!(is_woken, "it sleeps, or never did: {stalls:?} stalls");
+        executor.join().unwrap();
+    }
+
+    #[test]
+    #[ignore = "needs io_uring"]
+    fn a_task_gives_way_although_a_signal_has_woken_it() {
+        let executor = builder().make().unwrap();
+        executor.run(async {
+            // Only a pass of the executor ends this timer, like a write to the log.
+            let (has_passed, timer) = (Rc::new(Cell::new(false)), Duration::from_millis(20));
+            let passed = Rc::clone(&has_passed);
+            let task = glommio::spawn_local(async move {
+                Timer::new(timer).await;
+                passed.set(true);
+            });
+            futures_lite::future::yield_now().await;
+            let clock = Clock::start();
+            while clock.instant().since(Default::default()) <= timer {}
+
+            poll_fn(|context| Poll::Ready(context.waker().clone())).await.wake();
+            Uring::give_way().await;
+            assert!(has_passed.get());
+            task.await;
+        });
+    }
+}

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use sloop_tls::{Reader, Socket, Transport, Writer};
 use sloop_wire::frame::ANSWER_BYTES_MAX;
 use sloop_wire::handshake::{
     Features, HANDSHAKE_REPLY_BYTES_MAX, Handshake, Kind, VERSIONS, Welcome, decode_handshake_reply,
@@ -23,6 +22,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use super::error::{Error, Result};
 use super::map::Target;
 use super::options::Options;
+use super::transport::{self, Reader, Socket, Writer};
 
 /// Calls in the queue of a connection. Further calls wait in their own tasks.
 pub(super) const JOBS_MAX: usize = 1_024;
@@ -141,10 +141,7 @@ type Shaken = std::result::Result<(Socket, Welcome, BytesMut), Failure>;
 async fn shake_hands(options: &Options, node: &str, core: Option<CoreId>) -> io::Result<Shaken> {
     let socket = TcpStream::connect(node).await?;
     socket.set_nodelay(true)?;
-    let mut stream = match &options.trust {
-        Some(trust) => trust.connect(node, socket).await?,
-        None => Transport::Plain(socket),
-    };
+    let mut stream = transport::open(options, node, socket).await?;
     let handshake = Handshake {
         versions: VERSIONS,
         features: Features::default(),
@@ -311,7 +308,7 @@ async fn send(writer: &mut Writer, unwritten: &mut BytesMut) -> io::Result<bool>
         return Ok(false);
     }
     writer.write_buf(unwritten).await?;
-    Ok(matches!(writer, Transport::Tls(_)))
+    Ok(transport::is_buffered(writer))
 }
 
 fn closed() -> io::Error {

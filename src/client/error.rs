@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
+#[cfg(feature = "tls")]
 use sloop_tls::FileError;
 use sloop_wire::call::CallTooLarge;
 use sloop_wire::message::Failure;
@@ -30,6 +31,7 @@ pub enum Error {
         sent: bool,
     },
     /// The file with the CA cannot be used.
+    #[cfg(feature = "tls")]
     #[error(transparent)]
     Certificate(#[from] FileError),
     /// No response came before the deadline. A write may have happened, or may still happen.
@@ -72,7 +74,9 @@ impl Error {
             Error::Failure(failure) => failure.may_have_written(),
             Error::Connection { sent, .. } => *sent,
             Error::Deadline { .. } | Error::Unexpected { .. } => true,
-            Error::TooLarge(_) | Error::Undecodable { .. } | Error::Certificate(_) | Error::Random { .. } => false,
+            Error::TooLarge(_) | Error::Undecodable { .. } | Error::Random { .. } => false,
+            #[cfg(feature = "tls")]
+            Error::Certificate(_) => false,
         }
     }
 

@@ -50,7 +50,10 @@ impl Options {
     pub async fn connect(mut self) -> Result<Client> {
         let ids = Ids::new()?;
         // The client reaches other nodes at addresses that it learns from the ring.
-        self.trust = self.trust.take().map(|trust| trust.for_hosts(self.nodes.iter().map(String::as_str)));
+        #[cfg(feature = "tls")]
+        if let Some(trust) = self.trust.take() {
+            self.trust = Some(trust.for_hosts(self.nodes.iter().map(String::as_str)));
+        }
         let connection = connection::connect(&self, 0, Vec::new()).await?;
         self.cluster = Some(connection.cluster());
         let (commands, queue) = mpsc::channel(JOBS_MAX);

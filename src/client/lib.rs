@@ -5,6 +5,8 @@
 mod error;
 mod options;
 mod map;
+#[cfg_attr(not(feature = "tls"), path = "transport/plain.rs")]
+mod transport;
 mod connection;
 mod links;
 mod driver;

@@ -1,8 +1,10 @@
 //! Settings of a client.
 
+#[cfg(feature = "tls")]
 use std::path::Path;
 use std::time::Duration;
 
+#[cfg(feature = "tls")]
 use sloop_tls::Trust;
 use sloop_wire::handshake::Token;
 use sloop_wire::limits::DEADLINE_DEFAULT;
@@ -36,6 +38,7 @@ pub struct Options {
     /// The authentication token; empty for none.
     pub token: Token,
     /// The CAs that sign the nodes' certificates. `None` connects without TLS.
+    #[cfg(feature = "tls")]
     pub(super) trust: Option<Trust>,
     /// The cluster of the first connection. Later, a node at the same address may belong to another cluster.
     pub(super) cluster: Option<ClusterId>,
@@ -65,6 +68,7 @@ impl Options {
         Options {
             nodes: nodes.addresses(),
             token: Token::default(),
+            #[cfg(feature = "tls")]
             trust: None,
             cluster: None,
             core: None,
@@ -100,12 +104,14 @@ impl Options {
     ///
     /// # Errors
     /// [`Error::Certificate`](super::Error::Certificate) if the file has no certificates.
+    #[cfg(feature = "tls")]
     pub fn set_tls_ca(&mut self, ca: impl AsRef<Path>) -> Result<()> {
         self.set_trust(Trust::load(ca.as_ref())?);
         Ok(())
     }
 
     /// Like [`Options::set_tls_ca`], with certificates that are already loaded.
+    #[cfg(feature = "tls")]
     pub fn set_trust(&mut self, trust: Trust) {
         self.trust = Some(trust);
     }

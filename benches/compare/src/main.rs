@@ -2,11 +2,10 @@
 //! ratios.
 //!
 //! ```sh
-//! cd benches/peers
-//! cargo run --release -- --server-cpus 0 --generator-cpus 1
-//! cargo run --release -- --cases put-64 --rounds 3 --duration 5s --json > put.json
-//! cargo run --release -- --nodes 3 --peer etcd,redis --cases put-64,get-64 --keys 100000
-//! cargo run --release -- --peer /tmp/sloop-before,cores=2 --cases put-64
+//! cargo run --release -p sloop-compare -- --server-cpus 0 --generator-cpus 1
+//! cargo run --release -p sloop-compare -- --cases put-64 --rounds 3 --duration 5s --json > put.json
+//! cargo run --release -p sloop-compare -- --nodes 3 --peer etcd,redis --cases put-64,get-64 --keys 100000
+//! cargo run --release -p sloop-compare -- --peer /tmp/sloop-before,cores=2 --cases put-64
 //! ```
 //! The benchmark starts sloop and each other server on free ports, in new directories below `--dir`. This directory
 //! should be on a disk, not in memory. It writes the same keys to all servers, and then measures them with the same
@@ -32,7 +31,7 @@
 //! To measure or profile the floor with other tools, run it alone. Its log of 64 MiB stays in `--dir`:
 //!
 //! ```sh
-//! cargo run --release -- --serve-floor 127.0.0.1:7700 --dir target
+//! cargo run --release -p sloop-compare -- --serve-floor 127.0.0.1:7700 --dir target
 //! ```
 //!
 //! With `--nodes 3`, sloop and etcd have three nodes each (`sloop x3` in the table), all on the same CPUs. Connections
@@ -206,7 +205,7 @@ fn problems(outcomes: &[Outcome]) -> Vec<String> {
 
 /// Returns the directory for the servers' files.
 fn directory(options: &Options) -> PathBuf {
-    options.dir.clone().unwrap_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("target"))
+    options.dir.clone().unwrap_or_else(|| Path::new(ROOT).join("target"))
 }
 
 fn rules(options: &Options) -> io::Result<Rules> {

@@ -1,6 +1,6 @@
 """Checks a running node against docs/PROTOCOL.md, with valid and invalid requests.
 
-    python3 tests/python/check.py 127.0.0.1:7600 [TOKEN]
+    python3 src/python/tests/check.py 127.0.0.1:7600 [TOKEN]
 
 Every check uses new keys, so the script can run twice on one node. It prints a line for each check, and exits with 0 if
 all succeed.
@@ -15,7 +15,7 @@ import traceback
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "clients/python"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import sloop
 from sloop import SIBLING, Change, Client, Connection, Failure, GuardRefused, ProtocolError

@@ -1,6 +1,6 @@
 """Examines sloop from outside: real processes, cut links, pauses and kills, and a judge that shares no code with sloop.
 
-    sudo python3 tests/python/examine.py --duration 10m --seed 7 --sloop target/release/sloop
+    sudo python3 src/python/tests/examine.py --duration 10m --seed 7 --sloop target/release/sloop
 
 Exit codes: 0 the cluster kept every promise; 1 it broke one; 2 the examination cannot run on this machine.
 docs/SIMULATION.md says what is judged.
@@ -21,7 +21,7 @@ import tempfile
 import time
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "clients/python"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import sloop
 from clients import LATE_MAX, Client, Record, numbers

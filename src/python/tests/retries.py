@@ -1,12 +1,12 @@
 """Writes keys through nodes that fail now and then. Each write has to be done once.
 
-    python3 tests/python/retries.py 127.0.0.1:7600,127.0.0.1:7610
+    python3 src/python/tests/retries.py 127.0.0.1:7600,127.0.0.1:7610
 """
 
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "clients/python"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import sloop
 

@@ -1,65 +1,47 @@
-//! The walls that neither the compiler nor clippy can see, over every line of the repository.
+//! Checks the rules of the repository that neither the compiler nor clippy can enforce.
 //!
-//! Who may name whom, which foreign crate lives where, what the pure folders never touch, and a few habits. Each wall
-//! is a function from a file to complaints, so that a wrong line can prove that the wall is able to fail.
+//! The crates enforce the layering between them. These tests cover the layering within a crate, the purity of the state
+//! machines, and a few conventions. Each rule is a function from a file to complaints, so that a test can show that the
+//! rule is able to fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-/// Who may name whom. The table of folders in docs/ARCHITECTURE.md says the same.
-const NAMES: [(&str, &[&str]); 11] = [
-    ("protocol", &[]),
-    ("wire", &["protocol"]),
-    ("verify", &["protocol"]),
-    ("store", &["protocol", "wire"]),
-    ("tls", &["protocol", "wire"]),
-    ("runtime", &["protocol", "wire", "store", "tls"]),
-    ("control", &["protocol", "wire", "store", "tls", "runtime"]),
-    ("client", &["protocol", "wire", "tls"]),
-    ("lab", &["protocol", "wire", "verify", "tls", "client"]),
-    ("sim", &["protocol", "wire", "verify", "store"]),
-    ("cli", &["protocol", "wire", "verify", "store", "tls", "runtime", "control", "client", "lab", "sim"]),
-];
-
 /// The rooms of `src/runtime`. A room names none that stands behind it.
-const ROOMS: [&str; 7] = ["metrics", "sockets", "clients", "peers", "disk", "core", "start"];
+const ROOMS: [&str; 9] = ["io", "storage", "metrics", "sockets", "clients", "peers", "disk", "core", "start"];
 
 /// The parts of a shard. All of them stand on `core`, which names none of them, and none names another.
 const PARTS: [&str; 6] = ["coordinator", "repair", "gc", "hints", "replica", "view_change"];
 
 /// Where a foreign crate may be named, by the beginnings of paths. Tests may stand in for a neighbour.
-const HOMES: [(&str, &[&str]); 19] = [
+const HOMES: [(&str, &[&str]); 13] = [
     ("foca", &["src/protocol/membership"]),
-    ("chacha20poly1305", &["src/wire/proof.rs"]),
-    ("hmac", &["src/wire/proof.rs"]),
-    ("sha2", &["src/wire/proof.rs", "src/cli/data/backup/folder.rs"]),
-    ("fjall", &["src/store/lsm"]),
-    ("xxhash_rust", &["src/store/lsm"]),
-    ("glommio", &["src/runtime/", "src/store/wal/writer.rs"]),
+    ("chacha20poly1305", &["src/protocol/codec/proof.rs"]),
+    ("hmac", &["src/protocol/codec/proof.rs"]),
+    ("sha2", &["src/protocol/codec/proof.rs", "src/cli/data/backup/folder.rs"]),
+    ("fjall", &["src/runtime/storage/lsm"]),
+    ("xxhash_rust", &["src/runtime/storage/lsm"]),
+    ("glommio", &["src/runtime/io/uring.rs"]),
     // Its channels need no runtime: they are how the control thread and the cores answer each other.
-    ("tokio::sync", &["src/control/", "src/client/", "src/cli/", "src/runtime/", "src/lab/trial/"]),
+    ("tokio::sync", &["src/"]),
     (
         "tokio",
         &[
             "src/control/",
             "src/client/",
+            "src/testkit/",
             "src/cli/",
             "src/runtime/core/door.rs",
+            "src/runtime/io/blocking.rs",
             "src/lab/trial/",
             "src/lab/run/",
             "src/tls/",
         ],
     ),
-    ("axum", &["src/control/"]),
-    ("hyper", &["src/control/", "src/client/", "src/cli/"]),
-    ("hyper_util", &["src/control/", "src/client/", "src/cli/"]),
-    ("argh", &["src/cli/"]),
     // Their order is hidden there.
     ("foldhash", &["src/protocol/table.rs"]),
     ("hashbrown", &["src/protocol/table.rs", "src/store/memtable.rs"]),
-    ("mio", &["src/lab/driver/"]),
-    ("hdrhistogram", &["src/lab/"]),
     ("plotters", &["src/lab/plot/"]),
     ("png", &["src/lab/plot/"]),
 ];
@@ -80,9 +62,8 @@ const IMPURE: [&str; 12] = [
     "async fn",
 ];
 
-/// The pure folders, and the adapters among their files.
-const PURE: [&str; 5] = ["src/protocol/", "src/wire/", "src/verify/", "src/store/", "src/sim/"];
-const ADAPTERS: [&str; 4] = ["src/store/home", "src/store/cluster.rs", "src/store/lsm", "src/store/wal/writer.rs"];
+/// The crates that do no I/O.
+const PURE: [&str; 6] = ["src/wire/", "src/hedging/", "src/protocol/", "src/store/", "src/checker/", "src/sim/"];
 
 /// What is not left behind. Written in two halves, or this file would hold it.
 const LEFTOVERS: [&str; 5] = [
@@ -100,8 +81,10 @@ const PAUSE: &str = concat!("thread::", "sleep(");
 const ACTIVATES: &str = concat!("ActiveMutant::", "only(");
 const MAY_ACTIVATE: [&str; 2] = ["src/sim/", "src/protocol/mutants.rs"];
 
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+
 const LINE_CHARS_MAX: usize = 120;
-const ARCHITECTURE_LINES_MAX: usize = 300;
+const ARCHITECTURE_LINES_MAX: usize = 310;
 
 /// The keywords that come before a name in its definition.
 const DEFINES: [&str; 6] = ["fn", "struct", "enum", "trait", "const", "type"];
@@ -159,34 +142,12 @@ fn names(line: &str, word: &str) -> bool {
     })
 }
 
-/// The folders below `crate::` that a line names.
-fn folders(line: &str) -> impl Iterator<Item = &str> {
-    line.split("crate::").skip(1).map(|rest| {
-        let end = rest.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(rest.len());
-        &rest[..end]
-    })
-}
-
-fn who_may_name_whom(file: &File) -> Vec<String> {
-    let Some((folder, allowed)) =
-        NAMES.iter().find(|(folder, _)| file.is_rust() && file.path.starts_with(&format!("src/{folder}/")))
-    else {
-        return vec![];
-    };
-    let is_folder = |name: &str| NAMES.iter().any(|(folder, _)| *folder == name);
-    let forbidden = |name: &&str| is_folder(name) && name != folder && !allowed.contains(name);
-    file.code()
-        .flat_map(|(at, line)| folders(line).filter(forbidden).map(move |name| (at, name)))
-        .map(|(at, name)| file.complain(at, format!("{folder} names {name}, and may name {allowed:?} only")))
-        .collect()
-}
-
 fn rooms_of_the_runtime(file: &File) -> Vec<String> {
     let place = |path: &str, end: &str| ROOMS.iter().position(|room| path.starts_with(&format!("{room}{end}")));
     let Some(own) = file.path.strip_prefix("src/runtime/").and_then(|path| place(path, "/")) else {
         return vec![];
     };
-    let rooms = |line: &str| line.split("crate::runtime::").skip(1).filter_map(|path| place(path, "::")).max();
+    let rooms = |line: &str| line.split("crate::").skip(1).filter_map(|path| place(path, "::")).max();
     file.code()
         .filter(|_| !file.is_test())
         .filter_map(|(at, line)| Some((at, rooms(line).filter(|room| own < *room)?)))
@@ -215,7 +176,9 @@ fn parts_of_a_shard(file: &File) -> Vec<String> {
 /// The module of a file, such as `protocol::core::keys`.
 fn module(file: &File) -> Option<Vec<String>> {
     let path = file.path.strip_prefix("src/")?.strip_suffix(".rs").filter(|_| !file.is_test())?;
-    Some(path.strip_suffix("/mod").unwrap_or(path).split('/').map(str::to_owned).collect())
+    Some(
+        path.strip_suffix("/mod").or(path.strip_suffix("/lib")).unwrap_or(path).split('/').map(str::to_owned).collect(),
+    )
 }
 
 /// The paths of a `use` declaration without its braces.
@@ -252,7 +215,7 @@ fn whole_path(path: &str, own: &[String]) -> Option<Vec<String>> {
     let parts: Vec<&str> = path.split("::").map(str::trim).collect();
     let ups = parts.iter().take_while(|part| **part == "super").count();
     let mut whole = match parts[0] {
-        "crate" => vec![],
+        "crate" => own[..1].to_vec(),
         "super" => own[..own.len().checked_sub(ups)?].to_vec(),
         _ => return None,
     };
@@ -304,7 +267,7 @@ fn homes_of_foreign_crates(file: &File) -> Vec<String> {
 }
 
 fn purity(file: &File) -> Vec<String> {
-    if !file.is_rust() || !file.stands_in(&PURE) || file.stands_in(&ADAPTERS) || file.is_test() {
+    if !file.is_rust() || !file.stands_in(&PURE) || file.is_test() {
         return vec![];
     }
     let touched = |line: &str| IMPURE.iter().find(|name| line.contains(*name));
@@ -373,19 +336,19 @@ fn undefined_names(text: &str, read: impl Fn(&str) -> String) -> Vec<String> {
 
 /// Every text file that belongs to the project.
 fn files() -> Vec<File> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = Path::new(ROOT);
     let mut found = vec![];
-    for top in ["src", "tests", "examples", "clients", "fuzz/fuzz_targets", "benches", "docs", "systemd", ".ci"] {
+    for top in ["src", "fuzz/fuzz_targets", "benches", "docs", "systemd", ".ci"] {
         collect(root, &root.join(top), &mut found);
     }
-    for name in ["README.md", "Cargo.toml", ".clippy.toml", "rustfmt.toml", "fuzz/Cargo.toml"] {
+    for name in ["README.md", "Cargo.toml", ".clippy.toml", ".rustfmt.toml", ".deny.toml", "fuzz/Cargo.toml"] {
         read(root, &root.join(name), &mut found);
     }
     found
 }
 
 fn collect(root: &Path, folder: &Path, found: &mut Vec<File>) {
-    let Ok(entries) = fs::read_dir(folder) else { return };
+    let entries = fs::read_dir(folder).expect("the directory exists");
     let mut paths: Vec<_> = entries.map(|entry| entry.expect("a readable folder").path()).collect();
     paths.sort();
     for path in paths {
@@ -417,30 +380,20 @@ fn assert_can_fail(wall: Wall, path: &str, wrong: &str, clean: &str) {
 }
 
 #[test]
-fn folders_name_only_whom_they_may() {
-    assert_holds(who_may_name_whom);
-    let clean = "use crate::protocol::types::Key; // not crate::runtime\n";
-    assert_can_fail(who_may_name_whom, "src/wire/a.rs", "use crate::store::Engine;\n", clean);
-    let (wrong, clean) = ("    crate::wire::Reader::new(b)\n", "use super::wire;\n");
-    assert_can_fail(who_may_name_whom, "src/protocol/a/b.rs", wrong, clean);
-}
-
-#[test]
 fn rooms_of_the_runtime_name_none_above_them() {
     assert_holds(rooms_of_the_runtime);
-    let (wrong, clean) =
-        ("use crate::runtime::core::mail::Mail;\n", "use crate::runtime::metrics::core::CoreMetrics;\n");
+    let (wrong, clean) = ("use crate::core::mail::Mail;\n", "use crate::metrics::core::CoreMetrics;\n");
     assert_can_fail(rooms_of_the_runtime, "src/runtime/disk/a.rs", wrong, clean);
 }
 
 #[test]
 fn the_parts_of_a_shard_stand_on_its_core_and_not_on_each_other() {
     assert_holds(parts_of_a_shard);
-    let clean = "use crate::protocol::core::hints::DueHint;\nuse super::hints::Hints;\n";
-    assert_can_fail(parts_of_a_shard, "src/protocol/core/keys.rs", "use crate::protocol::repair::Repair;\n", clean);
+    let clean = "use crate::core::hints::DueHint;\nuse super::hints::Hints;\n";
+    assert_can_fail(parts_of_a_shard, "src/protocol/core/keys.rs", "use crate::repair::Repair;\n", clean);
     let (wrong, clean) = ("use super::gc::GarbageCollection;\n", "use super::core::Core;\n");
     assert_can_fail(parts_of_a_shard, "src/protocol/repair/mod.rs", wrong, clean);
-    for wrong in ["use super::super::gc::A;\n", "use crate::protocol::{gc::A};\n", "    super::super::gc::a();\n"] {
+    for wrong in ["use super::super::gc::A;\n", "use crate::{gc::A};\n", "    super::super::gc::a();\n"] {
         assert_can_fail(parts_of_a_shard, "src/protocol/repair/sync.rs", wrong, "use super::gc::A;\n");
     }
 }
@@ -451,9 +404,9 @@ fn no_modules_import_each_other_in_a_circle() {
     assert!(found.is_empty(), "\n{}", found.join("\n"));
 
     let file = |name: &str, text: &str| File { path: format!("src/{name}.rs"), text: text.to_owned() };
-    let top = file("a/mod", "mod b;\nuse b::B;\n");
+    let top = file("a/lib", "mod b;\nuse b::B;\n");
     let b = file("a/b", "use super::{\n    A,\n    c::{C, D},\n};\n");
-    assert_eq!(circles(&[top, b, file("a/c", "use crate::a::b::B;\n")]), ["a::b imports a::c", "a::c imports a::b"]);
+    assert_eq!(circles(&[top, b, file("a/c", "use crate::b::B;\n")]), ["a::b imports a::c", "a::c imports a::b"]);
 }
 
 #[test]
@@ -464,8 +417,11 @@ fn foreign_crates_stay_in_their_homes() {
     let (wrong, clean) = ("    tokio::spawn(task);\n", "use tokio::sync::oneshot;\n");
     assert_can_fail(homes_of_foreign_crates, "src/runtime/peers.rs", wrong, clean);
     assert!(
-        homes_of_foreign_crates(&File { path: "src/store/lsm.rs".into(), text: "use fjall::Database;".into() })
-            .is_empty()
+        homes_of_foreign_crates(&File {
+            path: "src/runtime/storage/lsm.rs".into(),
+            text: "use fjall::Database;".into()
+        })
+        .is_empty()
     );
 }
 
@@ -474,7 +430,7 @@ fn the_pure_folders_never_touch_the_world() {
     assert_holds(purity);
     assert_can_fail(purity, "src/protocol/a.rs", "let now = Instant::now();\n", "let now: Instant = now;\n");
     assert_can_fail(purity, "src/store/engine.rs", "use std::fs::File;\n", "/// as std::fs::File\n");
-    assert!(purity(&File { path: "src/store/wal/writer.rs".into(), text: "use std::fs::File;".into() }).is_empty());
+    assert!(purity(&File { path: "src/runtime/storage/home.rs".into(), text: "use std::fs::File;".into() }).is_empty());
 }
 
 #[test]
@@ -510,7 +466,7 @@ fn lines_are_short_and_end() {
 
 #[test]
 fn the_architecture_names_files_and_functions_that_exist() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = Path::new(ROOT);
     let text = fs::read_to_string(root.join("docs/ARCHITECTURE.md")).expect("docs/ARCHITECTURE.md is there");
     let is_path = |name: &&str| name.ends_with(".rs") || name.ends_with('/');
     let exists = |name: &&str| ["src/protocol", "src", "."].iter().any(|top| root.join(top).join(name).exists());
@@ -528,13 +484,20 @@ fn the_architecture_names_files_and_functions_that_exist() {
 
 #[test]
 fn the_architecture_shows_the_same_table_and_stays_short() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/ARCHITECTURE.md");
+    let path = Path::new(ROOT).join("docs/ARCHITECTURE.md");
     let text = fs::read_to_string(path).expect("docs/ARCHITECTURE.md is there");
     let lines = text.lines().count();
     assert!(lines < ARCHITECTURE_LINES_MAX, "docs/ARCHITECTURE.md has {lines} lines");
-    for (folder, allowed) in NAMES {
-        let allowed = if allowed.is_empty() { "itself".to_owned() } else { allowed.join(", ") };
-        let (begin, end) = (format!("| `{folder}/` | "), format!(" | {allowed} |"));
+    for file in files() {
+        let Some(name) = file.path.strip_prefix("src/").and_then(|path| path.strip_suffix("/Cargo.toml")) else {
+            continue;
+        };
+        let dependencies =
+            file.text.lines().skip_while(|line| *line != "[dependencies]").take_while(|line| !line.is_empty());
+        let own: Vec<&str> =
+            dependencies.filter_map(|line| line.strip_prefix("sloop-")?.split(['.', ' ']).next()).collect();
+        let own = if own.is_empty() { "none".to_owned() } else { own.join(", ") };
+        let (begin, end) = (format!("| `{name}/` | "), format!(" | {own} |"));
         let is_shown = text.lines().any(|line| line.starts_with(&begin) && line.ends_with(&end));
         assert!(is_shown, "docs/ARCHITECTURE.md lacks the row {begin}..{end}");
     }

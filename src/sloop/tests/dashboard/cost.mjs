@@ -1,6 +1,6 @@
 // How much CPU time open pages cost a cluster: `sloop dev` with three idle nodes, asked as often as pages ask.
 //
-//   SLOOP=target/release/sloop node tests/dashboard/cost.mjs [ROUNDS] [SECONDS]
+//   SLOOP=target/release/sloop node src/sloop/tests/dashboard/cost.mjs [ROUNDS] [SECONDS]
 
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'

@@ -1,6 +1,6 @@
 // Takes pictures of one state of the page, and says what is wrong with it.
 //
-//   node tests/dashboard/look.mjs STATE [VIEW] [--phone] [--light] [--still] [--size 1440x900] [--whole] [--out FILE]
+//   node src/sloop/tests/dashboard/look.mjs STATE [VIEW] [--phone] [--light] [--still] [--size 1440x900] [--whole] [--out FILE]
 
 import { Browser } from './browser.mjs'
 import { pretend } from './pretend.mjs'

@@ -1,6 +1,6 @@
 // Serves the dashboard with invented data, so that each state can be looked at without a cluster.
 //
-//   node tests/dashboard/pretend.mjs [PORT]          then open http://127.0.0.1:PORT/?state=down
+//   node src/sloop/tests/dashboard/pretend.mjs [PORT]          then open http://127.0.0.1:PORT/?state=down
 //
 // The states are below. To work on the page, edit src/control/dashboard/ and reload.
 
@@ -8,7 +8,7 @@ import { readFile } from 'node:fs/promises'
 import { createServer } from 'node:http'
 import { pathToFileURL } from 'node:url'
 
-const FILES = new URL('../../src/control/dashboard/', import.meta.url)
+const FILES = new URL('../../../control/dashboard/', import.meta.url)
 const TYPES = { html: 'text/html; charset=utf-8', js: 'text/javascript; charset=utf-8', css: 'text/css; charset=utf-8' }
 const EVERY_MS = 2000
 const HISTORY = 450

@@ -3,8 +3,8 @@
 import assert from 'node:assert/strict'
 import { test } from 'node:test'
 
-import { sentences } from '../../src/control/dashboard/format.js'
-import { silence, verdict } from '../../src/control/dashboard/verdict.js'
+import { sentences } from '../../../control/dashboard/format.js'
+import { silence, verdict } from '../../../control/dashboard/verdict.js'
 
 const NOW = 1797525188000
 const OWNERS = [

@@ -280,8 +280,8 @@ mod tests {
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
 
-    #[test]
-    fn a_saturated_node_gets_no_call_in_place_of_a_slow_one() {
+    #[tokio::test(start_paused = true)]
+    async fn a_saturated_node_gets_no_call_in_place_of_a_slow_one() {
         let hedges = Hedges::new(100);
         (0..9).for_each(|_| hedges.known().budget.on_success());
         assert!(hedges.may_hedge(A, B));

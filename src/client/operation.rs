@@ -21,7 +21,7 @@ use super::handle::Client;
 /// # let node = sloop_testkit::Node::start().await?;
 /// # let client = Client::connect(node.addr()).await?;
 /// client.put("cart", "apples").await?;
-/// let cart = client.get("cart").quorum(1).deadline(Duration::from_millis(500)).await?;
+/// let cart = client.get("cart").quorum(1).deadline(Duration::from_secs(10)).await?;
 /// client.put("cart", "apples, pears").context(&cart).await?;
 /// # Ok(())
 /// # }

@@ -23,7 +23,7 @@ use super::error::Result;
 /// let node = sloop_testkit::Node::start_with("secret").await?;
 /// let mut options = Options::new(node.addr());
 /// options.set_token("secret")?;
-/// options.deadline = Duration::from_millis(500);
+/// options.deadline = Duration::from_secs(10);
 /// let client = options.connect().await?;
 /// client.ping().await?;
 /// # Ok(())

@@ -11,7 +11,7 @@ mod siblings;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use sloop_testkit::{Cluster, Fault, Node, ReceivedRequest};
+use sloop_testkit::{Cluster, Fault, Node, ReceivedRequest, ignore_stalls};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
@@ -21,12 +21,14 @@ const VALUE_MAX: usize = 10 * 1024 * 1024;
 const LIMIT: Duration = Duration::from_secs(30);
 
 async fn pair() -> (Node, Client) {
+    ignore_stalls();
     let node = Node::start().await.unwrap();
     let client = Client::connect(node.addr()).await.unwrap();
     (node, client)
 }
 
 async fn with(node: &Node, change: impl FnOnce(&mut Options)) -> Client {
+    ignore_stalls();
     let mut options = Options::new(node.addr());
     change(&mut options);
     options.connect().await.unwrap()
@@ -34,6 +36,7 @@ async fn with(node: &Node, change: impl FnOnce(&mut Options)) -> Client {
 
 /// A cluster of so many nodes of so many cores, and a client that was told of the first.
 async fn cluster(nodes: usize, cores: u16, change: impl FnOnce(&mut Options)) -> (Cluster, Client) {
+    ignore_stalls();
     let cluster = Cluster::start(nodes, cores).await.unwrap();
     let mut options = Options::new(cluster.addr(0));
     // Tests count the requests that nodes get, on machines that may be busy.

@@ -24,11 +24,15 @@
 //! # }
 //! ```
 
+#[cfg(feature = "test-clock")]
+mod clock;
 mod connections;
 mod memory;
 
 use std::io;
 
+#[cfg(feature = "test-clock")]
+pub use clock::ignore_stalls;
 use connections::accept;
 use memory::{NAME, Order, State, Target, carry_out, run};
 use sloop_protocol::ring::{Layout, LayoutRow, Liveness, Member, Wanted};
@@ -37,7 +41,7 @@ use sloop_wire::limits::PARTITIONS;
 use sloop_wire::message::Failure;
 use sloop_wire::ring::{Cores, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -54,6 +58,8 @@ pub struct Node {
 #[derive(Debug)]
 pub struct Cluster {
     nodes: Vec<Option<Node>>,
+    /// Bound sockets that never listen. They prevent the kernel from reassigning the port of a stopped node.
+    reserved_ports: Vec<TcpSocket>,
     members: Vec<Member>,
     welcome: Welcome,
     orders: mpsc::Sender<Order>,
@@ -144,13 +150,23 @@ impl Cluster {
         let welcome = state.welcome();
         let (orders, queue) = mpsc::channel(1);
         tokio::spawn(run(state, queue));
-        let mut cluster = Cluster { nodes: Vec::new(), members: Vec::new(), welcome, orders: orders.clone() };
+        let mut cluster = Cluster {
+            nodes: Vec::new(),
+            reserved_ports: Vec::new(),
+            members: Vec::new(),
+            welcome,
+            orders: orders.clone(),
+        };
         for at in 0..nodes {
             let name = format!("{NAME}-{at}");
             let cores = Cores { count: cores, salt: at as u64 };
             let welcome = Welcome { node: name.clone(), ..cluster.welcome.clone() };
-            let node = Node::listen("127.0.0.1:0", Token::default(), welcome, cores, orders.clone()).await?;
-            let address = node.addr().parse().map_err(io::Error::other)?;
+            let reserved = TcpSocket::new_v4()?;
+            reserved.set_reuseaddr(true)?;
+            reserved.bind(([127, 0, 0, 1], 0).into())?;
+            let address = reserved.local_addr()?;
+            cluster.reserved_ports.push(reserved);
+            let node = Node::listen(&address.to_string(), Token::default(), welcome, cores, orders.clone()).await?;
             cluster.nodes.push(Some(node));
             let (node, liveness) = (NodeId::of(&name), Liveness::Up);
             cluster.members.push(Member {

@@ -14,10 +14,14 @@ use tokio::task::JoinHandle;
 
 use super::*;
 
+/// An address without a listener. Unlike a released ephemeral port, it cannot be assigned to another test.
+const UNREACHABLE: &str = "127.0.0.1:1";
+
 #[tokio::test]
 async fn nodes_are_named_in_one_text_or_in_many() {
-    let (gone, node) = (Node::start().await.unwrap().addr().to_owned(), Node::start().await.unwrap());
-    let both = [gone.as_str(), node.addr()];
+    ignore_stalls();
+    let node = Node::start().await.unwrap();
+    let both = [UNREACHABLE, node.addr()];
     Client::connect(both.join(", ")).await.unwrap().ping().await.unwrap();
     Client::connect(both).await.unwrap().ping().await.unwrap();
     Client::connect(both.map(str::to_owned).to_vec()).await.unwrap().ping().await.unwrap();
@@ -27,14 +31,14 @@ async fn nodes_are_named_in_one_text_or_in_many() {
 
 #[tokio::test]
 async fn nobody_there_is_an_error_with_the_address() {
-    let gone = Node::start().await.unwrap().addr().to_owned();
-    let error = Client::connect(&gone).await.unwrap_err();
+    let error = Client::connect(UNREACHABLE).await.unwrap_err();
     assert!(matches!(&error, Error::Connection { sent: false, .. }), "{error:?}");
-    assert!(error.to_string().starts_with(&gone), "{error}");
+    assert!(error.to_string().starts_with(UNREACHABLE), "{error}");
 }
 
 #[tokio::test]
 async fn a_wrong_token_is_refused_at_the_door() {
+    ignore_stalls();
     let node = Node::start_with("secret").await.unwrap();
     assert_eq!(Client::connect(node.addr()).await.unwrap_err(), Error::Failure(Failure::Unauthorized));
     let client = with(&node, |options| options.set_token("secret").unwrap()).await;
@@ -43,11 +47,14 @@ async fn a_wrong_token_is_refused_at_the_door() {
 
 #[tokio::test]
 async fn a_stranger_behind_the_port_is_named_as_such() {
+    ignore_stalls();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         stream.write_all(b"HTTP/1.1 400 Bad Request\r\n").await.unwrap();
+        // Closing with unread data would reset the connection.
+        let _ = stream.read_to_end(&mut Vec::new()).await;
     });
     let error = Client::connect(addr).await.unwrap_err();
     assert!(error.to_string().contains("not a sloop handshake"), "{error}");
@@ -55,9 +62,9 @@ async fn a_stranger_behind_the_port_is_named_as_such() {
 
 #[tokio::test]
 async fn a_node_that_does_not_listen_is_passed_over_and_one_that_goes_away_is_left() {
-    let gone = Node::start().await.unwrap().addr().to_owned();
+    ignore_stalls();
     let mut cluster = Cluster::start(2, 1).await.unwrap();
-    let client = Client::connect(format!("{gone}, {}, {}", cluster.addr(0), cluster.addr(1))).await.unwrap();
+    let client = Client::connect(format!("{UNREACHABLE}, {}, {}", cluster.addr(0), cluster.addr(1))).await.unwrap();
     client.put("a", "1").await.unwrap();
     cluster.stop(0).await;
     assert_eq!(value(&client, "a").await, Some(b"1".to_vec()));
@@ -65,6 +72,7 @@ async fn a_node_that_does_not_listen_is_passed_over_and_one_that_goes_away_is_le
 
 #[tokio::test]
 async fn a_client_does_not_move_to_another_cluster() {
+    ignore_stalls();
     let (first, other) = (Node::start().await.unwrap(), Node::start().await.unwrap());
     let mut options = Options::new([first.addr(), other.addr()]);
     options.deadline = Duration::from_secs(1);
@@ -80,6 +88,7 @@ async fn a_client_does_not_move_to_another_cluster() {
 
 #[tokio::test]
 async fn a_node_that_is_stopping_is_left() {
+    ignore_stalls();
     let cluster = Cluster::start(2, 1).await.unwrap();
     let mut options = Options::new([cluster.addr(0), cluster.addr(1)]);
     options.routing = false;
@@ -135,6 +144,7 @@ async fn mute() -> (String, JoinHandle<()>) {
 
 #[tokio::test]
 async fn the_last_client_closes_the_connection() {
+    ignore_stalls();
     let (addr, closed) = mute().await;
     let client = Client::connect(addr).await.unwrap();
     let other = client.clone();
@@ -146,6 +156,7 @@ async fn the_last_client_closes_the_connection() {
 
 #[tokio::test]
 async fn a_node_that_has_gone_silent_is_left() {
+    ignore_stalls();
     let (addr, closed) = mute().await;
     let mut options = Options::new(addr);
     options.deadline = Duration::from_millis(20);
@@ -156,6 +167,7 @@ async fn a_node_that_has_gone_silent_is_left() {
 
 #[tokio::test]
 async fn a_node_that_has_calls_and_says_nothing_is_quiet_and_one_that_answers_a_ping_is_not() {
+    ignore_stalls();
     let cluster = Cluster::start(1, 1).await.unwrap();
     let options = Options::new(cluster.addr(0));
     let connection = connection::connect(&options, 0, Vec::new()).await.unwrap();

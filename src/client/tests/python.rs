@@ -14,6 +14,7 @@ async fn python(script: &str, arguments: &[&str]) {
 /// The proof that docs/PROTOCOL.md suffices: a client of another language, written from it alone, holds the node behind
 /// these tests to every sentence of it. The same script holds a real node to them.
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn the_python_client_gets_along_with_the_node_behind_these_tests() {
     for token in ["", "secret"] {
         let node = Node::start_with(token).await.unwrap();
@@ -22,6 +23,7 @@ async fn the_python_client_gets_along_with_the_node_behind_these_tests() {
 }
 
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn the_python_client_writes_once_whatever_becomes_of_its_tries() {
     let cluster = Cluster::start(2, 1).await.unwrap();
     let nodes = [cluster.addr(0), cluster.addr(1)].join(",");

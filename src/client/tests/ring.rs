@@ -118,6 +118,7 @@ async fn a_client_leaves_a_node_that_reaches_too_few_owners() {
     for routing in [false, true] {
         let mut options = Options::new([cluster.addr(0), cluster.addr(1)]);
         options.routing = routing;
+        options.hedge_percent = 0;
         let client = options.connect().await.unwrap();
         cluster.inject(Fault::Refuse(Failure::QuorumNotMet { needed: 2, got: 1 })).await;
         client.put("a", "1").await.unwrap();

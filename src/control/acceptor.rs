@@ -67,18 +67,20 @@ pub struct Acceptor {
     node: Node,
     slots: Slots,
     peers: Slots,
+    /// Maximum number of connections whose handshake has not arrived yet.
+    strangers_max: usize,
 }
 
 impl Acceptor {
     /// `slots` are for clients.
     pub fn new(node: Node, slots: Slots) -> Acceptor {
         let peers = Slots::new(node.cores.count, PEERS_MAX);
-        Acceptor { node, slots, peers }
+        Acceptor { node, slots, peers, strangers_max: STRANGERS_MAX }
     }
 
     /// Accepts connections until the future is dropped. Must run on the control thread.
     pub async fn serve(self, mut listener: Listener) -> Infallible {
-        let mut strangers = Strangers::new(STRANGERS_MAX, HANDSHAKE_TIME_MIN);
+        let mut strangers = Strangers::new(self.strangers_max, HANDSHAKE_TIME_MIN);
         loop {
             if strangers.make_room().await {
                 self.node.metrics.handshake(false);
@@ -262,6 +264,9 @@ mod tests {
     use super::*;
     use crate::testing;
 
+    /// Small enough to exceed under `ulimit -n 1024`.
+    const TEST_STRANGERS_MAX: usize = 16;
+
     struct Port {
         address: SocketAddr,
         slots: Slots,
@@ -286,11 +291,13 @@ mod tests {
 
     impl Port {
         fn open(max_connections: u32) -> Port {
+            sloop_testkit::ignore_stalls();
             let (node, arrivals) = testing::node(Some("secret"));
             let slots = Slots::new(node.cores.count, max_connections);
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap();
-            tokio::spawn(Acceptor::new(node, slots.clone()).serve(Listener::new(listener).unwrap()));
+            let acceptor = Acceptor { strangers_max: TEST_STRANGERS_MAX, ..Acceptor::new(node, slots.clone()) };
+            tokio::spawn(acceptor.serve(Listener::unlimited(listener)));
             Port { address, slots, arrivals }
         }
 
@@ -371,7 +378,7 @@ mod tests {
     async fn silent_connections_do_not_keep_out_a_client() {
         let port = Port::open(8);
         let mut silent = vec![];
-        for _ in 0..2 * STRANGERS_MAX {
+        for _ in 0..2 * TEST_STRANGERS_MAX {
             silent.push(TcpStream::connect(port.address).await.unwrap());
         }
 

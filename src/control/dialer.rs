@@ -149,10 +149,11 @@ mod tests {
 
     impl Pair {
         fn new(secret: &[u8]) -> Pair {
+            sloop_testkit::ignore_stalls();
             let (there, arrivals) = testing::node(Some("token"));
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap();
-            let listener = Listener::new(listener).unwrap();
+            let listener = Listener::unlimited(listener);
             tokio::spawn(Acceptor::new(there.clone(), Slots::new(2, 1)).serve(listener));
 
             let (inbox, mail) = flume::bounded(8);
@@ -273,7 +274,7 @@ mod tests {
             let acceptor = Acceptor::new(shown.clone(), Slots::new(2, 8));
             let (dialer, dial_requests) = (Dialer::new(&shown), node.dial_requests());
             let serving = tokio::spawn(async move {
-                tokio::join!(acceptor.serve(Listener::new(listener).unwrap()), dialer.serve(dial_requests));
+                tokio::join!(acceptor.serve(Listener::unlimited(listener)), dialer.serve(dial_requests));
             });
             Whole { node, metrics, serving }
         }
@@ -306,7 +307,8 @@ mod tests {
         let (listener_a, listener_b) = (bind(), bind());
         let addresses = [listener_a.local_addr().unwrap(), listener_b.local_addr().unwrap()];
         let a = Whole::start("node-a", dir_a.path(), listener_a, testing::CLUSTER);
-        let b = Whole::start("node-b", dir_b.path(), listener_b, testing::CLUSTER);
+        // The port stays bound during the restart, so that no other test can take it.
+        let b = Whole::start("node-b", dir_b.path(), listener_b.try_clone().unwrap(), testing::CLUSTER);
         let (cores_a, cores_b) = (a.node.cores(), b.node.cores());
         let view = |me: &str| {
             let member = |(name, cores): (&str, Cores), address: SocketAddr| Member {
@@ -341,7 +343,6 @@ mod tests {
         b.stop().await;
         a.has_links("node-b", 0).await;
 
-        let listener_b = std::net::TcpListener::bind(addresses[1]).unwrap();
         let b = Whole::start("node-b", dir_b.path(), listener_b, testing::CLUSTER);
         a.has_links("node-b", 2).await;
         b.stop().await;

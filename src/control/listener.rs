@@ -98,6 +98,12 @@ impl Listener {
         Ok(Listener { socket, descriptor_max, refused: None })
     }
 
+    /// Creates a listener that reserves no descriptors for files, because concurrent tests share one descriptor table.
+    #[cfg(test)]
+    pub(crate) fn unlimited(listener: TcpListener) -> Listener {
+        Listener { descriptor_max: u64::MAX, ..Listener::new(listener).unwrap() }
+    }
+
     /// Waits for the next connection.
     pub(crate) async fn accept(&mut self) -> (TcpStream, SocketAddr) {
         loop {
@@ -179,14 +185,20 @@ mod tests {
 
     #[test]
     fn a_port_is_never_shared() {
-        let first = bind("listen", ([127, 0, 0, 1], 0).into()).unwrap();
+        // No other test uses this IP address, so none can take the port once it is released.
+        let first = bind("listen", ([127, 0, 0, 2], 0).into()).unwrap();
         let address = first.local_addr().unwrap();
 
         let refused = bind("listen", address).unwrap_err();
 
         assert!(refused.to_string().starts_with(&format!("another program uses {address}")), "{refused}");
         drop(first);
-        assert!(bind("listen", address).is_ok());
+        // A child process of another test holds a copy of the socket until it calls exec.
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while let Err(error) = bind("listen", address) {
+            assert!(Instant::now() < deadline, "{error}");
+            std::thread::yield_now();
+        }
     }
 
     #[test]

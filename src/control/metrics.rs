@@ -274,6 +274,8 @@ mod tests {
     async fn the_data_disk_is_measured_at_once() {
         let metrics = Metrics::recording("test");
         let folder = tempfile::tempdir().unwrap();
+        // An empty tmpfs has no used blocks.
+        std::fs::write(folder.path().join("data"), "x").unwrap();
         let watching = metrics.watch_disk(folder.path().to_owned());
         let value = |name: &str| {
             let text = metrics.render(0);

@@ -1,5 +1,5 @@
-//! A node for tests of this folder. Its shards are real and run on their own threads. Their store is a map, and every
-//! record is durable at once.
+//! A node for tests of this folder. Its shards are real and run as tasks of the test's runtime. Their store is a map,
+//! and every record is durable at once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -95,8 +95,8 @@ fn actor(core: u16) -> ActorId {
 fn begin_core(core: u16, arrived: flume::Sender<Arrival>) -> flume::Sender<Mail> {
     let (sender, mail) = flume::bounded(MAIL_MAX);
     let mut fake = FakeCore::new(core);
-    let turn = move || {
-        while let Ok(message) = mail.recv() {
+    tokio::spawn(async move {
+        while let Ok(message) = mail.recv_async().await {
             match message {
                 Mail::ControlRequest(ControlRequest::Request { request, answer }) => {
                     let _ = answer.send(fake.handle(request));
@@ -114,8 +114,7 @@ fn begin_core(core: u16, arrived: flume::Sender<Arrival>) -> flume::Sender<Mail>
                 }
             }
         }
-    };
-    std::thread::Builder::new().spawn(turn).unwrap();
+    });
     sender
 }
 

@@ -12,6 +12,7 @@ use serde_json::{Value as Json, json};
 use sloop_protocol::membership::Order;
 use sloop_tls::Tls;
 use sloop_wire::message::Failure;
+use sloop_wire::types::CoreId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -84,19 +85,19 @@ impl Site {
     }
 
     fn serving(router: Router, node: Node, token: Option<&'static str>) -> Site {
+        sloop_testkit::ignore_stalls();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let (_, routers) = watch::channel(router);
-        tokio::spawn(server::serve(
-            Listener::new(listener).unwrap(),
-            routers,
-            watch::channel(Tls::default()).1,
-            IDLE_MAX,
-        ));
+        tokio::spawn(server::serve(Listener::unlimited(listener), routers, watch::channel(Tls::default()).1, IDLE_MAX));
         Site { address, token, node }
     }
 
     async fn send(&self, method: Method, path: &str, headers: &[(&str, &str)], body: impl Into<Bytes>) -> HttpResponse {
+        // The fake cores send no heartbeats, so the node would become unhealthy during a slow test.
+        for core in 0..self.node.cores.count {
+            self.node.heartbeats.beat(CoreId(core));
+        }
         let socket = TcpStream::connect(self.address).await.unwrap();
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await.unwrap();
         tokio::spawn(connection);

@@ -263,8 +263,19 @@ mod tests {
         sockets: (TcpListener, UdpSocket),
     }
 
+    /// Binds a port that is free for both TCP and UDP.
+    fn bind_both() -> (TcpListener, UdpSocket) {
+        loop {
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            match UdpSocket::bind(listener.local_addr().unwrap()) {
+                Ok(socket) => return (listener, socket),
+                Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse, "{error}"),
+            }
+        }
+    }
+
     fn first(name: &str, folder: &Path) -> First {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let (listener, socket) = bind_both();
         let address = listener.local_addr().unwrap();
         let wants = Wants {
             name: name.to_owned(),
@@ -279,7 +290,7 @@ mod tests {
             tls: watch::channel(Tls::default()).1,
             versions: VERSIONS,
         };
-        First { wants, sockets: (listener, UdpSocket::bind(address).unwrap()) }
+        First { wants, sockets: (listener, socket) }
     }
 
     impl First {

@@ -87,13 +87,24 @@ pub(super) fn io_error(doing: &'static str, path: &Path, cause: io::Error) -> Ho
     HomeError::Io { doing, path: path.to_owned(), cause, hint }
 }
 
+/// The exclusive lock on a data directory.
+#[derive(Debug)]
+struct DirectoryLock(File);
+
+impl Drop for DirectoryLock {
+    fn drop(&mut self) {
+        // Closing the file is not enough: a child process shares the lock between fork and exec.
+        let _ = rustix::fs::flock(&self.0, FlockOperation::Unlock);
+    }
+}
+
 /// An open data directory. It is locked until this value is dropped.
 #[derive(Debug)]
 pub struct Home {
     path: PathBuf,
     /// Content of the file `node`.
     pub identity: Identity,
-    _lock: File,
+    _lock: DirectoryLock,
 }
 
 /// Name of a file that exists until the first start is counted.
@@ -275,12 +286,12 @@ pub(super) fn replace(path: &Path, bytes: &[u8]) -> Result<(), HomeError> {
     write().map_err(|cause| io_error("cannot write", path, cause))
 }
 
-fn lock(path: &Path) -> Result<File, HomeError> {
+fn lock(path: &Path) -> Result<DirectoryLock, HomeError> {
     let file = path.join("lock");
     let opened = OpenOptions::new().create(true).truncate(false).write(true).open(&file);
     let lock = opened.map_err(|cause| io_error("cannot open", &file, cause))?;
     match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(lock),
+        Ok(()) => Ok(DirectoryLock(lock)),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(HomeError::Locked { path: path.to_owned() }),
         Err(errno) => Err(io_error("cannot lock", &file, errno.into())),
     }

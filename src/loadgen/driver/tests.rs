@@ -182,7 +182,25 @@ fn a_response_after_the_deadline_is_an_error() {
     assert_eq!(tally.samples.into_vec().len(), 30);
 }
 
+/// Simulates a server that handles one request in 20 ms, at four times its capacity.
 #[test]
+fn scheduler_sheds_requests_that_would_miss_their_deadline() {
+    let limit = Limit::Time(Duration::from_millis(600));
+    let deadline = Some(Duration::from_millis(100));
+    let plan = Plan { deadline, ..plan(([127, 0, 0, 1], 1).into(), limit) };
+    let mut time = now();
+    let mut scheduler = Scheduler::new(workload("put").sources(1, 1).remove(0), time);
+    scheduler.open(Pace::Open(Schedule::new(time, 200.0, 0, 1)), time, &plan, limit);
+    while let Some((operation, began)) = scheduler.next(time) {
+        time += Duration::from_millis(20);
+        scheduler.done(operation, began, time, false);
+    }
+    let tally = scheduler.close(time);
+    assert_eq!((tally.operations(), tally.errors.count()), (33, 87));
+}
+
+#[test]
+#[ignore = "timing"]
 fn an_overloaded_server_still_completes_requests_in_time() {
     let address = server(1_000, |requests| {
         #[expect(clippy::disallowed_methods, reason = "a slow server")]

@@ -141,7 +141,7 @@ mod tests {
         (door, receivers)
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_request_to_a_stuck_core_ends_after_its_deadline() {
         let (door, _never_read) = door(1, 8);
         let before = tokio::time::Instant::now();
@@ -152,14 +152,14 @@ mod tests {
         assert!(before.elapsed() < DEADLINE_DEFAULT);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_request_to_a_core_that_is_gone_says_so() {
         let (door, boxes) = door(1, 8);
         drop(boxes);
         assert_eq!(door.request(get(20)).await, Err(Failure::Stopping));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_full_mailbox_refuses_at_once() {
         let (door, _never_read) = door(1, 1);
         let first = door.request(get(20)).await;

@@ -5,6 +5,7 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use sloop_protocol::causality::{Supersedes, VersionSet, Write as Written};
 use sloop_wire::frame::ANSWER_BYTES_MAX;
 use sloop_wire::message::{Answer, Call, Causality, Get, Keys, Put, Reply, Request, Terms};
@@ -193,7 +194,7 @@ fn while_another_takes_all_room_calls_that_are_put_off_keep_their_order() {
     assert_eq!(node.receive(&mut client, 300), pongs(1..=300));
     assert!(node.world.core.replies_are_full());
     node.turn_until("all is answered, so it is closed", |node| node.connections.iter().count() == 1);
-    assert!(client.is_hung_up_on());
+    node.turn_until("the client sees the close", |_| client.is_hung_up_on());
 }
 
 #[test]
@@ -267,6 +268,10 @@ fn large_calls_that_come_in_slowly_take_bounded_room_and_wait_in_their_order() {
         let (first, rest) = large_put(id);
         client.socket.write_all(&first).unwrap();
         rests.push(rest);
+        let connection = node.connections.iter().nth(rests.len() - 1).unwrap();
+        let mut sockets = [PollFd::new(connection.socket(), PollFlags::IN)];
+        let limit = Timespec { tv_sec: 20, tv_nsec: 0 };
+        assert_eq!(poll(&mut sockets, Some(&limit)).unwrap(), 1, "the first bytes arrive");
         node.turn_until("it has begun", |node| node.turn().served == 0);
     }
     let has_room =

@@ -143,7 +143,7 @@ impl Here {
     }
 
     fn request(&mut self, id: u64, request: PeerRequest) {
-        self.request_of(node_b(), id, request, Duration::from_secs(5));
+        self.request_of(node_b(), id, request, LIMIT);
     }
 
     /// Sends requests until there is no room, and returns their number.
@@ -410,11 +410,22 @@ fn a_core_that_was_paused_reads_the_responses_of_peers_before_its_time_advances(
 fn a_peer_that_never_answers_loses_its_link_some_time_after_the_deadline() {
     let (mut here, mut peer) = Here::linked();
     here.request_within(1, fetch(), Duration::from_millis(1));
-    peer.receive(&mut here, 1);
     let begun = here.world.core.instant();
-    assert_eq!(here.receive(1), [(1, Err(NoResponse::Lost))]);
+    peer.receive(&mut here, 1);
+
+    // The upper limit counts iterations, because a stall can take any amount of time.
+    let mut ended = vec![];
+    let mut overdue_iterations = 0;
+    here.turn_until("the request ends", |here| {
+        if here.world.core.instant().since(begun) >= Duration::from_secs(4) {
+            overdue_iterations += 1;
+        }
+        ended.extend(here.take_ended());
+        !ended.is_empty()
+    });
+    assert_eq!(ended, [(1, Err(NoResponse::Lost))]);
     let after = here.world.core.instant().since(begun);
-    assert!((Duration::from_secs(1)..Duration::from_secs(4)).contains(&after), "{after:?}");
+    assert!(after >= Duration::from_secs(1) && overdue_iterations < 10, "{after:?}, {overdue_iterations} iterations");
 }
 
 #[test]
@@ -506,6 +517,7 @@ fn a_line_that_comes_late_is_dropped() {
     let late = here.dial_request();
     here.see(&[("node-b", ([127, 0, 0, 1], 10).into(), ONE_CORE)]);
     let mut peer = here.connect(&late);
+    peer.socket.set_nonblocking(false).unwrap();
     assert_eq!(peer.socket.read(&mut [0]).unwrap_or(1), 0, "it is closed");
     here.request(1, fetch());
     assert_eq!(here.take_ended(), [(1, Err(NoResponse::NotSent))]);

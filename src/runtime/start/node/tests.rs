@@ -10,7 +10,7 @@ use sloop_protocol::config;
 use sloop_protocol::repair::RepairOrder;
 use sloop_store::Place;
 use sloop_wire::frame::ANSWER_BYTES_MAX;
-use sloop_wire::limits::PARTITIONS;
+use sloop_wire::limits::{DEADLINE_MAX, PARTITIONS};
 use sloop_wire::message::{
     Answer, Call, Causality, Delete, Failure, Found, Get, Keys, Outcome, Put, Reply, Request, Terms,
 };
@@ -53,8 +53,16 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
+/// Gives a request the longest deadline, because an fsync on a busy disk can exceed the default.
+fn with_max_deadline(mut request: Request) -> Request {
+    if let Some(terms) = request.terms_mut() {
+        terms.deadline_ms = u32::try_from(DEADLINE_MAX.as_millis()).unwrap();
+    }
+    request
+}
+
 fn outcome(node: &Node, request: Request) -> Outcome {
-    block_on(node.door().request(request))
+    block_on(node.door().request(with_max_deadline(request)))
 }
 
 fn key(name: &str) -> Key {
@@ -292,7 +300,7 @@ fn cold_reads_that_come_in_together_hold_no_more_replies_than_there_is_memory_fo
 
     let node = small();
     let (mut client, mut other) = (Client::connect(&node), Client::connect(&node));
-    let get = |name: &String| Call::One(Request::Get(Get::new(key(name))));
+    let get = |name: &String| Call::One(with_max_deadline(Request::Get(Get::new(key(name)))));
     client.call((1..).zip(names.iter().map(get)).chain([(100, Call::Ping)]));
     assert_eq!(client.answer(), Some((100, Answer::Pong)), "all are asked, and nothing was read yet");
 

@@ -189,7 +189,7 @@ impl Plan {
         for (at, Planned { name, binary, http, .. }) in self.nodes.iter().enumerate() {
             words += &format!("  {name}  clients {binary}  http://{http}  process {}\n", nodes.pid(at));
         }
-        words += &format!("Dashboard: http://{}\n", self.nodes[0].http);
+        words += &format!("Dashboard: http://{0}\nMetrics:   http://{0}/metrics\n", self.nodes[0].http);
         for line in cluster.advice() {
             words += &format!("{line}\n");
         }
@@ -203,7 +203,6 @@ impl Plan {
             let what = format!("kills {}; put and get still work", self.nodes[1].name);
             lines.push((format!("kill -9 {}", nodes.pid(1)), what));
         }
-        lines.push((format!("curl http://{}/metrics", first.http), "metrics".to_owned()));
         let width = lines.iter().map(|(line, _)| line.chars().count()).max().unwrap_or(0);
         let lines: String = lines.into_iter().map(|(line, what)| format!("  {line:<width$}  # {what}\n")).collect();
         let end = "Ctrl-C stops all nodes; the same command starts them again on the same data.";
@@ -223,9 +222,14 @@ impl Plan {
     }
 }
 
-/// The name by which this program was called.
+/// Returns a command that runs this program from any directory: its name if it was found in `PATH`, or else its
+/// absolute path.
 fn program() -> String {
-    std::env::args().next().map_or_else(|| "sloop".to_owned(), |program| quoted(&program))
+    let called = std::env::args().next().unwrap_or_else(|| "sloop".to_owned());
+    match std::path::absolute(&called) {
+        Ok(path) if called.contains('/') => quoted(&path.display().to_string()),
+        _ => quoted(&called),
+    }
 }
 
 /// The result of a wait, or the node that ended before.

@@ -50,8 +50,9 @@ impl Nodes {
             let mut process = Process::start(&program, plan.arguments(at), dropped, None)?;
             let colour = is_coloured.then(|| COLOURS[at % COLOURS.len()]);
             let prefix = prefix(&format!("{:<width$}", plan.nodes[at].name), colour);
-            let (stdout, stderr) = process.output().expect("it has no log file");
-            self.lines.spawn(pass_on(prefix.clone(), stdout));
+            let (mut stdout, stderr) = process.output().expect("it has no log file");
+            // A node prints only that it is ready, which the summary of the cluster repeats.
+            self.lines.spawn(async move { drop(tokio::io::copy(&mut stdout, &mut tokio::io::sink()).await) });
             self.lines.spawn(pass_on(prefix, stderr));
             self.inputs.extend(process.input());
             self.pids.insert(at, process.id().expect("nobody has waited for it"));

@@ -52,8 +52,8 @@ pub(crate) struct Dev {
     /// memory of each node (256MiB for each core)
     #[argh(option)]
     memory: Option<String>,
-    /// log level of the nodes: error, warn, info, debug or trace (info)
-    #[argh(option, default = "String::from(\"info\")")]
+    /// log level of the nodes: error, warn, info, debug or trace (warn)
+    #[argh(option, default = "String::from(\"warn\")")]
     log_level: String,
 }
 
@@ -82,7 +82,9 @@ pub(super) struct Planned {
 impl Plan {
     /// Checks the options and the existing data. Changes nothing.
     pub(super) fn of(dev: Dev) -> Result<Plan, Failed> {
-        let data_dir = PathBuf::from(&dev.data_dir);
+        // The commands that `sloop dev` prints must work in any directory.
+        let data_dir =
+            std::path::absolute(&dev.data_dir).map_err(|error| Failed::wrong_use(format!("--data-dir: {error}")))?;
         let present = Present::of(&data_dir)?;
         let nodes = count(&dev, present.nodes)?;
         let most = u16::MAX - (nodes - 1) * PORTS_APART - 1;

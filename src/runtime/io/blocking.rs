@@ -42,6 +42,7 @@ pub(crate) struct BlockingFile {
 impl Backend for Blocking {
     type Watch = AsyncFd<OwnedFd>;
     type File = BlockingFile;
+    type Error = io::Error;
 
     fn run<T>(core: CoreId, main: impl AsyncFnOnce(Blocking) -> T) -> io::Result<T> {
         let log = IoThread::start(format!("log-{core}"))?;

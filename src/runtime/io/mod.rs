@@ -57,9 +57,11 @@ pub(crate) enum OpenMode {
 pub(crate) trait Backend: Clone + 'static {
     type Watch: Watch;
     type File;
+    /// Why an executor cannot be created.
+    type Error: fmt::Debug;
 
     /// Creates an executor on the current thread, and runs `main` on it to completion.
-    fn run<T>(core: CoreId, main: impl AsyncFnOnce(Self) -> T) -> io::Result<T>;
+    fn run<T>(core: CoreId, main: impl AsyncFnOnce(Self) -> T) -> Result<T, Self::Error>;
 
     /// Starts a task that runs until the executor ends.
     fn spawn(task: impl Future<Output = ()> + 'static);

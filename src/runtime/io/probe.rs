@@ -1,4 +1,4 @@
-//! Checks what the kernel allows before the first executor starts: glommio itself panics or hangs without io_uring.
+//! Checks what the kernel allows before an executor starts: glommio itself panics or hangs without io_uring.
 
 use std::io;
 

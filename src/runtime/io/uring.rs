@@ -18,6 +18,7 @@ use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::fs::OFlags;
 use sloop_wire::types::CoreId;
 
+use super::probe::{self, Refused};
 use super::{Backend, OpenMode, Watch};
 use crate::signal::Signal;
 
@@ -32,9 +33,12 @@ pub(crate) struct Uring;
 impl Backend for Uring {
     type Watch = RingWatch;
     type File = DmaFile;
+    type Error = Refused;
 
-    fn run<T>(_: CoreId, main: impl AsyncFnOnce(Uring) -> T) -> io::Result<T> {
-        Ok(builder().make().map_err(cause)?.run(main(Uring)))
+    fn run<T>(_: CoreId, main: impl AsyncFnOnce(Uring) -> T) -> Result<T, Refused> {
+        probe::io_uring()?;
+        let executor = builder().make().map_err(|error| Refused::from_io(cause(error)))?;
+        Ok(executor.run(main(Uring)))
     }
 
     fn spawn(task: impl Future<Output = ()> + 'static) {

@@ -69,8 +69,8 @@ pub enum StartError {
     Recovery { folder: PathBuf, cause: RecoveryError },
     #[error(transparent)]
     Memory(#[from] TooLittle),
-    #[error(transparent)]
-    Refused(#[from] Refused),
+    #[error("{0}. To run without io_uring, set io_backend = \"auto\"")]
+    Refused(Refused),
     #[error("core {core} did not start: {reason}")]
     Executor { core: CoreId, reason: String },
     #[error("cannot start a thread: {0}")]

@@ -17,7 +17,7 @@ use sloop_wire::types::CoreId;
 use super::config::{NodeConfig, StartError};
 use crate::core::executor::{self, Inbox, Setup};
 use crate::core::schedule::BEAT_BUSY;
-use crate::io::probe::{self, Refused};
+use crate::io::probe::Refused;
 use crate::io::{Backend, Blocking, IoBackend, Uring};
 use crate::sockets::notifier::Notifier;
 use crate::sockets::poller::Poller;
@@ -62,7 +62,11 @@ pub(super) fn start_executors(
             tracing::info!(%backend, "selected the I/O backend");
             Ok((backend, executors))
         }
-        Err(reason) if config.io_backend.is_none() => {
+        Err(error) if config.io_backend.is_none() => {
+            let reason = match error {
+                StartError::Refused(refused) => refused.to_string(),
+                other => other.to_string(),
+            };
             let backend = IoBackend::Blocking;
             let executors = launcher.start(backend)?;
             tracing::info!(%backend, %reason, "selected the I/O backend: io_uring is unavailable");
@@ -83,15 +87,14 @@ impl Launcher<'_> {
         let cores = (0..).map(CoreId).take(self.inboxes.len());
         match backend {
             IoBackend::Uring => cores.map(|core| self.start_uring(core)).collect(),
-            IoBackend::Blocking => cores.map(|core| self.start_core::<Blocking>(core)).collect(),
+            IoBackend::Blocking => cores.map(|core| self.start_core::<Blocking>(core, StartError::Thread)).collect(),
         }
     }
 
     fn start_uring(&self, core: CoreId) -> Result<Executor, StartError> {
         let mut tries = 1;
         loop {
-            let probed = probe::io_uring().map_err(StartError::from);
-            match probed.and_then(|()| self.start_core::<Uring>(core)) {
+            match self.start_core::<Uring>(core, StartError::Refused) {
                 Err(StartError::Refused(Refused::Memlock { .. })) if tries < RING_TRIES => tries += 1,
                 result => return result,
             }
@@ -100,7 +103,11 @@ impl Launcher<'_> {
         }
     }
 
-    fn start_core<B: Backend>(&self, core: CoreId) -> Result<Executor, StartError> {
+    fn start_core<B: Backend>(
+        &self,
+        core: CoreId,
+        start_error: fn(B::Error) -> StartError,
+    ) -> Result<Executor, StartError> {
         let (report, started) = flume::bounded(1);
         let (setup, setups) = flume::bounded(1);
         let (pin, wal, notifier) = (self.pin, self.wal.to_owned(), Arc::clone(&self.inboxes[core.index()].notifier));
@@ -120,7 +127,7 @@ impl Launcher<'_> {
                     Err(flume::RecvError::Disconnected) => Ok(None),
                 }
             };
-            let ended = B::run(core, main).unwrap_or_else(|error| Err(executor_error(core, error)));
+            let ended = B::run(core, main).unwrap_or_else(|error| Err(start_error(error)));
             ended.unwrap_or_else(|error| {
                 let _ = report.send(Err(error));
                 None
@@ -134,14 +141,6 @@ impl Launcher<'_> {
                 Err(StartError::Executor { core, reason })
             }
         }
-    }
-}
-
-/// Explains why an executor could not be created. Only io_uring locks memory.
-fn executor_error(core: CoreId, error: io::Error) -> StartError {
-    match error.kind() {
-        io::ErrorKind::OutOfMemory => Refused::from_io(error).into(),
-        _ => StartError::Executor { core, reason: error.to_string() },
     }
 }
 

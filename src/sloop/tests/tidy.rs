@@ -284,6 +284,18 @@ fn leftovers(file: &File) -> Vec<String> {
         .collect()
 }
 
+/// `.ci/run` selects ignored tests by their reason, so a test with any other reason would never run.
+fn tiers(file: &File) -> Vec<String> {
+    let has_tier =
+        |reason: &str| [" = \"slow\"]", " = \"timing\"]", " = \"needs "].iter().any(|tier| reason.starts_with(tier));
+    file.code()
+        .filter(|(_, line)| {
+            file.is_rust() && line.trim().strip_prefix("#[ignore").is_some_and(|reason| !has_tier(reason))
+        })
+        .map(|(at, _)| file.complain(at, "an ignored test belongs to no tier"))
+        .collect()
+}
+
 fn pauses(file: &File) -> Vec<String> {
     let lines: Vec<&str> = file.text.lines().collect();
     let has_reason = |at: usize| at.checked_sub(1).is_some_and(|above| lines[above].contains("reason = \""));
@@ -438,6 +450,12 @@ fn nothing_is_left_behind() {
     assert_holds(leftovers);
     let wrong = format!("// {}: later\n", LEFTOVERS[0]);
     assert_can_fail(leftovers, "src/a.rs", &wrong, "// done\n");
+}
+
+#[test]
+fn every_ignored_test_has_a_tier() {
+    assert_holds(tiers);
+    assert_can_fail(tiers, "src/a.rs", "#[ignore = \"flaky\"]\n", "#[ignore = \"needs root\"]\n");
 }
 
 #[test]

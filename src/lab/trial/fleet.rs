@@ -87,7 +87,8 @@ impl Fleet {
     /// Starts a node that is down. It keeps its data.
     pub(super) fn start(&mut self, at: usize) -> io::Result<()> {
         let log_file = OpenOptions::new().create(true).append(true).open(self.path(at, ".log"))?;
-        let dropped = |name: &str| name.starts_with("SLOOP_");
+        // The I/O backend is a property of the host, so the nodes inherit it.
+        let dropped = |name: &str| name.starts_with("SLOOP_") && name != "SLOOP_IO_BACKEND";
         self.slots[at].process = Some(Process::start(&self.setup.program, self.flags(at), dropped, Some(log_file))?);
         Ok(())
     }

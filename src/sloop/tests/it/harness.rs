@@ -161,8 +161,10 @@ impl Home {
 
     fn command(&self, flags: &[&str]) -> Command {
         let mut command = self.sloop();
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("SLOOP_")) {
-            command.env_remove(name);
+        for (name, _) in std::env::vars_os() {
+            if name.to_string_lossy().starts_with("SLOOP_") && name != "SLOOP_IO_BACKEND" {
+                command.env_remove(name);
+            }
         }
         command.arg("serve");
         if !flags.contains(&"--pin") {

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod alarms;
+mod backends;
 mod bench;
 mod clients;
 mod cluster;

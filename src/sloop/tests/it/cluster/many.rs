@@ -58,7 +58,8 @@ fn eight_nodes_serve_while_one_is_paused() {
 #[ignore = "needs root"]
 fn twenty_nodes_start_as_an_ordinary_user() {
     require_root();
-    let limited = |_| Home::new().run_with(&["prlimit", "--memlock=8388608", "--nofile=1024:"]).run_by_nobody();
+    let limits = ["env", "SLOOP_IO_BACKEND=io_uring", "prlimit", "--memlock=8388608", "--nofile=1024:"];
+    let limited = |_| Home::new().run_with(&limits).run_by_nobody();
     let homes: Vec<Home> = (0..SINGLE_NODES).map(limited).collect();
     let _guard = run_alone();
     // The limits for locked memory and open files matter only at the start. So the nodes need not form one cluster.

@@ -30,17 +30,22 @@ const DEADLINE: Duration = Duration::from_secs(5);
 
 #[test]
 fn kill_9_loses_no_acknowledged_write() {
-    kill_repeatedly(3);
+    kill_repeatedly(&Home::new(), 3);
+}
+
+#[test]
+fn kill_9_loses_no_write_on_the_blocking_backend() {
+    kill_repeatedly(&Home::new().run_with(&["env", "SLOOP_IO_BACKEND=blocking"]), 3);
 }
 
 #[test]
 #[ignore = "slow"]
 fn many_kills_and_clean_stops_lose_no_acknowledged_write() {
-    kill_repeatedly(u32::try_from(setting("SLOOP_TEST_ROUNDS", 12)).unwrap());
+    kill_repeatedly(&Home::new(), u32::try_from(setting("SLOOP_TEST_ROUNDS", 12)).unwrap());
 }
 
-fn kill_repeatedly(rounds: u32) {
-    let (home, runtime, mut dice) = (Home::new(), runtime(), Dice(seed()));
+fn kill_repeatedly(home: &Home, rounds: u32) {
+    let (runtime, mut dice) = (runtime(), Dice(seed()));
     let mut record = Record::default();
     let listen = private_listen();
 
@@ -53,7 +58,7 @@ fn kill_repeatedly(rounds: u32) {
         runtime.block_on(async {
             let mut clients = Clients::begin(node.binary, round, DEADLINE, &mut dice);
             if round == 1 {
-                let recycled = write_until_recycled(&home, &mut clients, &mut record);
+                let recycled = write_until_recycled(home, &mut clients, &mut record);
                 timeout(3 * LIMIT, recycled).await.expect("the node recycles a segment");
                 assert!(node.metric("sloop_flushes_total") > 0.0, "no memtable was flushed");
             }

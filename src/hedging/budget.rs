@@ -24,6 +24,7 @@ impl HedgeBudget {
     }
 
     /// A request has ended well.
+    #[inline]
     pub fn on_success(&mut self) {
         self.credit = (self.credit + self.percent).min(HEDGES_MAX * COST);
     }

@@ -275,12 +275,14 @@ pub struct Hint {
 
 impl Change {
     /// The change of a key from the state `before` to `state`, after the set `came` was merged.
+    #[inline]
     pub fn set(key: &Key, before: Option<&VersionSet>, came: Arc<VersionSet>, state: Arc<VersionSet>) -> Change {
         let replaced = state.replacements(&came, before);
         Change::Set { shift: LeafDelta::between(key, before, Some(&state)), state, came, replaced }
     }
 
     /// The operations that this change replaced.
+    #[inline]
     pub fn replaced(&self) -> &[Replacement] {
         match self {
             Change::Set { replaced, .. } => replaced,

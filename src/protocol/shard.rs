@@ -69,6 +69,7 @@ impl Shard {
     }
 
     /// Handles one input, and puts the resulting effects into `effects`, in order.
+    #[inline]
     pub fn handle(&mut self, now: Now, input: Input, effects: &mut Effects) {
         self.core.now = now;
         std::mem::swap(&mut self.core.effects, effects);

@@ -190,6 +190,7 @@ impl Engine {
     }
 
     /// Returns what memory holds of a key, and begins no fetch.
+    #[inline]
     pub fn held(&mut self, key: &Key) -> Held {
         let held = self.memtable.get(key);
         self.hits += u64::from(matches!(held, Held::Known(_)));

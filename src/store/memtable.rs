@@ -383,6 +383,7 @@ impl Memtable {
         (hash >> 40) as usize & (self.index.len() - 1)
     }
 
+    #[inline]
     fn hash(&self, name: &[u8]) -> u64 {
         self.hashes.of(name)
     }

@@ -51,6 +51,7 @@ impl<'a> Frame<'a> {
     ///
     /// # Panics
     /// If `bytes` are not exactly one frame, as measured by [`frame_bytes`].
+    #[inline]
     pub fn borrowed(bytes: &'a [u8]) -> Frame<'a> {
         Frame::read(bytes.len(), Reader::new(bytes))
     }
@@ -89,6 +90,7 @@ impl<'a> Frame<'a> {
 /// # Errors
 /// [`WireError::TooLong`] if the frame is larger than `max`, [`WireError::Truncated`] if it is too short for a frame.
 /// The connection cannot be read any further then.
+#[inline]
 pub fn frame_bytes(buffer: &[u8], max: usize) -> Result<Option<usize>> {
     let Some(length) = buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
     let length = u32::from_le_bytes(*length) as usize;

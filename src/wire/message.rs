@@ -454,6 +454,7 @@ impl Request {
     }
 
     /// The partition that the request is about. A listing can name one that the ring does not have.
+    #[inline]
     pub fn partition(&self, ring: Ring) -> Partition {
         match self {
             Request::Get(Get { key, .. })
@@ -465,6 +466,7 @@ impl Request {
     }
 
     /// The quorum and timeout of the request; the defaults if the request names none.
+    #[inline]
     pub fn terms(&self) -> Terms {
         match self {
             Request::Get(get) => get.terms,
@@ -505,6 +507,7 @@ impl Request {
     }
 
     /// The timeout, from the arrival of the request.
+    #[inline]
     pub fn patience(&self) -> Duration {
         match self.terms().deadline_ms {
             0 => DEADLINE_DEFAULT,
@@ -516,6 +519,7 @@ impl Request {
     ///
     /// # Errors
     /// [`Failure::TooLate`] if nobody waits for the request any more.
+    #[inline]
     pub fn time_left(&self, waited: Duration) -> Result<Duration, Failure> {
         let begin_ms = self.terms().sent.map_or(0, |sent| sent.begin_ms);
         let is_given_up = begin_ms != 0 && Duration::from_millis(begin_ms.into()) < waited;

@@ -121,6 +121,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a u8.
+    #[inline]
     pub fn u8(&mut self, what: &'static str) -> Result<u8> {
         Ok(u8::from_le_bytes(self.array(what)?))
     }
@@ -136,6 +137,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a u64.
+    #[inline]
     pub fn u64(&mut self, what: &'static str) -> Result<u64> {
         Ok(u64::from_le_bytes(self.array(what)?))
     }
@@ -146,6 +148,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads exactly `length` bytes.
+    #[inline]
     pub fn take(&mut self, what: &'static str, length: usize) -> Result<&'a [u8]> {
         let Some((taken, rest)) = self.rest.split_at_checked(length) else {
             return Err(self.truncated(what, length));
@@ -161,6 +164,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a u32 length, and as many bytes. The length must not exceed `max`.
+    #[inline]
     pub fn bytes32(&mut self, what: &'static str, max: usize) -> Result<&'a [u8]> {
         let length = self.u32(what)? as usize;
         self.bounded(what, length, max)
@@ -185,6 +189,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`WireError::Truncated`], or [`WireError::Unknown`] for a number above 64 bits.
+    #[inline]
     pub fn varint(&mut self, what: &'static str) -> Result<u64> {
         let mut number = 0;
         for (at, &byte) in self.rest.iter().enumerate() {
@@ -299,6 +304,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// [`WireError::Trailing`].
+    #[inline]
     pub fn end(&self) -> Result<()> {
         if self.rest.is_empty() { Ok(()) } else { Err(WireError::Trailing { left: self.rest.len() }) }
     }

@@ -53,11 +53,13 @@ impl Ring {
     }
 
     /// The partition of a key: the top bits of its hash.
+    #[inline]
     pub fn partition(self, key: &Key) -> Partition {
         self.partition_at(key.ring_hash())
     }
 
     /// The partition of a hash.
+    #[inline]
     pub fn partition_at(self, hash: u64) -> Partition {
         let bits = self.partitions.trailing_zeros();
         let top = hash.checked_shr(64 - bits).unwrap_or(0);
@@ -76,6 +78,7 @@ pub struct Cores {
 
 impl Cores {
     /// The core that owns a partition on this node.
+    #[inline]
     pub fn of(self, partition: Partition) -> CoreId {
         if self.count == 1 {
             return CoreId(0);

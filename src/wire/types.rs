@@ -18,6 +18,7 @@ pub struct Instant(pub u64);
 
 impl Instant {
     /// The time from `earlier` to this instant; zero if `earlier` is the later one.
+    #[inline]
     pub fn since(self, earlier: Instant) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
@@ -122,11 +123,13 @@ impl Key {
     }
 
     /// Whether the name is reserved: keys that begin with `=` will be linearizable, and cannot be written before.
+    #[inline]
     pub fn is_reserved(&self) -> bool {
         self.as_bytes().starts_with(b"=")
     }
 
     /// The bytes of the key.
+    #[inline]
     pub fn as_bytes(&self) -> &[u8] {
         match &self.bytes {
             KeyBytes::Short { length, bytes } => &bytes[..usize::from(*length)],
@@ -171,6 +174,7 @@ impl PartialOrd for Key {
 }
 
 impl Hash for Key {
+    #[inline]
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.as_bytes().hash(state);
     }

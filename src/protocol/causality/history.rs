@@ -174,6 +174,7 @@ impl CausalHistory {
     }
 
     /// All ranges, sorted by actor and counter.
+    #[inline]
     pub fn ranges(&self) -> &[DotRange] {
         &self.ranges
     }

@@ -65,6 +65,7 @@ impl VersionSet {
     }
 
     /// All versions by dot, tombstones included.
+    #[inline]
     pub fn versions(&self) -> &[Version] {
         &self.versions
     }

@@ -70,6 +70,7 @@ impl Engine {
     ///
     /// # Errors
     /// [`Refusal`].
+    #[inline]
     pub fn admit(&self) -> Result<(), Refusal> {
         if self.log.is_stopped() || self.log.segment_failure() == Some(false) {
             return Err(Refusal::Stopped);

@@ -96,7 +96,7 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, logs: &Logs, reload: Re
     }
     // From here on, the node answers health checks.
     let (pages, routers) = watch::channel(http::unready(Phase::Joining));
-    tokio::spawn(server::serve(Listener::new(web)?, routers, reload.tls.subscribe(), config.http_idle_timeout));
+    server::spawn(Listener::new(web)?, routers, reload.tls.subscribe(), config.http_idle_timeout);
     let mut signals = StopSignals::listen()?;
     // Waiting for a cluster and recovery may both take long. The same signals end them, even if this is process 1, for
     // which the kernel has no default action.

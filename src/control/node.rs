@@ -3,7 +3,6 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sloop_protocol::merkle::{Range, Tree};
 use sloop_runtime::clients::access::Guard;
@@ -80,21 +79,23 @@ pub(super) const RATE_MAX: u32 = 20_000;
 pub(super) const SECONDS_MAX: u32 = 600;
 
 /// The parameters of an experiment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "ExperimentOrder", deny_unknown_fields)]
 pub struct Load {
     /// What the clients do.
     pub workload: Workload,
     /// Requests a second.
-    #[schemars(range(min = 1, max = RATE_MAX))]
+    #[cfg_attr(test, schemars(range(min = 1, max = RATE_MAX)))]
     pub rate: u32,
     /// How long the load lasts.
-    #[schemars(range(min = 1, max = SECONDS_MAX))]
+    #[cfg_attr(test, schemars(range(min = 1, max = SECONDS_MAX)))]
     pub seconds: u32,
 }
 
 /// a: half reads and half writes. b: 95 % reads. get: reads only. put: writes only.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Workload {
     A,

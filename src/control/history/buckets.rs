@@ -4,7 +4,6 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use metrics::HistogramFn;
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The logarithm of the number of buckets for each doubling.
@@ -58,7 +57,8 @@ impl Histogram {
 }
 
 /// How many times fell into each bucket: pairs of a bucket and its count, without empty buckets, in ascending order.
-#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Times")]
 pub(crate) struct Times(Vec<(u8, u64)>);
 

@@ -12,7 +12,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 use sloop_protocol::ring::{Liveness, View};
 use sloop_runtime::clock::Clock;
@@ -109,7 +108,8 @@ pub async fn keep(
 }
 
 /// An event.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Event {
     /// When, in milliseconds since 1970.
     pub t: u64,

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::buckets::{BUCKETS, Times};
 use super::recorder::{Reading, Recorder};
 
 /// The activity of one node in about two seconds. Metrics that this version of sloop does not have are missing.
-#[derive(Clone, Debug, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Sample {
     /// When the sample ended, in milliseconds since 1970 by the clock of the node: a multiple of 2,000.
     pub t: u64,
@@ -24,7 +24,8 @@ pub(crate) struct Sample {
 }
 
 /// The current activity of a node.
-#[derive(Clone, Debug, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Now {
     /// Busy CPUs: 0.5 is half of one.
     pub cpu: f64,
@@ -37,7 +38,8 @@ pub struct Now {
 }
 
 /// The requests to another node, each second.
-#[derive(Clone, Debug, PartialEq, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Flow {
     /// The name of the other node.
     pub peer: String,

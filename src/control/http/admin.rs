@@ -8,7 +8,6 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
-use schemars::JsonSchema;
 use serde::Serialize;
 use sloop_protocol::merkle::{Digest, Leaf};
 use sloop_wire::message::Failure;
@@ -17,13 +16,15 @@ use super::access::CheckedRequest;
 use super::request::token_range;
 use super::{Api, BASE64, Refusal, Result, reply};
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(super) struct Health {
     /// "ok", or what is wrong.
     status: String,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Info<'a> {
     name: &'a str,
@@ -39,7 +40,8 @@ pub(super) struct Info<'a> {
     uptime_ms: u64,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Merkle {
     /// Two nodes with equal roots have seen the same writes.
@@ -49,7 +51,8 @@ pub(super) struct Merkle {
     digests: Vec<MerkleLeaf>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 struct MerkleLeaf {
     /// The first token of the leaf.
@@ -111,4 +114,9 @@ pub(super) async fn merkle_snapshot(CheckedRequest { api, uri, .. }: CheckedRequ
         leaf_count: tree.leaf_count(),
         digests: tree.leaves().map(leaf).collect(),
     }))
+}
+
+/// Serves the OpenAPI document.
+pub(super) async fn openapi() -> impl IntoResponse {
+    ([(CONTENT_TYPE, "application/json")], include_str!("openapi.json"))
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 use sloop_protocol::membership::{Row, RowState};
 use sloop_protocol::ring::{Liveness, Step, View};
@@ -16,7 +15,8 @@ use super::{Phase, Result, reply, request};
 use crate::members_shown::MembersShown;
 use crate::node::Node;
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Cluster")]
 pub(super) struct ClusterJson<'a> {
     /// The id of the cluster, in hexadecimal digits.
@@ -31,7 +31,8 @@ pub(super) struct ClusterJson<'a> {
     nodes: Vec<NodeJson<'a>>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Layout")]
 struct LayoutJson {
     /// Counts the layouts of the cluster, from 1.
@@ -50,7 +51,8 @@ struct LayoutJson {
 }
 
 /// A node of the cluster. The numbers from `keys` on come from the node itself; they are null if it does not respond.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Node", rename_all = "camelCase")]
 struct NodeJson<'a> {
     name: &'a str,
@@ -84,7 +86,8 @@ struct NodeJson<'a> {
 }
 
 /// The id of a layout.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Stamp")]
 pub(super) struct StampJson {
     /// Counts the layouts of the cluster, from 1.
@@ -94,7 +97,8 @@ pub(super) struct StampJson {
 }
 
 /// A layout change, as the node that responds takes part in it.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Change")]
 struct ChangeJson {
     from: StampJson,
@@ -104,7 +108,8 @@ struct ChangeJson {
 }
 
 /// Who owns what, in the layout that reads go by.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Owners")]
 pub(super) struct OwnersJson {
     /// The number of the layout.
@@ -115,7 +120,8 @@ pub(super) struct OwnersJson {
     owners: Vec<Vec<usize>>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Ring", rename_all = "camelCase")]
 pub(super) struct RingJson<'a> {
     /// The key as text.
@@ -131,7 +137,8 @@ pub(super) struct RingJson<'a> {
     fallbacks: Vec<PlaceJson<'a>>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Place")]
 struct PlaceJson<'a> {
     name: &'a str,
@@ -143,7 +150,8 @@ struct PlaceJson<'a> {
     core: u16,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(remote = "RowState", rename_all = "lowercase")]
 enum RowStateJson {
     Staged,
@@ -152,7 +160,8 @@ enum RowStateJson {
     Removed,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(remote = "Liveness", rename_all = "lowercase")]
 pub(super) enum LivenessJson {
     Up,
@@ -162,7 +171,8 @@ pub(super) enum LivenessJson {
 
 /// write: all nodes begin to write to old and new owners. hold: the new owners copy the data. read: all nodes begin to
 /// read from the new owners.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(remote = "Step", rename_all = "lowercase")]
 pub(super) enum StepJson {
     Write,

@@ -9,7 +9,6 @@ use axum::body::Body;
 use axum::extract::Path;
 use axum::http::HeaderMap;
 use axum::response::Response;
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 use sloop_protocol::ring::{Liveness, View};
@@ -25,7 +24,8 @@ use crate::node::{Experiment, Load, LoadSource, RATE_MAX, SECONDS_MAX};
 /// Experiments that are remembered.
 const RUNS_MAX: usize = 20;
 
-#[derive(Clone, Debug, Default, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Experiment", rename_all = "camelCase")]
 pub(super) struct RunJson {
     /// Counts the experiments of this node, from 1.
@@ -49,7 +49,8 @@ pub(super) struct RunJson {
     failure: Option<String>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Claim")]
 struct ClaimJson {
     /// The claim in words.
@@ -73,7 +74,8 @@ enum Ended {
     Lab(LabResult),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, JsonSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Result", rename_all = "camelCase")]
 struct ResultJson {
     /// Requests a second.

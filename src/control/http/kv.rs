@@ -8,7 +8,6 @@ use axum::http::header::ACCEPT;
 use axum::http::{HeaderMap, Uri};
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
-use schemars::JsonSchema;
 use serde::Serialize;
 use sloop_runtime::core::door::Door;
 use sloop_wire::call::PAGE_LIMIT_MAX;
@@ -30,7 +29,8 @@ const LIST_TIME_MAX: Duration = Duration::from_secs(2);
 /// Bytes in a listing for each byte of a key: once as text, once in base64.
 const BYTES_PER_BYTE: usize = 3;
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Keys")]
 pub(super) struct KeysJson<'a> {
     /// By partition, then by key. Keys with the same tag are in the order of their bytes.
@@ -39,7 +39,8 @@ pub(super) struct KeysJson<'a> {
     next: Option<String>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Key", rename_all = "camelCase")]
 struct KeyJson<'a> {
     /// The key as text.

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 use sloop_protocol::ring::View;
 use sloop_wire::types::NodeId;
@@ -25,7 +24,8 @@ const FRESH: Duration = Duration::from_millis(900);
 /// Events that are shown.
 const EVENTS_SHOWN: usize = 8;
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Live", rename_all = "camelCase")]
 pub(super) struct LiveJson<'a> {
     /// When the nodes were asked, in milliseconds since 1970.
@@ -46,7 +46,8 @@ pub(super) struct LiveJson<'a> {
 }
 
 /// What a node does just now. Rates are numbers a second.
-#[derive(Clone, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Doing", rename_all = "camelCase")]
 struct DoingJson {
     /// The part of its data cores that the node keeps busy. It may be above 1: the node has other threads, too.
@@ -72,7 +73,8 @@ struct DoingJson {
 }
 
 /// What goes from one node to another, each second.
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "FlowBetween")]
 struct FlowJson<'a> {
     from: &'a str,

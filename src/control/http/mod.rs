@@ -21,6 +21,7 @@ mod orders;
 mod transfers;
 mod repairs;
 mod scrub;
+#[cfg(test)]
 mod openapi;
 mod reply;
 mod refusal;
@@ -196,7 +197,7 @@ fn routes() -> Vec<(&'static str, Need, MethodRouter<Arc<Api>>)> {
         ("/admin/ring/", Need::Cluster, ring.clone()),
         ("/admin/ring/{*key}", Need::Cluster, ring),
         ("/admin/anti-entropy/merkle-snapshot", Need::Cluster, get(admin::merkle_snapshot)),
-        ("/admin/openapi.json", Need::Token, get(openapi::serve)),
+        ("/admin/openapi.json", Need::Token, get(admin::openapi)),
         ("/metrics", Need::Cluster, get(admin::metrics)),
     ]
 }

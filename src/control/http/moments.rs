@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 use sloop_wire::types::NodeId;
 
@@ -13,7 +12,8 @@ use crate::history::{PERIOD, SAMPLES_MAX, Sample, Times};
 const COMPLETE_AFTER: u64 = 500;
 
 /// What the cluster did in two seconds.
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Debug, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Moment")]
 pub(super) struct MomentJson<'a> {
     /// When the moment ended, in milliseconds since 1970.

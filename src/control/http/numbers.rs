@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sloop_protocol::ring::{Liveness, Member, View};
@@ -29,7 +28,8 @@ const NUMBERS_TIME_MAX: Duration = Duration::from_secs(1);
 const REQUESTS_MAX: usize = 64;
 
 /// What one node holds, and has to do.
-#[derive(Serialize, Deserialize, JsonSchema)]
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Numbers")]
 pub(super) struct NumbersJson {
     name: String,
@@ -43,7 +43,8 @@ pub(super) struct NumbersJson {
 }
 
 /// What a node does, and did lately.
-#[derive(Serialize, Deserialize, JsonSchema)]
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Activity")]
 pub(super) struct ActivityJson {
     /// Why the node does not serve reads and writes; null if it does.
@@ -68,7 +69,8 @@ impl ActivityJson {
 }
 
 /// The numbers of a node that has responded; all of them are null if it has not.
-#[derive(Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub(super) struct HoldingJson {
     /// Keys, including deleted ones whose tombstones are not collected yet.

@@ -1,9 +1,10 @@
-//! The OpenAPI 3.1 document of the HTTP API. Schemas come from the types that handlers send and read; a test compares
-//! the rest with the routes and their answers.
+//! Generates `openapi.json`, the OpenAPI 3.1 document that nodes serve.
+//!
+//! Schemas come from the types that handlers send and read. Only tests compile the generator, which keeps it out of the
+//! release build. They check that the file is current, and compare it with the routes and their responses.
 
 use std::slice;
 
-use axum::Json;
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
@@ -56,10 +57,6 @@ struct Operation {
     path: String,
     method: &'static str,
     json: Value,
-}
-
-pub(super) async fn serve() -> Json<Value> {
-    Json(document())
 }
 
 pub(super) fn document() -> Value {

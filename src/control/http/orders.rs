@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 
 use axum::body::Body;
-use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sloop_protocol::budget::SET_COST;
 use sloop_protocol::membership::{Order, Plan, PlannedLoad, Staged, StagedChange};
 use sloop_protocol::ring::View;
 use sloop_runtime::metrics::holdings::Holding;
-use sloop_wire::limits::WEIGHT_MAX;
 use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
 
@@ -20,14 +18,16 @@ use super::numbers::numbers_of_all;
 use super::{Api, Phase, Refusal, Result, reply, request};
 use crate::node::Node;
 
-#[derive(Deserialize, JsonSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "NodeOrder", deny_unknown_fields)]
 pub(super) struct NodeBody {
     /// The name of the node.
     node: String,
 }
 
-#[derive(Deserialize, JsonSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "ReplaceOrder", deny_unknown_fields)]
 pub(super) struct ReplaceBody {
     /// The name of the node that is down.
@@ -37,16 +37,18 @@ pub(super) struct ReplaceBody {
     by: Option<String>,
 }
 
-#[derive(Deserialize, JsonSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "WeightOrder", deny_unknown_fields)]
 pub(super) struct WeightBody {
     /// The name of the node.
     node: String,
-    #[schemars(range(min = 1, max = WEIGHT_MAX))]
+    #[cfg_attr(test, schemars(range(min = 1, max = sloop_wire::limits::WEIGHT_MAX)))]
     weight: u32,
 }
 
-#[derive(Deserialize, JsonSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "ZoneOrder", deny_unknown_fields)]
 pub(super) struct ZoneBody {
     /// The name of the node.
@@ -55,12 +57,14 @@ pub(super) struct ZoneBody {
     zone: String,
 }
 
-#[derive(Deserialize, JsonSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Nothing", deny_unknown_fields)]
 pub(super) struct NoBody {}
 
 /// The staged changes, and what a commit would do.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Plan", rename_all = "camelCase")]
 pub(super) struct PlanJson<'a> {
     stored: StampJson,
@@ -81,12 +85,13 @@ pub(super) struct PlanJson<'a> {
     refusal: Option<String>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Staged", rename_all = "camelCase")]
 struct StagedJson<'a> {
     /// The name of the node.
     node: &'a str,
-    #[schemars(extend("enum" = ["join", "leave", "remove", "replace", "weight", "zone"]))]
+    #[cfg_attr(test, schemars(extend("enum" = ["join", "leave", "remove", "replace", "weight", "zone"])))]
     change: &'static str,
     /// The weight or zone before the change.
     from: Option<String>,
@@ -96,7 +101,8 @@ struct StagedJson<'a> {
     is_there: Option<bool>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Load", rename_all = "camelCase")]
 struct LoadJson<'a> {
     name: &'a str,

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sloop_protocol::repair::{OutOfSync, RepairState};
 use sloop_protocol::ring::View;
@@ -18,7 +17,8 @@ use crate::node::Node;
 const PARTITIONS_MAX: usize = 100;
 
 /// Repairs of all nodes.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Repairs")]
 pub(super) struct RepairsJson {
     /// The nodes that responded within a second, sorted by name.
@@ -28,7 +28,8 @@ pub(super) struct RepairsJson {
 }
 
 /// What a node knows of copies that are out of sync with its own.
-#[derive(Serialize, Deserialize, JsonSchema)]
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "NodeRepairs", rename_all = "camelCase")]
 pub(super) struct NodeRepairsJson {
     name: String,
@@ -48,7 +49,8 @@ pub(super) struct NodeRepairsJson {
 }
 
 /// All partitions that are out of sync with one other owner.
-#[derive(Serialize, Deserialize, JsonSchema)]
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "RepairOwner", rename_all = "camelCase")]
 struct OwnerJson {
     name: String,
@@ -65,7 +67,8 @@ struct OwnerJson {
     state: RepairState,
 }
 
-#[derive(Serialize, Deserialize, JsonSchema)]
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "RepairPartition", rename_all = "camelCase")]
 struct PartitionJson {
     partition: u16,
@@ -81,7 +84,8 @@ struct PartitionJson {
     state: RepairState,
 }
 
-#[derive(Serialize, Deserialize, JsonSchema)]
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(remote = "RepairState", rename = "RepairState", rename_all = "camelCase")]
 enum StateJson {
     /// The partition is being repaired.

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sloop_protocol::ring::{Liveness, Member};
 use sloop_wire::message::Request;
@@ -23,7 +22,8 @@ const SHOWN_BYTES: usize = 4_096;
 /// Time in which an owner must have responded.
 const OWNER_TIME_MAX: Duration = Duration::from_secs(1);
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Replicas", rename_all = "camelCase")]
 pub(super) struct ReplicasJson<'a> {
     /// The key as text.
@@ -37,7 +37,8 @@ pub(super) struct ReplicasJson<'a> {
     versions: Vec<VersionJson>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Owner")]
 struct OwnerJson<'a> {
     name: &'a str,
@@ -47,7 +48,8 @@ struct OwnerJson<'a> {
     answered: bool,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Version", rename_all = "camelCase")]
 struct VersionJson {
     /// The id of the version.

@@ -8,7 +8,6 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::Response;
 use base64::display::Base64Display;
-use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Serialize, Serializer};
 use sloop_protocol::causality::Context;
 use sloop_wire::message;
@@ -43,7 +42,8 @@ impl Serialize for Base64<'_> {
     }
 }
 
-impl JsonSchema for Base64<'_> {
+#[cfg(test)]
+impl schemars::JsonSchema for Base64<'_> {
     fn schema_name() -> Cow<'static, str> {
         "Base64".into()
     }
@@ -52,12 +52,13 @@ impl JsonSchema for Base64<'_> {
         true
     }
 
-    fn json_schema(_generator: &mut SchemaGenerator) -> Schema {
-        json_schema!({"type": "string", "contentEncoding": "base64"})
+    fn json_schema(_generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+        schemars::json_schema!({"type": "string", "contentEncoding": "base64"})
     }
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Found", rename_all = "camelCase")]
 pub(super) struct FoundJson<'a> {
     found: bool,
@@ -75,7 +76,8 @@ pub(super) struct FoundJson<'a> {
     answered_by: &'a [String],
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Sibling", rename_all = "camelCase")]
 struct SiblingJson<'a> {
     value_base64: Base64<'a>,
@@ -87,7 +89,8 @@ struct SiblingJson<'a> {
     dot: String,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Written", rename_all = "camelCase")]
 pub(super) struct WrittenJson<'a> {
     ok: bool,
@@ -111,7 +114,8 @@ pub(super) struct WrittenJson<'a> {
     level: Level,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Copies", rename_all = "camelCase")]
 pub(super) struct CopiesJson<'a> {
     /// The key as text.
@@ -123,7 +127,8 @@ pub(super) struct CopiesJson<'a> {
     context: Base64<'a>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Copy", rename_all = "camelCase")]
 struct CopyJson<'a> {
     tombstone: bool,
@@ -140,7 +145,8 @@ struct CopyJson<'a> {
 }
 
 /// How the request was served.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(remote = "Level", rename = "Level", rename_all = "camelCase")]
 struct LevelJson {
     /// Copies that the cluster keeps of the key.

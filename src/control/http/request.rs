@@ -12,7 +12,6 @@ use base64::Engine as _;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use percent_encoding::percent_decode_str;
-use schemars::JsonSchema;
 use serde::Deserialize;
 use sloop_protocol::merkle::Range;
 use sloop_wire::limits::VALUE_BYTES_MAX;
@@ -75,7 +74,8 @@ pub(super) struct WriteParts {
 }
 
 /// The body of a write in JSON.
-#[derive(Debug, Default, Deserialize, JsonSchema)]
+#[derive(Debug, Default, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Write", rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct WriteJson<'a> {
     /// The value in base64. A PUT needs it, a DELETE has none.

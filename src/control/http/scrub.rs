@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use axum::body::Body;
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sloop_protocol::ring::View;
 use sloop_runtime::disk::maintenance::{Order, StoreHealth};
@@ -18,7 +17,8 @@ use super::orders::NoBody;
 use super::{Api, Result, reply, request};
 
 /// The stores of all nodes.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Scrubs")]
 pub(super) struct ScrubsJson {
     /// The nodes that responded within a second, sorted by name.
@@ -28,7 +28,8 @@ pub(super) struct ScrubsJson {
 }
 
 /// What a node knows of its store.
-#[derive(Serialize, Deserialize, JsonSchema)]
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "NodeScrub", rename_all = "camelCase")]
 pub(super) struct NodeScrubJson {
     name: String,
@@ -46,7 +47,8 @@ pub(super) struct NodeScrubJson {
 }
 
 /// One scrub.
-#[derive(Serialize, Deserialize, JsonSchema)]
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Scrub", rename_all = "camelCase")]
 struct ScrubJson {
     /// Time since the scrub began.

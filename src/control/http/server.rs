@@ -82,9 +82,16 @@ struct Server {
     wanted: Notify,
 }
 
-/// Serves the newest router until the future is dropped, and closes connections that are idle for `idle_max`. Runs on
+/// Starts a task that serves the newest router, and closes connections that are idle for `idle_max`. It runs on
 /// the control thread.
-pub async fn serve(
+///
+/// This function is not `async`, so that the server is compiled with the optimisation level of this crate instead of
+/// the caller's.
+pub fn spawn(listener: Listener, routers: watch::Receiver<Router>, tls: watch::Receiver<Tls>, idle_max: Duration) {
+    tokio::spawn(serve(listener, routers, tls, idle_max));
+}
+
+async fn serve(
     mut listener: Listener,
     routers: watch::Receiver<Router>,
     tls: watch::Receiver<Tls>,

@@ -89,7 +89,7 @@ impl Site {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let (_, routers) = watch::channel(router);
-        tokio::spawn(server::serve(Listener::unlimited(listener), routers, watch::channel(Tls::default()).1, IDLE_MAX));
+        server::spawn(Listener::unlimited(listener), routers, watch::channel(Tls::default()).1, IDLE_MAX);
         Site { address, token, node }
     }
 

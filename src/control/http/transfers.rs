@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use schemars::JsonSchema;
 use serde::Serialize;
 use sloop_protocol::membership::{Mark, Row};
 use sloop_protocol::ring::{Change, Liveness, Step, View};
@@ -16,14 +15,16 @@ use super::orders::{Mean, millis};
 use super::{Phase, Result, reply, request};
 use crate::members_shown::MembersShown;
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Transfers")]
 pub(super) struct TransfersJson<'a> {
     /// Null if no layout change is in progress.
     change: Option<ChangeInProgressJson<'a>>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "ChangeInProgress", rename_all = "camelCase")]
 struct ChangeInProgressJson<'a> {
     from: StampJson,
@@ -37,7 +38,8 @@ struct ChangeInProgressJson<'a> {
 }
 
 /// A member that takes part in the layout change. The numbers from `transfers` on are null if it does not respond.
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Taker", rename_all = "camelCase")]
 struct MemberJson<'a> {
     name: &'a str,
@@ -63,7 +65,8 @@ struct MemberJson<'a> {
     estimated_left_ms: Option<u64>,
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(remote = "Mark")]
 enum ProgressJson {
     #[serde(rename = "none")]

@@ -11,7 +11,7 @@ impl ActiveMutant {
     /// No mutant: the code is correct.
     pub const NONE: ActiveMutant = ActiveMutant(None);
 
-    /// Switches a mutant on. Only `sim` may call this, which `src/sloop/tests/tidy.rs` checks.
+    /// Switches a mutant on. Only `sim` may call this, which `src/cli/tests/tidy.rs` checks.
     pub fn only(mutant: Mutant) -> ActiveMutant {
         ActiveMutant(Some(mutant))
     }

@@ -95,6 +95,7 @@ fn put_many(out: &mut BytesMut, outcomes: &[Outcome]) {
 }
 
 /// Returns the outcome and its bytes. A reply that does not fit becomes a failure, and a failure loses its context.
+#[inline]
 pub fn fitting(outcome: &Outcome, room: usize) -> (Cow<'_, Outcome>, usize) {
     let bytes = outcome_bytes(outcome);
     let failure = match outcome {

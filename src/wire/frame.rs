@@ -76,6 +76,7 @@ impl<'a> Frame<'a> {
         Frame { kind: self.kind ^ bits, ..self }
     }
 
+    #[inline]
     fn read(total: usize, mut from: Reader<'a>) -> Frame<'a> {
         let mut head = || Ok::<_, WireError>((from.u32("length")?, from.u64("id")?, from.u8("kind")?));
         let (length, id, kind) = head().expect("a frame is complete when it is read");

@@ -178,6 +178,7 @@ impl<'a> Reader<'a> {
 
     /// Returns a part of the bytes in memory that can be kept. The part is copied, unless it is large and makes up at
     /// least half of shared bytes. So it never holds more than twice its own size in memory.
+    #[inline]
     pub fn kept(&self, part: &'a [u8]) -> Bytes {
         match self.owner {
             Some(owner) if COPIED_BYTES_MAX < part.len() && owner.len() / 2 <= part.len() => owner.slice_ref(part),
@@ -216,12 +217,14 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// Also those of [`Reader::varint`].
+    #[inline]
     pub fn varint_count(&mut self, what: &'static str, max: usize, least: usize) -> Result<usize> {
         let found = self.varint(what)?;
         self.checked_count(what, found, max, least)
     }
 
     /// Checks a count that was read already.
+    #[inline]
     pub fn checked_count(&self, what: &'static str, found: u64, max: usize, least: usize) -> Result<usize> {
         let found = usize::try_from(found).unwrap_or(usize::MAX);
         if found > max {

@@ -101,6 +101,7 @@ impl Key {
     ///
     /// # Errors
     /// [`LengthError`] for an empty or too long key.
+    #[inline]
     pub fn new(bytes: impl AsRef<[u8]>) -> Result<Key, LengthError> {
         let bytes = bytes.as_ref();
         check_length("key", bytes.len(), 1, KEY_BYTES_MAX)?;

@@ -146,7 +146,11 @@ impl CausalHistory {
         if operations.peek().is_none() {
             return;
         }
-        let mut all: Vec<Replaced> = self.replaced.iter().copied().chain(operations).collect();
+        self.set_replaced(self.replaced.iter().copied().chain(operations).collect());
+    }
+
+    /// Kept apart from [`CausalHistory::replace`], so that the sorts are not compiled for each type of iterator.
+    fn set_replaced(&mut self, mut all: Vec<Replaced>) {
         all.sort_unstable_by_key(|replaced| (replaced.operation, Reverse(replaced.rank)));
         all.dedup_by_key(|replaced| replaced.operation);
         if REPLACED_OPERATIONS_MAX < all.len() {

@@ -21,6 +21,7 @@ mod version_set;
 mod write;
 mod guard;
 mod context;
+#[cfg(any(test, feature = "test-util"))]
 pub mod naive;
 #[cfg(test)]
 mod tests;

@@ -43,6 +43,7 @@ pub fn encode_set(set: &VersionSet) -> Bytes {
 }
 
 /// Decodes a set that fills `bytes`.
+#[inline]
 pub fn decode_set(bytes: &[u8]) -> Result<VersionSet> {
     let mut reader = Reader::new(bytes);
     let set = get_set(&mut reader)?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use argh::FromArgs;
 use serde_json::{Value as Json, json};
-use sloop_lab::trial::{NODES_MAX, NODES_MIN, Plan, Report, Tally, torture};
+use sloop_cluster::{NODES_MAX, NODES_MIN, Plan, Report, Tally, torture};
 use sloop_runtime::entropy;
 
 use super::command::{CommandOutput, Failed, block_on, note};

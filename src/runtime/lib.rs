@@ -3,7 +3,7 @@
 //! A core makes no decisions: [`protocol`](sloop_protocol) does, and [`core`] carries out the effects. Each core owns
 //! its state. Cores exchange messages, and no request takes a lock.
 //!
-//! Each module below uses only modules above it (`src/sloop/tests/tidy.rs` checks this):
+//! Each module below uses only modules above it (`src/cli/tests/tidy.rs` checks this):
 //!
 //! | Module | Contents |
 //! |---|---|

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitStatus;
 
-use sloop_lab::trial::process::{Process, is_clean};
+use sloop_cluster::process::{Process, is_clean};
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::process::ChildStdin;
 use tokio::sync::watch;

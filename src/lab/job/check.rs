@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use sloop_cluster::NODES_MAX;
 use sloop_wire::limits::COPIES_MAX;
 use toml::Spanned;
 
@@ -10,7 +11,6 @@ use super::error::nearest;
 use super::format::{Clients, Dimension, Fault, Filter, Job, Must, Plot, PlotKind};
 use super::values::{Nodes, Rate, Text, Time};
 use super::work::steps;
-use crate::trial::NODES_MAX;
 
 /// Most runs of a job.
 const RUNS_MAX: usize = 2_000;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::Deserialize;
+use sloop_cluster::Verb;
 use toml::Spanned;
 
 use super::values::{Delay, Nodes, Quorum, Rate, Size, Sweep, Text, Time};
-use crate::trial::Verb;
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -5,11 +5,11 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use sloop_client::{Key, Value};
+use sloop_cluster::clients::Requests;
+use sloop_cluster::{Carts, Keys, Load, ReadAfter, Script, Step, Work};
 
 use super::case::{Case, ClientsCase};
 use super::format::{Clients, ScriptStep};
-use crate::trial::clients::Requests;
-use crate::trial::{Carts, Keys, Load, ReadAfter, Script, Step, Work};
 
 /// Parses the steps of a script. Fails if a key or value is too long.
 pub(super) fn steps(script: &[ScriptStep]) -> Result<Vec<Step>, String> {

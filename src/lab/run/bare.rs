@@ -3,6 +3,8 @@
 use std::io;
 use std::time::Duration;
 
+use sloop_cluster::clients::Requests;
+use sloop_cluster::{Error, POLL_INTERVAL, Result};
 use sloop_loadgen::driver;
 use sloop_loadgen::driver::{Limit, Plan, Running};
 use sloop_loadgen::report::Report;
@@ -13,8 +15,6 @@ use sloop_loadgen::workload::{Source, Workload};
 use super::GroupOutcome;
 use super::case::{Capacities, Run};
 use crate::job::{Case, Job, Rate};
-use crate::trial::clients::Requests;
-use crate::trial::{Error, POLL_INTERVAL, Result};
 
 /// Number of samples of each run.
 const SAMPLES: usize = 50_000;

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sloop_cluster::clients::{Access, Fill, Phase, Record};
+use sloop_cluster::{BoxFuture, Error, Keys, Result, try_join_all};
 use sloop_loadgen::now;
 use tokio::time::sleep;
 
 use super::cluster::Nodes;
 use super::{FaultSpan, GroupOutcome, Options, RunOutcome};
 use crate::job::{Case, Job};
-use crate::trial::clients::{Access, Fill, Phase, Record};
-use crate::trial::{BoxFuture, Error, Keys, Result, try_join_all};
 
 /// Longest time for the last requests after the end of a run.
 const DRAIN_MAX: Duration = Duration::from_secs(15);

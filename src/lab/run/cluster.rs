@@ -4,15 +4,15 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::{fs, io};
 
+use sloop_cluster::clients::Record;
+use sloop_cluster::fleet::Setup;
+use sloop_cluster::log::Log;
+use sloop_cluster::proxy::Delays;
+use sloop_cluster::{Error, Result, Trial};
 use sloop_loadgen::workload::Random;
 
 use super::Options;
 use crate::job::{Case, Cluster, ClusterCase, Delay, Job, Repairs, Setting};
-use crate::trial::clients::Record;
-use crate::trial::fleet::Setup;
-use crate::trial::log::Log;
-use crate::trial::proxy::Delays;
-use crate::trial::{Error, Result, Trial};
 
 /// The nodes of a case. Similar cases can share them.
 pub(super) struct Nodes<'a> {

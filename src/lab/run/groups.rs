@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sloop_cluster::clients::{Group, Pace, Phase};
+use sloop_cluster::{Keys, POLL_INTERVAL, Result};
 use sloop_loadgen::now;
 use tokio::time::sleep;
 
 use super::case::Run;
 use crate::job::{Clients, Rate};
-use crate::trial::clients::{Group, Pace, Phase};
-use crate::trial::{Keys, POLL_INTERVAL, Result};
 
 impl Run<'_, '_> {
     /// Starts and ends each group at its time, until the end of the run.

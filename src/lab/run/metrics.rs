@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use sloop_cluster::Result;
 use sloop_loadgen::now;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -11,7 +12,6 @@ use tokio::time::{sleep, timeout};
 
 use super::MetricSample;
 use super::case::Run;
-use crate::trial::Result;
 
 /// How often metrics are collected.
 const PERIOD: Duration = Duration::from_millis(250);

@@ -12,6 +12,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use sloop_cluster::Result;
 use sloop_loadgen::now;
 use sloop_loadgen::samples::Sample;
 use sloop_tls::Trust;
@@ -19,7 +20,6 @@ use sloop_wire::handshake::Token;
 
 use self::cluster::Nodes;
 use super::job::{Case, Job, Rate};
-use super::trial::Result;
 
 /// Options of a run that are not part of the job.
 #[derive(Clone, Debug)]

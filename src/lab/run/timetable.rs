@@ -2,6 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use sloop_cluster::faults::{Change, Fault as Kind};
+use sloop_cluster::links::Cut;
+use sloop_cluster::{BoxFuture, Error, Result, try_join_all};
 use sloop_loadgen::now;
 use sloop_loadgen::workload::Random;
 use tokio::time::sleep;
@@ -10,9 +13,6 @@ use super::FaultSpan;
 use super::case::Run;
 use super::cluster::delays;
 use crate::job::{Fault, Nodes};
-use crate::trial::faults::{Change, Fault as Kind};
-use crate::trial::links::Cut;
-use crate::trial::{BoxFuture, Error, Result, try_join_all};
 
 /// A fault or layout change of one node.
 #[derive(Clone, Copy)]

@@ -1,0 +1,68 @@
+// How much CPU time open pages cost a cluster: `sloop dev` with three idle nodes, asked as often as pages ask.
+//
+//   SLOOP=target/release/sloop node src/cli/tests/dashboard/cost.mjs [ROUNDS] [SECONDS]
+
+import { spawn } from 'node:child_process'
+import { once } from 'node:events'
+import { mkdtempSync, readFileSync, rmSync } from 'node:fs'
+import { Agent, get } from 'node:http'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { createInterface } from 'node:readline'
+import { setTimeout as sleep } from 'node:timers/promises'
+
+const [ROUNDS, SECONDS] = [+(process.argv[2] ?? 5), +(process.argv[3] ?? 20)]
+const PAGES = [0, 1, 50]
+const EVERY_MS = 2000
+const PORT = 25600
+const TICKS = 100
+
+const folder = mkdtempSync(join(tmpdir(), 'dashboard-'))
+const dev = spawn(process.env.SLOOP ?? 'target/release/sloop', ['dev', '--base-port', PORT, '--data-dir', folder])
+const pids = []
+for await (const line of createInterface(dev.stdout)) {
+  const [, pid] = line.match(/ process (\d+)$/) ?? []
+  if (pid) pids.push(pid)
+  if (line.startsWith('Ctrl-C')) break
+}
+
+/** Seconds of CPU time that all nodes have used. */
+function used() {
+  const ticks = pids.flatMap(pid => readFileSync(`/proc/${pid}/stat`, 'utf8').split(') ')[1].split(' ').slice(11, 13))
+  return ticks.reduce((sum, ticks) => sum + +ticks, 0) / TICKS
+}
+
+/** A page that is open: a connection of its own, and the moments since its last request. */
+async function open(begin, end) {
+  const agent = new Agent({ keepAlive: true, maxSockets: 1 })
+  let since = 0
+  for (let at = begin; at < end; at += EVERY_MS) {
+    await sleep(at - Date.now())
+    const [response] = await once(get(`http://127.0.0.1:${PORT + 1}/admin/live?since=${since}`, { agent }), 'response')
+    const told = JSON.parse((await response.toArray()).join(''))
+    since = told.history.at(-1)?.t ?? since
+  }
+  agent.destroy()
+}
+
+const shares = PAGES.map(() => [])
+for (let round = 0; round < ROUNDS; round++) {
+  for (const [at, pages] of PAGES.entries()) {
+    // The first request of a page asks for 15 minutes, and is not measured.
+    const begin = Date.now() + 100
+    const from = begin + EVERY_MS
+    const opened = Array.from({ length: pages }, (_, i) => open(begin + (i * EVERY_MS) / pages, from + 1000 * SECONDS))
+    await sleep(from - Date.now())
+    const before = used()
+    await sleep(from + 1000 * SECONDS - Date.now())
+    shares[at].push((100 * (used() - before)) / SECONDS)
+    await Promise.all(opened)
+  }
+}
+for (const [at, pages] of PAGES.entries()) {
+  const sorted = shares[at].toSorted((a, b) => a - b).map(share => share.toFixed(2))
+  console.log(`${pages} pages: ${sorted[ROUNDS >> 1]} % of a core (${sorted[0]}..${sorted.at(-1)})`)
+}
+dev.kill()
+await once(dev, 'exit')
+rmSync(folder, { recursive: true, force: true })

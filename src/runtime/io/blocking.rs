@@ -56,7 +56,12 @@ impl Backend for Blocking {
     }
 
     async fn sleep(duration: Duration) {
-        tokio::time::sleep(duration).await;
+        // tokio would round a shorter pause up, and slow down every group commit of a store under slight pressure.
+        if duration < Duration::from_millis(1) {
+            Blocking::give_way().await;
+        } else {
+            tokio::time::sleep(duration).await;
+        }
     }
 
     async fn give_way() {
@@ -100,6 +105,10 @@ impl Backend for Blocking {
     async fn sync_directory(&self, path: &Path) -> io::Result<()> {
         let path = path.to_owned();
         self.segments.call(move || File::open(&path)?.sync_all()).await
+    }
+
+    async fn close(&self, file: BlockingFile) {
+        drop(file);
     }
 
     async fn remove(&self, path: &Path) -> io::Result<()> {

@@ -87,6 +87,9 @@ pub(crate) trait Backend: Clone + 'static {
     /// Calls `fsync` on a directory, which makes the names of its files durable.
     async fn sync_directory(&self, path: &Path) -> io::Result<()>;
 
+    /// Closes a file before it returns. Dropping a file may close it much later, and keep its disk space until then.
+    async fn close(&self, file: Self::File);
+
     async fn remove(&self, path: &Path) -> io::Result<()>;
 }
 

@@ -101,7 +101,15 @@ impl Backend for Uring {
     }
 
     async fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        Directory::open(path).await.map_err(cause)?.sync().await.map_err(cause)
+        let directory = Directory::open(path).await.map_err(cause)?;
+        let synced = directory.sync().await.map_err(cause);
+        let _ = directory.close().await;
+        synced
+    }
+
+    async fn close(&self, file: DmaFile) {
+        // All writes that matter are durable already, so a failed close loses nothing.
+        let _ = file.close().await;
     }
 
     async fn remove(&self, path: &Path) -> io::Result<()> {

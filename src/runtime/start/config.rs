@@ -17,6 +17,7 @@ use crate::io::IoBackend;
 use crate::io::probe::Refused;
 use crate::storage::home::{Founding, HomeError};
 use crate::storage::lsm::LsmError;
+use crate::storage::wal_writer::WriteError;
 
 /// What a node gets of its configuration. docs/CONFIGURATION.md explains the settings.
 #[derive(Clone, Debug)]
@@ -71,6 +72,9 @@ pub enum StartError {
     Memory(#[from] TooLittle),
     #[error("{0}. To run without io_uring, set io_backend = \"auto\"")]
     Refused(Refused),
+    /// The test write to the directory of the log has failed.
+    #[error(transparent)]
+    Log(WriteError),
     #[error("core {core} did not start: {reason}")]
     Executor { core: CoreId, reason: String },
     #[error("cannot start a thread: {0}")]

@@ -3,12 +3,12 @@
 //! All executors start before any of them gets its [`Setup`]. So if io_uring fails for one core, for example because
 //! the user has run out of locked memory, the whole node can still fall back to the blocking backend.
 
-use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
+use std::{fmt, io};
 
 use futures_lite::future::or;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -22,7 +22,7 @@ use crate::io::{Backend, Blocking, IoBackend, Uring};
 use crate::sockets::notifier::Notifier;
 use crate::sockets::poller::Poller;
 use crate::storage::home::Left;
-use crate::storage::wal_writer;
+use crate::storage::wal_writer::{self, WriteError};
 
 /// Attempts to start an executor while locked memory is exhausted. The kernel frees the locked memory of a process
 /// only some time after it has exited, so a quick restart can run into its predecessor's.
@@ -62,15 +62,9 @@ pub(super) fn start_executors(
             tracing::info!(%backend, "selected the I/O backend");
             Ok((backend, executors))
         }
-        Err(error) if config.io_backend.is_none() => {
-            let reason = match error {
-                StartError::Refused(refused) => refused.to_string(),
-                other => other.to_string(),
-            };
-            let backend = IoBackend::Blocking;
-            let executors = launcher.start(backend)?;
-            tracing::info!(%backend, %reason, "selected the I/O backend: io_uring is unavailable");
-            Ok((backend, executors))
+        Err(StartError::Refused(reason)) if config.io_backend.is_none() => launcher.fall_back(&reason),
+        Err(StartError::Log(reason @ WriteError::NoDirectIo { .. })) if config.io_backend.is_none() => {
+            launcher.fall_back(&reason)
         }
         Err(error) => Err(error),
     }
@@ -89,6 +83,13 @@ impl Launcher<'_> {
             IoBackend::Uring => cores.map(|core| self.start_uring(core)).collect(),
             IoBackend::Blocking => cores.map(|core| self.start_core::<Blocking>(core, StartError::Thread)).collect(),
         }
+    }
+
+    fn fall_back(&self, reason: &dyn fmt::Display) -> Result<(IoBackend, Vec<Executor>), StartError> {
+        let backend = IoBackend::Blocking;
+        let executors = self.start(backend)?;
+        tracing::info!(%backend, %reason, "selected the I/O backend: io_uring is unavailable");
+        Ok((backend, executors))
     }
 
     fn start_uring(&self, core: CoreId) -> Result<Executor, StartError> {
@@ -116,10 +117,7 @@ impl Launcher<'_> {
                 if pin {
                     pin_to_cpu(core);
                 }
-                let (poller, watch) = match with_timer::<B, _>(prepare(&backend, &wal, core, &notifier)).await {
-                    Ok(prepared) => prepared,
-                    Err(reason) => return Err(StartError::Executor { core, reason }),
-                };
+                let (poller, watch) = with_timer::<B, _>(prepare(&backend, &wal, core, &notifier)).await?;
                 // After a timeout nobody listens, and no setup will arrive.
                 let _ = report.send(Ok(()));
                 match with_timer::<B, _>(setups.recv_async()).await {
@@ -136,7 +134,10 @@ impl Launcher<'_> {
         let thread = thread::Builder::new().name(format!("core-{core}")).spawn(run).map_err(StartError::Thread)?;
         match started.recv_timeout(UP_MAX) {
             Ok(result) => result.map(|()| Executor { setup, thread }),
-            Err(_) => {
+            Err(flume::RecvTimeoutError::Disconnected) => {
+                Err(StartError::Executor { core, reason: "its thread has panicked".to_owned() })
+            }
+            Err(flume::RecvTimeoutError::Timeout) => {
                 let reason = format!("not started after {} s: is the disk stuck?", UP_MAX.as_secs());
                 Err(StartError::Executor { core, reason })
             }
@@ -150,9 +151,9 @@ async fn prepare<B: Backend>(
     wal: &Path,
     core: CoreId,
     notifier: &Notifier,
-) -> Result<(Poller, B::Watch), String> {
-    wal_writer::probe(backend, wal, core).await.map_err(|error| error.to_string())?;
-    let failed = |error: io::Error| format!("cannot poll sockets: {error}");
+) -> Result<(Poller, B::Watch), StartError> {
+    wal_writer::probe(backend, wal, core).await.map_err(StartError::Log)?;
+    let failed = |error: io::Error| StartError::Executor { core, reason: format!("cannot poll sockets: {error}") };
     let poller = Poller::new(notifier).map_err(failed)?;
     let watch = poller.as_fd().try_clone_to_owned().and_then(B::watch).map_err(failed)?;
     Ok((poller, watch))

@@ -1,6 +1,6 @@
-//! Writes what a [`Log`](sloop_store::wal::Log) decides to real files.
+//! Performs the writes of a [`Log`](sloop_store::wal::Log) on real files.
 //!
-//! Files are opened for direct I/O with `O_DSYNC`. So a write is durable when it ends, and needs no separate sync. A
+//! Files are opened with `O_DSYNC`, so a write is durable when it completes, and needs no separate fsync. A
 //! segment is filled with zeros before its first use, so that later writes change no file metadata.
 
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ pub enum WriteError {
         /// Error of the kernel.
         cause: io::Error,
     },
-    /// The file system has no direct I/O, so the directory cannot hold a log. Nothing was left in it.
+    /// The file system has no direct I/O, which the io_uring backend needs. Nothing was left in the directory.
     #[error(
         "the file system of {} does not support direct I/O ({cause}): use a data directory on ext4 or xfs",
         .directory.display()
@@ -114,8 +114,9 @@ pub(crate) async fn prepare(
     if made.is_ok() {
         made = backend.sync_directory(directory).await.map_err(|cause| WriteError::new("syncing", directory, cause));
     }
+    backend.close(file).await;
     if made.is_err() {
-        // Others need this room, and so does the next try. If the removal fails, the next start reuses the file.
+        // Others need this space, and so does the next try. If the removal fails, the next start reuses the file.
         let _ = backend.remove(&path).await;
     }
     made.map(|()| SpareSegment { id, bytes })
@@ -139,15 +140,22 @@ pub(crate) async fn probe(backend: &impl Backend, directory: &Path, core: CoreId
     let tried = write_and_read_back(backend, &path, &block).await;
     fs::remove_file(&path).map_err(|cause| WriteError::new("removing", &path, cause))?;
     tried.map_err(|error| match error {
-        WriteError::Failed { cause, .. } => WriteError::NoDirectIo { directory: directory.to_owned(), cause },
+        WriteError::Failed { cause, .. }
+            if matches!(cause.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) =>
+        {
+            WriteError::NoDirectIo { directory: directory.to_owned(), cause }
+        }
         other => other,
     })
 }
 
 async fn write_and_read_back(backend: &impl Backend, path: &Path, block: &[u8]) -> Result<()> {
     let file = open(backend, path).await?;
-    write_all(backend, &file, path, block, 0).await?;
-    let read = backend.read_at(&file, block.len(), 0).await.map_err(|cause| WriteError::new("reading", path, cause))?;
+    let written = write_all(backend, &file, path, block, 0).await;
+    let read = backend.read_at(&file, block.len(), 0).await;
+    backend.close(file).await;
+    written?;
+    let read = read.map_err(|cause| WriteError::new("reading", path, cause))?;
     if read[..] == *block {
         Ok(())
     } else {

@@ -316,10 +316,15 @@ impl Node {
 
     /// Number of open sockets of the process.
     pub(crate) fn sockets(&self) -> usize {
+        self.descriptors().filter(|target| target.starts_with("socket:")).count()
+    }
+
+    /// What each open file descriptor of the process refers to.
+    pub(crate) fn descriptors(&self) -> impl Iterator<Item = String> {
         let open = fs::read_dir(format!("/proc/{}/fd", self.child.id())).expect("the node runs");
         // The process may close one meanwhile.
         let targets = open.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
-        targets.filter(|target| target.to_string_lossy().starts_with("socket:")).count()
+        targets.map(|target| target.to_string_lossy().into_owned())
     }
 
     /// CPU time of the process.

@@ -90,6 +90,9 @@ fn with_a_full_disk_a_node_refuses_writes_and_serves_reads() {
         });
         assert_eq!(node.get("/health/live").status, 200, "a restart would not help");
         assert!(node.is_running());
+        eventually("a segment that could not be created releases its space", || {
+            !node.descriptors().any(|target| target.ends_with(".seg (deleted)"))
+        });
 
         fs::remove_file(ballast).unwrap();
         eventually("the node accepts writes without a restart", || written.one(&node) == 200);

@@ -3,14 +3,16 @@
 use std::thread;
 
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
+use serde_json::{Value, json};
 
 use crate::harness::Home;
-use crate::machine::{self, require_root};
+use crate::machine;
 
 /// The numbers of `io_uring_setup`, `io_uring_enter` and `io_uring_register`, which are the same on all architectures.
 const IO_URING_CALLS: [i64; 3] = [425, 426, 427];
 
 const EPERM: u32 = 1;
+const ENOMEM: u32 = 12;
 const ENOSYS: u32 = 38;
 
 /// Runs `test` on a thread whose child processes get `errno` from a system call, as they would in a container.
@@ -18,11 +20,15 @@ fn with_call_denied(call: i64, errno: u32, test: impl FnOnce() + Send) {
     let architecture = std::env::consts::ARCH.try_into().unwrap();
     let rules = [(call, vec![])].into();
     let filter = SeccompFilter::new(rules, SeccompAction::Allow, SeccompAction::Errno(errno), architecture).unwrap();
-    let program = BpfProgram::try_from(filter).unwrap();
+    with_filter(&BpfProgram::try_from(filter).unwrap(), test);
+}
+
+/// Runs `test` on a thread that has this seccomp filter, which its child processes inherit.
+fn with_filter(program: &BpfProgram, test: impl FnOnce() + Send) {
     thread::scope(|scope| {
         scope.spawn(|| {
             machine::reserve();
-            seccompiler::apply_filter(&program).unwrap();
+            seccompiler::apply_filter(program).unwrap();
             test();
         });
     });
@@ -62,17 +68,32 @@ fn a_node_falls_back_if_memlock_is_too_small() {
     assert!(logged.contains("ulimit -l"), "{logged}");
 }
 
-/// The limit is enough for the first cores, but not for all of them.
+/// This is what the kernel answers when other processes of the user hold all of its locked memory.
 #[test]
-#[ignore = "needs root"]
-fn a_node_starts_if_memlock_runs_out_midway() {
-    require_root();
-    let home = Home::new().run_with(&["prlimit", "--memlock=1048576"]).run_by_nobody();
-    let node = home.start_with(&["--io-backend", "auto", "--cores", "16", "--memory", "2GiB"]);
-    for key in 0..64 {
-        node.put(&key.to_string(), "value");
-    }
-    assert!(node.terminate().status.success());
+fn a_node_falls_back_if_memlock_is_exhausted() {
+    with_call_denied(IO_URING_CALLS[0], ENOMEM, || {
+        let logged = assert_backend(&Home::new(), "auto", "blocking");
+        assert!(logged.contains("ulimit -l"), "{logged}");
+    });
+}
+
+#[test]
+#[ignore = "needs io_uring"]
+fn the_container_profile_allows_both_backends() {
+    let mut profile: Value = serde_json::from_str(include_str!("../../../../docs/container/seccomp.json")).unwrap();
+    let names: Vec<String> = serde_json::from_value(profile["syscalls"][0]["names"].take()).unwrap();
+    let architecture = std::env::consts::ARCH.try_into().unwrap();
+    let compile = |names: &[&String]| {
+        let rules: Vec<Value> = names.iter().map(|name| json!({"syscall": name})).collect();
+        let filter = json!({"node": {"mismatch_action": {"errno": ENOSYS}, "match_action": "allow", "filter": rules}});
+        seccompiler::compile_from_json(filter.to_string().as_bytes(), architecture)
+    };
+    // The profile also names calls that only other architectures have.
+    let known: Vec<&String> = names.iter().filter(|name| compile(&[name]).is_ok()).collect();
+    with_filter(&compile(&known).unwrap()["node"], || {
+        assert_backend(&Home::new(), "auto", "io_uring");
+        assert_backend(&Home::new(), "blocking", "blocking");
+    });
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! new id, key, value and context.
 
 use std::fmt::Display;
+use std::io;
 
 use bytes::{Bytes, BytesMut};
 use sloop_checker::Shown;
@@ -14,6 +15,9 @@ use sloop_wire::{CallId, Frame, Peek, decode_answer, encode_call, peek};
 
 use super::dialect::{Decoded, Dialect, KeyRequest, Message, Opening, Outcome, RequestError, Slot};
 use super::workload::KEY_BYTES;
+use crate::driver::{self, Plan, Running};
+use crate::recorder::Recorder;
+use crate::workload::Source;
 
 /// One connection to a node.
 #[derive(Clone, Debug)]
@@ -40,6 +44,15 @@ impl Sloop {
     /// A connection that authenticates with `token`, which may be empty.
     pub fn new(token: Token) -> Sloop {
         Sloop::with_quorums(token, Quorums::default())
+    }
+
+    /// Starts a run, like [`driver::start_recorded`]. This method is not generic, so the event loop is compiled with the
+    /// optimisation level of this crate instead of the caller's.
+    ///
+    /// # Errors
+    /// There are no free threads or file descriptors.
+    pub fn start(&self, plan: &Plan, sources: Vec<Source>, recorder: Option<&Recorder>) -> io::Result<Running> {
+        driver::start_recorded(plan, sources, self, recorder)
     }
 
     /// A connection that sends all requests with these quorums.

@@ -109,9 +109,9 @@ type Works = (Option<Report>, Option<Report>);
 
 /// Starts a pass over the keys, with or without a history.
 fn start(plan: &Plan, sources: Vec<Source>, dialect: &Sloop, history: Option<(&History, Pass)>) -> io::Result<Running> {
-    let Some((history, pass)) = history else { return driver::start(plan, sources, dialect) };
+    let Some((history, pass)) = history else { return dialect.start(plan, sources, None) };
     let recorder = history.recorder(pass, plan.connections);
-    driver::start_recorded(plan, history.sources(pass, sources), dialect, Some(&recorder))
+    dialect.start(plan, history.sources(pass, sources), Some(&recorder))
 }
 
 /// Resolves a list of hosts and ports, and checks that a node responds at each.

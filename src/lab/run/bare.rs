@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use sloop_cluster::clients::Requests;
 use sloop_cluster::{Error, POLL_INTERVAL, Result};
-use sloop_loadgen::driver;
 use sloop_loadgen::driver::{Limit, Plan, Running};
 use sloop_loadgen::report::Report;
 use sloop_loadgen::sloop::{Quorums, Sloop};
@@ -98,7 +97,7 @@ impl Run<'_, '_> {
         let Requests { read_quorum: read, write_quorum: write, .. } = requests;
         let deadline_ms = plan.deadline.map_or(0, |deadline| u32::try_from(deadline.as_millis()).unwrap_or(u32::MAX));
         let quorums = Quorums { read, write, deadline_ms };
-        driver::start(plan, sources, &Sloop::with_quorums(self.options.token.clone(), quorums))
+        Sloop::with_quorums(self.options.token.clone(), quorums).start(plan, sources, None)
     }
 
     /// Writes all keys once.

@@ -12,7 +12,7 @@ use sloop_protocol::mutants::{ActiveMutant, Mutant};
 use sloop_protocol::ring::{Liveness, View};
 use sloop_wire::message::{Get, Request, Terms};
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{Key, WallTime};
+use sloop_wire::types::{Instant, Key, WallTime};
 
 use crate::chance::Random;
 use crate::checker::{Rest, Violation};
@@ -73,6 +73,15 @@ pub struct Report {
     pub trace: Trace,
     /// The names in the trace of the key that the violation concerns, and of its partition.
     pub names: Vec<String>,
+}
+
+impl Report {
+    /// Returns the report of a run that has panicked in a build that cannot unwind, and so has lost everything else.
+    pub fn of_panic(what: String) -> Report {
+        let violation = Some(Violation { invariant: "panic", what, key: None, at: Instant(0) });
+        let (coverage, trace) = (Coverage::default(), Trace::off());
+        Report { violation, coverage, calls: 0, time: Duration::ZERO, trace, names: vec![] }
+    }
 }
 
 /// Runs one cluster. A panic counts as a violation.

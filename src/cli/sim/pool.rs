@@ -4,7 +4,8 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::{self, Builder};
 use std::time::{Duration, Instant};
@@ -15,12 +16,14 @@ use sloop_sim::{Report, Sweep};
 /// Time between two reports of the progress.
 const SHOW_EVERY: Duration = Duration::from_secs(5);
 
-/// The name of the simulating threads. Their panics are not printed.
-const NAME: &str = "simulation";
+/// Takes the report of each seed, with the index of the seed.
+type Reports = Sender<(u64, Report)>;
 
 thread_local! {
-    /// Where the last panic of this thread happened.
-    static PLACE: Cell<Option<String>> = const { Cell::new(None) };
+    /// On a simulation thread: the index of its current seed, and where the report goes.
+    static CURRENT: Cell<Option<(u64, Reports)>> = const { Cell::new(None) };
+    /// The message and location of the last panic of this thread.
+    static PANIC: Cell<Option<String>> = const { Cell::new(None) };
 }
 
 /// Real time, for the progress and the summary.
@@ -49,64 +52,69 @@ pub(super) struct Work {
     pub(super) is_traced: bool,
 }
 
-/// From now on, panics of simulating threads are not printed: they are part of the report.
+/// From now on, panics of simulation threads are not printed: they are part of the report.
 pub(super) fn keep_panics() {
     let others = panic::take_hook();
-    panic::set_hook(Box::new(move |info| match thread::current().name() {
-        Some(NAME) => PLACE.set(info.location().map(|place| format!("{}:{}", place.file(), place.line()))),
-        _ => others(info),
+    panic::set_hook(Box::new(move |info| {
+        let Some((index, reports)) = CURRENT.take() else { return others(info) };
+        let location = info.location().map_or_else(|| "an unknown place".to_owned(), ToString::to_string);
+        let what = format!("{} ({location})", info.payload_as_str().unwrap_or_default());
+        if cfg!(panic = "unwind") {
+            return PANIC.set(Some(what));
+        }
+        // The process aborts if this hook returns, so the thread reports from here and never continues.
+        let _ = reports.send((index, Report::of_panic(format!("{what}; only a debug build has its trace"))));
+        loop {
+            thread::park();
+        }
     }));
 }
 
 /// Runs one seed, with its trace.
 pub(super) fn one(work: &Work, seed: u64) -> io::Result<Report> {
-    thread::scope(|scope| {
-        let running = Builder::new().name(NAME.to_owned()).spawn_scoped(scope, || run_one(work.sweep, seed, true))?;
-        running.join().map_err(|_| io::Error::other("a simulation panicked, and nothing caught it"))
-    })
+    let mut report = None;
+    run(&Work { from: seed, limit: Limit::Seeds(1), threads: 1, is_traced: true, ..*work }, |result| {
+        report = result.map(|(_, report)| report);
+        if report.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })?;
+    report.ok_or_else(|| io::Error::other("a simulation panicked, and nothing caught it"))
 }
 
 /// Runs seeds until `on_result` returns a break. It gets each report in the order of the seeds, and `None` every few
 /// seconds.
 pub(super) fn run(work: &Work, on_result: impl FnMut(Option<(u64, Report)>) -> ControlFlow<()>) -> io::Result<()> {
-    let (next, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
-    let begun = now();
-    thread::scope(|scope| {
-        let (sender, results) = channel();
-        for _ in 0..work.threads {
-            let sender = sender.clone();
-            let (next, is_over) = (&next, &is_over);
-            let turns = move || turns(work, begun, next, is_over, &sender);
-            let spawned = Builder::new().name(NAME.to_owned()).spawn_scoped(scope, turns);
-            spawned.inspect_err(|_| is_over.store(true, Ordering::Relaxed))?;
-        }
-        drop(sender);
-        in_order(work.from, &results, on_result);
-        is_over.store(true, Ordering::Relaxed);
-        Ok(())
-    })
+    let (next, begun) = (Arc::new(AtomicU64::new(0)), now());
+    let (reports, results) = channel();
+    for _ in 0..work.threads {
+        let (work, next, reports) = (*work, Arc::clone(&next), reports.clone());
+        Builder::new().name("simulation".to_owned()).spawn(move || run_seeds(&work, begun, &next, &reports))?;
+    }
+    drop(reports);
+    in_order(work.from, &results, on_result);
+    Ok(())
 }
 
-fn turns(work: &Work, begun: Instant, next: &AtomicU64, is_over: &AtomicBool, sender: &Sender<(u64, Report)>) {
-    while !is_over.load(Ordering::Relaxed) {
-        let n = next.fetch_add(1, Ordering::Relaxed);
-        let continues = match work.limit {
-            Limit::Seeds(seeds) => n < seeds,
-            Limit::Time(time) => now().duration_since(begun) < time,
+/// Runs seeds until the limit is reached, or nobody receives the reports any more.
+fn run_seeds(work: &Work, begun: Instant, next: &AtomicU64, reports: &Reports) {
+    loop {
+        let index = next.fetch_add(1, Ordering::Relaxed);
+        let is_done = match work.limit {
+            Limit::Seeds(seeds) => index >= seeds,
+            Limit::Time(time) => now().duration_since(begun) >= time,
         };
-        if !continues || sender.send((n, run_one(work.sweep, work.from.wrapping_add(n), work.is_traced))).is_err() {
+        if is_done {
+            return;
+        }
+        CURRENT.set(Some((index, reports.clone())));
+        let mut report = work.sweep.one(work.from.wrapping_add(index), work.is_traced);
+        CURRENT.set(None);
+        if let (Some(violation), Some(what)) = (&mut report.violation, PANIC.take()) {
+            violation.what = what;
+        }
+        if reports.send((index, report)).is_err() {
             return;
         }
     }
-}
-
-fn run_one(sweep: Sweep, seed: u64, traced: bool) -> Report {
-    let mut report = sweep.one(seed, traced);
-    if let Some(violation) = report.violation.as_mut().filter(|violation| violation.invariant == "panic") {
-        let place = PLACE.take().unwrap_or_else(|| "an unknown place".to_owned());
-        violation.what = format!("{} ({place})", violation.what);
-    }
-    report
 }
 
 fn in_order(

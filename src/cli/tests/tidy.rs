@@ -66,12 +66,14 @@ const IMPURE: [&str; 12] = [
 const PURE: [&str; 6] = ["src/wire/", "src/hedging/", "src/protocol/", "src/store/", "src/checker/", "src/sim/"];
 
 /// What is not left behind. Written in two halves, or this file would hold it.
-const LEFTOVERS: [&str; 5] = [
+const LEFTOVERS: [&str; 6] = [
     concat!("TO", "DO"),
     concat!("FIX", "ME"),
     concat!("XX", "X"),
     concat!("todo", "!("),
     concat!("unimplemented", "!("),
+    // Some crates are tested without debug assertions, so it would never run.
+    concat!("debug", "_assert!("),
 ];
 
 /// A pause needs a reason in the line above it: waiting is done for a condition, with a limit.

@@ -45,7 +45,6 @@ struct Lines {
 
 enum Line {
     Logged(Vec<u8>),
-    Output(String),
     /// Responds when all earlier lines are written.
     Flush(flume::Sender<()>),
 }
@@ -66,10 +65,9 @@ impl Logs {
         // The standard library holds a lock while it writes. A thread that waited for the lock would wait for the
         // reader of standard error.
         let log = File::from(io::stderr().as_fd().try_clone_to_owned()?);
-        let out = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         let lost = Lost { all: lost, unreported: Arc::default() };
         let lines = Lines { queue, lost: lost.clone(), have_priorities: is_journal(&log) };
-        std::thread::Builder::new().name("log".to_owned()).spawn(move || write(&queued, (log, out), &lost))?;
+        std::thread::Builder::new().name("log".to_owned()).spawn(move || write(&queued, log, &lost))?;
         let (filter, level) = reload::Layer::new(filter(&config.log_level));
         let format = fmt::layer()
             .with_writer(lines.clone())
@@ -90,11 +88,6 @@ impl Logs {
         self.level.reload(filter(level)).expect("the subscriber lives as long as the process");
     }
 
-    /// Writes a line to standard output without waiting for it. If standard output fails, the line goes to the log.
-    pub(super) fn say(&self, line: &str) {
-        self.lines.send(Line::Output(format!("{line}\n")));
-    }
-
     /// Waits until all lines are written, for a second or two at most.
     pub(super) fn flush(&self) {
         let (done, written) = flume::bounded(1);
@@ -105,18 +98,13 @@ impl Logs {
     }
 }
 
-fn write(lines: &flume::Receiver<Line>, (mut log, mut out): (File, File), lost: &Lost) {
+fn write(lines: &flume::Receiver<Line>, mut log: File, lost: &Lost) {
     for line in lines {
         match line {
             Line::Logged(text) => match log.write_all(&text) {
                 Ok(()) => lost.report(),
                 Err(_) => lost.count(),
             },
-            Line::Output(line) => {
-                if let Err(error) = out.write_all(line.as_bytes()) {
-                    tracing::warn!(%error, "could not write this line to standard output: {}", line.trim_end());
-                }
-            }
             // The flush may have timed out.
             Line::Flush(done) => drop(done.send(())),
         }
@@ -147,6 +135,24 @@ impl Lines {
 
 fn filter(level: &str) -> Targets {
     level.parse().expect("the configuration has tried it")
+}
+
+/// Writes a line to standard output on a thread of its own, so that neither the node nor the log waits for the reader,
+/// and the line does not wait for the log. If standard output fails, the line goes to the log.
+pub(super) fn announce(line: &str) {
+    let text = format!("{line}\n");
+    let warn = |error: io::Error, line: &str| {
+        tracing::warn!(%error, "could not write this line to standard output: {}", line.trim_end());
+    };
+    let write = move || {
+        let out = io::stdout().as_fd().try_clone_to_owned().map(File::from);
+        if let Err(error) = out.and_then(|mut out| out.write_all(text.as_bytes())) {
+            warn(error, &text);
+        }
+    };
+    if let Err(error) = std::thread::Builder::new().name("stdout".to_owned()).spawn(write) {
+        warn(error, line);
+    }
 }
 
 /// Writes why the process ends to standard error. journald gets it as an error. A failure is ignored, because there is

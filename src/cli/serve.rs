@@ -43,7 +43,7 @@ use tokio::time::{sleep, timeout};
 
 use super::command::{CommandOutput, Failed};
 use super::config::{Config, Serve, take_cpus};
-use super::logs::Logs;
+use super::logs::{self, Logs};
 use super::reload::Reload;
 use super::signals::{StopSignals, end_with_stdin};
 
@@ -64,22 +64,22 @@ pub(super) fn run(flags: Serve) -> Result<CommandOutput, Failed> {
     let logs = Logs::start(&config, metrics.log_lines_lost.clone())?;
     abort_on_panic(logs.clone());
     let reload = Reload::new(flags, config.clone(), logs.clone(), Arc::clone(&metrics));
-    let ended = serve(config, metrics, &logs, reload);
+    let ended = serve(config, metrics, reload);
     logs.flush();
     ended
 }
 
-fn serve(config: Config, metrics: Arc<Metrics>, logs: &Logs, reload: Reload) -> Result<CommandOutput, Failed> {
+fn serve(config: Config, metrics: Arc<Metrics>, reload: Reload) -> Result<CommandOutput, Failed> {
     listener::allow_descriptors(config.max_connections);
     let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build()?;
-    let ended = runtime.block_on(live(config, metrics, logs, reload));
+    let ended = runtime.block_on(live(config, metrics, reload));
     // Do not wait for threads that still wait for a DNS server.
     runtime.shutdown_background();
     ended
 }
 
 /// The control thread, from the first socket to the end of the node.
-async fn live(mut config: Config, metrics: Arc<Metrics>, logs: &Logs, reload: Reload) -> Result<CommandOutput, Failed> {
+async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Result<CommandOutput, Failed> {
     // From here on, SIGHUP does not end the process. The node handles it once it serves.
     let hangups = signal(SignalKind::hangup())?;
     let (binary, web) = (listener::bind("listen", config.listen)?, listener::bind("http", config.http)?);
@@ -118,7 +118,7 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, logs: &Logs, reload: Re
     let serving = async {
         connected(&shown).await;
         drop(pages.send_replace(http::router(shown.clone())));
-        logs.say(&ready);
+        logs::announce(&ready);
         notify.ready();
         // None of these futures ever ends, so no error is lost here.
         tokio::join!(

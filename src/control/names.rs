@@ -118,7 +118,8 @@ mod tests {
     #[tokio::test]
     async fn addresses_are_known_at_once_and_names_soon() {
         // The resolver rejects the empty label without asking a name server, which may be slow or answer any name.
-        let given = ["10.0.0.5:7600", "localhost:7600", "nobody..invalid:7600"].map(str::to_owned);
+        // Only the resolver understands `127.1`, and unlike `localhost` it needs no /etc/hosts.
+        let given = ["10.0.0.5:7600", "127.1:7600", "nobody..invalid:7600"].map(str::to_owned);
         let mut names = Names::look_up(&given).unwrap();
         assert_eq!(names.known().next().unwrap().addresses, [SocketAddr::from(([10, 0, 0, 5], 7600))]);
         names.first(Duration::from_secs(60)).await;

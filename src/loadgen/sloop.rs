@@ -46,8 +46,8 @@ impl Sloop {
         Sloop::with_quorums(token, Quorums::default())
     }
 
-    /// Starts a run, like [`driver::start_recorded`]. This method is not generic, so the event loop is compiled with the
-    /// optimisation level of this crate instead of the caller's.
+    /// Starts a run, like [`driver::start_recorded`]. This method is not generic, so the event loop is compiled with
+    /// the optimisation level of this crate instead of the caller's.
     ///
     /// # Errors
     /// There are no free threads or file descriptors.

@@ -151,7 +151,7 @@ fn rooms_of_the_runtime(file: &File) -> Vec<String> {
     };
     let rooms = |line: &str| line.split("crate::").skip(1).filter_map(|path| place(path, "::")).max();
     file.code()
-        .filter(|_| !file.is_test())
+        .take_while(|(_, line)| !file.is_test() && *line != "mod tests {")
         .filter_map(|(at, line)| Some((at, rooms(line).filter(|room| own < *room)?)))
         .map(|(at, room)| file.complain(at, format!("{} names {}, which stands above it", ROOMS[own], ROOMS[room])))
         .collect()

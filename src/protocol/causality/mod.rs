@@ -1,8 +1,8 @@
 //! Causality: dotted version vectors over sets of siblings. They tell which versions a write has seen, and replaces.
 //!
 //! The state of a key is a [`VersionSet`]. It has the versions that no write has replaced, each with the
-//! [`Dot`](sloop_wire::types::Dot) of its creation. It also has the [`CausalHistory`] of every dot that the set has ever
-//! seen. If the history has a dot without a version, that version was replaced. Any other dot is new to the set.
+//! [`Dot`](sloop_wire::types::Dot) of its creation. It also has the [`CausalHistory`] of every dot that the set has
+//! ever seen. If the history has a dot without a version, that version was replaced. Any other dot is new to the set.
 //!
 //! A write is a small set too, its *delta*: the new version, and everything that the write has seen. Sets change only
 //! by [`join`](VersionSet::join). So messages may arrive late, twice, in any order, or never.

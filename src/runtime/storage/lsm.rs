@@ -244,8 +244,8 @@ impl Lsm {
         self.all(keyspace::hint_prefix(), keyspace::decode_hint)
     }
 
-    /// Whether the tree has a set, even one without a value. Ask [`Engine::holds_data`](sloop_store::Engine::holds_data) of
-    /// all cores first, because data moves from memory to the tree.
+    /// Whether the tree has a set, even one without a value. Ask [`sloop_store::Engine::holds_data`] of all cores
+    /// first, because data moves from memory to the tree.
     ///
     /// # Errors
     /// [`LsmError`].

@@ -200,7 +200,7 @@ async fn what_is_answered_is_what_the_document_says() {
 fn the_served_document_is_current() {
     let generated = format!("{:#}\n", document());
     if std::env::var("SLOOP_GOLDEN").as_deref() == Ok("write") {
-        std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/http/openapi.json"), &generated).unwrap();
+        return std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/http/openapi.json"), generated).unwrap();
     }
     let hint = "the HTTP API has changed: run `SLOOP_GOLDEN=write cargo test openapi`, and review the difference";
     assert!(generated == include_str!("../openapi.json"), "{hint}");

@@ -264,9 +264,12 @@ impl Fleet {
         meter.look(self);
     }
 
-    /// Waits until all running nodes see this number of nodes up.
+    /// Waits until all running nodes see this number of nodes up, and are connected to them.
     pub(super) fn see(&self, up: usize) {
-        let sees = |node: &&Node| seen(node).up == up as f64;
+        let sees = |node: &&Node| {
+            let seen = seen(node);
+            seen.up == up as f64 && seen.is_connected
+        };
         eventually("who is up is known", || self.nodes().iter().all(sees));
     }
 
@@ -276,7 +279,12 @@ impl Fleet {
             let metrics = Metrics::of(self.node(at).http).expect("a node that runs answers");
             let down = ["down", "suspect"].map(|how| metrics.sum_where("sloop_members", &format!("\"{how}\"")));
             let is_changing = metrics.sum("sloop_layout_change_step") != 0.0;
-            if is_changing || metrics.sum("sloop_layout_nodes") != members.len() as f64 || down != [0.0, 0.0] {
+            let is_connected = metrics.sum("sloop_peer_connections") >= (members.len() - 1) as f64;
+            if is_changing
+                || !is_connected
+                || metrics.sum("sloop_layout_nodes") != members.len() as f64
+                || down != [0.0, 0.0]
+            {
                 return false;
             }
             numbers.push(metrics.sum("sloop_layout_number"));

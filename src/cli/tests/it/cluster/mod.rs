@@ -72,6 +72,9 @@ struct Seen {
     nodes: f64,
     /// Members that are up.
     up: f64,
+    /// Whether the node has a connection to each of them. Gossip can report a member as up before that, and until then
+    /// requests fail for lack of a quorum.
+    is_connected: bool,
     /// Whether a layout change is in progress. Its last step already shows the new layout.
     is_changing: bool,
 }
@@ -81,13 +84,15 @@ fn seen(node: &Node) -> Seen {
     let sum = |name| metrics.sum(name);
     let up = metrics.sum_where("sloop_members", "liveness=\"up\"");
     let is_changing = sum("sloop_layout_change_step") != 0.0;
-    Seen { layout: sum("sloop_layout_number"), nodes: sum("sloop_layout_nodes"), up, is_changing }
+    let is_connected = sum("sloop_peer_connections") >= up - 1.0;
+    Seen { layout: sum("sloop_layout_number"), nodes: sum("sloop_layout_nodes"), up, is_connected, is_changing }
 }
 
 /// Whether all nodes have the same layout in force, with this number of members, and see all of them up.
 fn agree(nodes: &[&Node], members: f64) -> bool {
     let seen: Vec<Seen> = nodes.iter().map(|node| seen(node)).collect();
-    seen.iter().all(|one| *one == seen[0] && one.nodes == members && one.up == members && !one.is_changing)
+    seen.iter()
+        .all(|one| *one == seen[0] && one.nodes == members && one.up == members && one.is_connected && !one.is_changing)
 }
 
 /// Starts a cluster of three nodes.

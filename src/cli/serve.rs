@@ -171,7 +171,8 @@ async fn start(
     })?;
     drop(pages.send_replace(http::unready(Phase::Recovering)));
     let (node_config, of_node) = (node_config(config, settled.founding, reload.guard.subscribe()), Arc::clone(metrics));
-    let node = on_thread("start", move || Node::start(&node_config, |core| of_node.core(core))).await??;
+    let node = on_thread("start", move || Node::start(&node_config, |core| of_node.core(core)).map_err(Failed::from))
+        .await??;
     metrics.io_backend(node.io_backend());
     drop(pages.send_replace(http::unready(Phase::Connecting)));
 
@@ -276,7 +277,7 @@ async fn stop(node: Node, mut signals: StopSignals) -> Result<(), Failed> {
     // process ends it too, and nothing is lost. So one user stays.
     std::mem::forget(node.lsm());
     tokio::select! {
-        stopped = on_thread("stop", move || node.stop()) => Ok(stopped??),
+        stopped = on_thread("stop", move || node.stop().map_err(Failed::from)) => stopped?,
         () = signals.second() => Err(Failed::refused("stopped at once by a second signal")),
     }
 }

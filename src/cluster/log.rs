@@ -20,7 +20,7 @@ pub struct Log<'a> {
 }
 
 impl<'a> Log<'a> {
-    /// Creates the log. [`Log::faults`] returns all these kinds, also those that never happened.
+    /// Creates the log. `faults` returns all these kinds, also those that never happened.
     pub fn begin(
         folder: &Path,
         kinds: impl Iterator<Item = &'static str>,

@@ -11,7 +11,7 @@ pub mod mutants;
 mod digest;
 pub mod table;
 pub mod queueing_delay;
-pub mod core;
+mod core;
 mod stats;
 pub mod background_work;
 pub mod budget;
@@ -32,4 +32,5 @@ mod gc;
 pub mod membership;
 pub mod codec;
 
-pub use stats::Stats;
+pub use self::core::doubts::MARK_MAX_AGE;
+pub use self::stats::Stats;

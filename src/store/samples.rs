@@ -1,6 +1,6 @@
 //! Sample records for the tests of the store.
 
-#![allow(missing_docs, clippy::unwrap_used, reason = "only tests use this module")]
+#![allow(missing_docs, clippy::unwrap_used, clippy::new_without_default, reason = "only tests use this module")]
 
 use std::convert::Infallible;
 use std::sync::Arc;

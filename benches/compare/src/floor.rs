@@ -149,9 +149,7 @@ impl Store {
     fn new(log: Log) -> Store {
         let key = Key::new("floor").expect("the length is valid");
         let context = Context::of([DOT].into_iter().collect()).seal(ClusterId::NONE, &key);
-        let mut written = Written::default();
-        written.context = context.clone();
-        written.superseded.push(DOT);
+        let written = Written { context: context.clone(), superseded: [DOT].into(), ..Written::default() };
         Store {
             found: HashMap::new(),
             log,
@@ -199,9 +197,7 @@ fn found(context: &Bytes, siblings: Vec<Sibling>) -> Reply {
 }
 
 fn sibling(value: Value) -> Sibling {
-    let mut sibling = Sibling::default();
-    sibling.value = value;
-    sibling
+    Sibling { value, ..Sibling::default() }
 }
 
 /// Encodes an answer whose id is still missing.

@@ -14,7 +14,7 @@ mod operations;
 pub(crate) mod served;
 pub(crate) mod config;
 mod store;
-pub mod doubts;
+pub(crate) mod doubts;
 pub(crate) mod sync_proofs;
 pub(crate) mod timers;
 pub(crate) mod waiters;

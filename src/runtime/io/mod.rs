@@ -1,13 +1,13 @@
 //! The I/O backends: everything that differs between a node with io_uring and a node without it.
 //!
-//! A core runs the same event loop on both, and polls its sockets with its own epoll set. A [`Backend`] supplies the
+//! A core runs the same event loop on both, and polls its sockets with its own epoll set. A `Backend` supplies the
 //! rest: an executor for the core's tasks, and file I/O for the write-ahead log. Both open the log with `O_DSYNC`, so a
 //! write is durable when it completes.
 //!
 //! | Backend | Executor | Log writes |
 //! |---|---|---|
-//! | [`Uring`] | glommio | submitted to io_uring by the core |
-//! | [`Blocking`] | tokio, single-threaded | `pwrite` on a log thread |
+//! | `Uring` | glommio | submitted to io_uring by the core |
+//! | `Blocking` | tokio, single-threaded | `pwrite` on a log thread |
 
 mod blocking;
 pub mod probe;

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sloop_protocol::MARK_MAX_AGE;
 use sloop_protocol::config::FIRST_READ_MAX;
-use sloop_protocol::core::doubts::MARK_MAX_AGE;
 use sloop_wire::message::{Found, Reply};
 use sloop_wire::types::{CoreId, Key};
 

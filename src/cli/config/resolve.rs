@@ -123,7 +123,7 @@ impl Config {
         let reason = if self.memory < least {
             let least = bytes_shown(least);
             format!("{given} is too little for cores = {cores}: set at least {least}, or fewer cores")
-        } else if self.memory > machine.memory && self.origins.contains_key("memory") {
+        } else if self.memory > machine.memory.max(least) {
             format!("{given} is more than this process may use: {}", bytes_shown(machine.memory))
         } else {
             return Ok(());

@@ -356,6 +356,13 @@ fn any_value() -> impl Strategy<Value = String> {
     ]
 }
 
+#[test]
+fn the_default_memory_is_valid_when_given_explicitly() {
+    let default = from_file("cores = 171").unwrap().memory;
+    assert!(default > machine().memory, "the cores need more than the machine has");
+    assert_eq!(from_file(&format!("cores = 171\nmemory = '{}MiB'", default >> 20)).unwrap().memory, default);
+}
+
 proptest! {
     /// Paths of secrets are left out, because each would be read.
     #[test]

@@ -86,7 +86,7 @@ const MAY_ACTIVATE: [&str; 2] = ["src/sim/", "src/protocol/mutants.rs"];
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 const LINE_CHARS_MAX: usize = 120;
-const ARCHITECTURE_LINES_MAX: usize = 310;
+const ARCHITECTURE_LINES_MAX: usize = 300;
 
 /// The keywords that come before a name in its definition.
 const DEFINES: [&str; 6] = ["fn", "struct", "enum", "trait", "const", "type"];

@@ -12,38 +12,41 @@ pub const VALUE_BYTES_MAX: usize = 10 * 1024 * 1024;
 /// Longest operation id, in bytes: room for a UUID in text and a prefix.
 pub const OPERATION_ID_BYTES_MAX: usize = 64;
 
-/// Most siblings that a client's write may leave under a key (Riak's `max_siblings`). Merges are never refused.
+/// Maximum number of siblings that a client's write may leave under a key (Riak's `max_siblings`). Merges are never
+/// refused.
 pub const SIBLINGS_MAX: usize = 100;
 
-/// Most bytes of versions and history that a client's write may leave under a key. One value of the largest size fits,
-/// with some siblings.
+/// Maximum number of bytes of versions and history that a client's write may leave under a key. One value of the
+/// largest size fits, with some siblings.
 pub const SET_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Most ranges of dots that a client's write may leave in a key's history. The range of an actor that no longer exists
-/// stays until the key is deleted and garbage-collected.
+/// Maximum number of ranges of dots that a client's write may leave in a key's history. The range of an actor that no
+/// longer exists stays until the key is deleted and garbage-collected.
 pub const CLOCK_ENTRIES_MAX: usize = 4_096;
 
-/// Most ranges of dots in a context.
+/// Maximum number of ranges of dots in a context.
 pub const CLOCK_ENTRIES_DECODED_MAX: usize = 4 * CLOCK_ENTRIES_MAX;
 
-/// Most versions under one key that a decoder accepts. A merge may exceed [`SIBLINGS_MAX`], but never by this much.
+/// Maximum number of versions under one key that a decoder accepts. A merge may exceed [`SIBLINGS_MAX`], but never by
+/// this much.
 pub const SIBLINGS_DECODED_MAX: usize = 64 * SIBLINGS_MAX;
 
-/// Most keys in one batch of GETs or PUTs. To load much data, a client sends many batches in a pipeline.
+/// Maximum number of keys in one batch of GETs or PUTs. To load much data, a client sends many batches in a pipeline.
 pub const BATCH_KEYS_MAX: usize = 1_024;
 
-/// Most keys on one page of a listing.
+/// Maximum number of keys on one page of a listing.
 pub const PAGE_KEYS_MAX: usize = 1_000;
 
 /// Partitions of a new cluster's ring. The number never changes afterwards. Each of 100 nodes is then the first owner
 /// of ten partitions.
 pub const PARTITIONS: u16 = 1_024;
 
-/// Most partitions of a ring: 32 for each of [`NODES_MAX`] nodes.
+/// Maximum number of partitions of a ring: 32 for each of [`NODES_MAX`] nodes.
 pub const PARTITIONS_MAX: u16 = 32_768;
 
-/// Most nodes of a cluster, with or without partitions. At 1,000 nodes, a layout with 3 copies of 1,024 partitions
-/// takes 70 KB, and the member table stays below 1 MiB. Each core then has connections to all cores of all nodes.
+/// Maximum number of nodes of a cluster, with or without partitions. At 1,000 nodes, a layout with 3 copies of 1,024
+/// partitions takes 70 KB, and the member table stays below 1 MiB. Each core then has connections to all cores of all
+/// nodes.
 pub const NODES_MAX: usize = 1_000;
 
 /// Highest N, the number of copies of a key. More than a handful are useful in tests only, and a reply counts copies in

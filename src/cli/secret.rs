@@ -9,6 +9,12 @@ use sloop_wire::handshake::TOKEN_BYTES_MAX;
 /// The largest token file, in bytes: a token and a line ending, with room to report a mistake.
 const TOKEN_FILE_BYTES_MAX: u64 = 4 * 1_024;
 
+/// Some Windows editors put this at the start of a text file.
+pub(super) const BYTE_ORDER_MARK: char = '\u{feff}';
+
+/// Advice if a secret is unusable.
+pub(super) const GENERATE: &str = "`openssl rand -hex 32` generates a suitable one";
+
 /// A secret, which is never printed.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Token(String);

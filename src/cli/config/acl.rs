@@ -4,16 +4,20 @@
 //! # name  token          rights      prefixes of keys (none: all keys)
 //! shop    sha256:9f86..  read,write  cart: user:
 //! ```
-//! The file has only hashes, so it is no secret. Special characters in prefixes are percent-encoded.
+//! The file has only hashes, so it is no secret. A word that starts with `#` starts a comment. Special characters in
+//! prefixes are percent-encoded.
+//!
+//! Every word after the rights grants access to more keys, so a word that was probably not meant as a prefix is an
+//! error.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, percent_encode};
-use sloop_runtime::clients::access::{ANONYMOUS, Grant, NODE, TokenHash};
+use sloop_runtime::clients::access::{ANONYMOUS, Grant, NODE, Right, Rights, TokenHash};
 
 use super::values::name;
-use crate::secret::read_text;
+use crate::secret::{BYTE_ORDER_MARK, read_text};
 
 /// The name of the token from the settings `token` and `token_file`.
 pub(crate) const DEFAULT: &str = "default";
@@ -21,8 +25,8 @@ pub(crate) const DEFAULT: &str = "default";
 /// Most bytes of an ACL file: tens of thousands of tokens.
 const FILE_BYTES_MAX: u64 = 4 * 1_024 * 1_024;
 
-/// Bytes of a prefix that must be encoded: spaces, percent signs and control characters.
-const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
+/// Bytes of a prefix that must be encoded: those that are syntax here, or in a shell.
+const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'#').add(b'"').add(b'\'').add(b'\\');
 
 /// The prefix of a hash.
 const HASH: &str = "sha256:";
@@ -40,11 +44,8 @@ pub(super) fn read(path: &str) -> Result<Vec<Grant>, String> {
 /// Reads the text of an ACL file. The error names the first wrong line.
 pub(crate) fn parse(text: &str) -> Result<Vec<Grant>, String> {
     let (mut grants, mut lines) = (vec![], BTreeMap::new());
-    for (line, words) in (1..).zip(text.lines()) {
-        if words.trim_start().starts_with('#') || words.trim().is_empty() {
-            continue;
-        }
-        let grant = grant(words).map_err(|reason| format!("line {line}: {reason}"))?;
+    for (line, text) in (1..).zip(text.trim_start_matches(BYTE_ORDER_MARK).lines()) {
+        let Some(grant) = grant(text).map_err(|reason| format!("line {line}: {reason}"))? else { continue };
         if let Some(first) = lines.insert(grant.token, line) {
             return Err(format!("line {line}: line {first} has the same token"));
         }
@@ -53,20 +54,66 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Grant>, String> {
     Ok(grants)
 }
 
-fn grant(line: &str) -> Result<Grant, String> {
-    let mut words = line.split_whitespace();
-    let (Some(name), Some(token), Some(rights)) = (words.next(), words.next(), words.next()) else {
-        return Err("a line has a name, the hash of a token, and rights".to_owned());
+/// Parses a line. Returns `None` if it is blank or a comment.
+fn grant(line: &str) -> Result<Option<Grant>, String> {
+    if line.trim_end().contains('\r') {
+        return Err("it has a carriage return without a line feed: end lines with LF or CRLF".to_owned());
+    }
+    let words: Vec<&str> = line.split_ascii_whitespace().collect();
+    let (words, comment) = words.split_at(words.iter().position(|word| word.starts_with('#')).unwrap_or(words.len()));
+    let (name, token, rights, prefixes) = match words {
+        [] => return Ok(None),
+        [name, token, rights, prefixes @ ..] => (name, token, rights, prefixes),
+        _ => return Err("a line has a name, the hash of a token, and rights".to_owned()),
     };
     let digits = token.strip_prefix(HASH).ok_or_else(|| format!("a hash begins with {HASH}"))?;
     let mut hash = [0; 32];
     hex::decode_to_slice(digits, &mut hash).map_err(|error| format!("{HASH} needs 64 hexadecimal digits: {error}"))?;
-    Ok(Grant {
-        name: token_name(name)?,
-        token: TokenHash(hash),
-        rights: rights.parse().map_err(|error| format!("{error}"))?,
-        prefixes: words.map(|word| percent_decode_str(word).collect()).collect(),
-    })
+    if TokenHash(hash) == TokenHash::of(b"") {
+        return Err("this is the hash of the empty string, which would admit clients without a token".to_owned());
+    }
+    let rights: Rights = rights.parse().map_err(|error| format!("{error}"))?;
+    if let ([], [word]) = (prefixes, comment)
+        && word.len() > 1
+        && (rights.has(Right::Read) || rights.has(Right::Write))
+    {
+        return Err(format!(
+            "{word:?} could be a prefix, but as a comment it would allow all keys: write # as %23 in a prefix, or put \
+             a space after it"
+        ));
+    }
+    let prefixes = prefixes.iter().map(|word| prefix(word)).collect::<Result<_, _>>()?;
+    Ok(Some(Grant { name: token_name(name)?, token: TokenHash(hash), rights, prefixes }))
+}
+
+/// Decodes a prefix, unless the word was probably meant as something else.
+fn prefix(word: &str) -> Result<Vec<u8>, String> {
+    let is_invisible = |c: char| c.is_control() || c.is_whitespace() || c == BYTE_ORDER_MARK;
+    let problem = if word.contains('#') {
+        "contains #: put a space before a comment, or write # as %23"
+    } else if word.contains(['"', '\'', '\\']) {
+        "has a quote or a backslash, which do not quote here: percent-encode special characters, a space as %20"
+    } else if word.contains(is_invisible) {
+        "has an invisible character: remove it, or percent-encode it"
+    } else if word.starts_with(';') || word.starts_with("//") || word.starts_with("/*") || word == "--" {
+        "looks like the start of a comment: use #, or percent-encode its first character if it is a prefix"
+    } else if word == "," || word.trim_matches(',').parse::<Rights>().is_ok() {
+        "looks like part of the rights: remove the space, or percent-encode its first character if it is a prefix"
+    } else if word.strip_prefix(HASH).is_some_and(|digits| digits.len() == 64) {
+        "looks like the hash of another token: give each token a line of its own"
+    } else {
+        return Ok(percent_decode_str(word).collect());
+    };
+    Err(format!("the prefix {word:?} {problem}"))
+}
+
+/// Encodes a prefix so that [`prefix`] accepts it.
+fn encode(bytes: &[u8]) -> String {
+    let word = percent_encode(bytes, ENCODED).to_string();
+    match bytes {
+        [first, rest @ ..] if prefix(&word).is_err() => format!("%{first:02X}{}", percent_encode(rest, ENCODED)),
+        _ => word,
+    }
 }
 
 /// Checks the name of a token.
@@ -79,15 +126,12 @@ pub(crate) fn token_name(text: &str) -> Result<String, String> {
 
 /// Writes a line of the file.
 pub(crate) fn line(grant: &Grant) -> String {
-    let prefix = |prefix: &Vec<u8>| format!(" {}", percent_encode(prefix, ENCODED));
-    let prefixes: String = grant.prefixes.iter().map(prefix).collect();
+    let prefixes: String = grant.prefixes.iter().map(|prefix| format!(" {}", encode(prefix))).collect();
     format!("{} {HASH}{} {}{prefixes}\n", grant.name, hex::encode(grant.token.0), grant.rights)
 }
 
 #[cfg(test)]
 mod tests {
-    use sloop_runtime::clients::access::{Right, Rights};
-
     use super::*;
 
     #[test]
@@ -100,10 +144,57 @@ mod tests {
         };
         let line = line(&grant);
         let hash = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
-        assert_eq!(line, format!("shop sha256:{hash} read,write cart: a%20b%25#%FF%0A\n"));
+        assert_eq!(line, format!("shop sha256:{hash} read,write cart: a%20b%25%23%FF%0A\n"));
         let all = Grant { token: TokenHash::of(b"other"), prefixes: vec![], ..grant.clone() };
         let text = format!("# a comment\n\n{line}  {}", super::line(&all));
         assert_eq!(parse(&text), Ok(vec![grant, all]));
+    }
+
+    fn prefixes(rest: &str) -> Result<Vec<String>, String> {
+        let grants = parse(&format!("\u{feff}shop sha256:{} read{rest}", "0".repeat(64)))?;
+        Ok(grants[0].prefixes.iter().map(|prefix| String::from_utf8_lossy(prefix).into_owned()).collect())
+    }
+
+    #[test]
+    fn comments_and_line_endings_add_no_prefixes() {
+        for rest in
+            [" cart:  # a token for the shop", "\tcart:\t#a token", " cart: #", " cart:\r\n# a b\r\n", " cart:\r"]
+        {
+            assert_eq!(prefixes(rest).unwrap(), ["cart:"], "{rest:?}");
+        }
+        assert_eq!(prefixes(" # all keys").unwrap(), [""; 0]);
+    }
+
+    #[test]
+    fn words_that_would_widen_access_by_mistake_are_rejected() {
+        let joined = format!(" cart:ops sha256:{} admin", "1".repeat(64));
+        for (rest, why) in [
+            (" tenant#1", "contains #"),
+            (" #tag:", "would allow all keys"),
+            (" \"a b\"", "has a quote"),
+            (" ''", "has a quote"),
+            (" a\\ b", "a backslash"),
+            (" a\u{a0}b", "invisible"),
+            (" cart: // a shop", "start of a comment"),
+            (" cart: ; a shop", "start of a comment"),
+            (" write cart:", "part of the rights"),
+            (" ,write cart:", "part of the rights"),
+            (" cart:\ra b", "carriage return"),
+            (&joined, "another token"),
+        ] {
+            let refused = prefixes(rest).unwrap_err();
+            assert!(refused.starts_with("line 1: ") && refused.contains(why), "{rest:?}: {refused}");
+        }
+        let empty = format!("a {HASH}{} read", hex::encode(TokenHash::of(b"").0));
+        assert!(parse(&empty).unwrap_err().contains("without a token"));
+    }
+
+    #[test]
+    fn every_prefix_can_be_written() {
+        let hash = format!("{HASH}{}", "1".repeat(64));
+        for text in ["#tag:", "tenant#1", "\"a b\"", "a\\", "a\u{a0}", "//", ";", "--", "write", ",", "%41", &hash] {
+            assert_eq!(prefixes(&format!(" {}", encode(text.as_bytes()))).unwrap(), [text]);
+        }
     }
 
     #[test]

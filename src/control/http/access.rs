@@ -54,6 +54,8 @@ pub(super) enum Need {
     Cluster,
     /// As [`Need::Cluster`], but other nodes need no right: they pass on the order of an administrator.
     ClusterOrNode,
+    /// The right `admin`, and no limit to prefixes: the response reveals which keys exist.
+    AllKeys,
 }
 
 impl Requester {
@@ -106,6 +108,10 @@ pub(super) async fn check(need: Need, request: Request, next: Next) -> Result {
             Need::Token => {}
             Need::ClusterOrNode if requester.access.name() == NODE => {}
             Need::Cluster | Need::ClusterOrNode => requester.access.demand(right)?,
+            Need::AllKeys => {
+                requester.access.demand(Right::Admin)?;
+                requester.access.demand_all_keys()?;
+            }
         }
     }
     Ok(next.run(request).await)

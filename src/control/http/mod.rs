@@ -196,7 +196,7 @@ fn routes() -> Vec<(&'static str, Need, MethodRouter<Arc<Api>>)> {
         ("/admin/cluster/transfers", Need::Cluster, get(transfers::transfers)),
         ("/admin/ring/", Need::Cluster, ring.clone()),
         ("/admin/ring/{*key}", Need::Cluster, ring),
-        ("/admin/anti-entropy/merkle-snapshot", Need::Cluster, get(admin::merkle_snapshot)),
+        ("/admin/anti-entropy/merkle-snapshot", Need::AllKeys, get(admin::merkle_snapshot)),
         ("/admin/openapi.json", Need::Token, get(admin::openapi)),
         ("/metrics", Need::Cluster, get(admin::metrics)),
     ]

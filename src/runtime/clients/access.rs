@@ -151,6 +151,11 @@ impl Access {
         }
     }
 
+    /// Checks that no prefixes limit the token. A refusal is counted.
+    pub fn demand_all_keys(&self) -> Result<(), Failure> {
+        self.demand_keys(b"")
+    }
+
     fn check_limits(&self, request: &Request) -> Result<(), Failure> {
         self.demand(if request.is_write() { Right::Write } else { Right::Read })?;
         match request {

@@ -89,3 +89,12 @@ async fn another_node_passes_on_the_order_for_a_scrub_and_gives_no_other_order()
         assert_eq!(response.status, status, "{path}");
     }
 }
+
+#[tokio::test]
+async fn merkle_snapshots_need_admin_on_all_keys() {
+    let (node, _) = node(&[("prometheus", "metrics,read", ""), ("tenant", "admin", "cart:"), ("ops", "admin", "")]);
+    for (token, is_forbidden) in [("prometheus", true), ("tenant", true), ("ops", false)] {
+        let response = Site::of(node.clone(), Some(token)).get("/admin/anti-entropy/merkle-snapshot").await;
+        assert_eq!(response.status == StatusCode::FORBIDDEN, is_forbidden, "{token}");
+    }
+}

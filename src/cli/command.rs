@@ -7,6 +7,8 @@ use std::path::Path;
 use serde_json::Value as Json;
 use tokio::runtime::Builder;
 
+use super::terminal;
+
 /// The output of a command.
 #[derive(Debug, Default)]
 pub(super) struct CommandOutput(pub(super) Vec<u8>);
@@ -94,7 +96,7 @@ impl<E: std::error::Error> From<E> for Failed {
 
 /// Writes to standard output. It is not an error if the reader has closed the pipe.
 pub(super) fn say(bytes: &[u8]) -> io::Result<()> {
-    let mut out = io::stdout().lock();
+    let mut out = terminal::stdout();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         end => end,
@@ -103,7 +105,7 @@ pub(super) fn say(bytes: &[u8]) -> io::Result<()> {
 
 /// Prints a line on standard error. Failures are ignored, because there is nowhere to report them.
 pub(super) fn note(text: &str) {
-    let _ = writeln!(io::stderr(), "{text}");
+    let _ = writeln!(terminal::stderr(), "{text}");
 }
 
 /// Explains what will happen, and asks for confirmation unless `is_sure`. Fails if the answer is no, or if nobody can
@@ -115,7 +117,7 @@ pub(super) fn confirm(what: &str, is_sure: bool) -> Result<(), Failed> {
     if !io::stdin().is_terminal() {
         return Err(Failed::wrong_use(what).advise("To confirm without a terminal, add --yes."));
     }
-    write!(io::stderr(), "{what}\nGo on? [y/N] ")?;
+    write!(terminal::stderr(), "{what}\nGo on? [y/N] ")?;
     let mut answer = String::new();
     io::stdin().lock().read_line(&mut answer)?;
     if is_yes(&answer) { Ok(()) } else { Err(Failed::refused("cancelled: nothing has changed")) }

@@ -4,6 +4,7 @@
 //! Results go to standard output, errors to standard error. It is not an error if the reader closes the pipe (`sloop
 //! keys | head`).
 
+mod terminal;
 mod command;
 mod arguments;
 mod manual;

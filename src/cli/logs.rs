@@ -20,6 +20,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, Registry, reload};
 
 use super::config::{Config, LogFormat};
+use super::terminal::{self, escape};
 
 /// Lines that may wait to be written. If the node logs faster than standard error accepts lines, lines are lost.
 const LINES_MAX: usize = 4_096;
@@ -140,7 +141,7 @@ fn filter(level: &str) -> Targets {
 /// Writes a line to standard output on a thread of its own, so that neither the node nor the log waits for the reader,
 /// and the line does not wait for the log. If standard output fails, the line goes to the log.
 pub(super) fn announce(line: &str) {
-    let text = format!("{line}\n");
+    let text = format!("{}\n", escape(line.as_bytes()));
     let warn = |error: io::Error, line: &str| {
         tracing::warn!(%error, "could not write this line to standard output: {}", line.trim_end());
     };
@@ -160,7 +161,7 @@ pub(super) fn announce(line: &str) {
 pub(super) fn complain(message: &str) {
     let text = format!("sloop: {}\n", message.trim_end()).into_bytes();
     let text = if is_journal(io::stderr()) { prioritized(&text, Level::ERROR) } else { text };
-    let _ = io::stderr().write_all(&text);
+    let _ = terminal::stderr().write_all(&text);
 }
 
 /// Whether systemd has connected the stream to journald.
@@ -188,7 +189,11 @@ struct Entry<'a> {
 
 impl Write for Entry<'_> {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-        let logged = if self.lines.have_priorities { prioritized(text, self.level) } else { text.to_vec() };
+        // Logs end up on terminals wherever they are written first. Continuation lines are indented, so that a line
+        // break in a field cannot forge an event.
+        let lines: Vec<String> = text.trim_ascii_end().split(|byte| *byte == b'\n').map(escape).collect();
+        let event = (lines.join("\n    ") + "\n").into_bytes();
+        let logged = if self.lines.have_priorities { prioritized(&event, self.level) } else { event };
         self.lines.send(Line::Logged(logged));
         Ok(text.len())
     }

@@ -10,6 +10,7 @@ use serde_json::{Value as Json, json};
 use sloop_client::{Key, Level};
 
 use super::command::{CommandOutput, Failed};
+use super::terminal::escape;
 
 /// Formats a size.
 pub(super) fn bytes(bytes: u64) -> String {
@@ -44,7 +45,8 @@ pub(super) fn table<R: Into<Vec<String>>>(
 ) {
     let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
     let head = iter::once(names).filter(|names| !names.is_empty());
-    let rows: Vec<Vec<String>> = head.chain(rows.into_iter().map(Into::into)).collect();
+    let escaped = |row: R| row.into().iter().map(|cell| escape(cell.as_bytes())).collect();
+    let rows: Vec<Vec<String>> = head.chain(rows.into_iter().map(escaped)).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
     for row in &rows {
         let cells = row.iter().enumerate().map(|(at, cell)| format!("{cell:<width$}", width = width(at)));
@@ -95,14 +97,6 @@ pub(super) fn with(mut object: Json, more: Json) -> Json {
         object.extend(more);
     }
     object
-}
-
-/// Escapes bytes that are not plain text.
-pub(super) fn shown(bytes: &[u8]) -> String {
-    match std::str::from_utf8(bytes) {
-        Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
-        _ => bytes.escape_ascii().to_string(),
-    }
 }
 
 /// A word as a shell takes it.

@@ -10,7 +10,8 @@ use sloop_client::{Client, Cursor, Error, Key};
 use super::run::{CommandResult, Output, run};
 use crate::command::{CommandOutput, Failed};
 use crate::options::ToNode;
-use crate::text::{key_fields, prefix, quoted, shown};
+use crate::terminal::escape;
+use crate::text::{key_fields, prefix, quoted};
 
 /// List the keys of the cluster that have a value. Keys that are not plain text are escaped.
 #[derive(FromArgs, Debug)]
@@ -71,7 +72,7 @@ impl Keys {
     fn print(&self, page: &[Key], listed: &mut Listed, out: &mut Output<impl Write>) -> Result<(), Failed> {
         listed.keys += page.len() as u64;
         for key in page.iter().filter(|_| !self.count) {
-            let plain = shown(key.as_bytes());
+            let plain = escape(key.as_bytes());
             listed.escaped += u64::from(plain.as_bytes() != key.as_bytes());
             out.line(&match (self.json, self.hex) {
                 (true, _) => key_fields(key).to_string(),

@@ -13,7 +13,8 @@ use super::run::{CommandResult, run};
 use crate::command::{CommandOutput, Failed};
 use crate::options;
 use crate::options::ToNode;
-use crate::text::{BASE64, context, key, key_fields, level_fields, shown, with};
+use crate::terminal::escape;
+use crate::text::{BASE64, context, key, key_fields, level_fields, with};
 
 /// The longest preview of a value in the output of `sloop siblings`.
 const PREVIEW_BYTES: usize = 60;
@@ -207,7 +208,7 @@ fn copy_json(copy: &Copy) -> Json {
         "expiresAtMillis": copy.expires_at.map(|expires_at| expires_at.0),
         "node": copy.node,
         "dot": copy.dot.to_string(),
-        "opId": copy.operation.as_ref().map(|id| shown(id.as_bytes())),
+        "opId": copy.operation.as_ref().map(|id| escape(id.as_bytes())),
     })
 }
 
@@ -216,7 +217,7 @@ fn copy_line(copy: &Copy) -> String {
         None => "-\tdeleted".to_owned(),
         Some(value) => {
             let bytes = value.as_bytes();
-            let begin = shown(&bytes[..bytes.len().min(PREVIEW_BYTES)]);
+            let begin = escape(&bytes[..bytes.len().min(PREVIEW_BYTES)]);
             let more = if bytes.len() <= PREVIEW_BYTES { "" } else { ".." };
             let expires = copy.expires_at.map_or(String::new(), |at| format!("\texpires {}", time(at)));
             format!("{} B\t{begin}{more}{expires}", bytes.len())

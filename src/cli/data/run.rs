@@ -9,6 +9,7 @@ use sloop_client::{Client, Error, Failure, Options};
 
 use crate::command::{CommandOutput, Failed, block_on, note};
 use crate::options::{TOKEN_ADVICE, ToNode, no_response, time, token};
+use crate::terminal;
 
 /// The result of a command.
 #[derive(Debug, Default)]
@@ -75,7 +76,7 @@ impl Output<Box<dyn Write>> {
     /// Creates a new file, or uses standard output for `None` and `-`. An existing file is not overwritten.
     pub(super) fn open(file: Option<&Path>) -> Result<Self, Failed> {
         let Some(path) = file.filter(|path| *path != Path::new("-")) else {
-            return Ok(Output::to("standard output", Box::new(BufWriter::new(io::stdout()))));
+            return Ok(Output::to("standard output", Box::new(BufWriter::new(terminal::stdout()))));
         };
         let file = File::create_new(path).map_err(Failed::at(path))?;
         Ok(Output::to(&path.display().to_string(), Box::new(BufWriter::new(file))))

@@ -14,7 +14,8 @@ use tokio::task::JoinSet;
 use super::run::{CommandResult, input};
 use crate::command::{Failed, confirm};
 use crate::options;
-use crate::text::{BASE64, context, key, key_fields, level_fields, prefix, shown, with};
+use crate::terminal::escape;
+use crate::text::{BASE64, context, key, key_fields, level_fields, prefix, with};
 
 /// Keys that are read, and then deleted, at the same time.
 const KEYS_AT_ONCE: usize = 64;
@@ -182,7 +183,7 @@ impl Del {
                 found += page.len();
             }
             if found > 0 {
-                confirm(&format!("This deletes all {found} keys that begin with \"{}\".", shown(&prefix)), false)?;
+                confirm(&format!("This deletes all {found} keys that begin with \"{}\".", escape(&prefix)), false)?;
             }
         }
         let mut deleted = 0;

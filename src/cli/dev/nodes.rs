@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 
 use super::plan::{Plan, VARIABLES_DROPPED};
 use crate::command::Failed;
+use crate::terminal::escape;
 
 /// Colours of node names on a terminal. Red and yellow would look like warnings.
 const COLOURS: [u8; 5] = [36, 32, 35, 34, 96];
@@ -121,14 +122,12 @@ fn prefix(name: &str, colour: Option<u8>) -> String {
 /// Forwards the output of a node to standard error, line by line.
 async fn pass_on(prefix: String, from: impl AsyncRead + Unpin) {
     let mut from = BufReader::new(from);
-    let mut line = prefix.clone().into_bytes();
+    let mut line = vec![];
     while let Ok(1..) = from.read_until(b'\n', &mut line).await {
-        if line.last() != Some(&b'\n') {
-            line.push(b'\n');
-        }
+        let text = format!("{prefix}{}\n", escape(line.trim_ascii_end()));
         // There is nowhere to report a failure.
-        let _ = io::stderr().write_all(&line);
-        line.truncate(prefix.len());
+        let _ = io::stderr().write_all(text.as_bytes());
+        line.clear();
     }
 }
 

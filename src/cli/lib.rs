@@ -33,6 +33,8 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use argh::FromArgs;
+use rustix::fs::Mode;
+use rustix::process::umask;
 
 use self::command::{CommandOutput, Failed, say};
 use self::options::{ToHttp, ToNode, With};
@@ -98,6 +100,9 @@ impl Command {
 
 /// Runs one command line, including the name of the program.
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
+    // Data directories, backups and dumps hold values in plain text. The mask also covers the files that libraries
+    // create. The few public files get their permissions explicitly.
+    umask(Mode::RWXG | Mode::RWXO);
     match arguments::read::<Sloop>(arguments) {
         Ok(sloop) => end(sloop.command.run()),
         Err(exit) if exit.status.is_ok() => end(Ok(CommandOutput::from(exit.output))),

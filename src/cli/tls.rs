@@ -1,8 +1,8 @@
 //! `sloop tls init`: a CA and certificates for the nodes of a cluster.
 
-use std::fs::{self, DirBuilder, OpenOptions};
+use std::fs::{self, File, Permissions};
 use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ impl Command {
                 "a node cannot have the name \"{name}\": the files of the CA, or of a key, are called so"
             )));
         }
-        DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(Failed::at(&dir))?;
+        fs::create_dir_all(&dir).map_err(Failed::at(&dir))?;
         let (authority, is_new) = authority(&dir)?;
         let is_written = path(&dir, CA, "").exists();
         let issue = |names: &Vec<&str>| authority.issue(names, valid).map_err(Failed::wrong_use);
@@ -95,8 +95,11 @@ fn write(dir: &Path, name: &str, issued: &Issued) -> Result<(), Failed> {
     for (what, text, mode) in [("-key", &issued.key, 0o600), ("", &issued.certificate, 0o644)] {
         let path = path(dir, name, what);
         let fresh = path.with_extension("new");
-        let written = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&fresh);
-        let written = written.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
+        let written = File::create(&fresh).and_then(|mut file| {
+            file.set_permissions(Permissions::from_mode(mode))?;
+            file.write_all(text.as_bytes())?;
+            file.sync_all()
+        });
         written.and_then(|()| fs::rename(&fresh, &path)).map_err(Failed::at(&path))?;
     }
     Ok(())

@@ -88,7 +88,7 @@ groups:
       - alert: SloopCertificateExpires
         expr: min by (job, instance) (sloop_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
         labels: {severity: ticket}
-        annotations: {summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."}
+        annotations: {summary: "A certificate that {{ $labels.instance }} depends on expires in {{ $value | humanizeDuration }}."}
 
       - alert: SloopReloadFailed
         expr: sloop_config_last_reload_successful == 0

@@ -10,7 +10,7 @@ use sloop_control::http::client::{Answer, RequestError, To};
 use sloop_tls::Trust;
 
 use super::command::{CommandOutput, Failed};
-use super::options::{TOKEN_ADVICE, ToHttp, token};
+use super::options::{TOKEN_ADVICE, ToHttp, tls_failure, token};
 
 /// Longest time for a response. The node itself waits for other nodes for up to a second.
 pub(super) const RESPONSE_TIME_MAX: Duration = Duration::from_secs(3);
@@ -81,7 +81,9 @@ impl NodeApi {
     /// The error if no node responds at the address, or something else does.
     fn unreachable(&self, why: &RequestError) -> Failed {
         let url = self.url();
-        Failed::refused(format!("no response from {url}: {why}. Name the HTTP address of a node with --http"))
+        tls_failure(&url, why).unwrap_or_else(|| {
+            Failed::refused(format!("no response from {url}: {why}. Name the HTTP address of a node with --http"))
+        })
     }
 
     /// The error of a refused request, in the words of the node.

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand};
-use sloop_tls::Trust;
+use sloop_tls::{ERROR_PREFIX, Trust};
 
 use super::command::Failed;
-use super::secret::secret_in;
+use super::secret::{secret, secret_in};
 
 /// The default address of a node.
 const ADDR: &str = "127.0.0.1:7600";
@@ -22,8 +22,16 @@ pub(super) const TOKEN_ADVICE: &str = "set it with --token, SLOOP_TOKEN or SLOOP
 /// Advice if a node requires TLS.
 pub(super) const TLS_ADVICE: &str = "name the CA of its certificate with --tls-ca or SLOOP_TLS_CA";
 
-/// The error if no node responds at an address.
+/// The error if a connection has failed because of TLS. Something listens at the address then.
+pub(super) fn tls_failure(node: &str, why: &impl Display) -> Option<Failed> {
+    why.to_string().starts_with(ERROR_PREFIX).then(|| Failed::refused(format!("cannot connect to {node}: {why}")))
+}
+
+/// The error if no connection to a node can be opened.
 pub(super) fn no_response(node: &str, why: impl Display) -> Failed {
+    if let Some(failed) = tls_failure(node, &why) {
+        return failed;
+    }
     Failed::refused(format!(
         "no node responds at {node}: {why} (start one with `sloop dev`, or name another with --addr)"
     ))
@@ -182,14 +190,19 @@ fn trust(option: Option<PathBuf>) -> Result<Option<Trust>, Failed> {
 
 /// The value of an environment variable, unless it is empty.
 fn env(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
+    std::env::var_os(name).filter(|value| !value.is_empty()).map(|value| value.to_string_lossy().into_owned())
 }
 
 /// The token from the option, the environment, or the file that the environment names.
 pub(super) fn token(option: Option<String>) -> Result<Option<String>, Failed> {
-    let given = option.or_else(|| env("SLOOP_TOKEN"));
-    let Some(path) = env("SLOOP_TOKEN_FILE").filter(|_| given.is_none()) else { return Ok(given) };
-    let token = secret_in(&path).map_err(|reason| Failed::wrong_use(format!("SLOOP_TOKEN_FILE: {reason}")))?;
+    let (origin, token) = match (option, env("SLOOP_TOKEN"), env("SLOOP_TOKEN_FILE")) {
+        (Some(text), ..) if text.is_empty() => return Ok(None),
+        (Some(text), ..) => ("--token", secret(&text)),
+        (None, Some(text), _) => ("SLOOP_TOKEN", secret(&text)),
+        (None, None, Some(path)) => ("SLOOP_TOKEN_FILE", secret_in(&path)),
+        (None, None, None) => return Ok(None),
+    };
+    let token = token.map_err(|reason| Failed::wrong_use(format!("{origin}: {reason}")))?;
     Ok(Some(token.reveal().to_owned()))
 }
 

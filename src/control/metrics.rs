@@ -41,7 +41,7 @@ const GAUGES: [(&str, &str); 14] = [
     ("sloop_layout_nodes", "Nodes in the layout in force."),
     ("sloop_layout_change_step", "Step of the layout change in progress, 1 to 3; 0 if there is none."),
     ("sloop_members", "Members as this node sees them."),
-    (CERTIFICATE_EXPIRY, "When the node's certificate expires, in seconds since 1970."),
+    (CERTIFICATE_EXPIRY, "When the node's certificate, an intermediate or its CA expires, in seconds since 1970."),
     (LAST_RELOAD, "0 if the last reload found an error in the configuration, else 1."),
     (CLOCK_OFFSET, "How far the peer's clock is ahead of this node's."),
 ];

@@ -4,10 +4,15 @@ use std::fmt;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::pki_types::UnixTime;
-use rustls::{AlertDescription, CertificateError, Error};
+use rustls::{AlertDescription, CertificateError, Error, OtherError};
+
+/// The start of the message of every TLS error that a client reports. It shows that something did answer at the
+/// address.
+pub const ERROR_PREFIX: &str = "TLS error: ";
 
 /// Why a certificate, key or CA file cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -23,6 +28,21 @@ impl FileError {
     pub(super) fn new(path: &Path, reason: impl fmt::Display) -> FileError {
         FileError { path: path.to_owned(), reason: reason.to_string() }
     }
+}
+
+/// Why a certificate is rejected. The text continues "the certificate".
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Rejection(String);
+
+/// Rejects a certificate for a reason that rustls has no error for. The text continues "the certificate".
+pub(super) fn rejected(reason: String) -> Error {
+    CertificateError::Other(OtherError(Arc::new(Rejection(reason)))).into()
+}
+
+/// Explains an error of a TLS connection, and marks it with [`ERROR_PREFIX`].
+pub(super) fn prefixed(error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{ERROR_PREFIX}{}", explained(error)))
 }
 
 /// Explains an error of a TLS connection; other errors stay as they are.
@@ -52,14 +72,26 @@ pub(super) fn flaw(error: &CertificateError) -> String {
             format!("expired {} ago: renew it", age(since(*not_after, *time)))
         }
         CertificateError::NotValidYetContext { time, not_before } => {
-            format!("is valid only in {}: check the clocks", age(since(*time, *not_before)))
+            format!("is not valid yet, only in {}: check the clocks", age(since(*time, *not_before)))
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
             let names: Vec<String> = presented.iter().map(|name| bare(name)).collect();
             format!("is for {}, and not for {}", names.join(", "), expected.to_str())
         }
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => "is not signed by the given CA".to_owned(),
-        CertificateError::InvalidPurposeContext { .. } => "is not one of a server".to_owned(),
+        CertificateError::UnknownIssuer => {
+            "is not signed by the given CA, or an intermediate certificate is missing from tls_cert".to_owned()
+        }
+        CertificateError::BadSignature => "is not signed by the given CA, but by another of the same name".to_owned(),
+        CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+        | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+            "is signed with an unsupported algorithm, such as SHA-1 or ECDSA with SHA-512: use SHA-256".to_owned()
+        }
+        CertificateError::InvalidPurposeContext { .. } => {
+            "depends on a CA whose extended key usage does not include serverAuth".to_owned()
+        }
+        CertificateError::BadEncoding => "is corrupt".to_owned(),
+        CertificateError::Other(OtherError(cause)) if cause.is::<Rejection>() => cause.to_string(),
+        CertificateError::Other(OtherError(cause)) => format!("is invalid: {cause}"),
         other => format!("is invalid: {other}"),
     }
 }
@@ -88,7 +120,7 @@ fn since(earlier: UnixTime, later: UnixTime) -> Duration {
 }
 
 /// A time in its largest unit.
-fn age(time: Duration) -> String {
+pub(super) fn age(time: Duration) -> String {
     let seconds = time.as_secs();
     let (count, unit) = match seconds {
         172_800.. => (seconds / 86_400, "days"),

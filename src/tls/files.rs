@@ -1,41 +1,102 @@
-//! Reads certificates and keys in PEM format.
+//! Reads certificates and keys in PEM format, and recognizes the other formats that end up in their place.
 
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use rustls::RootCertStore;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
+use super::certificate::Certificate;
+use super::der::{Element, INTEGER, sequence};
 use super::error::FileError;
 
 /// Most bytes of a file. The bundle of all public CAs has a quarter of them.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// Reads all certificates of a file, in their order.
+/// Some Windows editors put this at the start of a text file.
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
+const ENCRYPTED: &str = "its private key is encrypted with a passphrase: decrypt it with `openssl pkey -in FILE`";
+
+/// What a file holds if it contains this text. The first match applies.
+const CONTENTS: [(&str, &str); 11] = [
+    ("CERTIFICATE REQUEST-----", "a certificate signing request (CSR): use the certificate that the CA issues for it"),
+    ("BEGIN TRUSTED CERTIFICATE-----", "a certificate with trust settings: convert it with `openssl x509 -in FILE`"),
+    ("BEGIN PKCS7-----", "a PKCS#7 bundle: extract the certificates with `openssl pkcs7 -print_certs -in FILE`"),
+    ("BEGIN OPENSSH PRIVATE KEY-----", "an OpenSSH key: convert a copy with `ssh-keygen -p -m PKCS8 -f FILE`"),
+    ("BEGIN DSA PRIVATE KEY-----", "a DSA key, which TLS 1.3 does not support"),
+    ("BEGIN CERTIFICATE-----", "a certificate: check that the certificate and the key are not swapped"),
+    ("PRIVATE KEY-----", "a private key: check that the certificate and the key are not swapped"),
+    ("PUBLIC KEY-----", "only a public key"),
+    ("PARAMETERS-----", "only the parameters of an algorithm"),
+    ("BEGIN X509 CRL-----", "a certificate revocation list"),
+    ("LS0tLS1CRUdJT", "PEM text that is encoded in base64 once more: decode it with `base64 -d`"),
+];
+
+/// Reads all certificates of a file, in their order. There is at least one.
 pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
-    let text = read(path)?;
-    let found = CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>();
-    match found {
-        Ok(found) if found.is_empty() => Err(FileError::new(path, "it has no certificate in PEM format")),
-        found => found.map_err(|error| FileError::new(path, format!("it is damaged: {error}"))),
-    }
+    let bytes = read(path)?;
+    let error = match CertificateDer::pem_slice_iter(&bytes).collect::<Result<Vec<_>, _>>() {
+        Ok(found) if !found.is_empty() => return Ok(found),
+        Ok(_) => pem::Error::NoItemsFound,
+        Err(error) => error,
+    };
+    Err(FileError::new(path, explain("certificate", &bytes, &error)))
 }
 
 /// Reads the private key of a file.
 pub(super) fn key(path: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
-    PrivateKeyDer::from_pem_slice(&read(path)?)
-        .map_err(|error| FileError::new(path, format!("it has no private key in PEM format: {error}")))
+    let bytes = read(path)?;
+    PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| FileError::new(path, explain("private key", &bytes, &error)))
 }
 
-/// Reads the certificates of CAs.
-pub(super) fn roots(path: &Path) -> Result<RootCertStore, FileError> {
-    let mut roots = RootCertStore::empty();
-    for certificate in certificates(path)? {
-        roots.add(certificate).map_err(|error| FileError::new(path, format!("it is no CA: {error}")))?;
+/// Explains why a file has not yielded the `wanted` item, without quoting from it.
+fn explain(wanted: &str, bytes: &[u8], error: &pem::Error) -> String {
+    let text = String::from_utf8_lossy(bytes);
+    let is_missing = matches!(error, pem::Error::NoItemsFound);
+    // The headers of a legacy encrypted key are a syntax error for the PEM parser.
+    if (!is_missing && text.contains("Proc-Type: 4,ENCRYPTED"))
+        || (wanted == "private key" && text.contains("BEGIN ENCRYPTED PRIVATE KEY"))
+    {
+        return ENCRYPTED.to_owned();
     }
-    Ok(roots)
+    let has_lost_lines = text.lines().any(|line| line.matches("-----").count() > 2 || line.contains(" -----BEGIN"));
+    if has_lost_lines {
+        return "its PEM text is indented or has lost its line breaks: BEGIN and END must each start a line".to_owned();
+    }
+    match error {
+        pem::Error::NoItemsFound => match contents(bytes, &text) {
+            Some(found) => format!("it has no {wanted} in PEM format. It holds {found}"),
+            None if text.trim().is_empty() => "the file is empty".to_owned(),
+            None => format!("it has no {wanted} in PEM format"),
+        },
+        pem::Error::MissingSectionEnd { .. } => "it is truncated: a PEM section has no END line".to_owned(),
+        _ => "it is corrupt: a PEM section has an invalid BEGIN line or invalid base64".to_owned(),
+    }
+}
+
+/// Recognizes what a file holds.
+fn contents(bytes: &[u8], text: &str) -> Option<&'static str> {
+    if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
+        return Some("UTF-16 text: save it as UTF-8");
+    }
+    if Certificate::parse(bytes).is_some() {
+        return Some("a certificate in binary DER format: convert it with `openssl x509 -inform DER -in FILE`");
+    }
+    let Some(elements) = sequence(bytes) else {
+        return CONTENTS.iter().find(|(mark, _)| text.contains(mark)).map(|(_, contents)| *contents);
+    };
+    // The first element is the version: 3 for PKCS#12, and 0 or 1 for private keys.
+    Some(match elements.first()? {
+        Element { tag: INTEGER, content: [3] } => {
+            "a PKCS#12 archive: extract the certificate and the key with `openssl pkcs12 -nodes -in FILE`"
+        }
+        Element { tag: INTEGER, .. } => {
+            "a private key in binary DER format: convert it with `openssl pkey -inform DER -in FILE`"
+        }
+        _ => "binary DER data, such as an encrypted key or a signing request: convert it to unencrypted PEM",
+    })
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, FileError> {
@@ -45,7 +106,7 @@ fn read(path: &Path) -> Result<Vec<u8>, FileError> {
         Ok(bytes) if FILE_BYTES_MAX < bytes as u64 => {
             Err(FileError::new(path, format!("the file has more than {FILE_BYTES_MAX} bytes")))
         }
-        Ok(_) => Ok(text),
+        Ok(_) => Ok(text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text).to_vec()),
         Err(error) => Err(FileError::new(path, error)),
     }
 }

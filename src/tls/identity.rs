@@ -2,22 +2,29 @@
 
 use std::fmt;
 use std::io;
+use std::iter;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
-use rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
+use rustls::{ClientConfig, Error, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::error::{FileError, explained, sentence};
+use super::certificate::{Certificate, SUPPORTED_KEYS};
+use super::error::{FileError, age, explained, sentence};
 use super::files;
+use super::roots::{Roots, path_from, unix_time};
 use super::socket::Socket;
 use super::trust::Trust;
-use super::verifier::{Names, Verifier, expires_at, is_signed_by};
+use super::verifier::{Names, Verifier};
+
+/// How long before its expiry a certificate causes a warning: 14 days.
+const EXPIRY_WARNING: Duration = Duration::from_secs(14 * 86_400);
 
 /// The files of a node's identity, in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,8 +48,10 @@ pub struct Tls {
 
 /// The certificate of a node, ready for connections.
 pub struct Identity {
-    /// When the certificate expires, in seconds since 1970.
+    /// When the first of the certificates that the node depends on expires, in seconds since 1970.
     pub expires_at: u64,
+    /// These certificates, each with a description: the node's own, its intermediates, and the CA that has signed them.
+    path: Vec<(&'static str, Certificate)>,
     /// For clients, which show no certificate.
     clients: TlsAcceptor,
     /// For nodes. Both sides show their certificates if there is a CA.
@@ -55,32 +64,49 @@ pub struct Identity {
 type Chain = Vec<CertificateDer<'static>>;
 
 impl Identity {
-    /// Reads the files, and checks that they belong together.
+    /// Reads the files, and checks that they belong together. Certificates outside their validity period are loaded,
+    /// and reported by [`problem`](Identity::problem).
     ///
     /// # Errors
     /// [`FileError`].
     pub fn load(files: &Files) -> Result<Identity, FileError> {
         let (chain, key) = (files::certificates(&files.certificate)?, files::key(&files.key)?);
-        let expires_at = expires_at(&chain[0])
-            .ok_or_else(|| FileError::new(&files.certificate, "its first certificate cannot be read"))?;
-        let roots = files.ca.as_ref().map(|ca| files::roots(ca).map(Arc::new)).transpose()?;
-        if let (Some(ca), Some(roots)) = (&files.ca, &roots) {
-            is_signed_by(roots, &chain, expires_at).map_err(|error| {
-                FileError::new(&files.certificate, format!("does not fit to {}: {}", ca.display(), sentence(&error)))
-            })?;
+        let unusable = |reason: String| FileError::new(&files.certificate, reason);
+        let leaf = Certificate::parse(&chain[0]).ok_or_else(|| unusable("its first certificate is corrupt".into()))?;
+        if let Some(defect) = leaf.defect() {
+            return Err(unusable(format!("its certificate {defect}")));
         }
-        let wrong_key = |error: Error| {
-            let certificate = files.certificate.display();
-            FileError::new(&files.key, format!("it is not the key of the certificate in {certificate}: {error}"))
-        };
-        Identity::new(expires_at, &chain, &key, roots).map_err(wrong_key)
+        if !leaf.key.can_sign() {
+            return Err(unusable(format!(
+                "its certificate has {}, which is not supported: use {SUPPORTED_KEYS}",
+                leaf.key
+            )));
+        }
+        check_key(files, &chain, &key)?;
+        let roots = files.ca.as_deref().map(Roots::load).transpose()?;
+        let path = path_from(leaf, &chain[1..], roots.as_ref());
+        let mut ca = None;
+        if let (Some(file), Some(roots)) = (&files.ca, &roots) {
+            // The signatures are checked for a time at which the chain is valid.
+            let at = path.iter().fold(UnixTime::now().as_secs(), |at, link| at.max(link.not_before));
+            let at = unix_time(path.iter().fold(at, |at, link| at.min(link.not_after)));
+            let top = &path[path.len() - 1];
+            roots.verify(&chain[0], &chain[1..], at).map_err(|error| {
+                let (issuer, file) = (&top.issuer, file.display());
+                unusable(format!("issued by {issuer}, it cannot be verified with {file}: {}", sentence(&error)))
+            })?;
+            ca = roots.signer(&chain, top, at);
+        }
+        let roles = iter::once("the node's certificate").chain(iter::repeat("the intermediate certificate"));
+        let path = roles.zip(path).chain(ca.map(|ca| ("the CA certificate", ca))).collect();
+        Identity::new(path, &chain, &key, roots.map(Arc::new)).map_err(|error| unusable(sentence(&error)))
     }
 
     fn new(
-        expires_at: u64,
+        path: Vec<(&'static str, Certificate)>,
         chain: &Chain,
         key: &PrivateKeyDer<'static>,
-        roots: Option<Arc<RootCertStore>>,
+        roots: Option<Arc<Roots>>,
     ) -> Result<Identity, Error> {
         let server = || ServerConfig::builder_with_provider(super::provider()).with_protocol_versions(&[&TLS13]);
         let clients = server()?.with_no_client_auth().with_single_cert(chain.clone(), key.clone_key())?;
@@ -98,7 +124,8 @@ impl Identity {
         dialer.resumption = Resumption::disabled();
         let dialer = Arc::new(dialer);
         Ok(Identity {
-            expires_at,
+            expires_at: path.iter().map(|(_, link)| link.not_after).min().unwrap_or(0),
+            path,
             clients: Arc::new(clients).into(),
             nodes: Arc::new(nodes).into(),
             trust: Trust::of_node(Arc::clone(&dialer)),
@@ -106,7 +133,31 @@ impl Identity {
         })
     }
 
-    /// Returns for how long the certificate is still valid; zero if it has expired.
+    /// Explains why others reject this identity now: a certificate that it depends on has expired, or is not valid yet.
+    pub fn problem(&self) -> Option<String> {
+        let now = UnixTime::now().as_secs();
+        self.path.iter().find_map(|(role, Certificate { subject, not_before, not_after, .. })| {
+            if now > *not_after {
+                Some(format!("{role} {subject} expired {} ago: renew it", age(Duration::from_secs(now - not_after))))
+            } else if now < *not_before {
+                let wait = age(Duration::from_secs(not_before - now));
+                Some(format!("{role} {subject} is not valid yet, only in {wait}: check the clocks"))
+            } else {
+                None
+            }
+        })
+    }
+
+    /// Returns the [`problem`](Identity::problem), or else names a certificate that expires within 14 days.
+    pub fn warning(&self) -> Option<String> {
+        self.problem().or_else(|| {
+            let (role, first) = self.path.iter().min_by_key(|(_, link)| link.not_after)?;
+            let left = self.time_left();
+            (left < EXPIRY_WARNING).then(|| format!("{role} {} expires in {}: renew it", first.subject, age(left)))
+        })
+    }
+
+    /// Returns the time until [`expires_at`](Identity::expires_at); zero if that has passed.
     pub fn time_left(&self) -> Duration {
         Duration::from_secs(self.expires_at.saturating_sub(UnixTime::now().as_secs()))
     }
@@ -139,6 +190,26 @@ impl Identity {
     pub async fn dial_node(&self, socket: TcpStream) -> io::Result<Socket> {
         let name = socket.peer_addr()?.ip().into();
         Ok(Socket::tls(self.dialer.connect(name, socket).await.map_err(explained)?))
+    }
+}
+
+/// Checks that `key` is the private key of the first certificate of `chain`.
+fn check_key(files: &Files, chain: &Chain, key: &PrivateKeyDer<'static>) -> Result<(), FileError> {
+    let signer = super::provider().key_provider.load_private_key(key.clone_key()).map_err(|_| {
+        FileError::new(&files.key, format!("its key is corrupt, or of an unsupported type: use {SUPPORTED_KEYS}"))
+    })?;
+    let check = |der: &CertificateDer<'static>| CertifiedKey::new(vec![der.clone()], Arc::clone(&signer)).keys_match();
+    match check(&chain[0]) {
+        Ok(()) => Ok(()),
+        Err(_) if chain.iter().any(|der| check(der).is_ok()) => Err(FileError::new(
+            &files.certificate,
+            "its certificates are in the wrong order: put the node's own first, followed by the intermediates",
+        )),
+        Err(Error::InconsistentKeys(_)) => {
+            let certificate = files.certificate.display();
+            Err(FileError::new(&files.key, format!("it is not the key of the certificate in {certificate}")))
+        }
+        Err(error) => Err(FileError::new(&files.certificate, sentence(&error))),
     }
 }
 

@@ -4,9 +4,12 @@
 //! certificate of its [`Identity`], and a client checks that certificate by its [`Trust`]. After the handshake, a
 //! [`Session`] encrypts the bytes of one connection for code that does its own I/O.
 
+mod certificate;
+mod der;
 mod error;
 mod files;
 mod identity;
+mod roots;
 mod session;
 mod socket;
 mod trust;
@@ -22,7 +25,7 @@ use std::sync::Arc;
 use rustls::crypto::{CryptoProvider, ring};
 use tokio::net::TcpStream;
 
-pub use self::error::FileError;
+pub use self::error::{ERROR_PREFIX, FileError};
 pub use self::identity::{Files, Identity, Tls};
 pub use self::session::Session;
 pub use self::socket::{Reader, Socket, Transport, Writer};

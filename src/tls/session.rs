@@ -5,7 +5,7 @@ use std::io::{self, BufRead, ErrorKind, Write};
 use bytes::BytesMut;
 use rustls::Connection;
 
-use super::error::explained;
+use super::error::prefixed;
 
 /// Encrypts and decrypts the bytes of one connection. It never waits.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ impl Session {
             }
             self.connection.read_tls(&mut sealed)?;
             let state = self.connection.process_new_packets();
-            let state = state.map_err(|error| explained(io::Error::new(ErrorKind::InvalidData, error)))?;
+            let state = state.map_err(|error| prefixed(io::Error::new(ErrorKind::InvalidData, error)))?;
             self.has_ended = state.peer_has_closed();
         }
     }

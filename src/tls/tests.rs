@@ -6,14 +6,20 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use proptest::prelude::*;
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
+use rustls::pki_types::UnixTime;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::authority::Authority;
+use super::certificate::Certificate;
 use super::*;
 
 const DAY: Duration = Duration::from_secs(86_400);
+
+const UNKNOWN_ISSUER: &str =
+    "its certificate is not signed by the given CA, or an intermediate certificate is missing from tls_cert";
 
 /// A CA, and the files of a node.
 struct Made {
@@ -80,7 +86,7 @@ async fn a_client_accepts_a_node_under_the_names_of_its_certificate() {
     }
 
     let wrong = refusal(&trust, "n2:7600", &identity).await;
-    assert_eq!(wrong, "its certificate is for n1, 10.0.0.5, localhost, 127.0.0.1, ::1, and not for n2");
+    assert_eq!(wrong, "TLS error: its certificate is for n1, 10.0.0.5, localhost, 127.0.0.1, ::1, and not for n2");
     let known = trust.for_hosts(["n1:7600"]);
     assert!(greet(&known, "10.0.0.9:7600", &identity).await.0.is_ok(), "the client was told this address by a node");
 }
@@ -89,7 +95,7 @@ async fn a_client_accepts_a_node_under_the_names_of_its_certificate() {
 async fn a_client_refuses_a_certificate_of_another_ca() {
     let (made, other) = (Made::new(&["n1"], DAY), Made::new(&["n1"], DAY));
     let refused = refusal(&other.trust(), "n1:7600", &made.identity(None)).await;
-    assert_eq!(refused, "its certificate is not signed by the given CA");
+    assert_eq!(refused, format!("{ERROR_PREFIX}{UNKNOWN_ISSUER}"));
 }
 
 #[tokio::test]
@@ -98,7 +104,7 @@ async fn a_server_without_tls_is_recognised() {
     let (client, mut server) = pair().await;
     server.write_all(b"SLOP").await.unwrap();
     let error = made.trust().connect("n1:7600", client).await.unwrap_err();
-    assert_eq!(error.to_string(), "it does not speak TLS");
+    assert_eq!(error.to_string(), "TLS error: it does not speak TLS");
 }
 
 /// The first message of a client that speaks TLS 1.2 and nothing newer (RFC 5246, section 7.4.1.2).
@@ -144,13 +150,115 @@ fn files_that_do_not_belong_together_are_named() {
     };
     let (node, key) = (made.path("node"), made.path("key"));
     assert_eq!(load(&node, &other.path("key"), None).path, other.path("key"));
-    assert_eq!(load(&key, &key, None).reason, "it has no certificate in PEM format");
+    assert!(load(&key, &key, None).reason.starts_with("it has no certificate in PEM format. It holds a private key"));
     assert!(load(&node, &node, None).reason.starts_with("it has no private key"));
     let foreign = load(&node, &key, Some(other.path("ca")));
-    assert!(foreign.reason.ends_with("is not signed by the given CA"), "{foreign}");
+    assert!(foreign.reason.ends_with(UNKNOWN_ISSUER), "{foreign}");
     assert!(load(&made.path("nothing"), &key, None).reason.contains("No such file"));
     let endless = load(Path::new("/dev/zero"), &key, None);
     assert!(endless.reason.contains("more than 1048576 bytes"), "{endless}");
+}
+
+/// Returns the parameters of a certificate with this common name that expires in `days`, which may be negative.
+fn params(name: &str, is_ca: bool, days: i64) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = if is_ca { IsCa::Ca(BasicConstraints::Unconstrained) } else { IsCa::ExplicitNoCa };
+    let seconds = UnixTime::now().as_secs().strict_add_signed(days * 86_400);
+    params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
+    params
+}
+
+impl Made {
+    fn of(ca: &str, node: &str, key: &KeyPair) -> Made {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, text) in [("ca", ca), ("node", node), ("key", &key.serialize_pem())] {
+            std::fs::write(dir.path().join(name), text).unwrap();
+        }
+        Made { dir }
+    }
+
+    /// Issues a chain whose leaf, intermediate and root expire in these numbers of days. The CA file also holds two
+    /// expired certificates that do not matter: an unrelated one, and an earlier one of the root.
+    fn chain([leaf, middle, root]: [i64; 3]) -> Made {
+        let [leaf_key, middle_key, root_key] = [(); 3].map(|()| KeyPair::generate().unwrap());
+        let (middle, root) = (params("middle", true, middle), params("root", true, root));
+        let chain = [
+            params("n1", false, leaf).signed_by(&leaf_key, &Issuer::from_params(&middle, &middle_key)),
+            middle.signed_by(&middle_key, &Issuer::from_params(&root, &root_key)),
+        ];
+        let cas = [params("other", true, -50), params("root", true, -50), root].map(|ca| ca.self_signed(&root_key));
+        Made::of(&cas.map(|ca| ca.unwrap().pem()).concat(), &chain.map(|link| link.unwrap().pem()).concat(), &leaf_key)
+    }
+}
+
+#[test]
+fn expiry_covers_the_leaf_the_intermediates_and_the_ca() {
+    let identity = |days| {
+        let made = Made::chain(days);
+        made.identity(Some(made.path("ca")))
+    };
+    assert_eq!(identity([90, 80, 70]).warning(), None);
+    let names = ["node's certificate \"n1\"", "intermediate certificate \"middle\"", "CA certificate \"root\""];
+    for (index, name) in names.into_iter().enumerate() {
+        let mut days = [90; 3];
+        days[index] = 10;
+        let expiring = identity(days);
+        assert!((9 * DAY..=10 * DAY).contains(&expiring.time_left()), "{name}");
+        assert!(expiring.warning().unwrap().starts_with(&format!("the {name} expires in ")), "{name}");
+        assert_eq!(expiring.problem(), None);
+        days[index] = -3;
+        assert_eq!(identity(days).problem(), Some(format!("the {name} expired 3 days ago: renew it")));
+    }
+}
+
+#[tokio::test]
+async fn a_self_signed_certificate_is_trusted_only_for_its_name_and_while_it_is_valid() {
+    let self_signed = |name: &str, days| {
+        let key = KeyPair::generate().unwrap();
+        let certificate = params(name, true, days).self_signed(&key).unwrap().pem();
+        Made::of(&certificate, &certificate, &key)
+    };
+    let made = self_signed("n1", 30);
+    let (trust, identity) = (made.trust(), made.identity(Some(made.path("ca"))));
+    assert!(greet(&trust, "n1:7600", &identity).await.0.is_ok());
+    assert!(meet(&identity, &identity).await.1.is_ok());
+    assert!(refusal(&trust, "n2:7600", &identity).await.ends_with("is for n1, and not for n2"));
+    let impostor = self_signed("n1", 30).identity(None);
+    assert!(refusal(&trust, "n1:7600", &impostor).await.contains("is self-signed, and not in the given CA file"));
+
+    let expired = self_signed("n1", -3);
+    assert!(refusal(&expired.trust(), "n1:7600", &expired.identity(None)).await.contains("expired 3 days ago"));
+    let wildcard = self_signed("*.example.com", 30);
+    for (host, is_accepted) in [("a.example.com:1", true), ("a.b.example.com:1", false), ("example.com:1", false)] {
+        assert_eq!(greet(&wildcard.trust(), host, &wildcard.identity(None)).await.0.is_ok(), is_accepted, "{host}");
+    }
+}
+
+#[tokio::test]
+async fn a_client_names_an_expired_intermediate_and_a_missing_subject_alt_name() {
+    for (days, cause) in [([9, -3, 9], "\"middle\", which has expired"), ([9, 9, 9], "has no subjectAltName")] {
+        let made = Made::chain(days);
+        let refused = refusal(&made.trust(), "n1:7600", &made.identity(None)).await;
+        assert!(refused.contains(cause), "{refused}");
+    }
+}
+
+/// Nodes parse the certificates of unauthenticated peers to explain why they reject them.
+#[test]
+fn parsing_a_corrupt_certificate_does_not_panic() {
+    let mut params = params("n1", true, 1);
+    params.not_after = date_time_ymd(9999, 12, 31);
+    let der = params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().to_vec();
+    assert!(Certificate::parse(&der).is_some());
+    for index in 0..der.len() {
+        assert!(Certificate::parse(&der[..index]).is_none());
+        for byte in [0, 1, 0x1f, b'-', b'0', b'9', 0x7f, 0x80, 0x88, 0xff] {
+            let mut corrupt = der.clone();
+            corrupt[index] = byte;
+            Certificate::parse(&corrupt);
+        }
+    }
 }
 
 /// What two nodes say of their handshake.
@@ -178,9 +286,9 @@ async fn nodes_with_a_ca_refuse_certificates_of_another_one() {
     assert!(dialed.is_ok() && accepted.is_ok());
 
     let (dialed, _) = meet(&ours, &foreign).await;
-    assert_eq!(dialed.unwrap_err().to_string(), "its certificate is not signed by the given CA");
+    assert_eq!(dialed.unwrap_err().to_string(), UNKNOWN_ISSUER);
     let (dialed, accepted) = meet(&foreign, &ours).await;
-    assert_eq!(accepted.unwrap_err().to_string(), "its certificate is not signed by the given CA");
+    assert_eq!(accepted.unwrap_err().to_string(), UNKNOWN_ISSUER);
     // The dialer has sent its certificate last, and hears of it with the next message.
     let error = dialed.unwrap().read(&mut [0]).await.unwrap_err();
     assert!(error.to_string().contains("UnknownCA") || error.to_string().contains("reset"), "{error}");

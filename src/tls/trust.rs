@@ -7,12 +7,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, ClientConnection, RootCertStore, version::TLS13};
+use rustls::{ClientConfig, ClientConnection, version::TLS13};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::error::{FileError, explained};
-use super::files;
+use super::error::{FileError, prefixed};
+use super::roots::Roots;
 use super::session::Session;
 use super::socket::Socket;
 use super::verifier::{Names, Verifier};
@@ -20,7 +20,7 @@ use super::verifier::{Names, Verifier};
 /// The CAs that a client trusts, and the names that the client knows the cluster by.
 #[derive(Clone)]
 pub struct Trust {
-    roots: Arc<RootCertStore>,
+    roots: Arc<Roots>,
     names: Vec<ServerName<'static>>,
     config: Arc<ClientConfig>,
 }
@@ -31,13 +31,13 @@ impl Trust {
     /// # Errors
     /// [`FileError`].
     pub fn load(ca: &Path) -> Result<Trust, FileError> {
-        let roots = Arc::new(files::roots(ca)?);
+        let roots = Arc::new(Roots::load(ca)?);
         Ok(Trust { names: vec![], config: config(&roots, vec![]), roots })
     }
 
     /// Accepts what a node accepts of other nodes.
     pub(super) fn of_node(config: Arc<ClientConfig>) -> Trust {
-        Trust { roots: Arc::new(RootCertStore::empty()), names: vec![], config }
+        Trust { roots: Arc::new(Roots::empty()), names: vec![], config }
     }
 
     /// Also accepts certificates for the hosts of these addresses (`host:port`). A client reaches some nodes at
@@ -59,7 +59,7 @@ impl Trust {
     /// What did not match, or an error of the connection.
     pub async fn connect(&self, address: &str, socket: TcpStream) -> io::Result<Socket> {
         let connector = TlsConnector::from(Arc::clone(&self.config));
-        let stream = connector.connect(name(address)?, socket).await.map_err(explained)?;
+        let stream = connector.connect(name(address)?, socket).await.map_err(prefixed)?;
         Ok(Socket::tls(stream))
     }
 
@@ -73,7 +73,7 @@ impl Trust {
     }
 }
 
-fn config(roots: &Arc<RootCertStore>, names: Vec<ServerName<'static>>) -> Arc<ClientConfig> {
+fn config(roots: &Arc<Roots>, names: Vec<ServerName<'static>>) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(super::provider()).with_protocol_versions(&[&TLS13]);
     let verifier = Arc::new(Verifier { roots: Some(Arc::clone(roots)), names: Names::Of(names) });
     let builder = builder.expect("the provider supports TLS 1.3").dangerous();
@@ -89,6 +89,6 @@ fn name(address: &str) -> io::Result<ServerName<'static>> {
 
 impl fmt::Debug for Trust {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Trust({} CAs)", self.roots.len())
+        write!(f, "Trust({} CAs)", self.roots.count())
     }
 }

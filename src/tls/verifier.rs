@@ -1,22 +1,25 @@
 //! Checks the certificate of the other side.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::verify_server_name;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+
+use super::certificate::Certificate;
+use super::error::rejected;
+use super::roots::Roots;
 
 /// Which certificates are accepted.
 #[derive(Debug)]
 pub(super) struct Verifier {
     /// The CAs that must have signed them. `None` accepts every certificate: then nodes prove the cluster secret, and
     /// the proof is bound to the connection.
-    pub roots: Option<Arc<RootCertStore>>,
+    pub roots: Option<Arc<Roots>>,
     pub names: Names,
 }
 
@@ -29,36 +32,50 @@ pub(super) enum Names {
     Any,
 }
 
-/// Checks that a CA of `roots` has signed a certificate, and that the certificate is valid at this time. `None` accepts
-/// every certificate.
-fn check_signer(
-    roots: Option<&RootCertStore>,
-    (certificate, intermediates): (&CertificateDer<'_>, &[CertificateDer<'_>]),
-    now: UnixTime,
-) -> Result<(), Error> {
-    let Some(roots) = roots else { return Ok(()) };
-    let parsed = ParsedCertificate::try_from(certificate)?;
-    verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, algorithms().all)
+impl Verifier {
+    /// Checks that a certificate is trusted, and valid at this time.
+    fn check_signer(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        self.roots.as_ref().map_or(Ok(()), |roots| roots.verify(certificate, intermediates, now))
+    }
+
+    /// Checks that a certificate is valid for a host.
+    ///
+    /// As in curl, the common name counts if there is no subjectAltName, but only in a certificate that the CA file
+    /// lists: the name constraints of a CA do not apply to common names.
+    fn check_name(&self, der: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), Error> {
+        let Err(error) = verify_server_name(&ParsedCertificate::try_from(der)?, name) else { return Ok(()) };
+        let Some(certificate) = Certificate::parse(der).filter(|certificate| !certificate.has_alt_names) else {
+            return Err(error);
+        };
+        let is_listed = self.roots.as_ref().is_some_and(|roots| roots.listed(der).is_some());
+        match certificate.subject.common_name {
+            Some(common_name) if is_listed && matches_host(&common_name, name) => Ok(()),
+            Some(common_name) if is_listed => {
+                let (expected, presented) = (name.to_owned(), vec![common_name]);
+                Err(CertificateError::NotValidForNameContext { expected, presented }.into())
+            }
+            _ => Err(rejected(format!("has no subjectAltName: issue it again with one for {}", name.to_str()))),
+        }
+    }
+}
+
+/// Whether a common name, whose first label may be `*`, stands for a host.
+fn matches_host(common_name: &str, host: &ServerName<'_>) -> bool {
+    match (common_name.strip_prefix("*."), host) {
+        (Some(domain), ServerName::DnsName(host)) => {
+            host.as_ref().split_once('.').is_some_and(|(_, parent)| parent.eq_ignore_ascii_case(domain))
+        }
+        _ => common_name.eq_ignore_ascii_case(&host.to_str()),
+    }
 }
 
 fn algorithms() -> WebPkiSupportedAlgorithms {
     super::provider().signature_verification_algorithms
-}
-
-/// Returns when a certificate expires, in seconds since 1970; `None` if the certificate cannot be read.
-pub(super) fn expires_at(certificate: &CertificateDer<'_>) -> Option<u64> {
-    // A check for the end of time fails, and its error has the time.
-    let end = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
-    match check_signer(Some(&RootCertStore::empty()), (certificate, &[]), end) {
-        Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => Some(not_after.as_secs()),
-        _ => None,
-    }
-}
-
-/// Checks that a CA of `roots` has signed the first certificate of a chain, even if that certificate has expired.
-pub(super) fn is_signed_by(roots: &RootCertStore, chain: &[CertificateDer<'_>], expires_at: u64) -> Result<(), Error> {
-    let now = UnixTime::now().as_secs().min(expires_at);
-    check_signer(Some(roots), (&chain[0], &chain[1..]), UnixTime::since_unix_epoch(Duration::from_secs(now)))
 }
 
 /// How signatures are checked. Both traits of rustls have these methods.
@@ -97,12 +114,11 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        check_signer(self.roots.as_deref(), (certificate, intermediates), now)?;
-        if let Names::Of(names) = &self.names {
-            let parsed = ParsedCertificate::try_from(certificate)?;
-            if !names.iter().any(|name| verify_server_name(&parsed, name).is_ok()) {
-                verify_server_name(&parsed, name)?;
-            }
+        self.check_signer(certificate, intermediates, now)?;
+        if let Names::Of(names) = &self.names
+            && !names.iter().any(|name| self.check_name(certificate, name).is_ok())
+        {
+            self.check_name(certificate, name)?;
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -122,7 +138,7 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        check_signer(self.roots.as_deref(), (certificate, intermediates), now)?;
+        self.check_signer(certificate, intermediates, now)?;
         Ok(ClientCertVerified::assertion())
     }
 

@@ -248,7 +248,9 @@ impl Node {
             0 => "has expired: clients and nodes refuse it".to_owned(),
             _ => format!("expires in {}. Then clients and nodes refuse it", age(left)),
         };
-        Some(format!("The certificate of {name} {state}. Renew it (`sloop tls init`), and reload the node (SIGHUP)."))
+        Some(format!(
+            "The certificate of {name} {state}. Renew it (`sloop tls init`), or its CA if the node's log names that."
+        ))
     }
 }
 

@@ -179,7 +179,7 @@ function expiring({ nodes }) {
   const text = left
     ? `The certificate of ${name} expires in ${span(left)}. Then clients and nodes refuse it.`
     : `The certificate of ${name} has expired: clients and nodes refuse it.`
-  const renew = step('Renew it with “sloop tls init”, and reload the node.')
+  const renew = step('Renew it with “sloop tls init”, or its CA if the node’s log names that.')
   return finding(left ? 'warn' : 'bad', `Certificate ${left ? 'expires' : 'expired'}`, text, renew)
 }
 

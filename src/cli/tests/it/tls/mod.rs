@@ -2,6 +2,7 @@
 
 mod clients;
 mod nodes;
+mod openssl;
 mod reload;
 
 use std::net::SocketAddr;

@@ -1,0 +1,159 @@
+//! The certificates of a CA file, and the verification of a certificate against them.
+
+use std::path::Path;
+use std::time::Duration;
+
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, Error, RootCertStore};
+
+use super::certificate::{Certificate, SUPPORTED_KEYS};
+use super::error::{FileError, rejected};
+use super::files;
+
+/// The trusted certificates.
+#[derive(Debug)]
+pub(super) struct Roots {
+    store: RootCertStore,
+    certificates: Vec<Certificate>,
+}
+
+impl Roots {
+    /// Creates a set that trusts nothing.
+    pub(super) fn empty() -> Roots {
+        Roots { store: RootCertStore::empty(), certificates: vec![] }
+    }
+
+    /// Reads a CA file.
+    pub(super) fn load(path: &Path) -> Result<Roots, FileError> {
+        let mut roots = Roots::empty();
+        for (index, der) in files::certificates(path)?.into_iter().enumerate() {
+            let corrupt =
+                |error| FileError::new(path, format!("its certificate number {} is corrupt: {error}", index + 1));
+            roots.add(der).map_err(corrupt)?;
+        }
+        Ok(roots)
+    }
+
+    fn add(&mut self, der: CertificateDer<'_>) -> Result<(), Error> {
+        self.certificates.extend(Certificate::parse(&der));
+        self.store.add(der)
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.store.len()
+    }
+
+    /// Returns the certificate if the CA file lists it, as it does for a self-signed one.
+    pub(super) fn listed(&self, der: &CertificateDer<'_>) -> Option<&Certificate> {
+        self.certificates.iter().find(|certificate| certificate.der == *der)
+    }
+
+    /// Returns the trusted certificates that have the name of this certificate's issuer.
+    pub(super) fn issuers_of(&self, certificate: &Certificate) -> impl Iterator<Item = &Certificate> {
+        self.certificates.iter().filter(move |ca| ca.subject == certificate.issuer)
+    }
+
+    /// Checks that a server's certificate is trusted, and valid at `now`. Its names are not checked.
+    ///
+    /// As in curl, a certificate that the CA file lists needs no issuer, and may be marked as a CA. The certificates
+    /// of `openssl req -x509` are.
+    pub(super) fn verify(
+        &self,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        if let Some(certificate) = self.listed(der) {
+            return verify_listed(certificate, now);
+        }
+        let algorithms = super::provider().signature_verification_algorithms.all;
+        ParsedCertificate::try_from(der)
+            .and_then(|leaf| {
+                verify_server_cert_signed_by_trust_anchor(&leaf, &self.store, intermediates, now, algorithms)
+            })
+            .map_err(|error| self.diagnose(der, intermediates, now).map_or(error, rejected))
+    }
+
+    /// Finds the causes of a rejection for which rustls reports a vague or misleading error.
+    fn diagnose(&self, der: &[u8], intermediates: &[CertificateDer<'_>], now: UnixTime) -> Option<String> {
+        let leaf = Certificate::parse(der)?;
+        if let Some(defect) = leaf.defect() {
+            return Some(defect.to_owned());
+        }
+        if leaf.is_self_issued() {
+            return Some(
+                "is self-signed, and not in the given CA file: use the certificate itself as the CA".to_owned(),
+            );
+        }
+        if leaf.is_ca {
+            return Some("is marked as a CA: issue it again with basicConstraints = CA:FALSE".to_owned());
+        }
+        let chain = path_from(leaf, intermediates, Some(self));
+        for issuer in &chain[1..] {
+            let problem = if !issuer.is_ca {
+                "is not marked as a CA (basicConstraints)"
+            } else if issuer.not_after < now.as_secs() {
+                "has expired"
+            } else if issuer.not_before > now.as_secs() {
+                "is not valid yet"
+            } else {
+                continue;
+            };
+            return Some(format!("depends on the intermediate certificate {}, which {problem}", issuer.subject));
+        }
+        let mut issuers = chain[1..].iter().chain(self.issuers_of(chain.last()?));
+        let Certificate { subject, key, .. } = issuers.find(|issuer| !issuer.key.can_verify())?;
+        Some(format!("depends on the CA {subject}, which has {key}. That is not supported: use {SUPPORTED_KEYS}"))
+    }
+
+    /// Returns the trusted certificate that has signed `top`, the last certificate on the path of `chain`. A bundle
+    /// may hold an old and a renewed certificate of one CA, so the one that lasts longest is chosen.
+    pub(super) fn signer(&self, chain: &[CertificateDer<'_>], top: &Certificate, at: UnixTime) -> Option<Certificate> {
+        let has_signed = |ca: &&Certificate| {
+            let mut alone = Roots::empty();
+            alone.add(ca.der.clone()).and_then(|()| alone.verify(&chain[0], &chain[1..], at)).is_ok()
+        };
+        self.issuers_of(top).filter(has_signed).max_by_key(|ca| (ca.not_before <= at.as_secs(), ca.not_after)).cloned()
+    }
+}
+
+fn verify_listed(certificate: &Certificate, time: UnixTime) -> Result<(), Error> {
+    let (not_before, not_after) = (unix_time(certificate.not_before), unix_time(certificate.not_after));
+    if let Some(defect) = certificate.defect() {
+        Err(rejected(defect.to_owned()))
+    } else if time < not_before {
+        Err(CertificateError::NotValidYetContext { time, not_before }.into())
+    } else if time > not_after {
+        Err(CertificateError::ExpiredContext { time, not_after }.into())
+    } else {
+        Ok(())
+    }
+}
+
+/// Follows the names of issuers from `leaf` through `intermediates`, until a trusted CA is next. Returns the
+/// certificates on that path, starting with `leaf`. Signatures are not verified.
+pub(super) fn path_from(
+    leaf: Certificate,
+    intermediates: &[CertificateDer<'_>],
+    roots: Option<&Roots>,
+) -> Vec<Certificate> {
+    let mut unused: Vec<Certificate> = intermediates.iter().filter_map(|der| Certificate::parse(der)).collect();
+    unused.sort_by_key(|certificate| certificate.not_after);
+    let mut path = vec![leaf];
+    loop {
+        let last = &path[path.len() - 1];
+        if last.is_self_issued() || roots.is_some_and(|roots| roots.issuers_of(last).next().is_some()) {
+            return path;
+        }
+        match unused.iter().rposition(|issuer| issuer.subject == last.issuer) {
+            Some(index) => path.push(unused.remove(index)),
+            None => return path,
+        }
+    }
+}
+
+pub(super) fn unix_time(seconds: u64) -> UnixTime {
+    UnixTime::since_unix_epoch(Duration::from_secs(seconds))
+}

@@ -1,7 +1,8 @@
 //! Secrets, and the small files that contain them.
 
 use std::fmt;
-use std::io::Read;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::Path;
 
 use sloop_wire::handshake::TOKEN_BYTES_MAX;
@@ -35,24 +36,42 @@ impl fmt::Debug for Token {
 /// Reads a secret from a file. The error says what is wrong with the file or its content.
 pub(super) fn secret_in(path: &str) -> Result<Token, String> {
     let text = read_text(Path::new(path), TOKEN_FILE_BYTES_MAX).map_err(|error| format!("{path}: {error}"))?;
-    secret(text.trim_end_matches(['\r', '\n']))
+    secret(&text).map_err(|reason| format!("{path}: {reason}"))
 }
 
-/// Reads a small file. Returns an error if it has more than `bytes_max` bytes.
-pub(super) fn read_text(path: &Path, bytes_max: u64) -> std::io::Result<String> {
-    let mut text = String::new();
-    let read = std::fs::File::open(path)?.take(bytes_max + 1).read_to_string(&mut text)?;
-    if read as u64 > bytes_max {
-        return Err(std::io::Error::other(format!("the file has more than {bytes_max} bytes")));
+/// Reads a small text file. Returns an error if it has more than `bytes_max` bytes, or is not UTF-8.
+pub(super) fn read_text(path: &Path, bytes_max: u64) -> io::Result<String> {
+    let mut bytes = vec![];
+    File::open(path)?.take(bytes_max + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > bytes_max {
+        return Err(io::Error::other(format!("the file has more than {bytes_max} bytes")));
     }
-    Ok(text)
+    String::from_utf8(bytes).map_err(|error| match error.as_bytes() {
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => io::Error::other("the file is UTF-16 text: save it as UTF-8"),
+        _ => io::Error::other("the file holds binary data, not UTF-8 text"),
+    })
 }
 
+/// Checks a secret, wherever it comes from. A byte order mark before it and line breaks after it are not part of it:
+/// editors and `echo` add them. The error does not reveal the secret.
 pub(super) fn secret(text: &str) -> Result<Token, String> {
-    let sendable = text.chars().all(|c| c.is_ascii_graphic());
-    if (1..=TOKEN_BYTES_MAX).contains(&text.len()) && sendable {
-        Ok(Token(text.to_owned()))
-    } else {
-        Err(format!("a token has 1 to {TOKEN_BYTES_MAX} visible ASCII characters, this one has {} bytes", text.len()))
-    }
+    let text = text.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches(['\r', '\n']);
+    let Some((index, invalid)) = text.char_indices().find(|(_, c)| !c.is_ascii_graphic()) else {
+        return match text.len() {
+            0 => Err("the secret is empty".to_owned()),
+            1..=TOKEN_BYTES_MAX => Ok(Token(text.to_owned())),
+            length => Err(format!("the secret has {length} characters, and at most {TOKEN_BYTES_MAX} are allowed")),
+        };
+    };
+    let found = match invalid {
+        '\r' | '\n' => "a line break",
+        ' ' => "a space",
+        '\t' => "a tab",
+        _ if invalid.is_control() => "a control character",
+        _ => "a character that is not ASCII",
+    };
+    Err(format!(
+        "the secret has {found} at position {}, but must be one line of visible ASCII characters: {GENERATE}",
+        index + 1
+    ))
 }

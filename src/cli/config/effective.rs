@@ -13,6 +13,7 @@ use sloop_runtime::io::IoBackend;
 use sloop_tls::{Files, Tls};
 use sloop_wire::handshake::Versions;
 
+use super::snapshot::Snapshot;
 use crate::secret::Token;
 
 /// The configuration of a node. `SETTINGS` explains the fields without a comment.
@@ -54,6 +55,8 @@ pub(crate) struct Config {
     pub(crate) acl_file: Option<PathBuf>,
     /// The tokens in this file.
     pub(crate) acl: Vec<Grant>,
+    /// The files with secrets, tokens and certificates, as they were just before they were read.
+    pub(crate) files: Snapshot,
     pub(crate) insecure: bool,
     pub(crate) experiments: bool,
     pub(crate) max_connections: u32,

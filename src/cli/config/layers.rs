@@ -1,7 +1,6 @@
 //! The settings as text, before they are parsed, each with its origin.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use sloop_lab::job;
@@ -20,6 +19,9 @@ const VARIABLE_PREFIX: &str = "SLOOP_";
 
 /// Variables with the prefix that are not settings of a node. Client commands, tests and this module read them.
 const VARIABLES_OF_OTHERS: [&str; 3] = ["SLOOP_ADDR", "SLOOP_HTTP_ADDR", "SLOOP_CONFIG"];
+
+/// Settings whose value is a list: text with commas, or an array in the file.
+const LISTS: [&str; 2] = ["join", "log_level"];
 
 /// All given settings. Stronger layers override weaker ones.
 #[derive(Clone, Debug, Default)]
@@ -43,8 +45,17 @@ impl Layers {
         if let Some(path) = file.or_else(|| std::env::var_os("SLOOP_CONFIG").map(PathBuf::from)) {
             layers.file(&path)?;
         }
-        let text = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
-        layers.environment(std::env::vars_os().filter_map(text));
+        for (name, value) in std::env::vars_os() {
+            let name = name.to_string_lossy().into_owned();
+            match value.into_string() {
+                Ok(text) => layers.environment([(name, text)]),
+                // Ignoring a token of random bytes would leave the node open.
+                Err(_) if name.starts_with(VARIABLE_PREFIX) => {
+                    return Err(Failed::wrong_use(format!("{name} holds binary data, not UTF-8 text")));
+                }
+                Err(_) => {}
+            }
+        }
         Ok(layers)
     }
 
@@ -68,10 +79,8 @@ impl Layers {
                 let reason = format!("unknown setting \"{name}\": did you mean \"{nearest}\"?");
                 return Err(Failed::wrong_use(format!("{origin}: {reason}")));
             };
-            let Some(text) = plain(value.get_ref()) else {
-                let found = value.get_ref().type_str();
-                return Err(Failed::wrong_use(format!("{setting}: a value cannot be a {found} ({origin})")));
-            };
+            let text = plain(value.get_ref(), LISTS.contains(setting))
+                .map_err(|reason| Failed::wrong_use(format!("{setting}: {reason} ({origin})")))?;
             self.give(setting, text, origin);
         }
         Ok(())
@@ -144,12 +153,20 @@ fn is_of_kubernetes(name: &str, text: &str) -> bool {
     words.windows(2).any(is_of_service) || (words.ends_with(&["port"]) && text.contains("://"))
 }
 
-fn plain(value: &DeValue<'_>) -> Option<String> {
+/// Converts a TOML value to the text that an option would have. The items of a list are separated by commas.
+fn plain(value: &DeValue<'_>, is_list: bool) -> Result<String, String> {
     match value {
-        DeValue::String(text) => Some(text.to_string()),
-        DeValue::Integer(number) => Some(number.to_string()),
-        DeValue::Boolean(yes) => Some(yes.to_string()),
-        DeValue::Float(_) | DeValue::Datetime(_) | DeValue::Array(_) | DeValue::Table(_) => None,
+        DeValue::String(text) => Ok(text.to_string()),
+        DeValue::Integer(number) => Ok(number.to_string()),
+        DeValue::Boolean(yes) => Ok(yes.to_string()),
+        DeValue::Array(items) if is_list => {
+            let items: Option<Vec<&str>> = items.iter().map(|item| item.get_ref().as_str()).collect();
+            Ok(items.ok_or("every item of the array must be a string")?.join(","))
+        }
+        DeValue::Array(_) => Err("it takes one value, not an array".to_owned()),
+        DeValue::Float(_) | DeValue::Datetime(_) | DeValue::Table(_) => {
+            Err(format!("a value cannot be a {}", value.type_str()))
+        }
     }
 }
 

@@ -7,6 +7,7 @@
 
 pub(super) mod acl;
 mod cgroup;
+mod snapshot;
 mod effective;
 mod values;
 mod machine;
@@ -26,6 +27,7 @@ pub(crate) use self::flags::Serve;
 pub(crate) use self::layers::Layers;
 pub(crate) use self::machine::{Machine, take_cpus};
 pub(crate) use self::settings::Setting;
+pub(crate) use self::snapshot::Snapshot;
 use super::command::{CommandOutput, Failed};
 
 /// Check and show the configuration of a node.

@@ -1,6 +1,8 @@
 //! Computes the configuration of a node from the layers, and fills in the defaults.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +11,7 @@ use sloop_protocol::config::{
     TOMBSTONE_GRACE,
 };
 use sloop_protocol::ring::Wanted;
+use sloop_runtime::clients::access::TokenHash;
 use sloop_runtime::start::memory::CORE_BYTES_MIN;
 use sloop_tls::{Files, Identity, Tls};
 use sloop_wire::limits::{COPIES_MAX, WEIGHT_MAX};
@@ -17,18 +20,29 @@ use super::acl;
 use super::effective::{Config, Hidden, LogFormat, Origin};
 use super::layers::Layers;
 use super::machine::Machine;
+use super::snapshot::Snapshot;
 use super::values::{
     addresses, bytes_shown, host_and_port, io_backend, log_format, log_level, memory, name, own_address, path, rate,
     time, time_or_never, whole, yes_or_no, zone,
 };
 use crate::command::Failed;
-use crate::secret::{Token, secret, secret_in};
+use crate::secret::{GENERATE, Token, secret, secret_in};
 
 /// What to do about a missing certificate.
 const INIT: &str = "`sloop tls init` makes all files";
 
 /// The default memory limit, unless the cores need more.
 const MEMORY_DEFAULT_MAX: u64 = 2 << 30;
+
+/// Settings that name a file which a running node watches.
+const WATCHED: [&str; 7] =
+    ["token_file", "acl_file", "cluster_secret_file", "accepted_secret_file", "tls_cert", "tls_key", "tls_ca"];
+
+/// Minimum length of the cluster secret of a node that other machines can reach.
+const SECRET_CHARS_MIN: usize = 16;
+
+/// Minimum number of different characters in such a secret. It rules out padding, not every guessable secret.
+const SECRET_DISTINCT_CHARS_MIN: usize = 5;
 
 impl Config {
     /// Parses all layers, and fills in the defaults. Fails if a value is invalid, or if a listener would be open to
@@ -41,6 +55,7 @@ impl Config {
         let cores = cores.unwrap_or_else(|| u16::try_from(room).unwrap_or(u16::MAX).clamp(1, machine.cores));
         let least = CORE_BYTES_MIN * u64::from(cores);
         let memory = memory.unwrap_or((machine.memory / 2).min(MEMORY_DEFAULT_MAX.max(2 * least)).max(least));
+        let files = Snapshot::of(WATCHED.iter().filter_map(|name| Some(PathBuf::from(&layers.get(name)?.text))));
         let tls_files = tls_files(layers)?;
         let mut config = Config {
             name: layers.read("name", name)?.unwrap_or_else(|| machine.name()),
@@ -73,6 +88,7 @@ impl Config {
             tls_files,
             acl_file: layers.read("acl_file", path)?,
             acl: layers.read("acl_file", acl::read)?.unwrap_or_default(),
+            files,
             insecure: layers.read("insecure", yes_or_no)?.unwrap_or(false),
             experiments: layers.read("experiments", yes_or_no)?.unwrap_or(false),
             max_connections: layers.read("max_connections", |text| whole(text, 1..=65_536))?.unwrap_or(4_096),
@@ -158,6 +174,7 @@ impl Config {
     pub(crate) fn check_authentication(&self, listen: SocketAddr, http: SocketAddr) -> Result<(), Failed> {
         let listeners = [("listen", listen), ("http", http)];
         let exposed = listeners.into_iter().find(|(_, address)| !address.ip().is_loopback());
+        self.check_secrets(exposed.is_some()).map_err(Failed::wrong_use)?;
         let ((setting, address), lacks, files) = match exposed {
             _ if self.insecure => return Ok(()),
             Some(listener) if self.token.is_none() && self.acl.is_empty() => {
@@ -172,6 +189,45 @@ impl Config {
             "other machines can reach {setting} = \"{address}\", and there is no {lacks}: set {files}, listen on \
              127.0.0.1, or add --insecure if you trust the network"
         )))
+    }
+
+    /// Checks that no client holds a secret that grants more than its token, and that the cluster secret of an exposed
+    /// node withstands guessing: one recorded handshake or gossip packet lets an attacker test guesses offline.
+    fn check_secrets(&self, is_exposed: bool) -> Result<(), String> {
+        let secrets = [
+            ("token", &self.token),
+            ("cluster_secret", &self.cluster_secret),
+            ("accepted_secret", &self.accepted_secret),
+        ];
+        for (setting, secret) in secrets {
+            let Some(secret) = secret else { continue };
+            let text = secret.reveal();
+            let hash = TokenHash::of(text.as_bytes());
+            if let Some(grant) = self.acl.iter().find(|grant| grant.token == hash) {
+                return Err(format!(
+                    "{setting} is the same as the token \"{}\" in acl_file, whose holder would have full access: use \
+                     different secrets",
+                    grant.name
+                ));
+            }
+            // Local nodes that have used the token as their secret accept it while they change to a real one.
+            if setting == "token" || (setting == "accepted_secret" && !is_exposed) {
+                continue;
+            }
+            if self.token.as_ref() == Some(secret) {
+                return Err(format!(
+                    "{setting} is the same as token, so clients could pose as nodes: use another secret. {GENERATE}"
+                ));
+            }
+            let distinct = text.bytes().collect::<BTreeSet<u8>>().len();
+            if is_exposed && !self.insecure && (text.len() < SECRET_CHARS_MIN || distinct < SECRET_DISTINCT_CHARS_MIN) {
+                return Err(format!(
+                    "{setting} is too short or too simple for a node that other machines can reach, because it could \
+                     be guessed offline: use at least {SECRET_CHARS_MIN} random characters. {GENERATE}"
+                ));
+            }
+        }
+        Ok(())
     }
 }
 
@@ -213,9 +269,9 @@ fn tls(layers: &Layers, files: Option<&Files>) -> Result<Tls, Failed> {
         };
     };
     let identity = Identity::load(files).map_err(|error| {
-        let others = [("tls_ca", files.ca.as_ref()), ("tls_key", Some(&files.key))];
-        let wrong = others.into_iter().find(|(_, path)| *path == Some(&error.path));
-        layers.unusable(wrong.map_or("tls_cert", |(setting, _)| setting), &error.to_string())
+        let others = [("tls_cert", &files.certificate), ("tls_key", &files.key)];
+        let wrong = others.into_iter().find(|(_, path)| **path == error.path);
+        layers.unusable(wrong.map_or("tls_ca", |(setting, _)| setting), &error.to_string())
     })?;
     Ok(Tls { identity: Some(Arc::new(identity)), is_required })
 }
@@ -227,7 +283,13 @@ fn secret_of(layers: &Layers, setting: &'static str, setting_file: &'static str)
         (Some(text), Some(file)) if text == file => {
             Err(layers.unusable(setting, &format!("{setting} and {setting_file} are both set: keep one")))
         }
-        (text, file) if text > file => layers.read(setting, secret),
+        (text, file) if text > file => layers.read(setting, |text| {
+            // The name of the file would be an easy secret to guess.
+            if text.contains('/') && Path::new(text).is_file() {
+                return Err(format!("it is the name of a file: to read the secret from there, set {setting_file}"));
+            }
+            secret(text)
+        }),
         _ => layers.read(setting_file, secret_in),
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 use argh::FromArgs;
 use proptest::prelude::*;
 use sloop_protocol::ring::Wanted;
+use sloop_runtime::clients::access::TokenHash;
 
 use super::settings::SETTINGS;
 use super::*;
@@ -187,7 +188,7 @@ fn a_value_that_cannot_be_used_names_its_origin() {
         "memory: \"lots\" is not a size such as \"64MiB\" or \"2GiB\" (s.toml line 1)"
     );
     assert_eq!(refusal("pin = 'yes'"), "pin: \"yes\" is neither true nor false (s.toml line 1)");
-    assert_eq!(refusal("listen = [1]"), "listen: a value cannot be a array (s.toml line 1)");
+    assert_eq!(refusal("listen = [1]"), "listen: it takes one value, not an array (s.toml line 1)");
     assert!(refusal("listen = 'here'").starts_with("listen: \"here\" is not an IP address with a port"));
     assert!(refusal("idle_timeout = '0s'").contains("the time must be more than 0"));
     assert!(refusal("log_level = 'infoo'").contains("is not one of error, warn"));
@@ -216,7 +217,37 @@ fn a_node_that_others_can_reach_needs_a_token_or_insecure() {
     let reached = "listen = '[::]:7600'\nadvertise = '10.0.0.5:7600'";
     let refused = refusal(&format!("{reached}\ntoken = 'secret'"));
     assert!(refused.contains("--insecure") && refused.contains("cluster_secret_file"), "{refused}");
-    assert!(from_file(&format!("{reached}\ntoken = 'secret'\ncluster_secret = 'x'")).is_ok());
+    assert!(from_file(&format!("{reached}\ntoken = 'secret'\ncluster_secret = '0123456789abcdef'")).is_ok());
+}
+
+#[test]
+fn a_cluster_secret_must_be_hard_to_guess_and_differ_from_all_tokens() {
+    let public = "listen = '10.0.0.5:7600'\ntoken = 'token-0123456789'";
+    for weak in ["a", "0123456789abcde", "aaaaaaaaaaaaaaaaaaaa"] {
+        assert!(refusal(&format!("{public}\ncluster_secret = '{weak}'")).contains("guessed offline"), "{weak}");
+        assert!(from_file(&format!("cluster_secret = '{weak}'")).is_ok(), "only this machine reaches the node");
+    }
+    assert!(refusal("http = '10.0.0.5:7601'\ntoken = 't'\ncluster_secret = 'a'").contains("guessed offline"));
+    let second = format!("{public}\ncluster_secret = '0123456789abcdef'\naccepted_secret");
+    assert!(refusal(&format!("{second} = 'a'")).starts_with("accepted_secret is too short"));
+    assert!(refusal(&format!("{second} = 'token-0123456789'")).starts_with("accepted_secret is the same as token"));
+    assert!(refusal("token = 'a'\ncluster_secret = 'a'").starts_with("cluster_secret is the same as token"));
+
+    let acl = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(acl.path(), format!("shop sha256:{} read cart:", hex::encode(TokenHash::of(b"a").0))).unwrap();
+    for setting in ["token", "cluster_secret", "accepted_secret"] {
+        let refused = refusal(&format!("acl_file = {:?}\n{setting} = 'a'", acl.path()));
+        assert!(refused.starts_with(&format!("{setting} is the same as the token \"shop\"")), "{refused}");
+    }
+}
+
+#[test]
+fn lists_can_be_arrays() {
+    let config = from_file("join = ['a:1', 'b:2']\nlog_level = ['info', 'sloop_runtime=debug']").unwrap();
+    assert_eq!(config.join, ["a:1", "b:2"]);
+    assert_eq!(config.log_level, "info,sloop_runtime=debug");
+    assert!(from_file("\u{feff}join = []\r\n").unwrap().join.is_empty());
+    assert_eq!(refusal("join = ['a:1', 2]"), "join: every item of the array must be a string (s.toml line 1)");
 }
 
 #[test]

@@ -37,13 +37,14 @@ fn systemd_rates_the_units_as_safe() {
 #[test]
 fn the_example_configuration_is_valid() {
     let folder = tempfile::tempdir().unwrap();
-    let secret = folder.path().join("secret");
+    let (token, secret) = (folder.path().join("token"), folder.path().join("secret"));
+    fs::write(&token, "let-me-in\n").unwrap();
     fs::write(&secret, "open-sesame\n").unwrap();
     let checked = Command::new(env!("CARGO_BIN_EXE_sloop"))
         .args(["config", "check", "--config"])
         .arg(path("sloop.toml"))
         // The units set these variables.
-        .env("SLOOP_TOKEN_FILE", &secret)
+        .env("SLOOP_TOKEN_FILE", &token)
         .env("SLOOP_CLUSTER_SECRET_FILE", &secret)
         .output()
         .unwrap();

@@ -38,7 +38,7 @@ use crate::dice::setting;
 use crate::harness::{Home, Metrics, Node, eventually};
 use crate::machine::private_listen;
 
-const SECRET: &str = "open sesame";
+const SECRET: &str = "open sesame for all nodes";
 
 fn secret() -> String {
     SECRET.replace(' ', "-")

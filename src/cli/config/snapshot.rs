@@ -1,0 +1,69 @@
+//! Detects changes to the files that a configuration refers to.
+//!
+//! It compares metadata rather than using inotify, because `stat` follows every symbolic link on the path (Kubernetes
+//! replaces a link to a directory), and works on any file system.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+/// The state of some files at one moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Snapshot(Vec<(PathBuf, Option<Stamp>)>);
+
+/// The state of a regular file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Stamp {
+    /// The device and the inode.
+    identity: (u64, u64),
+    bytes: u64,
+    /// The time of the last change to the content or the permissions, in seconds and nanoseconds.
+    changed_at: (i64, i64),
+    ends_with_line_break: bool,
+}
+
+impl Stamp {
+    /// Returns `None` if the file is unreadable, or is not a regular file: opening a pipe would block.
+    fn of(path: &Path) -> Option<Stamp> {
+        let metadata = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
+        let mut last = [0];
+        File::open(path).ok()?.read_at(&mut last, metadata.len().saturating_sub(1)).ok()?;
+        Some(Stamp {
+            identity: (metadata.dev(), metadata.ino()),
+            bytes: metadata.len(),
+            changed_at: (metadata.ctime(), metadata.ctime_nsec()),
+            ends_with_line_break: last == *b"\n",
+        })
+    }
+}
+
+impl Snapshot {
+    pub(super) fn of(paths: impl Iterator<Item = PathBuf>) -> Snapshot {
+        Snapshot(paths.map(|path| (path.clone(), Stamp::of(&path))).collect())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the current state of the same files.
+    pub(crate) fn refresh(&self) -> Snapshot {
+        Snapshot::of(self.0.iter().map(|(path, _)| path.clone()))
+    }
+
+    /// Whether a file has been rewritten in place since `earlier` and ends in the middle of a line, so that its writer
+    /// may not have finished.
+    pub(crate) fn may_be_partial(&self, earlier: &Snapshot) -> bool {
+        self.0.iter().zip(&earlier.0).any(|pair| match pair {
+            ((_, Some(now)), (_, Some(then))) => {
+                now != then && now.identity == then.identity && !now.ends_with_line_break
+            }
+            _ => false,
+        })
+    }
+
+    /// Whether this file ends in the middle of a line.
+    pub(crate) fn is_unterminated(&self, path: &Path) -> bool {
+        self.0.iter().any(|(known, stamp)| known == path && stamp.is_some_and(|stamp| !stamp.ends_with_line_break))
+    }
+}

@@ -1,8 +1,11 @@
-//! SIGHUP: the node reads its configuration again, and applies new secrets, new certificates and the new log level.
+//! Reloads the configuration on SIGHUP, and when a file with a secret, tokens or a certificate changes. A reload
+//! applies the secrets, the certificates and the log level, either all of them or none.
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
+use sloop_control::members_shown::MembersShown;
 use sloop_control::metrics::Metrics;
 use sloop_protocol::codec::proof::Secret;
 use sloop_runtime::clients::access::{Grant, Guard, Rights, TokenHash};
@@ -10,14 +13,30 @@ use sloop_tls::Tls;
 use tokio::signal::unix::Signal;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
 
 use super::command::Failed;
-use super::config::{Config, Serve, acl};
+use super::config::{Config, Serve, Snapshot, acl};
 use super::logs::Logs;
+use super::secret::Token;
 
 /// Settings that a reload applies, beside the secrets. It applies `tls_required` to new connections only, so this
 /// setting is not among them.
 const RELOADED: [&str; 5] = ["log_level", "acl_file", "tls_cert", "tls_key", "tls_ca"];
+
+/// How often the files are checked. A change is applied once the files have stayed the same from one poll to the next,
+/// so that a certificate and its key are usually read together.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Polls to wait for instead, if a file may be partially written.
+const PARTIAL_POLLS: u32 = 10;
+
+/// Polls between attempts to apply rejected files. They can become acceptable without a change, as a certificate does
+/// when its validity period starts.
+const RETRY_POLLS: u32 = 10;
+
+/// How often a warning about a certificate is repeated.
+const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// The parts of a running node that a reload changes.
 pub(super) struct Reload {
@@ -25,12 +44,57 @@ pub(super) struct Reload {
     flags: Serve,
     /// The original configuration.
     started: Config,
+    /// The configuration of the last successful reload, or else the original one.
+    current: Config,
+    /// When the last warning about the certificate was logged, and whether it was unusable then.
+    warned: Option<(Instant, bool)>,
     logs: Logs,
     metrics: Arc<Metrics>,
     /// The current tokens of clients.
     pub(super) guard: watch::Sender<Guard>,
     pub(super) cluster_secret: watch::Sender<Secret>,
     pub(super) tls: watch::Sender<Tls>,
+}
+
+/// What causes a reload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Trigger {
+    Signal,
+    Change,
+    Retry,
+}
+
+/// Decides from successive snapshots when to reload.
+struct Watcher {
+    /// The files at the last attempt to load them.
+    attempted: Snapshot,
+    /// Whether that attempt was automatic, and failed.
+    should_retry: bool,
+    latest: Snapshot,
+    /// Polls since `latest` was first seen.
+    stable_polls: u32,
+}
+
+impl Watcher {
+    fn new(attempted: Snapshot, should_retry: bool) -> Watcher {
+        Watcher { latest: attempted.clone(), attempted, should_retry, stable_polls: 0 }
+    }
+
+    fn observe(&mut self, now: Snapshot) -> Option<Trigger> {
+        self.stable_polls = if now == self.latest { self.stable_polls.saturating_add(1) } else { 0 };
+        self.latest = now;
+        if self.latest == self.attempted {
+            return (self.should_retry && self.stable_polls >= RETRY_POLLS).then_some(Trigger::Retry);
+        }
+        let needed = if self.latest.may_be_partial(&self.attempted) { PARTIAL_POLLS } else { 1 };
+        (self.stable_polls >= needed).then_some(Trigger::Change)
+    }
+
+    /// Returns the current state of the files.
+    async fn snapshot(&self) -> Snapshot {
+        let files = self.latest.clone();
+        spawn_blocking(move || files.refresh()).await.expect("a panic ends the process")
+    }
 }
 
 impl Reload {
@@ -40,26 +104,81 @@ impl Reload {
         let cluster_secret = watch::Sender::new(cluster_secret(&started));
         let tls = watch::Sender::new(started.tls.clone());
         show_certificate(&metrics, &started.tls);
-        Reload { flags, started, logs, metrics, guard, cluster_secret, tls }
+        Reload { flags, current: started.clone(), started, warned: None, logs, metrics, guard, cluster_secret, tls }
     }
 
-    /// Reloads at each of these signals. Runs on the control thread until it is dropped.
-    pub(super) async fn work(self, mut hangups: Signal) -> Infallible {
+    /// Reloads at each of these signals and when files change, and warns of expiring certificates. Runs on the control
+    /// thread until it is dropped.
+    pub(super) async fn work(mut self, mut hangups: Signal, members: watch::Receiver<MembersShown>) -> Infallible {
+        let mut watcher = Watcher::new(self.current.files.clone(), false);
         loop {
-            hangups.recv().await;
+            self.warn_of_expiry();
+            let is_signal = tokio::select! {
+                _ = hangups.recv() => true,
+                () = sleep(POLL_INTERVAL), if !watcher.latest.is_empty() => false,
+            };
+            let files = watcher.snapshot().await;
+            let change = watcher.observe(files.clone());
+            let Some(trigger) = is_signal.then_some(Trigger::Signal).or(change) else { continue };
             let flags = self.flags.clone();
             // The configuration and its secrets are in files, and a disk may be slow.
             let read = spawn_blocking(move || flags.config()).await.expect("a panic ends the process");
-            let read = read.and_then(|config| {
-                config.check_authentication(self.started.listen, self.started.http).map(|()| config)
-            });
+            if !is_signal && watcher.snapshot().await != files {
+                // A file changed while it was read.
+                continue;
+            }
+            let has_peers = members
+                .borrow()
+                .view
+                .as_ref()
+                .is_some_and(|view| view.members.iter().any(|member| member.node != view.me && !member.is_removed));
+            let read = read.and_then(|config| self.check(&config, trigger, has_peers).map(|()| config));
             self.metrics.reloaded(read.is_ok());
             match read {
-                Ok(config) => self.take(&config),
+                Ok(config) => {
+                    watcher = Watcher::new(config.files.clone(), false);
+                    self.take(&config);
+                    self.current = config;
+                    self.warned = None;
+                }
                 Err(Failed { message: error, .. }) => {
-                    tracing::error!(%error, "the new configuration has an error: nothing was reloaded");
+                    watcher = Watcher::new(files, !is_signal);
+                    if trigger != Trigger::Retry {
+                        tracing::error!(%error, "the new configuration has an error: nothing was reloaded");
+                    }
                 }
             }
+        }
+    }
+
+    /// Checks that the running node can change to a configuration, which is valid by itself.
+    fn check(&self, new: &Config, trigger: Trigger, has_peers: bool) -> Result<(), Failed> {
+        new.check_authentication(self.started.listen, self.started.http)?;
+        if has_peers {
+            check_secret_change(&self.current, new)?;
+        }
+        if trigger != Trigger::Signal {
+            check_acl_is_complete(&self.current, new)?;
+        }
+        let problem = |config: &Config| config.tls.identity.as_ref()?.problem();
+        match (problem(&self.current), problem(new)) {
+            (None, Some(problem)) => Err(Failed::wrong_use(format!("the new certificates are unusable: {problem}"))),
+            _ => Ok(()),
+        }
+    }
+
+    fn warn_of_expiry(&mut self) {
+        let Some(identity) = &self.current.tls.identity else { return };
+        let Some(warning) = identity.warning() else { return };
+        let (now, is_unusable) = (Instant::now(), identity.problem().is_some());
+        if self.warned.is_some_and(|(at, was_unusable)| was_unusable == is_unusable && now - at < WARNING_INTERVAL) {
+            return;
+        }
+        self.warned = Some((now, is_unusable));
+        if is_unusable {
+            tracing::error!("{warning}. Until then, clients and other nodes reject TLS connections to this node");
+        } else {
+            tracing::warn!("{warning}");
         }
     }
 
@@ -81,6 +200,41 @@ impl Reload {
     }
 }
 
+/// Rejects a configuration that drops the secret which the other nodes use, because it would cut this node off.
+fn check_secret_change(current: &Config, new: &Config) -> Result<(), Failed> {
+    let used = own_secret(current);
+    if used == own_secret(new) || (used.is_some() && used == new.accepted_secret.as_ref()) {
+        return Ok(());
+    }
+    let cause = match current.cluster_secret {
+        None if used.is_none() => "they use no cluster secret. To introduce one, restart all nodes with it",
+        None => {
+            "without a cluster_secret, they use the token as their secret. Give all nodes a cluster_secret first, with \
+             the help of accepted_secret (docs/OPERATING.md)"
+        }
+        Some(_) => {
+            "they still use the old cluster secret. Keep it in accepted_secret until all nodes have the new one \
+             (docs/OPERATING.md), or restart all nodes"
+        }
+    };
+    Err(Failed::wrong_use(format!("this node would lose its peers: {cause}")))
+}
+
+/// Rejects an ACL file that ends in the middle of a known token's line: a token that loses its prefixes, or the end of
+/// one, allows more keys.
+fn check_acl_is_complete(current: &Config, new: &Config) -> Result<(), Failed> {
+    let (Some(path), Some(last)) = (&new.acl_file, new.acl.last()) else { return Ok(()) };
+    let is_cut_from = |old: &Grant| old != last && acl::line(old).starts_with(acl::line(last).trim_end());
+    if new.files.is_unterminated(path) && current.acl.iter().any(is_cut_from) {
+        return Err(Failed::wrong_use(format!(
+            "{} seems to be truncated in the line of \"{}\": if it is complete, end it with a line break",
+            path.display(),
+            last.name
+        )));
+    }
+    Ok(())
+}
+
 fn show_certificate(metrics: &Metrics, tls: &Tls) {
     tls.identity.iter().for_each(|identity| metrics.certificate(identity.expires_at));
 }
@@ -94,17 +248,87 @@ fn guard(config: &Config, metrics: &Metrics) -> Guard {
         prefixes: vec![],
     });
     // Nodes without a cluster secret have the token in common.
-    let has_secret = config.cluster_secret.is_some() || config.token.is_some();
-    let node_secret = has_secret.then(|| cluster_secret(config));
+    let node_secret = own_secret(config).is_some().then(|| cluster_secret(config));
     Guard::new(config.acl.iter().cloned().chain(default), node_secret, |token| metrics.denied(token))
 }
 
 /// What nodes prove to each other: the cluster secret, or the token if there is no such secret.
+fn own_secret(config: &Config) -> Option<&Token> {
+    config.cluster_secret.as_ref().or(config.token.as_ref())
+}
+
 fn cluster_secret(config: &Config) -> Secret {
-    let own = config.cluster_secret.as_ref().or(config.token.as_ref()).map_or("", |secret| secret.reveal());
-    let own = Secret::new(own.as_bytes());
+    let own = Secret::new(own_secret(config).map_or("", Token::reveal).as_bytes());
     match &config.accepted_secret {
         Some(second) => own.accepting(second.reveal().as_bytes()),
         None => own,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    use argh::FromArgs;
+
+    use super::*;
+
+    fn config(words: &[&str]) -> Config {
+        Serve::from_args(&["serve"], words).unwrap().config().unwrap()
+    }
+
+    /// Counts the polls until the watcher asks for a reload.
+    fn polls(watcher: &mut Watcher) -> Option<(u32, Trigger)> {
+        (1..100).find_map(|count| Some((count, watcher.observe(watcher.latest.refresh())?)))
+    }
+
+    #[test]
+    fn files_are_reloaded_once_they_have_settled() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, next) = (dir.path().join("token"), dir.path().join("next"));
+        let watch = |path: &Path, retry| Watcher::new(config(&["--token-file", path.to_str().unwrap()]).files, retry);
+        fs::write(&path, "old\n").unwrap();
+        assert_eq!(polls(&mut watch(&path, true)), Some((RETRY_POLLS, Trigger::Retry)));
+        let mut watcher = watch(&path, false);
+        assert_eq!(polls(&mut watcher), None);
+
+        fs::write(&path, "ha").unwrap();
+        assert_eq!(polls(&mut watcher), Some((1 + PARTIAL_POLLS, Trigger::Change)));
+        fs::write(&path, "half and half\n").unwrap();
+        assert_eq!(polls(&mut watcher), Some((2, Trigger::Change)));
+        fs::write(&next, "renamed").unwrap();
+        fs::rename(&next, &path).unwrap();
+        assert_eq!(polls(&mut watcher), Some((2, Trigger::Change)));
+    }
+
+    #[test]
+    fn a_truncated_acl_file_is_not_applied() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let with = |rest: &str| {
+            fs::write(file.path(), format!("shop sha256:{} {rest}", "0".repeat(64))).unwrap();
+            config(&["--acl-file", file.path().to_str().unwrap()])
+        };
+        let current = with("read cart:\n");
+        for (rest, is_complete) in
+            [("read", false), ("read ca", false), ("read cart:", true), ("read user:", true), ("read\n", true)]
+        {
+            assert_eq!(check_acl_is_complete(&current, &with(rest)).is_ok(), is_complete, "{rest:?}");
+        }
+    }
+
+    #[test]
+    fn the_secret_in_use_must_stay_accepted() {
+        let check = |current: &str, new: &str| {
+            let [current, new] = [current, new].map(|flags| config(&flags.split_whitespace().collect::<Vec<_>>()));
+            check_secret_change(&current, &new).is_ok()
+        };
+        assert!(!check("--token a", "--token b"));
+        assert!(!check("", "--token b"));
+        assert!(!check("--token a", "--token a --cluster-secret s"));
+        assert!(!check("--cluster-secret s --accepted-secret t", "--cluster-secret t --accepted-secret t"));
+        assert!(check("--token a", "--token a --cluster-secret s --accepted-secret a"));
+        assert!(check("--token a --cluster-secret s", "--token b --cluster-secret s"));
+        assert!(check("--cluster-secret t --accepted-secret s", "--cluster-secret t"));
     }
 }

@@ -127,7 +127,7 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Resu
             metrics.watch_store(shown.store.clone()),
             history::keep(shown.members.clone(), Arc::clone(shown.metrics.recorder()), past),
             notify.watch(Arc::clone(&shown.heartbeats)),
-            reload.work(hangups),
+            reload.work(hangups, shown.members.clone()),
         )
     };
     let refusal = tokio::select! {

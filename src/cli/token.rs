@@ -19,7 +19,7 @@ const BEGINNING: &str = "sloop_";
 /// The first lines of a new file.
 const HEADER: &str = "\
 # Tokens of clients, for the setting acl_file. `sloop token add` adds a line, and `sloop config check` checks all lines.
-# Nodes read the file when they start, and on SIGHUP. It has no secrets.
+# Nodes notice changes to the file within seconds. It has no secrets.
 # name  token  rights (read,write,metrics,admin)  prefixes of keys (none: all keys)
 ";
 
@@ -68,7 +68,7 @@ impl Command {
         let grant = Grant { name, token: TokenHash::of(token.as_bytes()), rights, prefixes };
         let others = append(&path, &grant).map_err(Failed::at(&path))?;
         let (name, path) = (&grant.name, path.display());
-        note(&format!("added \"{name}\" to {path}. Nodes accept the token after a reload (SIGHUP)"));
+        note(&format!("added \"{name}\" to {path}. Nodes that use this file accept the token within seconds"));
         if others != 0 {
             note(&format!(
                 "the file has {others} older tokens of this name: delete their lines when no client uses them any more"

@@ -37,6 +37,7 @@ fn a_client_refuses_a_node_and_names_what_does_not_match() {
     let node = home.start_with(&[&words(&certificates.flags("n1"))[..], &elsewhere].concat());
     let name = refused(&certificates.run(node.binary, &["get", "k"]));
     assert!(name.contains("its certificate is for n1, localhost") && name.contains("and not for 127.0.0.2"), "{name}");
+    assert!(!name.contains("sloop dev"), "a node is running: {name}");
     let stranger = refused(&Certificates::new(&["n1"]).run_http(&node, &["cluster", "status"]));
     assert!(stranger.contains("its certificate is not signed by the given CA"), "{stranger}");
 
@@ -55,6 +56,7 @@ fn an_expired_certificate_is_refused() {
         let output = certificates.run(node.binary, &["get", "k"]);
         text(&output.stderr).contains("its certificate expired")
     });
+    node.wait_for_log("the node's certificate \"n1\" expired");
 }
 
 #[test]

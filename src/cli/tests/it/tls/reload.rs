@@ -1,15 +1,16 @@
 //! A running node reloads its certificate.
 
+use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::symlink;
 use std::sync::Arc;
 
-use rustix::process::Signal;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use super::{Certificates, done, words};
+use super::{Certificates, done, sloop, words};
 use crate::harness::{Home, eventually};
 
 /// An HTTP connection over TLS, for one request after the other.
@@ -60,8 +61,6 @@ fn new_connections_get_a_renewed_certificate_and_old_ones_stay_open() {
     certificates.add(&["n1"]);
     let renewed = certificate(&certificates, "n1");
     assert_ne!(renewed, before);
-    assert_eq!(Connection::open(node.http, &certificates).certificate(), before, "the node has not read it yet");
-    node.signal(Signal::HUP);
     eventually("new connections get the renewed certificate", || {
         Connection::open(node.http, &certificates).certificate() == renewed
     });
@@ -69,4 +68,38 @@ fn new_connections_get_a_renewed_certificate_and_old_ones_stay_open() {
     assert_eq!(old.certificate(), before);
     let status = done(&certificates.run_http(&node, &["cluster", "status"]));
     assert!(status.contains("CERTIFICATE EXPIRES") && status.contains("in 36"), "{status}");
+}
+
+/// Kubernetes mounts each file as a link into `..data`, and replaces that link. Other tools replace one file at a time.
+#[test]
+fn swapped_links_are_noticed_and_a_certificate_waits_for_its_key() {
+    let (home, certificates) = (Home::new(), Certificates::new(&["n1", "n2"]));
+    let file = |name: &str| certificates.file(name);
+    let publish = |version: &str, certificate: &str, key: &str| {
+        fs::create_dir(file(version)).unwrap();
+        fs::copy(file(certificate), file(&format!("{version}/tls.pem"))).unwrap();
+        fs::copy(file(key), file(&format!("{version}/tls-key.pem"))).unwrap();
+        symlink(version, file("..next")).unwrap();
+        fs::rename(file("..next"), file("..data")).unwrap();
+    };
+    publish("..1", "n1.pem", "n1-key.pem");
+    for name in ["tls.pem", "tls-key.pem"] {
+        symlink(format!("..data/{name}"), file(name)).unwrap();
+    }
+    let node = home.start_with(&words(&certificates.flags("tls")));
+    let served = || Connection::open(node.http, &certificates).certificate();
+
+    publish("..2", "n2.pem", "n1-key.pem");
+    node.wait_for_log("it is not the key of the certificate");
+    assert_eq!(served(), certificate(&certificates, "n1"));
+    publish("..3", "n2.pem", "n2-key.pem");
+    eventually("the new certificate is served", || served() == certificate(&certificates, "n2"));
+    assert_eq!(node.metric("sloop_config_last_reload_successful"), 1.0);
+}
+
+#[test]
+fn the_log_warns_of_a_certificate_that_expires_soon() {
+    let (home, certificates) = (Home::new(), Certificates::new(&["n1"]));
+    done(&sloop(&["tls", "init", &certificates.file(""), "n1", "--valid", "10days"]));
+    home.start_with(&words(&certificates.flags("n1"))).wait_for_log("the node's certificate \"n1\" expires in ");
 }

@@ -1,0 +1,185 @@
+//! Secrets, permissions of files, and untrusted text on a terminal.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+
+use rustix::process::Signal;
+
+use crate::harness::{Home, Node, SLOOP, eventually, request};
+
+const ONE_CORE: [&str; 4] = ["--cores", "1", "--memory", "96MiB"];
+
+/// A wrapper that runs a command with the usual, permissive mask.
+const UMASK: [&str; 4] = ["sh", "-c", "umask 022; exec \"$@\"", "sh"];
+
+fn sloop(arguments: &[&str]) -> Command {
+    let mut command = Command::new(UMASK[0]);
+    command.args(&UMASK[1..]).arg(SLOOP).args(arguments).stdin(Stdio::null());
+    command
+}
+
+fn succeed(command: &mut Command) -> String {
+    let Output { status, stdout, stderr } = command.output().unwrap();
+    assert!(status.success(), "{}", String::from_utf8_lossy(&stderr));
+    String::from_utf8(stdout).unwrap()
+}
+
+fn fail(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(!output.status.success(), "{command:?} has succeeded");
+    String::from_utf8(output.stderr).unwrap()
+}
+
+fn status(node: &Node, path: &str, token: &str) -> u16 {
+    request(node.http, "GET", path, &[("Authorization", &format!("Bearer {token}"))], b"").status
+}
+
+fn assert_private(path: &Path) {
+    let mode = fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    assert_eq!(mode, if path.is_dir() { 0o700 } else { 0o600 }, "{}: {mode:o}", path.display());
+    for entry in fs::read_dir(path).into_iter().flatten() {
+        assert_private(&entry.unwrap().path());
+    }
+}
+
+#[test]
+fn data_backups_and_dumps_are_private() {
+    let home = Home::new().run_with(&UMASK);
+    let node = home.start_with(&ONE_CORE);
+    node.put("k", "v");
+    node.flush();
+    let [backup, dump, tls] = ["backup", "dump", "tls"].map(|name| home.data_dir().with_extension(name));
+    let address = node.binary.to_string();
+    succeed(sloop(&["backup", "create", "--addr", &address]).arg(&backup));
+    succeed(sloop(&["dump", "--addr", &address, "--file"]).arg(&dump));
+    succeed(sloop(&["tls", "init"]).arg(&tls).arg("n1"));
+    node.kill();
+    for path in [home.data_dir(), backup, dump, tls.join("ca-key.pem"), tls.join("n1-key.pem")] {
+        assert_private(&path);
+    }
+    assert_eq!(fs::metadata(tls.join("ca.pem")).unwrap().permissions().mode() & 0o777, 0o644);
+}
+
+#[test]
+fn a_changed_acl_file_applies_without_a_signal_and_comments_grant_nothing() {
+    let home = Home::new();
+    let acl = home.data_dir().with_extension("acl");
+    let add = |name| {
+        let add = ["token", "add", name, "--rights", "read", "--prefix", "cart:", "--file"];
+        succeed(sloop(&add).arg(&acl)).trim_end().to_owned()
+    };
+    let shop = add("shop");
+    fs::write(&acl, fs::read_to_string(&acl).unwrap().replace("cart:\n", "cart:  # a token for the shop\n")).unwrap();
+    let node = home.start_with(&[&ONE_CORE[..], &["--acl-file", acl.to_str().unwrap()]].concat());
+    assert_eq!(status(&node, "/kv/cart:1", &shop), 404);
+    assert_eq!(status(&node, "/kv/admin:password", &shop), 403);
+
+    fs::remove_file(&acl).unwrap();
+    let other = add("other");
+    eventually("the new token is accepted", || status(&node, "/kv/cart:1", &other) == 404);
+    assert_eq!(status(&node, "/kv/cart:1", &shop), 401);
+}
+
+#[test]
+fn a_reload_that_would_cut_a_node_off_is_rejected() {
+    let homes = [Home::new(), Home::new()];
+    let file = homes[0].data_dir().with_extension("token");
+    fs::write(&file, "old\n").unwrap();
+    let first =
+        homes[0].start_with(&[&ONE_CORE[..], &["--name", "n1", "--token-file", file.to_str().unwrap()]].concat());
+    let join = ["--name", "n2", "--token", "old", "--join", &first.binary.to_string()];
+    let _second = homes[1].start_with(&[&ONE_CORE[..], &join].concat());
+    eventually("the first node knows the second", || {
+        let cluster = request(first.http, "GET", "/admin/cluster", &[("Authorization", "Bearer old")], b"");
+        String::from_utf8_lossy(&cluster.body).contains("\"n2\"")
+    });
+
+    fs::write(&file, "new\n").unwrap();
+    first.signal(Signal::HUP);
+    first.wait_for_log("this node would lose its peers: without a cluster_secret");
+    assert_eq!([status(&first, "/admin/info", "old"), status(&first, "/admin/info", "new")], [200, 401]);
+}
+
+#[test]
+fn a_secret_is_checked_alike_wherever_it_comes_from() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, toml) = (dir.path().join("secret"), dir.path().join("sloop.toml"));
+    let commands = |secret: &str| {
+        fs::write(&file, secret).unwrap();
+        fs::write(&toml, format!("token = {}", serde_json::json!(secret))).unwrap();
+        let variables = [("SLOOP_TOKEN", secret.as_ref()), ("SLOOP_TOKEN_FILE", &*file), ("SLOOP_CONFIG", &*toml)];
+        variables.map(|(name, value): (&str, &Path)| {
+            let mut command = sloop(&["config", "check"]);
+            command.env(name, value);
+            command
+        })
+    };
+    for secret in ["sesame\n", "sesame\r\n", "\u{feff}sesame"] {
+        for mut command in commands(secret) {
+            succeed(&mut command);
+        }
+    }
+    let (wrapped, long) = (format!("{}\n{}==\n", "A".repeat(64), "B".repeat(22)), "A".repeat(300));
+    for (secret, cause) in [
+        (&*wrapped, "a line break at position 65"),
+        ("sesame \n", "a space at position 7"),
+        ("sésame", "not ASCII"),
+        ("\n", "is empty"),
+        (&long, "has 300 characters"),
+    ] {
+        let flags = [sloop(&["serve", "--cluster-secret", secret]), sloop(&["get", "k", "--token", secret])];
+        for mut command in commands(secret).into_iter().chain(flags) {
+            let error = fail(&mut command);
+            assert!(error.contains(cause) && !error.contains("AAAA"), "{command:?}: {error}");
+        }
+    }
+    let check = |name: &str, value: &OsStr| fail(sloop(&["config", "check"]).env(name, value));
+    assert!(check("SLOOP_TOKEN", OsStr::from_bytes(b"\x80\x81")).contains("binary data"));
+    assert!(check("SLOOP_TOKEN", file.as_os_str()).contains("set token_file"));
+    for (bytes, cause) in [(&b"\x80\x81"[..], "binary data"), (b"\xff\xfea\0", "UTF-16")] {
+        fs::write(&file, bytes).unwrap();
+        assert!(check("SLOOP_TOKEN_FILE", file.as_os_str()).contains(cause));
+    }
+}
+
+#[test]
+#[ignore = "needs script"]
+fn untrusted_text_is_escaped_on_a_terminal_and_exact_in_a_pipe() {
+    const HOSTILE: &str = "<\x1b]0;title\x07\u{9b}2J\x7f\u{202e}>";
+    let home = Home::new();
+    let node = home.start_with(&[&ONE_CORE[..], &["--zone", HOSTILE]].concat());
+    let address = node.binary.to_string();
+    succeed(&mut sloop(&["put", HOSTILE, HOSTILE, "--addr", &address]));
+    assert_eq!(succeed(&mut sloop(&["get", HOSTILE, "--addr", &address])), HOSTILE);
+
+    let commands = [
+        "get \"$TEXT\"",
+        "get \"$TEXT\" --json",
+        "siblings \"$TEXT\"",
+        "keys",
+        "keys --json",
+        "dump",
+        "cluster status",
+        "cluster status --json",
+        "load --file \"$TEXT\"",
+    ];
+    for command in commands {
+        let mut script = Command::new("script");
+        script.args(["--quiet", "--command", &format!("\"$BINARY\" {command}"), "/dev/null"]).stdin(Stdio::null());
+        script.envs([("BINARY", SLOOP), ("TEXT", HOSTILE), ("SLOOP_ADDR", &address), ("SHELL", "/bin/sh")]);
+        let shown = succeed(script.env("SLOOP_HTTP_ADDR", node.http.to_string()));
+        let is_safe = !shown.contains(['\x1b', '\x07', '\u{9b}', '\x7f', '\u{202e}']);
+        assert!(is_safe && (shown.contains("\\u202e>") || shown.contains("Base64")), "{command}: {shown:?}");
+    }
+}
+
+#[test]
+fn logs_escape_untrusted_text() {
+    let home = Home::new().run_with(&["env", "SLOOP_\u{202e}\r\nERROR=1"]);
+    let log = home.start_with(&ONE_CORE).terminate().stderr;
+    assert!(log.contains("SLOOP_\\u202e\\r\n    ERROR"), "{log:?}");
+}

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use divan::Bencher;
 use divan::counter::ItemsCount;
+use sloop_protocol::causality::ContextKey;
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::{Effect, Effects, Input};
 use sloop_protocol::ring::View;
@@ -14,7 +15,7 @@ use sloop_store::{Engine, Lookup};
 use sloop_wire::limits::{DEADLINE_DEFAULT, PARTITIONS};
 use sloop_wire::message::{Answer, Call, Causality, Get, Put, Request, Terms};
 use sloop_wire::ring::Cores;
-use sloop_wire::types::{ActorId, ClusterId, CoreId, Instant, Now, WallTime};
+use sloop_wire::types::{ActorId, CoreId, Instant, Now, WallTime};
 use sloop_wire::{CallId, Frame, decode_call, encode_answer, encode_call};
 
 use crate::samples::{key, value};
@@ -42,7 +43,7 @@ impl Node {
     /// A node that holds all keys.
     fn new() -> Node {
         let view = View::alone("node-a", Cores { count: 1, salt: 0 }, PARTITIONS);
-        let config = ShardConfig::new(ClusterId(7), CoreId(0), ActorId(1), view);
+        let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
         let (shard, responses) = (Shard::new(NOW.instant, config), BytesMut::new());
         let mut node = Node { shard, engine: engine(), effects: Effects::new(), responses, next: 0 };
         (0..KEYS.div_ceil(BATCH)).for_each(|_| node.serve_batch(put));

@@ -1,23 +1,23 @@
-//! Fuzzes context tokens, which clients send back. No token may cause a panic. A token that is valid for one key must
-//! be invalid for all others.
-//!
-//! The fuzzer sets the last four bytes to the right checksum. Otherwise it would never get past this check.
+//! Fuzzes context tokens, which clients send back. No token may cause a panic, and an authentic token must be valid for
+//! one key of one cluster only.
 
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use sloop_protocol::causality::Context;
-use sloop_wire::types::{ClusterId, Key};
+use sloop_protocol::causality::{Context, ContextKey};
+use sloop_wire::types::Key;
 
 fuzz_target!(|bytes: &[u8]| {
     let key = Key::new("cart:17").expect("seven bytes are a key");
     let other = Key::new("cart:18").expect("seven bytes are a key");
-    let cluster = ClusterId(7);
-    let _ = Context::open(bytes, cluster, &key);
+    let context_key = ContextKey::new(7);
+    let opened = Context::open(bytes, context_key, &key);
 
-    let token = [bytes, &crc32c::crc32c(bytes).to_le_bytes()].concat();
-    let Ok(context) = Context::open(&token, cluster, &key) else { return };
-    assert!(Context::open(&token, cluster, &other).is_err());
-    assert!(Context::open(&token, ClusterId(8), &key).is_err());
-    assert_eq!(Context::open(&context.seal(cluster, &key), cluster, &key), Ok(context));
+    // The fuzzer cannot guess a MAC, so it reaches the decoder without one.
+    let Ok(context) = Context::decode_unverified(bytes) else { return };
+    let token = context.seal(context_key, &key);
+    assert!(opened.is_err() || token == bytes, "a forged token was accepted");
+    assert!(Context::open(&token, context_key, &other).is_err());
+    assert!(Context::open(&token, ContextKey::new(8), &key).is_err());
+    assert_eq!(Context::open(&token, context_key, &key), Ok(context));
 });

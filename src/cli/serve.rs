@@ -342,6 +342,7 @@ fn membership_config(
     let identity = node.identity();
     MembershipConfig {
         cluster: identity.cluster,
+        context_key: identity.context_key,
         partitions: identity.partitions,
         name: config.name.as_str().into(),
         incarnation: identity.incarnation,

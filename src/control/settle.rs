@@ -79,7 +79,8 @@ impl Settled {
     pub(super) fn joins(known: Durable) -> Settled {
         let row = known.rows.get(known.me).expect("`get_durable` has checked this row");
         let (incarnation, salt) = (row.incarnation, row.start.cores.salt);
-        let founding = Founding { cluster: known.cluster, incarnation, partitions: known.partitions, salt };
+        let Durable { cluster, context_key, partitions, .. } = known;
+        let founding = Founding { cluster, context_key, incarnation, partitions, salt };
         Settled { founding, known: Some(known), founders: 1 }
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use sloop_protocol::causality::VersionSet;
+use sloop_protocol::causality::{ContextKey, VersionSet};
 use sloop_protocol::codec::proof::Secret;
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::{Effect, Effects, Held, Input};
@@ -128,7 +128,7 @@ impl FakeCore {
     fn new(core: u16) -> FakeCore {
         let shard_config = {
             let view = View::alone("node-a", Cores { count: 2, salt: 0 }, 16);
-            ShardConfig::new(CLUSTER, CoreId(core), actor(core), view)
+            ShardConfig::new(ContextKey::new(7), CoreId(core), actor(core), view)
         };
         FakeCore { shard: Shard::new(Instant(0), shard_config), store: BTreeMap::new(), requests: 0 }
     }

@@ -3,10 +3,7 @@
 
 use std::time::Duration;
 
-use sloop_wire::limits::{CLOCK_ENTRIES_MAX, COPIES_MAX, DEADLINE_DEFAULT};
-
-/// Most ranges of dots in a stored set. Each owner may accept [`CLOCK_ENTRIES_MAX`] ranges before the owners merge.
-pub const CLOCK_ENTRIES_STORED_MAX: usize = COPIES_MAX as usize * CLOCK_ENTRIES_MAX;
+use sloop_wire::limits::{COPIES_MAX, DEADLINE_DEFAULT};
 
 /// Default N, the number of copies of a key. The default R and W are majorities of N.
 pub const N_DEFAULT: u8 = 3;

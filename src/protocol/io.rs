@@ -324,6 +324,8 @@ pub struct Unreadable {
     pub reason: String,
     /// Whether the data is damaged. If not, a later try may succeed.
     pub is_damage: bool,
+    /// Whether the store has read an entry that is not a valid set. It stays that way until a write replaces it.
+    pub is_undecodable: bool,
 }
 
 /// What became of a scan.

@@ -270,6 +270,8 @@ pub enum Refused {
     HintsFull,
     /// The peer's store could not read the data.
     Unreadable,
+    /// The peer's copy of the key cannot be decoded. The next merge replaces it.
+    Undecodable,
     /// The peer is stopping.
     Stopping,
     /// The request's deadline passed before the peer was done. The peer may still do what the request asked for.

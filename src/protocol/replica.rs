@@ -30,6 +30,7 @@ pub(super) fn on_copy(core: &mut Core, requester: Requester, found: Result<State
     let ReplicaRequest::Fetch(key, known) = *request else { unreachable!("only a fetch waits for a durable copy") };
     let response = match found {
         Ok(set) => fetched(core.shown(&key, set), known),
+        Err(unreadable) if unreadable.is_undecodable => PeerResponse::Refused(Refused::Undecodable),
         Err(_) => PeerResponse::Refused(Refused::Unreadable),
     };
     core.respond(requester, response);

@@ -234,13 +234,17 @@ impl Shard {
     /// task before it left.
     fn on_state(&mut self, key: &Key, found: Result<State, Unreadable>) {
         let tasks = self.core.keys.take_tasks(key);
-        match found {
-            Err(unreadable) => tasks.into_iter().for_each(|task| self.fail_task(key, &task, &unreadable)),
-            Ok(mut newest) => {
-                for task in tasks {
-                    newest = self.run_task(key, task, newest);
-                }
+        let mut newest = match found {
+            Ok(newest) => newest,
+            // The copy is lost, so writes and merges start over. It may have held dots of the current actor.
+            Err(unreadable) if unreadable.is_undecodable => {
+                self.core.actor.note_dropped(self.core.ring.partition(key));
+                None
             }
+            Err(unreadable) => return tasks.into_iter().for_each(|task| self.fail_task(key, &task, &unreadable)),
+        };
+        for task in tasks {
+            newest = self.run_task(key, task, newest);
         }
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use metrics::NoopRecorder;
+use sloop_protocol::causality::ContextKey;
 use sloop_protocol::config;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::merkle::MerkleTrees;
@@ -120,7 +121,7 @@ pub(super) fn key_of(core: CoreId) -> Key {
 }
 
 fn shard_config(core: CoreId) -> ShardConfig {
-    ShardConfig::new(ClusterId(7), core, ActorId(1), View::alone("node-a", CORES, 16))
+    ShardConfig::new(ContextKey::new(7), core, ActorId(1), View::alone("node-a", CORES, 16))
 }
 
 fn engine(core: CoreId) -> EngineConfig {

@@ -236,7 +236,7 @@ impl Coverage {
                 Refused::DiskFull => Point::RefusedDiskFull,
                 Refused::WritesStopped => Point::RefusedStopped,
                 Refused::TooLate => Point::RefusedTooLate,
-                Refused::HintsFull | Refused::Unreadable | Refused::Stopping => return,
+                Refused::HintsFull | Refused::Unreadable | Refused::Undecodable | Refused::Stopping => return,
             },
             Err(NoResponse::NotSent) => Point::NotSent,
             Err(NoResponse::NotTaken) => Point::NotTaken,

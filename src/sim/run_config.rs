@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use sloop_protocol::causality::ContextKey;
 use sloop_protocol::codec::proof::Secret;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::mutants::ActiveMutant;
@@ -126,6 +127,7 @@ pub(crate) struct FaultMix {
 #[derive(Clone, Debug)]
 pub(crate) struct RunConfig {
     pub cluster: ClusterId,
+    pub context_key: ContextKey,
     pub secret: Secret,
     pub partitions: u16,
     pub wanted: Wanted,
@@ -184,6 +186,7 @@ impl RunConfig {
         let memtable_bytes_max = (random.pick(&[64, 128, 512]) * kib).max(2 * flush_bytes);
         let mut config = RunConfig {
             cluster: ClusterId(u128::from(random.bits())),
+            context_key: ContextKey::new(7),
             secret: Secret::new(b"simulation"),
             partitions: random.pick(&[8, 16, 32]),
             wanted,

@@ -280,7 +280,7 @@ mod tests {
         let first = shard.put("a", b"1", &VersionSet::default());
         let beside = replayed(&shard.put_beside("a", b"2", &state(&first)));
         let replay = Replay { logs: [(log_id(1), vec![beside])].into(), tails: vec![] };
-        let unreadable = Unreadable { reason: "no luck".to_owned(), is_damage: false };
+        let unreadable = Unreadable { reason: "no luck".to_owned(), is_damage: false, is_undecodable: false };
         let ended = recover(
             &replay,
             ring(),
@@ -308,7 +308,7 @@ mod tests {
         let mut shard = Shard::new();
         let first = shard.put("a", b"1", &VersionSet::default());
         let beside = shard.put_beside("a", b"2", &state(&first));
-        let damaged = Unreadable { reason: "a checksum differs".to_owned(), is_damage: true };
+        let damaged = Unreadable { reason: "a checksum differs".to_owned(), is_damage: true, is_undecodable: false };
         let replay = Replay { logs: [(log_id(1), vec![replayed(&beside)])].into(), tails: vec![] };
         let mut partitions = DamagedPartitions::default();
         let flush = recover(&replay, ring(), 2, 7, &mut partitions, |_| Err(damaged.clone()), |_| Ok(None)).unwrap();

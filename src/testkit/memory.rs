@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use sloop_protocol::causality::VersionSet;
+use sloop_protocol::causality::{ContextKey, VersionSet};
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::{Effect, Held, Input};
 use sloop_protocol::ring::{ClusterClock, Layout, Member, View};
@@ -114,7 +114,7 @@ impl State {
         let shard_config = {
             let actor = ActorId::of(NodeId::of(NAME), actor);
             let view = View::alone(NAME, Cores { count: 1, salt: 0 }, PARTITIONS);
-            ShardConfig::new(cluster, CoreId(0), actor, view)
+            ShardConfig::new(ContextKey::new(cluster.0), CoreId(0), actor, view)
         };
         State {
             shard: Shard::new(Instant(0), shard_config),

@@ -32,10 +32,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::failure::{FAILURE_BYTES_MAX, get_failure, put_failure};
 use super::frame::{ANSWER_BYTES_MAX, CallId, FRAME_BYTES, Frame, frame_bytes, put_frame};
 use super::reader::{
-    CONTEXT_BYTES_MAX, Reader, Result, UNPROVEN, flag, put_bytes32, put_key, put_key_or_none, put_list, put_operation,
+    Reader, Result, UNLIMITED, UNPROVEN, flag, put_bytes32, put_key, put_key_or_none, put_list, put_operation,
     put_option, put_text, put_u64s, unknown,
 };
-use crate::limits::{BATCH_KEYS_MAX, NODE_NAME_BYTES_MAX, PAGE_KEYS_MAX, SIBLINGS_DECODED_MAX};
+use crate::limits::{BATCH_KEYS_MAX, CONTEXT_BYTES_MAX, NODE_NAME_BYTES_MAX, PAGE_KEYS_MAX};
 use crate::message::{Answer, Copies, Copy, Failure, Found, Level, NodeInfo, Outcome, Page, Reply, Sibling, Written};
 use crate::reader::{DOT_BYTES, get_dot, put_dot};
 use crate::ring_map::{get_map, put_map};
@@ -200,7 +200,7 @@ fn get_found(from: &mut Reader) -> Result<Found> {
     Ok(Found {
         level,
         context: from.context()?,
-        siblings: from.list("siblings", SIBLINGS_DECODED_MAX, SIBLING_BYTES_MIN, |from| {
+        siblings: from.list("siblings", UNLIMITED, SIBLING_BYTES_MIN, |from| {
             let (dot, (written_at, expires_at)) = (get_dot(from)?, get_times(from)?);
             Ok(Sibling { dot, written_at, expires_at, value: from.value()? })
         })?,
@@ -224,7 +224,7 @@ fn put_written(out: &mut BytesMut, written: &Written) {
 fn get_written(from: &mut Reader) -> Result<Written> {
     let (level, remembered) = (get_level(from, 0)?.0, from.flag("flags of a write")?);
     let (dot, (written_at, expires_at)) = (get_dot(from)?, get_times(from)?);
-    let (context, superseded) = (from.context()?, from.list("dots", SIBLINGS_DECODED_MAX, DOT_BYTES, get_dot)?);
+    let (context, superseded) = (from.context()?, from.list("dots", UNLIMITED, DOT_BYTES, get_dot)?);
     Ok(Written { level, remembered, dot, written_at, expires_at, context, superseded })
 }
 
@@ -242,7 +242,7 @@ fn put_copies(out: &mut BytesMut, copies: &Copies) {
 
 fn get_copies(from: &mut Reader) -> Result<Copies> {
     let context = from.context()?;
-    let copies = from.list("copies", SIBLINGS_DECODED_MAX, COPY_BYTES_MIN, |from| {
+    let copies = from.list("copies", UNLIMITED, COPY_BYTES_MIN, |from| {
         let (dot, node) = (get_dot(from)?, from.text("node", NODE_NAME_BYTES_MAX)?);
         let ((written_at, expires_at), operation) = (get_times(from)?, from.operation()?);
         Ok(Copy { dot, node, written_at, expires_at, operation, value: from.option("flags of a copy", Reader::value)? })

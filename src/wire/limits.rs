@@ -12,24 +12,20 @@ pub const VALUE_BYTES_MAX: usize = 10 * 1024 * 1024;
 /// Longest operation id, in bytes: room for a UUID in text and a prefix.
 pub const OPERATION_ID_BYTES_MAX: usize = 64;
 
-/// Maximum number of siblings that a client's write may leave under a key (Riak's `max_siblings`). Merges are never
-/// refused.
+/// Maximum number of siblings that a put may leave under a key (Riak's `max_siblings`). Merges and deletes
+/// are never rejected.
 pub const SIBLINGS_MAX: usize = 100;
 
-/// Maximum number of bytes of versions and history that a client's write may leave under a key. One value of the
+/// Maximum number of bytes of versions and history that a put may leave under a key. One value of the
 /// largest size fits, with some siblings.
 pub const SET_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Maximum number of ranges of dots that a client's write may leave in a key's history. The range of an actor that no
-/// longer exists stays until the key is deleted and garbage-collected.
+/// Maximum number of ranges of dots to which the context of a put may extend a key's history. The range of an actor
+/// that no longer exists stays until the key is deleted and garbage-collected.
 pub const CLOCK_ENTRIES_MAX: usize = 4_096;
 
-/// Maximum number of ranges of dots in a context.
-pub const CLOCK_ENTRIES_DECODED_MAX: usize = 4 * CLOCK_ENTRIES_MAX;
-
-/// Maximum number of versions under one key that a decoder accepts. A merge may exceed [`SIBLINGS_MAX`], but never by
-/// this much.
-pub const SIBLINGS_DECODED_MAX: usize = 64 * SIBLINGS_MAX;
+/// Longest context, in bytes. A node truncates a history that would need more.
+pub const CONTEXT_BYTES_MAX: usize = 512 * 1024;
 
 /// Maximum number of keys in one batch of GETs or PUTs. To load much data, a client sends many batches in a pipeline.
 pub const BATCH_KEYS_MAX: usize = 1_024;
@@ -80,4 +76,3 @@ pub const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 const _: () = assert!(VALUE_BYTES_MAX + KEY_BYTES_MAX < SET_BYTES_MAX);
 const _: () = assert!(PARTITIONS.is_power_of_two() && PARTITIONS_MAX.is_power_of_two());
 const _: () = assert!(PARTITIONS <= PARTITIONS_MAX && NODES_MAX <= u16::MAX as usize);
-const _: () = assert!(CLOCK_ENTRIES_MAX < CLOCK_ENTRIES_DECODED_MAX && SIBLINGS_MAX < SIBLINGS_DECODED_MAX);

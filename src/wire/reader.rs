@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes};
 
-use crate::limits::{CLOCK_ENTRIES_DECODED_MAX, KEY_BYTES_MAX, PARTITIONS_MAX};
+use crate::limits::{CONTEXT_BYTES_MAX, KEY_BYTES_MAX, PARTITIONS_MAX};
 use crate::ring::Partition;
 use crate::types::{ActorId, Dot, Key, LengthError, OperationId, Value};
 
@@ -90,8 +90,9 @@ pub(crate) const COPIED_BYTES_MAX: usize = 16 * 1024;
 /// A staleness of which nothing is proven.
 pub(crate) const UNPROVEN: u32 = u32::MAX;
 
-/// Longest context in bytes: a version vector and separate dots, with as many entries as a decoder accepts.
-pub(crate) const CONTEXT_BYTES_MAX: usize = 1 + 8 + 8 + 2 * (4 + 16 * CLOCK_ENTRIES_DECODED_MAX) + 4;
+/// The limit of a count that only the length of the input bounds. Merges cannot be rejected, so any other limit on the
+/// versions or the history of a key would let a node store data that it cannot read back.
+pub const UNLIMITED: usize = usize::MAX;
 
 /// Decodes bytes from front to back. Only parts that are kept are copied ([`Reader::kept`]).
 ///

@@ -20,7 +20,7 @@ use bytes::{Bytes, BytesMut};
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 use rustix::io::Errno;
-use sloop_protocol::causality::Context;
+use sloop_protocol::causality::{Context, ContextKey};
 use sloop_wire::frame::{ANSWER_BYTES_MAX, CALL_BYTES_MAX};
 use sloop_wire::handshake::{Features, Limits, VERSIONS, encode_handshake_reply};
 use sloop_wire::message::{Answer, Call, Found, Level, Reply, Request, Sibling, Written};
@@ -148,7 +148,7 @@ struct Store {
 impl Store {
     fn new(log: Log) -> Store {
         let key = Key::new("floor").expect("the length is valid");
-        let context = Context::of([DOT].into_iter().collect()).seal(ClusterId::NONE, &key);
+        let context = Context::of([DOT].into_iter().collect()).seal(ContextKey::new(0), &key);
         let written = Written { context: context.clone(), superseded: [DOT].into(), ..Written::default() };
         Store {
             found: HashMap::new(),

@@ -54,8 +54,8 @@ pub(super) async fn get(CheckedRequest { api, requester, uri, headers }: Checked
     let names = !wants_raw(&headers);
     let terms = Terms { names, ..request::terms(&uri, &headers, "r")? };
     let after = request::after(&headers)?;
-    match api.request(&requester, Request::Get(Get { key: key.clone(), terms, after })).await? {
-        Reply::Found(found) if names => reply::found(&api.node, &key, found, &api.replies).await,
+    match api.request(&requester, Request::Get(Get { key, terms, after })).await? {
+        Reply::Found(found) if names => reply::found(&api.node, found, &api.replies).await,
         Reply::Found(found) => reply::found_raw(&found, &api.replies).await,
         other => unreachable!("a GET was answered by {other:?}"),
     }
@@ -93,10 +93,9 @@ pub(super) async fn copies(api: &Api, requester: &Requester, key: &Key) -> Resul
 }
 
 async fn write(api: &Api, requester: &Requester, request: Request) -> Result {
-    let key = request.key().expect("a write has a key").clone();
     let tombstone = matches!(request, Request::Delete(_));
     match api.request(requester, request).await? {
-        Reply::Written(written) => reply::written(&api.node, &key, tombstone, &written),
+        Reply::Written(written) => reply::written(&api.node, tombstone, &written),
         other => unreachable!("a write was answered by {other:?}"),
     }
 }

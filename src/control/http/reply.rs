@@ -170,11 +170,11 @@ struct LevelJson {
 }
 
 /// The response to a GET in JSON: the last written value, and all siblings.
-pub(super) async fn found(node: &Node, key: &Key, found: Found, budget: &Budget) -> Result {
+pub(super) async fn found(node: &Node, found: Found, budget: &Budget) -> Result {
     let Some(at) = latest(&found.siblings) else { return absent(&found) };
     let values = found.siblings.iter().map(|sibling| &sibling.value);
     let bytes = base64_bytes(values.chain([&found.siblings[at].value]));
-    let vector_clock = vector_clock(node, key, &found.context)?;
+    let vector_clock = vector_clock(node, &found.context)?;
     let (context, level) = (found.context.clone(), found.level);
     let encode = move || {
         text(&FoundJson {
@@ -206,13 +206,13 @@ pub(super) async fn found_raw(found: &Found, budget: &Budget) -> Result {
 }
 
 /// The response to a PUT or DELETE.
-pub(super) fn written(node: &Node, key: &Key, tombstone: bool, written: &Written) -> Result {
+pub(super) fn written(node: &Node, tombstone: bool, written: &Written) -> Result {
     let body = WrittenJson {
         ok: true,
         tombstone,
         lww_millis: written.written_at.0,
         expires_at_millis: written.expires_at.map(|expires_at| expires_at.0),
-        vector_clock: vector_clock(node, key, &written.context)?,
+        vector_clock: vector_clock(node, &written.context)?,
         context: Base64(&written.context),
         dot: (written.dot != Dot::NONE).then(|| written.dot.to_string()),
         superseded: written.superseded.iter().map(ToString::to_string).collect(),
@@ -324,8 +324,8 @@ fn base64_bytes<'a>(values: impl Iterator<Item = &'a Value>) -> usize {
 }
 
 /// The writes that a context has seen, summed over the actors of each node.
-fn vector_clock(node: &Node, key: &Key, token: &[u8]) -> Result<VectorClock> {
-    let context = Context::open(token, node.cluster, key).map_err(Failure::from)?;
+fn vector_clock(node: &Node, token: &[u8]) -> Result<VectorClock> {
+    let context = Context::decode_unverified(token).map_err(Failure::from)?;
     let mut by_actor: BTreeMap<ActorId, u64> = BTreeMap::new();
     for dot in context.history().dots() {
         let counter = by_actor.entry(dot.actor).or_default();

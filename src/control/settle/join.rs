@@ -336,7 +336,7 @@ mod tests {
     async fn a_member_of_several_does_not_start_with_found() {
         let folder = tempfile::tempdir().unwrap();
         let mut node = first("n1", folder.path());
-        let Founding { cluster, partitions, .. } = founding();
+        let Founding { cluster, context_key, partitions, .. } = founding();
         let start = RowStart {
             count: 0,
             stamp: 0,
@@ -346,7 +346,7 @@ mod tests {
             cores: Cores { count: 1, salt: 0 },
         };
         let other = Candidate::new("n2", 2).knowledge(start.clone());
-        let known = Knowledge { cluster: Some(cluster), partitions, ..other };
+        let known = Knowledge { cluster: Some(cluster), context_key: Some(context_key), partitions, ..other };
         std::fs::create_dir(&node.wants.data_dir).unwrap();
         cluster::write(&node.wants.data_dir, &may_join("n1", 1, start, known).unwrap()).unwrap();
         assert!(node.settle().await.unwrap().known.is_some());

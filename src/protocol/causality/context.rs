@@ -2,30 +2,85 @@
 //! write.
 //!
 //! ```text
-//! format u8 (2), cluster u64, key u64, rank u64,
+//! format u8 (3), cluster u32, key u32, rank u64,
 //! count u32, and for each: actor u64, after u64, through u64   the dots that were seen
 //! count u32, and for each: operation u64, rank u64             operations that were replaced
 //! count u32, and for each: operation u64, is_retry u8          operations whose versions were shown
-//! crc32c u32
+//! mac u64
 //! ```
-//! Numbers are little-endian. `cluster` and `key` are seahash digests: a context is valid for one key of one cluster
-//! only.
+//! Numbers are little-endian. A write merges its context into the stored history, so a client must not be able to
+//! invent one. `mac` is the SipHash-1-3 of the preceding bytes and the whole key, under the cluster's [`ContextKey`].
+//! `cluster` and `key` are short fingerprints, which only serve to explain why a token was rejected.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::hash::Hasher;
 
 use bytes::{Buf, BufMut, Bytes};
-use sloop_wire::limits::{CLOCK_ENTRIES_DECODED_MAX, SIBLINGS_DECODED_MAX};
+use siphasher::sip::SipHasher13;
+use sloop_wire::limits::{CLOCK_ENTRIES_MAX, CONTEXT_BYTES_MAX, SIBLINGS_MAX};
 use sloop_wire::message::ContextError;
-use sloop_wire::types::{ActorId, ClusterId, Dot, Key};
+use sloop_wire::types::{ActorId, Dot, Key};
 
 use super::{CausalHistory, DotRange, OperationHash, Replaced};
 use crate::config::REPLACED_OPERATIONS_MAX;
-use crate::digest::Digest;
 
-const FORMAT: u8 = 2;
+const FORMAT: u8 = 3;
 const RANGE_BYTES: usize = 24;
 const REPLACED_BYTES: usize = 16;
 const SHOWN_BYTES: usize = 9;
+const MAC_BYTES: usize = 8;
 /// Bytes of a token without entries.
-const FIXED_BYTES: usize = 1 + 3 * 8 + 3 * 4 + 4;
+const FIXED_BYTES: usize = 1 + 2 * 4 + 8 + 3 * 4 + MAC_BYTES;
+
+/// Maximum number of ranges and of shown operations in a token. Merges can take a stored set beyond any limit, but its
+/// token has to fit in a response.
+const RANGES_MAX: usize = 4 * CLOCK_ENTRIES_MAX;
+const SHOWN_MAX: usize = 64 * SIBLINGS_MAX;
+
+const _: () = assert!(
+    FIXED_BYTES + RANGES_MAX * RANGE_BYTES + REPLACED_OPERATIONS_MAX * REPLACED_BYTES + SHOWN_MAX * SHOWN_BYTES
+        <= CONTEXT_BYTES_MAX
+);
+
+/// The secret with which the nodes of a cluster authenticate contexts.
+///
+/// The bootstrap node generates it, and every member stores it in its data directory. It is independent of the cluster
+/// secret, so contexts stay valid when that is rotated. `Debug` does not show it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct ContextKey {
+    secret: [u8; 16],
+    /// Identifies the cluster in a token without revealing the secret.
+    fingerprint: u32,
+}
+
+impl ContextKey {
+    /// Creates a key from 128 bits, which must be random unless the cluster is simulated.
+    pub fn new(secret: u128) -> ContextKey {
+        let secret = secret.to_le_bytes();
+        ContextKey { secret, fingerprint: SipHasher13::new_with_key(&secret).hash(b"cluster") as u32 }
+    }
+
+    /// Returns the secret bits, to be stored or sent to another node. Clients must never see them.
+    pub fn secret(self) -> u128 {
+        u128::from_le_bytes(self.secret)
+    }
+
+    /// Computes the MAC of a token. No separator is needed, because the counts in `body` determine where it ends.
+    fn mac(self, body: &[u8], key: &Key) -> u64 {
+        let (halves, _) = self.secret.as_chunks::<8>();
+        let mut hasher = SipHasher13::new_with_keys(u64::from_le_bytes(halves[0]), u64::from_le_bytes(halves[1]));
+        hasher.write(body);
+        hasher.write(key.as_bytes());
+        hasher.finish()
+    }
+}
+
+impl fmt::Debug for ContextKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ContextKey({:08x})", self.fingerprint)
+    }
+}
 
 /// Everything that a client has seen of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -73,62 +128,102 @@ impl Context {
     /// The context of a retry, after the retry has found out that an earlier try did the write. `copies` are the dots
     /// of all copies, and `rank` is their highest rank. There are no copies if another write has replaced them.
     pub fn after_retry(self, operation: OperationHash, rank: u64, copies: impl IntoIterator<Item = Dot>) -> Context {
+        let copies: Vec<Dot> = copies.into_iter().collect();
         let mut history = self.into_past(rank);
-        copies.into_iter().for_each(|copy| history.see(DotRange::only(copy)));
+        for copy in &copies {
+            history.see(DotRange::only(*copy));
+        }
+        let history = fit_in_token(&history, copies).into_owned();
         Context { history, rank, shown: vec![ShownOperation { operation, is_retry: true }] }
     }
 
-    /// Encodes the context as the token that a client carries.
-    pub fn seal(&self, cluster: ClusterId, key: &Key) -> Bytes {
-        seal(cluster, key, &self.history, self.rank, &self.shown)
+    /// Encodes and authenticates the context, as the token that a client carries.
+    pub fn seal(&self, context_key: ContextKey, key: &Key) -> Bytes {
+        seal(context_key, key, &self.history, self.rank, &self.shown)
     }
 
-    /// Decodes a token.
+    /// Authenticates and decodes a token that a client has sent.
     ///
     /// # Errors
-    /// [`ContextError`] unless [`Context::seal`] made the token for this cluster and key.
-    pub fn open(token: &[u8], cluster: ClusterId, key: &Key) -> Result<Context, ContextError> {
-        let (context, of_key) = Context::open_of_any_key(token, cluster)?;
-        if of_key == key.ring_hash() { Ok(context) } else { Err(ContextError::OtherKey) }
+    /// [`ContextError`] unless [`Context::seal`] made the token with the same `context_key` and `key`.
+    pub fn open(token: &[u8], context_key: ContextKey, key: &Key) -> Result<Context, ContextError> {
+        let parts = TokenParts::split(token)?;
+        if parts.mac == context_key.mac(parts.body, key) {
+            Context::decode_unverified(token)
+        } else if parts.cluster != context_key.fingerprint {
+            Err(ContextError::OtherCluster)
+        } else if parts.key != key_fingerprint(key) {
+            Err(ContextError::OtherKey)
+        } else {
+            Err(ContextError::Damaged { bytes: token.len() })
+        }
     }
 
-    /// Decodes a token of this cluster for any key. Also returns the hash of the key.
+    /// Decodes a token without authenticating it, to inspect a response of a node. Tokens from clients must go through
+    /// [`Context::open`].
     ///
     /// # Errors
-    /// [`ContextError`] unless [`Context::seal`] made the token for this cluster.
-    pub(crate) fn open_of_any_key(token: &[u8], cluster: ClusterId) -> Result<(Context, u64), ContextError> {
-        let damaged = ContextError::Damaged { bytes: token.len() };
-        let (body, crc) = token.split_last_chunk::<4>().ok_or(damaged)?;
-        let format = *body.first().ok_or(damaged)?;
-        if format != FORMAT {
-            return Err(ContextError::Format { format });
-        }
-        if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
-            return Err(damaged);
-        }
-        let mut rest = &body[1..];
-        let of_cluster = rest.try_get_u64_le().map_err(|_| damaged)?;
-        let of_key = rest.try_get_u64_le().map_err(|_| damaged)?;
-        let context = get_entries(&mut rest).ok_or(damaged)?;
-        match () {
-            () if !rest.is_empty() => Err(damaged),
-            () if of_cluster != digest(cluster) => Err(ContextError::OtherCluster),
-            () => Ok((context, of_key)),
+    /// [`ContextError`] if the token is malformed or has another format.
+    pub fn decode_unverified(token: &[u8]) -> Result<Context, ContextError> {
+        let mut entries = TokenParts::split(token)?.entries;
+        match get_entries(&mut entries) {
+            Some(context) if entries.is_empty() => Ok(context),
+            _ => Err(ContextError::Damaged { bytes: token.len() }),
         }
     }
 }
 
+/// The fields of a token, before it is authenticated.
+struct TokenParts<'a> {
+    /// Everything but the MAC.
+    body: &'a [u8],
+    cluster: u32,
+    key: u32,
+    entries: &'a [u8],
+    mac: u64,
+}
+
+impl TokenParts<'_> {
+    fn split(token: &[u8]) -> Result<TokenParts<'_>, ContextError> {
+        if token.len() < FIXED_BYTES {
+            return Err(ContextError::Damaged { bytes: token.len() });
+        }
+        let (body, mut mac) = token.split_at(token.len() - MAC_BYTES);
+        let mut entries = body;
+        let format = entries.get_u8();
+        if format != FORMAT {
+            return Err(ContextError::Format { format });
+        }
+        let cluster = entries.get_u32_le();
+        let key = entries.get_u32_le();
+        Ok(TokenParts { body, cluster, key, entries, mac: mac.get_u64_le() })
+    }
+}
+
+/// Returns as much of a history as fits in a token, starting with the ranges that cover `versions`.
+///
+/// Omitting a range is safe: a write with the token then claims to have seen less, and replicas still exchange the
+/// omitted ranges among themselves.
+pub(super) fn fit_in_token(history: &CausalHistory, versions: impl IntoIterator<Item = Dot>) -> Cow<'_, CausalHistory> {
+    if history.ranges().len() <= RANGES_MAX {
+        return Cow::Borrowed(history);
+    }
+    Cow::Owned(history.truncated(RANGES_MAX, versions.into_iter().collect()))
+}
+
 /// Encodes a token from borrowed parts, so that a set need not copy its history.
 pub(super) fn seal(
-    cluster: ClusterId,
+    context_key: ContextKey,
     key: &Key,
     history: &CausalHistory,
     rank: u64,
     shown: &[ShownOperation],
 ) -> Bytes {
+    let shown = &shown[..shown.len().min(SHOWN_MAX)];
     let mut out = Vec::with_capacity(FIXED_BYTES + entries_bytes(history, shown));
     out.put_u8(FORMAT);
-    out.put_slice([digest(cluster), key.ring_hash(), rank].map(u64::to_le_bytes).as_flattened());
+    let fingerprints = u64::from(context_key.fingerprint) | u64::from(key_fingerprint(key)) << 32;
+    out.put_slice([fingerprints, rank].map(u64::to_le_bytes).as_flattened());
     let count = |count: usize| u32::try_from(count).expect("2^32 entries do not fit in memory");
     out.put_u32_le(count(history.ranges().len()));
     for range in history.ranges() {
@@ -143,7 +238,7 @@ pub(super) fn seal(
         out.put_u64_le(operation.0);
         out.put_u8(u8::from(*is_retry));
     }
-    out.put_u32_le(crc32c::crc32c(&out));
+    out.put_u64_le(context_key.mac(&out, key));
     out.into()
 }
 
@@ -151,8 +246,8 @@ fn entries_bytes(history: &CausalHistory, shown: &[ShownOperation]) -> usize {
     RANGE_BYTES * history.ranges().len() + REPLACED_BYTES * history.replaced().len() + SHOWN_BYTES * shown.len()
 }
 
-fn digest(cluster: ClusterId) -> u64 {
-    Digest::new().add([cluster.0 as u64, (cluster.0 >> 64) as u64]).finish()
+fn key_fingerprint(key: &Key) -> u32 {
+    key.ring_hash() as u32
 }
 
 fn get_entries(from: &mut &[u8]) -> Option<Context> {
@@ -162,15 +257,14 @@ fn get_entries(from: &mut &[u8]) -> Option<Context> {
         after: from.get_u64_le(),
         through: from.get_u64_le(),
     };
-    let ranges = get_list(from, CLOCK_ENTRIES_DECODED_MAX, RANGE_BYTES, range)?;
-    // A node seals ranges in order. To sort forged ones would take long.
+    let ranges = get_list(from, RANGES_MAX, RANGE_BYTES, range)?;
     let is_sorted = ranges.is_sorted_by(|one, next| (one.actor, one.through) < (next.actor, next.after));
     let mut history: CausalHistory = Some(ranges).filter(|_| is_sorted)?.into_iter().collect();
     let replaced = |from: &mut &[u8]| Replaced { operation: OperationHash(from.get_u64_le()), rank: from.get_u64_le() };
     history.replace(get_list(from, REPLACED_OPERATIONS_MAX, REPLACED_BYTES, replaced)?);
     let shown =
         |from: &mut &[u8]| ShownOperation { operation: OperationHash(from.get_u64_le()), is_retry: from.get_u8() != 0 };
-    Some(Context { history, rank, shown: get_list(from, SIBLINGS_DECODED_MAX, SHOWN_BYTES, shown)? })
+    Some(Context { history, rank, shown: get_list(from, SHOWN_MAX, SHOWN_BYTES, shown)? })
 }
 
 /// Reads a count, and that many entries of `bytes` bytes each; `None` if the count exceeds `max` or the input.

@@ -172,6 +172,20 @@ impl CausalHistory {
         &self.replaced
     }
 
+    /// Returns a copy with at most `max` ranges, preferring those that cover one of `dots`.
+    #[cold]
+    pub(super) fn truncated(&self, max: usize, mut dots: Vec<Dot>) -> CausalHistory {
+        dots.sort_unstable();
+        let (mut ranges, others): (Vec<DotRange>, Vec<DotRange>) = self.ranges.iter().partition(|range| {
+            let next = dots.partition_point(|dot| (dot.actor, dot.counter) <= (range.actor, range.after));
+            dots.get(next).is_some_and(|dot| dot.actor == range.actor && dot.counter <= range.through)
+        });
+        ranges.extend(others);
+        ranges.truncate(max);
+        ranges.sort_unstable_by_key(|range| (range.actor, range.after));
+        CausalHistory { ranges: ranges.into(), replaced: self.replaced.clone() }
+    }
+
     /// The last dot of each range.
     pub fn dots(&self) -> impl ExactSizeIterator<Item = Dot> {
         self.ranges.iter().map(|range| Dot { actor: range.actor, counter: range.through })

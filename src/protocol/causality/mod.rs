@@ -26,7 +26,7 @@ pub mod naive;
 #[cfg(test)]
 mod tests;
 
-pub use context::Context;
+pub use context::{Context, ContextKey};
 pub use guard::guard_holds;
 pub use history::{CausalHistory, DotRange, Replaced};
 pub use version::{Extras, Operation, OperationHash, Version};

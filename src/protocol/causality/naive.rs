@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use sloop_wire::types::{ActorId, ClusterId, Dot, Key, OperationId, Value, WallTime};
+use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 
-use super::{Context, Operation, Supersedes, VersionSet, Write};
+use super::{Context, ContextKey, Operation, Supersedes, VersionSet, Write};
 
 /// Dots, each with the operation that created it.
 type Seen = BTreeMap<Dot, Option<Operation>>;
@@ -285,8 +285,11 @@ fn value(n: u64) -> Value {
 
 /// The operation's digest covers what the client requests, including the context.
 fn operation(n: u64, kind: u8, context: &Context) -> Operation {
-    let text =
-        if kind == 5 { context.seal(ClusterId(0), &Key::new("k").expect("one byte is a key")) } else { Bytes::new() };
+    let text = if kind == 5 {
+        context.seal(ContextKey::new(0), &Key::new("k").expect("one byte is a key"))
+    } else {
+        Bytes::new()
+    };
     Operation { id: OperationId::new(n.to_string()).expect("a digit is an id"), digest: seahash::hash(&text) }
 }
 

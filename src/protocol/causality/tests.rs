@@ -1,15 +1,17 @@
 use bytes::Bytes;
 use proptest::prelude::*;
-use sloop_wire::limits::{CLOCK_ENTRIES_MAX, SET_BYTES_MAX, SIBLINGS_MAX, VALUE_BYTES_MAX};
-use sloop_wire::message::{ContextError, SetLimit};
+use sloop_wire::limits::{CLOCK_ENTRIES_MAX, CONTEXT_BYTES_MAX, SET_BYTES_MAX, SIBLINGS_MAX, VALUE_BYTES_MAX};
+use sloop_wire::message::{ContextError, Guard, SetLimit};
 use sloop_wire::reader::Unsound;
-use sloop_wire::types::{ActorId, ClusterId, Dot, Key, OperationId, Value, WallTime};
+use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 
 use super::naive::{Step, World};
 use super::*;
 use crate::config::REPLACED_OPERATIONS_MAX;
 
-const CLUSTER: ClusterId = ClusterId(7);
+fn context_key() -> ContextKey {
+    ContextKey::new(7)
+}
 
 fn dot(actor: u64, counter: u64) -> Dot {
     Dot { actor: ActorId(actor), counter }
@@ -124,17 +126,17 @@ proptest! {
         ranges.iter().for_each(|&(actor, counter)| history.see(DotRange::only(dot(actor, counter))));
         history.replace(operations.iter().map(|&(hash, rank)| Replaced { operation: OperationHash(hash), rank }));
         let context = Context::of(history).after_retry(OperationHash(7), 9, None);
-        let token = context.seal(CLUSTER, &key("k"));
-        prop_assert_eq!(Context::open(&token, CLUSTER, &key("k")), Ok(context));
+        let token = context.seal(context_key(), &key("k"));
+        prop_assert_eq!(Context::open(&token, context_key(), &key("k")), Ok(context));
 
         let mut flipped = token.to_vec();
         flipped[at.index(token.len())] ^= 1 << bit;
-        prop_assert!(Context::open(&flipped, CLUSTER, &key("k")).is_err());
+        prop_assert!(Context::open(&flipped, context_key(), &key("k")).is_err());
     }
 
     #[test]
     fn bytes_that_are_no_context_are_refused(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        prop_assert!(Context::open(&bytes, CLUSTER, &key("k")).is_err());
+        prop_assert!(Context::open(&bytes, context_key(), &key("k")).is_err());
     }
 }
 
@@ -384,10 +386,67 @@ fn writes_are_refused_above_the_entries_of_a_clock_and_joins_are_not() {
     let one = VersionSet::new(actors(1).collect(), vec![]).unwrap();
     let other = VersionSet::new(actors(1 << 32).collect(), vec![]).unwrap();
 
-    let refused = one.create(dot(0, 1), put("v", Supersedes::Held)).unwrap_err();
-    let (entries, max) = (4_097, 4_096);
+    let unknown = || Supersedes::Seen(Context::of(vector(&[(1 << 40, 1)])));
+    let refused = one.create(dot(0, 1), put("v", unknown())).unwrap_err();
+    let (entries, max) = (4_098, 4_096);
     assert_eq!(refused, SetLimit::Clock { entries, max });
     assert_eq!(one.join(&other).history().ranges().len(), 2 * CLOCK_ENTRIES_MAX);
+
+    // A node that has restarted writes as a new actor.
+    for write in [put("v", Supersedes::Held), put("v", Supersedes::Seen(one.context())), delete(unknown())] {
+        assert!(one.create(dot(0, 1), write).is_ok());
+    }
+}
+
+#[test]
+fn a_context_cannot_exchange_ranges_of_a_full_history_for_new_ones() {
+    let alternating = |actor, phase: u64| (0..5_000_u64).map(move |i| DotRange::only(dot(actor, 2 * i + phase)));
+    let set = VersionSet::new(alternating(1, 1).collect(), vec![]).unwrap();
+    let context = Context::of(alternating(1, 2).chain(alternating(2, 1).take(4_990)).collect());
+    let result = set.create(dot(3, 1), put("v", Supersedes::Seen(context)));
+    assert!(matches!(result, Err(SetLimit::Clock { .. })));
+}
+
+#[test]
+fn deletes_with_an_outdated_context_succeed_and_do_not_pile_up() {
+    let mut set = VersionSet::default();
+    for n in 1..=SIBLINGS_MAX as u64 {
+        set = set.create(dot(1, n), put("v", Supersedes::Nothing)).unwrap().set;
+    }
+    for n in 1..=10 {
+        set = set.create(dot(2, n), delete(Supersedes::Seen(Context::default()))).unwrap().set;
+    }
+    assert_eq!((set.live().count(), set.versions().len()), (SIBLINGS_MAX, SIBLINGS_MAX + 2));
+}
+
+#[test]
+fn a_conditional_delete_notices_any_number_of_tombstones() {
+    let mut set = VersionSet::default();
+    for n in 1..=2 * SIBLINGS_MAX as u64 {
+        let created = set.create(dot(1, n), delete(Supersedes::Seen(Context::default()))).unwrap();
+        assert_eq!(guard_holds(Guard::Unchanged, WallTime(0), Some(&set), false, &created), n == 1);
+        set = created.set;
+    }
+}
+
+#[test]
+fn a_context_fits_in_a_response_and_covers_the_versions() {
+    let history: CausalHistory = (0..30_000).map(|actor| dot(actor, 1)).collect();
+    let last = dot(u64::MAX, 1);
+    let set = VersionSet::new(history, vec![]).unwrap().create(last, put("v", Supersedes::Held)).unwrap().set;
+    let retried = set.context().after_retry(OperationHash(1), 1, [last]).seal(context_key(), &key("k"));
+    for token in [set.token(context_key(), &key("k")), retried] {
+        assert!(token.len() <= CONTEXT_BYTES_MAX, "{} bytes", token.len());
+        assert!(Context::open(&token, context_key(), &key("k")).unwrap().history().covers(last));
+    }
+}
+
+/// Fingerprints are not cryptographic, so a client can make those of two keys collide.
+#[test]
+fn a_context_cannot_be_moved_to_another_key_by_its_fingerprint() {
+    let mut token = Context::of(vector(&[(1, 1)])).seal(context_key(), &key("a")).to_vec();
+    token[..9].copy_from_slice(&Context::default().seal(context_key(), &key("b"))[..9]);
+    assert_eq!(Context::open(&token, context_key(), &key("b")), Err(ContextError::Damaged { bytes: 61 }));
 }
 
 #[test]
@@ -412,38 +471,36 @@ fn a_dot_is_used_once() {
 
 #[test]
 fn a_context_is_refused_for_another_key_or_cluster() {
-    let token = Context::of(vector(&[(1, 1)])).seal(CLUSTER, &key("a"));
-    assert_eq!(Context::open(&token, CLUSTER, &key("b")), Err(ContextError::OtherKey));
-    assert_eq!(Context::open(&token, ClusterId(8), &key("a")), Err(ContextError::OtherCluster));
+    let token = Context::of(vector(&[(1, 1)])).seal(context_key(), &key("a"));
+    assert_eq!(Context::open(&token, context_key(), &key("b")), Err(ContextError::OtherKey));
+    assert_eq!(Context::open(&token, ContextKey::new(8), &key("a")), Err(ContextError::OtherCluster));
 }
 
 #[test]
 fn a_context_that_was_cut_or_lengthened_is_refused() {
     let context = Context::of(vector(&[(1, 1), (2, 9)]));
-    let token = context.seal(CLUSTER, &key("k"));
+    let token = context.seal(context_key(), &key("k"));
     for length in 0..token.len() {
-        assert!(Context::open(&token[..length], CLUSTER, &key("k")).is_err(), "{length} bytes");
+        assert!(Context::open(&token[..length], context_key(), &key("k")).is_err(), "{length} bytes");
     }
     let longer: Vec<u8> = token.iter().copied().chain([0]).collect();
-    assert!(Context::open(&longer, CLUSTER, &key("k")).is_err());
-    assert_eq!(Context::open(&[], CLUSTER, &key("k")), Err(ContextError::Damaged { bytes: 0 }));
+    assert!(Context::open(&longer, context_key(), &key("k")).is_err());
+    assert_eq!(Context::open(&[], context_key(), &key("k")), Err(ContextError::Damaged { bytes: 0 }));
 }
 
 #[test]
 fn a_context_of_another_format_is_refused_with_that_format() {
-    let mut token = Context::default().seal(CLUSTER, &key("k")).to_vec();
-    token[0] = 3;
-    assert_eq!(Context::open(&token, CLUSTER, &key("k")), Err(ContextError::Format { format: 3 }));
+    let mut token = Context::default().seal(context_key(), &key("k")).to_vec();
+    token[0] = 2;
+    assert_eq!(Context::open(&token, context_key(), &key("k")), Err(ContextError::Format { format: 2 }));
 }
 
 /// The decoder must not trust a count before the bytes are there.
 #[test]
 fn a_context_with_a_wrong_count_allocates_nothing() {
-    let mut body = Context::default().seal(CLUSTER, &key("k"))[..37].to_vec();
-    body[25..29].copy_from_slice(&u32::MAX.to_le_bytes());
-    let crc = crc32c::crc32c(&body);
-    body.extend(crc.to_le_bytes());
-    assert_eq!(Context::open(&body, CLUSTER, &key("k")), Err(ContextError::Damaged { bytes: 41 }));
+    let mut token = Context::default().seal(context_key(), &key("k")).to_vec();
+    token[17..21].copy_from_slice(&u32::MAX.to_le_bytes());
+    assert_eq!(Context::decode_unverified(&token), Err(ContextError::Damaged { bytes: 37 }));
 }
 
 /// Clients may keep tokens for any time, so these bytes must stay readable.
@@ -453,16 +510,16 @@ fn the_bytes_of_a_context_never_change() {
     history.see(DotRange::only(dot(5, 6)));
     history.replace([Replaced { operation: OperationHash(8), rank: 9 }]);
     let context = Context::of(history).after_retry(OperationHash(10), 11, None);
-    let token = context.seal(CLUSTER, &key("cart:17"));
+    let token = context.seal(context_key(), &key("cart:17"));
     let golden = Bytes::from(hex::decode(GOLDEN.split_whitespace().collect::<String>()).unwrap());
     assert_eq!(hex::encode(&token), hex::encode(&golden));
-    assert_eq!(Context::open(&golden, CLUSTER, &key("cart:17")), Ok(context));
+    assert_eq!(Context::open(&golden, context_key(), &key("cart:17")), Ok(context));
 }
 
 const GOLDEN: &str = "
-    02
-    ff0a39f989ca4636
-    6990a64ff22b2079
+    03
+    69622936
+    6990a64f
     0b00000000000000
     03000000
     0100000000000000 0000000000000000 0200000000000000
@@ -472,5 +529,5 @@ const GOLDEN: &str = "
     0800000000000000 0900000000000000
     01000000
     0a00000000000000 01
-    932cc1ac
+    4ff37a4583cfd458
 ";

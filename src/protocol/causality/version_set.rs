@@ -4,11 +4,11 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 use sloop_wire::reader::Unsound;
-use sloop_wire::types::{ClusterId, Dot, Key, Value, WallTime};
+use sloop_wire::types::{Dot, Key, Value, WallTime};
 use smallvec::SmallVec;
 
-use super::context::{ShownOperation, seal};
-use super::{CausalHistory, Context, Operation, OperationHash, Version};
+use super::context::{ShownOperation, fit_in_token, seal};
+use super::{CausalHistory, Context, ContextKey, Operation, OperationHash, Version};
 use crate::digest::Digest;
 
 /// The versions of a key that no write has replaced, and the history of all dots that were ever seen. The delta of a
@@ -99,9 +99,10 @@ impl VersionSet {
         Context { history: self.history.clone(), rank: self.rank(), shown: self.operations() }
     }
 
-    /// The same context, as the token that a client carries.
-    pub fn token(&self, cluster: ClusterId, key: &Key) -> Bytes {
-        seal(cluster, key, &self.history, self.rank(), &self.operations())
+    /// The same context, as the token that a client carries. A history that is too long for a token is truncated.
+    pub fn token(&self, context_key: ContextKey, key: &Key) -> Bytes {
+        let history = fit_in_token(&self.history, self.versions.iter().map(|version| version.dot));
+        seal(context_key, key, &history, self.rank(), &self.operations())
     }
 
     /// The highest rank of a version; 0 without versions.

@@ -54,7 +54,7 @@ impl VersionSet {
     /// this key.
     ///
     /// # Errors
-    /// [`SetLimit`] if the set would grow beyond a limit. Nothing is changed.
+    /// [`SetLimit`] if a put would take the set beyond a limit. Nothing is changed. A delete never fails.
     ///
     /// # Panics
     /// If the set has seen `dot` before, since a dot is used only once.
@@ -80,17 +80,29 @@ impl VersionSet {
         history.see(DotRange { actor: dot.actor, after: self.history.newest(dot.actor), through: dot.counter });
         let is_retry = is_retry && operation.is_some();
         let extras = Extras { expires_at, operation, is_retry, replaced }.boxed();
-        let delta = VersionSet { history, versions: smallvec![Version { dot, value, written_at, rank, extras }] };
+        let is_put = value.is_some();
+        let mut delta = VersionSet { history, versions: smallvec![Version { dot, value, written_at, rank, extras }] };
         // Most writes have seen everything that is stored. Then their delta is the whole state.
         let is_whole =
             delta.supersedes(self) && !delta.versions.iter().any(|version| is_replaced(&delta.history, version));
         if is_whole {
-            self.within_limits(&delta)?;
+            if is_put {
+                self.within_limits(&delta, dot)?;
+            }
             let superseded = self.versions.iter().map(|old| old.dot).collect();
             return Ok(Created { set: delta, delta: None, superseded });
         }
-        let set = self.join(&delta);
-        self.within_limits(&set)?;
+        let mut set = self.join(&delta);
+        if is_put {
+            self.within_limits(&set, dot)?;
+        } else if set.versions.len() > SIBLINGS_MAX {
+            // Deletes with an outdated context would pile up tombstones, so this one replaces them. It leaves one, by
+            // which a conditional delete still sees that the key has changed.
+            for tombstone in set.versions.iter().filter(|held| held.is_tombstone() && held.dot != dot).skip(1) {
+                delta.history.see(DotRange::only(tombstone.dot));
+            }
+            set = self.join(&delta);
+        }
         let superseded = self.versions.iter().map(|old| old.dot).filter(|old| !set.holds(*old)).collect();
         let is_alone = set.versions.len() == 1;
         Ok(Created { set, delta: (!is_alone).then_some(delta), superseded })
@@ -120,7 +132,7 @@ impl VersionSet {
     /// Whether the set `after` a write is within the limits. Merges may take a set beyond a limit. Then only a write
     /// that replaces enough versions is allowed. If smaller steps were allowed, writes on several owners at once could
     /// make the set larger and larger.
-    fn within_limits(&self, after: &VersionSet) -> Result<(), SetLimit> {
+    fn within_limits(&self, after: &VersionSet, dot: Dot) -> Result<(), SetLimit> {
         let (siblings, bytes, entries) = (after.versions.len(), after.bytes(), after.history.ranges().len());
         if SIBLINGS_MAX < siblings {
             return Err(SetLimit::Siblings { siblings, max: SIBLINGS_MAX });
@@ -128,9 +140,13 @@ impl VersionSet {
         if SET_BYTES_MAX < bytes {
             return Err(SetLimit::Bytes { bytes, max: SET_BYTES_MAX });
         }
-        // No write makes the history shorter.
-        if CLOCK_ENTRIES_MAX < entries && self.history.ranges().len() < entries {
-            return Err(SetLimit::Clock { entries, max: CLOCK_ENTRIES_MAX });
+        // No write makes the history shorter, so a put may always add its own dot. Only its context is limited.
+        if entries > CLOCK_ENTRIES_MAX {
+            let mut known = self.history.clone();
+            known.see(DotRange { actor: dot.actor, after: known.newest(dot.actor), through: dot.counter });
+            if !known.has_seen(&after.history) {
+                return Err(SetLimit::Clock { entries, max: CLOCK_ENTRIES_MAX });
+            }
         }
         Ok(())
     }

@@ -4,8 +4,8 @@
 //! message   = length u32 (of what follows), request or answer
 //! request   = 0 u8, knowledge
 //! answer    = 0 u8, knowledge
-//! knowledge = cluster u128 (0 for none)  partitions u16  rows  count u32, up (node u64)  layout, stored
-//!             layout, pending
+//! knowledge = cluster u128 (0 for none)  [context key u128, with a cluster]  partitions u16  rows
+//!             count u32, up (node u64)  layout, stored  layout, pending
 //! rows      = count u32, row
 //! row       = name text16  generation u32  incarnation u128  state u8  intent (counter u64, setter u64, u8)
 //!             progress (number u64, hash u64, mark u8)  holds data u8
@@ -13,7 +13,7 @@
 //!             start (count u64, stamp u64, moves u32, address, http address, cores u16, salt u64)
 //! address   = 4 or 6 u8, 4 or 16 bytes, port u16
 //! layout    = 0 u8  |  1 u8, as in `layout`
-//! durable   = cluster u128  partitions u16  node u64  rows  layout, stored  layout, pending
+//! durable   = cluster u128  context key u128  partitions u16  node u64  rows  layout, stored  layout, pending
 //! ```
 //! The node id of a row is the hash of its name, so it is not sent.
 
@@ -27,6 +27,7 @@ use sloop_wire::ring_map::{get_address, put_address, put_stamp};
 use sloop_wire::types::{ClusterId, NodeId};
 
 use super::layout::{LAYOUT_BYTES_MAX, get_layout, put_layout};
+use crate::causality::ContextKey;
 use crate::membership::{
     Answer, Durable, Intent, Knowledge, Mark, MemberRequest, MemberTable, Progress, Register, Row, RowStart, RowState,
 };
@@ -71,6 +72,7 @@ pub fn decode_member_answer(bytes: &[u8]) -> Result<Answer> {
 /// Encodes what a node stores about its cluster.
 pub fn put_durable(out: &mut BytesMut, durable: &Durable) {
     out.put_u128_le(durable.cluster.0);
+    out.put_u128_le(durable.context_key.secret());
     out.put_u16_le(durable.partitions);
     out.put_u64_le(durable.me.0);
     put_list(out, durable.rows.iter(), put_row);
@@ -80,12 +82,15 @@ pub fn put_durable(out: &mut BytesMut, durable: &Durable) {
 
 /// Decodes what a node has stored about its cluster.
 pub fn get_durable(from: &mut Reader) -> Result<Durable> {
-    let (cluster, partitions) = (ClusterId(from.u128("cluster")?), get_partitions(from)?);
+    let cluster = ClusterId(from.u128("cluster")?);
+    let context_key = ContextKey::new(from.u128("context key")?);
+    let partitions = get_partitions(from)?;
     let (me, rows) = (NodeId(from.u64("node")?), get_rows(from)?);
     if rows.get(me).is_none() {
         return Err(unknown("node", 0_u8));
     }
-    Ok(Durable { cluster, partitions, me, rows, layout: get_known_layout(from)?, pending: get_known_layout(from)? })
+    let layout = get_known_layout(from)?;
+    Ok(Durable { cluster, context_key, partitions, me, rows, layout, pending: get_known_layout(from)? })
 }
 
 fn put_message(out: &mut BytesMut, knowledge: &Knowledge) {
@@ -93,6 +98,9 @@ fn put_message(out: &mut BytesMut, knowledge: &Knowledge) {
     out.put_u32_le(0);
     out.put_u8(KNOWLEDGE);
     out.put_u128_le(knowledge.cluster.map_or(0, |cluster| cluster.0));
+    if let Some(context_key) = knowledge.context_key {
+        out.put_u128_le(context_key.secret());
+    }
     out.put_u16_le(knowledge.partitions);
     put_list(out, knowledge.rows.iter(), put_row);
     put_list(out, knowledge.up.iter(), |out, node| out.put_u64_le(node.0));
@@ -113,6 +121,7 @@ fn get_message(bytes: &[u8], what: &'static str) -> Result<Box<Knowledge>> {
     let cluster = Some(from.u128("cluster")?).filter(|&cluster| cluster != 0).map(ClusterId);
     let knowledge = Knowledge {
         cluster,
+        context_key: if cluster.is_some() { Some(ContextKey::new(from.u128("context key")?)) } else { None },
         partitions: if cluster.is_some() { get_partitions(&mut from)? } else { from.u16("partitions")? },
         rows: get_rows(&mut from)?,
         up: from.list("nodes that are up", NODES_MAX, 8, |from| Ok(NodeId(from.u64("node")?)))?,
@@ -248,6 +257,7 @@ mod tests {
     fn knowledge() -> Knowledge {
         Knowledge {
             cluster: Some(ClusterId(7)),
+            context_key: Some(ContextKey::new(0x0b)),
             partitions: 2,
             rows: [row("node-a", "127.0.0.1:7600"), row("node-b", "[::1]:7600")].into_iter().collect(),
             up: vec![NodeId(1)],
@@ -268,7 +278,8 @@ mod tests {
 
     fn durable() -> Durable {
         let Knowledge { rows, layout, pending, .. } = knowledge();
-        Durable { cluster: ClusterId(7), partitions: 2, me: NodeId::of("node-b"), rows, layout, pending }
+        let context_key = ContextKey::new(0x0b);
+        Durable { cluster: ClusterId(7), context_key, partitions: 2, me: NodeId::of("node-b"), rows, layout, pending }
     }
 
     #[test]
@@ -300,31 +311,31 @@ mod tests {
 
     const GOLDEN: [&str; 3] = [
         concat!(
-            "02020000000700000000000000000000000000000002000200000006006e6f64652d61010000000200000000000000000000",
-            "0000000000020200000000000000090000000000000003030000000000000004000000000000000201030000000000000009",
-            "0000000000000001006104000000000000000900000000000000050000000600000000000000070000000000000008000000",
-            "047f000001b01d047f000001b01d0800090000000000000006006e6f64652d62010000000200000000000000000000000000",
-            "0000020200000000000000090000000000000003030000000000000004000000000000000201030000000000000009000000",
-            "0000000001006104000000000000000900000000000000050000000600000000000000070000000000000008000000060000",
-            "0000000000000000000000000001b01d0600000000000000000000000000000001b01d080009000000000000000100000001",
-            "000000000000000101000000000000000e848e2ccce533660302020100000001000000000000000200000000000000000000",
-            "00000000000100000001007a020000000000000001020000000000000071e98134461b0bec03020202000000010000000000",
-            "0000020000000000000000000000000000000100000001007a02000000000000000200000000000000000000000000000001",
-            "00000001007a040000000100000000000100",
+            "1202000000070000000000000000000000000000000b00000000000000000000000000000002000200000006006e6f64652d",
+            "6101000000020000000000000000000000000000000202000000000000000900000000000000030300000000000000040000",
+            "0000000000020103000000000000000900000000000000010061040000000000000009000000000000000500000006000000",
+            "00000000070000000000000008000000047f000001b01d047f000001b01d0800090000000000000006006e6f64652d620100",
+            "0000020000000000000000000000000000000202000000000000000900000000000000030300000000000000040000000000",
+            "0000020103000000000000000900000000000000010061040000000000000009000000000000000500000006000000000000",
+            "000700000000000000080000000600000000000000000000000000000001b01d0600000000000000000000000000000001b0",
+            "1d080009000000000000000100000001000000000000000101000000000000000e848e2ccce5336603020201000000010000",
+            "0000000000020000000000000000000000000000000100000001007a020000000000000001020000000000000071e9813446",
+            "1b0bec030202020000000100000000000000020000000000000000000000000000000100000001007a020000000000000002",
+            "0000000000000000000000000000000100000001007a040000000100000000000100",
         ),
         "1d0000000000000000000000000000000000000000000000000000000000000000",
         concat!(
-            "0700000000000000000000000000000002006fdfab42b6c7a9e60200000006006e6f64652d61010000000200000000000000",
-            "0000000000000000020200000000000000090000000000000003030000000000000004000000000000000201030000000000",
-            "0000090000000000000001006104000000000000000900000000000000050000000600000000000000070000000000000008",
-            "000000047f000001b01d047f000001b01d0800090000000000000006006e6f64652d62010000000200000000000000000000",
-            "0000000000020200000000000000090000000000000003030000000000000004000000000000000201030000000000000009",
-            "0000000000000001006104000000000000000900000000000000050000000600000000000000070000000000000008000000",
-            "0600000000000000000000000000000001b01d0600000000000000000000000000000001b01d080009000000000000000101",
-            "000000000000000e848e2ccce533660302020100000001000000000000000200000000000000000000000000000001000000",
-            "01007a020000000000000001020000000000000071e98134461b0bec03020202000000010000000000000002000000000000",
-            "0000000000000000000100000001007a0200000000000000020000000000000000000000000000000100000001007a040000",
-            "000100000000000100",
+            "070000000000000000000000000000000b00000000000000000000000000000002006fdfab42b6c7a9e60200000006006e6f",
+            "64652d6101000000020000000000000000000000000000000202000000000000000900000000000000030300000000000000",
+            "0400000000000000020103000000000000000900000000000000010061040000000000000009000000000000000500000006",
+            "00000000000000070000000000000008000000047f000001b01d047f000001b01d0800090000000000000006006e6f64652d",
+            "6201000000020000000000000000000000000000000202000000000000000900000000000000030300000000000000040000",
+            "0000000000020103000000000000000900000000000000010061040000000000000009000000000000000500000006000000",
+            "000000000700000000000000080000000600000000000000000000000000000001b01d060000000000000000000000000000",
+            "0001b01d080009000000000000000101000000000000000e848e2ccce5336603020201000000010000000000000002000000",
+            "0000000000000000000000000100000001007a020000000000000001020000000000000071e98134461b0bec030202020000",
+            "000100000000000000020000000000000000000000000000000100000001007a020000000000000002000000000000000000",
+            "0000000000000100000001007a040000000100000000000100",
         ),
     ];
 

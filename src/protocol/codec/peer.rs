@@ -333,7 +333,7 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
 }
 
 /// Refusals that have no number, by their reason.
-const REFUSALS: [(u8, Refused); 8] = [
+const REFUSALS: [(u8, Refused); 9] = [
     (1, Refused::Overloaded),
     (2, Refused::DiskFull),
     (3, Refused::WritesStopped),
@@ -342,6 +342,7 @@ const REFUSALS: [(u8, Refused); 8] = [
     (6, Refused::Stopping),
     (7, Refused::TooLate),
     (9, Refused::LostData),
+    (10, Refused::Undecodable),
 ];
 
 fn put_refused(out: &mut BytesMut, refused: Refused) {

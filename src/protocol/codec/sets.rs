@@ -15,15 +15,17 @@
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sloop_wire::limits::{OPERATION_ID_BYTES_MAX, SIBLINGS_DECODED_MAX, VALUE_BYTES_MAX};
-use sloop_wire::reader::{DOT_BYTES, Reader, Result, flag, get_dot, put_bytes16, put_list, put_u64s, put_varint};
+use sloop_wire::limits::{OPERATION_ID_BYTES_MAX, VALUE_BYTES_MAX};
+use sloop_wire::reader::{
+    DOT_BYTES, Reader, Result, UNLIMITED, flag, get_dot, put_bytes16, put_list, put_u64s, put_varint,
+};
 use sloop_wire::types::{ActorId, Dot, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
 use crate::causality::{
     CausalHistory, DotRange, Extras, Operation, OperationHash, Replaced, Replacement, Version, VersionSet,
 };
-use crate::config::{CLOCK_ENTRIES_STORED_MAX, HINT_OPERATIONS_MAX, REPLACED_OPERATIONS_MAX};
+use crate::config::{HINT_OPERATIONS_MAX, REPLACED_OPERATIONS_MAX};
 
 const HAS_VALUE: u8 = 1;
 const HAS_EXPIRY: u8 = 2;
@@ -74,7 +76,7 @@ pub fn get_set(from: &mut Reader) -> Result<VersionSet> {
     if !is_implied {
         get_history(from, &mut history)?;
     }
-    let count = from.checked_count("versions", head / 2, SIBLINGS_DECODED_MAX, VERSION_BYTES_MIN)?;
+    let count = from.checked_count("versions", head / 2, UNLIMITED, VERSION_BYTES_MIN)?;
     let mut versions: SmallVec<[Version; 1]> = SmallVec::with_capacity(count);
     for _ in 0..count {
         versions.push(get_version(from)?);
@@ -184,7 +186,7 @@ fn put_history(out: &mut impl BufMut, history: &CausalHistory) {
 
 /// Decodes into an empty history.
 fn get_history(from: &mut Reader, history: &mut CausalHistory) -> Result<()> {
-    for _ in 0..from.varint_count("ranges", CLOCK_ENTRIES_STORED_MAX, RANGE_BYTES_MIN)? {
+    for _ in 0..from.varint_count("ranges", UNLIMITED, RANGE_BYTES_MIN)? {
         let (actor, after) = (ActorId(from.u64("actor")?), from.varint("after")?);
         history.see(DotRange { actor, after, through: after.saturating_add(from.varint("dots in a range")?) });
     }

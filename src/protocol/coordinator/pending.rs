@@ -2,9 +2,9 @@
 
 use sloop_wire::message::{Causality, Delete, Expiry, Failure, Guard, Put, Request, Terms};
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{ClusterId, Key, Value};
+use sloop_wire::types::{Key, Value};
 
-use crate::causality::{Operation, Supersedes};
+use crate::causality::{ContextKey, Operation, Supersedes};
 use crate::core::keys::State;
 use crate::quorum::{DefaultQuorums, Quorum};
 
@@ -72,14 +72,14 @@ impl PendingWrite {
     }
 
     /// The client's request, without its timeout.
-    pub(super) fn into_request(self, cluster: ClusterId) -> Request {
+    pub(super) fn into_request(self, context_key: ContextKey) -> Request {
         let key = self.key;
         let causality = match (self.supersedes, self.guard) {
             (Supersedes::Held, None) => Causality::Blind,
             (Supersedes::Held, Some(_)) => Causality::Absent,
             (Supersedes::Nothing, _) => Causality::Sibling,
-            (Supersedes::Seen(context), None) => Causality::Context(context.seal(cluster, &key)),
-            (Supersedes::Seen(context), Some(_)) => Causality::Unchanged(context.seal(cluster, &key)),
+            (Supersedes::Seen(context), None) => Causality::Context(context.seal(context_key, &key)),
+            (Supersedes::Seen(context), Some(_)) => Causality::Unchanged(context.seal(context_key, &key)),
         };
         let operation = self.operation.map(|operation| operation.id);
         let terms = Terms {

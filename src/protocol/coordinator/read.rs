@@ -248,6 +248,12 @@ impl Coordinator {
             }
             return self.resume_once_known(core, requester, newer);
         }
+        let response = match response {
+            Ok(PeerResponse::Refused(Refused::Undecodable)) if read.ignores_undecodable() => {
+                Ok(PeerResponse::Set(None))
+            }
+            response => response,
+        };
         if !read.take_in(core, from, response) {
             read.quorum.on_failed();
             self.ask_next_owner(core, requester);
@@ -270,6 +276,9 @@ impl Coordinator {
             Ok(set) => {
                 read.own = core.shown(&read.key, set);
                 read.add_response(core, core.view.me, read.own.clone());
+            }
+            Err(unreadable) if unreadable.is_undecodable && read.ignores_undecodable() => {
+                read.add_response(core, core.view.me, None);
             }
             Err(unreadable) => {
                 read.quorum.on_failed();
@@ -370,8 +379,8 @@ impl Coordinator {
         let empty = VersionSet::default();
         let set = set.unwrap_or(&empty);
         let context = match core.mutant.is(Mutant::NameNotShown) {
-            true => Context::of(set.history().clone()).seal(core.cluster, &read.key),
-            false => set.token(core.cluster, &read.key),
+            true => Context::of(set.history().clone()).seal(core.context_key, &read.key),
+            false => set.token(core.context_key, &read.key),
         };
         let siblings = set.shown(core.cluster_time()).map(|(version, value)| Sibling {
             dot: version.dot,
@@ -393,7 +402,7 @@ impl Coordinator {
         let empty = VersionSet::default();
         let set = set.unwrap_or(&empty);
         let copies = set.versions().iter().map(|version| self.describe_version(core, version)).collect();
-        Ok(Reply::Siblings(Copies { copies, context: set.token(core.cluster, key) }))
+        Ok(Reply::Siblings(Copies { copies, context: set.token(core.context_key, key) }))
     }
 
     fn describe_version(&self, core: &Core, version: &Version) -> Copy {
@@ -412,7 +421,7 @@ impl Coordinator {
 fn read_of(core: &Core, get: Get) -> Result<Read, Failure> {
     let Get { key, terms, after } = get;
     core.quorums.read(terms.quorum)?;
-    let after = after.map(|token| Context::open(&token, core.cluster, &key)).transpose()?;
+    let after = after.map(|token| Context::open(&token, core.context_key, &key)).transpose()?;
     let after = after.map(|context| Box::new(context.history().clone()));
     let after = after.filter(|_| !core.mutant.is(Mutant::ContextIgnored));
     let partition = core.ring.partition(&key);

@@ -132,6 +132,13 @@ impl Read {
         }
     }
 
+    /// Whether a replica whose copy cannot be decoded counts as holding nothing. It does for a delete without a
+    /// context, once every other replica has been asked; otherwise such a key could never be deleted.
+    pub(super) fn ignores_undecodable(&self) -> bool {
+        let (ReadPurpose::Write(pending) | ReadPurpose::Retry(pending)) = &self.purpose else { return false };
+        pending.value.is_none() && pending.is_blind() && self.not_asked.is_empty()
+    }
+
     pub(super) fn add_response(&mut self, core: &Core, node: NodeId, set: State) {
         self.quorum.on_owner();
         self.responses.push((node, set));

@@ -141,7 +141,7 @@ impl Coordinator {
         let failure = Failure::Unreadable { reason: unreadable.reason.clone() };
         match self.take(core, requester) {
             Some((reply_to, Coordinated::Create(pending))) if matches!(requester, Requester::Client(_)) => {
-                let request = pending.into_request(core.cluster);
+                let request = pending.into_request(core.context_key);
                 self.forward(core, reply_to, request, Some(failure));
             }
             Some(_) => core.finish(requester, Err(failure)),
@@ -202,8 +202,8 @@ impl Coordinator {
         operation: Option<&Operation>,
     ) -> Result<Context, ContextError> {
         let context = match core.mutant.is(Mutant::ForeignContext) {
-            true => Context::open_of_any_key(token, core.cluster)?.0,
-            false => Context::open(token, core.cluster, key)?,
+            true => Context::decode_unverified(token)?,
+            false => Context::open(token, core.context_key, key)?,
         };
         let history = context.history();
         let names_itself = operation.is_some_and(|operation| 0 < history.rank_over(operation.hash()));
@@ -273,7 +273,7 @@ impl Coordinator {
             None => VersionSet::default().create(dot, write)?,
         };
         if let Some(guard) = guard.filter(|&guard| !guard_holds(guard, now, newest.as_deref(), has_read, &created)) {
-            let context = newest.unwrap_or_default().token(core.cluster, &key);
+            let context = newest.unwrap_or_default().token(core.context_key, &key);
             return Err(Failure::GuardRefused { guard, is_retry, context });
         }
         core.actor.use_dot(dot);
@@ -306,7 +306,7 @@ impl Coordinator {
         };
         let written = Written {
             dot: version.map_or(Dot::NONE, |version| version.dot),
-            context: context.after_retry(hash, rank, copies().map(|copy| copy.dot)).seal(core.cluster, key),
+            context: context.after_retry(hash, rank, copies().map(|copy| copy.dot)).seal(core.context_key, key),
             superseded: SmallVec::new(),
             written_at: version.map(|version| version.written_at).unwrap_or_default(),
             expires_at: version.and_then(Version::expires_at),
@@ -332,9 +332,9 @@ impl Coordinator {
         created: Created,
     ) -> AppendedWrite {
         let context = if core.mutant.is(Mutant::LoneDotLost) && created.delta.is_some() {
-            Context::default().seal(core.cluster, &key)
+            Context::default().seal(core.context_key, &key)
         } else {
-            created.delta().token(core.cluster, &key)
+            created.delta().token(core.context_key, &key)
         };
         let Created { set, delta, superseded } = created;
         let written = Written {

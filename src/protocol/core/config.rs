@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{ActorId, ClusterId, CoreId, Key};
+use sloop_wire::types::{ActorId, CoreId, Key};
 
-use crate::causality::Replacement;
+use crate::causality::{ContextKey, Replacement};
 use crate::config;
 use crate::io::Hint;
 use crate::mutants::ActiveMutant;
@@ -26,8 +26,8 @@ pub enum RepairOrder {
 /// The configuration and the stored data with which a shard starts.
 #[derive(Clone, Debug)]
 pub struct ShardConfig {
-    /// The cluster that the node belongs to. Contexts of other clusters are refused.
-    pub cluster: ClusterId,
+    /// The key with which the cluster authenticates contexts.
+    pub context_key: ContextKey,
     /// The core that this shard runs on.
     pub core: CoreId,
     /// The actor as which the shard creates versions.
@@ -67,9 +67,9 @@ pub struct ShardConfig {
 
 impl ShardConfig {
     /// A core with the default settings, and nothing stored.
-    pub fn new(cluster: ClusterId, core: CoreId, actor: ActorId, view: View) -> ShardConfig {
+    pub fn new(context_key: ContextKey, core: CoreId, actor: ActorId, view: View) -> ShardConfig {
         ShardConfig {
-            cluster,
+            context_key,
             core,
             actor,
             counter: 0,

@@ -36,13 +36,14 @@ use sloop_hedging::budget::HedgeBudget;
 use sloop_hedging::peers::{Health, PeerCore, Peers, Rank};
 use sloop_wire::message::{Failure, Outcome, Reply};
 use sloop_wire::ring::{Partition, Ring};
-use sloop_wire::types::{ClusterId, CoreId, Instant, Key, NodeId, Now, WallTime};
+use sloop_wire::types::{CoreId, Instant, Key, NodeId, Now, WallTime};
 use store::Reads;
 use sync_proofs::SyncProofs;
 use waiters::Requester;
 use waiting::Waiting;
 
 use super::budget::Budget;
+use super::causality::ContextKey;
 use super::config::WAITING_MAX;
 use super::io::{Effect, Effects};
 use super::mutants::{ActiveMutant, Mutant};
@@ -58,7 +59,7 @@ pub(crate) struct Core {
     pub(crate) now: Now,
     /// The effects of the current input, in order.
     pub(crate) effects: Effects,
-    pub(crate) cluster: ClusterId,
+    pub(crate) context_key: ContextKey,
     pub(crate) id: CoreId,
     pub(crate) actor: Actor,
     pub(crate) view: Arc<View>,
@@ -98,7 +99,7 @@ impl Core {
     /// The state with which a shard starts.
     pub(crate) fn new(now: Now, config: ShardConfig) -> Core {
         let ShardConfig {
-            cluster,
+            context_key,
             core,
             actor,
             counter,
@@ -118,7 +119,7 @@ impl Core {
         Core {
             now,
             effects: Effects::new(),
-            cluster,
+            context_key,
             id: core,
             actor: Actor::new(view.me, actor, counter, spare),
             ring: Ring::new(view.layout.partitions()),

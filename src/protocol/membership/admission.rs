@@ -93,9 +93,9 @@ pub fn may_join(name: &str, incarnation: u128, start: RowStart, known: Knowledge
     };
     let mut rows = known.rows;
     rows.join_row(Row { zone, weight, ..Row::staged(name.into(), generation, incarnation, start) });
-    let cluster = known.cluster.expect("a member knows its cluster");
+    let (cluster, context_key) = known.cluster.zip(known.context_key).expect("a member knows its cluster");
     let (layout, pending) = (known.layout, known.pending);
-    Ok(Durable { cluster, partitions: known.partitions, me, rows, layout, pending })
+    Ok(Durable { cluster, context_key, partitions: known.partitions, me, rows, layout, pending })
 }
 
 /// Whether an empty data directory may take over the name of a node that is down.

@@ -12,6 +12,7 @@ use sloop_wire::types::{ClusterId, CoreId, NodeId, WallTime};
 use super::order::{Order, OrderId, OrderRefused, Plan};
 use super::refusal::Refusal;
 use super::row::{Mark, MemberTable};
+use crate::causality::ContextKey;
 use crate::ring::{Layout, Liveness, Step, View};
 
 /// One request to another member, until its response arrives.
@@ -62,6 +63,8 @@ pub enum Transport {
 pub struct Knowledge {
     /// The member's cluster; `None` for a node that is joining.
     pub cluster: Option<ClusterId>,
+    /// The key with which the cluster authenticates contexts; present exactly if `cluster` is.
+    pub context_key: Option<ContextKey>,
     /// Number of partitions of the cluster's ring; 0 for a node that is joining.
     pub partitions: u16,
     /// The member table.
@@ -178,6 +181,7 @@ pub enum Effect {
 #[expect(missing_docs, reason = "the other fields are those of `Knowledge`")]
 pub struct Durable {
     pub cluster: ClusterId,
+    pub context_key: ContextKey,
     pub partitions: u16,
     pub me: NodeId,
     pub rows: MemberTable,

@@ -207,7 +207,8 @@ impl Membership {
         self.writing = Some(Writing { layouts: self.newest.clone(), progress: own.progress, orders });
         let (cluster, partitions, me) = (self.cluster, self.partitions, self.me);
         let Layouts { stored, pending } = self.newest.clone();
-        let durable = Durable { cluster, partitions, me, rows, layout: Some(stored), pending };
+        let durable =
+            Durable { cluster, context_key: self.context_key, partitions, me, rows, layout: Some(stored), pending };
         self.effects.push(Effect::Persist(Box::new(durable)));
     }
 

@@ -65,6 +65,7 @@ use self::swim::{Identity, Session, Swim};
 use self::time::Alarm;
 use super::mutants::ActiveMutant;
 use super::ring::{Layout, LayoutRow, Liveness, Step, View, Wanted};
+use crate::causality::ContextKey;
 
 /// Most bytes of SWIM in one packet. With all headers, such a packet has at most 1,280 bytes, which every IPv6 path
 /// carries without fragments.
@@ -75,6 +76,7 @@ pub const PAYLOAD_BYTES_MAX: usize = 1_110;
 #[expect(missing_docs, reason = "the other fields are named for what they hold")]
 pub struct MembershipConfig {
     pub cluster: ClusterId,
+    pub context_key: ContextKey,
     pub partitions: u16,
     pub name: Arc<str>,
     /// Random id of the node's data directory.
@@ -105,6 +107,7 @@ pub struct MembershipConfig {
 pub struct Membership {
     me: NodeId,
     cluster: ClusterId,
+    context_key: ContextKey,
     partitions: u16,
     auto_join: bool,
     founders: usize,
@@ -186,6 +189,7 @@ impl Membership {
         let mut membership = Membership {
             me,
             cluster: config.cluster,
+            context_key: config.context_key,
             partitions: config.partitions,
             auto_join: config.auto_join,
             founders: config.founders,
@@ -275,6 +279,7 @@ impl Membership {
     pub fn knowledge(&self) -> Knowledge {
         Knowledge {
             cluster: Some(self.cluster),
+            context_key: Some(self.context_key),
             partitions: self.partitions,
             rows: self.rows.clone(),
             up: self.rows.iter().map(|row| row.node).filter(|node| self.is_up(*node)).collect(),

@@ -13,10 +13,10 @@ use sloop_wire::message::{
     Causality, ContextError, Delete, Failure, Found, Get, Guard, Outcome, Put, Reply, Request, Terms, Written,
 };
 use sloop_wire::ring::Cores;
-use sloop_wire::types::{ClusterId, CoreId, Dot, NodeId, OperationId, Value};
+use sloop_wire::types::{CoreId, Dot, NodeId, OperationId, Value};
 
 use super::*;
-use crate::causality::{CausalHistory, Context, DotRange, Replacement, Version, VersionSet};
+use crate::causality::{CausalHistory, Context, ContextKey, DotRange, Replacement, Version, VersionSet};
 use crate::config::{OPERATION_MEMORY, WAITING_MAX, WAITING_WRITE_BYTES_MAX};
 use crate::core::keys::FORGOTTEN_AT_ONCE;
 use crate::ids::RequestId;
@@ -43,7 +43,7 @@ struct World {
 
 fn config(actor: u64, replaced: Vec<(Key, Replacement)>) -> ShardConfig {
     let view = View::alone("node-a", Cores { count: 1, salt: 0 }, 16);
-    ShardConfig { replaced, ..ShardConfig::new(ClusterId(7), CoreId(0), ActorId(actor), view) }
+    ShardConfig { replaced, ..ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(actor), view) }
 }
 
 impl World {
@@ -203,7 +203,7 @@ fn a_read_says_whether_it_lacks_something_that_its_context_has_seen() {
     };
     assert!(!is_unseen(&mut world, written.context));
     let others: CausalHistory = [Dot { actor: ActorId(9), counter: 1 }].into_iter().collect();
-    let foreign = Context::of(others).seal(ClusterId(7), &key("a"));
+    let foreign = Context::of(others).seal(ContextKey::new(7), &key("a"));
     assert!(is_unseen(&mut world, foreign), "the only owner has not seen the write of another actor");
 }
 
@@ -500,12 +500,12 @@ fn a_context_that_has_seen_versions_of_the_future_is_refused() {
     let mut world = World::new();
     let dot = |counter| Dot { actor: ActorId(1), counter };
     for seen in [DotRange::up_to(dot(100)), DotRange::only(dot(100))] {
-        let token = Context::of([seen].into_iter().collect()).seal(ClusterId(7), &key("a"));
+        let token = Context::of([seen].into_iter().collect()).seal(ContextKey::new(7), &key("a"));
         let id = world.request(put_as("a", "1", Causality::Context(token), None));
         assert!(matches!(world.outcome(id), Err(Failure::Context(ContextError::Damaged { .. }))));
         world.written(put("a", "2"));
     }
-    let newest = Context::of([dot(2)].into_iter().collect()).seal(ClusterId(7), &key("a"));
+    let newest = Context::of([dot(2)].into_iter().collect()).seal(ContextKey::new(7), &key("a"));
     world.written(put_as("a", "3", Causality::Context(newest), None));
     assert_eq!(world.values("a"), ["3"]);
 }
@@ -552,7 +552,7 @@ fn siblings_tell_who_wrote_what() {
     world.written(put_as("a", "2", Causality::Sibling, None));
     world.written(Request::Delete(Delete {
         key: key("a"),
-        causality: Causality::Sibling,
+        causality: Causality::Context(Context::default().seal(ContextKey::new(7), &key("a"))),
         operation: None,
         terms: Terms::default(),
     }));

@@ -1,13 +1,13 @@
 //! One core without an executor: the test sends messages and mail, and reads the core's channels.
 
-use sloop_protocol::causality::VersionSet;
+use sloop_protocol::causality::{ContextKey, VersionSet};
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::quorum::DefaultQuorums;
 use sloop_protocol::ring::{Layout, LayoutRow, View, Wanted};
 use sloop_store::Refusal;
 use sloop_wire::message::{Found, Get, Outcome, Reply, Request, Terms};
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{ClusterId, NodeId};
+use sloop_wire::types::NodeId;
 
 use super::*;
 use crate::samples::{World, key_of, ring, view};
@@ -32,7 +32,7 @@ impl World {
 
 fn found() -> Outcome {
     let level = DefaultQuorums::of(&View::alone("a", Cores { count: 1, salt: 0 }, 1).layout).read(0).unwrap().level();
-    let context = VersionSet::default().context().seal(ClusterId(7), &Key::new("a").unwrap());
+    let context = VersionSet::default().context().seal(ContextKey::new(7), &Key::new("a").unwrap());
     Ok(Reply::Found(Found { siblings: vec![], context, level, owners: vec![] }))
 }
 

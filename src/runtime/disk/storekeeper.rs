@@ -107,7 +107,9 @@ impl Storekeeper {
         let partition = of.partition;
         let page = match self.lsm.scan(self.ring, of, newer, go_on) {
             Ok(Some(page)) => Ok(page),
-            Ok(None) => Err(Unreadable { reason: "the core has ended".to_owned(), is_damage: false }),
+            Ok(None) => {
+                Err(Unreadable { reason: "the core has ended".to_owned(), is_damage: false, is_undecodable: false })
+            }
             Err(error) => Err(self.unreadable(partition, &error)),
         };
         (self.on_finished)(Finished::Scanned { scan, page });
@@ -140,7 +142,7 @@ impl Storekeeper {
             true => self.report(Order::Unreadable(partition)),
             false => tracing::error!(%error, "cannot read the store"),
         }
-        Unreadable { reason: error.to_string(), is_damage }
+        Unreadable { reason: error.to_string(), is_damage, is_undecodable: error.is_undecodable() }
     }
 
     fn report(&self, order: Order) {

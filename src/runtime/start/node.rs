@@ -144,7 +144,7 @@ impl Node {
                 spares.iter().skip(id.index()).step_by(usize::from(config.cores)).copied().collect();
             let trees = entries.merkle_trees.part(|partition| cores.of(partition) == id);
             let shard_config = ShardConfig {
-                cluster: node.info.cluster,
+                context_key: node.identity().context_key,
                 core: id,
                 actor,
                 counter,

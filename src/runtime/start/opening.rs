@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use bytes::Bytes;
-use sloop_protocol::causality::Replacement;
+use sloop_protocol::causality::{ContextKey, Replacement};
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Unreadable};
 use sloop_protocol::merkle::MerkleTrees;
@@ -141,6 +141,7 @@ impl Logs<'_> {
                 let unreadable = |error: LsmError| Unreadable {
                     reason: error.to_string(),
                     is_damage: is_repairable && error.is_damage(),
+                    is_undecodable: error.is_undecodable(),
                 };
                 let before = damaged.clone();
                 let base = |key: &Key| Ok(lsm.get(&Place::of(ring, key)).map_err(unreadable)?.map(Arc::new));
@@ -190,6 +191,7 @@ fn missing(home: &Home, reach: &Known) -> Option<Torn> {
 pub fn founding() -> Founding {
     Founding {
         cluster: ClusterId(entropy::wide()),
+        context_key: ContextKey::new(entropy::wide()),
         incarnation: entropy::wide(),
         partitions: PARTITIONS,
         salt: entropy::word(),

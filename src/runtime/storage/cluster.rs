@@ -1,4 +1,4 @@
-//! The file `cluster` of a data directory. It holds the member table, the stored layout and the pending one.
+//! The file `cluster` of a data directory. It holds the context key, the member table and both layouts.
 //!
 //! ```text
 //! cluster:  "SLOOPCLU"  format u32  durable (`wire::members`)  crc32c u32 over all before it
@@ -16,7 +16,7 @@ use sloop_wire::{Reader, WireError};
 use super::home::{HomeError, io_error, replace};
 
 const MAGIC: &[u8; 8] = b"SLOOPCLU";
-const FORMAT: u32 = 3;
+const FORMAT: u32 = 4;
 const FILE: &str = "cluster";
 
 /// Reads the file; `None` if the node has never written it.
@@ -75,6 +75,7 @@ fn get(body: &[u8]) -> Result<Durable, WireError> {
 
 #[cfg(test)]
 mod tests {
+    use sloop_protocol::causality::ContextKey;
     use sloop_protocol::membership::{Knowledge, RowStart, may_join};
     use sloop_wire::ring::Cores;
     use sloop_wire::types::ClusterId;
@@ -85,7 +86,8 @@ mod tests {
         let address = ([127, 0, 0, 1], 7_600).into();
         let start =
             RowStart { count: 0, stamp: 0, moves: 0, address, http: address, cores: Cores { count: 1, salt: 2 } };
-        let known = Knowledge { cluster: Some(ClusterId(7)), partitions: 16, ..Knowledge::default() };
+        let context_key = Some(ContextKey::new(9));
+        let known = Knowledge { cluster: Some(ClusterId(7)), context_key, partitions: 16, ..Knowledge::default() };
         may_join("node-a", 3, start, known).unwrap()
     }
 
@@ -113,6 +115,7 @@ mod tests {
     #[test]
     fn the_first_bytes_never_change() {
         let bytes = encode(&durable());
-        assert_eq!(hex::encode(&bytes[..30]), "534c4f4f50434c5503000000070000000000000000000000000000001000");
+        let golden = "534c4f4f50434c550400000007000000000000000000000000000000090000000000000000000000000000001000";
+        assert_eq!(hex::encode(&bytes[..46]), golden);
     }
 }

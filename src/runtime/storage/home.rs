@@ -21,6 +21,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, FlockOperation, access};
+use sloop_protocol::causality::ContextKey;
 use sloop_wire::types::{ActorId, ClusterId};
 
 pub use self::node_file::{FORMAT, Identity, Left};
@@ -119,6 +120,8 @@ const OURS: &[&str] =
 pub struct Founding {
     /// Id of the new cluster.
     pub cluster: ClusterId,
+    /// Key with which the cluster authenticates contexts.
+    pub context_key: ContextKey,
     /// 128 random bits that identify the new directory.
     pub incarnation: u128,
     /// Number of partitions of the new ring.
@@ -346,7 +349,7 @@ mod tests {
     use super::*;
 
     fn founding() -> Founding {
-        Founding { cluster: ClusterId(7), incarnation: 8, partitions: 1_024, salt: 9 }
+        Founding { cluster: ClusterId(7), context_key: ContextKey::new(6), incarnation: 8, partitions: 1_024, salt: 9 }
     }
 
     fn left(actor: u64, counter: u64) -> Left {
@@ -460,9 +463,9 @@ mod tests {
             assert!(matches!(Home::open(dir.path(), founding()), Err(HomeError::Damaged { .. })), "byte {at}");
         }
         let mut newer = good.clone();
-        newer[8] = 6;
+        newer[8] = 7;
         fs::write(dir.path().join("node"), &newer).unwrap();
-        assert!(matches!(Home::open(dir.path(), founding()), Err(HomeError::Format { found: 6, .. })));
+        assert!(matches!(Home::open(dir.path(), founding()), Err(HomeError::Format { found: 7, .. })));
 
         fs::remove_file(dir.path().join("node")).unwrap();
         fs::write(dir.path().join("wal/00000001.seg"), b"data").unwrap();

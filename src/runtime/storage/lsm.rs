@@ -28,6 +28,7 @@ use sloop_store::flush::{Flush, KeyState};
 use sloop_store::keyspace;
 use sloop_store::keyspace::{KeyspaceError, Known, Place};
 use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::Key;
 
 pub use self::check::{Checked, CheckedPartition, TreeFile};
 pub use self::error::LsmError;
@@ -133,10 +134,9 @@ impl Lsm {
     /// # Errors
     /// [`LsmError`].
     pub fn get(&self, place: &Place) -> Result<Option<VersionSet>, LsmError> {
-        let key = place.set_key();
-        match self.data.get(&key).map_err(|cause| self.error("cannot read", cause))? {
+        match self.data.get(place.set_key()).map_err(|cause| self.error("cannot read", cause))? {
             None => Ok(None),
-            Some(value) => self.decode(&key, &value).map(Some),
+            Some(value) => self.decode(&place.key, &value).map(Some),
         }
     }
 
@@ -301,7 +301,7 @@ impl Lsm {
             }
             let set = match (newer.next_if(|newer| newer.key == place.key), value) {
                 (Some(newer), _) => newer.set,
-                (None, Some(value)) => Some(Arc::new(self.decode(&key, &value)?)),
+                (None, Some(value)) => self.decode_or_skip(&place.key, &value).map(Arc::new),
                 (None, None) => None,
             };
             if scanner.take(place.key.clone(), set).is_break() {
@@ -319,11 +319,12 @@ impl Lsm {
     pub fn snapshot(&self) -> impl Iterator<Item = Result<(Place, VersionSet), LsmError>> + use<> {
         let lsm = self.clone();
         let snapshot = self.database.snapshot();
-        snapshot.prefix(&self.data, keyspace::set_prefix()).map(move |entry| {
+        let sets = snapshot.prefix(&self.data, keyspace::set_prefix()).map(move |entry| {
             let (key, value) = entry.into_inner().map_err(|cause| lsm.error("cannot read", cause))?;
             let place = Place::from_set_key(&key).map_err(|cause| lsm.foreign(cause))?;
-            Ok((place, lsm.decode(&key, &value)?))
-        })
+            Ok(lsm.decode_or_skip(&place.key, &value).map(|set| (place, set)))
+        });
+        sets.filter_map(Result::transpose)
     }
 
     /// Makes everything in fjall durable before the node ends.
@@ -350,9 +351,18 @@ impl Lsm {
         self.data.prefix(prefix).map(read)
     }
 
-    fn decode(&self, key: &[u8], value: &[u8]) -> Result<VersionSet, LsmError> {
-        let unreadable = |cause| self.foreign(KeyspaceError::Value { key: key.to_vec(), cause });
-        sets::decode_set(value).map_err(unreadable)
+    fn decode(&self, key: &Key, value: &[u8]) -> Result<VersionSet, LsmError> {
+        sets::decode_set(value).map_err(|cause| LsmError::Undecodable {
+            path: self.path.clone(),
+            key: Box::new(key.clone()),
+            cause,
+        })
+    }
+
+    /// Decodes a set during a scan. One undecodable key must not fail the listings, backups and transfers of its whole
+    /// partition, so it is logged and skipped.
+    fn decode_or_skip(&self, key: &Key, value: &[u8]) -> Option<VersionSet> {
+        self.decode(key, value).inspect_err(|error| tracing::error!(%error, "skipping a key")).ok()
     }
 
     fn error(&self, doing: &'static str, cause: fjall::Error) -> LsmError {

@@ -10,9 +10,9 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use sloop_protocol::causality::{Context, Operation, Version, VersionSet};
+use sloop_protocol::causality::{Context, ContextKey, Operation, Version, VersionSet};
 use sloop_wire::message::{Causality, Found, Outcome, Reply, Request};
-use sloop_wire::types::{ClusterId, Dot, Instant, Key, OperationId, Value};
+use sloop_wire::types::{Dot, Instant, Key, OperationId, Value};
 
 /// Everything that happened to one key.
 #[derive(Debug, Default)]
@@ -104,10 +104,10 @@ impl History {
     }
 
     /// Records a reply to a client. A later write with the context of this reply has seen the versions in the reply.
-    pub(super) fn answered(&mut self, cluster: ClusterId, key: &Key, request: &Request, outcome: &Outcome) {
+    pub(super) fn answered(&mut self, context_key: ContextKey, key: &Key, request: &Request, outcome: &Outcome) {
         let (context, mut shown) = match outcome {
             Ok(Reply::Found(found)) => {
-                (&found.context, Shown { versions: self.shown_by(cluster, key, found), is_vague: false })
+                (&found.context, Shown { versions: self.shown_by(context_key, key, found), is_vague: false })
             }
             Ok(Reply::Written(written)) => {
                 let causality = causality(request).expect("only a write has this reply");
@@ -146,9 +146,9 @@ impl History {
 
     /// The versions that a reply shows. Its context also covers tombstones, expired values, and other copies of the
     /// siblings.
-    fn shown_by(&self, cluster: ClusterId, key: &Key, found: &Found) -> BTreeSet<Dot> {
+    fn shown_by(&self, context_key: ContextKey, key: &Key, found: &Found) -> BTreeSet<Dot> {
         let mut shown: BTreeSet<Dot> = found.siblings.iter().map(|sibling| sibling.dot).collect();
-        let Ok(context) = Context::open(&found.context, cluster, key) else { return shown };
+        let Ok(context) = Context::open(&found.context, context_key, key) else { return shown };
         let is_shown = |copy: &Dot| found.siblings.iter().any(|sibling| sibling.dot == *copy);
         let is_hidden = |Created { version, .. }: &Created| {
             let has_no_value = version.is_tombstone() || version.expires_at().is_some();

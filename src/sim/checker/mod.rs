@@ -86,8 +86,8 @@ impl Checker {
     pub(super) fn received(&mut self, now: Instant, caller: Caller, outcome: Option<&Outcome>) {
         let Some(call) = self.model.calls.remove(&caller) else { return };
         if let (Some(outcome), Some(key)) = (outcome, call.request.key()) {
-            let cluster = self.model.config.cluster;
-            self.model.key(key).history.answered(cluster, key, &call.request, outcome);
+            let context_key = self.model.config.context_key;
+            self.model.key(key).history.answered(context_key, key, &call.request, outcome);
         }
         let outcome = outcome.filter(|outcome| !is_outdated(outcome) && self.model.is_binding(&call, outcome));
         self.observe(now, &Observation::Received { call: &call, outcome });

@@ -89,5 +89,5 @@ impl Store {
 }
 
 fn damage() -> Unreadable {
-    Unreadable { reason: "a block is damaged".to_owned(), is_damage: true }
+    Unreadable { reason: "a block is damaged".to_owned(), is_damage: true, is_undecodable: false }
 }

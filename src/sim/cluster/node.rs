@@ -190,7 +190,7 @@ impl Node {
         let kept = kept.or_else(|| self.kept_actors.get(id.index()).copied());
         let (actor, counter) = kept.unwrap_or_else(|| (ActorId(env.random.bits()), 0));
         let shard_config = ShardConfig {
-            cluster: env.config.cluster,
+            context_key: env.config.context_key,
             core: id,
             actor,
             counter,
@@ -237,6 +237,7 @@ impl Node {
     pub(super) fn membership_config(&self, env: &mut Env) -> MembershipConfig {
         MembershipConfig {
             cluster: env.config.cluster,
+            context_key: env.config.context_key,
             partitions: env.config.partitions,
             name: self.name.as_str().into(),
             incarnation: self.incarnation,

@@ -10,6 +10,7 @@ use sloop_protocol::codec::sets;
 use sloop_protocol::io::{Scan, ScanPage, Unreadable};
 use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
 use sloop_protocol::scan::Scanner;
+use sloop_wire::WireError;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
@@ -73,7 +74,7 @@ impl Tree {
     pub fn get(&self, place: &Place) -> Result<Option<Arc<VersionSet>>, Unreadable> {
         let set = |value: &Bytes| sets::decode_set(value).map(Arc::new);
         let found = self.entries.get(&place.set_key()).map(set).transpose();
-        found.map_err(|cause| Unreadable { reason: cause.to_string(), is_damage: false })
+        found.map_err(|cause| undecodable(&cause))
     }
 
     /// Returns one page of a scan. `newer` has the sets of the partition that are in memory, by key.
@@ -89,7 +90,7 @@ impl Tree {
         });
         for (key, value) in of_partition.filter(|(key, _)| of.reaches(key)) {
             let set = of.covers(ring, &key).then(|| sets::decode_set(value).map(Arc::new)).transpose();
-            sets.insert(key, set.map_err(|cause| Unreadable { reason: cause.to_string(), is_damage: false })?);
+            sets.insert(key, set.map_err(|cause| undecodable(&cause))?);
         }
         sets.extend(newer.into_iter().map(|state| (state.key, state.set)));
         let mut scanner = Scanner::new(of.want);
@@ -170,4 +171,8 @@ impl Tree {
         let sets = self.entries(keyspace::set_prefix());
         sets.map(|(key, _)| Place::from_set_key(key).expect("the tree has only entries of flushes")).collect()
     }
+}
+
+fn undecodable(cause: &WireError) -> Unreadable {
+    Unreadable { reason: cause.to_string(), is_damage: false, is_undecodable: true }
 }

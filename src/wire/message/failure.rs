@@ -155,19 +155,19 @@ fn guard_text(guard: Guard, is_retry: bool) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ContextError {
     /// The bytes are no context, or were changed.
-    #[error("the context is damaged ({bytes} bytes): pass it on exactly as a reply gave it")]
+    #[error("the context is damaged or forged ({bytes} bytes): pass it on exactly as a reply gave it")]
     Damaged {
         /// Length of the token in bytes.
         bytes: usize,
     },
     /// The context comes from a newer or older version of sloop.
-    #[error("the context has format {format}, this node reads format 2: read the key again")]
+    #[error("the context has format {format}, this node reads format 3: read the key again")]
     Format {
         /// The format number of the context.
         format: u8,
     },
     /// The context comes from another cluster.
-    #[error("the context comes from another cluster: read the key here and use that context")]
+    #[error("the context comes from another cluster, or from before a restore into a new one: read the key again")]
     OtherCluster,
     /// The context belongs to another key. A write with it could replace versions that the writer has not seen.
     #[error("the context belongs to another key: read this key and use that context")]
@@ -195,7 +195,7 @@ pub enum SetLimit {
         max: usize,
     },
     /// The history of the set would have too many ranges.
-    #[error("the write would leave a clock of {entries} entries, allowed are {max}")]
+    #[error("the write would leave a clock of {entries} entries, allowed are {max}: write without a context")]
     Clock {
         /// Ranges after the write.
         entries: usize,

@@ -6,8 +6,8 @@ use std::process::{Command, Stdio};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use sloop_protocol::causality::Context;
-use sloop_wire::types::{ActorId, ClusterId, Dot, Key};
+use sloop_protocol::causality::{Context, ContextKey};
+use sloop_wire::types::{ActorId, Dot, Key};
 
 use crate::harness::{Home, MERKLE_TREE, Reply, base64, exchange, unbase64};
 
@@ -255,20 +255,20 @@ fn metrics_count_requests_and_log_records() {
     assert!(node.metric("sloop_operations_total") >= 10.0);
 }
 
-/// Contexts have a checksum, but no signature. A forged one could name future writes, which readers would then not see.
-/// The node must refuse it, and keep running.
+/// A forged context could name future writes, which readers would then not see. The cluster id is public, so it must
+/// not be enough to make one.
 #[test]
 fn a_forged_context_is_refused() {
     let home = Home::new();
     let mut node = home.start_with(&["--cores", "1"]);
     let cluster = node.get("/admin/info").ok()["cluster"].as_str().map(|hex| u128::from_str_radix(hex, 16));
-    let cluster = ClusterId(cluster.unwrap().unwrap());
+    let guessed = ContextKey::new(cluster.unwrap().unwrap());
     let dot = node.put("k", "v")["dot"].as_str().unwrap().to_owned();
     let actor = ActorId(u64::from_str_radix(dot.split(':').next().unwrap(), 16).unwrap());
     let key = Key::new("k").unwrap();
 
     for counter in [3, u64::MAX] {
-        let context = Context::of([Dot { actor, counter }].into_iter().collect()).seal(cluster, &key);
+        let context = Context::of([Dot { actor, counter }].into_iter().collect()).seal(guessed, &key);
         let body = json!({"valueBase64": "", "context": STANDARD.encode(context)});
         assert_refused(&node.put_json("k", &body), 400, "context");
         node.put("k", "w");

@@ -497,7 +497,7 @@ fn refused() -> BoxedStrategy<Refused> {
         Just(Refused::DiskFull),
         Just(Refused::WritesStopped),
         Just(Refused::HintsFull),
-        Just(Refused::Unreadable),
+        prop_oneof![Just(Refused::Unreadable), Just(Refused::Undecodable)],
         Just(Refused::Stopping),
         Just(Refused::TooLate),
     ]

@@ -475,6 +475,7 @@ fn response() -> Vec<Sample> {
         refused("writes-stopped", Refused::WritesStopped),
         refused("hints-full", Refused::HintsFull),
         refused("unreadable", Refused::Unreadable),
+        refused("undecodable", Refused::Undecodable),
         refused("stopping", Refused::Stopping),
         refused("too-late", Refused::TooLate),
         Sample::response("misunderstood", Err(Failure::Malformed { reason: "kind of ask: unknown tag 47".to_owned() })),

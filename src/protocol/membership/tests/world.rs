@@ -12,6 +12,7 @@ use rand_xoshiro::rand_core::{Rng, SeedableRng};
 use sloop_wire::ring::Cores;
 use sloop_wire::types::{ClusterId, CoreId, Instant, NodeId, Now, WallTime};
 
+use crate::causality::ContextKey;
 use crate::membership::{
     Answer, Durable, Effect, ExchangeId, Input, Knowledge, Mark, MemberRequest, MemberRequestId, MemberTable,
     Membership, MembershipConfig, Note, Order, OrderId, OrderRefused, Packet, Plan, Refusal, RowStart, RowState,
@@ -181,6 +182,7 @@ impl World {
         let node = &mut self.nodes[at];
         let config = MembershipConfig {
             cluster: CLUSTER,
+            context_key: ContextKey::new(7),
             partitions: PARTITIONS,
             name: node.name.as_str().into(),
             incarnation: node.incarnation,

@@ -86,3 +86,71 @@ fn a_write_of_the_only_owner_waits_for_a_new_owner_that_joins_meanwhile() {
     };
     assert!(effects.iter().any(is_for_other), "the new owner gets the write, or a hint: {effects:?}");
 }
+
+impl World {
+    /// Fails the loads that wait, and those that follow from them, because the stored set cannot be decoded.
+    fn fail_loads_as_undecodable(&mut self) {
+        while let Some((load, _)) = self.slow_loads.as_mut().and_then(Vec::pop) {
+            let unreadable = Unreadable { reason: "not a set".to_owned(), is_damage: false, is_undecodable: true };
+            self.feed(Input::Loaded { load, found: Err(unreadable) });
+        }
+    }
+}
+
+#[test]
+fn an_undecodable_key_fails_reads_until_it_is_deleted() {
+    let mut world = World::new();
+    let lost = world.written(put("a", "1")).dot;
+    world.slow_loads = Some(vec![]);
+    let read = world.request(Request::Get(Get::new(key("a"))));
+    let deleted = world.request(delete("a"));
+    world.fail_loads_as_undecodable();
+    world.finish_loads();
+    world.sync();
+
+    assert!(matches!(world.outcome(read), Err(Failure::Unreadable { .. })));
+    let Ok(Reply::Written(written)) = world.outcome(deleted) else { panic!("the delete failed") };
+    assert_ne!(written.dot.actor, lost.actor, "an actor must not claim dots that it has lost");
+    assert!(world.values("a").is_empty());
+}
+
+#[test]
+fn a_delete_succeeds_if_no_replica_can_decode_the_key() {
+    let names = ["node-a", "node-b", "node-c"];
+    let views = names.map(|name| View::alone(name, Cores { count: 1, salt: 0 }, 16));
+    let mut rows: Vec<LayoutRow> = views.iter().map(|view| view.layout.rows()[0].clone()).collect();
+    rows.sort_by_key(|row| row.node);
+    let mut members: Vec<_> = views.iter().map(|view| view.members[0].clone()).collect();
+    members.sort_by_key(|member| member.node);
+    let layout = Arc::new(views[0].layout.next(rows, Wanted { n: 3, r: 2, w: 2 }));
+    let view = View { layout, members, epoch: 1, ..views[0].clone() };
+    let mut shard = Shard::new(Instant(0), ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view));
+
+    let deadline = Instant(0) + DEADLINE_DEFAULT;
+    let request = Input::Request { id: RequestId(1), request: delete("a"), held: Held::Unknown, deadline };
+    let mut inputs = std::collections::VecDeque::from([request]);
+    let mut reply = None;
+    while let Some(input) = inputs.pop_front() {
+        let mut effects = Effects::new();
+        shard.handle(Now { instant: Instant(0), wall: WallTime(0) }, input, &mut effects);
+        for effect in effects {
+            match effect {
+                Effect::Load { load, .. } => {
+                    let unreadable = Unreadable { reason: String::new(), is_damage: false, is_undecodable: true };
+                    inputs.push_back(Input::Loaded { load, found: Err(unreadable) });
+                }
+                Effect::PeerRequest { id, request, .. } => {
+                    let response = match request {
+                        PeerRequest::Fetch { .. } => PeerResponse::Refused(Refused::Undecodable),
+                        _ => PeerResponse::Stored,
+                    };
+                    inputs.push_back(Input::PeerResponse { request: id, response: Ok(response) });
+                }
+                Effect::Append(append) => inputs.push_back(Input::Appended { through: append.id }),
+                Effect::Reply { outcome, .. } => reply = Some(outcome),
+                _ => {}
+            }
+        }
+    }
+    assert!(matches!(&reply, Some(Ok(Reply::Written(written))) if written.level.n == 3), "{reply:?}");
+}

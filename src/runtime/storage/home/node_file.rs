@@ -1,7 +1,7 @@
 //! The file `node` of a data directory: the identity of the node.
 //!
 //! ```text
-//! node:  "SLOOPNOD"  format u32  cluster u128  incarnation u128  partitions u16  salt u64
+//! node:  "SLOOPNOD"  format u32  cluster u128  context key u128  incarnation u128  partitions u16  salt u64
 //!        starts u64  stamp u64  place u64  clean u8  [count u32, (actor, counter, last record: u64) by core]
 //!        count u32, actors u64, the oldest first   crc32c u32 over all before it
 //! ```
@@ -9,6 +9,7 @@
 use std::path::Path;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use sloop_protocol::causality::ContextKey;
 use sloop_protocol::ids::AppendId;
 use sloop_wire::reader::put_count;
 use sloop_wire::types::{ActorId, ClusterId};
@@ -19,7 +20,7 @@ use super::{Founding, HomeError};
 const MAGIC: &[u8; 8] = b"SLOOPNOD";
 
 /// Format of the data directory. A later format is refused by older versions of sloop.
-pub const FORMAT: u32 = 5;
+pub const FORMAT: u32 = 6;
 
 /// Actors that the file `node` remembers. An older actor is shown as a number, and has no other effect.
 pub(super) const ACTORS_MAX: usize = 4_096;
@@ -30,6 +31,8 @@ const CORES_MAX: usize = u16::MAX as usize;
 pub struct Identity {
     /// Cluster that the node founded or joined.
     pub cluster: ClusterId,
+    /// Key with which that cluster authenticates contexts.
+    pub context_key: ContextKey,
     /// 128 random bits that identify this directory.
     pub incarnation: u128,
     /// Number of partitions of the cluster's ring.
@@ -60,8 +63,19 @@ pub struct Left {
 }
 
 pub(super) fn founded(founding: Founding) -> Identity {
-    let Founding { cluster, incarnation, partitions, salt } = founding;
-    Identity { cluster, incarnation, partitions, salt, starts: 0, stamp: 0, place: 0, clean: None, actors: Vec::new() }
+    let Founding { cluster, context_key, incarnation, partitions, salt } = founding;
+    Identity {
+        cluster,
+        context_key,
+        incarnation,
+        partitions,
+        salt,
+        starts: 0,
+        stamp: 0,
+        place: 0,
+        clean: None,
+        actors: Vec::new(),
+    }
 }
 
 pub(super) fn encode(identity: &Identity) -> Bytes {
@@ -69,6 +83,7 @@ pub(super) fn encode(identity: &Identity) -> Bytes {
     out.put_slice(MAGIC);
     out.put_u32_le(FORMAT);
     out.put_u128_le(identity.cluster.0);
+    out.put_u128_le(identity.context_key.secret());
     out.put_u128_le(identity.incarnation);
     out.put_u16_le(identity.partitions);
     out.put_u64_le(identity.salt);
@@ -116,6 +131,7 @@ fn read(body: &[u8]) -> Result<Identity, WireError> {
     let mut from = Reader::new(body);
     let identity = Identity {
         cluster: ClusterId(from.u128("cluster")?),
+        context_key: ContextKey::new(from.u128("context key")?),
         incarnation: from.u128("incarnation")?,
         partitions: from.u16("partitions")?,
         salt: from.u64("salt")?,
@@ -148,12 +164,14 @@ mod tests {
 
     #[test]
     fn the_bytes_of_the_node_file_never_change() {
-        let founding = Founding { cluster: ClusterId(7), incarnation: 8, partitions: 1_024, salt: 9 };
+        let context_key = ContextKey::new(6);
+        let founding = Founding { cluster: ClusterId(7), context_key, incarnation: 8, partitions: 1_024, salt: 9 };
         let mut identity = founded(founding);
         identity.starts = 2;
         identity.clean = Some(vec![Left { actor: ActorId(3), counter: 4, last: AppendId(5) }]);
         identity.actors = vec![ActorId(3)];
-        let golden = "534c4f4f504e4f440500000007000000000000000000000000000000080000000000000000000000\
+        let golden = "534c4f4f504e4f440600000007000000000000000000000000000000\
+                      06000000000000000000000000000000080000000000000000000000\
                       00000000000409000000000000000200000000000000000000000000000000000000000000000101\
                       000000030000000000000004000000000000000500000000000000010000000300000000000000";
         let bytes = encode(&identity);

@@ -96,7 +96,7 @@ impl Lsm {
         for entry in range.into_iter().flat_map(|range| snapshot.range(&self.data, range)) {
             let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
             let place = Place::from_set_key(&key).map_err(|cause| self.foreign(cause))?;
-            let set = self.decode(&key, &value)?;
+            let Some(set) = self.decode_or_skip(&place.key, &value) else { continue };
             found.grow(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
         }
         let found = found.tree(partition).cloned().unwrap_or_default();

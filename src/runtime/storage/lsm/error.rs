@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
 use sloop_store::keyspace::KeyspaceError;
+use sloop_wire::WireError;
+use sloop_wire::types::Key;
 
 use super::descriptors_max;
 
@@ -53,7 +55,19 @@ pub enum LsmError {
         /// Error of the kernel.
         cause: io::Error,
     },
-    /// The LSM tree holds an entry that cannot be decoded.
+    /// The stored set of a key cannot be decoded.
+    #[error(
+        "{path}: the stored versions of the key {key} cannot be decoded: {cause}. Delete the key or write it again"
+    )]
+    Undecodable {
+        /// Directory of the LSM tree.
+        path: PathBuf,
+        /// The key.
+        key: Box<Key>,
+        /// What is wrong with the set.
+        cause: WireError,
+    },
+    /// The LSM tree holds another entry that cannot be decoded.
     #[error("{path}: {cause}. Treat the disk as lost (docs/OPERATING.md)")]
     Entry {
         /// Folder of the LSM tree.
@@ -69,8 +83,16 @@ impl LsmError {
         match self {
             LsmError::Fjall { cause, .. } => is_full(cause),
             LsmError::Room { .. } | LsmError::Uncompacted { .. } => true,
-            LsmError::Damaged { .. } | LsmError::Unread { .. } | LsmError::Entry { .. } => false,
+            LsmError::Damaged { .. }
+            | LsmError::Unread { .. }
+            | LsmError::Undecodable { .. }
+            | LsmError::Entry { .. } => false,
         }
+    }
+
+    /// Whether the set of one key cannot be decoded, while the rest of the tree is readable.
+    pub fn is_undecodable(&self) -> bool {
+        matches!(self, LsmError::Undecodable { .. })
     }
 
     /// Whether a block of the tree is not what was written, or the disk cannot read the block. A value that matches its
@@ -86,6 +108,7 @@ impl LsmError {
             | LsmError::Uncompacted { .. }
             | LsmError::Damaged { .. }
             | LsmError::Unread { .. }
+            | LsmError::Undecodable { .. }
             | LsmError::Entry { .. } => false,
         }
     }

@@ -378,3 +378,21 @@ fn a_manifest_that_is_not_as_it_was_written_is_refused_by_its_name() {
     let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
     assert!(lsm.get(&Place::of(ring(), &key("a"))).unwrap().is_some());
 }
+
+#[test]
+fn an_undecodable_key_does_not_fail_the_rest_of_its_partition() {
+    let folder = tempfile::tempdir().unwrap();
+    let lsm = Lsm::open(folder.path(), BLOCKS_BYTES).unwrap();
+    let sets = scanned(3);
+    write_sets(&lsm, &sets);
+    let broken = Place { partition: Partition(0), key: sets[1].0.clone() };
+    lsm.write_entries(|put| put(&broken.set_key(), Some(b"\xff"))).unwrap();
+
+    let error = lsm.get(&broken).unwrap_err();
+    assert!(error.is_undecodable() && error.to_string().contains("Delete the key"), "{error}");
+    let all = scan(LeafSet::ALL, None, ScanWant::Names { max: 10 });
+    let page = lsm.scan(ring(), all, vec![], || true).unwrap().unwrap();
+    assert_eq!(page.names.iter().map(|name| &name.key).collect::<Vec<_>>(), [&sets[0].0, &sets[2].0]);
+    assert_eq!(lsm.snapshot().map(Result::unwrap).count(), 2);
+    lsm.check_partition(ring(), Partition(0)).unwrap();
+}

@@ -50,7 +50,7 @@ impl Expiry {
             let (dot, expires_at) = (sibling.dot, sibling.expires_at);
             return about(key, format!("a read at {now:?} shows {dot}, which expired at {expires_at:?}"));
         }
-        let Ok(context) = Context::open(&found.context, model.config.cluster, key) else { return Ok(()) };
+        let Ok(context) = Context::open(&found.context, model.config.context_key, key) else { return Ok(()) };
         let mut sets = model.nodes.iter().filter_map(|node| node.sets.get(key));
         let Some(first) = sets.next() else { return Ok(()) };
         // A read must show each version that it has seen and that all holders have, or a copy of the version.
@@ -147,7 +147,7 @@ mod tests {
         let version = expiring(&mut fixture);
         fixture.hold(0, &set(&[(1, 1)], &[&version]));
         let mut reads = |at_ms, is_shown: bool| {
-            let mut reply = found(fixture.cluster, &[(dot(1, 1), "a")], 1);
+            let mut reply = found(fixture.context_key, &[(dot(1, 1), "a")], 1);
             reply.siblings[0].expires_at = version.expires_at();
             reply.siblings.truncate(usize::from(is_shown));
             let (call, outcome) = (fixture.call(get()), Ok(Reply::Found(reply)));

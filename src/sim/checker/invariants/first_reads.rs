@@ -126,7 +126,7 @@ mod tests {
         let mut fixture = Fixture::new(3);
         fixture.create(dot(1, 1), &[], Some("a"));
         let place = (0, fixture.model.nodes[0].cores.of(fixture.model.ring.partition(&key())));
-        let mut reply = found(fixture.cluster, &[], 1);
+        let mut reply = found(fixture.context_key, &[], 1);
         (reply.level.n, reply.level.quorum, reply.level.owners) = (3, 1, owners);
         let call = Call { begun: BEGUN, ..fixture.call(get()) };
         let mut reads = FirstReads::default();

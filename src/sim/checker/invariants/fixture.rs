@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use sloop_protocol::causality::{CausalHistory, Context, DotRange, Extras, Operation, Version, VersionSet};
+use sloop_protocol::causality::{CausalHistory, Context, ContextKey, DotRange, Extras, Operation, Version, VersionSet};
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Append, Change};
 use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
@@ -12,7 +12,7 @@ use sloop_protocol::ring::{Layout, LayoutRow, View, Wanted};
 use sloop_store::Engine;
 use sloop_wire::message::{Causality, Found, Get, Level, Put, Reply, Request, Sibling, Terms, Written};
 use sloop_wire::ring::{Cores, InvalidLayout, LayoutStamp};
-use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, Instant, Key, OperationId, Value, WallTime};
+use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
 use crate::Random;
@@ -25,7 +25,7 @@ const CORES: Cores = Cores { count: 1, salt: 0 };
 /// A cluster without faults. Up to three nodes own everything.
 pub(super) struct Fixture {
     pub(super) model: Model,
-    pub(super) cluster: ClusterId,
+    pub(super) context_key: ContextKey,
 }
 
 impl Fixture {
@@ -46,7 +46,7 @@ impl Fixture {
             model.nodes.push(node);
         }
         model.key(&key());
-        Fixture { model, cluster: config.cluster }
+        Fixture { model, context_key: config.context_key }
     }
 
     /// Creates a version whose author had seen what `upon` covers.
@@ -164,14 +164,14 @@ pub(super) fn written(dot: Dot, superseded: &[Dot], remembered: bool) -> Written
 }
 
 /// A read from R of three owners that shows these versions.
-pub(super) fn found(cluster: ClusterId, shown: &[(Dot, &'static str)], r: u8) -> Found {
+pub(super) fn found(context_key: ContextKey, shown: &[(Dot, &'static str)], r: u8) -> Found {
     let sibling = |(dot, value): &(Dot, &'static str)| Sibling {
         dot: *dot,
         value: Value::new(*value).unwrap(),
         written_at: WallTime(0),
         expires_at: None,
     };
-    let context = Context::of(shown.iter().map(|(dot, _)| DotRange::up_to(*dot)).collect()).seal(cluster, &key());
+    let context = Context::of(shown.iter().map(|(dot, _)| DotRange::up_to(*dot)).collect()).seal(context_key, &key());
     let level = Level { n: 3, quorum: r, owners: r, fallbacks: 0, ..Level::default() };
     Found { siblings: shown.iter().map(sibling).collect(), context, level, owners: vec![] }
 }

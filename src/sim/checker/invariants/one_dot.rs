@@ -158,7 +158,7 @@ mod tests {
             let seen = Observation::Answered { call: &fixture.call(get()), outcome: &outcome };
             OneDot::default().observe(&fixture.model, Instant(1), &seen)
         };
-        let shows = |dot, value| Reply::Found(found(fixture.cluster, &[(dot, value)], 1));
+        let shows = |dot, value| Reply::Found(found(fixture.context_key, &[(dot, value)], 1));
         assert_eq!(answers(shows(dot(1, 1), "a")), Ok(()));
         assert!(answers(shows(dot(1, 1), "b")).is_err());
         assert!(answers(shows(dot(1, 2), "a")).is_err());

@@ -87,7 +87,7 @@ fn are_visible(model: &Model, view: &View, key: &Key, dots: impl IntoIterator<It
 
 fn read(model: &Model, call: &Call, found: &Found) -> Checked {
     let (key, of_key) = model.key_of(call);
-    let seen = Context::open(&found.context, model.config.cluster, key).map_err(|error| Problem {
+    let seen = Context::open(&found.context, model.config.context_key, key).map_err(|error| Problem {
         what: format!("the context of a read is invalid: {error}"),
         key: Some(key.clone()),
     })?;
@@ -115,7 +115,7 @@ pub(super) fn has_no_value(model: &Model, key: &Key, dot: Dot) -> bool {
 pub(super) fn session(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     let Observation::Answered { call, outcome: Ok(Reply::Found(found)) } = seen else { return Ok(()) };
     let Request::Get(get) = &call.request else { return Ok(()) };
-    let open = |token: &Bytes| Context::open(token, model.config.cluster, &get.key).ok();
+    let open = |token: &Bytes| Context::open(token, model.config.context_key, &get.key).ok();
     let Some((after, shown)) = get.after.as_ref().and_then(open).zip(open(&found.context)) else { return Ok(()) };
     let (level, is_unseen) = (found.level, !shown.history().has_seen(after.history()));
     if is_unseen != level.unseen {
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     fn reads(fixture: &Fixture, shown: &[(Dot, &'static str)], r: u8) -> Checked {
-        let outcome = Ok(Reply::Found(found(fixture.cluster, shown, r)));
+        let outcome = Ok(Reply::Found(found(fixture.context_key, shown, r)));
         observe(&fixture.model, Instant(1), &Observation::Answered { call: &fixture.call(get()), outcome: &outcome })
     }
 
@@ -202,8 +202,8 @@ mod tests {
     #[test]
     fn a_reply_must_have_a_context_of_its_key_and_cluster() {
         let fixture = Fixture::new(3);
-        let mut reply = found(fixture.cluster, &[], 1);
-        reply.context = Context::default().seal(fixture.cluster, &Key::new("another").unwrap());
+        let mut reply = found(fixture.context_key, &[], 1);
+        reply.context = Context::default().seal(fixture.context_key, &Key::new("another").unwrap());
         let outcome = Ok(Reply::Found(reply));
         let seen = Observation::Answered { call: &fixture.call(get()), outcome: &outcome };
         assert!(observe(&fixture.model, Instant(1), &seen).is_err());
@@ -212,10 +212,10 @@ mod tests {
     #[test]
     fn a_read_shows_what_its_context_has_seen_or_says_that_no_owner_has_it() {
         let fixture = Fixture::new(3);
-        let seen = found(fixture.cluster, &[(dot(1, 1), "a")], 1).context;
+        let seen = found(fixture.context_key, &[(dot(1, 1), "a")], 1).context;
         let call = fixture.call(Request::Get(Get { after: Some(seen), ..Get::new(key()) }));
         let check = |shown: &[_], is_unseen, owners| {
-            let mut reply = found(fixture.cluster, shown, owners);
+            let mut reply = found(fixture.context_key, shown, owners);
             reply.level.unseen = is_unseen;
             let outcome = Ok(Reply::Found(reply));
             session(&fixture.model, Instant(1), &Observation::Answered { call: &call, outcome: &outcome }).is_ok()

@@ -88,7 +88,7 @@ mod tests {
     }
 
     fn reads(fixture: &Fixture, shown: Dot, r: u8) -> Checked {
-        let outcome = Ok(Reply::Found(found(fixture.cluster, &[(shown, "a")], r)));
+        let outcome = Ok(Reply::Found(found(fixture.context_key, &[(shown, "a")], r)));
         check(fixture, &Observation::Answered { call: &fixture.call(get()), outcome: &outcome })
     }
 

@@ -179,7 +179,7 @@ mod tests {
             fixture.name(dot, put("a", Causality::Sibling, Some(id)));
         }
         let reads = |other| {
-            let outcome = Ok(Reply::Found(found(fixture.cluster, &[(dot(1, 1), "a"), (other, "a")], 2)));
+            let outcome = Ok(Reply::Found(found(fixture.context_key, &[(dot(1, 1), "a"), (other, "a")], 2)));
             one_version(
                 &fixture.model,
                 Instant(1),

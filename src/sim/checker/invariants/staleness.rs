@@ -34,7 +34,7 @@ pub(super) fn observe(model: &Model, now: Instant, seen: &Observation<'_>) -> Ch
     }
     // With fewer nodes than N, the quorums differ.
     let Some(stale_ms) = level.stale_ms.filter(|_| level.n == wanted.n) else { return Ok(()) };
-    let Ok(context) = Context::open(&found.context, model.config.cluster, key) else { return Ok(()) };
+    let Ok(context) = Context::open(&found.context, model.config.context_key, key) else { return Ok(()) };
     let bound = Duration::from_millis(stale_ms.into());
     match missed(model, of_key, (call.begun, bound), |dot| context.history().covers(dot)) {
         Some(dot) if !(found.siblings.is_empty() && has_no_value(model, key, dot)) => {
@@ -97,7 +97,7 @@ mod tests {
     use crate::checker::model::Call;
 
     fn check(fixture: &Fixture, accepted: Option<u32>, level: impl FnOnce(&mut Found)) -> Checked {
-        let mut reply = found(fixture.cluster, &[], 1);
+        let mut reply = found(fixture.context_key, &[], 1);
         level(&mut reply);
         let mut request = get();
         request.terms_mut().unwrap().stale_ms = accepted;

@@ -21,7 +21,7 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
 fn answered(model: &Model, call: &Call, Written { dot, superseded, .. }: &Written) -> Checked {
     let (key, of_key) = model.key_of(call);
     if let Some(token) = causality(&call.request).and_then(Causality::context)
-        && let Err(error) = Context::open(token, model.config.cluster, key)
+        && let Err(error) = Context::open(token, model.config.context_key, key)
     {
         return about(key, format!("{dot} was written with an invalid context: {error}"));
     }
@@ -116,8 +116,9 @@ mod tests {
         fixture.create(dot(1, 1), &[], Some("a"));
         fixture.create(dot(2, 1), &[], Some("b"));
         fixture.create(dot(3, 1), &[(1, 1)], Some("v"));
-        let token = Context::of([dot(1, 1)].into_iter().collect()).seal(fixture.cluster, &key());
-        let foreign = Context::of([dot(1, 1)].into_iter().collect()).seal(fixture.cluster, &Key::new("other").unwrap());
+        let token = Context::of([dot(1, 1)].into_iter().collect()).seal(fixture.context_key, &key());
+        let foreign =
+            Context::of([dot(1, 1)].into_iter().collect()).seal(fixture.context_key, &Key::new("other").unwrap());
         let of = |causality, superseded: &[Dot]| {
             let call = fixture.call(put("v", causality, None));
             let outcome = Ok(Reply::Written(written(dot(3, 1), superseded, false)));

@@ -31,6 +31,8 @@ pub mod repair;
 mod gc;
 pub mod membership;
 pub mod codec;
+#[cfg(any(test, feature = "test-util"))]
+pub mod adversary;
 
 pub use self::core::doubts::MARK_MAX_AGE;
 pub use self::stats::Stats;

@@ -1,0 +1,179 @@
+//! A model of a hostile client that writes one key through several replicas, shared by the property tests and the fuzz
+//! target `context_merge`.
+//!
+//! The client may invent any history, as if it knew the context key. That covers everything that it could achieve by
+//! replaying authentic contexts. After every step, whatever a replica stores must still be decodable, readable by a
+//! client, and deletable.
+
+use bytes::{Bytes, BytesMut};
+use sloop_wire::answer::{decode_answer, encode_answer};
+use sloop_wire::frame::{CallId, Frame};
+use sloop_wire::limits::SIBLINGS_MAX;
+use sloop_wire::message::{Answer, Reply, Written};
+use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
+
+use crate::causality::{Context, ContextKey, DotRange, Supersedes, VersionSet, Write};
+use crate::codec::sets::{decode_set, encode_set};
+
+const REPLICAS: usize = 3;
+
+/// Maximum number of steps in a run. Each step checks a whole set, so longer runs cost much and find little.
+const STEPS_MAX: usize = 48;
+
+/// Invented actors start here, above the actors of the replicas.
+const INVENTED_ACTORS: u64 = 1 << 32;
+
+/// Runs the steps that `input` encodes, four bytes each. Any input is valid.
+///
+/// # Panics
+/// If a replica stores a set that it cannot decode, return to a client, or delete.
+pub fn run(input: &[u8]) {
+    let mut cluster = Cluster::new();
+    let (steps, _) = input.as_chunks::<4>();
+    for step in steps.iter().take(STEPS_MAX) {
+        cluster.step(*step);
+    }
+}
+
+struct Replica {
+    set: VersionSet,
+    actor: ActorId,
+}
+
+struct Cluster {
+    replicas: Vec<Replica>,
+    /// The contexts that the client has received.
+    tokens: Vec<Bytes>,
+    context_key: ContextKey,
+    key: Key,
+    /// The source of counters and of new actors.
+    sequence: u64,
+}
+
+impl Cluster {
+    fn new() -> Cluster {
+        let context_key = ContextKey::new(7);
+        let key = Key::new("k").expect("one byte is a valid key");
+        let replica = |actor| Replica { set: VersionSet::default(), actor: ActorId(actor) };
+        Cluster {
+            replicas: (0..REPLICAS as u64).map(replica).collect(),
+            tokens: vec![Context::default().seal(context_key, &key)],
+            context_key,
+            key,
+            sequence: REPLICAS as u64,
+        }
+    }
+
+    fn step(&mut self, [action, replica, shape, size]: [u8; 4]) {
+        let index = usize::from(replica) % REPLICAS;
+        let is_put = action < 128;
+        match action % 8 {
+            0 => self.write(index, is_put, Supersedes::Held),
+            1 | 2 => {
+                let token = invent(shape, size).seal(self.context_key, &self.key);
+                self.write(index, is_put, self.open(&token));
+            }
+            3 => {
+                let replayed = self.open(&self.tokens[usize::from(shape) % self.tokens.len()]);
+                self.write(index, is_put, replayed);
+            }
+            4 => {
+                for _ in 0..size {
+                    self.write(index, is_put, Supersedes::Seen(Context::default()));
+                }
+            }
+            5 | 6 => {
+                let other = &self.replicas[usize::from(shape) % REPLICAS].set;
+                self.replicas[index].set = self.replicas[index].set.join(other);
+            }
+            _ => {
+                self.sequence += 1;
+                self.replicas[index].actor = ActorId(self.sequence);
+            }
+        }
+        self.check(index);
+    }
+
+    fn open(&self, token: &[u8]) -> Supersedes {
+        Supersedes::Seen(Context::open(token, self.context_key, &self.key).expect("a node accepts its own contexts"))
+    }
+
+    fn next_dot(&mut self, index: usize) -> Dot {
+        self.sequence += 1;
+        Dot { actor: self.replicas[index].actor, counter: self.sequence }
+    }
+
+    fn write(&mut self, index: usize, is_put: bool, supersedes: Supersedes) {
+        let dot = self.next_dot(index);
+        match self.replicas[index].set.create(dot, write(is_put, supersedes)) {
+            Ok(created) => {
+                self.tokens.push(created.delta().token(self.context_key, &self.key));
+                self.replicas[index].set = created.set;
+            }
+            Err(limit) => assert!(is_put, "a delete was rejected: {limit}"),
+        }
+    }
+
+    fn check(&mut self, index: usize) {
+        let dot = self.next_dot(index);
+        let set = &self.replicas[index].set;
+        assert!(decode_set(&encode_set(set)).as_ref() == Ok(set), "the stored set cannot be decoded");
+        assert!(set.versions().len() <= REPLICAS * (SIBLINGS_MAX + 2), "{} versions", set.versions().len());
+
+        let token = set.token(self.context_key, &self.key);
+        let answer = Answer::One(Ok(Reply::Written(Written { context: token.clone(), ..Written::default() })));
+        let mut frame = BytesMut::new();
+        encode_answer(&mut frame, CallId(1), &answer);
+        assert!(decode_answer(Frame::borrowed(&frame)) == Ok(answer), "a client cannot decode the context");
+
+        for supersedes in [Supersedes::Held, self.open(&token)] {
+            let deleted = set.create(dot, write(false, supersedes)).expect("a delete always succeeds");
+            assert_eq!(deleted.set.live().count(), 0, "values are left after a delete");
+        }
+        set.create(dot, write(true, Supersedes::Held)).expect("a put without a context always succeeds");
+        self.tokens.push(token);
+    }
+}
+
+/// Invents a history of 1 to 16,384 ranges. Depending on `shape`, each has an actor of its own, or they alternate with
+/// gaps that another shape fills.
+fn invent(shape: u8, size: u8) -> Context {
+    let base = INVENTED_ACTORS * (1 + u64::from(shape / 4));
+    let range = |i: u64| match shape % 4 {
+        0 | 1 => DotRange { actor: ActorId(base + i), after: 0, through: 1 },
+        phase => {
+            let after = 2 * i + u64::from(phase % 2);
+            DotRange { actor: ActorId(base), after, through: after + 1 }
+        }
+    };
+    Context::of((0..1_u64 << (size % 15)).map(range).collect())
+}
+
+fn write(is_put: bool, supersedes: Supersedes) -> Write {
+    let value = is_put.then(Value::default);
+    Write { value, supersedes, operation: None, is_retry: false, written_at: WallTime(0), expires_at: None }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(24))]
+
+        #[test]
+        fn whatever_a_replica_stores_can_be_decoded_and_deleted(input in prop::collection::vec(any::<u8>(), 0..100)) {
+            run(&input);
+        }
+    }
+
+    #[test]
+    fn a_history_of_any_length_can_be_decoded_and_deleted() {
+        // A value, and then nine deletes that each add 16,384 actors.
+        let deletes = (0..9).map(|i| [129, 0, 4 * i, 14]);
+        let steps: Vec<[u8; 4]> = [[0; 4]].into_iter().chain(deletes).collect();
+        run(steps.as_flattened());
+    }
+}

@@ -93,18 +93,6 @@ impl<T> Operation<T> {
         self.with_terms(|terms| terms.deadline_ms = deadline_ms)
     }
 
-    /// Asks which owners respond to a read. [`Entry::owners`] has their names.
-    pub fn names(self) -> Operation<T> {
-        self.with_terms(|terms| terms.names = true)
-    }
-
-    /// Accepts a read that is at most this stale, if the quorum does not respond in time. [`Entry::level`] says how
-    /// stale the read can be. [`Duration::MAX`] accepts everything.
-    pub fn staleness(self, most: Duration) -> Operation<T> {
-        let stale_ms = u32::try_from(most.as_millis()).unwrap_or(Terms::ANY_STALENESS);
-        self.with_terms(|terms| terms.stale_ms = Some(stale_ms))
-    }
-
     fn with_terms(self, change: impl FnOnce(&mut Terms)) -> Operation<T> {
         self.with(|request| {
             if let Some(terms) = request.terms_mut() {
@@ -167,6 +155,18 @@ impl Entry {
 }
 
 impl Operation<Entry> {
+    /// Asks which owners respond to a read. [`Entry::owners`] has their names.
+    pub fn names(self) -> Operation<Entry> {
+        self.with_terms(|terms| terms.names = true)
+    }
+
+    /// Accepts a read that is at most this stale, if the quorum does not respond in time. [`Entry::level`] says how
+    /// stale the read can be. [`Duration::MAX`] accepts everything.
+    pub fn staleness(self, most: Duration) -> Operation<Entry> {
+        let stale_ms = u32::try_from(most.as_millis()).unwrap_or(Terms::ANY_STALENESS);
+        self.with_terms(|terms| terms.stale_ms = Some(stale_ms))
+    }
+
     /// Shows everything that an earlier [`Entry`] or [`Written`] of this key has seen, or what replaced it. So a client
     /// reads its own writes, and never sees an older state than before, also with [`quorum(1)`](Operation::quorum). A
     /// saved [`Entry::context`] does the same.
@@ -211,7 +211,8 @@ impl Operation<Written> {
         self.with_terms(|terms| terms.expiry = Some(Expiry::After(ms)))
     }
 
-    /// Lets the value expire at this time, by the clocks of the nodes.
+    /// Lets the value expire at this time, by the clocks of the nodes. If that time has passed, the put fails with
+    /// [`Failure::AlreadyExpired`](super::Failure::AlreadyExpired), and the key keeps its value.
     pub fn until(self, time: SystemTime) -> Operation<Written> {
         let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
         let time = WallTime(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX));
@@ -258,6 +259,7 @@ impl<T: 'static> IntoFuture for Operation<T> {
         let Operation { client, request, result } = self;
         Box::pin(async move {
             let (key, request) = request?;
+            request.validate()?;
             result(key, client.request(request).await?)
         })
     }

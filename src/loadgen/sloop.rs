@@ -214,6 +214,7 @@ fn request_error(failure: &Failure) -> RequestError {
         Failure::Malformed { .. } => "malformed request",
         Failure::Length(_) => "length",
         Failure::ReservedKey => "reserved key",
+        Failure::AlreadyExpired { .. } => "already expired",
         Failure::Context(_) => "context",
         Failure::SetLimit(_) => "set limit",
         Failure::OperationReused => "operation reused",

@@ -85,9 +85,10 @@ impl Shard {
             Input::Request { id, request, held, deadline } => {
                 coordinator.on_request(core, client(id, deadline), request, held);
             }
-            Input::Elsewhere { id, request, failure, deadline } => {
-                coordinator.forward(core, client(id, deadline), request, Some(failure));
-            }
+            Input::Elsewhere { id, request, failure, deadline } => match request.validate() {
+                Ok(()) => coordinator.forward(core, client(id, deadline), request, Some(failure)),
+                Err(invalid) => core.finish(Requester::Client(id), Err(invalid)),
+            },
             Input::PeerRequest { ticket, sender, request, held, deadline } => {
                 self.on_peer_request(ReplyTo { requester: Requester::Peer(ticket), deadline }, sender, request, held);
             }
@@ -127,6 +128,11 @@ impl Shard {
     /// The newest view of the cluster that this core knows.
     pub fn view(&self) -> &View {
         &self.core.view
+    }
+
+    /// The time of the cluster, as this core knows it.
+    pub fn cluster_time(&self) -> WallTime {
+        self.core.cluster_time()
     }
 
     /// When the shard needs [`Input::Timers`]: the owners that a request waits for are late then.
@@ -402,11 +408,6 @@ impl Shard {
 
 /// What the simulator looks at.
 impl Shard {
-    /// The time of the cluster, as this core knows it.
-    pub fn cluster_time(&self) -> WallTime {
-        self.core.cluster_time()
-    }
-
     /// Repairs that this core has started with the core of another owner that holds a partition.
     pub fn repairs_with(&self, partition: Partition, owner: NodeId) -> u64 {
         let group = self.core.peering((partition, owner)).and_then(|peer| self.repair.comparisons.groups.get(&peer));

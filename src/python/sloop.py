@@ -521,7 +521,7 @@ class Connection(Calls):
         return [answers[place] for place in range(len(answers))]
 
     def many(self, calls: Iterable[Call]) -> list:
-        """Sends gets and puts as a batch. A failure of one of them is in its place."""
+        """Sends gets and puts as a batch. A failure of one of them is in its place, but an invalid one fails all."""
         return self.ask(many(list(calls)))
 
 
@@ -619,7 +619,7 @@ def terms(
     - `after`: a read shows no older state than this answer (`Found`, `Written`).
     - `names`: the answer to a read names the owners that responded.
     - `ttl`: the value expires after this time, a number or a `timedelta`.
-    - `until`: the value expires at this time, as of `time.time()`, or a `datetime`.
+    - `until`: the value expires at this time, as of `time.time()`, or a `datetime`. It must be in the future.
     - `retry`, `sent`, `begin`: whether the call was sent before, when it is sent now, as of `time.monotonic()`, and how
       long it can be on its way. A `Client` sets them by itself.
     """

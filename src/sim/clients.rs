@@ -236,6 +236,11 @@ impl Clients {
         }
         let terms = terms(env, true);
         let request = if env.random.per_mille(env.config.deletes) {
+            let causality = match causality {
+                // These are valid only for a put.
+                Causality::Sibling | Causality::Absent => Causality::Blind,
+                causality => causality,
+            };
             Request::Delete(Delete { key, causality, operation, terms })
         } else {
             let size = if env.random.per_mille(20) { 3_000 } else { env.random.below(60) };

@@ -13,7 +13,7 @@ use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_wire::frame::{ANSWER_BYTES_MAX, CALL_BYTES_MAX};
 use sloop_wire::handshake::{Features, Limits, VERSIONS, Welcome};
 use sloop_wire::limits::{DEADLINE_DEFAULT, PARTITIONS};
-use sloop_wire::message::{Answer, Call, NodeInfo, Outcome, Request, RingMap};
+use sloop_wire::message::{Answer, Call, NodeInfo, Outcome, Request, RingMap, validate_batch};
 use sloop_wire::ring::{Cores, LayoutStamp, Ring};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Instant, Key, NodeId, Now, WallTime};
 use tokio::sync::{mpsc, oneshot};
@@ -163,7 +163,10 @@ impl State {
     fn answer(&mut self, call: Call) -> Answer {
         match call {
             Call::One(request) => Answer::One(self.decide(request)),
-            Call::Many(requests) => Answer::Many(requests.into_iter().map(|request| self.decide(request)).collect()),
+            Call::Many(requests) => match validate_batch(&requests, self.now().wall) {
+                Ok(()) => Answer::Many(requests.into_iter().map(|request| self.decide(request)).collect()),
+                Err(invalid) => Answer::One(Err(invalid)),
+            },
             Call::Ping => Answer::Pong,
             Call::Info => Answer::Info(self.info()),
             Call::Ring { known } => Answer::Ring(self.map(NodeId::of(NAME), known)),

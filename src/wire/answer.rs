@@ -114,7 +114,9 @@ fn outcome_bytes(outcome: &Outcome) -> usize {
     match outcome {
         Ok(Reply::Found(found)) => {
             let siblings = found.siblings.iter().map(|sibling| SIBLING_BYTES_MIN + sibling.value.len());
-            LEVEL_BYTES + 4 + found.context.len() + 4 + siblings.sum::<usize>()
+            let names: usize = found.owners.iter().map(|name| 2 + name.len()).sum();
+            let owners = if found.owners.is_empty() { 0 } else { 4 + names };
+            LEVEL_BYTES + 4 + found.context.len() + 4 + siblings.sum::<usize>() + owners
         }
         Ok(Reply::Written(written)) => {
             let superseded = DOT_BYTES * written.superseded.len();

@@ -63,8 +63,7 @@ pub const SENT_BYTES: usize = 4 + 2;
 /// Most bytes of requests in a batch, as [`request_bytes`] counts them.
 pub const BATCH_BYTES_MAX: usize = CALL_BYTES_MAX - FRAME_BYTES - 4;
 
-/// Largest number of keys on one page of a listing. A number outside 1 and this limit is replaced by the nearest valid
-/// one.
+/// Largest number of keys on one page of a listing.
 pub const PAGE_LIMIT_MAX: u16 = PAGE_KEYS_MAX as u16;
 
 const _: () = assert!(PAGE_KEYS_MAX <= u16::MAX as usize);
@@ -236,7 +235,7 @@ pub fn put_range(out: &mut BytesMut, partition: Partition, prefix: &[u8], after:
 pub fn get_range(from: &mut Reader) -> Result<(Partition, Bytes, Option<Key>, u16)> {
     let (partition, prefix) = (from.partition()?, from.bytes16("prefix", KEY_BYTES_MAX)?);
     let (prefix, after) = (from.kept(prefix), from.key_or_none()?);
-    Ok((partition, prefix, after, from.u16("limit")?.clamp(1, PAGE_LIMIT_MAX)))
+    Ok((partition, prefix, after, from.u16("limit")?))
 }
 
 /// Encodes terms. `others` are the flags of fields that follow the terms.

@@ -12,7 +12,7 @@ use bytes::{BufMut, BytesMut};
 
 use super::reader::{Reader, Result, UNPROVEN, WireError, put_bytes32, put_text, put_u64s, unknown};
 use crate::message::{ContextError, Failure, Guard, SetLimit};
-use crate::types::{CoreId, LengthError};
+use crate::types::{CoreId, LengthError, WallTime};
 
 /// Longest sentence of a failure in bytes. A longer one is cut.
 const TEXT_BYTES_MAX: usize = 512;
@@ -59,6 +59,7 @@ fn encoded_fields(failure: &Failure) -> (u16, u64, u64) {
             (known.map_or(1, |(code, ..)| *code), bytes as u64, max as u64)
         }
         Failure::ReservedKey => (5, 0, 0),
+        Failure::AlreadyExpired { expires_at, now } => (6, expires_at.0, now.0),
         Failure::Context(ContextError::Damaged { bytes }) => (10, bytes as u64, 0),
         Failure::Context(ContextError::Format { format }) => (11, format.into(), 0),
         Failure::Context(ContextError::OtherCluster) => (12, 0, 0),
@@ -105,6 +106,7 @@ pub fn get_failure(from: &mut Reader) -> Result<Failure> {
     Ok(match code {
         1 => Failure::Malformed { reason: text },
         5 => Failure::ReservedKey,
+        6 => Failure::AlreadyExpired { expires_at: WallTime(first), now: WallTime(second) },
         10 => ContextError::Damaged { bytes: size(first) }.into(),
         11 => ContextError::Format { format: narrow(first)? }.into(),
         12 => ContextError::OtherCluster.into(),

@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 
 use super::ring::{Cores, InvalidLayout, LayoutStamp, Partition, Ring};
 use super::types::{ClusterId, CoreId, Dot, Key, NodeId, OperationId, Value, WallTime};
-use crate::limits::{DEADLINE_DEFAULT, DEADLINE_MAX, NODES_MAX, TTL_MAX, TTL_MIN};
+use crate::limits::{DEADLINE_DEFAULT, DEADLINE_MAX, NODES_MAX, PAGE_KEYS_MAX, TTL_MAX, TTL_MIN};
 
 /// Everything that a client can send to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,7 +63,7 @@ pub struct Terms {
     pub stale_ms: Option<u32>,
     /// When the request was sent, so that no node begins it too late. `None` if the sender does not say.
     pub sent: Option<Sent>,
-    /// When the value of a PUT expires; `None` for never. Other requests ignore it.
+    /// When the value of a PUT expires; `None` for never. Other requests must not have it.
     pub expiry: Option<Expiry>,
     /// The reply to a GET names the owners that have responded.
     pub names: bool,
@@ -84,7 +84,7 @@ pub struct Sent {
 pub enum Expiry {
     /// This many milliseconds after the coordinator has created the version: [`TTL_MIN`] to [`TTL_MAX`].
     After(u64),
-    /// At this time, [`TTL_MAX`] from now at the latest. Nobody sees a value that has expired when it is written.
+    /// At this time, which must be in the future and at most [`TTL_MAX`] from now.
     At(WallTime),
 }
 
@@ -92,19 +92,48 @@ impl Expiry {
     /// The time at which a value expires that is written now.
     ///
     /// # Errors
-    /// [`Failure::Malformed`] if the value would live too long, or not long enough.
+    /// [`Failure::AlreadyExpired`] if the time is not after `now`, and [`Failure::Malformed`] if the value would live
+    /// for less than [`TTL_MIN`] or more than [`TTL_MAX`].
     pub fn time(self, now: WallTime) -> Result<WallTime, Failure> {
-        let millis = |time: Duration| u64::try_from(time.as_millis()).expect("a hundred years fit");
-        let (expires_at, is_long_enough) = match self {
-            Expiry::After(ms) => (WallTime(now.0.saturating_add(ms)), millis(TTL_MIN) <= ms),
-            // A version with the time 0 never expires.
-            Expiry::At(time) => (time, time != WallTime(0)),
-        };
-        if is_long_enough && expires_at.0.saturating_sub(now.0) <= millis(TTL_MAX) {
-            return Ok(expires_at);
+        match self {
+            Expiry::After(ms) => check_ttl(ms).map(|()| WallTime(now.0.saturating_add(ms))),
+            Expiry::At(expires_at) if expires_at <= now => Err(Failure::AlreadyExpired { expires_at, now }),
+            Expiry::At(expires_at) if Duration::from_millis(expires_at.0 - now.0) > TTL_MAX => Err(malformed(format!(
+                "the expiry time {} is more than 100 years away: give it in milliseconds since 1970",
+                expires_at.0
+            ))),
+            Expiry::At(expires_at) => Ok(expires_at),
         }
-        Err(Failure::Malformed { reason: "a value can expire after 1 second to 100 years".to_owned() })
     }
+}
+
+fn check_ttl(ms: u64) -> Result<(), Failure> {
+    if (TTL_MIN..=TTL_MAX).contains(&Duration::from_millis(ms)) {
+        return Ok(());
+    }
+    Err(malformed(format!("a value can expire after 1 second to 100 years, not after {ms} ms")))
+}
+
+fn malformed(reason: impl Into<String>) -> Failure {
+    Failure::Malformed { reason: reason.into() }
+}
+
+/// Validates a batch before any of its requests starts. `now` is the time of the cluster.
+///
+/// # Errors
+/// The first error of [`Request::validate`] or [`Expiry::time`]. A retry may have expired since its first attempt
+/// succeeded, so its expiry time is left to its coordinator.
+pub fn validate_batch(requests: &[Request], now: WallTime) -> Result<(), Failure> {
+    for request in requests {
+        request.validate()?;
+        let terms = request.terms();
+        if let Some(expiry) = terms.expiry
+            && !terms.retry
+        {
+            expiry.time(now)?;
+        }
+    }
+    Ok(())
 }
 
 impl Terms {
@@ -442,6 +471,37 @@ impl Call {
 }
 
 impl Request {
+    /// Checks that the options of the request apply to its kind and are in range, so that a node never ignores one.
+    ///
+    /// # Errors
+    /// [`Failure::Malformed`], which names the option.
+    pub fn validate(&self) -> Result<(), Failure> {
+        let Terms { stale_ms, names, expiry, .. } = self.terms();
+        if !matches!(self, Request::Get(_)) {
+            if stale_ms.is_some() {
+                return Err(malformed("only a get can have a staleness bound"));
+            }
+            if names {
+                return Err(malformed("only a get can ask for the names of the replicas that responded"));
+            }
+        }
+        match (self, expiry) {
+            (Request::Put(_), Some(Expiry::After(ms))) => check_ttl(ms),
+            (Request::Put(_), _) => Ok(()),
+            (_, Some(_)) => Err(malformed("only a put can have a time to live or an expiry time")),
+            (Request::Delete(Delete { causality: Causality::Sibling, .. }), _) => {
+                Err(malformed("a delete that replaces nothing has no effect: give the context of a read, or omit it"))
+            }
+            (Request::Delete(Delete { causality: Causality::Absent, .. }), _) => {
+                Err(malformed("a delete on condition that the key is absent has no effect: omit the condition"))
+            }
+            (Request::Keys(Keys { limit, .. }), _) if !(1..=PAGE_KEYS_MAX).contains(&usize::from(*limit)) => {
+                Err(malformed(format!("the limit of a page must be 1 to {PAGE_KEYS_MAX} keys, not {limit}")))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// The key of the request; `None` for a listing.
     pub fn key(&self) -> Option<&Key> {
         match self {

@@ -214,13 +214,10 @@ async fn settle(client: &Client, key: &Key, values: Vec<SavedValue>, keep: bool)
         return Ok(false);
     }
     let seen = Causality::from(&entry);
-    if values.is_empty() {
-        let id = operation_id(0, digest(None, &seen, None));
-        retried(|| client.delete(key).context(seen.clone()).operation_id(id.clone())).await?;
-    }
+    let mut is_replaced = false;
     for (at, SavedValue { value, expires_at }) in values.into_iter().enumerate() {
         let id = operation_id(at, digest(Some(&value), &seen, expires_at.map(Expiry::At)));
-        let causality = if at == 0 { seen.clone() } else { Causality::Sibling };
+        let causality = if is_replaced { Causality::Sibling } else { seen.clone() };
         let put = || {
             let put = client.put(key, value.clone()).context(causality.clone()).operation_id(id.clone());
             match expires_at {
@@ -228,7 +225,16 @@ async fn settle(client: &Client, key: &Key, values: Vec<SavedValue>, keep: bool)
                 None => put,
             }
         };
-        retried(put).await?;
+        match retried(put).await {
+            Ok(_) => is_replaced = true,
+            // The value has expired since the dump was read, or the cluster's clock is ahead of this machine's.
+            Err(sloop_client::Error::Failure(Failure::AlreadyExpired { .. })) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    if !is_replaced {
+        let id = operation_id(0, digest(None, &seen, None));
+        retried(|| client.delete(key).context(seen.clone()).operation_id(id.clone())).await?;
     }
     Ok(true)
 }
@@ -276,7 +282,25 @@ impl<R: Read> Lines<R> {
 
 #[cfg(test)]
 mod tests {
+    use sloop_wire::types::{Value, WallTime};
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_value_that_expires_during_a_load_is_left_out() {
+        sloop_testkit::ignore_stalls();
+        let node = sloop_testkit::Node::start().await.unwrap();
+        let client = Client::connect(node.addr()).await.unwrap();
+        let key = Key::new("k").unwrap();
+        let saved = |value, expires_at| SavedValue { value: Value::new(value).unwrap(), expires_at };
+        let (expired, lasting) = (saved("a", Some(WallTime(7))), saved("b", None));
+        client.put(&key, "old").await.unwrap();
+
+        settle(&client, &key, vec![expired.clone(), lasting.clone()], false).await.unwrap();
+        assert_eq!(line::values(&client.get(&key).await.unwrap()), [lasting]);
+        settle(&client, &key, vec![expired], false).await.unwrap();
+        assert!(client.get(&key).await.unwrap().is_absent());
+    }
 
     #[test]
     fn an_error_names_the_first_keys_with_too_many_values() {

@@ -72,7 +72,7 @@ pub(super) async fn put(CheckedRequest { api, requester, uri, headers }: Checked
 
 pub(super) async fn delete(CheckedRequest { api, requester, uri, headers }: CheckedRequest, body: Body) -> Result {
     let key = request::key(&uri, "/kv/")?;
-    let terms = request::terms(&uri, &headers, "w")?;
+    let terms = Terms { expiry: request::expiry(&headers)?, ..request::terms(&uri, &headers, "w")? };
     let (body, _taken) = request::body(&headers, body, &api.bodies).await?;
     let WriteParts { causality, operation } = request::delete(&headers, &body)?;
     write(&api, &requester, Request::Delete(Delete { key, causality, operation, terms })).await

@@ -284,11 +284,16 @@ fn terms(quorum: &str) -> Vec<Value> {
     let consistency = json!({"type": "string", "enum": ["sloppy", "strict"], "default": "sloppy"});
     let retry = json!({"type": "string", "enum": ["false", "true"], "default": "false"});
     let stale = json!({"oneOf": [{"type": "integer", "minimum": 0}, {"type": "string", "enum": ["any"]}]});
-    let more = [
-        parameter("query", "stale_ms", "the worst staleness that a read accepts, in milliseconds", &stale),
+    let mut more = vec![
         parameter("query", "consistency", "strict: only owners count", &consistency),
         parameter("query", "retry", "whether this may be a second try", &retry),
     ];
+    if quorum == "r" {
+        more.insert(
+            0,
+            parameter("query", "stale_ms", "the worst staleness that a read accepts, in milliseconds", &stale),
+        );
+    }
     [&quorum_and_time(quorum)[..], &more].concat()
 }
 

@@ -114,6 +114,7 @@ fn status(failure: &Failure) -> StatusCode {
         Failure::Malformed { .. }
         | Failure::Length(_)
         | Failure::ReservedKey
+        | Failure::AlreadyExpired { .. }
         | Failure::Context(_)
         | Failure::QuorumImpossible { .. }
         | Failure::Version { .. } => StatusCode::BAD_REQUEST,

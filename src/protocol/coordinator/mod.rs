@@ -128,6 +128,9 @@ impl Coordinator {
 
     /// A client's request.
     pub(super) fn on_request(&mut self, core: &mut Core, reply_to: ReplyTo, request: Request, held: Held) {
+        if let Err(failure) = request.validate() {
+            return core.finish(reply_to.requester, Err(failure));
+        }
         match request {
             Request::Siblings(key) => self.on_siblings(core, reply_to, key, held),
             Request::Keys(keys) if !core.ring.has(keys.partition) => {

@@ -162,8 +162,6 @@ impl Coordinator {
         }
         let WriteRequest { key, value, causality, operation, terms } = request;
         let needed = core.quorums.write(terms.quorum)?.needed();
-        let expiry = terms.expiry.filter(|_| value.is_some());
-        expiry.map(|expiry| expiry.time(core.cluster_time())).transpose()?;
         let (supersedes, guard) = match causality {
             Causality::Blind => (Supersedes::Held, None),
             Causality::Sibling => (Supersedes::Nothing, None),
@@ -173,7 +171,7 @@ impl Coordinator {
             }
             Causality::Absent => (Supersedes::Held, Some(Guard::Absent)),
         };
-        let Terms { strict, quorum: asked, retry: is_retry, .. } = terms;
+        let Terms { strict, quorum: asked, retry: is_retry, expiry, .. } = terms;
         let (partition, seen) = (core.ring.partition(&key), None);
         Ok(PendingWrite {
             key,
@@ -266,6 +264,7 @@ impl Coordinator {
         core.actor.renew_if_dropped(partition);
         let dot = core.actor.next_dot(newest.as_deref());
         let now = core.cluster_time();
+        // Checked only now, because a retry of a write that succeeded may arrive after the value has expired.
         let expires_at = expiry.map(|expiry| expiry.time(now)).transpose()?;
         let write = Write { value, supersedes, operation, is_retry, written_at: now, expires_at };
         let created = match &newest {

@@ -319,9 +319,10 @@ def keys_with_one_tag_are_listed_in_their_order(connect):
         for limit in [7, 100, 1000]:
             assert list(client.list(prefix, limit, quorum=1)) == names
         partition = sloop.partition_of(prefix, client.welcome.partitions)
-        page = client.ask(sloop.keys(partition, prefix, after=names[3], limit=0))
+        page = client.ask(sloop.keys(partition, prefix, after=names[3], limit=1))
         assert (page.keys, page.next, page.level.owners >= 1) == ([names[4]], names[4], True)
-        assert client.ask(sloop.keys(partition, prefix, limit=65535)).keys == names
+        for limit in [0, 1001]:
+            fails(1, lambda: client.ask(sloop.keys(partition, prefix, limit=limit)))
         fails(1, lambda: client.ask(sloop.keys(client.welcome.partitions)))
 
 
@@ -418,6 +419,7 @@ def a_value_expires_at_the_time_of_its_write(connect):
         assert client.get(key).siblings[0].expires_at is None, "each write says its own expiry"
         fails(1, lambda: client.put(key, b"4", ttl=0.999))
         fails(1, lambda: client.put(key, b"4", ttl=1, until=1))
+        fails(6, lambda: client.put(key, b"4", until=written.written_at))
 
 
 @check

@@ -7,7 +7,7 @@ use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::{Held, Input};
 use sloop_store::Refusal;
 use sloop_wire::frame::CallId;
-use sloop_wire::message::{Answer, Call, Failure, NodeInfo, Outcome, Reply, Request};
+use sloop_wire::message::{Answer, Call, Failure, NodeInfo, Outcome, Reply, Request, validate_batch};
 use sloop_wire::types::Instant;
 use slotmap::DefaultKey;
 
@@ -51,7 +51,10 @@ impl Core {
                     self.request(Origin::Connection(Rc::clone(connection), id), request, waited);
                 }
             },
-            Call::Many(requests) => self.begin_gather(connection, id, requests),
+            Call::Many(requests) => match validate_batch(&requests, self.parts.shard.cluster_time()) {
+                Ok(()) => self.begin_gather(connection, id, requests),
+                Err(invalid) => self.send(connection, id, &Answer::One(Err(invalid))),
+            },
         }
     }
 

@@ -341,6 +341,7 @@ fn outcome_label(outcome: &Outcome) -> usize {
             | Failure::Context(_)
             | Failure::SetLimit(_)
             | Failure::ReservedKey
+            | Failure::AlreadyExpired { .. }
             | Failure::OperationReused
             | Failure::QuorumImpossible { .. }
             | Failure::GuardRefused { .. }

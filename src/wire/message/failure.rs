@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::limits::RETRY_AFTER;
-use crate::types::{CoreId, LengthError};
+use crate::types::{CoreId, LengthError, WallTime};
 
 /// Why a request failed. The comment of each variant says whether anything was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,6 +19,13 @@ pub enum Failure {
     /// The key begins with `=`, and such names are reserved. Nothing was written.
     #[error("keys that begin with \"=\" are reserved for a later version of sloop: choose another name")]
     ReservedKey,
+    /// The expiry time of a put is not after `now`, the time of the cluster. Nothing was written.
+    #[error(
+        "the expiry time {} is in the past (it is now {}): give a future time, in milliseconds since 1970",
+        .expires_at.0,
+        .now.0
+    )]
+    AlreadyExpired { expires_at: WallTime, now: WallTime },
     /// The context cannot be used for this write. Nothing was written.
     #[error(transparent)]
     Context(#[from] ContextError),

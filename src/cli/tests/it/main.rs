@@ -21,6 +21,7 @@ mod lab;
 mod logs;
 mod machine;
 mod place;
+mod protocol;
 mod sim;
 mod start;
 mod timing;

@@ -362,6 +362,7 @@ fn plain_failure() -> BoxedStrategy<Failure> {
     let other = (300..u16::MAX, any::<(u64, u64)>(), ".{0,40}");
     prop_oneof![
         Just(Failure::ReservedKey),
+        (wall_time(), wall_time()).prop_map(|(expires_at, now)| Failure::AlreadyExpired { expires_at, now }),
         Just(Failure::OperationReused),
         any::<(u8, u8)>().prop_map(|(asked, copies)| Failure::QuorumImpossible { asked, copies }),
         guard_refused(),

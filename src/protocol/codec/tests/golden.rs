@@ -253,11 +253,11 @@ fn calls() -> Vec<Sample> {
         key: key("cart:17"),
         causality: Causality::Context(Bytes::from_static(b"token")),
         operation: id(),
-        terms: terms(),
+        terms: Terms { stale_ms: None, ..terms() },
     });
     let keys = |after| {
         let (partition, prefix) = (Partition(484), Bytes::from_static(b"cart:"));
-        Request::Keys(Keys { partition, prefix, after, limit: 100, terms: terms() })
+        Request::Keys(Keys { partition, prefix, after, limit: 100, terms: Terms { stale_ms: None, ..terms() } })
     };
     vec![
         Sample::call("get", Call::One(get.clone())),
@@ -357,6 +357,7 @@ fn failures() -> Vec<Sample> {
         ("value-length", length("value", 10_485_761, 0, 10_485_760)),
         ("operation-length", length("operation id", 65, 1, 64)),
         ("key-reserved", Failure::ReservedKey),
+        ("expired", Failure::AlreadyExpired { expires_at: WallTime(1_728_001_800), now: WallTime(1_728_000_000_000) }),
         ("context-damaged", ContextError::Damaged { bytes: 5 }.into()),
         ("context-format", ContextError::Format { format: 2 }.into()),
         ("context-other-cluster", ContextError::OtherCluster.into()),

@@ -60,7 +60,7 @@ fn a_write_during_a_garbage_collection_does_not_bring_the_key_back() {
         "cluster nodes=3 age=2s
          > put k 1 ttl=1s at owner1
          > wait until owner2 has forgotten k
-         > delete k if-absent at owner1
+         > delete k at owner1
          > wait 30s
          > copy k at owner1 -> nothing",
     );

@@ -218,6 +218,10 @@ async fn work(settings: Settings, mut dice: Dice) {
         let next = match dice.below(10) {
             0..3 => worker.get(key).await,
             3..4 => worker.copies(key).await,
+            // A delete has to replace something.
+            4..6 if causality.1 == Causality::Sibling => {
+                worker.write(key, None, (Replaces::Held, Causality::Blind)).await
+            }
             4..6 => worker.write(key, None, causality).await,
             _ => {
                 let value = worker.value(0, random_size(&mut dice));

@@ -1,0 +1,225 @@
+//! Sends requests that the bundled clients never would, and checks the responses against docs/PROTOCOL.md.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use sloop_wire::answer::decode_answer;
+use sloop_wire::frame::{ANSWER_BYTES_MAX, next_frame};
+use sloop_wire::handshake::decode_handshake_reply;
+use sloop_wire::message::{
+    Answer, Call, Causality, ContextError, Delete, Expiry, Failure, Get, Keys, Outcome, Put, Reply, Request, Terms,
+    Written,
+};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Key, OperationId, Value, WallTime};
+use sloop_wire::{CallId, encode_call};
+
+use crate::harness::{Home, LIMIT, Node, eventually};
+
+/// The handshake from the example in docs/PROTOCOL.md.
+const HANDSHAKE: &str = "534c4f50110001000100000000000000000000ffff0000";
+
+struct RawClient {
+    socket: TcpStream,
+    received: BytesMut,
+}
+
+impl RawClient {
+    fn connect(node: &Node) -> RawClient {
+        let mut client = RawClient { socket: TcpStream::connect(node.binary).unwrap(), received: BytesMut::new() };
+        client.socket.set_read_timeout(Some(LIMIT)).unwrap();
+        client.socket.write_all(&hex::decode(HANDSHAKE).unwrap()).unwrap();
+        while decode_handshake_reply(&client.received).unwrap().is_none() {
+            client.receive();
+        }
+        client.received.clear();
+        client
+    }
+
+    fn receive(&mut self) {
+        let mut buffer = [0; 4_096];
+        let length = self.socket.read(&mut buffer).unwrap();
+        assert!(length > 0, "the node closed the connection");
+        self.received.extend_from_slice(&buffer[..length]);
+    }
+
+    fn call(&mut self, call: &Call) -> Answer {
+        let mut frame = BytesMut::new();
+        encode_call(&mut frame, CallId(1), call).unwrap();
+        self.socket.write_all(&frame).unwrap();
+        loop {
+            match next_frame(&mut self.received, ANSWER_BYTES_MAX, decode_answer).unwrap() {
+                Some(answer) => return answer.unwrap(),
+                None => self.receive(),
+            }
+        }
+    }
+
+    fn request(&mut self, request: Request) -> Outcome {
+        match self.call(&Call::One(request)) {
+            Answer::One(outcome) => outcome,
+            other => panic!("unexpected response: {other:?}"),
+        }
+    }
+
+    fn write(&mut self, request: Request) -> Written {
+        match self.request(request) {
+            Ok(Reply::Written(written)) => written,
+            other => panic!("the write failed: {other:?}"),
+        }
+    }
+}
+
+fn key(name: &str) -> Key {
+    Key::new(name).unwrap()
+}
+
+fn get(name: &str, after: Option<Bytes>, terms: Terms) -> Request {
+    Request::Get(Get { key: key(name), terms, after })
+}
+
+fn put(name: &str, value: &'static str, causality: Causality, terms: Terms) -> Request {
+    Request::Put(Put { key: key(name), value: Value::new(value).unwrap(), causality, operation: None, terms })
+}
+
+fn plain_put(name: &str, value: &'static str) -> Request {
+    put(name, value, Causality::Blind, Terms::default())
+}
+
+fn delete(name: &str, causality: Causality, terms: Terms) -> Request {
+    Request::Delete(Delete { key: key(name), causality, operation: None, terms })
+}
+
+fn keys(limit: u16, terms: Terms) -> Request {
+    Request::Keys(Keys { partition: Partition(0), prefix: Bytes::new(), after: None, limit, terms })
+}
+
+fn expiring(expiry: Expiry) -> Terms {
+    Terms { expiry: Some(expiry), ..Terms::default() }
+}
+
+/// Keeps the header of an authentic context, and adds a history of invented actors and a correct checksum.
+fn forge(authentic: &[u8], actors: u32) -> Bytes {
+    let mut token = authentic[..17].to_vec();
+    token.put_u64_le(1);
+    token.put_u32_le(actors);
+    for actor in 0..actors {
+        token.put_slice([actor.into(), 0, 1].map(u64::to_le_bytes).as_flattened());
+    }
+    token.put_slice(&[0; 8]);
+    token.put_u32_le(crc32c::crc32c(&token));
+    token.into()
+}
+
+#[test]
+fn every_request_rejects_an_invented_history() {
+    let home = Home::new();
+    let node = home.start();
+    let mut client = RawClient::connect(&node);
+    let forged = forge(&client.write(plain_put("k", "old")).context, 4_095);
+    let rejected = Err(Failure::Context(ContextError::Damaged { bytes: forged.len() }));
+
+    let terms = Terms::default();
+    for causality in [Causality::Context(forged.clone()), Causality::Unchanged(forged.clone())] {
+        let put = put("k", "new", causality.clone(), terms);
+        assert_eq!(client.request(put.clone()), rejected);
+        assert_eq!(client.call(&Call::Many(vec![put])), Answer::Many(vec![rejected.clone()]));
+        assert_eq!(client.request(delete("k", causality, terms)), rejected);
+    }
+    assert_eq!(client.request(get("k", Some(forged), terms)), rejected);
+
+    node.kill();
+    let node = home.start();
+    assert_eq!(node.values("k"), ["old"]);
+    node.put("k", "new");
+    node.delete("/kv/k").ok();
+}
+
+#[test]
+fn a_context_outlives_a_crash_and_a_new_secret_but_not_its_cluster() {
+    let (home, other_home) = (Home::new(), Home::new());
+    let node = home.start_with(&["--cluster-secret", "the-secret-before-the-rotation-1"]);
+    let context = RawClient::connect(&node).write(plain_put("k", "old")).context;
+    let replace = put("k", "new", Causality::Context(context), Terms::default());
+    node.kill();
+
+    let secret = ["--cluster-secret", "the-secret-after-the-rotation-22"];
+    let node = home.start_with(&secret);
+    RawClient::connect(&node).write(replace.clone());
+    assert_eq!(node.values("k"), ["new"]);
+
+    let other = other_home.start_with(&secret);
+    assert_eq!(RawClient::connect(&other).request(replace), Err(Failure::Context(ContextError::OtherCluster)));
+}
+
+#[test]
+fn options_that_do_not_fit_a_request_are_rejected() {
+    let home = Home::new();
+    let node = home.start();
+    node.put("k", "old");
+    let mut client = RawClient::connect(&node);
+    let none = Terms::default();
+    let (stale, names) = (Terms { stale_ms: Some(100), ..none }, Terms { names: true, ..none });
+    let (ttl, until) = (expiring(Expiry::After(60_000)), expiring(Expiry::At(WallTime(4_000_000_000_000))));
+
+    let mut requests = vec![keys(0, none), keys(1_001, none)];
+    requests.extend([ttl, until].map(|terms| get("k", None, terms)));
+    requests.extend([stale, names].map(|terms| put("k", "new", Causality::Blind, terms)));
+    requests.extend([stale, names, ttl, until].map(|terms| delete("k", Causality::Blind, terms)));
+    requests.extend([stale, names, ttl, until].map(|terms| keys(10, terms)));
+    requests.extend([Causality::Sibling, Causality::Absent].map(|causality| delete("k", causality, none)));
+    for request in requests {
+        let outcome = client.request(request.clone());
+        assert!(matches!(outcome, Err(Failure::Malformed { .. })), "{request:?}: {outcome:?}");
+    }
+    for header in [("X-Sloop-Ttl", "1m"), ("X-Sloop-Context", "none"), ("If-None-Match", "*")] {
+        assert_eq!(node.request("DELETE", "/kv/k", &[header], b"").status, 400, "{header:?}");
+    }
+    assert_eq!(node.request("PUT", "/kv/k?stale_ms=100", &[], b"new").status, 400);
+    assert_eq!(node.values("k"), ["old"]);
+    assert!(client.request(keys(1, none)).is_ok() && client.request(keys(1_000, none)).is_ok());
+}
+
+#[test]
+fn an_invalid_request_rejects_its_whole_batch() {
+    let home = Home::new();
+    let node = home.start();
+    let mut client = RawClient::connect(&node);
+    let expiries =
+        [Expiry::After(999), Expiry::After(u64::MAX), Expiry::At(WallTime(1)), Expiry::At(WallTime(u64::MAX))];
+    let puts = expiries.map(|expiry| put("b", "2", Causality::Blind, expiring(expiry)));
+    for invalid in puts.into_iter().chain([get("b", None, expiring(Expiry::After(60_000)))]) {
+        let answer = client.call(&Call::Many(vec![plain_put("a", "1"), invalid]));
+        assert!(matches!(answer, Answer::One(Err(_))), "{answer:?}");
+    }
+    assert_eq!(node.get("/kv/a").status, 404);
+}
+
+#[test]
+fn a_put_that_has_already_expired_is_rejected_unless_it_is_a_duplicate() {
+    let home = Home::new();
+    let node = home.start();
+    let mut client = RawClient::connect(&node);
+    let now = client.write(plain_put("k", "old")).written_at.0;
+    let put_until = |time| put("k", "new", Causality::Blind, expiring(Expiry::At(WallTime(time))));
+
+    let in_seconds = now / 1_000 + 3_600;
+    for time in [in_seconds, now - 1, 0] {
+        let outcome = client.request(put_until(time));
+        assert!(matches!(outcome, Err(Failure::AlreadyExpired { .. })), "{time}: {outcome:?}");
+    }
+    let in_microseconds = now * 1_000;
+    assert!(matches!(client.request(put_until(in_microseconds)), Err(Failure::Malformed { .. })));
+    assert_eq!(node.values("k"), ["old"]);
+
+    let mut request = put_until(client.write(plain_put("clock", "")).written_at.0 + 3_000);
+    *request.operation_mut().unwrap() = Some(OperationId::new("once").unwrap());
+    let first = client.write(request.clone());
+    eventually("the value expires", || node.get("/kv/k").status == 404);
+    let duplicate = client.write(request.clone());
+    assert_eq!((duplicate.remembered, duplicate.dot), (true, first.dot));
+    request.terms_mut().unwrap().retry = true;
+    let answer = client.call(&Call::Many(vec![request]));
+    assert!(matches!(&answer, Answer::Many(outcomes) if outcomes[0].is_ok()), "{answer:?}");
+}

@@ -4,7 +4,7 @@
 //! A cluster may do more than a single node:
 //! - One read may show a write without an acknowledgement, and the next one may miss it.
 //! - A write that fallbacks took becomes visible when it has been delivered.
-//! - A write without a context replaces what its coordinator holds, which may be less than what others hold.
+//! - A write without a context may miss values that are concurrent with it, or that too few replicas acknowledged.
 //! - A write that a node forwarded twice may exist under two dots.
 //!
 //! So a read breaks a promise only if it

@@ -49,7 +49,7 @@ impl Client {
         Operation::new(self, key, |key| Ok(Request::Get(Get::new(key))), found)
     }
 
-    /// Writes a value. It replaces all values that the coordinator has, also those that you have not read. With
+    /// Writes a value. It replaces all values of the key, including those that you have not read. With
     /// [`Operation::context`], it replaces only what you have read. If the new value depends on the old one, use
     /// [`Client::update`].
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Operation<Written> {

@@ -186,8 +186,9 @@ impl Worker {
         let answer = write.await;
         let took = call.begun.elapsed();
         let written = self.answered(&call, answer)?;
-        let Written { dot, superseded, level, remembered, .. } = &written;
-        let retried = *remembered || RETRY_AFTER < took || call.did_connections_break || self.connections_break();
+        let Written { dot, superseded, level, remembered, incomplete, .. } = &written;
+        let retried =
+            *remembered || *incomplete || RETRY_AFTER < took || call.did_connections_break || self.connections_break();
         // If another write has replaced the version already, the response has no dot. The checker then finds the write
         // by its value.
         let outcome = match *dot {

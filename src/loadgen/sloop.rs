@@ -136,7 +136,7 @@ impl Dialect for Sloop {
                 dot: written.dot,
                 superseded: written.superseded.to_vec(),
                 level: written.level.into(),
-                retried: written.remembered,
+                retried: written.remembered || written.incomplete,
             },
             Ok(Answer::One(Err(failure))) if !failure.may_have_written() => sloop_checker::Outcome::Refused,
             Ok(_) | Err(_) => sloop_checker::Outcome::Unknown,
@@ -354,6 +354,7 @@ mod tests {
             written_at: WallTime(1),
             expires_at: None,
             remembered: false,
+            incomplete: false,
             level: Level::default(),
         };
         let busy = Failure::Overloaded { retry_after_ms: 5 };

@@ -48,7 +48,7 @@ pub(super) fn on_loaded(core: &mut Core, due: DueHint, found: Result<Option<Arc<
             let cost = copy_cost(due.key.as_bytes().len(), set.bytes());
             core.budget.charge(core.now.instant, BackgroundWork::Hints, cost);
             let replaced = core.hints.replaced(&due.key);
-            let request = PeerRequest::Merge(Merge { key: due.key.clone(), set, stands_for: None, replaced });
+            let request = PeerRequest::Merge(Merge { replaced, ..Merge::new(&due.key, &set, None) });
             if core.mutant.is(Mutant::HintForgotten) {
                 on_delivered(core, &due);
                 return core.request(due.target, partition, request, About::Repair);

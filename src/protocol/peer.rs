@@ -18,7 +18,7 @@ use super::merkle::{LEAVES, LeafSet};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
 pub enum PeerRequest {
-    /// Merge this set into yours, durably. Answered by [`PeerResponse::Stored`].
+    /// Merge this set into yours, durably. Answered by [`PeerResponse::Stored`] or [`PeerResponse::Report`].
     Merge(Merge),
     /// Read the durable state of a key. `known` is the [`VersionSet::digest`] of the sender's set: an equal set need
     /// not travel. Answered by [`PeerResponse::Set`] or [`PeerResponse::Same`].
@@ -158,6 +158,15 @@ pub struct Merge {
     /// With a hint: operations on the key that were replaced while the receiver lacked it, up to
     /// `HINT_OPERATIONS_MAX`.
     pub replaced: Box<[Replacement]>,
+    /// Whether the set is meant to replace everything, so that the receiver may answer [`PeerResponse::Report`].
+    pub wants_report: bool,
+}
+
+impl Merge {
+    /// Asks to merge a set, and nothing more.
+    pub fn new(key: &Key, set: &Arc<VersionSet>, stands_for: Option<NodeId>) -> Merge {
+        Merge { key: key.clone(), set: Arc::clone(set), stands_for, replaced: Box::default(), wants_report: false }
+    }
 }
 
 /// The response to a peer's request.
@@ -165,6 +174,9 @@ pub struct Merge {
 pub enum PeerResponse {
     /// The set is merged, and durable.
     Stored,
+    /// The set is merged and durable, but may not have replaced everything. This has the merged state of the key if
+    /// the receiver held more than the set covers, and `None` if the receiver may lack acknowledged writes.
+    Report(Option<Arc<VersionSet>>),
     /// The receiver holds the same data as the sender.
     Same,
     /// The state of the key; `None` if the receiver holds nothing of it.
@@ -202,7 +214,7 @@ impl Pull {
 impl PeerRequest {
     /// A request to merge this set.
     pub fn merge(key: &Key, set: &Arc<VersionSet>, stands_for: Option<NodeId>) -> PeerRequest {
-        PeerRequest::Merge(Merge { key: key.clone(), set: Arc::clone(set), stands_for, replaced: Box::default() })
+        PeerRequest::Merge(Merge::new(key, set, stands_for))
     }
 
     /// Whether a healthy node responds at once. Scans, anti-entropy and garbage collection may wait for the store.

@@ -86,10 +86,12 @@ pub(super) fn on_state(core: &mut Core, requester: Requester, newest: State) -> 
 
 fn serve(core: &mut Core, reply_to: ReplyTo, request: ReplicaRequest, newest: State) -> State {
     match request {
-        ReplicaRequest::Merge(Merge { key, set, stands_for, replaced }) => {
+        ReplicaRequest::Merge(Merge { key, set, stands_for, replaced, wants_report }) => {
             let learned = core.learn_replaced(&key, &set, &replaced);
             let (newest, append) = core.merge_in(&key, &set, newest);
-            on_merged(core, reply_to, key, stands_for, learned.map_or(append, |learned| learned.max(append)));
+            let response = if wants_report { report(core, &key, &set, &newest) } else { PeerResponse::Stored };
+            let append = learned.map_or(append, |learned| learned.max(append));
+            on_merged(core, reply_to, key, stands_for, append, response);
             newest
         }
         ReplicaRequest::Recall(key, operation) => {
@@ -104,13 +106,31 @@ fn serve(core: &mut Core, reply_to: ReplyTo, request: ReplicaRequest, newest: St
     }
 }
 
+/// Acknowledges a set that is meant to replace everything (see [`Merge::wants_report`]).
+fn report(core: &Core, key: &Key, sent: &Arc<VersionSet>, merged: &State) -> PeerResponse {
+    match merged {
+        Some(merged) if !Arc::ptr_eq(sent, merged) && !sent.history().has_seen(merged.history()) => {
+            PeerResponse::Report(Some(Arc::clone(merged)))
+        }
+        _ if core.coordinates(core.ring.partition(key)) => PeerResponse::Stored,
+        _ => PeerResponse::Report(None),
+    }
+}
+
 /// The set is appended. Responds to the peer once the set and its hint, if there is one, are durable.
-fn on_merged(core: &mut Core, reply_to: ReplyTo, key: Key, stands_for: Option<NodeId>, append: AppendId) {
+fn on_merged(
+    core: &mut Core,
+    reply_to: ReplyTo,
+    key: Key,
+    stands_for: Option<NodeId>,
+    append: AppendId,
+    response: PeerResponse,
+) {
     if core.stopped {
         return core.respond(reply_to.requester, PeerResponse::Refused(Refused::WritesStopped));
     }
     let hint = stands_for.and_then(|owner| core.store_hint(owner, key, true));
-    core.respond_once_durable(reply_to, PeerResponse::Stored, hint.unwrap_or(append));
+    core.respond_once_durable(reply_to, response, hint.unwrap_or(append));
 }
 
 /// The response to a read of the durable state: the set, unless the peer has an equal one.

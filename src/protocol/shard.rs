@@ -209,7 +209,9 @@ impl Shard {
         match about {
             About::Read(requester, attempt) => coordinator.on_read_response(core, (requester, attempt), to, response),
             About::List(requester, attempt) => coordinator.on_page_response(core, (requester, attempt), response),
-            About::Copy(requester, owner) => coordinator.on_copy_response(core, requester, owner, to, response),
+            About::Copy(requester, round, owner) => {
+                coordinator.on_copy_response(core, (requester, round), owner, to, response);
+            }
             About::Forward(requester, number) => {
                 coordinator.on_forward_response(core, requester, number, response);
             }

@@ -45,6 +45,8 @@ pub struct Stats {
     pub read_repairs: u64,
     /// Retries that were answered as their first try was, and wrote nothing.
     pub remembered_writes: u64,
+    /// Puts without a context that needed a second version, because their coordinator had missed a value.
+    pub rewrites: u64,
     /// Requests that this node passed on to another coordinator.
     pub forwarded: u64,
     /// Hedges: further nodes that reads, listings and forwarded requests asked, because others were late.

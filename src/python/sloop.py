@@ -170,6 +170,8 @@ class Written:
     expires_at: float | None
     context: bytes
     superseded: list
+    # Whether the cluster may have created more than one version for this write, so that `superseded` may lack some.
+    incomplete: bool = False
 
 
 @dataclass(frozen=True)
@@ -795,7 +797,9 @@ class Reader:
         if kind == WRITTEN:
             level, remembered = self.level(), self.flag()
             dot, times = self.dot(), (self.time(), self.time())
-            return Written(level, remembered, dot, *times, self.bytes32(), self.list(self.dot))
+            context, superseded = self.bytes32(), self.list(self.dot)
+            named = [dot for dot in superseded if dot.counter != 0]
+            return Written(level, remembered, dot, *times, context, named, len(named) < len(superseded))
         if kind == COPIES:
             return Copies(self.bytes32(), self.list(self.copy))
         if kind == PAGE:

@@ -44,6 +44,9 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
             let what = match written.remembered {
                 true if written.dot == Dot::NONE => "written before and replaced since".to_owned(),
                 true => format!("written before as {}", short(written.dot)),
+                false if written.incomplete => {
+                    format!("written as {} in place of {replaced}, incomplete", short(written.dot))
+                }
                 false => format!("written as {} in place of {replaced}", short(written.dot)),
             };
             format!("{what} (W {}: {} owners, {} fallbacks)", level.quorum, level.owners, level.fallbacks)
@@ -90,7 +93,8 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
 /// The response in a few words.
 pub(super) fn peer_response(response: &PeerResponse) -> String {
     match response {
-        PeerResponse::Stored => "stored".to_owned(),
+        PeerResponse::Stored | PeerResponse::Report(None) => "stored".to_owned(),
+        PeerResponse::Report(Some(set)) => format!("stored, and has {}", versions(set)),
         PeerResponse::Same => "same".to_owned(),
         PeerResponse::Set(None) => "nothing".to_owned(),
         PeerResponse::Set(Some(set)) => format!("has {}", versions(set)),

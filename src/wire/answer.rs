@@ -28,6 +28,7 @@
 use std::borrow::Cow;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use smallvec::SmallVec;
 
 use super::failure::{FAILURE_BYTES_MAX, get_failure, put_failure};
 use super::frame::{ANSWER_BYTES_MAX, CallId, FRAME_BYTES, Frame, frame_bytes, put_frame};
@@ -39,7 +40,7 @@ use crate::limits::{BATCH_KEYS_MAX, CONTEXT_BYTES_MAX, NODE_NAME_BYTES_MAX, PAGE
 use crate::message::{Answer, Copies, Copy, Failure, Found, Level, NodeInfo, Outcome, Page, Reply, Sibling, Written};
 use crate::reader::{DOT_BYTES, get_dot, put_dot};
 use crate::ring_map::{get_map, put_map};
-use crate::types::{ClusterId, CoreId, WallTime};
+use crate::types::{ClusterId, CoreId, Dot, WallTime};
 
 const FOUND: u8 = 0x81;
 const WRITTEN: u8 = 0x82;
@@ -220,14 +221,25 @@ fn put_written(out: &mut BytesMut, written: &Written) {
     put_dot(out, written.dot);
     put_times(out, written.written_at, written.expires_at);
     put_bytes32(out, &written.context);
-    put_list(out, written.superseded.iter(), |out, dot| put_dot(out, *dot));
+    if written.incomplete {
+        let dots = [&written.superseded[..], &[Dot::NONE]].concat();
+        put_list(out, dots.iter(), |out, dot| put_dot(out, *dot));
+    } else {
+        put_list(out, written.superseded.iter(), |out, dot| put_dot(out, *dot));
+    }
 }
 
 fn get_written(from: &mut Reader) -> Result<Written> {
     let (level, remembered) = (get_level(from, 0)?.0, from.flag("flags of a write")?);
     let (dot, (written_at, expires_at)) = (get_dot(from)?, get_times(from)?);
-    let (context, superseded) = (from.context()?, from.list("dots", UNLIMITED, DOT_BYTES, get_dot)?);
-    Ok(Written { level, remembered, dot, written_at, expires_at, context, superseded })
+    let context = from.context()?;
+    let mut superseded: SmallVec<[Dot; 1]> = from.list("dots", UNLIMITED, DOT_BYTES, get_dot)?;
+    // The zero dot stands for versions that the node cannot name.
+    let incomplete = superseded.last() == Some(&Dot::NONE);
+    if incomplete {
+        superseded.pop();
+    }
+    Ok(Written { level, remembered, incomplete, dot, written_at, expires_at, context, superseded })
 }
 
 fn put_copies(out: &mut BytesMut, copies: &Copies) {

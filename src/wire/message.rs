@@ -163,7 +163,7 @@ impl Get {
 /// Which versions a write replaces, as the client says.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum Causality {
-    /// No context: a PUT replaces what its coordinator holds, a DELETE replaces what R owners hold.
+    /// No context: the write replaces every value that was acknowledged before it started.
     #[default]
     Blind,
     /// `context: none`: the write replaces nothing, and leaves a sibling even if nobody else wrote meanwhile.
@@ -185,7 +185,7 @@ impl Causality {
         }
     }
 
-    /// Whether the write replaces what its coordinator holds.
+    /// Whether the write replaces all values, including those that the client has not read.
     pub fn is_blind(&self) -> bool {
         matches!(self, Causality::Blind | Causality::Absent)
     }
@@ -329,7 +329,8 @@ pub struct Found {
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 #[cfg_attr(not(feature = "server"), non_exhaustive)]
 pub struct Written {
-    /// The id of the version; [`Dot::NONE`] if `remembered` is set and another write has replaced the version since.
+    /// The id of the version. It is [`Dot::NONE`] if another write has already replaced the version, which can only
+    /// happen with `remembered` or `incomplete`.
     pub dot: Dot,
     /// What the writer has now seen: pass this context on to the next write of the key.
     pub context: Bytes,
@@ -339,8 +340,11 @@ pub struct Written {
     pub written_at: WallTime,
     /// When the value expires; `None` for never.
     pub expires_at: Option<WallTime>,
-    /// Whether an earlier try with the same operation id did the write. This try then wrote nothing.
+    /// Whether an earlier try with the same operation id did the write. It is never set for a first attempt.
     pub remembered: bool,
+    /// Whether the cluster may have created more than one version for this write. The write still counts once, but
+    /// `superseded` may lack versions that it replaced, and other replies may know it by another dot.
+    pub incomplete: bool,
     /// How many replicas took part in the write.
     pub level: Level,
 }

@@ -123,6 +123,7 @@ fn written_json(key: &Key, tombstone: bool, written: &Written) -> Json {
         "dot": (written.dot != Dot::NONE).then(|| written.dot.to_string()),
         "superseded": written.superseded.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "remembered": written.remembered,
+        "incomplete": written.incomplete,
         "context": BASE64.encode(&written.context),
         "level": level_fields(written.level),
     });

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `still-*` | once each, before the run |
 //! | `seen-*` | with the context of a read, or as an additional sibling |
-//! | `blind-*` | without a context: a write replaces all versions that the coordinator has |
+//! | `blind-*` | without a context: a write replaces all acknowledged versions |
 
 use std::time::Duration;
 

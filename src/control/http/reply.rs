@@ -104,12 +104,14 @@ pub(super) struct WrittenJson<'a> {
     vector_clock: VectorClock,
     /// The context of the new version.
     context: Base64<'a>,
-    /// The id of the version; null if this is a retry, and another write has replaced the version.
+    /// The id of the version; null if another write has already replaced the version.
     dot: Option<String>,
     /// The versions that this write replaced.
     superseded: Vec<String>,
     /// Whether an earlier try of the same operation did the write.
     remembered: bool,
+    /// Whether the cluster may have created more than one version for this write, so that `superseded` may lack some.
+    incomplete: bool,
     #[serde(with = "LevelJson")]
     level: Level,
 }
@@ -217,6 +219,7 @@ pub(super) fn written(node: &Node, tombstone: bool, written: &Written) -> Result
         dot: (written.dot != Dot::NONE).then(|| written.dot.to_string()),
         superseded: written.superseded.iter().map(ToString::to_string).collect(),
         remembered: written.remembered,
+        incomplete: written.incomplete,
         level: written.level,
     };
     let mut response = json(&body);

@@ -68,6 +68,11 @@ impl Version {
         self.extras.as_ref()?.operation.as_ref()
     }
 
+    /// Whether a retry created the version.
+    pub fn is_retry(&self) -> bool {
+        self.extras.as_ref().is_some_and(|extras| extras.is_retry)
+    }
+
     /// The operations that this version replaced; see [`Extras::replaced`].
     pub fn replaced(&self) -> &[OperationHash] {
         self.extras.as_ref().map_or(&[], |extras| &extras.replaced)
@@ -103,6 +108,12 @@ impl Operation {
         expiry: Option<Expiry>,
     ) -> Option<Operation> {
         id.map(|id| Operation { id, digest: digest(value, causality, expiry) })
+    }
+
+    /// Returns the operation that stands for a version without one. A rewrite of the version carries it.
+    pub fn implicit(dot: Dot) -> Operation {
+        let id = [dot.actor.0, dot.counter].map(u64::to_le_bytes).concat();
+        Operation { id: OperationId::new(id).expect("16 bytes are an id"), digest: 0 }
     }
 
     /// Hash of the id and the digest.

@@ -110,11 +110,16 @@ impl VersionSet {
         self.versions.iter().map(|version| version.rank).max().unwrap_or(0)
     }
 
-    /// The operations of the versions that have one.
+    /// The operations of the versions that have one. A value with siblings may be about to be rewritten, so it counts
+    /// with its implicit operation if it has no other.
     fn operations(&self) -> Vec<ShownOperation> {
         let shown = self.versions.iter().filter_map(|version| {
-            let extras = version.extras.as_ref()?;
-            Some(ShownOperation { operation: extras.operation.as_ref()?.hash(), is_retry: extras.is_retry })
+            let operation = match version.operation() {
+                Some(operation) => operation.hash(),
+                None if self.versions.len() > 1 && !version.is_tombstone() => Operation::implicit(version.dot).hash(),
+                None => return None,
+            };
+            Some(ShownOperation { operation, is_retry: version.is_retry() })
         });
         shown.collect()
     }

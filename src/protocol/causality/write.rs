@@ -59,11 +59,41 @@ impl VersionSet {
     /// # Panics
     /// If the set has seen `dot` before, since a dot is used only once.
     pub fn create(&self, dot: Dot, write: Write) -> Result<Created, SetLimit> {
-        assert!(!self.history.covers(dot), "dot {dot} is used a second time");
-        let Write { value, supersedes, operation, is_retry, written_at, expires_at } = write;
         // Copies of a write without a context may replace different versions. So a copy ranks just above what it
         // replaces, and below every write that has seen it.
-        let step = if supersedes == Supersedes::Held && operation.is_some() { 1 } else { 2 };
+        let step = if write.supersedes == Supersedes::Held && write.operation.is_some() { 1 } else { 2 };
+        self.create_above(dot, write, step)
+    }
+
+    /// Creates a second version of the put that created `first`. It replaces `first`, the other copies of the put, and
+    /// the `missed` versions of this set.
+    ///
+    /// # Errors
+    /// [`SetLimit`], as for [`VersionSet::create`].
+    ///
+    /// # Panics
+    /// If the set has seen `dot` before.
+    pub fn rewrite(&self, dot: Dot, first: &Version, missed: &[&Version]) -> Result<Created, SetLimit> {
+        let copies = self.versions.iter().filter(|other| other.dot != first.dot && other.is_copy_of(first));
+        let mut versions: SmallVec<[Version; 1]> =
+            copies.chain(missed.iter().copied()).chain([first]).cloned().collect();
+        versions.sort_unstable_by_key(|version| version.dot);
+        let history = versions.iter().map(|version| DotRange::only(version.dot)).collect();
+        let write = Write {
+            value: first.value.clone(),
+            supersedes: Supersedes::Seen(VersionSet { history, versions }.context()),
+            operation: Some(first.operation().cloned().unwrap_or_else(|| Operation::implicit(first.dot))),
+            is_retry: first.is_retry(),
+            written_at: first.written_at,
+            expires_at: first.expires_at(),
+        };
+        self.create_above(dot, write, 1)
+    }
+
+    /// Creates a version that ranks `step` above everything that it has seen.
+    fn create_above(&self, dot: Dot, write: Write, step: u64) -> Result<Created, SetLimit> {
+        assert!(!self.history.covers(dot), "dot {dot} is used a second time");
+        let Write { value, supersedes, operation, is_retry, written_at, expires_at } = write;
         let seen = match supersedes {
             Supersedes::Held => self.context(),
             Supersedes::Nothing => Context::default(),
@@ -104,7 +134,7 @@ impl VersionSet {
             set = self.join(&delta);
         }
         let superseded = self.versions.iter().map(|old| old.dot).filter(|old| !set.holds(*old)).collect();
-        let is_alone = set.versions.len() == 1;
+        let is_alone = set.versions.len() == 1 && set.holds(dot);
         Ok(Created { set, delta: (!is_alone).then_some(delta), superseded })
     }
 

@@ -3,7 +3,7 @@
 //! ```text
 //! kind  request  body, after: number u64, hash u64 (the requester's layout), flags u8 (1 reads use it), round u32,
 //!                deadline_ms u32 (time left)
-//! 0x21  merge    key, flags u8 (1 stands for), [node u64], set
+//! 0x21  merge    key, flags u8 (1 stands for, 2 replaced, 4 wants report), [node u64], [replacements], set
 //! 0x22  fetch    key, flags u8 (1 known), [digest u64]
 //! 0x23  recall   key, operation u64 (its hash)
 //! 0x24  forward  kind u8 (0x01 to 0x05), body of that call
@@ -24,6 +24,7 @@
 //! 0xa5  digests  count u32, as often: u64
 //! 0xa6  page     pause_ms u16, flags u8 (1 next), [key], bits (met), count u32, as often: key, set
 //! 0xa7  collected bits
+//! 0xa8  report   as set
 //! 0xff  failure  the request was not understood: nothing was done
 //! ```
 //! A saturated core adds 0x10 to the kinds 0xa0 to 0xaf.
@@ -49,7 +50,7 @@ use sloop_wire::types::NodeId;
 
 use super::sets::{get_replacements, get_set, put_replacements, put_set};
 use crate::background_work::BackgroundWork;
-use crate::causality::OperationHash;
+use crate::causality::{OperationHash, VersionSet};
 use crate::config::PAGE_SETS_MAX;
 use crate::io::SenderState;
 use crate::merkle::LeafSet;
@@ -75,9 +76,11 @@ const REFUSED: u8 = 0xa4;
 const DIGESTS: u8 = 0xa5;
 const PAGE: u8 = 0xa6;
 const COLLECTED: u8 = 0xa7;
+const REPORT: u8 = 0xa8;
 
 const STANDS_FOR: u8 = 1;
 const HAS_REPLACED: u8 = 2;
+const WANTS_REPORT: u8 = 4;
 
 const AFTER: u8 = 1;
 const THROUGH: u8 = 2;
@@ -233,9 +236,13 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<Question> {
     Ok(Question { sender, deadline_ms, request })
 }
 
-fn put_merge(out: &mut BytesMut, Merge { key, set, stands_for, replaced }: &Merge) {
+fn put_merge(out: &mut BytesMut, Merge { key, set, stands_for, replaced, wants_report }: &Merge) {
     put_key(out, key);
-    out.put_u8(flag(stands_for.is_some(), STANDS_FOR) | flag(!replaced.is_empty(), HAS_REPLACED));
+    out.put_u8(
+        flag(stands_for.is_some(), STANDS_FOR)
+            | flag(!replaced.is_empty(), HAS_REPLACED)
+            | flag(*wants_report, WANTS_REPORT),
+    );
     if let Some(node) = stands_for {
         out.put_u64_le(node.0);
     }
@@ -247,10 +254,10 @@ fn put_merge(out: &mut BytesMut, Merge { key, set, stands_for, replaced }: &Merg
 
 fn get_merge(from: &mut Reader) -> Result<Merge> {
     let key = from.key()?;
-    let flags = from.flags("flags of a merge", STANDS_FOR | HAS_REPLACED)?;
+    let flags = from.flags("flags of a merge", STANDS_FOR | HAS_REPLACED | WANTS_REPORT)?;
     let stands_for = if flags & STANDS_FOR == 0 { None } else { Some(NodeId(from.u64("node")?)) };
     let replaced = if flags & HAS_REPLACED == 0 { Box::default() } else { get_replacements(from)?.into() };
-    Ok(Merge { key, set: Arc::new(get_set(from)?), stands_for, replaced })
+    Ok(Merge { key, set: Arc::new(get_set(from)?), stands_for, replaced, wants_report: flags & WANTS_REPORT != 0 })
 }
 
 /// Appends one frame. A response that does not fit into a frame becomes a refusal. An outcome that does not fit becomes
@@ -286,6 +293,10 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
             out.put_u8(SET);
             put_option(out, set.as_deref(), put_set);
         }
+        PeerResponse::Report(set) => {
+            out.put_u8(REPORT);
+            put_option(out, set.as_deref(), put_set);
+        }
         PeerResponse::Outcome(outcome) => {
             out.put_u8(OUTCOME);
             put_outcome(out, &fitting(outcome, PEER_BYTES_MAX - FRAME_BYTES - 1).0);
@@ -316,7 +327,8 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
     let response = match kind {
         STORED => Ok(PeerResponse::Stored),
         SAME => Ok(PeerResponse::Same),
-        SET => Ok(PeerResponse::Set(body.option("flags between nodes", |body| get_set(body).map(Arc::new))?)),
+        SET => Ok(PeerResponse::Set(get_optional_set(body)?)),
+        REPORT => Ok(PeerResponse::Report(get_optional_set(body)?)),
         OUTCOME => {
             let kind = body.u8("kind of an outcome")?;
             Ok(PeerResponse::Outcome(Box::new(get_outcome(body, kind)?)))
@@ -330,6 +342,10 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
     };
     body.end()?;
     Ok(response)
+}
+
+fn get_optional_set(from: &mut Reader) -> Result<Option<Arc<VersionSet>>> {
+    from.option("flags between nodes", |from| get_set(from).map(Arc::new))
 }
 
 /// Refusals that have no number, by their reason.

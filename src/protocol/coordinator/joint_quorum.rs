@@ -179,6 +179,11 @@ impl JointQuorum {
         counts.min_by_key(owners).expect("a view always has a layout")
     }
 
+    /// The write's W, in the layout that needs the most copies.
+    pub(super) fn needed(&self) -> u8 {
+        self.counts.iter().map(|count| count.initial.needed()).max().expect("a view always has a layout")
+    }
+
     /// The counts that the reply shows: those of the layout that lacks the most owners.
     pub(super) fn level(&self) -> Level {
         self.least().level()

@@ -15,6 +15,7 @@ mod read_repair;
 mod joint_quorum;
 mod replicate;
 mod local_write;
+mod overwrite;
 pub(super) mod staleness;
 
 use std::collections::BTreeMap;
@@ -23,6 +24,7 @@ use std::time::Duration;
 use forward::Forward;
 use list::Listing;
 use local_write::LocalWrite;
+use overwrite::Reconciliation;
 use pending::PendingWrite;
 use read_state::Read;
 use replicate::Replication;
@@ -68,6 +70,8 @@ enum Coordinated {
     /// Boxed, because few writes wait for the store, and a waiting write is large.
     Create(Box<PendingWrite>),
     Write(Box<Replication>),
+    /// A put without a context that waits for the store before its next round.
+    Reconcile(Box<Reconciliation>),
     LocalWrite(Box<LocalWrite>),
     Forward(Box<Forward>),
     List(Box<Listing>),
@@ -89,6 +93,7 @@ impl Coordinated {
             Coordinated::Read(read) => Some(read.partition()),
             Coordinated::Create(pending) => Some(pending.partition),
             Coordinated::Write(replication) => Some(replication.partition()),
+            Coordinated::Reconcile(put) => Some(put.write.partition),
             Coordinated::LocalWrite(write) => Some(write.partition),
             Coordinated::List(listing) => Some(listing.partition()),
             // A forwarded request carries no set.
@@ -102,6 +107,7 @@ impl Coordinated {
             Coordinated::Read(read) => read.timeout_failure(core),
             Coordinated::Create(pending) => pending.not_met(),
             Coordinated::Write(replication) => replication.not_met(),
+            Coordinated::Reconcile(put) => put.not_met(),
             Coordinated::LocalWrite(_) => Failure::QuorumNotMet { needed: 1, got: 0 },
             Coordinated::Forward(forward) => forward.not_met(),
             Coordinated::List(listing) => listing.not_met(),

@@ -57,7 +57,7 @@ impl PendingWrite {
         if self.guard.is_some() { quorums.guard() } else { quorums.read_at_most(0) }
     }
 
-    /// Whether this is a write without a context, which replaces what its coordinator holds.
+    /// Whether this is a write without a context, which replaces all values.
     pub(super) fn is_blind(&self) -> bool {
         self.supersedes == Supersedes::Held
     }

@@ -21,13 +21,14 @@ use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::joint_quorum::{CopyState, JointQuorum};
 use super::local_write::{LocalWrite, acknowledge};
+use super::overwrite::{Next, Overwrite, Reconciliation};
 use super::{Coordinated, Coordinator};
 use crate::causality::VersionSet;
 use crate::config::ANSWERED_WRITE_MAX;
 use crate::core::Core;
 use crate::core::waiters::{About, ReplyTo, Requester};
 use crate::ids::AppendId;
-use crate::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
+use crate::peer::{Merge, NoResponse, PeerRequest, PeerResponse, Refused};
 use crate::quorum::Verdict;
 
 /// A write whose version is created, and which waits for its copies.
@@ -46,11 +47,15 @@ pub(super) struct Replication {
     state: Arc<VersionSet>,
     /// Fallbacks that were not asked yet; `None` until the first one is needed.
     fallbacks: Option<VecDeque<NodeId>>,
+    /// How many rounds of replication the write has had before this one. Their responses do not count.
+    round: u8,
+    /// For a put without a context that may need another round.
+    overwrite: Option<Overwrite>,
 }
 
 impl Replication {
     /// A write that is appended on this node, and needs the copies of `quorum`.
-    pub(super) fn new(write: LocalWrite, quorum: JointQuorum) -> Replication {
+    pub(super) fn new(write: LocalWrite, quorum: JointQuorum, round: u8, overwrite: Option<Overwrite>) -> Replication {
         let LocalWrite { written, asked, strict, key, partition, state } = write;
         Replication {
             written: Some(written),
@@ -62,7 +67,23 @@ impl Replication {
             partition,
             state,
             fallbacks: None,
+            round,
+            overwrite,
         }
+    }
+
+    /// Ends this round of a put without a context.
+    fn into_reconciliation(self) -> Reconciliation {
+        let Replication { written, asked, strict, key, partition, state, quorum, round, overwrite, .. } = self;
+        let (written, overwrite) = written.zip(overwrite).expect("only a put without a reply has another round");
+        let write = LocalWrite { written, asked, strict, key, partition, state };
+        Reconciliation { write, overwrite, round, needed: quorum.needed() }
+    }
+
+    /// The request that stores `set` on another node.
+    fn merge_request(&self, set: &Arc<VersionSet>, stands_for: Option<NodeId>) -> PeerRequest {
+        let wants_report = self.round == 0 && self.overwrite.is_some();
+        PeerRequest::Merge(Merge { wants_report, ..Merge::new(&self.key, set, stands_for) })
     }
 
     /// The failure of a write that has timed out.
@@ -81,6 +102,15 @@ impl Replication {
 
     pub(crate) fn set_answered(&mut self, now: Instant) {
         (self.written, self.answered_at) = (None, Some(now));
+        self.overwrite = None;
+    }
+
+    /// What the write does once W copies are durable.
+    fn next(&self, core: &Core) -> Next {
+        match &self.overwrite {
+            Some(overwrite) => overwrite.next(core, self.partition, self.quorum.needed()),
+            None => Next::Acknowledge,
+        }
     }
 
     /// Replies that W copies are durable.
@@ -119,11 +149,16 @@ impl Coordinator {
         replication.quorum.own_settled = core.counts(append);
         let settled = replication.quorum.own_settled;
         let owners = replication.quorum.lacking();
-        let request = (!owners.is_empty()).then(|| PeerRequest::merge(&replication.key, delta, None));
+        let request = (!owners.is_empty()).then(|| replication.merge_request(delta, None));
+        let has_next_round = replication.overwrite.as_ref().is_some_and(Overwrite::is_incomplete);
         self.wait_for_own(core, reply_to, replication, settled, append);
         if let Some(request) = request {
             self.send_to(core, requester, &owners, &request);
             self.set_timer(core, requester, HEDGE_AFTER);
+        }
+        if has_next_round {
+            // The next round changes the key's state, which the caller is still using.
+            return self.set_timer(core, requester, HEDGE_AFTER);
         }
         self.check_write(core, requester);
     }
@@ -170,11 +205,13 @@ impl Coordinator {
 
     fn ask_for_copy(&mut self, core: &mut Core, requester: Requester, owner: NodeId, to: NodeId, request: PeerRequest) {
         let Some(replication) = self.replication_mut(requester) else { return };
-        let partition = replication.partition;
         if let Some(copy) = replication.quorum.copy_for(owner) {
             copy.in_flight += 1;
         }
-        core.request(to, partition, request, About::Copy(requester, owner));
+        if let Some(overwrite) = &mut replication.overwrite {
+            overwrite.on_sent(to);
+        }
+        core.request(to, replication.partition, request, About::Copy(requester, replication.round, owner));
     }
 
     /// Lets the next fallback store the copy of an owner. If there is none, this node keeps a hint for the owner, which
@@ -188,8 +225,7 @@ impl Coordinator {
     }
 
     fn merge_request(&self, requester: Requester, stands_for: Option<NodeId>) -> Option<PeerRequest> {
-        self.replication(requester)
-            .map(|replication| PeerRequest::merge(&replication.key, &replication.state, stands_for))
+        self.replication(requester).map(|replication| replication.merge_request(&replication.state, stands_for))
     }
 
     fn next_fallback(&mut self, core: &mut Core, requester: Requester) -> Option<NodeId> {
@@ -224,19 +260,25 @@ impl Coordinator {
     pub(crate) fn on_copy_response(
         &mut self,
         core: &mut Core,
-        requester: Requester,
+        (requester, round): (Requester, u8),
         owner: NodeId,
         from: NodeId,
         response: Result<PeerResponse, NoResponse>,
     ) {
         let Some(replication) = self.replication_mut(requester) else { return };
+        if replication.round != round {
+            return;
+        }
+        if let Some(overwrite) = &mut replication.overwrite {
+            overwrite.on_response(from, &response);
+        }
         let is_owner = replication.quorum.is_owner(owner);
         let Some(copy) = replication.quorum.copy_for(owner) else { return };
         copy.in_flight -= 1;
         let is_missing = copy.state == CopyState::Missing;
         match response {
-            Ok(PeerResponse::Stored) if is_missing => copy.state = CopyState::Stored(from),
-            Ok(PeerResponse::Stored) => {}
+            Ok(PeerResponse::Stored | PeerResponse::Report(_)) if is_missing => copy.state = CopyState::Stored(from),
+            Ok(PeerResponse::Stored | PeerResponse::Report(_)) => {}
             // The request named an older garbage collection round than the peer's. This node has drained for the newer
             // round, so the write is not outdated, and is sent again.
             Ok(PeerResponse::Refused(Refused::Round(_))) => {
@@ -262,13 +304,16 @@ impl Coordinator {
             }
             return self.set_timer(core, requester, left);
         }
-        let partition = replication.partition;
+        let (partition, is_overwrite) = (replication.partition, replication.overwrite.is_some());
         for owner in replication.quorum.late() {
             if core.is_silent(partition, owner) {
                 self.ask_fallback(core, requester, owner);
             }
         }
         self.set_timer(core, requester, HEDGE_AFTER);
+        if is_overwrite {
+            self.check_write(core, requester);
+        }
     }
 
     /// Stores a hint for each owner that has not stored an answered write yet, and forgets the write.
@@ -285,7 +330,7 @@ impl Coordinator {
         for requester in self.waiting.all(|request| matches!(request, Coordinated::LocalWrite(_))) {
             if let Some((reply_to, Coordinated::LocalWrite(write))) = self.take(core, requester) {
                 let quorum = JointQuorum::new(&core.view, write.partition, write.asked, core.mutant);
-                self.wait(core, reply_to, Coordinated::Write(Box::new(Replication::new(*write, quorum))));
+                self.wait(core, reply_to, Coordinated::Write(Box::new(Replication::new(*write, quorum, 0, None))));
             }
         }
     }
@@ -347,7 +392,16 @@ impl Coordinator {
         if !replication.is_answered() {
             match replication.quorum.verdict() {
                 Verdict::Wait => return,
-                Verdict::Enough => replication.acknowledge(core, requester),
+                Verdict::Enough => match replication.next(core) {
+                    Next::Acknowledge => replication.acknowledge(core, requester),
+                    Next::Wait => return,
+                    Next::Reconcile => {
+                        if let Some((reply_to, Coordinated::Write(replication))) = self.take(core, requester) {
+                            self.reconcile(core, reply_to, Box::new(replication.into_reconciliation()));
+                        }
+                        return;
+                    }
+                },
                 Verdict::Impossible => {
                     core.stats.quorum_failures += 1;
                     core.finish(requester, Err(replication.not_met()));

@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 
 use super::joint_quorum::JointQuorum;
 use super::local_write::{LocalWrite, is_only_owner};
+use super::overwrite::Overwrite;
 use super::pending::PendingWrite;
 use super::read_state::{Read, ReadPurpose, knows_operation};
 use super::replicate::Replication;
@@ -23,13 +24,13 @@ use crate::io::{Change, Held, Unreadable};
 use crate::mutants::Mutant;
 
 /// A write that is appended, or an earlier write that a retry has found.
-struct AppendedWrite {
+pub(super) struct AppendedWrite {
     /// The reply, without its counts.
-    written: Written,
+    pub(super) written: Written,
     /// The append that makes this node's copy durable.
-    append: AppendId,
+    pub(super) append: AppendId,
     /// The newest state of the key, with the write in it.
-    state: Arc<VersionSet>,
+    pub(super) state: Arc<VersionSet>,
     /// The set that the other owners have to merge.
     delta: Arc<VersionSet>,
 }
@@ -124,6 +125,7 @@ impl Coordinator {
     pub(crate) fn on_state(&mut self, core: &mut Core, requester: Requester, newest: State) -> State {
         match self.take(core, requester) {
             Some((reply_to, Coordinated::Create(pending))) => self.create(core, reply_to, *pending, newest),
+            Some((reply_to, Coordinated::Reconcile(put))) => self.reconcile_with(core, reply_to, *put, newest),
             // The request has timed out.
             _ => newest,
         }
@@ -144,6 +146,7 @@ impl Coordinator {
                 let request = pending.into_request(core.context_key);
                 self.forward(core, reply_to, request, Some(failure));
             }
+            Some((_, Coordinated::Reconcile(put))) => core.finish(requester, Err(put.not_met())),
             Some(_) => core.finish(requester, Err(failure)),
             // The request has timed out.
             None => {}
@@ -219,6 +222,8 @@ impl Coordinator {
         }
         let (key, partition) = (pending.key.clone(), pending.partition);
         let (strict, asked) = (pending.strict, pending.asked);
+        // The other writes without a context have read from a quorum already.
+        let is_overwrite = pending.is_blind() && !pending.needs_quorum_read();
         // Checked again, since the layout may have changed after the request arrived.
         if pending.needs_owner() && !core.view.is_written(core.view.me, partition) {
             core.stats.quorum_failures += 1;
@@ -238,7 +243,11 @@ impl Coordinator {
                     self.wait(core, reply_to, Coordinated::LocalWrite(Box::new(write)));
                 } else {
                     let quorum = JointQuorum::new(&core.view, partition, asked, core.mutant);
-                    self.replicate(core, reply_to, Box::new(Replication::new(write, quorum)), append, &delta);
+                    let has_peers = !is_only_owner(core, partition);
+                    let overwrite =
+                        if is_overwrite && has_peers { Overwrite::new(core, &write, reply_to.deadline) } else { None };
+                    let replication = Replication::new(write, quorum, 0, overwrite);
+                    self.replicate(core, reply_to, Box::new(replication), append, &delta);
                 }
                 Some(newest)
             }
@@ -310,6 +319,7 @@ impl Coordinator {
             written_at: version.map(|version| version.written_at).unwrap_or_default(),
             expires_at: version.and_then(Version::expires_at),
             remembered: true,
+            incomplete: false,
             level: Level::default(),
         };
         let mut state = Arc::clone(newest);
@@ -322,7 +332,7 @@ impl Coordinator {
         Ok(Some(AppendedWrite { written, append: core.append_of(key), delta: Arc::clone(&state), state }))
     }
 
-    fn append(
+    pub(super) fn append(
         &mut self,
         core: &mut Core,
         key: Key,
@@ -343,6 +353,7 @@ impl Coordinator {
             written_at: core.cluster_time(),
             expires_at: set.version(dot).and_then(Version::expires_at),
             remembered: false,
+            incomplete: false,
             level: Level::default(),
         };
         let state = self.with_mutants(core, Arc::new(set), None);

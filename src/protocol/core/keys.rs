@@ -102,6 +102,11 @@ impl Keys {
         self.awaiting.insert(at, (append, requester));
     }
 
+    /// Stops a request from waiting for an append.
+    pub(crate) fn stop_awaiting(&mut self, requester: Requester) {
+        self.awaiting.retain(|(_, other)| *other != requester);
+    }
+
     /// All appends up to `through` are durable: keys without a later append leave the table.
     pub(crate) fn on_durable(&mut self, through: AppendId) {
         self.durable = through;

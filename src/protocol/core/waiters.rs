@@ -43,8 +43,9 @@ pub(crate) enum About {
     Read(Requester, u32),
     /// A page of a listing. The number counts how often the listing was restarted.
     List(Requester, u32),
-    /// A copy of a write, for this owner: sent to the owner itself, or to a fallback.
-    Copy(Requester, NodeId),
+    /// A copy of a write, for this owner: sent to the owner itself, or to a fallback. The number is the round of
+    /// replication that it belongs to.
+    Copy(Requester, u8, NodeId),
     /// A forwarded request. The number is that of the attempt to forward the request.
     Forward(Requester, u64),
     /// The delivery of a hint.

@@ -193,7 +193,7 @@ class Record:
             one.told = "was done before"
         else:
             one.told = f"done, stored by {level.owners} owners and {level.fallbacks} fallbacks"
-            one.owners, one.superseded = level.owners, answer.superseded
+            one.owners, one.superseded = level.owners, None if answer.incomplete else answer.superseded
             self.histories[write.key].by_dot[answer.dot] = write
         self.histories[write.key].acknowledge(write, one)
 

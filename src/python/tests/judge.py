@@ -27,7 +27,7 @@ class Try:
     ended: float = float("inf")
     # Owners that had stored the write when it was acknowledged.
     owners: int = 0
-    # Dots of the versions that this write replaced. None where the answer repeats that of an earlier try.
+    # Dots of the versions that this write replaced. None where the answer cannot name all of them.
     superseded: list | None = None
 
 
@@ -57,9 +57,10 @@ class Write:
         return [one for one in self.tries if one.outcome is not REFUSED]
 
     def may_have_copies(self):
-        """Whether more than one node may have carried out the write."""
+        """Whether the cluster may have created more than one version for the write."""
         possible = self.possible_tries()
-        return len(possible) > 1 or any(one.is_forwarded for one in possible)
+        may_be_rewritten = self.basis is BLIND and not self.is_delete and any(t.superseded is None for t in possible)
+        return len(possible) > 1 or any(one.is_forwarded for one in possible) or may_be_rewritten
 
     def known_superseded(self):
         """Dots of all that a blind write replaced; None where the answer cannot name all of it."""

@@ -18,7 +18,7 @@ type Row<T> = (&'static str, &'static str, Read<T>);
 /// Name, help text, a label beside the core, and source.
 type LabelledRow = (&'static str, &'static str, (&'static str, &'static str), Read<Stats>);
 
-const COUNTERS: [Row<Stats>; 16] = [
+const COUNTERS: [Row<Stats>; 17] = [
     ("sloop_quorum_failures_total", "Requests that failed because too few copies responded.", |stats| {
         stats.quorum_failures
     }),
@@ -35,6 +35,11 @@ const COUNTERS: [Row<Stats>; 16] = [
     ("sloop_hints_delivered_total", "Hints that their targets have taken.", |stats| stats.hints_delivered),
     ("sloop_hints_dropped_total", "Hints dropped for lack of room.", |stats| stats.hints_dropped),
     ("sloop_retries_deduplicated_total", "Retried writes that were not done again.", |stats| stats.remembered_writes),
+    (
+        "sloop_put_rewrites_total",
+        "Puts without a context that were written again to replace a missed value.",
+        |stats| stats.rewrites,
+    ),
     ("sloop_leaves_repaired_total", "Leaves that differed, and were found equal since.", |stats| stats.leaves_synced),
     ("sloop_transfer_bytes_total", "Bytes that transfers of layout changes have brought.", |stats| {
         stats.transfers_bytes

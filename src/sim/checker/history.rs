@@ -6,6 +6,7 @@
 //! and finds the request of each new version by its value. A delete has no value: if several deletes have neither
 //! context nor operation id, nobody can tell which of them a tombstone came from. Then `is_certain` is false.
 
+use std::borrow::Cow;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -161,9 +162,8 @@ impl History {
         shown
     }
 
-    /// Records that a coordinator has appended a version, and now holds `state`. Returns false if the version existed
-    /// before.
-    pub(super) fn created(&mut self, at: Instant, version: &Version, state: &VersionSet) -> bool {
+    /// Records that a coordinator has appended a version as part of `delta`. Returns false if it existed before.
+    pub(super) fn created(&mut self, at: Instant, version: &Version, delta: &VersionSet) -> bool {
         if self.versions.contains_key(&version.dot) {
             return false;
         }
@@ -174,7 +174,7 @@ impl History {
         };
         let mut author = author.cloned().unwrap_or_default();
         if author.causality.is_blind() {
-            author.saw.append(&mut self.covered_by(state));
+            author.saw.append(&mut self.covered_by(delta));
         }
         self.insert(Created { version: version.clone(), at, author });
         true
@@ -182,9 +182,7 @@ impl History {
 
     fn insert(&mut self, created: Created) {
         let Version { dot, .. } = created.version;
-        if let Some(operation) = created.version.operation() {
-            self.operations.entry(operation.clone()).or_default().push(dot);
-        }
+        self.operations.entry(operation_of(&created.version).into_owned()).or_default().push(dot);
         self.versions.insert(dot, created);
     }
 
@@ -222,8 +220,8 @@ impl History {
 
     /// Other versions of the same operation.
     pub(super) fn copies(&self, dot: Dot) -> impl Iterator<Item = Dot> {
-        let operation = self.versions.get(&dot).and_then(|created| created.version.operation());
-        let copies = operation.map_or(&[][..], |operation| self.versions_of(operation));
+        let operation = self.versions.get(&dot).map(|created| operation_of(&created.version));
+        let copies = operation.map_or(&[][..], |operation| self.versions_of(&operation));
         copies.iter().copied().filter(move |copy| *copy != dot)
     }
 
@@ -257,6 +255,11 @@ impl History {
         }
         left.first().map(|copies| copies[0])
     }
+}
+
+/// The operation that a version shares with its copies.
+fn operation_of(version: &Version) -> Cow<'_, Operation> {
+    version.operation().map_or_else(|| Cow::Owned(Operation::implicit(version.dot)), Cow::Borrowed)
 }
 
 /// The operation of a request, if the client named it.

@@ -98,10 +98,10 @@ impl Checker {
     pub(super) fn appended(&mut self, now: Instant, node: NodeIndex, view: &View, append: &Append) {
         let mut is_new = false;
         match &append.change {
-            Change::Set { state, came, .. } => {
+            Change::Set { came, .. } => {
                 let history = &mut self.model.key(&append.key).history;
                 for version in came.versions() {
-                    is_new |= history.created(now, version, state);
+                    is_new |= history.created(now, version, came);
                 }
             }
             Change::Drop { .. } => self.model.drops(node, view, &append.key),

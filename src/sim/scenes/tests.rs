@@ -3,6 +3,7 @@
 mod changes;
 mod expiry;
 mod guards;
+mod overwrites;
 mod repair;
 mod requests;
 mod tombstones;

@@ -245,9 +245,10 @@ fn found() -> BoxedStrategy<Reply> {
 }
 
 fn written() -> BoxedStrategy<Reply> {
-    (dot(), bytes(0..90), dots(), wall_time(), expires_at(), any::<bool>(), level())
-        .prop_map(|(dot, context, superseded, written_at, expires_at, remembered, level)| {
-            Reply::Written(Written { dot, context, superseded, written_at, expires_at, remembered, level })
+    (dot(), bytes(0..90), dots(), wall_time(), expires_at(), any::<(bool, bool)>(), level())
+        .prop_map(|(dot, context, mut superseded, written_at, expires_at, (remembered, incomplete), level)| {
+            superseded.retain(|dot| *dot != Dot::NONE);
+            Reply::Written(Written { dot, context, superseded, written_at, expires_at, remembered, incomplete, level })
         })
         .boxed()
 }
@@ -462,10 +463,11 @@ fn response_of_trees() -> BoxedStrategy<PeerResponse> {
 fn request() -> BoxedStrategy<PeerRequest> {
     let replacement = (operation_hash(), any::<u64>(), dot());
     let replacement = replacement.prop_map(|(operation, rank, by)| Replacement { operation, rank, by });
-    let merge = (key(), set().prop_map(Arc::new), stands_for(), prop::collection::vec(replacement, 0..3));
-    let merge = merge.prop_map(|(key, set, stands_for, replaced)| {
+    let merge =
+        (key(), set().prop_map(Arc::new), stands_for(), prop::collection::vec(replacement, 0..3), any::<bool>());
+    let merge = merge.prop_map(|(key, set, stands_for, replaced, wants_report)| {
         let replaced = replaced.into();
-        Merge { key, set, stands_for, replaced }
+        Merge { key, set, stands_for, replaced, wants_report }
     });
     let forwarded = prop_oneof![get(), put(), delete(), keys(), key().prop_map(Request::Siblings)];
     prop_oneof![
@@ -511,6 +513,7 @@ pub(super) fn response() -> BoxedStrategy<PeerResponse> {
         Just(PeerResponse::Stored),
         Just(PeerResponse::Same),
         prop::option::of(set().prop_map(Arc::new)).prop_map(PeerResponse::Set),
+        prop::option::of(set().prop_map(Arc::new)).prop_map(PeerResponse::Report),
         outcome().prop_map(|outcome| PeerResponse::Outcome(Box::new(outcome))),
         refused().prop_map(PeerResponse::Refused),
     ]

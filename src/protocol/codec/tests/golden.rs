@@ -308,6 +308,7 @@ fn answers() -> Vec<Sample> {
         written_at: WallTime(1_728_000_000_001),
         expires_at: None,
         remembered: true,
+        incomplete: false,
         level: level(),
     });
     let copy = |counter, value, operation| Copy {
@@ -404,7 +405,13 @@ fn two_versions() -> VersionSet {
 fn requests() -> Vec<Sample> {
     let merge_after = |stands_for, replaced: &[Replacement]| {
         let set = Arc::new(two_versions());
-        PeerRequest::Merge(Merge { key: key("cart:17"), set, stands_for, replaced: replaced.into() })
+        PeerRequest::Merge(Merge {
+            key: key("cart:17"),
+            set,
+            stands_for,
+            replaced: replaced.into(),
+            wants_report: false,
+        })
     };
     let merge = |stands_for| merge_after(stands_for, &[]);
     let replacement = Replacement { operation: operation().hash(), rank: 3, by: dot(0xb, 1) };
@@ -469,6 +476,7 @@ fn response() -> Vec<Sample> {
         Sample::response("same", Ok(PeerResponse::Same)),
         Sample::response("set", Ok(PeerResponse::Set(set()))),
         Sample::response("set-none", Ok(PeerResponse::Set(None))),
+        Sample::response("report", Ok(PeerResponse::Report(set()))),
         Sample::response("outcome", Ok(PeerResponse::Outcome(Box::new(Err(Failure::DiskFull))))),
         refused("layout", Refused::Layout(LayoutStamp { number: 4, hash: 0xfeed })),
         refused("overloaded", Refused::Overloaded),

@@ -84,7 +84,7 @@ proptest! {
 
 #[test]
 fn a_set_beyond_a_frame_is_refused_and_one_below_it_travels() {
-    let merge = |set| PeerRequest::Merge(Merge { key: key("a"), set, stands_for: None, replaced: Box::default() });
+    let merge = |set| PeerRequest::Merge(Merge::new(&key("a"), &set, None));
     let fits = Question { sender: SenderState::default(), deadline_ms: 1, request: merge(set_of(6)) };
     assert!(
         request_frame(&fits).len().abs_diff(peer_request_bytes(&fits.request)) < 1_000,

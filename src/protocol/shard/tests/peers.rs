@@ -31,8 +31,7 @@ fn an_owner_that_was_away_learns_from_a_hint_which_operations_were_replaced() {
     assert_eq!(replaced.len(), 1, "the last write names nothing");
 
     let mut owner = World::new();
-    let merge =
-        Merge { key: key("a"), set: fallback.durable[&key("a")].clone(), stands_for: None, replaced: replaced.into() };
+    let merge = Merge { replaced: replaced.into(), ..Merge::new(&key("a"), &fallback.durable[&key("a")], None) };
     owner.receive_request(PeerRequest::Merge(merge));
     owner.sync();
     assert!(owner.written(retry.clone()).remembered);

@@ -54,12 +54,7 @@ fn large(bytes: usize) -> PeerRequest {
     let value = Some(Value::new(vec![0; bytes]).unwrap());
     let version = Version { dot, value, written_at: WallTime(1), rank: 2, extras: None };
     let set = VersionSet::new([dot].into_iter().collect(), [version]).unwrap();
-    PeerRequest::Merge(Merge {
-        key: Key::new("a").unwrap(),
-        set: Arc::new(set),
-        stands_for: None,
-        replaced: Box::default(),
-    })
+    PeerRequest::merge(&Key::new("a").unwrap(), &Arc::new(set), None)
 }
 
 /// A core whose shard is the test.

@@ -159,8 +159,7 @@ pub(super) fn put(value: &'static str, causality: Causality, name: Option<&str>)
 }
 
 pub(super) fn written(dot: Dot, superseded: &[Dot], remembered: bool) -> Written {
-    let (context, superseded) = (bytes::Bytes::new(), superseded.iter().copied().collect());
-    Written { dot, context, superseded, written_at: WallTime(0), expires_at: None, remembered, level: Level::default() }
+    Written { dot, superseded: superseded.iter().copied().collect(), remembered, ..Written::default() }
 }
 
 /// A read from R of three owners that shows these versions.

@@ -102,7 +102,7 @@ impl Guards {
     /// A retry may succeed later, when the key has changed again.
     fn created(&self, append: &Append) -> Checked {
         let Change::Set { came, .. } = &append.change else { return Ok(()) };
-        let is_first_try = |version: &&Version| !version.extras.as_ref().is_some_and(|extras| extras.is_retry);
+        let is_first_try = |version: &&Version| !version.is_retry();
         for version in came.versions().iter().filter(is_first_try) {
             let Some(value) = &version.value else { continue };
             if self.refused.contains(&(append.key.clone(), value.clone())) {

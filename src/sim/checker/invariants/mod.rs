@@ -8,6 +8,7 @@ mod superseded;
 mod guard;
 mod expiry;
 mod replaced;
+mod overwritten;
 mod resurrection;
 mod one_dot;
 mod nothing_written;
@@ -65,6 +66,7 @@ pub(super) fn all() -> Invariants {
         ("deleted", Box::new(guard::deleted)),
         ("expiry", Box::new(expiry::Expiry::default())),
         ("replaced", Box::new(replaced::observe)),
+        ("overwritten", Box::new(overwritten::Overwritten::default())),
         ("one_version", Box::new(retry::one_version)),
         ("resurrection", Box::new(resurrection::observe)),
         ("one_dot", Box::new(one_dot::OneDot::default())),

@@ -47,11 +47,10 @@ impl OneDot {
             return about(key, format!("{dot} was created, and no client asked for it"));
         }
         let first = *self.values.entry(value.clone()).or_insert(dot);
-        match history.get(first) {
-            Some(created) if created.version.is_copy_of(version) => Ok(()),
-            _ if first == dot => Ok(()),
-            _ => about(key, format!("{dot} was created for a request that had already created {first}")),
+        if first == dot || history.copies(dot).any(|copy| copy == first) {
+            return Ok(());
         }
+        about(key, format!("{dot} was created for a request that had already created {first}"))
     }
 }
 

@@ -56,7 +56,7 @@ fn is_over(model: &Model, key: &Key, owner: NodeIndex, set: &VersionSet) -> Chec
 /// Whether the key's history names the operation of a replaced version: a retry wrote it, and its tombstone still
 /// exists. If two nodes did a blind write and held different sets, one copy may stay (docs/ARCHITECTURE.md).
 fn is_named(of_key: &KeyModel, gone: Dot) -> bool {
-    let is_retry = |created: &Created| created.version.extras.as_ref().is_some_and(|extras| extras.is_retry);
+    let is_retry = |created: &Created| created.version.is_retry();
     is_checked(of_key, gone) && of_key.history.get(gone).is_some_and(is_retry)
 }
 

@@ -30,7 +30,7 @@ pub(super) fn damage(model: &Model, _: Instant, seen: &Observation<'_>) -> Check
     let Observation::PeerResponse { node, about, response } = seen else { return Ok(()) };
     let AboutPartition { partition, is_read, is_damaged } = about;
     match response {
-        PeerResponse::Stored if *is_damaged => problem(format!(
+        PeerResponse::Stored | PeerResponse::Report(_) if *is_damaged => problem(format!(
             "n{node} stores a copy in partition {partition}, which its next start leaves out because of damage"
         )),
         PeerResponse::Refused(_) => Ok(()),

@@ -1,4 +1,4 @@
-//! A write replaces what its author has seen. A blind write replaces what its coordinator held. Nothing else
+//! A write replaces what its author has seen. A blind write replaces what its replicas held. Nothing else
 //! disappears.
 
 use sloop_protocol::causality::{Context, Version, VersionSet};

@@ -126,7 +126,7 @@ fn a_node_that_reaches_no_owner_forwards_to_a_fallback_that_does() {
     holds(
         "cluster nodes=5
          > clog spare1 to owner1 owner2 owner3
-         > put k 1 at spare1 -> 1 owners 1 fallbacks
+         > put k 1 at spare1 -> 2 owners 1 fallbacks
          > wait 1s
          > copy k at owner1 -> 1
          > copy k at owner2 -> 1

@@ -28,6 +28,7 @@ mod replaced;
 mod trees;
 mod damage;
 mod operators;
+mod overwrite;
 mod listing;
 mod backup;
 mod upgrade;

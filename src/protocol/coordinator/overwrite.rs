@@ -1,0 +1,293 @@
+//! Makes a put without a context replace every acknowledged value, even if its coordinator has missed some.
+//!
+//! The coordinator creates the version from its own copy of the key. Each replica that holds more than the version
+//! covers returns its set with the acknowledgement. If W replicas return nothing, then no value that W replicas had
+//! acknowledged is left (as 2W > N), and the put is finished after one round trip. Otherwise the coordinator merges the
+//! returned sets and *rewrites* the value: it creates a second version that replaces the first and what it missed.
+//!
+//! ```text
+//!   coordinator {}     ── new ──▶  replica {old}
+//!                      ◀── {old, new} ──
+//!   coordinator {new'} ── new' ─▶  replica {new'}       new' replaces old and new
+//! ```
+//!
+//! Removing the missed values without a second version would be unsafe, because two concurrent puts would then remove
+//! each other. A second version only replaces versions that existed before it, so one of the puts always survives.
+//!
+//! The second version is a copy of the same operation, like one that a retry creates. A client that has read and
+//! replaced the first version has therefore replaced the second, unless it missed one of the values that the second
+//! replaces.
+
+use std::sync::Arc;
+
+use sloop_hedging::HEDGE_AFTER;
+use sloop_wire::message::{Failure, Written};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Dot, Instant, NodeId};
+use smallvec::SmallVec;
+
+use super::joint_quorum::JointQuorum;
+use super::local_write::LocalWrite;
+use super::replicate::Replication;
+use super::write::AppendedWrite;
+use super::{Coordinated, Coordinator};
+use crate::causality::{Version, VersionSet};
+use crate::core::Core;
+use crate::core::keys::State;
+use crate::core::waiters::{ReplyTo, Task};
+use crate::io::Held;
+use crate::peer::{NoResponse, PeerResponse};
+
+/// What the replicas have reported about a put without a context.
+#[derive(Debug)]
+pub(super) struct Overwrite {
+    /// The coordinator's set, which holds the put's first version.
+    first: Arc<VersionSet>,
+    dot: Dot,
+    /// Whether an earlier attempt created that version.
+    is_retry: bool,
+    reports: SmallVec<[(NodeId, Report); 3]>,
+    /// The union of the sets that hold more than the put covers.
+    reported: State,
+    /// Whether the put must be reconciled, whatever further replicas report.
+    is_incomplete: bool,
+    started: Instant,
+    /// Half of the time until the deadline has passed then, and the put stops waiting for reports.
+    half_over_at: Instant,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Report {
+    /// The replica has not responded yet.
+    Pending,
+    /// The put covers everything that the replica holds.
+    Covered,
+    /// The replica holds more.
+    Uncovered,
+    /// The replica failed, or may lack acknowledged writes.
+    Unknown,
+}
+
+/// What a put does next, once W copies of it are durable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Next {
+    Acknowledge,
+    /// Wait for the report of another replica.
+    Wait,
+    /// Merge the reported sets, and rewrite the value if necessary.
+    Reconcile,
+}
+
+/// A put between two rounds of replication.
+#[derive(Debug)]
+pub(super) struct Reconciliation {
+    pub(super) write: LocalWrite,
+    pub(super) overwrite: Overwrite,
+    /// The round that has just ended, from 0.
+    pub(super) round: u8,
+    /// The put's W.
+    pub(super) needed: u8,
+}
+
+impl Overwrite {
+    /// Starts tracking a put whose version is in `write`. Returns `None` for a retry whose value has been replaced.
+    pub(super) fn new(core: &Core, write: &LocalWrite, deadline: Instant) -> Option<Overwrite> {
+        let Written { dot, remembered, .. } = write.written;
+        write.state.version(dot)?.value.as_ref()?;
+        let now = core.now.instant;
+        let mut overwrite = Overwrite {
+            first: Arc::clone(&write.state),
+            dot,
+            is_retry: remembered,
+            reports: SmallVec::new(),
+            reported: None,
+            is_incomplete: false,
+            started: now,
+            half_over_at: now + deadline.since(now) / 2,
+        };
+        // The first attempt may have failed before it could rewrite its value.
+        if remembered && !overwrite.missed(&write.state, &write.state).is_empty() {
+            overwrite.reported = Some(Arc::clone(&write.state));
+            overwrite.is_incomplete = true;
+        }
+        if core.coordinates(write.partition) {
+            overwrite.reports.push((core.view.me, Report::Covered));
+        }
+        Some(overwrite)
+    }
+
+    /// Whether the put needs another round, whatever the replicas report.
+    pub(super) fn is_incomplete(&self) -> bool {
+        self.is_incomplete
+    }
+
+    /// Records that the put was sent to a node.
+    pub(super) fn on_sent(&mut self, to: NodeId) {
+        self.set_report(to, Report::Pending);
+    }
+
+    /// Records the response of a node.
+    pub(super) fn on_response(&mut self, from: NodeId, response: &Result<PeerResponse, NoResponse>) {
+        let report = match response {
+            Ok(PeerResponse::Stored) => Report::Covered,
+            Ok(PeerResponse::Report(Some(set))) => {
+                let joined = self.reported.as_ref().map(|reported| Arc::new(reported.join(set)));
+                self.reported = Some(joined.unwrap_or_else(|| Arc::clone(set)));
+                Report::Uncovered
+            }
+            _ => Report::Unknown,
+        };
+        self.set_report(from, report);
+    }
+
+    fn set_report(&mut self, node: NodeId, report: Report) {
+        match self.reports.iter_mut().find(|(other, _)| *other == node) {
+            Some((_, old)) => *old = report,
+            None => self.reports.push((node, report)),
+        }
+    }
+
+    /// Decides how the put continues. `needed` is its W.
+    pub(super) fn next(&self, core: &Core, partition: Partition, needed: u8) -> Next {
+        let replicas = || self.reports.iter().filter(|(node, _)| core.view.layout.is_owner(*node, partition));
+        let (mut covered, mut responded) = (0, 0);
+        for &(_, report) in replicas() {
+            covered += u8::from(report == Report::Covered);
+            responded += u8::from(matches!(report, Report::Covered | Report::Uncovered));
+        }
+        if covered >= needed && !self.is_incomplete {
+            return Next::Acknowledge;
+        }
+        // With W reports, another one can only save the rewrite, so it gets little time. With fewer, as when a fallback
+        // has completed the quorum, it may be the only one that names an acknowledged value.
+        let wait_until = if responded >= needed { self.started + HEDGE_AFTER } else { self.half_over_at };
+        if core.now.instant < wait_until.min(self.half_over_at)
+            && replicas().any(|&(node, report)| report == Report::Pending && !core.is_silent(partition, node))
+        {
+            return Next::Wait;
+        }
+        if self.reported.is_some() { Next::Reconcile } else { Next::Acknowledge }
+    }
+
+    fn first_version(&self) -> &Version {
+        self.first.version(self.dot).expect("an overwrite starts with a version")
+    }
+
+    /// The values in `newest` that a replica has reported and that the put still has to replace.
+    fn missed<'a>(&self, reported: &VersionSet, newest: &'a VersionSet) -> Vec<&'a Version> {
+        let first = self.first_version();
+        // If a write has replaced the put on arrival, some of the reported values are newer than the put.
+        if !reported.holds(self.dot) {
+            return Vec::new();
+        }
+        // Another attempt may have been acknowledged long ago, and values that were written since must stay.
+        let other_attempts = newest.versions().iter().filter(|other| other.dot != self.dot && other.is_copy_of(first));
+        let other_attempt = other_attempts.map(|copy| copy.written_at).min();
+        let cutoff = other_attempt.or(self.is_retry.then_some(first.written_at)).map(|at| at.min(first.written_at));
+        let is_missed = |version: &&Version| {
+            version.dot != self.dot
+                && !version.is_copy_of(first)
+                && !version.is_tombstone()
+                && reported.holds(version.dot)
+                && cutoff.is_none_or(|cutoff| version.written_at <= cutoff)
+        };
+        newest.versions().iter().filter(is_missed).collect()
+    }
+}
+
+impl Reconciliation {
+    /// The failure of a put that cannot continue. Its first version is stored, so this must not say "nothing written".
+    pub(super) fn not_met(&self) -> Failure {
+        Failure::QuorumNotMet { needed: self.needed, got: 0 }
+    }
+}
+
+impl Coordinator {
+    /// Starts the next round of a put as soon as the newest state of its key is known.
+    pub(super) fn reconcile(&mut self, core: &mut Core, reply_to: ReplyTo, put: Box<Reconciliation>) {
+        core.keys.stop_awaiting(reply_to.requester);
+        match core.newest(&put.write.key, Held::Unknown) {
+            Held::Known(newest) => _ = self.reconcile_with(core, reply_to, *put, newest),
+            Held::Unknown => {
+                core.queue(&put.write.key, Task::Create(reply_to.requester));
+                self.wait(core, reply_to, Coordinated::Reconcile(put));
+            }
+        }
+    }
+
+    /// Merges the reported sets, rewrites the value if any missed value is left, and replicates the result. Returns the
+    /// key's new state.
+    pub(super) fn reconcile_with(
+        &mut self,
+        core: &mut Core,
+        reply_to: ReplyTo,
+        put: Reconciliation,
+        newest: State,
+    ) -> State {
+        let failure = put.not_met();
+        let Reconciliation { mut write, mut overwrite, round, .. } = put;
+        let reported = overwrite.reported.clone().expect("only a put with a report is reconciled");
+        let (newest, mut append) = core.merge_in(&write.key, &reported, newest);
+        let may_coordinate =
+            core.view.is_written(core.view.me, write.partition) || (!write.strict && core.hints.has_room());
+        let state = match &newest {
+            Some(state) if may_coordinate && !core.stopped => Arc::clone(state),
+            _ => {
+                core.finish(reply_to.requester, Err(failure));
+                return newest;
+            }
+        };
+        write.state = Arc::clone(&state);
+        let missed = overwrite.missed(&reported, &state);
+        // A later put that has replaced this one has missed the same values, and is about to rewrite its own. It gets
+        // one round trip to do so, because a rewrite of this put would bring back a value that was already replaced.
+        let yields = !missed.is_empty() && !state.holds(overwrite.dot) && round == 0;
+        if !missed.is_empty() && !yields {
+            match self.rewrite(core, &write, &overwrite, &missed) {
+                Some(appended) => {
+                    (write.written, write.state, append) = (appended.written, appended.state, appended.append)
+                }
+                None => {
+                    core.finish(reply_to.requester, Err(failure));
+                    return newest;
+                }
+            }
+        }
+        overwrite.is_incomplete = true;
+        overwrite.half_over_at = core.now.instant;
+        let state = Arc::clone(&write.state);
+        let quorum = JointQuorum::new(&core.view, write.partition, write.asked, core.mutant);
+        let replication = Replication::new(write, quorum, round + 1, yields.then_some(overwrite));
+        self.replicate(core, reply_to, Box::new(replication), append, &state);
+        Some(state)
+    }
+
+    /// Appends the second version of a put. Returns `None` if the key would exceed a limit.
+    fn rewrite(
+        &mut self,
+        core: &mut Core,
+        write: &LocalWrite,
+        overwrite: &Overwrite,
+        missed: &[&Version],
+    ) -> Option<AppendedWrite> {
+        let first = overwrite.first_version();
+        core.actor.renew_if_dropped(write.partition);
+        let dot = core.actor.next_dot(Some(&write.state));
+        let created = write.state.rewrite(dot, first, missed).ok()?;
+        core.actor.use_dot(dot);
+        core.stats.rewrites += 1;
+        let mut appended = self.append(core, write.key.clone(), Some(&write.state), dot, created);
+        let written = &mut appended.written;
+        written.superseded.retain(|replaced| missed.iter().any(|version| version.dot == *replaced));
+        written.superseded.extend(write.written.superseded.iter().copied());
+        written.superseded.sort_unstable();
+        if write.written.remembered {
+            written.superseded.clear();
+        }
+        written.written_at = first.written_at;
+        written.expires_at = first.expires_at();
+        written.remembered = write.written.remembered;
+        written.incomplete = !written.remembered;
+        Some(appended)
+    }
+}

@@ -1,0 +1,80 @@
+//! Puts without a context through a coordinator that has missed a write, and forwarded writes that are hedged.
+
+use super::holds;
+
+/// After these commands, owner3 lacks the acknowledged value 1.
+const OWNER3_IS_BEHIND: &str = "> cut owner3 from owner1 owner2
+     > put k 1 at owner1 -> written
+     > heal
+     > wait 100ms
+     > copy k at owner3 -> nothing";
+
+#[test]
+fn put_replaces_a_value_that_its_coordinator_missed() {
+    for options in ["", "named x", "q=3", "strict"] {
+        holds(&format!(
+            "cluster nodes=3 hints=off
+             {OWNER3_IS_BEHIND}
+             > put k 2 ttl=8s {options} at owner3 -> incomplete
+             > get k at owner1 -> found 2
+             > wait 10s
+             > get k at owner1 -> found nothing"
+        ));
+    }
+}
+
+#[test]
+fn put_waits_for_a_replica_when_a_fallback_completes_its_quorum() {
+    holds(
+        "cluster nodes=5 hints=off
+         > kill owner3
+         > wait 3s
+         > put k 1 strict at owner1 -> written
+         > kill owner2
+         > wait 3s
+         > start owner3
+         > slow owner1 to owner3 by 15ms
+         > put k 2 at owner3 -> incomplete
+         > get k at owner1 -> found 2",
+    );
+}
+
+#[test]
+fn retry_finishes_a_put_whose_coordinator_crashed() {
+    holds(&format!(
+        "cluster nodes=3 hints=off
+         {OWNER3_IS_BEHIND}
+         > slow owner1 to owner3 by 300ms
+         > slow owner2 to owner3 by 300ms
+         > put k 2 named x ms=50 at owner3 async
+         > wait 30ms
+         > kill owner3
+         > copy k at owner1 -> 1|2
+         > put k 2 named x retry at owner1 by ann -> written before
+         > get k at owner2 by ann -> found 2"
+    ));
+}
+
+#[test]
+fn retry_keeps_values_that_were_written_after_its_first_attempt() {
+    holds(
+        "cluster nodes=3
+         > put k 1 named x at owner1 -> written
+         > put k 2 beside at owner2 -> written
+         > put k 1 named x retry at owner3 -> written before
+         > get k at owner1 -> found 1|2",
+    );
+}
+
+#[test]
+fn later_of_two_pipelined_puts_wins() {
+    holds(&format!(
+        "cluster nodes=3 hints=off
+         {OWNER3_IS_BEHIND}
+         > put k 2 at owner3 async
+         > put k 3 at owner3 by ann async
+         > answer to client -> written
+         > answer to ann -> written
+         > get k at owner1 -> found 3"
+    ));
+}

@@ -12,8 +12,8 @@ use smallvec::SmallVec;
 use super::list::is_listed_here;
 use super::{Coordinated, Coordinator};
 use crate::config::{FALLBACK_AFTER, FORWARD_MAX, LIST_HEDGE_AFTER};
-use crate::core::Core;
 use crate::core::waiters::{About, ReplyTo, Requester};
+use crate::core::{Core, MaybeWritten};
 use crate::io::Held;
 use crate::mutants::Mutant;
 use crate::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
@@ -68,6 +68,10 @@ impl Forward {
             None if self.request.is_guarded() && self.asked.is_empty() => Failure::GuardUnchecked { needed, got: 0 },
             _ => Failure::QuorumNotMet { needed, got: 0 },
         }
+    }
+
+    fn maybe_written(&self) -> MaybeWritten {
+        MaybeWritten { needed: self.needed, is_retry: self.request.terms().retry }
     }
 
     /// Whether a node that has not responded yet may have done the write.
@@ -237,8 +241,10 @@ impl Coordinator {
                     }
                     // Another node that was asked may have done the write.
                     Err(Failure::GuardRefused { is_retry, .. }) => *is_retry |= 1 < forward.asked.len(),
-                    Err(_) if forward.may_be_done() => core.note_maybe_written(requester, forward.needed),
                     Err(_) => {}
+                }
+                if forward.may_be_done() {
+                    core.note_maybe_written(requester, forward.maybe_written());
                 }
                 self.answer(core, requester, *outcome)
             }
@@ -251,7 +257,7 @@ impl Coordinator {
                     other => matches!(other, Err(NoResponse::Lost)),
                 };
                 if may_have_written && forward.request.is_write() {
-                    core.note_maybe_written(requester, forward.needed);
+                    core.note_maybe_written(requester, forward.maybe_written());
                 }
                 let refused = match other {
                     Ok(PeerResponse::Outcome(outcome)) => outcome.err(),
@@ -268,7 +274,7 @@ impl Coordinator {
     /// Coordinates a request here that was forwarded before.
     fn coordinate_after_all(&mut self, core: &mut Core, reply_to: ReplyTo, forward: &Forward) {
         if forward.may_be_done() {
-            core.note_maybe_written(reply_to.requester, forward.needed);
+            core.note_maybe_written(reply_to.requester, forward.maybe_written());
         }
         self.coordinate(core, reply_to, forward.next_request(), Held::Unknown);
     }

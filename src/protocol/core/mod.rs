@@ -88,11 +88,20 @@ pub(crate) struct Core {
     pub(crate) served: Waiting<Served>,
     /// The number of client requests that the coordinator has not finished.
     pub(crate) coordinated: usize,
-    /// Writes that another coordinator may have done, each with its W.
-    maybe_written: BTreeMap<Requester, u8>,
+    /// Writes that another coordinator may have done.
+    maybe_written: BTreeMap<Requester, MaybeWritten>,
     pub(crate) fences: Fences,
     pub(crate) stats: Stats,
     pub(crate) mutant: ActiveMutant,
+}
+
+/// A forwarded write that more than one coordinator may have received.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MaybeWritten {
+    /// The write's W.
+    pub(crate) needed: u8,
+    /// Whether the client marked the write as a retry.
+    pub(crate) is_retry: bool,
 }
 
 impl Core {
@@ -272,21 +281,25 @@ impl Core {
         (self.coordinated + self.served.len()).max(self.reads.loads()) < WAITING_MAX
     }
 
-    /// Notes that another coordinator may have done this write, so that the reply does not say that nothing was
-    /// written.
-    pub(crate) fn note_maybe_written(&mut self, requester: Requester, needed: u8) {
+    /// Notes that another coordinator may have done this write, so that the reply takes it into account.
+    pub(crate) fn note_maybe_written(&mut self, requester: Requester, write: MaybeWritten) {
         if !self.mutant.is(Mutant::DoubtDropped) {
-            self.maybe_written.insert(requester, needed);
+            self.maybe_written.insert(requester, write);
         }
     }
 
     /// Replies to a client, or to the peer that forwarded the client's request. The request must have left all tables.
     pub(crate) fn finish(&mut self, requester: Requester, mut outcome: Outcome) {
-        if let Some(needed) = self.maybe_written.remove(&requester)
-            && let Err(failure) = &mut outcome
-            && failure.is_of_one_node()
-        {
-            *failure = Failure::QuorumNotMet { needed, got: 0 };
+        if let Some(MaybeWritten { needed, is_retry }) = self.maybe_written.remove(&requester) {
+            match &mut outcome {
+                Ok(Reply::Written(written)) => {
+                    // The earlier attempt that a coordinator has found may be one that this node has made.
+                    written.remembered &= is_retry;
+                    written.incomplete = !written.remembered;
+                }
+                Err(failure) if failure.is_of_one_node() => *failure = Failure::QuorumNotMet { needed, got: 0 },
+                _ => {}
+            }
         }
         if let Some(level) = outcome.as_mut().ok().and_then(Reply::level_mut) {
             level.saturated = self.is_saturated;

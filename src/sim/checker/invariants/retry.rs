@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sloop_protocol::causality::Operation;
 use sloop_protocol::config::OPERATION_MEMORY;
-use sloop_wire::message::{Failure, Reply, Written};
+use sloop_wire::message::{Failure, Reply, Request, Written};
 use sloop_wire::types::{Dot, Key};
 
 use super::{Call, Checked, Instant, Invariant, KeyModel, Model, Observation, about};
@@ -28,8 +28,9 @@ impl Invariant for Retry {
                     names_its_version(model, call, &named, written)?;
                     is_remembered(model, now, call, &named, written)?;
                 }
+                is_first_attempt_new(model, call, written)?;
                 // Each version is acknowledged as new only once.
-                if written.remembered || self.fresh.insert((call.key().clone(), written.dot)) {
+                if written.remembered || written.incomplete || self.fresh.insert((call.key().clone(), written.dot)) {
                     return Ok(());
                 }
                 about(call.key(), format!("{} was acknowledged as a new write twice", written.dot))
@@ -45,6 +46,18 @@ impl Invariant for Retry {
             Observation::Outdated { call } => is_outdated(model, call),
             _ => Ok(()),
         }
+    }
+}
+
+/// A put that the client has sent once is not reported as a duplicate.
+fn is_first_attempt_new(model: &Model, call: &Call, written: &Written) -> Checked {
+    match &call.request {
+        Request::Put(put)
+            if written.remembered && !model.key_of(call).1.history.is_retried(&put.value) && !put.terms.retry =>
+        {
+            about(call.key(), format!("the first attempt of {} was reported as a duplicate", written.dot))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -78,3 +78,20 @@ fn later_of_two_pipelined_puts_wins() {
          > get k at owner1 -> found 3"
     ));
 }
+
+#[test]
+fn first_attempt_is_not_a_duplicate_when_its_forward_is_hedged() {
+    let slow = |owner| format!("> slow {owner} to spare1 by 1s");
+    for [one, other] in [["owner1", "owner2"], ["owner1", "owner3"], ["owner2", "owner3"]] {
+        holds(&format!(
+            "cluster nodes=5
+             > put k 1 at owner1
+             {}
+             {}
+             > put k 2 named x at spare1 -> written as
+             > get k at owner1 -> found 2",
+            slow(one),
+            slow(other)
+        ));
+    }
+}

@@ -70,7 +70,6 @@ pub(super) fn run(flags: Serve) -> Result<CommandOutput, Failed> {
 }
 
 fn serve(config: Config, metrics: Arc<Metrics>, reload: Reload) -> Result<CommandOutput, Failed> {
-    listener::allow_descriptors(config.max_connections);
     let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build()?;
     let ended = runtime.block_on(live(config, metrics, reload));
     // Do not wait for threads that still wait for a DNS server.
@@ -82,6 +81,7 @@ fn serve(config: Config, metrics: Arc<Metrics>, reload: Reload) -> Result<Comman
 async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Result<CommandOutput, Failed> {
     // From here on, SIGHUP does not end the process. The node handles it once it serves.
     let hangups = signal(SignalKind::hangup())?;
+    let limits = listener::allow_descriptors(config.max_connections, config.memory);
     let (binary, web) = (listener::bind("listen", config.listen)?, listener::bind("http", config.http)?);
     // The system may have chosen the ports.
     let addresses = (binary.local_addr()?, web.local_addr()?);
@@ -96,7 +96,7 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Resu
     }
     // From here on, the node answers health checks.
     let (pages, routers) = watch::channel(http::unready(Phase::Joining));
-    server::spawn(Listener::new(web)?, routers, reload.tls.subscribe(), config.http_idle_timeout);
+    server::spawn(Listener::new(web, limits.http)?, routers, reload.tls.subscribe(), config.http_idle_timeout);
     let mut signals = StopSignals::listen()?;
     // Waiting for a cluster and recovery may both take long. The same signals end them, even if this is process 1, for
     // which the kernel has no default action.
@@ -110,11 +110,11 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Resu
     tokio::spawn(wake_late_cores(node.heartbeats()));
     let data_dir = absolute(&config.data_dir)?;
     let ready = ready(&config, addresses, &data_dir);
-    let acceptor = Acceptor::new(shown.clone(), Slots::new(config.cores, config.max_connections));
+    let acceptor = Acceptor::new(shown.clone(), Slots::new(config.cores, limits.clients));
     let (dialer, dial_requests) = (Dialer::new(&shown), node.dial_requests());
     let notify = Notify::here();
     let mut membership = Gossip::begin(gossip, membership_config)?;
-    let binary = Listener::new(binary)?;
+    let binary = Listener::new(binary, limits.binary)?;
     let serving = async {
         connected(&shown).await;
         drop(pages.send_replace(http::router(shown.clone())));
@@ -200,6 +200,7 @@ async fn start(
         messages,
         orders,
         background_rate: config.background_rate,
+        memory: config.memory,
         members,
         history,
         experiments: config.experiments.then(load_source),

@@ -1,7 +1,6 @@
 //! Accepts connections to the binary port, and passes those of clients and peers to a core.
 //!
-//! A slow, silent or invalid connection costs time of the control thread and a few hundred bytes, but nothing of a data
-//! core.
+//! A slow, silent or invalid connection costs time of the control thread and a few KiB, but nothing of a data core.
 //!
 //! A connection that begins with TLS is encrypted first. A client sends its handshake with the token. The node accepts
 //! it, and passes the socket to a core, together with the bytes after the handshake. Nodes prove the cluster secret
@@ -10,6 +9,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -17,6 +17,7 @@ use sloop_protocol::codec::peer::PEER_BYTES_MAX;
 use sloop_runtime::clients::access::TokenHash;
 use sloop_runtime::clients::connection::{Arrival, CALLS_MAX, Caller};
 use sloop_runtime::clients::slots::{Slot, Slots};
+use sloop_runtime::fair::Tenant;
 use sloop_runtime::sockets::PEER_REQUESTS_MAX;
 use sloop_tls::{Socket, Transport};
 use sloop_wire::frame::{ANSWER_BYTES_MAX, CALL_BYTES_MAX};
@@ -24,27 +25,27 @@ use sloop_wire::handshake::{
     Features, HANDSHAKE_BYTES_MAX, Handshake, HandshakeReply, Kind, Limits, Versions, Welcome, encode_handshake_reply,
 };
 use sloop_wire::message::Failure;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use super::auth_failures;
 use super::handshake::{self, HandshakeError};
-use super::listener::{Listener, Strangers};
+use super::listener::{Listener, discard_input, wait_for_client_hello};
 use super::members::{self, ExchangeError};
 use super::node::Node;
-
-/// Connections whose handshake has not arrived yet.
-const STRANGERS_MAX: usize = 1_024;
+use super::pool::{Pool, Stage, Ticket};
 
 /// Connections of other nodes. This is enough for 1,000 nodes with 16 cores, each connected to 4 cores. They never take
 /// the place of a client. The limit only catches mistakes, because these nodes have the secret.
 const PEERS_MAX: u32 = 65_536;
 
-/// A new connection is safe for this time. A handshake arrives right after the connection, or after one lost packet.
-const HANDSHAKE_TIME_MIN: Duration = Duration::from_millis(100);
-
 /// Longest time until the handshake has arrived, and again until its reply was sent.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Longest time until a TLS client sends its first byte, and again until its handshake has arrived. A process that
+/// opens thousands of connections at once is slow.
+const TLS_HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Why a connection was refused.
 #[derive(Debug, thiserror::Error)]
@@ -67,77 +68,102 @@ pub struct Acceptor {
     node: Node,
     slots: Slots,
     peers: Slots,
-    /// Maximum number of connections whose handshake has not arrived yet.
-    strangers_max: usize,
 }
 
 impl Acceptor {
     /// `slots` are for clients.
     pub fn new(node: Node, slots: Slots) -> Acceptor {
         let peers = Slots::new(node.cores.count, PEERS_MAX);
-        Acceptor { node, slots, peers, strangers_max: STRANGERS_MAX }
+        Acceptor { node, slots, peers }
     }
 
     /// Accepts connections until the future is dropped. Must run on the control thread.
     pub async fn serve(self, mut listener: Listener) -> Infallible {
-        let mut strangers = Strangers::new(self.strangers_max, HANDSHAKE_TIME_MIN);
+        let pool = Pool::new(listener.limits);
+        let acceptor = Arc::new(self);
         loop {
-            if strangers.make_room().await {
-                self.node.metrics.handshake(false);
-            }
             let (socket, peer) = listener.accept().await;
-            strangers.add(self.clone().receive(socket, peer));
+            if pool.make_room(|| acceptor.slots.open() as usize).await {
+                acceptor.node.metrics.handshake(false);
+            }
+            pool.spawn(|ticket| Arc::clone(&acceptor).receive(socket, peer, ticket));
         }
     }
 
-    async fn receive(self, socket: TcpStream, peer: SocketAddr) {
-        let outcome = timeout(2 * HANDSHAKE_TIME_MAX, self.shake_hands(socket, peer)).await;
-        let outcome = outcome.unwrap_or(Err(AcceptError::Late));
+    async fn receive(self: Arc<Self>, socket: TcpStream, peer: SocketAddr, ticket: Arc<Ticket>) {
+        let outcome = self.shake_hands(socket, peer, &ticket).await;
         if let Err(turned) = &outcome {
             tracing::debug!(%peer, reason = %turned, "a connection was refused");
         }
         self.node.metrics.handshake(outcome.is_ok());
     }
 
-    async fn shake_hands(&self, socket: TcpStream, peer: SocketAddr) -> Result<(), AcceptError> {
-        let deadline = Instant::now() + HANDSHAKE_TIME_MAX;
-        let mut socket = self.open(socket, deadline).await?;
+    async fn shake_hands(&self, socket: TcpStream, peer: SocketAddr, ticket: &Ticket) -> Result<(), AcceptError> {
+        let (mut socket, deadline) = self.open(socket, ticket).await?;
         let mut read = BytesMut::with_capacity(HANDSHAKE_BYTES_MAX);
-        let judged = timeout_at(deadline, self.judge(&mut socket, &mut read)).await;
+        let judged = timeout_at(deadline, self.judge(&mut socket, &mut read, peer)).await;
         let late = || malformed(format!("no complete handshake within {} s", HANDSHAKE_TIME_MAX.as_secs()));
-        match judged.unwrap_or_else(|_late| Err(late().into())) {
-            Ok((handshake, slot)) => self.let_in(socket, read, &handshake, slot, peer).await,
-            Err(AcceptError::Refused(failure)) => {
-                say(&mut socket, &Err(failure.clone())).await?;
-                see_off(socket).await?;
-                Err(failure.into())
+        // The reply is boxed, so that the many connections that never get this far take less memory.
+        let reply = Box::pin(async {
+            match judged.unwrap_or_else(|_late| Err(late().into())) {
+                Ok((handshake, slot)) => {
+                    ticket.set_stage(Stage::Handshaking);
+                    self.let_in(socket, read, &handshake, slot, peer).await
+                }
+                Err(AcceptError::Refused(failure)) => {
+                    ticket.set_stage(Stage::Waiting);
+                    say(&mut socket, &Err(failure.clone())).await?;
+                    see_off(socket).await?;
+                    Err(failure.into())
+                }
+                Err(turned) => Err(turned),
             }
-            Err(turned) => Err(turned),
-        }
+        });
+        timeout_at(deadline + HANDSHAKE_TIME_MAX, reply).await.unwrap_or(Err(AcceptError::Late))
     }
 
     /// Encrypts a connection that begins with TLS, if this node has a certificate. A silent connection stays plain.
-    async fn open(&self, socket: TcpStream, deadline: Instant) -> Result<Socket, AcceptError> {
-        let begins_tls = timeout_at(deadline, sloop_tls::begins(&socket)).await.unwrap_or(Ok(false))?;
+    /// Also returns the deadline for the handshake.
+    async fn open(&self, socket: TcpStream, ticket: &Ticket) -> Result<(Socket, Instant), AcceptError> {
+        let has_identity = self.node.party.tls.borrow().identity.is_some();
+        let begins_tls =
+            has_identity && timeout(TLS_HANDSHAKE_TIME_MAX, sloop_tls::begins(&socket)).await.unwrap_or(Ok(false))?;
+        let deadline = Instant::now() + HANDSHAKE_TIME_MAX;
         let identity = self.node.party.tls.borrow().identity.clone().filter(|_| begins_tls);
-        let Some(identity) = identity else { return Ok(Transport::Plain(socket)) };
-        Ok(timeout_at(deadline, identity.accept_client(socket)).await.map_err(|_late| AcceptError::Late)??)
+        let Some(identity) = identity else { return Ok((Transport::Plain(socket), deadline)) };
+        timeout_at(deadline, wait_for_client_hello(&socket)).await.map_err(|_late| AcceptError::Late)??;
+        ticket.set_stage(Stage::Handshaking);
+        let deadline = Instant::now() + TLS_HANDSHAKE_TIME_MAX;
+        let socket = timeout_at(deadline, Box::pin(identity.accept_client(socket))).await;
+        Ok((socket.map_err(|_late| AcceptError::Late)??, deadline))
     }
 
     /// Reads the handshake, and finds a slot for the connection. The token is checked before all other fields.
-    async fn judge(&self, socket: &mut Socket, read: &mut BytesMut) -> Result<(Handshake, Slot), AcceptError> {
+    async fn judge(
+        &self,
+        socket: &mut Socket,
+        read: &mut BytesMut,
+        peer: SocketAddr,
+    ) -> Result<(Handshake, Slot), AcceptError> {
         let first = handshake::read_message(socket, read, Handshake::decode).await;
         let handshake = first.map_err(|error| match error {
             HandshakeError::Wire(error) => malformed(error.to_string()).into(),
             error => AcceptError::from(error),
         })?;
         let is_encrypted = matches!(socket, Transport::Tls(_));
+        // Nodes have their own slots, which they do not compete for.
+        let mut tenant = Tenant::SOLE;
         if handshake.kind == Kind::Client {
             if !is_encrypted && self.node.party.tls.borrow().is_required {
                 let reason = "this node accepts only TLS: give the file of its CA with --tls-ca".to_owned();
                 return Err(Failure::Forbidden { reason }.into());
             }
-            self.node.guard.borrow().identify(&TokenHash::of(handshake.token.as_bytes()))?;
+            let token = handshake.token.as_bytes();
+            let access = self.node.guard.borrow().identify(&TokenHash::of(token));
+            if access.is_err() && !token.is_empty() {
+                auth_failures::penalize(peer, "token").await;
+            }
+            tenant = access?.tenant();
         } else if is_encrypted {
             return Err(malformed("nodes begin without TLS, and continue with it").into());
         }
@@ -149,10 +175,9 @@ impl Acceptor {
             Kind::Client => &self.slots,
             Kind::Peer | Kind::Members | Kind::Gossip => &self.peers,
         };
-        match slots.take(handshake.core) {
-            Ok(slot) => Ok((handshake, slot)),
-            Err(open) => Err(Failure::Connections { open, max: slots.max() }.into()),
-        }
+        // The tenant's share is what counts, and it may be less than all slots.
+        let slot = slots.take(tenant, handshake.core).map_err(|open| Failure::Connections { open, max: open })?;
+        Ok((handshake, slot))
     }
 
     /// Welcomes whoever has a slot, and passes the connection to where it is served. A node must prove the secret
@@ -247,9 +272,7 @@ async fn say(socket: &mut Socket, handshake_reply: &HandshakeReply) -> io::Resul
 /// connection, and the refusal could be lost.
 async fn see_off(mut socket: Socket) -> io::Result<()> {
     socket.shutdown().await?;
-    let mut passed_over = [0; 512];
-    while socket.read(&mut passed_over).await? > 0 {}
-    Ok(())
+    discard_input(&mut socket).await
 }
 
 fn malformed(reason: impl Into<String>) -> Failure {
@@ -260,6 +283,7 @@ fn malformed(reason: impl Into<String>) -> Failure {
 mod tests {
     use sloop_wire::handshake::{Token, VERSIONS, decode_handshake_reply};
     use sloop_wire::types::CoreId;
+    use tokio::io::AsyncReadExt;
 
     use super::*;
     use crate::testing;
@@ -296,8 +320,9 @@ mod tests {
             let slots = Slots::new(node.cores.count, max_connections);
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let address = listener.local_addr().unwrap();
-            let acceptor = Acceptor { strangers_max: TEST_STRANGERS_MAX, ..Acceptor::new(node, slots.clone()) };
-            tokio::spawn(acceptor.serve(Listener::unlimited(listener)));
+            let mut listener = Listener::unlimited(listener);
+            listener.limits.unauthenticated = TEST_STRANGERS_MAX;
+            tokio::spawn(Acceptor::new(node, slots.clone()).serve(listener));
             Port { address, slots, arrivals }
         }
 

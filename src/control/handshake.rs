@@ -22,6 +22,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
+use super::auth_failures;
+use super::listener::wait_for_client_hello;
+
 /// Identity of a node in a handshake.
 #[derive(Clone, Debug)]
 pub struct Party {
@@ -136,6 +139,7 @@ pub(crate) async fn accept(
 ) -> Result<(Socket, Proven), HandshakeError> {
     let secret = party.secret.borrow().clone();
     let mut out = BytesMut::new();
+    let peer = socket.peer_addr()?;
     let nonce: Nonce = entropy::bytes();
     let identity = match party.identity(welcome.features) {
         Ok(identity) => identity,
@@ -149,7 +153,10 @@ pub(crate) async fn accept(
     encode_challenge(&mut out, &Ok(Challenge { version: welcome.version, features: welcome.features, nonce }));
     socket.write_all(&out).await?;
     let mut socket = match identity {
-        Some(identity) => identity.accept_node(socket).await.map_err(HandshakeError::Tls)?,
+        Some(identity) => {
+            wait_for_client_hello(&socket).await.map_err(HandshakeError::Tls)?;
+            identity.accept_node(socket).await.map_err(HandshakeError::Tls)?
+        }
         None => Transport::Plain(socket),
     };
     let channel = socket.channel()?;
@@ -162,6 +169,7 @@ pub(crate) async fn accept(
     let is_proven =
         claim.is_proven(&secret, transcript) || (handshake.kind != Kind::Peer && claim.is_proven(&secret, for_anybody));
     if !is_proven {
+        auth_failures::penalize(peer, "cluster secret").await;
         encode_accepted(&mut out, &Err(Failure::Unauthorized));
         send(&mut socket, &out).await?;
         return Err(HandshakeError::Unproven);
@@ -290,7 +298,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_node_with_another_secret_is_refused_and_told() {
+        let started = tokio::time::Instant::now();
         let (dialled, accepted) = both_sides(party("node-b", Some(OURS), "Secret")).await;
+        assert!(started.elapsed().as_millis() >= 200, "guessing is slowed down");
         assert!(matches!(dialled, Err(HandshakeError::Unproven)));
         assert!(matches!(accepted, Err(HandshakeError::Unproven)));
     }

@@ -5,7 +5,9 @@
 
 pub mod members_shown;
 pub mod node;
+pub mod pool;
 pub mod listener;
+mod auth_failures;
 pub mod handshake;
 pub mod members;
 pub mod gossip;

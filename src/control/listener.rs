@@ -1,16 +1,18 @@
 //! Opens ports, and accepts their connections.
 
-use std::collections::VecDeque;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::os::fd::AsRawFd;
 use std::time::Duration;
 
+use rustix::net::{RecvFlags, recv};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sloop_runtime::storage::lsm::descriptors_max;
+use tokio::io::{AsyncRead, AsyncReadExt, Interest};
 use tokio::net::TcpStream;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::task::yield_now;
+use tokio::time::sleep;
+
+use super::pool::PoolLimits;
 
 /// Why a port could not be opened. `setting` is `listen` or `http`.
 #[derive(Debug, thiserror::Error)]
@@ -50,68 +52,115 @@ pub(super) fn refused(setting: &'static str, address: SocketAddr, cause: io::Err
     }
 }
 
-/// File descriptors that are kept for files: tables of the LSM tree, log segments, io_uring. If the limit is low, two
-/// thirds of it are kept.
-const DESCRIPTORS_ELSEWHERE: u64 = 1_500;
+/// File descriptors that are reserved for files (tables of the LSM tree, log segments, io_uring) and for connections
+/// between nodes. If the limit is low, half of it is reserved.
+const RESERVED_DESCRIPTORS: usize = 1_500;
 
-/// Raises the limit of file descriptors as far as the system allows. Many systems begin with 1,024, which is less than
-/// the allowed number of connections. Logs a warning if the limit is still too low.
-pub fn allow_descriptors(max_connections: u32) {
+/// File descriptors that clients of the binary protocol leave to HTTP and to handshakes. If the limit is low, they
+/// leave half of those that are not reserved.
+const CONTROL_DESCRIPTORS: usize = 1_024;
+
+/// Bytes of `memory` for each unauthenticated connection of a port, and the bounds of their number. They cost about
+/// 2 KiB each, or 12 KiB in a TLS handshake. Having room for a full backlog avoids evictions in most floods.
+const MEMORY_PER_UNAUTHENTICATED: usize = 48 * 1_024;
+const UNAUTHENTICATED_MIN: usize = 4_096;
+const UNAUTHENTICATED_MAX: usize = 8_192;
+
+/// Bytes of `memory` for each authenticated HTTP connection, and their maximum number.
+const MEMORY_PER_HTTP_CONNECTION: usize = 128 * 1_024;
+const HTTP_CONNECTIONS_MAX: usize = 4_096;
+
+/// How long a handshake is safe from eviction. It is short for HTTP, where health checks wait in the backlog meanwhile.
+const BINARY_GRACE: Duration = Duration::from_secs(1);
+const HTTP_GRACE: Duration = Duration::from_millis(50);
+
+/// How many connections a node accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConnectionLimits {
+    /// Maximum number of authenticated clients of the binary protocol.
+    pub clients: u32,
+    /// The limits of the binary port.
+    pub binary: PoolLimits,
+    /// The limits of the HTTP port.
+    pub http: PoolLimits,
+}
+
+impl ConnectionLimits {
+    /// Divides the process's file descriptors, so that no kind of connection can use up those of another.
+    fn new(descriptors: u64, max_connections: u32, memory: u64) -> ConnectionLimits {
+        let [descriptors, wanted, memory] =
+            [descriptors, max_connections.into(), memory].map(|number| usize::try_from(number).unwrap_or(usize::MAX));
+        let sockets = descriptors - RESERVED_DESCRIPTORS.min(descriptors / 2);
+        let clients = wanted.min(sockets - CONTROL_DESCRIPTORS.min(sockets / 2));
+        let handshakes = (sockets - clients) / 4;
+        let http = sockets - clients - handshakes;
+        let unauthenticated = (memory / MEMORY_PER_UNAUTHENTICATED).clamp(UNAUTHENTICATED_MIN, UNAUTHENTICATED_MAX);
+        let authenticated = (memory / MEMORY_PER_HTTP_CONNECTION).min(HTTP_CONNECTIONS_MAX).min(http / 2);
+        ConnectionLimits {
+            clients: u32::try_from(clients).unwrap_or(max_connections),
+            binary: PoolLimits {
+                descriptors: clients + handshakes,
+                unauthenticated,
+                authenticated: 0,
+                grace: BINARY_GRACE,
+            },
+            http: PoolLimits { descriptors: http, unauthenticated, authenticated, grace: HTTP_GRACE },
+        }
+    }
+}
+
+/// Raises the limit of file descriptors as far as the system allows, and divides them. Many systems begin with 1,024,
+/// which is less than the allowed number of connections. Logs a warning if the limit is still too low. `memory` is in
+/// bytes.
+pub fn allow_descriptors(max_connections: u32, memory: u64) -> ConnectionLimits {
     let limit = getrlimit(Resource::Nofile);
     // The limit that is in force is read below.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
-    let (allowed, wanted) = (descriptors_max(), DESCRIPTORS_ELSEWHERE + u64::from(max_connections));
-    if allowed < wanted {
+    let allowed = descriptors_max();
+    let limits = ConnectionLimits::new(allowed, max_connections, memory);
+    if limits.clients < max_connections {
         tracing::warn!(
             allowed,
-            wanted,
-            "too few file descriptors for max_connections: raise their limit (ulimit -n, LimitNOFILE), or lower \
-             max_connections"
+            wanted = RESERVED_DESCRIPTORS + CONTROL_DESCRIPTORS + max_connections as usize,
+            clients = limits.clients,
+            "too few file descriptors for max_connections, so fewer clients can connect: raise their limit (ulimit -n, \
+             LimitNOFILE), or lower max_connections"
         );
     }
+    limits
 }
 
 /// Pause after a failed accept, which lacked a resource of the kernel.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Shortest time between two log lines about refused connections.
-const REFUSALS_PERIOD: Duration = Duration::from_secs(60);
-
 /// A port that is served until the node ends. No error of a connection ends it.
 pub struct Listener {
     socket: tokio::net::TcpListener,
-    /// Only connections with a lower descriptor are accepted. The kernel assigns the lowest free one, so all from this
-    /// number on are left for files. A node that cannot open files loses more than connections.
-    descriptor_max: u64,
-    /// Time of the last log line about refused connections, and how many were refused since.
-    refused: Option<(Instant, u64)>,
+    pub(crate) limits: PoolLimits,
 }
 
 impl Listener {
     /// Begins to accept connections. Must be called within a runtime. An error has the address.
-    pub fn new(listener: TcpListener) -> io::Result<Listener> {
+    pub fn new(listener: TcpListener, limits: PoolLimits) -> io::Result<Listener> {
         let address = listener.local_addr()?;
         let listener = listener.set_nonblocking(true).and_then(|()| tokio::net::TcpListener::from_std(listener));
         let socket = listener.map_err(|cause| io::Error::other(format!("cannot serve {address}: {cause}")))?;
-        let allowed = descriptors_max();
-        let descriptor_max = allowed - DESCRIPTORS_ELSEWHERE.min(allowed / 3 * 2);
-        Ok(Listener { socket, descriptor_max, refused: None })
+        Ok(Listener { socket, limits })
     }
 
-    /// Creates a listener that reserves no descriptors for files, because concurrent tests share one descriptor table.
+    /// Creates a listener with the limits of a large machine.
     #[cfg(test)]
     pub(crate) fn unlimited(listener: TcpListener) -> Listener {
-        Listener { descriptor_max: u64::MAX, ..Listener::new(listener).unwrap() }
+        Listener::new(listener, ConnectionLimits::new(1 << 20, 0, 1 << 30).http).unwrap()
     }
 
     /// Waits for the next connection.
     pub(crate) async fn accept(&mut self) -> (TcpStream, SocketAddr) {
+        // A full backlog must not starve the open connections, and evicted ones have to close their sockets.
+        yield_now().await;
         loop {
             match self.socket.accept().await {
-                Ok((socket, peer)) if u64::from(socket.as_raw_fd().unsigned_abs()) < self.descriptor_max => {
-                    return (socket, peer);
-                }
-                Ok(_refused) => self.on_refused(),
+                Ok(accepted) => return accepted,
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
                     sleep(ACCEPT_PAUSE).await;
@@ -119,69 +168,73 @@ impl Listener {
             }
         }
     }
+}
 
-    fn on_refused(&mut self) {
-        let now = Instant::now();
-        let since = match &mut self.refused {
-            Some((logged, since)) if now < *logged + REFUSALS_PERIOD => {
-                *since += 1;
-                return;
+/// Reads and drops input until the other side closes the connection.
+pub(crate) async fn discard_input(socket: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
+    let mut discarded = vec![0; 512];
+    while socket.read(&mut discarded).await? > 0 {}
+    Ok(())
+}
+
+/// The longest message that [`peek_message`] waits for, in bytes.
+pub(crate) const PEEK_BYTES_MAX: usize = 16 * 1_024;
+
+/// Waits until a message has arrived completely or the other side has stopped sending. The bytes stay in the kernel, so
+/// an incomplete message costs no buffer. Returns false if the message is longer than [`PEEK_BYTES_MAX`].
+pub(crate) async fn peek_message(socket: &TcpStream, is_complete: impl Fn(&[u8]) -> bool) -> io::Result<bool> {
+    loop {
+        let is_closed = socket.ready(Interest::READABLE).await?.is_read_closed();
+        let peeked = socket.try_io(Interest::READABLE, || {
+            let mut buffer = [0; PEEK_BYTES_MAX];
+            let (length, _) = recv(socket, &mut buffer[..], RecvFlags::PEEK)?;
+            if is_closed || length == 0 || is_complete(&buffer[..length]) {
+                Ok(true)
+            } else if length == PEEK_BYTES_MAX {
+                Ok(false)
+            } else {
+                // Makes tokio wait for further bytes.
+                Err(io::ErrorKind::WouldBlock.into())
             }
-            refused => refused.take().map_or(0, |(_, since)| since),
-        };
-        self.refused = Some((now, 0));
-        tracing::warn!(
-            refused = since + 1,
-            allowed = descriptors_max(),
-            "refusing connections: no file descriptors left. Raise the limit (ulimit -n, LimitNOFILE)"
-        );
+        });
+        if !peeked.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+            return peeked;
+        }
     }
 }
 
-/// The connections of one port that have not sent their first message yet. Their number is limited. At the limit, a new
-/// connection replaces the oldest one. So silent connections cannot keep out clients that speak at once.
-#[derive(Debug)]
-pub(crate) struct Strangers {
-    /// When each connection came, and its task; the oldest first.
-    strangers: VecDeque<(Instant, JoinHandle<()>)>,
-    max: usize,
-    /// Time that each connection has before it can be replaced.
-    stay_min: Duration,
-}
-
-impl Strangers {
-    /// Creates a limit of `max` new connections. Each one has at least `stay_min` for its first message.
-    pub(crate) fn new(max: usize, stay_min: Duration) -> Strangers {
-        Strangers { strangers: VecDeque::new(), max, stay_min }
-    }
-
-    /// Waits until there is room for one more connection. Returns whether another one was closed for it.
-    pub(crate) async fn make_room(&mut self) -> bool {
-        if self.strangers.len() < self.max {
-            return false;
-        }
-        self.strangers.retain(|(_, task)| !task.is_finished());
-        if self.strangers.len() < self.max {
-            return false;
-        }
-        let (came, mut task) = self.strangers.pop_front().expect("all places are taken");
-        let gives_way = timeout_at(came + self.stay_min, &mut task).await.is_err();
-        if gives_way {
-            tracing::debug!("a silent connection was closed to make room for a new one");
-            task.abort();
-        }
-        gives_way
-    }
-
-    /// Adds a connection. It counts as new until the future ends.
-    pub(crate) fn add(&mut self, task: impl Future<Output = ()> + Send + 'static) {
-        self.strangers.push_back((Instant::now(), tokio::spawn(task)));
+/// Waits until a TLS ClientHello has arrived completely, before any memory is spent on a session.
+pub(crate) async fn wait_for_client_hello(socket: &TcpStream) -> io::Result<()> {
+    // A record header has 5 bytes and a handshake header 4. Both end with a length (RFC 8446, sections 4 and 5.1).
+    let is_complete = |bytes: &[u8]| {
+        let Some(&[_, _, _, r1, r0, _, h2, h1, h0]) = bytes.first_chunk::<9>() else { return false };
+        let record = usize::from(u16::from_be_bytes([r1, r0]));
+        let hello = 4 + u32::from_be_bytes([0, h2, h1, h0]) as usize;
+        bytes.len() >= 5 + record.max(hello)
+    };
+    if peek_message(socket, is_complete).await? {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!("the TLS ClientHello has more than {PEEK_BYTES_MAX} bytes")))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::Instant;
+
     use super::*;
+
+    #[test]
+    fn each_kind_of_connection_has_its_own_descriptors() {
+        for descriptors in [100, 300, 1_024, 4_096, 20_000, 1 << 20] {
+            let ConnectionLimits { clients, binary, http } = ConnectionLimits::new(descriptors, 4_096, 2 << 30);
+            let reserved = descriptors as usize - binary.descriptors - http.descriptors;
+            assert_eq!(reserved, RESERVED_DESCRIPTORS.min(descriptors as usize / 2));
+            assert!(binary.descriptors > clients as usize && http.descriptors > http.authenticated);
+            assert_eq!(clients == 4_096, descriptors >= 20_000);
+        }
+    }
 
     #[test]
     fn a_port_is_never_shared() {

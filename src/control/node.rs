@@ -43,6 +43,8 @@ pub struct Node {
     pub orders: Orders,
     /// Most bytes per second that the node copies when it gains partitions.
     pub background_rate: u64,
+    /// The `memory` setting, in bytes.
+    pub memory: u64,
     /// The cluster, as this node sees it now.
     pub members: watch::Receiver<MembersShown>,
     pub history: watch::Receiver<History>,

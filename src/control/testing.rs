@@ -62,6 +62,7 @@ pub(super) fn node(token: Option<&str>) -> (Node, flume::Receiver<Arrival>) {
         messages: super::members::messages().0,
         orders: super::members::orders().0,
         background_rate: 1 << 20,
+        memory: 1 << 30,
         members: members(Arc::new(View::alone("node-a", CORES, RING))),
         history: watch::channel(History::default()).1,
         experiments: None,
@@ -98,7 +99,7 @@ fn begin_core(core: u16, arrived: flume::Sender<Arrival>) -> flume::Sender<Mail>
     tokio::spawn(async move {
         while let Ok(message) = mail.recv_async().await {
             match message {
-                Mail::ControlRequest(ControlRequest::Request { request, answer }) => {
+                Mail::ControlRequest(ControlRequest::Request { request, answer, .. }) => {
                     let _ = answer.send(fake.handle(request));
                 }
                 Mail::ControlRequest(ControlRequest::Checkpoint { done }) => {

@@ -21,6 +21,7 @@
 
 pub mod clock;
 pub mod entropy;
+pub mod fair;
 pub mod signal;
 pub mod io;
 pub mod storage;

@@ -29,6 +29,7 @@ use crate::clock::Clock;
 use crate::core::mail::{CoreMessage, NOTICES_MAX, Notice};
 use crate::core::{Core, Parts};
 use crate::disk::storekeeper::Job;
+use crate::fair::Tenant;
 use crate::metrics::core::CoreMetrics;
 use crate::metrics::holdings::Holdings;
 use crate::peers::dial::DialRequest;
@@ -160,7 +161,7 @@ pub(super) fn arrival() -> (TcpStream, Arrival) {
     client.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
     client.set_nodelay(true).unwrap();
     let (socket, peer) = listener.accept().unwrap();
-    let slot = Slots::new(1, 1).take(None).unwrap();
+    let slot = Slots::new(1, 1).take(Tenant::SOLE, None).unwrap();
     let caller = Caller::Client(TokenHash::default());
     (client, Arrival { socket, tls: None, leftover: Bytes::new(), peer, slot, caller, version: VERSIONS.max })
 }

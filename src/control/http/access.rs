@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::{fmt, mem};
 
+use axum::body::Body;
 use axum::extract::{FromRequestParts, Request, State};
 use axum::http::header::{AUTHORIZATION, HOST, ORIGIN, X_CONTENT_TYPE_OPTIONS};
 use axum::http::request::Parts;
@@ -16,9 +17,14 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use sloop_runtime::clients::access::{Access, NODE, Right};
+use sloop_runtime::fair::{Limiter, Tenant};
 use sloop_wire::message::{Failure, Outcome, Request as KeyRequest};
+use sloop_wire::types::Key;
 
+use super::budget::{Budget, Held};
 use super::{Api, OPEN_PATHS, Refusal, Result, request};
+use crate::auth_failures;
+use crate::pool::Ticket;
 
 /// A request that has passed the checks of this file, without its body.
 pub(super) struct CheckedRequest {
@@ -64,6 +70,20 @@ impl Requester {
         self.access.check(request)
     }
 
+    /// Checks that the requester's token may write a key. Handlers call this before they read the body.
+    pub(super) fn check_write(&self, key: &Key) -> Result<(), Failure> {
+        self.access.check_write(key)
+    }
+
+    pub(super) fn tenant(&self) -> Tenant {
+        self.access.tenant()
+    }
+
+    /// Returns the requester's share of a resource.
+    pub(super) fn share(&self, limiter: &Limiter) -> Budget {
+        Budget::new(limiter, self.tenant())
+    }
+
     /// Logs an order that changes the node or the cluster, and who gave it.
     pub(super) fn log_order<T>(&self, order: &str, outcome: &Result<T, impl fmt::Display>) {
         let (token, from) = (self.access.name(), self.address);
@@ -74,24 +94,19 @@ impl Requester {
     }
 }
 
-/// Marks the response to a client that may use the API. The connections of other clients may be closed to make room,
-/// even while they read a response.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Admitted;
-
 /// Stands before everything else, so that a stranger learns nothing, not even which paths there are.
 pub(super) async fn guarded(State(api): State<Arc<Api>>, mut request: Request, next: Next) -> Response {
     let mut response = match api.admit(&request) {
         Ok(requester) => {
-            let is_admitted = requester.is_some();
             requester.map(|requester| request.extensions_mut().insert(requester));
-            let mut response = next.run(request).await;
-            if is_admitted {
-                response.extensions_mut().insert(Admitted);
-            }
-            response
+            next.run(request).await
         }
-        Err(refusal) => refusal.into_response(),
+        Err(refusal) => {
+            if refusal == Failure::Unauthorized.into() && request.headers().contains_key(AUTHORIZATION) {
+                auth_failures::penalize(address(&request), "token").await;
+            }
+            refusal.into_response()
+        }
     };
     // A stored value never runs as a script of the dashboard.
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -117,6 +132,17 @@ pub(super) async fn check(need: Need, request: Request, next: Next) -> Result {
     Ok(next.run(request).await)
 }
 
+/// Holds a permit of `limiter` until the response has been sent.
+pub(super) async fn limit(State(limiter): State<Limiter>, request: Request, next: Next) -> Result {
+    let budget = request.extensions().get::<Requester>().ok_or(Failure::Unauthorized)?.share(&limiter);
+    let permit = budget.take(1).await?;
+    Ok(next.run(request).await.map(|body| Body::new(Held::new(body, permit))))
+}
+
+fn address(request: &Request) -> SocketAddr {
+    request.extensions().get().copied().expect("the server says where a request comes from")
+}
+
 impl Api {
     /// Finds out who sends a request; nobody has to say so for a health check. Refuses pages of other sites, and
     /// conditions that would be ignored.
@@ -134,14 +160,15 @@ impl Api {
         }
         check_origin(request.method(), request.headers())?;
         request::check_conditions(request.method(), request.uri(), request.headers())?;
-        let address = request.extensions().get().copied().expect("the server says where a request comes from");
-        Ok(Some(Requester { access, address }))
+        let ticket: &Arc<Ticket> = request.extensions().get().expect("the server adds the connection's ticket");
+        ticket.authenticate(access.tenant())?;
+        Ok(Some(Requester { access, address: address(request) }))
     }
 
     /// Passes a request about keys to its core, if the requester's token allows it.
     pub(super) async fn request(&self, requester: &Requester, request: KeyRequest) -> Outcome {
         requester.check(&request)?;
-        self.node.door.request(request).await
+        self.node.door.for_tenant(requester.tenant()).request(request).await
     }
 }
 

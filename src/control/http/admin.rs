@@ -93,9 +93,15 @@ pub(super) async fn info(State(api): State<Arc<Api>>) -> Response {
     })
 }
 
-pub(super) async fn metrics(State(api): State<Arc<Api>>) -> Response {
-    let text = api.node.metrics.render(api.node.heartbeats.uptime_ms());
-    ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
+/// Renders the metrics on another thread, because that takes milliseconds.
+pub(super) async fn metrics(CheckedRequest { api, requester, .. }: CheckedRequest) -> Result {
+    let permit = requester.share(&api.renders).take(1).await?;
+    let render = move || {
+        let _permit = permit;
+        api.node.metrics.render(api.node.heartbeats.uptime_ms())
+    };
+    let text = tokio::task::spawn_blocking(render).await.expect("a panic ends the process");
+    Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response())
 }
 
 /// The Merkle tree of a range of tokens, over everything that was durable when the request arrived. Replicas with equal

@@ -1,4 +1,4 @@
-//! Memory that all requests share. A request that needs more than is free waits for a limited time.
+//! A tenant's share of a resource that all requests use. A request that exceeds the share waits for a limited time.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -7,69 +7,71 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use hyper::body::{Frame, SizeHint};
+use sloop_runtime::fair::{Limiter, Permit, Tenant};
 use sloop_wire::message::Failure;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::Result;
 
-/// Longest wait for memory. After this time, clients have given up.
+/// Longest wait for a permit. After this time, clients have given up.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Permits count KiB, because a request can take at most `u32::MAX` permits.
-const UNIT: usize = 1_024;
-
-/// A limited number of bytes.
+/// The share of one tenant.
 #[derive(Clone, Debug)]
 pub(super) struct Budget {
-    free: Arc<Semaphore>,
-    units: usize,
+    limiter: Limiter,
+    tenant: Tenant,
 }
-
-/// Reserved bytes, until this is dropped.
-pub(super) type Taken = OwnedSemaphorePermit;
 
 impl Budget {
-    pub(super) fn new(bytes: usize) -> Budget {
-        let units = bytes / UNIT;
-        Budget { free: Arc::new(Semaphore::new(units)), units }
+    pub(super) fn new(limiter: &Limiter, tenant: Tenant) -> Budget {
+        Budget { limiter: limiter.clone(), tenant }
     }
 
-    /// Whether a request waits for memory, or would have to.
+    /// Whether a request of any tenant is waiting.
     pub(super) fn is_short(&self) -> bool {
-        // A waiting request takes freed memory at once, piece by piece.
-        self.free.available_permits() == 0
+        self.limiter.has_waiters()
     }
 
-    /// Reserves `bytes`, or the whole budget if that is smaller, so that no request waits for ever.
-    pub(super) async fn take(&self, bytes: usize) -> Result<Taken> {
-        let units = bytes.div_ceil(UNIT).min(self.units);
-        let units = u32::try_from(units).expect("a budget is far below 4 TiB");
-        match timeout(WAIT_MAX, Arc::clone(&self.free).acquire_many_owned(units)).await {
-            Ok(taken) => Ok(taken.expect("nobody closes a budget")),
-            Err(_late) => Err(Failure::Overloaded { retry_after_ms: 1_000 }.into()),
-        }
+    /// Reserves `amount`, or fails as overloaded.
+    pub(super) async fn take(&self, amount: usize) -> Result<Permit> {
+        let permit = timeout(WAIT_MAX, self.limiter.acquire(self.tenant, amount)).await;
+        permit.map_err(|_elapsed| Failure::Overloaded { retry_after_ms: 1_000 }.into())
     }
 }
 
-/// A body that releases something when it was sent or dropped.
+/// A body that releases something when it was sent or dropped. hyper drops a body as soon as it has queued the last
+/// frame, so each frame shares the ownership.
 pub(super) struct Held<T> {
     body: Body,
-    _held: T,
+    held: Arc<T>,
+}
+
+struct HeldFrame<T> {
+    data: Bytes,
+    _held: Arc<T>,
+}
+
+impl<T> AsRef<[u8]> for HeldFrame<T> {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
 }
 
 impl<T> Held<T> {
     pub(super) fn new(body: impl Into<Body>, held: T) -> Held<T> {
-        Held { body: body.into(), _held: held }
+        Held { body: body.into(), held: Arc::new(held) }
     }
 }
 
-impl<T: Unpin> HttpBody for Held<T> {
+impl<T: Send + Sync + 'static> HttpBody for Held<T> {
     type Data = Bytes;
     type Error = axum::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(cx)
+        let frame = Pin::new(&mut self.body).poll_frame(cx);
+        let hold = |data| Bytes::from_owner(HeldFrame { data, _held: Arc::clone(&self.held) });
+        frame.map_ok(|frame| frame.map_data(hold))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -160,7 +160,7 @@ pub(super) async fn list(CheckedRequest { api, uri, .. }: CheckedRequest) -> Res
 pub(super) async fn start(CheckedRequest { api, requester, uri, headers }: CheckedRequest, body: Body) -> Result {
     request::no_query(&uri)?;
     source(&api)?;
-    let (body, _taken) = request::body(&headers, body, &api.bodies).await?;
+    let (body, _taken) = request::body(&headers, body, &requester.share(&api.bodies)).await?;
     let load: Load = request::object(&body, r#"{"workload": "a", "rate": 500, "seconds": 60}"#)?;
     within("rate", load.rate, RATE_MAX)?;
     within("seconds", load.seconds, SECONDS_MAX)?;

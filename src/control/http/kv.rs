@@ -55,16 +55,17 @@ pub(super) async fn get(CheckedRequest { api, requester, uri, headers }: Checked
     let terms = Terms { names, ..request::terms(&uri, &headers, "r")? };
     let after = request::after(&headers)?;
     match api.request(&requester, Request::Get(Get { key, terms, after })).await? {
-        Reply::Found(found) if names => reply::found(&api.node, found, &api.replies).await,
-        Reply::Found(found) => reply::found_raw(&found, &api.replies).await,
+        Reply::Found(found) if names => reply::found(&api.node, found, &requester.share(&api.replies)).await,
+        Reply::Found(found) => reply::found_raw(&found, &requester.share(&api.replies)).await,
         other => unreachable!("a GET was answered by {other:?}"),
     }
 }
 
 pub(super) async fn put(CheckedRequest { api, requester, uri, headers }: CheckedRequest, body: Body) -> Result {
     let key = request::key(&uri, "/kv/")?;
+    requester.check_write(&key)?;
     let terms = Terms { expiry: request::expiry(&headers)?, ..request::terms(&uri, &headers, "w")? };
-    let (body, _taken) = request::body(&headers, body, &api.bodies).await?;
+    let (body, _taken) = request::body(&headers, body, &requester.share(&api.bodies)).await?;
     let parts = reply::elsewhere(body.len(), move || request::put(&headers, body)).await?;
     let (value, WriteParts { causality, operation }) = parts;
     write(&api, &requester, Request::Put(Put { key, value, causality, operation, terms })).await
@@ -72,8 +73,9 @@ pub(super) async fn put(CheckedRequest { api, requester, uri, headers }: Checked
 
 pub(super) async fn delete(CheckedRequest { api, requester, uri, headers }: CheckedRequest, body: Body) -> Result {
     let key = request::key(&uri, "/kv/")?;
+    requester.check_write(&key)?;
     let terms = Terms { expiry: request::expiry(&headers)?, ..request::terms(&uri, &headers, "w")? };
-    let (body, _taken) = request::body(&headers, body, &api.bodies).await?;
+    let (body, _taken) = request::body(&headers, body, &requester.share(&api.bodies)).await?;
     let WriteParts { causality, operation } = request::delete(&headers, &body)?;
     write(&api, &requester, Request::Delete(Delete { key, causality, operation, terms })).await
 }
@@ -81,7 +83,7 @@ pub(super) async fn delete(CheckedRequest { api, requester, uri, headers }: Chec
 pub(super) async fn siblings(CheckedRequest { api, requester, uri, .. }: CheckedRequest) -> Result {
     let (key, value_bytes) = (request::key(&uri, "/debug/siblings/")?, request::value_bytes(&uri)?);
     let copies = copies(&api, &requester, &key).await?;
-    reply::siblings(key, copies, value_bytes, &api.replies).await
+    reply::siblings(key, copies, value_bytes, &requester.share(&api.replies)).await
 }
 
 /// The copy of a key on this node.
@@ -115,14 +117,14 @@ pub(super) async fn list(CheckedRequest { api, requester, uri, headers }: Checke
         Some(_) => return Err(Refusal::malformed("cursor: it belongs to another cluster")),
     };
     requester.check(&Request::Keys(wanted.clone()))?;
-    let (keys, next) = read_keys(&api.node.door, &wanted, start).await?;
+    let (keys, next) = read_keys(&api.node.door.for_tenant(requester.tenant()), &wanted, start).await?;
     let bytes = keys.iter().map(|key| key.as_bytes().len() * BYTES_PER_BYTE).sum();
     let encode = move || {
         let key = |key| KeyJson { key: String::from_utf8_lossy(key), key_base64: Base64(key) };
         let keys = keys.iter().map(|it: &Key| key(it.as_bytes())).collect();
         reply::text(&KeysJson { keys, next: next.as_ref().map(Cursor::to_string) })
     };
-    reply::large(bytes, &api.replies, encode).await
+    reply::large(bytes, &requester.share(&api.replies), encode).await
 }
 
 /// Which keys to list, and where the listing continues. The partition is not set yet.

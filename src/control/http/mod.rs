@@ -42,10 +42,10 @@ use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use sloop_protocol::ring::View;
 use sloop_runtime::clock::Clock;
+use sloop_runtime::fair::Limiter;
 use tokio::sync::{Mutex, Semaphore};
 
 use self::access::Need;
-use self::budget::Budget;
 use self::experiments::Experiments;
 use self::live::LastResponses;
 use self::refusal::Refusal;
@@ -56,6 +56,12 @@ const BODIES_BYTES_MAX: usize = 64 << 20;
 
 /// Memory for responses that slow clients read. Further responses wait.
 const REPLIES_BYTES_MAX: usize = 128 << 20;
+
+/// Bodies and responses each get at most one part in this many of the node's memory.
+const MEMORY_DIVISOR: usize = 8;
+
+/// Requests about the cluster in progress, such as those of dashboards. Many of them query all other nodes.
+const CLUSTER_REQUESTS_MAX: usize = 32;
 
 /// Health checks, which need no token and reveal only one bit each.
 const OPEN_PATHS: [&str; 3] = ["/admin/health", "/health/live", "/health/ready"];
@@ -81,8 +87,10 @@ type Result<T = Response, E = Refusal> = std::result::Result<T, E>;
 /// The API with its limits.
 struct Api {
     node: Node,
-    bodies: Budget,
-    replies: Budget,
+    bodies: Limiter,
+    replies: Limiter,
+    /// Metrics are rendered one at a time, which leaves a blocking thread for other work.
+    renders: Limiter,
     /// A Merkle tree can read the whole store, so only one is built at a time.
     whole_reads: Arc<Semaphore>,
     clock: Clock,
@@ -126,16 +134,22 @@ pub fn unready(phase: Phase) -> Router {
 
 /// The complete API.
 pub fn router(node: Node) -> Router {
+    let bytes_max = usize::try_from(node.memory).unwrap_or(usize::MAX) / MEMORY_DIVISOR;
+    let cluster_requests = Limiter::new(CLUSTER_REQUESTS_MAX);
     let api = Arc::new(Api {
         node,
-        bodies: Budget::new(BODIES_BYTES_MAX),
-        replies: Budget::new(REPLIES_BYTES_MAX),
+        bodies: Limiter::new(BODIES_BYTES_MAX.min(bytes_max)),
+        replies: Limiter::new(REPLIES_BYTES_MAX.min(bytes_max)),
+        renders: Limiter::new(1),
         whole_reads: Arc::new(Semaphore::new(1)),
         clock: Clock::start(),
         live: Mutex::default(),
         experiments: Experiments::new(),
     });
-    let routed = routes().into_iter().fold(Router::new(), |router, (path, need, methods)| {
+    let routed = routes().into_iter().fold(Router::new(), |router, (path, need, mut methods)| {
+        if need != Need::Token {
+            methods = methods.route_layer(from_fn_with_state(cluster_requests.clone(), access::limit));
+        }
         let check = from_fn(move |request: Request, next: Next| access::check(need, request, next));
         router.route(path, methods.route_layer(check))
     });

@@ -164,7 +164,7 @@ impl CheckedRequest {
     /// Parses the body of an order, which must be an object. An empty body counts as an empty object.
     pub(super) async fn order<T: DeserializeOwned>(&self, body: Body, form: &str) -> Result<T> {
         request::no_query(&self.uri)?;
-        let (body, _taken) = request::body(&self.headers, body, &self.api.bodies).await?;
+        let (body, _taken) = request::body(&self.headers, body, &self.requester.share(&self.api.bodies)).await?;
         request::object(if body.is_empty() { b"{}" } else { &body }, form)
     }
 

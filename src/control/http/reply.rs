@@ -10,11 +10,12 @@ use axum::response::Response;
 use base64::display::Base64Display;
 use serde::{Serialize, Serializer};
 use sloop_protocol::causality::Context;
+use sloop_runtime::fair::Permit;
 use sloop_wire::message;
 use sloop_wire::message::{Copies, Failure, Found, Level, Sibling, Written};
 use sloop_wire::types::{ActorId, Dot, Key, Value};
 
-use super::budget::{Budget, Held, Taken};
+use super::budget::{Budget, Held};
 use super::{BASE64, CONTEXT, RAW, Result, context_header};
 use crate::node::Node;
 
@@ -25,7 +26,7 @@ const SIBLINGS: &str = "x-sloop-siblings";
 const LEVEL: &str = "x-sloop-level";
 
 /// Smaller responses do not reserve memory, because the number of connections is limited.
-const REPLY_BYTES_FREE: usize = 64 * 1_024;
+const REPLY_BYTES_FREE: usize = 16 * 1_024;
 
 /// Up to this size, the control thread converts values itself, which takes about a millisecond.
 const BYTES_HERE_MAX: usize = 256 * 1_024;
@@ -247,12 +248,12 @@ pub(super) fn copies(key: &Key, copies: &Copies, value_bytes: Option<usize>) -> 
 /// A JSON response of about `bytes` bytes.
 pub(super) async fn large(bytes: usize, budget: &Budget, encode: impl FnOnce() -> Vec<u8> + Send + 'static) -> Result {
     let taken = take(budget, bytes).await?;
-    Ok(json_response(Held::new(elsewhere(bytes, encode).await, taken)))
+    Ok(json_response(Body::new(Held::new(elsewhere(bytes, encode).await, taken))))
 }
 
 /// A small JSON response.
 pub(super) fn json(body: &impl Serialize) -> Response {
-    json_response(Held::new(text(body), ()))
+    json_response(text(body).into())
 }
 
 /// Runs slow work on another thread, because this thread also accepts connections and answers health checks.
@@ -267,8 +268,8 @@ pub(super) fn text(body: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(body).expect("names are text and numbers are finite")
 }
 
-fn json_response<T: Send + Unpin + 'static>(body: Held<T>) -> Response {
-    let mut response = Response::new(Body::new(body));
+fn json_response(body: Body) -> Response {
+    let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
@@ -343,6 +344,6 @@ fn vector_clock(node: &Node, token: &[u8]) -> Result<VectorClock> {
     Ok(clock)
 }
 
-async fn take(budget: &Budget, bytes: usize) -> Result<Option<Taken>> {
+async fn take(budget: &Budget, bytes: usize) -> Result<Option<Permit>> {
     if bytes <= REPLY_BYTES_FREE { Ok(None) } else { budget.take(bytes).await.map(Some) }
 }

@@ -14,12 +14,13 @@ use http_body_util::BodyExt;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use sloop_protocol::merkle::Range;
+use sloop_runtime::fair::Permit;
 use sloop_wire::limits::VALUE_BYTES_MAX;
 use sloop_wire::message::{Causality, Expiry, Failure, Terms};
 use sloop_wire::types::{Key, OperationId, Value};
 use tokio::time::timeout;
 
-use super::budget::{Budget, Taken};
+use super::budget::Budget;
 use super::{BASE64, CONTEXT, RAW, Refusal, Result};
 
 /// The content type of the API's own format.
@@ -244,7 +245,7 @@ pub(super) fn check_conditions(method: &Method, uri: &Uri, headers: &HeaderMap) 
 
 /// Reads a complete body. A body that outgrows the free size reserves memory for the largest one at once: two bodies
 /// that each held half of the budget could never finish.
-pub(super) async fn body(headers: &HeaderMap, body: Body, budget: &Budget) -> Result<(Bytes, Option<Taken>)> {
+pub(super) async fn body(headers: &HeaderMap, body: Body, budget: &Budget) -> Result<(Bytes, Option<Permit>)> {
     check_encoding(headers)?;
     let announced = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
     let most = announced.unwrap_or(BODY_BYTES_MAX);
@@ -255,7 +256,7 @@ pub(super) async fn body(headers: &HeaderMap, body: Body, budget: &Budget) -> Re
     timeout(BODY_TIME_MAX, collect(body, most, budget)).await.unwrap_or(Err(late))
 }
 
-async fn collect(mut body: Body, most: usize, budget: &Budget) -> Result<(Bytes, Option<Taken>)> {
+async fn collect(mut body: Body, most: usize, budget: &Budget) -> Result<(Bytes, Option<Permit>)> {
     let (mut read, mut taken) = (BytesMut::new(), None);
     loop {
         let frame = match timeout(SILENCE_MAX, body.frame()).await {
@@ -271,6 +272,10 @@ async fn collect(mut body: Body, most: usize, budget: &Budget) -> Result<(Bytes,
         }
         if taken.is_none() && read.len() + piece.len() > BODY_BYTES_FREE {
             taken = Some(budget.take(most).await?);
+            if most < BODY_BYTES_MAX {
+                // Growing by doubling would take more than was reserved.
+                read.reserve(most.saturating_sub(read.len()));
+            }
         }
         read.extend_from_slice(&piece);
     }

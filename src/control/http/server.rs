@@ -1,17 +1,16 @@
 //! HTTP connections: their number, and how long each may be idle or stalled.
 //!
-//! The number of slots is limited. While all are taken, health checks are answered without a slot. Any other request
-//! waits, and the connection that has been idle longest is closed for it.
+//! A connection gets buffers only once its first request has arrived. It counts as unauthenticated in the port's pool
+//! until a request shows a valid token.
 
 use std::convert::Infallible;
 use std::error::Error;
-use std::future::poll_fn;
-use std::io;
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
-use std::pin::{Pin, pin};
-use std::sync::atomic::AtomicBool;
+use std::pin::Pin;
+use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -20,34 +19,21 @@ use axum::body::{Body, Bytes, HttpBody};
 use http_body_util::BodyExt;
 use hyper::Request;
 use hyper::body::{Frame, Incoming, SizeHint};
-use hyper::header::EXPECT;
+use hyper::header::{CONNECTION, EXPECT, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use sloop_runtime::fair::{Limiter, Permit};
 use sloop_tls::{Socket, Tls, Transport};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{Sleep, sleep, timeout};
 
-use super::OPEN_PATHS;
-use super::access::Admitted;
 use super::budget::Held;
-use crate::listener::{Listener, Strangers};
-
-/// Connections with a slot. Each has one request at a time, so this limits requests, too.
-const PLACES: usize = 512;
-
-/// Connections without a slot.
-const STRANGERS_MAX: usize = 4_096;
-
-/// A connection is not closed for another one before it has been idle for this long, because its next request may be on
-/// the way.
-const IDLE_MIN: Duration = Duration::from_secs(1);
-
-/// Time between two attempts of a waiting request to get a slot.
-const CALL_PERIOD: Duration = Duration::from_millis(100);
+use crate::listener::{Listener, PEEK_BYTES_MAX, discard_input, peek_message, wait_for_client_hello};
+use crate::pool::{InProgress, Pool, Stage, Ticket};
 
 /// A connection with bytes to send must accept some of them within this time.
 const STALL_MAX: Duration = Duration::from_secs(30);
@@ -55,8 +41,11 @@ const STALL_MAX: Duration = Duration::from_secs(30);
 /// The buffer of a connection, which fits headers with the largest context.
 const BUFFER_BYTES_MAX: usize = 128 * 1_024;
 
-/// Enough bytes to recognise the request line of a health check.
-const FIRST_BYTES: usize = 32;
+/// Connections that may have a request head of more than [`PEEK_BYTES_MAX`] at the same time: 4 MiB of buffers.
+const LARGE_HEADS_MAX: usize = 32;
+
+/// Bytes of one read. hyper doubles its buffer whenever a read fills it, so this keeps the buffer at 16 KiB.
+const READ_BYTES_MAX: usize = 16 * 1_024 - 1;
 
 /// The response to a request without TLS, if TLS is required (RFC 9110, section 15.5.22). It ends with the connection.
 const TLS_REQUIRED: &[u8] = b"HTTP/1.1 426 Upgrade Required\r\nUpgrade: TLS/1.3\r\nConnection: Upgrade, close\r\n\
@@ -75,11 +64,16 @@ struct Server {
     routers: watch::Receiver<Router>,
     tls: watch::Receiver<Tls>,
     idle_max: Duration,
-    places: Arc<Semaphore>,
-    /// Requests that wait for a slot hold a clone.
-    queue: Arc<()>,
-    /// Wakes the connection that has been idle longest.
-    wanted: Notify,
+    large_heads: Limiter,
+}
+
+/// What the socket and the requests of one connection share.
+struct Connection {
+    ticket: Arc<Ticket>,
+    /// Bytes that have been read of the next request's head.
+    head_bytes: AtomicUsize,
+    /// The permit for a large head. The connection ends after that request, because hyper never shrinks its buffer.
+    large_head: OnceLock<Permit>,
 }
 
 /// Starts a task that serves the newest router, and closes connections that are idle for `idle_max`. It runs on
@@ -97,133 +91,111 @@ async fn serve(
     tls: watch::Receiver<Tls>,
     idle_max: Duration,
 ) -> Infallible {
-    let places = Arc::new(Semaphore::new(PLACES));
-    let server = Arc::new(Server { routers, tls, idle_max, places, queue: Arc::default(), wanted: Notify::new() });
-    let mut strangers = Strangers::new(STRANGERS_MAX, IDLE_MIN);
+    let server = Arc::new(Server { routers, tls, idle_max, large_heads: Limiter::new(LARGE_HEADS_MAX) });
+    let pool = Pool::new(listener.limits);
     loop {
-        strangers.make_room().await;
         let (socket, peer) = listener.accept().await;
-        strangers.add(Arc::clone(&server).receive(socket, peer));
+        pool.make_room(|| 0).await;
+        let server = Arc::clone(&server);
+        pool.spawn(|ticket| async move {
+            if let Err(error) = server.receive(socket, peer, ticket).await {
+                tracing::debug!(%peer, %error, "http: a connection broke");
+            }
+        });
     }
 }
 
 impl Server {
-    /// Finds a slot for a connection, as soon as it has a request that needs one.
-    async fn receive(self: Arc<Self>, socket: TcpStream, peer: SocketAddr) {
-        if let Ok(place) = Arc::clone(&self.places).try_acquire_owned() {
-            tokio::spawn(self.converse(socket, peer, Some(place)));
-            return;
-        }
-        let mut first = [0; FIRST_BYTES];
-        let Ok(Ok(read @ 1..)) = timeout(self.idle_max, socket.peek(&mut first)).await else { return };
-        if is_health_check(&first[..read]) {
-            return self.converse(socket, peer, None).await;
-        }
-        let place = self.place().await;
-        tokio::spawn(self.converse(socket, peer, Some(place)));
-    }
-
-    async fn place(&self) -> OwnedSemaphorePermit {
-        let _queued = Arc::clone(&self.queue);
-        let mut place = pin!(Arc::clone(&self.places).acquire_owned());
-        loop {
-            self.wanted.notify_one();
-            if let Ok(place) = timeout(CALL_PERIOD, place.as_mut()).await {
-                return place.expect("nobody closes the places");
-            }
-        }
-    }
-
-    /// Answers requests until the connection ends. Without a slot, it answers only one.
-    async fn converse(self: Arc<Self>, socket: TcpStream, peer: SocketAddr, place: Option<OwnedSemaphorePermit>) {
+    /// Serves a connection until it ends.
+    async fn receive(
+        &self,
+        socket: TcpStream,
+        peer: SocketAddr,
+        ticket: Arc<Ticket>,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
         // Responses are written at once, so waiting for full packets would only delay them.
         let _ = socket.set_nodelay(true);
-        // A request in progress holds a clone.
-        let work = Arc::new(());
-        let (routers, at_work) = (self.routers.clone(), Arc::downgrade(&work));
-        let is_admitted = Arc::new(AtomicBool::new(false));
-        let admitted = Arc::clone(&is_admitted);
-        let service = service_fn(move |request: Request<Incoming>| {
-            let (router, working, admitted) = (routers.borrow().clone(), at_work.upgrade(), Arc::clone(&admitted));
-            async move {
-                let is_held_back = request.headers().contains_key(EXPECT);
-                let mut request = request.map(|body| Lingering { body: Some(body), is_held_back });
-                // Handlers learn from this who asks.
-                request.extensions_mut().insert(peer);
-                let response = TowerToHyperService::new(router).call(request).await?;
-                admitted.store(response.extensions().get::<Admitted>().is_some(), Relaxed);
-                let working = working.filter(|_| admitted.load(Relaxed));
-                Ok::<_, Infallible>(response.map(|body| Body::new(Held::new(body, working))))
-            }
-        });
-        let connection = async {
-            let socket = timeout(self.idle_max, self.open(socket)).await??;
-            let mut server = http1::Builder::new();
-            server.timer(TokioTimer::new()).header_read_timeout(self.idle_max).half_close(true);
-            server.keep_alive(place.is_some()).max_buf_size(BUFFER_BYTES_MAX);
-            let socket = TokioIo::new(WriteTimeout { socket, work: Arc::downgrade(&work), is_admitted, stalled: None });
-            Ok::<(), Box<dyn Error + Send + Sync>>(server.serve_connection(socket, service).await?)
-        };
-        tokio::select! {
-            biased;
-            ended = connection => {
-                if let Err(error) = ended {
-                    tracing::debug!(%peer, %error, "http: a connection broke");
-                }
-            }
-            () = self.gives_way(&work) => tracing::debug!(%peer, "http: closed an idle connection to make room"),
-        }
+        let connection = Connection { ticket, head_bytes: AtomicUsize::new(0), large_head: OnceLock::new() };
+        let socket = timeout(self.idle_max, self.open(socket, &connection)).await??;
+        connection.ticket.set_stage(Stage::Requesting);
+        // Boxed, so that connections that never send a request take less memory.
+        Ok(Box::pin(self.converse(socket, peer, Arc::new(connection))).await?)
     }
 
-    /// Encrypts a connection that begins with TLS, if this node has a certificate.
-    async fn open(&self, mut socket: TcpStream) -> io::Result<Socket> {
+    /// Answers requests until the connection ends.
+    async fn converse(&self, socket: Socket, peer: SocketAddr, connection: Arc<Connection>) -> hyper::Result<()> {
+        let large_heads = self.large_heads.clone();
+        let socket = LimitedSocket { socket, connection: Arc::clone(&connection), large_heads, stalled: None };
+        let routers = self.routers.clone();
+        let service = service_fn(move |request: Request<Incoming>| {
+            let (router, connection) = (routers.borrow().clone(), Arc::clone(&connection));
+            let in_progress = Arc::new(connection.ticket.start_request());
+            connection.head_bytes.store(0, Relaxed);
+            async move {
+                let is_held_back = request.headers().contains_key(EXPECT);
+                let mut request = request.map(|body| Lingering {
+                    body: Some(body),
+                    is_held_back,
+                    in_progress: Arc::clone(&in_progress),
+                });
+                // Handlers learn from this who asks.
+                request.extensions_mut().insert(peer);
+                request.extensions_mut().insert(Arc::clone(&connection.ticket));
+                let mut response = TowerToHyperService::new(router).call(request).await?;
+                if connection.large_head.get().is_some() {
+                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                }
+                Ok::<_, Infallible>(response.map(|body| Body::new(Held::new(body, in_progress))))
+            }
+        });
+        let mut server = http1::Builder::new();
+        server.timer(TokioTimer::new()).header_read_timeout(self.idle_max).half_close(true);
+        // Without vectored writes, hyper copies each response into a buffer that it keeps.
+        server.max_buf_size(BUFFER_BYTES_MAX).writev(true);
+        server.serve_connection(TokioIo::new(socket), service).await
+    }
+
+    /// Waits for the first request. Encrypts a connection that begins with TLS, if this node has a certificate.
+    async fn open(&self, mut socket: TcpStream, connection: &Connection) -> io::Result<Socket> {
         let Tls { identity, is_required } = self.tls.borrow().clone();
         match identity {
-            Some(identity) if sloop_tls::begins(&socket).await? => identity.accept_client(socket).await,
+            Some(identity) if sloop_tls::begins(&socket).await? => {
+                wait_for_client_hello(&socket).await?;
+                connection.ticket.set_stage(Stage::Handshaking);
+                let mut socket = Box::pin(identity.accept_client(socket)).await?;
+                if let Transport::Tls(stream) = &mut socket {
+                    stream.fill_buf().await?;
+                }
+                Ok(socket)
+            }
             _ if is_required => {
                 socket.write_all(TLS_REQUIRED).await?;
                 socket.shutdown().await?;
                 // Closing earlier, with unread bytes, would reset the connection, and the response could be lost.
-                tokio::io::copy(&mut socket, &mut tokio::io::sink()).await?;
+                discard_input(&mut socket).await?;
                 Err(io::Error::other("it does not use TLS, and tls_required is set"))
             }
-            _ => Ok(Transport::Plain(socket)),
-        }
-    }
-
-    /// Ends when another connection needs this slot, and this connection has been idle longest.
-    async fn gives_way(&self, work: &Arc<()>) {
-        let mut idle = None;
-        poll_fn(|cx| {
-            if 1 < Arc::strong_count(work) {
-                idle = None;
-                return Poll::Pending;
-            }
-            idle.get_or_insert_with(|| Box::pin(self.is_called())).as_mut().poll(cx)
-        })
-        .await;
-    }
-
-    /// Waits until another connection needs the slot of this idle one. Connections are asked in the order in which they
-    /// became idle.
-    async fn is_called(&self) {
-        sleep(IDLE_MIN).await;
-        loop {
-            self.wanted.notified().await;
-            // Otherwise the other connection has found a slot meanwhile.
-            if 1 < Arc::strong_count(&self.queue) {
-                return;
+            _ => {
+                if !peek_message(&socket, can_be_answered).await? {
+                    let permit = self.large_heads.acquire(connection.ticket.tenant(), 1).await;
+                    connection.large_head.get_or_init(|| permit);
+                }
+                Ok(Transport::Plain(socket))
             }
         }
     }
 }
 
-/// Whether a connection begins with a request that needs no slot.
-fn is_health_check(first: &[u8]) -> bool {
-    let mut words = first.split(|&byte| byte == b' ').skip(1);
-    // If nothing follows the path, it may be incomplete.
-    let (path, rest) = (words.next(), words.next());
-    rest.is_some() && OPEN_PATHS.iter().any(|open| path == Some(open.as_bytes()))
+/// Returns whether the first bytes of a connection contain a complete request head, or are clearly not HTTP.
+fn can_be_answered(bytes: &[u8]) -> bool {
+    for (index, &byte) in bytes.iter().enumerate() {
+        match byte {
+            b'\n' if matches!(bytes[index + 1..], [b'\n', ..] | [b'\r', b'\n', ..]) => return true,
+            b'\n' | b'\r' | b'\t' | b' '.. => {}
+            _control => return true,
+        }
+    }
+    false
 }
 
 /// A request body. When it is dropped, the node reads the rest of it. Many clients send the whole body before they read
@@ -234,6 +206,7 @@ struct Lingering {
     body: Option<Incoming>,
     /// The client waits for `100 Continue`, which the first read sends.
     is_held_back: bool,
+    in_progress: Arc<InProgress>,
 }
 
 impl HttpBody for Lingering {
@@ -265,52 +238,74 @@ impl Drop for Lingering {
             return;
         }
         let Some(mut body) = self.body.take() else { return };
+        let in_progress = Arc::clone(&self.in_progress);
         tokio::spawn(timeout(REST_TIME_MAX, async move {
+            let _in_progress = in_progress;
             while let Ok(Some(Ok(_dropped))) = timeout(SILENCE_MAX, body.frame()).await {}
         }));
     }
 }
 
-/// A socket whose writes fail if the other side reads nothing for too long.
-struct WriteTimeout {
+/// A socket that limits the memory for request heads, and whose writes fail if the other side reads nothing for too
+/// long.
+struct LimitedSocket {
     socket: Socket,
-    /// The request in progress on the connection.
-    work: Weak<()>,
-    /// Whether the last request came from a client that may use the API.
-    is_admitted: Arc<AtomicBool>,
-    stalled: Option<Stalled>,
+    connection: Arc<Connection>,
+    large_heads: Limiter,
+    /// The timeout of a write that waits for the other side.
+    stalled: Option<Pin<Box<Sleep>>>,
 }
 
-/// A write that waits for the other side. It counts as in progress until then.
-struct Stalled {
-    timeout: Pin<Box<Sleep>>,
-    _working: Option<Arc<()>>,
-}
-
-impl WriteTimeout {
+impl LimitedSocket {
     /// Returns the outcome of a write, or a timeout.
     fn limit<T>(&mut self, cx: &mut Context<'_>, outcome: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if outcome.is_ready() {
             self.stalled = None;
             return outcome;
         }
-        let working = || self.work.upgrade().filter(|_| self.is_admitted.load(Relaxed));
-        let begin = || Stalled { timeout: Box::pin(sleep(STALL_MAX)), _working: working() };
-        ready!(self.stalled.get_or_insert_with(begin).timeout.as_mut().poll(cx));
+        ready!(self.stalled.get_or_insert_with(|| Box::pin(sleep(STALL_MAX))).as_mut().poll(cx));
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not read")))
     }
 }
 
-impl AsyncRead for WriteTimeout {
+impl AsyncRead for LimitedSocket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_read(cx, to)
+        let LimitedSocket { socket, connection, large_heads, .. } = &mut *self;
+        if connection.head_bytes.load(Relaxed) >= PEEK_BYTES_MAX && connection.large_head.get().is_none() {
+            let permit = large_heads.try_acquire(connection.ticket.tenant(), 1);
+            let permit = permit.ok_or_else(|| io::Error::other("too many connections have large request headers"))?;
+            connection.large_head.get_or_init(|| permit);
+        }
+        let mut limited = ReadBuf::new(to.initialize_unfilled_to(to.remaining().min(READ_BYTES_MAX)));
+        ready!(Pin::new(socket).poll_read(cx, &mut limited))?;
+        let bytes = limited.filled().len();
+        to.advance(bytes);
+        if !connection.ticket.is_busy() {
+            connection.head_bytes.fetch_add(bytes, Relaxed);
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncWrite for WriteTimeout {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
-        let outcome = Pin::new(&mut self.socket).poll_write(cx, from);
+impl AsyncWrite for LimitedSocket {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(from)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        from: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let outcome = match &mut self.socket {
+            Transport::Plain(socket) => Pin::new(socket).poll_write_vectored(cx, from),
+            Transport::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, from),
+        };
         self.limit(cx, outcome)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

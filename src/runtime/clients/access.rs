@@ -4,7 +4,7 @@
 //! keeps the [`Access`] of the token, and looks it up again only after a reload. So a request of a token without limits
 //! costs one comparison.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -12,6 +12,9 @@ use std::sync::Arc;
 use metrics::Counter;
 use sloop_protocol::codec::proof::{Secret, sha256};
 use sloop_wire::message::{Failure, Request};
+use sloop_wire::types::Key;
+
+use crate::fair::Tenant;
 
 /// Name of requests without a valid token, in metrics and logs.
 pub const ANONYMOUS: &str = "anonymous";
@@ -122,19 +125,31 @@ pub struct Grant {
 #[derive(Debug)]
 pub struct Access {
     grant: Grant,
+    tenant: Tenant,
     reads_and_writes_all: bool,
     denied: Counter,
 }
 
 impl Access {
-    fn new(grant: Grant, denied: Counter) -> Arc<Access> {
+    fn new(grant: Grant, tenant: Tenant, denied: Counter) -> Arc<Access> {
         let Grant { rights, prefixes, .. } = &grant;
         let reads_and_writes_all = prefixes.is_empty() && rights.has(Right::Read) && rights.has(Right::Write);
-        Arc::new(Access { grant, reads_and_writes_all, denied })
+        Arc::new(Access { grant, tenant, reads_and_writes_all, denied })
     }
 
     pub fn name(&self) -> &str {
         &self.grant.name
+    }
+
+    /// Returns the tenant whose shares the token uses.
+    pub fn tenant(&self) -> Tenant {
+        self.tenant
+    }
+
+    /// Checks that the token may write a key, before the value is known. A refusal is counted.
+    pub fn check_write(&self, key: &Key) -> Result<(), Failure> {
+        self.demand(Right::Write)?;
+        self.demand_keys(key.as_bytes())
     }
 
     /// Checks that the token allows a request of a client. A refusal is counted.
@@ -206,18 +221,24 @@ impl Guard {
         node_secret: Option<Secret>,
         denied: impl Fn(&str) -> Counter,
     ) -> Guard {
-        let access = |grant: Grant| {
+        let access = |grant: Grant, tenant| {
             let denied = denied(&grant.name);
-            Access::new(grant, denied)
+            Access::new(grant, tenant, denied)
         };
-        let without_token = |name: &str, rights| {
-            access(Grant { name: name.to_owned(), token: TokenHash::default(), rights, prefixes: vec![] })
+        let without_token = |name: &str, rights, tenant| {
+            access(Grant { name: name.to_owned(), token: TokenHash::default(), rights, prefixes: vec![] }, tenant)
         };
-        let tokens: BTreeMap<_, _> = grants.into_iter().map(|grant| (grant.token, access(grant))).collect();
+        let grants: Vec<Grant> = grants.into_iter().collect();
+        let names = grants.iter().map(|grant| &grant.name).collect::<BTreeSet<_>>().len();
+        let mut tokens = BTreeMap::new();
+        for grant in grants {
+            let tenant = if names == 1 { Tenant::SOLE } else { Tenant::named(&grant.name) };
+            tokens.insert(grant.token, access(grant, tenant));
+        }
         Guard(Arc::new(Valid {
-            everybody: tokens.is_empty().then(|| without_token(ANONYMOUS, Rights::ALL)),
+            everybody: tokens.is_empty().then(|| without_token(ANONYMOUS, Rights::ALL, Tenant::SOLE)),
             tokens,
-            node: without_token(NODE, Rights::of(&[Right::Read, Right::Metrics])),
+            node: without_token(NODE, Rights::of(&[Right::Read, Right::Metrics]), Tenant::PEERS),
             node_secret,
             unknown: denied(ANONYMOUS),
         }))
@@ -280,7 +301,6 @@ mod tests {
     use bytes::Bytes;
     use sloop_wire::message::{Causality, Delete, Get, Keys, Terms};
     use sloop_wire::ring::Partition;
-    use sloop_wire::types::Key;
 
     use super::*;
 

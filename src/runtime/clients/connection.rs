@@ -29,6 +29,7 @@ use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::access::{Access, Guard, TokenHash};
 use super::slots::Slot;
+use crate::fair::Tenant;
 use crate::sockets::PEER_REQUESTS_MAX;
 use crate::sockets::stream::{Ended, Stream};
 use crate::sockets::turns::Turns;
@@ -41,9 +42,6 @@ pub const CALLS_MAX: usize = 1_024;
 const ANSWERS_BYTES_MAX: usize = 1024 * 1024;
 const PEER_ANSWERS_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Requests up to this size need no reserved memory: one read brings them completely.
-const CALL_BYTES_SMALL: usize = 64 * 1024;
-
 /// A client must complete a frame within this time of its first byte, and must read responses within this time.
 pub const STALL_MAX: Duration = Duration::from_secs(30);
 
@@ -54,7 +52,7 @@ const PEER_STALL_MAX: Duration = Duration::from_secs(5);
 const UNREAD_OVERLOADED_MAX: Duration = Duration::from_secs(2);
 
 /// An empty buffer with more capacity than this is freed.
-const KEPT_BYTES: usize = 16 * 1024;
+const KEPT_BYTES: usize = 4 * 1024;
 
 /// A connection after its handshake. It may already have sent its first frames.
 #[derive(Debug)]
@@ -86,9 +84,16 @@ pub struct Connection {
     caller: Caller,
     /// What the client can do; none for a peer, and after its token was revoked.
     access: RefCell<Option<Arc<Access>>>,
+    tenant: Cell<Tenant>,
+    account: Tenant,
     stream: Stream,
     /// Bytes of memory that are reserved for the incoming request.
     room: Cell<usize>,
+    awaits_room: Cell<bool>,
+    /// Bytes that the connection's last turn has read.
+    read_bytes: Cell<usize>,
+    /// Bytes that are charged for input without a reservation: buffered bytes and postponed requests.
+    input_charge: Cell<usize>,
     /// Requests that were read, and wait until there is memory for their responses.
     put_off: RefCell<VecDeque<(CallId, Box<ReceivedRequest>)>>,
     in_flight: Cell<usize>,
@@ -151,12 +156,21 @@ impl Connection {
             stream.keep_alive()?;
             stream.turn_kind_bits(turned_kind_bits(version));
         }
+        let tenant = match caller {
+            Caller::Client(_) => slot.tenant(),
+            Caller::Peer(_) => Tenant::PEERS,
+        };
         Ok(Rc::new(Connection {
             token,
             caller,
             access: RefCell::default(),
+            tenant: Cell::new(tenant),
+            account: tenant,
             stream,
             room: Cell::new(0),
+            awaits_room: Cell::new(false),
+            read_bytes: Cell::new(0),
+            input_charge: Cell::new(0),
             put_off: RefCell::default(),
             in_flight: Cell::new(0),
             in_flight_max,
@@ -193,11 +207,24 @@ impl Connection {
         matches!(self.caller, Caller::Client(_))
     }
 
+    /// Returns the tenant of the connection's requests.
+    pub fn tenant(&self) -> Tenant {
+        self.tenant.get()
+    }
+
+    /// Returns the tenant that is charged for the connection's buffers. Unlike [`Connection::tenant`], it does not
+    /// change with a reload, so memory is released from the account that it was charged to.
+    pub fn account(&self) -> Tenant {
+        self.account
+    }
+
     /// Looks up what the client's token allows now. Fails if the token is not valid any more.
     pub fn renew_access(&self, guard: &Guard) -> Result<(), Failure> {
         let Caller::Client(token) = &self.caller else { return Ok(()) };
         self.access.replace(None);
-        self.access.replace(Some(guard.identify(token)?));
+        let access = guard.identify(token)?;
+        self.tenant.set(access.tenant());
+        self.access.replace(Some(access));
         Ok(())
     }
 
@@ -208,13 +235,14 @@ impl Connection {
 
     pub fn want_turn(self: &Rc<Self>) {
         if !self.wanting.replace(true) {
-            self.turns.push(self);
+            self.turns.push(self.tenant(), self);
         }
     }
 
     /// The connection's turn has begun. It may be scheduled again.
     pub fn has_turn(&self) {
         self.wanting.set(false);
+        self.read_bytes.set(0);
     }
 
     pub fn on_readable(self: &Rc<Self>, hung_up: bool) {
@@ -229,15 +257,50 @@ impl Connection {
         if self.finishing.get() {
             return Ok(0);
         }
-        self.stream.receive(now, scratch).map_err(|ended| match ended {
+        let bytes = self.stream.receive(now, scratch).map_err(|ended| match ended {
             Ended::Closed => End::Closed,
             Ended::Lost(error) => End::Lost(error),
-        })
+        })?;
+        self.read_bytes.set(self.read_bytes.get() + bytes);
+        Ok(bytes)
     }
 
-    /// The size of a large request that has arrived only in part.
+    /// The size of a request that has arrived only in part.
     pub fn coming_bytes(&self) -> Option<usize> {
-        self.stream.coming_bytes().filter(|&bytes| CALL_BYTES_SMALL < bytes)
+        self.stream.coming_bytes()
+    }
+
+    /// Bytes of that request that have not been read yet.
+    pub fn missing_bytes(&self) -> usize {
+        self.coming_bytes().unwrap_or(0).saturating_sub(self.stream.buffered_bytes())
+    }
+
+    /// Estimates the memory of the input that no reservation covers, and returns the previous and the new estimate in
+    /// bytes. `read_bytes_max` is the size of one read.
+    pub fn update_input_charge(&self, read_bytes_max: usize) -> (usize, usize) {
+        let (previous, buffered) = (self.input_charge.get(), self.stream.buffered_bytes());
+        let charge = if self.is_closed() {
+            0
+        } else if self.has_put_off() {
+            previous.max(self.read_bytes.get() + buffered)
+        } else if buffered == 0 || self.has_room() {
+            0
+        } else {
+            // A few leftover bytes pin the allocation of the largest read since the buffer was last empty.
+            previous.max(self.read_bytes.get()).min(read_bytes_max).max(buffered)
+        };
+        self.input_charge.set(charge);
+        (previous, charge)
+    }
+
+    /// Returns whether the connection is queued for a reservation.
+    pub fn awaits_room(&self) -> bool {
+        self.awaits_room.get()
+    }
+
+    /// Sets whether the connection is queued for a reservation.
+    pub fn set_awaits_room(&self, awaits_room: bool) {
+        self.awaits_room.set(awaits_room);
     }
 
     /// Sets the number of reserved bytes, and returns the previous number.
@@ -278,7 +341,7 @@ impl Connection {
             (id, request.map_err(|error| Box::new(error.into())))
         });
         let Some((id, request)) = decoded.map_err(|error| End::Refused(error.into()))? else {
-            let since = self.stream.has_begun().then(|| self.frame_since.get().unwrap_or(now));
+            let since = (self.stream.buffered_bytes() > 0).then(|| self.frame_since.get().unwrap_or(now));
             self.frame_since.set(since);
             return Ok(None);
         };

@@ -2,6 +2,5 @@
 
 pub mod access;
 pub mod slots;
-pub mod room;
 pub mod connection;
 pub mod gather;

@@ -5,11 +5,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use sloop_wire::types::CoreId;
 
+use crate::fair::{Limiter, Permit, Tenant};
+
 /// The slots for connections of one listener.
 #[derive(Clone, Debug)]
 pub struct Slots {
     open: Arc<[AtomicU32]>,
-    max: u32,
+    limiter: Limiter,
 }
 
 /// One slot. Dropping it frees the slot.
@@ -17,32 +19,26 @@ pub struct Slots {
 pub struct Slot {
     open: Arc<[AtomicU32]>,
     core: CoreId,
+    permit: Permit,
 }
 
 impl Slots {
     pub fn new(cores: u16, max: u32) -> Slots {
         let open = (0..cores).map(|_| AtomicU32::new(0)).collect();
-        Slots { open, max }
+        Slots { open, limiter: Limiter::new(max as usize) }
     }
 
-    /// Takes a slot on the wanted core if it exists, otherwise on the core with the fewest connections. If no slot is
-    /// free, returns the number of open ones. Only one thread takes slots, so the count cannot exceed the limit.
-    pub fn take(&self, wanted: Option<CoreId>) -> Result<Slot, u32> {
-        let open = self.open();
-        if open >= self.max {
-            return Err(open);
-        }
+    /// Takes a slot on the wanted core if it exists, otherwise on the core with the fewest connections. If the tenant
+    /// has used up its share of the slots, returns the number of open connections.
+    pub fn take(&self, tenant: Tenant, wanted: Option<CoreId>) -> Result<Slot, u32> {
+        let permit = self.limiter.try_acquire(tenant, 1).ok_or_else(|| self.open())?;
         let core = wanted.filter(|core| core.index() < self.open.len()).unwrap_or_else(|| self.emptiest());
         self.open[core.index()].fetch_add(1, Ordering::Relaxed);
-        Ok(Slot { open: self.open.clone(), core })
+        Ok(Slot { open: self.open.clone(), core, permit })
     }
 
     pub fn open(&self) -> u32 {
         self.open.iter().map(|open| open.load(Ordering::Relaxed)).sum()
-    }
-
-    pub fn max(&self) -> u32 {
-        self.max
     }
 
     fn emptiest(&self) -> CoreId {
@@ -52,6 +48,11 @@ impl Slots {
 }
 
 impl Slot {
+    /// Returns the tenant that holds the slot.
+    pub fn tenant(&self) -> Tenant {
+        self.permit.tenant()
+    }
+
     pub fn core(&self) -> CoreId {
         self.core
     }
@@ -70,19 +71,19 @@ mod tests {
     #[test]
     fn a_slot_is_on_the_wanted_core_or_else_on_the_emptiest() {
         let slots = Slots::new(3, 10);
-        let _wanted = slots.take(Some(CoreId(0))).unwrap();
-        let unknown = slots.take(Some(CoreId(9))).unwrap();
-        let any = slots.take(None).unwrap();
+        let _wanted = slots.take(Tenant::SOLE, Some(CoreId(0))).unwrap();
+        let unknown = slots.take(Tenant::SOLE, Some(CoreId(9))).unwrap();
+        let any = slots.take(Tenant::SOLE, None).unwrap();
         assert_eq!([unknown.core(), any.core()], [CoreId(1), CoreId(2)]);
     }
 
     #[test]
     fn slots_are_bounded_and_come_back() {
         let slots = Slots::new(1, 2);
-        let (one, _two) = (slots.take(None).unwrap(), slots.take(None).unwrap());
-        assert_eq!(slots.take(None).unwrap_err(), 2);
+        let (one, _two) = (slots.take(Tenant::SOLE, None).unwrap(), slots.take(Tenant::SOLE, None).unwrap());
+        assert_eq!(slots.take(Tenant::SOLE, None).unwrap_err(), 2);
 
         drop(one);
-        assert!(slots.take(None).is_ok());
+        assert!(slots.take(Tenant::SOLE, None).is_ok());
     }
 }

@@ -18,6 +18,7 @@ use super::{Core, Phase};
 use crate::clients::connection::{Connection, ReceivedRequest};
 use crate::clients::gather;
 use crate::clients::gather::Gather;
+use crate::fair::Tenant;
 use crate::metrics::core::{DeadlineClass, OperationKind};
 
 /// If unread responses fill their memory, values up to this size are still sent, except to
@@ -48,7 +49,7 @@ impl Core {
                 Err(refused) => self.send(connection, id, &Answer::One(Err(refused))),
                 Ok(()) => {
                     let waited = connection.delay_of(self.now.instant, &request);
-                    self.request(Origin::Connection(Rc::clone(connection), id), request, waited);
+                    self.request(Origin::Connection(Rc::clone(connection), id), connection.tenant(), request, waited);
                 }
             },
             Call::Many(requests) => match validate_batch(&requests, self.parts.shard.cluster_time()) {
@@ -61,7 +62,7 @@ impl Core {
     /// A frame is not a valid request. Only this request fails, because later frames can still be read.
     pub fn on_malformed(&mut self, connection: &Rc<Connection>, id: CallId, failure: &Failure) {
         self.parts.metrics.frames_refused.increment(1);
-        self.replies_bytes += connection.refuse(id, failure);
+        self.replies.charge(connection.account(), connection.refuse(id, failure));
         self.becomes_dirty(connection);
     }
 
@@ -89,7 +90,7 @@ impl Core {
         self.prefetch(requests.iter().filter_map(Request::key));
         for (at, request) in requests.into_iter().enumerate() {
             match connection.check(&request) {
-                Ok(()) => self.request(Origin::Gather(number, at), request, waited),
+                Ok(()) => self.request(Origin::Gather(number, at), connection.tenant(), request, waited),
                 Err(refused) => self.end_part(number, at, Err(refused)),
             }
         }
@@ -109,7 +110,7 @@ impl Core {
     }
 
     /// A request that was on its way for `waited`. It is not begun if nobody waits for it any more.
-    pub(super) fn request(&mut self, origin: Origin, request: Request, waited: Duration) {
+    pub(super) fn request(&mut self, origin: Origin, tenant: Tenant, request: Request, waited: Duration) {
         let deadline = match request.time_left(waited) {
             Ok(left) => self.now.instant + left,
             Err(too_late) => {
@@ -119,16 +120,19 @@ impl Core {
         };
         let core = self.parts.cores.of(request.partition(self.parts.ring));
         if core == self.parts.id {
-            return self.request_here(origin, request, deadline);
+            return self.request_here(origin, tenant, request, deadline);
         }
         let ticket = self.enter(origin, &request, Some(deadline + GRACE));
-        let message = CoreMessage::Forward { from: self.parts.id, ticket, request, deadline };
+        if !self.try_charge(ticket, tenant, &request) {
+            return self.on_outcome(ticket, Err(Failure::overloaded()));
+        }
+        let message = CoreMessage::Forward { from: self.parts.id, ticket, tenant, request, deadline };
         if let Err(failure) = self.parts.mesh[core.index()].send(message) {
             self.on_outcome(ticket, Err(failure));
         }
     }
 
-    pub(super) fn request_here(&mut self, origin: Origin, request: Request, deadline: Instant) {
+    pub(super) fn request_here(&mut self, origin: Origin, tenant: Tenant, request: Request, deadline: Instant) {
         let id = self.enter(origin, &request, None);
         if self.phase != Phase::Serving {
             return self.on_outcome(id, Err(Failure::Stopping));
@@ -137,6 +141,12 @@ impl Core {
             // This core was paused, or stuck, while the request lay in its inbox.
             let waited_ms = u32::try_from(self.now.instant.since(deadline).as_millis()).unwrap_or(u32::MAX);
             return self.on_outcome(id, Err(Failure::TooLate { waited_ms }));
+        }
+        if !self.try_charge(id, tenant, &request) {
+            return self.on_outcome(id, Err(Failure::overloaded()));
+        }
+        if tenant != Tenant::SOLE && matches!(request, Request::Keys(_)) {
+            return self.enqueue_page(id, tenant, request, deadline);
         }
         if request.is_write()
             && let Err(refusal) = self.parts.engine.admit_to(|| request.partition(self.parts.ring))
@@ -156,12 +166,15 @@ impl Core {
 
     fn enter(&mut self, origin: Origin, request: &Request, given_up: Option<Instant>) -> RequestId {
         let (kind, class) = (OperationKind::of(request), DeadlineClass::of(request.patience()));
-        self.pending.begin(Pending { origin, kind, class, begun: self.now.instant, given_up })
+        self.pending.begin(Pending { origin, kind, class, begun: self.now.instant, given_up, charge: None })
     }
 
     /// A request has ended, on this core or on the core that it was forwarded to.
     pub(super) fn on_outcome(&mut self, id: RequestId, outcome: Outcome) {
-        let Pending { origin, kind, class, begun, given_up } = self.pending.end(id);
+        let Pending { origin, kind, class, begun, given_up, charge } = self.pending.end(id);
+        if let Some(charge) = charge {
+            self.release(charge);
+        }
         let took = self.now.instant.since(begun);
         if !matches!(origin, Origin::Core(..)) {
             self.parts.metrics.operation(kind, class, &outcome, took);
@@ -187,9 +200,12 @@ impl Core {
     }
 
     fn send(&mut self, connection: &Rc<Connection>, id: CallId, answer: &Answer) {
-        let cramped = self.replies_are_full() && (connection.is_behind() || VALUES_BYTES_SMALL < value_bytes(answer));
-        self.replies_bytes +=
+        let account = connection.account();
+        let cramped =
+            self.replies_are_full(account) && (connection.is_behind() || VALUES_BYTES_SMALL < value_bytes(answer));
+        let bytes =
             if cramped { connection.answer(id, &refused_values(answer)) } else { connection.answer(id, answer) };
+        self.replies.charge(account, bytes);
         self.becomes_dirty(connection);
     }
 
@@ -202,6 +218,7 @@ impl Core {
 
 fn value_bytes(answer: &Answer) -> usize {
     match answer {
+        Answer::One(Ok(Reply::Keys(page))) => page.keys.iter().map(|key| key.as_bytes().len()).sum(),
         Answer::One(outcome) => gather::value_bytes(outcome),
         Answer::Many(outcomes) => outcomes.iter().map(gather::value_bytes).sum(),
         Answer::Pong | Answer::Info(_) | Answer::Ring(_) => 0,

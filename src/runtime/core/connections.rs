@@ -5,8 +5,8 @@
 //!                                                        fetch from the store thread, one send for each connection
 //! ```
 //! In a turn, each ready connection may bring a limited number of requests, and so may all together. Connections that
-//! have more take part in the next turn, in the order in which they became ready. So nobody waits behind a busy client
-//! for longer than one turn.
+//! have more take part in the next turn. Tenants alternate, and turns are shorter while several of them are active. So
+//! a tenant waits only briefly behind another one, however many connections that one has.
 //!
 //! The core reads all requests of a turn before it handles the first. It can then look up all keys in memory together,
 //! and the processor waits for many cache lines at once instead of for one after the other.
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use sloop_store::PREFETCH_MAX;
 use sloop_wire::frame::CallId;
-use sloop_wire::message::Failure;
+use sloop_wire::message::{Call, Failure};
 use sloop_wire::types::{Instant, Key};
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 use tokio::sync::watch;
@@ -29,7 +29,7 @@ use tokio::sync::watch;
 use super::Core;
 use crate::clients::access::Guard;
 use crate::clients::connection::{Arrival, Caller, Connection, End, ReceivedRequest};
-use crate::clients::room::Room;
+use crate::fair::FairShare;
 use crate::peers::dial::Line;
 use crate::peers::link;
 use crate::peers::link::{Broken, Link};
@@ -40,16 +40,22 @@ use crate::sockets::turns::Turns;
 /// Requests that one connection may bring in a turn.
 const CALLS_A_TURN: usize = 128;
 
-/// Requests of all clients in a turn; the last connection may exceed it. This takes less than a millisecond, for which
+/// Requests of all clients in a turn; the last batch may exceed it. This takes less than a millisecond, for which
 /// the log and the timers wait. A higher limit gains no speed, and thousands of clients could fill the memory. Other
 /// nodes may bring as many.
 const RECEIVED_MAX: usize = 1_024;
 
-/// Bytes that are read in a turn; the last connection may exceed it. Large requests reach this limit first.
-const RECEIVED_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// The budget of a turn. Large requests reach the limit on bytes first.
+const TURN: Budget = Budget { requests: RECEIVED_MAX, bytes: 8 * 1024 * 1024 };
 
-/// Bytes of one read.
+/// The budget for clients while several tenants use the core: about as long as a round trip on a fast network.
+const CONTENDED_TURN: Budget = Budget { requests: 64, bytes: 4 * READ_BYTES };
+
+/// Bytes of one read. Larger requests need a reservation.
 const READ_BYTES: usize = 64 * 1024;
+
+/// The same for a tenant whose buffered input has used up its share, so that each further connection holds little.
+const THROTTLED_READ_BYTES: usize = 4 * 1024;
 
 /// Bytes that one link may bring in a turn.
 const LINK_BYTES_A_TURN: usize = 4 * READ_BYTES;
@@ -75,14 +81,31 @@ pub struct Connections {
     /// The turns of connections from other nodes.
     peer_turns: Rc<Turns<Connection>>,
     link_turns: Rc<Turns<Link>>,
-    /// For large requests of clients, and of peers. They are separate, so that a slow client does not delay a peer.
-    room: Room,
-    peer_room: Room,
+    /// Memory for large requests of clients, and of peers. They are separate, so that a slow client does not delay a
+    /// peer. A request reserves its whole size before the core reads on, so two partial requests never deadlock.
+    room: FairShare<Rc<Connection>>,
+    peer_room: FairShare<Rc<Connection>>,
+    /// Memory of all other input that outlasts a turn.
+    input: FairShare,
     /// The buffer for all reads.
     scratch: Vec<u8>,
-    /// Requests that arrived in this turn, and the bytes that were read for them.
+    /// Requests that arrived in this turn.
     received: VecDeque<(Rc<Connection>, Received)>,
-    received_bytes: usize,
+    /// What is left of this turn's budget.
+    budget: Budget,
+}
+
+/// How much a turn may read. Each part of a batch counts as a request.
+#[derive(Clone, Copy)]
+struct Budget {
+    requests: usize,
+    bytes: usize,
+}
+
+impl Budget {
+    fn is_spent(self) -> bool {
+        self.requests == 0 || self.bytes == 0
+    }
 }
 
 /// Something that arrived on a connection.
@@ -140,11 +163,12 @@ impl Connections {
             peer_turns: Rc::new(Turns::new(Rc::clone(&signal))),
             link_turns: Rc::new(Turns::new(Rc::clone(&signal))),
             signal,
-            room: Room::new(calls_bytes_max),
-            peer_room: Room::new(calls_bytes_max),
+            room: FairShare::new(calls_bytes_max),
+            peer_room: FairShare::new(calls_bytes_max),
+            input: FairShare::new(calls_bytes_max),
             scratch,
             received: VecDeque::new(),
-            received_bytes: 0,
+            budget: TURN,
         }
     }
 
@@ -224,13 +248,14 @@ impl Connections {
         self.look(core);
         let links = self.serve_links(core);
         let (peer_turns, turns) = (Rc::clone(&self.peer_turns), Rc::clone(&self.turns));
-        let served = links + self.serve_all(core, &peer_turns) + self.serve_all(core, &turns);
+        let budget = if core.is_contended() { CONTENDED_TURN } else { TURN };
+        let served = links + self.serve_all(core, &peer_turns, TURN) + self.serve_all(core, &turns, budget);
         let requests = self.received.len();
         while !self.received.is_empty() {
             let group = self.received.len().min(PREFETCH_MAX);
             core.prefetch(self.received.iter().take(group).filter_map(|(_, received)| received.key()));
             for (connection, received) in self.received.drain(..group) {
-                act(core, &connection, received);
+                act(core, &mut self.input, &connection, received);
             }
         }
         self.signal.lower();
@@ -274,8 +299,10 @@ impl Connections {
 
     /// Closes connections that were slow or silent for too long.
     pub fn sweep(&mut self, core: &mut Core, now: Instant, idle_max: Duration) {
-        let overloaded = core.replies_are_full();
-        for connection in self.open.values().filter(|connection| connection.is_overdue(now, idle_max, overloaded)) {
+        for connection in self.open.values() {
+            if !connection.is_overdue(now, idle_max, core.replies_are_full(connection.account())) {
+                continue;
+            }
             tracing::debug!(peer = %connection.peer(), "closed a slow or silent connection");
             core.metrics().connections_dropped.increment(1);
             connection.close();
@@ -353,11 +380,11 @@ impl Connections {
     }
 
     /// Reads ready connections until their part of this turn is full, and returns their number.
-    fn serve_all(&mut self, core: &mut Core, turns: &Turns<Connection>) -> usize {
-        self.received_bytes = 0;
-        let (wanting, before) = (turns.len(), self.received.len());
+    fn serve_all(&mut self, core: &mut Core, turns: &Turns<Connection>, budget: Budget) -> usize {
+        self.budget = budget;
+        let wanting = turns.len();
         for served in 0..wanting {
-            if RECEIVED_MAX <= self.received.len() - before || RECEIVED_BYTES_MAX <= self.received_bytes {
+            if self.budget.is_spent() {
                 return served;
             }
             let connection = turns.pop().expect("nobody else takes turns");
@@ -373,6 +400,9 @@ impl Connections {
             self.open.remove(key(connection.token()));
             self.give_back_room(connection);
         } else {
+            if connection.is_of_client() {
+                core.note_tenant(connection.tenant());
+            }
             match self.take_calls(core, connection) {
                 Ok(Turn::Drained) => {}
                 Ok(Turn::Full) => connection.stall(),
@@ -383,32 +413,48 @@ impl Connections {
                 }
             }
         }
+        charge_input(&mut self.input, connection);
     }
 
     fn take_calls(&mut self, core: &Core, connection: &Rc<Connection>) -> Result<Turn, End> {
         let now = core.instant();
-        if !is_overloaded(core, connection) && connection.has_put_off() {
-            let put_off = connection.take_put_off().into_iter();
-            self.received.extend(put_off.map(|(id, request)| (Rc::clone(connection), Received::Request(id, request))));
+        if connection.has_put_off() && !is_overloaded(core, connection) {
+            for (id, request) in connection.take_put_off() {
+                self.push(connection, Received::Request(id, request));
+            }
             return Ok(Turn::More);
         }
+        let is_throttled = connection.is_of_client() && !self.input.admits(connection.account(), READ_BYTES);
+        let unreserved_max = if is_throttled { THROTTLED_READ_BYTES } else { READ_BYTES };
+        let mut has_read = false;
         for _ in 0..CALLS_A_TURN {
             // A large request that has its memory is read to its end, so that others get this memory.
             if (connection.is_full() || is_overloaded(core, connection)) && !connection.has_room() {
                 // Other uploads must not wait in the queue until this client has read its responses.
-                if self.room_for(connection).leave(connection.token()) {
-                    self.call_next(connection);
-                }
+                self.give_back_room(connection);
                 return Ok(Turn::Full);
             }
+            if self.budget.is_spent() {
+                break;
+            }
             let Some((id, decoded)) = connection.next_call(now)? else {
-                if !self.has_room(connection) {
+                if !self.reserve_room(connection, unreserved_max) {
                     return Ok(Turn::Full);
                 }
-                match connection.receive(now, &mut self.scratch)? {
+                let read_max = if !is_throttled {
+                    READ_BYTES
+                } else if connection.has_room() {
+                    connection.missing_bytes().clamp(THROTTLED_READ_BYTES, READ_BYTES)
+                } else if has_read {
+                    break;
+                } else {
+                    THROTTLED_READ_BYTES
+                };
+                match connection.receive(now, &mut self.scratch[..read_max])? {
                     0 => return Ok(Turn::Drained),
-                    bytes => self.received_bytes += bytes,
+                    bytes => self.budget.bytes = self.budget.bytes.saturating_sub(bytes),
                 }
+                has_read = true;
                 continue;
             };
             if connection.has_room() {
@@ -416,42 +462,56 @@ impl Connections {
             }
             let received = decoded
                 .map_or_else(|failure| Received::Malformed(id, failure), |request| Received::Request(id, request));
-            self.received.push_back((Rc::clone(connection), received));
+            self.push(connection, received);
         }
         Ok(Turn::More)
     }
 
-    /// Whether the core may read on in the incoming request.
-    fn has_room(&mut self, connection: &Connection) -> bool {
-        let Some(bytes) = connection.coming_bytes().filter(|_| !connection.has_room()) else {
+    fn push(&mut self, connection: &Rc<Connection>, received: Received) {
+        self.budget.requests = self.budget.requests.saturating_sub(received.requests());
+        self.received.push_back((Rc::clone(connection), received));
+    }
+
+    /// Reserves memory for an incoming request of more than `unreserved_max` bytes, or queues the connection for it.
+    /// Returns whether the core may read on.
+    fn reserve_room(&mut self, connection: &Rc<Connection>, unreserved_max: usize) -> bool {
+        let Some(bytes) = connection.coming_bytes() else { return true };
+        if connection.has_room() {
             return true;
-        };
-        let has_room = self.room_for(connection).take(connection.token(), bytes);
-        if has_room {
-            connection.set_room(bytes);
-            self.call_next(connection);
         }
-        has_room
-    }
-
-    /// A request has arrived completely, or never will. Its reserved memory goes to the next one, or it leaves the
-    /// queue.
-    fn give_back_room(&mut self, connection: &Connection) {
-        let bytes = connection.set_room(0);
+        if connection.awaits_room() {
+            return false;
+        }
+        if bytes <= unreserved_max {
+            return true;
+        }
         let room = self.room_for(connection);
-        room.give_back(bytes);
-        room.leave(connection.token());
-        self.call_next(connection);
+        if room.try_reserve(connection.account(), bytes) {
+            connection.set_room(bytes);
+        } else {
+            room.enqueue(connection.account(), bytes, Rc::clone(connection));
+            connection.set_awaits_room(true);
+        }
+        connection.has_room()
     }
 
-    fn call_next(&mut self, connection: &Connection) {
-        let next = self.room_for(connection).next();
-        if let Some(next) = next.and_then(|token| self.open.get(key(token))) {
+    /// A request has arrived completely, or never will. Its reserved memory goes to the next ones, or it leaves the
+    /// queue.
+    fn give_back_room(&mut self, connection: &Rc<Connection>) {
+        let room = self.room_for(connection);
+        room.release(connection.account(), connection.set_room(0));
+        if connection.awaits_room() {
+            connection.set_awaits_room(false);
+            room.retain_waiters(|waiter| !Rc::ptr_eq(waiter, connection));
+        }
+        while let Some((_, bytes, next)) = room.admit_next() {
+            next.set_awaits_room(false);
+            next.set_room(bytes);
             next.look_for_room();
         }
     }
 
-    fn room_for(&mut self, connection: &Connection) -> &mut Room {
+    fn room_for(&mut self, connection: &Connection) -> &mut FairShare<Rc<Connection>> {
         match connection.caller() {
             Caller::Client(_) => &mut self.room,
             Caller::Peer(_) => &mut self.peer_room,
@@ -460,6 +520,17 @@ impl Connections {
 }
 
 impl Received {
+    /// Returns the number of requests that this counts as.
+    fn requests(&self) -> usize {
+        match self {
+            Received::Request(_, request) => match &**request {
+                ReceivedRequest::Call(Call::Many(batch)) => batch.len().max(1),
+                _ => 1,
+            },
+            Received::Malformed(..) | Received::End(_) => 1,
+        }
+    }
+
     fn key(&self) -> Option<&Key> {
         match self {
             Received::Request(_, request) => request.key(),
@@ -468,16 +539,28 @@ impl Received {
     }
 }
 
-/// Whether the next request waits until responses were read: those of this client, or, if all memory for responses is
-/// used, those of any client. Peers never wait for clients: without memory they get only small responses.
+/// Whether the next request waits until the connection's responses were read: because there are many of them, or
+/// because its tenant has used up its memory for responses. Peers then get only small responses instead of waiting.
 fn is_overloaded(core: &Core, connection: &Connection) -> bool {
-    connection.is_behind() || (connection.is_of_client() && core.replies_are_full() && connection.has_answers())
+    connection.is_behind()
+        || (core.replies_are_full(connection.account()) && connection.is_of_client() && connection.has_answers())
 }
 
-fn act(core: &mut Core, connection: &Rc<Connection>, received: Received) {
+fn charge_input(input: &mut FairShare, connection: &Connection) {
+    let (previous, charge) = connection.update_input_charge(READ_BYTES);
+    if charge != previous {
+        input.release(connection.account(), previous);
+        input.charge(connection.account(), charge);
+    }
+}
+
+fn act(core: &mut Core, input: &mut FairShare, connection: &Rc<Connection>, received: Received) {
     match received {
         // The responses of this turn may have filled the memory.
-        Received::Request(id, request) if is_overloaded(core, connection) => connection.put_off(id, request),
+        Received::Request(id, request) if is_overloaded(core, connection) => {
+            connection.put_off(id, request);
+            charge_input(input, connection);
+        }
         Received::Request(id, request) => core.on_received_request(connection, id, *request),
         Received::Malformed(id, failure) => core.on_malformed(connection, id, &failure),
         Received::End(end) => on_end(core, connection, *end),

@@ -1,8 +1,8 @@
 //! The only way for the control thread to send requests to shards.
 //!
 //! HTTP requests must not slow down the binary protocol. So the number of requests in flight is limited, further ones
-//! are refused at once, and each ends at its deadline, even if its core is slow or gone. Only the tokio runtime of the
-//! control thread polls these futures.
+//! wait for their tenant's turn, and each ends at its deadline, even if its core is slow or gone. Only the tokio
+//! runtime of the control thread polls these futures.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +12,12 @@ use sloop_protocol::ring::View;
 use sloop_wire::message::{Failure, Outcome, Request};
 use sloop_wire::ring::{Cores, Ring};
 use sloop_wire::types::CoreId;
-use tokio::sync::Semaphore;
 use tokio::sync::oneshot::{self, Receiver};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::mail::{ControlRequest, Mail, Mailbox};
 use crate::clients::connection::Arrival;
+use crate::fair::{Limiter, Tenant};
 use crate::peers::dial::{DialRequest, Line};
 
 /// Requests in flight, at most. The control thread is a single thread, so a higher limit gains nothing.
@@ -35,27 +35,43 @@ pub struct Door {
     ring: Ring,
     cores: Cores,
     boxes: Arc<[Mailbox<Mail>]>,
-    permits: Arc<Semaphore>,
+    permits: Limiter,
+    tenant: Tenant,
 }
 
 impl Door {
     /// A door to the cores with these mailboxes, in the order of the cores.
     pub fn new(ring: Ring, cores: Cores, boxes: Vec<Mailbox<Mail>>) -> Door {
         assert_eq!(boxes.len(), usize::from(cores.count), "one mailbox a core");
-        Door { ring, cores, boxes: boxes.into(), permits: Arc::new(Semaphore::new(REQUESTS_MAX)) }
+        Door { ring, cores, boxes: boxes.into(), permits: Limiter::new(REQUESTS_MAX), tenant: Tenant::SOLE }
+    }
+
+    /// Returns a clone whose requests are charged to this tenant.
+    #[must_use]
+    pub fn for_tenant(&self, tenant: Tenant) -> Door {
+        Door { tenant, ..self.clone() }
     }
 
     /// Sends a request to the core that owns its partition.
     ///
     /// # Errors
-    /// The failure of the core; [`Failure::Overloaded`] if too many requests are in flight; [`Failure::QuorumNotMet`]
-    /// if the core does not respond by the deadline, in which case a write may still become visible.
-    pub async fn request(&self, request: Request) -> Outcome {
-        let _permit = self.permits.try_acquire().map_err(|_| Failure::overloaded())?;
+    /// The failure of the core; [`Failure::Overloaded`] if the tenant has too many requests in flight until the
+    /// deadline; [`Failure::QuorumNotMet`] if the core does not respond by the deadline, in which case a write may
+    /// still become visible.
+    pub async fn request(&self, mut request: Request) -> Outcome {
+        let arrived = Instant::now();
+        let permit = timeout(request.patience(), self.permits.acquire(self.tenant, 1)).await;
+        let _permit = permit.map_err(|_elapsed| Failure::overloaded())?;
+        let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+        let left_ms = millis(request.patience()).saturating_sub(millis(arrived.elapsed()));
+        if let Some(terms) = request.terms_mut() {
+            // Zero would mean the default deadline.
+            terms.deadline_ms = left_ms.max(1);
+        }
         let core = self.cores.of(request.partition(self.ring));
         let patience = request.patience() + GRACE;
         let (answer, reply) = oneshot::channel();
-        self.order(core, ControlRequest::Request { request, answer })?;
+        self.order(core, ControlRequest::Request { tenant: self.tenant, request, answer })?;
         answer_within(patience, reply).await?
     }
 

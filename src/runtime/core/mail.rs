@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 use crate::clients::connection::Arrival;
 use crate::disk::maintenance::PartitionFault;
 use crate::disk::storekeeper::Finished;
+use crate::fair::Tenant;
 use crate::peers::dial::Line;
 use crate::sockets::notifier::Notifier;
 
@@ -86,7 +87,7 @@ pub enum Notice {
 #[derive(Debug)]
 pub enum ControlRequest {
     /// A client's request for the shard of this core. Its deadline counts from now.
-    Request { request: Request, answer: oneshot::Sender<Outcome> },
+    Request { tenant: Tenant, request: Request, answer: oneshot::Sender<Outcome> },
     /// Flush everything that is durable now into the LSM tree, which a Merkle tree is built from.
     Checkpoint { done: oneshot::Sender<Result<(), Failure>> },
     /// List the partitions that are out of sync with another owner.
@@ -101,7 +102,7 @@ pub enum ControlRequest {
 pub enum CoreMessage {
     /// A request for a key of this core. `ticket` is the id that the sender uses. The deadline is valid here, because
     /// all cores use the same clock.
-    Forward { from: CoreId, ticket: RequestId, request: Request, deadline: Instant },
+    Forward { from: CoreId, ticket: RequestId, tenant: Tenant, request: Request, deadline: Instant },
     /// The outcome of a request that this core has forwarded under this id.
     Answered { ticket: RequestId, outcome: Outcome },
     /// The store thread has finished a job.

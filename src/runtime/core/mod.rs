@@ -27,6 +27,7 @@ use sloop_wire::types::{CoreId, Instant, Key, Now};
 use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::oneshot;
 
+use self::admission::Admission;
 use self::mail::{ControlRequest, CoreMessage, Mailbox, Notice};
 use self::pending::{Origin, Requests};
 use crate::clients::connection::Connection;
@@ -35,6 +36,7 @@ use crate::clock::Clock;
 use crate::disk::maintenance::{Order, PartitionFault};
 use crate::disk::storekeeper::Job;
 use crate::entropy;
+use crate::fair::{FairShare, Tenant};
 use crate::metrics::core::CoreMetrics;
 use crate::metrics::holdings::{Holding, Holdings};
 use crate::peers::dial::DialRequest;
@@ -94,6 +96,7 @@ pub struct Core {
     effects: Effects,
     inputs: VecDeque<Input>,
     pending: Requests,
+    admission: Admission,
     /// Requests of peers in flight.
     tickets: SlotMap<DefaultKey, (Rc<Connection>, CallId)>,
     links: Links,
@@ -106,7 +109,8 @@ pub struct Core {
     checkpoints: Vec<(AppendId, oneshot::Sender<Result<(), Failure>>)>,
     /// Connections with bytes to send.
     dirty: Vec<Rc<Connection>>,
-    replies_bytes: usize,
+    /// Bytes of responses that have not been sent yet.
+    replies: FairShare,
     /// Requests that the shard has served since the last tick.
     served: ServedRequests,
     /// This turn has appended to the log.
@@ -125,6 +129,8 @@ impl Core {
         let links = Links::new(parts.id, parts.dial_requests.clone(), parts.peer_requests_bytes_max, entropy::word());
         Core {
             now: parts.clock.now(),
+            admission: Admission::new(parts.replies_bytes_max),
+            replies: FairShare::new(parts.replies_bytes_max),
             parts,
             log,
             segments,
@@ -139,7 +145,6 @@ impl Core {
             fetches: Vec::new(),
             checkpoints: Vec::new(),
             dirty: Vec::new(),
-            replies_bytes: 0,
             served: ServedRequests::default(),
             appended: false,
             phase: Phase::Serving,
@@ -173,7 +178,9 @@ impl Core {
 
     pub fn on_control_request(&mut self, request: ControlRequest) {
         match request {
-            ControlRequest::Request { request, answer } => self.request(Origin::Door(answer), request, Duration::ZERO),
+            ControlRequest::Request { tenant, request, answer } => {
+                self.request(Origin::Door(answer), tenant, request, Duration::ZERO);
+            }
             ControlRequest::Checkpoint { done } => {
                 let goal = self.parts.engine.checkpoint();
                 self.checkpoints.push((goal, done));
@@ -198,8 +205,8 @@ impl Core {
 
     pub fn on_core_message(&mut self, message: CoreMessage) {
         match message {
-            CoreMessage::Forward { from, ticket, request, deadline } => {
-                self.request_here(Origin::Core(from, ticket), request, deadline);
+            CoreMessage::Forward { from, ticket, tenant, request, deadline } => {
+                self.request_here(Origin::Core(from, ticket), tenant, request, deadline);
             }
             // A request that was given up already has its response.
             CoreMessage::Answered { ticket, outcome } if self.pending.contains(ticket) => {
@@ -232,6 +239,7 @@ impl Core {
         self.feed(Input::Served(served));
         self.feed(Input::Tick);
         self.give_up();
+        self.expire_pages();
         let shard = &self.parts.shard;
         self.links.on_tick(self.now.instant, |peer| shard.health_of(peer));
         self.begin_flush();
@@ -273,7 +281,7 @@ impl Core {
         }
         let woke_log = std::mem::take(&mut self.appended) && self.log.raise();
         for connection in self.dirty.drain(..) {
-            self.replies_bytes -= connection.send(self.now.instant);
+            self.replies.release(connection.account(), connection.send(self.now.instant));
         }
         self.links.flush();
         woke_log
@@ -286,12 +294,12 @@ impl Core {
 
     /// Sends the waiting bytes of a connection until its socket is full.
     pub fn send_waiting(&mut self, connection: &Rc<Connection>) {
-        self.replies_bytes -= connection.send(self.now.instant);
+        self.replies.release(connection.account(), connection.send(self.now.instant));
     }
 
-    /// Whether responses for slow clients fill their memory.
-    pub fn replies_are_full(&self) -> bool {
-        self.replies_bytes > self.parts.replies_bytes_max
+    /// Whether the unread responses of a tenant fill its share of the memory.
+    pub fn replies_are_full(&self, tenant: Tenant) -> bool {
+        !self.replies.admits(tenant, 1)
     }
 
     pub fn instant(&self) -> Instant {
@@ -382,6 +390,7 @@ impl Core {
 pub mod mail;
 pub mod pending;
 pub mod door;
+mod admission;
 mod calls;
 mod disk;
 mod peers;

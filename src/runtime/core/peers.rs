@@ -21,6 +21,7 @@ use super::mail::Notice;
 use super::{Core, Phase};
 use crate::clients::connection::Connection;
 use crate::clients::gather;
+use crate::fair::Tenant;
 use crate::peers::link::{End, Link, Question, ReceivedResponse};
 
 /// Time between two notices about the same layout. Every request of a peer may cause one.
@@ -71,9 +72,12 @@ impl Core {
         let place = KeyData::from_ffi(ticket.0).into();
         let (connection, id) = self.tickets.remove(place).expect("a request gets one response");
         let is_large = VALUES_BYTES_SMALL < value_bytes(response);
-        let response =
-            if is_large && self.replies_are_full() { &PeerResponse::Refused(Refused::Overloaded) } else { response };
-        self.replies_bytes += connection.respond(id, response, self.is_saturated);
+        let response = if is_large && self.replies_are_full(Tenant::PEERS) {
+            &PeerResponse::Refused(Refused::Overloaded)
+        } else {
+            response
+        };
+        self.replies.charge(connection.account(), connection.respond(id, response, self.is_saturated));
         self.becomes_dirty(&connection);
     }
 

@@ -11,6 +11,7 @@ use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 use tokio::sync::oneshot;
 
 use crate::clients::connection::Connection;
+use crate::fair::Tenant;
 use crate::metrics::core::{DeadlineClass, OperationKind};
 
 /// Where a request came from.
@@ -34,6 +35,15 @@ pub struct Pending {
     pub begun: Instant,
     /// When this core gives up waiting for the core that the request was forwarded to.
     pub given_up: Option<Instant>,
+    pub charge: Option<Charge>,
+}
+
+/// What a request holds of its tenant's shares.
+#[derive(Clone, Copy, Debug)]
+pub struct Charge {
+    pub tenant: Tenant,
+    pub bytes: usize,
+    pub is_reading_page: bool,
 }
 
 /// All requests in flight on one core.
@@ -58,6 +68,11 @@ impl Requests {
             self.forwarded.remove(&(until, id));
         }
         request
+    }
+
+    /// Returns the charge of a request in flight.
+    pub fn charge_mut(&mut self, id: RequestId) -> &mut Option<Charge> {
+        &mut self.pending[KeyData::from_ffi(id.0).into()].charge
     }
 
     pub fn contains(&self, id: RequestId) -> bool {
@@ -91,7 +106,14 @@ mod tests {
         let given_up = given_up.map(Instant);
         let kind = OperationKind::of(&Request::Siblings(Key::new("a").unwrap()));
         let class = DeadlineClass::of(Duration::ZERO);
-        Pending { origin: Origin::Gather(DefaultKey::default(), 0), kind, class, begun: Instant(0), given_up }
+        Pending {
+            origin: Origin::Gather(DefaultKey::default(), 0),
+            kind,
+            class,
+            begun: Instant(0),
+            given_up,
+            charge: None,
+        }
     }
 
     #[test]

@@ -18,7 +18,7 @@ impl World {
         let key = key_of(CoreId(1));
         let (answer, reply) = oneshot::channel();
         let request = Request::Get(Get { key, terms: Terms { deadline_ms, ..Terms::default() }, after: None });
-        self.core.on_control_request(ControlRequest::Request { request, answer });
+        self.core.on_control_request(ControlRequest::Request { tenant: Tenant::SOLE, request, answer });
         reply
     }
 
@@ -66,6 +66,24 @@ fn a_forwarded_request_is_answered_by_the_other_core() {
     world.core.on_core_message(CoreMessage::Answered { ticket, outcome: found() });
     assert_eq!(reply.try_recv(), Ok(found()));
     assert!(!world.core.is_busy() && world.core.pending.overdue(Instant(u64::MAX)).is_none());
+}
+
+#[test]
+fn a_tenant_with_too_many_requests_in_flight_is_rejected_and_others_are_not() {
+    let mut world = World::new();
+    let is_admitted = |world: &mut World, name| {
+        let (answer, mut reply) = oneshot::channel();
+        let request = Request::Get(Get::new(key_of(CoreId(1))));
+        world.core.on_control_request(ControlRequest::Request { tenant: Tenant::named(name), request, answer });
+        reply.try_recv() != Ok(Err(Failure::overloaded()))
+    };
+    assert_eq!((0..100).filter(|_| is_admitted(&mut world, "greedy")).count(), 56);
+    assert!(is_admitted(&mut world, "modest"));
+
+    for _ in 0..2 {
+        world.core.on_core_message(CoreMessage::Answered { ticket: world.ticket(), outcome: found() });
+    }
+    assert!(is_admitted(&mut world, "greedy"));
 }
 
 #[test]

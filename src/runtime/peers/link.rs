@@ -22,6 +22,7 @@ use sloop_wire::types::{CoreId, Instant, NodeId};
 use slotmap::{DefaultKey, Key, KeyData, SlotMap};
 
 use super::dial::Line;
+use crate::fair::Tenant;
 use crate::sockets::PEER_REQUESTS_MAX;
 use crate::sockets::stream::{Ended, Stream};
 use crate::sockets::turns::Turns;
@@ -135,7 +136,7 @@ impl Link {
 
     pub fn want_turn(self: &Rc<Self>) {
         if !self.wanting.replace(true) {
-            self.turns.push(self);
+            self.turns.push(Tenant::PEERS, self);
         }
     }
 

@@ -200,9 +200,9 @@ impl Stream {
         frame_bytes(&self.incoming.borrow(), self.frame_bytes_max).ok()?
     }
 
-    /// Whether a part of a frame has arrived.
-    pub fn has_begun(&self) -> bool {
-        !self.incoming.borrow().is_empty()
+    /// Bytes that were received but not decoded yet.
+    pub fn buffered_bytes(&self) -> usize {
+        self.incoming.borrow().len()
     }
 
     /// Drops an incomplete frame.
@@ -301,7 +301,8 @@ impl Stream {
     }
 
     fn give_back(&self, buffer: &mut BytesMut) {
-        if buffer.is_empty() && buffer.capacity() > self.kept_bytes {
+        // `capacity` would miss the part of the allocation that has been consumed.
+        if buffer.is_empty() && buffer.try_reclaim(self.kept_bytes + 1) {
             *buffer = BytesMut::new();
         }
     }

@@ -1,15 +1,16 @@
 //! The order in which a core serves its connections.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
 use std::rc::Rc;
 
+use crate::fair::{FairQueue, Tenant};
 use crate::signal::Signal;
 
-/// The ready connections of one kind, in the order in which they became ready.
+/// The ready connections of one kind. Tenants alternate, and the connections of each are served in the order in which
+/// they became ready.
 #[derive(Debug)]
 pub struct Turns<T> {
-    waiting: RefCell<VecDeque<Rc<T>>>,
+    waiting: RefCell<FairQueue<Rc<T>>>,
     /// Raised for each added connection.
     signal: Rc<Signal>,
 }
@@ -30,14 +31,14 @@ impl<T> Turns<T> {
         self.waiting.borrow().len()
     }
 
-    /// The connection that has waited longest.
+    /// The connection of the next tenant that has waited longest.
     pub fn pop(&self) -> Option<Rc<T>> {
-        self.waiting.borrow_mut().pop_front()
+        self.waiting.borrow_mut().pop_if(|_, _| true).map(|(_, connection)| connection)
     }
 
     /// A connection is ready.
-    pub fn push(&self, connection: &Rc<T>) {
-        self.waiting.borrow_mut().push_back(Rc::clone(connection));
+    pub fn push(&self, tenant: Tenant, connection: &Rc<T>) {
+        self.waiting.borrow_mut().push(tenant, Rc::clone(connection));
         self.signal.raise();
     }
 }

@@ -1,14 +1,12 @@
-//! The environment of a node: little memory, few file descriptors, no `/sys`, and signals.
+//! The environment of a node: little memory, no `/sys`, and signals.
 
 use std::fs;
-use std::io::{ErrorKind, Read, Write};
-use std::net::TcpStream;
 use std::process::Command;
 
 use rustix::process::Signal;
 
-use crate::harness::{Home, LIMIT, MERKLE_TREE, eventually, files, request};
-use crate::machine::{require_descriptors, require_root};
+use crate::harness::{Home, eventually, files, request};
+use crate::machine::require_root;
 
 const MIB: u64 = 1_024 * 1_024;
 
@@ -31,34 +29,6 @@ fn a_start_stays_within_its_memory_however_long_the_log_is() {
     let mut segments = files(&home.data_dir().join("wal")).into_iter().map(|path| fs::metadata(path).unwrap().len());
     assert!(segments.all(|bytes| bytes < 32 * MIB), "a later start with little memory can read all segments");
     assert_eq!(node.request("GET", "/kv/k49", &[("Accept", "application/octet-stream")], b"").body, value);
-}
-
-#[test]
-fn without_file_descriptors_connections_are_refused_and_the_store_works() {
-    require_descriptors(600);
-    let home = Home::new().run_with(&["sh", "-c", "ulimit -n 300 && exec \"$@\"", "sh"]);
-    let node = home.start_with(&["--cores", "1"]);
-    node.put("k", "v");
-    let mut early = TcpStream::connect(node.http).unwrap();
-    early.set_read_timeout(Some(LIMIT)).unwrap();
-    let mut idle: Vec<TcpStream> = (0..600).map(|_| TcpStream::connect(node.http).unwrap()).collect();
-    let refused = idle.last_mut().unwrap();
-    refused.set_read_timeout(Some(LIMIT)).unwrap();
-    let read = refused.read(&mut [0]).map_err(|error| error.kind());
-    assert!(matches!(read, Ok(0) | Err(ErrorKind::ConnectionReset)), "the node closes the connection: {read:?}");
-
-    // A Merkle tree needs a flush, which creates files.
-    write!(early, "GET {MERKLE_TREE} HTTP/1.1\r\nHost: sloop\r\nConnection: close\r\n\r\n").unwrap();
-    let mut reply = vec![];
-    early.read_to_end(&mut reply).unwrap();
-    assert!(reply.starts_with(b"HTTP/1.1 200 "), "{}", String::from_utf8_lossy(&reply));
-    let ended = node.terminate();
-    assert!(
-        ended.stderr.contains("no file descriptors left") && ended.stderr.contains("allowed=300"),
-        "{}",
-        ended.stderr
-    );
-    assert_eq!(ended.status.code(), Some(0));
 }
 
 #[test]

@@ -17,6 +17,7 @@ use super::*;
 use crate::clients::access::{Grant, Right, Rights, TokenHash};
 use crate::core::mail::CoreMessage;
 use crate::disk::storekeeper::{Finished, Job};
+use crate::fair::Tenant;
 use crate::samples::{World, arrival, key_of, open_guard};
 use crate::sockets::notifier::Notifier;
 
@@ -153,7 +154,7 @@ fn fill(node: &mut Node) -> Client {
         id += 1;
         deaf.say([(id, get())]);
         node.fetch();
-        node.world.core.replies_are_full()
+        node.world.core.replies_are_full(Tenant::SOLE)
     });
     deaf
 }
@@ -184,6 +185,38 @@ fn a_turn_is_full_some_time_and_who_found_no_place_has_the_next() {
 }
 
 #[test]
+fn a_tenant_does_not_wait_for_all_ready_connections_of_another() {
+    let mut node = Node::new();
+    let grant = |name: &str| Grant {
+        name: name.to_owned(),
+        token: TokenHash::of(name.as_bytes()),
+        rights: Rights::ALL,
+        prefixes: vec![],
+    };
+    let (_reload, guard) =
+        watch::channel(Guard::new(["greedy", "modest"].map(grant), None, |_| metrics::Counter::noop()));
+    node.connections.guard = guard;
+    let mut greedy: Vec<Client> = (0..40).map(|_| node.join_with("greedy")).collect();
+    let mut modest = node.join_with("modest");
+    node.turn();
+    for client in &mut greedy {
+        client.say(pings(1..=100));
+    }
+    modest.say(pings(1..=1));
+    for connection in node.connections.iter() {
+        let mut sockets = [PollFd::new(connection.socket(), PollFlags::IN)];
+        assert_eq!(poll(&mut sockets, Some(&Timespec { tv_sec: 20, tv_nsec: 0 })).unwrap(), 1, "the requests arrive");
+    }
+
+    // The clock stands still, so the core stays contended.
+    let requests: usize = (0..2).map(|_| node.connections.turn(&mut node.world.core).requests).sum();
+
+    assert_eq!(requests, 2 * CONTENDED_TURN.requests);
+    modest.socket.set_nonblocking(false).unwrap();
+    assert_eq!(modest.socket.peek(&mut [0]).unwrap(), 1, "the response has been sent");
+}
+
+#[test]
 fn while_another_takes_all_room_calls_that_are_put_off_keep_their_order() {
     let mut node = Node::new();
     let _deaf = fill(&mut node);
@@ -192,7 +225,7 @@ fn while_another_takes_all_room_calls_that_are_put_off_keep_their_order() {
     client.socket.shutdown(Shutdown::Write).unwrap();
 
     assert_eq!(node.receive(&mut client, 300), pongs(1..=300));
-    assert!(node.world.core.replies_are_full());
+    assert!(node.world.core.replies_are_full(Tenant::SOLE));
     node.turn_until("all is answered, so it is closed", |node| node.connections.iter().count() == 1);
     node.turn_until("the client sees the close", |_| client.is_hung_up_on());
 }
@@ -203,7 +236,7 @@ fn who_leaves_with_the_room_for_answers_gives_it_back() {
     let deaf = fill(&mut node);
     drop(deaf);
     node.turn_until("it is gone", |node| node.connections.iter().count() == 0);
-    assert!(!node.world.core.replies_are_full());
+    assert!(!node.world.core.replies_are_full(Tenant::SOLE));
 }
 
 #[test]
@@ -235,7 +268,7 @@ fn who_is_gone_while_calls_are_under_way_or_waiting_leaves_nothing() {
     node.turn_until("it is gone", |node| node.connections.iter().count() == 0);
     node.fetch();
     node.turn();
-    assert!(!node.world.core.is_busy() && !node.world.core.replies_are_full());
+    assert!(!node.world.core.is_busy() && !node.world.core.replies_are_full(Tenant::SOLE));
 }
 
 /// The first bytes of a put of 500 KiB, which waits for memory, and the rest.

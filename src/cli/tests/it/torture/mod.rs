@@ -5,6 +5,7 @@
 
 mod bystander;
 mod dripping;
+mod fairness;
 mod first_bytes;
 mod flips;
 mod full_disk;

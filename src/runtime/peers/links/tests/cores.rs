@@ -11,6 +11,7 @@ use super::*;
 use crate::clients::access::TokenHash;
 use crate::clients::connection::{Arrival, Caller};
 use crate::core::mail::CoreMessage;
+use crate::fair::Tenant;
 use crate::peers::dial;
 use crate::samples::{CORES, key_of, ring};
 
@@ -181,7 +182,7 @@ fn a_peer_that_is_gone_is_told_nothing_and_leaves_nothing() {
     drop(peer);
     here.turn_until("it is gone", |here| here.connections.iter().count() == 0);
     here.respond(requests[0].0, PeerResponse::Same);
-    assert!(!here.world.core.is_busy() && !here.world.core.replies_are_full());
+    assert!(!here.world.core.is_busy() && !here.world.core.replies_are_full(Tenant::PEERS));
 }
 
 #[test]
@@ -273,7 +274,7 @@ fn large_values_are_refused_to_peers_where_unread_answers_fill_the_memory() {
     for ticket in tickets {
         here.respond(ticket, set(1_000_000));
     }
-    assert!(here.world.core.replies_are_full());
+    assert!(here.world.core.replies_are_full(Tenant::PEERS));
 
     peer.request(1, &fetch_of(CoreId(0)));
     peer.request(2, &fetch_of(CoreId(0)));

@@ -1,0 +1,417 @@
+//! One token, or clients without any, try to use up a shared resource. Other tokens and health checks still work.
+
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use sloop_runtime::clients::access::TokenHash;
+use sloop_tls::{Socket, Transport, Trust};
+use sloop_wire::frame::ANSWER_BYTES_MAX;
+use sloop_wire::handshake::{Features, Kind, Token, VERSIONS, decode_handshake_reply};
+use sloop_wire::message::{Answer, Call, Causality, Failure, Get, Keys, Put, Request, Terms};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Key, Value};
+use sloop_wire::{CallId, Handshake, decode_answer, encode_call, next_frame};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, interval, timeout};
+
+use super::silent::runtime;
+use crate::harness::{Home, LIMIT, MERKLE_TREE, Node};
+use crate::machine::require_descriptors;
+use crate::timing::Timing;
+use crate::tls::{Certificates, words};
+
+const MIB: usize = 1_024 * 1_024;
+
+/// The tokens, which are their own names, and their rights. `app` is the victim.
+const TOKENS: [(&str, &str); 4] =
+    [("app", "read,write,admin"), ("monitor", "metrics"), ("reader", "read"), ("writer", "write")];
+
+const HEALTH_CHECK: &[u8] = b"GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n";
+
+/// Starts a node with one core, 256 MiB and [`TOKENS`].
+fn start(home: &Home, flags: &[&str]) -> Node {
+    let line = |(name, rights): (&str, &str)| {
+        format!("{name} sha256:{} {rights}\n", hex::encode(TokenHash::of(name.as_bytes()).0))
+    };
+    let acl = home.data_dir().with_extension("acl");
+    std::fs::write(&acl, TOKENS.map(line).concat()).unwrap();
+    home.start_with(&[&["--cores", "1", "--memory", "256MiB", "--acl-file", acl.to_str().unwrap()], flags].concat())
+}
+
+fn run(scenario: impl Future<Output = ()>) {
+    runtime().block_on(async { timeout(LIMIT, scenario).await.expect("the node responds") });
+}
+
+/// A connection of the binary protocol.
+struct Connection {
+    socket: Socket,
+    received: BytesMut,
+}
+
+impl Connection {
+    async fn open(node: &Node, token: &str) -> Result<Connection, Failure> {
+        Connection::shake_hands(Transport::Plain(TcpStream::connect(node.binary).await.unwrap()), token).await
+    }
+
+    async fn shake_hands(socket: Socket, token: &str) -> Result<Connection, Failure> {
+        let (features, token, mut out) = (Features::default(), Token::new(token.to_owned()).unwrap(), BytesMut::new());
+        Handshake { versions: VERSIONS, features, kind: Kind::Client, core: None, token }.encode(&mut out);
+        let mut connection = Connection { socket, received: BytesMut::new() };
+        connection.send(&out).await;
+        loop {
+            if let Some((reply, _)) = decode_handshake_reply(&connection.received).unwrap() {
+                connection.received.clear();
+                return reply.map(|_welcome| connection);
+            }
+            connection.receive().await;
+        }
+    }
+
+    async fn send(&mut self, bytes: &[u8]) {
+        self.socket.write_all(bytes).await.unwrap();
+        self.socket.flush().await.unwrap();
+    }
+
+    async fn receive(&mut self) {
+        assert_ne!(self.socket.read_buf(&mut self.received).await.unwrap(), 0, "the node closed the connection");
+    }
+
+    async fn answer(&mut self) -> Answer {
+        loop {
+            if let Some(answer) = next_frame(&mut self.received, ANSWER_BYTES_MAX, decode_answer).unwrap() {
+                return answer.unwrap();
+            }
+            self.receive().await;
+        }
+    }
+
+    /// Sends a request `count` times at once, and asserts that all succeed.
+    async fn succeed(&mut self, call: &Call, count: u64) {
+        self.send(&frames(call, count)).await;
+        for _ in 0..count {
+            if let Answer::One(Err(failure)) = self.answer().await {
+                panic!("a request failed: {failure}");
+            }
+        }
+    }
+
+    /// Sends the first `sent` bytes of a frame of `length` bytes. A ping shows when the node starts reading.
+    async fn send_partial_frame(&mut self, length: usize, sent: usize) {
+        let mut frame = vec![1; sent];
+        frame[..4].copy_from_slice(&u32::try_from(length).unwrap().to_le_bytes());
+        self.send(&[&frames(&Call::Ping, 1), &frame[..]].concat()).await;
+        assert_eq!(self.answer().await, Answer::Pong);
+    }
+}
+
+fn frames(call: &Call, count: u64) -> BytesMut {
+    let mut out = BytesMut::new();
+    for id in 1..=count {
+        encode_call(&mut out, CallId(id), call).unwrap();
+    }
+    out
+}
+
+fn terms() -> Terms {
+    Terms { deadline_ms: 60_000, ..Terms::default() }
+}
+
+fn put(bytes: usize) -> Call {
+    let (key, value) = (Key::new("k").unwrap(), Value::new(vec![7; bytes]).unwrap());
+    Call::One(Request::Put(Put { key, value, causality: Causality::Blind, operation: None, terms: terms() }))
+}
+
+fn get() -> Call {
+    Call::One(Request::Get(Get { key: Key::new("k").unwrap(), terms: terms(), after: None }))
+}
+
+/// Opens a connection, and sends these bytes.
+async fn send(to: SocketAddr, bytes: &[u8]) -> TcpStream {
+    let mut socket = TcpStream::connect(to).await.unwrap();
+    socket.write_all(bytes).await.unwrap();
+    socket
+}
+
+/// Returns the head of an HTTP request with a raw body of `length` bytes.
+fn head(method_and_path: &str, token: &str, length: usize) -> Vec<u8> {
+    let raw = "Content-Type: application/octet-stream\r\nAccept: application/octet-stream";
+    let headers = format!("Host: a\r\nAuthorization: Bearer {token}\r\n{raw}\r\nContent-Length: {length}");
+    format!("{method_and_path} HTTP/1.1\r\n{headers}\r\n\r\n").into_bytes()
+}
+
+async fn status(socket: &mut (impl AsyncReadExt + Unpin)) -> u16 {
+    let mut line = [0; 12];
+    socket.read_exact(&mut line).await.expect("a response");
+    std::str::from_utf8(&line[9..]).unwrap().parse().unwrap()
+}
+
+fn assert_growth_below(node: &Node, before: u64, mib: u64) {
+    let growth = node.memory_peak().saturating_sub(before) / MIB as u64;
+    assert!(growth < mib, "resident memory has grown by {growth} MiB");
+}
+
+#[test]
+fn partial_frames_of_one_token_do_not_delay_a_large_put_of_another() {
+    let home = Home::new();
+    let node = start(&home, &[]);
+    run(async {
+        let mut attackers = vec![];
+        for _ in 0..16 {
+            let mut attacker = Connection::open(&node, "monitor").await.unwrap();
+            attacker.send_partial_frame(10 * MIB, 13).await;
+            attackers.push(attacker);
+        }
+        let mut app = Connection::open(&node, "app").await.unwrap();
+        app.succeed(&put(100_000), 1).await;
+        app.succeed(&put(10 * MIB), 1).await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn partial_small_frames_on_many_connections_use_bounded_memory() {
+    require_descriptors(3_000);
+    let home = Home::new();
+    let node = start(&home, &[]);
+    let before = node.memory();
+    run(async {
+        let mut attackers = vec![];
+        for _ in 0..3_000 {
+            let mut attacker = Connection::open(&node, "monitor").await.unwrap();
+            attacker.send_partial_frame(60_000, 59_000).await;
+            attackers.push(attacker);
+        }
+        Connection::open(&node, "app").await.unwrap().succeed(&put(100_000), 1).await;
+        assert_growth_below(&node, before, 100);
+    });
+}
+
+#[test]
+fn permissions_are_checked_before_an_http_body_is_read() {
+    let home = Home::new();
+    let node = start(&home, &[]);
+    run(async {
+        for request in ["PUT /kv/k", "DELETE /kv/k", "POST /admin/cluster/commit"] {
+            assert_eq!(status(&mut send(node.http, &head(request, "monitor", 8 * MIB)).await).await, 403, "{request}");
+        }
+    });
+}
+
+#[test]
+fn slow_uploads_of_one_token_do_not_block_an_upload_of_another() {
+    let home = Home::new();
+    let node = start(&home, &[]);
+    run(async {
+        let mut attackers = JoinSet::new();
+        for _ in 0..16 {
+            let mut socket = send(node.http, &[head("PUT /kv/k", "writer", 8 * MIB), vec![7; 32_000]].concat()).await;
+            attackers.spawn(async move {
+                let mut period = interval(Duration::from_millis(100));
+                while socket.write_all(&[7]).await.is_ok() {
+                    period.tick().await;
+                }
+            });
+        }
+        for _ in 0..3 {
+            let request = [head("PUT /kv/k", "app", 100_000), vec![7; 100_000]].concat();
+            assert_eq!(status(&mut send(node.http, &request).await).await, 200);
+        }
+    });
+}
+
+#[test]
+fn listing_pages_of_one_token_do_not_fail_those_of_another() {
+    let home = Home::new();
+    let node = start(&home, &[]);
+    let keys = Keys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: 1_000, terms: terms() };
+    let page = Call::One(Request::Keys(keys));
+    run(async {
+        let mut attacker = Connection::open(&node, "reader").await.unwrap();
+        let mut app = Connection::open(&node, "app").await.unwrap();
+        for _ in 0..5 {
+            tokio::join!(attacker.succeed(&page, 200), app.succeed(&page, 16));
+        }
+    });
+}
+
+#[test]
+fn unread_responses_of_one_token_do_not_fail_a_large_get_of_another() {
+    let home = Home::new();
+    let node = start(&home, &[]);
+    run(async {
+        let mut app = Connection::open(&node, "app").await.unwrap();
+        app.succeed(&put(10 * MIB), 1).await;
+        let mut attackers = vec![];
+        for _ in 0..8 {
+            let mut attacker = Connection::open(&node, "reader").await.unwrap();
+            attacker.send(&frames(&get(), 1)).await;
+            attacker.receive().await;
+            attackers.push(attacker);
+        }
+        app.succeed(&get(), 1).await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn unread_http_responses_use_bounded_memory() {
+    let home = Home::new();
+    let node = start(&home, &[]);
+    run(async {
+        Connection::open(&node, "app").await.unwrap().succeed(&put(10 * MIB), 1).await;
+        let before = node.memory_peak();
+        let mut attackers = vec![];
+        for _ in 0..40 {
+            attackers.push(send(node.http, &head("GET /kv/k", "reader", 0)).await);
+        }
+        for attacker in &mut attackers {
+            assert!([200, 503].contains(&status(attacker).await));
+        }
+        assert_eq!(status(&mut send(node.http, &head("GET /kv/k", "app", 0)).await).await, 200);
+        assert_growth_below(&node, before, 64);
+    });
+}
+
+#[test]
+fn one_token_gets_most_connections_but_not_all() {
+    let home = Home::new();
+    let node = start(&home, &["--max-connections", "32"]);
+    run(async {
+        let mut attackers = vec![];
+        while let Ok(attacker) = Connection::open(&node, "monitor").await {
+            attackers.push(attacker);
+        }
+        assert_eq!(attackers.len(), 28);
+        Connection::open(&node, "app").await.unwrap().succeed(&put(1), 1).await;
+    });
+}
+
+#[test]
+fn with_few_descriptors_idle_clients_block_neither_health_checks_nor_the_store() {
+    require_descriptors(1_500);
+    let home = Home::new().run_with(&["sh", "-c", "ulimit -n 300 && exec \"$@\"", "sh"]);
+    let node = start(&home, &[]);
+    run(async {
+        let (mut clients, mut idle) = (vec![], vec![]);
+        let refusal = loop {
+            match Connection::open(&node, "monitor").await {
+                Ok(client) => clients.push(client),
+                Err(refusal) => break refusal,
+            }
+        };
+        assert!(matches!(refusal, Failure::Connections { .. }), "{refusal}");
+        for _ in 0..100 {
+            let mut socket = send(node.http, &head("GET /admin/info", "monitor", 0)).await;
+            assert_eq!(status(&mut socket).await, 200);
+            idle.push(socket);
+        }
+        for port in [node.http, node.binary] {
+            for _ in 0..600 {
+                idle.push(TcpStream::connect(port).await.unwrap());
+            }
+        }
+
+        assert_eq!(status(&mut send(node.http, HEALTH_CHECK).await).await, 200);
+        Connection::open(&node, "app").await.unwrap().succeed(&put(1), 1).await;
+        // A Merkle tree needs a flush, which creates files.
+        assert_eq!(status(&mut send(node.http, &head(&format!("GET {MERKLE_TREE}"), "app", 0)).await).await, 200);
+    });
+    let ended = node.terminate();
+    let is_logged = ended.stderr.contains("too few file descriptors") && ended.stderr.contains("allowed=300");
+    assert!(is_logged && ended.status.success(), "{}", ended.stderr);
+}
+
+#[test]
+#[ignore = "slow"]
+fn incomplete_requests_without_a_token_use_little_memory_and_block_nobody() {
+    flood_with_incomplete_requests(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "timing"]
+fn incomplete_requests_without_a_token_do_not_delay_health_checks() {
+    flood_with_incomplete_requests(Timing::Checked);
+}
+
+fn flood_with_incomplete_requests(timing: Timing) {
+    require_descriptors(10_000);
+    let certificates = Certificates::new(&["n1,127.0.0.1"]);
+    let trust = Trust::load(certificates.file("ca.pem").as_ref()).unwrap();
+    let endless_header = [b"GET /health/live HTTP/1.1\r\nX: ".as_slice(), &[b'x'; 126_000]].concat();
+    for (first_bytes, count) in [(b"G".as_slice(), 4_500), (&[0x16], 4_500), (&endless_header, 1_000)] {
+        let home = Home::new();
+        let node = start(&home, &words(&certificates.flags("n1")));
+        let before = node.memory();
+        run(async {
+            let mut attackers = vec![];
+            for _ in 0..count {
+                attackers.push(send(node.http, first_bytes).await);
+            }
+            let started = Instant::now();
+            let socket = TcpStream::connect(node.http).await.unwrap();
+            let mut socket = trust.connect(&node.http.to_string(), socket).await.unwrap();
+            socket.write_all(HEALTH_CHECK).await.unwrap();
+            assert_eq!(status(&mut socket).await, 200);
+            timing.assert_below("a health check", started.elapsed(), Duration::from_secs(1));
+            assert_eq!(status(&mut send(node.http, &head("GET /admin/info", "app", 0)).await).await, 200);
+
+            assert_growth_below(&node, before, 32);
+            assert!(node.sockets() > count, "nobody had to wait for an eviction");
+        });
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn three_thousand_tls_clients_can_connect_at_once() {
+    require_descriptors(10_000);
+    let (home, certificates) = (Home::new(), Certificates::new(&["n1,127.0.0.1"]));
+    let node = start(&home, &words(&certificates.flags("n1")));
+    let (trust, address) = (Trust::load(certificates.file("ca.pem").as_ref()).unwrap(), node.binary.to_string());
+    run(async {
+        let mut handshakes = vec![];
+        for _ in 0..3_000 {
+            let socket = TcpStream::connect(node.binary).await.unwrap();
+            socket.writable().await.unwrap();
+            // One poll sends the ClientHello. The handshake continues only after the node has accepted all clients.
+            let mut handshake = Box::pin(trust.connect(&address, socket));
+            let first_poll = poll_fn(|cx| Poll::Ready(handshake.as_mut().poll(cx))).await;
+            handshakes.push((handshake, first_poll));
+        }
+        let mut clients = vec![Connection::open(&node, "app").await.unwrap()];
+        for (handshake, first_poll) in handshakes {
+            let socket = match first_poll {
+                Poll::Ready(socket) => socket,
+                Poll::Pending => handshake.await,
+            };
+            clients.push(Connection::shake_hands(socket.unwrap(), "app").await.unwrap());
+        }
+    });
+}
+
+#[test]
+fn wrong_tokens_are_logged_once_with_the_address_and_answered_slowly() {
+    for is_http in [false, true] {
+        let home = Home::new();
+        let node = start(&home, &[]);
+        run(async {
+            let started = Instant::now();
+            for _ in 0..3 {
+                if is_http {
+                    assert_eq!(status(&mut send(node.http, &head("GET /kv/k", "guess", 0)).await).await, 401);
+                } else {
+                    assert_eq!(Connection::open(&node, "guess").await.err(), Some(Failure::Unauthorized));
+                }
+            }
+            assert!(started.elapsed() >= 3 * Duration::from_millis(200), "{:?}", started.elapsed());
+        });
+        let stderr = node.terminate().stderr;
+        let lines: Vec<&str> = stderr.lines().filter(|line| line.contains("wrong token")).collect();
+        assert!(matches!(lines[..], [line] if line.contains("peer=127.0.0.1:") && !line.contains("guess")), "{stderr}");
+    }
+}

@@ -1,0 +1,69 @@
+//! Logs and slows down attempts with a wrong token or cluster secret, on all ports.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+/// How long the response to a wrong credential is delayed.
+const DELAY: Duration = Duration::from_millis(200);
+
+/// Each address is logged once in this period.
+const LOG_PERIOD: Duration = Duration::from_secs(60);
+
+/// Maximum number of addresses that are logged in one period.
+const ADDRESSES_MAX: usize = 10;
+
+/// Shared by all ports, like the log that it protects.
+#[expect(clippy::disallowed_types, reason = "only the control thread locks it")]
+static LOG_LIMIT: std::sync::Mutex<LogLimit> = std::sync::Mutex::new(LogLimit::new());
+
+struct LogLimit {
+    period_start: Option<Instant>,
+    logged: Vec<IpAddr>,
+    suppressed: u64,
+}
+
+impl LogLimit {
+    const fn new() -> LogLimit {
+        LogLimit { period_start: None, logged: Vec::new(), suppressed: 0 }
+    }
+
+    /// Records a failure. If it is to be logged, returns the number of failures since the last log line.
+    fn record(&mut self, now: Instant, address: IpAddr) -> Option<u64> {
+        if self.period_start.is_none_or(|start| start + LOG_PERIOD <= now) {
+            self.period_start = Some(now);
+            self.logged.clear();
+        }
+        if self.logged.len() == ADDRESSES_MAX || self.logged.contains(&address) {
+            self.suppressed += 1;
+            return None;
+        }
+        self.logged.push(address);
+        Some(std::mem::take(&mut self.suppressed))
+    }
+}
+
+/// Logs that `peer` has presented a wrong `credential`, and waits until the rejection may be sent.
+pub(crate) async fn penalize(peer: SocketAddr, credential: &str) {
+    let suppressed = LOG_LIMIT.lock().unwrap_or_else(PoisonError::into_inner).record(Instant::now(), peer.ip());
+    if let Some(suppressed) = suppressed {
+        tracing::warn!(%peer, suppressed, "authentication failed: wrong {credential}");
+    }
+    sleep(DELAY).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_address_is_logged_once_per_period_up_to_a_limit() {
+        let (mut limit, now) = (LogLimit::new(), Instant::now());
+        let address = |last: u8| IpAddr::from([10, 0, 0, last]);
+        assert_eq!([1, 1, 1, 2].map(|last| limit.record(now, address(last))), [Some(0), None, None, Some(2)]);
+        assert_eq!((3..=20).filter_map(|last| limit.record(now, address(last))).count(), ADDRESSES_MAX - 2);
+        assert_eq!(limit.record(now + LOG_PERIOD, address(1)), Some(10));
+    }
+}

@@ -1,0 +1,398 @@
+//! The connections that the control thread serves on one port (docs/LIMITS.md).
+//!
+//! A full pool evicts an old, idle connection instead of rejecting the new one, so that stalled connections cannot
+//! keep out health checks or clients. The pool also divides the thread's CPU time between tenants.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::task::{Context, Wake, Waker};
+use std::time::Duration;
+
+use sloop_runtime::fair::{FairShare, Tenant};
+use sloop_wire::message::Failure;
+use tokio::sync::{Mutex, Notify};
+use tokio::task::{AbortHandle, yield_now};
+use tokio::time::{Instant, sleep};
+
+/// Maximum number of connections at [`Stage::Requesting`]. Each has about 16 KiB of buffers.
+const REQUESTING_MAX: usize = 256;
+
+/// A full pool evicts at most one connection in this time on average. That still drains a full listen backlog within
+/// half a second.
+const EVICTION_INTERVAL: Duration = Duration::from_micros(100);
+
+/// How often a full pool checks whether a connection has ended or can be evicted.
+const FULL_POLL_PERIOD: Duration = Duration::from_millis(1);
+
+/// CPU time that a tenant may use before the thread polls its sockets and serves the other tenants.
+const TIME_SLICE: Duration = Duration::from_micros(100);
+
+/// The limits of one port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PoolLimits {
+    /// File descriptors for all connections, including those that have moved to a core.
+    pub(crate) descriptors: usize,
+    /// Maximum number of unauthenticated connections.
+    pub(crate) unauthenticated: usize,
+    /// Maximum number of authenticated connections that stay in the pool.
+    pub(crate) authenticated: usize,
+    /// How long a connection that has sent a complete first message is safe from eviction by new ones.
+    pub(crate) grace: Duration,
+}
+
+/// How far an unauthenticated connection has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Stage {
+    /// Its first message is incomplete, or it was rejected. It has no buffers.
+    Waiting,
+    /// It is in a TLS handshake, or proves the cluster secret.
+    Handshaking,
+    /// It sends HTTP requests without a valid token, such as health checks.
+    Requesting,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Class {
+    Unauthenticated(Stage),
+    Authenticated(Tenant),
+}
+
+/// The connections of one port. Clones refer to the same pool.
+#[derive(Clone)]
+#[expect(clippy::disallowed_types, reason = "only the control thread locks it, but tasks must be Send")]
+pub(crate) struct Pool(Arc<std::sync::Mutex<State>>);
+
+struct State {
+    limits: PoolLimits,
+    next_id: u64,
+    entries: BTreeMap<u64, Entry>,
+    /// Connections that may be evicted, oldest first: all except authenticated ones with a request in progress.
+    evictable: BTreeMap<Class, BTreeSet<(Instant, u64)>>,
+    authenticated: FairShare,
+    /// The CPU time that each tenant has used of its slice. The tenant's tasks queue for the lock.
+    slices: BTreeMap<Tenant, Arc<Mutex<Duration>>>,
+}
+
+struct Entry {
+    class: Class,
+    /// When the entry last changed.
+    since: Instant,
+    requests: usize,
+    task: Option<AbortHandle>,
+}
+
+/// A connection's membership in the pool, which ends when this is dropped.
+pub(crate) struct Ticket {
+    pool: Pool,
+    id: u64,
+}
+
+/// Marks a request as in progress until this is dropped.
+pub(crate) struct InProgress(Arc<Ticket>);
+
+impl Pool {
+    pub(crate) fn new(limits: PoolLimits) -> Pool {
+        let state = State {
+            limits,
+            next_id: 0,
+            entries: BTreeMap::new(),
+            evictable: BTreeMap::new(),
+            authenticated: FairShare::new(limits.authenticated),
+            slices: BTreeMap::new(),
+        };
+        Pool(Arc::new(state.into()))
+    }
+
+    /// Waits until there is room for another connection, and returns whether one was evicted for it. `on_cores` returns
+    /// the number of the port's connections that have moved to a core. New clients wait in the backlog meanwhile.
+    pub(crate) async fn make_room(&self, on_cores: impl Fn() -> usize) -> bool {
+        loop {
+            if let Some(has_evicted) = self.lock().try_make_room(on_cores()) {
+                return has_evicted;
+            }
+            sleep(FULL_POLL_PERIOD).await;
+        }
+    }
+
+    /// Adds a connection, and spawns the task that serves it. Eviction aborts the task.
+    pub(crate) fn spawn<F>(&self, serve: impl FnOnce(Arc<Ticket>) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let id = {
+            let mut state = self.lock();
+            state.next_id += 1;
+            let (id, class) = (state.next_id, Class::Unauthenticated(Stage::Waiting));
+            state.insert(id, Entry { class, since: Instant::now(), requests: 0, task: None });
+            id
+        };
+        let ticket = Arc::new(Ticket { pool: self.clone(), id });
+        let task = tokio::spawn(run_in_slices(Arc::clone(&ticket), Box::pin(serve(ticket))));
+        if let Some(entry) = self.lock().entries.get_mut(&id) {
+            entry.task = Some(task.abort_handle());
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn insert(&mut self, id: u64, entry: Entry) {
+        if let Class::Authenticated(tenant) = entry.class {
+            self.authenticated.charge(tenant, 1);
+        }
+        if entry.requests == 0 || matches!(entry.class, Class::Unauthenticated(_)) {
+            self.evictable.entry(entry.class).or_default().insert((entry.since, id));
+        }
+        self.entries.insert(id, entry);
+    }
+
+    fn remove(&mut self, id: u64) -> Option<Entry> {
+        let entry = self.entries.remove(&id)?;
+        if let Class::Authenticated(tenant) = entry.class {
+            self.authenticated.release(tenant, 1);
+        }
+        if let Some(evictable) = self.evictable.get_mut(&entry.class) {
+            evictable.remove(&(entry.since, id));
+        }
+        Some(entry)
+    }
+
+    /// Changes a connection, unless it has been evicted.
+    fn update(&mut self, id: u64, change: impl FnOnce(&mut Entry)) {
+        if let Some(mut entry) = self.remove(id) {
+            change(&mut entry);
+            entry.since = Instant::now();
+            self.insert(id, entry);
+        }
+    }
+
+    fn count(&self, class: Class) -> usize {
+        self.evictable.get(&class).map_or(0, BTreeSet::len)
+    }
+
+    /// Evicts the oldest evictable connection of a class if it has reached `age_min`, and returns whether it did.
+    fn evict(&mut self, class: Class, age_min: Duration) -> bool {
+        let Some(&(since, id)) = self.evictable.get(&class).and_then(BTreeSet::first) else { return false };
+        if since.elapsed() < age_min {
+            return false;
+        }
+        tracing::debug!(?class, "closed the oldest idle connection to make room for a new one");
+        if let Some(task) = self.remove(id).and_then(|entry| entry.task) {
+            task.abort();
+        }
+        true
+    }
+
+    /// Returns whether a connection was evicted to make room, or `None` if there is no room yet.
+    fn try_make_room(&mut self, on_cores: usize) -> Option<bool> {
+        let classes = [Stage::Requesting, Stage::Handshaking, Stage::Waiting].map(Class::Unauthenticated);
+        let count: usize = classes.iter().map(|class| self.count(*class)).sum();
+        let has_descriptor = self.entries.len() + on_cores < self.limits.descriptors;
+        if count == 0 || (count < self.limits.unauthenticated && has_descriptor) {
+            return Some(false);
+        }
+        // A flood of connections that stall at one stage does not displace those at another.
+        let largest = classes.into_iter().max_by_key(|class| self.count(*class))?;
+        let mut age_min = EVICTION_INTERVAL * u32::try_from(count).unwrap_or(u32::MAX);
+        if largest != Class::Unauthenticated(Stage::Waiting) {
+            age_min = age_min.max(self.limits.grace);
+        }
+        self.evict(largest, age_min).then_some(true)
+    }
+
+    /// Evicts an idle connection of the tenant with the most connections, if that has at least as many as `tenant`.
+    fn evict_for(&mut self, tenant: Tenant) -> bool {
+        let candidates = self.evictable.iter().filter_map(|(class, idle)| match class {
+            Class::Authenticated(holder) if !idle.is_empty() => Some((self.authenticated.held(*holder), *class)),
+            _ => None,
+        });
+        match candidates.max() {
+            Some((held, class)) if held >= self.authenticated.held(tenant) => self.evict(class, Duration::ZERO),
+            _ => false,
+        }
+    }
+
+    fn tenant(&self, id: u64) -> Tenant {
+        match self.entries.get(&id) {
+            Some(Entry { class: Class::Authenticated(tenant), .. }) => *tenant,
+            _ => Tenant::UNAUTHENTICATED,
+        }
+    }
+}
+
+impl Ticket {
+    /// Moves an unauthenticated connection to another stage.
+    pub(crate) fn set_stage(&self, stage: Stage) {
+        let (mut state, class) = (self.pool.lock(), Class::Unauthenticated(stage));
+        if stage == Stage::Requesting && state.count(class) >= REQUESTING_MAX {
+            state.evict(class, Duration::ZERO);
+        }
+        state.update(self.id, |entry| entry.class = class);
+    }
+
+    /// Charges the connection to a tenant from now on.
+    ///
+    /// # Errors
+    /// [`Failure::Connections`] if the tenant has used up its share, and no idle connection can make room.
+    pub(crate) fn authenticate(&self, tenant: Tenant) -> Result<(), Failure> {
+        let mut state = self.pool.lock();
+        if state.tenant(self.id) == tenant {
+            return Ok(());
+        }
+        if !state.authenticated.admits(tenant, 1) && !state.evict_for(tenant) {
+            let open = u32::try_from(state.authenticated.held(tenant)).unwrap_or(u32::MAX);
+            return Err(Failure::Connections { open, max: open });
+        }
+        state.update(self.id, |entry| entry.class = Class::Authenticated(tenant));
+        Ok(())
+    }
+
+    /// Returns the tenant that the connection is charged to.
+    pub(crate) fn tenant(&self) -> Tenant {
+        self.pool.lock().tenant(self.id)
+    }
+
+    /// Starts a request. An authenticated connection is not evicted while it has one.
+    pub(crate) fn start_request(self: &Arc<Self>) -> InProgress {
+        self.pool.lock().update(self.id, |entry| entry.requests += 1);
+        InProgress(Arc::clone(self))
+    }
+
+    /// Returns whether a request is in progress.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.pool.lock().entries.get(&self.id).is_some_and(|entry| entry.requests > 0)
+    }
+
+    fn slice(&self) -> Arc<Mutex<Duration>> {
+        let mut state = self.pool.lock();
+        let tenant = state.tenant(self.id);
+        Arc::clone(state.slices.entry(tenant).or_default())
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.pool.lock().remove(self.id);
+    }
+}
+
+impl Drop for InProgress {
+    fn drop(&mut self) {
+        self.0.pool.lock().update(self.0.id, |entry| entry.requests -= 1);
+    }
+}
+
+/// Runs a connection's task within the time slices of its tenant.
+///
+/// Tokio polls ready tasks in FIFO order, so a tenant with 1,000 busy connections would get 1,000 times the CPU time of
+/// a tenant with one. Here, all tasks of a tenant share a lock, and the one that ends the slice yields holding it.
+async fn run_in_slices(ticket: Arc<Ticket>, task: impl Future<Output = ()>) {
+    let mut task = pin!(task);
+    // The task has its own waker, so that a wakeup during the wait for the lock is not lost.
+    let wakeup = Arc::new(Wakeup::default());
+    let waker = Waker::from(Arc::clone(&wakeup));
+    loop {
+        let mut used = ticket.slice().lock_owned().await;
+        let started = Instant::now();
+        let is_finished = task.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
+        *used += started.elapsed();
+        if *used >= TIME_SLICE {
+            *used = Duration::ZERO;
+            yield_now().await;
+        }
+        drop(used);
+        if is_finished {
+            return;
+        }
+        wakeup.0.notified().await;
+    }
+}
+
+#[derive(Default)]
+struct Wakeup(Notify);
+
+impl Wake for Wakeup {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use super::*;
+
+    fn pool(unauthenticated: usize, authenticated: usize) -> Pool {
+        Pool::new(PoolLimits { descriptors: 1_000, unauthenticated, authenticated, grace: Duration::ZERO })
+    }
+
+    /// Adds a connection that does nothing.
+    fn connect(pool: &Pool) -> Arc<Ticket> {
+        let mut added = None;
+        pool.spawn(|ticket| {
+            added = Some(ticket);
+            pending()
+        });
+        added.unwrap()
+    }
+
+    fn is_open(ticket: &Ticket) -> bool {
+        ticket.pool.lock().entries.contains_key(&ticket.id)
+    }
+
+    #[tokio::test]
+    async fn a_flood_of_silent_connections_does_not_evict_a_handshake() {
+        let pool = pool(4, 0);
+        let handshake = connect(&pool);
+        handshake.set_stage(Stage::Handshaking);
+        let mut silent = vec![];
+        for _ in 0..10 {
+            pool.make_room(|| 0).await;
+            silent.push(connect(&pool));
+        }
+        assert!(is_open(&handshake));
+        assert_eq!(silent.iter().position(|ticket| is_open(ticket)), Some(7), "the newest three remain");
+    }
+
+    #[tokio::test]
+    async fn a_tenant_at_its_limit_replaces_only_idle_connections_of_tenants_that_have_as_many() {
+        let (pool, greedy, modest) = (pool(100, 16), Tenant::named("greedy"), Tenant::named("modest"));
+        let mut requests = vec![];
+        let busy: Vec<Arc<Ticket>> = (0..14).map(|_| connect(&pool)).collect();
+        for ticket in &busy {
+            ticket.authenticate(greedy).unwrap();
+            requests.push(ticket.start_request());
+        }
+        let idle = connect(&pool);
+        idle.authenticate(modest).unwrap();
+        assert_eq!(connect(&pool).authenticate(greedy), Err(Failure::Connections { open: 14, max: 14 }));
+
+        requests.remove(5);
+        connect(&pool).authenticate(modest).unwrap();
+        connect(&pool).authenticate(modest).unwrap();
+        assert!(is_open(&idle) && !is_open(&busy[5]) && is_open(&busy[0]));
+    }
+
+    #[tokio::test]
+    async fn a_tenant_with_many_ready_tasks_does_not_run_them_all_before_another_tenant() {
+        let (pool, (done, order)) = (pool(100, 100), flume::unbounded());
+        for name in ["greedy"; 50].into_iter().chain(["modest"]) {
+            let done = done.clone();
+            pool.spawn(|ticket| {
+                ticket.authenticate(Tenant::named(name)).unwrap();
+                async move {
+                    let started = Instant::now();
+                    while started.elapsed() < TIME_SLICE {}
+                    done.send(name).unwrap();
+                }
+            });
+        }
+        let first = [order.recv_async().await.unwrap(), order.recv_async().await.unwrap()];
+        assert_eq!(first, ["greedy", "modest"]);
+    }
+}

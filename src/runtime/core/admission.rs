@@ -1,0 +1,130 @@
+//! Admission control by tenant.
+//!
+//! The shard and the store limit the requests, write bytes and listing pages in flight, but know nothing about tokens.
+//! The shares here are below those limits, so a tenant that floods a core reaches its own limit first.
+
+use std::time::Duration;
+
+use sloop_protocol::config::WAITING_WRITE_BYTES_MAX;
+use sloop_protocol::ids::RequestId;
+use sloop_protocol::io::{Held, Input};
+use sloop_wire::message::{Failure, Request};
+use sloop_wire::types::Instant;
+
+use super::Core;
+use super::pending::Charge;
+use crate::fair::{FairShare, Tenant};
+
+/// What a request in flight costs in addition to its value, in bytes.
+const REQUEST_BYTES: usize = 1_024;
+
+/// Listing pages that a core reads concurrently. The replicas also read pages for other coordinators.
+const PAGES_MAX: usize = 16;
+
+/// The same under contention. The store thread works in FIFO order, so each page in flight delays other tenants.
+const CONTENDED_PAGES_MAX: usize = 2;
+
+/// A core counts as contended for this long after it has switched from one tenant to another.
+const CONTENTION_PERIOD: Duration = Duration::from_secs(1);
+
+/// The requests in flight of each tenant on one core.
+pub(super) struct Admission {
+    bytes: FairShare,
+    pages: FairShare<WaitingPage>,
+    last_tenant: Option<Tenant>,
+    contended_until: Instant,
+}
+
+struct WaitingPage {
+    id: RequestId,
+    request: Request,
+    deadline: Instant,
+}
+
+impl Admission {
+    /// Creates the shares. `bytes_max` must be below the size of the log's queue.
+    pub(super) fn new(bytes_max: usize) -> Admission {
+        Admission {
+            bytes: FairShare::new(bytes_max.min(WAITING_WRITE_BYTES_MAX)),
+            pages: FairShare::new(PAGES_MAX),
+            last_tenant: None,
+            contended_until: Instant::default(),
+        }
+    }
+}
+
+impl Core {
+    /// Records that the core is working for this tenant.
+    pub(super) fn note_tenant(&mut self, tenant: Tenant) {
+        if self.admission.last_tenant.replace(tenant).is_some_and(|last| last != tenant) {
+            self.admission.contended_until = self.now.instant + CONTENTION_PERIOD;
+        }
+    }
+
+    /// Returns whether several tenants have used the core recently. It then trades some throughput for latency.
+    pub(super) fn is_contended(&self) -> bool {
+        self.now.instant < self.admission.contended_until
+    }
+
+    /// Charges a pending request to its tenant until it ends. Returns false if the tenant has used up its share.
+    #[inline]
+    pub(super) fn try_charge(&mut self, id: RequestId, tenant: Tenant, request: &Request) -> bool {
+        if tenant == Tenant::SOLE {
+            return true;
+        }
+        self.note_tenant(tenant);
+        let bytes = match request {
+            Request::Put(put) => REQUEST_BYTES + put.value.len(),
+            _ => REQUEST_BYTES,
+        };
+        let is_admitted = self.admission.bytes.try_reserve(tenant, bytes);
+        if is_admitted {
+            *self.pending.charge_mut(id) = Some(Charge { tenant, bytes, is_reading_page: false });
+        }
+        is_admitted
+    }
+
+    /// Releases the charge of a request that has ended.
+    pub(super) fn release(&mut self, charge: Charge) {
+        self.admission.bytes.release(charge.tenant, charge.bytes);
+        if charge.is_reading_page {
+            self.admission.pages.release(charge.tenant, 1);
+            self.start_pages();
+        }
+    }
+
+    /// Starts a charged request for a listing page as soon as it is the tenant's turn.
+    pub(super) fn enqueue_page(&mut self, id: RequestId, tenant: Tenant, request: Request, deadline: Instant) {
+        let capacity = if self.is_contended() { CONTENDED_PAGES_MAX } else { PAGES_MAX };
+        self.admission.pages.set_capacity(capacity);
+        self.admission.pages.enqueue(tenant, 1, WaitingPage { id, request, deadline });
+        self.start_pages();
+        if let Some(input) = self.inputs.pop_front() {
+            self.feed(input);
+        }
+    }
+
+    /// Rejects the pages that have waited until their deadline.
+    pub(super) fn expire_pages(&mut self) {
+        let (now, mut expired) = (self.now.instant, Vec::new());
+        self.admission.pages.retain_waiters(|page| {
+            if page.deadline <= now {
+                expired.push(page.id);
+            }
+            page.deadline > now
+        });
+        for id in expired {
+            self.on_outcome(id, Err(Failure::overloaded()));
+        }
+    }
+
+    /// Queues the admitted pages as inputs, because the shard may be in the middle of ending another page.
+    fn start_pages(&mut self) {
+        while let Some((_, _, WaitingPage { id, request, deadline })) = self.admission.pages.admit_next() {
+            if let Some(charge) = self.pending.charge_mut(id) {
+                charge.is_reading_page = true;
+            }
+            self.inputs.push_back(Input::Request { id, request, held: Held::Unknown, deadline });
+        }
+    }
+}

@@ -1,0 +1,370 @@
+//! Divides shared resources fairly between tenants (docs/LIMITS.md).
+//!
+//! [`FairShare`] decides how much of a resource a tenant may hold, and [`FairQueue`] decides who goes next. A core uses
+//! them directly. [`Limiter`] wraps a `FairShare` for asynchronous tasks and for use across threads.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, MutexGuard, PoisonError};
+
+use tokio::sync::oneshot;
+
+/// A tenant leaves one part in this many of the available capacity to the others.
+const HEADROOM_DIVISOR: usize = 8;
+
+/// A party that competes for resources: usually all tokens with the same name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Tenant(u64);
+
+impl Tenant {
+    /// The clients of a node with at most one token name. They have no competitors, so they need not leave headroom.
+    pub const SOLE: Tenant = Tenant(0);
+
+    /// The other nodes of the cluster.
+    pub const PEERS: Tenant = Tenant(1);
+
+    /// Clients that have not shown a valid token.
+    pub const UNAUTHENTICATED: Tenant = Tenant(2);
+
+    /// Returns the tenant of the tokens with this name. It stays the same when the tokens are reloaded.
+    pub fn named(name: &str) -> Tenant {
+        Tenant(seahash::hash(name.as_bytes()) | 1 << 63)
+    }
+}
+
+/// A queue that serves tenants in round-robin order, and the items of one tenant in FIFO order.
+#[derive(Debug)]
+pub struct FairQueue<T> {
+    /// Empty lanes are reused, so that a steady load allocates nothing.
+    lanes: Vec<(Tenant, VecDeque<T>)>,
+    next_lane: usize,
+    len: usize,
+}
+
+impl<T> Default for FairQueue<T> {
+    fn default() -> FairQueue<T> {
+        FairQueue { lanes: Vec::new(), next_lane: 0, len: 0 }
+    }
+}
+
+impl<T> FairQueue<T> {
+    /// Returns the number of items of all tenants.
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Returns whether no tenant has an item.
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Appends an item to the lane of its tenant.
+    pub fn push(&mut self, tenant: Tenant, item: T) {
+        self.len += 1;
+        if let Some((_, items)) = self.lanes.iter_mut().find(|(owner, _)| *owner == tenant) {
+            items.push_back(item);
+        } else if let Some((owner, items)) = self.lanes.iter_mut().find(|(_, items)| items.is_empty()) {
+            *owner = tenant;
+            items.push_back(item);
+        } else {
+            self.lanes.push((tenant, VecDeque::from([item])));
+        }
+    }
+
+    /// Removes the oldest item of the next tenant for which `is_eligible` accepts that item.
+    pub fn pop_if(&mut self, is_eligible: impl Fn(Tenant, &T) -> bool) -> Option<(Tenant, T)> {
+        for _ in 0..self.lanes.len() {
+            let index = self.next_lane;
+            self.next_lane = if index + 1 < self.lanes.len() { index + 1 } else { 0 };
+            let (tenant, items) = &mut self.lanes[index];
+            if items.front().is_some_and(|item| is_eligible(*tenant, item)) {
+                self.len -= 1;
+                return items.pop_front().map(|item| (*tenant, item));
+            }
+        }
+        None
+    }
+
+    fn contains(&self, tenant: Tenant) -> bool {
+        self.lanes.iter().any(|(owner, items)| *owner == tenant && !items.is_empty())
+    }
+
+    fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
+        self.len = 0;
+        for (_, items) in &mut self.lanes {
+            items.retain(&mut keep);
+            self.len += items.len();
+        }
+    }
+}
+
+/// Accounts for one resource, in any unit, and queues waiters of type `W` for it.
+///
+/// A tenant may hold seven eighths of what the other tenants leave. So a single busy tenant gets most of the capacity,
+/// a newcomer always finds some, and busy tenants converge to equal shares as they release and reserve. This is the
+/// dynamic threshold of shared-memory switches with α = 7 (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
+/// Shared-Memory Packet Switches", 1998).
+///
+/// A tenant that holds nothing may reserve any amount while anything is free, so that no request is too large to ever
+/// run. Its excess does not count against the others. Usage is therefore bounded by the capacity plus two such amounts.
+#[derive(Debug)]
+pub struct FairShare<W = ()> {
+    capacity: usize,
+    /// The tenants that hold something. There are few of them, so a list is faster than a map.
+    held: Vec<(Tenant, usize)>,
+    total: usize,
+    waiters: FairQueue<(usize, W)>,
+}
+
+impl<W> FairShare<W> {
+    /// Creates an unused resource.
+    pub fn new(capacity: usize) -> FairShare<W> {
+        FairShare { capacity, held: Vec::new(), total: 0, waiters: FairQueue::default() }
+    }
+
+    /// Changes the capacity for future reservations.
+    pub fn set_capacity(&mut self, capacity: usize) {
+        self.capacity = capacity;
+    }
+
+    /// Returns the amount that a tenant holds.
+    pub fn held(&self, tenant: Tenant) -> usize {
+        self.held.iter().find(|(holder, _)| *holder == tenant).map_or(0, |(_, held)| *held)
+    }
+
+    /// Returns whether `amount` more would be within the tenant's share.
+    #[inline]
+    pub fn admits(&self, tenant: Tenant, amount: usize) -> bool {
+        self.total + amount <= self.capacity / 2 || is_within_share(self.capacity, &self.held, tenant, amount)
+    }
+
+    /// Reserves `amount` if it is within the tenant's share and overtakes none of the tenant's waiters.
+    pub fn try_reserve(&mut self, tenant: Tenant, amount: usize) -> bool {
+        let is_admitted = self.admits(tenant, amount) && !self.waiters.contains(tenant);
+        if is_admitted {
+            self.charge(tenant, amount);
+        }
+        is_admitted
+    }
+
+    /// Records usage that has already happened, even if it exceeds the tenant's share.
+    #[inline]
+    pub fn charge(&mut self, tenant: Tenant, amount: usize) {
+        self.total += amount;
+        match self.held.iter_mut().find(|(holder, _)| *holder == tenant) {
+            Some((_, held)) => *held += amount,
+            None if amount > 0 => self.held.push((tenant, amount)),
+            None => {}
+        }
+    }
+
+    /// Releases an amount that the tenant holds. Call [`FairShare::admit_next`] afterwards if there may be waiters.
+    #[inline]
+    pub fn release(&mut self, tenant: Tenant, amount: usize) {
+        let Some(index) = self.held.iter().position(|(holder, _)| *holder == tenant) else { return };
+        self.total -= amount;
+        self.held[index].1 -= amount;
+        if self.held[index].1 == 0 {
+            self.held.swap_remove(index);
+        }
+    }
+
+    /// Queues a waiter for `amount`, after [`FairShare::try_reserve`] has failed.
+    pub fn enqueue(&mut self, tenant: Tenant, amount: usize, waiter: W) {
+        self.waiters.push(tenant, (amount, waiter));
+    }
+
+    /// Reserves for the next waiter that fits into its tenant's share, and returns its tenant, amount and itself.
+    pub fn admit_next(&mut self) -> Option<(Tenant, usize, W)> {
+        let fits = |tenant, (amount, _): &(usize, W)| is_within_share(self.capacity, &self.held, tenant, *amount);
+        let (tenant, (amount, waiter)) = self.waiters.pop_if(fits)?;
+        self.charge(tenant, amount);
+        Some((tenant, amount, waiter))
+    }
+
+    /// Removes the waiters that `keep` rejects. Those behind them may fit now.
+    pub fn retain_waiters(&mut self, mut keep: impl FnMut(&W) -> bool) {
+        self.waiters.retain(|(_, waiter)| keep(waiter));
+    }
+}
+
+fn is_within_share(capacity: usize, held: &[(Tenant, usize)], tenant: Tenant, amount: usize) -> bool {
+    let (mut own, mut available) = (0, capacity);
+    for &(holder, usage) in held {
+        if holder == tenant {
+            own = usage;
+        } else {
+            available = available.saturating_sub(usage.min(without_headroom(capacity)));
+        }
+    }
+    if own == 0 {
+        return available > 0;
+    }
+    let share = if tenant == Tenant::SOLE { available } else { without_headroom(available) };
+    own + amount <= share
+}
+
+fn without_headroom(available: usize) -> usize {
+    available - available / HEADROOM_DIVISOR
+}
+
+/// A [`FairShare`] that hands out permits, like a semaphore. Clones refer to the same resource.
+#[derive(Clone, Debug)]
+#[expect(clippy::disallowed_types, reason = "a core takes this lock only to close a connection")]
+pub struct Limiter(Arc<std::sync::Mutex<FairShare<oneshot::Sender<Permit>>>>);
+
+/// A reservation, which is released when it is dropped.
+#[derive(Debug)]
+pub struct Permit {
+    limiter: Limiter,
+    tenant: Tenant,
+    amount: usize,
+}
+
+impl Limiter {
+    /// Creates an unused resource.
+    pub fn new(capacity: usize) -> Limiter {
+        Limiter(Arc::new(FairShare::new(capacity).into()))
+    }
+
+    /// Reserves `amount`, or returns `None` if the tenant would have to wait.
+    pub fn try_acquire(&self, tenant: Tenant, amount: usize) -> Option<Permit> {
+        let is_reserved = self.lock().try_reserve(tenant, amount);
+        is_reserved.then(|| Permit { limiter: self.clone(), tenant, amount })
+    }
+
+    /// Waits until `amount` is within the tenant's share, and reserves it. Dropping the future leaves the queue.
+    pub async fn acquire(&self, tenant: Tenant, amount: usize) -> Permit {
+        if let Some(permit) = self.try_acquire(tenant, amount) {
+            return permit;
+        }
+        // Declared before the channel, so that the channel is already closed when this is dropped.
+        let cancellation = Cancellation(self);
+        let (sender, receiver) = oneshot::channel();
+        self.lock().enqueue(tenant, amount, sender);
+        // Another thread may have released something since the first attempt.
+        self.wake_waiters();
+        let permit = receiver.await.expect("only cancelled waiters are removed");
+        std::mem::forget(cancellation);
+        permit
+    }
+
+    /// Returns whether any tenant is waiting.
+    pub fn has_waiters(&self) -> bool {
+        !self.lock().waiters.is_empty()
+    }
+
+    fn wake_waiters(&self) {
+        loop {
+            let Some((tenant, amount, waiter)) = self.lock().admit_next() else { return };
+            // If the waiter has just been cancelled, dropping the permit releases it again.
+            let _ = waiter.send(Permit { limiter: self.clone(), tenant, amount });
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, FairShare<oneshot::Sender<Permit>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Permit {
+    /// Returns the tenant that holds the reservation.
+    pub fn tenant(&self) -> Tenant {
+        self.tenant
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.limiter.lock().release(self.tenant, self.amount);
+        self.limiter.wake_waiters();
+    }
+}
+
+/// Removes cancelled waiters from the queue when it is dropped.
+struct Cancellation<'a>(&'a Limiter);
+
+impl Drop for Cancellation<'_> {
+    fn drop(&mut self) {
+        self.0.lock().retain_waiters(|waiter| !waiter.is_closed());
+        self.0.wake_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_lite::future::{block_on, poll_once};
+
+    use super::*;
+
+    const A: Tenant = Tenant(10);
+    const B: Tenant = Tenant(11);
+    const C: Tenant = Tenant(12);
+
+    /// Reserves one unit at a time, and returns how many the tenant got.
+    fn fill(share: &mut FairShare, tenant: Tenant) -> usize {
+        (0..).take_while(|_| share.try_reserve(tenant, 1)).count()
+    }
+
+    #[test]
+    fn a_tenant_gets_seven_eighths_of_what_the_others_leave() {
+        let mut share = FairShare::new(512);
+        assert_eq!([A, B, C].map(|tenant| fill(&mut share, tenant)), [448, 56, 7]);
+        assert_eq!(fill(&mut FairShare::new(512), Tenant::SOLE), 512);
+    }
+
+    #[test]
+    fn busy_tenants_converge_to_equal_shares() {
+        let mut share = FairShare::new(1_500);
+        let mut held = [fill(&mut share, A), fill(&mut share, B)];
+        for _ in 0..2_000 {
+            for (tenant, held) in [A, B].into_iter().zip(&mut held) {
+                share.release(tenant, 1);
+                *held = *held - 1 + fill(&mut share, tenant);
+            }
+        }
+        assert!(held.iter().all(|held| (690..=710).contains(held)), "{held:?}");
+    }
+
+    #[test]
+    fn an_oversized_reservation_blocks_only_its_own_tenant() {
+        let mut share = FairShare::<()>::new(100);
+        assert!(share.try_reserve(A, 500) && !share.try_reserve(A, 1));
+        assert!(share.try_reserve(B, 500));
+        assert!(!share.try_reserve(C, 1), "usage stays bounded");
+        share.release(A, 500);
+        assert!(share.try_reserve(C, 1));
+    }
+
+    #[test]
+    fn waiters_are_admitted_round_robin_and_in_order_within_a_tenant() {
+        let mut share = FairShare::new(1);
+        assert!(share.try_reserve(A, 1));
+        for (tenant, name) in [(A, "a1"), (A, "a2"), (A, "a3"), (B, "b1"), (B, "b2")] {
+            share.enqueue(tenant, 1, name);
+        }
+        assert!(share.admit_next().is_none());
+        share.release(A, 1);
+        assert!(!share.try_reserve(A, 1), "it would overtake");
+
+        let mut order = vec![];
+        while let Some((tenant, amount, name)) = share.admit_next() {
+            order.push(name);
+            share.release(tenant, amount);
+        }
+        assert_eq!(order, ["a1", "b1", "a2", "b2", "a3"]);
+    }
+
+    #[test]
+    fn a_cancelled_waiter_neither_blocks_others_nor_leaks_its_permit() {
+        let limiter = Limiter::new(100);
+        let first = limiter.try_acquire(A, 60).unwrap();
+        let (mut large, mut small) = (Box::pin(limiter.acquire(A, 60)), Box::pin(limiter.acquire(A, 10)));
+        assert!(block_on(poll_once(&mut large)).is_none() && block_on(poll_once(&mut small)).is_none());
+
+        drop(large);
+        assert!(!limiter.has_waiters(), "the small one was admitted");
+
+        drop((small, first));
+        assert_eq!(limiter.lock().total, 0);
+    }
+}

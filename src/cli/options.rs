@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand};
 use sloop_tls::{ERROR_PREFIX, Trust};
+use sloop_wire::duration::parse_duration;
 
 use super::command::Failed;
 use super::secret::{secret, secret_in};
@@ -208,7 +209,7 @@ pub(super) fn token(option: Option<String>) -> Result<Option<String>, Failed> {
 
 /// Parses a duration with its unit.
 pub(super) fn time(option: &str, text: &str) -> Result<Duration, Failed> {
-    humantime::parse_duration(text)
+    parse_duration(text)
         .map_err(|error| Failed::wrong_use(format!("{option} {text}: not a time such as 20ms or 5s: {error}")))
 }
 

@@ -8,6 +8,7 @@
 //! [`WireError`].
 
 pub mod limits;
+pub mod duration;
 pub mod types;
 pub mod ring;
 pub mod message;

@@ -155,7 +155,7 @@ fn main() -> ExitCode {
 }
 
 fn time(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text).map_err(|error| format!("not a time such as 10s: {error}"))
+    sloop_wire::duration::parse_duration(text).map_err(|error| format!("not a time such as 10s: {error}"))
 }
 
 /// Runs the comparison and prints the result. Returns the reasons to doubt it.

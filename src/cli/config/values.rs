@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use sloop_runtime::io::IoBackend;
+use sloop_wire::duration::parse_duration;
 use sloop_wire::limits::ZONE_BYTES_MAX;
 use tracing_subscriber::filter::Targets;
 
@@ -101,7 +102,7 @@ pub(super) fn rate(text: &str) -> Result<u64, String> {
 }
 
 pub(super) fn time(text: &str) -> Result<Duration, String> {
-    let found = humantime::parse_duration(text)
+    let found = parse_duration(text)
         .map_err(|error| format!("\"{text}\" is not a time such as \"20ms\" or \"10m\": {error}"))?;
     if found.is_zero() {
         return Err("the time must be more than 0".to_owned());

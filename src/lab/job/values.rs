@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::de::value::SeqAccessDeserializer;
 use serde::de::{Error as _, IntoDeserializer, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
+use sloop_wire::duration::parse_duration;
 use sloop_wire::limits::COPIES_MAX;
 
 /// One value, or a list of values. The job runs with each of them.
@@ -65,8 +66,8 @@ impl TryFrom<String> for Time {
     type Error = String;
 
     fn try_from(text: String) -> Result<Time, String> {
-        let time = humantime::parse_duration(&text);
-        time.map(Time).map_err(|_| format!("{text:?} is not a time such as \"20ms\" or \"10s\""))
+        let time = parse_duration(&text);
+        time.map(Time).map_err(|error| format!("{text:?} is not a time such as \"20ms\" or \"10s\": {error}"))
     }
 }
 

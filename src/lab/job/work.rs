@@ -7,6 +7,7 @@ use std::time::Duration;
 use sloop_client::{Key, Value};
 use sloop_cluster::clients::Requests;
 use sloop_cluster::{Carts, Keys, Load, ReadAfter, Script, Step, Work};
+use sloop_wire::duration::parse_duration;
 
 use super::case::{Case, ClientsCase};
 use super::format::{Clients, ScriptStep};
@@ -57,7 +58,7 @@ impl Clients {
     pub(super) fn staleness(&self) -> Option<Duration> {
         match self.staleness.as_ref()?.0.as_str() {
             "any" => Some(Duration::MAX),
-            text => humantime::parse_duration(text).ok(),
+            text => parse_duration(text).ok(),
         }
     }
 

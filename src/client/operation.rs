@@ -138,6 +138,16 @@ impl Entry {
         self.found.siblings.iter().max_by_key(age)
     }
 
+    /// When the last sibling expires; `None` if one of them never does, or if the key is absent. Pass it to
+    /// [`Operation::until`] to replace the siblings without changing how long the key lives.
+    pub fn expires_at(&self) -> Option<SystemTime> {
+        let mut last = None;
+        for sibling in self.siblings() {
+            last = last.max(Some(sibling.expires_at?));
+        }
+        SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(last?.0))
+    }
+
     /// The context as bytes, to save it where the entry itself cannot be saved, such as in a web form.
     pub fn context(&self) -> &Bytes {
         &self.found.context

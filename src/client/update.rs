@@ -1,7 +1,9 @@
 //! Reads a key, and writes a value that depends on it. Typed values merge their siblings.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use sloop_wire::message::Written;
+use sloop_wire::message::{Failure, Written};
 
 use super::error::{Error, Result};
 use super::handle::Client;
@@ -10,8 +12,10 @@ use super::operation::Entry;
 /// What [`Client::update`] does with the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Write this value in place of all siblings.
+    /// Write this value in place of all siblings, and keep their expiry ([`Entry::expires_at`]).
     Put(Bytes),
+    /// Write this value in place of all siblings, with a new time to live; `None` for a value that never expires.
+    PutWithTtl(Bytes, Option<Duration>),
     /// Delete all siblings.
     Delete,
     /// Write nothing.
@@ -93,6 +97,9 @@ impl Client {
     /// This is no transaction. A write by another client in the meantime stays as a sibling, and the next reader sees
     /// it.
     ///
+    /// [`Change::Put`] keeps the key's expiry. If that time passes between the read and the write, nothing is written
+    /// and the key stays expired, just as if the write had arrived a moment earlier.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -132,7 +139,9 @@ impl Client {
     ) -> std::result::Result<Option<Written>, E> {
         let entry = self.get(key).await?;
         let write = match change(&entry)? {
-            Change::Put(value) => self.put(entry.key(), value),
+            Change::Put(value) => return Ok(self.replace(&entry, value).await?),
+            Change::PutWithTtl(value, Some(ttl)) => self.put(entry.key(), value).ttl(ttl),
+            Change::PutWithTtl(value, None) => self.put(entry.key(), value),
             Change::Delete => self.delete(entry.key()),
             Change::Keep => return Ok(None),
         };
@@ -142,7 +151,8 @@ impl Client {
     /// Reads a key, merges its siblings, changes the value with `modify`, and writes it in place of the siblings. An
     /// absent key starts with the default value. Returns the new value. If nothing has changed, nothing is written.
     ///
-    /// As with [`Client::update`], a write by another client in the meantime stays as a sibling.
+    /// As with [`Client::update`], a write by another client in the meantime stays as a sibling, and the key keeps
+    /// its expiry.
     ///
     /// # Errors
     /// Any [`Error`].
@@ -153,8 +163,19 @@ impl Client {
         let bytes = value.to_bytes();
         let is_held = matches!(entry.siblings(), [only] if only.value.as_bytes() == bytes);
         if !is_held {
-            self.put(entry.key(), bytes).context(&entry).await?;
+            self.replace(&entry, bytes.into()).await?;
         }
         Ok(value)
+    }
+
+    /// Replaces the siblings of `entry` and keeps their expiry. Returns `None` if they have expired since the read.
+    async fn replace(&self, entry: &Entry, value: Bytes) -> Result<Option<Written>> {
+        let put = self.put(entry.key(), value).context(entry);
+        let Some(expires_at) = entry.expires_at() else { return put.await.map(Some) };
+        match put.until(expires_at).await {
+            // The expiry is the only part of this request that a node can find malformed.
+            Err(Error::Failure(Failure::Malformed { .. })) => Ok(None),
+            outcome => outcome.map(Some),
+        }
     }
 }

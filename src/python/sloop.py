@@ -15,7 +15,9 @@ from __future__ import annotations
 import datetime
 import enum
 import ipaddress
+import math
 import os
+import queue
 import random
 import re
 import socket
@@ -42,6 +44,7 @@ BLIND, SIBLING = object(), object()
 
 # Codes of a conditional write that was refused, and of a refused retry.
 GUARD_REFUSED, GUARD_REFUSED_RETRY = 32, 204
+ALREADY_EXPIRED = 6
 TOO_LATE = 105
 # Another node can do what failed with one of these codes, or the same node a little later.
 PASSING = {100, 102, 103, 104, TOO_LATE, 106, 107, 200}
@@ -145,6 +148,12 @@ class Found:
         """The latest value; None if the key has none."""
         latest = max(self.siblings, key=lambda one: (one.written_at, one.dot.actor, one.dot.counter), default=None)
         return latest and latest.value
+
+    @property
+    def expires_at(self) -> float | None:
+        """When the last value expires; None if one of them never does, or if the key has none."""
+        times = [sibling.expires_at for sibling in self.siblings]
+        return None if None in times else max(times, default=None)
 
     def values(self) -> list[bytes]:
         """All values. There are several if clients have written the key at the same time."""
@@ -345,12 +354,15 @@ class Client(Calls):
         for _, connection in idle:
             connection.close()
 
-    def update(self, key, change: Callable[[Found], Any]) -> Written | None:
+    def update(self, key, change: Callable[[Found], Any], ttl=None, until=None) -> Written | None:
         """Reads a key, and calls `change` with what it found. Writes the value that `change` returns, in place of all
         values that it was shown. `Change.DELETE` deletes them, and `Change.KEEP` writes nothing.
 
         This is no transaction: if another client writes the key meanwhile, both values stay, and the next read finds
         both.
+
+        The key keeps its expiry (`Found.expires_at`), unless `ttl` or `until` sets one; `ttl=math.inf` removes it. If
+        the kept expiry passes between the read and the write, nothing is written, and the result is None.
         """
         found = self.get(key)
         value = change(found)
@@ -358,21 +370,33 @@ class Client(Calls):
             return None
         if value is Change.DELETE:
             return self.delete(key, context=found)
-        return self.put(key, value, context=found)
+        return self._replace(key, value, found, ttl, until)
 
-    def modify(self, key, kind, change: Callable[[Any], Any]) -> Any:
+    def modify(self, key, kind, change: Callable[[Any], Any], ttl=None, until=None) -> Any:
         """Reads a key as a value of type `kind`, lets `change` alter the value in place, writes it, and returns it.
 
         The type says how values are stored and merged: `kind.from_bytes(data)`, `value.to_bytes()`, and
-        `value.merge(other)`, which takes over what `other` has. An absent key begins with `kind()`.
+        `value.merge(other)`, which takes over what `other` has. An absent key begins with `kind()`. The expiry is
+        handled as in `update`.
         """
         found = self.get(key)
         value = found.merged(kind) if found else kind()
         change(value)
         data = to_bytes(value.to_bytes())
-        if found.values() != [data]:
-            self.put(key, data, context=found)
+        if found.values() != [data] or ttl is not None or until is not None:
+            self._replace(key, data, found, ttl, until)
         return value
+
+    def _replace(self, key, value, found, ttl, until):
+        """Replaces the values that were found. Returns None if their expiry was to be kept, and has passed."""
+        if ttl is not None or until is not None:
+            return self.put(key, value, context=found, ttl=ttl, until=until)
+        try:
+            return self.put(key, value, context=found, until=found.expires_at)
+        except Failure as failure:
+            if failure.code == ALREADY_EXPIRED and failure.nothing_written:
+                return None
+            raise
 
     def exchange(self, calls: Iterable[Call]) -> list:
         """Sends calls until all have ended, or the time is over. Returns an answer or an `Error` for each."""
@@ -620,7 +644,7 @@ def terms(
     - `staleness`: a read accepts data that is this old, if too few owners respond; `math.inf` for any age.
     - `after`: a read shows no older state than this answer (`Found`, `Written`).
     - `names`: the answer to a read names the owners that responded.
-    - `ttl`: the value expires after this time, a number or a `timedelta`.
+    - `ttl`: the value expires after this time, a number or a `timedelta`; `math.inf` for never.
     - `until`: the value expires at this time, as of `time.time()`, or a `datetime`. It must be in the future.
     - `retry`, `sent`, `begin`: whether the call was sent before, when it is sent now, as of `time.monotonic()`, and how
       long it can be on its way. A `Client` sets them by itself.
@@ -630,7 +654,7 @@ def terms(
     if staleness is not None:
         flags |= STALENESS
         rest += struct.pack("<I", int(min(1000 * staleness, ANY_STALENESS)))
-    if ttl is not None:
+    if ttl not in (None, math.inf):
         flags |= TTL
         rest += struct.pack("<Q", round(1000 * (ttl.total_seconds() if isinstance(ttl, datetime.timedelta) else ttl)))
     if until is not None:

@@ -7,6 +7,7 @@ use argh::FromArgs;
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
 use sloop_client::{Client, Copy, Entry, Level, OwnerCopies, Sibling};
+use sloop_runtime::clock::Clock;
 use sloop_wire::types::WallTime;
 
 use super::run::{CommandResult, run};
@@ -160,14 +161,15 @@ impl Siblings {
         let owners = client.copies_by_owner(key.as_bytes()).await?;
         let mut result = CommandResult::default();
         let versions = versions(&owners);
+        let now = Clock::start().now().wall;
         if self.json {
             let fields = json!({
-                "siblings": versions.iter().map(|copy| copy_json(copy)).collect::<Vec<_>>(),
+                "siblings": versions.iter().map(|copy| copy_json(copy, now)).collect::<Vec<_>>(),
                 "context": BASE64.encode(client.get(key.as_bytes()).await?.context()),
             });
             result.output.line(&with(fields, key_fields(&key)).to_string());
         } else {
-            versions.iter().for_each(|copy| result.output.line(&copy_line(copy)));
+            versions.iter().for_each(|copy| result.output.line(&copy_line(copy, now)));
         }
         for OwnerCopies { name, copies } in &owners {
             match copies {
@@ -200,26 +202,33 @@ fn versions(owners: &[OwnerCopies]) -> Vec<&Copy> {
     versions
 }
 
-fn copy_json(copy: &Copy) -> Json {
+fn copy_json(copy: &Copy, now: WallTime) -> Json {
     json!({
         "tombstone": copy.value.is_none(),
         "valueBase64": copy.value.as_ref().map(|value| BASE64.encode(value.as_bytes())),
         "lwwMillis": copy.written_at.0,
         "expiresAtMillis": copy.expires_at.map(|expires_at| expires_at.0),
+        "expired": copy.expires_at.is_some_and(|expires_at| expires_at <= now),
         "node": copy.node,
         "dot": copy.dot.to_string(),
         "opId": copy.operation.as_ref().map(|id| escape(id.as_bytes())),
     })
 }
 
-fn copy_line(copy: &Copy) -> String {
+fn copy_line(copy: &Copy, now: WallTime) -> String {
+    let expires = match copy.expires_at {
+        None => String::new(),
+        Some(at) if at <= now => format!("\texpired {}", time(at)),
+        Some(at) => format!("\texpires {}", time(at)),
+    };
     let value = match &copy.value {
+        // Garbage collection has dropped the bytes of an expired value.
+        None if copy.expires_at.is_some() => format!("-\t-{expires}"),
         None => "-\tdeleted".to_owned(),
         Some(value) => {
             let bytes = value.as_bytes();
             let begin = escape(&bytes[..bytes.len().min(PREVIEW_BYTES)]);
             let more = if bytes.len() <= PREVIEW_BYTES { "" } else { ".." };
-            let expires = copy.expires_at.map_or(String::new(), |at| format!("\texpires {}", time(at)));
             format!("{} B\t{begin}{more}{expires}", bytes.len())
         }
     };

@@ -39,7 +39,8 @@ pub(crate) struct Put {
     /// what to replace: a context that `sloop get --context` has printed, or none to add a value
     #[argh(option)]
     context: Option<String>,
-    /// let the value expire after this time, such as 30m; without it, the value never expires
+    /// let the value expire after this time, such as 30m, or never; without it, a put with a context keeps the key's
+    /// expiry, and any other never expires
     #[argh(option)]
     ttl: Option<String>,
     /// write only if the key has no value
@@ -60,9 +61,19 @@ impl Put {
     pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, Failed> {
         let key = key(&self.key, self.hex)?;
         let causality = causality(self.context, self.if_unchanged, self.if_absent)?;
+        let has_read = matches!(causality, Causality::Context(_) | Causality::Unchanged(_));
         let mut put = client.put(&key, value(self.value, self.file.as_deref())?).context(causality);
-        if let Some(ttl) = &self.ttl {
-            put = put.ttl(options::time("--ttl", ttl)?);
+        match self.ttl.as_deref() {
+            Some("never") => {}
+            Some(ttl) => put = put.ttl(options::time("--ttl", ttl)?),
+            None if has_read => {
+                let advice = "The put reads the key to keep its expiry. Set --ttl, or --ttl never, to skip that";
+                let entry = client.get(&key).await.map_err(|error| Failed::from(error).advise(advice))?;
+                if let Some(expires_at) = entry.expires_at() {
+                    put = put.until(expires_at);
+                }
+            }
+            None => {}
         }
         write(&key, false, put.quorum(self.quorum.unwrap_or(0)), self.json).await
     }

@@ -129,3 +129,26 @@ async fn a_value_that_cannot_be_decoded_is_named_and_left_alone() {
     assert!(!error.may_have_written());
     assert_eq!(value(&client, "a").await, Some(vec![0xff]));
 }
+
+#[tokio::test]
+async fn updates_keep_the_latest_expiry_unless_they_set_one() {
+    let (_node, client) = pair().await;
+    let hour = Duration::from_secs(3_600);
+    let expiry = async || client.get("a").await.unwrap().siblings()[0].expires_at;
+    let later = client.put("a", "x").ttl(2 * hour).await.unwrap().expires_at;
+    client.put("a", "y").context(Causality::Sibling).ttl(hour).await.unwrap();
+
+    client.modify("a", |tags: &mut Tags| tags.0.extend(['z'])).await.unwrap();
+    assert_eq!(expiry().await, later);
+    client.update("a", |_| Change::Put("1".into())).await.unwrap();
+    assert_eq!(expiry().await, later);
+
+    client.update("a", |_| Change::PutWithTtl("2".into(), Some(3 * hour))).await.unwrap();
+    assert!(expiry().await > later);
+    client.update("a", |_| Change::PutWithTtl("3".into(), None)).await.unwrap();
+    assert_eq!(expiry().await, None);
+
+    client.put("a", "y").context(Causality::Sibling).ttl(hour).await.unwrap();
+    client.update("a", |_| Change::Put("4".into())).await.unwrap();
+    assert_eq!(expiry().await, None, "one sibling never expired");
+}

@@ -6,6 +6,7 @@ Every check uses new keys, so the script can run twice on one node. It prints a 
 all succeed.
 """
 
+import math
 import os
 import socket
 import struct
@@ -575,6 +576,27 @@ def typed_values_merge_their_siblings(connect):
         assert found.values() == [b"blue green"]
         client.modify(key, Tags, lambda tags: tags.add("blue"))
         assert client.get(key) == found, "nothing has changed, so nothing is written"
+
+
+@check
+def updates_keep_the_latest_expiry_unless_they_set_one(connect):
+    with connect.client() as client:
+        key = fresh()
+        expiries = lambda: [sibling.expires_at for sibling in client.get(key).siblings]
+        later = client.put(key, "red", ttl=7200).expires_at
+        client.put(key, "blue", ttl=3600, context=SIBLING)
+        client.modify(key, Tags, lambda tags: tags.add("green"))
+        assert expiries() == [later]
+        client.update(key, lambda found: "red")
+        assert expiries() == [later]
+
+        client.modify(key, Tags, lambda tags: None, ttl=9000)
+        assert expiries()[0] > later, "a new expiry is written although the value is the same"
+        client.update(key, lambda found: "red", ttl=math.inf)
+        assert expiries() == [None]
+        client.put(key, "blue", ttl=3600, context=SIBLING)
+        client.update(key, lambda found: "red")
+        assert expiries() == [None], "one sibling never expired"
 
 
 @check

@@ -1,13 +1,18 @@
 //! HTTP requests to a node, for commands that show or change nodes and clusters.
 
+use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use hyper::StatusCode;
 use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
+use sloop_client::failover::{is_unreachable, race};
 use sloop_control::http::client;
 use sloop_control::http::client::{Answer, RequestError, To};
 use sloop_tls::Trust;
+use tokio::net::lookup_host;
+use tokio::time::timeout;
 
 use super::command::{CommandOutput, Failed};
 use super::options::{TOKEN_ADVICE, ToHttp, tls_failure, token};
@@ -33,8 +38,34 @@ impl NodeApi {
         Ok(NodeApi { address: node.address()?, token: token(node.token.clone())?, trust: node.trust()? })
     }
 
-    fn to(&self) -> To<'_, &str> {
-        To { address: &self.address, token: self.token.as_deref().map(str::as_bytes), trust: self.trust.as_ref() }
+    fn to(&self, address: SocketAddr) -> To<'_> {
+        To { address, host: &self.address, token: self.token.as_deref().map(str::as_bytes), trust: self.trust.as_ref() }
+    }
+
+    /// Sends a GET request, or a POST request with this body.
+    async fn send(&self, path: &str, body: Option<String>, time_max: Duration) -> Result<Answer, Failed> {
+        let exchange = async { client::send(self.to(self.resolve(time_max).await?), path, body, time_max).await };
+        let answer = timeout(time_max, exchange).await.unwrap_or(Err(RequestError::Late(time_max)));
+        answer.map_err(|error| self.unreachable(&error))
+    }
+
+    /// Resolves the node's name. Of several addresses, returns the first that responds to a health check: a paused
+    /// node still accepts connections, and the request itself may not be safe to send twice.
+    async fn resolve(&self, time_max: Duration) -> Result<SocketAddr, RequestError> {
+        let addresses: Vec<SocketAddr> = lookup_host(&self.address).await?.collect();
+        if let [only] = addresses[..] {
+            return Ok(only);
+        }
+        let probes = addresses.into_iter().map(|address| {
+            let node = self.clone();
+            async move { client::send(node.to(address), "/health/live", None, time_max).await.map(|_| address) }
+        });
+        race(probes).await.map_err(|errors| {
+            let error = errors
+                .into_iter()
+                .min_by_key(|error| matches!(error, RequestError::Unreachable(error) if is_unreachable(error)));
+            error.unwrap_or_else(|| io::Error::other("the name has no address").into())
+        })
     }
 
     fn url(&self) -> String {
@@ -44,7 +75,7 @@ impl NodeApi {
 
     /// Sends a GET request. Returns the response with any status.
     pub(super) async fn answer(&self, path: &str, time_max: Duration) -> Result<Answer, Failed> {
-        client::send(self.to(), path, None, time_max).await.map_err(|error| self.unreachable(&error))
+        self.send(path, None, time_max).await
     }
 
     /// Sends a GET request. Returns the body of a successful response.
@@ -64,8 +95,7 @@ impl NodeApi {
 
     /// Sends a POST request. Returns the body of a successful response.
     pub(super) async fn post<T: DeserializeOwned>(&self, path: &str, body: &Json) -> Result<T, Failed> {
-        let answer = client::send(self.to(), path, Some(body.to_string()), POST_TIME_MAX).await;
-        self.body(&answer.map_err(|error| self.unreachable(&error))?)
+        self.body(&self.send(path, Some(body.to_string()), POST_TIME_MAX).await?)
     }
 
     /// Parses the body, unless the node has refused the request.

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -14,12 +16,14 @@ use sloop_wire::handshake::{
 use sloop_wire::message::{Answer, Call, Failure};
 use sloop_wire::types::{ClusterId, CoreId, NodeId};
 use sloop_wire::{CallId, Frame, WireError, decode_answer, encode_call, next_frame, reserve_rest};
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::sync::{mpsc, oneshot};
+use tokio::net::{TcpStream, lookup_host};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use super::error::{Error, Result};
+use super::failover::{is_unreachable, race};
 use super::map::Target;
 use super::options::Options;
 use super::transport::{self, Reader, Socket, Writer};
@@ -42,6 +46,10 @@ const PING_MAX: Duration = Duration::from_millis(500);
 /// A node with calls in flight that is silent for this long is quiet: new calls prefer other nodes. A group commit on a
 /// busy disk takes less.
 const QUIET: Duration = Duration::from_millis(250);
+
+/// TCP keepalive probes start after this much idle time, and repeat at this interval. They keep the connection in the
+/// tables of firewalls and NAT gateways.
+const KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// A call for the connection.
 #[derive(Debug)]
@@ -88,25 +96,37 @@ struct Pending {
 }
 
 /// Connects to the first node that accepts the handshake: first those of the options, beginning at `start`, then the
-/// others.
+/// others. A node that has not responded after 250 ms no longer delays the next one.
 ///
 /// The search ends if a node refuses the token or the version, because the other nodes would refuse them, too.
 pub(super) async fn connect(options: &Options, start: usize, others: Vec<String>) -> Result<Connection> {
     let nodes = options.nodes.len();
-    let mut failed = None;
     let named = (start..start + nodes).map(|at| at % nodes).map(|at| (Some(at), options.nodes[at].clone()));
     let others = others.into_iter().filter(|node| !options.nodes.contains(node)).map(|node| (None, node));
+    let mut attempts = Vec::new();
     for (place, node) in named.chain(others) {
-        match connect_to(options, place, node, options.core).await {
-            Ok(connection) => return Ok(connection),
-            Err(error @ Error::Failure(Failure::Unauthorized | Failure::Version { .. })) => return Err(error),
-            Err(error) => failed = failed.or(Some(error)),
-        }
+        let options = options.clone();
+        attempts.push(async move {
+            match connect_to(&options, place, node, options.core).await {
+                Err(error) if !is_final(&error) => Err(error),
+                outcome => Ok(outcome),
+            }
+        });
     }
-    Err(failed.unwrap_or_else(|| Error::connection("client", "the list of nodes is empty", false)))
+    race(attempts).await.unwrap_or_else(|errors| {
+        Err(errors
+            .into_iter()
+            .next()
+            .unwrap_or_else(|| Error::connection("client", "the list of nodes is empty", false)))
+    })
 }
 
-/// Connects to one node.
+/// Returns whether every other node would reject the handshake in the same way.
+fn is_final(error: &Error) -> bool {
+    matches!(error, Error::Failure(Failure::Unauthorized | Failure::Version { .. }))
+}
+
+/// Connects to one `host:port`. If the name has several addresses, the first to accept the handshake wins.
 pub(super) async fn connect_to(
     options: &Options,
     place: Option<usize>,
@@ -114,12 +134,26 @@ pub(super) async fn connect_to(
     core: Option<CoreId>,
 ) -> Result<Connection> {
     let failed = |reason: String| Error::connection(&address, reason, false);
-    let shaken = timeout(options.connect_timeout, shake_hands(options, &address, core)).await;
-    let late = || failed(format!("no response within {} ms", options.connect_timeout.as_millis()));
-    let (stream, welcome, read) = shaken.map_err(|_| late())?.map_err(|error| failed(error.to_string()))??;
-    if options.cluster.is_some_and(|cluster| cluster != welcome.cluster) {
-        return Err(failed("the node belongs to another cluster now: restart this program to use it".to_owned()));
+    let resolved = within(options.connect_timeout, lookup_host(&address)).await;
+    let mut attempts = Vec::new();
+    for socket_address in resolved.map_err(|error| failed(error.to_string()))? {
+        let (options, address) = (options.clone(), address.clone());
+        attempts.push(async move {
+            let handshake = shake_hands(&options, &address, socket_address, core);
+            match within(options.connect_timeout, handshake).await? {
+                Ok((_, welcome, _)) if options.cluster.is_some_and(|cluster| cluster != welcome.cluster) => {
+                    Err(io::Error::other("the node belongs to another cluster now: restart this program to use it"))
+                }
+                Err(failure) if !is_final(&Error::Failure(failure.clone())) => Err(io::Error::other(failure)),
+                shaken => Ok(shaken),
+            }
+        });
     }
+    let shaken = race(attempts).await.map_err(|errors| match errors.into_iter().min_by_key(is_unreachable) {
+        Some(error) => error.downcast().map_or_else(|error| failed(error.to_string()), Error::Failure),
+        None => failed("the name has no address".to_owned()),
+    });
+    let (stream, welcome, read) = shaken??;
     let (reader, writer) = stream.into_split();
     Ok(Connection {
         remote: Arc::new(Remote { place, address, is_quiet: AtomicBool::new(false) }),
@@ -136,11 +170,17 @@ pub(super) async fn connect_to(
     })
 }
 
+async fn within<T>(limit: Duration, operation: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} ms", limit.as_millis()));
+    timeout(limit, operation).await.map_err(late)?
+}
+
 type Shaken = std::result::Result<(Socket, Welcome, BytesMut), Failure>;
 
-async fn shake_hands(options: &Options, node: &str, core: Option<CoreId>) -> io::Result<Shaken> {
-    let socket = TcpStream::connect(node).await?;
+async fn shake_hands(options: &Options, node: &str, address: SocketAddr, core: Option<CoreId>) -> io::Result<Shaken> {
+    let socket = TcpStream::connect(address).await?;
     socket.set_nodelay(true)?;
+    SockRef::from(&socket).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;
     let mut stream = transport::open(options, node, socket).await?;
     let handshake = Handshake {
         versions: VERSIONS,
@@ -178,8 +218,11 @@ impl Connection {
 
     /// Sends calls and receives responses, until no client uses the connection any more, or the connection breaks.
     /// Returns whether the node is lost or stopping. If the node has only closed an idle connection, it is not lost.
-    pub(super) async fn carry(mut self, mut jobs: mpsc::Receiver<Job>) -> bool {
-        let Err(error) = self.carry_on(&mut jobs).await else { return false };
+    ///
+    /// All connections of a client share `suspicion`. A firewall that has dropped one idle connection has probably
+    /// dropped them all, so when one goes quiet, the idle ones ping their nodes instead of failing one call each.
+    pub(super) async fn carry(mut self, mut jobs: mpsc::Receiver<Job>, suspicion: Arc<Notify>) -> bool {
+        let Err(error) = self.carry_on(&mut jobs, &suspicion).await else { return false };
         let was_idle = self.pending.is_empty() && error.kind() == io::ErrorKind::UnexpectedEof;
         let reason = error.to_string();
         self.turn_away(&mut jobs, &reason);
@@ -190,7 +233,8 @@ impl Connection {
     }
 
     /// Returns when no client uses the connection any more.
-    async fn carry_on(&mut self, jobs: &mut mpsc::Receiver<Job>) -> io::Result<()> {
+    async fn carry_on(&mut self, jobs: &mut mpsc::Receiver<Job>, suspicion: &Notify) -> io::Result<()> {
+        let mut suspected = pin!(suspicion.notified());
         let mut silence = interval(QUIET / 2);
         silence.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -217,7 +261,14 @@ impl Connection {
                 sent = send(&mut self.writer, &mut self.unwritten), if has_unsent => {
                     self.is_unflushed = sent?;
                 }
-                _ = silence.tick(), if !self.pending.is_empty() => self.check_silence()?,
+                _ = silence.tick(), if !self.pending.is_empty() => self.check_silence(suspicion)?,
+                () = &mut suspected => {
+                    suspected.set(suspicion.notified());
+                    if self.pending.is_empty() && self.received_at.elapsed() > QUIET {
+                        self.received_at = Instant::now();
+                        self.ping();
+                    }
+                }
             }
         }
     }
@@ -277,17 +328,25 @@ impl Connection {
 
     /// Pings a node that is silent, to learn whether it is slow or lost. If the ping fails, the node is lost, and its
     /// calls can be retried on other nodes.
-    fn check_silence(&mut self) -> io::Result<()> {
+    fn check_silence(&mut self, suspicion: &Notify) -> io::Result<()> {
         let now = Instant::now();
-        if self.received_at + QUIET < now && !self.remote.is_quiet.swap(true, Ordering::Relaxed) && self.may_take() {
-            let (answer, _) = oneshot::channel();
-            self.last = CallId(self.last.0 + 1);
-            encode_call(&mut self.unwritten, self.last, &Call::Ping).expect("a ping fits in any frame");
-            self.pending.insert(self.last, Pending { gone_at: now + PING_MAX, answer });
+        if self.received_at + QUIET < now && !self.remote.is_quiet.swap(true, Ordering::Relaxed) {
+            self.ping();
+            suspicion.notify_waiters();
         }
         match self.pending.values().find(|pending| pending.gone_at < now) {
             Some(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the node stopped responding")),
             None => Ok(()),
+        }
+    }
+
+    /// Sends a ping that the node must answer within [`PING_MAX`], unless the connection is full.
+    fn ping(&mut self) {
+        if self.may_take() {
+            let (answer, _) = oneshot::channel();
+            self.last = CallId(self.last.0 + 1);
+            encode_call(&mut self.unwritten, self.last, &Call::Ping).expect("a ping fits in any frame");
+            self.pending.insert(self.last, Pending { gone_at: Instant::now() + PING_MAX, answer });
         }
     }
 

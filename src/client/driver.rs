@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sloop_wire::message::{Answer, Call, RingMap};
 use sloop_wire::types::NodeId;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -61,6 +61,8 @@ pub(super) struct Driver {
     is_looking: bool,
     /// The node that was last asked for the ring.
     ring_source: Option<Target>,
+    /// Tells idle connections that another one has gone quiet.
+    suspicion: Arc<Notify>,
     tasks: JoinSet<Done>,
 }
 
@@ -87,6 +89,7 @@ impl Driver {
             looked_at: now,
             is_looking: false,
             ring_source: None,
+            suspicion: Arc::default(),
             tasks: JoinSet::new(),
         };
         driver.take(first);
@@ -234,7 +237,8 @@ impl Driver {
             let remote = Arc::clone(&connection.remote);
             self.links.open.insert(at, Link { jobs, remote: Arc::clone(&remote) });
             self.links.home.get_or_insert(at);
-            self.tasks.spawn(async move { Done::Carried { at, remote, is_lost: connection.carry(queue).await } });
+            let carried = connection.carry(queue, Arc::clone(&self.suspicion));
+            self.tasks.spawn(async move { Done::Carried { at, remote, is_lost: carried.await } });
             self.look_soon();
             self.hand_over();
         }

@@ -7,6 +7,8 @@ mod options;
 mod map;
 #[cfg_attr(not(feature = "tls"), path = "transport/plain.rs")]
 mod transport;
+#[doc(hidden)]
+pub mod failover;
 mod connection;
 mod links;
 mod driver;

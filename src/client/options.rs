@@ -32,8 +32,8 @@ use super::error::Result;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// Addresses of nodes, `host:port`. The client tries them in this order, and learns the other nodes from the
-    /// cluster.
+    /// Addresses of nodes, `host:port`. The client tries them in this order, giving each a head start of 250 ms, and
+    /// learns the other nodes from the cluster.
     pub nodes: Vec<String>,
     /// The authentication token; empty for none.
     pub token: Token,

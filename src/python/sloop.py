@@ -23,8 +23,10 @@ import re
 import socket
 import ssl
 import struct
+import threading
 import time
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Callable, Iterable, Iterator, NamedTuple
 
 MAGIC = b"SLOP"
@@ -54,6 +56,13 @@ PAUSE_MIN, PAUSE_MAX = 0.01, 0.5
 
 # Bytes of calls that a client sends before it reads the answers.
 AHEAD_BYTES = 64 * 1024
+
+# A client waits this long for an address before it also tries the next one, and for an answer before it sends a ping.
+QUIET = 0.25
+# A ping needs no disk. If nothing arrives within this time, the node is paused or the connection was dropped.
+PING_MAX = 0.5
+# TCP keepalive probes start after this much idle time, and repeat at this interval.
+KEEPALIVE = 15
 
 
 class Error(Exception):
@@ -326,9 +335,9 @@ class Calls:
 class Client(Calls):
     """Reads and writes the keys of a cluster. Any number of threads can share a client.
 
-    `nodes` are addresses, "host:port", in a list or in one text with commas. The client uses one of them until that
-    node fails, and then the next. It tries again until `deadline` seconds are over. `tls_ca` is the file with the CA of
-    the nodes' certificates; without it, connections are not encrypted.
+    `nodes` are addresses, "host:port", in a list or in one text with commas. The client uses the first one to respond,
+    giving each a head start of 250 ms, until that node fails. It tries again until `deadline` seconds are over.
+    `tls_ca` is the file with the CA of the nodes' certificates; without it, connections are not encrypted.
     """
 
     def __init__(self, nodes, token="", deadline=5.0, tls_ca=None):
@@ -408,8 +417,8 @@ class Client(Calls):
         while left:
             # Half of the time is for another node.
             wait = max(ends - time.monotonic(), PAUSE_MIN) / min(len(self.nodes), 2)
-            node, tries = self._at, ((at, calls[at].again(answers[at], wait)) for at in left)
-            heard, error = self._try(self.nodes[node], tries, wait)
+            tries = ((at, calls[at].again(answers[at], wait)) for at in left)
+            node, heard, error = self._try(self._at, tries, wait)
             for at in left:
                 answer = heard.get(at, error)
                 if isinstance(answer, Error) and isinstance(answers[at], Error):
@@ -427,54 +436,127 @@ class Client(Calls):
         return answers
 
     def _try(self, node, calls, wait):
-        """Sends calls, each with its place, to a node. Returns the answers by place, and the error of the others."""
-        answers, connection, user = {}, None, (node, os.getpid())
+        """Sends calls, each with its place, to the node of this index, or to the next one that responds. Returns the
+        index of that node, the answers by place, and the error of the other calls."""
+        answers, connection = {}, None
         try:
-            connection = self._connect(user, wait)
-            for place, answer in connection.stream(calls):
+            node, connection = self._connect(node, wait)
+            for place, answer in connection.stream(calls, watch=True):
                 answers[place] = answer
-            self._idle.append((user, connection))
-            return answers, None
-        except Failure as failure:
+            self._idle.append(((node, os.getpid()), connection))
+            return node, answers, None
+        except (OSError, Error) as reason:
             # A node that ends a connection may still do what was sent before.
-            error = failure if connection is None else NoAnswer(f"{node}: {failure}", nothing_written=False)
-        except (OSError, ProtocolError) as reason:
-            error = NoAnswer(f"{node}: {reason}", nothing_written=connection is None)
+            error = reason if connection is None else NoAnswer(f"{self.nodes[node]}: {reason}", nothing_written=False)
         if connection is not None:
             connection.close()
         # The idle ones are probably broken, too.
         self.close()
-        return answers, error
+        return node, answers, error
 
-    def _connect(self, user, wait):
-        """An idle connection of this process to this node, or a new one."""
+    def _connect(self, node, wait):
+        """Returns an idle connection of this process to the node of this index, or else a new one to the first node
+        from there on that responds. The index of the connected node comes first."""
         try:
             while True:
-                known, connection = self._idle.pop()
-                if known == user:
+                user, connection = self._idle.pop()
+                if user == (node, os.getpid()):
                     connection.socket.settimeout(wait)
-                    return connection
+                    return node, connection
                 connection.close()
         except IndexError:
-            connection = Connection(user[0], self.token, timeout=wait, tls=self.tls)
-            cluster = connection.welcome.cluster
-            if self._cluster not in (None, cluster):
+            pass
+        order = [(node + offset) % len(self.nodes) for offset in range(len(self.nodes))]
+        winner, connection = race([partial(self._open, self.nodes[index], wait) for index in order], wait)
+        self._at, self._cluster = order[winner], connection.welcome.cluster
+        return order[winner], connection
+
+    def _open(self, node, wait):
+        """Connects to the first address of `node` that responds."""
+        try:
+            addresses = [info[4][0] for info in socket.getaddrinfo(*host_and_port(node), type=socket.SOCK_STREAM)]
+        except OSError as reason:
+            raise NoAnswer(f"{node}: {reason}", nothing_written=True) from reason
+        random.shuffle(addresses)
+        return race([partial(self._open_at, node, address, wait) for address in addresses], wait)[1]
+
+    def _open_at(self, node, address, wait):
+        try:
+            connection = Connection(node, self.token, timeout=wait, tls=self.tls, address=address)
+            if self._cluster not in (None, connection.welcome.cluster):
                 connection.close()
                 raise ProtocolError("the node belongs to another cluster now: restart this program to use it")
-            self._cluster = cluster
             return connection
+        except (OSError, ProtocolError) as reason:
+            raise NoAnswer(f"{node}: {reason}", nothing_written=True) from reason
+
+
+def race(attempts, timeout):
+    """Returns the index and the connection of the first attempt that succeeds, and closes the other connections.
+
+    Attempts start in order, each 250 ms after the previous one, or as soon as one fails (RFC 8305, section 5). An error
+    that another try cannot fix, such as a wrong token, ends the race. No attempt starts after `timeout` seconds.
+    """
+    if len(attempts) == 1:
+        return 0, attempts[0]()
+    # Whoever takes the lock has won. It is never released.
+    results, finish_line = queue.SimpleQueue(), threading.Lock()
+
+    def run(index):
+        try:
+            connection = attempts[index]()
+        except Exception as error:
+            return results.put((index, error))
+        if finish_line.acquire(blocking=False):
+            results.put((index, connection))
+        else:
+            connection.close()
+
+    ends, started, errors = time.monotonic() + timeout, 0, []
+    while True:
+        may_start = started < len(attempts) and (started == 0 or time.monotonic() < ends)
+        if may_start:
+            threading.Thread(target=run, args=[started], daemon=True).start()
+            started += 1
+        elif len(errors) == started:
+            # A name often has an IPv6 address on which nothing listens. Any other error says more.
+            raise min(errors, key=lambda error: isinstance(error.__cause__, ConnectionRefusedError))
+        try:
+            index, result = results.get(timeout=QUIET if may_start else None)
+        except queue.Empty:
+            continue
+        if not isinstance(result, Exception):
+            return index, result
+        if not getattr(result, "is_passing", False):
+            finish_line.acquire(blocking=False)
+            raise result
+        errors.append(result)
+
+
+def host_and_port(node):
+    host, _, port = node.rpartition(":")
+    return host.strip("[]"), int(port)
 
 
 class Connection(Calls):
-    """A connection to one node. It tries nothing again, and one thread uses it at a time."""
+    """A connection to one node. It tries nothing again, and one thread uses it at a time.
 
-    def __init__(self, node, token="", core=0xFFFF, timeout=10, tls=None):
-        host, _, port = node.rpartition(":")
-        host = host.strip("[]")
-        self.socket = socket.create_connection((host, int(port)), timeout)
+    `node` is "host:port". `address` chooses one of the host's IP addresses.
+    """
+
+    def __init__(self, node, token="", core=0xFFFF, timeout=10, tls=None, address=None):
+        host, port = host_and_port(node)
+        self.socket = socket.create_connection((address or host, port), timeout)
         self.last = 0
+        # The first byte of the next answer, if `_has_input` has read it.
+        self._peeked = b""
         try:
             self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            # macOS calls the idle time TCP_KEEPALIVE.
+            for option in ["TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL"]:
+                if hasattr(socket, option):
+                    self.socket.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), KEEPALIVE)
             if tls is not None:
                 self.socket = tls.wrap_socket(self.socket, server_hostname=host)
             self.socket.sendall(hello(to_bytes(token), core))
@@ -495,7 +577,7 @@ class Connection(Calls):
         self.socket.close()
 
     def _receive(self, length):
-        data = bytearray()
+        data, self._peeked = bytearray(self._peeked), b""
         while len(data) < length:
             more = self.socket.recv(min(length - len(data), 1 << 20))
             if not more:
@@ -503,15 +585,29 @@ class Connection(Calls):
             data += more
         return bytes(data)
 
+    def _has_input(self, seconds):
+        """Waits until the next answer starts to arrive, for this long at most."""
+        timeout = self.socket.gettimeout()
+        self.socket.settimeout(min(seconds, timeout))
+        try:
+            self._peeked = self._peeked or self._receive(1)
+        except TimeoutError:
+            return False
+        finally:
+            self.socket.settimeout(timeout)
+        return True
+
+    def _check_alive(self):
+        """Sends a ping, and raises `TimeoutError` unless something arrives soon."""
+        self.send(ping())
+        if not self._has_input(PING_MAX):
+            raise TimeoutError("the node stopped responding")
+
     def send(self, call):
         """Sends one call and returns its id; `receive` gets the answer."""
-        return self._send(call)[0]
-
-    def _send(self, call):
         self.last += 1
-        sent = frame(self.last, call)
-        self.socket.sendall(sent)
-        return self.last, len(sent)
+        self.socket.sendall(frame(self.last, call))
+        return self.last
 
     def receive(self):
         """The next answer, whichever call it belongs to: (id, answer)."""
@@ -526,20 +622,38 @@ class Connection(Calls):
             raise answer
         return call, answer
 
-    def stream(self, calls):
-        """Sends calls, each with its place, as many at once as the node takes. Yields (place, answer)."""
-        places, ahead = {}, 0
+    def stream(self, calls, watch=False):
+        """Sends calls, each with its place, as many at once as the node takes. Yields (place, answer).
+
+        With `watch`, pings tell a slow node from a dead connection, which then fails in less than a second.
+        """
+        places, ahead, is_large = {}, 0, False
         for place, call in calls:
             # A node reads no further calls while too many of its answers are unread.
             while places and (len(places) == self.welcome.in_flight or ahead > AHEAD_BYTES):
-                id, answer = self.receive()
-                yield places.pop(id), answer
-            id, sent = self._send(call)
-            ahead = ahead + sent if places else sent
-            places[id] = place
+                yield self._next(places, watch and not is_large)
+            # A ping behind a large call would wait for its upload, so it goes first.
+            size = len(call.head) + len(call.rest)
+            is_large = size > AHEAD_BYTES
+            if watch and is_large:
+                self._check_alive()
+            ahead = ahead + size if places else size
+            places[self.send(call)] = place
         while places:
+            yield self._next(places, watch and not is_large)
+
+    def _next(self, places, watch):
+        """Waits for the answer to one of the calls in `places`, and skips those to pings. Returns (place, answer)."""
+        began = time.monotonic()
+        while True:
+            # The node would not read a ping beyond its limit of calls.
+            if watch and len(places) < self.welcome.in_flight and not self._has_input(QUIET):
+                if time.monotonic() - began >= self.socket.gettimeout():
+                    raise TimeoutError("timed out")
+                self._check_alive()
             id, answer = self.receive()
-            yield places.pop(id), answer
+            if id in places:
+                return places.pop(id), answer
 
     def exchange(self, calls: Iterable[Call]) -> list:
         """The answers to calls, in their order. A failure is an answer, too."""

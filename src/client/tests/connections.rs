@@ -8,8 +8,8 @@ use sloop_wire::handshake::{Features, Limits, Welcome, encode_handshake_reply};
 use sloop_wire::message::Call;
 use sloop_wire::types::{ClusterId, CoreId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 use super::*;
@@ -182,7 +182,7 @@ async fn a_node_that_has_calls_and_says_nothing_is_quiet_and_one_that_answers_a_
     };
     cluster.inject(Fault::Ignore).await;
     let (jobs, queue) = mpsc::channel(1);
-    let carried = tokio::spawn(connection.carry(queue));
+    let carried = tokio::spawn(connection.carry(queue, Arc::default()));
     let (answer, _received) = tokio::sync::oneshot::channel();
     let job = connection::Job { call: Call::Info, ends: Instant::now() + LIMIT, answer };
     jobs.send(job).await.unwrap();
@@ -191,4 +191,78 @@ async fn a_node_that_has_calls_and_says_nothing_is_quiet_and_one_that_answers_a_
     cluster.silence(0, true).await;
     becomes(true).await;
     assert!(timeout(LIMIT, carried).await.expect("it is given up").unwrap(), "the node is lost");
+}
+
+#[tokio::test]
+async fn a_paused_node_delays_the_next_address_by_250_ms() {
+    ignore_stalls();
+    let node = Node::start().await.unwrap();
+    // The kernel accepts connections to a listener that nobody serves.
+    let paused = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut options = Options::new([&paused.local_addr().unwrap().to_string(), node.addr()]);
+    options.connect_timeout = LIMIT;
+    let started = Instant::now();
+    options.connect().await.unwrap().ping().await.unwrap();
+    let waited = started.elapsed();
+    assert!((Duration::from_millis(250)..Duration::from_millis(500)).contains(&waited), "{waited:?}");
+}
+
+/// Starts a proxy to `node`. The sender makes it silently drop the connections that are open, as a firewall does.
+async fn firewall(node: String) -> (String, watch::Sender<()>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let drop_all = watch::Sender::new(());
+    let signal = drop_all.clone();
+    tokio::spawn(async move {
+        loop {
+            let (mut near, _) = listener.accept().await.unwrap();
+            let mut far = TcpStream::connect(&node).await.unwrap();
+            let mut dropped = signal.subscribe();
+            tokio::spawn(async move {
+                tokio::select! {
+                    biased;
+                    _ = dropped.changed() => std::future::pending().await,
+                    _ = tokio::io::copy_bidirectional(&mut near, &mut far) => {}
+                }
+            });
+        }
+    });
+    (address, drop_all)
+}
+
+#[tokio::test]
+async fn a_silently_dropped_connection_is_replaced_within_the_deadline() {
+    ignore_stalls();
+    let node = Node::start().await.unwrap();
+    let (address, drop_all) = firewall(node.addr().to_owned()).await;
+    let mut options = Options::new(address);
+    options.routing = false;
+    options.deadline = Duration::from_millis(1_500);
+    let client = options.connect().await.unwrap();
+    client.put("a", "1").await.unwrap();
+    drop_all.send_replace(());
+    client.put("a", "2").await.unwrap();
+    assert_eq!(value(&client, "a").await, Some(b"2".to_vec()));
+}
+
+#[tokio::test]
+async fn a_quiet_connection_makes_idle_ones_detect_that_they_were_dropped() {
+    ignore_stalls();
+    let node = Node::start().await.unwrap();
+    let (address, drop_all) = firewall(node.addr().to_owned()).await;
+    let options = Options::new(address);
+    let suspicion = Arc::default();
+    let mut connections = Vec::new();
+    for _ in 0..3 {
+        let (jobs, queue) = mpsc::channel(1);
+        let connection = connection::connect(&options, 0, Vec::new()).await.unwrap();
+        connections.push((jobs, tokio::spawn(connection.carry(queue, Arc::clone(&suspicion)))));
+    }
+    drop_all.send_replace(());
+
+    let (answer, _received) = tokio::sync::oneshot::channel();
+    connections[0].0.send(connection::Job { call: Call::Info, ends: Instant::now() + LIMIT, answer }).await.unwrap();
+    for (_jobs, carried) in connections {
+        assert!(timeout(Duration::from_secs(2), carried).await.expect("the connection ends").unwrap());
+    }
 }

@@ -1,7 +1,8 @@
 //! Sends one HTTP request to a node, for other nodes and the command line.
 
+use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
-use std::{fmt, io};
 
 use axum::http::header::{AUTHORIZATION, HOST};
 use axum::http::{Method, StatusCode};
@@ -11,7 +12,7 @@ use hyper::Request;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use sloop_tls::{Transport, Trust};
-use tokio::net::{TcpStream, ToSocketAddrs};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// The largest response, in bytes. A cluster of 1,000 nodes needs a tenth of it.
@@ -43,38 +44,30 @@ pub enum RequestError {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct To<'a, A> {
-    pub address: A,
+pub struct To<'a> {
+    pub address: SocketAddr,
+    /// The `host:port` for the `Host` header and for checking the certificate.
+    pub host: &'a str,
     pub token: Option<&'a [u8]>,
     /// Whom to trust, if the connection is to be encrypted.
     pub trust: Option<&'a Trust>,
 }
 
 /// Sends a GET, or a POST with this JSON, on its own connection. A refusal by the node is a response, not an error.
-pub async fn send(
-    to: To<'_, impl ToSocketAddrs + fmt::Display>,
-    path: &str,
-    body: Option<String>,
-    patience: Duration,
-) -> Result<Answer, RequestError> {
+pub async fn send(to: To<'_>, path: &str, body: Option<String>, patience: Duration) -> Result<Answer, RequestError> {
     timeout(patience, exchange(to, path, body)).await.map_err(|_late| RequestError::Late(patience))?
 }
 
-async fn exchange(
-    to: To<'_, impl ToSocketAddrs + fmt::Display>,
-    path: &str,
-    body: Option<String>,
-) -> Result<Answer, RequestError> {
-    let host = to.address.to_string();
+async fn exchange(to: To<'_>, path: &str, body: Option<String>) -> Result<Answer, RequestError> {
     let method = if body.is_some() { Method::POST } else { Method::GET };
-    let mut request = Request::builder().method(method).uri(path).header(HOST, &host);
+    let mut request = Request::builder().method(method).uri(path).header(HOST, to.host);
     if let Some(token) = to.token {
         request = request.header(AUTHORIZATION, [b"Bearer ", token].concat());
     }
     let request = request.body(Full::new(Bytes::from(body.unwrap_or_default())))?;
     let socket = TcpStream::connect(to.address).await?;
     let socket = match to.trust {
-        Some(trust) => trust.connect(&host, socket).await?,
+        Some(trust) => trust.connect(to.host, socket).await?,
         None => Transport::Plain(socket),
     };
     let (mut sender, connection) = http1::handshake(TokioIo::new(socket)).await?;

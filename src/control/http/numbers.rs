@@ -257,8 +257,9 @@ pub(super) async fn send_to_member(
 ) -> Result<Answer, RequestError> {
     let token = node.guard.borrow().node_token(path);
     let Tls { identity, is_required } = node.party.tls.borrow().clone();
+    let host = member.http.to_string();
     let send = async |trust| {
-        let to = To { address: member.http, token: token.as_deref().map(str::as_bytes), trust };
+        let to = To { address: member.http, host: &host, token: token.as_deref().map(str::as_bytes), trust };
         client::send(to, path, order.map(str::to_owned), patience).await
     };
     let trust = identity.as_ref().map(|identity| identity.trust());

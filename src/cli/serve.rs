@@ -193,6 +193,7 @@ async fn start(
         hosts: config.hosts.as_slice().into(),
         listen,
         door: node.door(),
+        clock: node.clock(),
         heartbeats: node.heartbeats(),
         metrics: Arc::clone(metrics),
         guard: reload.guard.subscribe(),

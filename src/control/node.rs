@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use sloop_protocol::merkle::{Range, Tree};
 use sloop_runtime::clients::access::Guard;
+use sloop_runtime::clock::Clock;
 use sloop_runtime::core::door::Door;
 use sloop_runtime::disk::maintenance::{Order, StoreHealth};
 use sloop_runtime::metrics::heartbeat::Heartbeats;
@@ -33,6 +34,8 @@ pub struct Node {
     /// Address of the binary protocol.
     pub listen: SocketAddr,
     pub door: Door,
+    /// The clock of the cores.
+    pub clock: Clock,
     /// Whether the cores are responsive.
     pub heartbeats: Arc<Heartbeats>,
     pub metrics: Arc<Metrics>,

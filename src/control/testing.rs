@@ -14,6 +14,7 @@ use sloop_protocol::scan::Scanner;
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_runtime::clients::access::Guard;
 use sloop_runtime::clients::connection::Arrival;
+use sloop_runtime::clock::Clock;
 use sloop_runtime::core::door::Door;
 use sloop_runtime::core::mail::{ControlRequest, MAIL_MAX, Mail};
 use sloop_runtime::disk::maintenance::StoreHealth;
@@ -55,6 +56,7 @@ pub(super) fn node(token: Option<&str>) -> (Node, flume::Receiver<Arrival>) {
         cores: CORES,
         listen: ([127, 0, 0, 1], 7600).into(),
         door: Door::new(ring, CORES, boxes),
+        clock: Clock::start(),
         heartbeats: Arc::new(heartbeats),
         metrics: Arc::new(Metrics::recording("test")),
         guard: watch::channel(Guard::simple(token)).1,

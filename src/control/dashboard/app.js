@@ -28,8 +28,10 @@ let explained = ''
 /** Every request goes through here. It carries the token, and asks the operator for one if the node wants it. */
 export async function ask(path, { timeout = 10000, ...options } = {}) {
   const token = sessionStorage.getItem('token')
-  const headers = { ...options.headers, ...(token && { Authorization: `Bearer ${token}` }) }
-  const response = await fetch(path, { signal: AbortSignal.timeout(timeout), ...options, headers })
+  const headers = { ...options.headers, 'X-Requested-With': 'sloop' }
+  if (token) headers.Authorization = `Bearer ${token}`
+  // Relative to the page, which a proxy may serve under a prefix.
+  const response = await fetch(`.${path}`, { signal: AbortSignal.timeout(timeout), ...options, headers })
   if (response.status === 401) {
     await askForToken({ isNeeded: true, why: token ? 'This token is wrong. ' : '' })
     return ask(path, { timeout, ...options })

@@ -22,7 +22,7 @@ use sloop_wire::message::{Failure, Outcome, Request as KeyRequest};
 use sloop_wire::types::Key;
 
 use super::budget::{Budget, Held};
-use super::{Api, OPEN_PATHS, Refusal, Result, request};
+use super::{Api, OPEN_PATHS, Refusal, Result, conditional};
 use crate::auth_failures;
 use crate::pool::Ticket;
 
@@ -156,10 +156,16 @@ impl Api {
         if guard.is_open() {
             // No page knows a token, under whatever name it reaches the node.
             let names = self.node.hosts.iter().map(String::as_str);
-            check_host(request.headers(), names.chain([&*self.node.name]))?;
+            let names = names.chain([&*self.node.name]);
+            check_host(text(request.headers(), HOST), names.clone())?;
+            if request.headers().contains_key(PREFLIGHTED) {
+                // A proxy may have replaced `Host`, and hidden an attacker's name.
+                let origin = text(request.headers(), ORIGIN);
+                check_host(origin.and_then(|origin| Some(origin.split_once("://")?.1.to_owned())), names)?;
+            }
         }
         check_origin(request.method(), request.headers())?;
-        request::check_conditions(request.method(), request.uri(), request.headers())?;
+        conditional::check_supported(request.method(), request.uri(), request.headers())?;
         let ticket: &Arc<Ticket> = request.extensions().get().expect("the server adds the connection's ticket");
         ticket.authenticate(access.tenant())?;
         Ok(Some(Requester { access, address: address(request) }))
@@ -181,6 +187,10 @@ pub(super) fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
 /// Suffixes that nobody can register on the internet. Kubernetes services end in `.cluster.local`.
 const PRIVATE_DOMAINS: [&str; 3] = [".localhost", ".local", ".internal"];
 
+/// A header that the dashboard sends. A page of another origin could send it only after a CORS preflight, which nodes
+/// never grant. So it proves the origin even if a proxy has replaced `Host`.
+const PREFLIGHTED: &str = "x-requested-with";
+
 /// Refuses writes that a page of another site may have sent. Reads are safe, because without CORS the page does not see
 /// the response.
 fn check_origin(method: &Method, headers: &HeaderMap) -> Result<()> {
@@ -188,13 +198,14 @@ fn check_origin(method: &Method, headers: &HeaderMap) -> Result<()> {
     let host = text(headers, HOST).unwrap_or_default();
     match origin.split_once("://") {
         Some((_scheme, site)) if site.eq_ignore_ascii_case(&host) => Ok(()),
+        Some(_) if headers.get(PREFLIGHTED).is_some_and(|sender| sender == "sloop") => Ok(()),
         _ => Err(Refusal::Origin { origin, host }),
     }
 }
 
 /// Refuses a host name that is not one of `names` and that an attacker could own.
-fn check_host<'a>(headers: &HeaderMap, mut names: impl Iterator<Item = &'a str>) -> Result<()> {
-    let Some(host) = text(headers, HOST) else { return Ok(()) };
+fn check_host<'a>(host: Option<String>, mut names: impl Iterator<Item = &'a str>) -> Result<()> {
+    let Some(host) = host else { return Ok(()) };
     let authority = host.parse::<Authority>().ok();
     let name = authority.as_ref().map_or(&*host, |authority| authority.host()).trim_end_matches('.');
     let is_address = name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
@@ -216,16 +227,13 @@ mod tests {
 
     #[test]
     fn only_a_name_that_an_attacker_can_own_is_refused() {
-        let check = |host: &str| {
-            let headers = HeaderMap::from_iter([(HOST, host.parse().unwrap())]);
-            check_host(&headers, ["alder.example.com"].into_iter())
-        };
+        let check = |host: &str| check_host(Some(host.to_owned()), ["alder.example.com"].into_iter());
         for own in ["", "localhost:7601", "alder", "10.0.0.5", "[::1]:7601", "Alder.Example.com.", "n.x.LOCAL:1"] {
             assert_eq!(check(own), Ok(()), "{own:?}");
         }
         for other in ["example.com", "10.0.0.5.example.com:7601", "local.com", "alder@example.com", "1.2.3"] {
             assert_eq!(check(other), Err(Refusal::Host { host: other.to_owned() }));
         }
-        assert_eq!(check_host(&HeaderMap::new(), std::iter::empty()), Ok(()), "no browser leaves it out");
+        assert_eq!(check_host(None, std::iter::empty()), Ok(()), "no browser leaves it out");
     }
 }

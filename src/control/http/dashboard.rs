@@ -2,16 +2,16 @@
 //! does.
 
 use axum::Router;
-use axum::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
-};
+use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS};
 use axum::routing::get;
 
 use super::other_method;
 
-/// The page loads nothing from elsewhere, runs no script but its own files, and cannot be framed.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
-    connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+/// The page loads nothing from elsewhere, runs no script but its own, and cannot be framed. The hash is that of the
+/// inline script in `index.html`.
+const POLICY: &str = "default-src 'none'; script-src 'self' 'sha256-eFjo5ftaWEv3LYzE1uN6na1+Yev7i8ntgVmj9vpAXBo='; \
+    style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; \
+    frame-ancestors 'none'";
 
 const HTML: &str = "text/html; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
@@ -52,8 +52,6 @@ pub(super) fn files() -> Router {
             (CONTENT_SECURITY_POLICY, POLICY),
             (X_CONTENT_TYPE_OPTIONS, "nosniff"),
             (REFERRER_POLICY, "no-referrer"),
-            // After an upgrade, a browser must not mix files of two versions.
-            (CACHE_CONTROL, "no-store"),
         ];
         router.route(path, get((headers, text)))
     };

@@ -161,7 +161,7 @@ pub(super) async fn start(CheckedRequest { api, requester, uri, headers }: Check
     request::no_query(&uri)?;
     source(&api)?;
     let (body, _taken) = request::body(&headers, body, &requester.share(&api.bodies)).await?;
-    let load: Load = request::object(&body, r#"{"workload": "a", "rate": 500, "seconds": 60}"#)?;
+    let load: Load = request::arguments(&body, r#"{"workload": "a", "rate": 500, "seconds": 60}"#)?;
     within("rate", load.rate, RATE_MAX)?;
     within("seconds", load.seconds, SECONDS_MAX)?;
     begin(&api, &requester, &headers, &Experiment::Load(load))

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::header::ACCEPT;
-use axum::http::{HeaderMap, Uri};
+use axum::http::header::{ACCEPT, IF_MATCH, VARY};
+use axum::http::{HeaderMap, HeaderValue, Uri};
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
@@ -19,9 +19,10 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::access::{CheckedRequest, Requester};
+use super::conditional::Representation;
 use super::reply::Base64;
 use super::request::{self, WriteParts};
-use super::{Api, RAW, Refusal, Result, reply};
+use super::{Api, JSON, RAW, Refusal, Result, reply};
 
 /// A listing ends after this time with the keys that it has, so that no proxy gives up on a long one.
 const LIST_TIME_MAX: Duration = Duration::from_secs(2);
@@ -51,39 +52,41 @@ struct KeyJson<'a> {
 
 pub(super) async fn get(CheckedRequest { api, requester, uri, headers }: CheckedRequest) -> Result {
     let key = request::key(&uri, "/kv/")?;
-    let names = !wants_raw(&headers);
+    let names = accepted(&headers) == Representation::Json;
     let terms = Terms { names, ..request::terms(&uri, &headers, "r")? };
     let after = request::after(&headers)?;
-    match api.request(&requester, Request::Get(Get { key, terms, after })).await? {
-        Reply::Found(found) if names => reply::found(&api.node, found, &requester.share(&api.replies)).await,
-        Reply::Found(found) => reply::found_raw(&found, &requester.share(&api.replies)).await,
+    let mut response = match api.request(&requester, Request::Get(Get { key, terms, after })).await? {
+        Reply::Found(found) if names => reply::found(&api.node, found, &requester.share(&api.replies)).await?,
+        Reply::Found(found) => reply::found_raw(&found, &requester.share(&api.replies)).await?,
         other => unreachable!("a GET was answered by {other:?}"),
-    }
+    };
+    response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
+    Ok(response)
 }
 
 pub(super) async fn put(CheckedRequest { api, requester, uri, headers }: CheckedRequest, body: Body) -> Result {
     let key = request::key(&uri, "/kv/")?;
     requester.check_write(&key)?;
-    let terms = Terms { expiry: request::expiry(&headers)?, ..request::terms(&uri, &headers, "w")? };
+    let terms = request::terms(&uri, &headers, "w")?;
     let (body, _taken) = request::body(&headers, body, &requester.share(&api.bodies)).await?;
-    let parts = reply::elsewhere(body.len(), move || request::put(&headers, body)).await?;
-    let (value, WriteParts { causality, operation }) = parts;
-    write(&api, &requester, Request::Put(Put { key, value, causality, operation, terms })).await
+    let (parts, headers) = reply::elsewhere(body.len(), move || (request::put(&headers, body), headers)).await;
+    let (value, WriteParts { causality, operation }) = parts?;
+    write(&api, &requester, &headers, Request::Put(Put { key, value, causality, operation, terms })).await
 }
 
 pub(super) async fn delete(CheckedRequest { api, requester, uri, headers }: CheckedRequest, body: Body) -> Result {
     let key = request::key(&uri, "/kv/")?;
     requester.check_write(&key)?;
-    let terms = Terms { expiry: request::expiry(&headers)?, ..request::terms(&uri, &headers, "w")? };
+    let terms = request::terms(&uri, &headers, "w")?;
     let (body, _taken) = request::body(&headers, body, &requester.share(&api.bodies)).await?;
     let WriteParts { causality, operation } = request::delete(&headers, &body)?;
-    write(&api, &requester, Request::Delete(Delete { key, causality, operation, terms })).await
+    write(&api, &requester, &headers, Request::Delete(Delete { key, causality, operation, terms })).await
 }
 
 pub(super) async fn siblings(CheckedRequest { api, requester, uri, .. }: CheckedRequest) -> Result {
     let (key, value_bytes) = (request::key(&uri, "/debug/siblings/")?, request::value_bytes(&uri)?);
     let copies = copies(&api, &requester, &key).await?;
-    reply::siblings(key, copies, value_bytes, &requester.share(&api.replies)).await
+    reply::siblings(key, copies, value_bytes, api.cluster_time(), &requester.share(&api.replies)).await
 }
 
 /// The copy of a key on this node.
@@ -94,18 +97,35 @@ pub(super) async fn copies(api: &Api, requester: &Requester, key: &Key) -> Resul
     }
 }
 
-async fn write(api: &Api, requester: &Requester, request: Request) -> Result {
+async fn write(api: &Api, requester: &Requester, headers: &HeaderMap, request: Request) -> Result {
     let tombstone = matches!(request, Request::Delete(_));
-    match api.request(requester, request).await? {
-        Reply::Written(written) => reply::written(&api.node, tombstone, &written),
-        other => unreachable!("a write was answered by {other:?}"),
+    match api.request(requester, request).await {
+        Ok(Reply::Written(written)) => reply::written(&api.node, tombstone, &written, accepted(headers)),
+        Ok(other) => unreachable!("a write was answered by {other:?}"),
+        Err(Failure::Context(_)) if headers.contains_key(IF_MATCH) => Err(Refusal::TagMismatch),
+        Err(failure) => Err(failure.into()),
     }
 }
 
-fn wants_raw(headers: &HeaderMap) -> bool {
-    let accepted = headers.get_all(ACCEPT).iter().filter_map(|header| header.to_str().ok());
-    let mut types = accepted.flat_map(|header| header.split(','));
-    types.any(|accepted| accepted.split(';').next().unwrap_or("").trim().eq_ignore_ascii_case(RAW))
+/// Negotiates the representation: raw if `Accept` names that type, and does not rank JSON higher.
+fn accepted(headers: &HeaderMap) -> Representation {
+    let json = [JSON, "application/*", "*/*"].into_iter().find_map(|range| quality(headers, range));
+    match quality(headers, RAW) {
+        Some(raw) if raw > 0.0 && raw >= json.unwrap_or(0.0) => Representation::Raw,
+        _ => Representation::Json,
+    }
+}
+
+/// Returns the weight that `Accept` gives to exactly this media range, if it lists it.
+fn quality(headers: &HeaderMap, range: &str) -> Option<f32> {
+    let lines = headers.get_all(ACCEPT).iter().filter_map(|header| header.to_str().ok());
+    for item in lines.flat_map(|line| line.split(',')) {
+        let mut parts = item.split(';').map(str::trim);
+        if parts.next().is_some_and(|listed| listed.eq_ignore_ascii_case(range)) {
+            return Some(parts.find_map(|part| part.strip_prefix("q=")?.parse().ok()).unwrap_or(1.0));
+        }
+    }
+    None
 }
 
 /// The keys of the cluster, page by page.
@@ -135,7 +155,8 @@ fn wanted_keys(uri: &Uri, headers: &HeaderMap) -> Result<(Keys, Option<Cursor>)>
     let wrong_cursor = |error: CursorError| Refusal::malformed(format!("cursor: {error}"));
     for (name, value) in request::parameters(uri) {
         match name {
-            "prefix" => keys.prefix = percent_decode_str(value).collect::<Vec<u8>>().into(),
+            // HTTP libraries encode a space in a query as a plus.
+            "prefix" => keys.prefix = percent_decode_str(&value.replace('+', " ")).collect::<Vec<u8>>().into(),
             "limit" => {
                 let limit = request::number(name, value, PAGE_LIMIT_MAX.into())?;
                 keys.limit = u16::try_from(limit).expect("at most a page");

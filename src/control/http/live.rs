@@ -104,7 +104,7 @@ pub(super) async fn live(CheckedRequest { api, uri, .. }: CheckedRequest) -> Res
     // Pages that ask at the same time share one round of requests to the other nodes.
     let mut last = api.live.lock().await;
     if last.at.is_none_or(|at| FRESH <= at.elapsed()) {
-        last.renew(&api.node, &shown, &view, api.clock.now().wall.0).await;
+        last.renew(&api.node, &shown, &view, api.node.clock.now().wall.0).await;
     }
     Ok(reply::json(&last.json(&api, &shown, &view, since)))
 }

@@ -7,6 +7,7 @@
 pub mod server;
 pub mod client;
 mod access;
+mod conditional;
 mod request;
 mod kv;
 mod replicas;
@@ -41,8 +42,8 @@ use base64::Engine as _;
 use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use sloop_protocol::ring::View;
-use sloop_runtime::clock::Clock;
 use sloop_runtime::fair::Limiter;
+use sloop_wire::types::WallTime;
 use tokio::sync::{Mutex, Semaphore};
 
 use self::access::Need;
@@ -66,11 +67,17 @@ const CLUSTER_REQUESTS_MAX: usize = 32;
 /// Health checks, which need no token and reveal only one bit each.
 const OPEN_PATHS: [&str; 3] = ["/admin/health", "/health/live", "/health/ready"];
 
+/// The content type of the API's own format.
+const JSON: &str = "application/json";
+
 /// The content type of raw values.
 const RAW: &str = "application/octet-stream";
 
 /// Header with a context, in requests and responses.
 const CONTEXT: &str = "x-sloop-context";
+
+/// Header with the time at which a value expires, in milliseconds since 1970, in requests and responses.
+const EXPIRES_AT: &str = "x-sloop-expires-at";
 
 /// Larger contexts are only in JSON bodies, because clients and proxies limit the length of headers.
 const CONTEXT_HEADER_BYTES_MAX: usize = 16 * 1_024;
@@ -93,7 +100,6 @@ struct Api {
     renders: Limiter,
     /// A Merkle tree can read the whole store, so only one is built at a time.
     whole_reads: Arc<Semaphore>,
-    clock: Clock,
     live: Mutex<LastResponses>,
     experiments: Arc<Experiments>,
 }
@@ -102,6 +108,13 @@ impl Api {
     /// The cluster as this node sees it now.
     fn view(&self) -> Result<Arc<View>, Phase> {
         self.node.members.borrow().view.clone().ok_or(Phase::Connecting)
+    }
+
+    /// Returns the time by which values expire: the cluster's if this node knows it, and otherwise its own.
+    fn cluster_time(&self) -> WallTime {
+        let now = self.node.clock.now();
+        let zero_ms = self.view().ok().and_then(|view| view.clock.zero_ms);
+        zero_ms.map_or(now.wall, |zero_ms| WallTime(now.instant.0 / 1_000).moved(zero_ms))
     }
 }
 
@@ -130,6 +143,7 @@ pub fn unready(phase: Phase) -> Router {
         .merge(dashboard::files())
         .fallback(move || async move { Refusal::Unready(phase) })
         .method_not_allowed_fallback(other_method)
+        .layer(from_fn(conditional::revalidate))
 }
 
 /// The complete API.
@@ -142,7 +156,6 @@ pub fn router(node: Node) -> Router {
         replies: Limiter::new(REPLIES_BYTES_MAX.min(bytes_max)),
         renders: Limiter::new(1),
         whole_reads: Arc::new(Semaphore::new(1)),
-        clock: Clock::start(),
         live: Mutex::default(),
         experiments: Experiments::new(),
     });
@@ -159,6 +172,7 @@ pub fn router(node: Node) -> Router {
         .layer(from_fn_with_state(Arc::clone(&api), access::guarded))
         .with_state(api)
         .merge(dashboard::files())
+        .layer(from_fn(conditional::revalidate))
 }
 
 /// The response has an `Allow` header already.
@@ -172,14 +186,14 @@ fn context_header(context: &[u8]) -> Option<HeaderValue> {
     (text.len() <= CONTEXT_HEADER_BYTES_MAX).then(|| text.try_into().expect("base64 is visible ASCII"))
 }
 
-/// All paths, and what they need. The key is everything after the prefix of a path. An empty key is refused, but a GET
-/// of `/kv/` lists keys.
+/// All paths, and what they need. The key is everything after the prefix of a path. An empty key is refused, except that
+/// `/kv/` is the list of keys.
 fn routes() -> Vec<(&'static str, Need, MethodRouter<Arc<Api>>)> {
     let key = get(kv::get).put(kv::put).delete(kv::delete);
     let (siblings, ring, replicas) = (get(kv::siblings), get(cluster::ring), get(replicas::replicas));
     let experiments = get(experiments::list).post(experiments::start).delete(experiments::stop);
     vec![
-        ("/kv/", Need::Token, get(kv::list).put(kv::put).delete(kv::delete)),
+        ("/kv/", Need::Token, get(kv::list)),
         ("/kv/{*key}", Need::Token, key),
         ("/debug/siblings/", Need::Token, siblings.clone()),
         ("/debug/siblings/{*key}", Need::Token, siblings),

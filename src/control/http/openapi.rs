@@ -9,6 +9,7 @@ use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 use sloop_wire::call::PAGE_LIMIT_MAX;
+use sloop_wire::limits::KEY_BYTES_MAX;
 
 use super::OPEN_PATHS;
 use super::admin::{Health, Info, Merkle};
@@ -31,6 +32,7 @@ type Refused = (u16, &'static str);
 
 const MALFORMED: Refused =
     (400, "malformed, out of bounds, a context of another key or cluster, or a quorum above the number of copies");
+const MISMATCH: Refused = (412, "If-Match does not name the current ETag");
 const UNAUTHORIZED: Refused = (401, "the token is missing or wrong");
 const FORBIDDEN: Refused =
     (403, "a web page of another site sent the request, or a node without a token has no such name");
@@ -44,13 +46,15 @@ const CHANGED: Refused = (412, "If-None-Match: the key has a value. If-Match: th
 const TOO_LARGE: Refused = (413, "the value has more than 10 MiB");
 const ENCODED: Refused = (415, "the body has a Content-Encoding");
 const UNREADABLE: Refused = (500, "the node cannot read its data");
-const CONDITIONAL: Refused = (501, "the request has a condition that it does not support");
 const UNAVAILABLE: Refused = (503, "no quorum before the deadline, overloaded, writes stopped, starting or stopping");
 const FULL: Refused = (507, "the disk is full");
 
 const READ: &[Refused] = &[MALFORMED, UNREADABLE, UNAVAILABLE];
 const WRITE: &[Refused] = &[MALFORMED, TOO_SLOW, CONFLICT, CHANGED, TOO_LARGE, ENCODED, UNREADABLE, UNAVAILABLE, FULL];
 const ORDER: &[Refused] = &[MALFORMED, TOO_SLOW, IMPOSSIBLE, TOO_LARGE, ENCODED, UNAVAILABLE];
+
+/// Matches base64, with or without padding.
+const BASE64: &str = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw](==?)?|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=?)?$";
 
 /// One method of one path.
 struct Operation {
@@ -69,6 +73,7 @@ pub(super) fn document() -> Value {
     }
     let mut schemas = sent.take_definitions(true);
     schemas.extend(read.take_definitions(true));
+    describe_envelopes(&mut schemas);
     schemas.insert("Error".to_owned(), error());
     json!({
         "openapi": "3.1.0",
@@ -83,6 +88,27 @@ pub(super) fn document() -> Value {
         "paths": paths,
         "components": {"schemas": schemas, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
     })
+}
+
+/// Derives the bodies of PUT and DELETE from the type that parses both: only a PUT has a value.
+fn describe_envelopes(schemas: &mut Map<String, Value>) {
+    let mut put = schemas["Write"].clone();
+    put["properties"]["valueBase64"] = json!({"description": "The value.", "type": "string", "pattern": BASE64});
+    put["properties"]["context"]["minLength"] = 1.into();
+    let mut delete = put.clone();
+    put["required"] = json!(["valueBase64"]);
+    delete["properties"]["valueBase64"] = json!({"description": "A delete has no value.", "type": "null"});
+
+    // Only a body with a value has to follow the schema. Generators understand this form, but not `anyOf` with "any".
+    let mut members = Map::new();
+    for (name, member) in put["properties"].as_object().unwrap() {
+        members.insert(name.clone(), json!({"description": member["description"]}));
+    }
+    members["valueBase64"] = put["properties"]["valueBase64"].clone();
+    let description = "The envelope if it has the member valueBase64. Any other JSON document is stored as it is.";
+    let put = json!({"description": description, "properties": members, "dependentSchemas": {"valueBase64": put}});
+    schemas.insert("Write".to_owned(), put);
+    schemas.insert("Delete".to_owned(), delete);
 }
 
 fn error() -> Value {
@@ -103,35 +129,59 @@ fn operations(sent: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Vec<Ope
     let raw = json!({"schema": {"type": "string", "format": "binary"}});
     let node = |path, id, summary| Operation::new("get", path, id, "node", summary);
     let cluster = |path, id, summary| Operation::new("get", path, id, "cluster", summary);
-    let time = json!({"type": "integer", "minimum": 0});
+    let time = json!({"type": "integer", "minimum": 0, "maximum": u64::MAX});
     let since = [parameter("query", "since", "only what ended after this time, in milliseconds since 1970", &time)];
 
-    let key = parameter("path", "key", "1 to 1,024 bytes of any kind, percent-encoded; slashes may stay", &string);
-    let hex = parameter("query", "hex", "the key in hexadecimal digits, in place of the path's", &string);
+    let matching = |pattern: &str| json!({"type": "string", "pattern": pattern});
+    let nonempty = json!({"type": "string", "minLength": 1});
+    let key_schema = json!({"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX});
+    let key = parameter("path", "key", "1 to 1,024 bytes of any kind, percent-encoded; slashes may stay", &key_schema);
+    let mut writable_key = key.clone();
+    writable_key["schema"]["pattern"] = "^[^=]".into();
+    let hex = matching("^([0-9a-fA-F]{2}){1,1024}$");
+    let mut hex = parameter("query", "hex", "the key in hexadecimal digits", &hex);
+    hex["required"] = true.into();
+
+    let stale = json!({"oneOf": [
+        {"type": "integer", "minimum": 1, "maximum": u32::MAX - 1},
+        {"type": "string", "enum": ["any"]},
+    ]});
     let after = "the context of an earlier response: the response includes all that the context has seen";
-    let after = parameter("header", "X-Sloop-Context", after, &string);
-    let read_terms = [vec![key.clone()], terms("r"), vec![after]].concat();
-    let context = parameter("header", "X-Sloop-Context", "the same as context in the body", &string);
-    let operation = parameter("header", "X-Sloop-Op-Id", "the same as opId in the body", &string);
-    let if_absent = parameter("header", "If-None-Match", "*: write only if the key has no value", &string);
-    let if_unchanged =
-        parameter("header", "If-Match", "a context in quotes: write only if the key has not changed since", &string);
-    let write_terms = [vec![key.clone()], terms("w"), vec![context, operation, if_absent, if_unchanged]].concat();
-    let ttl = parameter("header", "X-Sloop-Ttl", "after which time the value expires, such as 30m", &string);
-    let put_terms = [write_terms.clone(), vec![ttl]].concat();
-    let token = json!({"type": "integer", "format": "int64"});
-    let leaves = json!({"type": "integer", "minimum": 1, "maximum": 32_768, "default": 1_024});
-    let count = json!({"type": "integer", "minimum": 1});
+    let read_options = vec![
+        parameter("query", "stale_ms", "the worst staleness that the read accepts, in milliseconds", &stale),
+        parameter("header", "X-Sloop-Context", after, &nonempty),
+        parameter("header", "If-None-Match", "ETags: respond with 304 if one of them is current", &string),
+        parameter("header", "If-Match", "ETags: respond with 412 unless one of them is current", &string),
+    ];
+    let read_terms = [vec![key.clone()], terms("r"), read_options].concat();
+    let write_options = vec![
+        parameter("header", "X-Sloop-Context", "the same as context in the body", &nonempty),
+        parameter("header", "X-Sloop-Op-Id", "the same as opId in the body", &matching("^[!-~]([ -~]{0,62}[!-~])?$")),
+        parameter("header", "If-Match", "one ETag: write only if the key has not changed since", &string),
+    ];
+    let write_terms = [vec![writable_key], terms("w"), write_options].concat();
+    let digits = matching("^[0-9]+$");
+    let put_options = vec![
+        parameter("header", "If-None-Match", "*: write only if the key has no value", &matching("^\\*$")),
+        parameter("header", "X-Sloop-Ttl", "after which time the value expires: 1s to 100y, such as 30m", &nonempty),
+        parameter("header", "X-Sloop-Expires-At", "when the value expires, in milliseconds since 1970", &digits),
+    ];
+    let put_terms = [write_terms.clone(), put_options].concat();
+    let token = json!({"type": "integer", "format": "int64", "minimum": i64::MIN, "maximum": i64::MAX});
+    let powers_of_two: Vec<u32> = (0..=15).map(|exponent| 1 << exponent).collect();
+    let leaves = json!({"type": "integer", "enum": powers_of_two, "default": 1_024});
+    let count = json!({"type": "integer", "minimum": 1, "maximum": u32::MAX});
     let range = [
         parameter("query", "startToken", "the first token; by default that of the ring", &token),
-        parameter("query", "endToken", "the last token; by default that of the ring", &token),
+        parameter("query", "endToken", "the last token, not below the first; by default that of the ring", &token),
         parameter("query", "leafCount", "a power of two", &leaves),
     ];
 
     let found = json!({"application/json": schema::<FoundJson>(sent), "application/octet-stream": raw});
-    let absent = json!({"application/json": {"schema": {"type": "object", "properties": {"found": {"const": false}}}}});
-    let write = schema::<WriteJson>(read);
-    let value = json!({"application/json": write, "application/octet-stream": raw, "*/*": raw});
+    let absent = json!({"type": "object", "required": ["found"], "properties": {"found": {"type": "boolean"}}});
+    let absent = json!({"application/json": {"schema": absent}});
+    let value = json!({"application/json": schema::<WriteJson>(read), "application/octet-stream": raw});
+    let delete = json!({"application/json": {"schema": {"$ref": "#/components/schemas/Delete"}}});
     let written = json_of::<WrittenJson>(sent);
     let object = json!({"application/json": {"schema": {"type": "object"}}});
     let info = json_of::<Info>(sent);
@@ -141,16 +191,19 @@ fn operations(sent: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Vec<Ope
     };
     let plan = json_of::<PlanJson>(sent);
     let experiments = json_of::<Vec<RunJson>>(sent);
-    let order = |id, summary, body| {
-        let order = Operation::new("post", &format!("/admin/cluster/{id}"), id, "cluster", summary).reads(&body);
+    let order = |id, summary| {
+        let order = Operation::new("post", &format!("/admin/cluster/{id}"), id, "cluster", summary);
         order.answers(200, "the new plan", &plan).refuses(ORDER)
     };
-    let order_for = |id, summary, body| order(id, summary, body).refuses(&[NO_SUCH_NODE]);
+    let order_for = |id, summary, body| order(id, summary).requires(&body).refuses(&[NO_SUCH_NODE]);
     vec![
         Operation::new("get", "/kv/{key}", "get", "keys", "Read the values of a key.")
             .takes(&read_terms)
             .answers(200, "all values; the newest alone with Accept: application/octet-stream", &found)
-            .with_headers(200, &["X-Sloop-Context", "X-Sloop-Level", "X-Sloop-Siblings"])
+            .with_headers(200, &["ETag", "X-Sloop-Context", "X-Sloop-Level", "X-Sloop-Siblings", "X-Sloop-Expires-At"])
+            .answers(304, "the ETag in If-None-Match is current", &json!({}))
+            .with_headers(304, &["ETag", "X-Sloop-Context", "X-Sloop-Level"])
+            .refuses(&[MISMATCH])
             .answers(404, "the key has no value", &absent)
             .with_headers(404, &["X-Sloop-Context", "X-Sloop-Level"])
             .refuses(READ),
@@ -162,11 +215,11 @@ fn operations(sent: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Vec<Ope
             .takes(&put_terms)
             .reads(&value)
             .answers(200, "the value was written", &written)
-            .with_headers(200, &["X-Sloop-Context", "X-Sloop-Level"])
+            .with_headers(200, &["ETag", "X-Sloop-Context", "X-Sloop-Level"])
             .refuses(WRITE),
         Operation::new("delete", "/kv/{key}", "delete", "keys", "Delete the values of a key.")
             .takes(&write_terms)
-            .reads(&json!({"application/json": write}))
+            .reads(&delete)
             .answers(200, "the key has no value now", &written)
             .with_headers(200, &["X-Sloop-Context", "X-Sloop-Level"])
             .refuses(WRITE),
@@ -206,11 +259,16 @@ fn operations(sent: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Vec<Ope
             .answers(200, "the newest first", &experiments)
             .refuses(&[MALFORMED]),
         Operation::new("post", "/admin/experiments", "startExperiment", "cluster", "Put a load on the cluster.")
-            .reads(&json_of::<Load>(read))
+            .requires(&json_of::<Load>(read))
             .answers(200, "all experiments", &experiments)
             .refuses(&[MALFORMED, TOO_SLOW, RUNNING, TOO_LARGE, ENCODED, UNAVAILABLE]),
         Operation::new("post", "/admin/experiments/{job}", "runExperiment", "cluster", "Run an experiment of the lab.")
-            .takes(&[parameter("path", "job", "its name for `sloop lab run`, such as ycsb", &string)])
+            .takes(&[parameter(
+                "path",
+                "job",
+                "its name for `sloop lab run`, such as ycsb",
+                &matching("^[a-z][^/.]*$"),
+            )])
             .answers(200, "all experiments", &experiments)
             .refuses(&[MALFORMED, RUNNING, UNAVAILABLE]),
         Operation::new("delete", "/admin/experiments", "stopExperiment", "cluster", "Stop the experiment that runs.")
@@ -237,7 +295,11 @@ fn operations(sent: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Vec<Ope
             .answers(200, "the scrubs that have begun", &json_of::<ScrubsJson>(sent))
             .refuses(&[MALFORMED, TOO_SLOW, TOO_LARGE, ENCODED, UNAVAILABLE]),
         cluster("/admin/ring/{key}", "ring", "Which nodes have a key.")
-            .takes(&[key, hex])
+            .takes(&[key])
+            .answers(200, "partition, owners and fallbacks", &json_of::<RingJson>(sent))
+            .refuses(&[MALFORMED, UNAVAILABLE]),
+        cluster("/admin/ring/", "ringOfHexKey", "Which nodes have a key that is given in hexadecimal digits.")
+            .takes(&[hex])
             .answers(200, "partition, owners and fallbacks", &json_of::<RingJson>(sent))
             .refuses(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/cluster/transfers", "transfers", "The layout change in progress.")
@@ -251,8 +313,8 @@ fn operations(sent: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Vec<Ope
         order_for("replace", "Stage that a node is replaced that is down.", json_of::<ReplaceBody>(read)),
         order_for("weight", "Stage a new weight of a node.", json_of::<WeightBody>(read)),
         order_for("zone", "Stage a new zone of a node.", json_of::<ZoneBody>(read)),
-        order("commit", "Start the layout change with all staged changes.", json_of::<NoBody>(read)),
-        order("clear", "Drop all staged changes but joins.", json_of::<NoBody>(read)),
+        order("commit", "Start the layout change with all staged changes.").reads(&json_of::<NoBody>(read)),
+        order("clear", "Drop all staged changes but joins.").reads(&json_of::<NoBody>(read)),
     ]
 }
 
@@ -260,10 +322,11 @@ fn operations(sent: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Vec<Ope
 fn listing() -> Vec<Value> {
     let string = json!({"type": "string"});
     let limit = json!({"type": "integer", "minimum": 1, "maximum": PAGE_LIMIT_MAX, "default": PAGE_LIMIT_MAX});
+    let cursor = json!({"type": "string", "minLength": 1});
     let wanted = [
         parameter("query", "prefix", "only keys that begin with these bytes, percent-encoded", &string),
         parameter("query", "limit", "most keys in the response", &limit),
-        parameter("query", "cursor", "next of an earlier response: continue there", &string),
+        parameter("query", "cursor", "next of an earlier response: continue there", &cursor),
     ];
     [&wanted[..], &quorum_and_time("r")].concat()
 }
@@ -271,11 +334,12 @@ fn listing() -> Vec<Value> {
 /// Quorum and time of a request.
 fn quorum_and_time(quorum: &str) -> [Value; 3] {
     let count = json!({"type": "integer", "minimum": 1, "maximum": 255});
-    let time = json!({"type": "integer", "minimum": 1, "default": 5_000});
+    let time = json!({"type": "integer", "minimum": 1, "maximum": u32::MAX, "default": 5_000});
+    let digits = json!({"type": "string", "pattern": "^[1-9][0-9]{0,8}$"});
     [
-        parameter("query", quorum, "copies that the request waits for", &count),
+        parameter("query", quorum, "copies that the request waits for; at most N of the cluster", &count),
         parameter("query", "deadline_ms", "milliseconds that the request may take", &time),
-        parameter("header", "X-Deadline-Ms", "the same as deadline_ms, which wins", &time),
+        parameter("header", "X-Deadline-Ms", "the same as deadline_ms, which wins", &digits),
     ]
 }
 
@@ -283,17 +347,10 @@ fn quorum_and_time(quorum: &str) -> [Value; 3] {
 fn terms(quorum: &str) -> Vec<Value> {
     let consistency = json!({"type": "string", "enum": ["sloppy", "strict"], "default": "sloppy"});
     let retry = json!({"type": "string", "enum": ["false", "true"], "default": "false"});
-    let stale = json!({"oneOf": [{"type": "integer", "minimum": 0}, {"type": "string", "enum": ["any"]}]});
-    let mut more = vec![
+    let more = [
         parameter("query", "consistency", "strict: only owners count", &consistency),
         parameter("query", "retry", "whether this may be a second try", &retry),
     ];
-    if quorum == "r" {
-        more.insert(
-            0,
-            parameter("query", "stale_ms", "the worst staleness that a read accepts, in milliseconds", &stale),
-        );
-    }
     [&quorum_and_time(quorum)[..], &more].concat()
 }
 
@@ -317,7 +374,7 @@ impl Operation {
             operation.json["security"] = json!([]);
             return operation;
         }
-        operation.refuses(&[UNAUTHORIZED, FORBIDDEN, CONDITIONAL])
+        operation.refuses(&[UNAUTHORIZED, FORBIDDEN])
     }
 
     fn takes(mut self, parameters: &[Value]) -> Operation {
@@ -328,6 +385,12 @@ impl Operation {
     fn reads(mut self, content: &Value) -> Operation {
         self.json["requestBody"] = json!({"content": content});
         self
+    }
+
+    fn requires(self, content: &Value) -> Operation {
+        let mut operation = self.reads(content);
+        operation.json["requestBody"]["required"] = true.into();
+        operation
     }
 
     fn answers(mut self, status: u16, description: &str, content: &Value) -> Operation {

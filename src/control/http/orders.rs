@@ -54,6 +54,7 @@ pub(super) struct ZoneBody {
     /// The name of the node.
     node: String,
     /// At most 64 bytes.
+    #[cfg_attr(test, schemars(length(max = sloop_wire::limits::ZONE_BYTES_MAX)))]
     zone: String,
 }
 
@@ -165,7 +166,7 @@ impl CheckedRequest {
     pub(super) async fn order<T: DeserializeOwned>(&self, body: Body, form: &str) -> Result<T> {
         request::no_query(&self.uri)?;
         let (body, _taken) = request::body(&self.headers, body, &self.requester.share(&self.api.bodies)).await?;
-        request::object(if body.is_empty() { b"{}" } else { &body }, form)
+        request::arguments(if body.is_empty() { b"{}" } else { &body }, form)
     }
 
     /// The node of a name, if there is or was one.

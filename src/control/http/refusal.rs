@@ -23,13 +23,15 @@ pub(super) enum Refusal {
     TooSlow { seconds: u64 },
     #[error("the body stopped arriving while other requests waited for memory: send it again")]
     Stalled,
-    #[error("Content-Encoding: {encoding} is not supported: send the body without it")]
+    #[error("the encoding \"{encoding}\" is not supported: send the body without it")]
     Encoding { encoding: String },
     #[error(
         "this use of {header} is not supported, and nothing was done. A write of a key takes If-None-Match: *, and \
-         If-Match with the X-Sloop-Context of a read"
+         If-Match with one ETag of the key"
     )]
     Condition { header: HeaderName },
+    #[error("If-Match does not name the current ETag, and nothing was done: read again to get it")]
+    TagMismatch,
     #[error(
         "a web page of {origin} sent this request to {host}. If a proxy is in between, it must pass on the Host \
          header"
@@ -68,7 +70,8 @@ impl Refusal {
             Refusal::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
             Refusal::TooSlow { .. } | Refusal::Stalled => StatusCode::REQUEST_TIMEOUT,
             Refusal::Encoding { .. } => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            Refusal::Condition { .. } => StatusCode::NOT_IMPLEMENTED,
+            Refusal::Condition { .. } => StatusCode::BAD_REQUEST,
+            Refusal::TagMismatch => StatusCode::PRECONDITION_FAILED,
             Refusal::Origin { .. } | Refusal::Host { .. } | Refusal::NoExperiments => StatusCode::FORBIDDEN,
             Refusal::Busy | Refusal::Experimenting | Refusal::Ordered(_) => StatusCode::CONFLICT,
             Refusal::Unready(_) => StatusCode::SERVICE_UNAVAILABLE,

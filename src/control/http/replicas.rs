@@ -59,6 +59,10 @@ struct VersionJson {
     /// When it was written, by the clock of that node.
     lww_millis: u64,
     tombstone: bool,
+    /// When the value expires, or has expired; null for never.
+    expires_at_millis: Option<u64>,
+    /// Whether the value has expired, so that reads no longer return it.
+    expired: bool,
     /// The first 4,096 bytes of the value; null for a tombstone.
     value_base64: Option<String>,
     /// Bytes of the value; null for a tombstone.
@@ -79,6 +83,8 @@ struct CopyRead {
     dot: String,
     tombstone: bool,
     lww_millis: u64,
+    expires_at_millis: Option<u64>,
+    expired: bool,
     value_base64: Option<String>,
     value_bytes: Option<u64>,
     /// Names the writer.
@@ -101,7 +107,8 @@ pub(super) async fn replicas(CheckedRequest { api, requester, uri, .. }: Checked
     }
     let mut responses: BTreeMap<String, CopiesRead> = BTreeMap::new();
     if owners.iter().any(|owner| owner.node == view.me) {
-        let own = reply::copies(&key, &kv::copies(&api, &requester, &key).await?, Some(SHOWN_BYTES));
+        let own =
+            reply::copies(&key, &kv::copies(&api, &requester, &key).await?, Some(SHOWN_BYTES), api.cluster_time());
         responses.insert(api.node.name.to_string(), serde_json::from_slice(&own).expect("this node has written it"));
     }
     responses.extend(requests.join_all().await.into_iter().flatten());
@@ -128,9 +135,18 @@ async fn copies_of(node: Node, owner: Member, path: String) -> Option<(String, C
 fn versions(responses: BTreeMap<String, CopiesRead>) -> Vec<VersionJson> {
     let mut versions: BTreeMap<String, VersionJson> = BTreeMap::new();
     for (owner, copies) in responses {
-        for CopyRead { dot, tombstone, lww_millis, value_base64, value_bytes, vector_clock } in copies.siblings {
-            let by = vector_clock.into_keys().next().unwrap_or_default();
-            let version = VersionJson { dot, by, lww_millis, tombstone, value_base64, value_bytes, on: vec![] };
+        for copy in copies.siblings {
+            let version = VersionJson {
+                dot: copy.dot,
+                by: copy.vector_clock.into_keys().next().unwrap_or_default(),
+                lww_millis: copy.lww_millis,
+                tombstone: copy.tombstone,
+                expires_at_millis: copy.expires_at_millis,
+                expired: copy.expired,
+                value_base64: copy.value_base64,
+                value_bytes: copy.value_bytes,
+                on: vec![],
+            };
             versions.entry(version.dot.clone()).or_insert(version).on.push(owner.clone());
         }
     }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use axum::body::Body;
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{CONTENT_TYPE, ETAG};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::Response;
 use base64::display::Base64Display;
@@ -13,10 +13,11 @@ use sloop_protocol::causality::Context;
 use sloop_runtime::fair::Permit;
 use sloop_wire::message;
 use sloop_wire::message::{Copies, Failure, Found, Level, Sibling, Written};
-use sloop_wire::types::{ActorId, Dot, Key, Value};
+use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
 use super::budget::{Budget, Held};
-use super::{BASE64, CONTEXT, RAW, Result, context_header};
+use super::conditional::{Representation, entity_tag};
+use super::{BASE64, CONTEXT, EXPIRES_AT, RAW, Result, context_header};
 use crate::node::Node;
 
 /// Header with the number of values, for raw responses.
@@ -138,6 +139,8 @@ struct CopyJson<'a> {
     lww_millis: u64,
     /// When the value expires, or has expired; null for never.
     expires_at_millis: Option<u64>,
+    /// Whether the value has expired, so that reads no longer return it.
+    expired: bool,
     /// Null for a tombstone. Only the first bytes of the value if the request asks for so many.
     value_base64: Option<Base64<'a>>,
     /// Bytes of the whole value; null for a tombstone.
@@ -179,6 +182,7 @@ pub(super) async fn found(node: &Node, found: Found, budget: &Budget) -> Result 
     let bytes = base64_bytes(values.chain([&found.siblings[at].value]));
     let vector_clock = vector_clock(node, &found.context)?;
     let (context, level) = (found.context.clone(), found.level);
+    let tag = entity_tag(&context, found.siblings.len(), Representation::Json);
     let encode = move || {
         text(&FoundJson {
             found: true,
@@ -192,6 +196,7 @@ pub(super) async fn found(node: &Node, found: Found, budget: &Budget) -> Result 
     };
     let mut response = large(bytes, budget, encode).await?;
     put_headers(response.headers_mut(), &context, level);
+    response.headers_mut().extend(tag.map(|tag| (ETAG, tag)));
     Ok(response)
 }
 
@@ -204,12 +209,16 @@ pub(super) async fn found_raw(found: &Found, budget: &Budget) -> Result {
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(RAW));
     headers.insert(SIBLINGS, found.siblings.len().into());
+    if let Some(expires_at) = found.siblings[at].expires_at {
+        headers.insert(EXPIRES_AT, expires_at.0.into());
+    }
+    headers.extend(entity_tag(&found.context, found.siblings.len(), Representation::Raw).map(|tag| (ETAG, tag)));
     put_headers(headers, &found.context, found.level);
     Ok(response)
 }
 
-/// The response to a PUT or DELETE.
-pub(super) fn written(node: &Node, tombstone: bool, written: &Written) -> Result {
+/// The response to a PUT or DELETE. The entity tag of a PUT is that of the representation that its client accepts.
+pub(super) fn written(node: &Node, tombstone: bool, written: &Written, accepted: Representation) -> Result {
     let body = WrittenJson {
         ok: true,
         tombstone,
@@ -225,22 +234,31 @@ pub(super) fn written(node: &Node, tombstone: bool, written: &Written) -> Result
     };
     let mut response = json(&body);
     put_headers(response.headers_mut(), &written.context, written.level);
+    if !tombstone && written.dot != Dot::NONE {
+        response.headers_mut().extend(entity_tag(&written.context, 1, accepted).map(|tag| (ETAG, tag)));
+    }
     Ok(response)
 }
 
 /// The response to a siblings request. `value_bytes` limits how much of each value it has.
-pub(super) async fn siblings(key: Key, copies: Copies, value_bytes: Option<usize>, budget: &Budget) -> Result {
+pub(super) async fn siblings(
+    key: Key,
+    copies: Copies,
+    value_bytes: Option<usize>,
+    now: WallTime,
+    budget: &Budget,
+) -> Result {
     let bytes = base64_bytes(copies.copies.iter().filter_map(|copy| copy.value.as_ref()));
-    large(bytes, budget, move || self::copies(&key, &copies, value_bytes)).await
+    large(bytes, budget, move || self::copies(&key, &copies, value_bytes, now)).await
 }
 
 /// The body of the response to a siblings request. A key that is not text has replacement characters in `key`, and is
 /// exact in `keyBase64`.
-pub(super) fn copies(key: &Key, copies: &Copies, value_bytes: Option<usize>) -> Vec<u8> {
+pub(super) fn copies(key: &Key, copies: &Copies, value_bytes: Option<usize>, now: WallTime) -> Vec<u8> {
     text(&CopiesJson {
         key: String::from_utf8_lossy(key.as_bytes()),
         key_base64: Base64(key.as_bytes()),
-        siblings: copies.copies.iter().map(|it| copy(it, value_bytes)).collect(),
+        siblings: copies.copies.iter().map(|it| copy(it, value_bytes, now)).collect(),
         context: Base64(&copies.context),
     })
 }
@@ -304,12 +322,13 @@ fn sibling(sibling: &Sibling) -> SiblingJson<'_> {
     }
 }
 
-fn copy(copy: &message::Copy, value_bytes: Option<usize>) -> CopyJson<'_> {
+fn copy(copy: &message::Copy, value_bytes: Option<usize>, now: WallTime) -> CopyJson<'_> {
     let first = |value: &Value| value.len().min(value_bytes.unwrap_or(usize::MAX));
     CopyJson {
         tombstone: copy.value.is_none(),
         lww_millis: copy.written_at.0,
         expires_at_millis: copy.expires_at.map(|expires_at| expires_at.0),
+        expired: copy.expires_at.is_some_and(|expires_at| expires_at <= now),
         value_base64: copy.value.as_ref().map(|value| Base64(&value.as_bytes()[..first(value)])),
         value_bytes: copy.value.as_ref().map(|value| value.len() as u64),
         vector_clock: VectorClock::from([(copy.node.clone(), copy.dot.counter)]),

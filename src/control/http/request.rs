@@ -1,41 +1,36 @@
 //! Reads requests: key, terms, context and body. Each is checked against its limit before it is stored.
 
 use std::borrow::Cow;
+use std::fmt;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::header::{
-    CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE, TRANSFER_ENCODING,
-};
-use axum::http::{HeaderMap, HeaderName, Method, Uri};
+use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, TRANSFER_ENCODING};
+use axum::http::{HeaderMap, Uri};
 use base64::Engine as _;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use percent_encoding::percent_decode_str;
-use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer as _};
 use sloop_protocol::merkle::Range;
 use sloop_runtime::fair::Permit;
+use sloop_wire::duration::parse_duration;
 use sloop_wire::limits::VALUE_BYTES_MAX;
 use sloop_wire::message::{Causality, Expiry, Failure, Terms};
-use sloop_wire::types::{Key, OperationId, Value};
+use sloop_wire::types::{Key, OperationId, Value, WallTime};
 use tokio::time::timeout;
 
 use super::budget::Budget;
-use super::{BASE64, CONTEXT, RAW, Refusal, Result};
+use super::{BASE64, CONTEXT, EXPIRES_AT, JSON, Refusal, Result, conditional};
 
-/// The content type of the API's own format.
-const JSON: &str = "application/json";
+/// The content type that curl and Python's urllib send if the user names none.
+const FORM: &str = "application/x-www-form-urlencoded";
 
 /// The format of a write in JSON, for error messages.
 const PUT_FORM: &str = "{\"valueBase64\": \"..\", \"nodeId\": .., \"opId\": .., \"context\": ..} (to store the body \
     itself, send Content-Type: application/octet-stream)";
 const DELETE_FORM: &str = r#"{"nodeId": .., "opId": .., "context": ..}"#;
-
-/// Conditions that no request supports.
-const UNSUPPORTED: [HeaderName; 1] = [IF_UNMODIFIED_SINCE];
-
-/// Conditions that only writes of keys support.
-const GUARDS: [HeaderName; 2] = [IF_MATCH, IF_NONE_MATCH];
 
 /// The default number of leaves of a Merkle tree.
 const LEAVES_DEFAULT: usize = 1_024;
@@ -87,6 +82,7 @@ pub(super) struct WriteJson<'a> {
     _node_id: Option<Cow<'a, str>>,
     /// Names the operation: a retry of it with the same id and key is the same write.
     #[serde(borrow)]
+    #[cfg_attr(test, schemars(length(min = 1, max = 64)))]
     op_id: Option<Cow<'a, str>>,
     /// The context of the last read: the write replaces exactly what that read has shown. "none" replaces nothing.
     #[serde(borrow)]
@@ -119,9 +115,9 @@ pub(super) fn key_or_hex(uri: &Uri, prefix: &str) -> Result<Key> {
     }
 }
 
-/// Quorum and deadline, from the query and the header. `quorum` is the name of the parameter: `r` or `w`.
+/// Quorum, deadline and expiry, from the query and the header. `quorum` is the name of the parameter: `r` or `w`.
 pub(super) fn terms(uri: &Uri, headers: &HeaderMap, quorum: &str) -> Result<Terms> {
-    let mut terms = Terms { deadline_ms: deadline(headers)?, ..Terms::default() };
+    let mut terms = Terms { deadline_ms: deadline(headers)?, expiry: expiry(headers)?, ..Terms::default() };
     for (name, value) in parameters(uri) {
         match name {
             "deadline_ms" => terms.deadline_ms = number(name, value, u32::MAX)?,
@@ -141,8 +137,17 @@ pub(super) fn terms(uri: &Uri, headers: &HeaderMap, quorum: &str) -> Result<Term
 
 /// The deadline in milliseconds from the header; 0 is the default.
 pub(super) fn deadline(headers: &HeaderMap) -> Result<u32> {
-    let Some(header) = headers.get(DEADLINE) else { return Ok(0) };
-    number(DEADLINE, &String::from_utf8_lossy(header.as_bytes()), u32::MAX)
+    header(headers, DEADLINE)?.map_or(Ok(0), |text| number(DEADLINE, text, u32::MAX))
+}
+
+/// Returns the text of a header that a request may have at most once.
+fn header<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>> {
+    let mut values = headers.get_all(name).iter();
+    match (values.next(), values.next()) {
+        (None, _) => Ok(None),
+        (Some(value), None) => value.to_str().map(Some).map_err(|_| Refusal::malformed(format!("{name} is not text"))),
+        (Some(_), Some(_)) => Err(Refusal::malformed(format!("the request has several {name} headers: send one"))),
+    }
 }
 
 /// Parses a quorum.
@@ -151,12 +156,22 @@ pub(super) fn copies(name: &str, value: &str) -> Result<u8> {
 }
 
 /// When the value of a PUT expires, if the request says so.
-pub(super) fn expiry(headers: &HeaderMap) -> Result<Option<Expiry>> {
-    let Some(header) = headers.get(TTL) else { return Ok(None) };
-    let text = String::from_utf8_lossy(header.as_bytes());
-    let ttl = humantime::parse_duration(&text)
-        .map_err(|error| Refusal::malformed(format!("{TTL}: \"{text}\" is not a time such as 30s or 12h: {error}")))?;
-    Ok(Some(Expiry::After(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))))
+fn expiry(headers: &HeaderMap) -> Result<Option<Expiry>> {
+    match (header(headers, TTL)?, header(headers, EXPIRES_AT)?) {
+        (None, None) => Ok(None),
+        (Some(text), None) => {
+            let ttl = parse_duration(text).map_err(|error| {
+                Refusal::malformed(format!("{TTL}: \"{text}\" is not a time such as 30s or 12h: {error}"))
+            })?;
+            Ok(Some(Expiry::After(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))))
+        }
+        (None, Some(text)) => Ok(Some(Expiry::At(WallTime(timestamp(EXPIRES_AT, text)?)))),
+        (Some(_), Some(_)) => Err(Refusal::malformed(format!("send either {TTL} or {EXPIRES_AT}, not both"))),
+    }
+}
+
+fn timestamp(name: &str, text: &str) -> Result<u64> {
+    text.parse().map_err(|_| Refusal::malformed(format!("{name}: \"{text}\" is not a time in milliseconds since 1970")))
 }
 
 /// The range of a Merkle tree, from the query. The default is the whole ring in 1,024 leaves.
@@ -195,9 +210,7 @@ pub(super) fn value_bytes(uri: &Uri) -> Result<Option<usize>> {
 
 /// The parameter `since` in milliseconds since 1970, if the query has one.
 pub(super) fn since(uri: &Uri) -> Result<Option<u64>> {
-    let wrong =
-        |value: &str| Refusal::malformed(format!("since: \"{value}\" is not a time in milliseconds since 1970"));
-    only_parameter(uri, "since", |value| value.parse().map_err(|_| wrong(value)))
+    only_parameter(uri, "since", |value| timestamp("since", value))
 }
 
 /// The value of the only parameter that a path has.
@@ -230,16 +243,6 @@ fn choice(name: &str, text: &str, [first, second]: [&str; 2]) -> Result<bool> {
         _ if text == first => Ok(false),
         _ if text == second => Ok(true),
         _ => Err(Refusal::malformed(format!("{name}: \"{text}\" is neither {first} nor {second}"))),
-    }
-}
-
-/// Refuses conditions that this request would ignore: a write would replace what its condition protects.
-pub(super) fn check_conditions(method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<()> {
-    let is_write = uri.path().starts_with("/kv/") && (method == Method::PUT || method == Method::DELETE);
-    let guards = GUARDS.into_iter().filter(|_| !is_write);
-    match UNSUPPORTED.into_iter().chain(guards).find(|condition| headers.contains_key(condition)) {
-        Some(header) => Err(Refusal::Condition { header }),
-        None => Ok(()),
     }
 }
 
@@ -281,13 +284,18 @@ async fn collect(mut body: Body, most: usize, budget: &Budget) -> Result<(Bytes,
     }
 }
 
+/// Rejects a body that is compressed or partial, which would otherwise be taken for the whole value.
 fn check_encoding(headers: &HeaderMap) -> Result<()> {
-    let mut encodings =
-        headers.get_all(CONTENT_ENCODING).iter().map(|header| String::from_utf8_lossy(header.as_bytes()));
-    match encodings.find(|encoding| !encoding.eq_ignore_ascii_case("identity")) {
-        Some(encoding) => Err(Refusal::Encoding { encoding: encoding.into_owned() }),
-        None => Ok(()),
+    if headers.contains_key(CONTENT_RANGE) {
+        return Err(Refusal::malformed("Content-Range is not supported: send the whole body"));
     }
+    for (name, supported) in [(CONTENT_ENCODING, "identity"), (TRANSFER_ENCODING, "chunked")] {
+        let mut encodings = headers.get_all(name).iter().map(|header| String::from_utf8_lossy(header.as_bytes()));
+        if let Some(encoding) = encodings.find(|encoding| !encoding.eq_ignore_ascii_case(supported)) {
+            return Err(Refusal::Encoding { encoding: encoding.into_owned() });
+        }
+    }
+    Ok(())
 }
 
 /// Reads the body of a PUT: the value itself, or JSON with the value.
@@ -296,7 +304,7 @@ pub(super) fn put(headers: &HeaderMap, body: Bytes) -> Result<(Value, WriteParts
         let reason = "the request has no body: send the value as the body (curl -d VALUE, curl -T FILE)";
         return Err(Refusal::malformed(reason));
     }
-    if is_value(headers, &body) {
+    if !is_envelope(headers, &body) {
         let value = Value::new(body).map_err(Failure::from)?;
         return Ok((value, write_parts(headers, &WriteJson::default())?));
     }
@@ -325,11 +333,10 @@ fn write_parts(headers: &HeaderMap, json: &WriteJson<'_>) -> Result<WriteParts> 
     Ok(WriteParts { causality: causality(headers, context)?, operation })
 }
 
-fn either<'a>(field: &str, in_body: Option<&'a str>, headers: &'a HeaderMap, header: &str) -> Result<Option<&'a str>> {
-    let in_header = headers.get(header).map(|header| header.to_str()).transpose();
-    match (in_body, in_header.map_err(|_| Refusal::malformed(format!("{header} is not text")))?) {
+fn either<'a>(field: &str, in_body: Option<&'a str>, headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>> {
+    match (in_body, header(headers, name)?) {
         (Some(one), Some(other)) if one != other => {
-            Err(Refusal::malformed(format!("the body's {field} and the header {header} differ: give one")))
+            Err(Refusal::malformed(format!("the body's {field} and the header {name} differ: give one")))
         }
         (in_body, in_header) => Ok(in_body.or(in_header)),
     }
@@ -337,13 +344,12 @@ fn either<'a>(field: &str, in_body: Option<&'a str>, headers: &'a HeaderMap, hea
 
 /// What the response to a GET has to include, if the request has the context of an earlier response.
 pub(super) fn after(headers: &HeaderMap) -> Result<Option<Bytes>> {
-    let Some(header) = headers.get(CONTEXT) else { return Ok(None) };
-    let text = header.to_str().map_err(|_| Refusal::malformed(format!("{CONTEXT} is not text")))?;
+    let Some(text) = header(headers, CONTEXT)? else { return Ok(None) };
     Ok(Some(unbase64(CONTEXT, text)?.into()))
 }
 
 fn causality(headers: &HeaderMap, context: Option<&str>) -> Result<Causality> {
-    match (guard(headers)?, context) {
+    match (conditional::precondition(headers)?, context) {
         (Some(guard), None) => Ok(guard),
         (Some(_), Some(_)) => {
             Err(Refusal::malformed("If-Match and If-None-Match need no context beside them: send one of them"))
@@ -354,39 +360,65 @@ fn causality(headers: &HeaderMap, context: Option<&str>) -> Result<Causality> {
     }
 }
 
-/// The guard of a conditional write.
-fn guard(headers: &HeaderMap) -> Result<Option<Causality>> {
-    let unsupported = |header| Err(Refusal::Condition { header });
-    match (headers.get(IF_MATCH), headers.get(IF_NONE_MATCH)) {
-        (None, None) => Ok(None),
-        (None, Some(tag)) if tag == "*" => Ok(Some(Causality::Absent)),
-        (Some(tag), None) if tag != "*" => {
-            let context = String::from_utf8_lossy(tag.as_bytes());
-            Ok(Some(Causality::Unchanged(unbase64("If-Match", context.trim_matches('"'))?.into())))
-        }
-        (_, Some(_)) => unsupported(IF_NONE_MATCH),
-        (Some(_), None) => unsupported(IF_MATCH),
+/// Parses a JSON object. Without this check, serde would also accept a list of the fields in their order.
+fn object<'a, T: Deserialize<'a>>(body: &'a [u8], form: &str) -> Result<T> {
+    if body.trim_ascii_start().first() != Some(&b'{') {
+        return Err(wrong_form(form, "not a JSON object"));
     }
+    serde_json::from_slice(body).map_err(|error| wrong_form(form, error))
 }
 
-/// Parses a JSON object. Without this check, serde would also accept a list of the fields in their order.
-pub(super) fn object<'a, T: Deserialize<'a>>(body: &'a [u8], form: &str) -> Result<T> {
-    let wrong = |why: &dyn std::fmt::Display| Refusal::malformed(format!("the body is not of the form {form}: {why}"));
-    if body.trim_ascii_start().first() != Some(&b'{') {
-        return Err(wrong(&"not a JSON object"));
+/// Parses the JSON object of an administrative request. As in JSON Schema, `2.0` counts as an integer.
+pub(super) fn arguments<T: DeserializeOwned>(body: &[u8], form: &str) -> Result<T> {
+    let mut fields: serde_json::Map<_, _> = object(body, form)?;
+    for field in fields.values_mut() {
+        if let Some(integer) = field.as_f64().and_then(|number| number.to_string().parse::<u32>().ok()) {
+            *field = integer.into();
+        }
     }
-    serde_json::from_slice(body).map_err(|error| wrong(&error))
+    serde_json::from_value(fields.into()).map_err(|error| wrong_form(form, error))
+}
+
+fn wrong_form(form: &str, reason: impl fmt::Display) -> Refusal {
+    Refusal::malformed(format!("the body is not of the form {form}: {reason}"))
 }
 
 fn unbase64(what: &str, text: &str) -> Result<Vec<u8>> {
     BASE64.decode(text).map_err(|error| Refusal::malformed(format!("{what} is not base64: {error}")))
 }
 
-/// Whether the body of a PUT is the value itself. curl sends a default content type, or none. The body is then the
-/// value, unless it looks like our JSON format.
-fn is_value(headers: &HeaderMap, body: &[u8]) -> bool {
-    let content_type = headers.get(CONTENT_TYPE).and_then(|header| header.to_str().ok()).unwrap_or("");
-    let content_type = content_type.split(';').next().unwrap_or("").trim();
-    let is_json = content_type.eq_ignore_ascii_case(JSON) || body.trim_ascii_start().first() == Some(&b'{');
-    content_type.eq_ignore_ascii_case(RAW) || !is_json
+/// Returns whether the body of a PUT is the envelope: a JSON object with the member `valueBase64`, sent as JSON or
+/// without a content type of the user's choice.
+fn is_envelope(headers: &HeaderMap, body: &[u8]) -> bool {
+    let content_type = headers.get(CONTENT_TYPE).map_or(&[][..], |header| header.as_bytes());
+    let media_type = content_type.split(|&byte| byte == b';').next().unwrap_or_default().trim_ascii();
+    if !["", JSON, FORM].iter().any(|allowed| media_type.eq_ignore_ascii_case(allowed.as_bytes())) {
+        return false;
+    }
+    let mut is_found = false;
+    // Only the flag matters: a body that is not JSON is a value, and a broken envelope gets its error when it is parsed.
+    let _ = serde_json::Deserializer::from_slice(body).deserialize_map(FindValueMember(&mut is_found));
+    is_found
+}
+
+/// Reads the members of a JSON object up to `valueBase64`, and sets the flag if it gets there.
+struct FindValueMember<'a>(&'a mut bool);
+
+impl<'de> Visitor<'de> for FindValueMember<'_> {
+    type Value = ();
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {
+        while let Some(name) = members.next_key::<String>()? {
+            if name == "valueBase64" {
+                *self.0 = true;
+                break;
+            }
+            members.next_value::<IgnoredAny>()?;
+        }
+        Ok(())
+    }
 }

@@ -69,7 +69,7 @@ struct ScrubJson {
 
 impl NodeScrubJson {
     fn of(api: &Api) -> NodeScrubJson {
-        let (health, now) = (api.node.store.borrow().clone(), api.clock.now().wall);
+        let (health, now) = (api.node.store.borrow().clone(), api.node.clock.now().wall);
         let age = |since: WallTime| now.0.saturating_sub(since.0);
         let numbers = |partitions: &BTreeSet<Partition>| partitions.iter().map(|one| one.0).collect();
         let StoreHealth { is_damaged, unreadable, missing, scrub, .. } = &health;

@@ -330,11 +330,13 @@ async fn keys_have_1_to_1024_bytes() {
     let site = Site::open(None).await;
     let long = "k".repeat(1_024);
     assert_eq!(site.put_text(&format!("/kv/{long}"), "v").await.status, StatusCode::OK);
-    for path in [format!("/kv/{long}k"), "/kv/".to_owned()] {
-        for response in [site.put_text(&path, "v").await, site.delete(&path).await] {
-            assert_eq!(response.status, StatusCode::BAD_REQUEST);
-            assert!(response.error().contains("allowed are 1 to 1024"), "{}", response.error());
-        }
+    let path = format!("/kv/{long}k");
+    for response in [site.put_text(&path, "v").await, site.delete(&path).await] {
+        assert_eq!(response.status, StatusCode::BAD_REQUEST);
+        assert!(response.error().contains("allowed are 1 to 1024"), "{}", response.error());
+    }
+    for response in [site.put_text("/kv/", "v").await, site.delete("/kv/").await] {
+        assert_eq!((response.status, response.header("allow")), (StatusCode::METHOD_NOT_ALLOWED, "GET,HEAD"));
     }
     assert_eq!(site.get("/debug/siblings/").await.status, StatusCode::BAD_REQUEST);
 }
@@ -342,10 +344,9 @@ async fn keys_have_1_to_1024_bytes() {
 #[tokio::test]
 async fn bad_input_is_told_what_is_wrong_with_it() {
     let site = Site::open(None).await;
-    let wrong: [(&str, &str); 8] = [
+    let wrong: [(&str, &str); 7] = [
         ("", "the request has no body"),
-        ("{", "the body is not of the form"),
-        ("{}", "valueBase64 is missing"),
+        (r#"{"valueBase64":"#, "the body is not of the form"),
         (r#"{"valueBase64":null}"#, "valueBase64 is missing"),
         (r#"{"valueBase64":7}"#, "the body is not of the form"),
         (r#"{"valueBase64":"*"}"#, "valueBase64 is not base64"),

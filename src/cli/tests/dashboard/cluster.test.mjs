@@ -5,6 +5,7 @@ import assert from 'node:assert/strict'
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { mkdtempSync, rmSync } from 'node:fs'
+import { createServer, request } from 'node:http'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { createInterface } from 'node:readline'
@@ -63,11 +64,15 @@ after(async () => {
 
 const headline = title => `$('.verdict h1')?.textContent === '${title}'`
 
-async function write(node, key, value) {
+async function write(node, key, value, ttl) {
   const headers = { 'Content-Type': 'application/octet-stream', 'X-Sloop-Context': 'none' }
-  const { status } = await fetch(`${http(node)}/kv/${key}`, { method: 'PUT', headers, body: value })
-  assert.equal(status, 200)
+  if (ttl) headers['X-Sloop-Ttl'] = ttl
+  const response = await fetch(`${http(node)}/kv/${key}`, { method: 'PUT', headers, body: value })
+  assert.equal(response.status, 200)
+  return response.json()
 }
+
+const read = async key => (await fetch(`${http(1)}/kv/${key}`)).json()
 
 test('a new cluster is well', SLOW, async () => {
   await page.until(headline('All’s well'))
@@ -119,8 +124,60 @@ test('of two values an operator keeps one', SLOW, async () => {
   await page.click('Keep this', '.versions tr', 'apple')
   await page.until("$('.answer h2')?.textContent === 'One value'")
   assert.match(await page.value("$('.versions').innerText"), /apple/)
-  const read = await fetch(`${http(3)}/kv/cart:17`)
-  assert.equal((await read.json()).siblings.length, 1)
+  const kept = await fetch(`${http(3)}/kv/cart:17`)
+  assert.equal((await kept.json()).siblings.length, 1)
+})
+
+test('resolving siblings keeps the expiry', SLOW, async () => {
+  const resolutions = [
+    ['kept', 0, () => page.click('Keep this', '.versions tr', 'kept-early')],
+    ['merged', 1, () => page.submit('.merge', { draft: 'both' })],
+  ]
+  for (const [key, survivor, resolve] of resolutions) {
+    const written = [await write(1, key, `${key}-early`, '1h'), await write(2, key, `${key}-late`, '2h')]
+    await page.submit('.lookup', { key })
+    await page.until(`$('.answer h2')?.textContent === '2 values' && $('.versions').innerText.includes('${key}')`)
+    await resolve()
+    await page.until("$('.answer h2')?.textContent === 'One value'")
+    const expiries = (await read(key)).siblings.map(sibling => sibling.expiresAtMillis)
+    assert.deepEqual(expiries, [written[survivor].expiresAtMillis])
+  }
+})
+
+test('an expired value is shown as expired', SLOW, async () => {
+  await write(1, 'session', 'ann', '1s')
+  await page.until("($('#key').value = 'session', $('.lookup').requestSubmit(), $('.answer h2')?.textContent === 'Expired')")
+  assert.match(await page.value("$('.versions').innerText"), /expired/)
+})
+
+/** Starts a proxy that serves n1 under /sloop. It buffers responses and replaces `Host`, as nginx does by default. */
+async function startProxy() {
+  const proxy = createServer((incoming, outgoing) => {
+    const [, path] = incoming.url.match(/^\/sloop(?:\/|$)(.*)/) ?? []
+    if (path === undefined) return outgoing.writeHead(404).end()
+    const { host, ...headers } = incoming.headers
+    const forwarded = request(`${http(1)}/${path}`, { method: incoming.method, headers }, async response => {
+      const body = Buffer.concat(await response.toArray())
+      outgoing.writeHead(response.statusCode, response.headers).end(body)
+    })
+    incoming.pipe(forwarded)
+  })
+  await once(proxy.listen(0, '127.0.0.1'), 'listening')
+  return proxy
+}
+
+test('the dashboard reads and writes behind a proxy with a path prefix', SLOW, async context => {
+  const proxy = await startProxy()
+  context.after(() => proxy.close().closeAllConnections())
+  for (const [key, prefix] of Object.entries({ slash: '/sloop/', bare: '/sloop' })) {
+    await write(1, key, 'apple')
+    await write(2, key, 'pear')
+    const proxied = await browser.open(`http://127.0.0.1:${proxy.address().port}${prefix}#keys/${key}`)
+    await proxied.until("$('main > :not([hidden])') && $('.answer h2')?.textContent === '2 values'")
+    await proxied.click('Keep this', '.versions tr', 'apple')
+    await proxied.until("$('.answer h2')?.textContent === 'One value'")
+    await proxied.close()
+  }
 })
 
 test('a change is staged with its cost, and forgotten', SLOW, async () => {

@@ -89,6 +89,8 @@ const version = (text, by, nodes, more = {}) => ({
   by: `n${by}`,
   lwwMillis: Date.now() - 90000 * by,
   tombstone: false,
+  expiresAtMillis: null,
+  expired: false,
   valueBase64: base64(text),
   valueBytes: Buffer.byteLength(text),
   on: nodes.slice(0, 3).map(({ name }) => name),
@@ -222,6 +224,11 @@ export const STATES = {
     world.versions = [
       version('', 2, world.nodes, { tombstone: true, valueBase64: null, valueBytes: null, on: ['n1', 'n2'] }),
     ]
+    return world
+  },
+  expired() {
+    const world = cluster()
+    world.versions = [version('token', 2, world.nodes, { expiresAtMillis: Date.now() - 60000, expired: true })]
     return world
   },
   binary() {

@@ -20,6 +20,7 @@ const ELSEWHERE = [
   ['siblings', 'keys/cart:17'],
   ['siblings', 'keys/cart:17', PHONE],
   ['deleted', 'keys/cart:17'],
+  ['expired', 'keys/cart:17'],
   ['binary', 'keys/cart:17', LIGHT],
   ['calm', 'changes'],
   ['staged', 'changes', LIGHT],

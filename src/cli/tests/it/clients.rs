@@ -9,11 +9,29 @@ use crate::harness::{Home, Node};
 #[ignore = "needs python3"]
 fn the_python_client_and_the_node_follow_the_protocol() {
     let home = Home::new();
-    let node = home.start();
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../python/tests/check.py");
-    let run = Command::new("python3").arg("-B").arg(script).arg(node.binary.to_string()).output();
-    let run = run.expect("python3 is installed (Debian: python3)");
+    run_script("python3", "check.py", &home.start().binary.to_string());
+}
+
+/// Runs a script of `src/python/tests` with this interpreter. It must succeed.
+fn run_script(python: &str, script: &str, argument: &str) {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../python/tests").join(script);
+    let run = Command::new(python).arg("-B").arg(script).arg(argument).output();
+    let run = run.unwrap_or_else(|error| panic!("{python}: {error}. `.ci/run setup` installs it"));
     assert!(run.status.success(), "{}{}", text(&run.stdout), text(&run.stderr));
+}
+
+#[test]
+#[ignore = "needs python3"]
+fn the_python_client_fails_over_and_reconnects() {
+    let home = Home::new();
+    run_script("python3", "reconnects.py", &home.start().binary.to_string());
+}
+
+#[test]
+#[ignore = "needs schemathesis and openapi-python-client"]
+fn openapi_tools_work_against_a_node() {
+    let home = Home::new();
+    run_script("/var/tmp/sloop-openapi-tools/bin/python", "openapi.py", &format!("http://{}", home.start().http));
 }
 
 #[test]

@@ -53,12 +53,17 @@ fn a_condition_that_is_not_supported_is_refused_and_changes_nothing() {
     let home = Home::new();
     let node = home.start();
     node.put("k", "kept");
-    let conditions = [("If-None-Match", "\"another\""), ("If-Match", "*"), ("If-Unmodified-Since", "yesterday")];
+    let conditions = [
+        ("If-None-Match", "\"another\""),
+        ("If-Match", "*"),
+        ("If-Match", "\"one\", \"two\""),
+        ("If-Unmodified-Since", "Sat, 29 Oct 1994 19:43:31 GMT"),
+    ];
     for condition in conditions {
-        for method in ["PUT", "DELETE", "GET"] {
+        for (method, path) in [("PUT", "/kv/k"), ("DELETE", "/kv/k"), ("POST", "/admin/cluster/clear")] {
             let body: &[u8] = if method == "PUT" { b"new" } else { b"" };
-            let refused = node.request(method, "/kv/k", &[RAW, condition], body);
-            assert_refused(&refused, 501, &condition.0.to_lowercase());
+            let refused = node.request(method, path, &[RAW, condition], body);
+            assert_refused(&refused, 400, &condition.0.to_lowercase());
         }
     }
     assert_eq!(value(&node), b"kept");
@@ -99,6 +104,11 @@ fn requests_from_web_pages_of_other_origins_are_refused() {
     // DNS rebinding: the attacker's name has the address of this node, so page and node have the same origin.
     let rebound = format!("attacker.example:{port}");
     assert_refused(&order(&format!("Host: {rebound}\r\nOrigin: http://{rebound}\r\n")), 403, "attacker.example");
+    // The dashboard behind a proxy that replaces `Host`, and an attacker's page behind the same proxy.
+    let proxied = |origin| order(&format!("Host: 127.0.0.1:{port}\r\nOrigin: {origin}\r\nX-Requested-With: sloop\r\n"));
+    assert_eq!(proxied("http://10.0.0.9:8080").status, 200);
+    assert_refused(&proxied("http://attacker.example:8080"), 403, "attacker.example");
+    assert_refused(&proxied("null"), 403, "null");
     for host in ["localhost", "127.0.0.1", "[::1]", "N1.example.com", "sloop", "sloop-0.sloop.svc.cluster.local"] {
         let own = format!("{host}:{port}");
         assert_eq!(order(&format!("Host: {own}\r\nOrigin: http://{own}\r\n")).status, 200, "{host}");
@@ -288,15 +298,57 @@ fn curl_can_store_a_value_without_a_content_type() {
         put(content_type, body).ok();
         assert_eq!(value(&node), body);
     }
-    // A request with a misspelled field must not be stored as a value. So other JSON objects need a content type.
-    for content_type in [Some(form), None, Some(json_type)] {
-        assert_refused(&put(content_type, br#"{"name":"Bob"}"#), 400, "Content-Type: application/octet-stream");
-        put(content_type, br#"{"valueBase64":"aGk="}"#).ok();
+    for content_type in [Some(form), None, Some(json_type), Some("Application/JSON; charset=utf-8")] {
+        for document in [r#"{"name":"ada"}"#, "{}", "[1]", "7", r#"{"a":{"valueBase64":"aGk="}}"#, "{not json"] {
+            put(content_type, document.as_bytes()).ok();
+            assert_eq!(value(&node), document.as_bytes(), "{content_type:?}");
+        }
+        put(content_type, br#" {"nodeId":"node-a","opId":null,"valueBase64":"aGk="}"#).ok();
         assert_eq!(value(&node), b"hi");
+        // An envelope with a misspelled field must not be stored as a value.
+        let misspelled = put(content_type, br#"{"valueBase64":"aGk=","contxt":""}"#);
+        assert_refused(&misspelled, 400, "Content-Type: application/octet-stream");
     }
-    put(Some(RAW.1), br#"{"name":"Bob"}"#).ok();
-    assert_eq!(value(&node), br#"{"name":"Bob"}"#);
+    for content_type in [RAW.1, "text/plain", "application/ld+json"] {
+        put(Some(content_type), br#"{"valueBase64":"aGk="}"#).ok();
+        assert_eq!(value(&node), br#"{"valueBase64":"aGk="}"#, "{content_type}");
+    }
     assert_refused(&node.request("PUT", "/kv/k", &[], b""), 400, "body");
+}
+
+#[test]
+fn expect_100_continue_precedes_a_chunked_body() {
+    let home = Home::new();
+    let node = home.start();
+    let head =
+        |path| format!("PUT {path} HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n");
+    assert_eq!(status_of(node.http, &head("/kv/k?w=0"), Timing::Unchecked), "HTTP/1.1 400");
+
+    let mut socket = connect(node.http, Timing::Unchecked);
+    socket.write_all(head("/kv/k").as_bytes()).unwrap();
+    let mut interim = [0; 25];
+    socket.read_exact(&mut interim).unwrap();
+    assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
+    socket.write_all(b"2\r\nhe\r\n3;name=value\r\nllo\r\n0\r\nTrailer: ignored\r\n\r\n").unwrap();
+    assert_eq!(status(&mut socket), "HTTP/1.1 200");
+    assert_eq!(value(&node), b"hello");
+}
+
+#[test]
+fn accept_weights_and_form_encoded_queries_are_understood() {
+    let home = Home::new();
+    let node = home.start();
+    node.put("a%20b", "v");
+    for (accept, expected) in [
+        ("application/octet-stream, */*", RAW.1),
+        ("application/json;q=0.1, application/octet-stream;q=0.5", RAW.1),
+        ("application/octet-stream;q=0", "application/json"),
+        ("application/json, application/octet-stream;q=0.5", "application/json"),
+    ] {
+        assert_eq!(node.request("GET", "/kv/a%20b", &[("Accept", accept)], b"").headers["content-type"], expected);
+    }
+    node.put("%7Bt%7Da%20b", "v");
+    assert_eq!(node.get("/kv/?prefix=%7Bt%7Da+").ok()["keys"][0]["key"], "{t}a b");
 }
 
 #[test]
@@ -308,6 +360,9 @@ fn an_encoded_body_is_refused() {
         assert_refused(&refused, 415, "gzip");
         assert_eq!(refused.headers["accept-encoding"], "identity");
     }
+    assert_refused(&node.request("PUT", "/kv/k", &[RAW, ("Content-Range", "bytes 5-6/7")], b"ab"), 400, "Range");
+    let head = "PUT /kv/k HTTP/1.1\r\nHost: a\r\nConnection: close\r\nTransfer-Encoding: gzip, chunked\r\n\r\n";
+    assert_refused(&exchange(node.http, format!("{head}1\r\nx\r\n0\r\n\r\n").as_bytes()), 415, "gzip");
     assert_eq!(node.get("/kv/k").status, 404);
     assert_eq!(node.request("PUT", "/kv/k", &[RAW, ("Content-Encoding", "identity")], b"v").status, 200);
 }
@@ -325,6 +380,7 @@ fn options_and_head_work_everywhere_and_the_root_is_the_dashboard() {
         assert_eq!((head.status, head.body.len()), (200, 0), "{path}");
     }
     assert_eq!(node.request("OPTIONS", "/admin/cluster/commit", &[], b"").headers["allow"], "POST");
+    assert_eq!(node.request("OPTIONS", "/kv/", &[], b"").headers["allow"], "GET,HEAD");
     let root = String::from_utf8(node.get("/").body).unwrap();
     assert!(root.starts_with("<!doctype html>") && root.contains("app.js"), "{root}");
 }

@@ -2,7 +2,7 @@
 // looked up, never listed: a list would read the whole store.
 
 import { h, icon, say } from '../dom.js'
-import { ago, bytes, clock, names, plural } from '../format.js'
+import { ago, bytes, clock, names, plural, span } from '../format.js'
 
 /** Bytes that are shown of a value that is not text. */
 const HEX_SHOWN = 256
@@ -10,6 +10,20 @@ const HEX_SHOWN = 256
 const decode = base64 => Uint8Array.from(atob(base64 ?? ''), c => c.charCodeAt(0))
 const encode = text => btoa(Array.from(new TextEncoder().encode(text), byte => String.fromCharCode(byte)).join(''))
 const pathOf = key => encodeURIComponent(key)
+const isLive = version => !version.tombstone && !version.expired
+
+/** When the last of the siblings expires; null if one of them never does. */
+function lastExpiry(siblings) {
+  const times = siblings.map(sibling => sibling.expiresAtMillis)
+  return times.includes(null) ? null : Math.max(...times)
+}
+
+/** Describes when a version expires or has expired. */
+function expiry({ expiresAtMillis, expired }) {
+  if (expiresAtMillis == null) return ''
+  const left = expiresAtMillis - Date.now()
+  return h('small', {}, expired ? `expired ${ago(-left)}` : `expires in ${span(left)}`)
+}
 
 /** The first bytes of a value as text; a character that is cut off at the end is left out. */
 function readable({ valueBase64, valueBytes }) {
@@ -25,7 +39,7 @@ function readable({ valueBase64, valueBytes }) {
 
 /** What all copies together say of the key. */
 function finding(owners, versions) {
-  const values = versions.filter(version => !version.tombstone).length
+  const values = versions.filter(isLive).length
   const answering = owners.filter(owner => owner.answered)
   const behind = answering.filter(owner => versions.some(version => !version.on.includes(owner.name)))
   if (!versions.length)
@@ -35,7 +49,7 @@ function finding(owners, versions) {
       'Clients wrote them at the same time, without reading each other. Keep one, or write a value that joins them.'
     return { level: 'warn', title: `${values} values`, text }
   }
-  const title = values ? 'One value' : 'Deleted'
+  const title = values ? 'One value' : versions[0].expired ? 'Expired' : 'Deleted'
   if (behind.length) {
     const list = behind.map(owner => owner.name)
     return {
@@ -92,34 +106,40 @@ export default function keys({ ask }) {
     clearTimeout(slow)
   }
 
-  /** Writes one value in place of all that were read: the context says which. */
+  /**
+   * Writes one value in place of all that were read: the context says which. `choose` returns the value and its
+   * expiry. Nothing is written if the values have expired or were deleted since the page showed them.
+   */
   async function replace(key, choose) {
     const path = `/kv/${pathOf(key)}`
     try {
       const read = await ask(path)
-      const valueBase64 = choose(read.siblings ?? [])
-      if (valueBase64 != null) {
-        const body = JSON.stringify({ valueBase64, context: read.context })
-        await ask(path, { method: 'PUT', headers: { 'Content-Type': 'application/json' }, body })
+      const chosen = read.found && choose(read.siblings)
+      if (chosen) {
+        const body = JSON.stringify({ valueBase64: chosen.valueBase64, context: read.context })
+        const headers = { 'Content-Type': 'application/json' }
+        if (chosen.expiresAtMillis !== null) headers['X-Sloop-Expires-At'] = chosen.expiresAtMillis
+        await ask(path, { method: 'PUT', headers, body })
       }
       await look(key)
     } catch (error) {
       fail(error)
     }
   }
-  const keep = (key, dot) => replace(key, siblings => siblings.find(sibling => sibling.dot === dot)?.valueBase64)
+  const keep = (key, dot) => replace(key, siblings => siblings.find(sibling => sibling.dot === dot))
 
   function versionRow(key, version, owners, isOne) {
     const { text, isCut, isText } = readable(version)
     const value = version.tombstone
-      ? [h('em', {}, 'deleted')]
+      ? [h('em', {}, version.expired ? 'expired' : 'deleted')]
       : [
-          h('pre', {}, text, isCut ? ' …' : ''),
+          h('pre', {}, h(version.expired ? 's' : 'span', {}, text, isCut ? ' …' : '')),
           h('small', {}, `${bytes(version.valueBytes)}${isText ? '' : ', not text'}`),
         ]
     const written = [
       ago(Date.now() - version.lwwMillis),
       h('small', {}, `${clock(version.lwwMillis)}, by ${version.by}`),
+      expiry(version),
     ]
     const copy = owner => {
       const has = owner.answered ? version.on.includes(owner.name) : 'unknown'
@@ -133,7 +153,7 @@ export default function keys({ ask }) {
       h('td', {}, value),
       h('td', { title: version.dot }, written),
       owners.map(copy),
-      isOne ? null : h('td', {}, version.tombstone ? '' : choice),
+      isOne ? null : h('td', {}, isLive(version) ? choice : ''),
     )
   }
 
@@ -142,7 +162,7 @@ export default function keys({ ask }) {
     const draft = h('textarea', { id: 'draft', rows: 3, value: isText && !isCut ? text : '' })
     function submit(event) {
       event.preventDefault()
-      replace(key, () => encode(draft.value))
+      replace(key, siblings => ({ valueBase64: encode(draft.value), expiresAtMillis: lastExpiry(siblings) }))
     }
     return h(
       'form',
@@ -155,7 +175,7 @@ export default function keys({ ask }) {
 
   function show(key, { owners, versions, partition }) {
     const { level, title, text } = finding(owners, versions)
-    const values = versions.filter(version => !version.tombstone)
+    const values = versions.filter(isLive)
     const isOne = values.length < 2
     const heads = ['Value', 'Written'].map(name => h('th', {}, name))
     const ownerHeads = owners.map(owner => h('th', { className: 'owner' }, owner.name))

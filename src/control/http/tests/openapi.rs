@@ -112,7 +112,7 @@ async fn document_and_routes_name_the_same_paths_and_methods() {
     let mut served = BTreeMap::new();
     for (path, ..) in routes() {
         // Without a key the same handlers say that one is missing.
-        if path.ends_with('/') && path != "/" && path != "/kv/" {
+        if path.ends_with('/') && !["/kv/", "/admin/ring/"].contains(&path) {
             assert!(routes().iter().any(|(other, ..)| *other == format!("{path}{{*key}}")), "{path}");
             continue;
         }
@@ -122,8 +122,6 @@ async fn document_and_routes_name_the_same_paths_and_methods() {
         let methods: BTreeSet<String> = allowed.filter(|method| method != "HEAD").collect();
         served.insert(path.replace("{*key}", "{key}"), methods);
     }
-    // Writes of an empty key say that one is missing.
-    served.insert("/kv/".to_owned(), BTreeSet::from(["GET".to_owned()]));
     assert_eq!(served, paths(&document()));
 }
 
@@ -166,7 +164,7 @@ async fn what_is_answered_is_what_the_document_says() {
     let written = json!({"valueBase64": "aGk=", "opId": "o"});
     fits("/kv/{key}", "put", &site.put("/kv/k", &written).await);
     fits("/kv/{key}", "put", &site.put("/kv/k", &json!({"valueBase64": "", "opId": "o"})).await);
-    fits("/kv/{key}", "put", &site.put("/kv/k", &json!({"value": ""})).await);
+    fits("/kv/{key}", "put", &site.put("/kv/k", &json!({"valueBase64": "*"})).await);
     for path in gets(&document) {
         fits(&path, "get", &site.get(&path.replace("{key}", "k")).await);
     }

@@ -1,0 +1,87 @@
+//! Entity tags, conditional requests and cache headers.
+
+use crate::harness::{Home, Node, Reply, eventually};
+
+const RAW: (&str, &str) = ("Accept", "application/octet-stream");
+
+fn get(node: &Node, headers: &[(&str, &str)]) -> Reply {
+    node.request("GET", "/kv/k", headers, b"")
+}
+
+#[test]
+fn reads_are_revalidated_with_their_etag() {
+    let home = Home::new();
+    let node = home.start();
+    assert_eq!(get(&node, &[("If-None-Match", "*")]).status, 404);
+    let written = node.request("PUT", "/kv/k", &[], b"one");
+    let (json, raw) = (get(&node, &[]), get(&node, &[RAW]));
+    let tag = &json.headers["etag"];
+    assert_eq!(&written.headers["etag"], tag);
+    assert_ne!(&raw.headers["etag"], tag, "each representation has its own tag");
+
+    for condition in [tag.clone(), format!("W/{tag}"), format!("\"other\", {tag}"), "*".to_owned()] {
+        for method in ["GET", "HEAD"] {
+            let cached = node.request(method, "/kv/k", &[("If-None-Match", &condition)], b"");
+            assert_eq!((cached.status, cached.body.len()), (304, 0), "{method} {condition}");
+            for header in ["etag", "cache-control", "vary"] {
+                assert_eq!(cached.headers[header], json.headers[header], "{header}");
+            }
+            let length = cached.headers.get("content-length");
+            assert!(length.is_none_or(|length| *length == json.headers["content-length"]), "{length:?}");
+        }
+    }
+    assert_eq!(get(&node, &[RAW, ("If-None-Match", tag)]).body, b"one");
+    assert_eq!(get(&node, &[("If-Match", tag)]).status, 200);
+
+    node.put("k", "two");
+    assert_eq!(get(&node, &[("If-None-Match", tag)]).status, 200);
+    assert_eq!(get(&node, &[("If-Match", tag)]).status, 412);
+    for header in ["If-None-Match", "If-Modified-Since", "If-Unmodified-Since", "If-Range", "Range"] {
+        for path in ["/kv/k", "/admin/info", "/metrics", "/health/live", "/"] {
+            assert_eq!(node.request("GET", path, &[(header, "nonsense")], b"").status, 200, "{header} {path}");
+        }
+    }
+}
+
+#[test]
+fn no_response_can_be_served_stale_from_a_cache() {
+    let home = Home::new();
+    let node = home.start();
+    node.put("k", "one");
+    let found = get(&node, &[]);
+    assert_eq!((found.headers["cache-control"].as_str(), found.headers["vary"].as_str()), ("no-cache", "Accept"));
+    for path in ["/kv/absent", "/kv/?prefix=%7Bt%7D", "/kv/k?r=0", "/health/ready", "/admin/info", "/nowhere", "/"] {
+        assert_eq!(node.get(path).headers["cache-control"], "no-store", "{path}");
+    }
+}
+
+#[test]
+fn any_etag_of_a_key_is_a_precondition_for_a_write() {
+    let home = Home::new();
+    let node = home.start();
+    let put = |tag: &str| node.request("PUT", "/kv/k", &[("If-Match", tag)], b"new");
+    let of_other_key = node.request("PUT", "/kv/other", &[], b"one").headers["etag"].clone();
+    node.put("k", "one");
+    for headers in [&[][..], &[RAW]] {
+        let tag = get(&node, headers).headers["etag"].clone();
+        for wrong in [&format!("W/{tag}"), &of_other_key, "\"not base64\"", "\"AAAA\"", "\"\""] {
+            assert_eq!(put(wrong).status, 412, "{wrong}");
+        }
+        let written = put(&tag);
+        assert_eq!((written.status, put(&tag).status), (200, 412));
+        assert_eq!(put(&written.headers["etag"]).status, 200);
+    }
+}
+
+#[test]
+fn the_etag_changes_when_a_sibling_expires() {
+    let home = Home::new();
+    let node = home.start();
+    node.put("k", "lasting");
+    node.request("PUT", "/kv/k", &[("X-Sloop-Context", "none"), ("X-Sloop-Ttl", "1s")], b"brief").ok();
+    let cached = get(&node, &[RAW]);
+    eventually("the sibling expires", || node.values("k") == ["lasting"]);
+    let revalidated = get(&node, &[RAW, ("If-None-Match", &cached.headers["etag"])]);
+    let shown = if revalidated.status == 304 { cached.body } else { revalidated.body };
+    assert_eq!(shown, b"lasting");
+}

@@ -1,0 +1,118 @@
+//! Entity tags, conditional requests and cache headers (RFC 9110, sections 8.8.3 and 13; RFC 9111).
+//!
+//! The entity tag of a key starts with its context, so the tag of a read can be the precondition of a write.
+
+use axum::body::{Body, HttpBody};
+use axum::extract::Request;
+use axum::http::header::{
+    CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE,
+};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use base64::Engine as _;
+use sloop_wire::message::Causality;
+
+use super::{BASE64, Refusal, Result};
+
+/// Larger contexts get no entity tag. It would repeat `X-Sloop-Context`, and push the response head over the 4 KiB
+/// that nginx buffers by default.
+const TAGGED_CONTEXT_BYTES_MAX: usize = 1_024;
+
+/// The two representations of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Representation {
+    /// All siblings and the context, as JSON.
+    Json,
+    /// The bytes of the latest value.
+    Raw,
+}
+
+/// Returns the entity tag of a key with this many live siblings, or `None` if the context is too large for one.
+///
+/// The tag includes the number of siblings because a sibling can expire without changing the context.
+pub(super) fn entity_tag(context: &[u8], siblings: usize, representation: Representation) -> Option<HeaderValue> {
+    if context.len() > TAGGED_CONTEXT_BYTES_MAX {
+        return None;
+    }
+    let context = BASE64.encode(context);
+    let tag = match representation {
+        Representation::Json if siblings == 1 => format!("\"{context}\""),
+        Representation::Json => format!("\"{context}.{siblings}\""),
+        Representation::Raw => format!("\"{context}.{siblings}.raw\""),
+    };
+    Some(tag.try_into().expect("base64 is visible ASCII"))
+}
+
+/// Middleware that evaluates the preconditions of GET and HEAD against the response, and sets `Cache-Control`.
+pub(super) async fn revalidate(request: Request, next: Next) -> Response {
+    let is_read = request.method() == Method::GET || request.method() == Method::HEAD;
+    let if_match = tags(request.headers(), IF_MATCH);
+    let if_none_match = tags(request.headers(), IF_NONE_MATCH);
+    let mut response = next.run(request).await;
+
+    if is_read && response.status() == StatusCode::OK {
+        let current = response.headers().get(ETAG);
+        let matches = |tag: &str| tag == "*" || current.is_some_and(|current| current == tag);
+        if if_match.is_some_and(|tags| !tags.iter().any(|tag| matches(tag))) {
+            response = Refusal::TagMismatch.into_response();
+        } else if if_none_match.is_some_and(|tags| tags.iter().any(|tag| matches(tag.trim_start_matches("W/")))) {
+            response = not_modified(response);
+        }
+    }
+    // Any node may change a key at any time, so a cache has to revalidate before each use.
+    let policy = if is_read && response.headers().contains_key(ETAG) { "no-cache" } else { "no-store" };
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static(policy));
+    response
+}
+
+fn not_modified(response: Response) -> Response {
+    let (mut head, body) = response.into_parts();
+    head.status = StatusCode::NOT_MODIFIED;
+    head.headers.remove(CONTENT_TYPE);
+    // Otherwise axum would announce a length of 0, which caches copy to the response that they have stored.
+    if let Some(length) = body.size_hint().exact() {
+        head.headers.insert(CONTENT_LENGTH, length.into());
+    }
+    Response::from_parts(head, Body::empty())
+}
+
+/// Rejects a request that changes something if it has a precondition that nothing would evaluate.
+pub(super) fn check_supported(method: &Method, uri: &Uri, headers: &HeaderMap) -> Result<()> {
+    if method.is_safe() {
+        return Ok(());
+    }
+    // `If-Match` takes precedence over a date (RFC 9110, section 13.1.4).
+    if headers.contains_key(IF_UNMODIFIED_SINCE) && !headers.contains_key(IF_MATCH) {
+        return Err(Refusal::Condition { header: IF_UNMODIFIED_SINCE });
+    }
+    match [IF_MATCH, IF_NONE_MATCH].into_iter().find(|header| headers.contains_key(header)) {
+        Some(header) if !uri.path().starts_with("/kv/") => Err(Refusal::Condition { header }),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the precondition of a write to a key, if it has one.
+pub(super) fn precondition(headers: &HeaderMap) -> Result<Option<Causality>> {
+    match (tags(headers, IF_MATCH).as_deref(), tags(headers, IF_NONE_MATCH).as_deref()) {
+        (None, None) => Ok(None),
+        (None, Some([tag])) if tag == "*" => Ok(Some(Causality::Absent)),
+        (Some([tag]), None) if tag != "*" => {
+            // A weak tag never matches, and fails here: its quote is not base64.
+            let context = tag.trim_matches('"').split('.').next().unwrap_or_default();
+            let context = BASE64.decode(context).map_err(|_| Refusal::TagMismatch)?;
+            Ok(Some(Causality::Unchanged(context.into())))
+        }
+        (_, Some(_)) => Err(Refusal::Condition { header: IF_NONE_MATCH }),
+        (Some(_), None) => Err(Refusal::Condition { header: IF_MATCH }),
+    }
+}
+
+/// Returns the entity tags in all headers of this name, or `None` if there is no such header.
+fn tags(headers: &HeaderMap, name: HeaderName) -> Option<Vec<String>> {
+    let mut tags = Vec::new();
+    for header in headers.get_all(name) {
+        tags.extend(String::from_utf8_lossy(header.as_bytes()).split(',').map(|tag| tag.trim().to_owned()));
+    }
+    (!tags.is_empty()).then_some(tags)
+}

@@ -1,0 +1,74 @@
+"""Checks a node and its OpenAPI document with Schemathesis and a client from openapi-python-client.
+
+    pip install -r src/python/tests/requirements.txt
+    python3 src/python/tests/openapi.py http://127.0.0.1:7601
+
+The node gets random writes and cluster changes, so it must be a test node.
+"""
+
+import io
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from urllib.request import urlopen
+
+URL = sys.argv[1]
+TOOLS = Path(sys.executable).parent
+CONFIG = Path(__file__).resolve().with_name("schemathesis.toml")
+
+# See schemathesis.toml.
+UNCHECKABLE = {"X-Sloop-Context", "X-Sloop-Op-Id", "If-Match", "If-None-Match", "X-Sloop-Ttl", "X-Sloop-Expires-At"}
+UNCHECKABLE |= {"cursor", "r", "w", "endToken", "deadline_ms", "X-Deadline-Ms"}
+
+
+def run(tool, *arguments):
+    # The generator runs ruff, which is installed next to it.
+    subprocess.run([TOOLS / tool, *arguments], check=True, env=os.environ | {"PATH": f"{TOOLS}:{os.environ['PATH']}"})
+
+
+def check_generated_client():
+    options = ["--meta", "none", "--output-path", "generated", "--fail-on-warning"]
+    run("openapi-python-client", "generate", "--url", f"{URL}/admin/openapi.json", *options)
+    sys.path.insert(0, os.getcwd())
+    from generated import Client
+    from generated.api.cluster import cluster
+    from generated.api.keys import delete, get, list_, put
+    from generated.models import Write
+    from generated.types import File
+
+    client = Client(URL, raise_on_unexpected_status=True)
+    assert put.sync("a b/c", client=client, body=Write(value_base_64="aGk="), x_sloop_ttl="1h").ok
+    first = get.sync_detailed("a b/c", client=client)
+    assert first.parsed.value_base_64 == "aGk=" and first.parsed.siblings[0].expires_at_millis
+    assert get.sync_detailed("a b/c", client=client, if_none_match=first.headers["ETag"]).status_code == 304
+
+    assert put.sync("a b/c", client=client, body=File(io.BytesIO(b"\0\xff")), if_match=first.headers["ETag"]).ok
+    assert get.sync("a b/c", client=client).value_base_64 == "AP8="
+    assert [entry.key for entry in list_.sync(client=client, prefix="a b").keys] == ["a b/c"]
+    assert delete.sync("a b/c", client=client).tombstone
+    assert get.sync("a b/c", client=client).found is False
+    assert len(cluster.sync(client=client).nodes) == 1
+
+
+def check_with_schemathesis():
+    options = ["--url", URL, "--checks", "all", "--max-examples", "10", "--seed", "1", "--no-color"]
+    run("schemathesis", "--config-file", CONFIG, "run", f"{URL}/admin/openapi.json", *options)
+
+    document = json.load(urlopen(f"{URL}/admin/openapi.json"))
+    for path in document["paths"].values():
+        for operation in path.values():
+            operation["parameters"] = [one for one in operation["parameters"] if one["name"] not in UNCHECKABLE]
+    schemas = document["components"]["schemas"]
+    for envelope in [schemas["Write"]["dependentSchemas"]["valueBase64"], schemas["Delete"]]:
+        envelope["properties"]["context"] = {"enum": [None]}
+    Path("strict.json").write_text(json.dumps(document))
+    run("schemathesis", "run", "strict.json", "--include-path-regex", "^/kv/|merkle", *options)
+
+
+with tempfile.TemporaryDirectory() as directory:
+    os.chdir(directory)
+    check_generated_client()
+    check_with_schemathesis()

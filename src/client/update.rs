@@ -169,12 +169,11 @@ impl Client {
     }
 
     /// Replaces the siblings of `entry` and keeps their expiry. Returns `None` if they have expired since the read.
-    async fn replace(&self, entry: &Entry, value: Bytes) -> Result<Option<Written>> {
+    pub(super) async fn replace(&self, entry: &Entry, value: Bytes) -> Result<Option<Written>> {
         let put = self.put(entry.key(), value).context(entry);
         let Some(expires_at) = entry.expires_at() else { return put.await.map(Some) };
         match put.until(expires_at).await {
-            // The expiry is the only part of this request that a node can find malformed.
-            Err(Error::Failure(Failure::Malformed { .. })) => Ok(None),
+            Err(Error::Failure(Failure::AlreadyExpired { .. })) => Ok(None),
             outcome => outcome.map(Some),
         }
     }

@@ -152,3 +152,12 @@ async fn updates_keep_the_latest_expiry_unless_they_set_one() {
     client.update("a", |_| Change::Put("4".into())).await.unwrap();
     assert_eq!(expiry().await, None, "one sibling never expired");
 }
+
+#[tokio::test]
+async fn an_update_writes_nothing_if_the_value_has_expired_since_the_read() {
+    let (node, client) = pair().await;
+    let expires_at = client.put("a", "1").ttl(Duration::from_secs(3_600)).await.unwrap().expires_at.unwrap();
+    let entry = client.get("a").await.unwrap();
+    node.inject(Fault::Refuse(Failure::AlreadyExpired { expires_at, now: expires_at })).await;
+    assert_eq!(client.replace(&entry, "2".into()).await, Ok(None));
+}

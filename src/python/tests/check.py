@@ -600,6 +600,21 @@ def updates_keep_the_latest_expiry_unless_they_set_one(connect):
 
 
 @check
+def an_update_does_not_revive_a_value_that_expires_meanwhile(connect):
+    with connect.client() as client:
+        key = fresh()
+
+        def outlast(found):
+            while client.get(key):
+                time.sleep(0.05)
+            return "new" if found else Change.KEEP
+
+        client.put(key, "old", ttl=1)
+        assert client.update(key, outlast) is None
+        assert not client.get(key)
+
+
+@check
 def threads_share_a_client(connect):
     with connect.client() as client, ThreadPoolExecutor(8) as threads:
         prefix = b"{" + fresh("thread") + b"}"

@@ -3,13 +3,15 @@
 use std::fs;
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
+use rustix::process::Signal;
 use sloop_cluster::place::Place;
 use tempfile::TempDir;
 
 use super::{agree, flags, now, secret, together};
-use crate::harness::{Home, Node, eventually};
+use crate::harness::{Home, Node, SLOOP, eventually};
 use crate::machine::require_root;
 use crate::timing::Timing;
 
@@ -81,6 +83,31 @@ fn places() -> [Place; 3] {
 #[ignore = "needs root"]
 fn nodes_restart_without_dns_and_find_each_other_once_it_has_their_new_addresses() {
     restart_without_dns(Timing::Unchecked);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn commands_get_past_a_paused_node_behind_a_name_with_several_addresses() {
+    let hosts = Hosts::new();
+    let homes = [(); 2].map(|()| Home::new());
+    let places = [(); 2].map(|()| Place::find().unwrap());
+    fs::write(hosts.file(), places.map(|place| format!("{} all.sloop\n", place.node().ip())).concat()).unwrap();
+    let nodes = [0, 1].map(|i| {
+        let (listen, http) = (places[i].node().to_string(), places[i].http().to_string());
+        homes[i].start_with(&["--cores", "1", "--listen", &listen, "--http", &http, "--token", "secret"])
+    });
+    // The resolver chooses the order of the addresses, so each node is paused in turn.
+    for node in &nodes {
+        node.signal(Signal::STOP);
+        for arguments in ["put k v --addr all.sloop:7600", "cluster status --http all.sloop:7601"] {
+            let [program, wrapper @ ..] = hosts.wrapper();
+            let mut command = Command::new(program);
+            command.args(wrapper).arg(SLOOP).args(arguments.split(' ')).env("SLOOP_TOKEN", "secret");
+            let output = command.output().unwrap();
+            assert!(output.status.success(), "{arguments}: {}", String::from_utf8_lossy(&output.stderr));
+        }
+        node.signal(Signal::CONT);
+    }
 }
 
 #[test]

@@ -186,8 +186,8 @@ fn context_header(context: &[u8]) -> Option<HeaderValue> {
     (text.len() <= CONTEXT_HEADER_BYTES_MAX).then(|| text.try_into().expect("base64 is visible ASCII"))
 }
 
-/// All paths, and what they need. The key is everything after the prefix of a path. An empty key is refused, except that
-/// `/kv/` is the list of keys.
+/// All paths, and what they need. The key is everything after the prefix of a path. An empty key is refused, except
+/// that `/kv/` is the list of keys.
 fn routes() -> Vec<(&'static str, Need, MethodRouter<Arc<Api>>)> {
     let key = get(kv::get).put(kv::put).delete(kv::delete);
     let (siblings, ring, replicas) = (get(kv::siblings), get(cluster::ring), get(replicas::replicas));

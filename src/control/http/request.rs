@@ -396,7 +396,7 @@ fn is_envelope(headers: &HeaderMap, body: &[u8]) -> bool {
         return false;
     }
     let mut is_found = false;
-    // Only the flag matters: a body that is not JSON is a value, and a broken envelope gets its error when it is parsed.
+    // Only the flag matters: a body that is not JSON is a value, and a broken envelope fails when it is parsed.
     let _ = serde_json::Deserializer::from_slice(body).deserialize_map(FindValueMember(&mut is_found));
     is_found
 }

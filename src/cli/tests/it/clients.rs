@@ -9,7 +9,8 @@ use crate::harness::{Home, Node};
 #[ignore = "needs python3"]
 fn the_python_client_and_the_node_follow_the_protocol() {
     let home = Home::new();
-    run_script("python3", "check.py", &home.start().binary.to_string());
+    let node = home.start();
+    run_script("python3", "check.py", &node.binary.to_string());
 }
 
 /// Runs a script of `src/python/tests` with this interpreter. It must succeed.
@@ -24,14 +25,16 @@ fn run_script(python: &str, script: &str, argument: &str) {
 #[ignore = "needs python3"]
 fn the_python_client_fails_over_and_reconnects() {
     let home = Home::new();
-    run_script("python3", "reconnects.py", &home.start().binary.to_string());
+    let node = home.start();
+    run_script("python3", "reconnects.py", &node.binary.to_string());
 }
 
 #[test]
 #[ignore = "needs schemathesis and openapi-python-client"]
 fn openapi_tools_work_against_a_node() {
     let home = Home::new();
-    run_script("/var/tmp/sloop-openapi-tools/bin/python", "openapi.py", &format!("http://{}", home.start().http));
+    let node = home.start();
+    run_script("/var/tmp/sloop-openapi-tools/bin/python", "openapi.py", &format!("http://{}", node.http));
 }
 
 #[test]

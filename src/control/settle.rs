@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use sloop_protocol::codec::proof::Secret;
 use sloop_protocol::membership::{Durable, Knowledge, Past, Refusal};
+use sloop_protocol::ring::Wanted;
 use sloop_runtime::start::opening::founding;
 use sloop_runtime::storage::cluster;
 use sloop_runtime::storage::home::{Founding, Home, HomeError, Identity};
@@ -53,6 +54,11 @@ pub struct Wants {
     pub has_new_port: bool,
     pub http: SocketAddr,
     pub cores: u16,
+    /// The node's zone and weight in the first layout of a new cluster; `None` for the defaults.
+    pub zone: Option<String>,
+    pub weight: Option<u32>,
+    /// Replication factor and quorums, if this node bootstraps the cluster.
+    pub wanted: Wanted,
     pub secret: watch::Receiver<Secret>,
     pub tls: watch::Receiver<Tls>,
     pub versions: Versions,
@@ -63,25 +69,18 @@ pub struct Wants {
 pub struct Settled {
     /// Identity of the data directory, if it is empty.
     pub founding: Founding,
-    /// What the node knows of its cluster; `None` if it founds one.
+    /// What the node knows of its cluster; `None` if it founds one alone.
     pub known: Option<Durable>,
-    /// Number of nodes that found the cluster together, this one included.
-    pub founders: usize,
 }
 
 impl Settled {
-    /// The node founds a cluster, together with others if `founders` is more than 1.
-    pub(super) fn founds(founding: Founding, founders: usize) -> Settled {
-        Settled { founding, known: None, founders }
-    }
-
     /// The node joins a cluster, or continues an interrupted join.
     pub(super) fn joins(known: Durable) -> Settled {
         let row = known.rows.get(known.me).expect("`get_durable` has checked this row");
         let (incarnation, salt) = (row.incarnation, row.start.cores.salt);
         let Durable { cluster, context_key, partitions, .. } = known;
         let founding = Founding { cluster, context_key, incarnation, partitions, salt };
-        Settled { founding, known: Some(known), founders: 1 }
+        Settled { founding, known: Some(known) }
     }
 }
 
@@ -119,6 +118,11 @@ pub enum SettleError {
     #[error("{path}: the files \"node\" and \"cluster\" belong to different nodes: put back the original files")]
     Torn { path: PathBuf },
     #[error(
+        "{path} has data, but the file \"cluster\" is missing: put it back, or run `sloop cluster replace {name}` on \
+         another node and start on an empty --data-dir"
+    )]
+    NoClusterFile { path: PathBuf, name: String },
+    #[error(
         "{address} has another cluster secret: set the same cluster_secret on all nodes. While you change it, set \
          accepted_secret to the other one"
     )]
@@ -137,9 +141,13 @@ pub async fn settle(wants: &Wants, sockets: (&TcpListener, &UdpSocket)) -> Resul
     let settled = match (identity, known) {
         (None, None) => join::begin(wants, &mut names, sockets).await?,
         (None, Some(known)) => Settled::joins(known),
+        // Without the file, the node would take itself for the whole cluster.
+        (Some(_), None) if !wants.join.is_empty() => {
+            return Err(SettleError::NoClusterFile { path: wants.data_dir.clone(), name: wants.name.clone() });
+        }
         (Some(identity), known) => {
             check(wants, &identity, known.as_ref(), &mut names).await?;
-            Settled { known, ..Settled::founds(founding(), 1) }
+            Settled { founding: founding(), known }
         }
     };
     Ok((settled, names))

@@ -152,6 +152,7 @@ points! {
         TailCut "torn log tail cut at a start",
         LogReplayed "log replayed at a start",
         Damage "damage found at a start",
+        Bootstrap "requests during the bootstrap",
         NodeLeft "node left",
         OrderDone "order done",
         OrderRefused "order refused",

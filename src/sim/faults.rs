@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sloop_protocol::membership::{Candidate, Decision};
+use sloop_protocol::membership::Decision;
 use sloop_wire::types::CoreId;
 
 use crate::cluster::{Cluster, Network, Node, Part};
@@ -333,8 +333,7 @@ impl Faults<'_> {
                 // The node finds its cluster, which refuses it until an operator replaces it.
                 continue;
             }
-            let mut candidate = Candidate::new(&node.name, node.incarnation);
-            if candidate.decide(&vec![None; others.len()], env.mutant) == Decision::Found {
+            if node.candidate().decide(&vec![None; others.len()], env.mutant) == Decision::Found {
                 let what = format!("n{at} founds a second cluster on its empty disk");
                 env.checker.report(env.now, "one_cluster", what);
             }

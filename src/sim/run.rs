@@ -45,6 +45,10 @@ const CALLS_MEANWHILE: u64 = 60;
 /// Instead, a node may be slow: the additional time of every message to it.
 const LAG: (Duration, Duration) = (Duration::from_millis(300), Duration::from_millis(600));
 
+/// Longest time between the starts of two nodes of a new cluster, and the number of requests meanwhile.
+const START_GAP: Duration = Duration::from_millis(1_500);
+const CALLS_PER_START: u64 = 20;
+
 /// What to run.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -177,7 +181,14 @@ fn message_of(panic: &(dyn Any + Send)) -> String {
 type Stuck = (&'static str, String);
 
 fn simulate(world: &mut World) -> Result<(), Stuck> {
-    form_cluster(world)?;
+    if world.cluster.env.random.per_mille(750) {
+        bootstrap(world)?;
+    } else {
+        form_cluster(world)?;
+    }
+    if world.cluster.env.checker.violation.is_some() {
+        return Ok(());
+    }
     let has_process_faults = 0 < world.cluster.env.config.fault_mix.processes;
     if has_process_faults && world.cluster.env.random.per_mille(500) {
         slow_down_one(world)?;
@@ -231,6 +242,45 @@ fn run_clients(world: &mut World) {
     world.clients.stop();
 }
 
+/// Starts nodes with the same `join` list one after the other, while clients already send requests. Real nodes make
+/// clients wait until all have started, but the quorums must hold even without that.
+fn bootstrap(world: &mut World) -> Result<(), Stuck> {
+    let RunConfig { nodes, cluster, context_key, partitions, wanted, .. } = world.cluster.env.config;
+    let mut candidates = Vec::new();
+    for _ in 0..nodes {
+        let at = world.cluster.add();
+        candidates.push(world.cluster.nodes[at].candidate());
+    }
+    let known = candidates[0].bootstrap(&candidates[1..], cluster, context_key, partitions, wanted);
+    world.cluster.nodes[0].join(known).expect("the first layout has a place for it");
+    world.start(0);
+    world.cluster.env.coverage.hit(Point::Bootstrap);
+    let has_restarts = world.cluster.env.config.fault_mix.processes > 0;
+    for at in 1..nodes {
+        world.clients.start(CALLS_PER_START, &mut world.cluster.env);
+        let gap = world.cluster.env.random.time(Duration::from_millis(1), START_GAP);
+        if !world.run(gap) {
+            return Ok(());
+        }
+        let seed = world.cluster.env.random.index(at);
+        if has_restarts && world.cluster.env.random.per_mille(300) {
+            world.cluster.begin_fault(seed, Point::PowerLoss);
+            world.cluster.end(seed, true);
+            world.start(seed);
+            // A candidate keeps nothing across a restart.
+            world.cluster.nodes[at].lose_disk(&mut world.cluster.env);
+        }
+        let known = world.cluster.nodes[seed].knowledge().expect("it runs");
+        world.cluster.nodes[at].join(known).ok_or(("liveness", format!("n{at} cannot take its place")))?;
+        world.start(at);
+    }
+    world.clients.stop();
+    let agreed = world.wait(FOUNDED, |world| has_one_layout(world) && world.cluster.members().len() == nodes);
+    stuck_unless(world, agreed, || "not every node of the join list has become a member".to_owned())?;
+    come_to_rest(world)
+}
+
+/// Starts one node alone, and lets the others join it before any client sends a request.
 pub(super) fn form_cluster(world: &mut World) -> Result<(), Stuck> {
     let nodes = world.cluster.env.config.nodes;
     let founder = world.cluster.add();

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
-use sloop_protocol::membership::{Candidate, Decision, Durable, Knowledge, Refusal, RowStart, may_join};
+use sloop_protocol::membership::{Candidate, Decision, Durable, Knowledge, Refusal, Row, RowStart, may_join};
 use sloop_protocol::mutants::ActiveMutant;
 use sloop_runtime::start::opening::founding;
 use sloop_runtime::storage::cluster;
@@ -49,8 +49,14 @@ pub(super) async fn begin(
         http: wants.http,
         cores: Cores { count: wants.cores, salt: fresh.salt },
     };
-    let me = Candidate::new(&wants.name, fresh.incarnation);
-    let newcomer = Newcomer { wants, fresh, me, start, publish, missed_by, logged: None };
+    let mut row = Row::staged(wants.name.as_str().into(), 0, fresh.incarnation, start);
+    if let Some(zone) = &wants.zone {
+        row.zone.set(row.node, zone.as_str().into());
+    }
+    if let Some(weight) = wants.weight {
+        row.weight.set(row.node, weight);
+    }
+    let newcomer = Newcomer { wants, fresh, me: Candidate::new(row), publish, missed_by, logged: None };
     tokio::select! {
         begun = newcomer.begin(names) => begun,
         never = ports.serve() => match never {},
@@ -63,7 +69,6 @@ struct Newcomer<'a> {
     /// Identity of the data directory if the node founds a cluster.
     fresh: Founding,
     me: Candidate,
-    start: RowStart,
     /// What other nodes are told.
     publish: watch::Sender<Knowledge>,
     /// Address of a member that looks for this node.
@@ -83,14 +88,12 @@ enum Findings {
 impl Newcomer<'_> {
     async fn begin(mut self, names: &mut Names) -> Result<Settled, SettleError> {
         if self.wants.join.is_empty() && !self.is_missed().await {
-            return Ok(Settled::founds(self.fresh, 1));
+            return Ok(Settled { founding: self.fresh, known: None });
         }
         // Checks the directory before the wait, which may be long.
         drop(Home::open(&self.wants.data_dir, self.fresh)?);
         names.first(NAMES_MAX).await;
-        let Some(known) = self.find_cluster(names).await? else {
-            return Ok(Settled::founds(self.fresh, self.me.peers.len()));
-        };
+        let known = self.find_cluster(names).await?;
         let durable = self.request_place(known).await?;
         tracing::info!(cluster = %durable.cluster, nodes = durable.rows.len() - 1, "joining");
         cluster::write(&self.wants.data_dir, &durable)?;
@@ -103,27 +106,29 @@ impl Newcomer<'_> {
         !self.wants.has_new_port && matches!(missed.await, Ok(Ok(_)))
     }
 
-    /// Returns what a member knows about the cluster; `None` if this node should found the cluster.
-    async fn find_cluster(&mut self, names: &Names) -> Result<Option<Knowledge>, SettleError> {
+    /// Returns what a member knows about the cluster, or a new cluster if this node has to bootstrap it.
+    async fn find_cluster(&mut self, names: &Names) -> Result<Knowledge, SettleError> {
         let mut wait = WAIT_MIN;
         loop {
-            self.publish.send_replace(self.me.knowledge(self.start.clone()));
+            self.publish.send_replace(self.me.knowledge());
             let missed_by = self.missed_by.borrow().map(LookUp::from);
             let seeds: Vec<LookUp> = names.known().chain(missed_by).collect();
             let candidates = match self.request_candidates(&seeds).await? {
-                Findings::Cluster(known) => return Ok(Some(*known)),
+                Findings::Cluster(known) => return Ok(*known),
                 Findings::Candidates(candidates) => candidates,
             };
             let silent: Vec<String> = seeds.iter().filter_map(|seed| self.silence(seed, &candidates)).collect();
             // A node with several addresses has answered several times.
-            let others = candidates.into_values().flatten().map(|other| (other.incarnation, other));
+            let others = candidates.into_values().flatten().map(|other| (other.row.incarnation, other));
             let mut others: BTreeMap<u128, Candidate> = others.collect();
-            others.remove(&self.me.incarnation);
+            others.remove(&self.me.row.incarnation);
             let answers: Vec<_> = others.into_values().map(Some).chain(silent.iter().map(|_| None)).collect();
             let decision = self.me.decide(&answers, ActiveMutant::NONE);
             self.log(&decision, &silent);
             if decision == Decision::Found {
-                return Ok(None);
+                let others: Vec<Candidate> = answers.into_iter().flatten().collect();
+                let Founding { cluster, context_key, partitions, .. } = self.fresh;
+                return Ok(self.me.bootstrap(&others, cluster, context_key, partitions, self.wants.wanted));
             }
             // When all nodes are up, the next answers decide, so the pause is short.
             wait = if decision == Decision::Retry { (2 * wait).min(WAIT_MAX) } else { WAIT_MIN };
@@ -148,8 +153,9 @@ impl Newcomer<'_> {
                 }
                 Err(error) => Err(error.to_string()),
             };
-            let is_namesake =
-                |other: &Candidate| other.name == self.me.name && other.incarnation != self.me.incarnation;
+            let is_namesake = |other: &Candidate| {
+                other.row.name == self.me.row.name && other.row.incarnation != self.me.row.incarnation
+            };
             if candidate.as_ref().is_ok_and(is_namesake) {
                 let name = self.wants.name.clone();
                 return Err(Refusal::NameTaken { name, address, is_up: true, has_place: false }.into());
@@ -208,7 +214,7 @@ impl Newcomer<'_> {
         let Wants { name, data_dir, address, .. } = self.wants;
         let begun = Instant::now();
         loop {
-            match may_join(name, self.me.incarnation, self.start.clone(), known.clone()) {
+            match may_join(name, self.me.row.incarnation, self.me.row.start.clone(), known.clone()) {
                 Ok(durable) => return Ok(durable),
                 // Other members may know more, or will soon: that the node of this name is down, or will be replaced.
                 Err(Refusal::NameTaken { .. }) if begun.elapsed() < RUNNING_MAX => {
@@ -251,6 +257,7 @@ mod tests {
     use std::path::Path;
 
     use sloop_protocol::codec::proof::Secret;
+    use sloop_protocol::ring::Wanted;
     use sloop_tls::Tls;
     use sloop_wire::handshake::VERSIONS;
 
@@ -286,6 +293,9 @@ mod tests {
             has_new_port: true,
             http: address,
             cores: 1,
+            zone: None,
+            weight: None,
+            wanted: Wanted::default(),
             secret: watch::channel(Secret::new(b"secret")).1,
             tls: watch::channel(Tls::default()).1,
             versions: VERSIONS,
@@ -305,6 +315,8 @@ mod tests {
         let mut nodes = ["n2", "n1", "n3"].map(|name| first(name, folder.path()));
         let join = nodes.each_ref().map(|node| node.wants.address.to_string()).to_vec();
         nodes.iter_mut().for_each(|node| node.wants.join.clone_from(&join));
+        nodes[0].wants.zone = Some("east".to_owned());
+        nodes[0].wants.weight = Some(2);
         let [n2, n1, n3] = &nodes;
 
         let early = timeout(Duration::from_millis(300), async { tokio::join!(n1.settle(), n2.settle()) });
@@ -315,8 +327,11 @@ mod tests {
             _ = n2.settle() => panic!("n2 waits for n1"),
             _ = n3.settle() => panic!("n3 waits for n1"),
         };
-        assert!(settled.known.is_none());
-        assert_eq!(settled.founders, 3);
+        assert_eq!(settled.known, cluster::read(&n1.wants.data_dir).unwrap(), "a restart continues the bootstrap");
+        let layout = settled.known.unwrap().layout.unwrap();
+        let mut rows: Vec<_> = layout.rows().iter().map(|row| (&*row.zone, row.weight)).collect();
+        rows.sort_unstable();
+        assert_eq!(rows, [("", 1), ("", 1), ("east", 2)]);
     }
 
     #[tokio::test]
@@ -345,7 +360,7 @@ mod tests {
             http: node.wants.http,
             cores: Cores { count: 1, salt: 0 },
         };
-        let other = Candidate::new("n2", 2).knowledge(start.clone());
+        let other = Candidate::new(Row::staged("n2".into(), 0, 2, start.clone())).knowledge();
         let known = Knowledge { cluster: Some(cluster), context_key: Some(context_key), partitions, ..other };
         std::fs::create_dir(&node.wants.data_dir).unwrap();
         cluster::write(&node.wants.data_dir, &may_join("n1", 1, start, known).unwrap()).unwrap();

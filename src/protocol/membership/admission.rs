@@ -75,16 +75,19 @@ pub fn may_join(name: &str, incarnation: u128, start: RowStart, known: Knowledge
     let layouts = [&known.layout, &known.pending].into_iter().flatten();
     let has_place = layouts.flat_map(|layout| layout.rows()).any(|row| row.node == me);
     let is_up = known.rows.get(me).is_some_and(|row| runs_elsewhere(&known, row, start.address));
-    let (generation, zone, weight) = match known.rows.get(me) {
+    let (generation, incarnation, zone, weight) = match known.rows.get(me) {
         None if NODES_MAX <= known.rows.len() => {
             let free = known.rows.iter().find(|row| row.is_removed()).map(|row| row.name.to_string());
             return Err(Refusal::Full { free });
         }
-        None => (0, Register::first(me, Arc::from("")), Register::first(me, 1)),
-        // An earlier join was interrupted, and continues.
-        Some(row) if row.incarnation == incarnation => (row.generation, row.zone.clone(), row.weight.clone()),
+        None => (0, incarnation, Register::first(me, Arc::from("")), Register::first(me, 1)),
+        // An earlier join was interrupted, or the first layout has a place for this node. A node that was restarted
+        // before it took that place has drawn another id since. It has never held data, so it adopts the old id.
+        Some(row) if row.incarnation == incarnation || (!row.has_started() && !is_up) => {
+            (row.generation, row.incarnation, row.zone.clone(), row.weight.clone())
+        }
         Some(row) if !is_up && may_take_over(row, has_place) => {
-            (row.generation + 1, row.zone.clone(), row.weight.clone())
+            (row.generation + 1, incarnation, row.zone.clone(), row.weight.clone())
         }
         Some(row) => {
             let (name, address) = (name.to_owned(), row.start.address);

@@ -213,7 +213,6 @@ impl Membership {
     }
 
     fn waits_for_operator(&self) -> bool {
-        let is_founded = self.founders <= self.layouts.stored.rows().len();
-        !self.auto_join && is_founded && self.rows.iter().any(|row| row.holds_data && row.state != RowState::Removed)
+        !self.auto_join && self.rows.iter().any(|row| row.holds_data && row.state != RowState::Removed)
     }
 }

@@ -3,23 +3,26 @@
 //! Each candidate asks all nodes of its list. The candidate with the lowest name founds the cluster. Before that, every
 //! other node of the list must respond that it has no cluster, and uses the same list. The others then join. So a node
 //! that has lost its disk founds no second cluster: the other nodes have a cluster, or do not respond.
+//!
+//! The first layout already includes every node of the list, so the configured quorums apply from the first write on.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use sloop_wire::types::NodeId;
+use sloop_wire::types::{ClusterId, NodeId};
 
 use super::io::Knowledge;
-use super::row::{MemberTable, Row, RowStart};
+use super::layout_row;
+use super::row::{MemberTable, Row};
+use crate::causality::ContextKey;
 use crate::mutants::{ActiveMutant, Mutant};
+use crate::ring::{Layout, Wanted};
 
 /// A node without a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// The node's name.
-    pub name: Arc<str>,
-    /// Random id of the node's data directory.
-    pub incarnation: u128,
+    /// The row that the node will have in the member table. It has not started yet, so its start count is 0.
+    pub row: Row,
     /// The nodes of the `join` list, with the candidate itself; empty while some of them do not respond.
     pub peers: BTreeSet<NodeId>,
 }
@@ -41,15 +44,14 @@ pub enum Decision {
 
 impl Candidate {
     /// A candidate that has heard from no other node.
-    pub fn new(name: &str, incarnation: u128) -> Candidate {
-        Candidate { name: name.into(), incarnation, peers: BTreeSet::new() }
+    pub fn new(row: Row) -> Candidate {
+        Candidate { row, peers: BTreeSet::new() }
     }
 
-    /// What the candidate tells other nodes. `start` has its addresses.
-    pub fn knowledge(&self, start: RowStart) -> Knowledge {
-        let row = Row::staged(Arc::clone(&self.name), 0, self.incarnation, start);
+    /// What the candidate tells other nodes.
+    pub fn knowledge(&self) -> Knowledge {
         Knowledge {
-            rows: MemberTable::from_iter([row]),
+            rows: MemberTable::from_iter([self.row.clone()]),
             up: self.peers.iter().copied().collect(),
             ..Knowledge::default()
         }
@@ -58,12 +60,7 @@ impl Candidate {
     /// The candidate that sent this; `None` if the sender is a member of a cluster, or founds one by itself.
     pub fn of(known: &Knowledge) -> Option<Candidate> {
         let row = known.rows.iter().next().filter(|_| known.cluster.is_none())?;
-        let peers = known.up.iter().copied().collect();
-        Some(Candidate { name: Arc::clone(&row.name), incarnation: row.incarnation, peers })
-    }
-
-    fn node(&self) -> NodeId {
-        NodeId::of(&self.name)
+        Some(Candidate { row: row.clone(), peers: known.up.iter().copied().collect() })
     }
 
     /// Decides by the responses of the other nodes in the list; `None` stands for a node that has not responded. No
@@ -74,24 +71,58 @@ impl Candidate {
             self.peers.clear();
             return Decision::Retry;
         }
-        self.peers = others.iter().map(|other| other.node()).chain([self.node()]).collect();
+        self.peers = others.iter().map(|other| other.row.node).chain([self.row.node]).collect();
         if answers.is_empty() {
             return Decision::Alone;
         }
         if let Some(other) = others.iter().find(|other| !other.peers.is_empty() && other.peers != self.peers) {
-            return Decision::ListsDiffer(Arc::clone(&other.name));
+            return Decision::ListsDiffer(Arc::clone(&other.row.name));
         }
-        let first = others.iter().map(|other| &other.name).min().filter(|name| **name < self.name);
-        let late = others.iter().find(|other| other.peers.is_empty()).map(|other| &other.name);
+        let first = others.iter().map(|other| &other.row.name).min().filter(|name| **name < self.row.name);
+        let late = others.iter().find(|other| other.peers.is_empty()).map(|other| &other.row.name);
         first.or(late).map_or(Decision::Found, |name| Decision::WaitFor(Arc::clone(name)))
+    }
+
+    /// Creates a cluster that consists of this candidate and `others`, after [`Decision::Found`]. Every node, this one
+    /// included, then enters it with [`may_join`](super::may_join).
+    ///
+    /// # Panics
+    /// If `partitions` or `wanted` break a rule of [`Layout::check`].
+    pub fn bootstrap(
+        &self,
+        others: &[Candidate],
+        cluster: ClusterId,
+        context_key: ContextKey,
+        partitions: u16,
+        wanted: Wanted,
+    ) -> Knowledge {
+        let rows: MemberTable = std::iter::once(self).chain(others).map(|candidate| candidate.row.clone()).collect();
+        let alone = Layout::founding(partitions, wanted, layout_row(&self.row));
+        let layout = Arc::new(alone.next(rows.iter().map(layout_row).collect(), wanted));
+        Knowledge {
+            cluster: Some(cluster),
+            context_key: Some(context_key),
+            partitions,
+            rows,
+            layout: Some(layout),
+            ..Knowledge::default()
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use sloop_wire::ring::Cores;
 
+    use super::super::RowStart;
     use super::*;
+
+    fn candidate(name: &str, incarnation: u128) -> Candidate {
+        let (address, cores) = (([127, 0, 0, 1], 7_600).into(), Cores { count: 1, salt: 0 });
+        let start = RowStart { count: 0, stamp: 0, moves: 0, address, http: address, cores };
+        Candidate::new(Row::staged(name.into(), 0, incarnation, start))
+    }
 
     /// A node of the list: the contents of its disk, and whether the node runs.
     #[derive(Clone, Debug)]
@@ -115,7 +146,7 @@ mod tests {
     }
 
     fn node(at: usize, incarnation: u128) -> Node {
-        Node { candidate: Candidate::new(&format!("n{at}"), incarnation), cluster: None, runs: true }
+        Node { candidate: candidate(&format!("n{at}"), incarnation), cluster: None, runs: true }
     }
 
     /// Applies an event. Returns whether a cluster was founded.
@@ -178,7 +209,7 @@ mod tests {
 
     #[test]
     fn candidates_with_different_lists_do_not_found_a_cluster() {
-        let [mut one, mut two, three] = ["n1", "n2", "n3"].map(|name| Candidate::new(name, 1));
+        let [mut one, mut two, three] = ["n1", "n2", "n3"].map(|name| candidate(name, 1));
         let decide = |of: &mut Candidate, others: &[&Candidate]| {
             let answers: Vec<Option<Candidate>> = others.iter().map(|other| Some((*other).clone())).collect();
             of.decide(&answers, ActiveMutant::NONE)

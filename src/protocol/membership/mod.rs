@@ -87,15 +87,12 @@ pub struct MembershipConfig {
     pub zone: Option<Arc<str>>,
     /// The node's weight; `None` keeps the weight in the member table.
     pub weight: Option<u32>,
-    /// What the node knew when it stopped; `None` if it founds a cluster.
+    /// What the node knew when it stopped; `None` if it founds a cluster alone.
     pub known: Option<Durable>,
-    /// Copies and quorums, if the node founds a cluster.
+    /// Copies and quorums, if the node founds a cluster alone.
     pub wanted: Wanted,
     /// Whether joins are committed without an operator, even while members hold data.
     pub auto_join: bool,
-    /// Number of nodes that found the cluster together. Until the layout has as many, joins are committed without an
-    /// operator.
-    pub founders: usize,
     /// Addresses at which members may be found, in addition to those in the member table.
     pub seeds: Vec<SocketAddr>,
     /// Seed of all random numbers.
@@ -110,7 +107,6 @@ pub struct Membership {
     context_key: ContextKey,
     partitions: u16,
     auto_join: bool,
-    founders: usize,
     seeds: Vec<SocketAddr>,
     /// The member table. This node's own progress in it is durable.
     rows: MemberTable,
@@ -192,7 +188,6 @@ impl Membership {
             context_key: config.context_key,
             partitions: config.partitions,
             auto_join: config.auto_join,
-            founders: config.founders,
             seeds: config.seeds,
             digest: rows.digest(),
             rows,

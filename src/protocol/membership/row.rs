@@ -186,6 +186,11 @@ impl Row {
         self.state == RowState::Removed
     }
 
+    /// Whether the node is known to have started. Only a node of the first layout has a row before its first start.
+    pub fn has_started(&self) -> bool {
+        self.start.count > 0
+    }
+
     /// Merges another row of the same node.
     pub fn join(&mut self, other: Row) {
         if (self.life(), &self.name) < (other.life(), &other.name) {

@@ -9,7 +9,7 @@ use sloop_protocol::causality::Replacement;
 use sloop_protocol::config::HEDGE_PERCENT;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Survey, Surveyed};
-use sloop_protocol::membership::{Durable, Knowledge, MembershipConfig, RowStart, may_join};
+use sloop_protocol::membership::{Candidate, Durable, Knowledge, MembershipConfig, Row, RowStart, may_join};
 use sloop_protocol::merkle::{LEAVES, LeafDelta, PartitionLeaf, PartitionSummary};
 use sloop_protocol::mutants::Mutant;
 use sloop_protocol::repair::RepairOrder;
@@ -96,9 +96,15 @@ impl Node {
         self.known.is_some()
     }
 
+    /// The node before it has a cluster.
+    pub(crate) fn candidate(&self) -> Candidate {
+        Candidate::new(Row::staged(self.name.as_str().into(), 0, self.incarnation, self.row_start(0)))
+    }
+
     /// Asks a member to let the node join. `None` if another node has the same name.
     pub(crate) fn join(&mut self, known: Knowledge) -> Option<()> {
         let durable = may_join(&self.name, self.incarnation, self.row_start(0), known).ok()?;
+        self.incarnation = durable.rows.get(durable.me)?.incarnation;
         self.known = Some(durable);
         Some(())
     }
@@ -247,7 +253,6 @@ impl Node {
             known: self.known.clone(),
             wanted: env.config.wanted,
             auto_join: env.config.auto_join,
-            founders: 1,
             seeds: vec![],
             mutant: env.mutant,
             seed: env.random.bits(),

@@ -440,17 +440,28 @@ fn nodes_stay_up_if_only_tcp_works_and_report_that_udp_fails() {
 }
 
 #[test]
-fn nodes_that_found_a_cluster_together_all_get_their_share_even_with_data() {
-    for seed in SEEDS {
+fn every_node_of_the_join_list_is_in_the_first_layout_despite_data_and_restarts() {
+    for (seed, nodes) in SEEDS.zip((2..=5).cycle()) {
         let mut world = World::new(seed);
-        world.founders = 3;
-        let first = world.found("n0");
-        world.nodes[first].holds_data = true;
+        world.bootstrap(nodes);
+        world.nodes[0].holds_data = true;
         world.run(seconds(2));
-        for name in ["n1", "n2"] {
-            world.join(name, 0).unwrap();
+        let first = world.nodes[0].view.as_ref().unwrap().layout.clone();
+        assert_eq!(first.rows().len(), nodes);
+
+        world.kill(0);
+        world.start(0);
+        // A candidate that restarts draws another id for its data directory.
+        world.nodes[1].incarnation += 1;
+        for at in 1..nodes {
+            world.run(seconds(2));
+            world.enter(at, world.knowledge(at - 1)).unwrap();
         }
-        world.until("all agree", 10, |world| world.agree(3));
+        world.until("all agree", 10, |world| world.agree(nodes));
+        for node in world.live() {
+            let view = node.view.as_ref().unwrap();
+            assert!(view.layout == first && view.has_its_data(&first, view.me), "seed {seed}: {}", node.name);
+        }
     }
 }
 

@@ -14,9 +14,9 @@ use sloop_wire::types::{ClusterId, CoreId, Instant, NodeId, Now, WallTime};
 
 use crate::causality::ContextKey;
 use crate::membership::{
-    Answer, Durable, Effect, ExchangeId, Input, Knowledge, Mark, MemberRequest, MemberRequestId, MemberTable,
-    Membership, MembershipConfig, Note, Order, OrderId, OrderRefused, Packet, Plan, Refusal, RowStart, RowState,
-    Transport, Unanswered, may_join,
+    Answer, Candidate, Durable, Effect, ExchangeId, Input, Knowledge, Mark, MemberRequest, MemberRequestId,
+    MemberTable, Membership, MembershipConfig, Note, Order, OrderId, OrderRefused, Packet, Plan, Refusal, Row,
+    RowStart, RowState, Transport, Unanswered, may_join,
 };
 use crate::mutants::ActiveMutant;
 use crate::ring::{Change, Layout, Liveness, Step, View, Wanted};
@@ -80,8 +80,6 @@ pub(super) struct World {
     pub(super) silent: BTreeSet<usize>,
     /// Whether nodes commit joins while members hold data.
     pub(super) auto_join: bool,
-    /// Number of nodes that found the cluster together.
-    pub(super) founders: usize,
     orders: u64,
     /// The hash of each layout that was ever stored, by its number.
     stored: BTreeMap<u64, u64>,
@@ -99,7 +97,6 @@ impl World {
             loss: 0,
             silent: BTreeSet::new(),
             auto_join: false,
-            founders: 1,
             orders: 0,
             stored: BTreeMap::new(),
         }
@@ -149,16 +146,36 @@ impl World {
         at
     }
 
+    /// Adds nodes with the same `join` list. The first one bootstraps their cluster and starts; the others do not.
+    pub(super) fn bootstrap(&mut self, nodes: usize) {
+        let mut candidates = Vec::new();
+        for i in 0..nodes {
+            let name = format!("n{i}");
+            let at = self.add(&name);
+            let row = Row::staged(name.into(), 0, self.nodes[at].incarnation, self.row_start(at, 0, 0));
+            candidates.push(Candidate::new(row));
+        }
+        let known =
+            candidates[0].bootstrap(&candidates[1..], CLUSTER, ContextKey::new(7), PARTITIONS, Wanted::default());
+        self.enter(0, known).unwrap();
+    }
+
     /// Adds a node that joins through the node `seed`, and starts it.
     pub(super) fn join(&mut self, name: &str, seed: usize) -> Result<usize, Refusal> {
         let at = self.add(name);
-        let known = self.knowledge(seed);
-        let node = &self.nodes[at];
-        let start = self.row_start(at, 0, 0);
-        let durable = may_join(name, node.incarnation, start, known)?;
-        self.nodes[at].disk = Some(durable);
-        self.start(at);
+        self.enter(at, self.knowledge(seed))?;
         Ok(at)
+    }
+
+    /// Starts a node with an empty data directory in the cluster that `known` describes.
+    pub(super) fn enter(&mut self, at: usize, known: Knowledge) -> Result<(), Refusal> {
+        let start = self.row_start(at, 0, 0);
+        let node = &mut self.nodes[at];
+        let durable = may_join(&node.name, node.incarnation, start, known)?;
+        node.incarnation = durable.rows.get(durable.me).unwrap().incarnation;
+        node.disk = Some(durable);
+        self.start(at);
+        Ok(())
     }
 
     fn row_start(&self, at: usize, count: u64, stamp: u64) -> RowStart {
@@ -178,7 +195,7 @@ impl World {
         node.life += 1;
         let count = node.starts;
         let start = self.row_start(at, count, stamp);
-        let (auto_join, founders) = (self.auto_join, self.founders);
+        let auto_join = self.auto_join;
         let node = &mut self.nodes[at];
         let config = MembershipConfig {
             cluster: CLUSTER,
@@ -192,7 +209,6 @@ impl World {
             known: node.disk.clone(),
             wanted: Wanted { n: 3, r: 2, w: 2 },
             auto_join,
-            founders,
             seeds: vec![],
             seed,
             mutant: ActiveMutant::NONE,

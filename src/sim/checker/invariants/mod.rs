@@ -2,6 +2,7 @@
 //! docs/SIMULATION.md and docs/PROMISES.md explain the invariants.
 
 mod durability;
+mod write_quorum;
 mod hints;
 mod restart;
 mod superseded;
@@ -57,6 +58,7 @@ pub(super) type Invariants = Vec<(&'static str, Box<dyn Invariant>)>;
 pub(super) fn all() -> Invariants {
     vec![
         ("durability", Box::new(durability::observe)),
+        ("write_quorum", Box::new(write_quorum::observe)),
         ("hints", Box::new(hints::Hints::default())),
         ("restart", Box::new(restart::Restart::default())),
         ("readable", Box::new(restart::readable)),

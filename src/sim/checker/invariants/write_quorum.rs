@@ -1,0 +1,42 @@
+//! No write is acknowledged before W nodes hold it durably. W comes from the request or from the configuration of the
+//! run, never from the reply or a layout: a node that mistakes itself for the whole cluster reports a W of 1.
+
+use sloop_wire::message::Reply;
+
+use super::{Checked, Instant, Model, Observation, about};
+
+pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
+    let Observation::Answered { call, outcome: Ok(Reply::Written(written)) } = seen else { return Ok(()) };
+    let w = match call.request.terms().quorum {
+        0 => model.config.wanted.w,
+        requested => requested,
+    };
+    let holders = model.holders(call.key(), written.dot);
+    if holders >= usize::from(w) {
+        return Ok(());
+    }
+    about(call.key(), format!("{} was acknowledged while {holders} nodes held it, but W is {w}", written.dot))
+}
+
+#[cfg(test)]
+mod tests {
+    use sloop_protocol::mutants::ActiveMutant;
+    use sloop_protocol::ring::Wanted;
+
+    use crate::run_config::RunConfig;
+    use crate::trace::Trace;
+    use crate::world::World;
+    use crate::{Random, Scenario};
+
+    #[test]
+    fn a_node_that_serves_alone_before_the_others_have_joined_violates_the_invariant() {
+        let mut random = Random::new(1);
+        let config = RunConfig { wanted: Wanted::default(), nodes: 3, ..RunConfig::draw(Scenario::Calm, &mut random) };
+        let mut world = World::new(random, config, ActiveMutant::NONE, Trace::off());
+        let first = world.cluster.add();
+        world.start(first);
+        world.clients.start(50, &mut world.cluster.env);
+        world.run(std::time::Duration::from_secs(5));
+        assert_eq!(world.cluster.env.checker.violation.map(|violation| violation.invariant), Some("write_quorum"));
+    }
+}

@@ -15,14 +15,14 @@ use sloop_control::acceptor::Acceptor;
 use sloop_control::dialer::Dialer;
 use sloop_control::gossip::Gossip;
 use sloop_control::history::History;
-use sloop_control::http::{Phase, server};
+use sloop_control::http::server;
 use sloop_control::listener::Listener;
 use sloop_control::members_shown::MembersShown;
 use sloop_control::metrics::Metrics;
-use sloop_control::node::{Experiment, Load, LoadSource, Node as Shown, Workload};
+use sloop_control::node::{Experiment, Load, LoadSource, Node as Shown, Phase, Workload};
 use sloop_control::notify::Notify;
 use sloop_control::settle::{SettleError, Settled, Wants};
-use sloop_control::{gossip, history, http, listener, members, settle};
+use sloop_control::{gossip, history, http, listener, members, readiness, settle};
 use sloop_protocol::membership::{MembershipConfig, Refusal, RowStart};
 use sloop_protocol::mutants::ActiveMutant;
 use sloop_runtime::clients::access::Guard;
@@ -95,13 +95,18 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Resu
         config.pin = false;
     }
     // From here on, the node answers health checks.
-    let (pages, routers) = watch::channel(http::unready(Phase::Joining));
-    server::spawn(Listener::new(web, limits.http)?, routers, reload.tls.subscribe(), config.http_idle_timeout);
+    let front = Front::new();
+    server::spawn(
+        Listener::new(web, limits.http)?,
+        front.routers.subscribe(),
+        reload.tls.subscribe(),
+        config.http_idle_timeout,
+    );
     let mut signals = StopSignals::listen()?;
     // Waiting for a cluster and recovery may both take long. The same signals end them, even if this is process 1, for
     // which the kernel has no default action.
     let Started { node, binary, shown, past, gossip, membership_config } = tokio::select! {
-        started = start(&config, sockets, addresses, &reload, &metrics, &pages) => started?,
+        started = start(&config, sockets, addresses, &reload, &metrics, &front) => started?,
         () = signals.next() => {
             tracing::info!("stopped before the start was complete");
             return Ok(CommandOutput::default());
@@ -115,14 +120,21 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Resu
     let notify = Notify::here();
     let mut membership = Gossip::begin(gossip, membership_config)?;
     let binary = Listener::new(binary, limits.binary)?;
-    let serving = async {
-        connected(&shown).await;
-        drop(pages.send_replace(http::router(shown.clone())));
+    let opening = async {
+        wait_for_first_members(&shown, &front).await;
+        wait_for_links(&shown).await;
+        front.open(http::router(shown.clone()));
         logs::announce(&ready);
         notify.ready();
-        // None of these futures ever ends, so no error is lost here.
+    };
+    let serving = async {
+        // Without a view, the cores would consider themselves the whole cluster.
+        let mut members = shown.members.clone();
+        members.wait_for(|shown| shown.view.is_some()).await.expect("the membership task runs as long as this one");
+        // None of these futures can fail, so no error is lost here.
         tokio::join!(
             acceptor.serve(binary),
+            opening,
             metrics.watch_disk(data_dir),
             metrics.watch_store(shown.store.clone()),
             history::keep(shown.members.clone(), Arc::clone(shown.metrics.recorder()), past),
@@ -138,9 +150,35 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Resu
     };
     membership.leave();
     notify.stopping();
-    drop(pages.send_replace(http::unready(Phase::Stopping)));
+    front.close(Phase::Stopping);
     stop(node, signals).await?;
     refusal.map_or(Ok(CommandOutput::default()), |refusal| Err(refused(refusal)))
+}
+
+/// What clients and health checks see of the node's start and stop.
+struct Front {
+    routers: watch::Sender<http::Router>,
+    /// `None` from the end of the start to the beginning of the stop.
+    phase: watch::Sender<Option<Phase>>,
+}
+
+impl Front {
+    fn new() -> Front {
+        let phase = Phase::Joining;
+        Front { routers: watch::Sender::new(http::unready(phase)), phase: watch::Sender::new(Some(phase)) }
+    }
+
+    /// Answers only health checks, with this reason.
+    fn close(&self, phase: Phase) {
+        self.phase.send_replace(Some(phase));
+        drop(self.routers.send_replace(http::unready(phase)));
+    }
+
+    /// Begins to serve clients.
+    fn open(&self, router: http::Router) {
+        self.phase.send_replace(None);
+        drop(self.routers.send_replace(router));
+    }
 }
 
 /// A started node, and the parts of the control thread that serve it.
@@ -160,7 +198,7 @@ async fn start(
     (listen, http): (SocketAddr, SocketAddr),
     reload: &Reload,
     metrics: &Arc<Metrics>,
-    pages: &watch::Sender<http::Router>,
+    front: &Front,
 ) -> Result<Started, Failed> {
     let (address, advertise) = settle::locate(config.advertise.as_ref(), listen, &config.data_dir).await?;
     let wants = wants(config, address, http, reload);
@@ -169,12 +207,12 @@ async fn start(
         SettleError::Refused(refusal) => refused(refusal),
         error => error.into(),
     })?;
-    drop(pages.send_replace(http::unready(Phase::Recovering)));
+    front.close(Phase::Recovering);
     let (node_config, of_node) = (node_config(config, settled.founding, reload.guard.subscribe()), Arc::clone(metrics));
     let node = on_thread("start", move || Node::start(&node_config, |core| of_node.core(core)).map_err(Failed::from))
         .await??;
     metrics.io_backend(node.io_backend());
-    drop(pages.send_replace(http::unready(Phase::Connecting)));
+    front.close(Phase::Connecting);
 
     // Through these channels, orders and messages reach the membership, and all parts see its members.
     let (messages, received) = members::messages();
@@ -195,6 +233,7 @@ async fn start(
         door: node.door(),
         clock: node.clock(),
         heartbeats: node.heartbeats(),
+        phase: front.phase.subscribe(),
         metrics: Arc::clone(metrics),
         guard: reload.guard.subscribe(),
         party: party.clone(),
@@ -292,13 +331,31 @@ fn refused(refusal: Refusal) -> Failed {
     }
 }
 
-/// Waits until the cores know the cluster and have links to the other nodes. Earlier, they would consider themselves
-/// the whole cluster, or find no quorum. Nodes that start together wait for each other here, so this never takes long.
-async fn connected(shown: &Shown) {
+/// Waits until every node of the first layout has started. This only takes time while a new cluster bootstraps.
+async fn wait_for_first_members(shown: &Shown, front: &Front) {
     let mut members = shown.members.clone();
-    members.wait_for(|shown| shown.view.is_some()).await.expect("the membership task runs as long as this one");
+    let mut logged = Vec::new();
+    loop {
+        let rows = Arc::clone(&members.borrow_and_update().rows);
+        let missing = rows.iter().filter(|row| !row.has_started() && !row.is_removed());
+        let missing: Vec<String> = missing.map(|row| row.name.to_string()).collect();
+        if missing.is_empty() {
+            return;
+        }
+        if missing != logged {
+            tracing::info!(missing = missing.join(", "), "the new cluster serves when all of its nodes have started");
+            front.close(Phase::Bootstrapping);
+            logged = missing;
+        }
+        members.changed().await.expect("the membership task runs as long as this one");
+    }
+}
+
+/// Waits until the cores have links to the other nodes. Earlier, they would find no quorum. Nodes that start together
+/// wait for each other here, so this never takes long.
+async fn wait_for_links(shown: &Shown) {
     let linked = async {
-        while !shown.heartbeats.linked() {
+        while !readiness::are_links_settled(shown) {
             sleep(LINKED_LOOK).await;
         }
     };

@@ -104,7 +104,8 @@ pub(super) async fn look(api: &NodeApi, time_max: Duration) -> Result<Result<Clu
 }
 
 impl Cluster {
-    /// Why the cluster is not ready: the node is not a member, or another member is not up.
+    /// Why the cluster is not ready: the node is not a member, another member is not up, or a link between two
+    /// members does not work yet. In a rolling restart, stopping the next node would then fail requests.
     pub(super) fn unready(&self) -> Option<String> {
         let me = &self.me;
         match self.node(me) {
@@ -112,9 +113,15 @@ impl Cluster {
             Some(node) if node.state == "staged" => return Some(self.staged(node)),
             _ => return Some(format!("{me} is not a member")),
         }
-        let members = self.nodes.iter().filter(|node| node.state == "member");
-        let absent = members.filter(|node| node.liveness != "up").map(|node| &*node.name).collect::<Vec<_>>();
-        if absent.is_empty() { None } else { Some(format!("{me} does not see {} up", absent.join(", "))) }
+        let mut members = self.nodes.iter().filter(|node| node.state == "member");
+        let absent = members.clone().filter(|node| node.liveness != "up").map(|node| &*node.name).collect::<Vec<_>>();
+        if !absent.is_empty() {
+            return Some(format!("{me} does not see {} up", absent.join(", ")));
+        }
+        members.find_map(|node| {
+            let problem = node.problems.iter().find(|problem| problem.name.starts_with("link_"))?;
+            Some(problem.describe(&node.name))
+        })
     }
 
     /// Why a layout change is not complete.
@@ -184,6 +191,10 @@ mod tests {
         assert_eq!(cluster(&[("n2", "member", "up")]).unready().unwrap(), "n1 is not a member");
         let absent = [("n1", "member", "up"), ("n2", "member", "down"), ("n3", "member", "suspect")];
         assert_eq!(cluster(&absent).unready().unwrap(), "n1 does not see n2, n3 up");
+        let mut unlinked = cluster(&well);
+        let problems = json!([{"name": "link_connecting", "message": "no link", "advice": "Wait.", "blocking": false}]);
+        unlinked.nodes[1].problems = serde_json::from_value(problems).unwrap();
+        assert_eq!(unlinked.unready().unwrap(), "n2 reports: no link. Wait.");
     }
 
     /// Two members that were in sync 3 s ago.

@@ -47,6 +47,9 @@ const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(5);
 /// opens thousands of connections at once is slow.
 const TLS_HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(60);
 
+/// Longest time that a client waits for a node that is still starting. Other nodes are accepted at once.
+const START_WAIT_MAX: Duration = Duration::from_secs(2);
+
 /// Why a connection was refused.
 #[derive(Debug, thiserror::Error)]
 enum AcceptError {
@@ -194,6 +197,7 @@ impl Acceptor {
         let version = welcome.version;
         let socket = match socket {
             _ if handshake.kind == Kind::Client => {
+                timeout(START_WAIT_MAX, self.node.wait_until_serving()).await.map_err(|_| AcceptError::Late)?;
                 say(&mut socket, &Ok(welcome)).await?;
                 let caller = Caller::Client(TokenHash::of(handshake.token.as_bytes()));
                 return self.hand_over(socket, read, (peer, slot, caller), version);

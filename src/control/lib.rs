@@ -6,6 +6,7 @@
 pub mod members_shown;
 pub mod node;
 pub mod pool;
+pub mod readiness;
 pub mod listener;
 mod auth_failures;
 pub mod handshake;

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sloop_protocol::membership::{Mark, MemberTable, Row, RowState};
-use sloop_protocol::quorum::DefaultQuorums;
 use sloop_protocol::ring::View;
 use sloop_wire::types::NodeId;
 
@@ -20,28 +19,7 @@ pub struct MembersShown {
     pub clock_offsets: BTreeMap<NodeId, i64>,
 }
 
-/// Too few members are up, so requests fail on every node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("too few members are up: {up} of {all}. A read needs {read}, and a write {write}")]
-pub(crate) struct NoQuorum {
-    up: usize,
-    all: usize,
-    read: u8,
-    write: u8,
-}
-
 impl MembersShown {
-    /// Checks that enough members are up for reads and writes. Any member can be a fallback for an owner.
-    pub(crate) fn check_quorum(&self) -> Result<(), NoQuorum> {
-        let Some(view) = &self.view else { return Ok(()) };
-        let no_quorum = view.written().find_map(|layout| {
-            let (all, DefaultQuorums { r: read, w: write, .. }) = (layout.rows().len(), DefaultQuorums::of(layout));
-            let up = layout.rows().iter().filter(|row| view.is_up(row.node)).count();
-            (up < usize::from(read.max(write))).then_some(NoQuorum { up, all, read, write })
-        });
-        no_quorum.map_or(Ok(()), Err)
-    }
-
     /// Returns the progress of each member that takes part in the current layout change, as far as this node knows.
     /// Returns nothing if there is no change.
     pub(crate) fn marks(&self) -> Vec<(&Row, Mark)> {

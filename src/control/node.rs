@@ -38,6 +38,8 @@ pub struct Node {
     pub clock: Clock,
     /// Whether the cores are responsive.
     pub heartbeats: Arc<Heartbeats>,
+    /// How far the start or the stop has come; `None` in between.
+    pub phase: watch::Receiver<Option<Phase>>,
     pub metrics: Arc<Metrics>,
     /// The tokens of clients, from the current configuration.
     pub guard: watch::Receiver<Guard>,
@@ -59,6 +61,36 @@ pub struct Node {
     /// Where scrubs of the LSM tree are ordered.
     pub scrubs: flume::Sender<Order>,
     pub trees: TreeSource,
+}
+
+/// Why a node is not ready while it starts or stops.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Phase {
+    #[error("starting: the node looks for its cluster. Its log names the nodes that it waits for")]
+    Joining,
+    #[error("starting: the node recovers its data")]
+    Recovering,
+    /// The node has its data, but no view of the cluster.
+    #[error("starting: the node connects to the other nodes")]
+    Connecting,
+    /// The first layout names nodes that have not started yet.
+    #[error("starting: the new cluster waits for all nodes in join. The log names those that are missing")]
+    Bootstrapping,
+    /// The node still serves, so that load balancers have time to notice that it is not ready.
+    #[error("the node is stopping, and serves only until its drain period ends")]
+    Draining,
+    /// The node finishes the requests in flight.
+    #[error("the node is stopping")]
+    Stopping,
+}
+
+impl Node {
+    /// Waits until the start is complete, so that clients may send requests.
+    pub(crate) async fn wait_until_serving(&self) {
+        let has_started = |phase: &Option<Phase>| matches!(phase, None | Some(Phase::Draining | Phase::Stopping));
+        // An error means that the process is ending, and the cores reject all requests.
+        let _ = self.phase.clone().wait_for(has_started).await;
+    }
 }
 
 /// Returns how much data the node holds. This reads the LSM tree, and may take a while.

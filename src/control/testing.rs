@@ -46,7 +46,6 @@ pub(super) fn node(token: Option<&str>) -> (Node, flume::Receiver<Arrival>) {
     let (arrived, arrivals) = flume::unbounded();
     let boxes = (0..CORES.count).map(|core| begin_core(core, arrived.clone()).into()).collect();
     let heartbeats = Heartbeats::new(CORES.count);
-    heartbeats.serve(true);
     let ring = Ring::new(RING);
     let node = Node {
         name: "node-a".into(),
@@ -58,6 +57,7 @@ pub(super) fn node(token: Option<&str>) -> (Node, flume::Receiver<Arrival>) {
         door: Door::new(ring, CORES, boxes),
         clock: Clock::start(),
         heartbeats: Arc::new(heartbeats),
+        phase: watch::channel(None).1,
         metrics: Arc::new(Metrics::recording("test")),
         guard: watch::channel(Guard::simple(token)).1,
         party: party("node-a", SECRET),

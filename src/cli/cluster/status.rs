@@ -64,6 +64,9 @@ pub(crate) struct Node {
     pub(crate) http: String,
     pub(crate) state: String,
     pub(crate) liveness: String,
+    pub(crate) ready: Option<bool>,
+    #[serde(default)]
+    pub(crate) problems: Vec<Problem>,
     pub(crate) zone: String,
     pub(crate) weight: u32,
     pub(crate) partitions: u32,
@@ -80,6 +83,23 @@ pub(crate) struct Node {
     pub(crate) holds_data: Option<bool>,
     pub(crate) clock_offset_ms: Option<i64>,
     pub(crate) certificate_left_ms: Option<u64>,
+}
+
+/// Something that keeps a node from serving, or that impairs it.
+#[derive(Clone, Debug, Deserialize)]
+pub(crate) struct Problem {
+    pub(crate) name: String,
+    message: String,
+    advice: String,
+    blocking: bool,
+}
+
+impl Problem {
+    /// Describes the problem of this node, and what to do about it.
+    pub(crate) fn describe(&self, node: &str) -> String {
+        let state = if self.blocking { "is not ready" } else { "reports" };
+        format!("{node} {state}: {}. {}", self.message, self.advice)
+    }
 }
 
 impl Cluster {
@@ -99,9 +119,9 @@ impl Cluster {
         let mut output = CommandOutput::default();
         output.line(&self.summary());
         let has_certificates = self.nodes.iter().any(|node| node.certificate_left_ms.is_some());
-        let names = ["NAME", "UP", "STATE", "ZONE", "WEIGHT", "SHARE", "KEYS", "DELETED", "BYTES", "HINTS", "IN SYNC"];
+        let names = ["NAME", "UP", "STATE", "READY", "ZONE", "WEIGHT", "SHARE", "KEYS", "DELETED", "BYTES", "HINTS"];
         let certificate = has_certificates.then_some("CERTIFICATE EXPIRES");
-        let names = names.into_iter().chain(["OUT OF SYNC SINCE"]).chain(certificate).chain(["ADDRESS"]);
+        let names = names.into_iter().chain(["IN SYNC", "OUT OF SYNC SINCE"]).chain(certificate).chain(["ADDRESS"]);
         table(&mut output, &names.collect::<Vec<_>>(), self.nodes.iter().map(|node| node.row(has_certificates)));
         self.advice().iter().for_each(|line| output.line(line));
         output
@@ -142,13 +162,14 @@ impl Cluster {
                     ));
                 }
                 "suspect" => advice.push(format!("{name} does not respond. It will be up or down within seconds.")),
-                _ if node.keys.is_none() => advice.push(format!(
+                _ if node.keys.is_none() && node.problems.is_empty() => advice.push(format!(
                     "{name} did not send its numbers. It may have just stopped; or {} cannot reach http://{http}, or \
                      has another token.",
                     self.me
                 )),
                 _ => {}
             }
+            advice.extend(node.problems.iter().map(|problem| problem.describe(name)));
             if node.state == "staged" {
                 advice.push(self.staged(node));
             }
@@ -219,6 +240,7 @@ impl Node {
             self.name.clone(),
             self.liveness.clone(),
             self.state.clone(),
+            self.ready.map_or("?", |ready| if ready { "yes" } else { "no" }).to_owned(),
             if self.zone.is_empty() { "-".to_owned() } else { self.zone.clone() },
             self.weight.to_string(),
             format!("{:.1} %", 100.0 * self.share),
@@ -263,7 +285,8 @@ mod tests {
     fn node(name: &str, state: &str, liveness: &str) -> Json {
         json!({"name": name, "address": "10.0.0.1:7600", "http": "10.0.0.1:7601", "state": state, "liveness": liveness,
                "zone": "", "weight": 1, "partitions": 512, "share": 0.5, "cores": 1, "keys": 12, "bytes": 3_145_728,
-               "tombstones": 2, "hints": 0, "inSyncAgeMs": 4_321, "startCount": 1, "holdsData": false})
+               "tombstones": 2, "hints": 0, "inSyncAgeMs": 4_321, "startCount": 1, "holdsData": false,
+               "ready": true})
     }
 
     fn cluster(nodes: &[Json]) -> Cluster {
@@ -277,11 +300,11 @@ mod tests {
         assert_eq!(
             String::from_utf8(text).unwrap(),
             "cluster c1, layout 3: N 3, R 2, W 2, 1024 partitions\n\
-             NAME    UP  STATE   ZONE  WEIGHT  SHARE   KEYS  DELETED  BYTES    HINTS  IN SYNC    \
+             NAME    UP  STATE   READY  ZONE  WEIGHT  SHARE   KEYS  DELETED  BYTES    HINTS  IN SYNC    \
              OUT OF SYNC SINCE  ADDRESS\n\
-             n1      up  member  -     1       50.0 %  12    2        3.0 MiB  0      4.3 s ago  \
+             n1      up  member  yes    -     1       50.0 %  12    2        3.0 MiB  0      4.3 s ago  \
              -                  10.0.0.1:7600\n\
-             node-2  up  member  -     1       50.0 %  12    2        3.0 MiB  0      4.3 s ago  \
+             node-2  up  member  yes    -     1       50.0 %  12    2        3.0 MiB  0      4.3 s ago  \
              -                  10.0.0.1:7600\n"
         );
     }
@@ -328,6 +351,10 @@ mod tests {
         mute["keys"] = Json::Null;
         let mute = advice(&[well.clone(), mute]);
         assert!(mute[0].contains("n1 cannot reach http://10.0.0.1:7601"), "{mute:?}");
+
+        let mut full = node("n2", "member", "up");
+        full["problems"] = json!([{"name": "disk_full", "message": "it is full", "advice": "Act.", "blocking": true}]);
+        assert_eq!(advice(&[well.clone(), full]), ["n2 is not ready: it is full. Act."]);
 
         let fresh = advice(&[well.clone(), node("n2", "staged", "up")]);
         assert!(fresh.iter().any(|line| line.contains("within seconds")), "{fresh:?}");

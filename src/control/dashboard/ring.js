@@ -286,7 +286,7 @@ export function ring({ choose }) {
         const { name, liveness } = part.node
         const doing = live.nodes[name]
         const load = doing?.requests
-        const state = liveness !== 'up' ? liveness : doing?.problem ? 'unready' : part.node.state
+        const state = liveness !== 'up' ? liveness : part.node.ready === false ? 'unready' : part.node.state
         const text = STATES[state] ?? (load == null ? '–' : `${brief(load)}/s`)
         Object.assign(part, { button, load: load ?? 0, goal: { from: part.from, to: part.to } })
         const old = before.get(name)

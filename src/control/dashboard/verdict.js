@@ -103,11 +103,22 @@ function silent({ silent, down, unavailable }) {
   return finding('warn', `${names(silent)} ${verb(silent.length, 'is', 'are')} silent`, text, wait)
 }
 
-function unready({ live }) {
-  const [name, node] = Object.entries(live.nodes).find(([, node]) => node.problem) ?? []
-  if (!name) return null
-  const [reason, advice] = sentences(node.problem)
-  return finding('bad', `${name} is not ready`, reason, ...(advice ? [step(advice)] : []))
+/** The first node with a problem that passes `test`, and that problem. */
+function findProblem(nodes, test) {
+  const node = nodes.find(node => node.problems.some(test))
+  return node ? { ...node.problems.find(test), node: node.name } : null
+}
+
+function unready({ nodes }) {
+  const problem = findProblem(nodes, ({ blocking }) => blocking)
+  if (!problem) return null
+  return finding('bad', `${problem.node} is not ready`, sentences(problem.message).join(' ').trim(), step(problem.advice))
+}
+
+function brokenLink({ nodes }) {
+  const problem = findProblem(nodes, ({ name }) => name === 'link_disconnected' || name === 'link_stalled')
+  if (!problem) return null
+  return finding('warn', `${problem.node} has a broken link`, `${problem.message}.`, step(problem.advice))
 }
 
 function failing({ lately }) {
@@ -235,7 +246,7 @@ function well({ cluster, members }) {
 /** Of two findings that are equally bad, the first one gives the headline. */
 const RULES = [
   ...[unavailable, down, silent, unready, failing, overloaded, nearlyFull, damaged, slow, disagreeing, clocks],
-  ...[expiring, unproven, changing, behind, staged],
+  ...[brokenLink, expiring, unproven, changing, behind, staged],
 ]
 
 /** The headline, and what else there is. `apartSince`: since when nodes have used different layouts. */

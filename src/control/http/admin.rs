@@ -1,6 +1,5 @@
 //! Health, information, metrics and Merkle trees, for operators and their tools.
 
-use std::fmt;
 use std::sync::Arc;
 
 use axum::extract::State;
@@ -15,12 +14,16 @@ use sloop_wire::message::Failure;
 use super::access::CheckedRequest;
 use super::request::token_range;
 use super::{Api, BASE64, Refusal, Result, reply};
+use crate::readiness::{self, Problem, ProblemJson};
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(super) struct Health {
     /// "ok", or what is wrong.
     status: String,
+    /// Everything that makes the check fail. Absent if it passes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    problems: Vec<ProblemJson>,
 }
 
 #[derive(Serialize)]
@@ -61,22 +64,21 @@ struct MerkleLeaf {
 }
 
 pub(super) async fn live(State(api): State<Arc<Api>>) -> Response {
-    health(api.node.heartbeats.live())
+    health(api.node.heartbeats.live().err().map(Problem::CoreStalled).as_slice())
 }
 
 pub(super) async fn ready(State(api): State<Arc<Api>>) -> Response {
-    match api.node.heartbeats.ready() {
-        Ok(()) => health(api.node.members.borrow().check_quorum()),
-        error => health(error),
-    }
+    health(&readiness::problems(&api.node))
 }
 
-pub(super) fn health(health: Result<(), impl fmt::Display>) -> Response {
-    let (code, status) = match health {
-        Ok(()) => (StatusCode::OK, "ok".to_owned()),
-        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason.to_string()),
+/// Responds to a health check. It needs no token, so it leaves out the problems that do not block, which name peers.
+pub(super) fn health(problems: &[Problem]) -> Response {
+    let problems: Vec<_> = problems.iter().filter(|problem| problem.is_blocking()).map(Problem::json).collect();
+    let (code, status) = match problems.first() {
+        None => (StatusCode::OK, "ok".to_owned()),
+        Some(first) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}. {}", first.message, first.advice)),
     };
-    (code, reply::json(&Health { status })).into_response()
+    (code, reply::json(&Health { status, problems })).into_response()
 }
 
 pub(super) async fn info(State(api): State<Arc<Api>>) -> Response {

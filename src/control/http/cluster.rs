@@ -14,6 +14,7 @@ use super::reply::Base64;
 use super::{Phase, Result, reply, request};
 use crate::members_shown::MembersShown;
 use crate::node::Node;
+use crate::readiness::{self, Problem, ProblemJson};
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -65,6 +66,10 @@ struct NodeJson<'a> {
     state: RowState,
     #[serde(with = "LivenessJson")]
     liveness: Liveness,
+    /// Whether the node passes its readiness check; null if that is not known.
+    ready: Option<bool>,
+    /// What keeps the node from serving, or impairs it.
+    problems: Vec<ProblemJson>,
     /// Nodes of one zone can fail together.
     zone: &'a str,
     /// The node's share of the data, relative to the weights of the others.
@@ -239,7 +244,18 @@ impl<'a> ClusterJson<'a> {
             let (row, place) = (shown.rows.get(member.node), in_layout(member.node));
             let load = place.map_or(0, |(_, load)| load);
             let offset = shown.clock_offsets.get(&member.node).copied();
+            let (ready, problems) = match numbers.get(&member.node) {
+                Some(NumbersJson { problems, .. }) => {
+                    (Some(problems.iter().all(|problem| !problem.blocking)), problems.clone())
+                }
+                None if readiness::is_unreachable(node, view, member.node) => {
+                    (Some(false), vec![Problem::Unreachable.json()])
+                }
+                None => ((member.liveness == Liveness::Down).then_some(false), Vec::new()),
+            };
             NodeJson {
+                ready,
+                problems,
                 name: &member.name,
                 address: member.address.to_string(),
                 http: member.http.to_string(),

@@ -66,8 +66,6 @@ struct DoingJson {
     disk_size: Option<f64>,
     /// Whether a part of the node's store is damaged.
     is_damaged: bool,
-    /// Why the node does not serve reads and writes; null if it does.
-    problem: Option<String>,
     /// The number of the layout that is in force on the node.
     layout: u64,
 }
@@ -148,7 +146,7 @@ impl LastResponses {
     }
 
     fn doing(&self, node: NodeId, activity: &ActivityJson, cores: u16, network: f64) -> DoingJson {
-        let ActivityJson { problem, layout, now, .. } = activity;
+        let ActivityJson { layout, now, .. } = activity;
         let level = |name: &str| now.levels.get(name).copied().filter(|level| 0.0 < *level);
         let last = self.moments.last(node);
         DoingJson {
@@ -160,7 +158,6 @@ impl LastResponses {
             disk_free: level("diskFree"),
             disk_size: level("diskSize"),
             is_damaged: level("damaged").is_some(),
-            problem: problem.clone(),
             layout: *layout,
         }
     }

@@ -50,7 +50,8 @@ use self::access::Need;
 use self::experiments::Experiments;
 use self::live::LastResponses;
 use self::refusal::Refusal;
-use super::node::Node;
+use super::node::{Node, Phase};
+use super::readiness::Problem;
 
 /// Memory for incoming request bodies. Further requests wait.
 const BODIES_BYTES_MAX: usize = 64 << 20;
@@ -118,26 +119,11 @@ impl Api {
     }
 }
 
-/// Why a node does not serve now.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Phase {
-    #[error("starting: the node looks for its cluster. Its log names the nodes that it waits for")]
-    Joining,
-    #[error("starting: the node recovers its data")]
-    Recovering,
-    /// The node has its data, but no view of the cluster.
-    #[error("starting: the node connects to the other nodes")]
-    Connecting,
-    /// The node finishes the requests in flight.
-    #[error("the node is stopping")]
-    Stopping,
-}
-
 /// The API of a node that does not serve: it answers health checks, and says why it is not ready.
 pub fn unready(phase: Phase) -> Router {
-    let ready = get(move || async move { admin::health(Err(phase)) });
+    let ready = get(move || async move { admin::health(&[Problem::Phase(phase)]) });
     Router::new()
-        .route("/health/live", get(async || admin::health(Ok::<(), Phase>(()))))
+        .route("/health/live", get(async || admin::health(&[])))
         .route("/health/ready", ready.clone())
         .route("/admin/health", ready)
         .merge(dashboard::files())

@@ -20,6 +20,7 @@ use super::client::{self, Answer, RequestError, To};
 use super::{Result, reply, request};
 use crate::history::{Now, Sample};
 use crate::node::Node;
+use crate::readiness::{self, Problem, ProblemJson};
 
 /// Longest time for the responses of all other nodes. Later ones are ignored.
 const NUMBERS_TIME_MAX: Duration = Duration::from_secs(1);
@@ -37,6 +38,8 @@ pub(super) struct NumbersJson {
     cluster: String,
     #[serde(flatten)]
     pub(super) figures: HoldingJson,
+    /// What keeps the node from serving, or impairs it.
+    pub(super) problems: Vec<ProblemJson>,
     /// What the node did lately. Only for a request with `since`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) activity: Option<ActivityJson>,
@@ -47,8 +50,6 @@ pub(super) struct NumbersJson {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Activity")]
 pub(super) struct ActivityJson {
-    /// Why the node does not serve reads and writes; null if it does.
-    pub(super) problem: Option<String>,
     /// The number of the layout that is in force on the node.
     pub(super) layout: u64,
     pub(super) now: Now,
@@ -60,7 +61,6 @@ impl ActivityJson {
     fn of(node: &Node, since: u64) -> ActivityJson {
         let (history, members) = (node.history.borrow(), node.members.borrow());
         ActivityJson {
-            problem: node.heartbeats.ready().err().map(|problem| problem.to_string()),
             layout: members.view.as_ref().map_or(0, |view| view.layout.stamp().number),
             now: history.now.clone(),
             samples: history.since(since).cloned().collect(),
@@ -173,6 +173,7 @@ async fn own_numbers(node: &Node, since: Option<u64>) -> NumbersJson {
         name: node.name.to_string(),
         cluster: node.cluster.to_string(),
         figures: HoldingJson::of(&own_holding(node).await, certificate_left),
+        problems: readiness::problems(node).iter().map(Problem::json).collect(),
         activity: since.map(|since| ActivityJson::of(node, since)),
     }
 }

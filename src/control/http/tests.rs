@@ -238,11 +238,16 @@ async fn health_is_ok_when_it_is_true() {
         assert_eq!((response.status, &response.body[..]), (StatusCode::OK, &br#"{"status":"ok"}"#[..]), "{path}");
     }
 
-    site.node.heartbeats.serve(false);
+    site.node.heartbeats.show_full(CoreId(0), true);
+    site.node.heartbeats.stop_writes(CoreId(1));
 
     let response = stranger.get("/admin/health").await;
     assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE);
-    assert_eq!(response.json()["status"], json!("the node is starting or stopping"));
+    let body = response.json();
+    let status = "core 1 accepts no writes, because its log has failed. Check the disk, and restart the node.";
+    assert_eq!(body["status"], status);
+    assert_eq!([&body["problems"][0]["name"], &body["problems"][1]["name"]], ["log_failed", "disk_full"]);
+    assert_eq!(site.get("/admin/cluster").await.json()["nodes"][0]["problems"], body["problems"]);
     assert_eq!(stranger.get("/health/ready").await.status, StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(stranger.get("/health/live").await.status, StatusCode::OK);
 }

@@ -26,6 +26,9 @@
 //! 0xa7  collected bits
 //! 0xa8  report   as set
 //! 0xff  failure  the request was not understood: nothing was done
+//!
+//! kind  both     body
+//! 0x2a  probe    padding only. The receiver responds with a probe of the same id
 //! ```
 //! A saturated core adds 0x10 to the kinds 0xa0 to 0xaf.
 //! `bits` are a count u32, and as many bits, the first one in the lowest place of its byte. `sets` encodes sets; other
@@ -67,6 +70,7 @@ const LEAVES: u8 = 0x26;
 const PULL: u8 = 0x27;
 const COLLECT: u8 = 0x28;
 const LIST: u8 = 0x29;
+const PROBE: u8 = 0x2a;
 
 const STORED: u8 = 0xa0;
 const SAME: u8 = 0xa1;
@@ -94,6 +98,9 @@ const SATURATED: u8 = 0x10;
 
 /// Bytes for the small parts of a request.
 const SMALL_PARTS_BYTES: usize = 256;
+
+/// Padding of a probe. It exceeds a jumbo frame, so TCP has to send at least one packet of the full size.
+const PROBE_BYTES: usize = 9 * 1024;
 
 /// Largest frame between nodes, in bytes. It has room for a set of the largest size, merged with some more.
 pub const PEER_BYTES_MAX: usize = ANSWER_BYTES_MAX;
@@ -270,6 +277,19 @@ pub fn encode_peer_response(out: &mut BytesMut, id: CallId, response: &PeerRespo
         return encode_peer_response(out, id, &PeerResponse::Refused(Refused::Unreadable), is_saturated);
     }
     turn_kind_bits(&mut out[start..], flag(is_saturated, SATURATED));
+}
+
+/// Appends a probe, which tests whether large packets pass a link. The response has the same encoding.
+pub fn encode_probe(out: &mut BytesMut, id: CallId) {
+    put_frame(out, id, |out| {
+        out.put_u8(PROBE);
+        out.put_bytes(0, PROBE_BYTES);
+    });
+}
+
+/// Whether a frame is a probe or the response to one.
+pub fn is_probe(frame: &Frame<'_>) -> bool {
+    frame.kind == PROBE
 }
 
 /// Whether the core that sent this response is saturated.

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sloop_protocol::codec::peer::{
-    PEER_BYTES_MAX, Question, decode_peer_request, encode_misunderstood, encode_peer_response,
+    PEER_BYTES_MAX, Question, decode_peer_request, encode_misunderstood, encode_peer_response, encode_probe, is_probe,
 };
 use sloop_protocol::peer::PeerResponse;
 use sloop_protocol::queueing_delay::QueueingDelay;
@@ -126,6 +126,8 @@ pub enum End {
 pub enum ReceivedRequest {
     Call(Call),
     PeerRequest(Question),
+    /// A peer tests its link.
+    Probe,
 }
 
 /// A decoded frame, or why it is invalid. Later frames can be read in both cases. Both variants are boxed, because a
@@ -137,7 +139,7 @@ impl ReceivedRequest {
     pub fn key(&self) -> Option<&Key> {
         match self {
             ReceivedRequest::Call(Call::One(request)) => request.key(),
-            ReceivedRequest::Call(_) => None,
+            ReceivedRequest::Call(_) | ReceivedRequest::Probe => None,
             ReceivedRequest::PeerRequest(question) => question.request.key(),
         }
     }
@@ -336,6 +338,7 @@ impl Connection {
             let id = frame.id;
             let request = match self.caller {
                 Caller::Client(_) => decode_call(frame).map(|call| Box::new(ReceivedRequest::Call(call))),
+                Caller::Peer(_) if is_probe(&frame) => Ok(Box::new(ReceivedRequest::Probe)),
                 Caller::Peer(_) => decode_peer_request(frame).map(|one| Box::new(ReceivedRequest::PeerRequest(one))),
             };
             (id, request.map_err(|error| Box::new(error.into())))
@@ -370,6 +373,11 @@ impl Connection {
     /// Responds to a peer, like [`answer`](Connection::answer), and says whether this core is saturated.
     pub fn respond(&self, id: CallId, response: &PeerResponse, is_saturated: bool) -> usize {
         self.end(id, |out| encode_peer_response(out, id, response, is_saturated))
+    }
+
+    /// Responds to a probe, like [`answer`](Connection::answer).
+    pub fn echo_probe(&self, id: CallId) -> usize {
+        self.end(id, |out| encode_probe(out, id))
     }
 
     /// Responds that a frame was invalid, like [`answer`](Connection::answer).

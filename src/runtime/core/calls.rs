@@ -30,6 +30,7 @@ impl Core {
         match request {
             ReceivedRequest::Call(call) => self.on_call(connection, id, call),
             ReceivedRequest::PeerRequest(question) => self.on_peer_request(connection, id, question),
+            ReceivedRequest::Probe => self.on_probe(connection, id),
         }
     }
 

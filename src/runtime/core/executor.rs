@@ -26,7 +26,7 @@ use super::mail::{CoreMessage, Mail};
 use super::schedule::{BEAT_BUSY, Schedule};
 use super::{Core, Parts, Phase};
 use crate::clients::access::Guard;
-use crate::clients::connection::{Arrival, Connection};
+use crate::clients::connection::{Arrival, Caller, Connection};
 use crate::entropy;
 use crate::io::{Backend, Watch};
 use crate::metrics::heartbeat::Heartbeats;
@@ -274,7 +274,7 @@ impl<B: Backend> Shared<B> {
             connections.tick(core);
             core.flush();
             heartbeats.show_full(self.id, core.is_out_of_room());
-            heartbeats.show_linked(self.id, core.links_are_settled());
+            heartbeats.show_links(self.id, core.link_states());
             connections.iter().for_each(Connection::look_for_room);
             if SWEEP <= core.instant().since(*swept_at) {
                 *swept_at = core.instant();
@@ -374,6 +374,9 @@ impl<B: Backend> Shared<B> {
 
 fn welcome(core: &mut Core, connections: &mut Connections, arrival: Arrival) {
     let peer = arrival.peer;
+    if let Caller::Peer(node) = arrival.caller {
+        core.on_peer_accepted(node);
+    }
     match connections.welcome(core.instant(), arrival) {
         Ok(()) => core.metrics().connections_opened.increment(1),
         Err(error) => tracing::warn!(%peer, %error, "a connection broke before its first request"),

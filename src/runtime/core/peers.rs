@@ -22,7 +22,8 @@ use super::{Core, Phase};
 use crate::clients::connection::Connection;
 use crate::clients::gather;
 use crate::fair::Tenant;
-use crate::peers::link::{End, Link, Question, ReceivedResponse};
+use crate::metrics::heartbeat::LinkState;
+use crate::peers::link::{End, Link, Question, Received};
 
 /// Time between two notices about the same layout. Every request of a peer may cause one.
 const COMPARED_AGAIN: Duration = Duration::from_millis(100);
@@ -104,9 +105,20 @@ impl Core {
         self.lose(lost);
     }
 
-    /// Whether the core has a view, and has connected to all reachable members, or has failed to connect.
-    pub fn links_are_settled(&self) -> bool {
-        0 < self.parts.shard.view().epoch && self.links.are_settled()
+    /// The state of the links to each peer, sorted by node.
+    pub fn link_states(&self) -> impl Iterator<Item = (NodeId, LinkState)> + Clone {
+        self.links.states()
+    }
+
+    /// A core of another node has connected to this one.
+    pub fn on_peer_accepted(&mut self, node: NodeId) {
+        self.links.on_accepted(self.now.instant, node);
+    }
+
+    /// Echoes the probe of a peer.
+    pub(super) fn on_probe(&mut self, connection: &Rc<Connection>, id: CallId) {
+        self.replies.charge(connection.account(), connection.echo_probe(id));
+        self.becomes_dirty(connection);
     }
 
     pub fn waits_for(&self, to: End, attempt: u64) -> bool {
@@ -123,7 +135,8 @@ impl Core {
         }
     }
 
-    pub fn on_peer_response(&mut self, link: &Link, received: ReceivedResponse) {
+    pub fn on_peer_response(&mut self, link: &Link, received: Received) {
+        let Received::Response(received) = received else { return self.links.on_probe(self.now.instant, link) };
         self.links.on_response(link, &received);
         if received.is_saturated {
             self.feed(Input::PeerSaturated(received.request));

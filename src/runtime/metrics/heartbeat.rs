@@ -9,7 +9,8 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use metrics::Counter;
-use sloop_wire::types::CoreId;
+use sloop_wire::types::{CoreId, NodeId};
+use tokio::sync::watch;
 
 /// A core without a heartbeat for this long hangs. An idle core has twenty heartbeats in this time.
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);
@@ -20,12 +21,11 @@ const LATE_MS: u64 = 200;
 /// Time between two calls of [`Heartbeats::wake_late`].
 pub const LATE_PERIOD: Duration = Duration::from_millis(100);
 
-/// The heartbeats of all cores, and whether the node serves.
+/// The heartbeats of all cores, and what each core reports with them.
 #[derive(Debug)]
 pub struct Heartbeats {
     started: Instant,
     heartbeats: Box<[Heartbeat]>,
-    serving: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -34,7 +34,8 @@ struct Heartbeat {
     beaten_at: AtomicU64,
     writes_stopped: AtomicBool,
     disk_full: AtomicBool,
-    linked: AtomicBool,
+    /// The state of the links to each peer, sorted by node.
+    links: watch::Sender<Vec<(NodeId, LinkState)>>,
     alarm: OnceLock<Alarm>,
 }
 
@@ -48,31 +49,32 @@ struct Alarm {
     rung_at: AtomicU64,
 }
 
-/// Why a node is unhealthy.
+/// The state of the links to one peer, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LinkState {
+    /// All links are connected, and the last probe has returned.
+    Working,
+    /// The first connection attempt or the first probe has no result yet.
+    Connecting,
+    /// A link has ended, or could not be connected.
+    Disconnected,
+    /// The links are connected, but a probe has timed out, and none has returned since.
+    Stalled,
+}
+
+/// A core hangs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum HealthError {
-    /// A core hangs. Restart the node: all acknowledged writes are in the log.
-    #[error("core {core} has been unresponsive for {silent_ms} ms")]
-    Unresponsive { core: CoreId, silent_ms: u64 },
-    /// The log of a core has failed. Reads continue.
-    #[error("core {core} accepts no writes, because its log has failed: check the disk, and restart the node")]
-    WritesStopped { core: CoreId },
-    /// The disk is full: the node refuses writes until there is room. Reads continue.
-    #[error("the disk is full: free some space, then writes resume")]
-    DiskFull,
-    #[error("the node is starting or stopping")]
-    NotServing,
+#[error("core {core} has been unresponsive for {silent_ms} ms")]
+pub struct Unresponsive {
+    core: CoreId,
+    silent_ms: u64,
 }
 
 impl Heartbeats {
-    /// Heartbeats of now, for a node that does not serve yet.
+    /// Heartbeats of now.
     #[expect(clippy::disallowed_methods, reason = "the clock of liveness itself")]
     pub fn new(cores: u16) -> Heartbeats {
-        Heartbeats {
-            started: Instant::now(),
-            heartbeats: (0..cores).map(|_| Heartbeat::default()).collect(),
-            serving: AtomicBool::new(false),
-        }
+        Heartbeats { started: Instant::now(), heartbeats: (0..cores).map(|_| Heartbeat::default()).collect() }
     }
 
     pub fn beat(&self, core: CoreId) {
@@ -102,18 +104,22 @@ impl Heartbeats {
         self.heartbeats[core.index()].disk_full.store(full, Ordering::Relaxed);
     }
 
-    /// Records whether the core has connected to all reachable nodes, or has failed to connect.
-    pub fn show_linked(&self, core: CoreId, linked: bool) {
-        self.heartbeats[core.index()].linked.store(linked, Ordering::Relaxed);
+    /// Records the state of the core's links to each peer, sorted by node.
+    pub fn show_links(&self, core: CoreId, states: impl Iterator<Item = (NodeId, LinkState)> + Clone) {
+        let links = &self.heartbeats[core.index()].links;
+        let has_changed = !states.clone().eq(links.borrow().iter().copied());
+        if has_changed {
+            links.send_replace(states.collect());
+        }
     }
 
-    /// Whether every core has connected to all reachable nodes, or has failed to connect.
-    pub fn linked(&self) -> bool {
-        self.heartbeats.iter().all(|heartbeat| heartbeat.linked.load(Ordering::Relaxed))
-    }
-
-    pub fn serve(&self, serving: bool) {
-        self.serving.store(serving, Ordering::Relaxed);
+    /// Returns the worst state of the links from any core to this peer.
+    pub fn link_state(&self, node: NodeId) -> LinkState {
+        let state = |heartbeat: &Heartbeat| {
+            let links = heartbeat.links.borrow();
+            links.binary_search_by_key(&node, |(node, _)| *node).map_or(LinkState::Connecting, |i| links[i].1)
+        };
+        self.heartbeats.iter().map(state).max().unwrap_or(LinkState::Connecting)
     }
 
     /// Milliseconds since the node started.
@@ -121,30 +127,25 @@ impl Heartbeats {
         u64::try_from(self.started.elapsed().as_millis()).expect("584 million years fit")
     }
 
-    pub fn live(&self) -> Result<(), HealthError> {
+    pub fn live(&self) -> Result<(), Unresponsive> {
         self.live_at(self.uptime_ms())
     }
 
-    pub fn ready(&self) -> Result<(), HealthError> {
-        self.live()?;
-        if !self.serving.load(Ordering::Relaxed) {
-            return Err(HealthError::NotServing);
-        }
-        let mut stopped = self.by_core().filter(|(_, heartbeat)| heartbeat.writes_stopped.load(Ordering::Relaxed));
-        if let Some((core, _)) = stopped.next() {
-            return Err(HealthError::WritesStopped { core });
-        }
-        match self.heartbeats.iter().any(|heartbeat| heartbeat.disk_full.load(Ordering::Relaxed)) {
-            true => Err(HealthError::DiskFull),
-            false => Ok(()),
-        }
+    /// Returns the first core whose log has failed.
+    pub fn failed_log(&self) -> Option<CoreId> {
+        self.by_core().find(|(_, heartbeat)| heartbeat.writes_stopped.load(Ordering::Relaxed)).map(|(core, _)| core)
     }
 
-    fn live_at(&self, now_ms: u64) -> Result<(), HealthError> {
+    /// Whether any core rejects writes because the disk is full.
+    pub fn is_disk_full(&self) -> bool {
+        self.heartbeats.iter().any(|heartbeat| heartbeat.disk_full.load(Ordering::Relaxed))
+    }
+
+    fn live_at(&self, now_ms: u64) -> Result<(), Unresponsive> {
         let silence = |heartbeat: &Heartbeat| now_ms.saturating_sub(heartbeat.beaten_at.load(Ordering::Relaxed));
         match self.by_core().max_by_key(|(_, heartbeat)| silence(heartbeat)) {
             Some((core, heartbeat)) if u128::from(silence(heartbeat)) > SILENCE_MAX.as_millis() => {
-                Err(HealthError::Unresponsive { core, silent_ms: silence(heartbeat) })
+                Err(Unresponsive { core, silent_ms: silence(heartbeat) })
             }
             _ => Ok(()),
         }
@@ -219,24 +220,6 @@ mod tests {
         heartbeats.heartbeats[1].beaten_at.store(7_500, Ordering::Relaxed);
 
         assert_eq!(heartbeats.live_at(9_000), Ok(()));
-        assert_eq!(heartbeats.live_at(10_000), Err(HealthError::Unresponsive { core: CoreId(1), silent_ms: 2_500 }));
-    }
-
-    #[test]
-    fn a_node_is_ready_when_it_serves_and_every_core_writes() {
-        let heartbeats = Heartbeats::new(2);
-        assert_eq!(heartbeats.ready(), Err(HealthError::NotServing));
-
-        heartbeats.serve(true);
-        assert_eq!(heartbeats.ready(), Ok(()));
-
-        heartbeats.show_full(CoreId(0), true);
-        assert_eq!(heartbeats.ready(), Err(HealthError::DiskFull));
-        heartbeats.show_full(CoreId(0), false);
-        assert_eq!(heartbeats.ready(), Ok(()));
-
-        heartbeats.stop_writes(CoreId(1));
-        assert_eq!(heartbeats.ready(), Err(HealthError::WritesStopped { core: CoreId(1) }));
-        assert_eq!(heartbeats.live(), Ok(()), "it still answers reads");
+        assert_eq!(heartbeats.live_at(10_000), Err(Unresponsive { core: CoreId(1), silent_ms: 2_500 }));
     }
 }

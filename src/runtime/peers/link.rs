@@ -9,7 +9,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sloop_protocol::codec::peer::{
-    PEER_BYTES_MAX, PeerRequestTooLarge, decode_peer_response, encode_peer_request, is_saturated,
+    PEER_BYTES_MAX, PeerRequestTooLarge, decode_peer_response, encode_peer_request, encode_probe, is_probe,
+    is_saturated,
 };
 use sloop_protocol::ids::PeerRequestId;
 use sloop_protocol::io::SenderState;
@@ -35,6 +36,9 @@ const ANSWER_MAX: Duration = Duration::from_secs(30);
 
 /// An empty buffer with more capacity than this is freed. The requests of one turn fit.
 const KEPT_BYTES: usize = 64 * 1024;
+
+/// The id of all probes. The ids of requests are at least 2^32.
+const PROBE_ID: CallId = CallId(1);
 
 pub type End = (NodeId, CoreId);
 
@@ -83,6 +87,14 @@ pub struct ReceivedResponse {
     /// Bytes of the response.
     pub bytes: usize,
     pub is_saturated: bool,
+}
+
+/// A frame that has arrived on a link.
+#[derive(Debug)]
+pub enum Received {
+    Response(ReceivedResponse),
+    /// The echo of a probe.
+    Probe,
 }
 
 /// Why a link ends, for the log.
@@ -159,11 +171,12 @@ impl Link {
     }
 
     /// The next complete response. Fails if the peer violates the protocol.
-    pub fn next_response(&self, now: Instant) -> Result<Option<ReceivedResponse>, Broken> {
-        let read = |frame: Frame<'_>| (frame.id, frame.bytes(), is_saturated(&frame), decode_peer_response(frame));
-        let Some((id, bytes, is_saturated, response)) = self.stream.next_frame(read)? else {
-            return Ok(None);
+    pub fn next_response(&self, now: Instant) -> Result<Option<Received>, Broken> {
+        let read = |frame: Frame<'_>| {
+            (!is_probe(&frame)).then(|| (frame.id, frame.bytes(), is_saturated(&frame), decode_peer_response(frame)))
         };
+        let Some(frame) = self.stream.next_frame(read)? else { return Ok(None) };
+        let Some((id, bytes, is_saturated, response)) = frame else { return Ok(Some(Received::Probe)) };
         match (response?, id) {
             (Err(failure), CallId::NONE) => Err(Broken::Refused(failure)),
             (response, id) => {
@@ -176,7 +189,8 @@ impl Link {
                     NoResponse::NotTaken
                 });
                 let Sent { id: request, at, traffic, .. } = sent;
-                Ok(Some(ReceivedResponse { request, response, took: now.since(at), traffic, bytes, is_saturated }))
+                let took = now.since(at);
+                Ok(Some(Received::Response(ReceivedResponse { request, response, took, traffic, bytes, is_saturated })))
             }
         }
     }
@@ -201,6 +215,16 @@ impl Link {
             return Err(too_large);
         }
         Ok(bytes)
+    }
+
+    /// Encodes a probe behind the requests that wait, and returns its size in bytes.
+    pub(super) fn put_probe(&self) -> usize {
+        self.stream.put(|out| encode_probe(out, PROBE_ID))
+    }
+
+    /// When bytes last arrived.
+    pub(super) fn read_at(&self) -> Instant {
+        self.stream.read_at()
     }
 
     /// Returns true for the first request since the last send.

@@ -27,7 +27,9 @@ use sloop_wire::types::{CoreId, Instant, NodeId};
 
 use super::dial::DialRequest;
 use super::link::{End, Link, Question, ReceivedResponse};
+use super::probe::{Action, Prober};
 use crate::metrics::core::{CoreMetrics, PeerMetrics};
+use crate::metrics::heartbeat::LinkState;
 
 /// Pauses between two attempts to connect. They double after each failure. Jitter keeps nodes from
 /// reconnecting all at once.
@@ -76,6 +78,7 @@ struct Peer {
     member: Member,
     /// One for each core of the member.
     lines: Vec<Line>,
+    prober: Prober,
     metrics: Rc<PeerMetrics>,
 }
 
@@ -215,11 +218,28 @@ impl Links {
         peer.metrics.links.increment(1);
     }
 
-    /// Whether the core has connected to all reachable members, or has failed to connect.
-    pub fn are_settled(&self) -> bool {
-        let is_settled = |line: &Line| 0 < line.failures || matches!(line.state, State::Up(_));
-        let answers = |peer: &&Peer| peer.member.liveness != Liveness::Down;
-        self.peers.values().filter(answers).all(|peer| peer.lines.iter().all(is_settled))
+    /// The state of the links to each peer, sorted by node.
+    pub fn states(&self) -> impl Iterator<Item = (NodeId, LinkState)> + Clone {
+        self.peers.iter().map(|(node, peer)| (*node, peer.state()))
+    }
+
+    /// A probe has returned on this link.
+    pub fn on_probe(&mut self, now: Instant, link: &Link) {
+        if let Some(peer) = self.peers.get_mut(&link.to().0) {
+            peer.prober.on_returned(now, peer.lines.len());
+        }
+    }
+
+    /// A peer has connected to this core, so it is probably back: cuts short the back-off of the links to it.
+    pub fn on_accepted(&mut self, now: Instant, node: NodeId) {
+        let Some(peer) = self.peers.get(&node) else { return };
+        let soon = now + BACKOFF_MIN;
+        let is_waiting = |line: &Line| matches!(line.state, State::Down) && line.due.is_some_and(|due| due > soon);
+        let lines = (0..).map(CoreId).zip(&peer.lines);
+        let waiting: Vec<CoreId> = lines.filter(|(_, line)| is_waiting(line)).map(|(core, _)| core).collect();
+        for core in waiting {
+            self.set_due((node, core), Some(soon));
+        }
     }
 
     /// A link has ended. Returns the requests that are lost with it.
@@ -232,6 +252,7 @@ impl Links {
         {
             peer.metrics.links.decrement(1);
             peer.metrics.links_lost.increment(1);
+            peer.prober.on_lost(core.index());
             if now.since(link.begun) > GOOD_AGE {
                 line.failures = 0;
             }
@@ -249,11 +270,31 @@ impl Links {
                 State::Up(_) => unreachable!("a line that is up is not due"),
             }
         }
+        self.probe(now);
         if now.since(self.looked) >= LOOK {
             self.looked = now;
             for (node, peer) in &self.peers {
                 peer.look(now);
                 peer.metrics.show_health(health(*node));
+            }
+        }
+    }
+
+    /// Queues the probes that are due.
+    fn probe(&mut self, now: Instant) {
+        let peers = self.peers.len();
+        for peer in self.peers.values_mut() {
+            let State::Up(link) = &peer.lines[peer.prober.line].state else { continue };
+            match peer.prober.poll(now, link.read_at(), peers) {
+                Action::Send => {
+                    self.queued_bytes += link.put_probe();
+                    if link.becomes_dirty() {
+                        self.dirty.push(Rc::clone(link));
+                    }
+                }
+                // Requests in flight may still succeed. If they do not, the link ends as silent.
+                Action::Reconnect if link.in_flight() == 0 => link.close(),
+                Action::Reconnect | Action::Wait => {}
             }
         }
     }
@@ -280,7 +321,9 @@ impl Links {
     fn begin_peer(&mut self, now: Instant, member: &Member, metrics: &CoreMetrics) {
         let lines = (0..member.cores.count).map(|_| Line { state: State::Down, failures: 0, due: None }).collect();
         let metrics = self.metrics_of(&member.name, metrics);
-        self.peers.insert(member.node, Peer { member: member.clone(), lines, metrics });
+        // The cores of this node start at different links, so that together they cover the peer's cores soon.
+        let prober = Prober::new(self.me.index() % usize::from(member.cores.count));
+        self.peers.insert(member.node, Peer { member: member.clone(), lines, prober, metrics });
         self.hurry(now, member.node);
     }
 
@@ -362,6 +405,15 @@ impl Links {
 }
 
 impl Peer {
+    fn state(&self) -> LinkState {
+        let state = |line: &Line| match line.state {
+            State::Up(_) => self.prober.state(),
+            _ if line.failures == 0 => LinkState::Connecting,
+            _ => LinkState::Disconnected,
+        };
+        self.lines.iter().map(state).max().unwrap_or(LinkState::Connecting)
+    }
+
     fn look(&self, now: Instant) {
         let (mut requests_in_flight, mut bytes) = (0, 0);
         for line in &self.lines {

@@ -3,3 +3,4 @@
 pub mod dial;
 pub mod link;
 pub mod links;
+mod probe;

@@ -195,7 +195,6 @@ impl Node {
             };
             node.executors.push(executor.serve(setup));
         }
-        node.heartbeats.serve(true);
         Ok(node)
     }
 
@@ -271,7 +270,6 @@ impl Node {
     /// Stops the node: accepts no more requests, finishes those in flight, and records a clean stop if all have ended.
     /// Fails if the stop was not clean. No acknowledged write is lost.
     pub fn stop(mut self) -> Result<(), StartError> {
-        self.heartbeats.serve(false);
         for inbox in &self.inboxes {
             // A core that has ended has no requests in flight.
             let _ = inbox.send(CoreMessage::Stop);

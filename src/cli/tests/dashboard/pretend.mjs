@@ -27,6 +27,8 @@ function node(i, { zones = 1 } = {}) {
     http: `10.0.${i % zones}.${i + 1}:7601`,
     state: 'member',
     liveness: 'up',
+    ready: true,
+    problems: [],
     zone: zones > 1 ? 'abcdefgh'[i % zones] : '',
     weight: 1,
     cores: 8,
@@ -57,7 +59,6 @@ const doing = (load, i) => ({
   diskFree: 900 * GIB,
   diskSize: 1000 * GIB,
   isDamaged: false,
-  problem: null,
   layout: 2,
 })
 
@@ -183,7 +184,9 @@ export const STATES = {
   },
   broken() {
     const world = cluster()
-    world.doing.n2.problem = 'core 0 has stopped writing after its log failed: restart the node when the disk is well'
+    const message = 'core 0 accepts no writes, because its log has failed'
+    const problem = { name: 'log_failed', message, advice: 'Check the disk, and restart the node.', blocking: true }
+    Object.assign(world.nodes[1], { ready: false, problems: [problem] })
     Object.assign(world.doing.n3, { diskFree: 60 * GIB })
     world.nodes[2].clockOffsetMs = 5300
     return world

@@ -18,6 +18,7 @@ const node = (name, more) => ({
   http: `${name}:7601`,
   state: 'member',
   liveness: 'up',
+  problems: [],
   share: 0.3,
   hints: 0,
   outOfSyncPartitions: 0,
@@ -83,11 +84,14 @@ test('a node that joins is no trouble', () => {
 })
 
 test('each alarm of one node names the node', () => {
-  const doing = more => ({ b: { problem: null, layout: 2, diskFree: 50, diskSize: 100, ...more } })
+  const doing = more => ({ b: { layout: 2, diskFree: 50, diskSize: 100, ...more } })
   const titleOf = more => judge({}, { doing: doing(more) }).title
   assert.equal(titleOf({}), 'All’s well')
   assert.equal(titleOf({ diskFree: 19 }), 'b is nearly full')
-  assert.equal(titleOf({ problem: 'the disk is full: free some space' }), 'b is not ready')
+  const having = (name, blocking) => judge({ b: { problems: [{ name, message: 'x', advice: 'Do y.', blocking }] } })
+  assert.equal(having('disk_full', true).title, 'b is not ready')
+  assert.equal(having('link_stalled', false).title, 'b has a broken link')
+  assert.equal(having('link_stalled', false).steps[0].say, 'Do y.')
   assert.match(judge({ b: { clockOffsetMs: -5000 } }).text, /The clock of b is 5 s behind the others/)
   const others = { clockOffsetMs: 9000 }
   assert.match(judge({ b: others, c: others }).text, /The clock of a is 9 s behind the others/)

@@ -202,7 +202,7 @@ export default function cluster() {
 
   function drawRow(row, node) {
     const doing = state.live.nodes[node.name]
-    const level = LEVELS[node.liveness] ?? (doing?.problem ? 'bad' : node.state === 'member' ? 'ok' : 'busy')
+    const level = LEVELS[node.liveness] ?? (node.ready === false ? 'bad' : node.state === 'member' ? 'ok' : 'busy')
     mark(row, 'aria-selected', node.name === chosen)
     mark(row, 'data-away', node.liveness === 'down')
     const sign = row.querySelector('.state')
@@ -212,7 +212,7 @@ export default function cluster() {
     }
     const notes = [
       LIVENESS[node.liveness],
-      doing?.problem && 'not ready',
+      node.liveness === 'up' && node.ready === false && 'not ready',
       STATES[node.state],
       node.zone && `zone ${node.zone}`,
     ]

@@ -137,3 +137,34 @@ async fn the_ring_tells_where_a_key_lives() {
     }
     assert_eq!(site.get("/admin/cluster?a=b").await.status, StatusCode::BAD_REQUEST);
 }
+
+#[tokio::test]
+async fn a_node_stays_ready_until_broken_links_cost_it_the_quorum() {
+    use sloop_runtime::metrics::heartbeat::LinkState::{Connecting, Disconnected, Stalled, Working};
+    let nowhere = SocketAddr::from(([127, 0, 0, 1], 1));
+    let members = ["node-a", "node-b", "node-c", "staged"].map(|name| member(name, nowhere, Liveness::Up));
+    let site = Site::of(node_with(view(members.to_vec()), None), None);
+    let cases = [
+        ([Working, Working], json!([true, null, null]), vec![]),
+        ([Working, Stalled], json!([true, null, false]), vec!["link_stalled"]),
+        ([Connecting, Connecting], json!([false, null, null]), vec!["link_connecting", "link_connecting", "no_quorum"]),
+        ([Disconnected, Stalled], json!([false, null, null]), vec!["link_disconnected", "link_stalled", "no_quorum"]),
+    ];
+    for (states, ready, problems) in cases {
+        let mut links = [(members[1].node, states[0]), (members[2].node, states[1])];
+        links.sort_unstable();
+        for core in [CoreId(0), CoreId(1)] {
+            site.node.heartbeats.beat(core);
+            site.node.heartbeats.show_links(core, links.into_iter());
+        }
+        let is_ready = site.get("/health/ready").await.status == StatusCode::OK;
+        let cluster = site.get("/admin/cluster").await.json();
+        let nodes = &cluster["nodes"];
+        assert_eq!(json!([nodes[0]["ready"], nodes[1]["ready"], nodes[2]["ready"]]), ready, "{states:?}");
+        assert_eq!(ready[0], is_ready, "{states:?}");
+        let own = nodes[0]["problems"].as_array().unwrap();
+        let mut names: Vec<&str> = own.iter().map(|problem| problem["name"].as_str().unwrap()).collect();
+        names.sort_unstable();
+        assert_eq!(names, problems);
+    }
+}

@@ -8,7 +8,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use bytes::{Bytes, BytesMut};
 use sloop_protocol::codec::peer::{
-    PEER_BYTES_MAX, Question as WireQuestion, decode_peer_request, encode_misunderstood, encode_peer_response,
+    PEER_BYTES_MAX, Question as WireQuestion, decode_peer_request, encode_misunderstood, encode_peer_response, is_probe,
 };
 use sloop_protocol::io::{Effect, Input, SenderState};
 use sloop_protocol::peer::{Merge, PeerRequest, Traffic};
@@ -194,7 +194,7 @@ impl Peer {
         self.say(&out);
     }
 
-    /// Requests that have arrived.
+    /// Requests that have arrived, without probes.
     fn received(&mut self) -> Vec<(CallId, WireQuestion)> {
         let mut bytes = vec![0; 64 * 1024];
         loop {
@@ -208,9 +208,9 @@ impl Peer {
             }
         }
         let mut received = vec![];
-        let read = |frame: Frame<'_>| (frame.id, decode_peer_request(frame).unwrap());
+        let read = |frame: Frame<'_>| (!is_probe(&frame)).then(|| (frame.id, decode_peer_request(frame).unwrap()));
         while let Some(request) = next_frame(&mut self.read, PEER_BYTES_MAX, read).unwrap() {
-            received.push(request);
+            received.extend(request);
         }
         received
     }

@@ -15,7 +15,7 @@ const BOTH_WAYS: &[(usize, usize)] = &[(0, 1), (1, 0)];
 const ONE_WAY: &[(usize, usize)] = &[(0, 1)];
 
 /// Starts three nodes on a separate network.
-fn three_on(net: &Net, homes: &[Home; 3]) -> [Node; 3] {
+pub(super) fn three_on(net: &Net, homes: &[Home; 3]) -> [Node; 3] {
     let (secret, join) = (secret(), [0, 1, 2].map(|node| format!("{}:7600", net.address(node))).join(","));
     let nodes = together(|node| {
         let (name, address) = (format!("n{node}"), net.address(node));

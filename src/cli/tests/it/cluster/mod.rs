@@ -4,6 +4,8 @@
 //! settings for the length and the number of faults.
 
 mod join;
+mod bootstrap;
+mod readiness;
 mod logs;
 mod names;
 mod secrets;

@@ -47,7 +47,8 @@ impl Net {
         prepare(&["ip", "link", "add", &end, "type", "veth", "peer", "name", "eth0", "netns", &space]);
         prepare(&["ip", "link", "set", &end, "master", &bridge, "up"]);
         prepare(&["ip", "-n", &space, "addr", "add", &address, "dev", "eth0"]);
-        prepare(&["ip", "-n", &space, "link", "set", "eth0", "up"]);
+        // With segmentation offload, a veth pair would pass large packets whatever its MTU.
+        prepare(&["ip", "-n", &space, "link", "set", "eth0", "gso_max_segs", "1", "up"]);
         prepare(&["ip", "-n", &space, "link", "set", "lo", "up"]);
     }
 
@@ -76,6 +77,18 @@ impl Net {
     pub(super) fn cut(&self, from: usize, to: usize) {
         let (space, to) = (self.space(from), self.address(to));
         prepare(&["ip", "-n", &space, "neigh", "replace", &to, "lladdr", NOBODY, "nud", "permanent", "dev", "eth0"]);
+    }
+
+    /// Sets the MTU of a node's port on the bridge. The node still assumes 1,500, so larger packets are lost silently.
+    pub(super) fn set_mtu(&self, node: usize, mtu: u16) {
+        prepare(&["ip", "link", "set", &self.end(node), "mtu", &mtu.to_string()]);
+    }
+
+    /// Adds (`"add"`) or deletes (`"del"`) rules that drop a node's TCP packets from and to port 7600. UDP passes.
+    pub(super) fn block_tcp(&self, node: usize, verb: &str) {
+        for port in ["sport", "dport"] {
+            prepare(&["ip", "-n", &self.space(node), "rule", verb, "ipproto", "tcp", port, "7600", "blackhole"]);
+        }
     }
 
     /// Ends [`Net::cut`].

@@ -60,6 +60,21 @@ fn an_expired_certificate_is_refused() {
 }
 
 #[test]
+#[ignore = "needs curl"]
+fn a_node_that_requires_tls_is_not_ready_with_an_expired_certificate() {
+    let (home, certificates) = (Home::new(), Certificates::new(&["n1"]));
+    done(&sloop(&["tls", "init", &certificates.file(""), "n1", "--valid", "1s"]));
+    let node = home.start_with(&[words(&certificates.flags("n1")), vec!["--tls-required"]].concat());
+    let url = format!("https://{}/health/ready", node.http);
+    eventually("the readiness check fails", || {
+        let arguments = ["--silent", "--insecure", "--noproxy", "*", "--write-out", "%{http_code}", &url];
+        let output = std::process::Command::new("curl").args(arguments).output().expect("this test needs curl");
+        let response = text(&output.stdout);
+        response.contains("certificate_invalid") && response.ends_with("503")
+    });
+}
+
+#[test]
 fn tls_init_keeps_its_ca_and_says_what_it_cannot_do() {
     let certificates = Certificates::new(&["n1,10.0.0.5", "n2"]);
     let (ca, first) = (fs::read(certificates.file("ca.pem")).unwrap(), fs::read(certificates.file("n1.pem")).unwrap());

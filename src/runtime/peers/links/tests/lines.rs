@@ -155,3 +155,20 @@ fn names_that_are_counted_are_bounded() {
     }
     assert!(table.links.counted.len() <= NAMES_MAX + 1);
 }
+
+#[test]
+fn a_connection_from_a_peer_cuts_the_backoff_short() {
+    let mut table = Table::new(1);
+    table.see(&[("node-b", nowhere(), ONE_CORE)]);
+    assert!(table.links.states().eq([(node_b(), LinkState::Connecting)]));
+    let mut dial_request = table.dial_requests().remove(0);
+    for _ in 0..8 {
+        table.fail(&dial_request);
+        dial_request = table.wait().1;
+    }
+    table.fail(&dial_request);
+    assert!(table.links.states().eq([(node_b(), LinkState::Disconnected)]));
+
+    table.links.on_accepted(table.now, node_b());
+    assert_eq!(table.wait().0, BACKOFF_MIN);
+}

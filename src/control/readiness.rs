@@ -1,0 +1,184 @@
+//! Decides whether a node is ready. `/health/ready`, `sloop cluster status` and the dashboard all show the result of
+//! [`problems`].
+//!
+//! A node judges only its own ability to serve. A broken link to one peer is reported, but makes the node unready only
+//! if too few peers remain for a quorum, so one bad node does not take the healthy ones out of a load balancer.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use sloop_protocol::membership::Row;
+use sloop_protocol::quorum::DefaultQuorums;
+use sloop_protocol::ring::{Member, View};
+use sloop_runtime::metrics::heartbeat::{LinkState, Unresponsive};
+use sloop_wire::types::{CoreId, NodeId};
+
+use super::node::{Node, Phase};
+
+/// Something that keeps a node from serving, or that impairs it.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Problem {
+    #[error(transparent)]
+    Phase(Phase),
+    #[error("the node has left its cluster")]
+    Removed,
+    #[error(transparent)]
+    CoreStalled(Unresponsive),
+    #[error("core {0} accepts no writes, because its log has failed")]
+    LogFailed(CoreId),
+    #[error("the disk is full")]
+    DiskFull,
+    #[error("a TLS certificate has expired or is not valid yet, and tls_required is set")]
+    CertificateInvalid,
+    /// `up` members of a layout respond to gossip, and `reachable` of them also have working links.
+    #[error("too few members are reachable ({reachable} of {all}; a read needs {read}, and a write {write})")]
+    NoQuorum { reachable: usize, up: usize, all: usize, read: u8, write: u8 },
+    /// Reported on behalf of a member that cannot report its own problems.
+    #[error("it responds to gossip, but not on its data links")]
+    Unreachable,
+    #[error("the data links to {0} are not connected yet")]
+    LinkConnecting(Arc<str>),
+    #[error("{0} responds to gossip, but TCP connections to it fail")]
+    LinkDisconnected(Arc<str>),
+    #[error("{0} responds to gossip, but large messages to or from it do not arrive")]
+    LinkStalled(Arc<str>),
+}
+
+/// A problem of a node.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename = "Problem")]
+pub(crate) struct ProblemJson {
+    /// A stable identifier, such as `disk_full`.
+    name: String,
+    /// What is wrong.
+    pub(crate) message: String,
+    /// What to do about it.
+    pub(crate) advice: String,
+    /// Whether the problem makes the node unready.
+    pub(crate) blocking: bool,
+}
+
+impl Problem {
+    fn name(&self) -> &'static str {
+        match self {
+            Problem::Phase(Phase::Draining | Phase::Stopping) => "stopping",
+            Problem::Phase(_) => "starting",
+            Problem::Removed => "removed",
+            Problem::CoreStalled(_) => "core_stalled",
+            Problem::LogFailed(_) => "log_failed",
+            Problem::DiskFull => "disk_full",
+            Problem::CertificateInvalid => "certificate_invalid",
+            Problem::NoQuorum { .. } => "no_quorum",
+            Problem::Unreachable => "unreachable",
+            Problem::LinkConnecting(_) => "link_connecting",
+            Problem::LinkDisconnected(_) => "link_disconnected",
+            Problem::LinkStalled(_) => "link_stalled",
+        }
+    }
+
+    fn advice(&self) -> &'static str {
+        match self {
+            Problem::Phase(_) | Problem::Removed => "Send requests to another node.",
+            Problem::CoreStalled(_) => "Restart the node if this lasts. Acknowledged writes are safe in its log.",
+            Problem::LogFailed(_) => "Check the disk, and restart the node.",
+            Problem::DiskFull => "Delete keys or free some space, then writes resume.",
+            Problem::CertificateInvalid => "Renew it (`sloop tls init`), or correct the clock. The log names it.",
+            Problem::NoQuorum { reachable, up, .. } if reachable == up => {
+                "Start the members that are down, or restore the network to them."
+            }
+            Problem::LinkConnecting(_) => "Wait a few seconds.",
+            Problem::NoQuorum { .. } | Problem::Unreachable | Problem::LinkDisconnected(_) => {
+                "Check the firewall for the TCP port of `listen`, the certificates, and the packet size (MTU) between \
+                 the nodes."
+            }
+            Problem::LinkStalled(_) => {
+                "Check the packet size (MTU) on the path, for example with `ping -M do -s 1472`, and look for packet \
+                 loss in one direction or a stalled core."
+            }
+        }
+    }
+
+    /// Whether the problem makes the node unready.
+    pub(crate) fn is_blocking(&self) -> bool {
+        !matches!(self, Problem::LinkConnecting(_) | Problem::LinkDisconnected(_) | Problem::LinkStalled(_))
+    }
+
+    pub(crate) fn json(&self) -> ProblemJson {
+        ProblemJson {
+            name: self.name().to_owned(),
+            message: self.to_string(),
+            advice: self.advice().to_owned(),
+            blocking: self.is_blocking(),
+        }
+    }
+}
+
+/// Returns all problems of the node, the blocking ones first. The node is ready if none is blocking.
+pub(crate) fn problems(node: &Node) -> Vec<Problem> {
+    let mut problems = Vec::from_iter(node.phase.borrow().map(Problem::Phase));
+    problems.extend(node.heartbeats.live().err().map(Problem::CoreStalled));
+    problems.extend(node.heartbeats.failed_log().map(Problem::LogFailed));
+    if node.heartbeats.is_disk_full() {
+        problems.push(Problem::DiskFull);
+    }
+    let tls = node.party.tls.borrow();
+    if tls.is_required && tls.identity.as_ref().is_some_and(|identity| identity.problem().is_some()) {
+        problems.push(Problem::CertificateInvalid);
+    }
+    let members = node.members.borrow();
+    if members.rows.get(node.party.node).is_some_and(Row::is_removed) {
+        problems.push(Problem::Removed);
+    }
+    if let Some(view) = &members.view {
+        problems.extend(no_quorum(node, view));
+        problems.extend(peers(view).filter(|peer| view.is_up(peer.node)).filter_map(|peer| link_problem(node, peer)));
+    }
+    problems
+}
+
+/// Whether every link has been tested or has failed, and gossip agrees with the working ones. Before that, a node that
+/// has just started would fail requests for lack of a quorum.
+pub fn are_links_settled(node: &Node) -> bool {
+    let Some(view) = node.members.borrow().view.clone() else { return false };
+    peers(&view).all(|peer| match node.heartbeats.link_state(peer.node) {
+        LinkState::Working => view.is_up(peer.node),
+        LinkState::Connecting => false,
+        LinkState::Disconnected | LinkState::Stalled => !view.is_up(peer.node),
+    })
+}
+
+/// The other members that requests are sent to.
+fn peers(view: &View) -> impl Iterator<Item = &Member> {
+    let is_peer = |node| node != view.me && view.written().any(|layout| layout.has(node));
+    view.members.iter().filter(move |member| is_peer(member.node))
+}
+
+/// Checks that enough members are reachable for reads and writes. Any member can be a fallback for a replica.
+fn no_quorum(node: &Node, view: &View) -> Option<Problem> {
+    let is_linked = |peer: &NodeId| *peer == view.me || node.heartbeats.link_state(*peer) == LinkState::Working;
+    view.written().find_map(|layout| {
+        let DefaultQuorums { r: read, w: write, .. } = DefaultQuorums::of(layout);
+        let up = layout.rows().iter().map(|row| row.node).filter(|peer| view.is_up(*peer));
+        let reachable = up.clone().filter(is_linked).count();
+        let problem = Problem::NoQuorum { reachable, up: up.count(), all: layout.rows().len(), read, write };
+        (reachable < usize::from(read.max(write))).then_some(problem)
+    })
+}
+
+fn link_problem(node: &Node, peer: &Member) -> Option<Problem> {
+    let name = Arc::clone(&peer.name);
+    match node.heartbeats.link_state(peer.node) {
+        LinkState::Working => None,
+        LinkState::Connecting => Some(Problem::LinkConnecting(name)),
+        LinkState::Disconnected => Some(Problem::LinkDisconnected(name)),
+        LinkState::Stalled => Some(Problem::LinkStalled(name)),
+    }
+}
+
+/// Whether a member that has not reported its problems is evidently not ready. The fault that breaks its links often
+/// blocks its report too. A node without a quorum blames nobody, because it may be the one that is cut off.
+pub(crate) fn is_unreachable(node: &Node, view: &View, peer: NodeId) -> bool {
+    let is_broken = matches!(node.heartbeats.link_state(peer), LinkState::Disconnected | LinkState::Stalled);
+    is_broken && view.is_up(peer) && no_quorum(node, view).is_none()
+}

@@ -1,0 +1,117 @@
+//! Tests whether a peer's data links work. Gossip cannot tell: its packets are small, and usually travel over UDP.
+//!
+//! A core sends a large frame on one link to each peer at a time, and the core at the other end echoes it. This exposes
+//! an MTU black hole, loss in one direction and a stalled core, even while no client sends requests.
+
+use std::time::Duration;
+
+use sloop_wire::types::Instant;
+
+use crate::metrics::heartbeat::LinkState;
+
+/// Minimum time between two probes of one peer.
+const INTERVAL_MIN: Duration = Duration::from_secs(3);
+
+/// In a large cluster, the interval is this long for each peer. That limits the traffic of a core to 40 kB per second.
+const INTERVAL_PER_PEER: Duration = Duration::from_millis(500);
+
+/// A link has stalled if nothing at all has arrived on it for this long while a probe is in flight. Other responses
+/// count too, because a probe may wait behind many requests.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a core has to do for the probes of a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    Wait,
+    Send,
+    /// The probe has timed out. A new connection recovers sooner than TCP, whose retransmissions back off.
+    Reconnect,
+}
+
+/// The probes of one peer.
+#[derive(Debug)]
+pub(super) struct Prober {
+    /// Index of the link to probe. It only advances after a success, so a bad link is not hidden by good ones.
+    pub(super) line: usize,
+    /// When the probe in flight was sent.
+    sent_at: Option<Instant>,
+    /// When the last probe returned; `None` if a link has ended since.
+    returned_at: Option<Instant>,
+    has_timed_out: bool,
+}
+
+impl Prober {
+    /// Starts with the link that has this index.
+    pub(super) fn new(line: usize) -> Prober {
+        Prober { line, sent_at: None, returned_at: None, has_timed_out: false }
+    }
+
+    /// Returns what to do now. `read_at` is when bytes last arrived on the probed link, and `peers` is the number of
+    /// peers of this core.
+    pub(super) fn poll(&mut self, now: Instant, read_at: Instant, peers: usize) -> Action {
+        let interval = INTERVAL_PER_PEER.saturating_mul(u32::try_from(peers).unwrap_or(u32::MAX)).max(INTERVAL_MIN);
+        match self.sent_at {
+            Some(sent_at) if now.since(sent_at.max(read_at)) > TIMEOUT => {
+                self.has_timed_out = true;
+                Action::Reconnect
+            }
+            None if self.returned_at.is_none_or(|returned_at| now.since(returned_at) >= interval) => {
+                self.sent_at = Some(now);
+                Action::Send
+            }
+            _ => Action::Wait,
+        }
+    }
+
+    /// Records that the probe has returned. The peer has this number of `lines`.
+    pub(super) fn on_returned(&mut self, now: Instant, lines: usize) {
+        *self = Prober { returned_at: Some(now), ..Prober::new((self.line + 1) % lines) };
+    }
+
+    /// Records that a link has ended. The next connection may be no better, so it has to pass a probe first.
+    pub(super) fn on_lost(&mut self, line: usize) {
+        self.returned_at = None;
+        if line == self.line {
+            self.sent_at = None;
+        }
+    }
+
+    /// The state of the peer's links, provided that all of them are connected.
+    pub(super) fn state(&self) -> LinkState {
+        match self.returned_at {
+            _ if self.has_timed_out => LinkState::Stalled,
+            Some(_) => LinkState::Working,
+            None => LinkState::Connecting,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Instant {
+        Instant(seconds * 1_000_000)
+    }
+
+    #[test]
+    fn a_link_stalls_only_if_nothing_arrives_and_stays_stalled_across_a_reconnect() {
+        let mut prober = Prober::new(0);
+        assert_eq!(prober.poll(at(0), at(0), 2), Action::Send);
+        assert_eq!(prober.state(), LinkState::Connecting);
+        prober.on_returned(at(0), 2);
+        assert_eq!([prober.poll(at(2), at(0), 2), prober.poll(at(3), at(0), 100)], [Action::Wait; 2]);
+        assert_eq!(prober.poll(at(3), at(0), 2), Action::Send);
+
+        assert_eq!(prober.poll(at(10), at(9), 2), Action::Wait);
+        assert_eq!(prober.state(), LinkState::Working, "other responses still arrive");
+        assert_eq!(prober.poll(at(12), at(9), 2), Action::Reconnect);
+        assert_eq!(prober.state(), LinkState::Stalled);
+
+        prober.on_lost(1);
+        assert_eq!(prober.poll(at(13), at(13), 2), Action::Send);
+        assert_eq!((prober.line, prober.state()), (1, LinkState::Stalled));
+        prober.on_returned(at(13), 2);
+        assert_eq!((prober.line, prober.state()), (0, LinkState::Working));
+    }
+}

@@ -258,6 +258,7 @@ async fn start(
         cluster,
         clock: node.clock(),
         door: node.door(),
+        heartbeats: node.heartbeats(),
         notices: node.notices(),
         messages: received,
         writer: Arc::new(move |durable| cluster::write(&data_dir, durable).map_err(|error| error.to_string())),

@@ -19,6 +19,7 @@ use sloop_runtime::clock::Clock;
 use sloop_runtime::core::door::Door;
 use sloop_runtime::core::mail::Notice;
 use sloop_runtime::entropy;
+use sloop_runtime::metrics::heartbeat::Heartbeats;
 use sloop_wire::types::{ClusterId, Instant, NodeId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -60,6 +61,7 @@ pub struct Parts {
     /// The clock of the cores: the membership tells them the time of the cluster by it.
     pub clock: Clock,
     pub door: Door,
+    pub heartbeats: Arc<Heartbeats>,
     pub notices: flume::Receiver<Notice>,
     /// Messages of other members.
     pub messages: mpsc::Receiver<Received>,
@@ -289,7 +291,12 @@ impl Gossip {
                 }
                 Effect::View(view) => self.show(view),
                 Effect::Refuse(refusal) => self.refusal = Some(refusal),
-                Effect::Note(note) => log(note),
+                Effect::Note(note) => {
+                    if matches!(note, Note::Rollback { .. }) {
+                        self.parts.metrics.member_rollbacks.increment(1);
+                    }
+                    log(note);
+                }
             }
         }
     }
@@ -342,6 +349,9 @@ impl Gossip {
 
     /// Passes the newest view to the cores, and finds out what the membership needs to know.
     fn settle(&mut self) {
+        if self.parts.heartbeats.take_appended() {
+            self.handle(Input::Appended);
+        }
         self.count();
         self.look_up();
         if let Some(view) = self.unshown.take() {
@@ -383,6 +393,9 @@ fn log(note: Note) {
                 "nodes have joined, but have no data yet: see `sloop cluster plan`, and start the transfer with \
                  `sloop cluster commit`"
             );
+        }
+        Note::Rollback { name } => {
+            tracing::error!(%name, "detected a rollback: a member was started from an old disk image");
         }
         Note::Foreign { address, theirs } => {
             tracing::warn!(%address, cluster = %theirs, "a node of another cluster responds at a member's address");

@@ -47,7 +47,8 @@ const GAUGES: [(&str, &str); 14] = [
 ];
 
 /// The counters of this file, with their help.
-const COUNTERS: [(&str, &str); 5] = [
+const COUNTERS: [(&str, &str); 6] = [
+    ("sloop_member_rollbacks_total", "Times that a member was found to start from an old disk image."),
     ("sloop_scrubbed_bytes_total", "Bytes of the store that scrubs have read."),
     ("sloop_handshakes_total", "Handshakes of the binary protocol."),
     (ACCESS_DENIED, "Requests and connections refused for want of a right."),
@@ -73,6 +74,7 @@ pub struct Metrics {
     members: [Gauge; 3],
     packets: [Counter; PACKETS.len()],
     pub log_lines_lost: Counter,
+    pub(crate) member_rollbacks: Counter,
     last_reload: Gauge,
 }
 
@@ -115,6 +117,7 @@ impl Metrics {
                 members: ["up", "suspect", "down"].map(|liveness| gauge!("sloop_members", "liveness" => liveness)),
                 packets: PACKETS.map(|(_, outcome)| counter!("sloop_gossip_packets_total", "outcome" => outcome)),
                 log_lines_lost: counter!("sloop_log_lines_lost_total"),
+                member_rollbacks: counter!("sloop_member_rollbacks_total"),
                 last_reload,
             }
         })

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use sloop_protocol::codec::proof::Secret;
-use sloop_protocol::membership::{Durable, Knowledge, Past, Refusal};
+use sloop_protocol::membership::{Durable, Knowledge, MemberRequest, MemberTable, Past, Refusal, Row};
 use sloop_protocol::ring::Wanted;
 use sloop_runtime::start::opening::founding;
 use sloop_runtime::storage::cluster;
@@ -18,6 +18,7 @@ use sloop_tls::Tls;
 use sloop_wire::handshake::Versions;
 use sloop_wire::types::{ClusterId, NodeId};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::handshake::{HandshakeError, Party};
@@ -223,11 +224,13 @@ async fn check(
     names: &mut Names,
 ) -> Result<(), SettleError> {
     let me = NodeId::of(&wants.name);
+    let own = known.and_then(|known| known.rows.get(me));
     let past = Past {
         node: me,
         incarnation: identity.incarnation,
         starts: identity.starts,
         stamp: identity.stamp,
+        watermark: own.map_or(0, |row| row.watermark.current),
         address: wants.address,
     };
     let rows = known.into_iter().flat_map(|known| known.rows.iter()).filter(|row| row.node != me);
@@ -242,9 +245,28 @@ async fn check(
         match past.may_start(&known) {
             // The node may have stopped a moment ago, and no member has noticed yet.
             Err(Refusal::Running { .. }) if begun.elapsed() < RUNNING_MAX => sleep(CHECK_MAX / 4).await,
+            Err(refusal @ (Refusal::Behind { .. } | Refusal::OldImage { .. })) => {
+                if let Some(own) = own {
+                    report_old_image(&party, &members, own).await;
+                }
+                return Err(refusal.into());
+            }
             outcome => return Ok(outcome?),
         }
     }
+}
+
+/// Sends the members this node's row from the old image, so that they log and count the rollback. This process is about
+/// to exit, so nobody would see a metric of its own.
+async fn report_old_image(party: &Party, members: &[SocketAddr], own: &Row) {
+    let knowledge = Knowledge { rows: MemberTable::from_iter([own.clone()]), ..Knowledge::default() };
+    let mut reports = JoinSet::new();
+    for &address in members {
+        let (party, request) = (party.clone(), MemberRequest::Compare(Box::new(knowledge.clone())));
+        reports.spawn(async move { members::exchange(&party, None, address, &request).await });
+    }
+    // A member that does not respond misses the report.
+    reports.join_all().await;
 }
 
 /// Returns what the first member that answers knows; `None` if none answers.

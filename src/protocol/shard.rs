@@ -148,6 +148,7 @@ impl Shard {
             hints_bytes: hints.bytes() as u64,
             partitions_marked: hints.lost.len() as u64,
             partitions_missing: self.core.missing.len() as u64,
+            rollbacks: self.core.actor.rollbacks,
             ..self.core.stats
         };
         let stats = self.core.budget.count(self.repair.count(stats));

@@ -64,6 +64,8 @@ pub struct Stats {
     pub hedges_denied_saturated: u64,
     /// Reads that fewer than R owners answered, because the client accepts staleness.
     pub reads_reduced: u64,
+    /// Rollbacks of the disk, revealed by a version that this core has created and forgotten.
+    pub rollbacks: u64,
     /// Hints that were stored, delivered, and dropped for lack of room.
     pub hints_stored: u64,
     pub hints_delivered: u64,

@@ -139,6 +139,7 @@ pub(super) fn note(note: &Note) -> String {
             };
             format!("{name} is {seen}")
         }
+        Note::Rollback { name } => format!("{name} was started from an old image"),
         Note::Staged { name } => format!("{name} has joined and waits for a layout"),
         Note::Pending { stamp, nodes } => format!("layout {} of {nodes} nodes is pending", stamp.number),
         Note::Marked { stamp, mark } => {

@@ -49,6 +49,12 @@ const LAG: (Duration, Duration) = (Duration::from_millis(300), Duration::from_mi
 const START_GAP: Duration = Duration::from_millis(1_500);
 const CALLS_PER_START: u64 = 20;
 
+/// An image must be rejected if it lacks a write that the node stored at least this long before it was killed.
+const IMAGE_AGE: Duration = Duration::from_secs(3);
+
+/// Time between the kill of a node and its start from an image. All of its packets arrive meanwhile.
+const RESTORE_TIME: Duration = Duration::from_millis(200);
+
 /// What to run.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -208,6 +214,9 @@ fn simulate(world: &mut World) -> Result<(), Stuck> {
             return Ok(());
         }
     }
+    if world.cluster.env.config.fault_mix.losses > 0 && world.cluster.env.random.per_mille(500) {
+        restart_from_image(world)?;
+    }
     if has_process_faults && world.run(QUIET) { pause_one(world) } else { Ok(()) }
 }
 
@@ -228,6 +237,37 @@ fn pause_one(world: &mut World) -> Result<(), Stuck> {
     world.cluster.pause(at, Part::All);
     run_clients(world);
     world.cluster.resume(at);
+    come_to_rest(world)
+}
+
+/// One node is killed, and started from an image of its last run. The cluster must reject the image unless it is very
+/// recent. Then the node has lost a few writes, which the other replicas must restore.
+fn restart_from_image(world: &mut World) -> Result<(), Stuck> {
+    let at = some_member(world);
+    let image = world.cluster.nodes[at].take_image(&mut world.cluster.env);
+    let before = world.cluster.env.checker.model.nodes[at].sets.clone();
+    run_clients(world);
+    let has_written = world.cluster.env.checker.model.nodes[at].sets != before;
+    let is_old = world.cluster.env.random.per_mille(500);
+    if is_old {
+        world.run(IMAGE_AGE);
+    }
+    world.cluster.begin_fault(at, Point::OldImage);
+    world.cluster.end(at, false);
+    // The end of an earlier fault may start the node meanwhile.
+    if !world.run(RESTORE_TIME) || world.cluster.nodes[at].is_alive() {
+        return come_to_rest(world);
+    }
+    let mut peers = world.cluster.nodes.iter().filter_map(|node| node.knowledge());
+    if peers.any(|known| image.past.may_start(&known).is_err()) {
+        world.cluster.env.coverage.hit(Point::ImageRejected);
+    } else if is_old && has_written {
+        return Err(("rollback", format!("n{at} may start from an image that lacks writes of {IMAGE_AGE:?} ago")));
+    } else {
+        world.cluster.env.coverage.hit(Point::ImageStarted);
+        world.cluster.nodes[at].restore(image, &mut world.cluster.env);
+    }
+    world.start(at);
     come_to_rest(world)
 }
 

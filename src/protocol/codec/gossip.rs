@@ -3,7 +3,7 @@
 //! ```text
 //! packet = header  text (encrypted)  tag 16 bytes, over header and text
 //! header = "SLGP"  format u16  cluster u128  nonce 24 bytes
-//! text   = sender u64  layout (number u64, hash u64)  rows u64
+//! text   = sender u64  layout (number u64, hash u64)  rows u64  watermark u32
 //!          times (sent at u64, echo u64, echo received at u64)
 //!          payload (of SWIM, up to the end)
 //! ```
@@ -18,13 +18,13 @@ use super::proof::{NONCE_BYTES, Secret, TAG_BYTES};
 use crate::membership::{PAYLOAD_BYTES_MAX, Packet, Times};
 
 const MAGIC: &[u8; 4] = b"SLGP";
-const FORMAT: u16 = 4;
+const FORMAT: u16 = 5;
 
 /// Size of the header, which anybody can read.
 pub const HEADER_BYTES: usize = 4 + 2 + 16 + NONCE_BYTES;
 
 /// Size of the encrypted fields before the payload.
-const FIELDS_BYTES: usize = 8 + 16 + 8 + 24;
+const FIELDS_BYTES: usize = 8 + 16 + 8 + 4 + 24;
 
 /// Largest packet in bytes. With the headers of IPv6 (40 bytes) and UDP (8 bytes), it has 1,280 bytes, which every IPv6
 /// path carries without fragments.
@@ -53,6 +53,7 @@ pub fn encode_packet(cluster: ClusterId, packet: &Packet, secret: &Secret, nonce
     out.put_u128_le(cluster.0);
     out.put_slice(nonce);
     put_u64s(&mut out, &[packet.sender.0, packet.layout.number, packet.layout.hash, packet.rows]);
+    out.put_u32_le(packet.watermark);
     let Times { sent_at, echo, echo_received_at } = packet.times;
     put_u64s(&mut out, &[sent_at.0, echo.0, echo_received_at.0]);
     out.put_slice(&packet.payload);
@@ -96,10 +97,11 @@ fn read(text: &[u8]) -> Result<Packet, WireError> {
     let sender = NodeId(from.u64("sender")?);
     let layout = LayoutStamp { number: from.u64("layout")?, hash: from.u64("layout")? };
     let rows = from.u64("rows")?;
+    let watermark = from.u32("watermark")?;
     let mut time = || from.u64("times").map(WallTime);
     let times = Times { sent_at: time()?, echo: time()?, echo_received_at: time()? };
     let payload = Bytes::copy_from_slice(from.take("payload", from.left())?);
-    Ok(Packet { sender, layout, rows, payload, times })
+    Ok(Packet { sender, layout, rows, watermark, payload, times })
 }
 
 #[cfg(test)]
@@ -113,7 +115,7 @@ mod tests {
     fn packet(payload: Vec<u8>) -> Packet {
         let layout = LayoutStamp { number: 2, hash: 3 };
         let times = Times { sent_at: WallTime(8), echo: WallTime(9), echo_received_at: WallTime(10) };
-        Packet { sender: NodeId(1), layout, rows: 4, payload: payload.into(), times }
+        Packet { sender: NodeId(1), layout, rows: 4, watermark: 12, payload: payload.into(), times }
     }
 
     fn secret() -> Secret {
@@ -169,9 +171,9 @@ mod tests {
     }
 
     const GOLDEN: [&str; 1] = [concat!(
-        "534c47500400070000000000000000000000000000000b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b4a6ebd12",
-        "00bb764636be0498f07b7dc7dee1eb827210325f1bb87695da26785d7917d42bb73b83ffa0d636a8abdd8d642ebcf593e169",
-        "228f60b5869e6c70d705f5e7358194ee739df1a1",
+        "534c47500500070000000000000000000000000000000b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b4a6ebd12",
+        "00bb764636be0498f07b7dc7dee1eb827210325f1bb87695da26785d7d17d42bbf3b83ffa9d636a8a2dd8d6424bcf593eb69",
+        "228f65b3aea6edcf41e9b4db0c45dff2b9cdbd909b37bf51",
     )];
 
     proptest! {

@@ -23,11 +23,13 @@ pub(crate) struct Actor {
     spare: ActorId,
     /// Partitions from which this core has deleted sets, which may have held dots of this actor.
     dropped: BTreeSet<Partition>,
+    /// Rollbacks of the disk that this core has detected since its start.
+    pub(crate) rollbacks: u64,
 }
 
 impl Actor {
     pub(crate) fn new(node: NodeId, id: ActorId, counter: u64, spare: ActorId) -> Actor {
-        Actor { node, id, counter, is_from_disk: true, spare, dropped: BTreeSet::new() }
+        Actor { node, id, counter, is_from_disk: true, spare, dropped: BTreeSet::new(), rollbacks: 0 }
     }
 
     #[cfg(test)]
@@ -62,6 +64,7 @@ impl Actor {
     /// node's disk was rolled back. The core then continues as a new actor. No disk has an older state of that actor.
     pub(crate) fn detect_rollback(&mut self, set: &VersionSet) {
         if self.is_unknown(set.history()) {
+            self.rollbacks += 1;
             self.renew();
         }
     }
@@ -142,6 +145,6 @@ mod tests {
         actor.detect_rollback(&forged(&[ActorId(7)]));
         assert_eq!(actor.id(), ActorId(8));
         actor.detect_rollback(&forged(&[ActorId(8)]));
-        assert_eq!(actor.id(), ActorId(8));
+        assert_eq!((actor.id(), actor.rollbacks), (ActorId(8), 1));
     }
 }

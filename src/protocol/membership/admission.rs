@@ -21,6 +21,8 @@ pub struct Past {
     pub starts: u64,
     /// Random bits of the last start.
     pub stamp: u64,
+    /// The current value of the node's [`Watermark`](super::Watermark) on disk.
+    pub watermark: u32,
     /// The address that the node will have.
     pub address: SocketAddr,
 }
@@ -35,6 +37,9 @@ impl Past {
         check_start(row, self.incarnation, (self.starts, self.stamp))?;
         if runs_elsewhere(known, row, self.address) {
             return Err(Refusal::Running { name: row.name.to_string(), address: row.start.address });
+        }
+        if self.watermark < row.watermark.current {
+            return Err(Refusal::OldImage { name: row.name.to_string() });
         }
         Ok(())
     }
@@ -55,6 +60,9 @@ pub(super) fn check_start(row: &Row, incarnation: u128, (starts, stamp): (u64, u
     if row.state == RowState::Removed {
         let has_left = row.intent.value == Intent::Leave;
         return Err(if has_left { Refusal::Left { name } } else { Refusal::Removed { name } });
+    }
+    if row.is_rolled_back {
+        return Err(Refusal::RolledBack { name });
     }
     match row.start.count.cmp(&starts) {
         std::cmp::Ordering::Greater => Err(Refusal::Behind { name, starts, seen: row.start.count }),

@@ -64,6 +64,10 @@ impl Membership {
         if let Some(refusal) = self.refusal(theirs) {
             return self.refuse(refusal);
         }
+        self.detect_rollbacks(theirs);
+        if self.own().is_rolled_back {
+            return self.refuse(Refusal::RolledBack { name: self.own().name.to_string() });
+        }
         let joined = theirs.rows.iter().filter(|row| self.rows.get(row.node).is_none());
         for name in joined.map(|row| Arc::clone(&row.name)) {
             self.effects.push(Effect::Note(Note::Staged { name }));

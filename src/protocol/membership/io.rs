@@ -32,6 +32,8 @@ pub struct Packet {
     pub layout: LayoutStamp,
     /// Digest of the sender's member table.
     pub rows: u64,
+    /// The current value of the sender's [`Watermark`](super::Watermark).
+    pub watermark: u32,
     /// The payload of SWIM, at most [`PAYLOAD_BYTES_MAX`](super::PAYLOAD_BYTES_MAX) bytes.
     pub payload: Bytes,
     /// Timestamps to compare the wall clocks of nodes.
@@ -137,6 +139,8 @@ pub enum Input {
     /// Whether the node holds any keys, or hints for other nodes. Needed about once a second while
     /// [`Membership::needs_holdings`](super::Membership::needs_holdings) is true.
     Holds(bool),
+    /// A core has written to its log since the last input of this kind. Needed at least once per second during writes.
+    Appended,
     /// A core has heard from a peer that uses this layout.
     Differs(LayoutStamp),
     /// An operator gives an order. The response is one [`Effect::Ordered`].
@@ -210,6 +214,8 @@ pub enum Note {
     InvalidLayout { stamp: LayoutStamp, rule: InvalidLayout },
     /// A joined node waits for an operator, since members hold data.
     HeldByData,
+    /// A node was started from an old image of its data directory. It does not serve.
+    Rollback { name: Arc<str> },
     /// A node of another cluster responded where a member was expected.
     Foreign { address: SocketAddr, theirs: ClusterId },
     /// A member replies over TCP, but never over UDP.

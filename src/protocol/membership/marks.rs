@@ -32,6 +32,7 @@ pub(super) struct Layouts {
 pub(super) struct Writing {
     layouts: Layouts,
     progress: Progress,
+    watermark: u32,
     orders: Vec<OrderId>,
 }
 
@@ -199,12 +200,16 @@ impl Membership {
             return;
         }
         self.is_dirty = false;
+        self.has_appended = false;
+        self.persisted_at = self.now.instant;
         let progress = Progress { stamp: self.newest.stamp(), mark: self.mark };
         let mut rows = self.rows.clone();
         let own = rows.get_mut(self.me).expect("a node has a row of its own");
         own.progress.join(progress);
+        own.watermark.current = own.watermark.current.saturating_add(1);
+        let watermark = own.watermark.current;
         let orders = std::mem::take(&mut self.orders);
-        self.writing = Some(Writing { layouts: self.newest.clone(), progress: own.progress, orders });
+        self.writing = Some(Writing { layouts: self.newest.clone(), progress: own.progress, watermark, orders });
         let (cluster, partitions, me) = (self.cluster, self.partitions, self.me);
         let Layouts { stored, pending } = self.newest.clone();
         let durable =
@@ -213,13 +218,14 @@ impl Membership {
     }
 
     pub(super) fn on_persisted(&mut self, is_durable: bool) {
-        let Some(Writing { layouts, progress, orders }) = self.writing.take() else { return };
+        let Some(Writing { layouts, progress, watermark, orders }) = self.writing.take() else { return };
         if !is_durable {
             (self.is_dirty, self.awaits_retry) = (true, true);
             self.orders.extend(orders);
             self.effects.push(Effect::Note(Note::NotPersisted));
             return self.set(self.now.instant + PERSIST_RETRY, Alarm::Persist);
         }
+        self.own_mut().watermark.current = watermark;
         if !self.has_begun {
             self.has_begun = true;
             self.set(self.now.instant, Alarm::Reach);

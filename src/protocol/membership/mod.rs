@@ -38,6 +38,7 @@ mod exchange;
 mod show;
 mod time;
 mod rejoin;
+mod rollback;
 mod detour;
 #[cfg(test)]
 mod tests;
@@ -55,7 +56,7 @@ pub use io::{
 };
 pub use order::{Order, OrderId, OrderRefused, Plan, PlannedLoad, Staged, StagedChange};
 pub use refusal::Refusal;
-pub use row::{Intent, Mark, MemberTable, Progress, Register, Row, RowStart, RowState};
+pub use row::{Intent, Mark, MemberTable, Progress, Register, Row, RowStart, RowState, Watermark};
 use sloop_wire::ring::LayoutStamp;
 use sloop_wire::types::{ClusterId, CoreId, Instant, NodeId, Now};
 
@@ -125,6 +126,9 @@ pub struct Membership {
     writing: Option<Writing>,
     /// Whether some state is neither durable nor being written.
     is_dirty: bool,
+    /// When the last write to disk began, and whether a core has appended to its log since.
+    persisted_at: Instant,
+    has_appended: bool,
     /// Whether the last write failed, and the next try is not due yet.
     awaits_retry: bool,
     /// Whether the state of the start is durable, so that others may see this node.
@@ -198,6 +202,8 @@ impl Membership {
             reached: BTreeSet::new(),
             writing: None,
             is_dirty: true,
+            persisted_at: now.instant,
+            has_appended: false,
             awaits_retry: false,
             has_begun: false,
             has_news: false,
@@ -245,11 +251,13 @@ impl Membership {
                 }
                 let answer = Answer::Knowledge(Box::new(knowledge));
                 self.effects.push(Effect::Answer { id, answer });
+                self.note_refused_image(from, &theirs);
                 self.learn(&theirs);
             }
             Input::Answered { exchange, answer } => self.on_answered(exchange, answer),
             Input::Persisted(is_durable) => self.on_persisted(is_durable),
             Input::Holds(is_held) => self.on_holds(is_held),
+            Input::Appended => self.has_appended = true,
             Input::Differs(stamp) => self.on_differs(stamp),
             Input::Order { id, order } => self.on_order(id, order),
             Input::Reached { core, stamp, step } => self.on_reached(core, stamp, step),
@@ -322,6 +330,7 @@ impl Membership {
         if self.rows.get(packet.sender).is_some_and(|row| !row.is_removed()) {
             self.clocks.receive(self.now, packet.sender, packet.times);
         }
+        self.learn_watermark(packet);
         self.learn_udp(packet, transport);
         self.swim.on_payload(&packet.payload);
         self.carry(Some((packet.sender, transport)));
@@ -349,6 +358,7 @@ impl Membership {
         self.advance_step();
         self.end_leave();
         self.schedule_auto_commit();
+        self.advance_watermark();
         self.persist();
         self.show();
     }
@@ -382,6 +392,7 @@ fn own_row(me: NodeId, config: &MembershipConfig, before: Option<&Row>) -> Row {
         Some(before) if before.incarnation == config.incarnation => before.clone(),
         _ => Row::staged(Arc::clone(&config.name), 0, config.incarnation, config.start.clone()),
     };
+    row.watermark = row.recovered_watermark();
     row.start = config.start.clone();
     if let Some(zone) = &config.zone {
         row.zone.set(me, Arc::clone(zone));

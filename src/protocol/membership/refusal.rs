@@ -15,6 +15,20 @@ pub enum Refusal {
          that is lost, start on an empty --data-dir under a new --name with --join"
     )]
     Behind { name: String, starts: u64, seen: u64 },
+    /// The image is from the node's last run.
+    #[error(
+        "this data directory is an old image of node \"{name}\": its cluster has seen the node continue after the \
+         image was taken. The rollback would lose acknowledged writes and could bring back deleted keys. Start the \
+         newest data directory of the node; if that is lost, run `sloop cluster replace {name}` and start on an empty \
+         --data-dir"
+    )]
+    OldImage { name: String },
+    /// The node has run on an old image, because no member responded when it started.
+    #[error(
+        "node \"{name}\" was started from an old image while its peers were unreachable, and its cluster has detected \
+         the rollback: run `sloop cluster replace {name}` and start on an empty --data-dir"
+    )]
+    RolledBack { name: String },
     /// Another copy of this data directory has the same number of starts.
     #[error(
         "this data directory is a copy: another one of node \"{name}\" was started too, from the same image. Only \

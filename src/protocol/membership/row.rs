@@ -135,6 +135,17 @@ impl RowStart {
     }
 }
 
+/// How far the data directory of a node has advanced, which tells an old image from the directory itself.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Watermark {
+    /// A counter that increases while the node writes, across all of its starts. Others only see durable values.
+    pub current: u32,
+    /// The value that the newest start found on disk.
+    pub recovered: u32,
+    /// The [`RowStart::stamp`] of the start that had written that value.
+    pub recovered_from: u64,
+}
+
 /// What all members know of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the types of the other fields have comments")]
@@ -155,6 +166,9 @@ pub struct Row {
     /// The node's share of the partitions, relative to the weights of other nodes; at least 1.
     pub weight: Register<u32>,
     pub start: RowStart,
+    pub watermark: Watermark,
+    /// Whether the node was found running on an old image of its data directory. It then has to be replaced.
+    pub is_rolled_back: bool,
 }
 
 impl Row {
@@ -173,6 +187,8 @@ impl Row {
             zone: Register::first(node, Arc::from("")),
             weight: Register::first(node, 1),
             start,
+            watermark: Watermark::default(),
+            is_rolled_back: false,
         }
     }
 
@@ -202,19 +218,27 @@ impl Row {
             self.holds_data |= other.holds_data;
             self.zone.join(other.zone);
             self.weight.join(other.weight);
+            self.is_rolled_back |= other.is_rolled_back;
+            if (self.start.count, self.start.stamp, self.watermark)
+                < (other.start.count, other.start.stamp, other.watermark)
+            {
+                self.watermark = other.watermark;
+            }
             if self.start.rank() < other.start.rank() {
                 self.start = other.start;
             }
         }
     }
 
-    /// Encodes the row for the digest of the member table.
+    /// Encodes the row for the digest of the member table. The watermark is left out: it changes every second, and
+    /// gossip packets spread it without an exchange of tables.
     fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.node.0.to_le_bytes());
         text(out, &self.name);
         out.extend_from_slice(&self.generation.to_le_bytes());
         out.extend_from_slice(&self.incarnation.to_le_bytes());
         out.extend_from_slice(&[self.state as u8, self.progress.mark as u8, u8::from(self.holds_data)]);
+        out.push(u8::from(self.is_rolled_back));
         out.extend_from_slice(&self.progress.stamp.number.to_le_bytes());
         out.extend_from_slice(&self.progress.stamp.hash.to_le_bytes());
         out.extend_from_slice(&self.intent.counter.to_le_bytes());
@@ -358,9 +382,9 @@ mod tests {
         let progress = (0..3_u64, 0..2_u64, prop::sample::select(marks.to_vec()))
             .prop_map(|(number, hash, mark)| Progress { stamp: LayoutStamp { number, hash }, mark });
         let zone = register("[ab]".prop_map(Arc::from));
-        let staged = (state, register(intent), progress, any::<bool>());
+        let staged = (state, register(intent), progress, any::<(bool, bool)>());
         (0..3_u64, "[ab]", 0..2_u32, 0..2_u128, staged, zone, register(1..4_u32), start).prop_map(
-            |(node, name, generation, incarnation, (state, intent, progress, holds_data), zone, weight, start)| Row {
+            |(node, name, generation, incarnation, (state, intent, progress, flags), zone, weight, start)| Row {
                 node: NodeId(node),
                 name: name.into(),
                 generation,
@@ -368,7 +392,9 @@ mod tests {
                 state,
                 intent,
                 progress,
-                holds_data,
+                holds_data: flags.0,
+                is_rolled_back: flags.1,
+                watermark: Watermark { current: start.moves, ..Watermark::default() },
                 zone,
                 weight,
                 start,

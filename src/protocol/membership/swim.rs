@@ -394,6 +394,11 @@ impl Packet {
         header.is_ok_and(|header| matches!(header.message, Message::Ack(_) | Message::Feed))
     }
 
+    /// The random bits of the sender's start; `None` if the payload is malformed.
+    pub(super) fn sender_stamp(&self) -> Option<u64> {
+        Some(WireCodec.decode_header(&self.payload[..]).ok()?.src.session.stamp)
+    }
+
     /// The sender's own address, according to the packet; `None` if the packet is for another node.
     pub fn sender_address(&self, to: NodeId) -> Option<SocketAddr> {
         let header = WireCodec.decode_header(&self.payload[..]).ok()?;

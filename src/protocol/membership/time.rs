@@ -79,7 +79,8 @@ impl Membership {
         for (to, payload) in actions.sends {
             let (sender, layout, rows) = (self.me, self.layouts.stamp(), self.digest);
             let times = self.clocks.times(self.now, to.node);
-            let packet = Packet { sender, layout, rows, payload, times };
+            let watermark = self.own().watermark.current;
+            let packet = Packet { sender, layout, rows, watermark, payload, times };
             for &transport in self.transports(to.node, replies_to) {
                 self.effects.push(Effect::Send { to: to.address, transport, packet: packet.clone() });
             }

@@ -322,6 +322,7 @@ impl<B: Backend> Shared<B> {
                 Ok(()) => {
                     let took = core.instant().since(begun);
                     core.on_written(write, took);
+                    heartbeats.note_append(self.id);
                     self.has_next_write.set(core.is_writing());
                 }
                 Err(error) => {

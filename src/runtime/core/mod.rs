@@ -119,6 +119,8 @@ pub struct Core {
     /// When the core was last idle, and whether that is too long ago.
     idle_at: Instant,
     is_saturated: bool,
+    /// Rollbacks of the disk that were logged.
+    rollbacks: u64,
     /// Receives everything that concerns peers, in place of the shard.
     #[cfg(test)]
     pub(crate) spy: Option<Vec<Input>>,
@@ -150,6 +152,7 @@ impl Core {
             phase: Phase::Serving,
             idle_at: Instant::default(),
             is_saturated: false,
+            rollbacks: 0,
             #[cfg(test)]
             spy: None,
         }
@@ -366,7 +369,7 @@ impl Core {
         }
     }
 
-    fn show(&self) {
+    fn show(&mut self) {
         let (metrics, stats) = (&self.parts.metrics, self.parts.engine.stats());
         metrics.wal_behind_bytes.set(stats.log_bytes as f64);
         metrics.wal_segments.set((stats.segments_used + stats.segments_spare) as f64);
@@ -381,6 +384,12 @@ impl Core {
         metrics.queue_loads.set(self.fetching.len() as f64);
         metrics.saturated.set(f64::from(u8::from(self.is_saturated)));
         let shard = self.parts.shard.stats();
+        if std::mem::replace(&mut self.rollbacks, shard.rollbacks) < shard.rollbacks {
+            tracing::error!(
+                core = %self.parts.id,
+                "detected a rollback: the data directory is an old image. Deleted keys may return, so replace this node"
+            );
+        }
         let (now, held) = (self.now.instant, self.parts.engine.sum());
         let holding = self.parts.holdings.show(now, self.parts.id, Holding::of(now, held, &shard));
         metrics.shard.show(now, &held, &shard, holding.repair_left());

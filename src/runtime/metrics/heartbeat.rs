@@ -34,6 +34,8 @@ struct Heartbeat {
     beaten_at: AtomicU64,
     writes_stopped: AtomicBool,
     disk_full: AtomicBool,
+    /// Whether the core has written to its log since [`Heartbeats::take_appended`].
+    has_appended: AtomicBool,
     /// The state of the links to each peer, sorted by node.
     links: watch::Sender<Vec<(NodeId, LinkState)>>,
     alarm: OnceLock<Alarm>,
@@ -120,6 +122,20 @@ impl Heartbeats {
             links.binary_search_by_key(&node, |(node, _)| *node).map_or(LinkState::Connecting, |i| links[i].1)
         };
         self.heartbeats.iter().map(state).max().unwrap_or(LinkState::Connecting)
+    }
+
+    /// Records that the core has completed a write to its log.
+    pub fn note_append(&self, core: CoreId) {
+        self.heartbeats[core.index()].has_appended.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether any core has written to its log since the last call.
+    pub fn take_appended(&self) -> bool {
+        let mut has_appended = false;
+        for heartbeat in &self.heartbeats {
+            has_appended |= heartbeat.has_appended.swap(false, Ordering::Relaxed);
+        }
+        has_appended
     }
 
     /// Milliseconds since the node started.

@@ -18,7 +18,7 @@ type Row<T> = (&'static str, &'static str, Read<T>);
 /// Name, help text, a label beside the core, and source.
 type LabelledRow = (&'static str, &'static str, (&'static str, &'static str), Read<Stats>);
 
-const COUNTERS: [Row<Stats>; 17] = [
+const COUNTERS: [Row<Stats>; 18] = [
     ("sloop_quorum_failures_total", "Requests that failed because too few copies responded.", |stats| {
         stats.quorum_failures
     }),
@@ -40,6 +40,7 @@ const COUNTERS: [Row<Stats>; 17] = [
         "Puts without a context that were written again to replace a missed value.",
         |stats| stats.rewrites,
     ),
+    ("sloop_rollbacks_detected_total", "Times that a core found its own disk rolled back.", |stats| stats.rollbacks),
     ("sloop_leaves_repaired_total", "Leaves that differed, and were found equal since.", |stats| stats.leaves_synced),
     ("sloop_transfer_bytes_total", "Bytes that transfers of layout changes have brought.", |stats| {
         stats.transfers_bytes

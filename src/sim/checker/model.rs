@@ -120,6 +120,8 @@ pub(crate) struct NodeModel {
     /// Partitions that its next start leaves out, as far as the node knows.
     pub damaged: BTreeSet<Partition>,
     pub is_removed: bool,
+    /// Whether its disk was overwritten with an old image since its last start.
+    pub is_restored: bool,
     /// When a fault last affected the node.
     pub disturbed_at: Instant,
     /// The sets that it holds durably.
@@ -268,6 +270,7 @@ impl Model {
         self.disturb(now, node);
         let of_node = &mut self.nodes[node];
         of_node.is_alive = true;
+        of_node.is_restored = false;
         let dropped: Vec<Key> = of_node.sets.keys().filter(|key| !found.sets.contains_key(*key)).cloned().collect();
         dropped.iter().for_each(|key| of_node.lose(key));
         of_node.sets.clone_from(&found.sets);
@@ -332,6 +335,7 @@ impl NodeModel {
             missing: BTreeSet::new(),
             damaged: BTreeSet::new(),
             is_removed: false,
+            is_restored: false,
             disturbed_at: Instant(0),
             sets: BTreeMap::new(),
             gone: BTreeMap::new(),

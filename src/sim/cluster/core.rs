@@ -310,6 +310,7 @@ impl Core {
             return self.feed(Input::AppendsFailed { actor }, env);
         }
         store.disk.end(write.segment);
+        store.has_appended = true;
         self.durable = Some(write.segment);
         let through = self.engine.on_written(write);
         while self.unsynced.front().is_some_and(|append| append.id <= through) {

@@ -32,6 +32,8 @@ pub(crate) struct Store {
     pub missing: BTreeSet<Partition>,
     /// A partition with a wrong Merkle tree, because of a fault. No scrub has corrected the tree on the disk yet.
     pub wrong_tree: Option<Partition>,
+    /// A log write has ended since the membership was last told.
+    pub has_appended: bool,
     segments: u32,
 }
 

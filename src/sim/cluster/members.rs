@@ -121,6 +121,11 @@ impl Members {
         is_refused
     }
 
+    /// A core has written to its log.
+    pub(super) fn on_appended(&mut self, env: &mut Env) {
+        self.handle(Input::Appended, env);
+    }
+
     /// Tells a few members that the node stops. This must be the last call.
     pub(super) fn leave(&mut self, env: &mut Env) {
         self.handle(Input::Leave, env);

@@ -9,7 +9,7 @@ use sloop_protocol::causality::Replacement;
 use sloop_protocol::config::HEDGE_PERCENT;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Survey, Surveyed};
-use sloop_protocol::membership::{Candidate, Durable, Knowledge, MembershipConfig, Row, RowStart, may_join};
+use sloop_protocol::membership::{Candidate, Durable, Knowledge, MembershipConfig, Past, Row, RowStart, may_join};
 use sloop_protocol::merkle::{LEAVES, LeafDelta, PartitionLeaf, PartitionSummary};
 use sloop_protocol::mutants::Mutant;
 use sloop_protocol::repair::RepairOrder;
@@ -28,7 +28,7 @@ use super::disk::Store;
 use super::members::Members;
 use super::stage::{Env, address};
 use crate::checker::Found;
-use crate::event::{CoreEvent, Event, NodeIndex, Pid, Place};
+use crate::event::{CoreEvent, Event, MembersEvent, NodeIndex, Pid, Place};
 
 type Decoded<T> = Result<(StorePlace, T), KeyspaceError>;
 
@@ -54,6 +54,14 @@ pub(crate) struct Node {
     created: Vec<(ActorId, u64)>,
     /// The actors of the last process, if it stopped cleanly. The next process keeps these actors.
     kept_actors: Vec<(ActorId, u64)>,
+}
+
+/// A snapshot of the disk of a running node.
+pub(crate) struct Image {
+    store: Store,
+    known: Durable,
+    /// What the image says about itself before a start.
+    pub past: Past,
 }
 
 pub(super) struct Process {
@@ -107,6 +115,30 @@ impl Node {
         self.incarnation = durable.rows.get(durable.me)?.incarnation;
         self.known = Some(durable);
         Some(())
+    }
+
+    /// Takes a snapshot of the disk. Only some of the writes in flight are part of it.
+    pub(crate) fn take_image(&self, env: &mut Env) -> Image {
+        let mut store = self.store.clone();
+        store.crash(env);
+        let known = self.known.clone().expect("a member has stored its cluster");
+        let past = Past {
+            node: self.id(),
+            incarnation: self.incarnation,
+            starts: self.starts,
+            stamp: self.stamp,
+            watermark: known.rows.get(known.me).expect("a node has a row of its own").watermark.current,
+            address: address(self.at),
+        };
+        Image { store, known, past }
+    }
+
+    /// Overwrites the disk with an image of the last run. The process must have ended.
+    pub(crate) fn restore(&mut self, image: Image, env: &mut Env) {
+        self.store = image.store;
+        self.known = Some(image.known);
+        env.checker.model.lose_disk(env.now, self.at);
+        env.checker.model.nodes[self.at].is_restored = true;
     }
 
     /// Loses the disk. The next process starts with an empty data directory.
@@ -305,6 +337,9 @@ impl Node {
             Event::Core(place, event) => cores[place.core.index()].on_event(event, &mut self.store, env),
             Event::Members(_, _, event) => {
                 let has_data = |core: &Core| 0 < core.engine.sum().keys || 0 < core.shard.stats().hints_waiting;
+                if matches!(event, MembersEvent::Count) && std::mem::take(&mut self.store.has_appended) {
+                    members.on_appended(env);
+                }
                 let holds = || cores.iter().any(has_data);
                 if members.on_event(event, holds, self.store.is_full, &mut self.known, env) {
                     self.is_gone = true;

@@ -216,6 +216,7 @@ fn an_old_image_of_a_data_directory_is_refused() {
         incarnation: world.nodes[2].incarnation,
         starts: image.0,
         stamp: image.1,
+        watermark: 0,
         address: world.nodes[2].address,
     };
     let refused = past.may_start(&world.knowledge(0)).unwrap_err();
@@ -227,6 +228,60 @@ fn an_old_image_of_a_data_directory_is_refused() {
     world.start(2);
     world.until("it ends", 5, |world| world.nodes[2].refused.is_some());
     assert!(matches!(world.nodes[2].refused, Some(Refusal::Behind { starts: 1, seen: 2, .. })));
+}
+
+/// What the data directory of a node says about itself.
+fn past_of(world: &World, at: usize) -> Past {
+    let (node, id) = (&world.nodes[at], world.id(at));
+    let watermark = node.disk.as_ref().unwrap().rows.get(id).unwrap().watermark.current;
+    let (incarnation, starts, stamp, address) = (node.incarnation, node.starts, node.stamp, node.address);
+    Past { node: id, incarnation, starts, stamp, watermark, address }
+}
+
+#[test]
+fn an_image_of_the_last_run_is_rejected_after_two_seconds_of_writes_or_an_idle_minute() {
+    for (has_appended, age) in [(true, seconds(2)), (false, seconds(62))] {
+        let mut world = World::cluster(4, 3);
+        world.run(seconds(2));
+        let image = past_of(&world, 2);
+        if has_appended {
+            world.handle(2, Input::Appended);
+        }
+        world.run(age);
+        world.kill(2);
+        for at in [0, 1] {
+            let refused = image.may_start(&world.knowledge(at)).unwrap_err();
+            assert!(matches!(refused, Refusal::OldImage { .. }), "{refused}");
+            assert_eq!(past_of(&world, 2).may_start(&world.knowledge(at)), Ok(()));
+        }
+    }
+}
+
+#[test]
+fn a_node_that_started_from_an_image_while_cut_off_stops_and_stays_out() {
+    for seed in SEEDS {
+        let mut world = World::cluster(seed, 3);
+        let image = world.nodes[2].disk.clone();
+        world.handle(2, Input::Appended);
+        world.run(seconds(3));
+        world.kill(2);
+        world.nodes[2].disk = image;
+        world.silent.insert(2);
+        world.start(2);
+        // Its watermark overtakes the one that the others know.
+        for _ in 0..10 {
+            world.handle(2, Input::Appended);
+            world.run(seconds(1));
+        }
+        world.silent.clear();
+
+        world.until("it ends", 10, |world| world.nodes[2].refused.is_some());
+        assert!(matches!(world.nodes[2].refused, Some(Refusal::RolledBack { .. })), "seed {seed}");
+        let note = Note::Rollback { name: "n2".into() };
+        world.until("both peers report it", 5, |world| world.nodes[..2].iter().all(|node| node.notes.contains(&note)));
+        let refused = past_of(&world, 2).may_start(&world.knowledge(0)).unwrap_err();
+        assert!(matches!(refused, Refusal::RolledBack { .. }), "seed {seed}: {refused}");
+    }
 }
 
 #[test]
@@ -261,6 +316,7 @@ fn a_copy_of_the_data_directory_of_a_running_node_does_not_start() {
         incarnation: node.incarnation,
         starts: node.starts,
         stamp: node.stamp,
+        watermark: past_of(&world, 1).watermark,
         address: ([127, 0, 0, 1], port).into(),
     };
     let refused = past(9_999).may_start(&world.knowledge(0)).unwrap_err();

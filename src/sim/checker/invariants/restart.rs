@@ -95,7 +95,7 @@ impl Invariant for Restart {
                 }
             }
             Observation::Restarted { node, found } => {
-                let verdict = self.restarted(model, *node, found);
+                let verdict = if model.nodes[*node].is_restored { Ok(()) } else { self.restarted(model, *node, found) };
                 self.pending.retain(|(of, _), _| of != node);
                 verdict
             }

@@ -155,6 +155,39 @@ fn a_transfer_continues_after_its_target_and_a_source_were_killed() {
 }
 
 #[test]
+fn an_image_of_the_last_run_is_rejected_and_the_peers_count_the_rollback() {
+    let (mut fleet, image) = (Fleet::of_three(Kind::Plain, &[]), Home::new());
+    // After this, the member table no longer changes, so the file changes only for the watermark.
+    fleet.node(2).put("k", "v");
+    eventually("all hold data", || {
+        fleet.status(2)["nodes"].as_array().unwrap().iter().all(|node| node["holdsData"] == true)
+    });
+    let file = fleet.data_dir(2).join("cluster");
+    // Of a running node, only this file is copied: the test must not race with changes of the others.
+    let mut last = std::fs::read(&file).unwrap();
+    let old = last.clone();
+    // The node stores its watermark once per second while it writes. One write may still be in flight, and the
+    // last one may not have been gossiped yet.
+    for _ in 0..3 {
+        eventually("the watermark advances", || {
+            fleet.node(2).put("k", "v");
+            let now = std::fs::read(&file).unwrap();
+            std::mem::replace(&mut last, now) != last
+        });
+    }
+    fleet.kill(2);
+    copy(&fleet.data_dir(2), &image.data_dir());
+    std::fs::write(image.data_dir().join("cluster"), old).unwrap();
+
+    let stderr = fleet.refused(2, &image);
+    assert!(stderr.contains("an old image") && stderr.contains("sloop cluster replace n2"), "{stderr}");
+    fleet.node(0).wait_for_log("detected a rollback");
+    assert_eq!(fleet.node(0).metric("sloop_member_rollbacks_total"), 1.0);
+    fleet.start(2);
+    fleet.see(3);
+}
+
+#[test]
 #[ignore = "slow"]
 fn an_old_image_and_a_clone_of_a_node_with_data_are_refused_after_a_change() {
     let mut record = Record::default();

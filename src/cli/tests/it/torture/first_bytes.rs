@@ -150,7 +150,8 @@ fn handshake(kind: Kind) -> Vec<u8> {
 fn packet(node: &Node) -> Vec<u8> {
     let cluster = node.get("/admin/node").ok()["cluster"].as_str().map(|id| u128::from_str_radix(id, 16));
     let (layout, times) = (LayoutStamp { number: 1, hash: 2 }, Times::default());
-    let packet = Packet { sender: NodeId(4), layout, rows: 5, payload: Bytes::from_static(&[6; 200]), times };
+    let packet =
+        Packet { sender: NodeId(4), layout, rows: 5, watermark: 0, payload: Bytes::from_static(&[6; 200]), times };
     let cluster = ClusterId(cluster.unwrap().unwrap());
     encode_packet(cluster, &packet, &Secret::new(b"another"), &[7; NONCE_BYTES]).to_vec()
 }

@@ -1,0 +1,82 @@
+//! Detects nodes that start from an old image of their data directory, such as a restored snapshot.
+//!
+//! Such a node lacks writes that it has acknowledged, and may hold values whose tombstones were garbage-collected
+//! since. The start count only reveals images from an earlier run. For images from the last run, each node increments a
+//! durable counter, its [`Watermark`], and sends it with every gossip packet. A node whose disk has a lower watermark
+//! than its peers have seen may not start ([`Past::may_start`](super::Past::may_start)). If it started while no peer
+//! responded, the first exchange reveals the rollback, and the node stops.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sloop_wire::types::NodeId;
+
+use super::Membership;
+use super::io::{Effect, Knowledge, Note, Packet};
+use super::row::{Row, Watermark};
+
+/// Interval between two increments while the node writes to its log. Each increment costs an fsync.
+const INTERVAL_BUSY: Duration = Duration::from_secs(1);
+
+/// Interval between two increments on an idle node.
+const INTERVAL_IDLE: Duration = Duration::from_secs(60);
+
+impl Row {
+    /// Returns the watermark of a start that finds this row on its disk.
+    pub(super) fn recovered_watermark(&self) -> Watermark {
+        let current = self.watermark.current;
+        Watermark { current, recovered: current, recovered_from: self.start.stamp }
+    }
+
+    /// Whether this start recovered a state of the run `earlier` that the run had already left behind.
+    fn rolls_back(&self, earlier: &Row) -> bool {
+        let is_successor =
+            self.start.count > earlier.start.count && self.watermark.recovered_from == earlier.start.stamp;
+        is_successor && self.watermark.recovered < earlier.watermark.current
+    }
+}
+
+impl Membership {
+    /// Schedules a write of the membership's state if the watermark is due: every such write increments it.
+    pub(super) fn advance_watermark(&mut self) {
+        let interval = if self.has_appended { INTERVAL_BUSY } else { INTERVAL_IDLE };
+        if self.rows.len() > 1 && self.now.instant.since(self.persisted_at) >= interval {
+            self.is_dirty = true;
+        }
+    }
+
+    /// Records the watermark in a gossip packet, unless the packet is from another start than the sender's row.
+    pub(super) fn learn_watermark(&mut self, packet: &Packet) {
+        if let Some(row) = self.rows.get_mut(packet.sender)
+            && packet.watermark > row.watermark.current
+            && packet.sender_stamp() == Some(row.start.stamp)
+        {
+            row.watermark.current = packet.watermark;
+        }
+    }
+
+    /// Marks the nodes that turn out to run on an old image. This must precede the merge of the two tables, which keeps
+    /// only the newest start of each node.
+    pub(super) fn detect_rollbacks(&mut self, theirs: &Knowledge) {
+        for other in theirs.rows.iter() {
+            let Some(row) = self.rows.get_mut(other.node) else { continue };
+            let is_rolled_back = other.is_rolled_back || other.rolls_back(row) || row.rolls_back(other);
+            if is_rolled_back && !row.is_rolled_back && row.life() == other.life() {
+                row.is_rolled_back = true;
+                self.effects.push(Effect::Note(Note::Rollback { name: Arc::clone(&other.name) }));
+                self.on_table_changed();
+            }
+        }
+    }
+
+    /// Reports a node that has refused to start from an old image. It sends its row from that image, and no cluster.
+    pub(super) fn note_refused_image(&mut self, from: NodeId, theirs: &Knowledge) {
+        if theirs.cluster.is_none()
+            && let (Some(image), Some(row)) = (theirs.rows.get(from), self.rows.get(from))
+            && image.life() == row.life()
+            && image.watermark.current < row.watermark.current
+        {
+            self.effects.push(Effect::Note(Note::Rollback { name: Arc::clone(&row.name) }));
+        }
+    }
+}

@@ -27,6 +27,7 @@ use sloop_protocol::membership::{MembershipConfig, Refusal, RowStart};
 use sloop_protocol::mutants::ActiveMutant;
 use sloop_runtime::clients::access::Guard;
 use sloop_runtime::clients::slots::Slots;
+use sloop_runtime::core::executor::DRAIN_MAX;
 use sloop_runtime::disk::trees;
 use sloop_runtime::entropy;
 use sloop_runtime::metrics::heartbeat::{Heartbeats, LATE_PERIOD};
@@ -142,14 +143,23 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Resu
             reload.work(hangups, shown.members.clone()),
         )
     };
+    let stopping = async {
+        signals.next().await;
+        notify.stopping();
+        if signals.is_terminated {
+            front.drain(config.drain_period, &mut signals).await;
+        }
+    };
     let refusal = tokio::select! {
         (never, ..) = serving => match never {},
         () = dialer.serve(dial_requests) => return Err(Failed::refused("all cores have ended by themselves")),
-        refusal = membership.work() => Some(refusal),
-        () = signals.next() => None,
+        refusal = membership.work() => {
+            notify.stopping();
+            Some(refusal)
+        }
+        () = stopping => None,
     };
     membership.leave();
-    notify.stopping();
     front.close(Phase::Stopping);
     stop(node, signals).await?;
     refusal.map_or(Ok(CommandOutput::default()), |refusal| Err(refused(refusal)))
@@ -178,6 +188,23 @@ impl Front {
     fn open(&self, router: http::Router) {
         self.phase.send_replace(None);
         drop(self.routers.send_replace(router));
+    }
+
+    /// Fails the readiness check, but serves until `period` has passed or another signal arrives. Then waits for the
+    /// HTTP requests in progress. Does nothing if the node has never served.
+    async fn drain(&self, period: Duration, signals: &mut StopSignals) {
+        if period.is_zero() || self.phase.borrow().is_some() {
+            return;
+        }
+        tracing::info!(?period, "draining: the node is not ready, but still serves; a second signal ends the drain");
+        let requests = watch::Sender::new(());
+        self.phase.send_replace(Some(Phase::Draining));
+        self.routers.send_modify(|router| *router = http::draining(router.clone(), requests.clone()));
+        signals.sleep(period).await;
+        tokio::select! {
+            () = requests.closed() => {}
+            () = signals.sleep(DRAIN_MAX) => {}
+        }
     }
 }
 
@@ -314,7 +341,7 @@ fn ready(Config { name, cores, .. }: &Config, (listen, http): (SocketAddr, Socke
 
 /// Finishes the requests in flight, then stops the node. A second signal ends it at once.
 async fn stop(node: Node, mut signals: StopSignals) -> Result<(), Failed> {
-    tracing::info!("stopping after the requests in flight; a second signal stops the node at once");
+    tracing::info!("stopping after the requests in flight; another signal stops the node at once");
     // When its last user is gone, fjall waits for its compaction, which takes minutes on a busy machine. The end of the
     // process ends it too, and nothing is lost. So one user stays.
     std::mem::forget(node.lsm());

@@ -2,9 +2,11 @@
 
 use std::error::Error;
 use std::io;
+use std::time::Duration;
 
 use rustix::process::{Signal as Number, getpid, kill_process};
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::timeout;
 
 use super::command::Failed;
 
@@ -14,6 +16,8 @@ pub(super) struct StopSignals {
     signals: [Signal; 2],
     /// Number of received signals.
     received: u32,
+    /// Whether the last signal was SIGTERM rather than SIGINT.
+    pub(super) is_terminated: bool,
 }
 
 impl StopSignals {
@@ -24,17 +28,24 @@ impl StopSignals {
 
     fn by(kinds: [SignalKind; 2]) -> io::Result<StopSignals> {
         let [one, other] = kinds.map(signal);
-        Ok(StopSignals { signals: [one?, other?], received: 0 })
+        Ok(StopSignals { signals: [one?, other?], received: 0, is_terminated: false })
     }
 
     /// Waits for the next signal.
     pub(super) async fn next(&mut self) {
-        let [one, other] = &mut self.signals;
-        tokio::select! {
-            _ = one.recv() => {}
-            _ = other.recv() => {}
-        }
+        let [interrupt, terminate] = &mut self.signals;
+        self.is_terminated = tokio::select! {
+            _ = interrupt.recv() => false,
+            _ = terminate.recv() => true,
+        };
         self.received += 1;
+    }
+
+    /// Sleeps until the time has passed or a signal arrives. Such a signal does not count for [`StopSignals::second`].
+    pub(super) async fn sleep(&mut self, time: Duration) {
+        if timeout(time, self.next()).await.is_ok() {
+            self.received -= 1;
+        }
     }
 
     /// Waits until two signals were received in total.
@@ -71,8 +82,6 @@ pub(super) fn end_with_stdin() -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::{Duration, timeout};
-
     use super::*;
 
     /// No other test of this process uses these signals.

@@ -32,6 +32,8 @@ impl Process {
             command.env_remove(name);
         }
         command.arg("serve").args(arguments).arg("--end-with-stdin").process_group(0).kill_on_drop(true);
+        // No load balancer stands in front of a local cluster.
+        command.env("SLOOP_DRAIN_PERIOD", "0s");
         let (stdout, stderr) = match log {
             Some(log) => (log.try_clone()?.into(), log.into()),
             None => (Stdio::piped(), Stdio::piped()),

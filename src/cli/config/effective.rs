@@ -62,6 +62,8 @@ pub(crate) struct Config {
     pub(crate) max_connections: u32,
     pub(crate) idle_timeout: Duration,
     pub(crate) http_idle_timeout: Duration,
+    /// How long the node keeps serving after SIGTERM.
+    pub(crate) drain_period: Duration,
     pub(crate) log_format: LogFormat,
     pub(crate) log_level: String,
     pub(crate) hidden: Hidden,

@@ -23,7 +23,7 @@ use super::machine::Machine;
 use super::snapshot::Snapshot;
 use super::values::{
     addresses, bytes_shown, host_and_port, io_backend, log_format, log_level, memory, name, own_address, path, rate,
-    time, time_or_never, whole, yes_or_no, zone,
+    time, time_or_never, time_or_zero, whole, yes_or_no, zone,
 };
 use crate::command::Failed;
 use crate::secret::{GENERATE, Token, secret, secret_in};
@@ -96,6 +96,9 @@ impl Config {
             // Load balancers keep idle connections for 60 s. If the node closed a connection first, the next request on
             // it would be lost.
             http_idle_timeout: layers.read("http_idle_timeout", time)?.unwrap_or(Duration::from_secs(75)),
+            // A load balancer that checks every second and needs three failures takes up to 3 s to notice. Docker
+            // kills a container after 10 s.
+            drain_period: layers.read("drain_period", time_or_zero)?.unwrap_or(Duration::from_secs(5)),
             log_format: layers.read("log_format", log_format)?.unwrap_or(LogFormat::Text),
             log_level: layers.read("log_level", log_level)?.unwrap_or_else(|| "info".to_owned()),
             hidden: Hidden::default(),

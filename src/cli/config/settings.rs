@@ -30,7 +30,7 @@ pub(super) enum Value {
 }
 
 /// All settings, in the order of the documentation.
-pub(crate) const SETTINGS: [Setting; 41] = [
+pub(crate) const SETTINGS: [Setting; 42] = [
     row("name", Text(|node| Some(node.name.clone()))).about("name of the node in the cluster (the host name)"),
     row("data_dir", Text(|node| text(node.data_dir.display()))).about("directory for the node's data (./sloop-data)"),
     row("listen", Text(|node| text(node.listen))).about("address of the binary protocol (127.0.0.1:7600)"),
@@ -97,6 +97,8 @@ pub(crate) const SETTINGS: [Setting; 41] = [
         .about("close client connections that are silent for this long (10m)"),
     row("http_idle_timeout", Text(|node| time(node.http_idle_timeout)))
         .about("close HTTP connections that have no request for this long (75s)"),
+    row("drain_period", Text(|node| time(node.drain_period)))
+        .about("after SIGTERM, report not ready but keep serving for this long; 0s to stop at once (5s)"),
     row("log_format", Text(|node| text(if node.log_format == LogFormat::Json { "json" } else { "text" })))
         .about("format of the log: text or json (text)"),
     row("log_level", Text(|node| Some(node.log_level.clone())))

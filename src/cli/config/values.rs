@@ -102,12 +102,15 @@ pub(super) fn rate(text: &str) -> Result<u64, String> {
 }
 
 pub(super) fn time(text: &str) -> Result<Duration, String> {
-    let found = parse_duration(text)
-        .map_err(|error| format!("\"{text}\" is not a time such as \"20ms\" or \"10m\": {error}"))?;
+    let found = time_or_zero(text)?;
     if found.is_zero() {
         return Err("the time must be more than 0".to_owned());
     }
     Ok(found)
+}
+
+pub(super) fn time_or_zero(text: &str) -> Result<Duration, String> {
+    parse_duration(text).map_err(|error| format!("\"{text}\" is not a time such as \"20ms\" or \"10m\": {error}"))
 }
 
 pub(super) fn time_or_never(text: &str) -> Result<Option<Duration>, String> {

@@ -34,6 +34,7 @@ use std::sync::Arc;
 
 pub use axum::Router;
 use axum::extract::Request;
+use axum::http::header::CONNECTION;
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
@@ -44,7 +45,7 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use sloop_protocol::ring::View;
 use sloop_runtime::fair::Limiter;
 use sloop_wire::types::WallTime;
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::{Mutex, Semaphore, watch};
 
 use self::access::Need;
 use self::experiments::Experiments;
@@ -159,6 +160,20 @@ pub fn router(node: Node) -> Router {
         .with_state(api)
         .merge(dashboard::files())
         .layer(from_fn(conditional::revalidate))
+}
+
+/// Makes every response of an API close its connection, so that clients and proxies move to other nodes. Each request
+/// in progress holds a receiver of `requests`, so [`watch::Sender::closed`] waits for all of them.
+pub fn draining(router: Router, requests: watch::Sender<()>) -> Router {
+    router.layer(from_fn(move |request: Request, next: Next| {
+        let in_progress = requests.subscribe();
+        async move {
+            let mut response = next.run(request).await;
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            drop(in_progress);
+            response
+        }
+    }))
 }
 
 /// The response has an `Allow` header already.

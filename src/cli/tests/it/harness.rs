@@ -166,7 +166,7 @@ impl Home {
                 command.env_remove(name);
             }
         }
-        command.arg("serve");
+        command.arg("serve").env("SLOOP_DRAIN_PERIOD", "0s");
         if !flags.contains(&"--pin") {
             command.arg("--no-pin");
         }

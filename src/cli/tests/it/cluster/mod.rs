@@ -6,6 +6,7 @@
 mod join;
 mod bootstrap;
 mod readiness;
+mod drain;
 mod logs;
 mod names;
 mod secrets;

@@ -1,0 +1,139 @@
+//! The drain period after SIGTERM, and rolling restarts behind a load balancer.
+
+use std::fs;
+use std::net::{SocketAddr, TcpStream};
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use rustix::process::Signal;
+use sloop_cluster::place::Place;
+
+use super::clients::{Record, runtime};
+use super::{agree, flags, secret, together};
+use crate::harness::{Home, eventually, exchange, try_exchange};
+use crate::machine::private_address;
+
+/// A drain period that outlasts every test.
+const LONG_DRAIN: [&str; 2] = ["env", "SLOOP_DRAIN_PERIOD=1h"];
+
+/// A PUT, with these additional header lines.
+fn put(key: u64, headers: &str) -> Vec<u8> {
+    let head = "Host: 127.0.0.1\r\nContent-Type: application/octet-stream\r\nContent-Length: 1";
+    format!("PUT /kv/http-{key} HTTP/1.1\r\n{head}\r\n{headers}\r\nv").into_bytes()
+}
+
+#[test]
+fn after_sigterm_a_node_is_unready_but_serves_until_a_second_signal() {
+    let home = Home::new().run_with(&LONG_DRAIN);
+    let node = home.start();
+    node.signal(Signal::TERM);
+    eventually("the node is not ready", || node.get("/health/ready").status == 503);
+
+    assert_eq!(node.get("/health/live").status, 200);
+    let reply = exchange(node.http, &put(0, ""));
+    assert_eq!((reply.status, &*reply.headers["connection"]), (200, "close"));
+    runtime().block_on(async {
+        let client = sloop_client::Client::connect(node.binary.to_string()).await.unwrap();
+        client.get("http-0").await.unwrap();
+    });
+
+    let ended = node.terminate();
+    assert_eq!(ended.status.code(), Some(0), "{}", ended.stderr);
+}
+
+#[test]
+fn ctrl_c_skips_the_drain_period() {
+    let home = Home::new().run_with(&LONG_DRAIN);
+    let mut node = home.start();
+    node.signal(Signal::INT);
+    eventually("the node stops", || !node.is_running());
+}
+
+/// HAProxy in front of some nodes. Dropping it kills the process.
+struct Balancer(Child);
+
+impl Balancer {
+    /// Checks the nodes every second, and otherwise keeps the defaults: a failed request is not sent to another node.
+    fn start(home: &Home, front: SocketAddr, nodes: &[Place]) -> Balancer {
+        let mut config = format!(
+            "global\n maxconn 64\nlisten sloop\n mode http\n bind {front}\n timeout connect 30s\n timeout client 60s\n \
+             timeout server 60s\n timeout check 30s\n option httpchk GET /health/ready\n"
+        );
+        for (i, place) in nodes.iter().enumerate() {
+            config.push_str(&format!(" server n{i} {} check inter 1s\n", place.http()));
+        }
+        let file = home.data_dir().with_extension("cfg");
+        fs::write(&file, config).unwrap();
+        let mut command = Command::new("/usr/sbin/haproxy");
+        command.arg("-db").arg("-f").arg(file).stdin(Stdio::null()).stderr(Stdio::null());
+        let balancer = Balancer(command.spawn().expect("this test needs haproxy"));
+        eventually("HAProxy accepts connections", || TcpStream::connect(front).is_ok());
+        balancer
+    }
+}
+
+impl Drop for Balancer {
+    fn drop(&mut self) {
+        // HAProxy may have ended already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Sets a flag when it is dropped, so that a failed assertion also ends the threads of a scope.
+struct SetOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+#[ignore = "needs haproxy"]
+fn a_rolling_restart_behind_haproxy_fails_no_request() {
+    let homes = [(); 3].map(|()| Home::new().run_with(&["env", "-u", "SLOOP_DRAIN_PERIOD"]));
+    let places = [(); 3].map(|()| Place::find().unwrap());
+    let (join, secret) = (places.map(|place| place.node().to_string()).join(","), secret());
+    let start = |i: usize| {
+        let (name, listen, http) = (format!("n{i}"), places[i].node().to_string(), places[i].http().to_string());
+        homes[i].start_with(&[&flags(&name, &listen, &join, &secret)[..], &["--http", &http]].concat())
+    };
+    let mut nodes = together(start);
+    eventually("all are ready", || {
+        agree(&nodes.each_ref(), 3.0) && nodes.iter().all(|node| node.get("/health/ready").status == 200)
+    });
+    let front = private_address();
+    let _balancer = Balancer::start(&homes[0], front, &places);
+    let (mut record, addresses) = (Record::default(), places.map(|place| place.node()));
+    let clients = record.start_clients(&addresses);
+
+    let (is_over, sent) = (AtomicBool::new(false), AtomicU64::new(0));
+    let send_puts = || {
+        let mut failures = Vec::new();
+        while !is_over.load(Ordering::Relaxed) {
+            let reply = try_exchange(front, &put(sent.fetch_add(1, Ordering::Relaxed), "Connection: close\r\n"));
+            if reply.as_ref().is_none_or(|reply| reply.status != 200) {
+                failures.push(reply.map(|reply| (reply.status, String::from_utf8_lossy(&reply.body).into_owned())));
+            }
+        }
+        failures
+    };
+    let failures: Vec<_> = std::thread::scope(|scope| {
+        let end = SetOnDrop(&is_over);
+        let senders = [scope.spawn(send_puts), scope.spawn(send_puts)];
+        for (i, node) in nodes.iter_mut().enumerate() {
+            node.signal(Signal::TERM);
+            eventually("the node stops", || !node.is_running());
+            *node = start(i);
+            eventually("the node is ready", || node.get("/health/ready").status == 200);
+        }
+        drop(end);
+        senders.into_iter().flat_map(|sender| sender.join().unwrap()).collect()
+    });
+    let sent = sent.into_inner();
+    println!("{sent} HTTP requests");
+    assert!(failures.is_empty(), "{} of {sent} requests failed, the first with {:?}", failures.len(), failures[0]);
+    record.add(clients);
+    record.assert_none_failed();
+}

@@ -110,7 +110,10 @@ fn serve(core: &mut Core, reply_to: ReplyTo, request: ReplicaRequest, newest: St
 fn report(core: &Core, key: &Key, sent: &Arc<VersionSet>, merged: &State) -> PeerResponse {
     match merged {
         Some(merged) if !Arc::ptr_eq(sent, merged) && !sent.history().has_seen(merged.history()) => {
-            PeerResponse::Report(Some(Arc::clone(merged)))
+            // The sender may be a late attempt of a put that has been replaced, and must then leave newer values alone.
+            let operations = sent.versions().iter().filter_map(|version| version.operation());
+            let notices = operations.filter_map(|operation| core.replacement_notice(key, operation.hash(), merged));
+            PeerResponse::Report(Some(notices.fold(Arc::clone(merged), |set, notice| Arc::new(set.join(&notice)))))
         }
         _ if core.coordinates(core.ring.partition(key)) => PeerResponse::Stored,
         _ => PeerResponse::Report(None),

@@ -112,8 +112,9 @@ impl Operation {
 
     /// Returns the operation that stands for a version without one. A rewrite of the version carries it.
     pub fn implicit(dot: Dot) -> Operation {
-        let id = [dot.actor.0, dot.counter].map(u64::to_le_bytes).concat();
-        Operation { id: OperationId::new(id).expect("16 bytes are an id"), digest: 0 }
+        // The prefix keeps it apart from the ids that nodes give to forwarded writes.
+        let id = [&b"v"[..], &dot.actor.0.to_le_bytes(), &dot.counter.to_le_bytes()].concat();
+        Operation { id: OperationId::new(id).expect("17 bytes are an id"), digest: 0 }
     }
 
     /// Hash of the id and the digest.

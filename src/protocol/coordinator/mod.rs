@@ -107,7 +107,7 @@ impl Coordinated {
             Coordinated::Read(read) => read.timeout_failure(core),
             Coordinated::Create(pending) => pending.not_met(),
             Coordinated::Write(replication) => replication.not_met(),
-            Coordinated::Reconcile(put) => put.not_met(),
+            Coordinated::Reconcile(put) => put.quorum_failure(),
             Coordinated::LocalWrite(_) => Failure::QuorumNotMet { needed: 1, got: 0 },
             Coordinated::Forward(forward) => forward.not_met(),
             Coordinated::List(listing) => listing.not_met(),

@@ -45,15 +45,17 @@ pub(super) struct Overwrite {
     first: Arc<VersionSet>,
     dot: Dot,
     /// Whether an earlier attempt created that version.
-    is_retry: bool,
+    is_remembered: bool,
     reports: SmallVec<[(NodeId, Report); 3]>,
     /// The union of the sets that hold more than the put covers.
     reported: State,
     /// Whether the put must be reconciled, whatever further replicas report.
-    is_incomplete: bool,
+    needs_another_round: bool,
+    /// Whether this round only gives a later put time to replace the reported values, and asks for no reports.
+    is_deferred: bool,
     started: Instant,
-    /// Half of the time until the deadline has passed then, and the put stops waiting for reports.
-    half_over_at: Instant,
+    /// When the put stops waiting for reports: halfway to its deadline.
+    report_deadline: Instant,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,17 +100,18 @@ impl Overwrite {
         let mut overwrite = Overwrite {
             first: Arc::clone(&write.state),
             dot,
-            is_retry: remembered,
+            is_remembered: remembered,
             reports: SmallVec::new(),
             reported: None,
-            is_incomplete: false,
+            needs_another_round: false,
+            is_deferred: false,
             started: now,
-            half_over_at: now + deadline.since(now) / 2,
+            report_deadline: now + deadline.since(now) / 2,
         };
         // The first attempt may have failed before it could rewrite its value.
         if remembered && !overwrite.missed(&write.state, &write.state).is_empty() {
             overwrite.reported = Some(Arc::clone(&write.state));
-            overwrite.is_incomplete = true;
+            overwrite.needs_another_round = true;
         }
         if core.coordinates(write.partition) {
             overwrite.reports.push((core.view.me, Report::Covered));
@@ -117,8 +120,13 @@ impl Overwrite {
     }
 
     /// Whether the put needs another round, whatever the replicas report.
-    pub(super) fn is_incomplete(&self) -> bool {
-        self.is_incomplete
+    pub(super) fn needs_another_round(&self) -> bool {
+        self.needs_another_round
+    }
+
+    /// Whether replicas should report what the put does not cover.
+    pub(super) fn wants_reports(&self) -> bool {
+        !self.is_deferred
     }
 
     /// Records that the put was sent to a node.
@@ -149,47 +157,58 @@ impl Overwrite {
 
     /// Decides how the put continues. `needed` is its W.
     pub(super) fn next(&self, core: &Core, partition: Partition, needed: u8) -> Next {
-        let replicas = || self.reports.iter().filter(|(node, _)| core.view.layout.is_owner(*node, partition));
-        let (mut covered, mut responded) = (0, 0);
-        for &(_, report) in replicas() {
-            covered += u8::from(report == Report::Covered);
-            responded += u8::from(matches!(report, Report::Covered | Report::Uncovered));
+        if self.is_deferred {
+            return Next::Reconcile;
         }
-        if covered >= needed && !self.is_incomplete {
+        let covered = self.replicas(core, partition).filter(|(_, report)| *report == Report::Covered).count();
+        if covered >= usize::from(needed) && !self.needs_another_round {
             return Next::Acknowledge;
         }
         // With W reports, another one can only save the rewrite, so it gets little time. With fewer, as when a fallback
         // has completed the quorum, it may be the only one that names an acknowledged value.
-        let wait_until = if responded >= needed { self.started + HEDGE_AFTER } else { self.half_over_at };
-        if core.now.instant < wait_until.min(self.half_over_at)
-            && replicas().any(|&(node, report)| report == Report::Pending && !core.is_silent(partition, node))
-        {
+        let mut wait_until = self.report_deadline;
+        if self.has_quorum_of_reports(core, partition, needed) {
+            wait_until = wait_until.min(self.started + HEDGE_AFTER);
+        }
+        let is_expected = |(node, report)| report == Report::Pending && !core.is_silent(partition, node);
+        if core.now.instant < wait_until && self.replicas(core, partition).any(is_expected) {
             return Next::Wait;
         }
         if self.reported.is_some() { Next::Reconcile } else { Next::Acknowledge }
+    }
+
+    /// The reports of the replicas that serve reads, without those of fallbacks.
+    fn replicas(&self, core: &Core, partition: Partition) -> impl Iterator<Item = (NodeId, Report)> {
+        self.reports.iter().copied().filter(move |(node, _)| core.view.layout.is_owner(*node, partition))
+    }
+
+    fn has_quorum_of_reports(&self, core: &Core, partition: Partition, needed: u8) -> bool {
+        let has_reported = |(_, report): &(NodeId, Report)| matches!(report, Report::Covered | Report::Uncovered);
+        self.replicas(core, partition).filter(has_reported).count() >= usize::from(needed)
     }
 
     fn first_version(&self) -> &Version {
         self.first.version(self.dot).expect("an overwrite starts with a version")
     }
 
-    /// The values in `newest` that a replica has reported and that the put still has to replace.
+    /// The versions in `newest` that a replica has reported and that the put still has to replace.
     fn missed<'a>(&self, reported: &VersionSet, newest: &'a VersionSet) -> Vec<&'a Version> {
         let first = self.first_version();
-        // If a write has replaced the put on arrival, some of the reported values are newer than the put.
-        if !reported.holds(self.dot) {
+        // If a replica knew on arrival that this or another attempt was replaced, it holds values newer than the put.
+        let is_replaced = first.operation().is_some_and(|operation| reported.history().rank_over(operation.hash()) > 0);
+        if is_replaced || !reported.holds(self.dot) {
             return Vec::new();
         }
         // Another attempt may have been acknowledged long ago, and values that were written since must stay.
         let other_attempts = newest.versions().iter().filter(|other| other.dot != self.dot && other.is_copy_of(first));
         let other_attempt = other_attempts.map(|copy| copy.written_at).min();
-        let cutoff = other_attempt.or(self.is_retry.then_some(first.written_at)).map(|at| at.min(first.written_at));
+        let cutoff =
+            other_attempt.or(self.is_remembered.then_some(first.written_at)).map(|at| at.min(first.written_at));
         let is_missed = |version: &&Version| {
             version.dot != self.dot
                 && !version.is_copy_of(first)
-                && !version.is_tombstone()
                 && reported.holds(version.dot)
-                && cutoff.is_none_or(|cutoff| version.written_at <= cutoff)
+                && cutoff.is_none_or(|cutoff| version.written_at < cutoff)
         };
         newest.versions().iter().filter(is_missed).collect()
     }
@@ -197,7 +216,7 @@ impl Overwrite {
 
 impl Reconciliation {
     /// The failure of a put that cannot continue. Its first version is stored, so this must not say "nothing written".
-    pub(super) fn not_met(&self) -> Failure {
+    pub(super) fn quorum_failure(&self) -> Failure {
         Failure::QuorumNotMet { needed: self.needed, got: 0 }
     }
 }
@@ -205,7 +224,6 @@ impl Reconciliation {
 impl Coordinator {
     /// Starts the next round of a put as soon as the newest state of its key is known.
     pub(super) fn reconcile(&mut self, core: &mut Core, reply_to: ReplyTo, put: Box<Reconciliation>) {
-        core.keys.stop_awaiting(reply_to.requester);
         match core.newest(&put.write.key, Held::Unknown) {
             Held::Known(newest) => _ = self.reconcile_with(core, reply_to, *put, newest),
             Held::Unknown => {
@@ -224,8 +242,8 @@ impl Coordinator {
         put: Reconciliation,
         newest: State,
     ) -> State {
-        let failure = put.not_met();
-        let Reconciliation { mut write, mut overwrite, round, .. } = put;
+        let failure = put.quorum_failure();
+        let Reconciliation { mut write, overwrite, round, needed } = put;
         let reported = overwrite.reported.clone().expect("only a put with a report is reconciled");
         let (newest, mut append) = core.merge_in(&write.key, &reported, newest);
         let may_coordinate =
@@ -241,8 +259,8 @@ impl Coordinator {
         let missed = overwrite.missed(&reported, &state);
         // A later put that has replaced this one has missed the same values, and is about to rewrite its own. It gets
         // one round trip to do so, because a rewrite of this put would bring back a value that was already replaced.
-        let yields = !missed.is_empty() && !state.holds(overwrite.dot) && round == 0;
-        if !missed.is_empty() && !yields {
+        let defers = !missed.is_empty() && !state.holds(overwrite.dot) && round == 0;
+        if !missed.is_empty() && !defers {
             match self.rewrite(core, &write, &overwrite, &missed) {
                 Some(appended) => {
                     (write.written, write.state, append) = (appended.written, appended.state, appended.append)
@@ -253,11 +271,17 @@ impl Coordinator {
                 }
             }
         }
-        overwrite.is_incomplete = true;
-        overwrite.half_over_at = core.now.instant;
+        let overwrite = if defers {
+            Some(Overwrite { is_deferred: true, needs_another_round: true, ..overwrite })
+        } else if round == 0 && !overwrite.has_quorum_of_reports(core, write.partition, needed) {
+            // The next round may reach replicas that have not reported, and the reply would count them.
+            Overwrite::new(core, &write, reply_to.deadline)
+        } else {
+            None
+        };
         let state = Arc::clone(&write.state);
         let quorum = JointQuorum::new(&core.view, write.partition, write.asked, core.mutant);
-        let replication = Replication::new(write, quorum, round + 1, yields.then_some(overwrite));
+        let replication = Replication::new(write, quorum, round + 1, overwrite);
         self.replicate(core, reply_to, Box::new(replication), append, &state);
         Some(state)
     }

@@ -82,7 +82,7 @@ impl Replication {
 
     /// The request that stores `set` on another node.
     fn merge_request(&self, set: &Arc<VersionSet>, stands_for: Option<NodeId>) -> PeerRequest {
-        let wants_report = self.round == 0 && self.overwrite.is_some();
+        let wants_report = self.overwrite.as_ref().is_some_and(Overwrite::wants_reports);
         PeerRequest::Merge(Merge { wants_report, ..Merge::new(&self.key, set, stands_for) })
     }
 
@@ -150,7 +150,7 @@ impl Coordinator {
         let settled = replication.quorum.own_settled;
         let owners = replication.quorum.lacking();
         let request = (!owners.is_empty()).then(|| replication.merge_request(delta, None));
-        let has_next_round = replication.overwrite.as_ref().is_some_and(Overwrite::is_incomplete);
+        let has_next_round = replication.overwrite.as_ref().is_some_and(Overwrite::needs_another_round);
         self.wait_for_own(core, reply_to, replication, settled, append);
         if let Some(request) = request {
             self.send_to(core, requester, &owners, &request);
@@ -396,6 +396,9 @@ impl Coordinator {
                     Next::Acknowledge => replication.acknowledge(core, requester),
                     Next::Wait => return,
                     Next::Reconcile => {
+                        if !replication.quorum.own_settled {
+                            core.keys.stop_awaiting(requester);
+                        }
                         if let Some((reply_to, Coordinated::Write(replication))) = self.take(core, requester) {
                             self.reconcile(core, reply_to, Box::new(replication.into_reconciliation()));
                         }

@@ -146,7 +146,7 @@ impl Coordinator {
                 let request = pending.into_request(core.context_key);
                 self.forward(core, reply_to, request, Some(failure));
             }
-            Some((_, Coordinated::Reconcile(put))) => core.finish(requester, Err(put.not_met())),
+            Some((_, Coordinated::Reconcile(put))) => core.finish(requester, Err(put.quorum_failure())),
             Some(_) => core.finish(requester, Err(failure)),
             // The request has timed out.
             None => {}
@@ -192,9 +192,9 @@ impl Coordinator {
         })
     }
 
-    /// Decodes a client's context. A context that has seen future dots of this actor is forged, or older than a
-    /// rollback of the disk. It would mark dots as seen before they are used, so this node refuses such a context. The
-    /// name of an operation covers its context, so a context that calls its own write replaced is forged too.
+    /// Authenticates and decodes a client's context. A context from before a rollback of the disk may name dots that
+    /// this actor has not used yet. It would mark them as seen, so it is rejected, as is one that calls its own write
+    /// replaced.
     fn open(
         &self,
         core: &Core,
@@ -238,14 +238,15 @@ impl Coordinator {
             Ok(AppendedWrite { written, append, state, delta }) => {
                 let newest = Arc::clone(&state);
                 let write = LocalWrite { written, asked, strict, key, partition, state };
-                if is_only_owner(core, partition) && !core.counts(append) {
+                let is_local = is_only_owner(core, partition);
+                // A sole replica has missed nothing, unless a fallback took the first attempt.
+                let may_have_missed = is_overwrite && (!is_local || write.written.remembered);
+                let overwrite = if may_have_missed { Overwrite::new(core, &write, reply_to.deadline) } else { None };
+                if is_local && overwrite.is_none() && !core.counts(append) {
                     core.keys.await_append(append, reply_to.requester);
                     self.wait(core, reply_to, Coordinated::LocalWrite(Box::new(write)));
                 } else {
                     let quorum = JointQuorum::new(&core.view, partition, asked, core.mutant);
-                    let has_peers = !is_only_owner(core, partition);
-                    let overwrite =
-                        if is_overwrite && has_peers { Overwrite::new(core, &write, reply_to.deadline) } else { None };
                     let replication = Replication::new(write, quorum, 0, overwrite);
                     self.replicate(core, reply_to, Box::new(replication), append, &delta);
                 }

@@ -39,8 +39,8 @@ impl Actor {
 
     /// The dot of the next version in this set. The dot stays free until [`Actor::use_dot`] is called.
     ///
-    /// If a set has seen dots that this actor has not created yet, a client has forged a context. The new version then
-    /// gets another actor, for this key only.
+    /// If a set has seen dots that this actor has not created yet, the disk was rolled back. The new version then gets
+    /// another actor, for this key only.
     pub(crate) fn next_dot(&self, set: Option<&VersionSet>) -> Dot {
         let mut actor = self.id;
         while set.is_some_and(|set| self.counter < set.history().newest(actor)) {
@@ -54,8 +54,8 @@ impl Actor {
         self.counter = dot.counter;
     }
 
-    /// Whether a context has seen dots of this actor that this core never created. It is older than a rollback of the
-    /// disk, or forged. Once the core has continued as a fresh actor, only forged ones are left, and do no harm.
+    /// Whether a context has seen dots of this actor that this core never created. Such a context is older than a
+    /// rollback of the disk, and does no harm once the core has continued as a fresh actor.
     pub(crate) fn is_unknown(&self, context: &CausalHistory) -> bool {
         self.is_from_disk && self.counter < context.newest(self.id)
     }

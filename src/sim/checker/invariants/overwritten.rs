@@ -73,7 +73,7 @@ impl Overwritten {
         let cutoff = versions().map(|version| version.written_at).min().filter(|_| is_retried);
         for (_, known) in of_key.known.iter().filter(|(w, _)| **w + level.quorum > level.n) {
             for (dot, _) in known.dots.iter().filter(|(dot, (_, number))| *number <= started && !copies.contains(dot)) {
-                if history.get(*dot).is_some_and(|old| cutoff.is_none_or(|cutoff| old.version.written_at <= cutoff)) {
+                if history.get(*dot).is_some_and(|old| cutoff.is_none_or(|cutoff| old.version.written_at < cutoff)) {
                     let by = Overwrite { dot: written.dot, w: level.quorum, number: model.acknowledged + 1 };
                     self.gone.entry((key.clone(), *dot)).or_insert(by);
                 }

@@ -67,6 +67,36 @@ fn retry_keeps_values_that_were_written_after_its_first_attempt() {
 }
 
 #[test]
+fn put_replaces_a_tombstone_that_its_coordinator_missed() {
+    holds(
+        "cluster nodes=3 hints=off
+         > put k 1 at owner1
+         > cut owner3 from owner1 owner2
+         > delete k at owner1 -> written
+         > heal
+         > wait 100ms
+         > put k 2 at owner3 by ann -> written
+         > put k 3 if-unchanged at owner1 by ann -> written",
+    );
+}
+
+#[test]
+fn late_attempt_of_a_replaced_put_leaves_newer_values_alone() {
+    holds(
+        "cluster nodes=3 hints=off
+         > put k 1 at owner1
+         > slow owner1 to owner3 by 300ms
+         > slow owner2 to owner3 by 300ms
+         > put k 2 named x at owner1 by ann at once -> written
+         > put k 3 in context at owner1 by ann at once -> written
+         > put k 4 q=1 at owner3 at once
+         > put k 5 q=1 at owner3 at once
+         > put k 2 named x at owner3 by bob -> written as
+         > get k at owner1 -> found 2|3",
+    );
+}
+
+#[test]
 fn later_of_two_pipelined_puts_wins() {
     holds(&format!(
         "cluster nodes=3 hints=off

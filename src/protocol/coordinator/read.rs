@@ -248,12 +248,9 @@ impl Coordinator {
             }
             return self.resume_once_known(core, requester, newer);
         }
-        let response = match response {
-            Ok(PeerResponse::Refused(Refused::Undecodable)) if read.ignores_undecodable() => {
-                Ok(PeerResponse::Set(None))
-            }
-            response => response,
-        };
+        if response == Ok(PeerResponse::Refused(Refused::Undecodable)) && read.ignores_undecodable() {
+            return self.count_undecodable(core, requester, from);
+        }
         if !read.take_in(core, from, response) {
             read.quorum.on_failed();
             self.ask_next_owner(core, requester);
@@ -278,13 +275,25 @@ impl Coordinator {
                 read.add_response(core, core.view.me, read.own.clone());
             }
             Err(unreadable) if unreadable.is_undecodable && read.ignores_undecodable() => {
-                read.add_response(core, core.view.me, None);
+                return self.count_undecodable(core, requester, core.view.me);
             }
             Err(unreadable) => {
                 read.quorum.on_failed();
                 read.unreadable = Some(unreadable);
                 self.ask_next_owner(core, requester);
             }
+        }
+        self.check_read(core, requester);
+    }
+
+    /// Counts a replica with an undecodable copy as empty. That copy may have held an acknowledged value, so the read
+    /// asks all other replicas and waits for them.
+    fn count_undecodable(&mut self, core: &mut Core, requester: Requester, replica: NodeId) {
+        let Some(Coordinated::Read(read)) = self.waiting.get_mut(requester) else { return };
+        read.take_in(core, replica, Ok(PeerResponse::Set(None)));
+        read.waits_for_all = true;
+        for _ in 0..read.not_asked.len() {
+            self.ask_next_owner(core, requester);
         }
         self.check_read(core, requester);
     }

@@ -58,6 +58,8 @@ pub(super) struct Read {
     pub(super) reduce_at: Option<Instant>,
     /// Until then the read waits for one replica more than R, because this core's copy may be behind.
     pub(super) wait_for_more_until: Option<Instant>,
+    /// Whether the read waits for every replica, because one with an undecodable copy has counted as a response.
+    pub(super) waits_for_all: bool,
     /// The last owner that got a hedge.
     pub(super) hedged: Option<NodeId>,
     /// How many hedges were sent in place of silent owners.
@@ -118,6 +120,7 @@ impl Read {
             in_sync: SmallVec::new(),
             reduce_at: None,
             wait_for_more_until: None,
+            waits_for_all: false,
             hedged: None,
             replaced: 0,
             answered: 0,
@@ -133,10 +136,10 @@ impl Read {
     }
 
     /// Whether a replica whose copy cannot be decoded counts as holding nothing. It does for a delete without a
-    /// context, once every other replica has been asked; otherwise such a key could never be deleted.
+    /// context; otherwise such a key could never be deleted.
     pub(super) fn ignores_undecodable(&self) -> bool {
         let (ReadPurpose::Write(pending) | ReadPurpose::Retry(pending)) = &self.purpose else { return false };
-        pending.value.is_none() && pending.is_blind() && self.not_asked.is_empty()
+        pending.value.is_none() && pending.is_blind()
     }
 
     pub(super) fn add_response(&mut self, core: &Core, node: NodeId, set: State) {
@@ -206,10 +209,11 @@ impl Read {
         true
     }
 
-    /// Whether R owners have responded, and the read waits for one more.
+    /// Whether R owners have responded, and the read waits for more.
     pub(super) fn waits_for_more(&self, core: &Core) -> bool {
         let has_more = usize::from(self.quorum.needed()) < self.responses.len();
-        self.wait_for_more_until.is_some() && !has_more && (!self.in_flight.is_empty() || self.is_loading(core))
+        let wants_more = self.waits_for_all || (self.wait_for_more_until.is_some() && !has_more);
+        wants_more && (!self.in_flight.is_empty() || self.is_loading(core))
     }
 
     /// Whether the store still reads this owner's own copy.

@@ -64,7 +64,9 @@ groups:
         annotations: {summary: "{{ $labels.instance }} takes no writes on a core: its log has failed."}
 
       - alert: SloopStoreFails
-        expr: sum by (job, instance) (increase(sloop_flush_failures_total[5m])) > 0
+        expr: >-
+          sum by (job, instance) (increase(sloop_flush_failures_total[5m])) > 0
+          or min by (job, instance) (sloop_data_disk_writable_bytes) == 0
         labels: {severity: page}
         annotations: {summary: "{{ $labels.instance }} cannot write to its LSM tree."}
 
@@ -74,10 +76,11 @@ groups:
         annotations: {summary: "A part of the store of {{ $labels.instance }} is damaged: restart the node."}
 
       - alert: SloopDiskNearlyFull
-        expr: sloop_data_disk_free_bytes / sloop_data_disk_size_bytes < 0.2
+        expr: sloop_data_disk_writable_bytes / sloop_data_disk_size_bytes < 0.2
         for: 5m
         labels: {severity: ticket}
-        annotations: {summary: "{{ $value | humanizePercentage }} of the data disk of {{ $labels.instance }} is free."}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the data disk of {{ $labels.instance }} is left for puts."
 
       - alert: SloopNodesDisagree
         expr: max by (job) (sloop_layout_number) != min by (job) (sloop_layout_number)

@@ -136,7 +136,7 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Resu
         tokio::join!(
             acceptor.serve(binary),
             opening,
-            metrics.watch_disk(data_dir),
+            metrics.watch_disk(data_dir, node.lsm().space()),
             metrics.watch_store(shown.store.clone()),
             history::keep(shown.members.clone(), Arc::clone(shown.metrics.recorder()), past),
             notify.watch(Arc::clone(&shown.heartbeats)),

@@ -12,6 +12,7 @@ use sloop_protocol::ring::{Liveness, Step, View};
 use sloop_runtime::disk::maintenance::StoreHealth;
 use sloop_runtime::io::IoBackend;
 use sloop_runtime::metrics::core::CoreMetrics;
+use sloop_runtime::storage::lsm::Space;
 use sloop_wire::types::CoreId;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -29,9 +30,10 @@ const IO_BACKEND: &str = "sloop_io_backend_info";
 const CLOCK_OFFSET: &str = "sloop_clock_offset_seconds";
 
 /// The gauges of this file, with their help.
-const GAUGES: [(&str, &str); 14] = [
+const GAUGES: [(&str, &str); 15] = [
     ("sloop_data_disk_size_bytes", "Size of the file system with the data directory."),
     ("sloop_data_disk_free_bytes", "Free bytes on it that the node may use."),
+    ("sloop_data_disk_writable_bytes", "Free bytes on it beyond the reserve. At 0, the node rejects puts."),
     ("sloop_store_damaged", "1 if a part of the store is damaged, else 0."),
     ("sloop_build_info", "Always 1; the labels name version and commit."),
     (IO_BACKEND, "Always 1; the label names the I/O backend in use."),
@@ -62,6 +64,7 @@ pub struct Metrics {
     process: Collector,
     disk_size: Gauge,
     disk_free: Gauge,
+    disk_writable: Gauge,
     store_damaged: Gauge,
     scrubbed_bytes: Counter,
     uptime_seconds: Gauge,
@@ -105,6 +108,7 @@ impl Metrics {
                 process,
                 disk_size: gauge!("sloop_data_disk_size_bytes"),
                 disk_free: gauge!("sloop_data_disk_free_bytes"),
+                disk_writable: gauge!("sloop_data_disk_writable_bytes"),
                 store_damaged: gauge!("sloop_store_damaged"),
                 scrubbed_bytes: counter!("sloop_scrubbed_bytes_total"),
                 uptime_seconds: gauge!("sloop_uptime_seconds"),
@@ -219,10 +223,11 @@ impl Metrics {
     /// Measures the data disk until the runtime ends. `statvfs` runs on another thread, so `/metrics` still works if
     /// the disk hangs.
     #[expect(clippy::cast_precision_loss, reason = "gauges; exact up to 8 PiB")]
-    pub async fn watch_disk(&self, data_dir: PathBuf) {
+    pub async fn watch_disk(&self, data_dir: PathBuf, space: Arc<Space>) {
         let mut period = interval(DISK_PERIOD);
         loop {
             period.tick().await;
+            self.disk_writable.set(space.headroom() as f64);
             let path = data_dir.clone();
             let found = spawn_blocking(move || statvfs(&path)).await.expect("a panic ends the process");
             if let Ok(found) = found {
@@ -279,7 +284,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         // An empty tmpfs has no used blocks.
         std::fs::write(folder.path().join("data"), "x").unwrap();
-        let watching = metrics.watch_disk(folder.path().to_owned());
+        let watching = metrics.watch_disk(folder.path().to_owned(), Arc::default());
         let value = |name: &str| {
             let text = metrics.render(0);
             let line = text.lines().find(|line| line.starts_with(name)).unwrap();

@@ -87,6 +87,8 @@ pub(crate) struct Budget {
     served: ServedRequests,
     /// The store refuses writes, so this core should not ask other nodes for data.
     is_store_full: bool,
+    /// Only the reserve of the disk is left.
+    pub(crate) is_out_of_space: bool,
     judged_at: Instant,
 }
 
@@ -102,6 +104,7 @@ impl Budget {
             spent: [0; BackgroundWork::ALL.len()],
             served: ServedRequests::default(),
             is_store_full: false,
+            is_out_of_space: false,
             judged_at: now,
         }
     }
@@ -148,6 +151,7 @@ impl Budget {
     /// The core has served these requests since the last call. Changes the rate once that shows enough.
     pub(crate) fn on_served(&mut self, now: Instant, served: ServedRequests) {
         self.is_store_full = served.is_store_full;
+        self.is_out_of_space = served.is_out_of_space;
         let ServedRequests { replies, late, is_disk_behind, .. } = &mut self.served;
         *replies += served.replies;
         *late += served.late;

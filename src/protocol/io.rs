@@ -74,6 +74,8 @@ pub struct ServedRequests {
     pub is_disk_behind: bool,
     /// Whether the store refuses writes at the moment.
     pub is_store_full: bool,
+    /// Whether only the reserve of the disk is left, so that nothing but deletes may be stored.
+    pub is_out_of_space: bool,
 }
 
 /// What the memory of a core holds of a key when a request for the key arrives.

@@ -237,6 +237,15 @@ impl PeerRequest {
         }
     }
 
+    /// Whether the request is a write without any value, which a node accepts even if its disk is full.
+    pub fn is_delete(&self) -> bool {
+        match self {
+            PeerRequest::Merge(merge) => merge.set.live().next().is_none(),
+            PeerRequest::Forward(request) => request.is_delete(),
+            _ => false,
+        }
+    }
+
     /// The key of the request; `None` if the request is about no single key.
     pub fn key(&self) -> Option<&Key> {
         match self {

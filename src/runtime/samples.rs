@@ -77,6 +77,7 @@ impl World {
             info,
             mesh: vec![own_inbox.into(), other_inbox.into()],
             store,
+            space: Arc::default(),
             maintenance: flume::unbounded().0,
             metrics: CoreMetrics::new(Arc::new(NoopRecorder), id),
             holdings: Arc::new(Holdings::new(CORES.count)),

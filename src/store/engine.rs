@@ -34,6 +34,9 @@ mod admission;
 
 pub use admission::Refusal;
 
+/// Age at which the memtable is flushed while the disk is full. Compaction can only act on deletes that are flushed.
+const FLUSH_AGE_WHEN_FULL: Duration = Duration::from_secs(2);
+
 /// Limits of a core's store. `memory` is divided among the first three (docs/STORAGE.md).
 #[derive(Clone, Copy, Debug)]
 pub struct EngineConfig {
@@ -126,6 +129,8 @@ pub struct Engine {
     unflushed_trees: BTreeSet<Partition>,
     /// Partitions that take no writes, because the next start will leave them out.
     damaged: BTreeSet<Partition>,
+    /// This core's share of the disk space that puts may still use, in bytes.
+    headroom: u64,
     /// When the engine first saw unflushed entries in the memtable.
     unflushed_since: Option<Instant>,
     frozen: Option<Frozen>,
@@ -168,6 +173,7 @@ impl Engine {
             corrected_trees: BTreeMap::new(),
             damaged: BTreeSet::new(),
             unflushed_trees: BTreeSet::new(),
+            headroom: u64::MAX,
             unflushed_since: None,
             frozen: None,
             hits: 0,
@@ -466,13 +472,14 @@ impl Engine {
     }
 
     fn is_flush_due(&self, now: Instant) -> bool {
-        let old = self.unflushed_since.is_some_and(|since| self.config.flush_age <= now.since(since));
+        let age_max = if self.is_out_of_space() { FLUSH_AGE_WHEN_FULL } else { self.config.flush_age };
+        let old = self.unflushed_since.is_some_and(|since| age_max <= now.since(since));
         // If no segment can be created, a flush makes room: it frees the segments that it covers.
         let cramped = self.log.segment_failure() == Some(true) && !self.unflushed().is_empty();
         old || cramped
             || !self.unflushed_trees.is_empty()
             || self.config.flush_bytes <= self.unflushed().bytes()
-            || self.config.log_bytes_max <= self.log_bytes
+            || self.log_bytes_max() <= self.log_bytes
             || self.position < self.checkpoint
     }
 

@@ -31,7 +31,6 @@ const OPERATION: u8 = b'o';
 const TREE: u8 = b't';
 
 const CLOSED_BELOW: &[u8] = b"closed-below";
-const NOTHING: &[u8] = b"nothing";
 const POSITION: &[u8] = b"position";
 
 /// A key and its partition. Places have the order of the LSM tree: by partition, then by key.
@@ -255,11 +254,6 @@ pub fn position_entry(log: LogId, position: AppendId) -> (Vec<u8>, Vec<u8>) {
     let key = [&[META], POSITION, &log.core.0.to_be_bytes()].concat();
     let value = [log.start.to_le_bytes(), position.0.to_le_bytes()].concat();
     (key, value)
-}
-
-/// A key that never has an entry. A flush without effect deletes it.
-pub fn nothing_key() -> Vec<u8> {
-    [&[META], NOTHING].concat()
 }
 
 impl Known {

@@ -598,6 +598,11 @@ impl Request {
         matches!(self, Request::Put(_) | Request::Delete(_))
     }
 
+    /// Whether the request is a delete, which a node accepts even if its disk is full.
+    pub fn is_delete(&self) -> bool {
+        matches!(self, Request::Delete(_))
+    }
+
     /// Whether the request is a conditional write.
     pub fn is_guarded(&self) -> bool {
         let (Request::Put(Put { causality, .. }) | Request::Delete(Delete { causality, .. })) = self else {

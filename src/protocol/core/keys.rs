@@ -193,8 +193,11 @@ impl Core {
         self.load(Load::State(key.clone()), key.clone());
     }
 
-    /// Merges a set for which no request waits.
+    /// Merges a set for which no request waits. If the disk is full, values are left to anti-entropy.
     pub(crate) fn merge_in_background(&mut self, key: Key, set: Arc<VersionSet>) {
+        if self.budget.is_out_of_space && set.live().next().is_some() {
+            return;
+        }
         match self.newest(&key, Held::Unknown) {
             Held::Known(newest) => {
                 self.merge_in(&key, &set, newest);

@@ -4,9 +4,12 @@
 //! owner therefore drops a *value* by itself once the value has expired long ago, and keeps its version: the dot, and
 //! when the value expired. Digests cover neither values nor times, so copies stay in sync. Where a copy without the
 //! value meets one with it, the value is dropped there too.
+//!
+//! A node whose disk is full does the same after seconds instead of hours, because it rejects puts until then.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, WallTime};
@@ -24,6 +27,9 @@ use crate::ring::ClusterClock;
 /// A value is dropped once it has expired for this many times the age at which tombstones are collected. By then a
 /// round has collected it, if rounds can run.
 const GRACES: u32 = 3;
+
+/// Takes the place of the tombstone grace period while the disk is full.
+const GRACE_WHEN_FULL: Duration = Duration::from_secs(5);
 
 /// One pass over the partitions of this core.
 #[derive(Debug, Default)]
@@ -52,13 +58,15 @@ impl GarbageCollection {
             self.expired.is_reading = true;
             return scan(core, Scanning::ExpiredValues(partition), partition, self.expired.after.clone());
         }
+        let next = core.now.instant + self.expiry_grace(core);
         if core.now.instant < self.expired.next {
+            self.expired.next = self.expired.next.min(next);
             return;
         }
-        self.expired.next = core.now.instant + self.grace;
+        self.expired.next = next;
         let clock = Some(core.view.clock).filter(|clock| clock.is_certain);
         self.expired.clock_before = std::mem::replace(&mut self.expired.clock, clock);
-        let needs_help = !self.is_settled(core) || self.is_crowded;
+        let needs_help = !self.is_settled(core) || self.is_crowded || core.budget.is_out_of_space;
         if needs_help && !core.stopped && self.expired.clock_before.is_some() {
             let partitions: Arc<[Partition]> = core.partitions_of_core().filter(|one| core.owns(*one)).collect();
             core.survey(Surveying::ExpiredValues(Arc::clone(&partitions)), Survey::Sums(partitions));
@@ -86,6 +94,10 @@ impl GarbageCollection {
                 core.queue(&name.key, Task::DropValues);
             }
         }
+        if core.budget.is_out_of_space {
+            // At one page per tick, a pass would take minutes.
+            self.drop_expired(core);
+        }
     }
 
     /// The newest state of a key is known, whose values had expired long ago. Returns the state without them.
@@ -104,13 +116,18 @@ impl GarbageCollection {
         Some(state)
     }
 
+    /// The interval between passes, and the unit of [`GRACES`].
+    fn expiry_grace(&self, core: &Core) -> Duration {
+        if core.budget.is_out_of_space { self.grace.min(GRACE_WHEN_FULL) } else { self.grace }
+    }
+
     /// Whether a set has values, and all of them expired long ago. A node that is cut off cannot tell: its own clock
     /// may be wrong. Most clocks may be wrong too, as after a power failure. So the values must have expired by the
     /// clock of the last pass as well: operators have that long to correct the clocks.
     fn is_long_over(&self, core: &Core, expires_at: Option<WallTime>) -> bool {
         let Some(before) = self.expired.clock_before.filter(|_| core.view.clock.is_certain) else { return false };
         let now = core.cluster_time().min(core.time_by(before));
-        let long = u64::try_from((GRACES * self.grace).as_millis()).unwrap_or(u64::MAX);
+        let long = u64::try_from((GRACES * self.expiry_grace(core)).as_millis()).unwrap_or(u64::MAX);
         let is_over = |expires_at: WallTime| expires_at.0.saturating_add(long) <= now.0;
         expires_at.is_some_and(|expires_at| expires_at != WallTime(0) && is_over(expires_at))
     }

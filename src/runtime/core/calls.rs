@@ -150,7 +150,8 @@ impl Core {
             return self.enqueue_page(id, tenant, request, deadline);
         }
         if request.is_write()
-            && let Err(refusal) = self.parts.engine.admit_to(|| request.partition(self.parts.ring))
+            && let Err(refusal) =
+                self.parts.engine.admit_to(|| request.partition(self.parts.ring), || request.is_delete())
         {
             let failure = refusal.failure(self.parts.id);
             return match refusal {

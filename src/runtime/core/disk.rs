@@ -71,7 +71,12 @@ impl Core {
         self.log.raise();
     }
 
-    /// Whether writes are refused because the disk is full.
+    /// Tells the engine its share of the disk space that is left.
+    pub(super) fn update_headroom(&mut self) {
+        self.parts.engine.set_headroom(self.parts.space.headroom().div_ceil(self.parts.cores.count.into()));
+    }
+
+    /// Whether puts are refused because the disk is full.
     pub fn is_out_of_room(&self) -> bool {
         self.parts.engine.admit() == Err(Refusal::DiskFull)
     }
@@ -131,6 +136,7 @@ impl Core {
     }
 
     fn on_flushed(&mut self, outcome: Result<(), bool>, took: Duration) {
+        self.update_headroom();
         match outcome {
             Ok(()) => {
                 self.parts.metrics.flushes.increment(1);

@@ -44,6 +44,7 @@ use crate::peers::link::Question;
 use crate::peers::links::Links;
 use crate::signal::Signal;
 use crate::storage::home::Left;
+use crate::storage::lsm::Space;
 
 /// A core serves, then finishes the requests in flight, then ends together with all others. Until it ends, it still
 /// refuses new requests of other cores.
@@ -69,6 +70,8 @@ pub struct Parts {
     /// The inboxes of all cores.
     pub mesh: Vec<Mailbox<CoreMessage>>,
     pub store: flume::Sender<Job>,
+    /// How much disk space is left.
+    pub space: Arc<Space>,
     /// The thread that looks after the LSM tree.
     pub maintenance: flume::Sender<Order>,
     pub metrics: CoreMetrics,
@@ -129,7 +132,7 @@ pub struct Core {
 impl Core {
     pub fn new(parts: Parts, log: Rc<Signal>, segments: Rc<Signal>) -> Core {
         let links = Links::new(parts.id, parts.dial_requests.clone(), parts.peer_requests_bytes_max, entropy::word());
-        Core {
+        let mut core = Core {
             now: parts.clock.now(),
             admission: Admission::new(parts.replies_bytes_max),
             replies: FairShare::new(parts.replies_bytes_max),
@@ -155,7 +158,9 @@ impl Core {
             rollbacks: 0,
             #[cfg(test)]
             spy: None,
-        }
+        };
+        core.update_headroom();
+        core
     }
 
     /// A turn begins. This advances the core's time.
@@ -236,9 +241,12 @@ impl Core {
 
     /// Handles what is due: deadlines, old operations, and an old memtable.
     pub fn on_tick(&mut self) {
+        self.update_headroom();
+        let is_out_of_space = self.parts.engine.is_out_of_space();
         let is_disk_behind = !self.strain().is_zero();
         let is_store_full = self.parts.engine.admit().is_err();
-        let served = ServedRequests { is_disk_behind, is_store_full, ..std::mem::take(&mut self.served) };
+        let served =
+            ServedRequests { is_disk_behind, is_store_full, is_out_of_space, ..std::mem::take(&mut self.served) };
         self.feed(Input::Served(served));
         self.feed(Input::Tick);
         self.give_up();

@@ -64,7 +64,7 @@ impl Core {
         if !request.is_write() {
             return Ok(());
         }
-        self.parts.engine.admit_to(|| request.partition(self.parts.ring)).map_err(Refused::from)
+        self.parts.engine.admit_to(|| request.partition(self.parts.ring), || request.is_delete()).map_err(Refused::from)
     }
 
     /// Responds to a peer. If unread responses fill the memory, large values are refused. The result of

@@ -96,6 +96,6 @@ fn a_damaged_partition_takes_no_writes_if_another_node_owns_it() {
         world.core.on_view(Arc::new(View { layout, ..View::clone(&view(&[])) }));
 
         world.core.on_core_message(CoreMessage::Faulty(damaged, PartitionFault::Unreadable));
-        assert_eq!(world.core.parts.engine.admit_to(|| damaged), expected, "owned by {owner}");
+        assert_eq!(world.core.parts.engine.admit_to(|| damaged, || false), expected, "owned by {owner}");
     }
 }

@@ -1,5 +1,5 @@
-//! Looks after the LSM tree, on a thread of its own: frees the disk space of deleted keys, and reads everything again
-//! from time to time, to find damage while the other copies are good.
+//! Looks after the LSM tree, on a thread of its own: compacts it, frees the disk space of deleted keys, and reads
+//! everything again from time to time, to find damage while the other copies are good.
 //!
 //! Deleted data stays on the disk until compaction reaches it, and compaction works where much is written. If
 //! partitions moved to other nodes, nothing is written there any more, and the data would stay for ever. So this thread
@@ -19,24 +19,20 @@ use super::scrub::{Found, Scrub, Scrubbed};
 use crate::clock::Clock;
 use crate::entropy;
 use crate::storage::home::damage::{Damage, forget_damaged_tree};
-use crate::storage::lsm::{CheckedPartition, Lsm, LsmError};
+use crate::storage::lsm::{CheckedPartition, Lsm, LsmError, RECLAIM_BYTES_MAX};
 
 /// Time between two checks of how much is deleted data. Each check reads the Merkle trees of all partitions, 2 MiB.
 const RECLAIM_PERIOD: Duration = Duration::from_secs(60);
-
-/// No larger tree is rewritten as a whole. Compaction waits for a rewrite, and writes wait for compaction in the end:
-/// at 300 MB/s, this much takes two minutes. In larger trees, compaction frees the space of deleted keys in time.
-const RECLAIM_BYTES_MAX: u64 = 32 * 1024 * 1024 * 1024;
 
 /// After a rewrite, the thread waits for this many times its duration before the next one. So a store whose space does
 /// not come back costs a twentieth of the disk's time.
 const RECLAIM_PAUSES: u32 = 20;
 
-/// Time between two checks whether flushes wait for compaction.
-const COMPACT_PERIOD: Duration = Duration::from_secs(1);
+/// Time between two checks of the disk space and of the need for compaction. A flush also triggers one.
+const POLL_PERIOD: Duration = Duration::from_secs(1);
 
-/// Time between two steps of compaction. If fjall's own thread is at work, a step does nothing.
-const COMPACT_PAUSE: Duration = Duration::from_millis(100);
+/// Delay before a compaction that found no room is tried again.
+const NO_ROOM_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Time that a stop waits for a rewrite. fjall cannot cancel it; the end of the process does, and nothing is lost.
 const STOP_MAX: Duration = Duration::from_secs(5);
@@ -48,8 +44,8 @@ pub enum Order {
     Scrub,
     /// Sets of this partition cannot be read.
     Unreadable(Partition),
-    /// fjall's compaction has ended after an error.
-    CompactionEnded,
+    /// A flush has added a table to the tree.
+    Flushed,
     /// The Merkle tree of this partition may not match its sets.
     CheckTree(Partition),
     /// The data of this partition was lost to damage, and is here again.
@@ -119,9 +115,12 @@ impl Maintenance {
                 known,
                 shown,
                 reclaim_at: now + RECLAIM_PERIOD,
+                poll_at: now,
                 compact_at: now,
+                relieve_at: now,
+                may_have_garbage: true,
+                is_full: false,
                 damaged_file: None,
-                has_compaction_ended: false,
             };
             keeper.work(&ordered);
             drop(end);
@@ -146,19 +145,25 @@ struct Keeper {
     known: StoreHealth,
     shown: watch::Sender<StoreHealth>,
     reclaim_at: Instant,
-    /// When this thread looks next whether compaction needs help.
+    /// When this thread next checks the disk space and the need for compaction.
+    poll_at: Instant,
+    /// The end of the backoff after a failed compaction.
     compact_at: Instant,
+    /// The earliest time for the next rewrite of a tree that is short of space.
+    relieve_at: Instant,
+    /// Whether anything was flushed since the last such rewrite.
+    may_have_garbage: bool,
+    /// Whether the disk was full at the last check.
+    is_full: bool,
     /// A damaged file of the LSM tree. The tree is rewritten without this file once `is_calm` allows it.
     damaged_file: Option<PathBuf>,
-    /// Whether fjall's compaction has ended after an error.
-    has_compaction_ended: bool,
 }
 
 impl Keeper {
     fn work(mut self, orders: &flume::Receiver<Order>) {
         loop {
             let next = self.scrub.next_at.map_or(self.reclaim_at, |next| next.min(self.reclaim_at));
-            let next = next.min(self.compact_at);
+            let next = next.min(self.poll_at);
             match orders.recv_timeout(next.since(self.parts.clock.instant())) {
                 Ok(Order::Stop) | Err(flume::RecvTimeoutError::Disconnected) => return,
                 Ok(order) => self.on_order(order),
@@ -175,17 +180,11 @@ impl Keeper {
     fn on_order(&mut self, order: Order) {
         let Parts { lsm, ring, clock, .. } = &self.parts;
         match order {
-            // Each flush says so again.
-            Order::CompactionEnded if self.has_compaction_ended => {}
-            // A full disk ends compaction too. A scrub finds out whether anything is damaged.
-            Order::Scrub | Order::CompactionEnded => {
-                if order == Order::CompactionEnded {
-                    self.has_compaction_ended = true;
-                    tracing::error!(
-                        "compaction has stopped after an error, such as a full disk. The node now compacts \
-                         slowly: check the disk, and restart the node"
-                    );
-                }
+            Order::Flushed => {
+                self.may_have_garbage = true;
+                self.poll_at = clock.instant();
+            }
+            Order::Scrub => {
                 self.scrub.begin(clock.now(), lsm.files(), *ring, true);
                 self.known.scrub = self.scrub.scrubbed.clone();
             }
@@ -201,8 +200,12 @@ impl Keeper {
 
     fn on_time(&mut self) {
         let now = self.parts.clock.instant();
-        if self.compact_at <= now {
-            self.compact();
+        if self.poll_at <= now {
+            self.parts.lsm.tidy();
+            self.log_fullness();
+            self.relieve();
+            let pause = if self.compact() { Duration::ZERO } else { POLL_PERIOD };
+            self.poll_at = self.parts.clock.instant() + pause;
         }
         if self.scrub.next_at.is_some_and(|next| next <= now) {
             self.scrub_some();
@@ -220,35 +223,68 @@ impl Keeper {
         }
     }
 
-    /// Takes a step of compaction if fjall's own thread does not suffice, or has ended. Skips a damaged tree: each step
-    /// would fail at the damaged block, and leave its output on the disk until the next start.
-    fn compact(&mut self) {
-        let pause = self.compact_some();
-        self.compact_at = self.parts.clock.instant() + pause;
+    fn log_fullness(&mut self) {
+        let (directory, is_full) = (self.parts.folder.display(), self.parts.lsm.space().headroom() == 0);
+        match (std::mem::replace(&mut self.is_full, is_full), is_full) {
+            (false, true) => {
+                self.relieve_at = self.parts.clock.instant();
+                tracing::error!(%directory, "the disk is full except for the reserve: the node rejects puts until you \
+                                             delete keys or free some space");
+            }
+            (true, false) => tracing::info!(%directory, "the disk has room again: the node accepts puts"),
+            _ => {}
+        }
     }
 
-    /// Returns how long to wait until the next compaction.
-    fn compact_some(&mut self) -> Duration {
-        let lsm = &self.parts.lsm;
-        if !lsm.needs_compaction() {
-            return COMPACT_PERIOD;
+    /// Rewrites the tree if space is short. Once the disk is full, this takes priority over the latency of requests.
+    fn relieve(&mut self) {
+        let Parts { lsm, clock, is_calm, .. } = &self.parts;
+        let begun = clock.instant();
+        if self.known.is_damaged || !self.may_have_garbage || begun < self.relieve_at || !lsm.is_short_of_space() {
+            return;
         }
+        let is_cheap = is_calm() && !lsm.level_0_is_deep() && lsm.size().bytes_on_disk <= RECLAIM_BYTES_MAX;
+        if !self.is_full && !is_cheap {
+            return;
+        }
+        let result = self.reclaim();
+        let ended = clock.instant();
+        self.may_have_garbage = result.is_err();
+        let pause = match result {
+            Ok(()) if self.is_full => ended.since(begun),
+            Ok(()) => ended.since(begun) * RECLAIM_PAUSES,
+            Err(error) => self.on_compaction_failed(&error),
+        };
+        self.relieve_at = ended + pause;
+    }
+
+    /// Takes a step of compaction if one is due, and returns whether it did. Skips a damaged tree: each step would
+    /// fail at the damaged block.
+    fn compact(&mut self) -> bool {
         if self.known.is_damaged {
-            lsm.do_without_compaction();
-            return COMPACT_PERIOD;
+            self.parts.lsm.do_without_compaction();
+            return false;
         }
-        match lsm.compact() {
-            Ok(()) if lsm.needs_compaction() => COMPACT_PAUSE,
-            Ok(()) => COMPACT_PERIOD,
-            Err(error) if error.is_damage() => {
-                self.on_damage();
-                COMPACT_PERIOD
-            }
-            Err(error) => {
-                tracing::error!(%error, "compaction fails, and reads get slower: retrying in a minute");
-                RECLAIM_PERIOD
-            }
+        if self.parts.clock.instant() < self.compact_at {
+            return false;
         }
+        self.parts.lsm.compact().unwrap_or_else(|error| {
+            self.compact_at = self.parts.clock.instant() + self.on_compaction_failed(&error);
+            false
+        })
+    }
+
+    /// Reports the error, and returns how long to back off.
+    fn on_compaction_failed(&mut self, error: &LsmError) -> Duration {
+        if error.is_damage() {
+            self.on_damage();
+            // The scrub finds the partitions that are affected.
+            self.on_order(Order::Scrub);
+            return RECLAIM_PERIOD;
+        }
+        let backoff = if error.is_full() { NO_ROOM_BACKOFF } else { RECLAIM_PERIOD };
+        tracing::error!(%error, ?backoff, "compaction fails, so deletes free no space and reads get slower: retrying");
+        backoff
     }
 
     fn reclaim_if_worth_it(&self) -> Result<(), LsmError> {
@@ -257,10 +293,17 @@ impl Keeper {
         if lsm.level_0_is_deep() || RECLAIM_BYTES_MAX < lsm.size().bytes_on_disk || !lsm.is_wasteful()? {
             return Ok(());
         }
+        self.reclaim()
+    }
+
+    fn reclaim(&self) -> Result<(), LsmError> {
+        let lsm = &self.parts.lsm;
         let before = lsm.size().bytes_on_disk;
         lsm.reclaim()?;
         let after = lsm.size().bytes_on_disk;
-        tracing::info!(before, after, "freed the disk space of deleted keys");
+        if after < before - before / 100 {
+            tracing::info!(before, after, "freed the disk space of deleted keys");
+        }
         Ok(())
     }
 
@@ -369,8 +412,7 @@ mod tests {
     fn a_flush_that_waits_for_compaction_gets_it() {
         let folder = tempfile::tempdir().unwrap();
         let lsm = Lsm::open(folder.path(), 1024 * 1024).unwrap();
-        lsm.end_compaction();
-        while !lsm.needs_compaction() {
+        while !lsm.level_0_is_deep() {
             let mut flush = Flush::default();
             flush.close_below(1);
             lsm.write_flush(&flush, || {}).unwrap();
@@ -388,7 +430,7 @@ mod tests {
         };
         let maintenance = Maintenance::start(parts).unwrap();
         let end = clock.instant() + LIMIT;
-        while lsm.needs_compaction() {
+        while lsm.level_0_is_deep() {
             assert!(clock.instant() < end, "nobody compacts");
             std::thread::yield_now();
         }

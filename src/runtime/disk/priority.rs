@@ -10,7 +10,7 @@ use rustix::process::nice;
 /// The nice value of a store thread, which also serves cold reads. It gets a tenth of a CPU that a core keeps busy.
 pub const STORE: i32 = 10;
 
-/// The nice value of fjall's compaction worker, and of the thread that reclaims disk space.
+/// The nice value of the thread that compacts and scrubs.
 pub const COMPACTION: i32 = 19;
 
 /// Raises the nice value of this thread, and of threads that it starts later.
@@ -18,15 +18,4 @@ pub fn be_nice(by: i32) {
     if let Err(error) = nice(by) {
         tracing::warn!(%error, "cannot lower the priority of background work: it may slow down requests");
     }
-}
-
-/// Runs `open` so that the threads which it starts have the nice value of compaction.
-pub fn with_nice_workers<T: Send>(open: impl FnOnce() -> T + Send) -> std::io::Result<T> {
-    std::thread::scope(|scope| {
-        let opening = std::thread::Builder::new().name("open".to_owned()).spawn_scoped(scope, || {
-            be_nice(COMPACTION);
-            open()
-        })?;
-        Ok(opening.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-    })
 }

@@ -156,9 +156,6 @@ impl Storekeeper {
         if !self.wait_while(|| self.lsm.level_0_is_deep(), later) {
             return;
         }
-        if self.lsm.compaction_has_ended() {
-            self.report(Order::CompactionEnded);
-        }
         let outcome = self.lsm.write_flush(&flush, || self.serve_reads(later));
         if let Err(failed) = &outcome {
             tracing::error!(core = %self.core, error = %failed, "a flush failed; it is kept and tried again");
@@ -166,6 +163,7 @@ impl Storekeeper {
         let outcome = outcome.map_err(|failed| failed.is_full());
         (self.on_finished)(Finished::Flushed { outcome, took: self.clock.instant().since(begun) });
         if outcome.is_ok() {
+            self.report(Order::Flushed);
             // This thread frees the flush. Its hints and replaced operations are many small allocations, and freeing
             // them on the core would delay requests.
             self.wait_while(|| Arc::strong_count(&flush) > 1, later);

@@ -101,6 +101,7 @@ impl Node {
         let (notice, notices) = flume::bounded(NOTICES_MAX);
         let wal = home.wal();
         let (io_backend, executors) = start_executors(config, &wal, &queues)?;
+        lsm.tidy();
         let holdings = Arc::new(Holdings::new(config.cores));
         let (shown, full_rate) = (Arc::clone(&holdings), config.background_rate);
         let core_inboxes = inboxes.clone();
@@ -173,6 +174,7 @@ impl Node {
                 info: NodeInfo { core: id, ..node.info.clone() },
                 mesh: node.inboxes.clone(),
                 store: jobs,
+                space: node.lsm.space(),
                 maintenance: node.maintenance.orders.clone(),
                 metrics: metrics(id),
                 holdings: Arc::clone(&node.holdings),
@@ -296,6 +298,7 @@ impl Node {
             let _ = storekeeper.join();
         }
         self.maintenance.stop();
+        self.lsm.make_room_to_stop();
         self.lsm.close()?;
         if rests.into_values().all(|rest| rest.drained) {
             self.home.mark_clean(left)?;

@@ -20,11 +20,11 @@ use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId};
 
 use super::config::{NodeConfig, StartError, Torn};
 use super::memory::Memory;
-use super::repairing::{has_other_owners, open_tree, repair};
+use super::repairing::{has_other_owners, repair};
 use crate::entropy;
 use crate::storage::home::damage::{Damage, forget_damaged_tree};
 use crate::storage::home::{Founding, Home, Start};
-use crate::storage::lsm::{Lsm, LsmError};
+use crate::storage::lsm::{Ballast, Lsm, LsmError};
 
 pub struct Opened {
     /// The directory, locked.
@@ -47,7 +47,9 @@ pub struct Opened {
 pub fn open(config: &NodeConfig, memory: &Memory) -> Result<Opened, StartError> {
     let mut home = Home::open(&config.data_dir, config.founding)?;
     home.begin_founding()?;
-    let mut lsm = open_tree(&home, memory.blocks_bytes)?;
+    let ballast = Ballast::new(home.ballast(), home.wal(), config.cores);
+    ballast.release_for_recovery();
+    let mut lsm = Lsm::open(&home.lsm(), memory.blocks_bytes)?;
     let ring = Ring::new(home.identity.partitions);
     let known = lsm.known()?;
     let mut found = find_segments(&home.wal(), &known)?;
@@ -90,6 +92,7 @@ pub fn open(config: &NodeConfig, memory: &Memory) -> Result<Opened, StartError> 
 
     let entries = entries?;
     keep_spares(&home.wal(), &mut found.spares, config.cores, memory.segment_bytes_max)?;
+    let lsm = lsm.with_reserve(ballast);
     Ok(Opened { home, lsm, damage, entries, ring, actors, spares: found.spares, segment_last: found.last })
 }
 

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use sloop_wire::ring::{Partition, Ring};
 
 use super::config::StartError;
-use crate::disk::priority::with_nice_workers;
 use crate::storage::cluster;
 use crate::storage::home::damage::{Damage, begin_repair, cancel_repair, end_repair, forget_damaged_tree};
 use crate::storage::home::{Home, HomeError};
@@ -13,10 +12,6 @@ use crate::storage::lsm::{Lsm, LsmError};
 
 /// A repair reads each block once, so a cache is of no use.
 const REPAIR_BLOCKS_BYTES: u64 = 16 * 1024 * 1024;
-
-pub(super) fn open_tree(home: &Home, blocks_bytes: u64) -> Result<Lsm, StartError> {
-    Ok(with_nice_workers(|| Lsm::open(&home.lsm(), blocks_bytes)).map_err(StartError::Thread)??)
-}
 
 /// Whether other nodes have copies of this node's data, so that damaged partitions can be left out.
 pub(super) fn has_other_owners(home: &Home) -> Result<bool, HomeError> {
@@ -58,7 +53,7 @@ pub(super) fn repair(
     if partitions == 0 {
         forget_damaged_tree(folder)?;
     }
-    Ok((open_tree(home, blocks_bytes)?, damage))
+    Ok((Lsm::open(&home.lsm(), blocks_bytes)?, damage))
 }
 
 fn copy(

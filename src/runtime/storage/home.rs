@@ -6,6 +6,7 @@
 //! wal/      the segments of the write-ahead logs
 //! lsm/      the LSM tree (fjall)
 //! cluster   the member table and the layouts (`cluster.rs`); replaced like `node`
+//! ballast   disk space that is held back for recovery (`lsm/space.rs`)
 //! damage    damage to the LSM tree (`damage.rs`); replaced like `node`
 //! ```
 //! A start replaces the file `node` before any core creates a version. It counts itself, removes the note of the clean
@@ -113,7 +114,7 @@ const FOUNDING: &str = "founding";
 
 /// Names that a directory without a file `node` may contain.
 const OURS: &[&str] =
-    &["lock", "wal", "lsm", "node.tmp", FOUNDING, "founding.tmp", "cluster", "cluster.tmp", "lost+found"];
+    &["lock", "wal", "lsm", "node.tmp", FOUNDING, "founding.tmp", "cluster", "cluster.tmp", "ballast", "lost+found"];
 
 /// Identity of a new data directory.
 #[derive(Clone, Copy, Debug)]
@@ -252,6 +253,11 @@ impl Home {
     /// Folder of the LSM tree.
     pub fn lsm(&self) -> PathBuf {
         self.path.join("lsm")
+    }
+
+    /// Path of the ballast file.
+    pub fn ballast(&self) -> PathBuf {
+        self.path.join("ballast")
     }
 
     /// Notes a clean stop: the last counter of each actor. Everything must be durable before. This is the last write of

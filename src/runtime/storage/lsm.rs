@@ -8,6 +8,7 @@ mod compaction;
 mod error;
 mod manifest;
 mod repair;
+mod space;
 
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use fjall::compaction::Leveled;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, PersistMode, Readable};
-use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
 use sloop_protocol::causality::{Replacement, VersionSet};
 use sloop_protocol::codec::sets;
@@ -31,11 +31,22 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
 pub use self::check::{Checked, CheckedPartition, TreeFile};
+pub use self::compaction::RECLAIM_BYTES_MAX;
+use self::compaction::{BLOB_GC_DIVISOR, BLOB_GC_STALE_DIVISOR};
 pub use self::error::LsmError;
 use self::error::error;
+use self::space::free_bytes;
+pub use self::space::{Ballast, Space};
 
 /// Sets of at least this many bytes are stored in separate files, so that compaction does not copy them.
 const SEPARATED_BYTES_MIN: u32 = 32 * 1024;
+
+/// Blob files are garbage-collected as a whole, so a disk should hold at least this many.
+const BLOB_FILES_MIN: u64 = 128;
+
+/// Bounds on the size of a blob file.
+const BLOB_FILE_BYTES_MIN: u64 = 1024 * 1024;
+const BLOB_FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// Level 0 is merged into the next level when it has this many tables. A flush makes one table for each 64 MiB.
 ///
@@ -91,6 +102,7 @@ pub struct Lsm {
     database: Database,
     data: Keyspace,
     failing: Arc<Failing>,
+    space: Arc<Space>,
 }
 
 /// Which operations failed at their last try.
@@ -114,9 +126,14 @@ impl Lsm {
             Err((path, cause)) => return Err(LsmError::Unread { path, cause }),
         }
         let open = || -> fjall::Result<(Database, Keyspace)> {
-            let builder = Database::builder(path).cache_size(blocks_bytes).worker_threads(1);
+            // fjall's own worker would compact whether or not the output fits, and exit at its first error.
+            let builder = Database::builder(path).cache_size(blocks_bytes).worker_threads_unchecked(0);
             let database = builder.max_cached_files(Some(open_tables_max())).open()?;
-            let separated = KvSeparationOptions::default().separation_threshold(SEPARATED_BYTES_MIN);
+            let separated = KvSeparationOptions::default()
+                .separation_threshold(SEPARATED_BYTES_MIN)
+                .file_target_size((free_bytes(path) / BLOB_FILES_MIN).clamp(BLOB_FILE_BYTES_MIN, BLOB_FILE_BYTES_MAX))
+                .staleness_threshold(1.0 / f32::from(BLOB_GC_STALE_DIVISOR))
+                .age_cutoff(1.0 / f32::from(BLOB_GC_DIVISOR));
             let levels = Leveled::default().with_l0_threshold(LEVEL_0_TABLES);
             let options = || {
                 let options = KeyspaceCreateOptions::default().with_kv_separation(Some(separated.clone()));
@@ -126,7 +143,18 @@ impl Lsm {
             Ok((database, data))
         };
         let (database, data) = open().map_err(|cause| error("cannot open", path, cause))?;
-        Ok(Lsm { path: path.to_owned(), database, data, failing: Arc::default() })
+        Ok(Lsm { path: path.to_owned(), database, data, failing: Arc::default(), space: Arc::default() })
+    }
+
+    /// Makes the tree keep a reserve of disk space, partly in this ballast file.
+    #[must_use]
+    pub fn with_reserve(self, ballast: Ballast) -> Lsm {
+        Lsm { space: Arc::new(Space::new(ballast)), ..self }
+    }
+
+    /// Returns the accounting of disk space.
+    pub fn space(&self) -> Arc<Space> {
+        Arc::clone(&self.space)
     }
 
     /// Reads the set of a key.
@@ -149,11 +177,13 @@ impl Lsm {
         if LEVEL_0_TABLES_END <= self.data.l0_table_count() {
             return Err(LsmError::Uncompacted { path: self.path.clone() });
         }
-        // fjall deletes the files of a failed flush only at the next start, so each try takes more space. A flush
-        // usually takes about two thirds of its memory on the disk.
+        let _flushing = self.space.begin_flush();
+        // A flush usually takes about two thirds of its memory on the disk, and less if it compresses well. So it is
+        // tried even if it may not fit, but not again and again.
         let failed = self.failing.flush_bytes.load(Relaxed);
+        let room = self.make_room(flush.bytes()).or_else(|_| self.make_room(flush.bytes() / 3 * 2));
         if 0 < failed {
-            self.check_room(flush.bytes() / 3 * 2)?;
+            room?;
         }
         let mut slice = 0;
         let written = self.write_entries(|put| {
@@ -171,24 +201,21 @@ impl Lsm {
             _ if failed <= flush.bytes() => self.failing.flush_bytes.store(0, Relaxed),
             _ => {}
         }
+        self.measure_space();
         written
     }
 
     /// Writes all entries that `encode` passes on, unless it returns an error.
     fn write_entries(&self, encode: impl FnOnce(Put) -> Result<(), LsmError>) -> Result<(), LsmError> {
         let failed = |cause| self.error("cannot write to", cause);
-        let mut ingestion = self.data.start_ingestion().map_err(failed)?;
-        encode(&mut |key, value| match value {
-            Some(value) => ingestion.write(key, value).map_err(failed),
-            None => ingestion.write_tombstone(key).map_err(failed),
-        })?;
-        ingestion.finish().map_err(failed)
-    }
-
-    /// Checks that the disk has this much free space.
-    fn check_room(&self, needed: u64) -> Result<(), LsmError> {
-        let free = statvfs(&self.path).map_or(u64::MAX, |disk| disk.f_bavail * disk.f_frsize);
-        if needed <= free { Ok(()) } else { Err(LsmError::Room { path: self.path.clone(), needed, free }) }
+        let written = self.data.start_ingestion().map_err(failed).and_then(|mut ingestion| {
+            encode(&mut |key, value| match value {
+                Some(value) => ingestion.write(key, value).map_err(failed),
+                None => ingestion.write_tombstone(key).map_err(failed),
+            })?;
+            ingestion.finish().map_err(failed)
+        });
+        written.inspect_err(|error| self.space.note_failure(error))
     }
 
     /// Reads which records of the logs the tree has.
@@ -332,11 +359,7 @@ impl Lsm {
     /// # Errors
     /// [`LsmError`].
     pub fn close(self) -> Result<(), LsmError> {
-        match self.database.persist(PersistMode::SyncAll) {
-            // All flushes are durable, and the tree holds nothing else.
-            Ok(()) | Err(fjall::Error::Poisoned) => Ok(()),
-            Err(cause) => Err(self.error("cannot close", cause)),
-        }
+        self.database.persist(PersistMode::SyncAll).map_err(|cause| self.error("cannot close", cause))
     }
 
     fn all<T>(&self, prefix: [u8; 1], decode: Decode<T>) -> Result<Vec<T>, LsmError> {

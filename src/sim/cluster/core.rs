@@ -249,7 +249,7 @@ impl Core {
             Err(too_late) => return self.reply(id, Err(too_late), env),
         };
         if request.is_write()
-            && let Err(refusal) = self.engine.admit_to(|| request.partition(env.ring()))
+            && let Err(refusal) = self.engine.admit_to(|| request.partition(env.ring()), || request.is_delete())
         {
             let failure = refusal.failure(self.place.core);
             return match refusal {
@@ -271,7 +271,7 @@ impl Core {
         self.tickets.insert(reply_to.ticket, (reply_to, about));
         env.coverage.peer_request(&request);
         if request.is_write()
-            && let Err(refusal) = self.engine.admit_to(|| request.partition(env.ring()))
+            && let Err(refusal) = self.engine.admit_to(|| request.partition(env.ring()), || request.is_delete())
         {
             return self.respond(reply_to.ticket, &PeerResponse::Refused(Refused::from(refusal)), env);
         }

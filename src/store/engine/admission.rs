@@ -14,6 +14,13 @@ use super::Engine;
 /// Without this limit, a few keys that are often overwritten would fill the disk with log while flushes fail.
 const LOGS_BEHIND_MAX: u64 = 4;
 
+/// The log may grow to the headroom divided by this before it is flushed. Even at [`LOGS_BEHIND_MAX`], the segments,
+/// the flush and the reserve for both then fit into the headroom.
+const HEADROOM_DIVISOR: u64 = 32;
+
+/// Lower bound of that limit. The reserve of the disk has room for this much.
+const LOG_BYTES_MIN: u64 = 2 * 1024 * 1024;
+
 /// The longest delay of a log write, just before writes are refused.
 pub(super) const STRAIN_MAX: Duration = Duration::from_millis(20);
 
@@ -28,7 +35,7 @@ pub enum Refusal {
         /// Limit in bytes.
         max: u64,
     },
-    /// The disk is full. Reads go on, and writes resume when there is room.
+    /// The disk is full. Reads and deletes continue, and puts resume when there is room.
     #[error("the disk is full")]
     DiskFull,
     /// A log write has failed, or no new log segment can be created. Reads go on. After a failed log write, only a
@@ -66,30 +73,52 @@ impl From<Refusal> for Refused {
 }
 
 impl Engine {
-    /// Whether the shard may take a write now.
+    /// Sets this core's share of the disk space that puts may still use, in bytes. The less there is, the shorter the
+    /// log is kept. At 0, only deletes are admitted.
+    pub fn set_headroom(&mut self, bytes: u64) {
+        self.headroom = bytes;
+        self.log.limit_segments(self.log_bytes_affordable());
+    }
+
+    /// Whether only the reserve of the disk is left.
+    pub fn is_out_of_space(&self) -> bool {
+        self.headroom == 0
+    }
+
+    /// Whether the shard may take a put now.
     ///
     /// # Errors
     /// [`Refusal`].
-    #[inline]
     pub fn admit(&self) -> Result<(), Refusal> {
+        self.admit_write(|| false)
+    }
+
+    #[inline]
+    fn admit_write(&self, is_delete: impl FnOnce() -> bool) -> Result<(), Refusal> {
         if self.log.is_stopped() || self.log.segment_failure() == Some(false) {
             return Err(Refusal::Stopped);
         }
-        if self.log.segment_failure() == Some(true) || self.flush_failed_full() {
+        let is_full = self.is_out_of_space() || self.flush_failed_full();
+        if self.log.segment_failure() == Some(true) || (is_full && !is_delete()) {
             return Err(Refusal::DiskFull);
         }
         match self.bounds().into_iter().find(|(held, max)| max <= held) {
+            Some(_) if self.flush_failed_full() => Err(Refusal::DiskFull),
             Some((held, max)) => Err(Refusal::Overloaded { held, max }),
             None => Ok(()),
         }
     }
 
-    /// Whether the shard may take a write of this partition now.
+    /// Whether the shard may take a write of this partition now. Deletes may use the reserve of the disk.
     ///
     /// # Errors
     /// [`Refusal`].
-    pub fn admit_to(&self, partition: impl FnOnce() -> Partition) -> Result<(), Refusal> {
-        self.admit()?;
+    pub fn admit_to(
+        &self,
+        partition: impl FnOnce() -> Partition,
+        is_delete: impl FnOnce() -> bool,
+    ) -> Result<(), Refusal> {
+        self.admit_write(is_delete)?;
         if self.damaged.is_empty() || self.config.mutant.is(Mutant::DamagedWritten) {
             return Ok(());
         }
@@ -117,9 +146,18 @@ impl Engine {
         let queued = self.log.queue_bytes();
         let unkept = queued + self.unflushed().bytes() + self.memtable.frozen_bytes();
         [
-            (queued, self.config.queue_bytes_max),
+            (queued, self.config.queue_bytes_max.min(LOGS_BEHIND_MAX * self.log_bytes_affordable())),
             (unkept, self.config.memtable_bytes_max),
-            (self.log_bytes_behind(), LOGS_BEHIND_MAX * self.config.log_bytes_max),
+            (self.log_bytes_behind(), LOGS_BEHIND_MAX * self.log_bytes_max()),
         ]
+    }
+
+    /// Bytes of log after which a flush starts.
+    pub(super) fn log_bytes_max(&self) -> u64 {
+        self.config.log_bytes_max.min(self.log_bytes_affordable())
+    }
+
+    fn log_bytes_affordable(&self) -> u64 {
+        (self.headroom / HEADROOM_DIVISOR).max(LOG_BYTES_MIN)
     }
 }

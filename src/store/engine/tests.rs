@@ -162,6 +162,21 @@ fn a_flush_begins_by_size_by_age_by_length_of_the_log_and_on_request() {
 }
 
 #[test]
+fn without_headroom_only_deletes_are_admitted_and_they_are_flushed_early() {
+    let (mut engine, mut shard) = (engine(), Shard::new());
+    write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
+    assert!(engine.next_flush(NOW).is_none() && engine.next_flush(NOW + FLUSH_AGE_WHEN_FULL).is_none());
+
+    engine.set_headroom(0);
+    assert_eq!(engine.admit(), Err(Refusal::DiskFull));
+    assert_eq!(engine.admit_to(|| Partition(0), || true), Ok(()));
+    assert!(engine.next_flush(NOW + FLUSH_AGE_WHEN_FULL).is_some());
+
+    engine.set_headroom(1);
+    assert_eq!(engine.admit(), Ok(()));
+}
+
+#[test]
 fn a_failed_flush_is_repeated_and_a_full_disk_refuses_writes_until_then() {
     let (mut engine, mut shard) = (engine(), Shard::new());
     write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
@@ -181,8 +196,8 @@ fn a_failed_flush_is_repeated_and_a_full_disk_refuses_writes_until_then() {
 fn a_damaged_partition_takes_no_writes_and_the_others_do() {
     let mut engine = engine();
     engine.set_damaged(Partition(1));
-    assert_eq!(engine.admit_to(|| Partition(1)), Err(Refusal::Damaged(Partition(1))));
-    assert_eq!(engine.admit_to(|| Partition(0)), Ok(()));
+    assert_eq!(engine.admit_to(|| Partition(1), || false), Err(Refusal::Damaged(Partition(1))));
+    assert_eq!(engine.admit_to(|| Partition(0), || false), Ok(()));
 }
 
 #[test]

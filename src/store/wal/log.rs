@@ -76,6 +76,8 @@ pub struct Log {
     spares: VecDeque<SpareSegment>,
     segments_used: u64,
     segment_bytes_next: u64,
+    /// Limit on the size of new segments while disk space is short.
+    segment_bytes_limit: u64,
     preparing: Preparing,
     /// Bytes that a segment must have for the next record, if no spare segment has room for it.
     needed: Option<u64>,
@@ -125,6 +127,7 @@ impl Log {
             spares: spares.into(),
             segments_used: 0,
             segment_bytes_next: next.clamp(config.segment_bytes_min, config.segment_bytes_max),
+            segment_bytes_limit: u64::MAX,
             preparing: Preparing::No,
             needed: None,
             stopped: false,
@@ -197,8 +200,14 @@ impl Log {
             return None;
         }
         self.preparing = Preparing::InFlight;
-        let bytes = self.segment_bytes_next.max(self.needed.unwrap_or(0));
+        let bytes = self.segment_bytes_next.min(self.segment_bytes_limit).max(self.needed.unwrap_or(0));
         Some(SegmentRequest { bytes })
+    }
+
+    /// Limits the size of new segments to `bytes`, rounded down to a multiple of [`LogConfig::segment_bytes_min`].
+    pub fn limit_segments(&mut self, bytes: u64) {
+        let min = self.config.segment_bytes_min;
+        self.segment_bytes_limit = (bytes - bytes % min).max(min);
     }
 
     /// Adds a new segment. It must be full of zeros, and durable under its name.

@@ -52,8 +52,8 @@ pub enum Failure {
     /// The node has no room for another request. Nothing was written.
     #[error("the node is overloaded: retry after {retry_after_ms} ms")]
     Overloaded { retry_after_ms: u32 },
-    /// The disk is full. Nothing was written; reads go on.
-    #[error("the disk of this node is full: free some space, and writes resume by themselves")]
+    /// The disk is full. Nothing was written; reads and deletes still work.
+    #[error("the disk of this node is full: delete keys or free some space, and writes resume by themselves")]
     DiskFull,
     /// The core's log has failed, so the core refuses writes until the node restarts. A write that was in flight may
     /// still become visible later. Reads go on.

@@ -14,7 +14,7 @@ fn metrics_show_a_full_data_disk() {
     let mount = "mount -t tmpfs -o size=96M none \"$0\" && exec \"$@\"";
     let home = home.run_with(&["unshare", "-m", "sh", "-c", mount, folder]);
     let node = home.start_with(&["--cores", "1", "--memory", "96MiB"]);
-    let free = || node.metric("sloop_data_disk_free_bytes") / node.metric("sloop_data_disk_size_bytes");
+    let free = || node.metric("sloop_data_disk_writable_bytes") / node.metric("sloop_data_disk_size_bytes");
     eventually("the disk is measured", || 0.5 < free());
 
     let raw = [("Content-Type", "application/octet-stream")];
@@ -29,6 +29,5 @@ fn metrics_show_a_full_data_disk() {
         n += 1;
         put(n) == 507
     });
-    eventually("the store fails", || 0.0 < node.metric("sloop_flush_failures_total"));
-    eventually("the free space is low", || free() < 0.1);
+    eventually("no space is left for puts", || free() == 0.0);
 }

@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
-use fjall::{AbstractTree, PersistMode};
-use sloop_store::keyspace;
+use fjall::AbstractTree;
+use lsm_tree::compaction::Choice;
 
 use super::{LEVEL_0_TABLES, Lsm, LsmError, TreeSize};
 
@@ -19,8 +18,16 @@ pub(super) const LEVEL_0_TABLES_MAX: usize = 2 * LEVEL_0_TABLES as usize;
 /// damaged tree.
 pub(super) const LEVEL_0_TABLES_LIMIT: usize = 100;
 
-/// How long a start waits for a step of fjall's own compaction before it looks again.
-const STEP_WAIT: Duration = Duration::from_millis(10);
+/// No larger tree is rewritten unless the disk is full. Compaction waits for a rewrite, and writes wait for compaction
+/// in the end: at 300 MB/s, this much takes two minutes. In larger trees, compaction frees the space of deleted keys in
+/// time.
+pub const RECLAIM_BYTES_MAX: u64 = 32 * 1024 * 1024 * 1024;
+
+/// A blob file is worth rewriting once a fifth of it is garbage.
+pub(super) const BLOB_GC_STALE_DIVISOR: u8 = 5;
+
+/// One compaction rewrites the oldest eighth of those files, which bounds the space that it needs.
+pub(super) const BLOB_GC_DIVISOR: u8 = 8;
 
 /// The tree is never rewritten because of fewer deletions than this: there would be little to gain.
 const DELETIONS_MIN: u64 = 10_000;
@@ -32,29 +39,26 @@ const WASTE_BYTES_MIN: u64 = 64 * 1024 * 1024;
 impl Lsm {
     /// Whether a flush should wait for compaction.
     pub fn level_0_is_deep(&self) -> bool {
-        let fails = || self.failing.compaction.load(Relaxed) || self.compaction_has_ended();
         let tables = self.data.l0_table_count();
-        tables > LEVEL_0_TABLES_MAX && (tables > LEVEL_0_TABLES_LIMIT || !fails())
+        tables > LEVEL_0_TABLES_MAX && (tables > LEVEL_0_TABLES_LIMIT || !self.failing.compaction.load(Relaxed))
     }
 
-    /// Whether fjall's own compaction does not suffice. It takes one step for each flush, at the level that needs it
-    /// most, and that may be another one than level 0.
-    pub fn needs_compaction(&self) -> bool {
-        self.data.l0_table_count() > LEVEL_0_TABLES_MAX
-    }
-
-    /// Takes one step of compaction, at the level that needs it most. Does nothing while fjall's thread works there.
+    /// Takes one step of compaction, at the level that needs it most. Returns false if no level needs any. Only one
+    /// thread may compact.
     ///
     /// # Errors
-    /// [`LsmError`]. Nothing was changed.
-    pub fn compact(&self) -> Result<(), LsmError> {
-        let compacted = self.check_room(self.bytes_compacted()).and_then(|()| {
-            let unread = self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
+    /// [`LsmError`], also if the output may not fit on the disk. No data was changed.
+    pub fn compact(&self) -> Result<bool, LsmError> {
+        let Some(bytes) = self.next_step_bytes() else {
+            self.failing.compaction.store(false, Relaxed);
+            return Ok(false);
+        };
+        let compacted = self.compact_within(bytes, || {
             let strategy = Arc::clone(&self.data.config.compaction_strategy);
-            self.data.tree.compact(strategy, unread).map_err(|cause| self.error("cannot compact", cause.into()))
+            self.data.tree.compact(strategy, self.watermark()).map_err(|cause| self.compaction_error(cause))
         });
         self.failing.compaction.store(compacted.is_err(), Relaxed);
-        compacted
+        compacted.map(|()| true)
     }
 
     /// From now on, flushes do not wait for compaction. The next step of [`Lsm::compact`] that succeeds ends this.
@@ -67,25 +71,38 @@ impl Lsm {
     /// # Errors
     /// [`LsmError`], at the first step that fails.
     pub fn catch_up(&self) -> Result<(), LsmError> {
-        while self.needs_compaction() {
-            self.compact()?;
-            #[expect(clippy::disallowed_methods, reason = "fjall's thread does not tell when its step is done")]
-            std::thread::sleep(STEP_WAIT);
-        }
+        while self.data.l0_table_count() > LEVEL_0_TABLES_MAX && self.compact()? {}
         Ok(())
     }
 
-    /// Most bytes that a step of compaction writes: all tables of level 0, and of the next level that has any.
-    fn bytes_compacted(&self) -> u64 {
+    /// Maximum number of bytes that the next step of compaction writes; `None` if no step is due.
+    #[expect(clippy::default_trait_access, reason = "lsm-tree does not export the type")]
+    fn next_step_bytes(&self) -> Option<u64> {
         let version = self.data.tree.current_version();
-        version.iter_levels().map(|level| level.size()).filter(|bytes| 0 < *bytes).take(2).sum()
+        match self.data.config.compaction_strategy.choose(&version, self.data.tree.tree_config(), &Default::default()) {
+            Choice::DoNothing => None,
+            Choice::Move(_) | Choice::Drop(_) => Some(0),
+            Choice::Merge(input) => {
+                let tables = version.iter_tables().filter(|table| input.table_ids.contains(&table.id()));
+                Some(tables.map(|table| table.metadata.file_size).sum::<u64>() + self.blob_gc_bytes())
+            }
+        }
     }
 
-    /// Whether fjall's compaction thread has ended. It ends at its first error, such as a full disk, and returns with
-    /// the next start.
-    pub fn compaction_has_ended(&self) -> bool {
-        // fjall's journal is always empty, so this writes nothing.
-        matches!(self.database.persist(PersistMode::Buffer), Err(fjall::Error::Poisoned))
+    fn blob_bytes(&self) -> u64 {
+        self.data.tree.current_version().blob_files.on_disk_size()
+    }
+
+    /// Estimates how many bytes of live values one compaction moves out of blob files.
+    fn blob_gc_bytes(&self) -> u64 {
+        let garbage = self.data.fragmented_blob_bytes();
+        let stale_files = self.blob_bytes().min(garbage * u64::from(BLOB_GC_STALE_DIVISOR));
+        stale_files.saturating_sub(garbage) / u64::from(BLOB_GC_DIVISOR)
+    }
+
+    /// Bytes of all keys and their versions, without compression.
+    fn live_bytes(&self) -> Result<u64, LsmError> {
+        Ok(self.merkle_trees()?.total().bytes)
     }
 
     /// Whether about half of the tree, by entries or by bytes, is deleted or replaced data. Both a deletion and the
@@ -96,38 +113,55 @@ impl Lsm {
     pub fn is_wasteful(&self) -> Result<bool, LsmError> {
         let deletions = self.data.tree.tombstone_count();
         let TreeSize { keys_approximately, bytes_on_disk } = self.size();
-        let held: u64 = self.merkle_trees()?.trees().map(|(_, tree)| tree.sum().bytes).sum();
-        Ok(is_wasteful(deletions, keys_approximately, held, bytes_on_disk))
+        Ok(is_wasteful(deletions, keys_approximately, self.live_bytes()?, bytes_on_disk))
     }
 
     /// Rewrites the whole tree without deleted and replaced data. Reads and flushes go on meanwhile, and compaction
     /// waits.
     ///
     /// # Errors
-    /// [`LsmError`]. Nothing was changed.
+    /// [`LsmError`], also if the output may not fit on the disk. No data was changed.
     pub fn reclaim(&self) -> Result<(), LsmError> {
-        let failed = |cause| self.error("cannot compact", cause);
-        let tables: u64 = self.data.tree.current_version().iter_levels().map(|level| level.size()).sum();
-        self.check_room(tables + self.data.fragmented_blob_bytes())?;
-        self.move_on()?;
-        // Compaction waits until the tree is rewritten.
-        self.do_without_compaction();
-        self.data.major_compact().map_err(failed)?;
-        // fjall deletes a file of large values one compaction after it has found the file unused.
-        if self.size().bytes_on_disk <= 4 * self.data.fragmented_blob_bytes() {
-            self.data.major_compact().map_err(failed)?;
+        // The first pass only finds the garbage in blob files. Each further one collects a batch of them.
+        self.rewrite_tables()?;
+        while self.data.fragmented_blob_bytes() > 0 {
+            let before = self.blob_bytes();
+            self.rewrite_tables()?;
+            let is_worth_another = before.saturating_sub(self.blob_bytes()) > self.table_bytes() / 8;
+            if !is_worth_another {
+                break;
+            }
         }
-        // fjall keeps the old files until something makes it look for them.
-        self.move_on()?;
-        let unread = self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
-        self.failing.compaction.store(false, Relaxed);
-        let dropped = self.data.tree.get_version_history_lock().maintenance(self.data.path(), unread);
-        dropped.map_err(|cause| failed(cause.into()))
+        Ok(())
     }
 
-    /// Writes a flush without effect. With each flush, fjall works out which old versions nobody reads any more.
-    fn move_on(&self) -> Result<(), LsmError> {
-        self.write_entries(|put| put(&keyspace::nothing_key(), None))
+    fn rewrite_tables(&self) -> Result<(), LsmError> {
+        let live = self.live_bytes()?;
+        self.compact_within(self.table_bytes().min(live + live / 8) + self.blob_gc_bytes(), || {
+            self.drop_old_versions()?;
+            // Compaction waits until the tree is rewritten.
+            self.do_without_compaction();
+            self.data.major_compact().map_err(|cause| self.error("cannot compact", cause))
+        })?;
+        self.failing.compaction.store(false, Relaxed);
+        Ok(())
+    }
+
+    /// Makes fjall delete the files that only old versions of the tree refer to, unless a reader still uses them.
+    pub(super) fn drop_old_versions(&self) -> Result<(), LsmError> {
+        // fjall advances its watermark after a flush, even an empty one.
+        self.write_entries(|_| Ok(()))?;
+        let dropped = self.data.tree.get_version_history_lock().maintenance(self.data.path(), self.watermark());
+        dropped.map_err(|cause| self.compaction_error(cause))
+    }
+
+    /// The sequence number below which no reader needs replaced entries.
+    fn watermark(&self) -> u64 {
+        self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc()
+    }
+
+    fn compaction_error(&self, cause: fjall::LsmError) -> LsmError {
+        self.error("cannot compact", cause.into())
     }
 }
 

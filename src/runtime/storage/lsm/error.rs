@@ -115,7 +115,7 @@ impl LsmError {
 }
 
 fn is_full(cause: &(dyn std::error::Error + 'static)) -> bool {
-    kernel_error(cause) == Some(Errno::NOSPC)
+    matches!(kernel_error(cause), Some(Errno::NOSPC | Errno::DQUOT))
 }
 
 /// Finds the error of the kernel among the causes of an error.
@@ -132,7 +132,7 @@ pub(super) fn error(doing: &'static str, path: &Path, cause: fjall::Error) -> Ls
 /// Advice for an error of the kernel that means a lack of something, and no damage.
 fn lacking(errno: Errno) -> Option<Box<str>> {
     match errno {
-        Errno::NOSPC => Some(" (the disk is full: free some space)".into()),
+        Errno::NOSPC | Errno::DQUOT => Some(" (the disk is full: free some space)".into()),
         Errno::MFILE => {
             let allowed = descriptors_max();
             let what =

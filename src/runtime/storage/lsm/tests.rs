@@ -43,30 +43,16 @@ fn a_store_without_file_descriptors_is_not_called_damaged() {
     assert!(gone.contains("damaged"), "{gone}");
 }
 
-impl Lsm {
-    /// Ends fjall's compaction thread, as its first error does.
-    pub(crate) fn end_compaction(&self) {
-        // The thread finds no folder for its table.
-        let tables = self.data.path().join("tables");
-        fs::remove_dir_all(&tables).unwrap();
-        self.data.insert("x", "x").unwrap();
-        self.data.rotate_memtable().unwrap();
-        while !self.compaction_has_ended() {
-            std::thread::yield_now();
-        }
-        fs::create_dir(&tables).unwrap();
-    }
-}
-
 #[test]
-fn without_a_compaction_thread_flushes_wait_only_before_the_tree_is_too_deep_to_open() {
+fn while_compaction_fails_flushes_wait_only_before_the_tree_is_too_deep_to_open() {
     let dir = tempfile::tempdir().unwrap();
     let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
-    lsm.end_compaction();
     for n in 0..=LEVEL_0_TABLES_MAX {
-        write_key(&lsm, &n.to_string());
+        lsm.write_flush(&placed_sets([(placed(0), None)]), || {}).unwrap();
+        assert_eq!(lsm.level_0_is_deep(), n == LEVEL_0_TABLES_MAX);
     }
-    assert!(lsm.needs_compaction() && !lsm.level_0_is_deep(), "nobody compacts, and nobody is waited for");
+    lsm.do_without_compaction();
+    assert!(!lsm.level_0_is_deep(), "nobody compacts, and nobody is waited for");
     for n in 0..=LEVEL_0_TABLES_LIMIT - lsm.data.l0_table_count() {
         write_key(&lsm, &n.to_string());
     }
@@ -395,4 +381,22 @@ fn an_undecodable_key_does_not_fail_the_rest_of_its_partition() {
     assert_eq!(page.names.iter().map(|name| &name.key).collect::<Vec<_>>(), [&sets[0].0, &sets[2].0]);
     assert_eq!(lsm.snapshot().map(Result::unwrap).count(), 2);
     lsm.check_partition(ring(), Partition(0)).unwrap();
+}
+
+#[test]
+fn the_files_of_a_flush_that_ran_out_of_space_are_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
+    write_key(&lsm, "a");
+    let before = files_bytes(lsm.data.path());
+    let failed = lsm.write_entries(|put| {
+        put(b"x", Some(&noise(0, 1_000_000)))?;
+        Err(lsm.error("cannot write to", io::Error::from(Errno::NOSPC).into()))
+    });
+    assert!(failed.is_err() && files_bytes(lsm.data.path()) > before);
+
+    lsm.tidy();
+    assert_eq!(files_bytes(lsm.data.path()), before);
+    lsm.close().unwrap();
+    assert!(Lsm::open(dir.path(), BLOCKS_BYTES).unwrap().get(&Place::of(ring(), &key("a"))).unwrap().is_some());
 }

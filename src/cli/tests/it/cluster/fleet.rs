@@ -71,6 +71,11 @@ impl Fleet {
 
     /// Starts nodes of another binary.
     pub(super) fn of_binary(binary: &str, nodes: usize, kind: Kind, settings: &[&str]) -> Fleet {
+        Fleet::in_homes(binary, (0..nodes).map(|_| Home::new()).collect(), kind, settings)
+    }
+
+    /// Starts one node in each of these data directories.
+    pub(super) fn in_homes(binary: &str, homes: Vec<Home>, kind: Kind, settings: &[&str]) -> Fleet {
         let settings = settings.iter().map(|&setting| setting.to_owned()).collect();
         let mut fleet = Fleet {
             kind,
@@ -81,13 +86,18 @@ impl Fleet {
             delays_frames: false,
             dice: Dice(seed()),
         };
-        let nodes: Vec<usize> = (0..nodes).map(|_| fleet.add()).collect();
+        let nodes: Vec<usize> = homes.into_iter().map(|home| fleet.add_in(home)).collect();
         eventually("all agree", || fleet.is_settled(&nodes));
         fleet
     }
 
     /// Starts a new node, which joins the others. Returns its index.
     pub(super) fn add(&mut self) -> usize {
+        self.add_in(Home::new())
+    }
+
+    /// Starts a new node with this data directory. Returns its index.
+    fn add_in(&mut self, home: Home) -> usize {
         let (at, place) = (self.slots.len(), Place::find().unwrap());
         let (name, random) = (format!("n{at}"), Random::new(self.dice.next()));
         let proxy = |delays| Some(Proxy::begin(place, &name, &self.network, delays, random).unwrap());
@@ -97,7 +107,7 @@ impl Fleet {
             Kind::Delayed => proxy(Delays::SOME),
         };
         proxy.iter().for_each(|proxy: &Proxy| proxy.delay_frames(self.delays_frames));
-        self.slots.push(NodeSlot { name, place, home: Home::new(), proxy, node: None, starts: 0 });
+        self.slots.push(NodeSlot { name, place, home, proxy, node: None, starts: 0 });
         self.start(at);
         at
     }

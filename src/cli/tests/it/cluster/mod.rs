@@ -24,6 +24,7 @@ mod fleet;
 mod clients;
 mod change;
 mod disks;
+mod full_disks;
 mod repairs;
 mod returns;
 mod expiry;

@@ -1,5 +1,5 @@
 //! A full disk: the node refuses writes with a clear message, serves reads, and accepts writes again once there is free
-//! space. A node that is killed while the disk is full loses no acknowledged write.
+//! space. A node that is killed while the disk is full starts again, and loses no acknowledged write.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -118,19 +118,18 @@ fn a_node_killed_with_a_full_disk_loses_no_acknowledged_write() {
         written.until_full(&node);
         node.kill();
 
-        // If the node cannot recover without free space, it says so, and a later start still succeeds.
-        match home.try_start(&flags) {
-            Ok(node) => {
-                written.check(&node);
-                println!("round {round}: the node starts with a full disk, and serves reads");
-                node.kill();
-            }
-            Err(ended) => {
-                assert_eq!(ended.status.code(), Some(1), "{}", ended.stderr);
-                assert!(ended.stderr.contains("full") && !ended.stderr.contains("panicked"), "{}", ended.stderr);
-                println!("round {round}: {}", ended.stderr.lines().last().unwrap_or_default());
-            }
-        }
+        // The other process also takes whatever the node has released, before each start.
+        disk.fill();
+        let node = home.start_with(&flags);
+        written.check(&node);
+        disk.fill();
+        let ended = node.terminate();
+        assert!(ended.status.success(), "{}", ended.stderr);
+        disk.fill();
+        let node = home.start_with(&flags);
+        written.check(&node);
+        node.kill();
+
         fs::remove_file(ballast).unwrap();
         let node = home.start_with(&flags);
         written.check(&node);

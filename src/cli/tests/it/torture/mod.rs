@@ -10,7 +10,7 @@ mod first_bytes;
 mod flips;
 mod full_disk;
 mod kill;
-mod mount;
+pub(crate) mod mount;
 mod noise;
 mod read_only;
 mod recorded;

@@ -1,4 +1,4 @@
-//! A small disk for a test: an ext4 image on a loop device. Needs root.
+//! A small disk for a test: an ext4 image on a loop device, or a tmpfs. Needs root.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -26,6 +26,14 @@ impl Mount {
         // The node runs as root. Without reserved blocks, a full disk is also full for root.
         prepare(&["mkfs.ext4", "-q", "-F", "-m", "0", image]);
         prepare(&["mount", "-o", "loop", image, path]);
+        mount
+    }
+
+    /// Mounts a tmpfs of this size, which every user may write to.
+    pub(crate) fn tmpfs(mib: u64) -> Mount {
+        let mount = Mount { folder: folder() };
+        fs::create_dir(mount.path()).unwrap();
+        prepare(&["mount", "-t", "tmpfs", "-o", &format!("size={mib}M"), "none", mount.path().to_str().unwrap()]);
         mount
     }
 

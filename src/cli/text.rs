@@ -63,6 +63,15 @@ pub(super) fn prefix(text: &str, hex: bool) -> Result<Vec<u8>, Failed> {
     decoded("prefix", text, hex)
 }
 
+/// Parses the `--prefix` that limits a write or a backup; without the option, the result is empty. An empty argument is
+/// rejected, because it is usually an unset shell variable. `for_all` says how to select all keys on purpose.
+pub(super) fn scope(text: Option<&str>, hex: bool, for_all: &str) -> Result<Vec<u8>, Failed> {
+    if text == Some("") {
+        return Err(Failed::wrong_use(format!("--prefix is empty, which would match every key: {for_all}")));
+    }
+    prefix(text.unwrap_or_default(), hex)
+}
+
 fn decoded(what: &str, text: &str, hex: bool) -> Result<Vec<u8>, Failed> {
     if !hex {
         return Ok(text.as_bytes().to_vec());

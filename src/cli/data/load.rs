@@ -1,8 +1,8 @@
 //! `sloop load`.
 //!
-//! After a load, each key of the dump has exactly the values in the dump. Other keys do not change. The load skips keys
-//! that have these values already, so an interrupted load can simply be repeated. Values that other clients write
-//! meanwhile stay as siblings.
+//! After a load, each key of the dump has exactly the values in the dump that have not expired, and is absent if all
+//! of them have. Other keys do not change. The load skips keys that have these values already, so an interrupted load
+//! can simply be repeated. Values that other clients write meanwhile stay as siblings.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,6 +22,7 @@ use super::retry::retried;
 use super::run::{CommandResult, input, run};
 use crate::command::{CommandOutput, Failed};
 use crate::options::ToNode;
+use crate::text::scope;
 
 /// Keys that are written at the same time, and the bytes of their values.
 const WRITTEN_KEYS_MAX: usize = 64;
@@ -31,7 +32,7 @@ const WRITTEN_BYTES_MAX: usize = 32 * 1024 * 1024;
 const OVERFULL_NAMED: usize = 20;
 
 /// The longest line. The largest sets take less.
-const LINE_BYTES_MAX: u64 = 128 * 1024 * 1024;
+pub(super) const LINE_BYTES_MAX: u64 = 128 * 1024 * 1024;
 
 /// Write the keys of a dump. Each key then has exactly the values in the dump.
 #[derive(FromArgs, Debug)]
@@ -40,6 +41,12 @@ pub(crate) struct Load {
     /// file to read (standard input)
     #[argh(option)]
     file: Option<PathBuf>,
+    /// load only keys that begin with this text
+    #[argh(option)]
+    prefix: Option<String>,
+    /// the prefix is in hexadecimal digits
+    #[argh(switch)]
+    hex: bool,
     /// skip keys that have other values
     #[argh(switch)]
     keep: bool,
@@ -54,7 +61,8 @@ impl Load {
     }
 
     pub(super) async fn execute(&self, client: Client, from: impl Read) -> Result<CommandResult, Failed> {
-        let mut loader = Loader::new(client, self.keep);
+        let prefix = scope(self.prefix.as_deref(), self.hex, "leave it out to load all keys")?;
+        let mut loader = Loader::new(client, prefix, self.keep);
         let ended = loader.load(from).await;
         let loaded = loader.loaded;
         if let Err(Failed { message, code }) = ended {
@@ -121,6 +129,8 @@ impl fmt::Display for Loaded {
 /// Writes the keys of dumps, some at the same time.
 pub(super) struct Loader {
     client: Client,
+    /// Keys without this prefix are skipped.
+    prefix: Vec<u8>,
     /// Whether keys that have other values stay as they are.
     keep: bool,
     pub(super) loaded: Loaded,
@@ -130,32 +140,26 @@ pub(super) struct Loader {
 }
 
 impl Loader {
-    pub(super) fn new(client: Client, keep: bool) -> Loader {
-        Loader { client, keep, loaded: Loaded::default(), writes: JoinSet::new(), in_flight: BTreeMap::new() }
+    pub(super) fn new(client: Client, prefix: Vec<u8>, keep: bool) -> Loader {
+        Loader { client, prefix, keep, loaded: Loaded::default(), writes: JoinSet::new(), in_flight: BTreeMap::new() }
     }
 
     /// Writes all keys of a dump. Also after an error, no write is in flight any more.
     pub(super) async fn load(&mut self, from: impl Read) -> Result<(), Failed> {
-        let mut ended = self.write_all(Lines::new(from)).await;
+        let mut ended = self.write_all(DumpReader::new(from)).await;
         while !self.writes.is_empty() {
             ended = ended.and(self.finish_one().await);
         }
         ended
     }
 
-    async fn write_all(&mut self, mut lines: Lines<impl Read>) -> Result<(), Failed> {
-        let mut read = 0;
-        loop {
-            match lines.next()? {
-                Line::Head => return Err(lines.failed("another dump begins here")),
-                Line::End { keys } if keys == read => return Ok(()),
-                Line::End { keys } => {
-                    return Err(lines.failed(&format!("the dump has {read} keys, but should have {keys}")));
-                }
-                Line::Key(key, values) => self.write(key, values).await?,
+    async fn write_all(&mut self, mut dump: DumpReader<impl Read>) -> Result<(), Failed> {
+        while let Some((key, values)) = dump.next_key()? {
+            if key.as_bytes().starts_with(&self.prefix) {
+                self.write(key, values).await?;
             }
-            read += 1;
         }
+        Ok(())
     }
 
     /// Begins to write a key, as soon as there is room for it.
@@ -170,11 +174,6 @@ impl Loader {
         values.retain(|value| value.expires_at.is_none_or(|time| now < time));
         values.sort();
         self.loaded.expired += (saved - values.len()) as u64;
-        if values.is_empty() && saved > 0 {
-            // The dump says nothing about this key any more.
-            self.loaded.keys += 1;
-            return Ok(());
-        }
         self.in_flight.insert(key.clone(), values.iter().map(|saved| saved.value.len()).sum());
         let (client, keep) = (self.client.clone(), self.keep);
         self.writes.spawn(async move {
@@ -245,33 +244,62 @@ fn operation_id(at: usize, digest: u64) -> OperationId {
     OperationId::new(format!("load-{digest:016x}-{at}")).expect("it has fewer than 64 bytes")
 }
 
-/// The lines of a dump after the first one.
-struct Lines<R> {
+/// Reads the keys of a dump, and checks its structure.
+pub(super) struct DumpReader<R> {
     from: BufReader<R>,
     number: u64,
     line: Vec<u8>,
+    /// Keys that were read so far.
+    pub(super) keys: u64,
 }
 
-impl<R: Read> Lines<R> {
-    fn new(from: R) -> Lines<R> {
-        Lines { from: BufReader::new(from), number: 0, line: Vec::new() }
+impl<R: Read> DumpReader<R> {
+    pub(super) fn new(from: R) -> DumpReader<R> {
+        DumpReader { from: BufReader::new(from), number: 0, line: Vec::new(), keys: 0 }
     }
 
-    fn next(&mut self) -> Result<Line, Failed> {
-        if self.number == 0 && self.read()? != Line::Head {
+    /// Returns the next key with its values, or `None` at the end of a complete dump.
+    pub(super) fn next_key(&mut self) -> Result<Option<(Key, Vec<SavedValue>)>, Failed> {
+        if self.number == 0 && self.parse_line()? != Line::Head {
             return Err(self.failed("this is no dump: the first line must be {\"sloop\":\"dump\",\"format\":1}"));
         }
-        self.read()
+        match self.parse_line()? {
+            Line::Head => Err(self.failed("another dump begins here")),
+            Line::Key(key, values) => {
+                self.keys += 1;
+                Ok(Some((key, values)))
+            }
+            Line::End { keys } if keys != self.keys => {
+                Err(self.failed(&format!("the dump has {} keys, but should have {keys}", self.keys)))
+            }
+            Line::End { .. } => {
+                while self.read_line()? {
+                    if !self.line.trim_ascii().is_empty() {
+                        return Err(self.failed("data follows the end of the dump: load one dump at a time"));
+                    }
+                }
+                Ok(None)
+            }
+        }
     }
 
-    fn read(&mut self) -> Result<Line, Failed> {
+    fn parse_line(&mut self) -> Result<Line, Failed> {
+        if !self.read_line()? {
+            return Err(self.failed("the dump is incomplete: its last line is missing"));
+        }
+        line::parse(&self.line).map_err(|error| self.failed(&error))
+    }
+
+    /// Returns false at the end of the input.
+    fn read_line(&mut self) -> Result<bool, Failed> {
         self.number += 1;
         self.line.clear();
-        let read = self.from.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut self.line);
-        match read {
+        match self.from.by_ref().take(LINE_BYTES_MAX + 1).read_until(b'\n', &mut self.line) {
             Err(error) => Err(self.failed(&error.to_string())),
-            Ok(0) => Err(self.failed("the dump is incomplete: its last line is missing")),
-            Ok(_) => line::parse(&self.line).map_err(|error| self.failed(&error)),
+            Ok(bytes) if bytes as u64 > LINE_BYTES_MAX => {
+                Err(self.failed(&format!("the line is longer than {} MiB", LINE_BYTES_MAX >> 20)))
+            }
+            Ok(bytes) => Ok(bytes > 0),
         }
     }
 

@@ -286,8 +286,8 @@ async fn a_value_keeps_the_time_at_which_it_expires_and_an_expired_one_is_left_o
 
     let line = "{\"key\":\"session\",\"siblings\":[{\"value\":\"0\",\"expiresAtMillis\":7}]}\n";
     let result = to.load(&[], &format!("{}\n{line}{{\"keys\":1}}\n", line::head())).await.unwrap();
-    assert_eq!(result, "1 keys: 0 written, 1 unchanged; 1 values were left out, because they have expired");
-    assert_eq!(out(to.get(&["session"]).await), "1");
+    assert_eq!(result, "1 keys: 1 written, 0 unchanged; 1 values were left out, because they have expired");
+    assert!(to.client.get("session").await.unwrap().is_absent());
 }
 
 #[tokio::test]

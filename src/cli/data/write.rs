@@ -15,7 +15,7 @@ use super::run::{CommandResult, input};
 use crate::command::{Failed, confirm};
 use crate::options;
 use crate::terminal::escape;
-use crate::text::{BASE64, context, key, key_fields, level_fields, prefix, with};
+use crate::text::{BASE64, context, key, key_fields, level_fields, scope, with};
 
 /// Keys that are read, and then deleted, at the same time.
 const KEYS_AT_ONCE: usize = 64;
@@ -152,6 +152,9 @@ pub(crate) struct Del {
     /// delete all keys that begin with this text; values that others write meanwhile stay
     #[argh(option)]
     prefix: Option<String>,
+    /// delete every key of the cluster
+    #[argh(switch)]
+    all: bool,
     /// the key or the prefix is in hexadecimal digits
     #[argh(switch)]
     hex: bool,
@@ -164,7 +167,7 @@ pub(crate) struct Del {
     /// copies to wait for (W of the cluster)
     #[argh(option)]
     quorum: Option<u8>,
-    /// delete the keys of --prefix without asking
+    /// delete the keys of --prefix or --all without asking
     #[argh(switch)]
     yes: bool,
     /// print what was written and replaced as JSON
@@ -174,17 +177,21 @@ pub(crate) struct Del {
 
 impl Del {
     pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, Failed> {
-        match (&self.key, &self.prefix) {
-            (Some(name), None) => {
+        match (&self.key, self.prefix.as_deref(), self.all) {
+            (Some(name), None, false) => {
                 let key = key(name, self.hex)?;
                 let delete = client.delete(&key).context(causality(self.context, self.if_unchanged, false)?);
                 write(&key, true, delete.quorum(self.quorum.unwrap_or(0)), self.json).await
             }
-            (None, Some(_)) if self.context.is_some() || self.if_unchanged.is_some() => {
-                Err(Failed::wrong_use("a context belongs to one key: it cannot be used with --prefix"))
+            (None, prefix @ Some(_), false) | (None, prefix @ None, true) => {
+                if self.context.is_some() || self.if_unchanged.is_some() {
+                    return Err(Failed::wrong_use(
+                        "a context belongs to one key: it cannot be used with --prefix or --all",
+                    ));
+                }
+                self.delete_all(&client, scope(prefix, self.hex, "use --all to delete all keys")?).await
             }
-            (None, Some(text)) => self.delete_all(&client, prefix(text, self.hex)?).await,
-            _ => Err(Failed::wrong_use("give either a key or --prefix")),
+            _ => Err(Failed::wrong_use("give exactly one of a key, --prefix and --all")),
         }
     }
 
@@ -195,7 +202,12 @@ impl Del {
                 found += page.len();
             }
             if found > 0 {
-                confirm(&format!("This deletes all {found} keys that begin with \"{}\".", escape(&prefix)), false)?;
+                let which = if self.all {
+                    "of the cluster".to_owned()
+                } else {
+                    format!("that begin with \"{}\"", escape(&prefix))
+                };
+                confirm(&format!("This deletes all {found} keys {which}."), false)?;
             }
         }
         let mut deleted = 0;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use sloop_client::Entry;
 
-use super::folder::{Summed, create, publish};
+use super::folder::{Summed, create, name, publish};
 use super::manifest::BackupFile;
 use crate::command::Failed;
 use crate::data::dump::DumpWriter;
@@ -64,8 +64,4 @@ impl Files {
         self.done.push(BackupFile { name, keys, bytes, sha256 });
         Ok(())
     }
-}
-
-fn name(digit: u64, number: u32) -> String {
-    format!("{digit:x}-{number:05}.jsonl")
 }

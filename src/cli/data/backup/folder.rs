@@ -4,14 +4,17 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 use tokio::task::spawn_blocking;
 
 use crate::command::Failed;
 
-/// Creates the directory of a backup. Fails if there are files in it.
+/// Creates the directory of a backup. Fails if it holds anything but the `lost+found` of a new file system.
 pub(super) fn begin(dir: &Path) -> Result<(), Failed> {
-    let is_empty = fs::create_dir_all(dir).and_then(|()| Ok(fs::read_dir(dir)?.next().is_none()));
+    let entries = fs::create_dir_all(dir).and_then(|()| fs::read_dir(dir));
+    let is_empty = entries.map(|mut all| all.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")));
     match is_empty.map_err(Failed::at(dir))? {
         true => Ok(()),
         false => Err(Failed::refused(format!(
@@ -19,6 +22,32 @@ pub(super) fn begin(dir: &Path) -> Result<(), Failed> {
             dir.display()
         ))),
     }
+}
+
+/// The name of the `number`th file with keys whose hashes start with this hexadecimal digit.
+pub(super) fn name(digit: u64, number: u32) -> String {
+    format!("{digit:x}-{number:05}.jsonl")
+}
+
+/// Whether a backup can have a file of this name.
+pub(super) fn is_name(text: &str) -> bool {
+    let parts = text.strip_suffix(".jsonl").and_then(|stem| stem.split_once('-'));
+    let numbers = parts.and_then(|(digit, number)| u64::from_str_radix(digit, 16).ok().zip(number.parse().ok()));
+    numbers.is_some_and(|(digit, number)| name(digit, number) == text)
+}
+
+/// Opens a file of a backup for reading. A backup may come from anywhere, so only regular files are accepted: a link
+/// could lead out of the directory, and a FIFO or a device may never end.
+pub(super) fn open(path: &Path) -> io::Result<File> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let file = match rustix::fs::open(path, flags, Mode::empty()) {
+        Err(Errno::LOOP) => return Err(io::Error::other("it is a symbolic link, not a regular file")),
+        opened => File::from(opened?),
+    };
+    if !file.metadata()?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    Ok(file)
 }
 
 /// Creates a file under a temporary name.

@@ -9,7 +9,6 @@ mod manifest;
 #[cfg(test)]
 mod tests;
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use argh::FromArgs;
@@ -23,6 +22,7 @@ use super::load::{Loaded, Loader};
 use super::run::{CommandResult, run};
 use crate::command::{CommandOutput, Failed, confirm};
 use crate::options::{ToNode, With};
+use crate::terminal::escape;
 use crate::text;
 
 /// Parts of the keys that tasks read. Each part has whole files, because it has whole digits of hashes.
@@ -52,8 +52,14 @@ enum What {
 #[argh(subcommand, name = "create")]
 struct Create {
     /// new or empty directory for the backup
-    #[argh(positional)]
+    #[argh(positional, from_str_fn(directory))]
     dir: PathBuf,
+    /// back up only keys that begin with this text
+    #[argh(option)]
+    prefix: Option<String>,
+    /// the prefix is in hexadecimal digits
+    #[argh(switch)]
+    hex: bool,
     /// how many parts of the keys to read at the same time, up to 16 (4)
     #[argh(option, default = "4")]
     jobs: usize,
@@ -64,7 +70,7 @@ struct Create {
 #[argh(subcommand, name = "verify")]
 struct Verify {
     /// directory of the backup
-    #[argh(positional)]
+    #[argh(positional, from_str_fn(directory))]
     dir: PathBuf,
 }
 
@@ -74,8 +80,14 @@ struct Verify {
 #[argh(subcommand, name = "restore")]
 struct Restore {
     /// directory of the backup
-    #[argh(positional)]
+    #[argh(positional, from_str_fn(directory))]
     dir: PathBuf,
+    /// restore only keys that begin with this text
+    #[argh(option)]
+    prefix: Option<String>,
+    /// the prefix is in hexadecimal digits
+    #[argh(switch)]
+    hex: bool,
     /// skip keys that have other values
     #[argh(switch)]
     keep: bool,
@@ -85,6 +97,11 @@ struct Restore {
     /// how many files to load at the same time (4)
     #[argh(option, default = "4")]
     jobs: usize,
+}
+
+/// Parses the directory of a backup. An empty argument would mean the working directory.
+fn directory(text: &str) -> Result<PathBuf, String> {
+    if text.is_empty() { Err("it is empty: name the directory of the backup".to_owned()) } else { Ok(text.into()) }
 }
 
 impl Backup {
@@ -99,18 +116,19 @@ impl Backup {
 
 impl Create {
     async fn execute(self, client: Client) -> Result<CommandResult, Failed> {
+        let prefix = text::scope(self.prefix.as_deref(), self.hex, "leave it out to back up all keys")?;
         folder::begin(&self.dir)?;
-        let manifest = self.write(&client).await.map_err(|failed| {
-            failed.advise(format!("The backup is incomplete: delete {}, and run this again", self.dir.display()))
+        let manifest = self.write(&client, prefix).await.map_err(|failed| {
+            failed.advise(format!("The backup is incomplete: empty {}, and run this again", self.dir.display()))
         })?;
         Ok(CommandResult { output: complete(&self.dir, &manifest), ..CommandResult::default() })
     }
 
-    async fn write(&self, client: &Client) -> Result<Manifest, Failed> {
-        let parts = client.list("").split(PARTS).await?;
+    async fn write(&self, client: &Client, prefix: Vec<u8>) -> Result<Manifest, Failed> {
+        let parts = client.list(prefix.clone()).split(PARTS).await?;
         let write = |part| write_part(client.clone(), part, Files::new(&self.dir, FILE_BYTES));
         let files = at_once(self.jobs, parts.into_iter().map(write)).await?;
-        let manifest = Manifest::new(files.concat());
+        let manifest = Manifest::new(prefix, files.concat());
         manifest.write(&self.dir).await?;
         Ok(manifest)
     }
@@ -118,13 +136,16 @@ impl Create {
 
 impl Restore {
     async fn execute(self, client: Client) -> Result<CommandResult, Failed> {
+        let wanted = text::scope(self.prefix.as_deref(), self.hex, "leave it out to restore all keys")?;
         let manifest = Manifest::verify(&self.dir)?;
-        if !self.keep && !self.yes && client.list("").next_page().await?.is_some() {
+        let prefix = manifest.narrow(wanted)?;
+        if !self.keep && !self.yes && client.list(prefix.clone()).next_page().await?.is_some() {
             let what = "The cluster has keys already. If the backup has the same keys, their values are replaced by \
                         those in the backup. To skip such keys, use --keep.";
             confirm(what, false)?;
         }
-        let load = |file: &BackupFile| load_file(client.clone(), self.dir.join(&file.name), self.keep);
+        let loader = || Loader::new(client.clone(), prefix.clone(), self.keep);
+        let load = |file: &BackupFile| load_file(loader(), self.dir.join(&file.name));
         let loaded = at_once(self.jobs, manifest.files.iter().map(load)).await;
         let loaded = loaded.map_err(|failed| failed.advise("The restore is incomplete: run it again for the rest"))?;
         let total = loaded.into_iter().fold(Loaded::default(), Loaded::plus);
@@ -143,9 +164,8 @@ async fn write_part(client: Client, part: Listing, mut files: Files) -> Result<V
     files.finish().await
 }
 
-async fn load_file(client: Client, path: PathBuf, keep: bool) -> Result<Loaded, Failed> {
-    let file = File::open(&path).map_err(Failed::at(&path))?;
-    let mut loader = Loader::new(client, keep);
+async fn load_file(mut loader: Loader, path: PathBuf) -> Result<Loaded, Failed> {
+    let file = folder::open(&path).map_err(Failed::at(&path))?;
     loader.load(file).await.map_err(|failed| failed.message).map_err(Failed::at(&path))?;
     Ok(loader.loaded)
 }
@@ -170,5 +190,9 @@ async fn at_once<T: Send + 'static>(
 
 fn complete(dir: &Path, manifest: &Manifest) -> CommandOutput {
     let (keys, files, bytes) = (manifest.keys, manifest.files.len(), text::bytes(manifest.bytes()));
-    CommandOutput::from(format!("{} is complete: {keys} keys in {files} files, {bytes}\n", dir.display()))
+    let scope = match &manifest.prefix[..] {
+        [] => String::new(),
+        prefix => format!(" that begin with \"{}\"", escape(prefix)),
+    };
+    CommandOutput::from(format!("{} is complete: {keys} keys{scope} in {files} files, {bytes}\n", dir.display()))
 }

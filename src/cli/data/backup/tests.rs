@@ -31,7 +31,7 @@ async fn the_files_of_a_backup_never_change() {
     for entry in &entries {
         files.write(entry).await.unwrap();
     }
-    Manifest::new(files.finish().await.unwrap()).write(dir.path()).await.unwrap();
+    Manifest::new(vec![], files.finish().await.unwrap()).write(dir.path()).await.unwrap();
     let mut names: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().file_name()).collect();
     names.sort();
     let text: String = names.iter().map(|name| fs::read_to_string(dir.path().join(name)).unwrap()).collect();
@@ -47,7 +47,7 @@ async fn connect(node: &Node) -> Client {
 }
 
 async fn create(client: &Client, dir: &Path) -> Result<CommandResult, Failed> {
-    Create { dir: dir.to_owned(), jobs: 3 }.execute(client.clone()).await
+    Create { dir: dir.to_owned(), prefix: None, hex: false, jobs: 3 }.execute(client.clone()).await
 }
 
 async fn restore(client: &Client, dir: &Path, options: &[&str]) -> Result<String, Failed> {

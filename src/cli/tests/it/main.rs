@@ -11,6 +11,7 @@ mod bench;
 mod clients;
 mod cluster;
 mod cluster_cli;
+mod destructive;
 mod dev;
 mod dice;
 mod expiry;

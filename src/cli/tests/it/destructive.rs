@@ -1,0 +1,184 @@
+//! Commands that delete or overwrite data do exactly what they say, whatever their arguments and input files.
+
+use std::fs::{self, File};
+use std::os::unix::fs::symlink;
+use std::process::{Command, Stdio};
+
+use serde_json::json;
+use sha2::{Digest, Sha256};
+use tempfile::TempDir;
+
+use crate::harness::{Home, Node, SLOOP, prepare};
+
+const HEAD: &str = "{\"sloop\":\"dump\",\"format\":1}\n";
+
+/// A node with three keys, and a working directory for commands.
+struct Shell {
+    node: Node,
+    dir: TempDir,
+    _home: Home,
+}
+
+impl Shell {
+    fn start() -> Shell {
+        let home = Home::new();
+        let shell = Shell { node: home.start(), dir: tempfile::tempdir().unwrap(), _home: home };
+        shell.put_all("saved");
+        shell
+    }
+
+    fn put_all(&self, value: &str) {
+        for key in ["cart:1", "cart:2", "user:1"] {
+            self.node.put(key, value);
+        }
+    }
+
+    /// The values of the three keys.
+    fn values(&self) -> [String; 3] {
+        ["cart:1", "cart:2", "user:1"].map(|key| self.node.values(key).join(","))
+    }
+
+    /// Runs a command, checks its exit code, and returns all its output.
+    fn run(&self, code: i32, arguments: &[&str]) -> String {
+        let mut command = Command::new("timeout");
+        command.args(["30", SLOOP]).args(arguments).current_dir(&self.dir).stdin(Stdio::null());
+        let output =
+            command.env("SLOOP_ADDR", self.node.binary.to_string()).env_remove("SLOOP_TOKEN").output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {text}");
+        text
+    }
+
+    /// Writes a backup whose manifest lists one file, with the size and the checksum of `content`.
+    fn forge_backup(&self, backup: &str, name: &str, content: &str) {
+        let sha256 = hex::encode(Sha256::digest(content));
+        let file = json!({"name": name, "keys": 1, "bytes": content.len(), "sha256": sha256});
+        let manifest = json!({"sloop": "backup", "format": 1, "keys": 1, "files": [file]});
+        fs::create_dir(self.dir.path().join(backup)).unwrap();
+        fs::write(self.dir.path().join(backup).join("manifest.json"), manifest.to_string()).unwrap();
+    }
+}
+
+fn dump_of(key: &str) -> String {
+    format!("{HEAD}{}\n{{\"keys\":1}}\n", json!({"key": key, "siblings": [{"value": "planted"}]}))
+}
+
+#[test]
+fn empty_arguments_change_nothing_and_deleting_everything_takes_all() {
+    let shell = Shell::start();
+    shell.run(0, &["backup", "create", "backup"]);
+    shell.run(0, &["dump", "--file", "dump"]);
+    shell.put_all("newer");
+    for command in [
+        &["del", "--yes"][..],
+        &["del", "--yes", "--hex"],
+        &["backup", "restore", "backup", "--yes"],
+        &["backup", "create", "second"],
+        &["load", "--file", "dump"],
+    ] {
+        let output = shell.run(2, &[command, &["--prefix", ""]].concat());
+        assert!(output.contains("--prefix is empty"), "{output}");
+    }
+    shell.run(2, &["del", ""]);
+    shell.run(2, &["backup", "restore", "", "--yes"]);
+    shell.run(2, &["del", "--all"]);
+    shell.run(2, &["del", "--all", "--yes", "--prefix", "cart:"]);
+    shell.run(2, &["del", "--all", "--yes", "cart:1"]);
+    shell.run(1, &["dump", "--file", "dump"]);
+    assert_eq!(shell.values(), ["newer"; 3]);
+
+    shell.run(0, &["del", "--all", "--yes"]);
+    assert_eq!(shell.values(), [""; 3]);
+}
+
+#[test]
+fn a_prefix_limits_backup_restore_and_load() {
+    let shell = Shell::start();
+    shell.run(0, &["backup", "create", "all"]);
+    shell.run(0, &["dump", "--file", "dump"]);
+    let output = shell.run(0, &["backup", "create", "carts", "--prefix", "cart:"]);
+    assert!(output.contains("2 keys that begin with \"cart:\""), "{output}");
+    for (command, expected) in [
+        (&["backup", "restore", "all", "--yes", "--prefix", "user:"][..], ["mistake", "mistake", "saved"]),
+        (&["backup", "restore", "carts", "--yes"], ["saved", "saved", "mistake"]),
+        (&["backup", "restore", "carts", "--yes", "--prefix", "cart:2"], ["mistake", "saved", "mistake"]),
+        (&["load", "--file", "dump", "--hex", "--prefix", "63"], ["saved", "saved", "mistake"]),
+    ] {
+        shell.put_all("mistake");
+        shell.run(0, command);
+        assert_eq!(shell.values(), expected, "{command:?}");
+    }
+    let output = shell.run(1, &["backup", "restore", "carts", "--yes", "--prefix", "user:"]);
+    assert!(output.contains("has only keys that begin with \"cart:\""), "{output}");
+}
+
+#[test]
+fn restoring_an_expired_value_leaves_its_key_absent() {
+    let shell = Shell::start();
+    let dump =
+        format!("{HEAD}{}\n{{\"keys\":1}}\n", r#"{"key":"cart:1","siblings":[{"value":"v","expiresAtMillis":7}]}"#);
+    shell.forge_backup("backup", "0-00000.jsonl", &dump);
+    fs::write(shell.dir.path().join("backup/0-00000.jsonl"), dump).unwrap();
+
+    shell.run(0, &["backup", "restore", "backup", "--keep"]);
+    assert_eq!(shell.values(), ["saved"; 3]);
+    shell.run(0, &["backup", "restore", "backup", "--yes"]);
+    assert_eq!(shell.values(), ["", "saved", "saved"]);
+}
+
+#[test]
+fn a_new_file_system_counts_as_an_empty_directory() {
+    let shell = Shell::start();
+    fs::create_dir_all(shell.dir.path().join("volume/lost+found")).unwrap();
+    shell.run(0, &["backup", "create", "volume"]);
+    shell.run(0, &["backup", "verify", "volume"]);
+    shell.run(1, &["backup", "create", "volume"]);
+}
+
+#[test]
+fn load_reports_data_after_the_end_of_a_dump() {
+    let shell = Shell::start();
+    fs::write(shell.dir.path().join("two"), dump_of("a") + &dump_of("b")).unwrap();
+    let output = shell.run(1, &["load", "--file", "two"]);
+    assert!(output.contains("line 4: data follows the end of the dump"), "{output}");
+}
+
+#[test]
+fn a_backup_is_read_only_from_regular_files_in_its_directory() {
+    const NAME: &str = "0-00000.jsonl";
+    let (shell, dump) = (Shell::start(), dump_of("cart:1"));
+    let path = |name: &str| shell.dir.path().join(name);
+    let outside = path("outside.jsonl");
+    fs::write(&outside, &dump).unwrap();
+    shell.forge_backup("relative", "../outside.jsonl", &dump);
+    shell.forge_backup("absolute", outside.to_str().unwrap(), &dump);
+    shell.forge_backup("device", "/dev/zero", &dump);
+    shell.forge_backup("link", NAME, &dump);
+    symlink(&outside, path("link").join(NAME)).unwrap();
+    shell.forge_backup("fifo", NAME, &dump);
+    prepare(&["mkfifo", path("fifo").join(NAME).to_str().unwrap()]);
+    shell.forge_backup("sparse", NAME, &dump);
+    File::create(path("sparse").join(NAME)).unwrap().set_len(1 << 40).unwrap();
+    let broken = dump.replace("{\"keys\":1}", "garbage");
+    shell.forge_backup("broken", NAME, &broken);
+    fs::write(path("broken").join(NAME), broken).unwrap();
+    fs::create_dir(path("endless")).unwrap();
+    symlink("/dev/zero", path("endless/manifest.json")).unwrap();
+
+    for (backup, reason) in [
+        ("relative", "not the name of a file of a backup"),
+        ("absolute", "not the name of a file of a backup"),
+        ("device", "not the name of a file of a backup"),
+        ("link", "symbolic link"),
+        ("fifo", "not a regular file"),
+        ("sparse", "but should have"),
+        ("broken", "line 3: not a line of a dump"),
+        ("endless", "symbolic link"),
+    ] {
+        for command in [&["backup", "verify", backup][..], &["backup", "restore", backup, "--yes"]] {
+            let output = shell.run(1, command);
+            assert!(output.contains(reason), "{command:?}: {output}");
+        }
+    }
+    assert_eq!(shell.values(), ["saved"; 3]);
+}

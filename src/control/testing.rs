@@ -20,6 +20,7 @@ use sloop_runtime::core::mail::{ControlRequest, MAIL_MAX, Mail};
 use sloop_runtime::disk::maintenance::StoreHealth;
 use sloop_runtime::metrics::heartbeat::Heartbeats;
 use sloop_runtime::metrics::holdings::Holding;
+use sloop_runtime::metrics::hotspots::Hotspots;
 use sloop_tls::Tls;
 use sloop_wire::handshake::VERSIONS;
 use sloop_wire::message::{Outcome, Request};
@@ -109,6 +110,9 @@ fn begin_core(core: u16, arrived: flume::Sender<Arrival>) -> flume::Sender<Mail>
                 }
                 Mail::ControlRequest(ControlRequest::OutOfSync { answer }) => {
                     let _ = answer.send(fake.shard.out_of_sync());
+                }
+                Mail::ControlRequest(ControlRequest::Hotspots { answer }) => {
+                    let _ = answer.send(Hotspots::default());
                 }
                 Mail::ControlRequest(ControlRequest::View(_)) => {}
                 Mail::Dialed { .. } => {}

@@ -409,6 +409,11 @@ impl Engine {
         self.merkle_trees.total()
     }
 
+    /// The same for each partition that holds any data.
+    pub fn partition_sums(&self) -> impl Iterator<Item = (Partition, PartitionSummary)> {
+        self.merkle_trees.trees().map(|(partition, tree)| (partition, tree.sum()))
+    }
+
     /// Numbers for the metrics.
     pub fn stats(&self) -> EngineStats {
         let clean = self.memtable.clean();

@@ -7,11 +7,13 @@ mod changes;
 mod transfers;
 mod repairs;
 mod scrub;
+mod hotspots;
 
 use argh::FromArgs;
 use serde_json::json;
 
 use self::changes::{Clear, Plan, ShowPlan, Weight, Zone, stage};
+use self::hotspots::Hotspots;
 use self::repairs::Repairs;
 pub(super) use self::status::{Cluster, Node};
 use self::transfers::Transfers;
@@ -43,6 +45,7 @@ enum What {
     Transfers(transfers::Show),
     Repairs(repairs::Show),
     Scrub(scrub::Scrub),
+    Hotspots(hotspots::Show),
 }
 
 impl Command {
@@ -50,7 +53,7 @@ impl Command {
         let api = &NodeApi::new(node)?;
         block_on(async {
             match self.what {
-                What::Status(status::Show { json }) => api.show("/admin/cluster", json, Cluster::shown).await,
+                What::Status(status) => status.run(api).await,
                 What::Ring(ring) => ring.run(api).await,
                 What::Plan(ShowPlan { json }) => api.show("/admin/cluster/plan", json, Plan::shown).await,
                 What::Leave(leave) => leave.run(api).await,
@@ -71,6 +74,7 @@ impl Command {
                     api.show("/admin/repairs", json, |repairs: &Repairs| repairs.shown(partitions)).await
                 }
                 What::Scrub(scrub) => scrub.run(api).await,
+                What::Hotspots(hotspots::Show { json }) => api.show(hotspots::PATH, json, Hotspots::shown).await,
             }
         })
     }

@@ -3,7 +3,9 @@
 use argh::FromArgs;
 use serde::Deserialize;
 
-use crate::command::CommandOutput;
+use super::hotspots::{self, Hotspots};
+use crate::command::{CommandOutput, Failed};
+use crate::http::NodeApi;
 use crate::text::{age, bytes, number, or_unknown, table};
 
 /// Clock offsets from this many milliseconds on are reported. NTP keeps clocks within a few milliseconds.
@@ -18,7 +20,23 @@ const CERTIFICATE_LEFT_MIN_MS: u64 = 14 * 86_400_000;
 pub(super) struct Show {
     /// print the JSON of /admin/cluster
     #[argh(switch)]
-    pub(super) json: bool,
+    json: bool,
+}
+
+impl Show {
+    pub(super) async fn run(self, api: &NodeApi) -> Result<CommandOutput, Failed> {
+        let status = api.show("/admin/cluster", self.json, Cluster::shown);
+        if self.json {
+            return status.await;
+        }
+        let (status, hotspots) = tokio::join!(status, api.get::<Hotspots>(hotspots::PATH));
+        let mut output = status?;
+        // The status is needed most when nodes are in trouble, so it does not depend on the second report.
+        if let Some(skew) = hotspots.ok().and_then(|hotspots| hotspots.skew()) {
+            output.line(&skew);
+        }
+        Ok(output)
+    }
 }
 
 /// The response of `/admin/cluster`.

@@ -84,6 +84,11 @@ impl Requester {
         Budget::new(limiter, self.tenant())
     }
 
+    /// Whether reports may show the requester the names of all keys that begin with these bytes.
+    pub(super) fn may_see(&self, beginning: &[u8]) -> bool {
+        self.access.may_see(beginning)
+    }
+
     /// Logs an order that changes the node or the cluster, and who gave it.
     pub(super) fn log_order<T>(&self, order: &str, outcome: &Result<T, impl fmt::Display>) {
         let (token, from) = (self.access.name(), self.address);

@@ -22,6 +22,7 @@ mod orders;
 mod transfers;
 mod repairs;
 mod scrub;
+mod hotspots;
 #[cfg(test)]
 mod openapi;
 mod reply;
@@ -212,6 +213,8 @@ fn routes() -> Vec<(&'static str, Need, MethodRouter<Arc<Api>>)> {
         ("/admin/experiments/{job}", Need::Cluster, post(experiments::start_job)),
         ("/admin/node/repairs", Need::Cluster, get(repairs::of_node)),
         ("/admin/repairs", Need::Cluster, get(repairs::of_all)),
+        ("/admin/node/hotspots", Need::Cluster, get(hotspots::of_node)),
+        ("/admin/hotspots", Need::Cluster, get(hotspots::of_all)),
         ("/admin/node/scrub", Need::ClusterOrNode, get(scrub::of_node).post(scrub::start_here)),
         ("/admin/scrub", Need::Cluster, get(scrub::of_all).post(scrub::start)),
         ("/admin/cluster/plan", Need::Cluster, get(orders::plan)),

@@ -15,6 +15,7 @@ use super::OPEN_PATHS;
 use super::admin::{Health, Info, Merkle};
 use super::cluster::{ClusterJson, OwnersJson, RingJson};
 use super::experiments::RunJson;
+use super::hotspots::{HotspotsJson, NodeHotspotsJson};
 use super::kv::KeysJson;
 use super::live::LiveJson;
 use super::numbers::NumbersJson;
@@ -279,6 +280,12 @@ fn operations(sent: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Vec<Ope
             .refuses(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/repairs", "repairs", "Which copies are out of sync, and what their repair waits for.")
             .answers(200, "what each node knows", &json_of::<RepairsJson>(sent))
+            .refuses(&[MALFORMED, UNAVAILABLE]),
+        cluster("/admin/node/hotspots", "nodeHotspots", "The hottest keys and the largest partition of this node.")
+            .answers(200, "keys that the token may not see are null", &json_of::<NodeHotspotsJson>(sent))
+            .refuses(&[MALFORMED, UNAVAILABLE]),
+        cluster("/admin/hotspots", "hotspots", "The hottest keys and the largest partition of the cluster.")
+            .answers(200, "keys that the token may not see are null", &json_of::<HotspotsJson>(sent))
             .refuses(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/node/scrub", "nodeScrub", "Whether this node's store is sound.")
             .answers(200, "what the node knows, and how far the last scrub came", &json_of::<NodeScrubJson>(sent))

@@ -171,6 +171,15 @@ impl Access {
         self.demand_keys(b"")
     }
 
+    /// Whether reports may show the token the names of all keys that begin with these bytes.
+    pub fn may_see(&self, beginning: &[u8]) -> bool {
+        let Grant { rights, prefixes, .. } = &self.grant;
+        if prefixes.is_empty() {
+            return rights.has(Right::Read) || rights.has(Right::Admin);
+        }
+        rights.has(Right::Read) && prefixes.iter().any(|prefix| beginning.starts_with(prefix))
+    }
+
     fn check_limits(&self, request: &Request) -> Result<(), Failure> {
         self.demand(if request.is_write() { Right::Write } else { Right::Read })?;
         match request {

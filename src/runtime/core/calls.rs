@@ -112,6 +112,9 @@ impl Core {
 
     /// A request that was on its way for `waited`. It is not begun if nobody waits for it any more.
     pub(super) fn request(&mut self, origin: Origin, tenant: Tenant, request: Request, waited: Duration) {
+        if let Some(key) = request.key() {
+            self.hot_keys.record(self.now.instant, key);
+        }
         let deadline = match request.time_left(waited) {
             Ok(left) => self.now.instant + left,
             Err(too_late) => {

@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout};
 use super::mail::{ControlRequest, Mail, Mailbox};
 use crate::clients::connection::Arrival;
 use crate::fair::{Limiter, Tenant};
+use crate::metrics::hotspots::Hotspots;
 use crate::peers::dial::{DialRequest, Line};
 
 /// Requests in flight, at most. The control thread is a single thread, so a higher limit gains nothing.
@@ -90,6 +91,18 @@ impl Door {
             differences.extend(answer_within(GRACE, response).await?);
         }
         Ok(differences)
+    }
+
+    /// Collects the hotspots of all cores. Fails if a mailbox is full, or a core does not respond.
+    pub async fn hotspots(&self) -> Result<Hotspots, Failure> {
+        let mut all = Hotspots::default();
+        for response in self.request_all(|answer| ControlRequest::Hotspots { answer })? {
+            let Hotspots { rate, keys, partitions } = answer_within(GRACE, response).await?;
+            all.rate += rate;
+            all.keys.extend(keys);
+            all.partitions.extend(partitions);
+        }
+        Ok(all)
     }
 
     /// Gives every core the new view of the cluster. If a mailbox is full, this fails: try again.

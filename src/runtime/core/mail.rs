@@ -14,6 +14,7 @@ use crate::clients::connection::Arrival;
 use crate::disk::maintenance::PartitionFault;
 use crate::disk::storekeeper::Finished;
 use crate::fair::Tenant;
+use crate::metrics::hotspots::Hotspots;
 use crate::peers::dial::Line;
 use crate::sockets::notifier::Notifier;
 
@@ -92,6 +93,8 @@ pub enum ControlRequest {
     Checkpoint { done: oneshot::Sender<Result<(), Failure>> },
     /// List the partitions that are out of sync with another owner.
     OutOfSync { answer: oneshot::Sender<Vec<OutOfSync>> },
+    /// Report the hottest keys and the sizes of the partitions.
+    Hotspots { answer: oneshot::Sender<Hotspots> },
     /// The view of the cluster has changed.
     View(Arc<View>),
 }

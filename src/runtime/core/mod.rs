@@ -39,6 +39,7 @@ use crate::entropy;
 use crate::fair::{FairShare, Tenant};
 use crate::metrics::core::CoreMetrics;
 use crate::metrics::holdings::{Holding, Holdings};
+use crate::metrics::hotspots::{HotKeys, Hotspots};
 use crate::peers::dial::DialRequest;
 use crate::peers::link::Question;
 use crate::peers::links::Links;
@@ -116,6 +117,7 @@ pub struct Core {
     replies: FairShare,
     /// Requests that the shard has served since the last tick.
     served: ServedRequests,
+    hot_keys: HotKeys,
     /// This turn has appended to the log.
     appended: bool,
     phase: Phase,
@@ -151,6 +153,7 @@ impl Core {
             checkpoints: Vec::new(),
             dirty: Vec::new(),
             served: ServedRequests::default(),
+            hot_keys: HotKeys::new(entropy::word()),
             appended: false,
             phase: Phase::Serving,
             idle_at: Instant::default(),
@@ -197,6 +200,11 @@ impl Core {
             ControlRequest::OutOfSync { answer } => {
                 // The requester may have given up.
                 let _ = answer.send(self.parts.shard.out_of_sync());
+            }
+            ControlRequest::Hotspots { answer } => {
+                let partitions = self.parts.engine.partition_sums().collect();
+                // The requester may have given up.
+                let _ = answer.send(Hotspots { partitions, ..self.hot_keys.report(self.now.instant) });
             }
             ControlRequest::View(view) => self.on_view(view),
         }

@@ -4,4 +4,5 @@ mod register;
 pub mod shard;
 pub mod core;
 pub mod holdings;
+pub mod hotspots;
 pub mod heartbeat;

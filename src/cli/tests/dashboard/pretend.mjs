@@ -349,6 +349,13 @@ const copies = world => ({
 
 function respond(world, { pathname, searchParams }) {
   if (pathname === '/admin/live') return live(world, +searchParams.get('since'))
+  if (pathname === '/admin/hotspots') {
+    const hotKeys = [
+      { key: 'cart:17', requestsPerSecond: 610 },
+      { key: null, requestsPerSecond: 42 },
+    ]
+    return { requestsPerSecond: 1000, hotKeys, largestPartition: null, tag: null, silent: [] }
+  }
   if (pathname === '/admin/layout') return layout(world)
   if (pathname === '/admin/cluster/plan') return plan(world)
   if (pathname === '/admin/cluster/transfers') return transfers(world)

@@ -70,6 +70,12 @@ for (const [state, view, options = {}] of [...CLUSTER, ...CLUSTER_OTHERWISE, ...
   })
 }
 
+test('the hottest keys are listed, without the names that the token may not read', async () => {
+  const page = await browser.open(`${url}/?state=calm#requests`)
+  await page.until("/61.*cart:17[^]*Hidden/.test($('.hot')?.innerText)")
+  await page.close()
+})
+
 test('a token that allows too little is named, and can be replaced', async () => {
   const page = await browser.open(`${url}/?state=token#cluster`)
   const enter = async token => {

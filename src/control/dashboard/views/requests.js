@@ -2,8 +2,8 @@
 // it shows.
 
 import { chart } from '../chart.js'
-import { h } from '../dom.js'
-import { millis, rate } from '../format.js'
+import { each, h, say } from '../dom.js'
+import { millis, percent, rate } from '../format.js'
 import * as metrics from '../metrics.js'
 
 const perSecond = n => `${rate(n)}/s`
@@ -65,7 +65,32 @@ const CHARTS = [
   times('staleness', 'Staleness of reads, at most', metrics.STALENESS),
 ]
 
-export default function requests() {
+/** The table of the hottest keys. It is hidden while no key stands out. */
+function hotKeys(ask) {
+  const rows = h('tbody')
+  const heads = ['Share', 'Requests', 'Key'].map(name => h('th', { scope: 'col' }, name))
+  const caption = h('caption', {}, 'Hottest keys, last minute')
+  const root = h('table', { className: 'hot', hidden: true }, caption, h('thead', {}, h('tr', {}, heads)), rows)
+  let isAsking = false
+  async function update() {
+    if (isAsking) return
+    isAsking = true
+    const { hotKeys = [], requestsPerSecond } = await ask('/admin/hotspots').catch(() => ({}))
+    isAsking = false
+    root.hidden = !hotKeys.length
+    const make = () => h('tr', {}, h('td'), h('td'), h('td'))
+    const fill = ({ cells }, hot) => {
+      say(cells[0], percent(Math.min(1, hot.requestsPerSecond / requestsPerSecond)))
+      say(cells[1], perSecond(hot.requestsPerSecond))
+      say(cells[2], hot.key ?? 'Hidden: the token may not read this key')
+    }
+    each(rows, hotKeys, hot => hotKeys.indexOf(hot), make, fill)
+  }
+  return { root, update }
+}
+
+export default function requests({ ask }) {
+  const hot = hotKeys(ask)
   const charts = CHARTS.map(spec => ({ ...spec, ...chart({ format: perSecond, ...spec }) }))
   return {
     root: h(
@@ -73,12 +98,14 @@ export default function requests() {
       { className: 'charts' },
       h('h1', {}, 'Requests'),
       charts.map(one => one.root),
+      hot.root,
     ),
     update({ history }) {
       for (const one of charts) {
         one.root.hidden = !one.always && !history.some(moment => one.lines.some(line => line.has(moment)))
         if (!one.root.hidden) one.update(history)
       }
+      hot.update()
     },
   }
 }

@@ -34,6 +34,7 @@ mod damage;
 mod operators;
 mod overwrite;
 mod listing;
+mod hotspots;
 mod backup;
 mod upgrade;
 

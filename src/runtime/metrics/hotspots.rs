@@ -1,0 +1,141 @@
+//! Finds uneven load: the keys that take the most requests, and the partitions that hold the most data.
+//!
+//! Each core feeds a random sample of the requests that it receives from clients into a Space-Saving sketch (Metwally,
+//! Agrawal and El Abbadi, "Efficient Computation of Frequent and Top-k Elements in Data Streams", 2005).
+
+use std::time::Duration;
+
+use sloop_protocol::merkle::PartitionSummary;
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, Key};
+
+/// One request in this many is sampled, on average.
+const SAMPLING: u64 = 32;
+
+/// Counters of a sketch. A key with more than 1/64 of a core's samples always has one.
+const COUNTERS: usize = 64;
+
+/// A sketch covers this much time. Reports cover the current sketch and the previous one.
+const WINDOW: Duration = Duration::from_secs(30);
+
+/// What a core or a node reports about uneven load.
+#[derive(Clone, Debug, Default)]
+pub struct Hotspots {
+    /// Estimated requests per second for any key, over the last 30 to 60 s.
+    pub rate: f64,
+    /// Estimated requests per second for the hottest keys, in no order. A key may occur repeatedly: add up its rates.
+    pub keys: Vec<(Key, f64)>,
+    /// The partitions that hold any data.
+    pub partitions: Vec<(Partition, PartitionSummary)>,
+}
+
+/// The request sample of one core.
+#[derive(Debug)]
+pub struct HotKeys {
+    /// Requests until the next sample.
+    countdown: u64,
+    /// State of a xorshift generator. Gaps are random so that a periodic workload cannot hide a key.
+    random: u64,
+    /// Index of the window of `current`, counted from the start of the node.
+    window: u32,
+    current: Sketch,
+    previous: Sketch,
+}
+
+#[derive(Debug, Default)]
+struct Sketch {
+    samples: u32,
+    counters: Vec<Counter>,
+}
+
+#[derive(Debug)]
+struct Counter {
+    key: Key,
+    count: u32,
+    /// The part of `count` that was inherited from evicted keys.
+    error: u32,
+}
+
+impl HotKeys {
+    /// Creates an empty sample. `seed` is any random number.
+    pub fn new(seed: u64) -> HotKeys {
+        HotKeys { countdown: 1, random: seed | 1, window: 0, current: Sketch::default(), previous: Sketch::default() }
+    }
+
+    /// Counts a request for this key.
+    #[inline]
+    pub fn record(&mut self, now: Instant, key: &Key) {
+        self.countdown -= 1;
+        if self.countdown == 0 {
+            self.sample(now, key);
+        }
+    }
+
+    /// Returns the rates of the hottest keys. [`Hotspots::partitions`] is left empty.
+    pub fn report(&mut self, now: Instant) -> Hotspots {
+        self.advance(now);
+        let covered = now.since(Instant(0) + WINDOW * self.window.saturating_sub(1)).max(Duration::from_secs(1));
+        let rate = |samples: u32| f64::from(samples) * SAMPLING as f64 / covered.as_secs_f64();
+        // A key that was sampled once is noise.
+        let counters = self.current.counters.iter().chain(&self.previous.counters);
+        let hot = counters.filter(|counter| counter.count - counter.error > 1);
+        Hotspots {
+            rate: rate(self.current.samples + self.previous.samples),
+            keys: hot.map(|counter| (counter.key.clone(), rate(counter.count - counter.error))).collect(),
+            partitions: Vec::new(),
+        }
+    }
+
+    #[cold]
+    fn sample(&mut self, now: Instant, key: &Key) {
+        self.random ^= self.random << 13;
+        self.random ^= self.random >> 7;
+        self.random ^= self.random << 17;
+        self.countdown = 1 + self.random % (2 * SAMPLING - 1);
+        self.advance(now);
+        self.current.add(key);
+    }
+
+    fn advance(&mut self, now: Instant) {
+        let window = u32::try_from(now.since(Instant(0)).as_secs() / WINDOW.as_secs()).unwrap_or(u32::MAX);
+        if window > self.window {
+            let ended = std::mem::take(&mut self.current);
+            self.previous = if window == self.window + 1 { ended } else { Sketch::default() };
+            self.window = window;
+        }
+    }
+}
+
+impl Sketch {
+    fn add(&mut self, key: &Key) {
+        self.samples += 1;
+        if let Some(counter) = self.counters.iter_mut().find(|counter| counter.key.ring_hash() == key.ring_hash()) {
+            counter.count += 1;
+        } else if self.counters.len() < COUNTERS {
+            self.counters.push(Counter { key: key.clone(), count: 1, error: 0 });
+        } else if let Some(coldest) = self.counters.iter_mut().min_by_key(|counter| counter.count) {
+            *coldest = Counter { key: key.clone(), count: coldest.count + 1, error: coldest.count };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hot_key_is_found_among_many_cold_ones_and_forgotten_later() {
+        let (mut sample, hot) = (HotKeys::new(7), Key::new("hot").unwrap());
+        let now = Instant(0) + Duration::from_secs(10);
+        // The period of this workload divides the sampling interval.
+        for n in 0..100_000 {
+            sample.record(now, &if n % 8 == 3 { hot.clone() } else { Key::new(format!("cold {n}")).unwrap() });
+        }
+        let report = sample.report(now);
+        assert!((9_500.0..10_500.0).contains(&report.rate), "{report:?}");
+        assert!(matches!(&report.keys[..], [(key, 1_000.0..1_500.0)] if *key == hot), "{report:?}");
+
+        assert_eq!(sample.report(now + WINDOW).keys.len(), 1);
+        assert!(sample.report(now + 2 * WINDOW).keys.is_empty());
+    }
+}

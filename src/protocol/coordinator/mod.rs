@@ -16,6 +16,7 @@ mod joint_quorum;
 mod replicate;
 mod local_write;
 mod overwrite;
+mod rewrite;
 pub(super) mod staleness;
 
 use std::collections::BTreeMap;

@@ -26,16 +26,10 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Dot, Instant, NodeId};
 use smallvec::SmallVec;
 
-use super::joint_quorum::JointQuorum;
 use super::local_write::LocalWrite;
-use super::replicate::Replication;
-use super::write::AppendedWrite;
-use super::{Coordinated, Coordinator};
 use crate::causality::{Version, VersionSet};
 use crate::core::Core;
 use crate::core::keys::State;
-use crate::core::waiters::{ReplyTo, Task};
-use crate::io::Held;
 use crate::peer::{NoResponse, PeerResponse};
 
 /// What the replicas have reported about a put without a context.
@@ -43,12 +37,12 @@ use crate::peer::{NoResponse, PeerResponse};
 pub(super) struct Overwrite {
     /// The coordinator's set, which holds the put's first version.
     first: Arc<VersionSet>,
-    dot: Dot,
+    pub(super) dot: Dot,
     /// Whether an earlier attempt created that version.
     is_remembered: bool,
     reports: SmallVec<[(NodeId, Report); 3]>,
     /// The union of the sets that hold more than the put covers.
-    reported: State,
+    pub(super) reported: State,
     /// Whether the put must be reconciled, whatever further replicas report.
     needs_another_round: bool,
     /// Whether this round only gives a later put time to replace the reported values, and asks for no reports.
@@ -124,6 +118,11 @@ impl Overwrite {
         self.needs_another_round
     }
 
+    /// Makes the next round wait for a later put, and decide again afterwards.
+    pub(super) fn deferred(self) -> Overwrite {
+        Overwrite { is_deferred: true, needs_another_round: true, ..self }
+    }
+
     /// Whether replicas should report what the put does not cover.
     pub(super) fn wants_reports(&self) -> bool {
         !self.is_deferred
@@ -182,17 +181,17 @@ impl Overwrite {
         self.reports.iter().copied().filter(move |(node, _)| core.view.layout.is_owner(*node, partition))
     }
 
-    fn has_quorum_of_reports(&self, core: &Core, partition: Partition, needed: u8) -> bool {
+    pub(super) fn has_quorum_of_reports(&self, core: &Core, partition: Partition, needed: u8) -> bool {
         let has_reported = |(_, report): &(NodeId, Report)| matches!(report, Report::Covered | Report::Uncovered);
         self.replicas(core, partition).filter(has_reported).count() >= usize::from(needed)
     }
 
-    fn first_version(&self) -> &Version {
+    pub(super) fn first_version(&self) -> &Version {
         self.first.version(self.dot).expect("an overwrite starts with a version")
     }
 
     /// The versions in `newest` that a replica has reported and that the put still has to replace.
-    fn missed<'a>(&self, reported: &VersionSet, newest: &'a VersionSet) -> Vec<&'a Version> {
+    pub(super) fn missed<'a>(&self, reported: &VersionSet, newest: &'a VersionSet) -> Vec<&'a Version> {
         let first = self.first_version();
         // If a replica knew on arrival that this or another attempt was replaced, it holds values newer than the put.
         let is_replaced = first.operation().is_some_and(|operation| reported.history().rank_over(operation.hash()) > 0);
@@ -218,100 +217,5 @@ impl Reconciliation {
     /// The failure of a put that cannot continue. Its first version is stored, so this must not say "nothing written".
     pub(super) fn quorum_failure(&self) -> Failure {
         Failure::QuorumNotMet { needed: self.needed, got: 0 }
-    }
-}
-
-impl Coordinator {
-    /// Starts the next round of a put as soon as the newest state of its key is known.
-    pub(super) fn reconcile(&mut self, core: &mut Core, reply_to: ReplyTo, put: Box<Reconciliation>) {
-        match core.newest(&put.write.key, Held::Unknown) {
-            Held::Known(newest) => _ = self.reconcile_with(core, reply_to, *put, newest),
-            Held::Unknown => {
-                core.queue(&put.write.key, Task::Create(reply_to.requester));
-                self.wait(core, reply_to, Coordinated::Reconcile(put));
-            }
-        }
-    }
-
-    /// Merges the reported sets, rewrites the value if any missed value is left, and replicates the result. Returns the
-    /// key's new state.
-    pub(super) fn reconcile_with(
-        &mut self,
-        core: &mut Core,
-        reply_to: ReplyTo,
-        put: Reconciliation,
-        newest: State,
-    ) -> State {
-        let failure = put.quorum_failure();
-        let Reconciliation { mut write, overwrite, round, needed } = put;
-        let reported = overwrite.reported.clone().expect("only a put with a report is reconciled");
-        let (newest, mut append) = core.merge_in(&write.key, &reported, newest);
-        let may_coordinate =
-            core.view.is_written(core.view.me, write.partition) || (!write.strict && core.hints.has_room());
-        let state = match &newest {
-            Some(state) if may_coordinate && !core.stopped => Arc::clone(state),
-            _ => {
-                core.finish(reply_to.requester, Err(failure));
-                return newest;
-            }
-        };
-        write.state = Arc::clone(&state);
-        let missed = overwrite.missed(&reported, &state);
-        // A later put that has replaced this one has missed the same values, and is about to rewrite its own. It gets
-        // one round trip to do so, because a rewrite of this put would bring back a value that was already replaced.
-        let defers = !missed.is_empty() && !state.holds(overwrite.dot) && round == 0;
-        if !missed.is_empty() && !defers {
-            match self.rewrite(core, &write, &overwrite, &missed) {
-                Some(appended) => {
-                    (write.written, write.state, append) = (appended.written, appended.state, appended.append)
-                }
-                None => {
-                    core.finish(reply_to.requester, Err(failure));
-                    return newest;
-                }
-            }
-        }
-        let overwrite = if defers {
-            Some(Overwrite { is_deferred: true, needs_another_round: true, ..overwrite })
-        } else if round == 0 && !overwrite.has_quorum_of_reports(core, write.partition, needed) {
-            // The next round may reach replicas that have not reported, and the reply would count them.
-            Overwrite::new(core, &write, reply_to.deadline)
-        } else {
-            None
-        };
-        let state = Arc::clone(&write.state);
-        let quorum = JointQuorum::new(&core.view, write.partition, write.asked, core.mutant);
-        let replication = Replication::new(write, quorum, round + 1, overwrite);
-        self.replicate(core, reply_to, Box::new(replication), append, &state);
-        Some(state)
-    }
-
-    /// Appends the second version of a put. Returns `None` if the key would exceed a limit.
-    fn rewrite(
-        &mut self,
-        core: &mut Core,
-        write: &LocalWrite,
-        overwrite: &Overwrite,
-        missed: &[&Version],
-    ) -> Option<AppendedWrite> {
-        let first = overwrite.first_version();
-        core.actor.renew_if_dropped(write.partition);
-        let dot = core.actor.next_dot(Some(&write.state));
-        let created = write.state.rewrite(dot, first, missed).ok()?;
-        core.actor.use_dot(dot);
-        core.stats.rewrites += 1;
-        let mut appended = self.append(core, write.key.clone(), Some(&write.state), dot, created);
-        let written = &mut appended.written;
-        written.superseded.retain(|replaced| missed.iter().any(|version| version.dot == *replaced));
-        written.superseded.extend(write.written.superseded.iter().copied());
-        written.superseded.sort_unstable();
-        if write.written.remembered {
-            written.superseded.clear();
-        }
-        written.written_at = first.written_at;
-        written.expires_at = first.expires_at();
-        written.remembered = write.written.remembered;
-        written.incomplete = !written.remembered;
-        Some(appended)
     }
 }

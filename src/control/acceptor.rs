@@ -164,7 +164,7 @@ impl Acceptor {
             let token = handshake.token.as_bytes();
             let access = self.node.guard.borrow().identify(&TokenHash::of(token));
             if access.is_err() && !token.is_empty() {
-                auth_failures::penalize(peer, "token").await;
+                auth_failures::log_and_delay(peer, "token").await;
             }
             tenant = access?.tenant();
         } else if is_encrypted {

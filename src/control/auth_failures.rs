@@ -46,7 +46,7 @@ impl LogLimit {
 }
 
 /// Logs that `peer` has presented a wrong `credential`, and waits until the rejection may be sent.
-pub(crate) async fn penalize(peer: SocketAddr, credential: &str) {
+pub(crate) async fn log_and_delay(peer: SocketAddr, credential: &str) {
     let suppressed = LOG_LIMIT.lock().unwrap_or_else(PoisonError::into_inner).record(Instant::now(), peer.ip());
     if let Some(suppressed) = suppressed {
         tracing::warn!(%peer, suppressed, "authentication failed: wrong {credential}");

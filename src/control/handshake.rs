@@ -169,7 +169,7 @@ pub(crate) async fn accept(
     let is_proven =
         claim.is_proven(&secret, transcript) || (handshake.kind != Kind::Peer && claim.is_proven(&secret, for_anybody));
     if !is_proven {
-        auth_failures::penalize(peer, "cluster secret").await;
+        auth_failures::log_and_delay(peer, "cluster secret").await;
         encode_accepted(&mut out, &Err(Failure::Unauthorized));
         send(&mut socket, &out).await?;
         return Err(HandshakeError::Unproven);

@@ -15,8 +15,8 @@ use tokio::sync::{Mutex, Notify};
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep};
 
-/// Maximum number of connections at [`Stage::Requesting`]. Each has about 16 KiB of buffers.
-const REQUESTING_MAX: usize = 256;
+/// Maximum number of connections at [`Stage::Buffered`]. Each has about 16 KiB of buffers.
+const BUFFERED_MAX: usize = 256;
 
 /// A full pool evicts at most one connection in this time on average. That still drains a full listen backlog within
 /// half a second.
@@ -49,7 +49,7 @@ pub(crate) enum Stage {
     /// It is in a TLS handshake, or proves the cluster secret.
     Handshaking,
     /// It sends HTTP requests without a valid token, such as health checks.
-    Requesting,
+    Buffered,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -189,7 +189,7 @@ impl State {
 
     /// Returns whether a connection was evicted to make room, or `None` if there is no room yet.
     fn try_make_room(&mut self, on_cores: usize) -> Option<bool> {
-        let classes = [Stage::Requesting, Stage::Handshaking, Stage::Waiting].map(Class::Unauthenticated);
+        let classes = [Stage::Buffered, Stage::Handshaking, Stage::Waiting].map(Class::Unauthenticated);
         let count: usize = classes.iter().map(|class| self.count(*class)).sum();
         let has_descriptor = self.entries.len() + on_cores < self.limits.descriptors;
         if count == 0 || (count < self.limits.unauthenticated && has_descriptor) {
@@ -228,7 +228,7 @@ impl Ticket {
     /// Moves an unauthenticated connection to another stage.
     pub(crate) fn set_stage(&self, stage: Stage) {
         let (mut state, class) = (self.pool.lock(), Class::Unauthenticated(stage));
-        if stage == Stage::Requesting && state.count(class) >= REQUESTING_MAX {
+        if stage == Stage::Buffered && state.count(class) >= BUFFERED_MAX {
             state.evict(class, Duration::ZERO);
         }
         state.update(self.id, |entry| entry.class = class);

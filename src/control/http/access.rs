@@ -108,7 +108,7 @@ pub(super) async fn guarded(State(api): State<Arc<Api>>, mut request: Request, n
         }
         Err(refusal) => {
             if refusal == Failure::Unauthorized.into() && request.headers().contains_key(AUTHORIZATION) {
-                auth_failures::penalize(address(&request), "token").await;
+                auth_failures::log_and_delay(address(&request), "token").await;
             }
             refusal.into_response()
         }

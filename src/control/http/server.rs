@@ -117,7 +117,7 @@ impl Server {
         let _ = socket.set_nodelay(true);
         let connection = Connection { ticket, head_bytes: AtomicUsize::new(0), large_head: OnceLock::new() };
         let socket = timeout(self.idle_max, self.open(socket, &connection)).await??;
-        connection.ticket.set_stage(Stage::Requesting);
+        connection.ticket.set_stage(Stage::Buffered);
         // Boxed, so that connections that never send a request take less memory.
         Ok(Box::pin(self.converse(socket, peer, Arc::new(connection))).await?)
     }

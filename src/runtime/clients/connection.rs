@@ -88,8 +88,8 @@ pub struct Connection {
     account: Tenant,
     stream: Stream,
     /// Bytes of memory that are reserved for the incoming request.
-    room: Cell<usize>,
-    awaits_room: Cell<bool>,
+    reserved_bytes: Cell<usize>,
+    awaits_reservation: Cell<bool>,
     /// Bytes that the connection's last turn has read.
     read_bytes: Cell<usize>,
     /// Bytes that are charged for input without a reservation: buffered bytes and postponed requests.
@@ -169,8 +169,8 @@ impl Connection {
             tenant: Cell::new(tenant),
             account: tenant,
             stream,
-            room: Cell::new(0),
-            awaits_room: Cell::new(false),
+            reserved_bytes: Cell::new(0),
+            awaits_reservation: Cell::new(false),
             read_bytes: Cell::new(0),
             input_charge: Cell::new(0),
             put_off: RefCell::default(),
@@ -285,7 +285,7 @@ impl Connection {
             0
         } else if self.has_put_off() {
             previous.max(self.read_bytes.get() + buffered)
-        } else if buffered == 0 || self.has_room() {
+        } else if buffered == 0 || self.has_reservation() {
             0
         } else {
             // A few leftover bytes pin the allocation of the largest read since the buffer was last empty.
@@ -296,22 +296,22 @@ impl Connection {
     }
 
     /// Returns whether the connection is queued for a reservation.
-    pub fn awaits_room(&self) -> bool {
-        self.awaits_room.get()
+    pub fn awaits_reservation(&self) -> bool {
+        self.awaits_reservation.get()
     }
 
     /// Sets whether the connection is queued for a reservation.
-    pub fn set_awaits_room(&self, awaits_room: bool) {
-        self.awaits_room.set(awaits_room);
+    pub fn set_awaits_reservation(&self, awaits_reservation: bool) {
+        self.awaits_reservation.set(awaits_reservation);
     }
 
     /// Sets the number of reserved bytes, and returns the previous number.
-    pub fn set_room(&self, bytes: usize) -> usize {
-        self.room.replace(bytes)
+    pub fn set_reservation(&self, bytes: usize) -> usize {
+        self.reserved_bytes.replace(bytes)
     }
 
-    pub fn has_room(&self) -> bool {
-        self.room.get() != 0
+    pub fn has_reservation(&self) -> bool {
+        self.reserved_bytes.get() != 0
     }
 
     /// There is no memory for the response now. The request is handled later, before all requests that arrive after it.

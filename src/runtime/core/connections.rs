@@ -45,11 +45,11 @@ const CALLS_A_TURN: usize = 128;
 /// nodes may bring as many.
 const RECEIVED_MAX: usize = 1_024;
 
-/// The budget of a turn. Large requests reach the limit on bytes first.
-const TURN: Budget = Budget { requests: RECEIVED_MAX, bytes: 8 * 1024 * 1024 };
+/// The quota of a turn. Large requests reach the limit on bytes first.
+const READ_QUOTA: ReadQuota = ReadQuota { requests: RECEIVED_MAX, bytes: 8 * 1024 * 1024 };
 
-/// The budget for clients while several tenants use the core: about as long as a round trip on a fast network.
-const CONTENDED_TURN: Budget = Budget { requests: 64, bytes: 4 * READ_BYTES };
+/// The quota for clients while several tenants use the core: about as long as a round trip on a fast network.
+const CONTENDED_READ_QUOTA: ReadQuota = ReadQuota { requests: 64, bytes: 4 * READ_BYTES };
 
 /// Bytes of one read. Larger requests need a reservation.
 const READ_BYTES: usize = 64 * 1024;
@@ -83,26 +83,26 @@ pub struct Connections {
     link_turns: Rc<Turns<Link>>,
     /// Memory for large requests of clients, and of peers. They are separate, so that a slow client does not delay a
     /// peer. A request reserves its whole size before the core reads on, so two partial requests never deadlock.
-    room: FairShare<Rc<Connection>>,
-    peer_room: FairShare<Rc<Connection>>,
+    reservations: FairShare<Rc<Connection>>,
+    peer_reservations: FairShare<Rc<Connection>>,
     /// Memory of all other input that outlasts a turn.
     input: FairShare,
     /// The buffer for all reads.
     scratch: Vec<u8>,
     /// Requests that arrived in this turn.
     received: VecDeque<(Rc<Connection>, Received)>,
-    /// What is left of this turn's budget.
-    budget: Budget,
+    /// What is left of this turn's quota.
+    quota: ReadQuota,
 }
 
 /// How much a turn may read. Each part of a batch counts as a request.
 #[derive(Clone, Copy)]
-struct Budget {
+struct ReadQuota {
     requests: usize,
     bytes: usize,
 }
 
-impl Budget {
+impl ReadQuota {
     fn is_spent(self) -> bool {
         self.requests == 0 || self.bytes == 0
     }
@@ -163,12 +163,12 @@ impl Connections {
             peer_turns: Rc::new(Turns::new(Rc::clone(&signal))),
             link_turns: Rc::new(Turns::new(Rc::clone(&signal))),
             signal,
-            room: FairShare::new(calls_bytes_max),
-            peer_room: FairShare::new(calls_bytes_max),
+            reservations: FairShare::new(calls_bytes_max),
+            peer_reservations: FairShare::new(calls_bytes_max),
             input: FairShare::new(calls_bytes_max),
             scratch,
             received: VecDeque::new(),
-            budget: TURN,
+            quota: READ_QUOTA,
         }
     }
 
@@ -248,8 +248,8 @@ impl Connections {
         self.look(core);
         let links = self.serve_links(core);
         let (peer_turns, turns) = (Rc::clone(&self.peer_turns), Rc::clone(&self.turns));
-        let budget = if core.is_contended() { CONTENDED_TURN } else { TURN };
-        let served = links + self.serve_all(core, &peer_turns, TURN) + self.serve_all(core, &turns, budget);
+        let quota = if core.is_contended() { CONTENDED_READ_QUOTA } else { READ_QUOTA };
+        let served = links + self.serve_all(core, &peer_turns, READ_QUOTA) + self.serve_all(core, &turns, quota);
         let requests = self.received.len();
         while !self.received.is_empty() {
             let group = self.received.len().min(PREFETCH_MAX);
@@ -380,11 +380,11 @@ impl Connections {
     }
 
     /// Reads ready connections until their part of this turn is full, and returns their number.
-    fn serve_all(&mut self, core: &mut Core, turns: &Turns<Connection>, budget: Budget) -> usize {
-        self.budget = budget;
+    fn serve_all(&mut self, core: &mut Core, turns: &Turns<Connection>, quota: ReadQuota) -> usize {
+        self.quota = quota;
         let wanting = turns.len();
         for served in 0..wanting {
-            if self.budget.is_spent() {
+            if self.quota.is_spent() {
                 return served;
             }
             let connection = turns.pop().expect("nobody else takes turns");
@@ -398,7 +398,7 @@ impl Connections {
         if connection.is_closed() {
             core.send_waiting(connection);
             self.open.remove(key(connection.token()));
-            self.give_back_room(connection);
+            self.release_reservation(connection);
         } else {
             if connection.is_of_client() {
                 core.note_tenant(connection.tenant());
@@ -408,7 +408,7 @@ impl Connections {
                 Ok(Turn::Full) => connection.stall(),
                 Ok(Turn::More) => connection.want_turn(),
                 Err(end) => {
-                    self.give_back_room(connection);
+                    self.release_reservation(connection);
                     self.received.push_back((Rc::clone(connection), Received::End(Box::new(end))));
                 }
             }
@@ -429,21 +429,21 @@ impl Connections {
         let mut has_read = false;
         for _ in 0..CALLS_A_TURN {
             // A large request that has its memory is read to its end, so that others get this memory.
-            if (connection.is_full() || is_overloaded(core, connection)) && !connection.has_room() {
+            if (connection.is_full() || is_overloaded(core, connection)) && !connection.has_reservation() {
                 // Other uploads must not wait in the queue until this client has read its responses.
-                self.give_back_room(connection);
+                self.release_reservation(connection);
                 return Ok(Turn::Full);
             }
-            if self.budget.is_spent() {
+            if self.quota.is_spent() {
                 break;
             }
             let Some((id, decoded)) = connection.next_call(now)? else {
-                if !self.reserve_room(connection, unreserved_max) {
+                if !self.reserve(connection, unreserved_max) {
                     return Ok(Turn::Full);
                 }
                 let read_max = if !is_throttled {
                     READ_BYTES
-                } else if connection.has_room() {
+                } else if connection.has_reservation() {
                     connection.missing_bytes().clamp(THROTTLED_READ_BYTES, READ_BYTES)
                 } else if has_read {
                     break;
@@ -452,13 +452,13 @@ impl Connections {
                 };
                 match connection.receive(now, &mut self.scratch[..read_max])? {
                     0 => return Ok(Turn::Drained),
-                    bytes => self.budget.bytes = self.budget.bytes.saturating_sub(bytes),
+                    bytes => self.quota.bytes = self.quota.bytes.saturating_sub(bytes),
                 }
                 has_read = true;
                 continue;
             };
-            if connection.has_room() {
-                self.give_back_room(connection);
+            if connection.has_reservation() {
+                self.release_reservation(connection);
             }
             let received = decoded
                 .map_or_else(|failure| Received::Malformed(id, failure), |request| Received::Request(id, request));
@@ -468,53 +468,53 @@ impl Connections {
     }
 
     fn push(&mut self, connection: &Rc<Connection>, received: Received) {
-        self.budget.requests = self.budget.requests.saturating_sub(received.requests());
+        self.quota.requests = self.quota.requests.saturating_sub(received.requests());
         self.received.push_back((Rc::clone(connection), received));
     }
 
     /// Reserves memory for an incoming request of more than `unreserved_max` bytes, or queues the connection for it.
     /// Returns whether the core may read on.
-    fn reserve_room(&mut self, connection: &Rc<Connection>, unreserved_max: usize) -> bool {
+    fn reserve(&mut self, connection: &Rc<Connection>, unreserved_max: usize) -> bool {
         let Some(bytes) = connection.coming_bytes() else { return true };
-        if connection.has_room() {
+        if connection.has_reservation() {
             return true;
         }
-        if connection.awaits_room() {
+        if connection.awaits_reservation() {
             return false;
         }
         if bytes <= unreserved_max {
             return true;
         }
-        let room = self.room_for(connection);
-        if room.try_reserve(connection.account(), bytes) {
-            connection.set_room(bytes);
+        let reservations = self.reservations_for(connection);
+        if reservations.try_reserve(connection.account(), bytes) {
+            connection.set_reservation(bytes);
         } else {
-            room.enqueue(connection.account(), bytes, Rc::clone(connection));
-            connection.set_awaits_room(true);
+            reservations.enqueue(connection.account(), bytes, Rc::clone(connection));
+            connection.set_awaits_reservation(true);
         }
-        connection.has_room()
+        connection.has_reservation()
     }
 
     /// A request has arrived completely, or never will. Its reserved memory goes to the next ones, or it leaves the
     /// queue.
-    fn give_back_room(&mut self, connection: &Rc<Connection>) {
-        let room = self.room_for(connection);
-        room.release(connection.account(), connection.set_room(0));
-        if connection.awaits_room() {
-            connection.set_awaits_room(false);
-            room.retain_waiters(|waiter| !Rc::ptr_eq(waiter, connection));
+    fn release_reservation(&mut self, connection: &Rc<Connection>) {
+        let reservations = self.reservations_for(connection);
+        reservations.release(connection.account(), connection.set_reservation(0));
+        if connection.awaits_reservation() {
+            connection.set_awaits_reservation(false);
+            reservations.retain_waiters(|waiter| !Rc::ptr_eq(waiter, connection));
         }
-        while let Some((_, bytes, next)) = room.admit_next() {
-            next.set_awaits_room(false);
-            next.set_room(bytes);
+        while let Some((_, bytes, next)) = reservations.admit_next() {
+            next.set_awaits_reservation(false);
+            next.set_reservation(bytes);
             next.look_for_room();
         }
     }
 
-    fn room_for(&mut self, connection: &Connection) -> &mut FairShare<Rc<Connection>> {
+    fn reservations_for(&mut self, connection: &Connection) -> &mut FairShare<Rc<Connection>> {
         match connection.caller() {
-            Caller::Client(_) => &mut self.room,
-            Caller::Peer(_) => &mut self.peer_room,
+            Caller::Client(_) => &mut self.reservations,
+            Caller::Peer(_) => &mut self.peer_reservations,
         }
     }
 }

@@ -211,7 +211,7 @@ fn a_tenant_does_not_wait_for_all_ready_connections_of_another() {
     // The clock stands still, so the core stays contended.
     let requests: usize = (0..2).map(|_| node.connections.turn(&mut node.world.core).requests).sum();
 
-    assert_eq!(requests, 2 * CONTENDED_TURN.requests);
+    assert_eq!(requests, 2 * CONTENDED_READ_QUOTA.requests);
     modest.socket.set_nonblocking(false).unwrap();
     assert_eq!(modest.socket.peek(&mut [0]).unwrap(), 1, "the response has been sent");
 }
@@ -307,21 +307,23 @@ fn large_calls_that_come_in_slowly_take_bounded_room_and_wait_in_their_order() {
         assert_eq!(poll(&mut sockets, Some(&limit)).unwrap(), 1, "the first bytes arrive");
         node.turn_until("it has begun", |node| node.turn().served == 0);
     }
-    let has_room =
-        |node: &Node| -> Vec<bool> { node.connections.iter().map(|connection| connection.has_room()).collect() };
-    assert_eq!(has_room(&node), [true, true, false, false, false]);
+    let has_reservation =
+        |node: &Node| -> Vec<bool> { node.connections.iter().map(|connection| connection.has_reservation()).collect() };
+    assert_eq!(has_reservation(&node), [true, true, false, false, false]);
     let mut other = node.join();
     other.say(pings(1..=1));
     assert_eq!(node.receive(&mut other, 1), pongs(1..=1), "small calls need no room");
 
     send(&mut node, &mut clients[1], rests.remove(1));
-    node.turn_until("the next one has its room", |node| has_room(node)[..5] == [true, false, true, false, false]);
+    node.turn_until("the next one has its room", |node| {
+        has_reservation(node)[..5] == [true, false, true, false, false]
+    });
     assert!(!node.world.other.is_empty(), "it was whole");
 
     clients.truncate(3);
     drop(clients.remove(0));
     node.turn_until("who waited and left is not waited for", |node| node.connections.iter().count() == 3);
-    assert_eq!(has_room(&node), [false, true, false]);
+    assert_eq!(has_reservation(&node), [false, true, false]);
 }
 
 /// Admits one token, which allows reads of keys with this prefix.

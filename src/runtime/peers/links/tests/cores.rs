@@ -301,7 +301,9 @@ fn clients_that_send_slowly_keep_no_peer_waiting_for_room() {
     let mut out = BytesMut::new();
     encode_call(&mut out, CallId(1), &Call::One(put)).unwrap();
     client.write_all(&out[..1_000]).unwrap();
-    here.turn_until("it has all room of clients", |here| here.connections.iter().any(|client| client.has_room()));
+    here.turn_until("it has all room of clients", |here| {
+        here.connections.iter().any(|client| client.has_reservation())
+    });
 
     let mut peer = here.peer();
     let PeerRequest::Merge(merge) = large(90_000) else { unreachable!() };

@@ -30,6 +30,9 @@ const CONTENTION_PERIOD: Duration = Duration::from_secs(1);
 /// The requests in flight of each tenant on one core.
 pub(super) struct Admission {
     bytes: FairShare,
+    /// The most that one request is charged. A value may exceed the whole share of a small core, and would otherwise
+    /// exclude, and be excluded by, every other request of its tenant.
+    charge_max: usize,
     pages: FairShare<WaitingPage>,
     last_tenant: Option<Tenant>,
     contended_until: Instant,
@@ -44,8 +47,10 @@ struct WaitingPage {
 impl Admission {
     /// Creates the shares. `bytes_max` must be below the size of the log's queue.
     pub(super) fn new(bytes_max: usize) -> Admission {
+        let capacity = bytes_max.min(WAITING_WRITE_BYTES_MAX);
         Admission {
-            bytes: FairShare::new(bytes_max.min(WAITING_WRITE_BYTES_MAX)),
+            bytes: FairShare::new(capacity),
+            charge_max: capacity / 2,
             pages: FairShare::new(PAGES_MAX),
             last_tenant: None,
             contended_until: Instant::default(),
@@ -74,7 +79,7 @@ impl Core {
         }
         self.note_tenant(tenant);
         let bytes = match request {
-            Request::Put(put) => REQUEST_BYTES + put.value.len(),
+            Request::Put(put) => (REQUEST_BYTES + put.value.len()).min(self.admission.charge_max),
             _ => REQUEST_BYTES,
         };
         let is_admitted = self.admission.bytes.try_reserve(tenant, bytes);

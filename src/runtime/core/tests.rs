@@ -5,9 +5,9 @@ use sloop_protocol::ids::RequestId;
 use sloop_protocol::quorum::DefaultQuorums;
 use sloop_protocol::ring::{Layout, LayoutRow, View, Wanted};
 use sloop_store::Refusal;
-use sloop_wire::message::{Found, Get, Outcome, Reply, Request, Terms};
+use sloop_wire::message::{Causality, Found, Get, Outcome, Put, Reply, Request, Terms};
 use sloop_wire::ring::Partition;
-use sloop_wire::types::NodeId;
+use sloop_wire::types::{NodeId, Value};
 
 use super::*;
 use crate::samples::{World, key_of, ring, view};
@@ -84,6 +84,21 @@ fn a_tenant_with_too_many_requests_in_flight_is_rejected_and_others_are_not() {
         world.core.on_core_message(CoreMessage::Answered { ticket: world.ticket(), outcome: found() });
     }
     assert!(is_admitted(&mut world, "greedy"));
+}
+
+#[test]
+fn a_put_larger_than_the_share_runs_alongside_small_requests_of_its_tenant() {
+    let mut world = World::new();
+    let (key, value) = (key_of(CoreId(1)), Value::new(vec![0; 100_000]).unwrap());
+    let get = Request::Get(Get::new(key.clone()));
+    let put = Request::Put(Put { key, value, causality: Causality::Blind, operation: None, terms: Terms::default() });
+    let admitted = [&get, &put, &get, &put].map(|request| {
+        let (answer, mut reply) = oneshot::channel();
+        let (tenant, request) = (Tenant::named("shop"), request.clone());
+        world.core.on_control_request(ControlRequest::Request { tenant, request, answer });
+        reply.try_recv() != Ok(Err(Failure::overloaded()))
+    });
+    assert_eq!(admitted, [true, true, true, false]);
 }
 
 #[test]

@@ -73,8 +73,8 @@ fn grant(line: &str) -> Result<Option<Grant>, String> {
         return Err("this is the hash of the empty string, which would admit clients without a token".to_owned());
     }
     let rights: Rights = rights.parse().map_err(|error| format!("{error}"))?;
-    if let ([], [word]) = (prefixes, comment)
-        && word.len() > 1
+    if let ([], [word, ..]) = (prefixes, comment)
+        && !word.trim_start_matches('#').is_empty()
         && (rights.has(Right::Read) || rights.has(Right::Write))
     {
         return Err(format!(
@@ -162,7 +162,9 @@ mod tests {
         {
             assert_eq!(prefixes(rest).unwrap(), ["cart:"], "{rest:?}");
         }
-        assert_eq!(prefixes(" # all keys").unwrap(), [""; 0]);
+        for rest in [" # all keys", " ## all keys", " #", " # was #a: user:"] {
+            assert_eq!(prefixes(rest).unwrap(), [""; 0], "{rest:?}");
+        }
     }
 
     #[test]
@@ -171,6 +173,9 @@ mod tests {
         for (rest, why) in [
             (" tenant#1", "contains #"),
             (" #tag:", "would allow all keys"),
+            (" #a: #b:", "would allow all keys"),
+            (" #a: user:", "would allow all keys"),
+            (" #a: # a comment", "would allow all keys"),
             (" \"a b\"", "has a quote"),
             (" ''", "has a quote"),
             (" a\\ b", "a backslash"),

@@ -31,6 +31,8 @@ pub struct Stream {
     incoming: RefCell<BytesMut>,
     /// Bytes that were not sent.
     outgoing: RefCell<BytesMut>,
+    /// Bytes that were sent from the allocation of `outgoing` since it was last empty.
+    consumed: Cell<usize>,
     /// The encryption, if the connection has one.
     tls: Option<RefCell<Encryption>>,
     /// The socket may have more bytes; the remote side will send nothing more.
@@ -85,6 +87,7 @@ impl Stream {
             kept_bytes,
             incoming: RefCell::new(incoming),
             outgoing: RefCell::default(),
+            consumed: Cell::new(0),
             tls: encryption.map(RefCell::new),
             readable: Cell::new(true),
             hung_up: Cell::new(false),
@@ -236,9 +239,10 @@ impl Stream {
         if self.closed.get() {
             *outgoing = BytesMut::new();
         }
+        let before = outgoing.len();
         if let Some(tls) = &self.tls {
             self.send_encrypted(&mut tls.borrow_mut(), &mut outgoing)?;
-            self.give_back(&mut outgoing);
+            self.shrink(&mut outgoing, before);
             return Ok(());
         }
         while !outgoing.is_empty() {
@@ -251,8 +255,21 @@ impl Stream {
                 Err(error) => return Err(error),
             }
         }
-        self.give_back(&mut outgoing);
+        self.shrink(&mut outgoing, before);
         Ok(())
+    }
+
+    /// Frees the sent part of the buffer once it outweighs the rest, because only the rest is charged to the tenant.
+    /// `before` is the buffer's length before the last send. In total, this copies no more bytes than were sent.
+    fn shrink(&self, outgoing: &mut BytesMut, before: usize) {
+        let consumed = self.consumed.take() + before - outgoing.len();
+        if outgoing.is_empty() {
+            self.give_back(outgoing);
+        } else if consumed > outgoing.len().max(self.kept_bytes) {
+            *outgoing = BytesMut::from(&outgoing[..]);
+        } else {
+            self.consumed.set(consumed);
+        }
     }
 
     /// Encrypts and sends, a part at a time: what the socket does not take stays plain, as far as possible.
@@ -305,5 +322,32 @@ impl Stream {
         if buffer.is_empty() && buffer.try_reclaim(self.kept_bytes + 1) {
             *buffer = BytesMut::new();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::samples::arrival;
+
+    #[test]
+    fn a_partly_sent_buffer_holds_at_most_twice_the_unsent_bytes() {
+        const KEPT_BYTES: usize = 4_096;
+        let (mut client, arrival) = arrival();
+        sockopt::set_socket_send_buffer_size(&arrival.socket, 64 * 1_024).unwrap();
+        let parts = (arrival.socket, None, &arrival.leftover, arrival.peer);
+        let stream = Stream::new(Instant::default(), parts, 0, KEPT_BYTES).unwrap();
+        let sent: Vec<u8> = (0..=250).collect::<Vec<u8>>().repeat(32 * 1_024);
+        stream.put(|out| out.extend_from_slice(&sent));
+
+        let mut received = vec![0; sent.len()];
+        let mut length = 0;
+        while length < sent.len() {
+            stream.send().unwrap();
+            let spare_max = stream.waiting_bytes().max(KEPT_BYTES);
+            assert!(!stream.outgoing.borrow_mut().try_reclaim(spare_max + 1), "after {length} bytes");
+            length += client.read(&mut received[length..]).unwrap();
+        }
+        assert!(received == sent);
     }
 }

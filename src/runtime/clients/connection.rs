@@ -95,7 +95,7 @@ pub struct Connection {
     /// Bytes that are charged for input without a reservation: buffered bytes and postponed requests.
     input_charge: Cell<usize>,
     /// Requests that were read, and wait until there is memory for their responses.
-    put_off: RefCell<VecDeque<(CallId, Box<ReceivedRequest>)>>,
+    put_off: RefCell<VecDeque<QueuedRequest>>,
     in_flight: Cell<usize>,
     in_flight_max: usize,
     answers_bytes_max: usize,
@@ -128,6 +128,17 @@ pub enum ReceivedRequest {
     PeerRequest(Question),
     /// A peer tests its link.
     Probe,
+}
+
+/// A request that has been read but not yet dispatched.
+#[derive(Debug)]
+pub struct QueuedRequest {
+    /// The id for its response.
+    pub id: CallId,
+    /// The decoded request.
+    pub request: Box<ReceivedRequest>,
+    /// Bytes of its tenant's reservations that it holds until it is dispatched.
+    pub reserved_bytes: usize,
 }
 
 /// A decoded frame, or why it is invalid. Later frames can be read in both cases. Both variants are boxed, because a
@@ -315,8 +326,8 @@ impl Connection {
     }
 
     /// There is no memory for the response now. The request is handled later, before all requests that arrive after it.
-    pub fn put_off(&self, id: CallId, request: Box<ReceivedRequest>) {
-        self.put_off.borrow_mut().push_back((id, request));
+    pub fn put_off(&self, request: QueuedRequest) {
+        self.put_off.borrow_mut().push_back(request);
         self.stall();
     }
 
@@ -325,7 +336,7 @@ impl Connection {
         !self.put_off.borrow().is_empty()
     }
 
-    pub fn take_put_off(&self) -> VecDeque<(CallId, Box<ReceivedRequest>)> {
+    pub fn take_put_off(&self) -> VecDeque<QueuedRequest> {
         self.put_off.take()
     }
 

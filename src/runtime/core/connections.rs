@@ -28,8 +28,8 @@ use tokio::sync::watch;
 
 use super::Core;
 use crate::clients::access::Guard;
-use crate::clients::connection::{Arrival, Caller, Connection, End, ReceivedRequest};
-use crate::fair::FairShare;
+use crate::clients::connection::{Arrival, Caller, Connection, End, QueuedRequest, ReceivedRequest};
+use crate::fair::{FairShare, Tenant};
 use crate::peers::dial::Line;
 use crate::peers::link;
 use crate::peers::link::{Broken, Link};
@@ -110,7 +110,7 @@ impl ReadQuota {
 
 /// Something that arrived on a connection.
 enum Received {
-    Request(CallId, Box<ReceivedRequest>),
+    Request(QueuedRequest),
     Malformed(CallId, Box<Failure>),
     End(Box<End>),
 }
@@ -255,7 +255,7 @@ impl Connections {
             let group = self.received.len().min(PREFETCH_MAX);
             core.prefetch(self.received.iter().take(group).filter_map(|(_, received)| received.key()));
             for (connection, received) in self.received.drain(..group) {
-                act(core, &mut self.input, &connection, received);
+                act(core, &mut self.input, &mut self.reservations, &connection, received);
             }
         }
         self.signal.lower();
@@ -398,6 +398,9 @@ impl Connections {
         if connection.is_closed() {
             core.send_waiting(connection);
             self.open.remove(key(connection.token()));
+            for postponed in connection.take_put_off() {
+                release(&mut self.reservations, connection.account(), postponed.reserved_bytes);
+            }
             self.release_reservation(connection);
         } else {
             if connection.is_of_client() {
@@ -419,8 +422,8 @@ impl Connections {
     fn take_calls(&mut self, core: &Core, connection: &Rc<Connection>) -> Result<Turn, End> {
         let now = core.instant();
         if connection.has_put_off() && !is_overloaded(core, connection) {
-            for (id, request) in connection.take_put_off() {
-                self.push(connection, Received::Request(id, request));
+            for request in connection.take_put_off() {
+                self.push(connection, Received::Request(request));
             }
             return Ok(Turn::More);
         }
@@ -428,7 +431,7 @@ impl Connections {
         let unreserved_max = if is_throttled { THROTTLED_READ_BYTES } else { READ_BYTES };
         let mut has_read = false;
         for _ in 0..CALLS_A_TURN {
-            // A large request that has its memory is read to its end, so that others get this memory.
+            // A large request that has its memory is read to its end, so that it does not time out.
             if (connection.is_full() || is_overloaded(core, connection)) && !connection.has_reservation() {
                 // Other uploads must not wait in the queue until this client has read its responses.
                 self.release_reservation(connection);
@@ -457,11 +460,18 @@ impl Connections {
                 has_read = true;
                 continue;
             };
+            let received = match decoded {
+                Ok(request) => {
+                    // A client's request may be postponed, so it takes its reservation along. That of a peer does not,
+                    // because one paused peer would then hold up the large requests of all others.
+                    let reserved_bytes = if connection.is_of_client() { connection.set_reservation(0) } else { 0 };
+                    Received::Request(QueuedRequest { id, request, reserved_bytes })
+                }
+                Err(failure) => Received::Malformed(id, failure),
+            };
             if connection.has_reservation() {
                 self.release_reservation(connection);
             }
-            let received = decoded
-                .map_or_else(|failure| Received::Malformed(id, failure), |request| Received::Request(id, request));
             self.push(connection, received);
         }
         Ok(Turn::More)
@@ -499,16 +509,11 @@ impl Connections {
     /// queue.
     fn release_reservation(&mut self, connection: &Rc<Connection>) {
         let reservations = self.reservations_for(connection);
-        reservations.release(connection.account(), connection.set_reservation(0));
         if connection.awaits_reservation() {
             connection.set_awaits_reservation(false);
             reservations.retain_waiters(|waiter| !Rc::ptr_eq(waiter, connection));
         }
-        while let Some((_, bytes, next)) = reservations.admit_next() {
-            next.set_awaits_reservation(false);
-            next.set_reservation(bytes);
-            next.look_for_room();
-        }
+        release(reservations, connection.account(), connection.set_reservation(0));
     }
 
     fn reservations_for(&mut self, connection: &Connection) -> &mut FairShare<Rc<Connection>> {
@@ -523,7 +528,7 @@ impl Received {
     /// Returns the number of requests that this counts as.
     fn requests(&self) -> usize {
         match self {
-            Received::Request(_, request) => match &**request {
+            Received::Request(queued) => match &*queued.request {
                 ReceivedRequest::Call(Call::Many(batch)) => batch.len().max(1),
                 _ => 1,
             },
@@ -533,7 +538,7 @@ impl Received {
 
     fn key(&self) -> Option<&Key> {
         match self {
-            Received::Request(_, request) => request.key(),
+            Received::Request(queued) => queued.request.key(),
             Received::Malformed(..) | Received::End(_) => None,
         }
     }
@@ -546,6 +551,16 @@ fn is_overloaded(core: &Core, connection: &Connection) -> bool {
         || (core.replies_are_full(connection.account()) && connection.is_of_client() && connection.has_answers())
 }
 
+/// Releases reserved bytes, and schedules the connections whose requests fit now.
+fn release(reservations: &mut FairShare<Rc<Connection>>, account: Tenant, bytes: usize) {
+    reservations.release(account, bytes);
+    while let Some((_, bytes, next)) = reservations.admit_next() {
+        next.set_awaits_reservation(false);
+        next.set_reservation(bytes);
+        next.look_for_room();
+    }
+}
+
 fn charge_input(input: &mut FairShare, connection: &Connection) {
     let (previous, charge) = connection.update_input_charge(READ_BYTES);
     if charge != previous {
@@ -554,14 +569,25 @@ fn charge_input(input: &mut FairShare, connection: &Connection) {
     }
 }
 
-fn act(core: &mut Core, input: &mut FairShare, connection: &Rc<Connection>, received: Received) {
+fn act(
+    core: &mut Core,
+    input: &mut FairShare,
+    reservations: &mut FairShare<Rc<Connection>>,
+    connection: &Rc<Connection>,
+    received: Received,
+) {
     match received {
         // The responses of this turn may have filled the memory.
-        Received::Request(id, request) if is_overloaded(core, connection) => {
-            connection.put_off(id, request);
+        Received::Request(request) if is_overloaded(core, connection) => {
+            connection.put_off(request);
             charge_input(input, connection);
         }
-        Received::Request(id, request) => core.on_received_request(connection, id, *request),
+        Received::Request(QueuedRequest { id, request, reserved_bytes }) => {
+            if reserved_bytes > 0 {
+                release(reservations, connection.account(), reserved_bytes);
+            }
+            core.on_received_request(connection, id, *request);
+        }
         Received::Malformed(id, failure) => core.on_malformed(connection, id, &failure),
         Received::End(end) => on_end(core, connection, *end),
     }

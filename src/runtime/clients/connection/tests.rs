@@ -104,14 +104,17 @@ fn who_sends_nothing_more_is_answered_first_and_calls_that_were_put_off_too() {
     connection.on_readable(true);
     let (ids, _end) = receive_calls(&connection, BEGIN);
 
-    ids[1..].iter().for_each(|&id| connection.put_off(CallId(id), Box::new(ReceivedRequest::Call(Call::Ping))));
+    for &id in &ids[1..] {
+        let request = Box::new(ReceivedRequest::Call(Call::Ping));
+        connection.put_off(QueuedRequest { id: CallId(id), request, reserved_bytes: 0 });
+    }
     connection.finish();
     connection.answer(CallId(1), &Answer::Pong);
     connection.send(BEGIN);
     assert!(!connection.is_closed() && connection.has_put_off());
     assert_eq!(turns.len(), 1, "it looks for room");
 
-    for (id, call) in connection.take_put_off() {
+    for QueuedRequest { id, request: call, .. } in connection.take_put_off() {
         assert_eq!(call, Box::new(ReceivedRequest::Call(Call::Ping)));
         connection.answer(id, &Answer::Pong);
     }

@@ -17,7 +17,6 @@ use super::*;
 use crate::clients::access::{Grant, Right, Rights, TokenHash};
 use crate::core::mail::CoreMessage;
 use crate::disk::storekeeper::{Finished, Job};
-use crate::fair::Tenant;
 use crate::samples::{World, arrival, key_of, open_guard};
 use crate::sockets::notifier::Notifier;
 
@@ -324,6 +323,33 @@ fn large_calls_that_come_in_slowly_take_bounded_room_and_wait_in_their_order() {
     drop(clients.remove(0));
     node.turn_until("who waited and left is not waited for", |node| node.connections.iter().count() == 3);
     assert_eq!(has_reservation(&node), [false, true, false]);
+}
+
+#[test]
+fn a_postponed_request_keeps_its_reservation_until_it_is_dispatched_or_dropped() {
+    for is_dropped in [false, true] {
+        let mut node = Node::new();
+        let mut client = node.join();
+        let connection = Rc::clone(node.connections.iter().next().unwrap());
+        rustix::net::sockopt::set_socket_send_buffer_size(connection.socket(), 64 * 1_024).unwrap();
+        let (first, rest) = large_put(9);
+        client.say((1..=4).map(|id| (id, get())));
+        client.socket.write_all(&first).unwrap();
+        node.turn_until("the put has its reservation", |_| connection.has_reservation());
+        node.fetch();
+        send(&mut node, &mut client, rest);
+        node.turn_until("the put is postponed", |_| connection.has_put_off());
+        assert!(node.connections.reservations.held(Tenant::SOLE) > LARGE);
+
+        if is_dropped {
+            connection.close();
+        }
+        node.turn_until("the reservation is released", |node| {
+            client.take();
+            node.connections.reservations.held(Tenant::SOLE) == 0
+        });
+        assert_eq!(node.world.other.is_empty(), is_dropped);
+    }
 }
 
 /// Admits one token, which allows reads of keys with this prefix.

@@ -134,7 +134,8 @@ impl Stream {
         self.hung_up.set(self.hung_up.get() || hung_up);
     }
 
-    /// Reads what has arrived, and returns the number of bytes; 0 if there are none now. `scratch` belongs to the core.
+    /// Reads what has arrived, and returns the number of bytes; 0 if there are none now. They are counted before
+    /// decryption, so that tiny TLS records use up the caller's quota too. `scratch` belongs to the core.
     /// The stream keeps only the incomplete frame, so that ten thousand silent sockets hold no buffers.
     ///
     /// # Errors
@@ -153,14 +154,11 @@ impl Stream {
                     self.read_at.set(now);
                     let mut incoming = self.incoming.borrow_mut();
                     reserve_rest(&mut incoming, self.frame_bytes_max).expect("a length that cannot be has ended it");
-                    let Some(tls) = &self.tls else {
-                        incoming.extend_from_slice(&scratch[..bytes]);
-                        return Ok(bytes);
-                    };
-                    match self.decrypt(&mut tls.borrow_mut(), &scratch[..bytes], &mut incoming)? {
-                        0 => {}
-                        bytes => return Ok(bytes),
+                    match &self.tls {
+                        Some(tls) => self.decrypt(&mut tls.borrow_mut(), &scratch[..bytes], &mut incoming)?,
+                        None => incoming.extend_from_slice(&scratch[..bytes]),
                     }
+                    return Ok(bytes);
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => self.readable.set(false),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -170,18 +168,14 @@ impl Stream {
         Ok(0)
     }
 
-    /// Decrypts what was read, and returns the number of plain bytes. Messages of TLS itself have none.
-    fn decrypt(&self, tls: &mut Encryption, sealed: &[u8], incoming: &mut BytesMut) -> Result<usize, Ended> {
-        let before = incoming.len();
+    /// Decrypts what was read, and appends it to `incoming`.
+    fn decrypt(&self, tls: &mut Encryption, sealed: &[u8], incoming: &mut BytesMut) -> Result<(), Ended> {
         if let Err(error) = tls.session.open(sealed, incoming) {
             // The other end is told why, if the socket takes it.
             let _ = tls.session.flush(&mut &self.socket);
             return Err(Ended::Lost(error));
         }
-        match incoming.len() - before {
-            0 if tls.session.has_ended() => Err(Ended::Closed),
-            bytes => Ok(bytes),
-        }
+        Ok(())
     }
 
     /// Reads the next complete frame.

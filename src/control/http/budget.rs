@@ -9,12 +9,15 @@ use axum::body::{Body, Bytes, HttpBody};
 use hyper::body::{Frame, SizeHint};
 use sloop_runtime::fair::{Limiter, Permit, Tenant};
 use sloop_wire::message::Failure;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 use super::Result;
 
 /// Longest wait for a permit. After this time, clients have given up.
 const WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Smaller responses do not reserve memory, because the number of connections is limited.
+const REPLY_BYTES_FREE: usize = 16 * 1_024;
 
 /// The share of one tenant.
 #[derive(Clone, Debug)]
@@ -35,7 +38,37 @@ impl Budget {
 
     /// Reserves `amount`, or fails as overloaded.
     pub(super) async fn take(&self, amount: usize) -> Result<Permit> {
-        let permit = timeout(WAIT_MAX, self.limiter.acquire(self.tenant, amount)).await;
+        self.take_until(Instant::now() + WAIT_MAX, amount).await
+    }
+
+    /// Reads the data for a response, and reserves the response's `size` in bytes. If that has to wait, the data is
+    /// dropped and read again afterwards, because waiting requests would otherwise hold unlimited memory.
+    pub(super) async fn read<T, F: Future<Output = Result<T>>>(
+        &self,
+        read: impl Fn() -> F,
+        size: impl Fn(&T) -> usize,
+    ) -> Result<(T, Option<Permit>)> {
+        let mut deadline = None;
+        let mut reserved: Option<(usize, Permit)> = None;
+        loop {
+            let data = read().await?;
+            let bytes = size(&data);
+            if bytes <= REPLY_BYTES_FREE {
+                return Ok((data, None));
+            }
+            // The data may have grown since it was last read.
+            let sufficient = reserved.filter(|(amount, _)| *amount >= bytes).map(|(_, permit)| permit);
+            if let Some(permit) = sufficient.or_else(|| self.limiter.try_acquire(self.tenant, bytes)) {
+                return Ok((data, Some(permit)));
+            }
+            drop(data);
+            let deadline = *deadline.get_or_insert_with(|| Instant::now() + WAIT_MAX);
+            reserved = Some((bytes, self.take_until(deadline, bytes).await?));
+        }
+    }
+
+    async fn take_until(&self, deadline: Instant, amount: usize) -> Result<Permit> {
+        let permit = timeout_at(deadline, self.limiter.acquire(self.tenant, amount)).await;
         permit.map_err(|_elapsed| Failure::Overloaded { retry_after_ms: 1_000 }.into())
     }
 }
@@ -80,5 +113,27 @@ impl<T: Send + Sync + 'static> HttpBody for Held<T> {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{poll_fn, ready};
+    use std::pin::pin;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_response_holds_no_data_while_it_waits_for_memory() {
+        let (limiter, value) = (Limiter::new(100_000), Arc::new(()));
+        let budget = Budget::new(&limiter, Tenant::SOLE);
+        let other = limiter.try_acquire(Tenant::SOLE, 60_000).unwrap();
+        let mut response = pin!(budget.read(|| ready(Ok(Arc::clone(&value))), |_| 60_000));
+
+        assert!(poll_fn(|cx| Poll::Ready(response.as_mut().poll(cx).is_pending())).await);
+        assert_eq!(Arc::strong_count(&value), 1);
+
+        drop(other);
+        assert!(matches!(response.await, Ok((_, Some(_)))));
     }
 }

@@ -11,7 +11,7 @@ use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use sloop_runtime::core::door::Door;
 use sloop_wire::call::PAGE_LIMIT_MAX;
-use sloop_wire::message::{Copies, Delete, Failure, Get, Keys, Page, Put, Reply, Request, Terms};
+use sloop_wire::message::{Copies, Delete, Failure, Found, Get, Keys, Page, Put, Reply, Request, Terms};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 use sloop_wire::walk::{Cursor, CursorError, Walk};
@@ -52,16 +52,25 @@ struct KeyJson<'a> {
 
 pub(super) async fn get(CheckedRequest { api, requester, uri, headers }: CheckedRequest) -> Result {
     let key = request::key(&uri, "/kv/")?;
-    let names = accepted(&headers) == Representation::Json;
+    let representation = accepted(&headers);
+    let names = representation == Representation::Json;
     let terms = Terms { names, ..request::terms(&uri, &headers, "r")? };
-    let after = request::after(&headers)?;
-    let mut response = match api.request(&requester, Request::Get(Get { key, terms, after })).await? {
-        Reply::Found(found) if names => reply::found(&api.node, found, &requester.share(&api.replies)).await?,
-        Reply::Found(found) => reply::found_raw(&found, &requester.share(&api.replies)).await?,
-        other => unreachable!("a GET was answered by {other:?}"),
+    let get = Get { key, terms, after: request::after(&headers)? };
+    let size = |found: &Found| reply::found_bytes(found, representation);
+    let (found, permit) = requester.share(&api.replies).read(|| find(&api, &requester, get.clone()), size).await?;
+    let mut response = match representation {
+        Representation::Json => reply::found(&api.node, found, permit).await?,
+        Representation::Raw => reply::found_raw(&found, permit)?,
     };
     response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
+}
+
+async fn find(api: &Api, requester: &Requester, get: Get) -> Result<Found> {
+    match api.request(requester, Request::Get(get)).await? {
+        Reply::Found(found) => Ok(found),
+        other => unreachable!("a GET was answered by {other:?}"),
+    }
 }
 
 pub(super) async fn put(CheckedRequest { api, requester, uri, headers }: CheckedRequest, body: Body) -> Result {
@@ -85,8 +94,9 @@ pub(super) async fn delete(CheckedRequest { api, requester, uri, headers }: Chec
 
 pub(super) async fn siblings(CheckedRequest { api, requester, uri, .. }: CheckedRequest) -> Result {
     let (key, value_bytes) = (request::key(&uri, "/debug/siblings/")?, request::value_bytes(&uri)?);
-    let copies = copies(&api, &requester, &key).await?;
-    reply::siblings(key, copies, value_bytes, api.cluster_time(), &requester.share(&api.replies)).await
+    let budget = requester.share(&api.replies);
+    let (copies, permit) = budget.read(|| copies(&api, &requester, &key), reply::copies_bytes).await?;
+    reply::siblings(key, copies, value_bytes, api.cluster_time(), permit).await
 }
 
 /// The copy of a key on this node.
@@ -137,14 +147,20 @@ pub(super) async fn list(CheckedRequest { api, requester, uri, headers }: Checke
         Some(_) => return Err(Refusal::malformed("cursor: it belongs to another cluster")),
     };
     requester.check(&Request::Keys(wanted.clone()))?;
-    let (keys, next) = read_keys(&api.node.door.for_tenant(requester.tenant()), &wanted, start).await?;
-    let bytes = keys.iter().map(|key| key.as_bytes().len() * BYTES_PER_BYTE).sum();
+    let (door, budget) = (api.node.door.for_tenant(requester.tenant()), requester.share(&api.replies));
+    let read = || async { Ok(read_keys(&door, &wanted, start.clone()).await?) };
+    let ((keys, next), permit) = budget.read(read, |(keys, _)| listing_bytes(keys)).await?;
+    let bytes = listing_bytes(&keys);
     let encode = move || {
         let key = |key| KeyJson { key: String::from_utf8_lossy(key), key_base64: Base64(key) };
         let keys = keys.iter().map(|it: &Key| key(it.as_bytes())).collect();
         reply::text(&KeysJson { keys, next: next.as_ref().map(Cursor::to_string) })
     };
-    reply::large(bytes, &requester.share(&api.replies), encode).await
+    Ok(reply::large(bytes, permit, encode).await)
+}
+
+fn listing_bytes(keys: &[Key]) -> usize {
+    keys.iter().map(|key| key.as_bytes().len() * BYTES_PER_BYTE).sum()
 }
 
 /// Which keys to list, and where the listing continues. The partition is not set yet.

@@ -15,7 +15,7 @@ use sloop_wire::message;
 use sloop_wire::message::{Copies, Failure, Found, Level, Sibling, Written};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
-use super::budget::{Budget, Held};
+use super::budget::Held;
 use super::conditional::{Representation, entity_tag};
 use super::{BASE64, CONTEXT, EXPIRES_AT, RAW, Result, context_header};
 use crate::node::Node;
@@ -25,9 +25,6 @@ const SIBLINGS: &str = "x-sloop-siblings";
 
 /// Header that says how the request was served, for raw responses.
 const LEVEL: &str = "x-sloop-level";
-
-/// Smaller responses do not reserve memory, because the number of connections is limited.
-const REPLY_BYTES_FREE: usize = 16 * 1_024;
 
 /// Up to this size, the control thread converts values itself, which takes about a millisecond.
 const BYTES_HERE_MAX: usize = 256 * 1_024;
@@ -175,11 +172,20 @@ struct LevelJson {
     saturated: bool,
 }
 
+/// Returns the approximate size of the response to a GET, in bytes.
+pub(super) fn found_bytes(found: &Found, representation: Representation) -> usize {
+    let Some(at) = latest(&found.siblings) else { return 0 };
+    let value = &found.siblings[at].value;
+    match representation {
+        Representation::Json => base64_bytes(found.siblings.iter().map(|sibling| &sibling.value).chain([value])),
+        Representation::Raw => value.len(),
+    }
+}
+
 /// The response to a GET in JSON: the last written value, and all siblings.
-pub(super) async fn found(node: &Node, found: Found, budget: &Budget) -> Result {
+pub(super) async fn found(node: &Node, found: Found, permit: Option<Permit>) -> Result {
     let Some(at) = latest(&found.siblings) else { return absent(&found) };
-    let values = found.siblings.iter().map(|sibling| &sibling.value);
-    let bytes = base64_bytes(values.chain([&found.siblings[at].value]));
+    let bytes = found_bytes(&found, Representation::Json);
     let vector_clock = vector_clock(node, &found.context)?;
     let (context, level) = (found.context.clone(), found.level);
     let tag = entity_tag(&context, found.siblings.len(), Representation::Json);
@@ -194,18 +200,17 @@ pub(super) async fn found(node: &Node, found: Found, budget: &Budget) -> Result 
             answered_by: &found.owners,
         })
     };
-    let mut response = large(bytes, budget, encode).await?;
+    let mut response = large(bytes, permit, encode).await;
     put_headers(response.headers_mut(), &context, level);
     response.headers_mut().extend(tag.map(|tag| (ETAG, tag)));
     Ok(response)
 }
 
 /// The response to a GET for raw bytes: the last written value.
-pub(super) async fn found_raw(found: &Found, budget: &Budget) -> Result {
+pub(super) fn found_raw(found: &Found, permit: Option<Permit>) -> Result {
     let Some(at) = latest(&found.siblings) else { return absent(found) };
     let value = &found.siblings[at].value;
-    let taken = take(budget, value.len()).await?;
-    let mut response = Response::new(Body::new(Held::new(value.bytes().clone(), taken)));
+    let mut response = Response::new(Body::new(Held::new(value.bytes().clone(), permit)));
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(RAW));
     headers.insert(SIBLINGS, found.siblings.len().into());
@@ -246,10 +251,14 @@ pub(super) async fn siblings(
     copies: Copies,
     value_bytes: Option<usize>,
     now: WallTime,
-    budget: &Budget,
+    permit: Option<Permit>,
 ) -> Result {
-    let bytes = base64_bytes(copies.copies.iter().filter_map(|copy| copy.value.as_ref()));
-    large(bytes, budget, move || self::copies(&key, &copies, value_bytes, now)).await
+    Ok(large(copies_bytes(&copies), permit, move || self::copies(&key, &copies, value_bytes, now)).await)
+}
+
+/// Returns the approximate size of the response to a siblings request, in bytes.
+pub(super) fn copies_bytes(copies: &Copies) -> usize {
+    base64_bytes(copies.copies.iter().filter_map(|copy| copy.value.as_ref()))
 }
 
 /// The body of the response to a siblings request. A key that is not text has replacement characters in `key`, and is
@@ -264,9 +273,12 @@ pub(super) fn copies(key: &Key, copies: &Copies, value_bytes: Option<usize>, now
 }
 
 /// A JSON response of about `bytes` bytes.
-pub(super) async fn large(bytes: usize, budget: &Budget, encode: impl FnOnce() -> Vec<u8> + Send + 'static) -> Result {
-    let taken = take(budget, bytes).await?;
-    Ok(json_response(Body::new(Held::new(elsewhere(bytes, encode).await, taken))))
+pub(super) async fn large(
+    bytes: usize,
+    permit: Option<Permit>,
+    encode: impl FnOnce() -> Vec<u8> + Send + 'static,
+) -> Response {
+    json_response(Body::new(Held::new(elsewhere(bytes, encode).await, permit)))
 }
 
 /// A small JSON response.
@@ -361,8 +373,4 @@ fn vector_clock(node: &Node, token: &[u8]) -> Result<VectorClock> {
         *clock.entry(name).or_default() += counter;
     }
     Ok(clock)
-}
-
-async fn take(budget: &Budget, bytes: usize) -> Result<Option<Permit>> {
-    if bytes <= REPLY_BYTES_FREE { Ok(None) } else { budget.take(bytes).await.map(Some) }
 }

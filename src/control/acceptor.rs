@@ -101,7 +101,7 @@ impl Acceptor {
         self.node.metrics.handshake(outcome.is_ok());
     }
 
-    async fn shake_hands(&self, socket: TcpStream, peer: SocketAddr, ticket: &Ticket) -> Result<(), AcceptError> {
+    async fn shake_hands(&self, socket: TcpStream, peer: SocketAddr, ticket: &Arc<Ticket>) -> Result<(), AcceptError> {
         let (mut socket, deadline) = self.open(socket, ticket).await?;
         let mut read = BytesMut::with_capacity(HANDSHAKE_BYTES_MAX);
         let judged = timeout_at(deadline, self.judge(&mut socket, &mut read, peer)).await;
@@ -111,7 +111,7 @@ impl Acceptor {
             match judged.unwrap_or_else(|_late| Err(late().into())) {
                 Ok((handshake, slot)) => {
                     ticket.set_stage(Stage::Handshaking);
-                    self.let_in(socket, read, &handshake, slot, peer).await
+                    self.let_in(socket, read, &handshake, slot, peer, ticket).await
                 }
                 Err(AcceptError::Refused(failure)) => {
                     ticket.set_stage(Stage::Waiting);
@@ -127,7 +127,7 @@ impl Acceptor {
 
     /// Encrypts a connection that begins with TLS, if this node has a certificate. A silent connection stays plain.
     /// Also returns the deadline for the handshake.
-    async fn open(&self, socket: TcpStream, ticket: &Ticket) -> Result<(Socket, Instant), AcceptError> {
+    async fn open(&self, socket: TcpStream, ticket: &Arc<Ticket>) -> Result<(Socket, Instant), AcceptError> {
         let has_identity = self.node.party.tls.borrow().identity.is_some();
         let begins_tls =
             has_identity && timeout(TLS_HANDSHAKE_TIME_MAX, sloop_tls::begins(&socket)).await.unwrap_or(Ok(false))?;
@@ -137,7 +137,7 @@ impl Acceptor {
         timeout_at(deadline, wait_for_client_hello(&socket)).await.map_err(|_late| AcceptError::Late)??;
         ticket.set_stage(Stage::Handshaking);
         let deadline = Instant::now() + TLS_HANDSHAKE_TIME_MAX;
-        let socket = timeout_at(deadline, Box::pin(identity.accept_client(socket))).await;
+        let socket = timeout_at(deadline, Box::pin(identity.accept_client(socket, ticket.on_large_input()))).await;
         Ok((socket.map_err(|_late| AcceptError::Late)??, deadline))
     }
 
@@ -192,6 +192,7 @@ impl Acceptor {
         handshake: &Handshake,
         slot: Slot,
         peer: SocketAddr,
+        ticket: &Arc<Ticket>,
     ) -> Result<(), AcceptError> {
         let welcome = self.welcome(handshake, &slot);
         let version = welcome.version;
@@ -205,7 +206,8 @@ impl Acceptor {
             Transport::Plain(socket) => socket,
             Transport::Tls(_) => unreachable!("`judge` refuses nodes that begin with TLS"),
         };
-        let accepted = handshake::accept(socket, &mut read, handshake, &self.node.party, welcome).await;
+        let accepted =
+            handshake::accept(socket, &mut read, handshake, &self.node.party, welcome, ticket.on_large_input()).await;
         let (mut socket, proven) = accepted?;
         match handshake.kind {
             Kind::Members => Ok(members::serve(&mut socket, &mut read, proven.node, &self.node.messages).await?),

@@ -127,7 +127,7 @@ async fn serve(mut socket: TcpStream, party: Party, name: String, messages: Mess
         limits: Limits { request_bytes: 0, answer_bytes: 0, in_flight: 0 },
         node: name,
     };
-    let (mut socket, proven) = handshake::accept(socket, &mut read, &handshake, &party, welcome).await?;
+    let (mut socket, proven) = handshake::accept(socket, &mut read, &handshake, &party, welcome, || ()).await?;
     match handshake.kind {
         Kind::Gossip => Ok(members::receive_gossip(socket, read, &messages).await?),
         _ => members::serve(&mut socket, &mut read, proven.node, &messages).await,

@@ -129,13 +129,14 @@ pub(crate) async fn dial(
 
 /// Continues a handshake as the side that accepts, after the first message was read. Returns the connection, which is
 /// encrypted now if both nodes can do that. `read` then has the bytes after the handshake. If the handshake fails, the
-/// other side gets the reason first.
+/// other side gets the reason first. `on_large_input` is as in [`Identity::accept_node`].
 pub(crate) async fn accept(
     mut socket: TcpStream,
     read: &mut BytesMut,
     handshake: &Handshake,
     party: &Party,
     welcome: Welcome,
+    on_large_input: impl FnOnce() + Send + Sync + 'static,
 ) -> Result<(Socket, Proven), HandshakeError> {
     let secret = party.secret.borrow().clone();
     let mut out = BytesMut::new();
@@ -155,7 +156,7 @@ pub(crate) async fn accept(
     let mut socket = match identity {
         Some(identity) => {
             wait_for_client_hello(&socket).await.map_err(HandshakeError::Tls)?;
-            identity.accept_node(socket).await.map_err(HandshakeError::Tls)?
+            identity.accept_node(socket, on_large_input).await.map_err(HandshakeError::Tls)?
         }
         None => Transport::Plain(socket),
     };
@@ -264,7 +265,7 @@ mod tests {
             let (mut socket, _) = listener.accept().await.unwrap();
             let mut read = BytesMut::new();
             let handshake = read_message(&mut socket, &mut read, Handshake::decode).await.unwrap();
-            Ok(accept(socket, &mut read, &handshake, &acceptor, welcome()).await?.1)
+            Ok(accept(socket, &mut read, &handshake, &acceptor, welcome(), || ()).await?.1)
         };
         let dialling = async {
             let socket = TcpStream::connect(address).await.unwrap();

@@ -61,7 +61,7 @@ const RESERVED_DESCRIPTORS: usize = 1_500;
 const CONTROL_DESCRIPTORS: usize = 1_024;
 
 /// Bytes of `memory` for each unauthenticated connection of a port, and the bounds of their number. They cost about
-/// 2 KiB each, or 12 KiB in a TLS handshake. Having room for a full backlog avoids evictions in most floods.
+/// 2 KiB each, or 12 to 24 KiB in a TLS handshake. Holding a full backlog avoids evictions in most floods.
 const MEMORY_PER_UNAUTHENTICATED: usize = 48 * 1_024;
 const UNAUTHENTICATED_MIN: usize = 4_096;
 const UNAUTHENTICATED_MAX: usize = 8_192;

@@ -15,8 +15,12 @@ use tokio::sync::{Mutex, Notify};
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep};
 
-/// Maximum number of connections at [`Stage::Buffered`]. Each has about 16 KiB of buffers.
+/// Maximum number of connections at [`Stage::Buffered`]. Each has 16 KiB of buffers, or up to 100 KiB with TLS.
 const BUFFERED_MAX: usize = 256;
+
+/// Maximum number of connections at [`Stage::LargeHead`]. It is below their share of the HTTP server's permits for
+/// large heads, so stalled connections cannot hold all of those.
+const LARGE_HEAD_MAX: usize = 24;
 
 /// A full pool evicts at most one connection in this time on average. That still drains a full listen backlog within
 /// half a second.
@@ -48,8 +52,10 @@ pub(crate) enum Stage {
     Waiting,
     /// It is in a TLS handshake, or proves the cluster secret.
     Handshaking,
-    /// It sends HTTP requests without a valid token, such as health checks.
+    /// It sends HTTP requests without a valid token, such as health checks, or has sent a lot of input over TLS.
     Buffered,
+    /// It sends an HTTP request head that needs a larger buffer.
+    LargeHead,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -189,7 +195,8 @@ impl State {
 
     /// Returns whether a connection was evicted to make room, or `None` if there is no room yet.
     fn try_make_room(&mut self, on_cores: usize) -> Option<bool> {
-        let classes = [Stage::Buffered, Stage::Handshaking, Stage::Waiting].map(Class::Unauthenticated);
+        let classes =
+            [Stage::LargeHead, Stage::Buffered, Stage::Handshaking, Stage::Waiting].map(Class::Unauthenticated);
         let count: usize = classes.iter().map(|class| self.count(*class)).sum();
         let has_descriptor = self.entries.len() + on_cores < self.limits.descriptors;
         if count == 0 || (count < self.limits.unauthenticated && has_descriptor) {
@@ -225,13 +232,35 @@ impl State {
 }
 
 impl Ticket {
-    /// Moves an unauthenticated connection to another stage.
-    pub(crate) fn set_stage(&self, stage: Stage) {
+    /// Moves an unauthenticated connection to another stage, and evicts the oldest one there if the stage is full. A
+    /// connection that has buffers keeps them, so it never returns to an earlier stage. Returns whether one was evicted.
+    pub(crate) fn set_stage(&self, stage: Stage) -> bool {
         let (mut state, class) = (self.pool.lock(), Class::Unauthenticated(stage));
-        if stage == Stage::Buffered && state.count(class) >= BUFFERED_MAX {
-            state.evict(class, Duration::ZERO);
+        let Some(&Entry { class: Class::Unauthenticated(current), .. }) = state.entries.get(&self.id) else {
+            return false;
+        };
+        if current >= Stage::Buffered && current >= stage {
+            return false;
         }
+        let count_max = match stage {
+            Stage::Waiting | Stage::Handshaking => usize::MAX,
+            Stage::Buffered => BUFFERED_MAX,
+            Stage::LargeHead => LARGE_HEAD_MAX,
+        };
+        let has_evicted = state.count(class) >= count_max && state.evict(class, Duration::ZERO);
         state.update(self.id, |entry| entry.class = class);
+        has_evicted
+    }
+
+    /// Returns the callback for a TLS session, which moves the connection to [`Stage::Buffered`].
+    pub(crate) fn on_large_input(self: &Arc<Self>) -> impl FnOnce() + Send + Sync + use<> {
+        // The session may outlive the connection's membership in the pool.
+        let ticket = Arc::downgrade(self);
+        move || {
+            if let Some(ticket) = ticket.upgrade() {
+                ticket.set_stage(Stage::Buffered);
+            }
+        }
     }
 
     /// Charges the connection to a tenant from now on.
@@ -357,6 +386,22 @@ mod tests {
         }
         assert!(is_open(&handshake));
         assert_eq!(silent.iter().position(|ticket| is_open(ticket)), Some(7), "the newest three remain");
+    }
+
+    #[tokio::test]
+    async fn oversized_handshakes_displace_only_each_other() {
+        let pool = pool(1_000, 1);
+        let (ordinary, authenticated) = (connect(&pool), connect(&pool));
+        ordinary.set_stage(Stage::Handshaking);
+        authenticated.authenticate(Tenant::SOLE).unwrap();
+        authenticated.on_large_input()();
+        let oversized: Vec<Arc<Ticket>> = (0..BUFFERED_MAX + 2).map(|_| connect(&pool)).collect();
+        for ticket in &oversized {
+            ticket.on_large_input()();
+            ticket.set_stage(Stage::Waiting);
+        }
+        assert!(is_open(&ordinary) && is_open(&authenticated));
+        assert_eq!(oversized.iter().position(|ticket| is_open(ticket)), Some(2));
     }
 
     #[tokio::test]

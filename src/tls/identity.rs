@@ -19,7 +19,7 @@ use super::certificate::{Certificate, SUPPORTED_KEYS};
 use super::error::{FileError, age, explained, sentence};
 use super::files;
 use super::roots::{Roots, path_from, unix_time};
-use super::socket::Socket;
+use super::socket::{MeteredStream, Socket};
 use super::trust::Trust;
 use super::verifier::{Names, Verifier};
 
@@ -162,19 +162,30 @@ impl Identity {
         Duration::from_secs(self.expires_at.saturating_sub(UnixTime::now().as_secs()))
     }
 
-    /// Encrypts the connection of a client.
+    /// Encrypts the connection of a client. Calls `on_large_input` once more than 8 KiB have arrived, during or after
+    /// the handshake. From then on, the session may buffer up to 64 KiB.
     ///
     /// # Errors
     /// Why the handshake has failed.
-    pub async fn accept_client(&self, socket: TcpStream) -> io::Result<Socket> {
+    pub async fn accept_client(
+        &self,
+        socket: TcpStream,
+        on_large_input: impl FnOnce() + Send + Sync + 'static,
+    ) -> io::Result<Socket> {
+        let socket = MeteredStream::new(socket, on_large_input);
         Ok(Socket::tls(self.clients.accept(socket).await.map_err(explained)?))
     }
 
-    /// Encrypts the connection of another node.
+    /// Encrypts the connection of another node. `on_large_input` is as in [`accept_client`](Identity::accept_client).
     ///
     /// # Errors
     /// Why the handshake has failed, for example what is wrong with the certificate of the other node.
-    pub async fn accept_node(&self, socket: TcpStream) -> io::Result<Socket> {
+    pub async fn accept_node(
+        &self,
+        socket: TcpStream,
+        on_large_input: impl FnOnce() + Send + Sync + 'static,
+    ) -> io::Result<Socket> {
+        let socket = MeteredStream::new(socket, on_large_input);
         Ok(Socket::tls(self.nodes.accept(socket).await.map_err(explained)?))
     }
 
@@ -189,7 +200,7 @@ impl Identity {
     /// As [`accept_node`](Identity::accept_node).
     pub async fn dial_node(&self, socket: TcpStream) -> io::Result<Socket> {
         let name = socket.peer_addr()?.ip().into();
-        Ok(Socket::tls(self.dialer.connect(name, socket).await.map_err(explained)?))
+        Ok(Socket::tls(self.dialer.connect(name, MeteredStream::unmetered(socket)).await.map_err(explained)?))
     }
 }
 

@@ -28,7 +28,7 @@ use tokio::net::TcpStream;
 pub use self::error::{ERROR_PREFIX, FileError};
 pub use self::identity::{Files, Identity, Tls};
 pub use self::session::Session;
-pub use self::socket::{Reader, Socket, Transport, Writer};
+pub use self::socket::{MeteredStream, Reader, Socket, Transport, Writer};
 pub use self::trust::Trust;
 
 /// First byte of each TLS connection: the type of a handshake record. No other protocol of sloop begins with it.

@@ -1,8 +1,9 @@
 //! A connection on tokio, plain or encrypted.
 
-use std::io;
+use std::fmt;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
@@ -10,6 +11,73 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio_rustls::TlsStream;
 
 use super::session::Session;
+
+/// Input beyond this many bytes is large. Ordinary handshakes need less than half of it.
+const SMALL_INPUT_BYTES_MAX: usize = 8 * 1_024;
+
+/// The TCP stream below a TLS session. It reports when its input becomes large, because rustls buffers up to 64 KiB of
+/// an incomplete message, even from a peer that has not authenticated.
+pub struct MeteredStream {
+    socket: TcpStream,
+    read_bytes: usize,
+    on_large_input: Option<Box<dyn FnOnce() + Send + Sync>>,
+}
+
+impl MeteredStream {
+    pub(super) fn new(socket: TcpStream, on_large_input: impl FnOnce() + Send + Sync + 'static) -> MeteredStream {
+        MeteredStream { socket, read_bytes: 0, on_large_input: Some(Box::new(on_large_input)) }
+    }
+
+    pub(super) fn unmetered(socket: TcpStream) -> MeteredStream {
+        MeteredStream { socket, read_bytes: 0, on_large_input: None }
+    }
+}
+
+impl fmt::Debug for MeteredStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.socket.fmt(f)
+    }
+}
+
+impl AsyncRead for MeteredStream {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = to.filled().len();
+        ready!(Pin::new(&mut self.socket).poll_read(cx, to))?;
+        self.read_bytes = self.read_bytes.saturating_add(to.filled().len() - before);
+        if self.read_bytes > SMALL_INPUT_BYTES_MAX
+            && let Some(on_large_input) = self.on_large_input.take()
+        {
+            on_large_input();
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for MeteredStream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(cx, from)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        from: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write_vectored(cx, from)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}
 
 /// Something that is plain or encrypted.
 #[derive(Debug)]
@@ -21,16 +89,16 @@ pub enum Transport<P, T> {
 }
 
 /// A connection.
-pub type Socket = Transport<TcpStream, Box<TlsStream<TcpStream>>>;
+pub type Socket = Transport<TcpStream, Box<TlsStream<MeteredStream>>>;
 
 /// The side of a connection that is read.
-pub type Reader = Transport<OwnedReadHalf, ReadHalf<Box<TlsStream<TcpStream>>>>;
+pub type Reader = Transport<OwnedReadHalf, ReadHalf<Box<TlsStream<MeteredStream>>>>;
 
 /// The side of a connection that is written.
-pub type Writer = Transport<OwnedWriteHalf, WriteHalf<Box<TlsStream<TcpStream>>>>;
+pub type Writer = Transport<OwnedWriteHalf, WriteHalf<Box<TlsStream<MeteredStream>>>>;
 
 impl Socket {
-    pub(super) fn tls(stream: impl Into<TlsStream<TcpStream>>) -> Socket {
+    pub(super) fn tls(stream: impl Into<TlsStream<MeteredStream>>) -> Socket {
         Transport::Tls(Box::new(stream.into()))
     }
 
@@ -68,7 +136,7 @@ impl Socket {
         match self {
             Transport::Plain(socket) => (socket, None),
             Transport::Tls(stream) => {
-                let (socket, session) = match *stream {
+                let (stream, session) = match *stream {
                     TlsStream::Client(stream) => {
                         let (socket, connection) = stream.into_inner();
                         (socket, Session::new(connection))
@@ -78,7 +146,7 @@ impl Socket {
                         (socket, Session::new(connection))
                     }
                 };
-                (socket, Some(Box::new(session)))
+                (stream.socket, Some(Box::new(session)))
             }
         }
     }

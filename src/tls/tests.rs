@@ -61,7 +61,7 @@ async fn greet(trust: &Trust, address: &str, identity: &Identity) -> (io::Result
     let (client, node) = pair().await;
     let accept = async {
         assert!(begins(&node).await.unwrap());
-        identity.accept_client(node).await
+        identity.accept_client(node, || ()).await
     };
     tokio::join!(trust.connect(address, client), accept)
 }
@@ -107,6 +107,23 @@ async fn a_server_without_tls_is_recognised() {
     assert_eq!(error.to_string(), "TLS error: it does not speak TLS");
 }
 
+#[tokio::test]
+async fn an_oversized_handshake_is_reported_and_an_ordinary_one_is_not() {
+    let made = Made::new(&["n1"], DAY);
+    let (trust, identity) = (made.trust(), made.identity(None));
+    let (client, node) = pair().await;
+    let accept = identity.accept_client(node, || panic!("the handshake is small"));
+    tokio::try_join!(trust.connect("n1:7600", client), accept).unwrap();
+
+    // A record of 16,000 bytes that starts a ClientHello of 61,440.
+    let (mut client, node) = pair().await;
+    client.write_all(&[&[22, 3, 3, 0x3e, 0x80, 1, 0, 0xf0, 0][..], &[0; 9_000]].concat()).await.unwrap();
+    client.shutdown().await.unwrap();
+    let (report, reported) = std::sync::mpsc::channel();
+    identity.accept_client(node, move || report.send(()).unwrap()).await.unwrap_err();
+    assert_eq!(reported.try_recv(), Ok(()));
+}
+
 /// The first message of a client that speaks TLS 1.2 and nothing newer (RFC 5246, section 7.4.1.2).
 fn hello_of_tls_1_2() -> Vec<u8> {
     let suites = [0, 2, 0xc0, 0x2b];
@@ -123,7 +140,8 @@ async fn clients_and_nodes_that_only_speak_tls_1_2_are_refused() {
     for is_node in [false, true] {
         let (mut old, node) = pair().await;
         old.write_all(&hello_of_tls_1_2()).await.unwrap();
-        let accepted = if is_node { identity.accept_node(node).await } else { identity.accept_client(node).await };
+        let accepted =
+            if is_node { identity.accept_node(node, || ()).await } else { identity.accept_client(node, || ()).await };
         assert_eq!(accepted.unwrap_err().to_string(), "it does not support TLS 1.3");
         let mut received = vec![];
         old.read_to_end(&mut received).await.unwrap();
@@ -264,7 +282,7 @@ fn parsing_a_corrupt_certificate_does_not_panic() {
 /// What two nodes say of their handshake.
 async fn meet(dialer: &Identity, acceptor: &Identity) -> (io::Result<Socket>, io::Result<Socket>) {
     let (one, other) = pair().await;
-    tokio::join!(dialer.dial_node(one), acceptor.accept_node(other))
+    tokio::join!(dialer.dial_node(one), acceptor.accept_node(other, || ()))
 }
 
 #[tokio::test]

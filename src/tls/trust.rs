@@ -14,7 +14,7 @@ use tokio_rustls::TlsConnector;
 use super::error::{FileError, prefixed};
 use super::roots::Roots;
 use super::session::Session;
-use super::socket::Socket;
+use super::socket::{MeteredStream, Socket};
 use super::verifier::{Names, Verifier};
 
 /// The CAs that a client trusts, and the names that the client knows the cluster by.
@@ -59,7 +59,7 @@ impl Trust {
     /// What did not match, or an error of the connection.
     pub async fn connect(&self, address: &str, socket: TcpStream) -> io::Result<Socket> {
         let connector = TlsConnector::from(Arc::clone(&self.config));
-        let stream = connector.connect(name(address)?, socket).await.map_err(prefixed)?;
+        let stream = connector.connect(name(address)?, MeteredStream::unmetered(socket)).await.map_err(prefixed)?;
         Ok(Socket::tls(stream))
     }
 

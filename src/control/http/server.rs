@@ -28,7 +28,7 @@ use sloop_runtime::fair::{Limiter, Permit};
 use sloop_tls::{Socket, Tls, Transport};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::budget::Held;
@@ -43,6 +43,10 @@ const BUFFER_BYTES_MAX: usize = 128 * 1_024;
 
 /// Connections that may have a request head of more than [`PEEK_BYTES_MAX`] at the same time: 4 MiB of buffers.
 const LARGE_HEADS_MAX: usize = 32;
+
+/// While large heads evict each other, the node starts to read only one in this time. Parsing every head of a flood
+/// would delay health checks.
+const LARGE_HEAD_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Bytes of one read. hyper doubles its buffer whenever a read fills it, so this keeps the buffer at 16 KiB.
 const READ_BYTES_MAX: usize = 16 * 1_024 - 1;
@@ -65,6 +69,8 @@ struct Server {
     tls: watch::Receiver<Tls>,
     idle_max: Duration,
     large_heads: Limiter,
+    /// Held for [`LARGE_HEAD_INTERVAL`] by each connection that has evicted another large head.
+    large_head_pacing: Mutex<()>,
 }
 
 /// What the socket and the requests of one connection share.
@@ -91,7 +97,13 @@ async fn serve(
     tls: watch::Receiver<Tls>,
     idle_max: Duration,
 ) -> Infallible {
-    let server = Arc::new(Server { routers, tls, idle_max, large_heads: Limiter::new(LARGE_HEADS_MAX) });
+    let server = Arc::new(Server {
+        routers,
+        tls,
+        idle_max,
+        large_heads: Limiter::new(LARGE_HEADS_MAX),
+        large_head_pacing: Mutex::new(()),
+    });
     let pool = Pool::new(listener.limits);
     loop {
         let (socket, peer) = listener.accept().await;
@@ -162,7 +174,7 @@ impl Server {
             Some(identity) if sloop_tls::begins(&socket).await? => {
                 wait_for_client_hello(&socket).await?;
                 connection.ticket.set_stage(Stage::Handshaking);
-                let mut socket = Box::pin(identity.accept_client(socket)).await?;
+                let mut socket = Box::pin(identity.accept_client(socket, connection.ticket.on_large_input())).await?;
                 if let Transport::Tls(stream) = &mut socket {
                     stream.fill_buf().await?;
                 }
@@ -177,6 +189,10 @@ impl Server {
             }
             _ => {
                 if !peek_message(&socket, can_be_answered).await? {
+                    if connection.ticket.set_stage(Stage::LargeHead) {
+                        let _pacing = self.large_head_pacing.lock().await;
+                        sleep(LARGE_HEAD_INTERVAL).await;
+                    }
                     let permit = self.large_heads.acquire(connection.ticket.tenant(), 1).await;
                     connection.large_head.get_or_init(|| permit);
                 }
@@ -272,6 +288,7 @@ impl AsyncRead for LimitedSocket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let LimitedSocket { socket, connection, large_heads, .. } = &mut *self;
         if connection.head_bytes.load(Relaxed) >= PEEK_BYTES_MAX && connection.large_head.get().is_none() {
+            connection.ticket.set_stage(Stage::LargeHead);
             let permit = large_heads.try_acquire(connection.ticket.tenant(), 1);
             let permit = permit.ok_or_else(|| io::Error::other("too many connections have large request headers"))?;
             connection.large_head.get_or_init(|| permit);

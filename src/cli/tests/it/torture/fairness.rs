@@ -225,6 +225,25 @@ fn slow_uploads_of_one_token_do_not_block_an_upload_of_another() {
 }
 
 #[test]
+fn stalled_large_request_heads_do_not_block_a_complete_one() {
+    let home = Home::new();
+    let node = start(&home, &[]);
+    let incomplete = [b"GET /health/live HTTP/1.1\r\nHost: a\r\nX: ".as_slice(), &[b'x'; 20_000]].concat();
+    run(async {
+        let mut attackers = JoinSet::new();
+        for _ in 0..64 {
+            let mut socket = send(node.http, &incomplete).await;
+            attackers.spawn(async move { socket.read(&mut [0]).await.unwrap_or(0) });
+        }
+        for _ in 0..40 {
+            assert_eq!(attackers.join_next().await.unwrap().unwrap(), 0, "all but 24 are evicted");
+        }
+        assert_eq!(status(&mut send(node.http, &[&incomplete[..], b"\r\n\r\n"].concat()).await).await, 200);
+        assert_eq!(attackers.join_next().await.unwrap().unwrap(), 0);
+    });
+}
+
+#[test]
 fn listing_pages_of_one_token_do_not_fail_those_of_another() {
     let home = Home::new();
     let node = start(&home, &[]);
@@ -343,7 +362,8 @@ fn flood_with_incomplete_requests(timing: Timing) {
     let certificates = Certificates::new(&["n1,127.0.0.1"]);
     let trust = Trust::load(certificates.file("ca.pem").as_ref()).unwrap();
     let endless_header = [b"GET /health/live HTTP/1.1\r\nX: ".as_slice(), &[b'x'; 126_000]].concat();
-    for (first_bytes, count) in [(b"G".as_slice(), 4_500), (&[0x16], 4_500), (&endless_header, 1_000)] {
+    let floods = [(b"G".as_slice(), 4_500, 4_500), (&[0x16], 4_500, 4_500), (&endless_header, 1_000, 24)];
+    for (first_bytes, count, kept) in floods {
         let home = Home::new();
         let node = start(&home, &words(&certificates.flags("n1")));
         let before = node.memory();
@@ -361,7 +381,7 @@ fn flood_with_incomplete_requests(timing: Timing) {
             assert_eq!(status(&mut send(node.http, &head("GET /admin/info", "app", 0)).await).await, 200);
 
             assert_growth_below(&node, before, 32);
-            assert!(node.sockets() > count, "nobody had to wait for an eviction");
+            assert!(node.sockets() > kept, "only large heads are evicted");
         });
     }
 }

@@ -128,6 +128,11 @@ impl Certificate {
             None
         }
     }
+
+    /// Returns whether the certificate may sign others. Old roots of version 1 have no way to say so.
+    pub(super) fn can_issue(&self) -> bool {
+        self.is_ca || self.is_version_1
+    }
 }
 
 impl Name {

@@ -37,12 +37,15 @@ impl Roots {
     }
 
     fn add(&mut self, der: CertificateDer<'_>) -> Result<(), Error> {
-        self.certificates.extend(Certificate::parse(&der));
-        self.store.add(der)
+        let certificate = Certificate::parse(&der);
+        // rustls ignores the basic constraints of a trust anchor, so a pinned leaf could sign for any host.
+        let is_leaf = certificate.as_ref().is_some_and(|certificate| !certificate.can_issue());
+        self.certificates.extend(certificate);
+        if is_leaf { Ok(()) } else { self.store.add(der) }
     }
 
     pub(super) fn count(&self) -> usize {
-        self.store.len()
+        self.certificates.len()
     }
 
     /// Returns the certificate if the CA file lists it, as it does for a self-signed one.
@@ -103,7 +106,11 @@ impl Roots {
             };
             return Some(format!("depends on the intermediate certificate {}, which {problem}", issuer.subject));
         }
-        let mut issuers = chain[1..].iter().chain(self.issuers_of(chain.last()?));
+        let top = chain.last()?;
+        if self.issuers_of(top).next().is_some() && !self.issuers_of(top).any(Certificate::can_issue) {
+            return Some(format!("is issued by {}, which is not marked as a CA (basicConstraints)", top.issuer));
+        }
+        let mut issuers = chain[1..].iter().chain(self.issuers_of(top));
         let Certificate { subject, key, .. } = issuers.find(|issuer| !issuer.key.can_verify())?;
         Some(format!("depends on the CA {subject}, which has {key}. That is not supported: use {SUPPORTED_KEYS}"))
     }

@@ -254,6 +254,22 @@ async fn a_self_signed_certificate_is_trusted_only_for_its_name_and_while_it_is_
 }
 
 #[tokio::test]
+async fn a_pinned_leaf_certificate_cannot_sign_for_other_hosts() {
+    let [pinned_key, forged_key] = [(); 2].map(|()| KeyPair::generate().unwrap());
+    let pinned = params("n1", false, 30);
+    let pinned_pem = pinned.self_signed(&pinned_key).unwrap().pem();
+    let made = Made::of(&pinned_pem, &pinned_pem, &pinned_key);
+    assert!(greet(&made.trust(), "n1:7600", &made.identity(Some(made.path("ca")))).await.0.is_ok());
+
+    let mut forged = params("n2", false, 30);
+    forged.subject_alt_names.push(rcgen::SanType::DnsName("n2".try_into().unwrap()));
+    let forged = forged.signed_by(&forged_key, &Issuer::from_params(&pinned, &pinned_key)).unwrap();
+    let impostor = Made::of(&pinned_pem, &forged.pem(), &forged_key).identity(None);
+    let refused = refusal(&made.trust(), "n2:7600", &impostor).await;
+    assert!(refused.contains("is issued by \"n1\", which is not marked as a CA"), "{refused}");
+}
+
+#[tokio::test]
 async fn a_client_names_an_expired_intermediate_and_a_missing_subject_alt_name() {
     for (days, cause) in [([9, -3, 9], "\"middle\", which has expired"), ([9, 9, 9], "has no subjectAltName")] {
         let made = Made::chain(days);

@@ -213,8 +213,8 @@ impl Config {
                     grant.name
                 ));
             }
-            // Local nodes that have used the token as their secret accept it while they change to a real one.
-            if setting == "token" || (setting == "accepted_secret" && !is_exposed) {
+            // Local and insecure nodes that have used the token as their secret accept it while they change to another.
+            if setting == "token" || (setting == "accepted_secret" && (!is_exposed || self.insecure)) {
                 continue;
             }
             if self.token.as_ref() == Some(secret) {

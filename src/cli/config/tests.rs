@@ -231,6 +231,7 @@ fn a_cluster_secret_must_be_hard_to_guess_and_differ_from_all_tokens() {
     let second = format!("{public}\ncluster_secret = '0123456789abcdef'\naccepted_secret");
     assert!(refusal(&format!("{second} = 'a'")).starts_with("accepted_secret is too short"));
     assert!(refusal(&format!("{second} = 'token-0123456789'")).starts_with("accepted_secret is the same as token"));
+    assert!(from_file(&format!("{second} = 'token-0123456789'\ninsecure = true")).is_ok(), "a rotation needs this");
     assert!(refusal("token = 'a'\ncluster_secret = 'a'").starts_with("cluster_secret is the same as token"));
 
     let acl = tempfile::NamedTempFile::new().unwrap();

@@ -180,9 +180,15 @@ pub(crate) async fn discard_input(socket: &mut (impl AsyncRead + Unpin)) -> io::
 /// The longest message that [`peek_message`] waits for, in bytes.
 pub(crate) const PEEK_BYTES_MAX: usize = 16 * 1_024;
 
+/// Each peek copies the whole message, so one that arrives in more pieces than this is only checked once per
+/// [`SLOW_PEEK_PERIOD`]. The longest message fits into 12 Ethernet frames.
+const FAST_PEEKS_MAX: usize = 16;
+const SLOW_PEEK_PERIOD: Duration = Duration::from_millis(100);
+
 /// Waits until a message has arrived completely or the other side has stopped sending. The bytes stay in the kernel, so
 /// an incomplete message costs no buffer. Returns false if the message is longer than [`PEEK_BYTES_MAX`].
 pub(crate) async fn peek_message(socket: &TcpStream, is_complete: impl Fn(&[u8]) -> bool) -> io::Result<bool> {
+    let mut peeks = 0;
     loop {
         let is_closed = socket.ready(Interest::READABLE).await?.is_read_closed();
         let peeked = socket.try_io(Interest::READABLE, || {
@@ -199,6 +205,10 @@ pub(crate) async fn peek_message(socket: &TcpStream, is_complete: impl Fn(&[u8])
         });
         if !peeked.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
             return peeked;
+        }
+        peeks += 1;
+        if peeks >= FAST_PEEKS_MAX {
+            sleep(SLOW_PEEK_PERIOD).await;
         }
     }
 }
@@ -234,6 +244,31 @@ mod tests {
             assert!(binary.descriptors > clients as usize && http.descriptors > http.authenticated);
             assert_eq!(clients == 4_096, descriptors >= 20_000);
         }
+    }
+
+    #[tokio::test]
+    async fn a_message_that_arrives_byte_by_byte_is_not_scanned_for_each_byte() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        client.set_nodelay(true).unwrap();
+        let (server, _) = listener.accept().await.unwrap();
+        let (scans, started) = (std::cell::Cell::new(0), Instant::now());
+        let is_complete = |bytes: &[u8]| {
+            scans.set(scans.get() + 1);
+            bytes.len() == 500
+        };
+        let drip = async {
+            for _ in 0..500 {
+                client.writable().await.unwrap();
+                client.try_write(b"x").unwrap();
+                yield_now().await;
+            }
+        };
+
+        assert!(tokio::join!(peek_message(&server, is_complete), drip).0.unwrap());
+
+        let slow_peeks = started.elapsed().div_duration_f64(SLOW_PEEK_PERIOD) as usize;
+        assert!(scans.get() <= FAST_PEEKS_MAX + slow_peeks, "{} scans", scans.get());
     }
 
     #[test]

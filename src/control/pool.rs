@@ -419,7 +419,6 @@ mod tests {
 
         requests.remove(5);
         connect(&pool).authenticate(modest).unwrap();
-        connect(&pool).authenticate(modest).unwrap();
         assert!(is_open(&idle) && !is_open(&busy[5]) && is_open(&busy[0]));
     }
 

@@ -100,7 +100,7 @@ impl<T> FairQueue<T> {
 /// Accounts for one resource, in any unit, and queues waiters of type `W` for it.
 ///
 /// A tenant may hold seven eighths of what the other tenants leave. So a single busy tenant gets most of the capacity,
-/// a newcomer always finds some, and busy tenants converge to equal shares as they release and reserve. This is the
+/// the next few find some left, and busy tenants converge to equal shares as they release and reserve. This is the
 /// dynamic threshold of shared-memory switches with α = 7 (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
 /// Shared-Memory Packet Switches", 1998).
 ///
@@ -188,23 +188,21 @@ impl<W> FairShare<W> {
 }
 
 fn is_within_share(capacity: usize, held: &[(Tenant, usize)], tenant: Tenant, amount: usize) -> bool {
+    // Rounded up, so that the holder of a resource with one unit does exclude the others.
+    let counted_max = capacity - capacity / HEADROOM_DIVISOR;
     let (mut own, mut available) = (0, capacity);
     for &(holder, usage) in held {
         if holder == tenant {
             own = usage;
         } else {
-            available = available.saturating_sub(usage.min(without_headroom(capacity)));
+            available = available.saturating_sub(usage.min(counted_max));
         }
     }
     if own == 0 {
         return available > 0;
     }
-    let share = if tenant == Tenant::SOLE { available } else { without_headroom(available) };
-    own + amount <= share
-}
-
-fn without_headroom(available: usize) -> usize {
-    available - available / HEADROOM_DIVISOR
+    let headroom = if tenant == Tenant::SOLE { 0 } else { available.div_ceil(HEADROOM_DIVISOR) };
+    own + amount <= available - headroom
 }
 
 /// A [`FairShare`] that hands out permits, like a semaphore. Clones refer to the same resource.
@@ -309,6 +307,8 @@ mod tests {
     fn a_tenant_gets_seven_eighths_of_what_the_others_leave() {
         let mut share = FairShare::new(512);
         assert_eq!([A, B, C].map(|tenant| fill(&mut share, tenant)), [448, 56, 7]);
+        let mut small = FairShare::new(32);
+        assert_eq!([A, B, C].map(|tenant| fill(&mut small, tenant)), [28, 3, 1]);
         assert_eq!(fill(&mut FairShare::new(512), Tenant::SOLE), 512);
     }
 

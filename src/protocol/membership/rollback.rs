@@ -28,11 +28,10 @@ impl Row {
         Watermark { current, recovered: current, recovered_from: self.start.stamp }
     }
 
-    /// Whether this start recovered a state of the run `earlier` that the run had already left behind.
-    fn rolls_back(&self, earlier: &Row) -> bool {
-        let is_successor =
-            self.start.count > earlier.start.count && self.watermark.recovered_from == earlier.start.stamp;
-        is_successor && self.watermark.recovered < earlier.watermark.current
+    /// Whether this start replaces the run `other` in a merge, although it recovered less than that run had written.
+    fn rolls_back(&self, other: &Row) -> bool {
+        (self.start.count, self.start.stamp) > (other.start.count, other.start.stamp)
+            && self.watermark.recovered < other.watermark.current
     }
 }
 
@@ -60,10 +59,21 @@ impl Membership {
     pub(super) fn detect_rollbacks(&mut self, theirs: &Knowledge) {
         for other in theirs.rows.iter() {
             let Some(row) = self.rows.get_mut(other.node) else { continue };
-            let is_rolled_back = other.is_rolled_back || other.rolls_back(row) || row.rolls_back(other);
-            if is_rolled_back && !row.is_rolled_back && row.life() == other.life() {
-                row.is_rolled_back = true;
+            if row.is_rolled_back || row.life() != other.life() {
+                continue;
+            }
+            // `other` may come from an image that has run in isolation, whose watermark says nothing about the real
+            // directory. It counts only if `row` continues that run, or if a peer reports it about this node.
+            let is_evidence = row.watermark.recovered_from == other.start.stamp || row.node == self.me;
+            let is_rolled_back =
+                other.is_rolled_back || other.rolls_back(row) || (is_evidence && row.rolls_back(other));
+            // Of two starts with the same count, the one that loses the merge stops without a mark.
+            let is_fork = row.start.count == other.start.count && row.start.stamp != other.start.stamp;
+            if is_rolled_back || is_fork {
                 self.effects.push(Effect::Note(Note::Rollback { name: Arc::clone(&other.name) }));
+            }
+            if is_rolled_back {
+                row.is_rolled_back = true;
                 self.on_table_changed();
             }
         }

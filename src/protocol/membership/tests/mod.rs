@@ -285,6 +285,34 @@ fn a_node_that_started_from_an_image_while_cut_off_stops_and_stays_out() {
 }
 
 #[test]
+fn an_image_of_the_previous_run_stops_although_its_start_count_catches_up() {
+    for seed in SEEDS {
+        let mut world = World::cluster(seed, 3);
+        world.kill(2);
+        let image = (world.nodes[2].disk.clone(), world.nodes[2].starts, world.nodes[2].stamp);
+        world.start(2);
+        world.handle(2, Input::Appended);
+        world.run(seconds(5));
+        world.kill(2);
+        let node = &mut world.nodes[2];
+        (node.disk, node.starts, node.stamp) = image;
+        world.silent.insert(2);
+        world.start(2);
+        world.run(seconds(3));
+        world.silent.clear();
+
+        world.until("it ends", 10, |world| world.nodes[2].refused.is_some());
+        let refused = &world.nodes[2].refused;
+        assert!(
+            matches!(refused, Some(Refusal::RolledBack { .. } | Refusal::Clone { .. })),
+            "seed {seed}: {refused:?}"
+        );
+        let note = Note::Rollback { name: "n2".into() };
+        world.until("a peer reports it", 5, |world| world.nodes[..2].iter().any(|node| node.notes.contains(&note)));
+    }
+}
+
+#[test]
 fn of_a_data_directory_and_its_copy_only_one_may_serve() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 3);
@@ -303,7 +331,10 @@ fn of_a_data_directory_and_its_copy_only_one_may_serve() {
 
         world.run(seconds(5));
         let refused: Vec<&Refusal> = [2, copy].into_iter().filter_map(|at| world.nodes[at].refused.as_ref()).collect();
-        assert!(matches!(refused[..], [Refusal::Clone { .. }]), "seed {seed}: {refused:?}");
+        // Both stop if a peer had accepted the loser, because the winner may lack writes that the loser acknowledged.
+        let is_rolled_back = world.knowledge(0).rows.get(world.id(2)).unwrap().is_rolled_back;
+        assert_eq!(refused.len(), if is_rolled_back { 2 } else { 1 }, "seed {seed}: {refused:?}");
+        assert!(is_rolled_back || matches!(refused[..], [Refusal::Clone { .. }]), "seed {seed}: {refused:?}");
     }
 }
 

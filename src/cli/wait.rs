@@ -104,8 +104,8 @@ pub(super) async fn look(api: &NodeApi, time_max: Duration) -> Result<Result<Clu
 }
 
 impl Cluster {
-    /// Why the cluster is not ready: the node is not a member, another member is not up, or a link between two
-    /// members does not work yet. In a rolling restart, stopping the next node would then fail requests.
+    /// Why the cluster is not ready: the node is not a member, or a member is not up or reports a
+    /// problem. In a rolling restart, stopping the next node would then fail requests.
     pub(super) fn unready(&self) -> Option<String> {
         let me = &self.me;
         match self.node(me) {
@@ -118,10 +118,7 @@ impl Cluster {
         if !absent.is_empty() {
             return Some(format!("{me} does not see {} up", absent.join(", ")));
         }
-        members.find_map(|node| {
-            let problem = node.problems.iter().find(|problem| problem.name.starts_with("link_"))?;
-            Some(problem.describe(&node.name))
-        })
+        members.find_map(|node| Some(node.problems.first()?.describe(&node.name)))
     }
 
     /// Why a layout change is not complete.
@@ -195,6 +192,10 @@ mod tests {
         let problems = json!([{"name": "link_connecting", "message": "no link", "advice": "Wait.", "blocking": false}]);
         unlinked.nodes[1].problems = serde_json::from_value(problems).unwrap();
         assert_eq!(unlinked.unready().unwrap(), "n2 reports: no link. Wait.");
+        let mut draining = cluster(&well);
+        let problems = json!([{"name": "stopping", "message": "it drains", "advice": "Wait.", "blocking": true}]);
+        draining.nodes[1].problems = serde_json::from_value(problems).unwrap();
+        assert_eq!(draining.unready().unwrap(), "n2 is not ready: it drains. Wait.");
     }
 
     /// Two members that were in sync 3 s ago.

@@ -106,7 +106,6 @@ pub(crate) struct Node {
 /// Something that keeps a node from serving, or that impairs it.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct Problem {
-    pub(crate) name: String,
     message: String,
     advice: String,
     blocking: bool,

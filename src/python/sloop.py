@@ -59,7 +59,8 @@ AHEAD_BYTES = 64 * 1024
 
 # A client waits this long for an address before it also tries the next one, and for an answer before it sends a ping.
 QUIET = 0.25
-# A ping needs no disk. If nothing arrives within this time, the node is paused or the connection was dropped.
+# A ping needs no disk. If nothing arrives within this time plus the time that connecting took, the node is paused or
+# the connection was dropped.
 PING_MAX = 0.5
 # TCP keepalive probes start after this much idle time, and repeat at this interval.
 KEEPALIVE = 15
@@ -441,7 +442,8 @@ class Client(Calls):
         answers, connection = {}, None
         try:
             node, connection = self._connect(node, wait)
-            for place, answer in connection.stream(calls, watch=True):
+            # A new connection has just shown that it works, so a retry may take as long as a slow link needs.
+            for place, answer in connection.stream(calls, watch=connection.last > 0):
                 answers[place] = answer
             self._idle.append(((node, os.getpid()), connection))
             return node, answers, None
@@ -546,6 +548,7 @@ class Connection(Calls):
 
     def __init__(self, node, token="", core=0xFFFF, timeout=10, tls=None, address=None):
         host, port = host_and_port(node)
+        began = time.monotonic()
         self.socket = socket.create_connection((address or host, port), timeout)
         self.last = 0
         # The first byte of the next answer, if `_has_input` has read it.
@@ -563,6 +566,7 @@ class Connection(Calls):
             if (magic := self._receive(4)) != MAGIC:
                 raise ProtocolError(f"this is no sloop node: {magic!r}")
             self.welcome = Reader(self._receive(int.from_bytes(self._receive(2), "little"))).greeting()
+            self._ping_max = PING_MAX + time.monotonic() - began
         except BaseException:
             self.close()
             raise
@@ -600,7 +604,7 @@ class Connection(Calls):
     def _check_alive(self):
         """Sends a ping, and raises `TimeoutError` unless something arrives soon."""
         self.send(ping())
-        if not self._has_input(PING_MAX):
+        if not self._has_input(self._ping_max):
             raise TimeoutError("the node stopped responding")
 
     def send(self, call):
@@ -625,7 +629,7 @@ class Connection(Calls):
     def stream(self, calls, watch=False):
         """Sends calls, each with its place, as many at once as the node takes. Yields (place, answer).
 
-        With `watch`, pings tell a slow node from a dead connection, which then fails in less than a second.
+        With `watch`, pings tell a slow node from a dead connection, which then fails in less than a second on a fast link.
         """
         places, ahead, is_large = {}, 0, False
         for place, call in calls:

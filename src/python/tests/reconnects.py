@@ -23,9 +23,10 @@ DEADLINE, LIMIT = 60, 20
 
 
 class Firewall:
-    """A proxy to the node that can silently drop the connections that are open."""
+    """A proxy to the node that can silently drop the connections that are open, or limit their bandwidth."""
 
-    def __init__(self, host="127.0.0.1", port=0):
+    def __init__(self, host="127.0.0.1", port=0, bytes_per_second=float("inf")):
+        self.bytes_per_second = bytes_per_second
         self.listener = socket.create_server((host, port))
         self.address = "%s:%d" % self.listener.getsockname()
         self.sockets, self.dropped = [], set()
@@ -41,6 +42,7 @@ class Firewall:
     def forward(self, source, target):
         with contextlib.suppress(OSError):
             while (data := source.recv(1 << 16)) and source not in self.dropped:
+                time.sleep(len(data) / self.bytes_per_second)
                 target.sendall(data)
 
     def drop_all(self):
@@ -86,6 +88,11 @@ class Reconnects(unittest.TestCase):
                 firewall.drop_all()
                 client.put(key, value, context=sloop.SIBLING)
                 self.assertTrue(client.get(key).values() == [value], key)
+
+    def test_upload_that_takes_longer_than_a_ping_may(self):
+        with sloop.Client(Firewall(bytes_per_second=64_000).address, deadline=DEADLINE) as client:
+            client.ping()
+            client.put("slow", bytes(60_000))
 
     def test_keepalive(self):
         with sloop.Connection(NODE) as connection:

@@ -97,7 +97,7 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Resu
     }
     // From here on, the node answers health checks.
     let front = Front::new();
-    server::spawn(
+    let http_requests = server::spawn(
         Listener::new(web, limits.http)?,
         front.routers.subscribe(),
         reload.tls.subscribe(),
@@ -147,7 +147,7 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Resu
         signals.next().await;
         notify.stopping();
         if signals.is_terminated {
-            front.drain(config.drain_period, &mut signals).await;
+            front.drain(config.drain_period, &http_requests, &mut signals).await;
         }
     };
     let refusal = tokio::select! {
@@ -192,14 +192,13 @@ impl Front {
 
     /// Fails the readiness check, but serves until `period` has passed or another signal arrives. Then waits for the
     /// HTTP requests in progress. Does nothing if the node has never served.
-    async fn drain(&self, period: Duration, signals: &mut StopSignals) {
+    async fn drain(&self, period: Duration, requests: &watch::Sender<()>, signals: &mut StopSignals) {
         if period.is_zero() || self.phase.borrow().is_some() {
             return;
         }
         tracing::info!(?period, "draining: the node is not ready, but still serves; a second signal ends the drain");
-        let requests = watch::Sender::new(());
         self.phase.send_replace(Some(Phase::Draining));
-        self.routers.send_modify(|router| *router = http::draining(router.clone(), requests.clone()));
+        self.routers.send_modify(|router| *router = http::draining(router.clone()));
         signals.sleep(period).await;
         tokio::select! {
             () = requests.closed() => {}

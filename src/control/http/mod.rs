@@ -46,7 +46,7 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use sloop_protocol::ring::View;
 use sloop_runtime::fair::Limiter;
 use sloop_wire::types::WallTime;
-use tokio::sync::{Mutex, Semaphore, watch};
+use tokio::sync::{Mutex, Semaphore};
 
 use self::access::Need;
 use self::experiments::Experiments;
@@ -163,17 +163,12 @@ pub fn router(node: Node) -> Router {
         .layer(from_fn(conditional::revalidate))
 }
 
-/// Makes every response of an API close its connection, so that clients and proxies move to other nodes. Each request
-/// in progress holds a receiver of `requests`, so [`watch::Sender::closed`] waits for all of them.
-pub fn draining(router: Router, requests: watch::Sender<()>) -> Router {
-    router.layer(from_fn(move |request: Request, next: Next| {
-        let in_progress = requests.subscribe();
-        async move {
-            let mut response = next.run(request).await;
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-            drop(in_progress);
-            response
-        }
+/// Makes every response of an API close its connection, so that clients and proxies move to other nodes.
+pub fn draining(router: Router) -> Router {
+    router.layer(from_fn(|request: Request, next: Next| async move {
+        let mut response = next.run(request).await;
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        response
     }))
 }
 

@@ -71,6 +71,8 @@ struct Server {
     large_heads: Limiter,
     /// Held for [`LARGE_HEAD_INTERVAL`] by each connection that has evicted another large head.
     large_head_pacing: Mutex<()>,
+    /// Each request holds a receiver until its response has been sent.
+    requests: watch::Sender<()>,
 }
 
 /// What the socket and the requests of one connection share.
@@ -83,27 +85,24 @@ struct Connection {
 }
 
 /// Starts a task that serves the newest router, and closes connections that are idle for `idle_max`. It runs on
-/// the control thread.
+/// the control thread. [`watch::Sender::closed`] on the result waits until no request is in progress.
 ///
 /// This function is not `async`, so that the server is compiled with the optimisation level of this crate instead of
 /// the caller's.
-pub fn spawn(listener: Listener, routers: watch::Receiver<Router>, tls: watch::Receiver<Tls>, idle_max: Duration) {
-    tokio::spawn(serve(listener, routers, tls, idle_max));
-}
-
-async fn serve(
-    mut listener: Listener,
+pub fn spawn(
+    listener: Listener,
     routers: watch::Receiver<Router>,
     tls: watch::Receiver<Tls>,
     idle_max: Duration,
-) -> Infallible {
-    let server = Arc::new(Server {
-        routers,
-        tls,
-        idle_max,
-        large_heads: Limiter::new(LARGE_HEADS_MAX),
-        large_head_pacing: Mutex::new(()),
-    });
+) -> watch::Sender<()> {
+    let (large_heads, requests) = (Limiter::new(LARGE_HEADS_MAX), watch::Sender::new(()));
+    let server =
+        Server { routers, tls, idle_max, large_heads, large_head_pacing: Mutex::new(()), requests: requests.clone() };
+    tokio::spawn(serve(listener, Arc::new(server)));
+    requests
+}
+
+async fn serve(mut listener: Listener, server: Arc<Server>) -> Infallible {
     let pool = Pool::new(listener.limits);
     loop {
         let (socket, peer) = listener.accept().await;
@@ -142,6 +141,7 @@ impl Server {
         let service = service_fn(move |request: Request<Incoming>| {
             let (router, connection) = (routers.borrow().clone(), Arc::clone(&connection));
             let in_progress = Arc::new(connection.ticket.start_request());
+            let unfinished = self.requests.subscribe();
             connection.head_bytes.store(0, Relaxed);
             async move {
                 let is_held_back = request.headers().contains_key(EXPECT);
@@ -157,7 +157,7 @@ impl Server {
                 if connection.large_head.get().is_some() {
                     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
-                Ok::<_, Infallible>(response.map(|body| Body::new(Held::new(body, in_progress))))
+                Ok::<_, Infallible>(response.map(|body| Body::new(Held::new(body, (in_progress, unfinished)))))
             }
         });
         let mut server = http1::Builder::new();

@@ -1,6 +1,7 @@
 //! The drain period after SIGTERM, and rolling restarts behind a load balancer.
 
 use std::fs;
+use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -39,6 +40,27 @@ fn after_sigterm_a_node_is_unready_but_serves_until_a_second_signal() {
 
     let ended = node.terminate();
     assert_eq!(ended.status.code(), Some(0), "{}", ended.stderr);
+}
+
+#[test]
+fn a_request_that_began_before_sigterm_may_finish_after_the_drain_period() {
+    let home = Home::new().run_with(&["env", "SLOOP_DRAIN_PERIOD=1ms"]);
+    let node = home.start();
+    let request = put(0, "Expect: 100-continue\r\nConnection: close\r\n");
+    let (head, body) = request.split_at(request.len() - 1);
+    let mut socket = TcpStream::connect(node.http).unwrap();
+    socket.write_all(head).unwrap();
+    socket.read_exact(&mut [0; "HTTP/1.1 100 Continue\r\n\r\n".len()]).unwrap();
+
+    node.signal(Signal::TERM);
+    eventually("the node is not ready", || node.get("/health/ready").status == 503);
+    // The node keeps serving for as long as the first request is open.
+    (1..=20).for_each(|key| assert_eq!(exchange(node.http, &put(key, "")).status, 200));
+
+    socket.write_all(body).unwrap();
+    let mut response = String::new();
+    socket.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
 #[test]

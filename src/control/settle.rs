@@ -28,6 +28,9 @@ use super::names::{LookUp, Names};
 /// How long a restarted node asks the members of its cluster before it starts without an answer.
 pub(super) const CHECK_MAX: Duration = Duration::from_secs(2);
 
+/// How long a start waits for the other members after the first one has answered.
+const OTHER_ANSWERS_MAX: Duration = Duration::from_millis(200);
+
 /// How long a start waits for name servers. Addresses that are found later are used later.
 pub(super) const NAMES_MAX: Duration = Duration::from_millis(500);
 
@@ -70,7 +73,7 @@ pub struct Wants {
 pub struct Settled {
     /// Identity of the data directory, if it is empty.
     pub founding: Founding,
-    /// What the node knows of its cluster; `None` if it founds one alone.
+    /// What the node knows of its cluster; `None` if it bootstraps one alone.
     pub known: Option<Durable>,
 }
 
@@ -240,9 +243,11 @@ async fn check(
     let party = party(wants, Some(identity.cluster));
     let begun = Instant::now();
     loop {
-        let answer = timeout(CHECK_MAX, first_answer(&party, &members, &seeds)).await;
-        let Some(known) = answer.unwrap_or(Ok(None))? else { return Ok(()) };
-        match past.may_start(&known) {
+        let addresses = members.iter().chain(seeds.iter().filter(|seed| !members.contains(seed)));
+        let mut answers = members::request_knowledge(&party, addresses.copied());
+        let answer = timeout(CHECK_MAX, first_answer(&mut answers, &seeds)).await;
+        let Some(first) = answer.unwrap_or(Ok(None))? else { return Ok(()) };
+        match past.may_start(&merge_other_answers(first, answers).await) {
             // The node may have stopped a moment ago, and no member has noticed yet.
             Err(Refusal::Running { .. }) if begun.elapsed() < RUNNING_MAX => sleep(CHECK_MAX / 4).await,
             Err(refusal @ (Refusal::Behind { .. } | Refusal::OldImage { .. })) => {
@@ -269,14 +274,26 @@ async fn report_old_image(party: &Party, members: &[SocketAddr], own: &Row) {
     reports.join_all().await;
 }
 
+/// Requests for what the nodes at some addresses know.
+type Answers = JoinSet<(SocketAddr, Result<Knowledge, ExchangeError>)>;
+
+/// Adds the answers that arrive soon after the first one, which may be stale if its sender is cut off from the others.
+async fn merge_other_answers(mut known: Knowledge, mut answers: Answers) -> Knowledge {
+    let merge = async {
+        while let Some(answered) = answers.join_next().await {
+            if let (_, Ok(other)) = answered.expect("a panic has ended the process already") {
+                // A restart at a new address does not wait until every member has noticed that the node was down.
+                known.join(Knowledge { up: Vec::new(), ..other });
+            }
+        }
+    };
+    // Silent members are left out.
+    let _all = timeout(OTHER_ANSWERS_MAX, merge).await;
+    known
+}
+
 /// Returns what the first member that answers knows; `None` if none answers.
-async fn first_answer(
-    party: &Party,
-    members: &[SocketAddr],
-    seeds: &[SocketAddr],
-) -> Result<Option<Knowledge>, SettleError> {
-    let addresses = members.iter().chain(seeds.iter().filter(|seed| !members.contains(seed)));
-    let mut answers = members::request_knowledge(party, addresses.copied());
+async fn first_answer(answers: &mut Answers, seeds: &[SocketAddr]) -> Result<Option<Knowledge>, SettleError> {
     while let Some(answered) = answers.join_next().await {
         match answered.expect("a panic has ended the process already") {
             (_, Ok(known)) if known.cluster.is_some() => return Ok(Some(known)),

@@ -14,7 +14,9 @@ use sloop_wire::ring::Cores;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{CHECK_MAX, NAMES_MAX, REPEAT, REQUESTS_MAX, RUNNING_MAX, SettleError, Settled, Wants, party};
+use super::{
+    CHECK_MAX, NAMES_MAX, REPEAT, REQUESTS_MAX, RUNNING_MAX, SettleError, Settled, Wants, merge_other_answers, party,
+};
 use crate::bootstrap::Bootstrap;
 use crate::handshake::{HandshakeError, Party};
 use crate::members;
@@ -146,7 +148,9 @@ impl Newcomer<'_> {
         while let Some(answered) = answers.join_next().await {
             let (address, answer) = answered.expect("a panic has ended the process already");
             let candidate = match answer {
-                Ok(known) if known.cluster.is_some() => return Ok(Findings::Cluster(Box::new(known))),
+                Ok(known) if known.cluster.is_some() => {
+                    return Ok(Findings::Cluster(Box::new(merge_other_answers(known, answers).await)));
+                }
                 Ok(known) => Candidate::of(&known).ok_or_else(|| "has no cluster yet".to_owned()),
                 Err(ExchangeError::Handshake(HandshakeError::Unproven)) => {
                     return Err(SettleError::Unproven { address });

@@ -1,8 +1,9 @@
 //! Decides whether a node is ready. `/health/ready`, `sloop cluster status` and the dashboard all show the result of
 //! [`problems`].
 //!
-//! A node judges only its own ability to serve. A broken link to one peer is reported, but makes the node unready only
-//! if too few peers remain for a quorum, so one bad node does not take the healthy ones out of a load balancer.
+//! Readiness covers only the node's own ability to serve. A broken link to one peer is reported, but makes the node
+//! unready only if too few peers remain for a quorum, so one bad node does not take the healthy ones out of a load
+//! balancer.
 
 use std::sync::Arc;
 
@@ -177,7 +178,7 @@ fn link_problem(node: &Node, peer: &Member) -> Option<Problem> {
 }
 
 /// Whether a member that has not reported its problems is evidently not ready. The fault that breaks its links often
-/// blocks its report too. A node without a quorum blames nobody, because it may be the one that is cut off.
+/// blocks its report too. A node without a quorum reports no peer, because it may be the one that is cut off.
 pub(crate) fn is_unreachable(node: &Node, view: &View, peer: NodeId) -> bool {
     let is_broken = matches!(node.heartbeats.link_state(peer), LinkState::Disconnected | LinkState::Stalled);
     is_broken && view.is_up(peer) && no_quorum(node, view).is_none()

@@ -88,9 +88,9 @@ pub struct MembershipConfig {
     pub zone: Option<Arc<str>>,
     /// The node's weight; `None` keeps the weight in the member table.
     pub weight: Option<u32>,
-    /// What the node knew when it stopped; `None` if it founds a cluster alone.
+    /// What the node knew when it stopped; `None` if it bootstraps a cluster alone.
     pub known: Option<Durable>,
-    /// Copies and quorums, if the node founds a cluster alone.
+    /// Copies and quorums, if the node bootstraps a cluster alone.
     pub wanted: Wanted,
     /// Whether joins are committed without an operator, even while members hold data.
     pub auto_join: bool,

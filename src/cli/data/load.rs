@@ -13,7 +13,6 @@ use std::time::{Duration, UNIX_EPOCH};
 use argh::FromArgs;
 use serde_json::json;
 use sloop_client::{Causality, Client, Key, OperationId};
-use sloop_runtime::clock::Clock;
 use sloop_wire::message::{Expiry, Failure, digest};
 use tokio::task::JoinSet;
 
@@ -134,7 +133,7 @@ pub(super) struct Loader {
     /// Whether keys that have other values stay as they are.
     keep: bool,
     pub(super) loaded: Loaded,
-    writes: JoinSet<(Key, sloop_client::Result<bool>)>,
+    writes: JoinSet<(Key, sloop_client::Result<Settled>)>,
     /// The keys that are being written, with the bytes of their values.
     in_flight: BTreeMap<Key, usize>,
 }
@@ -163,17 +162,13 @@ impl Loader {
     }
 
     /// Begins to write a key, as soon as there is room for it.
-    async fn write(&mut self, key: Key, mut values: Vec<SavedValue>) -> Result<(), Failed> {
+    async fn write(&mut self, key: Key, values: Vec<SavedValue>) -> Result<(), Failed> {
         let is_full = |loader: &Loader| {
             WRITTEN_KEYS_MAX <= loader.in_flight.len() || WRITTEN_BYTES_MAX <= loader.in_flight.values().sum()
         };
         while is_full(self) || self.in_flight.contains_key(&key) {
             self.finish_one().await?;
         }
-        let (saved, now) = (values.len(), Clock::start().now().wall);
-        values.retain(|value| value.expires_at.is_none_or(|time| now < time));
-        values.sort();
-        self.loaded.expired += (saved - values.len()) as u64;
         self.in_flight.insert(key.clone(), values.iter().map(|saved| saved.value.len()).sum());
         let (client, keep) = (self.client.clone(), self.keep);
         self.writes.spawn(async move {
@@ -188,7 +183,8 @@ impl Loader {
         let (key, written) = done?;
         self.in_flight.remove(&key);
         match written {
-            Ok(is_written) => {
+            Ok(Settled { is_written, expired }) => {
+                self.loaded.expired += expired;
                 self.loaded.keys += 1;
                 self.loaded.written += u64::from(is_written);
                 Ok(())
@@ -204,17 +200,33 @@ impl Loader {
     }
 }
 
-/// Makes a key have exactly these values, which are sorted. Returns true if that needed a write. With `keep`, a key
-/// stays as it is if it has any other value.
-async fn settle(client: &Client, key: &Key, values: Vec<SavedValue>, keep: bool) -> sloop_client::Result<bool> {
+/// The result of loading one key.
+struct Settled {
+    is_written: bool,
+    /// Values that the cluster rejected because they had expired.
+    expired: u64,
+}
+
+/// Makes a key have exactly those of these values that have not expired. The cluster decides which have, because this
+/// machine's clock may be wrong. With `keep`, a key stays as it is if it has any other value.
+async fn settle(client: &Client, key: &Key, mut values: Vec<SavedValue>, keep: bool) -> sloop_client::Result<Settled> {
     let entry = retried(|| client.get(key)).await?;
-    let held = line::values(&entry);
-    if held == values || (keep && held.iter().any(|value| !values.contains(value))) {
-        return Ok(false);
+    let mut held = line::values(&entry);
+    if keep && held.iter().any(|value| !values.contains(value)) {
+        return Ok(Settled { is_written: false, expired: 0 });
+    }
+    // Expired values come first, so that a key that has all the others needs no write.
+    for list in [&mut held, &mut values] {
+        list.sort();
+        list.sort_by_key(|saved| (saved.expires_at.is_none(), saved.expires_at));
     }
     let seen = Causality::from(&entry);
-    let mut is_replaced = false;
-    for (at, SavedValue { value, expires_at }) in values.into_iter().enumerate() {
+    let (mut is_replaced, mut expired) = (false, 0);
+    for (at, saved) in values.iter().enumerate() {
+        if !is_replaced && held == values[at..] {
+            return Ok(Settled { is_written: false, expired });
+        }
+        let (value, expires_at) = (saved.value.clone(), saved.expires_at);
         let id = operation_id(at, digest(Some(&value), &seen, expires_at.map(Expiry::At)));
         let causality = if is_replaced { Causality::Sibling } else { seen.clone() };
         let put = || {
@@ -226,16 +238,15 @@ async fn settle(client: &Client, key: &Key, values: Vec<SavedValue>, keep: bool)
         };
         match retried(put).await {
             Ok(_) => is_replaced = true,
-            // The value has expired since the dump was read, or the cluster's clock is ahead of this machine's.
-            Err(sloop_client::Error::Failure(Failure::AlreadyExpired { .. })) => {}
+            Err(sloop_client::Error::Failure(Failure::AlreadyExpired { .. })) => expired += 1,
             Err(error) => return Err(error),
         }
     }
-    if !is_replaced {
+    if !is_replaced && !held.is_empty() {
         let id = operation_id(0, digest(None, &seen, None));
         retried(|| client.delete(key).context(seen.clone()).operation_id(id.clone())).await?;
     }
-    Ok(true)
+    Ok(Settled { is_written: is_replaced || !held.is_empty(), expired })
 }
 
 /// The same write on the same state of the key has the same id, also in another process. So a load that was killed can
@@ -326,6 +337,8 @@ mod tests {
 
         settle(&client, &key, vec![expired.clone(), lasting.clone()], false).await.unwrap();
         assert_eq!(line::values(&client.get(&key).await.unwrap()), [lasting]);
+        let again = settle(&client, &key, vec![saved("b", None), expired.clone()], false).await.unwrap();
+        assert_eq!((again.is_written, again.expired), (false, 1));
         settle(&client, &key, vec![expired], false).await.unwrap();
         assert!(client.get(&key).await.unwrap().is_absent());
     }

@@ -161,8 +161,7 @@ impl Space {
         self.flushes.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has the output of a failed operation removed if it ran out of space. After any other error, the manifest on the
-    /// disk may already list that output.
+    /// Has the output of a failed operation removed if it ran out of space.
     pub(super) fn note_failure(&self, error: &LsmError) {
         if error.is_full() {
             self.has_orphans.store(true, Relaxed);
@@ -291,6 +290,12 @@ impl Lsm {
 
     /// Removes the output of failed operations, which fjall would keep until the next start.
     fn remove_orphans(&self) -> io::Result<()> {
+        // If only the last fsync failed, the manifest on the disk lists that output until the next one replaces it.
+        let current = fs::read(self.data.path().join(lsm_tree::file::CURRENT_VERSION_FILE))?;
+        if !current.starts_with(&self.data.tree.current_version().id().to_le_bytes()) {
+            self.space.has_orphans.store(true, Relaxed);
+            return Ok(());
+        }
         let mut known = self.file_paths();
         known.extend(self.space.ledger().obsolete.iter().cloned());
         for directory in [lsm_tree::file::TABLES_FOLDER, lsm_tree::file::BLOBS_FOLDER] {

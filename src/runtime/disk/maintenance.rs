@@ -240,11 +240,11 @@ impl Keeper {
     fn relieve(&mut self) {
         let Parts { lsm, clock, is_calm, .. } = &self.parts;
         let begun = clock.instant();
-        if self.known.is_damaged || !self.may_have_garbage || begun < self.relieve_at || !lsm.is_short_of_space() {
+        if !self.may_have_garbage || begun < self.relieve_at || !lsm.is_short_of_space() {
             return;
         }
         let is_cheap = is_calm() && !lsm.level_0_is_deep() && lsm.size().bytes_on_disk <= RECLAIM_BYTES_MAX;
-        if !self.is_full && !is_cheap {
+        if !self.is_full && (self.known.is_damaged || !is_cheap) {
             return;
         }
         let result = self.reclaim();
@@ -258,13 +258,9 @@ impl Keeper {
         self.relieve_at = ended + pause;
     }
 
-    /// Takes a step of compaction if one is due, and returns whether it did. Skips a damaged tree: each step would
-    /// fail at the damaged block.
+    /// Takes a step of compaction if one is due, and returns whether it did. In a damaged tree, only the steps that
+    /// read a damaged block fail.
     fn compact(&mut self) -> bool {
-        if self.known.is_damaged {
-            self.parts.lsm.do_without_compaction();
-            return false;
-        }
         if self.parts.clock.instant() < self.compact_at {
             return false;
         }
@@ -277,9 +273,11 @@ impl Keeper {
     /// Reports the error, and returns how long to back off.
     fn on_compaction_failed(&mut self, error: &LsmError) -> Duration {
         if error.is_damage() {
-            self.on_damage();
-            // The scrub finds the partitions that are affected.
-            self.on_order(Order::Scrub);
+            if !self.known.is_damaged {
+                self.on_damage();
+                // The scrub finds the partitions that are affected.
+                self.on_order(Order::Scrub);
+            }
             return RECLAIM_PERIOD;
         }
         let backoff = if error.is_full() { NO_ROOM_BACKOFF } else { RECLAIM_PERIOD };

@@ -161,9 +161,9 @@ impl Space {
         self.flushes.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has the output of a failed operation removed if it ran out of space.
+    /// Has the output of a failed operation removed if it ran out of space or met damage.
     pub(super) fn note_failure(&self, error: &LsmError) {
-        if error.is_full() {
+        if error.is_full() || error.is_damage() {
             self.has_orphans.store(true, Relaxed);
         }
     }

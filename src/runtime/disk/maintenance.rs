@@ -166,7 +166,10 @@ impl Keeper {
             let next = next.min(self.poll_at);
             match orders.recv_timeout(next.since(self.parts.clock.instant())) {
                 Ok(Order::Stop) | Err(flume::RecvTimeoutError::Disconnected) => return,
-                Ok(order) => self.on_order(order),
+                Ok(order) => {
+                    self.on_order(order);
+                    self.poll();
+                }
                 Err(flume::RecvTimeoutError::Timeout) => self.on_time(),
             }
             self.shown.send_if_modified(|shown| {
@@ -198,15 +201,20 @@ impl Keeper {
         }
     }
 
-    fn on_time(&mut self) {
-        let now = self.parts.clock.instant();
-        if self.poll_at <= now {
+    /// Checks the disk space and takes a step of compaction, if that is due.
+    fn poll(&mut self) {
+        if self.poll_at <= self.parts.clock.instant() {
             self.parts.lsm.tidy();
             self.log_fullness();
             self.relieve();
             let pause = if self.compact() { Duration::ZERO } else { POLL_PERIOD };
             self.poll_at = self.parts.clock.instant() + pause;
         }
+    }
+
+    fn on_time(&mut self) {
+        let now = self.parts.clock.instant();
+        self.poll();
         if self.scrub.next_at.is_some_and(|next| next <= now) {
             self.scrub_some();
         }

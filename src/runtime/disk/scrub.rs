@@ -154,7 +154,15 @@ fn check_file(file: TreeFile) -> Found {
 }
 
 fn check_partition(lsm: &Lsm, ring: Ring, partition: Partition) -> Found {
-    match lsm.check_partition(ring, partition) {
+    // Only this thread compacts, and flushes must not wait for the whole partition. The next regular step of
+    // compaction reports a failure.
+    let mut is_failing = false;
+    let compact = || {
+        if !is_failing && lsm.level_0_is_deep() {
+            is_failing = lsm.catch_up().is_err();
+        }
+    };
+    match lsm.check_partition(ring, partition, compact) {
         Ok(checked) if checked.stored == checked.found => Found::Sound(0),
         Ok(checked) => Found::WrongTree(partition, Box::new(checked)),
         Err(error) if error.is_damage() => Found::Unreadable(partition),

@@ -13,7 +13,7 @@ use sloop_store::keyspace::Place;
 use sloop_wire::ring::{Partition, Ring};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Lsm, LsmError, page_range};
+use super::{Lsm, LsmError, SLICE, page_range};
 
 /// Bytes of a file that are read at a time.
 const PIECE_BYTES: usize = 256 * 1024;
@@ -81,11 +81,17 @@ impl Lsm {
         tables.chain(values).map(|(path, checksum)| TreeFile { path, checksum }).collect()
     }
 
-    /// Reads all sets of a partition, and builds their Merkle tree.
+    /// Reads all sets of a partition, and builds their Merkle tree. `between` is called every 512 entries, to do other
+    /// work.
     ///
     /// # Errors
     /// [`LsmError`]; see [`LsmError::is_damage`].
-    pub fn check_partition(&self, ring: Ring, partition: Partition) -> Result<CheckedPartition, LsmError> {
+    pub fn check_partition(
+        &self,
+        ring: Ring,
+        partition: Partition,
+        mut between: impl FnMut(),
+    ) -> Result<CheckedPartition, LsmError> {
         let snapshot = self.database.snapshot();
         let key = keyspace::tree_key(partition);
         let stored = snapshot.get(&self.data, &key).map_err(|cause| self.error("cannot read", cause))?;
@@ -93,7 +99,10 @@ impl Lsm {
         let stored = stored.map_err(|cause| self.foreign(cause))?.map(|(_, tree)| tree);
         let mut found = MerkleTrees::default();
         let range = page_range(partition, b"", None);
-        for entry in range.into_iter().flat_map(|range| snapshot.range(&self.data, range)) {
+        for (at, entry) in range.into_iter().flat_map(|range| snapshot.range(&self.data, range)).enumerate() {
+            if at % SLICE == SLICE - 1 {
+                between();
+            }
             let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
             let place = Place::from_set_key(&key).map_err(|cause| self.foreign(cause))?;
             let Some(set) = self.decode_or_skip(&place.key, &value) else { continue };

@@ -31,7 +31,7 @@ impl Lsm {
             if lost.contains(&partition) {
                 continue;
             }
-            match self.check_partition(ring, partition) {
+            match self.check_partition(ring, partition, || {}) {
                 Ok(checked) if checked.found.is_empty() => {}
                 Ok(checked) => trees.put(partition, checked.found),
                 Err(error) if error.is_damage() => {
@@ -152,7 +152,7 @@ mod tests {
             assert_eq!(repaired.get(place).unwrap(), expected, "{place:?}");
         }
         for partition in (0..ring().partitions()).map(Partition) {
-            let checked = repaired.check_partition(ring(), partition).unwrap();
+            let checked = repaired.check_partition(ring(), partition, || {}).unwrap();
             assert_eq!(checked.stored, checked.found);
         }
         assert!(repaired.files().iter().all(|file| matches!(file.check(), Ok(Checked::Sound(_)))));

@@ -380,7 +380,7 @@ fn an_undecodable_key_does_not_fail_the_rest_of_its_partition() {
     let page = lsm.scan(ring(), all, vec![], || true).unwrap().unwrap();
     assert_eq!(page.names.iter().map(|name| &name.key).collect::<Vec<_>>(), [&sets[0].0, &sets[2].0]);
     assert_eq!(lsm.snapshot().map(Result::unwrap).count(), 2);
-    lsm.check_partition(ring(), Partition(0)).unwrap();
+    lsm.check_partition(ring(), Partition(0), || {}).unwrap();
 }
 
 #[test]

@@ -29,6 +29,9 @@ const FLOOR_BYTES_PER_CORE: u64 = 8 * MIB;
 /// Headroom at which a full node accepts puts again, in addition to 1/32 of the tree. Keeps readiness from flapping.
 const RESUME_BYTES: u64 = 8 * MIB;
 
+/// Upper bound of that headroom. It also applies after each start, when a large node may not have been full at all.
+const RESUME_BYTES_MAX: u64 = 256 * MIB;
+
 /// Allowance for small files such as manifests, which every operation writes.
 const METADATA_BYTES: u64 = MIB;
 
@@ -185,7 +188,7 @@ impl Lsm {
         }
         let mut headroom = usage.headroom(ballast.floor);
         let was_full = self.space.headroom() == 0;
-        if was_full && headroom < RESUME_BYTES + usage.tree / 32 {
+        if was_full && headroom < (RESUME_BYTES + usage.tree / 32).min(RESUME_BYTES_MAX) {
             headroom = 0;
         }
         self.space.headroom.store(headroom, Relaxed);

@@ -36,9 +36,11 @@ const GRACE_WHEN_FULL: Duration = Duration::from_secs(5);
 pub(super) struct ExpiredValues {
     /// The next pass begins at this time.
     next: Instant,
-    /// The clock of the cluster when the last pass began; `None` if it was not certain.
+    /// The first pass after this time samples the clock: once per grace period, even if passes are more frequent.
+    sample_at: Instant,
+    /// The last sample of the cluster's clock; `None` if it was not certain.
     clock: Option<ClusterClock>,
-    /// The same for the pass before.
+    /// The sample before that one.
     clock_before: Option<ClusterClock>,
     /// Partitions that the pass has not read to the end.
     left: BTreeSet<Partition>,
@@ -65,9 +67,14 @@ impl GarbageCollection {
         }
         self.expired.next = next;
         let clock = Some(core.view.clock).filter(|clock| clock.is_certain);
-        self.expired.clock_before = std::mem::replace(&mut self.expired.clock, clock);
+        if self.expired.sample_at <= core.now.instant {
+            self.expired.sample_at = core.now.instant + self.grace;
+            self.expired.clock_before = std::mem::replace(&mut self.expired.clock, clock);
+        } else {
+            self.expired.clock = self.expired.clock.or(clock);
+        }
         let needs_help = !self.is_settled(core) || self.is_crowded || core.budget.is_out_of_space;
-        if needs_help && !core.stopped && self.expired.clock_before.is_some() {
+        if needs_help && !core.stopped && self.earlier_clock(core).is_some() {
             let partitions: Arc<[Partition]> = core.partitions_of_core().filter(|one| core.owns(*one)).collect();
             core.survey(Surveying::ExpiredValues(Arc::clone(&partitions)), Survey::Sums(partitions));
         }
@@ -121,11 +128,16 @@ impl GarbageCollection {
         if core.budget.is_out_of_space { self.grace.min(GRACE_WHEN_FULL) } else { self.grace }
     }
 
+    /// A sample of the cluster's clock, which later jumps do not affect. A full node cannot wait for its second sample.
+    fn earlier_clock(&self, core: &Core) -> Option<ClusterClock> {
+        self.expired.clock_before.or(self.expired.clock.filter(|_| core.budget.is_out_of_space))
+    }
+
     /// Whether a set has values, and all of them expired long ago. A node that is cut off cannot tell: its own clock
-    /// may be wrong. Most clocks may be wrong too, as after a power failure. So the values must have expired by the
-    /// clock of the last pass as well: operators have that long to correct the clocks.
+    /// may be wrong. Most clocks may be wrong too, as after a power failure. So the values must have expired by an
+    /// earlier clock as well: operators have a grace period to correct the clocks.
     fn is_long_over(&self, core: &Core, expires_at: Option<WallTime>) -> bool {
-        let Some(before) = self.expired.clock_before.filter(|_| core.view.clock.is_certain) else { return false };
+        let Some(before) = self.earlier_clock(core).filter(|_| core.view.clock.is_certain) else { return false };
         let now = core.cluster_time().min(core.time_by(before));
         let long = u64::try_from((GRACES * self.expiry_grace(core)).as_millis()).unwrap_or(u64::MAX);
         let is_over = |expires_at: WallTime| expires_at.0.saturating_add(long) <= now.0;

@@ -244,14 +244,17 @@ impl Keeper {
         }
     }
 
-    /// Rewrites the tree if space is short. Once the disk is full, this takes priority over the latency of requests.
+    /// Rewrites the tree if space is short. Once the disk is almost full, this takes priority over request latency.
     fn relieve(&mut self) {
         let Parts { lsm, clock, is_calm, .. } = &self.parts;
         let begun = clock.instant();
         if !self.may_have_garbage || begun < self.relieve_at || !lsm.is_short_of_space() {
             return;
         }
-        let is_cheap = is_calm() && !lsm.level_0_is_deep() && lsm.size().bytes_on_disk <= RECLAIM_BYTES_MAX;
+        // Garbage also enlarges the reserve, so waiting for a calm moment any longer would soon stop puts.
+        let is_urgent = lsm.space().headroom() <= lsm.size().bytes_on_disk / 16;
+        let is_cheap =
+            (is_urgent || is_calm()) && !lsm.level_0_is_deep() && lsm.size().bytes_on_disk <= RECLAIM_BYTES_MAX;
         if !self.is_full && (self.known.is_damaged || !is_cheap) {
             return;
         }

@@ -200,13 +200,12 @@ impl Membership {
             return;
         }
         self.is_dirty = false;
-        self.has_appended = false;
-        self.persisted_at = self.now.instant;
+        let advances = self.take_watermark_increment();
         let progress = Progress { stamp: self.newest.stamp(), mark: self.mark };
         let mut rows = self.rows.clone();
         let own = rows.get_mut(self.me).expect("a node has a row of its own");
         own.progress.join(progress);
-        own.watermark.current = own.watermark.current.saturating_add(1);
+        own.watermark.current = own.watermark.current.saturating_add(advances.into());
         let watermark = own.watermark.current;
         let orders = std::mem::take(&mut self.orders);
         self.writing = Some(Writing { layouts: self.newest.clone(), progress: own.progress, watermark, orders });

@@ -126,8 +126,8 @@ pub struct Membership {
     writing: Option<Writing>,
     /// Whether some state is neither durable nor being written.
     is_dirty: bool,
-    /// When the last write to disk began, and whether a core has appended to its log since.
-    persisted_at: Instant,
+    /// When the watermark was last incremented, and whether a core has appended to its log since.
+    watermark_at: Instant,
     has_appended: bool,
     /// Whether the last write failed, and the next try is not due yet.
     awaits_retry: bool,
@@ -202,7 +202,7 @@ impl Membership {
             reached: BTreeSet::new(),
             writing: None,
             is_dirty: true,
-            persisted_at: now.instant,
+            watermark_at: now.instant,
             has_appended: false,
             awaits_retry: false,
             has_begun: false,

@@ -36,12 +36,23 @@ impl Row {
 }
 
 impl Membership {
-    /// Schedules a write of the membership's state if the watermark is due: every such write increments it.
+    /// Schedules a write of the membership's state if the watermark is due.
     pub(super) fn advance_watermark(&mut self) {
         let interval = if self.has_appended { INTERVAL_BUSY } else { INTERVAL_IDLE };
-        if self.rows.len() > 1 && self.now.instant.since(self.persisted_at) >= interval {
+        if self.rows.len() > 1 && self.now.instant.since(self.watermark_at) >= interval {
             self.is_dirty = true;
         }
+    }
+
+    /// Whether the state that is about to be written increments the watermark. A start alone does not, so a copy of the
+    /// data directory that is rejected before it stores anything leaves the original running.
+    pub(super) fn take_watermark_increment(&mut self) -> bool {
+        let is_due = self.has_appended || self.now.instant.since(self.watermark_at) >= INTERVAL_IDLE;
+        if is_due {
+            self.has_appended = false;
+            self.watermark_at = self.now.instant;
+        }
+        is_due
     }
 
     /// Records the watermark in a gossip packet, unless the packet is from another start than the sender's row.

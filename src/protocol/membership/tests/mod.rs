@@ -331,10 +331,7 @@ fn of_a_data_directory_and_its_copy_only_one_may_serve() {
 
         world.run(seconds(5));
         let refused: Vec<&Refusal> = [2, copy].into_iter().filter_map(|at| world.nodes[at].refused.as_ref()).collect();
-        // Both stop if a peer had accepted the loser, because the winner may lack writes that the loser acknowledged.
-        let is_rolled_back = world.knowledge(0).rows.get(world.id(2)).unwrap().is_rolled_back;
-        assert_eq!(refused.len(), if is_rolled_back { 2 } else { 1 }, "seed {seed}: {refused:?}");
-        assert!(is_rolled_back || matches!(refused[..], [Refusal::Clone { .. }]), "seed {seed}: {refused:?}");
+        assert!(matches!(refused[..], [Refusal::Clone { .. }]), "seed {seed}: {refused:?}");
     }
 }
 

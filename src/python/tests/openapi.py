@@ -47,7 +47,10 @@ def check_generated_client():
 
     assert put.sync("a b/c", client=client, body=File(io.BytesIO(b"\0\xff")), if_match=first.headers["ETag"]).ok
     assert get.sync("a b/c", client=client).value_base_64 == "AP8="
-    assert [entry.key for entry in list_.sync(client=client, prefix="a b").keys] == ["a b/c"]
+    pages = [list_.sync(client=client, prefix="a b")]
+    while pages[-1].next_ is not None:
+        pages.append(list_.sync(client=client, prefix="a b", cursor=pages[-1].next_))
+    assert [entry.key for page in pages for entry in page.keys] == ["a b/c"]
     assert delete.sync("a b/c", client=client).tombstone
     assert get.sync("a b/c", client=client).found is False
     assert len(cluster.sync(client=client).nodes) == 1

@@ -233,7 +233,7 @@ impl State {
 
 impl Ticket {
     /// Moves an unauthenticated connection to another stage, and evicts the oldest one there if the stage is full. A
-    /// connection that has buffers keeps them, so it never returns to an earlier stage. Returns whether one was evicted.
+    /// connection that has buffers keeps them, so it never returns to an earlier stage. Returns true on an eviction.
     pub(crate) fn set_stage(&self, stage: Stage) -> bool {
         let (mut state, class) = (self.pool.lock(), Class::Unauthenticated(stage));
         let Some(&Entry { class: Class::Unauthenticated(current), .. }) = state.entries.get(&self.id) else {

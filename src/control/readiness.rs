@@ -1,5 +1,5 @@
 //! Decides whether a node is ready. `/health/ready`, `sloop cluster status` and the dashboard all show the result of
-//! [`problems`].
+//! `problems`.
 //!
 //! Readiness covers only the node's own ability to serve. A broken link to one peer is reported, but makes the node
 //! unready only if too few peers remain for a quorum, so one bad node does not take the healthy ones out of a load

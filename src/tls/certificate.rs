@@ -115,7 +115,7 @@ impl Certificate {
         self.issuer == self.subject
     }
 
-    /// Explains why no node can use this certificate, whoever has signed it. The text continues "the certificate".
+    /// Returns why no node can use this certificate, regardless of its issuer, as a phrase to follow "the certificate".
     pub(super) fn defect(&self) -> Option<&'static str> {
         if self.is_version_1 {
             Some(

@@ -4,7 +4,7 @@
 //! # name  token          rights      prefixes of keys (none: all keys)
 //! shop    sha256:9f86..  read,write  cart: user:
 //! ```
-//! The file has only hashes, so it is no secret. A word that starts with `#` starts a comment. Special characters in
+//! The file has only hashes, so it is not secret. A word that starts with `#` starts a comment. Special characters in
 //! prefixes are percent-encoded.
 //!
 //! Every word after the rights grants access to more keys, so a word that was probably not meant as a prefix is an

@@ -4,11 +4,12 @@ use std::fs::{self, File};
 use std::os::unix::fs::symlink;
 use std::process::{Command, Stdio};
 
+use rustix::fs::{CWD, Mode, mkfifoat};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
-use crate::harness::{Home, Node, SLOOP, prepare};
+use crate::harness::{Home, Node, SLOOP};
 
 const HEAD: &str = "{\"sloop\":\"dump\",\"format\":1}\n";
 
@@ -156,7 +157,7 @@ fn a_backup_is_read_only_from_regular_files_in_its_directory() {
     shell.forge_backup("link", NAME, &dump);
     symlink(&outside, path("link").join(NAME)).unwrap();
     shell.forge_backup("fifo", NAME, &dump);
-    prepare(&["mkfifo", path("fifo").join(NAME).to_str().unwrap()]);
+    mkfifoat(CWD, path("fifo").join(NAME), Mode::RUSR | Mode::WUSR).unwrap();
     shell.forge_backup("sparse", NAME, &dump);
     File::create(path("sparse").join(NAME)).unwrap().set_len(1 << 40).unwrap();
     let broken = dump.replace("{\"keys\":1}", "garbage");

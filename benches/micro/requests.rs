@@ -1,7 +1,7 @@
 //! A request from its frame to its response: decoding, the shard, the store and encoding. Sockets and the disk take no
 //! time.
 
-use std::sync::Arc;
+use std::cell::Cell;
 
 use bytes::{Bytes, BytesMut};
 use divan::Bencher;
@@ -13,12 +13,12 @@ use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_store::{Engine, Lookup};
 use sloop_wire::limits::{DEADLINE_DEFAULT, PARTITIONS};
-use sloop_wire::message::{Answer, Call, Causality, Get, Put, Request, Terms};
+use sloop_wire::message::{Answer, Call, Request};
 use sloop_wire::ring::Cores;
-use sloop_wire::types::{ActorId, CoreId, Instant, Now, WallTime};
+use sloop_wire::types::{ActorId, CoreId, Instant, Key, Now, WallTime};
 use sloop_wire::{CallId, Frame, decode_call, encode_answer, encode_call};
 
-use crate::samples::{key, value};
+use crate::samples::{self, key};
 use crate::store::{LIFE, engine};
 
 /// Keys in memory.
@@ -35,8 +35,6 @@ struct Node {
     engine: Engine,
     effects: Effects,
     responses: BytesMut,
-    /// The number of the next key.
-    next: usize,
 }
 
 impl Node {
@@ -45,19 +43,18 @@ impl Node {
         let view = View::alone("node-a", Cores { count: 1, salt: 0 }, PARTITIONS);
         let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
         let (shard, responses) = (Shard::new(NOW.instant, config), BytesMut::new());
-        let mut node = Node { shard, engine: engine(), effects: Effects::new(), responses, next: 0 };
-        (0..KEYS.div_ceil(BATCH)).for_each(|_| node.serve_batch(put));
+        let mut node = Node { shard, engine: engine(), effects: Effects::new(), responses };
+        for first in (0..KEYS).step_by(BATCH) {
+            node.serve_batch(&batch(put, first));
+        }
         node
     }
 
-    /// Serves requests for the next keys, up to the responses.
-    fn serve_batch(&mut self, frame: impl Fn(usize) -> Bytes) {
+    /// Serves encoded requests, up to the responses.
+    fn serve_batch(&mut self, frames: &[Bytes]) {
         self.responses.clear();
-        for id in 0..BATCH as u64 {
-            let frame = frame(self.next % KEYS);
-            // The step is coprime to `KEYS`, so consecutive keys lie far apart in memory.
-            self.next += 7_919;
-            let Call::One(request) = decode_call(Frame::owned(&frame)).unwrap() else {
+        for (id, frame) in (0..).zip(frames) {
+            let Call::One(request) = decode_call(Frame::owned(frame)).unwrap() else {
                 unreachable!("a single request")
             };
             let held = self.engine.held(request.key().unwrap());
@@ -102,18 +99,31 @@ fn encoded(request: Request) -> Bytes {
     out.freeze()
 }
 
-fn get(n: usize) -> Bytes {
-    encoded(Request::Get(Get::new(key(n))))
+/// The key of the `n`th request. The step is coprime to `KEYS`, so consecutive keys lie far apart in memory.
+fn nth_key(n: usize) -> Key {
+    key(n * 7_919 % KEYS)
 }
 
-fn put(n: usize) -> Bytes {
-    let (key, value, terms) = (key(n), value(100), Terms::default());
-    encoded(Request::Put(Put { key, value, causality: Causality::Blind, operation: None, terms }))
+fn get(n: usize) -> Request {
+    samples::get(nth_key(n))
 }
 
-fn serve(bencher: Bencher<'_, '_>, request: fn(usize) -> Bytes) {
-    let (mut node, frames) = (Node::new(), Arc::new((0..KEYS).map(request).collect::<Vec<_>>()));
-    bencher.counter(ItemsCount::new(BATCH)).bench_local(|| node.serve_batch(|n| frames[n].clone()));
+fn put(n: usize) -> Request {
+    samples::put(nth_key(n), 100, n)
+}
+
+/// Encodes a batch of requests, from the `first`th on.
+fn batch(request: fn(usize) -> Request, first: usize) -> Vec<Bytes> {
+    (first..first + BATCH).map(|n| encoded(request(n))).collect()
+}
+
+/// Each request is new, because the node would take a repeated operation id for a retry.
+fn serve(bencher: Bencher<'_, '_>, request: fn(usize) -> Request) {
+    let (mut node, next) = (Node::new(), Cell::new(KEYS + BATCH));
+    bencher
+        .counter(ItemsCount::new(BATCH))
+        .with_inputs(|| batch(request, next.replace(next.get() + BATCH)))
+        .bench_local_refs(|frames| node.serve_batch(frames));
 }
 
 /// Reads 64 keys.

@@ -1,7 +1,8 @@
 //! Sample data for the benchmarks.
 
 use sloop_protocol::causality::{CausalHistory, Supersedes, VersionSet, Write};
-use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
+use sloop_wire::message::{Causality, Get, Put, Request, Sent, Terms};
+use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 
 /// Sizes of values in bytes: a counter, a small document, a page.
 pub(crate) const VALUE_BYTES: [usize; 3] = [16, 256, 16 * 1_024];
@@ -12,6 +13,22 @@ pub(crate) fn key(n: usize) -> Key {
 
 pub(crate) fn value(bytes: usize) -> Value {
     Value::new(vec![b'v'; bytes]).unwrap()
+}
+
+/// The options that the Rust client sends by default.
+fn terms() -> Terms {
+    Terms { deadline_ms: 4_500, sent: Some(Sent { at_ms: 1, begin_ms: 50 }), ..Terms::default() }
+}
+
+/// A GET as the Rust client sends it.
+pub(crate) fn get(key: Key) -> Request {
+    Request::Get(Get { key, terms: terms(), after: None })
+}
+
+/// A PUT as the Rust client sends it. `count` makes its operation id unique.
+pub(crate) fn put(key: Key, bytes: usize, count: usize) -> Request {
+    let operation = Some(OperationId::new(format!("5eed5eed5eed5eed-{count:x}")).unwrap());
+    Request::Put(Put { key, value: value(bytes), causality: Causality::Blind, operation, terms: terms() })
 }
 
 pub(crate) fn dot(actor: usize, counter: u64) -> Dot {

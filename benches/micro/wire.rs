@@ -4,11 +4,11 @@ use bytes::{Bytes, BytesMut};
 use divan::counter::{BytesCount, ItemsCount};
 use divan::{Bencher, black_box};
 use sloop_wire::frame::CALL_BYTES_MAX;
-use sloop_wire::message::{Answer, Call, Causality, Found, Get, Level, Put, Reply, Request, Sibling, Terms, Written};
+use sloop_wire::message::{Answer, Call, Found, Level, Reply, Sibling, Written};
 use sloop_wire::types::WallTime;
 use sloop_wire::{CallId, Frame, decode_answer, decode_call, encode_answer, encode_call, next_frame};
 
-use crate::samples::{VALUE_BYTES, dot, key, value};
+use crate::samples::{self, VALUE_BYTES, dot, key, value};
 
 /// Calls in one read from a busy connection.
 const FRAMES: usize = 128;
@@ -27,12 +27,11 @@ const LEVEL: Level = Level {
 };
 
 fn get() -> Call {
-    Call::One(Request::Get(Get::new(key(17))))
+    Call::One(samples::get(key(17)))
 }
 
 fn put(bytes: usize) -> Call {
-    let (key, value, terms) = (key(17), value(bytes), Terms::default());
-    Call::One(Request::Put(Put { key, value, causality: Causality::Blind, operation: None, terms }))
+    Call::One(samples::put(key(17), bytes, 1_000_000))
 }
 
 fn found(bytes: usize) -> Answer {

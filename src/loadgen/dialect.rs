@@ -1,5 +1,7 @@
 //! The client side of one wire protocol: encodes requests and decodes responses. It works on bytes, without a socket.
 
+use std::time::Instant;
+
 use super::workload::KEY_BYTES;
 
 /// The number of a request in flight on its connection, below [`Plan::pipeline`](crate::driver::Plan::pipeline).
@@ -107,8 +109,8 @@ pub trait Dialect: Clone + Send + 'static {
     /// Forgets the last connection, and encodes the first message of a new one.
     fn open(&mut self, out: &mut Vec<u8>) -> Opening;
 
-    /// Encodes a request.
-    fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, out: &mut Vec<u8>);
+    /// Encodes a request that is sent at `now`.
+    fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, now: Instant, out: &mut Vec<u8>);
 
     /// Decodes the first message in `from`; `None` if it is not complete yet. Replies that the protocol requires, such
     /// as acknowledgements, are added to `out`.

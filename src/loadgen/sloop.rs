@@ -1,49 +1,84 @@
 //! The [`Dialect`] of sloop's binary protocol (docs/PROTOCOL.md).
 //!
-//! To save CPU time, each kind of request is encoded once, as a template. A request is a copy of its template with a
-//! new id, key, value and context.
+//! Requests are those that the bundled clients send by default: each has a deadline and the time at which it was sent,
+//! and each write has an operation id. The generator neither retries nor hedges, so like the Python client it sets no
+//! [`Sent::begin_ms`].
+//!
+//! To save CPU time, each kind of request is encoded once, as a template. A request is a copy of its template with the
+//! fields filled in that change.
 
 use std::fmt::Display;
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use sloop_checker::Shown;
 use sloop_wire::handshake::{Features, Handshake, Kind, Token, VERSIONS, decode_handshake_reply};
-use sloop_wire::message::{Answer, Call, Causality, Failure, Get, Put, Reply, Request, Sibling, Terms};
-use sloop_wire::types::{Dot, Key, Value};
+use sloop_wire::limits::{DEADLINE_DEFAULT, DEADLINE_MAX};
+use sloop_wire::message::{Answer, Call, Causality, Failure, Get, Put, Reply, Request, Sent, Sibling, Terms};
+use sloop_wire::types::{Dot, Key, OperationId, Value};
 use sloop_wire::{CallId, Frame, Peek, decode_answer, encode_call, peek};
 
 use super::dialect::{Decoded, Dialect, KeyRequest, Message, Opening, Outcome, RequestError, Slot};
-use super::workload::KEY_BYTES;
+use super::workload::{KEY_BYTES, write_digits};
 use crate::driver::{self, Plan, Running};
 use crate::recorder::Recorder;
 use crate::workload::Source;
 
-/// One connection to a node.
+/// One connection to a node. Clones share one sequence of operation ids, as the connections of a client do.
 #[derive(Clone, Debug)]
 pub struct Sloop {
     token: Token,
     welcomed: bool,
+    /// The zero of the clock for [`Sent::at_ms`].
+    epoch: Instant,
+    operation_ids: Option<Arc<OperationIds>>,
     get: Template,
     put: Template,
     put_with_context: Template,
 }
 
-/// Quorums and deadline of all requests. 0 stands for the setting of the cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Quorums {
-    /// R, the quorum of reads.
-    pub read: u8,
-    /// W, the quorum of writes.
-    pub write: u8,
-    /// Deadline of each request in milliseconds.
-    pub deadline_ms: u32,
+/// The options of all requests. The defaults are those of the bundled clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestOptions {
+    /// R, the quorum of reads; 0 for the setting of the cluster.
+    pub read_quorum: u8,
+    /// W, the quorum of writes; 0 for the setting of the cluster.
+    pub write_quorum: u8,
+    /// How long the client waits for a response, up to [`DEADLINE_MAX`]. The node gets nine tenths of this time.
+    pub deadline: Duration,
+    /// Whether each write has an operation id.
+    pub operation_ids: bool,
+}
+
+impl Default for RequestOptions {
+    fn default() -> RequestOptions {
+        RequestOptions { read_quorum: 0, write_quorum: 0, deadline: DEADLINE_DEFAULT, operation_ids: true }
+    }
 }
 
 impl Sloop {
-    /// A connection that authenticates with `token`, which may be empty.
-    pub fn new(token: Token) -> Sloop {
-        Sloop::with_quorums(token, Quorums::default())
+    /// Creates a connection that authenticates with `token`, which may be empty.
+    ///
+    /// # Errors
+    /// The operating system provides no random numbers for the operation ids.
+    pub fn new(token: Token, options: RequestOptions) -> io::Result<Sloop> {
+        let deadline_ms = (options.deadline.min(DEADLINE_MAX).as_millis() as u32 * 9 / 10).max(1);
+        let sent = Some(Sent { at_ms: 0, begin_ms: 0 });
+        let read = Terms { quorum: options.read_quorum, deadline_ms, sent, ..Terms::default() };
+        let write = Terms { quorum: options.write_quorum, ..read };
+        let operation_ids = if options.operation_ids { Some(Arc::new(OperationIds::new()?)) } else { None };
+        Ok(Sloop {
+            token,
+            welcomed: false,
+            epoch: crate::now(),
+            operation_ids,
+            get: Template::new(Method::Get, read, Lengths::default()),
+            put: Template::new(Method::Put, write, Lengths::default()),
+            put_with_context: Template::new(Method::Put, write, Lengths::default()),
+        })
     }
 
     /// Starts a run, like [`driver::start_recorded`]. This method is not generic, so the event loop is compiled with
@@ -53,19 +88,6 @@ impl Sloop {
     /// There are no free threads or file descriptors.
     pub fn start(&self, plan: &Plan, sources: Vec<Source>, recorder: Option<&Recorder>) -> io::Result<Running> {
         driver::start_recorded(plan, sources, self, recorder)
-    }
-
-    /// A connection that sends all requests with these quorums.
-    pub fn with_quorums(token: Token, Quorums { read, write, deadline_ms }: Quorums) -> Sloop {
-        let terms = |quorum| Terms { quorum, deadline_ms, ..Terms::default() };
-        let get = Request::Get(Get { key: zero_key(), terms: terms(read), after: None });
-        Sloop {
-            token,
-            welcomed: false,
-            get: Template::encode(get, terms(read), 0, 0),
-            put: Template::put(terms(write), None, 0),
-            put_with_context: Template::put(terms(write), Some(0), 0),
-        }
     }
 }
 
@@ -87,15 +109,20 @@ impl Dialect for Sloop {
         Opening::HandshakeReply
     }
 
-    fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, out: &mut Vec<u8>) {
-        match request {
-            KeyRequest::Get { key } => self.get.write(slot, key, &[], &[], out),
-            KeyRequest::Put { key, value, context } => {
-                let template = if context.is_some() { &mut self.put_with_context } else { &mut self.put };
-                let template = template.with_lengths(context.map(<[u8]>::len), value.len());
-                template.write(slot, key, context.unwrap_or_default(), value, out);
-            }
-        }
+    fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, now: Instant, out: &mut Vec<u8>) {
+        let (template, key, context, value) = match request {
+            KeyRequest::Get { key } => (&mut self.get, key, None, &[][..]),
+            KeyRequest::Put { key, value, context: None } => (&mut self.put, key, None, value),
+            KeyRequest::Put { key, value, context } => (&mut self.put_with_context, key, context, value),
+        };
+        let mut buffer = [0; OPERATION_ID_BYTES];
+        let operation = match &self.operation_ids {
+            Some(ids) if template.method != Method::Get => ids.next(&mut buffer),
+            _ => &[],
+        };
+        // The protocol lets this clock wrap around.
+        let sent_ms = now.saturating_duration_since(self.epoch).as_millis() as u32;
+        template.write(&Fields { slot, key, sent_ms, context, operation, value }, out);
     }
 
     fn decode<'a>(&mut self, from: &'a [u8], _out: &mut Vec<u8>) -> Result<Option<Decoded<'a>>, RequestError> {
@@ -144,13 +171,70 @@ impl Dialect for Sloop {
     }
 }
 
-/// An encoded request with zeros in place of its id, key, value and context.
+/// Generates operation ids in the format of the Rust client: 64 random bits in 16 hexadecimal digits, a dash, and a
+/// hexadecimal counter.
+#[derive(Debug)]
+struct OperationIds {
+    prefix: [u8; OPERATION_PREFIX_BYTES],
+    count: AtomicU64,
+}
+
+const OPERATION_PREFIX_BYTES: usize = 16 + 1;
+
+/// Maximum length of a generated operation id.
+const OPERATION_ID_BYTES: usize = OPERATION_PREFIX_BYTES + 16;
+
+impl OperationIds {
+    /// The prefix must not come from the seed of the run, or nodes would take a second run for retries of the first.
+    fn new() -> io::Result<OperationIds> {
+        let failed = |error| io::Error::other(format!("no random numbers for operation ids: {error}"));
+        let mut prefix = [b'-'; OPERATION_PREFIX_BYTES];
+        write_digits::<16>(&mut prefix[..16], getrandom::u64().map_err(failed)?);
+        Ok(OperationIds { prefix, count: AtomicU64::new(0) })
+    }
+
+    /// Writes the next id to the start of `buffer`, and returns that part.
+    fn next<'a>(&self, buffer: &'a mut [u8; OPERATION_ID_BYTES]) -> &'a [u8] {
+        let count = self.count.fetch_add(1, Ordering::Relaxed);
+        let digits = count.max(1).ilog(16) as usize + 1;
+        let id = &mut buffer[..OPERATION_PREFIX_BYTES + digits];
+        id[..OPERATION_PREFIX_BYTES].copy_from_slice(&self.prefix);
+        write_digits::<16>(&mut id[OPERATION_PREFIX_BYTES..], count);
+        id
+    }
+}
+
+/// The fields that change from request to request. `operation` and `value` are empty if the request has none.
+struct Fields<'a> {
+    slot: Slot,
+    key: &'a [u8; KEY_BYTES],
+    sent_ms: u32,
+    context: Option<&'a [u8]>,
+    operation: &'a [u8],
+    value: &'a [u8],
+}
+
+/// The lengths in bytes of those [`Fields`] that have no fixed size.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Lengths {
+    context: Option<usize>,
+    operation: usize,
+    value: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Method {
+    Get,
+    Put,
+}
+
+/// An encoded request with zeros in place of its [`Fields`].
 #[derive(Clone, Debug)]
 struct Template {
     frame: Vec<u8>,
+    method: Method,
     terms: Terms,
-    context_bytes: usize,
-    value_bytes: usize,
+    lengths: Lengths,
 }
 
 /// Offset of the id: after the length of the frame.
@@ -159,50 +243,52 @@ const ID_AT: usize = 4;
 /// Offset of the key: after the id, the kind and the length of the key.
 const KEY_AT: usize = ID_AT + 8 + 1 + 2;
 
-/// Offset of the context in a put: after the key, the terms, the tag of the causality and the length of the context.
-const CONTEXT_AT: usize = KEY_AT + KEY_BYTES + 6 + 1 + 4;
-
 impl Template {
-    fn put(terms: Terms, context_bytes: Option<usize>, value_bytes: usize) -> Template {
-        let causality = match context_bytes {
+    fn new(method: Method, terms: Terms, lengths: Lengths) -> Template {
+        let key = Key::new([0; KEY_BYTES]).expect("a length within its bounds");
+        let causality = match lengths.context {
             None => Causality::Blind,
             Some(length) => Causality::Context(Bytes::from(vec![0; length])),
         };
-        let value = Value::new(vec![0; value_bytes]).expect("the caller has checked the length");
-        let put = Put { key: zero_key(), value, causality, operation: None, terms };
-        Template::encode(Request::Put(put), terms, context_bytes.unwrap_or(0), value_bytes)
-    }
-
-    fn encode(request: Request, terms: Terms, context_bytes: usize, value_bytes: usize) -> Template {
+        let operation = OperationId::new(vec![0; lengths.operation]).ok();
+        let value = Value::new(vec![0; lengths.value]).expect("the caller has checked the length");
+        let request = match method {
+            Method::Get => Request::Get(Get { key, terms, after: None }),
+            Method::Put => Request::Put(Put { key, value, causality, operation, terms }),
+        };
         let mut frame = BytesMut::new();
         let encoded = encode_call(&mut frame, CallId::NONE, &Call::One(request));
         encoded.expect("a key, a value and a context that a node gave out fit in a frame");
-        Template { frame: frame.to_vec(), terms, context_bytes, value_bytes }
+        Template { frame: frame.to_vec(), method, terms, lengths }
     }
 
-    /// The template for these lengths. It is encoded again if they have changed.
-    fn with_lengths(&mut self, context_bytes: Option<usize>, value_bytes: usize) -> &Template {
-        if (self.context_bytes, self.value_bytes) != (context_bytes.unwrap_or(0), value_bytes) {
-            *self = Template::put(self.terms, context_bytes, value_bytes);
+    /// Appends a request to `out`. The template is encoded again if the length of a field has changed.
+    fn write(&mut self, fields: &Fields<'_>, out: &mut Vec<u8>) {
+        let &Fields { slot, key, sent_ms, context, operation, value } = fields;
+        let lengths = Lengths { context: context.map(<[u8]>::len), operation: operation.len(), value: value.len() };
+        if self.lengths != lengths {
+            *self = Template::new(self.method, self.terms, lengths);
         }
-        self
-    }
-
-    fn write(&self, slot: Slot, key: &[u8; KEY_BYTES], context: &[u8], value: &[u8], out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(&self.frame[..self.frame.len() - value.len()]);
         out.extend_from_slice(value);
-        let frame = &mut out[start..];
-        frame[ID_AT..ID_AT + 8].copy_from_slice(&(u64::from(slot.0) + 1).to_le_bytes());
-        frame[KEY_AT..KEY_AT + KEY_BYTES].copy_from_slice(key);
-        if !context.is_empty() {
-            frame[CONTEXT_AT..CONTEXT_AT + context.len()].copy_from_slice(context);
+        // Fills in a field, and returns the offset of its end.
+        let mut fill = |offset: usize, field: &[u8]| {
+            out[start + offset..][..field.len()].copy_from_slice(field);
+            offset + field.len()
+        };
+        fill(ID_AT, &(u64::from(slot.0) + 1).to_le_bytes());
+        let mut offset = fill(KEY_AT, key);
+        offset += 1 + 1 + 4; // quorum, flags and deadline
+        offset = fill(offset, &sent_ms.to_le_bytes());
+        offset += 2 + 1; // time to begin, and tag of the causality
+        if let Some(context) = context {
+            offset = fill(offset + 4, context);
+        }
+        if !operation.is_empty() {
+            fill(offset + 2, operation);
         }
     }
-}
-
-fn zero_key() -> Key {
-    Key::new(vec![0; KEY_BYTES]).expect("a length within its bounds")
 }
 
 fn malformed(error: impl Display) -> RequestError {
@@ -245,153 +331,4 @@ fn request_error(failure: &Failure) -> RequestError {
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-    use sloop_wire::handshake::{Limits, Welcome, encode_handshake_reply};
-    use sloop_wire::message::{Found, Level, Written};
-    use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, WallTime};
-    use sloop_wire::{Frame, decode_call, encode_answer, next_frame};
-    use smallvec::SmallVec;
-
-    use super::*;
-
-    const DOT: Dot = Dot { actor: ActorId(1), counter: 2 };
-
-    fn welcomed() -> Sloop {
-        let mut sloop = Sloop::new(Token::default());
-        let handshake_reply = Ok(Welcome {
-            version: 1,
-            features: Features::default(),
-            cluster: ClusterId(1),
-            core: CoreId(0),
-            cores: 1,
-            salt: 0,
-            partitions: 1_024,
-            limits: Limits { request_bytes: 1, answer_bytes: 1, in_flight: 1 },
-            node: "node".to_owned(),
-        });
-        let mut encoded = BytesMut::new();
-        encode_handshake_reply(&mut encoded, &handshake_reply);
-        assert_eq!(sloop.open(&mut vec![]), Opening::HandshakeReply);
-        assert_eq!(sloop.decode(&encoded[..encoded.len() - 1], &mut vec![]), Ok(None));
-        assert_eq!(
-            sloop.decode(&encoded, &mut vec![]),
-            Ok(Some(Decoded { bytes: encoded.len(), message: Message::Ready }))
-        );
-        sloop
-    }
-
-    fn answer(id: u64, answer: Answer) -> BytesMut {
-        let mut encoded = BytesMut::new();
-        encode_answer(&mut encoded, CallId(id), &answer);
-        encoded
-    }
-
-    fn found(siblings: usize) -> Answer {
-        let sibling = Sibling { dot: DOT, value: Value::default(), written_at: WallTime(1), expires_at: None };
-        let context = Bytes::from_static(b"seen");
-        Answer::One(Ok(Reply::Found(Found {
-            siblings: vec![sibling; siblings],
-            context,
-            level: Level::default(),
-            owners: vec![],
-        })))
-    }
-
-    /// Decodes the requests in `out` as a node does.
-    fn read(out: &[u8]) -> Vec<(CallId, Call)> {
-        let mut bytes = BytesMut::from(out);
-        let mut calls = vec![];
-        let read = |frame: Frame<'_>| (frame.id, decode_call(frame).unwrap());
-        while let Some(call) = next_frame(&mut bytes, usize::MAX, read).unwrap() {
-            calls.push(call);
-        }
-        assert!(bytes.is_empty());
-        calls
-    }
-
-    proptest! {
-        #[test]
-        fn a_node_decodes_the_requests(
-            requests in prop::collection::vec(
-                (0..9u16, any::<[u8; KEY_BYTES]>(), prop::option::of(prop::collection::vec(any::<u8>(), 0..40)),
-                prop::option::of(prop::collection::vec(any::<u8>(), 0..9))), 1..9),
-        ) {
-            let (mut sloop, mut out, mut expected) = (welcomed(), vec![], vec![]);
-            for (slot, key, value, context) in &requests {
-                let request = match value {
-                    None => KeyRequest::Get { key },
-                    Some(value) => KeyRequest::Put { key, value, context: context.as_deref() },
-                };
-                sloop.encode(Slot(*slot), request, &mut out);
-                let key = Key::new(key).unwrap();
-                let request = match value {
-                    None => Request::Get(Get::new(key)),
-                    Some(value) => Request::Put(Put {
-                        key,
-                        value: Value::new(value.clone()).unwrap(),
-                        causality: match context {
-                            None => Causality::Blind,
-                            Some(context) => Causality::Context(context.clone().into()),
-                        },
-                        operation: None,
-                        terms: Terms::default(),
-                    }),
-                };
-                expected.push((CallId(u64::from(*slot) + 1), Call::One(request)));
-            }
-            prop_assert_eq!(read(&out), expected);
-        }
-    }
-
-    #[test]
-    fn answers_are_decoded_in_any_order() {
-        let mut sloop = welcomed();
-        let written = Written {
-            dot: DOT,
-            context: Bytes::new(),
-            superseded: SmallVec::new(),
-            written_at: WallTime(1),
-            expires_at: None,
-            remembered: false,
-            incomplete: false,
-            level: Level::default(),
-        };
-        let busy = Failure::Overloaded { retry_after_ms: 5 };
-        let error = RequestError::temporary("overloaded", busy.to_string());
-        let answers = [
-            (8, found(2), Outcome::Found { context: b"seen" }),
-            (1, Answer::One(Ok(Reply::Written(written))), Outcome::Written),
-            (5, found(0), Outcome::Absent),
-            (2, Answer::One(Err(busy)), Outcome::Failed(error)),
-        ];
-        for (id, reply, outcome) in answers {
-            let encoded = answer(id, reply);
-            let slot = Slot(id as u16 - 1);
-            let decoded = Decoded { bytes: encoded.len(), message: Message::Response { slot, outcome } };
-            assert_eq!(sloop.decode(&encoded, &mut vec![]), Ok(Some(decoded)));
-        }
-    }
-
-    #[test]
-    fn connection_errors_have_a_reason() {
-        let refused =
-            sloop_after(|out| encode_handshake_reply(out, &Err(Failure::Unauthorized)), Sloop::new(Token::default()));
-        assert_eq!(refused.kind, "unauthorized");
-        let stranger = sloop_after(|out| out.extend_from_slice(b"HTTP/1.1 400"), Sloop::new(Token::default()));
-        assert!(stranger.message.contains("not a sloop handshake"), "{stranger:?}");
-        let closing = answer(0, Answer::One(Err(Failure::Stopping)));
-        let closing = sloop_after(|out| out.extend_from_slice(&closing), welcomed());
-        assert_eq!(closing.kind, "stopping");
-        for unexpected in [answer(1, Answer::Pong), answer(0, found(1)), answer(1 << 20, found(1))] {
-            let unexpected = sloop_after(|out| out.extend_from_slice(&unexpected), welcomed());
-            assert_eq!(unexpected.kind, "malformed response");
-        }
-    }
-
-    fn sloop_after(encode: impl FnOnce(&mut BytesMut), mut sloop: Sloop) -> RequestError {
-        let mut encoded = BytesMut::new();
-        encode(&mut encoded);
-        sloop.decode(&encoded, &mut vec![]).unwrap_err()
-    }
-}
+mod tests;

@@ -7,6 +7,7 @@
 //! reason of a failure is in header fields, which this code does not read.
 
 use std::collections::VecDeque;
+use std::time::Instant;
 
 use sloop_loadgen::dialect::{Decoded, Dialect, KeyRequest, Message, Opening, Outcome, RequestError, Slot};
 use sloop_loadgen::workload::KEY_BYTES;
@@ -92,7 +93,7 @@ impl Dialect for Etcd {
         Opening::HandshakeReply
     }
 
-    fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, out: &mut Vec<u8>) {
+    fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, _now: Instant, out: &mut Vec<u8>) {
         let (stream, is_put) = (self.next_stream, matches!(request, KeyRequest::Put { .. }));
         self.next_stream += 2;
         assert!(self.next_stream < 1 << 31, "a connection does not last for a billion calls");
@@ -314,6 +315,8 @@ fn no_call(frame: Frame<'_>) -> RequestError {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 mod tests {
+    use sloop_loadgen::now;
+
     use super::*;
 
     const KEY: &[u8; 16] = b"user000000000007";
@@ -375,13 +378,13 @@ mod tests {
 
     fn put(etcd: &mut Etcd, slot: u16, value: &[u8]) -> Vec<u8> {
         let mut out = vec![];
-        etcd.encode(Slot(slot), KeyRequest::Put { key: KEY, value, context: None }, &mut out);
+        etcd.encode(Slot(slot), KeyRequest::Put { key: KEY, value, context: None }, now(), &mut out);
         out
     }
 
     fn get(etcd: &mut Etcd, slot: u16) -> Vec<u8> {
         let mut out = vec![];
-        etcd.encode(Slot(slot), KeyRequest::Get { key: KEY }, &mut out);
+        etcd.encode(Slot(slot), KeyRequest::Get { key: KEY }, now(), &mut out);
         out
     }
 

@@ -233,7 +233,7 @@ mod tests {
 
     use sloop_loadgen::driver;
     use sloop_loadgen::driver::{Limit, Plan};
-    use sloop_loadgen::sloop::Sloop;
+    use sloop_loadgen::sloop::{RequestOptions, Sloop};
     use sloop_loadgen::workload::Workload;
     use sloop_wire::handshake::Token;
 
@@ -246,7 +246,7 @@ mod tests {
         let (address, path) = (free_addresses(1).unwrap()[0], home.path().to_owned());
         // The server ends with the process.
         let server = thread::Builder::new().spawn(move || serve(address, &path)).unwrap();
-        let dialect = Sloop::new(Token::default());
+        let dialect = Sloop::new(Token::default(), RequestOptions::default()).unwrap();
         while let Err(error) = driver::probe(address, None, &dialect) {
             assert!(!server.is_finished(), "{error}");
             thread::yield_now();

@@ -5,11 +5,11 @@
 //! cargo run --release -p sloop-compare -- --server-cpus 0 --generator-cpus 1
 //! cargo run --release -p sloop-compare -- --cases put-64 --rounds 3 --duration 5s --json > put.json
 //! cargo run --release -p sloop-compare -- --nodes 3 --peer etcd,redis --cases put-64,get-64 --keys 100000
-//! cargo run --release -p sloop-compare -- --peer /tmp/sloop-before,cores=2 --cases put-64
+//! cargo run --release -p sloop-compare -- --peer /tmp/sloop-before,cores=2,no-operation-ids --cases put-64
 //! ```
 //! The benchmark starts sloop and each other server on free ports, in new directories below `--dir`. This directory
 //! should be on a disk, not in memory. It writes the same keys to all servers, and then measures them with the same
-//! generator.
+//! generator. Its requests to sloop are those of the bundled clients, so every write has an operation id.
 //!
 //! Each round measures the servers one after the other, case by case, and reverses their order every time. So the
 //! ratios stay valid on a machine whose speed changes by the minute. Each measurement begins with a warm-up on separate
@@ -70,6 +70,7 @@ use std::{env, io};
 use argh::FromArgs;
 use serde_json::json;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use sloop_loadgen::sloop::RequestOptions;
 use sloop_loadgen::workload::Distribution;
 
 use crate::case::Case;
@@ -82,8 +83,8 @@ use crate::process::{Cpus, stay_on};
 /// Compare sloop with other durable stores, with the same keys and workload, on this machine.
 #[derive(FromArgs, Debug)]
 struct Options {
-    /// what to compare with: redis, etcd, floor, bare, cores=N for sloop with N data cores, or the path of another
-    /// build of sloop (redis,floor,bare)
+    /// what to compare with: redis, etcd, floor, bare, cores=N for sloop with N data cores, no-operation-ids for sloop
+    /// with writes that have no operation ids, or the path of another build of sloop (redis,floor,bare)
     #[argh(option, default = "String::from(\"redis,floor,bare\")")]
     peer: String,
     /// cases, as WORKLOAD-CONNECTIONS or WORKLOAD-CONNECTIONS-pREQUESTS
@@ -227,7 +228,8 @@ fn rules(options: &Options) -> io::Result<Rules> {
 fn contestants(options: &Options, rules: &Rules) -> io::Result<Vec<Box<dyn Contestant>>> {
     let below = directory(options);
     let (name, nodes) = ("sloop".to_owned(), sloop_nodes(options));
-    let ours = SloopPeer { name, binary: binary(options)?, cores: options.cores, nodes };
+    let ours =
+        SloopPeer { name, binary: binary(options)?, cores: options.cores, nodes, requests: RequestOptions::default() };
     let mut contestants: Vec<Box<dyn Contestant>> =
         vec![Box::new(Served::start(Box::new(ours.clone()), &below, rules)?)];
     for name in options.peer.split(',').map(str::trim).filter(|name| !name.is_empty()) {
@@ -242,13 +244,18 @@ fn contestants(options: &Options, rules: &Rules) -> io::Result<Vec<Box<dyn Conte
     Ok(contestants)
 }
 
-/// Returns sloop with another number of cores (`cores=2`), or another build of sloop (its path).
+/// Returns sloop with another number of cores (`cores=2`), sloop without operation ids, or another build of sloop (its
+/// path).
 fn other_sloop(peer: &str, ours: &SloopPeer) -> io::Result<SloopPeer> {
+    if peer == "no-operation-ids" {
+        let requests = RequestOptions { operation_ids: false, ..ours.requests };
+        return Ok(SloopPeer { name: peer.to_owned(), requests, ..ours.clone() });
+    }
     if let Some(Ok(cores)) = peer.strip_prefix("cores=").map(str::parse) {
         return Ok(SloopPeer { name: peer.to_owned(), cores, ..ours.clone() });
     }
     let Ok(binary) = Path::new(peer).canonicalize() else {
-        let choices = "redis, etcd, floor, bare, cores=N, or the path of another build of sloop";
+        let choices = "redis, etcd, floor, bare, cores=N, no-operation-ids, or the path of another build of sloop";
         return Err(io::Error::other(format!("--peer {peer}: there is no such peer or file. Choose {choices}")));
     };
     let file = peer.rsplit('/').next().filter(|file| *file != ours.name);

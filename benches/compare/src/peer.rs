@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use serde_json::Value as Json;
 use sloop_loadgen::driver;
 use sloop_loadgen::driver::{Plan, Running};
-use sloop_loadgen::sloop::Sloop;
+use sloop_loadgen::sloop::{RequestOptions, Sloop};
 use sloop_loadgen::workload::Source;
 use sloop_wire::handshake::Token;
 
@@ -64,6 +64,8 @@ pub(crate) struct SloopPeer {
     pub cores: usize,
     /// Number of nodes.
     pub nodes: usize,
+    /// The options of the generator's requests.
+    pub requests: RequestOptions,
 }
 
 /// Redis with one node. It syncs every write before its reply, and takes no snapshots.
@@ -109,14 +111,14 @@ impl Peer for SloopPeer {
 
     fn probe(&self, started: &[Place]) -> Result<(), String> {
         for place in started {
-            driver::probe(place.address, None, &dialect())?;
+            probe_sloop(place)?;
             http::get(place.other_address, "/health/ready")?;
         }
         if self.nodes == 1 { Ok(()) } else { started.iter().try_for_each(|place| sees(place, started.len())) }
     }
 
     fn drive(&self, plan: &Plan, sources: Vec<Source>) -> io::Result<Running> {
-        driver::start(plan, sources, &dialect())
+        driver::start(plan, sources, &Sloop::new(Token::default(), self.requests)?)
     }
 }
 
@@ -142,8 +144,10 @@ fn node_name(at: usize) -> String {
     format!("n{}", at + 1)
 }
 
-fn dialect() -> Sloop {
-    Sloop::new(Token::default())
+/// Checks that a server of sloop's protocol completes a handshake.
+fn probe_sloop(place: &Place) -> Result<(), String> {
+    let dialect = Sloop::new(Token::default(), RequestOptions::default()).map_err(|error| error.to_string())?;
+    driver::probe(place.address, None, &dialect)
 }
 
 impl Peer for Redis {
@@ -189,11 +193,11 @@ impl Peer for Floor {
     }
 
     fn probe(&self, started: &[Place]) -> Result<(), String> {
-        started.iter().try_for_each(|place| driver::probe(place.address, None, &dialect()))
+        started.iter().try_for_each(probe_sloop)
     }
 
     fn drive(&self, plan: &Plan, sources: Vec<Source>) -> io::Result<Running> {
-        driver::start(plan, sources, &dialect())
+        driver::start(plan, sources, &Sloop::new(Token::default(), RequestOptions::default())?)
     }
 }
 
@@ -279,7 +283,13 @@ mod tests {
         let all = "--initial-cluster n1=http://127.0.0.1:11,n2=http://127.0.0.1:21,n3=http://127.0.0.1:31 ";
         assert!(etcd.contains("--name n2 ") && etcd.contains(all), "{etcd}");
 
-        let sloop = SloopPeer { name: "sloop".to_owned(), binary: PathBuf::from("sloop"), cores: 1, nodes: 3 };
+        let sloop = SloopPeer {
+            name: "sloop".to_owned(),
+            binary: PathBuf::from("sloop"),
+            cores: 1,
+            nodes: 3,
+            requests: RequestOptions::default(),
+        };
         assert!(!line(sloop.command(&places, 0)).contains("--join"));
         assert!(line(sloop.command(&places, 2)).contains("--join 127.0.0.1:10"));
     }

@@ -1,6 +1,7 @@
 //! The Redis protocol RESP2, as far as SET and GET need it. Replies arrive in the order of the requests.
 
 use std::collections::VecDeque;
+use std::time::Instant;
 
 use sloop_loadgen::dialect::{Decoded, Dialect, KeyRequest, Message, Opening, Outcome, RequestError, Slot};
 use sloop_loadgen::workload::KEY_BYTES;
@@ -18,7 +19,7 @@ impl Dialect for Resp {
         Opening::Ready
     }
 
-    fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, out: &mut Vec<u8>) {
+    fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, _now: Instant, out: &mut Vec<u8>) {
         self.slots.push_back(slot);
         match request {
             KeyRequest::Get { key } => {
@@ -105,6 +106,8 @@ fn put_number(out: &mut Vec<u8>, number: usize) {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test that cannot go on ends")]
 mod tests {
+    use sloop_loadgen::now;
+
     use super::*;
 
     fn response(slot: u16, outcome: Outcome<'_>, bytes: usize) -> Decoded<'_> {
@@ -115,8 +118,8 @@ mod tests {
     fn requests_are_encoded_as_the_protocol_says() {
         let (mut resp, mut out) = (Resp::default(), vec![]);
         let key = b"user000000000007";
-        resp.encode(Slot(1), KeyRequest::Get { key }, &mut out);
-        resp.encode(Slot(0), KeyRequest::Put { key, value: b"twelve bytes", context: None }, &mut out);
+        resp.encode(Slot(1), KeyRequest::Get { key }, now(), &mut out);
+        resp.encode(Slot(0), KeyRequest::Put { key, value: b"twelve bytes", context: None }, now(), &mut out);
         let encoded = "*2\r\n$3\r\nGET\r\n$16\r\nuser000000000007\r\n\
                        *3\r\n$3\r\nSET\r\n$16\r\nuser000000000007\r\n$12\r\ntwelve bytes\r\n";
         assert_eq!(String::from_utf8(out).unwrap(), encoded);
@@ -126,7 +129,7 @@ mod tests {
     fn replies_belong_to_the_requests_in_their_order() {
         let mut resp = Resp::default();
         for slot in [3, 1, 2, 0] {
-            resp.encode(Slot(slot), KeyRequest::Get { key: &[b'k'; 16] }, &mut vec![]);
+            resp.encode(Slot(slot), KeyRequest::Get { key: &[b'k'; 16] }, now(), &mut vec![]);
         }
         let replies = b"$3\r\na\r\n\r\n+OK\r\n$-1\r\n-OOM too much\r\n";
         assert_eq!(resp.decode(replies, &mut vec![]), Ok(Some(response(3, Outcome::Found { context: &[] }, 9))));

@@ -64,6 +64,9 @@ pub(crate) struct Bench {
     /// write every key once first; with --operations 0, do nothing else
     #[argh(switch)]
     pub(super) preload: bool,
+    /// send writes without the operation ids that the bundled clients add by default
+    #[argh(switch)]
+    pub(super) no_operation_ids: bool,
     /// random seed: the same seed chooses the same operations (0)
     #[argh(option, default = "0")]
     pub(super) seed: u64,
@@ -182,6 +185,7 @@ impl Bench {
             "threads": self.threads,
             "rate": plan.rate,
             "warmup": plan.warmup.as_secs_f64(),
+            "operation_ids": !self.no_operation_ids,
             "seed": self.seed,
         })
     }

@@ -7,7 +7,7 @@ use sloop_cluster::clients::Requests;
 use sloop_cluster::{Error, POLL_INTERVAL, Result};
 use sloop_loadgen::driver::{Limit, Plan, Running};
 use sloop_loadgen::report::Report;
-use sloop_loadgen::sloop::{Quorums, Sloop};
+use sloop_loadgen::sloop::{RequestOptions, Sloop};
 use sloop_loadgen::tally::Tally;
 use sloop_loadgen::workload::{Source, Workload};
 
@@ -94,10 +94,11 @@ impl Run<'_, '_> {
     fn start(&self, at: usize, plan: &Plan, sources: Vec<Source>) -> io::Result<Running> {
         let of_cluster = self.nodes.has_own_quorums(self.job);
         let requests = self.job.clients[at].get_ref().requests(self.case, at, of_cluster);
-        let Requests { read_quorum: read, write_quorum: write, .. } = requests;
-        let deadline_ms = plan.deadline.map_or(0, |deadline| u32::try_from(deadline.as_millis()).unwrap_or(u32::MAX));
-        let quorums = Quorums { read, write, deadline_ms };
-        Sloop::with_quorums(self.options.token.clone(), quorums).start(plan, sources, None)
+        let Requests { read_quorum, write_quorum, .. } = requests;
+        let defaults = RequestOptions::default();
+        let deadline = plan.deadline.unwrap_or(defaults.deadline);
+        let options = RequestOptions { read_quorum, write_quorum, deadline, ..defaults };
+        Sloop::new(self.options.token.clone(), options)?.start(plan, sources, None)
     }
 
     /// Writes all keys once.

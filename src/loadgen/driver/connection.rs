@@ -185,11 +185,8 @@ impl<D: Dialect> Connection<D> {
                         let (value, context) = (scheduler.source.value(), state.context.as_deref());
                         let read = read.filter(|_| context.is_some());
                         state.recorded = self.recorder.as_mut().map(|recorder| recorder.writes(&key, value, read, now));
-                        self.dialect.encode(
-                            slot,
-                            KeyRequest::Put { key: &key, value, context },
-                            &mut self.output.bytes,
-                        );
+                        let put = KeyRequest::Put { key: &key, value, context };
+                        self.dialect.encode(slot, put, now, &mut self.output.bytes);
                     }
                 }
             }
@@ -227,7 +224,7 @@ impl<D: Dialect> Connection<D> {
             KeyRequest::Get { key } => recorder.reads(key, now),
             KeyRequest::Put { key, value, .. } => recorder.writes(key, value, None, now),
         });
-        self.dialect.encode(slot, request, &mut self.output.bytes);
+        self.dialect.encode(slot, request, now, &mut self.output.bytes);
         true
     }
 

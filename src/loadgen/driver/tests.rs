@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::sync::atomic::AtomicUsize;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::*;
 use crate::dialect::{Decoded, KeyRequest, Outcome, RequestError, Slot};
@@ -26,7 +26,7 @@ impl Dialect for TestDialect {
         Opening::Ready
     }
 
-    fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, out: &mut Vec<u8>) {
+    fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, _now: Instant, out: &mut Vec<u8>) {
         out.extend_from_slice(&slot.0.to_le_bytes());
         out.push(match request {
             KeyRequest::Get { .. } => GET,

@@ -12,6 +12,7 @@ mod properties;
 mod tests;
 
 pub use self::chooser::{Chooser, Distribution, Zipfian};
+pub(crate) use self::operation::write_digits;
 pub use self::operation::{KEY_BYTES, KEYS_MAX, Kind, Mix, Operation, PREFIX_BYTES, Share, key_bytes};
 pub use self::properties::Properties;
 pub use self::random::Random;

@@ -86,7 +86,7 @@ pub fn key_bytes(key: u64) -> [u8; KEY_BYTES] {
 }
 
 /// Fills `digits` with a number, padded with zeros.
-pub(super) fn write_digits<const BASE: u64>(digits: &mut [u8], mut number: u64) {
+pub(crate) fn write_digits<const BASE: u64>(digits: &mut [u8], mut number: u64) {
     for digit in digits.iter_mut().rev() {
         *digit = b"0123456789abcdef"[(number % BASE) as usize];
         number /= BASE;

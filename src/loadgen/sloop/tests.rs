@@ -1,0 +1,245 @@
+//! Tests of the encoding, against the decoder of a node and against the Rust client.
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+
+use proptest::prelude::*;
+use sloop_client::{Client, Operation};
+use sloop_wire::handshake::{Limits, Welcome, encode_handshake_reply};
+use sloop_wire::message::{Found, Level, Written};
+use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, WallTime};
+use sloop_wire::{Frame, decode_call, encode_answer, next_frame};
+use smallvec::SmallVec;
+
+use super::*;
+
+const DOT: Dot = Dot { actor: ActorId(1), counter: 2 };
+
+fn with_defaults() -> Sloop {
+    Sloop::new(Token::default(), RequestOptions::default()).unwrap()
+}
+
+fn welcome() -> BytesMut {
+    let handshake_reply = Ok(Welcome {
+        version: 1,
+        features: Features::default(),
+        cluster: ClusterId(1),
+        core: CoreId(0),
+        cores: 1,
+        salt: 0,
+        partitions: 1_024,
+        limits: Limits { request_bytes: 1_000, answer_bytes: 1_000, in_flight: 10 },
+        node: "node".to_owned(),
+    });
+    let mut encoded = BytesMut::new();
+    encode_handshake_reply(&mut encoded, &handshake_reply);
+    encoded
+}
+
+fn welcomed() -> Sloop {
+    let (mut sloop, encoded) = (with_defaults(), welcome());
+    assert_eq!(sloop.open(&mut vec![]), Opening::HandshakeReply);
+    assert_eq!(sloop.decode(&encoded[..encoded.len() - 1], &mut vec![]), Ok(None));
+    assert_eq!(
+        sloop.decode(&encoded, &mut vec![]),
+        Ok(Some(Decoded { bytes: encoded.len(), message: Message::Ready }))
+    );
+    sloop
+}
+
+fn answer(id: u64, answer: Answer) -> BytesMut {
+    let mut encoded = BytesMut::new();
+    encode_answer(&mut encoded, CallId(id), &answer);
+    encoded
+}
+
+fn found(siblings: usize) -> Answer {
+    let sibling = Sibling { dot: DOT, value: Value::default(), written_at: WallTime(1), expires_at: None };
+    let context = Bytes::from_static(b"seen");
+    Answer::One(Ok(Reply::Found(Found {
+        siblings: vec![sibling; siblings],
+        context,
+        level: Level::default(),
+        owners: vec![],
+    })))
+}
+
+/// Decodes the requests in `out` as a node does.
+fn read(out: &[u8]) -> Vec<(CallId, Call)> {
+    let mut bytes = BytesMut::from(out);
+    let mut calls = vec![];
+    let read = |frame: Frame<'_>| (frame.id, decode_call(frame).unwrap());
+    while let Some(call) = next_frame(&mut bytes, usize::MAX, read).unwrap() {
+        calls.push(call);
+    }
+    assert!(bytes.is_empty());
+    calls
+}
+
+proptest! {
+    #[test]
+    fn a_node_decodes_the_requests(
+        requests in prop::collection::vec(
+            (0..9u16, any::<[u8; KEY_BYTES]>(), prop::option::of(prop::collection::vec(any::<u8>(), 0..40)),
+            prop::option::of(prop::collection::vec(any::<u8>(), 0..9)), any::<u32>()), 1..40),
+        operation_ids: bool,
+    ) {
+        let options = RequestOptions { operation_ids, ..RequestOptions::default() };
+        let (mut sloop, mut out, mut expected) = (Sloop::new(Token::default(), options).unwrap(), vec![], vec![]);
+        let prefix = sloop.operation_ids.as_ref().map(|ids| ids.prefix.escape_ascii().to_string());
+        let mut counts = 0u64..;
+        for (slot, key, value, context, at_ms) in &requests {
+            let request = match value {
+                None => KeyRequest::Get { key },
+                Some(value) => KeyRequest::Put { key, value, context: context.as_deref() },
+            };
+            sloop.encode(Slot(*slot), request, sloop.epoch + Duration::from_millis((*at_ms).into()), &mut out);
+            let sent = Some(Sent { at_ms: *at_ms, begin_ms: 0 });
+            let terms = Terms { deadline_ms: 4_500, sent, ..Terms::default() };
+            let key = Key::new(key).unwrap();
+            let request = match value {
+                None => Request::Get(Get { key, terms, after: None }),
+                Some(value) => Request::Put(Put {
+                    key,
+                    value: Value::new(value.clone()).unwrap(),
+                    causality: match context {
+                        None => Causality::Blind,
+                        Some(context) => Causality::Context(context.clone().into()),
+                    },
+                    operation: prefix.as_ref().map(|prefix| {
+                        OperationId::new(format!("{prefix}{:x}", counts.next().unwrap())).unwrap()
+                    }),
+                    terms,
+                }),
+            };
+            expected.push((CallId(u64::from(*slot) + 1), Call::One(request)));
+        }
+        prop_assert_eq!(read(&out), expected);
+    }
+}
+
+/// Acts as a node that responds to nothing but the handshake. Returns the socket, the bytes of the handshake, and
+/// the first request for a key.
+fn capture(listener: &TcpListener) -> (TcpStream, Vec<u8>, Request) {
+    let (mut socket, _) = listener.accept().unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    let mut byte = [0];
+    let mut handshake = vec![];
+    while Handshake::decode(&handshake).unwrap().is_none() {
+        socket.read_exact(&mut byte).unwrap();
+        handshake.push(byte[0]);
+    }
+    socket.write_all(&welcome()).unwrap();
+    let mut received = BytesMut::new();
+    loop {
+        socket.read_exact(&mut byte).unwrap();
+        received.extend_from_slice(&byte);
+        if let Some(Ok(Call::One(request))) = next_frame(&mut received, usize::MAX, decode_call).unwrap() {
+            return (socket, handshake, request);
+        }
+    }
+}
+
+/// Replaces each hexadecimal digit of the operation id, which is random, with a zero.
+fn mask_operation_id(request: &mut Request) {
+    if let Some(Some(id)) = request.operation_mut() {
+        let mask = |byte: &u8| if byte.is_ascii_hexdigit() { b'0' } else { *byte };
+        *id = OperationId::new(id.as_bytes().iter().map(mask).collect::<Vec<u8>>()).unwrap();
+    }
+}
+
+/// Checks that the generator encodes `request` as a new Rust client with default options encodes `operation`.
+async fn assert_matches_client<T: 'static>(request: KeyRequest<'_>, operation: impl Fn(&Client) -> Operation<T>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    // Tokio's paused clock stands still while a blocking task runs, so the client's times are exact.
+    let node = tokio::task::spawn_blocking(move || capture(&listener));
+    let client = Client::connect(address).await.unwrap();
+    let (_socket, handshake, mut expected) = tokio::select! {
+        biased;
+        captured = node => captured.unwrap(),
+        _ = operation(&client).into_future() => panic!("the operation ended without a response"),
+    };
+    // The client sets this to the time after which it will hedge.
+    expected.terms_mut().unwrap().sent.as_mut().unwrap().begin_ms = 0;
+
+    let (mut sloop, mut out) = (with_defaults(), vec![]);
+    sloop.open(&mut out);
+    assert_eq!(out, handshake);
+    out.clear();
+    sloop.encode(Slot(0), request, sloop.epoch, &mut out);
+    let Some((_, Call::One(mut actual))) = read(&out).pop() else { panic!("not a single request: {out:?}") };
+    mask_operation_id(&mut actual);
+    mask_operation_id(&mut expected);
+    assert_eq!(actual, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn default_requests_match_the_rust_client() {
+    let (key, value, context) = (b"user000000000007", &b"value"[..], &b"seen"[..]);
+    assert_matches_client(KeyRequest::Get { key }, |client| client.get(key)).await;
+    assert_matches_client(KeyRequest::Put { key, value, context: None }, |client| client.put(key, value)).await;
+    let put = |client: &Client| client.put(key, value).context(Causality::Context(context.into()));
+    assert_matches_client(KeyRequest::Put { key, value, context: Some(context) }, put).await;
+}
+
+#[test]
+fn operation_ids_differ_between_connections_and_runs() {
+    let first = with_defaults();
+    let ids = [first.clone(), first, with_defaults()].map(|mut sloop| {
+        let (put, mut out) = (KeyRequest::Put { key: &[b'k'; KEY_BYTES], value: b"", context: None }, vec![]);
+        sloop.encode(Slot(0), put, sloop.epoch, &mut out);
+        out
+    });
+    assert!(ids[0] != ids[1] && ids[0] != ids[2] && ids[1] != ids[2], "{ids:?}");
+}
+
+#[test]
+fn answers_are_decoded_in_any_order() {
+    let mut sloop = welcomed();
+    let written = Written {
+        dot: DOT,
+        context: Bytes::new(),
+        superseded: SmallVec::new(),
+        written_at: WallTime(1),
+        expires_at: None,
+        remembered: false,
+        incomplete: false,
+        level: Level::default(),
+    };
+    let busy = Failure::Overloaded { retry_after_ms: 5 };
+    let error = RequestError::temporary("overloaded", busy.to_string());
+    let answers = [
+        (8, found(2), Outcome::Found { context: b"seen" }),
+        (1, Answer::One(Ok(Reply::Written(written))), Outcome::Written),
+        (5, found(0), Outcome::Absent),
+        (2, Answer::One(Err(busy)), Outcome::Failed(error)),
+    ];
+    for (id, reply, outcome) in answers {
+        let encoded = answer(id, reply);
+        let slot = Slot(id as u16 - 1);
+        let decoded = Decoded { bytes: encoded.len(), message: Message::Response { slot, outcome } };
+        assert_eq!(sloop.decode(&encoded, &mut vec![]), Ok(Some(decoded)));
+    }
+}
+
+#[test]
+fn connection_errors_have_a_reason() {
+    let refused = sloop_after(|out| encode_handshake_reply(out, &Err(Failure::Unauthorized)), with_defaults());
+    assert_eq!(refused.kind, "unauthorized");
+    let stranger = sloop_after(|out| out.extend_from_slice(b"HTTP/1.1 400"), with_defaults());
+    assert!(stranger.message.contains("not a sloop handshake"), "{stranger:?}");
+    let closing = answer(0, Answer::One(Err(Failure::Stopping)));
+    let closing = sloop_after(|out| out.extend_from_slice(&closing), welcomed());
+    assert_eq!(closing.kind, "stopping");
+    for unexpected in [answer(1, Answer::Pong), answer(0, found(1)), answer(1 << 20, found(1))] {
+        let unexpected = sloop_after(|out| out.extend_from_slice(&unexpected), welcomed());
+        assert_eq!(unexpected.kind, "malformed response");
+    }
+}
+
+fn sloop_after(encode: impl FnOnce(&mut BytesMut), mut sloop: Sloop) -> RequestError {
+    let mut encoded = BytesMut::new();
+    encode(&mut encoded);
+    sloop.decode(&encoded, &mut vec![]).unwrap_err()
+}

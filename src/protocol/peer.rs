@@ -155,7 +155,7 @@ pub struct Merge {
     pub set: Arc<VersionSet>,
     /// The owner for which the receiver stands in as a fallback. The receiver also stores a hint for that owner.
     pub stands_for: Option<NodeId>,
-    /// With a hint: operations on the key that were replaced while the receiver lacked it, up to
+    /// With a hint or a retry: operations on the key that may have been replaced while the receiver lacked it, up to
     /// `HINT_OPERATIONS_MAX`.
     pub replaced: Box<[Replacement]>,
     /// Whether the set is meant to replace everything, so that the receiver may answer [`PeerResponse::Report`].
@@ -177,6 +177,14 @@ pub enum PeerResponse {
     /// The set is merged and durable, but may not have replaced everything. This has the merged state of the key if
     /// the receiver held more than the set covers, and `None` if the receiver may lack acknowledged writes.
     Report(Option<Arc<VersionSet>>),
+    /// Takes the place of [`PeerResponse::Set`] or [`PeerResponse::Report`] if the receiver remembers that an operation
+    /// of the request was replaced.
+    Replaced {
+        /// The receiver's state of the key.
+        set: Arc<VersionSet>,
+        /// What replaced the operations.
+        replaced: Box<[Replacement]>,
+    },
     /// The receiver holds the same data as the sender.
     Same,
     /// The state of the key; `None` if the receiver holds nothing of it.

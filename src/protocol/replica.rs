@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use sloop_wire::types::{Key, NodeId};
 
-use super::causality::VersionSet;
+use super::causality::{Operation, OperationHash, Replacement, VersionSet};
+use super::config::HINT_OPERATIONS_MAX;
 use super::core::Core;
 use super::core::keys::State;
 use super::core::served::{ReplicaRequest, Served};
@@ -95,11 +96,9 @@ fn serve(core: &mut Core, reply_to: ReplyTo, request: ReplicaRequest, newest: St
             newest
         }
         ReplicaRequest::Recall(key, operation) => {
-            let state = newest.as_ref().map(|set| match core.replacement_notice(&key, operation, set) {
-                Some(replaced) => Arc::new(set.join(&replaced)),
-                None => Arc::clone(set),
-            });
-            core.respond_once_durable(reply_to, PeerResponse::Set(state), core.append_of(&key));
+            let response = newest.as_ref().and_then(|set| replaced(core, &key, set, [operation]));
+            let response = response.unwrap_or_else(|| PeerResponse::Set(newest.clone()));
+            core.respond_once_durable(reply_to, response, core.append_of(&key));
             newest
         }
         ReplicaRequest::Fetch(..) => unreachable!("a fetch reads the durable state, not the newest one"),
@@ -111,13 +110,24 @@ fn report(core: &Core, key: &Key, sent: &Arc<VersionSet>, merged: &State) -> Pee
     match merged {
         Some(merged) if !Arc::ptr_eq(sent, merged) && !sent.history().has_seen(merged.history()) => {
             // The sender may be a late attempt of a put that has been replaced, and must then leave newer values alone.
-            let operations = sent.versions().iter().filter_map(|version| version.operation());
-            let notices = operations.filter_map(|operation| core.replacement_notice(key, operation.hash(), merged));
-            PeerResponse::Report(Some(notices.fold(Arc::clone(merged), |set, notice| Arc::new(set.join(&notice)))))
+            let operations = sent.versions().iter().filter_map(|version| version.operation().map(Operation::hash));
+            replaced(core, key, merged, operations).unwrap_or_else(|| PeerResponse::Report(Some(Arc::clone(merged))))
         }
         _ if core.coordinates(core.ring.partition(key)) => PeerResponse::Stored,
         _ => PeerResponse::Report(None),
     }
+}
+
+/// Builds the response that says which of these operations were replaced; `None` if this replica remembers none.
+fn replaced(
+    core: &Core,
+    key: &Key,
+    set: &Arc<VersionSet>,
+    operations: impl IntoIterator<Item = OperationHash>,
+) -> Option<PeerResponse> {
+    let known = operations.into_iter().filter_map(|operation| core.keys.operations.replacement(key, operation, set));
+    let replaced: Box<[Replacement]> = known.take(HINT_OPERATIONS_MAX).collect();
+    (!replaced.is_empty()).then(|| PeerResponse::Replaced { set: Arc::clone(set), replaced })
 }
 
 /// The set is appended. Responds to the peer once the set and its hint, if there is one, are durable.

@@ -95,6 +95,9 @@ pub(super) fn peer_response(response: &PeerResponse) -> String {
     match response {
         PeerResponse::Stored | PeerResponse::Report(None) => "stored".to_owned(),
         PeerResponse::Report(Some(set)) => format!("stored, and has {}", versions(set)),
+        PeerResponse::Replaced { set, .. } => {
+            format!("has {}, and knows that the operation was replaced", versions(set))
+        }
         PeerResponse::Same => "same".to_owned(),
         PeerResponse::Set(None) => "nothing".to_owned(),
         PeerResponse::Set(Some(set)) => format!("has {}", versions(set)),

@@ -25,6 +25,7 @@
 //! 0xa6  page     pause_ms u16, flags u8 (1 next), [key], bits (met), count u32, as often: key, set
 //! 0xa7  collected bits
 //! 0xa8  report   as set
+//! 0xa9  replaced replacements, set
 //! 0xff  failure  the request was not understood: nothing was done
 //!
 //! kind  both     body
@@ -81,6 +82,7 @@ const DIGESTS: u8 = 0xa5;
 const PAGE: u8 = 0xa6;
 const COLLECTED: u8 = 0xa7;
 const REPORT: u8 = 0xa8;
+const REPLACED: u8 = 0xa9;
 
 const STANDS_FOR: u8 = 1;
 const HAS_REPLACED: u8 = 2;
@@ -317,6 +319,11 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
             out.put_u8(REPORT);
             put_option(out, set.as_deref(), put_set);
         }
+        PeerResponse::Replaced { set, replaced } => {
+            out.put_u8(REPLACED);
+            put_replacements(out, replaced);
+            put_set(out, set);
+        }
         PeerResponse::Outcome(outcome) => {
             out.put_u8(OUTCOME);
             put_outcome(out, &fitting(outcome, PEER_BYTES_MAX - FRAME_BYTES - 1).0);
@@ -349,6 +356,10 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
         SAME => Ok(PeerResponse::Same),
         SET => Ok(PeerResponse::Set(get_optional_set(body)?)),
         REPORT => Ok(PeerResponse::Report(get_optional_set(body)?)),
+        REPLACED => {
+            let replaced = get_replacements(body)?.into();
+            Ok(PeerResponse::Replaced { set: Arc::new(get_set(body)?), replaced })
+        }
         OUTCOME => {
             let kind = body.u8("kind of an outcome")?;
             Ok(PeerResponse::Outcome(Box::new(get_outcome(body, kind)?)))

@@ -10,7 +10,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 
 use super::{Coordinated, Coordinator};
-use crate::causality::VersionSet;
+use crate::causality::{Replacement, VersionSet};
 use crate::core::Core;
 use crate::core::waiters::Requester;
 
@@ -25,6 +25,8 @@ pub(super) struct LocalWrite {
     pub(super) key: Key,
     pub(super) partition: Partition,
     pub(super) state: Arc<VersionSet>,
+    /// For a retry: what has replaced its operation, if anything.
+    pub(super) replaced: Box<[Replacement]>,
 }
 
 /// Whether writes of this partition have no owner but this node.

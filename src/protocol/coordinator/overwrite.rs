@@ -27,7 +27,7 @@ use sloop_wire::types::{Dot, Instant, NodeId};
 use smallvec::SmallVec;
 
 use super::local_write::LocalWrite;
-use crate::causality::{Version, VersionSet};
+use crate::causality::{Operation, Version, VersionSet};
 use crate::core::Core;
 use crate::core::keys::State;
 use crate::peer::{NoResponse, PeerResponse};
@@ -43,6 +43,8 @@ pub(super) struct Overwrite {
     reports: SmallVec<[(NodeId, Report); 3]>,
     /// The union of the sets that hold more than the put covers.
     pub(super) reported: State,
+    /// The highest rank at which a replica remembers the put's operation as replaced; 0 if none does.
+    replaced_at: u64,
     /// Whether the put must be reconciled, whatever further replicas report.
     needs_another_round: bool,
     /// Whether this round only gives a later put time to replace the reported values, and asks for no reports.
@@ -97,6 +99,7 @@ impl Overwrite {
             is_remembered: remembered,
             reports: SmallVec::new(),
             reported: None,
+            replaced_at: 0,
             needs_another_round: false,
             is_deferred: false,
             started: now,
@@ -137,14 +140,23 @@ impl Overwrite {
     pub(super) fn on_response(&mut self, from: NodeId, response: &Result<PeerResponse, NoResponse>) {
         let report = match response {
             Ok(PeerResponse::Stored) => Report::Covered,
-            Ok(PeerResponse::Report(Some(set))) => {
-                let joined = self.reported.as_ref().map(|reported| Arc::new(reported.join(set)));
-                self.reported = Some(joined.unwrap_or_else(|| Arc::clone(set)));
-                Report::Uncovered
+            Ok(PeerResponse::Report(Some(set))) => self.add_reported(set),
+            Ok(PeerResponse::Replaced { set, replaced }) => {
+                let operation = self.first_version().operation().map(Operation::hash);
+                if let Some(own) = replaced.iter().find(|replacement| Some(replacement.operation) == operation) {
+                    self.replaced_at = self.replaced_at.max(own.rank);
+                }
+                self.add_reported(set)
             }
             _ => Report::Unknown,
         };
         self.set_report(from, report);
+    }
+
+    fn add_reported(&mut self, set: &Arc<VersionSet>) -> Report {
+        let joined = self.reported.as_ref().map(|reported| Arc::new(reported.join(set)));
+        self.reported = Some(joined.unwrap_or_else(|| Arc::clone(set)));
+        Report::Uncovered
     }
 
     fn set_report(&mut self, node: NodeId, report: Report) {
@@ -194,7 +206,9 @@ impl Overwrite {
     pub(super) fn missed<'a>(&self, reported: &VersionSet, newest: &'a VersionSet) -> Vec<&'a Version> {
         let first = self.first_version();
         // If a replica knew on arrival that this or another attempt was replaced, it holds values newer than the put.
-        let is_replaced = first.operation().is_some_and(|operation| reported.history().rank_over(operation.hash()) > 0);
+        let is_replaced = first
+            .operation()
+            .is_some_and(|operation| self.replaced_at.max(reported.history().rank_over(operation.hash())) > 0);
         if is_replaced || !reported.holds(self.dot) {
             return Vec::new();
         }

@@ -3,14 +3,13 @@
 //! Some writes read first. A delete without a context and a conditional write read what R owners hold. A retry asks
 //! N - W + 1 owners for its first try.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_wire::message::{Copies, Copy, Failure, Found, Get, Level, Outcome, Reply, Sibling, Terms};
 use sloop_wire::types::{Key, NodeId};
 
 use super::owners::find_other_owners;
-use super::read_state::{Read, ReadPurpose, in_millis, knows_operation};
+use super::read_state::{Read, ReadPurpose, in_millis};
 use super::{Coordinated, Coordinator};
 use crate::background_work::BackgroundWork;
 use crate::budget::QUESTION_COST;
@@ -374,8 +373,7 @@ impl Coordinator {
                 self.create_upon(core, reply_to, *pending);
             }
             ReadPurpose::Retry(mut pending) => {
-                let knows = |set: &Arc<VersionSet>| knows_operation(set, pending.operation());
-                if pending.needs_quorum_read() || joined.as_ref().is_some_and(knows) {
+                if pending.needs_quorum_read() || read.knows_of(pending.operation()) {
                     pending.seen = joined;
                 }
                 self.create_upon(core, reply_to, *pending);

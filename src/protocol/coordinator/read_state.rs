@@ -60,6 +60,8 @@ pub(super) struct Read {
     pub(super) wait_for_more_until: Option<Instant>,
     /// Whether the read waits for every replica, because one with an undecodable copy has counted as a response.
     pub(super) waits_for_all: bool,
+    /// For a retry: whether a replica remembers that the operation was replaced.
+    pub(super) is_recalled: bool,
     /// The last owner that got a hedge.
     pub(super) hedged: Option<NodeId>,
     /// How many hedges were sent in place of silent owners.
@@ -121,6 +123,7 @@ impl Read {
             reduce_at: None,
             wait_for_more_until: None,
             waits_for_all: false,
+            is_recalled: false,
             hedged: None,
             replaced: 0,
             answered: 0,
@@ -196,10 +199,20 @@ impl Read {
     }
 
     /// Counts an owner's response. Returns false if there is nothing to count.
-    pub(super) fn take_in(&mut self, core: &Core, from: NodeId, response: Result<PeerResponse, NoResponse>) -> bool {
+    pub(super) fn take_in(
+        &mut self,
+        core: &mut Core,
+        from: NodeId,
+        response: Result<PeerResponse, NoResponse>,
+    ) -> bool {
         self.in_flight.retain(|node| *node != from);
         match response {
             Ok(PeerResponse::Set(set)) => self.add_response(core, from, set),
+            Ok(PeerResponse::Replaced { set, replaced }) => {
+                core.learn_replaced(&self.key, &set, &replaced);
+                self.is_recalled = true;
+                self.add_response(core, from, Some(set));
+            }
             Ok(PeerResponse::Same) => {
                 let same = self.own.clone();
                 self.add_response(core, from, same);
@@ -226,11 +239,16 @@ impl Read {
         self.responses.windows(2).any(|pair| !are_in_sync(&pair[0].1, &pair[1].1))
     }
 
-    pub(super) fn verdict(&self) -> Verdict {
+    /// Whether a replica has reported an earlier attempt of the operation.
+    pub(super) fn knows_of(&self, operation: &Operation) -> bool {
         let mut sets = self.responses.iter().filter_map(|(_, set)| set.as_ref());
+        self.is_recalled || sets.any(|set| knows_operation(set, operation))
+    }
+
+    pub(super) fn verdict(&self) -> Verdict {
         match &self.purpose {
             // One owner knows the first try, so the read needs no other response.
-            ReadPurpose::Retry(pending) if sets.any(|set| knows_operation(set, pending.operation())) => Verdict::Enough,
+            ReadPurpose::Retry(pending) if self.knows_of(pending.operation()) => Verdict::Enough,
             _ => self.quorum.verdict(),
         }
     }

@@ -23,7 +23,7 @@ use super::joint_quorum::{CopyState, JointQuorum};
 use super::local_write::{LocalWrite, acknowledge};
 use super::overwrite::{Next, Overwrite, Reconciliation};
 use super::{Coordinated, Coordinator};
-use crate::causality::VersionSet;
+use crate::causality::{Replacement, VersionSet};
 use crate::config::ANSWERED_WRITE_MAX;
 use crate::core::Core;
 use crate::core::waiters::{About, ReplyTo, Requester};
@@ -45,6 +45,8 @@ pub(super) struct Replication {
     key: Key,
     partition: Partition,
     state: Arc<VersionSet>,
+    /// See [`LocalWrite::replaced`].
+    replaced: Box<[Replacement]>,
     /// Fallbacks that were not asked yet; `None` until the first one is needed.
     fallbacks: Option<VecDeque<NodeId>>,
     /// How many rounds of replication the write has had before this one. Their responses do not count.
@@ -56,7 +58,7 @@ pub(super) struct Replication {
 impl Replication {
     /// A write that is appended on this node, and needs the copies of `quorum`.
     pub(super) fn new(write: LocalWrite, quorum: JointQuorum, round: u8, overwrite: Option<Overwrite>) -> Replication {
-        let LocalWrite { written, asked, strict, key, partition, state } = write;
+        let LocalWrite { written, asked, strict, key, partition, state, replaced } = write;
         Replication {
             written: Some(written),
             answered_at: None,
@@ -66,6 +68,7 @@ impl Replication {
             key,
             partition,
             state,
+            replaced,
             fallbacks: None,
             round,
             overwrite,
@@ -74,16 +77,21 @@ impl Replication {
 
     /// Ends this round of a put without a context.
     fn into_reconciliation(self) -> Reconciliation {
-        let Replication { written, asked, strict, key, partition, state, quorum, round, overwrite, .. } = self;
+        let Replication { written, asked, strict, key, partition, state, replaced, quorum, round, overwrite, .. } =
+            self;
         let (written, overwrite) = written.zip(overwrite).expect("only a put without a reply has another round");
-        let write = LocalWrite { written, asked, strict, key, partition, state };
+        let write = LocalWrite { written, asked, strict, key, partition, state, replaced };
         Reconciliation { write, overwrite, round, needed: quorum.needed() }
     }
 
     /// The request that stores `set` on another node.
     fn merge_request(&self, set: &Arc<VersionSet>, stands_for: Option<NodeId>) -> PeerRequest {
         let wants_report = self.overwrite.as_ref().is_some_and(Overwrite::wants_reports);
-        PeerRequest::Merge(Merge { wants_report, ..Merge::new(&self.key, set, stands_for) })
+        PeerRequest::Merge(Merge {
+            wants_report,
+            replaced: self.replaced.clone(),
+            ..Merge::new(&self.key, set, stands_for)
+        })
     }
 
     /// The failure of a write that has timed out.
@@ -276,9 +284,10 @@ impl Coordinator {
         let Some(copy) = replication.quorum.copy_for(owner) else { return };
         copy.in_flight -= 1;
         let is_missing = copy.state == CopyState::Missing;
+        let is_stored =
+            matches!(response, Ok(PeerResponse::Stored | PeerResponse::Report(_) | PeerResponse::Replaced { .. }));
         match response {
-            Ok(PeerResponse::Stored | PeerResponse::Report(_)) if is_missing => copy.state = CopyState::Stored(from),
-            Ok(PeerResponse::Stored | PeerResponse::Report(_)) => {}
+            _ if is_stored && is_missing => copy.state = CopyState::Stored(from),
             // The request named an older garbage collection round than the peer's. This node has drained for the newer
             // round, so the write is not outdated, and is sent again.
             Ok(PeerResponse::Refused(Refused::Round(_))) => {

@@ -14,7 +14,9 @@ use super::pending::PendingWrite;
 use super::read_state::{Read, ReadPurpose, knows_operation};
 use super::replicate::Replication;
 use super::{Coordinated, Coordinator};
-use crate::causality::{Context, Created, DotRange, Operation, Supersedes, Version, VersionSet, Write, guard_holds};
+use crate::causality::{
+    Context, Created, DotRange, Operation, Replacement, Supersedes, Version, VersionSet, Write, guard_holds,
+};
 use crate::config::WAITING_WRITE_BYTES_MAX;
 use crate::core::Core;
 use crate::core::keys::State;
@@ -33,6 +35,8 @@ pub(super) struct AppendedWrite {
     pub(super) state: Arc<VersionSet>,
     /// The set that the other owners have to merge.
     delta: Arc<VersionSet>,
+    /// See [`LocalWrite::replaced`].
+    replaced: Box<[Replacement]>,
 }
 
 /// A client's PUT or DELETE.
@@ -235,9 +239,9 @@ impl Coordinator {
                 core.finish(reply_to.requester, Err(failure));
                 newest
             }
-            Ok(AppendedWrite { written, append, state, delta }) => {
+            Ok(AppendedWrite { written, append, state, delta, replaced }) => {
                 let newest = Arc::clone(&state);
-                let write = LocalWrite { written, asked, strict, key, partition, state };
+                let write = LocalWrite { written, asked, strict, key, partition, state, replaced };
                 let is_local = is_only_owner(core, partition);
                 // A sole replica has missed nothing, unless a fallback took the first attempt.
                 let may_have_missed = is_overwrite && (!is_local || write.written.remembered);
@@ -300,11 +304,12 @@ impl Coordinator {
     ) -> Result<Option<AppendedWrite>, Failure> {
         let key = &pending.key;
         let hash = operation.hash();
+        let replacement = core.keys.operations.replacement(key, hash, newest);
         let copies = || newest.versions().iter().filter(|version| version.operation() == Some(operation));
         let (version, rank) = match newest.version_of(operation) {
             Some(version) if version.operation() != Some(operation) => return Err(Failure::OperationReused),
             Some(version) => (Some(version), copies().map(|copy| copy.rank).fold(0, u64::max)),
-            None => (None, newest.history().rank_over(hash).max(core.keys.operations.rank_over(key, hash, newest))),
+            None => (None, newest.history().rank_over(hash).max(replacement.map_or(0, |known| known.rank))),
         };
         if rank == 0 {
             return Ok(None);
@@ -323,14 +328,11 @@ impl Coordinator {
             incomplete: false,
             level: Level::default(),
         };
-        let mut state = Arc::clone(newest);
-        // The reply says that W owners have the write. So they must all recognise the next retry.
-        if let Some(replaced) = core.replacement_notice(key, hash, newest)
-            && let (Some(newest), _) = core.merge_in(key, &Arc::new(replaced), Some(Arc::clone(newest)))
-        {
-            state = newest;
-        }
-        Ok(Some(AppendedWrite { written, append: core.append_of(key), delta: Arc::clone(&state), state }))
+        // The reply says that W owners have the write, so they must all recognise the next retry. This node may only
+        // just have learned of the replacement, in a record that is not about the key's state.
+        let replaced: Box<[Replacement]> = replacement.into_iter().collect();
+        let append = if replaced.is_empty() { core.append_of(key) } else { core.keys.appended() };
+        Ok(Some(AppendedWrite { written, append, state: Arc::clone(newest), delta: Arc::clone(newest), replaced }))
     }
 
     pub(super) fn append(
@@ -366,7 +368,7 @@ impl Coordinator {
         }
         core.remember(&key, change.replaced());
         let append = core.append_state(key, Some(Arc::clone(&state)), change);
-        AppendedWrite { written, append, state, delta }
+        AppendedWrite { written, append, state, delta, replaced: Box::default() }
     }
 
     /// The set of a write, with the faults of the mutants. The delta claims all earlier dots of its actor, or the set

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 use super::Core;
 use super::operations::Operations;
 use super::waiters::{Load, Requester, Task};
-use crate::causality::{CausalHistory, Operation, OperationHash, Replaced, Replacement, Version, VersionSet};
+use crate::causality::{Operation, OperationHash, Replacement, Version, VersionSet};
 use crate::ids::AppendId;
 use crate::io::{Append, Change, Effect, Held};
 use crate::merkle::LeafDelta;
@@ -259,12 +259,12 @@ impl Core {
         self.hints.note_replaced(key, replaced);
     }
 
-    /// Remembers operations that were replaced while this core lacked the key, as a hint says. `set` came with the
-    /// hint. Returns the append that makes this durable; `None` if this core knew all of them.
+    /// Remembers operations that were replaced while this core lacked the key, as a peer reports. `set` came with the
+    /// report. Returns the append that makes this durable; `None` if this core knew all of them.
     pub(crate) fn learn_replaced(&mut self, key: &Key, set: &VersionSet, replaced: &[Replacement]) -> Option<AppendId> {
         let rank = |one: &Replacement| self.keys.operations.rank_over(key, one.operation, set);
         let new: Vec<Replacement> = replaced.iter().filter(|one| rank(one) < one.rank).copied().collect();
-        if new.is_empty() {
+        if new.is_empty() || self.stopped {
             return None;
         }
         self.remember(key, &new);
@@ -342,23 +342,6 @@ impl Core {
     /// Whether a copy counts as stored: its append must be durable.
     pub(crate) fn counts(&self, append: AppendId) -> bool {
         append <= self.keys.durable || self.mutant.is(Mutant::AckBeforeSync)
-    }
-
-    /// A set that only says that the operation was replaced. `None` if this replica does not remember that, or if `set`
-    /// says so already.
-    pub(crate) fn replacement_notice(
-        &self,
-        key: &Key,
-        operation: OperationHash,
-        set: &VersionSet,
-    ) -> Option<VersionSet> {
-        let rank = self.keys.operations.rank_over(key, operation, set);
-        if rank <= set.history().rank_over(operation) {
-            return None;
-        }
-        let mut history = CausalHistory::default();
-        history.replace([Replaced { operation, rank }]);
-        Some(VersionSet::new(history, vec![]).expect("an empty set breaks no invariant"))
     }
 
     fn next_append(&mut self, key: &Key) -> AppendId {

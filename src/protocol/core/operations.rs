@@ -33,11 +33,15 @@ impl Operations {
         Operations { replaced: Table::new(seed), by_age: VecDeque::new(), bytes: 0, mutant }
     }
 
-    /// The rank of the write that replaced an operation on `key`, if `set` has seen that write. 0 if this replica
-    /// remembers no such write.
+    /// Returns what replaced an operation on `key`, if this replica remembers it and `set` has seen that write.
+    pub(crate) fn replacement(&self, key: &Key, operation: OperationHash, set: &VersionSet) -> Option<Replacement> {
+        let (known, _) = self.replaced.get(&self.place(key, operation))?;
+        set.history().covers(known.by).then_some(*known)
+    }
+
+    /// Returns the rank of that write, or 0 if there is none.
     pub(crate) fn rank_over(&self, key: &Key, operation: OperationHash, set: &VersionSet) -> u64 {
-        let known = self.replaced.get(&self.place(key, operation));
-        known.filter(|(known, _)| set.history().covers(known.by)).map_or(0, |(known, _)| known.rank)
+        self.replacement(key, operation, set).map_or(0, |replacement| replacement.rank)
     }
 
     /// Remembers that an operation was replaced. A later call for the same operation overwrites an earlier one.

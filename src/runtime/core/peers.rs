@@ -167,6 +167,7 @@ fn value_bytes(response: &PeerResponse) -> usize {
         PeerResponse::Digests(_) | PeerResponse::Collected(_) => 0,
         PeerResponse::Page(page) => page.sets.iter().map(|(_, set)| set.bytes()).sum(),
         PeerResponse::Set(set) | PeerResponse::Report(set) => set.as_ref().map_or(0, |set| set.bytes()),
+        PeerResponse::Replaced { set, .. } => set.bytes(),
         PeerResponse::Outcome(outcome) => gather::value_bytes(outcome),
     }
 }

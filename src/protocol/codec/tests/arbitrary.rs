@@ -460,14 +460,20 @@ fn response_of_trees() -> BoxedStrategy<PeerResponse> {
     .boxed()
 }
 
-fn request() -> BoxedStrategy<PeerRequest> {
+fn replacements() -> BoxedStrategy<Box<[Replacement]>> {
     let replacement = (operation_hash(), any::<u64>(), dot());
     let replacement = replacement.prop_map(|(operation, rank, by)| Replacement { operation, rank, by });
-    let merge =
-        (key(), set().prop_map(Arc::new), stands_for(), prop::collection::vec(replacement, 0..3), any::<bool>());
-    let merge = merge.prop_map(|(key, set, stands_for, replaced, wants_report)| {
-        let replaced = replaced.into();
-        Merge { key, set, stands_for, replaced, wants_report }
+    prop::collection::vec(replacement, 0..3).prop_map(Box::from).boxed()
+}
+
+fn request() -> BoxedStrategy<PeerRequest> {
+    let merge = (key(), set().prop_map(Arc::new), stands_for(), replacements(), any::<bool>());
+    let merge = merge.prop_map(|(key, set, stands_for, replaced, wants_report)| Merge {
+        key,
+        set,
+        stands_for,
+        replaced,
+        wants_report,
     });
     let forwarded = prop_oneof![get(), put(), delete(), keys(), key().prop_map(Request::Siblings)];
     prop_oneof![
@@ -514,6 +520,7 @@ pub(super) fn response() -> BoxedStrategy<PeerResponse> {
         Just(PeerResponse::Same),
         prop::option::of(set().prop_map(Arc::new)).prop_map(PeerResponse::Set),
         prop::option::of(set().prop_map(Arc::new)).prop_map(PeerResponse::Report),
+        (set(), replacements()).prop_map(|(set, replaced)| PeerResponse::Replaced { set: Arc::new(set), replaced }),
         outcome().prop_map(|outcome| PeerResponse::Outcome(Box::new(outcome))),
         refused().prop_map(PeerResponse::Refused),
     ]

@@ -402,6 +402,10 @@ fn two_versions() -> VersionSet {
     VersionSet::new([dot(0xa, 9), dot(0xb, 1)].into_iter().collect(), versions).unwrap()
 }
 
+fn replacement() -> Replacement {
+    Replacement { operation: operation().hash(), rank: 3, by: dot(0xb, 1) }
+}
+
 fn requests() -> Vec<Sample> {
     let merge_after = |stands_for, replaced: &[Replacement]| {
         let set = Arc::new(two_versions());
@@ -414,7 +418,6 @@ fn requests() -> Vec<Sample> {
         })
     };
     let merge = |stands_for| merge_after(stands_for, &[]);
-    let replacement = Replacement { operation: operation().hash(), rank: 3, by: dot(0xb, 1) };
     let fetch = |known| PeerRequest::Fetch { key: key("cart:17"), known };
     let get = Request::Get(Get { key: key("cart:17"), terms: terms(), after: None });
     let prefix = Bytes::from_static(b"cart:");
@@ -422,7 +425,7 @@ fn requests() -> Vec<Sample> {
     vec![
         Sample::request("merge", merge(None)),
         Sample::request("merge-stands-for", merge(Some(NodeId(0xd)))),
-        Sample::request("merge-replaced", merge_after(None, &[replacement])),
+        Sample::request("merge-replaced", merge_after(None, &[replacement()])),
         Sample::request("fetch", fetch(None)),
         Sample::request("fetch-known", fetch(Some(0x1234))),
         Sample::request("recall", PeerRequest::Recall { key: key("cart:17"), operation: operation().hash() }),
@@ -477,6 +480,10 @@ fn response() -> Vec<Sample> {
         Sample::response("set", Ok(PeerResponse::Set(set()))),
         Sample::response("set-none", Ok(PeerResponse::Set(None))),
         Sample::response("report", Ok(PeerResponse::Report(set()))),
+        Sample::response(
+            "replaced",
+            Ok(PeerResponse::Replaced { set: Arc::new(two_versions()), replaced: [replacement()].into() }),
+        ),
         Sample::response("outcome", Ok(PeerResponse::Outcome(Box::new(Err(Failure::DiskFull))))),
         refused("layout", Refused::Layout(LayoutStamp { number: 4, hash: 0xfeed })),
         refused("overloaded", Refused::Overloaded),

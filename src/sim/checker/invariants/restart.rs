@@ -29,8 +29,13 @@ pub(super) fn readable(_: &Model, _: Instant, seen: &Observation<'_>) -> Checked
 pub(super) fn damage(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     let Observation::PeerResponse { node, about, response } = seen else { return Ok(()) };
     let AboutPartition { partition, is_read, is_damaged } = about;
+    let is_stored = match response {
+        PeerResponse::Stored | PeerResponse::Report(_) => true,
+        PeerResponse::Replaced { .. } => !is_read,
+        _ => false,
+    };
     match response {
-        PeerResponse::Stored | PeerResponse::Report(_) if *is_damaged => problem(format!(
+        _ if is_stored && *is_damaged => problem(format!(
             "n{node} stores a copy in partition {partition}, which its next start leaves out because of damage"
         )),
         PeerResponse::Refused(_) => Ok(()),

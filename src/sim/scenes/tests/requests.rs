@@ -1,5 +1,7 @@
 //! Replies to clients, and their latency, while nodes are down, silent or full.
 
+use sloop_protocol::config::REPLACED_OPERATIONS_MAX;
+
 use super::holds;
 
 #[test]
@@ -225,4 +227,19 @@ fn a_node_that_was_stopped_does_not_take_new_writes_for_old_ones() {
          > delete k at spare1 -> written
          > get k at owner1 -> found nothing",
     );
+}
+
+#[test]
+fn retry_is_recognised_when_the_history_of_its_key_is_full() {
+    let retries = (2..=REPLACED_OPERATIONS_MAX + 2).map(|n| format!("> put k {n} named op{n} retry at owner1\n"));
+    holds(&format!(
+        "cluster nodes=3 hints=off
+         > kill owner3
+         > put k 0 beside named x at owner1 by ann -> written
+         > put k 1 at owner1
+         {}
+         > start owner3
+         > put k 0 beside named x strict retry at owner3 by ann -> written before",
+        retries.collect::<String>().trim_end()
+    ));
 }

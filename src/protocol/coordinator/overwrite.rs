@@ -45,13 +45,21 @@ pub(super) struct Overwrite {
     pub(super) reported: State,
     /// The highest rank at which a replica remembers the put's operation as replaced; 0 if none does.
     replaced_at: u64,
-    /// Whether the put must be reconciled, whatever further replicas report.
-    needs_another_round: bool,
-    /// Whether this round only gives a later put time to replace the reported values, and asks for no reports.
-    is_deferred: bool,
+    round: Round,
     started: Instant,
     /// When the put stops waiting for reports: halfway to its deadline.
     report_deadline: Instant,
+}
+
+/// What a round of replication does for the put.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Round {
+    /// It is the last one, unless replicas report missed values.
+    Tentative,
+    /// Missed values are known already, so another round follows whatever the replicas report.
+    Preliminary,
+    /// It only gives a later put time to replace the reported values, and asks for no reports.
+    Deferred,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,15 +108,14 @@ impl Overwrite {
             reports: SmallVec::new(),
             reported: None,
             replaced_at: 0,
-            needs_another_round: false,
-            is_deferred: false,
+            round: Round::Tentative,
             started: now,
             report_deadline: now + deadline.since(now) / 2,
         };
         // The first attempt may have failed before it could rewrite its value.
         if remembered && !overwrite.missed(&write.state, &write.state).is_empty() {
             overwrite.reported = Some(Arc::clone(&write.state));
-            overwrite.needs_another_round = true;
+            overwrite.round = Round::Preliminary;
         }
         if core.coordinates(write.partition) {
             overwrite.reports.push((core.view.me, Report::Covered));
@@ -118,17 +125,17 @@ impl Overwrite {
 
     /// Whether the put needs another round, whatever the replicas report.
     pub(super) fn needs_another_round(&self) -> bool {
-        self.needs_another_round
+        self.round != Round::Tentative
     }
 
     /// Makes the next round wait for a later put, and decide again afterwards.
     pub(super) fn deferred(self) -> Overwrite {
-        Overwrite { is_deferred: true, needs_another_round: true, ..self }
+        Overwrite { round: Round::Deferred, ..self }
     }
 
     /// Whether replicas should report what the put does not cover.
     pub(super) fn wants_reports(&self) -> bool {
-        !self.is_deferred
+        self.round != Round::Deferred
     }
 
     /// Records that the put was sent to a node.
@@ -168,11 +175,11 @@ impl Overwrite {
 
     /// Decides how the put continues. `needed` is its W.
     pub(super) fn next(&self, core: &Core, partition: Partition, needed: u8) -> Next {
-        if self.is_deferred {
+        if self.round == Round::Deferred {
             return Next::Reconcile;
         }
         let covered = self.replicas(core, partition).filter(|(_, report)| *report == Report::Covered).count();
-        if covered >= usize::from(needed) && !self.needs_another_round {
+        if covered >= usize::from(needed) && self.round == Round::Tentative {
             return Next::Acknowledge;
         }
         // With W reports, another one can only save the rewrite, so it gets little time. With fewer, as when a fallback
@@ -206,9 +213,11 @@ impl Overwrite {
     pub(super) fn missed<'a>(&self, reported: &VersionSet, newest: &'a VersionSet) -> Vec<&'a Version> {
         let first = self.first_version();
         // If a replica knew on arrival that this or another attempt was replaced, it holds values newer than the put.
-        let is_replaced = first
-            .operation()
-            .is_some_and(|operation| self.replaced_at.max(reported.history().rank_over(operation.hash())) > 0);
+        // A rewrite replaces its own operation, which does not count.
+        let is_replaced = first.operation().map(Operation::hash).is_some_and(|operation| {
+            let own_rank = if first.replaced().contains(&operation) { first.rank } else { 0 };
+            self.replaced_at.max(reported.history().rank_over(operation)) > own_rank
+        });
         if is_replaced || !reported.holds(self.dot) {
             return Vec::new();
         }

@@ -40,6 +40,25 @@ fn put_waits_for_a_replica_when_a_fallback_completes_its_quorum() {
 }
 
 #[test]
+fn put_replaces_a_value_that_is_only_reported_after_its_rewrite() {
+    holds(
+        "cluster nodes=5 hints=off
+         > cut owner1 from owner2 owner3 spare1 spare2
+         > cut owner2 from owner3 spare1 spare2
+         > put k 1 q=1 at owner1 -> written
+         > put k 2 q=1 at owner2 -> written
+         > heal
+         > cut owner2 from owner1 owner3
+         > slow owner1 to owner3 by 100ms
+         > put k 3 q=3 at owner3 async
+         > wait 50ms
+         > heal
+         > answer to client -> 3 owners
+         > get k q=3 at owner1 -> found 3",
+    );
+}
+
+#[test]
 fn retry_finishes_a_put_whose_coordinator_crashed() {
     holds(&format!(
         "cluster nodes=3 hints=off

@@ -49,6 +49,7 @@ pub(crate) fn engine() -> Engine {
         flush_bytes: 16 * MIB,
         flush_age: Duration::from_secs(300),
         log_bytes_max: 64 * MIB,
+        operations_max: 65_536,
         retry: Duration::from_secs(1),
         ring: Ring::new(PARTITIONS),
         seed: 7,

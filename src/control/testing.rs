@@ -170,7 +170,6 @@ impl FakeCore {
                         let state = append.state().map(Arc::clone);
                         self.store.extend(state.map(|state| (append.key, state)));
                     }
-                    Effect::Forget { .. } => {}
                     Effect::Reply { outcome, .. } => return outcome,
                 }
             }

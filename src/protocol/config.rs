@@ -12,15 +12,9 @@ pub const N_DEFAULT: u8 = 3;
 /// were replaced first.
 pub const REPLACED_OPERATIONS_MAX: usize = 64;
 
-/// How long a replica remembers that an operation was replaced. Only time in which the node runs counts.
+/// How long a replica remembers that an operation was replaced, if it has the memory. Only time in which the node runs
+/// counts.
 pub const OPERATION_MEMORY: Duration = Duration::from_secs(600);
-
-/// Most replaced operations that a core remembers; the core forgets the oldest first. Together with
-/// [`OPERATIONS_BYTES_MAX`], they take at most some 32 MiB a core.
-pub const OPERATIONS_MAX: usize = 65_536;
-
-/// Most bytes of keys in a core's memory of replaced operations.
-pub const OPERATIONS_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Most requests that wait on one core, for peers, the store or the log. The core refuses more as overloaded. The same
 /// limit holds for loads in flight, which count until the store ends them, even after their request has timed out.

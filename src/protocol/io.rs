@@ -11,7 +11,7 @@ use sloop_wire::ring::{LayoutStamp, Partition};
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
-use super::causality::{OperationHash, Replacement, VersionSet};
+use super::causality::{Replacement, VersionSet};
 use super::merkle::{LeafDelta, LeafSet, PartitionSummary};
 use super::peer::{NoResponse, PeerRequest, PeerResponse, Traffic};
 use super::ring::{Step, View};
@@ -111,9 +111,6 @@ pub enum Effect {
     Restored { partition: Partition },
     /// Check the Merkle tree of a partition against the durable sets, and correct the tree. No input follows.
     CheckTree { partition: Partition },
-    /// Delete from the store that an operation was replaced. No input follows. If a crash loses the deletion, the shard
-    /// repeats it after the restart.
-    Forget { key: Key, operation: OperationHash },
     /// Send a request to the peer's core that holds this partition. Ended by [`Input::PeerResponse`], also after
     /// `deadline`, when the shard no longer needs the response.
     PeerRequest {

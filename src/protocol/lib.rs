@@ -35,4 +35,5 @@ pub mod codec;
 pub mod adversary;
 
 pub use self::core::doubts::MARK_MAX_AGE;
+pub use self::core::operations::{KeyHash, OPERATION_BYTES, ReplacedOperation};
 pub use self::stats::Stats;

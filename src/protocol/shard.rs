@@ -148,6 +148,8 @@ impl Shard {
             hints_bytes: hints.bytes() as u64,
             partitions_marked: hints.lost.len() as u64,
             partitions_missing: self.core.missing.len() as u64,
+            operations: self.core.keys.operations.len(),
+            dedup_window: self.core.keys.operations.window(self.core.now.instant),
             rollbacks: self.core.actor.rollbacks,
             ..self.core.stats
         };
@@ -358,7 +360,7 @@ impl Shard {
     }
 
     fn on_tick(&mut self) {
-        self.core.forget_old_operations();
+        self.core.keys.operations.expire(self.core.now.instant);
         while let Some(request) = self.core.next_timed_out() {
             self.on_response(request, Err(NoResponse::Lost));
         }

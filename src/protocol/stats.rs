@@ -1,5 +1,7 @@
 //! What one shard counts for the metrics (docs/METRICS.md).
 
+use std::time::Duration;
+
 use sloop_wire::types::Instant;
 
 use super::background_work::BackgroundWork;
@@ -45,6 +47,10 @@ pub struct Stats {
     pub read_repairs: u64,
     /// Retries that were answered as their first try was, and wrote nothing.
     pub remembered_writes: u64,
+    /// Replaced operations that this core remembers now.
+    pub operations: u64,
+    /// How far back it remembers all of them.
+    pub dedup_window: Duration,
     /// Puts without a context that needed a second version, because their coordinator had missed a value.
     pub rewrites: u64,
     /// Requests that this node passed on to another coordinator.

@@ -141,6 +141,7 @@ fn engine(core: CoreId) -> EngineConfig {
         flush_bytes: MIB,
         flush_age: Duration::from_secs(60),
         log_bytes_max: 8 * MIB,
+        operations_max: 65_536,
         retry: Duration::ZERO,
         ring: ring(),
         seed: 7,

@@ -81,6 +81,9 @@ pub(crate) struct StoreSizes {
     pub segment_bytes_max: u64,
 }
 
+/// Replaced operations that a core remembers: more than any run creates, because the invariants expect all of them.
+pub(crate) const OPERATIONS_MAX: u32 = 65_536;
+
 impl StoreSizes {
     pub(crate) fn engine_config(self, id: LogId, ring: Ring, seed: u64, mutant: ActiveMutant) -> EngineConfig {
         let retry = Duration::from_millis(50);
@@ -91,6 +94,7 @@ impl StoreSizes {
             flush_bytes: self.flush_bytes,
             flush_age: self.flush_age,
             log_bytes_max: self.log_bytes_max,
+            operations_max: OPERATIONS_MAX,
             retry,
             ring,
             seed,

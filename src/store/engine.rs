@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::causality::{OperationHash, VersionSet};
+use sloop_protocol::causality::VersionSet;
 use sloop_protocol::ids::AppendId;
 use sloop_protocol::io::{Append, Change, Held, Survey, Surveyed};
 use sloop_protocol::merkle::{MerkleTree, MerkleTrees, PartitionSummary};
@@ -27,6 +27,7 @@ use sloop_wire::types::{Instant, Key};
 
 use super::flush::{Flush, KeyState, Set};
 use super::memtable::{Memtable, PREFETCH_MAX};
+use super::operations::{BlockId, OperationBlock, StoredBlocks};
 use super::wal::log::LogConfig;
 use super::wal::{Life, Log, LogWrite, SegmentRequest, SpareSegment};
 
@@ -53,6 +54,8 @@ pub struct EngineConfig {
     /// A flush begins after this many bytes of log, also if they overwrite only a few keys. A restart replays a few
     /// times as much at most.
     pub log_bytes_max: u64,
+    /// Maximum number of replaced operations that the shard remembers. The LSM tree keeps at least as many.
+    pub operations_max: u32,
     /// Delay before a failed flush is tried again.
     pub retry: Duration,
     /// Ring of the cluster, which maps keys to partitions.
@@ -85,7 +88,7 @@ pub struct EngineStats {
     pub queue_records: usize,
     /// Bytes of memory that these records take.
     pub queue_bytes: u64,
-    /// Keys, operations and hints in the memtable that no flush has taken yet.
+    /// Keys, hints and blocks of operations in the memtable that no flush has taken yet.
     pub memtable_keys: usize,
     /// Bytes of memory that these entries take.
     pub memtable_bytes: u64,
@@ -120,6 +123,7 @@ pub struct Engine {
     config: EngineConfig,
     log: Log,
     memtable: Memtable,
+    operation_blocks: StoredBlocks,
     /// Merkle trees of all durable data of the core.
     merkle_trees: MerkleTrees,
     /// Partitions whose Merkle tree was wrong and is corrected. The value is the XOR of the wrong root and the right
@@ -169,6 +173,7 @@ impl Engine {
         Engine {
             log: Log::new(config.log, spares),
             memtable: Memtable::new(config.ring, config.cache_bytes, config.seed),
+            operation_blocks: StoredBlocks::new(config.operations_max),
             merkle_trees,
             corrected_trees: BTreeMap::new(),
             damaged: BTreeSet::new(),
@@ -187,6 +192,14 @@ impl Engine {
             batch_bytes: 0,
             writes: 0,
             config,
+        }
+    }
+
+    /// Takes over this core's share of the blocks that earlier starts have written, in order to delete them in time.
+    /// `blocks` must be sorted by id, and `cores` is the number of cores of this start.
+    pub fn adopt_operations(&mut self, now: Instant, blocks: &[OperationBlock], cores: u16) {
+        for block in blocks.iter().filter(|block| block.id.log.core.0 % cores == self.config.log.id.core.0) {
+            self.operation_blocks.push(now, block.id, block.operations.len());
         }
     }
 
@@ -243,11 +256,6 @@ impl Engine {
     /// Adds a record to the queue of the log.
     pub fn append(&mut self, append: Append) {
         self.log.append(append);
-    }
-
-    /// Makes the next flush delete the note that an operation was replaced.
-    pub fn forget(&mut self, key: &Key, operation: OperationHash) {
-        self.memtable.forget(key, operation);
     }
 
     /// Returns the next group commit, unless a log write is in flight. `life` draws 64 random bits. The caller writes
@@ -309,11 +317,14 @@ impl Engine {
     /// flush to the LSM tree, and reports with [`Engine::on_flushed`] or [`Engine::on_flush_failed`].
     pub fn next_flush(&mut self, now: Instant) -> Option<Arc<Flush>> {
         self.memtable.make_room(0);
+        while let Some(block) = self.operation_blocks.pop_obsolete(now) {
+            self.memtable.delete_operations(block);
+        }
         if self.unflushed_since.is_none() && !self.unflushed().is_empty() {
             self.unflushed_since = Some(now);
         }
         let Some(frozen) = &mut self.frozen else {
-            return self.is_flush_due(now).then(|| self.freeze());
+            return self.is_flush_due(now).then(|| self.freeze(now));
         };
         match frozen.state {
             FlushState::Failed { until, .. } if until <= now => {
@@ -457,8 +468,8 @@ impl Engine {
     }
 
     /// Makes a durable record visible to readers.
-    fn show(&mut self, Append { key, change, .. }: &Append) {
-        change.replaced().iter().for_each(|replaced| self.memtable.remember(key, *replaced));
+    fn show(&mut self, Append { id, key, change }: &Append) {
+        self.memtable.add_operations(BlockId { log: self.config.log.id, append: *id }, key, change.replaced());
         match change {
             Change::Set { state, .. } => self.show_state(key, Some(state)),
             Change::Drop { .. } => self.show_state(key, None),
@@ -488,7 +499,7 @@ impl Engine {
             || self.position < self.checkpoint
     }
 
-    fn freeze(&mut self) -> Arc<Flush> {
+    fn freeze(&mut self, now: Instant) -> Arc<Flush> {
         let mut flush = self.memtable.freeze(self.config.log.id, self.log.synced());
         let changed: BTreeSet<Partition> =
             flush.partitions().chain(std::mem::take(&mut self.unflushed_trees)).collect();
@@ -497,6 +508,9 @@ impl Engine {
                 partition,
                 self.merkle_trees.tree(partition).expect("a partition with changed sets has a Merkle tree"),
             );
+        }
+        for (block, operations) in flush.operation_blocks() {
+            self.operation_blocks.push(now, block, operations);
         }
         let flush = Arc::new(flush);
         self.unflushed_since = None;

@@ -9,14 +9,15 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use sloop_protocol::causality::{OperationHash, Replacement};
+use sloop_protocol::ReplacedOperation;
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::Hint;
 use sloop_protocol::merkle::MerkleTree;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId};
 
-use super::keyspace::{self, Place};
+use super::keyspace::{self, OPERATION_ENTRY_BYTES, Place};
+use super::operations::BlockId;
 pub use super::slab::Set;
 use super::slab::{Entry, Pages, Slot};
 
@@ -24,8 +25,11 @@ use super::slab::{Entry, Pages, Slot};
 /// of the memtable's index, and its part of fjall's buffers while the flush is written.
 const SET_BYTES: u64 = 48;
 
-/// Bytes of memory that a hint or a replaced operation takes in addition to its key.
+/// Bytes of memory that a hint or a block of operations takes in addition to its key or its operations.
 const ENTRY_BYTES: usize = 192;
+
+/// A block of replaced operations takes no further records once it has this many bytes.
+const BLOCK_BYTES: usize = 3_000 * OPERATION_ENTRY_BYTES;
 
 /// A key and its durable state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,8 +50,8 @@ pub struct Flush {
     keys: usize,
     /// Merkle trees of the partitions whose sets this flush changes, as they are after the flush.
     trees: BTreeMap<Partition, Box<MerkleTree>>,
-    /// What replaced each operation, by the key of the entry. `None` deletes the entry.
-    operations: BTreeMap<Vec<u8>, Option<Replacement>>,
+    /// Encoded blocks of replaced operations. `None` deletes the block.
+    operations: BTreeMap<BlockId, Option<Vec<u8>>>,
     /// Whether each hint counted towards W, by the key of the entry. `None` deletes the entry.
     hints: BTreeMap<Vec<u8>, Option<bool>>,
     closed_below: Option<u64>,
@@ -92,14 +96,32 @@ impl Flush {
         (0..).map(Partition).zip(&self.sets).filter(|(_, sets)| !sets.is_empty()).map(|(partition, _)| partition)
     }
 
-    /// Adds a note that an operation was replaced.
-    pub fn remember(&mut self, place: &Place, replacement: Replacement) {
-        self.put_operation(keyspace::operation_key(place, replacement.operation), Some(replacement));
+    /// Adds the operations that a log record has replaced. Records must be added in order.
+    pub fn add_operations(&mut self, record: BlockId, operations: impl ExactSizeIterator<Item = ReplacedOperation>) {
+        if operations.len() == 0 {
+            return;
+        }
+        let last = self.operations.last_key_value().and_then(|(id, block)| Some((id.log, block.as_ref()?.len())));
+        if last.is_none_or(|(log, bytes)| log != record.log || bytes >= BLOCK_BYTES) {
+            self.operations.insert(record, Some(Vec::new()));
+            self.bytes += ENTRY_BYTES as u64;
+        }
+        let block = self.operations.values_mut().next_back().and_then(Option::as_mut).expect("the last block is open");
+        for operation in operations {
+            keyspace::put_operation(block, &operation);
+            self.bytes += OPERATION_ENTRY_BYTES as u64;
+        }
     }
 
-    /// Deletes the note that an operation was replaced.
-    pub fn forget(&mut self, place: &Place, operation: OperationHash) {
-        self.put_operation(keyspace::operation_key(place, operation), None);
+    /// Deletes a block of replaced operations that an earlier flush has written.
+    pub fn delete_operations(&mut self, block: BlockId) {
+        self.operations.insert(block, None);
+        self.bytes += ENTRY_BYTES as u64;
+    }
+
+    /// The blocks of replaced operations that this flush writes, each with the number of its operations.
+    pub fn operation_blocks(&self) -> impl Iterator<Item = (BlockId, usize)> {
+        self.operations.iter().filter_map(|(id, block)| Some((*id, block.as_ref()?.len() / OPERATION_ENTRY_BYTES)))
     }
 
     /// Adds a hint.
@@ -149,7 +171,7 @@ impl Flush {
         self.keys
     }
 
-    /// Number of keys, operations and hints.
+    /// Number of keys, hints and blocks of operations.
     pub fn len(&self) -> usize {
         self.keys + self.operations.len() + self.hints.len()
     }
@@ -173,10 +195,9 @@ impl Flush {
         let closed_below = self.closed_below.map(keyspace::closed_below_entry);
         let position = self.position.map(|(log, position)| keyspace::position_entry(log, position));
         closed_below.into_iter().chain(position).try_for_each(|(key, value)| put(&key, Some(&value)))?;
-        self.operations.iter().try_for_each(|(key, replacement)| {
-            let value = replacement.as_ref().map(keyspace::operation_value);
-            put(key, value.as_deref())
-        })?;
+        for (id, block) in &self.operations {
+            put(&keyspace::operation_block_key(*id), block.as_deref())?;
+        }
         self.trees.iter().try_for_each(|(partition, tree)| {
             let (key, value) = keyspace::tree_entry(*partition, tree);
             put(&key, (!tree.is_empty()).then_some(&value))
@@ -208,13 +229,6 @@ impl Flush {
         })
     }
 
-    fn put_operation(&mut self, key: Vec<u8>, replacement: Option<Replacement>) {
-        let bytes = (ENTRY_BYTES + key.len()) as u64;
-        if self.operations.insert(key, replacement).is_none() {
-            self.bytes += bytes;
-        }
-    }
-
     fn put_hint(&mut self, key: Vec<u8>, counted: Option<bool>) {
         let bytes = (ENTRY_BYTES + key.len()) as u64;
         if self.hints.insert(key, counted).is_none() {
@@ -232,26 +246,29 @@ fn head(key: &[u8]) -> u128 {
 
 #[cfg(test)]
 mod tests {
-    use sloop_protocol::causality::VersionSet;
+    use sloop_protocol::KeyHash;
+    use sloop_protocol::causality::{OperationHash, Replacement, VersionSet};
+    use sloop_wire::types::{ActorId, Dot};
 
     use super::*;
     use crate::memtable::Memtable;
-    use crate::samples::{Encoded, Shard, entries, flush_of, key, key_state, log_id, ring, state};
+    use crate::samples::{Encoded, Shard, entries, flush_of, key, key_state, log_id, ring};
 
     #[test]
     fn entries_ascend_and_their_bytes_never_change() {
         let (mut table, mut shard) = (Memtable::new(ring(), u64::MAX, 7), Shard::new());
         for name in ["b", "a", "b"] {
             let append = shard.put(name, b"v", &VersionSet::default());
-            let by = state(&append).versions()[0].dot;
-            table.remember(&append.key, Replacement { operation: OperationHash(7), rank: 5, by });
             table.put(&append.key, append.state());
         }
         let mut flush = table.into_unflushed();
         flush.set_position(log_id(2), AppendId(3));
         flush.close_below(2);
-        let a = Place::of(ring(), &key("a"));
-        flush.forget(&a, OperationHash(7));
+        let by = Dot { actor: ActorId(1), counter: 3 };
+        let replacement = Replacement { operation: OperationHash(7), rank: 5, by };
+        let operation = ReplacedOperation { partition: Partition(3), key: KeyHash(6), replacement };
+        flush.add_operations(BlockId { log: log_id(2), append: AppendId(3) }, [operation].into_iter());
+        flush.delete_operations(BlockId { log: log_id(1), append: AppendId(8) });
 
         let entries = entries(&flush);
         assert!(entries.is_sorted_by(|one, other| one.0 < other.0));
@@ -261,14 +278,17 @@ mod tests {
         };
         let dot = |counter: u8| format!("0100000000000000 {counter:02x}00000000000000");
         let set = |counter: u8| format!("02 0100000000000000 {counter:02x} 01 09 02 01 76");
-        let operation = r"\x00\x00\x00\x00\x00\x00\x00\x07";
+        let zeros = r"\x00\x00\x00\x00\x00\x00\x00";
         let expected = [
             format!(r"k\x00\x01a = {}", set(2)),
             format!(r"k\x00\x03b = {}", set(3)),
             "mclosed-below = 0200000000000000".to_owned(),
             r"mposition\x00\x00 = 02000000000000000300000000000000".to_owned(),
-            format!(r"o\x00\x01\x00\x01a{operation} gone"),
-            format!(r"o\x00\x03\x00\x01b{operation} = 0500000000000000 {}", dot(3)),
+            format!(r"o {zeros}\x01 \x00\x00 {zeros}\x08 gone"),
+            format!(
+                r"o {zeros}\x02 \x00\x00 {zeros}\x03 = 0300 0600000000000000 0700000000000000 0500000000000000 {}",
+                dot(3)
+            ),
         ];
         let squeezed = |line: &str| line.replace(' ', "");
         let found: Vec<String> = entries.iter().map(|entry| squeezed(&shown(entry))).collect();

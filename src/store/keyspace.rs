@@ -7,7 +7,8 @@
 //! 'm', name                                                              by name:
 //!      "closed-below"                                                    start u64
 //!      "position", core u16                                              start u64, sequence number u64
-//! 'o', partition u16, key length u16, key, operation u64                  rank u64, dot of the write that replaced it
+//! 'o', start u64, core u16, sequence number u64                          replaced operations, each: partition u16,
+//!                                                                        key hash u64, operation u64, rank u64, dot
 //! 't', partition u16                                                     keys u64, tombstones u64, expiring u64,
 //!                                                                        bytes u64, 64 x u64
 //! ```
@@ -19,10 +20,13 @@ use sloop_protocol::causality::{OperationHash, Replacement};
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::Hint;
 use sloop_protocol::merkle::{LEAVES, MerkleTree, PartitionSummary};
+use sloop_protocol::{KeyHash, ReplacedOperation};
 use sloop_wire::reader::get_dot;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId};
 use sloop_wire::{Reader, WireError};
+
+use crate::operations::{BlockId, OperationBlock};
 
 const HINT: u8 = b'h';
 const SET: u8 = b'k';
@@ -163,46 +167,53 @@ pub const fn meta_prefix() -> [u8; 1] {
     [META]
 }
 
-/// The first byte of the key of every replaced operation.
+/// The first byte of the key of every block of replaced operations.
 pub const fn operation_prefix() -> [u8; 1] {
     [OPERATION]
 }
 
-/// Key of a replaced operation's entry.
-pub fn operation_key(place: &Place, operation: OperationHash) -> Vec<u8> {
-    let name = place.key.as_bytes();
-    let length = u16::try_from(name.len()).expect("a key has less than 65,536 bytes");
-    [&[OPERATION], &place.partition.0.to_be_bytes()[..], &length.to_be_bytes(), name, &operation.0.to_be_bytes()]
-        .concat()
+/// Bytes of one operation in a block.
+pub(crate) const OPERATION_ENTRY_BYTES: usize = 42;
+
+/// Key of the entry for a block of replaced operations.
+pub fn operation_block_key(BlockId { log, append }: BlockId) -> Vec<u8> {
+    [&[OPERATION][..], &log.start.to_be_bytes(), &log.core.0.to_be_bytes(), &append.0.to_be_bytes()].concat()
 }
 
-/// Value of a replaced operation's entry.
-pub fn operation_value(Replacement { rank, by, .. }: &Replacement) -> Vec<u8> {
-    [*rank, by.actor.0, by.counter].map(u64::to_le_bytes).concat()
+/// Appends a replaced operation to the value of a block.
+pub fn put_operation(out: &mut Vec<u8>, ReplacedOperation { partition, key, replacement }: &ReplacedOperation) {
+    let Replacement { operation, rank, by } = replacement;
+    out.extend_from_slice(&partition.0.to_le_bytes());
+    out.extend_from_slice([key.0, operation.0, *rank, by.actor.0, by.counter].map(u64::to_le_bytes).as_flattened());
 }
 
-/// Decodes a replaced operation and the place of its key.
+/// Decodes a block of replaced operations.
 ///
 /// # Errors
-/// [`KeyspaceError`] if the entry is no replaced operation.
-pub fn decode_operation(key: &[u8], value: &[u8]) -> Result<(Place, Replacement), KeyspaceError> {
-    let (place, operation) = operation_place(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))?;
-    let unreadable = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
-    let mut reader = Reader::new(value);
-    let rank = reader.u64("rank").map_err(unreadable)?;
-    let by = get_dot(&mut reader).map_err(unreadable)?;
-    reader.end().map_err(unreadable)?;
-    Ok((place, Replacement { operation, rank, by }))
+/// [`KeyspaceError`] if the entry is not such a block.
+pub fn decode_operation_block(key: &[u8], value: &[u8]) -> Result<OperationBlock, KeyspaceError> {
+    let id = block_id(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))?;
+    let operations = value.chunks(OPERATION_ENTRY_BYTES).map(|entry| get_operation(&mut Reader::new(entry)));
+    let operations = operations.collect::<Result<_, _>>();
+    Ok(OperationBlock {
+        id,
+        operations: operations.map_err(|cause| KeyspaceError::Value { key: key.to_vec(), cause })?,
+    })
 }
 
-fn operation_place(key: &[u8]) -> Option<(Place, OperationHash)> {
-    let [OPERATION, p0, p1, l0, l1, rest @ ..] = key else {
-        return None;
-    };
-    let (name, operation) = rest.split_at_checked(usize::from(u16::from_be_bytes([*l0, *l1])))?;
-    let partition = Partition(u16::from_be_bytes([*p0, *p1]));
-    let operation = OperationHash(u64::from_be_bytes(operation.try_into().ok()?));
-    Some((Place { partition, key: Key::new(name).ok()? }, operation))
+fn get_operation(from: &mut Reader) -> Result<ReplacedOperation, WireError> {
+    let partition = Partition(from.u16("partition")?);
+    let key = KeyHash(from.u64("key hash")?);
+    let operation = OperationHash(from.u64("operation")?);
+    let replacement = Replacement { operation, rank: from.u64("rank")?, by: get_dot(from)? };
+    Ok(ReplacedOperation { partition, key, replacement })
+}
+
+fn block_id(key: &[u8]) -> Option<BlockId> {
+    let (start, rest) = key.strip_prefix(&[OPERATION])?.split_first_chunk()?;
+    let (core, append) = rest.split_first_chunk()?;
+    let log = LogId { start: u64::from_be_bytes(*start), core: CoreId(u16::from_be_bytes(*core)) };
+    Some(BlockId { log, append: AppendId(u64::from_be_bytes(append.try_into().ok()?)) })
 }
 
 /// The first byte of the key of every Merkle tree.
@@ -306,6 +317,8 @@ mod tests {
 
     use super::*;
 
+    const BLOCK: BlockId = BlockId { log: LogId { start: 4, core: CoreId(258) }, append: AppendId(5) };
+
     fn place(partition: u16, key: &'static str) -> Place {
         Place { partition: Partition(partition), key: Key::new(key).unwrap() }
     }
@@ -320,11 +333,8 @@ mod tests {
     #[test]
     fn the_bytes_of_keys_and_meta_never_change() {
         assert_eq!(place(258, "cart").set_key(), b"k\x01\x02cart");
-        let operation = OperationHash(0x0102_0304_0506_0708);
-        assert_eq!(
-            operation_key(&place(258, "cart"), operation),
-            b"o\x01\x02\x00\x04cart\x01\x02\x03\x04\x05\x06\x07\x08"
-        );
+        assert_eq!(operation_block_key(BLOCK), b"o\0\0\0\0\0\0\0\x04\x01\x02\0\0\0\0\0\0\0\x05");
+        assert_eq!(KeyHash::of(&place(258, "cart").key), KeyHash(895_353_130_889_249_712));
         assert_eq!(closed_below_entry(3), (b"mclosed-below".to_vec(), vec![3, 0, 0, 0, 0, 0, 0, 0]));
         assert_eq!(hint_key(&place(258, "cart"), NodeId(7)), b"h\0\0\0\0\0\0\0\x07\x01\x02cart");
         let log = LogId { start: 4, core: CoreId(258) };
@@ -345,11 +355,18 @@ mod tests {
     fn an_operation_reads_back_and_a_foreign_one_is_refused() {
         let by = Dot { actor: ActorId(1), counter: 2 };
         let replacement = Replacement { operation: OperationHash(7), rank: 5, by };
-        let (key, value) = (operation_key(&place(258, "cart"), replacement.operation), operation_value(&replacement));
+        let operations = [1, 2].map(|n| ReplacedOperation { partition: Partition(258), key: KeyHash(n), replacement });
+        let (key, mut value) = (operation_block_key(BLOCK), Vec::new());
+        for operation in &operations {
+            put_operation(&mut value, operation);
+        }
 
-        assert_eq!(decode_operation(&key, &value), Ok((place(258, "cart"), replacement)));
-        assert!(matches!(decode_operation(&key, &value[1..]), Err(KeyspaceError::Value { .. })));
-        assert!(matches!(decode_operation(b"o\0\0\0\x01a1234567", &value), Err(KeyspaceError::Key(_))));
+        assert_eq!(
+            decode_operation_block(&key, &value),
+            Ok(OperationBlock { id: BLOCK, operations: operations.into() })
+        );
+        assert!(matches!(decode_operation_block(&key, &value[1..]), Err(KeyspaceError::Value { .. })));
+        assert!(matches!(decode_operation_block(&key[..18], &value), Err(KeyspaceError::Key(_))));
     }
 
     #[test]

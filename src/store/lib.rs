@@ -7,6 +7,7 @@
 //! state machines. The runtime drives them with real files, and the tests drive them with the simulated disk of
 //! [`memory`].
 
+pub mod operations;
 pub mod keyspace;
 pub mod wal;
 pub mod flush;

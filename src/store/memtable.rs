@@ -24,7 +24,8 @@ use std::sync::Arc;
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::OccupiedEntry;
-use sloop_protocol::causality::{OperationHash, Replacement, VersionSet};
+use sloop_protocol::ReplacedOperation;
+use sloop_protocol::causality::{Replacement, VersionSet};
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Held, Hint};
 use sloop_protocol::table::Hashes;
@@ -33,6 +34,7 @@ use sloop_wire::types::{Key, NodeId};
 
 use super::flush::{Flush, KeyState};
 use super::keyspace::Place;
+use super::operations::BlockId;
 use super::slab::{Age, Encoded, Entry, Slab, Slot};
 
 /// Bytes of memory that an entry takes in addition to its slot: its part of the index, and of free slots.
@@ -196,14 +198,15 @@ impl Memtable {
         self.make_room(bytes);
     }
 
-    /// Adds a note to the next flush that an operation was replaced.
-    pub fn remember(&mut self, key: &Key, replaced: Replacement) {
-        self.unflushed.remember(&Place::of(self.ring, key), replaced);
+    /// Adds the operations on `key` that a log record has replaced to the next flush.
+    pub fn add_operations(&mut self, record: BlockId, key: &Key, replaced: &[Replacement]) {
+        let operations = replaced.iter().map(|replacement| ReplacedOperation::new(self.ring, key, *replacement));
+        self.unflushed.add_operations(record, operations);
     }
 
-    /// Makes the next flush delete the note that an operation was replaced.
-    pub fn forget(&mut self, key: &Key, operation: OperationHash) {
-        self.unflushed.forget(&Place::of(self.ring, key), operation);
+    /// Makes the next flush delete a block of replaced operations.
+    pub fn delete_operations(&mut self, block: BlockId) {
+        self.unflushed.delete_operations(block);
     }
 
     /// Adds a hint to the next flush. The table cannot look up hints.

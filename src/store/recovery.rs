@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use sloop_protocol::causality::{Replacement, VersionSet};
-use sloop_protocol::ids::LogId;
+use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Held, Unreadable};
 use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
 use sloop_wire::ring::{Partition, Ring};
@@ -17,6 +17,7 @@ use smallvec::SmallVec;
 
 use super::flush::Flush;
 use super::memtable::Memtable;
+use super::operations::BlockId;
 use super::wal::record::Record;
 use super::wal::{Replay, ReplayError};
 
@@ -70,7 +71,7 @@ pub fn recover(
     let sets = Memtable::new(ring, bytes as u64, seed);
     let mut recovery = Recovery { base, tree, ring, sets, merkle_trees: MerkleTrees::default(), damaged };
     for (log, records) in &replay.logs {
-        records.iter().try_for_each(|logged| recovery.take(*log, logged.decode(*log)?))?;
+        records.iter().try_for_each(|logged| recovery.take(*log, logged.frame.sequence, logged.decode(*log)?))?;
     }
     let mut flush = recovery.sets.into_unflushed();
     recovery.merkle_trees.trees().for_each(|(partition, tree)| flush.put_tree(partition, tree));
@@ -93,7 +94,7 @@ where
     B: FnMut(&Key) -> Result<Option<Arc<VersionSet>>, Unreadable>,
     T: FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
 {
-    fn take(&mut self, log: LogId, record: Record) -> Result<(), RecoveryError> {
+    fn take(&mut self, log: LogId, append: AppendId, record: Record) -> Result<(), RecoveryError> {
         match record {
             Record::Set { key, set: came, whole, shift } => {
                 self.grow(&key, shift)?;
@@ -101,7 +102,7 @@ where
                     true => (came.clone(), came.replacements(&came, None)),
                     false => self.joined(log, &key, &came, shift)?,
                 };
-                replaced.into_iter().for_each(|replaced| self.sets.remember(&key, replaced));
+                self.sets.add_operations(BlockId { log, append }, &key, &replaced);
                 self.sets.put(&key, Some(&Arc::new(set)));
             }
             Record::Drop { key, shift } => {
@@ -109,7 +110,7 @@ where
                 self.sets.put(&key, None);
             }
             Record::Replaced { key, replaced } => {
-                replaced.into_iter().for_each(|replaced| self.sets.remember(&key, replaced));
+                self.sets.add_operations(BlockId { log, append }, &key, &replaced);
             }
             Record::Hint { key, hint } => self.sets.hint(&key, hint),
             Record::Delivered { key, target } => self.sets.deliver(&key, target),
@@ -267,7 +268,9 @@ mod tests {
             let flush =
                 recover(&replay, ring(), 2, 7, &mut DamagedPartitions::default(), |_| Ok(None), |_| Ok(None)).unwrap();
             let operations = entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"o"));
-            let found = operations.map(|(key, value)| keyspace::decode_operation(&key, &value.unwrap()).unwrap().1);
+            let blocks =
+                operations.map(|(key, value)| keyspace::decode_operation_block(&key, &value.unwrap()).unwrap());
+            let found = blocks.flat_map(|block| block.operations).map(|operation| operation.replacement);
             let operation = state(&first).versions()[0].operation().unwrap().hash();
             let by = state(&over).versions()[0].dot;
             assert_eq!(found.collect::<Vec<_>>(), [Replacement { operation, rank: 3, by }]);

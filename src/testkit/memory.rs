@@ -208,7 +208,7 @@ impl State {
                         inputs.push_back(Input::Scanned { scan, page: Ok(page) });
                     }
                     // Everything is held in memory, without Merkle trees.
-                    Effect::Forget { .. } | Effect::Survey { .. } => {}
+                    Effect::Survey { .. } => {}
                     Effect::Reply { outcome: reply, .. } => outcome = Some(reply),
                 }
             }

@@ -364,7 +364,7 @@ impl Coordinator {
         let delta = delta.unwrap_or_else(|| Arc::clone(&state));
         let mut change = Change::set(&key, before, Arc::clone(&delta), Arc::clone(&state));
         if let Change::Set { replaced, .. } = &mut change {
-            core.retain_new(&key, replaced, &state);
+            core.retain_new(&key, replaced, before, &state);
         }
         core.remember(&key, change.replaced());
         let append = core.append_state(key, Some(Arc::clone(&state)), change);

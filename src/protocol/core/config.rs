@@ -7,7 +7,8 @@ use std::time::Duration;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, CoreId, Key};
 
-use crate::causality::{ContextKey, Replacement};
+use super::operations::ReplacedOperation;
+use crate::causality::ContextKey;
 use crate::config;
 use crate::io::Hint;
 use crate::mutants::ActiveMutant;
@@ -39,8 +40,11 @@ pub struct ShardConfig {
     pub spare: ActorId,
     /// The cluster as the node knows it at the start.
     pub view: Arc<View>,
-    /// The replaced operations that the store remembers.
-    pub replaced: Vec<(Key, Replacement)>,
+    /// The replaced operations that the store remembers, oldest first.
+    pub replaced: Vec<ReplacedOperation>,
+    /// Maximum number of replaced operations that the shard remembers, at [`OPERATION_BYTES`](crate::OPERATION_BYTES)
+    /// each.
+    pub operations_max: u32,
     /// The hints that the store holds.
     pub hints: Vec<(Key, Hint)>,
     /// Partitions whose data was lost to damage, and is not copied from the other owners yet.
@@ -76,6 +80,7 @@ impl ShardConfig {
             spare: ActorId(u64::MAX),
             view: Arc::new(view),
             replaced: vec![],
+            operations_max: 65_536,
             hints: vec![],
             missing: BTreeSet::new(),
             seed: 1,

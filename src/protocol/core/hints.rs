@@ -12,6 +12,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::Core;
+use super::operations::{KeyHash, ReplacedOperation};
 use crate::causality::Replacement;
 use crate::config::{HINT_OPERATIONS_MAX, HINTS_BYTES_MAX, HINTS_IN_FLIGHT_MAX, HINTS_IN_FLIGHT_MIN, HINTS_PAUSE};
 use crate::ids::AppendId;
@@ -83,14 +84,20 @@ impl Hints {
     pub(crate) fn new(
         keeps_all: bool,
         stored: Vec<(Key, Hint)>,
-        replaced: &[(Key, Replacement)],
+        replaced: &[ReplacedOperation],
         lost: BTreeSet<Partition>,
     ) -> Hints {
         let mut hints = Hints { keeps_all, lost, ..Hints::default() };
+        let mut keys = BTreeMap::new();
         for (key, Hint { target, counted }) in stored {
+            keys.insert(KeyHash::of(&key), key.clone());
             hints.keep(target, key, counted, AppendId::default());
         }
-        replaced.iter().for_each(|(key, replaced)| hints.note_replaced(key, &[*replaced]));
+        for operation in replaced {
+            if let Some(key) = keys.get(&operation.key) {
+                hints.note_replaced(key, &[operation.replacement]);
+            }
+        }
         hints
     }
 

@@ -7,22 +7,18 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use sloop_wire::types::{Instant, Key};
+use sloop_wire::types::Key;
 use smallvec::SmallVec;
 
 use super::Core;
 use super::operations::Operations;
 use super::waiters::{Load, Requester, Task};
-use crate::causality::{Operation, OperationHash, Replacement, Version, VersionSet};
+use crate::causality::{Operation, Replacement, Version, VersionSet};
 use crate::ids::AppendId;
 use crate::io::{Append, Change, Effect, Held};
 use crate::merkle::LeafDelta;
-use crate::mutants::{ActiveMutant, Mutant};
+use crate::mutants::Mutant;
 use crate::table::Table;
-
-/// Most operations that a core forgets in one tick, which takes some milliseconds. Fewer arrive between two ticks.
-/// After a restart all remembered operations have the same age.
-pub(crate) const FORGOTTEN_AT_ONCE: usize = 4_096;
 
 /// The state of a key; `None` if this core holds no set of the key.
 pub(crate) type State = Option<Arc<VersionSet>>;
@@ -60,11 +56,7 @@ enum Busy {
 
 impl Keys {
     /// No keys in use. The tables hash by `seed`.
-    pub(crate) fn new(now: Instant, seed: u64, replaced: Vec<(Key, Replacement)>, mutant: ActiveMutant) -> Keys {
-        let mut operations = Operations::new(seed, mutant);
-        for (key, replaced) in replaced {
-            operations.remember(now, &key, replaced, AppendId::default());
-        }
+    pub(crate) fn new(seed: u64, operations: Operations) -> Keys {
         let (settling, awaiting) = (VecDeque::new(), VecDeque::new());
         let (appended, durable) = (AppendId::default(), AppendId::default());
         Keys { busy: Table::new(seed), settling, awaiting, appended, durable, operations }
@@ -110,6 +102,7 @@ impl Keys {
     /// All appends up to `through` are durable: keys without a later append leave the table.
     pub(crate) fn on_durable(&mut self, through: AppendId) {
         self.durable = through;
+        self.operations.on_durable(through);
         while let Some((append, key)) = self.settling.pop_front_if(|(append, _)| *append <= through) {
             self.busy.remove_if(&key, |busy| matches!(busy, Busy::Appended(_, newest) if *newest == append));
         }
@@ -124,7 +117,7 @@ impl Keys {
     /// The log has failed: drops all appended states that are not durable. Returns the requests that wait for an
     /// append.
     pub(crate) fn on_appends_failed(&mut self) -> Vec<Requester> {
-        self.operations.forget_after(self.durable);
+        self.operations.on_appends_failed();
         self.settling.clear();
         self.busy.retain(|busy| matches!(busy, Busy::Loading(_)));
         std::mem::take(&mut self.awaiting).into_iter().map(|(_, requester)| requester).collect()
@@ -163,18 +156,6 @@ impl Keys {
 }
 
 impl Core {
-    /// Forgets operations that were replaced long ago, here and in the store.
-    pub(crate) fn forget_old_operations(&mut self) {
-        self.forget_operations(FORGOTTEN_AT_ONCE);
-    }
-
-    fn forget_operations(&mut self, most: usize) {
-        for _ in 0..most {
-            let Some((key, operation)) = self.keys.operations.next_forgotten(self.now.instant) else { return };
-            self.effects.push(Effect::Forget { key, operation });
-        }
-    }
-
     /// The newest state of a key, if memory has it. `held` is the durable state that came with the request.
     pub(crate) fn newest(&self, key: &Key, held: Held) -> Held {
         match (self.keys.busy.get(key), held) {
@@ -213,7 +194,7 @@ impl Core {
         let mut came = Arc::clone(came);
         let mut merged = self.joined(newest.as_deref(), &came);
         let mut replaced = merged.replacements(&came, newest.as_deref());
-        self.retain_new(key, &mut replaced, &merged);
+        self.retain_new(key, &mut replaced, newest.as_deref(), &merged);
         let rest = {
             let outdated = self.outdated_copies(key, &merged, &replaced);
             (!outdated.is_empty()).then(|| Arc::new(came.without(&outdated)))
@@ -241,10 +222,24 @@ impl Core {
         (Some(merged), append)
     }
 
-    /// Removes the operations that this core already remembers as replaced, at the same rank or a higher one. `set` is
-    /// the newest state of the key.
-    pub(crate) fn retain_new(&self, key: &Key, replaced: &mut SmallVec<[Replacement; 1]>, set: &VersionSet) {
-        replaced.retain(|one| self.keys.operations.rank_over(key, one.operation, set) < one.rank);
+    /// Removes the operations that this core already remembers as replaced, at the same rank or a higher one. `before`
+    /// and `after` are the states of the key around the change.
+    pub(crate) fn retain_new(
+        &self,
+        key: &Key,
+        replaced: &mut SmallVec<[Replacement; 1]>,
+        before: Option<&VersionSet>,
+        after: &VersionSet,
+    ) {
+        let held = before.map_or(&[][..], VersionSet::versions);
+        replaced.retain(|one| {
+            // A version that was still held had not been replaced, which saves most writes the lookup.
+            let is_replaced_now = |version: &Version| {
+                version.rank < one.rank && version.operation().map(Operation::hash) == Some(one.operation)
+            };
+            matches!(held, [version] if is_replaced_now(version))
+                || self.keys.operations.rank_over(key, one.operation, after) < one.rank
+        });
     }
 
     /// Remembers the operations that the next append replaces.
@@ -253,9 +248,9 @@ impl Core {
             return;
         }
         let append = self.keys.appended.next();
-        replaced.iter().for_each(|one| self.keys.operations.remember(self.now.instant, key, *one, append));
-        // A client can replace many operations at once. The memory stays within its limits all the same.
-        self.forget_operations(2 * replaced.len());
+        for replacement in replaced {
+            self.keys.operations.remember(self.now.instant, key, *replacement, append);
+        }
         self.hints.note_replaced(key, replaced);
     }
 

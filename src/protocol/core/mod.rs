@@ -10,7 +10,7 @@ pub(crate) mod fences;
 pub(crate) mod hints;
 pub(crate) mod keys;
 pub(crate) mod missing;
-mod operations;
+pub(crate) mod operations;
 pub(crate) mod served;
 pub(crate) mod config;
 mod store;
@@ -30,6 +30,7 @@ use fences::Fences;
 use hints::Hints;
 use keys::Keys;
 use missing::MissingPartitions;
+use operations::Operations;
 use peer_requests::PeerRequests;
 use served::Served;
 use sloop_hedging::budget::HedgeBudget;
@@ -115,6 +116,7 @@ impl Core {
             spare,
             view,
             replaced,
+            operations_max,
             hints,
             missing,
             keeps_hints,
@@ -137,7 +139,7 @@ impl Core {
             view,
             stopped: false,
             is_saturated: false,
-            keys: Keys::new(now.instant, seed, replaced, mutant),
+            keys: Keys::new(seed, Operations::new(now.instant, operations_max, seed, &replaced, mutant)),
             hints,
             peers: Peers::default(),
             sync_proofs: SyncProofs::default(),

@@ -1,42 +1,157 @@
-//! The memory of replaced operations.
+//! Remembers replaced operations, so that late copies of them are not written again.
 //!
-//! A client may retry a write through another node, while the first try still waits somewhere. If another write then
-//! replaces what the retry wrote, the late first try must not bring the old value back. So a replica remembers which
-//! operations were replaced: for `OPERATION_MEMORY`, and up to a number of operations. It forgets the oldest first. An
-//! operation that was not replaced is named by its version in the key's set.
+//! A client may retry a write through another node while the first attempt still waits somewhere. An operation whose
+//! version still exists is recognised by that version. Once another write has replaced it, a replica remembers it here:
+//! for [`OPERATION_MEMORY`], or until newer operations need its space. The same id on another key is another operation.
 //!
-//! The same id on another key is another operation.
+//! Entries are numbered and kept in a FIFO queue. They are indexed by hash chains that run from newer to older entries,
+//! as in the sliding window of DEFLATE (RFC 1951, §4). A chain ends at the first entry that has left the queue, so
+//! forgetting an operation needs no work on the index.
 
 use std::collections::VecDeque;
+use std::fmt;
+use std::time::Duration;
 
-use sloop_wire::types::{Instant, Key};
+use siphasher::sip::SipHasher24;
+use sloop_wire::ring::{Partition, Ring};
+use sloop_wire::types::{Dot, Instant, Key};
 
 use crate::causality::{OperationHash, Replacement, VersionSet};
-use crate::config::{OPERATION_MEMORY, OPERATIONS_BYTES_MAX, OPERATIONS_MAX};
+use crate::config::OPERATION_MEMORY;
 use crate::ids::AppendId;
 use crate::mutants::{ActiveMutant, Mutant};
-use crate::table::Table;
+use crate::table::Hashes;
 
-/// The replaced operations. Their number, bytes and age are limited.
-#[derive(Debug)]
+/// Bytes of memory per remembered operation, including its share of the index.
+pub const OPERATION_BYTES: u64 = 40;
+
+/// Entries per allocation, which then has 32 KiB.
+const CHUNK: usize = 32 * 1024 / size_of::<Entry>();
+
+/// The index has seven buckets for every eight entries.
+const _: () = assert!(8 * size_of::<Entry>() + 7 * size_of::<u32>() < 8 * OPERATION_BYTES as usize);
+
+/// Entries that are added within this interval expire together.
+const AGE_RESOLUTION: Duration = Duration::from_secs(1);
+
+/// A hash of a key that is the same in every run. Unlike with the key's ring hash, a client cannot construct a second
+/// key with the same hash, and thereby suppress somebody else's write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct KeyHash(pub u64);
+
+/// A replaced operation as the store keeps it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplacedOperation {
+    /// The partition of the key, which determines the core that remembers the operation after a restart.
+    pub partition: Partition,
+    /// The key of the operation.
+    pub key: KeyHash,
+    /// The operation, and the write that replaced it.
+    pub replacement: Replacement,
+}
+
+impl KeyHash {
+    /// Hashes a key.
+    pub fn of(key: &Key) -> KeyHash {
+        KeyHash(SipHasher24::new().hash(key.as_bytes()))
+    }
+}
+
+impl ReplacedOperation {
+    /// Describes a replaced operation on `key`.
+    pub fn new(ring: Ring, key: &Key, replacement: Replacement) -> ReplacedOperation {
+        ReplacedOperation { partition: ring.partition(key), key: KeyHash::of(key), replacement }
+    }
+}
+
+/// The replaced operations that one core remembers.
 pub(crate) struct Operations {
-    /// For each key and operation: the write that replaced the operation, and the append that makes this durable.
-    replaced: Table<(Key, OperationHash), (Replacement, AppendId)>,
-    by_age: VecDeque<(Instant, Key, OperationHash)>,
-    bytes: usize,
+    hashes: Hashes,
+    capacity: u64,
+    /// The entries, oldest first. All chunks but the last are full.
+    chunks: VecDeque<Vec<Entry>>,
+    /// The number of the first entry in the first chunk.
+    base: u64,
+    /// The entries from `oldest` up to but not including `next` are remembered. Numbers start at 1.
+    oldest: u64,
+    next: u64,
+    /// For each bucket, the low 32 bits of the number of its newest entry.
+    buckets: Vec<u32>,
+    /// The ages of the entries, oldest first.
+    batches: VecDeque<Batch>,
+    /// Appends that are not durable yet, each with the number of an entry that it has added.
+    undurable: VecDeque<(AppendId, u64)>,
+    /// When the newest operation that had to be forgotten early was replaced.
+    evicted_at: Option<Instant>,
     mutant: ActiveMutant,
 }
 
+#[derive(Clone, Copy)]
+#[repr(Rust, packed(4))]
+struct Entry {
+    /// A hash of the key and the operation.
+    fingerprint: u64,
+    rank: u64,
+    by: Dot,
+    /// What the bucket held before this entry was added.
+    previous: u32,
+}
+
+/// Entries that were added at about the same time.
+#[derive(Clone, Copy)]
+struct Batch {
+    first_at: Instant,
+    last_at: Instant,
+    /// The number after that of the last entry.
+    end: u64,
+}
+
 impl Operations {
-    /// An empty memory, whose table hashes by `seed`.
-    pub(crate) fn new(seed: u64, mutant: ActiveMutant) -> Operations {
-        Operations { replaced: Table::new(seed), by_age: VecDeque::new(), bytes: 0, mutant }
+    /// Creates a memory for up to `capacity` operations, and fills it from the store, oldest first. Their age starts at
+    /// `now`. Clients must not know `seed`.
+    pub(crate) fn new(
+        now: Instant,
+        capacity: u32,
+        seed: u64,
+        stored: &[ReplacedOperation],
+        mutant: ActiveMutant,
+    ) -> Operations {
+        let mut operations = Operations {
+            hashes: Hashes::new(seed),
+            capacity: capacity.max(1).into(),
+            chunks: VecDeque::new(),
+            base: 1,
+            oldest: 1,
+            next: 1,
+            buckets: vec![0; (capacity as usize / 8 * 7).max(1)],
+            batches: VecDeque::new(),
+            undurable: VecDeque::new(),
+            evicted_at: None,
+            mutant,
+        };
+        for operation in stored {
+            operations.push(now, operation.key, operation.replacement);
+        }
+        operations
     }
 
-    /// Returns what replaced an operation on `key`, if this replica remembers it and `set` has seen that write.
+    /// Returns what replaced an operation on `key`, if this replica remembers it and `set` has seen that write. Of
+    /// several such writes, it returns the one with the highest rank.
     pub(crate) fn replacement(&self, key: &Key, operation: OperationHash, set: &VersionSet) -> Option<Replacement> {
-        let (known, _) = self.replaced.get(&self.place(key, operation))?;
-        set.history().covers(known.by).then_some(*known)
+        if self.len() == 0 {
+            return None;
+        }
+        let fingerprint = self.fingerprint(KeyHash::of(key), operation);
+        let mut found: Option<Replacement> = None;
+        let mut link = self.follow(self.buckets[self.bucket(fingerprint)], self.next);
+        while let Some(number) = link {
+            let Entry { fingerprint: other, rank, by, previous } = self.entry(number);
+            if other == fingerprint && set.history().covers(by) && rank > found.map_or(0, |found| found.rank) {
+                found = Some(Replacement { operation, rank, by });
+            }
+            link = self.follow(previous, number);
+        }
+        found
     }
 
     /// Returns the rank of that write, or 0 if there is none.
@@ -44,63 +159,120 @@ impl Operations {
         self.replacement(key, operation, set).map_or(0, |replacement| replacement.rank)
     }
 
-    /// Remembers that an operation was replaced. A later call for the same operation overwrites an earlier one.
+    /// Remembers that an operation was replaced. `append` is the record that makes this durable.
     pub(crate) fn remember(&mut self, now: Instant, key: &Key, replacement: Replacement, append: AppendId) {
-        let place = self.place(key, replacement.operation);
-        if self.replaced.insert(place, (replacement, append)).is_none() {
-            self.bytes += key.as_bytes().len();
-            self.by_age.push_back((now, key.clone(), replacement.operation));
+        self.undurable.push_back((append, self.next));
+        self.push(now, KeyHash::of(key), replacement);
+    }
+
+    /// Forgets the operations that were replaced more than [`OPERATION_MEMORY`] ago.
+    pub(crate) fn expire(&mut self, now: Instant) {
+        while let Some(batch) = self.batches.pop_front_if(|batch| now.since(batch.last_at) >= OPERATION_MEMORY) {
+            self.forget_before(batch.end);
         }
     }
 
-    /// Removes the oldest operation and returns it, if it is too old or there are too many.
-    pub(crate) fn next_forgotten(&mut self, now: Instant) -> Option<(Key, OperationHash)> {
-        let (since, ..) = self.by_age.front()?;
-        let old = now.since(*since) >= OPERATION_MEMORY;
-        let crowded = self.replaced.len() > OPERATIONS_MAX || self.bytes > OPERATIONS_BYTES_MAX;
-        if !old && !crowded {
-            return None;
-        }
-        let (_, key, operation) = self.by_age.pop_front()?;
-        self.replaced.remove(&self.place(&key, operation));
-        self.bytes -= key.as_bytes().len();
-        Some((key, operation))
+    /// Notes that all appends up to `through` are durable.
+    pub(crate) fn on_durable(&mut self, through: AppendId) {
+        while self.undurable.pop_front_if(|(append, _)| *append <= through).is_some() {}
     }
 
-    /// The log has failed: forgets operations whose replacement was not durable at this append.
-    pub(crate) fn forget_after(&mut self, durable: AppendId) {
-        for (now, key, operation) in std::mem::take(&mut self.by_age) {
-            let place = self.place(&key, operation);
-            if self.replaced.remove_if(&place, |(_, append)| durable < *append).is_none() {
-                self.by_age.push_back((now, key, operation));
-            } else {
-                self.bytes -= key.as_bytes().len();
-            }
+    /// Forgets the operations whose replacement is not durable, because the log has failed.
+    pub(crate) fn on_appends_failed(&mut self) {
+        let Some(&(_, first)) = self.undurable.front() else { return };
+        self.undurable.clear();
+        // No write has rank 0, so these entries no longer match anything.
+        for number in first.max(self.oldest)..self.next {
+            let (chunk, index) = self.position(number);
+            self.chunks[chunk][index].rank = 0;
         }
     }
 
     /// The number of operations.
-    #[cfg(test)]
-    pub(crate) fn len(&self) -> usize {
-        self.replaced.len()
+    pub(crate) fn len(&self) -> u64 {
+        self.next - self.oldest
     }
 
-    /// The entry of an operation in the table.
-    fn place(&self, key: &Key, operation: OperationHash) -> (Key, OperationHash) {
-        let key =
-            if self.mutant.is(Mutant::IdAlone) { Key::new("any").expect("three bytes are a key") } else { key.clone() };
-        (key, operation)
+    /// How far back this core remembers every replaced operation: at most [`OPERATION_MEMORY`].
+    pub(crate) fn window(&self, now: Instant) -> Duration {
+        self.evicted_at.map_or(OPERATION_MEMORY, |at| now.since(at).min(OPERATION_MEMORY))
+    }
+
+    fn push(&mut self, now: Instant, key: KeyHash, Replacement { operation, rank, by }: Replacement) {
+        if self.len() == self.capacity {
+            self.evicted_at = self.batches.front().map(|batch| batch.last_at);
+            self.forget_before(self.oldest + 1);
+            self.batches.pop_front_if(|batch| batch.end == self.oldest);
+        }
+        let fingerprint = self.fingerprint(key, operation);
+        let bucket = self.bucket(fingerprint);
+        let previous = std::mem::replace(&mut self.buckets[bucket], self.next as u32);
+        if self.chunks.back().is_none_or(|chunk| chunk.len() == CHUNK) {
+            self.chunks.push_back(Vec::with_capacity(CHUNK));
+        }
+        let last = self.chunks.len() - 1;
+        self.chunks[last].push(Entry { fingerprint, rank, by, previous });
+        self.next += 1;
+        match self.batches.back_mut() {
+            Some(batch) if now.since(batch.first_at) < AGE_RESOLUTION => {
+                batch.last_at = now;
+                batch.end = self.next;
+            }
+            _ => self.batches.push_back(Batch { first_at: now, last_at: now, end: self.next }),
+        }
+    }
+
+    fn forget_before(&mut self, number: u64) {
+        self.oldest = number;
+        while self.base + CHUNK as u64 <= self.oldest {
+            self.chunks.pop_front();
+            self.base += CHUNK as u64;
+        }
+    }
+
+    /// Resolves a link to an entry that is older than entry `from`; `None` if that entry is forgotten. A link that has
+    /// not changed for 2^32 entries may lead into another chain, which costs a few comparisons and nothing else.
+    fn follow(&self, link: u32, from: u64) -> Option<u64> {
+        let distance = u64::from((from as u32).wrapping_sub(link));
+        (distance > 0 && distance <= from - self.oldest).then(|| from - distance)
+    }
+
+    fn entry(&self, number: u64) -> Entry {
+        let (chunk, index) = self.position(number);
+        self.chunks[chunk][index]
+    }
+
+    fn position(&self, number: u64) -> (usize, usize) {
+        let offset = (number - self.base) as usize;
+        (offset / CHUNK, offset % CHUNK)
+    }
+
+    fn bucket(&self, fingerprint: u64) -> usize {
+        (((fingerprint >> 32) * self.buckets.len() as u64) >> 32) as usize
+    }
+
+    fn fingerprint(&self, key: KeyHash, operation: OperationHash) -> u64 {
+        let key = if self.mutant.is(Mutant::IdAlone) { KeyHash(0) } else { key };
+        self.hashes.of(&(key, operation))
+    }
+}
+
+impl fmt::Debug for Operations {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "({} operations)", self.len())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::types::{ActorId, Dot};
+    use proptest::prelude::*;
+    use sloop_wire::types::ActorId;
 
     use super::*;
     use crate::causality::DotRange;
 
     const BY: Dot = Dot { actor: ActorId(1), counter: 1 };
+    const SECOND: Duration = Duration::from_secs(1);
 
     fn key(name: &str) -> Key {
         Key::new(name).unwrap()
@@ -116,41 +288,89 @@ mod tests {
         VersionSet::new(history, vec![]).unwrap()
     }
 
-    fn operations(count: u64, bytes_of_key: usize) -> Operations {
-        let mut operations = Operations::new(7, ActiveMutant::NONE);
-        for n in 0..count {
-            operations.remember(Instant(0), &key(&"k".repeat(bytes_of_key)), replacement(n, 1), AppendId(n));
-        }
-        operations
+    fn empty(capacity: u32) -> Operations {
+        Operations::new(Instant(0), capacity, 7, &[], ActiveMutant::NONE)
+    }
+
+    fn rank_of(operations: &Operations, operation: u64) -> u64 {
+        operations.rank_over(&key("k"), OperationHash(operation), &seen(1))
     }
 
     #[test]
-    fn a_replaced_operation_is_known_for_its_key_and_for_sets_that_saw_the_replacing_write() {
-        let mut operations = Operations::new(7, ActiveMutant::NONE);
-        operations.remember(Instant(0), &key("a"), replacement(7, 3), AppendId(1));
-        operations.remember(Instant(0), &key("a"), replacement(7, 5), AppendId(1));
-
+    fn operation_matches_only_its_key_and_sets_that_saw_the_replacing_write() {
+        let mut operations = empty(100);
+        for rank in [3, 5, 4] {
+            operations.remember(Instant(0), &key("a"), replacement(7, rank), AppendId(1));
+        }
         let rank = |name, set: &VersionSet| operations.rank_over(&key(name), OperationHash(7), set);
         assert_eq!((rank("a", &seen(1)), rank("b", &seen(1)), rank("a", &seen(0))), (5, 0, 0));
-        assert_eq!(operations.len(), 1);
     }
 
     #[test]
-    fn the_memory_is_bounded_by_time_by_count_and_by_bytes() {
-        let mut some = operations(OPERATIONS_MAX as u64 + 1, 1);
-        assert_eq!(some.next_forgotten(Instant(1)), Some((key("k"), OperationHash(0))), "the oldest goes first");
-        assert_eq!(some.next_forgotten(Instant(1)), None, "the rest is within the bound");
-        assert!(some.next_forgotten(Instant(0) + OPERATION_MEMORY).is_some(), "ten minutes later all go");
-
-        let mut large = operations(OPERATIONS_BYTES_MAX as u64 / 1_024 + 2, 1_024);
-        assert_eq!(std::iter::from_fn(|| large.next_forgotten(Instant(1))).count(), 2);
+    fn window_shrinks_under_load_and_recovers() {
+        let (mut operations, mut now) = (empty(30), Instant(0));
+        for n in 0..100 {
+            now = now + SECOND;
+            operations.remember(now, &key("k"), replacement(n, 1), AppendId(n));
+            assert_eq!(operations.window(now), if n < 30 { OPERATION_MEMORY } else { 30 * SECOND });
+        }
+        assert_eq!((rank_of(&operations, 69), rank_of(&operations, 70)), (0, 1));
+        assert_eq!(operations.window(now + OPERATION_MEMORY), OPERATION_MEMORY);
     }
 
     #[test]
-    fn operations_whose_replacement_is_not_durable_are_forgotten() {
-        let mut some = operations(4, 1);
-        some.forget_after(AppendId(1));
-        assert_eq!([0, 1, 2, 3].map(|n| some.rank_over(&key("k"), OperationHash(n), &seen(1))), [1, 1, 0, 0]);
-        assert_eq!((some.by_age.len(), some.bytes), (2, 2));
+    fn expiry_frees_memory() {
+        let mut operations = empty(100_000);
+        for n in 0..10_000 {
+            operations.remember(Instant(0), &key("k"), replacement(n, 1), AppendId(n));
+        }
+        operations.remember(Instant(0) + SECOND, &key("k"), replacement(10_000, 1), AppendId(10_000));
+        operations.expire(Instant(0) + OPERATION_MEMORY);
+        assert_eq!((rank_of(&operations, 9_999), rank_of(&operations, 10_000)), (0, 1));
+        assert_eq!((operations.len(), operations.chunks.len()), (1, 1));
+    }
+
+    #[test]
+    fn full_memory_stays_within_its_bytes_per_operation() {
+        let capacity = 200_000;
+        let mut operations = empty(capacity);
+        for n in 0..3 * u64::from(capacity) {
+            operations.push(Instant(n), KeyHash(1), replacement(n, 1));
+        }
+        let entries: usize = operations.chunks.iter().map(|chunk| chunk.capacity() * size_of::<Entry>()).sum();
+        let bytes = entries + size_of_val(&operations.buckets[..]);
+        assert_eq!(operations.len(), u64::from(capacity));
+        assert!(bytes as u64 <= OPERATION_BYTES * u64::from(capacity), "{bytes} bytes");
+    }
+
+    #[test]
+    fn failed_log_discards_undurable_replacements() {
+        let mut operations = empty(100);
+        for n in 0..4 {
+            operations.remember(Instant(0), &key("k"), replacement(n, 1), AppendId(n));
+        }
+        operations.on_durable(AppendId(1));
+        operations.on_appends_failed();
+        let is_known = |n| operations.replacement(&key("k"), OperationHash(n), &seen(1)).is_some();
+        assert_eq!([0, 1, 2, 3].map(is_known), [true, true, false, false]);
+    }
+
+    proptest! {
+        #[test]
+        fn lookups_match_a_plain_queue(
+            capacity in 1..1_500_u32,
+            start in prop_oneof![Just(1), Just((1_u64 << 32) - 500)],
+            added in prop::collection::vec((0..300_u64, 1..9_u64), 0..2_500),
+        ) {
+            let mut operations = Operations { base: start, oldest: start, next: start, ..empty(capacity) };
+            for &(operation, rank) in &added {
+                operations.remember(Instant(0), &key("k"), replacement(operation, rank), AppendId(1));
+            }
+            let mut expected = [0; 300];
+            for &(operation, rank) in added.iter().rev().take(capacity as usize) {
+                expected[operation as usize] = rank.max(expected[operation as usize]);
+            }
+            prop_assert!((0..300).map(|operation| rank_of(&operations, operation)).eq(expected));
+        }
     }
 }

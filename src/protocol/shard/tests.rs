@@ -12,13 +12,13 @@ use sloop_wire::limits::{DEADLINE_DEFAULT, SIBLINGS_MAX};
 use sloop_wire::message::{
     Causality, ContextError, Delete, Failure, Found, Get, Guard, Outcome, Put, Reply, Request, Terms, Written,
 };
-use sloop_wire::ring::Cores;
+use sloop_wire::ring::{Cores, Ring};
 use sloop_wire::types::{CoreId, Dot, NodeId, OperationId, Value};
 
 use super::*;
 use crate::causality::{CausalHistory, Context, ContextKey, DotRange, Replacement, Version, VersionSet};
 use crate::config::{OPERATION_MEMORY, WAITING_MAX, WAITING_WRITE_BYTES_MAX};
-use crate::core::keys::FORGOTTEN_AT_ONCE;
+use crate::core::operations::ReplacedOperation;
 use crate::ids::RequestId;
 use crate::io::{Append, Change, Hint};
 use crate::scan::Scanner;
@@ -43,6 +43,8 @@ struct World {
 
 fn config(actor: u64, replaced: Vec<(Key, Replacement)>) -> ShardConfig {
     let view = View::alone("node-a", Cores { count: 1, salt: 0 }, 16);
+    let stored = |(key, replacement)| ReplacedOperation::new(Ring::new(16), &key, replacement);
+    let replaced = replaced.into_iter().map(stored).collect();
     ShardConfig { replaced, ..ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(actor), view) }
 }
 
@@ -90,7 +92,7 @@ impl World {
                     let page = Scanner::read(self.shard.core.ring, &of, &self.durable);
                     self.feed(Input::Scanned { scan, page: Ok(page) });
                 }
-                Effect::Forget { .. } | Effect::Survey { .. } | Effect::PeerResponse { .. } => {}
+                Effect::Survey { .. } | Effect::PeerResponse { .. } => {}
             }
         }
     }
@@ -511,17 +513,15 @@ fn a_context_that_has_seen_versions_of_the_future_is_refused() {
 }
 
 #[test]
-fn operations_that_grow_old_together_are_forgotten_a_few_in_each_tick() {
+fn retry_after_the_deduplication_window_is_a_new_write() {
     let mut world = World::new();
-    let once = FORGOTTEN_AT_ONCE;
-    for n in 0..=once + 1 {
-        world.request(put_as("a", "1", Causality::Blind, Some(&n.to_string())));
-    }
-    world.sync();
-    world.now = world.now + OPERATION_MEMORY;
-    for left in [1, 0] {
+    let request = put_as("a", "1", Causality::Blind, Some("op-1"));
+    world.written(request.clone());
+    world.written(put("a", "2"));
+    for (elapsed, is_remembered) in [(OPERATION_MEMORY / 2, true), (OPERATION_MEMORY / 2, false)] {
+        world.now = world.now + elapsed;
         world.feed(Input::Tick);
-        assert_eq!(world.shard.core.keys.operations.len(), left);
+        assert_eq!(world.written(request.clone()).remembered, is_remembered);
     }
 }
 

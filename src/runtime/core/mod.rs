@@ -380,7 +380,6 @@ impl Core {
             Effect::CheckTree { partition } => {
                 let _ = self.parts.maintenance.send(Order::CheckTree(partition));
             }
-            Effect::Forget { key, operation } => self.parts.engine.forget(&key, operation),
             Effect::Reply { id, outcome } => self.on_outcome(id, outcome),
         }
     }

@@ -164,8 +164,8 @@ impl Storekeeper {
         (self.on_finished)(Finished::Flushed { outcome, took: self.clock.instant().since(begun) });
         if outcome.is_ok() {
             self.report(Order::Flushed);
-            // This thread frees the flush. Its hints and replaced operations are many small allocations, and freeing
-            // them on the core would delay requests.
+            // This thread frees the flush. Its hints are many small allocations, and freeing them on the core
+            // would delay requests.
             self.wait_while(|| Arc::strong_count(&flush) > 1, later);
         }
     }

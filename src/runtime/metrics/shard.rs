@@ -91,7 +91,13 @@ const LABELLED_COUNTERS: [LabelledRow; 35] = [
     (ROUNDS, ROUNDS_HELP, ("outcome", "abandoned"), |stats| stats.rounds_ended),
 ];
 
-const GAUGES: [Row<Stats>; 10] = [
+const GAUGES: [Row<Stats>; 12] = [
+    ("sloop_dedup_operations", "Replaced operations that the core remembers.", |stats| stats.operations),
+    (
+        "sloop_dedup_window_seconds",
+        "How long after its value was replaced a retried write is still deduplicated.",
+        |stats| stats.dedup_window.as_secs(),
+    ),
     ("sloop_hints", "Hints that wait for their targets.", |stats| stats.hints_waiting),
     ("sloop_hints_bytes", "Memory of hints.", |stats| stats.hints_bytes),
     (

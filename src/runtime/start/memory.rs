@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use sloop_protocol::OPERATION_BYTES;
+
 /// The smallest memory of a core, in bytes: the largest value fits three times, as it arrives, is stored, and leaves.
 pub const CORE_BYTES_MIN: u64 = 96 * MIB;
 const MIB: u64 = 1024 * 1024;
@@ -21,6 +23,9 @@ const LOG_BYTES: u64 = 64 * MIB;
 
 /// Larger segments gain nothing: a new segment is rare, and is filled with zeros before it is needed.
 const SEGMENT_BYTES_MAX: u64 = 64 * MIB;
+
+/// Maximum number of replaced operations per core, which bounds the time that a start needs to load them.
+const OPERATIONS_MAX: u64 = 16_000_000;
 
 /// After this time a memtable is flushed whatever its size, so that its log can be reused.
 pub const FLUSH_AGE_MAX: Duration = Duration::from_secs(300);
@@ -44,6 +49,8 @@ pub struct Memory {
     pub blocks_bytes: u64,
     /// Responses that wait for slow clients, for each core.
     pub replies_bytes_max: u64,
+    /// Maximum number of replaced operations that a core remembers, to deduplicate retries.
+    pub operations_max: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -58,8 +65,9 @@ pub struct TooLittle {
 }
 
 impl Memory {
-    /// Of all memory, 55 % go to sets in memory, of which 40 may be unflushed, a quarter to fjall's block cache, and a
-    /// tenth to responses. The rest is for connections, tables and the allocator.
+    /// Of all memory, 55 % go to sets in memory, of which 40 may be unflushed, a quarter to fjall's block cache, a
+    /// tenth to responses, and a twentieth to replaced operations. The rest is for connections, tables and the
+    /// allocator.
     pub fn divide(bytes: u64, cores: u16) -> Result<Memory, TooLittle> {
         let needed = CORE_BYTES_MIN * u64::from(cores);
         if bytes < needed {
@@ -77,6 +85,7 @@ impl Memory {
             cache_bytes: core * 55 / 100,
             blocks_bytes: bytes / 4,
             replies_bytes_max: core / 10,
+            operations_max: (core / 20 / OPERATION_BYTES).min(OPERATIONS_MAX) as u32,
         })
     }
 }
@@ -89,13 +98,19 @@ mod tests {
     fn the_parts_stay_within_the_whole() {
         for (bytes, cores) in [(192 * MIB, 2), (2 << 30, 2), (64 << 30, 32)] {
             let memory = Memory::divide(bytes, cores).unwrap();
-            let core = memory.cache_bytes + memory.replies_bytes_max;
+            let operations = u64::from(memory.operations_max) * OPERATION_BYTES;
+            let core = memory.cache_bytes + memory.replies_bytes_max + operations;
             assert!(core * u64::from(cores) + memory.blocks_bytes < bytes);
             assert!(memory.memtable_bytes_max <= memory.cache_bytes * 3 / 4, "hot keys have room in any case");
             assert!(memory.flush_bytes <= memory.memtable_bytes_max / 2, "one flush fills while another is written");
             let replay = memory.segment_bytes_max + 2 * memory.flush_bytes + memory.blocks_bytes;
             assert!(replay < bytes, "a start holds a segment, and a part of it as records and as a flush");
         }
+    }
+
+    #[test]
+    fn default_memory_deduplicates_30_seconds_of_70_000_overwrites_per_second() {
+        assert!(Memory::divide(2 << 30, 1).unwrap().operations_max >= 30 * 70_000);
     }
 
     #[test]

@@ -15,6 +15,7 @@ use sloop_protocol::ids::LogId;
 use sloop_protocol::mutants::ActiveMutant;
 use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
+use sloop_store::operations::operations_of;
 use sloop_store::wal::SpareSegment;
 use sloop_store::wal::log::LogConfig;
 use sloop_store::{Engine, EngineConfig};
@@ -151,7 +152,8 @@ impl Node {
                 counter,
                 spare: ActorId::of(NodeId::of(&config.name), entropy::word()),
                 view: Arc::new(View::alone(&config.name, cores, ring.partitions())),
-                replaced: entries.replaced.iter().filter(|(key, _)| mine(key)).cloned().collect(),
+                replaced: operations_of(&entries.operations, cores, id),
+                operations_max: memory.operations_max,
                 hints: entries.hints.iter().filter(|(key, _)| mine(key)).cloned().collect(),
                 missing: damage.missing.iter().copied().filter(|partition| cores.of(*partition) == id).collect(),
                 seed: entropy::word(),
@@ -163,12 +165,14 @@ impl Node {
                 tombstone_grace: config.tombstone_grace,
                 mutant: ActiveMutant::NONE,
             };
+            let mut engine = Engine::new(engine_config(&memory, ring, LogId { start, core: id }), spares, trees);
+            engine.adopt_operations(clock.instant(), &entries.operations, cores.count);
             let jobs = node.start_storekeeper(id, clock)?;
             let parts = Parts {
                 id,
                 clock,
                 shard: Shard::new(clock.instant(), shard_config),
-                engine: Engine::new(engine_config(&memory, ring, LogId { start, core: id }), spares, trees),
+                engine,
                 ring,
                 cores,
                 info: NodeInfo { core: id, ..node.info.clone() },
@@ -345,6 +349,7 @@ fn engine_config(memory: &Memory, ring: Ring, log: LogId) -> EngineConfig {
         flush_bytes: memory.flush_bytes,
         flush_age: FLUSH_AGE_MAX,
         log_bytes_max: memory.log_bytes_max,
+        operations_max: memory.operations_max,
         retry: Duration::from_secs(1),
         ring,
         seed: entropy::word(),

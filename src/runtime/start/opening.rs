@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use bytes::Bytes;
-use sloop_protocol::causality::{ContextKey, Replacement};
+use sloop_protocol::causality::ContextKey;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Unreadable};
 use sloop_protocol::merkle::MerkleTrees;
+use sloop_store::operations::OperationBlock;
 use sloop_store::portions::{Part, Portion};
 use sloop_store::recovery::DamagedPartitions;
 use sloop_store::wal::segment::{BLOCK, Header, NoHeader};
@@ -99,8 +100,8 @@ pub fn open(config: &NodeConfig, memory: &Memory) -> Result<Opened, StartError> 
 /// The entries of the LSM tree beside the sets. No start is possible without them.
 pub struct Entries {
     pub merkle_trees: MerkleTrees,
-    /// Retried operations that were replaced.
-    pub replaced: Vec<(Key, Replacement)>,
+    /// Replaced operations, oldest first.
+    pub operations: Vec<OperationBlock>,
     pub hints: Vec<(Key, Hint)>,
 }
 
@@ -108,7 +109,7 @@ impl Entries {
     fn read(lsm: &Lsm) -> Result<Entries, LsmError> {
         Ok(Entries {
             merkle_trees: lsm.merkle_trees()?,
-            replaced: lsm.replaced()?.into_iter().map(|(place, replaced)| (place.key, replaced)).collect(),
+            operations: lsm.operations()?,
             hints: lsm.hints()?.into_iter().map(|(place, hint)| (place.key, hint)).collect(),
         })
     }

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use fjall::compaction::Leveled;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, PersistMode, Readable};
 use rustix::process::{Resource, getrlimit};
-use sloop_protocol::causality::{Replacement, VersionSet};
+use sloop_protocol::causality::VersionSet;
 use sloop_protocol::codec::sets;
 use sloop_protocol::io::{Hint, Scan, ScanPage};
 use sloop_protocol::merkle::{MerkleTree, MerkleTrees, PartitionLeaf};
@@ -27,6 +27,7 @@ use sloop_protocol::scan::Scanner;
 use sloop_store::flush::{Flush, KeyState};
 use sloop_store::keyspace;
 use sloop_store::keyspace::{KeyspaceError, Known, Place};
+use sloop_store::operations::OperationBlock;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
@@ -255,12 +256,12 @@ impl Lsm {
         Ok(merkle_trees)
     }
 
-    /// Reads all notes of replaced operations, by key.
+    /// Reads all blocks of replaced operations, sorted by id.
     ///
     /// # Errors
     /// [`LsmError`].
-    pub fn replaced(&self) -> Result<Vec<(Place, Replacement)>, LsmError> {
-        self.all(keyspace::operation_prefix(), keyspace::decode_operation)
+    pub fn operations(&self) -> Result<Vec<OperationBlock>, LsmError> {
+        self.all(keyspace::operation_prefix(), keyspace::decode_operation_block)
     }
 
     /// Reads all hints and the places of their keys: by node, then by place.

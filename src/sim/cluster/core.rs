@@ -441,7 +441,6 @@ impl Core {
             Effect::CheckTree { partition } => {
                 env.after(SCRUB_AGAIN, Event::Core(self.place, CoreEvent::Scrubbed(partition)))
             }
-            Effect::Forget { key, operation } => self.engine.forget(&key, operation),
             Effect::Reply { id, outcome } => self.reply(id, outcome, env),
         }
     }

@@ -4,8 +4,8 @@ use core::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sloop_protocol::ReplacedOperation;
 use sloop_protocol::Stats;
-use sloop_protocol::causality::Replacement;
 use sloop_protocol::config::HEDGE_PERCENT;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Survey, Surveyed};
@@ -17,6 +17,7 @@ use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_store::engine::Engine;
 use sloop_store::keyspace::KeyspaceError;
+use sloop_store::operations::operations_of;
 use sloop_store::recovery::{DamagedPartitions, recover};
 use sloop_store::wal::{SpareSegment, replay};
 use sloop_store::{Place as StorePlace, keyspace};
@@ -29,8 +30,7 @@ use super::members::Members;
 use super::stage::{Env, address};
 use crate::checker::Found;
 use crate::event::{CoreEvent, Event, MembersEvent, NodeIndex, Pid, Place};
-
-type Decoded<T> = Result<(StorePlace, T), KeyspaceError>;
+use crate::run_config::OPERATIONS_MAX;
 
 /// One node, whether it runs or not.
 pub(crate) struct Node {
@@ -196,17 +196,18 @@ impl Node {
         for (n, spare) in spares.enumerate() {
             of_core[n % usize::from(self.cores.count)].push(spare);
         }
-        let replaced = self.kept(keyspace::operation_prefix(), keyspace::decode_operation);
+        let blocks = self.kept(keyspace::operation_prefix(), keyspace::decode_operation_block);
         let mut cores = Vec::new();
         for (id, spares) in (0..).map(CoreId).zip(of_core) {
             let mine = |key: &Key| self.cores.of(env.ring().partition(key)) == id;
-            let replaced = replaced.iter().filter(|(key, _)| mine(key)).cloned().collect();
+            let replaced = operations_of(&blocks, self.cores, id);
             let hints = found.hints.iter().filter(|(key, _)| mine(key)).cloned().collect();
             let part = found.trees.part(|partition| self.cores.of(partition) == id);
             let shard = self.shard(id, replaced, hints, env);
             let log = LogId { start: self.starts, core: id };
             let config = env.config.store.engine_config(log, env.ring(), env.random.bits(), env.mutant);
-            let engine = Engine::new(config, spares, part);
+            let mut engine = Engine::new(config, spares, part);
+            engine.adopt_operations(env.clocks(at).instant, &blocks, self.cores.count);
             cores.push(Core::new(Place { node: at, pid, core: id }, shard, engine, env));
         }
         // A scrub may take a week to reach the partition. Until then, only repairs that find nothing to copy reveal it.
@@ -223,7 +224,7 @@ impl Node {
         self.process = Some(Process { cores, members });
     }
 
-    fn shard(&self, id: CoreId, replaced: Vec<(Key, Replacement)>, hints: Vec<(Key, Hint)>, env: &mut Env) -> Shard {
+    fn shard(&self, id: CoreId, replaced: Vec<ReplacedOperation>, hints: Vec<(Key, Hint)>, env: &mut Env) -> Shard {
         let kept = self.created.get(id.index()).copied().filter(|_| env.mutant.is(Mutant::ActorKept));
         let kept = kept.or_else(|| self.kept_actors.get(id.index()).copied());
         let (actor, counter) = kept.unwrap_or_else(|| (ActorId(env.random.bits()), 0));
@@ -235,6 +236,7 @@ impl Node {
             spare: ActorId(env.random.bits()),
             view: Arc::new(View::alone(&self.name, self.cores, env.config.partitions)),
             replaced,
+            operations_max: OPERATIONS_MAX,
             hints,
             missing: self.store.missing.iter().copied().filter(|missing| self.cores.of(*missing) == id).collect(),
             seed: env.random.bits(),
@@ -262,14 +264,13 @@ impl Node {
             (place.key, set.expect("the tree has listed this key"))
         };
         let hints = self.kept(keyspace::hint_prefix(), keyspace::decode_hint);
+        let hints = hints.into_iter().map(|(place, hint)| (place.key, hint)).collect();
         Found { sets: tree.places().into_iter().map(read).collect(), trees: tree.merkle_trees(), hints }
     }
 
     /// The decoded entries of the tree whose keys have this prefix.
-    fn kept<T>(&self, prefix: [u8; 1], decode: impl Fn(&[u8], &[u8]) -> Decoded<T>) -> Vec<(Key, T)> {
-        let entries = self.store.tree.entries(prefix);
-        let decoded = entries.map(|(key, value)| decode(key, value).expect("a flush encoded it"));
-        decoded.map(|(place, kept)| (place.key, kept)).collect()
+    fn kept<T>(&self, prefix: [u8; 1], decode: impl Fn(&[u8], &[u8]) -> Result<T, KeyspaceError>) -> Vec<T> {
+        self.store.tree.entries(prefix).map(|(key, value)| decode(key, value).expect("a flush encoded it")).collect()
     }
 
     pub(super) fn membership_config(&self, env: &mut Env) -> MembershipConfig {

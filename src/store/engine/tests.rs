@@ -1,6 +1,8 @@
+use sloop_protocol::config::OPERATION_MEMORY;
+use sloop_protocol::ids::LogId;
 use sloop_protocol::io::Hint;
 use sloop_protocol::merkle::{LEAVES, LeafDelta, PartitionLeaf, PartitionSummary, digest};
-use sloop_wire::types::NodeId;
+use sloop_wire::types::{CoreId, NodeId};
 
 use super::admission::STRAIN_MAX;
 use super::*;
@@ -31,6 +33,7 @@ fn engine_that_keeps(cache_bytes: u64) -> Engine {
         flush_bytes: 2 * 1024,
         flush_age: 10 * SECOND,
         log_bytes_max: 32 * 1024,
+        operations_max: 4,
         retry: SECOND,
         ring: ring(),
         seed: 7,
@@ -284,22 +287,38 @@ fn unflushed_keys_are_listed_in_order_with_their_newest_state() {
 fn a_replaced_operation_is_flushed_with_the_write_and_deleted_by_a_later_flush() {
     let (mut engine, mut shard) = (engine(), Shard::new());
     let named = shard.put_as("a", b"1", &VersionSet::default(), "op");
-    let operation = state(&named).versions()[0].operation().unwrap().hash();
     let over = shard.put("a", b"2", &state(&named));
     [named, over].into_iter().for_each(|append| write(&mut engine, append));
-    let values = |engine: &mut Engine| {
-        let flush = engine.next_flush(NOW + 60 * SECOND).unwrap();
+    let values = |engine: &mut Engine, now| {
+        let flush = engine.next_flush(now).unwrap();
         let operations = entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"o"));
         let values: Vec<bool> = operations.map(|(_, value)| value.is_some()).collect();
         engine.on_flushed();
         values
     };
     engine.checkpoint();
-    assert_eq!(values(&mut engine), [true]);
+    assert_eq!(values(&mut engine, NOW), [true]);
 
-    engine.forget(&key("a"), operation);
-    assert!(engine.next_flush(NOW).is_none(), "nothing is in a hurry");
-    assert_eq!(values(&mut engine), [false]);
+    assert!(engine.next_flush(NOW + OPERATION_MEMORY).is_none(), "nothing is in a hurry");
+    assert_eq!(values(&mut engine, NOW + OPERATION_MEMORY + 60 * SECOND), [false]);
+}
+
+#[test]
+fn block_of_operations_is_deleted_once_newer_ones_fill_the_memory() {
+    let (mut engine, mut shard) = (engine(), Shard::new());
+    let inherited = |core| BlockId { log: LogId { start: 0, core: CoreId(core) }, append: AppendId(1) };
+    engine.adopt_operations(NOW, &[0, 1, 2].map(|core| OperationBlock { id: inherited(core), operations: vec![] }), 2);
+    let mut held = VersionSet::default();
+    let mut flushes = Vec::new();
+    for n in 0..7 {
+        let append = shard.put_as("a", b"1", &held, &format!("op {n}"));
+        held = VersionSet::clone(&state(&append));
+        write(&mut engine, append);
+        flushes.push(encoded(&mut engine, b'o'));
+    }
+    // The shard remembers four operations. Of the inherited blocks, this core is responsible for two.
+    let one = || vec![true];
+    assert_eq!(flushes, [vec![], one(), one(), one(), one(), vec![false, false, true], vec![false, true]]);
 }
 
 /// Encodes the next flush. Returns the entries whose key begins with this byte: true if the entry has a value.

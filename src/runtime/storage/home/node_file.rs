@@ -20,7 +20,7 @@ use super::{Founding, HomeError};
 const MAGIC: &[u8; 8] = b"SLOOPNOD";
 
 /// Format of the data directory. A later format is refused by older versions of sloop.
-pub const FORMAT: u32 = 6;
+pub const FORMAT: u32 = 7;
 
 /// Actors that the file `node` remembers. An older actor is shown as a number, and has no other effect.
 pub(super) const ACTORS_MAX: usize = 4_096;

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use fjall::AbstractTree;
 use lsm_tree::compaction::Choice;
+use sloop_store::keyspace;
 
 use super::{LEVEL_0_TABLES, Lsm, LsmError, TreeSize};
 
@@ -100,9 +101,13 @@ impl Lsm {
         stale_files.saturating_sub(garbage) / u64::from(BLOB_GC_DIVISOR)
     }
 
-    /// Bytes of all keys and their versions, without compression.
+    /// Bytes of all keys with their versions, and of the replaced operations, without compression.
     fn live_bytes(&self) -> Result<u64, LsmError> {
-        Ok(self.merkle_trees()?.total().bytes)
+        let mut bytes = self.merkle_trees()?.total().bytes;
+        for block in self.data.prefix(keyspace::operation_prefix()) {
+            bytes += u64::from(block.size().map_err(|cause| self.error("cannot read", cause))?);
+        }
+        Ok(bytes)
     }
 
     /// Whether about half of the tree, by entries or by bytes, is deleted or replaced data. Both a deletion and the

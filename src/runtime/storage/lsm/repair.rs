@@ -45,7 +45,7 @@ impl Lsm {
         hints.retain(|(place, _)| !lost.contains(&place.partition) || read(place).is_some());
         let hinted: BTreeSet<&Place> =
             hints.iter().map(|(place, _)| place).filter(|place| lost.contains(&place.partition)).collect();
-        let operations = self.readable(keyspace::operation_prefix(), keyspace::decode_operation)?;
+        let operations = self.readable(keyspace::operation_prefix(), keyspace::decode_operation_block)?;
         let (closed, closed_below) = keyspace::closed_below_entry(self.known()?.closed_below);
         to.write_entries(|put| {
             for (place, Hint { target, counted }) in &hints {
@@ -63,9 +63,12 @@ impl Lsm {
                 }
             }
             put(&closed, Some(&closed_below))?;
-            for (place, replacement) in &operations {
-                let value = keyspace::operation_value(replacement);
-                put(&keyspace::operation_key(place, replacement.operation), Some(&value))?;
+            for block in &operations {
+                let mut value = Vec::new();
+                for operation in &block.operations {
+                    keyspace::put_operation(&mut value, operation);
+                }
+                put(&keyspace::operation_block_key(block.id), Some(&value))?;
             }
             trees.trees().try_for_each(|(partition, tree)| {
                 let (key, value) = keyspace::tree_entry(partition, tree);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use sloop_protocol::KeyHash;
 use sloop_protocol::causality::{OperationHash, VersionSet};
 use sloop_protocol::ids::AppendId;
 use sloop_protocol::io::{Append, Change, Hint};
@@ -16,7 +17,7 @@ use crate::memory::Tree;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct There {
     pub(super) sets: BTreeMap<Key, Arc<VersionSet>>,
-    pub(super) operations: BTreeSet<(Key, OperationHash)>,
+    pub(super) operations: BTreeSet<(KeyHash, OperationHash)>,
     /// By key and node: whether the hint counted.
     pub(super) hints: BTreeMap<(Key, NodeId), bool>,
 }
@@ -38,20 +39,21 @@ impl There {
     pub(super) fn read(tree: &Tree) -> There {
         let set = |place: keyspace::Place| Some((place.key.clone(), tree.get(&place).unwrap()?));
         let operations = tree.entries(keyspace::operation_prefix());
-        let operations = operations.map(|(key, value)| keyspace::decode_operation(key, value).unwrap());
+        let operations =
+            operations.flat_map(|(key, value)| keyspace::decode_operation_block(key, value).unwrap().operations);
         let hints = tree.entries(keyspace::hint_prefix());
         let hints = hints.map(|(key, value)| keyspace::decode_hint(key, value).unwrap());
         There {
             sets: tree.places().into_iter().filter_map(set).collect(),
-            operations: operations.map(|(place, remembered)| (place.key, remembered.operation)).collect(),
+            operations: operations.map(|replaced| (replaced.key, replaced.replacement.operation)).collect(),
             hints: hints.map(|(place, Hint { target, counted })| ((place.key, target), counted)).collect(),
         }
     }
 }
 
 impl Appended {
-    fn operations(&self) -> impl Iterator<Item = (Key, OperationHash)> {
-        self.append.change.replaced().iter().map(|replaced| (self.append.key.clone(), replaced.operation))
+    fn operations(&self) -> impl Iterator<Item = (KeyHash, OperationHash)> {
+        self.append.change.replaced().iter().map(|replaced| (KeyHash::of(&self.append.key), replaced.operation))
     }
 }
 
@@ -115,7 +117,7 @@ impl Model {
     pub(super) fn judge_operations(&self, there: &There, durable: impl Fn(CoreId) -> AppendId) {
         let asked: BTreeSet<_> = self.appended.iter().flat_map(Appended::operations).collect();
         let ours = self.appended.iter().filter(|appended| appended.append.id <= durable(appended.core));
-        for expected in ours.flat_map(Appended::operations).chain(self.base.operations.iter().cloned()) {
+        for expected in ours.flat_map(Appended::operations).chain(self.base.operations.iter().copied()) {
             assert!(there.operations.contains(&expected), "{expected:?} was forgotten");
         }
         let strange = there.operations.difference(&self.base.operations).find(|kept| !asked.contains(kept));

@@ -209,6 +209,7 @@ impl World {
             flush_bytes: 6 * 1024,
             flush_age: Duration::from_millis(40),
             log_bytes_max: 48 * 1024,
+            operations_max: u32::MAX,
             retry: Duration::from_millis(5),
             ring: ring(),
             seed: self.start,

@@ -87,6 +87,10 @@ pub const ANTI_ENTROPY_INTERVAL: Duration = Duration::from_secs(5);
 /// comparison have arrived.
 pub const COMPARE_AGAIN: Duration = Duration::from_secs(1);
 
+/// A leaf that has differed in every comparison for this long is synced, even if it differed in another way each time.
+/// That happens when it always has writes in flight, which would otherwise hide a lost write forever.
+pub const UNEQUAL_LEAF_MAX: Duration = Duration::from_secs(60);
+
 /// Most partitions whose leaves are compared in one request: their digests take 256 KiB.
 pub const LEAVES_COMPARED_MAX: usize = 512;
 
@@ -122,9 +126,8 @@ pub const SYNCS_MAX: usize = 8;
 /// leaves the cluster waits for this cleanup.
 pub const CLEANUPS_MAX: usize = 4;
 
-/// First backoff after a sync that left a partition out of sync; each further sync doubles the backoff. A partition
-/// that clients write to all the time is out of sync in every comparison. A peer core that is too busy for a sync gets
-/// the same backoff.
+/// First backoff after a sync that left a partition out of sync; each further sync doubles the backoff. A peer core
+/// that is too busy for a sync gets the same backoff.
 pub const SYNC_PAUSE: Duration = Duration::from_secs(1);
 /// Longest backoff between syncs of a partition. Operators get an alarm when copies differ for a minute, and sloop
 /// knows the age of a difference from the last two syncs. So two backoffs must take less than a minute.

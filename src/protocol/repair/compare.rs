@@ -1,6 +1,7 @@
 //! Anti-entropy: every few seconds, each core compares the partitions that it shares with a core of another node. One
 //! digest covers them all, and a peer in sync responds in a few bytes. The leaves of partitions that are out of sync
-//! are compared a little later, when the writes in flight have arrived.
+//! are compared a little later. Only a difference that is still the same then is repaired, since any other may be a
+//! write in flight.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -230,18 +231,18 @@ impl Repair {
         let id = ComparisonId(peering, self.comparisons_started);
         let Comparisons { groups, differing, .. } = &mut self.comparisons;
         let Some(group) = groups.get_mut(&peering) else { return };
-        let is_recheck = group.recheck_at.take_if(|recheck_at| *recheck_at <= core.now.instant).is_some();
+        // Whichever kind of comparison was due first, so that neither starves the other.
+        let is_recheck = group.recheck_at.take_if(|recheck_at| *recheck_at <= group.due).is_some();
         let level = if is_recheck { TreeLevel::Leaves } else { TreeLevel::Root };
         let partitions: Arc<[Partition]> = match level {
             TreeLevel::Root => Arc::clone(&group.partitions),
             TreeLevel::Leaves => {
                 let differences =
                     group.partitions.iter().filter_map(|at| Some((at, differing.get(&(*at, peering.0))?)));
-                let (seen, others): (Vec<_>, Vec<_>) = differences
-                    .filter(|(_, difference)| difference.needs_leaves())
-                    .partition(|(_, difference)| difference.certainty == Certainty::Seen);
-                // Only confirmed differences are repaired.
-                let first = seen.into_iter().chain(others).take(LEAVES_COMPARED_MAX);
+                let mut due: Vec<_> = differences.filter(|(_, difference)| difference.needs_leaves()).collect();
+                // Under load, more partitions may stay unconfirmed than one request takes, so they take turns.
+                due.sort_by_key(|(_, difference)| difference.leaves_compared_at);
+                let first = due.into_iter().take(LEAVES_COMPARED_MAX);
                 let mut partitions: Vec<Partition> = first.map(|(partition, _)| *partition).collect();
                 partitions.sort_unstable();
                 partitions.into()
@@ -316,11 +317,10 @@ impl Repair {
             let new = Difference::new(comparison.begun.instant, compared_before, Certainty::Seen);
             let seen = differing.entry(at).or_insert(new);
             // A root is the XOR of its leaves.
-            seen.xor = mine.iter().chain(theirs).fold(0, |xor, digest| xor ^ digest);
-            if is_recheck {
-                seen.on_leaves_compared(differing_leaves(mine, theirs), comparison.begun.instant);
-            }
-            if is_recheck && seen.certainty == Certainty::Seen {
+            let begun = comparison.begun.instant;
+            seen.on_roots_compared(mine.iter().chain(theirs).fold(0, |xor, digest| xor ^ digest), begun);
+            let is_confirmed = is_recheck && seen.on_leaves_compared(differing_leaves(mine, theirs), begun);
+            if is_confirmed && seen.certainty == Certainty::Seen {
                 seen.certainty = Certainty::Confirmed;
                 core.stats.partitions_differed += u64::from(seen.syncs == 0);
             }

@@ -7,7 +7,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId};
 
 use super::backoff::backoff;
-use crate::config::VAIN_SYNCS_MAX;
+use crate::config::{COMPARE_AGAIN, UNEQUAL_LEAF_MAX, VAIN_SYNCS_MAX};
 use crate::merkle::{LeafSet, PartitionLeaf};
 
 /// A partition, and another owner of it.
@@ -29,6 +29,8 @@ pub(super) struct Difference {
     /// XOR of the two roots. The number stays the same while the same keys differ in the same way. 0 if no comparison
     /// has found a difference.
     pub(super) xor: u64,
+    /// When a comparison first found that XOR.
+    xor_since: Instant,
     /// Syncs so far that did not make the copies equal.
     pub(super) syncs: u32,
     /// How many syncs in a row found nothing to copy, and the `xor` at that time.
@@ -38,10 +40,19 @@ pub(super) struct Difference {
     /// When the next sync may start.
     pub(super) not_before: Instant,
     /// When the last comparison of leaves started.
-    leaves_compared_at: Option<Instant>,
-    /// The leaves that differed in that comparison, each with the XOR of its two digests. The value is the last time
-    /// before that difference, as in `in_sync_at`.
-    leaves: BTreeMap<(PartitionLeaf, u64), Option<Instant>>,
+    pub(super) leaves_compared_at: Option<Instant>,
+    /// The leaves that differed in that comparison.
+    leaves: BTreeMap<PartitionLeaf, LeafDifference>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct LeafDifference {
+    /// XOR of the leaf's two digests. Writes that reach both replicas do not change it.
+    xor: u64,
+    /// The last time before the leaf differed by this XOR, as in [`Difference::in_sync_at`].
+    in_sync_at: Option<Instant>,
+    /// Since when every comparison has found the leaf different, without a sync in between.
+    unequal_since: Instant,
 }
 
 /// How sure this core is that two copies differ.
@@ -49,9 +60,9 @@ pub(super) struct Difference {
 pub(super) enum Certainty {
     /// No comparison has found a difference, but a hint was lost.
     Suspected,
-    /// One comparison has found a difference, or the last sync started after the difference was found.
+    /// The copies differ, but writes in flight or the last sync may explain that.
     Seen,
-    /// A second comparison has found the difference again.
+    /// The same difference was found twice, or a leaf has not been equal for [`UNEQUAL_LEAF_MAX`].
     Confirmed,
 }
 
@@ -63,6 +74,7 @@ impl Difference {
             certainty,
             lost_hint: false,
             xor: 0,
+            xor_since: found_at,
             syncs: 0,
             vain_syncs: (0, 0),
             is_damaged: false,
@@ -89,15 +101,15 @@ impl Difference {
 
     /// Whether the last comparison of leaves still explains the difference. A root is the XOR of its leaves.
     pub(super) fn knows_leaves(&self) -> bool {
-        !self.leaves.is_empty() && self.leaves.keys().fold(0, |xor, (_, leaf)| xor ^ leaf) == self.xor
+        !self.leaves.is_empty() && self.leaves.values().fold(0, |xor, leaf| xor ^ leaf.xor) == self.xor
     }
 
     /// The leaves that differ; all if that is not known.
     pub(super) fn leaf_set(&self) -> LeafSet {
-        if self.knows_leaves() { self.leaves.keys().map(|(leaf, _)| *leaf).collect() } else { LeafSet::ALL }
+        if self.knows_leaves() { self.leaves.keys().copied().collect() } else { LeafSet::ALL }
     }
 
-    /// Whether more than writes in flight must be missing: a second comparison has found the difference too, or no
+    /// Whether more than writes in flight must be missing: the difference is confirmed, or no
     /// comparison has found the copies equal for two periods.
     pub(super) fn is_lasting(&self, now: Instant, period: Duration) -> bool {
         self.certainty != Certainty::Seen || self.in_sync_at.is_none_or(|in_sync_at| 2 * period < now.since(in_sync_at))
@@ -107,6 +119,9 @@ impl Difference {
     pub(super) fn on_synced(&mut self, now: Instant) {
         self.syncs += 1;
         self.not_before = now + backoff(self.syncs);
+        for leaf in self.leaves.values_mut() {
+            leaf.unequal_since = now;
+        }
     }
 
     /// A sync has found nothing to copy. Returns whether one of the two Merkle trees is probably wrong: several syncs
@@ -118,12 +133,41 @@ impl Difference {
         syncs.is_multiple_of(VAIN_SYNCS_MAX)
     }
 
-    /// A comparison that started at `begun` found that these leaves differ.
-    pub(super) fn on_leaves_compared(&mut self, leaves: impl Iterator<Item = (PartitionLeaf, u64)>, begun: Instant) {
-        // The last comparison did not find this difference, so the difference is younger than that comparison.
-        let new = self.leaves_compared_at.replace(begun).or(self.in_sync_at);
+    /// A comparison that started at `begun` found that the roots differ by `xor`.
+    pub(super) fn on_roots_compared(&mut self, xor: u64, begun: Instant) {
+        if xor != self.xor {
+            self.xor = xor;
+            self.xor_since = begun;
+        }
+    }
+
+    /// A comparison that started at `begun` found that these leaves differ, each by this XOR. Returns whether writes in
+    /// flight cannot explain that.
+    ///
+    /// Writes in flight give a different XOR each time, whereas a lost write gives the same one. In a leaf that always
+    /// has writes in flight the two cannot be told apart, so such a leaf is synced from time to time.
+    pub(super) fn on_leaves_compared(
+        &mut self,
+        leaves: impl Iterator<Item = (PartitionLeaf, u64)>,
+        begun: Instant,
+    ) -> bool {
+        // A difference that the last comparison did not find is younger than that comparison.
+        let in_sync_at = self.leaves_compared_at.replace(begun).or(self.in_sync_at);
         let before = std::mem::take(&mut self.leaves);
-        self.leaves = leaves.map(|leaf| (leaf, before.get(&leaf).copied().unwrap_or(new))).collect();
-        self.in_sync_at = self.leaves.values().min().copied().unwrap_or(new);
+        let mut is_confirmed = begun.since(self.xor_since) >= COMPARE_AGAIN;
+        for (leaf, xor) in leaves {
+            let difference = match before.get(&leaf) {
+                Some(same) if same.xor == xor => {
+                    is_confirmed = true;
+                    *same
+                }
+                Some(changed) => LeafDifference { xor, in_sync_at, unequal_since: changed.unequal_since },
+                None => LeafDifference { xor, in_sync_at, unequal_since: begun },
+            };
+            is_confirmed |= begun.since(difference.unequal_since) >= UNEQUAL_LEAF_MAX;
+            self.leaves.insert(leaf, difference);
+        }
+        self.in_sync_at = self.leaves.values().map(|leaf| leaf.in_sync_at).min().unwrap_or(in_sync_at);
+        is_confirmed
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use sloop_protocol::Stats;
 use sloop_protocol::codec::peer::encode_peer_request;
-use sloop_protocol::config::{COMPARE_AGAIN, PULL_BYTES, SYNC_NAMES, SYNCS_MAX};
+use sloop_protocol::config::{COMPARE_AGAIN, PULL_BYTES, SYNC_NAMES, SYNCS_MAX, UNEQUAL_LEAF_MAX};
 use sloop_protocol::io::SenderState;
 use sloop_protocol::mutants::{ActiveMutant, Mutant};
 use sloop_protocol::peer::{Compare, PeerRequest, TreeLevel};
@@ -222,6 +222,51 @@ fn a_key_under_constant_writes_raises_no_alarm() {
         assert!(now.since(stats.agreed_at.unwrap_or_default()) < alarm, "{:?}", stats.agreed_at);
     }
     assert!(0 < differed, "every comparison found the copies equal");
+}
+
+/// Overwrites a key for this long. Each write is still on its way to the second node when the next one starts.
+fn write_constantly(script: &mut Script, key: &Key, duration: Duration) {
+    const PAUSE: Duration = Duration::from_millis(200);
+    perform(script, "slow owner1 to owner2 by 300ms");
+    for _ in 0..duration.as_millis() / PAUSE.as_millis() {
+        write_key(script, 0, key);
+        script.world.run(PAUSE);
+    }
+}
+
+fn write_key(script: &mut Script, node: NodeIndex, key: &Key) {
+    let value = Value::new(format!("at {}", script.world.cluster.env.now.0)).unwrap();
+    let terms = Terms { quorum: 1, ..Terms::default() };
+    let put = Put { key: key.clone(), value, causality: Causality::Blind, operation: None, terms };
+    script.world.clients.send(0, node, Request::Put(put), &mut script.world.cluster.env);
+    script.wait(|world| world.clients.are_done());
+}
+
+#[test]
+fn writes_in_flight_start_no_repair() {
+    let mut script = cluster("nodes=2 n=2 r=1 w=1 compare=1s");
+    write_constantly(&mut script, &key(7), UNEQUAL_LEAF_MAX / 2);
+    let stats = [0, 1].map(|node| stats(&script, node));
+    assert!(
+        stats.iter().any(|stats| stats.comparisons_equal < stats.comparisons),
+        "no comparison saw a write in flight"
+    );
+    assert_eq!(stats.map(|stats| stats.repairs_by_urgency.sessions), [0, 0]);
+}
+
+#[test]
+fn lost_write_in_a_constantly_written_leaf_is_repaired() {
+    // Keys with the same tag are in the same leaf.
+    let [lost, hot] = ["{tag}lost", "{tag}hot"].map(|name| Key::new(name).unwrap());
+    let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off compare=1s");
+    perform(&mut script, "cut owner1 from owner2");
+    write_key(&mut script, 1, &lost);
+    perform(&mut script, "heal");
+    let is_repaired = |script: &Script| script.world.cluster.env.checker.model.nodes[0].sets.contains_key(&lost);
+    assert!(!is_repaired(&script));
+
+    write_constantly(&mut script, &hot, UNEQUAL_LEAF_MAX + 10 * SECOND);
+    assert!(is_repaired(&script));
 }
 
 /// Number of sets that each of two nodes has sent and fetched in repairs. Both nodes repair at the same time.

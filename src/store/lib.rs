@@ -16,7 +16,6 @@ pub mod memtable;
 pub mod engine;
 pub mod recovery;
 pub mod portions;
-pub mod scan;
 pub mod memory;
 #[cfg(any(test, feature = "test-util"))]
 pub mod samples;

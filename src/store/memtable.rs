@@ -19,6 +19,8 @@
 //! Clean entries leave by the CLOCK algorithm with one bit (Corbató, 1968): the hand passes over entries that were
 //! read since its last round.
 
+mod order;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -32,6 +34,7 @@ use sloop_protocol::table::Hashes;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, NodeId};
 
+use self::order::KeyOrder;
 use super::flush::{Flush, KeyState};
 use super::keyspace::Place;
 use super::operations::BlockId;
@@ -84,6 +87,9 @@ pub struct Memtable {
     index: Vec<HashTable<Slot>>,
     /// Entries that became dirty in this generation.
     unflushed: Flush,
+    /// The order of the keys in that flush and in the frozen one, as far as scans have needed it.
+    unflushed_order: KeyOrder,
+    frozen_order: KeyOrder,
     /// The current generation, from 1. The one before it may be frozen.
     generation: u32,
     /// The LSM tree has all generations up to this one.
@@ -124,6 +130,8 @@ impl Memtable {
             slab: Slab::default(),
             index: (0..tables).map(|_| HashTable::new()).collect(),
             unflushed: Flush::default(),
+            unflushed_order: KeyOrder::default(),
+            frozen_order: KeyOrder::default(),
             generation: 1,
             flushed: 0,
             retired: VecDeque::new(),
@@ -238,6 +246,7 @@ impl Memtable {
         assert_eq!(self.flushed + 1, self.generation, "one flush is frozen at a time");
         let mut flush = std::mem::take(&mut self.unflushed);
         flush.set_position(log, position);
+        self.frozen_order = std::mem::take(&mut self.unflushed_order);
         self.generation += 1;
         self.frozen = std::mem::take(&mut self.dirty);
         self.frozen_bytes = flush.bytes();
@@ -251,23 +260,33 @@ impl Memtable {
         self.clean.keys += keys;
         self.clean.bytes += bytes;
         self.frozen_bytes = 0;
+        self.frozen_order = KeyOrder::default();
     }
 
-    /// Returns the newest states of a partition's dirty keys that are `wanted`, by key. `frozen` is the frozen flush,
-    /// if there is one.
-    pub fn dirty_of(
-        &self,
+    /// Returns the newest states of a partition's dirty keys from `start` on, by key. `frozen` is the frozen flush, if
+    /// there is one.
+    ///
+    /// Only keys that have arrived since the last call are sorted, so a page costs in proportion to its own keys.
+    pub fn dirty_from<'a>(
+        &'a mut self,
         partition: Partition,
-        frozen: Option<&Flush>,
-        wanted: impl Fn(&Key) -> bool,
-    ) -> Vec<KeyState> {
-        let older = frozen.map_or(&[][..], |flush| flush.slots_of(partition));
-        let all = self.unflushed.slots_of(partition).iter().chain(older).map(|slot| self.entry(*slot));
-        let newest = all.filter(|entry| entry.age() != RETIRED).map(|entry| (entry.key(), entry));
-        let mut found: Vec<KeyState> =
-            newest.filter(|(key, _)| wanted(key)).map(|(key, entry)| KeyState { key, set: entry.set() }).collect();
-        found.sort_unstable_by(|one, other| one.key.cmp(&other.key));
-        found
+        frozen: Option<&'a Flush>,
+        start: &[u8],
+    ) -> impl Iterator<Item = KeyState> + use<'a> {
+        let pages = self.slab.pages();
+        let entries = |order: &'a mut KeyOrder, slots: &'a [Slot]| {
+            let entry = move |position: u32| pages.entry(slots[position as usize]);
+            let sorted = order.update(partition, slots.len(), entry);
+            let first = sorted.partition_point(|&position| entry(position).with_key(|key| key < start));
+            let newest = sorted[first..].iter().map(move |&at| entry(at)).filter(|entry| entry.age() != RETIRED);
+            newest.map(|entry| KeyState { key: entry.key(), set: entry.set() }).peekable()
+        };
+        let mut newer = entries(&mut self.unflushed_order, self.unflushed.slots_of(partition));
+        let mut older = entries(&mut self.frozen_order, frozen.map_or(&[], |flush| flush.slots_of(partition)));
+        std::iter::from_fn(move || match (newer.peek(), older.peek()) {
+            (Some(one), Some(other)) if other.key < one.key => older.next(),
+            _ => newer.next().or_else(|| older.next()),
+        })
     }
 
     /// Number of keys in the table.

@@ -12,9 +12,12 @@ use super::message::Page;
 use super::ring::{Partition, Ring};
 use super::types::{Key, tag};
 
-/// Most partitions that a walk has asked for and not returned. An empty partition costs a round trip, so a walk of one
+/// Maximum number of partitions that a walk has asked for and not returned. Each costs a round trip, so a walk of one
 /// partition at a time would mostly wait.
 const AHEAD: u16 = 8;
+
+/// The same while the walk finds no keys. Such pages need no memory, and cost little but system calls.
+const AHEAD_WHILE_EMPTY: u16 = 32;
 
 /// A position in a listing: everything before it was returned. As text, the cursor can be stored. Any node continues
 /// from it, also days later.
@@ -113,6 +116,8 @@ pub struct Walk<E> {
     next: u16,
     /// Whether the rest of the partition at `at` is not asked for yet.
     has_rest: bool,
+    /// The number of pages in a row that had no keys.
+    empty_pages: u16,
     /// Results that wait for those before them.
     results: BTreeMap<Partition, Result<Page, E>>,
 }
@@ -120,7 +125,7 @@ pub struct Walk<E> {
 impl<E> Walk<E> {
     /// A walk from a position to the end of its listing.
     pub fn new(at: Cursor) -> Walk<E> {
-        Walk { next: at.partition, at, has_rest: false, results: BTreeMap::new() }
+        Walk { next: at.partition, at, has_rest: false, empty_pages: 0, results: BTreeMap::new() }
     }
 
     /// The position after the last page that was taken.
@@ -134,7 +139,8 @@ impl<E> Walk<E> {
         if std::mem::take(&mut self.has_rest) {
             return Some((Partition(self.at.partition), self.at.after.clone()));
         }
-        if self.at.end <= self.next || AHEAD <= self.next - self.at.partition {
+        let ahead = self.empty_pages.clamp(AHEAD, AHEAD_WHILE_EMPTY);
+        if self.at.end <= self.next || ahead <= self.next - self.at.partition {
             return None;
         }
         let partition = self.next;
@@ -152,6 +158,7 @@ impl<E> Walk<E> {
         let result = self.results.remove(&Partition(self.at.partition))?;
         self.has_rest = true;
         if let Ok(page) = &result {
+            self.empty_pages = if page.keys.is_empty() { self.empty_pages.saturating_add(1) } else { 0 };
             self.at.after = page.next.clone();
             self.has_rest = page.next.is_some();
             self.at.partition += u16::from(page.next.is_none());

@@ -16,9 +16,8 @@ use std::time::Duration;
 
 use sloop_protocol::config::SATURATED_AFTER;
 use sloop_protocol::ids::{AppendId, LoadId};
-use sloop_protocol::io::{Effect, Effects, Input, ServedRequests};
+use sloop_protocol::io::{Effect, Effects, Input, ScanPage, ServedRequests};
 use sloop_protocol::shard::Shard;
-use sloop_store::scan::newer_than_tree;
 use sloop_store::{Engine, PREFETCH_MAX};
 use sloop_wire::frame::CallId;
 use sloop_wire::message::{Failure, NodeInfo};
@@ -361,8 +360,11 @@ impl Core {
                 let found = self.parts.engine.survey(&of);
                 self.inputs.push_back(Input::Surveyed { survey, found });
             }
+            Effect::Scan { scan, of } if self.parts.engine.lists_nothing(&of) => {
+                self.inputs.push_back(Input::Scanned { scan, page: Ok(ScanPage::default()) });
+            }
             Effect::Scan { scan, of } => {
-                let newer = newer_than_tree(&self.parts.engine, self.parts.ring, &of);
+                let newer = self.parts.engine.newer_than_tree(&of);
                 self.hand_over(Job::Scan { scan, of, newer });
             }
             Effect::Reached { stamp, step } => {

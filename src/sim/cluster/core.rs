@@ -8,13 +8,12 @@ use bytes::{Bytes, BytesMut};
 use sloop_protocol::codec::peer;
 use sloop_protocol::config::LATENCY_OBJECTIVE;
 use sloop_protocol::ids::{LoadId, PeerRequestId, RequestId, ScanId, TicketId};
-use sloop_protocol::io::{Append, Change, Effect, Effects, Held, Input, Scan, SenderState, ServedRequests};
+use sloop_protocol::io::{Append, Change, Effect, Effects, Held, Input, Scan, ScanPage, SenderState, ServedRequests};
 use sloop_protocol::mutants::Mutant;
 use sloop_protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_protocol::shard::Shard;
 use sloop_store::engine::{Engine, Lookup, Refusal};
-use sloop_store::scan::newer_than_tree;
 use sloop_store::wal::{Life as LogLife, LogWrite, SegmentId};
 use sloop_store::{KeyState, Place as StorePlace};
 use sloop_wire::frame::{CallId, Frame};
@@ -422,8 +421,11 @@ impl Core {
                 let found = self.engine.survey(&of);
                 self.inputs.push_back(Input::Surveyed { survey, found });
             }
+            Effect::Scan { scan, of } if self.engine.lists_nothing(&of) => {
+                self.inputs.push_back(Input::Scanned { scan, page: Ok(ScanPage::default()) });
+            }
             Effect::Scan { scan, of } => {
-                let newer = newer_than_tree(&self.engine, env.ring(), &of);
+                let newer = self.engine.newer_than_tree(&of);
                 let took = env.config.read_time(&mut env.random);
                 env.after(took, Event::Core(self.place, CoreEvent::Scanned(scan, Box::new(of), newer)));
             }

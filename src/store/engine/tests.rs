@@ -1,7 +1,7 @@
 use sloop_protocol::config::OPERATION_MEMORY;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::Hint;
-use sloop_protocol::merkle::{LEAVES, LeafDelta, PartitionLeaf, PartitionSummary, digest};
+use sloop_protocol::merkle::{LEAVES, LeafDelta, LeafSet, PartitionLeaf, PartitionSummary, digest};
 use sloop_wire::types::{CoreId, NodeId};
 
 use super::admission::STRAIN_MAX;
@@ -259,6 +259,31 @@ fn after_a_failed_write_reads_go_on_and_writes_do_not() {
     assert_eq!(engine.position(), AppendId(1));
 }
 
+/// A scan of all keys with this prefix, in one page.
+fn scan(partition: Partition, prefix: &'static str) -> Scan {
+    let want = ScanWant::Names { max: usize::MAX };
+    Scan { partition, prefix: prefix.into(), leaves: LeafSet::ALL, after: None, want }
+}
+
+#[test]
+fn page_takes_only_as_many_unflushed_keys_as_fill_it() {
+    let (mut engine, mut shard) = (engine(), Shard::new());
+    let name = |n: u32| format!("{{tag}}{n:02}");
+    let want = ScanWant::WithoutValues { live_max: 3, bytes_max: usize::MAX };
+    let page = Scan { after: Some(key(&name(10))), want, ..scan(ring().partition(&key("{tag}")), "{tag}") };
+    assert!(engine.lists_nothing(&page));
+    for (first, expected) in [(0, [12, 15, 18, 21]), (1, [12, 13, 15, 16]), (2, [11, 12, 13, 14])] {
+        for n in (first..24).step_by(3).rev() {
+            write(&mut engine, shard.put(&name(n), b"v", &VersionSet::default()));
+        }
+        let found: Vec<Key> = engine.newer_than_tree(&page).into_iter().map(|state| state.key).collect();
+        assert_eq!(found, expected.map(|n| key(&name(n))));
+        engine.checkpoint();
+        engine.next_flush(NOW);
+    }
+    assert!(!engine.lists_nothing(&page));
+}
+
 #[test]
 fn unflushed_keys_are_listed_in_order_with_their_newest_state() {
     let (mut engine, mut shard) = (engine(), Shard::new());
@@ -271,16 +296,16 @@ fn unflushed_keys_are_listed_in_order_with_their_newest_state() {
     write(&mut engine, new.clone());
     write(&mut engine, shard.put("e", b"new", &VersionSet::default()));
 
-    let newer = |wanted: fn(&Key) -> bool| -> Vec<KeyState> {
+    let mut newer = |prefix| -> Vec<KeyState> {
         let partitions = (0..ring().partitions()).map(Partition);
-        partitions.flat_map(|partition| engine.newer_than_tree(partition, wanted)).collect()
+        partitions.flat_map(|partition| engine.newer_than_tree(&scan(partition, prefix))).collect()
     };
     let mut keys: Vec<(Partition, Key)> =
         ["a", "b", "c", "d", "e"].map(|name| (ring().partition(&key(name)), key(name))).into();
     keys.sort();
-    let all = newer(|_| true);
+    let all = newer("");
     assert!(all.iter().map(|state| state.key.clone()).eq(keys.into_iter().map(|(_, key)| key)));
-    assert_eq!(newer(|wanted| *wanted == key("b")), [key_state(&new)]);
+    assert_eq!(newer("b"), [key_state(&new)]);
 }
 
 #[test]
@@ -460,7 +485,7 @@ fn a_dropped_key_stays_absent_and_its_deletion_is_flushed() {
     engine.on_written(write);
     assert_eq!(survey(&engine), Surveyed::Sums(vec![PartitionSummary::default()]));
     assert_eq!(engine.lookup(&key("a")), Lookup::Absent);
-    assert_eq!(engine.newer_than_tree(partition, |_| true), [KeyState { key: key("a"), set: None }]);
+    assert_eq!(engine.newer_than_tree(&scan(partition, "")), [KeyState { key: key("a"), set: None }]);
 
     engine.checkpoint();
     let flush = engine.next_flush(NOW).unwrap();

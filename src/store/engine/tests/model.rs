@@ -229,10 +229,10 @@ impl World {
         self.engine.on_flushed();
     }
 
-    fn assert_listed(&self) {
+    fn assert_listed(&mut self) {
         let partitions = (0..ring().partitions()).map(Partition);
         let listed: Vec<KeyState> =
-            partitions.flat_map(|partition| self.engine.newer_than_tree(partition, |_| true)).collect();
+            partitions.flat_map(|partition| self.engine.newer_than_tree(&super::scan(partition, ""))).collect();
         let place = |state: &KeyState| (ring().partition(&state.key), state.key.clone());
         assert!(listed.is_sorted_by(|one, other| place(one) < place(other)), "in order, and none twice");
         let mut expected = self.frozen.clone().unwrap_or_default();

@@ -74,7 +74,8 @@ impl Core {
     /// Charges a pending request to its tenant until it ends. Returns false if the tenant has used up its share.
     #[inline]
     pub(super) fn try_charge(&mut self, id: RequestId, tenant: Tenant, request: &Request) -> bool {
-        if tenant == Tenant::SOLE {
+        // Even a sole tenant's listing pages wait for their turn, so that concurrent listings are not rejected.
+        if tenant == Tenant::SOLE && !matches!(request, Request::Keys(_)) {
             return true;
         }
         self.note_tenant(tenant);

@@ -149,7 +149,7 @@ impl Core {
         if !self.try_charge(id, tenant, &request) {
             return self.on_outcome(id, Err(Failure::overloaded()));
         }
-        if tenant != Tenant::SOLE && matches!(request, Request::Keys(_)) {
+        if matches!(request, Request::Keys(_)) {
             return self.enqueue_page(id, tenant, request, deadline);
         }
         if request.is_write()

@@ -94,9 +94,6 @@ pub const UNEQUAL_LEAF_MAX: Duration = Duration::from_secs(60);
 /// Most partitions whose leaves are compared in one request: their digests take 256 KiB.
 pub const LEAVES_COMPARED_MAX: usize = 512;
 
-/// Most comparisons that a core has in flight.
-pub const COMPARES_MAX: usize = 4;
-
 /// Most surveys of trees and scans of keys that a core has in flight, and most pages of listings that it coordinates.
 /// Beyond this, the core refuses such requests as overloaded. A page holds [`PULL_BYTES`] of each owner.
 pub const LOOKS_MAX: usize = 64;

@@ -13,7 +13,7 @@ use sloop_wire::types::{Instant, NodeId, Now};
 
 use super::difference::{Certainty, Difference, Pair};
 use super::{Repair, RepairOrder};
-use crate::config::{COMPARE_AGAIN, COMPARE_PERIOD_READ, COMPARES_MAX, LEAVES_COMPARED_MAX};
+use crate::config::{COMPARE_AGAIN, COMPARE_PERIOD_READ, LEAVES_COMPARED_MAX};
 use crate::core::Core;
 use crate::core::doubts::Doubt;
 use crate::core::waiters::{About, ComparisonId, Surveying};
@@ -194,14 +194,14 @@ impl Repair {
         self.update_doubts(core, &partitions.into_iter().collect::<Vec<_>>());
     }
 
-    /// Starts comparisons that are due, and lets the scheduler sync partitions that lost a hint.
+    /// Starts comparisons that are due, and lets the scheduler sync partitions that lost a hint. The comparisons need no
+    /// limit: together they cover each of the core's partitions once per other owner.
     pub(super) fn start_due_comparisons(&mut self, core: &mut Core) {
         self.schedule_lost_hints(core);
         self.comparisons.checked_at = core.now.instant;
         if core.has_lost_data() {
             return;
         }
-        let in_flight = self.comparisons.groups.values().filter(|group| group.comparison.is_some()).count();
         let next = |group: &Group| group.recheck_at.unwrap_or(group.due).min(group.due);
         let is_due = |group: &Group| group.comparison.is_none() && next(group) <= core.now.instant;
         let takes_part = |node: NodeId| {
@@ -209,9 +209,8 @@ impl Repair {
             core.is_reachable(node) && (has_its_data || core.mutant.is(Mutant::LostDataCompared))
         };
         let due = self.comparisons.groups.iter().filter(|((node, _), group)| is_due(group) && takes_part(*node));
-        let mut due: Vec<(Instant, PeerCore)> = due.map(|(peering, group)| (next(group), *peering)).collect();
-        due.sort_unstable();
-        for (_, peering) in due.into_iter().take(COMPARES_MAX.saturating_sub(in_flight)) {
+        let due: Vec<PeerCore> = due.map(|(peering, _)| *peering).collect();
+        for peering in due {
             self.start_comparison(core, peering);
         }
     }

@@ -60,6 +60,8 @@ pub struct ShardConfig {
     /// Whether the shard stores hints for all writes that an owner misses. If not, it stores only hints that count
     /// towards W, and anti-entropy repairs the rest.
     pub keeps_hints: bool,
+    /// Maximum memory of the hints, in bytes.
+    pub hints_bytes_max: usize,
     /// Hedges for 100 requests that end well; 0 turns hedging of slow replicas off.
     pub hedge_percent: u8,
     /// The age at which tombstones may be garbage-collected, in running time. It must exceed the time for which
@@ -88,6 +90,7 @@ impl ShardConfig {
             anti_entropy_interval: config::ANTI_ENTROPY_INTERVAL,
             repair_order: RepairOrder::Urgency,
             keeps_hints: true,
+            hints_bytes_max: config::HINTS_BYTES_MIN,
             hedge_percent: config::HEDGE_PERCENT,
             tombstone_grace: config::TOMBSTONE_GRACE,
             mutant: ActiveMutant::NONE,

@@ -14,7 +14,7 @@ use sloop_wire::types::{Instant, Key, NodeId};
 use super::Core;
 use super::operations::{KeyHash, ReplacedOperation};
 use crate::causality::Replacement;
-use crate::config::{HINT_OPERATIONS_MAX, HINTS_BYTES_MAX, HINTS_IN_FLIGHT_MAX, HINTS_IN_FLIGHT_MIN, HINTS_PAUSE};
+use crate::config::{HINT_OPERATIONS_MAX, HINTS_IN_FLIGHT_MAX, HINTS_IN_FLIGHT_MIN, HINTS_PAUSE};
 use crate::ids::AppendId;
 use crate::io::{Change, Hint};
 use crate::mutants::Mutant;
@@ -41,6 +41,7 @@ pub(crate) struct Hints {
     /// the target gets no longer names them all.
     replaced: BTreeMap<Key, VecDeque<Replacement>>,
     bytes: usize,
+    bytes_max: usize,
     count: usize,
     /// The time of the last tick. New hints get this time.
     now: Instant,
@@ -83,11 +84,12 @@ impl Hints {
     /// some partitions. Anti-entropy must repair these, like partitions that lost a hint.
     pub(crate) fn new(
         keeps_all: bool,
+        bytes_max: usize,
         stored: Vec<(Key, Hint)>,
         replaced: &[ReplacedOperation],
         lost: BTreeSet<Partition>,
     ) -> Hints {
-        let mut hints = Hints { keeps_all, lost, ..Hints::default() };
+        let mut hints = Hints { keeps_all, bytes_max, lost, ..Hints::default() };
         let mut keys = BTreeMap::new();
         for (key, Hint { target, counted }) in stored {
             keys.insert(KeyHash::of(&key), key.clone());
@@ -103,7 +105,7 @@ impl Hints {
 
     /// Whether there is room for one more hint.
     pub(crate) fn has_room(&self) -> bool {
-        self.bytes < HINTS_BYTES_MAX
+        self.bytes < self.bytes_max
     }
 
     /// Adds a hint, or renews the hint that the key already has for this target.
@@ -143,7 +145,7 @@ impl Hints {
     /// Notes that operations on a key were replaced, for the targets that lack the key. Once hints and notes use
     /// half of their memory, no more notes are kept.
     pub(crate) fn note_replaced(&mut self, key: &Key, replaced: &[Replacement]) {
-        if replaced.is_empty() || self.count == 0 || HINTS_BYTES_MAX / 2 <= self.bytes || !self.has_hint(key) {
+        if replaced.is_empty() || self.count == 0 || self.bytes_max / 2 <= self.bytes || !self.has_hint(key) {
             return;
         }
         let noted = self.replaced.entry(key.clone()).or_default();

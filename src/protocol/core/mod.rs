@@ -120,13 +120,14 @@ impl Core {
             hints,
             missing,
             keeps_hints,
+            hints_bytes_max,
             hedge_percent,
             background_rate,
             seed,
             mutant,
             ..
         } = config;
-        let hints = Hints::new(keeps_hints, hints, &replaced, missing.clone());
+        let hints = Hints::new(keeps_hints, hints_bytes_max, hints, &replaced, missing.clone());
         Core {
             now,
             effects: Effects::new(),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sloop_protocol::OPERATION_BYTES;
+use sloop_protocol::config::HINTS_BYTES_MIN;
 
 /// The smallest memory of a core, in bytes: the largest value fits three times, as it arrives, is stored, and leaves.
 pub const CORE_BYTES_MIN: u64 = 96 * MIB;
@@ -51,6 +52,8 @@ pub struct Memory {
     pub replies_bytes_max: u64,
     /// Maximum number of replaced operations that a core remembers, to deduplicate retries.
     pub operations_max: u32,
+    /// Maximum bytes of a core's hints. They exist only while other nodes are down, and come on top of `memory`.
+    pub hints_bytes_max: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -86,6 +89,7 @@ impl Memory {
             blocks_bytes: bytes / 4,
             replies_bytes_max: core / 10,
             operations_max: (core / 20 / OPERATION_BYTES).min(OPERATIONS_MAX) as u32,
+            hints_bytes_max: usize::try_from(core / 5).unwrap_or(usize::MAX).max(HINTS_BYTES_MIN),
         })
     }
 }

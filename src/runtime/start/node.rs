@@ -161,6 +161,7 @@ impl Node {
                 anti_entropy_interval: config.anti_entropy_interval,
                 repair_order: config.repair_order,
                 keeps_hints: config.keeps_hints,
+                hints_bytes_max: memory.hints_bytes_max,
                 hedge_percent: config.hedge_percent,
                 tombstone_grace: config.tombstone_grace,
                 mutant: ActiveMutant::NONE,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sloop_protocol::ReplacedOperation;
 use sloop_protocol::Stats;
-use sloop_protocol::config::HEDGE_PERCENT;
+use sloop_protocol::config::{HEDGE_PERCENT, HINTS_BYTES_MIN};
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Survey, Surveyed};
 use sloop_protocol::membership::{Candidate, Durable, Knowledge, MembershipConfig, Past, Row, RowStart, may_join};
@@ -244,6 +244,7 @@ impl Node {
             anti_entropy_interval: env.config.anti_entropy_interval,
             repair_order: RepairOrder::Urgency,
             keeps_hints: env.config.keeps_hints,
+            hints_bytes_max: HINTS_BYTES_MIN,
             hedge_percent: HEDGE_PERCENT,
             tombstone_grace: env.config.tombstone_grace,
             mutant: env.mutant,

@@ -35,6 +35,11 @@ pub enum KeyRequest<'a> {
         /// The causal context of an earlier read; `None` for a blind write.
         context: Option<&'a [u8]>,
     },
+    /// Deletes a key, whatever its value.
+    Delete {
+        /// The key.
+        key: &'a [u8; KEY_BYTES],
+    },
 }
 
 /// A decoded message, and its size.
@@ -65,7 +70,7 @@ pub enum Message<'a> {
 /// The result of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome<'a> {
-    /// The key was written.
+    /// The key was written or deleted.
     Written,
     /// The key has a value.
     Found {

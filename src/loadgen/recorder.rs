@@ -74,6 +74,11 @@ impl ClientRecorder {
         self.begins(key, Action::Write { value: Some(short_form(value)), replaces }, now)
     }
 
+    /// Records a delete before it is sent.
+    pub(super) fn deletes(&mut self, key: &[u8; KEY_BYTES], now: Instant) -> Begun {
+        self.begins(key, Action::Write { value: None, replaces: Replaces::Held }, now)
+    }
+
     fn begins(&mut self, key: &[u8; KEY_BYTES], action: Action, now: Instant) -> Begun {
         self.operations += 1;
         let name = Name { client: self.client, number: self.operations };

@@ -17,7 +17,9 @@ use bytes::{Bytes, BytesMut};
 use sloop_checker::Shown;
 use sloop_wire::handshake::{Features, Handshake, Kind, Token, VERSIONS, decode_handshake_reply};
 use sloop_wire::limits::{DEADLINE_DEFAULT, DEADLINE_MAX};
-use sloop_wire::message::{Answer, Call, Causality, Failure, Get, Put, Reply, Request, Sent, Sibling, Terms};
+use sloop_wire::message::{
+    Answer, Call, Causality, Delete, Expiry, Failure, Get, Put, Reply, Request, Sent, Sibling, Terms,
+};
 use sloop_wire::types::{Dot, Key, OperationId, Value};
 use sloop_wire::{CallId, Frame, Peek, decode_answer, encode_call, peek};
 
@@ -38,6 +40,7 @@ pub struct Sloop {
     get: Template,
     put: Template,
     put_with_context: Template,
+    delete: Template,
 }
 
 /// The options of all requests. The defaults are those of the bundled clients.
@@ -51,11 +54,13 @@ pub struct RequestOptions {
     pub deadline: Duration,
     /// Whether each write has an operation id.
     pub operation_ids: bool,
+    /// The time to live of each value, from 1 second to 100 years; `None` if values never expire.
+    pub ttl: Option<Duration>,
 }
 
 impl Default for RequestOptions {
     fn default() -> RequestOptions {
-        RequestOptions { read_quorum: 0, write_quorum: 0, deadline: DEADLINE_DEFAULT, operation_ids: true }
+        RequestOptions { read_quorum: 0, write_quorum: 0, deadline: DEADLINE_DEFAULT, operation_ids: true, ttl: None }
     }
 }
 
@@ -69,6 +74,8 @@ impl Sloop {
         let sent = Some(Sent { at_ms: 0, begin_ms: 0 });
         let read = Terms { quorum: options.read_quorum, deadline_ms, sent, ..Terms::default() };
         let write = Terms { quorum: options.write_quorum, ..read };
+        let expiry = options.ttl.map(|ttl| Expiry::After(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)));
+        let put = Terms { expiry, ..write };
         let operation_ids = if options.operation_ids { Some(Arc::new(OperationIds::new()?)) } else { None };
         Ok(Sloop {
             token,
@@ -76,8 +83,9 @@ impl Sloop {
             epoch: crate::now(),
             operation_ids,
             get: Template::new(Method::Get, read, Lengths::default()),
-            put: Template::new(Method::Put, write, Lengths::default()),
-            put_with_context: Template::new(Method::Put, write, Lengths::default()),
+            put: Template::new(Method::Put, put, Lengths::default()),
+            put_with_context: Template::new(Method::Put, put, Lengths::default()),
+            delete: Template::new(Method::Delete, write, Lengths::default()),
         })
     }
 
@@ -114,6 +122,7 @@ impl Dialect for Sloop {
             KeyRequest::Get { key } => (&mut self.get, key, None, &[][..]),
             KeyRequest::Put { key, value, context: None } => (&mut self.put, key, None, value),
             KeyRequest::Put { key, value, context } => (&mut self.put_with_context, key, context, value),
+            KeyRequest::Delete { key } => (&mut self.delete, key, None, &[][..]),
         };
         let mut buffer = [0; OPERATION_ID_BYTES];
         let operation = match &self.operation_ids {
@@ -226,6 +235,7 @@ struct Lengths {
 enum Method {
     Get,
     Put,
+    Delete,
 }
 
 /// An encoded request with zeros in place of its [`Fields`].
@@ -255,6 +265,7 @@ impl Template {
         let request = match method {
             Method::Get => Request::Get(Get { key, terms, after: None }),
             Method::Put => Request::Put(Put { key, value, causality, operation, terms }),
+            Method::Delete => Request::Delete(Delete { key, causality, operation, terms }),
         };
         let mut frame = BytesMut::new();
         let encoded = encode_call(&mut frame, CallId::NONE, &Call::One(request));
@@ -280,6 +291,9 @@ impl Template {
         fill(ID_AT, &(u64::from(slot.0) + 1).to_le_bytes());
         let mut offset = fill(KEY_AT, key);
         offset += 1 + 1 + 4; // quorum, flags and deadline
+        if self.terms.expiry.is_some() {
+            offset += 8;
+        }
         offset = fill(offset, &sent_ms.to_le_bytes());
         offset += 2 + 1; // time to begin, and tag of the causality
         if let Some(context) = context {

@@ -30,7 +30,10 @@ impl FromStr for Case {
     fn from_str(text: &str) -> Result<Case, String> {
         let wrong = || format!("{text:?} is no case: one is put-64 or get-64-p16, connections and requests from 1 on");
         let mut parts = text.split('-');
-        let workload = parts.next().filter(|name| Workload::named(name, 1, 0).is_some()).ok_or_else(wrong)?;
+        let workload = parts.next().and_then(|name| Workload::named(name, 1, 0)).ok_or_else(wrong)?;
+        if workload.mix.has_deletes() {
+            return Err(format!("{text:?}: workloads with deletes cannot be compared. Choose another, such as put"));
+        }
         let connections = parts.next().and_then(|number| number.parse().ok()).ok_or_else(wrong)?;
         let pipeline = match parts.next() {
             None => 1,
@@ -39,7 +42,7 @@ impl FromStr for Case {
         if connections == 0 || pipeline == 0 || parts.next().is_some() {
             return Err(wrong());
         }
-        Ok(Case { workload: workload.to_owned(), connections, pipeline })
+        Ok(Case { workload: workload.name, connections, pipeline })
     }
 }
 
@@ -59,7 +62,7 @@ mod tests {
         for text in ["put-1", "put-64", "get-64-p16", "a-256"] {
             assert_eq!(text.parse::<Case>().map(|case| case.to_string()), Ok(text.to_owned()));
         }
-        for text in ["put", "put-0", "put-x", "put-1-16", "put-1-p0", "put-1-p2-3", "scan-1", ""] {
+        for text in ["put", "put-0", "put-x", "put-1-16", "put-1-p0", "put-1-p2-3", "scan-1", "sessions-1", ""] {
             assert!(text.parse::<Case>().is_err(), "{text}");
         }
     }

@@ -272,6 +272,7 @@ fn message_bytes(request: KeyRequest<'_>) -> usize {
     match request {
         KeyRequest::Get { .. } => KEY_FIELD_BYTES,
         KeyRequest::Put { value, .. } => KEY_FIELD_BYTES + 1 + number_bytes(value.len()) + value.len(),
+        KeyRequest::Delete { .. } => unreachable!("no case has deletes"),
     }
 }
 
@@ -279,7 +280,7 @@ fn message_bytes(request: KeyRequest<'_>) -> usize {
 fn write_message(request: KeyRequest<'_>, out: &mut Vec<u8>) {
     out.push(0);
     out.extend_from_slice(&(message_bytes(request) as u32).to_be_bytes());
-    let (KeyRequest::Get { key } | KeyRequest::Put { key, .. }) = request;
+    let (KeyRequest::Get { key } | KeyRequest::Put { key, .. } | KeyRequest::Delete { key }) = request;
     out.extend_from_slice(&[0x0a, KEY_BYTES as u8]);
     out.extend_from_slice(key);
     if let KeyRequest::Put { value, .. } = request {

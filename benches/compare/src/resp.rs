@@ -34,6 +34,7 @@ impl Dialect for Resp {
                 out.extend_from_slice(b"\r\n");
                 out.extend_from_slice(value);
             }
+            KeyRequest::Delete { .. } => unreachable!("no case has deletes"),
         }
         out.extend_from_slice(b"\r\n");
     }

@@ -12,7 +12,7 @@ use serde_json::json;
 use sloop_loadgen::driver;
 use sloop_loadgen::driver::{Limit, Plan, Running};
 use sloop_loadgen::report::Report;
-use sloop_loadgen::sloop::{RequestOptions, Sloop};
+use sloop_loadgen::sloop::Sloop;
 use sloop_loadgen::tally::Tally;
 use sloop_loadgen::workload::Source;
 use sloop_tls::Trust;
@@ -32,8 +32,7 @@ const PRELOAD_PIPELINE_MIN: u16 = 16;
 impl Bench {
     pub(crate) fn run(self) -> Result<CommandOutput, Failed> {
         let mut setup = self.setup()?;
-        let requests = RequestOptions { operation_ids: !self.no_operation_ids, ..RequestOptions::default() };
-        let dialect = Sloop::new(self.token()?, requests)?;
+        let dialect = Sloop::new(self.token()?, setup.requests)?;
         setup.plan.trust = self.node().trust()?;
         setup.plan.addresses = reachable(&self.node().addresses()?, setup.plan.trust.as_ref(), &dialect)?;
         if !setup.ignored.is_empty() {

@@ -8,12 +8,13 @@ use argh::FromArgs;
 use bytesize::ByteSize;
 use serde_json::{Value as Json, json};
 use sloop_loadgen::driver::{Limit, Plan};
+use sloop_loadgen::sloop::RequestOptions;
 use sloop_loadgen::workload::{Distribution, KEYS_MAX, Properties, Workload};
 use sloop_wire::handshake::Token;
-use sloop_wire::limits::VALUE_BYTES_MAX;
+use sloop_wire::limits::{TTL_MAX, TTL_MIN, VALUE_BYTES_MAX};
 
 use crate::command::Failed;
-use crate::options::{ToNode, choice, time_within, token, within};
+use crate::options::{ToNode, choice, time, time_within, token, within};
 
 const KEYS: u64 = 1_000_000;
 const VALUE_BYTES: usize = 100;
@@ -28,10 +29,10 @@ const WARMUP: Duration = Duration::from_secs(1);
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "bench", help_triggers("-h", "--help"))]
 pub(crate) struct Bench {
-    /// put, get, YCSB's a, b, c, d or f, or a file with YCSB's properties (put)
+    /// put, get, YCSB's a, b, c, d or f, sessions, or a file with YCSB's properties (put)
     #[argh(option, default = "String::from(\"put\")")]
     pub(super) workload: String,
-    /// which keys to use: uniform, zipfian or latest (that of the workload)
+    /// which keys to use: uniform, zipfian, latest or recent (that of the workload)
     #[argh(option)]
     pub(super) distribution: Option<String>,
     /// number of keys (1000000)
@@ -40,6 +41,9 @@ pub(crate) struct Bench {
     /// bytes of a value, such as 4KiB (100)
     #[argh(option)]
     pub(super) value_size: Option<String>,
+    /// time to live of each value, such as 1m (none)
+    #[argh(option)]
+    pub(super) ttl: Option<String>,
     /// connections (64)
     #[argh(option, default = "64")]
     pub(super) connections: usize,
@@ -93,6 +97,7 @@ pub(super) struct Setup {
     pub(super) workload: Workload,
     /// The addresses are added later.
     pub(super) plan: Plan,
+    pub(super) requests: RequestOptions,
     /// Properties of a file that have no effect.
     pub(super) ignored: Vec<String>,
 }
@@ -111,7 +116,22 @@ impl Bench {
             }
         };
         let limit = self.limit(operations)?;
-        Ok(Setup { workload: self.adjusted(workload)?, plan: self.plan(limit, self.rate.or(rate))?, ignored })
+        let (workload, plan) = (self.adjusted(workload)?, self.plan(limit, self.rate.or(rate))?);
+        let requests =
+            RequestOptions { operation_ids: !self.no_operation_ids, ttl: self.ttl()?, ..RequestOptions::default() };
+        Ok(Setup { workload, plan, requests, ignored })
+    }
+
+    fn ttl(&self) -> Result<Option<Duration>, Failed> {
+        let Some(text) = &self.ttl else { return Ok(None) };
+        if self.history.is_some() {
+            return Err(Failed::wrong_use("--ttl and --history: choose one, because a history cannot record expiry"));
+        }
+        let ttl = time("--ttl", text)?;
+        if !(TTL_MIN..=TTL_MAX).contains(&ttl) {
+            return Err(Failed::wrong_use(format!("--ttl {text}: choose 1 second to 100 years")));
+        }
+        Ok(Some(ttl))
     }
 
     fn adjusted(&self, mut workload: Workload) -> Result<Workload, Failed> {
@@ -174,7 +194,7 @@ impl Bench {
 
     /// The settings of the run, for the JSON output.
     pub(super) fn fields(&self, setup: &Setup) -> Json {
-        let Setup { workload, plan, .. } = setup;
+        let Setup { workload, plan, requests, .. } = setup;
         json!({
             "workload": workload.name,
             "distribution": workload.distribution.name(),
@@ -185,7 +205,8 @@ impl Bench {
             "threads": self.threads,
             "rate": plan.rate,
             "warmup": plan.warmup.as_secs_f64(),
-            "operation_ids": !self.no_operation_ids,
+            "operation_ids": requests.operation_ids,
+            "ttl": requests.ttl.map(|ttl| ttl.as_secs_f64()),
             "seed": self.seed,
         })
     }
@@ -233,13 +254,20 @@ mod tests {
     }
 
     #[test]
+    fn requests_have_the_defaults_of_the_clients_unless_options_change_them() {
+        assert_eq!(setup(&[]).unwrap().requests, RequestOptions::default());
+        let requests = setup(&["--no-operation-ids", "--ttl", "1m"]).unwrap().requests;
+        assert_eq!((requests.operation_ids, requests.ttl), (false, Some(Duration::from_secs(60))));
+    }
+
+    #[test]
     fn options_override_the_workload_file() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         let text =
             "recordcount=50\noperationcount=60\nfieldcount=1\nrequestdistribution=zipfian\ntarget=9\nthreadcount=3";
         file.write_all(text.as_bytes()).unwrap();
         let path = file.path().to_str().unwrap();
-        let Setup { workload, plan, ignored } = setup(&["--workload", path]).unwrap();
+        let Setup { workload, plan, ignored, .. } = setup(&["--workload", path]).unwrap();
         assert_eq!((workload.distribution, workload.keys, workload.value_bytes), (Distribution::Zipfian, 50, 100));
         assert_eq!((plan.rate, plan.limit), (Some(9.0), Limit::Operations(60)));
         assert_eq!(ignored, ["threadcount"]);
@@ -252,9 +280,14 @@ mod tests {
 
     #[test]
     fn invalid_options_are_wrong_use() {
-        let cases: [(&[&str], &str); 10] = [
-            (&["--workload", "e"], "--workload e: choose put, get, a, b, c, d, f, or a file with YCSB's properties"),
+        let cases: [(&[&str], &str); 12] = [
+            (
+                &["--workload", "e"],
+                "--workload e: choose put, get, a, b, c, d, f, sessions, or a file with YCSB's properties",
+            ),
             (&["--distribution", "even"], "--distribution even: choose uniform, zipfian, latest"),
+            (&["--ttl", "10ms"], "--ttl 10ms: choose 1 second to 100 years"),
+            (&["--ttl", "1m", "--history", "h"], "--ttl and --history: choose one"),
             (&["--keys", "0"], "--keys 0: choose 1 to 500000000000"),
             (&["--value-size", "11MiB"], "--value-size 11534336: choose 0 to 10485760"),
             (&["--value-size", "much"], "--value-size much: "),

@@ -102,6 +102,7 @@ impl Client {
                 let key = keys.count() + keys.inserted.fetch_add(1, Ordering::Relaxed);
                 keys.put(worker, key, bytes).await;
             }
+            (Kind::Delete, _) => unreachable!("the lab runs workloads with deletes only on bare connections"),
             (Kind::Put, Some(key)) => keys.put(worker, key, bytes).await,
             (Kind::ReadModifyWrite, Some(key)) => {
                 let read = worker.read(keys.key(key)).await;

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use sloop_cluster::NODES_MAX;
-use sloop_wire::limits::COPIES_MAX;
+use sloop_wire::limits::{COPIES_MAX, TTL_MAX, TTL_MIN};
 use toml::Spanned;
 
 use super::case::workload;
@@ -79,7 +79,9 @@ fn check_clients(clients: &Clients) -> Result<(), String> {
     }
     for name in clients.workload.iter().flat_map(|names| &names.0) {
         for size in &clients.value_size.0 {
-            workload(name, clients, size.0)?;
+            if workload(name, clients, size.0)?.mix.has_deletes() && !clients.bare {
+                return Err(format!("workload = {name:?} needs bare = true"));
+            }
         }
     }
     steps(script)?;
@@ -89,6 +91,8 @@ fn check_clients(clients: &Clients) -> Result<(), String> {
     none_of(&[
         (*bare && clients.workload.is_none(), "bare = true: only a workload can have bare connections"),
         (*bare && (has_times || staleness.is_some()), "bare = true: leave out from, until and staleness"),
+        (!bare && clients.ttl.is_some(), "ttl needs bare = true"),
+        (clients.ttl.is_some_and(|ttl| !(TTL_MIN..=TTL_MAX).contains(&ttl.0)), "ttl: choose 1 second to 100 years"),
         (!bare && has_percent, "a rate in percent needs bare = true"),
         (!connections.0.iter().all(|count| (1..=10_000).contains(count)), "connections: choose 1 to 10000"),
         (*carts == Some(0) || *times == 0 || *trials == 0, "carts, times and trials are at least 1"),

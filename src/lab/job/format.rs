@@ -132,7 +132,7 @@ pub struct Quick {
 #[serde(default, deny_unknown_fields)]
 pub struct Clients {
     pub name: String,
-    /// Random operations: `put`, `get`, or YCSB's `a`, `b`, `c`, `d` or `f`.
+    /// Random operations: `put`, `get`, or YCSB's `a`, `b`, `c`, `d` or `f`, or `sessions`.
     pub workload: Option<Sweep<String>>,
     /// Steps that each client runs in order.
     pub script: Vec<ScriptStep>,
@@ -148,7 +148,9 @@ pub struct Clients {
     /// Number of keys of a workload. They are written before the run.
     pub keys: u64,
     pub value_size: Sweep<Size>,
-    /// Which keys a workload uses: `uniform`, `zipfian` or `latest`.
+    /// Time to live of each value; by default, values never expire.
+    pub ttl: Option<Time>,
+    /// Which keys a workload uses: `uniform`, `zipfian`, `latest` or `recent`.
     pub distribution: Option<String>,
     /// Connections without the client library, so without retries and hedging. They cost less CPU time, for loads near
     /// the capacity.
@@ -183,6 +185,7 @@ impl Default for Clients {
             rate: None,
             keys: 1_000,
             value_size: Size(100).into(),
+            ttl: None,
             distribution: None,
             bare: false,
             deadline: None,

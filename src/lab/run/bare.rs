@@ -41,6 +41,10 @@ impl Run<'_, '_> {
                 self.nodes.loaded.retain(|(_, bytes)| *bytes == size.1);
                 self.nodes.loaded.push(size);
             }
+            if workload.mix.has_deletes() || self.job.clients[at].get_ref().ttl.is_some() {
+                // The keys will not last until the next run.
+                self.nodes.loaded.clear();
+            }
             let clients = &self.case.clients[at];
             if matches!(clients.rate, Some(Rate::Percent(_))) {
                 let quorum = self.case.cluster.quorum;
@@ -97,7 +101,8 @@ impl Run<'_, '_> {
         let Requests { read_quorum, write_quorum, .. } = requests;
         let defaults = RequestOptions::default();
         let deadline = plan.deadline.unwrap_or(defaults.deadline);
-        let options = RequestOptions { read_quorum, write_quorum, deadline, ..defaults };
+        let ttl = self.job.clients[at].get_ref().ttl.map(|ttl| ttl.0);
+        let options = RequestOptions { read_quorum, write_quorum, deadline, ttl, ..defaults };
         Sloop::new(self.options.token.clone(), options)?.start(plan, sources, None)
     }
 

@@ -216,13 +216,15 @@ impl<D: Dialect> Connection<D> {
         let state = &mut self.slots[usize::from(slot.0)];
         (state.operation, state.began, state.is_writing) = (Some(operation), began, false);
         let key = scheduler.source.key(operation.key);
-        let request = match operation.kind.reads() {
-            true => KeyRequest::Get { key: &key },
-            false => KeyRequest::Put { key: &key, value: scheduler.source.value(), context: None },
+        let request = match operation.kind {
+            Kind::Get | Kind::ReadModifyWrite => KeyRequest::Get { key: &key },
+            Kind::Put | Kind::Insert => KeyRequest::Put { key: &key, value: scheduler.source.value(), context: None },
+            Kind::Delete => KeyRequest::Delete { key: &key },
         };
         state.recorded = self.recorder.as_mut().map(|recorder| match request {
             KeyRequest::Get { key } => recorder.reads(key, now),
             KeyRequest::Put { key, value, .. } => recorder.writes(key, value, None, now),
+            KeyRequest::Delete { key } => recorder.deletes(key, now),
         });
         self.dialect.encode(slot, request, now, &mut self.output.bytes);
         true

@@ -196,7 +196,7 @@ impl Scheduler {
             let ending = match operation.kind {
                 Kind::Get if is_found => Ending::Found,
                 Kind::Get => Ending::Absent,
-                Kind::Put | Kind::Insert | Kind::ReadModifyWrite => Ending::Written,
+                Kind::Put | Kind::Insert | Kind::ReadModifyWrite | Kind::Delete => Ending::Written,
             };
             self.sample(operation, began, now, ending);
         }

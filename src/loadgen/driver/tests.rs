@@ -30,7 +30,7 @@ impl Dialect for TestDialect {
         out.extend_from_slice(&slot.0.to_le_bytes());
         out.push(match request {
             KeyRequest::Get { .. } => GET,
-            KeyRequest::Put { context: None, .. } => PUT,
+            KeyRequest::Put { context: None, .. } | KeyRequest::Delete { .. } => PUT,
             KeyRequest::Put { context: Some(context), .. } => {
                 assert_eq!(context, b"seen");
                 PUT_WITH_CONTEXT

@@ -148,8 +148,12 @@ fn mask_operation_id(request: &mut Request) {
     }
 }
 
-/// Checks that the generator encodes `request` as a new Rust client with default options encodes `operation`.
-async fn assert_matches_client<T: 'static>(request: KeyRequest<'_>, operation: impl Fn(&Client) -> Operation<T>) {
+/// Checks that `sloop` encodes `request` as a new Rust client with default options encodes `operation`.
+async fn assert_matches_client<T: 'static>(
+    mut sloop: Sloop,
+    request: KeyRequest<'_>,
+    operation: impl Fn(&Client) -> Operation<T>,
+) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     // Tokio's paused clock stands still while a blocking task runs, so the client's times are exact.
@@ -163,7 +167,7 @@ async fn assert_matches_client<T: 'static>(request: KeyRequest<'_>, operation: i
     // The client sets this to the time after which it will hedge.
     expected.terms_mut().unwrap().sent.as_mut().unwrap().begin_ms = 0;
 
-    let (mut sloop, mut out) = (with_defaults(), vec![]);
+    let mut out = vec![];
     sloop.open(&mut out);
     assert_eq!(out, handshake);
     out.clear();
@@ -177,10 +181,23 @@ async fn assert_matches_client<T: 'static>(request: KeyRequest<'_>, operation: i
 #[tokio::test(start_paused = true)]
 async fn default_requests_match_the_rust_client() {
     let (key, value, context) = (b"user000000000007", &b"value"[..], &b"seen"[..]);
-    assert_matches_client(KeyRequest::Get { key }, |client| client.get(key)).await;
-    assert_matches_client(KeyRequest::Put { key, value, context: None }, |client| client.put(key, value)).await;
-    let put = |client: &Client| client.put(key, value).context(Causality::Context(context.into()));
-    assert_matches_client(KeyRequest::Put { key, value, context: Some(context) }, put).await;
+    assert_matches_client(with_defaults(), KeyRequest::Get { key }, |client| client.get(key)).await;
+    assert_matches_client(with_defaults(), KeyRequest::Delete { key }, |client| client.delete(key)).await;
+    let put = KeyRequest::Put { key, value, context: None };
+    assert_matches_client(with_defaults(), put, |client| client.put(key, value)).await;
+    let put = KeyRequest::Put { key, value, context: Some(context) };
+    let causality = Causality::Context(context.into());
+    assert_matches_client(with_defaults(), put, |client| client.put(key, value).context(causality.clone())).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_ttl_applies_only_to_puts() {
+    let (key, value, ttl) = (b"user000000000007", &b"value"[..], Duration::from_secs(60));
+    let sloop = Sloop::new(Token::default(), RequestOptions { ttl: Some(ttl), ..RequestOptions::default() }).unwrap();
+    let put = KeyRequest::Put { key, value, context: None };
+    assert_matches_client(sloop.clone(), put, |client| client.put(key, value).ttl(ttl)).await;
+    assert_matches_client(sloop.clone(), KeyRequest::Get { key }, |client| client.get(key)).await;
+    assert_matches_client(sloop, KeyRequest::Delete { key }, |client| client.delete(key)).await;
 }
 
 #[test]

@@ -11,12 +11,18 @@ pub enum Distribution {
     Zipfian,
     /// The newest keys are chosen most often.
     Latest,
+    /// Keys are chosen uniformly from a sliding window of the newest keys, whose size is the initial number of keys.
+    Recent,
 }
 
 impl Distribution {
     /// All distributions with their names.
-    pub const NAMES: [(&str, Distribution); 3] =
-        [("uniform", Distribution::Uniform), ("zipfian", Distribution::Zipfian), ("latest", Distribution::Latest)];
+    pub const NAMES: [(&str, Distribution); 4] = [
+        ("uniform", Distribution::Uniform),
+        ("zipfian", Distribution::Zipfian),
+        ("latest", Distribution::Latest),
+        ("recent", Distribution::Recent),
+    ];
 
     /// The distribution with this name.
     pub fn named(name: &str) -> Option<Distribution> {
@@ -46,6 +52,8 @@ pub enum Chooser {
     Scrambled(Zipfian),
     /// See [`Distribution::Latest`]: ranks counted back from the newest key.
     Latest(Zipfian),
+    /// See [`Distribution::Recent`]: the size of the window.
+    Recent(u64),
 }
 
 impl Chooser {
@@ -55,6 +63,7 @@ impl Chooser {
             Distribution::Uniform => Chooser::Uniform,
             Distribution::Zipfian => Chooser::Scrambled(Zipfian::with_zeta(SCRAMBLED_ITEMS, SCRAMBLED_ZETA)),
             Distribution::Latest => Chooser::Latest(Zipfian::new(keys)),
+            Distribution::Recent => Chooser::Recent(keys),
         }
     }
 
@@ -67,6 +76,7 @@ impl Chooser {
                 ages.grow(keys);
                 keys - 1 - ages.rank(random)
             }
+            Chooser::Recent(window) => keys - 1 - random.below(*window),
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Workloads: sequences of operations, which a seed repeats.
 //!
 //! Mixes and distributions are those of YCSB (Cooper et al., SoCC 2010), so that results are comparable. YCSB's `read`
-//! is a get here, and its `update` is a put.
+//! is a get here, and its `update` is a put. The `sessions` workload is our own: of 16 operations, 10 create a key, and
+//! the others read (3), overwrite (2) or delete (1) a recent one.
 
 mod random;
 mod chooser;
@@ -34,7 +35,7 @@ pub struct Workload {
 }
 
 /// The predefined workloads.
-const NAMED: [(&str, Distribution, &[Share]); 7] = [
+const NAMED: [(&str, Distribution, &[Share]); 8] = [
     ("put", Distribution::Uniform, &[(Kind::Put, 1.0)]),
     ("get", Distribution::Uniform, &[(Kind::Get, 1.0)]),
     ("a", Distribution::Zipfian, &[(Kind::Get, 0.5), (Kind::Put, 0.5)]),
@@ -42,6 +43,11 @@ const NAMED: [(&str, Distribution, &[Share]); 7] = [
     ("c", Distribution::Zipfian, &[(Kind::Get, 1.0)]),
     ("d", Distribution::Latest, &[(Kind::Get, 0.95), (Kind::Insert, 0.05)]),
     ("f", Distribution::Zipfian, &[(Kind::Get, 0.5), (Kind::ReadModifyWrite, 0.5)]),
+    (
+        "sessions",
+        Distribution::Recent,
+        &[(Kind::Insert, 0.625), (Kind::Get, 0.1875), (Kind::Put, 0.125), (Kind::Delete, 0.0625)],
+    ),
 ];
 
 impl Workload {

@@ -22,11 +22,13 @@ pub enum Kind {
     Insert,
     /// Reads a key, then writes it with the context of that read.
     ReadModifyWrite,
+    /// Deletes a key without having read it.
+    Delete,
 }
 
 impl Kind {
     /// All kinds.
-    pub const ALL: [Kind; 4] = [Kind::Get, Kind::Put, Kind::Insert, Kind::ReadModifyWrite];
+    pub const ALL: [Kind; 5] = [Kind::Get, Kind::Put, Kind::Insert, Kind::ReadModifyWrite, Kind::Delete];
 
     /// The name in reports.
     pub fn name(self) -> &'static str {
@@ -35,12 +37,8 @@ impl Kind {
             Kind::Put => "put",
             Kind::Insert => "insert",
             Kind::ReadModifyWrite => "read-modify-write",
+            Kind::Delete => "delete",
         }
-    }
-
-    /// Whether the operation begins with a read.
-    pub fn reads(self) -> bool {
-        matches!(self, Kind::Get | Kind::ReadModifyWrite)
     }
 }
 
@@ -64,6 +62,11 @@ pub struct Mix {
 }
 
 impl Mix {
+    /// Returns whether some of the operations are deletes.
+    pub fn has_deletes(&self) -> bool {
+        self.shares.iter().any(|(kind, _)| *kind == Kind::Delete)
+    }
+
     /// Draws a kind according to the shares.
     pub fn choose(&self, random: &mut Random) -> Kind {
         let (last, rest) = self.shares.split_last().expect("a mix has a kind");

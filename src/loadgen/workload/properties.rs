@@ -124,7 +124,7 @@ impl Given<'_> {
     fn distribution(&mut self) -> Result<Distribution, String> {
         let name = "requestdistribution";
         let value = self.values.remove(name).unwrap_or("uniform");
-        Distribution::named(value).ok_or_else(|| unexpected(name, value, "uniform, zipfian or latest"))
+        Distribution::named(value).ok_or_else(|| unexpected(name, value, "uniform, zipfian, latest or recent"))
     }
 }
 
@@ -206,7 +206,10 @@ mod tests {
             ("fieldlengthdistribution=zipfian", "fieldlengthdistribution=zipfian: all values have the same size"),
             ("insertstart=5", "insertstart=5: keys are numbered from 0"),
             ("workload=my.Own", "workload=my.Own: only CoreWorkload is understood"),
-            ("requestdistribution=hotspot", "requestdistribution=hotspot: uniform, zipfian or latest is expected"),
+            (
+                "requestdistribution=hotspot",
+                "requestdistribution=hotspot: uniform, zipfian, latest or recent is expected",
+            ),
             ("recordcount=many", "recordcount=many: a number of keys is expected"),
             (
                 "readproportion=0\nupdateproportion=0",

@@ -106,6 +106,19 @@ fn latest_prefers_the_newest_keys_also_after_inserts() {
 }
 
 #[test]
+fn sessions_use_only_the_newest_keys() {
+    let (mut newest, mut oldest_age) = (99, 0);
+    for operation in operations(&mut workload("sessions", 100).sources(1, 1)[0], 10_000) {
+        if operation.kind == Kind::Insert {
+            newest += 1;
+            assert_eq!(operation.key, newest);
+        }
+        oldest_age = oldest_age.max(newest - operation.key);
+    }
+    assert_eq!(oldest_age, 99);
+}
+
+#[test]
 fn a_seed_repeats_and_threads_differ() {
     let workload = workload("d", 1_000);
     let all = |seed| -> Vec<_> {

@@ -114,6 +114,21 @@ fn check_accepts_a_recorded_run_and_finds_a_lost_write() {
 }
 
 #[test]
+fn a_recorded_run_with_deletes_passes_the_check() {
+    let (home, folder) = (Home::new(), tempfile::tempdir().unwrap());
+    let node = home.start();
+    let path = folder.path().join("a.jsonl");
+    let arguments =
+        ["--history", path.to_str().unwrap(), "--preload", "--workload", "sessions", "--operations", "1000"];
+    let (code, report, stderr) = Run::start(&node, &arguments).end();
+    assert_eq!((code, &report["errors"]), (Some(0), &0.into()), "{stderr}");
+    assert!(number(&report["latencies"]["delete"]["count"]) > 0.0, "{report}");
+
+    let (code, checked, stderr) = check(&path);
+    assert_eq!((code, &checked["violations"]), (Some(0), &Value::Array(vec![])), "{stderr}");
+}
+
+#[test]
 fn invalid_histories_and_options_are_refused() {
     let (home, folder) = (Home::new(), tempfile::tempdir().unwrap());
     let node = home.start();

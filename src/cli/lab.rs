@@ -198,8 +198,11 @@ impl Run {
         note(&format!("{name}: {}", job.title));
         let progress = |line: &str| note(&format!("{name}: {line}"));
         let work = run::run(job, &options, &progress);
-        let outcome = block_on(unless_stopped(work, "stopped early: there are no results"));
-        if outcome.is_err() {
+        let outcome = block_on(unless_stopped(work, "stopped early: there is no report"));
+        let metrics = folder.join(run::METRICS);
+        if outcome.is_err() && metrics.exists() {
+            note(&format!("{name}: the metrics collected so far are in {}", metrics.display()));
+        } else if outcome.is_err() {
             // What cannot be removed stays.
             let _ = fs::remove_dir_all(&folder);
         }

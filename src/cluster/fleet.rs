@@ -101,7 +101,7 @@ impl Fleet {
         let mut flags = self.setup.flags.clone();
         let mut flag = |flag: &str, value: String| flags.extend([flag.to_owned(), value]);
         flag("--name", name.clone());
-        flag("--data-dir", self.path(at, "").display().to_string());
+        flag("--data-dir", self.data_directory(at).display().to_string());
         flag("--listen", place.node().to_string());
         flag("--http", place.http().to_string());
         flag("--advertise", proxy.address.to_string());
@@ -123,9 +123,13 @@ impl Fleet {
         self.setup.folder.join(format!("{}{ending}", self.slots[at].name))
     }
 
+    pub(super) fn data_directory(&self, at: usize) -> PathBuf {
+        self.path(at, "")
+    }
+
     /// Deletes the data of a node that is down.
     pub(super) fn wipe(&self, at: usize) -> io::Result<()> {
-        match fs::remove_dir_all(self.path(at, "")) {
+        match fs::remove_dir_all(self.data_directory(at)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             end => end,
         }

@@ -23,6 +23,7 @@ pub mod torture;
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
@@ -205,11 +206,11 @@ impl<'a> Trial<'a> {
         self.nodes_where(|slot| slot.name == name).first().copied()
     }
 
-    /// Names and HTTP addresses of the running nodes.
-    pub fn running(&self) -> Vec<(String, SocketAddr)> {
+    /// Names, HTTP addresses and data directories of the running nodes.
+    pub fn running(&self) -> Vec<(String, SocketAddr, PathBuf)> {
         let fleet = self.fleet.borrow();
-        let running = fleet.slots.iter().filter(|slot| slot.is_running());
-        running.map(|slot| (slot.name.clone(), slot.place.http())).collect()
+        let running = fleet.slots.iter().enumerate().filter(|(_, slot)| slot.is_running());
+        running.map(|(at, slot)| (slot.name.clone(), slot.place.http(), fleet.data_directory(at))).collect()
     }
 
     /// Indexes of the nodes that meet a condition.

@@ -130,9 +130,13 @@ fn check_fault(fault: &Fault, nodes: u8) -> Result<(), String> {
 }
 
 fn check_must(must: &Must, clients: &[&str]) -> Result<(), String> {
-    if must.at_most.is_none() && must.at_least.is_none() {
-        return Err(format!("{:?}: give at_most or at_least", must.that));
-    }
+    none_of(&[
+        (must.at_most.is_none() && must.at_least.is_none(), "give at_most or at_least"),
+        (must.measure.is_some() == must.metric.is_some(), "give one of measure and metric"),
+        (must.metric.is_some() && !must.growth, "a metric needs growth = true"),
+        (must.growth && must.relative_to.is_some(), "growth = true: leave out relative_to"),
+    ])
+    .map_err(|what| format!("{:?}: {what}", must.that))?;
     check_filter(&must.filter, clients)
 }
 

@@ -113,7 +113,7 @@ impl Default for Run {
     }
 }
 
-/// Values that `--quick` uses instead of those of `run` and of all clients.
+/// Values that `--quick` uses instead of those in the rest of the job.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Quick {
@@ -125,6 +125,13 @@ pub struct Quick {
     pub rate: Option<Sweep<Rate>>,
     pub keys: Option<u64>,
     pub trials: Option<u32>,
+    pub ttl: Option<Time>,
+    /// Settings that override or add to those of the cluster.
+    pub settings: BTreeMap<String, Sweep<Text>>,
+    /// Replaces all faults of the job.
+    pub faults: Option<Vec<Spanned<Fault>>>,
+    /// Replaces all conditions of the job.
+    pub must: Option<Vec<Spanned<Must>>>,
 }
 
 /// A group of clients. Their work is one of `workload`, `script`, `carts` and `read_after`.
@@ -259,7 +266,12 @@ pub struct Fault {
 pub struct Must {
     /// The claim in words.
     pub that: String,
-    pub measure: Measure,
+    pub measure: Option<Measure>,
+    /// A metric of the nodes, instead of a measure. Every node must meet the condition.
+    pub metric: Option<String>,
+    /// Whether the bounds apply to the growth over the last third of the run, in percent, rather than to the value.
+    #[serde(default)]
+    pub growth: bool,
     /// All cases that match this filter must meet the condition.
     #[serde(default, rename = "where")]
     pub filter: Filter,
@@ -275,9 +287,11 @@ impl Must {
     pub(super) fn needs_own_nodes(&self) -> bool {
         const OF_NODES: [Dimension; 5] =
             [Dimension::Nodes, Dimension::Links, Dimension::Repairs, Dimension::Hints, Dimension::Settings];
-        let is_harm = matches!(self.measure, Measure::Failed | Measure::Absent | Measure::Stale | Measure::Violations);
+        let is_harm =
+            matches!(self.measure, Some(Measure::Failed | Measure::Absent | Measure::Stale | Measure::Violations));
         let mut named = self.filter.keys().chain(self.relative_to.iter().flat_map(BTreeMap::keys));
-        self.measure == Measure::Recovery
+        self.measure == Some(Measure::Recovery)
+            || self.metric.is_some()
             || is_harm && self.at_least.is_some()
             || named.any(|dimension| OF_NODES.contains(dimension))
     }
@@ -293,8 +307,8 @@ pub struct Plot {
     pub kind: PlotKind,
     /// One measure, or several that are drawn as lines.
     pub measure: Option<Sweep<Measure>>,
-    /// A metric of the nodes over time, instead of a measure (docs/METRICS.md).
-    pub metric: Option<String>,
+    /// Metrics of the nodes over time (docs/METRICS.md). Each metric, and each measure next to them, has a panel.
+    pub metric: Option<Sweep<String>>,
     /// The horizontal axis.
     pub x: Option<Dimension>,
     /// Each value has its own line or box.

@@ -10,6 +10,8 @@ mod reactor;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
 pub(crate) use self::case::{Case, ClusterCase, OF_CASES, Setting, is_one_of};
 pub use self::error::{JobError, nearest};
 pub use self::format::Job;
@@ -36,7 +38,7 @@ pub struct Shipped {
 }
 
 /// All jobs that are part of the program, in the order of `sloop lab run all`.
-pub const SHIPPED: [Shipped; 8] = [
+pub const SHIPPED: [Shipped; 9] = [
     Shipped { name: "ycsb", text: include_str!("jobs/ycsb.toml") },
     Shipped { name: "quorums", text: include_str!("jobs/quorums.toml") },
     Shipped { name: "deadlines", text: include_str!("jobs/deadlines.toml") },
@@ -45,6 +47,7 @@ pub const SHIPPED: [Shipped; 8] = [
     Shipped { name: "anti-entropy", text: include_str!("jobs/anti-entropy.toml") },
     Shipped { name: "overload", text: include_str!("jobs/overload.toml") },
     Shipped { name: "grow", text: include_str!("jobs/grow.toml") },
+    Shipped { name: "soak", text: include_str!("jobs/soak.toml") },
 ];
 
 impl Shipped {
@@ -71,14 +74,21 @@ impl Job {
 
     /// Applies the section `quick` of the job.
     pub fn quick(mut self) -> Job {
-        let Quick { duration, warmup, repeats, connections, workload, rate, keys, trials } = self.quick.clone();
+        let Quick { duration, warmup, repeats, connections, workload, rate, keys, trials, ttl, .. } =
+            self.quick.clone();
         self.run.duration = duration.unwrap_or(self.run.duration);
         self.run.warmup = warmup.unwrap_or(self.run.warmup);
         self.run.repeats = repeats.unwrap_or(1);
+        self.cluster.settings.extend(self.quick.settings.clone());
+        self.faults = self.quick.faults.clone().unwrap_or(self.faults);
+        self.must = self.quick.must.clone().unwrap_or(self.must);
         for clients in &mut self.clients {
             let clients = clients.get_mut();
             clients.keys = keys.unwrap_or(clients.keys);
             clients.trials = trials.unwrap_or(clients.trials);
+            if clients.ttl.is_some() && ttl.is_some() {
+                clients.ttl = ttl;
+            }
             if let Some(connections) = &connections {
                 clients.connections = connections.clone();
             }
@@ -90,6 +100,13 @@ impl Job {
             }
         }
         self
+    }
+
+    /// Returns the names of the node metrics that the claims and plots use.
+    pub(crate) fn metrics(&self) -> BTreeSet<&str> {
+        let asserted = self.must.iter().filter_map(|must| must.get_ref().metric.as_ref());
+        let plotted = self.plots.iter().filter_map(|plot| plot.get_ref().metric.as_ref()).flat_map(|names| &names.0);
+        asserted.chain(plotted).map(String::as_str).collect()
     }
 
     /// Adapts the job to a cluster that exists already: removes faults, and the claims that depend on faults or on

@@ -33,6 +33,18 @@ fn an_existing_cluster_gets_no_faults_and_no_claims_about_them() {
 }
 
 #[test]
+fn a_quick_soak_has_its_own_times_and_claims() {
+    let job = Shipped::named("soak").unwrap().parse().unwrap().job;
+    let summary = |job: &Job| {
+        let grace = &job.cluster.settings["tombstone_grace"].0[0].0;
+        let (ttl, last_fault) = (job.clients[0].get_ref().ttl.unwrap(), job.faults.last().unwrap().get_ref().at);
+        format!("{ttl}, {grace}, {last_fault}, {} claims", job.must.len())
+    };
+    assert_eq!(summary(&job), "1m, 12m, 22m, 5 claims");
+    assert_eq!(summary(&job.quick()), "2s, 3s, 10s, 2 claims");
+}
+
+#[test]
 fn r_and_settings_can_be_swept_and_must_fit() {
     let text = |cluster: &str| format!("title = \"t\"\n[cluster]\n{cluster}\n[[clients]]\nworkload = \"a\"\n");
     let job = "r = [1, 2, 3]\nw = 1\nsettings = { hedge_percent = [0, 5], tombstone_grace = \"1h\" }";
@@ -87,6 +99,9 @@ fn errors_have_the_line_and_a_suggestion() {
             "line 6: unknown value `p98`: did you mean `p95`?",
         ),
         (&format!("{LEAST}[[must]]\nthat = \"x\"\nmeasure = \"p99\"\n"), "\"x\": give at_most or at_least"),
+        (&format!("{LEAST}[[must]]\nthat = \"x\"\nat_most = 1\n"), "\"x\": give one of measure and metric"),
+        (&format!("{LEAST}[[must]]\nthat = \"x\"\nmetric = \"m\"\nat_most = 1\n"), "a metric needs growth = true"),
+        (&format!("{LEAST}[[quick.faults]]\nkill = 4\n"), "line 4: 4 nodes: the cluster has only 3"),
         (&format!("{LEAST}[[plots]]\ntitle = \"x\"\nkind = \"line\"\n"), "x is for kind = \"line\""),
         (
             &format!("{LEAST}[[plots]]\ntitle = \"x\"\nkind = \"cdf\"\nwhere = {{ clients = \"client\" }}\n"),

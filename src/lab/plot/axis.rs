@@ -97,7 +97,7 @@ fn step(least: f64) -> f64 {
     [1.0, 2.0, 5.0].into_iter().map(|step| step * power).find(|step| least <= *step).unwrap_or(10.0 * power)
 }
 
-/// Formats a number with few characters: 0.5, 20, 5,000, 20k, 3M.
+/// Formats a number with few characters: 0.5, 20, 5,000, 20k, 3M, 2G.
 pub(crate) fn label(value: f64) -> String {
     let short = |value: f64| format!("{:.2}", value).trim_end_matches('0').trim_end_matches('.').to_owned();
     match value.abs() {
@@ -109,7 +109,8 @@ pub(crate) fn label(value: f64) -> String {
             format!("{},{:03}", whole / 1_000, whole.abs() % 1_000)
         }
         less if less < 1e6 => format!("{}k", short(value / 1e3)),
-        _ => format!("{}M", short(value / 1e6)),
+        less if less < 1e9 => format!("{}M", short(value / 1e6)),
+        _ => format!("{}G", short(value / 1e9)),
     }
 }
 

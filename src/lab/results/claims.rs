@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::growth::{Level, growth};
 use super::measure::Selection;
-use crate::job::{Dimension, Filter, Must, OF_CASES};
+use crate::job::{Dimension, Filter, Measure, Must, OF_CASES, is_one_of};
 use crate::run::Outcome;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,8 +28,16 @@ pub fn claims(outcome: &Outcome) -> Vec<Claim> {
 }
 
 fn check(outcome: &Outcome, must: &Must) -> Claim {
+    let (what, values) = match (must.measure, &must.metric) {
+        (Some(measure), _) if must.growth => {
+            (format!("growth of {}, %", measure.name()), measure_growths(outcome, &must.filter, measure))
+        }
+        (Some(measure), _) => (measure.label().to_owned(), values(outcome, must, measure)),
+        (None, Some(metric)) => (format!("growth of {metric}, %"), metric_growths(outcome, &must.filter, metric)),
+        (None, None) => unreachable!("the job was checked"),
+    };
     let mut worst: Option<(f64, String)> = None;
-    for (label, value) in values(outcome, must) {
+    for (label, value) in values {
         let excess = |value: f64| must.at_most.map_or(f64::MIN, |most| value - most);
         let lack = |value: f64| must.at_least.map_or(f64::MIN, |least| least - value);
         let badness = |value: f64| excess(value).max(lack(value));
@@ -44,19 +53,14 @@ fn check(outcome: &Outcome, must: &Must) -> Claim {
     let bounds = bounds.into_iter().filter_map(|(bound, word)| Some(format!("{word} {}", bound?)));
     let times = if must.relative_to.is_some() { " times" } else { "" };
     let place = if label.is_empty() { String::new() } else { format!(" ({label})") };
-    let found = format!(
-        "{}: {}{times}{place}, allowed: {}",
-        must.measure.label(),
-        rounded(value),
-        bounds.collect::<Vec<_>>().join(", ")
-    );
+    let found = format!("{what}: {}{times}{place}, allowed: {}", rounded(value), bounds.collect::<Vec<_>>().join(", "));
     Claim { that: must.that.clone(), holds, found }
 }
 
 /// The value of each case, with a label.
-fn values(outcome: &Outcome, must: &Must) -> Vec<(String, f64)> {
+fn values(outcome: &Outcome, must: &Must, measure: Measure) -> Vec<(String, f64)> {
     let selections = outcome.select(&must.filter, &OF_CASES);
-    let value = |selection: &Selection<'_>| selection.estimate(must.measure).map(|estimate| estimate.value);
+    let value = |selection: &Selection<'_>| selection.estimate(measure).map(|estimate| estimate.value);
     let Some(base) = &must.relative_to else {
         return selections.iter().filter_map(|one| Some((label(outcome, one), value(one)?))).collect();
     };
@@ -75,6 +79,41 @@ fn values(outcome: &Outcome, must: &Must) -> Vec<(String, f64)> {
         Some((label(outcome, selection), value(selection)? / value(base).filter(|value| 0.0 < *value)?))
     };
     selections.iter().filter_map(ratio).collect()
+}
+
+/// The growth of a measure in each run, with a label.
+fn measure_growths(outcome: &Outcome, filter: &Filter, measure: Measure) -> Vec<(String, f64)> {
+    let duration = outcome.job.run.duration.0;
+    let mut growths = vec![];
+    for selection in outcome.select(filter, &OF_CASES) {
+        for part in &selection.parts {
+            if let Some(growth) = growth(&part.over_time(measure, duration), duration.as_secs_f64(), Level::Median) {
+                growths.push((label(outcome, &selection), growth));
+            }
+        }
+    }
+    growths
+}
+
+/// The growth of a metric on each node in each run, with a label. A sum over the nodes would let one that restarts hide
+/// the growth of another.
+fn metric_growths(outcome: &Outcome, filter: &Filter, metric: &str) -> Vec<(String, f64)> {
+    let seconds = outcome.job.run.duration.0.as_secs_f64();
+    let mut growths = vec![];
+    for run in &outcome.runs {
+        let case = &outcome.cases[run.case];
+        if !(0..case.clients.len()).any(|group| case.meets(filter, group)) {
+            continue;
+        }
+        let case = case.label(&outcome.cases);
+        for (node, points) in run.metric_by_node(metric) {
+            let is_wanted = filter.get(&Dimension::Node).is_none_or(|wanted| is_one_of(node, wanted));
+            if is_wanted && let Some(growth) = growth(&points, seconds, Level::Peak) {
+                growths.push((if case.is_empty() { node.to_owned() } else { format!("{case}, {node}") }, growth));
+            }
+        }
+    }
+    growths
 }
 
 fn label(outcome: &Outcome, selection: &Selection<'_>) -> String {

@@ -8,6 +8,9 @@ use sloop_loadgen::samples::{Ending, Sample};
 use crate::job::{Dimension, Filter, Measure, is_one_of};
 use crate::run::{GroupOutcome, Outcome, RunOutcome};
 
+/// Number of points of a measure over time.
+const STEPS: f64 = 60.0;
+
 /// Some samples of one group of clients in one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Part<'a> {
@@ -62,6 +65,17 @@ impl Outcome {
     }
 }
 
+impl RunOutcome {
+    /// Returns the time series of a metric for each node, as pairs of seconds and values.
+    pub(crate) fn metric_by_node(&self, metric: &str) -> BTreeMap<&str, Vec<(f64, f64)>> {
+        let mut nodes: BTreeMap<&str, Vec<(f64, f64)>> = BTreeMap::new();
+        for sample in self.metrics.iter().filter(|sample| sample.metric == metric) {
+            nodes.entry(&sample.node).or_default().push((sample.at, sample.value));
+        }
+        nodes
+    }
+}
+
 /// Groups the samples by the dimensions of single operations. The values of other dimensions are `None`.
 fn divided<'a>(
     group: &'a GroupOutcome,
@@ -99,8 +113,22 @@ fn divided<'a>(
 
 impl<'a> Part<'a> {
     /// A smaller part with these samples, which took `seconds`.
-    pub(crate) fn of(&self, samples: Vec<&'a Sample>, seconds: f64) -> Part<'a> {
-        Part { samples, seconds, ..self.clone() }
+    fn of(&self, samples: Vec<&'a Sample>, seconds: f64) -> Part<'a> {
+        Part { samples, seconds, ..*self }
+    }
+
+    /// Returns a measure for each step of a run of `duration`, as pairs of seconds and values.
+    pub(crate) fn over_time(&self, measure: Measure, duration: Duration) -> Vec<(f64, f64)> {
+        let step = duration.as_secs_f64() / STEPS;
+        let mut steps: BTreeMap<i64, Vec<&Sample>> = BTreeMap::new();
+        for sample in &self.samples {
+            steps.entry((sample.at_us as f64 / 1e6 / step) as i64).or_default().push(sample);
+        }
+        let point = |(at, samples): (i64, Vec<&'a Sample>)| {
+            let value = self.of(samples, step).measure(measure)?;
+            Some(((at as f64 + 0.5) * step, value))
+        };
+        steps.into_iter().filter_map(point).collect()
     }
 
     /// A measure of this part; `None` if it does not apply.

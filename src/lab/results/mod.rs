@@ -1,6 +1,7 @@
 //! Writes the results of a job: a report, plots, tables, the job itself, and a description of the machine.
 
 mod measure;
+mod growth;
 pub mod claims;
 mod pictures;
 mod tables;
@@ -48,9 +49,6 @@ pub fn write(outcome: &Outcome, claims: &[Claim], text: &str, commit: &str, fold
     tables::write_samples(outcome, &folder.join("samples.csv"))?;
     let summary = Table::summary(outcome);
     summary.write(&folder.join(SUMMARY))?;
-    if outcome.runs.iter().any(|run| !run.metrics.is_empty()) {
-        tables::write_metrics(outcome, &folder.join("metrics.csv"))?;
-    }
     let drawn = draw(outcome, folder)?;
     let page = report::html(outcome, claims, &summary, &machine, &drawn, text).map_err(io::Error::other)?;
     fs::write(folder.join(REPORT), page)?;

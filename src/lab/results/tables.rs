@@ -104,17 +104,6 @@ pub(super) fn write_samples(outcome: &Outcome, path: &Path) -> io::Result<()> {
     file.flush()
 }
 
-pub(super) fn write_metrics(outcome: &Outcome, path: &Path) -> io::Result<()> {
-    let mut file = BufWriter::new(File::create(path)?);
-    writeln!(file, "run,seconds,node,metric,value")?;
-    for (number, run) in (1..).zip(&outcome.runs) {
-        for sample in &run.metrics {
-            writeln!(file, "{number},{:.3},{},{},{}", sample.at, sample.node, sample.metric, sample.value)?;
-        }
-    }
-    file.flush()
-}
-
 /// Compares two results: the measures of all cases that both have, and their ratios.
 ///
 /// # Errors

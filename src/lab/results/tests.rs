@@ -93,6 +93,27 @@ fn a_claim_holds_only_if_every_case_meets_it() {
 }
 
 #[test]
+fn a_restart_of_one_node_does_not_hide_a_leak_on_another() {
+    let must = "[[must]]\nthat = \"it\"\nmetric = \"sloop_keys\"\ngrowth = true\nat_most = 5\n";
+    let check = |must: &str| {
+        let mut outcome = outcome(must);
+        for sample in outcome.runs.iter_mut().flat_map(|run| &mut run.metrics) {
+            if sample.node == "n2" {
+                sample.value = if sample.at < 13.0 { 10_000.0 } else { 0.0 };
+            }
+        }
+        claims(&outcome).pop().unwrap()
+    };
+    let leak = check(must);
+    assert!(!leak.holds && leak.found.starts_with("growth of sloop_keys, %: 50 "), "{leak:?}");
+    assert!(leak.found.contains("connections 4, n1)"), "{leak:?}");
+    assert!(check(&format!("{must}where = {{ node = \"n2\" }}\n")).holds);
+
+    let misspelled = check(&must.replace("sloop_keys", "sloop_kyes"));
+    assert!(!misspelled.holds && misspelled.found == "nothing was measured");
+}
+
+#[test]
 fn a_run_that_ended_early_is_a_failure() {
     let mut outcome = outcome("");
     outcome.runs[0].broken = Some("n1 exited".to_owned());
@@ -102,6 +123,11 @@ fn a_run_that_ended_early_is_a_failure() {
 
 /// Results in which the measure of a claim is as high, or as low, as possible.
 fn extreme(job: &Job, must: &Must, is_high: bool) -> Outcome {
+    // The time in seconds, and the value, of each of 40 steps.
+    let step = |number: u32| {
+        let value = if is_high && must.growth { 1 + number * number } else { 1 };
+        (job.run.duration.0.as_secs_f64() * f64::from(number) / 40.0, value)
+    };
     let run = |(case, all): (usize, &Case)| {
         let group = |at: usize| {
             // One of two operations elsewhere, for claims that compare.
@@ -109,22 +135,38 @@ fn extreme(job: &Job, must: &Must, is_high: bool) -> Outcome {
             let samples = (0..40).map(|number| {
                 let is_it = number / 2 % 2 < share;
                 let is_success = match must.measure {
-                    Measure::Failed => !is_it,
-                    Measure::InTime | Measure::Throughput => is_it,
+                    Some(Measure::Failed) => !is_it,
+                    Some(Measure::InTime | Measure::Throughput) => is_it,
                     _ => true,
                 };
                 let ending = match (is_success, must.measure) {
                     (false, _) => Ending::Failed,
-                    (true, Measure::Absent) if is_it => Ending::Absent,
+                    (true, Some(Measure::Absent)) if is_it => Ending::Absent,
                     _ => Ending::Found,
                 };
                 let operation = if number % 2 == 0 { "get" } else { "put" };
-                Sample { at_us: 0, latency_us: 1, operation, ending, is_stale: is_it, delay_ms: None, weight: 1 }
+                let (at, latency_us) = step(number);
+                Sample {
+                    at_us: (at * 1e6) as i64,
+                    latency_us,
+                    operation,
+                    ending,
+                    is_stale: is_it,
+                    delay_ms: None,
+                    weight: 1,
+                }
             });
             GroupOutcome { samples: samples.collect(), seconds: 1.0, capacity: None }
         };
+        let mut metrics = vec![];
+        if let Some(metric) = &must.metric {
+            for (at, value) in (0..40).map(step) {
+                metrics.push(MetricSample { at, node: "n1".to_owned(), metric: metric.clone(), value: value.into() });
+            }
+        }
         RunOutcome {
             case,
+            metrics,
             groups: (0..all.clients.len()).map(group).collect(),
             violations: if is_high { vec!["a lost write".to_owned()] } else { vec![] },
             recovery: Some(Duration::from_secs(if is_high { 1_000 } else { 0 })),
@@ -138,13 +180,13 @@ fn extreme(job: &Job, must: &Must, is_high: bool) -> Outcome {
 
 #[test]
 fn every_claim_of_a_shipped_experiment_can_hold_and_can_fail() {
-    for shipped in SHIPPED {
-        let job = shipped.parse().unwrap().job;
+    let jobs = SHIPPED.map(|shipped| shipped.parse().unwrap().job);
+    for job in jobs.into_iter().flat_map(|job| [job.clone(), job.quick()]) {
         for (at, must) in (1..).zip(&job.must) {
             let must = must.get_ref();
             let [low, high] = [false, true].map(|is_high| claims(&extreme(&job, must, is_high)).swap_remove(at));
             let expected = must.at_most.is_some();
-            assert_eq!((low.holds, high.holds), (expected, !expected), "{}: {low:?} {high:?}", shipped.name);
+            assert_eq!((low.holds, high.holds), (expected, !expected), "{}: {low:?} {high:?}", job.title);
         }
     }
 }
@@ -177,6 +219,12 @@ title = "Keys over time"
 kind = "timeline"
 metric = "sloop_keys"
 by = "node"
+where = { workload = "a", connections = 4 }
+[[plots]]
+title = "Keys and latency over time"
+kind = "timeline"
+metric = ["sloop_keys"]
+measure = "p99"
 where = { workload = "a", connections = 4 }
 [[plots]]
 title = "Reads"
@@ -219,7 +267,7 @@ fn everything_is_written_and_two_results_can_be_compared() {
         report.contains("Everything that must hold does") && !report.contains("src=\"http"),
         "it needs nothing else"
     );
-    for name in ["latency-over-time.png", "latency-by-percentile.svg", "metrics.csv", "machine.txt", "job.toml"] {
+    for name in ["latency-over-time.png", "latency-by-percentile.svg", "machine.txt", "job.toml"] {
         assert!(folder.join(name).is_file(), "{name}");
     }
     let samples = fs::read_to_string(folder.join("samples.csv")).unwrap();

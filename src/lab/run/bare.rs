@@ -15,8 +15,11 @@ use super::GroupOutcome;
 use super::case::{Capacities, Run};
 use crate::job::{Case, Job, Rate};
 
-/// Number of samples of each run.
-const SAMPLES: usize = 50_000;
+/// Room for the latency samples of a run: this many per second, within the bounds. A long run needs more samples for
+/// the p99 of each point in a timeline.
+const SAMPLES_PER_SECOND: u64 = 100;
+const SAMPLES_MIN: u64 = 50_000;
+const SAMPLES_MAX: u64 = 500_000;
 
 /// Connections, and requests in flight on each, while keys are written before the run.
 const LOAD_CONNECTIONS: usize = 32;
@@ -62,13 +65,15 @@ impl Run<'_, '_> {
     /// Runs all groups with bare connections until the end of the run.
     pub(super) async fn run_bare(&self, groups: &mut [GroupOutcome]) -> Result<()> {
         let mut running: Vec<(usize, Running)> = vec![];
+        let samples = self.job.run.duration.0.as_secs().saturating_mul(SAMPLES_PER_SECOND);
+        let samples = samples.clamp(SAMPLES_MIN, SAMPLES_MAX) as usize;
         for (at, workload) in bare(self.job, self.case) {
             let rate = match (self.case.clients[at].rate, groups[at].capacity) {
                 (Some(Rate::Number(rate)), _) => Some(rate),
                 (Some(Rate::Percent(percent)), Some(capacity)) => Some(capacity * percent / 100.0),
                 _ => None,
             };
-            let plan = Plan { samples: SAMPLES, rate, ..self.plan(at)? };
+            let plan = Plan { samples, rate, ..self.plan(at)? };
             running.push((at, self.start(at, &plan, workload.sources(self.job.run.seed, 1))?));
         }
         for (at, running) in running {

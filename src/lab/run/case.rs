@@ -11,7 +11,7 @@ use sloop_loadgen::now;
 use tokio::time::sleep;
 
 use super::cluster::Nodes;
-use super::{FaultSpan, GroupOutcome, Options, RunOutcome};
+use super::{FaultSpan, GroupOutcome, MetricSample, Options, RunOutcome};
 use crate::job::{Case, Job};
 
 /// Longest time for the last requests after the end of a run.
@@ -27,7 +27,7 @@ pub(super) struct Run<'a, 'b> {
     pub(super) nodes: &'a mut Nodes<'b>,
     pub(super) options: &'a Options,
     /// Index of the run in the job.
-    number: usize,
+    pub(super) number: usize,
     /// The end of the warm-up, from which all times of the results count.
     pub(super) zero: Instant,
     pub(super) faults: RefCell<Vec<FaultSpan>>,
@@ -62,13 +62,17 @@ pub(super) async fn run(
 impl Run<'_, '_> {
     async fn work(&mut self, outcome: &mut RunOutcome, capacities: &mut Capacities) -> Result<()> {
         let keys = self.load().await?;
-        let mut measured = RunOutcome { groups: self.prepare_bare(capacities).await?, ..RunOutcome::default() };
+        let mut groups = self.prepare_bare(capacities).await?;
         let (warmup, duration) = (self.job.run.warmup.0, self.job.run.duration.0);
         self.zero = now() + warmup;
         self.nodes.trial.begin_run(warmup + duration);
-        self.measure(&keys, &mut measured).await?;
-        self.add_samples(&mut measured.groups);
-        *outcome = measured;
+        // If the run ends early, the metrics and faults up to then help to explain why.
+        let measured = self.measure(&keys, &mut groups, &mut outcome.metrics).await;
+        outcome.faults = self.faults.take();
+        outcome.faults.sort_by(|one, other| one.from.total_cmp(&other.from));
+        measured?;
+        self.add_samples(&mut groups);
+        outcome.groups = groups;
         if !self.job.faults.is_empty() {
             let begun = now();
             self.nodes.trial.wait_until_ready().await?;
@@ -107,16 +111,19 @@ impl Run<'_, '_> {
     }
 
     /// Runs clients, injects faults and collects metrics.
-    async fn measure(&self, keys: &Arc<Keys>, outcome: &mut RunOutcome) -> Result<()> {
+    async fn measure(
+        &self,
+        keys: &Arc<Keys>,
+        groups: &mut [GroupOutcome],
+        metrics: &mut Vec<MetricSample>,
+    ) -> Result<()> {
         let mut futures: Vec<BoxFuture<'_>> = vec![Box::pin(self.run_groups(keys))];
-        futures.push(Box::pin(self.run_bare(&mut outcome.groups)));
+        futures.push(Box::pin(self.run_bare(groups)));
         if self.nodes.can_inject_faults() {
             futures.push(Box::pin(self.run_faults()));
-            futures.push(Box::pin(self.collect_metrics(&mut outcome.metrics)));
+            futures.push(Box::pin(self.collect_metrics(metrics)));
         }
         try_join_all(futures).await?;
-        outcome.faults = self.faults.take();
-        outcome.faults.sort_by(|one, other| one.from.total_cmp(&other.from));
         // The last responses may still arrive.
         let (trial, begun) = (&self.nodes.trial, now());
         trial.clients.borrow().iter().for_each(|clients| clients.set_phase(Phase::Finish));

@@ -19,6 +19,7 @@ use sloop_tls::Trust;
 use sloop_wire::handshake::Token;
 
 use self::cluster::Nodes;
+pub use self::metrics::METRICS;
 use super::job::{Case, Job, Rate};
 
 /// Options of a run that are not part of the job.

@@ -4,9 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::harness::{Home, files};
+use crate::harness::{Home, eventually, files};
 use crate::machine;
 use crate::timing::Timing;
 
@@ -130,6 +131,56 @@ fn an_experiment_can_use_an_existing_cluster() {
     assert_eq!(output.status.code(), Some(0), "{}{}", text(&output.stdout), text(&output.stderr));
     let summary = fs::read_to_string(result(folder.path()).join("summary.csv")).unwrap();
     assert!(summary.starts_with("operation,operations,throughput,capacity,p50"), "{summary}");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_soak_fails_if_dead_keys_are_not_collected() {
+    let folder = folder();
+    let mut job = text(&lab(folder.path(), &["show", "soak"]).stdout);
+    // With the lower rate and bound, the keys grow enough on a busy machine, too.
+    for (field, from, to) in [
+        ("tombstone_grace", "\"3s\"", "\"1h\""),
+        ("duration", "\"45s\"", "\"12s\""),
+        ("\nrate", "800\n", "200\n"),
+        ("at_most", "25", "1"),
+    ] {
+        let from = format!("{field} = {from}");
+        assert!(job.contains(&from), "{from}");
+        job = job.replace(&from, &format!("{field} = {to}"));
+    }
+    fs::write(folder.path().join("leak.toml"), job).unwrap();
+    let output = lab(folder.path(), &["run", "leak.toml", "--quick"]);
+    let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
+    assert_eq!(output.status.code(), Some(1), "{stdout}{stderr}");
+    assert!(stdout.contains("holds  Every run came to its end"), "{stdout}{stderr}");
+    assert!(stdout.contains("FAILS  The number of keys levels off. growth of sloop_keys"), "{stdout}{stderr}");
+    let plot = fs::read_to_string(result(folder.path()).join("soak-keys-disk-use-memory-and-p99.svg")).unwrap();
+    for label in ["sloop_keys", "data_directory_bytes", "process_resident_memory_bytes", "p99, ms", "n2 stopped"] {
+        assert!(plot.contains(label), "{label}");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_interrupted_experiment_keeps_its_metrics() {
+    let folder = folder();
+    let job = text(&lab(folder.path(), &["show", "soak"]).stdout).replace("\"45s\"", "\"10m\"");
+    fs::write(folder.path().join("long.toml"), job).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_sloop"));
+    command.args(["lab", "run", "long.toml", "--quick"]).current_dir(folder.path());
+    let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let has_metrics = || {
+        let mut results = fs::read_dir(folder.path().join("results")).into_iter().flatten().flatten();
+        let csv = results.find_map(|result| fs::read_to_string(result.path().join("metrics.csv")).ok());
+        let names = ["sloop_keys", "data_directory_bytes", "process_resident_memory_bytes"];
+        csv.is_some_and(|csv| names.iter().all(|name| csv.contains(&format!(",n3,{name},"))))
+    };
+    eventually("the lab writes metrics", has_metrics);
+    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+    let stderr = text(&child.wait_with_output().unwrap().stderr);
+    assert!(has_metrics() && stderr.contains("the metrics collected so far are in"), "{stderr}");
+    assert_eq!(files(&result(folder.path())).len(), 1, "the data of the nodes is removed");
 }
 
 #[test]

@@ -5,13 +5,10 @@ use std::collections::BTreeMap;
 use sloop_loadgen::samples::Sample;
 
 use super::{axis_of, capital, framed, legend, line, line_name, measures, parts};
-use crate::job::{Dimension, Measure, Plot};
+use crate::job::{Dimension, Measure, Plot, Sweep};
 use crate::plot::{Axis, Entry, Mark, Panel, Picture};
 use crate::results::measure::{Part, Selection};
 use crate::run::{FaultSpan, Outcome, RunOutcome};
-
-/// Number of points of a measure.
-const STEPS: f64 = 60.0;
 
 /// Most dots of single operations.
 const DOTS_MAX: usize = 1_500;
@@ -28,7 +25,7 @@ type Line = (String, Vec<(f64, f64)>);
 
 pub(super) fn picture(outcome: &Outcome, plot: &Plot) -> Picture {
     match &plot.metric {
-        Some(metric) => of_metric(outcome, plot, metric),
+        Some(Sweep(metrics)) => of_metrics(outcome, plot, metrics),
         None => of_measure(outcome, plot),
     }
 }
@@ -47,7 +44,7 @@ fn of_measure(outcome: &Outcome, plot: &Plot) -> Picture {
         let (mut lines, mut runs) = (vec![], vec![]);
         for (series, run) in part.series.iter().filter_map(|(name, found)| Some((name, first(found)?))) {
             for measure in &wanted {
-                let points = over_time(outcome, &run, *measure);
+                let points = run.over_time(*measure, outcome.job.run.duration.0);
                 lines.extend((!points.is_empty()).then(|| (line_name(series, *measure, wanted.len()), points)));
             }
             runs.push(run);
@@ -74,30 +71,44 @@ fn of_measure(outcome: &Outcome, plot: &Plot) -> Picture {
     framed(plot, subtitle(outcome, what), entries.clone(), drawn.collect())
 }
 
-/// Plots a metric: the sum of all nodes, or a line for each node.
-fn of_metric(outcome: &Outcome, plot: &Plot, metric: &str) -> Picture {
+/// Plots each metric in a panel, as the sum of all nodes or as a line for each node. Measures get panels next to them.
+fn of_metrics(outcome: &Outcome, plot: &Plot, metrics: &[String]) -> Picture {
     let by_node = plot.by == Some(Dimension::Node);
-    let mut lines: Vec<Line> = vec![];
-    let mut faults: &[FaultSpan] = &[];
-    for run in outcome.runs.iter().filter(|run| run.repeat == 0 && outcome.cases[run.case].meets(&plot.filter, 0)) {
-        faults = &run.faults;
-        let name = plot.by.filter(|_| !by_node).and_then(|by| outcome.cases[run.case].value(by, 0)).unwrap_or_default();
-        lines.extend(metric_lines(run, metric, by_node, &name));
+    let is_shown = |run: &&RunOutcome| run.repeat == 0 && outcome.cases[run.case].meets(&plot.filter, 0);
+    let runs: Vec<&RunOutcome> = outcome.runs.iter().filter(is_shown).collect();
+    let mut panels: Vec<(&str, Option<Measure>, Vec<Line>)> = vec![];
+    for metric in metrics {
+        let mut lines = vec![];
+        for run in &runs {
+            let name = plot.by.and_then(|by| outcome.cases[run.case].value(by, 0)).unwrap_or_default();
+            lines.extend(metric_lines(run, metric, by_node, &name));
+        }
+        panels.push((metric, None, lines));
     }
-    let entries = legend(lines.iter().map(|(name, _)| &**name));
-    let y = Axis::linear(lines.iter().flat_map(|(_, points)| points).map(|(_, value)| *value));
-    let mut marks = spans(faults);
-    marks.extend(lines.into_iter().map(|(name, points)| line(&entries, &name, points)));
-    let panels = vec![panel(outcome, String::new(), &y, marks)];
-    framed(plot, subtitle(outcome, &format!("the metric {metric}")), entries.clone(), panels)
+    for &measure in plot.measure.iter().flat_map(|measures| &measures.0) {
+        let Some(run) = first(&outcome.select(&plot.filter, &[])) else { break };
+        let points = run.over_time(measure, outcome.job.run.duration.0);
+        panels.push((measure.label(), Some(measure), vec![(measure.name().to_owned(), points)]));
+    }
+    let entries = legend(panels.iter().flat_map(|(.., lines)| lines).map(|(name, _)| &**name));
+    let is_single = panels.len() == 1;
+    let mut drawn = vec![];
+    for (title, measure, lines) in panels {
+        let values = lines.iter().flat_map(|(_, points)| points).map(|(_, value)| *value);
+        let y = match measure {
+            Some(measure) => axis_of(measure, values),
+            None => Axis::linear(values),
+        };
+        let mut marks = runs.last().map_or_else(Vec::new, |run| spans(&run.faults));
+        marks.extend(lines.into_iter().map(|(name, points)| line(&entries, &name, points)));
+        drawn.push(panel(outcome, if is_single { String::new() } else { title.to_owned() }, &y, marks));
+    }
+    let what = if is_single { format!("the metric {}", metrics[0]) } else { "metrics of the nodes".to_owned() };
+    framed(plot, subtitle(outcome, &what), entries, drawn)
 }
 
 fn metric_lines(run: &RunOutcome, metric: &str, by_node: bool, name: &str) -> Vec<Line> {
-    let samples = run.metrics.iter().filter(|sample| sample.metric == metric);
-    let mut nodes: BTreeMap<&str, Vec<(f64, f64)>> = BTreeMap::new();
-    for sample in samples {
-        nodes.entry(&sample.node).or_default().push((sample.at, sample.value));
-    }
+    let nodes = run.metric_by_node(metric);
     if by_node {
         return nodes.into_iter().map(|(node, points)| (node.to_owned(), points)).collect();
     }
@@ -126,20 +137,6 @@ fn subtitle(outcome: &Outcome, what: &str) -> String {
     let which = if 1 < outcome.job.run.repeats { " The first run." } else { "" };
     let faults = if outcome.job.faults.is_empty() { "" } else { " Shaded: what was done to the cluster." };
     format!("{}.{faults}{which}", capital(what))
-}
-
-/// A measure for each step of the run.
-fn over_time(outcome: &Outcome, run: &Part<'_>, measure: Measure) -> Vec<(f64, f64)> {
-    let step = outcome.job.run.duration.0.as_secs_f64() / STEPS;
-    let mut steps: BTreeMap<i64, Vec<&Sample>> = BTreeMap::new();
-    for sample in &run.samples {
-        steps.entry((seconds(sample) / step) as i64).or_default().push(sample);
-    }
-    let point = |(at, samples): (i64, Vec<&Sample>)| {
-        let value = run.of(samples, step).measure(measure)?;
-        Some(((at as f64 + 0.5) * step, value))
-    };
-    steps.into_iter().filter_map(point).collect()
 }
 
 fn seconds(sample: &Sample) -> f64 {

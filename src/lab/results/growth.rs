@@ -1,0 +1,106 @@
+//! Measures how much a time series grows over the last third of a run, to assert that it levels off.
+//!
+//! Disk use and memory rise and fall with each flush and compaction, so the difference between two points in time, or
+//! the slope of a fitted line, depends on where in the cycle the run ends. Instead, the level of the last third is
+//! compared with that of the middle third. For a steady leak, the difference is exactly what leaks in one third. For a
+//! sawtooth whose period is at most a third of the run, it is close to zero.
+
+/// How the samples in a third of the run are reduced to one level.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Level {
+    /// The 95th percentile: the peaks of a sawtooth, which are what a node needs room for. Unlike the maximum, a short
+    /// spike after a restart does not raise it, and so cannot hide later growth.
+    Peak,
+    /// The median, for noisy series such as latencies.
+    Median,
+}
+
+/// Returns the growth in percent of `points`, which are pairs of seconds and values, in a run of `seconds`. Returns
+/// `None` if the middle or the last third has no points.
+pub(super) fn growth(points: &[(f64, f64)], seconds: f64, level: Level) -> Option<f64> {
+    let third = seconds / 3.0;
+    let before = level.between(points, third, 2.0 * third)?;
+    let after = level.between(points, 2.0 * third, seconds)?;
+    Some(if after == before { 0.0 } else { 100.0 * (after - before) / before })
+}
+
+impl Level {
+    fn between(self, points: &[(f64, f64)], from: f64, until: f64) -> Option<f64> {
+        let within = points.iter().filter(|(time, _)| (from..until).contains(time));
+        let mut values: Vec<f64> = within.map(|(_, value)| *value).collect();
+        values.sort_by(f64::total_cmp);
+        let percentile = match self {
+            Level::Peak => 95,
+            Level::Median => 50,
+        };
+        values.get(values.len() * percentile / 100).copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The growth of a function of the minute, sampled every 3 s for 45 minutes.
+    fn growth_of(value: impl Fn(f64) -> f64) -> f64 {
+        let points: Vec<(f64, f64)> =
+            (0..900).map(|i| f64::from(3 * i)).map(|time| (time, value(time / 60.0))).collect();
+        growth(&points, 2_700.0, Level::Peak).unwrap()
+    }
+
+    /// Rises from 100 to 200 in each period, as disk use does between two rewrites of the LSM tree.
+    fn sawtooth(minute: f64, period: f64) -> f64 {
+        100.0 + 100.0 * (minute / period).fract()
+    }
+
+    /// Sawtooths of 1 to 15 minutes, each at ten phases: pairs of period and phase.
+    fn cycles() -> impl Iterator<Item = (f64, f64)> {
+        (1..=15).map(f64::from).flat_map(|period| (0..10).map(move |i| (period, period * f64::from(i) / 10.0)))
+    }
+
+    #[test]
+    fn growth_before_the_last_third_does_not_count() {
+        assert_eq!(growth_of(|minute| minute.min(25.0)), 0.0);
+        assert_eq!(growth_of(|_| 0.0), 0.0);
+    }
+
+    #[test]
+    fn a_steady_leak_counts_with_what_leaks_in_a_third() {
+        // 1,000 at minute 30, and 1,060 at minute 45.
+        let found = growth_of(|minute| 880.0 + 4.0 * minute);
+        assert!((found - 6.0).abs() < 0.1, "{found}");
+        assert!(growth_of(|minute| minute) > 50.0);
+    }
+
+    #[test]
+    fn a_leak_that_starts_in_the_last_third_counts() {
+        assert!(growth_of(|minute| 100.0 + (minute - 38.0).max(0.0)) > 5.0);
+    }
+
+    #[test]
+    fn a_sawtooth_levels_off_at_any_phase() {
+        for (period, phase) in cycles() {
+            let found = growth_of(|minute| sawtooth(minute + phase, period));
+            assert!(found.abs() < 2.5, "period {period}, phase {phase}: {found}");
+        }
+    }
+
+    #[test]
+    fn a_sawtooth_does_not_hide_a_leak() {
+        for (period, phase) in cycles() {
+            let found = growth_of(|minute| sawtooth(minute + phase, period) + 2.0 * minute);
+            assert!(found > 5.0, "period {period}, phase {phase}: {found}");
+        }
+    }
+
+    #[test]
+    fn a_spike_after_a_restart_does_not_hide_a_leak() {
+        let spike = |minute: f64| if (22.0..22.5).contains(&minute) { 5_000.0 } else { 0.0 };
+        assert!(growth_of(|minute| 880.0 + 4.0 * minute + spike(minute)) > 5.0);
+    }
+
+    #[test]
+    fn a_series_that_ends_early_has_no_growth() {
+        assert_eq!(growth(&[(0.0, 1.0), (15.0, 1.0)], 30.0, Level::Peak), None);
+    }
+}

@@ -88,15 +88,16 @@ pub(super) fn on_state(core: &mut Core, requester: Requester, newest: State) -> 
 fn serve(core: &mut Core, reply_to: ReplyTo, request: ReplicaRequest, newest: State) -> State {
     match request {
         ReplicaRequest::Merge(Merge { key, set, stands_for, replaced, wants_report }) => {
-            let learned = core.learn_replaced(&key, &set, &replaced);
+            core.learn_replaced(&key, &set, &replaced);
             let (newest, append) = core.merge_in(&key, &set, newest);
             let response = if wants_report { report(core, &key, &set, &newest) } else { PeerResponse::Stored };
-            let append = learned.map_or(append, |learned| learned.max(append));
+            // An earlier request may have brought the same replacements, in a record that is not durable yet.
+            let append = if replaced.is_empty() { append } else { core.keys.appended() };
             on_merged(core, reply_to, key, stands_for, append, response);
             newest
         }
         ReplicaRequest::Recall(key, operation) => {
-            let response = newest.as_ref().and_then(|set| replaced(core, &key, set, [operation]));
+            let response = newest.as_ref().and_then(|set| replaced_response(core, &key, set, [operation]));
             let response = response.unwrap_or_else(|| PeerResponse::Set(newest.clone()));
             core.respond_once_durable(reply_to, response, core.append_of(&key));
             newest
@@ -111,7 +112,8 @@ fn report(core: &Core, key: &Key, sent: &Arc<VersionSet>, merged: &State) -> Pee
         Some(merged) if !Arc::ptr_eq(sent, merged) && !sent.history().has_seen(merged.history()) => {
             // The sender may be a late attempt of a put that has been replaced, and must then leave newer values alone.
             let operations = sent.versions().iter().filter_map(|version| version.operation().map(Operation::hash));
-            replaced(core, key, merged, operations).unwrap_or_else(|| PeerResponse::Report(Some(Arc::clone(merged))))
+            replaced_response(core, key, merged, operations)
+                .unwrap_or_else(|| PeerResponse::Report(Some(Arc::clone(merged))))
         }
         _ if core.coordinates(core.ring.partition(key)) => PeerResponse::Stored,
         _ => PeerResponse::Report(None),
@@ -119,7 +121,7 @@ fn report(core: &Core, key: &Key, sent: &Arc<VersionSet>, merged: &State) -> Pee
 }
 
 /// Builds the response that says which of these operations were replaced; `None` if this replica remembers none.
-fn replaced(
+fn replaced_response(
     core: &Core,
     key: &Key,
     set: &Arc<VersionSet>,

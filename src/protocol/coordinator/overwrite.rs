@@ -44,8 +44,8 @@ pub(super) struct Overwrite {
     /// The union of the sets that hold more than the put covers.
     pub(super) reported: State,
     /// The highest rank at which a replica remembers the put's operation as replaced; 0 if none does.
-    replaced_at: u64,
-    round: Round,
+    replaced_rank: u64,
+    phase: Phase,
     started: Instant,
     /// When the put stops waiting for reports: halfway to its deadline.
     report_deadline: Instant,
@@ -53,7 +53,7 @@ pub(super) struct Overwrite {
 
 /// What a round of replication does for the put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Round {
+enum Phase {
     /// It is the last one, unless replicas report missed values.
     Tentative,
     /// Missed values are known already, so another round follows whatever the replicas report.
@@ -107,15 +107,15 @@ impl Overwrite {
             is_remembered: remembered,
             reports: SmallVec::new(),
             reported: None,
-            replaced_at: 0,
-            round: Round::Tentative,
+            replaced_rank: 0,
+            phase: Phase::Tentative,
             started: now,
             report_deadline: now + deadline.since(now) / 2,
         };
         // The first attempt may have failed before it could rewrite its value.
         if remembered && !overwrite.missed(&write.state, &write.state).is_empty() {
             overwrite.reported = Some(Arc::clone(&write.state));
-            overwrite.round = Round::Preliminary;
+            overwrite.phase = Phase::Preliminary;
         }
         if core.coordinates(write.partition) {
             overwrite.reports.push((core.view.me, Report::Covered));
@@ -123,19 +123,24 @@ impl Overwrite {
         Some(overwrite)
     }
 
+    /// Keeps what the replicas have said about the put's own operation in an earlier round.
+    pub(super) fn after(self, earlier: &Overwrite) -> Overwrite {
+        Overwrite { replaced_rank: earlier.replaced_rank, ..self }
+    }
+
     /// Whether the put needs another round, whatever the replicas report.
     pub(super) fn needs_another_round(&self) -> bool {
-        self.round != Round::Tentative
+        self.phase != Phase::Tentative
     }
 
     /// Makes the next round wait for a later put, and decide again afterwards.
     pub(super) fn deferred(self) -> Overwrite {
-        Overwrite { round: Round::Deferred, ..self }
+        Overwrite { phase: Phase::Deferred, ..self }
     }
 
     /// Whether replicas should report what the put does not cover.
     pub(super) fn wants_reports(&self) -> bool {
-        self.round != Round::Deferred
+        self.phase != Phase::Deferred
     }
 
     /// Records that the put was sent to a node.
@@ -151,7 +156,7 @@ impl Overwrite {
             Ok(PeerResponse::Replaced { set, replaced }) => {
                 let operation = self.first_version().operation().map(Operation::hash);
                 if let Some(own) = replaced.iter().find(|replacement| Some(replacement.operation) == operation) {
-                    self.replaced_at = self.replaced_at.max(own.rank);
+                    self.replaced_rank = self.replaced_rank.max(own.rank);
                 }
                 self.add_reported(set)
             }
@@ -175,11 +180,11 @@ impl Overwrite {
 
     /// Decides how the put continues. `needed` is its W.
     pub(super) fn next(&self, core: &Core, partition: Partition, needed: u8) -> Next {
-        if self.round == Round::Deferred {
+        if self.phase == Phase::Deferred {
             return Next::Reconcile;
         }
         let covered = self.replicas(core, partition).filter(|(_, report)| *report == Report::Covered).count();
-        if covered >= usize::from(needed) && self.round == Round::Tentative {
+        if covered >= usize::from(needed) && self.phase == Phase::Tentative {
             return Next::Acknowledge;
         }
         // With W reports, another one can only save the rewrite, so it gets little time. With fewer, as when a fallback
@@ -213,10 +218,12 @@ impl Overwrite {
     pub(super) fn missed<'a>(&self, reported: &VersionSet, newest: &'a VersionSet) -> Vec<&'a Version> {
         let first = self.first_version();
         // If a replica knew on arrival that this or another attempt was replaced, it holds values newer than the put.
-        // A rewrite replaces its own operation, which does not count.
+        // A rewrite replaces its own operation. That does not count, but may hide a replacement of lower rank.
         let is_replaced = first.operation().map(Operation::hash).is_some_and(|operation| {
             let own_rank = if first.replaced().contains(&operation) { first.rank } else { 0 };
-            self.replaced_at.max(reported.history().rank_over(operation)) > own_rank
+            let mut others = reported.versions().iter().filter(|version| !version.is_copy_of(first));
+            self.replaced_rank.max(reported.history().rank_over(operation)) > own_rank
+                || others.any(|version| version.replaced().contains(&operation))
         });
         if is_replaced || !reported.holds(self.dot) {
             return Vec::new();

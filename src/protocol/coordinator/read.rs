@@ -373,7 +373,7 @@ impl Coordinator {
                 self.create_upon(core, reply_to, *pending);
             }
             ReadPurpose::Retry(mut pending) => {
-                if pending.needs_quorum_read() || read.knows_of(pending.operation()) {
+                if pending.needs_quorum_read() || read.has_seen_operation(pending.operation()) {
                     pending.seen = joined;
                 }
                 self.create_upon(core, reply_to, *pending);

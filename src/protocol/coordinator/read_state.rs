@@ -61,7 +61,7 @@ pub(super) struct Read {
     /// Whether the read waits for every replica, because one with an undecodable copy has counted as a response.
     pub(super) waits_for_all: bool,
     /// For a retry: whether a replica remembers that the operation was replaced.
-    pub(super) is_recalled: bool,
+    pub(super) is_known_replaced: bool,
     /// The last owner that got a hedge.
     pub(super) hedged: Option<NodeId>,
     /// How many hedges were sent in place of silent owners.
@@ -123,7 +123,7 @@ impl Read {
             reduce_at: None,
             wait_for_more_until: None,
             waits_for_all: false,
-            is_recalled: false,
+            is_known_replaced: false,
             hedged: None,
             replaced: 0,
             answered: 0,
@@ -210,7 +210,7 @@ impl Read {
             Ok(PeerResponse::Set(set)) => self.add_response(core, from, set),
             Ok(PeerResponse::Replaced { set, replaced }) => {
                 core.learn_replaced(&self.key, &set, &replaced);
-                self.is_recalled = true;
+                self.is_known_replaced = true;
                 self.add_response(core, from, Some(set));
             }
             Ok(PeerResponse::Same) => {
@@ -240,15 +240,15 @@ impl Read {
     }
 
     /// Whether a replica has reported an earlier attempt of the operation.
-    pub(super) fn knows_of(&self, operation: &Operation) -> bool {
+    pub(super) fn has_seen_operation(&self, operation: &Operation) -> bool {
         let mut sets = self.responses.iter().filter_map(|(_, set)| set.as_ref());
-        self.is_recalled || sets.any(|set| knows_operation(set, operation))
+        self.is_known_replaced || sets.any(|set| knows_operation(set, operation))
     }
 
     pub(super) fn verdict(&self) -> Verdict {
         match &self.purpose {
             // One owner knows the first try, so the read needs no other response.
-            ReadPurpose::Retry(pending) if self.knows_of(pending.operation()) => Verdict::Enough,
+            ReadPurpose::Retry(pending) if self.has_seen_operation(pending.operation()) => Verdict::Enough,
             _ => self.quorum.verdict(),
         }
     }

@@ -69,7 +69,7 @@ impl Coordinator {
             Some(overwrite.deferred())
         } else if round == 0 && !overwrite.has_quorum_of_reports(core, write.partition, needed) {
             // The next round may reach replicas that have not reported, and the reply would count them.
-            Overwrite::new(core, &write, reply_to.deadline)
+            Overwrite::new(core, &write, reply_to.deadline).map(|next| next.after(&overwrite))
         } else {
             None
         };

@@ -255,15 +255,14 @@ impl Core {
     }
 
     /// Remembers operations that were replaced while this core lacked the key, as a peer reports. `set` came with the
-    /// report. Returns the append that makes this durable; `None` if this core knew all of them.
-    pub(crate) fn learn_replaced(&mut self, key: &Key, set: &VersionSet, replaced: &[Replacement]) -> Option<AppendId> {
+    /// report.
+    pub(crate) fn learn_replaced(&mut self, key: &Key, set: &VersionSet, replaced: &[Replacement]) {
         let rank = |one: &Replacement| self.keys.operations.rank_over(key, one.operation, set);
         let new: Vec<Replacement> = replaced.iter().filter(|one| rank(one) < one.rank).copied().collect();
-        if new.is_empty() || self.stopped {
-            return None;
+        if !new.is_empty() && !self.stopped {
+            self.remember(key, &new);
+            self.append_beside(key.clone(), Change::Replaced(new));
         }
-        self.remember(key, &new);
-        Some(self.append_beside(key.clone(), Change::Replaced(new)))
     }
 
     /// The versions in a set that are outdated copies: a write of a higher rank has replaced another copy of the same

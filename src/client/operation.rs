@@ -251,7 +251,8 @@ impl Operation<Written> {
     }
 
     /// Sets the id of the write. A second write of the key with the same id does nothing, also if another process sends
-    /// it. Nodes remember ids for ten minutes. Without this call, the client creates a random id for each write.
+    /// it. Nodes remember an id for up to ten minutes after its value was replaced. Without this call, the client
+    /// creates a random id for each write.
     pub fn operation_id(self, id: OperationId) -> Operation<Written> {
         self.with(|request| {
             if let Some(operation) = request.operation_mut() {

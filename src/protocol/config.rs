@@ -63,7 +63,7 @@ pub const FIRST_READ_MAX: Duration = Duration::from_millis(25);
 /// Most answered reads that still wait for responses of owners, so that read repair can compare them all.
 pub const LATE_READS_MAX: usize = 4_096;
 
-/// Memory that the hints of one core may take in any case, in bytes: about 600,000 hints with short keys.
+/// Lower bound on the memory limit for the hints of one core, in bytes: about 600,000 hints with short keys.
 pub const HINTS_BYTES_MIN: usize = 64 * 1024 * 1024;
 
 /// Most replaced operations that a hint names. Beyond this number, the hint leaves out those that were replaced first.

@@ -49,7 +49,7 @@ pub struct Stats {
     pub remembered_writes: u64,
     /// Replaced operations that this core remembers now.
     pub operations: u64,
-    /// How far back it remembers all of them.
+    /// How long ago an operation may have been replaced and still be remembered for certain.
     pub dedup_window: Duration,
     /// Puts without a context that needed a second version, because their coordinator had missed a value.
     pub rewrites: u64,

@@ -28,7 +28,7 @@ use sloop_wire::types::{Instant, Key};
 
 use super::flush::{Flush, KeyState, Set};
 use super::memtable::{Memtable, PREFETCH_MAX};
-use super::operations::{BlockId, OperationBlock, StoredBlocks};
+use super::operations::{BlockId, InheritedBlocks, StoredBlocks};
 use super::wal::log::LogConfig;
 use super::wal::{Life, Log, LogWrite, SegmentRequest, SpareSegment};
 
@@ -138,6 +138,8 @@ pub struct Engine {
     headroom: u64,
     /// When the engine first saw unflushed entries in the memtable.
     unflushed_since: Option<Instant>,
+    /// Whether the next flush starts as soon as possible, whatever its size.
+    is_flush_urgent: bool,
     frozen: Option<Frozen>,
     hits: u64,
     misses: u64,
@@ -181,6 +183,7 @@ impl Engine {
             unflushed_trees: BTreeSet::new(),
             headroom: u64::MAX,
             unflushed_since: None,
+            is_flush_urgent: false,
             frozen: None,
             hits: 0,
             misses: 0,
@@ -196,11 +199,12 @@ impl Engine {
         }
     }
 
-    /// Takes over this core's share of the blocks that earlier starts have written, in order to delete them in time.
-    /// `blocks` must be sorted by id, and `cores` is the number of cores of this start.
-    pub fn adopt_operations(&mut self, now: Instant, blocks: &[OperationBlock], cores: u16) {
-        for block in blocks.iter().filter(|block| block.id.log.core.0 % cores == self.config.log.id.core.0) {
-            self.operation_blocks.push(now, block.id, block.operations.len());
+    /// Makes this core delete the blocks of replaced operations that earlier starts have written. Obsolete ones are
+    /// deleted at once, so that they do not pile up on a node that keeps restarting.
+    pub fn inherit_operations(&mut self, now: Instant, blocks: InheritedBlocks) {
+        for block in self.operation_blocks.inherit(now, blocks) {
+            self.memtable.delete_operations(block);
+            self.is_flush_urgent = true;
         }
     }
 
@@ -512,6 +516,7 @@ impl Engine {
         // If no segment can be created, a flush makes room: it frees the segments that it covers.
         let cramped = self.log.segment_failure() == Some(true) && !self.unflushed().is_empty();
         old || cramped
+            || self.is_flush_urgent
             || !self.unflushed_trees.is_empty()
             || self.config.flush_bytes <= self.unflushed().bytes()
             || self.log_bytes_max() <= self.log_bytes
@@ -533,6 +538,7 @@ impl Engine {
         }
         let flush = Arc::new(flush);
         self.unflushed_since = None;
+        self.is_flush_urgent = false;
         self.log_bytes_frozen = std::mem::take(&mut self.log_bytes);
         self.frozen = Some(Frozen { flush: flush.clone(), state: FlushState::InFlight });
         flush

@@ -192,13 +192,21 @@ pub fn put_operation(out: &mut Vec<u8>, ReplacedOperation { partition, key, repl
 /// # Errors
 /// [`KeyspaceError`] if the entry is not such a block.
 pub fn decode_operation_block(key: &[u8], value: &[u8]) -> Result<OperationBlock, KeyspaceError> {
-    let id = block_id(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))?;
+    let id = decode_block_id(key)?;
     let operations = value.chunks(OPERATION_ENTRY_BYTES).map(|entry| get_operation(&mut Reader::new(entry)));
     let operations = operations.collect::<Result<_, _>>();
     Ok(OperationBlock {
         id,
         operations: operations.map_err(|cause| KeyspaceError::Value { key: key.to_vec(), cause })?,
     })
+}
+
+/// Decodes the key of a block of replaced operations.
+///
+/// # Errors
+/// [`KeyspaceError::Key`] if it is another key.
+pub fn decode_block_id(key: &[u8]) -> Result<BlockId, KeyspaceError> {
+    block_id(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))
 }
 
 fn get_operation(from: &mut Reader) -> Result<ReplacedOperation, WireError> {

@@ -1,16 +1,17 @@
 //! Persists replaced operations, so that retries are still deduplicated after a restart.
 //!
 //! The log already implies them, so they need no records of their own. Each flush appends those of its records to the
-//! LSM tree in a few large blocks, and deletes the blocks whose operations the shard has forgotten. Only a start reads
-//! them.
+//! LSM tree in a few large blocks, and deletes the blocks whose operations the shard has forgotten. The blocks are read
+//! only at startup.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 
 use sloop_protocol::ReplacedOperation;
 use sloop_protocol::config::OPERATION_MEMORY;
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_wire::ring::Cores;
-use sloop_wire::types::{CoreId, Instant};
+use sloop_wire::types::Instant;
 
 /// Identifies a block by the log record that replaced its first operation. Ids ascend with time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,38 +31,153 @@ pub struct OperationBlock {
     pub operations: Vec<ReplacedOperation>,
 }
 
-/// Returns the operations that a core has to remember after a start, oldest first. `blocks` must be sorted by id.
-pub fn operations_of(blocks: &[OperationBlock], cores: Cores, core: CoreId) -> Vec<ReplacedOperation> {
-    let all = blocks.iter().flat_map(|block| &block.operations);
-    all.filter(|operation| cores.of(operation.partition) == core).copied().collect()
+/// The replaced operations that a node finds at startup.
+#[derive(Debug, Default)]
+pub struct LoadedOperations {
+    /// For each core, the operations that it has to remember, oldest first.
+    pub by_core: Vec<Vec<ReplacedOperation>>,
+    /// The blocks that they were in.
+    pub blocks: InheritedBlocks,
 }
 
-/// The blocks that one core has to delete eventually, oldest first.
+/// Blocks that earlier starts have written.
+#[derive(Debug, Default)]
+pub struct InheritedBlocks {
+    /// Blocks with an operation that some core remembers.
+    needed: Vec<BlockId>,
+    obsolete: Vec<BlockId>,
+}
+
+impl LoadedOperations {
+    /// Distributes the newest operations among the cores, up to `capacity` for each. `ids` are all blocks in ascending
+    /// order, and `read` returns the operations of one.
+    ///
+    /// # Errors
+    /// The first error of `read`.
+    pub fn load<E>(
+        ids: &[BlockId],
+        cores: Cores,
+        capacity: u32,
+        mut read: impl FnMut(BlockId) -> Result<Vec<ReplacedOperation>, E>,
+    ) -> Result<LoadedOperations, E> {
+        // Blocks have no timestamps, so the logs of one start are taken to have advanced at the same pace.
+        let logs = ids.chunk_by(|a, b| a.log == b.log);
+        let mut newest_first: Vec<(usize, &BlockId)> = logs.flat_map(|log| log.iter().rev().enumerate()).collect();
+        newest_first.sort_by_key(|(age, id)| (Reverse(id.log.start), *age));
+
+        let mut by_core = vec![Vec::new(); usize::from(cores.count)];
+        let mut blocks = InheritedBlocks::default();
+        for (_, &id) in newest_first {
+            let mut is_needed = false;
+            for operation in read(id)?.into_iter().rev() {
+                let of_core = &mut by_core[cores.of(operation.partition).index()];
+                if of_core.len() < capacity as usize {
+                    of_core.push(operation);
+                    is_needed = true;
+                }
+            }
+            if is_needed { &mut blocks.needed } else { &mut blocks.obsolete }.push(id);
+        }
+        for of_core in &mut by_core {
+            of_core.reverse();
+        }
+        Ok(LoadedOperations { by_core, blocks })
+    }
+}
+
+/// The blocks that one core has to delete eventually.
 #[derive(Debug)]
 pub(crate) struct StoredBlocks {
-    /// Each block with the number of its operations, and a time by which all of them had been replaced.
-    blocks: VecDeque<(BlockId, usize, Instant)>,
+    /// The blocks of this core, oldest first.
+    own: VecDeque<OwnBlock>,
+    /// The number of operations in them.
     operations: usize,
     capacity: usize,
+    /// Blocks of earlier starts, which hold operations of all cores, and when they expire.
+    inherited: Vec<BlockId>,
+    inherited_until: Instant,
+}
+
+#[derive(Debug)]
+struct OwnBlock {
+    id: BlockId,
+    operations: usize,
+    expires_at: Instant,
 }
 
 impl StoredBlocks {
     /// Creates an empty list for a shard that remembers up to `capacity` operations.
     pub(crate) fn new(capacity: u32) -> StoredBlocks {
-        StoredBlocks { blocks: VecDeque::new(), operations: 0, capacity: capacity as usize }
+        let (own, inherited) = (VecDeque::new(), Vec::new());
+        StoredBlocks { own, operations: 0, capacity: capacity as usize, inherited, inherited_until: Instant(0) }
+    }
+
+    /// Takes over the blocks of earlier starts, and returns those that can be deleted at once.
+    pub(crate) fn inherit(&mut self, now: Instant, blocks: InheritedBlocks) -> Vec<BlockId> {
+        self.inherited = blocks.needed;
+        self.inherited_until = now + OPERATION_MEMORY;
+        blocks.obsolete
     }
 
     pub(crate) fn push(&mut self, now: Instant, id: BlockId, operations: usize) {
-        self.blocks.push_back((id, operations, now));
+        self.own.push_back(OwnBlock { id, operations, expires_at: now + OPERATION_MEMORY });
         self.operations += operations;
     }
 
-    /// Removes and returns the oldest block if it has expired, or if the newer ones alone fill the shard's memory.
+    /// Removes and returns a block that has expired, or whose operations have been evicted by newer ones.
     pub(crate) fn pop_obsolete(&mut self, now: Instant) -> Option<BlockId> {
-        let (id, operations, _) = self.blocks.pop_front_if(|(_, operations, since)| {
-            now.since(*since) >= OPERATION_MEMORY || self.operations - *operations >= self.capacity
-        })?;
-        self.operations -= operations;
-        Some(id)
+        if let Some(id) = self.inherited.pop_if(|_| self.inherited_until <= now) {
+            return Some(id);
+        }
+        let block = self
+            .own
+            .pop_front_if(|block| block.expires_at <= now || self.operations - block.operations >= self.capacity)?;
+        self.operations -= block.operations;
+        Some(block.id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use sloop_protocol::KeyHash;
+    use sloop_protocol::causality::{OperationHash, Replacement};
+    use sloop_wire::ring::Partition;
+    use sloop_wire::types::{CoreId, Dot};
+
+    use super::*;
+
+    fn id(start: u64, core: u16, append: u64) -> BlockId {
+        BlockId { log: LogId { start, core: CoreId(core) }, append: AppendId(append) }
+    }
+
+    /// Loads two blocks of each of three logs into one core. Each block has one operation, numbered like the block.
+    fn load(capacity: u32) -> LoadedOperations {
+        let ids = [id(1, 0, 1), id(1, 0, 2), id(2, 0, 3), id(2, 0, 5), id(2, 1, 4), id(2, 1, 6)];
+        let read = |id: BlockId| {
+            let replacement = Replacement { operation: OperationHash(id.append.0), rank: 1, by: Dot::NONE };
+            Ok::<_, Infallible>(vec![ReplacedOperation { partition: Partition(0), key: KeyHash(0), replacement }])
+        };
+        LoadedOperations::load(&ids, Cores { count: 1, salt: 0 }, capacity, read).unwrap()
+    }
+
+    #[test]
+    fn startup_keeps_the_newest_operations_of_every_log() {
+        for (capacity, expected) in [(2, &[6, 5][..]), (5, &[2, 4, 3, 6, 5])] {
+            let loaded = load(capacity);
+            let found: Vec<u64> = loaded.by_core[0].iter().map(|found| found.replacement.operation.0).collect();
+            assert_eq!(found, expected);
+            assert_eq!(loaded.blocks.obsolete.len(), 6 - expected.len());
+        }
+    }
+
+    #[test]
+    fn inherited_blocks_expire_by_age_only() {
+        let mut blocks = StoredBlocks::new(1);
+        assert_eq!(blocks.inherit(Instant(0), load(5).blocks), [id(1, 0, 1)]);
+        blocks.push(Instant(1), id(3, 0, 1), 100);
+        assert_eq!(blocks.pop_obsolete(Instant(1)), None);
+        assert_eq!(std::iter::from_fn(|| blocks.pop_obsolete(Instant(0) + OPERATION_MEMORY)).count(), 5);
     }
 }

@@ -66,7 +66,9 @@ impl ReplacedOperation {
 
 /// The replaced operations that one core remembers.
 pub(crate) struct Operations {
-    hashes: Hashes,
+    /// Independent hash functions for fingerprints and buckets. A false match would drop a write, so it needs both to
+    /// collide: about once in a million years for a core that takes 100,000 writes per second.
+    hashes: [Hashes; 2],
     capacity: u64,
     /// The entries, oldest first. All chunks but the last are full.
     chunks: VecDeque<Vec<Entry>>,
@@ -80,7 +82,7 @@ pub(crate) struct Operations {
     /// The ages of the entries, oldest first.
     batches: VecDeque<Batch>,
     /// Appends that are not durable yet, each with the number of an entry that it has added.
-    undurable: VecDeque<(AppendId, u64)>,
+    unsynced: VecDeque<(AppendId, u64)>,
     /// When the newest operation that had to be forgotten early was replaced.
     evicted_at: Option<Instant>,
     mutant: ActiveMutant,
@@ -107,7 +109,7 @@ struct Batch {
 }
 
 impl Operations {
-    /// Creates a memory for up to `capacity` operations, and fills it from the store, oldest first. Their age starts at
+    /// Creates a table for up to `capacity` operations, and fills it from the store, oldest first. Their age starts at
     /// `now`. Clients must not know `seed`.
     pub(crate) fn new(
         now: Instant,
@@ -117,7 +119,7 @@ impl Operations {
         mutant: ActiveMutant,
     ) -> Operations {
         let mut operations = Operations {
-            hashes: Hashes::new(seed),
+            hashes: [seed, !seed].map(Hashes::new),
             capacity: capacity.max(1).into(),
             chunks: VecDeque::new(),
             base: 1,
@@ -125,7 +127,7 @@ impl Operations {
             next: 1,
             buckets: vec![0; (capacity as usize / 8 * 7).max(1)],
             batches: VecDeque::new(),
-            undurable: VecDeque::new(),
+            unsynced: VecDeque::new(),
             evicted_at: None,
             mutant,
         };
@@ -141,9 +143,9 @@ impl Operations {
         if self.len() == 0 {
             return None;
         }
-        let fingerprint = self.fingerprint(KeyHash::of(key), operation);
+        let (fingerprint, bucket) = self.locate(KeyHash::of(key), operation);
         let mut found: Option<Replacement> = None;
-        let mut link = self.follow(self.buckets[self.bucket(fingerprint)], self.next);
+        let mut link = self.follow(self.buckets[bucket], self.next);
         while let Some(number) = link {
             let Entry { fingerprint: other, rank, by, previous } = self.entry(number);
             if other == fingerprint && set.history().covers(by) && rank > found.map_or(0, |found| found.rank) {
@@ -161,7 +163,7 @@ impl Operations {
 
     /// Remembers that an operation was replaced. `append` is the record that makes this durable.
     pub(crate) fn remember(&mut self, now: Instant, key: &Key, replacement: Replacement, append: AppendId) {
-        self.undurable.push_back((append, self.next));
+        self.unsynced.push_back((append, self.next));
         self.push(now, KeyHash::of(key), replacement);
     }
 
@@ -174,13 +176,13 @@ impl Operations {
 
     /// Notes that all appends up to `through` are durable.
     pub(crate) fn on_durable(&mut self, through: AppendId) {
-        while self.undurable.pop_front_if(|(append, _)| *append <= through).is_some() {}
+        while self.unsynced.pop_front_if(|(append, _)| *append <= through).is_some() {}
     }
 
     /// Forgets the operations whose replacement is not durable, because the log has failed.
     pub(crate) fn on_appends_failed(&mut self) {
-        let Some(&(_, first)) = self.undurable.front() else { return };
-        self.undurable.clear();
+        let Some(&(_, first)) = self.unsynced.front() else { return };
+        self.unsynced.clear();
         // No write has rank 0, so these entries no longer match anything.
         for number in first.max(self.oldest)..self.next {
             let (chunk, index) = self.position(number);
@@ -204,8 +206,7 @@ impl Operations {
             self.forget_before(self.oldest + 1);
             self.batches.pop_front_if(|batch| batch.end == self.oldest);
         }
-        let fingerprint = self.fingerprint(key, operation);
-        let bucket = self.bucket(fingerprint);
+        let (fingerprint, bucket) = self.locate(key, operation);
         let previous = std::mem::replace(&mut self.buckets[bucket], self.next as u32);
         if self.chunks.back().is_none_or(|chunk| chunk.len() == CHUNK) {
             self.chunks.push_back(Vec::with_capacity(CHUNK));
@@ -247,13 +248,11 @@ impl Operations {
         (offset / CHUNK, offset % CHUNK)
     }
 
-    fn bucket(&self, fingerprint: u64) -> usize {
-        (((fingerprint >> 32) * self.buckets.len() as u64) >> 32) as usize
-    }
-
-    fn fingerprint(&self, key: KeyHash, operation: OperationHash) -> u64 {
+    /// Returns the fingerprint and the bucket of an operation.
+    fn locate(&self, key: KeyHash, operation: OperationHash) -> (u64, usize) {
         let key = if self.mutant.is(Mutant::IdAlone) { KeyHash(0) } else { key };
-        self.hashes.of(&(key, operation))
+        let [fingerprint, hash] = self.hashes.each_ref().map(|hashes| hashes.of(&(key, operation)));
+        (fingerprint, (((hash >> 32) * self.buckets.len() as u64) >> 32) as usize)
     }
 }
 
@@ -344,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_log_discards_undurable_replacements() {
+    fn failed_log_discards_unsynced_replacements() {
         let mut operations = empty(100);
         for n in 0..4 {
             operations.remember(Instant(0), &key("k"), replacement(n, 1), AppendId(n));

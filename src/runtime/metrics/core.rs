@@ -233,7 +233,7 @@ impl CoreMetrics {
             wal_behind_bytes: gauge("sloop_wal_replay_bytes", "Bytes of log that a restart would replay."),
             wal_segments: gauge("sloop_wal_segments", "Segment files of the log."),
             memtable_bytes: gauge("sloop_memtable_bytes", "Memory of the data that the LSM tree does not have yet."),
-            memtable_keys: gauge("sloop_memtable_keys", "Keys in the active memtable."),
+            memtable_keys: gauge("sloop_memtable_keys", "Keys and other entries in the active memtable."),
             cache_bytes: gauge("sloop_cache_bytes", "Memory of cached keys."),
             cache_keys: gauge("sloop_cache_keys", "Cached keys, including keys known to be absent."),
             cache_hits: counter("sloop_cache_hits_total", "Lookups answered from memory."),

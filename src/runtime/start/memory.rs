@@ -25,7 +25,7 @@ const LOG_BYTES: u64 = 64 * MIB;
 /// Larger segments gain nothing: a new segment is rare, and is filled with zeros before it is needed.
 const SEGMENT_BYTES_MAX: u64 = 64 * MIB;
 
-/// Maximum number of replaced operations per core, which bounds the time that a start needs to load them.
+/// Maximum number of replaced operations per core: 640 MB, or four minutes at 70,000 overwrites per second.
 const OPERATIONS_MAX: u64 = 16_000_000;
 
 /// After this time a memtable is flushed whatever its size, so that its log can be reused.

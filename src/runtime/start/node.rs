@@ -15,7 +15,6 @@ use sloop_protocol::ids::LogId;
 use sloop_protocol::mutants::ActiveMutant;
 use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
-use sloop_store::operations::operations_of;
 use sloop_store::wal::SpareSegment;
 use sloop_store::wal::log::LogConfig;
 use sloop_store::{Engine, EngineConfig};
@@ -71,7 +70,7 @@ impl Node {
     pub fn start(config: &NodeConfig, metrics: impl Fn(CoreId) -> CoreMetrics) -> Result<Node, StartError> {
         let clock = Clock::start();
         let memory = Memory::divide(config.memory, config.cores)?;
-        let Opened { home, lsm, damage, entries, ring, actors, spares, segment_last } = open(config, &memory)?;
+        let Opened { home, lsm, damage, mut entries, ring, actors, spares, segment_last } = open(config, &memory)?;
         let identity = &home.identity;
         let cores = Cores { count: config.cores, salt: identity.salt };
         let info = NodeInfo {
@@ -152,7 +151,7 @@ impl Node {
                 counter,
                 spare: ActorId::of(NodeId::of(&config.name), entropy::word()),
                 view: Arc::new(View::alone(&config.name, cores, ring.partitions())),
-                replaced: operations_of(&entries.operations, cores, id),
+                replaced: std::mem::take(&mut entries.operations.by_core[id.index()]),
                 operations_max: memory.operations_max,
                 hints: entries.hints.iter().filter(|(key, _)| mine(key)).cloned().collect(),
                 missing: damage.missing.iter().copied().filter(|partition| cores.of(*partition) == id).collect(),
@@ -167,7 +166,8 @@ impl Node {
                 mutant: ActiveMutant::NONE,
             };
             let mut engine = Engine::new(engine_config(&memory, ring, LogId { start, core: id }), spares, trees);
-            engine.adopt_operations(clock.instant(), &entries.operations, cores.count);
+            // The first core gets all of them.
+            engine.inherit_operations(clock.instant(), std::mem::take(&mut entries.operations.blocks));
             let jobs = node.start_storekeeper(id, clock)?;
             let parts = Parts {
                 id,

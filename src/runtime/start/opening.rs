@@ -9,14 +9,14 @@ use sloop_protocol::causality::ContextKey;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Unreadable};
 use sloop_protocol::merkle::MerkleTrees;
-use sloop_store::operations::OperationBlock;
+use sloop_store::operations::LoadedOperations;
 use sloop_store::portions::{Part, Portion};
 use sloop_store::recovery::DamagedPartitions;
 use sloop_store::wal::segment::{BLOCK, Header, NoHeader};
 use sloop_store::wal::{Replay, SegmentFile, SegmentId, SpareSegment};
 use sloop_store::{Flush, Known, Place};
 use sloop_wire::limits::PARTITIONS;
-use sloop_wire::ring::Ring;
+use sloop_wire::ring::{Cores, Ring};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId};
 
 use super::config::{NodeConfig, StartError, Torn};
@@ -74,7 +74,8 @@ pub fn open(config: &NodeConfig, memory: &Memory) -> Result<Opened, StartError> 
     damage.is_suspected &= is_repairable;
     let mut damaged = DamagedPartitions { is_known: damage.is_suspected, ..DamagedPartitions::default() };
     logs.flush(known, &mut damaged, is_repairable)?;
-    let mut entries = Entries::read(&lsm);
+    let cores = Cores { count: config.cores, salt: home.identity.salt };
+    let mut entries = Entries::read(&lsm, cores, memory);
     let needs_repair = is_repairable && (damaged.is_known || entries.as_ref().is_err_and(LsmError::is_damage));
     if needs_repair {
         // The node forgets versions with the damaged partitions.
@@ -88,7 +89,7 @@ pub fn open(config: &NodeConfig, memory: &Memory) -> Result<Opened, StartError> 
     lsm.write_flush(&closing, || {})?;
     if needs_repair {
         (lsm, damage) = repair(&home, lsm, ring, &damage.missing, damaged.partitions, memory.blocks_bytes)?;
-        entries = Entries::read(&lsm);
+        entries = Entries::read(&lsm, cores, memory);
     }
 
     let entries = entries?;
@@ -100,16 +101,15 @@ pub fn open(config: &NodeConfig, memory: &Memory) -> Result<Opened, StartError> 
 /// The entries of the LSM tree beside the sets. No start is possible without them.
 pub struct Entries {
     pub merkle_trees: MerkleTrees,
-    /// Replaced operations, oldest first.
-    pub operations: Vec<OperationBlock>,
+    pub operations: LoadedOperations,
     pub hints: Vec<(Key, Hint)>,
 }
 
 impl Entries {
-    fn read(lsm: &Lsm) -> Result<Entries, LsmError> {
+    fn read(lsm: &Lsm, cores: Cores, memory: &Memory) -> Result<Entries, LsmError> {
         Ok(Entries {
             merkle_trees: lsm.merkle_trees()?,
-            operations: lsm.operations()?,
+            operations: lsm.operations(cores, memory.operations_max)?,
             hints: lsm.hints()?.into_iter().map(|(place, hint)| (place.key, hint)).collect(),
         })
     }

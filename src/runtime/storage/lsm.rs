@@ -27,8 +27,8 @@ use sloop_protocol::scan::Scanner;
 use sloop_store::flush::{Flush, KeyState};
 use sloop_store::keyspace;
 use sloop_store::keyspace::{KeyspaceError, Known, Place};
-use sloop_store::operations::OperationBlock;
-use sloop_wire::ring::{Partition, Ring};
+use sloop_store::operations::LoadedOperations;
+use sloop_wire::ring::{Cores, Partition, Ring};
 use sloop_wire::types::Key;
 
 pub use self::check::{Checked, CheckedPartition, TreeFile};
@@ -256,12 +256,22 @@ impl Lsm {
         Ok(merkle_trees)
     }
 
-    /// Reads all blocks of replaced operations, sorted by id.
+    /// Reads the newest replaced operations, up to `capacity` for each core.
     ///
     /// # Errors
     /// [`LsmError`].
-    pub fn operations(&self) -> Result<Vec<OperationBlock>, LsmError> {
-        self.all(keyspace::operation_prefix(), keyspace::decode_operation_block)
+    pub fn operations(&self, cores: Cores, capacity: u32) -> Result<LoadedOperations, LsmError> {
+        let mut ids = Vec::new();
+        for entry in self.data.prefix(keyspace::operation_prefix()) {
+            let key = entry.key().map_err(|cause| self.error("cannot read", cause))?;
+            ids.push(keyspace::decode_block_id(&key).map_err(|cause| self.foreign(cause))?);
+        }
+        LoadedOperations::load(&ids, cores, capacity, |id| {
+            let key = keyspace::operation_block_key(id);
+            let value = self.data.get(&key).map_err(|cause| self.error("cannot read", cause))?;
+            let block = keyspace::decode_operation_block(&key, value.as_deref().unwrap_or_default());
+            Ok(block.map_err(|cause| self.foreign(cause))?.operations)
+        })
     }
 
     /// Reads all hints and the places of their keys: by node, then by place.

@@ -1,6 +1,7 @@
 //! One simulated node: a disk, and a process while the node runs.
 
 use core::net::SocketAddr;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_store::engine::Engine;
 use sloop_store::keyspace::KeyspaceError;
-use sloop_store::operations::operations_of;
+use sloop_store::operations::LoadedOperations;
 use sloop_store::recovery::{DamagedPartitions, recover};
 use sloop_store::wal::{SpareSegment, replay};
 use sloop_store::{Place as StorePlace, keyspace};
@@ -197,17 +198,22 @@ impl Node {
             of_core[n % usize::from(self.cores.count)].push(spare);
         }
         let blocks = self.kept(keyspace::operation_prefix(), keyspace::decode_operation_block);
+        let mut blocks: BTreeMap<_, _> = blocks.into_iter().map(|block| (block.id, block.operations)).collect();
+        let ids: Vec<_> = blocks.keys().copied().collect();
+        let mut operations =
+            LoadedOperations::load(&ids, self.cores, OPERATIONS_MAX, |id| blocks.remove(&id).ok_or(id))
+                .expect("each block is read once");
         let mut cores = Vec::new();
         for (id, spares) in (0..).map(CoreId).zip(of_core) {
             let mine = |key: &Key| self.cores.of(env.ring().partition(key)) == id;
-            let replaced = operations_of(&blocks, self.cores, id);
+            let replaced = std::mem::take(&mut operations.by_core[id.index()]);
             let hints = found.hints.iter().filter(|(key, _)| mine(key)).cloned().collect();
             let part = found.trees.part(|partition| self.cores.of(partition) == id);
             let shard = self.shard(id, replaced, hints, env);
             let log = LogId { start: self.starts, core: id };
             let config = env.config.store.engine_config(log, env.ring(), env.random.bits(), env.mutant);
             let mut engine = Engine::new(config, spares, part);
-            engine.adopt_operations(env.clocks(at).instant, &blocks, self.cores.count);
+            engine.inherit_operations(env.clocks(at).instant, std::mem::take(&mut operations.blocks));
             cores.push(Core::new(Place { node: at, pid, core: id }, shard, engine, env));
         }
         // A scrub may take a week to reach the partition. Until then, only repairs that find nothing to copy reveal it.

@@ -1,8 +1,7 @@
 use sloop_protocol::config::OPERATION_MEMORY;
-use sloop_protocol::ids::LogId;
 use sloop_protocol::io::Hint;
 use sloop_protocol::merkle::{LEAVES, LeafDelta, LeafSet, PartitionLeaf, PartitionSummary, digest};
-use sloop_wire::types::{CoreId, NodeId};
+use sloop_wire::types::NodeId;
 
 use super::admission::STRAIN_MAX;
 use super::*;
@@ -331,8 +330,6 @@ fn a_replaced_operation_is_flushed_with_the_write_and_deleted_by_a_later_flush()
 #[test]
 fn block_of_operations_is_deleted_once_newer_ones_fill_the_memory() {
     let (mut engine, mut shard) = (engine(), Shard::new());
-    let inherited = |core| BlockId { log: LogId { start: 0, core: CoreId(core) }, append: AppendId(1) };
-    engine.adopt_operations(NOW, &[0, 1, 2].map(|core| OperationBlock { id: inherited(core), operations: vec![] }), 2);
     let mut held = VersionSet::default();
     let mut flushes = Vec::new();
     for n in 0..7 {
@@ -341,9 +338,9 @@ fn block_of_operations_is_deleted_once_newer_ones_fill_the_memory() {
         write(&mut engine, append);
         flushes.push(encoded(&mut engine, b'o'));
     }
-    // The shard remembers four operations. Of the inherited blocks, this core is responsible for two.
+    // The shard remembers four operations.
     let one = || vec![true];
-    assert_eq!(flushes, [vec![], one(), one(), one(), one(), vec![false, false, true], vec![false, true]]);
+    assert_eq!(flushes, [vec![], one(), one(), one(), one(), vec![false, true], vec![false, true]]);
 }
 
 /// Encodes the next flush. Returns the entries whose key begins with this byte: true if the entry has a value.

@@ -87,9 +87,9 @@ pub const ANTI_ENTROPY_INTERVAL: Duration = Duration::from_secs(5);
 /// comparison have arrived.
 pub const COMPARE_AGAIN: Duration = Duration::from_secs(1);
 
-/// A leaf that has differed in every comparison for this long is synced, even if it differed in another way each time.
+/// A leaf that has differed in every comparison for this long is synced, even if it differed by another XOR each time.
 /// That happens when it always has writes in flight, which would otherwise hide a lost write forever.
-pub const UNEQUAL_LEAF_MAX: Duration = Duration::from_secs(60);
+pub const LEAF_MISMATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Most partitions whose leaves are compared in one request: their digests take 256 KiB.
 pub const LEAVES_COMPARED_MAX: usize = 512;

@@ -83,7 +83,7 @@ impl Comparisons {
         }
     }
 
-    /// The leaves that differed when two comparisons had found a difference; `None` if a sync has to compare them anew.
+    /// The leaves that differed when the difference was confirmed; `None` if a sync has to compare them anew.
     /// If others differ by now, the comparison after the sync finds them.
     pub(super) fn known_leaves(&self, core: &Core, at: Pair) -> Option<LeafSet> {
         let differing = self.differing.get(&at)?;
@@ -240,7 +240,7 @@ impl Repair {
                     group.partitions.iter().filter_map(|at| Some((at, differing.get(&(*at, peering.0))?)));
                 let mut due: Vec<_> = differences.filter(|(_, difference)| difference.needs_leaves()).collect();
                 // Under load, more partitions may stay unconfirmed than one request takes, so they take turns.
-                due.sort_by_key(|(_, difference)| difference.leaves_compared_at);
+                due.sort_by_key(|(_, difference)| difference.unexamined_since());
                 let first = due.into_iter().take(LEAVES_COMPARED_MAX);
                 let mut partitions: Vec<Partition> = first.map(|(partition, _)| *partition).collect();
                 partitions.sort_unstable();

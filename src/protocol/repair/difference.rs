@@ -7,7 +7,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId};
 
 use super::backoff::backoff;
-use crate::config::{COMPARE_AGAIN, UNEQUAL_LEAF_MAX, VAIN_SYNCS_MAX};
+use crate::config::{COMPARE_AGAIN, LEAF_MISMATCH_TIMEOUT, VAIN_SYNCS_MAX};
 use crate::merkle::{LeafSet, PartitionLeaf};
 
 /// A partition, and another owner of it.
@@ -40,7 +40,7 @@ pub(super) struct Difference {
     /// When the next sync may start.
     pub(super) not_before: Instant,
     /// When the last comparison of leaves started.
-    pub(super) leaves_compared_at: Option<Instant>,
+    leaves_compared_at: Option<Instant>,
     /// The leaves that differed in that comparison.
     leaves: BTreeMap<PartitionLeaf, LeafDifference>,
 }
@@ -62,7 +62,7 @@ pub(super) enum Certainty {
     Suspected,
     /// The copies differ, but writes in flight or the last sync may explain that.
     Seen,
-    /// The same difference was found twice, or a leaf has not been equal for [`UNEQUAL_LEAF_MAX`].
+    /// The same difference was found twice, or a leaf has not been equal for [`LEAF_MISMATCH_TIMEOUT`].
     Confirmed,
 }
 
@@ -89,6 +89,11 @@ impl Difference {
         self.in_sync_at.unwrap_or(self.found_at)
     }
 
+    /// Since when the difference has waited for a comparison of its leaves.
+    pub(super) fn unexamined_since(&self) -> Instant {
+        self.leaves_compared_at.unwrap_or(self.found_at)
+    }
+
     /// Whether the next comparison has to show the leaves that differ.
     pub(super) fn needs_leaves(&self) -> bool {
         self.certainty == Certainty::Seen || (self.certainty == Certainty::Confirmed && !self.knows_leaves())
@@ -109,10 +114,13 @@ impl Difference {
         if self.knows_leaves() { self.leaves.keys().copied().collect() } else { LeafSet::ALL }
     }
 
-    /// Whether more than writes in flight must be missing: the difference is confirmed, or no
-    /// comparison has found the copies equal for two periods.
+    /// Whether more than writes in flight may be missing: the difference is confirmed, or no comparison has found the
+    /// copies, or one of their leaves, equal for two periods.
     pub(super) fn is_lasting(&self, now: Instant, period: Duration) -> bool {
-        self.certainty != Certainty::Seen || self.in_sync_at.is_none_or(|in_sync_at| 2 * period < now.since(in_sync_at))
+        let is_long_ago = |time: Instant| now.since(time) > 2 * period;
+        self.certainty != Certainty::Seen
+            || self.in_sync_at.is_none_or(is_long_ago)
+            || self.leaves.values().any(|leaf| is_long_ago(leaf.unequal_since))
     }
 
     /// A sync has ended. The next one waits longer.
@@ -164,7 +172,7 @@ impl Difference {
                 Some(changed) => LeafDifference { xor, in_sync_at, unequal_since: changed.unequal_since },
                 None => LeafDifference { xor, in_sync_at, unequal_since: begun },
             };
-            is_confirmed |= begun.since(difference.unequal_since) >= UNEQUAL_LEAF_MAX;
+            is_confirmed |= begun.since(difference.unequal_since) >= LEAF_MISMATCH_TIMEOUT;
             self.leaves.insert(leaf, difference);
         }
         self.in_sync_at = self.leaves.values().map(|leaf| leaf.in_sync_at).min().unwrap_or(in_sync_at);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use sloop_protocol::Stats;
 use sloop_protocol::codec::peer::encode_peer_request;
-use sloop_protocol::config::{COMPARE_AGAIN, PULL_BYTES, SYNC_NAMES, SYNCS_MAX, UNEQUAL_LEAF_MAX};
+use sloop_protocol::config::{COMPARE_AGAIN, LEAF_MISMATCH_TIMEOUT, PULL_BYTES, SYNC_NAMES, SYNCS_MAX};
 use sloop_protocol::io::SenderState;
 use sloop_protocol::mutants::{ActiveMutant, Mutant};
 use sloop_protocol::peer::{Compare, PeerRequest, TreeLevel};
@@ -245,7 +245,7 @@ fn write_key(script: &mut Script, node: NodeIndex, key: &Key) {
 #[test]
 fn writes_in_flight_start_no_repair() {
     let mut script = cluster("nodes=2 n=2 r=1 w=1 compare=1s");
-    write_constantly(&mut script, &key(7), UNEQUAL_LEAF_MAX / 2);
+    write_constantly(&mut script, &key(7), LEAF_MISMATCH_TIMEOUT / 2);
     let stats = [0, 1].map(|node| stats(&script, node));
     assert!(
         stats.iter().any(|stats| stats.comparisons_equal < stats.comparisons),
@@ -265,7 +265,7 @@ fn lost_write_in_a_constantly_written_leaf_is_repaired() {
     let is_repaired = |script: &Script| script.world.cluster.env.checker.model.nodes[0].sets.contains_key(&lost);
     assert!(!is_repaired(&script));
 
-    write_constantly(&mut script, &hot, UNEQUAL_LEAF_MAX + 10 * SECOND);
+    write_constantly(&mut script, &hot, LEAF_MISMATCH_TIMEOUT + 10 * SECOND);
     assert!(is_repaired(&script));
 }
 

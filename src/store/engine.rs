@@ -387,19 +387,16 @@ impl Engine {
         frozen.state = FlushState::Failed { full, until };
     }
 
-    /// Returns the sets that the LSM tree may lack for a page of a scan, by key: all of them, or so many that they fill
-    /// the page by themselves. A key without a set is to be deleted from the LSM tree.
+    /// Returns the sets that the LSM tree may lack for a page of a scan, by key: all of them, or enough to fill the
+    /// page. A key without a set is to be deleted from the LSM tree.
     ///
     /// Call this *before* reading the LSM tree. Then a key that is flushed in between appears in both, and never in
     /// neither.
     pub fn newer_than_tree(&mut self, scan: &Scan) -> Vec<KeyState> {
         let frozen = self.frozen.as_ref().map(|frozen| &*frozen.flush);
-        let start = scan.after.as_ref().map_or(&[][..], Key::as_bytes).max(&scan.prefix);
-        let dirty = self.memtable.dirty_from(scan.partition, frozen, start);
-        let in_range = dirty.take_while(|state| state.key.as_bytes().starts_with(&scan.prefix));
         let mut page = Scanner::new(scan.want.clone());
         let mut newer = Vec::new();
-        for state in in_range.filter(|state| scan.covers(self.config.ring, &state.key)) {
+        for state in self.memtable.dirty_of(scan, frozen) {
             let is_full = page.take(state.key.clone(), state.set.clone()).is_break();
             newer.push(state);
             if is_full {
@@ -410,7 +407,7 @@ impl Engine {
     }
 
     /// Whether a scan is for a listing of a partition without keys, so that its page is empty without any read.
-    pub fn lists_nothing(&self, scan: &Scan) -> bool {
+    pub fn is_empty_listing(&self, scan: &Scan) -> bool {
         matches!(scan.want, ScanWant::WithoutValues { .. })
             && self.merkle_trees.tree(scan.partition).is_none_or(MerkleTree::is_empty)
     }

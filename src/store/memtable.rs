@@ -29,7 +29,7 @@ use hashbrown::hash_table::OccupiedEntry;
 use sloop_protocol::ReplacedOperation;
 use sloop_protocol::causality::{Replacement, VersionSet};
 use sloop_protocol::ids::{AppendId, LogId};
-use sloop_protocol::io::{Held, Hint};
+use sloop_protocol::io::{Held, Hint, Scan};
 use sloop_protocol::table::Hashes;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, NodeId};
@@ -263,28 +263,18 @@ impl Memtable {
         self.frozen_order = KeyOrder::default();
     }
 
-    /// Returns the newest states of a partition's dirty keys from `start` on, by key. `frozen` is the frozen flush, if
+    /// Returns the newest states of a partition's dirty keys that a scan covers, by key. `frozen` is the frozen flush, if
     /// there is one.
     ///
     /// Only keys that have arrived since the last call are sorted, so a page costs in proportion to its own keys.
-    pub fn dirty_from<'a>(
-        &'a mut self,
-        partition: Partition,
-        frozen: Option<&'a Flush>,
-        start: &[u8],
-    ) -> impl Iterator<Item = KeyState> + use<'a> {
-        let pages = self.slab.pages();
-        let entries = |order: &'a mut KeyOrder, slots: &'a [Slot]| {
-            let entry = move |position: u32| pages.entry(slots[position as usize]);
-            let sorted = order.update(partition, slots.len(), entry);
-            let first = sorted.partition_point(|&position| entry(position).with_key(|key| key < start));
-            let newest = sorted[first..].iter().map(move |&at| entry(at)).filter(|entry| entry.age() != RETIRED);
-            newest.map(|entry| KeyState { key: entry.key(), set: entry.set() }).peekable()
-        };
-        let mut newer = entries(&mut self.unflushed_order, self.unflushed.slots_of(partition));
-        let mut older = entries(&mut self.frozen_order, frozen.map_or(&[], |flush| flush.slots_of(partition)));
+    pub fn dirty_of<'a>(&'a mut self, scan: &'a Scan, frozen: Option<&'a Flush>) -> impl Iterator<Item = KeyState> {
+        let (ring, pages) = (self.ring, self.slab.pages());
+        let frozen = frozen.map_or(&[][..], |flush| flush.slots_of(scan.partition));
+        let unflushed = self.unflushed.slots_of(scan.partition);
+        let mut newer = covered(ring, scan, self.unflushed_order.range(scan, pages, unflushed)).peekable();
+        let mut older = covered(ring, scan, self.frozen_order.range(scan, pages, frozen)).peekable();
         std::iter::from_fn(move || match (newer.peek(), older.peek()) {
-            (Some(one), Some(other)) if other.key < one.key => older.next(),
+            (Some(a), Some(b)) if b.key < a.key => older.next(),
             _ => newer.next().or_else(|| older.next()),
         })
     }
@@ -409,6 +399,14 @@ impl Memtable {
     fn hash(&self, name: &[u8]) -> u64 {
         self.hashes.of(name)
     }
+}
+
+/// Decodes the entries that are not retired and that a scan covers.
+fn covered<'a>(ring: Ring, scan: &Scan, entries: impl Iterator<Item = Entry<'a>>) -> impl Iterator<Item = KeyState> {
+    entries.filter(|entry| entry.age() != RETIRED).filter_map(move |entry| {
+        let key = entry.key();
+        scan.covers(ring, &key).then(|| KeyState { key, set: entry.set() })
+    })
 }
 
 #[cfg(test)]

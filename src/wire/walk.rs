@@ -16,7 +16,7 @@ use super::types::{Key, tag};
 /// partition at a time would mostly wait.
 const AHEAD: u16 = 8;
 
-/// The same while the walk finds no keys. Such pages need no memory, and cost little but system calls.
+/// Replaces [`AHEAD`] while the pages are empty. Such pages need no memory, and cost little but system calls.
 const AHEAD_WHILE_EMPTY: u16 = 32;
 
 /// A position in a listing: everything before it was returned. As text, the cursor can be stored. Any node continues

@@ -360,7 +360,7 @@ impl Core {
                 let found = self.parts.engine.survey(&of);
                 self.inputs.push_back(Input::Surveyed { survey, found });
             }
-            Effect::Scan { scan, of } if self.parts.engine.lists_nothing(&of) => {
+            Effect::Scan { scan, of } if self.parts.engine.is_empty_listing(&of) => {
                 self.inputs.push_back(Input::Scanned { scan, page: Ok(ScanPage::default()) });
             }
             Effect::Scan { scan, of } => {

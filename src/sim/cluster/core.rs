@@ -421,7 +421,7 @@ impl Core {
                 let found = self.engine.survey(&of);
                 self.inputs.push_back(Input::Surveyed { survey, found });
             }
-            Effect::Scan { scan, of } if self.engine.lists_nothing(&of) => {
+            Effect::Scan { scan, of } if self.engine.is_empty_listing(&of) => {
                 self.inputs.push_back(Input::Scanned { scan, page: Ok(ScanPage::default()) });
             }
             Effect::Scan { scan, of } => {

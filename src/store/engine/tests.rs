@@ -270,7 +270,7 @@ fn page_takes_only_as_many_unflushed_keys_as_fill_it() {
     let name = |n: u32| format!("{{tag}}{n:02}");
     let want = ScanWant::WithoutValues { live_max: 3, bytes_max: usize::MAX };
     let page = Scan { after: Some(key(&name(10))), want, ..scan(ring().partition(&key("{tag}")), "{tag}") };
-    assert!(engine.lists_nothing(&page));
+    assert!(engine.is_empty_listing(&page));
     for (first, expected) in [(0, [12, 15, 18, 21]), (1, [12, 13, 15, 16]), (2, [11, 12, 13, 14])] {
         for n in (first..24).step_by(3).rev() {
             write(&mut engine, shard.put(&name(n), b"v", &VersionSet::default()));
@@ -280,7 +280,7 @@ fn page_takes_only_as_many_unflushed_keys_as_fill_it() {
         engine.checkpoint();
         engine.next_flush(NOW);
     }
-    assert!(!engine.lists_nothing(&page));
+    assert!(!engine.is_empty_listing(&page));
 }
 
 #[test]

@@ -189,7 +189,7 @@ fn create(actor: u64, number: u8, upon: &VersionSet) -> Created {
     let dot = Dot { actor: ActorId(actor), counter: number.into() };
     let value = (number % 7 != 0).then(|| Value::new(vec![number; 100]).expect("100 bytes are a value"));
     let supersedes = if number % 3 == 0 { Supersedes::Nothing } else { Supersedes::Held };
-    let operation = Some(Operation { id: OperationId::new(vec![number]).expect("one byte is an id"), digest: 7 });
+    let operation = Some(Operation::new(OperationId::new(vec![number]).expect("one byte is an id"), 7));
     let (is_retry, written_at) = (number % 2 == 0, WallTime(1));
     let write = Write { value, supersedes, operation, is_retry, written_at, expires_at: None };
     upon.create(dot, write).expect("a few siblings are within the limit")

@@ -108,7 +108,7 @@ impl Shard {
 
     /// Overwrites what `before` holds, under an operation id.
     pub fn put_as(&mut self, name: &str, value: &[u8], before: &VersionSet, id: &str) -> Append {
-        let operation = Operation { id: OperationId::new(id).unwrap(), digest: 7 };
+        let operation = Operation::new(OperationId::new(id).unwrap(), 7);
         self.write(name, value, before, Supersedes::Held, Some(operation))
     }
 

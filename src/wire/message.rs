@@ -656,7 +656,8 @@ pub fn digest(value: Option<&Value>, causality: &Causality, expiry: Option<Expir
         Some(Expiry::After(ms)) => (1, ms),
         Some(Expiry::At(time)) => (2, time.0),
     };
-    let kind = [mode, u8::from(value.is_some()), way];
-    let parts = [seahash::hash(&kind), seahash::hash(token), seahash::hash(value.map_or(&[], Value::as_bytes)), time];
-    seahash::hash(&parts.map(u64::to_le_bytes).concat())
+    let kind = u64::from_le_bytes([mode, u8::from(value.is_some()), way, 0, 0, 0, 0, 0]);
+    let token = if token.is_empty() { 0 } else { seahash::hash(token) };
+    let parts = [kind, token, seahash::hash(value.map_or(&[], Value::as_bytes)), time];
+    seahash::hash(parts.map(u64::to_le_bytes).as_flattened())
 }

@@ -21,6 +21,7 @@ use siphasher::sip::SipHasher13;
 use sloop_wire::limits::{CLOCK_ENTRIES_MAX, CONTEXT_BYTES_MAX, SIBLINGS_MAX};
 use sloop_wire::message::ContextError;
 use sloop_wire::types::{ActorId, Dot, Key};
+use smallvec::{SmallVec, smallvec};
 
 use super::{CausalHistory, DotRange, OperationHash, Replaced};
 use crate::config::REPLACED_OPERATIONS_MAX;
@@ -90,7 +91,7 @@ pub struct Context {
     /// The highest rank of the versions that the client was shown.
     pub(super) rank: u64,
     /// The operations whose versions the client was shown.
-    pub(super) shown: Vec<ShownOperation>,
+    pub(super) shown: SmallVec<[ShownOperation; 1]>,
 }
 
 /// An operation whose version a client was shown.
@@ -134,7 +135,7 @@ impl Context {
             history.see(DotRange::only(*copy));
         }
         let history = fit_in_token(&history, copies).into_owned();
-        Context { history, rank, shown: vec![ShownOperation { operation, is_retry: true }] }
+        Context { history, rank, shown: smallvec![ShownOperation { operation, is_retry: true }] }
     }
 
     /// Encodes and authenticates the context, as the token that a client carries.
@@ -264,7 +265,7 @@ fn get_entries(from: &mut &[u8]) -> Option<Context> {
     history.replace(get_list(from, REPLACED_OPERATIONS_MAX, REPLACED_BYTES, replaced)?);
     let shown =
         |from: &mut &[u8]| ShownOperation { operation: OperationHash(from.get_u64_le()), is_retry: from.get_u8() != 0 };
-    Some(Context { history, rank, shown: get_list(from, SHOWN_MAX, SHOWN_BYTES, shown)? })
+    Some(Context { history, rank, shown: get_list(from, SHOWN_MAX, SHOWN_BYTES, shown)?.into() })
 }
 
 /// Reads a count, and that many entries of `bytes` bytes each; `None` if the count exceeds `max` or the input.

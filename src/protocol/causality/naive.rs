@@ -290,7 +290,7 @@ fn operation(n: u64, kind: u8, context: &Context) -> Operation {
     } else {
         Bytes::new()
     };
-    Operation { id: OperationId::new(n.to_string()).expect("a digit is an id"), digest: seahash::hash(&text) }
+    Operation::new(OperationId::new(n.to_string()).expect("a digit is an id"), seahash::hash(&text))
 }
 
 /// Whether the replica knows that the operation was done. Then the replica does not repeat it.

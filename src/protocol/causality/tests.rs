@@ -49,7 +49,7 @@ fn delete(supersedes: Supersedes) -> Write {
 }
 
 fn named(id: &str, text: &str) -> Write {
-    let operation = Operation { id: OperationId::new(id).unwrap(), digest: 1 };
+    let operation = Operation::new(OperationId::new(id).unwrap(), 1);
     Write { operation: Some(operation), ..put(text, Supersedes::Nothing) }
 }
 

@@ -41,6 +41,8 @@ pub struct Operation {
     pub id: OperationId,
     /// Digest of the write: put or delete, the value, and what it should replace.
     pub digest: u64,
+    /// Hash of both, which a write needs many times.
+    hash: OperationHash,
 }
 
 /// Hash of an [`Operation`]. Versions and histories refer to other operations by it.
@@ -100,6 +102,12 @@ impl Extras {
 }
 
 impl Operation {
+    /// Creates an operation from the client's id and the digest of the write.
+    pub fn new(id: OperationId, digest: u64) -> Operation {
+        let hash = OperationHash(seahash::hash(id.as_bytes()) ^ digest.rotate_left(32));
+        Operation { id, digest, hash }
+    }
+
     /// Returns the operation of a write, or `None` if the client gave no id.
     pub fn of(
         id: Option<OperationId>,
@@ -107,19 +115,19 @@ impl Operation {
         causality: &Causality,
         expiry: Option<Expiry>,
     ) -> Option<Operation> {
-        id.map(|id| Operation { id, digest: digest(value, causality, expiry) })
+        id.map(|id| Operation::new(id, digest(value, causality, expiry)))
     }
 
     /// Returns the operation that stands for a version without one. A rewrite of the version carries it.
     pub fn implicit(dot: Dot) -> Operation {
         // The prefix keeps it apart from the ids that nodes give to forwarded writes.
         let id = [&b"v"[..], &dot.actor.0.to_le_bytes(), &dot.counter.to_le_bytes()].concat();
-        Operation { id: OperationId::new(id).expect("17 bytes are an id"), digest: 0 }
+        Operation::new(OperationId::new(id).expect("17 bytes are an id"), 0)
     }
 
     /// Hash of the id and the digest.
     pub fn hash(&self) -> OperationHash {
-        OperationHash(seahash::hash(self.id.as_bytes()) ^ self.digest.rotate_left(32))
+        self.hash
     }
 }
 

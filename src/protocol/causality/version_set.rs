@@ -112,7 +112,7 @@ impl VersionSet {
 
     /// The operations of the versions that have one. A value with siblings may be about to be rewritten, so it counts
     /// with its implicit operation if it has no other.
-    fn operations(&self) -> Vec<ShownOperation> {
+    fn operations(&self) -> SmallVec<[ShownOperation; 1]> {
         let shown = self.versions.iter().filter_map(|version| {
             let operation = match version.operation() {
                 Some(operation) => operation.hash(),
@@ -226,13 +226,12 @@ impl VersionSet {
         if !has_extras(came) && !before.is_some_and(has_extras) {
             return SmallVec::new();
         }
-        let is_new = |version: &&Version| before.is_none_or(|before| !before.holds(version.dot));
-        let of_one = |Version { dot, rank, extras, .. }: &Version| {
-            let replaced = extras.as_ref().map(|extras| extras.replaced.clone()).unwrap_or_default();
-            let (rank, by) = (*rank, *dot);
-            replaced.into_iter().map(move |operation| Replacement { operation, rank, by })
-        };
-        let mut all: SmallVec<[Replacement; 1]> = came.versions.iter().filter(is_new).flat_map(of_one).collect();
+        let mut all = SmallVec::<[Replacement; 1]>::new();
+        for version in came.versions.iter().filter(|version| before.is_none_or(|before| !before.holds(version.dot))) {
+            for &operation in version.replaced() {
+                all.push(Replacement { operation, rank: version.rank, by: version.dot });
+            }
+        }
         let Some(top) = self.versions.iter().max_by_key(|version| version.rank) else { return all };
         let before = before.map_or(&[][..], |before| &before.versions);
         for gone in before.iter().chain(&came.versions).filter(|version| !self.holds(version.dot)) {

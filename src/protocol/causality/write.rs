@@ -147,6 +147,7 @@ impl VersionSet {
     ) -> SmallVec<[OperationHash; 1]> {
         for held in &self.versions {
             if let Some(operation) = held.operation()
+                && shown.last() != Some(&operation.hash())
                 && (history.covers(held.dot) || is_replaced(history, held))
             {
                 shown.push(operation.hash());

@@ -128,7 +128,7 @@ fn put_extras(out: &mut impl BufMut, Extras { expires_at, operation, replaced, .
     if let Some(expires_at) = expires_at {
         put_varint(out, expires_at.0);
     }
-    if let Some(Operation { id, digest }) = operation {
+    if let Some(Operation { id, digest, .. }) = operation {
         put_bytes16(out, id.as_bytes());
         out.put_u64_le(*digest);
     }
@@ -155,13 +155,16 @@ fn get_extras(from: &mut Reader, flags: u8) -> Result<Extras> {
     let expires_at = (flags & HAS_EXPIRY != 0).then(|| from.varint("expires at")).transpose()?.map(WallTime);
     let operation = (flags & HAS_OPERATION != 0).then(|| get_operation(from)).transpose()?;
     let count = if flags & HAS_REPLACED == 0 { 0 } else { from.u8("replaced operations")? };
-    let replaced = (0..count).map(|_| Ok(OperationHash(from.u64("replaced operation")?))).collect::<Result<_>>()?;
+    let mut replaced = SmallVec::new();
+    for _ in 0..count {
+        replaced.push(OperationHash(from.u64("replaced operation")?));
+    }
     Ok(Extras { expires_at, operation, is_retry: flags & IS_RETRY != 0, replaced })
 }
 
 fn get_operation(from: &mut Reader) -> Result<Operation> {
     let id = OperationId::new(from.bytes16("operation id", OPERATION_ID_BYTES_MAX)?)?;
-    Ok(Operation { id, digest: from.u64("operation digest")? })
+    Ok(Operation::new(id, from.u64("operation digest")?))
 }
 
 fn get_value(from: &mut Reader) -> Result<Value> {

@@ -77,7 +77,7 @@ fn history() -> BoxedStrategy<CausalHistory> {
 }
 
 fn operation() -> BoxedStrategy<Operation> {
-    (operation_id(), any::<u64>()).prop_map(|(id, digest)| Operation { id, digest }).boxed()
+    (operation_id(), any::<u64>()).prop_map(|(id, digest)| Operation::new(id, digest)).boxed()
 }
 
 fn extras() -> BoxedStrategy<Extras> {

@@ -392,7 +392,7 @@ fn failures() -> Vec<Sample> {
 }
 
 fn operation() -> Operation {
-    Operation { id: id().unwrap(), digest: 0x1122_3344_5566_7788 }
+    Operation::new(id().unwrap(), 0x1122_3344_5566_7788)
 }
 
 fn two_versions() -> VersionSet {

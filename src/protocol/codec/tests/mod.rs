@@ -110,7 +110,7 @@ fn a_write_with_an_operation_id_takes_few_bytes_beside_its_value() {
         let write = Write {
             value: Some(Value::new("value").unwrap()),
             supersedes: Supersedes::Held,
-            operation: id.map(|id| Operation { id, digest: 1 }),
+            operation: id.map(|id| Operation::new(id, 1)),
             is_retry: false,
             written_at: WallTime(1),
             expires_at: None,

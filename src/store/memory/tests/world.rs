@@ -355,7 +355,7 @@ impl World {
         let operation = self
             .rng
             .percent(20)
-            .then(|| Operation { id: OperationId::new(format!("op {}", self.created)).unwrap(), digest: self.created });
+            .then(|| Operation::new(OperationId::new(format!("op {}", self.created)).unwrap(), self.created));
         let written_at = WallTime(self.now.0);
         let write = Write {
             value: (!self.rng.percent(10)).then(|| self.value()),

@@ -263,8 +263,8 @@ impl Memtable {
         self.frozen_order = KeyOrder::default();
     }
 
-    /// Returns the newest states of a partition's dirty keys that a scan covers, by key. `frozen` is the frozen flush, if
-    /// there is one.
+    /// Returns the newest states of a partition's dirty keys that a scan covers, by key. `frozen` is the frozen flush,
+    /// if there is one.
     ///
     /// Only keys that have arrived since the last call are sorted, so a page costs in proportion to its own keys.
     pub fn dirty_of<'a>(&'a mut self, scan: &'a Scan, frozen: Option<&'a Flush>) -> impl Iterator<Item = KeyState> {

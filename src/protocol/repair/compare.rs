@@ -194,8 +194,8 @@ impl Repair {
         self.update_doubts(core, &partitions.into_iter().collect::<Vec<_>>());
     }
 
-    /// Starts comparisons that are due, and lets the scheduler sync partitions that lost a hint. The comparisons need no
-    /// limit: together they cover each of the core's partitions once per other owner.
+    /// Starts comparisons that are due, and lets the scheduler sync partitions that lost a hint. The comparisons need
+    /// no limit: together they cover each of the core's partitions once per other owner.
     pub(super) fn start_due_comparisons(&mut self, core: &mut Core) {
         self.schedule_lost_hints(core);
         self.comparisons.checked_at = core.now.instant;

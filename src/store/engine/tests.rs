@@ -340,7 +340,7 @@ fn block_of_operations_is_deleted_once_newer_ones_fill_the_memory() {
     }
     // The shard remembers four operations.
     let one = || vec![true];
-    assert_eq!(flushes, [vec![], one(), one(), one(), one(), vec![false, true], vec![false, true]]);
+    assert_eq!(flushes, [vec![], one(), one(), one(), one(), one(), vec![false, true]]);
 }
 
 /// Encodes the next flush. Returns the entries whose key begins with this byte: true if the entry has a value.

@@ -224,18 +224,27 @@ fn a_key_under_constant_writes_raises_no_alarm() {
     assert!(0 < differed, "every comparison found the copies equal");
 }
 
-/// Overwrites a key for this long. Each write is still on its way to the second node when the next one starts.
-fn write_constantly(script: &mut Script, key: &Key, duration: Duration) {
+/// A cluster of two nodes in which a write takes 300 ms to reach the other one.
+fn slow_pair() -> Script {
+    let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off compare=1s");
+    perform(&mut script, "slow owner1 to owner2 by 300ms / slow owner2 to owner1 by 300ms");
+    script
+}
+
+/// Writes to one leaf through both nodes for this long, so often that some write is always in flight.
+fn write_constantly(script: &mut Script, duration: Duration) {
     const PAUSE: Duration = Duration::from_millis(200);
-    perform(script, "slow owner1 to owner2 by 300ms");
     for _ in 0..duration.as_millis() / PAUSE.as_millis() {
-        write_key(script, 0, key);
+        for node in 0..2 {
+            // Keys with the same tag are in the same leaf.
+            write_key(script, node, &Key::new(format!("{{tag}}{node}")).unwrap());
+        }
         script.world.run(PAUSE);
     }
 }
 
 fn write_key(script: &mut Script, node: NodeIndex, key: &Key) {
-    let value = Value::new(format!("at {}", script.world.cluster.env.now.0)).unwrap();
+    let value = Value::new(format!("{key} at {}", script.world.cluster.env.now.0)).unwrap();
     let terms = Terms { quorum: 1, ..Terms::default() };
     let put = Put { key: key.clone(), value, causality: Causality::Blind, operation: None, terms };
     script.world.clients.send(0, node, Request::Put(put), &mut script.world.cluster.env);
@@ -244,8 +253,8 @@ fn write_key(script: &mut Script, node: NodeIndex, key: &Key) {
 
 #[test]
 fn writes_in_flight_start_no_repair() {
-    let mut script = cluster("nodes=2 n=2 r=1 w=1 compare=1s");
-    write_constantly(&mut script, &key(7), LEAF_MISMATCH_TIMEOUT / 2);
+    let mut script = slow_pair();
+    write_constantly(&mut script, LEAF_MISMATCH_TIMEOUT / 2);
     let stats = [0, 1].map(|node| stats(&script, node));
     assert!(
         stats.iter().any(|stats| stats.comparisons_equal < stats.comparisons),
@@ -256,16 +265,15 @@ fn writes_in_flight_start_no_repair() {
 
 #[test]
 fn lost_write_in_a_constantly_written_leaf_is_repaired() {
-    // Keys with the same tag are in the same leaf.
-    let [lost, hot] = ["{tag}lost", "{tag}hot"].map(|name| Key::new(name).unwrap());
-    let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off compare=1s");
-    perform(&mut script, "cut owner1 from owner2");
+    let (mut script, lost) = (slow_pair(), Key::new("{tag}lost").unwrap());
+    script.world.cluster.env.network.cut.insert((1, 0));
     write_key(&mut script, 1, &lost);
-    perform(&mut script, "heal");
+    script.world.cluster.env.network.cut.clear();
     let is_repaired = |script: &Script| script.world.cluster.env.checker.model.nodes[0].sets.contains_key(&lost);
-    assert!(!is_repaired(&script));
+    write_constantly(&mut script, 10 * SECOND);
+    assert!(!is_repaired(&script), "the writes in flight should hide the lost one at first");
 
-    write_constantly(&mut script, &hot, LEAF_MISMATCH_TIMEOUT + 10 * SECOND);
+    write_constantly(&mut script, LEAF_MISMATCH_TIMEOUT);
     assert!(is_repaired(&script));
 }
 

@@ -154,6 +154,8 @@ impl FakeCore {
                     | Effect::Compare(_)
                     | Effect::Restored { .. }
                     | Effect::CheckTree { .. }
+                    | Effect::ReadQueue(_)
+                    | Effect::SaveClock { .. }
                     | Effect::Reached { .. } => {
                         unreachable!("a node alone asks nobody")
                     }

@@ -7,13 +7,16 @@
 //!
 //! The rate halves while clients wait for nearly as long as the latency objective allows, or while the disk is behind.
 //! Otherwise the rate grows again. A node that sends data to others charges its own budget too, and asks them to pause.
+//!
+//! Garbage collection must keep up with clients however low the rate is. So each write of a key that will die pays for
+//! the collection of one key, and only a backlog beyond that draws on the account.
 
 use std::time::Duration;
 
 use sloop_wire::types::Instant;
 
 use super::background_work::BackgroundWork;
-use super::config::PEER_PAUSE_MAX;
+use super::config::{COLLECTION_CREDIT_MAX, PEER_PAUSE_MAX};
 use super::io::ServedRequests;
 use super::stats::Stats;
 
@@ -83,6 +86,8 @@ pub(crate) struct Budget {
     turns: [Instant; BackgroundWork::ALL.len()],
     /// What each kind of work has cost.
     spent: [u64; BackgroundWork::ALL.len()],
+    /// Number of keys whose collection writes have paid for.
+    collection_credit: u32,
     /// Requests since the rate was last changed.
     served: ServedRequests,
     /// The store refuses writes, so this core should not ask other nodes for data.
@@ -102,6 +107,7 @@ impl Budget {
             paid_until: now,
             turns: [now; BackgroundWork::ALL.len()],
             spent: [0; BackgroundWork::ALL.len()],
+            collection_credit: 0,
             served: ServedRequests::default(),
             is_store_full: false,
             is_out_of_space: false,
@@ -118,6 +124,26 @@ impl Budget {
     pub(crate) fn allows_more_data(&self, now: Instant, work: BackgroundWork) -> bool {
         let has_room = !self.is_store_full || work == BackgroundWork::Cleanup;
         has_room && self.allows(now, work)
+    }
+
+    /// Whether garbage collection may start on more keys. It waits for a store that is overloaded, but not for one that
+    /// needs it to free space.
+    pub(crate) fn allows_collection(&self, now: Instant) -> bool {
+        let has_room = !self.is_store_full || self.is_out_of_space;
+        has_room && (self.collection_credit > 0 || self.allows(now, BackgroundWork::Collection))
+    }
+
+    /// Pays for the collection of one key in advance.
+    pub(crate) fn credit_collection(&mut self) {
+        self.collection_credit = (self.collection_credit + 1).min(COLLECTION_CREDIT_MAX);
+    }
+
+    /// Charges the removal of a key or of its expired values, unless a write has paid for it.
+    pub(crate) fn charge_collected_key(&mut self, now: Instant) {
+        match self.collection_credit.checked_sub(1) {
+            Some(left) => self.collection_credit = left,
+            None => self.charge(now, BackgroundWork::Collection, SET_COST),
+        }
     }
 
     /// How long the next piece of work has to wait.

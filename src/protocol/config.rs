@@ -154,38 +154,51 @@ pub const LEFTOVERS_PERIOD: Duration = Duration::from_secs(5);
 /// How long a core sends no hints to a target that did not take one.
 pub const HINTS_PAUSE: Duration = Duration::from_millis(500);
 
-/// Default age at which tombstones may be garbage-collected, in running time of the partition's first owner. The age
+/// Default age at which tombstones may be garbage-collected, counted from the delete or the expiry. The age
 /// must exceed [`OPERATION_MEMORY`]: otherwise a late retry of a deleted write would create the value again.
 pub const TOMBSTONE_GRACE: Duration = Duration::from_secs(3_600);
 
-/// How often a core looks for tombstones.
-pub const TOMBSTONE_PERIOD: Duration = Duration::from_secs(5);
+/// Maximum interval at which a core checks each partition for keys that are due; a quarter of the grace period if that
+/// is shorter. Keys that become due within one interval share a round.
+pub const SWEEP_PERIOD_MAX: Duration = Duration::from_secs(10);
 
-/// A core tracks the age of at most this many tombstones, at some 12 bytes each. Further ones begin to age later. With
-/// the default [`TOMBSTONE_GRACE`], a core collects up to 290 tombstones a second.
-pub const TOMBSTONES_SEEN_MAX: usize = 1 << 20;
+/// Maximum number of partitions in which a core leads a round or drops expired values at the same time. A round mostly
+/// waits: for five round trips and one fsync.
+pub const SWEEPS_AT_ONCE: usize = 32;
 
-/// Most rounds of garbage collection that a core leads at the same time, first scans of partitions included. Client
-/// requests come first, so there is no hurry.
-pub const ROUNDS_AT_ONCE: usize = 4;
+/// Maximum number of keys of one partition whose expired values a core drops at the same time.
+pub const DROPPED_VALUES_AT_ONCE: usize = 32;
 
-/// Keys that a core looks at in one tick to find values that expired long ago.
-pub const EXPIRED_NAMES: usize = 512;
+/// A tombstone that is dated further in the future than this was written by a wrong clock.
+pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);
 
-/// Most keys in one round of garbage collection. The keys travel in one message, and stay in memory until the round
-/// ends.
-pub const ROUND_KEYS_MAX: usize = 4_096;
+/// While dead keys wait, a core flushes its garbage collection clock four times per grace period, but not more often
+/// than this.
+pub const CLOCK_FLUSH_PERIOD_MIN: Duration = Duration::from_secs(2);
+
+/// Maximum number of keys that a core may collect outside the background budget because it has stored as many that
+/// will die. It covers the writes between two turns of garbage collection.
+pub const COLLECTION_CREDIT_MAX: u32 = 65_536;
+
+/// Maximum number of keys in one round of garbage collection. The keys travel in one message, and each owner has to
+/// read them within [`PEER_REQUEST_TIMEOUT`].
+pub const ROUND_KEYS_MAX: usize = 512;
+/// Minimum of that limit, which halves when an owner fails to read the keys, and its increase with each complete round.
+pub const ROUND_KEYS_STEP: usize = 8;
 /// Bytes of keys at which a round of garbage collection takes no more keys.
 pub const ROUND_BYTES_MAX: usize = 256 * 1024;
 
-/// Most keys of one round that a core loads at the same time, so that the store has time for clients.
-pub const ROUND_IN_FLIGHT: usize = 64;
+/// Maximum number of keys that a core loads at the same time for all rounds, since reads of clients wait behind them.
+/// While clients have more loads in flight, rounds may have as many, in order to keep up.
+pub const ROUND_LOADS_MAX: usize = 256;
+/// Number of loads that each round may have in flight regardless of that limit.
+pub const ROUND_LOADS_MIN: usize = 8;
 
 /// Timeout of a round of garbage collection. Something that stays in flight for so long may never end.
 pub const ROUND_PATIENCE: Duration = Duration::from_secs(30);
 
-/// How soon the leader of a round asks a member again that still has something in flight.
-pub const ROUND_AGAIN: Duration = Duration::from_secs(1);
+/// Maximum delay before the leader of a round asks a member again that still has something in flight.
+pub const ROUND_AGAIN_MAX: Duration = Duration::from_secs(1);
 
 /// Backoff of a partition after a failed round of garbage collection; each further failure doubles the backoff.
 pub const ROUND_PAUSE_MIN: Duration = Duration::from_secs(1);

@@ -12,6 +12,7 @@ use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
 use super::causality::{Replacement, VersionSet};
+use super::gc_queue::{QueuePage, QueueRange};
 use super::merkle::{LeafDelta, LeafSet, PartitionSummary};
 use super::peer::{NoResponse, PeerRequest, PeerResponse, Traffic};
 use super::ring::{Step, View};
@@ -39,6 +40,8 @@ pub enum Input {
     Surveyed { survey: SurveyId, found: Surveyed },
     /// The result of [`Effect::Scan`].
     Scanned { scan: ScanId, page: ScanResult },
+    /// The result of [`Effect::ReadQueue`].
+    QueueRead { partition: Partition, page: Result<QueuePage, Unreadable> },
     /// A peer's request. The shard answers with exactly one [`Effect::PeerResponse`], at the latest in the first tick
     /// after `deadline`.
     PeerRequest { ticket: TicketId, sender: SenderState, request: PeerRequest, held: Held, deadline: Instant },
@@ -101,6 +104,14 @@ pub enum Effect {
     Survey { survey: SurveyId, of: Survey },
     /// Read the durable sets of a partition, in the order of keys. Ended by [`Input::Scanned`].
     Scan { scan: ScanId, of: Scan },
+    /// Read the entries of durable sets from a garbage collection queue. A partition has at most one such read in
+    /// flight. Ended by [`Input::QueueRead`].
+    ReadQueue(QueueRange),
+    /// Store the time by which dead keys age with the next flush, and start a flush now if `flush` is set. No input
+    /// follows. The next start passes the time in [`ShardConfig::saved_clock`].
+    ///
+    /// [`ShardConfig::saved_clock`]: super::shard::ShardConfig::saved_clock
+    SaveClock { time: WallTime, flush: bool },
     /// This core has completed a step of the change to this layout. The shard repeats this until the next step begins.
     /// No input follows.
     Reached { stamp: LayoutStamp, step: Step },
@@ -258,8 +269,6 @@ pub struct Name {
     pub key: Key,
     /// The [`digest`](super::merkle::digest) of the key and its set.
     pub digest: u64,
-    /// When the last value of the set expires. `None` if some value never does; time 0 if there is no value.
-    pub expires_at: Option<WallTime>,
 }
 
 /// A note that a node lacks a key's newest set. A key has at most one hint for each node, and a new hint replaces the

@@ -24,6 +24,7 @@ pub mod quorum;
 pub mod peer;
 pub mod io;
 pub mod scan;
+pub mod gc_queue;
 pub mod shard;
 pub mod coordinator;
 mod replica;

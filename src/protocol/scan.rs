@@ -105,7 +105,7 @@ impl Scanner {
             return ControlFlow::Break(());
         }
         let digest = digest(&key, set);
-        self.page.names.push(Name { key, digest, expires_at: set.expires_at() });
+        self.page.names.push(Name { key, digest });
         ControlFlow::Continue(())
     }
 

@@ -60,7 +60,7 @@ impl Shard {
         let mut shard = Shard {
             coordinator: Coordinator::new(config.seed, own_ids),
             repair: Repair::new(&config),
-            gc: GarbageCollection::new(config.tombstone_grace),
+            gc: GarbageCollection::new(now, config.tombstone_grace, config.saved_clock),
             progress: ChangeProgress::default(),
             core: Core::new(Now { instant: now, wall: WallTime(0) }, config),
         };
@@ -79,7 +79,7 @@ impl Shard {
     }
 
     fn dispatch(&mut self, input: Input) {
-        let Shard { core, coordinator, repair, .. } = self;
+        let Shard { core, coordinator, repair, gc, .. } = self;
         let client = |id, deadline| ReplyTo { requester: Requester::Client(id), deadline };
         match input {
             Input::Request { id, request, held, deadline } => {
@@ -100,6 +100,7 @@ impl Shard {
             Input::Loaded { load, found } => self.on_loaded(load, found),
             Input::Surveyed { survey, found } => self.on_surveyed(survey, found),
             Input::Scanned { scan, page } => self.on_scanned(scan, page),
+            Input::QueueRead { partition, page } => gc.on_queue_read(core, partition, page),
             Input::Appended { through } => self.on_appended(through),
             Input::AppendsFailed { actor } => self.on_appends_failed(actor),
             Input::View(view) => self.on_view(view),
@@ -151,6 +152,7 @@ impl Shard {
             operations: self.core.keys.operations.len(),
             dedup_window: self.core.keys.operations.window(self.core.now.instant),
             rollbacks: self.core.actor.rollbacks,
+            collection_lag_seconds: self.gc.lag(&self.core).as_secs(),
             ..self.core.stats
         };
         let stats = self.core.budget.count(self.repair.count(stats));
@@ -277,7 +279,8 @@ impl Shard {
         match task {
             Task::Create(requester) => coordinator.write_elsewhere(core, *requester, unreadable),
             Task::Serve(requester) => core.respond_to_waiting(*requester, PeerResponse::Refused(Refused::Unreadable)),
-            Task::Merge(_) | Task::DropValues => {}
+            Task::Merge(_) => {}
+            Task::DropValues => gc.on_values_handled(core, key),
             Task::Pulled(job, _) | Task::Drop(job, _) => repair.fail_job(core, *job),
             Task::Forget(round, _) => gc.on_key_handled(core, core.ring.partition(key), *round),
         }
@@ -287,10 +290,6 @@ impl Shard {
     fn on_surveyed(&mut self, survey: SurveyId, found: Surveyed) {
         let Shard { core, repair, gc, .. } = self;
         match (core.reads.on_surveyed(survey), found) {
-            (Surveying::GarbageCollection(partitions), Surveyed::Sums(sums)) => {
-                gc.on_tombstone_sums(core, &partitions, &sums)
-            }
-            (Surveying::ExpiredValues(partitions), Surveyed::Sums(sums)) => gc.on_expiring_counted(&partitions, &sums),
             (Surveying::Drain(partition, round, reply_to), Surveyed::Sums(sums)) => {
                 gc.on_drain_surveyed(core, (partition, round, reply_to), sums[0].keys);
             }
@@ -300,15 +299,12 @@ impl Shard {
 
     /// The store has read a page of a partition's keys.
     fn on_scanned(&mut self, scan: ScanId, page: ScanResult) {
-        let Shard { core, coordinator, repair, gc, .. } = self;
+        let Shard { core, coordinator, repair, .. } = self;
         match core.reads.on_scanned(scan) {
             Scanning::List(requester, attempt) => coordinator.on_own_page(core, (requester, attempt), page),
             Scanning::ServeList(requester) => replica::on_listed(core, requester, page),
             Scanning::Pull(requester, pull) => repair.respond_with_page(core, requester, &pull, page),
             Scanning::Job(job) => repair.on_job_scanned(core, job, page),
-            Scanning::GarbageCollection(partition) => gc.on_tombstones_read(core, partition, page),
-            Scanning::ExpiredValues(partition) => gc.on_expiring_read(core, partition, page),
-            Scanning::Round(partition, round) => gc.on_round_keys_read(core, partition, round, page),
         }
     }
 

@@ -109,6 +109,8 @@ pub struct Stats {
     pub rounds_ended: u64,
     /// Keys that garbage collection removed here.
     pub tombstones_forgotten: u64,
+    /// Seconds for which the oldest dead key has been due, in the partitions whose rounds this core leads.
+    pub collection_lag_seconds: u64,
     /// Partitions that are out of sync with another owner, as far as this core knows.
     pub partitions_differing: u64,
     /// Leaves of their Merkle trees that differ, counted for each owner.

@@ -9,8 +9,8 @@ use sloop_protocol::io::Scan;
 use sloop_protocol::membership::{ExchangeId, Order, OrderId, Transport};
 use sloop_protocol::peer::NoResponse;
 use sloop_protocol::ring::{Step, View};
-use sloop_store::KeyState;
 use sloop_store::wal::SpareSegment;
+use sloop_store::{KeyState, QueueRead};
 use sloop_wire::ring::{LayoutStamp, Partition};
 use sloop_wire::types::{CoreId, Instant, Key, NodeId};
 
@@ -65,6 +65,8 @@ pub(super) enum CoreEvent {
     Scrubbed(Partition),
     /// A scan of the tree begins, with the newer sets that memory held when the shard asked for it.
     Scanned(ScanId, Box<Scan>, Vec<KeyState>),
+    /// A read of a garbage collection queue reaches the tree.
+    QueueRead(Box<QueueRead>),
     View(Arc<View>),
     /// A connection to a peer is ready.
     Linked(NodeId),

@@ -18,15 +18,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_protocol::causality::VersionSet;
+use sloop_protocol::gc_queue::QueueRange;
 use sloop_protocol::ids::AppendId;
 use sloop_protocol::io::{Append, Change, Held, Scan, ScanWant, Survey, Surveyed};
-use sloop_protocol::merkle::{MerkleTree, MerkleTrees, PartitionSummary};
+use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees, PartitionSummary};
 use sloop_protocol::mutants::{ActiveMutant, Mutant};
 use sloop_protocol::scan::Scanner;
 use sloop_wire::ring::{Partition, Ring};
-use sloop_wire::types::{Instant, Key};
+use sloop_wire::types::{Instant, Key, WallTime};
 
 use super::flush::{Flush, KeyState, Set};
+use super::gc_queue::QueueRead;
 use super::memtable::{Memtable, PREFETCH_MAX};
 use super::operations::{BlockId, InheritedBlocks, StoredBlocks};
 use super::wal::log::LogConfig;
@@ -132,6 +134,9 @@ pub struct Engine {
     corrected_trees: BTreeMap<Partition, u64>,
     /// The partitions of `corrected_trees` whose tree is in no flush yet.
     unflushed_trees: BTreeSet<Partition>,
+    /// The time by which dead keys age, which every flush stores, and whether it needs a flush of its own.
+    clock: Option<WallTime>,
+    is_clock_due: bool,
     /// Partitions that take no writes, because the next start will leave them out.
     damaged: BTreeSet<Partition>,
     /// This core's share of the disk space that puts may still use, in bytes.
@@ -181,6 +186,8 @@ impl Engine {
             corrected_trees: BTreeMap::new(),
             damaged: BTreeSet::new(),
             unflushed_trees: BTreeSet::new(),
+            clock: None,
+            is_clock_due: false,
             headroom: u64::MAX,
             unflushed_since: None,
             is_flush_urgent: false,
@@ -412,6 +419,18 @@ impl Engine {
             && self.merkle_trees.tree(scan.partition).is_none_or(MerkleTree::is_empty)
     }
 
+    /// Starts a read of a garbage collection queue. The caller completes it with the LSM tree.
+    pub fn read_queue(&self, range: QueueRange) -> QueueRead {
+        let frozen = self.frozen.as_ref().map(|frozen| &frozen.flush.queues);
+        QueueRead::new(range, std::iter::once(&self.unflushed().queues).chain(frozen))
+    }
+
+    /// Makes the next flush store the time by which dead keys age. With `flush`, that flush is due now.
+    pub fn save_clock(&mut self, time: WallTime, flush: bool) {
+        self.clock = Some(time);
+        self.is_clock_due |= flush;
+    }
+
     /// Answers a query about the Merkle trees of all durable data.
     pub fn survey(&self, of: &Survey) -> Surveyed {
         match of {
@@ -491,8 +510,8 @@ impl Engine {
     fn show(&mut self, Append { id, key, change }: &Append) {
         self.memtable.add_operations(BlockId { log: self.config.log.id, append: *id }, key, change.replaced());
         match change {
-            Change::Set { state, .. } => self.show_state(key, Some(state)),
-            Change::Drop { .. } => self.show_state(key, None),
+            Change::Set { state, shift, .. } => self.show_state(key, Some(state), *shift),
+            Change::Drop { shift } => self.show_state(key, None, *shift),
             Change::Replaced(_) => {}
             Change::Hint(hint) => self.memtable.hint(key, *hint),
             Change::Delivered { target } => self.memtable.deliver(key, *target),
@@ -500,10 +519,11 @@ impl Engine {
     }
 
     /// Makes a durable state of a key visible to readers.
-    fn show_state(&mut self, key: &Key, state: Option<&Arc<VersionSet>>) {
+    fn show_state(&mut self, key: &Key, state: Option<&Arc<VersionSet>>, shift: LeafDelta) {
         if let Some(overtaken) = self.fetches.get_mut(key) {
             *overtaken = true;
         }
+        self.memtable.requeue(key, shift, state.map(Arc::as_ref));
         self.memtable.put(key, state);
     }
 
@@ -515,6 +535,7 @@ impl Engine {
         old || cramped
             || self.is_flush_urgent
             || !self.unflushed_trees.is_empty()
+            || self.is_clock_due
             || self.config.flush_bytes <= self.unflushed().bytes()
             || self.log_bytes_max() <= self.log_bytes
             || self.position < self.checkpoint
@@ -533,6 +554,8 @@ impl Engine {
         for (block, operations) in flush.operation_blocks() {
             self.operation_blocks.push(now, block, operations);
         }
+        flush.clock = self.clock;
+        self.is_clock_due = false;
         let flush = Arc::new(flush);
         self.unflushed_since = None;
         self.is_flush_urgent = false;

@@ -14,8 +14,9 @@ use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::Hint;
 use sloop_protocol::merkle::MerkleTree;
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{Key, NodeId};
+use sloop_wire::types::{Key, NodeId, WallTime};
 
+use super::gc_queue::QueueChanges;
 use super::keyspace::{self, OPERATION_ENTRY_BYTES, Place};
 use super::operations::BlockId;
 pub use super::slab::Set;
@@ -54,6 +55,10 @@ pub struct Flush {
     operations: BTreeMap<BlockId, Option<Vec<u8>>>,
     /// Whether each hint counted towards W, by the key of the entry. `None` deletes the entry.
     hints: BTreeMap<Vec<u8>, Option<bool>>,
+    /// What the sets change in the garbage collection queues.
+    pub(super) queues: QueueChanges,
+    /// The time by which dead keys age.
+    pub(super) clock: Option<WallTime>,
     closed_below: Option<u64>,
     position: Option<(LogId, AppendId)>,
     bytes: u64,
@@ -178,7 +183,7 @@ impl Flush {
 
     /// Bytes of memory that the flush takes. The encoded entries never take more.
     pub fn bytes(&self) -> u64 {
-        self.bytes
+        self.bytes + self.queues.bytes()
     }
 
     /// Encodes all entries, in strictly ascending order of their keys. `put` gets the key and the value, which is
@@ -194,14 +199,16 @@ impl Flush {
         self.partitions().try_for_each(|partition| self.encode_sets(partition, &mut put))?;
         let closed_below = self.closed_below.map(keyspace::closed_below_entry);
         let position = self.position.map(|(log, position)| keyspace::position_entry(log, position));
-        closed_below.into_iter().chain(position).try_for_each(|(key, value)| put(&key, Some(&value)))?;
+        let clock = self.clock.map(keyspace::clock_entry);
+        clock.into_iter().chain(closed_below).chain(position).try_for_each(|(key, value)| put(&key, Some(&value)))?;
         for (id, block) in &self.operations {
             put(&keyspace::operation_block_key(*id), block.as_deref())?;
         }
         self.trees.iter().try_for_each(|(partition, tree)| {
             let (key, value) = keyspace::tree_entry(*partition, tree);
             put(&key, (!tree.is_empty()).then_some(&value))
-        })
+        })?;
+        self.queues.encode(put)
     }
 
     /// Encodes the sets of a partition in the order of their keys.

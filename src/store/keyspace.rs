@@ -5,25 +5,28 @@
 //! 'h', node u64, partition u16, key                                      counted u8, 0 or 1
 //! 'k', partition u16, key                                                set (wire::sets)
 //! 'm', name                                                              by name:
+//!      "clock"                                                           time of garbage collection u64
 //!      "closed-below"                                                    start u64
 //!      "position", core u16                                              start u64, sequence number u64
 //! 'o', start u64, core u16, sequence number u64                          replaced operations, each: partition u16,
 //!                                                                        key hash u64, operation u64, rank u64, dot
 //! 't', partition u16                                                     keys u64, tombstones u64, expiring u64,
 //!                                                                        bytes u64, 64 x u64
+//! 'x', partition u16, queue u8, time of death u64, key                   digest of the set u64
 //! ```
 //! Integers in keys are big-endian, so that the tree sorts them correctly. Integers in values are little-endian.
 
 use std::collections::BTreeMap;
 
-use sloop_protocol::causality::{OperationHash, Replacement};
+use sloop_protocol::causality::{OperationHash, Replacement, VersionSet};
+use sloop_protocol::gc_queue::{Death, Queue, QueuePosition};
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::Hint;
-use sloop_protocol::merkle::{LEAVES, MerkleTree, PartitionSummary};
+use sloop_protocol::merkle::{LEAVES, MerkleTree, PartitionSummary, digest};
 use sloop_protocol::{KeyHash, ReplacedOperation};
 use sloop_wire::reader::get_dot;
 use sloop_wire::ring::{Partition, Ring};
-use sloop_wire::types::{CoreId, Key, NodeId};
+use sloop_wire::types::{CoreId, Key, NodeId, WallTime};
 use sloop_wire::{Reader, WireError};
 
 use crate::operations::{BlockId, OperationBlock};
@@ -33,7 +36,9 @@ const SET: u8 = b'k';
 const META: u8 = b'm';
 const OPERATION: u8 = b'o';
 const TREE: u8 = b't';
+const QUEUE: u8 = b'x';
 
+const CLOCK: &[u8] = b"clock";
 const CLOSED_BELOW: &[u8] = b"closed-below";
 const POSITION: &[u8] = b"position";
 
@@ -53,6 +58,8 @@ pub struct Known {
     pub closed_below: u64,
     /// The newest log of each core that was flushed: its start, and the last record that the tree has.
     pub positions: BTreeMap<CoreId, (u64, AppendId)>,
+    /// The time by which dead keys aged when a core last saved it.
+    pub clock: Option<WallTime>,
 }
 
 /// An entry of the tree that cannot be decoded: it is damaged, or another program wrote it.
@@ -263,6 +270,61 @@ fn get_tree(from: &mut Reader) -> Result<MerkleTree, WireError> {
     Ok(MerkleTree::from_parts(PartitionSummary { root: 0, keys, tombstones, expiring, bytes }, leaves))
 }
 
+/// The first byte of the key of every entry of the garbage collection queues.
+pub const fn queue_prefix() -> [u8; 1] {
+    [QUEUE]
+}
+
+/// Key of an entry of a garbage collection queue.
+pub fn queue_key(partition: Partition, queue: Queue, position: &QueuePosition) -> Vec<u8> {
+    let [high, low] = partition.0.to_be_bytes();
+    [&[QUEUE, high, low, queue as u8][..], &position.at.0.to_be_bytes(), position.key.as_bytes()].concat()
+}
+
+/// A key after all entries of a garbage collection queue, and before those of the next queue.
+pub fn queue_end(partition: Partition, queue: Queue) -> Vec<u8> {
+    let [high, low] = partition.0.to_be_bytes();
+    vec![QUEUE, high, low, queue as u8 + 1]
+}
+
+/// Value of an entry of a garbage collection queue, for a set with this digest.
+pub fn queue_value(digest: u64) -> [u8; 8] {
+    digest.to_le_bytes()
+}
+
+/// Returns the entry of the garbage collection queues for a set; `None` if the set has a value that never expires.
+pub fn queue_entry(place: &Place, set: &VersionSet) -> Option<(Vec<u8>, [u8; 8])> {
+    let Death { queue, at } = Death::of(set)?;
+    let position = QueuePosition { at, key: place.key.clone() };
+    Some((queue_key(place.partition, queue, &position), queue_value(digest(&place.key, set))))
+}
+
+/// Decodes the position and the digest of an entry of a garbage collection queue.
+///
+/// # Errors
+/// [`KeyspaceError`] if the entry is not from a queue.
+pub fn decode_queued(key: &[u8], value: &[u8]) -> Result<(QueuePosition, u64), KeyspaceError> {
+    let position = queue_position(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))?;
+    let unreadable = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
+    let mut reader = Reader::new(value);
+    let digest = reader.u64("digest").map_err(unreadable)?;
+    reader.end().map_err(unreadable)?;
+    Ok((position, digest))
+}
+
+fn queue_position(key: &[u8]) -> Option<QueuePosition> {
+    let [QUEUE, _, _, _, rest @ ..] = key else {
+        return None;
+    };
+    let (at, name) = rest.split_first_chunk()?;
+    Some(QueuePosition { at: WallTime(u64::from_be_bytes(*at)), key: Key::new(name).ok()? })
+}
+
+/// Entry for the time by which dead keys age.
+pub fn clock_entry(time: WallTime) -> (Vec<u8>, Vec<u8>) {
+    ([&[META], CLOCK].concat(), time.0.to_le_bytes().to_vec())
+}
+
 /// Entry which says that the tree has the complete logs of all starts before `start`.
 pub fn closed_below_entry(start: u64) -> (Vec<u8>, Vec<u8>) {
     ([&[META], CLOSED_BELOW].concat(), start.to_le_bytes().to_vec())
@@ -283,6 +345,7 @@ impl Known {
     pub fn learn(&mut self, key: &[u8], value: &[u8]) -> Result<(), KeyspaceError> {
         let mut reader = Reader::new(value);
         let learned = match key.strip_prefix(&[META]) {
+            Some(CLOCK) => reader.u64("clock").map(|time| self.clock = Some(WallTime(time))),
             Some(CLOSED_BELOW) => self.learn_closed(&mut reader),
             Some(name) => match name.strip_prefix(POSITION) {
                 Some(&[high, low]) => self.learn_position(CoreId(u16::from_be_bytes([high, low])), &mut reader),
@@ -345,6 +408,9 @@ mod tests {
         assert_eq!(KeyHash::of(&place(258, "cart").key), KeyHash(895_353_130_889_249_712));
         assert_eq!(closed_below_entry(3), (b"mclosed-below".to_vec(), vec![3, 0, 0, 0, 0, 0, 0, 0]));
         assert_eq!(hint_key(&place(258, "cart"), NodeId(7)), b"h\0\0\0\0\0\0\0\x07\x01\x02cart");
+        let position = QueuePosition { at: WallTime(0x0304), key: Key::new("cart").unwrap() };
+        assert_eq!(queue_key(Partition(258), Queue::Tombstones, &position), b"x\x01\x02\x01\0\0\0\0\0\0\x03\x04cart");
+        assert_eq!(clock_entry(WallTime(3)), (b"mclock".to_vec(), vec![3, 0, 0, 0, 0, 0, 0, 0]));
         let log = LogId { start: 4, core: CoreId(258) };
         let (key, value) = position_entry(log, AppendId(5));
         assert_eq!(key, b"mposition\x01\x02");

@@ -11,6 +11,7 @@ pub mod operations;
 pub mod keyspace;
 pub mod wal;
 pub mod flush;
+mod gc_queue;
 mod slab;
 pub mod memtable;
 pub mod engine;
@@ -22,5 +23,6 @@ pub mod samples;
 
 pub use engine::{Engine, EngineConfig, EngineStats, Lookup, Refusal};
 pub use flush::{Flush, KeyState};
+pub use gc_queue::QueueRead;
 pub use keyspace::{Known, Place};
 pub use memtable::PREFETCH_MAX;

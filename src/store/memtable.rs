@@ -28,8 +28,10 @@ use hashbrown::HashTable;
 use hashbrown::hash_table::OccupiedEntry;
 use sloop_protocol::ReplacedOperation;
 use sloop_protocol::causality::{Replacement, VersionSet};
+use sloop_protocol::gc_queue::Death;
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Held, Hint, Scan};
+use sloop_protocol::merkle::{LeafDelta, digest};
 use sloop_protocol::table::Hashes;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, NodeId};
@@ -193,6 +195,21 @@ impl Memtable {
         self.dirty.add(bytes);
         self.buffer = buffer;
         self.make_room(bytes);
+    }
+
+    /// Makes the next flush move a key's entry in the garbage collection queues. `shift` describes the change that has
+    /// led to `set`.
+    #[inline]
+    pub fn requeue(&mut self, key: &Key, shift: LeafDelta, set: Option<&VersionSet>) {
+        if let Some(queue) = shift.before.queue() {
+            self.unflushed.queues.remove(self.ring.partition(key), key, Death { queue, at: shift.queued_at });
+        }
+        if shift.after.queue().is_some()
+            && let Some(set) = set
+            && let Some(death) = Death::of(set)
+        {
+            self.unflushed.queues.insert(self.ring.partition(key), key, death, digest(key, set));
+        }
     }
 
     /// Caches what the LSM tree has of a key. The key must not be in the table.

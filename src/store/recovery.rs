@@ -103,10 +103,12 @@ where
                     false => self.joined(log, &key, &came, shift)?,
                 };
                 self.sets.add_operations(BlockId { log, append }, &key, &replaced);
+                self.sets.requeue(&key, shift, Some(&set));
                 self.sets.put(&key, Some(&Arc::new(set)));
             }
             Record::Drop { key, shift } => {
                 self.grow(&key, shift)?;
+                self.sets.requeue(&key, shift, None);
                 self.sets.put(&key, None);
             }
             Record::Replaced { key, replaced } => {

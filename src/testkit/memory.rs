@@ -191,6 +191,8 @@ impl State {
                     | Effect::Compare(_)
                     | Effect::Restored { .. }
                     | Effect::CheckTree { .. }
+                    | Effect::ReadQueue(_)
+                    | Effect::SaveClock { .. }
                     | Effect::Reached { .. } => {
                         unreachable!("a node alone asks nobody")
                     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_wire::ring::Partition;
-use sloop_wire::types::{ActorId, CoreId, Key};
+use sloop_wire::types::{ActorId, CoreId, Key, WallTime};
 
 use super::operations::ReplacedOperation;
 use crate::causality::ContextKey;
@@ -64,9 +64,11 @@ pub struct ShardConfig {
     pub hints_bytes_max: usize,
     /// Hedges for 100 requests that end well; 0 turns hedging of slow replicas off.
     pub hedge_percent: u8,
-    /// The age at which tombstones may be garbage-collected, in running time. It must exceed the time for which
-    /// operations are remembered.
+    /// The age at which tombstones may be garbage-collected. It must exceed the time for which operations are
+    /// remembered.
     pub tombstone_grace: Duration,
+    /// The last time of [`Effect::SaveClock`](crate::io::Effect::SaveClock) that the store has.
+    pub saved_clock: Option<WallTime>,
     /// The mutant that is switched on; always none outside of `sim`.
     pub mutant: ActiveMutant,
 }
@@ -93,6 +95,7 @@ impl ShardConfig {
             hints_bytes_max: config::HINTS_BYTES_MIN,
             hedge_percent: config::HEDGE_PERCENT,
             tombstone_grace: config::TOMBSTONE_GRACE,
+            saved_clock: None,
             mutant: ActiveMutant::NONE,
         }
     }

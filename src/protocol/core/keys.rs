@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 use smallvec::SmallVec;
 
@@ -14,6 +15,7 @@ use super::Core;
 use super::operations::Operations;
 use super::waiters::{Load, Requester, Task};
 use crate::causality::{Operation, Replacement, Version, VersionSet};
+use crate::gc_queue::Death;
 use crate::ids::AppendId;
 use crate::io::{Append, Change, Effect, Held};
 use crate::merkle::LeafDelta;
@@ -40,6 +42,8 @@ pub(crate) struct Keys {
     settling: VecDeque<(AppendId, Key)>,
     /// Requests by the append that they wait for, in order.
     awaiting: VecDeque<(AppendId, Requester)>,
+    /// Entries that appends add to the garbage collection queues, in order.
+    deaths: VecDeque<(AppendId, Partition, Death)>,
     appended: AppendId,
     durable: AppendId,
     /// Operations that were replaced on this core.
@@ -59,7 +63,7 @@ impl Keys {
     pub(crate) fn new(seed: u64, operations: Operations) -> Keys {
         let (settling, awaiting) = (VecDeque::new(), VecDeque::new());
         let (appended, durable) = (AppendId::default(), AppendId::default());
-        Keys { busy: Table::new(seed), settling, awaiting, appended, durable, operations }
+        Keys { busy: Table::new(seed), settling, awaiting, deaths: VecDeque::new(), appended, durable, operations }
     }
 
     /// The last append.
@@ -112,6 +116,12 @@ impl Keys {
     pub(crate) fn next_awaited(&mut self) -> Option<Requester> {
         let durable = self.durable;
         self.awaiting.pop_front_if(|(append, _)| *append <= durable).map(|(_, requester)| requester)
+    }
+
+    /// Removes and returns the next entry that a durable append has added to a garbage collection queue.
+    pub(crate) fn next_durable_death(&mut self) -> Option<(Partition, Death)> {
+        let (_, partition, death) = self.deaths.pop_front_if(|(append, ..)| *append <= self.durable)?;
+        Some((partition, death))
     }
 
     /// The log has failed: drops all appended states that are not durable. Returns the requests that wait for an
@@ -312,6 +322,16 @@ impl Core {
     /// Appends a change that gives the key a new state; `None` if the change deletes the key's set.
     pub(crate) fn append_state(&mut self, key: Key, state: State, change: Change) -> AppendId {
         let id = self.next_append(&key);
+        if let Change::Set { state, shift, .. } = &change
+            && shift.after.queue().is_some()
+            && let Some(death) = Death::of(state)
+        {
+            self.keys.deaths.push_back((id, self.ring.partition(&key), death));
+            // Dropping expired values leaves the digest unchanged, and must not pay for itself.
+            if shift.digest != 0 {
+                self.budget.credit_collection();
+            }
+        }
         self.keys.busy.insert(key.clone(), Busy::Appended(state, id));
         self.keys.settling.push_back((id, key.clone()));
         self.effects.push(Effect::Append(Append { id, key, change }));

@@ -50,7 +50,7 @@ use super::io::{Effect, Effects};
 use super::mutants::{ActiveMutant, Mutant};
 use super::peer::PeerResponse;
 use super::quorum::DefaultQuorums;
-use super::ring::{ClusterClock, Liveness, View};
+use super::ring::{Liveness, View};
 use super::stats::Stats;
 
 /// The state that all parts of a shard share.
@@ -168,12 +168,7 @@ impl Core {
 
     /// The time of the cluster, which all nodes share up to a second or so. Versions have their times by it.
     pub(crate) fn cluster_time(&self) -> WallTime {
-        self.time_by(self.view.clock)
-    }
-
-    /// What this clock of the cluster shows now.
-    pub(crate) fn time_by(&self, clock: ClusterClock) -> WallTime {
-        let zero_ms = clock.zero_ms.filter(|_| !self.mutant.is(Mutant::EndByOwnClock));
+        let zero_ms = self.view.clock.zero_ms.filter(|_| !self.mutant.is(Mutant::EndByOwnClock));
         zero_ms.map_or(self.now.wall, |zero_ms| WallTime(self.now.instant.0 / 1_000).moved(zero_ms))
     }
 

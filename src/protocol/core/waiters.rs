@@ -121,10 +121,6 @@ pub(crate) enum Surveying {
     Gains(ComparisonId),
     /// Cleanup: a search for data of partitions that this node does not own.
     Cleanup,
-    /// Garbage collection: which of these partitions hold tombstones?
-    GarbageCollection(Arc<[Partition]>),
-    /// Garbage collection: which of these partitions hold values that expire?
-    ExpiredValues(Arc<[Partition]>),
     /// The drain step of a garbage collection round: does this node, which is no owner, hold nothing of the partition?
     /// `None` if this core itself leads the round.
     Drain(Partition, u32, Option<ReplyTo>),
@@ -141,12 +137,6 @@ pub(crate) enum Scanning {
     Pull(Requester, Box<Pull>),
     /// A sync that this core has started.
     Job(JobId),
-    /// Garbage collection notes which tombstones there are, so that they begin to age.
-    GarbageCollection(Partition),
-    /// Garbage collection looks for values that expired long ago.
-    ExpiredValues(Partition),
-    /// Garbage collection chooses the keys of the round with this number.
-    Round(Partition, u32),
 }
 
 /// Something that holds sets of a partition in memory, or will soon hold some.

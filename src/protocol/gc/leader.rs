@@ -7,20 +7,19 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::GarbageCollection;
-use crate::config::{ROUND_AGAIN, ROUND_PATIENCE, ROUND_PAUSE_MAX};
+use crate::config::{ROUND_AGAIN_MAX, ROUND_KEYS_MAX, ROUND_KEYS_STEP, ROUND_PATIENCE};
 use crate::core::Core;
 use crate::core::waiters::About;
 use crate::mutants::Mutant;
 use crate::peer::{Collect, CollectStep, PeerRequest, PeerResponse, PeerResult, Refused};
 
 /// A round that this core leads.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Round {
-    pub(super) number: u32,
+    number: u32,
     stage: Stage,
     /// The keys with their digests.
-    pub(super) keys: Vec<(Key, u64)>,
-    pub(super) bytes: usize,
+    keys: Vec<(Key, u64)>,
     /// For each key, whether all owners that have responded hold it with this digest.
     agreed: Vec<bool>,
     /// Members that have not confirmed this step yet.
@@ -28,15 +27,11 @@ pub(super) struct Round {
     /// Members that have not drained yet, and are asked again at `retry_at`.
     retry: Vec<NodeId>,
     retry_at: Instant,
-    /// The round fails at this time. While the leader chooses the keys, it has all the time that it needs: a large
-    /// partition takes minutes to read.
-    deadline: Option<Instant>,
+    started_at: Instant,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    #[default]
-    Choose,
     Agree,
     Drain,
     Fence,
@@ -46,19 +41,13 @@ enum Stage {
     ForgetHere,
 }
 
-impl Round {
-    pub(super) fn new(number: u32) -> Round {
-        Round { number, ..Round::default() }
-    }
-}
-
 impl GarbageCollection {
     /// Asks members again that had not drained, and ends rounds that take too long.
     pub(super) fn advance_rounds(&mut self, core: &mut Core) {
         let led: Vec<Partition> = self.rounds.keys().copied().collect();
         for partition in led {
             let Some(round) = self.rounds.get_mut(&partition) else { continue };
-            if round.deadline.is_some_and(|deadline| deadline <= core.now.instant) {
+            if core.now.instant.since(round.started_at) >= ROUND_PATIENCE {
                 self.fail_round(core, partition);
             } else if !round.retry.is_empty() && round.retry_at <= core.now.instant {
                 let retry = std::mem::take(&mut round.retry);
@@ -67,13 +56,24 @@ impl GarbageCollection {
         }
     }
 
-    /// The keys are chosen. Announces the round to all members, and the keys to the owners.
-    pub(super) fn begin_agreement(&mut self, core: &mut Core, partition: Partition) {
+    /// Announces a round to all members, and its keys with their digests to the owners.
+    pub(super) fn start_round(&mut self, core: &mut Core, partition: Partition, keys: Vec<(Key, u64)>) {
         core.stats.rounds += 1;
-        if let Some(round) = self.rounds.get_mut(&partition) {
-            round.agreed = vec![true; round.keys.len()];
-            round.deadline = Some(core.now.instant + ROUND_PATIENCE);
-        }
+        let highest_known = self.backlogs.get(&partition).map_or(0, |backlog| backlog.highest_known);
+        let known = self.latest_round(core, partition);
+        // A leader that has restarted must not use a number twice, even if all members have forgotten the number.
+        let seconds = u32::try_from(core.now.wall.0 / 1_000).unwrap_or_default();
+        let round = Round {
+            number: highest_known.max(known).saturating_add(1).max(seconds),
+            stage: Stage::Agree,
+            agreed: vec![true; keys.len()],
+            keys,
+            unconfirmed: BTreeSet::new(),
+            retry: Vec::new(),
+            retry_at: core.now.instant,
+            started_at: core.now.instant,
+        };
+        self.rounds.insert(partition, round);
         self.enter_stage(core, partition, Stage::Agree);
     }
 
@@ -82,7 +82,6 @@ impl GarbageCollection {
         let members = view.members.iter().filter(|member| !member.is_removed).map(|member| member.node);
         let owners = view.layout.owners(partition);
         let asked: Vec<NodeId> = match stage {
-            Stage::Choose => unreachable!("a round begins with the choice of its keys"),
             Stage::Agree | Stage::Drain | Stage::Fence if !core.mutant.is(Mutant::OwnersOnly) => members.collect(),
             Stage::Agree | Stage::Drain | Stage::Fence | Stage::Retire => owners.collect(),
             Stage::Forget => owners.filter(|owner| *owner != view.me).collect(),
@@ -115,7 +114,6 @@ impl GarbageCollection {
     fn step_for(&self, core: &Core, partition: Partition, node: NodeId) -> Option<Collect> {
         let round = self.rounds.get(&partition)?;
         let step = match round.stage {
-            Stage::Choose => return None,
             Stage::Agree if core.view.layout.is_owner(node, partition) => CollectStep::Agree(round.keys.clone()),
             Stage::Agree => CollectStep::Agree(Vec::new()),
             Stage::Drain => CollectStep::Drain,
@@ -153,14 +151,14 @@ impl GarbageCollection {
             Ok(PeerResponse::Collected(confirmed)) if confirmed == [true] => {}
             Ok(PeerResponse::Collected(confirmed)) if confirmed == [false] && round.stage == Stage::Drain => {
                 round.retry.push(from);
-                round.retry_at = core.now.instant + ROUND_AGAIN;
+                // Most members only wait for one write to the log. The longer it takes, the less often they are asked.
+                round.retry_at = core.now.instant + (core.now.instant.since(round.started_at) / 2).min(ROUND_AGAIN_MAX);
                 return;
             }
             response => {
-                if let (Ok(PeerResponse::Refused(Refused::Round(known))), Some(led)) =
-                    (response, self.led.get_mut(&partition))
-                {
-                    led.highest_known = led.highest_known.max(known);
+                if let Ok(PeerResponse::Refused(Refused::Round(known))) = response {
+                    let backlog = self.backlogs.entry(partition).or_default();
+                    backlog.highest_known = backlog.highest_known.max(known);
                 }
                 return self.fail_round(core, partition);
             }
@@ -174,37 +172,36 @@ impl GarbageCollection {
     fn on_step_done(&mut self, core: &mut Core, partition: Partition) {
         let Some(round) = self.rounds.get(&partition) else { return };
         let next = match round.stage {
-            Stage::Agree if !round.agreed.contains(&true) => return self.close_round(partition),
-            Stage::Choose | Stage::Agree if core.mutant.is(Mutant::NoFence) => Stage::Retire,
-            Stage::Choose | Stage::Agree => Stage::Drain,
+            Stage::Agree if !round.agreed.contains(&true) => return self.close_round(core, partition),
+            Stage::Agree if core.mutant.is(Mutant::NoFence) => Stage::Retire,
+            Stage::Agree => Stage::Drain,
             Stage::Drain => Stage::Fence,
             Stage::Fence => Stage::Retire,
             Stage::Retire => Stage::Forget,
             Stage::Forget => Stage::ForgetHere,
-            Stage::ForgetHere => return self.close_round(partition),
+            Stage::ForgetHere => return self.close_round(core, partition),
         };
         self.enter_stage(core, partition, next);
     }
 
-    /// A round is complete. Keys without agreement age anew, once all other tombstones of the same age are handled.
-    pub(super) fn close_round(&mut self, partition: Partition) {
+    /// Ends a complete round. Keys without agreement stay in the queue for a later sweep.
+    fn close_round(&mut self, core: &mut Core, partition: Partition) {
         let Some(round) = self.rounds.remove(&partition) else { return };
-        let Some(led) = self.led.get_mut(&partition) else { return };
-        for (_, digest) in &round.keys {
-            led.seen.remove(digest);
-        }
-        if round.keys.is_empty() || led.seen.is_empty() {
-            self.led.remove(&partition);
-        }
+        self.round_keys = (self.round_keys + ROUND_KEYS_STEP).min(ROUND_KEYS_MAX);
+        self.backlogs.entry(partition).or_default().has_failed |= round.agreed.contains(&false);
+        self.on_page_done(core, partition);
     }
 
-    /// A round has failed. The pause before the next round doubles.
+    /// Ends a failed round, and with it the sweeps of its partition.
     pub(super) fn fail_round(&mut self, core: &mut Core, partition: Partition) {
         let Some(round) = self.rounds.remove(&partition) else { return };
-        core.stats.rounds_ended += u64::from(round.stage != Stage::Choose);
-        if let Some(led) = self.led.get_mut(&partition) {
-            led.next = core.now.instant + led.pause;
-            led.pause = (2 * led.pause).min(ROUND_PAUSE_MAX);
+        core.stats.rounds_ended += 1;
+        if round.stage == Stage::Agree || round.stage == Stage::Forget {
+            self.round_keys = (self.round_keys / 2).max(ROUND_KEYS_STEP);
         }
+        let backlog = self.backlogs.entry(partition).or_default();
+        backlog.has_failed = true;
+        backlog.cancel_sweeps();
+        self.on_page_done(core, partition);
     }
 }

@@ -6,10 +6,9 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key};
 
 use super::GarbageCollection;
-use crate::background_work::BackgroundWork;
-use crate::budget::SET_COST;
-use crate::causality::VersionSet;
-use crate::config::{DROPPED_FOR, RETIRED_FOR, ROUND_IN_FLIGHT};
+use super::clock::millis;
+use crate::causality::{Version, VersionSet};
+use crate::config::{CLOCK_SKEW_MAX, DROPPED_FOR, RETIRED_FOR, ROUND_LOADS_MAX, ROUND_LOADS_MIN};
 use crate::core::Core;
 use crate::core::keys::State;
 use crate::core::served::Served;
@@ -180,8 +179,11 @@ impl GarbageCollection {
 
     /// Looks at the next keys, and responds once all are done.
     fn advance_step(&mut self, core: &mut Core, partition: Partition, round: u32) {
+        let other_loads = core.reads.loads().saturating_sub(self.loads);
+        let room = ROUND_LOADS_MAX.max(other_loads).saturating_sub(self.loads);
         let Some((pending, keys)) = self.pending_step(partition, round) else { return };
-        while pending.next < keys.len() && pending.in_flight < ROUND_IN_FLIGHT {
+        let in_flight_before = pending.in_flight;
+        while pending.next < keys.len() && pending.in_flight < ROUND_LOADS_MIN.max(in_flight_before + room) {
             let at = pending.next;
             let (key, digest) = &keys[at];
             pending.next += 1;
@@ -200,7 +202,9 @@ impl GarbageCollection {
                 },
             }
         }
-        if pending.next == keys.len() && pending.in_flight == 0 {
+        let is_done = pending.next == keys.len() && pending.in_flight == 0;
+        self.loads += pending.in_flight - in_flight_before;
+        if is_done {
             self.end_step(core, partition);
         }
     }
@@ -236,14 +240,20 @@ impl GarbageCollection {
         at: usize,
         found: Result<State, Unreadable>,
     ) {
+        self.loads -= 1;
+        let grace = millis(self.grace);
         let Some((pending, keys)) = self.pending_step(partition, round) else { return };
         let (key, agreed) = &keys[at];
         let is_at_rest = core.owns(partition) && !core.keys.is_busy(key) && !core.hints.has_hint(key);
         // Each owner decides by itself whether the values have expired.
         let now = core.cluster_time();
         let is_over = |set: &VersionSet| set.expires_at().is_some_and(|expires_at| expires_at <= now);
-        pending.flags[at] =
-            is_at_rest && matches!(&found, Ok(Some(set)) if digest(key, set) == *agreed && is_over(set));
+        // The leader's queue lists a key with values by their expiry, but a tombstone beside them may be younger.
+        let recent = now.moved(1 - grace)..now.moved(millis(CLOCK_SKEW_MAX));
+        let is_young = |version: &Version| version.is_tombstone() && recent.contains(&version.written_at);
+        let is_leader = pending.request.reply_to.is_none();
+        let is_due = |set: &VersionSet| is_over(set) && !(is_leader && set.versions().iter().any(is_young));
+        pending.flags[at] = is_at_rest && matches!(&found, Ok(Some(set)) if digest(key, set) == *agreed && is_due(set));
         pending.in_flight -= 1;
         self.advance_step(core, partition, round);
     }
@@ -261,6 +271,7 @@ impl GarbageCollection {
 
     /// The round has handled a key that it was to drop.
     pub(crate) fn on_key_handled(&mut self, core: &mut Core, partition: Partition, round: u32) {
+        self.loads -= 1;
         let Some((pending, _)) = self.pending_step(partition, round) else { return };
         pending.in_flight -= 1;
         self.advance_step(core, partition, round);
@@ -311,7 +322,7 @@ fn drop_agreed(core: &mut Core, pending: &mut PendingStep, key: &Key, agreed: u6
     let Some(set) = newest.as_deref().filter(|set| is_at_rest && digest(key, set) == agreed) else { return newest };
     let change = Change::Drop { shift: LeafDelta::between(key, Some(set), None) };
     pending.append = core.append_state(key.clone(), None, change);
-    core.budget.charge(core.now.instant, BackgroundWork::Collection, SET_COST);
+    core.budget.charge_collected_key(core.now.instant);
     core.stats.tombstones_forgotten += 1;
     core.fences.retire(key.clone(), agreed, core.now.instant + DROPPED_FOR);
     None

@@ -1,5 +1,7 @@
 //! Garbage collection of tombstones, partition by partition, in rounds. No timer alone ever removes a tombstone. If all
 //! values of a key have expired, the key is removed like a tombstone. Each owner first checks the expiry by itself.
+//! The keys of a round come from a queue in the leader's store ([`sweep`]), once they have been dead for the grace
+//! period ([`clock`]).
 //!
 //! ```text
 //!   leader: the partition's first owner        every member                   every owner
@@ -39,23 +41,30 @@
 //! new version may be created where the set was dropped, and meet the tombstone elsewhere. The two become siblings, and
 //! readers see no difference. Actors stay valid too: all that they claim to have seen of the key was seen, and is gone.
 
-mod candidates;
+mod clock;
 mod expired;
 mod member;
 mod leader;
+mod sweep;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use candidates::LedPartition;
-use expired::ExpiredValues;
+use clock::{AgingClock, millis};
 use leader::Round;
 use member::KnownRound;
 use sloop_wire::ring::Partition;
-use sloop_wire::types::Instant;
+use sloop_wire::types::{Instant, WallTime};
+use sweep::Backlog;
 
+use super::config::{CLOCK_FLUSH_PERIOD_MIN, ROUND_KEYS_MAX};
 use super::core::Core;
+use super::io::Effect;
+use super::mutants::Mutant;
 use super::peer::Collect;
+
+/// How often a core forgets what has timed out, and hands its clock to the store.
+const HOUSEKEEPING_PERIOD: Duration = Duration::from_secs(1);
 
 /// What a core knows of rounds: those that it leads, and what it has promised in the rounds of other leaders.
 /// [`core::fences`](super::core::fences) holds what other parts of the core must know of them.
@@ -63,35 +72,116 @@ use super::peer::Collect;
 pub(super) struct GarbageCollection {
     /// Tombstones stay for at least this long.
     grace: Duration,
+    clock: AgingClock,
+    started_at: Instant,
     /// The latest round of each partition in which this core has taken part since its start.
     known_rounds: BTreeMap<Partition, KnownRound>,
-    /// Partitions that this core leads, and in which it has found tombstones.
-    led: BTreeMap<Partition, LedPartition>,
-    /// Partitions of the last survey that hold tombstones, and were not handled since.
-    candidates: BTreeSet<Partition>,
+    /// Number of keys that this core is loading for these rounds.
+    loads: usize,
+    backlogs: BTreeMap<Partition, Backlog>,
+    /// Partitions that the core has yet to visit in this period, and when it visits the next one.
+    unvisited: Vec<Partition>,
+    next_visit: Instant,
+    visit_interval: Duration,
+    /// The earliest time of death in the partitions that this core leads, as of the last housekeeping.
+    earliest_death: Option<WallTime>,
+    /// Partitions that have a page to read, in the order of their turns.
+    waiting: VecDeque<Partition>,
+    /// Number of pages in progress. Each is being read, or is in `rounds` or in `dropping`.
+    pages: usize,
     rounds: BTreeMap<Partition, Round>,
+    /// Number of keys in each partition whose expired values are being dropped.
+    dropping: BTreeMap<Partition, usize>,
+    /// Maximum number of keys in the next round. It shrinks when rounds fail, since an owner with a slow disk or large
+    /// values may need more time for a large round than a request has.
+    round_keys: usize,
     /// Steps that this core has to take in rounds that it leads.
     pub(super) own_steps: VecDeque<Collect>,
-    next_survey: Instant,
-    /// Whether there is no room to track the age of more tombstones.
-    is_crowded: bool,
-    expired: ExpiredValues,
+    next_housekeeping: Instant,
+    /// When the clock next needs a flush, if dead keys wait. `None` while the store has no clock at all.
+    next_clock_flush: Option<Instant>,
 }
 
 impl GarbageCollection {
-    /// No round is known yet. Tombstones stay for at least `grace`.
-    pub(super) fn new(grace: Duration) -> GarbageCollection {
-        GarbageCollection { grace, ..GarbageCollection::default() }
+    /// No round is known yet. Tombstones stay for at least `grace`. `saved_clock` is the last time of
+    /// [`Effect::SaveClock`] that the store has.
+    pub(super) fn new(now: Instant, grace: Duration, saved_clock: Option<WallTime>) -> GarbageCollection {
+        GarbageCollection {
+            grace,
+            clock: AgingClock::new(grace, saved_clock),
+            round_keys: ROUND_KEYS_MAX,
+            started_at: now,
+            next_clock_flush: saved_clock.and(Some(now + CLOCK_FLUSH_PERIOD_MIN.max(grace / 16))),
+            ..GarbageCollection::default()
+        }
     }
 
-    /// Number of rounds and scans in flight, and of keys that this core has made a promise about.
+    /// Advances the rounds that this core leads, and starts the work that has become due.
+    pub(super) fn on_tick(&mut self, core: &mut Core) {
+        self.note_new_entries(core);
+        if core.view.epoch > 0 && core.view.clock.is_certain {
+            self.clock.observe(core.now.instant, core.cluster_time());
+        }
+        self.advance_rounds(core);
+        self.visit_partitions(core);
+        self.read_pages(core);
+        if core.now.instant >= self.next_housekeeping {
+            self.next_housekeeping = core.now.instant + HOUSEKEEPING_PERIOD;
+            core.fences.restore_old(core.now.instant);
+            for known_round in self.known_rounds.values_mut() {
+                known_round.forget_keys_after(core.now.instant);
+            }
+            self.earliest_death = self.find_earliest_death(core);
+            self.save_clock(core);
+        }
+    }
+
+    /// Number of pages in progress, and of keys that this core has made a promise about.
     pub(super) fn in_flight(&self) -> usize {
-        self.active() + self.known_rounds.values().map(|known| known.keys.len()).sum::<usize>()
+        self.pages + self.known_rounds.values().map(|known| known.keys.len()).sum::<usize>()
     }
 
-    /// Number of rounds and scans in flight.
-    fn active(&self) -> usize {
-        self.rounds.len() + self.led.values().filter(|led| led.found_at.is_none()).count()
+    /// Returns for how long the oldest dead key of the partitions that this core leads has been due.
+    pub(super) fn lag(&self, core: &Core) -> Duration {
+        let Some(earliest) = self.earliest_death else { return Duration::ZERO };
+        Duration::from_millis(core.cluster_time().0.saturating_sub(earliest.0)).saturating_sub(self.grace)
+    }
+
+    /// Returns the latest time of death whose grace period is over. A node that is cut off cannot tell, since its own
+    /// clock may be wrong.
+    fn horizon(&self, core: &Core) -> Option<WallTime> {
+        if !core.view.clock.is_certain {
+            return None;
+        }
+        Some(self.clock.time(core.now.instant)?.moved(-millis(self.grace)))
+    }
+
+    /// Hands the clock to the store. While dead keys wait, it must reach the disk even if nothing is written: otherwise
+    /// they would never age on a node that keeps crashing.
+    fn save_clock(&mut self, core: &mut Core) {
+        let Some(time) = self.clock.time(core.now.instant) else { return };
+        let flush = match (self.earliest_death, self.next_clock_flush) {
+            (None, _) => false,
+            (Some(_), None) => true,
+            (Some(death), Some(next)) => death <= core.cluster_time() && next <= core.now.instant,
+        };
+        if flush {
+            self.next_clock_flush = Some(core.now.instant + CLOCK_FLUSH_PERIOD_MIN.max(self.grace / 4));
+        }
+        core.effects.push(Effect::SaveClock { time, flush });
+    }
+
+    /// Whether all members respond, all owners have their data, and no layout change is in flight.
+    fn is_settled(&self, core: &Core) -> bool {
+        let view = &core.view;
+        let waits_for_all = !core.mutant.is(Mutant::TombstoneTimer) && !core.mutant.is(Mutant::OwnersOnly);
+        let responds = |node| node == view.me || core.is_reachable(node) || !waits_for_all;
+        let is_placed = |node| view.member(node).is_some_and(|member| !member.is_removed);
+        0 < view.epoch
+            && view.change.is_none()
+            && !core.stopped
+            && view.members.iter().all(|member| member.is_removed || responds(member.node))
+            && view.layout.rows().iter().all(|row| is_placed(row.node) && view.has_its_data(&view.layout, row.node))
     }
 
     /// The latest round of a partition that this core knows of, from a leader, or from a peer that refused an older

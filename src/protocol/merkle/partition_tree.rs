@@ -13,6 +13,7 @@ use sloop_wire::types::{Key, WallTime};
 
 use crate::causality::VersionSet;
 use crate::digest::Digest;
+use crate::gc_queue::{Death, Queue};
 
 /// Leaves of one partition's tree. 1,024 such trees take 512 KiB, which fit into the cache of a core, and are a small
 /// part of a flush. With 10,000,000 keys, a leaf covers 150.
@@ -29,7 +30,7 @@ pub struct PartitionLeaf(pub u8);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct LeafSet(pub u64);
 
-/// How a write changes its leaf, and the summary of its partition.
+/// How a write changes its leaf, the summary of its partition, and the garbage collection queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct LeafDelta {
     /// XOR of the key's digests before and after the write.
@@ -40,6 +41,8 @@ pub struct LeafDelta {
     pub after: Content,
     /// Change in bytes of keys and sets.
     pub bytes: i64,
+    /// The time under which a garbage collection queue listed the key before the write; 0 if none did.
+    pub queued_at: WallTime,
 }
 
 /// What a key holds.
@@ -175,6 +178,15 @@ impl Content {
             Some(Some(_)) => Content::Expiring,
         }
     }
+
+    /// The garbage collection queue that lists a key with this content.
+    pub fn queue(self) -> Option<Queue> {
+        match self {
+            Content::Nothing | Content::Lasting => None,
+            Content::Expiring => Some(Queue::Expiring),
+            Content::Tombstones => Some(Queue::Tombstones),
+        }
+    }
 }
 
 impl LeafDelta {
@@ -186,8 +198,19 @@ impl LeafDelta {
             (digest_under(hash, set), bytes)
         };
         let (was, is) = (before.map_or((0, 0), measured), after.map_or((0, 0), measured));
-        let (before, after) = (Content::of(before), Content::of(after));
-        LeafDelta { digest: was.0 ^ is.0, before, after, bytes: is.1 - was.1 }
+        let mut delta = LeafDelta {
+            digest: was.0 ^ is.0,
+            before: Content::of(before),
+            after: Content::of(after),
+            bytes: is.1 - was.1,
+            queued_at: WallTime(0),
+        };
+        if delta.before.queue().is_some()
+            && let Some(death) = before.and_then(Death::of)
+        {
+            delta.queued_at = death.at;
+        }
+        delta
     }
 }
 

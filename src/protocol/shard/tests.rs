@@ -77,6 +77,8 @@ impl World {
                 | Effect::Compare(_)
                 | Effect::Restored { .. }
                 | Effect::CheckTree { .. }
+                | Effect::ReadQueue(_)
+                | Effect::SaveClock { .. }
                 | Effect::Reached { .. } => {
                     unreachable!("a node alone asks nobody")
                 }

@@ -103,6 +103,7 @@ impl Core {
                 }
             }
             Finished::Scanned { scan, page } => self.feed(Input::Scanned { scan, page }),
+            Finished::QueueRead { partition, page } => self.feed(Input::QueueRead { partition, page }),
             Finished::Flushed { outcome, took } => self.on_flushed(outcome, took),
         }
     }

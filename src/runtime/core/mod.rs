@@ -367,6 +367,8 @@ impl Core {
                 let newer = self.parts.engine.newer_than_tree(&of);
                 self.hand_over(Job::Scan { scan, of, newer });
             }
+            Effect::ReadQueue(range) => self.hand_over(Job::ReadQueue(self.parts.engine.read_queue(range))),
+            Effect::SaveClock { time, flush } => self.parts.engine.save_clock(time, flush),
             Effect::Reached { stamp, step } => {
                 // If the channel is full, the core repeats this later.
                 let _ = self.parts.notices.try_send(Notice::Reached { core: self.parts.id, stamp, step });

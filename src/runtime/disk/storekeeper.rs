@@ -10,9 +10,10 @@ use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
 use sloop_protocol::causality::VersionSet;
+use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::ids::ScanId;
 use sloop_protocol::io::{Scan, ScanPage, Unreadable};
-use sloop_store::{Flush, KeyState, Place};
+use sloop_store::{Flush, KeyState, Place, QueueRead};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key};
 
@@ -28,6 +29,8 @@ pub enum Job {
     Fetch(Vec<Key>),
     /// Read a page of sets. `newer` are the sets in memory that the tree may lack, by key.
     Scan { scan: ScanId, of: Scan, newer: Vec<KeyState> },
+    /// Read a page of a garbage collection queue.
+    ReadQueue(QueueRead),
     /// Write a flush to the tree.
     Flush(Arc<Flush>),
     /// The core has ended.
@@ -43,6 +46,8 @@ pub enum Finished {
     Fetched { fetched: Vec<Fetched>, took: Duration },
     /// A page of sets.
     Scanned { scan: ScanId, page: Result<ScanPage, Unreadable> },
+    /// A page of a garbage collection queue.
+    QueueRead { partition: Partition, page: Result<QueuePage, Unreadable> },
     /// A flush has ended. An error says whether the disk is full.
     Flushed { outcome: Result<(), bool>, took: Duration },
 }
@@ -81,6 +86,7 @@ impl Storekeeper {
             match job {
                 Job::Fetch(keys) => self.fetch(keys),
                 Job::Scan { scan, of, newer } => self.scan(scan, of, newer, &mut later),
+                Job::ReadQueue(read) => self.read_queue(read),
                 Job::Flush(flush) => self.write_flush(flush, &mut later),
                 Job::End => return,
             }
@@ -93,6 +99,7 @@ impl Storekeeper {
         for job in self.jobs.try_iter() {
             match job {
                 Job::Fetch(keys) => self.fetch(keys),
+                Job::ReadQueue(read) => self.read_queue(read),
                 long => later.push_back(long),
             }
         }
@@ -113,6 +120,12 @@ impl Storekeeper {
             Err(error) => Err(self.unreadable(partition, &error)),
         };
         (self.on_finished)(Finished::Scanned { scan, page });
+    }
+
+    fn read_queue(&self, read: QueueRead) {
+        let partition = read.partition();
+        let page = self.lsm.read_queue(read).map_err(|error| self.unreadable(partition, &error));
+        (self.on_finished)(Finished::QueueRead { partition, page });
     }
 
     fn fetch(&self, keys: Vec<Key>) {
@@ -179,6 +192,7 @@ impl Storekeeper {
             }
             match self.jobs.recv_timeout(WAIT) {
                 Ok(Job::Fetch(keys)) => self.fetch(keys),
+                Ok(Job::ReadQueue(read)) => self.read_queue(read),
                 Ok(Job::End) | Err(flume::RecvTimeoutError::Disconnected) => {
                     later.push_front(Job::End);
                     return false;

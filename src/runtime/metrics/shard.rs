@@ -91,7 +91,7 @@ const LABELLED_COUNTERS: [LabelledRow; 35] = [
     (ROUNDS, ROUNDS_HELP, ("outcome", "abandoned"), |stats| stats.rounds_ended),
 ];
 
-const GAUGES: [Row<Stats>; 12] = [
+const GAUGES: [Row<Stats>; 13] = [
     ("sloop_dedup_operations", "Replaced operations that the core remembers.", |stats| stats.operations),
     (
         "sloop_dedup_window_seconds",
@@ -118,6 +118,9 @@ const GAUGES: [Row<Stats>; 12] = [
     ("sloop_transfers", "Transfers of the layout change in progress.", |stats| stats.transfers),
     ("sloop_transfers_left", "Transfers that are not done.", |stats| stats.transfers_left),
     ("sloop_cleanup_partitions", "Partitions no longer owned that still have keys.", |stats| stats.leftover_partitions),
+    ("sloop_tombstone_collection_lag_seconds", "How long the oldest dead key has been due for collection.", |stats| {
+        stats.collection_lag_seconds
+    }),
 ];
 
 /// Gauges of the data that the core holds.

@@ -163,6 +163,7 @@ impl Node {
                 hints_bytes_max: memory.hints_bytes_max,
                 hedge_percent: config.hedge_percent,
                 tombstone_grace: config.tombstone_grace,
+                saved_clock: entries.clock,
                 mutant: ActiveMutant::NONE,
             };
             let mut engine = Engine::new(engine_config(&memory, ring, LogId { start, core: id }), spares, trees);

@@ -17,7 +17,7 @@ use sloop_store::wal::{Replay, SegmentFile, SegmentId, SpareSegment};
 use sloop_store::{Flush, Known, Place};
 use sloop_wire::limits::PARTITIONS;
 use sloop_wire::ring::{Cores, Ring};
-use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId};
+use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId, WallTime};
 
 use super::config::{NodeConfig, StartError, Torn};
 use super::memory::Memory;
@@ -103,6 +103,8 @@ pub struct Entries {
     pub merkle_trees: MerkleTrees,
     pub operations: LoadedOperations,
     pub hints: Vec<(Key, Hint)>,
+    /// The time by which dead keys aged before this start.
+    pub clock: Option<WallTime>,
 }
 
 impl Entries {
@@ -111,6 +113,7 @@ impl Entries {
             merkle_trees: lsm.merkle_trees()?,
             operations: lsm.operations(cores, memory.operations_max)?,
             hints: lsm.hints()?.into_iter().map(|(place, hint)| (place.key, hint)).collect(),
+            clock: lsm.known()?.clock,
         })
     }
 }

@@ -21,13 +21,14 @@ use fjall::{Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, Pers
 use rustix::process::{Resource, getrlimit};
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::codec::sets;
+use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::io::{Hint, Scan, ScanPage};
 use sloop_protocol::merkle::{MerkleTree, MerkleTrees, PartitionLeaf};
 use sloop_protocol::scan::Scanner;
 use sloop_store::flush::{Flush, KeyState};
-use sloop_store::keyspace;
 use sloop_store::keyspace::{KeyspaceError, Known, Place};
 use sloop_store::operations::LoadedOperations;
+use sloop_store::{QueueRead, keyspace};
 use sloop_wire::ring::{Cores, Partition, Ring};
 use sloop_wire::types::Key;
 
@@ -351,6 +352,18 @@ impl Lsm {
         }
         let _full = newer.try_for_each(|newer| scanner.take(newer.key, newer.set));
         Ok(Some(scanner.end()))
+    }
+
+    /// Completes a read of a garbage collection queue.
+    ///
+    /// # Errors
+    /// [`LsmError`].
+    pub fn read_queue(&self, read: QueueRead) -> Result<QueuePage, LsmError> {
+        let stored = self.data.range(read.stored_keys()).map(|entry| {
+            let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
+            keyspace::decode_queued(&key, &value).map_err(|cause| self.foreign(cause))
+        });
+        read.finish(stored)
     }
 
     /// Returns all sets as they are now, by place. Later writes do not change the result.

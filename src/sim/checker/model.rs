@@ -155,6 +155,8 @@ pub(crate) struct AboutPartition {
 pub(crate) struct Found {
     pub sets: BTreeMap<Key, Arc<VersionSet>>,
     pub trees: MerkleTrees,
+    /// Whether the garbage collection queues differ from those of the sets.
+    pub has_wrong_queues: bool,
     pub hints: Vec<(Key, Hint)>,
 }
 

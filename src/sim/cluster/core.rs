@@ -15,7 +15,7 @@ use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_protocol::shard::Shard;
 use sloop_store::engine::{Engine, Lookup, Refusal};
 use sloop_store::wal::{Life as LogLife, LogWrite, SegmentId};
-use sloop_store::{KeyState, Place as StorePlace};
+use sloop_store::{KeyState, Place as StorePlace, QueueRead};
 use sloop_wire::frame::{CallId, Frame};
 use sloop_wire::limits::DEADLINE_MAX;
 use sloop_wire::message::{Answer, Call, Failure, Outcome, Request};
@@ -135,6 +135,7 @@ impl Core {
             CoreEvent::Fetched(key) => self.on_fetched(key, store, env),
             CoreEvent::Scrubbed(partition) => self.on_scrubbed(partition, store, env),
             CoreEvent::Scanned(scan, of, newer) => self.on_scanned(scan, *of, newer, store, env),
+            CoreEvent::QueueRead(read) => self.on_queue_read(read, store, env),
             CoreEvent::View(view) => {
                 let is_first = self.shard.view().epoch == 0;
                 self.feed(Input::View(view), env);
@@ -389,6 +390,14 @@ impl Core {
         self.feed(Input::Scanned { scan, page }, env);
     }
 
+    fn on_queue_read(&mut self, read: Box<QueueRead>, store: &Store, env: &mut Env) {
+        if store.hangs {
+            return env.after(TICK_IDLE, Event::Core(self.place, CoreEvent::QueueRead(read)));
+        }
+        let partition = read.partition();
+        self.feed(Input::QueueRead { partition, page: Ok(store.tree.read_queue(*read)) }, env);
+    }
+
     /// Sets of a partition cannot be read. Blocks are damaged only on nodes that share their data with others.
     fn on_damage(&mut self, partition: Partition, env: &mut Env) {
         self.engine.set_damaged(partition);
@@ -429,6 +438,12 @@ impl Core {
                 let took = env.config.read_time(&mut env.random);
                 env.after(took, Event::Core(self.place, CoreEvent::Scanned(scan, Box::new(of), newer)));
             }
+            Effect::ReadQueue(range) => {
+                let read = Box::new(self.engine.read_queue(range));
+                let took = env.config.read_time(&mut env.random);
+                env.after(took, Event::Core(self.place, CoreEvent::QueueRead(read)));
+            }
+            Effect::SaveClock { time, flush } => self.engine.save_clock(time, flush),
             Effect::Reached { stamp, step } => {
                 env.coverage.reached(step);
                 self.notify_members(MembersEvent::Reached(self.place.core, stamp, step), env);

@@ -253,6 +253,7 @@ impl Node {
             hints_bytes_max: HINTS_BYTES_MIN,
             hedge_percent: HEDGE_PERCENT,
             tombstone_grace: env.config.tombstone_grace,
+            saved_clock: self.store.tree.known().clock,
             mutant: env.mutant,
         };
         Shard::new(env.clocks(self.at).instant, shard_config)
@@ -272,7 +273,12 @@ impl Node {
         };
         let hints = self.kept(keyspace::hint_prefix(), keyspace::decode_hint);
         let hints = hints.into_iter().map(|(place, hint)| (place.key, hint)).collect();
-        Found { sets: tree.places().into_iter().map(read).collect(), trees: tree.merkle_trees(), hints }
+        Found {
+            sets: tree.places().into_iter().map(read).collect(),
+            trees: tree.merkle_trees(),
+            has_wrong_queues: !tree.queues_match_sets(),
+            hints,
+        }
     }
 
     /// The decoded entries of the tree whose keys have this prefix.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::codec::sets;
+use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::io::{Scan, ScanPage, Unreadable};
 use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
 use sloop_protocol::scan::Scanner;
@@ -16,6 +17,7 @@ use sloop_wire::types::Key;
 
 use super::Rng;
 use crate::flush::{Flush, KeyState};
+use crate::gc_queue::QueueRead;
 use crate::keyspace;
 use crate::keyspace::{Known, Place};
 
@@ -99,6 +101,31 @@ impl Tree {
         Ok(scanner.end())
     }
 
+    /// Completes a read of a garbage collection queue.
+    ///
+    /// # Panics
+    /// If an entry cannot be decoded.
+    pub fn read_queue(&self, read: QueueRead) -> QueuePage {
+        let stored = self.entries.range(read.stored_keys()).map(|(key, value)| keyspace::decode_queued(key, value));
+        read.finish(stored).expect("a flush encoded it")
+    }
+
+    /// Whether the garbage collection queues have exactly the entries of the sets.
+    pub fn queues_match_sets(&self) -> bool {
+        self.entries(keyspace::queue_prefix()).eq(&self.queues_of_sets())
+    }
+
+    fn queues_of_sets(&self) -> BTreeMap<Vec<u8>, Bytes> {
+        let mut entries = BTreeMap::new();
+        for place in self.places() {
+            let set = self.get(&place).expect("a flush encoded it");
+            if let Some((key, value)) = set.and_then(|set| keyspace::queue_entry(&place, &set)) {
+                entries.insert(key, Bytes::copy_from_slice(&value));
+            }
+        }
+        entries
+    }
+
     /// Leaves out the sets of these partitions, as a repair of the real tree does. Sets for which there are hints stay,
     /// if they are not `damaged`.
     ///
@@ -126,6 +153,8 @@ impl Tree {
             self.entries.remove(&keyspace::tree_key(*partition));
         }
         trees.trees().for_each(|(partition, tree)| self.put_tree(partition, tree));
+        self.entries.retain(|key, _| !key.starts_with(&keyspace::queue_prefix()));
+        self.entries.append(&mut self.queues_of_sets());
     }
 
     /// The Merkle tree of a partition, and the one of the sets that are there.

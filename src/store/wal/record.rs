@@ -14,14 +14,16 @@
 //! kind 6, drop:       key length u16, key, leaf delta                 the key's set is deleted
 //! kind 7, replaced:   key length u16, key, replacements               these operations on the key were replaced
 //!
-//! leaf delta:         digest u64, contents u4, length u4, bytes       the change to the partition's Merkle tree
+//! leaf delta:         digest u64, contents u4, length u4, bytes,      the change to the partition's Merkle tree
+//!                     [queued at varint]                              and to its garbage collection queues
 //! ```
 //! Integers are little-endian. `wire::sets` encodes the set and the replacements. `counted` is 1 if the hint counted
 //! towards W.
 //!
 //! In a leaf delta, `contents` says what the key held before (2 bits) and after (the next 2 bits): 0 nothing, 1 a value
 //! that never expires, 2 values that all expire, 3 only tombstones. The upper half of the byte has the length of
-//! `bytes`. The lowest bit of `bytes` is the sign. Most leaf deltas take ten bytes, and none takes more than 17.
+//! `bytes`. The lowest bit of `bytes` is the sign. `queued at` follows if the key held contents 2 or 3 before.
+//! Without it, most leaf deltas take ten bytes, and none takes more than 17.
 //!
 //! The checksum covers the life of the segment, the length, and everything from the sequence number on. A statement
 //! repeats its life and log, so that recovery can trust it even if the header of the segment is damaged.
@@ -33,8 +35,8 @@ use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Append, Change, Hint};
 use sloop_protocol::merkle::{Content, LeafDelta};
 use sloop_wire::limits::KEY_BYTES_MAX;
-use sloop_wire::reader::put_bytes16;
-use sloop_wire::types::{CoreId, Key, NodeId};
+use sloop_wire::reader::{put_bytes16, put_varint};
+use sloop_wire::types::{CoreId, Key, NodeId, WallTime};
 use sloop_wire::{Reader, WireError};
 
 use super::segment::Life;
@@ -219,7 +221,9 @@ fn get_leaf_delta(from: &mut Reader) -> Result<LeafDelta, WireError> {
     for at in 0..length {
         bytes |= u64::from(from.u8("bytes of a leaf delta")?) << (8 * at);
     }
-    Ok(LeafDelta { digest, before, after, bytes: (bytes >> 1).cast_signed() ^ -(bytes & 1).cast_signed() })
+    let bytes = (bytes >> 1).cast_signed() ^ -(bytes & 1).cast_signed();
+    let queued_at = WallTime(if before.queue().is_some() { from.varint("queue time of a leaf delta")? } else { 0 });
+    Ok(LeafDelta { digest, before, after, bytes, queued_at })
 }
 
 /// What a key holds, by its two bits.
@@ -233,12 +237,15 @@ fn content_bits(content: Content) -> u8 {
     CONTENTS.iter().position(|other| *other == content).expect("the list has them all") as u8
 }
 
-fn put_leaf_delta(out: &mut Vec<u8>, LeafDelta { digest, before, after, bytes }: LeafDelta) {
+fn put_leaf_delta(out: &mut Vec<u8>, LeafDelta { digest, before, after, bytes, queued_at }: LeafDelta) {
     let bytes = (bytes.cast_unsigned() << 1) ^ (bytes >> 63).cast_unsigned();
     let length = 8 - bytes.leading_zeros() / 8;
     out.put_u64_le(digest);
     out.put_u8(content_bits(before) | content_bits(after) << 2 | (length as u8) << 4);
     out.put_uint_le(bytes, length as usize);
+    if before.queue().is_some() {
+        put_varint(out, queued_at.0);
+    }
 }
 
 /// Encodes a record of the log.
@@ -339,7 +346,13 @@ mod tests {
         let put = shard.put_as("k", b"v", &VersionSet::default(), "op");
         let beside = shard.put_beside("k", b"w", &state(&put));
         let (target, counted) = (NodeId(LIFE.0), true);
-        let shift = LeafDelta { digest: 5, before: Content::Tombstones, after: Content::Nothing, bytes: -0x0102 };
+        let shift = LeafDelta {
+            digest: 5,
+            before: Content::Tombstones,
+            after: Content::Nothing,
+            bytes: -0x0102,
+            queued_at: WallTime(9),
+        };
         shard.append("k", Change::Delivered { target: NodeId(1) });
         let hint = Change::Hint(Hint { target, counted });
         let others =
@@ -358,7 +371,7 @@ mod tests {
             &format!("28000000 70805fd2 0200000000000000 03 {delta}"),
             "0c000000 4141cf2a 0400000000000000 04 0100 6b 0102030405060708 01",
             "0b000000 3c29202f 0500000000000000 05 0100 6b 0102030405060708",
-            "0e000000 82fdb14a 0600000000000000 06 0100 6b 0500000000000000 23 0302",
+            "0f000000 dbf95deb 0600000000000000 06 0100 6b 0500000000000000 23 0302 09",
             &format!("27000000 cc668b7b 0700000000000000 07 0100 6b 01000000 {replacement}"),
         ];
         assert_eq!(found, expected.map(|record| record.replace(' ', "")));
@@ -433,12 +446,14 @@ mod tests {
     fn every_leaf_delta_is_decoded_again_and_most_are_small() {
         for bytes in [0, 1, -1, 63, -64, 64, 255, -256, 1 << 20, i64::from(u32::MAX), i64::MAX, i64::MIN] {
             for (before, after) in (0..16).map(|bits: u8| (content(bits), content(bits >> 2))) {
-                let shift = LeafDelta { digest: u64::MAX - 5, before, after, bytes };
+                let (queued_at, time_bytes) = if before.queue().is_some() { (1 << 41, 6) } else { (0, 0) };
+                let shift = LeafDelta { digest: u64::MAX - 5, before, after, bytes, queued_at: WallTime(queued_at) };
                 assert_eq!(read(Change::Drop { shift }), Record::Drop { key: key("k"), shift });
                 let mut encoded = Vec::new();
                 put_leaf_delta(&mut encoded, shift);
-                assert!(encoded.len() <= 17);
-                assert!(encoded.len() <= 10 || !(-128..128).contains(&bytes), "{bytes} takes {}", encoded.len());
+                let length = encoded.len() - time_bytes;
+                assert!(length <= 17);
+                assert!(length <= 10 || !(-128..128).contains(&bytes), "{bytes} takes {length}");
             }
         }
         for head in [0x90, 0xf0] {

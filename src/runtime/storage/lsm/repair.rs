@@ -46,7 +46,8 @@ impl Lsm {
         let hinted: BTreeSet<&Place> =
             hints.iter().map(|(place, _)| place).filter(|place| lost.contains(&place.partition)).collect();
         let operations = self.readable(keyspace::operation_prefix(), keyspace::decode_operation_block)?;
-        let (closed, closed_below) = keyspace::closed_below_entry(self.known()?.closed_below);
+        let known = self.known()?;
+        let (closed, closed_below) = keyspace::closed_below_entry(known.closed_below);
         to.write_entries(|put| {
             for (place, Hint { target, counted }) in &hints {
                 put(&keyspace::hint_key(place, *target), Some(&[u8::from(*counted)]))?;
@@ -62,6 +63,9 @@ impl Lsm {
                     put(&place.set_key(), Some(&sets::encode_set(&set)))?;
                 }
             }
+            if let Some((key, value)) = known.clock.map(keyspace::clock_entry) {
+                put(&key, Some(&value))?;
+            }
             put(&closed, Some(&closed_below))?;
             for block in &operations {
                 let mut value = Vec::new();
@@ -75,7 +79,33 @@ impl Lsm {
                 put(&key, Some(&value))
             })
         })?;
+        to.build_queues(&trees)?;
         Ok(lost)
+    }
+
+    /// Builds the garbage collection queues from the sets, whose Merkle trees are `trees`. The old queues cannot be
+    /// copied: they may be damaged themselves, and list keys that are lost.
+    fn build_queues(&self, trees: &MerkleTrees) -> Result<(), LsmError> {
+        self.write_entries(|put| {
+            for (partition, tree) in trees.trees() {
+                if tree.sum().tombstones + tree.sum().expiring == 0 {
+                    continue;
+                }
+                let mut queued = Vec::new();
+                for entry in page_range(partition, b"", None).into_iter().flat_map(|range| self.data.range(range)) {
+                    let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
+                    let place = Place::from_set_key(&key).map_err(|cause| self.foreign(cause))?;
+                    if let Some(set) = self.decode_or_skip(&place.key, &value) {
+                        queued.extend(keyspace::queue_entry(&place, &set));
+                    }
+                }
+                queued.sort_unstable();
+                for (key, value) in queued {
+                    put(&key, Some(&value))?;
+                }
+            }
+            Ok(())
+        })
     }
 
     fn copy_partition(&self, partition: Partition, put: super::Put) -> Result<(), LsmError> {
@@ -129,6 +159,23 @@ mod tests {
         let mut places: Vec<_> = (0..3_000).map(&mut place).collect();
         places.sort_by(|one, other| one.0.cmp(&other.0));
         places
+    }
+
+    #[test]
+    fn a_repair_rebuilds_the_garbage_collection_queues() {
+        let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let mut places = places();
+        for (_, set) in places.iter_mut().step_by(2) {
+            *set = set.without_values();
+        }
+        let (tree, repaired) = (lsm(old.path()), lsm(new.path()));
+        tree.write_flush(&samples::flush(ring(), places.clone()), || {}).unwrap();
+        let lost = tree.copy_readable(&repaired, ring(), [Partition(1)].into()).unwrap();
+
+        let deleted = places.iter().step_by(2).filter(|(place, _)| !lost.contains(&place.partition));
+        let expected: Vec<_> = deleted.map(|(place, _)| place.key.clone()).collect();
+        let queued = repaired.all(keyspace::queue_prefix(), keyspace::decode_queued).unwrap();
+        assert_eq!(queued.into_iter().map(|(position, _)| position.key).collect::<Vec<_>>(), expected);
     }
 
     #[test]

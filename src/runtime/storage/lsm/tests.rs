@@ -281,14 +281,9 @@ fn a_scan_names_only_keys_of_its_leaves_and_the_age_of_tombstones() {
     };
     let leaf = |key: &Key| PartitionLeaf::of(ring(), key);
     let leaves: LeafSet = [leaf(&sets[9].0), leaf(&sets[30].0)].into_iter().collect();
-    let named = |(key, set): &(Key, Arc<VersionSet>)| Name {
-        key: key.clone(),
-        digest: digest(key, set),
-        expires_at: set.expires_at(),
-    };
+    let named = |(key, set): &(Key, Arc<VersionSet>)| Name { key: key.clone(), digest: digest(key, set) };
     let expected: Vec<Name> = sets.iter().filter(|(key, _)| leaves.contains(leaf(key))).map(named).collect();
     let page = names(leaves, None, 100);
-    assert!(page.names.iter().any(|name| name.expires_at == Some(WallTime(0))));
     assert_eq!((page.names, page.next), (expected, None));
 
     let page = names(LeafSet::ALL, None, 10);

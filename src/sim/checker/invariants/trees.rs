@@ -1,4 +1,5 @@
-//! The Merkle trees of a node match the sets that it holds durably, at each start and at all times.
+//! The Merkle trees of a node match the sets that it holds durably, at each start and at all times. So do its
+//! garbage collection queues at each start.
 
 use std::sync::Arc;
 
@@ -75,6 +76,9 @@ fn restarted(model: &Model, node: NodeIndex, found: &Found) -> Checked {
             return problem(format!("n{node} finds {kept:?} for {partition:?}, and holds {held:?}"));
         }
     }
+    if found.has_wrong_queues {
+        return problem(format!("n{node} finds garbage collection queues that do not match its sets"));
+    }
     Ok(())
 }
 
@@ -96,6 +100,9 @@ mod tests {
         assert!(check(&found).is_err());
         found.trees.grow(ring, &key(), LeafDelta::between(&key(), None, Some(&whole)));
         assert_eq!(check(&found), Ok(()));
+        found.has_wrong_queues = true;
+        assert!(check(&found).is_err());
+        found.has_wrong_queues = false;
         found.trees.grow(ring, &key(), LeafDelta::between(&key(), None, Some(&whole)));
         assert!(check(&found).is_err(), "the tree counts the key twice");
     }

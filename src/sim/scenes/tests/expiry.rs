@@ -1,6 +1,10 @@
 //! Values that expire: all nodes use the same cluster time, and garbage-collect the values together.
 
+use sloop_protocol::background_work::BackgroundWork;
+use sloop_protocol::mutants::ActiveMutant;
+
 use super::holds;
+use crate::scenes::script::Script;
 
 #[test]
 fn a_value_expires_on_all_nodes_at_once_with_one_clock_an_hour_off() {
@@ -51,6 +55,57 @@ fn a_member_that_is_down_does_not_keep_expired_values_on_the_disks_of_the_others
          > wait until rest
          > copy k at owner3 -> nothing",
     );
+}
+
+#[test]
+fn expired_values_are_dropped_after_one_grace_period_while_a_member_is_down() {
+    holds(
+        "cluster nodes=3 age=20s
+         > put k 1 ttl=1s at owner1
+         > kill owner3
+         > wait 19s
+         > copy k at owner2 -> 1
+         > wait 10s
+         > copy k at owner1 -> !
+         > copy k at owner2 -> !",
+    );
+}
+
+#[test]
+fn values_survive_a_restart_with_a_clock_that_is_ahead() {
+    holds(
+        "cluster nodes=1 n=1 r=1 w=1 age=20s
+         > put k 1 ttl=600s at owner1
+         > wait 15s
+         > kill owner1
+         > clock of owner1 is 3600s ahead
+         > start owner1
+         > wait 18s
+         > get k at owner1 -> found nothing
+         > clock of owner1 is 0s ahead
+         > wait 30s
+         > get k at owner1 -> found 1",
+    );
+}
+
+/// The budget alone pays for one key per second.
+#[test]
+fn collection_keeps_up_with_writes_beyond_the_background_budget() {
+    let puts: String = (0..120).map(|i| format!("> put key{i} {i} ttl=1s at owner1 at once\n> wait 100ms\n")).collect();
+    let checks: String = (0..120).map(|i| format!("> copy key{i} at owner1 -> nothing\n")).collect();
+    holds(&format!("cluster nodes=3 age=4s rate=1024\n{puts}> wait 9s\n{checks}"));
+}
+
+#[test]
+fn idle_nodes_do_not_read_values_that_expire_later() {
+    let mut script = Script::begin(&["nodes=3", "age=2s"], ActiveMutant::NONE);
+    script.perform(&["put", "k", "1", "ttl=3600s", "at", "owner1"]);
+    let mut cost_after = |wait: &str| -> u64 {
+        script.perform(&["wait", wait]);
+        let stats = script.world.cluster.nodes.iter().flat_map(|node| node.stats());
+        stats.map(|stats| stats.background_bytes[BackgroundWork::Collection as usize]).sum()
+    };
+    assert_eq!(cost_after("5s"), cost_after("20s"));
 }
 
 /// The leader of a garbage collection drops its own copy last. A write that it coordinates meanwhile reads that copy.

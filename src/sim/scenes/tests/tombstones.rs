@@ -16,6 +16,48 @@ fn a_tombstone_is_collected_only_after_its_grace_period() {
 }
 
 #[test]
+fn collection_survives_restarts_within_the_grace_period() {
+    let restart = "> wait 8s\n> kill owner1 owner2 owner3\n> start owner1 owner2 owner3\n";
+    holds(&format!(
+        "cluster nodes=3 age=30s
+         > put k 1 at owner1
+         > delete k at owner2
+         {}> copy k at owner1 -> !
+         {}> copy k at owner1 -> nothing",
+        restart.repeat(3),
+        restart.repeat(3),
+    ));
+}
+
+#[test]
+fn forward_clock_jump_does_not_shorten_the_grace_period() {
+    holds(
+        "cluster nodes=1 n=1 r=1 w=1 age=30s
+         > delete k at owner1
+         > clock of owner1 is 3600s ahead
+         > wait 28s
+         > copy k at owner1 -> !
+         > wait 30s
+         > copy k at owner1 -> nothing",
+    );
+}
+
+#[test]
+fn tombstone_dated_in_the_future_is_collected() {
+    holds(
+        "cluster nodes=1 n=1 r=1 w=1 age=10s
+         > clock of owner1 is 3600s ahead
+         > wait 2s
+         > delete k at owner1
+         > clock of owner1 is 0s ahead
+         > wait 9s
+         > copy k at owner1 -> !
+         > wait 30s
+         > copy k at owner1 -> nothing",
+    );
+}
+
+#[test]
 fn a_clock_that_was_ahead_does_not_hold_tombstones_back() {
     // The leader learns a future round number from its peers, who forget it when they restart.
     holds(

@@ -1,0 +1,132 @@
+//! The clock by which dead keys age.
+//!
+//! Keys die by cluster time, which can jump: most clocks may be wrong at once, as after a power failure. A forward jump
+//! must neither shorten the grace period nor destroy values that have not really expired. So this clock follows a
+//! forward jump only after the node has run for a whole grace period, which gives operators time to correct the clocks.
+//! It follows a backward jump at once.
+//!
+//! A node cannot tell downtime from a jump. It saves this clock in its store, and after a restart accepts half a grace
+//! period of downtime at once. So an ordinary restart does not delay garbage collection.
+
+use std::time::Duration;
+
+use sloop_wire::types::{Instant, WallTime};
+
+/// Cluster time without recent forward jumps.
+#[derive(Debug, Default)]
+pub(super) struct AgingClock {
+    grace: Duration,
+    /// The time that the store had at the start, until the first sample.
+    saved: Option<WallTime>,
+    /// The sample that the clock runs from.
+    base: Option<Sample>,
+    /// The lowest sample since cluster time moved ahead of `base`, and when the clock may follow it.
+    jump: Option<(Sample, Instant)>,
+    /// The latest time that is plausible after the restart, and when this limit ends.
+    restart: Option<(Sample, Instant)>,
+}
+
+/// A reading of a clock, which advances with the monotonic clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Sample {
+    /// What the clock showed when the monotonic clock showed 0, in milliseconds since 1970.
+    zero_ms: i64,
+}
+
+impl Sample {
+    fn new(now: Instant, time: WallTime) -> Sample {
+        Sample { zero_ms: time.0.checked_signed_diff(now.0 / 1_000).unwrap_or(i64::MAX) }
+    }
+
+    fn time(self, now: Instant) -> WallTime {
+        WallTime(now.0 / 1_000).moved(self.zero_ms)
+    }
+}
+
+impl AgingClock {
+    /// Creates the clock. `saved` is its last time before the restart, if the store has one.
+    pub(super) fn new(grace: Duration, saved: Option<WallTime>) -> AgingClock {
+        AgingClock { grace, saved, ..AgingClock::default() }
+    }
+
+    /// Takes a sample of cluster time.
+    pub(super) fn observe(&mut self, now: Instant, cluster_time: WallTime) {
+        if let Some(saved) = self.saved.take() {
+            self.restart = Some((Sample::new(now, saved.moved(millis(self.grace / 2))), now + self.grace));
+        }
+        self.restart.take_if(|(_, until)| *until <= now);
+
+        let sample = Sample::new(now, cluster_time);
+        if self.base.is_none_or(|base| sample <= base) {
+            self.base = Some(sample);
+            self.jump = None;
+            return;
+        }
+        let (lowest, trusted_at) = self.jump.get_or_insert((sample, now + self.grace));
+        *lowest = sample.min(*lowest);
+        if *trusted_at <= now {
+            self.base = Some(*lowest);
+            self.jump = None;
+        }
+    }
+
+    /// Returns the time; `None` before the first sample.
+    pub(super) fn time(&self, now: Instant) -> Option<WallTime> {
+        let base = self.base?;
+        Some(self.restart.map_or(base, |(limit, _)| base.min(limit)).time(now))
+    }
+
+    /// Returns the time, assuming that cluster time was right when this node started.
+    pub(super) fn time_trusting_start(&self, now: Instant) -> Option<WallTime> {
+        Some(self.base?.time(now))
+    }
+}
+
+/// Converts a duration for [`WallTime::moved`].
+pub(super) fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GRACE: Duration = Duration::from_secs(100);
+
+    /// Feeds the clock one sample and returns its time. All numbers are seconds.
+    fn time_after(clock: &mut AgingClock, running: u64, cluster_time: u64) -> u64 {
+        let now = Instant(0) + Duration::from_secs(running);
+        clock.observe(now, WallTime(cluster_time * 1_000));
+        clock.time(now).unwrap().0 / 1_000
+    }
+
+    #[test]
+    fn follows_forward_jump_after_grace_period() {
+        let mut clock = AgingClock::new(GRACE, None);
+        assert_eq!(time_after(&mut clock, 0, 1_000), 1_000);
+        assert_eq!(time_after(&mut clock, 10, 5_010), 1_010);
+        assert_eq!(time_after(&mut clock, 109, 9_109), 1_109);
+        assert_eq!(time_after(&mut clock, 110, 9_110), 5_110, "the second jump is still recent");
+    }
+
+    #[test]
+    fn ignores_corrected_jump_and_follows_backward_jump() {
+        let mut clock = AgingClock::new(GRACE, None);
+        time_after(&mut clock, 0, 1_000);
+        time_after(&mut clock, 10, 5_010);
+        assert_eq!(time_after(&mut clock, 50, 1_050), 1_050);
+        assert_eq!(time_after(&mut clock, 120, 5_120), 1_120);
+        assert_eq!(time_after(&mut clock, 130, 500), 500);
+    }
+
+    #[test]
+    fn treats_long_downtime_as_jump() {
+        let restarted = || AgingClock::new(GRACE, Some(WallTime(1_000_000)));
+        assert_eq!(time_after(&mut restarted(), 0, 1_040), 1_040);
+
+        let mut clock = restarted();
+        assert_eq!(time_after(&mut clock, 0, 9_000), 1_050);
+        assert_eq!(time_after(&mut clock, 99, 9_099), 1_149);
+        assert_eq!(time_after(&mut clock, 100, 9_100), 9_100);
+    }
+}

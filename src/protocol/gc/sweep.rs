@@ -1,0 +1,284 @@
+//! Takes the keys that are due from the queues of the store ([`gc_queue`](crate::gc_queue)).
+//!
+//! The core visits its partitions one after the other, evenly spread over a period, so that a round covers many keys.
+//! It knows a lower bound of each queue from memory. Only if that bound is due does it *sweep* the queue: it reads the
+//! due entries page by page, and handles each page before it reads the next one. Partitions take turns between pages.
+//!
+//! A bound moves past an entry only when a later sweep finds the entry gone. So a key that was not collected, for
+//! whatever reason, is tried again, and no sweep has to skip the deleted entries of more than its predecessor.
+
+use std::time::Duration;
+
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Instant, WallTime};
+
+use super::GarbageCollection;
+use super::clock::millis;
+use crate::background_work::BackgroundWork;
+use crate::budget::QUESTION_COST;
+use crate::config::{
+    CLOCK_SKEW_MAX, DROPPED_VALUES_AT_ONCE, ROUND_PAUSE_MAX, ROUND_PAUSE_MIN, SWEEP_PERIOD_MAX, SWEEPS_AT_ONCE,
+};
+use crate::core::Core;
+use crate::gc_queue::{Queue, QueuePage, QueuePosition, QueueRange};
+use crate::io::{Effect, Unreadable};
+
+/// What a core knows of the queues of one partition.
+#[derive(Debug)]
+pub(super) struct Backlog {
+    /// For each queue, no entry is older than this, apart from those that `sweeps` have yet to read. `None` if there
+    /// are no other entries, and time 0 until the queue was read.
+    oldest: [Option<WallTime>; Queue::ALL.len()],
+    /// Sweeps that have pages left to read. The last one runs first.
+    sweeps: Vec<Sweep>,
+    /// Whether the partition waits for its turn, or has a page in progress.
+    is_sweeping: bool,
+    /// Whether the current sweeps have left a key behind.
+    pub(super) has_failed: bool,
+    /// No round starts before this time.
+    paused_until: Instant,
+    /// The pause after the next failure.
+    pause: Duration,
+    /// The highest round number that a member has refused with.
+    pub(super) highest_known: u32,
+    /// When to look for tombstones that are dated in the future, and whether the last probe found any.
+    probe_at: Instant,
+    has_future_tombstones: bool,
+}
+
+/// The part of a queue that a sweep has yet to read.
+#[derive(Debug)]
+struct Sweep {
+    action: Action,
+    queue: Queue,
+    from: QueuePosition,
+    /// The last time of death to read. It is set at the first page, to include what became due while the sweep waited.
+    until: Option<WallTime>,
+}
+
+/// What a sweep does with the keys that it finds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    /// Leads a round that removes them from all owners.
+    Collect,
+    /// Drops their expired values on this node.
+    DropValues,
+    /// Only notes that there are some.
+    Probe,
+}
+
+impl Default for Backlog {
+    fn default() -> Backlog {
+        Backlog {
+            oldest: [Some(WallTime(0)); Queue::ALL.len()],
+            sweeps: Vec::new(),
+            is_sweeping: false,
+            has_failed: false,
+            paused_until: Instant::default(),
+            pause: ROUND_PAUSE_MIN,
+            highest_known: 0,
+            probe_at: Instant::default(),
+            has_future_tombstones: false,
+        }
+    }
+}
+
+impl Backlog {
+    /// Notes that a queue may have an entry with this time.
+    fn note(&mut self, queue: Queue, at: WallTime) {
+        let oldest = &mut self.oldest[queue as usize];
+        *oldest = Some(oldest.map_or(at, |oldest| oldest.min(at)));
+    }
+
+    /// Returns the earliest time of death that the queues are known to hold.
+    fn earliest_death(&self) -> Option<WallTime> {
+        let unread = self.sweeps.iter().map(|sweep| sweep.from.at);
+        self.oldest.into_iter().flatten().chain(unread).filter(|at| *at != WallTime(0)).min()
+    }
+
+    /// Plans a sweep if the queue may have entries up to `horizon`.
+    fn plan(&mut self, action: Action, queue: Queue, horizon: WallTime) {
+        if let Some(oldest) = self.oldest[queue as usize].take_if(|oldest| *oldest <= horizon) {
+            self.sweeps.push(Sweep { action, queue, from: QueuePosition::first_at(oldest), until: None });
+        }
+    }
+
+    /// Plans a sweep of the tombstones that a wrong clock has dated in the future, since they might not become due for
+    /// years. They are collected one grace period after a probe has found some.
+    fn plan_future(&mut self, core: &Core, grace: Duration) {
+        if core.now.instant < self.probe_at || self.oldest[Queue::Tombstones as usize].is_none() {
+            return;
+        }
+        self.probe_at = core.now.instant + grace;
+        let action = if std::mem::take(&mut self.has_future_tombstones) { Action::Collect } else { Action::Probe };
+        let from = QueuePosition::first_at(core.cluster_time().moved(millis(CLOCK_SKEW_MAX)));
+        self.sweeps.push(Sweep { action, queue: Queue::Tombstones, from, until: Some(WallTime(u64::MAX)) });
+    }
+
+    /// Gives up the sweeps. What they have not read is left to later ones.
+    pub(super) fn cancel_sweeps(&mut self) {
+        while let Some(sweep) = self.sweeps.pop() {
+            self.note(sweep.queue, sweep.from.at);
+        }
+    }
+
+    /// Moves the current sweep past a page.
+    fn advance(&mut self, page: &QueuePage) {
+        let Some(mut sweep) = self.sweeps.pop() else { return };
+        if let Some((first, _)) = page.entries.first() {
+            self.note(sweep.queue, first.at);
+            if sweep.action == Action::Probe {
+                self.has_future_tombstones = true;
+                return;
+            }
+        }
+        match &page.next {
+            Some(next) if sweep.until.is_some_and(|until| next.at <= until) => {
+                sweep.from = next.clone();
+                self.sweeps.push(sweep);
+            }
+            Some(next) => self.note(sweep.queue, next.at),
+            None => {}
+        }
+    }
+
+    /// Ends the sweeps of one visit. The pause doubles with each visit in a row that leaves a key behind.
+    fn finish(&mut self, now: Instant) {
+        self.is_sweeping = false;
+        if std::mem::take(&mut self.has_failed) {
+            self.paused_until = now + self.pause;
+            self.pause = (2 * self.pause).min(ROUND_PAUSE_MAX);
+        } else {
+            self.pause = ROUND_PAUSE_MIN;
+        }
+    }
+}
+
+impl GarbageCollection {
+    /// Lowers the bounds of the queues to the entries that have become durable.
+    pub(super) fn note_new_entries(&mut self, core: &mut Core) {
+        while let Some((partition, death)) = core.keys.next_durable_death() {
+            self.backlogs.entry(partition).or_default().note(death.queue, death.at);
+        }
+    }
+
+    /// Returns the earliest known time of death in the partitions that this core leads.
+    pub(super) fn find_earliest_death(&self, core: &Core) -> Option<WallTime> {
+        let led = self.backlogs.iter().filter(|(partition, _)| leads(core, **partition));
+        led.filter_map(|(_, backlog)| backlog.earliest_death()).min()
+    }
+
+    /// Visits the partitions whose turn has come.
+    pub(super) fn visit_partitions(&mut self, core: &Core) {
+        let now = core.now.instant;
+        if now < self.next_visit {
+            return;
+        }
+        if self.unvisited.is_empty() {
+            // The first periods are short, so that a node that restarts often still reaches all of its partitions.
+            let period = SWEEP_PERIOD_MAX.min(self.grace / 4).min(now.since(self.started_at) / 2);
+            self.unvisited = core.partitions_of_core().collect();
+            self.visit_interval = period / u32::try_from(self.unvisited.len().max(1)).unwrap_or(u32::MAX);
+            // A core that was paused does not make up for the visits that it has missed.
+            if now.since(self.next_visit) > period {
+                self.next_visit = now;
+            }
+        }
+        let is_settled = self.is_settled(core);
+        while self.next_visit <= now
+            && let Some(partition) = self.unvisited.pop()
+        {
+            self.next_visit = self.next_visit + self.visit_interval;
+            self.visit(core, partition, is_settled);
+        }
+    }
+
+    /// Plans the sweeps that are due in a partition.
+    fn visit(&mut self, core: &Core, partition: Partition, is_settled: bool) {
+        let (Some(horizon), Some(value_horizon)) = (self.horizon(core), self.value_horizon(core)) else { return };
+        let backlog = self.backlogs.entry(partition).or_default();
+        if backlog.is_sweeping {
+            return;
+        }
+        if Action::DropValues.is_possible(core, partition, is_settled) {
+            backlog.plan(Action::DropValues, Queue::Expiring, value_horizon);
+        }
+        if Action::Collect.is_possible(core, partition, is_settled) && backlog.paused_until <= core.now.instant {
+            backlog.plan_future(core, self.grace);
+            for queue in Queue::ALL {
+                backlog.plan(Action::Collect, queue, horizon);
+            }
+        }
+        if !backlog.sweeps.is_empty() {
+            backlog.is_sweeping = true;
+            self.waiting.push_back(partition);
+        }
+    }
+
+    /// Reads the next page of the waiting partitions, as far as the limits allow.
+    pub(super) fn read_pages(&mut self, core: &mut Core) {
+        while self.pages < SWEEPS_AT_ONCE
+            && core.budget.allows_collection(core.now.instant)
+            && let Some(partition) = self.waiting.pop_front()
+        {
+            let (horizon, value_horizon) = (self.horizon(core), self.value_horizon(core));
+            let Some(sweep) = self.backlogs.entry(partition).or_default().sweeps.last_mut() else { continue };
+            let (horizon, max) = match sweep.action {
+                Action::Collect | Action::Probe => (horizon, self.round_keys),
+                Action::DropValues => (value_horizon, DROPPED_VALUES_AT_ONCE),
+            };
+            // Without a known clock, nothing is due.
+            let until = *sweep.until.get_or_insert(horizon.unwrap_or_default());
+            let range = QueueRange { partition, queue: sweep.queue, from: sweep.from.clone(), until, max };
+            core.effects.push(Effect::ReadQueue(range));
+            self.pages += 1;
+        }
+    }
+
+    /// Handles the keys of a page that the store has read.
+    pub(crate) fn on_queue_read(&mut self, core: &mut Core, partition: Partition, page: Result<QueuePage, Unreadable>) {
+        core.budget.charge(core.now.instant, BackgroundWork::Collection, QUESTION_COST);
+        let is_settled = self.is_settled(core);
+        let backlog = self.backlogs.entry(partition).or_default();
+        let action = backlog.sweeps.last().map(|sweep| sweep.action);
+        let action = action.filter(|action| action.is_possible(core, partition, is_settled));
+        let (Some(action), Ok(page)) = (action, page) else {
+            backlog.cancel_sweeps();
+            return self.on_page_done(core, partition);
+        };
+        backlog.advance(&page);
+        let keys: Vec<_> = page.entries.into_iter().map(|(position, digest)| (position.key, digest)).collect();
+        match action {
+            Action::Collect if !keys.is_empty() => self.start_round(core, partition, keys),
+            Action::DropValues => self.start_dropping(core, partition, keys),
+            Action::Collect | Action::Probe => self.on_page_done(core, partition),
+        }
+    }
+
+    /// Ends the work on a page, and gives the next partition its turn.
+    pub(super) fn on_page_done(&mut self, core: &mut Core, partition: Partition) {
+        self.pages -= 1;
+        let backlog = self.backlogs.entry(partition).or_default();
+        if backlog.sweeps.is_empty() {
+            backlog.finish(core.now.instant);
+        } else {
+            self.waiting.push_back(partition);
+        }
+        self.read_pages(core);
+    }
+}
+
+impl Action {
+    /// Whether this core is the one to take the action in a partition now.
+    fn is_possible(self, core: &Core, partition: Partition, is_settled: bool) -> bool {
+        match self {
+            Action::Collect | Action::Probe => is_settled && leads(core, partition),
+            Action::DropValues => (!is_settled || core.budget.is_out_of_space) && core.owns(partition) && !core.stopped,
+        }
+    }
+}
+
+/// Whether this node leads the rounds of a partition: it is the first owner, and has the partition's data.
+fn leads(core: &Core, partition: Partition) -> bool {
+    core.view.layout.owners(partition).next() == Some(core.view.me) && !core.missing.contains(partition)
+}

@@ -1,0 +1,89 @@
+//! The garbage collection queues: an index, kept by the store, of the keys that are dead or will die.
+//!
+//! Each partition has two queues, both ordered by time of death. A key has exactly one entry if it is deleted or all of
+//! its values expire, and none otherwise. The entry follows from the key's set alone, so every write moves or removes
+//! it, and garbage collection only ever reads the queues. They do not depend on the grace period, which may change
+//! from one start to the next.
+
+use sloop_wire::ring::Partition;
+use sloop_wire::types::{Key, WallTime};
+
+use crate::causality::VersionSet;
+
+/// One of the two queues of a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Queue {
+    /// Keys whose values all expire, or have expired.
+    Expiring,
+    /// Keys that have only tombstones.
+    Tombstones,
+}
+
+impl Queue {
+    /// Both queues, by their number.
+    pub const ALL: [Queue; 2] = [Queue::Expiring, Queue::Tombstones];
+}
+
+/// Where the queues list a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Death {
+    /// The queue that has the key's entry.
+    pub queue: Queue,
+    /// When the key's last value expires, or when its newest tombstone was written, in cluster time.
+    pub at: WallTime,
+}
+
+impl Death {
+    /// Returns where the queues list a key with this set; `None` if the set has a value that never expires.
+    pub fn of(set: &VersionSet) -> Option<Death> {
+        let expires_at = set.expires_at()?;
+        if expires_at != WallTime(0) {
+            return Some(Death { queue: Queue::Expiring, at: expires_at });
+        }
+        // A version whose expired value was dropped keeps its expiry.
+        let times = set.versions().iter().map(|version| version.expires_at().unwrap_or(version.written_at));
+        Some(Death { queue: Queue::Tombstones, at: times.max().unwrap_or_default() })
+    }
+}
+
+/// A position in a queue. Positions are ordered like the queue.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct QueuePosition {
+    /// The time of death.
+    pub at: WallTime,
+    /// The key.
+    pub key: Key,
+}
+
+impl QueuePosition {
+    /// Returns the lowest position with this time.
+    pub fn first_at(at: WallTime) -> QueuePosition {
+        QueuePosition { at, key: Key::new([0]).expect("one byte is a valid key") }
+    }
+}
+
+/// Which entries of a queue to read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueueRange {
+    /// The partition.
+    pub partition: Partition,
+    /// The queue.
+    pub queue: Queue,
+    /// The first position to read, inclusive.
+    pub from: QueuePosition,
+    /// The last time of death to read, inclusive.
+    pub until: WallTime,
+    /// Maximum number of entries in the page; at least 1.
+    pub max: usize,
+}
+
+/// The first entries of a [`QueueRange`].
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct QueuePage {
+    /// The entries in order, each with the [`digest`](super::merkle::digest) of the key's set. There may be none even
+    /// though more of the range follows.
+    pub entries: Vec<(QueuePosition, u64)>,
+    /// The queue has no further entry before this position, which may lie beyond the range. `None` at the end of the
+    /// queue.
+    pub next: Option<QueuePosition>,
+}

@@ -1,0 +1,263 @@
+//! The garbage collection queues ([`sloop_protocol::gc_queue`]) in the store.
+//!
+//! The queues are a secondary index of the sets. A flush carries the changes to both, so the LSM tree always has
+//! exactly the entries of its sets. A read merges the tree with the changes that are still in memory.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::convert::Infallible;
+use std::ops::Bound;
+
+use sloop_protocol::config::ROUND_BYTES_MAX;
+use sloop_protocol::gc_queue::{Death, Queue, QueuePage, QueuePosition, QueueRange};
+use sloop_wire::ring::Partition;
+use sloop_wire::types::Key;
+
+use super::keyspace;
+
+/// Bytes of memory that a change takes in addition to its key, in a B-tree whose nodes are about half full.
+const CHANGE_BYTES: usize = 128;
+
+/// The changes that one flush makes to the queues.
+#[derive(Debug, Default)]
+pub(crate) struct QueueChanges {
+    /// By partition, then by queue.
+    partitions: Vec<[BTreeMap<QueuePosition, Change>; Queue::ALL.len()]>,
+    bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Change {
+    /// The digest of the key's set; `None` deletes the entry.
+    digest: Option<u64>,
+    /// Whether the entry existed before this flush. If not, it can vanish without leaving a deletion behind.
+    existed: bool,
+}
+
+impl QueueChanges {
+    /// Adds the entry of a key whose set has this digest.
+    pub(crate) fn insert(&mut self, partition: Partition, key: &Key, death: Death, digest: u64) {
+        match self.entry(partition, key, death) {
+            Entry::Occupied(mut change) => change.get_mut().digest = Some(digest),
+            Entry::Vacant(change) => {
+                change.insert(Change { digest: Some(digest), existed: false });
+                self.bytes += change_bytes(key);
+            }
+        }
+    }
+
+    /// Deletes the entry of a key.
+    pub(crate) fn remove(&mut self, partition: Partition, key: &Key, death: Death) {
+        match self.entry(partition, key, death) {
+            Entry::Occupied(mut change) if change.get().existed => change.get_mut().digest = None,
+            Entry::Occupied(change) => {
+                change.remove();
+                self.bytes -= change_bytes(key);
+            }
+            Entry::Vacant(change) => {
+                change.insert(Change { digest: None, existed: true });
+                self.bytes += change_bytes(key);
+            }
+        }
+    }
+
+    /// Bytes of memory that the changes take.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Encodes the changes in ascending order, as [`Flush::encode`](super::Flush::encode) does.
+    pub(crate) fn encode<E>(&self, mut put: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), E>) -> Result<(), E> {
+        for (partition, queues) in (0..).map(Partition).zip(&self.partitions) {
+            for (queue, changes) in Queue::ALL.into_iter().zip(queues) {
+                for (position, change) in changes {
+                    let value = change.digest.map(keyspace::queue_value);
+                    put(&keyspace::queue_key(partition, queue, position), value.as_ref().map(|value| &value[..]))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn entry(&mut self, partition: Partition, key: &Key, death: Death) -> Entry<'_, QueuePosition, Change> {
+        let index = usize::from(partition.0);
+        if self.partitions.len() <= index {
+            self.partitions.resize_with(index + 1, Default::default);
+        }
+        self.partitions[index][death.queue as usize].entry(QueuePosition { at: death.at, key: key.clone() })
+    }
+}
+
+fn change_bytes(key: &Key) -> u64 {
+    (CHANGE_BYTES + key.as_bytes().len()) as u64
+}
+
+/// A read of a queue that has seen memory, and has yet to see the LSM tree. In this order, an entry that is flushed in
+/// between appears in both, and never in neither.
+#[derive(Clone, Debug)]
+pub struct QueueRead {
+    range: QueueRange,
+    /// The first entries of each source. `None` is a deletion, which hides the entry of an older source.
+    entries: BTreeMap<QueuePosition, Option<u64>>,
+}
+
+impl QueueRead {
+    /// Starts a read with the changes that the LSM tree may lack, the newest first.
+    pub(crate) fn new<'a>(range: QueueRange, unflushed: impl Iterator<Item = &'a QueueChanges>) -> QueueRead {
+        let mut read = QueueRead { range, entries: BTreeMap::new() };
+        for changes in unflushed {
+            let Some(queues) = changes.partitions.get(usize::from(read.range.partition.0)) else { continue };
+            let changes = queues[read.range.queue as usize].range(read.range.from.clone()..);
+            let Ok(()) =
+                read.add(changes.map(|(position, change)| Ok::<_, Infallible>((position.clone(), change.digest))));
+        }
+        read
+    }
+
+    /// The partition whose queue is read.
+    pub fn partition(&self) -> Partition {
+        self.range.partition
+    }
+
+    /// The keys of the LSM tree that [`QueueRead::finish`] needs.
+    pub fn stored_keys(&self) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
+        let QueueRange { partition, queue, from, .. } = &self.range;
+        let first = keyspace::queue_key(*partition, *queue, from);
+        (Bound::Included(first), Bound::Excluded(keyspace::queue_end(*partition, *queue)))
+    }
+
+    /// Completes the page with the decoded entries of the LSM tree, in order. Takes at most one more than fit the page.
+    ///
+    /// # Errors
+    /// The first error of `stored`.
+    pub fn finish<E>(mut self, stored: impl Iterator<Item = Result<(QueuePosition, u64), E>>) -> Result<QueuePage, E> {
+        self.add(stored.map(|entry| entry.map(|(position, digest)| (position, Some(digest)))))?;
+        let mut page = QueuePage::default();
+        let mut key_bytes = 0;
+        // Deletions count towards the limit, since `add` has stopped there too.
+        for (index, (position, digest)) in self.entries.into_iter().enumerate() {
+            if index == self.range.max || position.at > self.range.until || key_bytes >= ROUND_BYTES_MAX {
+                page.next = Some(position);
+                break;
+            }
+            if let Some(digest) = digest {
+                key_bytes += position.key.as_bytes().len();
+                page.entries.push((position, digest));
+            }
+        }
+        Ok(page)
+    }
+
+    /// Adds the entries of a source that is older than all so far, up to the first one that cannot be on the page.
+    fn add<E>(&mut self, source: impl Iterator<Item = Result<(QueuePosition, Option<u64>), E>>) -> Result<(), E> {
+        for entry in source.take(self.range.max + 1) {
+            let (position, digest) = entry?;
+            let is_beyond = position.at > self.range.until;
+            self.entries.entry(position).or_insert(digest);
+            if is_beyond {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use proptest::prelude::*;
+    use sloop_protocol::causality::{Supersedes, VersionSet, Write};
+    use sloop_protocol::ids::AppendId;
+    use sloop_protocol::merkle::{LeafDelta, digest};
+    use sloop_wire::ring::Ring;
+    use sloop_wire::types::{ActorId, Dot, Value, WallTime};
+
+    use super::*;
+    use crate::memory::Tree;
+    use crate::memtable::Memtable;
+    use crate::samples::{key, log_id};
+
+    /// A lasting value, an expiring value, a tombstone or no set, by `kind`.
+    fn set(kind: u8, time: u64, counter: u64) -> Option<Arc<VersionSet>> {
+        let write = Write {
+            value: (kind < 2).then(Value::default),
+            supersedes: Supersedes::Held,
+            operation: None,
+            is_retry: false,
+            written_at: WallTime(time),
+            expires_at: (kind == 1).then_some(WallTime(time)),
+        };
+        let created = VersionSet::default().create(Dot { actor: ActorId(1), counter }, write).unwrap();
+        (kind < 3).then(|| Arc::new(created.set))
+    }
+
+    proptest! {
+        #[test]
+        fn pages_list_exactly_the_due_keys(
+            writes in prop::collection::vec(("[a-f]", 0..4_u8, 1..5_u64, prop::bool::weighted(0.2)), 0..40),
+            until in 0..6_u64,
+            max in 1..5_usize,
+        ) {
+            let (ring, partition, until) = (Ring::new(1), Partition(0), WallTime(until));
+            let (mut table, mut tree, mut frozen) = (Memtable::new(ring, u64::MAX, 7), Tree::default(), None);
+            let mut sets: BTreeMap<Key, Arc<VersionSet>> = BTreeMap::new();
+            for (counter, (name, kind, time, advances_flush)) in (1..).zip(writes) {
+                let (key, set) = (key(&name), set(kind, time, counter));
+                let shift = LeafDelta::between(&key, sets.remove(&key).as_deref(), set.as_deref());
+                table.requeue(&key, shift, set.as_deref());
+                table.put(&key, set.as_ref());
+                sets.extend(set.map(|set| (key, set)));
+                if !advances_flush {
+                    continue;
+                }
+                match frozen.take() {
+                    None => frozen = Some(Arc::new(table.freeze(log_id(1), AppendId(counter)))),
+                    Some(flush) => {
+                        tree.begin_flush(flush);
+                        tree.end_flushes();
+                        table.on_flushed();
+                        prop_assert!(tree.queues_match_sets());
+                    }
+                }
+            }
+
+            for queue in Queue::ALL {
+                let mut expected = Vec::new();
+                for (key, set) in &sets {
+                    if let Some(death) = Death::of(set).filter(|death| death.queue == queue) {
+                        expected.push((QueuePosition { at: death.at, key: key.clone() }, digest(key, set)));
+                    }
+                }
+                expected.sort();
+                let later = expected.split_off(expected.partition_point(|(position, _)| position.at <= until));
+
+                let (mut found, mut next) = (Vec::new(), Some(QueuePosition::first_at(WallTime(0))));
+                while let Some(from) = next.take_if(|next| next.at <= until) {
+                    let range = QueueRange { partition, queue, from, until, max };
+                    let flushes = [table.unflushed()].into_iter().chain(frozen.as_deref());
+                    let page = tree.read_queue(QueueRead::new(range, flushes.map(|flush| &flush.queues)));
+                    prop_assert!(page.entries.len() <= max);
+                    found.extend(page.entries);
+                    next = page.next;
+                }
+                prop_assert_eq!(found, expected);
+                if let Some((first, _)) = later.first() {
+                    prop_assert!(next.is_some_and(|next| next <= *first));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn refreshing_a_key_between_flushes_leaves_one_entry() {
+        let (mut changes, key) = (QueueChanges::default(), key("session"));
+        let death = |time| Death { queue: Queue::Expiring, at: WallTime(time) };
+        changes.insert(Partition(0), &key, death(0), 0);
+        for time in 1..100 {
+            changes.remove(Partition(0), &key, death(time - 1));
+            changes.insert(Partition(0), &key, death(time), time);
+        }
+        assert_eq!(changes.bytes(), change_bytes(&key));
+    }
+}

@@ -431,6 +431,11 @@ impl Engine {
         self.is_clock_due |= flush;
     }
 
+    /// The last time of [`Engine::save_clock`], which the LSM tree may lack.
+    pub fn clock(&self) -> Option<WallTime> {
+        self.clock
+    }
+
     /// Answers a query about the Merkle trees of all durable data.
     pub fn survey(&self, of: &Survey) -> Surveyed {
         match of {
@@ -554,7 +559,9 @@ impl Engine {
         for (block, operations) in flush.operation_blocks() {
             self.operation_blocks.push(now, block, operations);
         }
-        flush.clock = self.clock;
+        if let Some(time) = self.clock {
+            flush.set_clock(time);
+        }
         self.is_clock_due = false;
         let flush = Arc::new(flush);
         self.unflushed_since = None;

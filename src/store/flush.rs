@@ -58,7 +58,7 @@ pub struct Flush {
     /// What the sets change in the garbage collection queues.
     pub(super) queues: QueueChanges,
     /// The time by which dead keys age.
-    pub(super) clock: Option<WallTime>,
+    clock: Option<WallTime>,
     closed_below: Option<u64>,
     position: Option<(LogId, AppendId)>,
     bytes: u64,
@@ -144,6 +144,11 @@ impl Flush {
         self.position = Some((log, position));
     }
 
+    /// Adds the time by which dead keys age.
+    pub fn set_clock(&mut self, time: WallTime) {
+        self.clock = Some(time);
+    }
+
     /// Adds the note that the LSM tree has the complete logs of all starts before `start`.
     pub fn close_below(&mut self, start: u64) {
         self.closed_below = Some(start);
@@ -168,7 +173,7 @@ impl Flush {
 
     /// Whether the flush has no effect.
     pub fn is_empty(&self) -> bool {
-        self.len() == 0 && self.closed_below.is_none() && self.position.is_none()
+        self.len() == 0 && self.closed_below.is_none() && self.position.is_none() && self.clock.is_none()
     }
 
     /// Number of keys.

@@ -142,12 +142,13 @@ impl Backlog {
         }
     }
 
-    /// Ends the sweeps of one visit. The pause doubles with each visit in a row that leaves a key behind.
-    fn finish(&mut self, now: Instant) {
+    /// Ends the sweeps of one visit. The pause doubles with each visit in a row that leaves a key behind, up to
+    /// half the grace period.
+    fn finish(&mut self, now: Instant, grace: Duration) {
         self.is_sweeping = false;
         if std::mem::take(&mut self.has_failed) {
             self.paused_until = now + self.pause;
-            self.pause = (2 * self.pause).min(ROUND_PAUSE_MAX);
+            self.pause = (2 * self.pause).min(grace / 2).clamp(ROUND_PAUSE_MIN, ROUND_PAUSE_MAX);
         } else {
             self.pause = ROUND_PAUSE_MIN;
         }
@@ -260,7 +261,7 @@ impl GarbageCollection {
         self.pages -= 1;
         let backlog = self.backlogs.entry(partition).or_default();
         if backlog.sweeps.is_empty() {
-            backlog.finish(core.now.instant);
+            backlog.finish(core.now.instant, self.grace);
         } else {
             self.waiting.push_back(partition);
         }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use futures_lite::future::yield_now;
 use sloop_store::wal::{Life, SegmentId};
-use sloop_wire::types::{CoreId, Instant};
+use sloop_wire::types::{CoreId, Instant, WallTime};
 use tokio::sync::watch;
 
 use super::connections::Connections;
@@ -93,6 +93,8 @@ pub struct Rest {
     pub core: CoreId,
     /// Whether all requests in flight have ended.
     pub drained: bool,
+    /// The time by which dead keys aged on the core.
+    pub aging_clock: Option<WallTime>,
 }
 
 /// What the tasks of a core share.
@@ -369,7 +371,7 @@ impl<B: Backend> Shared<B> {
         }
         let drained = !self.core.borrow().is_busy();
         self.connections.borrow().iter().for_each(Connection::close);
-        Rest { core: self.id, drained }
+        Rest { core: self.id, drained, aging_clock: self.core.borrow().aging_clock() }
     }
 }
 

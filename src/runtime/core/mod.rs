@@ -22,7 +22,7 @@ use sloop_store::{Engine, PREFETCH_MAX};
 use sloop_wire::frame::CallId;
 use sloop_wire::message::{Failure, NodeInfo};
 use sloop_wire::ring::{Cores, LayoutStamp, Ring};
-use sloop_wire::types::{CoreId, Instant, Key, Now};
+use sloop_wire::types::{CoreId, Instant, Key, Now, WallTime};
 use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::oneshot;
 
@@ -288,6 +288,11 @@ impl Core {
     pub fn left(&self) -> Left {
         let (actor, counter) = self.parts.shard.actor();
         Left { actor, counter, last: self.parts.engine.synced() }
+    }
+
+    /// The time by which dead keys age on this core.
+    pub fn aging_clock(&self) -> Option<WallTime> {
+        self.parts.engine.clock()
     }
 
     /// Passes on what this turn has collected: fetches to the store thread, appends to the log, responses to

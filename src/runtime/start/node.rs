@@ -17,7 +17,7 @@ use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_store::wal::SpareSegment;
 use sloop_store::wal::log::LogConfig;
-use sloop_store::{Engine, EngineConfig};
+use sloop_store::{Engine, EngineConfig, Flush};
 use sloop_wire::message::NodeInfo;
 use sloop_wire::ring::{Cores, Ring};
 use sloop_wire::types::{ActorId, CoreId, Key, NodeId};
@@ -304,6 +304,13 @@ impl Node {
             let _ = storekeeper.join();
         }
         self.maintenance.stop();
+        if let Some(time) = rests.values().filter_map(|rest| rest.aging_clock).min() {
+            let mut flush = Flush::default();
+            flush.set_clock(time);
+            if let Err(error) = self.lsm.write_flush(&flush, || {}) {
+                tracing::warn!(%error, "cannot save the clock: garbage collection may resume late after the restart");
+            }
+        }
         self.lsm.make_room_to_stop();
         self.lsm.close()?;
         if rests.into_values().all(|rest| rest.drained) {

@@ -100,7 +100,7 @@ impl Requester {
 }
 
 /// Stands before everything else, so that a stranger learns nothing, not even which paths there are.
-pub(super) async fn guarded(State(api): State<Arc<Api>>, mut request: Request, next: Next) -> Response {
+pub(super) async fn guarded(api: &Api, mut request: Request, next: Next) -> Response {
     let mut response = match api.admit(&request) {
         Ok(requester) => {
             requester.map(|requester| request.extensions_mut().insert(requester));
@@ -119,19 +119,16 @@ pub(super) async fn guarded(State(api): State<Arc<Api>>, mut request: Request, n
 }
 
 /// Refuses a request whose token lacks the right that the path needs.
-pub(super) async fn check(need: Need, request: Request, next: Next) -> Result {
-    let is_open = OPEN_PATHS.contains(&request.uri().path());
-    if !is_open {
-        let requester = request.extensions().get::<Requester>().ok_or(Failure::Unauthorized)?;
-        let right = if request.method().is_safe() { Right::Metrics } else { Right::Admin };
-        match need {
-            Need::Token => {}
-            Need::ClusterOrNode if requester.access.name() == NODE => {}
-            Need::Cluster | Need::ClusterOrNode => requester.access.demand(right)?,
-            Need::AllKeys => {
-                requester.access.demand(Right::Admin)?;
-                requester.access.demand_all_keys()?;
-            }
+pub(super) async fn check(State(need): State<Need>, request: Request, next: Next) -> Result {
+    let requester = request.extensions().get::<Requester>().ok_or(Failure::Unauthorized)?;
+    let right = if request.method().is_safe() { Right::Metrics } else { Right::Admin };
+    match need {
+        Need::Token => {}
+        Need::ClusterOrNode if requester.access.name() == NODE => {}
+        Need::Cluster | Need::ClusterOrNode => requester.access.demand(right)?,
+        Need::AllKeys => {
+            requester.access.demand(Right::Admin)?;
+            requester.access.demand_all_keys()?;
         }
     }
     Ok(next.run(request).await)

@@ -37,33 +37,52 @@ pub(super) fn entity_tag(context: &[u8], siblings: usize, representation: Repres
     }
     let context = BASE64.encode(context);
     let tag = match representation {
-        Representation::Json if siblings == 1 => format!("\"{context}\""),
+        Representation::Json if siblings == 1 => ["\"", &context, "\""].concat(),
         Representation::Json => format!("\"{context}.{siblings}\""),
         Representation::Raw => format!("\"{context}.{siblings}.raw\""),
     };
     Some(tag.try_into().expect("base64 is visible ASCII"))
 }
 
-/// Middleware that evaluates the preconditions of GET and HEAD against the response, and sets `Cache-Control`.
+/// Middleware that applies [`Preconditions::evaluate`].
 pub(super) async fn revalidate(request: Request, next: Next) -> Response {
-    let is_read = request.method() == Method::GET || request.method() == Method::HEAD;
-    let if_match = tags(request.headers(), IF_MATCH);
-    let if_none_match = tags(request.headers(), IF_NONE_MATCH);
-    let mut response = next.run(request).await;
+    let preconditions = Preconditions::of(&request);
+    preconditions.evaluate(next.run(request).await)
+}
 
-    if is_read && response.status() == StatusCode::OK {
-        let current = response.headers().get(ETAG);
-        let matches = |tag: &str| tag == "*" || current.is_some_and(|current| current == tag);
-        if if_match.is_some_and(|tags| !tags.iter().any(|tag| matches(tag))) {
-            response = Refusal::TagMismatch.into_response();
-        } else if if_none_match.is_some_and(|tags| tags.iter().any(|tag| matches(tag.trim_start_matches("W/")))) {
-            response = not_modified(response);
+/// The entity tags in the preconditions of a request.
+pub(super) struct Preconditions {
+    is_read: bool,
+    if_match: Option<Vec<String>>,
+    if_none_match: Option<Vec<String>>,
+}
+
+impl Preconditions {
+    pub(super) fn of(request: &Request) -> Preconditions {
+        Preconditions {
+            is_read: request.method() == Method::GET || request.method() == Method::HEAD,
+            if_match: tags(request.headers(), IF_MATCH),
+            if_none_match: tags(request.headers(), IF_NONE_MATCH),
         }
     }
-    // Any node may change a key at any time, so a cache has to revalidate before each use.
-    let policy = if is_read && response.headers().contains_key(ETAG) { "no-cache" } else { "no-store" };
-    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static(policy));
-    response
+
+    /// Evaluates the preconditions of GET and HEAD against the response, and sets `Cache-Control`.
+    pub(super) fn evaluate(self, mut response: Response) -> Response {
+        let Preconditions { is_read, if_match, if_none_match } = self;
+        if is_read && response.status() == StatusCode::OK {
+            let current = response.headers().get(ETAG);
+            let matches = |tag: &str| tag == "*" || current.is_some_and(|current| current == tag);
+            if if_match.is_some_and(|tags| !tags.iter().any(|tag| matches(tag))) {
+                response = Refusal::TagMismatch.into_response();
+            } else if if_none_match.is_some_and(|tags| tags.iter().any(|tag| matches(tag.trim_start_matches("W/")))) {
+                response = not_modified(response);
+            }
+        }
+        // Any node may change a key at any time, so a cache has to revalidate before each use.
+        let policy = if is_read && response.headers().contains_key(ETAG) { "no-cache" } else { "no-store" };
+        response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static(policy));
+        response
+    }
 }
 
 fn not_modified(response: Response) -> Response {

@@ -119,9 +119,9 @@ async fn write(api: &Api, requester: &Requester, headers: &HeaderMap, request: R
 
 /// Negotiates the representation: raw if `Accept` names that type, and does not rank JSON higher.
 fn accepted(headers: &HeaderMap) -> Representation {
-    let json = [JSON, "application/*", "*/*"].into_iter().find_map(|range| quality(headers, range));
+    let json = || [JSON, "application/*", "*/*"].into_iter().find_map(|range| quality(headers, range));
     match quality(headers, RAW) {
-        Some(raw) if raw > 0.0 && raw >= json.unwrap_or(0.0) => Representation::Raw,
+        Some(raw) if raw > 0.0 && raw >= json().unwrap_or(0.0) => Representation::Raw,
         _ => Representation::Json,
     }
 }

@@ -34,9 +34,9 @@ mod tests;
 use std::sync::Arc;
 
 pub use axum::Router;
-use axum::extract::Request;
+use axum::extract::{Request, State};
 use axum::http::header::CONNECTION;
-use axum::http::{HeaderValue, Method, StatusCode};
+use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::{MethodRouter, get, post};
@@ -49,6 +49,7 @@ use sloop_wire::types::WallTime;
 use tokio::sync::{Mutex, Semaphore};
 
 use self::access::Need;
+use self::conditional::Preconditions;
 use self::experiments::Experiments;
 use self::live::LastResponses;
 use self::refusal::Refusal;
@@ -77,10 +78,10 @@ const JSON: &str = "application/json";
 const RAW: &str = "application/octet-stream";
 
 /// Header with a context, in requests and responses.
-const CONTEXT: &str = "x-sloop-context";
+static CONTEXT: HeaderName = HeaderName::from_static("x-sloop-context");
 
 /// Header with the time at which a value expires, in milliseconds since 1970, in requests and responses.
-const EXPIRES_AT: &str = "x-sloop-expires-at";
+static EXPIRES_AT: HeaderName = HeaderName::from_static("x-sloop-expires-at");
 
 /// Larger contexts are only in JSON bodies, because clients and proxies limit the length of headers.
 const CONTEXT_HEADER_BYTES_MAX: usize = 16 * 1_024;
@@ -149,18 +150,24 @@ pub fn router(node: Node) -> Router {
     });
     let routed = routes().into_iter().fold(Router::new(), |router, (path, need, mut methods)| {
         if need != Need::Token {
-            methods = methods.route_layer(from_fn_with_state(cluster_requests.clone(), access::limit));
+            methods = methods
+                .route_layer(from_fn_with_state(cluster_requests.clone(), access::limit))
+                .route_layer(from_fn_with_state(need, access::check));
         }
-        let check = from_fn(move |request: Request, next: Next| access::check(need, request, next));
-        router.route(path, methods.route_layer(check))
+        router.route(path, methods)
     });
     routed
         .fallback(async || Refusal::NotFound)
         .method_not_allowed_fallback(other_method)
-        .layer(from_fn_with_state(Arc::clone(&api), access::guarded))
+        .layer(from_fn_with_state(Arc::clone(&api), guard_and_revalidate))
         .with_state(api)
-        .merge(dashboard::files())
-        .layer(from_fn(conditional::revalidate))
+        .merge(dashboard::files().layer(from_fn(conditional::revalidate)))
+}
+
+/// The middleware of all API requests. It is a single layer, because each layer adds 4% to the cost of a GET.
+async fn guard_and_revalidate(State(api): State<Arc<Api>>, request: Request, next: Next) -> Response {
+    let preconditions = Preconditions::of(&request);
+    preconditions.evaluate(access::guarded(&api, request, next).await)
 }
 
 /// Makes every response of an API close its connection, so that clients and proxies move to other nodes.

@@ -101,9 +101,7 @@ impl Refusal {
             Refusal::Failed(Failure::Overloaded { retry_after_ms }) => {
                 Some((RETRY_AFTER, HeaderValue::from(retry_after_ms.div_ceil(1_000))))
             }
-            Refusal::Failed(Failure::GuardRefused { context, .. }) => {
-                Some((HeaderName::from_static(CONTEXT), context_header(context)?))
-            }
+            Refusal::Failed(Failure::GuardRefused { context, .. }) => Some((CONTEXT.clone(), context_header(context)?)),
             _ => None,
         }
     }

@@ -2,13 +2,15 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::io;
 
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, ETAG};
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::response::Response;
-use base64::display::Base64Display;
+use base64::Engine as _;
 use serde::{Serialize, Serializer};
+use serde_json::ser::Formatter;
 use sloop_protocol::causality::Context;
 use sloop_runtime::fair::Permit;
 use sloop_wire::message;
@@ -17,14 +19,14 @@ use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
 use super::budget::Held;
 use super::conditional::{Representation, entity_tag};
-use super::{BASE64, CONTEXT, EXPIRES_AT, RAW, Result, context_header};
+use super::{BASE64, CONTEXT, EXPIRES_AT, JSON, RAW, Result, context_header};
 use crate::node::Node;
 
 /// Header with the number of values, for raw responses.
-const SIBLINGS: &str = "x-sloop-siblings";
+static SIBLINGS: HeaderName = HeaderName::from_static("x-sloop-siblings");
 
 /// Header that says how the request was served, for raw responses.
-const LEVEL: &str = "x-sloop-level";
+static LEVEL: HeaderName = HeaderName::from_static("x-sloop-level");
 
 /// Up to this size, the control thread converts values itself, which takes about a millisecond.
 const BYTES_HERE_MAX: usize = 256 * 1_024;
@@ -32,12 +34,28 @@ const BYTES_HERE_MAX: usize = 256 * 1_024;
 /// Counters by the names of nodes.
 type VectorClock = BTreeMap<String, u64>;
 
-/// Bytes that are encoded while they are sent, so that a large value is never copied.
+/// Bytes that [`text`] encodes as it writes them, so that a large value is never copied.
 pub(super) struct Base64<'a>(pub(super) &'a [u8]);
 
 impl Serialize for Base64<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&Base64Display::new(self.0, &BASE64))
+        serializer.serialize_bytes(self.0)
+    }
+}
+
+/// Formats compact JSON with bytes as base64 strings. Serialising those as strings would scan them for characters to
+/// escape, which takes longer than the encoding.
+struct Base64Formatter;
+
+impl Formatter for Base64Formatter {
+    fn write_byte_array<W: ?Sized + io::Write>(&mut self, writer: &mut W, bytes: &[u8]) -> io::Result<()> {
+        let mut encoded = [0; 256];
+        writer.write_all(b"\"")?;
+        for chunk in bytes.chunks(encoded.len() / 4 * 3) {
+            let length = BASE64.encode_slice(chunk, &mut encoded).map_err(io::Error::other)?;
+            writer.write_all(&encoded[..length])?;
+        }
+        writer.write_all(b"\"")
     }
 }
 
@@ -210,12 +228,11 @@ pub(super) async fn found(node: &Node, found: Found, permit: Option<Permit>) -> 
 pub(super) fn found_raw(found: &Found, permit: Option<Permit>) -> Result {
     let Some(at) = latest(&found.siblings) else { return absent(found) };
     let value = &found.siblings[at].value;
-    let mut response = Response::new(Body::new(Held::new(value.bytes().clone(), permit)));
+    let mut response = typed_response(Body::new(Held::new(value.bytes().clone(), permit)), RAW);
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(RAW));
-    headers.insert(SIBLINGS, found.siblings.len().into());
+    headers.insert(&SIBLINGS, found.siblings.len().into());
     if let Some(expires_at) = found.siblings[at].expires_at {
-        headers.insert(EXPIRES_AT, expires_at.0.into());
+        headers.insert(&EXPIRES_AT, expires_at.0.into());
     }
     headers.extend(entity_tag(&found.context, found.siblings.len(), Representation::Raw).map(|tag| (ETAG, tag)));
     put_headers(headers, &found.context, found.level);
@@ -278,12 +295,12 @@ pub(super) async fn large(
     permit: Option<Permit>,
     encode: impl FnOnce() -> Vec<u8> + Send + 'static,
 ) -> Response {
-    json_response(Body::new(Held::new(elsewhere(bytes, encode).await, permit)))
+    typed_response(Body::new(Held::new(elsewhere(bytes, encode).await, permit)), JSON)
 }
 
 /// A small JSON response.
 pub(super) fn json(body: &impl Serialize) -> Response {
-    json_response(text(body).into())
+    typed_response(text(body).into(), JSON)
 }
 
 /// Runs slow work on another thread, because this thread also accepts connections and answers health checks.
@@ -294,13 +311,18 @@ pub(super) async fn elsewhere<T: Send + 'static>(bytes: usize, work: impl FnOnce
     tokio::task::spawn_blocking(work).await.expect("a panic ends the process")
 }
 
+/// Serialises a body as JSON.
 pub(super) fn text(body: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(body).expect("names are text and numbers are finite")
+    let mut serializer = serde_json::Serializer::with_formatter(Vec::with_capacity(1_024), Base64Formatter);
+    body.serialize(&mut serializer).expect("names are text and numbers are finite");
+    serializer.into_inner()
 }
 
-fn json_response(body: Body) -> Response {
+fn typed_response(body: Body, content_type: &'static str) -> Response {
     let mut response = Response::new(body);
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    // Room for all headers of a GET, so that the map does not have to grow.
+    response.headers_mut().reserve(12);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
@@ -314,7 +336,7 @@ fn absent(found: &Found) -> Result {
 
 fn put_headers(headers: &mut HeaderMap, context: &[u8], level: Level) {
     if let Some(context) = context_header(context) {
-        headers.insert(CONTEXT, context);
+        headers.insert(&CONTEXT, context);
     }
     let Level { n, quorum, owners, fallbacks, hedged, reduced, stale_ms, unseen, saturated } = level;
     let stale_ms = stale_ms.map_or("unproven".to_owned(), |stale_ms| stale_ms.to_string());
@@ -322,7 +344,7 @@ fn put_headers(headers: &mut HeaderMap, context: &[u8], level: Level) {
         "n={n}, quorum={quorum}, owners={owners}, fallbacks={fallbacks}, hedged={hedged}, reduced={reduced}, \
          stale_ms={stale_ms}, unseen={unseen}, saturated={saturated}"
     );
-    headers.insert(LEVEL, text.try_into().expect("numbers are visible ASCII"));
+    headers.insert(&LEVEL, text.try_into().expect("numbers are visible ASCII"));
 }
 
 fn sibling(sibling: &Sibling) -> SiblingJson<'_> {

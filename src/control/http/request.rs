@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, TRANSFER_ENCODING};
-use axum::http::{HeaderMap, Uri};
+use axum::http::{HeaderMap, HeaderName, Uri};
 use base64::Engine as _;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
@@ -36,13 +36,13 @@ const DELETE_FORM: &str = r#"{"nodeId": .., "opId": .., "context": ..}"#;
 const LEAVES_DEFAULT: usize = 1_024;
 
 /// Header with the operation id of a raw PUT.
-const OPERATION: &str = "x-sloop-op-id";
+static OPERATION: HeaderName = HeaderName::from_static("x-sloop-op-id");
 
 /// After which time a value expires.
-pub(super) const TTL: &str = "x-sloop-ttl";
+static TTL: HeaderName = HeaderName::from_static("x-sloop-ttl");
 
 /// Header with the milliseconds until the deadline.
-const DEADLINE: &str = "x-deadline-ms";
+static DEADLINE: HeaderName = HeaderName::from_static("x-deadline-ms");
 
 /// Parameter that limits how many bytes of each value are returned.
 pub(super) const VALUE_BYTES: &str = "value_bytes";
@@ -92,7 +92,7 @@ pub(super) struct WriteJson<'a> {
 /// The key: everything after `prefix`, percent-decoded. It may contain slashes and any other bytes.
 pub(super) fn key(uri: &Uri, prefix: &str) -> Result<Key> {
     let rest = uri.path().strip_prefix(prefix).unwrap_or("");
-    Ok(Key::new(percent_decode_str(rest).collect::<Vec<u8>>()).map_err(Failure::from)?)
+    Ok(Key::new(Cow::from(percent_decode_str(rest))).map_err(Failure::from)?)
 }
 
 /// The key after `prefix`, or from the parameter `hex`.
@@ -137,11 +137,11 @@ pub(super) fn terms(uri: &Uri, headers: &HeaderMap, quorum: &str) -> Result<Term
 
 /// The deadline in milliseconds from the header; 0 is the default.
 pub(super) fn deadline(headers: &HeaderMap) -> Result<u32> {
-    header(headers, DEADLINE)?.map_or(Ok(0), |text| number(DEADLINE, text, u32::MAX))
+    header(headers, &DEADLINE)?.map_or(Ok(0), |text| number(DEADLINE.as_str(), text, u32::MAX))
 }
 
 /// Returns the text of a header that a request may have at most once.
-fn header<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>> {
+fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>> {
     let mut values = headers.get_all(name).iter();
     match (values.next(), values.next()) {
         (None, _) => Ok(None),
@@ -157,7 +157,7 @@ pub(super) fn copies(name: &str, value: &str) -> Result<u8> {
 
 /// When the value of a PUT expires, if the request says so.
 fn expiry(headers: &HeaderMap) -> Result<Option<Expiry>> {
-    match (header(headers, TTL)?, header(headers, EXPIRES_AT)?) {
+    match (header(headers, &TTL)?, header(headers, &EXPIRES_AT)?) {
         (None, None) => Ok(None),
         (Some(text), None) => {
             let ttl = parse_duration(text).map_err(|error| {
@@ -165,7 +165,7 @@ fn expiry(headers: &HeaderMap) -> Result<Option<Expiry>> {
             })?;
             Ok(Some(Expiry::After(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))))
         }
-        (None, Some(text)) => Ok(Some(Expiry::At(WallTime(timestamp(EXPIRES_AT, text)?)))),
+        (None, Some(text)) => Ok(Some(Expiry::At(WallTime(timestamp(EXPIRES_AT.as_str(), text)?)))),
         (Some(_), Some(_)) => Err(Refusal::malformed(format!("send either {TTL} or {EXPIRES_AT}, not both"))),
     }
 }
@@ -327,13 +327,18 @@ pub(super) fn delete(headers: &HeaderMap, body: &Bytes) -> Result<WriteParts> {
 
 /// Combines body and headers. The context and the operation id may be in either.
 fn write_parts(headers: &HeaderMap, json: &WriteJson<'_>) -> Result<WriteParts> {
-    let context = either("context", json.context.as_deref(), headers, CONTEXT)?;
-    let id = either("opId", json.op_id.as_deref(), headers, OPERATION)?;
+    let context = either("context", json.context.as_deref(), headers, &CONTEXT)?;
+    let id = either("opId", json.op_id.as_deref(), headers, &OPERATION)?;
     let operation = id.map(OperationId::new).transpose().map_err(Failure::from)?;
     Ok(WriteParts { causality: causality(headers, context)?, operation })
 }
 
-fn either<'a>(field: &str, in_body: Option<&'a str>, headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>> {
+fn either<'a>(
+    field: &str,
+    in_body: Option<&'a str>,
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> Result<Option<&'a str>> {
     match (in_body, header(headers, name)?) {
         (Some(one), Some(other)) if one != other => {
             Err(Refusal::malformed(format!("the body's {field} and the header {name} differ: give one")))
@@ -344,8 +349,8 @@ fn either<'a>(field: &str, in_body: Option<&'a str>, headers: &'a HeaderMap, nam
 
 /// What the response to a GET has to include, if the request has the context of an earlier response.
 pub(super) fn after(headers: &HeaderMap) -> Result<Option<Bytes>> {
-    let Some(text) = header(headers, CONTEXT)? else { return Ok(None) };
-    Ok(Some(unbase64(CONTEXT, text)?.into()))
+    let Some(text) = header(headers, &CONTEXT)? else { return Ok(None) };
+    Ok(Some(unbase64(CONTEXT.as_str(), text)?.into()))
 }
 
 fn causality(headers: &HeaderMap, context: Option<&str>) -> Result<Causality> {

@@ -26,7 +26,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use sloop_runtime::fair::{Limiter, Permit};
 use sloop_tls::{Socket, Tls, Transport};
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Sleep, sleep, timeout};
@@ -49,7 +49,7 @@ const LARGE_HEADS_MAX: usize = 32;
 const LARGE_HEAD_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Bytes of one read. hyper doubles its buffer whenever a read fills it, so this keeps the buffer at 16 KiB.
-const READ_BYTES_MAX: usize = 16 * 1_024 - 1;
+const READ_BYTES_MAX: u64 = 16 * 1_024 - 1;
 
 /// The response to a request without TLS, if TLS is required (RFC 9110, section 15.5.22). It ends with the connection.
 const TLS_REQUIRED: &[u8] = b"HTTP/1.1 426 Upgrade Required\r\nUpgrade: TLS/1.3\r\nConnection: Upgrade, close\r\n\
@@ -293,10 +293,9 @@ impl AsyncRead for LimitedSocket {
             let permit = permit.ok_or_else(|| io::Error::other("too many connections have large request headers"))?;
             connection.large_head.get_or_init(|| permit);
         }
-        let mut limited = ReadBuf::new(to.initialize_unfilled_to(to.remaining().min(READ_BYTES_MAX)));
-        ready!(Pin::new(socket).poll_read(cx, &mut limited))?;
-        let bytes = limited.filled().len();
-        to.advance(bytes);
+        let before = to.filled().len();
+        ready!(Pin::new(&mut socket.take(READ_BYTES_MAX)).poll_read(cx, to))?;
+        let bytes = to.filled().len() - before;
         if !connection.ticket.is_busy() {
             connection.head_bytes.fetch_add(bytes, Relaxed);
         }

@@ -269,9 +269,10 @@ impl Guard {
 
     /// Returns what the token of an HTTP request allows, like [`Guard::identify`]. It may be the token of a node.
     pub fn identify_http(&self, token: &[u8], path: &str) -> Result<Arc<Access>, Failure> {
-        match self.is_open() || !self.is_of_node(token, path) {
-            true => self.identify(&TokenHash::of(token)),
-            false => Ok(Arc::clone(&self.0.node)),
+        match &self.0.everybody {
+            Some(everybody) => Ok(Arc::clone(everybody)),
+            None if self.is_of_node(token, path) => Ok(Arc::clone(&self.0.node)),
+            None => self.identify(&TokenHash::of(token)),
         }
     }
 

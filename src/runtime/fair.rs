@@ -85,7 +85,7 @@ impl<T> FairQueue<T> {
     }
 
     fn contains(&self, tenant: Tenant) -> bool {
-        self.lanes.iter().any(|(owner, items)| *owner == tenant && !items.is_empty())
+        self.len > 0 && self.lanes.iter().any(|(owner, items)| *owner == tenant && !items.is_empty())
     }
 
     fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
@@ -138,6 +138,7 @@ impl<W> FairShare<W> {
     }
 
     /// Reserves `amount` if it is within the tenant's share and overtakes none of the tenant's waiters.
+    #[inline]
     pub fn try_reserve(&mut self, tenant: Tenant, amount: usize) -> bool {
         let is_admitted = self.admits(tenant, amount) && !self.waiters.contains(tenant);
         if is_admitted {
@@ -187,6 +188,8 @@ impl<W> FairShare<W> {
     }
 }
 
+// Not inlined, so that the common case of `FairShare::admits` is.
+#[inline(never)]
 fn is_within_share(capacity: usize, held: &[(Tenant, usize)], tenant: Tenant, amount: usize) -> bool {
     // Rounded up, so that the holder of a resource with one unit does exclude the others.
     let counted_max = capacity - capacity / HEADROOM_DIVISOR;

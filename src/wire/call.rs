@@ -269,6 +269,7 @@ fn put_terms(out: &mut BytesMut, terms: Terms, others: u8) {
 }
 
 /// Decodes terms. Also returns those flags of `others` that are set.
+#[inline(always)]
 fn get_terms(from: &mut Reader, others: u8) -> Result<(Terms, u8)> {
     let quorum = from.u8("quorum")?;
     let flags = from.flags("flags of terms", STRICT | RETRY | STALENESS | TTL | EXPIRY | SENT | NAMES | others)?;

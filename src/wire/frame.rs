@@ -113,7 +113,12 @@ pub fn next_frame<T>(buffer: &mut BytesMut, max: usize, read: impl FnOnce(Frame<
     };
     if total <= COPIED_BYTES_MAX {
         let decoded = read(Frame::borrowed(&buffer[..total]));
-        buffer.advance(total);
+        // Unlike `advance`, `clear` leaves the whole allocation to the next read.
+        if total == buffer.len() {
+            buffer.clear();
+        } else {
+            buffer.advance(total);
+        }
         return Ok(Some(decoded));
     }
     // A large frame keeps the buffer. The few bytes after the frame move to a new one.

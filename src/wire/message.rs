@@ -479,6 +479,7 @@ impl Request {
     ///
     /// # Errors
     /// [`Failure::Malformed`], which names the option.
+    #[inline(always)]
     pub fn validate(&self) -> Result<(), Failure> {
         let Terms { stale_ms, names, expiry, .. } = self.terms();
         if !matches!(self, Request::Get(_)) {
@@ -518,7 +519,7 @@ impl Request {
     }
 
     /// The partition that the request is about. A listing can name one that the ring does not have.
-    #[inline]
+    #[inline(always)]
     pub fn partition(&self, ring: Ring) -> Partition {
         match self {
             Request::Get(Get { key, .. })

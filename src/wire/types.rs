@@ -67,6 +67,7 @@ pub struct LengthError {
     pub max: usize,
 }
 
+#[inline]
 fn check_length(what: &'static str, bytes: usize, min: usize, max: usize) -> Result<(), LengthError> {
     if (min..=max).contains(&bytes) { Ok(()) } else { Err(LengthError { what, bytes, min, max }) }
 }

@@ -112,16 +112,18 @@ impl VersionSet {
 
     /// The operations of the versions that have one. A value with siblings may be about to be rewritten, so it counts
     /// with its implicit operation if it has no other.
+    #[inline(always)]
     fn operations(&self) -> SmallVec<[ShownOperation; 1]> {
-        let shown = self.versions.iter().filter_map(|version| {
+        let mut shown = SmallVec::new();
+        for version in &self.versions {
             let operation = match version.operation() {
                 Some(operation) => operation.hash(),
                 None if self.versions.len() > 1 && !version.is_tombstone() => Operation::implicit(version.dot).hash(),
-                None => return None,
+                None => continue,
             };
-            Some(ShownOperation { operation, is_retry: version.is_retry() })
-        });
-        shown.collect()
+            shown.push(ShownOperation { operation, is_retry: version.is_retry() });
+        }
+        shown
     }
 
     /// The version that this operation created. Otherwise a version of another operation with the same id.

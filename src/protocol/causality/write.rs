@@ -163,6 +163,7 @@ impl VersionSet {
     /// Whether the set `after` a write is within the limits. Merges may take a set beyond a limit. Then only a write
     /// that replaces enough versions is allowed. If smaller steps were allowed, writes on several owners at once could
     /// make the set larger and larger.
+    #[inline(always)]
     fn within_limits(&self, after: &VersionSet, dot: Dot) -> Result<(), SetLimit> {
         let (siblings, bytes, entries) = (after.versions.len(), after.bytes(), after.history.ranges().len());
         if SIBLINGS_MAX < siblings {

@@ -167,6 +167,7 @@ fn get_operation(from: &mut Reader) -> Result<Operation> {
     Ok(Operation::new(id, from.u64("operation digest")?))
 }
 
+#[inline(always)]
 fn get_value(from: &mut Reader) -> Result<Value> {
     let length = from.varint_count("value", VALUE_BYTES_MAX, 1)?;
     let value = from.take("value", length)?;

@@ -335,6 +335,7 @@ impl Coordinator {
         Ok(Some(AppendedWrite { written, append, state: Arc::clone(newest), delta: Arc::clone(newest), replaced }))
     }
 
+    #[inline(always)]
     pub(super) fn append(
         &mut self,
         core: &mut Core,

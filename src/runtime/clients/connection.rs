@@ -51,7 +51,7 @@ const PEER_STALL_MAX: Duration = Duration::from_secs(5);
 /// While the memory for responses is full, clients must read them within this time.
 const UNREAD_OVERLOADED_MAX: Duration = Duration::from_secs(2);
 
-/// An empty buffer with more capacity than this is freed.
+/// An empty buffer with more capacity shrinks to this.
 const KEPT_BYTES: usize = 4 * 1024;
 
 /// A connection after its handshake. It may already have sent its first frames.
@@ -377,6 +377,7 @@ impl Connection {
     }
 
     /// Encodes a response behind those that wait, and returns its size in bytes; 0 if the connection is closed.
+    #[inline]
     pub fn answer(&self, id: CallId, answer: &Answer) -> usize {
         self.end(id, |out| encode_answer(out, id, answer))
     }

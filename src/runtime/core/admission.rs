@@ -72,12 +72,13 @@ impl Core {
     }
 
     /// Charges a pending request to its tenant until it ends. Returns false if the tenant has used up its share.
-    #[inline]
+    #[inline(always)]
     pub(super) fn try_charge(&mut self, id: RequestId, tenant: Tenant, request: &Request) -> bool {
         // Even a sole tenant's listing pages wait for their turn, so that concurrent listings are not rejected.
-        if tenant == Tenant::SOLE && !matches!(request, Request::Keys(_)) {
-            return true;
-        }
+        (tenant == Tenant::SOLE && !matches!(request, Request::Keys(_))) || self.try_charge_share(id, tenant, request)
+    }
+
+    fn try_charge_share(&mut self, id: RequestId, tenant: Tenant, request: &Request) -> bool {
         self.note_tenant(tenant);
         let bytes = match request {
             Request::Put(put) => (REQUEST_BYTES + put.value.len()).min(self.admission.charge_max),
@@ -91,6 +92,7 @@ impl Core {
     }
 
     /// Releases the charge of a request that has ended.
+    #[inline]
     pub(super) fn release(&mut self, charge: Charge) {
         self.admission.bytes.release(charge.tenant, charge.bytes);
         if charge.is_reading_page {

@@ -26,37 +26,35 @@ use crate::metrics::core::{DeadlineClass, OperationKind};
 pub(super) const VALUES_BYTES_SMALL: usize = 64 * 1024;
 
 impl Core {
-    pub fn on_received_request(&mut self, connection: &Rc<Connection>, id: CallId, request: ReceivedRequest) {
-        match request {
-            ReceivedRequest::Call(call) => self.on_call(connection, id, call),
-            ReceivedRequest::PeerRequest(question) => self.on_peer_request(connection, id, question),
-            ReceivedRequest::Probe => self.on_probe(connection, id),
-        }
-    }
-
-    pub fn on_call(&mut self, connection: &Rc<Connection>, id: CallId, call: Call) {
-        match call {
-            Call::Ping => self.send(connection, id, &Answer::Pong),
-            Call::Info => {
-                let uptime_ms = self.now.instant.0 / 1_000;
-                let info = NodeInfo { uptime_ms, ..self.parts.info.clone() };
-                self.send(connection, id, &Answer::Info(info));
-            }
-            Call::Ring { known } => {
-                let map = self.parts.shard.view().map(known);
-                self.send(connection, id, &Answer::Ring(map));
-            }
-            Call::One(request) => match connection.check(&request) {
+    /// Starts a request that has arrived on a connection.
+    #[expect(clippy::boxed_local, reason = "each move would copy the request")]
+    pub fn on_received_request(&mut self, connection: &Rc<Connection>, id: CallId, request: Box<ReceivedRequest>) {
+        match *request {
+            ReceivedRequest::Call(Call::One(request)) => match connection.check(&request) {
                 Err(refused) => self.send(connection, id, &Answer::One(Err(refused))),
                 Ok(()) => {
                     let waited = connection.delay_of(self.now.instant, &request);
                     self.request(Origin::Connection(Rc::clone(connection), id), connection.tenant(), request, waited);
                 }
             },
-            Call::Many(requests) => match validate_batch(&requests, self.parts.shard.cluster_time()) {
-                Ok(()) => self.begin_gather(connection, id, requests),
-                Err(invalid) => self.send(connection, id, &Answer::One(Err(invalid))),
-            },
+            ReceivedRequest::Call(Call::Many(requests)) => {
+                match validate_batch(&requests, self.parts.shard.cluster_time()) {
+                    Ok(()) => self.begin_gather(connection, id, requests),
+                    Err(invalid) => self.send(connection, id, &Answer::One(Err(invalid))),
+                }
+            }
+            ReceivedRequest::Call(Call::Ping) => self.send(connection, id, &Answer::Pong),
+            ReceivedRequest::Call(Call::Info) => {
+                let uptime_ms = self.now.instant.0 / 1_000;
+                let info = NodeInfo { uptime_ms, ..self.parts.info.clone() };
+                self.send(connection, id, &Answer::Info(info));
+            }
+            ReceivedRequest::Call(Call::Ring { known }) => {
+                let map = self.parts.shard.view().map(known);
+                self.send(connection, id, &Answer::Ring(map));
+            }
+            ReceivedRequest::PeerRequest(question) => self.on_peer_request(connection, id, question),
+            ReceivedRequest::Probe => self.on_probe(connection, id),
         }
     }
 
@@ -111,6 +109,7 @@ impl Core {
     }
 
     /// A request that was on its way for `waited`. It is not begun if nobody waits for it any more.
+    #[inline(always)]
     pub(super) fn request(&mut self, origin: Origin, tenant: Tenant, request: Request, waited: Duration) {
         if let Some(key) = request.key() {
             self.hot_keys.record(self.now.instant, key);
@@ -136,6 +135,7 @@ impl Core {
         }
     }
 
+    #[inline(always)]
     pub(super) fn request_here(&mut self, origin: Origin, tenant: Tenant, request: Request, deadline: Instant) {
         let id = self.enter(origin, &request, None);
         if self.phase != Phase::Serving {
@@ -169,6 +169,7 @@ impl Core {
         self.feed(Input::Request { id, request, held, deadline });
     }
 
+    #[inline(always)]
     fn enter(&mut self, origin: Origin, request: &Request, given_up: Option<Instant>) -> RequestId {
         let (kind, class) = (OperationKind::of(request), DeadlineClass::of(request.patience()));
         self.pending.begin(Pending { origin, kind, class, begun: self.now.instant, given_up, charge: None })

@@ -546,9 +546,10 @@ impl Received {
 
 /// Whether the next request waits until the connection's responses were read: because there are many of them, or
 /// because its tenant has used up its memory for responses. Peers then get only small responses instead of waiting.
+#[inline]
 fn is_overloaded(core: &Core, connection: &Connection) -> bool {
-    connection.is_behind()
-        || (core.replies_are_full(connection.account()) && connection.is_of_client() && connection.has_answers())
+    connection.has_answers()
+        && (connection.is_behind() || (core.replies_are_full(connection.account()) && connection.is_of_client()))
 }
 
 /// Releases reserved bytes, and schedules the connections whose requests fit now.
@@ -586,7 +587,7 @@ fn act(
             if reserved_bytes > 0 {
                 release(reservations, connection.account(), reserved_bytes);
             }
-            core.on_received_request(connection, id, *request);
+            core.on_received_request(connection, id, request);
         }
         Received::Malformed(id, failure) => core.on_malformed(connection, id, &failure),
         Received::End(end) => on_end(core, connection, *end),

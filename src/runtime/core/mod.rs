@@ -321,6 +321,7 @@ impl Core {
     }
 
     /// Whether the unread responses of a tenant fill its share of the memory.
+    #[inline]
     pub fn replies_are_full(&self, tenant: Tenant) -> bool {
         !self.replies.admits(tenant, 1)
     }

@@ -55,6 +55,7 @@ pub struct Requests {
 }
 
 impl Requests {
+    #[inline(always)]
     pub fn begin(&mut self, request: Pending) -> RequestId {
         let given_up = request.given_up;
         let id = RequestId(self.pending.insert(request).data().as_ffi());
@@ -62,6 +63,7 @@ impl Requests {
         id
     }
 
+    #[inline(always)]
     pub fn end(&mut self, id: RequestId) -> Pending {
         let request = self.pending.remove(KeyData::from_ffi(id.0).into()).expect("a request ends once");
         if let Some(until) = request.given_up {

@@ -34,7 +34,7 @@ const SILENT_MAX: Duration = Duration::from_secs(2);
 /// A response that is later than this never arrives, whatever else does. So every request ends.
 const ANSWER_MAX: Duration = Duration::from_secs(30);
 
-/// An empty buffer with more capacity than this is freed. The requests of one turn fit.
+/// An empty buffer with more capacity shrinks to this. The requests of one turn fit.
 const KEPT_BYTES: usize = 64 * 1024;
 
 /// The id of all probes. The ids of requests are at least 2^32.

@@ -25,7 +25,7 @@ pub struct Stream {
     peer: SocketAddr,
     /// The largest incoming frame.
     frame_bytes_max: usize,
-    /// An empty buffer with more capacity than this is freed.
+    /// An empty buffer with more capacity shrinks to this.
     kept_bytes: usize,
     /// Received bytes that were not processed, usually an incomplete frame.
     incoming: RefCell<BytesMut>,
@@ -186,7 +186,7 @@ impl Stream {
         let mut incoming = self.incoming.borrow_mut();
         let read = |frame: Frame<'_>| read(frame.turn_kind_bits(self.kind_bits));
         let read = next_frame(&mut incoming, self.frame_bytes_max, read)?;
-        if read.is_none() {
+        if read.is_some() && incoming.is_empty() {
             self.give_back(&mut incoming);
         }
         Ok(read)
@@ -311,10 +311,11 @@ impl Stream {
         self.closed.get()
     }
 
+    /// Shrinks an empty buffer to `kept_bytes`.
     fn give_back(&self, buffer: &mut BytesMut) {
         // `capacity` would miss the part of the allocation that has been consumed.
-        if buffer.is_empty() && buffer.try_reclaim(self.kept_bytes + 1) {
-            *buffer = BytesMut::new();
+        if buffer.try_reclaim(self.kept_bytes + 1) {
+            *buffer = BytesMut::with_capacity(self.kept_bytes);
         }
     }
 }

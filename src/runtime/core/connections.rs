@@ -15,47 +15,23 @@
 //! for them. Then come the requests of other nodes, and then those of clients: the core completes what others have
 //! begun before it begins anything new.
 
-use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use sloop_store::PREFETCH_MAX;
-use sloop_wire::frame::CallId;
-use sloop_wire::message::{Call, Failure};
-use sloop_wire::types::{Instant, Key};
+use sloop_wire::types::Instant;
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 use tokio::sync::watch;
 
+use self::intake::{CONTENDED_READ_QUOTA, Intake, READ_BYTES, READ_QUOTA, ReadQuota};
 use super::Core;
 use crate::clients::access::Guard;
-use crate::clients::connection::{Arrival, Caller, Connection, End, QueuedRequest, ReceivedRequest};
-use crate::fair::{FairShare, Tenant};
+use crate::clients::connection::{Arrival, Caller, Connection};
 use crate::peers::dial::Line;
 use crate::peers::link;
 use crate::peers::link::{Broken, Link};
 use crate::signal::Signal;
 use crate::sockets::poller::{Poller, Readiness};
 use crate::sockets::turns::Turns;
-
-/// Requests that one connection may bring in a turn.
-const CALLS_A_TURN: usize = 128;
-
-/// Requests of all clients in a turn; the last batch may exceed it. This takes less than a millisecond, for which
-/// the log and the timers wait. A higher limit gains no speed, and thousands of clients could fill the memory. Other
-/// nodes may bring as many.
-const RECEIVED_MAX: usize = 1_024;
-
-/// The quota of a turn. Large requests reach the limit on bytes first.
-const READ_QUOTA: ReadQuota = ReadQuota { requests: RECEIVED_MAX, bytes: 8 * 1024 * 1024 };
-
-/// The quota for clients while several tenants use the core: about as long as a round trip on a fast network.
-const CONTENDED_READ_QUOTA: ReadQuota = ReadQuota { requests: 64, bytes: 4 * READ_BYTES };
-
-/// Bytes of one read. Larger requests need a reservation.
-const READ_BYTES: usize = 64 * 1024;
-
-/// The same for a tenant whose buffered input has used up its share, so that each further connection holds little.
-const THROTTLED_READ_BYTES: usize = 4 * 1024;
 
 /// Bytes that one link may bring in a turn.
 const LINK_BYTES_A_TURN: usize = 4 * READ_BYTES;
@@ -81,38 +57,9 @@ pub struct Connections {
     /// The turns of connections from other nodes.
     peer_turns: Rc<Turns<Connection>>,
     link_turns: Rc<Turns<Link>>,
-    /// Memory for large requests of clients, and of peers. They are separate, so that a slow client does not delay a
-    /// peer. A request reserves its whole size before the core reads on, so two partial requests never deadlock.
-    reservations: FairShare<Rc<Connection>>,
-    peer_reservations: FairShare<Rc<Connection>>,
-    /// Memory of all other input that outlasts a turn.
-    input: FairShare,
     /// The buffer for all reads.
     scratch: Vec<u8>,
-    /// Requests that arrived in this turn.
-    received: VecDeque<(Rc<Connection>, Received)>,
-    /// What is left of this turn's quota.
-    quota: ReadQuota,
-}
-
-/// How much a turn may read. Each part of a batch counts as a request.
-#[derive(Clone, Copy)]
-struct ReadQuota {
-    requests: usize,
-    bytes: usize,
-}
-
-impl ReadQuota {
-    fn is_spent(self) -> bool {
-        self.requests == 0 || self.bytes == 0
-    }
-}
-
-/// Something that arrived on a connection.
-enum Received {
-    Request(QueuedRequest),
-    Malformed(CallId, Box<Failure>),
-    End(Box<End>),
+    intake: Intake,
 }
 
 /// The result of a turn.
@@ -163,12 +110,8 @@ impl Connections {
             peer_turns: Rc::new(Turns::new(Rc::clone(&signal))),
             link_turns: Rc::new(Turns::new(Rc::clone(&signal))),
             signal,
-            reservations: FairShare::new(calls_bytes_max),
-            peer_reservations: FairShare::new(calls_bytes_max),
-            input: FairShare::new(calls_bytes_max),
             scratch,
-            received: VecDeque::new(),
-            quota: READ_QUOTA,
+            intake: Intake::new(calls_bytes_max),
         }
     }
 
@@ -250,14 +193,7 @@ impl Connections {
         let (peer_turns, turns) = (Rc::clone(&self.peer_turns), Rc::clone(&self.turns));
         let quota = if core.is_contended() { CONTENDED_READ_QUOTA } else { READ_QUOTA };
         let served = links + self.serve_all(core, &peer_turns, READ_QUOTA) + self.serve_all(core, &turns, quota);
-        let requests = self.received.len();
-        while !self.received.is_empty() {
-            let group = self.received.len().min(PREFETCH_MAX);
-            core.prefetch(self.received.iter().take(group).filter_map(|(_, received)| received.key()));
-            for (connection, received) in self.received.drain(..group) {
-                act(core, &mut self.input, &mut self.reservations, &connection, received);
-            }
-        }
+        let requests = self.intake.dispatch(core);
         self.signal.lower();
         Turned { served, requests, responded: core.dirty.len(), woke_log: core.flush() }
     }
@@ -381,231 +317,23 @@ impl Connections {
 
     /// Reads ready connections until their part of this turn is full, and returns their number.
     fn serve_all(&mut self, core: &mut Core, turns: &Turns<Connection>, quota: ReadQuota) -> usize {
-        self.quota = quota;
+        self.intake.quota = quota;
         let wanting = turns.len();
         for served in 0..wanting {
-            if self.quota.is_spent() {
+            if self.intake.quota.is_spent() {
                 return served;
             }
             let connection = turns.pop().expect("nobody else takes turns");
             connection.has_turn();
-            self.serve(core, &connection);
+            if connection.is_closed() {
+                core.send_waiting(&connection);
+                self.open.remove(key(connection.token()));
+                self.intake.release_all(&connection);
+            } else {
+                self.intake.read(core, &connection, &mut self.scratch);
+            }
         }
         wanting
-    }
-
-    fn serve(&mut self, core: &mut Core, connection: &Rc<Connection>) {
-        if connection.is_closed() {
-            core.send_waiting(connection);
-            self.open.remove(key(connection.token()));
-            for postponed in connection.take_put_off() {
-                release(&mut self.reservations, connection.account(), postponed.reserved_bytes);
-            }
-            self.release_reservation(connection);
-        } else {
-            if connection.is_of_client() {
-                core.note_tenant(connection.tenant());
-            }
-            match self.take_calls(core, connection) {
-                Ok(Turn::Drained) => {}
-                Ok(Turn::Full) => connection.stall(),
-                Ok(Turn::More) => connection.want_turn(),
-                Err(end) => {
-                    self.release_reservation(connection);
-                    self.received.push_back((Rc::clone(connection), Received::End(Box::new(end))));
-                }
-            }
-        }
-        charge_input(&mut self.input, connection);
-    }
-
-    fn take_calls(&mut self, core: &Core, connection: &Rc<Connection>) -> Result<Turn, End> {
-        let now = core.instant();
-        if connection.has_put_off() && !is_overloaded(core, connection) {
-            for request in connection.take_put_off() {
-                self.push(connection, Received::Request(request));
-            }
-            return Ok(Turn::More);
-        }
-        let is_throttled = connection.is_of_client() && !self.input.admits(connection.account(), READ_BYTES);
-        let unreserved_max = if is_throttled { THROTTLED_READ_BYTES } else { READ_BYTES };
-        let mut has_read = false;
-        for _ in 0..CALLS_A_TURN {
-            // A large request that has its memory is read to its end, so that it does not time out.
-            if (connection.is_full() || is_overloaded(core, connection)) && !connection.has_reservation() {
-                // Other uploads must not wait in the queue until this client has read its responses.
-                self.release_reservation(connection);
-                return Ok(Turn::Full);
-            }
-            if self.quota.is_spent() {
-                break;
-            }
-            let Some((id, decoded)) = connection.next_call(now)? else {
-                if !self.reserve(connection, unreserved_max) {
-                    return Ok(Turn::Full);
-                }
-                let read_max = if !is_throttled {
-                    READ_BYTES
-                } else if connection.has_reservation() {
-                    connection.missing_bytes().clamp(THROTTLED_READ_BYTES, READ_BYTES)
-                } else if has_read {
-                    break;
-                } else {
-                    THROTTLED_READ_BYTES
-                };
-                match connection.receive(now, &mut self.scratch[..read_max])? {
-                    0 => return Ok(Turn::Drained),
-                    bytes => self.quota.bytes = self.quota.bytes.saturating_sub(bytes),
-                }
-                has_read = true;
-                continue;
-            };
-            let received = match decoded {
-                Ok(request) => {
-                    // A client's request may be postponed, so it takes its reservation along. That of a peer does not,
-                    // because one paused peer would then hold up the large requests of all others.
-                    let reserved_bytes = if connection.is_of_client() { connection.set_reservation(0) } else { 0 };
-                    Received::Request(QueuedRequest { id, request, reserved_bytes })
-                }
-                Err(failure) => Received::Malformed(id, failure),
-            };
-            if connection.has_reservation() {
-                self.release_reservation(connection);
-            }
-            self.push(connection, received);
-        }
-        Ok(Turn::More)
-    }
-
-    fn push(&mut self, connection: &Rc<Connection>, received: Received) {
-        self.quota.requests = self.quota.requests.saturating_sub(received.requests());
-        self.received.push_back((Rc::clone(connection), received));
-    }
-
-    /// Reserves memory for an incoming request of more than `unreserved_max` bytes, or queues the connection for it.
-    /// Returns whether the core may read on.
-    fn reserve(&mut self, connection: &Rc<Connection>, unreserved_max: usize) -> bool {
-        let Some(bytes) = connection.coming_bytes() else { return true };
-        if connection.has_reservation() {
-            return true;
-        }
-        if connection.awaits_reservation() {
-            return false;
-        }
-        if bytes <= unreserved_max {
-            return true;
-        }
-        let reservations = self.reservations_for(connection);
-        if reservations.try_reserve(connection.account(), bytes) {
-            connection.set_reservation(bytes);
-        } else {
-            reservations.enqueue(connection.account(), bytes, Rc::clone(connection));
-            connection.set_awaits_reservation(true);
-        }
-        connection.has_reservation()
-    }
-
-    /// A request has arrived completely, or never will. Its reserved memory goes to the next ones, or it leaves the
-    /// queue.
-    fn release_reservation(&mut self, connection: &Rc<Connection>) {
-        let reservations = self.reservations_for(connection);
-        if connection.awaits_reservation() {
-            connection.set_awaits_reservation(false);
-            reservations.retain_waiters(|waiter| !Rc::ptr_eq(waiter, connection));
-        }
-        release(reservations, connection.account(), connection.set_reservation(0));
-    }
-
-    fn reservations_for(&mut self, connection: &Connection) -> &mut FairShare<Rc<Connection>> {
-        match connection.caller() {
-            Caller::Client(_) => &mut self.reservations,
-            Caller::Peer(_) => &mut self.peer_reservations,
-        }
-    }
-}
-
-impl Received {
-    /// Returns the number of requests that this counts as.
-    fn requests(&self) -> usize {
-        match self {
-            Received::Request(queued) => match &*queued.request {
-                ReceivedRequest::Call(Call::Many(batch)) => batch.len().max(1),
-                _ => 1,
-            },
-            Received::Malformed(..) | Received::End(_) => 1,
-        }
-    }
-
-    fn key(&self) -> Option<&Key> {
-        match self {
-            Received::Request(queued) => queued.request.key(),
-            Received::Malformed(..) | Received::End(_) => None,
-        }
-    }
-}
-
-/// Whether the next request waits until the connection's responses were read: because there are many of them, or
-/// because its tenant has used up its memory for responses. Peers then get only small responses instead of waiting.
-#[inline]
-fn is_overloaded(core: &Core, connection: &Connection) -> bool {
-    connection.has_answers()
-        && (connection.is_behind() || (core.replies_are_full(connection.account()) && connection.is_of_client()))
-}
-
-/// Releases reserved bytes, and schedules the connections whose requests fit now.
-fn release(reservations: &mut FairShare<Rc<Connection>>, account: Tenant, bytes: usize) {
-    reservations.release(account, bytes);
-    while let Some((_, bytes, next)) = reservations.admit_next() {
-        next.set_awaits_reservation(false);
-        next.set_reservation(bytes);
-        next.look_for_room();
-    }
-}
-
-fn charge_input(input: &mut FairShare, connection: &Connection) {
-    let (previous, charge) = connection.update_input_charge(READ_BYTES);
-    if charge != previous {
-        input.release(connection.account(), previous);
-        input.charge(connection.account(), charge);
-    }
-}
-
-fn act(
-    core: &mut Core,
-    input: &mut FairShare,
-    reservations: &mut FairShare<Rc<Connection>>,
-    connection: &Rc<Connection>,
-    received: Received,
-) {
-    match received {
-        // The responses of this turn may have filled the memory.
-        Received::Request(request) if is_overloaded(core, connection) => {
-            connection.put_off(request);
-            charge_input(input, connection);
-        }
-        Received::Request(QueuedRequest { id, request, reserved_bytes }) => {
-            if reserved_bytes > 0 {
-                release(reservations, connection.account(), reserved_bytes);
-            }
-            core.on_received_request(connection, id, request);
-        }
-        Received::Malformed(id, failure) => core.on_malformed(connection, id, &failure),
-        Received::End(end) => on_end(core, connection, *end),
-    }
-}
-
-fn on_end(core: &mut Core, connection: &Rc<Connection>, end: End) {
-    match end {
-        End::Closed => connection.finish(),
-        End::Refused(failure) => {
-            tracing::debug!(peer = %connection.peer(), %failure, "closed a connection: invalid data");
-            core.farewell(connection, &failure);
-            connection.finish();
-        }
-        End::Lost(error) => {
-            tracing::debug!(peer = %connection.peer(), %error, "a connection broke");
-            connection.close();
-        }
     }
 }
 
@@ -613,5 +341,6 @@ fn key(token: u64) -> DefaultKey {
     KeyData::from_ffi(token).into()
 }
 
+mod intake;
 #[cfg(test)]
 mod tests;

@@ -7,16 +7,18 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes, BytesMut};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use sloop_protocol::causality::{Supersedes, VersionSet, Write as Written};
-use sloop_wire::frame::ANSWER_BYTES_MAX;
-use sloop_wire::message::{Answer, Call, Causality, Get, Keys, Put, Reply, Request, Terms};
+use sloop_wire::frame::{ANSWER_BYTES_MAX, CallId};
+use sloop_wire::message::{Answer, Call, Causality, Failure, Get, Keys, Put, Reply, Request, Terms};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, CoreId, Dot, Key, Value, WallTime};
 use sloop_wire::{Frame, decode_answer, encode_call, next_frame};
 
+use super::intake::RECEIVED_MAX;
 use super::*;
 use crate::clients::access::{Grant, Right, Rights, TokenHash};
 use crate::core::mail::CoreMessage;
 use crate::disk::storekeeper::{Finished, Job};
+use crate::fair::Tenant;
 use crate::samples::{World, arrival, key_of, open_guard};
 use crate::sockets::notifier::Notifier;
 
@@ -339,14 +341,14 @@ fn a_postponed_request_keeps_its_reservation_until_it_is_dispatched_or_dropped()
         node.fetch();
         send(&mut node, &mut client, rest);
         node.turn_until("the put is postponed", |_| connection.has_put_off());
-        assert!(node.connections.reservations.held(Tenant::SOLE) > LARGE);
+        assert!(node.connections.intake.reservations.held(Tenant::SOLE) > LARGE);
 
         if is_dropped {
             connection.close();
         }
         node.turn_until("the reservation is released", |node| {
             client.take();
-            node.connections.reservations.held(Tenant::SOLE) == 0
+            node.connections.intake.reservations.held(Tenant::SOLE) == 0
         });
         assert_eq!(node.world.other.is_empty(), is_dropped);
     }

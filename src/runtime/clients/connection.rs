@@ -51,6 +51,9 @@ const PEER_STALL_MAX: Duration = Duration::from_secs(5);
 /// While the memory for responses is full, clients must read them within this time.
 const UNREAD_OVERLOADED_MAX: Duration = Duration::from_secs(2);
 
+/// Each smaller response lowers the estimate of a client's response size by one part in this many.
+const RESPONSE_DECAY_DIVISOR: usize = 16;
+
 /// An empty buffer with more capacity shrinks to this.
 const KEPT_BYTES: usize = 4 * 1024;
 
@@ -99,6 +102,8 @@ pub struct Connection {
     in_flight: Cell<usize>,
     in_flight_max: usize,
     answers_bytes_max: usize,
+    /// The size of a client's largest recent response, in bytes.
+    response_bytes: Cell<usize>,
     dirty: Cell<bool>,
     finishing: Cell<bool>,
     delay: Cell<QueueingDelay>,
@@ -188,6 +193,7 @@ impl Connection {
             in_flight: Cell::new(0),
             in_flight_max,
             answers_bytes_max,
+            response_bytes: Cell::new(0),
             dirty: Cell::new(false),
             finishing: Cell::new(false),
             delay: Cell::default(),
@@ -379,7 +385,15 @@ impl Connection {
     /// Encodes a response behind those that wait, and returns its size in bytes; 0 if the connection is closed.
     #[inline]
     pub fn answer(&self, id: CallId, answer: &Answer) -> usize {
-        self.end(id, |out| encode_answer(out, id, answer))
+        let bytes = self.end(id, |out| encode_answer(out, id, answer));
+        let previous = self.response_bytes.get();
+        self.response_bytes.set(bytes.max(previous - previous / RESPONSE_DECAY_DIVISOR));
+        bytes
+    }
+
+    /// Estimates the size of the next response from the recent ones, in bytes. It is 0 for a peer.
+    pub fn expected_response_bytes(&self) -> usize {
+        self.response_bytes.get()
     }
 
     /// Responds to a peer, like [`answer`](Connection::answer), and says whether this core is saturated.

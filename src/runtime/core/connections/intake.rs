@@ -21,7 +21,7 @@ const CALLS_A_TURN: usize = 128;
 /// nodes may bring as many.
 pub(super) const RECEIVED_MAX: usize = 1_024;
 
-/// The quota of a turn. Large requests reach the limit on bytes first.
+/// The quota of a turn. Large requests and responses reach the limit on bytes first.
 pub(super) const READ_QUOTA: ReadQuota = ReadQuota { requests: RECEIVED_MAX, bytes: 8 * 1024 * 1024 };
 
 /// The quota for clients while several tenants use the core: about as long as a round trip on a fast network.
@@ -47,11 +47,11 @@ pub(super) struct Intake {
     pub(super) quota: ReadQuota,
 }
 
-/// How much a turn may read. Each part of a batch counts as a request.
+/// How much a turn may read. Each part of a batch counts as a request, and the bytes include the expected responses.
 #[derive(Clone, Copy)]
 pub(super) struct ReadQuota {
     pub(super) requests: usize,
-    bytes: usize,
+    pub(super) bytes: usize,
 }
 
 impl ReadQuota {
@@ -179,6 +179,7 @@ impl Intake {
 
     fn push(&mut self, connection: &Rc<Connection>, received: Received) {
         self.quota.requests = self.quota.requests.saturating_sub(received.requests());
+        self.quota.bytes = self.quota.bytes.saturating_sub(connection.expected_response_bytes());
         self.received.push_back((Rc::clone(connection), received));
     }
 

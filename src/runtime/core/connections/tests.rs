@@ -147,6 +147,14 @@ fn pings(ids: std::ops::RangeInclusive<u64>) -> impl Iterator<Item = (u64, Call)
     ids.map(|id| (id, Call::Ping))
 }
 
+/// Waits until every connection is readable.
+fn wait_for_requests(node: &Node) {
+    for connection in node.connections.iter() {
+        let mut sockets = [PollFd::new(connection.socket(), PollFlags::IN)];
+        assert_eq!(poll(&mut sockets, Some(&Timespec { tv_sec: 20, tv_nsec: 0 })).unwrap(), 1, "the requests arrive");
+    }
+}
+
 /// Fills the memory for responses, by reading none.
 fn fill(node: &mut Node) -> Client {
     let mut deaf = node.join();
@@ -186,6 +194,22 @@ fn a_turn_is_full_some_time_and_who_found_no_place_has_the_next() {
 }
 
 #[test]
+fn expected_responses_count_against_the_quota_of_a_turn() {
+    let mut node = Node::new();
+    let mut client = node.join();
+    client.say([(1, get())]);
+    node.turn_until("the first response arrives", |node| {
+        node.fetch();
+        !client.take().is_empty()
+    });
+
+    client.say((2..100).map(|id| (id, get())));
+    wait_for_requests(&node);
+
+    assert_eq!(node.turn().requests, READ_QUOTA.bytes / LARGE);
+}
+
+#[test]
 fn a_tenant_does_not_wait_for_all_ready_connections_of_another() {
     let mut node = Node::new();
     let grant = |name: &str| Grant {
@@ -204,10 +228,7 @@ fn a_tenant_does_not_wait_for_all_ready_connections_of_another() {
         client.say(pings(1..=100));
     }
     modest.say(pings(1..=1));
-    for connection in node.connections.iter() {
-        let mut sockets = [PollFd::new(connection.socket(), PollFlags::IN)];
-        assert_eq!(poll(&mut sockets, Some(&Timespec { tv_sec: 20, tv_nsec: 0 })).unwrap(), 1, "the requests arrive");
-    }
+    wait_for_requests(&node);
 
     // The clock stands still, so the core stays contended.
     let requests: usize = (0..2).map(|_| node.connections.turn(&mut node.world.core).requests).sum();

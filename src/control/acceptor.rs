@@ -135,7 +135,7 @@ impl Acceptor {
         let identity = self.node.party.tls.borrow().identity.clone().filter(|_| begins_tls);
         let Some(identity) = identity else { return Ok((Transport::Plain(socket), deadline)) };
         timeout_at(deadline, wait_for_client_hello(&socket)).await.map_err(|_late| AcceptError::Late)??;
-        ticket.set_stage(Stage::Handshaking);
+        ticket.start_handshake().await;
         let deadline = Instant::now() + TLS_HANDSHAKE_TIME_MAX;
         let socket = timeout_at(deadline, Box::pin(identity.accept_client(socket, ticket.on_large_input()))).await;
         Ok((socket.map_err(|_late| AcceptError::Late)??, deadline))

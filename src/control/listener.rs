@@ -9,7 +9,6 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sloop_runtime::storage::lsm::descriptors_max;
 use tokio::io::{AsyncRead, AsyncReadExt, Interest};
 use tokio::net::TcpStream;
-use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use super::pool::PoolLimits;
@@ -156,8 +155,6 @@ impl Listener {
 
     /// Waits for the next connection.
     pub(crate) async fn accept(&mut self) -> (TcpStream, SocketAddr) {
-        // A full backlog must not starve the open connections, and evicted ones have to close their sockets.
-        yield_now().await;
         loop {
             match self.socket.accept().await {
                 Ok(accepted) => return accepted,
@@ -231,6 +228,7 @@ pub(crate) async fn wait_for_client_hello(socket: &TcpStream) -> io::Result<()> 
 
 #[cfg(test)]
 mod tests {
+    use tokio::task::yield_now;
     use tokio::time::Instant;
 
     use super::*;

@@ -29,7 +29,11 @@ const EVICTION_INTERVAL: Duration = Duration::from_micros(100);
 /// How often a full pool checks whether a connection has ended or can be evicted.
 const FULL_POLL_PERIOD: Duration = Duration::from_millis(1);
 
-/// CPU time that a tenant may use before the thread polls its sockets and serves the other tenants.
+/// Connections that are accepted before the thread serves the open ones. Accepting has to be faster than TLS
+/// handshakes, or health checks would wait behind those in the listen backlog.
+const ACCEPT_BATCH: u64 = 8;
+
+/// CPU time that a [`Class`] may use before the thread polls its sockets and serves the other classes.
 const TIME_SLICE: Duration = Duration::from_micros(100);
 
 /// The limits of one port.
@@ -50,6 +54,8 @@ pub struct PoolLimits {
 pub(crate) enum Stage {
     /// Its first message is incomplete, or it was rejected. It has no buffers.
     Waiting,
+    /// Its ClientHello is complete, and waits for the node to start the handshake. It has no buffers.
+    Queued,
     /// It is in a TLS handshake, or proves the cluster secret.
     Handshaking,
     /// It sends HTTP requests without a valid token, such as health checks, or has sent a lot of input over TLS.
@@ -58,6 +64,7 @@ pub(crate) enum Stage {
     LargeHead,
 }
 
+/// The connections that share a time slice, and that evict each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
     Unauthenticated(Stage),
@@ -76,8 +83,8 @@ struct State {
     /// Connections that may be evicted, oldest first: all except authenticated ones with a request in progress.
     evictable: BTreeMap<Class, BTreeSet<(Instant, u64)>>,
     authenticated: FairShare,
-    /// The CPU time that each tenant has used of its slice. The tenant's tasks queue for the lock.
-    slices: BTreeMap<Tenant, Arc<Mutex<Duration>>>,
+    /// The CPU time that each class has used of its slice. Its tasks queue for the lock.
+    slices: BTreeMap<Class, Arc<Mutex<Duration>>>,
 }
 
 struct Entry {
@@ -113,12 +120,17 @@ impl Pool {
     /// Waits until there is room for another connection, and returns whether one was evicted for it. `on_cores` returns
     /// the number of the port's connections that have moved to a core. New clients wait in the backlog meanwhile.
     pub(crate) async fn make_room(&self, on_cores: impl Fn() -> usize) -> bool {
-        loop {
+        let has_evicted = loop {
             if let Some(has_evicted) = self.lock().try_make_room(on_cores()) {
-                return has_evicted;
+                break has_evicted;
             }
             sleep(FULL_POLL_PERIOD).await;
+        };
+        // An evicted connection has to close its socket.
+        if has_evicted || self.lock().next_id.is_multiple_of(ACCEPT_BATCH) {
+            yield_now().await;
         }
+        has_evicted
     }
 
     /// Adds a connection, and spawns the task that serves it. Eviction aborts the task.
@@ -195,8 +207,8 @@ impl State {
 
     /// Returns whether a connection was evicted to make room, or `None` if there is no room yet.
     fn try_make_room(&mut self, on_cores: usize) -> Option<bool> {
-        let classes =
-            [Stage::LargeHead, Stage::Buffered, Stage::Handshaking, Stage::Waiting].map(Class::Unauthenticated);
+        let classes = [Stage::LargeHead, Stage::Buffered, Stage::Handshaking, Stage::Queued, Stage::Waiting]
+            .map(Class::Unauthenticated);
         let count: usize = classes.iter().map(|class| self.count(*class)).sum();
         let has_descriptor = self.entries.len() + on_cores < self.limits.descriptors;
         if count == 0 || (count < self.limits.unauthenticated && has_descriptor) {
@@ -204,6 +216,10 @@ impl State {
         }
         // A flood of connections that stall at one stage does not displace those at another.
         let largest = classes.into_iter().max_by_key(|class| self.count(*class))?;
+        if largest == Class::Unauthenticated(Stage::Queued) {
+            // These are not stalled: they wait for the node.
+            return None;
+        }
         let mut age_min = EVICTION_INTERVAL * u32::try_from(count).unwrap_or(u32::MAX);
         if largest != Class::Unauthenticated(Stage::Waiting) {
             age_min = age_min.max(self.limits.grace);
@@ -223,10 +239,14 @@ impl State {
         }
     }
 
+    fn class(&self, id: u64) -> Class {
+        self.entries.get(&id).map_or(Class::Unauthenticated(Stage::Waiting), |entry| entry.class)
+    }
+
     fn tenant(&self, id: u64) -> Tenant {
-        match self.entries.get(&id) {
-            Some(Entry { class: Class::Authenticated(tenant), .. }) => *tenant,
-            _ => Tenant::UNAUTHENTICATED,
+        match self.class(id) {
+            Class::Authenticated(tenant) => tenant,
+            Class::Unauthenticated(_) => Tenant::UNAUTHENTICATED,
         }
     }
 }
@@ -243,13 +263,22 @@ impl Ticket {
             return false;
         }
         let count_max = match stage {
-            Stage::Waiting | Stage::Handshaking => usize::MAX,
+            Stage::Waiting | Stage::Queued | Stage::Handshaking => usize::MAX,
             Stage::Buffered => BUFFERED_MAX,
             Stage::LargeHead => LARGE_HEAD_MAX,
         };
         let has_evicted = state.count(class) >= count_max && state.evict(class, Duration::ZERO);
         state.update(self.id, |entry| entry.class = class);
         has_evicted
+    }
+
+    /// Waits for the connection's turn to start a TLS handshake. The key exchange is its most expensive step,
+    /// so it has its own queue, which delays neither plaintext connections nor handshakes that have started.
+    pub(crate) async fn start_handshake(&self) {
+        self.set_stage(Stage::Queued);
+        // The next poll runs in the time slice of the new stage.
+        yield_now().await;
+        self.set_stage(Stage::Handshaking);
     }
 
     /// Returns the callback for a TLS session, which moves the connection to [`Stage::Buffered`].
@@ -298,8 +327,8 @@ impl Ticket {
 
     fn slice(&self) -> Arc<Mutex<Duration>> {
         let mut state = self.pool.lock();
-        let tenant = state.tenant(self.id);
-        Arc::clone(state.slices.entry(tenant).or_default())
+        let class = state.class(self.id);
+        Arc::clone(state.slices.entry(class).or_default())
     }
 }
 
@@ -315,10 +344,10 @@ impl Drop for InProgress {
     }
 }
 
-/// Runs a connection's task within the time slices of its tenant.
+/// Runs a connection's task within the time slices of its class.
 ///
 /// Tokio polls ready tasks in FIFO order, so a tenant with 1,000 busy connections would get 1,000 times the CPU time of
-/// a tenant with one. Here, all tasks of a tenant share a lock, and the one that ends the slice yields holding it.
+/// a tenant with one. Here, all tasks of a class share a lock, and the one that ends the slice yields holding it.
 async fn run_in_slices(ticket: Arc<Ticket>, task: impl Future<Output = ()>) {
     let mut task = pin!(task);
     // The task has its own waker, so that a wakeup during the wait for the lock is not lost.
@@ -420,6 +449,41 @@ mod tests {
         requests.remove(5);
         connect(&pool).authenticate(modest).unwrap();
         assert!(is_open(&idle) && !is_open(&busy[5]) && is_open(&busy[0]));
+    }
+
+    #[tokio::test]
+    async fn queued_handshakes_delay_neither_accepting_nor_a_plaintext_connection() {
+        const HANDSHAKES: usize = 200;
+        let (pool, (done, order)) = (pool(1_000, 0), flume::unbounded());
+        for is_tls in [true; HANDSHAKES].into_iter().chain([false]) {
+            let done = done.clone();
+            pool.make_room(|| 0).await;
+            pool.spawn(|ticket| async move {
+                if is_tls {
+                    ticket.start_handshake().await;
+                    let started = Instant::now();
+                    while started.elapsed() < TIME_SLICE {}
+                }
+                done.send(is_tls).unwrap();
+            });
+        }
+        let mut earlier = 0;
+        while order.recv_async().await.unwrap() {
+            earlier += 1;
+        }
+        assert!(earlier < HANDSHAKES * 3 / 4, "{earlier} handshakes ran first");
+    }
+
+    #[tokio::test]
+    async fn a_full_pool_does_not_evict_queued_handshakes() {
+        let pool = pool(1, 0);
+        let queued = connect(&pool);
+        queued.set_stage(Stage::Queued);
+        sleep(EVICTION_INTERVAL).await;
+        assert_eq!(pool.lock().try_make_room(0), None);
+
+        queued.set_stage(Stage::Handshaking);
+        assert!(pool.make_room(|| 0).await);
     }
 
     #[tokio::test]

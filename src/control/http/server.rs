@@ -173,7 +173,7 @@ impl Server {
         match identity {
             Some(identity) if sloop_tls::begins(&socket).await? => {
                 wait_for_client_hello(&socket).await?;
-                connection.ticket.set_stage(Stage::Handshaking);
+                connection.ticket.start_handshake().await;
                 let mut socket = Box::pin(identity.accept_client(socket, connection.ticket.on_large_input())).await?;
                 if let Transport::Tls(stream) = &mut socket {
                     stream.fill_buf().await?;

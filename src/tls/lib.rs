@@ -52,5 +52,8 @@ fn provider() -> Arc<CryptoProvider> {
         ring::cipher_suite::TLS13_AES_256_GCM_SHA384,
         ring::cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
     ];
+    // A key exchange on P-384 costs several times as much, and any unauthenticated client could demand it. Every
+    // TLS 1.3 client supports P-256 (RFC 8446, section 9.1).
+    provider.kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1];
     Arc::new(provider)
 }

@@ -72,6 +72,15 @@ async fn refusal(trust: &Trust, address: &str, identity: &Identity) -> String {
 }
 
 #[tokio::test]
+async fn the_key_exchange_uses_a_cheap_group() {
+    let made = Made::new(&["n1"], DAY);
+    let (_client, node) = greet(&made.trust(), "n1:7600", &made.identity(None)).await;
+    let Ok(Transport::Tls(stream)) = node else { panic!("{node:?}") };
+    let group = stream.get_ref().1.negotiated_key_exchange_group().unwrap();
+    assert_eq!(group.name(), rustls::NamedGroup::X25519);
+}
+
+#[tokio::test]
 async fn a_client_accepts_a_node_under_the_names_of_its_certificate() {
     let made = Made::new(&["n1", "10.0.0.5"], DAY);
     let (trust, identity) = (made.trust(), made.identity(None));

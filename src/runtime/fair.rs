@@ -70,8 +70,13 @@ impl<T> FairQueue<T> {
         }
     }
 
+    /// Removes the oldest item of the next tenant.
+    pub fn pop(&mut self) -> Option<T> {
+        self.pop_if(|_, _| true).map(|(_, item)| item)
+    }
+
     /// Removes the oldest item of the next tenant for which `is_eligible` accepts that item.
-    pub fn pop_if(&mut self, is_eligible: impl Fn(Tenant, &T) -> bool) -> Option<(Tenant, T)> {
+    fn pop_if(&mut self, is_eligible: impl Fn(Tenant, &T) -> bool) -> Option<(Tenant, T)> {
         for _ in 0..self.lanes.len() {
             let index = self.next_lane;
             self.next_lane = if index + 1 < self.lanes.len() { index + 1 } else { 0 };

@@ -4,6 +4,7 @@
 //! The shares here are below those limits, so a tenant that floods a core reaches its own limit first.
 
 use std::time::Duration;
+use std::{iter, mem};
 
 use sloop_protocol::config::WAITING_WRITE_BYTES_MAX;
 use sloop_protocol::ids::RequestId;
@@ -12,8 +13,9 @@ use sloop_wire::message::{Failure, Request};
 use sloop_wire::types::Instant;
 
 use super::Core;
+use super::mail::CoreMessage;
 use super::pending::Charge;
-use crate::fair::{FairShare, Tenant};
+use crate::fair::{FairQueue, FairShare, Tenant};
 
 /// What a request in flight costs in addition to its value, in bytes.
 const REQUEST_BYTES: usize = 1_024;
@@ -23,6 +25,10 @@ const PAGES_MAX: usize = 16;
 
 /// The same under contention. The store thread works in FIFO order, so each page in flight delays other tenants.
 const CONTENDED_PAGES_MAX: usize = 2;
+
+/// Queued requests of other cores that a turn starts: with contention, and while the queue drains afterwards.
+pub(super) const CONTENDED_FORWARDED_MAX: usize = 64;
+const FORWARDED_MAX: usize = 1_024;
 
 /// A core counts as contended for this long after it has switched from one tenant to another.
 const CONTENTION_PERIOD: Duration = Duration::from_secs(1);
@@ -34,6 +40,8 @@ pub(super) struct Admission {
     /// exclude, and be excluded by, every other request of its tenant.
     charge_max: usize,
     pages: FairShare<WaitingPage>,
+    /// Requests of other cores that wait for their tenant's turn. The forwarding core has charged them.
+    forwarded: FairQueue<CoreMessage>,
     last_tenant: Option<Tenant>,
     contended_until: Instant,
 }
@@ -52,6 +60,7 @@ impl Admission {
             bytes: FairShare::new(capacity),
             charge_max: capacity / 2,
             pages: FairShare::new(PAGES_MAX),
+            forwarded: FairQueue::default(),
             last_tenant: None,
             contended_until: Instant::default(),
         }
@@ -69,6 +78,28 @@ impl Core {
     /// Returns whether several tenants have used the core recently. It then trades some throughput for latency.
     pub(super) fn is_contended(&self) -> bool {
         self.now.instant < self.admission.contended_until
+    }
+
+    /// Under contention, moves the forwarded requests in `messages` to a fair queue, and appends those whose turn it
+    /// is. In the inbox, a tenant would wait behind all the thousands of requests that another may have in flight.
+    pub(super) fn schedule_forwarded(&mut self, messages: &mut Vec<CoreMessage>) {
+        if !self.is_contended() && !self.has_queued_forwards() {
+            return;
+        }
+        let started_max = if self.is_contended() { CONTENDED_FORWARDED_MAX } else { FORWARDED_MAX };
+        let queue = &mut self.admission.forwarded;
+        for message in mem::replace(messages, Vec::with_capacity(messages.len())) {
+            match message {
+                CoreMessage::Forward { tenant, .. } if tenant != Tenant::SOLE => queue.push(tenant, message),
+                other => messages.push(other),
+            }
+        }
+        messages.extend(iter::from_fn(|| queue.pop()).take(started_max));
+    }
+
+    /// Returns whether forwarded requests wait for the next call of [`Core::on_core_messages`].
+    pub(super) fn has_queued_forwards(&self) -> bool {
+        !self.admission.forwarded.is_empty()
     }
 
     /// Charges a pending request to its tenant until it ends. Returns false if the tenant has used up its share.

@@ -253,7 +253,7 @@ impl<B: Backend> Shared<B> {
             }
         }
         core.on_core_messages(inbox.messages.try_iter().take(TAKEN_A_TURN).collect());
-        if !inbox.mail.is_empty() || !inbox.messages.is_empty() {
+        if !inbox.mail.is_empty() || !inbox.messages.is_empty() || core.has_queued_forwards() {
             inbox.notifier.notify();
         }
         if core.phase() != Phase::Serving {

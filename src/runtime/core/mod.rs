@@ -209,8 +209,10 @@ impl Core {
         }
     }
 
-    /// Handles messages in their order. The keys of forwarded requests are prefetched in groups.
-    pub fn on_core_messages(&mut self, messages: Vec<CoreMessage>) {
+    /// Handles messages in their order, except that tenants alternate under contention. The keys of forwarded requests
+    /// are prefetched in groups.
+    pub fn on_core_messages(&mut self, mut messages: Vec<CoreMessage>) {
+        self.schedule_forwarded(&mut messages);
         let mut messages = messages.into_iter();
         while messages.len() != 0 {
             self.prefetch(messages.as_slice().iter().take(PREFETCH_MAX).filter_map(CoreMessage::key));

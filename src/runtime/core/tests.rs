@@ -5,7 +5,7 @@ use sloop_protocol::ids::RequestId;
 use sloop_protocol::quorum::DefaultQuorums;
 use sloop_protocol::ring::{Layout, LayoutRow, View, Wanted};
 use sloop_store::Refusal;
-use sloop_wire::message::{Causality, Found, Get, Outcome, Put, Reply, Request, Terms};
+use sloop_wire::message::{Causality, Expiry, Found, Get, Outcome, Put, Reply, Request, Terms};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{NodeId, Value};
 
@@ -53,6 +53,38 @@ fn a_forwarded_request_ends_by_its_deadline_when_the_other_core_says_nothing() {
 
     world.core.on_core_message(CoreMessage::Answered { ticket, outcome: found() });
     assert!(!world.core.is_busy(), "a late answer answers nobody twice");
+}
+
+#[test]
+fn a_forwarded_request_does_not_wait_for_all_those_of_another_tenant() {
+    let mut world = World::new();
+    let (greedy, modest) = (Tenant::named("greedy"), Tenant::named("modest"));
+    world.core.note_tenant(greedy);
+    world.core.note_tenant(modest);
+    let deadline = world.core.instant() + Duration::from_secs(60);
+    // A get with an expiry is invalid, so it is answered without a read from the store.
+    let terms = Terms { expiry: Some(Expiry::After(1_000)), ..Terms::default() };
+    let forward = |ticket, tenant| {
+        let request = Request::Get(Get { key: key_of(CoreId(0)), terms, after: None });
+        CoreMessage::Forward { from: CoreId(1), ticket: RequestId(ticket), tenant, request, deadline }
+    };
+    let answered = |world: &World| -> Vec<u64> {
+        let ticket = |message| match message {
+            CoreMessage::Answered { ticket: RequestId(ticket), .. } => ticket,
+            other => panic!("{other:?}"),
+        };
+        world.other.try_iter().map(ticket).collect()
+    };
+
+    world.core.on_core_messages((1..=200).map(|ticket| forward(ticket, greedy)).chain([forward(0, modest)]).collect());
+
+    let mut tickets = answered(&world);
+    assert_eq!((tickets.len(), tickets.remove(1)), (admission::CONTENDED_FORWARDED_MAX, 0));
+    while world.core.has_queued_forwards() {
+        world.core.on_core_messages(vec![]);
+        tickets.extend(answered(&world));
+    }
+    assert_eq!(tickets, (1..=200).collect::<Vec<_>>());
 }
 
 #[test]

@@ -33,7 +33,7 @@ impl<T> Turns<T> {
 
     /// The connection of the next tenant that has waited longest.
     pub fn pop(&self) -> Option<Rc<T>> {
-        self.waiting.borrow_mut().pop_if(|_, _| true).map(|(_, connection)| connection)
+        self.waiting.borrow_mut().pop()
     }
 
     /// A connection is ready.

@@ -5,8 +5,9 @@
 //! forward jump only after the node has run for a whole grace period, which gives operators time to correct the clocks.
 //! It follows a backward jump at once.
 //!
-//! A node cannot tell downtime from a jump. It saves this clock in its store, and after a restart accepts half a grace
-//! period of downtime at once. So an ordinary restart does not delay garbage collection.
+//! A node cannot tell downtime from a jump. It saves this clock in its store, and after a restart accepts up to half a
+//! grace period of downtime, so that an ordinary restart does not delay garbage collection. A longer gap counts as a
+//! jump. Without a saved time, the clock is unknown for one grace period.
 
 use std::time::Duration;
 
@@ -16,14 +17,14 @@ use sloop_wire::types::{Instant, WallTime};
 #[derive(Debug, Default)]
 pub(super) struct AgingClock {
     grace: Duration,
-    /// The time that the store had at the start, until the first sample.
+    /// The time that the store had at startup.
     saved: Option<WallTime>,
     /// The sample that the clock runs from.
     base: Option<Sample>,
     /// The lowest sample since cluster time moved ahead of `base`, and when the clock may follow it.
     jump: Option<(Sample, Instant)>,
-    /// The latest time that is plausible after the restart, and when this limit ends.
-    restart: Option<(Sample, Instant)>,
+    /// Set while the first sample is in doubt: what the clock shows meanwhile, if anything, and until when.
+    startup: Option<(Option<Sample>, Instant)>,
 }
 
 /// A reading of a clock, which advances with the monotonic clock.
@@ -51,10 +52,11 @@ impl AgingClock {
 
     /// Takes a sample of cluster time.
     pub(super) fn observe(&mut self, now: Instant, cluster_time: WallTime) {
-        if let Some(saved) = self.saved.take() {
-            self.restart = Some((Sample::new(now, saved.moved(millis(self.grace / 2))), now + self.grace));
+        let is_plausible = self.saved.is_some_and(|saved| cluster_time <= saved.moved(millis(self.grace / 2)));
+        if self.base.is_none() && !is_plausible {
+            self.startup = Some((self.saved.map(|saved| Sample::new(now, saved)), now + self.grace));
         }
-        self.restart.take_if(|(_, until)| *until <= now);
+        self.startup.take_if(|(_, until)| *until <= now);
 
         let sample = Sample::new(now, cluster_time);
         if self.base.is_none_or(|base| sample <= base) {
@@ -70,10 +72,13 @@ impl AgingClock {
         }
     }
 
-    /// Returns the time; `None` before the first sample.
+    /// Returns the time, if it is known.
     pub(super) fn time(&self, now: Instant) -> Option<WallTime> {
         let base = self.base?;
-        Some(self.restart.map_or(base, |(limit, _)| base.min(limit)).time(now))
+        match self.startup {
+            Some((limit, _)) => Some(base.min(limit?).time(now)),
+            None => Some(base.time(now)),
+        }
     }
 
     /// Returns the time, assuming that cluster time was right when this node started.
@@ -102,7 +107,7 @@ mod tests {
 
     #[test]
     fn follows_forward_jump_after_grace_period() {
-        let mut clock = AgingClock::new(GRACE, None);
+        let mut clock = AgingClock::new(GRACE, Some(WallTime(1_000_000)));
         assert_eq!(time_after(&mut clock, 0, 1_000), 1_000);
         assert_eq!(time_after(&mut clock, 10, 5_010), 1_010);
         assert_eq!(time_after(&mut clock, 109, 9_109), 1_109);
@@ -111,7 +116,7 @@ mod tests {
 
     #[test]
     fn ignores_corrected_jump_and_follows_backward_jump() {
-        let mut clock = AgingClock::new(GRACE, None);
+        let mut clock = AgingClock::new(GRACE, Some(WallTime(1_000_000)));
         time_after(&mut clock, 0, 1_000);
         time_after(&mut clock, 10, 5_010);
         assert_eq!(time_after(&mut clock, 50, 1_050), 1_050);
@@ -125,8 +130,16 @@ mod tests {
         assert_eq!(time_after(&mut restarted(), 0, 1_040), 1_040);
 
         let mut clock = restarted();
-        assert_eq!(time_after(&mut clock, 0, 9_000), 1_050);
-        assert_eq!(time_after(&mut clock, 99, 9_099), 1_149);
+        assert_eq!(time_after(&mut clock, 0, 9_000), 1_000);
+        assert_eq!(time_after(&mut clock, 99, 9_099), 1_099);
         assert_eq!(time_after(&mut clock, 100, 9_100), 9_100);
+    }
+
+    #[test]
+    fn is_unknown_for_a_grace_period_without_a_saved_time() {
+        let mut clock = AgingClock::new(GRACE, None);
+        clock.observe(Instant(0), WallTime(9_000_000));
+        assert_eq!(clock.time(Instant(0)), None);
+        assert_eq!(time_after(&mut clock, 100, 1_100), 1_100);
     }
 }

@@ -88,6 +88,19 @@ fn values_survive_a_restart_with_a_clock_that_is_ahead() {
     );
 }
 
+#[test]
+fn values_survive_repeated_restarts_with_a_clock_that_is_ahead() {
+    let restart = "> kill owner1\n> start owner1\n> wait 5s\n";
+    holds(&format!(
+        "cluster nodes=1 n=1 r=1 w=1 age=60s
+         > put k 1 ttl=150s at owner1
+         > wait 70s
+         > clock of owner1 is 3600s ahead
+         {}> copy k at owner1 -> 1",
+        restart.repeat(8)
+    ));
+}
+
 /// The budget alone pays for one key per second.
 #[test]
 fn collection_keeps_up_with_writes_beyond_the_background_budget() {

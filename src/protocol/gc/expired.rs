@@ -5,6 +5,8 @@
 //! the value expired. Digests cover neither values nor times, so copies stay in sync. Where a copy without the value
 //! meets one with it, the value is dropped there too.
 //!
+//! While all members are up, rounds get a second grace period to remove the key first.
+//!
 //! A node whose disk is full does the same after seconds instead of an hour, because it rejects puts until then.
 
 use std::sync::Arc;
@@ -28,11 +30,13 @@ const GRACE_WHEN_FULL: Duration = Duration::from_secs(10);
 impl GarbageCollection {
     /// Returns the latest expiry of the values that this core may drop by itself.
     pub(super) fn value_horizon(&self, core: &Core) -> Option<WallTime> {
-        if !core.budget.is_out_of_space || !core.view.clock.is_certain {
-            return self.horizon(core);
+        if core.budget.is_out_of_space && core.view.clock.is_certain {
+            let time = self.clock.time_trusting_start(core.now.instant)?;
+            return Some(time.moved(-millis(self.grace.min(GRACE_WHEN_FULL))));
         }
-        let time = self.clock.time_trusting_start(core.now.instant)?;
-        Some(time.moved(-millis(self.grace.min(GRACE_WHEN_FULL))))
+        // Rounds can fail although all members are up, for example if the log of one has failed.
+        let time_for_rounds = if self.is_settled(core) { self.grace } else { Duration::ZERO };
+        Some(self.horizon(core)?.moved(-millis(time_for_rounds)))
     }
 
     /// Starts to drop the values of a page of keys. Keys that are being written are left to the next sweep.
@@ -53,7 +57,8 @@ impl GarbageCollection {
     /// Drops the values of a key if its newest state is still expired. Returns the state after the drop.
     pub(crate) fn drop_values(&mut self, core: &mut Core, key: &Key, mut newest: State) -> State {
         let horizon = self.value_horizon(core);
-        let is_due = |death: Death| death.queue == Queue::Expiring && Some(death.at) <= horizon;
+        let is_due =
+            |death: Death| death.queue == Queue::Expiring && horizon.is_some_and(|horizon| death.at <= horizon);
         if let Some(set) = newest.as_deref()
             && Death::of(set).is_some_and(is_due)
             && !core.stopped

@@ -196,15 +196,23 @@ impl GarbageCollection {
 
     /// Plans the sweeps that are due in a partition.
     fn visit(&mut self, core: &Core, partition: Partition, is_settled: bool) {
-        let (Some(horizon), Some(value_horizon)) = (self.horizon(core), self.value_horizon(core)) else { return };
+        let (horizon, value_horizon) = (self.horizon(core), self.value_horizon(core));
         let backlog = self.backlogs.entry(partition).or_default();
         if backlog.is_sweeping {
             return;
         }
-        if Action::DropValues.is_possible(core, partition, is_settled) {
-            backlog.plan(Action::DropValues, Queue::Expiring, value_horizon);
+        let may_collect =
+            Action::Collect.is_possible(core, partition, is_settled) && backlog.paused_until <= core.now.instant;
+        // Only the first action that is planned for a queue takes place. A full disk cannot wait for a round.
+        if let Some(horizon) = value_horizon
+            && Action::DropValues.is_possible(core, partition, is_settled)
+            && (!may_collect || core.budget.is_out_of_space)
+        {
+            backlog.plan(Action::DropValues, Queue::Expiring, horizon);
         }
-        if Action::Collect.is_possible(core, partition, is_settled) && backlog.paused_until <= core.now.instant {
+        if let Some(horizon) = horizon
+            && may_collect
+        {
             backlog.plan_future(core, self.grace);
             for queue in Queue::ALL {
                 backlog.plan(Action::Collect, queue, horizon);
@@ -274,7 +282,7 @@ impl Action {
     fn is_possible(self, core: &Core, partition: Partition, is_settled: bool) -> bool {
         match self {
             Action::Collect | Action::Probe => is_settled && leads(core, partition),
-            Action::DropValues => (!is_settled || core.budget.is_out_of_space) && core.owns(partition) && !core.stopped,
+            Action::DropValues => core.owns(partition) && !core.stopped,
         }
     }
 }

@@ -72,6 +72,21 @@ fn expired_values_are_dropped_after_one_grace_period_while_a_member_is_down() {
 }
 
 #[test]
+fn expired_values_are_dropped_while_rounds_fail() {
+    let mut script = Script::begin(&["nodes=3", "age=20s"], ActiveMutant::NONE);
+    script.perform(&["put", "k", "1", "ttl=1s", "at", "owner1"]);
+    script.perform(&["wait", "1s"]);
+    // The third node stays up, but cannot read its garbage collection queue or confirm a round.
+    script.world.cluster.end(2, false);
+    script.world.start(2);
+    script.world.cluster.nodes[2].store.hangs = true;
+    script.perform(&["wait", "100s"]);
+    for node in &script.world.cluster.env.checker.model.nodes[..2] {
+        assert!(node.sets.values().map(|set| set.live().count()).eq([0]));
+    }
+}
+
+#[test]
 fn values_survive_a_restart_with_a_clock_that_is_ahead() {
     holds(
         "cluster nodes=1 n=1 r=1 w=1 age=20s

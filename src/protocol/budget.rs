@@ -126,11 +126,16 @@ impl Budget {
         has_room && self.allows(now, work)
     }
 
-    /// Whether garbage collection may start on more keys. It waits for a store that is overloaded, but not for one that
-    /// needs it to free space.
-    pub(crate) fn allows_collection(&self, now: Instant) -> bool {
-        let has_room = !self.is_store_full || self.is_out_of_space;
-        has_room && (self.collection_credit > 0 || self.allows(now, BackgroundWork::Collection))
+    /// Returns how many more keys garbage collection may start on, while `in_progress` keys have not been charged yet.
+    /// It waits for a store that is overloaded, but not for one that needs it to free space.
+    pub(crate) fn collection_quota(&self, now: Instant, in_progress: usize) -> usize {
+        if self.is_store_full && !self.is_out_of_space {
+            0
+        } else if self.allows(now, BackgroundWork::Collection) {
+            usize::MAX
+        } else {
+            (self.collection_credit as usize).saturating_sub(in_progress)
+        }
     }
 
     /// Pays for the collection of one key in advance.

@@ -89,6 +89,8 @@ pub(super) struct GarbageCollection {
     waiting: VecDeque<Partition>,
     /// Number of pages in progress. Each is being read, or is in `rounds` or in `dropping`.
     pages: usize,
+    /// Number of keys on these pages.
+    page_keys: usize,
     rounds: BTreeMap<Partition, Round>,
     /// Number of keys in each partition whose expired values are being dropped.
     dropping: BTreeMap<Partition, usize>,

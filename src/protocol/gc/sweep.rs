@@ -23,6 +23,9 @@ use crate::core::Core;
 use crate::gc_queue::{Queue, QueuePage, QueuePosition, QueueRange};
 use crate::io::{Effect, Unreadable};
 
+/// The budget does not shrink a page below this many keys, because a round has a high fixed cost.
+const PAGE_KEYS_MIN: usize = 64;
+
 /// What a core knows of the queues of one partition.
 #[derive(Debug)]
 pub(super) struct Backlog {
@@ -33,6 +36,8 @@ pub(super) struct Backlog {
     sweeps: Vec<Sweep>,
     /// Whether the partition waits for its turn, or has a page in progress.
     is_sweeping: bool,
+    /// The number of keys on that page, or its limit while it is being read.
+    page_keys: usize,
     /// Whether the current sweeps have left a key behind.
     pub(super) has_failed: bool,
     /// No round starts before this time.
@@ -73,6 +78,7 @@ impl Default for Backlog {
             oldest: [Some(WallTime(0)); Queue::ALL.len()],
             sweeps: Vec::new(),
             is_sweeping: false,
+            page_keys: 0,
             has_failed: false,
             paused_until: Instant::default(),
             pause: ROUND_PAUSE_MIN,
@@ -227,20 +233,24 @@ impl GarbageCollection {
     /// Reads the next page of the waiting partitions, as far as the limits allow.
     pub(super) fn read_pages(&mut self, core: &mut Core) {
         while self.pages < SWEEPS_AT_ONCE
-            && core.budget.allows_collection(core.now.instant)
+            && let quota @ 1.. = core.budget.collection_quota(core.now.instant, self.page_keys)
             && let Some(partition) = self.waiting.pop_front()
         {
             let (horizon, value_horizon) = (self.horizon(core), self.value_horizon(core));
-            let Some(sweep) = self.backlogs.entry(partition).or_default().sweeps.last_mut() else { continue };
+            let backlog = self.backlogs.entry(partition).or_default();
+            let Some(sweep) = backlog.sweeps.last_mut() else { continue };
             let (horizon, max) = match sweep.action {
                 Action::Collect | Action::Probe => (horizon, self.round_keys),
                 Action::DropValues => (value_horizon, DROPPED_VALUES_AT_ONCE),
             };
+            let max = max.min(quota.max(PAGE_KEYS_MIN));
             // Without a known clock, nothing is due.
             let until = *sweep.until.get_or_insert(horizon.unwrap_or_default());
             let range = QueueRange { partition, queue: sweep.queue, from: sweep.from.clone(), until, max };
             core.effects.push(Effect::ReadQueue(range));
             self.pages += 1;
+            self.page_keys += max;
+            backlog.page_keys = max;
         }
     }
 
@@ -256,6 +266,8 @@ impl GarbageCollection {
             return self.on_page_done(core, partition);
         };
         backlog.advance(&page);
+        self.page_keys -= backlog.page_keys - page.entries.len();
+        backlog.page_keys = page.entries.len();
         let keys: Vec<_> = page.entries.into_iter().map(|(position, digest)| (position.key, digest)).collect();
         match action {
             Action::Collect if !keys.is_empty() => self.start_round(core, partition, keys),
@@ -268,6 +280,7 @@ impl GarbageCollection {
     pub(super) fn on_page_done(&mut self, core: &mut Core, partition: Partition) {
         self.pages -= 1;
         let backlog = self.backlogs.entry(partition).or_default();
+        self.page_keys -= std::mem::take(&mut backlog.page_keys);
         if backlog.sweeps.is_empty() {
             backlog.finish(core.now.instant, self.grace);
         } else {

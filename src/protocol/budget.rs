@@ -8,8 +8,8 @@
 //! The rate halves while clients wait for nearly as long as the latency objective allows, or while the disk is behind.
 //! Otherwise the rate grows again. A node that sends data to others charges its own budget too, and asks them to pause.
 //!
-//! Garbage collection must keep up with clients however low the rate is. So each write of a key that will die pays for
-//! the collection of one key, and only a backlog beyond that draws on the account.
+//! Garbage collection must keep up with clients however low the rate is. So each write of a key that expires or is
+//! deleted pays for the collection of one key, and only a backlog beyond that draws on the account.
 
 use std::time::Duration;
 

@@ -164,7 +164,7 @@ pub const SWEEP_PERIOD_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum number of partitions in which a core leads a round or drops expired values at the same time. A round mostly
 /// waits: for five round trips and one fsync.
-pub const SWEEPS_AT_ONCE: usize = 32;
+pub const CONCURRENT_SWEEPS_MAX: usize = 32;
 
 /// Maximum number of keys of one partition whose expired values a core drops at the same time.
 pub const DROPPED_VALUES_AT_ONCE: usize = 32;
@@ -195,10 +195,10 @@ pub const ROUND_LOADS_MAX: usize = 256;
 pub const ROUND_LOADS_MIN: usize = 8;
 
 /// Timeout of a round of garbage collection. Something that stays in flight for so long may never end.
-pub const ROUND_PATIENCE: Duration = Duration::from_secs(30);
+pub const ROUND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum delay before the leader of a round asks a member again that still has something in flight.
-pub const ROUND_AGAIN_MAX: Duration = Duration::from_secs(1);
+pub const DRAIN_RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Backoff of a partition after a failed round of garbage collection; each further failure doubles the backoff.
 pub const ROUND_PAUSE_MIN: Duration = Duration::from_secs(1);

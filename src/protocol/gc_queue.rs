@@ -1,6 +1,6 @@
-//! The garbage collection queues: an index, kept by the store, of the keys that are dead or will die.
+//! The garbage collection queues: an index, kept by the store, of the keys that are deleted or will expire.
 //!
-//! Each partition has two queues, both ordered by time of death. A key has exactly one entry if it is deleted or all of
+//! Each partition has two queues, both ordered by deletion time. A key has exactly one entry if it is deleted or all of
 //! its values expire, and none otherwise. The entry follows from the key's set alone, so every write moves or removes
 //! it, and garbage collection only ever reads the queues. They do not depend on the grace period, which may change
 //! from one start to the next.
@@ -26,30 +26,30 @@ impl Queue {
 
 /// Where the queues list a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Death {
+pub struct Deletion {
     /// The queue that has the key's entry.
     pub queue: Queue,
     /// When the key's last value expires, or when its newest tombstone was written, in cluster time.
     pub at: WallTime,
 }
 
-impl Death {
+impl Deletion {
     /// Returns where the queues list a key with this set; `None` if the set has a value that never expires.
-    pub fn of(set: &VersionSet) -> Option<Death> {
+    pub fn of(set: &VersionSet) -> Option<Deletion> {
         let expires_at = set.expires_at()?;
         if expires_at != WallTime(0) {
-            return Some(Death { queue: Queue::Expiring, at: expires_at });
+            return Some(Deletion { queue: Queue::Expiring, at: expires_at });
         }
         // A version whose expired value was dropped keeps its expiry.
         let times = set.versions().iter().map(|version| version.expires_at().unwrap_or(version.written_at));
-        Some(Death { queue: Queue::Tombstones, at: times.max().unwrap_or_default() })
+        Some(Deletion { queue: Queue::Tombstones, at: times.max().unwrap_or_default() })
     }
 }
 
 /// A position in a queue. Positions are ordered like the queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueuePosition {
-    /// The time of death.
+    /// The deletion time.
     pub at: WallTime,
     /// The key.
     pub key: Key,
@@ -71,7 +71,7 @@ pub struct QueueRange {
     pub queue: Queue,
     /// The first position to read, inclusive.
     pub from: QueuePosition,
-    /// The last time of death to read, inclusive.
+    /// The last deletion time to read, inclusive.
     pub until: WallTime,
     /// Maximum number of entries in the page; at least 1.
     pub max: usize,

@@ -107,8 +107,8 @@ pub enum Effect {
     /// Read the entries of durable sets from a garbage collection queue. A partition has at most one such read in
     /// flight. Ended by [`Input::QueueRead`].
     ReadQueue(QueueRange),
-    /// Store the time by which dead keys age with the next flush, and start a flush now if `flush` is set. No input
-    /// follows. The next start passes the time in [`ShardConfig::saved_clock`].
+    /// Store the time of the garbage collection clock with the next flush, and start a flush now if `flush` is set. No
+    /// input follows. The next start passes the time in [`ShardConfig::saved_clock`].
     ///
     /// [`ShardConfig::saved_clock`]: super::shard::ShardConfig::saved_clock
     SaveClock { time: WallTime, flush: bool },

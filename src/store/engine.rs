@@ -134,7 +134,7 @@ pub struct Engine {
     corrected_trees: BTreeMap<Partition, u64>,
     /// The partitions of `corrected_trees` whose tree is in no flush yet.
     unflushed_trees: BTreeSet<Partition>,
-    /// The time by which dead keys age, which every flush stores, and whether it needs a flush of its own.
+    /// The time of the garbage collection clock, which every flush stores, and whether it needs a flush of its own.
     clock: Option<WallTime>,
     is_clock_due: bool,
     /// Partitions that take no writes, because the next start will leave them out.
@@ -425,7 +425,7 @@ impl Engine {
         QueueRead::new(range, std::iter::once(&self.unflushed().queues).chain(frozen))
     }
 
-    /// Makes the next flush store the time by which dead keys age. With `flush`, that flush is due now.
+    /// Makes the next flush store the time of the garbage collection clock. With `flush`, that flush is due now.
     pub fn save_clock(&mut self, time: WallTime, flush: bool) {
         self.clock = Some(time);
         self.is_clock_due |= flush;

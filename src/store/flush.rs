@@ -57,7 +57,7 @@ pub struct Flush {
     hints: BTreeMap<Vec<u8>, Option<bool>>,
     /// What the sets change in the garbage collection queues.
     pub(super) queues: QueueChanges,
-    /// The time by which dead keys age.
+    /// The time of the garbage collection clock.
     clock: Option<WallTime>,
     closed_below: Option<u64>,
     position: Option<(LogId, AppendId)>,
@@ -144,7 +144,7 @@ impl Flush {
         self.position = Some((log, position));
     }
 
-    /// Adds the time by which dead keys age.
+    /// Adds the time of the garbage collection clock.
     pub fn set_clock(&mut self, time: WallTime) {
         self.clock = Some(time);
     }

@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::ops::Bound;
 
 use sloop_protocol::config::ROUND_BYTES_MAX;
-use sloop_protocol::gc_queue::{Death, Queue, QueuePage, QueuePosition, QueueRange};
+use sloop_protocol::gc_queue::{Deletion, Queue, QueuePage, QueuePosition, QueueRange};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 
@@ -36,8 +36,8 @@ struct Change {
 
 impl QueueChanges {
     /// Adds the entry of a key whose set has this digest.
-    pub(crate) fn insert(&mut self, partition: Partition, key: &Key, death: Death, digest: u64) {
-        match self.entry(partition, key, death) {
+    pub(crate) fn insert(&mut self, partition: Partition, key: &Key, deletion: Deletion, digest: u64) {
+        match self.entry(partition, key, deletion) {
             Entry::Occupied(mut change) => change.get_mut().digest = Some(digest),
             Entry::Vacant(change) => {
                 change.insert(Change { digest: Some(digest), existed: false });
@@ -47,8 +47,8 @@ impl QueueChanges {
     }
 
     /// Deletes the entry of a key.
-    pub(crate) fn remove(&mut self, partition: Partition, key: &Key, death: Death) {
-        match self.entry(partition, key, death) {
+    pub(crate) fn remove(&mut self, partition: Partition, key: &Key, deletion: Deletion) {
+        match self.entry(partition, key, deletion) {
             Entry::Occupied(mut change) if change.get().existed => change.get_mut().digest = None,
             Entry::Occupied(change) => {
                 change.remove();
@@ -79,12 +79,12 @@ impl QueueChanges {
         Ok(())
     }
 
-    fn entry(&mut self, partition: Partition, key: &Key, death: Death) -> Entry<'_, QueuePosition, Change> {
+    fn entry(&mut self, partition: Partition, key: &Key, deletion: Deletion) -> Entry<'_, QueuePosition, Change> {
         let index = usize::from(partition.0);
         if self.partitions.len() <= index {
             self.partitions.resize_with(index + 1, Default::default);
         }
-        self.partitions[index][death.queue as usize].entry(QueuePosition { at: death.at, key: key.clone() })
+        self.partitions[index][deletion.queue as usize].entry(QueuePosition { at: deletion.at, key: key.clone() })
     }
 }
 
@@ -225,8 +225,8 @@ mod tests {
             for queue in Queue::ALL {
                 let mut expected = Vec::new();
                 for (key, set) in &sets {
-                    if let Some(death) = Death::of(set).filter(|death| death.queue == queue) {
-                        expected.push((QueuePosition { at: death.at, key: key.clone() }, digest(key, set)));
+                    if let Some(deletion) = Deletion::of(set).filter(|deletion| deletion.queue == queue) {
+                        expected.push((QueuePosition { at: deletion.at, key: key.clone() }, digest(key, set)));
                     }
                 }
                 expected.sort();
@@ -252,11 +252,11 @@ mod tests {
     #[test]
     fn refreshing_a_key_between_flushes_leaves_one_entry() {
         let (mut changes, key) = (QueueChanges::default(), key("session"));
-        let death = |time| Death { queue: Queue::Expiring, at: WallTime(time) };
-        changes.insert(Partition(0), &key, death(0), 0);
+        let deletion = |time| Deletion { queue: Queue::Expiring, at: WallTime(time) };
+        changes.insert(Partition(0), &key, deletion(0), 0);
         for time in 1..100 {
-            changes.remove(Partition(0), &key, death(time - 1));
-            changes.insert(Partition(0), &key, death(time), time);
+            changes.remove(Partition(0), &key, deletion(time - 1));
+            changes.insert(Partition(0), &key, deletion(time), time);
         }
         assert_eq!(changes.bytes(), change_bytes(&key));
     }

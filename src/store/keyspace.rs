@@ -12,14 +12,14 @@
 //!                                                                        key hash u64, operation u64, rank u64, dot
 //! 't', partition u16                                                     keys u64, tombstones u64, expiring u64,
 //!                                                                        bytes u64, 64 x u64
-//! 'x', partition u16, queue u8, time of death u64, key                   digest of the set u64
+//! 'x', partition u16, queue u8, deletion time u64, key                   digest of the set u64
 //! ```
 //! Integers in keys are big-endian, so that the tree sorts them correctly. Integers in values are little-endian.
 
 use std::collections::BTreeMap;
 
 use sloop_protocol::causality::{OperationHash, Replacement, VersionSet};
-use sloop_protocol::gc_queue::{Death, Queue, QueuePosition};
+use sloop_protocol::gc_queue::{Deletion, Queue, QueuePosition};
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::Hint;
 use sloop_protocol::merkle::{LEAVES, MerkleTree, PartitionSummary, digest};
@@ -58,7 +58,7 @@ pub struct Known {
     pub closed_below: u64,
     /// The newest log of each core that was flushed: its start, and the last record that the tree has.
     pub positions: BTreeMap<CoreId, (u64, AppendId)>,
-    /// The time by which dead keys aged when a core last saved it.
+    /// The time of the garbage collection clockd when a core last saved it.
     pub clock: Option<WallTime>,
 }
 
@@ -294,7 +294,7 @@ pub fn queue_value(digest: u64) -> [u8; 8] {
 
 /// Returns the entry of the garbage collection queues for a set; `None` if the set has a value that never expires.
 pub fn queue_entry(place: &Place, set: &VersionSet) -> Option<(Vec<u8>, [u8; 8])> {
-    let Death { queue, at } = Death::of(set)?;
+    let Deletion { queue, at } = Deletion::of(set)?;
     let position = QueuePosition { at, key: place.key.clone() };
     Some((queue_key(place.partition, queue, &position), queue_value(digest(&place.key, set))))
 }
@@ -320,7 +320,7 @@ fn queue_position(key: &[u8]) -> Option<QueuePosition> {
     Some(QueuePosition { at: WallTime(u64::from_be_bytes(*at)), key: Key::new(name).ok()? })
 }
 
-/// Entry for the time by which dead keys age.
+/// Entry for the time of the garbage collection clock.
 pub fn clock_entry(time: WallTime) -> (Vec<u8>, Vec<u8>) {
     ([&[META], CLOCK].concat(), time.0.to_le_bytes().to_vec())
 }

@@ -28,7 +28,7 @@ use hashbrown::HashTable;
 use hashbrown::hash_table::OccupiedEntry;
 use sloop_protocol::ReplacedOperation;
 use sloop_protocol::causality::{Replacement, VersionSet};
-use sloop_protocol::gc_queue::Death;
+use sloop_protocol::gc_queue::Deletion;
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Held, Hint, Scan};
 use sloop_protocol::merkle::{LeafDelta, digest};
@@ -202,13 +202,13 @@ impl Memtable {
     #[inline]
     pub fn requeue(&mut self, key: &Key, shift: LeafDelta, set: Option<&VersionSet>) {
         if let Some(queue) = shift.before.queue() {
-            self.unflushed.queues.remove(self.ring.partition(key), key, Death { queue, at: shift.queued_at });
+            self.unflushed.queues.remove(self.ring.partition(key), key, Deletion { queue, at: shift.queued_at });
         }
         if shift.after.queue().is_some()
             && let Some(set) = set
-            && let Some(death) = Death::of(set)
+            && let Some(deletion) = Deletion::of(set)
         {
-            self.unflushed.queues.insert(self.ring.partition(key), key, death, digest(key, set));
+            self.unflushed.queues.insert(self.ring.partition(key), key, deletion, digest(key, set));
         }
     }
 

@@ -15,7 +15,7 @@ use super::Core;
 use super::operations::Operations;
 use super::waiters::{Load, Requester, Task};
 use crate::causality::{Operation, Replacement, Version, VersionSet};
-use crate::gc_queue::Death;
+use crate::gc_queue::Deletion;
 use crate::ids::AppendId;
 use crate::io::{Append, Change, Effect, Held};
 use crate::merkle::LeafDelta;
@@ -43,7 +43,7 @@ pub(crate) struct Keys {
     /// Requests by the append that they wait for, in order.
     awaiting: VecDeque<(AppendId, Requester)>,
     /// Entries that appends add to the garbage collection queues, in order.
-    deaths: VecDeque<(AppendId, Partition, Death)>,
+    deletions: VecDeque<(AppendId, Partition, Deletion)>,
     appended: AppendId,
     durable: AppendId,
     /// Operations that were replaced on this core.
@@ -63,7 +63,7 @@ impl Keys {
     pub(crate) fn new(seed: u64, operations: Operations) -> Keys {
         let (settling, awaiting) = (VecDeque::new(), VecDeque::new());
         let (appended, durable) = (AppendId::default(), AppendId::default());
-        Keys { busy: Table::new(seed), settling, awaiting, deaths: VecDeque::new(), appended, durable, operations }
+        Keys { busy: Table::new(seed), settling, awaiting, deletions: VecDeque::new(), appended, durable, operations }
     }
 
     /// The last append.
@@ -119,9 +119,9 @@ impl Keys {
     }
 
     /// Removes and returns the next entry that a durable append has added to a garbage collection queue.
-    pub(crate) fn next_durable_death(&mut self) -> Option<(Partition, Death)> {
-        let (_, partition, death) = self.deaths.pop_front_if(|(append, ..)| *append <= self.durable)?;
-        Some((partition, death))
+    pub(crate) fn next_durable_deletion(&mut self) -> Option<(Partition, Deletion)> {
+        let (_, partition, deletion) = self.deletions.pop_front_if(|(append, ..)| *append <= self.durable)?;
+        Some((partition, deletion))
     }
 
     /// The log has failed: drops all appended states that are not durable. Returns the requests that wait for an
@@ -324,9 +324,9 @@ impl Core {
         let id = self.next_append(&key);
         if let Change::Set { state, shift, .. } = &change
             && shift.after.queue().is_some()
-            && let Some(death) = Death::of(state)
+            && let Some(deletion) = Deletion::of(state)
         {
-            self.keys.deaths.push_back((id, self.ring.partition(&key), death));
+            self.keys.deletions.push_back((id, self.ring.partition(&key), deletion));
             // Dropping expired values leaves the digest unchanged, and must not pay for itself.
             if shift.digest != 0 {
                 self.budget.credit_collection();

@@ -1,7 +1,7 @@
-//! The clock by which dead keys age.
+//! The clock that measures the grace period of deleted and expired keys.
 //!
-//! Keys die by cluster time, which can jump: most clocks may be wrong at once, as after a power failure. A forward jump
-//! must neither shorten the grace period nor destroy values that have not really expired. So this clock follows a
+//! Keys expire by cluster time, which can jump: most clocks may be wrong at once, as after a power failure. A forward
+//! jump must neither shorten the grace period nor destroy values that have not really expired. So this clock follows a
 //! forward jump only after the node has run for a whole grace period, which gives operators time to correct the clocks.
 //! It follows a backward jump at once.
 //!
@@ -15,7 +15,7 @@ use sloop_wire::types::{Instant, WallTime};
 
 /// Cluster time without recent forward jumps.
 #[derive(Debug, Default)]
-pub(super) struct AgingClock {
+pub(super) struct GcClock {
     grace: Duration,
     /// The time that the store had at startup.
     saved: Option<WallTime>,
@@ -44,10 +44,10 @@ impl Sample {
     }
 }
 
-impl AgingClock {
+impl GcClock {
     /// Creates the clock. `saved` is its last time before the restart, if the store has one.
-    pub(super) fn new(grace: Duration, saved: Option<WallTime>) -> AgingClock {
-        AgingClock { grace, saved, ..AgingClock::default() }
+    pub(super) fn new(grace: Duration, saved: Option<WallTime>) -> GcClock {
+        GcClock { grace, saved, ..GcClock::default() }
     }
 
     /// Takes a sample of cluster time.
@@ -82,7 +82,7 @@ impl AgingClock {
     }
 
     /// Returns the time, assuming that cluster time was right when this node started.
-    pub(super) fn time_trusting_start(&self, now: Instant) -> Option<WallTime> {
+    pub(super) fn time_ignoring_restart(&self, now: Instant) -> Option<WallTime> {
         Some(self.base?.time(now))
     }
 }
@@ -99,7 +99,7 @@ mod tests {
     const GRACE: Duration = Duration::from_secs(100);
 
     /// Feeds the clock one sample and returns its time. All numbers are seconds.
-    fn time_after(clock: &mut AgingClock, running: u64, cluster_time: u64) -> u64 {
+    fn time_after(clock: &mut GcClock, running: u64, cluster_time: u64) -> u64 {
         let now = Instant(0) + Duration::from_secs(running);
         clock.observe(now, WallTime(cluster_time * 1_000));
         clock.time(now).unwrap().0 / 1_000
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn follows_forward_jump_after_grace_period() {
-        let mut clock = AgingClock::new(GRACE, Some(WallTime(1_000_000)));
+        let mut clock = GcClock::new(GRACE, Some(WallTime(1_000_000)));
         assert_eq!(time_after(&mut clock, 0, 1_000), 1_000);
         assert_eq!(time_after(&mut clock, 10, 5_010), 1_010);
         assert_eq!(time_after(&mut clock, 109, 9_109), 1_109);
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn ignores_corrected_jump_and_follows_backward_jump() {
-        let mut clock = AgingClock::new(GRACE, Some(WallTime(1_000_000)));
+        let mut clock = GcClock::new(GRACE, Some(WallTime(1_000_000)));
         time_after(&mut clock, 0, 1_000);
         time_after(&mut clock, 10, 5_010);
         assert_eq!(time_after(&mut clock, 50, 1_050), 1_050);
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn treats_long_downtime_as_jump() {
-        let restarted = || AgingClock::new(GRACE, Some(WallTime(1_000_000)));
+        let restarted = || GcClock::new(GRACE, Some(WallTime(1_000_000)));
         assert_eq!(time_after(&mut restarted(), 0, 1_040), 1_040);
 
         let mut clock = restarted();
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn is_unknown_for_a_grace_period_without_a_saved_time() {
-        let mut clock = AgingClock::new(GRACE, None);
+        let mut clock = GcClock::new(GRACE, None);
         clock.observe(Instant(0), WallTime(9_000_000));
         assert_eq!(clock.time(Instant(0)), None);
         assert_eq!(time_after(&mut clock, 100, 1_100), 1_100);

@@ -20,7 +20,7 @@ use super::clock::millis;
 use crate::core::Core;
 use crate::core::keys::State;
 use crate::core::waiters::Task;
-use crate::gc_queue::{Death, Queue};
+use crate::gc_queue::{Deletion, Queue};
 use crate::io::Change;
 use crate::merkle::LeafDelta;
 
@@ -31,7 +31,7 @@ impl GarbageCollection {
     /// Returns the latest expiry of the values that this core may drop by itself.
     pub(super) fn value_horizon(&self, core: &Core) -> Option<WallTime> {
         if core.budget.is_out_of_space && core.view.clock.is_certain {
-            let time = self.clock.time_trusting_start(core.now.instant)?;
+            let time = self.clock.time_ignoring_restart(core.now.instant)?;
             return Some(time.moved(-millis(self.grace.min(GRACE_WHEN_FULL))));
         }
         // Rounds can fail although all members are up, for example if the log of one has failed.
@@ -57,10 +57,11 @@ impl GarbageCollection {
     /// Drops the values of a key if its newest state is still expired. Returns the state after the drop.
     pub(crate) fn drop_values(&mut self, core: &mut Core, key: &Key, mut newest: State) -> State {
         let horizon = self.value_horizon(core);
-        let is_due =
-            |death: Death| death.queue == Queue::Expiring && horizon.is_some_and(|horizon| death.at <= horizon);
+        let is_due = |deletion: Deletion| {
+            deletion.queue == Queue::Expiring && horizon.is_some_and(|horizon| deletion.at <= horizon)
+        };
         if let Some(set) = newest.as_deref()
-            && Death::of(set).is_some_and(is_due)
+            && Deletion::of(set).is_some_and(is_due)
             && !core.stopped
         {
             let state = Arc::new(set.without_values());

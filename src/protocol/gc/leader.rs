@@ -7,7 +7,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::GarbageCollection;
-use crate::config::{ROUND_AGAIN_MAX, ROUND_KEYS_MAX, ROUND_KEYS_STEP, ROUND_PATIENCE};
+use crate::config::{DRAIN_RETRY_DELAY_MAX, ROUND_KEYS_MAX, ROUND_KEYS_STEP, ROUND_TIMEOUT};
 use crate::core::Core;
 use crate::core::waiters::About;
 use crate::mutants::Mutant;
@@ -47,7 +47,7 @@ impl GarbageCollection {
         let led: Vec<Partition> = self.rounds.keys().copied().collect();
         for partition in led {
             let Some(round) = self.rounds.get_mut(&partition) else { continue };
-            if core.now.instant.since(round.started_at) >= ROUND_PATIENCE {
+            if core.now.instant.since(round.started_at) >= ROUND_TIMEOUT {
                 self.fail_round(core, partition);
             } else if !round.retry.is_empty() && round.retry_at <= core.now.instant {
                 let retry = std::mem::take(&mut round.retry);
@@ -152,7 +152,8 @@ impl GarbageCollection {
             Ok(PeerResponse::Collected(confirmed)) if confirmed == [false] && round.stage == Stage::Drain => {
                 round.retry.push(from);
                 // Most members only wait for one write to the log. The longer it takes, the less often they are asked.
-                round.retry_at = core.now.instant + (core.now.instant.since(round.started_at) / 2).min(ROUND_AGAIN_MAX);
+                round.retry_at =
+                    core.now.instant + (core.now.instant.since(round.started_at) / 2).min(DRAIN_RETRY_DELAY_MAX);
                 return;
             }
             response => {

@@ -50,7 +50,7 @@ mod sweep;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use clock::{AgingClock, millis};
+use clock::{GcClock, millis};
 use leader::Round;
 use member::KnownRound;
 use sloop_wire::ring::Partition;
@@ -72,7 +72,7 @@ const HOUSEKEEPING_PERIOD: Duration = Duration::from_secs(1);
 pub(super) struct GarbageCollection {
     /// Tombstones stay for at least this long.
     grace: Duration,
-    clock: AgingClock,
+    clock: GcClock,
     started_at: Instant,
     /// The latest round of each partition in which this core has taken part since its start.
     known_rounds: BTreeMap<Partition, KnownRound>,
@@ -83,8 +83,8 @@ pub(super) struct GarbageCollection {
     unvisited: Vec<Partition>,
     next_visit: Instant,
     visit_interval: Duration,
-    /// The earliest time of death in the partitions that this core leads, as of the last housekeeping.
-    earliest_death: Option<WallTime>,
+    /// The earliest deletion time in the partitions that this core leads, as of the last housekeeping.
+    earliest_deletion: Option<WallTime>,
     /// Partitions that have a page to read, in the order of their turns.
     waiting: VecDeque<Partition>,
     /// Number of pages in progress. Each is being read, or is in `rounds` or in `dropping`.
@@ -110,7 +110,7 @@ impl GarbageCollection {
     pub(super) fn new(now: Instant, grace: Duration, saved_clock: Option<WallTime>) -> GarbageCollection {
         GarbageCollection {
             grace,
-            clock: AgingClock::new(grace, saved_clock),
+            clock: GcClock::new(grace, saved_clock),
             round_keys: ROUND_KEYS_MAX,
             started_at: now,
             next_clock_flush: saved_clock.and(Some(now + CLOCK_FLUSH_PERIOD_MIN.max(grace / 16))),
@@ -133,7 +133,7 @@ impl GarbageCollection {
             for known_round in self.known_rounds.values_mut() {
                 known_round.forget_keys_after(core.now.instant);
             }
-            self.earliest_death = self.find_earliest_death(core);
+            self.earliest_deletion = self.find_earliest_deletion(core);
             self.save_clock(core);
         }
     }
@@ -145,11 +145,11 @@ impl GarbageCollection {
 
     /// Returns for how long the oldest dead key of the partitions that this core leads has been due.
     pub(super) fn lag(&self, core: &Core) -> Duration {
-        let Some(earliest) = self.earliest_death else { return Duration::ZERO };
+        let Some(earliest) = self.earliest_deletion else { return Duration::ZERO };
         Duration::from_millis(core.cluster_time().0.saturating_sub(earliest.0)).saturating_sub(self.grace)
     }
 
-    /// Returns the latest time of death whose grace period is over. A node that is cut off cannot tell, since its own
+    /// Returns the latest deletion time whose grace period is over. A node that is cut off cannot tell, since its own
     /// clock may be wrong.
     fn horizon(&self, core: &Core) -> Option<WallTime> {
         if !core.view.clock.is_certain {
@@ -162,10 +162,10 @@ impl GarbageCollection {
     /// they would never age on a node that keeps crashing.
     fn save_clock(&mut self, core: &mut Core) {
         let Some(time) = self.clock.time(core.now.instant) else { return };
-        let flush = match (self.earliest_death, self.next_clock_flush) {
+        let flush = match (self.earliest_deletion, self.next_clock_flush) {
             (None, _) => false,
             (Some(_), None) => true,
-            (Some(death), Some(next)) => death <= core.cluster_time() && next <= core.now.instant,
+            (Some(deletion), Some(next)) => deletion <= core.cluster_time() && next <= core.now.instant,
         };
         if flush {
             self.next_clock_flush = Some(core.now.instant + CLOCK_FLUSH_PERIOD_MIN.max(self.grace / 4));

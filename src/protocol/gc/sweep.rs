@@ -17,7 +17,7 @@ use super::clock::millis;
 use crate::background_work::BackgroundWork;
 use crate::budget::QUESTION_COST;
 use crate::config::{
-    CLOCK_SKEW_MAX, DROPPED_VALUES_AT_ONCE, ROUND_PAUSE_MAX, ROUND_PAUSE_MIN, SWEEP_PERIOD_MAX, SWEEPS_AT_ONCE,
+    CLOCK_SKEW_MAX, CONCURRENT_SWEEPS_MAX, DROPPED_VALUES_AT_ONCE, ROUND_PAUSE_MAX, ROUND_PAUSE_MIN, SWEEP_PERIOD_MAX,
 };
 use crate::core::Core;
 use crate::gc_queue::{Queue, QueuePage, QueuePosition, QueueRange};
@@ -41,7 +41,7 @@ pub(super) struct Backlog {
     /// Whether the current sweeps have left a key behind.
     pub(super) has_failed: bool,
     /// No round starts before this time.
-    paused_until: Instant,
+    backoff_until: Instant,
     /// The pause after the next failure.
     pause: Duration,
     /// The highest round number that a member has refused with.
@@ -57,7 +57,7 @@ struct Sweep {
     action: Action,
     queue: Queue,
     from: QueuePosition,
-    /// The last time of death to read. It is set at the first page, to include what became due while the sweep waited.
+    /// The last deletion time to read. It is set at the first page, to include what became due while the sweep waited.
     until: Option<WallTime>,
 }
 
@@ -80,7 +80,7 @@ impl Default for Backlog {
             is_sweeping: false,
             page_keys: 0,
             has_failed: false,
-            paused_until: Instant::default(),
+            backoff_until: Instant::default(),
             pause: ROUND_PAUSE_MIN,
             highest_known: 0,
             probe_at: Instant::default(),
@@ -96,8 +96,8 @@ impl Backlog {
         *oldest = Some(oldest.map_or(at, |oldest| oldest.min(at)));
     }
 
-    /// Returns the earliest time of death that the queues are known to hold.
-    fn earliest_death(&self) -> Option<WallTime> {
+    /// Returns the earliest deletion time that the queues are known to hold.
+    fn earliest_deletion(&self) -> Option<WallTime> {
         let unread = self.sweeps.iter().map(|sweep| sweep.from.at);
         self.oldest.into_iter().flatten().chain(unread).filter(|at| *at != WallTime(0)).min()
     }
@@ -153,7 +153,7 @@ impl Backlog {
     fn finish(&mut self, now: Instant, grace: Duration) {
         self.is_sweeping = false;
         if std::mem::take(&mut self.has_failed) {
-            self.paused_until = now + self.pause;
+            self.backoff_until = now + self.pause;
             self.pause = (2 * self.pause).min(grace / 2).clamp(ROUND_PAUSE_MIN, ROUND_PAUSE_MAX);
         } else {
             self.pause = ROUND_PAUSE_MIN;
@@ -164,15 +164,15 @@ impl Backlog {
 impl GarbageCollection {
     /// Lowers the bounds of the queues to the entries that have become durable.
     pub(super) fn note_new_entries(&mut self, core: &mut Core) {
-        while let Some((partition, death)) = core.keys.next_durable_death() {
-            self.backlogs.entry(partition).or_default().note(death.queue, death.at);
+        while let Some((partition, deletion)) = core.keys.next_durable_deletion() {
+            self.backlogs.entry(partition).or_default().note(deletion.queue, deletion.at);
         }
     }
 
-    /// Returns the earliest known time of death in the partitions that this core leads.
-    pub(super) fn find_earliest_death(&self, core: &Core) -> Option<WallTime> {
+    /// Returns the earliest known deletion time in the partitions that this core leads.
+    pub(super) fn find_earliest_deletion(&self, core: &Core) -> Option<WallTime> {
         let led = self.backlogs.iter().filter(|(partition, _)| leads(core, **partition));
-        led.filter_map(|(_, backlog)| backlog.earliest_death()).min()
+        led.filter_map(|(_, backlog)| backlog.earliest_deletion()).min()
     }
 
     /// Visits the partitions whose turn has come.
@@ -208,7 +208,7 @@ impl GarbageCollection {
             return;
         }
         let may_collect =
-            Action::Collect.is_possible(core, partition, is_settled) && backlog.paused_until <= core.now.instant;
+            Action::Collect.is_possible(core, partition, is_settled) && backlog.backoff_until <= core.now.instant;
         // Only the first action that is planned for a queue takes place. A full disk cannot wait for a round.
         if let Some(horizon) = value_horizon
             && Action::DropValues.is_possible(core, partition, is_settled)
@@ -232,7 +232,7 @@ impl GarbageCollection {
 
     /// Reads the next page of the waiting partitions, as far as the limits allow.
     pub(super) fn read_pages(&mut self, core: &mut Core) {
-        while self.pages < SWEEPS_AT_ONCE
+        while self.pages < CONCURRENT_SWEEPS_MAX
             && let quota @ 1.. = core.budget.collection_quota(core.now.instant, self.page_keys)
             && let Some(partition) = self.waiting.pop_front()
         {

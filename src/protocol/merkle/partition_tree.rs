@@ -13,7 +13,7 @@ use sloop_wire::types::{Key, WallTime};
 
 use crate::causality::VersionSet;
 use crate::digest::Digest;
-use crate::gc_queue::{Death, Queue};
+use crate::gc_queue::{Deletion, Queue};
 
 /// Leaves of one partition's tree. 1,024 such trees take 512 KiB, which fit into the cache of a core, and are a small
 /// part of a flush. With 10,000,000 keys, a leaf covers 150.
@@ -206,9 +206,9 @@ impl LeafDelta {
             queued_at: WallTime(0),
         };
         if delta.before.queue().is_some()
-            && let Some(death) = before.and_then(Death::of)
+            && let Some(deletion) = before.and_then(Deletion::of)
         {
-            delta.queued_at = death.at;
+            delta.queued_at = deletion.at;
         }
         delta
     }

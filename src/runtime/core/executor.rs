@@ -93,8 +93,8 @@ pub struct Rest {
     pub core: CoreId,
     /// Whether all requests in flight have ended.
     pub drained: bool,
-    /// The time by which dead keys aged on the core.
-    pub aging_clock: Option<WallTime>,
+    /// The time of the garbage collection clock of the core.
+    pub gc_clock: Option<WallTime>,
 }
 
 /// What the tasks of a core share.
@@ -371,7 +371,7 @@ impl<B: Backend> Shared<B> {
         }
         let drained = !self.core.borrow().is_busy();
         self.connections.borrow().iter().for_each(Connection::close);
-        Rest { core: self.id, drained, aging_clock: self.core.borrow().aging_clock() }
+        Rest { core: self.id, drained, gc_clock: self.core.borrow().gc_clock() }
     }
 }
 

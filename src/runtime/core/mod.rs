@@ -292,8 +292,8 @@ impl Core {
         Left { actor, counter, last: self.parts.engine.synced() }
     }
 
-    /// The time by which dead keys age on this core.
-    pub fn aging_clock(&self) -> Option<WallTime> {
+    /// The time of the garbage collection clock of this core.
+    pub fn gc_clock(&self) -> Option<WallTime> {
         self.parts.engine.clock()
     }
 

@@ -304,7 +304,7 @@ impl Node {
             let _ = storekeeper.join();
         }
         self.maintenance.stop();
-        if let Some(time) = rests.values().filter_map(|rest| rest.aging_clock).min() {
+        if let Some(time) = rests.values().filter_map(|rest| rest.gc_clock).min() {
             let mut flush = Flush::default();
             flush.set_clock(time);
             if let Err(error) = self.lsm.write_flush(&flush, || {}) {

@@ -103,7 +103,7 @@ pub struct Entries {
     pub merkle_trees: MerkleTrees,
     pub operations: LoadedOperations,
     pub hints: Vec<(Key, Hint)>,
-    /// The time by which dead keys aged before this start.
+    /// The time of the garbage collection clockd before this start.
     pub clock: Option<WallTime>,
 }
 

@@ -35,8 +35,7 @@ tests:
       - {series: 'sloop_layout_change_step{job="sloop"}', values: "2x30 0x4469"}
       - {series: 'sloop_transfer_bytes_total{job="sloop"}', values: "0+900x30 27000x4469"}
       - {series: 'sloop_cleanup_partitions{job="sloop"}', values: "9x50 0x4449"}
-      - {series: 'sloop_tombstones{job="sloop"}', values: "100x4500"}
-      - {series: 'sloop_tombstone_collections_total{job="sloop", outcome="abandoned"}', values: "0+1x4500"}
+      - {series: 'sloop_tombstone_collection_lag_seconds{job="sloop", core="0"}', values: "0+60x30 10x4469"}
       - {series: 'sloop_core_stalls_total{job="sloop", core="0"}', values: "0+1x4500"}
       - {series: 'sloop_log_lines_lost_total{job="sloop"}', values: "5x4500"}
     promql_expr_test:
@@ -231,11 +230,10 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'sloop_tombstones{job="sloop"}', values: "100x1440 300x1430 900x1430"}
-      - {series: 'sloop_tombstone_collections_total{job="sloop", outcome="abandoned"}', values: "0+1x4400"}
+      - {series: 'sloop_tombstone_collection_lag_seconds{job="sloop", core="0"}', values: "0+60x420"}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 60h
+        eval_time: 7h
         exp_samples: [{labels: '{alertname="SloopTombstonesStay"}', value: 1}]
 
   - interval: 1m

@@ -141,12 +141,10 @@ groups:
         annotations: {summary: "{{ $labels.instance }} still has {{ $value }} partitions that it does not own."}
 
       - alert: SloopTombstonesStay
-        expr: >
-          sum by (job) (sloop_tombstones) > 2 * sum by (job) (sloop_tombstones offset 1d)
-          and on (job) sum by (job) (increase(sloop_tombstone_collections_total{outcome="abandoned"}[1d])) > 0
-        for: 1d
+        expr: max by (job) (sloop_tombstone_collection_lag_seconds) > 6 * 3600
+        for: 15m
         labels: {severity: ticket}
-        annotations: {summary: "Tombstones are not collected: {{ $value }} are left, twice as many as a day ago."}
+        annotations: {summary: "Garbage collection is {{ $value | humanizeDuration }} behind."}
 
       - alert: SloopCoreStalls
         expr: sum by (job, instance, core) (rate(sloop_core_stalls_total[5m])) > 0.1

@@ -161,7 +161,8 @@ impl GarbageCollection {
     /// Hands the clock to the store. While dead keys wait, it must reach the disk even if nothing is written: otherwise
     /// they would never age on a node that keeps crashing.
     fn save_clock(&mut self, core: &mut Core) {
-        let Some(time) = self.clock.time(core.now.instant) else { return };
+        let now = core.now.instant;
+        let Some(time) = self.clock.time(now).or_else(|| self.clock.time_ignoring_restart(now)) else { return };
         let flush = match (self.earliest_deletion, self.next_clock_flush) {
             (None, _) => false,
             (Some(_), None) => true,

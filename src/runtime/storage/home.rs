@@ -469,9 +469,9 @@ mod tests {
             assert!(matches!(Home::open(dir.path(), founding()), Err(HomeError::Damaged { .. })), "byte {at}");
         }
         let mut newer = good.clone();
-        newer[8] = 7;
+        newer[8] = 99;
         fs::write(dir.path().join("node"), &newer).unwrap();
-        assert!(matches!(Home::open(dir.path(), founding()), Err(HomeError::Format { found: 7, .. })));
+        assert!(matches!(Home::open(dir.path(), founding()), Err(HomeError::Format { found: 99, .. })));
 
         fs::remove_file(dir.path().join("node")).unwrap();
         fs::write(dir.path().join("wal/00000001.seg"), b"data").unwrap();

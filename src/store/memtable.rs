@@ -224,6 +224,7 @@ impl Memtable {
     }
 
     /// Adds the operations on `key` that a log record has replaced to the next flush.
+    #[inline]
     pub fn add_operations(&mut self, record: BlockId, key: &Key, replaced: &[Replacement]) {
         let operations = replaced.iter().map(|replacement| ReplacedOperation::new(self.ring, key, *replacement));
         self.unflushed.add_operations(record, operations);

@@ -364,10 +364,12 @@ impl Coordinator {
         let delta = delta.map(|delta| self.with_mutants(core, Arc::new(delta), Some(dot)));
         let delta = delta.unwrap_or_else(|| Arc::clone(&state));
         let mut change = Change::set(&key, before, Arc::clone(&delta), Arc::clone(&state));
-        if let Change::Set { replaced, .. } = &mut change {
+        if let Change::Set { replaced, .. } = &mut change
+            && !replaced.is_empty()
+        {
             core.retain_new(&key, replaced, before, &state);
+            core.remember(&key, replaced);
         }
-        core.remember(&key, change.replaced());
         let append = core.append_state(key, Some(Arc::clone(&state)), change);
         AppendedWrite { written, append, state, delta, replaced: Box::default() }
     }

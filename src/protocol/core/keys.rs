@@ -284,6 +284,9 @@ impl Core {
         set: &'a VersionSet,
         replaced: &[Replacement],
     ) -> SmallVec<[(&'a Version, u64); 1]> {
+        if set.versions().len() == 1 {
+            return SmallVec::new();
+        }
         let replaced_by = |version: &'a Version| {
             let operation = version.operation().map(Operation::hash)?;
             let given = replaced.iter().filter(|one| one.operation == operation).map(|one| one.rank).max();

@@ -31,6 +31,9 @@ const CHUNK: usize = 32 * 1024 / size_of::<Entry>();
 /// The index has seven buckets for every eight entries.
 const _: () = assert!(8 * size_of::<Entry>() + 7 * size_of::<u32>() < 8 * OPERATION_BYTES as usize);
 
+/// Entries are indexed in groups of this many, so that their cache misses overlap.
+const UNINDEXED_MAX: usize = 32;
+
 /// Entries that are added within this interval expire together.
 const AGE_RESOLUTION: Duration = Duration::from_secs(1);
 
@@ -79,6 +82,8 @@ pub(crate) struct Operations {
     next: u64,
     /// For each bucket, the low 32 bits of the number of its newest entry.
     buckets: Vec<u32>,
+    /// The fingerprints and buckets of the newest entries, which are in no chain yet.
+    unindexed: Vec<(u64, usize)>,
     /// The ages of the entries, oldest first.
     batches: VecDeque<Batch>,
     /// Appends that are not durable yet, each with the number of an entry that it has added.
@@ -126,6 +131,7 @@ impl Operations {
             oldest: 1,
             next: 1,
             buckets: vec![0; (capacity as usize / 8 * 7).max(1)],
+            unindexed: Vec::with_capacity(UNINDEXED_MAX),
             batches: VecDeque::new(),
             unsynced: VecDeque::new(),
             evicted_at: None,
@@ -145,13 +151,23 @@ impl Operations {
         }
         let (fingerprint, bucket) = self.locate(KeyHash::of(key), operation);
         let mut found: Option<Replacement> = None;
-        let mut link = self.follow(self.buckets[bucket], self.next);
-        while let Some(number) = link {
-            let Entry { fingerprint: other, rank, by, previous } = self.entry(number);
-            if other == fingerprint && set.history().covers(by) && rank > found.map_or(0, |found| found.rank) {
+        let mut consider = |Entry { rank, by, .. }| {
+            if set.history().covers(by) && rank > found.map_or(0, |found| found.rank) {
                 found = Some(Replacement { operation, rank, by });
             }
-            link = self.follow(previous, number);
+        };
+        for (number, location) in (self.first_unindexed()..).zip(&self.unindexed) {
+            if *location == (fingerprint, bucket) && number >= self.oldest {
+                consider(self.entry(number));
+            }
+        }
+        let mut link = self.follow(self.buckets[bucket], self.next);
+        while let Some(number) = link {
+            let entry = self.entry(number);
+            if { entry.fingerprint } == fingerprint {
+                consider(entry);
+            }
+            link = self.follow(entry.previous, number);
         }
         found
     }
@@ -185,8 +201,7 @@ impl Operations {
         self.unsynced.clear();
         // No write has rank 0, so these entries no longer match anything.
         for number in first.max(self.oldest)..self.next {
-            let (chunk, index) = self.position(number);
-            self.chunks[chunk][index].rank = 0;
+            self.entry_mut(number).rank = 0;
         }
     }
 
@@ -207,12 +222,15 @@ impl Operations {
             self.batches.pop_front_if(|batch| batch.end == self.oldest);
         }
         let (fingerprint, bucket) = self.locate(key, operation);
-        let previous = std::mem::replace(&mut self.buckets[bucket], self.next as u32);
+        if self.unindexed.len() == UNINDEXED_MAX {
+            self.index();
+        }
+        self.unindexed.push((fingerprint, bucket));
         if self.chunks.back().is_none_or(|chunk| chunk.len() == CHUNK) {
             self.chunks.push_back(Vec::with_capacity(CHUNK));
         }
         let last = self.chunks.len() - 1;
-        self.chunks[last].push(Entry { fingerprint, rank, by, previous });
+        self.chunks[last].push(Entry { fingerprint, rank, by, previous: 0 });
         self.next += 1;
         match self.batches.back_mut() {
             Some(batch) if now.since(batch.first_at) < AGE_RESOLUTION => {
@@ -220,6 +238,22 @@ impl Operations {
                 batch.end = self.next;
             }
             _ => self.batches.push_back(Batch { first_at: now, last_at: now, end: self.next }),
+        }
+    }
+
+    fn first_unindexed(&self) -> u64 {
+        self.next - self.unindexed.len() as u64
+    }
+
+    /// Links the newest entries into their chains.
+    fn index(&mut self) {
+        let first = self.first_unindexed();
+        let mut previous = [0; UNINDEXED_MAX];
+        for ((number, (_, bucket)), previous) in (first..).zip(self.unindexed.drain(..)).zip(&mut previous) {
+            *previous = std::mem::replace(&mut self.buckets[bucket], number as u32);
+        }
+        for number in first.max(self.oldest)..self.next {
+            self.entry_mut(number).previous = previous[(number - first) as usize];
         }
     }
 
@@ -241,6 +275,11 @@ impl Operations {
     fn entry(&self, number: u64) -> Entry {
         let (chunk, index) = self.position(number);
         self.chunks[chunk][index]
+    }
+
+    fn entry_mut(&mut self, number: u64) -> &mut Entry {
+        let (chunk, index) = self.position(number);
+        &mut self.chunks[chunk][index]
     }
 
     fn position(&self, number: u64) -> (usize, usize) {

@@ -3,8 +3,8 @@
 //! The shard and the store limit the requests, write bytes and listing pages in flight, but know nothing about tokens.
 //! The shares here are below those limits, so a tenant that floods a core reaches its own limit first.
 
+use std::mem;
 use std::time::Duration;
-use std::{iter, mem};
 
 use sloop_protocol::config::WAITING_WRITE_BYTES_MAX;
 use sloop_protocol::ids::RequestId;
@@ -94,7 +94,15 @@ impl Core {
                 other => messages.push(other),
             }
         }
-        messages.extend(iter::from_fn(|| queue.pop()).take(started_max));
+        let mut started = 0;
+        while started < started_max
+            && let Some(message) = queue.pop()
+        {
+            // An expired request is only rejected, and may no longer be charged, so it must not wait for a slot.
+            let is_expired = matches!(message, CoreMessage::Forward { deadline, .. } if deadline <= self.now.instant);
+            started += usize::from(!is_expired);
+            messages.push(message);
+        }
     }
 
     /// Returns whether forwarded requests wait for the next call of [`Core::on_core_messages`].

@@ -81,22 +81,21 @@ fn values(outcome: &Outcome, must: &Must, measure: Measure) -> Vec<(String, f64)
     selections.iter().filter_map(ratio).collect()
 }
 
-/// The growth of a measure in each run, with a label.
+/// The growth of a measure in each run, with a label. It is infinite if samples are missing, so that a bound fails.
 fn measure_growths(outcome: &Outcome, filter: &Filter, measure: Measure) -> Vec<(String, f64)> {
     let duration = outcome.job.run.duration.0;
     let mut growths = vec![];
     for selection in outcome.select(filter, &OF_CASES) {
         for part in &selection.parts {
-            if let Some(growth) = growth(&part.over_time(measure, duration), duration.as_secs_f64(), Level::Median) {
-                growths.push((label(outcome, &selection), growth));
-            }
+            let growth = growth(&part.over_time(measure, duration), duration.as_secs_f64(), Level::Median);
+            growths.push((label(outcome, &selection), growth.unwrap_or(f64::INFINITY)));
         }
     }
     growths
 }
 
 /// The growth of a metric on each node in each run, with a label. A sum over the nodes would let one that restarts hide
-/// the growth of another.
+/// the growth of another. It is infinite for a node that has stopped reporting.
 fn metric_growths(outcome: &Outcome, filter: &Filter, metric: &str) -> Vec<(String, f64)> {
     let seconds = outcome.job.run.duration.0.as_secs_f64();
     let mut growths = vec![];
@@ -108,7 +107,8 @@ fn metric_growths(outcome: &Outcome, filter: &Filter, metric: &str) -> Vec<(Stri
         let case = case.label(&outcome.cases);
         for (node, points) in run.metric_by_node(metric) {
             let is_wanted = filter.get(&Dimension::Node).is_none_or(|wanted| is_one_of(node, wanted));
-            if is_wanted && let Some(growth) = growth(&points, seconds, Level::Peak) {
+            if is_wanted {
+                let growth = growth(&points, seconds, Level::Peak).unwrap_or(f64::INFINITY);
                 growths.push((if case.is_empty() { node.to_owned() } else { format!("{case}, {node}") }, growth));
             }
         }

@@ -137,7 +137,9 @@ impl Run {
     /// All experiments, read before the first one starts.
     fn planned(&self) -> Result<Vec<Planned>, Failed> {
         if self.name == "all" {
-            return SHIPPED.iter().map(|shipped| Ok(self.plan(shipped.name, shipped.parse()?))).collect();
+            // The soak would leave millions of keys in somebody's cluster.
+            let wanted = SHIPPED.iter().filter(|shipped| self.addr.is_none() || shipped.name != "soak");
+            return wanted.map(|shipped| Ok(self.plan(shipped.name, shipped.parse()?))).collect();
         }
         let path = Path::new(&self.name);
         if self.name.contains(['/', '.']) || path.is_file() {

@@ -40,7 +40,7 @@ fn a_quick_soak_has_its_own_times_and_claims() {
         let (ttl, last_fault) = (job.clients[0].get_ref().ttl.unwrap(), job.faults.last().unwrap().get_ref().at);
         format!("{ttl}, {grace}, {last_fault}, {} claims", job.must.len())
     };
-    assert_eq!(summary(&job), "1m, 12m, 22m, 5 claims");
+    assert_eq!(summary(&job), "1m, 12m, 22m, 6 claims");
     assert_eq!(summary(&job.quick()), "2s, 3s, 10s, 2 claims");
 }
 

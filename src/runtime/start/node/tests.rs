@@ -118,6 +118,27 @@ fn list(node: &Node, prefix: &'static str, limit: u16) -> Vec<Key> {
     all
 }
 
+#[test]
+fn concurrent_listing_pages_wait_instead_of_failing() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), 1);
+    for n in 0..200 {
+        put(&node, &format!("{{tag}}{n}"), "v");
+    }
+    let partition = Ring::new(PARTITIONS).partition(&key("{tag}"));
+    let page = Keys { partition, prefix: "{tag}".into(), after: None, limit: 1_000, terms: Terms::default() };
+    let outcomes = block_on(async {
+        let mut pages = tokio::task::JoinSet::new();
+        for _ in 0..4 * config::LOOKS_MAX {
+            let (door, request) = (node.door(), with_max_deadline(Request::Keys(page.clone())));
+            pages.spawn(async move { door.request(request).await });
+        }
+        pages.join_all().await
+    });
+    assert_eq!(outcomes.iter().find(|outcome| outcome.is_err()), None);
+    node.stop().unwrap();
+}
+
 /// A client after its handshake, on core 0.
 struct Client {
     socket: TcpStream,

@@ -109,6 +109,17 @@ impl Backlog {
         }
     }
 
+    /// Plans to find the first entry of each queue that was never read, so that the lag is known while rounds cannot
+    /// run.
+    fn plan_unread(&mut self) {
+        for queue in Queue::ALL {
+            if let Some(start) = self.oldest[queue as usize].take_if(|oldest| *oldest == WallTime(0)) {
+                let from = QueuePosition::first_at(start);
+                self.sweeps.push(Sweep { action: Action::Probe, queue, from, until: Some(start) });
+            }
+        }
+    }
+
     /// Plans a sweep of the tombstones that a wrong clock has dated in the future, since they might not become due for
     /// years. They are collected one grace period after a probe has found some.
     fn plan_future(&mut self, core: &Core, grace: Duration) {
@@ -224,6 +235,9 @@ impl GarbageCollection {
                 backlog.plan(Action::Collect, queue, horizon);
             }
         }
+        if leads(core, partition) {
+            backlog.plan_unread();
+        }
         if !backlog.sweeps.is_empty() {
             backlog.is_sweeping = true;
             self.waiting.push_back(partition);
@@ -294,7 +308,8 @@ impl Action {
     /// Whether this core is the one to take the action in a partition now.
     fn is_possible(self, core: &Core, partition: Partition, is_settled: bool) -> bool {
         match self {
-            Action::Collect | Action::Probe => is_settled && leads(core, partition),
+            Action::Collect => is_settled && leads(core, partition),
+            Action::Probe => leads(core, partition),
             Action::DropValues => core.owns(partition) && !core.stopped,
         }
     }

@@ -87,6 +87,17 @@ fn expired_values_are_dropped_while_rounds_fail() {
 }
 
 #[test]
+fn lag_grows_while_a_member_is_down() {
+    let mut script = Script::begin(&["nodes=3", "age=20s"], ActiveMutant::NONE);
+    for command in ["kill owner3", "delete k at owner1", "kill owner1", "start owner1", "wait 60s"] {
+        script.perform(&command.split(' ').collect::<Vec<_>>());
+    }
+    let stats = script.world.cluster.nodes.iter().flat_map(|node| node.stats());
+    let lag = stats.map(|stats| stats.collection_lag_seconds).max();
+    assert!(lag >= Some(30), "{lag:?}");
+}
+
+#[test]
 fn values_survive_a_restart_with_a_clock_that_is_ahead() {
     holds(
         "cluster nodes=1 n=1 r=1 w=1 age=20s

@@ -59,7 +59,7 @@ pub enum HomeError {
     /// Another version of sloop wrote the file.
     #[error(
         "{path} has format {found}, and this version of sloop reads format {known}: use the version that wrote it, \
-         or a newer one"
+         or move the data with a backup or by replacing the node (docs/UPGRADING.md)"
     )]
     Format {
         /// The file.

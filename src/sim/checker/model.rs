@@ -72,6 +72,8 @@ pub(crate) struct KeyModel {
     pub known: BTreeMap<u8, Known>,
     /// Versions that owners had seen when they garbage-collected the key.
     pub forgotten: BTreeSet<Dot>,
+    /// Those of them that the collected sets still held: tombstones and expired values.
+    pub collected: BTreeSet<Dot>,
     /// By operation: the version that W owners acknowledged.
     pub done: BTreeMap<OperationId, Dot>,
 }
@@ -264,6 +266,7 @@ impl Model {
         if let Some(set) = tombstones {
             let of_key = self.key(key);
             of_key.forgotten.extend(of_key.history.covered_by(&set));
+            of_key.collected.extend(set.versions().iter().map(|version| version.dot));
         }
     }
 

@@ -29,12 +29,14 @@ fn read(model: &Model, call: &Call, found: &Found) -> Checked {
     }
 }
 
-/// A node must not store a value that was garbage-collected.
+/// A node must not store a value that a garbage-collected set had replaced. The set itself may return, with its expired
+/// values, from an owner that has not dropped it durably. It must then stay invisible, and be collected again.
 fn durable(model: &Model, node: NodeIndex, Append { key, change, .. }: &Append) -> Checked {
     let Change::Set { state, .. } = change else { return Ok(()) };
     let (forgotten, before) = (&model.keys[key].forgotten, model.nodes[node].sets.get(key));
     let is_new = |dot| before.is_none_or(|before| !before.holds(dot));
-    match state.live().map(|(version, _)| version.dot).find(|dot| forgotten.contains(dot) && is_new(*dot)) {
+    let mut values = state.live().map(|(version, _)| version.dot);
+    match values.find(|dot| forgotten.contains(dot) && !model.keys[key].collected.contains(dot) && is_new(*dot)) {
         Some(dot) => about(key, format!("n{node} stores {dot}, which was garbage-collected")),
         None => Ok(()),
     }
@@ -64,6 +66,10 @@ mod tests {
         assert_eq!(check(&fixture, &Observation::Durable { node: 0, append: &append }), Ok(()));
         fixture.model.key(&key()).forgotten.extend([dot(1, 1), dot(1, 2)]);
         assert!(check(&fixture, &Observation::Durable { node: 0, append: &append }).is_err());
+        assert!(reads(&fixture, dot(1, 1), 1).is_err());
+
+        fixture.model.key(&key()).collected.insert(dot(1, 1));
+        assert_eq!(check(&fixture, &Observation::Durable { node: 0, append: &append }), Ok(()));
         assert!(reads(&fixture, dot(1, 1), 1).is_err());
     }
 }

@@ -20,10 +20,15 @@ pub(super) struct Nodes<'a> {
     cluster: ClusterCase,
     /// Addresses of a cluster that exists already; empty for a new cluster.
     given: Vec<SocketAddr>,
-    /// Directory for data and logs.
-    folder: PathBuf,
     /// Loads by bare connections: the number of keys, and the size of their values in bytes.
     pub(super) loaded: Vec<(u64, usize)>,
+    /// Declared after `trial`, so that the nodes are killed before their files are removed.
+    pub(super) directory: NodesDirectory,
+}
+
+/// The directory for data and logs, which is removed when this is dropped.
+pub(super) struct NodesDirectory {
+    path: PathBuf,
     /// Whether the logs are kept when the nodes have ended.
     pub(super) keeps_logs: bool,
 }
@@ -54,7 +59,8 @@ impl<'a> Nodes<'a> {
         let mut random = Random::new(job.run.seed);
         let trial = Trial::new(setup, Record::new(job.run.seed), log, random.split());
         let given = options.addresses.clone();
-        let nodes = Nodes { trial, cluster: case.cluster.clone(), given, folder, loaded: vec![], keeps_logs: false };
+        let directory = NodesDirectory { path: folder, keeps_logs: false };
+        let nodes = Nodes { trial, cluster: case.cluster.clone(), given, loaded: vec![], directory };
         if nodes.given.is_empty() {
             nodes.trial.add_nodes(case.cluster.nodes.into()).await?;
         }
@@ -91,10 +97,12 @@ impl<'a> Nodes<'a> {
     }
 }
 
-impl Drop for Nodes<'_> {
+impl Drop for NodesDirectory {
     fn drop(&mut self) {
         // After an error, the files stay with the results.
-        let _ = if self.keeps_logs { remove_data(&self.folder) } else { fs::remove_dir_all(&self.folder) };
+        let remove = || if self.keeps_logs { remove_data(&self.path) } else { fs::remove_dir_all(&self.path) };
+        // A node that was killed only just now may still have been creating a file.
+        let _ = remove().or_else(|_| remove());
     }
 }
 

@@ -121,9 +121,9 @@ pub async fn run(job: &Job, options: &Options, progress: &dyn Fn(&str)) -> Resul
         let nodes = nodes.as_mut().expect("they were started");
         let outcome = case::run(job, case, nodes, options, &mut capacities, runs.len()).await?;
         // The logs show the reason. More runs would probably fail, too.
-        nodes.keeps_logs = outcome.broken.is_some();
+        nodes.directory.keeps_logs = outcome.broken.is_some();
         runs.push(RunOutcome { case: number, repeat, ..outcome });
-        if nodes.keeps_logs {
+        if nodes.directory.keeps_logs {
             break;
         }
     }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use sloop_checker::{Action, Event, History, Level, Name, Outcome, Replaces, Shown, judge};
 use sloop_client::{Causality, Client, Copies, Error, Failure, Options, Result as ClientResult, Sibling, Written};
 use sloop_wire::message::Terms;
-use sloop_wire::types::{Key, Value};
+use sloop_wire::types::{Dot, Key, Value};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 
@@ -196,6 +196,10 @@ fn mark(value: &Value) -> Value {
 
 /// The checker for a single node does not use the level of a reply.
 fn acknowledged(written: &Written) -> Outcome {
+    // The client has retried, and the version of its first attempt was replaced meanwhile, so the reply has no dot.
+    if written.dot == Dot::NONE {
+        return Outcome::Unknown;
+    }
     let superseded = written.superseded.to_vec();
     Outcome::Written { dot: written.dot, superseded, level: Level::default(), retried: false }
 }

@@ -399,7 +399,9 @@ impl Worker {
         }
         match error {
             Error::Connection { .. } => return ControlFlow::Break(()),
-            Error::Deadline { .. } | Error::Failure(Failure::QuorumNotMet { .. }) => self.report(Report::Overdue),
+            Error::Deadline { .. } | Error::Failure(Failure::QuorumNotMet { .. } | Failure::TooLate { .. }) => {
+                self.report(Report::Overdue)
+            }
             // The queue is full, the node is stopping, or the key has too many siblings.
             Error::Failure(Failure::Overloaded { .. } | Failure::Stopping | Failure::SetLimit(_)) => {}
             other => self.report(Report::Unexpected(format!("{name:?}: {other}"))),

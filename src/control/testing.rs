@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use sloop_protocol::causality::{ContextKey, VersionSet};
 use sloop_protocol::codec::proof::Secret;
+use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::{Effect, Effects, Held, Input};
 use sloop_protocol::merkle::Tree;
@@ -154,12 +155,15 @@ impl FakeCore {
                     | Effect::Compare(_)
                     | Effect::Restored { .. }
                     | Effect::CheckTree { .. }
-                    | Effect::ReadQueue(_)
-                    | Effect::SaveClock { .. }
                     | Effect::Reached { .. } => {
                         unreachable!("a node alone asks nobody")
                     }
                     Effect::Survey { .. } => unreachable!("no time goes by"),
+                    // Without garbage collection queues, no key is ever due.
+                    Effect::ReadQueue(range) => {
+                        inputs.push(Input::QueueRead { partition: range.partition, page: Ok(QueuePage::default()) });
+                    }
+                    Effect::SaveClock { .. } => {}
                     Effect::Scan { scan, of } => {
                         let page = Scanner::read(Ring::new(RING), &of, &self.store);
                         inputs.push(Input::Scanned { scan, page: Ok(page) });

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use sloop_protocol::causality::{ContextKey, VersionSet};
+use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::{Effect, Held, Input};
 use sloop_protocol::ring::{ClusterClock, Layout, Member, View};
@@ -191,8 +192,6 @@ impl State {
                     | Effect::Compare(_)
                     | Effect::Restored { .. }
                     | Effect::CheckTree { .. }
-                    | Effect::ReadQueue(_)
-                    | Effect::SaveClock { .. }
                     | Effect::Reached { .. } => {
                         unreachable!("a node alone asks nobody")
                     }
@@ -205,6 +204,12 @@ impl State {
                         let state = append.state().map(Arc::clone);
                         self.held.extend(state.map(|state| (append.key, state)));
                     }
+                    // Without garbage collection queues, no key is ever due.
+                    Effect::ReadQueue(range) => {
+                        inputs
+                            .push_back(Input::QueueRead { partition: range.partition, page: Ok(QueuePage::default()) });
+                    }
+                    Effect::SaveClock { .. } => {}
                     Effect::Scan { scan, of } => {
                         let page = Scanner::read(self.ring, &of, &self.held);
                         inputs.push_back(Input::Scanned { scan, page: Ok(page) });

@@ -19,6 +19,7 @@ use super::*;
 use crate::causality::{CausalHistory, Context, ContextKey, DotRange, Replacement, Version, VersionSet};
 use crate::config::{OPERATION_MEMORY, WAITING_MAX, WAITING_WRITE_BYTES_MAX};
 use crate::core::operations::ReplacedOperation;
+use crate::gc_queue::QueuePage;
 use crate::ids::RequestId;
 use crate::io::{Append, Change, Hint};
 use crate::scan::Scanner;
@@ -77,8 +78,6 @@ impl World {
                 | Effect::Compare(_)
                 | Effect::Restored { .. }
                 | Effect::CheckTree { .. }
-                | Effect::ReadQueue(_)
-                | Effect::SaveClock { .. }
                 | Effect::Reached { .. } => {
                     unreachable!("a node alone asks nobody")
                 }
@@ -90,6 +89,11 @@ impl World {
                 Effect::Reply { id, outcome } => {
                     assert!(self.replies.insert(id, outcome).is_none(), "{id:?} is answered once");
                 }
+                // Without garbage collection queues, no key is ever due.
+                Effect::ReadQueue(range) => {
+                    self.feed(Input::QueueRead { partition: range.partition, page: Ok(QueuePage::default()) });
+                }
+                Effect::SaveClock { .. } => {}
                 Effect::Scan { scan, of } => {
                     let page = Scanner::read(self.shard.core.ring, &of, &self.durable);
                     self.feed(Input::Scanned { scan, page: Ok(page) });

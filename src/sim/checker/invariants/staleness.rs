@@ -69,7 +69,8 @@ fn check_copies(model: &Model, now: Instant, (node, core): (NodeIndex, CoreId), 
     let mut views = model.nodes.iter().filter(|other| other.is_alive).filter_map(|other| other.view.as_deref());
     let is_settled = |view: &View| view.stamp() == stamp && view.change.is_none();
     // No client asks a node that has not joined yet. While the layout changes, only real reads are checked.
-    if shard.view().layout.copies() != usize::from(model.config.wanted.n) || !views.all(is_settled) {
+    let has_joined = shard.view().epoch > 0 && shard.view().layout.copies() == usize::from(model.config.wanted.n);
+    if !has_joined || !views.all(is_settled) {
         return Ok(());
     }
     for (key, of_key) in &model.keys {

@@ -9,7 +9,6 @@ use sloop_protocol::causality::{Supersedes, VersionSet};
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Append, Change};
 use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
-use sloop_protocol::mutants::ActiveMutant;
 use sloop_store::wal::log::LogConfig;
 use sloop_store::wal::record::put_append;
 use sloop_store::wal::{Life, SegmentId, SpareSegment};
@@ -54,7 +53,6 @@ pub(crate) fn engine() -> Engine {
         ring: Ring::new(PARTITIONS),
         seed: 7,
         log,
-        mutant: ActiveMutant::NONE,
     };
     Engine::new(config, vec![SpareSegment { id: SegmentId(1), bytes: 64 * MIB }], MerkleTrees::default())
 }

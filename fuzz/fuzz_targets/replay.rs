@@ -17,7 +17,6 @@ use sloop_protocol::causality::{Created, Operation, OperationHash, Replacement, 
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Append, Change, Hint};
 use sloop_protocol::merkle::LeafDelta;
-use sloop_protocol::mutants::ActiveMutant;
 use sloop_store::keyspace::{hint_key, hint_prefix};
 use sloop_store::recovery::{DamagedPartitions, recover};
 use sloop_store::wal::log::{Log, LogConfig};
@@ -54,7 +53,7 @@ fn spoiled(appends: u8, edits: &[u8]) {
 
     let segments: Vec<SegmentFile> =
         files.iter().map(|(id, bytes)| SegmentFile { id: *id, bytes: Bytes::copy_from_slice(bytes) }).collect();
-    match replay(&segments, &Known::default(), ActiveMutant::NONE) {
+    match replay(&segments, &Known::default()) {
         Err(error) => assert_ne!(files, whole, "nothing was spoiled: {error}"),
         Ok(replayed) => {
             let records = replayed.logs.get(&LOG).map_or(&[][..], Vec::as_slice);
@@ -263,7 +262,7 @@ fn forged(mut bytes: &[u8]) {
     }
     segment.resize(segment.len().next_multiple_of(BLOCK).max(16 * BLOCK), 0);
     let file = SegmentFile { id: SegmentId(0), bytes: segment.into() };
-    if let Ok(replayed) = replay(&[file], &Known::default(), ActiveMutant::NONE) {
+    if let Ok(replayed) = replay(&[file], &Known::default()) {
         let _ = recover(&replayed, ring(), 2, 7, &mut DamagedPartitions::default(), |_| Ok(None), |_| Ok(None));
     }
 }

@@ -4,11 +4,10 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use sloop_protocol::mutants::ActiveMutant;
 use sloop_sim::{Options, Random, Scenario, run};
 
 fuzz_target!(|bytes: &[u8]| {
     let random = Random::scripted(bytes);
-    let report = run(Options { random, scenario: Scenario::Small, mutant: ActiveMutant::NONE, traced: false });
+    let report = run(Options { random, scenario: Scenario::Small, traced: false });
     assert_eq!(report.violation, None);
 });

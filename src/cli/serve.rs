@@ -24,7 +24,6 @@ use sloop_control::notify::Notify;
 use sloop_control::settle::{SettleError, Settled, Wants};
 use sloop_control::{gossip, history, http, listener, members, readiness, settle};
 use sloop_protocol::membership::{MembershipConfig, Refusal, RowStart};
-use sloop_protocol::mutants::ActiveMutant;
 use sloop_runtime::clients::access::Guard;
 use sloop_runtime::clients::slots::Slots;
 use sloop_runtime::core::executor::DRAIN_MAX;
@@ -450,7 +449,6 @@ fn membership_config(
         auto_join: config.auto_join,
         seeds,
         seed: entropy::word(),
-        mutant: ActiveMutant::NONE,
     }
 }
 

@@ -12,7 +12,6 @@ use super::core::Core;
 use super::core::hints::DueHint;
 use super::core::waiters::{About, Load};
 use super::io::{Change, Unreadable};
-use super::mutants::Mutant;
 use super::peer::{Merge, NoResponse, PeerRequest, PeerResponse};
 
 /// Sends hints to every target that can be reached.
@@ -49,10 +48,6 @@ pub(super) fn on_loaded(core: &mut Core, due: DueHint, found: Result<Option<Arc<
             core.budget.charge(core.now.instant, BackgroundWork::Hints, cost);
             let replaced = core.hints.replaced(&due.key);
             let request = PeerRequest::Merge(Merge { replaced, ..Merge::new(&due.key, &set, None) });
-            if core.mutant.is(Mutant::HintForgotten) {
-                on_delivered(core, &due);
-                return core.request(due.target, partition, request, About::Repair);
-            }
             core.request(due.target, partition, request, About::Hint(due));
         }
         Ok(Some(_)) if core.stopped => {}

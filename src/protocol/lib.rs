@@ -7,7 +7,6 @@
 
 pub mod ids;
 pub mod config;
-pub mod mutants;
 mod digest;
 pub mod table;
 pub mod queueing_delay;

@@ -34,7 +34,6 @@ use super::core::served::{ReplicaRequest, Served};
 use super::core::waiters::{About, InFlight, Load, ReplyTo, Requester, Scanning, Surveying, Task};
 use super::gc::GarbageCollection;
 use super::io::{Effect, Effects, Held, Input, ScanResult, SenderState, Surveyed, Unreadable};
-use super::mutants::Mutant;
 use super::peer::{Collect, CollectStep, NoResponse, PeerRequest, PeerResponse, PeerResult, Refused};
 use super::repair::{OutOfSync, Purpose, Repair};
 use super::ring::View;
@@ -56,9 +55,8 @@ pub struct Shard {
 impl Shard {
     /// A shard without any request in flight.
     pub fn new(now: Instant, config: ShardConfig) -> Shard {
-        let own_ids = if config.mutant.is(Mutant::IdsRepeat) { config.actor } else { config.spare };
         let mut shard = Shard {
-            coordinator: Coordinator::new(config.seed, own_ids),
+            coordinator: Coordinator::new(config.seed, config.spare),
             repair: Repair::new(&config),
             gc: GarbageCollection::new(now, config.tombstone_grace, config.saved_clock),
             progress: ChangeProgress::default(),
@@ -483,7 +481,7 @@ impl Shard {
 fn refusal(core: &mut Core, sender: SenderState, request: &PeerRequest) -> Option<Refused> {
     let (mine, stamp) = (core.view.stamp(), sender.layout);
     let is_outdated = core.view.is_past(stamp) || reads_old_owners(core, sender, request);
-    if is_outdated && !core.mutant.is(Mutant::StaleLayout) {
+    if is_outdated {
         return Some(Refused::Layout(mine));
     }
     if stamp.is_newer_than(mine) {

@@ -6,7 +6,6 @@ use sloop_wire::types::Instant;
 use super::config::REACHED_AGAIN;
 use super::core::Core;
 use super::io::Effect;
-use super::mutants::Mutant;
 use super::ring::Step;
 use crate::ids::AppendId;
 
@@ -40,7 +39,6 @@ impl ChangeProgress {
         let Some(current) = self.0.as_mut().filter(|current| current.repeat_at <= core.now.instant) else { return };
         let is_reached = match current.step {
             // If the log has failed, no append is in flight.
-            Step::Write | Step::Read if core.mutant.is(Mutant::NoDrain) => true,
             Step::Write | Step::Read => core.stopped || current.before <= core.keys.durable(),
             Step::Hold => has_fetched_all,
         };

@@ -11,7 +11,6 @@ use sloop_protocol::causality::ContextKey;
 use sloop_protocol::config;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::merkle::MerkleTrees;
-use sloop_protocol::mutants::ActiveMutant;
 use sloop_protocol::ring::{ClusterClock, Layout, LayoutRow, Liveness, Member, View, Wanted};
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_store::wal::log::LogConfig;
@@ -146,7 +145,6 @@ fn engine(core: CoreId) -> EngineConfig {
         ring: ring(),
         seed: 7,
         log,
-        mutant: ActiveMutant::NONE,
     }
 }
 

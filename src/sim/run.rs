@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_protocol::causality::VersionSet;
-use sloop_protocol::mutants::{ActiveMutant, Mutant};
 use sloop_protocol::ring::{Liveness, View};
 use sloop_wire::message::{Get, Request, Terms};
 use sloop_wire::ring::Partition;
@@ -62,8 +61,6 @@ pub struct Options {
     pub random: Random,
     /// Which kinds of faults the run has.
     pub scenario: Scenario,
-    /// The mutant that is active, if any.
-    pub mutant: ActiveMutant,
     /// Whether the report includes the trace.
     pub traced: bool,
 }
@@ -96,10 +93,10 @@ impl Report {
 
 /// Runs one cluster. A panic counts as a violation.
 pub fn run(options: Options) -> Report {
-    let Options { mut random, scenario, mutant, traced } = options;
+    let Options { mut random, scenario, traced } = options;
     let config = RunConfig::draw(scenario, &mut random);
     let trace = if traced { Trace::on() } else { Trace::off() };
-    let mut world = World::new(random, config, mutant, trace);
+    let mut world = World::new(random, config, trace);
     let begun = world.cluster.env.now;
     world.cluster.env.note(|env| format!("{:?}", env.config));
     let result = catch_unwind(AssertUnwindSafe(|| simulate(&mut world)));
@@ -125,16 +122,12 @@ pub fn run(options: Options) -> Report {
 pub struct Sweep {
     /// Which kinds of faults the runs have.
     pub scenario: Scenario,
-    /// The mutant that is active, if any.
-    pub mutant: Option<Mutant>,
 }
 
 impl Sweep {
     /// Runs one seed.
     pub fn one(self, seed: u64, traced: bool) -> Report {
-        let Sweep { scenario, mutant } = self;
-        let mutant = mutant.map_or(ActiveMutant::NONE, ActiveMutant::only);
-        run(Options { random: Random::new(seed), scenario, mutant, traced })
+        run(Options { random: Random::new(seed), scenario: self.scenario, traced })
     }
 
     /// Runs one seed after the other, until a guarantee is violated.

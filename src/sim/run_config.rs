@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use sloop_protocol::causality::ContextKey;
 use sloop_protocol::codec::proof::Secret;
+use sloop_protocol::config::HINTS_BYTES_MIN;
 use sloop_protocol::ids::LogId;
-use sloop_protocol::mutants::ActiveMutant;
 use sloop_protocol::ring::Wanted;
 use sloop_store::EngineConfig;
 use sloop_store::wal::log::LogConfig;
@@ -85,7 +85,7 @@ pub(crate) struct StoreSizes {
 pub(crate) const OPERATIONS_MAX: u32 = 65_536;
 
 impl StoreSizes {
-    pub(crate) fn engine_config(self, id: LogId, ring: Ring, seed: u64, mutant: ActiveMutant) -> EngineConfig {
+    pub(crate) fn engine_config(self, id: LogId, ring: Ring, seed: u64) -> EngineConfig {
         let retry = Duration::from_millis(50);
         EngineConfig {
             memtable_bytes_max: self.memtable_bytes_max,
@@ -98,7 +98,6 @@ impl StoreSizes {
             retry,
             ring,
             seed,
-            mutant,
             log: LogConfig {
                 id,
                 write_bytes_max: self.write_bytes_max,
@@ -154,6 +153,8 @@ pub(crate) struct RunConfig {
     pub background_rate: u64,
     pub anti_entropy_interval: Duration,
     pub keeps_hints: bool,
+    /// Memory for the hints of each shard, in bytes.
+    pub hints_bytes_max: usize,
     pub tombstone_grace: Duration,
     pub clients: usize,
     /// Longest pause of a client between two requests.
@@ -215,6 +216,7 @@ impl RunConfig {
             background_rate: random.pick(&[64 * kib, 1_024 * kib]),
             anti_entropy_interval: ms(random.pick(&[1_000, 3_000, 5_000])),
             keeps_hints: !random.per_mille(250),
+            hints_bytes_max: HINTS_BYTES_MIN,
             tombstone_grace: ms(random.pick(&[3_000, 3_000, 10_000, 3_600_000])),
             clients: 2 + random.index(8),
             think: Duration::from_micros(random.pick(&[500, 2_000, 8_000])),

@@ -1,13 +1,11 @@
 //! Whole clusters with random faults.
 
-use sloop_protocol::mutants::Mutant;
-
 use super::coverage::{Coverage, Kind};
 use super::run::Sweep;
 use super::run_config::Scenario;
 
 fn sweep(scenario: Scenario) -> Sweep {
-    Sweep { scenario, mutant: None }
+    Sweep { scenario }
 }
 
 #[test]
@@ -37,25 +35,11 @@ fn a_seed_repeats_a_run_exactly() {
 }
 
 #[test]
-fn the_document_names_every_scenario_fault_and_mutant() {
+fn docs_list_every_scenario_and_fault() {
     let text = include_str!("../../docs/SIMULATION.md");
     let scenarios = Scenario::ALL.iter().map(|scenario| format!("| `{}` |", scenario.name()));
     let faults =
         Coverage::default().of(Kind::Fault).map(|(fault, _)| format!("| {} |", fault.name())).collect::<Vec<_>>();
-    let mutants = Mutant::ALL.iter().map(|mutant| format!("| `{}` | {} |", mutant.name(), mutant.about()));
-    let missing: Vec<String> = scenarios.chain(faults).chain(mutants).filter(|row| !text.contains(row)).collect();
+    let missing: Vec<String> = scenarios.chain(faults).filter(|row| !text.contains(row)).collect();
     assert!(missing.is_empty(), "docs/SIMULATION.md lacks {missing:#?}");
-}
-
-/// Only mutants that the first seeds find. `sloop sim --mutant all` tries all of them, with up to 500 seeds each.
-#[test]
-fn mutants_are_found_within_a_few_seeds() {
-    const FEW: u64 = 4;
-    let plain =
-        [Mutant::AckBeforeSync, Mutant::RepairCreates, Mutant::LoneDotLost, Mutant::SiblingDropped, Mutant::LeafTwice];
-    for mutant in plain {
-        let sweep = Sweep { scenario: Scenario::Default, mutant: Some(mutant) };
-        let totals = sweep.run(0..FEW);
-        assert!(totals.found.is_some(), "{} is not found within {FEW} seeds", mutant.name());
-    }
 }

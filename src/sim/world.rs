@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use sloop_protocol::mutants::ActiveMutant;
-
 use crate::chance::Random;
 use crate::clients::Clients;
 use crate::cluster::Cluster;
@@ -24,9 +22,9 @@ pub(super) struct World {
 }
 
 impl World {
-    pub(super) fn new(random: Random, config: RunConfig, mutant: ActiveMutant, trace: Trace) -> World {
+    pub(super) fn new(random: Random, config: RunConfig, trace: Trace) -> World {
         let clients = Clients::new(config.clients, &random);
-        World { cluster: Cluster::new(random, config, mutant, trace), clients, operator: Operator::default() }
+        World { cluster: Cluster::new(random, config, trace), clients, operator: Operator::default() }
     }
 
     /// Starts a node that does not run.

@@ -22,7 +22,6 @@ use sloop_protocol::gc_queue::QueueRange;
 use sloop_protocol::ids::AppendId;
 use sloop_protocol::io::{Append, Change, Held, Scan, ScanWant, Survey, Surveyed};
 use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees, PartitionSummary};
-use sloop_protocol::mutants::{ActiveMutant, Mutant};
 use sloop_protocol::scan::Scanner;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Key, WallTime};
@@ -67,8 +66,6 @@ pub struct EngineConfig {
     pub seed: u64,
     /// Settings of the write-ahead log.
     pub log: LogConfig,
-    /// Mutant that the simulator runs; none in production.
-    pub mutant: ActiveMutant,
 }
 
 /// Where a key's newest durable state is.
@@ -452,7 +449,7 @@ impl Engine {
     pub fn correct_tree(&mut self, partition: Partition, stored: &MerkleTree, found: &MerkleTree) -> bool {
         let mistake = stored.sum().root ^ found.sum().root;
         let is_new = self.corrected_trees.insert(partition, mistake) != Some(mistake);
-        if is_new || self.config.mutant.is(Mutant::CorrectedTwice) {
+        if is_new {
             self.merkle_trees.correct(partition, stored, found);
             self.unflushed_trees.insert(partition);
         }
@@ -502,11 +499,6 @@ impl Engine {
         for append in appends {
             if let Some(shift) = append.change.shift() {
                 self.merkle_trees.grow(self.config.ring, &append.key, shift);
-                // The mutant skips own writes: if every node counted every change twice, all trees would still be
-                // equal.
-                if self.config.mutant.is(Mutant::LeafTwice) && append.is_joined() {
-                    self.merkle_trees.grow(self.config.ring, &append.key, shift);
-                }
             }
         }
     }

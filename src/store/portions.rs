@@ -13,7 +13,6 @@ use sloop_protocol::causality::VersionSet;
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::Unreadable;
 use sloop_protocol::merkle::MerkleTree;
-use sloop_protocol::mutants::ActiveMutant;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
@@ -75,7 +74,7 @@ impl Portion {
     pub fn replay(&self, bytes: Bytes, known: &mut Known) -> Result<Replay, ReplayError> {
         let mut files = vec![SegmentFile { id: self.segment, bytes }];
         files.extend(self.heads.iter().cloned());
-        let replayed = replay(&files, known, ActiveMutant::NONE)?;
+        let replayed = replay(&files, known)?;
         for (log, records) in &replayed.logs {
             if let Some(last) = records.last() {
                 known.positions.insert(log.core, (log.start, last.frame.sequence));

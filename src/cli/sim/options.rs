@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use argh::FromArgs;
-use sloop_protocol::mutants::Mutant;
 use sloop_sim::{Scenario, Sweep};
 
 use super::pool::{Limit, Work};
@@ -11,7 +10,6 @@ use crate::command::Failed;
 use crate::options::{choice, time_within, within};
 
 const SEEDS: u64 = 100;
-const SEEDS_A_MUTANT: u64 = 500;
 
 /// Random first seeds are below this, so that people can read them to each other.
 const DRAWN_BELOW: u64 = 1_000_000_000;
@@ -27,7 +25,7 @@ pub(crate) struct Sim {
     /// run only this seed
     #[argh(option)]
     seed: Option<u64>,
-    /// number of seeds (100; with --mutant all, 500 for each mutant)
+    /// number of seeds (100)
     #[argh(option)]
     seeds: Option<u64>,
     /// first seed (random)
@@ -39,9 +37,6 @@ pub(crate) struct Sim {
     /// default, five, calm, network, disks, processes, changes, deletes or small (default)
     #[argh(option)]
     scenario: Option<String>,
-    /// add a deliberate mistake, which the checks must find: a name, all, or list to show them
-    #[argh(option)]
-    mutant: Option<String>,
     /// seeds to run at the same time (one for each CPU)
     #[argh(option)]
     threads: Option<usize>,
@@ -56,31 +51,18 @@ pub(crate) struct Sim {
     pub(super) json: bool,
 }
 
-/// Which mutants to run.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Mutants {
-    /// One mutant, or none.
-    One(Option<Mutant>),
-    /// Each in turn.
-    All,
-    /// Only list them.
-    List,
-}
-
 /// The parsed options.
 #[derive(Debug)]
 pub(super) struct Setup {
-    pub(super) mutants: Mutants,
     /// The first seed is random.
     pub(super) is_drawn: bool,
-    /// The simulations to run. A mutant is added later.
+    /// The simulations to run.
     pub(super) work: Work,
 }
 
 impl Sim {
     pub(super) fn setup(&self) -> Result<Setup, Failed> {
-        let mutants = self.mutant.as_deref().map_or(Ok(Mutants::One(None)), mutants)?;
-        self.check(mutants)?;
+        self.check()?;
         let scenarios = Scenario::ALL.iter().map(|scenario| (scenario.name(), *scenario));
         let scenario =
             self.scenario.as_deref().map_or(Ok(Scenario::Default), |name| choice("--scenario", name, scenarios))?;
@@ -90,28 +72,24 @@ impl Sim {
         };
         let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(THREADS_MAX));
         let work = Work {
-            sweep: Sweep { scenario, mutant: None },
+            sweep: Sweep { scenario },
             from,
-            limit: self.limit(mutants)?,
+            limit: self.limit()?,
             threads: self.threads.unwrap_or(cpus),
             is_traced: self.digest,
         };
-        Ok(Setup { mutants, is_drawn: self.seed.is_none() && self.from.is_none(), work })
+        Ok(Setup { is_drawn: self.seed.is_none() && self.from.is_none(), work })
     }
 
-    fn limit(&self, mutants: Mutants) -> Result<Limit, Failed> {
+    fn limit(&self) -> Result<Limit, Failed> {
         match (self.seed, &self.duration) {
             (Some(_), _) => Ok(Limit::Seeds(1)),
             (None, Some(duration)) => Ok(Limit::Time(time_within("--duration", duration, DURATION_MAX)?)),
-            (None, None) => {
-                let usual = if matches!(mutants, Mutants::All) { SEEDS_A_MUTANT } else { SEEDS };
-                Ok(Limit::Seeds(self.seeds.unwrap_or(usual)))
-            }
+            (None, None) => Ok(Limit::Seeds(self.seeds.unwrap_or(SEEDS))),
         }
     }
 
-    fn check(&self, mutants: Mutants) -> Result<(), Failed> {
-        let is_all = matches!(mutants, Mutants::All);
+    fn check(&self) -> Result<(), Failed> {
         let choices = [
             ("--seed", self.seed.is_some(), "--seeds", self.seeds.is_some()),
             ("--seed", self.seed.is_some(), "--from", self.from.is_some()),
@@ -120,23 +98,15 @@ impl Sim {
             ("--trace", self.trace, "--json", self.json),
             ("--trace", self.trace, "--digest", self.digest),
             ("--digest", self.digest, "--json", self.json),
-            ("--mutant all", is_all, "--seed", self.seed.is_some()),
-            ("--mutant all", is_all, "--duration", self.duration.is_some()),
-            ("--mutant all", is_all, "--digest", self.digest),
         ];
         if let Some((one, _, other, _)) = choices.into_iter().find(|(_, one, _, other)| *one && *other) {
             return Err(Failed::wrong_use(format!("{one} and {other}: choose one")));
         }
-        if self.trace && (self.seed.is_none() || is_all) {
+        if self.trace && self.seed.is_none() {
             return Err(Failed::wrong_use("--trace needs one seed: add --seed"));
         }
         self.threads.map_or(Ok(()), |threads| within("--threads", threads as u64, 1, THREADS_MAX as u64))
     }
-}
-
-fn mutants(name: &str) -> Result<Mutants, Failed> {
-    let one = Mutant::ALL.iter().map(|mutant| (mutant.name(), Mutants::One(Some(*mutant))));
-    choice("--mutant", name, [("list", Mutants::List), ("all", Mutants::All)].into_iter().chain(one))
 }
 
 #[cfg(test)]
@@ -152,28 +122,21 @@ mod tests {
         let setup = setup(&[]).unwrap();
         let Work { sweep, limit, from, .. } = setup.work;
         assert_eq!((sweep.scenario, limit, setup.is_drawn), (Scenario::Default, Limit::Seeds(100), true));
-        assert!(from < DRAWN_BELOW && matches!(setup.mutants, Mutants::One(None)));
+        assert!(from < DRAWN_BELOW);
     }
 
     #[test]
-    fn options_choose_seeds_scenario_and_mutant() {
-        let words = ["--from", "7", "--seeds", "9", "--scenario", "changes", "--mutant", "stale-layout"];
+    fn options_choose_seeds_and_scenario() {
+        let words = ["--from", "7", "--seeds", "9", "--scenario", "changes"];
         let setup = setup(&words).unwrap();
         assert_eq!((setup.work.from, setup.work.limit, setup.is_drawn), (7, Limit::Seeds(9), false));
         assert_eq!(setup.work.sweep.scenario, Scenario::Changes);
-        assert!(matches!(setup.mutants, Mutants::One(Some(Mutant::StaleLayout))));
-    }
-
-    #[test]
-    fn each_mutant_of_all_has_five_hundred_seeds() {
-        assert_eq!(setup(&["--mutant", "all"]).unwrap().work.limit, Limit::Seeds(500));
     }
 
     #[test]
     fn invalid_options_are_wrong_use() {
-        let cases: [(&[&str], &str); 8] = [
+        let cases: [(&[&str], &str); 7] = [
             (&["--scenario", "storm"], "--scenario storm: choose default, five, calm, network"),
-            (&["--mutant", "bug"], "--mutant bug: choose list, all, ack-before-sync"),
             (&["--seed", "1", "--seeds", "2"], "--seed and --seeds: choose one"),
             (&["--seeds", "1", "--duration", "2m"], "--seeds and --duration: choose one"),
             (&["--duration", "8days"], "--duration 8days: at most 7days"),

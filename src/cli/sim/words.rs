@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Map, Value as Json, json};
-use sloop_protocol::mutants::Mutant;
 use sloop_sim::coverage::{Kind, Point};
 use sloop_sim::{Coverage, Report, Scenario, Totals, Violation};
 
@@ -60,8 +59,7 @@ pub(super) fn progress(totals: &Totals, taken: Taken) -> String {
 /// The summary at the end.
 pub(super) fn summary(work: &Work, totals: &Totals, taken: Taken) -> String {
     let coverage = &totals.coverage;
-    let mutant = work.sweep.mutant.map_or(String::new(), |mutant| format!(" with {}", mutant.name()));
-    let what = format!("{} from seed {}{mutant}", work.sweep.scenario.name(), work.from);
+    let what = format!("{} from seed {}", work.sweep.scenario.name(), work.from);
     let mut text = format!("{what}: {}\n", headline(totals, taken));
     let rate = |count: u64| count as f64 / taken.cpu;
     let _ = writeln!(text, "operations {}, {:.0} a second of CPU time", totals.calls, rate(totals.calls));
@@ -81,7 +79,6 @@ pub(super) fn json(work: &Work, totals: &Totals, taken: Taken, found: Option<&Fo
     let coverage = &totals.coverage;
     json!({
         "scenario": work.sweep.scenario.name(),
-        "mutant": work.sweep.mutant.map(Mutant::name),
         "from": work.from,
         "seeds": totals.seeds,
         "seconds": taken.wall,
@@ -154,9 +151,6 @@ impl Found {
         let mut repeat = format!("sloop sim --seed {seed}");
         if work.sweep.scenario != Scenario::Default {
             let _ = write!(repeat, " --scenario {}", work.sweep.scenario.name());
-        }
-        if let Some(mutant) = work.sweep.mutant {
-            let _ = write!(repeat, " --mutant {}", mutant.name());
         }
         Some(Found { seed, violation, events, repeat: format!("{repeat} --trace") })
     }

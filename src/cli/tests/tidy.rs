@@ -79,10 +79,6 @@ const LEFTOVERS: [&str; 6] = [
 /// A pause needs a reason in the line above it: waiting is done for a condition, with a limit.
 const PAUSE: &str = concat!("thread::", "sleep(");
 
-/// Switches a mutant on. Only the simulator may do that.
-const ACTIVATES: &str = concat!("ActiveMutant::", "only(");
-const MAY_ACTIVATE: [&str; 2] = ["src/sim/", "src/protocol/mutants.rs"];
-
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 const LINE_CHARS_MAX: usize = 120;
@@ -307,14 +303,6 @@ fn pauses(file: &File) -> Vec<String> {
         .collect()
 }
 
-fn active_mutants(file: &File) -> Vec<String> {
-    if !file.is_rust() || file.stands_in(&MAY_ACTIVATE) {
-        return vec![];
-    }
-    let active = file.code().filter(|(_, line)| line.contains(ACTIVATES));
-    active.map(|(at, _)| file.complain(at, "a mutant is active outside of sim")).collect()
-}
-
 fn shape_of_lines(file: &File) -> Vec<String> {
     let mut complaints = vec![];
     if !file.text.is_empty() && !file.text.ends_with('\n') {
@@ -465,14 +453,6 @@ fn no_pause_is_without_a_reason() {
     assert_holds(pauses);
     let clean = format!("#[expect(clippy::disallowed_methods, reason = \"polls\")]\n{PAUSE}wait);\n");
     assert_can_fail(pauses, "tests/it/a.rs", &format!("{PAUSE}wait);\n"), &clean);
-}
-
-#[test]
-fn only_the_simulator_activates_mutants() {
-    assert_holds(active_mutants);
-    let wrong = format!("    mutant: {ACTIVATES}Mutant::OldLife),\n");
-    assert_can_fail(active_mutants, "src/runtime/node.rs", &wrong, "    mutant: ActiveMutant::NONE,\n");
-    assert!(active_mutants(&File { path: "src/sim/a.rs".into(), text: wrong }).is_empty());
 }
 
 #[test]

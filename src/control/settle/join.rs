@@ -6,7 +6,6 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
 use sloop_protocol::membership::{Candidate, Decision, Durable, Knowledge, Refusal, Row, RowStart, may_join};
-use sloop_protocol::mutants::ActiveMutant;
 use sloop_runtime::start::opening::founding;
 use sloop_runtime::storage::cluster;
 use sloop_runtime::storage::home::{Founding, Home};
@@ -125,7 +124,7 @@ impl Newcomer<'_> {
             let mut others: BTreeMap<u128, Candidate> = others.collect();
             others.remove(&self.me.row.incarnation);
             let answers: Vec<_> = others.into_values().map(Some).chain(silent.iter().map(|_| None)).collect();
-            let decision = self.me.decide(&answers, ActiveMutant::NONE);
+            let decision = self.me.decide(&answers);
             self.log(&decision, &silent);
             if decision == Decision::Found {
                 let others: Vec<Candidate> = answers.into_iter().flatten().collect();

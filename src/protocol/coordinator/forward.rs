@@ -9,13 +9,11 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId, OperationId};
 use smallvec::SmallVec;
 
-use super::list::is_listed_here;
 use super::{Coordinated, Coordinator};
 use crate::config::{FALLBACK_AFTER, FORWARD_MAX, LIST_HEDGE_AFTER};
 use crate::core::waiters::{About, ReplyTo, Requester};
 use crate::core::{Core, MaybeWritten};
 use crate::io::Held;
-use crate::mutants::Mutant;
 use crate::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
 use crate::ring::View;
 
@@ -84,7 +82,7 @@ impl Coordinator {
     /// Coordinates a client's request on this node, or forwards the request.
     pub(crate) fn route(&mut self, core: &mut Core, reply_to: ReplyTo, request: Request, held: Held) {
         let is_possible_here = match &request {
-            Request::Keys(keys) => is_listed_here(core, keys.partition),
+            Request::Keys(keys) => core.coordinates(keys.partition),
             other => core.coordinates(other.partition(core.ring)),
         };
         match is_possible_here {
@@ -142,9 +140,6 @@ impl Coordinator {
         if !is_able {
             return core.respond(reply_to.requester, PeerResponse::Refused(Refused::LostData));
         }
-        if core.mutant.is(Mutant::EndlessForward) && core.view.layout.owners(partition).next() != Some(me) {
-            return self.forward(core, reply_to, request, None);
-        }
         self.coordinate(core, reply_to, request, held);
     }
 
@@ -193,11 +188,7 @@ impl Coordinator {
         let Some(Coordinated::Forward(forward)) = self.waiting.get_mut(requester) else { return };
         let (partition, waited) = (forward.partition, core.now.instant.since(forward.began));
         let next = forward.candidates.front().copied();
-        // With this mutant, hedges at every hop would multiply the requests without end.
         let is_waited_for = 0 < forward.in_flight;
-        if is_waited_for && core.mutant.is(Mutant::EndlessForward) {
-            return;
-        }
         let is_silent =
             FORWARD_MAX < waited || forward.asked.last().is_none_or(|asked| core.is_silent(partition, *asked));
         let is_allowed = match next {

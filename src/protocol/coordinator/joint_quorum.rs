@@ -8,7 +8,6 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 use smallvec::SmallVec;
 
-use crate::mutants::{ActiveMutant, Mutant};
 use crate::quorum::{DefaultQuorums, Quorum, Verdict};
 use crate::ring::View;
 
@@ -24,7 +23,6 @@ pub(super) struct JointQuorum {
     /// The copies for all other owners. A copy that is stored or in flight stays when its owner leaves the layout.
     copies: SmallVec<[OwnerCopy; 2]>,
     counts: SmallVec<[LayoutCount; 1]>,
-    mutant: ActiveMutant,
 }
 
 /// The copy for one owner.
@@ -56,9 +54,9 @@ struct LayoutCount {
 
 impl JointQuorum {
     /// The quorum of a new write. In each layout the write needs `asked` owners, 0 for the layout's W.
-    pub(super) fn new(view: &View, partition: Partition, asked: u8, mutant: ActiveMutant) -> JointQuorum {
+    pub(super) fn new(view: &View, partition: Partition, asked: u8) -> JointQuorum {
         let (copies, counts) = (SmallVec::new(), SmallVec::new());
-        let mut quorum = JointQuorum { me: view.me, own_settled: false, copies, counts, mutant };
+        let mut quorum = JointQuorum { me: view.me, own_settled: false, copies, counts };
         quorum.rebase(view, partition, asked);
         quorum
     }
@@ -69,9 +67,6 @@ impl JointQuorum {
         for layout in view.written() {
             let initial = DefaultQuorums::of(layout).write_at_most(asked);
             self.counts.push(LayoutCount { owners: layout.owners(partition).collect(), initial });
-        }
-        if self.mutant.is(Mutant::UnionQuorum) && 1 < self.counts.len() {
-            self.unite_counts();
         }
         self.drop_needless_copies();
         for count in &self.counts {
@@ -94,23 +89,12 @@ impl JointQuorum {
             .retain(|copy| copy.state != CopyState::Missing || 0 < copy.in_flight || is_owner(counts, copy.owner));
     }
 
-    /// The fault of a mutant: counts the owners of all layouts together.
-    fn unite_counts(&mut self) {
-        let mut owners: Nodes = self.counts.iter().flat_map(|count| count.owners.iter().copied()).collect();
-        owners.sort_unstable();
-        owners.dedup();
-        let (n, w) = (u8::try_from(owners.len()).unwrap_or(u8::MAX), self.counts[0].initial.needed());
-        let initial = DefaultQuorums { n, r: 1, w }.write_at_most(0);
-        self.counts = [LayoutCount { owners, initial }].into_iter().collect();
-    }
-
     /// This node is no owner: its copy stands in for the first owner of each layout. Returns these owners.
     pub(super) fn stand_in(&mut self) -> Nodes {
         let mut stood_for = Nodes::new();
-        let each = if self.mutant.is(Mutant::FallbackTwice) { 2 } else { 1 };
         for count in &self.counts {
             if !count.owners.iter().any(|owner| *owner == self.me || stood_for.contains(owner)) {
-                stood_for.extend(count.owners.iter().take(each).copied());
+                stood_for.extend(count.owners.first().copied());
             }
         }
         let me = self.me;
@@ -201,7 +185,6 @@ impl JointQuorum {
     /// replaces.
     fn count(&self, count: &LayoutCount) -> Quorum {
         let (mut quorum, mut fallbacks) = (count.initial, Nodes::new());
-        let counts_twice = self.mutant.is(Mutant::FallbackTwice);
         for owner in &count.owners {
             let state = match self.copies.iter().find(|copy| copy.owner == *owner) {
                 Some(copy) => copy.state,
@@ -211,9 +194,7 @@ impl JointQuorum {
             match state {
                 CopyState::Stored(node) if node == self.me && !self.own_settled => {}
                 CopyState::Stored(node) if node == *owner => quorum.on_owner(),
-                CopyState::Stored(node)
-                    if !count.owners.contains(&node) && (counts_twice || !fallbacks.contains(&node)) =>
-                {
+                CopyState::Stored(node) if !count.owners.contains(&node) && !fallbacks.contains(&node) => {
                     fallbacks.push(node);
                     quorum.on_fallback();
                 }
@@ -266,7 +247,7 @@ mod tests {
     }
 
     fn quorum(view: &View) -> JointQuorum {
-        JointQuorum::new(view, ONE, 0, ActiveMutant::NONE)
+        JointQuorum::new(view, ONE, 0)
     }
 
     fn done(quorum: &mut JointQuorum, owner: u64, by: u64) {

@@ -18,7 +18,6 @@ use crate::config::{LIST_HEDGE_AFTER, LOOKS_MAX};
 use crate::core::Core;
 use crate::core::waiters::{About, ReplyTo, Requester, Scanning};
 use crate::io::{ScanPage, Unreadable};
-use crate::mutants::Mutant;
 use crate::peer::{List, NoResponse, PeerRequest, PeerResponse, Refused};
 use crate::quorum::{Quorum, Verdict};
 
@@ -93,7 +92,7 @@ impl Coordinator {
             return core.finish(reply_to.requester, Err(Failure::overloaded()));
         }
         let (requester, partition) = (reply_to.requester, listing.partition());
-        let is_read_here = is_listed_here(core, partition);
+        let is_read_here = core.coordinates(partition);
         listing.not_asked = find_other_owners(core, partition).0;
         // Owners that are down or have lost their data are not asked. If too few others remain, the page fails at once.
         let others = usize::from(listing.quorum.copies()) - usize::from(is_read_here);
@@ -200,8 +199,7 @@ impl Coordinator {
 
     fn check_list(&mut self, core: &mut Core, requester: Requester) {
         let Some(Coordinated::List(listing)) = self.waiting.get(requester) else { return };
-        let is_one_enough = core.mutant.is(Mutant::ListOneOwner) && !listing.pages.is_empty();
-        let verdict = if is_one_enough { Verdict::Enough } else { listing.quorum.verdict() };
+        let verdict = listing.quorum.verdict();
         if verdict == Verdict::Wait {
             return;
         }
@@ -216,19 +214,10 @@ impl Coordinator {
     }
 }
 
-/// Whether this node's own sets count as those of an owner.
-pub(super) fn is_listed_here(core: &Core, partition: Partition) -> bool {
-    core.coordinates(partition) || core.mutant.is(Mutant::ListByOldOwners)
-}
-
 /// The page that all owners together give.
 fn page(core: &Core, listing: Listing) -> Page {
     let Listing { keys, quorum, pages, hedged, .. } = listing;
-    let horizon = match core.mutant.is(Mutant::ListPastHorizon) {
-        true => pages.iter().map(|page| page.next.as_ref()).max_by_key(|next| (next.is_none(), *next)).flatten(),
-        false => horizon(&pages),
-    };
-    let horizon = horizon.cloned();
+    let horizon = horizon(&pages).cloned();
     let (keys, next) = merge(pages, horizon, keys.limit.into(), core.cluster_time());
     let level = quorum.level();
     // R owners and W owners have one in common if there are fewer than R + W copies.

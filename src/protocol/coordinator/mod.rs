@@ -38,7 +38,6 @@ use super::core::timers::Timers;
 use super::core::waiters::{ReplyTo, Requester};
 use super::core::waiting::Waiting;
 use super::io::Held;
-use super::mutants::Mutant;
 use super::ring::View;
 use super::table::Table;
 
@@ -163,8 +162,7 @@ impl Coordinator {
     /// A new view of the cluster. Writes count their copies again for the new layouts, and reads and listings start
     /// again.
     pub(super) fn on_view(&mut self, core: &mut Core, before: &View) {
-        let counts_anew = !core.mutant.is(Mutant::NoDrain);
-        if counts_anew && !stamps(&core.view).eq(stamps(before)) {
+        if !stamps(&core.view).eq(stamps(before)) {
             self.replicate_local_writes(core);
             for requester in self.waiting.all(|request| matches!(request, Coordinated::Write(_))) {
                 self.rebase_write(core, requester);
@@ -172,7 +170,7 @@ impl Coordinator {
         }
         // Nodes that know the newer layout refuse requests that use the older one.
         let asked_by = |view: &View| (view.stamp(), view.layout.stamp());
-        if counts_anew && asked_by(&core.view) != asked_by(before) {
+        if asked_by(&core.view) != asked_by(before) {
             for requester in self.waiting.all(|request| matches!(request, Coordinated::Read(_))) {
                 self.restart_read(core, requester);
             }

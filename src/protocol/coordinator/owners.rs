@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use sloop_hedging::peers::{Health, Rank, hedge_after};
+use sloop_hedging::peers::{Rank, hedge_after};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 use smallvec::SmallVec;
 
 use crate::core::Core;
-use crate::mutants::Mutant;
 use crate::ring::View;
 
 /// Finds the other owners of a partition that are up and have their data, in the order in which they are asked, and the
@@ -19,14 +18,7 @@ pub(super) fn find_other_owners(core: &Core, partition: Partition) -> (SmallVec<
     let owners = layout.owners(partition).filter(is_good);
     let mut others: SmallVec<[(Rank, NodeId); 3]> = owners.map(|owner| (core.rank(partition, owner), owner)).collect();
     others.sort_unstable();
-    if core.mutant.is(Mutant::DeadReader) {
-        others.sort_by_key(|(rank, _)| rank.health != Health::Silent);
-    }
-    let late = others.iter().map(|(rank, _)| rank.late);
-    let late = match core.mutant.is(Mutant::SlowestPace) {
-        true => hedge_after(late.max().into_iter()),
-        false => hedge_after(late),
-    };
+    let late = hedge_after(others.iter().map(|(rank, _)| rank.late));
     (others.into_iter().map(|(_, owner)| owner).collect(), late)
 }
 

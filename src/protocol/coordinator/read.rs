@@ -19,7 +19,6 @@ use crate::core::Core;
 use crate::core::keys::State;
 use crate::core::waiters::{About, Load, ReplyTo, Requester};
 use crate::io::{Held, Unreadable};
-use crate::mutants::Mutant;
 use crate::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
 use crate::quorum::{Quorum, Verdict};
 
@@ -27,7 +26,7 @@ impl Coordinator {
     pub(crate) fn on_get(&mut self, core: &mut Core, reply_to: ReplyTo, get: Get, held: Held) {
         match read_of(core, get) {
             Ok(mut read) => {
-                if read.stale_ms.is_some() || core.mutant.is(Mutant::ReducedUnasked) {
+                if read.stale_ms.is_some() {
                     let left = reply_to.deadline.since(core.now.instant);
                     read.reduce_at = Some(core.now.instant + left * 7 / 8);
                 }
@@ -71,10 +70,7 @@ impl Coordinator {
                 asks_all |= needs_more || is_repair;
                 core.stats.first_reads += u64::from(needs_more || is_repair);
                 let left = reply_to.deadline.since(now);
-                let longest = match core.mutant.is(Mutant::FirstReadWaits) {
-                    true => left * 2,
-                    false => FIRST_READ_MAX.min(left * 7 / 8),
-                };
+                let longest = FIRST_READ_MAX.min(left * 7 / 8);
                 read.wait_for_more_until = needs_more.then(|| now + longest);
             }
         }
@@ -182,8 +178,7 @@ impl Coordinator {
             return self.reply_reduced(core, requester);
         }
         let partition = read.partition;
-        let is_half_over =
-            read.half_over_at <= core.now.instant && !core.is_saturated && !core.mutant.is(Mutant::SilenceMissed);
+        let is_half_over = read.half_over_at <= core.now.instant && !core.is_saturated;
         let is_silent = |node: &&NodeId| is_half_over || core.is_silent(partition, **node);
         let silent = read.in_flight.iter().filter(is_silent).count();
         for node in &read.in_flight {
@@ -191,7 +186,7 @@ impl Coordinator {
                 core.peers.on_late(peer);
             }
         }
-        let Some(next) = read.not_asked.first().copied().filter(|_| !core.mutant.is(Mutant::DeadReader)) else {
+        let Some(next) = read.not_asked.first().copied() else {
             return self.set_read_timer(core, requester);
         };
         let replaces_silent = read.replaced < silent;
@@ -385,10 +380,7 @@ impl Coordinator {
     fn show(&mut self, core: &mut Core, set: Option<&VersionSet>, read: &Read) -> Outcome {
         let empty = VersionSet::default();
         let set = set.unwrap_or(&empty);
-        let context = match core.mutant.is(Mutant::NameNotShown) {
-            true => Context::of(set.history().clone()).seal(core.context_key, &read.key),
-            false => set.token(core.context_key, &read.key),
-        };
+        let context = set.token(core.context_key, &read.key);
         let siblings = set.shown(core.cluster_time()).map(|(version, value)| Sibling {
             dot: version.dot,
             value: value.clone(),
@@ -430,7 +422,6 @@ fn read_of(core: &Core, get: Get) -> Result<Read, Failure> {
     core.quorums.read(terms.quorum)?;
     let after = after.map(|token| Context::open(&token, core.context_key, &key)).transpose()?;
     let after = after.map(|context| Box::new(context.history().clone()));
-    let after = after.filter(|_| !core.mutant.is(Mutant::ContextIgnored));
     let partition = core.ring.partition(&key);
     let Terms { quorum: asked, stale_ms, names, .. } = terms;
     Ok(Read { asked, stale_ms, names, after, ..Read::new(key, partition, ReadPurpose::Get) })

@@ -5,12 +5,10 @@ use std::sync::Arc;
 
 use super::Coordinator;
 use super::read_state::Read;
-use crate::causality::{Supersedes, VersionSet, Write};
 use crate::config::LATE_READS_MAX;
 use crate::core::Core;
 use crate::core::keys::{State, are_in_sync};
 use crate::core::waiters::{About, Requester};
-use crate::mutants::Mutant;
 use crate::peer::PeerRequest;
 use crate::quorum::DefaultQuorums;
 
@@ -43,14 +41,9 @@ impl Coordinator {
         let Some(joined) = joined else { return };
         core.actor.detect_rollback(&joined);
         let is_behind = |(_, set): &&(_, State)| set.as_ref().is_none_or(|set| !set.is_in_sync(&joined));
-        let mut behind = read.responses.iter().filter(is_behind).peekable();
-        let repaired = match core.mutant.is(Mutant::RepairCreates) && behind.peek().is_some() {
-            true => self.create_over(core, Arc::clone(&joined)),
-            false => Arc::clone(&joined),
-        };
-        for (node, _) in behind {
+        for (node, _) in read.responses.iter().filter(is_behind) {
             core.stats.read_repairs += 1;
-            let (key, set) = (read.key.clone(), Arc::clone(&repaired));
+            let (key, set) = (read.key.clone(), Arc::clone(&joined));
             if *node == core.view.me {
                 core.merge_in_background(key, set);
             } else {
@@ -58,24 +51,6 @@ impl Coordinator {
                 core.request(*node, read.partition, request, About::Repair);
             }
         }
-    }
-
-    /// The fault of a mutant: creates a new version, with the last written value, over everything that was read.
-    fn create_over(&mut self, core: &mut Core, joined: Arc<VersionSet>) -> Arc<VersionSet> {
-        let dot = core.actor.next_dot(None);
-        let newest = joined.versions().iter().max_by_key(|version| version.written_at);
-        let value = newest.and_then(|version| version.value.clone());
-        let write = Write {
-            value,
-            supersedes: Supersedes::Held,
-            operation: None,
-            is_retry: false,
-            written_at: core.now.wall,
-            expires_at: None,
-        };
-        let Ok(created) = joined.create(dot, write) else { return joined };
-        core.actor.use_dot(dot);
-        Arc::new(created.set)
     }
 }
 

@@ -16,7 +16,6 @@ use crate::core::doubts::Doubt;
 use crate::core::keys::{State, are_in_sync};
 use crate::core::sync_proofs::age;
 use crate::io::Unreadable;
-use crate::mutants::Mutant;
 use crate::peer::{NoResponse, PeerResponse};
 use crate::quorum::{Quorum, Verdict};
 
@@ -264,10 +263,8 @@ impl Read {
         if usize::from(core.quorums.n) < self.responses.len() + usize::from(core.quorums.w) {
             return Some(Duration::ZERO);
         }
-        let is_through_own = |owner| owner == core.view.me && core.mutant.is(Mutant::ProofThroughAnother);
-        let is_read = |owner| self.has_response_from(owner) || is_through_own(owner);
         let owner = |owner| OwnerFreshness {
-            is_read: is_read(owner),
+            is_read: self.has_response_from(owner),
             is_own: owner == core.view.me && core.coordinates(self.partition),
             in_sync: self.in_sync.iter().find(|(node, _)| *node == owner).map(|(_, proof)| age(*proof, core.now)),
         };
@@ -302,8 +299,7 @@ impl Read {
     /// staleness also gets data that is behind its context, and is told so.
     pub(super) fn may_be_reduced(&self, core: &Core) -> bool {
         let accepts_any = self.stale_ms == Some(Terms::ANY_STALENESS) && !self.responses.is_empty();
-        let is_asked = self.stale_ms.is_some() || core.mutant.is(Mutant::ReducedUnasked);
-        accepts_any || (is_asked && self.shortfall(core).is_none())
+        accepts_any || (self.stale_ms.is_some() && self.shortfall(core).is_none())
     }
 }
 

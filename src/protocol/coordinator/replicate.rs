@@ -338,7 +338,7 @@ impl Coordinator {
     pub(super) fn replicate_local_writes(&mut self, core: &mut Core) {
         for requester in self.waiting.all(|request| matches!(request, Coordinated::LocalWrite(_))) {
             if let Some((reply_to, Coordinated::LocalWrite(write))) = self.take(core, requester) {
-                let quorum = JointQuorum::new(&core.view, write.partition, write.asked, core.mutant);
+                let quorum = JointQuorum::new(&core.view, write.partition, write.asked);
                 self.wait(core, reply_to, Coordinated::Write(Box::new(Replication::new(*write, quorum, 0, None))));
             }
         }

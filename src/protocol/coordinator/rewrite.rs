@@ -74,7 +74,7 @@ impl Coordinator {
             None
         };
         let state = Arc::clone(&write.state);
-        let quorum = JointQuorum::new(&core.view, write.partition, write.asked, core.mutant);
+        let quorum = JointQuorum::new(&core.view, write.partition, write.asked);
         let replication = Replication::new(write, quorum, round + 1, overwrite);
         self.replicate(core, reply_to, Box::new(replication), append, &state);
         Some(state)

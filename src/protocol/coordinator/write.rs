@@ -14,16 +14,13 @@ use super::pending::PendingWrite;
 use super::read_state::{Read, ReadPurpose, knows_operation};
 use super::replicate::Replication;
 use super::{Coordinated, Coordinator};
-use crate::causality::{
-    Context, Created, DotRange, Operation, Replacement, Supersedes, Version, VersionSet, Write, guard_holds,
-};
+use crate::causality::{Context, Created, Operation, Replacement, Supersedes, Version, VersionSet, Write, guard_holds};
 use crate::config::WAITING_WRITE_BYTES_MAX;
 use crate::core::Core;
 use crate::core::keys::State;
 use crate::core::waiters::{ReplyTo, Requester, Task};
 use crate::ids::AppendId;
 use crate::io::{Change, Held, Unreadable};
-use crate::mutants::Mutant;
 
 /// A write that is appended, or an earlier write that a retry has found.
 pub(super) struct AppendedWrite {
@@ -81,8 +78,7 @@ impl Coordinator {
                 return self.read_first(core, reply_to, ReadPurpose::Retry, pending, held);
             }
             // Any write that depends on what is stored reads first if this owner is new, or has lost its data.
-            let needs_read =
-                pending.needs_quorum_read() && !(pending.guard.is_some() && core.mutant.is(Mutant::GuardOwnCopy));
+            let needs_read = pending.needs_quorum_read();
             let needs_others = needs_read && 1 < pending.read_quorum(core.quorums).needed();
             if needs_others || ((needs_read || pending.is_blind()) && !is_read_here) {
                 return self.read_first(core, reply_to, ReadPurpose::Write, pending, held);
@@ -206,10 +202,7 @@ impl Coordinator {
         key: &Key,
         operation: Option<&Operation>,
     ) -> Result<Context, ContextError> {
-        let context = match core.mutant.is(Mutant::ForeignContext) {
-            true => Context::decode_unverified(token)?,
-            false => Context::open(token, core.context_key, key)?,
-        };
+        let context = Context::open(token, core.context_key, key)?;
         let history = context.history();
         let names_itself = operation.is_some_and(|operation| 0 < history.rank_over(operation.hash()));
         if names_itself || core.actor.is_unknown(history) {
@@ -250,7 +243,7 @@ impl Coordinator {
                     core.keys.await_append(append, reply_to.requester);
                     self.wait(core, reply_to, Coordinated::LocalWrite(Box::new(write)));
                 } else {
-                    let quorum = JointQuorum::new(&core.view, partition, asked, core.mutant);
+                    let quorum = JointQuorum::new(&core.view, partition, asked);
                     let replication = Replication::new(write, quorum, 0, overwrite);
                     self.replicate(core, reply_to, Box::new(replication), append, &delta);
                 }
@@ -344,11 +337,7 @@ impl Coordinator {
         dot: Dot,
         created: Created,
     ) -> AppendedWrite {
-        let context = if core.mutant.is(Mutant::LoneDotLost) && created.delta.is_some() {
-            Context::default().seal(core.context_key, &key)
-        } else {
-            created.delta().token(core.context_key, &key)
-        };
+        let context = created.delta().token(core.context_key, &key);
         let Created { set, delta, superseded } = created;
         let written = Written {
             dot,
@@ -360,9 +349,8 @@ impl Coordinator {
             incomplete: false,
             level: Level::default(),
         };
-        let state = self.with_mutants(core, Arc::new(set), None);
-        let delta = delta.map(|delta| self.with_mutants(core, Arc::new(delta), Some(dot)));
-        let delta = delta.unwrap_or_else(|| Arc::clone(&state));
+        let state = Arc::new(set);
+        let delta = delta.map_or_else(|| Arc::clone(&state), Arc::new);
         let mut change = Change::set(&key, before, Arc::clone(&delta), Arc::clone(&state));
         if let Change::Set { replaced, .. } = &mut change
             && !replaced.is_empty()
@@ -372,19 +360,5 @@ impl Coordinator {
         }
         let append = core.append_state(key, Some(Arc::clone(&state)), change);
         AppendedWrite { written, append, state, delta, replaced: Box::default() }
-    }
-
-    /// The set of a write, with the faults of the mutants. The delta claims all earlier dots of its actor, or the set
-    /// does not name the retried operations that it replaced.
-    fn with_mutants(&self, core: &Core, set: Arc<VersionSet>, dot: Option<Dot>) -> Arc<VersionSet> {
-        let mut history = match core.mutant.is(Mutant::NameLost) {
-            true => set.history().ranges().iter().copied().collect(),
-            false if core.mutant.is(Mutant::GapClosed) => set.history().clone(),
-            false => return set,
-        };
-        if let Some(dot) = dot.filter(|_| core.mutant.is(Mutant::GapClosed)) {
-            history.see(DotRange::up_to(dot));
-        }
-        Arc::new(VersionSet::new(history, set.versions()).expect("the history covers at least as much as before"))
     }
 }

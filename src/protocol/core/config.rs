@@ -11,7 +11,6 @@ use super::operations::ReplacedOperation;
 use crate::causality::ContextKey;
 use crate::config;
 use crate::io::Hint;
-use crate::mutants::ActiveMutant;
 use crate::ring::View;
 
 /// The order in which a core repairs partitions that are out of sync.
@@ -69,8 +68,6 @@ pub struct ShardConfig {
     pub tombstone_grace: Duration,
     /// The last time of [`Effect::SaveClock`](crate::io::Effect::SaveClock) that the store has.
     pub saved_clock: Option<WallTime>,
-    /// The mutant that is switched on; always none outside of `sim`.
-    pub mutant: ActiveMutant,
 }
 
 impl ShardConfig {
@@ -96,7 +93,6 @@ impl ShardConfig {
             hedge_percent: config::HEDGE_PERCENT,
             tombstone_grace: config::TOMBSTONE_GRACE,
             saved_clock: None,
-            mutant: ActiveMutant::NONE,
         }
     }
 }

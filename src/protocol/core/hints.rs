@@ -17,16 +17,12 @@ use crate::causality::Replacement;
 use crate::config::{HINT_OPERATIONS_MAX, HINTS_IN_FLIGHT_MAX, HINTS_IN_FLIGHT_MIN, HINTS_PAUSE};
 use crate::ids::AppendId;
 use crate::io::{Change, Hint};
-use crate::mutants::Mutant;
 
 /// Memory of a hint beside its key, in bytes.
 const HINT_BYTES: usize = 96;
 
 /// Memory of a replaced operation, in bytes.
 const REPLACEMENT_BYTES: usize = size_of::<Replacement>();
-
-/// With the mutant [`Mutant::CountedHintDropped`], a core keeps no more hints than this: few enough for a simulation.
-const HINTS_FEW: usize = 4;
 
 /// The hints of one core.
 #[derive(Debug, Default)]
@@ -272,8 +268,7 @@ impl Core {
         if !counted && !self.hints.keeps_all {
             return None;
         }
-        let is_crowded = self.mutant.is(Mutant::CountedHintDropped) && HINTS_FEW <= self.hints.len();
-        if self.stopped || is_crowded || (!counted && !self.hints.has_room()) {
+        if self.stopped || (!counted && !self.hints.has_room()) {
             self.stats.hints_dropped += 1;
             self.hints.lost.insert(self.ring.partition(&key));
             return None;

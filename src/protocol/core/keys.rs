@@ -19,7 +19,6 @@ use crate::gc_queue::Deletion;
 use crate::ids::AppendId;
 use crate::io::{Append, Change, Effect, Held};
 use crate::merkle::LeafDelta;
-use crate::mutants::Mutant;
 use crate::table::Table;
 
 /// The state of a key; `None` if this core holds no set of the key.
@@ -202,7 +201,7 @@ impl Core {
     pub(crate) fn merge_in(&mut self, key: &Key, came: &Arc<VersionSet>, newest: State) -> (State, AppendId) {
         self.actor.detect_rollback(came);
         let mut came = Arc::clone(came);
-        let mut merged = self.joined(newest.as_deref(), &came);
+        let mut merged = Self::joined(newest.as_deref(), &came);
         let mut replaced = merged.replacements(&came, newest.as_deref());
         self.retain_new(key, &mut replaced, newest.as_deref(), &merged);
         let rest = {
@@ -210,7 +209,7 @@ impl Core {
             (!outdated.is_empty()).then(|| Arc::new(came.without(&outdated)))
         };
         if let Some(rest) = rest {
-            merged = self.joined(newest.as_deref(), &rest);
+            merged = Self::joined(newest.as_deref(), &rest);
             came = rest;
         }
         let is_known = newest.as_ref().is_some_and(|newest| newest.is_in_sync(&merged));
@@ -254,9 +253,6 @@ impl Core {
 
     /// Remembers the operations that the next append replaces.
     pub(crate) fn remember(&mut self, key: &Key, replaced: &[Replacement]) {
-        if self.mutant.is(Mutant::ReplacedForgotten) {
-            return;
-        }
         let append = self.keys.appended.next();
         for replacement in replaced {
             self.keys.operations.remember(self.now.instant, key, *replacement, append);
@@ -291,27 +287,18 @@ impl Core {
             let operation = version.operation().map(Operation::hash)?;
             let given = replaced.iter().filter(|one| one.operation == operation).map(|one| one.rank).max();
             let rank = given.unwrap_or(0).max(self.keys.operations.rank_over(key, operation, set));
-            let is_named = 0 < rank || 0 < set.history().rank_over(operation);
-            let is_outdated = version.rank < rank || (is_named && self.mutant.is(Mutant::RankIgnored));
-            is_outdated.then_some((version, rank))
+            (version.rank < rank).then_some((version, rank))
         };
         let outdated: SmallVec<[(&Version, u64); 1]> = set.versions().iter().filter_map(replaced_by).collect();
         if outdated.len() == set.versions().len() { SmallVec::new() } else { outdated }
     }
 
-    /// The merged state of both sets, with the faults of the mutants.
-    fn joined(&self, newest: Option<&VersionSet>, came: &Arc<VersionSet>) -> Arc<VersionSet> {
-        let Some(newest) = newest else { return Arc::clone(came) };
-        let merged = if came.supersedes(newest) { Arc::clone(came) } else { Arc::new(newest.join(came)) };
-        let versions = merged.versions();
-        let mut lost = None;
-        if self.mutant.is(Mutant::SiblingDropped) && 1 < versions.len() {
-            lost = merged.live().map(|(version, _)| version).find(|version| !came.holds(version.dot));
-        } else if self.mutant.is(Mutant::CopiesMeet) {
-            let is_met = |one: &&Version| versions.iter().any(|other| other.dot < one.dot && other.is_copy_of(one));
-            lost = versions.iter().find(is_met);
+    /// Merges an incoming state into the newest one.
+    fn joined(newest: Option<&VersionSet>, came: &Arc<VersionSet>) -> Arc<VersionSet> {
+        match newest {
+            Some(newest) if !came.supersedes(newest) => Arc::new(newest.join(came)),
+            _ => Arc::clone(came),
         }
-        lost.map(|lost| Arc::new(merged.without(&[(lost, 0)]))).unwrap_or(merged)
     }
 
     /// The append that makes the key's newest state durable.
@@ -358,7 +345,7 @@ impl Core {
 
     /// Whether a copy counts as stored: its append must be durable.
     pub(crate) fn counts(&self, append: AppendId) -> bool {
-        append <= self.keys.durable || self.mutant.is(Mutant::AckBeforeSync)
+        append <= self.keys.durable
     }
 
     fn next_append(&mut self, key: &Key) -> AppendId {

@@ -37,7 +37,7 @@ use sloop_hedging::budget::HedgeBudget;
 use sloop_hedging::peers::{Health, PeerCore, Peers, Rank};
 use sloop_wire::message::{Failure, Outcome, Reply};
 use sloop_wire::ring::{Partition, Ring};
-use sloop_wire::types::{CoreId, Instant, Key, NodeId, Now, WallTime};
+use sloop_wire::types::{CoreId, Key, NodeId, Now, WallTime};
 use store::Reads;
 use sync_proofs::SyncProofs;
 use waiters::Requester;
@@ -47,7 +47,6 @@ use super::budget::Budget;
 use super::causality::ContextKey;
 use super::config::WAITING_MAX;
 use super::io::{Effect, Effects};
-use super::mutants::{ActiveMutant, Mutant};
 use super::peer::PeerResponse;
 use super::quorum::DefaultQuorums;
 use super::ring::{Liveness, View};
@@ -93,7 +92,6 @@ pub(crate) struct Core {
     maybe_written: BTreeMap<Requester, MaybeWritten>,
     pub(crate) fences: Fences,
     pub(crate) stats: Stats,
-    pub(crate) mutant: ActiveMutant,
 }
 
 /// A forwarded write that more than one coordinator may have received.
@@ -124,7 +122,6 @@ impl Core {
             hedge_percent,
             background_rate,
             seed,
-            mutant,
             ..
         } = config;
         let hints = Hints::new(keeps_hints, hints_bytes_max, hints, &replaced, missing.clone());
@@ -140,7 +137,7 @@ impl Core {
             view,
             stopped: false,
             is_saturated: false,
-            keys: Keys::new(seed, Operations::new(now.instant, operations_max, seed, &replaced, mutant)),
+            keys: Keys::new(seed, Operations::new(now.instant, operations_max, seed, &replaced)),
             hints,
             peers: Peers::default(),
             sync_proofs: SyncProofs::default(),
@@ -155,7 +152,6 @@ impl Core {
             maybe_written: BTreeMap::new(),
             fences: Fences::default(),
             stats: Stats::default(),
-            mutant,
         }
     }
 
@@ -168,7 +164,7 @@ impl Core {
 
     /// The time of the cluster, which all nodes share up to a second or so. Versions have their times by it.
     pub(crate) fn cluster_time(&self) -> WallTime {
-        let zero_ms = self.view.clock.zero_ms.filter(|_| !self.mutant.is(Mutant::EndByOwnClock));
+        let zero_ms = self.view.clock.zero_ms;
         zero_ms.map_or(self.now.wall, |zero_ms| WallTime(self.now.instant.0 / 1_000).moved(zero_ms))
     }
 
@@ -195,28 +191,22 @@ impl Core {
 
     /// Whether reads skip this node's copy of a partition, because damage has destroyed it.
     pub(crate) fn is_missing(&self, partition: Partition) -> bool {
-        self.missing.contains(partition) && !self.mutant.is(Mutant::MissingRead)
+        self.missing.contains(partition)
     }
 
     /// The doubt about this core's copy of a key, unless the key was found up to date lately.
     pub(crate) fn doubt_of(&self, key: &Key) -> Option<Doubt> {
-        self.doubts.of(self.ring, key, self.marked_at())
+        self.doubts.of(self.ring, key, self.now.instant)
     }
 
     /// All owners were asked for a key, and this core holds everything that they hold.
     pub(crate) fn mark_up_to_date(&mut self, key: &Key) {
-        let at = self.marked_at();
-        self.doubts.mark(key, at);
+        self.doubts.mark(key, self.now.instant);
     }
 
     /// The mark of a key that was found up to date lately.
     pub(crate) fn mark_of(&self, key: &Key) -> Option<u32> {
-        self.doubts.mark_of(key, self.marked_at())
-    }
-
-    /// The time for marks of keys that are up to date.
-    fn marked_at(&self) -> Instant {
-        if self.mutant.is(Mutant::MarkStays) { Instant(0) } else { self.now.instant }
+        self.doubts.mark_of(key, self.now.instant)
     }
 
     /// Whether this node is an owner that has lost its data.
@@ -245,15 +235,12 @@ impl Core {
     /// Whether the core that serves the partition on this node has been silent for longer than a healthy core would be.
     pub(crate) fn is_silent(&self, partition: Partition, node: NodeId) -> bool {
         let health = |peer| self.peers.health(peer, self.now.instant);
-        self.peering((partition, node)).map(health) == Some(Health::Silent) && !self.mutant.is(Mutant::SilenceMissed)
+        self.peering((partition, node)).map(health) == Some(Health::Silent)
     }
 
     /// Whether a hedge may be sent to a node although the other owners are only slow: neither this core nor the core
     /// that gets the hedge is saturated, and the budget allows it.
     pub(crate) fn may_hedge(&mut self, partition: Partition, to: NodeId) -> bool {
-        if self.mutant.is(Mutant::FreeHedges) {
-            return true;
-        }
         let is_saturated = |peer| self.peers.is_saturated(peer, self.now.instant);
         let is_busy = self.is_saturated || self.peering((partition, to)).is_some_and(is_saturated);
         let is_allowed = !is_busy && self.hedge_budget.take();
@@ -281,9 +268,7 @@ impl Core {
 
     /// Notes that another coordinator may have done this write, so that the reply takes it into account.
     pub(crate) fn note_maybe_written(&mut self, requester: Requester, write: MaybeWritten) {
-        if !self.mutant.is(Mutant::DoubtDropped) {
-            self.maybe_written.insert(requester, write);
-        }
+        self.maybe_written.insert(requester, write);
     }
 
     /// Replies to a client, or to the peer that forwarded the client's request. The request must have left all tables.

@@ -19,7 +19,6 @@ use sloop_wire::types::{Dot, Instant, Key};
 use crate::causality::{OperationHash, Replacement, VersionSet};
 use crate::config::OPERATION_MEMORY;
 use crate::ids::AppendId;
-use crate::mutants::{ActiveMutant, Mutant};
 use crate::table::Hashes;
 
 /// Bytes of memory per remembered operation, including its share of the index.
@@ -90,7 +89,6 @@ pub(crate) struct Operations {
     unsynced: VecDeque<(AppendId, u64)>,
     /// When the newest operation that had to be forgotten early was replaced.
     evicted_at: Option<Instant>,
-    mutant: ActiveMutant,
 }
 
 #[derive(Clone, Copy)]
@@ -116,13 +114,7 @@ struct Batch {
 impl Operations {
     /// Creates a table for up to `capacity` operations, and fills it from the store, oldest first. Their age starts at
     /// `now`. Clients must not know `seed`.
-    pub(crate) fn new(
-        now: Instant,
-        capacity: u32,
-        seed: u64,
-        stored: &[ReplacedOperation],
-        mutant: ActiveMutant,
-    ) -> Operations {
+    pub(crate) fn new(now: Instant, capacity: u32, seed: u64, stored: &[ReplacedOperation]) -> Operations {
         let mut operations = Operations {
             hashes: [seed, !seed].map(Hashes::new),
             capacity: capacity.max(1).into(),
@@ -135,7 +127,6 @@ impl Operations {
             batches: VecDeque::new(),
             unsynced: VecDeque::new(),
             evicted_at: None,
-            mutant,
         };
         for operation in stored {
             operations.push(now, operation.key, operation.replacement);
@@ -289,7 +280,6 @@ impl Operations {
 
     /// Returns the fingerprint and the bucket of an operation.
     fn locate(&self, key: KeyHash, operation: OperationHash) -> (u64, usize) {
-        let key = if self.mutant.is(Mutant::IdAlone) { KeyHash(0) } else { key };
         let [fingerprint, hash] = self.hashes.each_ref().map(|hashes| hashes.of(&(key, operation)));
         (fingerprint, (((hash >> 32) * self.buckets.len() as u64) >> 32) as usize)
     }
@@ -327,7 +317,7 @@ mod tests {
     }
 
     fn empty(capacity: u32) -> Operations {
-        Operations::new(Instant(0), capacity, 7, &[], ActiveMutant::NONE)
+        Operations::new(Instant(0), capacity, 7, &[])
     }
 
     fn rank_of(operations: &Operations, operation: u64) -> u64 {

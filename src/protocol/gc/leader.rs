@@ -10,7 +10,6 @@ use super::GarbageCollection;
 use crate::config::{DRAIN_RETRY_DELAY_MAX, ROUND_KEYS_MAX, ROUND_KEYS_STEP, ROUND_TIMEOUT};
 use crate::core::Core;
 use crate::core::waiters::About;
-use crate::mutants::Mutant;
 use crate::peer::{Collect, CollectStep, PeerRequest, PeerResponse, PeerResult, Refused};
 
 /// A round that this core leads.
@@ -82,8 +81,8 @@ impl GarbageCollection {
         let members = view.members.iter().filter(|member| !member.is_removed).map(|member| member.node);
         let owners = view.layout.owners(partition);
         let asked: Vec<NodeId> = match stage {
-            Stage::Agree | Stage::Drain | Stage::Fence if !core.mutant.is(Mutant::OwnersOnly) => members.collect(),
-            Stage::Agree | Stage::Drain | Stage::Fence | Stage::Retire => owners.collect(),
+            Stage::Agree | Stage::Drain | Stage::Fence => members.collect(),
+            Stage::Retire => owners.collect(),
             Stage::Forget => owners.filter(|owner| *owner != view.me).collect(),
             Stage::ForgetHere => vec![view.me],
         };
@@ -140,7 +139,6 @@ impl GarbageCollection {
             return;
         }
         match response {
-            _ if core.mutant.is(Mutant::TombstoneTimer) => {}
             Ok(PeerResponse::Collected(confirmed)) if round.stage == Stage::Agree => {
                 match confirmed.len() == round.keys.len() {
                     true => round.agreed.iter_mut().zip(confirmed).for_each(|(agreed, confirmed)| *agreed &= confirmed),
@@ -174,7 +172,6 @@ impl GarbageCollection {
         let Some(round) = self.rounds.get(&partition) else { return };
         let next = match round.stage {
             Stage::Agree if !round.agreed.contains(&true) => return self.close_round(core, partition),
-            Stage::Agree if core.mutant.is(Mutant::NoFence) => Stage::Retire,
             Stage::Agree => Stage::Drain,
             Stage::Drain => Stage::Fence,
             Stage::Fence => Stage::Retire,

@@ -60,7 +60,6 @@ use sweep::Backlog;
 use super::config::{CLOCK_FLUSH_PERIOD_MIN, ROUND_KEYS_MAX};
 use super::core::Core;
 use super::io::Effect;
-use super::mutants::Mutant;
 use super::peer::Collect;
 
 /// How often a core forgets what has timed out, and hands its clock to the store.
@@ -177,8 +176,7 @@ impl GarbageCollection {
     /// Whether all members respond, all owners have their data, and no layout change is in flight.
     fn is_settled(&self, core: &Core) -> bool {
         let view = &core.view;
-        let waits_for_all = !core.mutant.is(Mutant::TombstoneTimer) && !core.mutant.is(Mutant::OwnersOnly);
-        let responds = |node| node == view.me || core.is_reachable(node) || !waits_for_all;
+        let responds = |node| node == view.me || core.is_reachable(node);
         let is_placed = |node| view.member(node).is_some_and(|member| !member.is_removed);
         0 < view.epoch
             && view.change.is_none()

@@ -15,7 +15,6 @@ use super::row::{Intent, Mark, Row, RowState};
 use super::stage::removals;
 use super::time::Alarm;
 use super::{LayoutRow, Membership};
-use crate::mutants::Mutant;
 
 /// How long the member with the lowest id waits for more joins, for each node of the layout. One layout for several
 /// joins saves work, since each change asks every node three times.
@@ -171,8 +170,7 @@ impl Membership {
 
     /// Begins the change to a layout with these rows.
     fn begin_change(&mut self, rows: Vec<LayoutRow>) {
-        let is_apart = self.mutant.is(Mutant::ChangesApart);
-        let stored = Arc::clone(if is_apart { self.newest.newest() } else { &self.newest.stored });
+        let stored = Arc::clone(&self.newest.stored);
         let pending = Some(Arc::new(stored.next(rows, stored.wanted())));
         self.adopt(Layouts { stored, pending }, Mark::Known);
         self.has_news = true;
@@ -204,7 +202,7 @@ impl Membership {
     /// Whether this node has to commit joins. A joined node responds, no change is in flight, and all members of the
     /// layout respond. This node has the lowest id of them.
     fn has_joins_to_commit(&self) -> bool {
-        let may_begin = self.newest.pending.is_none() || self.mutant.is(Mutant::ChangesApart);
+        let may_begin = self.newest.pending.is_none();
         let is_at_rest = self.has_begun && may_begin && self.layouts.stamps() == self.newest.stamps();
         is_at_rest
             && self.awaited().next() == Some(self.me)

@@ -15,7 +15,6 @@ use super::io::Knowledge;
 use super::layout_row;
 use super::row::{MemberTable, Row};
 use crate::causality::ContextKey;
-use crate::mutants::{ActiveMutant, Mutant};
 use crate::ring::{Layout, Wanted};
 
 /// A node without a cluster.
@@ -65,9 +64,9 @@ impl Candidate {
 
     /// Decides by the responses of the other nodes in the list; `None` stands for a node that has not responded. No
     /// node of the list belongs to a cluster, or the candidate would join that cluster.
-    pub fn decide(&mut self, answers: &[Option<Candidate>], mutant: ActiveMutant) -> Decision {
+    pub fn decide(&mut self, answers: &[Option<Candidate>]) -> Decision {
         let others: Vec<&Candidate> = answers.iter().flatten().collect();
-        if others.len() < answers.len() && !mutant.is(Mutant::SecondCluster) {
+        if others.len() < answers.len() {
             self.peers.clear();
             return Decision::Retry;
         }
@@ -167,7 +166,7 @@ mod tests {
                 }
                 let answer = |other: &usize| answers(other).then(|| nodes[*other].candidate.clone());
                 let answers: Vec<Option<Candidate>> = others.iter().map(answer).collect();
-                let founds = nodes[node].candidate.decide(&answers, ActiveMutant::NONE) == Decision::Found;
+                let founds = nodes[node].candidate.decide(&answers) == Decision::Found;
                 nodes[node].cluster = founds.then_some(now);
                 return founds;
             }
@@ -212,7 +211,7 @@ mod tests {
         let [mut one, mut two, three] = ["n1", "n2", "n3"].map(|name| candidate(name, 1));
         let decide = |of: &mut Candidate, others: &[&Candidate]| {
             let answers: Vec<Option<Candidate>> = others.iter().map(|other| Some((*other).clone())).collect();
-            of.decide(&answers, ActiveMutant::NONE)
+            of.decide(&answers)
         };
         assert_eq!(decide(&mut two, &[&one, &three]), Decision::WaitFor("n1".into()));
         assert_eq!(decide(&mut one, &[&two]), Decision::ListsDiffer("n2".into()));

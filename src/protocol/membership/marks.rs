@@ -15,7 +15,6 @@ use super::order::OrderId;
 use super::row::{Mark, Progress, Row, RowState};
 use super::time::Alarm;
 use super::{Layout, LayoutStamp, Membership, Step};
-use crate::mutants::Mutant;
 use crate::ring::LayoutRow;
 
 /// The delay before a failed write to disk is tried again.
@@ -119,13 +118,7 @@ impl Membership {
     /// The lowest mark of all members that the change waits for; `None` if there are none.
     fn least_mark(&self, stamp: LayoutStamp) -> Option<Mark> {
         let mark_of = |node| self.rows.get(node).map_or(Mark::Known, |row| row.progress.mark_of(stamp));
-        let marks = self.awaited().map(mark_of);
-        if self.mutant.is(Mutant::MarksOfMost) {
-            let mut marks: Vec<Mark> = marks.collect();
-            marks.sort_unstable();
-            return marks.get(marks.len().saturating_sub(1) / 2).copied();
-        }
-        marks.min()
+        self.awaited().map(mark_of).min()
     }
 
     /// The members that the change waits for: all nodes of both layouts, except for removed ones.

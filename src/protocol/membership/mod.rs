@@ -64,7 +64,6 @@ use self::exchange::OpenExchange;
 use self::marks::{Layouts, Writing};
 use self::swim::{Identity, Session, Swim};
 use self::time::Alarm;
-use super::mutants::ActiveMutant;
 use super::ring::{Layout, LayoutRow, Liveness, Step, View, Wanted};
 use crate::causality::ContextKey;
 
@@ -98,7 +97,6 @@ pub struct MembershipConfig {
     pub seeds: Vec<SocketAddr>,
     /// Seed of all random numbers.
     pub seed: u64,
-    pub mutant: ActiveMutant,
 }
 
 /// The membership of one node.
@@ -161,7 +159,6 @@ pub struct Membership {
     /// How often in a row this node was found empty, since it has lost its place in the layout.
     empty_reports: u32,
     is_refused: bool,
-    mutant: ActiveMutant,
 }
 
 impl Membership {
@@ -225,7 +222,6 @@ impl Membership {
             noted_data: false,
             empty_reports: 0,
             is_refused: false,
-            mutant: config.mutant,
         };
         membership.react();
         *effects = std::mem::take(&mut membership.effects);

@@ -12,7 +12,6 @@ use super::marks::Layouts;
 use super::order::{OrderRefused, Plan, PlannedLoad, Staged, StagedChange};
 use super::row::{Intent, Row, RowState};
 use super::{Layout, LayoutRow, Membership, layout_row};
-use crate::mutants::Mutant;
 
 impl Membership {
     /// All staged changes, by node.
@@ -77,9 +76,7 @@ impl Membership {
 
     /// Checks whether the staged changes can be committed.
     pub(super) fn check_commit(&self, staged: &[Staged], rows: &[LayoutRow]) -> Result<(), OrderRefused> {
-        if let Some(pending) = &self.newest.pending
-            && !self.mutant.is(Mutant::ChangesApart)
-        {
+        if let Some(pending) = &self.newest.pending {
             return Err(OrderRefused::UnderWay { pending: pending.stamp() });
         }
         if staged.is_empty() {

@@ -20,8 +20,6 @@ use crate::core::keys::State;
 use crate::core::waiters::{JobId, Surveying};
 use crate::io::Survey;
 use crate::merkle::{PartitionSummary, digest};
-use crate::mutants::Mutant;
-use crate::ring::View;
 
 /// The cleanup of partitions that this node does not own.
 #[derive(Debug, Default)]
@@ -103,14 +101,10 @@ impl Repair {
 
 /// Whether this node owns the partition in no layout that writes use.
 fn is_foreign(core: &Core, partition: Partition) -> bool {
-    let View { me, change, .. } = &*core.view;
-    match change {
-        Some(change) if core.mutant.is(Mutant::EarlyCleanup) => !change.pending.is_owner(*me, partition),
-        _ => !core.view.is_written(*me, partition),
-    }
+    !core.view.is_written(core.view.me, partition)
 }
 
 /// Whether cleanup may run. It waits for the end of a layout change, since only then all owners have their data.
 pub(super) fn may_clean_up(core: &Core) -> bool {
-    core.view.change.is_none() || core.mutant.is(Mutant::EarlyCleanup)
+    core.view.change.is_none()
 }

@@ -19,7 +19,6 @@ use crate::core::doubts::Doubt;
 use crate::core::waiters::{About, ComparisonId, Surveying};
 use crate::io::Survey;
 use crate::merkle::{LeafSet, PartitionLeaf, digest_of_all};
-use crate::mutants::Mutant;
 use crate::peer::{Compare, NoResponse, PeerRequest, PeerResponse, PeerResult, TreeLevel};
 use crate::stats::Stats;
 
@@ -204,10 +203,7 @@ impl Repair {
         }
         let next = |group: &Group| group.recheck_at.unwrap_or(group.due).min(group.due);
         let is_due = |group: &Group| group.comparison.is_none() && next(group) <= core.now.instant;
-        let takes_part = |node: NodeId| {
-            let has_its_data = core.view.has_its_data(&core.view.layout, node);
-            core.is_reachable(node) && (has_its_data || core.mutant.is(Mutant::LostDataCompared))
-        };
+        let takes_part = |node: NodeId| core.is_reachable(node) && core.view.has_its_data(&core.view.layout, node);
         let due = self.comparisons.groups.iter().filter(|((node, _), group)| is_due(group) && takes_part(*node));
         let due: Vec<PeerCore> = due.map(|(peering, _)| *peering).collect();
         for peering in due {
@@ -307,8 +303,7 @@ impl Repair {
                 continue;
             }
             if mine == theirs {
-                let is_late = core.mutant.is(Mutant::ProofAtResponse);
-                core.sync_proofs.prove(*partition, peering.0, if is_late { core.now } else { comparison.begun });
+                core.sync_proofs.prove(*partition, peering.0, comparison.begun);
                 core.stats.leaves_synced += differing.remove(&at).map_or(0, |synced| synced.leaf_count());
                 continue;
             }

@@ -17,7 +17,6 @@ use crate::core::keys::State;
 use crate::core::waiters::{About, JobId, Load, Task};
 use crate::io::{Held, Name, Unreadable};
 use crate::merkle::digest;
-use crate::mutants::Mutant;
 use crate::peer::{Page, PeerRequest, PeerResponse, PeerResult, Pull};
 
 /// How far the exchange of a window has come.
@@ -222,9 +221,7 @@ fn count_pulled(core: &mut Core, purpose: Purpose, work: BackgroundWork, sets: &
     } else {
         core.stats.repairs_pulled += sets.len() as u64;
     }
-    if !core.mutant.is(Mutant::UnpaidCopies) {
-        core.budget.charge(core.now.instant, work, page_cost(sets));
-    }
+    core.budget.charge(core.now.instant, work, page_cost(sets));
 }
 
 /// The names that follow a key, in an ascending list.

@@ -19,7 +19,6 @@ use crate::core::Core;
 use crate::core::waiters::{About, ComparisonId, Surveying};
 use crate::io::Survey;
 use crate::merkle::PartitionSummary;
-use crate::mutants::Mutant;
 use crate::peer::{PeerResult, TreeLevel};
 use crate::ring::{Change, Step};
 
@@ -180,8 +179,5 @@ fn sources(core: &Core, change: &Change, partition: Partition) -> Vec<Source> {
     };
     let mut sources: Vec<Source> = stored.owners(partition).filter(is_source).map(|owner| (partition, owner)).collect();
     sources.sort_unstable();
-    if core.mutant.is(Mutant::OneSource) {
-        sources.truncate(1);
-    }
     sources
 }

@@ -21,7 +21,6 @@ use super::difference::{Certainty, Difference, Pair};
 use crate::background_work::BackgroundWork;
 use crate::core::Core;
 use crate::core::config::RepairOrder;
-use crate::mutants::Mutant;
 use crate::stats::RepairCounts;
 
 /// One in this many repairs with a peer core takes the oldest difference.
@@ -101,7 +100,7 @@ impl Comparisons {
         let (peer, pairs) = due.into_iter().min_by_key(|(peer, _)| turns(peer).0)?;
         let candidate = |pair: &Pair| self.candidate(core, *pair, &self.differing[pair]);
         let candidates: Vec<Candidate> = pairs.iter().map(candidate).collect();
-        let begun = if core.mutant.is(Mutant::UrgentAlways) { 0 } else { turns(&peer).1 };
+        let begun = turns(&peer).1;
         let chosen = next(order, begun, now, &candidates)?;
         let considered = candidates.iter().map(|candidate| candidate.leaves).sum();
         let is_younger = candidates.iter().any(|other| other.since < chosen.since);

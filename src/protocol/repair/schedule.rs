@@ -11,7 +11,6 @@ use super::{Purpose, Repair};
 use crate::config::{CLEANUPS_MAX, SYNC_PAUSE, SYNCS_MAX};
 use crate::core::Core;
 use crate::io::Effect;
-use crate::mutants::Mutant;
 
 /// Which peer cores have room for one more sync.
 struct Room<'a> {
@@ -36,7 +35,6 @@ impl<'a> Room<'a> {
     fn has_slot(&self, purpose: Purpose) -> bool {
         let max = match purpose {
             Purpose::Cleanup => CLEANUPS_MAX,
-            Purpose::Repair if self.core.mutant.is(Mutant::OneRepair) => 1,
             Purpose::Fetch | Purpose::Repair => SYNCS_MAX,
         };
         let is_allowed = || self.core.budget.allows(self.core.now.instant, purpose.work(self.core));
@@ -141,15 +139,11 @@ impl Repair {
                 }
             }
             (Purpose::Repair, [with]) => {
-                if self.comparisons.on_ended((partition, *with), is_done, job.has_copied, core.now.instant)
-                    && !core.mutant.is(Mutant::TreeTrusted)
-                {
+                if self.comparisons.on_ended((partition, *with), is_done, job.has_copied, core.now.instant) {
                     core.effects.push(Effect::CheckTree { partition });
                 }
                 if is_done {
                     core.missing.on_copied(partition, *with);
-                } else if core.mutant.is(Mutant::AgeForgotten) {
-                    self.comparisons.differing.remove(&(partition, *with));
                 }
             }
             _ => {

@@ -14,7 +14,6 @@ use crate::core::served::Served;
 use crate::core::waiters::{ReplyTo, Requester, Scanning, Surveying};
 use crate::io::{Scan, ScanPage, ScanResult, ScanWant, Survey};
 use crate::merkle::{digest, digest_of_all};
-use crate::mutants::Mutant;
 use crate::peer::{Compare, Page, PeerResponse, Pull, Refused, TreeLevel};
 
 impl Repair {
@@ -22,7 +21,7 @@ impl Repair {
         let lacks_data = match compare.level {
             // A node that has lost its data is out of sync with all others, until the next layout change restores the
             // data. Leaves are compared by transfers too, and they copy the writes that the node has taken since.
-            TreeLevel::Root => core.has_lost_data() && !core.mutant.is(Mutant::LostDataCompared),
+            TreeLevel::Root => core.has_lost_data(),
             // The peer wants to copy the partition, and must not take an incomplete copy for a complete one.
             TreeLevel::Leaves => matches!(*compare.partitions, [partition] if core.missing.contains(partition)),
         };

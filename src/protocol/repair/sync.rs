@@ -22,7 +22,6 @@ use crate::core::waiters::{About, JobId, Scanning, Surveying, Task};
 use crate::ids::AppendId;
 use crate::io::{Held, Name, Scan, ScanPage, ScanResult, ScanWant, Survey};
 use crate::merkle::{LeafSet, PartitionLeaf};
-use crate::mutants::Mutant;
 use crate::peer::{NoResponse, PeerResponse, PeerResult, Refused, TreeLevel};
 
 /// One sync of a partition.
@@ -201,9 +200,6 @@ impl Repair {
             job.window.through = next.or_else(|| Some(last.key.clone()));
         }
         job.window.names = names;
-        if purpose == Purpose::Cleanup && core.mutant.is(Mutant::EarlyCleanup) {
-            return self.on_exchanged(core, id);
-        }
         self.begin_exchange(core, id, 0);
     }
 

@@ -12,7 +12,6 @@ use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use sloop_protocol::ids::LogId;
-use sloop_protocol::mutants::ActiveMutant;
 use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_store::wal::SpareSegment;
@@ -164,7 +163,6 @@ impl Node {
                 hedge_percent: config.hedge_percent,
                 tombstone_grace: config.tombstone_grace,
                 saved_clock: entries.clock,
-                mutant: ActiveMutant::NONE,
             };
             let mut engine = Engine::new(engine_config(&memory, ring, LogId { start, core: id }), spares, trees);
             // The first core gets all of them.
@@ -369,7 +367,6 @@ fn engine_config(memory: &Memory, ring: Ring, log: LogId) -> EngineConfig {
             segment_bytes_max: memory.segment_bytes_max,
             retry: Duration::from_secs(1),
         },
-        mutant: ActiveMutant::NONE,
     }
 }
 

@@ -202,7 +202,6 @@ mod tests {
 
     use sloop_protocol::causality::VersionSet;
     use sloop_protocol::ids::AppendId;
-    use sloop_protocol::mutants::ActiveMutant;
     use sloop_store::keyspace::Known;
     use sloop_store::samples::{Shard, log_id};
     use sloop_store::wal::log::{Log, LogConfig};
@@ -273,7 +272,7 @@ mod tests {
 
         let files = files(directory);
         assert!(files.len() > 2 && files.iter().any(|file| file.bytes.len() == 4 * 1024 * 1024));
-        let replayed = replay(&files, &Known::default(), ActiveMutant::NONE).unwrap();
+        let replayed = replay(&files, &Known::default()).unwrap();
         let records = replayed.logs[&log_id(1)].len() as u64;
         assert_eq!((AppendId(records), replayed.tails), (log.synced(), vec![]));
         assert!(records > 500);

@@ -8,8 +8,7 @@ use bytes::{Bytes, BytesMut};
 use sloop_protocol::codec::peer;
 use sloop_protocol::config::LATENCY_OBJECTIVE;
 use sloop_protocol::ids::{LoadId, PeerRequestId, RequestId, ScanId, TicketId};
-use sloop_protocol::io::{Append, Change, Effect, Effects, Held, Input, Scan, ScanPage, SenderState, ServedRequests};
-use sloop_protocol::mutants::Mutant;
+use sloop_protocol::io::{Append, Effect, Effects, Held, Input, Scan, ScanPage, SenderState, ServedRequests};
 use sloop_protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_protocol::shard::Shard;
@@ -80,13 +79,10 @@ pub(super) struct Core {
     is_idle: bool,
     /// The next write to the log fails.
     pub(super) breaks: bool,
-    /// The actor, and its last durable dot.
-    pub(super) created: (ActorId, u64),
 }
 
 impl Core {
     pub(super) fn new(place: Place, shard: Shard, engine: Engine, env: &mut Env) -> Core {
-        let created = shard.actor();
         env.after_by_its_clock(place.node, TICK, Event::Core(place, CoreEvent::Tick(0)));
         Core {
             place,
@@ -113,7 +109,6 @@ impl Core {
             timer: None,
             is_idle: false,
             breaks: false,
-            created,
         }
     }
 
@@ -212,7 +207,7 @@ impl Core {
 
     /// How long a request was in flight, if it says when it was sent.
     fn delay_of(&mut self, sender: Sender, request: &Request, env: &Env) -> Duration {
-        let sent = request.terms().sent.filter(|_| !env.mutant.is(Mutant::LateCreate));
+        let sent = request.terms().sent;
         let now = self.instant(env);
         sent.map_or(Duration::ZERO, |sent| self.delays.entry(sender).or_default().of(now, sent.at_ms))
     }
@@ -321,11 +316,6 @@ impl Core {
     }
 
     fn note_durable(&mut self, append: &Append, env: &mut Env) {
-        if let Change::Set { came, .. } = &append.change {
-            let (actor, counter) = &mut self.created;
-            let own = came.versions().iter().map(|version| version.dot).filter(|dot| dot.actor == *actor);
-            *counter = own.map(|dot| dot.counter).fold(*counter, u64::max);
-        }
         env.note(|_| format!("{} {}", self.place, describe::append(append)));
         env.checker.durable(env.now, self.place.node, append);
     }

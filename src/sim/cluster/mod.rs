@@ -22,7 +22,6 @@ mod node;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::mutants::{ActiveMutant, Mutant};
 use sloop_protocol::ring::View;
 use sloop_wire::ring::Cores;
 
@@ -50,8 +49,8 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new(random: Random, config: RunConfig, mutant: ActiveMutant, trace: Trace) -> Cluster {
-        Cluster { env: Env::new(random, config, mutant, trace), nodes: Vec::new(), has_schedule: false, faults: 0 }
+    pub(super) fn new(random: Random, config: RunConfig, trace: Trace) -> Cluster {
+        Cluster { env: Env::new(random, config, trace), nodes: Vec::new(), has_schedule: false, faults: 0 }
     }
 
     /// Adds a machine without a process.
@@ -132,8 +131,9 @@ impl Cluster {
         let is_timer = |event: &Event| matches!(event, Event::Core(_, CoreEvent::Tick(_) | CoreEvent::Timers(_)));
         let (timers, others): (Vec<Event>, Vec<Event>) = paused.waiting.into_iter().partition(is_timer);
         // A core reads all responses in its sockets before it looks for late ones.
-        let (first, second) = if self.env.mutant.is(Mutant::TimersFirst) { (timers, others) } else { (others, timers) };
-        first.into_iter().chain(second).for_each(|event| self.env.after(Duration::ZERO, event));
+        for event in others.into_iter().chain(timers) {
+            self.env.after(Duration::ZERO, event);
+        }
     }
 
     /// Delays every message to a node by this time. Zero ends the fault.

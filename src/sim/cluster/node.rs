@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use sloop_protocol::ReplacedOperation;
 use sloop_protocol::Stats;
-use sloop_protocol::config::{HEDGE_PERCENT, HINTS_BYTES_MIN};
+use sloop_protocol::config::HEDGE_PERCENT;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Survey, Surveyed};
 use sloop_protocol::membership::{Candidate, Durable, Knowledge, MembershipConfig, Past, Row, RowStart, may_join};
 use sloop_protocol::merkle::{LEAVES, LeafDelta, PartitionLeaf, PartitionSummary};
-use sloop_protocol::mutants::Mutant;
 use sloop_protocol::repair::RepairOrder;
 use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
@@ -51,8 +50,6 @@ pub(crate) struct Node {
     /// The node never comes back.
     pub is_gone: bool,
     pub has_bit_flip: bool,
-    /// The actors of its last process, each with its last durable dot.
-    created: Vec<(ActorId, u64)>,
     /// The actors of the last process, if it stopped cleanly. The next process keeps these actors.
     kept_actors: Vec<(ActorId, u64)>,
 }
@@ -87,7 +84,6 @@ impl Node {
             paused: None,
             is_gone: false,
             has_bit_flip: false,
-            created: Vec::new(),
             kept_actors: Vec::new(),
         }
     }
@@ -160,7 +156,7 @@ impl Node {
     /// If the disk is damaged; nothing was changed.
     pub(crate) fn start(&mut self, env: &mut Env) -> Result<(), String> {
         let (files, known) = (self.store.disk.files(), self.store.tree.known());
-        let replayed = replay(&files, &known, env.mutant).map_err(|error| error.to_string())?;
+        let replayed = replay(&files, &known).map_err(|error| error.to_string())?;
         let (ring, seed) = (env.ring(), env.random.bits());
         let trees = self.store.tree.merkle_trees();
         let set = |key: &Key| self.store.tree.get(&StorePlace::of(ring, key));
@@ -211,7 +207,7 @@ impl Node {
             let part = found.trees.part(|partition| self.cores.of(partition) == id);
             let shard = self.shard(id, replaced, hints, env);
             let log = LogId { start: self.starts, core: id };
-            let config = env.config.store.engine_config(log, env.ring(), env.random.bits(), env.mutant);
+            let config = env.config.store.engine_config(log, env.ring(), env.random.bits());
             let mut engine = Engine::new(config, spares, part);
             engine.inherit_operations(env.clocks(at).instant, std::mem::take(&mut operations.blocks));
             cores.push(Core::new(Place { node: at, pid, core: id }, shard, engine, env));
@@ -224,15 +220,13 @@ impl Node {
             let wait = env.random.time(Duration::from_millis(100), Duration::from_secs(2));
             env.after(wait, Event::Core(place, CoreEvent::Scrubbed(partition)));
         }
-        self.created = cores.iter().map(|core| core.created).collect();
         self.kept_actors.clear();
         let members = Members::begin(at, self.membership_config(env), env);
         self.process = Some(Process { cores, members });
     }
 
     fn shard(&self, id: CoreId, replaced: Vec<ReplacedOperation>, hints: Vec<(Key, Hint)>, env: &mut Env) -> Shard {
-        let kept = self.created.get(id.index()).copied().filter(|_| env.mutant.is(Mutant::ActorKept));
-        let kept = kept.or_else(|| self.kept_actors.get(id.index()).copied());
+        let kept = self.kept_actors.get(id.index()).copied();
         let (actor, counter) = kept.unwrap_or_else(|| (ActorId(env.random.bits()), 0));
         let shard_config = ShardConfig {
             context_key: env.config.context_key,
@@ -250,11 +244,10 @@ impl Node {
             anti_entropy_interval: env.config.anti_entropy_interval,
             repair_order: RepairOrder::Urgency,
             keeps_hints: env.config.keeps_hints,
-            hints_bytes_max: HINTS_BYTES_MIN,
+            hints_bytes_max: env.config.hints_bytes_max,
             hedge_percent: HEDGE_PERCENT,
             tombstone_grace: env.config.tombstone_grace,
             saved_clock: self.store.tree.known().clock,
-            mutant: env.mutant,
         };
         Shard::new(env.clocks(self.at).instant, shard_config)
     }
@@ -300,7 +293,6 @@ impl Node {
             wanted: env.config.wanted,
             auto_join: env.config.auto_join,
             seeds: vec![],
-            mutant: env.mutant,
             seed: env.random.bits(),
         }
     }
@@ -318,7 +310,6 @@ impl Node {
     /// Kills the process. If it `loses_power`, some writes in flight do not survive.
     pub(crate) fn end(&mut self, loses_power: bool, env: &mut Env) {
         let Some(process) = self.process.take() else { return };
-        self.created = process.cores.iter().map(|core| core.created).collect();
         if loses_power {
             self.store.crash(env);
         } else {

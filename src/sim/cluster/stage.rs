@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use sloop_protocol::ids::TicketId;
 use sloop_protocol::membership::{OrderId, OrderRefused};
-use sloop_protocol::mutants::ActiveMutant;
 use sloop_wire::ring::{Cores, Ring};
 use sloop_wire::types::{Instant, NodeId, Now, WallTime};
 
@@ -76,7 +75,6 @@ pub(crate) struct Env {
     pub now: Instant,
     pub random: Random,
     pub config: RunConfig,
-    pub mutant: ActiveMutant,
     /// By index of the node.
     pub endpoints: Vec<Endpoint>,
     pub network: Network,
@@ -94,13 +92,12 @@ pub(crate) struct Env {
 }
 
 impl Env {
-    pub(crate) fn new(random: Random, config: RunConfig, mutant: ActiveMutant, trace: Trace) -> Env {
+    pub(crate) fn new(random: Random, config: RunConfig, trace: Trace) -> Env {
         let checker = Checker::new(&config);
         Env {
             now: Instant(1_000_000),
             random,
             config,
-            mutant,
             endpoints: Vec::new(),
             network: Network::default(),
             checker,

@@ -5,7 +5,7 @@
 //! ```text
 //! # What the scene is about.
 //! cluster nodes=4               begins; also n=3 r=2 w=2, age=3s (of tombstones), compare=1s (between comparisons),
-//!                               hints=off (except for hints that count towards W)
+//!                               hints=off (except for hints that count towards W)  hint-bytes=N
 //! > put k 1 at owner1           also: beside / in context, if-absent / if-unchanged, ttl=8s, named ID,
 //!                               retry, strict, q=2, ms=50, by ann
 //! > get k at owner2 -> found 1  the reply must contain these words
@@ -38,13 +38,12 @@ mod transcript;
 mod tests;
 
 use script::{Output, Script};
-use sloop_protocol::mutants::ActiveMutant;
 
 /// Plays a scene, and returns it with its present messages.
 ///
 /// # Panics
 /// If a command is unknown or has another result than the scene says, or if a guarantee is violated.
-fn play(scene: &str, mutant: ActiveMutant) -> String {
+fn play(scene: &str) -> String {
     let mut script: Option<Script> = None;
     let mut played = String::new();
     let mut put = |line: &str| {
@@ -59,7 +58,7 @@ fn play(scene: &str, mutant: ActiveMutant) -> String {
         let words: Vec<&str> = command.split_whitespace().collect();
         match (&words[..], &mut script) {
             (["#", ..] | [], _) => {}
-            (["cluster", settings @ ..], None) => script = Some(Script::begin(settings, mutant)),
+            (["cluster", settings @ ..], None) => script = Some(Script::begin(settings)),
             ([">", command @ ..], Some(script)) => {
                 let Output { messages, shown } = script.perform(command);
                 messages.iter().for_each(|message| put(&format!("  {message}")));

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use sloop_protocol::config::TOMBSTONE_GRACE;
 use sloop_protocol::membership::{Order, OrderId};
-use sloop_protocol::mutants::ActiveMutant;
 use sloop_protocol::ring::Wanted;
 use sloop_wire::message::{Causality, Delete, Expiry, Get, Put, Request, Terms};
 use sloop_wire::ring::Ring;
@@ -54,11 +53,11 @@ pub(super) struct Script {
 
 impl Script {
     /// Forms a cluster.
-    pub(super) fn begin(settings: &[&str], mutant: ActiveMutant) -> Script {
+    pub(super) fn begin(settings: &[&str]) -> Script {
         let random = Random::fastest(1);
         let config = config(settings);
         let partition = Ring::new(config.partitions).partition(&key(TOPIC));
-        let mut world = World::new(random, config, mutant, Trace::on());
+        let mut world = World::new(random, config, Trace::on());
         form_cluster(&mut world).unwrap_or_else(|(_, what)| panic!("{what}"));
         world.run(TURN);
         let transcript = Transcript::new(world.cluster.env.trace.lines().len(), partition);
@@ -348,6 +347,7 @@ fn config(settings: &[&str]) -> RunConfig {
         read: ms(1),
         anti_entropy_interval: time("compare", Duration::from_secs(3_600)),
         keeps_hints: setting("hints") != Some("off"),
+        hints_bytes_max: setting("hint-bytes").map_or(calm.hints_bytes_max, |bytes| bytes.parse().expect("a number")),
         tombstone_grace: time("age", TOMBSTONE_GRACE),
         background_rate: setting("rate").map_or(1024 * 1024, |number| number.parse().expect("a number")),
         store: StoreSizes { queue_bytes_max: 2 << 20, memtable_bytes_max: 4 << 20, ..calm.store },

@@ -11,8 +11,6 @@ mod tombstones;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use sloop_protocol::mutants::{ActiveMutant, Mutant};
-
 use super::play;
 
 /// If this variable is set, the test writes the present messages into the scenes. Review the difference.
@@ -30,7 +28,7 @@ fn scenes() -> Vec<PathBuf> {
 /// Plays a scene, and checks only the results that it states.
 fn holds(scene: &str) {
     let lines: Vec<&str> = scene.lines().map(str::trim).collect();
-    play(&lines.join("\n"), ActiveMutant::NONE);
+    play(&lines.join("\n"));
 }
 
 /// The lines that differ, from the first to the last.
@@ -58,7 +56,7 @@ fn scenes_match_their_files() {
         let written = fs::read_to_string(&path).expect("a scene is text");
         // Shown if the test fails.
         println!("{}", path.display());
-        let played = play(&written, ActiveMutant::NONE);
+        let played = play(&written);
         if blesses {
             fs::write(&path, &played).expect("the folder is writable");
         } else if written != played {
@@ -72,25 +70,10 @@ fn scenes_match_their_files() {
 #[test]
 fn a_scene_is_reproducible() {
     let scene = "cluster nodes=4\n> put k 1 at spare1\n> kill owner2\n> get k at owner1\n";
-    assert_eq!(play(scene, ActiveMutant::NONE), play(scene, ActiveMutant::NONE));
+    assert_eq!(play(scene), play(scene));
 }
 
 #[test]
 fn changed_messages_are_reported() {
     assert_eq!(difference("a\nb\nc\n", "a\nx\ny\nc\n"), "from line 2:\n- b\n+ x\n+ y\n");
-}
-
-#[test]
-fn a_mutant_changes_the_messages() {
-    let mutants = [
-        ("delete_and_collection", Mutant::OwnersOnly),
-        ("stale_layout", Mutant::StaleLayout),
-        ("stale_layout", Mutant::NoDrain),
-        ("leave", Mutant::EarlyCleanup),
-    ];
-    for (name, mutant) in mutants {
-        let path = scenes().into_iter().find(|path| path.file_stem().is_some_and(|stem| stem == name));
-        let written = fs::read_to_string(path.expect("the scene exists")).expect("a scene is text");
-        assert_ne!(play(&written, ActiveMutant::only(mutant)), written, "{} in {name}", mutant.name());
-    }
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use sloop_protocol::mutants::Mutant;
 use sloop_protocol::peer::Refused;
 use sloop_wire::message::Failure;
 use sloop_wire::ring::Partition;
@@ -119,7 +118,7 @@ impl Engine {
         is_delete: impl FnOnce() -> bool,
     ) -> Result<(), Refusal> {
         self.admit_write(is_delete)?;
-        if self.damaged.is_empty() || self.config.mutant.is(Mutant::DamagedWritten) {
+        if self.damaged.is_empty() {
             return Ok(());
         }
         let partition = partition();

@@ -37,7 +37,6 @@ fn engine_that_keeps(cache_bytes: u64) -> Engine {
         ring: ring(),
         seed: 7,
         log,
-        mutant: ActiveMutant::NONE,
     };
     let spare = |id| SpareSegment { id: SegmentId(id), bytes: 64 * 1024 };
     Engine::new(config, vec![spare(0), spare(1)], MerkleTrees::default())

@@ -166,13 +166,6 @@ impl Frame {
         (kind != STATEMENT).then_some(Frame { sequence, kind, payload })
     }
 
-    /// Bytes of the record at offset `at`, according to its length field; `None` after the last record.
-    pub(super) fn stated_bytes(bytes: &Bytes, at: usize) -> Option<usize> {
-        let length = bytes.get(at..)?.try_get_u32_le().ok().filter(|&length| length != 0)?;
-        let all = usize::try_from(length).ok()?.checked_add(HEAD_BYTES)?;
-        (all <= bytes.len() - at).then_some(all)
-    }
-
     /// Bytes that the record takes in the log.
     pub fn bytes(&self) -> usize {
         HEAD_BYTES + self.payload.len()

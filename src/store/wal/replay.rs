@@ -20,7 +20,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use sloop_protocol::ids::{AppendId, LogId};
-use sloop_protocol::mutants::{ActiveMutant, Mutant};
 use sloop_wire::WireError;
 
 use super::record::{Frame, Record, STATEMENT_BYTES, Statement};
@@ -152,20 +151,19 @@ impl Logged {
     }
 }
 
-/// Reads the segments of all logs. `mutant` is the mutant that the simulator runs, or none.
+/// Reads the segments of all logs.
 ///
 /// # Errors
 /// [`ReplayError`]. The node must not serve then: it would lose acknowledged writes.
-pub fn replay(files: &[SegmentFile], known: &Known, mutant: ActiveMutant) -> Result<Replay, ReplayError> {
+pub fn replay(files: &[SegmentFile], known: &Known) -> Result<Replay, ReplayError> {
     let mut scans: BTreeMap<LogId, Scan> = BTreeMap::new();
     let mut unreadable = Vec::new();
     for file in files {
         match Header::read(&file.bytes) {
             Ok(header) if known.is_closed(header.log) => {}
-            Ok(header) if header.index != 0 && mutant.is(Mutant::FirstSegment) => {}
             Ok(header) => scans
                 .entry(header.log)
-                .or_insert_with(|| Scan::behind(known.position(header.log), mutant))
+                .or_insert_with(|| Scan::behind(known.position(header.log)))
                 .read_segment(file, header),
             Err(NoHeader::Blank) => {}
             Err(NoHeader::Format(found)) => return Err(ReplayError::Format { file: file.id, found }),
@@ -175,7 +173,7 @@ pub fn replay(files: &[SegmentFile], known: &Known, mutant: ActiveMutant) -> Res
     for statement in unreadable.iter().flat_map(|file| statements_of_any_life(&file.bytes)) {
         if !known.is_closed(statement.log) {
             let scan = scans.entry(statement.log);
-            scan.or_insert_with(|| Scan::behind(known.position(statement.log), mutant)).note_synced(statement.synced);
+            scan.or_insert_with(|| Scan::behind(known.position(statement.log))).note_synced(statement.synced);
         }
     }
     let unreadable: Vec<SegmentId> = unreadable.iter().map(|file| file.id).collect();
@@ -199,7 +197,6 @@ struct Scan {
     /// Records in the order in which they were read, until [`Scan::sort`] sorts them.
     found: Vec<Logged>,
     breaks: Vec<Break>,
-    mutant: ActiveMutant,
 }
 
 /// The end of a write's records. The records from `next` on should be there, or in the next write.
@@ -212,8 +209,8 @@ struct Break {
 }
 
 impl Scan {
-    fn behind(position: AppendId, mutant: ActiveMutant) -> Scan {
-        Scan { position, synced: AppendId(0), found: Vec::new(), breaks: Vec::new(), mutant }
+    fn behind(position: AppendId) -> Scan {
+        Scan { position, synced: AppendId(0), found: Vec::new(), breaks: Vec::new() }
     }
 
     fn note_synced(&mut self, synced: AppendId) {
@@ -227,7 +224,6 @@ impl Scan {
         while at < file.bytes.len() {
             at = match Statement::read(&file.bytes[at..], header.life) {
                 Some(statement) if statement.log == header.log => self.read_write(file, at, statement),
-                None if self.mutant.is(Mutant::OldLife) => self.read_old_write(file, at),
                 _ => at + BLOCK,
             };
         }
@@ -248,22 +244,12 @@ impl Scan {
 
     /// Reads the record with this number at offset `at`. Returns its length in bytes.
     fn read_record(&mut self, file: &SegmentFile, life: Life, at: usize, next: AppendId) -> Option<usize> {
-        let Some(frame) = Frame::read(&file.bytes, at, life).filter(|frame| frame.sequence == next) else {
-            return self.mutant.is(Mutant::TailKept).then(|| Frame::stated_bytes(&file.bytes, at)).flatten();
-        };
+        let frame = Frame::read(&file.bytes, at, life).filter(|frame| frame.sequence == next)?;
         let bytes = frame.bytes();
         if self.position < next {
             self.found.push(Logged { frame, file: file.id, offset: at });
         }
         Some(bytes)
-    }
-
-    /// Reads a write of an earlier life as if it belonged to the current one. Only a mutant does this.
-    fn read_old_write(&mut self, file: &SegmentFile, at: usize) -> usize {
-        match Statement::read_of_any_life(&file.bytes[at..]) {
-            Some(statement) => self.read_write(file, at, Statement { synced: AppendId(0), ..statement }),
-            None => at + BLOCK,
-        }
     }
 
     /// Sorts the records, because segments come in any order. Two records with the same number are equal.
@@ -295,9 +281,6 @@ impl Scan {
 
     fn check(mut self, log: LogId, unreadable: &[SegmentId]) -> Result<Vec<Logged>, Damage> {
         let missing = self.gap();
-        if self.mutant.is(Mutant::TailKept) {
-            return Ok(self.found);
-        }
         if missing <= self.synced {
             let damage = Damage {
                 log,

@@ -42,25 +42,8 @@ fn traces_are_reproducible_and_digests_do_not_depend_on_threads() {
 }
 
 #[test]
-fn a_violation_is_printed_with_the_command_that_repeats_it() {
-    let words = ["--scenario", "calm", "--mutant", "ack-before-sync"];
-    let end = sim(&[&["--from", "1", "--seeds", "5"], &words[..]].concat());
-    let stdout = text(&end.stdout);
-    assert_eq!(end.status.code(), Some(1), "{stdout}");
-    let (_, repeat) = stdout.split_once("\nall events: sloop sim ").expect("the command");
-    let again = sim(&repeat.split_whitespace().collect::<Vec<_>>());
-    assert_eq!(again.status.code(), Some(1));
-    let (_, found) = stdout.split_once("\nseed ").expect("a violation");
-    assert!(text(&again.stdout).ends_with(found), "{stdout}");
-}
-
-#[test]
-fn unknown_names_are_refused_with_a_list_of_known_ones() {
-    for (words, known) in [(["--scenario", "storm"], "calm, network"), (["--mutant", "bug"], "ack-before-sync, ")] {
-        let end = sim(&words);
-        assert_eq!(end.status.code(), Some(2));
-        assert!(text(&end.stderr).contains(known), "{}", text(&end.stderr));
-    }
-    let list = sim(&["--mutant", "list"]);
-    assert!(text(&list.stdout).contains("stale-layout  ") && list.status.success());
+fn unknown_scenario_lists_the_known_ones() {
+    let end = sim(&["--scenario", "storm"]);
+    assert_eq!(end.status.code(), Some(2));
+    assert!(text(&end.stderr).contains("calm, network"), "{}", text(&end.stderr));
 }

@@ -18,7 +18,6 @@ use crate::membership::{
     MemberTable, Membership, MembershipConfig, Note, Order, OrderId, OrderRefused, Packet, Plan, Refusal, Row,
     RowStart, RowState, Transport, Unanswered, may_join,
 };
-use crate::mutants::ActiveMutant;
 use crate::ring::{Change, Layout, Liveness, Step, View, Wanted};
 
 pub(super) const CLUSTER: ClusterId = ClusterId(0xc1);
@@ -211,7 +210,6 @@ impl World {
             auto_join,
             seeds: vec![],
             seed,
-            mutant: ActiveMutant::NONE,
         };
         let mut effects = vec![];
         let now = Now { instant: self.now, wall: WallTime(self.now.0 / 1_000) };

@@ -7,7 +7,6 @@ use sloop_protocol::causality::{CausalHistory, Context, ContextKey, DotRange, Ex
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Append, Change};
 use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
-use sloop_protocol::mutants::ActiveMutant;
 use sloop_protocol::ring::{Layout, LayoutRow, View, Wanted};
 use sloop_store::Engine;
 use sloop_wire::message::{Causality, Found, Get, Level, Put, Reply, Request, Sibling, Terms, Written};
@@ -92,7 +91,7 @@ impl Fixture {
     /// An empty store.
     pub(super) fn engine(&self) -> Engine {
         let (log, ring) = (LogId { start: 1, core: CoreId(0) }, self.model.ring);
-        let config = self.model.config.store.engine_config(log, ring, 1, ActiveMutant::NONE);
+        let config = self.model.config.store.engine_config(log, ring, 1);
         Engine::new(config, Vec::new(), MerkleTrees::default())
     }
 }

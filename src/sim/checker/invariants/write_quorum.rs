@@ -20,7 +20,6 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
 
 #[cfg(test)]
 mod tests {
-    use sloop_protocol::mutants::ActiveMutant;
     use sloop_protocol::ring::Wanted;
 
     use crate::run_config::RunConfig;
@@ -32,7 +31,7 @@ mod tests {
     fn a_node_that_serves_alone_before_the_others_have_joined_violates_the_invariant() {
         let mut random = Random::new(1);
         let config = RunConfig { wanted: Wanted::default(), nodes: 3, ..RunConfig::draw(Scenario::Calm, &mut random) };
-        let mut world = World::new(random, config, ActiveMutant::NONE, Trace::off());
+        let mut world = World::new(random, config, Trace::off());
         let first = world.cluster.add();
         world.start(first);
         world.clients.start(50, &mut world.cluster.env);

@@ -1,7 +1,6 @@
 //! Values that expire: all nodes use the same cluster time, and garbage-collect the values together.
 
 use sloop_protocol::background_work::BackgroundWork;
-use sloop_protocol::mutants::ActiveMutant;
 
 use super::holds;
 use crate::scenes::script::Script;
@@ -73,7 +72,7 @@ fn expired_values_are_dropped_after_one_grace_period_while_a_member_is_down() {
 
 #[test]
 fn expired_values_are_dropped_while_rounds_fail() {
-    let mut script = Script::begin(&["nodes=3", "age=20s"], ActiveMutant::NONE);
+    let mut script = Script::begin(&["nodes=3", "age=20s"]);
     script.perform(&["put", "k", "1", "ttl=1s", "at", "owner1"]);
     script.perform(&["wait", "1s"]);
     // The third node stays up, but cannot read its garbage collection queue or confirm a round.
@@ -88,7 +87,7 @@ fn expired_values_are_dropped_while_rounds_fail() {
 
 #[test]
 fn lag_grows_while_a_member_is_down() {
-    let mut script = Script::begin(&["nodes=3", "age=20s"], ActiveMutant::NONE);
+    let mut script = Script::begin(&["nodes=3", "age=20s"]);
     for command in ["kill owner3", "delete k at owner1", "kill owner1", "start owner1", "wait 60s"] {
         script.perform(&command.split(' ').collect::<Vec<_>>());
     }
@@ -137,7 +136,7 @@ fn collection_keeps_up_with_writes_beyond_the_background_budget() {
 
 #[test]
 fn idle_nodes_do_not_read_values_that_expire_later() {
-    let mut script = Script::begin(&["nodes=3", "age=2s"], ActiveMutant::NONE);
+    let mut script = Script::begin(&["nodes=3", "age=2s"]);
     script.perform(&["put", "k", "1", "ttl=3600s", "at", "owner1"]);
     let mut cost_after = |wait: &str| -> u64 {
         script.perform(&["wait", wait]);

@@ -8,7 +8,6 @@ use sloop_protocol::Stats;
 use sloop_protocol::codec::peer::encode_peer_request;
 use sloop_protocol::config::{COMPARE_AGAIN, LEAF_MISMATCH_TIMEOUT, PULL_BYTES, SYNC_NAMES, SYNCS_MAX};
 use sloop_protocol::io::SenderState;
-use sloop_protocol::mutants::{ActiveMutant, Mutant};
 use sloop_protocol::peer::{Compare, PeerRequest, TreeLevel};
 use sloop_wire::frame::CallId;
 use sloop_wire::message::{Causality, Put, Request, Terms};
@@ -23,7 +22,7 @@ use crate::scenes::script::{CALLERS, Script};
 const SECOND: Duration = Duration::from_secs(1);
 
 fn cluster(settings: &str) -> Script {
-    Script::begin(&settings.split(' ').collect::<Vec<_>>(), ActiveMutant::NONE)
+    Script::begin(&settings.split(' ').collect::<Vec<_>>())
 }
 
 fn perform(script: &mut Script, commands: &str) {
@@ -81,8 +80,7 @@ fn frequent_comparisons_do_not_delay_a_repair() {
 
 #[test]
 fn a_partition_with_a_dropped_hint_is_repaired_at_once() {
-    // The mutant drops hints as if there were no room.
-    let mut script = Script::begin(&["nodes=3"], ActiveMutant::only(Mutant::CountedHintDropped));
+    let mut script = cluster("nodes=3 hint-bytes=0");
     script.world.cluster.end(2, false);
     write(&mut script, 0, 0..100, 100);
     script.world.run(SECOND);

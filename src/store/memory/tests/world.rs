@@ -11,7 +11,6 @@ use sloop_protocol::causality::{
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Append, Change, Hint, Survey, Surveyed};
 use sloop_protocol::merkle::{LEAVES, LeafDelta, MerkleTrees, PartitionSummary};
-use sloop_protocol::mutants::ActiveMutant;
 use sloop_wire::ring::{Cores, Partition};
 use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, NodeId, OperationId, Value, WallTime};
 
@@ -146,7 +145,7 @@ impl World {
             let portions = portions(&files, &known);
             let reach = judge(&portions, &files, known.clone());
             // Portions must give the same result as the whole log, even after a flipped bit.
-            let replayed = replay(&files, &known, ActiveMutant::NONE).inspect_err(|_| assert!(reach.is_err()))?;
+            let replayed = replay(&files, &known).inspect_err(|_| assert!(reach.is_err()))?;
             assert_eq!(reach.unwrap(), records(&replayed, known.clone()));
             self.tally.tails += replayed.tails.len();
             for logged in replayed.logs.values().flatten() {
@@ -220,7 +219,6 @@ impl World {
                 segment_bytes_max: 32 * 1024,
                 retry: Duration::from_millis(5),
             },
-            mutant: ActiveMutant::NONE,
         };
         let (merkle_trees, cores) =
             (self.tree.merkle_trees(), Cores { count: u16::try_from(count).unwrap(), salt: self.salt });

@@ -47,11 +47,11 @@ fn damage_at(files: &mut [SegmentFile], file: usize, offset: usize) {
 }
 
 fn records(files: &[SegmentFile], known: &Known) -> usize {
-    replay(files, known, ActiveMutant::NONE).unwrap().logs.values().map(Vec::len).sum()
+    replay(files, known).unwrap().logs.values().map(Vec::len).sum()
 }
 
 fn damage(files: &[SegmentFile]) -> Damage {
-    match replay(files, &Known::default(), ActiveMutant::NONE) {
+    match replay(files, &Known::default()) {
         Err(ReplayError::Damage(damage)) => damage,
         other => panic!("{other:?}"),
     }
@@ -64,7 +64,7 @@ fn all_segments_of_all_logs_are_read_in_any_order() {
     let mut files = written(log_id(1), 0, &[2, 2, 2, 2, 2, 2, 2]);
     files.extend(written(other, 10, &[3, 1]));
     files.reverse();
-    let replayed = replay(&files, &Known::default(), ActiveMutant::NONE).unwrap();
+    let replayed = replay(&files, &Known::default()).unwrap();
     let counts: Vec<_> = replayed.logs.values().map(Vec::len).collect();
     assert_eq!((counts, replayed.tails), (vec![14, 4], vec![]));
 }
@@ -79,7 +79,7 @@ fn records_that_the_tree_has_are_not_replayed() {
 
     let (key, value) = keyspace::closed_below_entry(5);
     known.learn(&key, &value).unwrap();
-    assert_eq!(replay(&files, &known, ActiveMutant::NONE), Ok(Replay::default()));
+    assert_eq!(replay(&files, &known), Ok(Replay::default()));
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn a_torn_last_write_is_a_tail_that_is_dropped_and_reported() {
     let (_, offset) = place_of_record(&files[0], 2 * BLOCK, 1);
     damage_at(&mut files, 0, offset + 20);
 
-    let replayed = replay(&files, &Known::default(), ActiveMutant::NONE).unwrap();
+    let replayed = replay(&files, &Known::default()).unwrap();
     assert_eq!(replayed.logs[&log_id(1)].len(), 3);
     let [tail] = replayed.tails[..] else {
         panic!("{:?}", replayed.tails);
@@ -128,7 +128,7 @@ fn a_segment_that_is_gone_is_damage() {
     let damage = damage(&files);
     assert_eq!((damage.missing, damage.synced), (AppendId(4), AppendId(6)));
     files.remove(0);
-    let lost = super::replay(&files, &Known::default(), ActiveMutant::NONE).unwrap_err().to_string();
+    let lost = super::replay(&files, &Known::default()).unwrap_err().to_string();
     assert!(lost.ends_with("its segment is missing"), "{lost}");
 }
 
@@ -158,7 +158,7 @@ fn records_of_an_earlier_life_are_never_valid() {
     bytes[..kept].copy_from_slice(&files[0].bytes[..kept]);
     files[0].bytes = bytes.into();
 
-    let replayed = replay(&files, &Known::default(), ActiveMutant::NONE).unwrap();
+    let replayed = replay(&files, &Known::default()).unwrap();
     let records = replayed.logs[&log_id(2)].len();
     assert!((1..12).contains(&records), "{records}");
     assert_eq!(replayed.tails[0].from, AppendId(records as u64 + 1));
@@ -183,7 +183,7 @@ fn a_log_of_a_later_format_is_refused_with_its_number() {
     let crc = crc32c::crc32c(&bytes[..64]).to_le_bytes();
     bytes[64..68].copy_from_slice(&crc);
     files[0].bytes = bytes.into();
-    let refused = replay(&files, &Known::default(), ActiveMutant::NONE).unwrap_err().to_string();
+    let refused = replay(&files, &Known::default()).unwrap_err().to_string();
     assert_eq!(
         refused,
         "00000000.seg has log format 9, and this version of sloop reads format 2: use the version that wrote it"
@@ -217,7 +217,7 @@ fn any_bytes_at_all_are_read_without_panic() {
                 files[file].bytes = bytes.into();
             }
         }
-        let _ = replay(&files, &Known::default(), ActiveMutant::NONE);
+        let _ = replay(&files, &Known::default());
     }
 }
 

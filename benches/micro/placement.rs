@@ -3,7 +3,7 @@
 use divan::{Bencher, black_box};
 use sloop_protocol::merkle::{Range, Tree};
 use sloop_protocol::ring::{Layout, LayoutRow, Wanted};
-use sloop_wire::limits::PARTITIONS;
+use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::ring::{Cores, Ring};
 use sloop_wire::types::{CoreId, NodeId};
 
@@ -12,8 +12,8 @@ use crate::samples::{key, siblings};
 /// Finds the partition and the core of a key.
 #[divan::bench]
 fn core_of_key(bencher: Bencher<'_, '_>) {
-    let (ring, cores, key) = (Ring::new(PARTITIONS), Cores { count: 7, salt: 42 }, key(17));
-    bencher.bench_local(|| -> CoreId { black_box(cores).of(ring.partition(black_box(&key))) });
+    let (ring, cores, key) = (Ring::new(DEFAULT_PARTITIONS), Cores { count: 7, salt: 42 }, key(17));
+    bencher.bench_local(|| -> CoreId { black_box(cores).core_of(ring.partition(black_box(&key))) });
 }
 
 /// Adds a key with this many siblings to its leaf, or removes it.
@@ -34,7 +34,7 @@ fn root(bencher: Bencher<'_, '_>, leaves: usize) {
 /// The rows of a cluster with this many zones.
 fn rows(nodes: u64, zones: u64) -> Vec<LayoutRow> {
     let row = |n: u64| LayoutRow {
-        node: NodeId::of(&format!("node-{n}")),
+        node: NodeId::from_name(&format!("node-{n}")),
         incarnation: n.into(),
         zone: format!("zone-{}", n % zones).into(),
         weight: 1,
@@ -46,7 +46,7 @@ const WANTED: Wanted = Wanted { n: 3, r: 2, w: 2 };
 
 fn cluster(nodes: u64, zones: u64) -> Layout {
     let first = rows(1, zones).remove(0);
-    Layout::founding(PARTITIONS, WANTED, first).next(rows(nodes, zones), WANTED)
+    Layout::founding(DEFAULT_PARTITIONS, WANTED, first).next(rows(nodes, zones), WANTED)
 }
 
 /// Computes the layout with one more node, for N = 3. The arguments are the numbers of nodes and zones.

@@ -12,11 +12,11 @@ use sloop_protocol::io::{Effect, Effects, Input};
 use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_store::{Engine, Lookup};
-use sloop_wire::limits::{DEADLINE_DEFAULT, PARTITIONS};
+use sloop_wire::limits::{DEFAULT_PARTITIONS, DEFAULT_TIMEOUT};
 use sloop_wire::message::{Answer, Call, Request};
 use sloop_wire::ring::Cores;
 use sloop_wire::types::{ActorId, CoreId, Instant, Key, Now, WallTime};
-use sloop_wire::{CallId, Frame, decode_call, encode_answer, encode_call};
+use sloop_wire::{CallId, Frame, decode_request, encode_request, encode_response};
 
 use crate::samples::{self, key};
 use crate::store::{LIFE, engine};
@@ -40,7 +40,7 @@ struct Node {
 impl Node {
     /// A node that holds all keys.
     fn new() -> Node {
-        let view = View::alone("node-a", Cores { count: 1, salt: 0 }, PARTITIONS);
+        let view = View::alone("node-a", Cores { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
         let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
         let (shard, responses) = (Shard::new(NOW.instant, config), BytesMut::new());
         let mut node = Node { shard, engine: engine(), effects: Effects::new(), responses };
@@ -54,11 +54,11 @@ impl Node {
     fn serve_batch(&mut self, frames: &[Bytes]) {
         self.responses.clear();
         for (id, frame) in (0..).zip(frames) {
-            let Call::One(request) = decode_call(Frame::owned(frame)).unwrap() else {
+            let Call::Single(request) = decode_request(Frame::owned(frame)).unwrap() else {
                 unreachable!("a single request")
             };
             let held = self.engine.held(request.key().unwrap());
-            let deadline = NOW.instant + DEADLINE_DEFAULT;
+            let deadline = NOW.instant + DEFAULT_TIMEOUT;
             self.feed(Input::Request { id: RequestId(id), request, held, deadline });
         }
         while let Some(write) = self.engine.next_write(|| LIFE) {
@@ -84,7 +84,7 @@ impl Node {
                 }
                 Effect::Append(append) => self.engine.append(append),
                 Effect::Reply { id, outcome } => {
-                    encode_answer(&mut self.responses, CallId(id.0), &Answer::One(outcome))
+                    encode_response(&mut self.responses, CallId(id.0), &Answer::Single(outcome))
                 }
                 other => unreachable!("a node alone needs no {other:?}"),
             }
@@ -95,7 +95,7 @@ impl Node {
 
 fn encoded(request: Request) -> Bytes {
     let mut out = BytesMut::new();
-    encode_call(&mut out, CallId(7), &Call::One(request)).unwrap();
+    encode_request(&mut out, CallId(7), &Call::Single(request)).unwrap();
     out.freeze()
 }
 

@@ -17,18 +17,18 @@ pub(crate) fn value(bytes: usize) -> Value {
 
 /// The options that the Rust client sends by default.
 fn terms() -> Terms {
-    Terms { deadline_ms: 4_500, sent: Some(Sent { at_ms: 1, begin_ms: 50 }), ..Terms::default() }
+    Terms { timeout_ms: 4_500, send_time: Some(Sent { sent_at_ms: 1, max_delay_ms: 50 }), ..Terms::default() }
 }
 
 /// A GET as the Rust client sends it.
 pub(crate) fn get(key: Key) -> Request {
-    Request::Get(Get { key, terms: terms(), after: None })
+    Request::Get(Get { key, options: terms(), after: None })
 }
 
 /// A PUT as the Rust client sends it. `count` makes its operation id unique.
 pub(crate) fn put(key: Key, bytes: usize, count: usize) -> Request {
     let operation = Some(OperationId::new(format!("5eed5eed5eed5eed-{count:x}")).unwrap());
-    Request::Put(Put { key, value: value(bytes), causality: Causality::Blind, operation, terms: terms() })
+    Request::Put(Put { key, value: value(bytes), mode: Causality::Blind, operation, options: terms() })
 }
 
 pub(crate) fn dot(actor: usize, counter: u64) -> Dot {

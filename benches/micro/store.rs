@@ -13,7 +13,7 @@ use sloop_store::wal::log::LogConfig;
 use sloop_store::wal::record::put_append;
 use sloop_store::wal::{Life, SegmentId, SpareSegment};
 use sloop_store::{Engine, EngineConfig, Lookup};
-use sloop_wire::limits::PARTITIONS;
+use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::CoreId;
 
@@ -50,7 +50,7 @@ pub(crate) fn engine() -> Engine {
         log_bytes_max: 64 * MIB,
         operations_max: 65_536,
         retry: Duration::from_secs(1),
-        ring: Ring::new(PARTITIONS),
+        ring: Ring::new(DEFAULT_PARTITIONS),
         seed: 7,
         log,
     };
@@ -120,7 +120,7 @@ fn lookup_in_cache(bencher: Bencher<'_, '_>) {
 /// Updates the Merkle tree for a write that replaces this many siblings.
 #[divan::bench(args = [0, 1, 8])]
 fn shift_and_apply(bencher: Bencher<'_, '_>, count: usize) {
-    let (ring, key, before) = (Ring::new(PARTITIONS), key(17), siblings(0..count, 256));
+    let (ring, key, before) = (Ring::new(DEFAULT_PARTITIONS), key(17), siblings(0..count, 256));
     let after = before.create(dot(1_000, 1), write(256, Supersedes::Held)).unwrap().set;
     let held = (count > 0).then_some(&before);
     let mut merkle_trees = MerkleTrees::default();

@@ -3,10 +3,10 @@
 use bytes::{Bytes, BytesMut};
 use divan::counter::{BytesCount, ItemsCount};
 use divan::{Bencher, black_box};
-use sloop_wire::frame::CALL_BYTES_MAX;
+use sloop_wire::frame::MAX_REQUEST_FRAME_BYTES;
 use sloop_wire::message::{Answer, Call, Found, Level, Reply, Sibling, Written};
 use sloop_wire::types::WallTime;
-use sloop_wire::{CallId, Frame, decode_answer, decode_call, encode_answer, encode_call, next_frame};
+use sloop_wire::{CallId, Frame, decode_request, decode_response, encode_request, encode_response, next_frame};
 
 use crate::samples::{self, VALUE_BYTES, dot, key, value};
 
@@ -16,47 +16,47 @@ const FRAMES: usize = 128;
 const WRITTEN_AT: WallTime = WallTime(1_728_000_000_000);
 const LEVEL: Level = Level {
     n: 1,
-    quorum: 1,
-    owners: 1,
+    required: 1,
+    replicas: 1,
     fallbacks: 0,
     hedged: false,
-    reduced: false,
-    stale_ms: Some(0),
-    unseen: false,
+    degraded: false,
+    staleness_ms: Some(0),
+    behind_context: false,
     saturated: false,
 };
 
 fn get() -> Call {
-    Call::One(samples::get(key(17)))
+    Call::Single(samples::get(key(17)))
 }
 
 fn put(bytes: usize) -> Call {
-    Call::One(samples::put(key(17), bytes, 1_000_000))
+    Call::Single(samples::put(key(17), bytes, 1_000_000))
 }
 
 fn found(bytes: usize) -> Answer {
     let mut sibling = Sibling::default();
     (sibling.dot, sibling.value, sibling.written_at) = (dot(0, 7), value(bytes), WRITTEN_AT);
     let context = Bytes::from_static(&[7; 37]);
-    Answer::One(Ok(Reply::Found(Found { siblings: vec![sibling], context, level: LEVEL, owners: vec![] })))
+    Answer::Single(Ok(Reply::Read(Found { siblings: vec![sibling], context, quorum: LEVEL, replica_names: vec![] })))
 }
 
 fn written() -> Answer {
     let mut written = Written::default();
     (written.dot, written.context, written.superseded) = (dot(0, 7), Bytes::from_static(&[7; 37]), [dot(0, 6)].into());
-    (written.written_at, written.level) = (WRITTEN_AT, LEVEL);
-    Answer::One(Ok(Reply::Written(written)))
+    (written.written_at, written.quorum) = (WRITTEN_AT, LEVEL);
+    Answer::Single(Ok(Reply::Write(written)))
 }
 
 fn encoded_call(call: &Call) -> Bytes {
     let mut out = BytesMut::new();
-    encode_call(&mut out, CallId(7), call).unwrap();
+    encode_request(&mut out, CallId(7), call).unwrap();
     out.freeze()
 }
 
 fn encoded_answer(answer: &Answer) -> Bytes {
     let mut out = BytesMut::new();
-    encode_answer(&mut out, CallId(7), answer);
+    encode_response(&mut out, CallId(7), answer);
     out.freeze()
 }
 
@@ -66,7 +66,7 @@ fn split_frames(bencher: Bencher<'_, '_>) {
     let read: Vec<u8> = (0..FRAMES).flat_map(|_| encoded_call(&put(256)).to_vec()).collect();
     let counted = bencher.counter(ItemsCount::new(FRAMES)).with_inputs(|| BytesMut::from(&read[..]));
     counted.bench_local_refs(|read| {
-        while let Some(id) = next_frame(read, CALL_BYTES_MAX, |frame| black_box(frame).id).unwrap() {
+        while let Some(id) = next_frame(read, MAX_REQUEST_FRAME_BYTES, |frame| black_box(frame).id).unwrap() {
             black_box(id);
         }
     });
@@ -76,7 +76,7 @@ fn split_frames(bencher: Bencher<'_, '_>) {
 #[divan::bench]
 fn decode_get(bencher: Bencher<'_, '_>) {
     let encoded = encoded_call(&get());
-    bencher.bench_local(|| decode_call(Frame::owned(black_box(&encoded))).unwrap());
+    bencher.bench_local(|| decode_request(Frame::owned(black_box(&encoded))).unwrap());
 }
 
 /// Decodes a write with this many bytes.
@@ -84,14 +84,14 @@ fn decode_get(bencher: Bencher<'_, '_>) {
 fn decode_put(bencher: Bencher<'_, '_>, bytes: usize) {
     let encoded = encoded_call(&put(bytes));
     let counted = bencher.counter(BytesCount::new(bytes));
-    counted.bench_local(|| decode_call(Frame::owned(black_box(&encoded))).unwrap());
+    counted.bench_local(|| decode_request(Frame::owned(black_box(&encoded))).unwrap());
 }
 
 /// Encodes a read, as a client does.
 #[divan::bench]
 fn encode_get(bencher: Bencher<'_, '_>) {
     let call = get();
-    bencher.with_inputs(|| BytesMut::with_capacity(256)).bench_local_refs(|out| encode_call(out, CallId(7), &call));
+    bencher.with_inputs(|| BytesMut::with_capacity(256)).bench_local_refs(|out| encode_request(out, CallId(7), &call));
 }
 
 /// Encodes a write with this many bytes, as a client does.
@@ -100,7 +100,7 @@ fn encode_put(bencher: Bencher<'_, '_>, bytes: usize) {
     let call = put(bytes);
     let out = || BytesMut::with_capacity(bytes + 256);
     let output = bencher.counter(BytesCount::new(bytes)).with_inputs(out);
-    output.bench_local_refs(|out| encode_call(out, CallId(7), &call));
+    output.bench_local_refs(|out| encode_request(out, CallId(7), &call));
 }
 
 /// Encodes the answer to a read, with a value of this many bytes.
@@ -109,14 +109,16 @@ fn encode_found(bencher: Bencher<'_, '_>, bytes: usize) {
     let answer = found(bytes);
     let out = || BytesMut::with_capacity(bytes + 256);
     let output = bencher.counter(BytesCount::new(bytes)).with_inputs(out);
-    output.bench_local_refs(|out| encode_answer(out, CallId(7), &answer));
+    output.bench_local_refs(|out| encode_response(out, CallId(7), &answer));
 }
 
 /// Encodes the answer to a write.
 #[divan::bench]
 fn encode_written(bencher: Bencher<'_, '_>) {
     let answer = written();
-    bencher.with_inputs(|| BytesMut::with_capacity(256)).bench_local_refs(|out| encode_answer(out, CallId(7), &answer));
+    bencher
+        .with_inputs(|| BytesMut::with_capacity(256))
+        .bench_local_refs(|out| encode_response(out, CallId(7), &answer));
 }
 
 /// Decodes the answer to a read, with a value of this many bytes, as a client does.
@@ -124,12 +126,12 @@ fn encode_written(bencher: Bencher<'_, '_>) {
 fn decode_found(bencher: Bencher<'_, '_>, bytes: usize) {
     let encoded = encoded_answer(&found(bytes));
     let counted = bencher.counter(BytesCount::new(bytes));
-    counted.bench_local(|| decode_answer(Frame::owned(black_box(&encoded))).unwrap());
+    counted.bench_local(|| decode_response(Frame::owned(black_box(&encoded))).unwrap());
 }
 
 /// Decodes the answer to a write, as a client does.
 #[divan::bench]
 fn decode_written(bencher: Bencher<'_, '_>) {
     let encoded = encoded_answer(&written());
-    bencher.bench_local(|| decode_answer(Frame::owned(black_box(&encoded))).unwrap());
+    bencher.bench_local(|| decode_response(Frame::owned(black_box(&encoded))).unwrap());
 }

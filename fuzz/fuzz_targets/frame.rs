@@ -9,9 +9,9 @@ use sloop_protocol::codec::peer::{
     PEER_BYTES_MAX, decode_peer_request, decode_peer_response, encode_misunderstood, encode_peer_request,
     encode_peer_response,
 };
-use sloop_wire::frame::{ANSWER_BYTES_MAX, CALL_BYTES_MAX, Frame};
+use sloop_wire::frame::{ANSWER_BYTES_MAX, MAX_REQUEST_FRAME_BYTES, Frame};
 use sloop_wire::handshake::decode_handshake_reply;
-use sloop_wire::{Handshake, decode_answer, decode_call, encode_answer, encode_call, frame_bytes, next_frame, peek};
+use sloop_wire::{Handshake, decode_response, decode_request, encode_response, encode_request, frame_bytes, next_frame, peek};
 
 fuzz_target!(|bytes: &[u8]| {
     let Some((&way, bytes)) = bytes.split_first() else { return };
@@ -20,7 +20,7 @@ fuzz_target!(|bytes: &[u8]| {
             let _ = decode_handshake_reply(bytes);
         }
         1 => handshake(bytes),
-        2 => frames(bytes, CALL_BYTES_MAX, call),
+        2 => frames(bytes, MAX_REQUEST_FRAME_BYTES, call),
         3 => {
             peek_all(bytes);
             frames(bytes, ANSWER_BYTES_MAX, answer);
@@ -59,25 +59,25 @@ fn frames(bytes: &[u8], max: usize, mut read: impl FnMut(Frame<'_>)) {
 
 fn call(frame: Frame<'_>) {
     let id = frame.id;
-    let Ok(call) = decode_call(frame) else { return };
+    let Ok(call) = decode_request(frame) else { return };
     let mut again = BytesMut::new();
-    if encode_call(&mut again, id, &call).is_ok() {
+    if encode_request(&mut again, id, &call).is_ok() {
         let again = again.freeze();
-        assert_eq!(frame_bytes(&again, CALL_BYTES_MAX).expect("we wrote it"), Some(again.len()));
-        assert_eq!(decode_call(Frame::borrowed(&again)).expect("we wrote it"), call);
-        assert_eq!(decode_call(Frame::owned(&again)).expect("we wrote it"), call);
+        assert_eq!(frame_bytes(&again, MAX_REQUEST_FRAME_BYTES).expect("we wrote it"), Some(again.len()));
+        assert_eq!(decode_request(Frame::borrowed(&again)).expect("we wrote it"), call);
+        assert_eq!(decode_request(Frame::owned(&again)).expect("we wrote it"), call);
     }
 }
 
 fn answer(frame: Frame<'_>) {
     let id = frame.id;
-    let Ok(answer) = decode_answer(frame) else { return };
+    let Ok(answer) = decode_response(frame) else { return };
     let mut again = BytesMut::new();
-    encode_answer(&mut again, id, &answer);
+    encode_response(&mut again, id, &answer);
     let again = again.freeze();
     assert_eq!(frame_bytes(&again, ANSWER_BYTES_MAX).expect("we wrote it"), Some(again.len()));
-    assert_eq!(decode_answer(Frame::borrowed(&again)).expect("we wrote it"), answer);
-    assert_eq!(decode_answer(Frame::owned(&again)).expect("we wrote it"), answer);
+    assert_eq!(decode_response(Frame::borrowed(&again)).expect("we wrote it"), answer);
+    assert_eq!(decode_response(Frame::owned(&again)).expect("we wrote it"), answer);
 }
 
 fn request(frame: Frame<'_>) {

@@ -15,7 +15,7 @@ use sloop_protocol::codec::peer_handshake::{Claim, decode_accepted, decode_chall
 use sloop_protocol::codec::proof::Secret;
 use sloop_protocol::ring::Layout;
 use sloop_wire::Reader;
-use sloop_wire::ring_map::{get_map, put_map};
+use sloop_wire::ring_map::{get_ring_map, put_ring_map};
 use sloop_wire::types::ClusterId;
 
 /// Bytes of the length before a message.
@@ -81,8 +81,8 @@ fn packet(bytes: &[u8]) {
 }
 
 fn map(bytes: &[u8]) {
-    let Ok(map) = get_map(&mut Reader::new(bytes)) else { return };
+    let Ok(map) = get_ring_map(&mut Reader::new(bytes)) else { return };
     let mut again = BytesMut::new();
-    put_map(&mut again, &map);
-    assert_eq!(get_map(&mut Reader::new(&again)).expect("we wrote it"), map);
+    put_ring_map(&mut again, &map);
+    assert_eq!(get_ring_map(&mut Reader::new(&again)).expect("we wrote it"), map);
 }

@@ -88,7 +88,7 @@ pub struct Level {
 
 impl From<message::Level> for Level {
     fn from(level: message::Level) -> Level {
-        let message::Level { n, quorum, owners, fallbacks, stale_ms, .. } = level;
+        let message::Level { n, required: quorum, replicas: owners, fallbacks, staleness_ms: stale_ms, .. } = level;
         Level { n, quorum, owners, fallbacks, stale_ms }
     }
 }

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use sloop_wire::handshake::TOKEN_BYTES_MAX;
+use sloop_wire::handshake::MAX_TOKEN_BYTES;
 
 /// The largest token file, in bytes: a token and a line ending, with room to report a mistake.
 const TOKEN_FILE_BYTES_MAX: u64 = 4 * 1_024;
@@ -59,8 +59,8 @@ pub(super) fn secret(text: &str) -> Result<Token, String> {
     let Some((index, invalid)) = text.char_indices().find(|(_, c)| !c.is_ascii_graphic()) else {
         return match text.len() {
             0 => Err("the secret is empty".to_owned()),
-            1..=TOKEN_BYTES_MAX => Ok(Token(text.to_owned())),
-            length => Err(format!("the secret has {length} characters, and at most {TOKEN_BYTES_MAX} are allowed")),
+            1..=MAX_TOKEN_BYTES => Ok(Token(text.to_owned())),
+            length => Err(format!("the secret has {length} characters, and at most {MAX_TOKEN_BYTES} are allowed")),
         };
     };
     let found = match invalid {

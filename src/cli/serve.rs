@@ -34,7 +34,7 @@ use sloop_runtime::start::config::NodeConfig;
 use sloop_runtime::start::node::Node;
 use sloop_runtime::storage::cluster;
 use sloop_runtime::storage::home::Founding;
-use sloop_wire::handshake::VERSIONS;
+use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use tokio::process::Command;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
@@ -416,7 +416,7 @@ fn wants(config: &Config, address: SocketAddr, web: SocketAddr, reload: &Reload)
         wanted: config.wanted,
         secret: reload.cluster_secret.subscribe(),
         tls: reload.tls.subscribe(),
-        versions: config.hidden.versions.unwrap_or(VERSIONS),
+        versions: config.hidden.versions.unwrap_or(SUPPORTED_VERSIONS),
     }
 }
 

@@ -93,7 +93,17 @@ pub(super) fn key_fields(key: &Key) -> Json {
 }
 
 pub(super) fn level_fields(level: Level) -> Json {
-    let Level { n, quorum, owners, fallbacks, hedged, reduced, stale_ms, unseen, saturated } = level;
+    let Level {
+        n,
+        required: quorum,
+        replicas: owners,
+        fallbacks,
+        hedged,
+        degraded: reduced,
+        staleness_ms: stale_ms,
+        behind_context: unseen,
+        saturated,
+    } = level;
     json!({
         "n": n, "quorum": quorum, "owners": owners, "fallbacks": fallbacks, "hedged": hedged, "reduced": reduced,
         "staleMs": stale_ms, "unseen": unseen, "saturated": saturated,

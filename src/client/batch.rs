@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sloop_wire::call::{BATCH_BYTES_MAX, SENT_BYTES, request_bytes};
-use sloop_wire::limits::BATCH_KEYS_MAX;
+use sloop_wire::call::{MAX_BATCH_BYTES, SEND_TIME_BYTES, request_bytes};
+use sloop_wire::limits::MAX_BATCH_KEYS;
 use sloop_wire::message::{Answer, Call, Failure, Outcome, Reply, Request, Written};
 use sloop_wire::types::NodeId;
 use tokio::task::JoinSet;
@@ -95,9 +95,9 @@ impl Client {
 
     async fn request_batch(&self, batch: Vec<Request>) -> Result<Vec<Outcome>> {
         let count = batch.len();
-        match self.call(Call::Many(batch)).await? {
-            Answer::Many(outcomes) if outcomes.len() == count => Ok(outcomes),
-            Answer::One(Err(failure)) => Err(failure.into()),
+        match self.call(Call::Batch(batch)).await? {
+            Answer::Batch(outcomes) if outcomes.len() == count => Ok(outcomes),
+            Answer::Single(Err(failure)) => Err(failure.into()),
             other => Err(Error::unexpected("a batch", &other)),
         }
     }
@@ -120,11 +120,11 @@ fn batches(requests: Vec<Request>) -> Vec<Vec<Request>> {
     let mut room = 0;
     for request in requests {
         // The client adds the time of sending to each request.
-        let bytes = request_bytes(&request) + SENT_BYTES;
+        let bytes = request_bytes(&request) + SEND_TIME_BYTES;
         match batches.last_mut() {
-            Some(batch) if bytes <= room && batch.len() < BATCH_KEYS_MAX => batch.push(request),
+            Some(batch) if bytes <= room && batch.len() < MAX_BATCH_KEYS => batch.push(request),
             _ => {
-                room = BATCH_BYTES_MAX;
+                room = MAX_BATCH_BYTES;
                 batches.push(vec![request]);
             }
         }
@@ -137,7 +137,7 @@ fn batches(requests: Vec<Request>) -> Vec<Vec<Request>> {
 mod tests {
     use bytes::BytesMut;
     use sloop_wire::CallId;
-    use sloop_wire::call::encode_call;
+    use sloop_wire::call::encode_request;
     use sloop_wire::message::{Causality, Put, Sent, Terms};
     use sloop_wire::types::{Key, Value};
 
@@ -149,14 +149,20 @@ mod tests {
         let put = |number: u32| Put {
             key: Key::new(number.to_be_bytes()).unwrap(),
             value: value.clone(),
-            causality: Causality::Blind,
+            mode: Causality::Blind,
             operation: None,
-            terms: Terms::default(),
+            options: Terms::default(),
         };
         for mut batch in batches((0..2_000).map(|number| Request::Put(put(number))).collect()) {
-            batch.iter_mut().for_each(|one| one.terms_mut().unwrap().sent = Some(Sent { at_ms: 1, begin_ms: 1 }));
+            batch
+                .iter_mut()
+                .for_each(|one| one.options_mut().unwrap().send_time = Some(Sent { sent_at_ms: 1, max_delay_ms: 1 }));
             let count = batch.len();
-            assert_eq!(encode_call(&mut BytesMut::new(), CallId(1), &Call::Many(batch)), Ok(()), "{count} requests");
+            assert_eq!(
+                encode_request(&mut BytesMut::new(), CallId(1), &Call::Batch(batch)),
+                Ok(()),
+                "{count} requests"
+            );
         }
     }
 }

@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use sloop_wire::frame::ANSWER_BYTES_MAX;
+use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::{
-    Features, HANDSHAKE_REPLY_BYTES_MAX, Handshake, Kind, VERSIONS, Welcome, decode_handshake_reply,
+    Features, Handshake, Kind, MAX_HANDSHAKE_REPLY_BYTES, SUPPORTED_VERSIONS, Welcome, decode_handshake_reply,
 };
 use sloop_wire::message::{Answer, Call, Failure};
 use sloop_wire::types::{ClusterId, CoreId, NodeId};
-use sloop_wire::{CallId, Frame, WireError, decode_answer, encode_call, next_frame, reserve_rest};
+use sloop_wire::{CallId, Frame, WireError, decode_response, encode_request, next_frame, reserve_frame};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
@@ -183,7 +183,7 @@ async fn shake_hands(options: &Options, node: &str, address: SocketAddr, core: O
     SockRef::from(&socket).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;
     let mut stream = transport::open(options, node, socket).await?;
     let handshake = Handshake {
-        versions: VERSIONS,
+        versions: SUPPORTED_VERSIONS,
         features: Features::default(),
         kind: Kind::Client,
         core,
@@ -193,7 +193,7 @@ async fn shake_hands(options: &Options, node: &str, address: SocketAddr, core: O
     handshake.encode(&mut out);
     stream.write_all(&out).await?;
     stream.flush().await?;
-    let mut read = BytesMut::with_capacity(HANDSHAKE_REPLY_BYTES_MAX);
+    let mut read = BytesMut::with_capacity(MAX_HANDSHAKE_REPLY_BYTES);
     loop {
         if let Some((handshake_reply, taken)) = decode_handshake_reply(&read).map_err(invalid)? {
             let behind = BytesMut::from(&read[taken..]);
@@ -213,7 +213,7 @@ impl Connection {
 
     /// The node and core of this connection.
     pub(super) fn target(&self) -> Target {
-        Target { node: NodeId::of(&self.welcome.node), core: self.welcome.core }
+        Target { node: NodeId::from_name(&self.welcome.node), core: self.welcome.core }
     }
 
     /// Sends calls and receives responses, until no client uses the connection any more, or the connection breaks.
@@ -244,7 +244,7 @@ impl Connection {
                     return Err(io::Error::other(Failure::Stopping));
                 }
             }
-            reserve_rest(&mut self.read, ANSWER_BYTES_MAX).map_err(invalid)?;
+            reserve_frame(&mut self.read, MAX_RESPONSE_FRAME_BYTES).map_err(invalid)?;
             if self.read.capacity() == self.read.len() {
                 self.read.reserve(READ_BYTES);
             }
@@ -298,7 +298,7 @@ impl Connection {
             self.received_at = Instant::now();
         }
         let id = CallId(self.last.0 + 1);
-        match encode_call(&mut self.unwritten, id, &call) {
+        match encode_request(&mut self.unwritten, id, &call) {
             Ok(()) => {
                 self.last = id;
                 self.pending.insert(id, Pending { gone_at: ends + SILENCE_MAX, answer });
@@ -310,10 +310,10 @@ impl Connection {
     fn read_responses(&mut self) -> io::Result<()> {
         self.received_at = Instant::now();
         self.remote.is_quiet.store(false, Ordering::Relaxed);
-        let read = |frame: Frame<'_>| (frame.id, decode_answer(frame));
-        while let Some((id, answer)) = next_frame(&mut self.read, ANSWER_BYTES_MAX, read).map_err(invalid)? {
+        let read = |frame: Frame<'_>| (frame.id, decode_response(frame));
+        while let Some((id, answer)) = next_frame(&mut self.read, MAX_RESPONSE_FRAME_BYTES, read).map_err(invalid)? {
             let answer = answer.map_err(invalid)?;
-            if let Answer::One(Err(failure)) = &answer {
+            if let Answer::Single(Err(failure)) = &answer {
                 self.leaving |= *failure == Failure::Stopping;
                 if id == CallId::NONE {
                     return Err(io::Error::other(failure.clone()));
@@ -345,7 +345,7 @@ impl Connection {
         if self.may_take() {
             let (answer, _) = oneshot::channel();
             self.last = CallId(self.last.0 + 1);
-            encode_call(&mut self.unwritten, self.last, &Call::Ping).expect("a ping fits in any frame");
+            encode_request(&mut self.unwritten, self.last, &Call::Ping).expect("a ping fits in any frame");
             self.pending.insert(self.last, Pending { gone_at: Instant::now() + PING_MAX, answer });
         }
     }

@@ -143,7 +143,7 @@ impl Client {
         // Calls without a key use this connection.
         let home = self.shared.links.borrow().home.map_or(NodeId(0), |home| home.node);
         match answer {
-            Answer::Ring(map) if map.owners.is_some() => Ok(Map::of(map, home, None).expect("the owners were sent")),
+            Answer::Ring(map) if map.replicas.is_some() => Ok(Map::of(map, home, None).expect("the owners were sent")),
             other => Err(Error::unexpected("a ring request", &other)),
         }
     }
@@ -160,14 +160,14 @@ impl Client {
         let nodes = vec![node.address.to_string()];
         let options = Options { nodes, core: None, routing: false, ..self.shared.options.clone() };
         let client = options.connect().await?;
-        let is_it = client.shared.links.borrow().home.is_some_and(|home| home.node == node.node);
+        let is_it = client.shared.links.borrow().home.is_some_and(|home| home.node == node.id);
         if is_it { Ok(client) } else { Err(failed("another node responds at its address")) }
     }
 
     /// Sends a request, and waits for its reply.
     pub(super) async fn request(&self, request: Request) -> Result<Reply> {
-        match self.call(Call::One(self.named(request))).await? {
-            Answer::One(outcome) => Ok(outcome?),
+        match self.call(Call::Single(self.named(request))).await? {
+            Answer::Single(outcome) => Ok(outcome?),
             other => Err(Error::unexpected("a request", &other)),
         }
     }

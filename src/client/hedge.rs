@@ -164,13 +164,13 @@ impl Hedges {
             known.nodes.on_linked(node);
             return answer;
         };
-        let is_read = matches!(response, Answer::One(Ok(Reply::Found(_))));
+        let is_read = matches!(response, Answer::Single(Ok(Reply::Read(_))));
         known.nodes.on_response(peer(node), is_read.then(|| sent.elapsed()));
-        if !matches!(response, Answer::One(Err(_))) {
+        if !matches!(response, Answer::Single(Err(_))) {
             known.budget.on_success();
         }
-        if let Answer::One(Ok(reply)) = response
-            && reply.level_mut().is_some_and(|level| level.saturated)
+        if let Answer::Single(Ok(reply)) = response
+            && reply.quorum_mut().is_some_and(|level| level.saturated)
         {
             known.nodes.on_saturated(peer(node), now);
         }
@@ -205,12 +205,12 @@ impl Known {
         let late = self.nodes.hedge_after(owners.iter().map(|owner| peer(*owner)));
         let hedge_after = match call {
             // The second node needs time, too.
-            Call::One(Request::Get(get)) => {
-                let deadline = Some(get.terms.deadline_ms).filter(|deadline_ms| 0 < *deadline_ms);
+            Call::Single(Request::Get(get)) => {
+                let deadline = Some(get.options.timeout_ms).filter(|deadline_ms| 0 < *deadline_ms);
                 let half = deadline.map_or(Duration::MAX, |deadline_ms| Duration::from_millis(deadline_ms.into()) / 2);
                 Some(half.min(2 * late))
             }
-            Call::One(request) if request.operation().is_some() => Some(WRITE_HEDGE_AFTER.max(4 * late)),
+            Call::Single(request) if request.operation().is_some() => Some(WRITE_HEDGE_AFTER.max(4 * late)),
             _ => None,
         };
         let mut avoided = owners.clone();
@@ -235,9 +235,9 @@ fn peer(node: NodeId) -> (NodeId, CoreId) {
 /// The answer to a call that two nodes got. If one of them refuses a conditional write, the other may have done it.
 fn hedged(mut answer: Result<Answer>) -> Result<Answer> {
     match &mut answer {
-        Ok(Answer::One(Err(Failure::GuardRefused { is_retry, .. }))) => *is_retry = true,
-        Ok(Answer::One(Ok(reply))) => {
-            if let Some(level) = reply.level_mut() {
+        Ok(Answer::Single(Err(Failure::GuardRefused { is_retry, .. }))) => *is_retry = true,
+        Ok(Answer::Single(Ok(reply))) => {
+            if let Some(level) = reply.quorum_mut() {
                 level.hedged = true;
             }
         }
@@ -250,7 +250,7 @@ fn hedged(mut answer: Result<Answer>) -> Result<Answer> {
 fn is_final(answer: &Result<Answer>) -> bool {
     match answer {
         Err(Error::Connection { .. }) => false,
-        Ok(Answer::One(Err(failure))) => !is_unmet(failure) && !failure.is_of_one_node(),
+        Ok(Answer::Single(Err(failure))) => !is_unmet(failure) && !failure.is_node_local(),
         _ => true,
     }
 }
@@ -261,7 +261,7 @@ fn of_both(is_write: bool, earlier: Result<Answer>, later: Result<Answer>) -> Re
     let later = hedged(later);
     let doubt = |answer: &Result<Answer>| match answer {
         Err(error) => Some(error.may_have_written()),
-        Ok(Answer::One(Err(failure))) => Some(failure.may_have_written()),
+        Ok(Answer::Single(Err(failure))) => Some(failure.may_have_written()),
         Ok(_) => None,
     };
     if is_write && doubt(&earlier) == Some(true) && doubt(&later) == Some(false) { earlier } else { later }
@@ -291,7 +291,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_hedged_write_that_one_node_may_have_done_does_not_fail_as_if_nothing_was_written() {
-        let overloaded = || async { Ok(Answer::One(Err(Failure::overloaded()))) };
+        let overloaded = || async { Ok(Answer::Single(Err(Failure::overloaded()))) };
         let lost = || async { Err(Error::gone(true)) };
         for is_first_lost in [true, false] {
             let hedges = Hedges::new(100);
@@ -326,8 +326,8 @@ mod tests {
         let mut known = Known::new(2);
         let hedge_after = |known: &mut Known, deadline_ms| {
             let mut get = Get::new(Key::new("a").unwrap());
-            get.terms.deadline_ms = deadline_ms;
-            known.plan(&Call::One(Request::Get(get)), [A, B].into_iter().collect(), Micros(7)).hedge_after.unwrap()
+            get.options.timeout_ms = deadline_ms;
+            known.plan(&Call::Single(Request::Get(get)), [A, B].into_iter().collect(), Micros(7)).hedge_after.unwrap()
         };
         assert_eq!(hedge_after(&mut known, 20), Duration::from_millis(10));
         assert_eq!([0, 1_000].map(|deadline_ms| hedge_after(&mut known, deadline_ms)), [2 * HEDGE_AFTER; 2]);
@@ -336,7 +336,7 @@ mod tests {
     #[test]
     fn a_silent_node_is_probed_by_time_and_used_again_once_it_responds() {
         let mut known = Known::new(2);
-        let get = Call::One(Request::Get(Get::new(Key::new("a").unwrap())));
+        let get = Call::Single(Request::Get(Get::new(Key::new("a").unwrap())));
         let plan = |known: &mut Known, now| known.plan(&get, [A, B].into_iter().collect(), now);
         let sent = Micros(7);
         known.nodes.on_request(peer(A), sent);

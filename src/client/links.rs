@@ -102,13 +102,13 @@ impl Links {
     /// same owner. `None` if the call is about one node, or if the ring is not known.
     fn subject(&self, call: &Call) -> Option<(&Map, Partition, bool)> {
         let (request, is_alone) = match call {
-            Call::One(Request::Siblings(_)) | Call::Ping | Call::Info | Call::Ring { .. } => return None,
-            Call::One(request) => (request, true),
-            Call::Many(requests) => (requests.first()?, false),
+            Call::Single(Request::Siblings(_)) | Call::Ping | Call::Info | Call::Ring { .. } => return None,
+            Call::Single(request) => (request, true),
+            Call::Batch(requests) => (requests.first()?, false),
         };
         let map = self.map.as_deref()?;
         let partition = request.partition(map.ring);
-        map.ring.has(partition).then_some((map, partition, is_alone))
+        map.ring.contains(partition).then_some((map, partition, is_alone))
     }
 
     /// The owner that a request of a batch is sent to, if the ring is known.
@@ -156,15 +156,21 @@ mod tests {
     /// The same ring, as a node reports it to a client with an older one.
     fn map_of(from: NodeId, before: Option<&Map>, is_up: impl Fn(u64) -> bool) -> Map {
         let node = |node| RingNode {
-            node: NodeId(node),
+            id: NodeId(node),
             name: String::new(),
             address: ([127, 0, 0, 1], 7_600).into(),
-            cores: Cores { count: 2, salt: 7 },
+            shard_map: Cores { count: 2, salt: 7 },
             is_up: is_up(node),
         };
         let owners = Some(vec![1, 2, 3]);
         let nodes = (0..5).map(node).collect();
-        let reported = RingMap { stamp: LayoutStamp::default(), partitions: 1, copies: 3, nodes, owners };
+        let reported = RingMap {
+            layout_id: LayoutStamp::default(),
+            partitions: 1,
+            replication_factor: 3,
+            nodes,
+            replicas: owners,
+        };
         Map::of(reported, from, before).unwrap()
     }
 
@@ -181,7 +187,7 @@ mod tests {
     }
 
     fn get() -> Call {
-        Call::One(Request::Get(Get::new(Key::new("a").unwrap())))
+        Call::Single(Request::Get(Get::new(Key::new("a").unwrap())))
     }
 
     /// The node of the route, and the connection that the driver should open.

@@ -3,10 +3,10 @@
 use std::panic::resume_unwind;
 
 use bytes::Bytes;
-use sloop_wire::call::PAGE_LIMIT_MAX;
+use sloop_wire::call::MAX_PAGE_LIMIT;
 use sloop_wire::message::{Failure, Keys, Page, Reply, Request, Terms};
 use sloop_wire::ring::{Partition, Ring};
-use sloop_wire::types::{Key, tag};
+use sloop_wire::types::{Key, hash_tag};
 use sloop_wire::walk::{Cursor, Walk};
 use tokio::task::JoinSet;
 
@@ -100,8 +100,8 @@ impl Listing {
         let pages = self.pages.as_mut().expect("they are there now");
         let (prefix, terms) = (self.prefix.clone(), Terms { quorum: self.quorum, ..Terms::default() });
         // All keys of a tag come in one request, if a page can have so many.
-        let limit = if tag(&prefix).is_some() { PAGE_LIMIT_MAX } else { PAGE_KEYS };
-        let request = Keys { partition: Partition(0), prefix, after: None, limit, terms };
+        let limit = if hash_tag(&prefix).is_some() { MAX_PAGE_LIMIT } else { PAGE_KEYS };
+        let request = Keys { partition: Partition(0), prefix, after: None, limit, options: terms };
         pages.next(&self.client, &request).await
     }
 
@@ -161,7 +161,7 @@ impl Pages {
 }
 
 async fn read(client: &Client, keys: Keys) -> Result<Page> {
-    match client.request(Request::Keys(keys)).await? {
+    match client.request(Request::ListKeys(keys)).await? {
         Reply::Keys(page) => Ok(page),
         other => Err(Error::unexpected("a listing", &other)),
     }

@@ -28,8 +28,8 @@ impl Map {
     /// The ring as `from` reports it. If the report has no owners, they are those of `before`. `None` if `before` has
     /// another layout.
     pub(super) fn of(reported: RingMap, from: NodeId, before: Option<&Map>) -> Option<Map> {
-        let known = || before.filter(|before| before.stamp == reported.stamp).map(|before| before.owners.clone());
-        let owners = reported.owners.or_else(known)?;
+        let known = || before.filter(|before| before.stamp == reported.layout_id).map(|before| before.owners.clone());
+        let owners = reported.replicas.or_else(known)?;
         let mut nodes = reported.nodes;
         // A node that sees most nodes as down is probably disconnected itself. If it sees half of them as down, both
         // are possible.
@@ -37,11 +37,11 @@ impl Map {
         if 2 * up <= all {
             let was_up = |node| before.and_then(|before| before.node(node)).is_none_or(|node| node.is_up);
             for node in &mut nodes {
-                node.is_up = if node.node == from { 2 * up == all } else { was_up(node.node) };
+                node.is_up = if node.id == from { 2 * up == all } else { was_up(node.id) };
             }
         }
         let ring = Ring::new(reported.partitions);
-        Some(Map { stamp: reported.stamp, ring, copies: reported.copies.into(), nodes, owners })
+        Some(Map { stamp: reported.layout_id, ring, copies: reported.replication_factor.into(), nodes, owners })
     }
 
     /// The owners of a partition with their cores, in the order of the preference list.
@@ -49,7 +49,7 @@ impl Map {
         let first = usize::from(partition.0) * self.copies;
         self.owners[first..first + self.copies].iter().map(move |row| {
             let node = &self.nodes[usize::from(*row)];
-            Target { node: node.node, core: node.cores.of(partition) }
+            Target { node: node.id, core: node.shard_map.core_of(partition) }
         })
     }
 
@@ -66,7 +66,7 @@ impl Map {
     }
 
     pub(super) fn node(&self, node: NodeId) -> Option<&RingNode> {
-        self.nodes.iter().find(|known| known.node == node)
+        self.nodes.iter().find(|known| known.id == node)
     }
 }
 

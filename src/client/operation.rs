@@ -54,14 +54,20 @@ impl Client {
     /// [`Client::update`].
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Operation<Written> {
         let (causality, operation, terms) = (Causality::Blind, None, Terms::default());
-        let put = |key| Ok(Request::Put(Put { key, value: Value::new(value)?, causality, operation, terms }));
+        let put =
+            |key| Ok(Request::Put(Put { key, value: Value::new(value)?, mode: causality, operation, options: terms }));
         Operation::new(self, key, put, written)
     }
 
     /// Deletes all values that the owners of the key have. Deleting an absent key succeeds.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Operation<Written> {
         let (causality, operation, terms) = (Causality::Blind, None, Terms::default());
-        Operation::new(self, key, |key| Ok(Request::Delete(Delete { key, causality, operation, terms })), written)
+        Operation::new(
+            self,
+            key,
+            |key| Ok(Request::Delete(Delete { key, mode: causality, operation, options: terms })),
+            written,
+        )
     }
 }
 
@@ -90,12 +96,12 @@ impl<T> Operation<T> {
     /// [`Options::deadline`](super::Options::deadline). Less than 1 ms counts as 1 ms.
     pub fn deadline(self, time: Duration) -> Operation<T> {
         let deadline_ms = u32::try_from(time.as_millis()).unwrap_or(u32::MAX).max(1);
-        self.with_terms(|terms| terms.deadline_ms = deadline_ms)
+        self.with_terms(|terms| terms.timeout_ms = deadline_ms)
     }
 
     fn with_terms(self, change: impl FnOnce(&mut Terms)) -> Operation<T> {
         self.with(|request| {
-            if let Some(terms) = request.terms_mut() {
+            if let Some(terms) = request.options_mut() {
                 change(terms);
             }
         })
@@ -155,26 +161,26 @@ impl Entry {
 
     /// How many copies have responded.
     pub fn level(&self) -> Level {
-        self.found.level
+        self.found.quorum
     }
 
     /// The names of the owners that have responded, if the read asked for [`names`](super::Operation::names).
     pub fn owners(&self) -> &[String] {
-        &self.found.owners
+        &self.found.replica_names
     }
 }
 
 impl Operation<Entry> {
     /// Asks which owners respond to a read. [`Entry::owners`] has their names.
     pub fn names(self) -> Operation<Entry> {
-        self.with_terms(|terms| terms.names = true)
+        self.with_terms(|terms| terms.replica_names = true)
     }
 
     /// Accepts a read that is at most this stale, if the quorum does not respond in time. [`Entry::level`] says how
     /// stale the read can be. [`Duration::MAX`] accepts everything.
     pub fn staleness(self, most: Duration) -> Operation<Entry> {
         let stale_ms = u32::try_from(most.as_millis()).unwrap_or(Terms::ANY_STALENESS);
-        self.with_terms(|terms| terms.stale_ms = Some(stale_ms))
+        self.with_terms(|terms| terms.max_staleness_ms = Some(stale_ms))
     }
 
     /// Shows everything that an earlier [`Entry`] or [`Written`] of this key has seen, or what replaced it. So a client
@@ -208,7 +214,8 @@ impl Operation<Written> {
     /// [`Causality::Sibling`] replaces nothing.
     pub fn context(self, context: impl Into<Causality>) -> Operation<Written> {
         self.with(|request| {
-            if let Request::Put(Put { causality, .. }) | Request::Delete(Delete { causality, .. }) = request {
+            if let Request::Put(Put { mode: causality, .. }) | Request::Delete(Delete { mode: causality, .. }) = request
+            {
                 *causality = context.into();
             }
         })
@@ -279,7 +286,7 @@ impl<T: 'static> IntoFuture for Operation<T> {
 /// The result of a get.
 fn found(key: Key, reply: Reply) -> Result<Entry> {
     match reply {
-        Reply::Found(found) => Ok(Entry::new(key, found)),
+        Reply::Read(found) => Ok(Entry::new(key, found)),
         other => Err(Error::unexpected("a get", &other)),
     }
 }
@@ -287,7 +294,7 @@ fn found(key: Key, reply: Reply) -> Result<Entry> {
 /// The result of a put or delete.
 fn written(_: Key, reply: Reply) -> Result<Written> {
     match reply {
-        Reply::Written(written) => Ok(written),
+        Reply::Write(written) => Ok(written),
         other => Err(Error::unexpected("a write", &other)),
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 #[cfg(feature = "tls")]
 use sloop_tls::Trust;
 use sloop_wire::handshake::Token;
-use sloop_wire::limits::DEADLINE_DEFAULT;
+use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::types::{ClusterId, CoreId};
 
 use super::error::Result;
@@ -74,7 +74,7 @@ impl Options {
             core: None,
             routing: true,
             ring_interval: Duration::from_secs(3),
-            deadline: DEADLINE_DEFAULT,
+            deadline: DEFAULT_TIMEOUT,
             connect_timeout: Duration::from_secs(2),
             operation_ids: true,
             hedge_percent: 2,

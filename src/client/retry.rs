@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_hedging::HEDGE_AFTER;
-use sloop_wire::limits::DEADLINE_MAX;
+use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{Answer, Call, Failure, Get, Request, Sent};
 use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
@@ -47,7 +47,7 @@ impl Client {
         let mut doubt = None;
         loop {
             let error = match self.once(&call, &mut tries).await {
-                Ok(Answer::One(Err(failure))) => Error::Failure(failure),
+                Ok(Answer::Single(Err(failure))) => Error::Failure(failure),
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
             };
@@ -100,7 +100,7 @@ impl Client {
         }
         let begin = begin(call, hedge_after, links.owners(call).nth(1).is_some());
         let again = |is_retry, begin: Option<Duration>| {
-            let sent = is_dated.then(|| Sent { at_ms: hedges.clock_ms(), begin_ms: begin.map_or(0, millis) });
+            let sent = is_dated.then(|| Sent { sent_at_ms: hedges.clock_ms(), max_delay_ms: begin.map_or(0, millis) });
             with_terms(call.clone(), ends - Instant::now(), is_retry, sent)
         };
         let (node, first) = self.send(&links, again(is_retry, begin), ends, &[&tried[..], &avoided].concat());
@@ -122,8 +122,8 @@ impl Client {
         let raced = timeout_at(ends, hedges.race(call.is_write(), hedge_after, node, first, second)).await;
         let (answered, is_hedged) = raced.unwrap_or((late, true));
         let is_of_this_node = match &answered {
-            Err(Error::Connection { .. }) | Ok(Answer::One(Err(Failure::Stopping))) => true,
-            Ok(Answer::One(Err(failure))) => is_unmet(failure),
+            Err(Error::Connection { .. }) | Ok(Answer::Single(Err(Failure::Stopping))) => true,
+            Ok(Answer::Single(Err(failure))) => is_unmet(failure),
             _ => false,
         };
         tries.tried.extend(is_of_this_node.then_some(node));
@@ -135,10 +135,10 @@ impl Client {
     fn probe(&self, links: &Links, call: &Call, node: NodeId, late: Duration) {
         let Some(key) = call.keys().next() else { return };
         let Some(link) = links.to_node(node, key) else { return self.shared.hedges.forget(node) };
-        let get = Call::One(Request::Get(Get::new(key.clone())));
+        let get = Call::Single(Request::Get(Get::new(key.clone())));
         let (answer, received) = oneshot::channel();
         let ends = Instant::now() + PROBE_MAX;
-        let sent = Sent { at_ms: self.shared.hedges.clock_ms(), begin_ms: millis(SILENT_AFTER) };
+        let sent = Sent { sent_at_ms: self.shared.hedges.clock_ms(), max_delay_ms: millis(SILENT_AFTER) };
         let job = Job { call: with_terms(get, PROBE_MAX, false, Some(sent)), ends, answer };
         if link.jobs.try_send(job).is_err() {
             // The queue is full. The next probe comes soon.
@@ -178,9 +178,9 @@ impl Client {
 
     /// Time that the call has: its own deadline if it names one.
     fn time(&self, call: &Call) -> Duration {
-        let own = call.requests().first().map_or(0, |request| request.terms().deadline_ms);
+        let own = call.requests().first().map_or(0, |request| request.options().timeout_ms);
         let time = if own == 0 { self.shared.options.deadline } else { Duration::from_millis(own.into()) };
-        time.min(DEADLINE_MAX)
+        time.min(MAX_TIMEOUT)
     }
 
     /// A random pause between `pause` and twice as much, so that clients that failed together do not retry together.
@@ -194,7 +194,7 @@ impl Client {
 /// would only cost that node and its peers something after a pause.
 fn begin(call: &Call, hedge_after: Option<Duration>, has_other_owners: bool) -> Option<Duration> {
     match call {
-        Call::One(request) if request.is_write() => hedge_after,
+        Call::Single(request) if request.is_write() => hedge_after,
         _ => hedge_after.filter(|_| has_other_owners).map(|late| late.max(SILENT_AFTER)),
     }
 }
@@ -227,15 +227,15 @@ fn with_terms(mut call: Call, left: Duration, is_retry: bool, sent: Option<Sent>
     let deadline_ms = u32::try_from(left.as_millis() * 9 / 10).expect("no longer than DEADLINE_MAX");
     let set = |request: &mut Request| {
         let is_write = request.is_write();
-        if let Some(terms) = request.terms_mut() {
-            terms.deadline_ms = deadline_ms.max(1);
+        if let Some(terms) = request.options_mut() {
+            terms.timeout_ms = deadline_ms.max(1);
             terms.retry |= is_retry && is_write;
-            terms.sent = sent;
+            terms.send_time = sent;
         }
     };
     match &mut call {
-        Call::One(request) => set(request),
-        Call::Many(requests) => requests.iter_mut().for_each(set),
+        Call::Single(request) => set(request),
+        Call::Batch(requests) => requests.iter_mut().for_each(set),
         Call::Ping | Call::Info | Call::Ring { .. } => {}
     }
     call

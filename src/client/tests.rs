@@ -66,7 +66,7 @@ async fn what_is_put_is_got_and_what_is_deleted_is_gone() {
     let deleted = client.delete("a").await.unwrap();
     assert_eq!(deleted.superseded[..], [again.dot]);
     assert!(client.get("a").await.unwrap().is_absent());
-    let copies = client.siblings("a").await.unwrap().copies;
+    let copies = client.siblings("a").await.unwrap().versions;
     assert_eq!((copies.len(), copies[0].value.is_none()), (1, true), "the tombstone shows among the copies");
 }
 

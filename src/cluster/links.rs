@@ -40,7 +40,7 @@ pub(super) struct Links {
 impl Network {
     /// Adds a node, which sends gossip from this place.
     pub(super) fn links(&self, name: &str, place: Place) -> Links {
-        let to = NodeId::of(name);
+        let to = NodeId::from_name(name);
         self.0.send_modify(|state| {
             state.nodes.insert(place.node(), to);
         });
@@ -49,13 +49,13 @@ impl Network {
 
     /// Cuts the link from one node to another. Several cuts of a link add up.
     pub fn cut(&self, from: &str, to: &str, cut: Cut) {
-        let link = (NodeId::of(from), NodeId::of(to));
+        let link = (NodeId::from_name(from), NodeId::from_name(to));
         self.0.send_modify(|state| state.cuts.entry(link).or_default().push(cut));
     }
 
     /// Removes one such cut.
     pub fn heal(&self, from: &str, to: &str, cut: Cut) {
-        let link = (NodeId::of(from), NodeId::of(to));
+        let link = (NodeId::from_name(from), NodeId::from_name(to));
         self.0.send_modify(|state| {
             let Some(cuts) = state.cuts.get_mut(&link) else { return };
             if let Some(at) = cuts.iter().position(|one| *one == cut) {

@@ -186,7 +186,7 @@ impl Worker {
         let answer = write.await;
         let took = call.begun.elapsed();
         let written = self.answered(&call, answer)?;
-        let Written { dot, superseded, level, remembered, incomplete, .. } = &written;
+        let Written { dot, superseded, quorum: level, deduplicated: remembered, incomplete, .. } = &written;
         let retried =
             *remembered || *incomplete || RETRY_AFTER < took || call.did_connections_break || self.connections_break();
         // If another write has replaced the version already, the response has no dot. The checker then finds the write

@@ -20,9 +20,9 @@ use sloop_runtime::clients::slots::{Slot, Slots};
 use sloop_runtime::fair::Tenant;
 use sloop_runtime::sockets::PEER_REQUESTS_MAX;
 use sloop_tls::{Socket, Transport};
-use sloop_wire::frame::{ANSWER_BYTES_MAX, CALL_BYTES_MAX};
+use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::{
-    Features, HANDSHAKE_BYTES_MAX, Handshake, HandshakeReply, Kind, Limits, Versions, Welcome, encode_handshake_reply,
+    Features, Handshake, HandshakeReply, Kind, Limits, MAX_HANDSHAKE_BYTES, Versions, Welcome, encode_handshake_reply,
 };
 use sloop_wire::message::Failure;
 use tokio::io::AsyncWriteExt;
@@ -103,7 +103,7 @@ impl Acceptor {
 
     async fn shake_hands(&self, socket: TcpStream, peer: SocketAddr, ticket: &Arc<Ticket>) -> Result<(), AcceptError> {
         let (mut socket, deadline) = self.open(socket, ticket).await?;
-        let mut read = BytesMut::with_capacity(HANDSHAKE_BYTES_MAX);
+        let mut read = BytesMut::with_capacity(MAX_HANDSHAKE_BYTES);
         let judged = timeout_at(deadline, self.judge(&mut socket, &mut read, peer)).await;
         let late = || malformed(format!("no complete handshake within {} s", HANDSHAKE_TIME_MAX.as_secs()));
         // The reply is boxed, so that the many connections that never get this far take less memory.
@@ -171,12 +171,12 @@ impl Acceptor {
             return Err(malformed("nodes begin without TLS, and continue with it").into());
         }
         let Versions { min, max } = self.node.party.versions;
-        if self.node.party.versions.common(handshake.versions).is_none() {
+        if self.node.party.versions.negotiate(handshake.versions).is_none() {
             return Err(Failure::Version { min, max }.into());
         }
         let slots = match handshake.kind {
             Kind::Client => &self.slots,
-            Kind::Peer | Kind::Members | Kind::Gossip => &self.peers,
+            Kind::Peer | Kind::Membership | Kind::Gossip => &self.peers,
         };
         // The tenant's share is what counts, and it may be less than all slots.
         let slot = slots.take(tenant, handshake.core).map_err(|open| Failure::Connections { open, max: open })?;
@@ -210,7 +210,7 @@ impl Acceptor {
             handshake::accept(socket, &mut read, handshake, &self.node.party, welcome, ticket.on_large_input()).await;
         let (mut socket, proven) = accepted?;
         match handshake.kind {
-            Kind::Members => Ok(members::serve(&mut socket, &mut read, proven.node, &self.node.messages).await?),
+            Kind::Membership => Ok(members::serve(&mut socket, &mut read, proven.node, &self.node.messages).await?),
             Kind::Gossip => {
                 let messages = self.node.messages.clone();
                 tokio::spawn(async move {
@@ -245,13 +245,13 @@ impl Acceptor {
     fn welcome(&self, handshake: &Handshake, slot: &Slot) -> Welcome {
         let bytes = |max: usize| u32::try_from(max).expect("a frame is far below 4 GiB");
         let (features, request_bytes, in_flight) = match handshake.kind {
-            Kind::Client => (Features::default(), CALL_BYTES_MAX, CALLS_MAX),
-            Kind::Peer | Kind::Members | Kind::Gossip => {
-                (handshake.features.common(self.node.party.features()), PEER_BYTES_MAX, PEER_REQUESTS_MAX)
+            Kind::Client => (Features::default(), MAX_REQUEST_FRAME_BYTES, CALLS_MAX),
+            Kind::Peer | Kind::Membership | Kind::Gossip => {
+                (handshake.features.intersection(self.node.party.features()), PEER_BYTES_MAX, PEER_REQUESTS_MAX)
             }
         };
         Welcome {
-            version: self.node.party.versions.common(handshake.versions).expect("the version was checked"),
+            version: self.node.party.versions.negotiate(handshake.versions).expect("the version was checked"),
             features,
             cluster: self.node.cluster,
             core: slot.core(),
@@ -260,7 +260,7 @@ impl Acceptor {
             partitions: self.node.ring.partitions(),
             limits: Limits {
                 request_bytes: bytes(request_bytes),
-                answer_bytes: bytes(ANSWER_BYTES_MAX),
+                response_bytes: bytes(MAX_RESPONSE_FRAME_BYTES),
                 in_flight: bytes(in_flight),
             },
             node: self.node.name.to_string(),
@@ -287,7 +287,7 @@ fn malformed(reason: impl Into<String>) -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::handshake::{Token, VERSIONS, decode_handshake_reply};
+    use sloop_wire::handshake::{SUPPORTED_VERSIONS, Token, decode_handshake_reply};
     use sloop_wire::types::CoreId;
     use tokio::io::AsyncReadExt;
 
@@ -305,7 +305,7 @@ mod tests {
 
     fn handshake() -> Handshake {
         Handshake {
-            versions: VERSIONS,
+            versions: SUPPORTED_VERSIONS,
             features: Features(u64::MAX),
             kind: Kind::Client,
             core: None,

@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::BytesMut;
 use sloop_protocol::codec::gossip::{PACKET_BYTES_MAX, cluster_of, decode_packet};
 use sloop_protocol::membership::{Answer, Knowledge, MemberRequest};
-use sloop_wire::handshake::{HANDSHAKE_BYTES_MAX, Handshake, Kind, Limits, Welcome};
-use sloop_wire::limits::PARTITIONS;
+use sloop_wire::handshake::{Handshake, Kind, Limits, MAX_HANDSHAKE_BYTES, Welcome};
+use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::types::{ClusterId, CoreId, NodeId};
 use tokio::net::TcpStream;
 use tokio::sync::{oneshot, watch};
@@ -112,19 +112,19 @@ impl Bootstrap {
 
 /// Serves another node. Closes connections of clients and of other nodes' cores. Both connect again later.
 async fn serve(mut socket: TcpStream, party: Party, name: String, messages: Messages) -> Result<(), ExchangeError> {
-    let mut read = BytesMut::with_capacity(HANDSHAKE_BYTES_MAX);
+    let mut read = BytesMut::with_capacity(MAX_HANDSHAKE_BYTES);
     let handshake = read_message(&mut socket, &mut read, Handshake::decode).await?;
-    let is_served = [Kind::Members, Kind::Gossip].contains(&handshake.kind);
-    let Some(version) = party.versions.common(handshake.versions).filter(|_| is_served) else { return Ok(()) };
+    let is_served = [Kind::Membership, Kind::Gossip].contains(&handshake.kind);
+    let Some(version) = party.versions.negotiate(handshake.versions).filter(|_| is_served) else { return Ok(()) };
     let welcome = Welcome {
         version,
-        features: handshake.features.common(party.features()),
+        features: handshake.features.intersection(party.features()),
         cluster: ClusterId::NONE,
         core: CoreId(0),
         cores: 1,
         salt: 0,
-        partitions: PARTITIONS,
-        limits: Limits { request_bytes: 0, answer_bytes: 0, in_flight: 0 },
+        partitions: DEFAULT_PARTITIONS,
+        limits: Limits { request_bytes: 0, response_bytes: 0, in_flight: 0 },
         node: name,
     };
     let (mut socket, proven) = handshake::accept(socket, &mut read, &handshake, &party, welcome, || ()).await?;

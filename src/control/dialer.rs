@@ -102,7 +102,7 @@ impl Dialer {
 }
 
 fn expect(dial_request: &DialRequest, welcome: &Welcome) -> Result<(), Failed> {
-    if NodeId::of(&welcome.node) != dial_request.node {
+    if NodeId::from_name(&welcome.node) != dial_request.node {
         return Err(Failed::OtherNode(welcome.node.clone()));
     }
     let cores = Cores { count: welcome.cores, salt: welcome.salt };
@@ -168,7 +168,7 @@ mod tests {
             DialRequest {
                 from: CoreId(0),
                 attempt: 7,
-                node: NodeId::of("node-a"),
+                node: NodeId::from_name("node-a"),
                 address: self.address,
                 cores: self.there.cores,
                 core: CoreId(1),
@@ -194,7 +194,7 @@ mod tests {
         let pair = Pair::new(testing::SECRET);
         let line = pair.dial(pair.dial_request()).await.expect("it is let in");
         let arrival = pair.arrivals.recv_async().await.unwrap();
-        assert_eq!((arrival.caller, arrival.slot.core()), (Caller::Peer(NodeId::of("node-b")), CoreId(1)));
+        assert_eq!((arrival.caller, arrival.slot.core()), (Caller::Peer(NodeId::from_name("node-b")), CoreId(1)));
         assert_eq!(arrival.peer, line.socket.local_addr().unwrap());
         assert_eq!(line.in_flight_max as usize, PEER_REQUESTS_MAX);
         assert!(line.leftover.is_empty() && arrival.leftover.is_empty());
@@ -214,7 +214,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let deaf = DialRequest { address: listener.local_addr().unwrap(), ..pair.dial_request() };
         let closed = DialRequest { address: ([127, 0, 0, 1], 1).into(), ..pair.dial_request() };
-        let other_node = DialRequest { node: NodeId::of("node-c"), ..pair.dial_request() };
+        let other_node = DialRequest { node: NodeId::from_name("node-c"), ..pair.dial_request() };
         let other_core = DialRequest { core: CoreId(5), ..pair.dial_request() };
         let other_salt = DialRequest { cores: Cores { salt: 77, ..pair.there.cores }, ..pair.dial_request() };
         for dial_request in [deaf, closed, other_node, other_core, other_salt] {
@@ -312,7 +312,7 @@ mod tests {
         let (cores_a, cores_b) = (a.node.cores(), b.node.cores());
         let view = |me: &str| {
             let member = |(name, cores): (&str, Cores), address: SocketAddr| Member {
-                node: NodeId::of(name),
+                node: NodeId::from_name(name),
                 name: name.into(),
                 incarnation: 1,
                 is_removed: false,
@@ -321,13 +321,13 @@ mod tests {
                 cores,
                 liveness: Liveness::Up,
             };
-            let row = LayoutRow { node: NodeId::of("node-a"), incarnation: 1, zone: "a".into(), weight: 1 };
+            let row = LayoutRow { node: NodeId::from_name("node-a"), incarnation: 1, zone: "a".into(), weight: 1 };
             let layout = Layout::founding(a.node.ring().partitions(), Wanted { n: 3, r: 2, w: 2 }, row);
             let mut members =
                 vec![member(("node-a", cores_a), addresses[0]), member(("node-b", cores_b), addresses[1])];
             members.sort_unstable_by_key(|member| member.node);
             Arc::new(View {
-                me: NodeId::of(me),
+                me: NodeId::from_name(me),
                 epoch: 1,
                 layout: Arc::new(layout),
                 change: None,

@@ -15,7 +15,7 @@ use sloop_protocol::codec::proof::Secret;
 use sloop_runtime::entropy;
 use sloop_tls::{Identity, Socket, Tls, Transport};
 use sloop_wire::WireError;
-use sloop_wire::handshake::{Features, HANDSHAKE_REPLY_BYTES_MAX, Handshake, Kind, Token, Versions, Welcome};
+use sloop_wire::handshake::{Features, Handshake, Kind, MAX_HANDSHAKE_REPLY_BYTES, Token, Versions, Welcome};
 use sloop_wire::message::Failure;
 use sloop_wire::types::{ClusterId, CoreId, NodeId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -49,7 +49,7 @@ impl Party {
     /// The identity for a connection on which both nodes have these features; `None` if it stays plain.
     fn identity(&self, common: Features) -> Result<Option<Arc<Identity>>, HandshakeError> {
         let Tls { identity, is_required } = self.tls.borrow().clone();
-        match identity.filter(|_| common.has(Features::TLS)) {
+        match identity.filter(|_| common.contains(Features::TLS)) {
             None if is_required => Err(HandshakeError::NoTls),
             identity => Ok(identity),
         }
@@ -102,7 +102,7 @@ pub(crate) async fn dial(
     let mut out = BytesMut::new();
     handshake.encode(&mut out);
     socket.write_all(&out).await?;
-    read.reserve(HANDSHAKE_REPLY_BYTES_MAX);
+    read.reserve(MAX_HANDSHAKE_REPLY_BYTES);
     let challenge = read_message(&mut socket, read, decode_challenge).await?.map_err(HandshakeError::Refused)?;
     let mut socket = match party.identity(challenge.features)? {
         Some(identity) => identity.dial_node(socket).await.map_err(HandshakeError::Tls)?,
@@ -162,7 +162,7 @@ pub(crate) async fn accept(
     };
     let channel = socket.channel()?;
     let transcript = Transcript { handshake, challenge: &nonce, channel: &channel, acceptor: Some(party.node) };
-    read.reserve(HANDSHAKE_REPLY_BYTES_MAX);
+    read.reserve(MAX_HANDSHAKE_REPLY_BYTES);
     let claim = read_message(&mut socket, read, Claim::decode).await?;
     out.clear();
     // A node that joins or looks for members may know only an address. One that sends requests knows the node.
@@ -245,7 +245,7 @@ mod tests {
             cores: 2,
             salt: 3,
             partitions: 16,
-            limits: Limits { request_bytes: 1, answer_bytes: 2, in_flight: 3 },
+            limits: Limits { request_bytes: 1, response_bytes: 2, in_flight: 3 },
             node: "node-a".to_owned(),
         }
     }
@@ -269,7 +269,7 @@ mod tests {
         };
         let dialling = async {
             let socket = TcpStream::connect(address).await.unwrap();
-            Ok(dial(socket, &mut BytesMut::new(), (Kind::Members, None), None, &dialer).await?.1)
+            Ok(dial(socket, &mut BytesMut::new(), (Kind::Membership, None), None, &dialer).await?.1)
         };
         tokio::join!(dialling, accepting)
     }
@@ -278,7 +278,7 @@ mod tests {
     async fn nodes_with_the_same_secret_connect() {
         let (dialled, accepted) = both_sides(party("node-b", Some(OURS), "secret")).await;
         assert_eq!(dialled.unwrap(), welcome());
-        assert_eq!(accepted.unwrap(), Proven { node: NodeId::of("node-b"), cluster: Some(OURS) });
+        assert_eq!(accepted.unwrap(), Proven { node: NodeId::from_name("node-b"), cluster: Some(OURS) });
 
         let (dialled, accepted) = both_sides(party("node-c", None, "secret")).await;
         assert!(dialled.is_ok());

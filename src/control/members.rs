@@ -111,7 +111,7 @@ pub(crate) async fn exchange(
     request: &MemberRequest,
 ) -> Result<Answer, ExchangeError> {
     let exchange = async {
-        let (mut socket, mut read) = connect(party, Kind::Members, to, address).await?;
+        let (mut socket, mut read) = connect(party, Kind::Membership, to, address).await?;
         let mut out = BytesMut::new();
         encode_member_request(&mut out, request);
         handshake::send(&mut socket, &out).await?;
@@ -131,7 +131,7 @@ async fn connect(
     socket.set_nodelay(true)?;
     let mut read = BytesMut::new();
     let (socket, welcome) = handshake::dial(socket, &mut read, (kind, None), to, party).await?;
-    if to.is_some_and(|to| to != NodeId::of(&welcome.node)) {
+    if to.is_some_and(|to| to != NodeId::from_name(&welcome.node)) {
         return Err(ExchangeError::OtherNode(welcome.node));
     }
     Ok((socket, read))

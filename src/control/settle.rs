@@ -197,7 +197,7 @@ pub fn owner(data_dir: &Path) -> Result<Option<String>, HomeError> {
 fn own(wants: &Wants, known: &Durable, identity: Option<&Identity>) -> Result<(), SettleError> {
     let path = || wants.data_dir.clone();
     let row = known.rows.get(known.me).expect("`get_durable` has checked this row");
-    if known.me != NodeId::of(&wants.name) {
+    if known.me != NodeId::from_name(&wants.name) {
         let (owner, name) = (row.name.to_string(), wants.name.clone());
         return Err(SettleError::OtherName { path: path(), owner, name });
     }
@@ -216,7 +216,7 @@ fn own(wants: &Wants, known: &Durable, identity: Option<&Identity>) -> Result<()
 pub fn party(wants: &Wants, cluster: Option<ClusterId>) -> Party {
     let Wants { name, secret, tls, versions, found, .. } = wants;
     let (secret, tls) = (secret.clone(), tls.clone());
-    Party { node: NodeId::of(name), cluster, secret, tls, versions: *versions, is_single: *found }
+    Party { node: NodeId::from_name(name), cluster, secret, tls, versions: *versions, is_single: *found }
 }
 
 /// Asks the members whether this directory may start again. Without an answer, it may.
@@ -226,7 +226,7 @@ async fn check(
     known: Option<&Durable>,
     names: &mut Names,
 ) -> Result<(), SettleError> {
-    let me = NodeId::of(&wants.name);
+    let me = NodeId::from_name(&wants.name);
     let own = known.and_then(|known| known.rows.get(me));
     let past = Past {
         node: me,

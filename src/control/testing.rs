@@ -23,7 +23,7 @@ use sloop_runtime::metrics::heartbeat::Heartbeats;
 use sloop_runtime::metrics::holdings::Holding;
 use sloop_runtime::metrics::hotspots::Hotspots;
 use sloop_tls::Tls;
-use sloop_wire::handshake::VERSIONS;
+use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use sloop_wire::message::{Outcome, Request};
 use sloop_wire::ring::{Cores, Ring};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Instant, Key, NodeId, Now, WallTime};
@@ -85,7 +85,14 @@ pub(super) fn node(token: Option<&str>) -> (Node, flume::Receiver<Arrival>) {
 /// Identity of a node of the cluster in handshakes.
 pub(super) fn party(name: &str, secret: &[u8]) -> Party {
     let (secret, tls) = (watch::channel(Secret::new(secret)).1, watch::channel(Tls::default()).1);
-    Party { node: NodeId::of(name), cluster: Some(CLUSTER), secret, tls, versions: VERSIONS, is_single: false }
+    Party {
+        node: NodeId::from_name(name),
+        cluster: Some(CLUSTER),
+        secret,
+        tls,
+        versions: SUPPORTED_VERSIONS,
+        is_single: false,
+    }
 }
 
 /// A channel with a view that never changes.
@@ -94,7 +101,7 @@ pub(super) fn members(view: Arc<View>) -> watch::Receiver<MembersShown> {
 }
 
 fn actor(core: u16) -> ActorId {
-    ActorId::of(NodeId::of("node-a"), u64::from(core) + 1)
+    ActorId::new(NodeId::from_name("node-a"), u64::from(core) + 1)
 }
 
 fn begin_core(core: u16, arrived: flume::Sender<Arrival>) -> flume::Sender<Mail> {

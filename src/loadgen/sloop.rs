@@ -2,7 +2,7 @@
 //!
 //! Requests are those that the bundled clients send by default: each has a deadline and the time at which it was sent,
 //! and each write has an operation id. The generator neither retries nor hedges, so like the Python client it sets no
-//! [`Sent::begin_ms`].
+//! [`Sent::max_delay_ms`].
 //!
 //! To save CPU time, each kind of request is encoded once, as a template. A request is a copy of its template with the
 //! fields filled in that change.
@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use sloop_checker::Shown;
-use sloop_wire::handshake::{Features, Handshake, Kind, Token, VERSIONS, decode_handshake_reply};
-use sloop_wire::limits::{DEADLINE_DEFAULT, DEADLINE_MAX};
+use sloop_wire::handshake::{Features, Handshake, Kind, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
+use sloop_wire::limits::{DEFAULT_TIMEOUT, MAX_TIMEOUT};
 use sloop_wire::message::{
     Answer, Call, Causality, Delete, Expiry, Failure, Get, Put, Reply, Request, Sent, Sibling, Terms,
 };
 use sloop_wire::types::{Dot, Key, OperationId, Value};
-use sloop_wire::{CallId, Frame, Peek, decode_answer, encode_call, peek};
+use sloop_wire::{CallId, Frame, Peek, decode_response, encode_request, peek};
 
 use super::dialect::{Decoded, Dialect, KeyRequest, Message, Opening, Outcome, RequestError, Slot};
 use super::workload::{KEY_BYTES, write_digits};
@@ -34,7 +34,7 @@ use crate::workload::Source;
 pub struct Sloop {
     token: Token,
     welcomed: bool,
-    /// The zero of the clock for [`Sent::at_ms`].
+    /// The zero of the clock for [`Sent::sent_at_ms`].
     epoch: Instant,
     operation_ids: Option<Arc<OperationIds>>,
     get: Template,
@@ -45,12 +45,12 @@ pub struct Sloop {
 
 /// The options of all requests. The defaults are those of the bundled clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RequestOptions {
+pub struct RequestConfig {
     /// R, the quorum of reads; 0 for the setting of the cluster.
     pub read_quorum: u8,
     /// W, the quorum of writes; 0 for the setting of the cluster.
     pub write_quorum: u8,
-    /// How long the client waits for a response, up to [`DEADLINE_MAX`]. The node gets nine tenths of this time.
+    /// How long the client waits for a response, up to [`MAX_TIMEOUT`]. The node gets nine tenths of this time.
     pub deadline: Duration,
     /// Whether each write has an operation id.
     pub operation_ids: bool,
@@ -58,9 +58,9 @@ pub struct RequestOptions {
     pub ttl: Option<Duration>,
 }
 
-impl Default for RequestOptions {
-    fn default() -> RequestOptions {
-        RequestOptions { read_quorum: 0, write_quorum: 0, deadline: DEADLINE_DEFAULT, operation_ids: true, ttl: None }
+impl Default for RequestConfig {
+    fn default() -> RequestConfig {
+        RequestConfig { read_quorum: 0, write_quorum: 0, deadline: DEFAULT_TIMEOUT, operation_ids: true, ttl: None }
     }
 }
 
@@ -69,10 +69,10 @@ impl Sloop {
     ///
     /// # Errors
     /// The operating system provides no random numbers for the operation ids.
-    pub fn new(token: Token, options: RequestOptions) -> io::Result<Sloop> {
-        let deadline_ms = (options.deadline.min(DEADLINE_MAX).as_millis() as u32 * 9 / 10).max(1);
-        let sent = Some(Sent { at_ms: 0, begin_ms: 0 });
-        let read = Terms { quorum: options.read_quorum, deadline_ms, sent, ..Terms::default() };
+    pub fn new(token: Token, options: RequestConfig) -> io::Result<Sloop> {
+        let deadline_ms = (options.deadline.min(MAX_TIMEOUT).as_millis() as u32 * 9 / 10).max(1);
+        let sent = Some(Sent { sent_at_ms: 0, max_delay_ms: 0 });
+        let read = Terms { quorum: options.read_quorum, timeout_ms: deadline_ms, send_time: sent, ..Terms::default() };
         let write = Terms { quorum: options.write_quorum, ..read };
         let expiry = options.ttl.map(|ttl| Expiry::After(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)));
         let put = Terms { expiry, ..write };
@@ -105,7 +105,7 @@ impl Dialect for Sloop {
     fn open(&mut self, out: &mut Vec<u8>) -> Opening {
         self.welcomed = false;
         let handshake = Handshake {
-            versions: VERSIONS,
+            versions: SUPPORTED_VERSIONS,
             features: Features::default(),
             kind: Kind::Client,
             core: None,
@@ -147,11 +147,11 @@ impl Dialect for Sloop {
         }
         let Some((id, peek, bytes)) = peek(from).map_err(malformed)? else { return Ok(None) };
         let outcome = match peek {
-            Peek::Found { siblings: 0, .. } => Outcome::Absent,
-            Peek::Found { context, .. } => Outcome::Found { context },
-            Peek::Written => Outcome::Written,
-            Peek::Failed(failure) if id == CallId::NONE => return Err(request_error(&failure)),
-            Peek::Failed(failure) => Outcome::Failed(request_error(&failure)),
+            Peek::Read { siblings: 0, .. } => Outcome::Absent,
+            Peek::Read { context, .. } => Outcome::Found { context },
+            Peek::Write => Outcome::Written,
+            Peek::Error(failure) if id == CallId::NONE => return Err(request_error(&failure)),
+            Peek::Error(failure) => Outcome::Failed(request_error(&failure)),
             Peek::Other { kind } => return Err(malformed(format!("unexpected: a response of kind {kind:#04x}"))),
         };
         let unexpected = |_| malformed(format!("unexpected: a response with id {}", id.0));
@@ -160,21 +160,23 @@ impl Dialect for Sloop {
     }
 
     fn recorded_outcome(&self, response: &[u8]) -> sloop_checker::Outcome {
-        match decode_answer(Frame::borrowed(response)) {
-            Ok(Answer::One(Ok(Reply::Found(found)))) => {
+        match decode_response(Frame::borrowed(response)) {
+            Ok(Answer::Single(Ok(Reply::Read(found)))) => {
                 let shown = |one: Sibling| Shown { dot: one.dot, value: Some(one.value) };
                 let versions = found.siblings.into_iter().map(shown).collect();
-                sloop_checker::Outcome::Shown { versions, tombstones: false, level: found.level.into() }
+                sloop_checker::Outcome::Shown { versions, tombstones: false, level: found.quorum.into() }
             }
             // Another write has replaced the version already, so the checker must find the write by its value.
-            Ok(Answer::One(Ok(Reply::Written(written)))) if written.dot == Dot::NONE => sloop_checker::Outcome::Unknown,
-            Ok(Answer::One(Ok(Reply::Written(written)))) => sloop_checker::Outcome::Written {
+            Ok(Answer::Single(Ok(Reply::Write(written)))) if written.dot == Dot::NONE => {
+                sloop_checker::Outcome::Unknown
+            }
+            Ok(Answer::Single(Ok(Reply::Write(written)))) => sloop_checker::Outcome::Written {
                 dot: written.dot,
                 superseded: written.superseded.to_vec(),
-                level: written.level.into(),
-                retried: written.remembered || written.incomplete,
+                level: written.quorum.into(),
+                retried: written.deduplicated || written.incomplete,
             },
-            Ok(Answer::One(Err(failure))) if !failure.may_have_written() => sloop_checker::Outcome::Refused,
+            Ok(Answer::Single(Err(failure))) if !failure.may_have_written() => sloop_checker::Outcome::Refused,
             Ok(_) | Err(_) => sloop_checker::Outcome::Unknown,
         }
     }
@@ -263,12 +265,12 @@ impl Template {
         let operation = OperationId::new(vec![0; lengths.operation]).ok();
         let value = Value::new(vec![0; lengths.value]).expect("the caller has checked the length");
         let request = match method {
-            Method::Get => Request::Get(Get { key, terms, after: None }),
-            Method::Put => Request::Put(Put { key, value, causality, operation, terms }),
-            Method::Delete => Request::Delete(Delete { key, causality, operation, terms }),
+            Method::Get => Request::Get(Get { key, options: terms, after: None }),
+            Method::Put => Request::Put(Put { key, value, mode: causality, operation, options: terms }),
+            Method::Delete => Request::Delete(Delete { key, mode: causality, operation, options: terms }),
         };
         let mut frame = BytesMut::new();
-        let encoded = encode_call(&mut frame, CallId::NONE, &Call::One(request));
+        let encoded = encode_request(&mut frame, CallId::NONE, &Call::Single(request));
         encoded.expect("a key, a value and a context that a node gave out fit in a frame");
         Template { frame: frame.to_vec(), method, terms, lengths }
     }

@@ -6,9 +6,9 @@
 //! client, and deletable.
 
 use bytes::{Bytes, BytesMut};
-use sloop_wire::answer::{decode_answer, encode_answer};
+use sloop_wire::answer::{decode_response, encode_response};
 use sloop_wire::frame::{CallId, Frame};
-use sloop_wire::limits::SIBLINGS_MAX;
+use sloop_wire::limits::MAX_SIBLINGS;
 use sloop_wire::message::{Answer, Reply, Written};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
@@ -118,13 +118,13 @@ impl Cluster {
         let dot = self.next_dot(index);
         let set = &self.replicas[index].set;
         assert!(decode_set(&encode_set(set)).as_ref() == Ok(set), "the stored set cannot be decoded");
-        assert!(set.versions().len() <= REPLICAS * (SIBLINGS_MAX + 2), "{} versions", set.versions().len());
+        assert!(set.versions().len() <= REPLICAS * (MAX_SIBLINGS + 2), "{} versions", set.versions().len());
 
         let token = set.token(self.context_key, &self.key);
-        let answer = Answer::One(Ok(Reply::Written(Written { context: token.clone(), ..Written::default() })));
+        let answer = Answer::Single(Ok(Reply::Write(Written { context: token.clone(), ..Written::default() })));
         let mut frame = BytesMut::new();
-        encode_answer(&mut frame, CallId(1), &answer);
-        assert!(decode_answer(Frame::borrowed(&frame)) == Ok(answer), "a client cannot decode the context");
+        encode_response(&mut frame, CallId(1), &answer);
+        assert!(decode_response(Frame::borrowed(&frame)) == Ok(answer), "a client cannot decode the context");
 
         for supersedes in [Supersedes::Held, self.open(&token)] {
             let deleted = set.create(dot, write(false, supersedes)).expect("a delete always succeeds");

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use sloop_wire::limits::{COPIES_MAX, DEADLINE_DEFAULT};
+use sloop_wire::limits::{DEFAULT_TIMEOUT, MAX_REPLICATION_FACTOR};
 
 /// Default N, the number of copies of a key. The default R and W are majorities of N.
 pub const N_DEFAULT: u8 = 3;
@@ -209,11 +209,11 @@ pub const ROUND_PAUSE_MAX: Duration = Duration::from_secs(60);
 pub const RETIRED_FOR: Duration = Duration::from_secs(60);
 
 /// How long an owner hides what it has dropped. Reads that began before the drop is durable still find it.
-pub const DROPPED_FOR: Duration = DEADLINE_DEFAULT;
+pub const DROPPED_FOR: Duration = DEFAULT_TIMEOUT;
 
 const _: () = assert!(OPERATION_MEMORY.as_secs() < TOMBSTONE_GRACE.as_secs());
 const _: () = assert!(ROUND_KEYS_MAX <= PAGE_SETS_MAX);
-const _: () = assert!(N_DEFAULT <= COPIES_MAX);
+const _: () = assert!(N_DEFAULT <= MAX_REPLICATION_FACTOR);
 
 /// How often a core reports again that it has completed a step of a layout change, until the next step begins.
 pub const REACHED_AGAIN: Duration = Duration::from_secs(1);

@@ -101,7 +101,7 @@ pub struct List {
     pub prefix: Bytes,
     /// Only keys after this one.
     pub after: Option<Key>,
-    /// Most sets on the page that have a value, 1 to `PAGE_KEYS_MAX`.
+    /// Most sets on the page that have a value, 1 to `MAX_PAGE_KEYS`.
     pub limit: u16,
 }
 

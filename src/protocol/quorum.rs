@@ -59,7 +59,7 @@ impl DefaultQuorums {
 
     fn count(self, asked: u8, default: u8) -> Result<Quorum, Failure> {
         match asked {
-            _ if asked > self.n => Err(Failure::QuorumImpossible { asked, copies: self.n }),
+            _ if asked > self.n => Err(Failure::QuorumImpossible { requested: asked, replication_factor: self.n }),
             0 => Ok(Quorum::new(self.n, default)),
             _ => Ok(Quorum::new(self.n, asked)),
         }
@@ -130,7 +130,7 @@ impl Quorum {
     /// The counts that the reply shows.
     pub fn level(self) -> Level {
         let Quorum { n, needed: quorum, owners, fallbacks, .. } = self;
-        Level { n, quorum, owners, fallbacks, ..Level::default() }
+        Level { n, required: quorum, replicas: owners, fallbacks, ..Level::default() }
     }
 
     /// The failure of a request that has timed out.
@@ -184,6 +184,6 @@ mod tests {
     #[test]
     fn a_quorum_larger_than_n_is_refused() {
         let refused = DefaultQuorums::of(&layout(1)).write(2);
-        assert_eq!(refused, Err(Failure::QuorumImpossible { asked: 2, copies: 1 }));
+        assert_eq!(refused, Err(Failure::QuorumImpossible { requested: 2, replication_factor: 1 }));
     }
 }

@@ -15,7 +15,7 @@ use sloop_protocol::ring::{ClusterClock, Layout, LayoutRow, Liveness, Member, Vi
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_store::wal::log::LogConfig;
 use sloop_store::{Engine, EngineConfig};
-use sloop_wire::handshake::VERSIONS;
+use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use sloop_wire::message::NodeInfo;
 use sloop_wire::ring::{Cores, Ring};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId};
@@ -93,7 +93,7 @@ impl World {
 /// A view with this node and others, by name, address and cores.
 pub(super) fn view(others: &[(&str, SocketAddr, Cores)]) -> Arc<View> {
     let member = |name: &str, address, cores| Member {
-        node: NodeId::of(name),
+        node: NodeId::from_name(name),
         name: name.into(),
         incarnation: 1,
         is_removed: false,
@@ -106,9 +106,16 @@ pub(super) fn view(others: &[(&str, SocketAddr, Cores)]) -> Arc<View> {
     let mut members: Vec<Member> = others.iter().map(|(name, address, cores)| member(name, *address, *cores)).collect();
     members.push(here);
     members.sort_unstable_by_key(|member| member.node);
-    let row = LayoutRow { node: NodeId::of("node-a"), incarnation: 1, zone: "a".into(), weight: 1 };
+    let row = LayoutRow { node: NodeId::from_name("node-a"), incarnation: 1, zone: "a".into(), weight: 1 };
     let layout = Arc::new(Layout::founding(ring().partitions(), Wanted { n: 3, r: 2, w: 2 }, row));
-    Arc::new(View { me: NodeId::of("node-a"), epoch: 1, layout, change: None, members, clock: ClusterClock::default() })
+    Arc::new(View {
+        me: NodeId::from_name("node-a"),
+        epoch: 1,
+        layout,
+        change: None,
+        members,
+        clock: ClusterClock::default(),
+    })
 }
 
 pub(super) fn ring() -> Ring {
@@ -118,7 +125,7 @@ pub(super) fn ring() -> Ring {
 /// A key that belongs to this core.
 pub(super) fn key_of(core: CoreId) -> Key {
     let mut keys = (0..).map(|n: u32| Key::new(n.to_string()).unwrap());
-    keys.find(|key| CORES.of(ring().partition(key)) == core).unwrap()
+    keys.find(|key| CORES.core_of(ring().partition(key)) == core).unwrap()
 }
 
 fn shard_config(core: CoreId) -> ShardConfig {
@@ -163,5 +170,5 @@ pub(super) fn arrival() -> (TcpStream, Arrival) {
     let (socket, peer) = listener.accept().unwrap();
     let slot = Slots::new(1, 1).take(Tenant::SOLE, None).unwrap();
     let caller = Caller::Client(TokenHash::default());
-    (client, Arrival { socket, tls: None, leftover: Bytes::new(), peer, slot, caller, version: VERSIONS.max })
+    (client, Arrival { socket, tls: None, leftover: Bytes::new(), peer, slot, caller, version: SUPPORTED_VERSIONS.max })
 }

@@ -9,7 +9,7 @@ use sloop_wire::message::{
     Answer, Call, Causality, Delete, Expiry, Found, Get, Keys, Outcome, Page, Put, Reply, Request, Sent, Terms, Written,
 };
 use sloop_wire::types::{Key, OperationId, Value};
-use sloop_wire::{decode_answer, encode_call};
+use sloop_wire::{decode_response, encode_request};
 
 use crate::chance::Random;
 use crate::cluster::Env;
@@ -138,7 +138,7 @@ impl Clients {
             Some(Planned::Retry(request, _)) => retry(request),
             Some(Planned::Read(key)) => {
                 self.clients[client].planned.push_front(Planned::Replace(key.clone()));
-                Request::Get(Get { terms: terms(env, false), ..Get::new(key) })
+                Request::Get(Get { options: terms(env, false), ..Get::new(key) })
             }
             Some(Planned::Replace(key)) => {
                 let newest = self.context(client, &key).cloned();
@@ -159,7 +159,7 @@ impl Clients {
         if retries {
             self.clients[client].planned.push_back(Planned::Retry(request.clone(), node));
         }
-        if (retries || is_done == Some(true) && request.terms().retry) && env.random.below(2) == 0 {
+        if (retries || is_done == Some(true) && request.options().retry) && env.random.below(2) == 0 {
             let other = (client + 1) % self.clients.len();
             let key = request.key().expect("a write has a key").clone();
             self.clients[other].planned.push_back(Planned::Read(key));
@@ -170,10 +170,10 @@ impl Clients {
         let sent = env.random.per_mille(700).then(|| {
             // A client that hedges a write does not want the first node to begin it later.
             let begin_ms = env.random.pick(&[0, 20, 50, 200]);
-            Sent { at_ms: (env.now.0 / 1_000) as u32, begin_ms }
+            Sent { sent_at_ms: (env.now.0 / 1_000) as u32, max_delay_ms: begin_ms }
         });
-        if let Some(terms) = request.terms_mut() {
-            terms.sent = sent;
+        if let Some(terms) = request.options_mut() {
+            terms.send_time = sent;
         }
         let state = &mut self.clients[client];
         state.calls += 1;
@@ -188,7 +188,7 @@ impl Clients {
         let Some((_, request, node)) = state.pending.take_if(|(pending, ..)| *pending == number) else { return };
         self.ended += 1;
         on_reply(env, Caller { client, number }, &outcome);
-        if let Ok(Ok(Reply::Found(Found { context, .. }) | Reply::Written(Written { context, .. }))) = &outcome {
+        if let Ok(Ok(Reply::Read(Found { context, .. }) | Reply::Write(Written { context, .. }))) = &outcome {
             let key = request.key().expect("only a listing has no key").clone();
             let contexts = state.contexts.entry(key).or_default();
             contexts.push_front(context.clone());
@@ -215,7 +215,7 @@ impl Clients {
             0..40 => {
                 // Some reads must show what the client has seen before.
                 let after = self.context(client, &key).filter(|_| env.random.per_mille(300)).cloned();
-                Request::Get(Get { key, terms: terms(env, false), after })
+                Request::Get(Get { key, options: terms(env, false), after })
             }
             40..47 if !named.is_empty() => retry(named[env.random.index(named.len())].clone()),
             _ => {
@@ -241,7 +241,7 @@ impl Clients {
                 Causality::Sibling | Causality::Absent => Causality::Blind,
                 causality => causality,
             };
-            Request::Delete(Delete { key, causality, operation, terms })
+            Request::Delete(Delete { key, mode: causality, operation, options: terms })
         } else {
             let size = if env.random.per_mille(20) { 3_000 } else { env.random.below(60) };
             let mut bytes = self.values.to_string().into_bytes();
@@ -250,7 +250,7 @@ impl Clients {
             // Some values expire during the run, and some after its end.
             let expires = env.random.per_mille(env.config.expiring);
             let expiry = expires.then(|| Expiry::After(env.random.pick(&[1_000, 3_000, 8_000, 1_800_000])));
-            Request::Put(Put { key, value, causality, operation, terms: Terms { expiry, ..terms } })
+            Request::Put(Put { key, value, mode: causality, operation, options: Terms { expiry, ..terms } })
         };
         if is_named {
             named.push_front(request.clone());
@@ -310,7 +310,7 @@ impl Lister {
         let hop = env.config.hop;
         let delay = self.random.time(hop, 2 * hop);
         let caller = Caller { client: self.client, number: self.calls };
-        post(env, caller, node, &Request::Keys(keys), delay);
+        post(env, caller, node, &Request::ListKeys(keys), delay);
     }
 
     /// The first page of a partition that has a key.
@@ -323,7 +323,7 @@ impl Lister {
             prefix: Bytes::new(),
             after: None,
             limit: self.random.between(1, 3) as u16,
-            terms: Terms { quorum, ..Terms::default() },
+            options: Terms { quorum, ..Terms::default() },
         }
     }
 
@@ -344,20 +344,20 @@ fn post(env: &mut Env, caller: Caller, node: NodeIndex, request: &Request, delay
     env.note(|_| format!("c{client} asks n{node}: {}", describe::request(request)));
     env.checker.invoked(env.now, caller, node, request);
     let mut frame = BytesMut::new();
-    encode_call(&mut frame, CallId(number), &Call::One(request.clone())).expect("small requests fit in a frame");
+    encode_request(&mut frame, CallId(number), &Call::Single(request.clone())).expect("small requests fit in a frame");
     let partition = request.partition(env.ring());
     let endpoint = &env.endpoints[node];
     let pid = endpoint.pid.expect("only nodes that run are called");
-    let place = Place { node, pid, core: endpoint.cores.of(partition) };
+    let place = Place { node, pid, core: endpoint.cores.core_of(partition) };
     let delay = delay + endpoint.lag;
     env.after(delay, Event::Core(place, CoreEvent::ClientRequest { caller, frame: frame.freeze() }));
-    env.after(request.patience() + GRACE, Event::Client(client, ClientEvent::GiveUp(number)));
+    env.after(request.timeout() + GRACE, Event::Client(client, ClientEvent::GiveUp(number)));
 }
 
 /// Decodes the reply of a node. Fails if the connection has ended.
 fn read(frame: Option<Bytes>) -> Result<Outcome, Point> {
-    match decode_answer(Frame::owned(&frame.ok_or(Point::HungUp)?)).expect("nodes encode valid replies") {
-        Answer::One(outcome) => Ok(outcome),
+    match decode_response(Frame::owned(&frame.ok_or(Point::HungUp)?)).expect("nodes encode valid replies") {
+        Answer::Single(outcome) => Ok(outcome),
         other => panic!("one call was answered by {other:?}"),
     }
 }
@@ -377,7 +377,7 @@ fn on_reply(env: &mut Env, caller: Caller, outcome: &Result<Outcome, Point>) {
 
 /// The same write, marked as a retry.
 fn retry(mut request: Request) -> Request {
-    request.terms_mut().expect("a write has terms").retry = true;
+    request.options_mut().expect("a write has terms").retry = true;
     request
 }
 
@@ -400,5 +400,14 @@ fn terms(env: &mut Env, is_write: bool) -> Terms {
         1 | 2 if !is_write => Some(u32::try_from(env.random.between(1, 8_000)).expect("small")),
         _ => None,
     };
-    Terms { quorum, strict, retry: false, deadline_ms, stale_ms, sent: None, expiry: None, names: false }
+    Terms {
+        quorum,
+        strict,
+        retry: false,
+        timeout_ms: deadline_ms,
+        max_staleness_ms: stale_ms,
+        send_time: None,
+        expiry: None,
+        replica_names: false,
+    }
 }

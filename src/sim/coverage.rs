@@ -252,14 +252,14 @@ impl Coverage {
 
     pub(super) fn outcome(&mut self, outcome: &Outcome) {
         let point = match outcome {
-            Ok(Reply::Found(found)) => match found.siblings.len() {
+            Ok(Reply::Read(found)) => match found.siblings.len() {
                 0 => Point::Nothing,
                 1 => Point::Found,
                 _ => Point::Siblings,
             },
             Ok(Reply::Keys(_)) => Point::Listed,
-            Ok(Reply::Written(written)) if written.remembered => Point::Remembered,
-            Ok(Reply::Written(written)) if 0 < written.level.fallbacks => Point::WithFallbacks,
+            Ok(Reply::Write(written)) if written.deduplicated => Point::Remembered,
+            Ok(Reply::Write(written)) if 0 < written.quorum.fallbacks => Point::WithFallbacks,
             Ok(_) => Point::Written,
             Err(Failure::Context(_)) => Point::ContextRefused,
             Err(Failure::OperationReused) => Point::OperationReused,

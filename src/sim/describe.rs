@@ -14,34 +14,34 @@ pub(super) fn request(request: &Request) -> String {
     match request {
         Request::Get(get) => {
             let after = if get.after.is_some() { " after a context" } else { "" };
-            format!("get {}{after}{}", get.key, terms(get.terms))
+            format!("get {}{after}{}", get.key, terms(get.options))
         }
         Request::Put(put) => {
-            let causality = causality(&put.causality);
-            format!("put {} {}{causality}{}{}", put.key, value(Some(&put.value)), name(request), terms(put.terms))
+            let causality = causality(&put.mode);
+            format!("put {} {}{causality}{}{}", put.key, value(Some(&put.value)), name(request), terms(put.options))
         }
         Request::Delete(delete) => {
-            let causality = causality(&delete.causality);
-            format!("delete {}{causality}{}{}", delete.key, name(request), terms(delete.terms))
+            let causality = causality(&delete.mode);
+            format!("delete {}{causality}{}{}", delete.key, name(request), terms(delete.options))
         }
         Request::Siblings(key) => format!("siblings {key}"),
-        Request::Keys(keys) => {
+        Request::ListKeys(keys) => {
             let after = keys.after.as_ref().map_or(String::new(), |after| format!(" after {after}"));
-            format!("list {:?}{after}{}", keys.partition, terms(keys.terms))
+            format!("list {:?}{after}{}", keys.partition, terms(keys.options))
         }
     }
 }
 
 pub(super) fn outcome(outcome: &Outcome) -> String {
     match outcome {
-        Ok(Reply::Found(found)) => {
+        Ok(Reply::Read(found)) => {
             let siblings = joined(found.siblings.iter().map(|sibling| value(Some(&sibling.value))));
-            format!("found {siblings} (R {} of {})", found.level.quorum, found.level.n)
+            format!("found {siblings} (R {} of {})", found.quorum.required, found.quorum.n)
         }
-        Ok(Reply::Written(written)) => {
-            let level = written.level;
+        Ok(Reply::Write(written)) => {
+            let level = written.quorum;
             let replaced = joined(written.superseded.iter().map(|dot| short(*dot)));
-            let what = match written.remembered {
+            let what = match written.deduplicated {
                 true if written.dot == Dot::NONE => "written before and replaced since".to_owned(),
                 true => format!("written before as {}", short(written.dot)),
                 false if written.incomplete => {
@@ -49,12 +49,12 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
                 }
                 false => format!("written as {} in place of {replaced}", short(written.dot)),
             };
-            format!("{what} (W {}: {} owners, {} fallbacks)", level.quorum, level.owners, level.fallbacks)
+            format!("{what} (W {}: {} owners, {} fallbacks)", level.required, level.replicas, level.fallbacks)
         }
         Ok(Reply::Keys(page)) => {
             let keys = joined(page.keys.iter().map(ToString::to_string));
             let more = if page.next.is_some() { ", and more" } else { "" };
-            format!("lists {keys}{more} (R {} of {})", page.level.quorum, page.level.n)
+            format!("lists {keys}{more} (R {} of {})", page.quorum.required, page.quorum.n)
         }
         Ok(other) => format!("{other:?}"),
         Err(failure) => failure.to_string(),
@@ -207,7 +207,7 @@ fn terms(terms: Terms) -> String {
     let quorum = if terms.quorum == 0 { String::new() } else { format!(" q={}", terms.quorum) };
     let strict = if terms.strict { " strict" } else { "" };
     let retry = if terms.retry { " retry" } else { "" };
-    let deadline = if terms.deadline_ms == 0 { String::new() } else { format!(" ms={}", terms.deadline_ms) };
+    let deadline = if terms.timeout_ms == 0 { String::new() } else { format!(" ms={}", terms.timeout_ms) };
     let expiry = match terms.expiry {
         None => String::new(),
         Some(Expiry::After(ms)) => format!(" ttl={ms}"),

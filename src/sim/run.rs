@@ -392,7 +392,7 @@ fn read_all(world: &mut World) -> Result<(), Stuck> {
     for key in keys {
         let node = some_member(world);
         let terms = Terms { strict: true, ..Terms::default() };
-        let request = Request::Get(Get { terms, ..Get::new(key.clone()) });
+        let request = Request::Get(Get { options: terms, ..Get::new(key.clone()) });
         let failed = world.cluster.env.coverage.hits(Point::QuorumNotMet);
         world.clients.send(0, node, request, &mut world.cluster.env);
         let answered = world.wait(Duration::from_secs(6), |world| world.clients.are_done());

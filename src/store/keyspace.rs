@@ -149,7 +149,7 @@ pub fn decode_hint(key: &[u8], value: &[u8]) -> Result<(Place, Hint), KeyspaceEr
     let unreadable = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
     let mut reader = Reader::new(value);
     let counted = get_counted(&mut reader).map_err(unreadable)?;
-    reader.end().map_err(unreadable)?;
+    reader.finish().map_err(unreadable)?;
     Ok((place, Hint { target, counted }))
 }
 
@@ -158,7 +158,7 @@ pub(super) fn get_counted(from: &mut Reader) -> Result<bool, WireError> {
     match from.u8("counted")? {
         0 => Ok(false),
         1 => Ok(true),
-        tag => Err(WireError::Unknown { what: "counted", tag: tag.into() }),
+        tag => Err(WireError::UnknownTag { what: "counted", tag: tag.into() }),
     }
 }
 
@@ -266,7 +266,7 @@ fn get_tree(from: &mut Reader) -> Result<MerkleTree, WireError> {
     let (expiring, bytes) = (from.u64("expiring keys")?, from.u64("bytes")?);
     let mut leaves = [0; LEAVES];
     leaves.iter_mut().try_for_each(|leaf| from.u64("leaf").map(|digest| *leaf = digest))?;
-    from.end()?;
+    from.finish()?;
     Ok(MerkleTree::from_parts(PartitionSummary { root: 0, keys, tombstones, expiring, bytes }, leaves))
 }
 
@@ -308,7 +308,7 @@ pub fn decode_queued(key: &[u8], value: &[u8]) -> Result<(QueuePosition, u64), K
     let unreadable = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
     let mut reader = Reader::new(value);
     let digest = reader.u64("digest").map_err(unreadable)?;
-    reader.end().map_err(unreadable)?;
+    reader.finish().map_err(unreadable)?;
     Ok((position, digest))
 }
 
@@ -353,7 +353,7 @@ impl Known {
             },
             None => return Ok(()),
         };
-        learned.and_then(|()| reader.end()).map_err(|cause| KeyspaceError::Value { key: key.to_vec(), cause })
+        learned.and_then(|()| reader.finish()).map_err(|cause| KeyspaceError::Value { key: key.to_vec(), cause })
     }
 
     /// Whether the tree has the whole log.

@@ -70,7 +70,7 @@ impl LoadedOperations {
         for (_, &id) in newest_first {
             let mut is_needed = false;
             for operation in read(id)?.into_iter().rev() {
-                let of_core = &mut by_core[cores.of(operation.partition).index()];
+                let of_core = &mut by_core[cores.core_of(operation.partition).index()];
                 if of_core.len() < capacity as usize {
                     of_core.push(operation);
                     is_needed = true;

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use sloop_protocol::queueing_delay::QueueingDelay;
-use sloop_wire::frame::CALL_BYTES_MAX;
-use sloop_wire::handshake::{Handshake, HandshakeReply, Token, VERSIONS, Welcome, encode_handshake_reply};
+use sloop_wire::frame::MAX_REQUEST_FRAME_BYTES;
+use sloop_wire::handshake::{Handshake, HandshakeReply, SUPPORTED_VERSIONS, Token, Welcome, encode_handshake_reply};
 use sloop_wire::message::{Answer, Call, Failure};
 use sloop_wire::types::{CoreId, Instant, NodeId};
-use sloop_wire::{CallId, decode_call, encode_answer, next_frame};
+use sloop_wire::{CallId, decode_request, encode_response, next_frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
@@ -52,12 +52,12 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, orders: mp
     let Ok(welcome) = handshake_reply else {
         return Ok(());
     };
-    let at = Target { node: NodeId::of(&welcome.node), core: welcome.core };
+    let at = Target { node: NodeId::from_name(&welcome.node), core: welcome.core };
     let (begun, mut delay) = (tokio::time::Instant::now(), QueueingDelay::default());
     loop {
         let mut together = Vec::new();
         let broken = loop {
-            match next_frame(&mut read, CALL_BYTES_MAX, |frame| (frame.id, decode_call(frame))) {
+            match next_frame(&mut read, MAX_REQUEST_FRAME_BYTES, |frame| (frame.id, decode_request(frame))) {
                 Ok(Some(call)) => together.push(call),
                 Ok(None) => break None,
                 Err(error) => break Some(error),
@@ -68,7 +68,7 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, orders: mp
             let (reaction, received) = oneshot::channel();
             let call = call.map_err(Failure::from).and_then(|call| in_time(call, begun.elapsed(), &mut delay));
             let answer = match call {
-                Err(failure) => Answer::One(Err(failure)),
+                Err(failure) => Answer::Single(Err(failure)),
                 Ok(call) => {
                     orders.send(Order::Call { at, call, reaction }).await.map_err(io::Error::other)?;
                     match received.await.map_err(io::Error::other)? {
@@ -80,9 +80,9 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, orders: mp
             };
             answers.push((id, answer));
         }
-        answers.iter().rev().for_each(|(id, answer)| encode_answer(&mut out, *id, answer));
+        answers.iter().rev().for_each(|(id, answer)| encode_response(&mut out, *id, answer));
         if let Some(error) = broken {
-            encode_answer(&mut out, CallId::NONE, &Answer::One(Err(error.into())));
+            encode_response(&mut out, CallId::NONE, &Answer::Single(Err(error.into())));
             return stream.write_all_buf(&mut out).await;
         }
         stream.write_all_buf(&mut out).await?;
@@ -94,17 +94,17 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, orders: mp
 
 /// Refuses a request that was on its way for too long, as a real node does. `now` is the age of the connection.
 fn in_time(call: Call, now: Duration, delay: &mut QueueingDelay) -> Result<Call, Failure> {
-    if let Call::One(request) = &call
-        && let Some(sent) = request.terms().sent
+    if let Call::Single(request) = &call
+        && let Some(sent) = request.options().send_time
     {
-        request.time_left(delay.of(Instant(0) + now, sent.at_ms))?;
+        request.time_left(delay.of(Instant(0) + now, sent.sent_at_ms))?;
     }
     Ok(call)
 }
 
 fn answer_handshake(handshake: &Handshake, token: &Token, welcome: Welcome) -> HandshakeReply {
-    match handshake.versions.common(VERSIONS) {
-        None => Err(Failure::Version { min: VERSIONS.min, max: VERSIONS.max }),
+    match handshake.versions.negotiate(SUPPORTED_VERSIONS) {
+        None => Err(Failure::Version { min: SUPPORTED_VERSIONS.min, max: SUPPORTED_VERSIONS.max }),
         Some(_) if handshake.token != *token => Err(Failure::Unauthorized),
         Some(version) => {
             let core = handshake.core.filter(|core| core.0 < welcome.cores).unwrap_or(CoreId(0));

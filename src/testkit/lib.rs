@@ -37,7 +37,7 @@ use connections::accept;
 use memory::{NAME, Order, State, Target, carry_out, run};
 use sloop_protocol::ring::{Layout, LayoutRow, Liveness, Member, Wanted};
 use sloop_wire::handshake::{Token, Welcome};
-use sloop_wire::limits::PARTITIONS;
+use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::message::Failure;
 use sloop_wire::ring::{Cores, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId};
@@ -168,7 +168,7 @@ impl Cluster {
             cluster.reserved_ports.push(reserved);
             let node = Node::listen(&address.to_string(), Token::default(), welcome, cores, orders.clone()).await?;
             cluster.nodes.push(Some(node));
-            let (node, liveness) = (NodeId::of(&name), Liveness::Up);
+            let (node, liveness) = (NodeId::from_name(&name), Liveness::Up);
             cluster.members.push(Member {
                 node,
                 name: name.into(),
@@ -193,9 +193,9 @@ impl Cluster {
     pub async fn owner(&self, key: &Key) -> (usize, CoreId) {
         let map = carry_out(&self.orders, Order::Map).await;
         let partition = Ring::new(map.partitions).partition(key);
-        let owners = map.owners.expect("nothing is known beforehand");
-        let owner = &map.nodes[usize::from(owners[usize::from(partition.0) * usize::from(map.copies)])];
-        (self.place(owner.node), owner.cores.of(partition))
+        let owners = map.replicas.expect("nothing is known beforehand");
+        let owner = &map.nodes[usize::from(owners[usize::from(partition.0) * usize::from(map.replication_factor)])];
+        (self.place(owner.id), owner.shard_map.core_of(partition))
     }
 
     /// Makes these nodes the only owners.
@@ -208,7 +208,7 @@ impl Cluster {
         };
         let wanted = Wanted { n: 3, r: 2, w: 2 };
         let rows: Vec<LayoutRow> = nodes.iter().map(row).collect();
-        let layout = Layout::founding(PARTITIONS, wanted, rows[0].clone()).next(rows, wanted);
+        let layout = Layout::founding(DEFAULT_PARTITIONS, wanted, rows[0].clone()).next(rows, wanted);
         self.view(Some(layout)).await;
     }
 

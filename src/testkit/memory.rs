@@ -11,9 +11,9 @@ use sloop_protocol::io::{Effect, Held, Input};
 use sloop_protocol::ring::{ClusterClock, Layout, Member, View};
 use sloop_protocol::scan::Scanner;
 use sloop_protocol::shard::{Shard, ShardConfig};
-use sloop_wire::frame::{ANSWER_BYTES_MAX, CALL_BYTES_MAX};
-use sloop_wire::handshake::{Features, Limits, VERSIONS, Welcome};
-use sloop_wire::limits::{DEADLINE_DEFAULT, PARTITIONS};
+use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
+use sloop_wire::handshake::{Features, Limits, SUPPORTED_VERSIONS, Welcome};
+use sloop_wire::limits::{DEFAULT_PARTITIONS, DEFAULT_TIMEOUT};
 use sloop_wire::message::{Answer, Call, NodeInfo, Outcome, Request, RingMap, validate_batch};
 use sloop_wire::ring::{Cores, LayoutStamp, Ring};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Instant, Key, NodeId, Now, WallTime};
@@ -80,7 +80,7 @@ pub(super) async fn run(mut state: State, mut queue: mpsc::Receiver<Order>) {
                 let _ = done.send(());
             }
             Order::Faults(done) => drop(done.send(faults.len())),
-            Order::Map(done) => drop(done.send(state.map(NodeId::of(NAME), LayoutStamp::default()))),
+            Order::Map(done) => drop(done.send(state.map(NodeId::from_name(NAME), LayoutStamp::default()))),
             Order::Received(done) => drop(done.send(std::mem::take(&mut state.received))),
             Order::Call { at, reaction, .. } if silent.contains(&at.node) => drop(reaction.send(Reaction::Nothing)),
             Order::Call { at, call: Call::Ring { known }, reaction } => {
@@ -113,14 +113,14 @@ impl State {
     pub(super) fn new(actor: u64) -> State {
         let cluster = ClusterId(u128::from(actor).rotate_left(64) | 1);
         let shard_config = {
-            let actor = ActorId::of(NodeId::of(NAME), actor);
-            let view = View::alone(NAME, Cores { count: 1, salt: 0 }, PARTITIONS);
+            let actor = ActorId::new(NodeId::from_name(NAME), actor);
+            let view = View::alone(NAME, Cores { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
             ShardConfig::new(ContextKey::new(cluster.0), CoreId(0), actor, view)
         };
         State {
             shard: Shard::new(Instant(0), shard_config),
             cluster,
-            ring: Ring::new(PARTITIONS),
+            ring: Ring::new(DEFAULT_PARTITIONS),
             held: BTreeMap::new(),
             requests: 0,
             started: tokio::time::Instant::now(),
@@ -143,7 +143,7 @@ impl State {
 
     fn note(&mut self, at: Target, call: &Call) {
         if self.layout.is_some() {
-            let batched = matches!(call, Call::Many(_));
+            let batched = matches!(call, Call::Batch(_));
             self.received.extend(call.keys().map(|key| (at, key.clone(), batched)));
         }
     }
@@ -157,20 +157,20 @@ impl State {
             }
             Some(Fault::LoseCall) => Reaction::HangUp,
             Some(Fault::Ignore) => Reaction::Nothing,
-            Some(Fault::Refuse(failure)) => Reaction::Answer(Answer::One(Err(failure))),
+            Some(Fault::Refuse(failure)) => Reaction::Answer(Answer::Single(Err(failure))),
         }
     }
 
     fn answer(&mut self, call: Call) -> Answer {
         match call {
-            Call::One(request) => Answer::One(self.decide(request)),
-            Call::Many(requests) => match validate_batch(&requests, self.now().wall) {
-                Ok(()) => Answer::Many(requests.into_iter().map(|request| self.decide(request)).collect()),
-                Err(invalid) => Answer::One(Err(invalid)),
+            Call::Single(request) => Answer::Single(self.decide(request)),
+            Call::Batch(requests) => match validate_batch(&requests, self.now().wall) {
+                Ok(()) => Answer::Batch(requests.into_iter().map(|request| self.decide(request)).collect()),
+                Err(invalid) => Answer::Single(Err(invalid)),
             },
             Call::Ping => Answer::Pong,
             Call::Info => Answer::Info(self.info()),
-            Call::Ring { known } => Answer::Ring(self.map(NodeId::of(NAME), known)),
+            Call::Ring { known } => Answer::Ring(self.map(NodeId::from_name(NAME), known)),
         }
     }
 
@@ -178,7 +178,7 @@ impl State {
     fn decide(&mut self, request: Request) -> Outcome {
         self.requests += 1;
         let now = self.now();
-        let deadline = now.instant + DEADLINE_DEFAULT;
+        let deadline = now.instant + DEFAULT_TIMEOUT;
         let request = Input::Request { id: RequestId(self.requests), request, held: Held::Unknown, deadline };
         let mut inputs = VecDeque::from([Input::Tick, request]);
         let mut outcome = None;
@@ -238,23 +238,23 @@ impl State {
             cores: 1,
             core: CoreId(0),
             salt: 0,
-            partitions: PARTITIONS,
+            partitions: DEFAULT_PARTITIONS,
             uptime_ms: self.now().instant.0 / 1_000,
         }
     }
 
     pub(super) fn welcome(&self) -> Welcome {
         Welcome {
-            version: VERSIONS.max,
+            version: SUPPORTED_VERSIONS.max,
             features: Features::default(),
             cluster: self.cluster,
             core: CoreId(0),
             cores: 1,
             salt: 0,
-            partitions: PARTITIONS,
+            partitions: DEFAULT_PARTITIONS,
             limits: Limits {
-                request_bytes: CALL_BYTES_MAX as u32,
-                answer_bytes: ANSWER_BYTES_MAX as u32,
+                request_bytes: MAX_REQUEST_FRAME_BYTES as u32,
+                response_bytes: MAX_RESPONSE_FRAME_BYTES as u32,
                 in_flight: 64,
             },
             node: NAME.to_owned(),

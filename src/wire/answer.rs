@@ -30,16 +30,16 @@ use std::borrow::Cow;
 use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 
-use super::failure::{FAILURE_BYTES_MAX, get_failure, put_failure};
-use super::frame::{ANSWER_BYTES_MAX, CallId, FRAME_BYTES, Frame, frame_bytes, put_frame};
+use super::failure::{MAX_ERROR_BYTES, get_error, put_error};
+use super::frame::{CallId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, frame_bytes, put_frame};
 use super::reader::{
-    Reader, Result, UNLIMITED, UNPROVEN, flag, put_bytes32, put_key, put_key_or_none, put_list, put_operation,
-    put_option, put_text, put_u64s, unknown,
+    Reader, Result, UNKNOWN_STALENESS, UNLIMITED, flag, put_bytes32, put_key, put_key_or_none, put_list, put_operation,
+    put_option, put_text, put_u64s, unknown_tag,
 };
-use crate::limits::{BATCH_KEYS_MAX, CONTEXT_BYTES_MAX, NODE_NAME_BYTES_MAX, PAGE_KEYS_MAX};
+use crate::limits::{MAX_BATCH_KEYS, MAX_CONTEXT_BYTES, MAX_NODE_NAME_BYTES, MAX_PAGE_KEYS};
 use crate::message::{Answer, Copies, Copy, Failure, Found, Level, NodeInfo, Outcome, Page, Reply, Sibling, Written};
 use crate::reader::{DOT_BYTES, get_dot, put_dot};
-use crate::ring_map::{get_map, put_map};
+use crate::ring_map::{get_ring_map, put_ring_map};
 use crate::types::{ClusterId, CoreId, Dot, WallTime};
 
 const FOUND: u8 = 0x81;
@@ -51,7 +51,7 @@ const PONG: u8 = 0x87;
 const INFO: u8 = 0x88;
 const RING: u8 = 0x89;
 /// The frame kind of a failure.
-pub const FAILURE: u8 = 0xff;
+pub const ERROR_KIND: u8 = 0xff;
 
 const LEVEL_BYTES: usize = 9;
 const HEDGED: u8 = 1;
@@ -65,30 +65,30 @@ const COPY_BYTES_MIN: usize = DOT_BYTES + 2 + 16 + 2 + 1;
 
 /// Appends one frame, and allocates nothing else. An outcome that does not fit into the frame becomes
 /// [`Failure::ReplyTooLarge`]: the request was carried out. The other outcomes of a batch are not affected.
-pub fn encode_answer(out: &mut BytesMut, id: CallId, answer: &Answer) {
+pub fn encode_response(out: &mut BytesMut, id: CallId, answer: &Answer) {
     match answer {
-        Answer::One(outcome) => {
-            let (outcome, bytes) = fitting(outcome, ANSWER_BYTES_MAX - FRAME_BYTES);
-            out.reserve(FRAME_BYTES + bytes);
+        Answer::Single(outcome) => {
+            let (outcome, bytes) = limit_size(outcome, MAX_RESPONSE_FRAME_BYTES - FRAME_HEADER_BYTES);
+            out.reserve(FRAME_HEADER_BYTES + bytes);
             put_frame(out, id, |out| put_outcome(out, &outcome));
         }
-        Answer::Many(outcomes) => put_frame(out, id, |out| put_many(out, outcomes)),
+        Answer::Batch(outcomes) => put_frame(out, id, |out| put_many(out, outcomes)),
         Answer::Pong => put_frame(out, id, |out| out.put_u8(PONG)),
         Answer::Info(info) => put_frame(out, id, |out| put_info(out, info)),
         Answer::Ring(map) => put_frame(out, id, |out| {
             out.put_u8(RING);
-            put_map(out, map);
+            put_ring_map(out, map);
         }),
     }
 }
 
 /// Reserves room for a failure for each outcome, so that a large outcome never takes the room of later ones.
 fn put_many(out: &mut BytesMut, outcomes: &[Outcome]) {
-    let reserved = outcomes.len() * (1 + FAILURE_BYTES_MAX);
-    let mut room = (ANSWER_BYTES_MAX - FRAME_BYTES - 4).saturating_sub(reserved);
+    let reserved = outcomes.len() * (1 + MAX_ERROR_BYTES);
+    let mut room = (MAX_RESPONSE_FRAME_BYTES - FRAME_HEADER_BYTES - 4).saturating_sub(reserved);
     out.put_u8(MANY);
     put_list(out, outcomes.iter(), |out, outcome| {
-        let (outcome, bytes) = fitting(outcome, room);
+        let (outcome, bytes) = limit_size(outcome, room);
         room = room.saturating_sub(bytes);
         out.reserve(1 + bytes);
         put_outcome(out, &outcome);
@@ -97,46 +97,46 @@ fn put_many(out: &mut BytesMut, outcomes: &[Outcome]) {
 
 /// Returns the outcome and its bytes. A reply that does not fit becomes a failure, and a failure loses its context.
 #[inline]
-pub fn fitting(outcome: &Outcome, room: usize) -> (Cow<'_, Outcome>, usize) {
+pub fn limit_size(outcome: &Outcome, room: usize) -> (Cow<'_, Outcome>, usize) {
     let bytes = outcome_bytes(outcome);
     let failure = match outcome {
         _ if bytes <= room => return (Cow::Borrowed(outcome), bytes),
-        Err(Failure::GuardRefused { guard, is_retry, .. }) => {
-            Failure::GuardRefused { guard: *guard, is_retry: *is_retry, context: Bytes::new() }
+        Err(Failure::GuardRefused { precondition: guard, is_retry, .. }) => {
+            Failure::GuardRefused { precondition: *guard, is_retry: *is_retry, context: Bytes::new() }
         }
         Err(_) => return (Cow::Borrowed(outcome), bytes),
-        Ok(_) => Failure::ReplyTooLarge { bytes: bytes as u64, max: ANSWER_BYTES_MAX as u64 },
+        Ok(_) => Failure::ReplyTooLarge { bytes: bytes as u64, max: MAX_RESPONSE_FRAME_BYTES as u64 },
     };
-    (Cow::Owned(Err(failure)), FAILURE_BYTES_MAX)
+    (Cow::Owned(Err(failure)), MAX_ERROR_BYTES)
 }
 
 /// Bytes of a reply. For a failure, this is an upper limit.
 fn outcome_bytes(outcome: &Outcome) -> usize {
     match outcome {
-        Ok(Reply::Found(found)) => {
+        Ok(Reply::Read(found)) => {
             let siblings = found.siblings.iter().map(|sibling| SIBLING_BYTES_MIN + sibling.value.len());
-            let names: usize = found.owners.iter().map(|name| 2 + name.len()).sum();
-            let owners = if found.owners.is_empty() { 0 } else { 4 + names };
+            let names: usize = found.replica_names.iter().map(|name| 2 + name.len()).sum();
+            let owners = if found.replica_names.is_empty() { 0 } else { 4 + names };
             LEVEL_BYTES + 4 + found.context.len() + 4 + siblings.sum::<usize>() + owners
         }
-        Ok(Reply::Written(written)) => {
+        Ok(Reply::Write(written)) => {
             let superseded = DOT_BYTES * written.superseded.len();
             LEVEL_BYTES + 1 + DOT_BYTES + 16 + 4 + written.context.len() + 4 + superseded
         }
         Ok(Reply::Siblings(copies)) => {
-            4 + copies.context.len() + 4 + copies.copies.iter().map(copy_bytes).sum::<usize>()
+            4 + copies.context.len() + 4 + copies.versions.iter().map(copy_bytes).sum::<usize>()
         }
         Ok(Reply::Keys(page)) => {
             let keys = page.next.iter().chain(&page.keys).map(|key| 2 + key.as_bytes().len());
             LEVEL_BYTES + 2 + 4 + keys.sum::<usize>()
         }
-        Err(Failure::GuardRefused { context, .. }) => FAILURE_BYTES_MAX + context.len(),
-        Err(_) => FAILURE_BYTES_MAX,
+        Err(Failure::GuardRefused { context, .. }) => MAX_ERROR_BYTES + context.len(),
+        Err(_) => MAX_ERROR_BYTES,
     }
 }
 
 fn copy_bytes(copy: &Copy) -> usize {
-    let node = copy.node.floor_char_boundary(NODE_NAME_BYTES_MAX);
+    let node = copy.node.floor_char_boundary(MAX_NODE_NAME_BYTES);
     let operation = copy.operation.as_ref().map_or(0, |id| id.as_bytes().len());
     COPY_BYTES_MIN + node + operation + copy.value.as_ref().map_or(0, |value| 4 + value.len())
 }
@@ -144,80 +144,80 @@ fn copy_bytes(copy: &Copy) -> usize {
 /// Encodes the kind and the body of an outcome.
 pub fn put_outcome(out: &mut BytesMut, outcome: &Outcome) {
     match outcome {
-        Ok(Reply::Found(found)) => put_found(out, found),
-        Ok(Reply::Written(written)) => put_written(out, written),
+        Ok(Reply::Read(found)) => put_found(out, found),
+        Ok(Reply::Write(written)) => put_written(out, written),
         Ok(Reply::Siblings(copies)) => put_copies(out, copies),
         Ok(Reply::Keys(page)) => put_page(out, page),
         Err(failure) => {
-            out.put_u8(FAILURE);
-            put_failure(out, failure);
+            out.put_u8(ERROR_KIND);
+            put_error(out, failure);
         }
     }
 }
 
 /// Decodes an answer.
-pub fn decode_answer(mut frame: Frame<'_>) -> Result<Answer> {
+pub fn decode_response(mut frame: Frame<'_>) -> Result<Answer> {
     let body = &mut frame.body;
     let answer = match frame.kind {
-        MANY => Answer::Many(body.list("batch", BATCH_KEYS_MAX, 1, |body| {
+        MANY => Answer::Batch(body.list("batch", MAX_BATCH_KEYS, 1, |body| {
             let kind = body.u8("kind in a batch")?;
             get_outcome(body, kind)
         })?),
         PONG => Answer::Pong,
         INFO => Answer::Info(get_info(body)?),
-        RING => Answer::Ring(get_map(body)?),
-        kind => Answer::One(get_outcome(body, kind)?),
+        RING => Answer::Ring(get_ring_map(body)?),
+        kind => Answer::Single(get_outcome(body, kind)?),
     };
-    body.end()?;
+    body.finish()?;
     Ok(answer)
 }
 
 /// Decodes the body of a reply or failure of the given `kind`.
 pub fn get_outcome(from: &mut Reader, kind: u8) -> Result<Outcome> {
     Ok(match kind {
-        FOUND => Ok(Reply::Found(get_found(from)?)),
-        WRITTEN => Ok(Reply::Written(get_written(from)?)),
+        FOUND => Ok(Reply::Read(get_found(from)?)),
+        WRITTEN => Ok(Reply::Write(get_written(from)?)),
         COPIES => Ok(Reply::Siblings(get_copies(from)?)),
         PAGE => Ok(Reply::Keys(get_page(from)?)),
-        FAILURE => Err(get_failure(from)?),
-        tag => return Err(unknown("kind of answer", tag)),
+        ERROR_KIND => Err(get_error(from)?),
+        tag => return Err(unknown_tag("kind of answer", tag)),
     })
 }
 
 fn put_found(out: &mut BytesMut, found: &Found) {
     out.put_u8(FOUND);
-    put_level(out, found.level, flag(!found.owners.is_empty(), NAMES));
+    put_level(out, found.quorum, flag(!found.replica_names.is_empty(), NAMES));
     put_bytes32(out, &found.context);
     put_list(out, found.siblings.iter(), |out, sibling| {
         put_dot(out, sibling.dot);
         put_times(out, sibling.written_at, sibling.expires_at);
         put_bytes32(out, sibling.value.as_bytes());
     });
-    if !found.owners.is_empty() {
-        put_list(out, found.owners.iter(), |out, owner| put_text(out, owner, NODE_NAME_BYTES_MAX));
+    if !found.replica_names.is_empty() {
+        put_list(out, found.replica_names.iter(), |out, owner| put_text(out, owner, MAX_NODE_NAME_BYTES));
     }
 }
 
 fn get_found(from: &mut Reader) -> Result<Found> {
     let (level, flags) = get_level(from, NAMES)?;
     Ok(Found {
-        level,
+        quorum: level,
         context: from.context()?,
         siblings: from.list("siblings", UNLIMITED, SIBLING_BYTES_MIN, |from| {
             let (dot, (written_at, expires_at)) = (get_dot(from)?, get_times(from)?);
             Ok(Sibling { dot, written_at, expires_at, value: from.value()? })
         })?,
-        owners: match flags {
+        replica_names: match flags {
             0 => vec![],
-            _ => from.list("owners", u8::MAX.into(), 2, |from| from.text("owner", NODE_NAME_BYTES_MAX))?,
+            _ => from.list("owners", u8::MAX.into(), 2, |from| from.text("owner", MAX_NODE_NAME_BYTES))?,
         },
     })
 }
 
 fn put_written(out: &mut BytesMut, written: &Written) {
     out.put_u8(WRITTEN);
-    put_level(out, written.level, 0);
-    out.put_u8(written.remembered.into());
+    put_level(out, written.quorum, 0);
+    out.put_u8(written.deduplicated.into());
     put_dot(out, written.dot);
     put_times(out, written.written_at, written.expires_at);
     put_bytes32(out, &written.context);
@@ -239,15 +239,24 @@ fn get_written(from: &mut Reader) -> Result<Written> {
     if incomplete {
         superseded.pop();
     }
-    Ok(Written { level, remembered, incomplete, dot, written_at, expires_at, context, superseded })
+    Ok(Written {
+        quorum: level,
+        deduplicated: remembered,
+        incomplete,
+        dot,
+        written_at,
+        expires_at,
+        context,
+        superseded,
+    })
 }
 
 fn put_copies(out: &mut BytesMut, copies: &Copies) {
     out.put_u8(COPIES);
     put_bytes32(out, &copies.context);
-    put_list(out, copies.copies.iter(), |out, copy| {
+    put_list(out, copies.versions.iter(), |out, copy| {
         put_dot(out, copy.dot);
-        put_text(out, &copy.node, NODE_NAME_BYTES_MAX);
+        put_text(out, &copy.node, MAX_NODE_NAME_BYTES);
         put_times(out, copy.written_at, copy.expires_at);
         put_operation(out, copy.operation.as_ref());
         put_option(out, copy.value.as_ref(), |out, value| put_bytes32(out, value.as_bytes()));
@@ -257,29 +266,29 @@ fn put_copies(out: &mut BytesMut, copies: &Copies) {
 fn get_copies(from: &mut Reader) -> Result<Copies> {
     let context = from.context()?;
     let copies = from.list("copies", UNLIMITED, COPY_BYTES_MIN, |from| {
-        let (dot, node) = (get_dot(from)?, from.text("node", NODE_NAME_BYTES_MAX)?);
+        let (dot, node) = (get_dot(from)?, from.text("node", MAX_NODE_NAME_BYTES)?);
         let ((written_at, expires_at), operation) = (get_times(from)?, from.operation()?);
         Ok(Copy { dot, node, written_at, expires_at, operation, value: from.option("flags of a copy", Reader::value)? })
     })?;
-    Ok(Copies { copies, context })
+    Ok(Copies { versions: copies, context })
 }
 
 fn put_page(out: &mut BytesMut, page: &Page) {
     out.put_u8(PAGE);
-    put_level(out, page.level, 0);
+    put_level(out, page.quorum, 0);
     put_key_or_none(out, page.next.as_ref());
     put_list(out, page.keys.iter(), put_key);
 }
 
 fn get_page(from: &mut Reader) -> Result<Page> {
     let (level, next) = (get_level(from, 0)?.0, from.key_or_none()?);
-    Ok(Page { keys: from.list("keys", PAGE_KEYS_MAX, 2 + 1, Reader::key)?, next, level })
+    Ok(Page { keys: from.list("keys", MAX_PAGE_KEYS, 2 + 1, Reader::key)?, next, quorum: level })
 }
 
 fn put_info(out: &mut BytesMut, info: &NodeInfo) {
     out.put_u8(INFO);
-    put_text(out, &info.name, NODE_NAME_BYTES_MAX);
-    put_text(out, &info.version, NODE_NAME_BYTES_MAX);
+    put_text(out, &info.name, MAX_NODE_NAME_BYTES);
+    put_text(out, &info.version, MAX_NODE_NAME_BYTES);
     out.put_u128_le(info.cluster.0);
     out.put_u16_le(info.cores);
     out.put_u16_le(info.core.0);
@@ -290,8 +299,8 @@ fn put_info(out: &mut BytesMut, info: &NodeInfo) {
 
 fn get_info(from: &mut Reader) -> Result<NodeInfo> {
     Ok(NodeInfo {
-        name: from.text("name", NODE_NAME_BYTES_MAX)?,
-        version: from.text("version", NODE_NAME_BYTES_MAX)?,
+        name: from.text("name", MAX_NODE_NAME_BYTES)?,
+        version: from.text("version", MAX_NODE_NAME_BYTES)?,
         cluster: ClusterId(from.u128("cluster")?),
         cores: from.u16("cores")?,
         core: CoreId(from.u16("core")?),
@@ -304,25 +313,38 @@ fn get_info(from: &mut Reader) -> Result<NodeInfo> {
 /// Encodes a level. `others` are the flags of fields that follow it.
 fn put_level(out: &mut BytesMut, level: Level, others: u8) {
     let flags = flag(level.hedged, HEDGED)
-        | flag(level.reduced, REDUCED)
-        | flag(level.unseen, UNSEEN)
+        | flag(level.degraded, REDUCED)
+        | flag(level.behind_context, UNSEEN)
         | flag(level.saturated, SATURATED)
         | others;
-    out.put_slice(&[level.n, level.quorum, level.owners, level.fallbacks, flags]);
-    out.put_u32_le(level.stale_ms.unwrap_or(UNPROVEN));
+    out.put_slice(&[level.n, level.required, level.replicas, level.fallbacks, flags]);
+    out.put_u32_le(level.staleness_ms.unwrap_or(UNKNOWN_STALENESS));
 }
 
 /// Decodes a level. Also returns those flags of `others` that are set.
 fn get_level(from: &mut Reader, others: u8) -> Result<(Level, u8)> {
     let [n, quorum, owners, fallbacks, flags] = from.array("level")?;
     if flags & !(HEDGED | REDUCED | UNSEEN | SATURATED | others) != 0 {
-        return Err(unknown("flags of a level", flags));
+        return Err(unknown_tag("flags of a level", flags));
     }
-    let stale_ms = Some(from.u32("staleness")?).filter(|stale_ms| *stale_ms != UNPROVEN);
+    let stale_ms = Some(from.u32("staleness")?).filter(|stale_ms| *stale_ms != UNKNOWN_STALENESS);
     let is_set = |flag| flags & flag != 0;
     let (hedged, reduced) = (is_set(HEDGED), is_set(REDUCED));
     let (unseen, saturated) = (is_set(UNSEEN), is_set(SATURATED));
-    Ok((Level { n, quorum, owners, fallbacks, hedged, reduced, stale_ms, unseen, saturated }, flags & others))
+    Ok((
+        Level {
+            n,
+            required: quorum,
+            replicas: owners,
+            fallbacks,
+            hedged,
+            degraded: reduced,
+            staleness_ms: stale_ms,
+            behind_context: unseen,
+            saturated,
+        },
+        flags & others,
+    ))
 }
 
 fn put_times(out: &mut BytesMut, written_at: WallTime, expires_at: Option<WallTime>) {
@@ -338,16 +360,16 @@ fn get_times(from: &mut Reader) -> Result<(WallTime, Option<WallTime>)> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Peek<'a> {
     /// Answer to a read.
-    Found {
+    Read {
         /// Number of siblings; 0 if the key is absent.
         siblings: u32,
         /// Context of the read.
         context: &'a [u8],
     },
     /// Answer to a write or a delete.
-    Written,
+    Write,
     /// The request has failed.
-    Failed(Failure),
+    Error(Failure),
     /// Any other answer.
     Other {
         /// Kind of the frame.
@@ -358,22 +380,22 @@ pub enum Peek<'a> {
 /// Reads the frame at the start of `from`. Returns the call, its answer, and the bytes of the frame. Returns `None` if
 /// the frame is not complete yet.
 ///
-/// [`decode_answer`] copies each answer. This function copies nothing. A load generator uses it for the two answers
+/// [`decode_response`] copies each answer. This function copies nothing. A load generator uses it for the two answers
 /// that it receives a hundred thousand times a second.
 ///
 /// # Errors
 /// [`WireError`](super::WireError) if the length of the frame or one of the fields is invalid. Later fields are not
 /// checked.
 pub fn peek(from: &[u8]) -> Result<Option<(CallId, Peek<'_>, usize)>> {
-    let bytes = frame_bytes(from, ANSWER_BYTES_MAX)?;
+    let bytes = frame_bytes(from, MAX_RESPONSE_FRAME_BYTES)?;
     let Some(mut frame) = bytes.and_then(|bytes| from.get(..bytes)).map(Frame::borrowed) else {
         return Ok(None);
     };
     let bytes = frame.bytes();
     let peek = match frame.kind {
         FOUND => found(frame.body)?,
-        WRITTEN => Peek::Written,
-        FAILURE => Peek::Failed(get_failure(&mut frame.body)?),
+        WRITTEN => Peek::Write,
+        ERROR_KIND => Peek::Error(get_error(&mut frame.body)?),
         kind => Peek::Other { kind },
     };
     Ok(Some((frame.id, peek, bytes)))
@@ -381,7 +403,7 @@ pub fn peek(from: &[u8]) -> Result<Option<(CallId, Peek<'_>, usize)>> {
 
 fn found(mut body: Reader<'_>) -> Result<Peek<'_>> {
     body.take("level", LEVEL_BYTES)?;
-    let context = body.bytes32("context", CONTEXT_BYTES_MAX)?;
+    let context = body.bytes32("context", MAX_CONTEXT_BYTES)?;
     let siblings = body.u32("siblings")?;
-    Ok(Peek::Found { siblings, context })
+    Ok(Peek::Read { siblings, context })
 }

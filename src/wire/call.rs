@@ -24,14 +24,14 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::frame::{CALL_BYTES_MAX, CallId, FRAME_BYTES, Frame, put_frame};
+use super::frame::{CallId, FRAME_HEADER_BYTES, Frame, MAX_REQUEST_FRAME_BYTES, put_frame};
 use super::reader::{
-    Reader, Result, flag, put_bytes16, put_bytes32, put_key, put_key_or_none, put_list, put_operation, unknown,
+    Reader, Result, flag, put_bytes16, put_bytes32, put_key, put_key_or_none, put_list, put_operation, unknown_tag,
 };
-use crate::limits::{BATCH_KEYS_MAX, KEY_BYTES_MAX, PAGE_KEYS_MAX};
+use crate::limits::{MAX_BATCH_KEYS, MAX_KEY_BYTES, MAX_PAGE_KEYS};
 use crate::message::{Call, Causality, Delete, Expiry, Get, Keys, Put, Request, Sent, Terms};
 use crate::ring::Partition;
-use crate::ring_map::{get_stamp, put_stamp};
+use crate::ring_map::{get_layout_id, put_layout_id};
 use crate::types::{Key, WallTime};
 
 const GET: u8 = 0x01;
@@ -58,15 +58,15 @@ const REQUEST_BYTES_MIN: usize = 1 + 2 + 1 + TERMS_BYTES;
 const TERMS_BYTES: usize = 6;
 
 /// Additional bytes of a request that contains the time of sending.
-pub const SENT_BYTES: usize = 4 + 2;
+pub const SEND_TIME_BYTES: usize = 4 + 2;
 
 /// Most bytes of requests in a batch, as [`request_bytes`] counts them.
-pub const BATCH_BYTES_MAX: usize = CALL_BYTES_MAX - FRAME_BYTES - 4;
+pub const MAX_BATCH_BYTES: usize = MAX_REQUEST_FRAME_BYTES - FRAME_HEADER_BYTES - 4;
 
 /// Largest number of keys on one page of a listing.
-pub const PAGE_LIMIT_MAX: u16 = PAGE_KEYS_MAX as u16;
+pub const MAX_PAGE_LIMIT: u16 = MAX_PAGE_KEYS as u16;
 
-const _: () = assert!(PAGE_KEYS_MAX <= u16::MAX as usize);
+const _: () = assert!(MAX_PAGE_KEYS <= u16::MAX as usize);
 
 /// The call does not fit into a frame. Nothing was encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -79,23 +79,23 @@ pub struct CallTooLarge {
 /// Appends one frame.
 ///
 /// # Errors
-/// [`CallTooLarge`] if the frame would exceed [`CALL_BYTES_MAX`]. Only a batch can be that large, or a context that no
+/// [`CallTooLarge`] if the frame would exceed [`MAX_REQUEST_FRAME_BYTES`]. Only a batch can be that large, or a context that no
 /// node has issued.
-pub fn encode_call(out: &mut BytesMut, id: CallId, call: &Call) -> std::result::Result<(), CallTooLarge> {
-    let bytes = FRAME_BYTES
+pub fn encode_request(out: &mut BytesMut, id: CallId, call: &Call) -> std::result::Result<(), CallTooLarge> {
+    let bytes = FRAME_HEADER_BYTES
         + match call {
-            Call::One(request) => request_bytes(request) - 1,
-            Call::Many(requests) => 4 + requests.iter().map(request_bytes).sum::<usize>(),
+            Call::Single(request) => request_bytes(request) - 1,
+            Call::Batch(requests) => 4 + requests.iter().map(request_bytes).sum::<usize>(),
             Call::Ping | Call::Info => 0,
             Call::Ring { .. } => 16,
         };
-    if CALL_BYTES_MAX < bytes {
+    if MAX_REQUEST_FRAME_BYTES < bytes {
         return Err(CallTooLarge { bytes });
     }
     out.reserve(bytes);
     put_frame(out, id, |out| match call {
-        Call::One(request) => put_request(out, request),
-        Call::Many(requests) => {
+        Call::Single(request) => put_request(out, request),
+        Call::Batch(requests) => {
             out.put_u8(MANY);
             put_list(out, requests.iter(), put_request);
         }
@@ -103,7 +103,7 @@ pub fn encode_call(out: &mut BytesMut, id: CallId, call: &Call) -> std::result::
         Call::Info => out.put_u8(INFO),
         Call::Ring { known } => {
             out.put_u8(RING);
-            put_stamp(out, *known);
+            put_layout_id(out, *known);
         }
     });
     Ok(())
@@ -112,18 +112,18 @@ pub fn encode_call(out: &mut BytesMut, id: CallId, call: &Call) -> std::result::
 /// Bytes of a request in a batch. Clients add them up to fill a frame.
 pub fn request_bytes(request: &Request) -> usize {
     let key = 2 + request.key().map_or(0, |key| key.as_bytes().len());
-    let Terms { stale_ms, expiry, sent, .. } = request.terms();
-    let terms = TERMS_BYTES + stale_ms.map_or(0, |_| 4) + expiry.map_or(0, |_| 8) + sent.map_or(0, |_| SENT_BYTES);
+    let Terms { max_staleness_ms: stale_ms, expiry, send_time: sent, .. } = request.options();
+    let terms = TERMS_BYTES + stale_ms.map_or(0, |_| 4) + expiry.map_or(0, |_| 8) + sent.map_or(0, |_| SEND_TIME_BYTES);
     let written = |causality: &Causality| {
         let context = causality.context().map_or(0, |context| 4 + context.len());
         1 + context + 2 + request.operation().map_or(0, |id| id.as_bytes().len())
     };
     1 + match request {
         Request::Get(get) => key + terms + get.after.as_ref().map_or(0, |after| 4 + after.len()),
-        Request::Put(put) => key + terms + written(&put.causality) + 4 + put.value.len(),
-        Request::Delete(delete) => key + terms + written(&delete.causality),
+        Request::Put(put) => key + terms + written(&put.mode) + 4 + put.value.len(),
+        Request::Delete(delete) => key + terms + written(&delete.mode),
         Request::Siblings(_) => key,
-        Request::Keys(keys) => {
+        Request::ListKeys(keys) => {
             let after = keys.after.as_ref().map_or(0, |after| after.as_bytes().len());
             2 + 2 + keys.prefix.len() + 2 + after + 2 + terms
         }
@@ -136,7 +136,7 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
         Request::Get(get) => {
             out.put_u8(GET);
             put_key(out, &get.key);
-            put_terms(out, get.terms, flag(get.after.is_some(), AFTER));
+            put_terms(out, get.options, flag(get.after.is_some(), AFTER));
             if let Some(after) = &get.after {
                 put_bytes32(out, after);
             }
@@ -144,52 +144,52 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
         Request::Put(put) => {
             out.put_u8(PUT);
             put_key(out, &put.key);
-            put_terms(out, put.terms, 0);
-            put_causality(out, &put.causality);
+            put_terms(out, put.options, 0);
+            put_causality(out, &put.mode);
             put_operation(out, put.operation.as_ref());
             put_bytes32(out, put.value.as_bytes());
         }
         Request::Delete(delete) => {
             out.put_u8(DELETE);
             put_key(out, &delete.key);
-            put_terms(out, delete.terms, 0);
-            put_causality(out, &delete.causality);
+            put_terms(out, delete.options, 0);
+            put_causality(out, &delete.mode);
             put_operation(out, delete.operation.as_ref());
         }
         Request::Siblings(key) => {
             out.put_u8(SIBLINGS);
             put_key(out, key);
         }
-        Request::Keys(keys) => {
+        Request::ListKeys(keys) => {
             out.put_u8(KEYS);
             put_range(out, keys.partition, &keys.prefix, keys.after.as_ref(), keys.limit);
-            put_terms(out, keys.terms, 0);
+            put_terms(out, keys.options, 0);
         }
     }
 }
 
-/// Decodes a call. Parts that are kept hold no more memory than they need ([`Reader::kept`]).
+/// Decodes a call. Parts that are kept hold no more memory than they need ([`Reader::to_bytes`]).
 ///
 /// # Errors
 /// Any [`WireError`](super::WireError). The frame has ended, so the node can answer with a failure and read the next
 /// frame.
-pub fn decode_call(mut frame: Frame<'_>) -> Result<Call> {
+pub fn decode_request(mut frame: Frame<'_>) -> Result<Call> {
     let body = &mut frame.body;
     let call = match frame.kind {
-        MANY => Call::Many(body.list("batch", BATCH_KEYS_MAX, REQUEST_BYTES_MIN, get_batched)?),
+        MANY => Call::Batch(body.list("batch", MAX_BATCH_KEYS, REQUEST_BYTES_MIN, get_batched)?),
         PING => Call::Ping,
         INFO => Call::Info,
-        RING => Call::Ring { known: get_stamp(body)? },
-        kind => Call::One(get_request(body, kind)?),
+        RING => Call::Ring { known: get_layout_id(body)? },
+        kind => Call::Single(get_request(body, kind)?),
     };
-    body.end()?;
+    body.finish()?;
     Ok(call)
 }
 
 fn get_batched(from: &mut Reader) -> Result<Request> {
     match from.u8("kind in a batch")? {
         kind @ (GET | PUT) => get_request(from, kind),
-        tag => Err(unknown("kind in a batch", tag)),
+        tag => Err(unknown_tag("kind in a batch", tag)),
     }
 }
 
@@ -199,27 +199,27 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
         GET => {
             let key = from.key()?;
             let (terms, flags) = get_terms(from, AFTER)?;
-            Request::Get(Get { key, terms, after: (flags != 0).then(|| from.context()).transpose()? })
+            Request::Get(Get { key, options: terms, after: (flags != 0).then(|| from.context()).transpose()? })
         }
         PUT => Request::Put(Put {
             key: from.key()?,
-            terms: get_terms(from, 0)?.0,
-            causality: get_causality(from)?,
+            options: get_terms(from, 0)?.0,
+            mode: get_causality(from)?,
             operation: from.operation()?,
             value: from.value()?,
         }),
         DELETE => Request::Delete(Delete {
             key: from.key()?,
-            terms: get_terms(from, 0)?.0,
-            causality: get_causality(from)?,
+            options: get_terms(from, 0)?.0,
+            mode: get_causality(from)?,
             operation: from.operation()?,
         }),
         SIBLINGS => Request::Siblings(from.key()?),
         KEYS => {
             let (partition, prefix, after, limit) = get_range(from)?;
-            Request::Keys(Keys { partition, prefix, after, limit, terms: get_terms(from, 0)?.0 })
+            Request::ListKeys(Keys { partition, prefix, after, limit, options: get_terms(from, 0)?.0 })
         }
-        tag => return Err(unknown("kind of call", tag)),
+        tag => return Err(unknown_tag("kind of call", tag)),
     })
 }
 
@@ -233,8 +233,8 @@ pub fn put_range(out: &mut BytesMut, partition: Partition, prefix: &[u8], after:
 
 /// Decodes the partition, prefix, start key and limit of a listing.
 pub fn get_range(from: &mut Reader) -> Result<(Partition, Bytes, Option<Key>, u16)> {
-    let (partition, prefix) = (from.partition()?, from.bytes16("prefix", KEY_BYTES_MAX)?);
-    let (prefix, after) = (from.kept(prefix), from.key_or_none()?);
+    let (partition, prefix) = (from.partition()?, from.bytes16("prefix", MAX_KEY_BYTES)?);
+    let (prefix, after) = (from.to_bytes(prefix), from.key_or_none()?);
     Ok((partition, prefix, after, from.u16("limit")?))
 }
 
@@ -249,20 +249,20 @@ fn put_terms(out: &mut BytesMut, terms: Terms, others: u8) {
     out.put_u8(
         flag(terms.strict, STRICT)
             | flag(terms.retry, RETRY)
-            | flag(terms.stale_ms.is_some(), STALENESS)
-            | flag(terms.sent.is_some(), SENT)
-            | flag(terms.names, NAMES)
+            | flag(terms.max_staleness_ms.is_some(), STALENESS)
+            | flag(terms.send_time.is_some(), SENT)
+            | flag(terms.replica_names, NAMES)
             | expiry
             | others,
     );
-    out.put_u32_le(terms.deadline_ms);
-    if let Some(stale_ms) = terms.stale_ms {
+    out.put_u32_le(terms.timeout_ms);
+    if let Some(stale_ms) = terms.max_staleness_ms {
         out.put_u32_le(stale_ms);
     }
     if let Some(time) = time {
         out.put_u64_le(time);
     }
-    if let Some(Sent { at_ms, begin_ms }) = terms.sent {
+    if let Some(Sent { sent_at_ms: at_ms, max_delay_ms: begin_ms }) = terms.send_time {
         out.put_u32_le(at_ms);
         out.put_u16_le(begin_ms);
     }
@@ -275,7 +275,7 @@ fn get_terms(from: &mut Reader, others: u8) -> Result<(Terms, u8)> {
     let flags = from.flags("flags of terms", STRICT | RETRY | STALENESS | TTL | EXPIRY | SENT | NAMES | others)?;
     let is_set = |flag| flags & flag != 0;
     if is_set(TTL) && is_set(EXPIRY) {
-        return Err(unknown("flags of terms", flags));
+        return Err(unknown_tag("flags of terms", flags));
     }
     let (strict, retry, names) = (is_set(STRICT), is_set(RETRY), is_set(NAMES));
     let deadline_ms = from.u32("deadline")?;
@@ -287,9 +287,21 @@ fn get_terms(from: &mut Reader, others: u8) -> Result<(Terms, u8)> {
     };
     let sent = match flags & SENT {
         0 => None,
-        _ => Some(Sent { at_ms: from.u32("time")?, begin_ms: from.u16("time to begin")? }),
+        _ => Some(Sent { sent_at_ms: from.u32("time")?, max_delay_ms: from.u16("time to begin")? }),
     };
-    Ok((Terms { quorum, strict, retry, deadline_ms, stale_ms, sent, expiry, names }, flags & others))
+    Ok((
+        Terms {
+            quorum,
+            strict,
+            retry,
+            timeout_ms: deadline_ms,
+            max_staleness_ms: stale_ms,
+            send_time: sent,
+            expiry,
+            replica_names: names,
+        },
+        flags & others,
+    ))
 }
 
 fn put_causality(out: &mut BytesMut, causality: &Causality) {
@@ -312,6 +324,6 @@ fn get_causality(from: &mut Reader) -> Result<Causality> {
         2 => Ok(Causality::Context(from.context()?)),
         3 => Ok(Causality::Unchanged(from.context()?)),
         4 => Ok(Causality::Absent),
-        tag => Err(unknown("causality", tag)),
+        tag => Err(unknown_tag("causality", tag)),
     }
 }

@@ -10,7 +10,7 @@
 
 use bytes::{BufMut, BytesMut};
 
-use super::reader::{Reader, Result, UNPROVEN, WireError, put_bytes32, put_text, put_u64s, unknown};
+use super::reader::{Reader, Result, UNKNOWN_STALENESS, WireError, put_bytes32, put_text, put_u64s, unknown_tag};
 use crate::message::{ContextError, Failure, Guard, SetLimit};
 use crate::types::{CoreId, LengthError, WallTime};
 
@@ -18,7 +18,7 @@ use crate::types::{CoreId, LengthError, WallTime};
 const TEXT_BYTES_MAX: usize = 512;
 
 /// Most bytes of an encoded failure, without the context of a refused guard.
-pub(crate) const FAILURE_BYTES_MAX: usize = 2 + 16 + 2 + TEXT_BYTES_MAX + 4;
+pub(crate) const MAX_ERROR_BYTES: usize = 2 + 16 + 2 + TEXT_BYTES_MAX + 4;
 
 /// Codes for a wrong length of these fields, each with the shortest allowed length. Other fields have code 1, and the
 /// text names the field.
@@ -35,7 +35,7 @@ impl From<WireError> for Failure {
 }
 
 /// Encodes a failure.
-pub fn put_failure(out: &mut BytesMut, failure: &Failure) {
+pub fn put_error(out: &mut BytesMut, failure: &Failure) {
     let (code, first, second) = encoded_fields(failure);
     out.put_u16_le(code);
     put_u64s(out, &[first, second]);
@@ -60,16 +60,16 @@ fn encoded_fields(failure: &Failure) -> (u16, u64, u64) {
         }
         Failure::ReservedKey => (5, 0, 0),
         Failure::AlreadyExpired { expires_at, now } => (6, expires_at.0, now.0),
-        Failure::Context(ContextError::Damaged { bytes }) => (10, bytes as u64, 0),
+        Failure::Context(ContextError::Corrupt { bytes }) => (10, bytes as u64, 0),
         Failure::Context(ContextError::Format { format }) => (11, format.into(), 0),
-        Failure::Context(ContextError::OtherCluster) => (12, 0, 0),
-        Failure::Context(ContextError::OtherKey) => (13, 0, 0),
+        Failure::Context(ContextError::WrongCluster) => (12, 0, 0),
+        Failure::Context(ContextError::WrongKey) => (13, 0, 0),
         Failure::SetLimit(SetLimit::Siblings { siblings, max }) => (20, siblings as u64, max as u64),
         Failure::SetLimit(SetLimit::Bytes { bytes, max }) => (21, bytes as u64, max as u64),
         Failure::SetLimit(SetLimit::Clock { entries, max }) => (22, entries as u64, max as u64),
         Failure::OperationReused => (30, 0, 0),
-        Failure::QuorumImpossible { asked, copies } => (31, asked.into(), copies.into()),
-        Failure::GuardRefused { guard, is_retry, .. } => {
+        Failure::QuorumImpossible { requested: asked, replication_factor: copies } => (31, asked.into(), copies.into()),
+        Failure::GuardRefused { precondition: guard, is_retry, .. } => {
             (if is_retry { 204 } else { 32 }, u64::from(guard == Guard::Absent), 0)
         }
         Failure::Unauthorized => (40, 0, 0),
@@ -81,8 +81,10 @@ fn encoded_fields(failure: &Failure) -> (u16, u64, u64) {
         Failure::Connections { open, max } => (103, open.into(), max.into()),
         Failure::GuardUnchecked { needed, got } => (104, needed.into(), got.into()),
         Failure::TooLate { waited_ms } => (105, waited_ms.into(), 0),
-        Failure::TooStale { accepted_ms, proven_ms } => (106, accepted_ms.into(), proven_ms.unwrap_or(UNPROVEN).into()),
-        Failure::BehindContext { responded, copies } => (107, responded.into(), copies.into()),
+        Failure::TooStale { max_staleness_ms: accepted_ms, staleness_ms: proven_ms } => {
+            (106, accepted_ms.into(), proven_ms.unwrap_or(UNKNOWN_STALENESS).into())
+        }
+        Failure::BehindContext { responded, replicas: copies } => (107, responded.into(), copies.into()),
         Failure::QuorumNotMet { needed, got } => (200, needed.into(), got.into()),
         Failure::WritesStopped { core } => (201, core.0.into(), 0),
         Failure::Unreadable { .. } => (202, 0, 0),
@@ -95,7 +97,7 @@ fn encoded_fields(failure: &Failure) -> (u16, u64, u64) {
 ///
 /// # Errors
 /// Any [`WireError`]. An unknown code becomes a [`Failure::Other`].
-pub fn get_failure(from: &mut Reader) -> Result<Failure> {
+pub fn get_error(from: &mut Reader) -> Result<Failure> {
     let code = from.u16("failure code")?;
     let first = from.u64("failure number")?;
     let second = from.u64("failure number")?;
@@ -107,17 +109,17 @@ pub fn get_failure(from: &mut Reader) -> Result<Failure> {
         1 => Failure::Malformed { reason: text },
         5 => Failure::ReservedKey,
         6 => Failure::AlreadyExpired { expires_at: WallTime(first), now: WallTime(second) },
-        10 => ContextError::Damaged { bytes: size(first) }.into(),
+        10 => ContextError::Corrupt { bytes: size(first) }.into(),
         11 => ContextError::Format { format: narrow(first)? }.into(),
-        12 => ContextError::OtherCluster.into(),
-        13 => ContextError::OtherKey.into(),
+        12 => ContextError::WrongCluster.into(),
+        13 => ContextError::WrongKey.into(),
         20 => SetLimit::Siblings { siblings: size(first), max: size(second) }.into(),
         21 => SetLimit::Bytes { bytes: size(first), max: size(second) }.into(),
         22 => SetLimit::Clock { entries: size(first), max: size(second) }.into(),
         30 => Failure::OperationReused,
-        31 => Failure::QuorumImpossible { asked: narrow(first)?, copies: narrow(second)? },
+        31 => Failure::QuorumImpossible { requested: narrow(first)?, replication_factor: narrow(second)? },
         32 | 204 => Failure::GuardRefused {
-            guard: if first == 0 { Guard::Unchanged } else { Guard::Absent },
+            precondition: if first == 0 { Guard::Unchanged } else { Guard::Absent },
             is_retry: code == 204,
             context: from.context()?,
         },
@@ -131,10 +133,10 @@ pub fn get_failure(from: &mut Reader) -> Result<Failure> {
         104 => Failure::GuardUnchecked { needed: narrow(first)?, got: narrow(second)? },
         105 => Failure::TooLate { waited_ms: narrow(first)? },
         106 => Failure::TooStale {
-            accepted_ms: narrow(first)?,
-            proven_ms: Some(narrow(second)?).filter(|proven_ms| *proven_ms != UNPROVEN),
+            max_staleness_ms: narrow(first)?,
+            staleness_ms: Some(narrow(second)?).filter(|proven_ms| *proven_ms != UNKNOWN_STALENESS),
         },
-        107 => Failure::BehindContext { responded: narrow(first)?, copies: narrow(second)? },
+        107 => Failure::BehindContext { responded: narrow(first)?, replicas: narrow(second)? },
         200 => Failure::QuorumNotMet { needed: narrow(first)?, got: narrow(second)? },
         201 => Failure::WritesStopped { core: CoreId(narrow(first)?) },
         202 => Failure::Unreadable { reason: text },
@@ -149,5 +151,5 @@ fn size(number: u64) -> usize {
 }
 
 fn narrow<T: TryFrom<u64>>(number: u64) -> Result<T> {
-    T::try_from(number).map_err(|_| unknown("failure number", number))
+    T::try_from(number).map_err(|_| unknown_tag("failure number", number))
 }

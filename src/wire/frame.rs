@@ -11,20 +11,22 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::reader::{COPIED_BYTES_MAX, Reader, Result, WireError};
-use crate::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use super::reader::{MAX_COPIED_BYTES, Reader, Result, WireError};
+use crate::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 /// Largest frame of a call, in bytes. It has room for the largest value with its key and context. A core can hold one
 /// such frame in memory for each of its connections.
-pub const CALL_BYTES_MAX: usize = 16 * 1024 * 1024 + 64 * 1024;
+pub const MAX_REQUEST_FRAME_BYTES: usize = 16 * 1024 * 1024 + 64 * 1024;
 
 /// Largest frame of an answer, in bytes. It has room for six siblings of the largest size.
-pub const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
+pub const MAX_RESPONSE_FRAME_BYTES: usize = 64 * 1024 * 1024;
 
 const LENGTH_BYTES: usize = 4;
 const HEAD_BYTES: usize = 8 + 1;
 
-const _: () = assert!(VALUE_BYTES_MAX + KEY_BYTES_MAX < CALL_BYTES_MAX && CALL_BYTES_MAX < ANSWER_BYTES_MAX);
+const _: () = assert!(
+    MAX_VALUE_BYTES + MAX_KEY_BYTES < MAX_REQUEST_FRAME_BYTES && MAX_REQUEST_FRAME_BYTES < MAX_RESPONSE_FRAME_BYTES
+);
 
 /// Number that a caller gives to a call. The answer repeats it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -67,12 +69,12 @@ impl<'a> Frame<'a> {
 
     /// Bytes of the whole frame.
     pub fn bytes(&self) -> usize {
-        FRAME_BYTES + self.body.left()
+        FRAME_HEADER_BYTES + self.body.remaining()
     }
 
     /// The same frame, with these bits of its kind turned over.
     #[must_use]
-    pub fn turn_kind_bits(self, bits: u8) -> Frame<'a> {
+    pub fn xor_kind(self, bits: u8) -> Frame<'a> {
         Frame { kind: self.kind ^ bits, ..self }
     }
 
@@ -111,7 +113,7 @@ pub fn next_frame<T>(buffer: &mut BytesMut, max: usize, read: impl FnOnce(Frame<
     let Some(total) = frame_bytes(buffer, max)?.filter(|total| *total <= buffer.len()) else {
         return Ok(None);
     };
-    if total <= COPIED_BYTES_MAX {
+    if total <= MAX_COPIED_BYTES {
         let decoded = read(Frame::borrowed(&buffer[..total]));
         // Unlike `advance`, `clear` leaves the whole allocation to the next read.
         if total == buffer.len() {
@@ -133,7 +135,7 @@ pub fn next_frame<T>(buffer: &mut BytesMut, max: usize, read: impl FnOnce(Frame<
 ///
 /// # Errors
 /// Those of [`frame_bytes`].
-pub fn reserve_rest(buffer: &mut BytesMut, max: usize) -> Result<()> {
+pub fn reserve_frame(buffer: &mut BytesMut, max: usize) -> Result<()> {
     let total = frame_bytes(buffer, max)?.unwrap_or(0);
     buffer.reserve(total.saturating_sub(buffer.len()));
     Ok(())
@@ -150,11 +152,11 @@ pub fn put_frame(out: &mut BytesMut, id: CallId, rest: impl FnOnce(&mut BytesMut
 }
 
 /// Turns bits over in the kind of an encoded frame. Does nothing if `frame` is empty.
-pub fn turn_kind_bits(frame: &mut [u8], bits: u8) {
-    if let Some(kind) = frame.get_mut(FRAME_BYTES - 1) {
+pub fn xor_kind(frame: &mut [u8], bits: u8) {
+    if let Some(kind) = frame.get_mut(FRAME_HEADER_BYTES - 1) {
         *kind ^= bits;
     }
 }
 
 /// Bytes that a frame adds to its body.
-pub const FRAME_BYTES: usize = LENGTH_BYTES + HEAD_BYTES;
+pub const FRAME_HEADER_BYTES: usize = LENGTH_BYTES + HEAD_BYTES;

@@ -15,9 +15,9 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::failure::{get_failure, put_failure};
-use super::reader::{Reader, Result, WireError, put_bytes16, put_one_of, put_text, unknown};
-use crate::limits::NODE_NAME_BYTES_MAX;
+use super::failure::{get_error, put_error};
+use super::reader::{Reader, Result, WireError, put_bytes16, put_text, put_variant, unknown_tag};
+use crate::limits::MAX_NODE_NAME_BYTES;
 use crate::message::Failure;
 use crate::types::{ClusterId, CoreId, LengthError};
 
@@ -25,13 +25,13 @@ const MAGIC: [u8; 4] = *b"SLOP";
 const HEAD_BYTES: usize = MAGIC.len() + 2;
 
 /// Longest first message in bytes. A connection costs no more memory than this before it is accepted.
-pub const HANDSHAKE_BYTES_MAX: usize = 512;
+pub const MAX_HANDSHAKE_BYTES: usize = 512;
 
 /// Longest reply to the first message, in bytes.
-pub const HANDSHAKE_REPLY_BYTES_MAX: usize = 1_024;
+pub const MAX_HANDSHAKE_REPLY_BYTES: usize = 1_024;
 
 /// Longest token in bytes: enough for 128 random bytes in hexadecimal digits.
-pub const TOKEN_BYTES_MAX: usize = 256;
+pub const MAX_TOKEN_BYTES: usize = 256;
 
 const CORE_ANY: u16 = u16::MAX;
 
@@ -49,20 +49,20 @@ pub struct Versions {
 }
 
 /// Versions that this program speaks.
-pub const VERSIONS: Versions = Versions { min: 1, max: 1 };
+pub const SUPPORTED_VERSIONS: Versions = Versions { min: 1, max: 1 };
 
 /// The next version, as far as builds with debug assertions know it: kinds of frames between nodes have other numbers.
 /// With the hidden option `--protocol`, a test runs nodes of both versions in one cluster.
-pub const VERSION_TRIAL: u16 = VERSIONS.max + 1;
+pub const TEST_VERSION: u16 = SUPPORTED_VERSIONS.max + 1;
 
 /// Returns the bits that this version turns over in the kind of each frame between nodes.
-pub fn turned_kind_bits(version: u16) -> u8 {
-    if cfg!(debug_assertions) && version == VERSION_TRIAL { 0x10 } else { 0 }
+pub fn kind_mask(version: u16) -> u8 {
+    if cfg!(debug_assertions) && version == TEST_VERSION { 0x10 } else { 0 }
 }
 
 impl Versions {
     /// Returns the highest version that both sides speak.
-    pub fn common(self, other: Versions) -> Option<u16> {
+    pub fn negotiate(self, other: Versions) -> Option<u16> {
         let highest = self.max.min(other.max);
         (self.min.max(other.min) <= highest).then_some(highest)
     }
@@ -78,13 +78,13 @@ impl Features {
 
     /// Returns the features that both sides have.
     #[must_use]
-    pub fn common(self, other: Features) -> Features {
+    pub fn intersection(self, other: Features) -> Features {
         Features(self.0 & other.0)
     }
 
     /// Whether this side has all these features.
-    pub fn has(self, wanted: Features) -> bool {
-        self.common(wanted) == wanted
+    pub fn contains(self, wanted: Features) -> bool {
+        self.intersection(wanted) == wanted
     }
 }
 
@@ -96,12 +96,12 @@ pub enum Kind {
     /// A core of another node sends requests. It proves the cluster secret first (`peer_handshake`).
     Peer,
     /// Another node exchanges membership data. It proves the cluster secret first.
-    Members,
+    Membership,
     /// Another node sends gossip that does not arrive over UDP. It proves the cluster secret first.
     Gossip,
 }
 
-const KINDS: [Kind; 4] = [Kind::Client, Kind::Peer, Kind::Members, Kind::Gossip];
+const KINDS: [Kind; 4] = [Kind::Client, Kind::Peer, Kind::Membership, Kind::Gossip];
 
 /// Secret with which clients are admitted. `Debug` never shows it.
 #[derive(Clone, PartialEq, Eq, Default)]
@@ -114,10 +114,10 @@ impl Token {
     /// [`LengthError`] if the token is too long.
     pub fn new(bytes: impl Into<Bytes>) -> std::result::Result<Token, LengthError> {
         let bytes = bytes.into();
-        if bytes.len() <= TOKEN_BYTES_MAX {
+        if bytes.len() <= MAX_TOKEN_BYTES {
             return Ok(Token(bytes));
         }
-        Err(LengthError { what: "token", bytes: bytes.len(), min: 0, max: TOKEN_BYTES_MAX })
+        Err(LengthError { what: "token", bytes: bytes.len(), min: 0, max: MAX_TOKEN_BYTES })
     }
 
     /// Returns the bytes. Compare them in constant time.
@@ -176,7 +176,7 @@ pub struct Limits {
     /// Largest frame that the node accepts, in bytes.
     pub request_bytes: u32,
     /// Largest frame that the node sends, in bytes.
-    pub answer_bytes: u32,
+    pub response_bytes: u32,
     /// Calls that may be in flight. The node reads no further call until it has answered one of them.
     pub in_flight: u32,
 }
@@ -193,18 +193,18 @@ pub type Decoded<T> = Result<Option<(T, usize)>>;
 impl Handshake {
     /// Encodes the message.
     pub fn encode(&self, out: &mut BytesMut) {
-        put_message(out, HANDSHAKE_BYTES_MAX, |out| {
+        put_message(out, MAX_HANDSHAKE_BYTES, |out| {
             out.put_u16_le(self.versions.min);
             out.put_u16_le(self.versions.max);
             out.put_u64_le(self.features.0);
-            self.put_purpose(out);
+            self.put_kind_and_core(out);
             put_bytes16(out, self.token.as_bytes());
         });
     }
 
     /// Encodes the kind and the core.
-    pub fn put_purpose(&self, out: &mut BytesMut) {
-        put_one_of(out, &KINDS, self.kind);
+    pub fn put_kind_and_core(&self, out: &mut BytesMut) {
+        put_variant(out, &KINDS, self.kind);
         out.put_u16_le(self.core.map_or(CORE_ANY, |core| core.0));
     }
 
@@ -213,13 +213,13 @@ impl Handshake {
     /// # Errors
     /// Any [`WireError`]. The other side is no client of sloop.
     pub fn decode(from: &[u8]) -> Decoded<Handshake> {
-        get_message(from, "handshake", HANDSHAKE_BYTES_MAX, |body| {
+        get_message(from, "handshake", MAX_HANDSHAKE_BYTES, |body| {
             Ok(Handshake {
                 versions: Versions { min: body.u16("lowest version")?, max: body.u16("highest version")? },
                 features: Features(body.u64("features")?),
-                kind: body.one_of("kind", &KINDS)?,
+                kind: body.variant("kind", &KINDS)?,
                 core: Some(body.u16("core")?).filter(|&core| core != CORE_ANY).map(CoreId),
-                token: Token(Bytes::copy_from_slice(body.bytes16("token", TOKEN_BYTES_MAX)?)),
+                token: Token(Bytes::copy_from_slice(body.bytes16("token", MAX_TOKEN_BYTES)?)),
             })
         })
     }
@@ -248,9 +248,9 @@ pub fn put_welcome(out: &mut BytesMut, welcome: &Welcome) {
     out.put_u64_le(welcome.salt);
     out.put_u16_le(welcome.partitions);
     out.put_u32_le(welcome.limits.request_bytes);
-    out.put_u32_le(welcome.limits.answer_bytes);
+    out.put_u32_le(welcome.limits.response_bytes);
     out.put_u32_le(welcome.limits.in_flight);
-    put_text(out, &welcome.node, NODE_NAME_BYTES_MAX);
+    put_text(out, &welcome.node, MAX_NODE_NAME_BYTES);
 }
 
 /// Decodes the fields of a [`Welcome`].
@@ -265,23 +265,23 @@ pub fn get_welcome(body: &mut Reader) -> Result<Welcome> {
         partitions: body.u16("partitions")?,
         limits: Limits {
             request_bytes: body.u32("request bytes")?,
-            answer_bytes: body.u32("answer bytes")?,
+            response_bytes: body.u32("answer bytes")?,
             in_flight: body.u32("in flight")?,
         },
-        node: body.text("node", NODE_NAME_BYTES_MAX)?,
+        node: body.text("node", MAX_NODE_NAME_BYTES)?,
     })
 }
 
 /// Encodes `accepted` and the fields of a reply, or a refusal.
 pub fn put_reply<T>(out: &mut BytesMut, accepted: u8, reply: &Reply<T>, put: impl FnOnce(&mut BytesMut, &T)) {
-    put_message(out, HANDSHAKE_REPLY_BYTES_MAX, |out| match reply {
+    put_message(out, MAX_HANDSHAKE_REPLY_BYTES, |out| match reply {
         Ok(reply) => {
             out.put_u8(accepted);
             put(out, reply);
         }
         Err(failure) => {
             out.put_u8(REFUSAL);
-            put_failure(out, failure);
+            put_error(out, failure);
         }
     });
 }
@@ -293,10 +293,10 @@ pub fn get_reply<T>(
     accepted: u8,
     get: impl FnOnce(&mut Reader) -> Result<T>,
 ) -> Decoded<Reply<T>> {
-    get_message(from, what, HANDSHAKE_REPLY_BYTES_MAX, |body| match body.u8(what)? {
-        REFUSAL => Ok(Err(get_failure(body)?)),
+    get_message(from, what, MAX_HANDSHAKE_REPLY_BYTES, |body| match body.u8(what)? {
+        REFUSAL => Ok(Err(get_error(body)?)),
         tag if tag == accepted => Ok(Ok(get(body)?)),
-        tag => Err(unknown(what, tag)),
+        tag => Err(unknown_tag(what, tag)),
     })
 }
 
@@ -323,7 +323,7 @@ pub fn get_message<T>(
     if !MAGIC.starts_with(magic) {
         let mut found = [0; MAGIC.len()];
         found[..magic.len()].copy_from_slice(magic);
-        return Err(WireError::Foreign { found });
+        return Err(WireError::BadMagic { found });
     }
     let Some(length) = from.get(MAGIC.len()..HEAD_BYTES) else { return Ok(None) };
     let found = HEAD_BYTES + usize::from(u16::from_le_bytes([length[0], length[1]]));

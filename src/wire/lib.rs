@@ -21,8 +21,8 @@ pub mod answer;
 pub mod failure;
 pub mod ring_map;
 
-pub use answer::{Peek, decode_answer, encode_answer, peek};
-pub use call::{decode_call, encode_call};
-pub use frame::{CallId, Frame, frame_bytes, next_frame, reserve_rest};
+pub use answer::{Peek, decode_response, encode_response, peek};
+pub use call::{decode_request, encode_request};
+pub use frame::{CallId, Frame, frame_bytes, next_frame, reserve_frame};
 pub use handshake::{Handshake, HandshakeReply, Welcome};
 pub use reader::{Reader, WireError};

@@ -11,16 +11,16 @@ use smallvec::SmallVec;
 
 use super::ring::{Cores, InvalidLayout, LayoutStamp, Partition, Ring};
 use super::types::{ClusterId, CoreId, Dot, Key, NodeId, OperationId, Value, WallTime};
-use crate::limits::{DEADLINE_DEFAULT, DEADLINE_MAX, NODES_MAX, PAGE_KEYS_MAX, TTL_MAX, TTL_MIN};
+use crate::limits::{DEFAULT_TIMEOUT, MAX_NODES, MAX_PAGE_KEYS, MAX_TIMEOUT, MAX_TTL, MIN_TTL};
 
 /// Everything that a client can send to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Call {
     /// A request for one key, or for one page of keys.
-    One(Request),
-    /// Up to `BATCH_KEYS_MAX` GETs and PUTs, answered by [`Answer::Many`] in the same order. A batch is no transaction:
+    Single(Request),
+    /// Up to `BATCH_KEYS_MAX` GETs and PUTs, answered by [`Answer::Batch`] in the same order. A batch is no transaction:
     /// each request succeeds or fails alone.
-    Many(Vec<Request>),
+    Batch(Vec<Request>),
     /// Check that the node responds. Answered by [`Answer::Pong`].
     Ping,
     /// Get the node's name, version and cores. Answered by [`Answer::Info`].
@@ -44,7 +44,7 @@ pub enum Request {
     /// Read this node's own copy of a key: all versions, tombstones too, and who wrote each of them.
     Siblings(Key),
     /// List one page of the keys of a partition.
-    Keys(Keys),
+    ListKeys(Keys),
 }
 
 /// The quorum and timeout of a request. Zero means the cluster's default.
@@ -57,16 +57,16 @@ pub struct Terms {
     /// This is a retry: the coordinator creates a version only if no replica that it asks knows the first try.
     pub retry: bool,
     /// The timeout in milliseconds, from the arrival of the request.
-    pub deadline_ms: u32,
+    pub timeout_ms: u32,
     /// The worst staleness that a read accepts, in milliseconds; [`Terms::ANY_STALENESS`] accepts everything. `None`: R
     /// owners must respond.
-    pub stale_ms: Option<u32>,
+    pub max_staleness_ms: Option<u32>,
     /// When the request was sent, so that no node begins it too late. `None` if the sender does not say.
-    pub sent: Option<Sent>,
+    pub send_time: Option<Sent>,
     /// When the value of a PUT expires; `None` for never. Other requests must not have it.
     pub expiry: Option<Expiry>,
     /// The reply to a GET names the owners that have responded.
-    pub names: bool,
+    pub replica_names: bool,
 }
 
 /// When a request was sent. A node that was paused, or has more work than it can do, finds old requests in its sockets.
@@ -74,17 +74,17 @@ pub struct Terms {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sent {
     /// The time in milliseconds, by a clock that all requests on a connection share. It may wrap around.
-    pub at_ms: u32,
+    pub sent_at_ms: u32,
     /// The node begins the request only if it was on its way for no longer than this. 0: the timeout decides.
-    pub begin_ms: u16,
+    pub max_delay_ms: u16,
 }
 
 /// When a value expires, as the client says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expiry {
-    /// This many milliseconds after the coordinator has created the version: [`TTL_MIN`] to [`TTL_MAX`].
+    /// This many milliseconds after the coordinator has created the version: [`MIN_TTL`] to [`MAX_TTL`].
     After(u64),
-    /// At this time, which must be in the future and at most [`TTL_MAX`] from now.
+    /// At this time, which must be in the future and at most [`MAX_TTL`] from now.
     At(WallTime),
 }
 
@@ -93,12 +93,12 @@ impl Expiry {
     ///
     /// # Errors
     /// [`Failure::AlreadyExpired`] if the time is not after `now`, and [`Failure::Malformed`] if the value would live
-    /// for less than [`TTL_MIN`] or more than [`TTL_MAX`].
-    pub fn time(self, now: WallTime) -> Result<WallTime, Failure> {
+    /// for less than [`MIN_TTL`] or more than [`MAX_TTL`].
+    pub fn resolve(self, now: WallTime) -> Result<WallTime, Failure> {
         match self {
             Expiry::After(ms) => check_ttl(ms).map(|()| WallTime(now.0.saturating_add(ms))),
             Expiry::At(expires_at) if expires_at <= now => Err(Failure::AlreadyExpired { expires_at, now }),
-            Expiry::At(expires_at) if Duration::from_millis(expires_at.0 - now.0) > TTL_MAX => Err(malformed(format!(
+            Expiry::At(expires_at) if Duration::from_millis(expires_at.0 - now.0) > MAX_TTL => Err(malformed(format!(
                 "the expiry time {} is more than 100 years away: give it in milliseconds since 1970",
                 expires_at.0
             ))),
@@ -108,7 +108,7 @@ impl Expiry {
 }
 
 fn check_ttl(ms: u64) -> Result<(), Failure> {
-    if (TTL_MIN..=TTL_MAX).contains(&Duration::from_millis(ms)) {
+    if (MIN_TTL..=MAX_TTL).contains(&Duration::from_millis(ms)) {
         return Ok(());
     }
     Err(malformed(format!("a value can expire after 1 second to 100 years, not after {ms} ms")))
@@ -121,16 +121,16 @@ fn malformed(reason: impl Into<String>) -> Failure {
 /// Validates a batch before any of its requests starts. `now` is the time of the cluster.
 ///
 /// # Errors
-/// The first error of [`Request::validate`] or [`Expiry::time`]. A retry may have expired since its first attempt
+/// The first error of [`Request::validate`] or [`Expiry::resolve`]. A retry may have expired since its first attempt
 /// succeeded, so its expiry time is left to its coordinator.
 pub fn validate_batch(requests: &[Request], now: WallTime) -> Result<(), Failure> {
     for request in requests {
         request.validate()?;
-        let terms = request.terms();
+        let terms = request.options();
         if let Some(expiry) = terms.expiry
             && !terms.retry
         {
-            expiry.time(now)?;
+            expiry.resolve(now)?;
         }
     }
     Ok(())
@@ -147,7 +147,7 @@ pub struct Get {
     /// The key to read.
     pub key: Key,
     /// Quorum and timeout.
-    pub terms: Terms,
+    pub options: Terms,
     /// The context of an earlier reply for this key: the read must show everything that the context has seen, or what
     /// replaced it.
     pub after: Option<Bytes>,
@@ -156,7 +156,7 @@ pub struct Get {
 impl Get {
     /// A read of a key with the cluster's defaults.
     pub fn new(key: Key) -> Get {
-        Get { key, terms: Terms::default(), after: None }
+        Get { key, options: Terms::default(), after: None }
     }
 }
 
@@ -209,10 +209,10 @@ impl From<Bytes> for Causality {
 pub struct Put {
     pub key: Key,
     pub value: Value,
-    pub causality: Causality,
+    pub mode: Causality,
     /// The client's id for this write, which makes retries safe.
     pub operation: Option<OperationId>,
-    pub terms: Terms,
+    pub options: Terms,
 }
 
 /// Delete a key.
@@ -220,10 +220,10 @@ pub struct Put {
 #[expect(missing_docs, reason = "the other fields are named for what they hold")]
 pub struct Delete {
     pub key: Key,
-    pub causality: Causality,
+    pub mode: Causality,
     /// The client's id for this delete, which makes retries safe.
     pub operation: Option<OperationId>,
-    pub terms: Terms,
+    pub options: Terms,
 }
 
 /// List the keys of a partition that hold a value: exactly those of which a GET with the same quorum would show one.
@@ -236,19 +236,19 @@ pub struct Keys {
     pub prefix: Bytes,
     /// The [`Page::next`] of the previous page; the listing continues after this key.
     pub after: Option<Key>,
-    /// Most keys on the page, 1 to `PAGE_KEYS_MAX`.
+    /// Most keys on the page, 1 to `MAX_PAGE_KEYS`.
     pub limit: u16,
     /// Quorum and timeout.
-    pub terms: Terms,
+    pub options: Terms,
 }
 
 /// A node's answer to a [`Call`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// Answers [`Call::One`].
-    One(Outcome),
-    /// Answers [`Call::Many`].
-    Many(Vec<Outcome>),
+    /// Answers [`Call::Single`].
+    Single(Outcome),
+    /// Answers [`Call::Batch`].
+    Batch(Vec<Outcome>),
     /// Answers [`Call::Ping`].
     Pong,
     /// Answers [`Call::Info`].
@@ -264,9 +264,9 @@ pub type Outcome = Result<Reply, Failure>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// Replies to a GET, also if the key holds nothing.
-    Found(Found),
+    Read(Found),
     /// Replies to a PUT or DELETE.
-    Written(Written),
+    Write(Written),
     /// Replies to [`Request::Siblings`].
     Siblings(Copies),
     /// Replies to a listing.
@@ -279,20 +279,20 @@ pub struct Level {
     /// N: how many copies of the key the layout keeps.
     pub n: u8,
     /// The R or W that the request needed.
-    pub quorum: u8,
+    pub required: u8,
     /// Owners that had responded when the coordinator replied.
-    pub owners: u8,
+    pub replicas: u8,
     /// Fallbacks that stored a copy in place of an owner.
     pub fallbacks: u8,
     /// Whether the coordinator sent a hedge.
     pub hedged: bool,
     /// Whether fewer than R owners have responded, because the read accepts that staleness.
-    pub reduced: bool,
+    pub degraded: bool,
     /// A read shows every write that W owners had acknowledged more than this many milliseconds before the read. 0 if
     /// enough owners have responded; `None` if nothing is proven (docs/CONSISTENCY.md).
-    pub stale_ms: Option<u32>,
+    pub staleness_ms: Option<u32>,
     /// Whether the reply lacks something that the context in [`Get::after`] has seen.
-    pub unseen: bool,
+    pub behind_context: bool,
     /// Whether the core that replied is saturated: it gets more work than it can do.
     pub saturated: bool,
 }
@@ -320,9 +320,9 @@ pub struct Found {
     /// has a context too.
     pub context: Bytes,
     /// How many replicas took part in the read.
-    pub level: Level,
-    /// The names of the owners that had responded; empty if the request does not ask for them ([`Terms::names`]).
-    pub owners: Vec<String>,
+    pub quorum: Level,
+    /// The names of the owners that had responded; empty if the request does not ask for them ([`Terms::replica_names`]).
+    pub replica_names: Vec<String>,
 }
 
 /// The result of a PUT or DELETE.
@@ -341,19 +341,19 @@ pub struct Written {
     /// When the value expires; `None` for never.
     pub expires_at: Option<WallTime>,
     /// Whether an earlier try with the same operation id did the write. It is never set for a first attempt.
-    pub remembered: bool,
+    pub deduplicated: bool,
     /// Whether the cluster may have created more than one version for this write. The write still counts once, but
     /// `superseded` may lack versions that it replaced, and other replies may know it by another dot.
     pub incomplete: bool,
     /// How many replicas took part in the write.
-    pub level: Level,
+    pub quorum: Level,
 }
 
 /// The result of [`Request::Siblings`]: this node's own copy of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Copies {
     /// All versions, tombstones too, by dot.
-    pub copies: Vec<Copy>,
+    pub versions: Vec<Copy>,
     /// The context. A write that passes this context on replaces exactly these versions. A key that was never written
     /// has a context too.
     pub context: Bytes,
@@ -386,7 +386,7 @@ pub struct Page {
     /// page is empty: an owner reads only so many deleted keys for one page.
     pub next: Option<Key>,
     /// How many replicas took part.
-    pub level: Level,
+    pub quorum: Level,
 }
 
 /// The answer to [`Call::Info`].
@@ -415,39 +415,39 @@ pub struct NodeInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RingMap {
     /// The number and hash of the layout.
-    pub stamp: LayoutStamp,
+    pub layout_id: LayoutStamp,
     /// The number of partitions of the ring.
     pub partitions: u16,
     /// The number of owners of each partition.
-    pub copies: u8,
+    pub replication_factor: u8,
     /// The nodes of the layout, always in the same order for the same layout.
     pub nodes: Vec<RingNode>,
     /// The preference list of each partition in turn, as indices into `nodes`. `None` if the client already has this
     /// layout.
-    pub owners: Option<Vec<u16>>,
+    pub replicas: Option<Vec<u16>>,
 }
 
 /// One node of the layout, as clients see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the other fields are named for what they hold")]
 pub struct RingNode {
-    pub node: NodeId,
+    pub id: NodeId,
     pub name: String,
     /// Where the node listens for clients. If the port is 0, the client uses the address at which it has reached the
     /// node.
     pub address: SocketAddr,
-    pub cores: Cores,
+    pub shard_map: Cores,
     /// Whether the node responds, as far as the answering node knows.
     pub is_up: bool,
 }
 
 impl Reply {
     /// How many replicas took part; `None` if the request concerned this node alone.
-    pub fn level_mut(&mut self) -> Option<&mut Level> {
+    pub fn quorum_mut(&mut self) -> Option<&mut Level> {
         match self {
-            Reply::Found(found) => Some(&mut found.level),
-            Reply::Written(written) => Some(&mut written.level),
-            Reply::Keys(page) => Some(&mut page.level),
+            Reply::Read(found) => Some(&mut found.quorum),
+            Reply::Write(written) => Some(&mut written.quorum),
+            Reply::Keys(page) => Some(&mut page.quorum),
             Reply::Siblings(_) => None,
         }
     }
@@ -457,8 +457,8 @@ impl Call {
     /// All requests in this call.
     pub fn requests(&self) -> &[Request] {
         match self {
-            Call::One(request) => std::slice::from_ref(request),
-            Call::Many(requests) => requests,
+            Call::Single(request) => std::slice::from_ref(request),
+            Call::Batch(requests) => requests,
             Call::Ping | Call::Info | Call::Ring { .. } => &[],
         }
     }
@@ -481,7 +481,7 @@ impl Request {
     /// [`Failure::Malformed`], which names the option.
     #[inline(always)]
     pub fn validate(&self) -> Result<(), Failure> {
-        let Terms { stale_ms, names, expiry, .. } = self.terms();
+        let Terms { max_staleness_ms: stale_ms, replica_names: names, expiry, .. } = self.options();
         if !matches!(self, Request::Get(_)) {
             if stale_ms.is_some() {
                 return Err(malformed("only a get can have a staleness bound"));
@@ -494,14 +494,14 @@ impl Request {
             (Request::Put(_), Some(Expiry::After(ms))) => check_ttl(ms),
             (Request::Put(_), _) => Ok(()),
             (_, Some(_)) => Err(malformed("only a put can have a time to live or an expiry time")),
-            (Request::Delete(Delete { causality: Causality::Sibling, .. }), _) => {
+            (Request::Delete(Delete { mode: Causality::Sibling, .. }), _) => {
                 Err(malformed("a delete that replaces nothing has no effect: give the context of a read, or omit it"))
             }
-            (Request::Delete(Delete { causality: Causality::Absent, .. }), _) => {
+            (Request::Delete(Delete { mode: Causality::Absent, .. }), _) => {
                 Err(malformed("a delete on condition that the key is absent has no effect: omit the condition"))
             }
-            (Request::Keys(Keys { limit, .. }), _) if !(1..=PAGE_KEYS_MAX).contains(&usize::from(*limit)) => {
-                Err(malformed(format!("the limit of a page must be 1 to {PAGE_KEYS_MAX} keys, not {limit}")))
+            (Request::ListKeys(Keys { limit, .. }), _) if !(1..=MAX_PAGE_KEYS).contains(&usize::from(*limit)) => {
+                Err(malformed(format!("the limit of a page must be 1 to {MAX_PAGE_KEYS} keys, not {limit}")))
             }
             _ => Ok(()),
         }
@@ -514,7 +514,7 @@ impl Request {
             Request::Put(put) => Some(&put.key),
             Request::Delete(delete) => Some(&delete.key),
             Request::Siblings(key) => Some(key),
-            Request::Keys(_) => None,
+            Request::ListKeys(_) => None,
         }
     }
 
@@ -526,29 +526,29 @@ impl Request {
             | Request::Put(Put { key, .. })
             | Request::Delete(Delete { key, .. })
             | Request::Siblings(key) => ring.partition(key),
-            Request::Keys(keys) => keys.partition,
+            Request::ListKeys(keys) => keys.partition,
         }
     }
 
     /// The quorum and timeout of the request; the defaults if the request names none.
     #[inline]
-    pub fn terms(&self) -> Terms {
+    pub fn options(&self) -> Terms {
         match self {
-            Request::Get(get) => get.terms,
-            Request::Put(put) => put.terms,
-            Request::Delete(delete) => delete.terms,
-            Request::Keys(keys) => keys.terms,
+            Request::Get(get) => get.options,
+            Request::Put(put) => put.options,
+            Request::Delete(delete) => delete.options,
+            Request::ListKeys(keys) => keys.options,
             Request::Siblings(_) => Terms::default(),
         }
     }
 
     /// Mutable access to the quorum and timeout; `None` if the request has none.
-    pub fn terms_mut(&mut self) -> Option<&mut Terms> {
+    pub fn options_mut(&mut self) -> Option<&mut Terms> {
         match self {
-            Request::Get(get) => Some(&mut get.terms),
-            Request::Put(put) => Some(&mut put.terms),
-            Request::Delete(delete) => Some(&mut delete.terms),
-            Request::Keys(keys) => Some(&mut keys.terms),
+            Request::Get(get) => Some(&mut get.options),
+            Request::Put(put) => Some(&mut put.options),
+            Request::Delete(delete) => Some(&mut delete.options),
+            Request::ListKeys(keys) => Some(&mut keys.options),
             Request::Siblings(_) => None,
         }
     }
@@ -558,7 +558,7 @@ impl Request {
         match self {
             Request::Put(put) => put.operation.as_ref(),
             Request::Delete(delete) => delete.operation.as_ref(),
-            Request::Get(_) | Request::Siblings(_) | Request::Keys(_) => None,
+            Request::Get(_) | Request::Siblings(_) | Request::ListKeys(_) => None,
         }
     }
 
@@ -567,16 +567,16 @@ impl Request {
         match self {
             Request::Put(put) => Some(&mut put.operation),
             Request::Delete(delete) => Some(&mut delete.operation),
-            Request::Get(_) | Request::Siblings(_) | Request::Keys(_) => None,
+            Request::Get(_) | Request::Siblings(_) | Request::ListKeys(_) => None,
         }
     }
 
     /// The timeout, from the arrival of the request.
     #[inline]
-    pub fn patience(&self) -> Duration {
-        match self.terms().deadline_ms {
-            0 => DEADLINE_DEFAULT,
-            ms => Duration::from_millis(ms.into()).min(DEADLINE_MAX),
+    pub fn timeout(&self) -> Duration {
+        match self.options().timeout_ms {
+            0 => DEFAULT_TIMEOUT,
+            ms => Duration::from_millis(ms.into()).min(MAX_TIMEOUT),
         }
     }
 
@@ -586,9 +586,9 @@ impl Request {
     /// [`Failure::TooLate`] if nobody waits for the request any more.
     #[inline]
     pub fn time_left(&self, waited: Duration) -> Result<Duration, Failure> {
-        let begin_ms = self.terms().sent.map_or(0, |sent| sent.begin_ms);
+        let begin_ms = self.options().send_time.map_or(0, |sent| sent.max_delay_ms);
         let is_given_up = begin_ms != 0 && Duration::from_millis(begin_ms.into()) < waited;
-        match self.patience().checked_sub(waited) {
+        match self.timeout().checked_sub(waited) {
             Some(left) if !left.is_zero() && !is_given_up => Ok(left),
             _ => Err(Failure::TooLate { waited_ms: u32::try_from(waited.as_millis()).unwrap_or(u32::MAX) }),
         }
@@ -605,8 +605,8 @@ impl Request {
     }
 
     /// Whether the request is a conditional write.
-    pub fn is_guarded(&self) -> bool {
-        let (Request::Put(Put { causality, .. }) | Request::Delete(Delete { causality, .. })) = self else {
+    pub fn is_conditional(&self) -> bool {
+        let (Request::Put(Put { mode: causality, .. }) | Request::Delete(Delete { mode: causality, .. })) = self else {
             return false;
         };
         matches!(causality, Causality::Unchanged(_) | Causality::Absent)
@@ -618,24 +618,24 @@ impl RingMap {
     ///
     /// # Errors
     /// [`InvalidLayout`] names the first inconsistency.
-    pub fn check(&self) -> Result<(), InvalidLayout> {
-        let (nodes, copies) = (self.nodes.len(), usize::from(self.copies));
-        if !(1..=NODES_MAX).contains(&nodes) {
+    pub fn validate(&self) -> Result<(), InvalidLayout> {
+        let (nodes, copies) = (self.nodes.len(), usize::from(self.replication_factor));
+        if !(1..=MAX_NODES).contains(&nodes) {
             return Err(InvalidLayout::Nodes { nodes });
         }
-        if let Some(node) = self.nodes.iter().find(|node| node.cores.count == 0) {
-            return Err(InvalidLayout::Cores { node: node.node });
+        if let Some(node) = self.nodes.iter().find(|node| node.shard_map.count == 0) {
+            return Err(InvalidLayout::Cores { node: node.id });
         }
-        let owners = self.owners.as_ref().map_or(usize::from(self.partitions) * copies, Vec::len);
+        let owners = self.replicas.as_ref().map_or(usize::from(self.partitions) * copies, Vec::len);
         let is_ring = Ring::try_new(self.partitions).is_some();
         if !is_ring || !(1..=nodes).contains(&copies) || owners != usize::from(self.partitions) * copies {
-            return Err(InvalidLayout::Owners { owners, copies });
+            return Err(InvalidLayout::Owners { replicas: owners, replication_factor: copies });
         }
-        let stray = self.owners.iter().flatten().position(|row| nodes <= usize::from(*row));
-        match (&self.owners, stray) {
+        let stray = self.replicas.iter().flatten().position(|row| nodes <= usize::from(*row));
+        match (&self.replicas, stray) {
             (Some(owners), Some(at)) => {
                 let partition = Partition(u16::try_from(at / copies).expect("there are at most 32,768 partitions"));
-                Err(InvalidLayout::Row { partition, row: owners[at], rows: nodes })
+                Err(InvalidLayout::Row { partition, index: owners[at], nodes })
             }
             _ => Ok(()),
         }
@@ -644,7 +644,7 @@ impl RingMap {
 
 /// The digest of a write's value, causality and expiry. A retry has the digest of its first try; another operation
 /// under the same id has not.
-pub fn digest(value: Option<&Value>, causality: &Causality, expiry: Option<Expiry>) -> u64 {
+pub fn write_digest(value: Option<&Value>, causality: &Causality, expiry: Option<Expiry>) -> u64 {
     let (mode, token): (u8, &[u8]) = match causality {
         Causality::Blind => (0, &[]),
         Causality::Sibling => (1, &[]),

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes};
 
-use crate::limits::{CONTEXT_BYTES_MAX, KEY_BYTES_MAX, PARTITIONS_MAX};
+use crate::limits::{MAX_CONTEXT_BYTES, MAX_KEY_BYTES, MAX_PARTITIONS};
 use crate::ring::Partition;
 use crate::types::{ActorId, Dot, Key, LengthError, OperationId, Value};
 
@@ -37,7 +37,7 @@ pub enum WireError {
     },
     /// A tag that this version does not know.
     #[error("{what}: unknown tag {tag}")]
-    Unknown {
+    UnknownTag {
         /// Name of the field.
         what: &'static str,
         /// Tag in the message.
@@ -45,7 +45,7 @@ pub enum WireError {
     },
     /// The other side does not speak the protocol of sloop.
     #[error("not a sloop handshake: it begins with \"{}\" where \"SLOP\" was expected", found.escape_ascii())]
-    Foreign {
+    BadMagic {
         /// First four bytes; zeros for those that have not arrived.
         found: [u8; 4],
     },
@@ -54,13 +54,13 @@ pub enum WireError {
     Length(#[from] LengthError),
     /// Text is not UTF-8.
     #[error("{what} is not UTF-8")]
-    NotText {
+    InvalidUtf8 {
         /// Name of the field.
         what: &'static str,
     },
     /// A sibling set is inconsistent.
     #[error("sibling set: {0}")]
-    Unsound(#[from] Unsound),
+    InvalidVersionSet(#[from] Unsound),
     /// A layout is invalid.
     #[error("layout: {0}")]
     InvalidLayout(#[from] crate::ring::InvalidLayout),
@@ -85,16 +85,16 @@ pub type Result<T> = std::result::Result<T, WireError>;
 
 /// Largest part of a message that is always copied when it is kept, in bytes. Up to this size, copying costs less than
 /// sharing.
-pub(crate) const COPIED_BYTES_MAX: usize = 16 * 1024;
+pub(crate) const MAX_COPIED_BYTES: usize = 16 * 1024;
 
 /// A staleness of which nothing is proven.
-pub(crate) const UNPROVEN: u32 = u32::MAX;
+pub(crate) const UNKNOWN_STALENESS: u32 = u32::MAX;
 
 /// The limit of a count that only the length of the input bounds. Merges cannot be rejected, so any other limit on the
 /// versions or the history of a key would let a node store data that it cannot read back.
 pub const UNLIMITED: usize = usize::MAX;
 
-/// Decodes bytes from front to back. Only parts that are kept are copied ([`Reader::kept`]).
+/// Decodes bytes from front to back. Only parts that are kept are copied ([`Reader::to_bytes`]).
 ///
 /// Every method fails with [`WireError::Truncated`] if too few bytes are left. Lengths and counts above their limit are
 /// [`WireError::TooLong`].
@@ -117,7 +117,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Number of bytes that are left.
-    pub fn left(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         self.rest.len()
     }
 
@@ -174,15 +174,15 @@ impl<'a> Reader<'a> {
     /// Reads a u16 length, and as many bytes of UTF-8. The length must not exceed `max`.
     pub fn text(&mut self, what: &'static str, max: usize) -> Result<String> {
         let bytes = self.bytes16(what, max)?;
-        Ok(str::from_utf8(bytes).map_err(|_| WireError::NotText { what })?.to_owned())
+        Ok(str::from_utf8(bytes).map_err(|_| WireError::InvalidUtf8 { what })?.to_owned())
     }
 
     /// Returns a part of the bytes in memory that can be kept. The part is copied, unless it is large and makes up at
     /// least half of shared bytes. So it never holds more than twice its own size in memory.
     #[inline]
-    pub fn kept(&self, part: &'a [u8]) -> Bytes {
+    pub fn to_bytes(&self, part: &'a [u8]) -> Bytes {
         match self.owner {
-            Some(owner) if COPIED_BYTES_MAX < part.len() && owner.len() / 2 <= part.len() => owner.slice_ref(part),
+            Some(owner) if MAX_COPIED_BYTES < part.len() && owner.len() / 2 <= part.len() => owner.slice_ref(part),
             _ => Bytes::copy_from_slice(part),
         }
     }
@@ -190,14 +190,14 @@ impl<'a> Reader<'a> {
     /// Reads a number of 1 to 10 bytes ([`put_varint`]).
     ///
     /// # Errors
-    /// [`WireError::Truncated`], or [`WireError::Unknown`] for a number above 64 bits.
+    /// [`WireError::Truncated`], or [`WireError::UnknownTag`] for a number above 64 bits.
     #[inline]
     pub fn varint(&mut self, what: &'static str) -> Result<u64> {
         let mut number = 0;
         for (at, &byte) in self.rest.iter().enumerate() {
             // The tenth byte has room for one bit, and is the last one.
             if at == 9 && 1 < byte {
-                return Err(unknown(what, byte));
+                return Err(unknown_tag(what, byte));
             }
             number |= u64::from(byte & 0x7f) << (7 * at);
             if byte < 0x80 {
@@ -255,7 +255,7 @@ impl<'a> Reader<'a> {
     /// Reads a u8 that has no other bits than `known`.
     pub fn flags(&mut self, what: &'static str, known: u8) -> Result<u8> {
         let flags = self.u8(what)?;
-        if flags & !known == 0 { Ok(flags) } else { Err(unknown(what, flags)) }
+        if flags & !known == 0 { Ok(flags) } else { Err(unknown_tag(what, flags)) }
     }
 
     /// Reads a flag, and a field if the flag is set.
@@ -267,10 +267,10 @@ impl<'a> Reader<'a> {
         self.flag(what)?.then(|| get(self)).transpose()
     }
 
-    /// Reads one of `all` values, as [`put_one_of`] encodes it.
-    pub fn one_of<T: Copy>(&mut self, what: &'static str, all: &[T]) -> Result<T> {
+    /// Reads one of `all` values, as [`put_variant`] encodes it.
+    pub fn variant<T: Copy>(&mut self, what: &'static str, all: &[T]) -> Result<T> {
         let tag = self.u8(what)?;
-        all.get(usize::from(tag)).copied().ok_or(unknown(what, tag))
+        all.get(usize::from(tag)).copied().ok_or(unknown_tag(what, tag))
     }
 
     /// Reads a key. Its type checks the length, so that the error names the limits of keys.
@@ -279,18 +279,18 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn key_or_none(&mut self) -> Result<Option<Key>> {
-        let key = self.bytes16("key", KEY_BYTES_MAX)?;
+        let key = self.bytes16("key", MAX_KEY_BYTES)?;
         Ok((!key.is_empty()).then(|| Key::new(key)).transpose()?)
     }
 
     pub(crate) fn value(&mut self) -> Result<Value> {
         let value = self.bytes32("value", usize::MAX)?;
-        Ok(Value::new(self.kept(value))?)
+        Ok(Value::new(self.to_bytes(value))?)
     }
 
     pub(crate) fn context(&mut self) -> Result<Bytes> {
-        let context = self.bytes32("context", CONTEXT_BYTES_MAX)?;
-        Ok(self.kept(context))
+        let context = self.bytes32("context", MAX_CONTEXT_BYTES)?;
+        Ok(self.to_bytes(context))
     }
 
     pub(crate) fn operation(&mut self) -> Result<Option<OperationId>> {
@@ -301,7 +301,7 @@ impl<'a> Reader<'a> {
     /// Reads the number of a partition, which must be below [`PARTITIONS_MAX`].
     pub fn partition(&mut self) -> Result<Partition> {
         let partition = self.u16("partition")?;
-        if partition < PARTITIONS_MAX { Ok(Partition(partition)) } else { Err(unknown("partition", partition)) }
+        if partition < MAX_PARTITIONS { Ok(Partition(partition)) } else { Err(unknown_tag("partition", partition)) }
     }
 
     /// Checks that no bytes are left.
@@ -309,7 +309,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// [`WireError::Trailing`].
     #[inline]
-    pub fn end(&self) -> Result<()> {
+    pub fn finish(&self) -> Result<()> {
         if self.rest.is_empty() { Ok(()) } else { Err(WireError::Trailing { left: self.rest.len() }) }
     }
 
@@ -335,8 +335,8 @@ impl<'a> Reader<'a> {
 }
 
 /// The error for a number that stands for nothing.
-pub fn unknown(what: &'static str, tag: impl Into<u64>) -> WireError {
-    WireError::Unknown { what, tag: tag.into() }
+pub fn unknown_tag(what: &'static str, tag: impl Into<u64>) -> WireError {
+    WireError::UnknownTag { what, tag: tag.into() }
 }
 
 /// Encodes a u16 length, and the bytes. Their type limits the length.
@@ -390,7 +390,7 @@ pub fn put_option<B: BufMut, T>(out: &mut B, field: Option<T>, put: impl FnOnce(
 }
 
 /// Encodes one of `all` values by its position among them.
-pub fn put_one_of<T: PartialEq>(out: &mut impl BufMut, all: &[T], value: T) {
+pub fn put_variant<T: PartialEq>(out: &mut impl BufMut, all: &[T], value: T) {
     let (tag, _) = (0..).zip(all).find(|(_, one)| **one == value).expect("the list has every value");
     out.put_u8(tag);
 }
@@ -442,7 +442,7 @@ mod tests {
             assert!(matches!(read(&bytes[..bytes.len() - 1]), Err(WireError::Truncated { .. })));
         }
         for last in [2, 0x80] {
-            assert_eq!(read(&[&[0xff; 9][..], &[last, 0]].concat()), Err(unknown("number", last)));
+            assert_eq!(read(&[&[0xff; 9][..], &[last, 0]].concat()), Err(unknown_tag("number", last)));
         }
     }
 }

@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-use crate::limits::{COPIES_MAX, NODES_MAX, PARTITIONS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
+use crate::limits::{MAX_NODES, MAX_PARTITIONS, MAX_REPLICATION_FACTOR, MAX_WEIGHT, MAX_ZONE_BYTES};
 use crate::types::{CoreId, Key, NodeId};
 
 /// One partition of the ring, counted from 0.
@@ -39,7 +39,7 @@ impl Ring {
 
     /// A ring of this number of partitions; `None` if no cluster can have as many.
     pub fn try_new(partitions: u16) -> Option<Ring> {
-        (partitions.is_power_of_two() && partitions <= PARTITIONS_MAX).then_some(Ring { partitions })
+        (partitions.is_power_of_two() && partitions <= MAX_PARTITIONS).then_some(Ring { partitions })
     }
 
     /// Number of partitions of the ring.
@@ -48,19 +48,19 @@ impl Ring {
     }
 
     /// Whether the ring has this partition.
-    pub fn has(self, partition: Partition) -> bool {
+    pub fn contains(self, partition: Partition) -> bool {
         partition.0 < self.partitions
     }
 
     /// The partition of a key: the top bits of its hash.
     #[inline]
     pub fn partition(self, key: &Key) -> Partition {
-        self.partition_at(key.ring_hash())
+        self.partition_of_hash(key.ring_hash())
     }
 
     /// The partition of a hash.
     #[inline]
-    pub fn partition_at(self, hash: u64) -> Partition {
+    pub fn partition_of_hash(self, hash: u64) -> Partition {
         let bits = self.partitions.trailing_zeros();
         let top = hash.checked_shr(64 - bits).unwrap_or(0);
         Partition(u16::try_from(top).expect("at most 15 bits are left"))
@@ -79,7 +79,7 @@ pub struct Cores {
 impl Cores {
     /// The core that owns a partition on this node.
     #[inline]
-    pub fn of(self, partition: Partition) -> CoreId {
+    pub fn core_of(self, partition: Partition) -> CoreId {
         if self.count == 1 {
             return CoreId(0);
         }
@@ -111,7 +111,7 @@ impl LayoutStamp {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say it")]
 pub enum InvalidLayout {
-    #[error("a layout has 1 to {NODES_MAX} nodes, not {nodes}")]
+    #[error("a layout has 1 to {MAX_NODES} nodes, not {nodes}")]
     Nodes { nodes: usize },
     #[error("node {node} is listed twice, or out of order")]
     Order { node: NodeId },
@@ -122,9 +122,9 @@ pub enum InvalidLayout {
     #[error("N = {n}, R = {r}, W = {w}: N must be 1 to {COPIES_MAX}, and R and W must be 1 to N")]
     Wanted { n: u8, r: u8, w: u8 },
     #[error("{owners} owners with {copies} copies give no power of two of partitions up to {PARTITIONS_MAX}")]
-    Owners { owners: usize, copies: usize },
+    Owners { replicas: usize, replication_factor: usize },
     #[error("partition {partition} is owned by row {row}, but the layout has {rows} rows")]
-    Row { partition: Partition, row: u16, rows: usize },
+    Row { partition: Partition, index: u16, nodes: usize },
     #[error("node {node} owns partition {partition} twice")]
     Twice { partition: Partition, node: NodeId },
     #[error("the layout came with hash {claimed:016x}, but its contents have hash {found:016x}")]
@@ -132,11 +132,11 @@ pub enum InvalidLayout {
     #[error("the owners of partition {partition} are in {found} zones, but could be in {needed}")]
     Zones { partition: Partition, found: usize, needed: usize },
     #[error("node {node} owns {found} partitions, but its share is {least} to {most}")]
-    Load { node: NodeId, found: u32, least: u32, most: u32 },
+    Load { node: NodeId, found: u32, min: u32, max: u32 },
     #[error("node {node} has no cores")]
     Cores { node: NodeId },
     #[error("layout {found} does not follow layout {before}")]
-    Number { found: u64, before: u64 },
+    Number { found: u64, previous: u64 },
     #[error("the layout has {found} partitions, but the cluster was founded with {before}")]
-    Partitions { found: u16, before: u16 },
+    Partitions { found: u16, expected: u16 },
 }

@@ -12,74 +12,74 @@ use core::net::{IpAddr, SocketAddr};
 
 use bytes::BufMut;
 
-use crate::limits::{COPIES_MAX, NODE_NAME_BYTES_MAX, NODES_MAX, PARTITIONS_MAX};
+use crate::limits::{MAX_NODE_NAME_BYTES, MAX_NODES, MAX_PARTITIONS, MAX_REPLICATION_FACTOR};
 use crate::message::{RingMap, RingNode};
-use crate::reader::{Reader, Result, put_list, put_option, put_text, put_u64s, unknown};
+use crate::reader::{Reader, Result, put_list, put_option, put_text, put_u64s, unknown_tag};
 use crate::ring::{Cores, LayoutStamp};
 use crate::types::NodeId;
 
 /// Maximum number of replicas of all partitions together.
-pub const OWNERS_MAX: usize = PARTITIONS_MAX as usize * COPIES_MAX as usize;
+pub const MAX_TOTAL_REPLICAS: usize = MAX_PARTITIONS as usize * MAX_REPLICATION_FACTOR as usize;
 
 const ADDRESS_BYTES_MIN: usize = 1 + 4 + 2;
 
 const NODE_BYTES_MIN: usize = 8 + 2 + ADDRESS_BYTES_MIN + 2 + 8 + 1;
 
 /// Encodes a stamp.
-pub fn put_stamp(out: &mut impl BufMut, stamp: LayoutStamp) {
+pub fn put_layout_id(out: &mut impl BufMut, stamp: LayoutStamp) {
     put_u64s(out, &[stamp.number, stamp.hash]);
 }
 
 /// Decodes a stamp.
-pub fn get_stamp(from: &mut Reader) -> Result<LayoutStamp> {
+pub fn get_layout_id(from: &mut Reader) -> Result<LayoutStamp> {
     Ok(LayoutStamp { number: from.u64("layout number")?, hash: from.u64("layout hash")? })
 }
 
 /// Encodes the preference lists of all partitions.
-pub fn put_owners(out: &mut impl BufMut, owners: &[u16]) {
+pub fn put_replicas(out: &mut impl BufMut, owners: &[u16]) {
     put_list(out, owners.iter(), |out, owner| out.put_u16_le(*owner));
 }
 
 /// Decodes the preference lists of all partitions.
-pub fn get_owners(from: &mut Reader) -> Result<Vec<u16>> {
-    from.list("owners", OWNERS_MAX, 2, |from| from.u16("owner"))
+pub fn get_replicas(from: &mut Reader) -> Result<Vec<u16>> {
+    from.list("owners", MAX_TOTAL_REPLICAS, 2, |from| from.u16("owner"))
 }
 
 /// Encodes a map of the ring.
-pub fn put_map(out: &mut impl BufMut, map: &RingMap) {
-    put_stamp(out, map.stamp);
+pub fn put_ring_map(out: &mut impl BufMut, map: &RingMap) {
+    put_layout_id(out, map.layout_id);
     out.put_u16_le(map.partitions);
-    out.put_u8(map.copies);
+    out.put_u8(map.replication_factor);
     put_list(out, map.nodes.iter(), |out, node| {
-        out.put_u64_le(node.node.0);
-        put_text(out, &node.name, NODE_NAME_BYTES_MAX);
+        out.put_u64_le(node.id.0);
+        put_text(out, &node.name, MAX_NODE_NAME_BYTES);
         put_address(out, node.address);
-        out.put_u16_le(node.cores.count);
-        out.put_u64_le(node.cores.salt);
+        out.put_u16_le(node.shard_map.count);
+        out.put_u64_le(node.shard_map.salt);
         out.put_u8(u8::from(node.is_up));
     });
-    put_option(out, map.owners.as_deref(), put_owners);
+    put_option(out, map.replicas.as_deref(), put_replicas);
 }
 
 /// Decodes a map of the ring, and checks that every node to which it refers is in it.
-pub fn get_map(from: &mut Reader) -> Result<RingMap> {
+pub fn get_ring_map(from: &mut Reader) -> Result<RingMap> {
     let map = RingMap {
-        stamp: get_stamp(from)?,
+        layout_id: get_layout_id(from)?,
         partitions: from.u16("partitions")?,
-        copies: from.u8("copies")?,
-        nodes: from.list("nodes", NODES_MAX, NODE_BYTES_MIN, get_node)?,
-        owners: from.option("flags of a ring", get_owners)?,
+        replication_factor: from.u8("copies")?,
+        nodes: from.list("nodes", MAX_NODES, NODE_BYTES_MIN, get_node)?,
+        replicas: from.option("flags of a ring", get_replicas)?,
     };
-    map.check()?;
+    map.validate()?;
     Ok(map)
 }
 
 fn get_node(from: &mut Reader) -> Result<RingNode> {
     Ok(RingNode {
-        node: NodeId(from.u64("node")?),
-        name: from.text("name", NODE_NAME_BYTES_MAX)?,
+        id: NodeId(from.u64("node")?),
+        name: from.text("name", MAX_NODE_NAME_BYTES)?,
         address: get_address(from)?,
-        cores: Cores { count: from.u16("cores")?, salt: from.u64("salt")? },
+        shard_map: Cores { count: from.u16("cores")?, salt: from.u64("salt")? },
         is_up: from.flag("flags of a node")?,
     })
 }
@@ -104,7 +104,7 @@ pub fn get_address(from: &mut Reader) -> Result<SocketAddr> {
     let ip: IpAddr = match from.u8("family of an address")? {
         4 => from.array::<4>("address")?.into(),
         6 => from.array::<16>("address")?.into(),
-        tag => return Err(unknown("family of an address", tag)),
+        tag => return Err(unknown_tag("family of an address", tag)),
     };
     Ok(SocketAddr::new(ip, from.u16("port")?))
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::limits::{KEY_BYTES_MAX, OPERATION_ID_BYTES_MAX, PARTITIONS_MAX, VALUE_BYTES_MAX};
+use crate::limits::{MAX_KEY_BYTES, MAX_OPERATION_ID_BYTES, MAX_PARTITIONS, MAX_VALUE_BYTES};
 
 /// A time on the monotonic clock of one process, in microseconds since the process started. Never sent, never stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
@@ -39,7 +39,7 @@ pub struct WallTime(pub u64);
 impl WallTime {
     /// This time, moved by so many milliseconds.
     #[must_use]
-    pub fn moved(self, ms: i64) -> WallTime {
+    pub fn offset_by(self, ms: i64) -> WallTime {
         WallTime(self.0.saturating_add_signed(ms))
     }
 }
@@ -81,9 +81,9 @@ const _: () = assert!(size_of::<Key>() == 40);
 /// The bits of a key's hash that come from its tag. They name the partition in rings of every size.
 const TAG_BITS: u64 = 0xffff << 48;
 
-const _: () = assert!(PARTITIONS_MAX.trailing_zeros() <= TAG_BITS.count_ones());
+const _: () = assert!(MAX_PARTITIONS.trailing_zeros() <= TAG_BITS.count_ones());
 
-/// A key: 1 to [`KEY_BYTES_MAX`] arbitrary bytes. Short keys need no allocation; copies of a longer key share one.
+/// A key: 1 to [`MAX_KEY_BYTES`] arbitrary bytes. Short keys need no allocation; copies of a longer key share one.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Key {
     ring_hash: u64,
@@ -105,7 +105,7 @@ impl Key {
     #[inline]
     pub fn new(bytes: impl AsRef<[u8]>) -> Result<Key, LengthError> {
         let bytes = bytes.as_ref();
-        check_length("key", bytes.len(), 1, KEY_BYTES_MAX)?;
+        check_length("key", bytes.len(), 1, MAX_KEY_BYTES)?;
         let ring_hash = ring_hash(bytes);
         let bytes = match u8::try_from(bytes.len()) {
             Ok(length) if bytes.len() <= KEY_BYTES_INLINE => {
@@ -118,7 +118,7 @@ impl Key {
         Ok(Key { ring_hash, bytes })
     }
 
-    /// The key's place on the ring: the seahash of its bytes. Keys with the same [`tag`] have the same first 16 bits,
+    /// The key's place on the ring: the seahash of its bytes. Keys with the same [`hash_tag`] have the same first 16 bits,
     /// and so the same partition in every ring. A request needs the hash a dozen times, so the key keeps it.
     pub fn ring_hash(&self) -> u64 {
         self.ring_hash
@@ -142,7 +142,7 @@ impl Key {
 
 fn ring_hash(key: &[u8]) -> u64 {
     let whole = seahash::hash(key);
-    match tag(key) {
+    match hash_tag(key) {
         Some(tag) => seahash::hash(tag) & TAG_BITS | whole & !TAG_BITS,
         None => whole,
     }
@@ -150,7 +150,7 @@ fn ring_hash(key: &[u8]) -> u64 {
 
 /// The tag of a key: the bytes between its first `{` and the next `}`, if there are any (the rule of Redis Cluster). A
 /// prefix with a tag gives this tag to all keys that begin with the prefix.
-pub fn tag(key: &[u8]) -> Option<&[u8]> {
+pub fn hash_tag(key: &[u8]) -> Option<&[u8]> {
     let from = key.iter().position(|byte| *byte == b'{')? + 1;
     let length = key[from..].iter().position(|byte| *byte == b'}')?;
     (0 < length).then(|| &key[from..from + length])
@@ -206,7 +206,7 @@ impl Value {
     /// [`LengthError`] for a value that is too long.
     pub fn new(bytes: impl Into<Bytes>) -> Result<Value, LengthError> {
         let bytes = bytes.into();
-        check_length("value", bytes.len(), 0, VALUE_BYTES_MAX)?;
+        check_length("value", bytes.len(), 0, MAX_VALUE_BYTES)?;
         Ok(Value(bytes))
     }
 
@@ -245,7 +245,7 @@ impl fmt::Debug for Value {
     }
 }
 
-/// A client's id for one write: 1 to [`OPERATION_ID_BYTES_MAX`] bytes. A retry repeats the id, so that nodes recognise
+/// A client's id for one write: 1 to [`MAX_OPERATION_ID_BYTES`] bytes. A retry repeats the id, so that nodes recognise
 /// the retry. The same id on another key is another operation.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OperationId(Arc<[u8]>);
@@ -257,7 +257,7 @@ impl OperationId {
     /// [`LengthError`] for an empty or too long id.
     pub fn new(bytes: impl AsRef<[u8]>) -> Result<OperationId, LengthError> {
         let bytes = bytes.as_ref();
-        check_length("operation id", bytes.len(), 1, OPERATION_ID_BYTES_MAX)?;
+        check_length("operation id", bytes.len(), 1, MAX_OPERATION_ID_BYTES)?;
         Ok(OperationId(bytes.into()))
     }
 
@@ -284,12 +284,12 @@ impl ActorId {
     const NODE_BITS: u64 = 0xfffff << 44;
 
     /// An actor of `node`, whose other bits come from `random`.
-    pub fn of(node: NodeId, random: u64) -> ActorId {
+    pub fn new(node: NodeId, random: u64) -> ActorId {
         ActorId((node.0 & ActorId::NODE_BITS) | (random & !ActorId::NODE_BITS))
     }
 
     /// Whether the actor may belong to `node`. An actor of another node matches once in a million times.
-    pub fn is_of(self, node: NodeId) -> bool {
+    pub fn belongs_to(self, node: NodeId) -> bool {
         (self.0 ^ node.0) & ActorId::NODE_BITS == 0
     }
 }
@@ -347,7 +347,7 @@ pub struct NodeId(pub u64);
 
 impl NodeId {
     /// The id of the node with this name.
-    pub fn of(name: &str) -> NodeId {
+    pub fn from_name(name: &str) -> NodeId {
         NodeId(seahash::hash(name.as_bytes()))
     }
 }
@@ -421,7 +421,7 @@ mod tests {
             let start = std::ptr::from_ref(key) as usize;
             (start..start + size_of::<Key>()).contains(&(key.as_bytes().as_ptr() as usize))
         };
-        for length in [1, KEY_BYTES_INLINE, KEY_BYTES_INLINE + 1, KEY_BYTES_MAX] {
+        for length in [1, KEY_BYTES_INLINE, KEY_BYTES_INLINE + 1, MAX_KEY_BYTES] {
             let key = Key::new(vec![7; length]).unwrap();
             let copy = key.clone();
             assert_eq!(is_inline(&copy), length <= KEY_BYTES_INLINE, "{length} bytes");
@@ -432,15 +432,15 @@ mod tests {
     #[test]
     fn a_key_has_1_to_1024_bytes() {
         assert!(Key::new("").is_err());
-        assert!(Key::new(vec![0; KEY_BYTES_MAX]).is_ok());
-        let refused = Key::new(vec![0; KEY_BYTES_MAX + 1]).unwrap_err();
+        assert!(Key::new(vec![0; MAX_KEY_BYTES]).is_ok());
+        let refused = Key::new(vec![0; MAX_KEY_BYTES + 1]).unwrap_err();
         assert_eq!(refused.to_string(), "key has 1025 bytes, allowed are 1 to 1024");
     }
 
     #[test]
     fn an_empty_value_is_allowed() {
         assert!(Value::new(Bytes::new()).is_ok());
-        assert!(Value::new(vec![0; VALUE_BYTES_MAX + 1]).is_err());
+        assert!(Value::new(vec![0; MAX_VALUE_BYTES + 1]).is_err());
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::str::FromStr;
 
 use super::message::Page;
 use super::ring::{Partition, Ring};
-use super::types::{Key, tag};
+use super::types::{Key, hash_tag};
 
 /// Maximum number of partitions that a walk has asked for and not returned. Each costs a round trip, so a walk of one
 /// partition at a time would mostly wait.
@@ -40,7 +40,7 @@ pub struct CursorError;
 impl Cursor {
     /// The beginning of a listing. All keys of a prefix with a whole tag are in one partition.
     pub fn start(ring: Ring, prefix: &[u8]) -> Cursor {
-        let tagged = tag(prefix).and_then(|_| Key::new(prefix).ok());
+        let tagged = hash_tag(prefix).and_then(|_| Key::new(prefix).ok());
         let (partition, end) = match tagged.map(|key| ring.partition(&key).0) {
             Some(partition) => (partition, partition + 1),
             None => (0, ring.partitions()),
@@ -60,7 +60,7 @@ impl Cursor {
 
     /// The position right after a key.
     #[must_use]
-    pub fn behind(&self, key: Key) -> Cursor {
+    pub fn after(&self, key: Key) -> Cursor {
         Cursor { partition: self.ring.partition(&key).0, after: Some(key), ..self.clone() }
     }
 
@@ -183,7 +183,7 @@ mod tests {
     fn a_cursor_becomes_text_and_the_same_cursor_again() {
         let start = Cursor::start(Ring::new(1_024), b"cart:");
         assert_eq!(start.to_string(), "1024-0-1024-");
-        let behind = start.behind(key("cart:17"));
+        let behind = start.after(key("cart:17"));
         assert_eq!(behind.to_string(), "1024-484-1024-636172743a3137");
         assert_eq!(cursor(&behind.to_string()), Ok(behind));
         let wrong =

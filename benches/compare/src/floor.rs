@@ -21,11 +21,11 @@ use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 use rustix::io::Errno;
 use sloop_protocol::causality::{Context, ContextKey};
-use sloop_wire::frame::{ANSWER_BYTES_MAX, CALL_BYTES_MAX};
-use sloop_wire::handshake::{Features, Limits, VERSIONS, encode_handshake_reply};
+use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
+use sloop_wire::handshake::{Features, Limits, SUPPORTED_VERSIONS, encode_handshake_reply};
 use sloop_wire::message::{Answer, Call, Found, Level, Reply, Request, Sibling, Written};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, Key, Value};
-use sloop_wire::{CallId, Frame, Handshake, Welcome, decode_call, encode_answer, frame_bytes};
+use sloop_wire::{CallId, Frame, Handshake, Welcome, decode_request, encode_response, frame_bytes};
 
 use crate::log::Log;
 
@@ -113,7 +113,7 @@ impl Connection {
             self.is_ready = true;
             rest = &rest[bytes..];
         }
-        while let Some(bytes) = frame_bytes(rest, CALL_BYTES_MAX).map_err(io::Error::other)?
+        while let Some(bytes) = frame_bytes(rest, MAX_REQUEST_FRAME_BYTES).map_err(io::Error::other)?
             && bytes <= rest.len()
         {
             store.answer(&rest[..bytes], &mut self.output)?;
@@ -156,7 +156,7 @@ impl Store {
             batch: vec![],
             welcome: welcome(),
             absent: encode(found(&context, vec![])),
-            written: encode(Reply::Written(written)),
+            written: encode(Reply::Write(written)),
             context,
         }
     }
@@ -165,9 +165,9 @@ impl Store {
     fn answer(&mut self, request: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
         let frame = Frame::borrowed(request);
         let id = frame.id;
-        let answer = match decode_call(frame).map_err(io::Error::other)? {
-            Call::One(Request::Get(get)) => self.found.get(&get.key).unwrap_or(&self.absent),
-            Call::One(Request::Put(put)) => {
+        let answer = match decode_request(frame).map_err(io::Error::other)? {
+            Call::Single(Request::Get(get)) => self.found.get(&get.key).unwrap_or(&self.absent),
+            Call::Single(Request::Put(put)) => {
                 self.batch.extend_from_slice(request);
                 let answer = encode(found(&self.context, vec![sibling(put.value)]));
                 self.found.insert(put.key, answer);
@@ -193,7 +193,7 @@ impl Store {
 }
 
 fn found(context: &Bytes, siblings: Vec<Sibling>) -> Reply {
-    Reply::Found(Found { siblings, context: context.clone(), level: Level::default(), owners: vec![] })
+    Reply::Read(Found { siblings, context: context.clone(), quorum: Level::default(), replica_names: vec![] })
 }
 
 fn sibling(value: Value) -> Sibling {
@@ -203,22 +203,22 @@ fn sibling(value: Value) -> Sibling {
 /// Encodes an answer whose id is still missing.
 fn encode(reply: Reply) -> BytesMut {
     let mut out = BytesMut::new();
-    encode_answer(&mut out, CallId::NONE, &Answer::One(Ok(reply)));
+    encode_response(&mut out, CallId::NONE, &Answer::Single(Ok(reply)));
     out
 }
 
 fn welcome() -> BytesMut {
     let mut out = BytesMut::new();
-    let [request_bytes, answer_bytes] = [CALL_BYTES_MAX, ANSWER_BYTES_MAX].map(|bytes| bytes as u32);
+    let [request_bytes, answer_bytes] = [MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES].map(|bytes| bytes as u32);
     let welcome = Welcome {
-        version: VERSIONS.max,
+        version: SUPPORTED_VERSIONS.max,
         features: Features::default(),
         cluster: ClusterId::NONE,
         core: CoreId(0),
         cores: 1,
         salt: 0,
         partitions: 1,
-        limits: Limits { request_bytes, answer_bytes, in_flight: u32::MAX },
+        limits: Limits { request_bytes, response_bytes: answer_bytes, in_flight: u32::MAX },
         node: "floor".to_owned(),
     };
     encode_handshake_reply(&mut out, &Ok(welcome));
@@ -233,7 +233,7 @@ mod tests {
 
     use sloop_loadgen::driver;
     use sloop_loadgen::driver::{Limit, Plan};
-    use sloop_loadgen::sloop::{RequestOptions, Sloop};
+    use sloop_loadgen::sloop::{RequestConfig, Sloop};
     use sloop_loadgen::workload::Workload;
     use sloop_wire::handshake::Token;
 
@@ -246,7 +246,7 @@ mod tests {
         let (address, path) = (free_addresses(1).unwrap()[0], home.path().to_owned());
         // The server ends with the process.
         let server = thread::Builder::new().spawn(move || serve(address, &path)).unwrap();
-        let dialect = Sloop::new(Token::default(), RequestOptions::default()).unwrap();
+        let dialect = Sloop::new(Token::default(), RequestConfig::default()).unwrap();
         while let Err(error) = driver::probe(address, None, &dialect) {
             assert!(!server.is_finished(), "{error}");
             thread::yield_now();

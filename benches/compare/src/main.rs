@@ -70,7 +70,7 @@ use std::{env, io};
 use argh::FromArgs;
 use serde_json::json;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use sloop_loadgen::sloop::RequestOptions;
+use sloop_loadgen::sloop::RequestConfig;
 use sloop_loadgen::workload::Distribution;
 
 use crate::case::Case;
@@ -229,7 +229,7 @@ fn contestants(options: &Options, rules: &Rules) -> io::Result<Vec<Box<dyn Conte
     let below = directory(options);
     let (name, nodes) = ("sloop".to_owned(), sloop_nodes(options));
     let ours =
-        SloopPeer { name, binary: binary(options)?, cores: options.cores, nodes, requests: RequestOptions::default() };
+        SloopPeer { name, binary: binary(options)?, cores: options.cores, nodes, requests: RequestConfig::default() };
     let mut contestants: Vec<Box<dyn Contestant>> =
         vec![Box::new(Served::start(Box::new(ours.clone()), &below, rules)?)];
     for name in options.peer.split(',').map(str::trim).filter(|name| !name.is_empty()) {
@@ -248,7 +248,7 @@ fn contestants(options: &Options, rules: &Rules) -> io::Result<Vec<Box<dyn Conte
 /// path).
 fn other_sloop(peer: &str, ours: &SloopPeer) -> io::Result<SloopPeer> {
     if peer == "no-operation-ids" {
-        let requests = RequestOptions { operation_ids: false, ..ours.requests };
+        let requests = RequestConfig { operation_ids: false, ..ours.requests };
         return Ok(SloopPeer { name: peer.to_owned(), requests, ..ours.clone() });
     }
     if let Some(Ok(cores)) = peer.strip_prefix("cores=").map(str::parse) {

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use serde_json::Value as Json;
 use sloop_loadgen::driver;
 use sloop_loadgen::driver::{Plan, Running};
-use sloop_loadgen::sloop::{RequestOptions, Sloop};
+use sloop_loadgen::sloop::{RequestConfig, Sloop};
 use sloop_loadgen::workload::Source;
 use sloop_wire::handshake::Token;
 
@@ -65,7 +65,7 @@ pub(crate) struct SloopPeer {
     /// Number of nodes.
     pub nodes: usize,
     /// The options of the generator's requests.
-    pub requests: RequestOptions,
+    pub requests: RequestConfig,
 }
 
 /// Redis with one node. It syncs every write before its reply, and takes no snapshots.
@@ -146,7 +146,7 @@ fn node_name(at: usize) -> String {
 
 /// Checks that a server of sloop's protocol completes a handshake.
 fn probe_sloop(place: &Place) -> Result<(), String> {
-    let dialect = Sloop::new(Token::default(), RequestOptions::default()).map_err(|error| error.to_string())?;
+    let dialect = Sloop::new(Token::default(), RequestConfig::default()).map_err(|error| error.to_string())?;
     driver::probe(place.address, None, &dialect)
 }
 
@@ -197,7 +197,7 @@ impl Peer for Floor {
     }
 
     fn drive(&self, plan: &Plan, sources: Vec<Source>) -> io::Result<Running> {
-        driver::start(plan, sources, &Sloop::new(Token::default(), RequestOptions::default())?)
+        driver::start(plan, sources, &Sloop::new(Token::default(), RequestConfig::default())?)
     }
 }
 
@@ -288,7 +288,7 @@ mod tests {
             binary: PathBuf::from("sloop"),
             cores: 1,
             nodes: 3,
-            requests: RequestOptions::default(),
+            requests: RequestConfig::default(),
         };
         assert!(!line(sloop.command(&places, 0)).contains("--join"));
         assert!(line(sloop.command(&places, 2)).contains("--join 127.0.0.1:10"));

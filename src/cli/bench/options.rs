@@ -8,10 +8,10 @@ use argh::FromArgs;
 use bytesize::ByteSize;
 use serde_json::{Value as Json, json};
 use sloop_loadgen::driver::{Limit, Plan};
-use sloop_loadgen::sloop::RequestOptions;
+use sloop_loadgen::sloop::RequestConfig;
 use sloop_loadgen::workload::{Distribution, KEYS_MAX, Properties, Workload};
 use sloop_wire::handshake::Token;
-use sloop_wire::limits::{TTL_MAX, TTL_MIN, VALUE_BYTES_MAX};
+use sloop_wire::limits::{MAX_TTL, MAX_VALUE_BYTES, MIN_TTL};
 
 use crate::command::Failed;
 use crate::options::{ToNode, choice, time, time_within, token, within};
@@ -97,7 +97,7 @@ pub(super) struct Setup {
     pub(super) workload: Workload,
     /// The addresses are added later.
     pub(super) plan: Plan,
-    pub(super) requests: RequestOptions,
+    pub(super) requests: RequestConfig,
     /// Properties of a file that have no effect.
     pub(super) ignored: Vec<String>,
 }
@@ -118,7 +118,7 @@ impl Bench {
         let limit = self.limit(operations)?;
         let (workload, plan) = (self.adjusted(workload)?, self.plan(limit, self.rate.or(rate))?);
         let requests =
-            RequestOptions { operation_ids: !self.no_operation_ids, ttl: self.ttl()?, ..RequestOptions::default() };
+            RequestConfig { operation_ids: !self.no_operation_ids, ttl: self.ttl()?, ..RequestConfig::default() };
         Ok(Setup { workload, plan, requests, ignored })
     }
 
@@ -128,7 +128,7 @@ impl Bench {
             return Err(Failed::wrong_use("--ttl and --history: choose one, because a history cannot record expiry"));
         }
         let ttl = time("--ttl", text)?;
-        if !(TTL_MIN..=TTL_MAX).contains(&ttl) {
+        if !(MIN_TTL..=MAX_TTL).contains(&ttl) {
             return Err(Failed::wrong_use(format!("--ttl {text}: choose 1 second to 100 years")));
         }
         Ok(Some(ttl))
@@ -223,7 +223,7 @@ fn properties(path: &str) -> Result<Properties, Failed> {
 fn value_size(text: &str) -> Result<usize, Failed> {
     let wrong = |error: String| Failed::wrong_use(format!("--value-size {text}: {error}"));
     let size: ByteSize = text.parse().map_err(wrong)?;
-    within("--value-size", size.as_u64(), 0, VALUE_BYTES_MAX as u64)?;
+    within("--value-size", size.as_u64(), 0, MAX_VALUE_BYTES as u64)?;
     Ok(size.as_u64() as usize)
 }
 
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn requests_have_the_defaults_of_the_clients_unless_options_change_them() {
-        assert_eq!(setup(&[]).unwrap().requests, RequestOptions::default());
+        assert_eq!(setup(&[]).unwrap().requests, RequestConfig::default());
         let requests = setup(&["--no-operation-ids", "--ttl", "1m"]).unwrap().requests;
         assert_eq!((requests.operation_ids, requests.ttl), (false, Some(Duration::from_secs(60))));
     }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand, print_subcommands};
 use sloop_protocol::repair::RepairOrder;
-use sloop_wire::handshake::{VERSION_TRIAL, VERSIONS, Versions};
+use sloop_wire::handshake::{SUPPORTED_VERSIONS, TEST_VERSION, Versions};
 
 use super::effective::{Config, Hidden};
 use super::layers::{Layers, nearest};
@@ -62,8 +62,8 @@ impl SubCommand for Serve {
 fn versions(text: &str) -> Result<Versions, String> {
     let versions =
         text.split_once('-').and_then(|(min, max)| Some(Versions { min: min.parse().ok()?, max: max.parse().ok()? }));
-    let is_known = |versions: &Versions| VERSIONS.min <= versions.min && versions.max <= VERSION_TRIAL;
-    versions.filter(is_known).ok_or_else(|| format!("--protocol {text}: give two versions up to {VERSION_TRIAL}\n"))
+    let is_known = |versions: &Versions| SUPPORTED_VERSIONS.min <= versions.min && versions.max <= TEST_VERSION;
+    versions.filter(is_known).ok_or_else(|| format!("--protocol {text}: give two versions up to {TEST_VERSION}\n"))
 }
 
 /// The setting that an option names, and its value if the option is a flag.

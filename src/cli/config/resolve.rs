@@ -14,7 +14,7 @@ use sloop_protocol::ring::Wanted;
 use sloop_runtime::clients::access::TokenHash;
 use sloop_runtime::start::memory::CORE_BYTES_MIN;
 use sloop_tls::{Files, Identity, Tls};
-use sloop_wire::limits::{COPIES_MAX, WEIGHT_MAX};
+use sloop_wire::limits::{MAX_REPLICATION_FACTOR, MAX_WEIGHT};
 
 use super::acl;
 use super::effective::{Config, Hidden, LogFormat, Origin};
@@ -67,7 +67,7 @@ impl Config {
             join: layers.read("join", addresses)?.unwrap_or_default(),
             found: layers.read("found", yes_or_no)?.unwrap_or(false),
             zone: layers.read("zone", zone)?,
-            weight: layers.read("weight", |text| whole(text, 1..=WEIGHT_MAX))?,
+            weight: layers.read("weight", |text| whole(text, 1..=MAX_WEIGHT))?,
             wanted: wanted(layers)?,
             cluster_secret: secret_of(layers, "cluster_secret", "cluster_secret_file")?,
             accepted_secret: secret_of(layers, "accepted_secret", "accepted_secret_file")?,
@@ -243,7 +243,7 @@ fn hosts(layers: &Layers, machine: &Machine) -> Vec<String> {
 
 /// The copies and quorums. The default of a quorum is a majority, which is the smallest one that sees every write.
 fn wanted(layers: &Layers) -> Result<Wanted, Failed> {
-    let n = layers.read("replicas", |text| whole(text, 1..=COPIES_MAX))?.unwrap_or(N_DEFAULT);
+    let n = layers.read("replicas", |text| whole(text, 1..=MAX_REPLICATION_FACTOR))?.unwrap_or(N_DEFAULT);
     let r = layers.read("read_quorum", |text| whole(text, 1..=n))?.unwrap_or(n / 2 + 1);
     let w = layers.read("write_quorum", |text| whole(text, 1..=n))?.unwrap_or(n / 2 + 1);
     Ok(Wanted { n, r, w })

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use sloop_runtime::io::IoBackend;
 use sloop_wire::duration::parse_duration;
-use sloop_wire::limits::ZONE_BYTES_MAX;
+use sloop_wire::limits::MAX_ZONE_BYTES;
 use tracing_subscriber::filter::Targets;
 
 use super::effective::LogFormat;
@@ -59,8 +59,8 @@ pub(super) fn addresses(text: &str) -> Result<Vec<String>, String> {
 
 pub(super) fn zone(text: &str) -> Result<String, String> {
     match text.len() {
-        0..=ZONE_BYTES_MAX => Ok(text.to_owned()),
-        bytes => Err(format!("a zone has at most {ZONE_BYTES_MAX} bytes, not {bytes}")),
+        0..=MAX_ZONE_BYTES => Ok(text.to_owned()),
+        bytes => Err(format!("a zone has at most {MAX_ZONE_BYTES} bytes, not {bytes}")),
     }
 }
 

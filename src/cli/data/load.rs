@@ -13,7 +13,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use argh::FromArgs;
 use serde_json::json;
 use sloop_client::{Causality, Client, Key, OperationId};
-use sloop_wire::message::{Expiry, Failure, digest};
+use sloop_wire::message::{Expiry, Failure, write_digest};
 use tokio::task::JoinSet;
 
 use super::line::{self, Line, SavedValue};
@@ -227,7 +227,7 @@ async fn settle(client: &Client, key: &Key, mut values: Vec<SavedValue>, keep: b
             return Ok(Settled { is_written: false, expired });
         }
         let (value, expires_at) = (saved.value.clone(), saved.expires_at);
-        let id = operation_id(at, digest(Some(&value), &seen, expires_at.map(Expiry::At)));
+        let id = operation_id(at, write_digest(Some(&value), &seen, expires_at.map(Expiry::At)));
         let causality = if is_replaced { Causality::Sibling } else { seen.clone() };
         let put = || {
             let put = client.put(key, value.clone()).context(causality.clone()).operation_id(id.clone());
@@ -243,7 +243,7 @@ async fn settle(client: &Client, key: &Key, mut values: Vec<SavedValue>, keep: b
         }
     }
     if !is_replaced && !held.is_empty() {
-        let id = operation_id(0, digest(None, &seen, None));
+        let id = operation_id(0, write_digest(None, &seen, None));
         retried(|| client.delete(key).context(seen.clone()).operation_id(id.clone())).await?;
     }
     Ok(Settled { is_written: is_replaced || !held.is_empty(), expired })

@@ -109,7 +109,8 @@ impl Get {
 
 /// Describes how a read was served.
 fn served(entry: &Entry) -> String {
-    let Level { n, quorum, owners, hedged, stale_ms, unseen, .. } = entry.level();
+    let Level { n, required: quorum, replicas: owners, hedged, staleness_ms: stale_ms, behind_context: unseen, .. } =
+        entry.level();
     let names = entry.owners().join(", ");
     let hedged = if hedged { ", one of them because others were late" } else { "" };
     let stale = match stale_ms {
@@ -173,10 +174,10 @@ impl Siblings {
         }
         for OwnerCopies { name, copies } in &owners {
             match copies {
-                Ok(held) if held.copies.len() == versions.len() => {}
+                Ok(held) if held.versions.len() == versions.len() => {}
                 Ok(held) => result.notes.push(format!(
                     "{name} has {} of these {} versions, until it is repaired",
-                    held.copies.len(),
+                    held.versions.len(),
                     versions.len()
                 )),
                 Err(error) => result.notes.push(format!("{name} owns the key, but does not respond: {error}")),
@@ -194,7 +195,7 @@ impl Siblings {
 /// All versions of the owners, each one once.
 fn versions(owners: &[OwnerCopies]) -> Vec<&Copy> {
     let mut versions: Vec<&Copy> = vec![];
-    for copy in owners.iter().filter_map(|owner| owner.copies.as_ref().ok()).flat_map(|held| &held.copies) {
+    for copy in owners.iter().filter_map(|owner| owner.copies.as_ref().ok()).flat_map(|held| &held.versions) {
         if versions.iter().all(|known| known.dot != copy.dot) {
             versions.push(copy);
         }

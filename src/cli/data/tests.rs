@@ -351,8 +351,8 @@ fn the_lines_of_a_dump_never_change() {
     let found = Found {
         siblings: vec![sibling("zwei Äpfel\n".as_bytes(), None), sibling(&[0, 1, 2, 0xff], Some(1_728_000_000_000))],
         context: bytes::Bytes::new(),
-        level: Level::default(),
-        owners: vec![],
+        quorum: Level::default(),
+        replica_names: vec![],
     };
     let encoded = line::entry(&Entry::new(Key::new(&b"\xff"[..]).unwrap(), found));
     let golden = "{\"keyBase64\":\"/w==\",\"siblings\":[{\"valueBase64\":\"AAEC/w==\",\

@@ -7,7 +7,7 @@ use argh::FromArgs;
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
 use sloop_client::{Causality, Client, Key, Operation, Result as Done, Value, Written};
-use sloop_wire::limits::VALUE_BYTES_MAX;
+use sloop_wire::limits::MAX_VALUE_BYTES;
 use sloop_wire::types::Dot;
 use tokio::task::JoinSet;
 
@@ -85,7 +85,7 @@ fn value(text: Option<String>, file: Option<&Path>) -> Result<Value, Failed> {
         (None, Some(path)) => {
             let mut bytes = Vec::new();
             // One byte more than the limit is enough for the error.
-            let mut from = input(file)?.take(VALUE_BYTES_MAX as u64 + 1);
+            let mut from = input(file)?.take(MAX_VALUE_BYTES as u64 + 1);
             from.read_to_end(&mut bytes).map_err(Failed::at(path))?;
             bytes
         }
@@ -133,10 +133,10 @@ fn written_json(key: &Key, tombstone: bool, written: &Written) -> Json {
         "expiresAtMillis": written.expires_at.map(|expires_at| expires_at.0),
         "dot": (written.dot != Dot::NONE).then(|| written.dot.to_string()),
         "superseded": written.superseded.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "remembered": written.remembered,
+        "remembered": written.deduplicated,
         "incomplete": written.incomplete,
         "context": BASE64.encode(&written.context),
-        "level": level_fields(written.level),
+        "level": level_fields(written.quorum),
     });
     with(fields, key_fields(key))
 }

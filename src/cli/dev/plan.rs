@@ -180,7 +180,7 @@ impl Present {
         }
         let layouts = newest.iter().flat_map(|known| [&known.layout, &known.pending]).flatten();
         let members: BTreeSet<NodeId> = layouts.flat_map(|layout| layout.rows()).map(|row| row.node).collect();
-        let lost = (0..NODES_MAX).filter(|at| !there.contains(at) && members.contains(&NodeId::of(&name(*at))));
+        let lost = (0..NODES_MAX).filter(|at| !there.contains(at) && members.contains(&NodeId::from_name(&name(*at))));
         let lost: BTreeSet<u16> = lost.collect();
         let nodes = there.union(&lost).last().map_or(0, |last| last + 1);
         Ok(Present { nodes, lost: lost.into_iter().map(usize::from).collect() })

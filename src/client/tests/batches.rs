@@ -48,6 +48,6 @@ async fn a_batch_whose_answer_is_lost_is_written_once() {
     let (node, client) = pair().await;
     node.inject(Fault::LoseAnswer).await;
     for written in client.put_many([("a", "1"), ("b", "2")]).await {
-        assert!(written.unwrap().remembered);
+        assert!(written.unwrap().deduplicated);
     }
 }

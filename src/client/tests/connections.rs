@@ -129,7 +129,7 @@ async fn mute() -> (String, JoinHandle<()>) {
         cores: 1,
         salt: 0,
         partitions: 1,
-        limits: Limits { request_bytes: 1_000, answer_bytes: 1_000, in_flight: 1 },
+        limits: Limits { request_bytes: 1_000, response_bytes: 1_000, in_flight: 1 },
         node: String::new(),
     };
     let task = tokio::spawn(async move {

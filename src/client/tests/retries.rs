@@ -6,12 +6,12 @@ use super::*;
 async fn a_write_whose_answer_is_lost_is_one_write() {
     let (node, client) = pair().await;
     node.inject(Fault::LoseAnswer).await;
-    assert!(client.put("a", "1").await.unwrap().remembered);
+    assert!(client.put("a", "1").await.unwrap().deduplicated);
     node.inject(Fault::LoseAnswer).await;
-    assert!(client.delete("b").await.unwrap().remembered);
+    assert!(client.delete("b").await.unwrap().deduplicated);
 
-    assert_eq!(client.siblings("a").await.unwrap().copies[0].dot.counter, 1);
-    assert_eq!(client.siblings("b").await.unwrap().copies[0].dot.counter, 2);
+    assert_eq!(client.siblings("a").await.unwrap().versions[0].dot.counter, 1);
+    assert_eq!(client.siblings("b").await.unwrap().versions[0].dot.counter, 2);
 }
 
 #[tokio::test]
@@ -19,7 +19,7 @@ async fn a_write_that_was_lost_on_its_way_is_done_by_the_retry() {
     let (node, client) = pair().await;
     node.inject(Fault::LoseCall).await;
     node.inject(Fault::LoseCall).await;
-    assert!(!client.put("a", "1").await.unwrap().remembered);
+    assert!(!client.put("a", "1").await.unwrap().deduplicated);
     assert_eq!(value(&client, "a").await, Some(b"1".to_vec()));
 }
 
@@ -51,8 +51,8 @@ async fn an_earlier_try_that_may_have_written_is_not_forgotten() {
 async fn a_write_with_a_known_operation_id_is_done_once() {
     let (_node, client) = pair().await;
     let id = OperationId::new("order 17").unwrap();
-    assert!(!client.put("a", "1").operation_id(id.clone()).await.unwrap().remembered);
-    assert!(client.put("a", "1").operation_id(id).await.unwrap().remembered);
+    assert!(!client.put("a", "1").operation_id(id.clone()).await.unwrap().deduplicated);
+    assert!(client.put("a", "1").operation_id(id).await.unwrap().deduplicated);
 }
 
 #[tokio::test]

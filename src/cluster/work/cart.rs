@@ -66,7 +66,7 @@ impl Client {
         let value = Value::new(changes.into_iter().collect::<Vec<_>>().join("\n")).expect("carts are small");
         let replaces = (Replaces::Shown(name), Causality::from(&entry));
         if let Some((_, written)) = worker.write(key, Some(value), replaces).await
-            && written.level.quorum <= written.level.owners
+            && written.quorum.required <= written.quorum.replicas
         {
             // A read need not show a write that only fallbacks have stored.
             known.written.insert(change);

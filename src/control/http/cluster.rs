@@ -213,7 +213,7 @@ pub(super) async fn ring(CheckedRequest { api, uri, .. }: CheckedRequest) -> Res
     let partition = api.node.ring.partition(&key);
     let place = |node: NodeId| {
         let member = view.member(node)?;
-        let (address, core) = (member.address.to_string(), member.cores.of(partition).0);
+        let (address, core) = (member.address.to_string(), member.cores.core_of(partition).0);
         Some(PlaceJson { name: &member.name, address, liveness: member.liveness, core })
     };
     Ok(reply::json(&RingJson {

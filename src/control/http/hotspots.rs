@@ -12,7 +12,7 @@ use sloop_protocol::merkle::PartitionSummary;
 use sloop_protocol::ring::View;
 use sloop_wire::message::{Keys, Reply, Request, Terms};
 use sloop_wire::ring::Partition;
-use sloop_wire::types::tag;
+use sloop_wire::types::hash_tag;
 use tokio::time::{Instant, timeout_at};
 
 use super::access::{CheckedRequest, Requester};
@@ -192,12 +192,12 @@ async fn common_tag(node: &Node, requester: &Requester, partition: Partition) ->
     let door = node.door.for_tenant(requester.tenant());
     let deadline = Instant::now() + TAG_TIME_MAX;
     let terms = Terms { quorum: 1, ..Terms::default() };
-    let mut listing = Keys { partition, prefix: Bytes::new(), after: None, limit: 2 * TAG_KEYS, terms };
+    let mut listing = Keys { partition, prefix: Bytes::new(), after: None, limit: 2 * TAG_KEYS, options: terms };
     let mut counts = BTreeMap::<Vec<u8>, u16>::new();
     loop {
-        let reply = timeout_at(deadline, door.request(Request::Keys(listing.clone()))).await;
+        let reply = timeout_at(deadline, door.request(Request::ListKeys(listing.clone()))).await;
         let Ok(Ok(Reply::Keys(page))) = reply else { return None };
-        for tag in page.keys.iter().filter_map(|key| tag(key.as_bytes())) {
+        for tag in page.keys.iter().filter_map(|key| hash_tag(key.as_bytes())) {
             *counts.entry(tag.to_vec()).or_default() += 1;
         }
         if let Some((tag, TAG_KEYS..)) = counts.iter().max_by_key(|(_, count)| **count) {

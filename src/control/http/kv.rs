@@ -10,7 +10,7 @@ use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use sloop_runtime::core::door::Door;
-use sloop_wire::call::PAGE_LIMIT_MAX;
+use sloop_wire::call::MAX_PAGE_LIMIT;
 use sloop_wire::message::{Copies, Delete, Failure, Found, Get, Keys, Page, Put, Reply, Request, Terms};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
@@ -54,8 +54,8 @@ pub(super) async fn get(CheckedRequest { api, requester, uri, headers }: Checked
     let key = request::key(&uri, "/kv/")?;
     let representation = accepted(&headers);
     let names = representation == Representation::Json;
-    let terms = Terms { names, ..request::terms(&uri, &headers, "r")? };
-    let get = Get { key, terms, after: request::after(&headers)? };
+    let terms = Terms { replica_names: names, ..request::terms(&uri, &headers, "r")? };
+    let get = Get { key, options: terms, after: request::after(&headers)? };
     let size = |found: &Found| reply::found_bytes(found, representation);
     let (found, permit) = requester.share(&api.replies).read(|| find(&api, &requester, get.clone()), size).await?;
     let mut response = match representation {
@@ -68,7 +68,7 @@ pub(super) async fn get(CheckedRequest { api, requester, uri, headers }: Checked
 
 async fn find(api: &Api, requester: &Requester, get: Get) -> Result<Found> {
     match api.request(requester, Request::Get(get)).await? {
-        Reply::Found(found) => Ok(found),
+        Reply::Read(found) => Ok(found),
         other => unreachable!("a GET was answered by {other:?}"),
     }
 }
@@ -80,7 +80,8 @@ pub(super) async fn put(CheckedRequest { api, requester, uri, headers }: Checked
     let (body, _taken) = request::body(&headers, body, &requester.share(&api.bodies)).await?;
     let (parts, headers) = reply::elsewhere(body.len(), move || (request::put(&headers, body), headers)).await;
     let (value, WriteParts { causality, operation }) = parts?;
-    write(&api, &requester, &headers, Request::Put(Put { key, value, causality, operation, terms })).await
+    write(&api, &requester, &headers, Request::Put(Put { key, value, mode: causality, operation, options: terms }))
+        .await
 }
 
 pub(super) async fn delete(CheckedRequest { api, requester, uri, headers }: CheckedRequest, body: Body) -> Result {
@@ -89,7 +90,7 @@ pub(super) async fn delete(CheckedRequest { api, requester, uri, headers }: Chec
     let terms = request::terms(&uri, &headers, "w")?;
     let (body, _taken) = request::body(&headers, body, &requester.share(&api.bodies)).await?;
     let WriteParts { causality, operation } = request::delete(&headers, &body)?;
-    write(&api, &requester, &headers, Request::Delete(Delete { key, causality, operation, terms })).await
+    write(&api, &requester, &headers, Request::Delete(Delete { key, mode: causality, operation, options: terms })).await
 }
 
 pub(super) async fn siblings(CheckedRequest { api, requester, uri, .. }: CheckedRequest) -> Result {
@@ -110,7 +111,7 @@ pub(super) async fn copies(api: &Api, requester: &Requester, key: &Key) -> Resul
 async fn write(api: &Api, requester: &Requester, headers: &HeaderMap, request: Request) -> Result {
     let tombstone = matches!(request, Request::Delete(_));
     match api.request(requester, request).await {
-        Ok(Reply::Written(written)) => reply::written(&api.node, tombstone, &written, accepted(headers)),
+        Ok(Reply::Write(written)) => reply::written(&api.node, tombstone, &written, accepted(headers)),
         Ok(other) => unreachable!("a write was answered by {other:?}"),
         Err(Failure::Context(_)) if headers.contains_key(IF_MATCH) => Err(Refusal::TagMismatch),
         Err(failure) => Err(failure.into()),
@@ -146,7 +147,7 @@ pub(super) async fn list(CheckedRequest { api, requester, uri, headers }: Checke
         Some(cursor) if cursor.ring() == api.node.ring => cursor,
         Some(_) => return Err(Refusal::malformed("cursor: it belongs to another cluster")),
     };
-    requester.check(&Request::Keys(wanted.clone()))?;
+    requester.check(&Request::ListKeys(wanted.clone()))?;
     let (door, budget) = (api.node.door.for_tenant(requester.tenant()), requester.share(&api.replies));
     let read = || async { Ok(read_keys(&door, &wanted, start.clone()).await?) };
     let ((keys, next), permit) = budget.read(read, |(keys, _)| listing_bytes(keys)).await?;
@@ -165,8 +166,9 @@ fn listing_bytes(keys: &[Key]) -> usize {
 
 /// Which keys to list, and where the listing continues. The partition is not set yet.
 fn wanted_keys(uri: &Uri, headers: &HeaderMap) -> Result<(Keys, Option<Cursor>)> {
-    let terms = Terms { deadline_ms: request::deadline(headers)?, ..Terms::default() };
-    let mut keys = Keys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: PAGE_LIMIT_MAX, terms };
+    let terms = Terms { timeout_ms: request::deadline(headers)?, ..Terms::default() };
+    let mut keys =
+        Keys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: MAX_PAGE_LIMIT, options: terms };
     let mut cursor = None;
     let wrong_cursor = |error: CursorError| Refusal::malformed(format!("cursor: {error}"));
     for (name, value) in request::parameters(uri) {
@@ -174,12 +176,12 @@ fn wanted_keys(uri: &Uri, headers: &HeaderMap) -> Result<(Keys, Option<Cursor>)>
             // HTTP libraries encode a space in a query as a plus.
             "prefix" => keys.prefix = percent_decode_str(&value.replace('+', " ")).collect::<Vec<u8>>().into(),
             "limit" => {
-                let limit = request::number(name, value, PAGE_LIMIT_MAX.into())?;
+                let limit = request::number(name, value, MAX_PAGE_LIMIT.into())?;
                 keys.limit = u16::try_from(limit).expect("at most a page");
             }
             "cursor" => cursor = Some(value.parse().map_err(wrong_cursor)?),
-            "r" => keys.terms.quorum = request::copies(name, value)?,
-            "deadline_ms" => keys.terms.deadline_ms = request::number(name, value, u32::MAX)?,
+            "r" => keys.options.quorum = request::copies(name, value)?,
+            "deadline_ms" => keys.options.timeout_ms = request::number(name, value, u32::MAX)?,
             _ => return Err(request::unknown(name, "known here are prefix, limit, cursor, r and deadline_ms")),
         }
     }
@@ -213,7 +215,7 @@ async fn read_keys(door: &Door, wanted: &Keys, start: Cursor) -> Result<(Vec<Key
     let left = keys.len() > limit;
     keys.truncate(limit);
     let next = match keys.last() {
-        Some(last) if left => Some(walk.cursor().behind(last.clone())),
+        Some(last) if left => Some(walk.cursor().after(last.clone())),
         _ => walk.cursor().partition().map(|_| walk.cursor().clone()),
     };
     Ok((keys, next))
@@ -221,7 +223,7 @@ async fn read_keys(door: &Door, wanted: &Keys, start: Cursor) -> Result<(Vec<Key
 
 async fn page(door: Door, keys: Keys) -> (Partition, Result<Page, Failure>) {
     let partition = keys.partition;
-    match door.request(Request::Keys(keys)).await {
+    match door.request(Request::ListKeys(keys)).await {
         Ok(Reply::Keys(page)) => (partition, Ok(page)),
         Ok(other) => unreachable!("a listing was answered by {other:?}"),
         Err(failure) => (partition, Err(failure)),

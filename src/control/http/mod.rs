@@ -118,7 +118,7 @@ impl Api {
     fn cluster_time(&self) -> WallTime {
         let now = self.node.clock.now();
         let zero_ms = self.view().ok().and_then(|view| view.clock.zero_ms);
-        zero_ms.map_or(now.wall, |zero_ms| WallTime(now.instant.0 / 1_000).moved(zero_ms))
+        zero_ms.map_or(now.wall, |zero_ms| WallTime(now.instant.0 / 1_000).offset_by(zero_ms))
     }
 }
 

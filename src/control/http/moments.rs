@@ -152,7 +152,7 @@ mod tests {
     }
 
     fn add(moments: &mut Moments, name: &str, offset: i64, samples: &[Sample]) {
-        moments.add((NodeId::of(name), &name.into()), offset, samples);
+        moments.add((NodeId::from_name(name), &name.into()), offset, samples);
     }
 
     #[test]
@@ -167,7 +167,10 @@ mod tests {
         assert_eq!(recent.iter().map(|moment| moment.t).collect::<Vec<_>>(), [4_000]);
         assert_eq!((recent[0].rates["reads"], recent[0].rates["quorum"]), (210.0, 50.0));
         assert_eq!(recent[0].nodes["a"], (200.0, None, Some(0.75)));
-        assert_eq!((moments.last_sample_end(NodeId::of("a")), moments.last_sample_end(NodeId::of("c"))), (4_000, 0));
+        assert_eq!(
+            (moments.last_sample_end(NodeId::from_name("a")), moments.last_sample_end(NodeId::from_name("c"))),
+            (4_000, 0)
+        );
     }
 
     #[test]

@@ -8,8 +8,8 @@ use std::slice;
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
-use sloop_wire::call::PAGE_LIMIT_MAX;
-use sloop_wire::limits::KEY_BYTES_MAX;
+use sloop_wire::call::MAX_PAGE_LIMIT;
+use sloop_wire::limits::MAX_KEY_BYTES;
 
 use super::OPEN_PATHS;
 use super::admin::{Health, Info, Merkle};
@@ -135,7 +135,7 @@ fn operations(sent: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Vec<Ope
 
     let matching = |pattern: &str| json!({"type": "string", "pattern": pattern});
     let nonempty = json!({"type": "string", "minLength": 1});
-    let key_schema = json!({"type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX});
+    let key_schema = json!({"type": "string", "minLength": 1, "maxLength": MAX_KEY_BYTES});
     let key = parameter("path", "key", "1 to 1,024 bytes of any kind, percent-encoded; slashes may stay", &key_schema);
     let mut writable_key = key.clone();
     writable_key["schema"]["pattern"] = "^[^=]".into();
@@ -328,7 +328,7 @@ fn operations(sent: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Vec<Ope
 /// Which keys to list, and on which terms.
 fn listing() -> Vec<Value> {
     let string = json!({"type": "string"});
-    let limit = json!({"type": "integer", "minimum": 1, "maximum": PAGE_LIMIT_MAX, "default": PAGE_LIMIT_MAX});
+    let limit = json!({"type": "integer", "minimum": 1, "maximum": MAX_PAGE_LIMIT, "default": MAX_PAGE_LIMIT});
     let cursor = json!({"type": "string", "minLength": 1});
     let wanted = [
         parameter("query", "prefix", "only keys that begin with these bytes, percent-encoded", &string),

@@ -171,7 +171,7 @@ impl CheckedRequest {
 
     /// The node of a name, if there is or was one.
     fn named(&self, name: &str) -> Result<NodeId> {
-        let (shown, node) = (self.api.node.members.borrow(), NodeId::of(name));
+        let (shown, node) = (self.api.node.members.borrow(), NodeId::from_name(name));
         let is_seen = shown.view.as_ref().is_some_and(|view| view.member(node).is_some());
         if is_seen || shown.rows.get(node).is_some() {
             Ok(node)

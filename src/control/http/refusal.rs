@@ -86,10 +86,14 @@ impl Refusal {
                 json!({"needed": needed, "got": got})
             }
             Failure::GuardRefused { context, .. } => json!({"context": BASE64.encode(context)}),
-            Failure::QuorumImpossible { asked, copies } => json!({"asked": asked, "copies": copies}),
+            Failure::QuorumImpossible { requested: asked, replication_factor: copies } => {
+                json!({"asked": asked, "copies": copies})
+            }
             Failure::Overloaded { retry_after_ms } => json!({"retryAfterMs": retry_after_ms}),
-            Failure::TooStale { accepted_ms, proven_ms } => json!({"acceptedMs": accepted_ms, "provenMs": proven_ms}),
-            Failure::BehindContext { responded, copies } => json!({"responded": responded, "copies": copies}),
+            Failure::TooStale { max_staleness_ms: accepted_ms, staleness_ms: proven_ms } => {
+                json!({"acceptedMs": accepted_ms, "provenMs": proven_ms})
+            }
+            Failure::BehindContext { responded, replicas: copies } => json!({"responded": responded, "copies": copies}),
             _ => json!({}),
         }
     }

@@ -205,7 +205,7 @@ pub(super) async fn found(node: &Node, found: Found, permit: Option<Permit>) -> 
     let Some(at) = latest(&found.siblings) else { return absent(&found) };
     let bytes = found_bytes(&found, Representation::Json);
     let vector_clock = vector_clock(node, &found.context)?;
-    let (context, level) = (found.context.clone(), found.level);
+    let (context, level) = (found.context.clone(), found.quorum);
     let tag = entity_tag(&context, found.siblings.len(), Representation::Json);
     let encode = move || {
         text(&FoundJson {
@@ -214,8 +214,8 @@ pub(super) async fn found(node: &Node, found: Found, permit: Option<Permit>) -> 
             vector_clock,
             context: Base64(&found.context),
             siblings: found.siblings.iter().map(sibling).collect(),
-            level: found.level,
-            answered_by: &found.owners,
+            level: found.quorum,
+            answered_by: &found.replica_names,
         })
     };
     let mut response = large(bytes, permit, encode).await;
@@ -235,7 +235,7 @@ pub(super) fn found_raw(found: &Found, permit: Option<Permit>) -> Result {
         headers.insert(&EXPIRES_AT, expires_at.0.into());
     }
     headers.extend(entity_tag(&found.context, found.siblings.len(), Representation::Raw).map(|tag| (ETAG, tag)));
-    put_headers(headers, &found.context, found.level);
+    put_headers(headers, &found.context, found.quorum);
     Ok(response)
 }
 
@@ -250,12 +250,12 @@ pub(super) fn written(node: &Node, tombstone: bool, written: &Written, accepted:
         context: Base64(&written.context),
         dot: (written.dot != Dot::NONE).then(|| written.dot.to_string()),
         superseded: written.superseded.iter().map(ToString::to_string).collect(),
-        remembered: written.remembered,
+        remembered: written.deduplicated,
         incomplete: written.incomplete,
-        level: written.level,
+        level: written.quorum,
     };
     let mut response = json(&body);
-    put_headers(response.headers_mut(), &written.context, written.level);
+    put_headers(response.headers_mut(), &written.context, written.quorum);
     if !tombstone && written.dot != Dot::NONE {
         response.headers_mut().extend(entity_tag(&written.context, 1, accepted).map(|tag| (ETAG, tag)));
     }
@@ -275,7 +275,7 @@ pub(super) async fn siblings(
 
 /// Returns the approximate size of the response to a siblings request, in bytes.
 pub(super) fn copies_bytes(copies: &Copies) -> usize {
-    base64_bytes(copies.copies.iter().filter_map(|copy| copy.value.as_ref()))
+    base64_bytes(copies.versions.iter().filter_map(|copy| copy.value.as_ref()))
 }
 
 /// The body of the response to a siblings request. A key that is not text has replacement characters in `key`, and is
@@ -284,7 +284,7 @@ pub(super) fn copies(key: &Key, copies: &Copies, value_bytes: Option<usize>, now
     text(&CopiesJson {
         key: String::from_utf8_lossy(key.as_bytes()),
         key_base64: Base64(key.as_bytes()),
-        siblings: copies.copies.iter().map(|it| copy(it, value_bytes, now)).collect(),
+        siblings: copies.versions.iter().map(|it| copy(it, value_bytes, now)).collect(),
         context: Base64(&copies.context),
     })
 }
@@ -330,7 +330,7 @@ fn typed_response(body: Body, content_type: &'static str) -> Response {
 fn absent(found: &Found) -> Result {
     let mut response = json(&BTreeMap::from([("found", false)]));
     *response.status_mut() = StatusCode::NOT_FOUND;
-    put_headers(response.headers_mut(), &found.context, found.level);
+    put_headers(response.headers_mut(), &found.context, found.quorum);
     Ok(response)
 }
 
@@ -338,7 +338,17 @@ fn put_headers(headers: &mut HeaderMap, context: &[u8], level: Level) {
     if let Some(context) = context_header(context) {
         headers.insert(&CONTEXT, context);
     }
-    let Level { n, quorum, owners, fallbacks, hedged, reduced, stale_ms, unseen, saturated } = level;
+    let Level {
+        n,
+        required: quorum,
+        replicas: owners,
+        fallbacks,
+        hedged,
+        degraded: reduced,
+        staleness_ms: stale_ms,
+        behind_context: unseen,
+        saturated,
+    } = level;
     let stale_ms = stale_ms.map_or("unproven".to_owned(), |stale_ms| stale_ms.to_string());
     let text = format!(
         "n={n}, quorum={quorum}, owners={owners}, fallbacks={fallbacks}, hedged={hedged}, reduced={reduced}, \

@@ -16,7 +16,7 @@ use serde::{Deserialize, Deserializer as _};
 use sloop_protocol::merkle::Range;
 use sloop_runtime::fair::Permit;
 use sloop_wire::duration::parse_duration;
-use sloop_wire::limits::VALUE_BYTES_MAX;
+use sloop_wire::limits::MAX_VALUE_BYTES;
 use sloop_wire::message::{Causality, Expiry, Failure, Terms};
 use sloop_wire::types::{Key, OperationId, Value, WallTime};
 use tokio::time::timeout;
@@ -51,7 +51,7 @@ pub(super) const VALUE_BYTES: &str = "value_bytes";
 const NO_CONTEXT: &str = "none";
 
 /// The largest body: the largest value in base64, the largest context, and some reserve.
-const BODY_BYTES_MAX: usize = VALUE_BYTES_MAX.div_ceil(3) * 4 + 256 * 1_024;
+const BODY_BYTES_MAX: usize = MAX_VALUE_BYTES.div_ceil(3) * 4 + 256 * 1_024;
 
 /// Longest time for a body: 10 MiB at 3 Mbit/s.
 const BODY_TIME_MAX: Duration = Duration::from_secs(30);
@@ -117,14 +117,14 @@ pub(super) fn key_or_hex(uri: &Uri, prefix: &str) -> Result<Key> {
 
 /// Quorum, deadline and expiry, from the query and the header. `quorum` is the name of the parameter: `r` or `w`.
 pub(super) fn terms(uri: &Uri, headers: &HeaderMap, quorum: &str) -> Result<Terms> {
-    let mut terms = Terms { deadline_ms: deadline(headers)?, expiry: expiry(headers)?, ..Terms::default() };
+    let mut terms = Terms { timeout_ms: deadline(headers)?, expiry: expiry(headers)?, ..Terms::default() };
     for (name, value) in parameters(uri) {
         match name {
-            "deadline_ms" => terms.deadline_ms = number(name, value, u32::MAX)?,
+            "deadline_ms" => terms.timeout_ms = number(name, value, u32::MAX)?,
             "consistency" => terms.strict = choice(name, value, ["sloppy", "strict"])?,
             "retry" => terms.retry = choice(name, value, ["false", "true"])?,
-            "stale_ms" if value == "any" => terms.stale_ms = Some(Terms::ANY_STALENESS),
-            "stale_ms" => terms.stale_ms = Some(number(name, value, u32::MAX - 1)?),
+            "stale_ms" if value == "any" => terms.max_staleness_ms = Some(Terms::ANY_STALENESS),
+            "stale_ms" => terms.max_staleness_ms = Some(number(name, value, u32::MAX - 1)?),
             _ if name == quorum => terms.quorum = copies(name, value)?,
             _ => {
                 let others = "deadline_ms, stale_ms, consistency and retry";

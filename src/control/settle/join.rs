@@ -262,7 +262,7 @@ mod tests {
     use sloop_protocol::codec::proof::Secret;
     use sloop_protocol::ring::Wanted;
     use sloop_tls::Tls;
-    use sloop_wire::handshake::VERSIONS;
+    use sloop_wire::handshake::SUPPORTED_VERSIONS;
 
     use super::super::{Settled, settle};
     use super::*;
@@ -301,7 +301,7 @@ mod tests {
             wanted: Wanted::default(),
             secret: watch::channel(Secret::new(b"secret")).1,
             tls: watch::channel(Tls::default()).1,
-            versions: VERSIONS,
+            versions: SUPPORTED_VERSIONS,
         };
         First { wants, sockets: (listener, socket) }
     }

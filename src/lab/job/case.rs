@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sloop_loadgen::workload::{Distribution, Workload};
-use sloop_wire::limits::VALUE_BYTES_MAX;
+use sloop_wire::limits::MAX_VALUE_BYTES;
 
 use super::format::{Clients, Cluster, Dimension, Filter, Job, Repairs};
 use super::values::{Delay, Quorum, Rate, Sweep, Text};
@@ -184,8 +184,8 @@ fn group(clients: &Clients, choices: &mut Choices) -> ClientsCase {
 /// The workload of a group. The error says which field is invalid.
 pub(super) fn workload(name: &str, clients: &Clients, value_bytes: u64) -> Result<Workload, String> {
     let value_bytes = usize::try_from(value_bytes).unwrap_or(usize::MAX);
-    if VALUE_BYTES_MAX < value_bytes {
-        return Err(format!("value_size = {value_bytes}: a value has at most {VALUE_BYTES_MAX} bytes"));
+    if MAX_VALUE_BYTES < value_bytes {
+        return Err(format!("value_size = {value_bytes}: a value has at most {MAX_VALUE_BYTES} bytes"));
     }
     if !(1..=KEYS_MAX).contains(&clients.keys) {
         return Err(format!("keys = {}: choose 1 to {KEYS_MAX}", clients.keys));

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use sloop_cluster::NODES_MAX;
-use sloop_wire::limits::{COPIES_MAX, TTL_MAX, TTL_MIN};
+use sloop_wire::limits::{MAX_REPLICATION_FACTOR, MAX_TTL, MIN_TTL};
 use toml::Spanned;
 
 use super::case::workload;
@@ -45,7 +45,10 @@ fn check_one(job: &Job) -> Result<(), Mistake> {
     }
     for cluster in cases.iter().map(|case| &case.cluster) {
         if !cluster.quorum.is_valid() {
-            return Err(nowhere(format!("{}: R and W are from 1 to N, and N up to {COPIES_MAX}", cluster.quorum)));
+            return Err(nowhere(format!(
+                "{}: R and W are from 1 to N, and N up to {MAX_REPLICATION_FACTOR}",
+                cluster.quorum
+            )));
         }
         if cluster.nodes < cluster.quorum.n || NODES_MAX < usize::from(cluster.nodes) {
             let (nodes, quorum) = (cluster.nodes, cluster.quorum);
@@ -92,7 +95,7 @@ fn check_clients(clients: &Clients) -> Result<(), String> {
         (*bare && clients.workload.is_none(), "bare = true: only a workload can have bare connections"),
         (*bare && (has_times || staleness.is_some()), "bare = true: leave out from, until and staleness"),
         (!bare && clients.ttl.is_some(), "ttl needs bare = true"),
-        (clients.ttl.is_some_and(|ttl| !(TTL_MIN..=TTL_MAX).contains(&ttl.0)), "ttl: choose 1 second to 100 years"),
+        (clients.ttl.is_some_and(|ttl| !(MIN_TTL..=MAX_TTL).contains(&ttl.0)), "ttl: choose 1 second to 100 years"),
         (!bare && has_percent, "a rate in percent needs bare = true"),
         (!connections.0.iter().all(|count| (1..=10_000).contains(count)), "connections: choose 1 to 10000"),
         (*carts == Some(0) || *times == 0 || *trials == 0, "carts, times and trials are at least 1"),

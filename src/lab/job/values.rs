@@ -8,7 +8,7 @@ use serde::de::value::SeqAccessDeserializer;
 use serde::de::{Error as _, IntoDeserializer, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use sloop_wire::duration::parse_duration;
-use sloop_wire::limits::COPIES_MAX;
+use sloop_wire::limits::MAX_REPLICATION_FACTOR;
 
 /// One value, or a list of values. The job runs with each of them.
 #[derive(Clone, Debug, PartialEq)]
@@ -141,10 +141,10 @@ impl Quorum {
     /// The default of a cluster.
     pub(crate) const DEFAULT: Quorum = Quorum { n: 3, r: 2, w: 2 };
 
-    /// Whether R and W are from 1 to N, and N is at most [`COPIES_MAX`].
+    /// Whether R and W are from 1 to N, and N is at most [`MAX_REPLICATION_FACTOR`].
     pub(crate) fn is_valid(self) -> bool {
         let Quorum { n, r, w } = self;
-        (1..=COPIES_MAX).contains(&n) && (1..=n).contains(&r) && (1..=n).contains(&w)
+        (1..=MAX_REPLICATION_FACTOR).contains(&n) && (1..=n).contains(&r) && (1..=n).contains(&w)
     }
 
     /// Whether every read sees every acknowledged write.
@@ -157,8 +157,11 @@ impl TryFrom<String> for Quorum {
     type Error = String;
 
     fn try_from(text: String) -> Result<Quorum, String> {
-        let wrong =
-            || format!("{text:?} is not of the form \"N3 R2 W2\", with R and W from 1 to N and N up to {COPIES_MAX}");
+        let wrong = || {
+            format!(
+                "{text:?} is not of the form \"N3 R2 W2\", with R and W from 1 to N and N up to {MAX_REPLICATION_FACTOR}"
+            )
+        };
         let (mut n, mut r, mut w) = (None, None, None);
         for word in text.split([' ', ',']).filter(|word| !word.is_empty()) {
             let (name, number) = word.split_at_checked(1).ok_or_else(wrong)?;

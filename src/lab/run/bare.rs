@@ -7,7 +7,7 @@ use sloop_cluster::clients::Requests;
 use sloop_cluster::{Error, POLL_INTERVAL, Result};
 use sloop_loadgen::driver::{Limit, Plan, Running};
 use sloop_loadgen::report::Report;
-use sloop_loadgen::sloop::{RequestOptions, Sloop};
+use sloop_loadgen::sloop::{RequestConfig, Sloop};
 use sloop_loadgen::tally::Tally;
 use sloop_loadgen::workload::{Source, Workload};
 
@@ -104,10 +104,10 @@ impl Run<'_, '_> {
         let of_cluster = self.nodes.has_own_quorums(self.job);
         let requests = self.job.clients[at].get_ref().requests(self.case, at, of_cluster);
         let Requests { read_quorum, write_quorum, .. } = requests;
-        let defaults = RequestOptions::default();
+        let defaults = RequestConfig::default();
         let deadline = plan.deadline.unwrap_or(defaults.deadline);
         let ttl = self.job.clients[at].get_ref().ttl.map(|ttl| ttl.0);
-        let options = RequestOptions { read_quorum, write_quorum, deadline, ttl, ..defaults };
+        let options = RequestConfig { read_quorum, write_quorum, deadline, ttl, ..defaults };
         Sloop::new(self.options.token.clone(), options)?.start(plan, sources, None)
     }
 

@@ -8,7 +8,7 @@ use sloop_client::{Client, Operation};
 use sloop_wire::handshake::{Limits, Welcome, encode_handshake_reply};
 use sloop_wire::message::{Found, Level, Written};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, WallTime};
-use sloop_wire::{Frame, decode_call, encode_answer, next_frame};
+use sloop_wire::{Frame, decode_request, encode_response, next_frame};
 use smallvec::SmallVec;
 
 use super::*;
@@ -16,7 +16,7 @@ use super::*;
 const DOT: Dot = Dot { actor: ActorId(1), counter: 2 };
 
 fn with_defaults() -> Sloop {
-    Sloop::new(Token::default(), RequestOptions::default()).unwrap()
+    Sloop::new(Token::default(), RequestConfig::default()).unwrap()
 }
 
 fn welcome() -> BytesMut {
@@ -28,7 +28,7 @@ fn welcome() -> BytesMut {
         cores: 1,
         salt: 0,
         partitions: 1_024,
-        limits: Limits { request_bytes: 1_000, answer_bytes: 1_000, in_flight: 10 },
+        limits: Limits { request_bytes: 1_000, response_bytes: 1_000, in_flight: 10 },
         node: "node".to_owned(),
     });
     let mut encoded = BytesMut::new();
@@ -49,18 +49,18 @@ fn welcomed() -> Sloop {
 
 fn answer(id: u64, answer: Answer) -> BytesMut {
     let mut encoded = BytesMut::new();
-    encode_answer(&mut encoded, CallId(id), &answer);
+    encode_response(&mut encoded, CallId(id), &answer);
     encoded
 }
 
 fn found(siblings: usize) -> Answer {
     let sibling = Sibling { dot: DOT, value: Value::default(), written_at: WallTime(1), expires_at: None };
     let context = Bytes::from_static(b"seen");
-    Answer::One(Ok(Reply::Found(Found {
+    Answer::Single(Ok(Reply::Read(Found {
         siblings: vec![sibling; siblings],
         context,
-        level: Level::default(),
-        owners: vec![],
+        quorum: Level::default(),
+        replica_names: vec![],
     })))
 }
 
@@ -68,7 +68,7 @@ fn found(siblings: usize) -> Answer {
 fn read(out: &[u8]) -> Vec<(CallId, Call)> {
     let mut bytes = BytesMut::from(out);
     let mut calls = vec![];
-    let read = |frame: Frame<'_>| (frame.id, decode_call(frame).unwrap());
+    let read = |frame: Frame<'_>| (frame.id, decode_request(frame).unwrap());
     while let Some(call) = next_frame(&mut bytes, usize::MAX, read).unwrap() {
         calls.push(call);
     }
@@ -84,7 +84,7 @@ proptest! {
             prop::option::of(prop::collection::vec(any::<u8>(), 0..9)), any::<u32>()), 1..40),
         operation_ids: bool,
     ) {
-        let options = RequestOptions { operation_ids, ..RequestOptions::default() };
+        let options = RequestConfig { operation_ids, ..RequestConfig::default() };
         let (mut sloop, mut out, mut expected) = (Sloop::new(Token::default(), options).unwrap(), vec![], vec![]);
         let prefix = sloop.operation_ids.as_ref().map(|ids| ids.prefix.escape_ascii().to_string());
         let mut counts = 0u64..;
@@ -94,25 +94,25 @@ proptest! {
                 Some(value) => KeyRequest::Put { key, value, context: context.as_deref() },
             };
             sloop.encode(Slot(*slot), request, sloop.epoch + Duration::from_millis((*at_ms).into()), &mut out);
-            let sent = Some(Sent { at_ms: *at_ms, begin_ms: 0 });
-            let terms = Terms { deadline_ms: 4_500, sent, ..Terms::default() };
+            let sent = Some(Sent { sent_at_ms: *at_ms, max_delay_ms: 0 });
+            let terms = Terms { timeout_ms: 4_500, send_time, ..Terms::default() };
             let key = Key::new(key).unwrap();
             let request = match value {
-                None => Request::Get(Get { key, terms, after: None }),
+                None => Request::Get(Get { key, options, after: None }),
                 Some(value) => Request::Put(Put {
                     key,
                     value: Value::new(value.clone()).unwrap(),
-                    causality: match context {
+                    mode: match context {
                         None => Causality::Blind,
                         Some(context) => Causality::Context(context.clone().into()),
                     },
                     operation: prefix.as_ref().map(|prefix| {
                         OperationId::new(format!("{prefix}{:x}", counts.next().unwrap())).unwrap()
                     }),
-                    terms,
+                    options,
                 }),
             };
-            expected.push((CallId(u64::from(*slot) + 1), Call::One(request)));
+            expected.push((CallId(u64::from(*slot) + 1), Call::Single(request)));
         }
         prop_assert_eq!(read(&out), expected);
     }
@@ -134,7 +134,7 @@ fn capture(listener: &TcpListener) -> (TcpStream, Vec<u8>, Request) {
     loop {
         socket.read_exact(&mut byte).unwrap();
         received.extend_from_slice(&byte);
-        if let Some(Ok(Call::One(request))) = next_frame(&mut received, usize::MAX, decode_call).unwrap() {
+        if let Some(Ok(Call::Single(request))) = next_frame(&mut received, usize::MAX, decode_request).unwrap() {
             return (socket, handshake, request);
         }
     }
@@ -165,14 +165,14 @@ async fn assert_matches_client<T: 'static>(
         _ = operation(&client).into_future() => panic!("the operation ended without a response"),
     };
     // The client sets this to the time after which it will hedge.
-    expected.terms_mut().unwrap().sent.as_mut().unwrap().begin_ms = 0;
+    expected.options_mut().unwrap().send_time.as_mut().unwrap().max_delay_ms = 0;
 
     let mut out = vec![];
     sloop.open(&mut out);
     assert_eq!(out, handshake);
     out.clear();
     sloop.encode(Slot(0), request, sloop.epoch, &mut out);
-    let Some((_, Call::One(mut actual))) = read(&out).pop() else { panic!("not a single request: {out:?}") };
+    let Some((_, Call::Single(mut actual))) = read(&out).pop() else { panic!("not a single request: {out:?}") };
     mask_operation_id(&mut actual);
     mask_operation_id(&mut expected);
     assert_eq!(actual, expected);
@@ -193,7 +193,7 @@ async fn default_requests_match_the_rust_client() {
 #[tokio::test(start_paused = true)]
 async fn a_ttl_applies_only_to_puts() {
     let (key, value, ttl) = (b"user000000000007", &b"value"[..], Duration::from_secs(60));
-    let sloop = Sloop::new(Token::default(), RequestOptions { ttl: Some(ttl), ..RequestOptions::default() }).unwrap();
+    let sloop = Sloop::new(Token::default(), RequestConfig { ttl: Some(ttl), ..RequestConfig::default() }).unwrap();
     let put = KeyRequest::Put { key, value, context: None };
     assert_matches_client(sloop.clone(), put, |client| client.put(key, value).ttl(ttl)).await;
     assert_matches_client(sloop.clone(), KeyRequest::Get { key }, |client| client.get(key)).await;
@@ -220,17 +220,17 @@ fn answers_are_decoded_in_any_order() {
         superseded: SmallVec::new(),
         written_at: WallTime(1),
         expires_at: None,
-        remembered: false,
+        deduplicated: false,
         incomplete: false,
-        level: Level::default(),
+        quorum: Level::default(),
     };
     let busy = Failure::Overloaded { retry_after_ms: 5 };
     let error = RequestError::temporary("overloaded", busy.to_string());
     let answers = [
         (8, found(2), Outcome::Found { context: b"seen" }),
-        (1, Answer::One(Ok(Reply::Written(written))), Outcome::Written),
+        (1, Answer::Single(Ok(Reply::Write(written))), Outcome::Written),
         (5, found(0), Outcome::Absent),
-        (2, Answer::One(Err(busy)), Outcome::Failed(error)),
+        (2, Answer::Single(Err(busy)), Outcome::Failed(error)),
     ];
     for (id, reply, outcome) in answers {
         let encoded = answer(id, reply);
@@ -246,7 +246,7 @@ fn connection_errors_have_a_reason() {
     assert_eq!(refused.kind, "unauthorized");
     let stranger = sloop_after(|out| out.extend_from_slice(b"HTTP/1.1 400"), with_defaults());
     assert!(stranger.message.contains("not a sloop handshake"), "{stranger:?}");
-    let closing = answer(0, Answer::One(Err(Failure::Stopping)));
+    let closing = answer(0, Answer::Single(Err(Failure::Stopping)));
     let closing = sloop_after(|out| out.extend_from_slice(&closing), welcomed());
     assert_eq!(closing.kind, "stopping");
     for unexpected in [answer(1, Answer::Pong), answer(0, found(1)), answer(1 << 20, found(1))] {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::str::FromStr;
 
-use sloop_wire::limits::VALUE_BYTES_MAX;
+use sloop_wire::limits::MAX_VALUE_BYTES;
 
 use super::chooser::Distribution;
 use super::operation::{Kind, Mix};
@@ -71,11 +71,11 @@ impl Properties {
             value_bytes: field_bytes.saturating_mul(fields),
             ignored: given.values.into_keys().map(str::to_owned).collect(),
         };
-        if properties.value_bytes <= VALUE_BYTES_MAX {
+        if properties.value_bytes <= MAX_VALUE_BYTES {
             return Ok(properties);
         }
         let why = "fieldcount times fieldlength is more than the";
-        Err(format!("fieldlength={field_bytes}: {why} {VALUE_BYTES_MAX} bytes that a value can have"))
+        Err(format!("fieldlength={field_bytes}: {why} {MAX_VALUE_BYTES} bytes that a value can have"))
     }
 }
 

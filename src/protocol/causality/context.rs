@@ -18,7 +18,7 @@ use std::hash::Hasher;
 
 use bytes::{Buf, BufMut, Bytes};
 use siphasher::sip::SipHasher13;
-use sloop_wire::limits::{CLOCK_ENTRIES_MAX, CONTEXT_BYTES_MAX, SIBLINGS_MAX};
+use sloop_wire::limits::{MAX_CLOCK_ENTRIES, MAX_CONTEXT_BYTES, MAX_SIBLINGS};
 use sloop_wire::message::ContextError;
 use sloop_wire::types::{ActorId, Dot, Key};
 use smallvec::{SmallVec, smallvec};
@@ -36,12 +36,12 @@ const FIXED_BYTES: usize = 1 + 2 * 4 + 8 + 3 * 4 + MAC_BYTES;
 
 /// Maximum number of ranges and of shown operations in a token. Merges can take a stored set beyond any limit, but its
 /// token has to fit in a response.
-const RANGES_MAX: usize = 4 * CLOCK_ENTRIES_MAX;
-const SHOWN_MAX: usize = 64 * SIBLINGS_MAX;
+const RANGES_MAX: usize = 4 * MAX_CLOCK_ENTRIES;
+const SHOWN_MAX: usize = 64 * MAX_SIBLINGS;
 
 const _: () = assert!(
     FIXED_BYTES + RANGES_MAX * RANGE_BYTES + REPLACED_OPERATIONS_MAX * REPLACED_BYTES + SHOWN_MAX * SHOWN_BYTES
-        <= CONTEXT_BYTES_MAX
+        <= MAX_CONTEXT_BYTES
 );
 
 /// The secret with which the nodes of a cluster authenticate contexts.
@@ -152,11 +152,11 @@ impl Context {
         if parts.mac == context_key.mac(parts.body, key) {
             Context::decode_unverified(token)
         } else if parts.cluster != context_key.fingerprint {
-            Err(ContextError::OtherCluster)
+            Err(ContextError::WrongCluster)
         } else if parts.key != key_fingerprint(key) {
-            Err(ContextError::OtherKey)
+            Err(ContextError::WrongKey)
         } else {
-            Err(ContextError::Damaged { bytes: token.len() })
+            Err(ContextError::Corrupt { bytes: token.len() })
         }
     }
 
@@ -169,7 +169,7 @@ impl Context {
         let mut entries = TokenParts::split(token)?.entries;
         match get_entries(&mut entries) {
             Some(context) if entries.is_empty() => Ok(context),
-            _ => Err(ContextError::Damaged { bytes: token.len() }),
+            _ => Err(ContextError::Corrupt { bytes: token.len() }),
         }
     }
 }
@@ -187,7 +187,7 @@ struct TokenParts<'a> {
 impl TokenParts<'_> {
     fn split(token: &[u8]) -> Result<TokenParts<'_>, ContextError> {
         if token.len() < FIXED_BYTES {
-            return Err(ContextError::Damaged { bytes: token.len() });
+            return Err(ContextError::Corrupt { bytes: token.len() });
         }
         let (body, mut mac) = token.split_at(token.len() - MAC_BYTES);
         let mut entries = body;

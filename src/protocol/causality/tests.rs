@@ -1,6 +1,6 @@
 use bytes::Bytes;
 use proptest::prelude::*;
-use sloop_wire::limits::{CLOCK_ENTRIES_MAX, CONTEXT_BYTES_MAX, SET_BYTES_MAX, SIBLINGS_MAX, VALUE_BYTES_MAX};
+use sloop_wire::limits::{MAX_CLOCK_ENTRIES, MAX_CONTEXT_BYTES, MAX_SIBLINGS, MAX_VALUE_BYTES, MAX_VERSION_SET_BYTES};
 use sloop_wire::message::{ContextError, Guard, SetLimit};
 use sloop_wire::reader::Unsound;
 use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
@@ -352,7 +352,7 @@ fn copies_that_were_replaced_in_different_orders_never_all_disappear() {
 #[test]
 fn writes_are_refused_above_100_siblings_and_joins_are_not() {
     let full = |actor: u64| {
-        (1..=SIBLINGS_MAX as u64)
+        (1..=MAX_SIBLINGS as u64)
             .fold(VersionSet::default(), |set, n| set.create(dot(actor, n), put("v", Supersedes::Nothing)).unwrap().set)
     };
     let (one, other) = (full(1), full(2));
@@ -371,18 +371,18 @@ fn writes_are_refused_above_100_siblings_and_joins_are_not() {
 
 #[test]
 fn writes_are_refused_above_the_bytes_of_a_set_and_joins_are_not() {
-    let large = || write(Some(Value::new(vec![0; VALUE_BYTES_MAX]).unwrap()), Supersedes::Nothing);
+    let large = || write(Some(Value::new(vec![0; MAX_VALUE_BYTES]).unwrap()), Supersedes::Nothing);
     let one = VersionSet::default().create(dot(1, 1), large()).unwrap().set;
     let other = VersionSet::default().create(dot(2, 1), large()).unwrap().set;
 
     let refused = one.create(dot(1, 2), large()).unwrap_err();
-    assert!(matches!(refused, SetLimit::Bytes { bytes, max: SET_BYTES_MAX } if bytes > 2 * VALUE_BYTES_MAX));
+    assert!(matches!(refused, SetLimit::Bytes { bytes, max: MAX_VERSION_SET_BYTES } if bytes > 2 * MAX_VALUE_BYTES));
     assert_eq!(one.join(&other).live().count(), 2);
 }
 
 #[test]
 fn writes_are_refused_above_the_entries_of_a_clock_and_joins_are_not() {
-    let actors = |from: u64| (from..from + CLOCK_ENTRIES_MAX as u64).map(|actor| dot(actor, 1));
+    let actors = |from: u64| (from..from + MAX_CLOCK_ENTRIES as u64).map(|actor| dot(actor, 1));
     let one = VersionSet::new(actors(1).collect(), vec![]).unwrap();
     let other = VersionSet::new(actors(1 << 32).collect(), vec![]).unwrap();
 
@@ -390,7 +390,7 @@ fn writes_are_refused_above_the_entries_of_a_clock_and_joins_are_not() {
     let refused = one.create(dot(0, 1), put("v", unknown())).unwrap_err();
     let (entries, max) = (4_098, 4_096);
     assert_eq!(refused, SetLimit::Clock { entries, max });
-    assert_eq!(one.join(&other).history().ranges().len(), 2 * CLOCK_ENTRIES_MAX);
+    assert_eq!(one.join(&other).history().ranges().len(), 2 * MAX_CLOCK_ENTRIES);
 
     // A node that has restarted writes as a new actor.
     for write in [put("v", Supersedes::Held), put("v", Supersedes::Seen(one.context())), delete(unknown())] {
@@ -410,19 +410,19 @@ fn a_context_cannot_exchange_ranges_of_a_full_history_for_new_ones() {
 #[test]
 fn deletes_with_an_outdated_context_succeed_and_do_not_pile_up() {
     let mut set = VersionSet::default();
-    for n in 1..=SIBLINGS_MAX as u64 {
+    for n in 1..=MAX_SIBLINGS as u64 {
         set = set.create(dot(1, n), put("v", Supersedes::Nothing)).unwrap().set;
     }
     for n in 1..=10 {
         set = set.create(dot(2, n), delete(Supersedes::Seen(Context::default()))).unwrap().set;
     }
-    assert_eq!((set.live().count(), set.versions().len()), (SIBLINGS_MAX, SIBLINGS_MAX + 2));
+    assert_eq!((set.live().count(), set.versions().len()), (MAX_SIBLINGS, MAX_SIBLINGS + 2));
 }
 
 #[test]
 fn a_conditional_delete_notices_any_number_of_tombstones() {
     let mut set = VersionSet::default();
-    for n in 1..=2 * SIBLINGS_MAX as u64 {
+    for n in 1..=2 * MAX_SIBLINGS as u64 {
         let created = set.create(dot(1, n), delete(Supersedes::Seen(Context::default()))).unwrap();
         assert_eq!(guard_holds(Guard::Unchanged, WallTime(0), Some(&set), false, &created), n == 1);
         set = created.set;
@@ -436,7 +436,7 @@ fn a_context_fits_in_a_response_and_covers_the_versions() {
     let set = VersionSet::new(history, vec![]).unwrap().create(last, put("v", Supersedes::Held)).unwrap().set;
     let retried = set.context().after_retry(OperationHash(1), 1, [last]).seal(context_key(), &key("k"));
     for token in [set.token(context_key(), &key("k")), retried] {
-        assert!(token.len() <= CONTEXT_BYTES_MAX, "{} bytes", token.len());
+        assert!(token.len() <= MAX_CONTEXT_BYTES, "{} bytes", token.len());
         assert!(Context::open(&token, context_key(), &key("k")).unwrap().history().covers(last));
     }
 }
@@ -446,7 +446,7 @@ fn a_context_fits_in_a_response_and_covers_the_versions() {
 fn a_context_cannot_be_moved_to_another_key_by_its_fingerprint() {
     let mut token = Context::of(vector(&[(1, 1)])).seal(context_key(), &key("a")).to_vec();
     token[..9].copy_from_slice(&Context::default().seal(context_key(), &key("b"))[..9]);
-    assert_eq!(Context::open(&token, context_key(), &key("b")), Err(ContextError::Damaged { bytes: 61 }));
+    assert_eq!(Context::open(&token, context_key(), &key("b")), Err(ContextError::Corrupt { bytes: 61 }));
 }
 
 #[test]
@@ -472,8 +472,8 @@ fn a_dot_is_used_once() {
 #[test]
 fn a_context_is_refused_for_another_key_or_cluster() {
     let token = Context::of(vector(&[(1, 1)])).seal(context_key(), &key("a"));
-    assert_eq!(Context::open(&token, context_key(), &key("b")), Err(ContextError::OtherKey));
-    assert_eq!(Context::open(&token, ContextKey::new(8), &key("a")), Err(ContextError::OtherCluster));
+    assert_eq!(Context::open(&token, context_key(), &key("b")), Err(ContextError::WrongKey));
+    assert_eq!(Context::open(&token, ContextKey::new(8), &key("a")), Err(ContextError::WrongCluster));
 }
 
 #[test]
@@ -485,7 +485,7 @@ fn a_context_that_was_cut_or_lengthened_is_refused() {
     }
     let longer: Vec<u8> = token.iter().copied().chain([0]).collect();
     assert!(Context::open(&longer, context_key(), &key("k")).is_err());
-    assert_eq!(Context::open(&[], context_key(), &key("k")), Err(ContextError::Damaged { bytes: 0 }));
+    assert_eq!(Context::open(&[], context_key(), &key("k")), Err(ContextError::Corrupt { bytes: 0 }));
 }
 
 #[test]
@@ -500,7 +500,7 @@ fn a_context_of_another_format_is_refused_with_that_format() {
 fn a_context_with_a_wrong_count_allocates_nothing() {
     let mut token = Context::default().seal(context_key(), &key("k")).to_vec();
     token[17..21].copy_from_slice(&u32::MAX.to_le_bytes());
-    assert_eq!(Context::decode_unverified(&token), Err(ContextError::Damaged { bytes: 37 }));
+    assert_eq!(Context::decode_unverified(&token), Err(ContextError::Corrupt { bytes: 37 }));
 }
 
 /// Clients may keep tokens for any time, so these bytes must stay readable.

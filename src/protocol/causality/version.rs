@@ -1,6 +1,6 @@
 //! One version of a key.
 
-use sloop_wire::message::{Causality, Expiry, digest};
+use sloop_wire::message::{Causality, Expiry, write_digest};
 use sloop_wire::types::{Dot, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
@@ -115,7 +115,7 @@ impl Operation {
         causality: &Causality,
         expiry: Option<Expiry>,
     ) -> Option<Operation> {
-        id.map(|id| Operation::new(id, digest(value, causality, expiry)))
+        id.map(|id| Operation::new(id, write_digest(value, causality, expiry)))
     }
 
     /// Returns the operation that stands for a version without one. A rewrite of the version carries it.

@@ -1,7 +1,7 @@
 //! Creates the version of a write. The coordinator creates it from the state that it holds, and other replicas merge
 //! it.
 
-use sloop_wire::limits::{CLOCK_ENTRIES_MAX, SET_BYTES_MAX, SIBLINGS_MAX};
+use sloop_wire::limits::{MAX_CLOCK_ENTRIES, MAX_SIBLINGS, MAX_VERSION_SET_BYTES};
 use sloop_wire::message::SetLimit;
 use sloop_wire::types::{Dot, Value, WallTime};
 use smallvec::{SmallVec, smallvec};
@@ -125,7 +125,7 @@ impl VersionSet {
         let mut set = self.join(&delta);
         if is_put {
             self.within_limits(&set, dot)?;
-        } else if set.versions.len() > SIBLINGS_MAX {
+        } else if set.versions.len() > MAX_SIBLINGS {
             // Deletes with an outdated context would pile up tombstones, so this one replaces them. It leaves one, by
             // which a conditional delete still sees that the key has changed.
             for tombstone in set.versions.iter().filter(|held| held.is_tombstone() && held.dot != dot).skip(1) {
@@ -166,18 +166,18 @@ impl VersionSet {
     #[inline(always)]
     fn within_limits(&self, after: &VersionSet, dot: Dot) -> Result<(), SetLimit> {
         let (siblings, bytes, entries) = (after.versions.len(), after.bytes(), after.history.ranges().len());
-        if SIBLINGS_MAX < siblings {
-            return Err(SetLimit::Siblings { siblings, max: SIBLINGS_MAX });
+        if MAX_SIBLINGS < siblings {
+            return Err(SetLimit::Siblings { siblings, max: MAX_SIBLINGS });
         }
-        if SET_BYTES_MAX < bytes {
-            return Err(SetLimit::Bytes { bytes, max: SET_BYTES_MAX });
+        if MAX_VERSION_SET_BYTES < bytes {
+            return Err(SetLimit::Bytes { bytes, max: MAX_VERSION_SET_BYTES });
         }
         // No write makes the history shorter, so a put may always add its own dot. Only its context is limited.
-        if entries > CLOCK_ENTRIES_MAX {
+        if entries > MAX_CLOCK_ENTRIES {
             let mut known = self.history.clone();
             known.see(DotRange { actor: dot.actor, after: known.newest(dot.actor), through: dot.counter });
             if !known.has_seen(&after.history) {
-                return Err(SetLimit::Clock { entries, max: CLOCK_ENTRIES_MAX });
+                return Err(SetLimit::Clock { entries, max: MAX_CLOCK_ENTRIES });
             }
         }
         Ok(())

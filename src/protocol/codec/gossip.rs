@@ -100,7 +100,7 @@ fn read(text: &[u8]) -> Result<Packet, WireError> {
     let watermark = from.u32("watermark")?;
     let mut time = || from.u64("times").map(WallTime);
     let times = Times { sent_at: time()?, echo: time()?, echo_received_at: time()? };
-    let payload = Bytes::copy_from_slice(from.take("payload", from.left())?);
+    let payload = Bytes::copy_from_slice(from.take("payload", from.remaining())?);
     Ok(Packet { sender, layout, rows, watermark, payload, times })
 }
 

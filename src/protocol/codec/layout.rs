@@ -8,9 +8,9 @@
 //! rows if there are fewer.
 
 use bytes::BufMut;
-use sloop_wire::limits::{NODES_MAX, ZONE_BYTES_MAX};
+use sloop_wire::limits::{MAX_NODES, MAX_ZONE_BYTES};
 use sloop_wire::reader::{Reader, Result, put_bytes16, put_list};
-use sloop_wire::ring_map::{OWNERS_MAX, get_owners, get_stamp, put_owners, put_stamp};
+use sloop_wire::ring_map::{MAX_TOTAL_REPLICAS, get_layout_id, get_replicas, put_layout_id, put_replicas};
 use sloop_wire::types::NodeId;
 
 use crate::ring::{Layout, LayoutRow, Wanted};
@@ -18,11 +18,12 @@ use crate::ring::{Layout, LayoutRow, Wanted};
 const ROW_BYTES_MIN: usize = 8 + 16 + 4 + 2;
 
 /// Size of the largest layout in bytes.
-pub const LAYOUT_BYTES_MAX: usize = 8 + 8 + 3 + 4 + NODES_MAX * (ROW_BYTES_MIN + ZONE_BYTES_MAX) + 4 + 2 * OWNERS_MAX;
+pub const LAYOUT_BYTES_MAX: usize =
+    8 + 8 + 3 + 4 + MAX_NODES * (ROW_BYTES_MIN + MAX_ZONE_BYTES) + 4 + 2 * MAX_TOTAL_REPLICAS;
 
 /// Encodes a layout.
 pub fn put_layout(out: &mut impl BufMut, layout: &Layout) {
-    put_stamp(out, layout.stamp());
+    put_layout_id(out, layout.stamp());
     let Wanted { n, r, w } = layout.wanted();
     out.put_slice(&[n, r, w]);
     put_list(out, layout.rows().iter(), |out, row| {
@@ -31,24 +32,24 @@ pub fn put_layout(out: &mut impl BufMut, layout: &Layout) {
         out.put_u32_le(row.weight);
         put_bytes16(out, row.zone.as_bytes());
     });
-    put_owners(out, layout.all_owners());
+    put_replicas(out, layout.all_owners());
 }
 
 /// Decodes a layout, and checks its structure and its hash. [`Layout::check`] checks the other rules.
 pub fn get_layout(from: &mut Reader) -> Result<Layout> {
-    let stamp = get_stamp(from)?;
+    let stamp = get_layout_id(from)?;
     let wanted = Wanted { n: from.u8("copies")?, r: from.u8("read quorum")?, w: from.u8("write quorum")? };
-    let rows = from.list("rows", NODES_MAX, ROW_BYTES_MIN, |from| {
+    let rows = from.list("rows", MAX_NODES, ROW_BYTES_MIN, |from| {
         let (node, incarnation, weight) = (NodeId(from.u64("node")?), from.u128("incarnation")?, from.u32("weight")?);
-        Ok(LayoutRow { node, incarnation, weight, zone: from.text("zone", ZONE_BYTES_MAX)?.into() })
+        Ok(LayoutRow { node, incarnation, weight, zone: from.text("zone", MAX_ZONE_BYTES)?.into() })
     })?;
-    Ok(Layout::from_parts(stamp, wanted, rows, get_owners(from)?)?)
+    Ok(Layout::from_parts(stamp, wanted, rows, get_replicas(from)?)?)
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use sloop_wire::limits::{COPIES_MAX, WEIGHT_MAX};
+    use sloop_wire::limits::{MAX_REPLICATION_FACTOR, MAX_WEIGHT};
     use sloop_wire::ring::{InvalidLayout, LayoutStamp};
 
     use super::*;
@@ -73,7 +74,7 @@ mod tests {
     fn read(bytes: &[u8]) -> Result<Layout> {
         let mut reader = Reader::new(bytes);
         let layout = get_layout(&mut reader)?;
-        reader.end()?;
+        reader.finish()?;
         Ok(layout)
     }
 
@@ -112,9 +113,10 @@ mod tests {
     #[test]
     fn the_largest_layout_is_within_its_bound() {
         let rows: Vec<_> =
-            (0..NODES_MAX as u64).map(|node| row(node, &"z".repeat(ZONE_BYTES_MAX), WEIGHT_MAX)).collect();
-        let owners = (0..OWNERS_MAX).map(|at| (at % usize::from(COPIES_MAX)) as u16).collect::<Vec<_>>();
-        let wanted = Wanted { n: COPIES_MAX, r: 1, w: 1 };
+            (0..MAX_NODES as u64).map(|node| row(node, &"z".repeat(MAX_ZONE_BYTES), MAX_WEIGHT)).collect();
+        let owners =
+            (0..MAX_TOTAL_REPLICAS).map(|at| (at % usize::from(MAX_REPLICATION_FACTOR)) as u16).collect::<Vec<_>>();
+        let wanted = Wanted { n: MAX_REPLICATION_FACTOR, r: 1, w: 1 };
         let claimed = LayoutStamp { number: 1, hash: 0 };
         let Err(InvalidLayout::Hash { found, .. }) = Layout::from_parts(claimed, wanted, rows.clone(), owners.clone())
         else {

@@ -21,10 +21,10 @@
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
-use sloop_wire::limits::{NODE_NAME_BYTES_MAX, NODES_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
-use sloop_wire::reader::{Reader, Result, put_list, put_one_of, put_option, put_text, put_u64s, unknown};
+use sloop_wire::limits::{MAX_NODE_NAME_BYTES, MAX_NODES, MAX_WEIGHT, MAX_ZONE_BYTES};
+use sloop_wire::reader::{Reader, Result, put_list, put_option, put_text, put_u64s, put_variant, unknown_tag};
 use sloop_wire::ring::{Cores, LayoutStamp};
-use sloop_wire::ring_map::{get_address, put_address, put_stamp};
+use sloop_wire::ring_map::{get_address, put_address, put_layout_id};
 use sloop_wire::types::{ClusterId, NodeId};
 
 use super::layout::{LAYOUT_BYTES_MAX, get_layout, put_layout};
@@ -42,9 +42,9 @@ pub const MESSAGE_BYTES_MAX: usize = 6 * 1024 * 1024;
 const KNOWLEDGE: u8 = 0;
 
 const ROW_BYTES_MIN: usize = 2 + 4 + 16 + 1 + 17 + 17 + 1 + 18 + 20 + 20 + 14 + 10 + 16 + 1;
-const ROW_BYTES_MAX: usize = ROW_BYTES_MIN + NODE_NAME_BYTES_MAX + ZONE_BYTES_MAX + 2 * 12;
+const ROW_BYTES_MAX: usize = ROW_BYTES_MIN + MAX_NODE_NAME_BYTES + MAX_ZONE_BYTES + 2 * 12;
 
-const _: () = assert!(NODES_MAX * (ROW_BYTES_MAX + 8) + 2 * LAYOUT_BYTES_MAX + 64 <= MESSAGE_BYTES_MAX);
+const _: () = assert!(MAX_NODES * (ROW_BYTES_MAX + 8) + 2 * LAYOUT_BYTES_MAX + 64 <= MESSAGE_BYTES_MAX);
 
 // The fields of a row are encoded as positions in these lists.
 const STATES: [RowState; 4] = [RowState::Staged, RowState::Member, RowState::Leaving, RowState::Removed];
@@ -89,7 +89,7 @@ pub fn get_durable(from: &mut Reader) -> Result<Durable> {
     let partitions = get_partitions(from)?;
     let (me, rows) = (NodeId(from.u64("node")?), get_rows(from)?);
     if rows.get(me).is_none() {
-        return Err(unknown("node", 0_u8));
+        return Err(unknown_tag("node", 0_u8));
     }
     let layout = get_known_layout(from)?;
     Ok(Durable { cluster, context_key, partitions, me, rows, layout, pending: get_known_layout(from)? })
@@ -118,7 +118,7 @@ fn get_message(bytes: &[u8], what: &'static str) -> Result<Box<Knowledge>> {
     let mut from = Reader::new(bytes);
     match from.u8(what)? {
         KNOWLEDGE => {}
-        tag => return Err(unknown(what, tag)),
+        tag => return Err(unknown_tag(what, tag)),
     }
     let cluster = Some(from.u128("cluster")?).filter(|&cluster| cluster != 0).map(ClusterId);
     let knowledge = Knowledge {
@@ -126,28 +126,28 @@ fn get_message(bytes: &[u8], what: &'static str) -> Result<Box<Knowledge>> {
         context_key: if cluster.is_some() { Some(ContextKey::new(from.u128("context key")?)) } else { None },
         partitions: if cluster.is_some() { get_partitions(&mut from)? } else { from.u16("partitions")? },
         rows: get_rows(&mut from)?,
-        up: from.list("nodes that are up", NODES_MAX, 8, |from| Ok(NodeId(from.u64("node")?)))?,
+        up: from.list("nodes that are up", MAX_NODES, 8, |from| Ok(NodeId(from.u64("node")?)))?,
         layout: get_known_layout(&mut from)?,
         pending: get_known_layout(&mut from)?,
     };
-    from.end()?;
+    from.finish()?;
     Ok(Box::new(knowledge))
 }
 
 fn get_rows(from: &mut Reader) -> Result<MemberTable> {
-    from.list("rows", NODES_MAX, ROW_BYTES_MIN, get_row)
+    from.list("rows", MAX_NODES, ROW_BYTES_MIN, get_row)
 }
 
 fn put_row(out: &mut BytesMut, row: &Row) {
-    put_text(out, &row.name, NODE_NAME_BYTES_MAX);
+    put_text(out, &row.name, MAX_NODE_NAME_BYTES);
     out.put_u32_le(row.generation);
     out.put_u128_le(row.incarnation);
-    put_one_of(out, &STATES, row.state);
-    put_register(out, &row.intent, |out, intent| put_one_of(out, &INTENTS, *intent));
-    put_stamp(out, row.progress.stamp);
-    put_one_of(out, &MARKS, row.progress.mark);
+    put_variant(out, &STATES, row.state);
+    put_register(out, &row.intent, |out, intent| put_variant(out, &INTENTS, *intent));
+    put_layout_id(out, row.progress.stamp);
+    put_variant(out, &MARKS, row.progress.mark);
     out.put_u8(u8::from(row.holds_data));
-    put_register(out, &row.zone, |out, zone| put_text(out, zone, ZONE_BYTES_MAX));
+    put_register(out, &row.zone, |out, zone| put_text(out, zone, MAX_ZONE_BYTES));
     put_register(out, &row.weight, |out, weight| out.put_u32_le(*weight));
     put_u64s(out, &[row.start.count, row.start.stamp]);
     out.put_u32_le(row.start.moves);
@@ -162,20 +162,20 @@ fn put_row(out: &mut BytesMut, row: &Row) {
 }
 
 fn get_row(from: &mut Reader) -> Result<Row> {
-    let name: Arc<str> = from.text("name", NODE_NAME_BYTES_MAX)?.into();
+    let name: Arc<str> = from.text("name", MAX_NODE_NAME_BYTES)?.into();
     let row = Row {
-        node: NodeId::of(&name),
+        node: NodeId::from_name(&name),
         name,
         generation: from.u32("generation")?,
         incarnation: from.u128("incarnation")?,
-        state: from.one_of("state", &STATES)?,
-        intent: get_register(from, "intent", |from| from.one_of("intent", &INTENTS))?,
+        state: from.variant("state", &STATES)?,
+        intent: get_register(from, "intent", |from| from.variant("intent", &INTENTS))?,
         progress: Progress {
             stamp: LayoutStamp { number: from.u64("progress")?, hash: from.u64("progress")? },
-            mark: from.one_of("mark", &MARKS)?,
+            mark: from.variant("mark", &MARKS)?,
         },
         holds_data: from.flag("holds data")?,
-        zone: get_register(from, "zone", |from| Ok(from.text("zone", ZONE_BYTES_MAX)?.into()))?,
+        zone: get_register(from, "zone", |from| Ok(from.text("zone", MAX_ZONE_BYTES)?.into()))?,
         weight: get_register(from, "weight", get_weight)?,
         start: RowStart {
             count: from.u64("starts")?,
@@ -192,12 +192,12 @@ fn get_row(from: &mut Reader) -> Result<Row> {
         },
         is_rolled_back: from.flag("rolled back")?,
     };
-    if row.start.cores.count == 0 { Err(unknown("cores", 0_u8)) } else { Ok(row) }
+    if row.start.cores.count == 0 { Err(unknown_tag("cores", 0_u8)) } else { Ok(row) }
 }
 
 fn get_weight(from: &mut Reader) -> Result<u32> {
     let weight = from.u32("weight")?;
-    if (1..=WEIGHT_MAX).contains(&weight) { Ok(weight) } else { Err(unknown("weight", 0_u8)) }
+    if (1..=MAX_WEIGHT).contains(&weight) { Ok(weight) } else { Err(unknown_tag("weight", 0_u8)) }
 }
 
 fn put_register<T>(out: &mut BytesMut, register: &Register<T>, put: impl FnOnce(&mut BytesMut, &T)) {
@@ -219,7 +219,7 @@ fn get_known_layout(from: &mut Reader) -> Result<Option<Arc<Layout>>> {
 
 fn get_partitions(from: &mut Reader) -> Result<u16> {
     let partitions = from.u16("partitions")?;
-    if partitions.is_power_of_two() { Ok(partitions) } else { Err(unknown("partitions", partitions)) }
+    if partitions.is_power_of_two() { Ok(partitions) } else { Err(unknown_tag("partitions", partitions)) }
 }
 
 #[cfg(test)]
@@ -232,7 +232,7 @@ mod tests {
     fn row(name: &str, address: &str) -> Row {
         let setter = NodeId(9);
         Row {
-            node: NodeId::of(name),
+            node: NodeId::from_name(name),
             name: name.into(),
             generation: 1,
             incarnation: 2,
@@ -293,7 +293,15 @@ mod tests {
     fn durable() -> Durable {
         let Knowledge { rows, layout, pending, .. } = knowledge();
         let context_key = ContextKey::new(0x0b);
-        Durable { cluster: ClusterId(7), context_key, partitions: 2, me: NodeId::of("node-b"), rows, layout, pending }
+        Durable {
+            cluster: ClusterId(7),
+            context_key,
+            partitions: 2,
+            me: NodeId::from_name("node-b"),
+            rows,
+            layout,
+            pending,
+        }
     }
 
     #[test]

@@ -39,17 +39,17 @@
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
-use sloop_wire::answer::{FAILURE, fitting, get_outcome, put_outcome};
+use sloop_wire::answer::{ERROR_KIND, get_outcome, limit_size, put_outcome};
 use sloop_wire::call::{get_range, get_request, put_range, put_request, request_bytes};
-use sloop_wire::failure::{get_failure, put_failure};
-use sloop_wire::frame::{ANSWER_BYTES_MAX, CallId, FRAME_BYTES, Frame, put_frame, turn_kind_bits};
-use sloop_wire::limits::PARTITIONS_MAX;
+use sloop_wire::failure::{get_error, put_error};
+use sloop_wire::frame::{CallId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, put_frame, xor_kind};
+use sloop_wire::limits::MAX_PARTITIONS;
 use sloop_wire::message::Failure;
 use sloop_wire::reader::{
-    Reader, Result, WireError, flag, put_count, put_key, put_list, put_one_of, put_option, unknown,
+    Reader, Result, WireError, flag, put_count, put_key, put_list, put_option, put_variant, unknown_tag,
 };
 use sloop_wire::ring::{LayoutStamp, Partition};
-use sloop_wire::ring_map::{get_stamp, put_stamp};
+use sloop_wire::ring_map::{get_layout_id, put_layout_id};
 use sloop_wire::types::NodeId;
 
 use super::sets::{get_replacements, get_set, put_replacements, put_set};
@@ -105,7 +105,7 @@ const SMALL_PARTS_BYTES: usize = 256;
 const PROBE_BYTES: usize = 9 * 1024;
 
 /// Largest frame between nodes, in bytes. It has room for a set of the largest size, merged with some more.
-pub const PEER_BYTES_MAX: usize = ANSWER_BYTES_MAX;
+pub const PEER_BYTES_MAX: usize = MAX_RESPONSE_FRAME_BYTES;
 
 /// A request that another node has sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -156,7 +156,7 @@ pub fn encode_peer_request(
     let start = out.len();
     put_frame(out, id, |out| {
         out.put_u8(request_kind(request));
-        put_stamp(out, sender.layout);
+        put_layout_id(out, sender.layout);
         out.put_u8(sender.reads.into());
         out.put_u32_le(sender.round);
         out.put_u32_le(deadline_ms);
@@ -208,7 +208,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
     }
 }
 
-/// Decodes a request. Parts that are kept hold no more memory than they need ([`Reader::kept`]).
+/// Decodes a request. Parts that are kept hold no more memory than they need ([`Reader::to_bytes`]).
 ///
 /// # Errors
 /// Any [`WireError`]. The frame has ended, so the node can respond with a failure and read the next
@@ -216,9 +216,9 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
 pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<Question> {
     let body = &mut frame.body;
     if !(MERGE..=LIST).contains(&frame.kind) {
-        return Err(unknown("kind of request", frame.kind));
+        return Err(unknown_tag("kind of request", frame.kind));
     }
-    let (layout, reads) = (get_stamp(body)?, body.flag("flags between nodes")?);
+    let (layout, reads) = (get_layout_id(body)?, body.flag("flags between nodes")?);
     let sender = SenderState { layout, reads, round: body.u32("round")? };
     let deadline_ms = body.u32("deadline")?;
     let request = match frame.kind {
@@ -241,7 +241,7 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<Question> {
             PeerRequest::List(Box::new(List { partition, prefix, after, limit }))
         }
     };
-    body.end()?;
+    body.finish()?;
     Ok(Question { sender, deadline_ms, request })
 }
 
@@ -278,7 +278,7 @@ pub fn encode_peer_response(out: &mut BytesMut, id: CallId, response: &PeerRespo
         out.truncate(start);
         return encode_peer_response(out, id, &PeerResponse::Refused(Refused::Unreadable), is_saturated);
     }
-    turn_kind_bits(&mut out[start..], flag(is_saturated, SATURATED));
+    xor_kind(&mut out[start..], flag(is_saturated, SATURATED));
 }
 
 /// Appends a probe, which tests whether large packets pass a link. The response has the same encoding.
@@ -302,8 +302,8 @@ pub fn is_saturated(frame: &Frame<'_>) -> bool {
 /// Encodes the failure for a request that was not understood. With [`CallId::NONE`], no further frame can be read.
 pub fn encode_misunderstood(out: &mut BytesMut, id: CallId, failure: &Failure) {
     put_frame(out, id, |out| {
-        out.put_u8(FAILURE);
-        put_failure(out, failure);
+        out.put_u8(ERROR_KIND);
+        put_error(out, failure);
     });
 }
 
@@ -326,7 +326,7 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
         }
         PeerResponse::Outcome(outcome) => {
             out.put_u8(OUTCOME);
-            put_outcome(out, &fitting(outcome, PEER_BYTES_MAX - FRAME_BYTES - 1).0);
+            put_outcome(out, &limit_size(outcome, PEER_BYTES_MAX - FRAME_HEADER_BYTES - 1).0);
         }
         PeerResponse::Refused(refused) => {
             out.put_u8(REFUSED);
@@ -368,10 +368,10 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
         DIGESTS => Ok(PeerResponse::Digests(get_digests(body)?)),
         PAGE => Ok(PeerResponse::Page(Box::new(get_page(body)?))),
         COLLECTED => Ok(PeerResponse::Collected(get_bits(body)?)),
-        FAILURE => Err(get_failure(body)?),
-        tag => return Err(unknown("kind of response", tag)),
+        ERROR_KIND => Err(get_error(body)?),
+        tag => return Err(unknown_tag("kind of response", tag)),
     };
-    body.end()?;
+    body.finish()?;
     Ok(response)
 }
 
@@ -402,17 +402,17 @@ fn put_refused(out: &mut BytesMut, refused: Refused) {
         }
     };
     out.put_u8(reason);
-    put_stamp(out, stamp);
+    put_layout_id(out, stamp);
 }
 
 fn get_refused(from: &mut Reader) -> Result<Refused> {
-    let (reason, stamp) = (from.u8("reason of a refusal")?, get_stamp(from)?);
+    let (reason, stamp) = (from.u8("reason of a refusal")?, get_layout_id(from)?);
     match reason {
         0 => Ok(Refused::Layout(stamp)),
-        8 => u32::try_from(stamp.number).map(Refused::Round).map_err(|_| unknown("round", stamp.number)),
+        8 => u32::try_from(stamp.number).map(Refused::Round).map_err(|_| unknown_tag("round", stamp.number)),
         _ => {
             let refused = REFUSALS.iter().find(|(tag, _)| *tag == reason);
-            refused.map(|(_, refused)| *refused).ok_or(unknown("reason of a refusal", reason))
+            refused.map(|(_, refused)| *refused).ok_or(unknown_tag("reason of a refusal", reason))
         }
     }
 }
@@ -420,13 +420,13 @@ fn get_refused(from: &mut Reader) -> Result<Refused> {
 fn get_compare(from: &mut Reader, level: TreeLevel) -> Result<Compare> {
     let (first, bits) = (from.partition()?, get_bits(from)?);
     let is_minimal = bits.first() == Some(&true) && bits.last() == Some(&true);
-    if !is_minimal || usize::from(PARTITIONS_MAX - first.0) < bits.len() {
-        return Err(unknown("partitions from", first.0));
+    if !is_minimal || usize::from(MAX_PARTITIONS - first.0) < bits.len() {
+        return Err(unknown_tag("partitions from", first.0));
     }
     let partitions: Arc<[Partition]> =
         (first.0..).zip(bits).filter(|(_, is_set)| *is_set).map(|(at, _)| Partition(at)).collect();
     if level == TreeLevel::Leaves && PAGE_SETS_MAX / level.digests() < partitions.len() {
-        return Err(unknown("number of partitions", partitions.len() as u64));
+        return Err(unknown_tag("number of partitions", partitions.len() as u64));
     }
     Ok(Compare { partitions, level, digest: from.u64("digest")? })
 }
@@ -443,7 +443,7 @@ fn put_pull(out: &mut BytesMut, pull: &Pull) {
     out.put_u16_le(pull.partition.0);
     out.put_u64_le(pull.leaves.0);
     out.put_u8(flag(pull.after.is_some(), AFTER) | flag(pull.through.is_some(), THROUGH));
-    put_one_of(out, &PULLED_FOR, pull.work);
+    put_variant(out, &PULLED_FOR, pull.work);
     [&pull.after, &pull.through].into_iter().flatten().for_each(|key| put_key(out, key));
     put_digests(out, &pull.known);
 }
@@ -451,7 +451,7 @@ fn put_pull(out: &mut BytesMut, pull: &Pull) {
 fn get_pull(from: &mut Reader) -> Result<Pull> {
     let (partition, leaves) = (from.partition()?, LeafSet(from.u64("leaves")?));
     let flags = from.flags("flags of a pull", AFTER | THROUGH)?;
-    let work = from.one_of("work of a pull", &PULLED_FOR)?;
+    let work = from.variant("work of a pull", &PULLED_FOR)?;
     let mut bound = |flag| (flags & flag != 0).then(|| from.key()).transpose();
     let (after, through) = (bound(AFTER)?, bound(THROUGH)?);
     Ok(Pull { partition, leaves, after, through, known: get_digests(from)?.into(), work })
@@ -510,7 +510,7 @@ fn get_collect(from: &mut Reader) -> Result<Collect> {
         2 => CollectStep::Fence,
         3 => CollectStep::Retire(get_bits(from)?),
         4 => CollectStep::Forget(get_bits(from)?),
-        tag => return Err(unknown("step of a round", tag)),
+        tag => return Err(unknown_tag("step of a round", tag)),
     };
     Ok(Collect { partition, round, step })
 }
@@ -531,7 +531,7 @@ fn put_bits(out: &mut BytesMut, bits: &[bool]) {
 }
 
 fn get_bits(from: &mut Reader) -> Result<Vec<bool>> {
-    let (count, max) = (from.u32("bits")? as usize, PAGE_SETS_MAX.min(8 * from.left()));
+    let (count, max) = (from.u32("bits")? as usize, PAGE_SETS_MAX.min(8 * from.remaining()));
     if max < count {
         return Err(WireError::TooLong { what: "bits", found: count, max });
     }

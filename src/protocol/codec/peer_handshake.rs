@@ -20,7 +20,7 @@
 
 use bytes::{BufMut, BytesMut};
 use sloop_wire::handshake::{
-    Decoded, Features, HANDSHAKE_BYTES_MAX, Handshake, Reply, Welcome, get_message, get_reply, get_welcome,
+    Decoded, Features, Handshake, MAX_HANDSHAKE_BYTES, Reply, Welcome, get_message, get_reply, get_welcome,
     put_message, put_reply, put_welcome,
 };
 use sloop_wire::types::{ClusterId, NodeId};
@@ -101,7 +101,7 @@ impl Claim {
 
     /// Encodes the claim.
     pub fn encode(&self, out: &mut BytesMut) {
-        put_message(out, HANDSHAKE_BYTES_MAX, |out| {
+        put_message(out, MAX_HANDSHAKE_BYTES, |out| {
             out.put_u64_le(self.node.0);
             out.put_u128_le(self.cluster.map_or(0, |cluster| cluster.0));
             out.put_slice(&self.nonce);
@@ -114,7 +114,7 @@ impl Claim {
     /// # Errors
     /// Any [`WireError`](sloop_wire::WireError). The other side is no node of sloop.
     pub fn decode(from: &[u8]) -> Decoded<Claim> {
-        get_message(from, "claim", HANDSHAKE_BYTES_MAX, |body| {
+        get_message(from, "claim", MAX_HANDSHAKE_BYTES, |body| {
             Ok(Claim {
                 node: NodeId(body.u64("node")?),
                 cluster: Some(body.u128("cluster")?).filter(|&cluster| cluster != 0).map(ClusterId),
@@ -128,7 +128,7 @@ impl Claim {
     /// the purpose and features of the connection.
     fn proven_bytes(&self, Transcript { handshake, acceptor, .. }: Transcript<'_>) -> BytesMut {
         let mut proven_bytes = BytesMut::with_capacity(64);
-        handshake.put_purpose(&mut proven_bytes);
+        handshake.put_kind_and_core(&mut proven_bytes);
         proven_bytes.put_u64_le(self.node.0);
         proven_bytes.put_u128_le(self.cluster.map_or(0, |cluster| cluster.0));
         proven_bytes.put_slice(&self.nonce);
@@ -200,7 +200,7 @@ pub fn decode_accepted(from: &[u8]) -> Decoded<Reply<Accepted>> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use sloop_wire::handshake::{Kind, Limits, Token, VERSIONS};
+    use sloop_wire::handshake::{Kind, Limits, SUPPORTED_VERSIONS, Token};
     use sloop_wire::message::Failure;
     use sloop_wire::types::CoreId;
 
@@ -211,7 +211,7 @@ mod tests {
 
     fn handshake(kind: Kind) -> Handshake {
         let core = Some(CoreId(3));
-        Handshake { versions: VERSIONS, features: Features::default(), kind, core, token: Token::default() }
+        Handshake { versions: SUPPORTED_VERSIONS, features: Features::default(), kind, core, token: Token::default() }
     }
 
     fn welcome() -> Welcome {
@@ -223,7 +223,7 @@ mod tests {
             cores: 4,
             salt: 8,
             partitions: 1_024,
-            limits: Limits { request_bytes: 1, answer_bytes: 2, in_flight: 3 },
+            limits: Limits { request_bytes: 1, response_bytes: 2, in_flight: 3 },
             node: "node-a".to_owned(),
         }
     }
@@ -248,7 +248,7 @@ mod tests {
         let ours = on(&peer, &CHALLENGED);
         assert!(claim.is_proven(&secret, ours));
         assert!(!claim.is_proven(&secret, on(&peer, &NONCE)));
-        assert!(!claim.is_proven(&secret, on(&handshake(Kind::Members), &CHALLENGED)));
+        assert!(!claim.is_proven(&secret, on(&handshake(Kind::Membership), &CHALLENGED)));
         assert!(!claim.is_proven(&Secret::new(b"other"), ours));
         let another = Claim { node: NodeId(10), ..claim.clone() };
         assert!(!another.is_proven(&secret, ours));

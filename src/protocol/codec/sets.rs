@@ -15,7 +15,7 @@
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sloop_wire::limits::{OPERATION_ID_BYTES_MAX, VALUE_BYTES_MAX};
+use sloop_wire::limits::{MAX_OPERATION_ID_BYTES, MAX_VALUE_BYTES};
 use sloop_wire::reader::{
     DOT_BYTES, Reader, Result, UNLIMITED, flag, get_dot, put_bytes16, put_list, put_u64s, put_varint,
 };
@@ -49,7 +49,7 @@ pub fn encode_set(set: &VersionSet) -> Bytes {
 pub fn decode_set(bytes: &[u8]) -> Result<VersionSet> {
     let mut reader = Reader::new(bytes);
     let set = get_set(&mut reader)?;
-    reader.end()?;
+    reader.finish()?;
     Ok(set)
 }
 
@@ -163,15 +163,15 @@ fn get_extras(from: &mut Reader, flags: u8) -> Result<Extras> {
 }
 
 fn get_operation(from: &mut Reader) -> Result<Operation> {
-    let id = OperationId::new(from.bytes16("operation id", OPERATION_ID_BYTES_MAX)?)?;
+    let id = OperationId::new(from.bytes16("operation id", MAX_OPERATION_ID_BYTES)?)?;
     Ok(Operation::new(id, from.u64("operation digest")?))
 }
 
 #[inline(always)]
 fn get_value(from: &mut Reader) -> Result<Value> {
-    let length = from.varint_count("value", VALUE_BYTES_MAX, 1)?;
+    let length = from.varint_count("value", MAX_VALUE_BYTES, 1)?;
     let value = from.take("value", length)?;
-    Ok(Value::new(from.kept(value))?)
+    Ok(Value::new(from.to_bytes(value))?)
 }
 
 fn put_history(out: &mut impl BufMut, history: &CausalHistory) {

@@ -47,7 +47,7 @@ impl Forward {
     fn next_request(&self) -> Request {
         let mut request = self.request.clone();
         let is_retry = !self.asked.is_empty() && request.is_write();
-        if let Some(terms) = request.terms_mut() {
+        if let Some(terms) = request.options_mut() {
             terms.retry |= is_retry;
         }
         request
@@ -55,7 +55,7 @@ impl Forward {
 
     /// The time after which the response is late. A page of a listing takes longer than a request for one key.
     fn hedge_after(&self) -> Duration {
-        if matches!(self.request, Request::Keys(_)) { LIST_HEDGE_AFTER } else { HEDGE_AFTER }
+        if matches!(self.request, Request::ListKeys(_)) { LIST_HEDGE_AFTER } else { HEDGE_AFTER }
     }
 
     pub(crate) fn not_met(&self) -> Failure {
@@ -63,13 +63,15 @@ impl Forward {
         match &self.refused {
             Some(refused @ Failure::QuorumNotMet { .. }) => refused.clone(),
             Some(refused) if !self.may_be_done() => refused.clone(),
-            None if self.request.is_guarded() && self.asked.is_empty() => Failure::GuardUnchecked { needed, got: 0 },
+            None if self.request.is_conditional() && self.asked.is_empty() => {
+                Failure::GuardUnchecked { needed, got: 0 }
+            }
             _ => Failure::QuorumNotMet { needed, got: 0 },
         }
     }
 
     fn maybe_written(&self) -> MaybeWritten {
-        MaybeWritten { needed: self.needed, is_retry: self.request.terms().retry }
+        MaybeWritten { needed: self.needed, is_retry: self.request.options().retry }
     }
 
     /// Whether a node that has not responded yet may have done the write.
@@ -82,7 +84,7 @@ impl Coordinator {
     /// Coordinates a client's request on this node, or forwards the request.
     pub(crate) fn route(&mut self, core: &mut Core, reply_to: ReplyTo, request: Request, held: Held) {
         let is_possible_here = match &request {
-            Request::Keys(keys) => core.coordinates(keys.partition),
+            Request::ListKeys(keys) => core.coordinates(keys.partition),
             other => core.coordinates(other.partition(core.ring)),
         };
         match is_possible_here {
@@ -158,9 +160,9 @@ impl Coordinator {
                 // Another node gets the write meanwhile, unless this is the last one that can do it.
                 let is_limited = request.is_write() && !forward.candidates.is_empty();
                 let begin = if is_limited { FORWARD_MAX } else { Duration::ZERO };
-                if let Some(terms) = request.terms_mut() {
-                    terms.deadline_ms = left_ms;
-                    terms.sent = Some(sent(core.now.instant, begin));
+                if let Some(terms) = request.options_mut() {
+                    terms.timeout_ms = left_ms;
+                    terms.send_time = Some(sent(core.now.instant, begin));
                 }
                 forward.asked.push(next);
                 let request = PeerRequest::Forward(request);
@@ -225,7 +227,7 @@ impl Coordinator {
             Ok(PeerResponse::Outcome(mut outcome)) if !may_succeed_elsewhere(&outcome) => {
                 match &mut *outcome {
                     Ok(reply) => {
-                        if let Some(level) = reply.level_mut() {
+                        if let Some(level) = reply.quorum_mut() {
                             level.hedged |= forward.hedged;
                             core.hedge_budget.on_success();
                         }
@@ -311,7 +313,7 @@ impl Coordinator {
 
     /// The R or W that a request needs.
     fn needed(&self, core: &Core, request: &Request) -> u8 {
-        match request.terms().quorum {
+        match request.options().quorum {
             0 if request.is_write() => core.quorums.w,
             0 => core.quorums.r,
             quorum => quorum,
@@ -330,14 +332,14 @@ impl Coordinator {
 
 /// The note that a request is sent now, and that a peer may begin it within this time; zero for any time.
 fn sent(now: Instant, begin: Duration) -> Sent {
-    Sent { at_ms: (now.0 / 1_000) as u32, begin_ms: u16::try_from(begin.as_millis()).unwrap_or(u16::MAX) }
+    Sent { sent_at_ms: (now.0 / 1_000) as u32, max_delay_ms: u16::try_from(begin.as_millis()).unwrap_or(u16::MAX) }
 }
 
 /// Whether only an owner of the key may coordinate a write. A fallback does not know what the owners hold, so it can
 /// neither check a guard nor delete without a context.
 fn needs_owner(request: &Request) -> bool {
-    let is_blind_delete = matches!(request, Request::Delete(Delete { causality: Causality::Blind, .. }));
-    request.terms().strict || request.is_guarded() || is_blind_delete
+    let is_blind_delete = matches!(request, Request::Delete(Delete { mode: Causality::Blind, .. }));
+    request.options().strict || request.is_conditional() || is_blind_delete
 }
 
 /// Whether another coordinator may succeed where this one has failed. One that has just started, or is cut off, reaches

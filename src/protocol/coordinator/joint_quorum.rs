@@ -159,7 +159,7 @@ impl JointQuorum {
     /// The count of the layout that lacks the most owners.
     fn least(&self) -> Quorum {
         let counts = self.counts.iter().map(|count| self.count(count));
-        let owners = |quorum: &Quorum| i16::from(quorum.level().owners) - i16::from(quorum.needed());
+        let owners = |quorum: &Quorum| i16::from(quorum.level().replicas) - i16::from(quorum.needed());
         counts.min_by_key(owners).expect("a view always has a layout")
     }
 
@@ -177,7 +177,7 @@ impl JointQuorum {
     pub(super) fn not_met(&self) -> Failure {
         let counts = self.counts.iter().map(|count| self.count(count));
         let unmet =
-            counts.filter(|quorum| quorum.verdict() != Verdict::Enough).min_by_key(|quorum| quorum.level().owners);
+            counts.filter(|quorum| quorum.verdict() != Verdict::Enough).min_by_key(|quorum| quorum.level().replicas);
         unmet.unwrap_or_else(|| self.least()).not_met()
     }
 
@@ -265,7 +265,7 @@ mod tests {
         done(&mut quorum, 3, 3);
         assert_eq!(quorum.verdict(), Verdict::Wait);
         done(&mut quorum, 5, 5);
-        assert_eq!((quorum.verdict(), quorum.level().owners), (Verdict::Enough, 2));
+        assert_eq!((quorum.verdict(), quorum.level().replicas), (Verdict::Enough, 2));
     }
 
     #[test]
@@ -275,7 +275,7 @@ mod tests {
         // Node 4 has stored the copy for node 2, and is an owner itself in the next layout.
         done(&mut quorum, 2, 4);
         let level = quorum.level();
-        assert_eq!((quorum.verdict(), level.owners, level.fallbacks), (Verdict::Enough, 1, 1));
+        assert_eq!((quorum.verdict(), level.replicas, level.fallbacks), (Verdict::Enough, 1, 1));
 
         quorum.rebase(&view(&[1, 2, 3], Some(&[3, 4, 5])), ONE, 0);
         assert_eq!(quorum.lacking().as_slice(), [3, 5].map(NodeId));
@@ -285,7 +285,7 @@ mod tests {
 
         // Former owners are neither asked nor waited for.
         quorum.rebase(&view(&[3, 4, 5], None), ONE, 0);
-        assert_eq!((quorum.lacking().as_slice(), quorum.level().owners), ([NodeId(5)].as_slice(), 2));
+        assert_eq!((quorum.lacking().as_slice(), quorum.level().replicas), ([NodeId(5)].as_slice(), 2));
         done(&mut quorum, 5, 5);
         assert!(quorum.is_complete());
     }
@@ -300,7 +300,7 @@ mod tests {
         done(&mut quorum, 3, 7);
         done(&mut quorum, 5, 7);
         let level = quorum.level();
-        assert_eq!((quorum.verdict(), level.owners, level.fallbacks), (Verdict::Enough, 0, 2));
+        assert_eq!((quorum.verdict(), level.replicas, level.fallbacks), (Verdict::Enough, 0, 2));
         done(&mut quorum, 3, 1);
         assert_eq!(quorum.verdict(), Verdict::Wait, "this node stands in for two, and is one");
     }

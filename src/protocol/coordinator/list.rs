@@ -80,7 +80,7 @@ impl Listing {
 impl Coordinator {
     /// Coordinates a page of a listing on this node.
     pub(super) fn on_keys(&mut self, core: &mut Core, reply_to: ReplyTo, keys: Keys) {
-        match core.quorums.read(keys.terms.quorum) {
+        match core.quorums.read(keys.options.quorum) {
             Ok(quorum) => self.list(core, reply_to, Listing::new(keys, quorum, 0)),
             Err(failure) => core.finish(reply_to.requester, Err(failure)),
         }
@@ -110,7 +110,7 @@ impl Coordinator {
     /// Begins a page again, because the layout has changed. Pages under the old layout do not count.
     pub(super) fn restart_list(&mut self, core: &mut Core, requester: Requester) {
         if let Some((reply_to, Coordinated::List(listing))) = self.take(core, requester) {
-            let quorum = core.quorums.read_at_most(listing.keys.terms.quorum);
+            let quorum = core.quorums.read_at_most(listing.keys.options.quorum);
             self.list(core, reply_to, Listing::new(listing.keys, quorum, listing.attempt + 1));
         }
     }
@@ -221,8 +221,8 @@ fn page(core: &Core, listing: Listing) -> Page {
     let (keys, next) = merge(pages, horizon, keys.limit.into(), core.cluster_time());
     let level = quorum.level();
     // R owners and W owners have one in common if there are fewer than R + W copies.
-    let is_proven = core.quorums.n < level.owners + core.quorums.w;
-    Page { keys, next, level: Level { hedged, stale_ms: is_proven.then_some(0), ..level } }
+    let is_proven = core.quorums.n < level.replicas + core.quorums.w;
+    Page { keys, next, quorum: Level { hedged, staleness_ms: is_proven.then_some(0), ..level } }
 }
 
 /// The end of the shortest page; `None` if all pages go to the end of the partition.

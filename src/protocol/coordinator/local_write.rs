@@ -37,20 +37,20 @@ pub(super) fn is_only_owner(core: &Core, partition: Partition) -> bool {
 /// Replies that a write is durable, and counts it.
 pub(super) fn acknowledge(core: &mut Core, requester: Requester, written: Written) {
     core.hedge_budget.on_success();
-    core.stats.remembered_writes += u64::from(written.remembered);
-    match written.level.fallbacks {
+    core.stats.remembered_writes += u64::from(written.deduplicated);
+    match written.quorum.fallbacks {
         0 => core.stats.writes_by_owners += 1,
         _ => core.stats.writes_with_fallbacks += 1,
     }
-    core.finish(requester, Ok(Reply::Written(written)));
+    core.finish(requester, Ok(Reply::Write(written)));
 }
 
 impl Coordinator {
     /// The only copy is durable: replies to the client.
     pub(super) fn acknowledge_local_write(&mut self, core: &mut Core, requester: Requester) {
         if let Some((_, Coordinated::LocalWrite(write))) = self.take(core, requester) {
-            let level = Level { n: 1, quorum: 1, owners: 1, ..Level::default() };
-            acknowledge(core, requester, Written { level, ..write.written });
+            let level = Level { n: 1, required: 1, replicas: 1, ..Level::default() };
+            acknowledge(core, requester, Written { quorum: level, ..write.written });
         }
     }
 }

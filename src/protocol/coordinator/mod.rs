@@ -139,7 +139,7 @@ impl Coordinator {
         }
         match request {
             Request::Siblings(key) => self.on_siblings(core, reply_to, key, held),
-            Request::Keys(keys) if !core.ring.has(keys.partition) => {
+            Request::ListKeys(keys) if !core.ring.contains(keys.partition) => {
                 let (partition, all) = (keys.partition, core.ring.partitions());
                 let reason = format!("there is no partition {partition}: the ring has {all} partitions, from 0 on");
                 core.finish(reply_to.requester, Err(Failure::Malformed { reason }));
@@ -154,7 +154,7 @@ impl Coordinator {
             Request::Get(get) => self.on_get(core, reply_to, get, held),
             Request::Put(put) => self.on_put(core, reply_to, put, held),
             Request::Delete(delete) => self.on_delete(core, reply_to, delete, held),
-            Request::Keys(keys) => self.on_keys(core, reply_to, keys),
+            Request::ListKeys(keys) => self.on_keys(core, reply_to, keys),
             Request::Siblings(_) => unreachable!("a request about this node's own copy is never coordinated"),
         }
     }

@@ -98,7 +98,7 @@ pub(super) struct Reconciliation {
 impl Overwrite {
     /// Starts tracking a put whose version is in `write`. Returns `None` for a retry whose value has been replaced.
     pub(super) fn new(core: &Core, write: &LocalWrite, deadline: Instant) -> Option<Overwrite> {
-        let Written { dot, remembered, .. } = write.written;
+        let Written { dot, deduplicated: remembered, .. } = write.written;
         write.state.version(dot)?.value.as_ref()?;
         let now = core.now.instant;
         let mut overwrite = Overwrite {

@@ -90,8 +90,8 @@ impl PendingWrite {
             ..Terms::default()
         };
         match self.value {
-            Some(value) => Request::Put(Put { key, value, causality, operation, terms }),
-            None => Request::Delete(Delete { key, causality, operation, terms }),
+            Some(value) => Request::Put(Put { key, value, mode: causality, operation, options: terms }),
+            None => Request::Delete(Delete { key, mode: causality, operation, options: terms }),
         }
     }
 }

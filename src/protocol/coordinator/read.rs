@@ -394,14 +394,14 @@ impl Coordinator {
         } else {
             vec![]
         };
-        Ok(Reply::Found(Found { siblings, context, level: read_level(core, read), owners }))
+        Ok(Reply::Read(Found { siblings, context, quorum: read_level(core, read), replica_names: owners }))
     }
 
     fn list_versions(&self, core: &Core, set: Option<&VersionSet>, key: &Key) -> Outcome {
         let empty = VersionSet::default();
         let set = set.unwrap_or(&empty);
         let copies = set.versions().iter().map(|version| self.describe_version(core, version)).collect();
-        Ok(Reply::Siblings(Copies { copies, context: set.token(core.context_key, key) }))
+        Ok(Reply::Siblings(Copies { versions: copies, context: set.token(core.context_key, key) }))
     }
 
     fn describe_version(&self, core: &Core, version: &Version) -> Copy {
@@ -418,12 +418,12 @@ impl Coordinator {
 
 /// The read that a client asks for.
 fn read_of(core: &Core, get: Get) -> Result<Read, Failure> {
-    let Get { key, terms, after } = get;
+    let Get { key, options: terms, after } = get;
     core.quorums.read(terms.quorum)?;
     let after = after.map(|token| Context::open(&token, core.context_key, &key)).transpose()?;
     let after = after.map(|context| Box::new(context.history().clone()));
     let partition = core.ring.partition(&key);
-    let Terms { quorum: asked, stale_ms, names, .. } = terms;
+    let Terms { quorum: asked, max_staleness_ms: stale_ms, replica_names: names, .. } = terms;
     Ok(Read { asked, stale_ms, names, after, ..Read::new(key, partition, ReadPurpose::Get) })
 }
 
@@ -436,9 +436,9 @@ fn read_level(core: &mut Core, read: &Read) -> Level {
     let level = read.quorum.level();
     Level {
         hedged: read.hedged.is_some(),
-        reduced: level.owners < level.quorum,
-        stale_ms: staleness.map(in_millis),
-        unseen: read.is_behind_context(),
+        degraded: level.replicas < level.required,
+        staleness_ms: staleness.map(in_millis),
+        behind_context: read.is_behind_context(),
         ..level
     }
 }

@@ -279,7 +279,7 @@ impl Read {
         // If no owner has a write that the context has seen, the key was garbage-collected, or only a fallback has the
         // write. The reply then says `unseen`.
         if responded < copies && self.is_behind_context() {
-            return Some(Failure::BehindContext { responded, copies });
+            return Some(Failure::BehindContext { responded, replicas: copies });
         }
         self.too_stale(core)
     }
@@ -292,7 +292,7 @@ impl Read {
             Terms::ANY_STALENESS => !self.responses.is_empty(),
             accepted_ms => proven_ms.is_some_and(|proven_ms| proven_ms <= accepted_ms),
         };
-        (!is_accepted).then_some(Failure::TooStale { accepted_ms, proven_ms })
+        (!is_accepted).then_some(Failure::TooStale { max_staleness_ms: accepted_ms, staleness_ms: proven_ms })
     }
 
     /// Whether the read may reply although it did not get all that the client asks for. A client that accepts any

@@ -124,7 +124,7 @@ impl Replication {
     /// Replies that W copies are durable.
     fn acknowledge(&mut self, core: &mut Core, requester: Requester) {
         let written = self.written.take().expect("a write gets one reply");
-        acknowledge(core, requester, Written { level: self.quorum.level(), ..written });
+        acknowledge(core, requester, Written { quorum: self.quorum.level(), ..written });
     }
 
     /// How long ago the client got its reply.

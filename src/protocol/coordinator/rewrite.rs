@@ -99,13 +99,13 @@ impl Coordinator {
         written.superseded.retain(|replaced| missed.iter().any(|version| version.dot == *replaced));
         written.superseded.extend(write.written.superseded.iter().copied());
         written.superseded.sort_unstable();
-        if write.written.remembered {
+        if write.written.deduplicated {
             written.superseded.clear();
         }
         written.written_at = first.written_at;
         written.expires_at = first.expires_at();
-        written.remembered = write.written.remembered;
-        written.incomplete = !written.remembered;
+        written.deduplicated = write.written.deduplicated;
+        written.incomplete = !written.deduplicated;
         Some(appended)
     }
 }

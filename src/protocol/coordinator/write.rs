@@ -47,13 +47,13 @@ struct WriteRequest {
 
 impl Coordinator {
     pub(crate) fn on_put(&mut self, core: &mut Core, reply_to: ReplyTo, put: Put, held: Held) {
-        let Put { key, value, causality, operation: name, terms } = put;
+        let Put { key, value, mode: causality, operation: name, options: terms } = put;
         let operation = Operation::of(name, Some(&value), &causality, terms.expiry);
         self.write(core, reply_to, WriteRequest { key, value: Some(value), causality, operation, terms }, held);
     }
 
     pub(crate) fn on_delete(&mut self, core: &mut Core, reply_to: ReplyTo, delete: Delete, held: Held) {
-        let Delete { key, causality, operation: name, terms } = delete;
+        let Delete { key, mode: causality, operation: name, options: terms } = delete;
         let operation = Operation::of(name, None, &causality, None);
         self.write(core, reply_to, WriteRequest { key, value: None, causality, operation, terms }, held);
     }
@@ -206,7 +206,7 @@ impl Coordinator {
         let history = context.history();
         let names_itself = operation.is_some_and(|operation| 0 < history.rank_over(operation.hash()));
         if names_itself || core.actor.is_unknown(history) {
-            return Err(ContextError::Damaged { bytes: token.len() });
+            return Err(ContextError::Corrupt { bytes: token.len() });
         }
         Ok(context)
     }
@@ -237,7 +237,7 @@ impl Coordinator {
                 let write = LocalWrite { written, asked, strict, key, partition, state, replaced };
                 let is_local = is_only_owner(core, partition);
                 // A sole replica has missed nothing, unless a fallback took the first attempt.
-                let may_have_missed = is_overwrite && (!is_local || write.written.remembered);
+                let may_have_missed = is_overwrite && (!is_local || write.written.deduplicated);
                 let overwrite = if may_have_missed { Overwrite::new(core, &write, reply_to.deadline) } else { None };
                 if is_local && overwrite.is_none() && !core.counts(append) {
                     core.keys.await_append(append, reply_to.requester);
@@ -272,7 +272,7 @@ impl Coordinator {
         let dot = core.actor.next_dot(newest.as_deref());
         let now = core.cluster_time();
         // Checked only now, because a retry of a write that succeeded may arrive after the value has expired.
-        let expires_at = expiry.map(|expiry| expiry.time(now)).transpose()?;
+        let expires_at = expiry.map(|expiry| expiry.resolve(now)).transpose()?;
         let write = Write { value, supersedes, operation, is_retry, written_at: now, expires_at };
         let created = match &newest {
             Some(newest) => newest.create(dot, write)?,
@@ -280,7 +280,7 @@ impl Coordinator {
         };
         if let Some(guard) = guard.filter(|&guard| !guard_holds(guard, now, newest.as_deref(), has_read, &created)) {
             let context = newest.unwrap_or_default().token(core.context_key, &key);
-            return Err(Failure::GuardRefused { guard, is_retry, context });
+            return Err(Failure::GuardRefused { precondition: guard, is_retry, context });
         }
         core.actor.use_dot(dot);
         Ok(self.append(core, key, newest.as_deref(), dot, created))
@@ -317,9 +317,9 @@ impl Coordinator {
             superseded: SmallVec::new(),
             written_at: version.map(|version| version.written_at).unwrap_or_default(),
             expires_at: version.and_then(Version::expires_at),
-            remembered: true,
+            deduplicated: true,
             incomplete: false,
-            level: Level::default(),
+            quorum: Level::default(),
         };
         // The reply says that W owners have the write, so they must all recognise the next retry. This node may only
         // just have learned of the replacement, in a record that is not about the key's state.
@@ -345,9 +345,9 @@ impl Coordinator {
             superseded,
             written_at: core.cluster_time(),
             expires_at: set.version(dot).and_then(Version::expires_at),
-            remembered: false,
+            deduplicated: false,
             incomplete: false,
-            level: Level::default(),
+            quorum: Level::default(),
         };
         let state = Arc::new(set);
         let delta = delta.map_or_else(|| Arc::clone(&state), Arc::new);

@@ -44,7 +44,7 @@ impl Actor {
     pub(crate) fn next_dot(&self, set: Option<&VersionSet>) -> Dot {
         let mut actor = self.id;
         while set.is_some_and(|set| self.counter < set.history().newest(actor)) {
-            actor = ActorId::of(self.node, seahash::hash(&(!actor.0).to_le_bytes()));
+            actor = ActorId::new(self.node, seahash::hash(&(!actor.0).to_le_bytes()));
         }
         Dot { actor, counter: self.counter + 1 }
     }
@@ -95,7 +95,7 @@ impl Actor {
 
     fn renew(&mut self) {
         (self.id, self.counter, self.is_from_disk) = (self.spare, 0, false);
-        self.spare = ActorId::of(self.node, seahash::hash(&self.spare.0.to_le_bytes()));
+        self.spare = ActorId::new(self.node, seahash::hash(&self.spare.0.to_le_bytes()));
     }
 }
 

@@ -165,7 +165,7 @@ impl Core {
     /// The time of the cluster, which all nodes share up to a second or so. Versions have their times by it.
     pub(crate) fn cluster_time(&self) -> WallTime {
         let zero_ms = self.view.clock.zero_ms;
-        zero_ms.map_or(self.now.wall, |zero_ms| WallTime(self.now.instant.0 / 1_000).moved(zero_ms))
+        zero_ms.map_or(self.now.wall, |zero_ms| WallTime(self.now.instant.0 / 1_000).offset_by(zero_ms))
     }
 
     /// Replaces the view of the cluster, and returns the old one.
@@ -227,7 +227,7 @@ impl Core {
     /// The place of a node among those that may serve a partition; lower is better.
     pub(crate) fn rank(&self, partition: Partition, node: NodeId) -> Rank {
         let Some(member) = self.view.member(node) else { return Rank::LAST };
-        let mut rank = self.peers.rank((node, member.cores.of(partition)), partition, self.now.instant);
+        let mut rank = self.peers.rank((node, member.cores.core_of(partition)), partition, self.now.instant);
         rank.is_lost |= member.liveness == Liveness::Down;
         rank
     }
@@ -253,12 +253,12 @@ impl Core {
     pub(crate) fn partitions_of_core(&self) -> impl Iterator<Item = Partition> {
         let cores = self.view.member(self.view.me).map(|member| member.cores);
         let all = (0..self.ring.partitions()).map(Partition);
-        all.filter(move |partition| cores.is_some_and(|cores| cores.of(*partition) == self.id))
+        all.filter(move |partition| cores.is_some_and(|cores| cores.core_of(*partition) == self.id))
     }
 
     /// The core of another node that holds a partition; `None` if the node is unknown.
     pub(crate) fn peering(&self, (partition, node): (Partition, NodeId)) -> Option<PeerCore> {
-        self.view.member(node).map(|member| (node, member.cores.of(partition)))
+        self.view.member(node).map(|member| (node, member.cores.core_of(partition)))
     }
 
     /// Whether one more request may wait. If not, the core refuses requests that would have to wait as overloaded.
@@ -275,16 +275,16 @@ impl Core {
     pub(crate) fn finish(&mut self, requester: Requester, mut outcome: Outcome) {
         if let Some(MaybeWritten { needed, is_retry }) = self.maybe_written.remove(&requester) {
             match &mut outcome {
-                Ok(Reply::Written(written)) => {
+                Ok(Reply::Write(written)) => {
                     // The earlier attempt that a coordinator has found may be one that this node has made.
-                    written.remembered &= is_retry;
-                    written.incomplete = !written.remembered;
+                    written.deduplicated &= is_retry;
+                    written.incomplete = !written.deduplicated;
                 }
-                Err(failure) if failure.is_of_one_node() => *failure = Failure::QuorumNotMet { needed, got: 0 },
+                Err(failure) if failure.is_node_local() => *failure = Failure::QuorumNotMet { needed, got: 0 },
                 _ => {}
             }
         }
-        if let Some(level) = outcome.as_mut().ok().and_then(Reply::level_mut) {
+        if let Some(level) = outcome.as_mut().ok().and_then(Reply::quorum_mut) {
             level.saturated = self.is_saturated;
         }
         match requester {

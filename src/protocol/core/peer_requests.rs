@@ -85,7 +85,7 @@ impl Core {
         self.peer_requests.begun += 1;
         let id = PeerRequestId(self.peer_requests.begun);
         let deadline = match &request {
-            PeerRequest::Forward(request) => self.now.instant + request.patience(),
+            PeerRequest::Forward(request) => self.now.instant + request.timeout(),
             _ => {
                 let deadline = self.now.instant + PEER_REQUEST_TIMEOUT;
                 self.peer_requests.timeouts.push_back((deadline, id));

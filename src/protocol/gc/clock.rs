@@ -40,7 +40,7 @@ impl Sample {
     }
 
     fn time(self, now: Instant) -> WallTime {
-        WallTime(now.0 / 1_000).moved(self.zero_ms)
+        WallTime(now.0 / 1_000).offset_by(self.zero_ms)
     }
 }
 
@@ -52,7 +52,7 @@ impl GcClock {
 
     /// Takes a sample of cluster time.
     pub(super) fn observe(&mut self, now: Instant, cluster_time: WallTime) {
-        let is_plausible = self.saved.is_some_and(|saved| cluster_time <= saved.moved(millis(self.grace / 2)));
+        let is_plausible = self.saved.is_some_and(|saved| cluster_time <= saved.offset_by(millis(self.grace / 2)));
         if self.base.is_none() && !is_plausible {
             self.startup = Some((self.saved.map(|saved| Sample::new(now, saved)), now + self.grace));
         }
@@ -87,7 +87,7 @@ impl GcClock {
     }
 }
 
-/// Converts a duration for [`WallTime::moved`].
+/// Converts a duration for [`WallTime::offset_by`].
 pub(super) fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }

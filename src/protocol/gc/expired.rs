@@ -32,11 +32,11 @@ impl GarbageCollection {
     pub(super) fn value_horizon(&self, core: &Core) -> Option<WallTime> {
         if core.budget.is_out_of_space && core.view.clock.is_certain {
             let time = self.clock.time_ignoring_restart(core.now.instant)?;
-            return Some(time.moved(-millis(self.grace.min(GRACE_WHEN_FULL))));
+            return Some(time.offset_by(-millis(self.grace.min(GRACE_WHEN_FULL))));
         }
         // Rounds can fail although all members are up, for example if the log of one has failed.
         let time_for_rounds = if self.is_settled(core) { self.grace } else { Duration::ZERO };
-        Some(self.horizon(core)?.moved(-millis(time_for_rounds)))
+        Some(self.horizon(core)?.offset_by(-millis(time_for_rounds)))
     }
 
     /// Starts to drop the values of a page of keys. Keys that are being written are left to the next sweep.

@@ -249,7 +249,7 @@ impl GarbageCollection {
         let now = core.cluster_time();
         let is_over = |set: &VersionSet| set.expires_at().is_some_and(|expires_at| expires_at <= now);
         // The leader's queue lists a key with values by their expiry, but a tombstone beside them may be younger.
-        let recent = now.moved(1 - grace)..now.moved(millis(CLOCK_SKEW_MAX));
+        let recent = now.offset_by(1 - grace)..now.offset_by(millis(CLOCK_SKEW_MAX));
         let is_within_grace = |version: &Version| version.is_tombstone() && recent.contains(&version.written_at);
         let is_leader = pending.request.reply_to.is_none();
         let is_due = |set: &VersionSet| is_over(set) && !(is_leader && set.versions().iter().any(is_within_grace));

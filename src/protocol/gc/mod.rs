@@ -154,7 +154,7 @@ impl GarbageCollection {
         if !core.view.clock.is_certain {
             return None;
         }
-        Some(self.clock.time(core.now.instant)?.moved(-millis(self.grace)))
+        Some(self.clock.time(core.now.instant)?.offset_by(-millis(self.grace)))
     }
 
     /// Hands the clock to the store. While dead keys wait, it must reach the disk even if nothing is written: otherwise

@@ -128,7 +128,7 @@ impl Backlog {
         }
         self.probe_at = core.now.instant + grace;
         let action = if std::mem::take(&mut self.has_future_tombstones) { Action::Collect } else { Action::Probe };
-        let from = QueuePosition::first_at(core.cluster_time().moved(millis(CLOCK_SKEW_MAX)));
+        let from = QueuePosition::first_at(core.cluster_time().offset_by(millis(CLOCK_SKEW_MAX)));
         self.sweeps.push(Sweep { action, queue: Queue::Tombstones, from, until: Some(WallTime(u64::MAX)) });
     }
 

@@ -3,7 +3,7 @@
 use core::net::SocketAddr;
 use std::sync::Arc;
 
-use sloop_wire::limits::NODES_MAX;
+use sloop_wire::limits::MAX_NODES;
 use sloop_wire::types::NodeId;
 
 use super::io::{Durable, Knowledge};
@@ -79,12 +79,12 @@ pub(super) fn check_start(row: &Row, incarnation: u128, (starts, stamp): (u64, u
 /// replaced, or has no place in a layout. [`Refusal::Full`] if the cluster has had [`NODES_MAX`] names, and this one is
 /// new.
 pub fn may_join(name: &str, incarnation: u128, start: RowStart, known: Knowledge) -> Result<Durable, Refusal> {
-    let me = NodeId::of(name);
+    let me = NodeId::from_name(name);
     let layouts = [&known.layout, &known.pending].into_iter().flatten();
     let has_place = layouts.flat_map(|layout| layout.rows()).any(|row| row.node == me);
     let is_up = known.rows.get(me).is_some_and(|row| runs_elsewhere(&known, row, start.address));
     let (generation, incarnation, zone, weight) = match known.rows.get(me) {
-        None if NODES_MAX <= known.rows.len() => {
+        None if MAX_NODES <= known.rows.len() => {
             let free = known.rows.iter().find(|row| row.is_removed()).map(|row| row.name.to_string());
             return Err(Refusal::Full { free });
         }

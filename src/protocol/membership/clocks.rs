@@ -62,7 +62,7 @@ impl Clocks {
         };
         // Both times are by the same clock, even if somebody has set it since.
         let ago = i64::try_from(now.instant.since(received_at).as_millis()).unwrap_or(i64::MAX);
-        Times { sent_at, echo, echo_received_at: now.wall.moved(-ago) }
+        Times { sent_at, echo, echo_received_at: now.wall.offset_by(-ago) }
     }
 
     /// Learns from the times of a packet that arrived now.
@@ -150,7 +150,7 @@ mod tests {
 
     /// The clocks of a node that has run for so many milliseconds, and whose wall clock is ahead.
     fn at(ms: u64, ahead: i64) -> Now {
-        Now { instant: Instant(ms * 1_000), wall: WallTime(ms).moved(2 * YEAR + ahead) }
+        Now { instant: Instant(ms * 1_000), wall: WallTime(ms).offset_by(2 * YEAR + ahead) }
     }
 
     /// What a node measures of another one, whose clock is `ahead`. The probe takes `there`, and its answer `back`.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_wire::limits::{WEIGHT_MAX, ZONE_BYTES_MAX};
+use sloop_wire::limits::{MAX_WEIGHT, MAX_ZONE_BYTES};
 use sloop_wire::types::NodeId;
 
 use super::io::{Effect, Note};
@@ -77,15 +77,15 @@ impl Membership {
     }
 
     fn order_weight(&mut self, node: NodeId, weight: u32) -> Result<(), OrderRefused> {
-        if !(1..=WEIGHT_MAX).contains(&weight) {
-            return Err(OrderRefused::Invalid { reason: format!("a weight is 1 to {WEIGHT_MAX}, not {weight}") });
+        if !(1..=MAX_WEIGHT).contains(&weight) {
+            return Err(OrderRefused::Invalid { reason: format!("a weight is 1 to {MAX_WEIGHT}, not {weight}") });
         }
         self.set_row(node, |row, me| row.weight.set(me, weight))
     }
 
     fn order_zone(&mut self, node: NodeId, zone: Arc<str>) -> Result<(), OrderRefused> {
-        if ZONE_BYTES_MAX < zone.len() {
-            let reason = format!("the name of a zone has at most {ZONE_BYTES_MAX} bytes, not {}", zone.len());
+        if MAX_ZONE_BYTES < zone.len() {
+            let reason = format!("the name of a zone has at most {MAX_ZONE_BYTES} bytes, not {}", zone.len());
             return Err(OrderRefused::Invalid { reason });
         }
         self.set_row(node, |row, me| row.zone.set(me, zone))

@@ -167,7 +167,7 @@ impl Membership {
     /// # Panics
     /// If `config.known` belongs to another node or cluster. The caller has checked that.
     pub fn begin(now: Now, config: MembershipConfig, effects: &mut Vec<Effect>) -> Membership {
-        let me = NodeId::of(&config.name);
+        let me = NodeId::from_name(&config.name);
         let known = config.known.as_ref();
         assert!(
             known.is_none_or(|known| known.me == me && known.cluster == config.cluster),

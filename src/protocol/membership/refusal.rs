@@ -2,7 +2,7 @@
 
 use core::net::SocketAddr;
 
-use sloop_wire::limits::NODES_MAX;
+use sloop_wire::limits::MAX_NODES;
 use sloop_wire::types::ClusterId;
 
 /// Why a node may not serve. Its data directory is unchanged.
@@ -61,7 +61,7 @@ pub enum Refusal {
     )]
     NameTaken { name: String, address: SocketAddr, is_up: bool, has_place: bool },
     #[error(
-        "the cluster has had {NODES_MAX} nodes with different names, and remembers no more: {}",
+        "the cluster has had {MAX_NODES} nodes with different names, and remembers no more: {}",
         match free {
             Some(free) => format!("give this node the name of one that has left, such as --name {free}"),
             None => "found another cluster for more nodes".to_owned(),

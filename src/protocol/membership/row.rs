@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
-use sloop_wire::limits::NODES_MAX;
+use sloop_wire::limits::MAX_NODES;
 use sloop_wire::ring::{Cores, LayoutStamp};
 use sloop_wire::types::NodeId;
 
@@ -174,7 +174,7 @@ pub struct Row {
 impl Row {
     /// The row of a node that has just joined, with default settings.
     pub fn staged(name: Arc<str>, generation: u32, incarnation: u128, start: RowStart) -> Row {
-        let node = NodeId::of(&name);
+        let node = NodeId::from_name(&name);
         Row {
             node,
             name,
@@ -308,7 +308,7 @@ impl MemberTable {
 
     /// Merges the row of one node. A full table accepts no new node.
     pub fn join_row(&mut self, row: Row) {
-        let is_full = NODES_MAX <= self.0.len();
+        let is_full = MAX_NODES <= self.0.len();
         match self.0.entry(row.node) {
             Entry::Occupied(mut known) => known.get_mut().join(row),
             Entry::Vacant(place) if !is_full => {

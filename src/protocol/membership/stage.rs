@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use sloop_wire::limits::NODES_MAX;
+use sloop_wire::limits::MAX_NODES;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
@@ -42,7 +42,7 @@ impl Membership {
             _ => Some(placed.clone()),
         };
         let mut rows: Vec<LayoutRow> = base.rows().iter().filter_map(of).collect();
-        let room = NODES_MAX.saturating_sub(rows.len());
+        let room = MAX_NODES.saturating_sub(rows.len());
         rows.extend(self.rows.iter().filter(|row| self.joins(row)).map(layout_row).take(room));
         rows
     }

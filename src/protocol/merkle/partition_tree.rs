@@ -274,7 +274,7 @@ impl MerkleTrees {
     /// Applies the change that a write makes to the tree of its key.
     pub fn grow(&mut self, ring: Ring, key: &Key, delta: LeafDelta) {
         let hash = key.ring_hash();
-        self.apply(ring.partition_at(hash), PartitionLeaf::at(ring, hash), delta);
+        self.apply(ring.partition_of_hash(hash), PartitionLeaf::at(ring, hash), delta);
     }
 
     /// Applies a change to one leaf of a partition.

@@ -172,7 +172,7 @@ impl Repair {
         for partition in core.partitions_of_core().filter(|partition| view.layout.is_owner(me, *partition)) {
             for owner in view.layout.owners(partition).filter(|owner| *owner != me) {
                 if let Some(member) = view.member(owner).filter(|member| !member.is_removed) {
-                    shared.entry((owner, member.cores.of(partition))).or_default().push(partition);
+                    shared.entry((owner, member.cores.core_of(partition))).or_default().push(partition);
                 }
             }
         }

@@ -152,7 +152,7 @@ impl Repair {
                 let mut uncompared = BTreeMap::<PeerCore, Vec<Partition>>::new();
                 for (partition, node) in &wanted {
                     if let Some(member) = view.member(*node) {
-                        uncompared.entry((*node, member.cores.of(*partition))).or_default().push(*partition);
+                        uncompared.entry((*node, member.cores.core_of(*partition))).or_default().push(*partition);
                     }
                 }
                 let left: BTreeMap<Source, Instant> = wanted.into_iter().map(|source| (source, not_before)).collect();

@@ -2,7 +2,7 @@
 //!
 //! 1. Rows ascend by node, and there are 1 to [`NODES_MAX`]. A weight is 1 to [`WEIGHT_MAX`]. The name of a zone has at
 //!    most [`ZONE_BYTES_MAX`] bytes.
-//! 2. N is 1 to [`COPIES_MAX`]; R and W are 1 to N. The number of partitions is a power of two up to
+//! 2. N is 1 to [`MAX_REPLICATION_FACTOR`]; R and W are 1 to N. The number of partitions is a power of two up to
 //!    [`PARTITIONS_MAX`].
 //! 3. Each partition has K distinct owners. K is N, or the number of rows if there are fewer.
 //! 4. The owners of a partition are in min(Z, K) zones, if the rows have Z zones.
@@ -11,7 +11,7 @@
 //! 6. The hash matches the contents. The number follows that of the layout before, and the number of partitions is the
 //!    same.
 
-use sloop_wire::limits::{COPIES_MAX, NODES_MAX, PARTITIONS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
+use sloop_wire::limits::{MAX_NODES, MAX_PARTITIONS, MAX_REPLICATION_FACTOR, MAX_WEIGHT, MAX_ZONE_BYTES};
 use sloop_wire::ring::{InvalidLayout, Partition};
 
 use super::Layout;
@@ -35,22 +35,25 @@ impl Layout {
     /// Checks rules 1 to 3. The constructor has computed the hash, so the hash is right.
     pub(super) fn check_structure(&self) -> Result<(), InvalidLayout> {
         let (rows, wanted) = (self.rows(), self.wanted());
-        if !(1..=NODES_MAX).contains(&rows.len()) {
+        if !(1..=MAX_NODES).contains(&rows.len()) {
             return Err(InvalidLayout::Nodes { nodes: rows.len() });
         }
         if let Some(pair) = rows.windows(2).find(|pair| pair[1].node <= pair[0].node) {
             return Err(InvalidLayout::Order { node: pair[1].node });
         }
         for row in rows {
-            if !(1..=WEIGHT_MAX).contains(&row.weight) {
+            if !(1..=MAX_WEIGHT).contains(&row.weight) {
                 return Err(InvalidLayout::Weight { node: row.node, weight: row.weight });
             }
-            if ZONE_BYTES_MAX < row.zone.len() {
+            if MAX_ZONE_BYTES < row.zone.len() {
                 return Err(InvalidLayout::ZoneName { node: row.node, bytes: row.zone.len() });
             }
         }
         let quorums = 1..=wanted.n;
-        if !(1..=COPIES_MAX).contains(&wanted.n) || !quorums.contains(&wanted.r) || !quorums.contains(&wanted.w) {
+        if !(1..=MAX_REPLICATION_FACTOR).contains(&wanted.n)
+            || !quorums.contains(&wanted.r)
+            || !quorums.contains(&wanted.w)
+        {
             return Err(InvalidLayout::Wanted { n: wanted.n, r: wanted.r, w: wanted.w });
         }
         self.check_owners()
@@ -60,15 +63,15 @@ impl Layout {
         let (owners, copies, rows) = (self.all_owners(), self.copies(), self.rows().len());
         let partitions = owners.len() / copies;
         let is_whole = partitions * copies == owners.len();
-        if !is_whole || !partitions.is_power_of_two() || usize::from(PARTITIONS_MAX) < partitions {
-            return Err(InvalidLayout::Owners { owners: owners.len(), copies });
+        if !is_whole || !partitions.is_power_of_two() || usize::from(MAX_PARTITIONS) < partitions {
+            return Err(InvalidLayout::Owners { replicas: owners.len(), replication_factor: copies });
         }
         // The last partition in which each row was an owner.
         let mut last = vec![None; rows];
         for (partition, owners) in (0..).map(Partition).zip(owners.chunks(copies)) {
             for &row in owners {
                 let Some(last) = last.get_mut(usize::from(row)) else {
-                    return Err(InvalidLayout::Row { partition, row, rows });
+                    return Err(InvalidLayout::Row { partition, index: row, nodes: rows });
                 };
                 if last.replace(partition) == Some(partition) {
                     return Err(InvalidLayout::Twice { partition, node: self.rows()[usize::from(row)].node });
@@ -81,11 +84,11 @@ impl Layout {
     fn check_follows(&self, before: &Layout) -> Result<(), InvalidLayout> {
         let (found, number) = (self.stamp().number, before.stamp().number);
         if number.checked_add(1) != Some(found) {
-            return Err(InvalidLayout::Number { found, before: number });
+            return Err(InvalidLayout::Number { found, previous: number });
         }
         let (found, partitions) = (self.partitions(), before.partitions());
         if found != partitions {
-            return Err(InvalidLayout::Partitions { found, before: partitions });
+            return Err(InvalidLayout::Partitions { found, expected: partitions });
         }
         Ok(())
     }
@@ -109,7 +112,7 @@ impl Layout {
         let shares = shares(self.partitions(), self.copies(), self.rows(), zones);
         for ((row, share), found) in self.rows().iter().zip(shares).zip(self.loads()) {
             if !(share.floor..=share.ceil).contains(&found) {
-                return Err(InvalidLayout::Load { node: row.node, found, least: share.floor, most: share.ceil });
+                return Err(InvalidLayout::Load { node: row.node, found, min: share.floor, max: share.ceil });
             }
         }
         Ok(())

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
-use sloop_wire::limits::PARTITIONS_MAX;
+use sloop_wire::limits::MAX_PARTITIONS;
 use sloop_wire::ring::{Cores, InvalidLayout, LayoutStamp, Partition, Ring};
-use sloop_wire::types::{CoreId, Key, NodeId, tag};
+use sloop_wire::types::{CoreId, Key, NodeId, hash_tag};
 
 use super::*;
 
@@ -29,28 +29,28 @@ fn a_ring_of_one_partition_holds_every_key() {
 #[test]
 fn the_place_of_a_key_never_changes() {
     assert_eq!(Key::new("cart:17").unwrap().ring_hash(), 0x7920_2bf2_4fa6_9069);
-    assert_eq!(Cores { count: 7, salt: 42 }.of(Partition(900)), CoreId(3));
+    assert_eq!(Cores { count: 7, salt: 42 }.core_of(Partition(900)), CoreId(3));
 }
 
 #[test]
 fn a_tag_places_a_key_and_nothing_else() {
     let place = |key: &str| Key::new(key).unwrap().ring_hash();
-    let ring = Ring::new(PARTITIONS_MAX);
+    let ring = Ring::new(MAX_PARTITIONS);
     let of = |key: &str| ring.partition(&Key::new(key).unwrap());
     let tags = [("{17}", "17"), ("cart:{17}/apples", "17"), ("{17}{18}", "17"), ("}{17}", "17"), ("{{17}", "{17")];
     for (key, tagged) in tags {
-        assert_eq!(tag(key.as_bytes()), Some(tagged.as_bytes()), "{key}");
+        assert_eq!(hash_tag(key.as_bytes()), Some(tagged.as_bytes()), "{key}");
         assert_eq!((of(key), place(key) << 16), (of(tagged), seahash::hash(key.as_bytes()) << 16), "{key}");
     }
     for key in ["17", "{17", "17}", "}17{", "{}17", "{}{17}"] {
-        assert_eq!((tag(key.as_bytes()), place(key)), (None, seahash::hash(key.as_bytes())), "{key}");
+        assert_eq!((hash_tag(key.as_bytes()), place(key)), (None, seahash::hash(key.as_bytes())), "{key}");
     }
     assert_eq!(place("{cart:17}/apples"), 0x7920_a2f2_65af_eb5b);
 }
 
 #[test]
 fn salts_spread_a_partition_over_different_cores() {
-    let on = |salt| Cores { count: 8, salt }.of(Partition(3));
+    let on = |salt| Cores { count: 8, salt }.core_of(Partition(3));
     let cores: BTreeSet<_> = (0..64).map(on).collect();
     assert_eq!(cores.len(), 8);
 }
@@ -350,9 +350,9 @@ fn each_broken_rule_is_reported_with_its_details() {
     assert_eq!(long, InvalidLayout::ZoneName { node: node(0), bytes: 65 });
     assert_eq!(with(|_, _, wanted| wanted.n = 0), InvalidLayout::Wanted { n: 0, r: 2, w: 2 });
     assert_eq!(with(|_, _, wanted| wanted.w = 4), InvalidLayout::Wanted { n: 3, r: 2, w: 4 });
-    assert_eq!(with(|_, owners, _| owners.truncate(9)), InvalidLayout::Owners { owners: 9, copies: 3 });
-    assert_eq!(with(|_, owners, _| owners.clear()), InvalidLayout::Owners { owners: 0, copies: 3 });
-    assert_eq!(with(|_, owners, _| owners[5] = 4), InvalidLayout::Row { partition: Partition(1), row: 4, rows: 4 });
+    assert_eq!(with(|_, owners, _| owners.truncate(9)), InvalidLayout::Owners { replicas: 9, replication_factor: 3 });
+    assert_eq!(with(|_, owners, _| owners.clear()), InvalidLayout::Owners { replicas: 0, replication_factor: 3 });
+    assert_eq!(with(|_, owners, _| owners[5] = 4), InvalidLayout::Row { partition: Partition(1), index: 4, nodes: 4 });
     let twice = with(|_, owners, _| owners[4] = owners[3]);
     assert!(matches!(twice, InvalidLayout::Twice { partition: Partition(1), .. }), "{twice}");
     let zones = with(|rows, _, _| (0..4).for_each(|at| rows[at].zone = ["a", "a", "b", "c"][at].into()));
@@ -361,9 +361,9 @@ fn each_broken_rule_is_reported_with_its_details() {
     assert!(matches!(load, InvalidLayout::Load { .. }), "{load}");
 
     let third = good.next(rows(0..4, 1), WANTED);
-    assert_eq!(third.check(Some(&founded(4))), Err(InvalidLayout::Number { found: 3, before: 1 }));
+    assert_eq!(third.check(Some(&founded(4))), Err(InvalidLayout::Number { found: 3, previous: 1 }));
     assert_eq!(third.check(None), Ok(()), "one that comes from nowhere may have any number");
-    assert_eq!(good.check(Some(&founded(8))), Err(InvalidLayout::Partitions { found: 4, before: 8 }));
+    assert_eq!(good.check(Some(&founded(8))), Err(InvalidLayout::Partitions { found: 4, expected: 8 }));
     let mut stamp = good.stamp();
     stamp.hash ^= 1;
     let forged = Layout::from_parts(stamp, WANTED, good.rows().to_vec(), good.all_owners().to_vec());

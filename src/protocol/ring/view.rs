@@ -68,7 +68,7 @@ impl View {
     /// A node alone, which owns everything, and which no other node reaches. A node uses this view until it knows its
     /// cluster.
     pub fn alone(name: &str, cores: Cores, partitions: u16) -> View {
-        let node = NodeId::of(name);
+        let node = NodeId::from_name(name);
         let row = LayoutRow { node, incarnation: 0, zone: "".into(), weight: 1 };
         let layout = Arc::new(Layout::founding(partitions, Wanted::default(), row));
         let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
@@ -144,7 +144,7 @@ impl View {
     /// The name of the node that an actor belongs to. If the node has left, or if two members match, this is the actor
     /// in hexadecimal digits. Every node gives the same name.
     pub fn name_of(&self, actor: ActorId) -> String {
-        let mut nodes = self.members.iter().filter(|member| actor.is_of(member.node));
+        let mut nodes = self.members.iter().filter(|member| actor.belongs_to(member.node));
         match (nodes.next(), nodes.next()) {
             (Some(member), None) => member.name.to_string(),
             _ => actor.to_string(),
@@ -163,20 +163,20 @@ impl View {
         let node = |row: &LayoutRow| {
             let member = self.member(row.node);
             RingNode {
-                node: row.node,
+                id: row.node,
                 name: member.map_or_else(String::new, |member| member.name.to_string()),
                 address: member.map_or(nowhere, |member| member.address),
-                cores: member.map_or(Cores { count: 1, salt: 0 }, |member| member.cores),
+                shard_map: member.map_or(Cores { count: 1, salt: 0 }, |member| member.cores),
                 is_up: self.is_up(row.node) && member.is_some(),
             }
         };
         let stamp = self.layout.stamp();
         RingMap {
-            stamp,
+            layout_id: stamp,
             partitions: self.layout.partitions(),
-            copies: u8::try_from(self.layout.copies()).expect("no more than N"),
+            replication_factor: u8::try_from(self.layout.copies()).expect("no more than N"),
             nodes: self.layout.rows().iter().map(node).collect(),
-            owners: (known != stamp).then(|| self.layout.all_owners().to_vec()),
+            replicas: (known != stamp).then(|| self.layout.all_owners().to_vec()),
         }
     }
 
@@ -233,7 +233,7 @@ mod tests {
         let named = |name: &str| View::alone(name, Cores { count: 1, salt: 0 }, 1).members.remove(0);
         let (a, b) = (named("node-a"), named("node-b"));
         let twin = Member { node: NodeId(a.node.0 ^ 1), ..named("twin") };
-        let actor = ActorId::of(a.node, u64::MAX);
+        let actor = ActorId::new(a.node, u64::MAX);
         let name = |members: &[&Member]| {
             let members = members.iter().copied().cloned().collect();
             View { members, ..View::alone("", Cores { count: 1, salt: 0 }, 1) }.name_of(actor)

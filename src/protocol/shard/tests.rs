@@ -8,7 +8,7 @@ mod peers;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use sloop_wire::limits::{DEADLINE_DEFAULT, SIBLINGS_MAX};
+use sloop_wire::limits::{DEFAULT_TIMEOUT, MAX_SIBLINGS};
 use sloop_wire::message::{
     Causality, ContextError, Delete, Failure, Found, Get, Guard, Outcome, Put, Reply, Request, Terms, Written,
 };
@@ -110,7 +110,7 @@ impl World {
             Some(key) if self.knows => Held::Known(self.durable.get(key).cloned()),
             _ => Held::Unknown,
         };
-        self.feed(Input::Request { id, request, held, deadline: self.now + DEADLINE_DEFAULT });
+        self.feed(Input::Request { id, request, held, deadline: self.now + DEFAULT_TIMEOUT });
         id
     }
 
@@ -139,7 +139,7 @@ impl World {
         let id = self.request(request);
         self.sync();
         match self.outcome(id) {
-            Ok(Reply::Written(written)) => written,
+            Ok(Reply::Write(written)) => written,
             other => panic!("not written: {other:?}"),
         }
     }
@@ -147,7 +147,7 @@ impl World {
     fn get(&mut self, name: &str) -> Found {
         let id = self.request(Request::Get(Get::new(key(name))));
         match self.outcome(id) {
-            Ok(Reply::Found(found)) => found,
+            Ok(Reply::Read(found)) => found,
             other => panic!("not found: {other:?}"),
         }
     }
@@ -173,9 +173,9 @@ fn put_as(name: &str, value: &str, causality: Causality, operation: Option<&str>
     Request::Put(Put {
         key: key(name),
         value: Value::new(value.to_owned()).unwrap(),
-        causality,
+        mode: causality,
         operation: operation.map(|id| OperationId::new(id).unwrap()),
-        terms: Terms::default(),
+        options: Terms::default(),
     })
 }
 
@@ -184,12 +184,12 @@ fn put(name: &str, value: &str) -> Request {
 }
 
 fn delete(name: &str) -> Request {
-    Request::Delete(Delete { key: key(name), causality: Causality::Blind, operation: None, terms: Terms::default() })
+    Request::Delete(Delete { key: key(name), mode: Causality::Blind, operation: None, options: Terms::default() })
 }
 
 #[test]
 fn no_hint_is_given_up_before_the_cluster_was_seen() {
-    let hint = Hint { target: NodeId::of("node-b"), counted: true };
+    let hint = Hint { target: NodeId::from_name("node-b"), counted: true };
     let config = ShardConfig { hints: vec![(key("k"), hint)], ..config(1, vec![]) };
     let mut world = World { shard: Shard::new(Instant(0), config), ..World::new() };
     world.written(put("k", "1"));
@@ -205,7 +205,7 @@ fn a_read_says_whether_it_lacks_something_that_its_context_has_seen() {
     let is_unseen = |world: &mut World, context: Bytes| {
         let id = world.request(Request::Get(Get { after: Some(context), ..Get::new(key("a")) }));
         match world.outcome(id) {
-            Ok(Reply::Found(found)) => found.level.unseen,
+            Ok(Reply::Read(found)) => found.quorum.behind_context,
             other => panic!("not found: {other:?}"),
         }
     };
@@ -223,7 +223,7 @@ fn a_write_is_answered_only_once_it_is_durable() {
     assert_eq!(world.values("a"), [""; 0], "readers see the newest durable state");
 
     world.sync();
-    assert!(matches!(world.outcome(id), Ok(Reply::Written(_))));
+    assert!(matches!(world.outcome(id), Ok(Reply::Write(_))));
     assert_eq!(world.values("a"), ["1"]);
 }
 
@@ -268,9 +268,9 @@ fn a_write_if_absent_is_done_once_and_its_retry_finds_it() {
     assert_eq!(refused(&mut world, first.clone()), None);
 
     let context = world.get("name").context;
-    let expected = Failure::GuardRefused { guard: Guard::Absent, is_retry: false, context };
+    let expected = Failure::GuardRefused { precondition: Guard::Absent, is_retry: false, context };
     assert_eq!(refused(&mut world, if_absent("bob", None)), Some(expected));
-    assert!(world.written(first).remembered, "its own first try is no stranger");
+    assert!(world.written(first).deduplicated, "its own first try is no stranger");
     assert_eq!(world.values("name"), ["ann"]);
 
     world.written(delete("name"));
@@ -287,7 +287,7 @@ fn a_write_if_unchanged_is_refused_to_those_who_read_before_the_last_write() {
     assert_eq!(refused(&mut world, if_unchanged("2", &read)), None);
 
     let expected =
-        Failure::GuardRefused { guard: Guard::Unchanged, is_retry: false, context: world.get("page").context };
+        Failure::GuardRefused { precondition: Guard::Unchanged, is_retry: false, context: world.get("page").context };
     assert_eq!(refused(&mut world, if_unchanged("3", &read)), Some(expected));
     assert_eq!(world.values("page"), ["2"]);
 }
@@ -304,7 +304,7 @@ fn fault_06_reading_merging_and_writing_a_key_is_atomic_even_when_the_store_is_s
     let dots: BTreeSet<_> = ids
         .into_iter()
         .map(|id| match world.outcome(id) {
-            Ok(Reply::Written(written)) => written.dot,
+            Ok(Reply::Write(written)) => written.dot,
             other => panic!("not written: {other:?}"),
         })
         .collect();
@@ -330,7 +330,7 @@ fn fault_08_a_retry_under_the_same_operation_id_is_one_write() {
     world.written(put("a", "2"));
 
     let retry = world.written(request);
-    assert_eq!((retry.dot, retry.remembered), (Dot::NONE, true), "another write has replaced {}", first.dot);
+    assert_eq!((retry.dot, retry.deduplicated), (Dot::NONE, true), "another write has replaced {}", first.dot);
     assert_eq!(world.values("a"), ["2"], "the retry wrote nothing");
 }
 
@@ -364,9 +364,14 @@ fn a_delete_upon_a_remembered_retry_deletes_every_copy_of_the_write() {
     world.durable.insert(key("a"), Arc::new(both));
 
     let retry = world.written(request);
-    assert!(retry.remembered);
+    assert!(retry.deduplicated);
     let causality = Causality::Context(retry.context);
-    world.written(Request::Delete(Delete { key: key("a"), causality, operation: None, terms: Terms::default() }));
+    world.written(Request::Delete(Delete {
+        key: key("a"),
+        mode: causality,
+        operation: None,
+        options: Terms::default(),
+    }));
     assert!(world.values("a").is_empty());
 }
 
@@ -379,9 +384,9 @@ fn a_retry_beside_its_first_try_waits_for_the_same_append() {
 
     world.sync();
     let (first, retry) = (world.outcome(first).unwrap(), world.outcome(retry).unwrap());
-    let (Reply::Written(first), Reply::Written(retry)) = (first, retry) else { panic!("both are written") };
+    let (Reply::Write(first), Reply::Write(retry)) = (first, retry) else { panic!("both are written") };
     assert_eq!(first.dot, retry.dot);
-    assert!(retry.remembered && !first.remembered);
+    assert!(retry.deduplicated && !first.deduplicated);
 }
 
 #[test]
@@ -411,7 +416,7 @@ fn fault_08_operation_ids_survive_a_restart() {
     let replaced = vec![(key("a"), replaced[0])];
     world.sync();
     world.crash(replaced);
-    assert!(world.written(request).remembered);
+    assert!(world.written(request).deduplicated);
     assert_eq!(world.values("a"), ["2"]);
 }
 
@@ -449,7 +454,7 @@ fn every_request_ends_by_its_deadline_with_numbers() {
     world.slow_loads = Some(vec![]);
     let (create, read) = (world.request(put("b", "1")), world.request(Request::Siblings(key("c"))));
 
-    world.now = world.now + DEADLINE_DEFAULT;
+    world.now = world.now + DEFAULT_TIMEOUT;
     world.feed(Input::Tick);
     for id in [append, create, read] {
         assert_eq!(world.outcome(id), Err(Failure::QuorumNotMet { needed: 1, got: 0 }));
@@ -482,7 +487,7 @@ fn no_actor_creates_versions_in_a_partition_whose_sets_its_core_has_dropped() {
 #[test]
 fn too_many_siblings_are_refused_with_the_numbers() {
     let mut world = World::new();
-    for n in 0..SIBLINGS_MAX {
+    for n in 0..MAX_SIBLINGS {
         world.written(put_as("a", &n.to_string(), Causality::Sibling, None));
     }
     let id = world.request(put_as("a", "one more", Causality::Sibling, None));
@@ -510,7 +515,7 @@ fn a_context_that_has_seen_versions_of_the_future_is_refused() {
     for seen in [DotRange::up_to(dot(100)), DotRange::only(dot(100))] {
         let token = Context::of([seen].into_iter().collect()).seal(ContextKey::new(7), &key("a"));
         let id = world.request(put_as("a", "1", Causality::Context(token), None));
-        assert!(matches!(world.outcome(id), Err(Failure::Context(ContextError::Damaged { .. }))));
+        assert!(matches!(world.outcome(id), Err(Failure::Context(ContextError::Corrupt { .. }))));
         world.written(put("a", "2"));
     }
     let newest = Context::of([dot(2)].into_iter().collect()).seal(ContextKey::new(7), &key("a"));
@@ -527,7 +532,7 @@ fn retry_after_the_deduplication_window_is_a_new_write() {
     for (elapsed, is_remembered) in [(OPERATION_MEMORY / 2, true), (OPERATION_MEMORY / 2, false)] {
         world.now = world.now + elapsed;
         world.feed(Input::Tick);
-        assert_eq!(world.written(request.clone()).remembered, is_remembered);
+        assert_eq!(world.written(request.clone()).deduplicated, is_remembered);
     }
 }
 
@@ -545,26 +550,26 @@ fn reserved_names_can_be_read_and_not_written() {
 fn a_quorum_beyond_the_copies_is_refused() {
     let mut world = World::new();
     let terms = Terms { quorum: 2, ..Terms::default() };
-    let id = world.request(Request::Get(Get { key: key("a"), terms, after: None }));
-    assert_eq!(world.outcome(id), Err(Failure::QuorumImpossible { asked: 2, copies: 1 }));
+    let id = world.request(Request::Get(Get { key: key("a"), options: terms, after: None }));
+    assert_eq!(world.outcome(id), Err(Failure::QuorumImpossible { requested: 2, replication_factor: 1 }));
 }
 
 #[test]
 fn siblings_tell_who_wrote_what() {
     let mut world = World::new();
-    let actor = ActorId::of(NodeId::of("node-a"), 1);
+    let actor = ActorId::new(NodeId::from_name("node-a"), 1);
     world.shard = Shard::new(Instant(0), ShardConfig { actor, ..config(1, vec![]) });
     world.written(put_as("a", "1", Causality::Sibling, Some("op-1")));
     world.written(put_as("a", "2", Causality::Sibling, None));
     world.written(Request::Delete(Delete {
         key: key("a"),
-        causality: Causality::Context(Context::default().seal(ContextKey::new(7), &key("a"))),
+        mode: Causality::Context(Context::default().seal(ContextKey::new(7), &key("a"))),
         operation: None,
-        terms: Terms::default(),
+        options: Terms::default(),
     }));
     let id = world.request(Request::Siblings(key("a")));
     let Ok(Reply::Siblings(copies)) = world.outcome(id) else { panic!("the copies are shown") };
-    let response: Vec<_> = copies.copies.iter().map(|copy| (copy.node.as_str(), copy.value.is_none())).collect();
+    let response: Vec<_> = copies.versions.iter().map(|copy| (copy.node.as_str(), copy.value.is_none())).collect();
     assert_eq!(response, [("node-a", false), ("node-a", false), ("node-a", true)]);
-    assert!(copies.copies[0].operation.is_some());
+    assert!(copies.versions[0].operation.is_some());
 }

@@ -183,7 +183,7 @@ impl Access {
     fn check_limits(&self, request: &Request) -> Result<(), Failure> {
         self.demand(if request.is_write() { Right::Write } else { Right::Read })?;
         match request {
-            Request::Keys(keys) => self.demand_keys(&keys.prefix),
+            Request::ListKeys(keys) => self.demand_keys(&keys.prefix),
             other => self.demand_keys(other.key().expect("all but a listing have a key").as_bytes()),
         }
     }
@@ -320,12 +320,12 @@ mod tests {
 
     fn delete(key: &'static str) -> Request {
         let key = Key::new(key).unwrap();
-        Request::Delete(Delete { key, causality: Causality::Blind, operation: None, terms: Terms::default() })
+        Request::Delete(Delete { key, mode: Causality::Blind, operation: None, options: Terms::default() })
     }
 
     fn list(prefix: &'static str) -> Request {
         let (partition, terms) = (Partition(0), Terms::default());
-        Request::Keys(Keys { partition, prefix: Bytes::from(prefix), after: None, limit: 1, terms })
+        Request::ListKeys(Keys { partition, prefix: Bytes::from(prefix), after: None, limit: 1, options: terms })
     }
 
     fn grant(name: &str, rights: &str, prefixes: &[&str]) -> Grant {

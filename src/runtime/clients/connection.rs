@@ -20,10 +20,10 @@ use sloop_protocol::codec::peer::{
 use sloop_protocol::peer::PeerResponse;
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_tls::Session;
-use sloop_wire::answer::encode_answer;
-use sloop_wire::call::decode_call;
-use sloop_wire::frame::{CALL_BYTES_MAX, CallId};
-use sloop_wire::handshake::turned_kind_bits;
+use sloop_wire::answer::encode_response;
+use sloop_wire::call::decode_request;
+use sloop_wire::frame::{CallId, MAX_REQUEST_FRAME_BYTES};
+use sloop_wire::handshake::kind_mask;
 use sloop_wire::message::{Answer, Call, Failure, Request};
 use sloop_wire::types::{Instant, Key, NodeId};
 
@@ -154,7 +154,7 @@ impl ReceivedRequest {
     /// The key of a single request.
     pub fn key(&self) -> Option<&Key> {
         match self {
-            ReceivedRequest::Call(Call::One(request)) => request.key(),
+            ReceivedRequest::Call(Call::Single(request)) => request.key(),
             ReceivedRequest::Call(_) | ReceivedRequest::Probe => None,
             ReceivedRequest::PeerRequest(question) => question.request.key(),
         }
@@ -166,13 +166,13 @@ impl Connection {
     pub fn new(token: u64, now: Instant, arrival: Arrival, turns: Rc<Turns<Self>>) -> io::Result<Rc<Connection>> {
         let Arrival { socket, tls, leftover, peer, slot, caller, version } = arrival;
         let (frame_bytes_max, answers_bytes_max, in_flight_max) = match caller {
-            Caller::Client(_) => (CALL_BYTES_MAX, ANSWERS_BYTES_MAX, CALLS_MAX),
+            Caller::Client(_) => (MAX_REQUEST_FRAME_BYTES, ANSWERS_BYTES_MAX, CALLS_MAX),
             Caller::Peer(_) => (PEER_BYTES_MAX, PEER_ANSWERS_BYTES_MAX, PEER_REQUESTS_MAX),
         };
         let mut stream = Stream::new(now, (socket, tls, &leftover, peer), frame_bytes_max, KEPT_BYTES)?;
         if let Caller::Peer(_) = caller {
             stream.keep_alive()?;
-            stream.turn_kind_bits(turned_kind_bits(version));
+            stream.turn_kind_bits(kind_mask(version));
         }
         let tenant = match caller {
             Caller::Client(_) => slot.tenant(),
@@ -354,7 +354,7 @@ impl Connection {
         let decoded = self.stream.next_frame(|frame| {
             let id = frame.id;
             let request = match self.caller {
-                Caller::Client(_) => decode_call(frame).map(|call| Box::new(ReceivedRequest::Call(call))),
+                Caller::Client(_) => decode_request(frame).map(|call| Box::new(ReceivedRequest::Call(call))),
                 Caller::Peer(_) if is_probe(&frame) => Ok(Box::new(ReceivedRequest::Probe)),
                 Caller::Peer(_) => decode_peer_request(frame).map(|one| Box::new(ReceivedRequest::PeerRequest(one))),
             };
@@ -375,9 +375,9 @@ impl Connection {
 
     /// How long a request was on its way, if it says when it was sent.
     pub fn delay_of(&self, now: Instant, request: &Request) -> Duration {
-        let Some(sent) = request.terms().sent else { return Duration::ZERO };
+        let Some(sent) = request.options().send_time else { return Duration::ZERO };
         let mut delay = self.delay.get();
-        let waited = delay.of(now, sent.at_ms);
+        let waited = delay.of(now, sent.sent_at_ms);
         self.delay.set(delay);
         waited
     }
@@ -385,7 +385,7 @@ impl Connection {
     /// Encodes a response behind those that wait, and returns its size in bytes; 0 if the connection is closed.
     #[inline]
     pub fn answer(&self, id: CallId, answer: &Answer) -> usize {
-        let bytes = self.end(id, |out| encode_answer(out, id, answer));
+        let bytes = self.end(id, |out| encode_response(out, id, answer));
         let previous = self.response_bytes.get();
         self.response_bytes.set(bytes.max(previous - previous / RESPONSE_DECAY_DIVISOR));
         bytes
@@ -409,7 +409,7 @@ impl Connection {
     /// Responds that a frame was invalid, like [`answer`](Connection::answer).
     pub fn refuse(&self, id: CallId, failure: &Failure) -> usize {
         match self.caller {
-            Caller::Client(_) => self.answer(id, &Answer::One(Err(failure.clone()))),
+            Caller::Client(_) => self.answer(id, &Answer::Single(Err(failure.clone()))),
             Caller::Peer(_) => self.end(id, |out| encode_misunderstood(out, id, failure)),
         }
     }

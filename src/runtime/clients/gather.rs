@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use sloop_wire::frame::{ANSWER_BYTES_MAX, CallId};
+use sloop_wire::frame::{CallId, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::message::{Answer, Failure, Outcome, Reply};
 
 use super::connection::Connection;
@@ -36,29 +36,29 @@ impl Gather {
     /// Values that do not fit into the response are dropped at once. The first ones stay.
     fn drop_what_does_not_fit(&mut self) {
         for outcome in self.outcomes.iter_mut().rev().flatten() {
-            if self.held <= ANSWER_BYTES_MAX {
+            if self.held <= MAX_RESPONSE_FRAME_BYTES {
                 return;
             }
             let bytes = value_bytes(outcome);
             if bytes != 0 {
                 self.held -= bytes;
-                *outcome = Err(Failure::ReplyTooLarge { bytes: bytes as u64, max: ANSWER_BYTES_MAX as u64 });
+                *outcome = Err(Failure::ReplyTooLarge { bytes: bytes as u64, max: MAX_RESPONSE_FRAME_BYTES as u64 });
             }
         }
     }
 
     pub fn end(self) -> (Rc<Connection>, CallId, Answer) {
         let outcomes = self.outcomes.into_iter().map(|outcome| outcome.expect("every part has ended"));
-        (self.connection, self.id, Answer::Many(outcomes.collect()))
+        (self.connection, self.id, Answer::Batch(outcomes.collect()))
     }
 }
 
 pub fn value_bytes(outcome: &Outcome) -> usize {
     match outcome {
-        Ok(Reply::Found(found)) => found.siblings.iter().map(|sibling| sibling.value.len()).sum(),
+        Ok(Reply::Read(found)) => found.siblings.iter().map(|sibling| sibling.value.len()).sum(),
         Ok(Reply::Siblings(copies)) => {
-            copies.copies.iter().filter_map(|copy| copy.value.as_ref()).map(|value| value.len()).sum()
+            copies.versions.iter().filter_map(|copy| copy.value.as_ref()).map(|value| value.len()).sum()
         }
-        Ok(Reply::Written(_) | Reply::Keys(_)) | Err(_) => 0,
+        Ok(Reply::Write(_) | Reply::Keys(_)) | Err(_) => 0,
     }
 }

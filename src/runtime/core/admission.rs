@@ -114,7 +114,8 @@ impl Core {
     #[inline(always)]
     pub(super) fn try_charge(&mut self, id: RequestId, tenant: Tenant, request: &Request) -> bool {
         // Even a sole tenant's listing pages wait for their turn, so that concurrent listings are not rejected.
-        (tenant == Tenant::SOLE && !matches!(request, Request::Keys(_))) || self.try_charge_share(id, tenant, request)
+        (tenant == Tenant::SOLE && !matches!(request, Request::ListKeys(_)))
+            || self.try_charge_share(id, tenant, request)
     }
 
     fn try_charge_share(&mut self, id: RequestId, tenant: Tenant, request: &Request) -> bool {

@@ -30,17 +30,17 @@ impl Core {
     #[expect(clippy::boxed_local, reason = "each move would copy the request")]
     pub fn on_received_request(&mut self, connection: &Rc<Connection>, id: CallId, request: Box<ReceivedRequest>) {
         match *request {
-            ReceivedRequest::Call(Call::One(request)) => match connection.check(&request) {
-                Err(refused) => self.send(connection, id, &Answer::One(Err(refused))),
+            ReceivedRequest::Call(Call::Single(request)) => match connection.check(&request) {
+                Err(refused) => self.send(connection, id, &Answer::Single(Err(refused))),
                 Ok(()) => {
                     let waited = connection.delay_of(self.now.instant, &request);
                     self.request(Origin::Connection(Rc::clone(connection), id), connection.tenant(), request, waited);
                 }
             },
-            ReceivedRequest::Call(Call::Many(requests)) => {
+            ReceivedRequest::Call(Call::Batch(requests)) => {
                 match validate_batch(&requests, self.parts.shard.cluster_time()) {
                     Ok(()) => self.begin_gather(connection, id, requests),
-                    Err(invalid) => self.send(connection, id, &Answer::One(Err(invalid))),
+                    Err(invalid) => self.send(connection, id, &Answer::Single(Err(invalid))),
                 }
             }
             ReceivedRequest::Call(Call::Ping) => self.send(connection, id, &Answer::Pong),
@@ -121,7 +121,7 @@ impl Core {
                 return self.on_outcome(id, Err(too_late));
             }
         };
-        let core = self.parts.cores.of(request.partition(self.parts.ring));
+        let core = self.parts.cores.core_of(request.partition(self.parts.ring));
         if core == self.parts.id {
             return self.request_here(origin, tenant, request, deadline);
         }
@@ -149,7 +149,7 @@ impl Core {
         if !self.try_charge(id, tenant, &request) {
             return self.on_outcome(id, Err(Failure::overloaded()));
         }
-        if matches!(request, Request::Keys(_)) {
+        if matches!(request, Request::ListKeys(_)) {
             return self.enqueue_page(id, tenant, request, deadline);
         }
         if request.is_write()
@@ -171,7 +171,7 @@ impl Core {
 
     #[inline(always)]
     fn enter(&mut self, origin: Origin, request: &Request, given_up: Option<Instant>) -> RequestId {
-        let (kind, class) = (OperationKind::of(request), DeadlineClass::of(request.patience()));
+        let (kind, class) = (OperationKind::of(request), DeadlineClass::of(request.timeout()));
         self.pending.begin(Pending { origin, kind, class, begun: self.now.instant, given_up, charge: None })
     }
 
@@ -192,7 +192,7 @@ impl Core {
             self.served.late += u32::from(is_refused || self.parts.late_after < took);
         }
         match origin {
-            Origin::Connection(connection, call) => self.send(&connection, call, &Answer::One(outcome)),
+            Origin::Connection(connection, call) => self.send(&connection, call, &Answer::Single(outcome)),
             Origin::Gather(number, at) => self.end_part(number, at, outcome),
             Origin::Core(from, ticket) => {
                 // If that core has ended, the node is stopping, and nobody waits.
@@ -224,9 +224,9 @@ impl Core {
 
 fn value_bytes(answer: &Answer) -> usize {
     match answer {
-        Answer::One(Ok(Reply::Keys(page))) => page.keys.iter().map(|key| key.as_bytes().len()).sum(),
-        Answer::One(outcome) => gather::value_bytes(outcome),
-        Answer::Many(outcomes) => outcomes.iter().map(gather::value_bytes).sum(),
+        Answer::Single(Ok(Reply::Keys(page))) => page.keys.iter().map(|key| key.as_bytes().len()).sum(),
+        Answer::Single(outcome) => gather::value_bytes(outcome),
+        Answer::Batch(outcomes) => outcomes.iter().map(gather::value_bytes).sum(),
         Answer::Pong | Answer::Info(_) | Answer::Ring(_) => 0,
     }
 }
@@ -235,12 +235,12 @@ fn value_bytes(answer: &Answer) -> usize {
 /// sent.
 fn refused_values(answer: &Answer) -> Answer {
     let refused = |outcome: &Outcome| match outcome {
-        Ok(Reply::Found(_) | Reply::Siblings(_) | Reply::Keys(_)) => Err(Failure::overloaded()),
+        Ok(Reply::Read(_) | Reply::Siblings(_) | Reply::Keys(_)) => Err(Failure::overloaded()),
         other => other.clone(),
     };
     match answer {
-        Answer::One(outcome) => Answer::One(refused(outcome)),
-        Answer::Many(outcomes) => Answer::Many(outcomes.iter().map(refused).collect()),
+        Answer::Single(outcome) => Answer::Single(refused(outcome)),
+        Answer::Batch(outcomes) => Answer::Batch(outcomes.iter().map(refused).collect()),
         other => other.clone(),
     }
 }

@@ -47,7 +47,7 @@ impl Core {
     pub fn on_write_failed(&mut self, random: u64) {
         self.parts.metrics.wal_failures.increment(1);
         self.parts.engine.on_write_failed();
-        let actor = ActorId::of(self.parts.shard.view().me, random);
+        let actor = ActorId::new(self.parts.shard.view().me, random);
         self.feed(Input::AppendsFailed { actor });
     }
 

@@ -61,16 +61,16 @@ impl Door {
     /// still become visible.
     pub async fn request(&self, mut request: Request) -> Outcome {
         let arrived = Instant::now();
-        let permit = timeout(request.patience(), self.permits.acquire(self.tenant, 1)).await;
+        let permit = timeout(request.timeout(), self.permits.acquire(self.tenant, 1)).await;
         let _permit = permit.map_err(|_elapsed| Failure::overloaded())?;
         let millis = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
-        let left_ms = millis(request.patience()).saturating_sub(millis(arrived.elapsed()));
-        if let Some(terms) = request.terms_mut() {
+        let left_ms = millis(request.timeout()).saturating_sub(millis(arrived.elapsed()));
+        if let Some(terms) = request.options_mut() {
             // Zero would mean the default deadline.
-            terms.deadline_ms = left_ms.max(1);
+            terms.timeout_ms = left_ms.max(1);
         }
-        let core = self.cores.of(request.partition(self.ring));
-        let patience = request.patience() + GRACE;
+        let core = self.cores.core_of(request.partition(self.ring));
+        let patience = request.timeout() + GRACE;
         let (answer, reply) = oneshot::channel();
         self.order(core, ControlRequest::Request { tenant: self.tenant, request, answer })?;
         answer_within(patience, reply).await?
@@ -152,15 +152,15 @@ async fn answer_within<T>(patience: Duration, answer: Receiver<T>) -> Result<T, 
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::limits::DEADLINE_DEFAULT;
+    use sloop_wire::limits::DEFAULT_TIMEOUT;
     use sloop_wire::message::{Get, Terms};
     use sloop_wire::types::Key;
 
     use super::*;
 
     fn get(deadline_ms: u32) -> Request {
-        let terms = Terms { deadline_ms, ..Terms::default() };
-        Request::Get(Get { key: Key::new("a").unwrap(), terms, after: None })
+        let terms = Terms { timeout_ms: deadline_ms, ..Terms::default() };
+        Request::Get(Get { key: Key::new("a").unwrap(), options: terms, after: None })
     }
 
     fn door(cores: u16, box_max: usize) -> (Door, Vec<flume::Receiver<Mail>>) {
@@ -178,7 +178,7 @@ mod tests {
         let outcome = door.request(get(20)).await;
 
         assert_eq!(outcome, Err(Failure::QuorumNotMet { needed: 1, got: 0 }));
-        assert!(before.elapsed() < DEADLINE_DEFAULT);
+        assert!(before.elapsed() < DEFAULT_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]

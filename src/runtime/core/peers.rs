@@ -10,7 +10,7 @@ use sloop_protocol::io::{Held, Input};
 use sloop_protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
 use sloop_protocol::ring::View;
 use sloop_wire::frame::CallId;
-use sloop_wire::limits::DEADLINE_MAX;
+use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::Failure;
 use sloop_wire::ring::{LayoutStamp, Partition};
 use sloop_wire::types::NodeId;
@@ -32,11 +32,11 @@ impl Core {
     pub(super) fn on_peer_request(&mut self, connection: &Rc<Connection>, id: CallId, question: wire::Question) {
         let wire::Question { sender, deadline_ms, request } = question;
         let partition = request.partition(self.parts.ring);
-        if !self.parts.ring.has(partition) {
+        if !self.parts.ring.contains(partition) {
             let reason = format!("there is no partition {partition}");
             return self.on_malformed(connection, id, &Failure::Malformed { reason });
         }
-        let owner = self.parts.cores.of(partition);
+        let owner = self.parts.cores.core_of(partition);
         if owner != self.parts.id {
             let reason = format!("the partition belongs to core {owner}, not to core {}", self.parts.id);
             return self.on_malformed(connection, id, &Failure::Malformed { reason });
@@ -45,7 +45,7 @@ impl Core {
         if let Err(refused) = self.admit(&request) {
             return self.respond(ticket, &PeerResponse::Refused(refused));
         }
-        let mut left = Duration::from_millis(deadline_ms.into()).min(DEADLINE_MAX);
+        let mut left = Duration::from_millis(deadline_ms.into()).min(MAX_TIMEOUT);
         if let PeerRequest::Forward(request) = &request {
             match request.time_left(connection.delay_of(self.now.instant, request)) {
                 Ok(time) => left = time,

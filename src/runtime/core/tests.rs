@@ -17,7 +17,8 @@ impl World {
     fn request_other(&mut self, deadline_ms: u32) -> oneshot::Receiver<Outcome> {
         let key = key_of(CoreId(1));
         let (answer, reply) = oneshot::channel();
-        let request = Request::Get(Get { key, terms: Terms { deadline_ms, ..Terms::default() }, after: None });
+        let request =
+            Request::Get(Get { key, options: Terms { timeout_ms: deadline_ms, ..Terms::default() }, after: None });
         self.core.on_control_request(ControlRequest::Request { tenant: Tenant::SOLE, request, answer });
         reply
     }
@@ -33,7 +34,7 @@ impl World {
 fn found() -> Outcome {
     let level = DefaultQuorums::of(&View::alone("a", Cores { count: 1, salt: 0 }, 1).layout).read(0).unwrap().level();
     let context = VersionSet::default().context().seal(ContextKey::new(7), &Key::new("a").unwrap());
-    Ok(Reply::Found(Found { siblings: vec![], context, level, owners: vec![] }))
+    Ok(Reply::Read(Found { siblings: vec![], context, quorum: level, replica_names: vec![] }))
 }
 
 #[test]
@@ -65,7 +66,7 @@ fn a_forwarded_request_does_not_wait_for_all_those_of_another_tenant() {
     // A get with an expiry is invalid, so it is answered without a read from the store.
     let terms = Terms { expiry: Some(Expiry::After(1_000)), ..Terms::default() };
     let forward = |ticket, tenant| {
-        let request = Request::Get(Get { key: key_of(CoreId(0)), terms, after: None });
+        let request = Request::Get(Get { key: key_of(CoreId(0)), options: terms, after: None });
         CoreMessage::Forward { from: CoreId(1), ticket: RequestId(ticket), tenant, request, deadline }
     };
     let answered = |world: &World| -> Vec<u64> {
@@ -123,7 +124,7 @@ fn a_put_larger_than_the_share_runs_alongside_small_requests_of_its_tenant() {
     let mut world = World::new();
     let (key, value) = (key_of(CoreId(1)), Value::new(vec![0; 100_000]).unwrap());
     let get = Request::Get(Get::new(key.clone()));
-    let put = Request::Put(Put { key, value, causality: Causality::Blind, operation: None, terms: Terms::default() });
+    let put = Request::Put(Put { key, value, mode: Causality::Blind, operation: None, options: Terms::default() });
     let admitted = [&get, &put, &get, &put].map(|request| {
         let (answer, mut reply) = oneshot::channel();
         let (tenant, request) = (Tenant::named("shop"), request.clone());
@@ -137,7 +138,7 @@ fn a_put_larger_than_the_share_runs_alongside_small_requests_of_its_tenant() {
 fn a_damaged_partition_takes_no_writes_if_another_node_owns_it() {
     let damaged = Partition(3);
     for (owner, expected) in [("node-a", Ok(())), ("node-b", Err(Refusal::Damaged(damaged)))] {
-        let row = LayoutRow { node: NodeId::of(owner), incarnation: 1, zone: "a".into(), weight: 1 };
+        let row = LayoutRow { node: NodeId::from_name(owner), incarnation: 1, zone: "a".into(), weight: 1 };
         let layout = Arc::new(Layout::founding(ring().partitions(), Wanted { n: 3, r: 2, w: 2 }, row));
         let mut world = World::new();
         world.core.on_view(Arc::new(View { layout, ..View::clone(&view(&[])) }));

@@ -274,8 +274,8 @@ impl CoreMetrics {
         if outcome.is_ok() {
             self.operation_seconds[kind.0].record(took);
         }
-        if let Ok(Reply::Found(found)) = outcome {
-            match found.level.stale_ms {
+        if let Ok(Reply::Read(found)) = outcome {
+            match found.quorum.staleness_ms {
                 Some(0) => {}
                 Some(stale_ms) => self.staleness_seconds.record(Duration::from_millis(stale_ms.into())),
                 None => self.reads_unproven.increment(1),
@@ -295,7 +295,7 @@ impl OperationKind {
             Request::Put(_) => 1,
             Request::Delete(_) => 2,
             Request::Siblings(_) => 3,
-            Request::Keys(_) => 4,
+            Request::ListKeys(_) => 4,
         })
     }
 
@@ -322,7 +322,7 @@ impl DeadlineClass {
 fn deadline_label(outcome: &Outcome, label: usize) -> Option<usize> {
     match (outcome, label) {
         (_, REFUSED) => None,
-        (Ok(Reply::Found(found)), _) if found.level.reduced => Some(1),
+        (Ok(Reply::Read(found)), _) if found.quorum.degraded => Some(1),
         (Ok(_), _) => Some(0),
         (Err(_), _) => Some(2),
     }

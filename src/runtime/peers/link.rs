@@ -16,7 +16,7 @@ use sloop_protocol::ids::PeerRequestId;
 use sloop_protocol::io::SenderState;
 use sloop_protocol::peer::{NoResponse, PeerRequest, PeerResponse, Traffic};
 use sloop_wire::frame::{CallId, Frame};
-use sloop_wire::handshake::turned_kind_bits;
+use sloop_wire::handshake::kind_mask;
 use sloop_wire::message::Failure;
 use sloop_wire::reader::WireError;
 use sloop_wire::types::{CoreId, Instant, NodeId};
@@ -120,7 +120,7 @@ impl Link {
         let peer = socket.peer_addr()?;
         let mut stream = Stream::new(now, (socket, tls, &leftover, peer), PEER_BYTES_MAX, KEPT_BYTES)?;
         stream.keep_alive()?;
-        stream.turn_kind_bits(turned_kind_bits(version));
+        stream.turn_kind_bits(kind_mask(version));
         Ok(Rc::new(Link {
             token,
             to,

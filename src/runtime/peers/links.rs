@@ -147,7 +147,7 @@ impl Links {
         question: &Question<'_>,
     ) -> Result<(), NoResponse> {
         let peer = self.peers.get(&to).ok_or(NoResponse::NotSent)?;
-        let sent = match &peer.lines[peer.member.cores.of(partition).index()].state {
+        let sent = match &peer.lines[peer.member.cores.core_of(partition).index()].state {
             State::Up(link) => self.put(now, &Rc::clone(link), question),
             State::Down | State::Dialing { .. } => Err(NoResponse::NotSent),
         };

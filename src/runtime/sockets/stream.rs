@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use rustix::net::sockopt;
 use sloop_tls::Session;
-use sloop_wire::frame::{Frame, frame_bytes, next_frame, reserve_rest, turn_kind_bits};
+use sloop_wire::frame::{Frame, frame_bytes, next_frame, reserve_frame, xor_kind};
 use sloop_wire::reader::WireError;
 use sloop_wire::types::Instant;
 
@@ -153,7 +153,7 @@ impl Stream {
                     self.readable.set(bytes == scratch.len() || self.hung_up.get());
                     self.read_at.set(now);
                     let mut incoming = self.incoming.borrow_mut();
-                    reserve_rest(&mut incoming, self.frame_bytes_max).expect("a length that cannot be has ended it");
+                    reserve_frame(&mut incoming, self.frame_bytes_max).expect("a length that cannot be has ended it");
                     match &self.tls {
                         Some(tls) => self.decrypt(&mut tls.borrow_mut(), &scratch[..bytes], &mut incoming)?,
                         None => incoming.extend_from_slice(&scratch[..bytes]),
@@ -184,7 +184,7 @@ impl Stream {
     /// If the bytes are not a valid frame. Nothing after them can be read.
     pub fn next_frame<T>(&self, read: impl FnOnce(Frame<'_>) -> T) -> Result<Option<T>, WireError> {
         let mut incoming = self.incoming.borrow_mut();
-        let read = |frame: Frame<'_>| read(frame.turn_kind_bits(self.kind_bits));
+        let read = |frame: Frame<'_>| read(frame.xor_kind(self.kind_bits));
         let read = next_frame(&mut incoming, self.frame_bytes_max, read)?;
         if read.is_some() && incoming.is_empty() {
             self.give_back(&mut incoming);
@@ -215,7 +215,7 @@ impl Stream {
         let mut outgoing = self.outgoing.borrow_mut();
         let before = outgoing.len();
         encode(&mut outgoing);
-        turn_kind_bits(&mut outgoing[before..], self.kind_bits);
+        xor_kind(&mut outgoing[before..], self.kind_bits);
         outgoing.len() - before
     }
 

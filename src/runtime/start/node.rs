@@ -114,7 +114,7 @@ impl Node {
             is_calm: Box::new(move || full_rate / 10 * 9 <= shown.sum().background_rate),
             on_fault: Box::new(move |partition, fault| {
                 // A core that is gone starts again from what is stored.
-                let _ = core_inboxes[cores.of(partition).index()].send(CoreMessage::Faulty(partition, fault));
+                let _ = core_inboxes[cores.core_of(partition).index()].send(CoreMessage::Faulty(partition, fault));
             }),
         };
         let maintenance = Maintenance::start(maintenance).map_err(StartError::Thread)?;
@@ -139,21 +139,21 @@ impl Node {
             home,
         };
         for (((id, inbox), (actor, counter)), executor) in (0..).map(CoreId).zip(queues).zip(actors).zip(executors) {
-            let mine = |key: &Key| cores.of(ring.partition(key)) == id;
+            let mine = |key: &Key| cores.core_of(ring.partition(key)) == id;
             let spares: Vec<SpareSegment> =
                 spares.iter().skip(id.index()).step_by(usize::from(config.cores)).copied().collect();
-            let trees = entries.merkle_trees.part(|partition| cores.of(partition) == id);
+            let trees = entries.merkle_trees.part(|partition| cores.core_of(partition) == id);
             let shard_config = ShardConfig {
                 context_key: node.identity().context_key,
                 core: id,
                 actor,
                 counter,
-                spare: ActorId::of(NodeId::of(&config.name), entropy::word()),
+                spare: ActorId::new(NodeId::from_name(&config.name), entropy::word()),
                 view: Arc::new(View::alone(&config.name, cores, ring.partitions())),
                 replaced: std::mem::take(&mut entries.operations.by_core[id.index()]),
                 operations_max: memory.operations_max,
                 hints: entries.hints.iter().filter(|(key, _)| mine(key)).cloned().collect(),
-                missing: damage.missing.iter().copied().filter(|partition| cores.of(*partition) == id).collect(),
+                missing: damage.missing.iter().copied().filter(|partition| cores.core_of(*partition) == id).collect(),
                 seed: entropy::word(),
                 background_rate: (config.background_rate / u64::from(config.cores)).max(1),
                 anti_entropy_interval: config.anti_entropy_interval,

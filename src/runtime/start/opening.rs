@@ -15,7 +15,7 @@ use sloop_store::recovery::DamagedPartitions;
 use sloop_store::wal::segment::{BLOCK, Header, NoHeader};
 use sloop_store::wal::{Replay, SegmentFile, SegmentId, SpareSegment};
 use sloop_store::{Flush, Known, Place};
-use sloop_wire::limits::PARTITIONS;
+use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::ring::{Cores, Ring};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId, WallTime};
 
@@ -82,7 +82,7 @@ pub fn open(config: &NodeConfig, memory: &Memory) -> Result<Opened, StartError> 
         home.renew_actors();
     }
     // The logs of earlier starts are closed, and this start was counted.
-    let fresh = (0..config.cores).map(|_| ActorId::of(NodeId::of(&config.name), entropy::word())).collect();
+    let fresh = (0..config.cores).map(|_| ActorId::new(NodeId::from_name(&config.name), entropy::word())).collect();
     let actors = home.begin(Start { stamp: entropy::word(), fresh })?;
     let mut closing = Flush::default();
     closing.close_below(home.identity.starts);
@@ -200,7 +200,7 @@ pub fn founding() -> Founding {
         cluster: ClusterId(entropy::wide()),
         context_key: ContextKey::new(entropy::wide()),
         incarnation: entropy::wide(),
-        partitions: PARTITIONS,
+        partitions: DEFAULT_PARTITIONS,
         salt: entropy::word(),
     }
 }

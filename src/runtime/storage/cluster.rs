@@ -69,7 +69,7 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<Durable, HomeError> {
 fn get(body: &[u8]) -> Result<Durable, WireError> {
     let mut from = Reader::new(body);
     let durable = get_durable(&mut from)?;
-    from.end()?;
+    from.finish()?;
     Ok(durable)
 }
 

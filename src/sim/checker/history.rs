@@ -68,8 +68,8 @@ impl History {
     /// A client sends a request.
     pub(super) fn requested(&mut self, request: &Request) {
         let (writes, causality) = match request {
-            Request::Put(put) => (Writes::Value(put.value.clone()), &put.causality),
-            Request::Delete(delete) => (Writes::Delete(delete.operation.clone()), &delete.causality),
+            Request::Put(put) => (Writes::Value(put.value.clone()), &put.mode),
+            Request::Delete(delete) => (Writes::Delete(delete.operation.clone()), &delete.mode),
             _ => return,
         };
         let Shown { versions: saw, is_vague } = self.shown_with(causality);
@@ -107,10 +107,10 @@ impl History {
     /// Records a reply to a client. A later write with the context of this reply has seen the versions in the reply.
     pub(super) fn answered(&mut self, context_key: ContextKey, key: &Key, request: &Request, outcome: &Outcome) {
         let (context, mut shown) = match outcome {
-            Ok(Reply::Found(found)) => {
+            Ok(Reply::Read(found)) => {
                 (&found.context, Shown { versions: self.shown_by(context_key, key, found), is_vague: false })
             }
-            Ok(Reply::Written(written)) => {
+            Ok(Reply::Write(written)) => {
                 let causality = causality(request).expect("only a write has this reply");
                 let mut shown = self.shown_with(causality);
                 if written.dot == Dot::NONE {
@@ -265,8 +265,8 @@ fn operation_of(version: &Version) -> Cow<'_, Operation> {
 /// The operation of a request, if the client named it.
 pub(super) fn named_operation(request: &Request) -> Option<Operation> {
     match request {
-        Request::Put(put) => Operation::of(put.operation.clone(), Some(&put.value), &put.causality, put.terms.expiry),
-        Request::Delete(delete) => Operation::of(delete.operation.clone(), None, &delete.causality, None),
+        Request::Put(put) => Operation::of(put.operation.clone(), Some(&put.value), &put.mode, put.options.expiry),
+        Request::Delete(delete) => Operation::of(delete.operation.clone(), None, &delete.mode, None),
         _ => None,
     }
 }
@@ -274,8 +274,8 @@ pub(super) fn named_operation(request: &Request) -> Option<Operation> {
 /// What a write is meant to replace.
 pub(super) fn causality(request: &Request) -> Option<&Causality> {
     match request {
-        Request::Put(put) => Some(&put.causality),
-        Request::Delete(delete) => Some(&delete.causality),
+        Request::Put(put) => Some(&put.mode),
+        Request::Delete(delete) => Some(&delete.mode),
         _ => None,
     }
 }

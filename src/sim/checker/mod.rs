@@ -25,7 +25,7 @@ use crate::run_config::RunConfig;
 
 /// Whether a reply to a retry says that another write has replaced the version. Such a reply names no version.
 fn is_outdated(outcome: &Outcome) -> bool {
-    matches!(outcome, Ok(Reply::Written(written)) if written.dot == Dot::NONE)
+    matches!(outcome, Ok(Reply::Write(written)) if written.dot == Dot::NONE)
 }
 
 /// The model, and the invariants that use it.

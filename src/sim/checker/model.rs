@@ -201,12 +201,12 @@ impl Model {
     /// of the removal (docs/PROMISES.md). Other nodes refuse its requests, so replies of several nodes must be correct.
     pub(crate) fn is_binding(&self, call: &Call, outcome: &Outcome) -> bool {
         let level = match outcome {
-            Ok(Reply::Found(found)) => Some(found.level),
-            Ok(Reply::Written(written)) => Some(written.level),
-            Ok(Reply::Keys(page)) => Some(page.level),
+            Ok(Reply::Read(found)) => Some(found.quorum),
+            Ok(Reply::Write(written)) => Some(written.quorum),
+            Ok(Reply::Keys(page)) => Some(page.quorum),
             _ => None,
         };
-        !self.nodes[call.node].is_removed || level.is_some_and(|level| 1 < level.quorum.min(level.owners))
+        !self.nodes[call.node].is_removed || level.is_some_and(|level| 1 < level.required.min(level.replicas))
     }
 
     pub(crate) fn call(&mut self, now: Instant, node: NodeIndex, request: &Request) -> Call {
@@ -222,14 +222,14 @@ impl Model {
 
     /// A client gets a reply, or learns that there will be none.
     pub(crate) fn received(&mut self, now: Instant, call: &Call, outcome: Option<&Outcome>) {
-        let Some(Ok(Reply::Written(Written { dot, level, .. }))) = outcome else { return };
+        let Some(Ok(Reply::Write(Written { dot, quorum: level, .. }))) = outcome else { return };
         self.acknowledged += 1;
         let number = self.acknowledged;
         let of_key = self.key(call.key());
-        let by_owners = level.quorum <= level.owners;
+        let by_owners = level.required <= level.replicas;
         of_key.acknowledged.entry(*dot).or_insert(Acknowledged { at: now, by_owners });
         if by_owners {
-            let known = of_key.known.entry(level.quorum).or_default();
+            let known = of_key.known.entry(level.required).or_default();
             known.dots.entry(*dot).or_insert((now, number));
             for replaced in of_key.history.replaced_by(*dot) {
                 known.replaced.entry(replaced).or_insert(number);

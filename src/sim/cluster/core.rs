@@ -16,11 +16,11 @@ use sloop_store::engine::{Engine, Lookup, Refusal};
 use sloop_store::wal::{Life as LogLife, LogWrite, SegmentId};
 use sloop_store::{KeyState, Place as StorePlace, QueueRead};
 use sloop_wire::frame::{CallId, Frame};
-use sloop_wire::limits::DEADLINE_MAX;
+use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{Answer, Call, Failure, Outcome, Request};
 use sloop_wire::ring::{LayoutStamp, Partition};
 use sloop_wire::types::{ActorId, Instant, Key, NodeId};
-use sloop_wire::{decode_call, encode_answer};
+use sloop_wire::{decode_request, encode_response};
 
 use super::disk::Store;
 use super::stage::Env;
@@ -207,9 +207,9 @@ impl Core {
 
     /// How long a request was in flight, if it says when it was sent.
     fn delay_of(&mut self, sender: Sender, request: &Request, env: &Env) -> Duration {
-        let sent = request.terms().sent;
+        let sent = request.options().send_time;
         let now = self.instant(env);
-        sent.map_or(Duration::ZERO, |sent| self.delays.entry(sender).or_default().of(now, sent.at_ms))
+        sent.map_or(Duration::ZERO, |sent| self.delays.entry(sender).or_default().of(now, sent.sent_at_ms))
     }
 
     fn tick_after(&self, wait: Duration, env: &mut Env) {
@@ -231,8 +231,8 @@ impl Core {
 
     fn on_called(&mut self, caller: Caller, frame: &Bytes, env: &mut Env) {
         self.wake(env);
-        let call = decode_call(Frame::owned(frame)).expect("clients encode valid requests");
-        let Call::One(request) = call else { unreachable!("simulated clients send no batches") };
+        let call = decode_request(Frame::owned(frame)).expect("clients encode valid requests");
+        let Call::Single(request) = call else { unreachable!("simulated clients send no batches") };
         self.requests += 1;
         let id = RequestId(self.requests);
         self.calls.insert(id, (caller, self.instant(env)));
@@ -270,7 +270,7 @@ impl Core {
         {
             return self.respond(reply_to.ticket, &PeerResponse::Refused(Refused::from(refusal)), env);
         }
-        let mut left = Duration::from_millis(deadline_ms.into()).min(DEADLINE_MAX);
+        let mut left = Duration::from_millis(deadline_ms.into()).min(MAX_TIMEOUT);
         if let PeerRequest::Forward(request) = &request {
             match request.time_left(self.delay_of(Sender::Peer(reply_to.place), request, env)) {
                 Ok(time) => left = time,
@@ -467,7 +467,7 @@ impl Core {
             (Err(_), _) => Some(NoResponse::NotTaken),
             (Ok(()), None) => Some(NoResponse::NotSent),
             (Ok(()), Some(node)) => {
-                let core = env.endpoints[node].cores.of(partition);
+                let core = env.endpoints[node].cores.core_of(partition);
                 env.note(|_| format!("{} asks n{node} #{}: {}", self.place, id.0, describe::peer_request(request)));
                 // A write that was refused could succeed if it arrived twice. Real connections never deliver twice.
                 let repeatable = !matches!(request, PeerRequest::Forward(request) if request.is_write());
@@ -498,7 +498,7 @@ impl Core {
         self.served.late += u32::from(is_refused || LATENCY_OBJECTIVE * 3 / 4 < self.instant(env).since(begun));
         env.checker.answered(env.now, caller, &outcome);
         let mut frame = BytesMut::new();
-        encode_answer(&mut frame, CallId(caller.number), &Answer::One(outcome));
+        encode_response(&mut frame, CallId(caller.number), &Answer::Single(outcome));
         let hop = env.config.hop;
         let delay = env.random.time(hop, 2 * hop);
         env.after(delay, Event::Client(caller.client, ClientEvent::Reply(caller.number, Some(frame.freeze()))));

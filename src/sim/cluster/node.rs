@@ -89,7 +89,7 @@ impl Node {
     }
 
     pub(crate) fn id(&self) -> NodeId {
-        NodeId::of(&self.name)
+        NodeId::from_name(&self.name)
     }
 
     pub(crate) fn is_alive(&self) -> bool {
@@ -201,10 +201,10 @@ impl Node {
                 .expect("each block is read once");
         let mut cores = Vec::new();
         for (id, spares) in (0..).map(CoreId).zip(of_core) {
-            let mine = |key: &Key| self.cores.of(env.ring().partition(key)) == id;
+            let mine = |key: &Key| self.cores.core_of(env.ring().partition(key)) == id;
             let replaced = std::mem::take(&mut operations.by_core[id.index()]);
             let hints = found.hints.iter().filter(|(key, _)| mine(key)).cloned().collect();
-            let part = found.trees.part(|partition| self.cores.of(partition) == id);
+            let part = found.trees.part(|partition| self.cores.core_of(partition) == id);
             let shard = self.shard(id, replaced, hints, env);
             let log = LogId { start: self.starts, core: id };
             let config = env.config.store.engine_config(log, env.ring(), env.random.bits());
@@ -216,7 +216,7 @@ impl Node {
         if let Some(partition) = self.store.wrong_tree
             && (!self.has_other_owners() || env.random.per_mille(500))
         {
-            let place = Place { node: at, pid, core: self.cores.of(partition) };
+            let place = Place { node: at, pid, core: self.cores.core_of(partition) };
             let wait = env.random.time(Duration::from_millis(100), Duration::from_secs(2));
             env.after(wait, Event::Core(place, CoreEvent::Scrubbed(partition)));
         }
@@ -238,7 +238,7 @@ impl Node {
             replaced,
             operations_max: OPERATIONS_MAX,
             hints,
-            missing: self.store.missing.iter().copied().filter(|missing| self.cores.of(*missing) == id).collect(),
+            missing: self.store.missing.iter().copied().filter(|missing| self.cores.core_of(*missing) == id).collect(),
             seed: env.random.bits(),
             background_rate: env.config.background_rate,
             anti_entropy_interval: env.config.anti_entropy_interval,
@@ -489,7 +489,7 @@ impl Node {
     /// The root of a partition's Merkle tree, and its sums.
     pub(crate) fn sum(&self, partition: Partition) -> PartitionSummary {
         let process = self.process.as_ref().expect("the node runs");
-        let core = &process.cores[self.cores.of(partition).index()];
+        let core = &process.cores[self.cores.core_of(partition).index()];
         match core.engine.survey(&Survey::Sums([partition].into())) {
             Surveyed::Sums(sums) => sums[0],
             Surveyed::Leaves(_) => unreachable!("sums were asked for"),

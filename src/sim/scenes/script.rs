@@ -197,11 +197,11 @@ impl Script {
             Causality::Blind
         };
         let request = match words[0] {
-            "get" => Request::Get(Get { key, terms, after: None }),
-            "delete" => Request::Delete(Delete { key, causality, operation, terms }),
+            "get" => Request::Get(Get { key, options: terms, after: None }),
+            "delete" => Request::Delete(Delete { key, mode: causality, operation, options: terms }),
             _ => {
                 let value = Value::new(words[2].as_bytes().to_vec()).expect("a short value");
-                Request::Put(Put { key, value, causality, operation, terms })
+                Request::Put(Put { key, value, mode: causality, operation, options: terms })
             }
         };
         self.wait(|world| world.cluster.env.serves(node));
@@ -370,7 +370,7 @@ fn terms(words: &[&str]) -> Terms {
         quorum: u8::try_from(number("q=")).expect("a quorum"),
         strict: words.contains(&"strict"),
         retry: words.contains(&"retry"),
-        deadline_ms: number("ms="),
+        timeout_ms: number("ms="),
         expiry: words
             .iter()
             .find_map(|word| word.strip_prefix("ttl="))

@@ -80,7 +80,7 @@ impl Transcript {
 
     /// Gives a node or a client its name in the scene.
     pub(super) fn call(&mut self, traced: String, name: &str) {
-        self.names.insert(NodeId::of(&traced).to_string(), name.to_owned());
+        self.names.insert(NodeId::from_name(&traced).to_string(), name.to_owned());
         self.names.insert(traced, name.to_owned());
     }
 

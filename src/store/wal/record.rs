@@ -34,7 +34,7 @@ use sloop_protocol::codec::sets;
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Append, Change, Hint};
 use sloop_protocol::merkle::{Content, LeafDelta};
-use sloop_wire::limits::KEY_BYTES_MAX;
+use sloop_wire::limits::MAX_KEY_BYTES;
 use sloop_wire::reader::{put_bytes16, put_varint};
 use sloop_wire::types::{CoreId, Key, NodeId, WallTime};
 use sloop_wire::{Reader, WireError};
@@ -178,7 +178,7 @@ impl Frame {
     pub fn decode(&self) -> Result<Record, WireError> {
         // A large value keeps its segment in memory. The segment stays there anyway until all of it is flushed.
         let mut reader = Reader::shared(&self.payload);
-        let key = Key::new(reader.bytes16("key", KEY_BYTES_MAX)?)?;
+        let key = Key::new(reader.bytes16("key", MAX_KEY_BYTES)?)?;
         let record = match self.kind {
             WHOLE | SET => get_set(&mut reader, key, self.kind == WHOLE)?,
             HINT => {
@@ -189,10 +189,10 @@ impl Frame {
             DROP => Record::Drop { key, shift: get_leaf_delta(&mut reader)? },
             REPLACED => Record::Replaced { key, replaced: sets::get_replacements(&mut reader)? },
             kind => {
-                return Err(WireError::Unknown { what: "record kind", tag: kind.into() });
+                return Err(WireError::UnknownTag { what: "record kind", tag: kind.into() });
             }
         };
-        reader.end()?;
+        reader.finish()?;
         Ok(record)
     }
 }
@@ -208,7 +208,7 @@ fn get_leaf_delta(from: &mut Reader) -> Result<LeafDelta, WireError> {
     let head = from.u8("contents of a leaf delta")?;
     let (before, after, length) = (content(head & 3), content(head >> 2 & 3), usize::from(head >> 4));
     if 8 < length {
-        return Err(WireError::Unknown { what: "length of a leaf delta", tag: length as u64 });
+        return Err(WireError::UnknownTag { what: "length of a leaf delta", tag: length as u64 });
     }
     let mut bytes = 0;
     for at in 0..length {
@@ -451,7 +451,7 @@ mod tests {
         }
         for head in [0x90, 0xf0] {
             let foreign = [&[0; 8][..], &[head], &[0; 16]].concat();
-            assert!(matches!(get_leaf_delta(&mut Reader::new(&foreign)), Err(WireError::Unknown { .. })), "{head}");
+            assert!(matches!(get_leaf_delta(&mut Reader::new(&foreign)), Err(WireError::UnknownTag { .. })), "{head}");
         }
     }
 

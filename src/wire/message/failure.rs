@@ -37,12 +37,12 @@ pub enum Failure {
     OperationReused,
     /// The R or W of the request is larger than N: the key has fewer copies. Nothing was written.
     #[error("the request needs a quorum of {asked}, but the key has only {copies} copies")]
-    QuorumImpossible { asked: u8, copies: u8 },
+    QuorumImpossible { requested: u8, replication_factor: u8 },
     /// The guard of a conditional write does not hold. This request wrote nothing. If it was a retry, an earlier try
     /// may still become visible. `context` is that of the key as it is now, without its values; empty if the reply to a
     /// batch has no room for it.
-    #[error("{}", guard_text(*guard, *is_retry))]
-    GuardRefused { guard: Guard, is_retry: bool, context: Bytes },
+    #[error("{}", precondition_message(*precondition, *is_retry))]
+    GuardRefused { precondition: Guard, is_retry: bool, context: Bytes },
     /// Fewer than R owners responded, so the guard of a conditional write could not be checked. Nothing was written.
     #[error("nothing was written: the guard needs the answers of {needed} owners, and {got} responded")]
     GuardUnchecked { needed: u8, got: u8 },
@@ -72,14 +72,14 @@ pub enum Failure {
     TooLate { waited_ms: u32 },
     /// The owners that responded do not prove that the data is as fresh as the read asks for. `proven_ms` is `None` if
     /// they prove nothing.
-    #[error("{}", too_stale(*accepted_ms, *proven_ms))]
-    TooStale { accepted_ms: u32, proven_ms: Option<u32> },
+    #[error("{}", too_stale_message(*max_staleness_ms, *staleness_ms))]
+    TooStale { max_staleness_ms: u32, staleness_ms: Option<u32> },
     /// The owners that responded lack something that the context of the read has seen, and not all owners responded.
     #[error(
         "{responded} of {copies} owners responded, and they lack data that the context of this read has seen: retry \
          when all owners respond"
     )]
-    BehindContext { responded: u8, copies: u8 },
+    BehindContext { responded: u8, replicas: u8 },
     /// The node is stopping. Nothing was written.
     #[error("the node is stopping: connect to another node, or retry in a moment")]
     Stopping,
@@ -109,7 +109,7 @@ impl Failure {
     }
 
     /// Whether this node wrote nothing, but another node may accept the same write.
-    pub fn is_of_one_node(&self) -> bool {
+    pub fn is_node_local(&self) -> bool {
         matches!(
             self,
             Failure::Overloaded { .. }
@@ -138,7 +138,7 @@ impl Failure {
     }
 }
 
-fn too_stale(accepted_ms: u32, proven_ms: Option<u32>) -> String {
+fn too_stale_message(accepted_ms: u32, proven_ms: Option<u32>) -> String {
     let proven = match proven_ms {
         Some(proven_ms) => format!("can be {proven_ms} ms old"),
         None => "can be of any age".to_owned(),
@@ -147,7 +147,7 @@ fn too_stale(accepted_ms: u32, proven_ms: Option<u32>) -> String {
 }
 
 /// What a refused guard says.
-fn guard_text(guard: Guard, is_retry: bool) -> String {
+fn precondition_message(guard: Guard, is_retry: bool) -> String {
     let (reason, advice) = match guard {
         Guard::Absent => ("the key has a value", ""),
         Guard::Unchanged => ("the key has changed since it was read", ": read it again, and decide anew"),
@@ -163,7 +163,7 @@ fn guard_text(guard: Guard, is_retry: bool) -> String {
 pub enum ContextError {
     /// The bytes are no context, or were changed.
     #[error("the context is damaged or forged ({bytes} bytes): pass it on exactly as a reply gave it")]
-    Damaged {
+    Corrupt {
         /// Length of the token in bytes.
         bytes: usize,
     },
@@ -175,10 +175,10 @@ pub enum ContextError {
     },
     /// The context comes from another cluster.
     #[error("the context comes from another cluster, or from before a restore into a new one: read the key again")]
-    OtherCluster,
+    WrongCluster,
     /// The context belongs to another key. A write with it could replace versions that the writer has not seen.
     #[error("the context belongs to another key: read this key and use that context")]
-    OtherKey,
+    WrongKey,
 }
 
 /// The write of a client would exceed a limit of its set. No version was created. The client should read the key, and
@@ -190,7 +190,7 @@ pub enum SetLimit {
     Siblings {
         /// Siblings after the write.
         siblings: usize,
-        /// [`SIBLINGS_MAX`](crate::limits::SIBLINGS_MAX).
+        /// [`MAX_SIBLINGS`](crate::limits::SIBLINGS_MAX).
         max: usize,
     },
     /// The set would have too many bytes.
@@ -198,7 +198,7 @@ pub enum SetLimit {
     Bytes {
         /// Bytes after the write.
         bytes: usize,
-        /// [`SET_BYTES_MAX`](crate::limits::SET_BYTES_MAX).
+        /// [`MAX_VERSION_SET_BYTES`](crate::limits::SET_BYTES_MAX).
         max: usize,
     },
     /// The history of the set would have too many ranges.
@@ -206,7 +206,7 @@ pub enum SetLimit {
     Clock {
         /// Ranges after the write.
         entries: usize,
-        /// [`CLOCK_ENTRIES_MAX`](crate::limits::CLOCK_ENTRIES_MAX).
+        /// [`MAX_CLOCK_ENTRIES`](crate::limits::CLOCK_ENTRIES_MAX).
         max: usize,
     },
 }

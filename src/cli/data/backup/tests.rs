@@ -16,8 +16,12 @@ fn entry(key: &str, value: &'static str) -> Entry {
         written_at: WallTime(7),
         expires_at: None,
     };
-    let found =
-        Found { siblings: vec![sibling], context: bytes::Bytes::new(), level: Level::default(), owners: vec![] };
+    let found = Found {
+        siblings: vec![sibling],
+        context: bytes::Bytes::new(),
+        quorum: Level::default(),
+        replica_names: vec![],
+    };
     Entry::new(Key::new(key).unwrap(), found)
 }
 

@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sloop_wire::answer::decode_answer;
-use sloop_wire::frame::{ANSWER_BYTES_MAX, next_frame};
+use sloop_wire::answer::decode_response;
+use sloop_wire::frame::{MAX_RESPONSE_FRAME_BYTES, next_frame};
 use sloop_wire::handshake::decode_handshake_reply;
 use sloop_wire::message::{
     Answer, Call, Causality, ContextError, Delete, Expiry, Failure, Get, Keys, Outcome, Put, Reply, Request, Terms,
@@ -13,7 +13,7 @@ use sloop_wire::message::{
 };
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, OperationId, Value, WallTime};
-use sloop_wire::{CallId, encode_call};
+use sloop_wire::{CallId, encode_request};
 
 use crate::harness::{Home, LIMIT, Node, eventually};
 
@@ -46,10 +46,10 @@ impl RawClient {
 
     fn call(&mut self, call: &Call) -> Answer {
         let mut frame = BytesMut::new();
-        encode_call(&mut frame, CallId(1), call).unwrap();
+        encode_request(&mut frame, CallId(1), call).unwrap();
         self.socket.write_all(&frame).unwrap();
         loop {
-            match next_frame(&mut self.received, ANSWER_BYTES_MAX, decode_answer).unwrap() {
+            match next_frame(&mut self.received, MAX_RESPONSE_FRAME_BYTES, decode_response).unwrap() {
                 Some(answer) => return answer.unwrap(),
                 None => self.receive(),
             }
@@ -57,15 +57,15 @@ impl RawClient {
     }
 
     fn request(&mut self, request: Request) -> Outcome {
-        match self.call(&Call::One(request)) {
-            Answer::One(outcome) => outcome,
+        match self.call(&Call::Single(request)) {
+            Answer::Single(outcome) => outcome,
             other => panic!("unexpected response: {other:?}"),
         }
     }
 
     fn write(&mut self, request: Request) -> Written {
         match self.request(request) {
-            Ok(Reply::Written(written)) => written,
+            Ok(Reply::Write(written)) => written,
             other => panic!("the write failed: {other:?}"),
         }
     }
@@ -76,11 +76,17 @@ fn key(name: &str) -> Key {
 }
 
 fn get(name: &str, after: Option<Bytes>, terms: Terms) -> Request {
-    Request::Get(Get { key: key(name), terms, after })
+    Request::Get(Get { key: key(name), options: terms, after })
 }
 
 fn put(name: &str, value: &'static str, causality: Causality, terms: Terms) -> Request {
-    Request::Put(Put { key: key(name), value: Value::new(value).unwrap(), causality, operation: None, terms })
+    Request::Put(Put {
+        key: key(name),
+        value: Value::new(value).unwrap(),
+        mode: causality,
+        operation: None,
+        options: terms,
+    })
 }
 
 fn plain_put(name: &str, value: &'static str) -> Request {
@@ -88,11 +94,11 @@ fn plain_put(name: &str, value: &'static str) -> Request {
 }
 
 fn delete(name: &str, causality: Causality, terms: Terms) -> Request {
-    Request::Delete(Delete { key: key(name), causality, operation: None, terms })
+    Request::Delete(Delete { key: key(name), mode: causality, operation: None, options: terms })
 }
 
 fn keys(limit: u16, terms: Terms) -> Request {
-    Request::Keys(Keys { partition: Partition(0), prefix: Bytes::new(), after: None, limit, terms })
+    Request::ListKeys(Keys { partition: Partition(0), prefix: Bytes::new(), after: None, limit, options: terms })
 }
 
 fn expiring(expiry: Expiry) -> Terms {
@@ -118,13 +124,13 @@ fn every_request_rejects_an_invented_history() {
     let node = home.start();
     let mut client = RawClient::connect(&node);
     let forged = forge(&client.write(plain_put("k", "old")).context, 4_095);
-    let rejected = Err(Failure::Context(ContextError::Damaged { bytes: forged.len() }));
+    let rejected = Err(Failure::Context(ContextError::Corrupt { bytes: forged.len() }));
 
     let terms = Terms::default();
     for causality in [Causality::Context(forged.clone()), Causality::Unchanged(forged.clone())] {
         let put = put("k", "new", causality.clone(), terms);
         assert_eq!(client.request(put.clone()), rejected);
-        assert_eq!(client.call(&Call::Many(vec![put])), Answer::Many(vec![rejected.clone()]));
+        assert_eq!(client.call(&Call::Batch(vec![put])), Answer::Batch(vec![rejected.clone()]));
         assert_eq!(client.request(delete("k", causality, terms)), rejected);
     }
     assert_eq!(client.request(get("k", Some(forged), terms)), rejected);
@@ -150,7 +156,7 @@ fn a_context_outlives_a_crash_and_a_new_secret_but_not_its_cluster() {
     assert_eq!(node.values("k"), ["new"]);
 
     let other = other_home.start_with(&secret);
-    assert_eq!(RawClient::connect(&other).request(replace), Err(Failure::Context(ContextError::OtherCluster)));
+    assert_eq!(RawClient::connect(&other).request(replace), Err(Failure::Context(ContextError::WrongCluster)));
 }
 
 #[test]
@@ -160,7 +166,7 @@ fn options_that_do_not_fit_a_request_are_rejected() {
     node.put("k", "old");
     let mut client = RawClient::connect(&node);
     let none = Terms::default();
-    let (stale, names) = (Terms { stale_ms: Some(100), ..none }, Terms { names: true, ..none });
+    let (stale, names) = (Terms { max_staleness_ms: Some(100), ..none }, Terms { replica_names: true, ..none });
     let (ttl, until) = (expiring(Expiry::After(60_000)), expiring(Expiry::At(WallTime(4_000_000_000_000))));
 
     let mut requests = vec![keys(0, none), keys(1_001, none)];
@@ -190,8 +196,8 @@ fn an_invalid_request_rejects_its_whole_batch() {
         [Expiry::After(999), Expiry::After(u64::MAX), Expiry::At(WallTime(1)), Expiry::At(WallTime(u64::MAX))];
     let puts = expiries.map(|expiry| put("b", "2", Causality::Blind, expiring(expiry)));
     for invalid in puts.into_iter().chain([get("b", None, expiring(Expiry::After(60_000)))]) {
-        let answer = client.call(&Call::Many(vec![plain_put("a", "1"), invalid]));
-        assert!(matches!(answer, Answer::One(Err(_))), "{answer:?}");
+        let answer = client.call(&Call::Batch(vec![plain_put("a", "1"), invalid]));
+        assert!(matches!(answer, Answer::Single(Err(_))), "{answer:?}");
     }
     assert_eq!(node.get("/kv/a").status, 404);
 }
@@ -218,8 +224,8 @@ fn a_put_that_has_already_expired_is_rejected_unless_it_is_a_duplicate() {
     let first = client.write(request.clone());
     eventually("the value expires", || node.get("/kv/k").status == 404);
     let duplicate = client.write(request.clone());
-    assert_eq!((duplicate.remembered, duplicate.dot), (true, first.dot));
-    request.terms_mut().unwrap().retry = true;
-    let answer = client.call(&Call::Many(vec![request]));
-    assert!(matches!(&answer, Answer::Many(outcomes) if outcomes[0].is_ok()), "{answer:?}");
+    assert_eq!((duplicate.deduplicated, duplicate.dot), (true, first.dot));
+    request.options_mut().unwrap().retry = true;
+    let answer = client.call(&Call::Batch(vec![request]));
+    assert!(matches!(&answer, Answer::Batch(outcomes) if outcomes[0].is_ok()), "{answer:?}");
 }

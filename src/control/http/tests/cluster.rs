@@ -10,7 +10,7 @@ use sloop_wire::types::{Key, NodeId};
 use super::*;
 
 fn member(name: &str, http: SocketAddr, liveness: Liveness) -> Member {
-    let (node, name, cores) = (NodeId::of(name), name.into(), Cores { count: 3, salt: 4 });
+    let (node, name, cores) = (NodeId::from_name(name), name.into(), Cores { count: 3, salt: 4 });
     let address = ([127, 0, 0, 1], 7_600).into();
     Member { node, name, incarnation: 1, is_removed: false, address, http, cores, liveness }
 }
@@ -22,7 +22,14 @@ fn view(mut members: Vec<Member>) -> Arc<View> {
     let founding = Layout::founding(16, Wanted::default(), row(&members[0]));
     let layout = Arc::new(founding.next(rows, Wanted::default()));
     members.sort_unstable_by_key(|member| member.node);
-    Arc::new(View { me: NodeId::of("node-a"), epoch: 1, layout, change: None, members, clock: ClusterClock::default() })
+    Arc::new(View {
+        me: NodeId::from_name("node-a"),
+        epoch: 1,
+        layout,
+        change: None,
+        members,
+        clock: ClusterClock::default(),
+    })
 }
 
 fn node_with(view: Arc<View>, token: Option<&'static str>) -> Node {
@@ -119,7 +126,7 @@ async fn the_ring_tells_where_a_key_lives() {
     assert_eq!(names("owners"), view.layout.owners(partition).map(named).collect::<Vec<_>>());
     assert_eq!(names("fallbacks"), view.fallbacks(partition).into_iter().map(named).collect::<Vec<_>>());
     assert_eq!((names("owners").len(), names("fallbacks").len()), (3, 1));
-    assert_eq!(response["owners"][0]["core"], json!(Cores { count: 3, salt: 4 }.of(partition).0));
+    assert_eq!(response["owners"][0]["core"], json!(Cores { count: 3, salt: 4 }.core_of(partition).0));
 
     for same in ["/admin/ring/cart%2F17", "/admin/ring/?hex=636172742f3137"] {
         assert_eq!(site.get(same).await.json(), response, "{same}");

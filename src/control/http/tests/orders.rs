@@ -8,14 +8,14 @@ use sloop_wire::types::NodeId;
 use super::*;
 
 fn id() -> NodeId {
-    NodeId::of("node-a")
+    NodeId::from_name("node-a")
 }
 
 /// A plan with one of each change.
 pub(super) fn plan() -> Plan {
-    let staged = |name: &str, what| Staged { node: NodeId::of(name), name: name.into(), what };
+    let staged = |name: &str, what| Staged { node: NodeId::from_name(name), name: name.into(), what };
     let load = |name: &str, before, after, gains| {
-        let node = NodeId::of(name);
+        let node = NodeId::from_name(name);
         PlannedLoad { node, name: name.into(), before, after, gains }
     };
     Plan {

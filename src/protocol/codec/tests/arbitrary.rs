@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use sloop_wire::call::PAGE_LIMIT_MAX;
+use sloop_wire::call::MAX_PAGE_LIMIT;
 use sloop_wire::handshake::{Features, Handshake, HandshakeReply, Kind, Limits, Token, Versions, Welcome};
-use sloop_wire::limits::PARTITIONS_MAX;
+use sloop_wire::limits::MAX_PARTITIONS;
 use sloop_wire::message::{
     Answer, Call, Causality, ContextError, Copies, Copy, Delete, Expiry, Failure, Found, Get, Guard, Keys, Level,
     NodeInfo, Outcome, Page, Put, Reply, Request, RingMap, RingNode, Sent, SetLimit, Sibling, Terms, Written,
@@ -111,7 +111,7 @@ pub(super) fn set() -> BoxedStrategy<VersionSet> {
 }
 
 pub(super) fn handshake() -> BoxedStrategy<Handshake> {
-    let kind = prop_oneof![Just(Kind::Client), Just(Kind::Peer), Just(Kind::Members), Just(Kind::Gossip)];
+    let kind = prop_oneof![Just(Kind::Client), Just(Kind::Peer), Just(Kind::Membership), Just(Kind::Gossip)];
     let core = prop::option::of((0..u16::MAX).prop_map(CoreId));
     (any::<(u16, u16, u64)>(), kind, core, bytes(0..=256))
         .prop_map(|((min, max, features), kind, core, token)| Handshake {
@@ -135,7 +135,7 @@ pub(super) fn handshake_reply() -> BoxedStrategy<HandshakeReply> {
             cores,
             salt,
             partitions,
-            limits: Limits { request_bytes: limits.0, answer_bytes: limits.1, in_flight: limits.2 },
+            limits: Limits { request_bytes: limits.0, response_bytes: limits.1, in_flight: limits.2 },
             node,
         },
     );
@@ -150,11 +150,11 @@ fn terms() -> BoxedStrategy<Terms> {
             quorum,
             strict,
             retry,
-            deadline_ms,
-            stale_ms,
-            sent: sent.map(|(at_ms, begin_ms)| Sent { at_ms, begin_ms }),
+            timeout_ms: deadline_ms,
+            max_staleness_ms: stale_ms,
+            send_time: sent.map(|(at_ms, begin_ms)| Sent { sent_at_ms: at_ms, max_delay_ms: begin_ms }),
             expiry,
-            names,
+            replica_names: names,
         })
         .boxed()
 }
@@ -172,46 +172,48 @@ fn causality() -> BoxedStrategy<Causality> {
 
 fn get() -> BoxedStrategy<Request> {
     (key(), terms(), prop::option::of(bytes(0..90)))
-        .prop_map(|(key, terms, after)| Request::Get(Get { key, terms, after }))
+        .prop_map(|(key, terms, after)| Request::Get(Get { key, options: terms, after }))
         .boxed()
 }
 
 fn put() -> BoxedStrategy<Request> {
     (key(), value(), causality(), prop::option::of(operation_id()), terms())
         .prop_map(|(key, value, causality, operation, terms)| {
-            Request::Put(Put { key, value, causality, operation, terms })
+            Request::Put(Put { key, value, mode: causality, operation, options: terms })
         })
         .boxed()
 }
 
 fn delete() -> BoxedStrategy<Request> {
     (key(), causality(), prop::option::of(operation_id()), terms())
-        .prop_map(|(key, causality, operation, terms)| Request::Delete(Delete { key, causality, operation, terms }))
+        .prop_map(|(key, causality, operation, terms)| {
+            Request::Delete(Delete { key, mode: causality, operation, options: terms })
+        })
         .boxed()
 }
 
 fn keys() -> BoxedStrategy<Request> {
     (list(), terms())
         .prop_map(|(List { partition, prefix, after, limit }, terms)| {
-            Request::Keys(Keys { partition, prefix, after, limit, terms })
+            Request::ListKeys(Keys { partition, prefix, after, limit, options: terms })
         })
         .boxed()
 }
 
 fn list() -> BoxedStrategy<List> {
-    (partition(), bytes(0..20), prop::option::of(key()), 1..=PAGE_LIMIT_MAX)
+    (partition(), bytes(0..20), prop::option::of(key()), 1..=MAX_PAGE_LIMIT)
         .prop_map(|(partition, prefix, after, limit)| List { partition, prefix, after, limit })
         .boxed()
 }
 
 pub(super) fn call() -> BoxedStrategy<Call> {
     prop_oneof![
-        get().prop_map(Call::One),
-        put().prop_map(Call::One),
-        delete().prop_map(Call::One),
-        key().prop_map(Request::Siblings).prop_map(Call::One),
-        keys().prop_map(Call::One),
-        prop::collection::vec(prop_oneof![get(), put()], 0..5).prop_map(Call::Many),
+        get().prop_map(Call::Single),
+        put().prop_map(Call::Single),
+        delete().prop_map(Call::Single),
+        key().prop_map(Request::Siblings).prop_map(Call::Single),
+        keys().prop_map(Call::Single),
+        prop::collection::vec(prop_oneof![get(), put()], 0..5).prop_map(Call::Batch),
         Just(Call::Ping),
         Just(Call::Info),
         any::<(u64, u64)>().prop_map(|(number, hash)| Call::Ring { known: LayoutStamp { number, hash } }),
@@ -224,13 +226,13 @@ fn level() -> BoxedStrategy<Level> {
     fields
         .prop_map(|([n, quorum, owners, fallbacks], [hedged, reduced, unseen, saturated], stale_ms)| Level {
             n,
-            quorum,
-            owners,
+            required: quorum,
+            replicas: owners,
             fallbacks,
             hedged,
-            reduced,
-            stale_ms: stale_ms.filter(|stale_ms| *stale_ms != u32::MAX),
-            unseen,
+            degraded: reduced,
+            staleness_ms: stale_ms.filter(|stale_ms| *stale_ms != u32::MAX),
+            behind_context: unseen,
             saturated,
         })
         .boxed()
@@ -240,7 +242,9 @@ fn found() -> BoxedStrategy<Reply> {
     let sibling = (dot(), value(), wall_time(), expires_at())
         .prop_map(|(dot, value, written_at, expires_at)| Sibling { dot, value, written_at, expires_at });
     (prop::collection::vec(sibling, 0..4), bytes(0..90), level(), prop::collection::vec("[a-z]{0,9}", 0..4))
-        .prop_map(|(siblings, context, level, owners)| Reply::Found(Found { siblings, context, level, owners }))
+        .prop_map(|(siblings, context, level, owners)| {
+            Reply::Read(Found { siblings, context, quorum: level, replica_names: owners })
+        })
         .boxed()
 }
 
@@ -248,7 +252,16 @@ fn written() -> BoxedStrategy<Reply> {
     (dot(), bytes(0..90), dots(), wall_time(), expires_at(), any::<(bool, bool)>(), level())
         .prop_map(|(dot, context, mut superseded, written_at, expires_at, (remembered, incomplete), level)| {
             superseded.retain(|dot| *dot != Dot::NONE);
-            Reply::Written(Written { dot, context, superseded, written_at, expires_at, remembered, incomplete, level })
+            Reply::Write(Written {
+                dot,
+                context,
+                superseded,
+                written_at,
+                expires_at,
+                deduplicated: remembered,
+                incomplete,
+                quorum: level,
+            })
         })
         .boxed()
 }
@@ -266,13 +279,13 @@ fn copies() -> BoxedStrategy<Reply> {
         },
     );
     (prop::collection::vec(copy, 0..4), bytes(0..90))
-        .prop_map(|(copies, context)| Reply::Siblings(Copies { copies, context }))
+        .prop_map(|(copies, context)| Reply::Siblings(Copies { versions: copies, context }))
         .boxed()
 }
 
 fn page() -> BoxedStrategy<Reply> {
     (prop::collection::vec(key(), 0..5), prop::option::of(key()), level())
-        .prop_map(|(keys, next, level)| Reply::Keys(Page { keys, next, level }))
+        .prop_map(|(keys, next, level)| Reply::Keys(Page { keys, next, quorum: level }))
         .boxed()
 }
 
@@ -299,11 +312,11 @@ fn info() -> BoxedStrategy<NodeInfo> {
 fn ring_map() -> BoxedStrategy<RingMap> {
     let node = ("[a-zü]{0,20}", any::<(std::net::SocketAddr, u64, bool)>(), 1..=u16::MAX).prop_map(
         |(name, (address, salt, is_up), count)| RingNode {
-            node: NodeId::of(&name),
+            id: NodeId::from_name(&name),
             name,
             // Flow and scope of an address have a meaning only on one machine.
             address: std::net::SocketAddr::new(address.ip(), address.port()),
-            cores: Cores { count, salt },
+            shard_map: Cores { count, salt },
             is_up,
         },
     );
@@ -313,17 +326,23 @@ fn ring_map() -> BoxedStrategy<RingMap> {
             let (partitions, copies) = (1_u16 << partitions, chance % nodes.len() + 1);
             let owner = |at: usize| (at.wrapping_mul(chance | 1) % nodes.len()) as u16;
             let owners = (!is_known).then(|| (0..usize::from(partitions) * copies).map(owner).collect());
-            RingMap { stamp: LayoutStamp { number, hash }, partitions, copies: copies as u8, nodes, owners }
+            RingMap {
+                layout_id: LayoutStamp { number, hash },
+                partitions,
+                replication_factor: copies as u8,
+                nodes,
+                replicas: owners,
+            }
         })
         .boxed()
 }
 
 pub(super) fn answer() -> BoxedStrategy<Answer> {
     prop_oneof![
-        outcome().prop_map(Answer::One),
-        copies().prop_map(Ok).prop_map(Answer::One),
-        page().prop_map(Ok).prop_map(Answer::One),
-        prop::collection::vec(outcome(), 0..5).prop_map(Answer::Many),
+        outcome().prop_map(Answer::Single),
+        copies().prop_map(Ok).prop_map(Answer::Single),
+        page().prop_map(Ok).prop_map(Answer::Single),
+        prop::collection::vec(outcome(), 0..5).prop_map(Answer::Batch),
         Just(Answer::Pong),
         info().prop_map(Answer::Info),
         ring_map().prop_map(Answer::Ring),
@@ -340,10 +359,10 @@ pub(super) fn failure() -> BoxedStrategy<Failure> {
     prop_oneof![
         ".{0,40}".prop_map(|reason| Failure::Malformed { reason }),
         prop_oneof![length("key", 1), length("value", 0), length("operation id", 1)],
-        (0..1_000_000_usize).prop_map(|bytes| ContextError::Damaged { bytes }.into()),
+        (0..1_000_000_usize).prop_map(|bytes| ContextError::Corrupt { bytes }.into()),
         any::<u8>().prop_map(|format| ContextError::Format { format }.into()),
-        Just(ContextError::OtherCluster.into()),
-        Just(ContextError::OtherKey.into()),
+        Just(ContextError::WrongCluster.into()),
+        Just(ContextError::WrongKey.into()),
         sizes().prop_map(|(siblings, max)| SetLimit::Siblings { siblings, max }.into()),
         sizes().prop_map(|(bytes, max)| SetLimit::Bytes { bytes, max }.into()),
         sizes().prop_map(|(entries, max)| SetLimit::Clock { entries, max }.into()),
@@ -355,7 +374,7 @@ pub(super) fn failure() -> BoxedStrategy<Failure> {
 fn guard_refused() -> BoxedStrategy<Failure> {
     let guard = prop_oneof![Just(Guard::Absent), Just(Guard::Unchanged)];
     (guard, any::<bool>(), bytes(0..90))
-        .prop_map(|(guard, is_retry, context)| Failure::GuardRefused { guard, is_retry, context })
+        .prop_map(|(guard, is_retry, context)| Failure::GuardRefused { precondition: guard, is_retry, context })
         .boxed()
 }
 
@@ -365,17 +384,17 @@ fn plain_failure() -> BoxedStrategy<Failure> {
         Just(Failure::ReservedKey),
         (wall_time(), wall_time()).prop_map(|(expires_at, now)| Failure::AlreadyExpired { expires_at, now }),
         Just(Failure::OperationReused),
-        any::<(u8, u8)>().prop_map(|(asked, copies)| Failure::QuorumImpossible { asked, copies }),
+        any::<(u8, u8)>().prop_map(|(asked, copies)| Failure::QuorumImpossible { requested, replication_factor }),
         guard_refused(),
         any::<(u8, u8)>().prop_map(|(needed, got)| Failure::GuardUnchecked { needed, got }),
         any::<(u8, u8)>().prop_map(|(needed, got)| Failure::QuorumNotMet { needed, got }),
         any::<u32>().prop_map(|retry_after_ms| Failure::Overloaded { retry_after_ms }),
         any::<u32>().prop_map(|waited_ms| Failure::TooLate { waited_ms }),
         any::<(u32, Option<u32>)>().prop_map(|(accepted_ms, proven_ms)| Failure::TooStale {
-            accepted_ms,
-            proven_ms: proven_ms.filter(|proven_ms| *proven_ms != u32::MAX),
+            max_staleness_ms,
+            staleness_ms: proven_ms.filter(|proven_ms| *proven_ms != u32::MAX),
         }),
-        any::<(u8, u8)>().prop_map(|(responded, copies)| Failure::BehindContext { responded, copies }),
+        any::<(u8, u8)>().prop_map(|(responded, copies)| Failure::BehindContext { responded, replicas }),
         Just(Failure::DiskFull),
         any::<u16>().prop_map(|core| Failure::WritesStopped { core: CoreId(core) }),
         ".{0,40}".prop_map(|reason| Failure::Unreadable { reason }),
@@ -399,7 +418,7 @@ fn stands_for() -> BoxedStrategy<Option<NodeId>> {
 }
 
 fn partition() -> BoxedStrategy<Partition> {
-    (0..PARTITIONS_MAX).prop_map(Partition).boxed()
+    (0..MAX_PARTITIONS).prop_map(Partition).boxed()
 }
 
 fn bits() -> BoxedStrategy<Vec<bool>> {

@@ -7,7 +7,7 @@ use core::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use sloop_wire::handshake::{Features, HandshakeReply, Kind, Limits, Token, VERSIONS, Welcome};
+use sloop_wire::handshake::{Features, HandshakeReply, Kind, Limits, SUPPORTED_VERSIONS, Token, Welcome};
 use sloop_wire::message::{
     ContextError, Copies, Copy, Delete, Expiry, Guard, Keys, NodeInfo, Page, RingMap, RingNode, Sent, SetLimit, Written,
 };
@@ -81,14 +81,14 @@ impl Sample {
 
     fn call(name: &str, call: Call) -> Sample {
         Sample::new(format!("call/{name}"), call_frame(&call), move |bytes| {
-            let decoded = next_frame(&mut BytesMut::from(bytes), CALL_BYTES_MAX, decode_call)?;
+            let decoded = next_frame(&mut BytesMut::from(bytes), MAX_REQUEST_FRAME_BYTES, decode_request)?;
             Ok(decoded.transpose()?.map(|decoded| decoded == call))
         })
     }
 
     fn answer(name: &str, answer: Answer) -> Sample {
         Sample::new(format!("answer/{name}"), answer_frame(&answer), move |bytes| {
-            let decoded = next_frame(&mut BytesMut::from(bytes), ANSWER_BYTES_MAX, decode_answer)?;
+            let decoded = next_frame(&mut BytesMut::from(bytes), MAX_RESPONSE_FRAME_BYTES, decode_response)?;
             Ok(decoded.transpose()?.map(|decoded| decoded == answer))
         })
     }
@@ -128,7 +128,7 @@ impl Sample {
         Sample::new(name, out, move |bytes| {
             let mut reader = Reader::new(&bytes);
             let decoded = get(&mut reader)?;
-            reader.end()?;
+            reader.finish()?;
             Ok(Some(decoded == part))
         })
     }
@@ -151,46 +151,52 @@ fn terms() -> Terms {
         quorum: 2,
         strict: true,
         retry: true,
-        deadline_ms: 1_500,
-        stale_ms: Some(250),
-        sent: None,
+        timeout_ms: 1_500,
+        max_staleness_ms: Some(250),
+        send_time: None,
         expiry: None,
-        names: false,
+        replica_names: false,
     }
 }
 
 fn ring_map(owners: Option<Vec<u16>>) -> RingMap {
     let node = |name: &str, address: SocketAddr, is_up| RingNode {
-        node: NodeId::of(name),
+        id: NodeId::from_name(name),
         name: name.to_owned(),
         address,
-        cores: Cores { count: 4, salt: 42 },
+        shard_map: Cores { count: 4, salt: 42 },
         is_up,
     };
     let nodes = vec![
         node("a", SocketAddr::new(Ipv4Addr::new(10, 0, 0, 1).into(), 7_600), true),
         node("b", SocketAddr::new(Ipv6Addr::LOCALHOST.into(), 7_610), false),
     ];
-    RingMap { stamp: LayoutStamp { number: 3, hash: 0x5eed }, partitions: 2, copies: 2, nodes, owners }
+    RingMap {
+        layout_id: LayoutStamp { number: 3, hash: 0x5eed },
+        partitions: 2,
+        replication_factor: 2,
+        nodes,
+        replicas: owners,
+    }
 }
 
 fn level() -> Level {
     Level {
         n: 3,
-        quorum: 2,
-        owners: 2,
+        required: 2,
+        replicas: 2,
         fallbacks: 1,
         hedged: true,
-        reduced: true,
-        stale_ms: Some(300),
-        unseen: false,
+        degraded: true,
+        staleness_ms: Some(300),
+        behind_context: false,
         saturated: false,
     }
 }
 
 pub(super) fn plain_handshake() -> Handshake {
     Handshake {
-        versions: VERSIONS,
+        versions: SUPPORTED_VERSIONS,
         features: Features::default(),
         kind: Kind::Client,
         core: None,
@@ -214,7 +220,7 @@ fn handshakes() -> Vec<Sample> {
         cores: 4,
         salt: 0x0102_0304_0506_0708,
         partitions: 1_024,
-        limits: Limits { request_bytes: 16_842_752, answer_bytes: 67_108_864, in_flight: 1_024 },
+        limits: Limits { request_bytes: 16_842_752, response_bytes: 67_108_864, in_flight: 1_024 },
         node: "node-a".to_owned(),
     };
     vec![
@@ -226,54 +232,63 @@ fn handshakes() -> Vec<Sample> {
 }
 
 fn calls() -> Vec<Sample> {
-    let get = Request::Get(Get { key: key("cart:17"), terms: terms(), after: None });
-    let sent = Some(Sent { at_ms: 70_000, begin_ms: 50 });
+    let get = Request::Get(Get { key: key("cart:17"), options: terms(), after: None });
+    let sent = Some(Sent { sent_at_ms: 70_000, max_delay_ms: 50 });
     let get_after = Request::Get(Get {
         key: key("cart:17"),
-        terms: Terms { sent, ..terms() },
+        options: Terms { send_time: sent, ..terms() },
         after: Some(Bytes::from_static(b"token")),
     });
-    let get_names =
-        Request::Get(Get { key: key("cart:17"), terms: Terms { names: true, ..Terms::default() }, after: None });
+    let get_names = Request::Get(Get {
+        key: key("cart:17"),
+        options: Terms { replica_names: true, ..Terms::default() },
+        after: None,
+    });
     let put = |causality, operation| {
         Request::Put(Put {
             key: key("cart:17"),
             value: text("two apples"),
-            causality,
+            mode: causality,
             operation,
-            terms: Terms::default(),
+            options: Terms::default(),
         })
     };
     let expiring = |expiry| {
         let mut request = put(Causality::Blind, None);
-        request.terms_mut().unwrap().expiry = Some(expiry);
+        request.options_mut().unwrap().expiry = Some(expiry);
         request
     };
     let delete = Request::Delete(Delete {
         key: key("cart:17"),
-        causality: Causality::Context(Bytes::from_static(b"token")),
+        mode: Causality::Context(Bytes::from_static(b"token")),
         operation: id(),
-        terms: Terms { stale_ms: None, ..terms() },
+        options: Terms { max_staleness_ms: None, ..terms() },
     });
     let keys = |after| {
         let (partition, prefix) = (Partition(484), Bytes::from_static(b"cart:"));
-        Request::Keys(Keys { partition, prefix, after, limit: 100, terms: Terms { stale_ms: None, ..terms() } })
+        Request::ListKeys(Keys {
+            partition,
+            prefix,
+            after,
+            limit: 100,
+            options: Terms { max_staleness_ms: None, ..terms() },
+        })
     };
     vec![
-        Sample::call("get", Call::One(get.clone())),
-        Sample::call("get-after", Call::One(get_after)),
-        Sample::call("get-names", Call::One(get_names)),
-        Sample::call("put-blind", Call::One(put(Causality::Blind, None))),
-        Sample::call("put-sibling", Call::One(put(Causality::Sibling, id()))),
-        Sample::call("put-if-unchanged", Call::One(put(Causality::Unchanged(Bytes::from_static(b"token")), None))),
-        Sample::call("put-if-absent", Call::One(put(Causality::Absent, None))),
-        Sample::call("put-ttl", Call::One(expiring(Expiry::After(1_800_000)))),
-        Sample::call("put-expiry", Call::One(expiring(Expiry::At(WallTime(1_728_001_800_000))))),
-        Sample::call("delete-context", Call::One(delete)),
-        Sample::call("siblings", Call::One(Request::Siblings(key("cart:17")))),
-        Sample::call("keys-first", Call::One(keys(None))),
-        Sample::call("keys-next", Call::One(keys(Some(key("cart:17"))))),
-        Sample::call("many", Call::Many(vec![get, put(Causality::Blind, None)])),
+        Sample::call("get", Call::Single(get.clone())),
+        Sample::call("get-after", Call::Single(get_after)),
+        Sample::call("get-names", Call::Single(get_names)),
+        Sample::call("put-blind", Call::Single(put(Causality::Blind, None))),
+        Sample::call("put-sibling", Call::Single(put(Causality::Sibling, id()))),
+        Sample::call("put-if-unchanged", Call::Single(put(Causality::Unchanged(Bytes::from_static(b"token")), None))),
+        Sample::call("put-if-absent", Call::Single(put(Causality::Absent, None))),
+        Sample::call("put-ttl", Call::Single(expiring(Expiry::After(1_800_000)))),
+        Sample::call("put-expiry", Call::Single(expiring(Expiry::At(WallTime(1_728_001_800_000))))),
+        Sample::call("delete-context", Call::Single(delete)),
+        Sample::call("siblings", Call::Single(Request::Siblings(key("cart:17")))),
+        Sample::call("keys-first", Call::Single(keys(None))),
+        Sample::call("keys-next", Call::Single(keys(Some(key("cart:17"))))),
+        Sample::call("many", Call::Batch(vec![get, put(Causality::Blind, None)])),
         Sample::call("ping", Call::Ping),
         Sample::call("info", Call::Info),
         Sample::call("ring", Call::Ring { known: LayoutStamp { number: 3, hash: 0x5eed } }),
@@ -282,7 +297,7 @@ fn calls() -> Vec<Sample> {
 
 fn answers() -> Vec<Sample> {
     let context = Bytes::from_static(b"token");
-    let found = Reply::Found(Found {
+    let found = Reply::Read(Found {
         siblings: vec![Sibling {
             dot: dot(0xa, 7),
             value: text("two apples"),
@@ -290,26 +305,26 @@ fn answers() -> Vec<Sample> {
             expires_at: Some(WallTime(1_728_001_800_000)),
         }],
         context: context.clone(),
-        level: level(),
-        owners: vec![],
+        quorum: level(),
+        replica_names: vec![],
     });
     let absent =
-        Reply::Found(Found { siblings: vec![], context: Bytes::new(), level: Level::default(), owners: vec![] });
-    let named = Reply::Found(Found {
+        Reply::Read(Found { siblings: vec![], context: Bytes::new(), quorum: Level::default(), replica_names: vec![] });
+    let named = Reply::Read(Found {
         siblings: vec![],
         context: Bytes::new(),
-        level: level(),
-        owners: ["node-a", "node-c"].map(str::to_owned).to_vec(),
+        quorum: level(),
+        replica_names: ["node-a", "node-c"].map(str::to_owned).to_vec(),
     });
-    let written = Reply::Written(Written {
+    let written = Reply::Write(Written {
         dot: dot(0xa, 8),
         context: context.clone(),
         superseded: smallvec![dot(0xa, 7), dot(0xb, 1)],
         written_at: WallTime(1_728_000_000_001),
         expires_at: None,
-        remembered: true,
+        deduplicated: true,
         incomplete: false,
-        level: level(),
+        quorum: level(),
     });
     let copy = |counter, value, operation| Copy {
         dot: dot(0xa, counter),
@@ -319,9 +334,11 @@ fn answers() -> Vec<Sample> {
         expires_at: None,
         operation,
     };
-    let copies =
-        Reply::Siblings(Copies { copies: vec![copy(8, Some(text("two apples")), id()), copy(9, None, None)], context });
-    let page = |next| Reply::Keys(Page { keys: vec![key("cart:17"), key("cart:4")], next, level: level() });
+    let copies = Reply::Siblings(Copies {
+        versions: vec![copy(8, Some(text("two apples")), id()), copy(9, None, None)],
+        context,
+    });
+    let page = |next| Reply::Keys(Page { keys: vec![key("cart:17"), key("cart:4")], next, quorum: level() });
     let info = NodeInfo {
         name: "node-a".to_owned(),
         version: "0.1.0".to_owned(),
@@ -333,14 +350,14 @@ fn answers() -> Vec<Sample> {
         uptime_ms: 86_400_000,
     };
     vec![
-        Sample::answer("found", Answer::One(Ok(found))),
-        Sample::answer("found-absent", Answer::One(Ok(absent.clone()))),
-        Sample::answer("found-names", Answer::One(Ok(named))),
-        Sample::answer("written", Answer::One(Ok(written.clone()))),
-        Sample::answer("copies", Answer::One(Ok(copies))),
-        Sample::answer("page", Answer::One(Ok(page(Some(key("cart:5")))))),
-        Sample::answer("page-last", Answer::One(Ok(page(None)))),
-        Sample::answer("many", Answer::Many(vec![Ok(absent), Ok(written), Err(Failure::DiskFull)])),
+        Sample::answer("found", Answer::Single(Ok(found))),
+        Sample::answer("found-absent", Answer::Single(Ok(absent.clone()))),
+        Sample::answer("found-names", Answer::Single(Ok(named))),
+        Sample::answer("written", Answer::Single(Ok(written.clone()))),
+        Sample::answer("copies", Answer::Single(Ok(copies))),
+        Sample::answer("page", Answer::Single(Ok(page(Some(key("cart:5")))))),
+        Sample::answer("page-last", Answer::Single(Ok(page(None)))),
+        Sample::answer("many", Answer::Batch(vec![Ok(absent), Ok(written), Err(Failure::DiskFull)])),
         Sample::answer("pong", Answer::Pong),
         Sample::answer("info", Answer::Info(info)),
         Sample::answer("ring", Answer::Ring(ring_map(Some(vec![1, 0, 0, 1])))),
@@ -350,8 +367,11 @@ fn answers() -> Vec<Sample> {
 
 fn failures() -> Vec<Sample> {
     let length = |what, bytes, min, max| Failure::Length(LengthError { what, bytes, min, max });
-    let guard_refused =
-        |guard, is_retry| Failure::GuardRefused { guard, is_retry, context: Bytes::from_static(b"token") };
+    let guard_refused = |guard, is_retry| Failure::GuardRefused {
+        precondition: guard,
+        is_retry,
+        context: Bytes::from_static(b"token"),
+    };
     let all = [
         ("malformed", Failure::Malformed { reason: "kind of call: unknown tag 9".to_owned() }),
         ("key-length", length("key", 1_025, 1, 1_024)),
@@ -359,15 +379,15 @@ fn failures() -> Vec<Sample> {
         ("operation-length", length("operation id", 65, 1, 64)),
         ("key-reserved", Failure::ReservedKey),
         ("expired", Failure::AlreadyExpired { expires_at: WallTime(1_728_001_800), now: WallTime(1_728_000_000_000) }),
-        ("context-damaged", ContextError::Damaged { bytes: 5 }.into()),
+        ("context-damaged", ContextError::Corrupt { bytes: 5 }.into()),
         ("context-format", ContextError::Format { format: 2 }.into()),
-        ("context-other-cluster", ContextError::OtherCluster.into()),
-        ("context-other-key", ContextError::OtherKey.into()),
+        ("context-other-cluster", ContextError::WrongCluster.into()),
+        ("context-other-key", ContextError::WrongKey.into()),
         ("set-siblings", SetLimit::Siblings { siblings: 101, max: 100 }.into()),
         ("set-bytes", SetLimit::Bytes { bytes: 16_777_217, max: 16_777_216 }.into()),
         ("set-clock", SetLimit::Clock { entries: 4_097, max: 4_096 }.into()),
         ("operation-reused", Failure::OperationReused),
-        ("quorum-impossible", Failure::QuorumImpossible { asked: 4, copies: 3 }),
+        ("quorum-impossible", Failure::QuorumImpossible { requested: 4, replication_factor: 3 }),
         ("guard-refused", guard_refused(Guard::Absent, false)),
         ("guard-refused-retry", guard_refused(Guard::Unchanged, true)),
         ("unauthorized", Failure::Unauthorized),
@@ -377,9 +397,9 @@ fn failures() -> Vec<Sample> {
         ("disk-full", Failure::DiskFull),
         ("stopping", Failure::Stopping),
         ("too-late", Failure::TooLate { waited_ms: 800 }),
-        ("too-stale", Failure::TooStale { accepted_ms: 500, proven_ms: Some(2_300) }),
-        ("unproven", Failure::TooStale { accepted_ms: 500, proven_ms: None }),
-        ("behind-context", Failure::BehindContext { responded: 2, copies: 3 }),
+        ("too-stale", Failure::TooStale { max_staleness_ms: 500, staleness_ms: Some(2_300) }),
+        ("unproven", Failure::TooStale { max_staleness_ms: 500, staleness_ms: None }),
+        ("behind-context", Failure::BehindContext { responded: 2, replicas: 3 }),
         ("connections", Failure::Connections { open: 1_024, max: 1_024 }),
         ("guard-unchecked", Failure::GuardUnchecked { needed: 2, got: 1 }),
         ("quorum-not-met", Failure::QuorumNotMet { needed: 2, got: 1 }),
@@ -387,7 +407,7 @@ fn failures() -> Vec<Sample> {
         ("unreadable", Failure::Unreadable { reason: "checksum of 0001.sst".to_owned() }),
         ("reply-too-large", Failure::ReplyTooLarge { bytes: 70_000_000, max: 67_108_864 }),
     ];
-    let sample = |(name, failure)| Sample::answer(&format!("failure-{name}"), Answer::One(Err(failure)));
+    let sample = |(name, failure)| Sample::answer(&format!("failure-{name}"), Answer::Single(Err(failure)));
     all.into_iter().map(sample).collect()
 }
 
@@ -419,7 +439,7 @@ fn requests() -> Vec<Sample> {
     };
     let merge = |stands_for| merge_after(stands_for, &[]);
     let fetch = |known| PeerRequest::Fetch { key: key("cart:17"), known };
-    let get = Request::Get(Get { key: key("cart:17"), terms: terms(), after: None });
+    let get = Request::Get(Get { key: key("cart:17"), options: terms(), after: None });
     let prefix = Bytes::from_static(b"cart:");
     let list = List { partition: Partition(484), prefix, after: Some(key("cart:17")), limit: 100 };
     vec![

@@ -6,13 +6,13 @@ mod peers;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
-use sloop_wire::answer::{Peek, decode_answer, encode_answer, peek};
-use sloop_wire::call::{decode_call, encode_call};
+use sloop_wire::answer::{Peek, decode_response, encode_response, peek};
+use sloop_wire::call::{decode_request, encode_request};
 use sloop_wire::frame::{
-    ANSWER_BYTES_MAX, CALL_BYTES_MAX, CallId, Frame, frame_bytes, next_frame, put_frame, reserve_rest,
+    CallId, Frame, MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES, frame_bytes, next_frame, put_frame, reserve_frame,
 };
 use sloop_wire::handshake::{
-    HANDSHAKE_BYTES_MAX, HANDSHAKE_REPLY_BYTES_MAX, Handshake, decode_handshake_reply, encode_handshake_reply,
+    Handshake, MAX_HANDSHAKE_BYTES, MAX_HANDSHAKE_REPLY_BYTES, decode_handshake_reply, encode_handshake_reply,
 };
 use sloop_wire::message::{
     Answer, Call, Causality, Failure, Found, Get, Level, Outcome, Put, Reply, Request, Sibling, Terms,
@@ -40,7 +40,7 @@ fn decoded<T>(mut bytes: BytesMut, max: usize, decode: impl Fn(Frame<'_>) -> Res
 
 /// Decodes the only frame in `bytes`.
 fn only<T>(bytes: BytesMut, decode: impl Fn(Frame<'_>) -> Result<T>) -> Result<T> {
-    let mut all = decoded(bytes, ANSWER_BYTES_MAX, decode).unwrap();
+    let mut all = decoded(bytes, MAX_RESPONSE_FRAME_BYTES, decode).unwrap();
     assert_eq!(all.len(), 1);
     all.remove(0)
 }
@@ -57,13 +57,13 @@ fn frame_of(kind: u8, body: &[u8]) -> BytesMut {
 
 fn call_frame(call: &Call) -> BytesMut {
     let mut out = BytesMut::new();
-    encode_call(&mut out, CallId(7), call).unwrap();
+    encode_request(&mut out, CallId(7), call).unwrap();
     out
 }
 
 fn answer_frame(answer: &Answer) -> BytesMut {
     let mut out = BytesMut::new();
-    encode_answer(&mut out, CallId(7), answer);
+    encode_response(&mut out, CallId(7), answer);
     out
 }
 
@@ -81,9 +81,9 @@ fn put(name: &str, value: Vec<u8>) -> Request {
     Request::Put(Put {
         key: key(name),
         value: Value::new(value).unwrap(),
-        causality: Causality::Blind,
+        mode: Causality::Blind,
         operation: None,
-        terms: Terms::default(),
+        options: Terms::default(),
     })
 }
 
@@ -94,11 +94,11 @@ fn found(bytes: usize) -> Outcome {
         written_at: WallTime(1),
         expires_at: None,
     };
-    Ok(Reply::Found(Found {
+    Ok(Reply::Read(Found {
         siblings: vec![sibling(1)],
         context: Bytes::new(),
-        level: Level::default(),
-        owners: vec![],
+        quorum: Level::default(),
+        replica_names: vec![],
     }))
 }
 
@@ -127,7 +127,7 @@ proptest! {
     fn a_handshake_is_decoded_again(handshake in handshake(), behind in any::<[u8; 3]>()) {
         let mut out = BytesMut::new();
         handshake.encode(&mut out);
-        prop_assert!(out.len() <= HANDSHAKE_BYTES_MAX);
+        prop_assert!(out.len() <= MAX_HANDSHAKE_BYTES);
         let taken = out.len();
         out.put_slice(&behind);
         prop_assert_eq!(Handshake::decode(&out), Ok(Some((handshake, taken))));
@@ -137,25 +137,25 @@ proptest! {
     fn a_handshake_reply_is_decoded_again(handshake_reply in handshake_reply()) {
         let mut out = BytesMut::new();
         encode_handshake_reply(&mut out, &handshake_reply);
-        prop_assert!(out.len() <= HANDSHAKE_REPLY_BYTES_MAX);
+        prop_assert!(out.len() <= MAX_HANDSHAKE_REPLY_BYTES);
         prop_assert_eq!(decode_handshake_reply(&out), Ok(Some((handshake_reply, out.len()))));
     }
 
     #[test]
     fn a_call_is_read_back(call in call()) {
-        prop_assert_eq!(only(call_frame(&call), decode_call), Ok(call));
+        prop_assert_eq!(only(call_frame(&call), decode_request), Ok(call));
     }
 
     #[test]
     fn a_frame_is_decoded_alike_from_borrowed_and_owned_memory(call in call(), answer in answer()) {
         let (call_bytes, answer_bytes) = (call_frame(&call).freeze(), answer_frame(&answer).freeze());
-        prop_assert_eq!(decode_call(Frame::borrowed(&call_bytes)), decode_call(Frame::owned(&call_bytes)));
-        prop_assert_eq!(decode_answer(Frame::borrowed(&answer_bytes)), decode_answer(Frame::owned(&answer_bytes)));
+        prop_assert_eq!(decode_request(Frame::borrowed(&call_bytes)), decode_request(Frame::owned(&call_bytes)));
+        prop_assert_eq!(decode_response(Frame::borrowed(&answer_bytes)), decode_response(Frame::owned(&answer_bytes)));
     }
 
     #[test]
     fn an_answer_is_read_back(answer in answer()) {
-        prop_assert_eq!(only(answer_frame(&answer), decode_answer), Ok(answer));
+        prop_assert_eq!(only(answer_frame(&answer), decode_response), Ok(answer));
     }
 
     #[test]
@@ -166,12 +166,12 @@ proptest! {
         let (id, seen, taken) = peek(&bytes).unwrap().unwrap();
         prop_assert_eq!((id, taken), (CallId(7), total));
         match &answer {
-            Answer::One(Ok(Reply::Found(found))) => {
+            Answer::Single(Ok(Reply::Read(found))) => {
                 let siblings = found.siblings.len() as u32;
-                prop_assert_eq!(seen, Peek::Found { siblings, context: &found.context[..] });
+                prop_assert_eq!(seen, Peek::Read { siblings, context: &found.context[..] });
             }
-            Answer::One(Ok(Reply::Written(_))) => prop_assert_eq!(seen, Peek::Written),
-            Answer::One(Err(failure)) => prop_assert_eq!(seen, Peek::Failed(failure.clone())),
+            Answer::Single(Ok(Reply::Write(_))) => prop_assert_eq!(seen, Peek::Write),
+            Answer::Single(Err(failure)) => prop_assert_eq!(seen, Peek::Error(failure.clone())),
             _ => prop_assert!(matches!(seen, Peek::Other { .. }), "another answer"),
         }
         prop_assert_eq!(peek(&bytes[..total - 1]), Ok(None));
@@ -190,7 +190,7 @@ proptest! {
     ) {
         let mut whole = BytesMut::new();
         for (n, call) in calls.iter().enumerate() {
-            encode_call(&mut whole, CallId(n as u64), call).unwrap();
+            encode_request(&mut whole, CallId(n as u64), call).unwrap();
         }
 
         let mut buffer = BytesMut::new();
@@ -199,8 +199,8 @@ proptest! {
         while !whole.is_empty() {
             let piece = whole.split_to(pieces.next().unwrap().min(whole.len()));
             buffer.put_slice(&piece);
-            let read = |frame: Frame<'_>| (frame.id, decode_call(frame).unwrap());
-            while let Some((id, call)) = next_frame(&mut buffer, CALL_BYTES_MAX, read).unwrap() {
+            let read = |frame: Frame<'_>| (frame.id, decode_request(frame).unwrap());
+            while let Some((id, call)) = next_frame(&mut buffer, MAX_REQUEST_FRAME_BYTES, read).unwrap() {
                 prop_assert_eq!(id, CallId(decoded.len() as u64));
                 decoded.push(call);
             }
@@ -220,8 +220,8 @@ proptest! {
             bytes[at] = to;
             bytes
         };
-        let _ = decoded(change(call_frame(&call)), CALL_BYTES_MAX, decode_call);
-        let _ = decoded(change(answer_frame(&answer)), ANSWER_BYTES_MAX, decode_answer);
+        let _ = decoded(change(call_frame(&call)), MAX_REQUEST_FRAME_BYTES, decode_request);
+        let _ = decoded(change(answer_frame(&answer)), MAX_RESPONSE_FRAME_BYTES, decode_response);
         let mut out = BytesMut::new();
         put_set(&mut out, &set);
         let _ = get_set(&mut Reader::new(&change(out)));
@@ -229,8 +229,8 @@ proptest! {
 
     #[test]
     fn noise_is_never_a_panic(kind in any::<u8>(), noise in prop::collection::vec(any::<u8>(), 0..200)) {
-        let _ = only(frame_of(kind, &noise), decode_call);
-        let _ = only(frame_of(kind, &noise), decode_answer);
+        let _ = only(frame_of(kind, &noise), decode_request);
+        let _ = only(frame_of(kind, &noise), decode_response);
         let _ = Handshake::decode(&noise);
         let _ = decode_handshake_reply(&noise);
         let _ = get_set(&mut Reader::new(&noise));
@@ -239,8 +239,8 @@ proptest! {
     #[test]
     fn a_failure_says_the_same_sentence_on_the_other_side(failure in failure()) {
         let sentence = failure.to_string();
-        match only(answer_frame(&Answer::One(Err(failure))), decode_answer) {
-            Ok(Answer::One(Err(decoded))) => prop_assert_eq!(decoded.to_string(), sentence),
+        match only(answer_frame(&Answer::Single(Err(failure))), decode_response) {
+            Ok(Answer::Single(Err(decoded))) => prop_assert_eq!(decoded.to_string(), sentence),
             other => prop_assert!(false, "{other:?}"),
         }
     }
@@ -251,14 +251,14 @@ fn another_protocol_is_refused_at_its_first_byte() {
     assert_eq!(Handshake::decode(b""), Ok(None));
     assert_eq!(Handshake::decode(b"SL"), Ok(None));
     let refused = Handshake::decode(b"GET / HTTP/1.1\r\n").unwrap_err();
-    assert_eq!(refused, WireError::Foreign { found: *b"GET " });
-    assert_eq!(Handshake::decode(b"G"), Err(WireError::Foreign { found: [b'G', 0, 0, 0] }));
+    assert_eq!(refused, WireError::BadMagic { found: *b"GET " });
+    assert_eq!(Handshake::decode(b"G"), Err(WireError::BadMagic { found: [b'G', 0, 0, 0] }));
 }
 
 #[test]
 fn a_handshake_that_is_too_long_is_refused_by_its_length_alone() {
     let refused = Handshake::decode(b"SLOP\xff\xff").unwrap_err();
-    let expected = WireError::TooLong { what: "handshake", found: 65_541, max: HANDSHAKE_BYTES_MAX };
+    let expected = WireError::TooLong { what: "handshake", found: 65_541, max: MAX_HANDSHAKE_BYTES };
     assert_eq!(refused, expected);
 }
 
@@ -277,10 +277,10 @@ fn a_later_version_may_add_fields_to_its_handshake() {
 fn the_highest_common_version_is_spoken() {
     use sloop_wire::handshake::Versions;
     let ours = Versions { min: 2, max: 5 };
-    assert_eq!(ours.common(Versions { min: 1, max: 3 }), Some(3));
-    assert_eq!(ours.common(Versions { min: 5, max: 9 }), Some(5));
-    assert_eq!(ours.common(Versions { min: 6, max: 9 }), None);
-    assert_eq!(ours.common(Versions { min: 0, max: 1 }), None);
+    assert_eq!(ours.negotiate(Versions { min: 1, max: 3 }), Some(3));
+    assert_eq!(ours.negotiate(Versions { min: 5, max: 9 }), Some(5));
+    assert_eq!(ours.negotiate(Versions { min: 6, max: 9 }), None);
+    assert_eq!(ours.negotiate(Versions { min: 0, max: 1 }), None);
 }
 
 #[test]
@@ -294,8 +294,8 @@ fn a_token_is_not_shown_by_debug() {
 fn a_length_beyond_the_bound_is_refused_before_anything_is_allocated() {
     let mut buffer = BytesMut::from(&[0xff, 0xff, 0xff, 0xff, 1, 2, 3][..]);
     let before = buffer.capacity();
-    let refused = next_frame(&mut buffer, CALL_BYTES_MAX, |_| ()).unwrap_err();
-    let expected = WireError::TooLong { what: "frame", found: u32::MAX as usize, max: CALL_BYTES_MAX };
+    let refused = next_frame(&mut buffer, MAX_REQUEST_FRAME_BYTES, |_| ()).unwrap_err();
+    let expected = WireError::TooLong { what: "frame", found: u32::MAX as usize, max: MAX_REQUEST_FRAME_BYTES };
     assert_eq!(refused, expected);
     assert_eq!(buffer.capacity(), before);
 }
@@ -317,7 +317,7 @@ fn a_count_is_checked_against_what_is_there() {
     ] {
         let frame = frame_of(kind, &body);
         let refused =
-            if kind < 0x80 { only(frame, decode_call).map(drop) } else { only(frame, decode_answer).map(drop) };
+            if kind < 0x80 { only(frame, decode_request).map(drop) } else { only(frame, decode_response).map(drop) };
         assert!(matches!(refused, Err(WireError::Truncated { .. })), "{kind:#x}: {refused:?}");
     }
 }
@@ -333,7 +333,7 @@ fn a_key_value_or_id_out_of_bounds_is_named_in_the_refusal() {
         (0x01, long_key, "key has 1025 bytes, allowed are 1 to 1024"),
         (0x02, long_value, "value has 10485761 bytes, allowed are 0 to 10485760"),
     ] {
-        let failure = Failure::from(only(frame_of(kind, &body), decode_call).unwrap_err());
+        let failure = Failure::from(only(frame_of(kind, &body), decode_request).unwrap_err());
         assert!(matches!(failure, Failure::Length(_)));
         assert_eq!(failure.to_string(), sentence);
     }
@@ -341,44 +341,44 @@ fn a_key_value_or_id_out_of_bounds_is_named_in_the_refusal() {
 
 #[test]
 fn a_batch_has_only_reads_and_writes() {
-    let refused = only(call_frame(&Call::Many(vec![Request::Siblings(key("a long key")); 2])), decode_call);
-    let expected = WireError::Unknown { what: "kind in a batch", tag: 4 };
+    let refused = only(call_frame(&Call::Batch(vec![Request::Siblings(key("a long key")); 2])), decode_request);
+    let expected = WireError::UnknownTag { what: "kind in a batch", tag: 4 };
     assert_eq!(refused, Err(expected));
 }
 
 #[test]
 fn a_call_beyond_a_frame_is_refused_and_leaves_nothing_behind() {
     let mut out = BytesMut::from(&b"before"[..]);
-    let call = Call::Many(vec![put("a", vec![0; 9_000_000]); 2]);
-    let refused = encode_call(&mut out, CallId(1), &call).unwrap_err();
+    let call = Call::Batch(vec![put("a", vec![0; 9_000_000]); 2]);
+    let refused = encode_request(&mut out, CallId(1), &call).unwrap_err();
     assert_eq!(refused.bytes, 13 + 4 + 2 * (1 + 3 + 6 + 1 + 2 + 4 + 9_000_000));
     assert_eq!(&out[..], b"before");
 }
 
 #[test]
 fn a_largest_value_fits_in_a_call_and_in_an_answer() {
-    let call = Call::One(put(&"k".repeat(1_024), vec![7; 10 * 1024 * 1024]));
-    assert_eq!(only(call_frame(&call), decode_call), Ok(call));
-    let answer = Answer::One(found(10 * 1024 * 1024));
-    assert_eq!(only(answer_frame(&answer), decode_answer), Ok(answer));
+    let call = Call::Single(put(&"k".repeat(1_024), vec![7; 10 * 1024 * 1024]));
+    assert_eq!(only(call_frame(&call), decode_request), Ok(call));
+    let answer = Answer::Single(found(10 * 1024 * 1024));
+    assert_eq!(only(answer_frame(&answer), decode_response), Ok(answer));
 }
 
 #[test]
 fn a_reply_that_does_not_fit_becomes_a_failure_and_the_others_arrive() {
     let outcomes = [vec![found(10 * 1024 * 1024); 8], vec![found(10)]].concat();
-    let Ok(Answer::Many(decoded)) = only(answer_frame(&Answer::Many(outcomes)), decode_answer) else {
+    let Ok(Answer::Batch(decoded)) = only(answer_frame(&Answer::Batch(outcomes)), decode_response) else {
         panic!("a batch is answered by a batch");
     };
     let fits: Vec<bool> = decoded.iter().map(|outcome| outcome.is_ok()).collect();
     assert_eq!(fits, [true, true, true, true, true, true, false, false, true]);
     let refused =
-        Err(Failure::ReplyTooLarge { bytes: 9 + 4 + 4 + 36 + 10 * 1024 * 1024, max: ANSWER_BYTES_MAX as u64 });
+        Err(Failure::ReplyTooLarge { bytes: 9 + 4 + 4 + 36 + 10 * 1024 * 1024, max: MAX_RESPONSE_FRAME_BYTES as u64 });
     assert_eq!(decoded[6], refused);
 }
 
 fn value_of(call: Result<Call>) -> Value {
     match call {
-        Ok(Call::One(Request::Put(put))) => put.value,
+        Ok(Call::Single(Request::Put(put))) => put.value,
         other => panic!("a put is a put: {other:?}"),
     }
 }
@@ -386,10 +386,10 @@ fn value_of(call: Result<Call>) -> Value {
 #[test]
 fn a_small_frame_does_not_keep_the_receive_buffer_alive() {
     let mut buffer = BytesMut::with_capacity(64 * 1024);
-    buffer.put_slice(&call_frame(&Call::One(put("a", vec![0; 100]))));
+    buffer.put_slice(&call_frame(&Call::Single(put("a", vec![0; 100]))));
     let start = buffer.as_ptr();
 
-    let value = value_of(next_frame(&mut buffer, CALL_BYTES_MAX, decode_call).unwrap().unwrap());
+    let value = value_of(next_frame(&mut buffer, MAX_REQUEST_FRAME_BYTES, decode_request).unwrap().unwrap());
     buffer.reserve(64 * 1024);
     assert_eq!(buffer.as_ptr(), start, "the buffer is free to be used again while the value lives");
     assert_eq!(value.len(), 100);
@@ -397,13 +397,13 @@ fn a_small_frame_does_not_keep_the_receive_buffer_alive() {
 
 #[test]
 fn a_large_frame_is_not_copied() {
-    let call = Call::One(put("a", vec![0; 1_000_000]));
+    let call = Call::Single(put("a", vec![0; 1_000_000]));
     let mut whole = call_frame(&call);
     let next = call_frame(&Call::Ping);
     let mut buffer = BytesMut::with_capacity(64 * 1024);
     buffer.put_slice(&whole.split_to(60_000));
-    assert_eq!(next_frame(&mut buffer, CALL_BYTES_MAX, |_| ()), Ok(None));
-    reserve_rest(&mut buffer, CALL_BYTES_MAX).unwrap();
+    assert_eq!(next_frame(&mut buffer, MAX_REQUEST_FRAME_BYTES, |_| ()), Ok(None));
+    reserve_frame(&mut buffer, MAX_REQUEST_FRAME_BYTES).unwrap();
     assert!(1_000_000 < buffer.capacity(), "there is room for the rest at once");
     let start = buffer.as_ptr();
     buffer.put_slice(&whole);
@@ -411,10 +411,10 @@ fn a_large_frame_is_not_copied() {
     buffer.put_slice(&next);
     let frame = buffer.as_ptr_range();
 
-    let value = value_of(next_frame(&mut buffer, CALL_BYTES_MAX, decode_call).unwrap().unwrap());
+    let value = value_of(next_frame(&mut buffer, MAX_REQUEST_FRAME_BYTES, decode_request).unwrap().unwrap());
     assert!(frame.contains(&value.as_bytes().as_ptr()), "the value is not copied");
     assert!(buffer.capacity() < 1_000, "what stands behind it does not keep its memory");
-    assert_eq!(next_frame(&mut buffer, CALL_BYTES_MAX, decode_call), Ok(Some(Ok(Call::Ping))));
+    assert_eq!(next_frame(&mut buffer, MAX_REQUEST_FRAME_BYTES, decode_request), Ok(Some(Ok(Call::Ping))));
 }
 
 /// A kept value is a copy, unless it is large, makes up at least half of its frame, and the frame may be shared.
@@ -422,10 +422,10 @@ fn a_large_frame_is_not_copied() {
 fn a_kept_value_holds_no_more_than_twice_its_size() {
     let is_copied = |values: &[usize]| {
         let puts: Vec<Request> = values.iter().map(|&bytes| put("a", vec![0; bytes])).collect();
-        let frame = call_frame(&Call::Many(puts)).freeze();
-        let Ok(Call::Many(requests)) = decode_call(Frame::owned(&frame)) else { panic!("a batch is a batch") };
+        let frame = call_frame(&Call::Batch(puts)).freeze();
+        let Ok(Call::Batch(requests)) = decode_request(Frame::owned(&frame)) else { panic!("a batch is a batch") };
         let is_copied = |request: Request| {
-            let value = value_of(Ok(Call::One(request)));
+            let value = value_of(Ok(Call::Single(request)));
             !frame.as_ptr_range().contains(&value.as_bytes().as_ptr())
         };
         requests.into_iter().map(is_copied).collect::<Vec<_>>()
@@ -438,18 +438,18 @@ fn a_kept_value_holds_no_more_than_twice_its_size() {
 
 #[test]
 fn a_frame_is_measured_by_its_length_alone() {
-    let frame = call_frame(&Call::One(get("key")));
-    assert_eq!(frame_bytes(&frame[..3], CALL_BYTES_MAX), Ok(None));
-    assert_eq!(frame_bytes(&frame[..4], CALL_BYTES_MAX), Ok(Some(frame.len())));
+    let frame = call_frame(&Call::Single(get("key")));
+    assert_eq!(frame_bytes(&frame[..3], MAX_REQUEST_FRAME_BYTES), Ok(None));
+    assert_eq!(frame_bytes(&frame[..4], MAX_REQUEST_FRAME_BYTES), Ok(Some(frame.len())));
     assert!(frame_bytes(&frame, frame.len() - 5).is_err(), "the bound is on the length, without its own four bytes");
 }
 
 #[test]
 fn a_reply_is_written_into_the_room_that_was_made_for_it() {
-    let answer = Answer::One(found(1_000));
+    let answer = Answer::Single(found(1_000));
     let mut out = BytesMut::with_capacity(2_000);
     let start = out.as_ptr();
-    encode_answer(&mut out, CallId(1), &answer);
+    encode_response(&mut out, CallId(1), &answer);
     assert_eq!(out.as_ptr(), start);
     assert_eq!(out.len(), 13 + 9 + 4 + 4 + 36 + 1_000);
 }
@@ -457,21 +457,21 @@ fn a_reply_is_written_into_the_room_that_was_made_for_it() {
 #[test]
 fn a_code_of_a_newer_node_keeps_its_hundreds_and_its_sentence() {
     let newer = Failure::Other { code: 250, first: 1, second: 2, text: "the moon is full".to_owned() };
-    let answer = Answer::One(Err(newer));
-    assert_eq!(only(answer_frame(&answer), decode_answer), Ok(answer));
+    let answer = Answer::Single(Err(newer));
+    assert_eq!(only(answer_frame(&answer), decode_response), Ok(answer));
 }
 
 #[test]
 fn a_long_sentence_is_cut_between_two_characters() {
     let failure = Failure::Malformed { reason: "ü".repeat(400) };
-    let answer = Answer::One(Err(failure));
+    let answer = Answer::Single(Err(failure));
     let expected = Failure::Malformed { reason: "ü".repeat(256) };
-    assert_eq!(only(answer_frame(&answer), decode_answer), Ok(Answer::One(Err(expected))));
+    assert_eq!(only(answer_frame(&answer), decode_response), Ok(Answer::Single(Err(expected))));
 }
 
 #[test]
 fn peek_refuses_cut_and_too_long_answers() {
-    let whole = answer_frame(&Answer::One(found(10)));
+    let whole = answer_frame(&Answer::Single(found(10)));
     let body_of = |bytes: &[u8]| frame_of(0x81, bytes);
     for cut in 0..17 {
         assert!(matches!(peek(&body_of(&whole[13..13 + cut])), Err(WireError::Truncated { .. })), "{cut}");
@@ -483,5 +483,5 @@ fn peek_refuses_cut_and_too_long_answers() {
 
 #[test]
 fn a_get_is_21_bytes_around_its_key() {
-    assert_eq!(call_frame(&Call::One(get("key"))).len(), 13 + 2 + 3 + 6);
+    assert_eq!(call_frame(&Call::Single(get("key"))).len(), 13 + 2 + 3 + 6);
 }

@@ -77,7 +77,7 @@ proptest! {
 
     #[test]
     fn calls_and_requests_between_nodes_are_never_confused(question in question(), call in arbitrary::call()) {
-        prop_assert!(only(request_frame(&question), decode_call).is_err());
+        prop_assert!(only(request_frame(&question), decode_request).is_err());
         prop_assert!(only(call_frame(&call), decode_peer_request).is_err());
     }
 }
@@ -111,7 +111,7 @@ fn an_outcome_beyond_a_frame_becomes_a_failure() {
     };
     let siblings = (1..=7).map(sibling).collect();
     let outcome: Outcome =
-        Ok(Reply::Found(Found { siblings, context: Bytes::new(), level: Level::default(), owners: vec![] }));
+        Ok(Reply::Read(Found { siblings, context: Bytes::new(), quorum: Level::default(), replica_names: vec![] }));
     let decoded = only(response_frame(&PeerResponse::Outcome(Box::new(outcome))), decode_peer_response);
     assert!(matches!(decoded, Ok(Ok(PeerResponse::Outcome(it))) if matches!(*it, Err(Failure::ReplyTooLarge { .. }))));
 }

@@ -6,7 +6,7 @@ mod world;
 use core::net::SocketAddr;
 use std::time::Duration;
 
-use sloop_wire::limits::NODES_MAX;
+use sloop_wire::limits::MAX_NODES;
 use sloop_wire::ring::Cores;
 use sloop_wire::types::{ClusterId, NodeId};
 
@@ -195,7 +195,7 @@ fn members_learn_of_a_restart_that_was_too_short_to_be_noticed() {
     world.start(1);
     world.until("all agree", 5, |world| world.agree(3));
     world.until("all know the start", 5, |world| {
-        let count = |at| world.knowledge(at).rows.get(NodeId::of("n1")).map(|row| row.start.count);
+        let count = |at| world.knowledge(at).rows.get(NodeId::from_name("n1")).map(|row| row.start.count);
         (0..3).all(|at| count(at) == Some(2))
     });
 }
@@ -212,7 +212,7 @@ fn an_old_image_of_a_data_directory_is_refused() {
 
     // Before the node starts, it asks a member.
     let past = Past {
-        node: NodeId::of("n2"),
+        node: NodeId::from_name("n2"),
         incarnation: world.nodes[2].incarnation,
         starts: image.0,
         stamp: image.1,
@@ -340,7 +340,7 @@ fn a_copy_of_the_data_directory_of_a_running_node_does_not_start() {
     let world = World::cluster(5, 2);
     let node = &world.nodes[1];
     let past = |port: u16| Past {
-        node: NodeId::of("n1"),
+        node: NodeId::from_name("n1"),
         incarnation: node.incarnation,
         starts: node.starts,
         stamp: node.stamp,
@@ -377,7 +377,7 @@ fn a_cluster_that_remembers_no_more_names_offers_those_of_nodes_that_left() {
     let mut known = World::cluster(6, 1).knowledge(0);
     let at = ([127, 0, 0, 1], 9_999).into();
     let start = RowStart { count: 1, stamp: 1, moves: 0, address: at, http: at, cores: Cores { count: 1, salt: 1 } };
-    for old in known.rows.len()..NODES_MAX {
+    for old in known.rows.len()..MAX_NODES {
         let row = Row::staged(format!("old{old}").into(), 0, 1, start.clone());
         known.rows.join_row(Row { state: RowState::Removed, ..row });
     }
@@ -389,12 +389,12 @@ fn a_cluster_that_remembers_no_more_names_offers_those_of_nodes_that_left() {
 #[test]
 fn a_node_whose_address_was_taken_does_not_block_its_name() {
     let mut world = World::cluster(6, 3);
-    let lost = NodeId::of("n2");
+    let lost = NodeId::from_name("n2");
     world.kill(2);
     world.run(seconds(3));
     world.order(0, Order::Replace { node: lost, by: None }).unwrap();
     // A member that was paused until now does not know yet that the node is down.
-    let late = Knowledge { up: vec![NodeId::of("n0"), lost], ..world.knowledge(0) };
+    let late = Knowledge { up: vec![NodeId::from_name("n0"), lost], ..world.knowledge(0) };
     let elsewhere = joins("n2", ([127, 0, 0, 1], 9_999).into(), late.clone()).unwrap_err();
     assert!(matches!(elsewhere, Refusal::NameTaken { is_up: true, .. }), "{elsewhere}");
     joins("n2", world.nodes[2].address, late).unwrap();
@@ -403,7 +403,7 @@ fn a_node_whose_address_was_taken_does_not_block_its_name() {
 #[test]
 fn merged_knowledge_has_the_newest_state_of_each_row() {
     let mut world = World::cluster(6, 3);
-    let (old, lost) = (world.knowledge(1), NodeId::of("n2"));
+    let (old, lost) = (world.knowledge(1), NodeId::from_name("n2"));
     world.kill(2);
     world.run(seconds(3));
     world.order(0, Order::Replace { node: lost, by: None }).unwrap();
@@ -437,7 +437,7 @@ fn a_node_that_never_had_a_place_may_join_again() {
     world.run(seconds(3));
 
     assert!(world.nodes[second].refused.is_none());
-    let row = world.knowledge(0).rows.get(NodeId::of("n1")).unwrap().clone();
+    let row = world.knowledge(0).rows.get(NodeId::from_name("n1")).unwrap().clone();
     assert_eq!((row.generation, row.incarnation), (1, world.nodes[second].incarnation));
 }
 
@@ -445,7 +445,7 @@ fn a_node_that_never_had_a_place_may_join_again() {
 fn a_removed_node_stops() {
     let mut world = World::cluster(8, 3);
     let mut known = world.knowledge(0);
-    known.rows.get_mut(NodeId::of("n1")).unwrap().state = RowState::Removed;
+    known.rows.get_mut(NodeId::from_name("n1")).unwrap().state = RowState::Removed;
     let request = MemberRequest::Compare(Box::new(known));
     world.send_request(0, request);
     world.until("it ends", 5, |world| world.nodes[1].refused.is_some());
@@ -493,7 +493,7 @@ fn a_node_that_changes_its_address_while_it_runs_is_found_there() {
         world.handle(1, Input::Moved(address));
         world.until("all agree again", 10, |world| world.agree(3));
         world.until("its address is known", 1, |world| {
-            (0..3).all(|at| world.knowledge(at).rows.get(NodeId::of("n1")).unwrap().start.address == address)
+            (0..3).all(|at| world.knowledge(at).rows.get(NodeId::from_name("n1")).unwrap().start.address == address)
         });
     }
 }
@@ -561,7 +561,7 @@ fn while_a_member_holds_data_a_joined_node_waits_for_an_operator() {
         assert_eq!((view.layout.rows().len(), view.members.len()), (2, 3), "it is known, and owns nothing");
         let noted = world.live().filter(|node| node.notes.contains(&Note::HeldByData)).count();
         assert_eq!(noted, 1, "whoever would commit says why it does not");
-        let row = world.knowledge(0).rows.get(NodeId::of("n2")).unwrap().clone();
+        let row = world.knowledge(0).rows.get(NodeId::from_name("n2")).unwrap().clone();
         assert_eq!(row.state, RowState::Staged);
     }
 }
@@ -575,7 +575,7 @@ impl World {
 
     /// Sends a node a request, as if from another node.
     fn send_request(&mut self, at: usize, request: MemberRequest) {
-        let from = NodeId::of(&self.nodes[(at + 1) % self.nodes.len()].name);
+        let from = NodeId::from_name(&self.nodes[(at + 1) % self.nodes.len()].name);
         let id = self.stray_request(at);
         self.handle(at, Input::Request { id, from, request });
     }

@@ -250,7 +250,7 @@ impl World {
     }
 
     pub(super) fn id(&self, at: usize) -> NodeId {
-        NodeId::of(&self.nodes[at].name)
+        NodeId::from_name(&self.nodes[at].name)
     }
 
     /// Whether all running nodes have the same stored layout with this many nodes, and no layout change is in flight.
@@ -299,7 +299,7 @@ impl World {
 
     /// How the node `at` sees the node `other`.
     pub(super) fn sees(&self, at: usize, other: usize) -> Option<Liveness> {
-        let node = NodeId::of(&self.nodes[other].name);
+        let node = NodeId::from_name(&self.nodes[other].name);
         Some(self.nodes[at].view.as_ref()?.member(node)?.liveness)
     }
 
@@ -386,14 +386,14 @@ impl World {
                 self.handle(at, Input::Packet { from, transport, packet });
             }
             Event::Request { from, id, to, request } => {
-                if to.is_some_and(|to| to != NodeId::of(&self.nodes[at].name)) {
+                if to.is_some_and(|to| to != NodeId::from_name(&self.nodes[at].name)) {
                     return;
                 }
                 self.requests += 1;
                 let request_id = MemberRequestId(self.requests);
                 let whose = (from, self.nodes[from].life, id);
                 self.nodes[at].requests.insert(request_id, whose);
-                let from = NodeId::of(&self.nodes[from].name);
+                let from = NodeId::from_name(&self.nodes[from].name);
                 self.handle(at, Input::Request { id: request_id, from, request });
             }
             Event::Answered { id, answer } => self.handle(at, Input::Answered { exchange: id, answer }),

@@ -24,9 +24,9 @@ impl World {
             4 => {
                 _ = self.request(Request::Delete(Delete {
                     key: key(name),
-                    causality,
+                    mode: causality,
                     operation: None,
-                    terms: Terms::default(),
+                    options: Terms::default(),
                 }))
             }
             5 | 6 => _ = tokens.insert(name, self.get(name).context),
@@ -74,6 +74,6 @@ fn what_is_appended_wins_over_what_is_held() {
     let mut world = World { knows: true, ..World::new() };
     let first = world.request(put("a", "1"));
     let second = world.written(put("a", "2"));
-    let Ok(Reply::Written(first)) = world.outcome(first) else { panic!("the first is written") };
+    let Ok(Reply::Write(first)) = world.outcome(first) else { panic!("the first is written") };
     assert_eq!(second.superseded[..], [first.dot], "the held state had not seen the first");
 }

@@ -20,7 +20,7 @@ fn a_store_that_hangs_holds_no_more_loads_than_requests_may_wait() {
     for n in 0..WAITING_MAX {
         world.request(get(n));
     }
-    world.now = world.now + DEADLINE_DEFAULT;
+    world.now = world.now + DEFAULT_TIMEOUT;
     world.feed(Input::Tick);
     assert_eq!(world.shard.core.coordinated, 0, "all are answered");
 
@@ -35,7 +35,7 @@ fn a_store_that_hangs_keeps_no_write_whose_deadline_is_over() {
     let mut world = hung();
     let retried = put_as("b", "1", Causality::Blind, Some("op-1"));
     let late = world.request(put("a", "1"));
-    world.now = world.now + DEADLINE_DEFAULT;
+    world.now = world.now + DEFAULT_TIMEOUT;
     world.feed(Input::Tick);
     assert!(world.outcome(late).is_err());
     assert_eq!(world.shard.core.keys.tasks(&key("a")), 0);
@@ -44,7 +44,7 @@ fn a_store_that_hangs_keeps_no_write_whose_deadline_is_over() {
     world.request(retried.clone());
     world.request(retried);
     assert_eq!(world.shard.core.keys.awaiting(), 2);
-    world.now = world.now + DEADLINE_DEFAULT;
+    world.now = world.now + DEFAULT_TIMEOUT;
     world.feed(Input::Tick);
     assert_eq!(world.shard.core.keys.awaiting(), 0);
     world.sync();

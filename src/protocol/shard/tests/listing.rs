@@ -8,12 +8,12 @@ use crate::config::LOOKS_MAX;
 use crate::io::ScanPage;
 
 fn keys(prefix: &'static str, after: Option<Key>, limit: u16) -> Keys {
-    Keys { partition: Partition(3), prefix: prefix.into(), after, limit, terms: Terms::default() }
+    Keys { partition: Partition(3), prefix: prefix.into(), after, limit, options: Terms::default() }
 }
 
 impl World {
     fn page(&mut self, keys: Keys) -> Page {
-        let id = self.request(Request::Keys(keys));
+        let id = self.request(Request::ListKeys(keys));
         match self.outcome(id) {
             Ok(Reply::Keys(page)) => page,
             other => panic!("not listed: {other:?}"),
@@ -36,7 +36,7 @@ fn a_listing_shows_the_keys_of_which_a_get_shows_a_value() {
     let (mut listed, mut after) = (vec![], None);
     loop {
         let page = world.page(keys("1", after, 2));
-        assert!(page.keys.len() <= 2 && (page.level.owners, page.level.stale_ms) == (1, Some(0)));
+        assert!(page.keys.len() <= 2 && (page.quorum.replicas, page.quorum.staleness_ms) == (1, Some(0)));
         listed.extend(page.keys);
         after = page.next;
         if after.is_none() {
@@ -49,7 +49,7 @@ fn a_listing_shows_the_keys_of_which_a_get_shows_a_value() {
 #[test]
 fn a_partition_beyond_the_ring_is_refused() {
     let mut world = World::new();
-    let id = world.request(Request::Keys(Keys { partition: Partition(16), ..keys("", None, 1) }));
+    let id = world.request(Request::ListKeys(Keys { partition: Partition(16), ..keys("", None, 1) }));
     let refused = world.outcome(id).unwrap_err().to_string();
     assert!(refused.contains("no partition 16"), "{refused}");
 }
@@ -59,14 +59,14 @@ fn pages_are_bounded_until_the_store_has_read_them() {
     let mut shard = Shard::new(Instant(0), config(1, vec![]));
     let mut effects = Effects::new();
     let request = |shard: &mut Shard, id: usize, effects: &mut Effects| {
-        let (id, request) = (RequestId(id as u64), Request::Keys(keys("", None, 1)));
-        let deadline = Instant(0) + DEADLINE_DEFAULT;
+        let (id, request) = (RequestId(id as u64), Request::ListKeys(keys("", None, 1)));
+        let deadline = Instant(0) + DEFAULT_TIMEOUT;
         shard.handle(Now::default(), Input::Request { id, request, held: Held::Unknown, deadline }, effects);
     };
     (0..LOOKS_MAX).for_each(|id| request(&mut shard, id, &mut effects));
     let scans = std::mem::take(&mut effects);
     assert!(scans.len() == LOOKS_MAX && scans.iter().all(|effect| matches!(effect, Effect::Scan { .. })));
-    let late = Now { instant: Instant(0) + DEADLINE_DEFAULT, ..Now::default() };
+    let late = Now { instant: Instant(0) + DEFAULT_TIMEOUT, ..Now::default() };
     shard.handle(late, Input::Tick, &mut effects);
     effects.clear();
 

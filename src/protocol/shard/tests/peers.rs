@@ -14,7 +14,7 @@ impl World {
     /// A peer with the same layout sends a request.
     fn receive_request(&mut self, request: PeerRequest) {
         let sender = SenderState { layout: self.shard.core.view.stamp(), ..SenderState::default() };
-        let deadline = self.now + DEADLINE_DEFAULT;
+        let deadline = self.now + DEFAULT_TIMEOUT;
         self.feed(Input::PeerRequest { ticket: TicketId(1), sender, request, held: Held::Unknown, deadline });
     }
 }
@@ -34,9 +34,9 @@ fn an_owner_that_was_away_learns_from_a_hint_which_operations_were_replaced() {
     let merge = Merge { replaced: replaced.into(), ..Merge::new(&key("a"), &fallback.durable[&key("a")], None) };
     owner.receive_request(PeerRequest::Merge(merge));
     owner.sync();
-    assert!(owner.written(retry.clone()).remembered);
+    assert!(owner.written(retry.clone()).deduplicated);
     owner.crash(owner.replaced.iter().map(|replaced| (key("a"), *replaced)).collect());
-    assert!(owner.written(retry).remembered, "it is durable");
+    assert!(owner.written(retry).deduplicated, "it is durable");
     assert_eq!(owner.values("a"), ["3"]);
 }
 
@@ -45,7 +45,7 @@ fn an_owner_agrees_to_forget_an_expired_value_by_its_own_time_only() {
     let mut world = World::new();
     let terms = Terms { expiry: Some(Expiry::After(1_000)), ..Terms::default() };
     let Request::Put(put) = put("a", "1") else { unreachable!("it is a PUT") };
-    world.written(Request::Put(Put { terms, ..put }));
+    world.written(Request::Put(Put { options: terms, ..put }));
     let (key, partition) = (key("a"), world.shard.core.ring.partition(&key("a")));
     let keys = vec![(key.clone(), digest(&key, &world.durable[&key]))];
     for (round, is_over) in [(1, false), (2, true)] {
@@ -108,7 +108,7 @@ fn an_undecodable_key_fails_reads_until_it_is_deleted() {
     world.sync();
 
     assert!(matches!(world.outcome(read), Err(Failure::Unreadable { .. })));
-    let Ok(Reply::Written(written)) = world.outcome(deleted) else { panic!("the delete failed") };
+    let Ok(Reply::Write(written)) = world.outcome(deleted) else { panic!("the delete failed") };
     assert_ne!(written.dot.actor, lost.actor, "an actor must not claim dots that it has lost");
     assert!(world.values("a").is_empty());
 }
@@ -125,7 +125,7 @@ fn a_delete_succeeds_if_no_replica_can_decode_the_key() {
     let view = View { layout, members, epoch: 1, ..views[0].clone() };
     let mut shard = Shard::new(Instant(0), ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view));
 
-    let deadline = Instant(0) + DEADLINE_DEFAULT;
+    let deadline = Instant(0) + DEFAULT_TIMEOUT;
     let request = Input::Request { id: RequestId(1), request: delete("a"), held: Held::Unknown, deadline };
     let mut inputs = std::collections::VecDeque::from([request]);
     let mut reply = None;
@@ -151,5 +151,5 @@ fn a_delete_succeeds_if_no_replica_can_decode_the_key() {
             }
         }
     }
-    assert!(matches!(&reply, Some(Ok(Reply::Written(written))) if written.level.n == 3), "{reply:?}");
+    assert!(matches!(&reply, Some(Ok(Reply::Write(written))) if written.quorum.n == 3), "{reply:?}");
 }

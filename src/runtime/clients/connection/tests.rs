@@ -4,10 +4,10 @@ use std::io::{Read, Write};
 use std::net::Shutdown;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use sloop_wire::frame::ANSWER_BYTES_MAX;
+use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::message::{Found, Level, Reply, Sibling};
 use sloop_wire::types::{ActorId, Dot, Value, WallTime};
-use sloop_wire::{decode_answer, encode_call, next_frame};
+use sloop_wire::{decode_response, encode_request, next_frame};
 
 use super::*;
 use crate::samples::arrival;
@@ -25,7 +25,7 @@ fn pair() -> (TcpStream, Rc<Connection>, Rc<Turns<Connection>>) {
 
 fn pings(ids: std::ops::RangeInclusive<u64>) -> BytesMut {
     let mut out = BytesMut::new();
-    ids.for_each(|id| encode_call(&mut out, CallId(id), &Call::Ping).unwrap());
+    ids.for_each(|id| encode_request(&mut out, CallId(id), &Call::Ping).unwrap());
     out
 }
 
@@ -61,7 +61,7 @@ fn answers(client: &mut TcpStream) -> Vec<u64> {
     client.read_to_end(&mut bytes).unwrap();
     let mut bytes = BytesMut::from(&bytes[..]);
     while let Some((id, answer)) =
-        next_frame(&mut bytes, ANSWER_BYTES_MAX, |frame| (frame.id.0, decode_answer(frame))).unwrap()
+        next_frame(&mut bytes, MAX_RESPONSE_FRAME_BYTES, |frame| (frame.id.0, decode_response(frame))).unwrap()
     {
         assert_eq!(answer, Ok(Answer::Pong));
         ids.push(id);
@@ -135,8 +135,8 @@ fn an_answer_that_the_socket_does_not_take_at_once_goes_on_whenever_room_is_told
     let dot = Dot { actor: ActorId(1), counter: 1 };
     let value = Value::new(vec![b'v'; 10 * 1024 * 1024]).unwrap();
     let siblings = vec![Sibling { dot, value, written_at: WallTime(1), expires_at: None }; 4];
-    let found = Found { siblings, context: bytes::Bytes::new(), level: Level::default(), owners: vec![] };
-    let all = connection.answer(CallId(1), &Answer::One(Ok(Reply::Found(found))));
+    let found = Found { siblings, context: bytes::Bytes::new(), quorum: Level::default(), replica_names: vec![] };
+    let all = connection.answer(CallId(1), &Answer::Single(Ok(Reply::Read(found))));
     let (mut sent, mut taken, mut later_sends) = (connection.send(BEGIN), 0, 0);
     assert!(0 < sent && sent < all && connection.is_behind());
 

@@ -230,7 +230,7 @@ impl Received {
     fn requests(&self) -> usize {
         match self {
             Received::Request(queued) => match &*queued.request {
-                ReceivedRequest::Call(Call::Many(batch)) => batch.len().max(1),
+                ReceivedRequest::Call(Call::Batch(batch)) => batch.len().max(1),
                 _ => 1,
             },
             Received::Malformed(..) | Received::End(_) => 1,

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes, BytesMut};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use sloop_protocol::causality::{Supersedes, VersionSet, Write as Written};
-use sloop_wire::frame::{ANSWER_BYTES_MAX, CallId};
+use sloop_wire::frame::{CallId, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::message::{Answer, Call, Causality, Failure, Get, Keys, Put, Reply, Request, Terms};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, CoreId, Dot, Key, Value, WallTime};
-use sloop_wire::{Frame, decode_answer, encode_call, next_frame};
+use sloop_wire::{Frame, decode_response, encode_request, next_frame};
 
 use super::intake::RECEIVED_MAX;
 use super::*;
@@ -101,7 +101,7 @@ impl Node {
 impl Client {
     fn say(&mut self, calls: impl IntoIterator<Item = (u64, Call)>) {
         let mut out = BytesMut::new();
-        calls.into_iter().for_each(|(id, call)| encode_call(&mut out, CallId(id), &call).unwrap());
+        calls.into_iter().for_each(|(id, call)| encode_request(&mut out, CallId(id), &call).unwrap());
         self.socket.write_all(&out).unwrap();
     }
 
@@ -110,8 +110,8 @@ impl Client {
         while let Ok(read @ 1..) = self.socket.read(&mut bytes) {
             self.read.extend_from_slice(&bytes[..read]);
         }
-        let answer = |frame: Frame<'_>| (frame.id.0, decode_answer(frame).unwrap());
-        while let Some(answer) = next_frame(&mut self.read, ANSWER_BYTES_MAX, answer).unwrap() {
+        let answer = |frame: Frame<'_>| (frame.id.0, decode_response(frame).unwrap());
+        while let Some(answer) = next_frame(&mut self.read, MAX_RESPONSE_FRAME_BYTES, answer).unwrap() {
             received.push(answer);
         }
         received
@@ -136,7 +136,7 @@ fn large() -> Arc<VersionSet> {
 }
 
 fn get() -> Call {
-    Call::One(Request::Get(Get::new(key_of(CoreId(0)))))
+    Call::Single(Request::Get(Get::new(key_of(CoreId(0)))))
 }
 
 fn pongs(ids: std::ops::RangeInclusive<u64>) -> Vec<(u64, Answer)> {
@@ -273,7 +273,7 @@ fn who_sends_nothing_more_is_answered_from_the_disk_before_the_end() {
 
     node.fetch();
     let received = node.receive(&mut client, 1);
-    assert!(matches!(&received[..], [(1, Answer::One(Ok(Reply::Found(found))))] if found.siblings.len() == 1));
+    assert!(matches!(&received[..], [(1, Answer::Single(Ok(Reply::Read(found))))] if found.siblings.len() == 1));
     node.turn_until("it is closed", |node| node.connections.iter().count() == 0);
 }
 
@@ -298,8 +298,8 @@ fn large_put(id: u64) -> (BytesMut, BytesMut) {
     let mut out = BytesMut::new();
     let value = Value::new(vec![b'v'; LARGE]).unwrap();
     let (causality, terms) = (Causality::Blind, Terms::default());
-    let put = Put { key: key_of(CoreId(1)), value, causality, operation: None, terms };
-    encode_call(&mut out, CallId(id), &Call::One(Request::Put(put))).unwrap();
+    let put = Put { key: key_of(CoreId(1)), value, mode: causality, operation: None, options: terms };
+    encode_request(&mut out, CallId(id), &Call::Single(Request::Put(put))).unwrap();
     let rest = out.split_off(1_000);
     (out, rest)
 }
@@ -395,28 +395,28 @@ fn a_client_can_do_what_its_token_allows_until_the_token_is_revoked() {
     let list = |prefix| {
         let (partition, terms) = (Partition(0), Terms::default());
         let prefix = Bytes::from_static(prefix);
-        Call::One(Request::Keys(Keys { partition, prefix, after: None, limit: 9, terms }))
+        Call::Single(Request::ListKeys(Keys { partition, prefix, after: None, limit: 9, options: terms }))
     };
-    let Call::One(own) = get() else { unreachable!("a get is one request") };
+    let Call::Single(own) = get() else { unreachable!("a get is one request") };
     let prefix = String::from_utf8(own.key().unwrap().as_bytes().to_vec()).unwrap();
     reload.send_replace(guard("secret", &prefix));
     let other = Get::new(Key::new("x").unwrap());
-    let batch = Call::Many(vec![own, Request::Get(other)]);
+    let batch = Call::Batch(vec![own, Request::Get(other)]);
     client.say([(1, batch), (2, list(b"")), (3, Call::Ping)]);
     node.turn_until("it is asked for", |node| !node.world.jobs.is_empty());
     node.fetch();
 
     let mut received = node.receive(&mut client, 3);
     received.sort_by_key(|(id, _)| *id);
-    let (Answer::Many(outcomes), Answer::One(listed)) = (&received[0].1, &received[1].1) else {
+    let (Answer::Batch(outcomes), Answer::Single(listed)) = (&received[0].1, &received[1].1) else {
         panic!("{received:?}")
     };
-    assert!(matches!(&outcomes[..], [Ok(Reply::Found(_)), Err(Failure::Forbidden { .. })]), "{outcomes:?}");
+    assert!(matches!(&outcomes[..], [Ok(Reply::Read(_)), Err(Failure::Forbidden { .. })]), "{outcomes:?}");
     assert!(matches!(listed, Err(Failure::Forbidden { .. })), "{listed:?}");
 
     reload.send_replace(guard("new", ""));
     let received = node.receive(&mut client, 1);
-    assert_eq!(received, [(0, Answer::One(Err(Failure::Unauthorized)))]);
+    assert_eq!(received, [(0, Answer::Single(Err(Failure::Unauthorized)))]);
     node.turn_until("it is closed", |node| node.connections.iter().count() == 0);
 }
 
@@ -428,6 +428,6 @@ fn who_breaks_the_protocol_is_told_behind_the_answers_to_what_was_sound() {
     client.socket.write_all(&[255; 64]).unwrap();
     let received = node.receive(&mut client, 3);
     assert_eq!(received[..2], pongs(1..=2));
-    assert!(matches!(received[2], (0, Answer::One(Err(Failure::Malformed { .. })))));
+    assert!(matches!(received[2], (0, Answer::Single(Err(Failure::Malformed { .. })))));
     node.turn_until("it is closed", |node| node.connections.iter().count() == 0);
 }

@@ -39,7 +39,7 @@ fn nowhere() -> SocketAddr {
 }
 
 fn node_b() -> NodeId {
-    NodeId::of("node-b")
+    NodeId::from_name("node-b")
 }
 
 fn fetch() -> PeerRequest {

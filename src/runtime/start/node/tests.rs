@@ -9,14 +9,14 @@ use metrics::NoopRecorder;
 use sloop_protocol::config;
 use sloop_protocol::repair::RepairOrder;
 use sloop_store::Place;
-use sloop_wire::frame::ANSWER_BYTES_MAX;
-use sloop_wire::limits::{DEADLINE_MAX, PARTITIONS};
+use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
+use sloop_wire::limits::{DEFAULT_PARTITIONS, MAX_TIMEOUT};
 use sloop_wire::message::{
     Answer, Call, Causality, Delete, Failure, Found, Get, Keys, Outcome, Put, Reply, Request, Terms,
 };
 use sloop_wire::types::{OperationId, Value};
 use sloop_wire::walk::{Cursor, Walk};
-use sloop_wire::{CallId, Frame, decode_answer, encode_call, next_frame};
+use sloop_wire::{CallId, Frame, decode_response, encode_request, next_frame};
 
 use super::*;
 use crate::samples::{arrival, open_guard};
@@ -55,8 +55,8 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 
 /// Gives a request the longest deadline, because an fsync on a busy disk can exceed the default.
 fn with_max_deadline(mut request: Request) -> Request {
-    if let Some(terms) = request.terms_mut() {
-        terms.deadline_ms = u32::try_from(DEADLINE_MAX.as_millis()).unwrap();
+    if let Some(terms) = request.options_mut() {
+        terms.timeout_ms = u32::try_from(MAX_TIMEOUT.as_millis()).unwrap();
     }
     request
 }
@@ -73,26 +73,26 @@ fn put_as(name: &str, value: &str, operation: Option<&str>) -> Request {
     Request::Put(Put {
         key: key(name),
         value: Value::new(value.to_owned()).unwrap(),
-        causality: Causality::Blind,
+        mode: Causality::Blind,
         operation: operation.map(|id| OperationId::new(id).unwrap()),
-        terms: Terms::default(),
+        options: Terms::default(),
     })
 }
 
 fn put(node: &Node, name: &str, value: &str) {
     let outcome = outcome(node, put_as(name, value, None));
-    assert!(matches!(outcome, Ok(Reply::Written(_))), "{outcome:?}");
+    assert!(matches!(outcome, Ok(Reply::Write(_))), "{outcome:?}");
 }
 
 fn delete(node: &Node, name: &str) {
     let terms = Terms::default();
-    let request = Request::Delete(Delete { key: key(name), causality: Causality::Blind, operation: None, terms });
+    let request = Request::Delete(Delete { key: key(name), mode: Causality::Blind, operation: None, options: terms });
     assert!(outcome(node, request).is_ok());
 }
 
 fn values(node: &Node, name: &str) -> Vec<Bytes> {
     match outcome(node, Request::Get(Get::new(key(name)))) {
-        Ok(Reply::Found(Found { siblings, .. })) => {
+        Ok(Reply::Read(Found { siblings, .. })) => {
             siblings.into_iter().map(|sibling| sibling.value.bytes().clone()).collect()
         }
         other => panic!("{other:?}"),
@@ -100,12 +100,12 @@ fn values(node: &Node, name: &str) -> Vec<Bytes> {
 }
 
 fn list(node: &Node, prefix: &'static str, limit: u16) -> Vec<Key> {
-    let mut walk = Walk::new(Cursor::start(Ring::new(PARTITIONS), prefix.as_bytes()));
+    let mut walk = Walk::new(Cursor::start(Ring::new(DEFAULT_PARTITIONS), prefix.as_bytes()));
     let mut all = Vec::new();
     while walk.cursor().partition().is_some() {
         while let Some((partition, after)) = walk.next_request() {
-            let request = Keys { partition, prefix: prefix.into(), after, limit, terms: Terms::default() };
-            match outcome(node, Request::Keys(request)) {
+            let request = Keys { partition, prefix: prefix.into(), after, limit, options: Terms::default() };
+            match outcome(node, Request::ListKeys(request)) {
                 Ok(Reply::Keys(page)) => walk.on_result(partition, Ok::<_, Failure>(page)),
                 other => panic!("{other:?}"),
             }
@@ -125,12 +125,12 @@ fn concurrent_listing_pages_wait_instead_of_failing() {
     for n in 0..200 {
         put(&node, &format!("{{tag}}{n}"), "v");
     }
-    let partition = Ring::new(PARTITIONS).partition(&key("{tag}"));
-    let page = Keys { partition, prefix: "{tag}".into(), after: None, limit: 1_000, terms: Terms::default() };
+    let partition = Ring::new(DEFAULT_PARTITIONS).partition(&key("{tag}"));
+    let page = Keys { partition, prefix: "{tag}".into(), after: None, limit: 1_000, options: Terms::default() };
     let outcomes = block_on(async {
         let mut pages = tokio::task::JoinSet::new();
         for _ in 0..4 * config::LOOKS_MAX {
-            let (door, request) = (node.door(), with_max_deadline(Request::Keys(page.clone())));
+            let (door, request) = (node.door(), with_max_deadline(Request::ListKeys(page.clone())));
             pages.spawn(async move { door.request(request).await });
         }
         pages.join_all().await
@@ -155,15 +155,15 @@ impl Client {
     /// Sends all requests at once, under these ids.
     fn call(&mut self, calls: impl IntoIterator<Item = (u64, Call)>) {
         let mut out = BytesMut::new();
-        calls.into_iter().for_each(|(id, call)| encode_call(&mut out, CallId(id), &call).unwrap());
+        calls.into_iter().for_each(|(id, call)| encode_request(&mut out, CallId(id), &call).unwrap());
         self.socket.write_all(&out).unwrap();
     }
 
     /// The next response; `None` if the node has closed the connection.
     fn answer(&mut self) -> Option<(u64, Answer)> {
         loop {
-            let read = |frame: Frame<'_>| (frame.id.0, decode_answer(frame).unwrap());
-            if let Some(received) = next_frame(&mut self.read, ANSWER_BYTES_MAX, read).unwrap() {
+            let read = |frame: Frame<'_>| (frame.id.0, decode_response(frame).unwrap());
+            if let Some(received) = next_frame(&mut self.read, MAX_RESPONSE_FRAME_BYTES, read).unwrap() {
                 return Some(received);
             }
             let mut bytes = [0; 64 * 1024];
@@ -225,12 +225,12 @@ fn operation_ids_are_remembered_over_a_crash_in_the_log_and_over_two_in_the_tree
     let dir = tempfile::tempdir().unwrap();
     let request = put_as("a", "1", Some("op-1"));
     let node = start(dir.path(), 1);
-    let Ok(Reply::Written(first)) = outcome(&node, request.clone()) else { panic!("it is written") };
+    let Ok(Reply::Write(first)) = outcome(&node, request.clone()) else { panic!("it is written") };
     crash(node);
     for _ in 0..2 {
         let node = start(dir.path(), 1);
-        let Ok(Reply::Written(retry)) = outcome(&node, request.clone()) else { panic!("it is answered") };
-        assert!(retry.remembered);
+        let Ok(Reply::Write(retry)) = outcome(&node, request.clone()) else { panic!("it is answered") };
+        assert!(retry.deduplicated);
         assert_eq!(retry.dot, first.dot);
         crash(node);
     }
@@ -294,7 +294,7 @@ fn calls_that_came_in_one_go_are_all_answered_when_their_answers_do_not_fit_at_o
     put(&node, "large", &"x".repeat(64 * 1024));
     let mut client = Client::connect(&node);
 
-    let get = || Call::One(Request::Get(Get::new(key("large"))));
+    let get = || Call::Single(Request::Get(Get::new(key("large"))));
     client.call((1..=100).map(|id| (id, get())));
     let answered: Vec<u64> = (1..=100).map_while(|_| Some(client.answer()?.0)).collect();
 
@@ -321,7 +321,7 @@ fn cold_reads_that_come_in_together_hold_no_more_replies_than_there_is_memory_fo
 
     let node = small();
     let (mut client, mut other) = (Client::connect(&node), Client::connect(&node));
-    let get = |name: &String| Call::One(with_max_deadline(Request::Get(Get::new(key(name)))));
+    let get = |name: &String| Call::Single(with_max_deadline(Request::Get(Get::new(key(name)))));
     client.call((1..).zip(names.iter().map(get)).chain([(100, Call::Ping)]));
     assert_eq!(client.answer(), Some((100, Answer::Pong)), "all are asked, and nothing was read yet");
 
@@ -330,13 +330,13 @@ fn cold_reads_that_come_in_together_hold_no_more_replies_than_there_is_memory_fo
     other.call([(1, get(&names[7]))]);
     assert!(other.answer().is_some());
     let answers: Vec<Answer> = names.iter().map_while(|_| Some(client.answer()?.1)).collect();
-    let found = answers.iter().filter(|answer| matches!(answer, Answer::One(Ok(Reply::Found(_))))).count();
+    let found = answers.iter().filter(|answer| matches!(answer, Answer::Single(Ok(Reply::Read(_))))).count();
     let refused =
-        answers.iter().filter(|answer| matches!(answer, Answer::One(Err(Failure::Overloaded { .. })))).count();
+        answers.iter().filter(|answer| matches!(answer, Answer::Single(Err(Failure::Overloaded { .. })))).count();
     assert!(found >= 1 && refused >= 1 && found + refused == names.len(), "{found} found, {refused} refused");
 
     client.call([(9, get(&names[7]))]);
-    assert!(matches!(client.answer(), Some((9, Answer::One(Ok(_))))), "there is room again");
+    assert!(matches!(client.answer(), Some((9, Answer::Single(Ok(_))))), "there is room again");
     node.stop().unwrap();
 }
 
@@ -347,7 +347,7 @@ fn clients_that_do_not_read_hold_up_nobody_else() {
     let node = Node::start(&config, |core| CoreMetrics::new(Arc::new(NoopRecorder), core)).unwrap();
     put(&node, "large", &"x".repeat(10 * 1024 * 1024));
     put(&node, "small", "x");
-    let get = |name: &str| Call::One(Request::Get(Get::new(key(name))));
+    let get = |name: &str| Call::Single(Request::Get(Get::new(key(name))));
 
     let mut slow: Vec<Client> = (0..4).map(|_| Client::connect(&node)).collect();
     for client in &mut slow {
@@ -357,15 +357,15 @@ fn clients_that_do_not_read_hold_up_nobody_else() {
 
     let mut other = Client::connect(&node);
     other.call([(1, get("small")), (2, get("large"))]);
-    assert!(matches!(other.answer(), Some((1, Answer::One(Ok(_))))));
-    assert!(matches!(other.answer(), Some((2, Answer::One(Err(Failure::Overloaded { .. }))))), "it finds no room");
+    assert!(matches!(other.answer(), Some((1, Answer::Single(Ok(_))))));
+    assert!(matches!(other.answer(), Some((2, Answer::Single(Err(Failure::Overloaded { .. }))))), "it finds no room");
 
     let heartbeats = node.heartbeats();
     let begun_ms = heartbeats.uptime_ms();
     let mut found = false;
     while !found && heartbeats.uptime_ms() - begun_ms < 20_000 {
         other.call([(3, get("large"))]);
-        found = matches!(other.answer(), Some((3, Answer::One(Ok(_)))));
+        found = matches!(other.answer(), Some((3, Answer::Single(Ok(_)))));
     }
     assert!(found, "who reads nothing makes room soon");
     drop(slow);
@@ -381,7 +381,7 @@ fn a_call_under_the_id_of_no_call_ends_the_connection() {
     client.call([(7, Call::Ping), (0, Call::Ping)]);
 
     assert_eq!(client.answer(), Some((7, Answer::Pong)));
-    assert!(matches!(client.answer(), Some((0, Answer::One(Err(Failure::Malformed { .. }))))));
+    assert!(matches!(client.answer(), Some((0, Answer::Single(Err(Failure::Malformed { .. }))))));
     assert_eq!(client.answer(), None, "nothing is under way, so nothing keeps it open");
     node.stop().unwrap();
 }

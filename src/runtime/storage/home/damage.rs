@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sloop_wire::limits::PARTITIONS_MAX;
+use sloop_wire::limits::MAX_PARTITIONS;
 use sloop_wire::reader::put_count;
 use sloop_wire::ring::Partition;
 use sloop_wire::{Reader, WireError};
@@ -88,12 +88,12 @@ fn decode(bytes: &[u8]) -> Result<Damage, String> {
 fn get(from: &mut Reader) -> Result<Damage, WireError> {
     let format = from.u32("format")?;
     if format != FORMAT {
-        return Err(WireError::Unknown { what: "format", tag: format.into() });
+        return Err(WireError::UnknownTag { what: "format", tag: format.into() });
     }
     let is_suspected = from.u8("suspected")? != 0;
-    let count = from.count("partitions", PARTITIONS_MAX.into(), 2)?;
+    let count = from.count("partitions", MAX_PARTITIONS.into(), 2)?;
     let missing = (0..count).map(|_| from.u16("partition").map(Partition)).collect::<Result<_, _>>()?;
-    from.end()?;
+    from.finish()?;
     Ok(Damage { is_suspected, missing })
 }
 

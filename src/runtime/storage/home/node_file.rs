@@ -154,7 +154,7 @@ fn read(body: &[u8]) -> Result<Identity, WireError> {
             (0..count).map(|_| Ok(ActorId(from.u64("actor")?))).collect::<Result<_, WireError>>()?
         },
     };
-    from.end()?;
+    from.finish()?;
     Ok(identity)
 }
 

@@ -34,8 +34,8 @@ fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> Checked {
         // One node refuses the operation id. Another may have done the write, so the reply leaves that open.
         return Ok(());
     }
-    let is_read = matches!(request, Request::Get(_) | Request::Keys(_));
-    let is_checked = request.patience() >= PATIENCE_MIN && (is_read || !request.terms().strict);
+    let is_read = matches!(request, Request::Get(_) | Request::ListKeys(_));
+    let is_checked = request.timeout() >= PATIENCE_MIN && (is_read || !request.options().strict);
     let is_settled = !model.is_changing() && model.changed_at + QUIET < call.begun;
     let Some(view) = node.view.as_ref().filter(|_| is_checked && is_settled) else { return Ok(()) };
     if !node.is_well_since(call.begun, QUIET) {
@@ -49,7 +49,7 @@ fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> Checked {
     // first.
     let copies = u8::try_from(view.layout.owners(partition).count()).unwrap_or(u8::MAX);
     // If fewer owners cannot prove the staleness that the client accepts, the read needs the cluster's R.
-    let is_bounded = request.terms().stale_ms.is_some_and(|stale_ms| stale_ms != Terms::ANY_STALENESS);
+    let is_bounded = request.options().max_staleness_ms.is_some_and(|stale_ms| stale_ms != Terms::ANY_STALENESS);
     let needed = if is_bounded { needed.max(view.layout.wanted().r) } else { needed };
     let enough =
         if is_read { needed } else { needed.max((copies + 1).saturating_sub(needed)).max(view.layout.wanted().r) };
@@ -66,7 +66,7 @@ pub(super) fn answered(_: &Model, _: Instant, seen: &Observation<'_>) -> Checked
     };
     match &call.request {
         // A client that asks for a fresher read than R owners prove may get none.
-        Request::Get(get) if needed <= got && get.terms.stale_ms.is_none() => {
+        Request::Get(get) if needed <= got && get.options.max_staleness_ms.is_none() => {
             about(&get.key, format!("n{} has heard {got} owners, needs {needed}, and fails a read", call.node))
         }
         _ => Ok(()),

@@ -77,7 +77,9 @@ fn is_same(one: &Request, other: &Request) -> bool {
         (Request::Get(one), Request::Get(other)) => one.key == other.key,
         (Request::Put(one), Request::Put(other)) => one.key == other.key && one.value == other.value,
         (Request::Delete(one), Request::Delete(other)) => one.key == other.key,
-        (Request::Keys(one), Request::Keys(other)) => (one.partition, &one.after) == (other.partition, &other.after),
+        (Request::ListKeys(one), Request::ListKeys(other)) => {
+            (one.partition, &one.after) == (other.partition, &other.after)
+        }
         _ => false,
     }
 }

@@ -57,7 +57,7 @@ impl Invariant for TooLate {
 
 impl TooLate {
     fn arrives(&mut self, now: Instant, (client, core): (usize, CoreId), call: &Call, is_begun: bool) -> Checked {
-        let Some(sent) = call.request.terms().sent else { return Ok(()) };
+        let Some(sent) = call.request.options().send_time else { return Ok(()) };
         let delay = now.since(call.begun);
         let delays = self.delays.entry((client, call.node, core)).or_default();
         delays.retain(|(at, _)| now.since(*at) < COMPARED);
@@ -65,9 +65,9 @@ impl TooLate {
         let drift = |at: Instant| now.since(at) * (4 * DRIFT_PPM_MAX as u32) / 1_000_000;
         let fastest = delays.iter().map(|(at, delay)| *delay + drift(*at)).min();
         delays.push((now, delay));
-        let patience = match sent.begin_ms {
-            0 => call.request.patience(),
-            begin_ms => call.request.patience().min(Duration::from_millis(begin_ms.into())),
+        let patience = match sent.max_delay_ms {
+            0 => call.request.timeout(),
+            begin_ms => call.request.timeout().min(Duration::from_millis(begin_ms.into())),
         };
         match fastest {
             Some(fastest) if is_begun && fastest + patience + SLACK < delay => {
@@ -108,7 +108,7 @@ mod tests {
     fn a_request_that_arrives_too_late_must_be_refused() {
         let fixture = Fixture::new(1);
         let mut request = get();
-        request.terms_mut().unwrap().sent = Some(Sent { at_ms: 1, begin_ms: 50 });
+        request.options_mut().unwrap().send_time = Some(Sent { sent_at_ms: 1, max_delay_ms: 50 });
         let call = |begun| Call { begun, ..fixture.call(request.clone()) };
         let mut too_late = TooLate::default();
         let (first, second) = (Instant(1_000_000), Instant(2_000_000));

@@ -9,15 +9,15 @@ use super::{Call, Checked, Instant, Model, Observation, Rest, about};
 
 pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     match seen {
-        Observation::Answered { call, outcome: Ok(Reply::Written(written)) } => answered(model, call, written),
+        Observation::Answered { call, outcome: Ok(Reply::Write(written)) } => answered(model, call, written),
         Observation::AtRest(rest) => rested(model, rest),
         _ => Ok(()),
     }
 }
 
-fn answered(model: &Model, call: &Call, Written { dot, level, .. }: &Written) -> Checked {
+fn answered(model: &Model, call: &Call, Written { dot, quorum: level, .. }: &Written) -> Checked {
     let copies = model.holders(call.key(), *dot);
-    if usize::from(level.quorum) <= copies {
+    if usize::from(level.required) <= copies {
         return Ok(());
     }
     about(call.key(), format!("{dot} was acknowledged with {level:?}, and {copies} nodes hold it durably"))
@@ -55,8 +55,8 @@ mod tests {
 
     /// Checks a reply that says that this number of owners has the first version.
     fn says(fixture: &Fixture, quorum: u8) -> Checked {
-        let level = Level { n: 3, quorum, owners: quorum, fallbacks: 0, ..Level::default() };
-        let outcome = Ok(Reply::Written(Written { level, ..written(dot(1, 1), &[], false) }));
+        let level = Level { n: 3, required: quorum, replicas: quorum, fallbacks: 0, ..Level::default() };
+        let outcome = Ok(Reply::Write(Written { quorum: level, ..written(dot(1, 1), &[], false) }));
         check(
             fixture,
             &Observation::Answered { call: &fixture.call(put("a", Causality::Blind, None)), outcome: &outcome },

@@ -24,7 +24,7 @@ pub(super) struct Expiry {
 impl Invariant for Expiry {
     fn observe(&mut self, model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
         match (seen, model.cluster_time) {
-            (Observation::Answered { call, outcome: Ok(Reply::Found(found)) }, Some(now)) => {
+            (Observation::Answered { call, outcome: Ok(Reply::Read(found)) }, Some(now)) => {
                 self.read(model, now, call, found)
             }
             (Observation::Appended { node, append: Append { key, change, .. }, is_new }, now) => match (change, now) {
@@ -45,7 +45,7 @@ impl Invariant for Expiry {
 impl Expiry {
     fn read(&self, model: &Model, now: WallTime, call: &Call, found: &Found) -> Checked {
         let (key, of_key) = model.key_of(call);
-        let is_late = |expires_at: Option<WallTime>| expires_at.is_some_and(|at| at.moved(TOLERANCE_MS) < now);
+        let is_late = |expires_at: Option<WallTime>| expires_at.is_some_and(|at| at.offset_by(TOLERANCE_MS) < now);
         if let Some(sibling) = found.siblings.iter().find(|sibling| is_late(sibling.expires_at)) {
             let (dot, expires_at) = (sibling.dot, sibling.expires_at);
             return about(key, format!("a read at {now:?} shows {dot}, which expired at {expires_at:?}"));
@@ -81,7 +81,7 @@ impl Expiry {
 
 /// Whether a version expires, and certainly not yet.
 fn is_early(now: WallTime, version: &Version) -> bool {
-    version.expires_at().is_some_and(|at| now < at.moved(-TOLERANCE_MS))
+    version.expires_at().is_some_and(|at| now < at.offset_by(-TOLERANCE_MS))
 }
 
 /// The versions without a value that once expired: an owner has dropped the value.
@@ -108,14 +108,14 @@ fn dropped(model: &Model, now: Option<WallTime>, node: NodeIndex, key: &Key) -> 
     let is_owner = of_node.view.as_ref().is_some_and(|view| view.is_written(view.me, model.ring.partition(key)));
     let Some(set) = of_node.sets.get(key).filter(|_| is_owner && !model.is_changing()) else { return Ok(()) };
     let (ends, latest) = (set.expires_at(), of_node.latest_time);
-    if let Some(ends) = ends.filter(|ends| latest < ends.moved(-TOLERANCE_MS)) {
+    if let Some(ends) = ends.filter(|ends| latest < ends.offset_by(-TOLERANCE_MS)) {
         return about(
             key,
             format!("n{node} drops the key, whose values expire at {ends:?}, and its time is {latest:?}"),
         );
     }
     match now {
-        Some(now) if ends.is_none_or(|ends| now < ends.moved(-TOLERANCE_MS)) => {
+        Some(now) if ends.is_none_or(|ends| now < ends.offset_by(-TOLERANCE_MS)) => {
             about(key, format!("n{node} drops the key at {now:?}, and its values expire at {ends:?}"))
         }
         _ => Ok(()),
@@ -150,7 +150,7 @@ mod tests {
             let mut reply = found(fixture.context_key, &[(dot(1, 1), "a")], 1);
             reply.siblings[0].expires_at = version.expires_at();
             reply.siblings.truncate(usize::from(is_shown));
-            let (call, outcome) = (fixture.call(get()), Ok(Reply::Found(reply)));
+            let (call, outcome) = (fixture.call(get()), Ok(Reply::Read(reply)));
             check(&mut fixture, at_ms, &Observation::Answered { call: &call, outcome: &outcome }).is_ok()
         };
         assert!(reads(1_000, true) && !reads(1_000, false));

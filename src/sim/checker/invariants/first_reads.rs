@@ -34,7 +34,7 @@ impl Invariant for FirstReads {
                 self.check(model, now, (*node, *core), |key| shard.needs_more(key))?;
                 return self.check_marks(model, now, (*node, *core), |key| shard.mark_of(key));
             }
-            Observation::Answered { call, outcome: Ok(Reply::Found(found)) } => {
+            Observation::Answered { call, outcome: Ok(Reply::Read(found)) } => {
                 self.answered(model, now, call, found);
             }
             Observation::Restarted { node, .. } => {
@@ -56,7 +56,7 @@ impl FirstReads {
         needs_more: impl Fn(&Key) -> bool,
     ) -> Checked {
         let cores = model.nodes[place.0].cores;
-        let here = model.keys.keys().filter(|key| cores.of(model.ring.partition(key)) == place.1);
+        let here = model.keys.keys().filter(|key| cores.core_of(model.ring.partition(key)) == place.1);
         let before = self.keys.remove(&place).unwrap_or_default();
         let since = |key: &Key| (key.clone(), before.get(key).copied().unwrap_or(now));
         let keys: BTreeMap<Key, Instant> = here.filter(|key| needs_more(key)).map(since).collect();
@@ -94,22 +94,22 @@ impl FirstReads {
 
     /// A read needs more responses only if all other owners are well.
     fn answered(&mut self, model: &Model, now: Instant, call: &Call, found: &Found) {
-        let (key, level, wanted) = (call.key(), found.level, model.config.wanted);
-        let is_below = level.n == wanted.n && level.quorum + wanted.w <= wanted.n && level.owners <= level.quorum;
-        let longest = FIRST_READ_MAX.min(call.request.patience());
+        let (key, level, wanted) = (call.key(), found.quorum, model.config.wanted);
+        let is_below = level.n == wanted.n && level.required + wanted.w <= wanted.n && level.replicas <= level.required;
+        let longest = FIRST_READ_MAX.min(call.request.timeout());
         let is_soon = now.since(call.begun) < longest * 3 / 4;
         let node = &model.nodes[call.node];
         let partition = model.ring.partition(key);
-        let place = (call.node, node.cores.of(partition));
+        let place = (call.node, node.cores.core_of(partition));
         let is_due = self.keys.get(&place).and_then(|keys| keys.get(key)).is_some_and(|since| *since <= call.begun);
-        if !is_below || !is_soon || !is_due || call.request.terms().stale_ms.is_some() {
+        if !is_below || !is_soon || !is_due || call.request.options().max_staleness_ms.is_some() {
             return;
         }
         let Some(view) = &node.view else { return };
         let is_well = |at: usize| model.nodes[at].is_well_since(call.begun, QUIET);
         let mut others = view.layout.owners(partition).filter(|owner| *owner != node.id);
         if model.changed_at + QUIET < call.begun && others.all(|owner| model.at(owner).is_some_and(is_well)) {
-            self.suspect = Some((place, key.clone(), level.owners));
+            self.suspect = Some((place, key.clone(), level.replicas));
         }
     }
 }
@@ -125,9 +125,9 @@ mod tests {
     fn may_answer(owners: u8, took: Duration, needs_more: [bool; 2]) -> bool {
         let mut fixture = Fixture::new(3);
         fixture.create(dot(1, 1), &[], Some("a"));
-        let place = (0, fixture.model.nodes[0].cores.of(fixture.model.ring.partition(&key())));
+        let place = (0, fixture.model.nodes[0].cores.core_of(fixture.model.ring.partition(&key())));
         let mut reply = found(fixture.context_key, &[], 1);
-        (reply.level.n, reply.level.quorum, reply.level.owners) = (3, 1, owners);
+        (reply.quorum.n, reply.quorum.required, reply.quorum.replicas) = (3, 1, owners);
         let call = Call { begun: BEGUN, ..fixture.call(get()) };
         let mut reads = FirstReads::default();
         reads.check(&fixture.model, BEGUN, place, |_| needs_more[0]).unwrap();

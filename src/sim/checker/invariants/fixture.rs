@@ -62,17 +62,17 @@ impl Fixture {
     /// Creates a version that this request asked for.
     pub(super) fn name(&mut self, dot: Dot, request: Request) -> Version {
         let Request::Put(put) = request else { panic!("only puts are supported") };
-        let operation = Operation::of(put.operation, Some(&put.value), &put.causality, None);
+        let operation = Operation::of(put.operation, Some(&put.value), &put.mode, None);
         let extras = Extras { operation, ..Extras::default() }.boxed();
         let version = Version { dot, value: Some(put.value), written_at: WallTime(0), rank: 2, extras };
-        self.model.key(&key()).history.add_version(version.clone(), BTreeSet::new(), put.causality);
+        self.model.key(&key()).history.add_version(version.clone(), BTreeSet::new(), put.mode);
         version
     }
 
     /// This number of owners acknowledges a version, and a client gets the reply.
     pub(super) fn acknowledge(&mut self, dot: Dot, owners: u8) {
-        let level = Level { n: 3, quorum: owners, owners, fallbacks: 0, ..Level::default() };
-        let reply = Reply::Written(Written { level, ..written(dot, &[], false) });
+        let level = Level { n: 3, required: owners, replicas: owners, fallbacks: 0, ..Level::default() };
+        let reply = Reply::Write(Written { quorum: level, ..written(dot, &[], false) });
         let call = self.call(put("", Causality::Blind, None));
         self.model.received(Instant(10), &call, Some(&Ok(reply)));
     }
@@ -154,11 +154,17 @@ pub(super) fn get() -> Request {
 
 pub(super) fn put(value: &'static str, causality: Causality, name: Option<&str>) -> Request {
     let operation = name.map(|name| OperationId::new(name).unwrap());
-    Request::Put(Put { key: key(), value: Value::new(value).unwrap(), causality, operation, terms: Terms::default() })
+    Request::Put(Put {
+        key: key(),
+        value: Value::new(value).unwrap(),
+        mode: causality,
+        operation,
+        options: Terms::default(),
+    })
 }
 
 pub(super) fn written(dot: Dot, superseded: &[Dot], remembered: bool) -> Written {
-    Written { dot, superseded: superseded.iter().copied().collect(), remembered, ..Written::default() }
+    Written { dot, superseded: superseded.iter().copied().collect(), deduplicated: remembered, ..Written::default() }
 }
 
 /// A read from R of three owners that shows these versions.
@@ -170,6 +176,6 @@ pub(super) fn found(context_key: ContextKey, shown: &[(Dot, &'static str)], r: u
         expires_at: None,
     };
     let context = Context::of(shown.iter().map(|(dot, _)| DotRange::up_to(*dot)).collect()).seal(context_key, &key());
-    let level = Level { n: 3, quorum: r, owners: r, fallbacks: 0, ..Level::default() };
-    Found { siblings: shown.iter().map(sibling).collect(), context, level, owners: vec![] }
+    let level = Level { n: 3, required: r, replicas: r, fallbacks: 0, ..Level::default() };
+    Found { siblings: shown.iter().map(sibling).collect(), context, quorum: level, replica_names: vec![] }
 }

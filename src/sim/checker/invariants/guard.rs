@@ -22,7 +22,7 @@ pub(super) struct Guards {
 impl Invariant for Guards {
     fn observe(&mut self, model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
         match seen {
-            Observation::Answered { call, outcome: Ok(Reply::Written(written)) } if !written.remembered => {
+            Observation::Answered { call, outcome: Ok(Reply::Write(written)) } if !written.deduplicated => {
                 done(model, call, written)
             }
             Observation::Answered { call, outcome: Err(Failure::GuardRefused { is_retry: false, .. }) } => {
@@ -34,7 +34,7 @@ impl Invariant for Guards {
     }
 }
 
-fn done(model: &Model, call: &Call, Written { dot: by, level, .. }: &Written) -> Checked {
+fn done(model: &Model, call: &Call, Written { dot: by, quorum: level, .. }: &Written) -> Checked {
     let guard = match causality(&call.request) {
         Some(Causality::Absent) => Guard::Absent,
         Some(Causality::Unchanged(_)) => Guard::Unchanged,
@@ -57,12 +57,14 @@ fn done(model: &Model, call: &Call, Written { dot: by, level, .. }: &Written) ->
 
 /// A delete without a context deletes every value that W owners had acknowledged before.
 pub(super) fn deleted(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-    let Observation::Answered { call, outcome: Ok(Reply::Written(Written { dot: by, level, remembered: false, .. })) } =
-        seen
+    let Observation::Answered {
+        call,
+        outcome: Ok(Reply::Write(Written { dot: by, quorum: level, deduplicated: false, .. })),
+    } = seen
     else {
         return Ok(());
     };
-    if !matches!(&call.request, Request::Delete(Delete { causality: Causality::Blind, .. })) {
+    if !matches!(&call.request, Request::Delete(Delete { mode: Causality::Blind, .. })) {
         return Ok(());
     }
     let (key, of_key) = model.key_of(call);
@@ -88,7 +90,7 @@ impl Guards {
     fn refused(&mut self, model: &Model, call: &Call) -> Checked {
         let Request::Put(put) = &call.request else { return Ok(()) };
         // The client has sent the write before, so an earlier try may have written.
-        if put.terms.retry {
+        if put.options.retry {
             return Ok(());
         }
         let mut versions = model.keys[&put.key].history.versions().values().map(|created| &created.version);
@@ -152,8 +154,8 @@ mod tests {
 
     /// Checks a write if absent, which became 2:1.
     fn absent(fixture: &Fixture) -> Checked {
-        let level = Level { n: 3, quorum: 2, owners: 2, ..Level::default() };
-        let outcome = Ok(Reply::Written(Written { level, ..written(dot(2, 1), &[], false) }));
+        let level = Level { n: 3, required: 2, replicas: 2, ..Level::default() };
+        let outcome = Ok(Reply::Write(Written { quorum: level, ..written(dot(2, 1), &[], false) }));
         answers(fixture, &mut Guards::default(), put("b", Causality::Absent, None), &outcome)
     }
 
@@ -174,7 +176,8 @@ mod tests {
 
     #[test]
     fn a_refused_write_never_appears() {
-        let refused = |is_retry| Err(Failure::GuardRefused { guard: Guard::Absent, is_retry, context: Bytes::new() });
+        let refused =
+            |is_retry| Err(Failure::GuardRefused { precondition: Guard::Absent, is_retry, context: Bytes::new() });
         let request = || put("a", Causality::Absent, None);
         let mut fixture = Fixture::new(3);
         let mut guards = Guards::default();

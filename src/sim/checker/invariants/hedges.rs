@@ -101,14 +101,14 @@ impl OneSlow {
         let partition = model.ring.partition(&get.key);
         let is_owner = view.layout.is_owner(view.me, partition);
         // A read from all owners needs the slow one.
-        let needs_all = usize::from(get.terms.quorum.max(view.layout.wanted().r)) == view.layout.copies();
+        let needs_all = usize::from(get.options.quorum.max(view.layout.wanted().r)) == view.layout.copies();
         let took = now.since(call.begun);
         let is_fast = took <= longest_read(&model.config);
         if !is_owner || needs_all || get.after.is_some() || call.begun < since + NOTICED || is_fast {
             return;
         }
         self.suspect = Some(Suspect {
-            place: (call.node, model.nodes[call.node].cores.of(partition)),
+            place: (call.node, model.nodes[call.node].cores.core_of(partition)),
             begun: call.begun,
             key: get.key.clone(),
             what: format!("a read at n{} takes {took:?} while only n{slow} is slow", call.node),
@@ -131,7 +131,7 @@ impl OneSlow {
 /// A slow owner does not raise the time after which reads are late. One partition of each core suffices.
 fn pace(model: &Model, (node, core): (NodeIndex, CoreId), shard: &Shard) -> Checked {
     let mut partitions = (0..model.ring.partitions()).map(Partition);
-    let partition = partitions.find(|partition| model.nodes[node].cores.of(*partition) == core);
+    let partition = partitions.find(|partition| model.nodes[node].cores.core_of(*partition) == core);
     match partition.and_then(|partition| shard.read_pace(partition)) {
         Some((late, fastest)) if fastest.max(HEDGE_AFTER_MIN) < late => {
             problem(format!("n{node} waits for {late:?}, though an owner answers 99 of 100 reads in {fastest:?}"))
@@ -143,7 +143,7 @@ fn pace(model: &Model, (node, core): (NodeIndex, CoreId), shard: &Shard) -> Chec
 impl Invariant for OneSlow {
     fn observe(&mut self, model: &Model, now: Instant, seen: &Observation<'_>) -> Checked {
         match seen {
-            Observation::Answered { call, outcome: Ok(Reply::Found(_)) } => self.answered(model, now, call),
+            Observation::Answered { call, outcome: Ok(Reply::Read(_)) } => self.answered(model, now, call),
             Observation::Core { node, core, shard, stats, .. } => {
                 pace(model, (*node, *core), shard)?;
                 return self.check(now, (*node, *core), stats.hedges_denied_empty);
@@ -195,7 +195,7 @@ mod tests {
         let takes = |node, time, denied| {
             let mut one_slow = OneSlow::default();
             let call = Call { node, begun, ..fixture.call(get()) };
-            let place = (node, fixture.model.nodes[node].cores.of(fixture.model.ring.partition(&key())));
+            let place = (node, fixture.model.nodes[node].cores.core_of(fixture.model.ring.partition(&key())));
             assert_eq!(one_slow.check(Instant(1), place, 0), Ok(()));
             one_slow.answered(&fixture.model, begun + time, &call);
             one_slow.check(begun + time, place, denied).is_ok()

@@ -35,7 +35,7 @@ impl Invariant for Hints {
                 }
                 _ => {}
             },
-            Observation::Answered { call, outcome: Ok(Reply::Written(written)) } if 0 < written.level.fallbacks => {
+            Observation::Answered { call, outcome: Ok(Reply::Write(written)) } if 0 < written.quorum.fallbacks => {
                 return self.written(model, call, written);
             }
             // Hints that a node finds at its start still count.
@@ -59,7 +59,7 @@ impl Hints {
 
     /// The reply says how many fallbacks have stored a hint. This number of nodes must hold a hint, or have delivered
     /// it.
-    fn written(&self, model: &Model, call: &Call, Written { dot, level, .. }: &Written) -> Checked {
+    fn written(&self, model: &Model, call: &Call, Written { dot, quorum: level, .. }: &Written) -> Checked {
         let (wanted, key) = (usize::from(level.fallbacks), call.key());
         let keeps = |at: &NodeIndex| model.nodes[*at].has_seen(key, *dot) && self.has_hint(model, *at, key, *dot);
         let found = (0..model.nodes.len()).filter(keeps).count();
@@ -144,8 +144,8 @@ mod tests {
         let (fixture, mut hints, _) = with_hint();
         let call = fixture.call(put("a", Causality::Blind, None));
         for (fallbacks, is_so) in [(0, true), (1, true), (2, false)] {
-            let level = Level { n: 3, quorum: 2, owners: 1, fallbacks, ..Level::default() };
-            let outcome = Ok(Reply::Written(Written { level, ..written(dot(1, 1), &[], false) }));
+            let level = Level { n: 3, required: 2, replicas: 1, fallbacks, ..Level::default() };
+            let outcome = Ok(Reply::Write(Written { quorum: level, ..written(dot(1, 1), &[], false) }));
             let answered = Observation::Answered { call: &call, outcome: &outcome };
             assert_eq!(hints.observe(&fixture.model, LATER, &answered).is_ok(), is_so);
         }

@@ -13,7 +13,7 @@ use super::{Call, Checked, Instant, KeyModel, Known, Model, Observation, about, 
 
 pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     let Observation::Answered { call, outcome: Ok(Reply::Keys(page)) } = seen else { return Ok(()) };
-    let Request::Keys(wanted) = &call.request else { return problem("only a listing is answered with a page") };
+    let Request::ListKeys(wanted) = &call.request else { return problem("only a listing is answered with a page") };
     if !page.keys.is_sorted_by(|one, other| one < other) {
         return problem(format!("a page is not in order: {page:?}"));
     }
@@ -22,7 +22,7 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
         return about(key, "the key is on a page to which it does not belong");
     }
     for (key, of_key) in model.keys.iter().filter(|(key, _)| covers(model.ring, wanted, page, key)) {
-        let (n, r) = (page.level.n, page.level.quorum);
+        let (n, r) = (page.quorum.n, page.quorum.required);
         let is_listed = page.keys.binary_search(key).is_ok();
         for (w, known) in of_key.known.iter().filter(|(w, _)| n < r + **w) {
             if let Some(what) = mistake(of_key, call, known, is_listed) {
@@ -75,10 +75,10 @@ mod tests {
     /// Checks a page of R owners that begins after a key.
     fn check(fixture: &Fixture, keys: &[Key], r: u8, after: Option<Key>) -> Checked {
         let partition = fixture.model.ring.partition(&key());
-        let request = Keys { partition, prefix: Bytes::new(), after, limit: 10, terms: Terms::default() };
-        let call = fixture.call(Request::Keys(request));
-        let level = Level { n: 3, quorum: r, owners: r, ..Level::default() };
-        let outcome = Ok(Reply::Keys(Page { keys: keys.to_vec(), next: None, level }));
+        let request = Keys { partition, prefix: Bytes::new(), after, limit: 10, options: Terms::default() };
+        let call = fixture.call(Request::ListKeys(request));
+        let level = Level { n: 3, required: r, replicas: r, ..Level::default() };
+        let outcome = Ok(Reply::Keys(Page { keys: keys.to_vec(), next: None, quorum: level }));
         observe(&fixture.model, Instant(1), &Observation::Answered { call: &call, outcome: &outcome })
     }
 

@@ -68,10 +68,10 @@ fn is_same(model: &Model, key: &Key, version: &Version) -> Checked {
 
 fn answered(model: &Model, call: &Call, outcome: &Outcome) -> Checked {
     match outcome {
-        Ok(Reply::Written(written)) if model.key_of(call).1.history.get(written.dot).is_none() => {
+        Ok(Reply::Write(written)) if model.key_of(call).1.history.get(written.dot).is_none() => {
             about(call.key(), format!("{} was acknowledged, and was never created for this key", written.dot))
         }
-        Ok(Reply::Found(found)) => {
+        Ok(Reply::Read(found)) => {
             let (key, of_key) = model.key_of(call);
             let value = |dot| of_key.history.get(dot).and_then(|created| created.version.value.as_ref());
             match found.siblings.iter().find(|sibling| value(sibling.dot) != Some(&sibling.value)) {
@@ -124,7 +124,7 @@ mod tests {
         let delete = fixture.create(dot(1, 4), &[], None);
         assert!(creates(&fixture, &mut check, &delete).is_err(), "no client asked for a delete");
         let (key, causality) = (key(), Causality::Blind);
-        let request = Delete { key: key.clone(), causality, operation: None, terms: Terms::default() };
+        let request = Delete { key: key.clone(), mode: causality, operation: None, options: Terms::default() };
         fixture.model.key(&key).history.requested(&Request::Delete(request));
         assert_eq!(creates(&fixture, &mut OneDot::default(), &delete), Ok(()));
     }
@@ -157,11 +157,11 @@ mod tests {
             let seen = Observation::Answered { call: &fixture.call(get()), outcome: &outcome };
             OneDot::default().observe(&fixture.model, Instant(1), &seen)
         };
-        let shows = |dot, value| Reply::Found(found(fixture.context_key, &[(dot, value)], 1));
+        let shows = |dot, value| Reply::Read(found(fixture.context_key, &[(dot, value)], 1));
         assert_eq!(answers(shows(dot(1, 1), "a")), Ok(()));
         assert!(answers(shows(dot(1, 1), "b")).is_err());
         assert!(answers(shows(dot(1, 2), "a")).is_err());
-        assert_eq!(answers(Reply::Written(written(dot(1, 1), &[], false))), Ok(()));
-        assert!(answers(Reply::Written(written(dot(1, 2), &[], false))).is_err());
+        assert_eq!(answers(Reply::Write(written(dot(1, 1), &[], false))), Ok(()));
+        assert!(answers(Reply::Write(written(dot(1, 2), &[], false))).is_err());
     }
 }

@@ -35,13 +35,13 @@ impl Invariant for Overwritten {
                         .filter(|other| blind_put(other).is_some_and(|other| other.value == put.value));
                     let earliest = attempts.map(|other| other.acknowledged).fold(call.acknowledged, u64::min);
                     let started = *self.started.entry(put.value.clone()).or_insert(earliest);
-                    if let Some(Ok(Reply::Written(written))) = outcome {
+                    if let Some(Ok(Reply::Write(written))) = outcome {
                         self.acknowledged(model, call, started, written);
                     }
                 }
                 Ok(())
             }
-            Observation::Answered { call, outcome: Ok(Reply::Found(found)) } => self.read(call, found),
+            Observation::Answered { call, outcome: Ok(Reply::Read(found)) } => self.read(call, found),
             Observation::AtRest(rest) => rest.held(model).try_for_each(|(key, owner, set)| {
                 for (version, _) in set.live() {
                     if let Some(by) = self.gone.get(&(key.clone(), version.dot)) {
@@ -58,23 +58,23 @@ impl Invariant for Overwritten {
 impl Overwritten {
     fn acknowledged(&mut self, model: &Model, call: &Call, started: u64, written: &Written) {
         let (key, of_key) = model.key_of(call);
-        let (history, level) = (&of_key.history, written.level);
+        let (history, level) = (&of_key.history, written.quorum);
         let copies: Vec<Dot> = history.copies(written.dot).chain([written.dot]).collect();
         let mut others = history.versions().iter().filter(|(dot, _)| !copies.contains(dot));
         let is_replaced = others.any(|(_, other)| copies.iter().any(|copy| other.author.saw.contains(copy)));
-        if level.owners < level.quorum || model.losses > 0 || is_replaced {
+        if level.replicas < level.required || model.losses > 0 || is_replaced {
             return;
         }
         // Among several attempts, timestamps decide which values are older than the put.
         let versions = || copies.iter().filter_map(|copy| history.get(*copy)).map(|created| &created.version);
-        let is_retried = written.remembered
+        let is_retried = written.deduplicated
             || versions().any(Version::is_retry)
             || (written.incomplete && written.superseded.is_empty());
         let cutoff = versions().map(|version| version.written_at).min().filter(|_| is_retried);
-        for (_, known) in of_key.known.iter().filter(|(w, _)| **w + level.quorum > level.n) {
+        for (_, known) in of_key.known.iter().filter(|(w, _)| **w + level.required > level.n) {
             for (dot, _) in known.dots.iter().filter(|(dot, (_, number))| *number <= started && !copies.contains(dot)) {
                 if history.get(*dot).is_some_and(|old| cutoff.is_none_or(|cutoff| old.version.written_at < cutoff)) {
-                    let by = Overwrite { dot: written.dot, w: level.quorum, number: model.acknowledged + 1 };
+                    let by = Overwrite { dot: written.dot, w: level.required, number: model.acknowledged + 1 };
                     self.gone.entry((key.clone(), *dot)).or_insert(by);
                 }
             }
@@ -82,11 +82,11 @@ impl Overwritten {
     }
 
     fn read(&self, call: &Call, found: &Found) -> Checked {
-        let r = found.level.quorum.min(found.level.owners);
+        let r = found.quorum.required.min(found.quorum.replicas);
         for sibling in &found.siblings {
             if let Some(by) = self.gone.get(&(call.key().clone(), sibling.dot))
                 && by.number <= call.acknowledged
-                && r + by.w > found.level.n
+                && r + by.w > found.quorum.n
             {
                 let what = format!("a read shows {}, which was acknowledged before the put {}", sibling.dot, by.dot);
                 return about(call.key(), what);
@@ -98,7 +98,7 @@ impl Overwritten {
 
 fn blind_put(call: &Call) -> Option<&Put> {
     match &call.request {
-        Request::Put(put) if put.causality == Causality::Blind => Some(put),
+        Request::Put(put) if put.mode == Causality::Blind => Some(put),
         _ => None,
     }
 }
@@ -117,13 +117,13 @@ mod tests {
         fixture.acknowledge(dot(1, 1), 2);
         let call = fixture.call(put("new", Causality::Blind, None));
         fixture.create(dot(2, 1), &[], Some("new"));
-        let level = Level { n: 3, quorum: w, owners: w, ..Level::default() };
-        let reply = Ok(Reply::Written(Written { level, ..written(dot(2, 1), &[], false) }));
+        let level = Level { n: 3, required: w, replicas: w, ..Level::default() };
+        let reply = Ok(Reply::Write(Written { quorum: level, ..written(dot(2, 1), &[], false) }));
         let received = Observation::Received { call: &call, outcome: Some(&reply) };
         assert_eq!(invariant.observe(&fixture.model, Instant(12), &received), Ok(()));
         fixture.acknowledge(dot(2, 1), w);
 
-        let outcome = Ok(Reply::Found(found(fixture.context_key, &[(dot(1, 1), "old"), (dot(2, 1), "new")], 3)));
+        let outcome = Ok(Reply::Read(found(fixture.context_key, &[(dot(1, 1), "old"), (dot(2, 1), "new")], 3)));
         let read = Observation::Answered { call: &fixture.call(get()), outcome: &outcome };
         invariant.observe(&fixture.model, Instant(13), &read).is_ok()
     }

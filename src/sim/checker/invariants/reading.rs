@@ -14,22 +14,20 @@ use crate::checker::model::layouts_of;
 
 pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     match seen {
-        Observation::Answered { call, outcome: Ok(Reply::Found(found)) } => read(model, call, found),
-        Observation::Received { call, outcome: Some(Ok(Reply::Written(written))) } => {
-            acknowledged(model, call, written)
-        }
+        Observation::Answered { call, outcome: Ok(Reply::Read(found)) } => read(model, call, found),
+        Observation::Received { call, outcome: Some(Ok(Reply::Write(written))) } => acknowledged(model, call, written),
         Observation::Viewed { node, view } => viewed(model, &model.nodes[*node], view),
         _ => Ok(()),
     }
 }
 
 /// Every later read sees this write, whichever node coordinates the read.
-fn acknowledged(model: &Model, call: &Call, Written { dot, level, .. }: &Written) -> Checked {
-    if level.owners < level.quorum {
+fn acknowledged(model: &Model, call: &Call, Written { dot, quorum: level, .. }: &Written) -> Checked {
+    if level.replicas < level.required {
         return Ok(());
     }
     let mut views = model.nodes.iter().filter_map(view_for_reads);
-    views.try_for_each(|view| are_visible(model, view, call.key(), [*dot], level.quorum))
+    views.try_for_each(|view| are_visible(model, view, call.key(), [*dot], level.required))
 }
 
 /// A node that now reads from other owners still sees all acknowledged writes.
@@ -91,7 +89,7 @@ fn read(model: &Model, call: &Call, found: &Found) -> Checked {
         what: format!("the context of a read is invalid: {error}"),
         key: Some(key.clone()),
     })?;
-    let (r, n) = (found.level.quorum.min(found.level.owners), found.level.n);
+    let (r, n) = (found.quorum.required.min(found.quorum.replicas), found.quorum.n);
     for (w, known) in of_key.known.iter().filter(|(w, _)| n < r + **w) {
         // A read need not see garbage-collected versions.
         let is_missed = |dot: &Dot| !of_key.forgotten.contains(dot) && !seen.history().covers(*dot);
@@ -113,17 +111,17 @@ pub(super) fn has_no_value(model: &Model, key: &Key, dot: Dot) -> bool {
 /// A read with a context shows everything that the context has seen. Otherwise the reply says that something is unseen,
 /// and all owners have replied, or the client accepts any staleness.
 pub(super) fn session(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-    let Observation::Answered { call, outcome: Ok(Reply::Found(found)) } = seen else { return Ok(()) };
+    let Observation::Answered { call, outcome: Ok(Reply::Read(found)) } = seen else { return Ok(()) };
     let Request::Get(get) = &call.request else { return Ok(()) };
     let open = |token: &Bytes| Context::open(token, model.config.context_key, &get.key).ok();
     let Some((after, shown)) = get.after.as_ref().and_then(open).zip(open(&found.context)) else { return Ok(()) };
-    let (level, is_unseen) = (found.level, !shown.history().has_seen(after.history()));
-    if is_unseen != level.unseen {
-        return about(&get.key, format!("a read says unseen: {}, and it is {is_unseen}", level.unseen));
+    let (level, is_unseen) = (found.quorum, !shown.history().has_seen(after.history()));
+    if is_unseen != level.behind_context {
+        return about(&get.key, format!("a read says unseen: {}, and it is {is_unseen}", level.behind_context));
     }
-    let accepts_any = get.terms.stale_ms == Some(Terms::ANY_STALENESS);
-    if is_unseen && level.owners < level.n && !accepts_any {
-        let (owners, n) = (level.owners, level.n);
+    let accepts_any = get.options.max_staleness_ms == Some(Terms::ANY_STALENESS);
+    if is_unseen && level.replicas < level.n && !accepts_any {
+        let (owners, n) = (level.replicas, level.n);
         return about(&get.key, format!("{owners} of {n} owners lack what the context of a read has seen"));
     }
     Ok(())
@@ -137,7 +135,7 @@ mod tests {
     use super::*;
 
     fn reads(fixture: &Fixture, shown: &[(Dot, &'static str)], r: u8) -> Checked {
-        let outcome = Ok(Reply::Found(found(fixture.context_key, shown, r)));
+        let outcome = Ok(Reply::Read(found(fixture.context_key, shown, r)));
         observe(&fixture.model, Instant(1), &Observation::Answered { call: &fixture.call(get()), outcome: &outcome })
     }
 
@@ -204,7 +202,7 @@ mod tests {
         let fixture = Fixture::new(3);
         let mut reply = found(fixture.context_key, &[], 1);
         reply.context = Context::default().seal(fixture.context_key, &Key::new("another").unwrap());
-        let outcome = Ok(Reply::Found(reply));
+        let outcome = Ok(Reply::Read(reply));
         let seen = Observation::Answered { call: &fixture.call(get()), outcome: &outcome };
         assert!(observe(&fixture.model, Instant(1), &seen).is_err());
     }
@@ -216,8 +214,8 @@ mod tests {
         let call = fixture.call(Request::Get(Get { after: Some(seen), ..Get::new(key()) }));
         let check = |shown: &[_], is_unseen, owners| {
             let mut reply = found(fixture.context_key, shown, owners);
-            reply.level.unseen = is_unseen;
-            let outcome = Ok(Reply::Found(reply));
+            reply.quorum.behind_context = is_unseen;
+            let outcome = Ok(Reply::Read(reply));
             session(&fixture.model, Instant(1), &Observation::Answered { call: &call, outcome: &outcome }).is_ok()
         };
         assert!(check(&[(dot(1, 1), "a")], false, 1) && check(&[(dot(1, 2), "b")], false, 1));

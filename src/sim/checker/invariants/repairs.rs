@@ -101,7 +101,7 @@ impl Invariant for Apart {
         let Observation::Core { node, core, shard, differences, .. } = seen else { return forget(&mut self.0, seen) };
         let peers = |(partition, peers): (Partition, &[NodeId])| {
             let cores = peers.iter().filter_map(|peer| Some((*peer, model.nodes[model.at(*peer)?].cores)));
-            (partition, cores.map(|(peer, cores)| (peer, cores.of(partition))).collect())
+            (partition, cores.map(|(peer, cores)| (peer, cores.core_of(partition))).collect())
         };
         let syncs = shard.syncs().map(|syncs| syncs.into_iter().map(peers).collect::<Vec<_>>());
         self.check((*node, *core), now, differences, syncs.as_deref())

@@ -12,7 +12,7 @@ use crate::checker::model::Acknowledged;
 
 pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     match seen {
-        Observation::Answered { call, outcome: Ok(Reply::Found(found)) } => read(model, call, found),
+        Observation::Answered { call, outcome: Ok(Reply::Read(found)) } => read(model, call, found),
         Observation::AtRest(rest) => rest.held(model).try_for_each(|(key, owner, set)| is_over(model, key, owner, set)),
         _ => Ok(()),
     }
@@ -20,7 +20,7 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
 
 fn read(model: &Model, call: &Call, found: &Found) -> Checked {
     let (key, of_key) = model.key_of(call);
-    let (r, n) = (found.level.quorum.min(found.level.owners), found.level.n);
+    let (r, n) = (found.quorum.required.min(found.quorum.replicas), found.quorum.n);
     for sibling in &found.siblings {
         for (w, known) in of_key.known.iter().filter(|(w, _)| n < r + **w) {
             let copies = of_key.history.copies(sibling.dot).filter(|copy| is_named(of_key, *copy));
@@ -88,7 +88,7 @@ mod tests {
     }
 
     fn reads(fixture: &Fixture, shown: Dot, r: u8) -> Checked {
-        let outcome = Ok(Reply::Found(found(fixture.context_key, &[(shown, "a")], r)));
+        let outcome = Ok(Reply::Read(found(fixture.context_key, &[(shown, "a")], r)));
         check(fixture, &Observation::Answered { call: &fixture.call(get()), outcome: &outcome })
     }
 

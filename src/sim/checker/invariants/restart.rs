@@ -123,7 +123,7 @@ fn pending(append: &Append) -> Pending {
 
 impl Restart {
     fn of_core(&mut self, model: &Model, node: NodeIndex, key: &Key) -> &mut VecDeque<Pending> {
-        let core = model.nodes[node].cores.of(model.ring.partition(key));
+        let core = model.nodes[node].cores.core_of(model.ring.partition(key));
         self.pending.entry((node, core)).or_default()
     }
 

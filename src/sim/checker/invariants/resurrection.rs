@@ -8,7 +8,7 @@ use super::{Call, Checked, Instant, Model, NodeIndex, Observation, about};
 
 pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     match seen {
-        Observation::Answered { call, outcome: Ok(Reply::Found(found)) } => read(model, call, found),
+        Observation::Answered { call, outcome: Ok(Reply::Read(found)) } => read(model, call, found),
         Observation::Durable { node, append } => durable(model, *node, append),
         Observation::AtRest(rest) => rest.held(model).try_for_each(|(key, owner, set)| {
             let forgotten = &model.keys[key].forgotten;
@@ -54,7 +54,7 @@ mod tests {
     }
 
     fn reads(fixture: &Fixture, shown: Dot, r: u8) -> Checked {
-        let outcome = Ok(Reply::Found(found(fixture.context_key, &[(shown, "a")], r)));
+        let outcome = Ok(Reply::Read(found(fixture.context_key, &[(shown, "a")], r)));
         check(fixture, &Observation::Answered { call: &fixture.call(get()), outcome: &outcome })
     }
 

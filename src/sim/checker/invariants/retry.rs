@@ -23,14 +23,14 @@ pub(super) struct Retry {
 impl Invariant for Retry {
     fn observe(&mut self, model: &Model, now: Instant, seen: &Observation<'_>) -> Checked {
         match seen {
-            Observation::Answered { call, outcome: Ok(Reply::Written(written)) } => {
+            Observation::Answered { call, outcome: Ok(Reply::Write(written)) } => {
                 if let Some(named) = named_operation(&call.request) {
                     names_its_version(model, call, &named, written)?;
                     is_remembered(model, now, call, &named, written)?;
                 }
                 is_first_attempt_new(model, call, written)?;
                 // Each version is acknowledged as new only once.
-                if written.remembered || written.incomplete || self.fresh.insert((call.key().clone(), written.dot)) {
+                if written.deduplicated || written.incomplete || self.fresh.insert((call.key().clone(), written.dot)) {
                     return Ok(());
                 }
                 about(call.key(), format!("{} was acknowledged as a new write twice", written.dot))
@@ -53,7 +53,7 @@ impl Invariant for Retry {
 fn is_first_attempt_new(model: &Model, call: &Call, written: &Written) -> Checked {
     match &call.request {
         Request::Put(put)
-            if written.remembered && !model.key_of(call).1.history.is_retried(&put.value) && !put.terms.retry =>
+            if written.deduplicated && !model.key_of(call).1.history.is_retried(&put.value) && !put.options.retry =>
         {
             about(call.key(), format!("the first attempt of {} was reported as a duplicate", written.dot))
         }
@@ -87,7 +87,7 @@ fn names_its_version(model: &Model, call: &Call, named: &Operation, written: &Wr
 /// A retry of an acknowledged write gets the reply that it was done before, as long as the owners are the same. If the
 /// key was deleted and garbage-collected, the reply names no version.
 fn is_remembered(model: &Model, now: Instant, call: &Call, named: &Operation, written: &Written) -> Checked {
-    let ((key, of_key), terms) = (model.key_of(call), call.request.terms());
+    let ((key, of_key), terms) = (model.key_of(call), call.request.options());
     let Some(done) = call.done.filter(|_| terms.retry && terms.strict) else { return Ok(()) };
     let Some(acknowledged) = of_key.acknowledged.get(&done) else { return Ok(()) };
     let is_it = written.dot == done || of_key.history.copies(done).any(|copy| copy == written.dot);
@@ -96,7 +96,7 @@ fn is_remembered(model: &Model, now: Instant, call: &Call, named: &Operation, wr
         && !model.is_changing()
         && !is_forgotten(of_key, named)
         && !is_ambiguous(of_key, named);
-    if !is_checked || (written.remembered && is_it) {
+    if !is_checked || (written.deduplicated && is_it) {
         return Ok(());
     }
     about(key, format!("{} was written for {named:?}, which was already acknowledged as {done}", written.dot))
@@ -122,7 +122,7 @@ fn is_ambiguous(of_key: &KeyModel, named: &Operation) -> bool {
 
 /// A read shows one version of an operation, even if retries have left several copies of it.
 pub(super) fn one_version(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-    let Observation::Answered { call, outcome: Ok(Reply::Found(found)) } = seen else { return Ok(()) };
+    let Observation::Answered { call, outcome: Ok(Reply::Read(found)) } = seen else { return Ok(()) };
     let (key, of_key) = model.key_of(call);
     for sibling in &found.siblings {
         let mut copies = of_key.history.copies(sibling.dot);
@@ -143,10 +143,10 @@ mod tests {
     /// Checks a reply to a retry of "a" under "id", which was acknowledged as 1:1.
     fn check(fixture: &Fixture, name: &str, reply: Written) -> bool {
         let mut request = put("a", Causality::Blind, Some(name));
-        let terms = request.terms_mut().unwrap();
+        let terms = request.options_mut().unwrap();
         (terms.retry, terms.strict) = (true, true);
         let call = Call { done: Some(dot(1, 1)), ..fixture.call(request) };
-        let outcome = Ok(Reply::Written(reply));
+        let outcome = Ok(Reply::Write(reply));
         let answered = Observation::Answered { call: &call, outcome: &outcome };
         Retry::default().observe(&fixture.model, Instant(20), &answered).is_ok()
     }
@@ -176,7 +176,7 @@ mod tests {
     fn a_version_is_acknowledged_as_new_only_once() {
         let (fixture, mut retry) = (done(), Retry::default());
         let call = fixture.call(put("a", Causality::Blind, None));
-        let outcome = Ok(Reply::Written(written(dot(1, 2), &[], false)));
+        let outcome = Ok(Reply::Write(written(dot(1, 2), &[], false)));
         let mut answer = || {
             retry
                 .observe(&fixture.model, Instant(20), &Observation::Answered { call: &call, outcome: &outcome })
@@ -192,7 +192,7 @@ mod tests {
             fixture.name(dot, put("a", Causality::Sibling, Some(id)));
         }
         let reads = |other| {
-            let outcome = Ok(Reply::Found(found(fixture.context_key, &[(dot(1, 1), "a"), (other, "a")], 2)));
+            let outcome = Ok(Reply::Read(found(fixture.context_key, &[(dot(1, 1), "a"), (other, "a")], 2)));
             one_version(
                 &fixture.model,
                 Instant(1),

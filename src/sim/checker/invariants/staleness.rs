@@ -20,20 +20,23 @@ pub(super) fn observe(model: &Model, now: Instant, seen: &Observation<'_>) -> Ch
     if let Observation::Core { node, core, shard, .. } = seen {
         return check_copies(model, now, (*node, *core), shard);
     }
-    let Observation::Answered { call, outcome: Ok(Reply::Found(found)) } = seen else { return Ok(()) };
+    let Observation::Answered { call, outcome: Ok(Reply::Read(found)) } = seen else { return Ok(()) };
     let (key, of_key) = model.key_of(call);
-    let (level, accepted, wanted) = (found.level, call.request.terms().stale_ms, model.config.wanted);
-    if level.reduced && accepted.is_none() {
-        return about(key, format!("a read of R {} is answered by only {} owners", level.quorum, level.owners));
+    let (level, accepted, wanted) = (found.quorum, call.request.options().max_staleness_ms, model.config.wanted);
+    if level.degraded && accepted.is_none() {
+        return about(key, format!("a read of R {} is answered by only {} owners", level.required, level.replicas));
     }
     if let Some(accepted) = accepted.filter(|accepted| *accepted != Terms::ANY_STALENESS)
-        && level.owners < wanted.r
-        && level.stale_ms.is_none_or(|stale_ms| accepted < stale_ms)
+        && level.replicas < wanted.r
+        && level.staleness_ms.is_none_or(|stale_ms| accepted < stale_ms)
     {
-        return about(key, format!("a read is {:?} ms stale, and the client accepts {accepted} ms", level.stale_ms));
+        return about(
+            key,
+            format!("a read is {:?} ms stale, and the client accepts {accepted} ms", level.staleness_ms),
+        );
     }
     // With fewer nodes than N, the quorums differ.
-    let Some(stale_ms) = level.stale_ms.filter(|_| level.n == wanted.n) else { return Ok(()) };
+    let Some(stale_ms) = level.staleness_ms.filter(|_| level.n == wanted.n) else { return Ok(()) };
     let Ok(context) = Context::open(&found.context, model.config.context_key, key) else { return Ok(()) };
     let bound = Duration::from_millis(stale_ms.into());
     match missed(model, of_key, (call.begun, bound), |dot| context.history().covers(dot)) {
@@ -75,7 +78,7 @@ fn check_copies(model: &Model, now: Instant, (node, core): (NodeIndex, CoreId), 
     }
     for (key, of_key) in &model.keys {
         let partition = model.ring.partition(key);
-        if of_node.cores.of(partition) != core {
+        if of_node.cores.core_of(partition) != core {
             continue;
         }
         let Some(bound) = shard.staleness_of_own_copy(partition) else { continue };
@@ -101,9 +104,9 @@ mod tests {
         let mut reply = found(fixture.context_key, &[], 1);
         level(&mut reply);
         let mut request = get();
-        request.terms_mut().unwrap().stale_ms = accepted;
+        request.options_mut().unwrap().max_staleness_ms = accepted;
         let call = Call { begun: Instant(1_000_000), ..fixture.call(request) };
-        let outcome = Ok(Reply::Found(reply));
+        let outcome = Ok(Reply::Read(reply));
         observe(&fixture.model, Instant(1_000_001), &Observation::Answered { call: &call, outcome: &outcome })
     }
 
@@ -112,15 +115,15 @@ mod tests {
         let mut fixture = Fixture::new(3);
         fixture.create(dot(1, 1), &[], Some("a"));
         fixture.acknowledge(dot(1, 1), 2);
-        assert!(check(&fixture, None, |reply| reply.level.stale_ms = Some(100)).is_err());
-        assert_eq!(check(&fixture, None, |reply| reply.level.stale_ms = Some(2_000)), Ok(()));
-        assert_eq!(check(&fixture, None, |reply| reply.level.stale_ms = None), Ok(()));
+        assert!(check(&fixture, None, |reply| reply.quorum.staleness_ms = Some(100)).is_err());
+        assert_eq!(check(&fixture, None, |reply| reply.quorum.staleness_ms = Some(2_000)), Ok(()));
+        assert_eq!(check(&fixture, None, |reply| reply.quorum.staleness_ms = None), Ok(()));
     }
 
     #[test]
     fn only_clients_that_accept_staleness_get_stale_reads() {
         let fixture = Fixture::new(3);
-        let reduced = |reply: &mut Found| (reply.level.reduced, reply.level.stale_ms) = (true, Some(300));
+        let reduced = |reply: &mut Found| (reply.quorum.degraded, reply.quorum.staleness_ms) = (true, Some(300));
         assert!(check(&fixture, None, reduced).is_err());
         assert!(check(&fixture, Some(100), reduced).is_err());
         assert_eq!(check(&fixture, Some(500), reduced), Ok(()));

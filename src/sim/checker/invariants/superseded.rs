@@ -11,7 +11,7 @@ use crate::checker::history::{Created, causality};
 
 pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     match seen {
-        Observation::Answered { call, outcome: Ok(Reply::Written(written)) } => answered(model, call, written),
+        Observation::Answered { call, outcome: Ok(Reply::Write(written)) } => answered(model, call, written),
         Observation::Durable { node, append } => durable(model, *node, append),
         _ => Ok(()),
     }
@@ -121,7 +121,7 @@ mod tests {
             Context::of([dot(1, 1)].into_iter().collect()).seal(fixture.context_key, &Key::new("other").unwrap());
         let of = |causality, superseded: &[Dot]| {
             let call = fixture.call(put("v", causality, None));
-            let outcome = Ok(Reply::Written(written(dot(3, 1), superseded, false)));
+            let outcome = Ok(Reply::Write(written(dot(3, 1), superseded, false)));
             check(&fixture, &Observation::Answered { call: &call, outcome: &outcome }).is_ok()
         };
         assert!(of(Causality::Context(token.clone()), &[dot(1, 1)]));

@@ -39,7 +39,7 @@ impl Trees {
         let (of_node, partitions) = (&model.nodes[node], u64::from(model.ring.partitions()));
         let first = self.observations / ONE_IN % partitions;
         let all = (first..partitions).chain(0..first).map(|n| Partition(u16::try_from(n).expect("a partition")));
-        let Some(partition) = all.into_iter().find(|partition| of_node.cores.of(*partition) == core) else {
+        let Some(partition) = all.into_iter().find(|partition| of_node.cores.core_of(*partition) == core) else {
             return Ok(());
         };
         let Surveyed::Sums(sums) = engine.survey(&Survey::Sums([partition].into())) else {

@@ -6,8 +6,8 @@ use sloop_wire::message::Reply;
 use super::{Checked, Instant, Model, Observation, about};
 
 pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-    let Observation::Answered { call, outcome: Ok(Reply::Written(written)) } = seen else { return Ok(()) };
-    let w = match call.request.terms().quorum {
+    let Observation::Answered { call, outcome: Ok(Reply::Write(written)) } = seen else { return Ok(()) };
+    let w = match call.request.options().quorum {
         0 => model.config.wanted.w,
         requested => requested,
     };

@@ -44,7 +44,7 @@ fn write(script: &mut Script, node: NodeIndex, keys: impl Iterator<Item = usize>
             let mut value = format!("{n} at {}", script.world.cluster.env.now.0).into_bytes();
             value.resize(value.len().max(bytes), b'.');
             let (value, terms) = (Value::new(value).unwrap(), Terms { quorum: 1, ..Terms::default() });
-            let put = Put { key: key(*n), value, causality: Causality::Blind, operation: None, terms };
+            let put = Put { key: key(*n), value, mode: Causality::Blind, operation: None, options: terms };
             script.world.clients.send(client, node, Request::Put(put), &mut script.world.cluster.env);
         }
         script.wait(|world| world.clients.are_done());
@@ -244,7 +244,7 @@ fn write_constantly(script: &mut Script, duration: Duration) {
 fn write_key(script: &mut Script, node: NodeIndex, key: &Key) {
     let value = Value::new(format!("{key} at {}", script.world.cluster.env.now.0)).unwrap();
     let terms = Terms { quorum: 1, ..Terms::default() };
-    let put = Put { key: key.clone(), value, causality: Causality::Blind, operation: None, terms };
+    let put = Put { key: key.clone(), value, mode: Causality::Blind, operation: None, options: terms };
     script.world.clients.send(0, node, Request::Put(put), &mut script.world.cluster.env);
     script.wait(|world| world.clients.are_done());
 }

@@ -222,7 +222,7 @@ impl World {
         };
         let (merkle_trees, cores) =
             (self.tree.merkle_trees(), Cores { count: u16::try_from(count).unwrap(), salt: self.salt });
-        let part = |core| merkle_trees.part(|partition| cores.of(partition) == core);
+        let part = |core| merkle_trees.part(|partition| cores.core_of(partition) == core);
         let core = |(at, spares)| Core {
             engine: Engine::new(config(CoreId(at)), spares, part(CoreId(at))),
             writing: None,
@@ -243,7 +243,7 @@ impl World {
     }
 
     fn core_of(&self, key: &Key) -> CoreId {
-        self.cores().of(ring().partition(key))
+        self.cores().core_of(ring().partition(key))
     }
 
     /// Checks that the Merkle trees of a core match its durable sets.
@@ -251,7 +251,7 @@ impl World {
         let Core { engine, durable, .. } = &self.cores[core.index()];
         let keys = (0..KEYS).map(super::key).filter(|key| self.core_of(key) == core);
         let sets = keys.filter_map(|key| Some((key.clone(), self.model.state_at(&key, *durable)?.clone())));
-        let partitions: Arc<[Partition]> = partitions().filter(|at| self.cores().of(*at) == core).collect();
+        let partitions: Arc<[Partition]> = partitions().filter(|at| self.cores().core_of(*at) == core).collect();
         let expected = grown(&sets.collect());
         let expected = partitions.iter().map(|partition| expected.sum(*partition)).collect();
         assert_eq!(engine.survey(&Survey::Sums(partitions)), Surveyed::Sums(expected));

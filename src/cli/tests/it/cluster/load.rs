@@ -212,8 +212,8 @@ impl Worker {
             self.live.retain(|live| *live != name);
         }
         match outcome {
-            Ok(Written { context, level, .. }) => {
-                let must_be_shown = level.quorum <= level.owners;
+            Ok(Written { context, quorum: level, .. }) => {
+                let must_be_shown = level.required <= level.replicas;
                 *state = KeyState { context: Some(context), acked: text, must_be_shown, unknown: None };
                 Ok(())
             }
@@ -249,7 +249,7 @@ fn values(entry: &Entry) -> Vec<String> {
 
 /// The versions of a key on one node: their dots and values.
 fn versions(copies: Copies) -> Vec<(String, Option<Value>)> {
-    copies.copies.into_iter().map(|copy| (copy.dot.to_string(), copy.value)).collect()
+    copies.versions.into_iter().map(|copy| (copy.dot.to_string(), copy.value)).collect()
 }
 
 /// The requests and keys of all clients.

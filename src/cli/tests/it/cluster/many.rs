@@ -147,7 +147,7 @@ async fn call(client: &Client, key: u64, kind: Kind) {
     match kind {
         Kind::Put => {
             let written = client.put(&name, value).await.unwrap_or_else(|error| panic!("{name}: {error}"));
-            assert_eq!((written.level.n, written.level.quorum), (8, 4));
+            assert_eq!((written.quorum.n, written.quorum.required), (8, 4));
         }
         Kind::Get => {
             let entry = client.get(&name).await.unwrap_or_else(|error| panic!("{name}: {error}"));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sloop_client::{Client, Key};
-use sloop_wire::limits::PARTITIONS;
+use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::ring::Ring;
 
 use super::clients::{put_all, runtime};
@@ -39,7 +39,7 @@ fn repair_lone_and_missed_writes(timing: Timing) {
     // The repair of all missed keys takes about 20 s.
     let settings = ["--no-hints", "--anti-entropy-interval", "1s", "--background-rate", "200KiB"];
     let mut fleet = Fleet::of_three(Kind::Plain, &settings);
-    let ring = Ring::new(PARTITIONS);
+    let ring = Ring::new(DEFAULT_PARTITIONS);
     let partition = |key: &str| ring.partition(&Key::new(key).unwrap());
     let lone_partitions: Vec<_> = (0..LONE).map(|number| partition(&lone(number))).collect();
     // Each partition is missed by one node.

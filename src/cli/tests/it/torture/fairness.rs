@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use sloop_runtime::clients::access::TokenHash;
 use sloop_tls::{Socket, Transport, Trust};
-use sloop_wire::frame::ANSWER_BYTES_MAX;
-use sloop_wire::handshake::{Features, Kind, Token, VERSIONS, decode_handshake_reply};
+use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
+use sloop_wire::handshake::{Features, Kind, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
 use sloop_wire::message::{Answer, Call, Causality, Failure, Get, Keys, Put, Request, Terms};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, Value};
-use sloop_wire::{CallId, Handshake, decode_answer, encode_call, next_frame};
+use sloop_wire::{CallId, Handshake, decode_response, encode_request, next_frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -60,7 +60,7 @@ impl Connection {
 
     async fn shake_hands(socket: Socket, token: &str) -> Result<Connection, Failure> {
         let (features, token, mut out) = (Features::default(), Token::new(token.to_owned()).unwrap(), BytesMut::new());
-        Handshake { versions: VERSIONS, features, kind: Kind::Client, core: None, token }.encode(&mut out);
+        Handshake { versions: SUPPORTED_VERSIONS, features, kind: Kind::Client, core: None, token }.encode(&mut out);
         let mut connection = Connection { socket, received: BytesMut::new() };
         connection.send(&out).await;
         loop {
@@ -83,7 +83,7 @@ impl Connection {
 
     async fn answer(&mut self) -> Answer {
         loop {
-            if let Some(answer) = next_frame(&mut self.received, ANSWER_BYTES_MAX, decode_answer).unwrap() {
+            if let Some(answer) = next_frame(&mut self.received, MAX_RESPONSE_FRAME_BYTES, decode_response).unwrap() {
                 return answer.unwrap();
             }
             self.receive().await;
@@ -94,7 +94,7 @@ impl Connection {
     async fn succeed(&mut self, call: &Call, count: u64) {
         self.send(&frames(call, count)).await;
         for _ in 0..count {
-            if let Answer::One(Err(failure)) = self.answer().await {
+            if let Answer::Single(Err(failure)) = self.answer().await {
                 panic!("a request failed: {failure}");
             }
         }
@@ -112,22 +112,22 @@ impl Connection {
 fn frames(call: &Call, count: u64) -> BytesMut {
     let mut out = BytesMut::new();
     for id in 1..=count {
-        encode_call(&mut out, CallId(id), call).unwrap();
+        encode_request(&mut out, CallId(id), call).unwrap();
     }
     out
 }
 
 fn terms() -> Terms {
-    Terms { deadline_ms: 60_000, ..Terms::default() }
+    Terms { timeout_ms: 60_000, ..Terms::default() }
 }
 
 fn put(bytes: usize) -> Call {
     let (key, value) = (Key::new("k").unwrap(), Value::new(vec![7; bytes]).unwrap());
-    Call::One(Request::Put(Put { key, value, causality: Causality::Blind, operation: None, terms: terms() }))
+    Call::Single(Request::Put(Put { key, value, mode: Causality::Blind, operation: None, options: terms() }))
 }
 
 fn get() -> Call {
-    Call::One(Request::Get(Get { key: Key::new("k").unwrap(), terms: terms(), after: None }))
+    Call::Single(Request::Get(Get { key: Key::new("k").unwrap(), options: terms(), after: None }))
 }
 
 /// Opens a connection, and sends these bytes.
@@ -247,8 +247,8 @@ fn stalled_large_request_heads_do_not_block_a_complete_one() {
 fn listing_pages_of_one_token_do_not_fail_those_of_another() {
     let home = Home::new();
     let node = start(&home, &[]);
-    let keys = Keys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: 1_000, terms: terms() };
-    let page = Call::One(Request::Keys(keys));
+    let keys = Keys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: 1_000, options: terms() };
+    let page = Call::Single(Request::ListKeys(keys));
     run(async {
         let mut attacker = Connection::open(&node, "reader").await.unwrap();
         let mut app = Connection::open(&node, "app").await.unwrap();

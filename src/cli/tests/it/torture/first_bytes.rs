@@ -90,7 +90,7 @@ impl Noise {
         let gossip: Vec<SocketAddr> = nodes.iter().map(|node| node.binary).collect();
         let ports = nodes.iter().flat_map(|node| [node.binary, node.http]).collect();
         let mut messages = real_requests();
-        messages.extend([Kind::Client, Kind::Peer, Kind::Members, Kind::Gossip].map(handshake));
+        messages.extend([Kind::Client, Kind::Peer, Kind::Membership, Kind::Gossip].map(handshake));
         let mut tls = vec![];
         Trust::load(ca).unwrap().begin(gossip[0]).unwrap().flush(&mut tls).unwrap();
         messages.push(tls);

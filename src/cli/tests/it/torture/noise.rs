@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 
 use bytes::{Bytes, BytesMut};
 use sloop_client::{Causality, Client};
-use sloop_wire::frame::ANSWER_BYTES_MAX;
-use sloop_wire::handshake::{Features, Kind, Token, VERSIONS, decode_handshake_reply};
+use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
+use sloop_wire::handshake::{Features, Kind, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
 use sloop_wire::message::{Call, Delete, Get, Keys, Put, Request, Terms};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, OperationId, Value};
-use sloop_wire::{CallId, Handshake, decode_answer, encode_call, next_frame};
+use sloop_wire::{CallId, Handshake, decode_response, encode_request, next_frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Builder;
@@ -112,18 +112,19 @@ fn real_frames(to: SocketAddr) -> Vec<Vec<u8>> {
         client.put("a", "1").await.unwrap().context
     });
     let key = |name: &str| Key::new(name).unwrap();
-    let terms = Terms { quorum: 1, deadline_ms: 1_000, ..Terms::default() };
+    let terms = Terms { quorum: 1, timeout_ms: 1_000, ..Terms::default() };
     let id = |name: &str| Some(OperationId::new(name).unwrap());
-    let get = |name: &str| Request::Get(Get { key: key(name), terms, after: None });
+    let get = |name: &str| Request::Get(Get { key: key(name), options: terms, after: None });
     let put = |name: &str, bytes, causality, operation| {
         let value = Value::new(vec![b'v'; bytes]).unwrap();
-        Request::Put(Put { key: key(name), value, causality, operation, terms })
+        Request::Put(Put { key: key(name), value, mode: causality, operation, options: terms })
     };
-    let delete =
-        |name: &str, causality, operation| Request::Delete(Delete { key: key(name), causality, operation, terms });
+    let delete = |name: &str, causality, operation| {
+        Request::Delete(Delete { key: key(name), mode: causality, operation, options: terms })
+    };
     let seen = || Causality::Context(context.clone());
     let keys = |after: Option<Key>| {
-        Request::Keys(Keys { partition: Partition(0), prefix: Bytes::from("a"), after, limit: 10, terms })
+        Request::ListKeys(Keys { partition: Partition(0), prefix: Bytes::from("a"), after, limit: 10, options: terms })
     };
     let one = [
         get("a"),
@@ -138,11 +139,12 @@ fn real_frames(to: SocketAddr) -> Vec<Vec<u8>> {
         keys(None),
         keys(Some(key("aa"))),
     ];
-    let many = Call::Many(vec![get("a"), put("c", 50, Causality::Blind, None), get("b"), put("a", 5, seen(), id("x"))]);
-    let calls = one.into_iter().map(Call::One).chain([many, Call::Many(vec![]), Call::Ping, Call::Info]);
+    let many =
+        Call::Batch(vec![get("a"), put("c", 50, Causality::Blind, None), get("b"), put("a", 5, seen(), id("x"))]);
+    let calls = one.into_iter().map(Call::Single).chain([many, Call::Batch(vec![]), Call::Ping, Call::Info]);
     let encode = |call: Call| {
         let mut out = BytesMut::new();
-        encode_call(&mut out, CallId(7), &call).unwrap();
+        encode_request(&mut out, CallId(7), &call).unwrap();
         out.to_vec()
     };
     calls.map(encode).collect()
@@ -181,7 +183,7 @@ async fn make_noise_alone(to: SocketAddr, real: Vec<Vec<u8>>, frames: u64, mut d
 
 pub(super) fn our_handshake() -> Handshake {
     Handshake {
-        versions: VERSIONS,
+        versions: SUPPORTED_VERSIONS,
         features: Features::default(),
         kind: Kind::Client,
         core: None,
@@ -209,7 +211,9 @@ async fn converse(to: SocketAddr, handshake: &[u8], frames: &[u8]) -> u64 {
     }
     let mut received = received.split_off(taken);
     let mut answers = 0;
-    while let Some(answer) = next_frame(&mut received, ANSWER_BYTES_MAX, decode_answer).expect("a valid frame") {
+    while let Some(answer) =
+        next_frame(&mut received, MAX_RESPONSE_FRAME_BYTES, decode_response).expect("a valid frame")
+    {
         answer.expect("a valid reply");
         answers += 1;
     }

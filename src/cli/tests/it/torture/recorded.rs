@@ -326,8 +326,9 @@ impl Worker {
         let name = self.begin(key.clone(), Action::Read);
         let shown = |copy: sloop_client::Copy| Shown { dot: copy.dot, value: copy.value.as_ref().map(mark) };
         let read = self.node.siblings(&key).await;
-        let read =
-            read.map(|Copies { copies, context }| (read_shows(copies.into_iter().map(shown).collect(), true), context));
+        let read = read.map(|Copies { versions: copies, context }| {
+            (read_shows(copies.into_iter().map(shown).collect(), true), context)
+        });
         self.end(name, key, read)
     }
 

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use sloop_client::{Client, Error, Options};
-use sloop_wire::handshake::{Features, Kind, Token, VERSIONS, decode_handshake_reply};
-use sloop_wire::limits::VALUE_BYTES_MAX;
+use sloop_wire::handshake::{Features, Kind, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
+use sloop_wire::limits::MAX_VALUE_BYTES;
 use sloop_wire::message::{Call, Causality, Failure, Get, Put, Request, Terms};
 use sloop_wire::types::{Key, Value};
-use sloop_wire::{CallId, Handshake, encode_call};
+use sloop_wire::{CallId, Handshake, encode_request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
@@ -48,7 +48,7 @@ pub(super) fn runtime() -> Runtime {
 fn encoded_handshake() -> BytesMut {
     let mut handshake = BytesMut::new();
     let features = Features::default();
-    Handshake { versions: VERSIONS, features, kind: Kind::Client, core: None, token: Token::default() }
+    Handshake { versions: SUPPORTED_VERSIONS, features, kind: Kind::Client, core: None, token: Token::default() }
         .encode(&mut handshake);
     handshake
 }
@@ -237,7 +237,7 @@ pub(super) async fn send_and_never_read(to: SocketAddr, calls: u64) -> TcpStream
     let mut out = BytesMut::new();
     for id in 1..=calls {
         let get = Get::new(Key::new("large").unwrap());
-        encode_call(&mut out, CallId(id), &Call::One(Request::Get(get))).unwrap();
+        encode_request(&mut out, CallId(id), &Call::Single(Request::Get(get))).unwrap();
     }
     socket.write_all(&out).await.unwrap();
     socket
@@ -251,9 +251,9 @@ pub(super) async fn put_large(to: SocketAddr) {
 async fn send_incomplete_put(to: SocketAddr) -> TcpStream {
     let mut socket = connect(to).await;
     let mut out = BytesMut::new();
-    let (key, value) = (Key::new("large").unwrap(), Value::new(vec![b'v'; VALUE_BYTES_MAX]).unwrap());
-    let put = Put { key, value, causality: Causality::Blind, operation: None, terms: Terms::default() };
-    encode_call(&mut out, CallId(1), &Call::One(Request::Put(put))).unwrap();
+    let (key, value) = (Key::new("large").unwrap(), Value::new(vec![b'v'; MAX_VALUE_BYTES]).unwrap());
+    let put = Put { key, value, mode: Causality::Blind, operation: None, options: Terms::default() };
+    encode_request(&mut out, CallId(1), &Call::Single(Request::Put(put))).unwrap();
     // The node stops reading when its memory for requests is full, and closes the connection later.
     let _ = timeout(Duration::from_secs(3), socket.write_all(&out[..out.len() - 1])).await;
     socket

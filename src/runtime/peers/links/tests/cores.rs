@@ -5,7 +5,7 @@ use sloop_protocol::ids::TicketId;
 use sloop_protocol::io::Held;
 use sloop_protocol::peer::{Refused, Traffic};
 use sloop_wire::message::{Answer, Call, Failure, Get, Request, Terms};
-use sloop_wire::{decode_answer, encode_call};
+use sloop_wire::{decode_response, encode_request};
 
 use super::*;
 use crate::clients::access::TokenHash;
@@ -98,7 +98,7 @@ impl Two {
             if dial_request.core != CoreId(0) {
                 continue;
             }
-            let socket = responder.welcome(Caller::Peer(NodeId::of("node-a")));
+            let socket = responder.welcome(Caller::Peer(NodeId::from_name("node-a")));
             let line = dial::Line { socket, tls: None, leftover: Bytes::new(), in_flight_max: 4_096, version: 1 };
             requester.connections.on_dialed(
                 &mut requester.world.core,
@@ -197,12 +197,12 @@ fn a_client_may_not_send_peer_requests_and_a_peer_may_not_call() {
         read = client.socket.read(&mut bytes).unwrap_or(0);
         0 < read
     });
-    let answer = decode_answer(Frame::borrowed(&bytes[..read]));
-    assert!(matches!(answer, Ok(Answer::One(Err(Failure::Malformed { .. })))), "{answer:?}");
+    let answer = decode_response(Frame::borrowed(&bytes[..read]));
+    assert!(matches!(answer, Ok(Answer::Single(Err(Failure::Malformed { .. })))), "{answer:?}");
 
     let mut peer = here.peer();
     let mut out = BytesMut::new();
-    encode_call(&mut out, CallId(1), &Call::Ping).unwrap();
+    encode_request(&mut out, CallId(1), &Call::Ping).unwrap();
     peer.say(&out);
     assert!(matches!(peer.response(&mut here), (1, Err(Failure::Malformed { .. }))));
     peer.request(2, &fetch_of(CoreId(0)));
@@ -297,9 +297,9 @@ fn clients_that_send_slowly_keep_no_peer_waiting_for_room() {
     let mut client = here.welcome(Caller::Client(TokenHash::default()));
     let value = Value::new(vec![0; 90_000]).unwrap();
     let (causality, terms) = (Causality::Blind, Terms::default());
-    let put = Request::Put(Put { key: key_of(CoreId(0)), value, causality, operation: None, terms });
+    let put = Request::Put(Put { key: key_of(CoreId(0)), value, mode: causality, operation: None, options: terms });
     let mut out = BytesMut::new();
-    encode_call(&mut out, CallId(1), &Call::One(put)).unwrap();
+    encode_request(&mut out, CallId(1), &Call::Single(put)).unwrap();
     client.write_all(&out[..1_000]).unwrap();
     here.turn_until("it has all room of clients", |here| {
         here.connections.iter().any(|client| client.has_reservation())

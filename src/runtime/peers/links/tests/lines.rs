@@ -61,7 +61,7 @@ fn all_cores_of_all_others_are_dialed_ahead() {
         .collect();
     wished.sort_unstable();
     let mut expected: Vec<_> = (0..3).map(|core| (CoreId(3), node_b(), CoreId(core))).collect();
-    expected.push((CoreId(3), NodeId::of("node-c"), CoreId(0)));
+    expected.push((CoreId(3), NodeId::from_name("node-c"), CoreId(0)));
     expected.sort_unstable();
     assert_eq!(wished, expected);
 

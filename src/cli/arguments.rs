@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 
 use argh::{EarlyExit, FromArgs};
-use sloop_runtime::storage::home;
+use sloop_runtime::storage::data_dir;
 use sloop_wire::handshake::{SUPPORTED_VERSIONS, Versions};
 
 use super::manual;
@@ -31,7 +31,7 @@ fn version() -> String {
         "sloop {} (commit {}, protocol {protocol}, data format {})\n",
         env!("CARGO_PKG_VERSION"),
         env!("BUILD_COMMIT"),
-        home::FORMAT
+        data_dir::FORMAT
     )
 }
 

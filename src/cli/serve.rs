@@ -32,8 +32,8 @@ use sloop_runtime::entropy;
 use sloop_runtime::metrics::heartbeat::{Heartbeats, LATE_PERIOD};
 use sloop_runtime::start::config::NodeConfig;
 use sloop_runtime::start::node::Node;
-use sloop_runtime::storage::cluster;
-use sloop_runtime::storage::home::Founding;
+use sloop_runtime::storage::data_dir::Founding;
+use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use tokio::process::Command;
 use tokio::runtime::Builder;
@@ -286,7 +286,7 @@ async fn start(
         heartbeats: node.heartbeats(),
         notices: node.notices(),
         messages: received,
-        writer: Arc::new(move |durable| cluster::write(&data_dir, durable).map_err(|error| error.to_string())),
+        writer: Arc::new(move |durable| cluster_file::write(&data_dir, durable).map_err(|error| error.to_string())),
         orders: ordered,
         emptiness: Arc::new(node.emptiness()),
         metrics: Arc::clone(metrics),

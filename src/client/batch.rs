@@ -14,8 +14,8 @@ use sloop_wire::message::{Answer, Call, Failure, Outcome, Reply, Request, Writte
 use sloop_wire::types::NodeId;
 use tokio::task::JoinSet;
 
+use super::client::Client;
 use super::error::{Error, Result};
-use super::handle::Client;
 use super::operation::{Entry, Operation};
 
 impl Client {

@@ -22,10 +22,10 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
+use super::config::Options;
 use super::error::{Error, Result};
 use super::failover::{is_unreachable, race};
-use super::map::Target;
-use super::options::Options;
+use super::ring::Target;
 use super::transport::{self, Reader, Socket, Writer};
 
 /// Calls in the queue of a connection. Further calls wait in their own tasks.

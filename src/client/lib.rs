@@ -3,23 +3,23 @@
 #![doc = include_str!("../../docs/CLIENT.md")]
 
 mod error;
-mod options;
-mod map;
+mod config;
+mod ring;
 #[cfg_attr(not(feature = "tls"), path = "transport/plain.rs")]
 mod transport;
 #[doc(hidden)]
 pub mod failover;
 mod connection;
-mod links;
-mod driver;
-mod handle;
+mod routing;
+mod pool;
+mod client;
 #[expect(clippy::disallowed_types, reason = "any thread may call; nothing waits under the lock")]
 mod hedge;
 mod retry;
 mod operation;
 mod update;
 mod batch;
-mod listing;
+mod scan;
 #[cfg(test)]
 mod tests;
 
@@ -27,9 +27,9 @@ pub use sloop_wire::message::{Causality, Copies, Copy, Failure, Guard, Level, No
 pub use sloop_wire::types::{Key, OperationId, Value};
 pub use sloop_wire::walk::{Cursor, CursorError};
 
+pub use self::client::{Client, OwnerCopies};
+pub use self::config::{Nodes, Options};
 pub use self::error::{Error, Result};
-pub use self::handle::{Client, OwnerCopies};
-pub use self::listing::Listing;
 pub use self::operation::{Entry, Operation};
-pub use self::options::{Nodes, Options};
+pub use self::scan::Listing;
 pub use self::update::{Change, Stored};

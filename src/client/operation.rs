@@ -7,8 +7,8 @@ use bytes::Bytes;
 use sloop_wire::message::{Causality, Delete, Expiry, Found, Get, Level, Put, Reply, Request, Sibling, Terms, Written};
 use sloop_wire::types::{Key, OperationId, Value, WallTime};
 
+use super::client::Client;
 use super::error::{Error, Result};
-use super::handle::Client;
 
 /// One operation on one key. Nothing is sent before it is awaited. A get gives an [`Entry`], a put and a delete give
 /// [`Written`].

@@ -11,11 +11,11 @@ use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use super::client::Client;
 use super::connection::Job;
 use super::error::{Error, Result, is_unmet};
-use super::handle::Client;
 use super::hedge::{PROBE_MAX, Plan, SILENT_AFTER};
-use super::links::{Command, Links};
+use super::routing::{Command, Links};
 
 /// Pause before the first retry. Each further pause is twice as long, up to [`WAIT_MAX`].
 const WAIT_MIN: Duration = Duration::from_millis(10);

@@ -5,7 +5,7 @@ mod connections;
 mod listings;
 mod python;
 mod retries;
-mod ring;
+mod routing;
 mod siblings;
 
 use std::collections::BTreeSet;

@@ -6,7 +6,7 @@ use sloop_tls::Transport;
 pub(super) use sloop_tls::{Reader, Socket, Writer};
 use tokio::net::TcpStream;
 
-use crate::options::Options;
+use crate::config::Options;
 
 /// Performs the TLS handshake with `node`, if the options ask for TLS.
 pub(super) async fn open(options: &Options, node: &str, socket: TcpStream) -> io::Result<Socket> {

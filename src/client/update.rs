@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use sloop_wire::message::{Failure, Written};
 
+use super::client::Client;
 use super::error::{Error, Result};
-use super::handle::Client;
 use super::operation::Entry;
 
 /// What [`Client::update`] does with the key.

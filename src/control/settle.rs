@@ -12,8 +12,8 @@ use sloop_protocol::codec::proof::Secret;
 use sloop_protocol::membership::{Durable, Knowledge, MemberRequest, MemberTable, Past, Refusal, Row};
 use sloop_protocol::ring::Wanted;
 use sloop_runtime::start::opening::founding;
-use sloop_runtime::storage::cluster;
-use sloop_runtime::storage::home::{Founding, Home, HomeError, Identity};
+use sloop_runtime::storage::data_dir::cluster_file;
+use sloop_runtime::storage::data_dir::{Founding, Home, HomeError, Identity};
 use sloop_tls::Tls;
 use sloop_wire::handshake::Versions;
 use sloop_wire::types::{ClusterId, NodeId};
@@ -137,7 +137,7 @@ pub enum SettleError {
 /// a member without limit. It answers other nodes at its two sockets meanwhile.
 pub async fn settle(wants: &Wants, sockets: (&TcpListener, &UdpSocket)) -> Result<(Settled, Names), SettleError> {
     let identity = Home::peek(&wants.data_dir)?;
-    let known = cluster::read(&wants.data_dir)?;
+    let known = cluster_file::read(&wants.data_dir)?;
     if let Some(known) = &known {
         own(wants, known, identity.as_ref())?;
     }
@@ -169,7 +169,7 @@ pub async fn locate(
         return Ok((listen, names));
     }
     names.first(NAMES_MAX).await;
-    let last = cluster::read(data_dir)?.and_then(|known| Some(known.rows.get(known.me)?.start.address));
+    let last = cluster_file::read(data_dir)?.and_then(|known| Some(known.rows.get(known.me)?.start.address));
     let mut logged = None;
     loop {
         if let Some(address) = names.address_like(last.unwrap_or(listen)).or(last) {
@@ -189,7 +189,7 @@ pub async fn locate(
 
 /// Returns the name of the node that owns a data directory; `None` if the directory has none.
 pub fn owner(data_dir: &Path) -> Result<Option<String>, HomeError> {
-    let known = cluster::read(data_dir)?;
+    let known = cluster_file::read(data_dir)?;
     Ok(known.and_then(|known| Some(known.rows.get(known.me)?.name.to_string())))
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sloop_store::memory::Rng;
+use sloop_store::sim_disk::Rng;
 
 /// A random generator that repeats its numbers.
 #[derive(Clone, Debug)]

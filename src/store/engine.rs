@@ -26,12 +26,12 @@ use sloop_protocol::scan::Scanner;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Key, WallTime};
 
-use super::flush::{Flush, KeyState, Set};
+use super::dedup::{BlockId, InheritedBlocks, StoredBlocks};
 use super::gc_queue::QueueRead;
 use super::memtable::{Memtable, PREFETCH_MAX};
-use super::operations::{BlockId, InheritedBlocks, StoredBlocks};
 use super::wal::log::LogConfig;
 use super::wal::{Life, Log, LogWrite, SegmentRequest, SpareSegment};
+use crate::memtable::flush::{Flush, KeyState, Set};
 
 mod admission;
 

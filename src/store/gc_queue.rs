@@ -174,9 +174,9 @@ mod tests {
     use sloop_wire::types::{ActorId, Dot, Value, WallTime};
 
     use super::*;
-    use crate::memory::Tree;
+    use crate::fixtures::{key, log_id};
     use crate::memtable::Memtable;
-    use crate::samples::{key, log_id};
+    use crate::sim_disk::Tree;
 
     /// A lasting value, an expiring value, a tombstone or no set, by `kind`.
     fn set(kind: u8, time: u64, counter: u64) -> Option<Arc<VersionSet>> {

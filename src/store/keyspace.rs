@@ -29,7 +29,7 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId, WallTime};
 use sloop_wire::{Reader, WireError};
 
-use crate::operations::{BlockId, OperationBlock};
+use crate::dedup::{BlockId, OperationBlock};
 
 const HINT: u8 = b'h';
 const SET: u8 = b'k';

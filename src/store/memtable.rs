@@ -19,7 +19,9 @@
 //! Clean entries leave by the CLOCK algorithm with one bit (Corbató, 1968): the hand passes over entries that were
 //! read since its last round.
 
+pub mod flush;
 mod order;
+pub(crate) mod slab;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -36,11 +38,11 @@ use sloop_protocol::table::Hashes;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, NodeId};
 
+use self::flush::{Flush, KeyState};
 use self::order::KeyOrder;
-use super::flush::{Flush, KeyState};
+use self::slab::{Age, Encoded, Entry, Slab, Slot};
+use super::dedup::BlockId;
 use super::keyspace::Place;
-use super::operations::BlockId;
-use super::slab::{Age, Encoded, Entry, Slab, Slot};
 
 /// Bytes of memory that an entry takes in addition to its slot: its part of the index, and of free slots.
 const ENTRY_BYTES: u64 = 24;

@@ -4,6 +4,8 @@
 //! no log is ever replayed together with a newer one, and a dropped tail never returns. All segments are free again at
 //! once. After a crash in the middle, the next start repeats the recovery.
 
+pub mod incremental;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -15,11 +17,11 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 use smallvec::SmallVec;
 
-use super::flush::Flush;
+use super::dedup::BlockId;
 use super::memtable::Memtable;
-use super::operations::BlockId;
 use super::wal::record::Record;
 use super::wal::{Replay, ReplayError};
+use crate::memtable::flush::Flush;
 
 /// Why replayed records cannot be recovered. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -178,8 +180,8 @@ mod tests {
     use sloop_wire::types::NodeId;
 
     use super::*;
+    use crate::fixtures::{Shard, change, entries, key, log_id, ring, state};
     use crate::keyspace::Place;
-    use crate::samples::{Shard, change, entries, key, log_id, ring, state};
     use crate::wal::record::{Frame, put_append};
     use crate::wal::segment::Life;
     use crate::wal::{Logged, SegmentId};

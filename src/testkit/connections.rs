@@ -15,8 +15,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use super::memory::{Order, Reaction};
-use crate::memory::Target;
+use super::backend::{Order, Reaction};
+use crate::backend::Target;
 
 /// The one task of a node. Its connections end with it.
 pub(super) async fn accept(listener: TcpListener, token: Token, welcome: Welcome, orders: mpsc::Sender<Order>) {

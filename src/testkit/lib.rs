@@ -27,14 +27,14 @@
 #[cfg(feature = "test-clock")]
 mod clock;
 mod connections;
-mod memory;
+mod backend;
 
 use std::io;
 
+use backend::{NAME, Order, State, Target, carry_out, run};
 #[cfg(feature = "test-clock")]
 pub use clock::ignore_stalls;
 use connections::accept;
-use memory::{NAME, Order, State, Target, carry_out, run};
 use sloop_protocol::ring::{Layout, LayoutRow, Liveness, Member, Wanted};
 use sloop_wire::handshake::{Token, Welcome};
 use sloop_wire::limits::DEFAULT_PARTITIONS;

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use argh::FromArgs;
 use sloop_protocol::membership::Durable;
-use sloop_runtime::storage::cluster;
-use sloop_runtime::storage::home::Home;
+use sloop_runtime::storage::data_dir::Home;
+use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_wire::types::NodeId;
 
 use crate::command::Failed;
@@ -172,7 +172,7 @@ impl Present {
         let number = |known: &Durable| known.layout.as_ref().map(|layout| layout.stamp().number);
         for at in 0..NODES_MAX {
             let folder = data_dir.join(name(at));
-            let known = cluster::read(&folder)?;
+            let known = cluster_file::read(&folder)?;
             if known.is_some() || Home::peek(&folder)?.is_some() {
                 there.insert(at);
             }

@@ -432,7 +432,9 @@ fn the_pure_folders_never_touch_the_world() {
     assert_holds(purity);
     assert_can_fail(purity, "src/protocol/a.rs", "let now = Instant::now();\n", "let now: Instant = now;\n");
     assert_can_fail(purity, "src/store/engine.rs", "use std::fs::File;\n", "/// as std::fs::File\n");
-    assert!(purity(&File { path: "src/runtime/storage/home.rs".into(), text: "use std::fs::File;".into() }).is_empty());
+    assert!(
+        purity(&File { path: "src/runtime/storage/data_dir.rs".into(), text: "use std::fs::File;".into() }).is_empty()
+    );
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::io;
 pub(super) use tokio::net::TcpStream as Socket;
 pub(super) use tokio::net::tcp::{OwnedReadHalf as Reader, OwnedWriteHalf as Writer};
 
-use crate::options::Options;
+use crate::config::Options;
 
 pub(super) async fn open(_: &Options, _: &str, socket: Socket) -> io::Result<Socket> {
     Ok(socket)

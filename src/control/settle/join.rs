@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use sloop_protocol::membership::{Candidate, Decision, Durable, Knowledge, Refusal, Row, RowStart, may_join};
 use sloop_runtime::start::opening::founding;
-use sloop_runtime::storage::cluster;
-use sloop_runtime::storage::home::{Founding, Home};
+use sloop_runtime::storage::data_dir::cluster_file;
+use sloop_runtime::storage::data_dir::{Founding, Home};
 use sloop_wire::ring::Cores;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -97,7 +97,7 @@ impl Newcomer<'_> {
         let known = self.find_cluster(names).await?;
         let durable = self.request_place(known).await?;
         tracing::info!(cluster = %durable.cluster, nodes = durable.rows.len() - 1, "joining");
-        cluster::write(&self.wants.data_dir, &durable)?;
+        cluster_file::write(&self.wants.data_dir, &durable)?;
         Ok(Settled::joins(durable))
     }
 
@@ -330,7 +330,7 @@ mod tests {
             _ = n2.settle() => panic!("n2 waits for n1"),
             _ = n3.settle() => panic!("n3 waits for n1"),
         };
-        assert_eq!(settled.known, cluster::read(&n1.wants.data_dir).unwrap(), "a restart continues the bootstrap");
+        assert_eq!(settled.known, cluster_file::read(&n1.wants.data_dir).unwrap(), "a restart continues the bootstrap");
         let layout = settled.known.unwrap().layout.unwrap();
         let mut rows: Vec<_> = layout.rows().iter().map(|row| (&*row.zone, row.weight)).collect();
         rows.sort_unstable();
@@ -366,7 +366,7 @@ mod tests {
         let other = Candidate::new(Row::staged("n2".into(), 0, 2, start.clone())).knowledge();
         let known = Knowledge { cluster: Some(cluster), context_key: Some(context_key), partitions, ..other };
         std::fs::create_dir(&node.wants.data_dir).unwrap();
-        cluster::write(&node.wants.data_dir, &may_join("n1", 1, start, known).unwrap()).unwrap();
+        cluster_file::write(&node.wants.data_dir, &may_join("n1", 1, start, known).unwrap()).unwrap();
         assert!(node.settle().await.unwrap().known.is_some());
 
         node.wants.found = true;

@@ -33,7 +33,7 @@ use crate::metrics::heartbeat::Heartbeats;
 use crate::signal::Signal;
 use crate::sockets::notifier::Notifier;
 use crate::sockets::poller::Poller;
-use crate::storage::home::Left;
+use crate::storage::data_dir::Left;
 use crate::storage::wal_writer::{Writer, prepare};
 
 /// Time between two checks for slow or silent connections.

@@ -43,7 +43,7 @@ use crate::peers::dial::DialRequest;
 use crate::peers::link::Question;
 use crate::peers::links::Links;
 use crate::signal::Signal;
-use crate::storage::home::Left;
+use crate::storage::data_dir::Left;
 use crate::storage::lsm::Space;
 
 /// A core serves, then finishes the requests in flight, then ends together with all others. Until it ends, it still

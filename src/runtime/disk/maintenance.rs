@@ -18,7 +18,7 @@ use super::priority::{COMPACTION, be_nice};
 use super::scrub::{Found, Scrub, Scrubbed};
 use crate::clock::Clock;
 use crate::entropy;
-use crate::storage::home::damage::{Damage, forget_damaged_tree};
+use crate::storage::data_dir::corruption::{Damage, forget_damaged_tree};
 use crate::storage::lsm::{CheckedPartition, Lsm, LsmError, RECLAIM_BYTES_MAX};
 
 /// Time between two checks of how much is deleted data. Each check reads the Merkle trees of all partitions, 2 MiB.
@@ -411,7 +411,7 @@ impl Keeper {
 
 #[cfg(test)]
 mod tests {
-    use sloop_store::flush::Flush;
+    use sloop_store::memtable::flush::Flush;
 
     use super::*;
 

@@ -45,7 +45,7 @@ fn read(lsm: &Lsm, range: Range) -> Result<Tree, LsmError> {
 #[cfg(test)]
 mod tests {
     use sloop_protocol::causality::{Supersedes, VersionSet, Write};
-    use sloop_store::{Place, samples};
+    use sloop_store::{Place, fixtures};
     use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
     use super::*;
@@ -70,7 +70,7 @@ mod tests {
     fn a_tree_says_the_same_whether_the_data_is_read_for_it_or_not() {
         let (dir, ring) = (tempfile::tempdir().unwrap(), Ring::new(16));
         let lsm = Lsm::open(dir.path(), 1024 * 1024).unwrap();
-        lsm.write_flush(&samples::flush(ring, sets(ring)), || {}).unwrap();
+        lsm.write_flush(&fixtures::flush(ring, sets(ring)), || {}).unwrap();
 
         for leaves in [1, 1_024, 4_096, 32_768] {
             let range = Range::new(i64::MIN, i64::MAX, leaves).unwrap();

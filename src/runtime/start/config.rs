@@ -15,7 +15,7 @@ use super::memory::TooLittle;
 use crate::clients::access::Guard;
 use crate::io::IoBackend;
 use crate::io::probe::Refused;
-use crate::storage::home::{Founding, HomeError};
+use crate::storage::data_dir::{Founding, HomeError};
 use crate::storage::lsm::LsmError;
 use crate::storage::wal_writer::WriteError;
 

@@ -21,7 +21,7 @@ use crate::io::probe::Refused;
 use crate::io::{Backend, Blocking, IoBackend, Uring};
 use crate::sockets::notifier::Notifier;
 use crate::sockets::poller::Poller;
-use crate::storage::home::Left;
+use crate::storage::data_dir::Left;
 use crate::storage::wal_writer::{self, WriteError};
 
 /// Attempts to start an executor while locked memory is exhausted. The kernel frees the locked memory of a process

@@ -41,7 +41,7 @@ use crate::metrics::heartbeat::Heartbeats;
 use crate::metrics::holdings::{Holding, Holdings};
 use crate::peers::dial::DialRequest;
 use crate::sockets::notifier::Notifier;
-use crate::storage::home::{Home, Identity};
+use crate::storage::data_dir::{Home, Identity};
 use crate::storage::lsm::Lsm;
 
 pub struct Node {

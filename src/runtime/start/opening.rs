@@ -9,9 +9,9 @@ use sloop_protocol::causality::ContextKey;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Unreadable};
 use sloop_protocol::merkle::MerkleTrees;
-use sloop_store::operations::LoadedOperations;
-use sloop_store::portions::{Part, Portion};
+use sloop_store::dedup::LoadedOperations;
 use sloop_store::recovery::DamagedPartitions;
+use sloop_store::recovery::incremental::{Part, Portion};
 use sloop_store::wal::segment::{BLOCK, Header, NoHeader};
 use sloop_store::wal::{Replay, SegmentFile, SegmentId, SpareSegment};
 use sloop_store::{Flush, Known, Place};
@@ -23,8 +23,8 @@ use super::config::{NodeConfig, StartError, Torn};
 use super::memory::Memory;
 use super::repairing::{has_other_owners, repair};
 use crate::entropy;
-use crate::storage::home::damage::{Damage, forget_damaged_tree};
-use crate::storage::home::{Founding, Home, Start};
+use crate::storage::data_dir::corruption::{Damage, forget_damaged_tree};
+use crate::storage::data_dir::{Founding, Home, Start};
 use crate::storage::lsm::{Ballast, Lsm, LsmError};
 
 pub struct Opened {

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use sloop_wire::ring::{Partition, Ring};
 
 use super::config::StartError;
-use crate::storage::cluster;
-use crate::storage::home::damage::{Damage, begin_repair, cancel_repair, end_repair, forget_damaged_tree};
-use crate::storage::home::{Home, HomeError};
+use crate::storage::data_dir::cluster_file;
+use crate::storage::data_dir::corruption::{Damage, begin_repair, cancel_repair, end_repair, forget_damaged_tree};
+use crate::storage::data_dir::{Home, HomeError};
 use crate::storage::lsm::{Lsm, LsmError};
 
 /// A repair reads each block once, so a cache is of no use.
@@ -15,7 +15,7 @@ const REPAIR_BLOCKS_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Whether other nodes have copies of this node's data, so that damaged partitions can be left out.
 pub(super) fn has_other_owners(home: &Home) -> Result<bool, HomeError> {
-    let layout = cluster::read(home.path())?.and_then(|known| known.layout);
+    let layout = cluster_file::read(home.path())?.and_then(|known| known.layout);
     Ok(layout.is_some_and(|layout| 1 < layout.copies()))
 }
 

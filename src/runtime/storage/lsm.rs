@@ -3,12 +3,12 @@
 //! All functions here block. Only store threads call them, and the main thread at start and stop. A flush is atomic,
 //! and durable when it returns. It bypasses fjall's own journal and memtables (docs/STORAGE.md).
 
-mod check;
 mod compaction;
 mod error;
 mod manifest;
-mod repair;
+mod salvage;
 mod space;
+mod verify;
 
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -25,20 +25,20 @@ use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::io::{Hint, Scan, ScanPage};
 use sloop_protocol::merkle::{MerkleTree, MerkleTrees, PartitionLeaf};
 use sloop_protocol::scan::Scanner;
-use sloop_store::flush::{Flush, KeyState};
+use sloop_store::dedup::LoadedOperations;
 use sloop_store::keyspace::{KeyspaceError, Known, Place};
-use sloop_store::operations::LoadedOperations;
+use sloop_store::memtable::flush::{Flush, KeyState};
 use sloop_store::{QueueRead, keyspace};
 use sloop_wire::ring::{Cores, Partition, Ring};
 use sloop_wire::types::Key;
 
-pub use self::check::{Checked, CheckedPartition, TreeFile};
 pub use self::compaction::RECLAIM_BYTES_MAX;
 use self::compaction::{BLOB_GC_DIVISOR, BLOB_GC_STALE_DIVISOR};
 pub use self::error::LsmError;
 use self::error::error;
 use self::space::free_bytes;
 pub use self::space::{Ballast, Space};
+pub use self::verify::{Checked, CheckedPartition, TreeFile};
 
 /// Sets of at least this many bytes are stored in separate files, so that compaction does not copy them.
 const SEPARATED_BYTES_MIN: u32 = 32 * 1024;

@@ -202,8 +202,8 @@ mod tests {
 
     use sloop_protocol::causality::VersionSet;
     use sloop_protocol::ids::AppendId;
+    use sloop_store::fixtures::{Shard, log_id};
     use sloop_store::keyspace::Known;
-    use sloop_store::samples::{Shard, log_id};
     use sloop_store::wal::log::{Log, LogConfig};
     use sloop_store::wal::{Life, SegmentFile, replay};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::io::{Scan, ScanPage, Unreadable};
-use sloop_store::memory::{Disk, Tree};
+use sloop_store::sim_disk::{Disk, Tree};
 use sloop_store::wal::{SegmentId, SpareSegment};
 use sloop_store::{KeyState, Place as StorePlace};
 use sloop_wire::ring::{Partition, Ring};

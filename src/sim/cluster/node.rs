@@ -15,9 +15,9 @@ use sloop_protocol::merkle::{LEAVES, LeafDelta, PartitionLeaf, PartitionSummary}
 use sloop_protocol::repair::RepairOrder;
 use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
+use sloop_store::dedup::LoadedOperations;
 use sloop_store::engine::Engine;
 use sloop_store::keyspace::KeyspaceError;
-use sloop_store::operations::LoadedOperations;
 use sloop_store::recovery::{DamagedPartitions, recover};
 use sloop_store::wal::{SpareSegment, replay};
 use sloop_store::{Place as StorePlace, keyspace};

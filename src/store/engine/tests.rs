@@ -5,7 +5,7 @@ use sloop_wire::types::NodeId;
 
 use super::admission::STRAIN_MAX;
 use super::*;
-use crate::samples::{Shard, change, entries, key, key_state, log_id, ring, state};
+use crate::fixtures::{Shard, change, entries, key, key_state, log_id, ring, state};
 use crate::wal::SegmentId;
 
 mod model;

@@ -6,7 +6,7 @@ use sloop_protocol::io::Scan;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 
-use crate::slab::{Entry, Pages, Slot};
+use crate::memtable::slab::{Entry, Pages, Slot};
 
 /// For each partition that was scanned, the positions of its keys in a flush, sorted by key. A key keeps its position
 /// until the flush has ended, and new keys get the next ones.

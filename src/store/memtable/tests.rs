@@ -5,8 +5,8 @@ use proptest::prelude::*;
 use sloop_protocol::causality::VersionSet;
 
 use super::*;
-use crate::flush::Set;
-use crate::samples::{Shard, entries, key, log_id, ring, state};
+use crate::fixtures::{Shard, entries, key, log_id, ring, state};
+use crate::memtable::flush::Set;
 
 fn table(bytes_max: u64) -> Memtable {
     Memtable::new(ring(), bytes_max, 7)

@@ -386,7 +386,7 @@ mod tests {
     use sloop_protocol::causality::VersionSet;
 
     use super::*;
-    use crate::samples::{Shard, log_id};
+    use crate::fixtures::{Shard, log_id};
 
     const NOW: Instant = Instant(0);
 

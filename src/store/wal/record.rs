@@ -313,7 +313,7 @@ mod tests {
     use sloop_wire::types::{ActorId, Dot};
 
     use super::*;
-    use crate::samples::{Shard, change, key, log_id, state};
+    use crate::fixtures::{Shard, change, key, log_id, state};
 
     const LIFE: Life = Life(0x0807_0605_0403_0201);
 

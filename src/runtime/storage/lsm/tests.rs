@@ -6,9 +6,9 @@ use sloop_protocol::causality::{Supersedes, Write};
 use sloop_protocol::ids::AppendId;
 use sloop_protocol::io::{Name, ScanWant};
 use sloop_protocol::merkle::{LeafSet, MerkleTree, digest};
-use sloop_store::flush::Set;
-use sloop_store::samples;
-use sloop_store::samples::{Shard, flush_of, key, log_id, ring, state};
+use sloop_store::fixtures;
+use sloop_store::fixtures::{Shard, flush_of, key, log_id, ring, state};
+use sloop_store::memtable::flush::Set;
 use sloop_wire::types::{ActorId, Dot, Key, NodeId, WallTime};
 
 use super::compaction::{LEVEL_0_TABLES_LIMIT, LEVEL_0_TABLES_MAX, is_wasteful};
@@ -146,7 +146,7 @@ fn reclaim_gives_back_the_room_of_deleted_keys() {
         let bytes = if n.is_multiple_of(1_000) { 2 * SEPARATED_BYTES_MIN as usize } else { 100 };
         VersionSet::clone(&state(&Shard::new().put("k", &noise(n, bytes), &VersionSet::default())))
     };
-    lsm.write_flush(&samples::flush(ring(), (0..50_000).map(|n| (placed(n), set(n)))), || {}).unwrap();
+    lsm.write_flush(&fixtures::flush(ring(), (0..50_000).map(|n| (placed(n), set(n)))), || {}).unwrap();
     let full = lsm.size();
     assert!(full.bytes_on_disk > 8_000_000 && !lsm.is_wasteful().unwrap(), "{full:?}");
 

@@ -4,8 +4,8 @@ use sloop_protocol::causality::VersionSet;
 use sloop_wire::types::CoreId;
 
 use super::*;
+use crate::fixtures::{Shard, log_id};
 use crate::keyspace;
-use crate::samples::{Shard, log_id};
 use crate::wal::log::{Log, LogConfig};
 use crate::wal::segment::SpareSegment;
 

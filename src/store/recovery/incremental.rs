@@ -1,7 +1,7 @@
 //! Recovery in portions, so that a long log needs no more memory than a short one.
 //!
 //! A portion is one segment. The header of the log's next segment names the last record that this one must have. So a
-//! portion is checked as strictly as the whole log ([`wal::replay`](super::wal::replay())).
+//! portion is checked as strictly as the whole log ([`wal::replay`](crate::wal::replay())).
 //!
 //! The records of a portion are flushed in parts. Each part stores the new position of the log, so a crash in between
 //! repeats only the rest.
@@ -16,11 +16,11 @@ use sloop_protocol::merkle::MerkleTree;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
-use super::flush::Flush;
-use super::keyspace::Known;
-use super::recovery::{DamagedPartitions, RecoveryError, recover};
-use super::wal::segment::Header;
-use super::wal::{Replay, ReplayError, SegmentFile, SegmentId, replay};
+use super::{DamagedPartitions, RecoveryError, recover};
+use crate::Flush;
+use crate::keyspace::Known;
+use crate::wal::segment::Header;
+use crate::wal::{Replay, ReplayError, SegmentFile, SegmentId, replay};
 
 /// Bytes of memory that recovery needs for a record, in addition to the record itself: in the replay, in the memtable
 /// and in the flush.

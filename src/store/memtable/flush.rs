@@ -16,11 +16,11 @@ use sloop_protocol::merkle::MerkleTree;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId, WallTime};
 
-use super::gc_queue::QueueChanges;
-use super::keyspace::{self, OPERATION_ENTRY_BYTES, Place};
-use super::operations::BlockId;
 pub use super::slab::Set;
 use super::slab::{Entry, Pages, Slot};
+use crate::dedup::BlockId;
+use crate::gc_queue::QueueChanges;
+use crate::keyspace::{self, OPERATION_ENTRY_BYTES, Place};
 
 /// Bytes of memory that a set takes in addition to its slot: its place in a list that doubles when it grows, its part
 /// of the memtable's index, and its part of fjall's buffers while the flush is written.
@@ -56,7 +56,7 @@ pub struct Flush {
     /// Whether each hint counted towards W, by the key of the entry. `None` deletes the entry.
     hints: BTreeMap<Vec<u8>, Option<bool>>,
     /// What the sets change in the garbage collection queues.
-    pub(super) queues: QueueChanges,
+    pub(crate) queues: QueueChanges,
     /// The time of the garbage collection clock.
     clock: Option<WallTime>,
     closed_below: Option<u64>,
@@ -67,7 +67,7 @@ pub struct Flush {
 impl Flush {
     /// Adds a key that the flush does not have. Its entry has a slot in `pages`, and takes this many bytes. Returns the
     /// position of the key among those of its partition.
-    pub(super) fn add_set(&mut self, partition: Partition, pages: &Pages, slot: Slot, bytes: u64) -> u32 {
+    pub(crate) fn add_set(&mut self, partition: Partition, pages: &Pages, slot: Slot, bytes: u64) -> u32 {
         let partition = usize::from(partition.0);
         if self.sets.len() <= partition {
             self.sets.resize_with(partition + 1, Vec::new);
@@ -81,13 +81,13 @@ impl Flush {
     }
 
     /// The key at this position of a partition has moved to another slot in `pages`.
-    pub(super) fn move_set(&mut self, partition: Partition, position: u32, pages: &Pages, slot: Slot) {
+    pub(crate) fn move_set(&mut self, partition: Partition, position: u32, pages: &Pages, slot: Slot) {
         self.pages.share(pages, slot);
         self.sets[usize::from(partition.0)][position as usize] = slot;
     }
 
     /// A key has a newer entry, which takes `bytes` and not `old_bytes`.
-    pub(super) fn resize_set(&mut self, old_bytes: u64, bytes: u64) {
+    pub(crate) fn resize_set(&mut self, old_bytes: u64, bytes: u64) {
         self.bytes = self.bytes + bytes - old_bytes;
     }
 
@@ -155,13 +155,13 @@ impl Flush {
     }
 
     /// The slots of a partition's keys, not sorted.
-    pub(super) fn slots_of(&self, partition: Partition) -> &[Slot] {
+    pub(crate) fn slots_of(&self, partition: Partition) -> &[Slot] {
         self.sets.get(usize::from(partition.0)).map_or(&[], Vec::as_slice)
     }
 
     /// The keys of a partition with their sets, not sorted.
     #[cfg(test)]
-    pub(super) fn sets_of(&self, partition: Partition) -> Vec<KeyState> {
+    pub(crate) fn sets_of(&self, partition: Partition) -> Vec<KeyState> {
         let entries = self.slots_of(partition).iter().map(|slot| self.pages.entry(*slot));
         entries.map(|entry| KeyState { key: entry.key(), set: entry.set() }).collect()
     }
@@ -263,8 +263,8 @@ mod tests {
     use sloop_wire::types::{ActorId, Dot};
 
     use super::*;
+    use crate::fixtures::{Encoded, Shard, entries, flush_of, key, key_state, log_id, ring};
     use crate::memtable::Memtable;
-    use crate::samples::{Encoded, Shard, entries, flush_of, key, key_state, log_id, ring};
 
     #[test]
     fn entries_ascend_and_their_bytes_never_change() {

@@ -12,9 +12,9 @@ use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{ActorId, CoreId, Dot, Key, OperationId, Value, WallTime};
 
-use crate::flush::Set;
-use crate::slab::{Age, Slab};
-use crate::{Flush, KeyState, Place, slab};
+use crate::memtable::flush::Set;
+use crate::memtable::slab::{self, Age, Slab};
+use crate::{Flush, KeyState, Place};
 
 pub fn ring() -> Ring {
     Ring::new(8)

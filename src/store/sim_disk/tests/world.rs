@@ -17,11 +17,11 @@ use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, NodeId, OperationId,
 use super::model::{Appended, Model, There};
 use super::{KEYS, NODES, Tally, ring};
 use crate::engine::{Engine, EngineConfig, Lookup, Refusal};
-use crate::flush::Flush;
 use crate::keyspace::{Known, Place};
-use crate::memory::{Disk, Rng, Tree};
-use crate::portions::{Part, Portion};
+use crate::memtable::flush::Flush;
 use crate::recovery::DamagedPartitions;
+use crate::recovery::incremental::{Part, Portion};
+use crate::sim_disk::{Disk, Rng, Tree};
 use crate::wal::log::LogConfig;
 use crate::wal::record::{DELIVERED, DROP, HINT, SET};
 use crate::wal::segment::{BLOCK, Header, NoHeader};

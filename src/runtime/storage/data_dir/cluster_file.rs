@@ -13,7 +13,7 @@ use sloop_protocol::codec::members::{get_durable, put_durable};
 use sloop_protocol::membership::Durable;
 use sloop_wire::{Reader, WireError};
 
-use super::home::{HomeError, io_error, replace};
+use super::{HomeError, io_error, replace};
 
 const MAGIC: &[u8; 8] = b"SLOOPCLU";
 const FORMAT: u32 = 4;

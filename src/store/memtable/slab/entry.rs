@@ -210,8 +210,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::samples::{Shard, key, state};
-    use crate::slab::Slab;
+    use crate::fixtures::{Shard, key, state};
+    use crate::memtable::slab::Slab;
 
     proptest! {
         #[test]

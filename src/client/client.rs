@@ -9,13 +9,13 @@ use sloop_wire::types::{Key, NodeId, OperationId};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
+use super::config::{Nodes, Options};
 use super::connection::{self, JOBS_MAX};
-use super::driver::Driver;
 use super::error::{Error, Result};
 use super::hedge::Hedges;
-use super::links::{Command, Links};
-use super::map::{Map, is_nowhere};
-use super::options::{Nodes, Options};
+use super::pool::Driver;
+use super::ring::{Map, is_nowhere};
+use super::routing::{Command, Links};
 
 /// A client of a cluster, for any number of tasks. Clones share its connections. They close when the last clone is
 /// dropped.

@@ -139,8 +139,8 @@ impl Lsm {
 mod tests {
     use std::fs;
 
-    use sloop_store::samples;
-    use sloop_store::samples::{Shard, ring, state};
+    use sloop_store::fixtures;
+    use sloop_store::fixtures::{Shard, ring, state};
 
     use super::*;
     use crate::storage::lsm::Checked;
@@ -169,7 +169,7 @@ mod tests {
             *set = set.without_values();
         }
         let (tree, repaired) = (lsm(old.path()), lsm(new.path()));
-        tree.write_flush(&samples::flush(ring(), places.clone()), || {}).unwrap();
+        tree.write_flush(&fixtures::flush(ring(), places.clone()), || {}).unwrap();
         let lost = tree.copy_readable(&repaired, ring(), [Partition(1)].into()).unwrap();
 
         let deleted = places.iter().step_by(2).filter(|(place, _)| !lost.contains(&place.partition));
@@ -182,7 +182,7 @@ mod tests {
     fn a_repair_leaves_out_the_damaged_partitions_and_nothing_else() {
         let (old, new, places) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), places());
         let tree = lsm(old.path());
-        tree.write_flush(&samples::flush(ring(), places.clone()), || {}).unwrap();
+        tree.write_flush(&fixtures::flush(ring(), places.clone()), || {}).unwrap();
         let file = tree.files().remove(0);
         let bytes = fs::read(&file.path).unwrap();
         assert_eq!(file.check().unwrap(), Checked::Sound(bytes.len() as u64));

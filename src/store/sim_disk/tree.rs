@@ -16,10 +16,10 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
 use super::Rng;
-use crate::flush::{Flush, KeyState};
 use crate::gc_queue::QueueRead;
 use crate::keyspace;
 use crate::keyspace::{Known, Place};
+use crate::memtable::flush::{Flush, KeyState};
 
 /// The LSM tree of one node, shared by its cores.
 #[derive(Clone, Debug, Default)]

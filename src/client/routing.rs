@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::connection::{Job, Remote};
-use super::map::{Map, Target};
+use super::ring::{Map, Target};
 
 /// An open connection, which a task serves.
 #[derive(Clone, Debug)]

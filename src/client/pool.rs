@@ -10,11 +10,11 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use super::config::Options;
 use super::connection::{Connection, JOBS_MAX, Job, Remote, connect, connect_to};
 use super::error::{Error, Result};
-use super::links::{Command, Link, Links};
-use super::map::{Map, Target, is_nowhere};
-use super::options::Options;
+use super::ring::{Map, Target, is_nowhere};
+use super::routing::{Command, Link, Links};
 
 /// Connections of one client. This is enough for all cores of a medium cluster. Above it, requests for other cores use
 /// the open connections.

@@ -14,7 +14,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, RwLock};
 
 pub use self::entry::Set;
-pub(super) use self::entry::{Age, Encoded, Entry};
+pub(crate) use self::entry::{Age, Encoded, Entry};
 
 mod entry;
 
@@ -29,11 +29,11 @@ const GROUP_PAGES: usize = 256;
 
 /// The number of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Slot(u32);
+pub(crate) struct Slot(u32);
 
 /// The kind of the slots in a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct SizeClass {
+pub(crate) struct SizeClass {
     words: u16,
     /// Whether each slot also points to a large set.
     has_large_set: bool,
@@ -41,7 +41,7 @@ pub(super) struct SizeClass {
 
 /// Pages by number: all pages of a slab, or those that a flush shares with it.
 #[derive(Default)]
-pub(super) struct Pages(Vec<Vec<Option<Page>>>);
+pub(crate) struct Pages(Vec<Vec<Option<Page>>>);
 
 #[derive(Clone)]
 struct Page {
@@ -53,7 +53,7 @@ struct Page {
 
 /// The allocator of slots.
 #[derive(Debug, Default)]
-pub(super) struct Slab {
+pub(crate) struct Slab {
     pages: Pages,
     /// For each page, one bit for each slot that is in use.
     used: Vec<u128>,
@@ -105,19 +105,19 @@ impl Pages {
     /// # Panics
     /// If the page of the slot does not exist.
     #[inline]
-    pub(super) fn entry(&self, slot: Slot) -> Entry<'_> {
+    pub(crate) fn entry(&self, slot: Slot) -> Entry<'_> {
         let (page, index) = (self.page(slot.page()), slot.index());
         let words = usize::from(page.class.words);
         Entry::new(&page.words[index * words..][..words], page.large_sets.as_ref().map(|sets| &sets[index]))
     }
 
     /// The size class of a slot.
-    pub(super) fn class(&self, slot: Slot) -> SizeClass {
+    pub(crate) fn class(&self, slot: Slot) -> SizeClass {
         self.page(slot.page()).class
     }
 
     /// Adds the page that `all` has for this slot. Both then see the same entries in that page.
-    pub(super) fn share(&mut self, all: &Pages, slot: Slot) {
+    pub(crate) fn share(&mut self, all: &Pages, slot: Slot) {
         let (page, own) = (all.page(slot.page()), self.place(slot.page()));
         // The slab may have released an earlier page with this number.
         if !own.as_ref().is_some_and(|own| Arc::ptr_eq(&own.words, &page.words)) {
@@ -160,12 +160,12 @@ impl Page {
 
 impl Slab {
     /// All pages.
-    pub(super) fn pages(&self) -> &Pages {
+    pub(crate) fn pages(&self) -> &Pages {
         &self.pages
     }
 
     /// Returns a free slot of this class. The caller writes an entry into it.
-    pub(super) fn allocate(&mut self, class: SizeClass) -> Slot {
+    pub(crate) fn allocate(&mut self, class: SizeClass) -> Slot {
         let open = self.open_pages(class).next();
         let page = open.unwrap_or_else(|| self.add_page(class));
         let index = self.used[page].trailing_ones() as usize;
@@ -180,7 +180,7 @@ impl Slab {
     ///
     /// # Panics
     /// If the slot is free.
-    pub(super) fn free(&mut self, slot: Slot) {
+    pub(crate) fn free(&mut self, slot: Slot) {
         let (page, bit, class) = (slot.page(), 1 << slot.index(), self.pages.class(slot));
         assert!(self.used[page] & bit != 0, "a slot is freed once");
         self.pages.entry(slot).drop_large_set();
@@ -196,7 +196,7 @@ impl Slab {
     }
 
     /// Returns the next slot in use, or `None` at the end of a page. The first page follows the last one.
-    pub(super) fn next_in_use(&mut self) -> Option<Slot> {
+    pub(crate) fn next_in_use(&mut self) -> Option<Slot> {
         let (page, index) = (self.hand / SLOTS % self.used.len().max(1), self.hand % SLOTS);
         let ahead = self.used.get(page)? >> index;
         let found = (ahead != 0).then(|| Slot::new(page, index + ahead.trailing_zeros() as usize));
@@ -206,7 +206,7 @@ impl Slab {
 
     /// Number of slots in use, and number of pages.
     #[cfg(test)]
-    pub(super) fn count(&self) -> (usize, usize) {
+    pub(crate) fn count(&self) -> (usize, usize) {
         (self.used.iter().map(|used| used.count_ones() as usize).sum(), self.used.len() - self.released.len())
     }
 

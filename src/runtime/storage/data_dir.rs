@@ -2,18 +2,19 @@
 //!
 //! ```text
 //! lock      locked while a node runs; a start locks it before it reads anything else
-//! node      the identity of the node (`home/node_file.rs`); always replaced as a whole, by rename
+//! node      the identity of the node (`node_file.rs`); always replaced as a whole, by rename
 //! wal/      the segments of the write-ahead logs
 //! lsm/      the LSM tree (fjall)
-//! cluster   the member table and the layouts (`cluster.rs`); replaced like `node`
+//! cluster   the member table and the layouts (`cluster_file.rs`); replaced like `node`
 //! ballast   disk space that is held back for recovery (`lsm/space.rs`)
-//! damage    damage to the LSM tree (`damage.rs`); replaced like `node`
+//! damage    damage to the LSM tree (`corruption.rs`); replaced like `node`
 //! ```
 //! A start replaces the file `node` before any core creates a version. It counts itself, removes the note of the clean
 //! stop, and adds the new actors. So an actor that may have created more versions than the note says is never used
 //! again.
 
-pub mod damage;
+pub mod cluster_file;
+pub mod corruption;
 mod node_file;
 
 use std::fs::{self, File, OpenOptions};
@@ -191,7 +192,7 @@ impl Home {
             return Err(HomeError::Foreign { path: path.to_owned(), reason });
         }
         let lock = lock(path)?;
-        damage::resume_repair(path)?;
+        corruption::resume_repair(path)?;
         for folder in ["wal", "lsm"] {
             let folder = path.join(folder);
             fs::create_dir_all(&folder).map_err(|cause| io_error("cannot create", &folder, cause))?;

@@ -10,8 +10,8 @@ use sloop_wire::types::{Key, hash_tag};
 use sloop_wire::walk::{Cursor, Walk};
 use tokio::task::JoinSet;
 
+use super::client::Client;
 use super::error::{Error, Result};
-use super::handle::Client;
 
 /// Keys on a page. A core needs some 5 us for each key, and other clients wait so long: with 1,000 keys on a page, a
 /// listing of the whole cluster made their p99 three times as long.

@@ -11,7 +11,7 @@ use sloop_wire::types::{CoreId, Key, NodeId};
 
 use super::KEYS;
 use crate::keyspace;
-use crate::memory::Tree;
+use crate::sim_disk::Tree;
 
 /// The content of a tree, with one map for each kind of entry.
 #[derive(Debug, Default, PartialEq, Eq)]

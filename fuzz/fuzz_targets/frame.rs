@@ -9,7 +9,7 @@ use sloop_protocol::codec::peer::{
     PEER_BYTES_MAX, decode_peer_request, decode_peer_response, encode_misunderstood, encode_peer_request,
     encode_peer_response,
 };
-use sloop_wire::frame::{ANSWER_BYTES_MAX, MAX_REQUEST_FRAME_BYTES, Frame};
+use sloop_wire::frame::{MAX_RESPONSE_FRAME_BYTES, MAX_REQUEST_FRAME_BYTES, Frame};
 use sloop_wire::handshake::decode_handshake_reply;
 use sloop_wire::{Handshake, decode_response, decode_request, encode_response, encode_request, frame_bytes, next_frame, peek};
 
@@ -23,7 +23,7 @@ fuzz_target!(|bytes: &[u8]| {
         2 => frames(bytes, MAX_REQUEST_FRAME_BYTES, call),
         3 => {
             peek_all(bytes);
-            frames(bytes, ANSWER_BYTES_MAX, answer);
+            frames(bytes, MAX_RESPONSE_FRAME_BYTES, answer);
         }
         4 => frames(bytes, PEER_BYTES_MAX, request),
         _ => frames(bytes, PEER_BYTES_MAX, response),
@@ -75,7 +75,7 @@ fn answer(frame: Frame<'_>) {
     let mut again = BytesMut::new();
     encode_response(&mut again, id, &answer);
     let again = again.freeze();
-    assert_eq!(frame_bytes(&again, ANSWER_BYTES_MAX).expect("we wrote it"), Some(again.len()));
+    assert_eq!(frame_bytes(&again, MAX_RESPONSE_FRAME_BYTES).expect("we wrote it"), Some(again.len()));
     assert_eq!(decode_response(Frame::borrowed(&again)).expect("we wrote it"), answer);
     assert_eq!(decode_response(Frame::owned(&again)).expect("we wrote it"), answer);
 }

@@ -224,7 +224,7 @@ fn is_repeatable(call: &Call) -> bool {
 
 /// The call with the remaining time, less a tenth for the network, and marked if it is a retry.
 fn with_terms(mut call: Call, left: Duration, is_retry: bool, sent: Option<Sent>) -> Call {
-    let deadline_ms = u32::try_from(left.as_millis() * 9 / 10).expect("no longer than DEADLINE_MAX");
+    let deadline_ms = u32::try_from(left.as_millis() * 9 / 10).expect("no longer than MAX_TIMEOUT");
     let set = |request: &mut Request| {
         let is_write = request.is_write();
         if let Some(terms) = request.options_mut() {

@@ -70,7 +70,9 @@ const _: () = assert!(MAX_PAGE_KEYS <= u16::MAX as usize);
 
 /// The call does not fit into a frame. Nothing was encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the request has {bytes} bytes, and a frame can have {CALL_BYTES_MAX}: put fewer requests into a batch")]
+#[error(
+    "the request has {bytes} bytes, and a frame can have {MAX_REQUEST_FRAME_BYTES}: put fewer requests into a batch"
+)]
 pub struct CallTooLarge {
     /// Bytes that the call would take.
     pub bytes: usize,

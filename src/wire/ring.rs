@@ -115,15 +115,17 @@ pub enum InvalidLayout {
     Nodes { nodes: usize },
     #[error("node {node} is listed twice, or out of order")]
     Order { node: NodeId },
-    #[error("node {node} has weight {weight}: 1 to {WEIGHT_MAX} are allowed")]
+    #[error("node {node} has weight {weight}: 1 to {MAX_WEIGHT} are allowed")]
     Weight { node: NodeId, weight: u32 },
-    #[error("the zone of node {node} has a name of {bytes} bytes: {ZONE_BYTES_MAX} are allowed")]
+    #[error("the zone of node {node} has a name of {bytes} bytes: {MAX_ZONE_BYTES} are allowed")]
     ZoneName { node: NodeId, bytes: usize },
-    #[error("N = {n}, R = {r}, W = {w}: N must be 1 to {COPIES_MAX}, and R and W must be 1 to N")]
+    #[error("N = {n}, R = {r}, W = {w}: N must be 1 to {MAX_REPLICATION_FACTOR}, and R and W must be 1 to N")]
     Wanted { n: u8, r: u8, w: u8 },
-    #[error("{owners} owners with {copies} copies give no power of two of partitions up to {PARTITIONS_MAX}")]
+    #[error(
+        "{replicas} owners with {replication_factor} copies give no power of two of partitions up to {MAX_PARTITIONS}"
+    )]
     Owners { replicas: usize, replication_factor: usize },
-    #[error("partition {partition} is owned by row {row}, but the layout has {rows} rows")]
+    #[error("partition {partition} is owned by row {index}, but the layout has {nodes} rows")]
     Row { partition: Partition, index: u16, nodes: usize },
     #[error("node {node} owns partition {partition} twice")]
     Twice { partition: Partition, node: NodeId },
@@ -131,12 +133,12 @@ pub enum InvalidLayout {
     Hash { claimed: u64, found: u64 },
     #[error("the owners of partition {partition} are in {found} zones, but could be in {needed}")]
     Zones { partition: Partition, found: usize, needed: usize },
-    #[error("node {node} owns {found} partitions, but its share is {least} to {most}")]
+    #[error("node {node} owns {found} partitions, but its share is {min} to {max}")]
     Load { node: NodeId, found: u32, min: u32, max: u32 },
     #[error("node {node} has no cores")]
     Cores { node: NodeId },
-    #[error("layout {found} does not follow layout {before}")]
+    #[error("layout {found} does not follow layout {previous}")]
     Number { found: u64, previous: u64 },
-    #[error("the layout has {found} partitions, but the cluster was founded with {before}")]
+    #[error("the layout has {found} partitions, but the cluster was founded with {expected}")]
     Partitions { found: u16, expected: u16 },
 }

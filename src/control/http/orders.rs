@@ -43,7 +43,7 @@ pub(super) struct ReplaceBody {
 pub(super) struct WeightBody {
     /// The name of the node.
     node: String,
-    #[cfg_attr(test, schemars(range(min = 1, max = sloop_wire::limits::WEIGHT_MAX)))]
+    #[cfg_attr(test, schemars(range(min = 1, max = sloop_wire::limits::MAX_WEIGHT)))]
     weight: u32,
 }
 
@@ -54,7 +54,7 @@ pub(super) struct ZoneBody {
     /// The name of the node.
     node: String,
     /// At most 64 bytes.
-    #[cfg_attr(test, schemars(length(max = sloop_wire::limits::ZONE_BYTES_MAX)))]
+    #[cfg_attr(test, schemars(length(max = sloop_wire::limits::MAX_ZONE_BYTES)))]
     zone: String,
 }
 

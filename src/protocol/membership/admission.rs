@@ -76,7 +76,7 @@ pub(super) fn check_start(row: &Row, incarnation: u128, (starts, stamp): (u64, u
 ///
 /// # Errors
 /// [`Refusal::NameTaken`] if another node has the name. A node that is down gives its name free if it is to be
-/// replaced, or has no place in a layout. [`Refusal::Full`] if the cluster has had [`NODES_MAX`] names, and this one is
+/// replaced, or has no place in a layout. [`Refusal::Full`] if the cluster has had [`MAX_NODES`] names, and this one is
 /// new.
 pub fn may_join(name: &str, incarnation: u128, start: RowStart, known: Knowledge) -> Result<Durable, Refusal> {
     let me = NodeId::from_name(name);

@@ -1,9 +1,9 @@
 //! The rules of layouts. Every member checks a layout that another member computed.
 //!
-//! 1. Rows ascend by node, and there are 1 to [`NODES_MAX`]. A weight is 1 to [`WEIGHT_MAX`]. The name of a zone has at
-//!    most [`ZONE_BYTES_MAX`] bytes.
+//! 1. Rows ascend by node, and there are 1 to [`MAX_NODES`]. A weight is 1 to [`MAX_WEIGHT`]. The name of a zone has at
+//!    most [`MAX_ZONE_BYTES`] bytes.
 //! 2. N is 1 to [`MAX_REPLICATION_FACTOR`]; R and W are 1 to N. The number of partitions is a power of two up to
-//!    [`PARTITIONS_MAX`].
+//!    [`MAX_PARTITIONS`].
 //! 3. Each partition has K distinct owners. K is N, or the number of rows if there are fewer.
 //! 4. The owners of a partition are in min(Z, K) zones, if the rows have Z zones.
 //! 5. A node owns its share of the partitions, rounded down or up. `placement::share` computes the share. Unless zones

@@ -36,7 +36,7 @@ pub enum Failure {
     #[error("this operation id was used on this key for another operation: use a fresh id for each operation")]
     OperationReused,
     /// The R or W of the request is larger than N: the key has fewer copies. Nothing was written.
-    #[error("the request needs a quorum of {asked}, but the key has only {copies} copies")]
+    #[error("the request needs a quorum of {requested}, but the key has only {replication_factor} copies")]
     QuorumImpossible { requested: u8, replication_factor: u8 },
     /// The guard of a conditional write does not hold. This request wrote nothing. If it was a retry, an earlier try
     /// may still become visible. `context` is that of the key as it is now, without its values; empty if the reply to a
@@ -76,7 +76,7 @@ pub enum Failure {
     TooStale { max_staleness_ms: u32, staleness_ms: Option<u32> },
     /// The owners that responded lack something that the context of the read has seen, and not all owners responded.
     #[error(
-        "{responded} of {copies} owners responded, and they lack data that the context of this read has seen: retry \
+        "{responded} of {replicas} owners responded, and they lack data that the context of this read has seen: retry \
          when all owners respond"
     )]
     BehindContext { responded: u8, replicas: u8 },

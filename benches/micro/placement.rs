@@ -1,8 +1,8 @@
 //! Placement of keys, computation of layouts, and Merkle trees.
 
 use divan::{Bencher, black_box};
-use sloop_protocol::merkle::{Range, Tree};
-use sloop_protocol::ring::{Layout, LayoutRow, Wanted};
+use sloop_protocol::merkle::{MerkleSnapshot, TokenRange};
+use sloop_protocol::ring::{Layout, LayoutNode, ReplicationConfig};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::ring::{Cores, Ring};
 use sloop_wire::types::{CoreId, NodeId};
@@ -20,33 +20,33 @@ fn core_of_key(bencher: Bencher<'_, '_>) {
 #[divan::bench(args = [1, 8])]
 fn toggle(bencher: Bencher<'_, '_>, count: usize) {
     let (key, set) = (key(17), siblings(0..count, 256));
-    let mut tree = Tree::new(Range::new(i64::MIN, i64::MAX, 1_024).unwrap());
+    let mut tree = MerkleSnapshot::new(TokenRange::new(i64::MIN, i64::MAX, 1_024).unwrap());
     bencher.bench_local(|| tree.toggle(black_box(&key), black_box(&set)));
 }
 
 /// Computes the root of this many leaves.
 #[divan::bench(args = [1_024, 32_768])]
 fn root(bencher: Bencher<'_, '_>, leaves: usize) {
-    let tree = Tree::new(Range::new(i64::MIN, i64::MAX, leaves).unwrap());
+    let tree = MerkleSnapshot::new(TokenRange::new(i64::MIN, i64::MAX, leaves).unwrap());
     bencher.bench_local(|| black_box(&tree).root());
 }
 
 /// The rows of a cluster with this many zones.
-fn rows(nodes: u64, zones: u64) -> Vec<LayoutRow> {
-    let row = |n: u64| LayoutRow {
-        node: NodeId::from_name(&format!("node-{n}")),
-        incarnation: n.into(),
+fn rows(nodes: u64, zones: u64) -> Vec<LayoutNode> {
+    let row = |n: u64| LayoutNode {
+        id: NodeId::from_name(&format!("node-{n}")),
+        data_dir_id: n.into(),
         zone: format!("zone-{}", n % zones).into(),
         weight: 1,
     };
     (0..nodes).map(row).collect()
 }
 
-const WANTED: Wanted = Wanted { n: 3, r: 2, w: 2 };
+const WANTED: ReplicationConfig = ReplicationConfig { n: 3, r: 2, w: 2 };
 
 fn cluster(nodes: u64, zones: u64) -> Layout {
     let first = rows(1, zones).remove(0);
-    Layout::founding(DEFAULT_PARTITIONS, WANTED, first).next(rows(nodes, zones), WANTED)
+    Layout::bootstrap(DEFAULT_PARTITIONS, WANTED, first).next(rows(nodes, zones), WANTED)
 }
 
 /// Computes the layout with one more node, for N = 3. The arguments are the numbers of nodes and zones.
@@ -74,5 +74,5 @@ fn next_with_half(bencher: Bencher<'_, '_>, (nodes, zones): (u64, u64)) {
 #[divan::bench(args = [(3, 1), (500, 5)])]
 fn check(bencher: Bencher<'_, '_>, (nodes, zones): (u64, u64)) {
     let layout = cluster(nodes, zones);
-    bencher.bench_local(|| black_box(&layout).check(None));
+    bencher.bench_local(|| black_box(&layout).validate(None));
 }

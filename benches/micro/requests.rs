@@ -40,7 +40,7 @@ struct Node {
 impl Node {
     /// A node that holds all keys.
     fn new() -> Node {
-        let view = View::alone("node-a", Cores { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
+        let view = View::standalone("node-a", Cores { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
         let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
         let (shard, responses) = (Shard::new(NOW.instant, config), BytesMut::new());
         let mut node = Node { shard, engine: engine(), effects: Effects::new(), responses };

@@ -47,6 +47,7 @@ pub(crate) fn write(bytes: usize, supersedes: Supersedes) -> Write {
 
 /// A set of siblings, one by each of these actors.
 pub(crate) fn siblings(actors: std::ops::Range<usize>, bytes: usize) -> VersionSet {
-    let beside = |set: VersionSet, actor| set.create(dot(actor, 1), write(bytes, Supersedes::Nothing)).unwrap().set;
+    let beside =
+        |set: VersionSet, actor| set.create(dot(actor, 1), write(bytes, Supersedes::Nothing)).unwrap().versions;
     actors.fold(VersionSet::default(), beside)
 }

@@ -21,7 +21,7 @@ fn join(bencher: Bencher<'_, '_>, count: usize) {
 #[divan::bench(args = [0, 1, 8, 64])]
 fn create(bencher: Bencher<'_, '_>, count: usize) {
     let set = siblings(0..count, 16);
-    let writes = bencher.with_inputs(|| write(16, Supersedes::Held));
+    let writes = bencher.with_inputs(|| write(16, Supersedes::All));
     writes.bench_local_values(|write| black_box(&set).create(dot(OTHER, 1), write).unwrap());
 }
 
@@ -29,7 +29,7 @@ fn create(bencher: Bencher<'_, '_>, count: usize) {
 #[divan::bench(args = [0, 1, 8, 64])]
 fn join_delta(bencher: Bencher<'_, '_>, count: usize) {
     let set = siblings(0..count, 16);
-    let created = set.create(dot(OTHER, 1), write(16, Supersedes::Held)).unwrap();
+    let created = set.create(dot(OTHER, 1), write(16, Supersedes::All)).unwrap();
     bencher.bench_local(|| black_box(&set).join(black_box(created.delta())));
 }
 

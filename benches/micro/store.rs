@@ -28,8 +28,8 @@ const BATCH: usize = 256;
 /// A write without a context, of a new key.
 fn append(n: usize, bytes: usize) -> Append {
     let id = n as u64 + 1;
-    let created = VersionSet::default().create(dot(0, id), write(bytes, Supersedes::Held)).unwrap();
-    let state = Arc::new(created.set);
+    let created = VersionSet::default().create(dot(0, id), write(bytes, Supersedes::All)).unwrap();
+    let state = Arc::new(created.versions);
     Append { id: AppendId(id), key: key(n), change: Change::set(&key(n), None, Arc::clone(&state), state) }
 }
 
@@ -121,11 +121,11 @@ fn lookup_in_cache(bencher: Bencher<'_, '_>) {
 #[divan::bench(args = [0, 1, 8])]
 fn shift_and_apply(bencher: Bencher<'_, '_>, count: usize) {
     let (ring, key, before) = (Ring::new(DEFAULT_PARTITIONS), key(17), siblings(0..count, 256));
-    let after = before.create(dot(1_000, 1), write(256, Supersedes::Held)).unwrap().set;
+    let after = before.create(dot(1_000, 1), write(256, Supersedes::All)).unwrap().versions;
     let held = (count > 0).then_some(&before);
     let mut merkle_trees = MerkleTrees::default();
     bencher.bench_local(|| {
         let shift = LeafDelta::between(black_box(&key), black_box(held), Some(black_box(&after)));
-        merkle_trees.grow(ring, &key, shift);
+        merkle_trees.apply_delta(ring, &key, shift);
     });
 }

@@ -119,7 +119,7 @@ mod tests {
 
     use sloop_protocol::config;
     use sloop_protocol::repair::RepairOrder;
-    use sloop_protocol::ring::{ClusterClock, Layout, LayoutRow, Liveness, Member, View, Wanted};
+    use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
     use sloop_runtime::clients::connection::{Arrival, Caller};
     use sloop_runtime::clients::slots::Slots;
     use sloop_runtime::core::mail::Mail;
@@ -314,15 +314,15 @@ mod tests {
             let member = |(name, cores): (&str, Cores), address: SocketAddr| Member {
                 node: NodeId::from_name(name),
                 name: name.into(),
-                incarnation: 1,
+                data_dir_id: 1,
                 is_removed: false,
                 address,
                 http: address,
                 cores,
                 liveness: Liveness::Up,
             };
-            let row = LayoutRow { node: NodeId::from_name("node-a"), incarnation: 1, zone: "a".into(), weight: 1 };
-            let layout = Layout::founding(a.node.ring().partitions(), Wanted { n: 3, r: 2, w: 2 }, row);
+            let row = LayoutNode { id: NodeId::from_name("node-a"), data_dir_id: 1, zone: "a".into(), weight: 1 };
+            let layout = Layout::bootstrap(a.node.ring().partitions(), ReplicationConfig { n: 3, r: 2, w: 2 }, row);
             let mut members =
                 vec![member(("node-a", cores_a), addresses[0]), member(("node-b", cores_b), addresses[1])];
             members.sort_unstable_by_key(|member| member.node);

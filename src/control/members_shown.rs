@@ -24,10 +24,10 @@ impl MembersShown {
     /// Returns nothing if there is no change.
     pub(crate) fn marks(&self) -> Vec<(&Row, Mark)> {
         let Some(change) = self.view.as_ref().and_then(|view| view.change.as_ref()) else { return Vec::new() };
-        let stamp = change.pending.stamp();
+        let stamp = change.pending.id();
         let has_place = |row: &&Row| {
-            let layouts = [&change.stored, &change.pending];
-            layouts.iter().any(|layout| layout.rows().binary_search_by_key(&row.node, |row| row.node).is_ok())
+            let layouts = [&change.current, &change.pending];
+            layouts.iter().any(|layout| layout.nodes().binary_search_by_key(&row.node, |row| row.id).is_ok())
         };
         let waited = self.rows.iter().filter(|row| row.state != RowState::Removed).filter(has_place);
         waited.map(|row| (row, row.progress.mark_of(stamp))).collect()

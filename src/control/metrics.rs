@@ -8,7 +8,7 @@ use metrics::{Counter, Gauge, counter, gauge, with_local_recorder};
 use metrics_process::Collector;
 use rustix::fs::statvfs;
 use sloop_protocol::codec::gossip::Dropped;
-use sloop_protocol::ring::{Liveness, Step, View};
+use sloop_protocol::ring::{ChangeStep, Liveness, View};
 use sloop_runtime::disk::maintenance::StoreHealth;
 use sloop_runtime::io::IoBackend;
 use sloop_runtime::metrics::core::CoreMetrics;
@@ -175,12 +175,12 @@ impl Metrics {
     #[expect(clippy::cast_precision_loss, reason = "gauges; exact up to 2^53")]
     pub(crate) fn view(&self, view: &View) {
         self.view_epoch.set(view.epoch as f64);
-        self.layout_number.set(view.layout.stamp().number as f64);
-        self.layout_nodes.set(view.layout.rows().len() as f64);
+        self.layout_number.set(view.layout.id().number as f64);
+        self.layout_nodes.set(view.layout.nodes().len() as f64);
         self.change_step.set(view.change.as_deref().map_or(0.0, |change| match change.step {
-            Step::Write => 1.0,
-            Step::Hold => 2.0,
-            Step::Read => 3.0,
+            ChangeStep::Write => 1.0,
+            ChangeStep::Transfer => 2.0,
+            ChangeStep::Read => 3.0,
         }));
         // The offset of a clock is unknown while its member is down, so it is reset.
         for member in view.members.iter().filter(|member| member.liveness == Liveness::Down) {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sloop_protocol::merkle::{Range, Tree};
+use sloop_protocol::merkle::{MerkleSnapshot, TokenRange};
 use sloop_runtime::clients::access::Guard;
 use sloop_runtime::clock::Clock;
 use sloop_runtime::core::door::Door;
@@ -97,7 +97,7 @@ impl Node {
 pub(crate) type HoldingsSource = Arc<dyn Fn() -> Holding + Send + Sync>;
 
 /// Builds the Merkle tree of a range from the LSM tree, on its own thread. Run a checkpoint before.
-pub(crate) type TreeSource = Arc<dyn Fn(Range) -> flume::Receiver<Result<Tree, String>> + Send + Sync>;
+pub(crate) type TreeSource = Arc<dyn Fn(TokenRange) -> flume::Receiver<Result<MerkleSnapshot, String>> + Send + Sync>;
 
 /// Prepares a process that does this to these nodes, and prints its result as JSON. It uses the token of the request
 /// that has started the experiment, if there is one.

@@ -151,18 +151,18 @@ pub fn are_links_settled(node: &Node) -> bool {
 
 /// The other members that requests are sent to.
 fn peers(view: &View) -> impl Iterator<Item = &Member> {
-    let is_peer = |node| node != view.me && view.written().any(|layout| layout.has(node));
+    let is_peer = |node| node != view.me && view.write_layouts().any(|layout| layout.contains(node));
     view.members.iter().filter(move |member| is_peer(member.node))
 }
 
 /// Checks that enough members are reachable for reads and writes. Any member can be a fallback for a replica.
 fn no_quorum(node: &Node, view: &View) -> Option<Problem> {
     let is_linked = |peer: &NodeId| *peer == view.me || node.heartbeats.link_state(*peer) == LinkState::Working;
-    view.written().find_map(|layout| {
+    view.write_layouts().find_map(|layout| {
         let DefaultQuorums { r: read, w: write, .. } = DefaultQuorums::of(layout);
-        let up = layout.rows().iter().map(|row| row.node).filter(|peer| view.is_up(*peer));
+        let up = layout.nodes().iter().map(|row| row.id).filter(|peer| view.is_up(*peer));
         let reachable = up.clone().filter(is_linked).count();
-        let problem = Problem::NoQuorum { reachable, up: up.count(), all: layout.rows().len(), read, write };
+        let problem = Problem::NoQuorum { reachable, up: up.count(), all: layout.nodes().len(), read, write };
         (reachable < usize::from(read.max(write))).then_some(problem)
     })
 }

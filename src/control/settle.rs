@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use sloop_protocol::codec::proof::Secret;
 use sloop_protocol::membership::{Durable, Knowledge, MemberRequest, MemberTable, Past, Refusal, Row};
-use sloop_protocol::ring::Wanted;
+use sloop_protocol::ring::ReplicationConfig;
 use sloop_runtime::start::opening::founding;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_runtime::storage::data_dir::{Founding, Home, HomeError, Identity};
@@ -62,7 +62,7 @@ pub struct Wants {
     pub zone: Option<String>,
     pub weight: Option<u32>,
     /// Replication factor and quorums, if this node bootstraps the cluster.
-    pub wanted: Wanted,
+    pub wanted: ReplicationConfig,
     pub secret: watch::Receiver<Secret>,
     pub tls: watch::Receiver<Tls>,
     pub versions: Versions,

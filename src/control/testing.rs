@@ -9,7 +9,7 @@ use sloop_protocol::codec::proof::Secret;
 use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::{Effect, Effects, Held, Input};
-use sloop_protocol::merkle::Tree;
+use sloop_protocol::merkle::MerkleSnapshot;
 use sloop_protocol::ring::View;
 use sloop_protocol::scan::Scanner;
 use sloop_protocol::shard::{Shard, ShardConfig};
@@ -67,7 +67,7 @@ pub(super) fn node(token: Option<&str>) -> (Node, flume::Receiver<Arrival>) {
         orders: super::members::orders().0,
         background_rate: 1 << 20,
         memory: 1 << 30,
-        members: members(Arc::new(View::alone("node-a", CORES, RING))),
+        members: members(Arc::new(View::standalone("node-a", CORES, RING))),
         history: watch::channel(History::default()).1,
         experiments: None,
         holdings: Arc::new(|| Holding { keys: 5, bytes: 600, hints: 7, ..Holding::default() }),
@@ -75,7 +75,7 @@ pub(super) fn node(token: Option<&str>) -> (Node, flume::Receiver<Arrival>) {
         scrubs: flume::unbounded().0,
         trees: Arc::new(|range| {
             let (made, tree) = flume::bounded(1);
-            made.send(Ok(Tree::new(range))).unwrap();
+            made.send(Ok(MerkleSnapshot::new(range))).unwrap();
             tree
         }),
     };
@@ -142,7 +142,7 @@ struct FakeCore {
 impl FakeCore {
     fn new(core: u16) -> FakeCore {
         let shard_config = {
-            let view = View::alone("node-a", Cores { count: 2, salt: 0 }, 16);
+            let view = View::standalone("node-a", Cores { count: 2, salt: 0 }, 16);
             ShardConfig::new(ContextKey::new(7), CoreId(core), actor(core), view)
         };
         FakeCore { shard: Shard::new(Instant(0), shard_config), store: BTreeMap::new(), requests: 0 }

@@ -57,7 +57,7 @@ impl Cluster {
         let replica = |actor| Replica { set: VersionSet::default(), actor: ActorId(actor) };
         Cluster {
             replicas: (0..REPLICAS as u64).map(replica).collect(),
-            tokens: vec![Context::default().seal(context_key, &key)],
+            tokens: vec![Context::default().encode(context_key, &key)],
             context_key,
             key,
             sequence: REPLICAS as u64,
@@ -68,9 +68,9 @@ impl Cluster {
         let index = usize::from(replica) % REPLICAS;
         let is_put = action < 128;
         match action % 8 {
-            0 => self.write(index, is_put, Supersedes::Held),
+            0 => self.write(index, is_put, Supersedes::All),
             1 | 2 => {
-                let token = invent(shape, size).seal(self.context_key, &self.key);
+                let token = invent(shape, size).encode(self.context_key, &self.key);
                 self.write(index, is_put, self.open(&token));
             }
             3 => {
@@ -95,7 +95,7 @@ impl Cluster {
     }
 
     fn open(&self, token: &[u8]) -> Supersedes {
-        Supersedes::Seen(Context::open(token, self.context_key, &self.key).expect("a node accepts its own contexts"))
+        Supersedes::Seen(Context::decode(token, self.context_key, &self.key).expect("a node accepts its own contexts"))
     }
 
     fn next_dot(&mut self, index: usize) -> Dot {
@@ -107,8 +107,8 @@ impl Cluster {
         let dot = self.next_dot(index);
         match self.replicas[index].set.create(dot, write(is_put, supersedes)) {
             Ok(created) => {
-                self.tokens.push(created.delta().token(self.context_key, &self.key));
-                self.replicas[index].set = created.set;
+                self.tokens.push(created.delta().context_token(self.context_key, &self.key));
+                self.replicas[index].set = created.versions;
             }
             Err(limit) => assert!(is_put, "a delete was rejected: {limit}"),
         }
@@ -118,19 +118,19 @@ impl Cluster {
         let dot = self.next_dot(index);
         let set = &self.replicas[index].set;
         assert!(decode_set(&encode_set(set)).as_ref() == Ok(set), "the stored set cannot be decoded");
-        assert!(set.versions().len() <= REPLICAS * (MAX_SIBLINGS + 2), "{} versions", set.versions().len());
+        assert!(set.as_slice().len() <= REPLICAS * (MAX_SIBLINGS + 2), "{} versions", set.as_slice().len());
 
-        let token = set.token(self.context_key, &self.key);
+        let token = set.context_token(self.context_key, &self.key);
         let answer = Answer::Single(Ok(Reply::Write(Written { context: token.clone(), ..Written::default() })));
         let mut frame = BytesMut::new();
         encode_response(&mut frame, CallId(1), &answer);
         assert!(decode_response(Frame::borrowed(&frame)) == Ok(answer), "a client cannot decode the context");
 
-        for supersedes in [Supersedes::Held, self.open(&token)] {
+        for supersedes in [Supersedes::All, self.open(&token)] {
             let deleted = set.create(dot, write(false, supersedes)).expect("a delete always succeeds");
-            assert_eq!(deleted.set.live().count(), 0, "values are left after a delete");
+            assert_eq!(deleted.versions.with_values().count(), 0, "values are left after a delete");
         }
-        set.create(dot, write(true, Supersedes::Held)).expect("a put without a context always succeeds");
+        set.create(dot, write(true, Supersedes::All)).expect("a put without a context always succeeds");
         self.tokens.push(token);
     }
 }
@@ -146,7 +146,7 @@ fn invent(shape: u8, size: u8) -> Context {
             DotRange { actor: ActorId(base), after, through: after + 1 }
         }
     };
-    Context::of((0..1_u64 << (size % 15)).map(range).collect())
+    Context::from_history((0..1_u64 << (size % 15)).map(range).collect())
 }
 
 fn write(is_put: bool, supersedes: Supersedes) -> Write {

@@ -8,7 +8,7 @@ pub enum BackgroundWork {
     /// Transfers to a node that has lost its data.
     Restore,
     /// Questions to all owners, when a key whose copies may differ is read for the first time.
-    FirstReads,
+    ReadRepair,
     /// The repair of owners that are out of sync.
     Repair,
     /// Transfers of a layout change.
@@ -16,7 +16,7 @@ pub enum BackgroundWork {
     /// Cleanup of data that other nodes own.
     Cleanup,
     /// Garbage collection of tombstones.
-    Collection,
+    Gc,
 }
 
 impl BackgroundWork {
@@ -24,10 +24,10 @@ impl BackgroundWork {
     pub const ALL: [BackgroundWork; 7] = [
         BackgroundWork::Hints,
         BackgroundWork::Restore,
-        BackgroundWork::FirstReads,
+        BackgroundWork::ReadRepair,
         BackgroundWork::Repair,
         BackgroundWork::Transfer,
         BackgroundWork::Cleanup,
-        BackgroundWork::Collection,
+        BackgroundWork::Gc,
     ];
 }

@@ -12,25 +12,25 @@ use crate::causality::VersionSet;
 
 /// One of the two queues of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Queue {
+pub enum GcQueue {
     /// Keys whose values all expire, or have expired.
     Expiring,
     /// Keys that have only tombstones.
     Tombstones,
 }
 
-impl Queue {
+impl GcQueue {
     /// Both queues, by their number.
-    pub const ALL: [Queue; 2] = [Queue::Expiring, Queue::Tombstones];
+    pub const ALL: [GcQueue; 2] = [GcQueue::Expiring, GcQueue::Tombstones];
 }
 
 /// Where the queues list a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Deletion {
     /// The queue that has the key's entry.
-    pub queue: Queue,
+    pub queue: GcQueue,
     /// When the key's last value expires, or when its newest tombstone was written, in cluster time.
-    pub at: WallTime,
+    pub time: WallTime,
 }
 
 impl Deletion {
@@ -38,11 +38,11 @@ impl Deletion {
     pub fn of(set: &VersionSet) -> Option<Deletion> {
         let expires_at = set.expires_at()?;
         if expires_at != WallTime(0) {
-            return Some(Deletion { queue: Queue::Expiring, at: expires_at });
+            return Some(Deletion { queue: GcQueue::Expiring, time: expires_at });
         }
         // A version whose expired value was dropped keeps its expiry.
-        let times = set.versions().iter().map(|version| version.expires_at().unwrap_or(version.written_at));
-        Some(Deletion { queue: Queue::Tombstones, at: times.max().unwrap_or_default() })
+        let times = set.as_slice().iter().map(|version| version.expires_at().unwrap_or(version.written_at));
+        Some(Deletion { queue: GcQueue::Tombstones, time: times.max().unwrap_or_default() })
     }
 }
 
@@ -50,7 +50,7 @@ impl Deletion {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueuePosition {
     /// The deletion time.
-    pub at: WallTime,
+    pub time: WallTime,
     /// The key.
     pub key: Key,
 }
@@ -58,7 +58,7 @@ pub struct QueuePosition {
 impl QueuePosition {
     /// Returns the lowest position with this time.
     pub fn first_at(at: WallTime) -> QueuePosition {
-        QueuePosition { at, key: Key::new([0]).expect("one byte is a valid key") }
+        QueuePosition { time: at, key: Key::new([0]).expect("one byte is a valid key") }
     }
 }
 
@@ -68,7 +68,7 @@ pub struct QueueRange {
     /// The partition.
     pub partition: Partition,
     /// The queue.
-    pub queue: Queue,
+    pub queue: GcQueue,
     /// The first position to read, inclusive.
     pub from: QueuePosition,
     /// The last deletion time to read, inclusive.

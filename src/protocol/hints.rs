@@ -6,13 +6,13 @@ use std::sync::Arc;
 use sloop_wire::types::NodeId;
 
 use super::background_work::BackgroundWork;
-use super::budget::copy_cost;
 use super::causality::VersionSet;
 use super::core::Core;
 use super::core::hints::DueHint;
 use super::core::waiters::{About, Load};
 use super::io::{Change, Unreadable};
 use super::peer::{Merge, NoResponse, PeerRequest, PeerResponse};
+use super::throttle::copy_cost;
 
 /// Sends hints to every target that can be reached.
 pub(super) fn deliver(core: &mut Core) {
@@ -23,7 +23,7 @@ pub(super) fn deliver(core: &mut Core) {
 }
 
 fn deliver_to(core: &mut Core, target: NodeId) {
-    let is_member = core.view.written().any(|layout| layout.has(target));
+    let is_member = core.view.write_layouts().any(|layout| layout.contains(target));
     // Before the first view of the cluster the owners are unknown, and a hint for a former owner must go to the present
     // ones.
     let is_known = 0 < core.view.epoch;
@@ -43,7 +43,7 @@ pub(super) fn on_loaded(core: &mut Core, due: DueHint, found: Result<Option<Arc<
     match found {
         Err(_) => core.hints.on_failed(&due, core.now.instant),
         Ok(None) => on_delivered(core, &due),
-        Ok(Some(set)) if core.view.is_written(due.target, partition) => {
+        Ok(Some(set)) if core.view.is_write_replica(due.target, partition) => {
             let cost = copy_cost(due.key.as_bytes().len(), set.bytes());
             core.budget.charge(core.now.instant, BackgroundWork::Hints, cost);
             let replaced = core.hints.replaced(&due.key);
@@ -70,7 +70,7 @@ fn pass_on(core: &mut Core, due: &DueHint) {
     let view = Arc::clone(&core.view);
     let counted = core.hints.is_counted(due.target, &due.key);
     let partition = core.ring.partition(&due.key);
-    for owner in view.written().flat_map(|layout| layout.owners(partition)).filter(|owner| *owner != view.me) {
+    for owner in view.write_layouts().flat_map(|layout| layout.replicas(partition)).filter(|owner| *owner != view.me) {
         core.store_hint(owner, due.key.clone(), counted);
     }
     on_delivered(core, due);

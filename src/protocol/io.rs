@@ -15,7 +15,7 @@ use super::causality::{Replacement, VersionSet};
 use super::gc_queue::{QueuePage, QueueRange};
 use super::merkle::{LeafDelta, LeafSet, PartitionSummary};
 use super::peer::{NoResponse, PeerRequest, PeerResponse, Traffic};
-use super::ring::{Step, View};
+use super::ring::{ChangeStep, View};
 use crate::ids::{AppendId, LoadId, PeerRequestId, RequestId, ScanId, SurveyId, TicketId};
 
 /// What a shard receives.
@@ -114,7 +114,7 @@ pub enum Effect {
     SaveClock { time: WallTime, flush: bool },
     /// This core has completed a step of the change to this layout. The shard repeats this until the next step begins.
     /// No input follows.
-    Reached { stamp: LayoutStamp, step: Step },
+    Reached { stamp: LayoutStamp, step: ChangeStep },
     /// This core has copied a partition again whose data was lost to damage ([`ShardConfig::missing`]). No input
     /// follows.
     ///

@@ -13,7 +13,7 @@ pub mod queueing_delay;
 mod core;
 mod stats;
 pub mod background_work;
-pub mod budget;
+pub mod throttle;
 mod hints;
 mod view_change;
 pub mod causality;

@@ -12,7 +12,7 @@ use sloop_wire::types::{Key, NodeId};
 
 use super::background_work::BackgroundWork;
 use super::causality::{OperationHash, Replacement, VersionSet};
-use super::merkle::{LEAVES, LeafSet};
+use super::merkle::{LEAVES_PER_TREE, LeafSet};
 
 /// A request to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub struct Compare {
     pub partitions: Arc<[Partition]>,
     /// Which digests of each tree are compared.
     pub level: TreeLevel,
-    /// The [`digest_of_all`](super::merkle::digest_of_all) of the sender's digests.
+    /// The [`combine_digests`](super::merkle::digest_of_all) of the sender's digests.
     pub digest: u64,
 }
 
@@ -207,7 +207,7 @@ impl TreeLevel {
     pub fn digests(self) -> usize {
         match self {
             TreeLevel::Root => 1,
-            TreeLevel::Leaves => LEAVES,
+            TreeLevel::Leaves => LEAVES_PER_TREE,
         }
     }
 }
@@ -248,7 +248,7 @@ impl PeerRequest {
     /// Whether the request is a write without any value, which a node accepts even if its disk is full.
     pub fn is_delete(&self) -> bool {
         match self {
-            PeerRequest::Merge(merge) => merge.set.live().next().is_none(),
+            PeerRequest::Merge(merge) => merge.set.with_values().next().is_none(),
             PeerRequest::Forward(request) => request.is_delete(),
             _ => false,
         }

@@ -2,7 +2,7 @@
 
 use sloop_wire::message::{Failure, Level};
 
-use crate::ring::{Layout, Wanted};
+use crate::ring::{Layout, ReplicationConfig};
 
 /// N, and the default R and W.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,8 +19,8 @@ impl DefaultQuorums {
     /// The N, R and W of a layout. If there are fewer nodes than N, every node keeps a copy, and R and W are
     /// majorities.
     pub fn of(layout: &Layout) -> DefaultQuorums {
-        let Wanted { n, r, w } = layout.wanted();
-        match u8::try_from(layout.copies()) {
+        let ReplicationConfig { n, r, w } = layout.replication();
+        match u8::try_from(layout.replica_count()) {
             Ok(copies) if copies < n => DefaultQuorums { n: copies, r: copies / 2 + 1, w: copies / 2 + 1 },
             _ => DefaultQuorums { n, r, w },
         }
@@ -148,13 +148,13 @@ mod tests {
     use sloop_wire::types::NodeId;
 
     use super::*;
-    use crate::ring::LayoutRow;
+    use crate::ring::LayoutNode;
 
     fn layout(nodes: u64) -> Layout {
-        let wanted = Wanted { n: 3, r: 2, w: 2 };
-        let row = |node| LayoutRow { node: NodeId(node), incarnation: 1, zone: "".into(), weight: 1 };
+        let wanted = ReplicationConfig { n: 3, r: 2, w: 2 };
+        let row = |node| LayoutNode { id: NodeId(node), data_dir_id: 1, zone: "".into(), weight: 1 };
         let copies = usize::try_from(nodes.min(3)).unwrap();
-        Layout::of(1, wanted, (0..nodes).map(row).collect(), (0..copies as u16).collect())
+        Layout::new(1, wanted, (0..nodes).map(row).collect(), (0..copies as u16).collect())
     }
 
     #[test]

@@ -109,9 +109,9 @@ fn serve(core: &mut Core, reply_to: ReplyTo, request: ReplicaRequest, newest: St
 /// Acknowledges a set that is meant to replace everything (see [`Merge::wants_report`]).
 fn report(core: &Core, key: &Key, sent: &Arc<VersionSet>, merged: &State) -> PeerResponse {
     match merged {
-        Some(merged) if !Arc::ptr_eq(sent, merged) && !sent.history().has_seen(merged.history()) => {
+        Some(merged) if !Arc::ptr_eq(sent, merged) && !sent.history().covers_all(merged.history()) => {
             // The sender may be a late attempt of a put that has been replaced, and must then leave newer values alone.
-            let operations = sent.versions().iter().filter_map(|version| version.operation().map(Operation::hash));
+            let operations = sent.as_slice().iter().filter_map(|version| version.operation().map(Operation::hash));
             replaced_response(core, key, merged, operations)
                 .unwrap_or_else(|| PeerResponse::Report(Some(Arc::clone(merged))))
         }

@@ -10,7 +10,7 @@ use sloop_wire::types::Key;
 use super::causality::VersionSet;
 use super::config::PULL_BYTES;
 use super::io::{Name, Scan, ScanPage, ScanWant};
-use super::merkle::{LeafSet, PartitionLeaf, digest};
+use super::merkle::{LeafIndex, LeafSet, key_digest};
 use super::peer::List;
 
 /// How many bytes of a value that is read and not sent cost as much as one byte that is sent.
@@ -19,11 +19,11 @@ const READ_BYTES: usize = 16;
 impl Scan {
     /// Whether the scan covers a key of its partition.
     pub fn covers(&self, ring: Ring, key: &Key) -> bool {
-        self.reaches(key) && (self.leaves == LeafSet::ALL || self.leaves.contains(PartitionLeaf::of(ring, key)))
+        self.is_in_range(key) && (self.leaves == LeafSet::ALL || self.leaves.contains(LeafIndex::of(ring, key)))
     }
 
     /// Whether a key of the partition is in the range of the scan, in whatever leaf it is.
-    pub fn reaches(&self, key: &Key) -> bool {
+    pub fn is_in_range(&self, key: &Key) -> bool {
         self.after.as_ref().is_none_or(|after| after < key) && key.as_bytes().starts_with(&self.prefix)
     }
 }
@@ -67,16 +67,16 @@ impl Scanner {
         let mut scanner = Scanner::new(of.want.clone());
         let covered = sets.iter().filter(|(key, _)| ring.partition(key) == of.partition && of.covers(ring, key));
         for (key, set) in covered {
-            if scanner.take(key.clone(), Some(Arc::clone(set))).is_break() {
+            if scanner.push(key.clone(), Some(Arc::clone(set))).is_break() {
                 break;
             }
         }
-        scanner.end()
+        scanner.finish()
     }
 
     /// Adds the next set, and says whether the page has room for more. `set` is `None` if the key is
     /// deleted or not wanted.
-    pub fn take(&mut self, key: Key, set: Option<Arc<VersionSet>>) -> ControlFlow<()> {
+    pub fn push(&mut self, key: Key, set: Option<Arc<VersionSet>>) -> ControlFlow<()> {
         let Some(set) = set else {
             self.page.skipped += 1;
             return ControlFlow::Continue(());
@@ -89,12 +89,12 @@ impl Scanner {
     }
 
     /// Returns the page, after the last set or when the page is full.
-    pub fn end(self) -> ScanPage {
+    pub fn finish(self) -> ScanPage {
         self.page
     }
 
     /// Returns the page if it ends after a key for another reason.
-    pub fn end_behind(mut self, key: Key) -> ScanPage {
+    pub fn finish_after(mut self, key: Key) -> ScanPage {
         self.page.next.get_or_insert(key);
         self.page
     }
@@ -104,13 +104,13 @@ impl Scanner {
             self.page.next = self.page.names.last().map(|name| name.key.clone());
             return ControlFlow::Break(());
         }
-        let digest = digest(&key, set);
+        let digest = key_digest(&key, set);
         self.page.names.push(Name { key, digest });
         ControlFlow::Continue(())
     }
 
     fn take_set(&mut self, bytes_max: usize, key: Key, set: Arc<VersionSet>) -> ControlFlow<()> {
-        let digest = digest(&key, &set);
+        let digest = key_digest(&key, &set);
         let at = self.known.partition_point(|(known, _)| *known < digest);
         if let Some((_, which)) = self.known.get(at).filter(|(known, _)| *known == digest) {
             self.page.met[*which] = true;
@@ -121,7 +121,7 @@ impl Scanner {
     }
 
     fn take_emptied(&mut self, live_max: usize, bytes_max: usize, key: Key, set: &VersionSet) -> ControlFlow<()> {
-        let is_live = set.live().next().is_some();
+        let is_live = set.with_values().next().is_some();
         if is_live && live_max <= self.live {
             self.page.next = self.page.sets.last().map(|(last, _)| last.clone());
             return ControlFlow::Break(());

@@ -113,7 +113,7 @@ impl Shard {
                 coordinator.on_timers(core);
                 self.end_expired();
             }
-            Input::Served(served) => core.budget.on_served(core.now.instant, served),
+            Input::Served(served) => core.budget.on_load_sample(core.now.instant, served),
             Input::Tick => self.on_tick(),
         }
     }
@@ -153,7 +153,7 @@ impl Shard {
             collection_lag_seconds: self.gc.lag(&self.core).as_secs(),
             ..self.core.stats
         };
-        let stats = self.core.budget.count(self.repair.count(stats));
+        let stats = self.core.budget.add_stats(self.repair.add_stats(stats));
         Stats { differing_since: stats.differing_since.into_iter().chain(hints.oldest()).min(), ..stats }
     }
 
@@ -184,8 +184,8 @@ impl Shard {
             PeerRequest::Pull(pull) => repair.on_pull_request(core, reply_to, pull),
             PeerRequest::List(list) => replica::on_list(core, reply_to, *list),
             // Both nodes must use the same layout, without a layout change.
-            PeerRequest::Collect(_) if sender.layout != core.view.stamp() || core.view.change.is_some() => {
-                core.respond(reply_to.requester, PeerResponse::Refused(Refused::Layout(core.view.stamp())));
+            PeerRequest::Collect(_) if sender.layout != core.view.newest_layout_id() || core.view.change.is_some() => {
+                core.respond(reply_to.requester, PeerResponse::Refused(Refused::Layout(core.view.newest_layout_id())));
             }
             PeerRequest::Collect(collect) => self.take_part(Some(reply_to), *collect),
         }
@@ -338,19 +338,19 @@ impl Shard {
     /// A new view of the cluster. Requests in flight use the new view from now on.
     fn on_view(&mut self, view: Arc<View>) {
         let Shard { core, coordinator, repair, gc, progress } = self;
-        if view.stamp() != core.view.stamp() || view.change.is_some() {
+        if view.newest_layout_id() != core.view.newest_layout_id() || view.change.is_some() {
             gc.end_rounds(core);
         }
         let before = core.set_view(view);
         repair.on_view(core);
-        if core.view.stamp() != before.stamp() {
+        if core.view.newest_layout_id() != before.newest_layout_id() {
             core.refuse_outdated();
         }
         coordinator.on_view(core, &before);
         hints::deliver(core);
         repair.on_view(core);
         progress.enter_step(core);
-        progress.report(core, repair.has_fetched_all(core));
+        progress.report(core, repair.has_transferred_all(core));
     }
 
     fn on_tick(&mut self) {
@@ -363,7 +363,7 @@ impl Shard {
         hints::deliver(core);
         repair.on_tick(core);
         core.end_restored();
-        progress.report(core, repair.has_fetched_all(core));
+        progress.report(core, repair.has_transferred_all(core));
         gc.on_tick(core);
         self.end_expired();
     }
@@ -400,7 +400,8 @@ impl Shard {
         let served = core.served.all(|served| served.partition(core.ring) == Some(partition)).into_iter();
         let peer_requests = core.peer_requests.of(partition).into_iter().map(InFlight::PeerRequest);
         let loads = core.reads.loads_of(partition).into_iter().map(InFlight::Load);
-        let jobs = repair.jobs.iter().filter(|(_, job)| job.partition == partition).map(|(id, _)| InFlight::Job(*id));
+        let jobs =
+            repair.sessions.iter().filter(|(_, job)| job.partition == partition).map(|(id, _)| InFlight::Job(*id));
         requests.chain(served).map(InFlight::Request).chain(peer_requests).chain(loads).chain(jobs).collect()
     }
 }
@@ -423,14 +424,12 @@ impl Shard {
         let core = &self.core;
         let partition = core.ring.partition(key);
         let is_good = |owner: NodeId| {
-            owner != core.view.me
-                && core.can_reach(partition, owner)
-                && core.view.has_its_data(&core.view.layout, owner)
+            owner != core.view.me && core.can_reach(partition, owner) && core.view.has_data(&core.view.layout, owner)
         };
         let doubt = core.doubt_of(key);
         doubt.is_some_and(|doubt| doubt.may_be_behind)
             && core.coordinates(partition)
-            && core.view.layout.owners(partition).any(is_good)
+            && core.view.layout.replicas(partition).any(is_good)
     }
 
     /// Whether a write that has its reply has waited for silent owners for longer than this.
@@ -457,10 +456,10 @@ impl Shard {
     /// The partition and the peers of each sync in flight; `None` if no further repair may start now.
     pub fn syncs(&self) -> Option<Vec<(Partition, &[NodeId])>> {
         let Shard { core, repair, .. } = self;
-        let repairs = repair.jobs.values().filter(|job| job.purpose == Purpose::Repair).count();
+        let repairs = repair.sessions.values().filter(|job| job.purpose == Purpose::Repair).count();
         let is_allowed = core.budget.allows(core.now.instant, BackgroundWork::Repair);
         let may_start = repairs < SYNCS_MAX && is_allowed && core.has_room() && !core.stopped;
-        may_start.then(|| repair.jobs.values().map(|job| (job.partition, &job.peers[..])).collect())
+        may_start.then(|| repair.sessions.values().map(|job| (job.partition, &job.peers[..])).collect())
     }
 
     /// Whether this core has compared the partitions that it shares with the core of another owner since its start.
@@ -473,14 +472,14 @@ impl Shard {
     /// anti-entropy never ends.
     pub fn under_way(&self) -> usize {
         let Shard { core, coordinator, repair, gc, progress: _ } = self;
-        core.in_flight() + coordinator.in_flight() + repair.jobs.len() + gc.in_flight()
+        core.in_flight() + coordinator.in_flight() + repair.sessions.len() + gc.in_flight()
     }
 }
 
 /// Why this core refuses a peer's request at once; `None` if it does not.
 fn refusal(core: &mut Core, sender: SenderState, request: &PeerRequest) -> Option<Refused> {
-    let (mine, stamp) = (core.view.stamp(), sender.layout);
-    let is_outdated = core.view.is_past(stamp) || reads_old_owners(core, sender, request);
+    let (mine, stamp) = (core.view.newest_layout_id(), sender.layout);
+    let is_outdated = core.view.is_outdated(stamp) || reads_old_owners(core, sender, request);
     if is_outdated {
         return Some(Refused::Layout(mine));
     }
@@ -492,7 +491,7 @@ fn refusal(core: &mut Core, sender: SenderState, request: &PeerRequest) -> Optio
     }
     if request.is_read() {
         let partition = request.partition(core.ring);
-        if !core.view.is_read_from(partition) || core.is_missing(partition) {
+        if !core.view.serves_reads(partition) || core.is_missing(partition) {
             return Some(Refused::LostData);
         }
     }
@@ -503,7 +502,7 @@ fn refusal(core: &mut Core, sender: SenderState, request: &PeerRequest) -> Optio
 /// and removed meanwhile, may lag so far behind that writes use the new owners alone. The reads of such a node would
 /// miss those writes.
 fn reads_old_owners(core: &Core, sender: SenderState, request: &PeerRequest) -> bool {
-    let is_behind = sender.layout == core.view.stamp() && !sender.reads && core.view.reads_newest();
+    let is_behind = sender.layout == core.view.newest_layout_id() && !sender.reads && core.view.reads_use_newest();
     is_behind && request.is_read()
 }
 

@@ -6,7 +6,7 @@ use sloop_wire::types::Instant;
 use super::config::REACHED_AGAIN;
 use super::core::Core;
 use super::io::Effect;
-use super::ring::Step;
+use super::ring::ChangeStep;
 use crate::ids::AppendId;
 
 /// The step of the layout change that this core is in; `None` if there is no change.
@@ -16,7 +16,7 @@ pub(super) struct ChangeProgress(Option<CurrentStep>);
 #[derive(Debug)]
 struct CurrentStep {
     stamp: LayoutStamp,
-    step: Step,
+    step: ChangeStep,
     /// The last append before the step began.
     before: AppendId,
     /// When the core may report the step again.
@@ -26,7 +26,7 @@ struct CurrentStep {
 impl ChangeProgress {
     /// Enters the step of a new view, if that differs from the current one.
     pub(super) fn enter_step(&mut self, core: &Core) {
-        let entered = core.view.change.as_ref().map(|change| (change.pending.stamp(), change.step));
+        let entered = core.view.change.as_ref().map(|change| (change.pending.id(), change.step));
         if self.0.as_ref().map(|current| (current.stamp, current.step)) != entered {
             let (before, repeat_at) = (core.keys.appended(), Instant::default());
             self.0 = entered.map(|(stamp, step)| CurrentStep { stamp, step, before, repeat_at });
@@ -39,8 +39,8 @@ impl ChangeProgress {
         let Some(current) = self.0.as_mut().filter(|current| current.repeat_at <= core.now.instant) else { return };
         let is_reached = match current.step {
             // If the log has failed, no append is in flight.
-            Step::Write | Step::Read => core.stopped || current.before <= core.keys.durable(),
-            Step::Hold => has_fetched_all,
+            ChangeStep::Write | ChangeStep::Read => core.stopped || current.before <= core.keys.durable(),
+            ChangeStep::Transfer => has_fetched_all,
         };
         if is_reached {
             core.effects.push(Effect::Reached { stamp: current.stamp, step: current.step });

@@ -11,7 +11,7 @@ use sloop_protocol::causality::ContextKey;
 use sloop_protocol::config;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::merkle::MerkleTrees;
-use sloop_protocol::ring::{ClusterClock, Layout, LayoutRow, Liveness, Member, View, Wanted};
+use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_store::wal::log::LogConfig;
 use sloop_store::{Engine, EngineConfig};
@@ -95,7 +95,7 @@ pub(super) fn view(others: &[(&str, SocketAddr, Cores)]) -> Arc<View> {
     let member = |name: &str, address, cores| Member {
         node: NodeId::from_name(name),
         name: name.into(),
-        incarnation: 1,
+        data_dir_id: 1,
         is_removed: false,
         address,
         http: address,
@@ -106,8 +106,8 @@ pub(super) fn view(others: &[(&str, SocketAddr, Cores)]) -> Arc<View> {
     let mut members: Vec<Member> = others.iter().map(|(name, address, cores)| member(name, *address, *cores)).collect();
     members.push(here);
     members.sort_unstable_by_key(|member| member.node);
-    let row = LayoutRow { node: NodeId::from_name("node-a"), incarnation: 1, zone: "a".into(), weight: 1 };
-    let layout = Arc::new(Layout::founding(ring().partitions(), Wanted { n: 3, r: 2, w: 2 }, row));
+    let row = LayoutNode { id: NodeId::from_name("node-a"), data_dir_id: 1, zone: "a".into(), weight: 1 };
+    let layout = Arc::new(Layout::bootstrap(ring().partitions(), ReplicationConfig { n: 3, r: 2, w: 2 }, row));
     Arc::new(View {
         me: NodeId::from_name("node-a"),
         epoch: 1,
@@ -129,7 +129,7 @@ pub(super) fn key_of(core: CoreId) -> Key {
 }
 
 fn shard_config(core: CoreId) -> ShardConfig {
-    ShardConfig::new(ContextKey::new(7), core, ActorId(1), View::alone("node-a", CORES, 16))
+    ShardConfig::new(ContextKey::new(7), core, ActorId(1), View::standalone("node-a", CORES, 16))
 }
 
 fn engine(core: CoreId) -> EngineConfig {

@@ -3,7 +3,7 @@
 use sloop_protocol::io::{Append, Change};
 use sloop_protocol::membership::Note;
 use sloop_protocol::peer::{CollectStep, NoResponse, PeerRequest, PeerResponse, Refused, TreeLevel};
-use sloop_protocol::ring::{Liveness, Step};
+use sloop_protocol::ring::{ChangeStep, Liveness};
 use sloop_store::wal::Replay;
 use sloop_wire::message::{Failure, Outcome, Reply};
 
@@ -278,11 +278,11 @@ impl Coverage {
         self.hit(point);
     }
 
-    pub(super) fn reached(&mut self, step: Step) {
+    pub(super) fn reached(&mut self, step: ChangeStep) {
         self.hit(match step {
-            Step::Write => Point::StepWrite,
-            Step::Hold => Point::StepHold,
-            Step::Read => Point::StepRead,
+            ChangeStep::Write => Point::StepWrite,
+            ChangeStep::Transfer => Point::StepHold,
+            ChangeStep::Read => Point::StepRead,
         });
     }
 

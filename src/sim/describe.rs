@@ -218,7 +218,7 @@ fn terms(terms: Terms) -> String {
 
 /// The versions of a set by their dots.
 fn versions(set: &VersionSet) -> String {
-    joined(set.versions().iter().map(|version| short(version.dot)))
+    joined(set.as_slice().iter().map(|version| short(version.dot)))
 }
 
 pub(super) fn joined(parts: impl Iterator<Item = String>) -> String {

@@ -8,7 +8,7 @@ use sloop_protocol::ids::{PeerRequestId, ScanId, TicketId};
 use sloop_protocol::io::Scan;
 use sloop_protocol::membership::{ExchangeId, Order, OrderId, Transport};
 use sloop_protocol::peer::NoResponse;
-use sloop_protocol::ring::{Step, View};
+use sloop_protocol::ring::{ChangeStep, View};
 use sloop_store::wal::SpareSegment;
 use sloop_store::{KeyState, QueueRead};
 use sloop_wire::ring::{LayoutStamp, Partition};
@@ -107,7 +107,7 @@ pub(super) enum MembersEvent {
     /// The write of the membership's file has ended.
     Persisted,
     /// A core has reached a step of a layout change.
-    Reached(CoreId, LayoutStamp, Step),
+    Reached(CoreId, LayoutStamp, ChangeStep),
     /// A core knows another layout than a peer.
     Differs(LayoutStamp),
     Order(OrderId, Order),

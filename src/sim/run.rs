@@ -342,9 +342,8 @@ fn stuck_unless(world: &World, took: Option<Duration>, what: impl FnOnce() -> St
 pub(super) fn has_one_layout(world: &World) -> bool {
     let mut views = world.cluster.nodes.iter().filter(|node| node.is_alive()).map(|node| node.view());
     let Some(Some(first)) = views.next() else { return false };
-    let stamp = first.layout.stamp();
-    let agrees =
-        |view: Option<&Arc<View>>| view.is_some_and(|view| view.change.is_none() && view.layout.stamp() == stamp);
+    let stamp = first.layout.id();
+    let agrees = |view: Option<&Arc<View>>| view.is_some_and(|view| view.change.is_none() && view.layout.id() == stamp);
     agrees(Some(first)) && views.all(agrees)
 }
 
@@ -381,7 +380,11 @@ fn wait_for_rest(world: &mut World) -> Result<(), Stuck> {
 fn steps(world: &World) -> String {
     let step = |at: NodeIndex| {
         let view = world.cluster.nodes[at].view()?;
-        Some(format!("n{at}: {:?} {:?}", view.stamp().number, view.change.as_ref().map(|change| change.step)))
+        Some(format!(
+            "n{at}: {:?} {:?}",
+            view.newest_layout_id().number,
+            view.change.as_ref().map(|change| change.step)
+        ))
     };
     (0..world.cluster.nodes.len()).filter_map(step).collect::<Vec<_>>().join(", ")
 }
@@ -444,7 +447,7 @@ pub(super) fn not_at_rest(world: &World) -> Option<String> {
     let mut is_disputed = false;
     for partition in (0..world.cluster.env.config.partitions).map(Partition) {
         let owners: Vec<NodeIndex> =
-            view.layout.owners(partition).filter_map(|owner| world.cluster.env.at(owner)).collect();
+            view.layout.replicas(partition).filter_map(|owner| world.cluster.env.at(owner)).collect();
         if let Some(at) = owners.iter().find(|at| !world.cluster.nodes[**at].is_alive()) {
             return Some(format!("n{at} owns {partition:?}, and does not run"));
         }
@@ -491,7 +494,7 @@ fn at_rest(world: &mut World) -> Rest {
     let view = world.cluster.nodes[members[0]].view().expect("it is at rest").clone();
     let ring = world.cluster.env.ring();
     let owners =
-        |key| view.layout.owners(ring.partition(key)).filter_map(|owner| world.cluster.env.at(owner)).collect();
+        |key| view.layout.replicas(ring.partition(key)).filter_map(|owner| world.cluster.env.at(owner)).collect();
     let keys = world.cluster.env.checker.model.keys.keys();
     let owners: BTreeMap<_, Vec<NodeIndex>> = keys.map(|key| (key.clone(), owners(key))).collect();
     Rest { members, owners }

@@ -6,7 +6,7 @@ use sloop_protocol::causality::ContextKey;
 use sloop_protocol::codec::proof::Secret;
 use sloop_protocol::config::HINTS_BYTES_MIN;
 use sloop_protocol::ids::LogId;
-use sloop_protocol::ring::Wanted;
+use sloop_protocol::ring::ReplicationConfig;
 use sloop_store::EngineConfig;
 use sloop_store::wal::log::LogConfig;
 use sloop_wire::ring::Ring;
@@ -133,7 +133,7 @@ pub(crate) struct RunConfig {
     pub context_key: ContextKey,
     pub secret: Secret,
     pub partitions: u16,
-    pub wanted: Wanted,
+    pub wanted: ReplicationConfig,
     /// Nodes that form the cluster.
     pub nodes: usize,
     /// Nodes that may join later.
@@ -245,7 +245,7 @@ impl RunConfig {
         match scenario {
             Scenario::Default => self.draw_faults(random),
             Scenario::Five => {
-                (self.wanted, self.nodes) = (Wanted { n: 3, r: 2, w: 2 }, 5);
+                (self.wanted, self.nodes) = (ReplicationConfig { n: 3, r: 2, w: 2 }, 5);
                 self.draw_faults(random);
             }
             Scenario::Calm => {
@@ -284,7 +284,7 @@ impl RunConfig {
 
     /// Three nodes and few requests, but as many faults per second as in other scenarios.
     fn shrink(&mut self, random: &mut Random) {
-        (self.wanted, self.nodes, self.spares) = (Wanted { n: 3, r: 2, w: 2 }, 3, random.index(2));
+        (self.wanted, self.nodes, self.spares) = (ReplicationConfig { n: 3, r: 2, w: 2 }, 3, random.index(2));
         (self.partitions, self.clients, self.keys) = (8, 3, 3);
         (self.calls, self.rounds) = (random.between(20, 80), 1);
         (self.think, self.fault_interval) = (Duration::from_millis(20), Duration::from_millis(20));
@@ -302,9 +302,9 @@ impl RunConfig {
 }
 
 /// Mostly N 3, R 2, W 2.
-fn wanted(random: &mut Random) -> Wanted {
+fn wanted(random: &mut Random) -> ReplicationConfig {
     let most = (3, 2, 2);
     let (n, r, w) =
         random.pick(&[most, most, most, most, (3, 1, 3), (3, 3, 1), (2, 1, 2), (2, 2, 1), (5, 3, 3), (1, 1, 1)]);
-    Wanted { n, r, w }
+    ReplicationConfig { n, r, w }
 }

@@ -156,7 +156,7 @@ mod tests {
     fn load(capacity: u32) -> LoadedOperations {
         let ids = [id(1, 0, 1), id(1, 0, 2), id(2, 0, 3), id(2, 0, 5), id(2, 1, 4), id(2, 1, 6)];
         let read = |id: BlockId| {
-            let replacement = Replacement { operation: OperationHash(id.append.0), rank: 1, by: Dot::NONE };
+            let replacement = Replacement { operation: OperationHash(id.append.0), logical_time: 1, by: Dot::NONE };
             Ok::<_, Infallible>(vec![ReplacedOperation { partition: Partition(0), key: KeyHash(0), replacement }])
         };
         LoadedOperations::load(&ids, Cores { count: 1, salt: 0 }, capacity, read).unwrap()

@@ -401,7 +401,7 @@ impl Engine {
         let mut page = Scanner::new(scan.want.clone());
         let mut newer = Vec::new();
         for state in self.memtable.dirty_of(scan, frozen) {
-            let is_full = page.take(state.key.clone(), state.set.clone()).is_break();
+            let is_full = page.push(state.key.clone(), state.set.clone()).is_break();
             newer.push(state);
             if is_full {
                 break;
@@ -437,7 +437,7 @@ impl Engine {
     pub fn survey(&self, of: &Survey) -> Surveyed {
         match of {
             Survey::Sums(partitions) => {
-                Surveyed::Sums(partitions.iter().map(|partition| self.merkle_trees.sum(*partition)).collect())
+                Surveyed::Sums(partitions.iter().map(|partition| self.merkle_trees.summary(*partition)).collect())
             }
             Survey::Leaves(partitions) => Surveyed::Leaves(self.merkle_trees.leaves(partitions)),
         }
@@ -447,7 +447,7 @@ impl Engine {
     /// tree in memory, which may have grown since, and in the LSM tree with the next flush. Returns false for a
     /// second report of the same mistake: it may be from before that flush, and another correction would be wrong.
     pub fn correct_tree(&mut self, partition: Partition, stored: &MerkleTree, found: &MerkleTree) -> bool {
-        let mistake = stored.sum().root ^ found.sum().root;
+        let mistake = stored.summary().root ^ found.summary().root;
         let is_new = self.corrected_trees.insert(partition, mistake) != Some(mistake);
         if is_new {
             self.merkle_trees.correct(partition, stored, found);
@@ -463,7 +463,7 @@ impl Engine {
 
     /// The same for each partition that holds any data.
     pub fn partition_sums(&self) -> impl Iterator<Item = (Partition, PartitionSummary)> {
-        self.merkle_trees.trees().map(|(partition, tree)| (partition, tree.sum()))
+        self.merkle_trees.iter().map(|(partition, tree)| (partition, tree.summary()))
     }
 
     /// Numbers for the metrics.
@@ -498,7 +498,7 @@ impl Engine {
     fn grow(&mut self, appends: &[Append]) {
         for append in appends {
             if let Some(shift) = append.change.shift() {
-                self.merkle_trees.grow(self.config.ring, &append.key, shift);
+                self.merkle_trees.apply_delta(self.config.ring, &append.key, shift);
             }
         }
     }

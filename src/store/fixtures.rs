@@ -60,10 +60,10 @@ pub fn flush_of(sets: impl IntoIterator<Item = (Partition, Key, Set)>) -> Flush 
 pub fn flush(ring: Ring, sets: impl IntoIterator<Item = (Place, VersionSet)>) -> Flush {
     let mut trees = MerkleTrees::default();
     let mut flush = flush_of(sets.into_iter().map(|(place, set)| {
-        trees.grow(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
+        trees.apply_delta(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
         (place.partition, place.key, Some(Arc::new(set)))
     }));
-    trees.trees().for_each(|(partition, tree)| flush.put_tree(partition, tree));
+    trees.iter().for_each(|(partition, tree)| flush.put_tree(partition, tree));
     flush
 }
 
@@ -98,7 +98,7 @@ impl Shard {
 
     /// Overwrites what `before` holds.
     pub fn put(&mut self, name: &str, value: &[u8], before: &VersionSet) -> Append {
-        self.write(name, value, before, Supersedes::Held, None)
+        self.write(name, value, before, Supersedes::All, None)
     }
 
     /// Writes a sibling of what `before` holds.
@@ -109,7 +109,7 @@ impl Shard {
     /// Overwrites what `before` holds, under an operation id.
     pub fn put_as(&mut self, name: &str, value: &[u8], before: &VersionSet, id: &str) -> Append {
         let operation = Operation::new(OperationId::new(id).unwrap(), 7);
-        self.write(name, value, before, Supersedes::Held, Some(operation))
+        self.write(name, value, before, Supersedes::All, Some(operation))
     }
 
     fn write(
@@ -125,7 +125,7 @@ impl Shard {
         let write = Write { value, supersedes, operation, is_retry: false, written_at: WallTime(9), expires_at: None };
         let created = before.create(dot, write).unwrap();
         let held = Some(before).filter(|before| **before != VersionSet::default());
-        let state = Arc::new(created.set);
+        let state = Arc::new(created.versions);
         let came = created.delta.map_or_else(|| Arc::clone(&state), Arc::new);
         self.append(name, change(name, held, came, state))
     }

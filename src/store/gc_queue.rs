@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::ops::Bound;
 
 use sloop_protocol::config::ROUND_BYTES_MAX;
-use sloop_protocol::gc_queue::{Deletion, Queue, QueuePage, QueuePosition, QueueRange};
+use sloop_protocol::gc_queue::{Deletion, GcQueue, QueuePage, QueuePosition, QueueRange};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 
@@ -22,7 +22,7 @@ const CHANGE_BYTES: usize = 128;
 #[derive(Debug, Default)]
 pub(crate) struct QueueChanges {
     /// By partition, then by queue.
-    partitions: Vec<[BTreeMap<QueuePosition, Change>; Queue::ALL.len()]>,
+    partitions: Vec<[BTreeMap<QueuePosition, Change>; GcQueue::ALL.len()]>,
     bytes: u64,
 }
 
@@ -69,7 +69,7 @@ impl QueueChanges {
     /// Encodes the changes in ascending order, as [`Flush::encode`](super::Flush::encode) does.
     pub(crate) fn encode<E>(&self, mut put: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), E>) -> Result<(), E> {
         for (partition, queues) in (0..).map(Partition).zip(&self.partitions) {
-            for (queue, changes) in Queue::ALL.into_iter().zip(queues) {
+            for (queue, changes) in GcQueue::ALL.into_iter().zip(queues) {
                 for (position, change) in changes {
                     let value = change.digest.map(keyspace::queue_value);
                     put(&keyspace::queue_key(partition, queue, position), value.as_ref().map(|value| &value[..]))?;
@@ -84,7 +84,7 @@ impl QueueChanges {
         if self.partitions.len() <= index {
             self.partitions.resize_with(index + 1, Default::default);
         }
-        self.partitions[index][deletion.queue as usize].entry(QueuePosition { at: deletion.at, key: key.clone() })
+        self.partitions[index][deletion.queue as usize].entry(QueuePosition { time: deletion.time, key: key.clone() })
     }
 }
 
@@ -136,7 +136,7 @@ impl QueueRead {
         let mut key_bytes = 0;
         // Deletions count towards the limit, since `add` has stopped there too.
         for (index, (position, digest)) in self.entries.into_iter().enumerate() {
-            if index == self.range.max || position.at > self.range.until || key_bytes >= ROUND_BYTES_MAX {
+            if index == self.range.max || position.time > self.range.until || key_bytes >= ROUND_BYTES_MAX {
                 page.next = Some(position);
                 break;
             }
@@ -152,7 +152,7 @@ impl QueueRead {
     fn add<E>(&mut self, source: impl Iterator<Item = Result<(QueuePosition, Option<u64>), E>>) -> Result<(), E> {
         for entry in source.take(self.range.max + 1) {
             let (position, digest) = entry?;
-            let is_beyond = position.at > self.range.until;
+            let is_beyond = position.time > self.range.until;
             self.entries.entry(position).or_insert(digest);
             if is_beyond {
                 break;
@@ -169,7 +169,7 @@ mod tests {
     use proptest::prelude::*;
     use sloop_protocol::causality::{Supersedes, VersionSet, Write};
     use sloop_protocol::ids::AppendId;
-    use sloop_protocol::merkle::{LeafDelta, digest};
+    use sloop_protocol::merkle::{LeafDelta, key_digest};
     use sloop_wire::ring::Ring;
     use sloop_wire::types::{ActorId, Dot, Value, WallTime};
 
@@ -182,14 +182,14 @@ mod tests {
     fn set(kind: u8, time: u64, counter: u64) -> Option<Arc<VersionSet>> {
         let write = Write {
             value: (kind < 2).then(Value::default),
-            supersedes: Supersedes::Held,
+            supersedes: Supersedes::All,
             operation: None,
             is_retry: false,
             written_at: WallTime(time),
             expires_at: (kind == 1).then_some(WallTime(time)),
         };
         let created = VersionSet::default().create(Dot { actor: ActorId(1), counter }, write).unwrap();
-        (kind < 3).then(|| Arc::new(created.set))
+        (kind < 3).then(|| Arc::new(created.versions))
     }
 
     proptest! {
@@ -222,18 +222,18 @@ mod tests {
                 }
             }
 
-            for queue in Queue::ALL {
+            for queue in GcQueue::ALL {
                 let mut expected = Vec::new();
                 for (key, set) in &sets {
                     if let Some(deletion) = Deletion::of(set).filter(|deletion| deletion.queue == queue) {
-                        expected.push((QueuePosition { at: deletion.at, key: key.clone() }, digest(key, set)));
+                        expected.push((QueuePosition { time: deletion.time, key: key.clone() }, key_digest(key, set)));
                     }
                 }
                 expected.sort();
-                let later = expected.split_off(expected.partition_point(|(position, _)| position.at <= until));
+                let later = expected.split_off(expected.partition_point(|(position, _)| position.time <= until));
 
                 let (mut found, mut next) = (Vec::new(), Some(QueuePosition::first_at(WallTime(0))));
-                while let Some(from) = next.take_if(|next| next.at <= until) {
+                while let Some(from) = next.take_if(|next| next.time <= until) {
                     let range = QueueRange { partition, queue, from, until, max };
                     let flushes = [table.unflushed()].into_iter().chain(frozen.as_deref());
                     let page = tree.read_queue(QueueRead::new(range, flushes.map(|flush| &flush.queues)));
@@ -252,7 +252,7 @@ mod tests {
     #[test]
     fn refreshing_a_key_between_flushes_leaves_one_entry() {
         let (mut changes, key) = (QueueChanges::default(), key("session"));
-        let deletion = |time| Deletion { queue: Queue::Expiring, at: WallTime(time) };
+        let deletion = |time| Deletion { queue: GcQueue::Expiring, time: WallTime(time) };
         changes.insert(Partition(0), &key, deletion(0), 0);
         for time in 1..100 {
             changes.remove(Partition(0), &key, deletion(time - 1));

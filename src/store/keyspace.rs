@@ -19,10 +19,10 @@
 use std::collections::BTreeMap;
 
 use sloop_protocol::causality::{OperationHash, Replacement, VersionSet};
-use sloop_protocol::gc_queue::{Deletion, Queue, QueuePosition};
+use sloop_protocol::gc_queue::{Deletion, GcQueue, QueuePosition};
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::Hint;
-use sloop_protocol::merkle::{LEAVES, MerkleTree, PartitionSummary, digest};
+use sloop_protocol::merkle::{LEAVES_PER_TREE, MerkleTree, PartitionSummary, key_digest};
 use sloop_protocol::{KeyHash, ReplacedOperation};
 use sloop_wire::reader::get_dot;
 use sloop_wire::ring::{Partition, Ring};
@@ -189,7 +189,7 @@ pub fn operation_block_key(BlockId { log, append }: BlockId) -> Vec<u8> {
 
 /// Appends a replaced operation to the value of a block.
 pub fn put_operation(out: &mut Vec<u8>, ReplacedOperation { partition, key, replacement }: &ReplacedOperation) {
-    let Replacement { operation, rank, by } = replacement;
+    let Replacement { operation, logical_time: rank, by } = replacement;
     out.extend_from_slice(&partition.0.to_le_bytes());
     out.extend_from_slice([key.0, operation.0, *rank, by.actor.0, by.counter].map(u64::to_le_bytes).as_flattened());
 }
@@ -220,7 +220,7 @@ fn get_operation(from: &mut Reader) -> Result<ReplacedOperation, WireError> {
     let partition = Partition(from.u16("partition")?);
     let key = KeyHash(from.u64("key hash")?);
     let operation = OperationHash(from.u64("operation")?);
-    let replacement = Replacement { operation, rank: from.u64("rank")?, by: get_dot(from)? };
+    let replacement = Replacement { operation, logical_time: from.u64("rank")?, by: get_dot(from)? };
     Ok(ReplacedOperation { partition, key, replacement })
 }
 
@@ -238,7 +238,7 @@ pub const fn tree_prefix() -> [u8; 1] {
 
 /// Entry for the Merkle tree of a partition.
 pub fn tree_entry(partition: Partition, tree: &MerkleTree) -> (Vec<u8>, Vec<u8>) {
-    let sum = tree.sum();
+    let sum = tree.summary();
     let parts = [sum.keys, sum.tombstones, sum.expiring, sum.bytes].into_iter().chain(*tree.leaves());
     (tree_key(partition), parts.flat_map(u64::to_le_bytes).collect())
 }
@@ -264,7 +264,7 @@ pub fn decode_tree(key: &[u8], value: &[u8]) -> Result<(Partition, MerkleTree), 
 fn get_tree(from: &mut Reader) -> Result<MerkleTree, WireError> {
     let (keys, tombstones) = (from.u64("keys")?, from.u64("tombstones")?);
     let (expiring, bytes) = (from.u64("expiring keys")?, from.u64("bytes")?);
-    let mut leaves = [0; LEAVES];
+    let mut leaves = [0; LEAVES_PER_TREE];
     leaves.iter_mut().try_for_each(|leaf| from.u64("leaf").map(|digest| *leaf = digest))?;
     from.finish()?;
     Ok(MerkleTree::from_parts(PartitionSummary { root: 0, keys, tombstones, expiring, bytes }, leaves))
@@ -276,13 +276,13 @@ pub const fn queue_prefix() -> [u8; 1] {
 }
 
 /// Key of an entry of a garbage collection queue.
-pub fn queue_key(partition: Partition, queue: Queue, position: &QueuePosition) -> Vec<u8> {
+pub fn queue_key(partition: Partition, queue: GcQueue, position: &QueuePosition) -> Vec<u8> {
     let [high, low] = partition.0.to_be_bytes();
-    [&[QUEUE, high, low, queue as u8][..], &position.at.0.to_be_bytes(), position.key.as_bytes()].concat()
+    [&[QUEUE, high, low, queue as u8][..], &position.time.0.to_be_bytes(), position.key.as_bytes()].concat()
 }
 
 /// A key after all entries of a garbage collection queue, and before those of the next queue.
-pub fn queue_end(partition: Partition, queue: Queue) -> Vec<u8> {
+pub fn queue_end(partition: Partition, queue: GcQueue) -> Vec<u8> {
     let [high, low] = partition.0.to_be_bytes();
     vec![QUEUE, high, low, queue as u8 + 1]
 }
@@ -294,9 +294,9 @@ pub fn queue_value(digest: u64) -> [u8; 8] {
 
 /// Returns the entry of the garbage collection queues for a set; `None` if the set has a value that never expires.
 pub fn queue_entry(place: &Place, set: &VersionSet) -> Option<(Vec<u8>, [u8; 8])> {
-    let Deletion { queue, at } = Deletion::of(set)?;
-    let position = QueuePosition { at, key: place.key.clone() };
-    Some((queue_key(place.partition, queue, &position), queue_value(digest(&place.key, set))))
+    let Deletion { queue, time: at } = Deletion::of(set)?;
+    let position = QueuePosition { time: at, key: place.key.clone() };
+    Some((queue_key(place.partition, queue, &position), queue_value(key_digest(&place.key, set))))
 }
 
 /// Decodes the position and the digest of an entry of a garbage collection queue.
@@ -317,7 +317,7 @@ fn queue_position(key: &[u8]) -> Option<QueuePosition> {
         return None;
     };
     let (at, name) = rest.split_first_chunk()?;
-    Some(QueuePosition { at: WallTime(u64::from_be_bytes(*at)), key: Key::new(name).ok()? })
+    Some(QueuePosition { time: WallTime(u64::from_be_bytes(*at)), key: Key::new(name).ok()? })
 }
 
 /// Entry for the time of the garbage collection clock.
@@ -408,8 +408,8 @@ mod tests {
         assert_eq!(KeyHash::of(&place(258, "cart").key), KeyHash(895_353_130_889_249_712));
         assert_eq!(closed_below_entry(3), (b"mclosed-below".to_vec(), vec![3, 0, 0, 0, 0, 0, 0, 0]));
         assert_eq!(hint_key(&place(258, "cart"), NodeId(7)), b"h\0\0\0\0\0\0\0\x07\x01\x02cart");
-        let position = QueuePosition { at: WallTime(0x0304), key: Key::new("cart").unwrap() };
-        assert_eq!(queue_key(Partition(258), Queue::Tombstones, &position), b"x\x01\x02\x01\0\0\0\0\0\0\x03\x04cart");
+        let position = QueuePosition { time: WallTime(0x0304), key: Key::new("cart").unwrap() };
+        assert_eq!(queue_key(Partition(258), GcQueue::Tombstones, &position), b"x\x01\x02\x01\0\0\0\0\0\0\x03\x04cart");
         assert_eq!(clock_entry(WallTime(3)), (b"mclock".to_vec(), vec![3, 0, 0, 0, 0, 0, 0, 0]));
         let log = LogId { start: 4, core: CoreId(258) };
         let (key, value) = position_entry(log, AppendId(5));
@@ -428,7 +428,7 @@ mod tests {
     #[test]
     fn an_operation_reads_back_and_a_foreign_one_is_refused() {
         let by = Dot { actor: ActorId(1), counter: 2 };
-        let replacement = Replacement { operation: OperationHash(7), rank: 5, by };
+        let replacement = Replacement { operation: OperationHash(7), logical_time: 5, by };
         let operations = [1, 2].map(|n| ReplacedOperation { partition: Partition(258), key: KeyHash(n), replacement });
         let (key, mut value) = (operation_block_key(BLOCK), Vec::new());
         for operation in &operations {
@@ -460,12 +460,12 @@ mod tests {
 
     #[test]
     fn a_tree_reads_back_and_a_foreign_one_is_refused() {
-        let mut leaves = [0; LEAVES];
+        let mut leaves = [0; LEAVES_PER_TREE];
         leaves[1] = 0x0102;
         let sum = PartitionSummary { root: 0, keys: 3, tombstones: 2, expiring: 1, bytes: 1 << 40 };
         let tree = MerkleTree::from_parts(sum, leaves);
         let (key, value) = tree_entry(Partition(258), &tree);
-        assert_eq!((&key[..], value.len()), (&b"t\x01\x02"[..], 32 + 8 * LEAVES));
+        assert_eq!((&key[..], value.len()), (&b"t\x01\x02"[..], 32 + 8 * LEAVES_PER_TREE));
         let sums = "0300000000000000 0200000000000000 0100000000000000 0000000000010000";
         assert_eq!(hex::encode(&value[..32]), sums.replace(' ', ""));
         assert_eq!(hex::encode(&value[32..48]), "00000000000000000201000000000000");

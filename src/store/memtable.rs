@@ -33,7 +33,7 @@ use sloop_protocol::causality::{Replacement, VersionSet};
 use sloop_protocol::gc_queue::Deletion;
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Held, Hint, Scan};
-use sloop_protocol::merkle::{LeafDelta, digest};
+use sloop_protocol::merkle::{LeafDelta, key_digest};
 use sloop_protocol::table::Hashes;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, NodeId};
@@ -204,13 +204,13 @@ impl Memtable {
     #[inline]
     pub fn requeue(&mut self, key: &Key, shift: LeafDelta, set: Option<&VersionSet>) {
         if let Some(queue) = shift.before.queue() {
-            self.unflushed.queues.remove(self.ring.partition(key), key, Deletion { queue, at: shift.queued_at });
+            self.unflushed.queues.remove(self.ring.partition(key), key, Deletion { queue, time: shift.queued_at });
         }
         if shift.after.queue().is_some()
             && let Some(set) = set
             && let Some(deletion) = Deletion::of(set)
         {
-            self.unflushed.queues.insert(self.ring.partition(key), key, deletion, digest(key, set));
+            self.unflushed.queues.insert(self.ring.partition(key), key, deletion, key_digest(key, set));
         }
     }
 

@@ -76,7 +76,7 @@ pub fn recover(
         records.iter().try_for_each(|logged| recovery.take(*log, logged.frame.sequence, logged.decode(*log)?))?;
     }
     let mut flush = recovery.sets.into_unflushed();
-    recovery.merkle_trees.trees().for_each(|(partition, tree)| flush.put_tree(partition, tree));
+    recovery.merkle_trees.iter().for_each(|(partition, tree)| flush.put_tree(partition, tree));
     flush.close_below(start);
     Ok(flush)
 }
@@ -167,9 +167,9 @@ where
                 }
                 tree => tree?,
             };
-            self.merkle_trees.put(partition, tree.unwrap_or_default());
+            self.merkle_trees.insert(partition, tree.unwrap_or_default());
         }
-        self.merkle_trees.grow(self.ring, key, shift);
+        self.merkle_trees.apply_delta(self.ring, key, shift);
         Ok(())
     }
 }
@@ -275,9 +275,9 @@ mod tests {
             let blocks =
                 operations.map(|(key, value)| keyspace::decode_operation_block(&key, &value.unwrap()).unwrap());
             let found = blocks.flat_map(|block| block.operations).map(|operation| operation.replacement);
-            let operation = state(&first).versions()[0].operation().unwrap().hash();
-            let by = state(&over).versions()[0].dot;
-            assert_eq!(found.collect::<Vec<_>>(), [Replacement { operation, rank: 3, by }]);
+            let operation = state(&first).as_slice()[0].operation().unwrap().hash();
+            let by = state(&over).as_slice()[0].dot;
+            assert_eq!(found.collect::<Vec<_>>(), [Replacement { operation, logical_time: 3, by }]);
         }
     }
 
@@ -346,7 +346,7 @@ mod tests {
         let (mut stored, mut expected) = (MerkleTrees::default(), MerkleTrees::default());
         let grow = |merkle_trees: &mut MerkleTrees, append: &Append| {
             let shift = LeafDelta::between(&append.key, None, append.state().map(|set| &**set));
-            merkle_trees.grow(ring(), &append.key, shift);
+            merkle_trees.apply_delta(ring(), &append.key, shift);
         };
         grow(&mut stored, &a);
         grow(&mut expected, &over);
@@ -357,7 +357,7 @@ mod tests {
         let flush = recover(&replay, ring(), 2, 7, &mut DamagedPartitions::default(), |_| Ok(None), tree).unwrap();
         let trees = entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"t"));
         let trees: Vec<_> = trees.map(|(key, value)| keyspace::decode_tree(&key, &value.unwrap()).unwrap()).collect();
-        let expected: Vec<_> = expected.trees().map(|(partition, tree)| (partition, tree.clone())).collect();
+        let expected: Vec<_> = expected.iter().map(|(partition, tree)| (partition, tree.clone())).collect();
         assert_eq!(trees, expected);
     }
 

@@ -114,7 +114,7 @@ impl State {
         let cluster = ClusterId(u128::from(actor).rotate_left(64) | 1);
         let shard_config = {
             let actor = ActorId::new(NodeId::from_name(NAME), actor);
-            let view = View::alone(NAME, Cores { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
+            let view = View::standalone(NAME, Cores { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
             ShardConfig::new(ContextKey::new(cluster.0), CoreId(0), actor, view)
         };
         State {
@@ -133,10 +133,10 @@ impl State {
     /// The ring as the node reports it.
     fn map(&self, me: NodeId, known: LayoutStamp) -> RingMap {
         match &self.layout {
-            None => self.shard.view().map(known),
+            None => self.shard.view().ring_map(known),
             Some(layout) => {
                 let (layout, members) = (Arc::clone(layout), self.members.clone());
-                View { me, epoch: 1, layout, change: None, members, clock: ClusterClock::default() }.map(known)
+                View { me, epoch: 1, layout, change: None, members, clock: ClusterClock::default() }.ring_map(known)
             }
         }
     }

@@ -35,7 +35,7 @@ use backend::{NAME, Order, State, Target, carry_out, run};
 #[cfg(feature = "test-clock")]
 pub use clock::ignore_stalls;
 use connections::accept;
-use sloop_protocol::ring::{Layout, LayoutRow, Liveness, Member, Wanted};
+use sloop_protocol::ring::{Layout, LayoutNode, Liveness, Member, ReplicationConfig};
 use sloop_wire::handshake::{Token, Welcome};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::message::Failure;
@@ -172,7 +172,7 @@ impl Cluster {
             cluster.members.push(Member {
                 node,
                 name: name.into(),
-                incarnation: 0,
+                data_dir_id: 0,
                 is_removed: false,
                 address,
                 http: address,
@@ -200,15 +200,15 @@ impl Cluster {
 
     /// Makes these nodes the only owners.
     pub async fn lay_out(&mut self, nodes: &[usize]) {
-        let row = |node: &usize| LayoutRow {
-            node: self.members[*node].node,
-            incarnation: *node as u128,
+        let row = |node: &usize| LayoutNode {
+            id: self.members[*node].node,
+            data_dir_id: *node as u128,
             zone: "".into(),
             weight: 1,
         };
-        let wanted = Wanted { n: 3, r: 2, w: 2 };
-        let rows: Vec<LayoutRow> = nodes.iter().map(row).collect();
-        let layout = Layout::founding(DEFAULT_PARTITIONS, wanted, rows[0].clone()).next(rows, wanted);
+        let wanted = ReplicationConfig { n: 3, r: 2, w: 2 };
+        let rows: Vec<LayoutNode> = nodes.iter().map(row).collect();
+        let layout = Layout::bootstrap(DEFAULT_PARTITIONS, wanted, rows[0].clone()).next(rows, wanted);
         self.view(Some(layout)).await;
     }
 

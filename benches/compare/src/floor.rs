@@ -148,7 +148,7 @@ struct Store {
 impl Store {
     fn new(log: Log) -> Store {
         let key = Key::new("floor").expect("the length is valid");
-        let context = Context::of([DOT].into_iter().collect()).seal(ContextKey::new(0), &key);
+        let context = Context::from_history([DOT].into_iter().collect()).encode(ContextKey::new(0), &key);
         let written = Written { context: context.clone(), superseded: [DOT].into(), ..Written::default() };
         Store {
             found: HashMap::new(),

@@ -345,7 +345,7 @@ impl Node {
         let (replaces, supersedes) = match (how % 3, &client.context) {
             (0, Some((shown, context))) => (Replaces::Shown(*shown), Supersedes::Seen(context.clone())),
             (1, _) => (Replaces::Nothing, Supersedes::Nothing),
-            _ => (Replaces::Held, Supersedes::Held),
+            _ => (Replaces::Held, Supersedes::All),
         };
         let value = value(u64::from(name.client) * 1_000_000 + u64::from(name.number));
         let action = match what % 4 {
@@ -360,14 +360,14 @@ impl Node {
     fn perform(&mut self, in_flight: &InFlight) -> (Outcome, Context) {
         let Action::Write { value, .. } = &in_flight.action else {
             let tombstones = in_flight.name.number.is_multiple_of(2);
-            let versions = self.set.versions().iter().filter(|version| tombstones || !version.is_tombstone());
+            let versions = self.set.as_slice().iter().filter(|version| tombstones || !version.is_tombstone());
             let versions = versions.map(|version| Shown { dot: version.dot, value: version.value.clone() }).collect();
             return (read_shows(versions, tombstones), self.set.context());
         };
         let mut supersedes = in_flight.supersedes.clone();
-        if self.fault == Fault::LeavesOne && supersedes == Supersedes::Held {
-            let first = self.set.versions().first().map(|version| version.dot);
-            supersedes = Supersedes::Seen(Context::of(first.into_iter().collect()));
+        if self.fault == Fault::LeavesOne && supersedes == Supersedes::All {
+            let first = self.set.as_slice().first().map(|version| version.dot);
+            supersedes = Supersedes::Seen(Context::from_history(first.into_iter().collect()));
         }
         self.counter += 1;
         let write = Write {
@@ -380,7 +380,7 @@ impl Node {
         };
         let created = self.set.create(dot(self.counter), write).unwrap();
         let context = created.delta().context();
-        self.before = std::mem::replace(&mut self.set, created.set);
+        self.before = std::mem::replace(&mut self.set, created.versions);
         (written(self.counter, created.superseded.to_vec()), context)
     }
 
@@ -389,7 +389,7 @@ impl Node {
         match self.fault {
             Fault::ForgetsTheLast => self.set = self.before.clone(),
             Fault::BringsBack => {
-                let versions = self.before.versions().iter().chain(self.set.versions()).cloned();
+                let versions = self.before.as_slice().iter().chain(self.set.as_slice()).cloned();
                 let by_dot: BTreeMap<_, _> = versions.map(|version| (version.dot, version)).collect();
                 self.set =
                     VersionSet::new(self.set.history().clone(), by_dot.into_values().collect::<Vec<_>>()).unwrap();

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use sloop_protocol::repair::RepairOrder;
-use sloop_protocol::ring::Wanted;
+use sloop_protocol::ring::ReplicationConfig;
 use sloop_runtime::clients::access::Grant;
 use sloop_runtime::io::IoBackend;
 use sloop_tls::{Files, Tls};
@@ -31,7 +31,7 @@ pub(crate) struct Config {
     pub(crate) zone: Option<String>,
     pub(crate) weight: Option<u32>,
     /// Copies and quorums of a cluster that the node founds.
-    pub(crate) wanted: Wanted,
+    pub(crate) wanted: ReplicationConfig,
     pub(crate) cluster_secret: Option<Token>,
     pub(crate) accepted_secret: Option<Token>,
     pub(crate) auto_join: bool,

@@ -10,7 +10,7 @@ use sloop_protocol::config::{
     ANTI_ENTROPY_INTERVAL, BACKGROUND_BYTES_PER_SECOND, HEDGE_PERCENT, LATENCY_OBJECTIVE, N_DEFAULT, SCRUB_INTERVAL,
     TOMBSTONE_GRACE,
 };
-use sloop_protocol::ring::Wanted;
+use sloop_protocol::ring::ReplicationConfig;
 use sloop_runtime::clients::access::TokenHash;
 use sloop_runtime::start::memory::CORE_BYTES_MIN;
 use sloop_tls::{Files, Identity, Tls};
@@ -242,11 +242,11 @@ fn hosts(layers: &Layers, machine: &Machine) -> Vec<String> {
 }
 
 /// The copies and quorums. The default of a quorum is a majority, which is the smallest one that sees every write.
-fn wanted(layers: &Layers) -> Result<Wanted, Failed> {
+fn wanted(layers: &Layers) -> Result<ReplicationConfig, Failed> {
     let n = layers.read("replicas", |text| whole(text, 1..=MAX_REPLICATION_FACTOR))?.unwrap_or(N_DEFAULT);
     let r = layers.read("read_quorum", |text| whole(text, 1..=n))?.unwrap_or(n / 2 + 1);
     let w = layers.read("write_quorum", |text| whole(text, 1..=n))?.unwrap_or(n / 2 + 1);
-    Ok(Wanted { n, r, w })
+    Ok(ReplicationConfig { n, r, w })
 }
 
 /// The files of the node's certificate. The settings have no meaning without each other.

@@ -3,7 +3,7 @@ use std::time::Duration;
 
 use argh::FromArgs;
 use proptest::prelude::*;
-use sloop_protocol::ring::Wanted;
+use sloop_protocol::ring::ReplicationConfig;
 use sloop_runtime::clients::access::TokenHash;
 
 use super::settings::SETTINGS;
@@ -286,8 +286,8 @@ fn members_to_join_are_addresses_with_commas_between_them() {
 
 #[test]
 fn quorums_are_a_majority_of_the_replicas_unless_they_are_given() {
-    assert_eq!(from_file("").unwrap().wanted, Wanted { n: 3, r: 2, w: 2 });
-    assert_eq!(from_file("replicas = 5\nread_quorum = 1").unwrap().wanted, Wanted { n: 5, r: 1, w: 3 });
+    assert_eq!(from_file("").unwrap().wanted, ReplicationConfig { n: 3, r: 2, w: 2 });
+    assert_eq!(from_file("replicas = 5\nread_quorum = 1").unwrap().wanted, ReplicationConfig { n: 5, r: 1, w: 3 });
     assert!(refusal("replicas = 2\nwrite_quorum = 3").contains("1 to 2"));
 }
 

@@ -169,7 +169,7 @@ impl Present {
     fn of(data_dir: &Path) -> Result<Present, Failed> {
         let mut there = BTreeSet::new();
         let mut newest: Option<Durable> = None;
-        let number = |known: &Durable| known.layout.as_ref().map(|layout| layout.stamp().number);
+        let number = |known: &Durable| known.layout.as_ref().map(|layout| layout.id().number);
         for at in 0..NODES_MAX {
             let folder = data_dir.join(name(at));
             let known = cluster_file::read(&folder)?;
@@ -179,7 +179,7 @@ impl Present {
             newest = newest.into_iter().chain(known).max_by_key(number);
         }
         let layouts = newest.iter().flat_map(|known| [&known.layout, &known.pending]).flatten();
-        let members: BTreeSet<NodeId> = layouts.flat_map(|layout| layout.rows()).map(|row| row.node).collect();
+        let members: BTreeSet<NodeId> = layouts.flat_map(|layout| layout.nodes()).map(|row| row.id).collect();
         let lost = (0..NODES_MAX).filter(|at| !there.contains(at) && members.contains(&NodeId::from_name(&name(*at))));
         let lost: BTreeSet<u16> = lost.collect();
         let nodes = there.union(&lost).last().map_or(0, |last| last + 1);

@@ -396,7 +396,7 @@ fn the_parts_of_a_shard_stand_on_its_core_and_not_on_each_other() {
     let (wrong, clean) = ("use super::gc::GarbageCollection;\n", "use super::core::Core;\n");
     assert_can_fail(parts_of_a_shard, "src/protocol/repair/mod.rs", wrong, clean);
     for wrong in ["use super::super::gc::A;\n", "use crate::{gc::A};\n", "    super::super::gc::a();\n"] {
-        assert_can_fail(parts_of_a_shard, "src/protocol/repair/sync.rs", wrong, "use super::gc::A;\n");
+        assert_can_fail(parts_of_a_shard, "src/protocol/repair/session.rs", wrong, "use super::gc::A;\n");
     }
 }
 

@@ -130,7 +130,7 @@ impl Seen {
     fn of(view: &View) -> Seen {
         let is_down = |liveness| liveness == Liveness::Down;
         Seen {
-            layout: view.layout.stamp().number,
+            layout: view.layout.id().number,
             is_changing: view.change.is_some(),
             nodes: view.members.iter().map(|member| (member.name.to_string(), is_down(member.liveness))).collect(),
         }

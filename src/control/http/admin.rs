@@ -8,7 +8,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use serde::Serialize;
-use sloop_protocol::merkle::{Digest, Leaf};
+use sloop_protocol::merkle::{Digest, SnapshotLeaf};
 use sloop_wire::message::Failure;
 
 use super::access::CheckedRequest;
@@ -116,7 +116,7 @@ pub(super) async fn merkle_snapshot(CheckedRequest { api, uri, .. }: CheckedRequ
     let unreadable = |reason| Failure::Unreadable { reason };
     let tree = made.map_err(|_| unreadable("the store thread has ended".to_owned()))?.map_err(unreadable)?;
     let base64 = |digest: Digest| BASE64.encode(digest.0.to_be_bytes());
-    let leaf = |leaf: Leaf| MerkleLeaf { token: leaf.token, digest_base64: base64(leaf.digest) };
+    let leaf = |leaf: SnapshotLeaf| MerkleLeaf { token: leaf.token, digest_base64: base64(leaf.digest) };
     Ok(reply::json(&Merkle {
         root_hash_base64: base64(tree.root()),
         leaf_count: tree.leaf_count(),

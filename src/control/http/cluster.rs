@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use sloop_protocol::membership::{Row, RowState};
-use sloop_protocol::ring::{Liveness, Step, View};
+use sloop_protocol::ring::{ChangeStep, Liveness, View};
 use sloop_wire::ring::{LayoutStamp, Partition};
 use sloop_wire::types::NodeId;
 
@@ -109,7 +109,7 @@ struct ChangeJson {
     from: StampJson,
     to: StampJson,
     #[serde(with = "StepJson")]
-    step: Step,
+    step: ChangeStep,
 }
 
 /// Who owns what, in the layout that reads go by.
@@ -196,14 +196,14 @@ pub(super) async fn cluster(CheckedRequest { api, uri, .. }: CheckedRequest) -> 
 pub(super) async fn layout(CheckedRequest { api, uri, .. }: CheckedRequest) -> Result {
     request::no_query(&uri)?;
     let view = api.view()?;
-    let (layout, rows) = (&view.layout, view.layout.rows());
-    let place = |node: NodeId| rows.binary_search_by_key(&node, |row| row.node).expect("an owner has a row");
+    let (layout, rows) = (&view.layout, view.layout.nodes());
+    let place = |node: NodeId| rows.binary_search_by_key(&node, |row| row.id).expect("an owner has a row");
     let name = |node| view.member(node).map_or_else(|| node.to_string(), |member| member.name.to_string());
     let partitions = (0..layout.partitions()).map(Partition);
     Ok(reply::json(&OwnersJson {
-        number: layout.stamp().number,
-        nodes: rows.iter().map(|row| name(row.node)).collect(),
-        owners: partitions.map(|partition| layout.owners(partition).map(place).collect()).collect(),
+        number: layout.id().number,
+        nodes: rows.iter().map(|row| name(row.id)).collect(),
+        owners: partitions.map(|partition| layout.replicas(partition).map(place).collect()).collect(),
     }))
 }
 
@@ -220,8 +220,8 @@ pub(super) async fn ring(CheckedRequest { api, uri, .. }: CheckedRequest) -> Res
         key: String::from_utf8_lossy(key.as_bytes()).into_owned(),
         key_base64: Base64(key.as_bytes()),
         partition: partition.0,
-        layout: view.layout.stamp().number,
-        owners: view.layout.owners(partition).filter_map(place).collect(),
+        layout: view.layout.id().number,
+        owners: view.layout.replicas(partition).filter_map(place).collect(),
         fallbacks: view.fallbacks(partition).into_iter().filter_map(place).collect(),
     }))
 }
@@ -234,11 +234,12 @@ impl<'a> ClusterJson<'a> {
         view: &'a View,
         numbers: &BTreeMap<NodeId, NumbersJson>,
     ) -> ClusterJson<'a> {
-        let (layout, wanted, loads) = (&view.layout, view.layout.wanted(), view.layout.loads());
-        let copies = f64::from(layout.partitions()) * f64::from(u8::try_from(layout.copies()).expect("N is a u8"));
+        let (layout, wanted, loads) = (&view.layout, view.layout.replication(), view.layout.partition_counts());
+        let copies =
+            f64::from(layout.partitions()) * f64::from(u8::try_from(layout.replica_count()).expect("N is a u8"));
         let in_layout = |id| {
-            let at = layout.rows().binary_search_by_key(&id, |row| row.node).ok()?;
-            Some((&layout.rows()[at], loads[at]))
+            let at = layout.nodes().binary_search_by_key(&id, |row| row.id).ok()?;
+            Some((&layout.nodes()[at], loads[at]))
         };
         let nodes = view.members.iter().map(|member| {
             let (row, place) = (shown.rows.get(member.node), in_layout(member.node));
@@ -275,19 +276,19 @@ impl<'a> ClusterJson<'a> {
         let mut nodes: Vec<NodeJson<'_>> = nodes.collect();
         nodes.sort_unstable_by_key(|node| node.name);
         let change = view.change.as_deref().map(|change| ChangeJson {
-            from: StampJson::of(change.stored.stamp()),
-            to: StampJson::of(change.pending.stamp()),
+            from: StampJson::of(change.current.id()),
+            to: StampJson::of(change.pending.id()),
             step: change.step,
         });
         ClusterJson {
             cluster: node.cluster.to_string(),
             layout: LayoutJson {
-                number: layout.stamp().number,
-                hash: format!("{:016x}", layout.stamp().hash),
+                number: layout.id().number,
+                hash: format!("{:016x}", layout.id().hash),
                 n: wanted.n,
                 r: wanted.r,
                 w: wanted.w,
-                copies: layout.copies(),
+                copies: layout.replica_count(),
                 partitions: layout.partitions(),
             },
             change,

@@ -218,7 +218,7 @@ fn within(name: &str, found: u32, max: u32) -> Result<()> {
 
 /// Addresses of the nodes that respond and own data.
 fn addresses(view: &View) -> Vec<SocketAddr> {
-    let is_owner = |node| view.layout.rows().binary_search_by_key(&node, |row| row.node).is_ok();
+    let is_owner = |node| view.layout.nodes().binary_search_by_key(&node, |row| row.id).is_ok();
     let up = view.members.iter().filter(|member| member.liveness == Liveness::Up && is_owner(member.node));
     up.map(|member| member.address).collect()
 }

@@ -131,7 +131,7 @@ async fn own_hotspots(node: &Node, view: &View, may_see: impl Fn(&[u8]) -> bool)
     let hotspots = node.door.hotspots().await?;
     let rates = hotspots.keys.iter().map(|(key, rate)| (key.as_bytes().to_vec(), *rate));
     let partitions = (0..view.layout.partitions()).map(Partition);
-    let owned = partitions.filter(|partition| view.layout.owners(*partition).any(|owner| owner == view.me)).count();
+    let owned = partitions.filter(|partition| view.layout.replicas(*partition).any(|owner| owner == view.me)).count();
     Ok(NodeHotspotsJson {
         name: node.name.to_string(),
         cluster: node.cluster.to_string(),

@@ -117,7 +117,7 @@ impl Api {
     /// Returns the time by which values expire: the cluster's if this node knows it, and otherwise its own.
     fn cluster_time(&self) -> WallTime {
         let now = self.node.clock.now();
-        let zero_ms = self.view().ok().and_then(|view| view.clock.zero_ms);
+        let zero_ms = self.view().ok().and_then(|view| view.clock.offset_ms);
         zero_ms.map_or(now.wall, |zero_ms| WallTime(now.instant.0 / 1_000).offset_by(zero_ms))
     }
 }

@@ -61,7 +61,7 @@ impl ActivityJson {
     fn of(node: &Node, since: u64) -> ActivityJson {
         let (history, members) = (node.history.borrow(), node.members.borrow());
         ActivityJson {
-            layout: members.view.as_ref().map_or(0, |view| view.layout.stamp().number),
+            layout: members.view.as_ref().map_or(0, |view| view.layout.id().number),
             now: history.now.clone(),
             samples: history.since(since).cloned().collect(),
         }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use axum::body::Body;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sloop_protocol::budget::SET_COST;
 use sloop_protocol::membership::{Order, Plan, PlannedLoad, Staged, StagedChange};
 use sloop_protocol::ring::View;
+use sloop_protocol::throttle::KEY_COST;
 use sloop_runtime::metrics::holdings::Holding;
 use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
@@ -285,8 +285,8 @@ pub(super) struct Mean {
 
 impl Mean {
     pub(super) fn of(view: &View, numbers: &BTreeMap<NodeId, Holding>) -> Mean {
-        let owners = view.layout.rows().iter().zip(view.layout.loads());
-        let holdings = owners.filter_map(|(row, load)| Some((numbers.get(&row.node)?, u64::from(load))));
+        let owners = view.layout.nodes().iter().zip(view.layout.partition_counts());
+        let holdings = owners.filter_map(|(row, load)| Some((numbers.get(&row.id)?, u64::from(load))));
         holdings.fold(Mean { bytes: 0, keys: 0, partitions: 0 }, |sum, (held, partitions)| Mean {
             bytes: sum.bytes + held.bytes,
             keys: sum.keys + held.keys,
@@ -301,7 +301,7 @@ impl Mean {
 
     /// What their transfer takes out of the budget of background work.
     fn cost_of(self, partitions: u64) -> Option<u64> {
-        self.part(self.bytes + SET_COST * self.keys, partitions)
+        self.part(self.bytes + KEY_COST * self.keys, partitions)
     }
 
     fn part(self, of_all: u64, partitions: u64) -> Option<u64> {

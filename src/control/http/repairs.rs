@@ -131,7 +131,7 @@ async fn own_repairs(node: &Node, view: &View) -> Result<NodeRepairsJson> {
     let name = |owner| view.member(owner).map_or_else(|| format!("{owner}"), |member| member.name.to_string());
     let mut owners = BTreeMap::<NodeId, OwnerJson>::new();
     for difference in &differences {
-        let OutOfSync { owner, leaves, is_alone, age, state, .. } = *difference;
+        let OutOfSync { replica: owner, leaves, is_outlier: is_alone, age, state, .. } = *difference;
         // The first one is the oldest.
         let of_owner = owners.entry(owner).or_insert_with(|| OwnerJson {
             name: name(owner),
@@ -149,10 +149,10 @@ async fn own_repairs(node: &Node, view: &View) -> Result<NodeRepairsJson> {
     owners.sort_unstable_by(|one, other| one.name.cmp(&other.name));
     let partition = |difference: &OutOfSync| PartitionJson {
         partition: difference.partition.0,
-        owner: name(difference.owner),
+        owner: name(difference.replica),
         age_ms: millis(difference.age),
         leaves: difference.leaves,
-        is_alone: difference.is_alone,
+        is_alone: difference.is_outlier,
         repairs: difference.repairs,
         state: difference.state,
     };

@@ -98,7 +98,7 @@ pub(super) async fn replicas(CheckedRequest { api, requester, uri, .. }: Checked
     requester.check(&Request::Siblings(key.clone()))?;
     let view = api.view()?;
     let partition = api.node.ring.partition(&key);
-    let owners: Vec<&Member> = view.layout.owners(partition).filter_map(|node| view.member(node)).collect();
+    let owners: Vec<&Member> = view.layout.replicas(partition).filter_map(|node| view.member(node)).collect();
     let mut requests = JoinSet::new();
     let path = uri.path().strip_prefix("/admin/copies/").unwrap_or_default();
     let path = format!("/debug/siblings/{path}?{VALUE_BYTES}={SHOWN_BYTES}");

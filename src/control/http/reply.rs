@@ -401,7 +401,7 @@ fn vector_clock(node: &Node, token: &[u8]) -> Result<VectorClock> {
     let view = node.members.borrow().view.clone();
     let mut clock = VectorClock::new();
     for (actor, counter) in by_actor {
-        let name = view.as_ref().map_or_else(|| actor.to_string(), |view| view.name_of(actor));
+        let name = view.as_ref().map_or_else(|| actor.to_string(), |view| view.actor_name(actor));
         *clock.entry(name).or_default() += counter;
     }
     Ok(clock)

@@ -13,7 +13,7 @@ use http_body_util::BodyExt;
 use percent_encoding::percent_decode_str;
 use serde::de::{DeserializeOwned, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer as _};
-use sloop_protocol::merkle::Range;
+use sloop_protocol::merkle::TokenRange;
 use sloop_runtime::fair::Permit;
 use sloop_wire::duration::parse_duration;
 use sloop_wire::limits::MAX_VALUE_BYTES;
@@ -175,7 +175,7 @@ fn timestamp(name: &str, text: &str) -> Result<u64> {
 }
 
 /// The range of a Merkle tree, from the query. The default is the whole ring in 1,024 leaves.
-pub(super) fn token_range(uri: &Uri) -> Result<Range> {
+pub(super) fn token_range(uri: &Uri) -> Result<TokenRange> {
     let (mut start, mut end, mut leaves) = (i64::MIN, i64::MAX, LEAVES_DEFAULT);
     for (name, value) in parameters(uri) {
         match name {
@@ -185,7 +185,7 @@ pub(super) fn token_range(uri: &Uri) -> Result<Range> {
             _ => return Err(unknown(name, "known here are startToken, endToken and leafCount")),
         }
     }
-    Range::new(start, end, leaves).map_err(|error| Refusal::malformed(error.to_string()))
+    TokenRange::new(start, end, leaves).map_err(|error| Refusal::malformed(error.to_string()))
 }
 
 fn token(name: &str, text: &str) -> Result<i64> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use sloop_protocol::membership::{Mark, Row};
-use sloop_protocol::ring::{Change, Liveness, Step, View};
+use sloop_protocol::ring::{ChangeStep, LayoutChange, Liveness, View};
 use sloop_runtime::metrics::holdings::Holding;
 use sloop_wire::types::NodeId;
 
@@ -30,7 +30,7 @@ struct ChangeInProgressJson<'a> {
     from: StampJson,
     to: StampJson,
     #[serde(with = "StepJson")]
-    step: Step,
+    step: ChangeStep,
     /// All members that take part, sorted by name.
     nodes: Vec<MemberJson<'a>>,
     /// Time until the slowest member has all its data; null if that is not known.
@@ -96,11 +96,11 @@ pub(super) async fn transfers(CheckedRequest { api, uri, .. }: CheckedRequest) -
 fn in_progress<'a>(
     shown: &'a MembersShown,
     view: &View,
-    change: &Change,
+    change: &LayoutChange,
     numbers: &BTreeMap<NodeId, Holding>,
 ) -> ChangeInProgressJson<'a> {
     let mean = Mean::of(view, numbers);
-    let sources = u64::try_from(change.stored.copies()).unwrap_or(1).max(1);
+    let sources = u64::try_from(change.current.replica_count()).unwrap_or(1).max(1);
     let member = |(row, mark): (&'a Row, Mark)| {
         let held = numbers.get(&row.node);
         // One old owner sends the data of a partition. The others are only compared.
@@ -129,8 +129,8 @@ fn in_progress<'a>(
     let waited = nodes.iter().filter(|node| node.is_waited_for).map(|node| node.estimated_left_ms);
     let times: Option<Vec<u64>> = waited.collect();
     ChangeInProgressJson {
-        from: StampJson::of(change.stored.stamp()),
-        to: StampJson::of(change.pending.stamp()),
+        from: StampJson::of(change.current.id()),
+        to: StampJson::of(change.pending.id()),
         step: change.step,
         estimated_left_ms: times.map(|times| times.into_iter().max().unwrap_or(0)),
         nodes,
@@ -138,10 +138,10 @@ fn in_progress<'a>(
 }
 
 /// The progress that ends a step.
-fn wanted(step: Step) -> Mark {
+fn wanted(step: ChangeStep) -> Mark {
     match step {
-        Step::Write => Mark::Writes,
-        Step::Hold => Mark::Holds,
-        Step::Read => Mark::Reads,
+        ChangeStep::Write => Mark::Writes,
+        ChangeStep::Transfer => Mark::Holds,
+        ChangeStep::Read => Mark::Reads,
     }
 }

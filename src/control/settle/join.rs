@@ -260,7 +260,7 @@ mod tests {
     use std::path::Path;
 
     use sloop_protocol::codec::proof::Secret;
-    use sloop_protocol::ring::Wanted;
+    use sloop_protocol::ring::ReplicationConfig;
     use sloop_tls::Tls;
     use sloop_wire::handshake::SUPPORTED_VERSIONS;
 
@@ -298,7 +298,7 @@ mod tests {
             cores: 1,
             zone: None,
             weight: None,
-            wanted: Wanted::default(),
+            wanted: ReplicationConfig::default(),
             secret: watch::channel(Secret::new(b"secret")).1,
             tls: watch::channel(Tls::default()).1,
             versions: SUPPORTED_VERSIONS,
@@ -332,7 +332,7 @@ mod tests {
         };
         assert_eq!(settled.known, cluster_file::read(&n1.wants.data_dir).unwrap(), "a restart continues the bootstrap");
         let layout = settled.known.unwrap().layout.unwrap();
-        let mut rows: Vec<_> = layout.rows().iter().map(|row| (&*row.zone, row.weight)).collect();
+        let mut rows: Vec<_> = layout.nodes().iter().map(|row| (&*row.zone, row.weight)).collect();
         rows.sort_unstable();
         assert_eq!(rows, [("", 1), ("", 1), ("east", 2)]);
     }

@@ -23,24 +23,24 @@ use sloop_wire::message::ContextError;
 use sloop_wire::types::{ActorId, Dot, Key};
 use smallvec::{SmallVec, smallvec};
 
-use super::{CausalHistory, DotRange, OperationHash, Replaced};
+use super::{CausalHistory, DotRange, OperationHash, ReplacedRetry};
 use crate::config::REPLACED_OPERATIONS_MAX;
 
 const FORMAT: u8 = 3;
 const RANGE_BYTES: usize = 24;
 const REPLACED_BYTES: usize = 16;
-const SHOWN_BYTES: usize = 9;
+const VISIBLE_BYTES: usize = 9;
 const MAC_BYTES: usize = 8;
 /// Bytes of a token without entries.
 const FIXED_BYTES: usize = 1 + 2 * 4 + 8 + 3 * 4 + MAC_BYTES;
 
 /// Maximum number of ranges and of shown operations in a token. Merges can take a stored set beyond any limit, but its
 /// token has to fit in a response.
-const RANGES_MAX: usize = 4 * MAX_CLOCK_ENTRIES;
-const SHOWN_MAX: usize = 64 * MAX_SIBLINGS;
+const MAX_RANGES: usize = 4 * MAX_CLOCK_ENTRIES;
+const MAX_VISIBLE: usize = 64 * MAX_SIBLINGS;
 
 const _: () = assert!(
-    FIXED_BYTES + RANGES_MAX * RANGE_BYTES + REPLACED_OPERATIONS_MAX * REPLACED_BYTES + SHOWN_MAX * SHOWN_BYTES
+    FIXED_BYTES + MAX_RANGES * RANGE_BYTES + REPLACED_OPERATIONS_MAX * REPLACED_BYTES + MAX_VISIBLE * VISIBLE_BYTES
         <= MAX_CONTEXT_BYTES
 );
 
@@ -89,14 +89,14 @@ pub struct Context {
     /// The dots and replaced operations that were seen.
     pub(super) history: CausalHistory,
     /// The highest rank of the versions that the client was shown.
-    pub(super) rank: u64,
+    pub(super) logical_time: u64,
     /// The operations whose versions the client was shown.
-    pub(super) shown: SmallVec<[ShownOperation; 1]>,
+    pub(super) visible: SmallVec<[VisibleOperation; 1]>,
 }
 
 /// An operation whose version a client was shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ShownOperation {
+pub(super) struct VisibleOperation {
     pub(super) operation: OperationHash,
     /// Whether a retry created the version, so that copies of it may exist.
     pub(super) is_retry: bool,
@@ -104,7 +104,7 @@ pub(super) struct ShownOperation {
 
 impl Context {
     /// The context of a client that has seen these dots, but was shown no version of an operation.
-    pub fn of(history: CausalHistory) -> Context {
+    pub fn from_history(history: CausalHistory) -> Context {
         Context { history, ..Context::default() }
     }
 
@@ -115,14 +115,14 @@ impl Context {
 
     /// Bytes of all entries.
     pub fn bytes(&self) -> usize {
-        entries_bytes(&self.history, &self.shown)
+        entries_bytes(&self.history, &self.visible)
     }
 
     /// The history of a write with this rank that replaces everything the client was shown.
-    pub(super) fn into_past(self, rank: u64) -> CausalHistory {
-        let retried = self.shown.iter().filter(|shown| shown.is_retry);
+    pub(super) fn into_history(self, rank: u64) -> CausalHistory {
+        let retried = self.visible.iter().filter(|shown| shown.is_retry);
         let mut history = self.history;
-        history.replace(retried.map(|shown| Replaced { operation: shown.operation, rank }));
+        history.mark_replaced(retried.map(|shown| ReplacedRetry { operation: shown.operation, logical_time: rank }));
         history
     }
 
@@ -130,24 +130,24 @@ impl Context {
     /// of all copies, and `rank` is their highest rank. There are no copies if another write has replaced them.
     pub fn after_retry(self, operation: OperationHash, rank: u64, copies: impl IntoIterator<Item = Dot>) -> Context {
         let copies: Vec<Dot> = copies.into_iter().collect();
-        let mut history = self.into_past(rank);
+        let mut history = self.into_history(rank);
         for copy in &copies {
-            history.see(DotRange::only(*copy));
+            history.insert(DotRange::single(*copy));
         }
         let history = fit_in_token(&history, copies).into_owned();
-        Context { history, rank, shown: smallvec![ShownOperation { operation, is_retry: true }] }
+        Context { history, logical_time: rank, visible: smallvec![VisibleOperation { operation, is_retry: true }] }
     }
 
     /// Encodes and authenticates the context, as the token that a client carries.
-    pub fn seal(&self, context_key: ContextKey, key: &Key) -> Bytes {
-        seal(context_key, key, &self.history, self.rank, &self.shown)
+    pub fn encode(&self, context_key: ContextKey, key: &Key) -> Bytes {
+        encode_token(context_key, key, &self.history, self.logical_time, &self.visible)
     }
 
     /// Authenticates and decodes a token that a client has sent.
     ///
     /// # Errors
-    /// [`ContextError`] unless [`Context::seal`] made the token with the same `context_key` and `key`.
-    pub fn open(token: &[u8], context_key: ContextKey, key: &Key) -> Result<Context, ContextError> {
+    /// [`ContextError`] unless [`Context::encode`] made the token with the same `context_key` and `key`.
+    pub fn decode(token: &[u8], context_key: ContextKey, key: &Key) -> Result<Context, ContextError> {
         let parts = TokenParts::split(token)?;
         if parts.mac == context_key.mac(parts.body, key) {
             Context::decode_unverified(token)
@@ -161,7 +161,7 @@ impl Context {
     }
 
     /// Decodes a token without authenticating it, to inspect a response of a node. Tokens from clients must go through
-    /// [`Context::open`].
+    /// [`Context::decode`].
     ///
     /// # Errors
     /// [`ContextError`] if the token is malformed or has another format.
@@ -206,21 +206,21 @@ impl TokenParts<'_> {
 /// Omitting a range is safe: a write with the token then claims to have seen less, and replicas still exchange the
 /// omitted ranges among themselves.
 pub(super) fn fit_in_token(history: &CausalHistory, versions: impl IntoIterator<Item = Dot>) -> Cow<'_, CausalHistory> {
-    if history.ranges().len() <= RANGES_MAX {
+    if history.ranges().len() <= MAX_RANGES {
         return Cow::Borrowed(history);
     }
-    Cow::Owned(history.truncated(RANGES_MAX, versions.into_iter().collect()))
+    Cow::Owned(history.truncated(MAX_RANGES, versions.into_iter().collect()))
 }
 
 /// Encodes a token from borrowed parts, so that a set need not copy its history.
-pub(super) fn seal(
+pub(super) fn encode_token(
     context_key: ContextKey,
     key: &Key,
     history: &CausalHistory,
     rank: u64,
-    shown: &[ShownOperation],
+    shown: &[VisibleOperation],
 ) -> Bytes {
-    let shown = &shown[..shown.len().min(SHOWN_MAX)];
+    let shown = &shown[..shown.len().min(MAX_VISIBLE)];
     let mut out = Vec::with_capacity(FIXED_BYTES + entries_bytes(history, shown));
     out.put_u8(FORMAT);
     let fingerprints = u64::from(context_key.fingerprint) | u64::from(key_fingerprint(key)) << 32;
@@ -231,11 +231,11 @@ pub(super) fn seal(
         out.put_slice([range.actor.0, range.after, range.through].map(u64::to_le_bytes).as_flattened());
     }
     out.put_u32_le(count(history.replaced().len()));
-    for Replaced { operation, rank } in history.replaced() {
+    for ReplacedRetry { operation, logical_time: rank } in history.replaced() {
         out.put_slice([operation.0, *rank].map(u64::to_le_bytes).as_flattened());
     }
     out.put_u32_le(count(shown.len()));
-    for ShownOperation { operation, is_retry } in shown {
+    for VisibleOperation { operation, is_retry } in shown {
         out.put_u64_le(operation.0);
         out.put_u8(u8::from(*is_retry));
     }
@@ -243,8 +243,8 @@ pub(super) fn seal(
     out.into()
 }
 
-fn entries_bytes(history: &CausalHistory, shown: &[ShownOperation]) -> usize {
-    RANGE_BYTES * history.ranges().len() + REPLACED_BYTES * history.replaced().len() + SHOWN_BYTES * shown.len()
+fn entries_bytes(history: &CausalHistory, shown: &[VisibleOperation]) -> usize {
+    RANGE_BYTES * history.ranges().len() + REPLACED_BYTES * history.replaced().len() + VISIBLE_BYTES * shown.len()
 }
 
 fn key_fingerprint(key: &Key) -> u32 {
@@ -258,14 +258,19 @@ fn get_entries(from: &mut &[u8]) -> Option<Context> {
         after: from.get_u64_le(),
         through: from.get_u64_le(),
     };
-    let ranges = get_list(from, RANGES_MAX, RANGE_BYTES, range)?;
+    let ranges = get_list(from, MAX_RANGES, RANGE_BYTES, range)?;
     let is_sorted = ranges.is_sorted_by(|one, next| (one.actor, one.through) < (next.actor, next.after));
     let mut history: CausalHistory = Some(ranges).filter(|_| is_sorted)?.into_iter().collect();
-    let replaced = |from: &mut &[u8]| Replaced { operation: OperationHash(from.get_u64_le()), rank: from.get_u64_le() };
-    history.replace(get_list(from, REPLACED_OPERATIONS_MAX, REPLACED_BYTES, replaced)?);
-    let shown =
-        |from: &mut &[u8]| ShownOperation { operation: OperationHash(from.get_u64_le()), is_retry: from.get_u8() != 0 };
-    Some(Context { history, rank, shown: get_list(from, SHOWN_MAX, SHOWN_BYTES, shown)?.into() })
+    let replaced = |from: &mut &[u8]| ReplacedRetry {
+        operation: OperationHash(from.get_u64_le()),
+        logical_time: from.get_u64_le(),
+    };
+    history.mark_replaced(get_list(from, REPLACED_OPERATIONS_MAX, REPLACED_BYTES, replaced)?);
+    let shown = |from: &mut &[u8]| VisibleOperation {
+        operation: OperationHash(from.get_u64_le()),
+        is_retry: from.get_u8() != 0,
+    };
+    Some(Context { history, logical_time: rank, visible: get_list(from, MAX_VISIBLE, VISIBLE_BYTES, shown)?.into() })
 }
 
 /// Reads a count, and that many entries of `bytes` bytes each; `None` if the count exceeds `max` or the input.

@@ -17,7 +17,7 @@ use std::fmt;
 use sloop_wire::types::{ActorId, Dot};
 use smallvec::SmallVec;
 
-use super::{Extras, OperationHash, Version};
+use super::{OperationHash, Version, VersionExtras};
 use crate::config::REPLACED_OPERATIONS_MAX;
 
 /// All dots of one key that were seen, and the retried operations that were replaced. Ranges are sorted, and no two of
@@ -26,16 +26,16 @@ use crate::config::REPLACED_OPERATIONS_MAX;
 pub struct CausalHistory {
     /// A key with three owners usually has three ranges.
     ranges: SmallVec<[DotRange; 3]>,
-    replaced: Box<[Replaced]>,
+    replaced: Box<[ReplacedRetry]>,
 }
 
 /// A write has replaced every copy of this operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Replaced {
+pub struct ReplacedRetry {
     /// The operation that was replaced.
     pub operation: OperationHash,
     /// The rank of the write. Copies with this rank or a higher one stay.
-    pub rank: u64,
+    pub logical_time: u64,
 }
 
 /// Dots of one actor: counters above `after`, up to and including `through`. A range is never empty.
@@ -64,7 +64,7 @@ impl DotRange {
     }
 
     /// A single dot.
-    pub fn only(dot: Dot) -> DotRange {
+    pub fn single(dot: Dot) -> DotRange {
         DotRange { actor: dot.actor, after: dot.counter.saturating_sub(1), through: dot.counter }
     }
 }
@@ -78,7 +78,7 @@ impl CausalHistory {
     }
 
     /// The highest counter of `actor` that the history has seen; 0 for none.
-    pub fn newest(&self, actor: ActorId) -> u64 {
+    pub fn max_counter(&self, actor: ActorId) -> u64 {
         let behind = self.ranges.partition_point(|range| range.actor <= actor);
         let last = behind.checked_sub(1).map(|at| self.ranges[at]);
         last.filter(|range| range.actor == actor).map_or(0, |range| range.through)
@@ -92,7 +92,7 @@ impl CausalHistory {
     }
 
     /// Whether this history has seen every dot that `other` has seen. Replaced operations do not count.
-    pub fn has_seen(&self, other: &CausalHistory) -> bool {
+    pub fn covers_all(&self, other: &CausalHistory) -> bool {
         other.ranges.iter().all(|range| {
             let at = self.ranges.partition_point(|own| (own.actor, own.through) < (range.actor, range.through));
             self.ranges.get(at).is_some_and(|own| own.actor == range.actor && own.after <= range.after)
@@ -100,7 +100,7 @@ impl CausalHistory {
     }
 
     /// Marks a range of dots as seen.
-    pub fn see(&mut self, new: DotRange) {
+    pub fn insert(&mut self, new: DotRange) {
         if new.through <= new.after {
             return;
         }
@@ -124,24 +124,24 @@ impl CausalHistory {
 
     /// Marks everything that `other` has seen as seen.
     pub fn join(&mut self, other: &CausalHistory) {
-        other.ranges.iter().for_each(|range| self.see(*range));
+        other.ranges.iter().for_each(|range| self.insert(*range));
         if self.replaced != other.replaced {
-            self.replace(other.replaced.iter().copied());
+            self.mark_replaced(other.replaced.iter().copied());
         }
     }
 
     /// Marks a version as replaced by a write of this rank. If a retry created the version, the history also names its
     /// operation. So other replicas need not remember the operation.
-    pub(super) fn replace_version(&mut self, version: &Version, rank: u64) {
-        self.see(DotRange::only(version.dot));
-        if let Some(Extras { operation: Some(operation), is_retry: true, .. }) = version.extras.as_deref() {
-            self.replace([Replaced { operation: operation.hash(), rank }]);
+    pub(super) fn mark_version_replaced(&mut self, version: &Version, rank: u64) {
+        self.insert(DotRange::single(version.dot));
+        if let Some(VersionExtras { operation: Some(operation), is_retry: true, .. }) = version.extras.as_deref() {
+            self.mark_replaced([ReplacedRetry { operation: operation.hash(), logical_time: rank }]);
         }
     }
 
     /// Marks operations as replaced. The highest rank of each counts. Beyond [`REPLACED_OPERATIONS_MAX`], the history
     /// forgets those that were replaced first.
-    pub fn replace(&mut self, operations: impl IntoIterator<Item = Replaced>) {
+    pub fn mark_replaced(&mut self, operations: impl IntoIterator<Item = ReplacedRetry>) {
         let mut operations = operations.into_iter().peekable();
         if operations.peek().is_none() {
             return;
@@ -149,12 +149,12 @@ impl CausalHistory {
         self.set_replaced(self.replaced.iter().copied().chain(operations).collect());
     }
 
-    /// Kept apart from [`CausalHistory::replace`], so that the sorts are not compiled for each type of iterator.
-    fn set_replaced(&mut self, mut all: Vec<Replaced>) {
-        all.sort_unstable_by_key(|replaced| (replaced.operation, Reverse(replaced.rank)));
+    /// Kept apart from [`CausalHistory::mark_replaced`], so that the sorts are not compiled for each type of iterator.
+    fn set_replaced(&mut self, mut all: Vec<ReplacedRetry>) {
+        all.sort_unstable_by_key(|replaced| (replaced.operation, Reverse(replaced.logical_time)));
         all.dedup_by_key(|replaced| replaced.operation);
         if REPLACED_OPERATIONS_MAX < all.len() {
-            all.sort_unstable_by_key(|replaced| Reverse((replaced.rank, replaced.operation)));
+            all.sort_unstable_by_key(|replaced| Reverse((replaced.logical_time, replaced.operation)));
             all.truncate(REPLACED_OPERATIONS_MAX);
             all.sort_unstable_by_key(|replaced| replaced.operation);
         }
@@ -162,13 +162,13 @@ impl CausalHistory {
     }
 
     /// The rank of the write that replaced this operation; 0 if no such write is known.
-    pub fn rank_over(&self, operation: OperationHash) -> u64 {
+    pub fn replaced_at(&self, operation: OperationHash) -> u64 {
         let at = self.replaced.binary_search_by_key(&operation, |replaced| replaced.operation);
-        at.map_or(0, |at| self.replaced[at].rank)
+        at.map_or(0, |at| self.replaced[at].logical_time)
     }
 
     /// The retried operations that were replaced, by hash.
-    pub fn replaced(&self) -> &[Replaced] {
+    pub fn replaced(&self) -> &[ReplacedRetry] {
         &self.replaced
     }
 
@@ -208,7 +208,7 @@ impl FromIterator<Dot> for CausalHistory {
 impl FromIterator<DotRange> for CausalHistory {
     fn from_iter<I: IntoIterator<Item = DotRange>>(ranges: I) -> Self {
         let mut history = CausalHistory::default();
-        ranges.into_iter().for_each(|range| history.see(range));
+        ranges.into_iter().for_each(|range| history.insert(range));
         history
     }
 }

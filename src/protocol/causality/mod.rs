@@ -19,7 +19,7 @@ mod version;
 mod history;
 mod version_set;
 mod write;
-mod guard;
+mod precondition;
 mod context;
 #[cfg(any(test, feature = "test-util"))]
 pub mod naive;
@@ -27,8 +27,8 @@ pub mod naive;
 mod tests;
 
 pub use context::{Context, ContextKey};
-pub use guard::guard_holds;
-pub use history::{CausalHistory, DotRange, Replaced};
-pub use version::{Extras, Operation, OperationHash, Version};
+pub use history::{CausalHistory, DotRange, ReplacedRetry};
+pub use precondition::precondition_holds;
+pub use version::{Operation, OperationHash, Version, VersionExtras};
 pub use version_set::{Replacement, VersionSet};
-pub use write::{Created, Supersedes, Write};
+pub use write::{CreatedVersion, Supersedes, Write};

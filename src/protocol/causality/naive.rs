@@ -216,14 +216,14 @@ impl World {
         };
         let supersedes = match kind {
             0 | 1 | 5 => Supersedes::Seen(client.context.clone()),
-            2 | 3 => Supersedes::Held,
+            2 | 3 => Supersedes::All,
             _ => Supersedes::Nothing,
         };
 
         // In full histories, the past of a write is what the writer has seen, or what the coordinator has.
         let mut past: Seen = match &supersedes {
             Supersedes::Seen(_) => client.seen.clone(),
-            Supersedes::Held => at.history.seen(),
+            Supersedes::All => at.history.seen(),
             Supersedes::Nothing => Seen::new(),
         };
         past.extend(at.history.copies_of(&past));
@@ -246,7 +246,7 @@ impl World {
             assert_eq!(covers, client.seen.contains_key(dot), "the writer's context and {dot}");
         }
         self.sent.push(Sent { delta: created.delta().clone(), history });
-        at.set = created.set;
+        at.set = created.versions;
         self.compare(replica);
     }
 
@@ -267,9 +267,9 @@ impl World {
 
     fn compare(&self, replica: usize) {
         let Replica { set, history, .. } = &self.replicas[replica];
-        let versions: BTreeSet<Dot> = set.versions().iter().map(|version| version.dot).collect();
+        let versions: BTreeSet<Dot> = set.as_slice().iter().map(|version| version.dot).collect();
         assert_eq!(versions, history.versions(), "the versions that are left");
-        for version in set.versions() {
+        for version in set.as_slice() {
             assert_eq!(version.value, history.writes[&version.dot].value, "the value of {}", version.dot);
         }
         let seen = history.seen();
@@ -286,7 +286,7 @@ fn value(n: u64) -> Value {
 /// The operation's digest covers what the client requests, including the context.
 fn operation(n: u64, kind: u8, context: &Context) -> Operation {
     let text = if kind == 5 {
-        context.seal(ContextKey::new(0), &Key::new("k").expect("one byte is a key"))
+        context.encode(ContextKey::new(0), &Key::new("k").expect("one byte is a key"))
     } else {
         Bytes::new()
     };
@@ -295,6 +295,6 @@ fn operation(n: u64, kind: u8, context: &Context) -> Operation {
 
 /// Whether the replica knows that the operation was done. Then the replica does not repeat it.
 fn is_known(set: &VersionSet, operation: &Operation) -> bool {
-    set.versions().iter().any(|version| version.operation() == Some(operation))
-        || set.history().rank_over(operation.hash()) != 0
+    set.as_slice().iter().any(|version| version.operation() == Some(operation))
+        || set.history().replaced_at(operation.hash()) != 0
 }

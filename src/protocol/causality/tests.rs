@@ -54,11 +54,11 @@ fn named(id: &str, text: &str) -> Write {
 }
 
 fn dots(set: &VersionSet) -> Vec<Dot> {
-    set.versions().iter().map(|version| version.dot).collect()
+    set.as_slice().iter().map(|version| version.dot).collect()
 }
 
 fn values(set: &VersionSet) -> Vec<&[u8]> {
-    set.live().map(|(_, value)| value.as_bytes()).collect()
+    set.with_values().map(|(_, value)| value.as_bytes()).collect()
 }
 
 fn steps(most: usize) -> impl Strategy<Value = Vec<Step>> {
@@ -123,20 +123,20 @@ proptest! {
         bit in 0..8_u8,
     ) {
         let mut history = vector(&entries);
-        ranges.iter().for_each(|&(actor, counter)| history.see(DotRange::only(dot(actor, counter))));
-        history.replace(operations.iter().map(|&(hash, rank)| Replaced { operation: OperationHash(hash), rank }));
-        let context = Context::of(history).after_retry(OperationHash(7), 9, None);
-        let token = context.seal(context_key(), &key("k"));
-        prop_assert_eq!(Context::open(&token, context_key(), &key("k")), Ok(context));
+        ranges.iter().for_each(|&(actor, counter)| history.insert(DotRange::single(dot(actor, counter))));
+        history.mark_replaced(operations.iter().map(|&(hash, rank)| ReplacedRetry { operation: OperationHash(hash), logical_time }));
+        let context = Context::from_history(history).after_retry(OperationHash(7), 9, None);
+        let token = context.encode(context_key(), &key("k"));
+        prop_assert_eq!(Context::decode(&token, context_key(), &key("k")), Ok(context));
 
         let mut flipped = token.to_vec();
         flipped[at.index(token.len())] ^= 1 << bit;
-        prop_assert!(Context::open(&flipped, context_key(), &key("k")).is_err());
+        prop_assert!(Context::decode(&flipped, context_key(), &key("k")).is_err());
     }
 
     #[test]
     fn bytes_that_are_no_context_are_refused(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        prop_assert!(Context::open(&bytes, context_key(), &key("k")).is_err());
+        prop_assert!(Context::decode(&bytes, context_key(), &key("k")).is_err());
     }
 }
 
@@ -144,29 +144,29 @@ proptest! {
 fn a_context_supersedes_exactly_what_it_has_seen() {
     let empty = VersionSet::default();
     let seen = empty.create(dot(1, 1), put("seen", Supersedes::Nothing)).unwrap();
-    let context = seen.set.context();
-    let both = seen.set.create(dot(1, 2), put("unseen", Supersedes::Nothing)).unwrap().set;
+    let context = seen.versions.context();
+    let both = seen.versions.create(dot(1, 2), put("unseen", Supersedes::Nothing)).unwrap().versions;
 
     let after = both.create(dot(1, 3), put("new", Supersedes::Seen(context))).unwrap();
 
     assert_eq!(after.superseded[..], [dot(1, 1)]);
-    assert_eq!(values(&after.set), [&b"unseen"[..], b"new"]);
+    assert_eq!(values(&after.versions), [&b"unseen"[..], b"new"]);
 }
 
 /// Plain version vectors lose writes here. If all writers use one coordinator, its own counter claims every write but
 /// the last.
 #[test]
 fn of_100_interleaved_writers_none_is_lost() {
-    let base = VersionSet::default().create(dot(1, 1), put("base", Supersedes::Held)).unwrap().set;
+    let base = VersionSet::default().create(dot(1, 1), put("base", Supersedes::All)).unwrap().versions;
     let context = base.context();
 
     let mut set = base;
     for n in 0..100 {
         let write = put(&n.to_string(), Supersedes::Seen(context.clone()));
-        set = set.create(dot(1 + n % 3, 2 + n), write).unwrap().set;
+        set = set.create(dot(1 + n % 3, 2 + n), write).unwrap().versions;
     }
 
-    assert_eq!(set.live().count(), 100);
+    assert_eq!(set.with_values().count(), 100);
     assert!(!values(&set).contains(&&b"base"[..]), "which all of them had seen");
 }
 
@@ -179,7 +179,7 @@ fn of_100_writers_only_the_concurrent_ones_are_siblings() {
         let created =
             set.create(dot(1, n as u64 + 1), put(&n.to_string(), Supersedes::Seen(contexts[writer].clone()))).unwrap();
         contexts[writer] = created.delta().context();
-        set = created.set;
+        set = created.versions;
     }
 
     let last: Vec<String> = (90..100).map(|n| n.to_string()).collect();
@@ -189,21 +189,21 @@ fn of_100_writers_only_the_concurrent_ones_are_siblings() {
 
 #[test]
 fn a_put_then_a_delete_leaves_nothing_to_get() {
-    let set = VersionSet::default().create(dot(1, 1), put("1", Supersedes::Held)).unwrap().set;
+    let set = VersionSet::default().create(dot(1, 1), put("1", Supersedes::All)).unwrap().versions;
 
-    let deleted = set.create(dot(1, 2), delete(Supersedes::Held)).unwrap();
+    let deleted = set.create(dot(1, 2), delete(Supersedes::All)).unwrap();
 
     assert_eq!(deleted.superseded[..], [dot(1, 1)]);
-    assert_eq!(deleted.set.live().count(), 0);
-    assert!(deleted.set.versions()[0].is_tombstone());
+    assert_eq!(deleted.versions.with_values().count(), 0);
+    assert!(deleted.versions.as_slice()[0].is_tombstone());
 }
 
 /// A delete that two of three replicas acknowledged once came back from the third replica.
 #[test]
 fn a_replica_that_missed_a_delete_does_not_bring_the_key_back() {
-    let put = VersionSet::default().create(dot(1, 1), put("1", Supersedes::Held)).unwrap();
-    let asleep = put.set.clone();
-    let deleted = put.set.create(dot(1, 2), delete(Supersedes::Held)).unwrap().set;
+    let put = VersionSet::default().create(dot(1, 1), put("1", Supersedes::All)).unwrap();
+    let asleep = put.versions.clone();
+    let deleted = put.versions.create(dot(1, 2), delete(Supersedes::All)).unwrap().versions;
 
     assert_eq!(deleted.join(&asleep), deleted);
     assert_eq!(asleep.join(&deleted), deleted);
@@ -212,14 +212,14 @@ fn a_replica_that_missed_a_delete_does_not_bring_the_key_back() {
 
 #[test]
 fn writes_that_arrive_in_any_order_lead_to_the_same_set() {
-    let first = VersionSet::default().create(dot(1, 3), put("first", Supersedes::Held)).unwrap();
-    let second = first.set.create(dot(1, 7), put("second", Supersedes::Nothing)).unwrap();
-    let third = second.set.create(dot(1, 9), put("third", Supersedes::Nothing)).unwrap();
+    let first = VersionSet::default().create(dot(1, 3), put("first", Supersedes::All)).unwrap();
+    let second = first.versions.create(dot(1, 7), put("second", Supersedes::Nothing)).unwrap();
+    let third = second.versions.create(dot(1, 9), put("third", Supersedes::Nothing)).unwrap();
     let deltas = [first.delta(), second.delta(), third.delta()];
 
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
         let set = order.into_iter().fold(VersionSet::default(), |set, at| set.join(deltas[at]));
-        assert_eq!(set, third.set, "{order:?}");
+        assert_eq!(set, third.versions, "{order:?}");
     }
     let last = VersionSet::default().join(third.delta());
     assert!(!last.history().covers(dot(1, 7)), "what is missing is not claimed");
@@ -229,12 +229,12 @@ fn writes_that_arrive_in_any_order_lead_to_the_same_set() {
 #[test]
 fn a_writer_replaces_its_own_last_write_through_any_coordinator() {
     let other = VersionSet::default().create(dot(1, 1), put("other", Supersedes::Nothing)).unwrap();
-    let mine = other.set.create(dot(1, 2), put("mine", Supersedes::Nothing)).unwrap();
+    let mine = other.versions.create(dot(1, 2), put("mine", Supersedes::Nothing)).unwrap();
     assert!(mine.delta().context().history().covers(dot(1, 2)) && !mine.delta().context().history().covers(dot(1, 1)));
 
     let elsewhere = VersionSet::default().create(dot(2, 1), delete(Supersedes::Seen(mine.delta().context()))).unwrap();
 
-    for met in [mine.set.join(elsewhere.delta()), elsewhere.set.join(&mine.set)] {
+    for met in [mine.versions.join(elsewhere.delta()), elsewhere.versions.join(&mine.versions)] {
         assert_eq!(values(&met), [b"other"]);
     }
 }
@@ -242,15 +242,15 @@ fn a_writer_replaces_its_own_last_write_through_any_coordinator() {
 /// The first try arrives late, after a write has replaced the version of the retry.
 #[test]
 fn a_write_that_replaces_a_retry_replaces_the_first_try_too() {
-    let late = VersionSet::default().create(dot(1, 1), named("op", "v")).unwrap().set;
+    let late = VersionSet::default().create(dot(1, 1), named("op", "v")).unwrap().versions;
     let retry = Write { is_retry: true, ..named("op", "v") };
-    let done = VersionSet::default().create(dot(2, 1), retry).unwrap().set;
-    let deleted = done.create(dot(2, 2), delete(Supersedes::Seen(done.context()))).unwrap().set;
+    let done = VersionSet::default().create(dot(2, 1), retry).unwrap().versions;
+    let deleted = done.create(dot(2, 2), delete(Supersedes::Seen(done.context()))).unwrap().versions;
 
     let joined = late.join(&deleted);
     assert_eq!(dots(&joined), [dot(2, 2)]);
     assert_eq!(joined, deleted.join(&late));
-    let again = joined.create(dot(2, 3), put("w", Supersedes::Held)).unwrap();
+    let again = joined.create(dot(2, 3), put("w", Supersedes::All)).unwrap();
     assert_eq!(dots(&late.join(again.delta())), [dot(2, 3)], "later writes say so too");
 }
 
@@ -259,101 +259,102 @@ fn a_set_stays_sound_if_a_forged_context_calls_its_own_write_replaced() {
     let mut write = named("op", "value");
     let operation = write.operation.as_ref().unwrap().hash();
     let mut history = CausalHistory::default();
-    history.replace([Replaced { operation, rank: u64::MAX }]);
-    write.supersedes = Supersedes::Seen(Context::of(history));
-    let set = VersionSet::default().create(dot(1, 1), write).unwrap().set;
-    assert_eq!(VersionSet::new(set.history().clone(), set.versions()), Ok(set));
+    history.mark_replaced([ReplacedRetry { operation, logical_time: u64::MAX }]);
+    write.supersedes = Supersedes::Seen(Context::from_history(history));
+    let set = VersionSet::default().create(dot(1, 1), write).unwrap().versions;
+    assert_eq!(VersionSet::new(set.history().clone(), set.as_slice()), Ok(set));
 }
 
 #[test]
 fn a_replica_is_told_which_operations_a_write_replaced() {
-    let first = VersionSet::default().create(dot(1, 1), named("op", "v")).unwrap().set;
-    let second = first.create(dot(1, 2), put("w", Supersedes::Held)).unwrap().set;
-    let hash = first.versions()[0].operation().unwrap().hash();
-    let expected = Replacement { operation: hash, rank: 4, by: dot(1, 2) };
+    let first = VersionSet::default().create(dot(1, 1), named("op", "v")).unwrap().versions;
+    let second = first.create(dot(1, 2), put("w", Supersedes::All)).unwrap().versions;
+    let hash = first.as_slice()[0].operation().unwrap().hash();
+    let expected = Replacement { operation: hash, logical_time: 4, by: dot(1, 2) };
     assert_eq!(second.replacements(&second, None)[..], [expected], "also where the first was never there");
     assert_eq!(second.replacements(&second, Some(&first))[..], [expected]);
     assert_eq!(second.replacements(&second, Some(&second))[..], [], "it was told before");
 
-    let expected = Replacement { rank: 3, ..expected };
+    let expected = Replacement { logical_time: 3, ..expected };
     assert_eq!(second.replacements(&first, Some(&second))[..], [expected], "it came late");
 }
 
 #[test]
 fn without_one_copy_of_a_replaced_operation_no_other_copy_stays() {
-    let first = VersionSet::default().create(dot(1, 1), named("op", "v")).unwrap().set;
+    let first = VersionSet::default().create(dot(1, 1), named("op", "v")).unwrap().versions;
     let retry = Write { is_retry: true, ..named("op", "v") };
-    let second = VersionSet::default().create(dot(2, 1), retry).unwrap().set;
+    let second = VersionSet::default().create(dot(2, 1), retry).unwrap().versions;
     let both = first.join(&second);
     let copy = both.version(dot(2, 1)).unwrap();
 
-    let rest = both.without(&[(copy, 7)]);
+    let rest = both.without_replaced(&[(copy, 7)]);
     assert_eq!(dots(&rest), []);
-    assert_eq!(VersionSet::new(rest.history().clone(), rest.versions()), Ok(rest));
+    assert_eq!(VersionSet::new(rest.history().clone(), rest.as_slice()), Ok(rest));
 }
 
 #[test]
 fn without_a_retried_copy_the_set_still_names_its_operation() {
     let retried = Write { is_retry: true, ..named("o1", "again") };
-    let set = VersionSet::default().create(dot(1, 1), named("o2", "other")).unwrap().set;
-    let set = set.create(dot(1, 2), retried).unwrap().set;
-    let copy = set.versions().iter().find(|version| version.dot == dot(1, 2)).unwrap();
+    let set = VersionSet::default().create(dot(1, 1), named("o2", "other")).unwrap().versions;
+    let set = set.create(dot(1, 2), retried).unwrap().versions;
+    let copy = set.as_slice().iter().find(|version| version.dot == dot(1, 2)).unwrap();
     let operation = copy.operation().unwrap().hash();
 
-    let rest = set.without(&[(copy, 7)]);
-    assert_eq!((dots(&rest), rest.history().rank_over(operation)), (vec![dot(1, 1)], 7));
+    let rest = set.without_replaced(&[(copy, 7)]);
+    assert_eq!((dots(&rest), rest.history().replaced_at(operation)), (vec![dot(1, 1)], 7));
 }
 
 #[test]
 fn a_history_keeps_the_operations_that_were_replaced_last() {
     let some = |from: u64, to: u64| {
         let mut history = CausalHistory::default();
-        history.replace((from..to).map(|n| Replaced { operation: OperationHash(n), rank: n }));
+        history.mark_replaced((from..to).map(|n| ReplacedRetry { operation: OperationHash(n), logical_time: n }));
         history
     };
     let mut both = some(0, 40);
     both.join(&some(30, 100));
     assert_eq!(both.replaced().len(), REPLACED_OPERATIONS_MAX);
-    assert_eq!([35, 36, 99, 100].map(|n| both.rank_over(OperationHash(n))), [0, 36, 99, 0]);
+    assert_eq!([35, 36, 99, 100].map(|n| both.replaced_at(OperationHash(n))), [0, 36, 99, 0]);
     assert!(both.descends(&some(0, 100)) && !both.descends(&some(0, 101)));
 }
 
 #[test]
 fn readers_see_one_copy_of_each_operation() {
-    let first = VersionSet::default().create(dot(1, 1), named("op", "v")).unwrap().set;
-    let second = VersionSet::default().create(dot(2, 1), named("op", "v")).unwrap().set;
-    let stranger = VersionSet::default().create(dot(3, 1), named("another", "v")).unwrap().set;
+    let first = VersionSet::default().create(dot(1, 1), named("op", "v")).unwrap().versions;
+    let second = VersionSet::default().create(dot(2, 1), named("op", "v")).unwrap().versions;
+    let stranger = VersionSet::default().create(dot(3, 1), named("another", "v")).unwrap().versions;
 
     let joined = second.join(&first).join(&stranger);
 
-    let shown: Vec<Dot> = joined.shown(WallTime(0)).map(|(version, _)| version.dot).collect();
+    let shown: Vec<Dot> = joined.visible(WallTime(0)).map(|(version, _)| version.dot).collect();
     assert_eq!(shown, [dot(1, 1), dot(3, 1)]);
-    let replaced = joined.create(dot(4, 1), put("w", Supersedes::Seen(joined.context()))).unwrap().set;
+    let replaced = joined.create(dot(4, 1), put("w", Supersedes::Seen(joined.context()))).unwrap().versions;
     assert_eq!(dots(&replaced), [dot(4, 1)], "whoever has read it replaces all of them");
 }
 
 /// Each of three copies was once replaced on a replica that had another copy.
 #[test]
 fn copies_that_were_replaced_in_different_orders_never_all_disappear() {
-    let first = VersionSet::default().create(dot(1, 1), named("op", "v")).unwrap().set;
-    let later = first.create(dot(1, 2), put("w", Supersedes::Held)).unwrap().set;
-    let second = VersionSet::default().create(dot(2, 1), named("op", "v")).unwrap().set;
-    let upon = Write { supersedes: Supersedes::Held, ..named("op", "v") };
-    let third = later.create(dot(3, 1), upon).unwrap().set;
+    let first = VersionSet::default().create(dot(1, 1), named("op", "v")).unwrap().versions;
+    let later = first.create(dot(1, 2), put("w", Supersedes::All)).unwrap().versions;
+    let second = VersionSet::default().create(dot(2, 1), named("op", "v")).unwrap().versions;
+    let upon = Write { supersedes: Supersedes::All, ..named("op", "v") };
+    let third = later.create(dot(3, 1), upon).unwrap().versions;
 
     let one = second.join(&first).join(&third);
     let other = third.join(&second);
 
     let joined = one.join(&other);
     assert_eq!(values(&joined), [&b"v"[..], b"v"]);
-    assert_eq!(joined.shown(WallTime(0)).count(), 1);
+    assert_eq!(joined.visible(WallTime(0)).count(), 1);
 }
 
 #[test]
 fn writes_are_refused_above_100_siblings_and_joins_are_not() {
     let full = |actor: u64| {
-        (1..=MAX_SIBLINGS as u64)
-            .fold(VersionSet::default(), |set, n| set.create(dot(actor, n), put("v", Supersedes::Nothing)).unwrap().set)
+        (1..=MAX_SIBLINGS as u64).fold(VersionSet::default(), |set, n| {
+            set.create(dot(actor, n), put("v", Supersedes::Nothing)).unwrap().versions
+        })
     };
     let (one, other) = (full(1), full(2));
     let refused = one.create(dot(1, 101), put("v", Supersedes::Nothing)).unwrap_err();
@@ -361,23 +362,23 @@ fn writes_are_refused_above_100_siblings_and_joins_are_not() {
     assert_eq!(refused, SetLimit::Siblings { siblings, max });
 
     let joined = one.join(&other);
-    assert_eq!(joined.live().count(), 200);
+    assert_eq!(joined.with_values().count(), 200);
 
     // Merges may leave too many siblings. Then a write has to replace enough of them.
     let seen_half = Supersedes::Seen(one.context());
     assert_eq!(joined.create(dot(1, 101), put("v", seen_half)).unwrap_err(), refused);
-    assert_eq!(joined.create(dot(1, 101), put("v", Supersedes::Held)).unwrap().set.live().count(), 1);
+    assert_eq!(joined.create(dot(1, 101), put("v", Supersedes::All)).unwrap().versions.with_values().count(), 1);
 }
 
 #[test]
 fn writes_are_refused_above_the_bytes_of_a_set_and_joins_are_not() {
     let large = || write(Some(Value::new(vec![0; MAX_VALUE_BYTES]).unwrap()), Supersedes::Nothing);
-    let one = VersionSet::default().create(dot(1, 1), large()).unwrap().set;
-    let other = VersionSet::default().create(dot(2, 1), large()).unwrap().set;
+    let one = VersionSet::default().create(dot(1, 1), large()).unwrap().versions;
+    let other = VersionSet::default().create(dot(2, 1), large()).unwrap().versions;
 
     let refused = one.create(dot(1, 2), large()).unwrap_err();
     assert!(matches!(refused, SetLimit::Bytes { bytes, max: MAX_VERSION_SET_BYTES } if bytes > 2 * MAX_VALUE_BYTES));
-    assert_eq!(one.join(&other).live().count(), 2);
+    assert_eq!(one.join(&other).with_values().count(), 2);
 }
 
 #[test]
@@ -386,23 +387,23 @@ fn writes_are_refused_above_the_entries_of_a_clock_and_joins_are_not() {
     let one = VersionSet::new(actors(1).collect(), vec![]).unwrap();
     let other = VersionSet::new(actors(1 << 32).collect(), vec![]).unwrap();
 
-    let unknown = || Supersedes::Seen(Context::of(vector(&[(1 << 40, 1)])));
+    let unknown = || Supersedes::Seen(Context::from_history(vector(&[(1 << 40, 1)])));
     let refused = one.create(dot(0, 1), put("v", unknown())).unwrap_err();
     let (entries, max) = (4_098, 4_096);
     assert_eq!(refused, SetLimit::Clock { entries, max });
     assert_eq!(one.join(&other).history().ranges().len(), 2 * MAX_CLOCK_ENTRIES);
 
     // A node that has restarted writes as a new actor.
-    for write in [put("v", Supersedes::Held), put("v", Supersedes::Seen(one.context())), delete(unknown())] {
+    for write in [put("v", Supersedes::All), put("v", Supersedes::Seen(one.context())), delete(unknown())] {
         assert!(one.create(dot(0, 1), write).is_ok());
     }
 }
 
 #[test]
 fn a_context_cannot_exchange_ranges_of_a_full_history_for_new_ones() {
-    let alternating = |actor, phase: u64| (0..5_000_u64).map(move |i| DotRange::only(dot(actor, 2 * i + phase)));
+    let alternating = |actor, phase: u64| (0..5_000_u64).map(move |i| DotRange::single(dot(actor, 2 * i + phase)));
     let set = VersionSet::new(alternating(1, 1).collect(), vec![]).unwrap();
-    let context = Context::of(alternating(1, 2).chain(alternating(2, 1).take(4_990)).collect());
+    let context = Context::from_history(alternating(1, 2).chain(alternating(2, 1).take(4_990)).collect());
     let result = set.create(dot(3, 1), put("v", Supersedes::Seen(context)));
     assert!(matches!(result, Err(SetLimit::Clock { .. })));
 }
@@ -411,12 +412,12 @@ fn a_context_cannot_exchange_ranges_of_a_full_history_for_new_ones() {
 fn deletes_with_an_outdated_context_succeed_and_do_not_pile_up() {
     let mut set = VersionSet::default();
     for n in 1..=MAX_SIBLINGS as u64 {
-        set = set.create(dot(1, n), put("v", Supersedes::Nothing)).unwrap().set;
+        set = set.create(dot(1, n), put("v", Supersedes::Nothing)).unwrap().versions;
     }
     for n in 1..=10 {
-        set = set.create(dot(2, n), delete(Supersedes::Seen(Context::default()))).unwrap().set;
+        set = set.create(dot(2, n), delete(Supersedes::Seen(Context::default()))).unwrap().versions;
     }
-    assert_eq!((set.live().count(), set.versions().len()), (MAX_SIBLINGS, MAX_SIBLINGS + 2));
+    assert_eq!((set.with_values().count(), set.as_slice().len()), (MAX_SIBLINGS, MAX_SIBLINGS + 2));
 }
 
 #[test]
@@ -424,8 +425,8 @@ fn a_conditional_delete_notices_any_number_of_tombstones() {
     let mut set = VersionSet::default();
     for n in 1..=2 * MAX_SIBLINGS as u64 {
         let created = set.create(dot(1, n), delete(Supersedes::Seen(Context::default()))).unwrap();
-        assert_eq!(guard_holds(Guard::Unchanged, WallTime(0), Some(&set), false, &created), n == 1);
-        set = created.set;
+        assert_eq!(precondition_holds(Guard::Unchanged, WallTime(0), Some(&set), false, &created), n == 1);
+        set = created.versions;
     }
 }
 
@@ -433,26 +434,26 @@ fn a_conditional_delete_notices_any_number_of_tombstones() {
 fn a_context_fits_in_a_response_and_covers_the_versions() {
     let history: CausalHistory = (0..30_000).map(|actor| dot(actor, 1)).collect();
     let last = dot(u64::MAX, 1);
-    let set = VersionSet::new(history, vec![]).unwrap().create(last, put("v", Supersedes::Held)).unwrap().set;
-    let retried = set.context().after_retry(OperationHash(1), 1, [last]).seal(context_key(), &key("k"));
-    for token in [set.token(context_key(), &key("k")), retried] {
+    let set = VersionSet::new(history, vec![]).unwrap().create(last, put("v", Supersedes::All)).unwrap().versions;
+    let retried = set.context().after_retry(OperationHash(1), 1, [last]).encode(context_key(), &key("k"));
+    for token in [set.context_token(context_key(), &key("k")), retried] {
         assert!(token.len() <= MAX_CONTEXT_BYTES, "{} bytes", token.len());
-        assert!(Context::open(&token, context_key(), &key("k")).unwrap().history().covers(last));
+        assert!(Context::decode(&token, context_key(), &key("k")).unwrap().history().covers(last));
     }
 }
 
 /// Fingerprints are not cryptographic, so a client can make those of two keys collide.
 #[test]
 fn a_context_cannot_be_moved_to_another_key_by_its_fingerprint() {
-    let mut token = Context::of(vector(&[(1, 1)])).seal(context_key(), &key("a")).to_vec();
-    token[..9].copy_from_slice(&Context::default().seal(context_key(), &key("b"))[..9]);
-    assert_eq!(Context::open(&token, context_key(), &key("b")), Err(ContextError::Corrupt { bytes: 61 }));
+    let mut token = Context::from_history(vector(&[(1, 1)])).encode(context_key(), &key("a")).to_vec();
+    token[..9].copy_from_slice(&Context::default().encode(context_key(), &key("b"))[..9]);
+    assert_eq!(Context::decode(&token, context_key(), &key("b")), Err(ContextError::Corrupt { bytes: 61 }));
 }
 
 #[test]
 fn a_set_that_breaks_its_own_invariants_is_refused() {
     let version =
-        |at: Dot| VersionSet::default().create(at, put("v", Supersedes::Held)).unwrap().set.versions()[0].clone();
+        |at: Dot| VersionSet::default().create(at, put("v", Supersedes::All)).unwrap().versions.as_slice()[0].clone();
     let covered = || vector(&[(1, 2)]);
     assert!(VersionSet::new(covered(), vec![version(dot(1, 1)), version(dot(1, 2))]).is_ok());
     let twice = VersionSet::new(covered(), vec![version(dot(1, 1)), version(dot(1, 1))]);
@@ -465,40 +466,40 @@ fn a_set_that_breaks_its_own_invariants_is_refused() {
 #[test]
 #[should_panic(expected = "used a second time")]
 fn a_dot_is_used_once() {
-    let set = VersionSet::default().create(dot(1, 1), put("1", Supersedes::Held)).unwrap().set;
-    let _ = set.create(dot(1, 1), put("2", Supersedes::Held));
+    let set = VersionSet::default().create(dot(1, 1), put("1", Supersedes::All)).unwrap().versions;
+    let _ = set.create(dot(1, 1), put("2", Supersedes::All));
 }
 
 #[test]
 fn a_context_is_refused_for_another_key_or_cluster() {
-    let token = Context::of(vector(&[(1, 1)])).seal(context_key(), &key("a"));
-    assert_eq!(Context::open(&token, context_key(), &key("b")), Err(ContextError::WrongKey));
-    assert_eq!(Context::open(&token, ContextKey::new(8), &key("a")), Err(ContextError::WrongCluster));
+    let token = Context::from_history(vector(&[(1, 1)])).encode(context_key(), &key("a"));
+    assert_eq!(Context::decode(&token, context_key(), &key("b")), Err(ContextError::WrongKey));
+    assert_eq!(Context::decode(&token, ContextKey::new(8), &key("a")), Err(ContextError::WrongCluster));
 }
 
 #[test]
 fn a_context_that_was_cut_or_lengthened_is_refused() {
-    let context = Context::of(vector(&[(1, 1), (2, 9)]));
-    let token = context.seal(context_key(), &key("k"));
+    let context = Context::from_history(vector(&[(1, 1), (2, 9)]));
+    let token = context.encode(context_key(), &key("k"));
     for length in 0..token.len() {
-        assert!(Context::open(&token[..length], context_key(), &key("k")).is_err(), "{length} bytes");
+        assert!(Context::decode(&token[..length], context_key(), &key("k")).is_err(), "{length} bytes");
     }
     let longer: Vec<u8> = token.iter().copied().chain([0]).collect();
-    assert!(Context::open(&longer, context_key(), &key("k")).is_err());
-    assert_eq!(Context::open(&[], context_key(), &key("k")), Err(ContextError::Corrupt { bytes: 0 }));
+    assert!(Context::decode(&longer, context_key(), &key("k")).is_err());
+    assert_eq!(Context::decode(&[], context_key(), &key("k")), Err(ContextError::Corrupt { bytes: 0 }));
 }
 
 #[test]
 fn a_context_of_another_format_is_refused_with_that_format() {
-    let mut token = Context::default().seal(context_key(), &key("k")).to_vec();
+    let mut token = Context::default().encode(context_key(), &key("k")).to_vec();
     token[0] = 2;
-    assert_eq!(Context::open(&token, context_key(), &key("k")), Err(ContextError::Format { format: 2 }));
+    assert_eq!(Context::decode(&token, context_key(), &key("k")), Err(ContextError::Format { format: 2 }));
 }
 
 /// The decoder must not trust a count before the bytes are there.
 #[test]
 fn a_context_with_a_wrong_count_allocates_nothing() {
-    let mut token = Context::default().seal(context_key(), &key("k")).to_vec();
+    let mut token = Context::default().encode(context_key(), &key("k")).to_vec();
     token[17..21].copy_from_slice(&u32::MAX.to_le_bytes());
     assert_eq!(Context::decode_unverified(&token), Err(ContextError::Corrupt { bytes: 37 }));
 }
@@ -507,13 +508,13 @@ fn a_context_with_a_wrong_count_allocates_nothing() {
 #[test]
 fn the_bytes_of_a_context_never_change() {
     let mut history = vector(&[(1, 2), (0xfedc_ba98_7654_3210, 300)]);
-    history.see(DotRange::only(dot(5, 6)));
-    history.replace([Replaced { operation: OperationHash(8), rank: 9 }]);
-    let context = Context::of(history).after_retry(OperationHash(10), 11, None);
-    let token = context.seal(context_key(), &key("cart:17"));
+    history.insert(DotRange::single(dot(5, 6)));
+    history.mark_replaced([ReplacedRetry { operation: OperationHash(8), logical_time: 9 }]);
+    let context = Context::from_history(history).after_retry(OperationHash(10), 11, None);
+    let token = context.encode(context_key(), &key("cart:17"));
     let golden = Bytes::from(hex::decode(GOLDEN.split_whitespace().collect::<String>()).unwrap());
     assert_eq!(hex::encode(&token), hex::encode(&golden));
-    assert_eq!(Context::open(&golden, context_key(), &key("cart:17")), Ok(context));
+    assert_eq!(Context::decode(&golden, context_key(), &key("cart:17")), Ok(context));
 }
 
 const GOLDEN: &str = "

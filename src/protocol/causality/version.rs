@@ -14,14 +14,14 @@ pub struct Version {
     /// When the coordinator created the version, by the time of the cluster.
     pub written_at: WallTime,
     /// Higher than the ranks of all versions that the writer had seen.
-    pub rank: u64,
+    pub logical_time: u64,
     /// Fields that few versions have; `None` if all of them are empty.
-    pub extras: Option<Box<Extras>>,
+    pub extras: Option<Box<VersionExtras>>,
 }
 
 /// Fields that few versions have.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Extras {
+pub struct VersionExtras {
     /// When the value expires. The coordinator sets this time once; nothing happens when it comes.
     pub expires_at: Option<WallTime>,
     /// The client's name for the write.
@@ -75,13 +75,13 @@ impl Version {
         self.extras.as_ref().is_some_and(|extras| extras.is_retry)
     }
 
-    /// The operations that this version replaced; see [`Extras::replaced`].
+    /// The operations that this version replaced; see [`VersionExtras::replaced`].
     pub fn replaced(&self) -> &[OperationHash] {
         self.extras.as_ref().map_or(&[], |extras| &extras.replaced)
     }
 
     /// Whether both versions are copies: the same operation created them, through different nodes.
-    pub fn is_copy_of(&self, other: &Version) -> bool {
+    pub fn is_duplicate_of(&self, other: &Version) -> bool {
         self.operation().is_some() && self.operation() == other.operation()
     }
 
@@ -94,10 +94,10 @@ impl Version {
     }
 }
 
-impl Extras {
+impl VersionExtras {
     /// The fields as a version stores them; `None` if all are empty.
-    pub fn boxed(self) -> Option<Box<Extras>> {
-        (self != Extras::default()).then(|| Box::new(self))
+    pub fn boxed(self) -> Option<Box<VersionExtras>> {
+        (self != VersionExtras::default()).then(|| Box::new(self))
     }
 }
 
@@ -109,7 +109,7 @@ impl Operation {
     }
 
     /// Returns the operation of a write, or `None` if the client gave no id.
-    pub fn of(
+    pub fn from_request(
         id: Option<OperationId>,
         value: Option<&Value>,
         causality: &Causality,

@@ -7,7 +7,7 @@ use sloop_wire::reader::Unsound;
 use sloop_wire::types::{Dot, Key, Value, WallTime};
 use smallvec::SmallVec;
 
-use super::context::{ShownOperation, fit_in_token, seal};
+use super::context::{VisibleOperation, encode_token, fit_in_token};
 use super::{CausalHistory, Context, ContextKey, Operation, OperationHash, Version};
 use crate::digest::Digest;
 
@@ -28,7 +28,7 @@ pub struct Replacement {
     /// The operation that was replaced.
     pub operation: OperationHash,
     /// The rank of the write that replaced the operation, or a lower rank.
-    pub rank: u64,
+    pub logical_time: u64,
     /// The dot of that write, or of a later one. A set that has not seen this dot is younger: the key was deleted and
     /// garbage-collected since.
     pub by: Dot,
@@ -66,12 +66,12 @@ impl VersionSet {
 
     /// All versions by dot, tombstones included.
     #[inline]
-    pub fn versions(&self) -> &[Version] {
+    pub fn as_slice(&self) -> &[Version] {
         &self.versions
     }
 
     /// The versions that hold a value, expired ones too, by dot.
-    pub fn live(&self) -> impl Iterator<Item = (&Version, &Value)> {
+    pub fn with_values(&self) -> impl Iterator<Item = (&Version, &Value)> {
         self.versions.iter().filter_map(|version| Some((version, version.value.as_ref()?)))
     }
 
@@ -79,9 +79,9 @@ impl VersionSet {
     /// see only the copy with the lowest dot. The set keeps all copies until a write replaces them. If it kept only
     /// one, another replica might replace exactly that one, and the value would be lost (docs/ARCHITECTURE.md,
     /// "How versions replace each other").
-    pub fn shown(&self, now: WallTime) -> impl Iterator<Item = (&Version, &Value)> {
+    pub fn visible(&self, now: WallTime) -> impl Iterator<Item = (&Version, &Value)> {
         let is_first = move |at: usize| {
-            let is_copy = |earlier: &Version| earlier.is_live(now) && earlier.is_copy_of(&self.versions[at]);
+            let is_copy = |earlier: &Version| earlier.is_live(now) && earlier.is_duplicate_of(&self.versions[at]);
             !self.versions[..at].iter().any(is_copy)
         };
         let live = self.versions.iter().enumerate().filter(move |(_, version)| version.is_live(now));
@@ -90,30 +90,30 @@ impl VersionSet {
 
     /// When the last value expires. `None` if some value never does; time 0 if there is no value.
     pub fn expires_at(&self) -> Option<WallTime> {
-        let mut ends = self.live().map(|(version, _)| version.expires_at());
+        let mut ends = self.with_values().map(|(version, _)| version.expires_at());
         ends.try_fold(WallTime(0), |latest, end| Some(latest.max(end?)))
     }
 
     /// The context of a reader who has read this whole set.
     pub fn context(&self) -> Context {
-        Context { history: self.history.clone(), rank: self.rank(), shown: self.operations() }
+        Context { history: self.history.clone(), logical_time: self.logical_time(), visible: self.operations() }
     }
 
     /// The same context, as the token that a client carries. A history that is too long for a token is truncated.
-    pub fn token(&self, context_key: ContextKey, key: &Key) -> Bytes {
+    pub fn context_token(&self, context_key: ContextKey, key: &Key) -> Bytes {
         let history = fit_in_token(&self.history, self.versions.iter().map(|version| version.dot));
-        seal(context_key, key, &history, self.rank(), &self.operations())
+        encode_token(context_key, key, &history, self.logical_time(), &self.operations())
     }
 
     /// The highest rank of a version; 0 without versions.
-    fn rank(&self) -> u64 {
-        self.versions.iter().map(|version| version.rank).max().unwrap_or(0)
+    fn logical_time(&self) -> u64 {
+        self.versions.iter().map(|version| version.logical_time).max().unwrap_or(0)
     }
 
     /// The operations of the versions that have one. A value with siblings may be about to be rewritten, so it counts
     /// with its implicit operation if it has no other.
     #[inline(always)]
-    fn operations(&self) -> SmallVec<[ShownOperation; 1]> {
+    fn operations(&self) -> SmallVec<[VisibleOperation; 1]> {
         let mut shown = SmallVec::new();
         for version in &self.versions {
             let operation = match version.operation() {
@@ -121,7 +121,7 @@ impl VersionSet {
                 None if self.versions.len() > 1 && !version.is_tombstone() => Operation::implicit(version.dot).hash(),
                 None => continue,
             };
-            shown.push(ShownOperation { operation, is_retry: version.is_retry() });
+            shown.push(VisibleOperation { operation, is_retry: version.is_retry() });
         }
         shown
     }
@@ -145,7 +145,7 @@ impl VersionSet {
         let (ranges, replaced) = (self.history.ranges(), self.history.replaced());
         let digest = self.versions.iter().fold(Digest::new(), |all, one| all.add([one.dot.actor.0, one.dot.counter]));
         let digest = ranges.iter().fold(digest, |all, one| all.add([one.actor.0, one.after, one.through]));
-        let digest = replaced.iter().fold(digest, |all, one| all.add([one.operation.0, one.rank]));
+        let digest = replaced.iter().fold(digest, |all, one| all.add([one.operation.0, one.logical_time]));
         digest.add([self.versions.len() as u64 | (replaced.len() as u64) << 32]).finish()
     }
 
@@ -160,13 +160,13 @@ impl VersionSet {
     /// Whether this set replaces every version of `older`, as most writes do. If true, the join equals this set. If
     /// false, the join may still equal this set.
     pub fn supersedes(&self, older: &VersionSet) -> bool {
-        self.history.has_seen(&older.history)
+        self.history.covers_all(&older.history)
             && older.history.replaced().is_empty()
             && !self.versions.iter().any(|version| older.history.covers(version.dot))
     }
 
     /// Whether the set still has the version of this dot.
-    pub fn holds(&self, dot: Dot) -> bool {
+    pub fn contains(&self, dot: Dot) -> bool {
         self.version(dot).is_some()
     }
 
@@ -212,9 +212,9 @@ impl VersionSet {
     /// The same set after writes of these ranks have replaced these versions, here or in a set that this one is merged
     /// with.
     #[must_use]
-    pub fn without(&self, replaced: &[(&Version, u64)]) -> VersionSet {
+    pub fn without_replaced(&self, replaced: &[(&Version, u64)]) -> VersionSet {
         let VersionSet { mut history, mut versions } = self.clone();
-        replaced.iter().for_each(|(version, rank)| history.replace_version(version, *rank));
+        replaced.iter().for_each(|(version, rank)| history.mark_version_replaced(version, *rank));
         let is_given = |version: &Version| replaced.iter().any(|(other, _)| other.dot == version.dot);
         // The set may have further copies of the same operations.
         versions.retain(|version| !is_given(version) && !is_replaced(&history, version));
@@ -229,17 +229,18 @@ impl VersionSet {
             return SmallVec::new();
         }
         let mut all = SmallVec::<[Replacement; 1]>::new();
-        for version in came.versions.iter().filter(|version| before.is_none_or(|before| !before.holds(version.dot))) {
+        for version in came.versions.iter().filter(|version| before.is_none_or(|before| !before.contains(version.dot)))
+        {
             for &operation in version.replaced() {
-                all.push(Replacement { operation, rank: version.rank, by: version.dot });
+                all.push(Replacement { operation, logical_time: version.logical_time, by: version.dot });
             }
         }
-        let Some(top) = self.versions.iter().max_by_key(|version| version.rank) else { return all };
+        let Some(top) = self.versions.iter().max_by_key(|version| version.logical_time) else { return all };
         let before = before.map_or(&[][..], |before| &before.versions);
-        for gone in before.iter().chain(&came.versions).filter(|version| !self.holds(version.dot)) {
+        for gone in before.iter().chain(&came.versions).filter(|version| !self.contains(version.dot)) {
             let operation = gone.operation().map(Operation::hash);
             if let Some(operation) = operation.filter(|operation| !all.iter().any(|one| one.operation == *operation)) {
-                all.push(Replacement { operation, rank: gone.rank.saturating_add(1), by: top.dot });
+                all.push(Replacement { operation, logical_time: gone.logical_time.saturating_add(1), by: top.dot });
             }
         }
         all
@@ -271,5 +272,5 @@ impl VersionSet {
 
 /// Whether a write has replaced the operation of this version, in any of its copies.
 pub(super) fn is_replaced(history: &CausalHistory, version: &Version) -> bool {
-    version.operation().is_some_and(|operation| version.rank < history.rank_over(operation.hash()))
+    version.operation().is_some_and(|operation| version.logical_time < history.replaced_at(operation.hash()))
 }

@@ -7,13 +7,13 @@ use sloop_wire::types::{Dot, Value, WallTime};
 use smallvec::{SmallVec, smallvec};
 
 use super::version_set::is_replaced;
-use super::{CausalHistory, Context, DotRange, Extras, Operation, OperationHash, Version, VersionSet};
+use super::{CausalHistory, Context, DotRange, Operation, OperationHash, Version, VersionExtras, VersionSet};
 
 /// Which versions a write replaces.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Supersedes {
     /// Everything that the coordinator holds when it creates the version: a write without a context.
-    Held,
+    All,
     /// Nothing: the writer wants a sibling in any case.
     Nothing,
     /// Exactly the versions that the writer has seen.
@@ -39,9 +39,9 @@ pub struct Write {
 
 /// The result of creating a version.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Created {
+pub struct CreatedVersion {
     /// The coordinator's set with the new version.
-    pub set: VersionSet,
+    pub versions: VersionSet,
     /// The write as a set of its own, which other replicas merge. `None` if `set` itself is the delta, since it has no
     /// other version.
     pub delta: Option<VersionSet>,
@@ -58,11 +58,11 @@ impl VersionSet {
     ///
     /// # Panics
     /// If the set has seen `dot` before, since a dot is used only once.
-    pub fn create(&self, dot: Dot, write: Write) -> Result<Created, SetLimit> {
+    pub fn create(&self, dot: Dot, write: Write) -> Result<CreatedVersion, SetLimit> {
         // Copies of a write without a context may replace different versions. So a copy ranks just above what it
         // replaces, and below every write that has seen it.
-        let step = if write.supersedes == Supersedes::Held && write.operation.is_some() { 1 } else { 2 };
-        self.create_above(dot, write, step)
+        let step = if write.supersedes == Supersedes::All && write.operation.is_some() { 1 } else { 2 };
+        self.create_version(dot, write, step)
     }
 
     /// Creates a second version of the put that created `first`. It replaces `first`, the other copies of the put, and
@@ -73,12 +73,12 @@ impl VersionSet {
     ///
     /// # Panics
     /// If the set has seen `dot` before.
-    pub fn rewrite(&self, dot: Dot, first: &Version, missed: &[&Version]) -> Result<Created, SetLimit> {
-        let copies = self.versions.iter().filter(|other| other.dot != first.dot && other.is_copy_of(first));
+    pub fn rewrite(&self, dot: Dot, first: &Version, missed: &[&Version]) -> Result<CreatedVersion, SetLimit> {
+        let copies = self.versions.iter().filter(|other| other.dot != first.dot && other.is_duplicate_of(first));
         let mut versions: SmallVec<[Version; 1]> =
             copies.chain(missed.iter().copied()).chain([first]).cloned().collect();
         versions.sort_unstable_by_key(|version| version.dot);
-        let history = versions.iter().map(|version| DotRange::only(version.dot)).collect();
+        let history = versions.iter().map(|version| DotRange::single(version.dot)).collect();
         let write = Write {
             value: first.value.clone(),
             supersedes: Supersedes::Seen(VersionSet { history, versions }.context()),
@@ -87,60 +87,61 @@ impl VersionSet {
             written_at: first.written_at,
             expires_at: first.expires_at(),
         };
-        self.create_above(dot, write, 1)
+        self.create_version(dot, write, 1)
     }
 
     /// Creates a version that ranks `step` above everything that it has seen.
-    fn create_above(&self, dot: Dot, write: Write, step: u64) -> Result<Created, SetLimit> {
+    fn create_version(&self, dot: Dot, write: Write, step: u64) -> Result<CreatedVersion, SetLimit> {
         assert!(!self.history.covers(dot), "dot {dot} is used a second time");
         let Write { value, supersedes, operation, is_retry, written_at, expires_at } = write;
         let seen = match supersedes {
-            Supersedes::Held => self.context(),
+            Supersedes::All => self.context(),
             Supersedes::Nothing => Context::default(),
             Supersedes::Seen(context) => context,
         };
-        let rank = seen.rank.saturating_add(step);
-        let shown: SmallVec<[OperationHash; 1]> = seen.shown.iter().map(|shown| shown.operation).collect();
-        let mut history = seen.into_past(rank);
-        let replaced = self.replaced_after(&history, shown);
+        let rank = seen.logical_time.saturating_add(step);
+        let shown: SmallVec<[OperationHash; 1]> = seen.visible.iter().map(|shown| shown.operation).collect();
+        let mut history = seen.into_history(rank);
+        let replaced = self.replaced_operations(&history, shown);
         let is_copy = |held: &&Version| held.operation().is_some_and(|one| replaced.contains(&one.hash()));
-        for copy in self.versions.iter().filter(is_copy).filter(|held| held.rank < rank) {
-            history.replace_version(copy, rank);
+        for copy in self.versions.iter().filter(is_copy).filter(|held| held.logical_time < rank) {
+            history.mark_version_replaced(copy, rank);
         }
-        history.see(DotRange { actor: dot.actor, after: self.history.newest(dot.actor), through: dot.counter });
+        history.insert(DotRange { actor: dot.actor, after: self.history.max_counter(dot.actor), through: dot.counter });
         let is_retry = is_retry && operation.is_some();
-        let extras = Extras { expires_at, operation, is_retry, replaced }.boxed();
+        let extras = VersionExtras { expires_at, operation, is_retry, replaced }.boxed();
         let is_put = value.is_some();
-        let mut delta = VersionSet { history, versions: smallvec![Version { dot, value, written_at, rank, extras }] };
+        let mut delta =
+            VersionSet { history, versions: smallvec![Version { dot, value, written_at, logical_time, extras }] };
         // Most writes have seen everything that is stored. Then their delta is the whole state.
         let is_whole =
             delta.supersedes(self) && !delta.versions.iter().any(|version| is_replaced(&delta.history, version));
         if is_whole {
             if is_put {
-                self.within_limits(&delta, dot)?;
+                self.check_limits(&delta, dot)?;
             }
             let superseded = self.versions.iter().map(|old| old.dot).collect();
-            return Ok(Created { set: delta, delta: None, superseded });
+            return Ok(CreatedVersion { versions: delta, delta: None, superseded });
         }
         let mut set = self.join(&delta);
         if is_put {
-            self.within_limits(&set, dot)?;
+            self.check_limits(&set, dot)?;
         } else if set.versions.len() > MAX_SIBLINGS {
             // Deletes with an outdated context would pile up tombstones, so this one replaces them. It leaves one, by
             // which a conditional delete still sees that the key has changed.
             for tombstone in set.versions.iter().filter(|held| held.is_tombstone() && held.dot != dot).skip(1) {
-                delta.history.see(DotRange::only(tombstone.dot));
+                delta.history.insert(DotRange::single(tombstone.dot));
             }
             set = self.join(&delta);
         }
-        let superseded = self.versions.iter().map(|old| old.dot).filter(|old| !set.holds(*old)).collect();
-        let is_alone = set.versions.len() == 1 && set.holds(dot);
-        Ok(Created { set, delta: (!is_alone).then_some(delta), superseded })
+        let superseded = self.versions.iter().map(|old| old.dot).filter(|old| !set.contains(*old)).collect();
+        let is_alone = set.versions.len() == 1 && set.contains(dot);
+        Ok(CreatedVersion { versions: set, delta: (!is_alone).then_some(delta), superseded })
     }
 
     /// The operations that a write replaces here: those whose versions the writer was shown, and those whose versions
     /// `history` has seen or replaced.
-    fn replaced_after(
+    fn replaced_operations(
         &self,
         history: &CausalHistory,
         mut shown: SmallVec<[OperationHash; 1]>,
@@ -164,7 +165,7 @@ impl VersionSet {
     /// that replaces enough versions is allowed. If smaller steps were allowed, writes on several owners at once could
     /// make the set larger and larger.
     #[inline(always)]
-    fn within_limits(&self, after: &VersionSet, dot: Dot) -> Result<(), SetLimit> {
+    fn check_limits(&self, after: &VersionSet, dot: Dot) -> Result<(), SetLimit> {
         let (siblings, bytes, entries) = (after.versions.len(), after.bytes(), after.history.ranges().len());
         if MAX_SIBLINGS < siblings {
             return Err(SetLimit::Siblings { siblings, max: MAX_SIBLINGS });
@@ -175,8 +176,8 @@ impl VersionSet {
         // No write makes the history shorter, so a put may always add its own dot. Only its context is limited.
         if entries > MAX_CLOCK_ENTRIES {
             let mut known = self.history.clone();
-            known.see(DotRange { actor: dot.actor, after: known.newest(dot.actor), through: dot.counter });
-            if !known.has_seen(&after.history) {
+            known.insert(DotRange { actor: dot.actor, after: known.max_counter(dot.actor), through: dot.counter });
+            if !known.covers_all(&after.history) {
                 return Err(SetLimit::Clock { entries, max: MAX_CLOCK_ENTRIES });
             }
         }
@@ -184,10 +185,10 @@ impl VersionSet {
     }
 }
 
-impl Created {
+impl CreatedVersion {
     /// The write as a set of its own, which other replicas merge. Its context is what the writer has seen after the
     /// write.
     pub fn delta(&self) -> &VersionSet {
-        self.delta.as_ref().unwrap_or(&self.set)
+        self.delta.as_ref().unwrap_or(&self.versions)
     }
 }

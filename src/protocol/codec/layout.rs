@@ -13,7 +13,7 @@ use sloop_wire::reader::{Reader, Result, put_bytes16, put_list};
 use sloop_wire::ring_map::{MAX_TOTAL_REPLICAS, get_layout_id, get_replicas, put_layout_id, put_replicas};
 use sloop_wire::types::NodeId;
 
-use crate::ring::{Layout, LayoutRow, Wanted};
+use crate::ring::{Layout, LayoutNode, ReplicationConfig};
 
 const ROW_BYTES_MIN: usize = 8 + 16 + 4 + 2;
 
@@ -23,25 +23,25 @@ pub const LAYOUT_BYTES_MAX: usize =
 
 /// Encodes a layout.
 pub fn put_layout(out: &mut impl BufMut, layout: &Layout) {
-    put_layout_id(out, layout.stamp());
-    let Wanted { n, r, w } = layout.wanted();
+    put_layout_id(out, layout.id());
+    let ReplicationConfig { n, r, w } = layout.replication();
     out.put_slice(&[n, r, w]);
-    put_list(out, layout.rows().iter(), |out, row| {
-        out.put_u64_le(row.node.0);
-        out.put_u128_le(row.incarnation);
+    put_list(out, layout.nodes().iter(), |out, row| {
+        out.put_u64_le(row.id.0);
+        out.put_u128_le(row.data_dir_id);
         out.put_u32_le(row.weight);
         put_bytes16(out, row.zone.as_bytes());
     });
-    put_replicas(out, layout.all_owners());
+    put_replicas(out, layout.all_replica_indices());
 }
 
-/// Decodes a layout, and checks its structure and its hash. [`Layout::check`] checks the other rules.
+/// Decodes a layout, and checks its structure and its hash. [`Layout::validate`] checks the other rules.
 pub fn get_layout(from: &mut Reader) -> Result<Layout> {
     let stamp = get_layout_id(from)?;
-    let wanted = Wanted { n: from.u8("copies")?, r: from.u8("read quorum")?, w: from.u8("write quorum")? };
+    let wanted = ReplicationConfig { n: from.u8("copies")?, r: from.u8("read quorum")?, w: from.u8("write quorum")? };
     let rows = from.list("rows", MAX_NODES, ROW_BYTES_MIN, |from| {
         let (node, incarnation, weight) = (NodeId(from.u64("node")?), from.u128("incarnation")?, from.u32("weight")?);
-        Ok(LayoutRow { node, incarnation, weight, zone: from.text("zone", MAX_ZONE_BYTES)?.into() })
+        Ok(LayoutNode { id: node, data_dir_id: incarnation, weight, zone: from.text("zone", MAX_ZONE_BYTES)?.into() })
     })?;
     Ok(Layout::from_parts(stamp, wanted, rows, get_replicas(from)?)?)
 }
@@ -54,15 +54,15 @@ mod tests {
 
     use super::*;
 
-    const WANTED: Wanted = Wanted { n: 3, r: 2, w: 2 };
+    const WANTED: ReplicationConfig = ReplicationConfig { n: 3, r: 2, w: 2 };
 
-    fn row(node: u64, zone: &str, weight: u32) -> LayoutRow {
-        LayoutRow { node: NodeId(node), incarnation: u128::from(node) << 64 | 5, zone: zone.into(), weight }
+    fn row(node: u64, zone: &str, weight: u32) -> LayoutNode {
+        LayoutNode { id: NodeId(node), data_dir_id: u128::from(node) << 64 | 5, zone: zone.into(), weight }
     }
 
     fn layout() -> Layout {
         let rows = vec![row(0xa, "east", 1), row(0xb, "west", 1), row(0xc, "west", 1), row(0xd, "süd", 2)];
-        Layout::founding(4, WANTED, row(0xa, "east", 1)).next(rows, WANTED)
+        Layout::bootstrap(4, WANTED, row(0xa, "east", 1)).next(rows, WANTED)
     }
 
     fn encoded(layout: &Layout) -> Vec<u8> {
@@ -82,8 +82,8 @@ mod tests {
         let rows = prop::collection::btree_map(any::<u64>(), ("[a-zü]{0,20}", 1..=9_u32), 1..12);
         (rows, 1..=5_u8, 0..=6_u32).prop_map(|(rows, n, partitions)| {
             let rows: Vec<_> = rows.into_iter().map(|(node, (zone, weight))| row(node, &zone, weight)).collect();
-            let wanted = Wanted { n, r: 1, w: n };
-            Layout::founding(1 << partitions, wanted, rows[0].clone()).next(rows, wanted)
+            let wanted = ReplicationConfig { n, r: 1, w: n };
+            Layout::bootstrap(1 << partitions, wanted, rows[0].clone()).next(rows, wanted)
         })
     }
 
@@ -116,7 +116,7 @@ mod tests {
             (0..MAX_NODES as u64).map(|node| row(node, &"z".repeat(MAX_ZONE_BYTES), MAX_WEIGHT)).collect();
         let owners =
             (0..MAX_TOTAL_REPLICAS).map(|at| (at % usize::from(MAX_REPLICATION_FACTOR)) as u16).collect::<Vec<_>>();
-        let wanted = Wanted { n: MAX_REPLICATION_FACTOR, r: 1, w: 1 };
+        let wanted = ReplicationConfig { n: MAX_REPLICATION_FACTOR, r: 1, w: 1 };
         let claimed = LayoutStamp { number: 1, hash: 0 };
         let Err(InvalidLayout::Hash { found, .. }) = Layout::from_parts(claimed, wanted, rows.clone(), owners.clone())
         else {

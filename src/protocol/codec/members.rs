@@ -227,7 +227,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::ring::{LayoutRow, Wanted};
+    use crate::ring::{LayoutNode, ReplicationConfig};
 
     fn row(name: &str, address: &str) -> Row {
         let setter = NodeId(9);
@@ -255,17 +255,17 @@ mod tests {
         }
     }
 
-    fn layout_row(node: u64) -> LayoutRow {
-        LayoutRow { node: NodeId(node), incarnation: 2, zone: "z".into(), weight: 1 }
+    fn layout_row(node: u64) -> LayoutNode {
+        LayoutNode { id: NodeId(node), data_dir_id: 2, zone: "z".into(), weight: 1 }
     }
 
     fn layout() -> Arc<Layout> {
-        Arc::new(Layout::founding(2, Wanted { n: 3, r: 2, w: 2 }, layout_row(1)))
+        Arc::new(Layout::bootstrap(2, ReplicationConfig { n: 3, r: 2, w: 2 }, layout_row(1)))
     }
 
     fn next() -> Arc<Layout> {
         let layout = layout();
-        Arc::new(layout.next(vec![layout_row(1), layout_row(2)], layout.wanted()))
+        Arc::new(layout.next(vec![layout_row(1), layout_row(2)], layout.replication()))
     }
 
     fn knowledge() -> Knowledge {

@@ -23,7 +23,7 @@ use sloop_wire::types::{ActorId, Dot, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
 use crate::causality::{
-    CausalHistory, DotRange, Extras, Operation, OperationHash, Replaced, Replacement, Version, VersionSet,
+    CausalHistory, DotRange, Operation, OperationHash, ReplacedRetry, Replacement, Version, VersionExtras, VersionSet,
 };
 use crate::config::{HINT_OPERATIONS_MAX, REPLACED_OPERATIONS_MAX};
 
@@ -55,7 +55,7 @@ pub fn decode_set(bytes: &[u8]) -> Result<VersionSet> {
 
 /// Encodes a set at the end of `out`.
 pub fn put_set(out: &mut impl BufMut, set: &VersionSet) {
-    let (versions, history) = (set.versions(), set.history());
+    let (versions, history) = (set.as_slice(), set.history());
     let is_implied = history.replaced().is_empty() && history.ranges().iter().copied().eq(implied(versions));
     put_varint(out, 2 * versions.len() as u64 + u64::from(!is_implied));
     if !is_implied {
@@ -82,14 +82,14 @@ pub fn get_set(from: &mut Reader) -> Result<VersionSet> {
         versions.push(get_version(from)?);
     }
     if is_implied {
-        implied(&versions).for_each(|range| history.see(range));
+        implied(&versions).for_each(|range| history.insert(range));
     }
     Ok(VersionSet::new(history, versions)?)
 }
 
 /// Encodes a count, and as many replaced operations.
 pub fn put_replacements(out: &mut impl BufMut, replaced: &[Replacement]) {
-    put_list(out, replaced.iter(), |out, Replacement { operation, rank, by }| {
+    put_list(out, replaced.iter(), |out, Replacement { operation, logical_time: rank, by }| {
         put_u64s(out, &[operation.0, *rank, by.actor.0, by.counter]);
     });
 }
@@ -98,15 +98,15 @@ pub fn put_replacements(out: &mut impl BufMut, replaced: &[Replacement]) {
 pub fn get_replacements(from: &mut Reader) -> Result<Vec<Replacement>> {
     from.list("replaced operations", HINT_OPERATIONS_MAX, 16 + DOT_BYTES, |from| {
         let operation = OperationHash(from.u64("replaced operation")?);
-        Ok(Replacement { operation, rank: from.u64("rank")?, by: get_dot(from)? })
+        Ok(Replacement { operation, logical_time: from.u64("rank")?, by: get_dot(from)? })
     })
 }
 
 fn put_version(out: &mut impl BufMut, version: &Version) {
-    let Version { dot, value, written_at, rank, extras } = version;
+    let Version { dot, value, written_at, logical_time: rank, extras } = version;
     out.put_u64_le(dot.actor.0);
     put_varint(out, dot.counter);
-    let flags = extras.as_deref().map_or(0, |Extras { expires_at, operation, is_retry, replaced }| {
+    let flags = extras.as_deref().map_or(0, |VersionExtras { expires_at, operation, is_retry, replaced }| {
         flag(expires_at.is_some(), HAS_EXPIRY)
             | flag(operation.is_some(), HAS_OPERATION)
             | flag(*is_retry, IS_RETRY)
@@ -124,7 +124,7 @@ fn put_version(out: &mut impl BufMut, version: &Version) {
     }
 }
 
-fn put_extras(out: &mut impl BufMut, Extras { expires_at, operation, replaced, .. }: &Extras) {
+fn put_extras(out: &mut impl BufMut, VersionExtras { expires_at, operation, replaced, .. }: &VersionExtras) {
     if let Some(expires_at) = expires_at {
         put_varint(out, expires_at.0);
     }
@@ -145,13 +145,13 @@ fn get_version(from: &mut Reader) -> Result<Version> {
     Ok(Version {
         dot,
         written_at: WallTime(from.varint("written at")?),
-        rank: from.varint("rank")?,
+        logical_time: from.varint("rank")?,
         extras: if flags & !HAS_VALUE == 0 { None } else { get_extras(from, flags)?.boxed() },
         value: if flags & HAS_VALUE == 0 { None } else { Some(get_value(from)?) },
     })
 }
 
-fn get_extras(from: &mut Reader, flags: u8) -> Result<Extras> {
+fn get_extras(from: &mut Reader, flags: u8) -> Result<VersionExtras> {
     let expires_at = (flags & HAS_EXPIRY != 0).then(|| from.varint("expires at")).transpose()?.map(WallTime);
     let operation = (flags & HAS_OPERATION != 0).then(|| get_operation(from)).transpose()?;
     let count = if flags & HAS_REPLACED == 0 { 0 } else { from.u8("replaced operations")? };
@@ -159,7 +159,7 @@ fn get_extras(from: &mut Reader, flags: u8) -> Result<Extras> {
     for _ in 0..count {
         replaced.push(OperationHash(from.u64("replaced operation")?));
     }
-    Ok(Extras { expires_at, operation, is_retry: flags & IS_RETRY != 0, replaced })
+    Ok(VersionExtras { expires_at, operation, is_retry: flags & IS_RETRY != 0, replaced })
 }
 
 fn get_operation(from: &mut Reader) -> Result<Operation> {
@@ -182,7 +182,7 @@ fn put_history(out: &mut impl BufMut, history: &CausalHistory) {
         put_varint(out, through - after);
     }
     put_varint(out, history.replaced().len() as u64);
-    for Replaced { operation, rank } in history.replaced() {
+    for ReplacedRetry { operation, logical_time: rank } in history.replaced() {
         out.put_u64_le(operation.0);
         put_varint(out, *rank);
     }
@@ -192,12 +192,13 @@ fn put_history(out: &mut impl BufMut, history: &CausalHistory) {
 fn get_history(from: &mut Reader, history: &mut CausalHistory) -> Result<()> {
     for _ in 0..from.varint_count("ranges", UNLIMITED, RANGE_BYTES_MIN)? {
         let (actor, after) = (ActorId(from.u64("actor")?), from.varint("after")?);
-        history.see(DotRange { actor, after, through: after.saturating_add(from.varint("dots in a range")?) });
+        history.insert(DotRange { actor, after, through: after.saturating_add(from.varint("dots in a range")?) });
     }
     let count = from.varint_count("replaced operations", REPLACED_OPERATIONS_MAX, REPLACED_BYTES_MIN)?;
-    let replaced = |_| Ok(Replaced { operation: OperationHash(from.u64("operation")?), rank: from.varint("rank")? });
+    let replaced =
+        |_| Ok(ReplacedRetry { operation: OperationHash(from.u64("operation")?), logical_time: from.varint("rank")? });
     if count != 0 {
-        history.replace((0..count).map(replaced).collect::<Result<Vec<_>>>()?);
+        history.mark_replaced((0..count).map(replaced).collect::<Result<Vec<_>>>()?);
     }
     Ok(())
 }

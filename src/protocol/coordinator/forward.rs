@@ -136,8 +136,8 @@ impl Coordinator {
         // Every layout change waits for all nodes of both layouts, so such a node knows from whom to read. Any other
         // node may be outdated.
         let is_able = match request.is_write() {
-            true => !needs_owner(&request) || core.view.is_written(me, partition),
-            false => core.view.written().any(|layout| layout.has(me)),
+            true => !needs_owner(&request) || core.view.is_write_replica(me, partition),
+            false => core.view.write_layouts().any(|layout| layout.contains(me)),
         };
         if !is_able {
             return core.respond(reply_to.requester, PeerResponse::Refused(Refused::LostData));
@@ -196,7 +196,7 @@ impl Coordinator {
         let is_allowed = match next {
             _ if !is_waited_for => true,
             None => false,
-            Some(next) if waited < FALLBACK_AFTER && !core.view.layout.is_owner(next, partition) => false,
+            Some(next) if waited < FALLBACK_AFTER && !core.view.layout.is_replica(next, partition) => false,
             Some(next) => is_silent || core.may_hedge(partition, next),
         };
         if !is_allowed {
@@ -291,15 +291,15 @@ impl Coordinator {
         let View { me, layout, .. } = &*core.view;
         let has_its_data = |owner: &NodeId| match owner == me {
             true => core.coordinates(partition),
-            false => layout.is_owner(*owner, partition) && core.view.has_its_data(layout, *owner),
+            false => layout.is_replica(*owner, partition) && core.view.has_data(layout, *owner),
         };
         let is_good = |node: &NodeId| if node == me { here } else { core.can_reach(partition, *node) };
-        let owners = layout.owners(partition).filter(|owner| owner != me && has_its_data(owner) && is_good(owner));
+        let owners = layout.replicas(partition).filter(|owner| owner != me && has_its_data(owner) && is_good(owner));
         let mut ranked: Vec<NodeId> = owners.collect();
         ranked.sort_by_key(|owner| core.rank(partition, *owner));
         let mut candidates = VecDeque::from(ranked);
         if request.is_write() {
-            let all = core.view.written().flat_map(|layout| layout.owners(partition));
+            let all = core.view.write_layouts().flat_map(|layout| layout.replicas(partition));
             let mut others: Vec<NodeId> = all.filter(|owner| !has_its_data(owner) && is_good(owner)).collect();
             others.sort_unstable();
             others.dedup();

@@ -64,9 +64,9 @@ impl JointQuorum {
     /// Counts for the layouts of this view from now on. Stored copies stay.
     pub(super) fn rebase(&mut self, view: &View, partition: Partition, asked: u8) {
         self.counts.clear();
-        for layout in view.written() {
+        for layout in view.write_layouts() {
             let initial = DefaultQuorums::of(layout).write_at_most(asked);
-            self.counts.push(LayoutCount { owners: layout.owners(partition).collect(), initial });
+            self.counts.push(LayoutCount { owners: layout.replicas(partition).collect(), initial });
         }
         self.drop_needless_copies();
         for count in &self.counts {
@@ -228,21 +228,22 @@ mod tests {
     use sloop_wire::ring::Cores;
 
     use super::*;
-    use crate::ring::{Change, Layout, LayoutRow, Step, Wanted};
+    use crate::ring::{ChangeStep, Layout, LayoutChange, LayoutNode, ReplicationConfig};
 
     const ONE: Partition = Partition(0);
 
     fn layout(number: u64, nodes: &[u64]) -> Arc<Layout> {
-        let row = |node: &u64| LayoutRow { node: NodeId(*node), incarnation: 1, zone: "".into(), weight: 1 };
+        let row = |node: &u64| LayoutNode { id: NodeId(*node), data_dir_id: 1, zone: "".into(), weight: 1 };
         let owners = (0..3).collect();
-        Arc::new(Layout::of(number, Wanted { n: 3, r: 2, w: 2 }, nodes.iter().map(row).collect(), owners))
+        Arc::new(Layout::new(number, ReplicationConfig { n: 3, r: 2, w: 2 }, nodes.iter().map(row).collect(), owners))
     }
 
     fn view(stored: &[u64], pending: Option<&[u64]>) -> View {
         let stored = layout(1, stored);
-        let change = |pending| Arc::new(Change { stored: Arc::clone(&stored), pending, step: Step::Write });
+        let change =
+            |pending| Arc::new(LayoutChange { current: Arc::clone(&stored), pending, step: ChangeStep::Write });
         let change = pending.map(|nodes| change(layout(2, nodes)));
-        let alone = View::alone("", Cores { count: 1, salt: 0 }, 1);
+        let alone = View::standalone("", Cores { count: 1, salt: 0 }, 1);
         View { me: NodeId(1), epoch: 1, layout: Arc::clone(&stored), change, ..alone }
     }
 

@@ -173,7 +173,7 @@ impl Coordinator {
             // The peer is one step ahead, and reads by that layout already. This node soon gets there, and then begins
             // the page again.
             Ok(PeerResponse::Refused(Refused::Layout(newer)))
-                if newer == core.view.stamp() && !core.view.reads_newest() =>
+                if newer == core.view.newest_layout_id() && !core.view.reads_use_newest() =>
             {
                 return self.ask_for_page(core, requester);
             }
@@ -262,7 +262,7 @@ fn has_value(of_key: &[(Key, Arc<VersionSet>)], now: WallTime) -> bool {
             joined = Arc::new(joined.join(set));
         }
     }
-    joined.shown(now).next().is_some()
+    joined.visible(now).next().is_some()
 }
 
 #[cfg(test)]
@@ -298,15 +298,15 @@ mod tests {
             let (key, held) = (key(n % 12), owners[*at].get(&key(n % 12)).cloned().unwrap_or_default());
             let write = Write {
                 value: (verb % 3 != 0).then(|| Value::new(vec![*verb; 9]).unwrap()),
-                supersedes: if verb % 5 == 0 { Supersedes::Nothing } else { Supersedes::Held },
+                supersedes: if verb % 5 == 0 { Supersedes::Nothing } else { Supersedes::All },
                 operation: None,
                 is_retry: false,
                 written_at: WallTime(1),
                 expires_at: (verb % 7 == 0).then_some(WallTime(u64::from(*verb) * 10)),
             };
             let created = held.create(Dot { actor: ActorId(*at as u64), counter }, write).unwrap();
-            let delta = created.delta.unwrap_or_else(|| created.set.clone());
-            owners[*at].insert(key.clone(), Arc::new(created.set));
+            let delta = created.delta.unwrap_or_else(|| created.versions.clone());
+            owners[*at].insert(key.clone(), Arc::new(created.versions));
             for owner in owners.iter_mut().zip(reached).filter(|(_, reached)| **reached).map(|(owner, _)| owner) {
                 let merged = owner.get(&key).map_or(delta.clone(), |held| held.join(&delta));
                 owner.insert(key.clone(), Arc::new(merged));
@@ -321,7 +321,7 @@ mod tests {
             let sets = owners.iter().filter_map(|owner| owner.get(key));
             sets.fold(VersionSet::default(), |joined, set| joined.join(set))
         };
-        (0..12).map(key).filter(|key| joined(key).live().any(|(version, _)| version.is_live(NOW))).collect()
+        (0..12).map(key).filter(|key| joined(key).with_values().any(|(version, _)| version.is_live(NOW))).collect()
     }
 
     proptest! {

@@ -31,7 +31,7 @@ pub(super) struct LocalWrite {
 
 /// Whether writes of this partition have no owner but this node.
 pub(super) fn is_only_owner(core: &Core, partition: Partition) -> bool {
-    core.quorums.n == 1 && core.view.change.is_none() && core.view.layout.is_owner(core.view.me, partition)
+    core.quorums.n == 1 && core.view.change.is_none() && core.view.layout.is_replica(core.view.me, partition)
 }
 
 /// Replies that a write is durable, and counts it.

@@ -169,7 +169,7 @@ impl Coordinator {
             }
         }
         // Nodes that know the newer layout refuse requests that use the older one.
-        let asked_by = |view: &View| (view.stamp(), view.layout.stamp());
+        let asked_by = |view: &View| (view.newest_layout_id(), view.layout.id());
         if asked_by(&core.view) != asked_by(before) {
             for requester in self.waiting.all(|request| matches!(request, Coordinated::Read(_))) {
                 self.restart_read(core, requester);
@@ -179,7 +179,7 @@ impl Coordinator {
             }
         }
         for (requester, newer) in std::mem::take(&mut self.awaiting_layout) {
-            if newer.is_newer_than(core.view.stamp()) {
+            if newer.is_newer_than(core.view.newest_layout_id()) {
                 self.awaiting_layout.insert(requester, newer);
             } else {
                 self.resume(core, requester);
@@ -190,7 +190,7 @@ impl Coordinator {
     /// A peer has refused a request because it uses another layout. The request continues when this node knows that
     /// layout too, unless the request times out first.
     fn resume_once_known(&mut self, core: &mut Core, requester: Requester, newer: LayoutStamp) {
-        let mine = core.view.stamp();
+        let mine = core.view.newest_layout_id();
         if mine.number <= newer.number && mine != newer {
             self.awaiting_layout.insert(requester, newer);
         } else {
@@ -327,5 +327,5 @@ impl Coordinator {
 
 /// The layouts in which a write needs its quorum.
 fn stamps(view: &View) -> impl Iterator<Item = LayoutStamp> {
-    view.written().map(|layout| layout.stamp())
+    view.write_layouts().map(|layout| layout.id())
 }

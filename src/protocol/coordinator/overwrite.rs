@@ -156,7 +156,7 @@ impl Overwrite {
             Ok(PeerResponse::Replaced { set, replaced }) => {
                 let operation = self.first_version().operation().map(Operation::hash);
                 if let Some(own) = replaced.iter().find(|replacement| Some(replacement.operation) == operation) {
-                    self.replaced_rank = self.replaced_rank.max(own.rank);
+                    self.replaced_rank = self.replaced_rank.max(own.logical_time);
                 }
                 self.add_reported(set)
             }
@@ -202,7 +202,7 @@ impl Overwrite {
 
     /// The reports of the replicas that serve reads, without those of fallbacks.
     fn replicas(&self, core: &Core, partition: Partition) -> impl Iterator<Item = (NodeId, Report)> {
-        self.reports.iter().copied().filter(move |(node, _)| core.view.layout.is_owner(*node, partition))
+        self.reports.iter().copied().filter(move |(node, _)| core.view.layout.is_replica(*node, partition))
     }
 
     pub(super) fn has_quorum_of_reports(&self, core: &Core, partition: Partition, needed: u8) -> bool {
@@ -220,26 +220,27 @@ impl Overwrite {
         // If a replica knew on arrival that this or another attempt was replaced, it holds values newer than the put.
         // A rewrite replaces its own operation. That does not count, but may hide a replacement of lower rank.
         let is_replaced = first.operation().map(Operation::hash).is_some_and(|operation| {
-            let own_rank = if first.replaced().contains(&operation) { first.rank } else { 0 };
-            let mut others = reported.versions().iter().filter(|version| !version.is_copy_of(first));
-            self.replaced_rank.max(reported.history().rank_over(operation)) > own_rank
+            let own_rank = if first.replaced().contains(&operation) { first.logical_time } else { 0 };
+            let mut others = reported.as_slice().iter().filter(|version| !version.is_duplicate_of(first));
+            self.replaced_rank.max(reported.history().replaced_at(operation)) > own_rank
                 || others.any(|version| version.replaced().contains(&operation))
         });
-        if is_replaced || !reported.holds(self.dot) {
+        if is_replaced || !reported.contains(self.dot) {
             return Vec::new();
         }
         // Another attempt may have been acknowledged long ago, and values that were written since must stay.
-        let other_attempts = newest.versions().iter().filter(|other| other.dot != self.dot && other.is_copy_of(first));
+        let other_attempts =
+            newest.as_slice().iter().filter(|other| other.dot != self.dot && other.is_duplicate_of(first));
         let other_attempt = other_attempts.map(|copy| copy.written_at).min();
         let cutoff =
             other_attempt.or(self.is_remembered.then_some(first.written_at)).map(|at| at.min(first.written_at));
         let is_missed = |version: &&Version| {
             version.dot != self.dot
-                && !version.is_copy_of(first)
-                && reported.holds(version.dot)
+                && !version.is_duplicate_of(first)
+                && reported.contains(version.dot)
                 && cutoff.is_none_or(|cutoff| version.written_at < cutoff)
         };
-        newest.versions().iter().filter(is_missed).collect()
+        newest.as_slice().iter().filter(is_missed).collect()
     }
 }
 

@@ -14,8 +14,8 @@ use crate::ring::View;
 /// time after which the response to a read of one key is late.
 pub(super) fn find_other_owners(core: &Core, partition: Partition) -> (SmallVec<[NodeId; 3]>, Duration) {
     let View { me, layout, .. } = &*core.view;
-    let is_good = |owner: &NodeId| owner != me && core.view.is_up(*owner) && core.view.has_its_data(layout, *owner);
-    let owners = layout.owners(partition).filter(is_good);
+    let is_good = |owner: &NodeId| owner != me && core.view.is_up(*owner) && core.view.has_data(layout, *owner);
+    let owners = layout.replicas(partition).filter(is_good);
     let mut others: SmallVec<[(Rank, NodeId); 3]> = owners.map(|owner| (core.rank(partition, owner), owner)).collect();
     others.sort_unstable();
     let late = hedge_after(others.iter().map(|(rank, _)| rank.late));

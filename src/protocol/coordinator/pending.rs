@@ -40,7 +40,7 @@ impl PendingWrite {
     /// Memory of the write in bytes, without a fixed part.
     pub(super) fn bytes(&self) -> usize {
         let context = match &self.supersedes {
-            Supersedes::Held | Supersedes::Nothing => 0,
+            Supersedes::All | Supersedes::Nothing => 0,
             Supersedes::Seen(context) => context.bytes(),
         };
         self.key.as_bytes().len() + self.value.as_ref().map_or(0, Value::len) + context
@@ -59,7 +59,7 @@ impl PendingWrite {
 
     /// Whether this is a write without a context, which replaces all values.
     pub(super) fn is_blind(&self) -> bool {
-        self.supersedes == Supersedes::Held
+        self.supersedes == Supersedes::All
     }
 
     /// Whether only an owner may create the version. A fallback does not know what the owners hold.
@@ -75,11 +75,11 @@ impl PendingWrite {
     pub(super) fn into_request(self, context_key: ContextKey) -> Request {
         let key = self.key;
         let causality = match (self.supersedes, self.guard) {
-            (Supersedes::Held, None) => Causality::Blind,
-            (Supersedes::Held, Some(_)) => Causality::Absent,
+            (Supersedes::All, None) => Causality::Blind,
+            (Supersedes::All, Some(_)) => Causality::Absent,
             (Supersedes::Nothing, _) => Causality::Sibling,
-            (Supersedes::Seen(context), None) => Causality::Context(context.seal(context_key, &key)),
-            (Supersedes::Seen(context), Some(_)) => Causality::Unchanged(context.seal(context_key, &key)),
+            (Supersedes::Seen(context), None) => Causality::Context(context.encode(context_key, &key)),
+            (Supersedes::Seen(context), Some(_)) => Causality::Unchanged(context.encode(context_key, &key)),
         };
         let operation = self.operation.map(|operation| operation.id);
         let terms = Terms {

@@ -12,7 +12,6 @@ use super::owners::find_other_owners;
 use super::read_state::{Read, ReadPurpose, in_millis};
 use super::{Coordinated, Coordinator};
 use crate::background_work::BackgroundWork;
-use crate::budget::QUESTION_COST;
 use crate::causality::{Context, Version, VersionSet};
 use crate::config::{FIRST_READ_MAX, READ_ALL_ONE_IN};
 use crate::core::Core;
@@ -21,6 +20,7 @@ use crate::core::waiters::{About, Load, ReplyTo, Requester};
 use crate::io::{Held, Unreadable};
 use crate::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
 use crate::quorum::{Quorum, Verdict};
+use crate::throttle::LOOKUP_COST;
 
 impl Coordinator {
     pub(crate) fn on_get(&mut self, core: &mut Core, reply_to: ReplyTo, get: Get, held: Held) {
@@ -62,10 +62,10 @@ impl Coordinator {
                 let (now, needs_more) = (core.now.instant, read.needs_more(core, doubt));
                 // The repair of the key can wait for the budget, but a read that may miss writes cannot. Such a read
                 // costs no budget: it would delay the repair that makes such reads unnecessary.
-                let is_repair = !needs_more && core.budget.allows(now, BackgroundWork::FirstReads);
+                let is_repair = !needs_more && core.budget.allows(now, BackgroundWork::ReadRepair);
                 if is_repair {
                     let others = u64::from(core.quorums.n) - 1;
-                    core.budget.charge(now, BackgroundWork::FirstReads, QUESTION_COST * others);
+                    core.budget.charge(now, BackgroundWork::ReadRepair, LOOKUP_COST * others);
                 }
                 asks_all |= needs_more || is_repair;
                 core.stats.first_reads += u64::from(needs_more || is_repair);
@@ -235,7 +235,7 @@ impl Coordinator {
         }
         if let Ok(PeerResponse::Refused(Refused::Layout(newer))) = response {
             read.in_flight.retain(|node| *node != from);
-            if newer == core.view.stamp() && !core.view.reads_newest() {
+            if newer == core.view.newest_layout_id() && !core.view.reads_use_newest() {
                 // The peer is one step ahead, and reads by that layout already. This node soon gets there, and then
                 // starts the read again.
                 return self.ask_next_owner(core, requester);
@@ -380,8 +380,8 @@ impl Coordinator {
     fn show(&mut self, core: &mut Core, set: Option<&VersionSet>, read: &Read) -> Outcome {
         let empty = VersionSet::default();
         let set = set.unwrap_or(&empty);
-        let context = set.token(core.context_key, &read.key);
-        let siblings = set.shown(core.cluster_time()).map(|(version, value)| Sibling {
+        let context = set.context_token(core.context_key, &read.key);
+        let siblings = set.visible(core.cluster_time()).map(|(version, value)| Sibling {
             dot: version.dot,
             value: value.clone(),
             written_at: version.written_at,
@@ -400,14 +400,14 @@ impl Coordinator {
     fn list_versions(&self, core: &Core, set: Option<&VersionSet>, key: &Key) -> Outcome {
         let empty = VersionSet::default();
         let set = set.unwrap_or(&empty);
-        let copies = set.versions().iter().map(|version| self.describe_version(core, version)).collect();
-        Ok(Reply::Siblings(Copies { versions: copies, context: set.token(core.context_key, key) }))
+        let copies = set.as_slice().iter().map(|version| self.describe_version(core, version)).collect();
+        Ok(Reply::Siblings(Copies { versions: copies, context: set.context_token(core.context_key, key) }))
     }
 
     fn describe_version(&self, core: &Core, version: &Version) -> Copy {
         Copy {
             dot: version.dot,
-            node: core.view.name_of(version.dot.actor),
+            node: core.view.actor_name(version.dot.actor),
             value: version.value.clone(),
             written_at: version.written_at,
             expires_at: version.expires_at(),
@@ -420,7 +420,7 @@ impl Coordinator {
 fn read_of(core: &Core, get: Get) -> Result<Read, Failure> {
     let Get { key, options: terms, after } = get;
     core.quorums.read(terms.quorum)?;
-    let after = after.map(|token| Context::open(&token, core.context_key, &key)).transpose()?;
+    let after = after.map(|token| Context::decode(&token, core.context_key, &key)).transpose()?;
     let after = after.map(|context| Box::new(context.history().clone()));
     let partition = core.ring.partition(&key);
     let Terms { quorum: asked, max_staleness_ms: stale_ms, replica_names: names, .. } = terms;

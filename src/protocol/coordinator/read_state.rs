@@ -157,7 +157,7 @@ impl Read {
         }
         let proof = |owner| Some((owner, core.sync_proofs.of(self.partition, owner)?));
         if node == core.view.me {
-            self.in_sync = core.view.layout.owners(self.partition).filter_map(proof).collect();
+            self.in_sync = core.view.layout.replicas(self.partition).filter_map(proof).collect();
         } else if !self.has_response_from(core.view.me) {
             self.in_sync.extend(proof(node));
         }
@@ -188,7 +188,7 @@ impl Read {
     pub(super) fn is_behind_context(&self) -> bool {
         let Some(after) = &self.after else { return false };
         let joined = self.joined();
-        !joined.as_ref().map_or(&CausalHistory::default(), |set| set.history()).has_seen(after)
+        !joined.as_ref().map_or(&CausalHistory::default(), |set| set.history()).covers_all(after)
     }
 
     /// The failure of a read that has timed out.
@@ -268,7 +268,7 @@ impl Read {
             is_own: owner == core.view.me && core.coordinates(self.partition),
             in_sync: self.in_sync.iter().find(|(node, _)| *node == owner).map(|(_, proof)| age(*proof, core.now)),
         };
-        let owners: SmallVec<[OwnerFreshness; 3]> = core.view.layout.owners(self.partition).map(owner).collect();
+        let owners: SmallVec<[OwnerFreshness; 3]> = core.view.layout.replicas(self.partition).map(owner).collect();
         staleness::bound(&owners, core.quorums.w)
     }
 
@@ -318,5 +318,5 @@ pub(super) fn in_millis(bound: Duration) -> u32 {
 /// Whether a set holds the version of an operation, or says that the operation was replaced.
 pub(super) fn knows_operation(set: &VersionSet, operation: &Operation) -> bool {
     let is_there = set.version_of(operation).is_some_and(|version| version.operation() == Some(operation));
-    is_there || set.history().rank_over(operation.hash()) != 0
+    is_there || set.history().replaced_at(operation.hash()) != 0
 }

@@ -149,7 +149,7 @@ impl Coordinator {
         delta: &Arc<VersionSet>,
     ) {
         let requester = reply_to.requester;
-        if !core.view.is_written(core.view.me, replication.partition) {
+        if !core.view.is_write_replica(core.view.me, replication.partition) {
             for owner in replication.quorum.stand_in() {
                 append = core.store_hint(owner, replication.key.clone(), true).unwrap_or(append);
             }

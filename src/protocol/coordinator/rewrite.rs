@@ -41,7 +41,7 @@ impl Coordinator {
         let reported = overwrite.reported.clone().expect("only a put with a report is reconciled");
         let (newest, mut append) = core.merge_in(&write.key, &reported, newest);
         let may_coordinate =
-            core.view.is_written(core.view.me, write.partition) || (!write.strict && core.hints.has_room());
+            core.view.is_write_replica(core.view.me, write.partition) || (!write.strict && core.hints.has_room());
         let state = match &newest {
             Some(state) if may_coordinate && !core.stopped => Arc::clone(state),
             _ => {
@@ -53,7 +53,7 @@ impl Coordinator {
         let missed = overwrite.missed(&reported, &state);
         // A later put that has replaced this one has missed the same values, and is about to rewrite its own. It gets
         // one round trip to do so, because a rewrite of this put would bring back a value that was already replaced.
-        let defers = !missed.is_empty() && !state.holds(overwrite.dot) && round == 0;
+        let defers = !missed.is_empty() && !state.contains(overwrite.dot) && round == 0;
         if !missed.is_empty() && !defers {
             match self.rewrite(core, &write, &overwrite, &missed) {
                 Some(appended) => {

@@ -53,7 +53,7 @@ pub(crate) fn bound_of_own_copy(core: &Core, partition: Partition) -> Option<Dur
         is_own: owner == me,
         in_sync: core.sync_proofs.of(partition, owner).map(|proof| age(proof, core.now)),
     };
-    let owners: SmallVec<[OwnerFreshness; 3]> = core.view.layout.owners(partition).map(owner).collect();
+    let owners: SmallVec<[OwnerFreshness; 3]> = core.view.layout.replicas(partition).map(owner).collect();
     bound(&owners, core.quorums.w).filter(|_| core.coordinates(partition))
 }
 

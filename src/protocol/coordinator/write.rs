@@ -14,7 +14,9 @@ use super::pending::PendingWrite;
 use super::read_state::{Read, ReadPurpose, knows_operation};
 use super::replicate::Replication;
 use super::{Coordinated, Coordinator};
-use crate::causality::{Context, Created, Operation, Replacement, Supersedes, Version, VersionSet, Write, guard_holds};
+use crate::causality::{
+    Context, CreatedVersion, Operation, Replacement, Supersedes, Version, VersionSet, Write, precondition_holds,
+};
 use crate::config::WAITING_WRITE_BYTES_MAX;
 use crate::core::Core;
 use crate::core::keys::State;
@@ -48,20 +50,20 @@ struct WriteRequest {
 impl Coordinator {
     pub(crate) fn on_put(&mut self, core: &mut Core, reply_to: ReplyTo, put: Put, held: Held) {
         let Put { key, value, mode: causality, operation: name, options: terms } = put;
-        let operation = Operation::of(name, Some(&value), &causality, terms.expiry);
+        let operation = Operation::from_request(name, Some(&value), &causality, terms.expiry);
         self.write(core, reply_to, WriteRequest { key, value: Some(value), causality, operation, terms }, held);
     }
 
     pub(crate) fn on_delete(&mut self, core: &mut Core, reply_to: ReplyTo, delete: Delete, held: Held) {
         let Delete { key, mode: causality, operation: name, options: terms } = delete;
-        let operation = Operation::of(name, None, &causality, None);
+        let operation = Operation::from_request(name, None, &causality, None);
         self.write(core, reply_to, WriteRequest { key, value: None, causality, operation, terms }, held);
     }
 
     fn write(&mut self, core: &mut Core, reply_to: ReplyTo, request: WriteRequest, held: Held) {
         let retry = request.terms.retry;
         let partition = core.ring.partition(&request.key);
-        let is_owner = core.view.is_written(core.view.me, partition);
+        let is_owner = core.view.is_write_replica(core.view.me, partition);
         let pending = match self.pending(core, request) {
             // This node is no owner, so every copy would need a hint that counts.
             Ok(pending) if !is_owner && (pending.needs_owner() || !core.hints.has_room()) => {
@@ -166,13 +168,13 @@ impl Coordinator {
         let WriteRequest { key, value, causality, operation, terms } = request;
         let needed = core.quorums.write(terms.quorum)?.needed();
         let (supersedes, guard) = match causality {
-            Causality::Blind => (Supersedes::Held, None),
+            Causality::Blind => (Supersedes::All, None),
             Causality::Sibling => (Supersedes::Nothing, None),
             Causality::Context(token) => (Supersedes::Seen(self.open(core, &token, &key, operation.as_ref())?), None),
             Causality::Unchanged(token) => {
                 (Supersedes::Seen(self.open(core, &token, &key, operation.as_ref())?), Some(Guard::Unchanged))
             }
-            Causality::Absent => (Supersedes::Held, Some(Guard::Absent)),
+            Causality::Absent => (Supersedes::All, Some(Guard::Absent)),
         };
         let Terms { strict, quorum: asked, retry: is_retry, expiry, .. } = terms;
         let (partition, seen) = (core.ring.partition(&key), None);
@@ -202,9 +204,9 @@ impl Coordinator {
         key: &Key,
         operation: Option<&Operation>,
     ) -> Result<Context, ContextError> {
-        let context = Context::open(token, core.context_key, key)?;
+        let context = Context::decode(token, core.context_key, key)?;
         let history = context.history();
-        let names_itself = operation.is_some_and(|operation| 0 < history.rank_over(operation.hash()));
+        let names_itself = operation.is_some_and(|operation| 0 < history.replaced_at(operation.hash()));
         if names_itself || core.actor.is_unknown(history) {
             return Err(ContextError::Corrupt { bytes: token.len() });
         }
@@ -222,7 +224,7 @@ impl Coordinator {
         // The other writes without a context have read from a quorum already.
         let is_overwrite = pending.is_blind() && !pending.needs_quorum_read();
         // Checked again, since the layout may have changed after the request arrived.
-        if pending.needs_owner() && !core.view.is_written(core.view.me, partition) {
+        if pending.needs_owner() && !core.view.is_write_replica(core.view.me, partition) {
             core.stats.quorum_failures += 1;
             core.finish(reply_to.requester, Err(pending.not_met()));
             return newest;
@@ -278,8 +280,10 @@ impl Coordinator {
             Some(newest) => newest.create(dot, write)?,
             None => VersionSet::default().create(dot, write)?,
         };
-        if let Some(guard) = guard.filter(|&guard| !guard_holds(guard, now, newest.as_deref(), has_read, &created)) {
-            let context = newest.unwrap_or_default().token(core.context_key, &key);
+        if let Some(guard) =
+            guard.filter(|&guard| !precondition_holds(guard, now, newest.as_deref(), has_read, &created))
+        {
+            let context = newest.unwrap_or_default().context_token(core.context_key, &key);
             return Err(Failure::GuardRefused { precondition: guard, is_retry, context });
         }
         core.actor.use_dot(dot);
@@ -298,22 +302,22 @@ impl Coordinator {
         let key = &pending.key;
         let hash = operation.hash();
         let replacement = core.keys.operations.replacement(key, hash, newest);
-        let copies = || newest.versions().iter().filter(|version| version.operation() == Some(operation));
+        let copies = || newest.as_slice().iter().filter(|version| version.operation() == Some(operation));
         let (version, rank) = match newest.version_of(operation) {
             Some(version) if version.operation() != Some(operation) => return Err(Failure::OperationReused),
-            Some(version) => (Some(version), copies().map(|copy| copy.rank).fold(0, u64::max)),
-            None => (None, newest.history().rank_over(hash).max(replacement.map_or(0, |known| known.rank))),
+            Some(version) => (Some(version), copies().map(|copy| copy.logical_time).fold(0, u64::max)),
+            None => (None, newest.history().replaced_at(hash).max(replacement.map_or(0, |known| known.logical_time))),
         };
         if rank == 0 {
             return Ok(None);
         }
         let context = match &pending.supersedes {
-            Supersedes::Held | Supersedes::Nothing => Context::default(),
+            Supersedes::All | Supersedes::Nothing => Context::default(),
             Supersedes::Seen(context) => context.clone(),
         };
         let written = Written {
             dot: version.map_or(Dot::NONE, |version| version.dot),
-            context: context.after_retry(hash, rank, copies().map(|copy| copy.dot)).seal(core.context_key, key),
+            context: context.after_retry(hash, rank, copies().map(|copy| copy.dot)).encode(core.context_key, key),
             superseded: SmallVec::new(),
             written_at: version.map(|version| version.written_at).unwrap_or_default(),
             expires_at: version.and_then(Version::expires_at),
@@ -335,10 +339,10 @@ impl Coordinator {
         key: Key,
         before: Option<&VersionSet>,
         dot: Dot,
-        created: Created,
+        created: CreatedVersion,
     ) -> AppendedWrite {
-        let context = created.delta().token(core.context_key, &key);
-        let Created { set, delta, superseded } = created;
+        let context = created.delta().context_token(core.context_key, &key);
+        let CreatedVersion { versions: set, delta, superseded } = created;
         let written = Written {
             dot,
             context,

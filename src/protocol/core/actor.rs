@@ -43,7 +43,7 @@ impl Actor {
     /// another actor, for this key only.
     pub(crate) fn next_dot(&self, set: Option<&VersionSet>) -> Dot {
         let mut actor = self.id;
-        while set.is_some_and(|set| self.counter < set.history().newest(actor)) {
+        while set.is_some_and(|set| self.counter < set.history().max_counter(actor)) {
             actor = ActorId::new(self.node, seahash::hash(&(!actor.0).to_le_bytes()));
         }
         Dot { actor, counter: self.counter + 1 }
@@ -57,7 +57,7 @@ impl Actor {
     /// Whether a context has seen dots of this actor that this core never created. Such a context is older than a
     /// rollback of the disk, and does no harm once the core has continued as a fresh actor.
     pub(crate) fn is_unknown(&self, context: &CausalHistory) -> bool {
-        self.is_from_disk && self.counter < context.newest(self.id)
+        self.is_from_disk && self.counter < context.max_counter(self.id)
     }
 
     /// Checks a set that came from outside. If the set has seen a dot of this actor that this core never created, the
@@ -130,11 +130,11 @@ mod tests {
         let mut set = forged(&[actor.id(), first.actor]);
         for _ in 0..3 {
             let dot = actor.next_dot(Some(&set));
-            set = set.create(dot, write()).unwrap().set;
+            set = set.create(dot, write()).unwrap().versions;
             actor.use_dot(dot);
-            assert!(set.versions().iter().all(|version| set.history().covers(version.dot)));
+            assert!(set.as_slice().iter().all(|version| set.history().covers(version.dot)));
         }
-        assert_eq!(set.versions().len(), 3);
+        assert_eq!(set.as_slice().len(), 3);
         assert!(set.history().ranges().len() <= 3, "{:?}", set.history());
         assert_eq!(actor.next_dot(None), Dot { actor: ActorId(7), counter: 9 }, "other keys keep the actor");
     }

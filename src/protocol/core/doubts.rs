@@ -8,7 +8,7 @@ use std::time::Duration;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Key};
 
-use crate::merkle::{LeafSet, PartitionLeaf};
+use crate::merkle::{LeafIndex, LeafSet};
 
 /// Number of places for marks of keys that were found up to date. If two keys share a place, the other owners are asked
 /// about one of them again.
@@ -65,7 +65,7 @@ impl Doubts {
         let doubt = self.partitions.get(&ring.partition(key))?;
         let (place, mark) = place(key, now);
         let is_marked = self.marks.get(place) == Some(&mark);
-        (doubt.leaves.contains(PartitionLeaf::of(ring, key)) && !is_marked).then_some(*doubt)
+        (doubt.leaves.contains(LeafIndex::of(ring, key)) && !is_marked).then_some(*doubt)
     }
 
     /// All owners were asked for a key, and this core holds everything that they hold.
@@ -120,9 +120,9 @@ mod tests {
     fn only_keys_under_leaves_that_differ_are_in_doubt() {
         let (ring, now) = (Ring::new(1), Instant(0));
         let mut doubts = Doubts::default();
-        let leaves: LeafSet = [PartitionLeaf::of(ring, &key(1))].into_iter().collect();
+        let leaves: LeafSet = [LeafIndex::of(ring, &key(1))].into_iter().collect();
         doubts.set(Partition(0), Doubt { leaves, may_be_behind: false });
-        let differing = |n: &u32| PartitionLeaf::of(ring, &key(*n)) == PartitionLeaf::of(ring, &key(1));
+        let differing = |n: &u32| LeafIndex::of(ring, &key(*n)) == LeafIndex::of(ring, &key(1));
         assert!((1..200).all(|n| doubts.of(ring, &key(n), now).is_some() == differing(&n)));
         doubts.set(Partition(0), Doubt::default());
         assert!(doubts.is_empty());

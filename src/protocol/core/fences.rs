@@ -11,7 +11,7 @@ use super::Core;
 use super::keys::State;
 use crate::causality::VersionSet;
 use crate::io::{ScanPage, SenderState};
-use crate::merkle::digest;
+use crate::merkle::key_digest;
 use crate::peer::PeerRequest;
 
 /// What this core remembers of garbage collection rounds.
@@ -120,7 +120,7 @@ impl Core {
     /// A page of sets as readers and peers see it: without hidden keys.
     pub(crate) fn shown_page(&self, mut page: ScanPage) -> ScanPage {
         if !self.fences.retired.is_empty() {
-            page.sets.retain(|(key, set)| !self.is_retired(key, digest(key, set)));
+            page.sets.retain(|(key, set)| !self.is_retired(key, key_digest(key, set)));
         }
         page
     }
@@ -128,6 +128,6 @@ impl Core {
     /// The key's set as readers and peers see it: `None` if the key is hidden.
     pub(crate) fn shown(&self, key: &Key, set: State) -> State {
         let is_any = !self.fences.retired.is_empty();
-        set.filter(|set: &Arc<VersionSet>| !(is_any && self.is_retired(key, digest(key, set))))
+        set.filter(|set: &Arc<VersionSet>| !(is_any && self.is_retired(key, key_digest(key, set))))
     }
 }

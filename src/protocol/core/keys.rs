@@ -185,7 +185,7 @@ impl Core {
 
     /// Merges a set for which no request waits. If the disk is full, values are left to anti-entropy.
     pub(crate) fn merge_in_background(&mut self, key: Key, set: Arc<VersionSet>) {
-        if self.budget.is_out_of_space && set.live().next().is_some() {
+        if self.budget.is_out_of_space && set.with_values().next().is_some() {
             return;
         }
         match self.newest(&key, Held::Unknown) {
@@ -206,7 +206,7 @@ impl Core {
         self.retain_new(key, &mut replaced, newest.as_deref(), &merged);
         let rest = {
             let outdated = self.outdated_copies(key, &merged, &replaced);
-            (!outdated.is_empty()).then(|| Arc::new(came.without(&outdated)))
+            (!outdated.is_empty()).then(|| Arc::new(came.without_replaced(&outdated)))
         };
         if let Some(rest) = rest {
             merged = Self::joined(newest.as_deref(), &rest);
@@ -222,8 +222,8 @@ impl Core {
         // If the log stores the whole state, recovery needs no earlier record. But the record must then name every
         // replaced operation, and have no expired value that this core has dropped.
         let log_has_all = merged.is_in_sync(&came)
-            && merged.live().count() == came.live().count()
-            && replaced.iter().all(|one| came.versions().iter().any(|by| by.replaced().contains(&one.operation)));
+            && merged.with_values().count() == came.with_values().count()
+            && replaced.iter().all(|one| came.as_slice().iter().any(|by| by.replaced().contains(&one.operation)));
         // `Append::is_joined` compares the pointers, so any other state needs an `Arc` of its own.
         let merged = if log_has_all { Arc::clone(&came) } else { Arc::new(Arc::unwrap_or_clone(merged)) };
         let change = Change::Set { state: Arc::clone(&merged), came, replaced, shift };
@@ -240,14 +240,15 @@ impl Core {
         before: Option<&VersionSet>,
         after: &VersionSet,
     ) {
-        let held = before.map_or(&[][..], VersionSet::versions);
+        let held = before.map_or(&[][..], VersionSet::as_slice);
         replaced.retain(|one| {
             // A version that was still held had not been replaced, which saves most writes the lookup.
             let is_replaced_now = |version: &Version| {
-                version.rank < one.rank && version.operation().map(Operation::hash) == Some(one.operation)
+                version.logical_time < one.logical_time
+                    && version.operation().map(Operation::hash) == Some(one.operation)
             };
             matches!(held, [version] if is_replaced_now(version))
-                || self.keys.operations.rank_over(key, one.operation, after) < one.rank
+                || self.keys.operations.rank_over(key, one.operation, after) < one.logical_time
         });
     }
 
@@ -264,7 +265,7 @@ impl Core {
     /// report.
     pub(crate) fn learn_replaced(&mut self, key: &Key, set: &VersionSet, replaced: &[Replacement]) {
         let rank = |one: &Replacement| self.keys.operations.rank_over(key, one.operation, set);
-        let new: Vec<Replacement> = replaced.iter().filter(|one| rank(one) < one.rank).copied().collect();
+        let new: Vec<Replacement> = replaced.iter().filter(|one| rank(one) < one.logical_time).copied().collect();
         if !new.is_empty() && !self.stopped {
             self.remember(key, &new);
             self.append_beside(key.clone(), Change::Replaced(new));
@@ -280,17 +281,17 @@ impl Core {
         set: &'a VersionSet,
         replaced: &[Replacement],
     ) -> SmallVec<[(&'a Version, u64); 1]> {
-        if set.versions().len() == 1 {
+        if set.as_slice().len() == 1 {
             return SmallVec::new();
         }
         let replaced_by = |version: &'a Version| {
             let operation = version.operation().map(Operation::hash)?;
-            let given = replaced.iter().filter(|one| one.operation == operation).map(|one| one.rank).max();
+            let given = replaced.iter().filter(|one| one.operation == operation).map(|one| one.logical_time).max();
             let rank = given.unwrap_or(0).max(self.keys.operations.rank_over(key, operation, set));
-            (version.rank < rank).then_some((version, rank))
+            (version.logical_time < rank).then_some((version, rank))
         };
-        let outdated: SmallVec<[(&Version, u64); 1]> = set.versions().iter().filter_map(replaced_by).collect();
-        if outdated.len() == set.versions().len() { SmallVec::new() } else { outdated }
+        let outdated: SmallVec<[(&Version, u64); 1]> = set.as_slice().iter().filter_map(replaced_by).collect();
+        if outdated.len() == set.as_slice().len() { SmallVec::new() } else { outdated }
     }
 
     /// Merges an incoming state into the newest one.
@@ -319,7 +320,7 @@ impl Core {
             self.keys.deletions.push_back((id, self.ring.partition(&key), deletion));
             // Dropping expired values leaves the digest unchanged, and must not pay for itself.
             if shift.digest != 0 {
-                self.budget.credit_collection();
+                self.budget.credit_gc();
             }
         }
         self.keys.busy.insert(key.clone(), Busy::Appended(state, id));

@@ -68,9 +68,9 @@ impl Core {
         let view = &self.view;
         let is_waited_for = |owner: &NodeId| view.member(*owner).is_some_and(|member| !member.is_removed);
         let is_restored = |partition: Partition, sources: &Sources| {
-            let mut others = view.layout.owners(partition).filter(|owner| *owner != view.me && is_waited_for(owner));
+            let mut others = view.layout.replicas(partition).filter(|owner| *owner != view.me && is_waited_for(owner));
             let is_done = |owner: NodeId| sources.copied.contains(&owner) || sources.damaged.contains(&owner);
-            !view.is_written(view.me, partition) || others.all(is_done)
+            !view.is_write_replica(view.me, partition) || others.all(is_done)
         };
         let restored = self.missing.0.iter().filter(|(partition, sources)| is_restored(**partition, sources));
         let restored: Vec<Partition> = restored.map(|(partition, _)| *partition).collect();

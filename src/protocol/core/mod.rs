@@ -43,7 +43,6 @@ use sync_proofs::SyncProofs;
 use waiters::Requester;
 use waiting::Waiting;
 
-use super::budget::Budget;
 use super::causality::ContextKey;
 use super::config::WAITING_MAX;
 use super::io::{Effect, Effects};
@@ -51,6 +50,7 @@ use super::peer::PeerResponse;
 use super::quorum::DefaultQuorums;
 use super::ring::{Liveness, View};
 use super::stats::Stats;
+use super::throttle::Throttle;
 
 /// The state that all parts of a shard share.
 #[derive(Debug)]
@@ -81,7 +81,7 @@ pub(crate) struct Core {
     pub(crate) doubts: Doubts,
     pub(crate) hedge_budget: HedgeBudget,
     /// What background work may cost.
-    pub(crate) budget: Budget,
+    pub(crate) budget: Throttle,
     pub(crate) peer_requests: PeerRequests,
     pub(crate) reads: Reads,
     /// Requests of peers that this core has not responded to yet.
@@ -133,7 +133,7 @@ impl Core {
             actor: Actor::new(view.me, actor, counter, spare),
             ring: Ring::new(view.layout.partitions()),
             quorums: DefaultQuorums::of(&view.layout),
-            has_its_data: view.has_its_data(&view.layout, view.me),
+            has_its_data: view.has_data(&view.layout, view.me),
             view,
             stopped: false,
             is_saturated: false,
@@ -144,7 +144,7 @@ impl Core {
             missing: MissingPartitions::new(missing),
             doubts: Doubts::default(),
             hedge_budget: HedgeBudget::new(hedge_percent),
-            budget: Budget::new(now.instant, background_rate),
+            budget: Throttle::new(now.instant, background_rate),
             peer_requests: PeerRequests::new(seed),
             reads: Reads::new(seed),
             served: Waiting::new(seed),
@@ -164,7 +164,7 @@ impl Core {
 
     /// The time of the cluster, which all nodes share up to a second or so. Versions have their times by it.
     pub(crate) fn cluster_time(&self) -> WallTime {
-        let zero_ms = self.view.clock.zero_ms;
+        let zero_ms = self.view.clock.offset_ms;
         zero_ms.map_or(self.now.wall, |zero_ms| WallTime(self.now.instant.0 / 1_000).offset_by(zero_ms))
     }
 
@@ -172,8 +172,8 @@ impl Core {
     pub(crate) fn set_view(&mut self, view: Arc<View>) -> Arc<View> {
         self.ring = Ring::new(view.layout.partitions());
         self.quorums = DefaultQuorums::of(&view.layout);
-        self.has_its_data = view.has_its_data(&view.layout, view.me);
-        if view.layout.stamp() != self.view.layout.stamp() {
+        self.has_its_data = view.has_data(&view.layout, view.me);
+        if view.layout.id() != self.view.layout.id() {
             self.sync_proofs.clear(self.now.instant);
         }
         std::mem::replace(&mut self.view, view)
@@ -181,7 +181,7 @@ impl Core {
 
     /// Whether this node owns the partition in the layout that reads use.
     pub(crate) fn owns(&self, partition: Partition) -> bool {
-        self.view.layout.is_owner(self.view.me, partition)
+        self.view.layout.is_replica(self.view.me, partition)
     }
 
     /// Whether this node owns the partition and has its data, so that it may serve reads and coordinate.
@@ -211,7 +211,7 @@ impl Core {
 
     /// Whether this node is an owner that has lost its data.
     pub(crate) fn has_lost_data(&self) -> bool {
-        self.view.layout.has(self.view.me) && !self.has_its_data
+        self.view.layout.contains(self.view.me) && !self.has_its_data
     }
 
     /// Whether the node is up and connected, as far as this core knows.

@@ -143,8 +143,8 @@ impl Operations {
         let (fingerprint, bucket) = self.locate(KeyHash::of(key), operation);
         let mut found: Option<Replacement> = None;
         let mut consider = |Entry { rank, by, .. }| {
-            if set.history().covers(by) && rank > found.map_or(0, |found| found.rank) {
-                found = Some(Replacement { operation, rank, by });
+            if set.history().covers(by) && rank > found.map_or(0, |found| found.logical_time) {
+                found = Some(Replacement { operation, logical_time: rank, by });
             }
         };
         for (number, location) in (self.first_unindexed()..).zip(&self.unindexed) {
@@ -165,7 +165,7 @@ impl Operations {
 
     /// Returns the rank of that write, or 0 if there is none.
     pub(crate) fn rank_over(&self, key: &Key, operation: OperationHash, set: &VersionSet) -> u64 {
-        self.replacement(key, operation, set).map_or(0, |replacement| replacement.rank)
+        self.replacement(key, operation, set).map_or(0, |replacement| replacement.logical_time)
     }
 
     /// Remembers that an operation was replaced. `append` is the record that makes this durable.
@@ -206,7 +206,7 @@ impl Operations {
         self.evicted_at.map_or(OPERATION_MEMORY, |at| now.since(at).min(OPERATION_MEMORY))
     }
 
-    fn push(&mut self, now: Instant, key: KeyHash, Replacement { operation, rank, by }: Replacement) {
+    fn push(&mut self, now: Instant, key: KeyHash, Replacement { operation, logical_time: rank, by }: Replacement) {
         if self.len() == self.capacity {
             self.evicted_at = self.batches.front().map(|batch| batch.last_at);
             self.forget_before(self.oldest + 1);
@@ -307,7 +307,7 @@ mod tests {
     }
 
     fn replacement(operation: u64, rank: u64) -> Replacement {
-        Replacement { operation: OperationHash(operation), rank, by: BY }
+        Replacement { operation: OperationHash(operation), logical_time: rank, by: BY }
     }
 
     /// A set that has seen dots up to this one.

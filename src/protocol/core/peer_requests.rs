@@ -99,7 +99,7 @@ impl Core {
         }
         let (since, traffic) = (self.now.instant, about.traffic());
         self.peer_requests.pending.insert(id, PendingPeerRequest { to, peer, partition, since, about });
-        let (layout, reads) = (self.view.stamp(), self.view.reads_newest());
+        let (layout, reads) = (self.view.newest_layout_id(), self.view.reads_use_newest());
         let sender = SenderState { layout, reads, round: self.fences.drained(partition) };
         self.effects.push(Effect::PeerRequest { to, partition, id, sender, request, traffic, deadline });
     }

@@ -86,7 +86,7 @@ impl Core {
     /// The layout has changed: refuses requests of peers that still wait for the store, since their senders may use an
     /// older layout.
     pub(crate) fn refuse_outdated(&mut self) {
-        let newest = self.view.stamp();
+        let newest = self.view.newest_layout_id();
         for requester in self.served.all(|served| matches!(served, Served::Serve(_) | Served::Listing(_))) {
             self.served.take(requester);
             self.respond(requester, PeerResponse::Refused(Refused::Layout(newest)));

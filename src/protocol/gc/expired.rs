@@ -20,7 +20,7 @@ use super::clock::millis;
 use crate::core::Core;
 use crate::core::keys::State;
 use crate::core::waiters::Task;
-use crate::gc_queue::{Deletion, Queue};
+use crate::gc_queue::{Deletion, GcQueue};
 use crate::io::Change;
 use crate::merkle::LeafDelta;
 
@@ -30,7 +30,7 @@ const GRACE_WHEN_FULL: Duration = Duration::from_secs(10);
 impl GarbageCollection {
     /// Returns the latest expiry of the values that this core may drop by itself.
     pub(super) fn value_horizon(&self, core: &Core) -> Option<WallTime> {
-        if core.budget.is_out_of_space && core.view.clock.is_certain {
+        if core.budget.is_out_of_space && core.view.clock.is_reliable {
             let time = self.clock.time_ignoring_restart(core.now.instant)?;
             return Some(time.offset_by(-millis(self.grace.min(GRACE_WHEN_FULL))));
         }
@@ -58,7 +58,7 @@ impl GarbageCollection {
     pub(crate) fn drop_values(&mut self, core: &mut Core, key: &Key, mut newest: State) -> State {
         let horizon = self.value_horizon(core);
         let is_due = |deletion: Deletion| {
-            deletion.queue == Queue::Expiring && horizon.is_some_and(|horizon| deletion.at <= horizon)
+            deletion.queue == GcQueue::Expiring && horizon.is_some_and(|horizon| deletion.time <= horizon)
         };
         if let Some(set) = newest.as_deref()
             && Deletion::of(set).is_some_and(is_due)

@@ -79,7 +79,7 @@ impl GarbageCollection {
     fn enter_stage(&mut self, core: &mut Core, partition: Partition, stage: Stage) {
         let view = Arc::clone(&core.view);
         let members = view.members.iter().filter(|member| !member.is_removed).map(|member| member.node);
-        let owners = view.layout.owners(partition);
+        let owners = view.layout.replicas(partition);
         let asked: Vec<NodeId> = match stage {
             Stage::Agree | Stage::Drain | Stage::Fence => members.collect(),
             Stage::Retire => owners.collect(),
@@ -113,7 +113,7 @@ impl GarbageCollection {
     fn step_for(&self, core: &Core, partition: Partition, node: NodeId) -> Option<Collect> {
         let round = self.rounds.get(&partition)?;
         let step = match round.stage {
-            Stage::Agree if core.view.layout.is_owner(node, partition) => CollectStep::Agree(round.keys.clone()),
+            Stage::Agree if core.view.layout.is_replica(node, partition) => CollectStep::Agree(round.keys.clone()),
             Stage::Agree => CollectStep::Agree(Vec::new()),
             Stage::Drain => CollectStep::Drain,
             Stage::Fence => CollectStep::Fence,
@@ -133,7 +133,7 @@ impl GarbageCollection {
         from: NodeId,
         response: PeerResult,
     ) {
-        let is_owner = core.view.layout.is_owner(from, partition);
+        let is_owner = core.view.layout.is_replica(from, partition);
         let Some(round) = self.rounds.get_mut(&partition) else { return };
         if round.number != number || !round.unconfirmed.contains(&from) {
             return;

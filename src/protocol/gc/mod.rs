@@ -43,7 +43,7 @@
 
 mod clock;
 mod expired;
-mod member;
+mod participant;
 mod leader;
 mod sweep;
 
@@ -52,7 +52,7 @@ use std::time::Duration;
 
 use clock::{GcClock, millis};
 use leader::Round;
-use member::KnownRound;
+use participant::KnownRound;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, WallTime};
 use sweep::Backlog;
@@ -120,7 +120,7 @@ impl GarbageCollection {
     /// Advances the rounds that this core leads, and starts the work that has become due.
     pub(super) fn on_tick(&mut self, core: &mut Core) {
         self.note_new_entries(core);
-        if core.view.epoch > 0 && core.view.clock.is_certain {
+        if core.view.epoch > 0 && core.view.clock.is_reliable {
             self.clock.observe(core.now.instant, core.cluster_time());
         }
         self.advance_rounds(core);
@@ -151,7 +151,7 @@ impl GarbageCollection {
     /// Returns the latest deletion time whose grace period is over. A node that is cut off cannot tell, since its own
     /// clock may be wrong.
     fn horizon(&self, core: &Core) -> Option<WallTime> {
-        if !core.view.clock.is_certain {
+        if !core.view.clock.is_reliable {
             return None;
         }
         Some(self.clock.time(core.now.instant)?.offset_by(-millis(self.grace)))
@@ -182,7 +182,7 @@ impl GarbageCollection {
             && view.change.is_none()
             && !core.stopped
             && view.members.iter().all(|member| member.is_removed || responds(member.node))
-            && view.layout.rows().iter().all(|row| is_placed(row.node) && view.has_its_data(&view.layout, row.node))
+            && view.layout.nodes().iter().all(|row| is_placed(row.id) && view.has_data(&view.layout, row.id))
     }
 
     /// The latest round of a partition that this core knows of, from a leader, or from a peer that refused an older

@@ -15,13 +15,13 @@ use sloop_wire::types::{Instant, WallTime};
 use super::GarbageCollection;
 use super::clock::millis;
 use crate::background_work::BackgroundWork;
-use crate::budget::QUESTION_COST;
 use crate::config::{
     CLOCK_SKEW_MAX, CONCURRENT_SWEEPS_MAX, DROPPED_VALUES_AT_ONCE, ROUND_PAUSE_MAX, ROUND_PAUSE_MIN, SWEEP_PERIOD_MAX,
 };
 use crate::core::Core;
-use crate::gc_queue::{Queue, QueuePage, QueuePosition, QueueRange};
+use crate::gc_queue::{GcQueue, QueuePage, QueuePosition, QueueRange};
 use crate::io::{Effect, Unreadable};
+use crate::throttle::LOOKUP_COST;
 
 /// The budget does not shrink a page below this many keys, because a round has a high fixed cost.
 const PAGE_KEYS_MIN: usize = 64;
@@ -31,7 +31,7 @@ const PAGE_KEYS_MIN: usize = 64;
 pub(super) struct Backlog {
     /// For each queue, no entry is older than this, apart from those that `sweeps` have yet to read. `None` if there
     /// are no other entries, and time 0 until the queue was read.
-    oldest: [Option<WallTime>; Queue::ALL.len()],
+    oldest: [Option<WallTime>; GcQueue::ALL.len()],
     /// Sweeps that have pages left to read. The last one runs first.
     sweeps: Vec<Sweep>,
     /// Whether the partition waits for its turn, or has a page in progress.
@@ -55,7 +55,7 @@ pub(super) struct Backlog {
 #[derive(Debug)]
 struct Sweep {
     action: Action,
-    queue: Queue,
+    queue: GcQueue,
     from: QueuePosition,
     /// The last deletion time to read. It is set at the first page, to include what became due while the sweep waited.
     until: Option<WallTime>,
@@ -75,7 +75,7 @@ enum Action {
 impl Default for Backlog {
     fn default() -> Backlog {
         Backlog {
-            oldest: [Some(WallTime(0)); Queue::ALL.len()],
+            oldest: [Some(WallTime(0)); GcQueue::ALL.len()],
             sweeps: Vec::new(),
             is_sweeping: false,
             page_keys: 0,
@@ -91,19 +91,19 @@ impl Default for Backlog {
 
 impl Backlog {
     /// Notes that a queue may have an entry with this time.
-    fn note(&mut self, queue: Queue, at: WallTime) {
+    fn note(&mut self, queue: GcQueue, at: WallTime) {
         let oldest = &mut self.oldest[queue as usize];
         *oldest = Some(oldest.map_or(at, |oldest| oldest.min(at)));
     }
 
     /// Returns the earliest deletion time that the queues are known to hold.
     fn earliest_deletion(&self) -> Option<WallTime> {
-        let unread = self.sweeps.iter().map(|sweep| sweep.from.at);
+        let unread = self.sweeps.iter().map(|sweep| sweep.from.time);
         self.oldest.into_iter().flatten().chain(unread).filter(|at| *at != WallTime(0)).min()
     }
 
     /// Plans a sweep if the queue may have entries up to `horizon`.
-    fn plan(&mut self, action: Action, queue: Queue, horizon: WallTime) {
+    fn plan(&mut self, action: Action, queue: GcQueue, horizon: WallTime) {
         if let Some(oldest) = self.oldest[queue as usize].take_if(|oldest| *oldest <= horizon) {
             self.sweeps.push(Sweep { action, queue, from: QueuePosition::first_at(oldest), until: None });
         }
@@ -112,7 +112,7 @@ impl Backlog {
     /// Plans to find the first entry of each queue that was never read, so that the lag is known while rounds cannot
     /// run.
     fn plan_unread(&mut self) {
-        for queue in Queue::ALL {
+        for queue in GcQueue::ALL {
             if let Some(start) = self.oldest[queue as usize].take_if(|oldest| *oldest == WallTime(0)) {
                 let from = QueuePosition::first_at(start);
                 self.sweeps.push(Sweep { action: Action::Probe, queue, from, until: Some(start) });
@@ -123,19 +123,19 @@ impl Backlog {
     /// Plans a sweep of the tombstones that a wrong clock has dated in the future, since they might not become due for
     /// years. They are collected one grace period after a probe has found some.
     fn plan_future(&mut self, core: &Core, grace: Duration) {
-        if core.now.instant < self.probe_at || self.oldest[Queue::Tombstones as usize].is_none() {
+        if core.now.instant < self.probe_at || self.oldest[GcQueue::Tombstones as usize].is_none() {
             return;
         }
         self.probe_at = core.now.instant + grace;
         let action = if std::mem::take(&mut self.has_future_tombstones) { Action::Collect } else { Action::Probe };
         let from = QueuePosition::first_at(core.cluster_time().offset_by(millis(CLOCK_SKEW_MAX)));
-        self.sweeps.push(Sweep { action, queue: Queue::Tombstones, from, until: Some(WallTime(u64::MAX)) });
+        self.sweeps.push(Sweep { action, queue: GcQueue::Tombstones, from, until: Some(WallTime(u64::MAX)) });
     }
 
     /// Gives up the sweeps. What they have not read is left to later ones.
     pub(super) fn cancel_sweeps(&mut self) {
         while let Some(sweep) = self.sweeps.pop() {
-            self.note(sweep.queue, sweep.from.at);
+            self.note(sweep.queue, sweep.from.time);
         }
     }
 
@@ -143,18 +143,18 @@ impl Backlog {
     fn advance(&mut self, page: &QueuePage) {
         let Some(mut sweep) = self.sweeps.pop() else { return };
         if let Some((first, _)) = page.entries.first() {
-            self.note(sweep.queue, first.at);
+            self.note(sweep.queue, first.time);
             if sweep.action == Action::Probe {
                 self.has_future_tombstones = true;
                 return;
             }
         }
         match &page.next {
-            Some(next) if sweep.until.is_some_and(|until| next.at <= until) => {
+            Some(next) if sweep.until.is_some_and(|until| next.time <= until) => {
                 sweep.from = next.clone();
                 self.sweeps.push(sweep);
             }
-            Some(next) => self.note(sweep.queue, next.at),
+            Some(next) => self.note(sweep.queue, next.time),
             None => {}
         }
     }
@@ -176,7 +176,7 @@ impl GarbageCollection {
     /// Lowers the bounds of the queues to the entries that have become durable.
     pub(super) fn note_new_entries(&mut self, core: &mut Core) {
         while let Some((partition, deletion)) = core.keys.next_durable_deletion() {
-            self.backlogs.entry(partition).or_default().note(deletion.queue, deletion.at);
+            self.backlogs.entry(partition).or_default().note(deletion.queue, deletion.time);
         }
     }
 
@@ -225,13 +225,13 @@ impl GarbageCollection {
             && Action::DropValues.is_possible(core, partition, is_settled)
             && (!may_collect || core.budget.is_out_of_space)
         {
-            backlog.plan(Action::DropValues, Queue::Expiring, horizon);
+            backlog.plan(Action::DropValues, GcQueue::Expiring, horizon);
         }
         if let Some(horizon) = horizon
             && may_collect
         {
             backlog.plan_future(core, self.grace);
-            for queue in Queue::ALL {
+            for queue in GcQueue::ALL {
                 backlog.plan(Action::Collect, queue, horizon);
             }
         }
@@ -247,7 +247,7 @@ impl GarbageCollection {
     /// Reads the next page of the waiting partitions, as far as the limits allow.
     pub(super) fn read_pages(&mut self, core: &mut Core) {
         while self.pages < CONCURRENT_SWEEPS_MAX
-            && let quota @ 1.. = core.budget.collection_quota(core.now.instant, self.page_keys)
+            && let quota @ 1.. = core.budget.gc_quota(core.now.instant, self.page_keys)
             && let Some(partition) = self.waiting.pop_front()
         {
             let (horizon, value_horizon) = (self.horizon(core), self.value_horizon(core));
@@ -270,7 +270,7 @@ impl GarbageCollection {
 
     /// Handles the keys of a page that the store has read.
     pub(crate) fn on_queue_read(&mut self, core: &mut Core, partition: Partition, page: Result<QueuePage, Unreadable>) {
-        core.budget.charge(core.now.instant, BackgroundWork::Collection, QUESTION_COST);
+        core.budget.charge(core.now.instant, BackgroundWork::Gc, LOOKUP_COST);
         let is_settled = self.is_settled(core);
         let backlog = self.backlogs.entry(partition).or_default();
         let action = backlog.sweeps.last().map(|sweep| sweep.action);
@@ -317,5 +317,5 @@ impl Action {
 
 /// Whether this node leads the rounds of a partition: it is the first owner, and has the partition's data.
 fn leads(core: &Core, partition: Partition) -> bool {
-    core.view.layout.owners(partition).next() == Some(core.view.me) && !core.missing.contains(partition)
+    core.view.layout.replicas(partition).next() == Some(core.view.me) && !core.missing.contains(partition)
 }

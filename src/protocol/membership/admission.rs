@@ -81,7 +81,7 @@ pub(super) fn check_start(row: &Row, incarnation: u128, (starts, stamp): (u64, u
 pub fn may_join(name: &str, incarnation: u128, start: RowStart, known: Knowledge) -> Result<Durable, Refusal> {
     let me = NodeId::from_name(name);
     let layouts = [&known.layout, &known.pending].into_iter().flatten();
-    let has_place = layouts.flat_map(|layout| layout.rows()).any(|row| row.node == me);
+    let has_place = layouts.flat_map(|layout| layout.nodes()).any(|row| row.id == me);
     let is_up = known.rows.get(me).is_some_and(|row| runs_elsewhere(&known, row, start.address));
     let (generation, incarnation, zone, weight) = match known.rows.get(me) {
         None if MAX_NODES <= known.rows.len() => {

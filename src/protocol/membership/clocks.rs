@@ -96,7 +96,7 @@ impl Clocks {
 
     /// The time of a cluster with so many members.
     pub fn cluster_clock(&self, members: usize) -> ClusterClock {
-        ClusterClock { zero_ms: Some(self.cluster), is_certain: members < 2 * (self.zeros.len() + 1) }
+        ClusterClock { offset_ms: Some(self.cluster), is_reliable: members < 2 * (self.zeros.len() + 1) }
     }
 
     /// Takes the median of all clocks, this node's among them. Of the two in the middle, the earlier one counts, so
@@ -206,7 +206,7 @@ mod tests {
         let mut offset_with = |liveness: [Option<Liveness>; 2]| {
             clocks.follow(|node| liveness[node.0 as usize - 1]);
             clocks.settle();
-            (clocks.cluster - clocks.own, clocks.cluster_clock(3).is_certain)
+            (clocks.cluster - clocks.own, clocks.cluster_clock(3).is_reliable)
         };
         let (up, down) = (Some(Liveness::Up), Some(Liveness::Down));
         assert_eq!(offset_with([up, up]), (0, true));
@@ -221,16 +221,16 @@ mod tests {
         let offsets = [0, 5_000, 5_900, 4_100, 6_100, 300].map(|offset| cluster_offset(&mut clocks, &[offset; 2]));
         assert_eq!(offsets, [0, 5_000, 5_000, 5_000, 6_100, 0]);
         clocks.follow(|_| None);
-        assert_eq!((clocks.cluster_clock(1).is_certain, clocks.offset(ME)), (true, None));
-        assert!(!clocks.cluster_clock(2).is_certain, "half of the clocks are unknown");
+        assert_eq!((clocks.cluster_clock(1).is_reliable, clocks.offset(ME)), (true, None));
+        assert!(!clocks.cluster_clock(2).is_reliable, "half of the clocks are unknown");
     }
 
     #[test]
     fn a_node_that_is_alone_goes_by_its_clock_after_somebody_has_set_it() {
         let mut clocks = Clocks::new(at(0, HOUR));
-        let before = clocks.cluster_clock(1).zero_ms.unwrap();
+        let before = clocks.cluster_clock(1).offset_ms.unwrap();
         clocks.notice(at(50, 0));
-        assert_eq!(clocks.cluster_clock(1).zero_ms, Some(before - HOUR));
+        assert_eq!(clocks.cluster_clock(1).offset_ms, Some(before - HOUR));
     }
 
     #[test]

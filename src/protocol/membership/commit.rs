@@ -14,7 +14,7 @@ use super::order::{Order, OrderId, OrderRefused, Staged};
 use super::row::{Intent, Mark, Row, RowState};
 use super::stage::removals;
 use super::time::Alarm;
-use super::{LayoutRow, Membership};
+use super::{LayoutNode, Membership};
 
 /// How long the member with the lowest id waits for more joins, for each node of the layout. One layout for several
 /// joins saves work, since each change asks every node three times.
@@ -125,9 +125,9 @@ impl Membership {
     /// Withdraws what operators have staged for nodes of the newest layout.
     fn order_clear(&mut self) -> Result<(), OrderRefused> {
         let newest = Arc::clone(self.newest.newest());
-        for placed in newest.rows() {
-            if self.rows.get(placed.node).is_some() {
-                self.set_row(placed.node, |row, me| {
+        for placed in newest.nodes() {
+            if self.rows.get(placed.id).is_some() {
+                self.set_row(placed.id, |row, me| {
                     row.intent.set(me, Intent::Stay);
                     row.weight.set(me, placed.weight);
                     row.zone.set(me, Arc::clone(&placed.zone));
@@ -144,7 +144,7 @@ impl Membership {
 
     fn placed_row(&self, node: NodeId) -> Result<&Row, OrderRefused> {
         let row = self.known_row(node)?;
-        if self.newest.newest().has(node) {
+        if self.newest.newest().contains(node) {
             Ok(row)
         } else {
             Err(OrderRefused::NotPlaced { name: Arc::clone(&row.name) })
@@ -169,9 +169,9 @@ impl Membership {
     }
 
     /// Begins the change to a layout with these rows.
-    fn begin_change(&mut self, rows: Vec<LayoutRow>) {
+    fn begin_change(&mut self, rows: Vec<LayoutNode>) {
         let stored = Arc::clone(&self.newest.stored);
-        let pending = Some(Arc::new(stored.next(rows, stored.wanted())));
+        let pending = Some(Arc::new(stored.next(rows, stored.replication())));
         self.adopt(Layouts { stored, pending }, Mark::Known);
         self.has_news = true;
     }
@@ -188,7 +188,7 @@ impl Membership {
             return;
         }
         self.is_gathering = true;
-        let members = u32::try_from(self.layouts.stored.rows().len()).unwrap_or(u32::MAX);
+        let members = u32::try_from(self.layouts.stored.nodes().len()).unwrap_or(u32::MAX);
         self.set(self.now.instant + GATHER.saturating_mul(members).min(GATHER_MAX), Alarm::Gathered);
     }
 

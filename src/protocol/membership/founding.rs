@@ -15,7 +15,7 @@ use super::io::Knowledge;
 use super::layout_row;
 use super::row::{MemberTable, Row};
 use crate::causality::ContextKey;
-use crate::ring::{Layout, Wanted};
+use crate::ring::{Layout, ReplicationConfig};
 
 /// A node without a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,17 +86,17 @@ impl Candidate {
     /// included, then enters it with [`may_join`](super::may_join).
     ///
     /// # Panics
-    /// If `partitions` or `wanted` break a rule of [`Layout::check`].
+    /// If `partitions` or `wanted` break a rule of [`Layout::validate`].
     pub fn bootstrap(
         &self,
         others: &[Candidate],
         cluster: ClusterId,
         context_key: ContextKey,
         partitions: u16,
-        wanted: Wanted,
+        wanted: ReplicationConfig,
     ) -> Knowledge {
         let rows: MemberTable = std::iter::once(self).chain(others).map(|candidate| candidate.row.clone()).collect();
-        let alone = Layout::founding(partitions, wanted, layout_row(&self.row));
+        let alone = Layout::bootstrap(partitions, wanted, layout_row(&self.row));
         let layout = Arc::new(alone.next(rows.iter().map(layout_row).collect(), wanted));
         Knowledge {
             cluster: Some(cluster),

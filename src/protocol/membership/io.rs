@@ -13,7 +13,7 @@ use super::order::{Order, OrderId, OrderRefused, Plan};
 use super::refusal::Refusal;
 use super::row::{Mark, MemberTable};
 use crate::causality::ContextKey;
-use crate::ring::{Layout, Liveness, Step, View};
+use crate::ring::{ChangeStep, Layout, Liveness, View};
 
 /// One request to another member, until its response arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -91,7 +91,7 @@ impl Knowledge {
         self.up.extend(other.up);
         self.up.sort_unstable();
         self.up.dedup();
-        let number = |layout: &Option<Arc<Layout>>| layout.as_ref().map(|layout| layout.stamp().number);
+        let number = |layout: &Option<Arc<Layout>>| layout.as_ref().map(|layout| layout.id().number);
         match number(&other.layout).cmp(&number(&self.layout)) {
             Ordering::Greater => (self.layout, self.pending) = (other.layout, other.pending),
             Ordering::Equal => self.pending = self.pending.take().or(other.pending),
@@ -146,7 +146,7 @@ pub enum Input {
     /// An operator gives an order. The response is one [`Effect::Ordered`].
     Order { id: OrderId, order: Order },
     /// A core has completed a step of the change to this pending layout. The core may report that more than once.
-    Reached { core: CoreId, stamp: LayoutStamp, step: Step },
+    Reached { core: CoreId, stamp: LayoutStamp, step: ChangeStep },
     /// Addresses at which members may be found, in addition to those in the member table.
     Seeds(Vec<SocketAddr>),
     /// This node has a new address.

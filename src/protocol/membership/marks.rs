@@ -14,8 +14,8 @@ use super::io::{Durable, Effect, Note};
 use super::order::OrderId;
 use super::row::{Mark, Progress, Row, RowState};
 use super::time::Alarm;
-use super::{Layout, LayoutStamp, Membership, Step};
-use crate::ring::LayoutRow;
+use super::{ChangeStep, Layout, LayoutStamp, Membership};
+use crate::ring::LayoutNode;
 
 /// The delay before a failed write to disk is tried again.
 const PERSIST_RETRY: Duration = Duration::from_secs(1);
@@ -42,51 +42,51 @@ impl Layouts {
 
     /// The stamp of the newest layout.
     pub(super) fn stamp(&self) -> LayoutStamp {
-        self.newest().stamp()
+        self.newest().id()
     }
 
     /// Whether the node has a place in one of the layouts.
     pub(super) fn has_place(&self, node: NodeId) -> bool {
-        std::iter::once(&self.stored).chain(&self.pending).any(|layout| layout.has(node))
+        std::iter::once(&self.stored).chain(&self.pending).any(|layout| layout.contains(node))
     }
 
     pub(super) fn stamps(&self) -> (LayoutStamp, Option<LayoutStamp>) {
-        (self.stored.stamp(), self.pending.as_ref().map(|pending| pending.stamp()))
+        (self.stored.id(), self.pending.as_ref().map(|pending| pending.id()))
     }
 }
 
 /// The step that a node with this mark has at least entered.
-pub(super) fn step_of(mark: Mark) -> Step {
+pub(super) fn step_of(mark: Mark) -> ChangeStep {
     match mark {
-        Mark::Known | Mark::Writes => Step::Write,
-        Mark::Holds => Step::Hold,
-        Mark::Reads | Mark::Stored => Step::Read,
+        Mark::Known | Mark::Writes => ChangeStep::Write,
+        Mark::Holds => ChangeStep::Transfer,
+        Mark::Reads | Mark::Stored => ChangeStep::Read,
     }
 }
 
 /// The mark that a node makes at the end of a step.
-fn mark_after(step: Step) -> Mark {
+fn mark_after(step: ChangeStep) -> Mark {
     match step {
-        Step::Write => Mark::Writes,
-        Step::Hold => Mark::Holds,
-        Step::Read => Mark::Reads,
+        ChangeStep::Write => Mark::Writes,
+        ChangeStep::Transfer => Mark::Holds,
+        ChangeStep::Read => Mark::Reads,
     }
 }
 
 /// The step that follows once all members have made this mark; `None` if the change is complete.
-fn step_after(mark: Mark) -> Option<Step> {
+fn step_after(mark: Mark) -> Option<ChangeStep> {
     match mark {
-        Mark::Known => Some(Step::Write),
-        Mark::Writes => Some(Step::Hold),
-        Mark::Holds => Some(Step::Read),
+        Mark::Known => Some(ChangeStep::Write),
+        Mark::Writes => Some(ChangeStep::Transfer),
+        Mark::Holds => Some(ChangeStep::Read),
         Mark::Reads | Mark::Stored => None,
     }
 }
 
 impl Membership {
     /// A core has completed a step.
-    pub(super) fn on_reached(&mut self, core: CoreId, stamp: LayoutStamp, step: Step) {
-        let is_now = self.layouts.pending.as_ref().is_some_and(|pending| pending.stamp() == stamp);
+    pub(super) fn on_reached(&mut self, core: CoreId, stamp: LayoutStamp, step: ChangeStep) {
+        let is_now = self.layouts.pending.as_ref().is_some_and(|pending| pending.id() == stamp);
         if !is_now || step != self.step || self.newest.stamps() != self.layouts.stamps() {
             return;
         }
@@ -105,7 +105,7 @@ impl Membership {
         if self.newest.stamps() != self.layouts.stamps() {
             return;
         }
-        let Some(step) = self.least_mark(pending.stamp()).and_then(step_after) else {
+        let Some(step) = self.least_mark(pending.id()).and_then(step_after) else {
             return self.adopt(Layouts { stored: pending, pending: None }, Mark::Stored);
         };
         // A node that was replaced during the change has no marks, so the others stay in their step until it has.
@@ -124,7 +124,7 @@ impl Membership {
     /// The members that the change waits for: all nodes of both layouts, except for removed ones.
     pub(super) fn awaited(&self) -> impl Iterator<Item = NodeId> {
         let layouts = std::iter::once(&self.layouts.stored).chain(&self.layouts.pending);
-        let nodes: BTreeSet<NodeId> = layouts.flat_map(|layout| layout.rows()).map(|row| row.node).collect();
+        let nodes: BTreeSet<NodeId> = layouts.flat_map(|layout| layout.nodes()).map(|row| row.id).collect();
         nodes.into_iter().filter(|node| !self.is_removed(*node))
     }
 
@@ -139,13 +139,13 @@ impl Membership {
 
     /// Another member has this stored layout.
     pub(super) fn learn_stored(&mut self, layout: &Arc<Layout>) {
-        if layout.stamp().number <= self.newest.stored.stamp().number {
+        if layout.id().number <= self.newest.stored.id().number {
             return;
         }
         let mut known = std::iter::once(&self.newest.stored).chain(&self.newest.pending);
-        let before = known.find(|before| before.stamp().number + 1 == layout.stamp().number).cloned();
+        let before = known.find(|before| before.id().number + 1 == layout.id().number).cloned();
         // The pending layout was checked when this node learned it.
-        let is_known = self.newest.pending.as_ref().is_some_and(|pending| pending.stamp() == layout.stamp());
+        let is_known = self.newest.pending.as_ref().is_some_and(|pending| pending.id() == layout.id());
         if !is_known && !self.is_valid(layout, before.as_deref()) {
             return;
         }
@@ -155,11 +155,11 @@ impl Membership {
     /// Another member has this pending layout.
     pub(super) fn learn_pending(&mut self, layout: &Arc<Layout>) {
         let stored = Arc::clone(&self.newest.stored);
-        if layout.stamp().number != stored.stamp().number + 1 {
+        if layout.id().number != stored.id().number + 1 {
             return;
         }
-        let known = self.newest.pending.as_ref().map(|known| known.stamp());
-        let wins = |known| layout.stamp().is_newer_than(known) && self.may_give_up(layout.stamp());
+        let known = self.newest.pending.as_ref().map(|known| known.id());
+        let wins = |known| layout.id().is_newer_than(known) && self.may_give_up(layout.id());
         if !known.is_none_or(wins) || !self.is_valid(layout, Some(&stored)) {
             return;
         }
@@ -178,12 +178,12 @@ impl Membership {
     fn is_valid(&mut self, layout: &Layout, before: Option<&Layout>) -> bool {
         // If this node has missed layouts, it can only check the rules that need no layout before.
         let checked = match before {
-            None if layout.partitions() == self.partitions => layout.check(None),
-            None => layout.check(Some(&self.newest.stored)),
-            Some(before) => layout.check(Some(before)),
+            None if layout.partitions() == self.partitions => layout.validate(None),
+            None => layout.validate(Some(&self.newest.stored)),
+            Some(before) => layout.validate(Some(before)),
         };
         let Err(rule) = checked else { return true };
-        self.effects.push(Effect::Note(Note::InvalidLayout { stamp: layout.stamp(), rule }));
+        self.effects.push(Effect::Note(Note::InvalidLayout { stamp: layout.id(), rule }));
         false
     }
 
@@ -246,14 +246,14 @@ impl Membership {
         }
         let before = std::mem::replace(&mut self.layouts, layouts);
         self.has_news = true;
-        self.step = Step::Write;
+        self.step = ChangeStep::Write;
         self.reached.clear();
         if let Some(pending) = &self.layouts.pending {
-            let (stamp, nodes) = (pending.stamp(), pending.rows().len());
+            let (stamp, nodes) = (pending.id(), pending.nodes().len());
             self.effects.push(Effect::Note(Note::Pending { stamp, nodes }));
         }
-        if before.stored.stamp() != self.layouts.stored.stamp() {
-            let (stamp, nodes) = (self.layouts.stored.stamp(), self.layouts.stored.rows().len());
+        if before.stored.id() != self.layouts.stored.id() {
+            let (stamp, nodes) = (self.layouts.stored.id(), self.layouts.stored.nodes().len());
             self.effects.push(Effect::Note(Note::Layout { stamp, nodes }));
             self.noted_data = false;
             self.retire(&before.stored);
@@ -275,10 +275,10 @@ impl Membership {
 
     /// The nodes of a layout that are in this state, and have the data directory that the layout names.
     fn nodes_in(&self, layout: &Layout, state: RowState) -> Vec<NodeId> {
-        let is_in = |placed: &&LayoutRow| {
-            self.rows.get(placed.node).is_some_and(|row| row.state == state && row.incarnation == placed.incarnation)
+        let is_in = |placed: &&LayoutNode| {
+            self.rows.get(placed.id).is_some_and(|row| row.state == state && row.incarnation == placed.data_dir_id)
         };
-        layout.rows().iter().filter(is_in).map(|placed| placed.node).collect()
+        layout.nodes().iter().filter(is_in).map(|placed| placed.id).collect()
     }
 
     /// Moves rows forward to a state.
@@ -293,7 +293,7 @@ impl Membership {
 
     /// A node that leaves is removed once it holds nothing, and once no member can write to it any more.
     pub(super) fn end_leave(&mut self) {
-        let stamp = self.layouts.stored.stamp();
+        let stamp = self.layouts.stored.id();
         let is_over = self.own().state == RowState::Leaving && 2 <= self.empty_reports;
         let knows = |node| self.rows.get(node).is_some_and(|row| row.progress.mark_of(stamp) == Mark::Stored);
         if is_over && self.awaited().all(knows) {

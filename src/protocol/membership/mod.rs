@@ -64,7 +64,7 @@ use self::exchange::OpenExchange;
 use self::marks::{Layouts, Writing};
 use self::swim::{Identity, Session, Swim};
 use self::time::Alarm;
-use super::ring::{Layout, LayoutRow, Liveness, Step, View, Wanted};
+use super::ring::{ChangeStep, Layout, LayoutNode, Liveness, ReplicationConfig, View};
 use crate::causality::ContextKey;
 
 /// Most bytes of SWIM in one packet. With all headers, such a packet has at most 1,280 bytes, which every IPv6 path
@@ -90,7 +90,7 @@ pub struct MembershipConfig {
     /// What the node knew when it stopped; `None` if it bootstraps a cluster alone.
     pub known: Option<Durable>,
     /// Copies and quorums, if the node bootstraps a cluster alone.
-    pub wanted: Wanted,
+    pub wanted: ReplicationConfig,
     /// Whether joins are committed without an operator, even while members hold data.
     pub auto_join: bool,
     /// Addresses at which members may be found, in addition to those in the member table.
@@ -117,7 +117,7 @@ pub struct Membership {
     /// How far this node has come in the change to the newest layouts. Others learn it when it is durable.
     mark: Mark,
     /// The step of the layout change in force that this node is in. It never goes back.
-    step: Step,
+    step: ChangeStep,
     /// The cores that have completed this step.
     reached: BTreeSet<CoreId>,
     /// The state that is being written to disk.
@@ -176,13 +176,13 @@ impl Membership {
         let mut rows = known.map(|known| known.rows.clone()).unwrap_or_default();
         let row = own_row(me, &config, rows.get(me));
         rows.join_row(row.clone());
-        let founding = || Arc::new(Layout::founding(config.partitions, config.wanted, layout_row(&row)));
+        let founding = || Arc::new(Layout::bootstrap(config.partitions, config.wanted, layout_row(&row)));
         let stored = known.and_then(|known| known.layout.clone()).unwrap_or_else(founding);
         let layouts = Layouts { stored, pending: known.and_then(|known| known.pending.clone()) };
         let epoch = (u64::from(row.generation) << 48) | config.start.count;
         let session = Session { epoch, renewals: 0, stamp: config.start.stamp };
         let identity = Identity { node: me, session, address: config.start.address };
-        let mark = layouts.pending.as_ref().map_or(Mark::Stored, |pending| row.progress.mark_of(pending.stamp()));
+        let mark = layouts.pending.as_ref().map_or(Mark::Stored, |pending| row.progress.mark_of(pending.id()));
         let mut membership = Membership {
             me,
             cluster: config.cluster,
@@ -399,10 +399,10 @@ fn own_row(me: NodeId, config: &MembershipConfig, before: Option<&Row>) -> Row {
     row
 }
 
-fn layout_row(row: &Row) -> LayoutRow {
-    LayoutRow {
-        node: row.node,
-        incarnation: row.incarnation,
+fn layout_row(row: &Row) -> LayoutNode {
+    LayoutNode {
+        id: row.node,
+        data_dir_id: row.incarnation,
         zone: Arc::clone(&row.zone.value),
         weight: row.weight.value,
     }

@@ -6,8 +6,8 @@ use sloop_wire::types::NodeId;
 
 use super::io::{Effect, Note};
 use super::row::Row;
-use super::{Layout, Liveness, Membership, Step, View};
-use crate::ring::{Change, Member};
+use super::{ChangeStep, Layout, Liveness, Membership, View};
+use crate::ring::{LayoutChange, Member};
 
 impl Membership {
     /// Sends the cores a new view, if something has changed.
@@ -46,24 +46,24 @@ impl Membership {
     }
 
     fn is_shown(&self, view: &View) -> bool {
-        let shown = view.change.as_ref().map(|change| (change.pending.stamp(), change.step));
-        let now = self.layouts.pending.as_ref().map(|pending| (pending.stamp(), self.step));
-        view.layout.stamp() == self.read_layout().stamp() && shown == now
+        let shown = view.change.as_ref().map(|change| (change.pending.id(), change.step));
+        let now = self.layouts.pending.as_ref().map(|pending| (pending.id(), self.step));
+        view.layout.id() == self.read_layout().id() && shown == now
     }
 
     /// The layout that reads use.
     fn read_layout(&self) -> &Arc<Layout> {
         match &self.layouts.pending {
-            Some(pending) if self.step == Step::Read => pending,
+            Some(pending) if self.step == ChangeStep::Read => pending,
             _ => &self.layouts.stored,
         }
     }
 
-    fn change(&self) -> Option<Arc<Change>> {
+    fn change(&self) -> Option<Arc<LayoutChange>> {
         let pending = Arc::clone(self.layouts.pending.as_ref()?);
-        let same = |change: &&Arc<Change>| change.pending.stamp() == pending.stamp() && change.step == self.step;
+        let same = |change: &&Arc<LayoutChange>| change.pending.id() == pending.id() && change.step == self.step;
         let shown = self.view.as_ref().and_then(|view| view.change.as_ref()).filter(same);
-        let anew = || Arc::new(Change { stored: Arc::clone(&self.layouts.stored), pending, step: self.step });
+        let anew = || Arc::new(LayoutChange { current: Arc::clone(&self.layouts.stored), pending, step: self.step });
         Some(shown.cloned().unwrap_or_else(anew))
     }
 
@@ -75,7 +75,7 @@ impl Membership {
         Member {
             node: row.node,
             name: Arc::clone(&row.name),
-            incarnation: row.incarnation,
+            data_dir_id: row.incarnation,
             is_removed,
             address: row.start.address,
             http: row.start.http,

@@ -11,7 +11,7 @@ use sloop_wire::types::NodeId;
 use super::marks::Layouts;
 use super::order::{OrderRefused, Plan, PlannedLoad, Staged, StagedChange};
 use super::row::{Intent, Row, RowState};
-use super::{Layout, LayoutRow, Membership, layout_row};
+use super::{Layout, LayoutNode, Membership, layout_row};
 
 impl Membership {
     /// All staged changes, by node.
@@ -19,7 +19,7 @@ impl Membership {
         let base = self.newest.newest();
         let mut all = Vec::new();
         for row in self.rows.iter() {
-            let whats = match base.row(row.node) {
+            let whats = match base.node(row.node) {
                 Some(placed) => staged_of_placed(row, placed),
                 None if self.joins(row) => vec![StagedChange::Join],
                 None => Vec::new(),
@@ -35,13 +35,13 @@ impl Membership {
     }
 
     /// The rows of the next layout, with all staged changes, or with the joins only.
-    pub(super) fn next_rows(&self, joins_only: bool) -> Vec<LayoutRow> {
+    pub(super) fn next_rows(&self, joins_only: bool) -> Vec<LayoutNode> {
         let base = self.newest.newest();
-        let of = |placed: &LayoutRow| match self.rows.get(placed.node) {
+        let of = |placed: &LayoutNode| match self.rows.get(placed.id) {
             Some(row) if !joins_only => (!loses_place(row, placed)).then(|| layout_row(row)),
             _ => Some(placed.clone()),
         };
-        let mut rows: Vec<LayoutRow> = base.rows().iter().filter_map(of).collect();
+        let mut rows: Vec<LayoutNode> = base.nodes().iter().filter_map(of).collect();
         let room = MAX_NODES.saturating_sub(rows.len());
         rows.extend(self.rows.iter().filter(|row| self.joins(row)).map(layout_row).take(room));
         rows
@@ -50,23 +50,23 @@ impl Membership {
     /// The staged changes, and their results.
     pub(super) fn plan(&self) -> Plan {
         let (base, staged, rows) = (self.newest.newest(), self.staged(), self.next_rows(false));
-        let next = (!rows.is_empty() && !staged.is_empty()).then(|| base.next(rows.clone(), base.wanted()));
+        let next = (!rows.is_empty() && !staged.is_empty()).then(|| base.next(rows.clone(), base.replication()));
         let next = next.as_ref().unwrap_or(base);
         Plan {
-            stored: self.newest.stored.stamp(),
-            pending: self.newest.pending.as_ref().map(|pending| pending.stamp()),
+            stored: self.newest.stored.id(),
+            pending: self.newest.pending.as_ref().map(|pending| pending.id()),
             loads: self.loads(base, next),
-            copies: next.copies(),
+            copies: next.replica_count(),
             refusal: self.check_commit(&staged, &rows).err(),
             staged,
         }
     }
 
     fn loads(&self, base: &Layout, next: &Layout) -> Vec<PlannedLoad> {
-        let nodes: BTreeSet<NodeId> = base.rows().iter().chain(next.rows()).map(|row| row.node).collect();
+        let nodes: BTreeSet<NodeId> = base.nodes().iter().chain(next.nodes()).map(|row| row.id).collect();
         let load = |node: NodeId| {
             let (before, after) = (owned(base, node), owned(next, node));
-            let is_same = base.row(node).map(|row| row.incarnation) == next.row(node).map(|row| row.incarnation);
+            let is_same = base.node(node).map(|row| row.data_dir_id) == next.node(node).map(|row| row.data_dir_id);
             let gains = after.iter().filter(|partition| !is_same || !before.contains(partition)).count();
             let name = self.rows.get(node).map_or_else(|| "".into(), |row| Arc::clone(&row.name));
             PlannedLoad { node, name, before: count(before.len()), after: count(after.len()), gains: count(gains) }
@@ -75,9 +75,9 @@ impl Membership {
     }
 
     /// Checks whether the staged changes can be committed.
-    pub(super) fn check_commit(&self, staged: &[Staged], rows: &[LayoutRow]) -> Result<(), OrderRefused> {
+    pub(super) fn check_commit(&self, staged: &[Staged], rows: &[LayoutNode]) -> Result<(), OrderRefused> {
         if let Some(pending) = &self.newest.pending {
-            return Err(OrderRefused::UnderWay { pending: pending.stamp() });
+            return Err(OrderRefused::UnderWay { pending: pending.id() });
         }
         if staged.is_empty() {
             return Err(OrderRefused::NothingStaged);
@@ -92,12 +92,12 @@ impl Membership {
             }
         }
         let base = self.newest.newest();
-        let (left, n) = (rows.len(), base.wanted().n);
-        if left == 0 || left < base.copies().min(usize::from(n)) {
+        let (left, n) = (rows.len(), base.replication().n);
+        if left == 0 || left < base.replica_count().min(usize::from(n)) {
             return Err(OrderRefused::TooFewCopies { left, n });
         }
         let leaves: BTreeSet<NodeId> = removals(staged).collect();
-        let nodes: BTreeSet<NodeId> = base.rows().iter().chain(rows).map(|row| row.node).collect();
+        let nodes: BTreeSet<NodeId> = base.nodes().iter().chain(rows).map(|row| row.id).collect();
         let awaited = nodes.into_iter().filter(|node| !leaves.contains(node) && !self.is_removed(*node));
         let silent: Vec<String> = awaited.filter(|node| !self.is_up(*node)).map(|node| self.name_of(node)).collect();
         if !silent.is_empty() {
@@ -110,12 +110,12 @@ impl Membership {
     /// data.
     pub(super) fn check_lost(&self, leaves: &BTreeSet<NodeId>) -> Result<(), OrderRefused> {
         let base = &self.newest.stored;
-        let is_source = |row: &LayoutRow| {
-            let has_its_data = self.rows.get(row.node).is_some_and(|own| own.incarnation == row.incarnation);
-            has_its_data && !leaves.contains(&row.node) && !self.is_removed(row.node)
+        let is_source = |row: &LayoutNode| {
+            let has_its_data = self.rows.get(row.id).is_some_and(|own| own.incarnation == row.data_dir_id);
+            has_its_data && !leaves.contains(&row.id) && !self.is_removed(row.id)
         };
-        let sources: Vec<bool> = base.rows().iter().map(is_source).collect();
-        let has_source = |partition| base.owner_rows(partition).iter().any(|row| sources[usize::from(*row)]);
+        let sources: Vec<bool> = base.nodes().iter().map(is_source).collect();
+        let has_source = |partition| base.replica_indices(partition).iter().any(|row| sources[usize::from(*row)]);
         let lost = (0..base.partitions()).filter(|partition| !has_source(Partition(*partition))).count();
         if lost == 0 { Ok(()) } else { Err(OrderRefused::LosesData { partitions: count(lost) }) }
     }
@@ -127,12 +127,12 @@ impl Membership {
         let Layouts { stored, pending: Some(pending) } = &self.newest else { return Ok(()) };
         let stays = |node: &NodeId| !leaves.contains(node) && !self.is_removed(*node);
         let is_safe = |partition| {
-            let owners: Vec<NodeId> = pending.owners(partition).filter(stays).collect();
-            let gives_up = |owner: NodeId| !pending.is_owner(owner, partition);
-            let has_new = owners.iter().any(|owner| !stored.is_owner(*owner, partition));
-            let (copies, w) = (stored.copies(), usize::from(stored.wanted().w));
+            let owners: Vec<NodeId> = pending.replicas(partition).filter(stays).collect();
+            let gives_up = |owner: NodeId| !pending.is_replica(owner, partition);
+            let has_new = owners.iter().any(|owner| !stored.is_replica(*owner, partition));
+            let (copies, w) = (stored.replica_count(), usize::from(stored.replication().w));
             let is_enough = copies < owners.len() + w.min(copies);
-            has_new || is_enough || !stored.owners(partition).filter(stays).any(gives_up)
+            has_new || is_enough || !stored.replicas(partition).filter(stays).any(gives_up)
         };
         let unsafe_count = (0..pending.partitions()).filter(|partition| !is_safe(Partition(*partition))).count();
         match unsafe_count {
@@ -152,8 +152,8 @@ pub(super) fn removals(staged: &[Staged]) -> impl Iterator<Item = NodeId> {
 }
 
 /// Whether the node loses its place.
-fn loses_place(row: &Row, placed: &LayoutRow) -> bool {
-    let is_same = row.incarnation == placed.incarnation;
+fn loses_place(row: &Row, placed: &LayoutNode) -> bool {
+    let is_same = row.incarnation == placed.data_dir_id;
     let loses = match row.intent.value {
         Intent::Leave => is_same,
         Intent::Remove => true,
@@ -163,8 +163,8 @@ fn loses_place(row: &Row, placed: &LayoutRow) -> bool {
 }
 
 /// The staged changes of a node that has a place in the newest layout.
-fn staged_of_placed(row: &Row, placed: &LayoutRow) -> Vec<StagedChange> {
-    let is_same = row.incarnation == placed.incarnation;
+fn staged_of_placed(row: &Row, placed: &LayoutNode) -> Vec<StagedChange> {
+    let is_same = row.incarnation == placed.data_dir_id;
     match row.intent.value {
         _ if row.state == RowState::Removed => return vec![StagedChange::Remove],
         Intent::Leave if is_same => return vec![StagedChange::Leave],
@@ -186,7 +186,7 @@ fn staged_of_placed(row: &Row, placed: &LayoutRow) -> Vec<StagedChange> {
 }
 
 fn owned(layout: &Layout, node: NodeId) -> BTreeSet<u16> {
-    (0..layout.partitions()).filter(|partition| layout.is_owner(node, Partition(*partition))).collect()
+    (0..layout.partitions()).filter(|partition| layout.is_replica(node, Partition(*partition))).collect()
 }
 
 fn count(of: usize) -> u32 {

@@ -1,10 +1,10 @@
 //! Merkle trees: what a node knows of its contents without reading them.
 
 mod partition_tree;
-mod range_digest;
+mod snapshot;
 
 pub use partition_tree::{
-    Content, LEAVES, LeafDelta, LeafSet, MerkleTree, MerkleTrees, PartitionLeaf, PartitionSummary, digest,
-    digest_of_all,
+    KeyContent, LEAVES_PER_TREE, LeafDelta, LeafIndex, LeafSet, MerkleTree, MerkleTrees, PartitionSummary,
+    combine_digests, key_digest,
 };
-pub use range_digest::{Digest, LEAVES_MAX, Leaf, Range, RangeError, Tree};
+pub use snapshot::{Digest, MAX_SNAPSHOT_LEAVES, MerkleSnapshot, SnapshotLeaf, TokenRange, TokenRangeError};

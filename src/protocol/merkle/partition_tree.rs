@@ -13,18 +13,18 @@ use sloop_wire::types::{Key, WallTime};
 
 use crate::causality::VersionSet;
 use crate::digest::Digest;
-use crate::gc_queue::{Deletion, Queue};
+use crate::gc_queue::{Deletion, GcQueue};
 
 /// Leaves of one partition's tree. 1,024 such trees take 512 KiB, which fit into the cache of a core, and are a small
 /// part of a flush. With 10,000,000 keys, a leaf covers 150.
-pub const LEAVES: usize = 64;
+pub const LEAVES_PER_TREE: usize = 64;
 
 /// Bits of a hash below those of the leaf, once the bits of the partition are shifted out.
-const BITS_BELOW_LEAF: u32 = u64::BITS - LEAVES.trailing_zeros();
+const BITS_BELOW_LEAF: u32 = u64::BITS - LEAVES_PER_TREE.trailing_zeros();
 
-/// One leaf of a partition's tree, below [`LEAVES`].
+/// One leaf of a partition's tree, below [`LEAVES_PER_TREE`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PartitionLeaf(pub u8);
+pub struct LeafIndex(pub u8);
 
 /// A set of leaves of one partition's tree, one bit for each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -36,9 +36,9 @@ pub struct LeafDelta {
     /// XOR of the key's digests before and after the write.
     pub digest: u64,
     /// What the key held before the write.
-    pub before: Content,
+    pub before: KeyContent,
     /// What the key holds after the write.
-    pub after: Content,
+    pub after: KeyContent,
     /// Change in bytes of keys and sets.
     pub bytes: i64,
     /// The time under which a garbage collection queue listed the key before the write; 0 if none did.
@@ -47,12 +47,12 @@ pub struct LeafDelta {
 
 /// What a key holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum Content {
+pub enum KeyContent {
     /// No set.
     #[default]
-    Nothing,
+    Absent,
     /// A value that never expires.
-    Lasting,
+    Permanent,
     /// Values that all expire, or have expired.
     Expiring,
     /// Only tombstones.
@@ -77,8 +77,8 @@ pub struct PartitionSummary {
 /// The tree of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MerkleTree {
-    sum: PartitionSummary,
-    leaves: [u64; LEAVES],
+    summary: PartitionSummary,
+    leaves: [u64; LEAVES_PER_TREE],
 }
 
 /// The trees of all partitions that ever held a key.
@@ -91,11 +91,11 @@ pub struct MerkleTrees {
 
 impl PartitionSummary {
     fn apply(&mut self, delta: LeafDelta) {
-        let change = |holds: fn(Content) -> bool| i64::from(holds(delta.after)) - i64::from(holds(delta.before));
+        let change = |holds: fn(KeyContent) -> bool| i64::from(holds(delta.after)) - i64::from(holds(delta.before));
         self.root ^= delta.digest;
-        self.keys = self.keys.wrapping_add_signed(change(|content| content != Content::Nothing));
-        self.tombstones = self.tombstones.wrapping_add_signed(change(|content| content == Content::Tombstones));
-        self.expiring = self.expiring.wrapping_add_signed(change(|content| content == Content::Expiring));
+        self.keys = self.keys.wrapping_add_signed(change(|content| content != KeyContent::Absent));
+        self.tombstones = self.tombstones.wrapping_add_signed(change(|content| content == KeyContent::Tombstones));
+        self.expiring = self.expiring.wrapping_add_signed(change(|content| content == KeyContent::Expiring));
         self.bytes = self.bytes.wrapping_add_signed(delta.bytes);
     }
 
@@ -112,15 +112,15 @@ impl PartitionSummary {
     }
 }
 
-impl PartitionLeaf {
+impl LeafIndex {
     /// The leaf of a key: the bits of its hash below those of its partition.
-    pub fn of(ring: Ring, key: &Key) -> PartitionLeaf {
-        PartitionLeaf::at(ring, key.ring_hash())
+    pub fn of(ring: Ring, key: &Key) -> LeafIndex {
+        LeafIndex::from_hash(ring, key.ring_hash())
     }
 
-    fn at(ring: Ring, hash: u64) -> PartitionLeaf {
+    fn from_hash(ring: Ring, hash: u64) -> LeafIndex {
         let below = hash.checked_shl(ring.partitions().trailing_zeros()).unwrap_or(0);
-        PartitionLeaf((below >> BITS_BELOW_LEAF) as u8)
+        LeafIndex((below >> BITS_BELOW_LEAF) as u8)
     }
 
     /// The lowest hash in this leaf of a partition.
@@ -136,7 +136,7 @@ impl LeafSet {
     pub const ALL: LeafSet = LeafSet(u64::MAX);
 
     /// Whether the set contains the leaf.
-    pub fn contains(&self, leaf: PartitionLeaf) -> bool {
+    pub fn contains(&self, leaf: LeafIndex) -> bool {
         self.0 >> leaf.0 & 1 == 1
     }
 
@@ -146,45 +146,45 @@ impl LeafSet {
     }
 }
 
-impl FromIterator<PartitionLeaf> for LeafSet {
-    fn from_iter<I: IntoIterator<Item = PartitionLeaf>>(leaves: I) -> LeafSet {
+impl FromIterator<LeafIndex> for LeafSet {
+    fn from_iter<I: IntoIterator<Item = LeafIndex>>(leaves: I) -> LeafSet {
         LeafSet(leaves.into_iter().fold(0, |set, leaf| set | 1 << leaf.0))
     }
 }
 
 /// Digest of a key and its set. Equal sets of one key have equal digests.
-pub fn digest(key: &Key, set: &VersionSet) -> u64 {
-    digest_under(key.ring_hash(), set)
+pub fn key_digest(key: &Key, set: &VersionSet) -> u64 {
+    key_digest_from_hash(key.ring_hash(), set)
 }
 
-/// The same as [`digest`], by the hash of the key.
-fn digest_under(hash: u64, set: &VersionSet) -> u64 {
+/// The same as [`key_digest`], by the hash of the key.
+fn key_digest_from_hash(hash: u64, set: &VersionSet) -> u64 {
     Digest::new().add([hash, set.digest()]).finish()
 }
 
 /// One digest of the roots, or of all leaves, of several partitions.
-pub fn digest_of_all(digests: &[u64]) -> u64 {
+pub fn combine_digests(digests: &[u64]) -> u64 {
     let bytes: Vec<u8> = digests.iter().copied().flat_map(u64::to_le_bytes).collect();
     seahash::hash(&bytes)
 }
 
-impl Content {
+impl KeyContent {
     /// What a key with this state holds; `None` is a key without a state.
-    pub fn of(set: Option<&VersionSet>) -> Content {
+    pub fn of(set: Option<&VersionSet>) -> KeyContent {
         match set.map(VersionSet::expires_at) {
-            None => Content::Nothing,
-            Some(None) => Content::Lasting,
-            Some(Some(WallTime(0))) => Content::Tombstones,
-            Some(Some(_)) => Content::Expiring,
+            None => KeyContent::Absent,
+            Some(None) => KeyContent::Permanent,
+            Some(Some(WallTime(0))) => KeyContent::Tombstones,
+            Some(Some(_)) => KeyContent::Expiring,
         }
     }
 
     /// The garbage collection queue that lists a key with this content.
-    pub fn queue(self) -> Option<Queue> {
+    pub fn queue(self) -> Option<GcQueue> {
         match self {
-            Content::Nothing | Content::Lasting => None,
-            Content::Expiring => Some(Queue::Expiring),
-            Content::Tombstones => Some(Queue::Tombstones),
+            KeyContent::Absent | KeyContent::Permanent => None,
+            KeyContent::Expiring => Some(GcQueue::Expiring),
+            KeyContent::Tombstones => Some(GcQueue::Tombstones),
         }
     }
 }
@@ -195,20 +195,20 @@ impl LeafDelta {
         let hash = key.ring_hash();
         let measured = |set: &VersionSet| {
             let bytes = i64::try_from(key.as_bytes().len() + set.bytes()).expect("a set fits in memory");
-            (digest_under(hash, set), bytes)
+            (key_digest_from_hash(hash, set), bytes)
         };
         let (was, is) = (before.map_or((0, 0), measured), after.map_or((0, 0), measured));
         let mut delta = LeafDelta {
             digest: was.0 ^ is.0,
-            before: Content::of(before),
-            after: Content::of(after),
+            before: KeyContent::of(before),
+            after: KeyContent::of(after),
             bytes: is.1 - was.1,
             queued_at: WallTime(0),
         };
         if delta.before.queue().is_some()
             && let Some(deletion) = before.and_then(Deletion::of)
         {
-            delta.queued_at = deletion.at;
+            delta.queued_at = deletion.time;
         }
         delta
     }
@@ -216,35 +216,35 @@ impl LeafDelta {
 
 impl Default for MerkleTree {
     fn default() -> MerkleTree {
-        MerkleTree { sum: PartitionSummary::default(), leaves: [0; LEAVES] }
+        MerkleTree { summary: PartitionSummary::default(), leaves: [0; LEAVES_PER_TREE] }
     }
 }
 
 impl MerkleTree {
     /// A tree from its stored parts. The root of the summary follows from the leaves.
-    pub fn from_parts(sum: PartitionSummary, leaves: [u64; LEAVES]) -> MerkleTree {
+    pub fn from_parts(sum: PartitionSummary, leaves: [u64; LEAVES_PER_TREE]) -> MerkleTree {
         let root = leaves.iter().fold(0, |root, leaf| root ^ leaf);
-        MerkleTree { sum: PartitionSummary { root, ..sum }, leaves }
+        MerkleTree { summary: PartitionSummary { root, ..sum }, leaves }
     }
 
     /// Applies the change that a write makes to its leaf.
-    pub fn apply(&mut self, leaf: PartitionLeaf, delta: LeafDelta) {
+    pub fn apply(&mut self, leaf: LeafIndex, delta: LeafDelta) {
         self.leaves[usize::from(leaf.0)] ^= delta.digest;
-        self.sum.apply(delta);
+        self.summary.apply(delta);
     }
 
     /// Root, and how much the partition holds.
-    pub fn sum(&self) -> PartitionSummary {
-        self.sum
+    pub fn summary(&self) -> PartitionSummary {
+        self.summary
     }
 
     /// Whether the partition of the tree holds nothing.
     pub fn is_empty(&self) -> bool {
-        self.sum == PartitionSummary::default() && self.leaves == [0; LEAVES]
+        self.summary == PartitionSummary::default() && self.leaves == [0; LEAVES_PER_TREE]
     }
 
     /// All leaves in order.
-    pub fn leaves(&self) -> &[u64; LEAVES] {
+    pub fn leaves(&self) -> &[u64; LEAVES_PER_TREE] {
         &self.leaves
     }
 }
@@ -257,13 +257,13 @@ impl MerkleTrees {
 
     /// All leaves of these partitions, in their order.
     pub fn leaves(&self, partitions: &[Partition]) -> Vec<u64> {
-        let leaves = |partition: &Partition| self.tree(*partition).map_or([0; LEAVES], |tree| *tree.leaves());
+        let leaves = |partition: &Partition| self.tree(*partition).map_or([0; LEAVES_PER_TREE], |tree| *tree.leaves());
         partitions.iter().flat_map(leaves).collect()
     }
 
     /// The root of a partition, and how much the partition holds.
-    pub fn sum(&self, partition: Partition) -> PartitionSummary {
-        self.tree(partition).map_or(PartitionSummary::default(), MerkleTree::sum)
+    pub fn summary(&self, partition: Partition) -> PartitionSummary {
+        self.tree(partition).map_or(PartitionSummary::default(), MerkleTree::summary)
     }
 
     /// How much all partitions hold together. The root is the XOR of all roots.
@@ -272,20 +272,20 @@ impl MerkleTrees {
     }
 
     /// Applies the change that a write makes to the tree of its key.
-    pub fn grow(&mut self, ring: Ring, key: &Key, delta: LeafDelta) {
+    pub fn apply_delta(&mut self, ring: Ring, key: &Key, delta: LeafDelta) {
         let hash = key.ring_hash();
-        self.apply(ring.partition_of_hash(hash), PartitionLeaf::at(ring, hash), delta);
+        self.apply_to_leaf(ring.partition_of_hash(hash), LeafIndex::from_hash(ring, hash), delta);
     }
 
     /// Applies a change to one leaf of a partition.
-    pub fn apply(&mut self, partition: Partition, leaf: PartitionLeaf, delta: LeafDelta) {
+    pub fn apply_to_leaf(&mut self, partition: Partition, leaf: LeafIndex, delta: LeafDelta) {
         self.slot(partition).get_or_insert_default().apply(leaf, delta);
         self.total.apply(delta);
     }
 
     /// Sets the tree of a partition.
-    pub fn put(&mut self, partition: Partition, tree: MerkleTree) {
-        self.total = self.total.replace(self.sum(partition), tree.sum());
+    pub fn insert(&mut self, partition: Partition, tree: MerkleTree) {
+        self.total = self.total.replace(self.summary(partition), tree.summary());
         *self.slot(partition) = Some(Box::new(tree));
     }
 
@@ -295,20 +295,20 @@ impl MerkleTrees {
         for (leaf, (stored, right)) in tree.leaves.iter_mut().zip(stored.leaves.iter().zip(right.leaves)) {
             *leaf ^= stored ^ right;
         }
-        tree.sum = tree.sum.replace(stored.sum, right.sum);
-        self.put(partition, tree);
+        tree.summary = tree.summary.replace(stored.summary, right.summary);
+        self.insert(partition, tree);
     }
 
     /// All trees, by partition.
-    pub fn trees(&self) -> impl Iterator<Item = (Partition, &MerkleTree)> {
+    pub fn iter(&self) -> impl Iterator<Item = (Partition, &MerkleTree)> {
         (0..).map(Partition).zip(&self.trees).filter_map(|(partition, tree)| Some((partition, tree.as_deref()?)))
     }
 
     /// The trees of the partitions that are `wanted`.
-    pub fn part(&self, wanted: impl Fn(Partition) -> bool) -> MerkleTrees {
+    pub fn filtered(&self, wanted: impl Fn(Partition) -> bool) -> MerkleTrees {
         let mut part = MerkleTrees::default();
-        let wanted = self.trees().filter(|(partition, _)| wanted(*partition));
-        wanted.for_each(|(partition, tree)| part.put(partition, tree.clone()));
+        let wanted = self.iter().filter(|(partition, _)| wanted(*partition));
+        wanted.for_each(|(partition, tree)| part.insert(partition, tree.clone()));
         part
     }
 
@@ -332,13 +332,13 @@ mod tests {
         let value = value.map(|value| Value::new(value).unwrap());
         let write = Write {
             value,
-            supersedes: Supersedes::Held,
+            supersedes: Supersedes::All,
             operation: None,
             is_retry: false,
             written_at: WallTime(0),
             expires_at: None,
         };
-        VersionSet::default().create(Dot { actor: ActorId(1), counter }, write).unwrap().set
+        VersionSet::default().create(Dot { actor: ActorId(1), counter }, write).unwrap().versions
     }
 
     fn key(n: u64) -> Key {
@@ -359,42 +359,43 @@ mod tests {
             .collect();
         let grown = |steps: &mut dyn Iterator<Item = &(Key, LeafDelta)>| {
             let mut merkle = MerkleTrees::default();
-            steps.for_each(|(key, delta)| merkle.grow(ring, key, *delta));
+            steps.for_each(|(key, delta)| merkle.apply_delta(ring, key, *delta));
             merkle
         };
         let merkle = grown(&mut steps.iter());
-        let total = |what: fn(PartitionSummary) -> u64| (0..16).map(|n| what(merkle.sum(Partition(n)))).sum::<u64>();
+        let total =
+            |what: fn(PartitionSummary) -> u64| (0..16).map(|n| what(merkle.summary(Partition(n)))).sum::<u64>();
         assert_eq!((total(|sum| sum.keys), total(|sum| sum.tombstones)), (49, 49));
         assert_eq!((merkle.total().keys, merkle.total().bytes), (49, total(|sum| sum.bytes)));
-        assert_eq!(merkle.part(|_| true).total(), merkle.total());
+        assert_eq!(merkle.filtered(|_| true).total(), merkle.total());
         assert_eq!(merkle, grown(&mut steps.iter().rev()));
         for partition in (0..16).map(Partition) {
             let Some(tree) = merkle.tree(partition) else { continue };
-            assert_eq!(merkle.leaves(&[partition]).iter().fold(0, |all, leaf| all ^ leaf), tree.sum().root);
-            assert_eq!(MerkleTree::from_parts(PartitionSummary { root: 0, ..tree.sum() }, *tree.leaves()), *tree);
+            assert_eq!(merkle.leaves(&[partition]).iter().fold(0, |all, leaf| all ^ leaf), tree.summary().root);
+            assert_eq!(MerkleTree::from_parts(PartitionSummary { root: 0, ..tree.summary() }, *tree.leaves()), *tree);
         }
 
         let mut emptied = merkle;
         for n in 1..50 {
             let gone = LeafDelta::between(&key(n), Some(&set(n + 100, None)), None);
-            emptied.apply(ring.partition(&key(n)), PartitionLeaf::of(ring, &key(n)), gone);
+            emptied.apply_to_leaf(ring.partition(&key(n)), LeafIndex::of(ring, &key(n)), gone);
         }
-        assert!((0..16).all(|n| emptied.sum(Partition(n)) == PartitionSummary::default()));
+        assert!((0..16).all(|n| emptied.summary(Partition(n)) == PartitionSummary::default()));
     }
 
     #[test]
     fn leaves_and_digests_never_change() {
         let ring = Ring::new(1_024);
-        let leaves: Vec<u8> = (0..4).map(|n| PartitionLeaf::of(ring, &key(n)).0).collect();
-        assert_eq!((leaves, digest(&key(1), &set(1, Some("v")))), (vec![28, 1, 41, 48], 0xd3ee_7021_fb42_36c3));
+        let leaves: Vec<u8> = (0..4).map(|n| LeafIndex::of(ring, &key(n)).0).collect();
+        assert_eq!((leaves, key_digest(&key(1), &set(1, Some("v")))), (vec![28, 1, 41, 48], 0xd3ee_7021_fb42_36c3));
     }
 
     #[test]
     fn a_leaf_set_contains_exactly_the_leaves_that_were_inserted() {
-        let some: LeafSet = [3, 40, 63].map(PartitionLeaf).into_iter().collect();
+        let some: LeafSet = [3, 40, 63].map(LeafIndex).into_iter().collect();
         let leaves =
-            |set: LeafSet| (0..LEAVES as u8).filter(|leaf| set.contains(PartitionLeaf(*leaf))).collect::<Vec<_>>();
+            |set: LeafSet| (0..LEAVES_PER_TREE as u8).filter(|leaf| set.contains(LeafIndex(*leaf))).collect::<Vec<_>>();
         assert_eq!(leaves(some), [3, 40, 63]);
-        assert!(leaves(LeafSet::ALL).len() == LEAVES && LeafSet::default().is_empty());
+        assert!(leaves(LeafSet::ALL).len() == LEAVES_PER_TREE && LeafSet::default().is_empty());
     }
 }

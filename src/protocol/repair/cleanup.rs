@@ -13,13 +13,13 @@ use sloop_wire::types::{Instant, Key};
 
 use super::Repair;
 use crate::background_work::BackgroundWork;
-use crate::budget::SET_COST;
 use crate::config::LEFTOVERS_PERIOD;
 use crate::core::Core;
 use crate::core::keys::State;
 use crate::core::waiters::{JobId, Surveying};
 use crate::io::Survey;
-use crate::merkle::{PartitionSummary, digest};
+use crate::merkle::{PartitionSummary, key_digest};
+use crate::throttle::KEY_COST;
 
 /// The cleanup of partitions that this node does not own.
 #[derive(Debug, Default)]
@@ -61,7 +61,7 @@ impl Repair {
     }
 
     pub(super) fn on_cleanup_surveyed(&mut self, core: &mut Core, sums: &[PartitionSummary]) {
-        let in_progress: Vec<Partition> = self.jobs.values().map(|job| job.partition).collect();
+        let in_progress: Vec<Partition> = self.sessions.values().map(|job| job.partition).collect();
         let cleanup = &mut self.cleanup;
         cleanup.is_surveying = false;
         if sums.len() != cleanup.foreign.len() {
@@ -85,11 +85,11 @@ impl Repair {
     pub(super) fn drop_if_same(&mut self, core: &mut Core, id: JobId, key: &Key, proven: u64, newest: State) -> State {
         let is_foreign = is_foreign(core, core.ring.partition(key)) && may_clean_up(core);
         let may_drop = is_foreign && !core.stopped && !core.hints.has_hint(key);
-        let Some(job) = self.jobs.get_mut(&id) else { return newest };
+        let Some(job) = self.sessions.get_mut(&id) else { return newest };
         job.exchange.merging -= 1;
         match newest {
-            Some(set) if may_drop && digest(key, &set) == proven => {
-                core.budget.charge(core.now.instant, BackgroundWork::Cleanup, SET_COST);
+            Some(set) if may_drop && key_digest(key, &set) == proven => {
+                core.budget.charge(core.now.instant, BackgroundWork::Cleanup, KEY_COST);
                 job.append = core.append_drop(key.clone(), &set);
                 core.stats.leftovers_dropped += 1;
                 None
@@ -101,7 +101,7 @@ impl Repair {
 
 /// Whether this node owns the partition in no layout that writes use.
 fn is_foreign(core: &Core, partition: Partition) -> bool {
-    !core.view.is_written(core.view.me, partition)
+    !core.view.is_write_replica(core.view.me, partition)
 }
 
 /// Whether cleanup may run. It waits for the end of a layout change, since only then all owners have their data.

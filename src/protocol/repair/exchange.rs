@@ -9,15 +9,15 @@ use sloop_wire::types::Key;
 use super::serve::page_cost;
 use super::{Purpose, Repair};
 use crate::background_work::BackgroundWork;
-use crate::budget::copy_cost;
 use crate::causality::VersionSet;
 use crate::config::{PEER_PAUSE_MAX, SYNC_SETS_AT_ONCE};
 use crate::core::Core;
 use crate::core::keys::State;
 use crate::core::waiters::{About, JobId, Load, Task};
 use crate::io::{Held, Name, Unreadable};
-use crate::merkle::digest;
+use crate::merkle::key_digest;
 use crate::peer::{Page, PeerRequest, PeerResponse, PeerResult, Pull};
+use crate::throttle::copy_cost;
 
 /// How far the exchange of a window has come.
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ impl Exchange {
 impl Repair {
     /// Asks the peer for the next page, unless a budget delays the page.
     pub(super) fn pull(&mut self, core: &mut Core, id: JobId) {
-        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(job) = self.sessions.get_mut(&id) else { return };
         let (peer, purpose, partition, leaves) = (job.peer(), job.purpose, job.partition, job.leaves);
         let (now, work) = (core.now.instant, job.work(core));
         let (window, exchange) = (&job.window, &mut job.exchange);
@@ -76,7 +76,7 @@ impl Repair {
 
     /// Continues the exchanges that had to wait for a budget, if they may go on now.
     pub(super) fn resume_exchanges(&mut self, core: &mut Core) {
-        let paused = self.jobs.iter().filter(|(_, job)| job.is_exchanging() && job.exchange.is_paused);
+        let paused = self.sessions.iter().filter(|(_, job)| job.is_exchanging() && job.exchange.is_paused);
         let paused: Vec<JobId> = paused.map(|(id, _)| *id).collect();
         paused.into_iter().for_each(|id| self.exchange_more(core, id));
     }
@@ -84,7 +84,7 @@ impl Repair {
     pub(super) fn on_page(&mut self, core: &mut Core, id: JobId, page: Page) {
         let peer_core = self.peer_core_of(core, id);
         let ring = core.ring;
-        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(job) = self.sessions.get_mut(&id) else { return };
         let (purpose, partition, work) = (job.purpose, job.partition, job.work(core));
         let (window, exchange) = (&job.window, &mut job.exchange);
         let Page { sets, met, next, pause_ms } = page;
@@ -97,7 +97,7 @@ impl Repair {
         let is_in_page = |key: &Key| sets.binary_search_by(|(other, _)| other.cmp(key)).is_ok();
         let unmet = names_after(&window.names, exchange.after.as_ref()).iter().zip(&met).filter(|(_, met)| !**met);
         let unmet = unmet.map(|(name, _)| &name.key).filter(|key| is_within(key));
-        if purpose != Purpose::Fetch {
+        if purpose != Purpose::Transfer {
             // For a key that the page brings, the merge shows whether the peer lacks something.
             exchange.to_send.extend(unmet.filter(|key| !is_in_page(key)).cloned());
         }
@@ -118,7 +118,7 @@ impl Repair {
     /// window.
     fn exchange_more(&mut self, core: &mut Core, id: JobId) {
         loop {
-            let Some(job) = self.jobs.get_mut(&id) else { return };
+            let Some(job) = self.sessions.get_mut(&id) else { return };
             let (work, exchange) = (job.work(core), &mut job.exchange);
             if !exchange.has_room() {
                 return;
@@ -164,7 +164,7 @@ impl Repair {
 
     fn merge_set(&mut self, core: &mut Core, id: JobId, key: &Key, set: &Arc<VersionSet>, newest: State) -> State {
         let (newest, append) = core.merge_in(key, set, newest);
-        if let Some(job) = self.jobs.get_mut(&id) {
+        if let Some(job) = self.sessions.get_mut(&id) {
             job.append = job.append.max(append);
             let has_more = newest.as_ref().is_some_and(|newest| !newest.is_in_sync(set));
             let sends_back = job.purpose == Purpose::Repair && has_more;
@@ -176,12 +176,12 @@ impl Repair {
 
     /// The store has read the state of a key of which the peer lacks something.
     pub(crate) fn on_lacking_read(&mut self, core: &mut Core, id: JobId, key: Key, found: Result<State, Unreadable>) {
-        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(job) = self.sessions.get_mut(&id) else { return };
         let (peer, partition) = (job.peer(), job.partition);
         let Ok(found) = found else { return self.fail_job(core, id) };
         let named = job.window.names.binary_search_by(|name| name.key.cmp(&key)).map(|at| job.window.names[at].digest);
-        let set = found.filter(|set| job.purpose != Purpose::Cleanup || named == Ok(digest(&key, set)));
-        match set.filter(|set| !core.is_retired(&key, digest(&key, set))) {
+        let set = found.filter(|set| job.purpose != Purpose::Cleanup || named == Ok(key_digest(&key, set)));
+        match set.filter(|set| !core.is_retired(&key, key_digest(&key, set))) {
             Some(set) => {
                 job.has_copied = true;
                 let work = job.work(core);
@@ -204,7 +204,7 @@ impl Repair {
 
     /// The peer has stored a set; or nothing was sent, since the state of the `unproven` key has changed.
     fn on_sent(&mut self, core: &mut Core, id: JobId, unproven: Option<Key>) {
-        if let Some(job) = self.jobs.get_mut(&id) {
+        if let Some(job) = self.sessions.get_mut(&id) {
             job.exchange.sending -= 1;
             job.unproven.extend(unproven);
             self.exchange_more(core, id);
@@ -214,7 +214,7 @@ impl Repair {
 
 /// Counts and charges the sets of a page.
 fn count_pulled(core: &mut Core, purpose: Purpose, work: BackgroundWork, sets: &[(Key, Arc<VersionSet>)]) {
-    if purpose == Purpose::Fetch {
+    if purpose == Purpose::Transfer {
         core.stats.transfers_sets += sets.len() as u64;
         let bytes = sets.iter().map(|(key, set)| key.as_bytes().len() + set.bytes()).sum::<usize>();
         core.stats.transfers_bytes += bytes as u64;

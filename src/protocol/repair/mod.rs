@@ -16,28 +16,28 @@
 mod serve;
 mod schedule;
 mod backoff;
-mod sync;
-mod difference;
-mod order;
+mod session;
+mod divergence;
+mod priority;
 mod status;
 mod exchange;
-mod compare;
-mod handoff;
+mod anti_entropy;
+mod transfer;
 mod cleanup;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use anti_entropy::Comparisons;
 use backoff::BusyPeers;
 use cleanup::Cleanup;
-use compare::Comparisons;
-use handoff::{Gains, Transfers};
-pub use order::OLDEST_ONE_IN;
+pub use priority::OLDEST_ONE_IN;
 use serve::respond_compared;
+use session::Session;
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::types::Instant;
 pub use status::{OutOfSync, RepairState};
-use sync::Job;
+use transfer::{Gains, Transfers};
 
 use super::background_work::BackgroundWork;
 use super::core::Core;
@@ -52,7 +52,7 @@ use super::stats::Stats;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// This node gains the partition: an old owner sends its data here.
-    Fetch,
+    Transfer,
     /// Both nodes own the partition, and are out of sync.
     Repair,
     /// Other nodes own the partition: they receive what is left here, and then this node drops it.
@@ -62,7 +62,7 @@ pub(crate) enum Purpose {
 impl Purpose {
     fn traffic(self) -> Traffic {
         match self {
-            Purpose::Fetch => Traffic::Transfer,
+            Purpose::Transfer => Traffic::Transfer,
             Purpose::Repair | Purpose::Cleanup => Traffic::Repair,
         }
     }
@@ -71,8 +71,8 @@ impl Purpose {
     /// are urgent: a slow repair would keep the owners busy that have the missing data.
     fn work(self, core: &Core) -> BackgroundWork {
         match self {
-            Purpose::Fetch if core.has_lost_data() => BackgroundWork::Restore,
-            Purpose::Fetch => BackgroundWork::Transfer,
+            Purpose::Transfer if core.has_lost_data() => BackgroundWork::Restore,
+            Purpose::Transfer => BackgroundWork::Transfer,
             Purpose::Repair if 0 < core.missing.len() => BackgroundWork::Restore,
             Purpose::Repair => BackgroundWork::Repair,
             Purpose::Cleanup => BackgroundWork::Cleanup,
@@ -86,7 +86,7 @@ pub(crate) struct Repair {
     seed: u64,
     anti_entropy_interval: Duration,
     repair_order: RepairOrder,
-    pub(crate) jobs: BTreeMap<JobId, Job>,
+    pub(crate) sessions: BTreeMap<JobId, Session>,
     begun: u64,
     busy_peers: BusyPeers,
     /// When this core may ask each peer core for the next page, by kind of work. Most syncs need only one page, so the
@@ -107,7 +107,7 @@ impl Repair {
     }
 
     /// Adds what is known of partitions out of sync, transfers and cleanup to `stats`.
-    pub(crate) fn count(&self, stats: Stats) -> Stats {
+    pub(crate) fn add_stats(&self, stats: Stats) -> Stats {
         let stats = self.comparisons.count(stats);
         let (transfers, transfers_left) = self.transfers.as_ref().map_or((0, 0), Transfers::count);
         Stats { leftover_partitions: self.cleanup.found, transfers, transfers_left, ..stats }
@@ -138,7 +138,7 @@ impl Repair {
     /// Starts everything that is due.
     pub(crate) fn on_tick(&mut self, core: &mut Core) {
         if core.stopped {
-            self.jobs.clear();
+            self.sessions.clear();
             return;
         }
         self.start_due_comparisons(core);

@@ -5,8 +5,8 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
 use super::cleanup::may_clean_up;
-use super::order::Choice;
-use super::sync::Job;
+use super::priority::Choice;
+use super::session::Session;
 use super::{Purpose, Repair};
 use crate::config::{CLEANUPS_MAX, SYNC_PAUSE, SYNCS_MAX};
 use crate::core::Core;
@@ -22,12 +22,12 @@ struct Room<'a> {
 
 impl<'a> Room<'a> {
     fn of(core: &'a Core, repair: &'a Repair) -> Room<'a> {
-        let peers = |job: &Job| {
+        let peers = |job: &Session| {
             let (purpose, partition) = (job.purpose, job.partition);
             let peers = job.peers.iter().filter_map(move |node| core.peering((partition, *node)));
             peers.map(move |peer| (purpose, peer)).collect::<Vec<_>>()
         };
-        Room { core, repair, in_progress: repair.jobs.values().flat_map(peers).collect() }
+        Room { core, repair, in_progress: repair.sessions.values().flat_map(peers).collect() }
     }
 
     /// Whether one more sync for this purpose may start: there is room, and the budget allows the sync. The budget
@@ -35,10 +35,10 @@ impl<'a> Room<'a> {
     fn has_slot(&self, purpose: Purpose) -> bool {
         let max = match purpose {
             Purpose::Cleanup => CLEANUPS_MAX,
-            Purpose::Fetch | Purpose::Repair => SYNCS_MAX,
+            Purpose::Transfer | Purpose::Repair => SYNCS_MAX,
         };
         let is_allowed = || self.core.budget.allows(self.core.now.instant, purpose.work(self.core));
-        self.repair.jobs.values().filter(|job| job.purpose == purpose).count() < max
+        self.repair.sessions.values().filter(|job| job.purpose == purpose).count() < max
             && (purpose == Purpose::Repair || is_allowed())
     }
 
@@ -47,7 +47,7 @@ impl<'a> Room<'a> {
     /// in one sync of any kind.
     fn can_sync(&self, purpose: Purpose, pair: (Partition, NodeId)) -> bool {
         let Room { core, repair, in_progress } = self;
-        if !core.is_reachable(pair.1) || repair.jobs.values().any(|job| job.partition == pair.0) {
+        if !core.is_reachable(pair.1) || repair.sessions.values().any(|job| job.partition == pair.0) {
             return false;
         }
         let Some(peer) = core.peering(pair) else { return false };
@@ -63,8 +63,8 @@ impl<'a> Room<'a> {
     fn all_owners(&self, partition: Partition) -> Option<Vec<NodeId>> {
         let view = &self.core.view;
         let layout = may_clean_up(self.core).then_some(&view.layout)?;
-        let is_ready = |node| view.has_its_data(layout, node) && self.can_sync(Purpose::Cleanup, (partition, node));
-        layout.owners(partition).all(is_ready).then(|| layout.owners(partition).collect())
+        let is_ready = |node| view.has_data(layout, node) && self.can_sync(Purpose::Cleanup, (partition, node));
+        layout.replicas(partition).all(is_ready).then(|| layout.replicas(partition).collect())
     }
 }
 
@@ -84,13 +84,13 @@ impl Repair {
 
     /// A sync that may start now, and how it was chosen, if it is a repair. Transfers for a layout change come first,
     /// then repairs of partitions that are out of sync, then cleanup.
-    fn next_job(&self, core: &Core) -> Option<(Job, Option<Choice>)> {
+    fn next_job(&self, core: &Core) -> Option<(Session, Option<Choice>)> {
         let Repair { transfers, comparisons, cleanup, .. } = self;
         let room = Room::of(core, self);
-        let with = |purpose, (partition, peer)| Job::new(purpose, partition, vec![peer]);
+        let with = |purpose, (partition, peer)| Session::new(purpose, partition, vec![peer]);
         let fetched = || {
-            let mut due = transfers.as_ref().filter(|_| room.has_slot(Purpose::Fetch))?.due(core.now.instant);
-            due.find(|pair| room.can_sync(Purpose::Fetch, *pair)).map(|pair| (with(Purpose::Fetch, pair), None))
+            let mut due = transfers.as_ref().filter(|_| room.has_slot(Purpose::Transfer))?.due(core.now.instant);
+            due.find(|pair| room.can_sync(Purpose::Transfer, *pair)).map(|pair| (with(Purpose::Transfer, pair), None))
         };
         let repaired = || {
             let order = Some(self.repair_order).filter(|_| room.has_slot(Purpose::Repair))?;
@@ -103,7 +103,7 @@ impl Repair {
             let unsynced = Some(&cleanup.unsynced).filter(|_| room.has_slot(Purpose::Cleanup))?;
             let owners = |partition: &Partition| Some((*partition, room.all_owners(*partition)?));
             let (partition, owners) = unsynced.iter().find_map(owners)?;
-            Some((Job::new(Purpose::Cleanup, partition, owners), None))
+            Some((Session::new(Purpose::Cleanup, partition, owners), None))
         };
         fetched().or_else(repaired).or_else(cleaned_up)
     }
@@ -112,25 +112,25 @@ impl Repair {
     pub(super) fn end_outdated_jobs(&mut self, core: &mut Core) {
         let may_clean_up = may_clean_up(core);
         let (view, transfers) = (&core.view, &self.transfers);
-        self.jobs.retain(|_, job| {
+        self.sessions.retain(|_, job| {
             let partition = job.partition;
             match job.purpose {
-                Purpose::Fetch => {
+                Purpose::Transfer => {
                     transfers.as_ref().is_some_and(|transfers| transfers.left.contains_key(&(partition, job.peer())))
                 }
                 Purpose::Repair => {
-                    view.layout.is_owner(view.me, partition) && view.layout.is_owner(job.peer(), partition)
+                    view.layout.is_replica(view.me, partition) && view.layout.is_replica(job.peer(), partition)
                 }
-                Purpose::Cleanup => may_clean_up && view.layout.owners(partition).eq(job.peers.iter().copied()),
+                Purpose::Cleanup => may_clean_up && view.layout.replicas(partition).eq(job.peers.iter().copied()),
             }
         });
     }
 
     /// A sync has ended: records the result, and starts the syncs that are due.
-    pub(super) fn on_job_ended(&mut self, core: &mut Core, job: &Job, is_done: bool) {
+    pub(super) fn on_job_ended(&mut self, core: &mut Core, job: &Session, is_done: bool) {
         let (partition, again) = (job.partition, core.now.instant + SYNC_PAUSE);
         match (job.purpose, &job.peers[..]) {
-            (Purpose::Fetch, [from]) => {
+            (Purpose::Transfer, [from]) => {
                 if let Some(transfers) = &mut self.transfers {
                     transfers.on_ended((partition, *from), is_done, again);
                 }

@@ -6,15 +6,15 @@ use bytes::Bytes;
 use sloop_wire::types::Key;
 
 use super::Repair;
-use crate::budget::{copy_cost, scan_cost};
 use crate::causality::VersionSet;
 use crate::config::{PULL_BYTES, SYNC_NAMES_SERVED};
 use crate::core::Core;
 use crate::core::served::Served;
 use crate::core::waiters::{ReplyTo, Requester, Scanning, Surveying};
 use crate::io::{Scan, ScanPage, ScanResult, ScanWant, Survey};
-use crate::merkle::{digest, digest_of_all};
+use crate::merkle::{combine_digests, key_digest};
 use crate::peer::{Compare, Page, PeerResponse, Pull, Refused, TreeLevel};
+use crate::throttle::{copy_cost, scan_cost};
 
 impl Repair {
     pub(crate) fn on_compare_request(&mut self, core: &mut Core, reply_to: ReplyTo, compare: Compare) {
@@ -61,8 +61,7 @@ impl Repair {
                 let page = page(core, pull, found);
                 let (now, cost) = (core.now.instant, scan_cost(page.met.len(), skipped) + page_cost(&page.sets));
                 core.budget.charge(now, pull.work, cost);
-                let pause_ms =
-                    u16::try_from(core.budget.pause_of_others(now, pull.work).as_millis()).unwrap_or(u16::MAX);
+                let pause_ms = u16::try_from(core.budget.peer_pause(now, pull.work).as_millis()).unwrap_or(u16::MAX);
                 PeerResponse::Page(Box::new(Page { pause_ms, ..page }))
             }
             Err(unreadable) if unreadable.is_damage => PeerResponse::Refused(Refused::LostData),
@@ -80,7 +79,7 @@ pub(super) fn respond_compared(core: &mut Core, requester: Requester, compare: &
             digests[0] = !digests[0];
         }
     }
-    let is_same = digest_of_all(&mine) == compare.digest;
+    let is_same = combine_digests(&mine) == compare.digest;
     core.respond_to_waiting(requester, if is_same { PeerResponse::Same } else { PeerResponse::Digests(mine) });
 }
 
@@ -94,7 +93,7 @@ fn page(core: &Core, pull: &Pull, found: ScanPage) -> Page {
         held.sort_unstable();
         pull.known.iter().map(|known| held.binary_search(known).is_ok()).collect()
     };
-    sets.retain(|(key, set)| is_within(key) && !core.is_retired(key, digest(key, set)));
+    sets.retain(|(key, set)| is_within(key) && !core.is_retired(key, key_digest(key, set)));
     let next = next.filter(|next| pull.through.as_ref().is_none_or(|through| next < through));
     Page { sets, met, next, pause_ms: 0 }
 }

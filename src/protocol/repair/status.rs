@@ -5,8 +5,8 @@ use std::time::Duration;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, NodeId};
 
-use super::difference::{Certainty, Difference, Pair};
-use super::order::by_age;
+use super::divergence::{Certainty, Divergence, Pair};
+use super::priority::by_age;
 use super::{Purpose, Repair};
 use crate::core::Core;
 
@@ -16,15 +16,15 @@ pub struct OutOfSync {
     /// The partition.
     pub partition: Partition,
     /// The other owner, and its core that holds the partition.
-    pub owner: NodeId,
-    /// See [`OutOfSync::owner`].
+    pub replica: NodeId,
+    /// See [`OutOfSync::replica`].
     pub core: CoreId,
     /// Everything that either owner held this long ago has reached both.
     pub age: Duration,
     /// Leaves of the Merkle tree that differ, of 64.
     pub leaves: u64,
     /// Whether this copy differs from those of all other owners, which are equal.
-    pub is_alone: bool,
+    pub is_outlier: bool,
     /// Repairs that have not made the copies equal.
     pub repairs: u32,
     /// What happens next.
@@ -59,14 +59,14 @@ impl Repair {
     pub(crate) fn out_of_sync(&self, core: &Core) -> Vec<OutOfSync> {
         let mut all: Vec<_> = self.comparisons.differing.iter().collect();
         all.sort_by_cached_key(|(pair, difference)| by_age(core.view.me, **pair, difference.since()));
-        let status = |(pair, difference): (&Pair, &Difference)| {
+        let status = |(pair, difference): (&Pair, &Divergence)| {
             Some(OutOfSync {
                 partition: pair.0,
-                owner: pair.1,
+                replica: pair.1,
                 core: core.peering(*pair)?.1,
                 age: core.now.instant.since(difference.since()),
                 leaves: difference.leaf_count(),
-                is_alone: self.comparisons.is_alone(core, pair.0),
+                is_outlier: self.comparisons.is_alone(core, pair.0),
                 repairs: difference.syncs,
                 state: self.state(core, *pair, difference),
             })
@@ -74,9 +74,9 @@ impl Repair {
         all.into_iter().filter_map(status).collect()
     }
 
-    fn state(&self, core: &Core, pair: Pair, difference: &Difference) -> RepairState {
+    fn state(&self, core: &Core, pair: Pair, difference: &Divergence) -> RepairState {
         let now = core.now.instant;
-        let mut repairs = self.jobs.values().filter(|job| job.purpose == Purpose::Repair);
+        let mut repairs = self.sessions.values().filter(|job| job.purpose == Purpose::Repair);
         let busy_until = core.peering(pair).and_then(|peer| self.busy_peers.not_before(peer));
         match () {
             () if core.stopped => RepairState::WritesStopped,

@@ -10,11 +10,11 @@ use crate::config::N_DEFAULT;
 
 /// One node in a layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LayoutRow {
+pub struct LayoutNode {
     /// The node.
-    pub node: NodeId,
+    pub id: NodeId,
     /// Id of the node's data directory.
-    pub incarnation: u128,
+    pub data_dir_id: u128,
     /// The zone: nodes in one zone may fail together. Owners of a partition are in distinct zones, if there are enough.
     pub zone: Arc<str>,
     /// Share of the partitions, relative to the weights of the other nodes; at least 1.
@@ -23,7 +23,7 @@ pub struct LayoutRow {
 
 /// Copies of a key, and the quorums of requests that specify none. Nodes exchange them with the layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct ReplicationConfig {
     /// N: owners of a partition, if there are that many nodes.
     pub n: u8,
     /// R: owners that a read waits for.
@@ -32,9 +32,9 @@ pub struct Wanted {
     pub w: u8,
 }
 
-impl Default for Wanted {
-    fn default() -> Wanted {
-        Wanted { n: N_DEFAULT, r: N_DEFAULT / 2 + 1, w: N_DEFAULT / 2 + 1 }
+impl Default for ReplicationConfig {
+    fn default() -> ReplicationConfig {
+        ReplicationConfig { n: N_DEFAULT, r: N_DEFAULT / 2 + 1, w: N_DEFAULT / 2 + 1 }
     }
 }
 
@@ -43,111 +43,111 @@ impl Default for Wanted {
 /// Invariants: rows ascend by node. Each partition has N distinct owners, or all nodes if there are fewer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layout {
-    stamp: LayoutStamp,
-    wanted: Wanted,
-    rows: Vec<LayoutRow>,
+    id: LayoutStamp,
+    replication: ReplicationConfig,
+    nodes: Vec<LayoutNode>,
     /// The owners of all partitions, one partition after the other, as indices of `rows`.
-    owners: Vec<u16>,
+    replicas: Vec<u16>,
 }
 
 impl Layout {
     /// The first layout of a new cluster: one node owns everything.
     ///
     /// # Panics
-    /// If `partitions` is no power of two, or if `row` or `wanted` break a rule of [`Layout::check`]. The node has
+    /// If `partitions` is no power of two, or if `row` or `wanted` break a rule of [`Layout::validate`]. The node has
     /// checked its own configuration before.
-    pub fn founding(partitions: u16, wanted: Wanted, row: LayoutRow) -> Layout {
-        let layout = Layout::of(1, wanted, vec![row], vec![0; usize::from(partitions)]);
-        assert_eq!(layout.check(None), Ok(()), "a cluster is founded within the rules");
+    pub fn bootstrap(partitions: u16, wanted: ReplicationConfig, row: LayoutNode) -> Layout {
+        let layout = Layout::new(1, wanted, vec![row], vec![0; usize::from(partitions)]);
+        assert_eq!(layout.validate(None), Ok(()), "a cluster is founded within the rules");
         layout
     }
 
     /// A layout from parts that were received or stored. Checks the structure and the hash, but not all rules: see
-    /// [`Layout::check`].
+    /// [`Layout::validate`].
     ///
     /// # Errors
     /// [`InvalidLayout`] if the structure or the hash is wrong.
     pub fn from_parts(
         stamp: LayoutStamp,
-        wanted: Wanted,
-        rows: Vec<LayoutRow>,
+        wanted: ReplicationConfig,
+        rows: Vec<LayoutNode>,
         owners: Vec<u16>,
     ) -> Result<Layout, InvalidLayout> {
-        let layout = Layout::of(stamp.number, wanted, rows, owners);
-        layout.check_structure()?;
-        if layout.stamp != stamp {
-            return Err(InvalidLayout::Hash { claimed: stamp.hash, found: layout.stamp.hash });
+        let layout = Layout::new(stamp.number, wanted, rows, owners);
+        layout.validate_structure()?;
+        if layout.id != stamp {
+            return Err(InvalidLayout::Hash { claimed: stamp.hash, found: layout.id.hash });
         }
         Ok(layout)
     }
 
-    pub(crate) fn of(number: u64, wanted: Wanted, rows: Vec<LayoutRow>, owners: Vec<u16>) -> Layout {
+    pub(crate) fn new(number: u64, wanted: ReplicationConfig, rows: Vec<LayoutNode>, owners: Vec<u16>) -> Layout {
         let hash = hash(number, wanted, &rows, &owners);
-        Layout { stamp: LayoutStamp { number, hash }, wanted, rows, owners }
+        Layout { id: LayoutStamp { number, hash }, replication: wanted, nodes: rows, replicas: owners }
     }
 
     /// Number and hash of the layout.
-    pub fn stamp(&self) -> LayoutStamp {
-        self.stamp
+    pub fn id(&self) -> LayoutStamp {
+        self.id
     }
 
     /// The copies and quorums that this layout specifies.
-    pub fn wanted(&self) -> Wanted {
-        self.wanted
+    pub fn replication(&self) -> ReplicationConfig {
+        self.replication
     }
 
     /// The nodes of the layout, by id.
-    pub fn rows(&self) -> &[LayoutRow] {
-        &self.rows
+    pub fn nodes(&self) -> &[LayoutNode] {
+        &self.nodes
     }
 
     /// Number of owners of each partition.
-    pub fn copies(&self) -> usize {
-        self.rows.len().min(usize::from(self.wanted.n))
+    pub fn replica_count(&self) -> usize {
+        self.nodes.len().min(usize::from(self.replication.n))
     }
 
     /// Number of partitions of the ring.
     pub fn partitions(&self) -> u16 {
-        u16::try_from(self.owners.len() / self.copies()).expect("a layout is of at most 32,768 partitions")
+        u16::try_from(self.replicas.len() / self.replica_count()).expect("a layout is of at most 32,768 partitions")
     }
 
     /// The owners of a partition. The first one usually coordinates requests.
-    pub fn owners(&self, partition: Partition) -> impl ExactSizeIterator<Item = NodeId> + Clone {
-        self.owner_rows(partition).iter().map(|row| self.rows[usize::from(*row)].node)
+    pub fn replicas(&self, partition: Partition) -> impl ExactSizeIterator<Item = NodeId> + Clone {
+        self.replica_indices(partition).iter().map(|row| self.nodes[usize::from(*row)].id)
     }
 
-    /// The owners of a partition, as indices of [`Layout::rows`].
-    pub fn owner_rows(&self, partition: Partition) -> &[u16] {
-        let copies = self.copies();
-        &self.owners[usize::from(partition.0) * copies..][..copies]
+    /// The owners of a partition, as indices of [`Layout::nodes`].
+    pub fn replica_indices(&self, partition: Partition) -> &[u16] {
+        let copies = self.replica_count();
+        &self.replicas[usize::from(partition.0) * copies..][..copies]
     }
 
-    /// The owners of all partitions, one partition after the other, as indices of [`Layout::rows`].
-    pub fn all_owners(&self) -> &[u16] {
-        &self.owners
+    /// The owners of all partitions, one partition after the other, as indices of [`Layout::nodes`].
+    pub fn all_replica_indices(&self) -> &[u16] {
+        &self.replicas
     }
 
     /// Number of partitions that each row owns.
-    pub fn loads(&self) -> Vec<u32> {
-        let mut loads = vec![0; self.rows.len()];
-        self.owners.iter().for_each(|row| loads[usize::from(*row)] += 1);
+    pub fn partition_counts(&self) -> Vec<u32> {
+        let mut loads = vec![0; self.nodes.len()];
+        self.replicas.iter().for_each(|row| loads[usize::from(*row)] += 1);
         loads
     }
 
     /// The row of a node; `None` if the node has no place in the layout.
-    pub fn row(&self, node: NodeId) -> Option<&LayoutRow> {
-        let at = self.rows.binary_search_by_key(&node, |row| row.node).ok()?;
-        Some(&self.rows[at])
+    pub fn node(&self, node: NodeId) -> Option<&LayoutNode> {
+        let at = self.nodes.binary_search_by_key(&node, |row| row.id).ok()?;
+        Some(&self.nodes[at])
     }
 
     /// Whether the layout has the node.
-    pub fn has(&self, node: NodeId) -> bool {
-        self.row(node).is_some()
+    pub fn contains(&self, node: NodeId) -> bool {
+        self.node(node).is_some()
     }
 
     /// Whether the node owns the partition.
-    pub fn is_owner(&self, node: NodeId, partition: Partition) -> bool {
-        self.owners(partition).any(|owner| owner == node)
+    pub fn is_replica(&self, node: NodeId, partition: Partition) -> bool {
+        self.replicas(partition).any(|owner| owner == node)
     }
 }
 
@@ -164,33 +164,33 @@ impl Layout {
 /// both layouts, except for those that the change removes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
-pub struct Change {
-    pub stored: Arc<Layout>,
+pub struct LayoutChange {
+    pub current: Arc<Layout>,
     pub pending: Arc<Layout>,
-    pub step: Step,
+    pub step: ChangeStep,
 }
 
 /// What a member does about a pending layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Step {
+pub enum ChangeStep {
     /// Writes need W owners in both layouts. Complete once every request has ended that began before the step.
     Write,
     /// The node copies the partitions that it gains, from every owner in the stored layout that the change does not
     /// remove. If a partition gets fewer owners, those that stay copy from all previous owners too. Complete once all
     /// of that is done.
-    Hold,
+    Transfer,
     /// Reads use the pending layout. Complete once every read has ended that began before the step.
     Read,
 }
 
-fn hash(number: u64, wanted: Wanted, rows: &[LayoutRow], owners: &[u16]) -> u64 {
+fn hash(number: u64, wanted: ReplicationConfig, rows: &[LayoutNode], owners: &[u16]) -> u64 {
     let mut bytes = Vec::with_capacity(27 + 64 * rows.len() + 2 * owners.len());
     bytes.extend_from_slice(&number.to_le_bytes());
     bytes.extend_from_slice(&[wanted.n, wanted.r, wanted.w]);
     bytes.extend_from_slice(&(rows.len() as u64).to_le_bytes());
     for row in rows {
-        bytes.extend_from_slice(&row.node.0.to_le_bytes());
-        bytes.extend_from_slice(&row.incarnation.to_le_bytes());
+        bytes.extend_from_slice(&row.id.0.to_le_bytes());
+        bytes.extend_from_slice(&row.data_dir_id.to_le_bytes());
         bytes.extend_from_slice(&row.weight.to_le_bytes());
         bytes.extend_from_slice(&(row.zone.len() as u64).to_le_bytes());
         bytes.extend_from_slice(row.zone.as_bytes());

@@ -2,10 +2,10 @@
 
 mod layout;
 mod placement;
-mod rules;
+mod validate;
 mod view;
 #[cfg(test)]
 mod tests;
 
-pub use layout::{Change, Layout, LayoutRow, Step, Wanted};
+pub use layout::{ChangeStep, Layout, LayoutChange, LayoutNode, ReplicationConfig};
 pub use view::{ClusterClock, Liveness, Member, View};

@@ -55,36 +55,36 @@ fn salts_spread_a_partition_over_different_cores() {
     assert_eq!(cores.len(), 8);
 }
 
-const WANTED: Wanted = Wanted { n: 3, r: 2, w: 2 };
+const WANTED: ReplicationConfig = ReplicationConfig { n: 3, r: 2, w: 2 };
 
-fn wanted(n: u8) -> Wanted {
-    Wanted { n, r: 1, w: 1 }
+fn wanted(n: u8) -> ReplicationConfig {
+    ReplicationConfig { n, r: 1, w: 1 }
 }
 
-fn row(node: u64, zone: &str, weight: u32) -> LayoutRow {
+fn row(node: u64, zone: &str, weight: u32) -> LayoutNode {
     // Ids are hashes, so their order differs from the order in which nodes join.
-    LayoutRow { node: NodeId(seahash::hash(&node.to_le_bytes())), incarnation: node.into(), zone: zone.into(), weight }
+    LayoutNode { id: NodeId(seahash::hash(&node.to_le_bytes())), data_dir_id: node.into(), zone: zone.into(), weight }
 }
 
 /// Nodes of weight 1, distributed over this number of zones in turn.
-fn rows(nodes: std::ops::Range<u64>, zones: u64) -> Vec<LayoutRow> {
+fn rows(nodes: std::ops::Range<u64>, zones: u64) -> Vec<LayoutNode> {
     nodes.map(|node| row(node, &format!("zone-{}", node % zones), 1)).collect()
 }
 
 fn founded(partitions: u16) -> Layout {
-    Layout::founding(partitions, WANTED, row(0, "zone-0", 1))
+    Layout::bootstrap(partitions, WANTED, row(0, "zone-0", 1))
 }
 
 /// The copies that nodes gained, and the least that they had to gain for their load. A node with another zone or weight
 /// keeps its copies.
 fn moves(before: &Layout, after: &Layout) -> (usize, usize) {
-    let held = |layout: &Layout, node: &LayoutRow, partition| {
-        let is_same = |row: &LayoutRow| (row.node, row.incarnation) == (node.node, node.incarnation);
-        layout.rows().iter().any(is_same) && layout.is_owner(node.node, partition)
+    let held = |layout: &Layout, node: &LayoutNode, partition| {
+        let is_same = |row: &LayoutNode| (row.id, row.data_dir_id) == (node.id, node.data_dir_id);
+        layout.nodes().iter().any(is_same) && layout.is_replica(node.id, partition)
     };
     let partitions = || (0..after.partitions()).map(Partition);
     let mut moves = (0, 0);
-    for (node, load) in after.rows().iter().zip(after.loads()) {
+    for (node, load) in after.nodes().iter().zip(after.partition_counts()) {
         let had = partitions().filter(|partition| held(before, node, *partition)).count();
         let got = partitions().filter(|p| held(after, node, *p) && !held(before, node, *p)).count();
         moves.0 += got;
@@ -94,9 +94,9 @@ fn moves(before: &Layout, after: &Layout) -> (usize, usize) {
 }
 
 /// Every layout that keeps the rules. Only for few nodes and partitions.
-fn all_valid(before: &Layout, rows: &[LayoutRow], wanted: Wanted) -> Vec<Layout> {
+fn all_valid(before: &Layout, rows: &[LayoutNode], wanted: ReplicationConfig) -> Vec<Layout> {
     let mut sorted = rows.to_vec();
-    sorted.sort_by_key(|row| row.node);
+    sorted.sort_by_key(|row| row.id);
     let copies = rows.len().min(usize::from(wanted.n)) as u32;
     let subsets: Vec<Vec<u16>> = (0..1_u32 << rows.len())
         .filter(|subset| subset.count_ones() == copies)
@@ -108,21 +108,21 @@ fn all_valid(before: &Layout, rows: &[LayoutRow], wanted: Wanted) -> Vec<Layout>
             |placed: &Vec<u16>| subsets.iter().map(|owners| [&placed[..], owners].concat()).collect::<Vec<_>>();
         placements = placements.iter().flat_map(longer).collect();
     }
-    let layout = |owners| Layout::of(before.stamp().number + 1, wanted, sorted.clone(), owners);
+    let layout = |owners| Layout::new(before.id().number + 1, wanted, sorted.clone(), owners);
     placements.into_iter().map(layout).filter(is_valid).collect()
 }
 
 /// A second implementation of the rules: the fair level of the loads is found by search.
 fn is_valid(layout: &Layout) -> bool {
-    let (partitions, copies) = (f64::from(layout.partitions()), layout.copies());
-    let names: BTreeSet<&str> = layout.rows().iter().map(|row| &*row.zone).collect();
+    let (partitions, copies) = (f64::from(layout.partitions()), layout.replica_count());
+    let names: BTreeSet<&str> = layout.nodes().iter().map(|row| &*row.zone).collect();
     let needed = names.len().min(copies);
     let spans = |partition| {
-        let zones = layout.owner_rows(partition).iter().map(|row| &layout.rows()[usize::from(*row)].zone);
+        let zones = layout.replica_indices(partition).iter().map(|row| &layout.nodes()[usize::from(*row)].zone);
         zones.collect::<BTreeSet<_>>().len()
     };
-    let members = |zone: &str| layout.rows().iter().filter(|row| &*row.zone == zone).cloned().collect::<Vec<_>>();
-    let weight = |rows: &[LayoutRow]| f64::from(rows.iter().map(|row| row.weight).sum::<u32>());
+    let members = |zone: &str| layout.nodes().iter().filter(|row| &*row.zone == zone).cloned().collect::<Vec<_>>();
+    let weight = |rows: &[LayoutNode]| f64::from(rows.iter().map(|row| row.weight).sum::<u32>());
     let zones: Vec<(f64, f64, f64)> = names
         .iter()
         .map(|zone| {
@@ -132,9 +132,9 @@ fn is_valid(layout: &Layout) -> bool {
         })
         .collect();
     let parts = levelled(partitions * copies as f64, &zones);
-    let loads = layout.loads();
-    let near = |row: &LayoutRow, share: f64| {
-        let at = layout.rows().iter().position(|other| other == row).unwrap();
+    let loads = layout.partition_counts();
+    let near = |row: &LayoutNode, share: f64| {
+        let at = layout.nodes().iter().position(|other| other == row).unwrap();
         (f64::from(loads[at]) - share).abs() < 1.0 - 1e-9
     };
     (0..layout.partitions()).all(|partition| spans(Partition(partition)) == needed)
@@ -156,7 +156,7 @@ fn levelled(total: f64, claims: &[(f64, f64, f64)]) -> Vec<f64> {
     at(high).collect()
 }
 
-fn small_rows() -> impl Strategy<Value = Vec<LayoutRow>> {
+fn small_rows() -> impl Strategy<Value = Vec<LayoutNode>> {
     let node = (0..3_u8, prop_oneof![3 => Just(1_u32), 1 => 1..6_u32]);
     (prop::collection::btree_map(0..6_u64, node, 1..=5), any::<bool>()).prop_map(|(nodes, has_zones)| {
         let zone = |zone: u8| if has_zones { format!("zone-{zone}") } else { String::new() };
@@ -165,7 +165,7 @@ fn small_rows() -> impl Strategy<Value = Vec<LayoutRow>> {
 }
 
 /// Rows of any number of nodes, zones and weights.
-fn any_rows(nodes_max: u64) -> impl Strategy<Value = Vec<LayoutRow>> {
+fn any_rows(nodes_max: u64) -> impl Strategy<Value = Vec<LayoutNode>> {
     let picks = prop::collection::vec((any::<bool>(), 0..1_000_u64, 1..8_u32), nodes_max as usize);
     (picks, 1..=nodes_max, prop_oneof![Just(1_u64), 2..6_u64, Just(1_000)], any::<bool>()).prop_map(
         |(picks, nodes, zones, is_weighted)| {
@@ -186,7 +186,7 @@ proptest! {
         first in small_rows(), second in small_rows(), n in 1..=3_u8, partitions in 0..=2_u32,
     ) {
         let partitions = 1 << partitions;
-        let before = Layout::founding(partitions, wanted(n), row(0, "", 1)).next(first, wanted(n));
+        let before = Layout::bootstrap(partitions, wanted(n), row(0, "", 1)).next(first, wanted(n));
         let after = before.next(second.clone(), wanted(n));
         let valid = all_valid(&before, &second, wanted(n));
         prop_assert!(!valid.is_empty(), "there is always one");
@@ -200,15 +200,15 @@ proptest! {
         rows in small_rows(), n in 1..=3_u8, owners in prop::collection::vec(0..5_u16, 12),
     ) {
         let next = founded(4).next(rows.clone(), wanted(n));
-        let mut guess: Vec<u16> = next.all_owners().to_vec();
+        let mut guess: Vec<u16> = next.all_replica_indices().to_vec();
         guess.iter_mut().zip(owners).for_each(|(owner, other)| {
             if other == 0 {
                 *owner = (*owner + 1) % rows.len() as u16;
             }
         });
-        let guess = Layout::of(2, wanted(n), next.rows().to_vec(), guess);
-        if guess.check_structure().is_ok() {
-            prop_assert_eq!(guess.check(Some(&founded(4))).is_ok(), is_valid(&guess));
+        let guess = Layout::new(2, wanted(n), next.nodes().to_vec(), guess);
+        if guess.validate_structure().is_ok() {
+            prop_assert_eq!(guess.validate(Some(&founded(4))).is_ok(), is_valid(&guess));
         }
     }
 
@@ -230,10 +230,13 @@ proptest! {
 }
 
 fn first_owners_are_balanced(layout: &Layout) -> bool {
-    let mut firsts = vec![0; layout.rows().len()];
-    layout.all_owners().iter().step_by(layout.copies()).for_each(|row| firsts[usize::from(*row)] += 1);
-    let copies = layout.copies() as u32;
-    firsts.iter().zip(layout.loads()).all(|(&firsts, load)| (load / copies..=load.div_ceil(copies)).contains(&firsts))
+    let mut firsts = vec![0; layout.nodes().len()];
+    layout.all_replica_indices().iter().step_by(layout.replica_count()).for_each(|row| firsts[usize::from(*row)] += 1);
+    let copies = layout.replica_count() as u32;
+    firsts
+        .iter()
+        .zip(layout.partition_counts())
+        .all(|(&firsts, load)| (load / copies..=load.div_ceil(copies)).contains(&firsts))
 }
 
 #[test]
@@ -241,7 +244,7 @@ fn nothing_moves_when_nothing_changes() {
     for (nodes, zones) in [(1, 1), (3, 1), (7, 3), (50, 5), (64, 64)] {
         let layout = founded(1_024).next(rows(0..nodes, zones), WANTED);
         let same = layout.next(rows(0..nodes, zones), WANTED);
-        assert_eq!((same.all_owners(), same.stamp().number), (layout.all_owners(), 3), "{nodes} nodes");
+        assert_eq!((same.all_replica_indices(), same.id().number), (layout.all_replica_indices(), 3), "{nodes} nodes");
     }
 }
 
@@ -262,7 +265,7 @@ fn clusters_grow_and_shrink_with_the_fewest_moves() {
 fn a_node_with_another_data_directory_holds_nothing_yet() {
     let before = founded(64).next(rows(0..3, 1), WANTED);
     let mut replaced = rows(0..3, 1);
-    replaced[1].incarnation = 77;
+    replaced[1].data_dir_id = 77;
     let after = before.next(replaced, WANTED);
     assert_eq!(moves(&before, &after).0, 64);
 }
@@ -272,8 +275,8 @@ fn owners_that_stay_keep_their_order_behind_the_first() {
     let before = founded(256).next(rows(0..10, 1), WANTED);
     let after = before.next(rows(0..11, 1), WANTED);
     for partition in (0..256).map(Partition) {
-        let place = |node: NodeId| before.owners(partition).position(|owner| owner == node);
-        let places: Vec<Option<usize>> = after.owners(partition).skip(1).map(place).collect();
+        let place = |node: NodeId| before.replicas(partition).position(|owner| owner == node);
+        let places: Vec<Option<usize>> = after.replicas(partition).skip(1).map(place).collect();
         let stayed: Vec<usize> = places.iter().flatten().copied().collect();
         assert!(stayed.is_sorted(), "{partition}: {places:?}");
     }
@@ -281,9 +284,9 @@ fn owners_that_stay_keep_their_order_behind_the_first() {
 
 #[test]
 fn zones_take_precedence_over_weights() {
-    let loads = |layout: &Layout, nodes: &[LayoutRow]| -> Vec<u32> {
-        let at = |row: &LayoutRow| layout.rows().iter().position(|other| other.node == row.node).unwrap();
-        nodes.iter().map(|row| layout.loads()[at(row)]).collect()
+    let loads = |layout: &Layout, nodes: &[LayoutNode]| -> Vec<u32> {
+        let at = |row: &LayoutNode| layout.nodes().iter().position(|other| other.id == row.id).unwrap();
+        nodes.iter().map(|row| layout.partition_counts()[at(row)]).collect()
     };
     // There are 3 * 64 = 192 copies in each case.
     let by_weight = [row(0, "", 1), row(1, "", 1), row(2, "", 2), row(3, "", 2)];
@@ -303,11 +306,11 @@ fn zones_take_precedence_over_weights() {
 #[test]
 fn the_load_of_a_lost_node_spreads_over_many_nodes() {
     let layout = founded(1_024).next(rows(0..100, 1), WANTED);
-    for row in layout.rows() {
-        let with = |partition: &Partition| layout.is_owner(row.node, *partition);
-        let shared = (0..1_024).map(Partition).filter(with).flat_map(|partition| layout.owners(partition));
+    for row in layout.nodes() {
+        let with = |partition: &Partition| layout.is_replica(row.id, *partition);
+        let shared = (0..1_024).map(Partition).filter(with).flat_map(|partition| layout.replicas(partition));
         let others = shared.collect::<BTreeSet<_>>().len() - 1;
-        assert!(25 <= others, "{} shares its partitions with {others} nodes only", row.node);
+        assert!(25 <= others, "{} shares its partitions with {others} nodes only", row.id);
     }
 }
 
@@ -324,9 +327,9 @@ fn layouts_of_five_hundred_nodes_can_be_computed() {
 fn a_layout_and_its_hash_never_change() {
     let nodes = vec![row(0, "a", 1), row(1, "b", 2), row(2, "b", 1), row(3, "c", 3), row(4, "d", 1)];
     let layout = founded(16).next(nodes, WANTED);
-    let owners: Vec<String> = layout.all_owners().iter().map(u16::to_string).collect();
+    let owners: Vec<String> = layout.all_replica_indices().iter().map(u16::to_string).collect();
     assert_eq!(
-        (owners.concat(), layout.stamp().hash),
+        (owners.concat(), layout.id().hash),
         ("402412402034034142204043143412421341341204204421".to_owned(), 0x7e95_3bbd_f6d0_f9f0)
     );
 }
@@ -334,13 +337,15 @@ fn a_layout_and_its_hash_never_change() {
 #[test]
 fn each_broken_rule_is_reported_with_its_details() {
     let good = founded(4).next(rows(0..4, 1), WANTED);
-    let with = |change: fn(&mut Vec<LayoutRow>, &mut Vec<u16>, &mut Wanted)| {
-        let (mut rows, mut owners, mut wanted) = (good.rows().to_vec(), good.all_owners().to_vec(), WANTED);
+    let with = |change: fn(&mut Vec<LayoutNode>, &mut Vec<u16>, &mut ReplicationConfig)| {
+        let (mut rows, mut owners, mut wanted) = (good.nodes().to_vec(), good.all_replica_indices().to_vec(), WANTED);
         change(&mut rows, &mut owners, &mut wanted);
-        let stamp = Layout::of(2, wanted, rows.clone(), owners.clone()).stamp();
-        Layout::from_parts(stamp, wanted, rows, owners).and_then(|layout| layout.check(Some(&founded(4)))).unwrap_err()
+        let stamp = Layout::new(2, wanted, rows.clone(), owners.clone()).id();
+        Layout::from_parts(stamp, wanted, rows, owners)
+            .and_then(|layout| layout.validate(Some(&founded(4))))
+            .unwrap_err()
     };
-    let node = |at: usize| good.rows()[at].node;
+    let node = |at: usize| good.nodes()[at].id;
 
     assert_eq!(with(|rows, _, _| rows.clear()), InvalidLayout::Nodes { nodes: 0 });
     assert_eq!(with(|rows, _, _| rows.swap(1, 2)), InvalidLayout::Order { node: node(1) });
@@ -361,13 +366,13 @@ fn each_broken_rule_is_reported_with_its_details() {
     assert!(matches!(load, InvalidLayout::Load { .. }), "{load}");
 
     let third = good.next(rows(0..4, 1), WANTED);
-    assert_eq!(third.check(Some(&founded(4))), Err(InvalidLayout::Number { found: 3, previous: 1 }));
-    assert_eq!(third.check(None), Ok(()), "one that comes from nowhere may have any number");
-    assert_eq!(good.check(Some(&founded(8))), Err(InvalidLayout::Partitions { found: 4, expected: 8 }));
-    let mut stamp = good.stamp();
+    assert_eq!(third.validate(Some(&founded(4))), Err(InvalidLayout::Number { found: 3, previous: 1 }));
+    assert_eq!(third.validate(None), Ok(()), "one that comes from nowhere may have any number");
+    assert_eq!(good.validate(Some(&founded(8))), Err(InvalidLayout::Partitions { found: 4, expected: 8 }));
+    let mut stamp = good.id();
     stamp.hash ^= 1;
-    let forged = Layout::from_parts(stamp, WANTED, good.rows().to_vec(), good.all_owners().to_vec());
-    assert_eq!(forged, Err(InvalidLayout::Hash { claimed: stamp.hash, found: good.stamp().hash }));
+    let forged = Layout::from_parts(stamp, WANTED, good.nodes().to_vec(), good.all_replica_indices().to_vec());
+    assert_eq!(forged, Err(InvalidLayout::Hash { claimed: stamp.hash, found: good.id().hash }));
 }
 
 #[test]
@@ -381,9 +386,9 @@ fn of_two_layouts_the_higher_number_wins_then_the_lower_hash() {
 fn view(liveness: impl Fn(u64) -> Liveness) -> View {
     let layout = founded(64).next(rows(0..6, 1), WANTED);
     let member = |at: u64| Member {
-        node: row(at, "", 1).node,
+        node: row(at, "", 1).id,
         name: format!("node-{at}").into(),
-        incarnation: 0,
+        data_dir_id: 0,
         is_removed: false,
         address: ([127, 0, 0, 1], 7_600).into(),
         http: ([127, 0, 0, 1], 7_601).into(),
@@ -393,7 +398,7 @@ fn view(liveness: impl Fn(u64) -> Liveness) -> View {
     let mut members: Vec<Member> = (0..7).map(member).collect();
     members.sort_by_key(|member| member.node);
     View {
-        me: row(0, "", 1).node,
+        me: row(0, "", 1).id,
         epoch: 1,
         layout: layout.into(),
         change: None,
@@ -405,7 +410,7 @@ fn view(liveness: impl Fn(u64) -> Liveness) -> View {
 #[test]
 fn a_node_is_up_until_it_is_known_to_be_down() {
     let view = view(|at| [Liveness::Down, Liveness::Up, Liveness::Suspect, Liveness::Down][at.min(3) as usize]);
-    let is_up = |at| view.is_up(row(at, "", 1).node);
+    let is_up = |at| view.is_up(row(at, "", 1).id);
     assert!(is_up(0), "this node, whatever others say");
     assert!(is_up(1) && is_up(2));
     assert!(!is_up(3) && !is_up(99), "and a stranger is not");
@@ -418,9 +423,9 @@ fn fallbacks_are_all_other_nodes_in_an_order_that_depends_on_the_partition() {
     let mut bests = BTreeSet::new();
     for partition in (0..64).map(Partition) {
         let fallbacks = view.fallbacks(partition);
-        let mut all: Vec<NodeId> = fallbacks.iter().copied().chain(view.layout.owners(partition)).collect();
+        let mut all: Vec<NodeId> = fallbacks.iter().copied().chain(view.layout.replicas(partition)).collect();
         all.sort_unstable();
-        assert_eq!(all, view.layout.rows().iter().map(|row| row.node).collect::<Vec<_>>());
+        assert_eq!(all, view.layout.nodes().iter().map(|row| row.id).collect::<Vec<_>>());
         bests.insert(fallbacks[0]);
         orders.insert(fallbacks);
     }
@@ -440,14 +445,18 @@ fn the_documented_loads_and_moves_are_those_of_today() {
             let (least, most) = (counts.iter().min().unwrap(), counts.iter().max().unwrap());
             if least == most { format!("{least}") } else { format!("{least} to {most}") }
         };
-        let mut firsts = vec![0; layout.rows().len()];
-        layout.all_owners().iter().step_by(layout.copies()).for_each(|row| firsts[usize::from(*row)] += 1);
+        let mut firsts = vec![0; layout.nodes().len()];
+        layout
+            .all_replica_indices()
+            .iter()
+            .step_by(layout.replica_count())
+            .for_each(|row| firsts[usize::from(*row)] += 1);
         let grown = layout.next(rows(0..nodes + 1, 1), WANTED);
         let shrunk = layout.next(rows(1..nodes, 1), WANTED);
         let (joined, left) = (moves(&layout, &grown), moves(&layout, &shrunk));
         assert_eq!((joined.0, left.0), (joined.1, left.1), "no more than the loads ask for");
         let part = joined.0 as f64 / 30.72;
-        let (loads, firsts) = (range(&layout.loads()), range(&firsts));
+        let (loads, firsts) = (range(&layout.partition_counts()), range(&firsts));
         let line = format!("| {nodes} | {loads} | {firsts} | {} ({part:.1} %) | {} |", joined.0, left.0);
         if documented.lines().all(|documented| documented != line) {
             missing.push(line);

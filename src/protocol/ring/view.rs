@@ -8,7 +8,7 @@ use sloop_wire::message::{RingMap, RingNode};
 use sloop_wire::ring::{Cores, LayoutStamp, Partition};
 use sloop_wire::types::{ActorId, NodeId};
 
-use super::{Change, Layout, LayoutRow, Wanted};
+use super::{Layout, LayoutChange, LayoutNode, ReplicationConfig};
 
 /// Whether a member responds, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -29,7 +29,7 @@ pub struct Member {
     pub name: Arc<str>,
     /// Id of the node's data directory. If a layout names another data directory, the node has lost the data that it
     /// held for that layout.
-    pub incarnation: u128,
+    pub data_dir_id: u128,
     /// Whether the cluster has removed the node, or is about to. Nobody copies data from it, or waits for it.
     pub is_removed: bool,
     /// The address for clients, peers and gossip.
@@ -48,7 +48,7 @@ pub struct View {
     pub epoch: u64,
     /// The layout that reads use. Its owners coordinate requests.
     pub layout: Arc<Layout>,
-    pub change: Option<Arc<Change>>,
+    pub change: Option<Arc<LayoutChange>>,
     /// All members by id, this node included. Some may not be in the layout yet.
     pub members: Vec<Member>,
     pub clock: ClusterClock,
@@ -59,23 +59,23 @@ pub struct View {
 pub struct ClusterClock {
     /// The time of the cluster when this node's monotonic clock showed 0, in milliseconds since 1970. `None` if the
     /// node does not know the time of the cluster yet: then it goes by its own wall clock.
-    pub zero_ms: Option<i64>,
+    pub offset_ms: Option<i64>,
     /// Whether the clocks of most members are known. Otherwise this node may go by its own clock, which can be wrong.
-    pub is_certain: bool,
+    pub is_reliable: bool,
 }
 
 impl View {
     /// A node alone, which owns everything, and which no other node reaches. A node uses this view until it knows its
     /// cluster.
-    pub fn alone(name: &str, cores: Cores, partitions: u16) -> View {
+    pub fn standalone(name: &str, cores: Cores, partitions: u16) -> View {
         let node = NodeId::from_name(name);
-        let row = LayoutRow { node, incarnation: 0, zone: "".into(), weight: 1 };
-        let layout = Arc::new(Layout::founding(partitions, Wanted::default(), row));
+        let row = LayoutNode { id: node, data_dir_id: 0, zone: "".into(), weight: 1 };
+        let layout = Arc::new(Layout::bootstrap(partitions, ReplicationConfig::default(), row));
         let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
         let me = Member {
             node,
             name: name.into(),
-            incarnation: 0,
+            data_dir_id: 0,
             is_removed: false,
             address: nowhere,
             http: nowhere,
@@ -86,53 +86,53 @@ impl View {
     }
 
     /// The stamp of the newest layout that this node uses. Requests to peers carry it.
-    pub fn stamp(&self) -> LayoutStamp {
-        self.change.as_ref().map_or(self.layout.stamp(), |change| change.pending.stamp())
+    pub fn newest_layout_id(&self) -> LayoutStamp {
+        self.change.as_ref().map_or(self.layout.id(), |change| change.pending.id())
     }
 
     /// The layouts in which a write needs W owners: the layout of the reads first, and the other one during a layout
     /// change.
-    pub fn written(&self) -> impl Iterator<Item = &Arc<Layout>> {
+    pub fn write_layouts(&self) -> impl Iterator<Item = &Arc<Layout>> {
         // Every write calls this several times, and a chain of iterators takes many more instructions.
         let (mut layouts, mut count) = ([&self.layout; 3], 1);
         if let Some(change) = &self.change {
-            for layout in [&change.stored, &change.pending] {
+            for layout in [&change.current, &change.pending] {
                 layouts[count] = layout;
-                count += usize::from(layout.stamp() != self.layout.stamp());
+                count += usize::from(layout.id() != self.layout.id());
             }
         }
         (0..count).map(move |at| layouts[at])
     }
 
     /// Whether the node owns the partition in a layout that writes use.
-    pub fn is_written(&self, node: NodeId, partition: Partition) -> bool {
-        self.written().any(|layout| layout.is_owner(node, partition))
+    pub fn is_write_replica(&self, node: NodeId, partition: Partition) -> bool {
+        self.write_layouts().any(|layout| layout.is_replica(node, partition))
     }
 
     /// Whether reads already use the newest layout.
-    pub fn reads_newest(&self) -> bool {
-        self.layout.stamp() == self.stamp()
+    pub fn reads_use_newest(&self) -> bool {
+        self.layout.id() == self.newest_layout_id()
     }
 
     /// Whether a node with this layout is behind this one. Its layout has a lower number, or has lost against another
     /// of the same number. Once reads use a layout, no other layout of the same number can win, whatever its hash.
-    pub fn is_past(&self, stamp: LayoutStamp) -> bool {
-        let mine = self.stamp();
-        mine.is_newer_than(stamp) || (self.reads_newest() && mine.number == stamp.number && mine != stamp)
+    pub fn is_outdated(&self, stamp: LayoutStamp) -> bool {
+        let mine = self.newest_layout_id();
+        mine.is_newer_than(stamp) || (self.reads_use_newest() && mine.number == stamp.number && mine != stamp)
     }
 
     /// Whether peers may read this node's copies of a partition. The first layout in which this node owns the partition
     /// decides: the node must still have its data for that layout. The reader may be a step ahead in a layout change.
-    pub fn is_read_from(&self, partition: Partition) -> bool {
-        let mut owning = self.written().filter(|layout| layout.is_owner(self.me, partition));
-        owning.next().is_some_and(|layout| self.has_its_data(layout, self.me))
+    pub fn serves_reads(&self, partition: Partition) -> bool {
+        let mut owning = self.write_layouts().filter(|layout| layout.is_replica(self.me, partition));
+        owning.next().is_some_and(|layout| self.has_data(layout, self.me))
     }
 
     /// Whether an owner in a layout still has its data: the layout names the same data directory.
-    pub fn has_its_data(&self, layout: &Layout, node: NodeId) -> bool {
-        let Some(row) = layout.row(node) else { return false };
+    pub fn has_data(&self, layout: &Layout, node: NodeId) -> bool {
+        let Some(row) = layout.node(node) else { return false };
         // The layout that a node uses before it knows its cluster names no data directory.
-        self.epoch == 0 || self.member(node).is_some_and(|member| member.incarnation == row.incarnation)
+        self.epoch == 0 || self.member(node).is_some_and(|member| member.data_dir_id == row.data_dir_id)
     }
 
     /// A member by its id.
@@ -143,7 +143,7 @@ impl View {
 
     /// The name of the node that an actor belongs to. If the node has left, or if two members match, this is the actor
     /// in hexadecimal digits. Every node gives the same name.
-    pub fn name_of(&self, actor: ActorId) -> String {
+    pub fn actor_name(&self, actor: ActorId) -> String {
         let mut nodes = self.members.iter().filter(|member| actor.belongs_to(member.node));
         match (nodes.next(), nodes.next()) {
             (Some(member), None) => member.name.to_string(),
@@ -158,25 +158,25 @@ impl View {
 
     /// The map of the ring for a client. It leaves out the owners if the client already knows them: `known` is the
     /// stamp of the client's layout.
-    pub fn map(&self, known: LayoutStamp) -> RingMap {
+    pub fn ring_map(&self, known: LayoutStamp) -> RingMap {
         let nowhere = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0);
-        let node = |row: &LayoutRow| {
-            let member = self.member(row.node);
+        let node = |row: &LayoutNode| {
+            let member = self.member(row.id);
             RingNode {
-                id: row.node,
+                id: row.id,
                 name: member.map_or_else(String::new, |member| member.name.to_string()),
                 address: member.map_or(nowhere, |member| member.address),
                 shard_map: member.map_or(Cores { count: 1, salt: 0 }, |member| member.cores),
-                is_up: self.is_up(row.node) && member.is_some(),
+                is_up: self.is_up(row.id) && member.is_some(),
             }
         };
-        let stamp = self.layout.stamp();
+        let stamp = self.layout.id();
         RingMap {
             layout_id: stamp,
             partitions: self.layout.partitions(),
-            replication_factor: u8::try_from(self.layout.copies()).expect("no more than N"),
-            nodes: self.layout.rows().iter().map(node).collect(),
-            replicas: (known != stamp).then(|| self.layout.all_owners().to_vec()),
+            replication_factor: u8::try_from(self.layout.replica_count()).expect("no more than N"),
+            nodes: self.layout.nodes().iter().map(node).collect(),
+            replicas: (known != stamp).then(|| self.layout.all_replica_indices().to_vec()),
         }
     }
 
@@ -188,9 +188,9 @@ impl View {
     /// The fallbacks of a partition, best first: all nodes that own it in no layout. The order differs between
     /// partitions, and is the same on every node.
     pub fn fallbacks(&self, partition: Partition) -> Vec<NodeId> {
-        let rows = self.written().flat_map(|layout| layout.rows()).map(|row| row.node);
+        let rows = self.write_layouts().flat_map(|layout| layout.nodes()).map(|row| row.id);
         let is_removed = |node| self.member(node).is_some_and(|member| member.is_removed);
-        let is_fallback = |node: &NodeId| !self.is_written(*node, partition) && !is_removed(*node);
+        let is_fallback = |node: &NodeId| !self.is_write_replica(*node, partition) && !is_removed(*node);
         let mut others: Vec<NodeId> = rows.filter(is_fallback).collect();
         others.sort_unstable_by_key(|node| {
             let mut bytes = [0; 10];
@@ -206,37 +206,38 @@ impl View {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ring::Step;
+    use crate::ring::ChangeStep;
 
     const ME: NodeId = NodeId(1);
 
     /// A layout of this node and another one, in which only one of the two is an owner. `mine` is this node's data
     /// directory.
     fn layout(number: u64, mine: u128, is_mine: bool) -> Arc<Layout> {
-        let row = |node, incarnation| LayoutRow { node: NodeId(node), incarnation, zone: "".into(), weight: 1 };
-        let wanted = Wanted { n: 1, r: 1, w: 1 };
-        Arc::new(Layout::of(number, wanted, vec![row(1, mine), row(2, 1)], vec![u16::from(!is_mine)]))
+        let row =
+            |node, incarnation| LayoutNode { id: NodeId(node), data_dir_id: incarnation, zone: "".into(), weight: 1 };
+        let wanted = ReplicationConfig { n: 1, r: 1, w: 1 };
+        Arc::new(Layout::new(number, wanted, vec![row(1, mine), row(2, 1)], vec![u16::from(!is_mine)]))
     }
 
-    fn is_read_from(stored: (u128, bool), pending: (u128, bool), step: Step, mine: u128) -> bool {
+    fn is_read_from(stored: (u128, bool), pending: (u128, bool), step: ChangeStep, mine: u128) -> bool {
         let (stored, pending) = (layout(1, stored.0, stored.1), layout(2, pending.0, pending.1));
-        let reads = Arc::clone(if step == Step::Read { &pending } else { &stored });
-        let View { members, .. } = View::alone("", Cores { count: 1, salt: 0 }, 1);
-        let members = vec![Member { node: ME, incarnation: mine, ..members[0].clone() }];
-        let change = Some(Arc::new(Change { stored, pending, step }));
+        let reads = Arc::clone(if step == ChangeStep::Read { &pending } else { &stored });
+        let View { members, .. } = View::standalone("", Cores { count: 1, salt: 0 }, 1);
+        let members = vec![Member { node: ME, data_dir_id: mine, ..members[0].clone() }];
+        let change = Some(Arc::new(LayoutChange { current: stored, pending, step }));
         View { me: ME, epoch: 1, layout: reads, change, members, clock: ClusterClock::default() }
-            .is_read_from(Partition(0))
+            .serves_reads(Partition(0))
     }
 
     #[test]
     fn an_actor_is_named_by_its_node_unless_two_may_be_meant() {
-        let named = |name: &str| View::alone(name, Cores { count: 1, salt: 0 }, 1).members.remove(0);
+        let named = |name: &str| View::standalone(name, Cores { count: 1, salt: 0 }, 1).members.remove(0);
         let (a, b) = (named("node-a"), named("node-b"));
         let twin = Member { node: NodeId(a.node.0 ^ 1), ..named("twin") };
         let actor = ActorId::new(a.node, u64::MAX);
         let name = |members: &[&Member]| {
             let members = members.iter().copied().cloned().collect();
-            View { members, ..View::alone("", Cores { count: 1, salt: 0 }, 1) }.name_of(actor)
+            View { members, ..View::standalone("", Cores { count: 1, salt: 0 }, 1) }.actor_name(actor)
         };
         assert_eq!(name(&[&a, &b]), "node-a");
         assert_eq!([name(&[&b]), name(&[&a, &twin])], [actor.to_string(), actor.to_string()]);
@@ -245,25 +246,25 @@ mod tests {
     #[test]
     fn a_layout_that_lost_is_outdated_once_reads_use_the_winner() {
         let [stored, pending] = [layout(1, 1, true), layout(2, 1, true)];
-        let LayoutStamp { number, hash } = pending.stamp();
+        let LayoutStamp { number, hash } = pending.id();
         let [lower, higher] = [hash - 1, hash + 1].map(|hash| LayoutStamp { number, hash });
-        let past = |change: Option<Step>| {
-            let reads = Arc::clone(if change.is_none_or(|step| step == Step::Read) { &pending } else { &stored });
+        let past = |change: Option<ChangeStep>| {
+            let reads = Arc::clone(if change.is_none_or(|step| step == ChangeStep::Read) { &pending } else { &stored });
             let both = (Arc::clone(&stored), Arc::clone(&pending));
-            let change = change.map(|step| Arc::new(Change { stored: both.0, pending: both.1, step }));
-            let View { members, .. } = View::alone("", Cores { count: 1, salt: 0 }, 1);
+            let change = change.map(|step| Arc::new(LayoutChange { current: both.0, pending: both.1, step }));
+            let View { members, .. } = View::standalone("", Cores { count: 1, salt: 0 }, 1);
             let view = View { me: ME, epoch: 1, layout: reads, change, members, clock: ClusterClock::default() };
-            [stored.stamp(), lower, pending.stamp(), higher].map(|stamp| view.is_past(stamp))
+            [stored.id(), lower, pending.id(), higher].map(|stamp| view.is_outdated(stamp))
         };
-        assert_eq!(past(Some(Step::Write)), [true, false, false, true], "the lower hash may win yet");
-        assert_eq!(past(Some(Step::Hold)), [true, false, false, true]);
-        assert_eq!(past(Some(Step::Read)), [true, true, false, true]);
+        assert_eq!(past(Some(ChangeStep::Write)), [true, false, false, true], "the lower hash may win yet");
+        assert_eq!(past(Some(ChangeStep::Transfer)), [true, false, false, true]);
+        assert_eq!(past(Some(ChangeStep::Read)), [true, true, false, true]);
         assert_eq!(past(None), [true, true, false, true]);
     }
 
     #[test]
     fn a_node_that_lost_its_data_is_not_read_from_in_any_step() {
-        for step in [Step::Write, Step::Hold, Step::Read] {
+        for step in [ChangeStep::Write, ChangeStep::Transfer, ChangeStep::Read] {
             let (gained, kept, given) = ((1, false), (1, true), (1, true));
             assert!(is_read_from(gained, (1, true), step, 1) && !is_read_from(gained, (1, true), step, 2));
             assert!(is_read_from(kept, (1, true), step, 1) && !is_read_from(kept, (1, true), step, 2));
@@ -275,6 +276,6 @@ mod tests {
     #[test]
     fn a_node_that_lost_its_disk_is_read_from_once_reads_use_the_layout_that_restored_its_data() {
         let made_whole = |step| is_read_from((1, true), (2, true), step, 2);
-        assert_eq!([Step::Write, Step::Hold, Step::Read].map(made_whole), [false, false, true]);
+        assert_eq!([ChangeStep::Write, ChangeStep::Transfer, ChangeStep::Read].map(made_whole), [false, false, true]);
     }
 }

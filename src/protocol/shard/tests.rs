@@ -43,7 +43,7 @@ struct World {
 }
 
 fn config(actor: u64, replaced: Vec<(Key, Replacement)>) -> ShardConfig {
-    let view = View::alone("node-a", Cores { count: 1, salt: 0 }, 16);
+    let view = View::standalone("node-a", Cores { count: 1, salt: 0 }, 16);
     let stored = |(key, replacement)| ReplacedOperation::new(Ring::new(16), &key, replacement);
     let replaced = replaced.into_iter().map(stored).collect();
     ShardConfig { replaced, ..ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(actor), view) }
@@ -211,7 +211,7 @@ fn a_read_says_whether_it_lacks_something_that_its_context_has_seen() {
     };
     assert!(!is_unseen(&mut world, written.context));
     let others: CausalHistory = [Dot { actor: ActorId(9), counter: 1 }].into_iter().collect();
-    let foreign = Context::of(others).seal(ContextKey::new(7), &key("a"));
+    let foreign = Context::from_history(others).encode(ContextKey::new(7), &key("a"));
     assert!(is_unseen(&mut world, foreign), "the only owner has not seen the write of another actor");
 }
 
@@ -357,10 +357,10 @@ fn a_delete_upon_a_remembered_retry_deletes_every_copy_of_the_write() {
     world.written(request.clone());
     // Another node has created a second copy, upon versions with higher ranks.
     let set = Arc::clone(&world.durable[&key("a")]);
-    let copy = Version { dot: Dot { actor: ActorId(9), counter: 1 }, rank: 7, ..set.versions()[0].clone() };
+    let copy = Version { dot: Dot { actor: ActorId(9), counter: 1 }, logical_time: 7, ..set.as_slice()[0].clone() };
     let mut history = set.history().clone();
-    history.see(DotRange::only(copy.dot));
-    let both = VersionSet::new(history, vec![set.versions()[0].clone(), copy]).unwrap();
+    history.insert(DotRange::single(copy.dot));
+    let both = VersionSet::new(history, vec![set.as_slice()[0].clone(), copy]).unwrap();
     world.durable.insert(key("a"), Arc::new(both));
 
     let retry = world.written(request);
@@ -512,13 +512,13 @@ fn a_context_of_another_key_is_refused() {
 fn a_context_that_has_seen_versions_of_the_future_is_refused() {
     let mut world = World::new();
     let dot = |counter| Dot { actor: ActorId(1), counter };
-    for seen in [DotRange::up_to(dot(100)), DotRange::only(dot(100))] {
-        let token = Context::of([seen].into_iter().collect()).seal(ContextKey::new(7), &key("a"));
+    for seen in [DotRange::up_to(dot(100)), DotRange::single(dot(100))] {
+        let token = Context::from_history([seen].into_iter().collect()).encode(ContextKey::new(7), &key("a"));
         let id = world.request(put_as("a", "1", Causality::Context(token), None));
         assert!(matches!(world.outcome(id), Err(Failure::Context(ContextError::Corrupt { .. }))));
         world.written(put("a", "2"));
     }
-    let newest = Context::of([dot(2)].into_iter().collect()).seal(ContextKey::new(7), &key("a"));
+    let newest = Context::from_history([dot(2)].into_iter().collect()).encode(ContextKey::new(7), &key("a"));
     world.written(put_as("a", "3", Causality::Context(newest), None));
     assert_eq!(world.values("a"), ["3"]);
 }
@@ -563,7 +563,7 @@ fn siblings_tell_who_wrote_what() {
     world.written(put_as("a", "2", Causality::Sibling, None));
     world.written(Request::Delete(Delete {
         key: key("a"),
-        mode: Causality::Context(Context::default().seal(ContextKey::new(7), &key("a"))),
+        mode: Causality::Context(Context::default().encode(ContextKey::new(7), &key("a"))),
         operation: None,
         options: Terms::default(),
     }));

@@ -50,7 +50,7 @@ impl Core {
                 self.send(connection, id, &Answer::Info(info));
             }
             ReceivedRequest::Call(Call::Ring { known }) => {
-                let map = self.parts.shard.view().map(known);
+                let map = self.parts.shard.view().ring_map(known);
                 self.send(connection, id, &Answer::Ring(map));
             }
             ReceivedRequest::PeerRequest(question) => self.on_peer_request(connection, id, question),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::repair::OutOfSync;
-use sloop_protocol::ring::{Step, View};
+use sloop_protocol::ring::{ChangeStep, View};
 use sloop_wire::message::{Failure, Outcome, Request};
 use sloop_wire::ring::{LayoutStamp, Partition};
 use sloop_wire::types::{CoreId, Instant, Key, NodeId};
@@ -81,7 +81,7 @@ pub enum Notice {
     /// A peer uses this layout. Compare it with this node's own.
     Compare(LayoutStamp),
     /// The core has reached a step of the change to this layout. It repeats this until the view changes.
-    Reached { core: CoreId, stamp: LayoutStamp, step: Step },
+    Reached { core: CoreId, stamp: LayoutStamp, step: ChangeStep },
 }
 
 /// A request of the control thread. If `answer` or `done` is dropped without a result, the core has ended.

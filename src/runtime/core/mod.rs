@@ -239,7 +239,7 @@ impl Core {
             CoreMessage::Faulty(partition, PartitionFault::Unreadable) => {
                 let view = self.parts.shard.view();
                 // Without other owners, a start leaves nothing out, and nobody else can take the writes.
-                if view.layout.owners(partition).any(|owner| owner != view.me) {
+                if view.layout.replicas(partition).any(|owner| owner != view.me) {
                     self.parts.engine.set_damaged(partition);
                 }
             }

@@ -3,7 +3,7 @@
 use sloop_protocol::causality::{ContextKey, VersionSet};
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::quorum::DefaultQuorums;
-use sloop_protocol::ring::{Layout, LayoutRow, View, Wanted};
+use sloop_protocol::ring::{Layout, LayoutNode, ReplicationConfig, View};
 use sloop_store::Refusal;
 use sloop_wire::message::{Causality, Expiry, Found, Get, Outcome, Put, Reply, Request, Terms};
 use sloop_wire::ring::Partition;
@@ -32,8 +32,9 @@ impl World {
 }
 
 fn found() -> Outcome {
-    let level = DefaultQuorums::of(&View::alone("a", Cores { count: 1, salt: 0 }, 1).layout).read(0).unwrap().level();
-    let context = VersionSet::default().context().seal(ContextKey::new(7), &Key::new("a").unwrap());
+    let level =
+        DefaultQuorums::of(&View::standalone("a", Cores { count: 1, salt: 0 }, 1).layout).read(0).unwrap().level();
+    let context = VersionSet::default().context().encode(ContextKey::new(7), &Key::new("a").unwrap());
     Ok(Reply::Read(Found { siblings: vec![], context, quorum: level, replica_names: vec![] }))
 }
 
@@ -138,8 +139,8 @@ fn a_put_larger_than_the_share_runs_alongside_small_requests_of_its_tenant() {
 fn a_damaged_partition_takes_no_writes_if_another_node_owns_it() {
     let damaged = Partition(3);
     for (owner, expected) in [("node-a", Ok(())), ("node-b", Err(Refusal::Damaged(damaged)))] {
-        let row = LayoutRow { node: NodeId::from_name(owner), incarnation: 1, zone: "a".into(), weight: 1 };
-        let layout = Arc::new(Layout::founding(ring().partitions(), Wanted { n: 3, r: 2, w: 2 }, row));
+        let row = LayoutNode { id: NodeId::from_name(owner), data_dir_id: 1, zone: "a".into(), weight: 1 };
+        let layout = Arc::new(Layout::bootstrap(ring().partitions(), ReplicationConfig { n: 3, r: 2, w: 2 }, row));
         let mut world = World::new();
         world.core.on_view(Arc::new(View { layout, ..View::clone(&view(&[])) }));
 

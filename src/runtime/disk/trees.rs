@@ -2,13 +2,13 @@
 
 use std::thread::Builder;
 
-use sloop_protocol::merkle::{Range, Tree};
+use sloop_protocol::merkle::{MerkleSnapshot, TokenRange};
 use sloop_wire::ring::Ring;
 
 use crate::storage::lsm::{Lsm, LsmError};
 
 /// Starts to build the tree of a range from the current contents. The receiver gets the tree, or an error message.
-pub fn begin(lsm: &Lsm, ring: Ring, range: Range) -> flume::Receiver<Result<Tree, String>> {
+pub fn begin(lsm: &Lsm, ring: Ring, range: TokenRange) -> flume::Receiver<Result<MerkleSnapshot, String>> {
     let (made, tree) = flume::bounded(1);
     let (lsm, failures) = (lsm.clone(), made.clone());
     let make = move || {
@@ -26,15 +26,15 @@ pub fn begin(lsm: &Lsm, ring: Ring, range: Range) -> flume::Receiver<Result<Tree
 }
 
 /// Uses the trees that are stored beside the sets, where they suffice.
-fn make(lsm: &Lsm, ring: Ring, range: Range) -> Result<Tree, LsmError> {
-    match Tree::from_merkle(range, ring, &lsm.merkle_trees()?) {
+fn make(lsm: &Lsm, ring: Ring, range: TokenRange) -> Result<MerkleSnapshot, LsmError> {
+    match MerkleSnapshot::from_merkle(range, ring, &lsm.merkle_trees()?) {
         Some(tree) => Ok(tree),
         None => read(lsm, range),
     }
 }
 
-fn read(lsm: &Lsm, range: Range) -> Result<Tree, LsmError> {
-    let mut tree = Tree::new(range);
+fn read(lsm: &Lsm, range: TokenRange) -> Result<MerkleSnapshot, LsmError> {
+    let mut tree = MerkleSnapshot::new(range);
     for entry in lsm.snapshot() {
         let (place, set) = entry?;
         tree.toggle(&place.key, &set);
@@ -55,13 +55,13 @@ mod tests {
             let value = Some(Value::new("v").unwrap());
             let write = Write {
                 value,
-                supersedes: Supersedes::Held,
+                supersedes: Supersedes::All,
                 operation: None,
                 is_retry: false,
                 written_at: WallTime(1),
                 expires_at: None,
             };
-            VersionSet::default().create(Dot { actor: ActorId(1), counter }, write).unwrap().set
+            VersionSet::default().create(Dot { actor: ActorId(1), counter }, write).unwrap().versions
         };
         (1..300).map(move |n| (Place::of(ring, &Key::new(format!("key {n}")).unwrap()), set(n)))
     }
@@ -73,11 +73,11 @@ mod tests {
         lsm.write_flush(&fixtures::flush(ring, sets(ring)), || {}).unwrap();
 
         for leaves in [1, 1_024, 4_096, 32_768] {
-            let range = Range::new(i64::MIN, i64::MAX, leaves).unwrap();
+            let range = TokenRange::new(i64::MIN, i64::MAX, leaves).unwrap();
             assert_eq!(make(&lsm, ring, range).unwrap(), read(&lsm, range).unwrap(), "{leaves} leaves");
         }
-        let half = Range::new(i64::MIN, -1, 16).unwrap();
-        let whole = Range::new(i64::MIN, i64::MAX, 32).unwrap();
+        let half = TokenRange::new(i64::MIN, -1, 16).unwrap();
+        let whole = TokenRange::new(i64::MIN, i64::MAX, 32).unwrap();
         let (half, whole) = (make(&lsm, ring, half).unwrap(), make(&lsm, ring, whole).unwrap());
         assert!(
             whole.leaves().take_while(|leaf| leaf.token < 0).eq(half.leaves()),

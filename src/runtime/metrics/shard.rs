@@ -82,11 +82,11 @@ const LABELLED_COUNTERS: [LabelledRow; 35] = [
     (REPAIRED, REPAIRED_HELP, ("cause", "anti_entropy"), |stats| stats.repairs_pulled + stats.repairs_pushed),
     (SPENT, SPENT_HELP, ("work", "hints"), |stats| spent(stats, BackgroundWork::Hints)),
     (SPENT, SPENT_HELP, ("work", "restore"), |stats| spent(stats, BackgroundWork::Restore)),
-    (SPENT, SPENT_HELP, ("work", "first_reads"), |stats| spent(stats, BackgroundWork::FirstReads)),
+    (SPENT, SPENT_HELP, ("work", "first_reads"), |stats| spent(stats, BackgroundWork::ReadRepair)),
     (SPENT, SPENT_HELP, ("work", "repair"), |stats| spent(stats, BackgroundWork::Repair)),
     (SPENT, SPENT_HELP, ("work", "transfer"), |stats| spent(stats, BackgroundWork::Transfer)),
     (SPENT, SPENT_HELP, ("work", "cleanup"), |stats| spent(stats, BackgroundWork::Cleanup)),
-    (SPENT, SPENT_HELP, ("work", "collection"), |stats| spent(stats, BackgroundWork::Collection)),
+    (SPENT, SPENT_HELP, ("work", "collection"), |stats| spent(stats, BackgroundWork::Gc)),
     (ROUNDS, ROUNDS_HELP, ("outcome", "started"), |stats| stats.rounds),
     (ROUNDS, ROUNDS_HELP, ("outcome", "abandoned"), |stats| stats.rounds_ended),
 ];

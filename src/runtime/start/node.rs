@@ -142,14 +142,14 @@ impl Node {
             let mine = |key: &Key| cores.core_of(ring.partition(key)) == id;
             let spares: Vec<SpareSegment> =
                 spares.iter().skip(id.index()).step_by(usize::from(config.cores)).copied().collect();
-            let trees = entries.merkle_trees.part(|partition| cores.core_of(partition) == id);
+            let trees = entries.merkle_trees.filtered(|partition| cores.core_of(partition) == id);
             let shard_config = ShardConfig {
                 context_key: node.identity().context_key,
                 core: id,
                 actor,
                 counter,
                 spare: ActorId::new(NodeId::from_name(&config.name), entropy::word()),
-                view: Arc::new(View::alone(&config.name, cores, ring.partitions())),
+                view: Arc::new(View::standalone(&config.name, cores, ring.partitions())),
                 replaced: std::mem::take(&mut entries.operations.by_core[id.index()]),
                 operations_max: memory.operations_max,
                 hints: entries.hints.iter().filter(|(key, _)| mine(key)).cloned().collect(),

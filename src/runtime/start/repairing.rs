@@ -16,7 +16,7 @@ const REPAIR_BLOCKS_BYTES: u64 = 16 * 1024 * 1024;
 /// Whether other nodes have copies of this node's data, so that damaged partitions can be left out.
 pub(super) fn has_other_owners(home: &Home) -> Result<bool, HomeError> {
     let layout = cluster_file::read(home.path())?.and_then(|known| known.layout);
-    Ok(layout.is_some_and(|layout| 1 < layout.copies()))
+    Ok(layout.is_some_and(|layout| 1 < layout.replica_count()))
 }
 
 /// Copies everything that can be read into a new tree, and returns that tree, with the partitions that are missing now.

@@ -23,7 +23,7 @@ use sloop_protocol::causality::VersionSet;
 use sloop_protocol::codec::sets;
 use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::io::{Hint, Scan, ScanPage};
-use sloop_protocol::merkle::{MerkleTree, MerkleTrees, PartitionLeaf};
+use sloop_protocol::merkle::{LeafIndex, MerkleTree, MerkleTrees};
 use sloop_protocol::scan::Scanner;
 use sloop_store::dedup::LoadedOperations;
 use sloop_store::keyspace::{KeyspaceError, Known, Place};
@@ -252,7 +252,7 @@ impl Lsm {
     pub fn merkle_trees(&self) -> Result<MerkleTrees, LsmError> {
         let mut merkle_trees = MerkleTrees::default();
         for (partition, tree) in self.all(keyspace::tree_prefix(), keyspace::decode_tree)? {
-            merkle_trees.put(partition, tree);
+            merkle_trees.insert(partition, tree);
         }
         Ok(merkle_trees)
     }
@@ -319,7 +319,7 @@ impl Lsm {
         let range = page_range(of.partition, &of.prefix, after.as_ref());
         // Large values are in separate files. They are read only for the wanted leaves.
         let is_wanted = |key: &fjall::UserKey| {
-            Place::from_set_key(key).is_ok_and(|place| of.leaves.contains(PartitionLeaf::of(ring, &place.key)))
+            Place::from_set_key(key).is_ok_and(|place| of.leaves.contains(LeafIndex::of(ring, &place.key)))
         };
         let (mut read_bytes, mut slice_bytes) = (0, 0);
         for (at, entry) in range.into_iter().flat_map(|range| self.data.range(range)).enumerate() {
@@ -334,8 +334,8 @@ impl Lsm {
             (read_bytes, slice_bytes) = (read_bytes + bytes, slice_bytes + bytes);
             let place = Place::from_set_key(&key).map_err(|cause| self.foreign(cause))?;
             while let Some(before) = newer.next_if(|before| before.key < place.key) {
-                if scanner.take(before.key, before.set).is_break() {
-                    return Ok(Some(scanner.end()));
+                if scanner.push(before.key, before.set).is_break() {
+                    return Ok(Some(scanner.finish()));
                 }
             }
             let set = match (newer.next_if(|newer| newer.key == place.key), value) {
@@ -343,15 +343,15 @@ impl Lsm {
                 (None, Some(value)) => self.decode_or_skip(&place.key, &value).map(Arc::new),
                 (None, None) => None,
             };
-            if scanner.take(place.key.clone(), set).is_break() {
-                return Ok(Some(scanner.end()));
+            if scanner.push(place.key.clone(), set).is_break() {
+                return Ok(Some(scanner.finish()));
             }
             if at == SCANNED_MAX || SCANNED_BYTES_MAX <= read_bytes {
-                return Ok(Some(scanner.end_behind(place.key)));
+                return Ok(Some(scanner.finish_after(place.key)));
             }
         }
-        let _full = newer.try_for_each(|newer| scanner.take(newer.key, newer.set));
-        Ok(Some(scanner.end()))
+        let _full = newer.try_for_each(|newer| scanner.push(newer.key, newer.set));
+        Ok(Some(scanner.finish()))
     }
 
     /// Completes a read of a garbage collection queue.

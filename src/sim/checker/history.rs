@@ -149,7 +149,7 @@ impl History {
     /// siblings.
     fn shown_by(&self, context_key: ContextKey, key: &Key, found: &Found) -> BTreeSet<Dot> {
         let mut shown: BTreeSet<Dot> = found.siblings.iter().map(|sibling| sibling.dot).collect();
-        let Ok(context) = Context::open(&found.context, context_key, key) else { return shown };
+        let Ok(context) = Context::decode(&found.context, context_key, key) else { return shown };
         let is_shown = |copy: &Dot| found.siblings.iter().any(|sibling| sibling.dot == *copy);
         let is_hidden = |Created { version, .. }: &Created| {
             let has_no_value = version.is_tombstone() || version.expires_at().is_some();
@@ -265,8 +265,10 @@ fn operation_of(version: &Version) -> Cow<'_, Operation> {
 /// The operation of a request, if the client named it.
 pub(super) fn named_operation(request: &Request) -> Option<Operation> {
     match request {
-        Request::Put(put) => Operation::of(put.operation.clone(), Some(&put.value), &put.mode, put.options.expiry),
-        Request::Delete(delete) => Operation::of(delete.operation.clone(), None, &delete.mode, None),
+        Request::Put(put) => {
+            Operation::from_request(put.operation.clone(), Some(&put.value), &put.mode, put.options.expiry)
+        }
+        Request::Delete(delete) => Operation::from_request(delete.operation.clone(), None, &delete.mode, None),
         _ => None,
     }
 }

@@ -100,7 +100,7 @@ impl Checker {
         match &append.change {
             Change::Set { came, .. } => {
                 let history = &mut self.model.key(&append.key).history;
-                for version in came.versions() {
+                for version in came.as_slice() {
                     is_new |= history.created(now, version, came);
                 }
             }

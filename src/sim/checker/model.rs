@@ -8,7 +8,7 @@ use sloop_protocol::causality::{CausalHistory, VersionSet};
 use sloop_protocol::io::{Append, Change, Hint};
 use sloop_protocol::merkle::MerkleTrees;
 use sloop_protocol::peer::PeerRequest;
-use sloop_protocol::ring::{Step, View};
+use sloop_protocol::ring::{ChangeStep, View};
 use sloop_wire::message::{Outcome, Reply, Request, Written};
 use sloop_wire::ring::{Cores, LayoutStamp, Partition, Ring};
 use sloop_wire::types::{Dot, Instant, Key, NodeId, OperationId, WallTime};
@@ -261,12 +261,12 @@ impl Model {
     /// A core with this view deletes the set of a key. If it is an owner, this is garbage collection: the data must not
     /// return.
     pub(crate) fn drops(&mut self, node: NodeIndex, view: &View, key: &Key) {
-        let is_owner = view.is_written(view.me, self.ring.partition(key));
+        let is_owner = view.is_write_replica(view.me, self.ring.partition(key));
         let tombstones = self.nodes[node].sets.get(key).filter(|set| is_owner && set.expires_at().is_some()).cloned();
         if let Some(set) = tombstones {
             let of_key = self.key(key);
             of_key.forgotten.extend(of_key.history.covered_by(&set));
-            of_key.collected.extend(set.versions().iter().map(|version| version.dot));
+            of_key.collected.extend(set.as_slice().iter().map(|version| version.dot));
         }
     }
 
@@ -372,6 +372,6 @@ impl NodeModel {
 }
 
 /// The layouts of a view, and the step of its change.
-pub(crate) fn layouts_of(view: &View) -> (LayoutStamp, LayoutStamp, Option<Step>) {
-    (view.layout.stamp(), view.stamp(), view.change.as_ref().map(|change| change.step))
+pub(crate) fn layouts_of(view: &View) -> (LayoutStamp, LayoutStamp, Option<ChangeStep>) {
+    (view.layout.id(), view.newest_layout_id(), view.change.as_ref().map(|change| change.step))
 }

@@ -174,7 +174,7 @@ impl Cluster {
     /// Nodes in the layout that run, or may come back.
     pub(super) fn members(&self) -> Vec<NodeIndex> {
         let Some(newest) = self.newest() else { return vec![] };
-        let is_member = |at: &NodeIndex| !self.nodes[*at].is_gone && newest.layout.has(self.env.endpoints[*at].id);
+        let is_member = |at: &NodeIndex| !self.nodes[*at].is_gone && newest.layout.contains(self.env.endpoints[*at].id);
         (0..self.nodes.len()).filter(is_member).collect()
     }
 
@@ -185,11 +185,11 @@ impl Cluster {
 
     /// Whether the layout still contains a node that has come back on an empty disk since.
     pub(super) fn has_lost_data(&self) -> bool {
-        let Some(layout) = self.newest().and_then(|view| view.written().last()) else { return false };
+        let Some(layout) = self.newest().and_then(|view| view.write_layouts().last()) else { return false };
         let comes_back = |at: &NodeIndex| !self.nodes[*at].is_gone && self.nodes[*at].has_joined();
         (0..self.nodes.len()).filter(comes_back).any(|at| {
             let (id, incarnation) = (self.env.endpoints[at].id, self.nodes[at].incarnation);
-            layout.rows().iter().any(|row| row.node == id && row.incarnation != incarnation)
+            layout.nodes().iter().any(|row| row.id == id && row.data_dir_id != incarnation)
         })
     }
 
@@ -208,13 +208,13 @@ impl Cluster {
 
     /// Whether a node is in the layout, or in one of the two layouts of a change.
     pub(super) fn is_placed(&self, at: NodeIndex) -> bool {
-        self.newest().is_some_and(|view| view.written().any(|layout| layout.has(self.env.endpoints[at].id)))
+        self.newest().is_some_and(|view| view.write_layouts().any(|layout| layout.contains(self.env.endpoints[at].id)))
     }
 
     /// The newest view that any node has.
     fn newest(&self) -> Option<&View> {
         let views = self.env.checker.model.nodes.iter().filter_map(|node| node.view.as_deref());
         // A node that was lost during a change still knows the change, and never learns that it has ended.
-        views.max_by_key(|view| (view.stamp().number, view.layout.stamp().number, view.change.is_none()))
+        views.max_by_key(|view| (view.newest_layout_id().number, view.layout.id().number, view.change.is_none()))
     }
 }

@@ -11,7 +11,7 @@ use sloop_protocol::config::HEDGE_PERCENT;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Survey, Surveyed};
 use sloop_protocol::membership::{Candidate, Durable, Knowledge, MembershipConfig, Past, Row, RowStart, may_join};
-use sloop_protocol::merkle::{LEAVES, LeafDelta, PartitionLeaf, PartitionSummary};
+use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, LeafIndex, PartitionSummary};
 use sloop_protocol::repair::RepairOrder;
 use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
@@ -204,7 +204,7 @@ impl Node {
             let mine = |key: &Key| self.cores.core_of(env.ring().partition(key)) == id;
             let replaced = std::mem::take(&mut operations.by_core[id.index()]);
             let hints = found.hints.iter().filter(|(key, _)| mine(key)).cloned().collect();
-            let part = found.trees.part(|partition| self.cores.core_of(partition) == id);
+            let part = found.trees.filtered(|partition| self.cores.core_of(partition) == id);
             let shard = self.shard(id, replaced, hints, env);
             let log = LogId { start: self.starts, core: id };
             let config = env.config.store.engine_config(log, env.ring(), env.random.bits());
@@ -234,7 +234,7 @@ impl Node {
             actor,
             counter,
             spare: ActorId(env.random.bits()),
-            view: Arc::new(View::alone(&self.name, self.cores, env.config.partitions)),
+            view: Arc::new(View::standalone(&self.name, self.cores, env.config.partitions)),
             replaced,
             operations_max: OPERATIONS_MAX,
             hints,
@@ -254,7 +254,7 @@ impl Node {
 
     fn has_other_owners(&self) -> bool {
         let layout = self.known.as_ref().and_then(|known| known.layout.as_ref());
-        layout.is_some_and(|layout| 1 < layout.copies())
+        layout.is_some_and(|layout| 1 < layout.replica_count())
     }
 
     /// Everything in the tree, except for the replaced operations.
@@ -456,13 +456,13 @@ impl Node {
     /// Changes a leaf of a Merkle tree on the disk. The process must have ended.
     pub(crate) fn change_tree(&mut self, env: &mut Env) {
         let trees = self.store.tree.merkle_trees();
-        let all: Vec<_> = trees.trees().collect();
+        let all: Vec<_> = trees.iter().collect();
         if self.store.wrong_tree.is_some() || all.is_empty() {
             return;
         }
         let (partition, tree) = all[env.random.index(all.len())];
         let mut tree = tree.clone();
-        let leaf = PartitionLeaf(u8::try_from(env.random.index(LEAVES)).expect("a leaf"));
+        let leaf = LeafIndex(u8::try_from(env.random.index(LEAVES_PER_TREE)).expect("a leaf"));
         tree.apply(leaf, LeafDelta { digest: env.random.bits() | 1, ..LeafDelta::default() });
         self.store.tree.put_tree(partition, &tree);
         self.store.wrong_tree = Some(partition);

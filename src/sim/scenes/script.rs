@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sloop_protocol::config::TOMBSTONE_GRACE;
 use sloop_protocol::membership::{Order, OrderId};
-use sloop_protocol::ring::Wanted;
+use sloop_protocol::ring::ReplicationConfig;
 use sloop_wire::message::{Causality, Delete, Expiry, Get, Put, Request, Terms};
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Key, OperationId, Value};
@@ -88,7 +88,7 @@ impl Script {
     fn owners(&self) -> Vec<NodeIndex> {
         let world = &self.world;
         let view = world.cluster.nodes.iter().find_map(|node| node.view()).expect("a cluster was founded");
-        let owners = view.layout.owners(world.cluster.env.ring().partition(&key(TOPIC)));
+        let owners = view.layout.replicas(world.cluster.env.ring().partition(&key(TOPIC)));
         owners.filter_map(|owner| world.cluster.env.at(owner)).collect()
     }
 
@@ -297,7 +297,7 @@ impl Script {
     /// The values that a node holds of a key; `!` stands for a tombstone.
     fn copy(&self, name: &str, node: &str) -> String {
         let set = self.world.cluster.env.checker.model.nodes[self.node(node)].sets.get(&key(name));
-        let versions = set.map_or(&[][..], |set| set.versions()).iter();
+        let versions = set.map_or(&[][..], |set| set.as_slice()).iter();
         let mut values: Vec<String> = versions.map(|version| describe::value(version.value.as_ref())).collect();
         values.sort_unstable();
         describe::joined(values.into_iter())
@@ -315,7 +315,7 @@ impl Script {
         let (mut held, mut hints) = (Vec::new(), Vec::new());
         for (at, node) in self.world.cluster.env.checker.model.nodes.iter().enumerate() {
             if let Some(set) = node.sets.get(&key) {
-                let versions = set.versions().iter().map(describe::version).collect::<Vec<_>>();
+                let versions = set.as_slice().iter().map(describe::version).collect::<Vec<_>>();
                 held.push((at, format!("holds {}", versions.join(" | "))));
             }
             hints.extend(node.hints.keys().map(|(_, target)| (at, format!("owes k to {target}"))));
@@ -337,7 +337,7 @@ fn config(settings: &[&str]) -> RunConfig {
     let calm = RunConfig::draw(Scenario::Calm, &mut Random::new(1));
     RunConfig {
         partitions: setting("partitions").map_or(8, |number| number.parse().expect("a number")),
-        wanted: Wanted { n: number("n", 3), r: number("r", 2), w: number("w", 2) },
+        wanted: ReplicationConfig { n: number("n", 3), r: number("r", 2), w: number("w", 2) },
         nodes: number("nodes", 3).into(),
         spares: 0,
         cores: 1,

@@ -1,6 +1,6 @@
 use sloop_protocol::config::OPERATION_MEMORY;
 use sloop_protocol::io::Hint;
-use sloop_protocol::merkle::{LEAVES, LeafDelta, LeafSet, PartitionLeaf, PartitionSummary, digest};
+use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, LeafIndex, LeafSet, PartitionSummary, key_digest};
 use sloop_wire::types::NodeId;
 
 use super::admission::STRAIN_MAX;
@@ -500,8 +500,8 @@ fn surveys_return_the_leaves_of_durable_data() {
     write(&mut engine, append.clone());
     let partition = ring().partition(&key("a"));
     let empty = Partition((partition.0 + 1) % 8);
-    let leaf = usize::from(PartitionLeaf::of(ring(), &key("a")).0);
-    let mut leaves = vec![0; 2 * LEAVES];
-    leaves[LEAVES + leaf] = digest(&key("a"), &state(&append));
+    let leaf = usize::from(LeafIndex::of(ring(), &key("a")).0);
+    let mut leaves = vec![0; 2 * LEAVES_PER_TREE];
+    leaves[LEAVES_PER_TREE + leaf] = key_digest(&key("a"), &state(&append));
     assert_eq!(engine.survey(&Survey::Leaves([empty, partition].into())), Surveyed::Leaves(leaves));
 }

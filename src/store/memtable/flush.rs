@@ -277,7 +277,7 @@ mod tests {
         flush.set_position(log_id(2), AppendId(3));
         flush.close_below(2);
         let by = Dot { actor: ActorId(1), counter: 3 };
-        let replacement = Replacement { operation: OperationHash(7), rank: 5, by };
+        let replacement = Replacement { operation: OperationHash(7), logical_time: 5, by };
         let operation = ReplacedOperation { partition: Partition(3), key: KeyHash(6), replacement };
         flush.add_operations(BlockId { log: log_id(2), append: AppendId(3) }, [operation].into_iter());
         flush.delete_operations(BlockId { log: log_id(1), append: AppendId(8) });

@@ -90,15 +90,15 @@ impl Tree {
             let place = Place::from_set_key(key).ok().filter(|place| place.partition == of.partition)?;
             Some((place.key, value))
         });
-        for (key, value) in of_partition.filter(|(key, _)| of.reaches(key)) {
+        for (key, value) in of_partition.filter(|(key, _)| of.is_in_range(key)) {
             let set = of.covers(ring, &key).then(|| sets::decode_set(value).map(Arc::new)).transpose();
             sets.insert(key, set.map_err(|cause| undecodable(&cause))?);
         }
         sets.extend(newer.into_iter().map(|state| (state.key, state.set)));
         let mut scanner = Scanner::new(of.want);
         // A full page knows its end.
-        let _full = sets.into_iter().try_for_each(|(key, set)| scanner.take(key, set));
-        Ok(scanner.end())
+        let _full = sets.into_iter().try_for_each(|(key, set)| scanner.push(key, set));
+        Ok(scanner.finish())
     }
 
     /// Completes a read of a garbage collection queue.
@@ -145,14 +145,14 @@ impl Tree {
         let mut trees = MerkleTrees::default();
         for place in self.places().into_iter().filter(|place| partitions.contains(&place.partition)) {
             match self.get(&place).expect("a flush encoded it").filter(|_| hinted.contains(&place)) {
-                Some(set) => trees.grow(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set))),
+                Some(set) => trees.apply_delta(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set))),
                 None => drop(self.entries.remove(&place.set_key())),
             }
         }
         for partition in partitions {
             self.entries.remove(&keyspace::tree_key(*partition));
         }
-        trees.trees().for_each(|(partition, tree)| self.put_tree(partition, tree));
+        trees.iter().for_each(|(partition, tree)| self.put_tree(partition, tree));
         self.entries.retain(|key, _| !key.starts_with(&keyspace::queue_prefix()));
         self.entries.append(&mut self.queues_of_sets());
     }
@@ -165,7 +165,7 @@ impl Tree {
         let mut found = MerkleTrees::default();
         for place in self.places().into_iter().filter(|place| place.partition == partition) {
             let set = self.get(&place).expect("a flush encoded it");
-            found.grow(ring, &place.key, LeafDelta::between(&place.key, None, set.as_deref()));
+            found.apply_delta(ring, &place.key, LeafDelta::between(&place.key, None, set.as_deref()));
         }
         let tree = |trees: MerkleTrees| trees.tree(partition).cloned().unwrap_or_default();
         (tree(self.merkle_trees()), tree(found))
@@ -185,7 +185,7 @@ impl Tree {
         let mut merkle_trees = MerkleTrees::default();
         for (key, value) in self.entries(keyspace::tree_prefix()) {
             let (partition, tree) = keyspace::decode_tree(key, value).expect("the tree has only entries of flushes");
-            merkle_trees.put(partition, tree);
+            merkle_trees.insert(partition, tree);
         }
         merkle_trees
     }

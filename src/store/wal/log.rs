@@ -372,7 +372,7 @@ fn memory(append: &Append) -> u64 {
     const REPLACED: usize = size_of::<Replacement>();
     let bytes = match &append.change {
         Change::Set { state, came, replaced, .. } => {
-            let versions = VERSION * (came.versions().len() + state.versions().len());
+            let versions = VERSION * (came.as_slice().len() + state.as_slice().len());
             came.bytes() + RANGE * state.history().ranges().len() + versions + REPLACED * replaced.len()
         }
         Change::Replaced(replaced) => REPLACED * replaced.len(),

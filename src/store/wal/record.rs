@@ -33,7 +33,7 @@ use sloop_protocol::causality::{Replacement, VersionSet};
 use sloop_protocol::codec::sets;
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Append, Change, Hint};
-use sloop_protocol::merkle::{Content, LeafDelta};
+use sloop_protocol::merkle::{KeyContent, LeafDelta};
 use sloop_wire::limits::MAX_KEY_BYTES;
 use sloop_wire::reader::{put_bytes16, put_varint};
 use sloop_wire::types::{CoreId, Key, NodeId, WallTime};
@@ -220,13 +220,14 @@ fn get_leaf_delta(from: &mut Reader) -> Result<LeafDelta, WireError> {
 }
 
 /// What a key holds, by its two bits.
-const CONTENTS: [Content; 4] = [Content::Nothing, Content::Lasting, Content::Expiring, Content::Tombstones];
+const CONTENTS: [KeyContent; 4] =
+    [KeyContent::Absent, KeyContent::Permanent, KeyContent::Expiring, KeyContent::Tombstones];
 
-fn content(bits: u8) -> Content {
+fn content(bits: u8) -> KeyContent {
     CONTENTS[usize::from(bits & 3)]
 }
 
-fn content_bits(content: Content) -> u8 {
+fn content_bits(content: KeyContent) -> u8 {
     CONTENTS.iter().position(|other| *other == content).expect("the list has them all") as u8
 }
 
@@ -328,7 +329,7 @@ mod tests {
     }
 
     fn replacement() -> Replacement {
-        Replacement { operation: OperationHash(7), rank: 5, by: Dot { actor: ActorId(3), counter: 4 } }
+        Replacement { operation: OperationHash(7), logical_time: 5, by: Dot { actor: ActorId(3), counter: 4 } }
     }
 
     #[test]
@@ -341,8 +342,8 @@ mod tests {
         let (target, counted) = (NodeId(LIFE.0), true);
         let shift = LeafDelta {
             digest: 5,
-            before: Content::Tombstones,
-            after: Content::Nothing,
+            before: KeyContent::Tombstones,
+            after: KeyContent::Absent,
             bytes: -0x0102,
             queued_at: WallTime(9),
         };

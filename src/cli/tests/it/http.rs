@@ -267,7 +267,7 @@ fn a_forged_context_is_refused() {
     let key = Key::new("k").unwrap();
 
     for counter in [3, u64::MAX] {
-        let context = Context::of([Dot { actor, counter }].into_iter().collect()).seal(guessed, &key);
+        let context = Context::from_history([Dot { actor, counter }].into_iter().collect()).encode(guessed, &key);
         let body = json!({"valueBase64": "", "context": STANDARD.encode(context)});
         assert_refused(&node.put_json("k", &body), 400, "context");
         node.put("k", "w");

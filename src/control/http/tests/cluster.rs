@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use sloop_protocol::ring::{ClusterClock, Layout, LayoutRow, Liveness, Member, View, Wanted};
+use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
 use sloop_runtime::metrics::holdings::Holding;
 use sloop_wire::ring::Cores;
 use sloop_wire::types::{Key, NodeId};
@@ -12,15 +12,15 @@ use super::*;
 fn member(name: &str, http: SocketAddr, liveness: Liveness) -> Member {
     let (node, name, cores) = (NodeId::from_name(name), name.into(), Cores { count: 3, salt: 4 });
     let address = ([127, 0, 0, 1], 7_600).into();
-    Member { node, name, incarnation: 1, is_removed: false, address, http, cores, liveness }
+    Member { node, name, data_dir_id: 1, is_removed: false, address, http, cores, liveness }
 }
 
 /// A view of "node-a", of which the layout has all nodes but the last.
 fn view(mut members: Vec<Member>) -> Arc<View> {
-    let row = |member: &Member| LayoutRow { node: member.node, incarnation: 1, zone: "z".into(), weight: 2 };
+    let row = |member: &Member| LayoutNode { id: member.node, data_dir_id: 1, zone: "z".into(), weight: 2 };
     let rows = members.iter().take(members.len() - 1).map(row).collect();
-    let founding = Layout::founding(16, Wanted::default(), row(&members[0]));
-    let layout = Arc::new(founding.next(rows, Wanted::default()));
+    let founding = Layout::bootstrap(16, ReplicationConfig::default(), row(&members[0]));
+    let layout = Arc::new(founding.next(rows, ReplicationConfig::default()));
     members.sort_unstable_by_key(|member| member.node);
     Arc::new(View {
         me: NodeId::from_name("node-a"),
@@ -123,7 +123,7 @@ async fn the_ring_tells_where_a_key_lives() {
         places.iter().map(|place| place["name"].as_str().unwrap().to_owned()).collect()
     };
     let named = |node| view.member(node).unwrap().name.to_string();
-    assert_eq!(names("owners"), view.layout.owners(partition).map(named).collect::<Vec<_>>());
+    assert_eq!(names("owners"), view.layout.replicas(partition).map(named).collect::<Vec<_>>());
     assert_eq!(names("fallbacks"), view.fallbacks(partition).into_iter().map(named).collect::<Vec<_>>());
     assert_eq!((names("owners").len(), names("fallbacks").len()), (3, 1));
     assert_eq!(response["owners"][0]["core"], json!(Cores { count: 3, salt: 4 }.core_of(partition).0));

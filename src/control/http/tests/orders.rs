@@ -1,7 +1,7 @@
 //! Tests the orders of operators: what reaches the membership, and how its answers are returned.
 
 use sloop_protocol::membership::{OrderRefused, Plan, PlannedLoad, Staged, StagedChange};
-use sloop_protocol::ring::{Change, LayoutRow, Step, View, Wanted};
+use sloop_protocol::ring::{ChangeStep, LayoutChange, LayoutNode, ReplicationConfig, View};
 use sloop_wire::ring::LayoutStamp;
 use sloop_wire::types::NodeId;
 
@@ -121,13 +121,14 @@ async fn without_a_change_there_are_no_transfers_and_with_one_they_say_whom_they
 
     let (mut node, _) = testing::node(None);
     let before = node.members.borrow().view.clone().unwrap();
-    let row = LayoutRow { node: id(), incarnation: 0, zone: "z".into(), weight: 2 };
-    let pending = Arc::new(before.layout.next(vec![row], Wanted::default()));
-    let change = Change { stored: Arc::clone(&before.layout), pending: Arc::clone(&pending), step: Step::Hold };
+    let row = LayoutNode { id: id(), data_dir_id: 0, zone: "z".into(), weight: 2 };
+    let pending = Arc::new(before.layout.next(vec![row], ReplicationConfig::default()));
+    let change =
+        LayoutChange { current: Arc::clone(&before.layout), pending: Arc::clone(&pending), step: ChangeStep::Transfer };
     node.members = testing::members(Arc::new(View { change: Some(change.into()), ..View::clone(&before) }));
     let response = Site::of(node, None).get("/admin/cluster/transfers").await.json();
-    assert_eq!(response["change"]["from"]["number"], json!(before.layout.stamp().number));
-    assert_eq!(response["change"]["to"]["number"], json!(pending.stamp().number));
+    assert_eq!(response["change"]["from"]["number"], json!(before.layout.id().number));
+    assert_eq!(response["change"]["to"]["number"], json!(pending.id().number));
     assert_eq!(
         (&response["change"]["step"], &response["change"]["nodes"]),
         (&json!("hold"), &json!([])),

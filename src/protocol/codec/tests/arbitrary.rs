@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 
 use crate::background_work::BackgroundWork;
 use crate::causality::{
-    CausalHistory, DotRange, Extras, Operation, OperationHash, Replaced, Replacement, Version, VersionSet,
+    CausalHistory, DotRange, Operation, OperationHash, ReplacedRetry, Replacement, Version, VersionExtras, VersionSet,
 };
 use crate::codec::peer::Question;
 use crate::io::SenderState;
@@ -65,12 +65,13 @@ fn operation_hash() -> BoxedStrategy<OperationHash> {
 }
 
 fn history() -> BoxedStrategy<CausalHistory> {
-    let replaced = (operation_hash(), any::<u64>()).prop_map(|(operation, rank)| Replaced { operation, rank });
+    let replaced =
+        (operation_hash(), any::<u64>()).prop_map(|(operation, rank)| ReplacedRetry { operation, logical_time: rank });
     (dots(), dots(), prop::collection::vec(replaced, 0..3))
         .prop_map(|(through, alone, replaced)| {
             let mut history: CausalHistory = through.into_iter().collect();
-            alone.into_iter().for_each(|dot| history.see(DotRange::only(dot)));
-            history.replace(replaced);
+            alone.into_iter().for_each(|dot| history.insert(DotRange::single(dot)));
+            history.mark_replaced(replaced);
             history
         })
         .boxed()
@@ -80,10 +81,15 @@ fn operation() -> BoxedStrategy<Operation> {
     (operation_id(), any::<u64>()).prop_map(|(id, digest)| Operation::new(id, digest)).boxed()
 }
 
-fn extras() -> BoxedStrategy<Extras> {
+fn extras() -> BoxedStrategy<VersionExtras> {
     let replaced = prop::collection::vec(operation_hash(), 0..3).prop_map(SmallVec::from);
     (prop::option::of(wall_time()), prop::option::of(operation()), any::<bool>(), replaced)
-        .prop_map(|(expires_at, operation, is_retry, replaced)| Extras { expires_at, operation, is_retry, replaced })
+        .prop_map(|(expires_at, operation, is_retry, replaced)| VersionExtras {
+            expires_at,
+            operation,
+            is_retry,
+            replaced,
+        })
         .boxed()
 }
 
@@ -93,7 +99,7 @@ fn version() -> BoxedStrategy<Version> {
             dot,
             value,
             written_at,
-            rank,
+            logical_time: rank,
             extras: extras.boxed(),
         })
         .boxed()
@@ -104,7 +110,7 @@ pub(super) fn set() -> BoxedStrategy<VersionSet> {
         .prop_map(|(mut history, mut versions)| {
             versions.sort_by_key(|version| version.dot);
             versions.dedup_by_key(|version| version.dot);
-            versions.iter().for_each(|version| history.see(DotRange::only(version.dot)));
+            versions.iter().for_each(|version| history.insert(DotRange::single(version.dot)));
             VersionSet::new(history, versions).unwrap()
         })
         .boxed()
@@ -481,7 +487,7 @@ fn response_of_trees() -> BoxedStrategy<PeerResponse> {
 
 fn replacements() -> BoxedStrategy<Box<[Replacement]>> {
     let replacement = (operation_hash(), any::<u64>(), dot());
-    let replacement = replacement.prop_map(|(operation, rank, by)| Replacement { operation, rank, by });
+    let replacement = replacement.prop_map(|(operation, rank, by)| Replacement { operation, logical_time: rank, by });
     prop::collection::vec(replacement, 0..3).prop_map(Box::from).boxed()
 }
 

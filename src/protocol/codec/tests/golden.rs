@@ -18,13 +18,13 @@ use smallvec::smallvec;
 use super::*;
 use crate::background_work::BackgroundWork;
 use crate::causality::{
-    CausalHistory, DotRange, Extras, Operation, OperationHash, Replaced, Replacement, Version, VersionSet,
+    CausalHistory, DotRange, Operation, OperationHash, ReplacedRetry, Replacement, Version, VersionExtras, VersionSet,
 };
 use crate::codec::peer::{
     PEER_BYTES_MAX, Question, decode_peer_request, decode_peer_response, encode_misunderstood, encode_peer_response,
 };
 use crate::io::SenderState;
-use crate::merkle::{LeafSet, PartitionLeaf};
+use crate::merkle::{LeafIndex, LeafSet};
 use crate::peer::{
     Collect, CollectStep, Compare, List, Merge, Page as PulledPage, PeerRequest, PeerResponse, Pull, Refused, TreeLevel,
 };
@@ -416,14 +416,15 @@ fn operation() -> Operation {
 }
 
 fn two_versions() -> VersionSet {
-    let version = |dot, value, extras| Version { dot, value, written_at: WallTime(1_728_000_000_000), rank: 2, extras };
-    let named = Extras { operation: Some(operation()), ..Extras::default() }.boxed();
+    let version =
+        |dot, value, extras| Version { dot, value, written_at: WallTime(1_728_000_000_000), logical_time: 2, extras };
+    let named = VersionExtras { operation: Some(operation()), ..VersionExtras::default() }.boxed();
     let versions = vec![version(dot(0xa, 7), Some(text("two apples")), named), version(dot(0xb, 1), None, None)];
     VersionSet::new([dot(0xa, 9), dot(0xb, 1)].into_iter().collect(), versions).unwrap()
 }
 
 fn replacement() -> Replacement {
-    Replacement { operation: operation().hash(), rank: 3, by: dot(0xb, 1) }
+    Replacement { operation: operation().hash(), logical_time: 3, by: dot(0xb, 1) }
 }
 
 fn requests() -> Vec<Sample> {
@@ -458,7 +459,7 @@ fn requests_of_trees() -> Vec<Sample> {
     let partitions = [3, 4, 17].map(Partition);
     let compare = |level| PeerRequest::Compare(Compare { partitions: partitions.into(), level, digest: 0x1234 });
     let pull = |after: Option<&str>, through: Option<&str>, known: &[u64], work| {
-        let leaves: LeafSet = [0, 63].map(PartitionLeaf).into_iter().collect();
+        let leaves: LeafSet = [0, 63].map(LeafIndex).into_iter().collect();
         let (after, through) = (after.map(key), through.map(key));
         PeerRequest::Pull(Box::new(Pull { partition: Partition(5), leaves, after, through, known: known.into(), work }))
     };
@@ -520,9 +521,9 @@ fn response() -> Vec<Sample> {
 
 fn stored() -> Vec<Sample> {
     let mut history: CausalHistory = [dot(0xa, 9), dot(0xb, 1)].into_iter().collect();
-    history.see(DotRange { after: 3, ..DotRange::only(dot(0xc, 4)) });
-    history.replace([Replaced { operation: OperationHash(0x1234), rank: 6 }]);
-    let extras = Extras {
+    history.insert(DotRange { after: 3, ..DotRange::single(dot(0xc, 4)) });
+    history.mark_replaced([ReplacedRetry { operation: OperationHash(0x1234), logical_time: 6 }]);
+    let extras = VersionExtras {
         expires_at: Some(WallTime(1_728_000_600_000)),
         operation: Some(operation()),
         is_retry: true,
@@ -532,10 +533,10 @@ fn stored() -> Vec<Sample> {
         dot: dot(0xa, 7),
         value: Some(text("two apples")),
         written_at: WallTime(1_728_000_000_000),
-        rank: 6,
+        logical_time: 6,
         extras: extras.boxed(),
     };
-    let tombstone = Version { dot: dot(0xb, 1), value: None, written_at: WallTime(1), rank: 2, extras: None };
+    let tombstone = Version { dot: dot(0xb, 1), value: None, written_at: WallTime(1), logical_time: 2, extras: None };
     let all = VersionSet::new(history, vec![full, tombstone]).unwrap();
     vec![
         Sample::part("set/empty", VersionSet::default(), put_set, get_set),

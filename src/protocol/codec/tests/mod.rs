@@ -109,13 +109,13 @@ fn a_write_with_an_operation_id_takes_few_bytes_beside_its_value() {
         let id = id.map(|id| OperationId::new(id).unwrap());
         let write = Write {
             value: Some(Value::new("value").unwrap()),
-            supersedes: Supersedes::Held,
+            supersedes: Supersedes::All,
             operation: id.map(|id| Operation::new(id, 1)),
             is_retry: false,
             written_at: WallTime(1),
             expires_at: None,
         };
-        held.create(Dot { actor: ActorId(1), counter }, write).unwrap().set
+        held.create(Dot { actor: ActorId(1), counter }, write).unwrap().versions
     };
     let first = write(1, &VersionSet::default(), None);
     let bytes = |id| encode_set(&write(2, &first, id)).len() - "value".len();

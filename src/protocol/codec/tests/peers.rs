@@ -26,7 +26,7 @@ fn set_of(versions: u64) -> Arc<VersionSet> {
         dot: dot(counter),
         value: Some(value.clone()),
         written_at: WallTime(1),
-        rank: 2,
+        logical_time: 2,
         extras: None,
     };
     let history = [dot(versions)].into_iter().collect();

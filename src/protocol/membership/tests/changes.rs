@@ -10,7 +10,7 @@ use sloop_wire::types::NodeId;
 use super::world::World;
 use super::{SEEDS, seconds};
 use crate::membership::{Note, Order, OrderRefused, Refusal, RowState, StagedChange};
-use crate::ring::{Liveness, Step, View};
+use crate::ring::{ChangeStep, Liveness, View};
 
 /// A cluster at rest whose members hold data.
 fn cluster(seed: u64, nodes: usize) -> World {
@@ -27,10 +27,10 @@ fn view(world: &World, at: usize) -> &View {
 }
 
 fn number(world: &World, at: usize) -> u64 {
-    view(world, at).layout.stamp().number
+    view(world, at).layout.id().number
 }
 
-fn step(world: &World, at: usize) -> Option<Step> {
+fn step(world: &World, at: usize) -> Option<ChangeStep> {
     view(world, at).change.as_ref().map(|change| change.step)
 }
 
@@ -221,11 +221,11 @@ fn a_lost_node_is_replaced_by_an_empty_directory_of_its_name() {
         });
         assert_eq!(staged(&mut world, 0), [("n2".to_owned(), StagedChange::Replace { is_there: true })]);
         let layout = view(&world, 0).layout.clone();
-        assert!(!view(&world, 0).has_its_data(&layout, dead), "it holds nothing of what it owns");
+        assert!(!view(&world, 0).has_data(&layout, dead), "it holds nothing of what it owns");
         world.order(0, Order::Commit).unwrap();
         world.until("the change ends", 10, |world| world.rest(3));
         let layout = view(&world, 0).layout.clone();
-        assert!(view(&world, 0).has_its_data(&layout, dead));
+        assert!(view(&world, 0).has_data(&layout, dead));
 
         world.start(2);
         world.until("the old one is refused", 10, |world| world.nodes[2].refused.is_some());
@@ -248,7 +248,7 @@ fn a_lost_node_is_replaced_by_a_node_of_another_name() {
         world.order(0, Order::Replace { node: dead, by }).unwrap();
         world.order(0, Order::Commit).unwrap();
         world.until("the change ends", 10, |world| world.rest(3));
-        assert!(view(&world, 0).layout.rows().iter().all(|row| row.node != dead));
+        assert!(view(&world, 0).layout.nodes().iter().all(|row| row.id != dead));
     }
 }
 
@@ -270,8 +270,8 @@ fn one_commit_makes_one_layout_of_all_staged_changes() {
         world.order(4, Order::Commit).unwrap();
         world.until("the change ends", 10, |world| world.rest(5));
         let layout = &view(&world, 3).layout;
-        assert_eq!(layout.stamp().number, before + 1);
-        let row = |node: NodeId| layout.rows().iter().find(|row| row.node == node);
+        assert_eq!(layout.id().number, before + 1);
+        let row = |node: NodeId| layout.nodes().iter().find(|row| row.id == node);
         assert_eq!((row(heavy).unwrap().weight, &*row(zoned).unwrap().zone, row(leaver)), (3, "b", None));
         assert_eq!(staged(&mut world, 3), []);
     }
@@ -292,7 +292,7 @@ fn staged_changes_can_be_withdrawn() {
 #[test]
 fn of_two_commits_with_one_number_one_wins_and_the_other_is_staged_again() {
     for seed in SEEDS {
-        for held in [None, Some(Step::Hold), Some(Step::Read)] {
+        for held in [None, Some(ChangeStep::Transfer), Some(ChangeStep::Read)] {
             let mut world = cluster(seed, 4);
             let before = number(&world, 0);
             let (one, other) = (world.id(2), world.id(3));
@@ -322,7 +322,7 @@ fn of_two_commits_with_one_number_one_wins_and_the_other_is_staged_again() {
 #[test]
 fn a_change_waits_for_a_member_that_is_down() {
     for seed in SEEDS {
-        for held in [Step::Write, Step::Hold, Step::Read] {
+        for held in [ChangeStep::Write, ChangeStep::Transfer, ChangeStep::Read] {
             let mut world = cluster(seed, 4);
             let node = world.id(1);
             world.nodes[3].stuck_at = Some(held);
@@ -344,7 +344,7 @@ fn a_change_waits_for_a_member_that_is_down() {
 #[test]
 fn a_change_does_not_wait_for_a_removed_member() {
     for seed in SEEDS {
-        for held in [Step::Write, Step::Hold, Step::Read] {
+        for held in [ChangeStep::Write, ChangeStep::Transfer, ChangeStep::Read] {
             let mut world = cluster(seed, 5);
             let (node, dead) = (world.id(1), world.id(4));
             world.nodes[4].stuck_at = Some(held);
@@ -371,9 +371,9 @@ fn a_growth_whose_new_nodes_all_die_does_not_take_the_data_with_it() {
         let names = [0, 1, 2].map(|new| format!("n{}", before + new));
         let new = names.each_ref().map(|name| world.join(name, 0).unwrap());
         world.until("they wait for a place", 10, |world| world.agree_on_members(before + 3));
-        new.iter().for_each(|at| world.nodes[*at].stuck_at = Some(Step::Hold));
+        new.iter().for_each(|at| world.nodes[*at].stuck_at = Some(ChangeStep::Transfer));
         world.order(0, Order::Commit).unwrap();
-        let has_come_so_far = |world: &World| (0..before).all(|at| step(world, at) == Some(Step::Hold));
+        let has_come_so_far = |world: &World| (0..before).all(|at| step(world, at) == Some(ChangeStep::Transfer));
         world.until("the others have come so far", 10, has_come_so_far);
         for at in new {
             down(&mut world, at);
@@ -398,15 +398,16 @@ fn a_removed_member_that_comes_back_counts_as_down() {
     for seed in SEEDS {
         let mut world = cluster(seed, 5);
         let (node, still) = (world.id(1), world.id(4));
-        world.nodes[4].stuck_at = Some(Step::Hold);
+        world.nodes[4].stuck_at = Some(ChangeStep::Transfer);
         world.order(0, Order::Weight(node, 2)).unwrap();
         world.order(0, Order::Commit).unwrap();
-        world.until("all have come so far", 5, |world| (0..5).all(|at| step(world, at) == Some(Step::Hold)));
+        world.until("all have come so far", 5, |world| (0..5).all(|at| step(world, at) == Some(ChangeStep::Transfer)));
         world.silent.insert(4);
         world.until("it is known to be down", 10, |world| (0..4).all(|at| world.sees(at, 4) == Some(Liveness::Down)));
         world.order(2, Order::Remove(still)).unwrap();
         world.order(2, Order::Commit).unwrap();
-        world.until("the others read by it", 10, |world| (0..4).all(|at| step(world, at) != Some(Step::Hold)));
+        world
+            .until("the others read by it", 10, |world| (0..4).all(|at| step(world, at) != Some(ChangeStep::Transfer)));
         world.silent.clear();
         world.until("it hears that it was removed", 10, |world| world.nodes[4].refused.is_some());
         world.until("the change ends", 10, |world| world.rest(5));
@@ -416,7 +417,7 @@ fn a_removed_member_that_comes_back_counts_as_down() {
 #[test]
 fn a_change_continues_where_it_was_after_all_members_have_restarted() {
     for seed in SEEDS {
-        for held in [Step::Write, Step::Hold, Step::Read] {
+        for held in [ChangeStep::Write, ChangeStep::Transfer, ChangeStep::Read] {
             let mut world = cluster(seed, 3);
             let before = number(&world, 0);
             let node = world.id(1);
@@ -516,7 +517,7 @@ fn under_random_faults_no_step_starts_too_early_and_every_change_ends() {
                 0 | 1 if !runs && world.nodes[at].refused.is_none() => world.start(at),
                 2 => drop(world.silent.insert(at)),
                 3 => world.silent.clear(),
-                4 => world.nodes[at].stuck_at = [None, Some(Step::Hold), Some(Step::Read)][draw(3)],
+                4 => world.nodes[at].stuck_at = [None, Some(ChangeStep::Transfer), Some(ChangeStep::Read)][draw(3)],
                 5 if world.nodes.len() < 7 && runs => drop(world.join(&format!("j{round}"), at)),
                 6 | 7 if runs => drop(world.send_order(at, Order::Weight(node, 1 + round % 3))),
                 8 if runs => drop(world.send_order(at, Order::Zone(node, ["a", "b"][draw(2)].into()))),
@@ -533,7 +534,7 @@ fn under_random_faults_no_step_starts_too_early_and_every_change_ends() {
         heal(&mut world);
         world.until("all are at rest", 60, |world| {
             let first = world.live().find_map(|node| node.view.as_ref()).expect("one has begun");
-            world.rest(first.layout.rows().len())
+            world.rest(first.layout.nodes().len())
         });
         changes += world.stored() - 2;
     }

@@ -29,7 +29,7 @@ fn the_knowledge_of_a_founder_is_durable_before_its_first_view() {
     world.until("it is seen", 1, |world| world.agree(1));
 
     let view = world.nodes[at].view.as_ref().unwrap();
-    assert_eq!((view.epoch, view.layout.stamp().number), (1, 1));
+    assert_eq!((view.epoch, view.layout.id().number), (1, 1));
     assert!(world.nodes[at].disk.is_some());
 }
 
@@ -51,7 +51,7 @@ fn three_nodes_that_join_at_once_share_one_layout_change() {
             world.join(name, 0).unwrap();
         }
         world.until("all agree", 10, |world| world.agree(4));
-        assert_eq!(world.nodes[0].view.as_ref().unwrap().layout.stamp().number, 2, "one layout for all of them");
+        assert_eq!(world.nodes[0].view.as_ref().unwrap().layout.id().number, 2, "one layout for all of them");
         let members = world.knowledge(2).rows;
         assert!(members.iter().all(|row| row.state == RowState::Member));
     }
@@ -161,7 +161,7 @@ fn a_suspect_may_repeat_a_response_that_was_lost_during_our_pause() {
 fn restarted_nodes_find_their_cluster_by_their_member_tables() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 3);
-        let stamp = world.nodes[0].view.as_ref().unwrap().layout.stamp();
+        let stamp = world.nodes[0].view.as_ref().unwrap().layout.id();
         (0..3).for_each(|at| world.kill(at));
         world.run(seconds(5));
         for at in 0..3 {
@@ -169,7 +169,7 @@ fn restarted_nodes_find_their_cluster_by_their_member_tables() {
             world.run(Duration::from_millis(700));
         }
         world.until("all agree", 10, |world| world.agree(3));
-        assert_eq!(world.nodes[2].view.as_ref().unwrap().layout.stamp(), stamp, "the layout is the same");
+        assert_eq!(world.nodes[2].view.as_ref().unwrap().layout.id(), stamp, "the layout is the same");
     }
 }
 
@@ -531,7 +531,7 @@ fn every_node_of_the_join_list_is_in_the_first_layout_despite_data_and_restarts(
         world.nodes[0].holds_data = true;
         world.run(seconds(2));
         let first = world.nodes[0].view.as_ref().unwrap().layout.clone();
-        assert_eq!(first.rows().len(), nodes);
+        assert_eq!(first.nodes().len(), nodes);
 
         world.kill(0);
         world.start(0);
@@ -544,7 +544,7 @@ fn every_node_of_the_join_list_is_in_the_first_layout_despite_data_and_restarts(
         world.until("all agree", 10, |world| world.agree(nodes));
         for node in world.live() {
             let view = node.view.as_ref().unwrap();
-            assert!(view.layout == first && view.has_its_data(&first, view.me), "seed {seed}: {}", node.name);
+            assert!(view.layout == first && view.has_data(&first, view.me), "seed {seed}: {}", node.name);
         }
     }
 }
@@ -558,7 +558,7 @@ fn while_a_member_holds_data_a_joined_node_waits_for_an_operator() {
         world.run(seconds(10));
 
         let view = world.nodes[joined].view.as_ref().unwrap();
-        assert_eq!((view.layout.rows().len(), view.members.len()), (2, 3), "it is known, and owns nothing");
+        assert_eq!((view.layout.nodes().len(), view.members.len()), (2, 3), "it is known, and owns nothing");
         let noted = world.live().filter(|node| node.notes.contains(&Note::HeldByData)).count();
         assert_eq!(noted, 1, "whoever would commit says why it does not");
         let row = world.knowledge(0).rows.get(NodeId::from_name("n2")).unwrap().clone();

@@ -18,7 +18,7 @@ use crate::membership::{
     MemberTable, Membership, MembershipConfig, Note, Order, OrderId, OrderRefused, Packet, Plan, Refusal, Row,
     RowStart, RowState, Transport, Unanswered, may_join,
 };
-use crate::ring::{Change, Layout, Liveness, Step, View, Wanted};
+use crate::ring::{ChangeStep, Layout, LayoutChange, Liveness, ReplicationConfig, View};
 
 pub(super) const CLUSTER: ClusterId = ClusterId(0xc1);
 pub(super) const PARTITIONS: u16 = 16;
@@ -48,7 +48,7 @@ pub(super) struct Sim {
     writing: Option<Durable>,
     pub(super) holds_data: bool,
     /// The node's cores never complete this step, or a later one.
-    pub(super) stuck_at: Option<Step>,
+    pub(super) stuck_at: Option<ChangeStep>,
     /// The responses to orders.
     pub(super) ordered: BTreeMap<OrderId, Result<Box<Plan>, OrderRefused>>,
     pub(super) membership: Option<Membership>,
@@ -154,8 +154,13 @@ impl World {
             let row = Row::staged(name.into(), 0, self.nodes[at].incarnation, self.row_start(at, 0, 0));
             candidates.push(Candidate::new(row));
         }
-        let known =
-            candidates[0].bootstrap(&candidates[1..], CLUSTER, ContextKey::new(7), PARTITIONS, Wanted::default());
+        let known = candidates[0].bootstrap(
+            &candidates[1..],
+            CLUSTER,
+            ContextKey::new(7),
+            PARTITIONS,
+            ReplicationConfig::default(),
+        );
         self.enter(0, known).unwrap();
     }
 
@@ -206,7 +211,7 @@ impl World {
             zone: None,
             weight: None,
             known: node.disk.clone(),
-            wanted: Wanted { n: 3, r: 2, w: 2 },
+            wanted: ReplicationConfig { n: 3, r: 2, w: 2 },
             auto_join,
             seeds: vec![],
             seed,
@@ -259,8 +264,8 @@ impl World {
         let is_one = |view: &Option<&Arc<View>>| {
             view.is_some_and(|view| {
                 view.change.is_none()
-                    && view.layout.rows().len() == nodes
-                    && Some(view.layout.stamp()) == views[0].map(|view| view.layout.stamp())
+                    && view.layout.nodes().len() == nodes
+                    && Some(view.layout.id()) == views[0].map(|view| view.layout.id())
             })
         };
         views.iter().all(is_one)
@@ -278,9 +283,9 @@ impl World {
         };
         live.all(|node| {
             node.view.as_ref().is_some_and(|view| {
-                view.layout.stamp() == first.layout.stamp()
+                view.layout.id() == first.layout.id()
                     && view.change.is_none()
-                    && view.layout.rows().len() == nodes
+                    && view.layout.nodes().len() == nodes
                     && view.members.len() == nodes
                     && view.members.iter().all(|member| member.liveness == Liveness::Up)
             })
@@ -421,7 +426,7 @@ impl World {
         };
         let again = if node.stuck_at.is_some_and(|step| step <= change.step) { 200 } else { 1_000 };
         if again == 1_000 {
-            self.handle(at, Input::Reached { core, stamp: change.pending.stamp(), step: change.step });
+            self.handle(at, Input::Reached { core, stamp: change.pending.id(), step: change.step });
         }
         self.after(Duration::from_millis(again), at, Event::Reached(core));
     }
@@ -432,11 +437,11 @@ impl World {
             assert_eq!(member.liveness, Liveness::Down, "n{at} would ask {}, which was removed", member.name);
         }
         let Some(change) = &view.change else {
-            let stamp = view.layout.stamp();
+            let stamp = view.layout.id();
             let hash = *self.stored.entry(stamp.number).or_insert(stamp.hash);
             assert_eq!(hash, stamp.hash, "n{at}: two layouts of number {} are stored", stamp.number);
             let before = self.nodes[at].view.as_ref().and_then(|before| before.change.clone());
-            for change in before.into_iter().filter(|change| change.pending.stamp() == stamp) {
+            for change in before.into_iter().filter(|change| change.pending.id() == stamp) {
                 for node in self.awaited(at, &change) {
                     let mark = self.disk_mark(node, &change);
                     assert!(Mark::Reads <= mark, "n{at} stores it, and n{node} has made {mark:?} durable");
@@ -445,13 +450,13 @@ impl World {
             return;
         };
         let least = match change.step {
-            Step::Write => Mark::Known,
-            Step::Hold => Mark::Writes,
-            Step::Read => Mark::Holds,
+            ChangeStep::Write => Mark::Known,
+            ChangeStep::Transfer => Mark::Writes,
+            ChangeStep::Read => Mark::Holds,
         };
         assert_eq!(
-            view.layout.stamp(),
-            if change.step == Step::Read { &change.pending } else { &change.stored }.stamp()
+            view.layout.id(),
+            if change.step == ChangeStep::Read { &change.pending } else { &change.current }.id()
         );
         for node in self.awaited(at, change) {
             let mark = self.disk_mark(node, change);
@@ -461,27 +466,27 @@ impl World {
         }
     }
 
-    fn awaited(&self, at: usize, change: &Change) -> Vec<usize> {
+    fn awaited(&self, at: usize, change: &LayoutChange) -> Vec<usize> {
         let known = self.knowledge(at).rows;
         let is_copied = |incarnation| 1 < self.nodes.iter().filter(|node| node.incarnation == incarnation).count();
         let is_waited = |node: &usize| {
             let id = self.id(*node);
-            let has_place = |layout: &Layout| layout.rows().iter().any(|row| row.node == id);
+            let has_place = |layout: &Layout| layout.nodes().iter().any(|row| row.id == id);
             let row = known.get(id);
             let is_this = row.is_some_and(|row| row.incarnation == self.nodes[*node].incarnation);
             is_this
                 && !is_copied(self.nodes[*node].incarnation)
                 && row.is_none_or(|row| row.state != RowState::Removed)
-                && (has_place(&change.stored) || has_place(&change.pending))
+                && (has_place(&change.current) || has_place(&change.pending))
         };
         (0..self.nodes.len()).filter(is_waited).collect()
     }
 
     /// How far a node has come, by what its disk says.
-    fn disk_mark(&self, at: usize, change: &Change) -> Mark {
+    fn disk_mark(&self, at: usize, change: &LayoutChange) -> Mark {
         let disk = self.nodes[at].disk.as_ref().expect("it has begun");
         let row = disk.rows.get(disk.me).expect("it has a row of its own");
-        row.progress.mark_of(change.pending.stamp())
+        row.progress.mark_of(change.pending.id())
     }
 
     /// Checks that the sender's own progress in a message is durable.
@@ -549,7 +554,7 @@ impl World {
                 }
                 Effect::View(view) => {
                     self.check_view(at, &view);
-                    let shown = |view: &View| view.change.as_ref().map(|change| (change.pending.stamp(), change.step));
+                    let shown = |view: &View| view.change.as_ref().map(|change| (change.pending.id(), change.step));
                     let before = self.nodes[at].view.as_deref().and_then(shown);
                     let is_new = shown(&view).is_some() && shown(&view) != before;
                     self.nodes[at].view = Some(view);

@@ -9,7 +9,7 @@
 //! Such a placement always exists. Give every node share / P of each partition: this keeps every bound. If a flow of
 //! fractions keeps bounds in whole numbers, a flow of whole numbers keeps them too.
 
-use crate::ring::LayoutRow;
+use crate::ring::LayoutNode;
 
 /// How many copies one node should own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,18 +42,18 @@ pub(crate) struct Zones {
 }
 
 impl Zones {
-    pub(crate) fn of(rows: &[LayoutRow]) -> Zones {
+    pub(crate) fn of(rows: &[LayoutNode]) -> Zones {
         let mut names: Vec<&str> = rows.iter().map(|row| &*row.zone).collect();
         names.sort_unstable();
         names.dedup();
-        let place = |row: &LayoutRow| names.binary_search(&&*row.zone).expect("all names are there");
+        let place = |row: &LayoutNode| names.binary_search(&&*row.zone).expect("all names are there");
         let of = rows.iter().map(|row| u16::try_from(place(row)).expect("no more zones than rows"));
         Zones { of: of.collect(), count: names.len() }
     }
 }
 
 /// The share of each row.
-pub(crate) fn shares(partitions: u16, copies: usize, rows: &[LayoutRow], zones: &Zones) -> Vec<Share> {
+pub(crate) fn shares(partitions: u16, copies: usize, rows: &[LayoutNode], zones: &Zones) -> Vec<Share> {
     let (once, spread) = (u128::from(partitions), copies.min(zones.count));
     let in_zone = |zone| (0..rows.len()).filter(move |row| usize::from(zones.of[*row]) == zone);
     let zone_claims = (0..zones.count).map(|zone| Claim {

@@ -5,15 +5,15 @@ use sloop_wire::message::Expiry;
 use super::*;
 use crate::ids::TicketId;
 use crate::io::SenderState;
-use crate::merkle::digest;
+use crate::merkle::key_digest;
 use crate::peer::{Collect, CollectStep, Merge};
 use crate::ring;
-use crate::ring::{Layout, LayoutRow, Step, Wanted};
+use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
 
 impl World {
     /// A peer with the same layout sends a request.
     fn receive_request(&mut self, request: PeerRequest) {
-        let sender = SenderState { layout: self.shard.core.view.stamp(), ..SenderState::default() };
+        let sender = SenderState { layout: self.shard.core.view.newest_layout_id(), ..SenderState::default() };
         let deadline = self.now + DEFAULT_TIMEOUT;
         self.feed(Input::PeerRequest { ticket: TicketId(1), sender, request, held: Held::Unknown, deadline });
     }
@@ -47,7 +47,7 @@ fn an_owner_agrees_to_forget_an_expired_value_by_its_own_time_only() {
     let Request::Put(put) = put("a", "1") else { unreachable!("it is a PUT") };
     world.written(Request::Put(Put { options: terms, ..put }));
     let (key, partition) = (key("a"), world.shard.core.ring.partition(&key("a")));
-    let keys = vec![(key.clone(), digest(&key, &world.durable[&key]))];
+    let keys = vec![(key.clone(), key_digest(&key, &world.durable[&key]))];
     for (round, is_over) in [(1, false), (2, true)] {
         let step = CollectStep::Agree(keys.clone());
         world.receive_request(PeerRequest::Collect(Box::new(Collect { partition, round, step })));
@@ -64,12 +64,12 @@ fn a_write_of_the_only_owner_waits_for_a_new_owner_that_joins_meanwhile() {
 
     let before = world.shard.view().clone();
     let other = NodeId(before.me.0 ^ 1);
-    let row = |node| LayoutRow { node, incarnation: 1, zone: "".into(), weight: 1 };
+    let row = |node| LayoutNode { id: node, data_dir_id: 1, zone: "".into(), weight: 1 };
     let mut nodes = [before.me, other];
     nodes.sort_unstable();
-    let (number, owners) = (before.stamp().number + 1, [0, 1].repeat(16).into_iter().collect());
-    let pending = Arc::new(Layout::of(number, Wanted { n: 2, r: 1, w: 2 }, nodes.map(row).into(), owners));
-    let change = ring::Change { stored: Arc::clone(&before.layout), pending, step: Step::Write };
+    let (number, owners) = (before.newest_layout_id().number + 1, [0, 1].repeat(16).into_iter().collect());
+    let pending = Arc::new(Layout::new(number, ReplicationConfig { n: 2, r: 1, w: 2 }, nodes.map(row).into(), owners));
+    let change = ring::LayoutChange { current: Arc::clone(&before.layout), pending, step: ChangeStep::Write };
     let view = View { epoch: before.epoch + 1, change: Some(Arc::new(change)), ..before };
     let now = Now { instant: world.now, wall: WallTime(0) };
     let mut effects = Effects::new();
@@ -116,12 +116,12 @@ fn an_undecodable_key_fails_reads_until_it_is_deleted() {
 #[test]
 fn a_delete_succeeds_if_no_replica_can_decode_the_key() {
     let names = ["node-a", "node-b", "node-c"];
-    let views = names.map(|name| View::alone(name, Cores { count: 1, salt: 0 }, 16));
-    let mut rows: Vec<LayoutRow> = views.iter().map(|view| view.layout.rows()[0].clone()).collect();
-    rows.sort_by_key(|row| row.node);
+    let views = names.map(|name| View::standalone(name, Cores { count: 1, salt: 0 }, 16));
+    let mut rows: Vec<LayoutNode> = views.iter().map(|view| view.layout.nodes()[0].clone()).collect();
+    rows.sort_by_key(|row| row.id);
     let mut members: Vec<_> = views.iter().map(|view| view.members[0].clone()).collect();
     members.sort_by_key(|member| member.node);
-    let layout = Arc::new(views[0].layout.next(rows, Wanted { n: 3, r: 2, w: 2 }));
+    let layout = Arc::new(views[0].layout.next(rows, ReplicationConfig { n: 3, r: 2, w: 2 }));
     let view = View { layout, members, epoch: 1, ..views[0].clone() };
     let mut shard = Shard::new(Instant(0), ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view));
 

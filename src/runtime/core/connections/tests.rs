@@ -126,13 +126,13 @@ fn large() -> Arc<VersionSet> {
     let value = Some(Value::new(vec![b'v'; LARGE]).unwrap());
     let write = Written {
         value,
-        supersedes: Supersedes::Held,
+        supersedes: Supersedes::All,
         operation: None,
         is_retry: false,
         written_at: WallTime(1),
         expires_at: None,
     };
-    Arc::new(VersionSet::default().create(Dot { actor: ActorId(1), counter: 1 }, write).unwrap().set)
+    Arc::new(VersionSet::default().create(Dot { actor: ActorId(1), counter: 1 }, write).unwrap().versions)
 }
 
 fn get() -> Call {

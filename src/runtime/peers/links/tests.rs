@@ -52,7 +52,7 @@ fn large(bytes: usize) -> PeerRequest {
     use sloop_wire::types::{ActorId, Dot, Value, WallTime};
     let dot = Dot { actor: ActorId(1), counter: 1 };
     let value = Some(Value::new(vec![0; bytes]).unwrap());
-    let version = Version { dot, value, written_at: WallTime(1), rank: 2, extras: None };
+    let version = Version { dot, value, written_at: WallTime(1), logical_time: 2, extras: None };
     let set = VersionSet::new([dot].into_iter().collect(), [version]).unwrap();
     PeerRequest::merge(&Key::new("a").unwrap(), &Arc::new(set), None)
 }

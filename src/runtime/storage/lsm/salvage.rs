@@ -33,7 +33,7 @@ impl Lsm {
             }
             match self.check_partition(ring, partition, || {}) {
                 Ok(checked) if checked.found.is_empty() => {}
-                Ok(checked) => trees.put(partition, checked.found),
+                Ok(checked) => trees.insert(partition, checked.found),
                 Err(error) if error.is_damage() => {
                     lost.insert(partition);
                 }
@@ -59,7 +59,7 @@ impl Lsm {
                 }
                 for place in hinted.iter().filter(|place| place.partition == partition) {
                     let Some(set): Option<VersionSet> = read(place) else { continue };
-                    trees.grow(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
+                    trees.apply_delta(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
                     put(&place.set_key(), Some(&sets::encode_set(&set)))?;
                 }
             }
@@ -74,7 +74,7 @@ impl Lsm {
                 }
                 put(&keyspace::operation_block_key(block.id), Some(&value))?;
             }
-            trees.trees().try_for_each(|(partition, tree)| {
+            trees.iter().try_for_each(|(partition, tree)| {
                 let (key, value) = keyspace::tree_entry(partition, tree);
                 put(&key, Some(&value))
             })
@@ -87,8 +87,8 @@ impl Lsm {
     /// copied: they may be damaged themselves, and list keys that are lost.
     fn build_queues(&self, trees: &MerkleTrees) -> Result<(), LsmError> {
         self.write_entries(|put| {
-            for (partition, tree) in trees.trees() {
-                if tree.sum().tombstones + tree.sum().expiring == 0 {
+            for (partition, tree) in trees.iter() {
+                if tree.summary().tombstones + tree.summary().expiring == 0 {
                     continue;
                 }
                 let mut queued = Vec::new();

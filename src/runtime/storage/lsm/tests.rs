@@ -5,7 +5,7 @@ use rustix::io::Errno;
 use sloop_protocol::causality::{Supersedes, Write};
 use sloop_protocol::ids::AppendId;
 use sloop_protocol::io::{Name, ScanWant};
-use sloop_protocol::merkle::{LeafSet, MerkleTree, digest};
+use sloop_protocol::merkle::{LeafSet, MerkleTree, key_digest};
 use sloop_store::fixtures;
 use sloop_store::fixtures::{Shard, flush_of, key, log_id, ring, state};
 use sloop_store::memtable::flush::Set;
@@ -155,7 +155,7 @@ fn reclaim_gives_back_the_room_of_deleted_keys() {
     (0..50_000).for_each(|n| flush.put_tree(placed(n).partition, &MerkleTree::default()));
     lsm.write_flush(&flush, || {}).unwrap();
     assert!(!lsm.holds_data().unwrap() && lsm.is_wasteful().unwrap(), "{:?}", lsm.size());
-    assert!(lsm.merkle_trees().unwrap().trees().next().is_none());
+    assert!(lsm.merkle_trees().unwrap().iter().next().is_none());
 
     lsm.reclaim().unwrap();
     let left = lsm.size();
@@ -240,7 +240,7 @@ fn a_scan_merges_the_tree_with_newer_sets_in_memory() {
     expected.remove(4);
 
     let known: Arc<[u64]> =
-        [1, digest(&expected[7].0, &expected[7].1), digest(&expected[20].0, &expected[20].1)].into();
+        [1, key_digest(&expected[7].0, &expected[7].1), key_digest(&expected[20].0, &expected[20].1)].into();
     let (mut merged, mut met, mut after) = (vec![], vec![false; 3], None);
     loop {
         let want = ScanWant::Sets { known: known.clone(), bytes_max: 1_000 };
@@ -268,20 +268,20 @@ fn a_scan_names_only_keys_of_its_leaves_and_the_age_of_tombstones() {
     let mut sets = scanned(60);
     let write = Write {
         value: None,
-        supersedes: Supersedes::Held,
+        supersedes: Supersedes::All,
         operation: None,
         is_retry: false,
         written_at: WallTime(77),
         expires_at: None,
     };
-    sets[9].1 = Arc::new(sets[9].1.create(Dot { actor: ActorId(9), counter: 9 }, write).unwrap().set);
+    sets[9].1 = Arc::new(sets[9].1.create(Dot { actor: ActorId(9), counter: 9 }, write).unwrap().versions);
     write_sets(&lsm, &sets);
     let names = |leaves, after, max| {
         lsm.scan(ring(), scan(leaves, after, ScanWant::Names { max }), vec![], || true).unwrap().unwrap()
     };
-    let leaf = |key: &Key| PartitionLeaf::of(ring(), key);
+    let leaf = |key: &Key| LeafIndex::of(ring(), key);
     let leaves: LeafSet = [leaf(&sets[9].0), leaf(&sets[30].0)].into_iter().collect();
-    let named = |(key, set): &(Key, Arc<VersionSet>)| Name { key: key.clone(), digest: digest(key, set) };
+    let named = |(key, set): &(Key, Arc<VersionSet>)| Name { key: key.clone(), digest: key_digest(key, set) };
     let expected: Vec<Name> = sets.iter().filter(|(key, _)| leaves.contains(leaf(key))).map(named).collect();
     let page = names(leaves, None, 100);
     assert_eq!((page.names, page.next), (expected, None));
@@ -297,7 +297,7 @@ fn a_scan_reads_no_value_of_a_leaf_that_is_not_wanted() {
     let dir = tempfile::tempdir().unwrap();
     let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
     let mut sets = scanned(2);
-    let leaf = |key: &Key| PartitionLeaf::of(ring(), key);
+    let leaf = |key: &Key| LeafIndex::of(ring(), key);
     assert_ne!(leaf(&sets[0].0), leaf(&sets[1].0));
     sets[0].1 = state(&Shard::new().put("k", &noise(1, 2 * SEPARATED_BYTES_MIN as usize), &VersionSet::default()));
     write_sets(&lsm, &sets);

@@ -106,7 +106,7 @@ impl Lsm {
             let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
             let place = Place::from_set_key(&key).map_err(|cause| self.foreign(cause))?;
             let Some(set) = self.decode_or_skip(&place.key, &value) else { continue };
-            found.grow(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
+            found.apply_delta(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
         }
         let found = found.tree(partition).cloned().unwrap_or_default();
         Ok(CheckedPartition { stored: stored.unwrap_or_default(), found })

@@ -42,17 +42,17 @@ fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> Checked {
         return Ok(());
     }
     let partition = request.partition(model.ring);
-    let owners = view.layout.owners(partition).filter(|owner| view.has_its_data(&view.layout, *owner));
+    let owners = view.layout.replicas(partition).filter(|owner| view.has_data(&view.layout, *owner));
     let is_well = |at: &usize| model.nodes[*at].is_well_since(call.begun, QUIET);
     let well: Vec<usize> = owners.filter_map(|owner| model.at(owner)).filter(is_well).collect();
     // A write that was forwarded twice is a retry, which first asks more owners for the earlier try. A delete reads
     // first.
-    let copies = u8::try_from(view.layout.owners(partition).count()).unwrap_or(u8::MAX);
+    let copies = u8::try_from(view.layout.replicas(partition).count()).unwrap_or(u8::MAX);
     // If fewer owners cannot prove the staleness that the client accepts, the read needs the cluster's R.
     let is_bounded = request.options().max_staleness_ms.is_some_and(|stale_ms| stale_ms != Terms::ANY_STALENESS);
-    let needed = if is_bounded { needed.max(view.layout.wanted().r) } else { needed };
+    let needed = if is_bounded { needed.max(view.layout.replication().r) } else { needed };
     let enough =
-        if is_read { needed } else { needed.max((copies + 1).saturating_sub(needed)).max(view.layout.wanted().r) };
+        if is_read { needed } else { needed.max((copies + 1).saturating_sub(needed)).max(view.layout.replication().r) };
     if well.len() < usize::from(enough) {
         return Ok(());
     }

@@ -34,7 +34,7 @@ fn rested(model: &Model, rest: &Rest) -> Checked {
         let is_over = |version: &Version| version.is_tombstone() || version.expires_at().is_some();
         let is_end = |dot: &&Dot| of_key.history.get(**dot).is_some_and(|created| is_over(&created.version));
         let forgotten = of_key.forgotten.iter().filter(is_end).copied();
-        let ends = set.versions().iter().map(|version| version.dot).chain(forgotten);
+        let ends = set.as_slice().iter().map(|version| version.dot).chain(forgotten);
         if let Some(dot) = of_key.history.first_apart(ends, of_key.acknowledged.keys().copied()) {
             return about(key, format!("{dot} was acknowledged, and no present version replaced it: {set:?}"));
         }

@@ -50,15 +50,16 @@ impl Expiry {
             let (dot, expires_at) = (sibling.dot, sibling.expires_at);
             return about(key, format!("a read at {now:?} shows {dot}, which expired at {expires_at:?}"));
         }
-        let Ok(context) = Context::open(&found.context, model.config.context_key, key) else { return Ok(()) };
+        let Ok(context) = Context::decode(&found.context, model.config.context_key, key) else { return Ok(()) };
         let mut sets = model.nodes.iter().filter_map(|node| node.sets.get(key));
         let Some(first) = sets.next() else { return Ok(()) };
         // A read must show each version that it has seen and that all holders have, or a copy of the version.
         let is_checked =
             |version: &Version| context.history().covers(version.dot) && !self.unchecked.contains(&version.dot);
-        for (version, _) in first.live().filter(|(version, _)| is_checked(version)) {
+        for (version, _) in first.with_values().filter(|(version, _)| is_checked(version)) {
             let is_shown = |dot| found.siblings.iter().any(|sibling| sibling.dot == dot);
-            let is_held = || model.nodes.iter().filter_map(|node| node.sets.get(key)).all(|set| set.holds(version.dot));
+            let is_held =
+                || model.nodes.iter().filter_map(|node| node.sets.get(key)).all(|set| set.contains(version.dot));
             let (dot, expires_at) = (version.dot, version.expires_at());
             if is_early(now, version) && !is_shown(dot) && !of_key.history.copies(dot).any(is_shown) && is_held() {
                 return about(key, format!("a read at {now:?} hides {dot}, which expires at {expires_at:?}"));
@@ -86,13 +87,13 @@ fn is_early(now: WallTime, version: &Version) -> bool {
 
 /// The versions without a value that once expired: an owner has dropped the value.
 fn emptied(set: &VersionSet) -> impl Iterator<Item = &Version> {
-    set.versions().iter().filter(|version| version.is_tombstone() && version.expires_at().is_some())
+    set.as_slice().iter().filter(|version| version.is_tombstone() && version.expires_at().is_some())
 }
 
 /// The coordinator of a write that expires knows the time.
 fn written(now: WallTime, node: NodeIndex, key: &Key, came: &VersionSet) -> Checked {
     let is_off = |version: &&Version| TOLERANCE_MS.unsigned_abs() < version.written_at.0.abs_diff(now.0);
-    let mut expiring = came.versions().iter().filter(|version| version.expires_at().is_some());
+    let mut expiring = came.as_slice().iter().filter(|version| version.expires_at().is_some());
     match expiring.find(is_off) {
         Some(Version { dot, written_at, .. }) => {
             about(key, format!("n{node} writes {dot}, which expires, at {now:?}, and uses the time {written_at:?}"))
@@ -105,7 +106,7 @@ fn written(now: WallTime, node: NodeIndex, key: &Key, came: &VersionSet) -> Chec
 /// delete the key at any time. During a layout change, a core may not know yet that its node is an owner again.
 fn dropped(model: &Model, now: Option<WallTime>, node: NodeIndex, key: &Key) -> Checked {
     let of_node = &model.nodes[node];
-    let is_owner = of_node.view.as_ref().is_some_and(|view| view.is_written(view.me, model.ring.partition(key)));
+    let is_owner = of_node.view.as_ref().is_some_and(|view| view.is_write_replica(view.me, model.ring.partition(key)));
     let Some(set) = of_node.sets.get(key).filter(|_| is_owner && !model.is_changing()) else { return Ok(()) };
     let (ends, latest) = (set.expires_at(), of_node.latest_time);
     if let Some(ends) = ends.filter(|ends| latest < ends.offset_by(-TOLERANCE_MS)) {
@@ -124,7 +125,7 @@ fn dropped(model: &Model, now: Option<WallTime>, node: NodeIndex, key: &Key) -> 
 
 #[cfg(test)]
 mod tests {
-    use sloop_protocol::causality::Extras;
+    use sloop_protocol::causality::VersionExtras;
     use sloop_protocol::merkle::LeafDelta;
 
     use super::super::fixture::{Fixture, append, dot, found, get, key, set};
@@ -132,7 +133,7 @@ mod tests {
 
     /// The first version, which expires after 10 s.
     fn expiring(fixture: &mut Fixture) -> Version {
-        let extras = Extras { expires_at: Some(WallTime(10_000)), ..Extras::default() }.boxed();
+        let extras = VersionExtras { expires_at: Some(WallTime(10_000)), ..VersionExtras::default() }.boxed();
         Version { extras, ..fixture.create(dot(1, 1), &[], Some("a")) }
     }
 

@@ -107,7 +107,7 @@ impl FirstReads {
         }
         let Some(view) = &node.view else { return };
         let is_well = |at: usize| model.nodes[at].is_well_since(call.begun, QUIET);
-        let mut others = view.layout.owners(partition).filter(|owner| *owner != node.id);
+        let mut others = view.layout.replicas(partition).filter(|owner| *owner != node.id);
         if model.changed_at + QUIET < call.begun && others.all(|owner| model.at(owner).is_some_and(is_well)) {
             self.suspect = Some((place, key.clone(), level.replicas));
         }

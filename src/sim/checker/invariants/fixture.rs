@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use sloop_protocol::causality::{CausalHistory, Context, ContextKey, DotRange, Extras, Operation, Version, VersionSet};
+use sloop_protocol::causality::{
+    CausalHistory, Context, ContextKey, DotRange, Operation, Version, VersionExtras, VersionSet,
+};
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Append, Change};
 use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
-use sloop_protocol::ring::{Layout, LayoutRow, View, Wanted};
+use sloop_protocol::ring::{Layout, LayoutNode, ReplicationConfig, View};
 use sloop_store::Engine;
 use sloop_wire::message::{Causality, Found, Get, Level, Put, Reply, Request, Sibling, Terms, Written};
 use sloop_wire::ring::{Cores, InvalidLayout, LayoutStamp};
@@ -29,13 +31,14 @@ pub(super) struct Fixture {
 
 impl Fixture {
     pub(super) fn new(nodes: u64) -> Fixture {
-        let wanted = Wanted { n: 3, r: 2, w: 2 };
+        let wanted = ReplicationConfig { n: 3, r: 2, w: 2 };
         let config = RunConfig { wanted, ..RunConfig::draw(Scenario::Calm, &mut Random::new(1)) };
         let mut model = Model::new(&config);
-        let views: Vec<View> = (0..nodes).map(|n| View::alone(&format!("n{n}"), CORES, config.partitions)).collect();
-        let row = |view: &View| LayoutRow { node: view.me, incarnation: 0, zone: "".into(), weight: 1 };
-        let mut rows: Vec<LayoutRow> = views.iter().map(row).collect();
-        rows.sort_by_key(|row| row.node);
+        let views: Vec<View> =
+            (0..nodes).map(|n| View::standalone(&format!("n{n}"), CORES, config.partitions)).collect();
+        let row = |view: &View| LayoutNode { id: view.me, data_dir_id: 0, zone: "".into(), weight: 1 };
+        let mut rows: Vec<LayoutNode> = views.iter().map(row).collect();
+        rows.sort_by_key(|row| row.id);
         let owners = (0..config.partitions).flat_map(|_| 0..rows.len().min(3) as u16).collect();
         let layout = Arc::new(layout(wanted, rows, owners));
         for view in views {
@@ -51,7 +54,7 @@ impl Fixture {
     /// Creates a version whose author had seen what `upon` covers.
     pub(super) fn create(&mut self, dot: Dot, upon: &[(u64, u64)], value: Option<&'static str>) -> Version {
         let value = value.map(|value| Value::new(value).unwrap());
-        let version = Version { dot, value, written_at: WallTime(0), rank: 2, extras: None };
+        let version = Version { dot, value, written_at: WallTime(0), logical_time: 2, extras: None };
         let upon: CausalHistory = upon.iter().map(|(actor, counter)| up_to(*actor, *counter)).collect();
         let history = &mut self.model.key(&key()).history;
         let saw = history.versions().keys().copied().filter(|dot| upon.covers(*dot)).collect();
@@ -62,9 +65,9 @@ impl Fixture {
     /// Creates a version that this request asked for.
     pub(super) fn name(&mut self, dot: Dot, request: Request) -> Version {
         let Request::Put(put) = request else { panic!("only puts are supported") };
-        let operation = Operation::of(put.operation, Some(&put.value), &put.mode, None);
-        let extras = Extras { operation, ..Extras::default() }.boxed();
-        let version = Version { dot, value: Some(put.value), written_at: WallTime(0), rank: 2, extras };
+        let operation = Operation::from_request(put.operation, Some(&put.value), &put.mode, None);
+        let extras = VersionExtras { operation, ..VersionExtras::default() }.boxed();
+        let version = Version { dot, value: Some(put.value), written_at: WallTime(0), logical_time: 2, extras };
         self.model.key(&key()).history.add_version(version.clone(), BTreeSet::new(), put.mode);
         version
     }
@@ -97,7 +100,7 @@ impl Fixture {
 }
 
 /// A layout, valid or not.
-pub(super) fn layout(wanted: Wanted, rows: Vec<LayoutRow>, owners: Vec<u16>) -> Layout {
+pub(super) fn layout(wanted: ReplicationConfig, rows: Vec<LayoutNode>, owners: Vec<u16>) -> Layout {
     let fixture = |hash| Layout::from_parts(LayoutStamp { number: 2, hash }, wanted, rows.clone(), owners.clone());
     match fixture(0) {
         Err(InvalidLayout::Hash { found, .. }) => fixture(found).unwrap(),
@@ -175,7 +178,8 @@ pub(super) fn found(context_key: ContextKey, shown: &[(Dot, &'static str)], r: u
         written_at: WallTime(0),
         expires_at: None,
     };
-    let context = Context::of(shown.iter().map(|(dot, _)| DotRange::up_to(*dot)).collect()).seal(context_key, &key());
+    let context =
+        Context::from_history(shown.iter().map(|(dot, _)| DotRange::up_to(*dot)).collect()).encode(context_key, &key());
     let level = Level { n: 3, required: r, replicas: r, fallbacks: 0, ..Level::default() };
     Found { siblings: shown.iter().map(sibling).collect(), context, quorum: level, replica_names: vec![] }
 }

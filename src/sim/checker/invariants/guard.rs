@@ -105,7 +105,7 @@ impl Guards {
     fn created(&self, append: &Append) -> Checked {
         let Change::Set { came, .. } = &append.change else { return Ok(()) };
         let is_first_try = |version: &&Version| !version.is_retry();
-        for version in came.versions().iter().filter(is_first_try) {
+        for version in came.as_slice().iter().filter(is_first_try) {
             let Some(value) = &version.value else { continue };
             if self.refused.contains(&(append.key.clone(), value.clone())) {
                 return about(&append.key, format!("{} is written after its refusal", version.dot));

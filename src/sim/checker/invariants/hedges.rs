@@ -99,9 +99,9 @@ impl OneSlow {
         let Some((slow, since)) = model.slow.filter(|(slow, _)| *slow != call.node) else { return };
         let (Request::Get(get), Some(view)) = (&call.request, &model.nodes[call.node].view) else { return };
         let partition = model.ring.partition(&get.key);
-        let is_owner = view.layout.is_owner(view.me, partition);
+        let is_owner = view.layout.is_replica(view.me, partition);
         // A read from all owners needs the slow one.
-        let needs_all = usize::from(get.options.quorum.max(view.layout.wanted().r)) == view.layout.copies();
+        let needs_all = usize::from(get.options.quorum.max(view.layout.replication().r)) == view.layout.replica_count();
         let took = now.since(call.begun);
         let is_fast = took <= longest_read(&model.config);
         if !is_owner || needs_all || get.after.is_some() || call.begun < since + NOTICED || is_fast {

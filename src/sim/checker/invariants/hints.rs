@@ -92,10 +92,10 @@ fn delivered(
         return Ok(());
     }
     let Some(lacked) = model.at(target).and_then(lacks) else { return Ok(()) };
-    if view.is_written(target, partition) {
+    if view.is_write_replica(target, partition) {
         return about(key, format!("n{node} deletes its hint for {target}, which has not seen {lacked}"));
     }
-    let others = view.layout.owners(partition).filter(|owner| *owner != view.me);
+    let others = view.layout.replicas(partition).filter(|owner| *owner != view.me);
     let is_hinted = |owner: NodeId| model.nodes[node].hints.contains_key(&(key.clone(), owner));
     match others.into_iter().find(|owner| !is_hinted(*owner) && model.at(*owner).and_then(lacks).is_some()) {
         Some(owner) => about(key, format!("n{node} deletes its hint for {target}, and stores none for {owner}")),

@@ -29,7 +29,7 @@ impl Invariant for NothingWritten {
                 let is_refused = |value: &Value| {
                     self.refused.contains(&(key.clone(), value.clone())) && !model.keys[key].history.is_retried(value)
                 };
-                match came.versions().iter().find(|version| version.value.as_ref().is_some_and(is_refused)) {
+                match came.as_slice().iter().find(|version| version.value.as_ref().is_some_and(is_refused)) {
                     Some(Version { dot, value, .. }) => {
                         about(key, format!("{dot} is {value:?}, and a reply said before that nothing was written"))
                     }

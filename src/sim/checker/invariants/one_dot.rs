@@ -21,7 +21,7 @@ impl Invariant for OneDot {
     fn observe(&mut self, model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
         match seen {
             Observation::Appended { append: Append { key, change: Change::Set { came, .. }, .. }, is_new, .. } => {
-                came.versions().iter().try_for_each(|version| match is_new {
+                came.as_slice().iter().try_for_each(|version| match is_new {
                     true => self.created(model, key, version),
                     false => is_same(model, key, version),
                 })

@@ -43,7 +43,7 @@ impl Invariant for Overwritten {
             }
             Observation::Answered { call, outcome: Ok(Reply::Read(found)) } => self.read(call, found),
             Observation::AtRest(rest) => rest.held(model).try_for_each(|(key, owner, set)| {
-                for (version, _) in set.live() {
+                for (version, _) in set.with_values() {
                     if let Some(by) = self.gone.get(&(key.clone(), version.dot)) {
                         return about(key, format!("n{owner} holds {}, which the put {} missed", version.dot, by.dot));
                     }

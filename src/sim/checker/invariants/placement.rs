@@ -19,8 +19,8 @@ impl Invariant for Placement {
     fn observe(&mut self, model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
         let Observation::Viewed { node, view } = seen else { return Ok(()) };
         let known = &mut self.known;
-        let all = view.change.iter().flat_map(|change| [&change.stored, &change.pending]).chain([&view.layout]);
-        let mut new = all.filter(|layout| known.insert(layout.stamp()));
+        let all = view.change.iter().flat_map(|change| [&change.current, &change.pending]).chain([&view.layout]);
+        let mut new = all.filter(|layout| known.insert(layout.id()));
         new.try_for_each(|layout| check_layout(model, layout))
             .map_err(|problem| Problem { what: format!("n{node} uses this layout: {}", problem.what), ..problem })
     }
@@ -28,47 +28,47 @@ impl Invariant for Placement {
 
 fn check_layout(model: &Model, layout: &Layout) -> Checked {
     if layout.partitions() != model.ring.partitions() {
-        return problem(format!("layout {:?} has {} partitions", layout.stamp(), layout.partitions()));
+        return problem(format!("layout {:?} has {} partitions", layout.id(), layout.partitions()));
     }
-    let zones: BTreeSet<&str> = layout.rows().iter().map(|row| &*row.zone).collect();
-    let zone_of = |node: &NodeId| layout.rows().iter().find(|row| row.node == *node).map(|row| &*row.zone);
-    let copies = layout.rows().len().min(layout.wanted().n.into());
+    let zones: BTreeSet<&str> = layout.nodes().iter().map(|row| &*row.zone).collect();
+    let zone_of = |node: &NodeId| layout.nodes().iter().find(|row| row.id == *node).map(|row| &*row.zone);
+    let copies = layout.nodes().len().min(layout.replication().n.into());
     for partition in (0..layout.partitions()).map(Partition) {
-        let owners: BTreeSet<NodeId> = layout.owners(partition).collect();
+        let owners: BTreeSet<NodeId> = layout.replicas(partition).collect();
         let owner_zones: BTreeSet<&str> = owners.iter().filter_map(zone_of).collect();
         if owners.len() != copies || owner_zones.len() < zones.len().min(copies) {
-            return problem(format!("{:?} gives {partition:?} to {owners:?} in {owner_zones:?}", layout.stamp()));
+            return problem(format!("{:?} gives {partition:?} to {owners:?} in {owner_zones:?}", layout.id()));
         }
     }
-    let rows = layout.rows();
+    let rows = layout.nodes();
     if rows.windows(2).any(|pair| (pair[0].weight, &pair[0].zone) != (pair[1].weight, &pair[1].zone)) {
         return Ok(());
     }
-    let load = |node: NodeId| (0..layout.partitions()).filter(|n| layout.is_owner(node, Partition(*n))).count();
-    let loads: Vec<usize> = rows.iter().map(|row| load(row.node)).collect();
+    let load = |node: NodeId| (0..layout.partitions()).filter(|n| layout.is_replica(node, Partition(*n))).count();
+    let loads: Vec<usize> = rows.iter().map(|row| load(row.id)).collect();
     match (loads.iter().max(), loads.iter().min()) {
-        (Some(most), Some(least)) if least + 1 < *most => problem(format!("{:?} loads {loads:?}", layout.stamp())),
+        (Some(most), Some(least)) if least + 1 < *most => problem(format!("{:?} loads {loads:?}", layout.id())),
         _ => Ok(()),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use sloop_protocol::ring::{LayoutRow, Wanted};
+    use sloop_protocol::ring::{LayoutNode, ReplicationConfig};
 
     use super::super::fixture::{Fixture, layout};
     use super::*;
 
-    fn rows(zones: [&str; 3]) -> Vec<LayoutRow> {
+    fn rows(zones: [&str; 3]) -> Vec<LayoutNode> {
         let row =
-            |(n, zone): (u64, &&str)| LayoutRow { node: NodeId(n), incarnation: 1, zone: (*zone).into(), weight: 1 };
+            |(n, zone): (u64, &&str)| LayoutNode { id: NodeId(n), data_dir_id: 1, zone: (*zone).into(), weight: 1 };
         (1..).zip(&zones).map(row).collect()
     }
 
     fn check(zones: [&str; 3], n: u8, owners: &[u16]) -> Checked {
         let fixture = Fixture::new(1);
         let owners = owners.iter().copied().cycle().take(usize::from(fixture.model.ring.partitions()) * usize::from(n));
-        check_layout(&fixture.model, &layout(Wanted { n, r: 1, w: 1 }, rows(zones), owners.collect()))
+        check_layout(&fixture.model, &layout(ReplicationConfig { n, r: 1, w: 1 }, rows(zones), owners.collect()))
     }
 
     #[test]

@@ -51,7 +51,7 @@ fn view_for_reads(node: &NodeModel) -> Option<&View> {
 
 /// Whether a node with this view coordinates reads itself. A node without a place in the layout forwards them.
 fn coordinates(view: &View) -> bool {
-    view.written().any(|layout| layout.has(view.me))
+    view.write_layouts().any(|layout| layout.contains(view.me))
 }
 
 /// Whether every read by this view sees these writes, which W owners have acknowledged. The read asks as few owners as
@@ -62,15 +62,17 @@ fn are_visible(model: &Model, view: &View, key: &Key, dots: impl IntoIterator<It
         let own = if node.id == view.me { Some(view) } else { node.view.as_deref() };
         // An owner with a newer layout refuses requests under an older one.
         let is_there = node.is_alive && !node.missing.contains(&partition);
-        is_there && own.is_some_and(|own| !own.stamp().is_newer_than(view.stamp()) && own.is_read_from(partition))
+        is_there
+            && own.is_some_and(|own| {
+                !own.newest_layout_id().is_newer_than(view.newest_layout_id()) && own.serves_reads(partition)
+            })
     };
     let layout = &view.layout;
-    let is_asked = |owner: &NodeId| {
-        view.has_its_data(layout, *owner) && view.member(*owner).is_none_or(|member| !member.is_removed)
-    };
-    let owners = layout.owners(partition).filter(is_asked).filter_map(|owner| model.at(owner));
+    let is_asked =
+        |owner: &NodeId| view.has_data(layout, *owner) && view.member(*owner).is_none_or(|member| !member.is_removed);
+    let owners = layout.replicas(partition).filter(is_asked).filter_map(|owner| model.at(owner));
     let owners: Vec<usize> = owners.filter(|at| answers(&model.nodes[*at])).collect();
-    let r = (layout.copies() + 1).saturating_sub(usize::from(w));
+    let r = (layout.replica_count() + 1).saturating_sub(usize::from(w));
     for dot in dots {
         let lacks = |at: &usize| model.nodes[*at].sets.get(key).is_none_or(|set| !set.history().covers(dot));
         let lacking: Vec<usize> = owners.iter().copied().filter(lacks).collect();
@@ -85,7 +87,7 @@ fn are_visible(model: &Model, view: &View, key: &Key, dots: impl IntoIterator<It
 
 fn read(model: &Model, call: &Call, found: &Found) -> Checked {
     let (key, of_key) = model.key_of(call);
-    let seen = Context::open(&found.context, model.config.context_key, key).map_err(|error| Problem {
+    let seen = Context::decode(&found.context, model.config.context_key, key).map_err(|error| Problem {
         what: format!("the context of a read is invalid: {error}"),
         key: Some(key.clone()),
     })?;
@@ -113,9 +115,9 @@ pub(super) fn has_no_value(model: &Model, key: &Key, dot: Dot) -> bool {
 pub(super) fn session(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     let Observation::Answered { call, outcome: Ok(Reply::Read(found)) } = seen else { return Ok(()) };
     let Request::Get(get) = &call.request else { return Ok(()) };
-    let open = |token: &Bytes| Context::open(token, model.config.context_key, &get.key).ok();
+    let open = |token: &Bytes| Context::decode(token, model.config.context_key, &get.key).ok();
     let Some((after, shown)) = get.after.as_ref().and_then(open).zip(open(&found.context)) else { return Ok(()) };
-    let (level, is_unseen) = (found.quorum, !shown.history().has_seen(after.history()));
+    let (level, is_unseen) = (found.quorum, !shown.history().covers_all(after.history()));
     if is_unseen != level.behind_context {
         return about(&get.key, format!("a read says unseen: {}, and it is {is_unseen}", level.behind_context));
     }
@@ -201,7 +203,7 @@ mod tests {
     fn a_reply_must_have_a_context_of_its_key_and_cluster() {
         let fixture = Fixture::new(3);
         let mut reply = found(fixture.context_key, &[], 1);
-        reply.context = Context::default().seal(fixture.context_key, &Key::new("another").unwrap());
+        reply.context = Context::default().encode(fixture.context_key, &Key::new("another").unwrap());
         let outcome = Ok(Reply::Read(reply));
         let seen = Observation::Answered { call: &fixture.call(get()), outcome: &outcome };
         assert!(observe(&fixture.model, Instant(1), &seen).is_err());

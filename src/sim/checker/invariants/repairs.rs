@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use sloop_protocol::Stats;
-use sloop_protocol::budget::SET_COST;
 use sloop_protocol::repair::{OLDEST_ONE_IN, OutOfSync, RepairState};
+use sloop_protocol::throttle::KEY_COST;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, NodeId};
 
@@ -58,13 +58,13 @@ impl Turns {
         let mut before = self.0.remove(&place).unwrap_or_default();
         let mut waiting = BTreeMap::new();
         for this in differences.iter().filter(|this| this.state == RepairState::Waiting) {
-            let (pair, repairs) = ((this.partition, this.owner), repairs(this.partition, this.owner));
+            let (pair, repairs) = ((this.partition, this.replica), repairs(this.partition, this.replica));
             let is_same = |kept: &Waiting| kept.repairs <= repairs;
             let kept = before.remove(&pair).filter(is_same);
             let mut kept = kept.unwrap_or(Waiting { since: now, repairs, older: BTreeSet::new() });
             // Of differences that are equally old, any may come first.
             let is_older = |other: &&OutOfSync| {
-                (other.owner, other.core) == (this.owner, this.core)
+                (other.replica, other.core) == (this.replica, this.core)
                     && this.age <= other.age
                     && other.partition != this.partition
             };
@@ -122,15 +122,15 @@ impl Apart {
         let busy: BTreeSet<Peer> = syncs.iter().flat_map(|(_, peers)| peers.iter().copied()).collect();
         let could_start = |this: &&OutOfSync| {
             this.state == RepairState::Waiting
-                && !busy.contains(&(this.owner, this.core))
+                && !busy.contains(&(this.replica, this.core))
                 && syncs.iter().all(|(partition, _)| *partition != this.partition)
         };
         let mut idle = BTreeMap::new();
         for this in differences.iter().filter(could_start) {
-            let peer = (this.owner, this.core);
+            let peer = (this.replica, this.core);
             let since = before.get(&peer).copied().unwrap_or(now);
             if IDLE_MAX < now.since(since) {
-                let (node, partition, owner) = (place.0, this.partition.0, this.owner);
+                let (node, partition, owner) = (place.0, this.partition.0, this.replica);
                 return problem(format!("n{node} repairs nothing with {owner}, although partition {partition} waits"));
             }
             idle.insert(peer, since);
@@ -185,7 +185,7 @@ impl Age {
     ) -> Checked {
         let before = self.0.remove(&place).filter(|seen| model.nodes[place.0].viewed_at < seen.at);
         let before = before.map_or_else(BTreeMap::new, |seen| seen.leaves);
-        let reported: BTreeMap<_, _> = reported.iter().map(|this| ((this.partition, this.owner), this.age)).collect();
+        let reported: BTreeMap<_, _> = reported.iter().map(|this| ((this.partition, this.replica), this.age)).collect();
         let pairs: BTreeSet<_> = reported.keys().chain(before.keys()).copied().collect();
         let mut leaves = BTreeMap::new();
         for pair in pairs {
@@ -243,9 +243,9 @@ pub(super) fn budget(_: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
 fn pays(node: NodeIndex, stats: &Stats) -> Checked {
     let sets = stats.transfers_sets + stats.repairs_pulled + stats.repairs_pushed;
     let paid: u64 = stats.background_bytes.iter().sum();
-    match sets * SET_COST <= paid {
+    match sets * KEY_COST <= paid {
         true => Ok(()),
-        false => problem(format!("n{node} has copied {sets} sets, and has paid for {} only", paid / SET_COST)),
+        false => problem(format!("n{node} has copied {sets} sets, and has paid for {} only", paid / KEY_COST)),
     }
 }
 
@@ -259,7 +259,7 @@ mod tests {
     /// A difference that waits for its repair.
     fn waits(partition: Partition, owner: NodeId, age: Duration) -> OutOfSync {
         let state = RepairState::Waiting;
-        OutOfSync { partition, owner, core: CORE, age, leaves: 1, is_alone: false, repairs: 0, state }
+        OutOfSync { partition, replica: owner, core: CORE, age, leaves: 1, is_outlier: false, repairs: 0, state }
     }
 
     /// Whether the last of these partitions may wait for this number of repairs.
@@ -315,6 +315,6 @@ mod tests {
             stats.background_bytes[0] = paid;
             stats
         };
-        assert!(pays(0, &stats(3 * SET_COST)).is_ok() && pays(0, &stats(3 * SET_COST - 1)).is_err());
+        assert!(pays(0, &stats(3 * KEY_COST)).is_ok() && pays(0, &stats(3 * KEY_COST - 1)).is_err());
     }
 }

@@ -36,7 +36,7 @@ fn read(model: &Model, call: &Call, found: &Found) -> Checked {
 fn is_over(model: &Model, key: &Key, owner: NodeIndex, set: &VersionSet) -> Checked {
     let of_key = &model.keys[key];
     let history = &of_key.history;
-    for held in set.versions().iter().map(|version| version.dot) {
+    for held in set.as_slice().iter().map(|version| version.dot) {
         let copies: Vec<Dot> = history.copies(held).collect();
         let others = of_key.acknowledged.iter().filter(|(by, _)| **by != held && !copies.contains(*by));
         for (by, acknowledged) in others {

@@ -18,7 +18,7 @@ pub(super) fn readable(_: &Model, _: Instant, seen: &Observation<'_>) -> Checked
     let Observation::Durable { node, append } = seen else { return Ok(()) };
     let Change::Set { came, .. } = &append.change else { return Ok(()) };
     // Decoding a set ends with this check.
-    match VersionSet::new(came.history().clone(), came.versions()) {
+    match VersionSet::new(came.history().clone(), came.as_slice()) {
         Ok(_) => Ok(()),
         Err(error) => about(&append.key, format!("n{node} logs a set that it cannot read again: {error}")),
     }

@@ -12,7 +12,7 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
         Observation::Durable { node, append } => durable(model, *node, append),
         Observation::AtRest(rest) => rest.held(model).try_for_each(|(key, owner, set)| {
             let forgotten = &model.keys[key].forgotten;
-            match set.live().map(|(version, _)| version.dot).find(|dot| forgotten.contains(dot)) {
+            match set.with_values().map(|(version, _)| version.dot).find(|dot| forgotten.contains(dot)) {
                 Some(dot) => about(key, format!("n{owner} holds {dot}, which was garbage-collected")),
                 None => Ok(()),
             }
@@ -34,8 +34,8 @@ fn read(model: &Model, call: &Call, found: &Found) -> Checked {
 fn durable(model: &Model, node: NodeIndex, Append { key, change, .. }: &Append) -> Checked {
     let Change::Set { state, .. } = change else { return Ok(()) };
     let (forgotten, before) = (&model.keys[key].forgotten, model.nodes[node].sets.get(key));
-    let is_new = |dot| before.is_none_or(|before| !before.holds(dot));
-    let mut values = state.live().map(|(version, _)| version.dot);
+    let is_new = |dot| before.is_none_or(|before| !before.contains(dot));
+    let mut values = state.with_values().map(|(version, _)| version.dot);
     match values.find(|dot| forgotten.contains(dot) && !model.keys[key].collected.contains(dot) && is_new(*dot)) {
         Some(dot) => about(key, format!("n{node} stores {dot}, which was garbage-collected")),
         None => Ok(()),

@@ -37,7 +37,7 @@ pub(super) fn observe(model: &Model, now: Instant, seen: &Observation<'_>) -> Ch
     }
     // With fewer nodes than N, the quorums differ.
     let Some(stale_ms) = level.staleness_ms.filter(|_| level.n == wanted.n) else { return Ok(()) };
-    let Ok(context) = Context::open(&found.context, model.config.context_key, key) else { return Ok(()) };
+    let Ok(context) = Context::decode(&found.context, model.config.context_key, key) else { return Ok(()) };
     let bound = Duration::from_millis(stale_ms.into());
     match missed(model, of_key, (call.begun, bound), |dot| context.history().covers(dot)) {
         Some(dot) if !(found.siblings.is_empty() && has_no_value(model, key, dot)) => {
@@ -64,15 +64,16 @@ fn missed(
 
 /// Checks the own copy of a core for each of its keys, as if a client read it.
 fn check_copies(model: &Model, now: Instant, (node, core): (NodeIndex, CoreId), shard: &Shard) -> Checked {
-    let (of_node, stamp) = (&model.nodes[node], shard.view().stamp());
+    let (of_node, stamp) = (&model.nodes[node], shard.view().newest_layout_id());
     // A removed node that was only paused may not know of newer writes (docs/PROMISES.md).
     if of_node.is_removed {
         return Ok(());
     }
     let mut views = model.nodes.iter().filter(|other| other.is_alive).filter_map(|other| other.view.as_deref());
-    let is_settled = |view: &View| view.stamp() == stamp && view.change.is_none();
+    let is_settled = |view: &View| view.newest_layout_id() == stamp && view.change.is_none();
     // No client asks a node that has not joined yet. While the layout changes, only real reads are checked.
-    let has_joined = shard.view().epoch > 0 && shard.view().layout.copies() == usize::from(model.config.wanted.n);
+    let has_joined =
+        shard.view().epoch > 0 && shard.view().layout.replica_count() == usize::from(model.config.wanted.n);
     if !has_joined || !views.all(is_settled) {
         return Ok(());
     }

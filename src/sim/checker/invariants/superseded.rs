@@ -21,7 +21,7 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
 fn answered(model: &Model, call: &Call, Written { dot, superseded, .. }: &Written) -> Checked {
     let (key, of_key) = model.key_of(call);
     if let Some(token) = causality(&call.request).and_then(Causality::context)
-        && let Err(error) = Context::open(token, model.config.context_key, key)
+        && let Err(error) = Context::decode(token, model.config.context_key, key)
     {
         return about(key, format!("{dot} was written with an invalid context: {error}"));
     }
@@ -37,8 +37,8 @@ fn answered(model: &Model, call: &Call, Written { dot, superseded, .. }: &Writte
 fn durable(model: &Model, node: NodeIndex, Append { key, change, .. }: &Append) -> Checked {
     let Change::Set { state: after, came, .. } = change else { return Ok(()) };
     let before = model.nodes[node].sets.get(key);
-    let all = before.into_iter().chain([came]).flat_map(|set| set.versions());
-    for gone in all.filter(|version| !after.holds(version.dot)) {
+    let all = before.into_iter().chain([came]).flat_map(|set| set.as_slice());
+    for gone in all.filter(|version| !after.contains(version.dot)) {
         if !is_replaced(&model.keys[key], gone, after) {
             let what = format!("n{node} held or received {}, and nothing in {after:?} replaces it", gone.dot);
             return about(key, what);
@@ -66,7 +66,7 @@ fn is_replaced(of_key: &KeyModel, gone: &Version, after: &VersionSet) -> bool {
     is_forgotten
         || is_late_retry
         // Mostly, the set still has the version that replaced this one. So its own versions are checked first.
-        || after.versions().iter().any(|version| replaced_it(&version.dot))
+        || after.as_slice().iter().any(|version| replaced_it(&version.dot))
         || history.versions().keys().any(replaced_it)
 }
 
@@ -116,9 +116,9 @@ mod tests {
         fixture.create(dot(1, 1), &[], Some("a"));
         fixture.create(dot(2, 1), &[], Some("b"));
         fixture.create(dot(3, 1), &[(1, 1)], Some("v"));
-        let token = Context::of([dot(1, 1)].into_iter().collect()).seal(fixture.context_key, &key());
-        let foreign =
-            Context::of([dot(1, 1)].into_iter().collect()).seal(fixture.context_key, &Key::new("other").unwrap());
+        let token = Context::from_history([dot(1, 1)].into_iter().collect()).encode(fixture.context_key, &key());
+        let foreign = Context::from_history([dot(1, 1)].into_iter().collect())
+            .encode(fixture.context_key, &Key::new("other").unwrap());
         let of = |causality, superseded: &[Dot]| {
             let call = fixture.call(put("v", causality, None));
             let outcome = Ok(Reply::Write(written(dot(3, 1), superseded, false)));

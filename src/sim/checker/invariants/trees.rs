@@ -45,7 +45,7 @@ impl Trees {
         let Surveyed::Sums(sums) = engine.survey(&Survey::Sums([partition].into())) else {
             return problem("a survey of sums returned leaves");
         };
-        let held = tree_of(model.ring, of_node, partition).sum(partition);
+        let held = tree_of(model.ring, of_node, partition).summary(partition);
         match sums[0] == held || of_node.wrong_tree == Some(partition) {
             true => Ok(()),
             false => problem(format!("n{node} has {:?} for {partition:?}, and holds {held:?}", sums[0])),
@@ -56,7 +56,7 @@ impl Trees {
 /// The Merkle trees of these sets.
 fn trees_of<'a>(ring: Ring, sets: impl Iterator<Item = (&'a Key, &'a Arc<VersionSet>)>) -> MerkleTrees {
     let mut trees = MerkleTrees::default();
-    sets.for_each(|(key, set)| trees.grow(ring, key, LeafDelta::between(key, None, Some(set))));
+    sets.for_each(|(key, set)| trees.apply_delta(ring, key, LeafDelta::between(key, None, Some(set))));
     trees
 }
 
@@ -72,7 +72,7 @@ fn restarted(model: &Model, node: NodeIndex, found: &Found) -> Checked {
         let (kept, held) = (found.trees.tree(partition), trees.tree(partition));
         let is_empty = |tree: Option<&_>| tree.is_none_or(MerkleTree::is_empty);
         if kept != held && !(is_empty(kept) && is_empty(held)) {
-            let (kept, held) = (found.trees.sum(partition), trees.sum(partition));
+            let (kept, held) = (found.trees.summary(partition), trees.summary(partition));
             return problem(format!("n{node} finds {kept:?} for {partition:?}, and holds {held:?}"));
         }
     }
@@ -98,12 +98,12 @@ mod tests {
             Trees::default().observe(&fixture.model, Instant(1), &Observation::Restarted { node: 0, found })
         };
         assert!(check(&found).is_err());
-        found.trees.grow(ring, &key(), LeafDelta::between(&key(), None, Some(&whole)));
+        found.trees.apply_delta(ring, &key(), LeafDelta::between(&key(), None, Some(&whole)));
         assert_eq!(check(&found), Ok(()));
         found.has_wrong_queues = true;
         assert!(check(&found).is_err());
         found.has_wrong_queues = false;
-        found.trees.grow(ring, &key(), LeafDelta::between(&key(), None, Some(&whole)));
+        found.trees.apply_delta(ring, &key(), LeafDelta::between(&key(), None, Some(&whole)));
         assert!(check(&found).is_err(), "the tree counts the key twice");
     }
 

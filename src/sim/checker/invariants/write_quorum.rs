@@ -20,7 +20,7 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
 
 #[cfg(test)]
 mod tests {
-    use sloop_protocol::ring::Wanted;
+    use sloop_protocol::ring::ReplicationConfig;
 
     use crate::run_config::RunConfig;
     use crate::trace::Trace;
@@ -30,7 +30,11 @@ mod tests {
     #[test]
     fn a_node_that_serves_alone_before_the_others_have_joined_violates_the_invariant() {
         let mut random = Random::new(1);
-        let config = RunConfig { wanted: Wanted::default(), nodes: 3, ..RunConfig::draw(Scenario::Calm, &mut random) };
+        let config = RunConfig {
+            wanted: ReplicationConfig::default(),
+            nodes: 3,
+            ..RunConfig::draw(Scenario::Calm, &mut random)
+        };
         let mut world = World::new(random, config, Trace::off());
         let first = world.cluster.add();
         world.start(first);

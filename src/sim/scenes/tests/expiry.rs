@@ -81,7 +81,7 @@ fn expired_values_are_dropped_while_rounds_fail() {
     script.world.cluster.nodes[2].store.hangs = true;
     script.perform(&["wait", "100s"]);
     for node in &script.world.cluster.env.checker.model.nodes[..2] {
-        assert!(node.sets.values().map(|set| set.live().count()).eq([0]));
+        assert!(node.sets.values().map(|set| set.with_values().count()).eq([0]));
     }
 }
 
@@ -141,7 +141,7 @@ fn idle_nodes_do_not_read_values_that_expire_later() {
     let mut cost_after = |wait: &str| -> u64 {
         script.perform(&["wait", wait]);
         let stats = script.world.cluster.nodes.iter().flat_map(|node| node.stats());
-        stats.map(|stats| stats.background_bytes[BackgroundWork::Collection as usize]).sum()
+        stats.map(|stats| stats.background_bytes[BackgroundWork::Gc as usize]).sum()
     };
     assert_eq!(cost_after("5s"), cost_after("20s"));
 }

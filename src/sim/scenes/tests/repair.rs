@@ -63,7 +63,7 @@ fn stats(script: &Script, node: NodeIndex) -> Stats {
 fn owns(script: &Script, node: NodeIndex, n: usize) -> bool {
     let partition = script.world.cluster.env.ring().partition(&key(n));
     let view = script.world.cluster.nodes[node].view().expect("it runs");
-    view.layout.is_owner(view.me, partition)
+    view.layout.is_replica(view.me, partition)
 }
 
 #[test]

@@ -223,7 +223,7 @@ impl World {
         for (key, value) in super::entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"t")) {
             let partition = Partition(u16::from_be_bytes([key[1], key[2]]));
             let tree = value.map(|value| decode_tree(&key, &value).unwrap().1);
-            self.trees.put(partition, tree.unwrap_or_default());
+            self.trees.insert(partition, tree.unwrap_or_default());
         }
         self.assert_grown(&self.trees, self.tree.iter());
         self.engine.on_flushed();
@@ -245,7 +245,7 @@ impl World {
         let mut grown = MerkleTrees::default();
         for (key, set) in sets {
             let shift = LeafDelta::between(key, None, Some(set));
-            grown.grow(ring(), key, shift);
+            grown.apply_delta(ring(), key, shift);
         }
         for partition in (0..ring().partitions()).map(Partition) {
             let tree = |merkle_trees: &MerkleTrees| merkle_trees.tree(partition).cloned().unwrap_or_default();

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sloop_protocol::causality::{
-    Context, Created, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write,
+    Context, CreatedVersion, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write,
 };
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Append, Change, Hint, Survey, Surveyed};
-use sloop_protocol::merkle::{LEAVES, LeafDelta, MerkleTrees, PartitionSummary};
+use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, MerkleTrees, PartitionSummary};
 use sloop_wire::ring::{Cores, Partition};
 use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, NodeId, OperationId, Value, WallTime};
 
@@ -69,15 +69,15 @@ fn grown(sets: &BTreeMap<Key, Arc<VersionSet>>) -> MerkleTrees {
     let mut merkle_trees = MerkleTrees::default();
     for (key, set) in sets {
         let shift = LeafDelta::between(key, None, Some(set));
-        merkle_trees.grow(ring(), key, shift);
+        merkle_trees.apply_delta(ring(), key, shift);
     }
     merkle_trees
 }
 
 /// Content of all Merkle trees. An empty tree equals a missing one.
-fn sums(merkle_trees: &MerkleTrees) -> Vec<(PartitionSummary, [u64; LEAVES])> {
-    let leaves = |partition| merkle_trees.tree(partition).map_or([0; LEAVES], |tree| *tree.leaves());
-    partitions().map(|partition| (merkle_trees.sum(partition), leaves(partition))).collect()
+fn sums(merkle_trees: &MerkleTrees) -> Vec<(PartitionSummary, [u64; LEAVES_PER_TREE])> {
+    let leaves = |partition| merkle_trees.tree(partition).map_or([0; LEAVES_PER_TREE], |tree| *tree.leaves());
+    partitions().map(|partition| (merkle_trees.summary(partition), leaves(partition))).collect()
 }
 
 /// Room for about 25 records.
@@ -222,7 +222,7 @@ impl World {
         };
         let (merkle_trees, cores) =
             (self.tree.merkle_trees(), Cores { count: u16::try_from(count).unwrap(), salt: self.salt });
-        let part = |core| merkle_trees.part(|partition| cores.core_of(partition) == core);
+        let part = |core| merkle_trees.filtered(|partition| cores.core_of(partition) == core);
         let core = |(at, spares)| Core {
             engine: Engine::new(config(CoreId(at)), spares, part(CoreId(at))),
             writing: None,
@@ -253,7 +253,7 @@ impl World {
         let sets = keys.filter_map(|key| Some((key.clone(), self.model.state_at(&key, *durable)?.clone())));
         let partitions: Arc<[Partition]> = partitions().filter(|at| self.cores().core_of(*at) == core).collect();
         let expected = grown(&sets.collect());
-        let expected = partitions.iter().map(|partition| expected.sum(*partition)).collect();
+        let expected = partitions.iter().map(|partition| expected.summary(*partition)).collect();
         assert_eq!(engine.survey(&Survey::Sums(partitions)), Surveyed::Sums(expected));
     }
 
@@ -277,7 +277,7 @@ impl World {
 
     fn replacement(&mut self) -> Replacement {
         let by = Dot { actor: ActorId(9), counter: 1 };
-        Replacement { operation: OperationHash(self.rng.below(5) as u64), rank: 2, by }
+        Replacement { operation: OperationHash(self.rng.below(5) as u64), logical_time: 2, by }
     }
 
     fn key(&mut self) -> Key {
@@ -318,7 +318,7 @@ impl World {
     fn write(&mut self, core: CoreId, key: &Key) -> Change {
         let held = self.shards.get(key).cloned().unwrap_or_default();
         let created = self.create(ActorId(self.start << 8 | u64::from(core.0)), key, &held);
-        let state = Arc::new(created.set);
+        let state = Arc::new(created.versions);
         let came = created.delta.map_or_else(|| Arc::clone(&state), Arc::new);
         self.change(key, came, state)
     }
@@ -341,14 +341,14 @@ impl World {
             came = Arc::new(came.join(&held));
         }
         for _ in 0..=self.rng.below(2) {
-            came = Arc::new(self.create(ELSEWHERE, key, &came).set);
+            came = Arc::new(self.create(ELSEWHERE, key, &came).versions);
         }
         self.elsewhere.insert(key.clone(), came.clone());
         let state = Arc::new(held.join(&came));
         self.change(key, came, state)
     }
 
-    fn create(&mut self, actor: ActorId, key: &Key, held: &VersionSet) -> Created {
+    fn create(&mut self, actor: ActorId, key: &Key, held: &VersionSet) -> CreatedVersion {
         self.created += 1;
         let operation = self
             .rng
@@ -379,7 +379,7 @@ impl World {
 
     fn supersedes(&mut self, key: &Key) -> Supersedes {
         match self.rng.below(10) {
-            0..=5 => Supersedes::Held,
+            0..=5 => Supersedes::All,
             6 => Supersedes::Nothing,
             7 => Supersedes::Seen(Context::default()),
             _ => Supersedes::Seen(self.shards.get(key).map(|set| set.context()).unwrap_or_default()),

@@ -8,7 +8,7 @@ use sloop_wire::types::{Instant, NodeId};
 
 use super::backoff::backoff;
 use crate::config::{COMPARE_AGAIN, LEAF_MISMATCH_TIMEOUT, VAIN_SYNCS_MAX};
-use crate::merkle::{LeafSet, PartitionLeaf};
+use crate::merkle::{LeafIndex, LeafSet};
 
 /// A partition, and another owner of it.
 pub(super) type Pair = (Partition, NodeId);
@@ -19,7 +19,7 @@ pub(super) type Pair = (Partition, NodeId);
 /// Copies that are written all the time differ in every comparison, each time in other keys. So the age that operators
 /// see is that of the oldest difference that is still there.
 #[derive(Debug)]
-pub(super) struct Difference {
+pub(super) struct Divergence {
     found_at: Instant,
     /// Everything that either owner held at this time has reached both; `None` if no such time is known.
     pub(super) in_sync_at: Option<Instant>,
@@ -42,14 +42,14 @@ pub(super) struct Difference {
     /// When the last comparison of leaves started.
     leaves_compared_at: Option<Instant>,
     /// The leaves that differed in that comparison.
-    leaves: BTreeMap<PartitionLeaf, LeafDifference>,
+    leaves: BTreeMap<LeafIndex, LeafDifference>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct LeafDifference {
     /// XOR of the leaf's two digests. Writes that reach both replicas do not change it.
     xor: u64,
-    /// The last time before the leaf differed by this XOR, as in [`Difference::in_sync_at`].
+    /// The last time before the leaf differed by this XOR, as in [`Divergence::in_sync_at`].
     in_sync_at: Option<Instant>,
     /// Since when every comparison has found the leaf different, without a sync in between.
     unequal_since: Instant,
@@ -66,9 +66,9 @@ pub(super) enum Certainty {
     Confirmed,
 }
 
-impl Difference {
-    pub(super) fn new(found_at: Instant, in_sync_at: Option<Instant>, certainty: Certainty) -> Difference {
-        Difference {
+impl Divergence {
+    pub(super) fn new(found_at: Instant, in_sync_at: Option<Instant>, certainty: Certainty) -> Divergence {
+        Divergence {
             found_at,
             in_sync_at,
             certainty,
@@ -156,7 +156,7 @@ impl Difference {
     /// has writes in flight the two cannot be told apart, so such a leaf is synced from time to time.
     pub(super) fn on_leaves_compared(
         &mut self,
-        leaves: impl Iterator<Item = (PartitionLeaf, u64)>,
+        leaves: impl Iterator<Item = (LeafIndex, u64)>,
         begun: Instant,
     ) -> bool {
         // A difference that the last comparison did not find is younger than that comparison.

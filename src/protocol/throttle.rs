@@ -21,10 +21,10 @@ use super::io::ServedRequests;
 use super::stats::Stats;
 
 /// What a set costs beside its bytes: merging a set takes some 10 us, however small the set is.
-pub const SET_COST: u64 = 1_024;
+pub const KEY_COST: u64 = 1_024;
 
 /// What a question about one key costs.
-pub(super) const QUESTION_COST: u64 = 512;
+pub(super) const LOOKUP_COST: u64 = 512;
 
 /// The cost of a scan that returned this many keys or digests, and skipped this many other keys.
 pub(super) fn scan_cost(returned: usize, skipped: u64) -> u64 {
@@ -67,16 +67,16 @@ impl BackgroundWork {
         Duration::from_millis(match self {
             BackgroundWork::Hints | BackgroundWork::Restore => 520,
             BackgroundWork::Repair => 320,
-            BackgroundWork::FirstReads => 270,
+            BackgroundWork::ReadRepair => 270,
             BackgroundWork::Transfer => 220,
-            BackgroundWork::Cleanup | BackgroundWork::Collection => 120,
+            BackgroundWork::Cleanup | BackgroundWork::Gc => 120,
         })
     }
 }
 
 /// The budget of one core.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct Throttle {
     /// The highest rate, in bytes a second.
     rate_max: u64,
     rate: u64,
@@ -97,11 +97,11 @@ pub(crate) struct Budget {
     judged_at: Instant,
 }
 
-impl Budget {
+impl Throttle {
     /// A budget of at most this many bytes a second.
-    pub(crate) fn new(now: Instant, rate_max: u64) -> Budget {
+    pub(crate) fn new(now: Instant, rate_max: u64) -> Throttle {
         let rate_max = rate_max.max(1);
-        Budget {
+        Throttle {
             rate_max,
             rate: rate_max,
             paid_until: now,
@@ -128,10 +128,10 @@ impl Budget {
 
     /// Returns how many more keys garbage collection may start on, while `in_progress` keys have not been charged yet.
     /// It waits for a store that is overloaded, but not for one that needs it to free space.
-    pub(crate) fn collection_quota(&self, now: Instant, in_progress: usize) -> usize {
+    pub(crate) fn gc_quota(&self, now: Instant, in_progress: usize) -> usize {
         if self.is_store_full && !self.is_out_of_space {
             0
-        } else if self.allows(now, BackgroundWork::Collection) {
+        } else if self.allows(now, BackgroundWork::Gc) {
             usize::MAX
         } else {
             (self.collection_credit as usize).saturating_sub(in_progress)
@@ -139,7 +139,7 @@ impl Budget {
     }
 
     /// Pays for the collection of one key in advance.
-    pub(crate) fn credit_collection(&mut self) {
+    pub(crate) fn credit_gc(&mut self) {
         self.collection_credit = (self.collection_credit + 1).min(COLLECTION_CREDIT_MAX);
     }
 
@@ -147,7 +147,7 @@ impl Budget {
     pub(crate) fn charge_collected_key(&mut self, now: Instant) {
         match self.collection_credit.checked_sub(1) {
             Some(left) => self.collection_credit = left,
-            None => self.charge(now, BackgroundWork::Collection, SET_COST),
+            None => self.charge(now, BackgroundWork::Gc, KEY_COST),
         }
     }
 
@@ -161,7 +161,7 @@ impl Budget {
     /// How long another node should pause before it asks this core for more data, after the last answer was charged.
     /// The core's own work of the same kind comes first: if this node has the only copy of some data, no other node may
     /// know this.
-    pub(crate) fn pause_of_others(&self, now: Instant, work: BackgroundWork) -> Duration {
+    pub(crate) fn peer_pause(&self, now: Instant, work: BackgroundWork) -> Duration {
         self.paid_until.since(now + work.overdraft().saturating_sub(OTHERS_LATER))
     }
 
@@ -180,7 +180,7 @@ impl Budget {
     }
 
     /// The core has served these requests since the last call. Changes the rate once that shows enough.
-    pub(crate) fn on_served(&mut self, now: Instant, served: ServedRequests) {
+    pub(crate) fn on_load_sample(&mut self, now: Instant, served: ServedRequests) {
         self.is_store_full = served.is_store_full;
         self.is_out_of_space = served.is_out_of_space;
         let ServedRequests { replies, late, is_disk_behind, .. } = &mut self.served;
@@ -202,14 +202,14 @@ impl Budget {
     }
 
     /// Adds the present rate, and what each kind of work has cost, to `stats`.
-    pub(crate) fn count(&self, stats: Stats) -> Stats {
+    pub(crate) fn add_stats(&self, stats: Stats) -> Stats {
         Stats { background_rate: self.rate, background_bytes: self.spent, ..stats }
     }
 }
 
 /// What a set costs that is copied.
 pub(super) fn copy_cost(key_bytes: usize, set_bytes: usize) -> u64 {
-    SET_COST + (key_bytes + set_bytes) as u64
+    KEY_COST + (key_bytes + set_bytes) as u64
 }
 
 #[cfg(test)]
@@ -221,7 +221,7 @@ mod tests {
 
     /// What each of these kinds of work spends in so many seconds, if all of them always have a page of 64 KiB to copy.
     fn spent(works: &[BackgroundWork], seconds: u32) -> Vec<u64> {
-        let (mut budget, mut now) = (Budget::new(Instant(0), RATE), Instant(0));
+        let (mut budget, mut now) = (Throttle::new(Instant(0), RATE), Instant(0));
         while now < Instant(0) + seconds * Duration::from_secs(1) {
             now = now + TICK;
             // The least urgent kind asks first.
@@ -250,10 +250,10 @@ mod tests {
     }
 
     /// The rate after each of so many looks.
-    fn rates(budget: &mut Budget, now: &mut Instant, served: ServedRequests, looks: usize) -> Vec<u64> {
+    fn rates(budget: &mut Throttle, now: &mut Instant, served: ServedRequests, looks: usize) -> Vec<u64> {
         let look = |_| {
             *now = *now + JUDGED_SOON;
-            budget.on_served(*now, served);
+            budget.on_load_sample(*now, served);
             budget.rate
         };
         (0..looks).map(look).collect()
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn the_rate_halves_while_clients_wait_and_returns_afterwards() {
-        let (mut budget, mut now) = (Budget::new(Instant(0), RATE), Instant(0));
+        let (mut budget, mut now) = (Throttle::new(Instant(0), RATE), Instant(0));
         assert_eq!(rates(&mut budget, &mut now, served(1_000, 10), 3), [RATE; 3], "one reply in a hundred may be late");
         let late = rates(&mut budget, &mut now, served(1_000, 11), 6);
         assert_eq!(late, [RATE / 2, RATE / 4, RATE / 8, RATE / 16, RATE / 16, RATE / 16]);
@@ -273,9 +273,9 @@ mod tests {
 
     #[test]
     fn a_core_asks_for_no_data_while_its_store_refuses_writes() {
-        let (mut budget, now) = (Budget::new(Instant(0), RATE), Instant(0));
+        let (mut budget, now) = (Throttle::new(Instant(0), RATE), Instant(0));
         let mut allows = |is_store_full| {
-            budget.on_served(now, ServedRequests { is_store_full, ..served(0, 0) });
+            budget.on_load_sample(now, ServedRequests { is_store_full, ..served(0, 0) });
             [BackgroundWork::Repair, BackgroundWork::Cleanup].map(|work| budget.allows_more_data(now, work))
         };
         assert_eq!([allows(true), allows(false)], [[false, true], [true, true]]);
@@ -283,14 +283,14 @@ mod tests {
 
     #[test]
     fn few_replies_are_judged_once_a_second() {
-        let (mut budget, mut now) = (Budget::new(Instant(0), RATE), Instant(0));
+        let (mut budget, mut now) = (Throttle::new(Instant(0), RATE), Instant(0));
         let few = rates(&mut budget, &mut now, served(2, 1), 20);
         assert_eq!((few[8], few[9], few[18], few[19]), (RATE, RATE / 2, RATE / 2, RATE / 4));
     }
 
     #[test]
     fn missing_copies_keep_a_quarter_of_the_rate() {
-        let (mut budget, mut now) = (Budget::new(Instant(0), RATE), Instant(0));
+        let (mut budget, mut now) = (Throttle::new(Instant(0), RATE), Instant(0));
         rates(&mut budget, &mut now, served(1_000, 1_000), 9);
         budget.charge(now, BackgroundWork::Hints, RATE / 4);
         assert_eq!(budget.paid_until.since(now), Duration::from_secs(1));

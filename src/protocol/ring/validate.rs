@@ -22,31 +22,31 @@ impl Layout {
     ///
     /// # Errors
     /// [`InvalidLayout`] for the first rule that the layout breaks.
-    pub fn check(&self, before: Option<&Layout>) -> Result<(), InvalidLayout> {
-        self.check_structure()?;
+    pub fn validate(&self, before: Option<&Layout>) -> Result<(), InvalidLayout> {
+        self.validate_structure()?;
         if let Some(before) = before {
-            self.check_follows(before)?;
+            self.validate_succession(before)?;
         }
-        let zones = Zones::of(self.rows());
-        self.check_zones(&zones)?;
-        self.check_loads(&zones)
+        let zones = Zones::of(self.nodes());
+        self.validate_zones(&zones)?;
+        self.validate_balance(&zones)
     }
 
     /// Checks rules 1 to 3. The constructor has computed the hash, so the hash is right.
-    pub(super) fn check_structure(&self) -> Result<(), InvalidLayout> {
-        let (rows, wanted) = (self.rows(), self.wanted());
+    pub(super) fn validate_structure(&self) -> Result<(), InvalidLayout> {
+        let (rows, wanted) = (self.nodes(), self.replication());
         if !(1..=MAX_NODES).contains(&rows.len()) {
             return Err(InvalidLayout::Nodes { nodes: rows.len() });
         }
-        if let Some(pair) = rows.windows(2).find(|pair| pair[1].node <= pair[0].node) {
-            return Err(InvalidLayout::Order { node: pair[1].node });
+        if let Some(pair) = rows.windows(2).find(|pair| pair[1].id <= pair[0].id) {
+            return Err(InvalidLayout::Order { node: pair[1].id });
         }
         for row in rows {
             if !(1..=MAX_WEIGHT).contains(&row.weight) {
-                return Err(InvalidLayout::Weight { node: row.node, weight: row.weight });
+                return Err(InvalidLayout::Weight { node: row.id, weight: row.weight });
             }
             if MAX_ZONE_BYTES < row.zone.len() {
-                return Err(InvalidLayout::ZoneName { node: row.node, bytes: row.zone.len() });
+                return Err(InvalidLayout::ZoneName { node: row.id, bytes: row.zone.len() });
             }
         }
         let quorums = 1..=wanted.n;
@@ -56,11 +56,11 @@ impl Layout {
         {
             return Err(InvalidLayout::Wanted { n: wanted.n, r: wanted.r, w: wanted.w });
         }
-        self.check_owners()
+        self.validate_replicas()
     }
 
-    fn check_owners(&self) -> Result<(), InvalidLayout> {
-        let (owners, copies, rows) = (self.all_owners(), self.copies(), self.rows().len());
+    fn validate_replicas(&self) -> Result<(), InvalidLayout> {
+        let (owners, copies, rows) = (self.all_replica_indices(), self.replica_count(), self.nodes().len());
         let partitions = owners.len() / copies;
         let is_whole = partitions * copies == owners.len();
         if !is_whole || !partitions.is_power_of_two() || usize::from(MAX_PARTITIONS) < partitions {
@@ -74,15 +74,15 @@ impl Layout {
                     return Err(InvalidLayout::Row { partition, index: row, nodes: rows });
                 };
                 if last.replace(partition) == Some(partition) {
-                    return Err(InvalidLayout::Twice { partition, node: self.rows()[usize::from(row)].node });
+                    return Err(InvalidLayout::Twice { partition, node: self.nodes()[usize::from(row)].id });
                 }
             }
         }
         Ok(())
     }
 
-    fn check_follows(&self, before: &Layout) -> Result<(), InvalidLayout> {
-        let (found, number) = (self.stamp().number, before.stamp().number);
+    fn validate_succession(&self, before: &Layout) -> Result<(), InvalidLayout> {
+        let (found, number) = (self.id().number, before.id().number);
         if number.checked_add(1) != Some(found) {
             return Err(InvalidLayout::Number { found, previous: number });
         }
@@ -93,12 +93,12 @@ impl Layout {
         Ok(())
     }
 
-    fn check_zones(&self, zones: &Zones) -> Result<(), InvalidLayout> {
-        let needed = zones.count.min(self.copies());
-        let mut stood: Vec<u16> = Vec::with_capacity(self.copies());
+    fn validate_zones(&self, zones: &Zones) -> Result<(), InvalidLayout> {
+        let needed = zones.count.min(self.replica_count());
+        let mut stood: Vec<u16> = Vec::with_capacity(self.replica_count());
         for partition in (0..self.partitions()).map(Partition) {
             stood.clear();
-            stood.extend(self.owner_rows(partition).iter().map(|row| zones.of[usize::from(*row)]));
+            stood.extend(self.replica_indices(partition).iter().map(|row| zones.of[usize::from(*row)]));
             stood.sort_unstable();
             stood.dedup();
             if stood.len() < needed {
@@ -108,11 +108,11 @@ impl Layout {
         Ok(())
     }
 
-    fn check_loads(&self, zones: &Zones) -> Result<(), InvalidLayout> {
-        let shares = shares(self.partitions(), self.copies(), self.rows(), zones);
-        for ((row, share), found) in self.rows().iter().zip(shares).zip(self.loads()) {
+    fn validate_balance(&self, zones: &Zones) -> Result<(), InvalidLayout> {
+        let shares = shares(self.partitions(), self.replica_count(), self.nodes(), zones);
+        for ((row, share), found) in self.nodes().iter().zip(shares).zip(self.partition_counts()) {
             if !(share.floor..=share.ceil).contains(&found) {
-                return Err(InvalidLayout::Load { node: row.node, found, min: share.floor, max: share.ceil });
+                return Err(InvalidLayout::Load { node: row.id, found, min: share.floor, max: share.ceil });
             }
         }
         Ok(())

@@ -7,11 +7,11 @@
 use sloop_wire::ring::Ring;
 use sloop_wire::types::Key;
 
-use super::partition_tree::{MerkleTrees, PartitionLeaf, digest, digest_of_all};
+use super::partition_tree::{LeafIndex, MerkleTrees, combine_digests, key_digest};
 use crate::causality::VersionSet;
 
 /// Most leaves of one tree: a quarter of a megabyte of digests.
-pub const LEAVES_MAX: usize = 32_768;
+pub const MAX_SNAPSHOT_LEAVES: usize = 32_768;
 
 /// A digest of 64 bits. Different contents have different digests, but for a rare collision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -20,7 +20,7 @@ pub struct Digest(pub u64);
 /// The tokens from `start` to `end`, both included, divided into equal leaves. A token is a key's place on the ring,
 /// read as a signed number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Range {
+pub struct TokenRange {
     start: i64,
     end: i64,
     leaves: usize,
@@ -29,23 +29,23 @@ pub struct Range {
 /// Why a range cannot be divided into leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say it")]
-pub enum RangeError {
+pub enum TokenRangeError {
     #[error("the range ends at token {end}, before it starts at {start}")]
     Backwards { start: i64, end: i64 },
     #[error("a hash tree cannot have {leaves} leaves: use a power of two from 1 to {LEAVES_MAX}")]
     Leaves { leaves: usize },
 }
 
-impl Range {
+impl TokenRange {
     /// Divides the tokens from `start` to `end` into this number of leaves.
     ///
     /// # Errors
-    /// [`RangeError`] if the range ends before it starts, or cannot have this number of leaves.
-    pub fn new(start: i64, end: i64, leaves: usize) -> Result<Range, RangeError> {
+    /// [`TokenRangeError`] if the range ends before it starts, or cannot have this number of leaves.
+    pub fn new(start: i64, end: i64, leaves: usize) -> Result<TokenRange, TokenRangeError> {
         match () {
-            () if end < start => Err(RangeError::Backwards { start, end }),
-            () if !leaves.is_power_of_two() || leaves > LEAVES_MAX => Err(RangeError::Leaves { leaves }),
-            () => Ok(Range { start, end, leaves }),
+            () if end < start => Err(TokenRangeError::Backwards { start, end }),
+            () if !leaves.is_power_of_two() || leaves > MAX_SNAPSHOT_LEAVES => Err(TokenRangeError::Leaves { leaves }),
+            () => Ok(TokenRange { start, end, leaves }),
         }
     }
 
@@ -70,7 +70,7 @@ impl Range {
 
 /// A leaf that covers at least one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Leaf {
+pub struct SnapshotLeaf {
     /// First token of the leaf.
     pub token: i64,
     /// XOR of the digests of the leaf's keys.
@@ -79,27 +79,27 @@ pub struct Leaf {
 
 /// The hash tree of a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tree {
-    range: Range,
+pub struct MerkleSnapshot {
+    range: TokenRange,
     leaves: Vec<Digest>,
 }
 
-impl Tree {
+impl MerkleSnapshot {
     /// A tree without keys.
-    pub fn new(range: Range) -> Tree {
-        Tree { range, leaves: vec![Digest::default(); range.leaves] }
+    pub fn new(range: TokenRange) -> MerkleSnapshot {
+        MerkleSnapshot { range, leaves: vec![Digest::default(); range.leaves] }
     }
 
     /// The hash tree of all keys that `merkle` covers. `None` unless the range is the whole ring, and has no more
     /// leaves than all partitions together.
-    pub fn from_merkle(range: Range, ring: Ring, merkle: &MerkleTrees) -> Option<Tree> {
-        let finest = usize::from(ring.partitions()) * super::LEAVES;
+    pub fn from_merkle(range: TokenRange, ring: Ring, merkle: &MerkleTrees) -> Option<MerkleSnapshot> {
+        let finest = usize::from(ring.partitions()) * super::LEAVES_PER_TREE;
         if (range.start, range.end) != (i64::MIN, i64::MAX) || range.leaves > finest {
             return None;
         }
-        let mut tree = Tree::new(range);
-        for (partition, of_partition) in merkle.trees() {
-            for (leaf, digest) in (0..=u8::MAX).map(PartitionLeaf).zip(of_partition.leaves()) {
+        let mut tree = MerkleSnapshot::new(range);
+        for (partition, of_partition) in merkle.iter() {
+            for (leaf, digest) in (0..=u8::MAX).map(LeafIndex).zip(of_partition.leaves()) {
                 tree.toggle_digest(leaf.first_hash(ring, partition), *digest);
             }
         }
@@ -108,7 +108,7 @@ impl Tree {
 
     /// Adds a key; or removes the key if it was added before. A key outside of the range changes nothing.
     pub fn toggle(&mut self, key: &Key, set: &VersionSet) {
-        self.toggle_digest(key.ring_hash(), digest(key, set));
+        self.toggle_digest(key.ring_hash(), key_digest(key, set));
     }
 
     fn toggle_digest(&mut self, hash: u64, digest: u64) {
@@ -121,7 +121,7 @@ impl Tree {
     pub fn root(&self) -> Digest {
         let mut level = self.leaves.clone();
         while level.len() > 1 {
-            let of_pair = |pair: &[Digest]| digest_of_all(&[pair[0].0, pair[1].0]);
+            let of_pair = |pair: &[Digest]| combine_digests(&[pair[0].0, pair[1].0]);
             level = level.chunks(2).map(of_pair).map(Digest).collect();
         }
         level[0]
@@ -133,9 +133,9 @@ impl Tree {
     }
 
     /// The leaves that cover at least one key, by token.
-    pub fn leaves(&self) -> impl Iterator<Item = Leaf> {
+    pub fn leaves(&self) -> impl Iterator<Item = SnapshotLeaf> {
         let held = self.leaves.iter().enumerate().filter(|(_, digest)| **digest != Digest::default());
-        held.map(|(at, digest)| Leaf { token: self.range.first_of(at), digest: *digest })
+        held.map(|(at, digest)| SnapshotLeaf { token: self.range.first_of(at), digest: *digest })
     }
 }
 
@@ -149,24 +149,24 @@ mod tests {
     fn entry(n: u64) -> (Key, VersionSet) {
         let write = Write {
             value: Some(Value::new("x").unwrap()),
-            supersedes: Supersedes::Held,
+            supersedes: Supersedes::All,
             operation: None,
             is_retry: false,
             written_at: WallTime(0),
             expires_at: None,
         };
         let dot = Dot { actor: ActorId(1), counter: n + 1 };
-        (Key::new(format!("key {n}")).unwrap(), VersionSet::default().create(dot, write).unwrap().set)
+        (Key::new(format!("key {n}")).unwrap(), VersionSet::default().create(dot, write).unwrap().versions)
     }
 
-    fn tree(range: Range, entries: &[(Key, VersionSet)]) -> Tree {
-        let mut tree = Tree::new(range);
+    fn tree(range: TokenRange, entries: &[(Key, VersionSet)]) -> MerkleSnapshot {
+        let mut tree = MerkleSnapshot::new(range);
         entries.iter().for_each(|(key, set)| tree.toggle(key, set));
         tree
     }
 
-    fn whole(leaves: usize) -> Range {
-        Range::new(i64::MIN, i64::MAX, leaves).unwrap()
+    fn whole(leaves: usize) -> TokenRange {
+        TokenRange::new(i64::MIN, i64::MAX, leaves).unwrap()
     }
 
     #[test]
@@ -190,13 +190,13 @@ mod tests {
         let entries: Vec<_> = (0..10).map(entry).collect();
         let mut all = tree(whole(8), &entries);
         entries.iter().for_each(|(key, set)| all.toggle(key, set));
-        assert_eq!(all, Tree::new(whole(8)));
+        assert_eq!(all, MerkleSnapshot::new(whole(8)));
     }
 
     #[test]
     fn every_token_of_a_range_has_its_leaf_and_none_beyond() {
         for (start, end, leaves) in [(-8, 7, 4), (0, 0, 1), (0, 2, 4), (i64::MIN, i64::MAX, 1_024), (-3, 9, 8)] {
-            let range = Range::new(start, end, leaves).unwrap();
+            let range = TokenRange::new(start, end, leaves).unwrap();
             assert_eq!(range.leaf_of(start), Some(0));
             assert!(range.leaf_of(end).unwrap() < leaves);
             for token in (start..=end).take(16) {
@@ -216,25 +216,25 @@ mod tests {
             let mut merkle = MerkleTrees::default();
             for (key, set) in &entries {
                 let shift = super::super::LeafDelta::between(key, None, Some(set));
-                merkle.grow(ring, key, shift);
+                merkle.apply_delta(ring, key, shift);
             }
             for leaves in [1, 2, 16, 64] {
-                let grown = Tree::from_merkle(whole(leaves), ring, &merkle);
+                let grown = MerkleSnapshot::from_merkle(whole(leaves), ring, &merkle);
                 assert_eq!(grown, Some(tree(whole(leaves), &entries)), "{partitions} partitions, {leaves} leaves");
             }
-            let finest = tree(whole(LEAVES_MAX), &entries);
-            let grown = Tree::from_merkle(whole(LEAVES_MAX), ring, &merkle);
+            let finest = tree(whole(MAX_SNAPSHOT_LEAVES), &entries);
+            let grown = MerkleSnapshot::from_merkle(whole(MAX_SNAPSHOT_LEAVES), ring, &merkle);
             assert_eq!(grown, (partitions == 1_024).then_some(finest));
-            let half = Range::new(0, i64::MAX, 2).unwrap();
-            assert_eq!(Tree::from_merkle(half, ring, &merkle), None);
+            let half = TokenRange::new(0, i64::MAX, 2).unwrap();
+            assert_eq!(MerkleSnapshot::from_merkle(half, ring, &merkle), None);
         }
     }
 
     #[test]
     fn ranges_that_cannot_be_divided_are_refused() {
-        assert_eq!(Range::new(1, 0, 2), Err(RangeError::Backwards { start: 1, end: 0 }));
+        assert_eq!(TokenRange::new(1, 0, 2), Err(TokenRangeError::Backwards { start: 1, end: 0 }));
         for leaves in [0, 3, 65_536] {
-            assert_eq!(Range::new(0, 9, leaves), Err(RangeError::Leaves { leaves }));
+            assert_eq!(TokenRange::new(0, 9, leaves), Err(TokenRangeError::Leaves { leaves }));
         }
     }
 

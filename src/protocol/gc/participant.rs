@@ -15,7 +15,7 @@ use crate::core::served::Served;
 use crate::core::waiters::{InFlight, Load, ReplyTo, Surveying, Task};
 use crate::ids::AppendId;
 use crate::io::{Change, Held, Survey, Unreadable};
-use crate::merkle::{LeafDelta, digest};
+use crate::merkle::{LeafDelta, key_digest};
 use crate::peer::{Collect, CollectStep, PeerResponse, Refused};
 
 /// What a core has promised in the latest round of a partition that it knows of.
@@ -252,8 +252,9 @@ impl GarbageCollection {
         let recent = now.offset_by(1 - grace)..now.offset_by(millis(CLOCK_SKEW_MAX));
         let is_within_grace = |version: &Version| version.is_tombstone() && recent.contains(&version.written_at);
         let is_leader = pending.request.reply_to.is_none();
-        let is_due = |set: &VersionSet| is_over(set) && !(is_leader && set.versions().iter().any(is_within_grace));
-        pending.flags[at] = is_at_rest && matches!(&found, Ok(Some(set)) if digest(key, set) == *agreed && is_due(set));
+        let is_due = |set: &VersionSet| is_over(set) && !(is_leader && set.as_slice().iter().any(is_within_grace));
+        pending.flags[at] =
+            is_at_rest && matches!(&found, Ok(Some(set)) if key_digest(key, set) == *agreed && is_due(set));
         pending.in_flight -= 1;
         self.advance_step(core, partition, round);
     }
@@ -319,7 +320,7 @@ impl GarbageCollection {
 /// Drops a key's set if it is still the agreed one, and returns the newest state.
 fn drop_agreed(core: &mut Core, pending: &mut PendingStep, key: &Key, agreed: u64, newest: State) -> State {
     let is_at_rest = !core.stopped && !core.hints.has_hint(key);
-    let Some(set) = newest.as_deref().filter(|set| is_at_rest && digest(key, set) == agreed) else { return newest };
+    let Some(set) = newest.as_deref().filter(|set| is_at_rest && key_digest(key, set) == agreed) else { return newest };
     let change = Change::Drop { shift: LeafDelta::between(key, Some(set), None) };
     pending.append = core.append_state(key.clone(), None, change);
     core.budget.charge_collected_key(core.now.instant);

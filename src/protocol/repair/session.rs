@@ -11,22 +11,22 @@ use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId};
 
-use super::compare::{compare_request, differing_leaves, peer_digests};
+use super::anti_entropy::{compare_request, differing_leaves, peer_digests};
 use super::exchange::Exchange;
 use super::{Purpose, Repair};
 use crate::background_work::BackgroundWork;
-use crate::budget::scan_cost;
 use crate::config::SYNC_NAMES;
 use crate::core::Core;
 use crate::core::waiters::{About, JobId, Scanning, Surveying, Task};
 use crate::ids::AppendId;
 use crate::io::{Held, Name, Scan, ScanPage, ScanResult, ScanWant, Survey};
-use crate::merkle::{LeafSet, PartitionLeaf};
+use crate::merkle::{LeafIndex, LeafSet};
 use crate::peer::{NoResponse, PeerResponse, PeerResult, Refused, TreeLevel};
+use crate::throttle::scan_cost;
 
 /// One sync of a partition.
 #[derive(Debug)]
-pub(crate) struct Job {
+pub(crate) struct Session {
     pub(crate) purpose: Purpose,
     pub(crate) partition: Partition,
     /// One peer; all owners in a cleanup.
@@ -73,9 +73,9 @@ enum Stage {
     Settle,
 }
 
-impl Job {
-    pub(super) fn new(purpose: Purpose, partition: Partition, peers: Vec<NodeId>) -> Job {
-        Job {
+impl Session {
+    pub(super) fn new(purpose: Purpose, partition: Partition, peers: Vec<NodeId>) -> Session {
+        Session {
             purpose,
             partition,
             peers,
@@ -111,12 +111,12 @@ impl Job {
 
 impl Repair {
     /// Starts a sync of a partition. Without known `leaves`, it first finds out which of them differ.
-    pub(super) fn start_job(&mut self, core: &mut Core, mut job: Job, leaves: Option<LeafSet>) {
+    pub(super) fn start_job(&mut self, core: &mut Core, mut job: Session, leaves: Option<LeafSet>) {
         self.begun += 1;
         let (id, partition) = (JobId(self.begun), job.partition);
         let begins_with_keys = job.purpose == Purpose::Cleanup || leaves.is_some();
         job.leaves = leaves.unwrap_or(LeafSet::ALL);
-        self.jobs.insert(id, job);
+        self.sessions.insert(id, job);
         match begins_with_keys {
             true => self.next_window(core, id, None),
             false => core.survey(Surveying::Job(id), Survey::Leaves([partition].into())),
@@ -125,7 +125,7 @@ impl Repair {
 
     /// The store has read the leaves of this node's Merkle tree.
     pub(super) fn on_job_surveyed(&mut self, core: &mut Core, id: JobId, leaves: Vec<u64>) {
-        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(job) = self.sessions.get_mut(&id) else { return };
         if leaves.iter().all(|leaf| *leaf == 0) {
             // This node holds nothing of the partition, so it lacks all keys of the peer.
             return self.next_window(core, id, None);
@@ -137,7 +137,7 @@ impl Repair {
 
     /// The peer has compared the leaves, or has sent a page of keys.
     pub(crate) fn on_synced(&mut self, core: &mut Core, id: JobId, response: PeerResult) {
-        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(job) = self.sessions.get_mut(&id) else { return };
         match (response, &job.stage) {
             (Ok(response @ (PeerResponse::Same | PeerResponse::Digests(_))), Stage::Leaves(mine)) => {
                 let Some(theirs) = peer_digests(Ok(response), mine) else { return self.fail_job(core, id) };
@@ -157,20 +157,20 @@ impl Repair {
         if core.stopped {
             return self.fail_job(core, id);
         }
-        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(job) = self.sessions.get_mut(&id) else { return };
         job.stage = Stage::Names;
         if job.purpose == Purpose::Cleanup {
             job.leaves = LeafSet::ALL;
         }
         job.window = Window { after: after.clone(), ..Window::default() };
-        let Job { partition, leaves, .. } = *job;
+        let Session { partition, leaves, .. } = *job;
         let want = ScanWant::Names { max: SYNC_NAMES };
         let of = Scan { partition, prefix: Bytes::new(), leaves, after, want };
         core.scan(Scanning::Job(id), of);
     }
 
     pub(crate) fn on_job_scanned(&mut self, core: &mut Core, id: JobId, found: ScanResult) {
-        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(job) = self.sessions.get_mut(&id) else { return };
         let (purpose, partition, work, ring) = (job.purpose, job.partition, job.work(core), core.ring);
         let ScanPage { names, next, skipped, .. } = match found {
             Ok(page) => page,
@@ -196,7 +196,7 @@ impl Repair {
                 };
             };
             // Owners scan no further than the last key here. The next window shows whether more keys follow.
-            job.leaves = names.iter().map(|name| PartitionLeaf::of(ring, &name.key)).collect();
+            job.leaves = names.iter().map(|name| LeafIndex::of(ring, &name.key)).collect();
             job.window.through = next.or_else(|| Some(last.key.clone()));
         }
         job.window.names = names;
@@ -205,7 +205,7 @@ impl Repair {
 
     /// Exchanges the window with the peer at this index.
     fn begin_exchange(&mut self, core: &mut Core, id: JobId, at: usize) {
-        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(job) = self.sessions.get_mut(&id) else { return };
         job.stage = Stage::Exchange(at);
         job.exchange = Exchange::after(job.window.after.clone());
         self.pull(core, id);
@@ -214,11 +214,11 @@ impl Repair {
     /// The window is exchanged with one peer. Goes on with the next peer, then with the drops, then with the next
     /// window.
     pub(super) fn on_exchanged(&mut self, core: &mut Core, id: JobId) {
-        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(job) = self.sessions.get_mut(&id) else { return };
         match job.stage {
             Stage::Exchange(at) if at + 1 < job.peers.len() => self.begin_exchange(core, id, at + 1),
             _ if job.purpose == Purpose::Cleanup => {
-                let Job { window, unproven, .. } = job;
+                let Session { window, unproven, .. } = job;
                 let proven = window.names.drain(..).filter(|name| !unproven.contains(&name.key));
                 let proven: VecDeque<_> = proven.map(|name| (name.key, name.digest)).collect();
                 job.kept_any |= !job.unproven.is_empty();
@@ -231,7 +231,7 @@ impl Repair {
     }
 
     fn on_window_done(&mut self, core: &mut Core, id: JobId) {
-        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(job) = self.sessions.get_mut(&id) else { return };
         match job.window.through.take() {
             Some(through) => self.next_window(core, id, Some(through)),
             None => self.end_job(core, id),
@@ -241,7 +241,7 @@ impl Repair {
     /// Drops keys that all owners have, some at a time. A key that has changed since stays.
     pub(super) fn drop_next_keys(&mut self, core: &mut Core, id: JobId) {
         loop {
-            let Some(job) = self.jobs.get_mut(&id) else { return };
+            let Some(job) = self.sessions.get_mut(&id) else { return };
             let Stage::Drop(proven) = &mut job.stage else { return };
             if !job.exchange.has_room() {
                 return;
@@ -262,7 +262,7 @@ impl Repair {
 
     /// Everything is exchanged. The sync is done when all of it is durable.
     fn end_job(&mut self, core: &mut Core, id: JobId) {
-        if let Some(job) = self.jobs.get_mut(&id) {
+        if let Some(job) = self.sessions.get_mut(&id) {
             job.stage = Stage::Settle;
             self.settle_jobs(core);
         }
@@ -271,8 +271,8 @@ impl Repair {
     /// More of the log is durable: ends the syncs that waited for it.
     pub(crate) fn settle_jobs(&mut self, core: &mut Core) {
         let durable = core.keys.durable();
-        let is_settled = |job: &Job| matches!(job.stage, Stage::Settle) && job.append <= durable;
-        while let Some(id) = self.jobs.iter().find(|(_, job)| is_settled(job)).map(|(id, _)| *id) {
+        let is_settled = |job: &Session| matches!(job.stage, Stage::Settle) && job.append <= durable;
+        while let Some(id) = self.sessions.iter().find(|(_, job)| is_settled(job)).map(|(id, _)| *id) {
             self.remove_job(core, id, !core.stopped);
         }
     }
@@ -292,7 +292,7 @@ impl Repair {
         if is_busy && let Some(peer) = self.peer_core_of(core, id) {
             self.busy_peers.on_failure(peer, core.now.instant);
         }
-        if let (Some(job), Ok(PeerResponse::Refused(refused))) = (self.jobs.get(&id), response) {
+        if let (Some(job), Ok(PeerResponse::Refused(refused))) = (self.sessions.get(&id), response) {
             let source = (job.partition, job.peer());
             if matches!(refused, Refused::LostData | Refused::Unreadable) {
                 self.comparisons.on_damaged(source);
@@ -307,11 +307,11 @@ impl Repair {
 
     /// The peer core that a sync exchanges data with.
     pub(super) fn peer_core_of(&self, core: &Core, id: JobId) -> Option<PeerCore> {
-        self.jobs.get(&id).and_then(|job| core.peering((job.partition, job.peer())))
+        self.sessions.get(&id).and_then(|job| core.peering((job.partition, job.peer())))
     }
 
     fn remove_job(&mut self, core: &mut Core, id: JobId, is_done: bool) {
-        if let Some(job) = self.jobs.remove(&id) {
+        if let Some(job) = self.sessions.remove(&id) {
             self.on_job_ended(core, &job, is_done);
         }
     }

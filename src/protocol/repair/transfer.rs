@@ -13,14 +13,14 @@ use sloop_wire::ring::{LayoutStamp, Partition};
 use sloop_wire::types::{Instant, NodeId};
 
 use super::Repair;
-use super::compare::{compare_request, peer_digests};
+use super::anti_entropy::{compare_request, peer_digests};
 use crate::config::PEER_REQUEST_TIMEOUT;
 use crate::core::Core;
 use crate::core::waiters::{About, ComparisonId, Surveying};
 use crate::io::Survey;
 use crate::merkle::PartitionSummary;
 use crate::peer::{PeerResult, TreeLevel};
-use crate::ring::{Change, Step};
+use crate::ring::{ChangeStep, LayoutChange};
 
 /// A partition, and an owner that it is copied from.
 type Source = (Partition, NodeId);
@@ -121,12 +121,12 @@ impl Repair {
     }
 
     /// Whether everything that the layout change gives this core is here, and durable. True without a change.
-    pub(crate) fn has_fetched_all(&self, core: &Core) -> bool {
+    pub(crate) fn has_transferred_all(&self, core: &Core) -> bool {
         match (&core.view.change, &self.transfers) {
-            (Some(change), Some(transfers)) if transfers.stamp == change.pending.stamp() => {
+            (Some(change), Some(transfers)) if transfers.stamp == change.pending.id() => {
                 transfers.is_complete(core.quorums.w)
             }
-            (Some(change), _) => change.step == Step::Read,
+            (Some(change), _) => change.step == ChangeStep::Read,
             (None, _) => true,
         }
     }
@@ -134,11 +134,11 @@ impl Repair {
     /// The view has changed: finds the partitions to copy, and their sources.
     pub(super) fn plan_transfers(&mut self, core: &mut Core) {
         let view = Arc::clone(&core.view);
-        let Some(change) = view.change.as_ref().filter(|change| change.step == Step::Hold) else {
+        let Some(change) = view.change.as_ref().filter(|change| change.step == ChangeStep::Transfer) else {
             self.transfers = None;
             return;
         };
-        let stamp = change.pending.stamp();
+        let stamp = change.pending.id();
         let wanted: Vec<Source> =
             core.partitions_of_core().flat_map(|partition| sources(core, change, partition)).collect();
         match &mut self.transfers {
@@ -165,19 +165,20 @@ impl Repair {
 
 /// The owners that this node copies a partition from. Where the change leaves fewer owners, those that stay copy too.
 /// Otherwise all remaining owners might lack a write that W of the previous owners had acknowledged.
-fn sources(core: &Core, change: &Change, partition: Partition) -> Vec<Source> {
-    let (Change { stored, pending, .. }, view) = (change, &core.view);
+fn sources(core: &Core, change: &LayoutChange, partition: Partition) -> Vec<Source> {
+    let (LayoutChange { current: stored, pending, .. }, view) = (change, &core.view);
     let me = view.me;
-    let has_it = stored.is_owner(me, partition) && view.has_its_data(stored, me) && !core.missing.contains(partition);
-    let is_enough = stored.owners(partition).count() <= pending.owners(partition).count();
-    if (has_it && is_enough) || !pending.is_owner(me, partition) {
+    let has_it = stored.is_replica(me, partition) && view.has_data(stored, me) && !core.missing.contains(partition);
+    let is_enough = stored.replicas(partition).count() <= pending.replicas(partition).count();
+    if (has_it && is_enough) || !pending.is_replica(me, partition) {
         return Vec::new();
     }
     let is_source = |owner: &NodeId| {
         // An owner that has lost its disk is a source too: it holds the writes since then.
         *owner != me && view.member(*owner).is_some_and(|member| !member.is_removed)
     };
-    let mut sources: Vec<Source> = stored.owners(partition).filter(is_source).map(|owner| (partition, owner)).collect();
+    let mut sources: Vec<Source> =
+        stored.replicas(partition).filter(is_source).map(|owner| (partition, owner)).collect();
     sources.sort_unstable();
     sources
 }

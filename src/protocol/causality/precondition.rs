@@ -3,24 +3,24 @@
 use sloop_wire::message::Guard;
 use sloop_wire::types::WallTime;
 
-use super::{Created, VersionSet};
+use super::{CreatedVersion, VersionSet};
 
 /// Whether the condition holds. `before` is the state of the key before the write, and `created` is the result of
 /// the write. `has_read` says whether the writer's context covers any version.
-pub fn guard_holds(
+pub fn precondition_holds(
     guard: Guard,
     now: WallTime,
     before: Option<&VersionSet>,
     has_read: bool,
-    created: &Created,
+    created: &CreatedVersion,
 ) -> bool {
-    let before = before.filter(|set| !set.versions().is_empty());
+    let before = before.filter(|set| !set.as_slice().is_empty());
     match (guard, before) {
-        (Guard::Absent, _) => before.is_none_or(|set| set.shown(now).next().is_none()),
+        (Guard::Absent, _) => before.is_none_or(|set| set.visible(now).next().is_none()),
         // The versions that the writer has read were deleted and garbage-collected since.
         (Guard::Unchanged, None) => !has_read,
         // Any version that the writer has not read stays as a sibling.
-        (Guard::Unchanged, Some(_)) => created.set.versions().len() == 1,
+        (Guard::Unchanged, Some(_)) => created.versions.as_slice().len() == 1,
     }
 }
 
@@ -31,8 +31,8 @@ mod tests {
     use super::*;
     use crate::causality::{Context, Supersedes, Write};
 
-    fn written(to: &VersionSet, actor: u64, value: Option<&'static str>, supersedes: Supersedes) -> Created {
-        let dot = Dot { actor: ActorId(actor), counter: to.history().newest(ActorId(actor)) + 1 };
+    fn written(to: &VersionSet, actor: u64, value: Option<&'static str>, supersedes: Supersedes) -> CreatedVersion {
+        let dot = Dot { actor: ActorId(actor), counter: to.history().max_counter(ActorId(actor)) + 1 };
         let value = value.map(|value| Value::new(value).unwrap());
         to.create(
             dot,
@@ -45,15 +45,15 @@ mod tests {
     fn is_unchanged(now: Option<&VersionSet>, context: &Context) -> bool {
         let empty = VersionSet::default();
         let created = written(now.unwrap_or(&empty), 9, Some("new"), Supersedes::Seen(context.clone()));
-        guard_holds(Guard::Unchanged, WallTime(0), now, !context.history().ranges().is_empty(), &created)
+        precondition_holds(Guard::Unchanged, WallTime(0), now, !context.history().ranges().is_empty(), &created)
     }
 
     #[test]
     fn a_key_is_unchanged_until_somebody_writes_or_deletes_it() {
-        let first = written(&VersionSet::default(), 1, Some("a"), Supersedes::Held).set;
+        let first = written(&VersionSet::default(), 1, Some("a"), Supersedes::All).versions;
         let read = first.context();
-        let beside = written(&first, 2, Some("b"), Supersedes::Nothing).set;
-        let deleted = written(&first, 2, None, Supersedes::Held).set;
+        let beside = written(&first, 2, Some("b"), Supersedes::Nothing).versions;
+        let deleted = written(&first, 2, None, Supersedes::All).versions;
 
         assert!(is_unchanged(Some(&first), &read));
         assert!(!is_unchanged(Some(&beside), &read) && is_unchanged(Some(&beside), &beside.context()));
@@ -65,11 +65,11 @@ mod tests {
     #[test]
     fn a_key_is_absent_without_a_value_whatever_was_deleted() {
         let is_absent = |now: Option<&VersionSet>| {
-            let created = written(now.unwrap_or(&VersionSet::default()), 9, Some("new"), Supersedes::Held);
-            guard_holds(Guard::Absent, WallTime(0), now, false, &created)
+            let created = written(now.unwrap_or(&VersionSet::default()), 9, Some("new"), Supersedes::All);
+            precondition_holds(Guard::Absent, WallTime(0), now, false, &created)
         };
-        let first = written(&VersionSet::default(), 1, Some("a"), Supersedes::Held).set;
-        let deleted = written(&first, 2, None, Supersedes::Held).set;
+        let first = written(&VersionSet::default(), 1, Some("a"), Supersedes::All).versions;
+        let deleted = written(&first, 2, None, Supersedes::All).versions;
         assert!(is_absent(None) && is_absent(Some(&deleted)) && !is_absent(Some(&first)));
     }
 }

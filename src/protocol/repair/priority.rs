@@ -16,8 +16,8 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId};
 
 use super::Purpose;
-use super::compare::Comparisons;
-use super::difference::{Certainty, Difference, Pair};
+use super::anti_entropy::Comparisons;
+use super::divergence::{Certainty, Divergence, Pair};
 use crate::background_work::BackgroundWork;
 use crate::core::Core;
 use crate::core::config::RepairOrder;
@@ -108,7 +108,7 @@ impl Comparisons {
         Some(Choice { pair: chosen.pair, has_few_copies, peer, considered, selected: chosen.leaves, is_younger })
     }
 
-    fn candidate(&self, core: &Core, pair: Pair, difference: &Difference) -> Candidate {
+    fn candidate(&self, core: &Core, pair: Pair, difference: &Divergence) -> Candidate {
         Candidate {
             pair,
             has_few_copies: self.has_few_copies(core, pair, difference),
@@ -121,7 +121,7 @@ impl Comparisons {
 
     /// Whether this node probably has data that no other owner has. If this copy differs from all others after a
     /// restart, this node has probably missed writes instead.
-    fn has_few_copies(&self, core: &Core, pair: Pair, difference: &Difference) -> bool {
+    fn has_few_copies(&self, core: &Core, pair: Pair, difference: &Divergence) -> bool {
         difference.lost_hint || (difference.in_sync_at.is_some() && self.is_alone(core, pair.0))
     }
 
@@ -129,7 +129,7 @@ impl Comparisons {
     /// is the same number for each of them.
     pub(super) fn is_alone(&self, core: &Core, partition: Partition) -> bool {
         let others =
-            core.view.layout.owners(partition).filter(|owner| *owner != core.view.me && core.is_reachable(*owner));
+            core.view.layout.replicas(partition).filter(|owner| *owner != core.view.me && core.is_reachable(*owner));
         let mut xors =
             others.map(|owner| self.differing.get(&(partition, owner)).map_or(0, |difference| difference.xor));
         xors.next().is_some_and(|first| first != 0 && xors.all(|xor| xor == first))
@@ -159,7 +159,7 @@ impl Comparisons {
 /// turn.
 fn is_preferred(core: &Core, partition: Partition) -> bool {
     let layout = &core.view.layout;
-    layout.owners(partition).nth(usize::from(partition.0) % layout.copies().max(1)) == Some(core.view.me)
+    layout.replicas(partition).nth(usize::from(partition.0) % layout.replica_count().max(1)) == Some(core.view.me)
 }
 
 #[cfg(test)]

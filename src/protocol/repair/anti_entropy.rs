@@ -11,14 +11,14 @@ use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId, Now};
 
-use super::difference::{Certainty, Difference, Pair};
+use super::divergence::{Certainty, Divergence, Pair};
 use super::{Repair, RepairOrder};
 use crate::config::{COMPARE_AGAIN, COMPARE_PERIOD_READ, LEAVES_COMPARED_MAX};
 use crate::core::Core;
 use crate::core::doubts::Doubt;
 use crate::core::waiters::{About, ComparisonId, Surveying};
 use crate::io::Survey;
-use crate::merkle::{LeafSet, PartitionLeaf, digest_of_all};
+use crate::merkle::{LeafIndex, LeafSet, combine_digests};
 use crate::peer::{Compare, NoResponse, PeerRequest, PeerResponse, PeerResult, TreeLevel};
 use crate::stats::Stats;
 
@@ -26,7 +26,7 @@ use crate::stats::Stats;
 #[derive(Debug, Default)]
 pub(crate) struct Comparisons {
     pub(crate) groups: BTreeMap<PeerCore, Group>,
-    pub(super) differing: BTreeMap<Pair, Difference>,
+    pub(super) differing: BTreeMap<Pair, Divergence>,
     /// Whether this core shares no partition with any node.
     is_alone: bool,
     /// The last tick. A core that shares nothing is in sync as of this time.
@@ -75,8 +75,8 @@ impl Comparisons {
         Stats {
             partitions_marked: stats.partitions_marked + marked.len() as u64,
             partitions_differing: seen().count() as u64,
-            leaves_differing: seen().map(Difference::leaf_count).sum(),
-            differing_since: seen().map(Difference::since).min(),
+            leaves_differing: seen().map(Divergence::leaf_count).sum(),
+            differing_since: seen().map(Divergence::since).min(),
             agreed_at: if self.is_alone { Some(self.checked_at) } else { in_sync.flatten() },
             ..stats
         }
@@ -125,7 +125,7 @@ impl Comparisons {
     fn doubt(&self, core: &Core, partition: Partition, period: Duration) -> Doubt {
         let layout = &core.view.layout;
         let (mut doubt, mut in_sync) = (Doubt::default(), 1);
-        for owner in layout.owners(partition).filter(|owner| *owner != core.view.me) {
+        for owner in layout.replicas(partition).filter(|owner| *owner != core.view.me) {
             let pair = (partition, owner);
             let difference =
                 self.differing.get(&pair).filter(|differing| differing.is_lasting(core.now.instant, period));
@@ -134,7 +134,7 @@ impl Comparisons {
             let is_in_sync = compared_at.is_some_and(|compared_at| core.now.instant.since(compared_at) < 2 * period);
             if difference.is_none() && is_in_sync {
                 in_sync += 1;
-            } else if core.is_reachable(owner) && core.view.has_its_data(layout, owner) {
+            } else if core.is_reachable(owner) && core.view.has_data(layout, owner) {
                 doubt.leaves.0 |= difference.map_or(u64::MAX, |difference| difference.leaf_set().0);
             }
         }
@@ -146,7 +146,7 @@ impl Comparisons {
 
 /// The request that asks a peer core whether its copies of these partitions have the same digests.
 pub(super) fn compare_request(partitions: &Arc<[Partition]>, level: TreeLevel, digests: &[u64]) -> PeerRequest {
-    PeerRequest::Compare(Compare { partitions: Arc::clone(partitions), level, digest: digest_of_all(digests) })
+    PeerRequest::Compare(Compare { partitions: Arc::clone(partitions), level, digest: combine_digests(digests) })
 }
 
 /// The digests of the peer, by its response to a comparison with the digests `mine`; `None` if the comparison failed.
@@ -159,8 +159,8 @@ pub(super) fn peer_digests(response: PeerResult, mine: &[u64]) -> Option<Vec<u64
 }
 
 /// Compares two Merkle trees of a partition: the leaves that differ, each with the XOR of its two digests.
-pub(super) fn differing_leaves(mine: &[u64], theirs: &[u64]) -> impl Iterator<Item = (PartitionLeaf, u64)> {
-    let both = (0..).map(PartitionLeaf).zip(mine.iter().zip(theirs));
+pub(super) fn differing_leaves(mine: &[u64], theirs: &[u64]) -> impl Iterator<Item = (LeafIndex, u64)> {
+    let both = (0..).map(LeafIndex).zip(mine.iter().zip(theirs));
     both.filter(|(_, (mine, theirs))| mine != theirs).map(|(leaf, (mine, theirs))| (leaf, mine ^ theirs))
 }
 
@@ -169,8 +169,8 @@ impl Repair {
     pub(super) fn plan_comparisons(&mut self, core: &mut Core) {
         let (view, me) = (Arc::clone(&core.view), core.view.me);
         let mut shared = BTreeMap::<PeerCore, Vec<Partition>>::new();
-        for partition in core.partitions_of_core().filter(|partition| view.layout.is_owner(me, *partition)) {
-            for owner in view.layout.owners(partition).filter(|owner| *owner != me) {
+        for partition in core.partitions_of_core().filter(|partition| view.layout.is_replica(me, *partition)) {
+            for owner in view.layout.replicas(partition).filter(|owner| *owner != me) {
                 if let Some(member) = view.member(owner).filter(|member| !member.is_removed) {
                     shared.entry((owner, member.cores.core_of(partition))).or_default().push(partition);
                 }
@@ -203,7 +203,7 @@ impl Repair {
         }
         let next = |group: &Group| group.recheck_at.unwrap_or(group.due).min(group.due);
         let is_due = |group: &Group| group.comparison.is_none() && next(group) <= core.now.instant;
-        let takes_part = |node: NodeId| core.is_reachable(node) && core.view.has_its_data(&core.view.layout, node);
+        let takes_part = |node: NodeId| core.is_reachable(node) && core.view.has_data(&core.view.layout, node);
         let due = self.comparisons.groups.iter().filter(|((node, _), group)| is_due(group) && takes_part(*node));
         let due: Vec<PeerCore> = due.map(|(peering, _)| *peering).collect();
         for peering in due {
@@ -298,7 +298,7 @@ impl Repair {
             let at = (*partition, peering.0);
             if mine == theirs && core.missing.waits_for(*partition, peering.0) {
                 // Equal roots prove nothing here: both copies may lack the same. A sync copies all that the peer has.
-                let suspected = Difference::new(comparison.begun.instant, None, Certainty::Suspected);
+                let suspected = Divergence::new(comparison.begun.instant, None, Certainty::Suspected);
                 differing.entry(at).or_insert(suspected).certainty = Certainty::Suspected;
                 continue;
             }
@@ -308,7 +308,7 @@ impl Repair {
                 continue;
             }
             // Without an entry, the copies were equal in the last comparison, or later.
-            let new = Difference::new(comparison.begun.instant, compared_before, Certainty::Seen);
+            let new = Divergence::new(comparison.begun.instant, compared_before, Certainty::Seen);
             let seen = differing.entry(at).or_insert(new);
             // A root is the XOR of its leaves.
             let begun = comparison.begun.instant;
@@ -321,7 +321,7 @@ impl Repair {
         }
         let left = || group.partitions.iter().filter_map(|partition| differing.get(&(*partition, peering.0)));
         let in_sync_at = left().map(|differing| differing.in_sync_at).chain([group.compared_at]).min().flatten();
-        let needs_leaves = left().any(Difference::needs_leaves);
+        let needs_leaves = left().any(Divergence::needs_leaves);
         group.in_sync_at = group.in_sync_at.max(in_sync_at);
         if needs_leaves {
             group.schedule_recheck(core.now.instant);
@@ -349,12 +349,12 @@ impl Repair {
             return;
         }
         let view = Arc::clone(&core.view);
-        let is_owned = |partition: &Partition| view.layout.is_owner(view.me, *partition);
+        let is_owned = |partition: &Partition| view.layout.is_replica(view.me, *partition);
         let owned: Vec<Partition> = core.hints.lost.iter().copied().filter(is_owned).collect();
         for partition in owned {
             core.hints.lost.remove(&partition);
-            for owner in view.layout.owners(partition).filter(|owner| *owner != view.me) {
-                let suspected = Difference::new(core.now.instant, None, Certainty::Suspected);
+            for owner in view.layout.replicas(partition).filter(|owner| *owner != view.me) {
+                let suspected = Divergence::new(core.now.instant, None, Certainty::Suspected);
                 let differing = self.comparisons.differing.entry((partition, owner)).or_insert(suspected);
                 (differing.lost_hint, differing.not_before) = (true, core.now.instant);
                 differing.certainty =

@@ -11,13 +11,13 @@ fuzz_target!(|bytes: &[u8]| {
     let key = Key::new("cart:17").expect("seven bytes are a key");
     let other = Key::new("cart:18").expect("seven bytes are a key");
     let context_key = ContextKey::new(7);
-    let opened = Context::open(bytes, context_key, &key);
+    let opened = Context::decode(bytes, context_key, &key);
 
     // The fuzzer cannot guess a MAC, so it reaches the decoder without one.
     let Ok(context) = Context::decode_unverified(bytes) else { return };
-    let token = context.seal(context_key, &key);
+    let token = context.encode(context_key, &key);
     assert!(opened.is_err() || token == bytes, "a forged token was accepted");
-    assert!(Context::open(&token, context_key, &other).is_err());
-    assert!(Context::open(&token, ContextKey::new(8), &key).is_err());
-    assert_eq!(Context::open(&token, context_key, &key), Ok(context));
+    assert!(Context::decode(&token, context_key, &other).is_err());
+    assert!(Context::decode(&token, ContextKey::new(8), &key).is_err());
+    assert_eq!(Context::decode(&token, context_key, &key), Ok(context));
 });

@@ -63,9 +63,9 @@ fn durable(bytes: &[u8]) {
 
 /// Every decoded layout can return the owners of its partitions.
 fn owners(layout: &Layout) {
-    let nodes: BTreeSet<_> = layout.rows().iter().map(|row| row.node).collect();
+    let nodes: BTreeSet<_> = layout.nodes().iter().map(|node| node.id).collect();
     assert_eq!(layout.loads().len(), nodes.len());
-    let _ = layout.check(None);
+    let _ = layout.validate(None);
 }
 
 /// Encrypts the bytes after the header. Otherwise, the decoder stops early.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use sloop_protocol::causality::{Created, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write};
+use sloop_protocol::causality::{CreatedVersion, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write};
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Append, Change, Hint};
 use sloop_protocol::merkle::LeafDelta;
@@ -151,7 +151,7 @@ fn append(number: u8, set: &mut VersionSet) -> Append {
         7 => dropped(&key, set),
         9 => {
             let by = Dot { actor: ActorId(1), counter: 1 };
-            Change::Replaced(vec![Replacement { operation: OperationHash(7), rank: 2, by }])
+            Change::Replaced(vec![Replacement { operation: OperationHash(7), logical_time: 2, by }])
         }
         4 | 5 | 10 => Change::Hint(Hint { target, counted: number == 4 }),
         8 | 11 => Change::Delivered { target },
@@ -171,7 +171,7 @@ fn dropped(key: &Key, set: &mut VersionSet) -> Change {
 
 fn written_here(key: &Key, number: u8, set: &mut VersionSet) -> Change {
     let created = create(1, number, set);
-    let before = std::mem::replace(set, created.set);
+    let before = std::mem::replace(set, created.versions);
     let state = Arc::new(set.clone());
     let came = created.delta.map_or_else(|| Arc::clone(&state), Arc::new);
     Change::set(key, held(&before), came, state)
@@ -179,15 +179,15 @@ fn written_here(key: &Key, number: u8, set: &mut VersionSet) -> Change {
 
 /// Creates the record for a set that another replica has sent.
 fn received(key: &Key, number: u8, set: &mut VersionSet) -> Change {
-    let came = create(2, number, &VersionSet::default()).set;
+    let came = create(2, number, &VersionSet::default()).versions;
     let before = std::mem::replace(set, set.join(&came));
     Change::set(key, held(&before), Arc::new(came), Arc::new(set.clone()))
 }
 
-fn create(actor: u64, number: u8, upon: &VersionSet) -> Created {
+fn create(actor: u64, number: u8, upon: &VersionSet) -> CreatedVersion {
     let dot = Dot { actor: ActorId(actor), counter: number.into() };
     let value = (number % 7 != 0).then(|| Value::new(vec![number; 100]).expect("100 bytes are a value"));
-    let supersedes = if number % 3 == 0 { Supersedes::Nothing } else { Supersedes::Held };
+    let supersedes = if number % 3 == 0 { Supersedes::Nothing } else { Supersedes::All };
     let operation = Some(Operation::new(OperationId::new(vec![number]).expect("one byte is an id"), 7));
     let (is_retry, written_at) = (number % 2 == 0, WallTime(1));
     let write = Write { value, supersedes, operation, is_retry, written_at, expires_at: None };

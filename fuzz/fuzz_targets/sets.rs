@@ -22,7 +22,7 @@ fuzz_target!(|bytes: &[u8]| {
         }
         _ => {
             let Ok(layout) = get_layout(&mut reader) else { return };
-            let _ = layout.check(None);
+            let _ = layout.validate(None);
             let mut again = BytesMut::new();
             put_layout(&mut again, &layout);
             assert_eq!(get_layout(&mut Reader::new(&again)).expect("we wrote it"), layout);

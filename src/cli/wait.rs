@@ -242,8 +242,8 @@ mod tests {
         assert_eq!(cluster.transferring(), None);
         cluster.nodes[0].transfers_left = Some(3);
         assert_eq!(cluster.transferring().unwrap(), "n1 has not copied all its data");
-        cluster.change = serde_json::from_value(json!({"to": {"number": 4}, "step": "hold"})).unwrap();
-        assert_eq!(cluster.transferring().unwrap(), "a change to layout 4 is in progress (hold)");
+        cluster.change = serde_json::from_value(json!({"to": {"number": 4}, "step": "transfer"})).unwrap();
+        assert_eq!(cluster.transferring().unwrap(), "a change to layout 4 is in progress (transfer)");
         assert_eq!(cluster.unconverged(Duration::from_secs(9)), cluster.transferring());
     }
 

@@ -88,7 +88,7 @@ impl Repairs {
 impl NodeRepairs {
     fn by_owner(&self) -> impl Iterator<Item = [String; 8]> {
         self.owners.iter().map(|owner| {
-            let left_ms = self.estimated_left_ms.filter(|_| owner.state != "ownerDown");
+            let left_ms = self.estimated_left_ms.filter(|_| owner.state != "replicaDown");
             [
                 self.name.clone(),
                 owner.name.clone(),
@@ -128,12 +128,12 @@ fn words(state: &str, owner: &str) -> String {
     match state {
         "running" => "is being repaired".to_owned(),
         "waiting" => "waits for its turn".to_owned(),
-        "noBudget" => "waits, because background work is at its limit (background_rate)".to_owned(),
+        "throttled" => "waits, because background work is at its limit (background_rate)".to_owned(),
         "unconfirmed" => "is compared again in a second".to_owned(),
         "paused" => "is still out of sync after a repair, and is repaired again soon".to_owned(),
-        "ownerBusy" => format!("waits for {owner}, which is busy"),
-        "damaged" => "waits for a copy that cannot be read: see `sloop cluster scrub`".to_owned(),
-        "ownerDown" => format!("waits for {owner}, which is down or cannot be reached"),
+        "replicaBusy" => format!("waits for {owner}, which is busy"),
+        "corrupt" => "waits for a copy that cannot be read: see `sloop cluster scrub`".to_owned(),
+        "replicaDown" => format!("waits for {owner}, which is down or cannot be reached"),
         "writesStopped" => "waits for a restart of the node, whose log has failed".to_owned(),
         other => other.to_owned(),
     }
@@ -154,7 +154,7 @@ mod tests {
         let owner = json!({"name": "n1", "partitions": 412, "leaves": 3911, "alone": 400, "ageMs": 130_000,
                            "state": "waiting"});
         let partition = json!({"partition": 93, "owner": "n1", "ageMs": 130_000, "leaves": 12, "isAlone": true,
-                               "repairs": 2, "state": "ownerBusy"});
+                               "repairs": 2, "state": "replicaBusy"});
         let n3 = json!({"name": "n3", "cluster": "c", "estimatedLeftMs": 41_000, "backgroundRate": 4 << 20,
                         "backgroundRateMax": 64 << 20, "owners": [owner], "partitions": [partition]});
         let response = json!({"nodes": [n3], "silent": ["n2"]});

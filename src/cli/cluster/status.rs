@@ -384,10 +384,10 @@ mod tests {
 
         let mut changing = cluster(&["n1", "n2"].map(|name| node(name, "member", "up")));
         changing.nodes.extend(cluster(&[node("n3", "staged", "up")]).nodes);
-        changing.change = Some(Change { to: Stamp { number: 4 }, step: "hold".to_owned() });
+        changing.change = Some(Change { to: Stamp { number: 4 }, step: "transfer".to_owned() });
         let changing = changing.advice();
         assert!(changing[0].contains("after the layout change in progress"), "{changing:?}");
-        assert!(changing[1].contains("layout 4 is in progress (hold): `sloop cluster transfers`"), "{changing:?}");
+        assert!(changing[1].contains("layout 4 is in progress (transfer): `sloop cluster transfers`"), "{changing:?}");
 
         let mut clocks = cluster(&["n1", "n2", "n3"].map(|name| node(name, "member", "up")));
         let offsets = |clocks: &mut Cluster, offsets: [i64; 3]| {

@@ -63,14 +63,14 @@ impl ChangeInProgress {
         let (from, to) = (self.from.number, self.to.number);
         let step = match &*self.step {
             "write" => "1 of 3: all nodes begin to write to old and new owners",
-            "hold" => "2 of 3: new owners copy their data",
+            "transfer" => "2 of 3: new owners copy their data",
             "read" => "3 of 3: all nodes begin to read from the new owners",
             other => other,
         };
         let waited: Vec<&str> =
             self.nodes.iter().filter(|node| node.is_waited_for).map(|node| node.name.as_str()).collect();
         let left = match self.estimated_left_ms {
-            Some(millis) if self.step == "hold" => format!(", ~{} left", age(millis)),
+            Some(millis) if self.step == "transfer" => format!(", ~{} left", age(millis)),
             _ => String::new(),
         };
         let waited = if waited.is_empty() { "no node".to_owned() } else { waited.join(", ") };
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn a_change_says_who_is_waited_for_and_what_is_left() {
-        let done = json!({"name": "n1", "liveness": "up", "progress": "hold", "isWaitedFor": false, "transfers": 0,
+        let done = json!({"name": "n1", "liveness": "up", "progress": "transfer", "isWaitedFor": false, "transfers": 0,
                           "left": 0, "bytes": 0, "rate": 0, "estimatedLeftBytes": 0, "estimatedLeftMs": 0});
         let busy = json!({"name": "n4", "liveness": "up", "progress": "write", "isWaitedFor": true, "transfers": 36,
                           "left": 9, "bytes": 9 << 20, "rate": 1 << 20, "estimatedLeftBytes": 3 << 20,
@@ -116,7 +116,7 @@ mod tests {
         let away = json!({"name": "n5", "liveness": "down", "progress": "write", "isWaitedFor": true, "transfers": null,
                           "left": null, "bytes": null, "rate": null, "estimatedLeftBytes": null,
                           "estimatedLeftMs": null});
-        let change = json!({"from": {"number": 3, "hash": "a"}, "to": {"number": 4, "hash": "b"}, "step": "hold",
+        let change = json!({"from": {"number": 3, "hash": "a"}, "to": {"number": 4, "hash": "b"}, "step": "transfer",
                             "nodes": [done, busy, away], "estimatedLeftMs": 3_000});
         assert_eq!(
             shown(json!({"change": change})),

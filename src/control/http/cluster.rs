@@ -174,14 +174,14 @@ pub(super) enum LivenessJson {
     Down,
 }
 
-/// write: all nodes begin to write to old and new owners. hold: the new owners copy the data. read: all nodes begin to
+/// write: all nodes begin to write to old and new owners. transfer: the new owners copy the data. read: all nodes begin to
 /// read from the new owners.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(remote = "Step", rename_all = "lowercase")]
+#[serde(remote = "ChangeStep", rename_all = "lowercase")]
 pub(super) enum StepJson {
     Write,
-    Hold,
+    Transfer,
     Read,
 }
 

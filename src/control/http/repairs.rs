@@ -93,17 +93,17 @@ enum StateJson {
     /// Other partitions come first.
     Waiting,
     /// Background work is at its limit (`background_rate`).
-    NoBudget,
+    Throttled,
     /// Writes in flight may explain the difference. A second comparison follows.
     Unconfirmed,
     /// The last repair did not make the copies equal. The next one waits for up to 16 s.
     Paused,
     /// The other owner was too busy for a repair.
-    OwnerBusy,
+    ReplicaBusy,
     /// One of the two copies cannot be read, or is incomplete: `GET /admin/scrub` names the damaged node.
-    Damaged,
+    Corrupt,
     /// The other owner is down, or cannot be reached.
-    OwnerDown,
+    ReplicaDown,
     /// The log of this node has failed, and it stores nothing until it restarts.
     WritesStopped,
 }

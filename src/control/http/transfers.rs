@@ -73,7 +73,7 @@ enum ProgressJson {
     Known,
     #[serde(rename = "write")]
     Writes,
-    #[serde(rename = "hold")]
+    #[serde(rename = "transfer")]
     Holds,
     #[serde(rename = "read")]
     Reads,

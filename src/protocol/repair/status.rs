@@ -39,17 +39,17 @@ pub enum RepairState {
     /// Other partitions come first.
     Waiting,
     /// Background work is at its limit, so that clients do not wait for it.
-    NoBudget,
+    Throttled,
     /// A second comparison shows whether writes in flight explain the difference.
     Unconfirmed,
     /// The last repair did not make the copies equal. Clients may write to the partition all the time.
     Paused,
     /// The core of the other owner was too busy for a repair. It gets a pause.
-    OwnerBusy,
+    ReplicaBusy,
     /// The last repair found a copy that cannot be read or is incomplete. Its node restores the copy after a restart.
-    Damaged,
+    Corrupt,
     /// The other owner is down, or has no connection to this core.
-    OwnerDown,
+    ReplicaDown,
     /// This core's log has failed, so it cannot store what it lacks. The node has to be restarted.
     WritesStopped,
 }
@@ -80,13 +80,13 @@ impl Repair {
         let busy_until = core.peering(pair).and_then(|peer| self.busy_peers.not_before(peer));
         match () {
             () if core.stopped => RepairState::WritesStopped,
-            () if !core.is_reachable(pair.1) => RepairState::OwnerDown,
+            () if !core.is_reachable(pair.1) => RepairState::ReplicaDown,
             () if repairs.any(|job| (job.partition, job.peer()) == pair) => RepairState::Running,
-            () if difference.is_damaged && now < difference.not_before => RepairState::Damaged,
+            () if difference.is_damaged && now < difference.not_before => RepairState::Corrupt,
             () if difference.certainty == Certainty::Seen => RepairState::Unconfirmed,
-            () if busy_until.is_some_and(|until| now < until) => RepairState::OwnerBusy,
+            () if busy_until.is_some_and(|until| now < until) => RepairState::ReplicaBusy,
             () if now < difference.not_before => RepairState::Paused,
-            () if !core.budget.allows(now, Purpose::Repair.work(core)) => RepairState::NoBudget,
+            () if !core.budget.allows(now, Purpose::Repair.work(core)) => RepairState::Throttled,
             () => RepairState::Waiting,
         }
     }

@@ -122,7 +122,7 @@ function joining(world) {
     transfersLeft: 300,
     ...bytes,
   })
-  world.change = { from: { number: 2 }, to: { number: 3 }, step: 'hold' }
+  world.change = { from: { number: 2 }, to: { number: 3 }, step: 'transfer' }
   world.flow = world.nodes
     .slice(0, -1)
     .map(({ name }) => ({ from: name, to: last.name, kind: 'transfer', requests: 40, bytes: 2e7 }))

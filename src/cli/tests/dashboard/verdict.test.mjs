@@ -77,7 +77,7 @@ test('requests that fail come before requests that are slow', () => {
 
 test('a node that joins is no trouble', () => {
   const transfers = { transfers: 100, transfersLeft: 25, transfersBytes: 7500, transfersRate: 100 }
-  const change = { step: 'hold' }
+  const change = { step: 'transfer' }
   const { level, title, text } = judge({ c: { state: 'staged', share: 0, ...transfers } }, { cluster: { change } })
   assert.deepEqual([level, title], ['busy', 'c joins'])
   assert.match(text, /^75 % of the data is copied, 25 s left/)

@@ -26,7 +26,7 @@ const ORDERS = {
 /** The steps of a layout change, in their order. */
 const STEPS = {
   write: 'All nodes write to old and new owners',
-  hold: 'The new owners copy the data',
+  transfer: 'The new owners copy the data',
   read: 'All nodes read from the new owners',
 }
 const NAMES = Object.keys(STEPS)

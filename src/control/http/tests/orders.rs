@@ -131,7 +131,7 @@ async fn without_a_change_there_are_no_transfers_and_with_one_they_say_whom_they
     assert_eq!(response["change"]["to"]["number"], json!(pending.id().number));
     assert_eq!(
         (&response["change"]["step"], &response["change"]["nodes"]),
-        (&json!("hold"), &json!([])),
+        (&json!("transfer"), &json!([])),
         "no row is known"
     );
 }

@@ -4,7 +4,7 @@ use divan::{Bencher, black_box};
 use sloop_protocol::merkle::{MerkleSnapshot, TokenRange};
 use sloop_protocol::ring::{Layout, LayoutNode, ReplicationConfig};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
-use sloop_wire::ring::{Cores, Ring};
+use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{CoreId, NodeId};
 
 use crate::samples::{key, siblings};
@@ -12,7 +12,7 @@ use crate::samples::{key, siblings};
 /// Finds the partition and the core of a key.
 #[divan::bench]
 fn core_of_key(bencher: Bencher<'_, '_>) {
-    let (ring, cores, key) = (Ring::new(DEFAULT_PARTITIONS), Cores { count: 7, salt: 42 }, key(17));
+    let (ring, cores, key) = (Ring::new(DEFAULT_PARTITIONS), ShardMap { count: 7, salt: 42 }, key(17));
     bencher.bench_local(|| -> CoreId { black_box(cores).core_of(ring.partition(black_box(&key))) });
 }
 

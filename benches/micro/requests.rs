@@ -13,10 +13,10 @@ use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_store::{Engine, Lookup};
 use sloop_wire::limits::{DEFAULT_PARTITIONS, DEFAULT_TIMEOUT};
-use sloop_wire::message::{Answer, Call, Request};
-use sloop_wire::ring::Cores;
+use sloop_wire::message::{ClientRequest, ClientResponse, Request};
+use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{ActorId, CoreId, Instant, Key, Now, WallTime};
-use sloop_wire::{CallId, Frame, decode_request, encode_request, encode_response};
+use sloop_wire::{CorrelationId, Frame, decode_request, encode_request, encode_response};
 
 use crate::samples::{self, key};
 use crate::store::{LIFE, engine};
@@ -40,7 +40,7 @@ struct Node {
 impl Node {
     /// A node that holds all keys.
     fn new() -> Node {
-        let view = View::standalone("node-a", Cores { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
+        let view = View::standalone("node-a", ShardMap { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
         let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
         let (shard, responses) = (Shard::new(NOW.instant, config), BytesMut::new());
         let mut node = Node { shard, engine: engine(), effects: Effects::new(), responses };
@@ -54,7 +54,7 @@ impl Node {
     fn serve_batch(&mut self, frames: &[Bytes]) {
         self.responses.clear();
         for (id, frame) in (0..).zip(frames) {
-            let Call::Single(request) = decode_request(Frame::owned(frame)).unwrap() else {
+            let ClientRequest::Single(request) = decode_request(Frame::owned(frame)).unwrap() else {
                 unreachable!("a single request")
             };
             let held = self.engine.held(request.key().unwrap());
@@ -84,7 +84,7 @@ impl Node {
                 }
                 Effect::Append(append) => self.engine.append(append),
                 Effect::Reply { id, outcome } => {
-                    encode_response(&mut self.responses, CallId(id.0), &Answer::Single(outcome))
+                    encode_response(&mut self.responses, CorrelationId(id.0), &ClientResponse::Single(outcome))
                 }
                 other => unreachable!("a node alone needs no {other:?}"),
             }
@@ -95,7 +95,7 @@ impl Node {
 
 fn encoded(request: Request) -> Bytes {
     let mut out = BytesMut::new();
-    encode_request(&mut out, CallId(7), &Call::Single(request)).unwrap();
+    encode_request(&mut out, CorrelationId(7), &ClientRequest::Single(request)).unwrap();
     out.freeze()
 }
 

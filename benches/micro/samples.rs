@@ -1,7 +1,7 @@
 //! Sample data for the benchmarks.
 
 use sloop_protocol::causality::{CausalHistory, Supersedes, VersionSet, Write};
-use sloop_wire::message::{Causality, Get, Put, Request, Sent, Terms};
+use sloop_wire::message::{Get, Put, Request, RequestOptions, SendTime, WriteMode};
 use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 
 /// Sizes of values in bytes: a counter, a small document, a page.
@@ -16,8 +16,12 @@ pub(crate) fn value(bytes: usize) -> Value {
 }
 
 /// The options that the Rust client sends by default.
-fn terms() -> Terms {
-    Terms { timeout_ms: 4_500, send_time: Some(Sent { sent_at_ms: 1, max_delay_ms: 50 }), ..Terms::default() }
+fn terms() -> RequestOptions {
+    RequestOptions {
+        timeout_ms: 4_500,
+        send_time: Some(SendTime { sent_at_ms: 1, max_delay_ms: 50 }),
+        ..RequestOptions::default()
+    }
 }
 
 /// A GET as the Rust client sends it.
@@ -28,7 +32,7 @@ pub(crate) fn get(key: Key) -> Request {
 /// A PUT as the Rust client sends it. `count` makes its operation id unique.
 pub(crate) fn put(key: Key, bytes: usize, count: usize) -> Request {
     let operation = Some(OperationId::new(format!("5eed5eed5eed5eed-{count:x}")).unwrap());
-    Request::Put(Put { key, value: value(bytes), mode: Causality::Blind, operation, options: terms() })
+    Request::Put(Put { key, value: value(bytes), mode: WriteMode::Blind, operation, options: terms() })
 }
 
 pub(crate) fn dot(actor: usize, counter: u64) -> Dot {

@@ -4,9 +4,9 @@ use bytes::{Bytes, BytesMut};
 use divan::counter::{BytesCount, ItemsCount};
 use divan::{Bencher, black_box};
 use sloop_wire::frame::MAX_REQUEST_FRAME_BYTES;
-use sloop_wire::message::{Answer, Call, Found, Level, Reply, Sibling, Written};
+use sloop_wire::message::{ClientRequest, ClientResponse, QuorumReport, ReadResult, Reply, Sibling, WriteResult};
 use sloop_wire::types::WallTime;
-use sloop_wire::{CallId, Frame, decode_request, decode_response, encode_request, encode_response, next_frame};
+use sloop_wire::{CorrelationId, Frame, decode_request, decode_response, encode_request, encode_response, next_frame};
 
 use crate::samples::{self, VALUE_BYTES, dot, key, value};
 
@@ -14,7 +14,7 @@ use crate::samples::{self, VALUE_BYTES, dot, key, value};
 const FRAMES: usize = 128;
 
 const WRITTEN_AT: WallTime = WallTime(1_728_000_000_000);
-const LEVEL: Level = Level {
+const LEVEL: QuorumReport = QuorumReport {
     n: 1,
     required: 1,
     replicas: 1,
@@ -26,37 +26,42 @@ const LEVEL: Level = Level {
     saturated: false,
 };
 
-fn get() -> Call {
-    Call::Single(samples::get(key(17)))
+fn get() -> ClientRequest {
+    ClientRequest::Single(samples::get(key(17)))
 }
 
-fn put(bytes: usize) -> Call {
-    Call::Single(samples::put(key(17), bytes, 1_000_000))
+fn put(bytes: usize) -> ClientRequest {
+    ClientRequest::Single(samples::put(key(17), bytes, 1_000_000))
 }
 
-fn found(bytes: usize) -> Answer {
+fn found(bytes: usize) -> ClientResponse {
     let mut sibling = Sibling::default();
     (sibling.dot, sibling.value, sibling.written_at) = (dot(0, 7), value(bytes), WRITTEN_AT);
     let context = Bytes::from_static(&[7; 37]);
-    Answer::Single(Ok(Reply::Read(Found { siblings: vec![sibling], context, quorum: LEVEL, replica_names: vec![] })))
+    ClientResponse::Single(Ok(Reply::Read(ReadResult {
+        siblings: vec![sibling],
+        context,
+        quorum: LEVEL,
+        replica_names: vec![],
+    })))
 }
 
-fn written() -> Answer {
-    let mut written = Written::default();
+fn written() -> ClientResponse {
+    let mut written = WriteResult::default();
     (written.dot, written.context, written.superseded) = (dot(0, 7), Bytes::from_static(&[7; 37]), [dot(0, 6)].into());
     (written.written_at, written.quorum) = (WRITTEN_AT, LEVEL);
-    Answer::Single(Ok(Reply::Write(written)))
+    ClientResponse::Single(Ok(Reply::Write(written)))
 }
 
-fn encoded_call(call: &Call) -> Bytes {
+fn encoded_call(call: &ClientRequest) -> Bytes {
     let mut out = BytesMut::new();
-    encode_request(&mut out, CallId(7), call).unwrap();
+    encode_request(&mut out, CorrelationId(7), call).unwrap();
     out.freeze()
 }
 
-fn encoded_answer(answer: &Answer) -> Bytes {
+fn encoded_answer(answer: &ClientResponse) -> Bytes {
     let mut out = BytesMut::new();
-    encode_response(&mut out, CallId(7), answer);
+    encode_response(&mut out, CorrelationId(7), answer);
     out.freeze()
 }
 
@@ -91,7 +96,9 @@ fn decode_put(bencher: Bencher<'_, '_>, bytes: usize) {
 #[divan::bench]
 fn encode_get(bencher: Bencher<'_, '_>) {
     let call = get();
-    bencher.with_inputs(|| BytesMut::with_capacity(256)).bench_local_refs(|out| encode_request(out, CallId(7), &call));
+    bencher
+        .with_inputs(|| BytesMut::with_capacity(256))
+        .bench_local_refs(|out| encode_request(out, CorrelationId(7), &call));
 }
 
 /// Encodes a write with this many bytes, as a client does.
@@ -100,7 +107,7 @@ fn encode_put(bencher: Bencher<'_, '_>, bytes: usize) {
     let call = put(bytes);
     let out = || BytesMut::with_capacity(bytes + 256);
     let output = bencher.counter(BytesCount::new(bytes)).with_inputs(out);
-    output.bench_local_refs(|out| encode_request(out, CallId(7), &call));
+    output.bench_local_refs(|out| encode_request(out, CorrelationId(7), &call));
 }
 
 /// Encodes the answer to a read, with a value of this many bytes.
@@ -109,7 +116,7 @@ fn encode_found(bencher: Bencher<'_, '_>, bytes: usize) {
     let answer = found(bytes);
     let out = || BytesMut::with_capacity(bytes + 256);
     let output = bencher.counter(BytesCount::new(bytes)).with_inputs(out);
-    output.bench_local_refs(|out| encode_response(out, CallId(7), &answer));
+    output.bench_local_refs(|out| encode_response(out, CorrelationId(7), &answer));
 }
 
 /// Encodes the answer to a write.
@@ -118,7 +125,7 @@ fn encode_written(bencher: Bencher<'_, '_>) {
     let answer = written();
     bencher
         .with_inputs(|| BytesMut::with_capacity(256))
-        .bench_local_refs(|out| encode_response(out, CallId(7), &answer));
+        .bench_local_refs(|out| encode_response(out, CorrelationId(7), &answer));
 }
 
 /// Decodes the answer to a read, with a value of this many bytes, as a client does.

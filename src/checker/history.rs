@@ -86,15 +86,16 @@ pub struct Level {
     pub stale_ms: Option<u32>,
 }
 
-impl From<message::Level> for Level {
-    fn from(level: message::Level) -> Level {
-        let message::Level { n, required: quorum, replicas: owners, fallbacks, staleness_ms: stale_ms, .. } = level;
+impl From<message::QuorumReport> for Level {
+    fn from(level: message::QuorumReport) -> Level {
+        let message::QuorumReport { n, required: quorum, replicas: owners, fallbacks, staleness_ms: stale_ms, .. } =
+            level;
         Level { n, quorum, owners, fallbacks, stale_ms }
     }
 }
 
-impl From<message::Terms> for Asked {
-    fn from(terms: message::Terms) -> Asked {
+impl From<message::RequestOptions> for Asked {
+    fn from(terms: message::RequestOptions) -> Asked {
         Asked { quorum: terms.quorum, strict: terms.strict }
     }
 }

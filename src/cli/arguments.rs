@@ -5,7 +5,7 @@ use std::ffi::OsString;
 
 use argh::{EarlyExit, FromArgs};
 use sloop_runtime::storage::data_dir;
-use sloop_wire::handshake::{SUPPORTED_VERSIONS, Versions};
+use sloop_wire::handshake::{SUPPORTED_VERSIONS, VersionRange};
 
 use super::manual;
 
@@ -25,7 +25,7 @@ pub(super) fn read<T: FromArgs>(arguments: impl Iterator<Item = OsString>) -> Re
 
 /// Which program this is, and what it works with (docs/UPGRADING.md).
 fn version() -> String {
-    let Versions { min, max } = SUPPORTED_VERSIONS;
+    let VersionRange { min, max } = SUPPORTED_VERSIONS;
     let protocol = if min == max { max.to_string() } else { format!("{min} to {max}") };
     format!(
         "sloop {} (commit {}, protocol {protocol}, data format {})\n",

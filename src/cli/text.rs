@@ -7,7 +7,7 @@ pub(super) use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use bytesize::ByteSize;
 use serde_json::{Value as Json, json};
-use sloop_client::{Key, Level};
+use sloop_client::{Key, QuorumReport};
 
 use super::command::{CommandOutput, Failed};
 use super::terminal::escape;
@@ -92,8 +92,8 @@ pub(super) fn key_fields(key: &Key) -> Json {
     json!({ "key": String::from_utf8_lossy(bytes), "keyBase64": BASE64.encode(bytes) })
 }
 
-pub(super) fn level_fields(level: Level) -> Json {
-    let Level {
+pub(super) fn level_fields(level: QuorumReport) -> Json {
+    let QuorumReport {
         n,
         required: quorum,
         replicas: owners,

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sloop_wire::call::{MAX_BATCH_BYTES, SEND_TIME_BYTES, request_bytes};
 use sloop_wire::limits::MAX_BATCH_KEYS;
-use sloop_wire::message::{Answer, Call, Failure, Outcome, Reply, Request, Written};
+use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Reply, Request, ServerError, WriteResult};
+use sloop_wire::request::{MAX_BATCH_BYTES, SEND_TIME_BYTES, request_bytes};
 use sloop_wire::types::NodeId;
 use tokio::task::JoinSet;
 
@@ -30,7 +30,7 @@ impl Client {
     pub async fn put_many<K: AsRef<[u8]>, V: Into<Bytes>>(
         &self,
         pairs: impl IntoIterator<Item = (K, V)>,
-    ) -> Vec<Result<Written>> {
+    ) -> Vec<Result<WriteResult>> {
         self.all(pairs.into_iter().map(|(key, value)| self.put(key, value)).collect()).await
     }
 
@@ -95,9 +95,9 @@ impl Client {
 
     async fn request_batch(&self, batch: Vec<Request>) -> Result<Vec<Outcome>> {
         let count = batch.len();
-        match self.call(Call::Batch(batch)).await? {
-            Answer::Batch(outcomes) if outcomes.len() == count => Ok(outcomes),
-            Answer::Single(Err(failure)) => Err(failure.into()),
+        match self.call(ClientRequest::Batch(batch)).await? {
+            ClientResponse::Batch(outcomes) if outcomes.len() == count => Ok(outcomes),
+            ClientResponse::Single(Err(failure)) => Err(failure.into()),
             other => Err(Error::unexpected("a batch", &other)),
         }
     }
@@ -105,10 +105,10 @@ impl Client {
     /// Sends a request again, alone, if it failed only because it was part of a batch.
     async fn settle(&self, request: Request, outcome: Outcome) -> Result<Reply> {
         match outcome {
-            Err(Failure::Overloaded { .. } | Failure::Stopping | Failure::TooLate { .. }) => {
+            Err(ServerError::Overloaded { .. } | ServerError::ShuttingDown | ServerError::TooLate { .. }) => {
                 self.request(request).await
             }
-            Err(Failure::ReplyTooLarge { .. }) if !request.is_write() => self.request(request).await,
+            Err(ServerError::ReplyTooLarge { .. }) if !request.is_write() => self.request(request).await,
             outcome => Ok(outcome?),
         }
     }
@@ -136,9 +136,9 @@ fn batches(requests: Vec<Request>) -> Vec<Vec<Request>> {
 #[cfg(test)]
 mod tests {
     use bytes::BytesMut;
-    use sloop_wire::CallId;
-    use sloop_wire::call::encode_request;
-    use sloop_wire::message::{Causality, Put, Sent, Terms};
+    use sloop_wire::CorrelationId;
+    use sloop_wire::message::{Put, RequestOptions, SendTime, WriteMode};
+    use sloop_wire::request::encode_request;
     use sloop_wire::types::{Key, Value};
 
     use super::*;
@@ -149,17 +149,17 @@ mod tests {
         let put = |number: u32| Put {
             key: Key::new(number.to_be_bytes()).unwrap(),
             value: value.clone(),
-            mode: Causality::Blind,
+            mode: WriteMode::Blind,
             operation: None,
-            options: Terms::default(),
+            options: RequestOptions::default(),
         };
         for mut batch in batches((0..2_000).map(|number| Request::Put(put(number))).collect()) {
-            batch
-                .iter_mut()
-                .for_each(|one| one.options_mut().unwrap().send_time = Some(Sent { sent_at_ms: 1, max_delay_ms: 1 }));
+            batch.iter_mut().for_each(|one| {
+                one.options_mut().unwrap().send_time = Some(SendTime { sent_at_ms: 1, max_delay_ms: 1 })
+            });
             let count = batch.len();
             assert_eq!(
-                encode_request(&mut BytesMut::new(), CallId(1), &Call::Batch(batch)),
+                encode_request(&mut BytesMut::new(), CorrelationId(1), &ClientRequest::Batch(batch)),
                 Ok(()),
                 "{count} requests"
             );

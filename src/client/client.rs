@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use sloop_wire::message::{Answer, Call, Copies, NodeInfo, Reply, Request, RingNode};
-use sloop_wire::ring::LayoutStamp;
+use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, Reply, Request, RingNode, VersionList};
+use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{Key, NodeId, OperationId};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -39,7 +39,7 @@ pub struct OwnerCopies {
     /// The owner's name.
     pub name: String,
     /// Its versions of the key, tombstones included, or the error if it does not respond.
-    pub copies: Result<Copies>,
+    pub copies: Result<VersionList>,
 }
 
 impl Options {
@@ -79,7 +79,7 @@ impl Client {
     ///
     /// # Errors
     /// Any [`Error`].
-    pub async fn siblings(&self, key: impl AsRef<[u8]>) -> Result<Copies> {
+    pub async fn siblings(&self, key: impl AsRef<[u8]>) -> Result<VersionList> {
         match self.request(Request::Siblings(Key::new(key)?)).await? {
             Reply::Siblings(copies) => Ok(copies),
             other => Err(Error::unexpected("a siblings request", &other)),
@@ -120,8 +120,8 @@ impl Client {
     /// # Errors
     /// Any [`Error`].
     pub async fn ping(&self) -> Result<()> {
-        match self.call(Call::Ping).await? {
-            Answer::Pong => Ok(()),
+        match self.call(ClientRequest::Ping).await? {
+            ClientResponse::Pong => Ok(()),
             other => Err(Error::unexpected("a ping", &other)),
         }
     }
@@ -131,19 +131,21 @@ impl Client {
     /// # Errors
     /// Any [`Error`].
     pub async fn info(&self) -> Result<NodeInfo> {
-        match self.call(Call::Info).await? {
-            Answer::Info(info) => Ok(info),
+        match self.call(ClientRequest::Info).await? {
+            ClientResponse::Info(info) => Ok(info),
             other => Err(Error::unexpected("an info request", &other)),
         }
     }
 
     /// The current ring.
     async fn ring(&self) -> Result<Map> {
-        let answer = self.call(Call::Ring { known: LayoutStamp::default() }).await?;
+        let answer = self.call(ClientRequest::Ring { known: LayoutId::default() }).await?;
         // Calls without a key use this connection.
         let home = self.shared.links.borrow().home.map_or(NodeId(0), |home| home.node);
         match answer {
-            Answer::Ring(map) if map.replicas.is_some() => Ok(Map::of(map, home, None).expect("the owners were sent")),
+            ClientResponse::Ring(map) if map.replicas.is_some() => {
+                Ok(Map::of(map, home, None).expect("the owners were sent"))
+            }
             other => Err(Error::unexpected("a ring request", &other)),
         }
     }
@@ -166,8 +168,8 @@ impl Client {
 
     /// Sends a request, and waits for its reply.
     pub(super) async fn request(&self, request: Request) -> Result<Reply> {
-        match self.call(Call::Single(self.named(request))).await? {
-            Answer::Single(outcome) => Ok(outcome?),
+        match self.call(ClientRequest::Single(self.named(request))).await? {
+            ClientResponse::Single(outcome) => Ok(outcome?),
             other => Err(Error::unexpected("a request", &other)),
         }
     }

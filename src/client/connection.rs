@@ -11,11 +11,11 @@ use std::time::Duration;
 use bytes::BytesMut;
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::{
-    Features, Handshake, Kind, MAX_HANDSHAKE_REPLY_BYTES, SUPPORTED_VERSIONS, Welcome, decode_handshake_reply,
+    ConnectionKind, Features, Handshake, MAX_HANDSHAKE_REPLY_BYTES, SUPPORTED_VERSIONS, Welcome, decode_handshake_reply,
 };
-use sloop_wire::message::{Answer, Call, Failure};
+use sloop_wire::message::{ClientRequest, ClientResponse, ServerError};
 use sloop_wire::types::{ClusterId, CoreId, NodeId};
-use sloop_wire::{CallId, Frame, WireError, decode_response, encode_request, next_frame, reserve_frame};
+use sloop_wire::{CorrelationId, DecodeError, Frame, decode_response, encode_request, next_frame, reserve_frame};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
@@ -54,10 +54,10 @@ const KEEPALIVE: Duration = Duration::from_secs(15);
 /// A call for the connection.
 #[derive(Debug)]
 pub(super) struct Job {
-    pub call: Call,
+    pub call: ClientRequest,
     pub ends: Instant,
     /// To the caller, which may have given up.
-    pub answer: oneshot::Sender<Result<Answer>>,
+    pub answer: oneshot::Sender<Result<ClientResponse>>,
 }
 
 /// The other end of a connection.
@@ -83,8 +83,8 @@ pub(super) struct Connection {
     unwritten: BytesMut,
     /// Whether encrypted bytes may wait in the writer.
     is_unflushed: bool,
-    pending: BTreeMap<CallId, Pending>,
-    last: CallId,
+    pending: BTreeMap<CorrelationId, Pending>,
+    last: CorrelationId,
     leaving: bool,
 }
 
@@ -92,7 +92,7 @@ pub(super) struct Connection {
 struct Pending {
     /// The node is lost if it has not responded by then.
     gone_at: Instant,
-    answer: oneshot::Sender<Result<Answer>>,
+    answer: oneshot::Sender<Result<ClientResponse>>,
 }
 
 /// Connects to the first node that accepts the handshake: first those of the options, beginning at `start`, then the
@@ -123,7 +123,7 @@ pub(super) async fn connect(options: &Options, start: usize, others: Vec<String>
 
 /// Returns whether every other node would reject the handshake in the same way.
 fn is_final(error: &Error) -> bool {
-    matches!(error, Error::Failure(Failure::Unauthorized | Failure::Version { .. }))
+    matches!(error, Error::Failure(ServerError::Unauthorized | ServerError::UnsupportedVersion { .. }))
 }
 
 /// Connects to one `host:port`. If the name has several addresses, the first to accept the handshake wins.
@@ -165,7 +165,7 @@ pub(super) async fn connect_to(
         unwritten: BytesMut::new(),
         is_unflushed: false,
         pending: BTreeMap::new(),
-        last: CallId::NONE,
+        last: CorrelationId::NONE,
         leaving: false,
     })
 }
@@ -175,7 +175,7 @@ async fn within<T>(limit: Duration, operation: impl Future<Output = io::Result<T
     timeout(limit, operation).await.map_err(late)?
 }
 
-type Shaken = std::result::Result<(Socket, Welcome, BytesMut), Failure>;
+type Shaken = std::result::Result<(Socket, Welcome, BytesMut), ServerError>;
 
 async fn shake_hands(options: &Options, node: &str, address: SocketAddr, core: Option<CoreId>) -> io::Result<Shaken> {
     let socket = TcpStream::connect(address).await?;
@@ -185,7 +185,7 @@ async fn shake_hands(options: &Options, node: &str, address: SocketAddr, core: O
     let handshake = Handshake {
         versions: SUPPORTED_VERSIONS,
         features: Features::default(),
-        kind: Kind::Client,
+        kind: ConnectionKind::Client,
         core,
         token: options.token.clone(),
     };
@@ -239,9 +239,9 @@ impl Connection {
         silence.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             if self.leaving {
-                self.turn_away(jobs, &Failure::Stopping.to_string());
+                self.turn_away(jobs, &ServerError::ShuttingDown.to_string());
                 if self.pending.is_empty() {
-                    return Err(io::Error::other(Failure::Stopping));
+                    return Err(io::Error::other(ServerError::ShuttingDown));
                 }
             }
             reserve_frame(&mut self.read, MAX_RESPONSE_FRAME_BYTES).map_err(invalid)?;
@@ -297,7 +297,7 @@ impl Connection {
         if self.pending.is_empty() {
             self.received_at = Instant::now();
         }
-        let id = CallId(self.last.0 + 1);
+        let id = CorrelationId(self.last.0 + 1);
         match encode_request(&mut self.unwritten, id, &call) {
             Ok(()) => {
                 self.last = id;
@@ -313,9 +313,9 @@ impl Connection {
         let read = |frame: Frame<'_>| (frame.id, decode_response(frame));
         while let Some((id, answer)) = next_frame(&mut self.read, MAX_RESPONSE_FRAME_BYTES, read).map_err(invalid)? {
             let answer = answer.map_err(invalid)?;
-            if let Answer::Single(Err(failure)) = &answer {
-                self.leaving |= *failure == Failure::Stopping;
-                if id == CallId::NONE {
+            if let ClientResponse::Single(Err(failure)) = &answer {
+                self.leaving |= *failure == ServerError::ShuttingDown;
+                if id == CorrelationId::NONE {
                     return Err(io::Error::other(failure.clone()));
                 }
             }
@@ -344,8 +344,8 @@ impl Connection {
     fn ping(&mut self) {
         if self.may_take() {
             let (answer, _) = oneshot::channel();
-            self.last = CallId(self.last.0 + 1);
-            encode_request(&mut self.unwritten, self.last, &Call::Ping).expect("a ping fits in any frame");
+            self.last = CorrelationId(self.last.0 + 1);
+            encode_request(&mut self.unwritten, self.last, &ClientRequest::Ping).expect("a ping fits in any frame");
             self.pending.insert(self.last, Pending { gone_at: Instant::now() + PING_MAX, answer });
         }
     }
@@ -374,6 +374,6 @@ fn closed() -> io::Error {
     io::Error::new(io::ErrorKind::UnexpectedEof, "the node closed the connection")
 }
 
-fn invalid(error: WireError) -> io::Error {
+fn invalid(error: DecodeError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 #[cfg(feature = "tls")]
 use sloop_tls::FileError;
-use sloop_wire::call::CallTooLarge;
-use sloop_wire::message::Failure;
+use sloop_wire::message::ServerError;
+use sloop_wire::request::RequestTooLarge;
 use sloop_wire::types::{Key, LengthError};
 
 /// What an operation of the client returns.
@@ -19,7 +19,7 @@ pub enum Error {
     /// The node refused the request, or could not do it. Each [`Failure`] says what happened to the data. The client
     /// itself returns this error for a key or value that is too long.
     #[error(transparent)]
-    Failure(#[from] Failure),
+    Failure(#[from] ServerError),
     /// No node could be reached, or the connection was lost. If `sent`, a write may have happened.
     #[error("{node}: {reason}")]
     Connection {
@@ -42,7 +42,7 @@ pub enum Error {
     },
     /// The batch or context does not fit into a frame. Nothing was sent.
     #[error(transparent)]
-    TooLarge(#[from] CallTooLarge),
+    TooLarge(#[from] RequestTooLarge),
     /// The response does not match the request. A write may have happened.
     #[error("unexpected response to {request}: {answer}")]
     Unexpected {
@@ -103,12 +103,12 @@ impl From<LengthError> for Error {
 }
 
 /// Whether the node reached too few owners. A node that is cut off from the others meets no quorum; another may.
-pub(super) fn is_unmet(failure: &Failure) -> bool {
+pub(super) fn is_unmet(failure: &ServerError) -> bool {
     matches!(
         failure,
-        Failure::QuorumNotMet { .. }
-            | Failure::GuardUnchecked { .. }
-            | Failure::TooStale { .. }
-            | Failure::BehindContext { .. }
+        ServerError::QuorumNotMet { .. }
+            | ServerError::PreconditionUnchecked { .. }
+            | ServerError::TooStale { .. }
+            | ServerError::BehindContext { .. }
     )
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use sloop_hedging::HEDGE_AFTER;
 use sloop_hedging::budget::HedgeBudget;
 use sloop_hedging::peers::Peers;
-use sloop_wire::message::{Answer, Call, Failure, Reply, Request};
+use sloop_wire::message::{ClientRequest, ClientResponse, Reply, Request, ServerError};
 use sloop_wire::types::{CoreId, Instant as Micros, NodeId};
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout};
@@ -74,7 +74,7 @@ impl Hedges {
     }
 
     /// What to do with a call to these owners.
-    pub(super) fn plan(&self, call: &Call, owners: impl Iterator<Item = NodeId>) -> Plan {
+    pub(super) fn plan(&self, call: &ClientRequest, owners: impl Iterator<Item = NodeId>) -> Plan {
         if !self.is_on {
             return Plan::default();
         }
@@ -85,14 +85,14 @@ impl Hedges {
     /// Waits for the response of a node. If there is none after `hedge_after`, the call goes to a second node, and the
     /// first success of both counts. Also returns whether a second node got the call. `second` names that node. Its
     /// future must not send before it is polled.
-    pub(super) async fn race<F: Future<Output = Result<Answer>>>(
+    pub(super) async fn race<F: Future<Output = Result<ClientResponse>>>(
         &self,
         is_write: bool,
         hedge_after: Option<Duration>,
         node: NodeId,
-        first: impl Future<Output = Result<Answer>>,
+        first: impl Future<Output = Result<ClientResponse>>,
         second: impl Fn() -> Option<(NodeId, F)>,
-    ) -> (Result<Answer>, bool) {
+    ) -> (Result<ClientResponse>, bool) {
         let (sent, mut first) = (Instant::now(), pin!(first));
         self.known().nodes.on_request(peer(node), self.now());
         let second = match hedge_after {
@@ -127,7 +127,12 @@ impl Hedges {
     }
 
     /// Sends a read to a node that the client avoids, and notes how the node responds. Nobody waits for the response.
-    pub(super) async fn probe(&self, node: NodeId, late: Duration, response: impl Future<Output = Result<Answer>>) {
+    pub(super) async fn probe(
+        &self,
+        node: NodeId,
+        late: Duration,
+        response: impl Future<Output = Result<ClientResponse>>,
+    ) {
         let (sent, mut response) = (Instant::now(), pin!(response));
         let answer = match timeout(late, &mut response).await {
             Ok(answer) => answer,
@@ -158,18 +163,18 @@ impl Hedges {
     }
 
     /// Notes the response of a node.
-    fn on_response(&self, node: NodeId, mut answer: Result<Answer>, sent: Instant) -> Result<Answer> {
+    fn on_response(&self, node: NodeId, mut answer: Result<ClientResponse>, sent: Instant) -> Result<ClientResponse> {
         let (now, mut known) = (self.now(), self.known());
         let Ok(response) = &mut answer else {
             known.nodes.on_linked(node);
             return answer;
         };
-        let is_read = matches!(response, Answer::Single(Ok(Reply::Read(_))));
+        let is_read = matches!(response, ClientResponse::Single(Ok(Reply::Read(_))));
         known.nodes.on_response(peer(node), is_read.then(|| sent.elapsed()));
-        if !matches!(response, Answer::Single(Err(_))) {
+        if !matches!(response, ClientResponse::Single(Err(_))) {
             known.budget.on_success();
         }
-        if let Answer::Single(Ok(reply)) = response
+        if let ClientResponse::Single(Ok(reply)) = response
             && reply.quorum_mut().is_some_and(|level| level.saturated)
         {
             known.nodes.on_saturated(peer(node), now);
@@ -201,16 +206,16 @@ impl Known {
         is_allowed
     }
 
-    fn plan(&mut self, call: &Call, owners: SmallVec<[NodeId; 3]>, now: Micros) -> Plan {
+    fn plan(&mut self, call: &ClientRequest, owners: SmallVec<[NodeId; 3]>, now: Micros) -> Plan {
         let late = self.nodes.hedge_after(owners.iter().map(|owner| peer(*owner)));
         let hedge_after = match call {
             // The second node needs time, too.
-            Call::Single(Request::Get(get)) => {
+            ClientRequest::Single(Request::Get(get)) => {
                 let deadline = Some(get.options.timeout_ms).filter(|deadline_ms| 0 < *deadline_ms);
                 let half = deadline.map_or(Duration::MAX, |deadline_ms| Duration::from_millis(deadline_ms.into()) / 2);
                 Some(half.min(2 * late))
             }
-            Call::Single(request) if request.operation().is_some() => Some(WRITE_HEDGE_AFTER.max(4 * late)),
+            ClientRequest::Single(request) if request.operation().is_some() => Some(WRITE_HEDGE_AFTER.max(4 * late)),
             _ => None,
         };
         let mut avoided = owners.clone();
@@ -233,10 +238,10 @@ fn peer(node: NodeId) -> (NodeId, CoreId) {
 }
 
 /// The answer to a call that two nodes got. If one of them refuses a conditional write, the other may have done it.
-fn hedged(mut answer: Result<Answer>) -> Result<Answer> {
+fn hedged(mut answer: Result<ClientResponse>) -> Result<ClientResponse> {
     match &mut answer {
-        Ok(Answer::Single(Err(Failure::GuardRefused { is_retry, .. }))) => *is_retry = true,
-        Ok(Answer::Single(Ok(reply))) => {
+        Ok(ClientResponse::Single(Err(ServerError::PreconditionFailed { is_retry, .. }))) => *is_retry = true,
+        Ok(ClientResponse::Single(Ok(reply))) => {
             if let Some(level) = reply.quorum_mut() {
                 level.hedged = true;
             }
@@ -247,21 +252,21 @@ fn hedged(mut answer: Result<Answer>) -> Result<Answer> {
 }
 
 /// Whether no other node would answer better.
-fn is_final(answer: &Result<Answer>) -> bool {
+fn is_final(answer: &Result<ClientResponse>) -> bool {
     match answer {
         Err(Error::Connection { .. }) => false,
-        Ok(Answer::Single(Err(failure))) => !is_unmet(failure) && !failure.is_node_local(),
+        Ok(ClientResponse::Single(Err(failure))) => !is_unmet(failure) && !failure.is_node_local(),
         _ => true,
     }
 }
 
 /// The answer to a call that was sent to two nodes, after the first node has answered with a failure. If either node
 /// may have done the write, the answer must not say that nothing was written.
-fn of_both(is_write: bool, earlier: Result<Answer>, later: Result<Answer>) -> Result<Answer> {
+fn of_both(is_write: bool, earlier: Result<ClientResponse>, later: Result<ClientResponse>) -> Result<ClientResponse> {
     let later = hedged(later);
-    let doubt = |answer: &Result<Answer>| match answer {
+    let doubt = |answer: &Result<ClientResponse>| match answer {
         Err(error) => Some(error.may_have_written()),
-        Ok(Answer::Single(Err(failure))) => Some(failure.may_have_written()),
+        Ok(ClientResponse::Single(Err(failure))) => Some(failure.may_have_written()),
         Ok(_) => None,
     };
     if is_write && doubt(&earlier) == Some(true) && doubt(&later) == Some(false) { earlier } else { later }
@@ -291,7 +296,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_hedged_write_that_one_node_may_have_done_does_not_fail_as_if_nothing_was_written() {
-        let overloaded = || async { Ok(Answer::Single(Err(Failure::overloaded()))) };
+        let overloaded = || async { Ok(ClientResponse::Single(Err(ServerError::overloaded()))) };
         let lost = || async { Err(Error::gone(true)) };
         for is_first_lost in [true, false] {
             let hedges = Hedges::new(100);
@@ -327,7 +332,10 @@ mod tests {
         let hedge_after = |known: &mut Known, deadline_ms| {
             let mut get = Get::new(Key::new("a").unwrap());
             get.options.timeout_ms = deadline_ms;
-            known.plan(&Call::Single(Request::Get(get)), [A, B].into_iter().collect(), Micros(7)).hedge_after.unwrap()
+            known
+                .plan(&ClientRequest::Single(Request::Get(get)), [A, B].into_iter().collect(), Micros(7))
+                .hedge_after
+                .unwrap()
         };
         assert_eq!(hedge_after(&mut known, 20), Duration::from_millis(10));
         assert_eq!([0, 1_000].map(|deadline_ms| hedge_after(&mut known, deadline_ms)), [2 * HEDGE_AFTER; 2]);
@@ -336,7 +344,7 @@ mod tests {
     #[test]
     fn a_silent_node_is_probed_by_time_and_used_again_once_it_responds() {
         let mut known = Known::new(2);
-        let get = Call::Single(Request::Get(Get::new(Key::new("a").unwrap())));
+        let get = ClientRequest::Single(Request::Get(Get::new(Key::new("a").unwrap())));
         let plan = |known: &mut Known, now| known.plan(&get, [A, B].into_iter().collect(), now);
         let sent = Micros(7);
         known.nodes.on_request(peer(A), sent);

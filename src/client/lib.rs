@@ -23,9 +23,11 @@ mod scan;
 #[cfg(test)]
 mod tests;
 
-pub use sloop_wire::message::{Causality, Copies, Copy, Failure, Guard, Level, NodeInfo, Sibling, Written};
+pub use sloop_wire::message::{
+    NodeInfo, Precondition, QuorumReport, ServerError, Sibling, VersionInfo, VersionList, WriteMode, WriteResult,
+};
+pub use sloop_wire::pager::{Cursor, CursorError};
 pub use sloop_wire::types::{Key, OperationId, Value};
-pub use sloop_wire::walk::{Cursor, CursorError};
 
 pub use self::client::{Client, OwnerCopies};
 pub use self::config::{Nodes, Options};

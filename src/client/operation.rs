@@ -4,7 +4,9 @@ use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use sloop_wire::message::{Causality, Delete, Expiry, Found, Get, Level, Put, Reply, Request, Sibling, Terms, Written};
+use sloop_wire::message::{
+    Delete, Expiry, Get, Put, QuorumReport, ReadResult, Reply, Request, RequestOptions, Sibling, WriteMode, WriteResult,
+};
 use sloop_wire::types::{Key, OperationId, Value, WallTime};
 
 use super::client::Client;
@@ -40,7 +42,7 @@ pub struct Operation<T> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     key: Key,
-    found: Found,
+    found: ReadResult,
 }
 
 impl Client {
@@ -52,16 +54,16 @@ impl Client {
     /// Writes a value. It replaces all values of the key, including those that you have not read. With
     /// [`Operation::context`], it replaces only what you have read. If the new value depends on the old one, use
     /// [`Client::update`].
-    pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Operation<Written> {
-        let (causality, operation, terms) = (Causality::Blind, None, Terms::default());
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Operation<WriteResult> {
+        let (causality, operation, terms) = (WriteMode::Blind, None, RequestOptions::default());
         let put =
             |key| Ok(Request::Put(Put { key, value: Value::new(value)?, mode: causality, operation, options: terms }));
         Operation::new(self, key, put, written)
     }
 
     /// Deletes all values that the owners of the key have. Deleting an absent key succeeds.
-    pub fn delete(&self, key: impl AsRef<[u8]>) -> Operation<Written> {
-        let (causality, operation, terms) = (Causality::Blind, None, Terms::default());
+    pub fn delete(&self, key: impl AsRef<[u8]>) -> Operation<WriteResult> {
+        let (causality, operation, terms) = (WriteMode::Blind, None, RequestOptions::default());
         Operation::new(
             self,
             key,
@@ -99,7 +101,7 @@ impl<T> Operation<T> {
         self.with_terms(|terms| terms.timeout_ms = deadline_ms)
     }
 
-    fn with_terms(self, change: impl FnOnce(&mut Terms)) -> Operation<T> {
+    fn with_terms(self, change: impl FnOnce(&mut RequestOptions)) -> Operation<T> {
         self.with(|request| {
             if let Some(terms) = request.options_mut() {
                 change(terms);
@@ -118,7 +120,7 @@ impl<T> Operation<T> {
 impl Entry {
     /// Wraps the reply to a read of `key`.
     #[doc(hidden)]
-    pub fn new(key: Key, found: Found) -> Entry {
+    pub fn new(key: Key, found: ReadResult) -> Entry {
         Entry { key, found }
     }
 
@@ -160,7 +162,7 @@ impl Entry {
     }
 
     /// How many copies have responded.
-    pub fn level(&self) -> Level {
+    pub fn level(&self) -> QuorumReport {
         self.found.quorum
     }
 
@@ -179,7 +181,7 @@ impl Operation<Entry> {
     /// Accepts a read that is at most this stale, if the quorum does not respond in time. [`Entry::level`] says how
     /// stale the read can be. [`Duration::MAX`] accepts everything.
     pub fn staleness(self, most: Duration) -> Operation<Entry> {
-        let stale_ms = u32::try_from(most.as_millis()).unwrap_or(Terms::ANY_STALENESS);
+        let stale_ms = u32::try_from(most.as_millis()).unwrap_or(RequestOptions::ANY_STALENESS);
         self.with_terms(|terms| terms.max_staleness_ms = Some(stale_ms))
     }
 
@@ -199,20 +201,20 @@ impl Operation<Entry> {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn after(self, seen: impl Into<Causality>) -> Operation<Entry> {
+    pub fn after(self, seen: impl Into<WriteMode>) -> Operation<Entry> {
         self.with(|request| {
-            if let (Request::Get(get), Causality::Context(context)) = (request, seen.into()) {
+            if let (Request::Get(get), WriteMode::Context(context)) = (request, seen.into()) {
                 get.after = Some(context);
             }
         })
     }
 }
 
-impl Operation<Written> {
+impl Operation<WriteResult> {
     /// Replaces exactly the siblings that an [`Entry`] shows, or that an earlier write of the key left ([`Written`]).
     /// What other clients wrote since stays as a sibling. A saved [`Entry::context`] does the same, and
-    /// [`Causality::Sibling`] replaces nothing.
-    pub fn context(self, context: impl Into<Causality>) -> Operation<Written> {
+    /// [`WriteMode::Sibling`] replaces nothing.
+    pub fn context(self, context: impl Into<WriteMode>) -> Operation<WriteResult> {
         self.with(|request| {
             if let Request::Put(Put { mode: causality, .. }) | Request::Delete(Delete { mode: causality, .. }) = request
             {
@@ -223,44 +225,44 @@ impl Operation<Written> {
 
     /// Lets the value expire after this time: 1 second to 100 years. Without this call, the value never expires. Each
     /// write has its own expiry, also if it replaces a value that had one.
-    pub fn ttl(self, time: Duration) -> Operation<Written> {
+    pub fn ttl(self, time: Duration) -> Operation<WriteResult> {
         let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         self.with_terms(|terms| terms.expiry = Some(Expiry::After(ms)))
     }
 
     /// Lets the value expire at this time, by the clocks of the nodes. If that time has passed, the put fails with
     /// [`Failure::AlreadyExpired`](super::Failure::AlreadyExpired), and the key keeps its value.
-    pub fn until(self, time: SystemTime) -> Operation<Written> {
+    pub fn until(self, time: SystemTime) -> Operation<WriteResult> {
         let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
         let time = WallTime(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX));
         self.with_terms(|terms| terms.expiry = Some(Expiry::At(time)))
     }
 
-    /// Writes only if the key has no value. Otherwise the write fails with [`Failure::GuardRefused`], and nothing is
+    /// Writes only if the key has no value. Otherwise the write fails with [`Failure::PreconditionFailed`], and nothing is
     /// written.
     ///
     /// This is a guard against stale writers, not a lock: of two clients that write at the same time, both may succeed,
     /// and both values are there.
     ///
-    /// [`Failure::GuardRefused`]: super::Failure::GuardRefused
-    pub fn if_absent(self) -> Operation<Written> {
-        self.context(Causality::Absent)
+    /// [`Failure::PreconditionFailed`]: super::Failure::GuardRefused
+    pub fn if_absent(self) -> Operation<WriteResult> {
+        self.context(WriteMode::Absent)
     }
 
     /// Writes only if nobody has written the key since it was read. Otherwise the write fails with
-    /// [`Failure::GuardRefused`], and nothing is written. For a saved context, use [`Causality::Unchanged`].
+    /// [`Failure::PreconditionFailed`], and nothing is written. For a saved context, use [`WriteMode::Unchanged`].
     ///
     /// Like [`Operation::if_absent`], this is no lock.
     ///
-    /// [`Failure::GuardRefused`]: super::Failure::GuardRefused
-    pub fn if_unchanged(self, entry: &Entry) -> Operation<Written> {
-        self.context(Causality::Unchanged(entry.context().clone()))
+    /// [`Failure::PreconditionFailed`]: super::Failure::GuardRefused
+    pub fn if_unchanged(self, entry: &Entry) -> Operation<WriteResult> {
+        self.context(WriteMode::Unchanged(entry.context().clone()))
     }
 
     /// Sets the id of the write. A second write of the key with the same id does nothing, also if another process sends
     /// it. Nodes remember an id for up to ten minutes after its value was replaced. Without this call, the client
     /// creates a random id for each write.
-    pub fn operation_id(self, id: OperationId) -> Operation<Written> {
+    pub fn operation_id(self, id: OperationId) -> Operation<WriteResult> {
         self.with(|request| {
             if let Some(operation) = request.operation_mut() {
                 *operation = Some(id);
@@ -292,15 +294,15 @@ fn found(key: Key, reply: Reply) -> Result<Entry> {
 }
 
 /// The result of a put or delete.
-fn written(_: Key, reply: Reply) -> Result<Written> {
+fn written(_: Key, reply: Reply) -> Result<WriteResult> {
     match reply {
         Reply::Write(written) => Ok(written),
         other => Err(Error::unexpected("a write", &other)),
     }
 }
 
-impl From<&Entry> for Causality {
-    fn from(entry: &Entry) -> Causality {
-        Causality::Context(entry.context().clone())
+impl From<&Entry> for WriteMode {
+    fn from(entry: &Entry) -> WriteMode {
+        WriteMode::Context(entry.context().clone())
     }
 }

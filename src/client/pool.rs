@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_wire::message::{Answer, Call, RingMap};
+use sloop_wire::message::{ClientRequest, ClientResponse, RingMap};
 use sloop_wire::types::NodeId;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -293,9 +293,9 @@ impl Driver {
         self.tasks.spawn(async move {
             let request = async {
                 let (answer, received) = oneshot::channel();
-                jobs.send(Job { call: Call::Ring { known }, ends, answer }).await.ok()?;
+                jobs.send(Job { call: ClientRequest::Ring { known }, ends, answer }).await.ok()?;
                 match received.await {
-                    Ok(Ok(Answer::Ring(map))) => Some(map),
+                    Ok(Ok(ClientResponse::Ring(map))) => Some(map),
                     _ => None,
                 }
             };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sloop_hedging::HEDGE_AFTER;
 use sloop_wire::limits::MAX_TIMEOUT;
-use sloop_wire::message::{Answer, Call, Failure, Get, Request, Sent};
+use sloop_wire::message::{ClientRequest, ClientResponse, Get, Request, SendTime, ServerError};
 use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -38,7 +38,7 @@ struct Tries {
 }
 
 impl Client {
-    pub(super) async fn call(&self, call: Call) -> Result<Answer> {
+    pub(super) async fn call(&self, call: ClientRequest) -> Result<ClientResponse> {
         let time = self.time(&call);
         let ends = Instant::now() + time;
         let mut tries = Tries { time, ends, is_retry: false, is_dated: true, tried: Vec::new() };
@@ -47,12 +47,12 @@ impl Client {
         let mut doubt = None;
         loop {
             let error = match self.once(&call, &mut tries).await {
-                Ok(Answer::Single(Err(failure))) => Error::Failure(failure),
+                Ok(ClientResponse::Single(Err(failure))) => Error::Failure(failure),
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
             };
             // The clock of a machine stands still while the machine is suspended. Nodes then find all calls too late.
-            tries.is_dated &= !matches!(error, Error::Failure(Failure::TooLate { .. }));
+            tries.is_dated &= !matches!(error, Error::Failure(ServerError::TooLate { .. }));
             let is_unmet = matches!(&error, Error::Failure(failure) if is_unmet(failure));
             let pause = pause(&error, &call, wait).filter(|_| !is_unmet || tries.tried.len() <= OTHERS_MAX);
             let pause = if is_unmet && self.seeks_other(&tries.tried) { pause.map(|_| wait) } else { pause };
@@ -90,7 +90,7 @@ impl Client {
     }
 
     /// Sends the call to the best node, and to a second one if the first one is late.
-    async fn once(&self, call: &Call, tries: &mut Tries) -> Result<Answer> {
+    async fn once(&self, call: &ClientRequest, tries: &mut Tries) -> Result<ClientResponse> {
         let Tries { time, ends, is_retry, is_dated, ref tried } = *tries;
         let late = Err(Error::Deadline { waited: time });
         let (links, hedges) = (Arc::clone(&self.shared.links.borrow()), &self.shared.hedges);
@@ -100,7 +100,8 @@ impl Client {
         }
         let begin = begin(call, hedge_after, links.owners(call).nth(1).is_some());
         let again = |is_retry, begin: Option<Duration>| {
-            let sent = is_dated.then(|| Sent { sent_at_ms: hedges.clock_ms(), max_delay_ms: begin.map_or(0, millis) });
+            let sent =
+                is_dated.then(|| SendTime { sent_at_ms: hedges.clock_ms(), max_delay_ms: begin.map_or(0, millis) });
             with_terms(call.clone(), ends - Instant::now(), is_retry, sent)
         };
         let (node, first) = self.send(&links, again(is_retry, begin), ends, &[&tried[..], &avoided].concat());
@@ -122,8 +123,8 @@ impl Client {
         let raced = timeout_at(ends, hedges.race(call.is_write(), hedge_after, node, first, second)).await;
         let (answered, is_hedged) = raced.unwrap_or((late, true));
         let is_of_this_node = match &answered {
-            Err(Error::Connection { .. }) | Ok(Answer::Single(Err(Failure::Stopping))) => true,
-            Ok(Answer::Single(Err(failure))) => is_unmet(failure),
+            Err(Error::Connection { .. }) | Ok(ClientResponse::Single(Err(ServerError::ShuttingDown))) => true,
+            Ok(ClientResponse::Single(Err(failure))) => is_unmet(failure),
             _ => false,
         };
         tries.tried.extend(is_of_this_node.then_some(node));
@@ -132,13 +133,13 @@ impl Client {
     }
 
     /// Reads the key of a call from a node that the client avoids, to learn whether the node is well again.
-    fn probe(&self, links: &Links, call: &Call, node: NodeId, late: Duration) {
+    fn probe(&self, links: &Links, call: &ClientRequest, node: NodeId, late: Duration) {
         let Some(key) = call.keys().next() else { return };
         let Some(link) = links.to_node(node, key) else { return self.shared.hedges.forget(node) };
-        let get = Call::Single(Request::Get(Get::new(key.clone())));
+        let get = ClientRequest::Single(Request::Get(Get::new(key.clone())));
         let (answer, received) = oneshot::channel();
         let ends = Instant::now() + PROBE_MAX;
-        let sent = Sent { sent_at_ms: self.shared.hedges.clock_ms(), max_delay_ms: millis(SILENT_AFTER) };
+        let sent = SendTime { sent_at_ms: self.shared.hedges.clock_ms(), max_delay_ms: millis(SILENT_AFTER) };
         let job = Job { call: with_terms(get, PROBE_MAX, false, Some(sent)), ends, answer };
         if link.jobs.try_send(job).is_err() {
             // The queue is full. The next probe comes soon.
@@ -154,10 +155,10 @@ impl Client {
     fn send(
         &self,
         links: &Links,
-        call: Call,
+        call: ClientRequest,
         ends: Instant,
         avoided: &[NodeId],
-    ) -> (Option<NodeId>, impl Future<Output = Result<Answer>> + use<>) {
+    ) -> (Option<NodeId>, impl Future<Output = Result<ClientResponse>> + use<>) {
         let (link, command) = links.way(&call, avoided);
         if let Some(command) = command {
             self.command(command);
@@ -177,7 +178,7 @@ impl Client {
     }
 
     /// Time that the call has: its own deadline if it names one.
-    fn time(&self, call: &Call) -> Duration {
+    fn time(&self, call: &ClientRequest) -> Duration {
         let own = call.requests().first().map_or(0, |request| request.options().timeout_ms);
         let time = if own == 0 { self.shared.options.deadline } else { Duration::from_millis(own.into()) };
         time.min(MAX_TIMEOUT)
@@ -192,9 +193,9 @@ impl Client {
 /// The time within which the first node has to begin a call; `None` for any time. Once a write has gone to a second
 /// node, the first node must not begin it any more. A read goes to another owner when the first node is silent, and
 /// would only cost that node and its peers something after a pause.
-fn begin(call: &Call, hedge_after: Option<Duration>, has_other_owners: bool) -> Option<Duration> {
+fn begin(call: &ClientRequest, hedge_after: Option<Duration>, has_other_owners: bool) -> Option<Duration> {
     match call {
-        Call::Single(request) if request.is_write() => hedge_after,
+        ClientRequest::Single(request) if request.is_write() => hedge_after,
         _ => hedge_after.filter(|_| has_other_owners).map(|late| late.max(SILENT_AFTER)),
     }
 }
@@ -204,13 +205,13 @@ fn millis(time: Duration) -> u16 {
 }
 
 /// Pause before the retry; `None` if a retry is not safe.
-fn pause(error: &Error, call: &Call, wait: Duration) -> Option<Duration> {
+fn pause(error: &Error, call: &ClientRequest, wait: Duration) -> Option<Duration> {
     match error {
-        Error::Failure(Failure::Overloaded { retry_after_ms }) => {
+        Error::Failure(ServerError::Overloaded { retry_after_ms }) => {
             Some(wait.max(Duration::from_millis((*retry_after_ms).into())))
         }
-        Error::Failure(Failure::Stopping | Failure::Connections { .. }) => Some(wait),
-        Error::Failure(Failure::TooLate { .. } | Failure::GuardUnchecked { .. }) => Some(Duration::ZERO),
+        Error::Failure(ServerError::ShuttingDown | ServerError::TooManyConnections { .. }) => Some(wait),
+        Error::Failure(ServerError::TooLate { .. } | ServerError::PreconditionUnchecked { .. }) => Some(Duration::ZERO),
         Error::Failure(failure) if is_unmet(failure) => is_repeatable(call).then_some(Duration::ZERO),
         Error::Connection { sent, .. } => (!sent || is_repeatable(call)).then_some(wait),
         _ => None,
@@ -218,12 +219,12 @@ fn pause(error: &Error, call: &Call, wait: Duration) -> Option<Duration> {
 }
 
 /// Whether a second try cannot do harm.
-fn is_repeatable(call: &Call) -> bool {
+fn is_repeatable(call: &ClientRequest) -> bool {
     call.requests().iter().all(|request| !request.is_write() || request.operation().is_some())
 }
 
 /// The call with the remaining time, less a tenth for the network, and marked if it is a retry.
-fn with_terms(mut call: Call, left: Duration, is_retry: bool, sent: Option<Sent>) -> Call {
+fn with_terms(mut call: ClientRequest, left: Duration, is_retry: bool, sent: Option<SendTime>) -> ClientRequest {
     let deadline_ms = u32::try_from(left.as_millis() * 9 / 10).expect("no longer than MAX_TIMEOUT");
     let set = |request: &mut Request| {
         let is_write = request.is_write();
@@ -234,9 +235,9 @@ fn with_terms(mut call: Call, left: Duration, is_retry: bool, sent: Option<Sent>
         }
     };
     match &mut call {
-        Call::Single(request) => set(request),
-        Call::Batch(requests) => requests.iter_mut().for_each(set),
-        Call::Ping | Call::Info | Call::Ring { .. } => {}
+        ClientRequest::Single(request) => set(request),
+        ClientRequest::Batch(requests) => requests.iter_mut().for_each(set),
+        ClientRequest::Ping | ClientRequest::Info | ClientRequest::Ring { .. } => {}
     }
     call
 }

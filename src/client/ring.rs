@@ -3,7 +3,7 @@
 use core::net::SocketAddr;
 
 use sloop_wire::message::{RingMap, RingNode};
-use sloop_wire::ring::{LayoutStamp, Partition, Ring};
+use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{CoreId, NodeId};
 
 /// A core of a node.
@@ -16,7 +16,7 @@ pub(super) struct Target {
 /// The ring, with its nodes and owners.
 #[derive(Debug)]
 pub(super) struct Map {
-    pub stamp: LayoutStamp,
+    pub stamp: LayoutId,
     pub ring: Ring,
     copies: usize,
     /// All nodes of the layout.

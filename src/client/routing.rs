@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use sloop_wire::message::{Call, Request};
+use sloop_wire::message::{ClientRequest, Request};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{CoreId, Key, NodeId};
 use tokio::sync::mpsc;
@@ -48,7 +48,7 @@ impl Links {
     /// The best connection for a call, except those to the nodes in `tried`: to the right core of the first owner that
     /// is up, to another core of it, to another owner, or to any node, which forwards the call. `None` if no connection
     /// is open. The command would give the next call a better route.
-    pub(super) fn way(&self, call: &Call, tried: &[NodeId]) -> (Option<(NodeId, &Link)>, Option<Command>) {
+    pub(super) fn way(&self, call: &ClientRequest, tried: &[NodeId]) -> (Option<(NodeId, &Link)>, Option<Command>) {
         let mut command = None;
         let is_fit = |node: NodeId| !tried.contains(&node) && !self.aside.contains_key(&node);
         if let Some((map, partition, is_alone)) = self.subject(call) {
@@ -94,17 +94,20 @@ impl Links {
     }
 
     /// The nodes that own the partition of a call, if the ring is known.
-    pub(super) fn owners(&self, call: &Call) -> impl Iterator<Item = NodeId> {
+    pub(super) fn owners(&self, call: &ClientRequest) -> impl Iterator<Item = NodeId> {
         self.subject(call).into_iter().flat_map(|(map, partition, _)| map.owners(partition)).map(|owner| owner.node)
     }
 
     /// The partition that decides the route of a call, and whether the call has no other. All keys of a batch have the
     /// same owner. `None` if the call is about one node, or if the ring is not known.
-    fn subject(&self, call: &Call) -> Option<(&Map, Partition, bool)> {
+    fn subject(&self, call: &ClientRequest) -> Option<(&Map, Partition, bool)> {
         let (request, is_alone) = match call {
-            Call::Single(Request::Siblings(_)) | Call::Ping | Call::Info | Call::Ring { .. } => return None,
-            Call::Single(request) => (request, true),
-            Call::Batch(requests) => (requests.first()?, false),
+            ClientRequest::Single(Request::Siblings(_))
+            | ClientRequest::Ping
+            | ClientRequest::Info
+            | ClientRequest::Ring { .. } => return None,
+            ClientRequest::Single(request) => (request, true),
+            ClientRequest::Batch(requests) => (requests.first()?, false),
         };
         let map = self.map.as_deref()?;
         let partition = request.partition(map.ring);
@@ -138,7 +141,7 @@ impl Link {
 #[cfg(test)]
 mod tests {
     use sloop_wire::message::{Get, RingMap, RingNode};
-    use sloop_wire::ring::{Cores, LayoutStamp};
+    use sloop_wire::ring::{LayoutId, ShardMap};
 
     use super::*;
 
@@ -159,18 +162,13 @@ mod tests {
             id: NodeId(node),
             name: String::new(),
             address: ([127, 0, 0, 1], 7_600).into(),
-            shard_map: Cores { count: 2, salt: 7 },
+            shard_map: ShardMap { count: 2, salt: 7 },
             is_up: is_up(node),
         };
         let owners = Some(vec![1, 2, 3]);
         let nodes = (0..5).map(node).collect();
-        let reported = RingMap {
-            layout_id: LayoutStamp::default(),
-            partitions: 1,
-            replication_factor: 3,
-            nodes,
-            replicas: owners,
-        };
+        let reported =
+            RingMap { layout_id: LayoutId::default(), partitions: 1, replication_factor: 3, nodes, replicas: owners };
         Map::of(reported, from, before).unwrap()
     }
 
@@ -186,12 +184,12 @@ mod tests {
         (links, receivers)
     }
 
-    fn get() -> Call {
-        Call::Single(Request::Get(Get::new(Key::new("a").unwrap())))
+    fn get() -> ClientRequest {
+        ClientRequest::Single(Request::Get(Get::new(Key::new("a").unwrap())))
     }
 
     /// The node of the route, and the connection that the driver should open.
-    fn way(links: &Links, call: &Call, tried: &[u64]) -> (Option<u64>, Option<Target>) {
+    fn way(links: &Links, call: &ClientRequest, tried: &[u64]) -> (Option<u64>, Option<Target>) {
         let tried: Vec<NodeId> = tried.iter().copied().map(NodeId).collect();
         let (link, command) = links.way(call, &tried);
         let command = command.and_then(|command| match command {
@@ -222,7 +220,10 @@ mod tests {
             let (links, _receivers) = links(open, |_| true);
             assert_eq!(way(&links, &get(), tried), expected, "{open:?} without {tried:?}");
             let anywhere = if open.contains(&HOME) && !tried.contains(&0) { Some(0) } else { None };
-            assert!(anywhere.is_none() || way(&links, &Call::Ping, tried).0 == anywhere, "a ping goes home: {open:?}");
+            assert!(
+                anywhere.is_none() || way(&links, &ClientRequest::Ping, tried).0 == anywhere,
+                "a ping goes home: {open:?}"
+            );
         }
     }
 

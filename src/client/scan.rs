@@ -3,11 +3,11 @@
 use std::panic::resume_unwind;
 
 use bytes::Bytes;
-use sloop_wire::call::MAX_PAGE_LIMIT;
-use sloop_wire::message::{Failure, Keys, Page, Reply, Request, Terms};
+use sloop_wire::message::{ListKeys, Page, Reply, Request, RequestOptions, ServerError};
+use sloop_wire::pager::{Cursor, Pager};
+use sloop_wire::request::MAX_PAGE_LIMIT;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, hash_tag};
-use sloop_wire::walk::{Cursor, Walk};
 use tokio::task::JoinSet;
 
 use super::client::Client;
@@ -95,13 +95,14 @@ impl Listing {
     /// Any [`Error`]: [`Failure::QuorumNotMet`] if too few owners of some keys respond.
     pub async fn next_page(&mut self) -> Result<Option<Vec<Key>>> {
         if self.pages.is_none() {
-            self.pages = Some(Pages { walk: Walk::new(self.position().await?), in_flight: JoinSet::new() });
+            self.pages = Some(Pages { walk: Pager::new(self.position().await?), in_flight: JoinSet::new() });
         }
         let pages = self.pages.as_mut().expect("they are there now");
-        let (prefix, terms) = (self.prefix.clone(), Terms { quorum: self.quorum, ..Terms::default() });
+        let (prefix, terms) =
+            (self.prefix.clone(), RequestOptions { quorum: self.quorum, ..RequestOptions::default() });
         // All keys of a tag come in one request, if a page can have so many.
         let limit = if hash_tag(&prefix).is_some() { MAX_PAGE_LIMIT } else { PAGE_KEYS };
-        let request = Keys { partition: Partition(0), prefix, after: None, limit, options: terms };
+        let request = ListKeys { partition: Partition(0), prefix, after: None, limit, options: terms };
         pages.next(&self.client, &request).await
     }
 
@@ -124,7 +125,7 @@ impl Listing {
             Some(cursor) if cursor.ring() == ring => Ok(cursor.clone()),
             Some(_) => {
                 let reason = "the cursor belongs to another cluster: begin the listing again without it".to_owned();
-                Err(Failure::Malformed { reason }.into())
+                Err(ServerError::Malformed { reason }.into())
             }
         }
     }
@@ -133,18 +134,18 @@ impl Listing {
 /// The pages of a listing that were asked for.
 #[derive(Debug)]
 struct Pages {
-    walk: Walk<Error>,
+    walk: Pager<Error>,
     in_flight: JoinSet<(Partition, Result<Page>)>,
 }
 
 impl Pages {
     /// The keys of the next page that has any.
-    async fn next(&mut self, client: &Client, request: &Keys) -> Result<Option<Vec<Key>>> {
+    async fn next(&mut self, client: &Client, request: &ListKeys) -> Result<Option<Vec<Key>>> {
         while self.walk.cursor().partition().is_some() {
             let page = self.walk.take().transpose()?;
             // The next pages are read while the caller uses this one.
             while let Some((partition, after)) = self.walk.next_request() {
-                let (client, keys) = (client.clone(), Keys { partition, after, ..request.clone() });
+                let (client, keys) = (client.clone(), ListKeys { partition, after, ..request.clone() });
                 self.in_flight.spawn(async move { (partition, read(&client, keys).await) });
             }
             match page {
@@ -160,7 +161,7 @@ impl Pages {
     }
 }
 
-async fn read(client: &Client, keys: Keys) -> Result<Page> {
+async fn read(client: &Client, keys: ListKeys) -> Result<Page> {
     match client.request(Request::ListKeys(keys)).await? {
         Reply::Keys(page) => Ok(page),
         other => Err(Error::unexpected("a listing", &other)),

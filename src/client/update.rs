@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use sloop_wire::message::{Failure, Written};
+use sloop_wire::message::{ServerError, WriteResult};
 
 use super::client::Client;
 use super::error::{Error, Result};
@@ -124,7 +124,7 @@ impl Client {
         &self,
         key: impl AsRef<[u8]>,
         change: impl FnOnce(&Entry) -> Change,
-    ) -> Result<Option<Written>> {
+    ) -> Result<Option<WriteResult>> {
         self.try_update(key, |entry| Ok(change(entry))).await
     }
 
@@ -136,7 +136,7 @@ impl Client {
         &self,
         key: impl AsRef<[u8]>,
         change: impl FnOnce(&Entry) -> std::result::Result<Change, E>,
-    ) -> std::result::Result<Option<Written>, E> {
+    ) -> std::result::Result<Option<WriteResult>, E> {
         let entry = self.get(key).await?;
         let write = match change(&entry)? {
             Change::Put(value) => return Ok(self.replace(&entry, value).await?),
@@ -169,11 +169,11 @@ impl Client {
     }
 
     /// Replaces the siblings of `entry` and keeps their expiry. Returns `None` if they have expired since the read.
-    pub(super) async fn replace(&self, entry: &Entry, value: Bytes) -> Result<Option<Written>> {
+    pub(super) async fn replace(&self, entry: &Entry, value: Bytes) -> Result<Option<WriteResult>> {
         let put = self.put(entry.key(), value).context(entry);
         let Some(expires_at) = entry.expires_at() else { return put.await.map(Some) };
         match put.until(expires_at).await {
-            Err(Error::Failure(Failure::AlreadyExpired { .. })) => Ok(None),
+            Err(Error::Failure(ServerError::AlreadyExpired { .. })) => Ok(None),
             outcome => outcome.map(Some),
         }
     }

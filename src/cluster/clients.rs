@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use sloop_checker::cluster::{Violation, judge};
 use sloop_checker::{Event, History, Moment, Replaces, file};
-use sloop_client::{Causality, Key, Value};
+use sloop_client::{Key, Value, WriteMode};
 use sloop_loadgen::now;
 use sloop_loadgen::samples::{Ending, Sample};
 use sloop_loadgen::workload::Random;
@@ -149,7 +149,7 @@ impl Fill {
         match self {
             Fill::Still(first, bytes) => {
                 let (key, value) = (still_key(first + key), still_value(first + key, *bytes));
-                worker.write(key, Some(value), (Replaces::Held, Causality::Blind)).await;
+                worker.write(key, Some(value), (Replaces::Held, WriteMode::Blind)).await;
             }
             Fill::Keys(keys, bytes) => keys.put(worker, key, *bytes).await,
         }

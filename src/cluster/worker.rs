@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sloop_checker::{Action, Event, Name, Outcome, Replaces, Shown};
-use sloop_client::{Causality, Client, Entry, Error, Key, Options, Value, Written};
+use sloop_client::{Client, Entry, Error, Key, Options, Value, WriteMode, WriteResult};
 use sloop_hedging::HEDGE_AFTER;
 use sloop_loadgen::now;
 use sloop_loadgen::samples::{Ending, Sample};
 use sloop_loadgen::workload::Random;
 use sloop_tls::Trust;
 use sloop_wire::handshake::Token;
-use sloop_wire::message::Terms;
+use sloop_wire::message::RequestOptions;
 use sloop_wire::types::Dot;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
@@ -172,8 +172,8 @@ impl Worker {
         &mut self,
         key: Key,
         value: Option<Value>,
-        (replaces, causality): (Replaces, Causality),
-    ) -> Option<(Name, Written)> {
+        (replaces, causality): (Replaces, WriteMode),
+    ) -> Option<(Name, WriteResult)> {
         let client = self.connect().await?;
         let write = match value.clone() {
             Some(value) => client.put(&key, value),
@@ -181,12 +181,12 @@ impl Worker {
         };
         let write = write.quorum(self.requests.write_quorum).deadline(self.deadline()).context(causality);
         let operation = if value.is_some() { "put" } else { "delete" };
-        let terms = Terms { quorum: self.requests.write_quorum, ..Terms::default() };
+        let terms = RequestOptions { quorum: self.requests.write_quorum, ..RequestOptions::default() };
         let call = self.begin(key, operation, Action::Write { value, replaces }, terms);
         let answer = write.await;
         let took = call.begun.elapsed();
         let written = self.answered(&call, answer)?;
-        let Written { dot, superseded, quorum: level, deduplicated: remembered, incomplete, .. } = &written;
+        let WriteResult { dot, superseded, quorum: level, deduplicated: remembered, incomplete, .. } = &written;
         let retried =
             *remembered || *incomplete || RETRY_AFTER < took || call.did_connections_break || self.connections_break();
         // If another write has replaced the version already, the response has no dot. The checker then finds the write
@@ -208,7 +208,7 @@ impl Worker {
         if let Some(most) = staleness {
             get = get.staleness(most);
         }
-        let call = self.begin(key, "get", Action::Read, Terms { quorum, ..Terms::default() });
+        let call = self.begin(key, "get", Action::Read, RequestOptions { quorum, ..RequestOptions::default() });
         let answer = get.await;
         let entry = self.answered(&call, answer)?;
         let shown = entry.siblings().iter().map(|one| Shown { dot: one.dot, value: Some(one.value.clone()) });
@@ -245,7 +245,7 @@ impl Worker {
     }
 
     /// Records a request that is about to be sent.
-    fn begin(&mut self, key: Key, operation: &'static str, action: Action, terms: Terms) -> Call {
+    fn begin(&mut self, key: Key, operation: &'static str, action: Action, terms: RequestOptions) -> Call {
         let next = std::mem::take(&mut self.next);
         let call = self.call(operation, next);
         self.report(Report::Event(now(), Event::Begin { name: call.name, key, action, asked: terms.into() }));

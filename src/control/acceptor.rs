@@ -22,9 +22,10 @@ use sloop_runtime::sockets::PEER_REQUESTS_MAX;
 use sloop_tls::{Socket, Transport};
 use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::{
-    Features, Handshake, HandshakeReply, Kind, Limits, MAX_HANDSHAKE_BYTES, Versions, Welcome, encode_handshake_reply,
+    ConnectionKind, Features, Handshake, HandshakeReply, Limits, MAX_HANDSHAKE_BYTES, VersionRange, Welcome,
+    encode_handshake_reply,
 };
-use sloop_wire::message::Failure;
+use sloop_wire::message::ServerError;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -58,7 +59,7 @@ enum AcceptError {
     #[error("the handshake was not finished in time")]
     Late,
     #[error(transparent)]
-    Refused(#[from] Failure),
+    Refused(#[from] ServerError),
     #[error(transparent)]
     Unproven(#[from] HandshakeError),
     #[error(transparent)]
@@ -156,10 +157,10 @@ impl Acceptor {
         let is_encrypted = matches!(socket, Transport::Tls(_));
         // Nodes have their own slots, which they do not compete for.
         let mut tenant = Tenant::SOLE;
-        if handshake.kind == Kind::Client {
+        if handshake.kind == ConnectionKind::Client {
             if !is_encrypted && self.node.party.tls.borrow().is_required {
                 let reason = "this node accepts only TLS: give the file of its CA with --tls-ca".to_owned();
-                return Err(Failure::Forbidden { reason }.into());
+                return Err(ServerError::Forbidden { reason }.into());
             }
             let token = handshake.token.as_bytes();
             let access = self.node.guard.borrow().identify(&TokenHash::of(token));
@@ -170,16 +171,17 @@ impl Acceptor {
         } else if is_encrypted {
             return Err(malformed("nodes begin without TLS, and continue with it").into());
         }
-        let Versions { min, max } = self.node.party.versions;
+        let VersionRange { min, max } = self.node.party.versions;
         if self.node.party.versions.negotiate(handshake.versions).is_none() {
-            return Err(Failure::Version { min, max }.into());
+            return Err(ServerError::UnsupportedVersion { min, max }.into());
         }
         let slots = match handshake.kind {
-            Kind::Client => &self.slots,
-            Kind::Peer | Kind::Membership | Kind::Gossip => &self.peers,
+            ConnectionKind::Client => &self.slots,
+            ConnectionKind::Peer | ConnectionKind::Membership | ConnectionKind::Gossip => &self.peers,
         };
         // The tenant's share is what counts, and it may be less than all slots.
-        let slot = slots.take(tenant, handshake.core).map_err(|open| Failure::Connections { open, max: open })?;
+        let slot =
+            slots.take(tenant, handshake.core).map_err(|open| ServerError::TooManyConnections { open, max: open })?;
         Ok((handshake, slot))
     }
 
@@ -197,7 +199,7 @@ impl Acceptor {
         let welcome = self.welcome(handshake, &slot);
         let version = welcome.version;
         let socket = match socket {
-            _ if handshake.kind == Kind::Client => {
+            _ if handshake.kind == ConnectionKind::Client => {
                 timeout(START_WAIT_MAX, self.node.wait_until_serving()).await.map_err(|_| AcceptError::Late)?;
                 say(&mut socket, &Ok(welcome)).await?;
                 let caller = Caller::Client(TokenHash::of(handshake.token.as_bytes()));
@@ -210,8 +212,10 @@ impl Acceptor {
             handshake::accept(socket, &mut read, handshake, &self.node.party, welcome, ticket.on_large_input()).await;
         let (mut socket, proven) = accepted?;
         match handshake.kind {
-            Kind::Membership => Ok(members::serve(&mut socket, &mut read, proven.node, &self.node.messages).await?),
-            Kind::Gossip => {
+            ConnectionKind::Membership => {
+                Ok(members::serve(&mut socket, &mut read, proven.node, &self.node.messages).await?)
+            }
+            ConnectionKind::Gossip => {
                 let messages = self.node.messages.clone();
                 tokio::spawn(async move {
                     let _place = slot;
@@ -220,10 +224,12 @@ impl Acceptor {
                 });
                 Ok(())
             }
-            Kind::Peer | Kind::Client if proven.cluster.is_none() => {
+            ConnectionKind::Peer | ConnectionKind::Client if proven.cluster.is_none() => {
                 Err(malformed("a node without a cluster cannot send requests").into())
             }
-            Kind::Peer | Kind::Client => self.hand_over(socket, read, (peer, slot, Caller::Peer(proven.node)), version),
+            ConnectionKind::Peer | ConnectionKind::Client => {
+                self.hand_over(socket, read, (peer, slot, Caller::Peer(proven.node)), version)
+            }
         }
     }
 
@@ -245,8 +251,8 @@ impl Acceptor {
     fn welcome(&self, handshake: &Handshake, slot: &Slot) -> Welcome {
         let bytes = |max: usize| u32::try_from(max).expect("a frame is far below 4 GiB");
         let (features, request_bytes, in_flight) = match handshake.kind {
-            Kind::Client => (Features::default(), MAX_REQUEST_FRAME_BYTES, CALLS_MAX),
-            Kind::Peer | Kind::Membership | Kind::Gossip => {
+            ConnectionKind::Client => (Features::default(), MAX_REQUEST_FRAME_BYTES, CALLS_MAX),
+            ConnectionKind::Peer | ConnectionKind::Membership | ConnectionKind::Gossip => {
                 (handshake.features.intersection(self.node.party.features()), PEER_BYTES_MAX, PEER_REQUESTS_MAX)
             }
         };
@@ -281,8 +287,8 @@ async fn see_off(mut socket: Socket) -> io::Result<()> {
     discard_input(&mut socket).await
 }
 
-fn malformed(reason: impl Into<String>) -> Failure {
-    Failure::Malformed { reason: reason.into() }
+fn malformed(reason: impl Into<String>) -> ServerError {
+    ServerError::Malformed { reason: reason.into() }
 }
 
 #[cfg(test)]
@@ -307,7 +313,7 @@ mod tests {
         Handshake {
             versions: SUPPORTED_VERSIONS,
             features: Features(u64::MAX),
-            kind: Kind::Client,
+            kind: ConnectionKind::Client,
             core: None,
             token: Token::new("secret").unwrap(),
         }
@@ -344,7 +350,7 @@ mod tests {
             }
         }
 
-        async fn refusal(&self, bytes: &[u8]) -> Failure {
+        async fn refusal(&self, bytes: &[u8]) -> ServerError {
             let (mut socket, handshake_reply) = self.say(bytes).await;
             let failure = handshake_reply.unwrap_err();
             assert_eq!(socket.read(&mut [0]).await.unwrap(), 0, "the connection ends behind a refusal");
@@ -393,16 +399,16 @@ mod tests {
     async fn a_refusal_says_the_reason() {
         let port = Port::open(8);
         let wrong = Handshake { token: Token::new("Secret").unwrap(), ..handshake() };
-        assert_eq!(port.refusal(&encoded(&wrong)).await, Failure::Unauthorized);
+        assert_eq!(port.refusal(&encoded(&wrong)).await, ServerError::Unauthorized);
 
-        let newer = Handshake { versions: Versions { min: 7, max: 9 }, ..handshake() };
-        assert_eq!(port.refusal(&encoded(&newer)).await, Failure::Version { min: 1, max: 1 });
+        let newer = Handshake { versions: VersionRange { min: 7, max: 9 }, ..handshake() };
+        assert_eq!(port.refusal(&encoded(&newer)).await, ServerError::UnsupportedVersion { min: 1, max: 1 });
 
-        let newer_peer = Handshake { kind: Kind::Peer, ..newer };
-        assert_eq!(port.refusal(&encoded(&newer_peer)).await, Failure::Version { min: 1, max: 1 });
+        let newer_peer = Handshake { kind: ConnectionKind::Peer, ..newer };
+        assert_eq!(port.refusal(&encoded(&newer_peer)).await, ServerError::UnsupportedVersion { min: 1, max: 1 });
 
         let http = port.refusal(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
-        assert!(matches!(http, Failure::Malformed { .. }));
+        assert!(matches!(http, ServerError::Malformed { .. }));
     }
 
     #[tokio::test]
@@ -428,6 +434,6 @@ mod tests {
 
         let (_second, handshake_reply) = port.say(&encoded(&handshake())).await;
 
-        assert_eq!(handshake_reply.unwrap_err(), Failure::Connections { open: 1, max: 1 });
+        assert_eq!(handshake_reply.unwrap_err(), ServerError::TooManyConnections { open: 1, max: 1 });
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use sloop_protocol::codec::gossip::{PACKET_BYTES_MAX, cluster_of, decode_packet};
 use sloop_protocol::membership::{Answer, Knowledge, MemberRequest};
-use sloop_wire::handshake::{Handshake, Kind, Limits, MAX_HANDSHAKE_BYTES, Welcome};
+use sloop_wire::handshake::{ConnectionKind, Handshake, Limits, MAX_HANDSHAKE_BYTES, Welcome};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::types::{ClusterId, CoreId, NodeId};
 use tokio::net::TcpStream;
@@ -114,7 +114,7 @@ impl Bootstrap {
 async fn serve(mut socket: TcpStream, party: Party, name: String, messages: Messages) -> Result<(), ExchangeError> {
     let mut read = BytesMut::with_capacity(MAX_HANDSHAKE_BYTES);
     let handshake = read_message(&mut socket, &mut read, Handshake::decode).await?;
-    let is_served = [Kind::Membership, Kind::Gossip].contains(&handshake.kind);
+    let is_served = [ConnectionKind::Membership, ConnectionKind::Gossip].contains(&handshake.kind);
     let Some(version) = party.versions.negotiate(handshake.versions).filter(|_| is_served) else { return Ok(()) };
     let welcome = Welcome {
         version,
@@ -129,7 +129,7 @@ async fn serve(mut socket: TcpStream, party: Party, name: String, messages: Mess
     };
     let (mut socket, proven) = handshake::accept(socket, &mut read, &handshake, &party, welcome, || ()).await?;
     match handshake.kind {
-        Kind::Gossip => Ok(members::receive_gossip(socket, read, &messages).await?),
+        ConnectionKind::Gossip => Ok(members::receive_gossip(socket, read, &messages).await?),
         _ => members::serve(&mut socket, &mut read, proven.node, &messages).await,
     }
 }

@@ -12,8 +12,8 @@ use std::time::Duration;
 use bytes::BytesMut;
 use sloop_runtime::core::door::Door;
 use sloop_runtime::peers::dial::{DialRequest, Line};
-use sloop_wire::handshake::{Kind, Welcome};
-use sloop_wire::ring::Cores;
+use sloop_wire::handshake::{ConnectionKind, Welcome};
+use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{CoreId, NodeId};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
@@ -44,7 +44,7 @@ enum Failed {
     #[error("another node listens there: {}", .0)]
     OtherNode(String),
     #[error("an unexpected core answered: {answered} of {cores:?}")]
-    OtherCores { answered: CoreId, cores: Cores },
+    OtherCores { answered: CoreId, cores: ShardMap },
 }
 
 /// Opens the connections of one node.
@@ -91,7 +91,7 @@ impl Dialer {
         let socket = connecting.await.map_err(|_| Failed::Late)??;
         socket.set_nodelay(true)?;
         let mut read = BytesMut::new();
-        let purpose = (Kind::Peer, Some(dial_request.core));
+        let purpose = (ConnectionKind::Peer, Some(dial_request.core));
         let handshake = handshake::dial(socket, &mut read, purpose, Some(dial_request.node), &self.party);
         let (socket, welcome) = timeout(DIAL_TIME_MAX, handshake).await.map_err(|_| Failed::Late)??;
         expect(dial_request, &welcome)?;
@@ -105,7 +105,7 @@ fn expect(dial_request: &DialRequest, welcome: &Welcome) -> Result<(), Failed> {
     if NodeId::from_name(&welcome.node) != dial_request.node {
         return Err(Failed::OtherNode(welcome.node.clone()));
     }
-    let cores = Cores { count: welcome.cores, salt: welcome.salt };
+    let cores = ShardMap { count: welcome.cores, salt: welcome.salt };
     if (welcome.core, cores) != (dial_request.core, dial_request.cores) {
         return Err(Failed::OtherCores { answered: welcome.core, cores });
     }
@@ -136,7 +136,7 @@ mod tests {
     use crate::metrics::Metrics;
     use crate::testing;
 
-    const HERE: Cores = Cores { count: 1, salt: 9 };
+    const HERE: ShardMap = ShardMap { count: 1, salt: 9 };
 
     /// A node that connects to another one, which accepts.
     struct Pair {
@@ -216,7 +216,7 @@ mod tests {
         let closed = DialRequest { address: ([127, 0, 0, 1], 1).into(), ..pair.dial_request() };
         let other_node = DialRequest { node: NodeId::from_name("node-c"), ..pair.dial_request() };
         let other_core = DialRequest { core: CoreId(5), ..pair.dial_request() };
-        let other_salt = DialRequest { cores: Cores { salt: 77, ..pair.there.cores }, ..pair.dial_request() };
+        let other_salt = DialRequest { cores: ShardMap { salt: 77, ..pair.there.cores }, ..pair.dial_request() };
         for dial_request in [deaf, closed, other_node, other_core, other_salt] {
             assert!(pair.dial(dial_request.clone()).await.is_none(), "{dial_request:?}");
         }
@@ -311,7 +311,7 @@ mod tests {
         let b = Whole::start("node-b", dir_b.path(), listener_b.try_clone().unwrap(), testing::CLUSTER);
         let (cores_a, cores_b) = (a.node.cores(), b.node.cores());
         let view = |me: &str| {
-            let member = |(name, cores): (&str, Cores), address: SocketAddr| Member {
+            let member = |(name, cores): (&str, ShardMap), address: SocketAddr| Member {
                 node: NodeId::from_name(name),
                 name: name.into(),
                 data_dir_id: 1,

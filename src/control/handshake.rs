@@ -14,9 +14,11 @@ use sloop_protocol::codec::peer_handshake::{
 use sloop_protocol::codec::proof::Secret;
 use sloop_runtime::entropy;
 use sloop_tls::{Identity, Socket, Tls, Transport};
-use sloop_wire::WireError;
-use sloop_wire::handshake::{Features, Handshake, Kind, MAX_HANDSHAKE_REPLY_BYTES, Token, Versions, Welcome};
-use sloop_wire::message::Failure;
+use sloop_wire::DecodeError;
+use sloop_wire::handshake::{
+    ConnectionKind, Features, Handshake, MAX_HANDSHAKE_REPLY_BYTES, Token, VersionRange, Welcome,
+};
+use sloop_wire::message::ServerError;
 use sloop_wire::types::{ClusterId, CoreId, NodeId};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -35,7 +37,7 @@ pub struct Party {
     pub secret: watch::Receiver<Secret>,
     /// What the node does about TLS, from the current configuration.
     pub tls: watch::Receiver<Tls>,
-    pub versions: Versions,
+    pub versions: VersionRange,
     /// Whether no other node can join the cluster, because the node is set to found one alone.
     pub is_single: bool,
 }
@@ -74,9 +76,9 @@ pub(crate) enum HandshakeError {
     #[error("it has no certificate, and this node accepts only TLS (tls_required)")]
     NoTls,
     #[error("it sent an invalid message: {0}")]
-    Wire(#[from] WireError),
+    Wire(#[from] DecodeError),
     #[error("it refused: {0}")]
-    Refused(Failure),
+    Refused(ServerError),
     #[error(
         "it does not accept the proof of this node: either its cluster_secret differs, or another node has this \
          address now"
@@ -93,7 +95,7 @@ pub(crate) enum HandshakeError {
 pub(crate) async fn dial(
     mut socket: TcpStream,
     read: &mut BytesMut,
-    (kind, core): (Kind, Option<CoreId>),
+    (kind, core): (ConnectionKind, Option<CoreId>),
     to: Option<NodeId>,
     party: &Party,
 ) -> Result<(Socket, Welcome), HandshakeError> {
@@ -117,7 +119,7 @@ pub(crate) async fn dial(
     let accepted = match read_message(&mut socket, read, decode_accepted).await? {
         Ok(accepted) => accepted,
         // Only a wrong proof is refused as unauthorized.
-        Err(Failure::Unauthorized) => return Err(HandshakeError::Unproven),
+        Err(ServerError::Unauthorized) => return Err(HandshakeError::Unproven),
         Err(failure) => return Err(HandshakeError::Refused(failure)),
     };
     if !accepted.is_proven(&secret, transcript, &claim) {
@@ -146,7 +148,7 @@ pub(crate) async fn accept(
         Ok(identity) => identity,
         Err(error) => {
             let reason = "this node accepts only TLS: give your node a certificate (tls_cert, tls_key)".to_owned();
-            encode_challenge(&mut out, &Err(Failure::Forbidden { reason }));
+            encode_challenge(&mut out, &Err(ServerError::Forbidden { reason }));
             socket.write_all(&out).await?;
             return Err(error);
         }
@@ -167,18 +169,18 @@ pub(crate) async fn accept(
     out.clear();
     // A node that joins or looks for members may know only an address. One that sends requests knows the node.
     let for_anybody = Transcript { acceptor: None, ..transcript };
-    let is_proven =
-        claim.is_proven(&secret, transcript) || (handshake.kind != Kind::Peer && claim.is_proven(&secret, for_anybody));
+    let is_proven = claim.is_proven(&secret, transcript)
+        || (handshake.kind != ConnectionKind::Peer && claim.is_proven(&secret, for_anybody));
     if !is_proven {
         auth_failures::log_and_delay(peer, "cluster secret").await;
-        encode_accepted(&mut out, &Err(Failure::Unauthorized));
+        encode_accepted(&mut out, &Err(ServerError::Unauthorized));
         send(&mut socket, &out).await?;
         return Err(HandshakeError::Unproven);
     }
     if party.is_single && claim.cluster.is_none() {
         let reason = "the node there runs with found = true, so no other node can join it. Replace found by join in \
                       its configuration, with the addresses of all nodes, and restart it";
-        encode_accepted(&mut out, &Err(Failure::Forbidden { reason: reason.to_owned() }));
+        encode_accepted(&mut out, &Err(ServerError::Forbidden { reason: reason.to_owned() }));
         send(&mut socket, &out).await?;
         return Err(HandshakeError::Single);
     }
@@ -206,7 +208,7 @@ fn same_cluster(ours: Option<ClusterId>, theirs: Option<ClusterId>) -> Result<()
 pub(super) async fn read_message<T>(
     socket: &mut (impl AsyncRead + Unpin),
     read: &mut BytesMut,
-    decode: impl Fn(&[u8]) -> Result<Option<(T, usize)>, WireError>,
+    decode: impl Fn(&[u8]) -> Result<Option<(T, usize)>, DecodeError>,
 ) -> Result<T, HandshakeError> {
     loop {
         match decode(read)? {
@@ -269,7 +271,7 @@ mod tests {
         };
         let dialling = async {
             let socket = TcpStream::connect(address).await.unwrap();
-            Ok(dial(socket, &mut BytesMut::new(), (Kind::Membership, None), None, &dialer).await?.1)
+            Ok(dial(socket, &mut BytesMut::new(), (ConnectionKind::Membership, None), None, &dialer).await?.1)
         };
         tokio::join!(dialling, accepting)
     }

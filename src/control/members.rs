@@ -21,8 +21,8 @@ use sloop_protocol::codec::members::{
 };
 use sloop_protocol::membership::{Answer, Knowledge, MemberRequest, Order, OrderRefused, Plan};
 use sloop_tls::Socket;
-use sloop_wire::WireError;
-use sloop_wire::handshake::Kind;
+use sloop_wire::DecodeError;
+use sloop_wire::handshake::ConnectionKind;
 use sloop_wire::types::{ClusterId, NodeId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -85,7 +85,7 @@ pub(crate) enum ExchangeError {
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
     #[error(transparent)]
-    Wire(#[from] WireError),
+    Wire(#[from] DecodeError),
     #[error("another node listens there: \"{0}\"")]
     OtherNode(String),
     /// The membership does not accept messages.
@@ -111,7 +111,7 @@ pub(crate) async fn exchange(
     request: &MemberRequest,
 ) -> Result<Answer, ExchangeError> {
     let exchange = async {
-        let (mut socket, mut read) = connect(party, Kind::Membership, to, address).await?;
+        let (mut socket, mut read) = connect(party, ConnectionKind::Membership, to, address).await?;
         let mut out = BytesMut::new();
         encode_member_request(&mut out, request);
         handshake::send(&mut socket, &out).await?;
@@ -123,7 +123,7 @@ pub(crate) async fn exchange(
 /// Connects to the node at an address, with a handshake. `to` is the expected node, if it is known.
 async fn connect(
     party: &Party,
-    kind: Kind,
+    kind: ConnectionKind,
     to: Option<NodeId>,
     address: SocketAddr,
 ) -> Result<(Socket, BytesMut), ExchangeError> {
@@ -178,7 +178,7 @@ async fn read_message(socket: &mut Socket, read: &mut BytesMut) -> Result<Bytes,
         if let Some(head) = read.first_chunk() {
             let found = u32::from_le_bytes(*head) as usize;
             if found > MESSAGE_BYTES_MAX {
-                return Err(WireError::TooLong { what: "message", found, max: MESSAGE_BYTES_MAX }.into());
+                return Err(DecodeError::TooLong { what: "message", found, max: MESSAGE_BYTES_MAX }.into());
             }
             if 4 + found <= read.len() {
                 return Ok(read.split_to(4 + found).freeze().slice(4..));
@@ -229,7 +229,7 @@ impl Relays {
 }
 
 async fn relay(party: &Party, to: SocketAddr, mut packets: mpsc::Receiver<Bytes>) -> Result<(), ExchangeError> {
-    let connecting = connect(party, Kind::Gossip, None, to);
+    let connecting = connect(party, ConnectionKind::Gossip, None, to);
     let (mut socket, _) = timeout(SEND_MAX, connecting).await.unwrap_or(Err(ExchangeError::Late))?;
     let end = Instant::now() + CONNECTION_MAX;
     let mut out = BytesMut::new();

@@ -241,7 +241,7 @@ impl Metrics {
 #[cfg(test)]
 mod tests {
     use sloop_runtime::metrics::core::{DeadlineClass, OperationKind};
-    use sloop_wire::message::{Failure, Request};
+    use sloop_wire::message::{Request, ServerError};
     use sloop_wire::types::Key;
 
     use super::*;
@@ -251,7 +251,12 @@ mod tests {
         let metrics = Metrics::recording("test");
         let core = metrics.core(CoreId(3));
         let siblings = OperationKind::of(&Request::Siblings(Key::new("a").unwrap()));
-        core.operation(siblings, DeadlineClass::of(Duration::ZERO), &Err(Failure::DiskFull), Duration::from_millis(1));
+        core.operation(
+            siblings,
+            DeadlineClass::of(Duration::ZERO),
+            &Err(ServerError::DiskFull),
+            Duration::from_millis(1),
+        );
         core.wal_batch_records.record(5.0);
         core.wal_sync_seconds.record(Duration::from_micros(100));
         core.peer("node-b").requests_not_sent.increment(2);

@@ -11,7 +11,7 @@ use sloop_runtime::core::door::Door;
 use sloop_runtime::disk::maintenance::{Order, StoreHealth};
 use sloop_runtime::metrics::heartbeat::Heartbeats;
 use sloop_runtime::metrics::holdings::Holding;
-use sloop_wire::ring::{Cores, Ring};
+use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::ClusterId;
 use tokio::process::Command;
 use tokio::sync::watch;
@@ -30,7 +30,7 @@ pub struct Node {
     pub hosts: Arc<[String]>,
     pub cluster: ClusterId,
     pub ring: Ring,
-    pub cores: Cores,
+    pub cores: ShardMap,
     /// Address of the binary protocol.
     pub listen: SocketAddr,
     pub door: Door,

@@ -10,7 +10,7 @@ use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use sloop_runtime::fair::{FairShare, Tenant};
-use sloop_wire::message::Failure;
+use sloop_wire::message::ServerError;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep};
@@ -295,15 +295,15 @@ impl Ticket {
     /// Charges the connection to a tenant from now on.
     ///
     /// # Errors
-    /// [`Failure::Connections`] if the tenant has used up its share, and no idle connection can make room.
-    pub(crate) fn authenticate(&self, tenant: Tenant) -> Result<(), Failure> {
+    /// [`Failure::TooManyConnections`] if the tenant has used up its share, and no idle connection can make room.
+    pub(crate) fn authenticate(&self, tenant: Tenant) -> Result<(), ServerError> {
         let mut state = self.pool.lock();
         if state.tenant(self.id) == tenant {
             return Ok(());
         }
         if !state.authenticated.admits(tenant, 1) && !state.evict_for(tenant) {
             let open = u32::try_from(state.authenticated.held(tenant)).unwrap_or(u32::MAX);
-            return Err(Failure::Connections { open, max: open });
+            return Err(ServerError::TooManyConnections { open, max: open });
         }
         state.update(self.id, |entry| entry.class = Class::Authenticated(tenant));
         Ok(())
@@ -444,7 +444,7 @@ mod tests {
         }
         let idle = connect(&pool);
         idle.authenticate(modest).unwrap();
-        assert_eq!(connect(&pool).authenticate(greedy), Err(Failure::Connections { open: 14, max: 14 }));
+        assert_eq!(connect(&pool).authenticate(greedy), Err(ServerError::TooManyConnections { open: 14, max: 14 }));
 
         requests.remove(5);
         connect(&pool).authenticate(modest).unwrap();

@@ -15,7 +15,7 @@ use sloop_runtime::start::opening::founding;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_runtime::storage::data_dir::{Founding, Home, HomeError, Identity};
 use sloop_tls::Tls;
-use sloop_wire::handshake::Versions;
+use sloop_wire::handshake::VersionRange;
 use sloop_wire::types::{ClusterId, NodeId};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -65,7 +65,7 @@ pub struct Wants {
     pub wanted: ReplicationConfig,
     pub secret: watch::Receiver<Secret>,
     pub tls: watch::Receiver<Tls>,
-    pub versions: Versions,
+    pub versions: VersionRange,
 }
 
 /// How a node starts.

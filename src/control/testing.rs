@@ -25,7 +25,7 @@ use sloop_runtime::metrics::hotspots::Hotspots;
 use sloop_tls::Tls;
 use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use sloop_wire::message::{Outcome, Request};
-use sloop_wire::ring::{Cores, Ring};
+use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Instant, Key, NodeId, Now, WallTime};
 use tokio::sync::watch;
 
@@ -37,7 +37,7 @@ use super::node::Node;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(0xc1);
 pub(super) const SECRET: &[u8] = b"cluster";
-const CORES: Cores = Cores { count: 2, salt: 3 };
+const CORES: ShardMap = ShardMap { count: 2, salt: 3 };
 const RING: u16 = 16;
 
 /// Fixed wall clock of the cores.
@@ -142,7 +142,7 @@ struct FakeCore {
 impl FakeCore {
     fn new(core: u16) -> FakeCore {
         let shard_config = {
-            let view = View::standalone("node-a", Cores { count: 2, salt: 0 }, 16);
+            let view = View::standalone("node-a", ShardMap { count: 2, salt: 0 }, 16);
             ShardConfig::new(ContextKey::new(7), CoreId(core), actor(core), view)
         };
         FakeCore { shard: Shard::new(Instant(0), shard_config), store: BTreeMap::new(), requests: 0 }

@@ -15,13 +15,14 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use sloop_checker::Shown;
-use sloop_wire::handshake::{Features, Handshake, Kind, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
+use sloop_wire::handshake::{ConnectionKind, Features, Handshake, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
 use sloop_wire::limits::{DEFAULT_TIMEOUT, MAX_TIMEOUT};
 use sloop_wire::message::{
-    Answer, Call, Causality, Delete, Expiry, Failure, Get, Put, Reply, Request, Sent, Sibling, Terms,
+    ClientRequest, ClientResponse, Delete, Expiry, Get, Put, Reply, Request, RequestOptions, SendTime, ServerError,
+    Sibling, WriteMode,
 };
 use sloop_wire::types::{Dot, Key, OperationId, Value};
-use sloop_wire::{CallId, Frame, Peek, decode_response, encode_request, peek};
+use sloop_wire::{CorrelationId, Frame, Peek, decode_response, encode_request, peek};
 
 use super::dialect::{Decoded, Dialect, KeyRequest, Message, Opening, Outcome, RequestError, Slot};
 use super::workload::{KEY_BYTES, write_digits};
@@ -71,11 +72,16 @@ impl Sloop {
     /// The operating system provides no random numbers for the operation ids.
     pub fn new(token: Token, options: RequestConfig) -> io::Result<Sloop> {
         let deadline_ms = (options.deadline.min(MAX_TIMEOUT).as_millis() as u32 * 9 / 10).max(1);
-        let sent = Some(Sent { sent_at_ms: 0, max_delay_ms: 0 });
-        let read = Terms { quorum: options.read_quorum, timeout_ms: deadline_ms, send_time: sent, ..Terms::default() };
-        let write = Terms { quorum: options.write_quorum, ..read };
+        let sent = Some(SendTime { sent_at_ms: 0, max_delay_ms: 0 });
+        let read = RequestOptions {
+            quorum: options.read_quorum,
+            timeout_ms: deadline_ms,
+            send_time: sent,
+            ..RequestOptions::default()
+        };
+        let write = RequestOptions { quorum: options.write_quorum, ..read };
         let expiry = options.ttl.map(|ttl| Expiry::After(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)));
-        let put = Terms { expiry, ..write };
+        let put = RequestOptions { expiry, ..write };
         let operation_ids = if options.operation_ids { Some(Arc::new(OperationIds::new()?)) } else { None };
         Ok(Sloop {
             token,
@@ -107,7 +113,7 @@ impl Dialect for Sloop {
         let handshake = Handshake {
             versions: SUPPORTED_VERSIONS,
             features: Features::default(),
-            kind: Kind::Client,
+            kind: ConnectionKind::Client,
             core: None,
             token: self.token.clone(),
         };
@@ -150,7 +156,7 @@ impl Dialect for Sloop {
             Peek::Read { siblings: 0, .. } => Outcome::Absent,
             Peek::Read { context, .. } => Outcome::Found { context },
             Peek::Write => Outcome::Written,
-            Peek::Error(failure) if id == CallId::NONE => return Err(request_error(&failure)),
+            Peek::Error(failure) if id == CorrelationId::NONE => return Err(request_error(&failure)),
             Peek::Error(failure) => Outcome::Failed(request_error(&failure)),
             Peek::Other { kind } => return Err(malformed(format!("unexpected: a response of kind {kind:#04x}"))),
         };
@@ -161,22 +167,22 @@ impl Dialect for Sloop {
 
     fn recorded_outcome(&self, response: &[u8]) -> sloop_checker::Outcome {
         match decode_response(Frame::borrowed(response)) {
-            Ok(Answer::Single(Ok(Reply::Read(found)))) => {
+            Ok(ClientResponse::Single(Ok(Reply::Read(found)))) => {
                 let shown = |one: Sibling| Shown { dot: one.dot, value: Some(one.value) };
                 let versions = found.siblings.into_iter().map(shown).collect();
                 sloop_checker::Outcome::Shown { versions, tombstones: false, level: found.quorum.into() }
             }
             // Another write has replaced the version already, so the checker must find the write by its value.
-            Ok(Answer::Single(Ok(Reply::Write(written)))) if written.dot == Dot::NONE => {
+            Ok(ClientResponse::Single(Ok(Reply::Write(written)))) if written.dot == Dot::NONE => {
                 sloop_checker::Outcome::Unknown
             }
-            Ok(Answer::Single(Ok(Reply::Write(written)))) => sloop_checker::Outcome::Written {
+            Ok(ClientResponse::Single(Ok(Reply::Write(written)))) => sloop_checker::Outcome::Written {
                 dot: written.dot,
                 superseded: written.superseded.to_vec(),
                 level: written.quorum.into(),
                 retried: written.deduplicated || written.incomplete,
             },
-            Ok(Answer::Single(Err(failure))) if !failure.may_have_written() => sloop_checker::Outcome::Refused,
+            Ok(ClientResponse::Single(Err(failure))) if !failure.may_have_written() => sloop_checker::Outcome::Refused,
             Ok(_) | Err(_) => sloop_checker::Outcome::Unknown,
         }
     }
@@ -245,7 +251,7 @@ enum Method {
 struct Template {
     frame: Vec<u8>,
     method: Method,
-    terms: Terms,
+    terms: RequestOptions,
     lengths: Lengths,
 }
 
@@ -256,11 +262,11 @@ const ID_AT: usize = 4;
 const KEY_AT: usize = ID_AT + 8 + 1 + 2;
 
 impl Template {
-    fn new(method: Method, terms: Terms, lengths: Lengths) -> Template {
+    fn new(method: Method, terms: RequestOptions, lengths: Lengths) -> Template {
         let key = Key::new([0; KEY_BYTES]).expect("a length within its bounds");
         let causality = match lengths.context {
-            None => Causality::Blind,
-            Some(length) => Causality::Context(Bytes::from(vec![0; length])),
+            None => WriteMode::Blind,
+            Some(length) => WriteMode::Context(Bytes::from(vec![0; length])),
         };
         let operation = OperationId::new(vec![0; lengths.operation]).ok();
         let value = Value::new(vec![0; lengths.value]).expect("the caller has checked the length");
@@ -270,7 +276,7 @@ impl Template {
             Method::Delete => Request::Delete(Delete { key, mode: causality, operation, options: terms }),
         };
         let mut frame = BytesMut::new();
-        let encoded = encode_request(&mut frame, CallId::NONE, &Call::Single(request));
+        let encoded = encode_request(&mut frame, CorrelationId::NONE, &ClientRequest::Single(request));
         encoded.expect("a key, a value and a context that a node gave out fit in a frame");
         Template { frame: frame.to_vec(), method, terms, lengths }
     }
@@ -311,38 +317,38 @@ fn malformed(error: impl Display) -> RequestError {
     RequestError::permanent("malformed response", error.to_string())
 }
 
-fn request_error(failure: &Failure) -> RequestError {
+fn request_error(failure: &ServerError) -> RequestError {
     let kind = match failure {
-        Failure::Malformed { .. } => "malformed request",
-        Failure::Length(_) => "length",
-        Failure::ReservedKey => "reserved key",
-        Failure::AlreadyExpired { .. } => "already expired",
-        Failure::Context(_) => "context",
-        Failure::SetLimit(_) => "set limit",
-        Failure::OperationReused => "operation reused",
-        Failure::QuorumImpossible { .. } => "quorum impossible",
-        Failure::GuardRefused { .. } => "guard refused",
-        Failure::GuardUnchecked { .. } => "guard unchecked",
-        Failure::QuorumNotMet { .. } => "quorum not met",
-        Failure::Overloaded { .. } => "overloaded",
-        Failure::DiskFull => "disk full",
-        Failure::WritesStopped { .. } => "writes stopped",
-        Failure::Unreadable { .. } => "unreadable",
-        Failure::ReplyTooLarge { .. } => "reply too large",
-        Failure::Stopping => "stopping",
-        Failure::Unauthorized => "unauthorized",
-        Failure::Forbidden { .. } => "forbidden",
-        Failure::Version { .. } => "version",
-        Failure::Connections { .. } => "too many connections",
-        Failure::TooLate { .. } => "too late",
-        Failure::TooStale { .. } => "too stale",
-        Failure::BehindContext { .. } => "behind context",
-        Failure::Other { .. } => "other",
+        ServerError::Malformed { .. } => "malformed request",
+        ServerError::Length(_) => "length",
+        ServerError::ReservedKey => "reserved key",
+        ServerError::AlreadyExpired { .. } => "already expired",
+        ServerError::Context(_) => "context",
+        ServerError::VersionLimit(_) => "set limit",
+        ServerError::OperationReused => "operation reused",
+        ServerError::QuorumImpossible { .. } => "quorum impossible",
+        ServerError::PreconditionFailed { .. } => "guard refused",
+        ServerError::PreconditionUnchecked { .. } => "guard unchecked",
+        ServerError::QuorumNotMet { .. } => "quorum not met",
+        ServerError::Overloaded { .. } => "overloaded",
+        ServerError::DiskFull => "disk full",
+        ServerError::WalFailed { .. } => "writes stopped",
+        ServerError::Unreadable { .. } => "unreadable",
+        ServerError::ReplyTooLarge { .. } => "reply too large",
+        ServerError::ShuttingDown => "stopping",
+        ServerError::Unauthorized => "unauthorized",
+        ServerError::Forbidden { .. } => "forbidden",
+        ServerError::UnsupportedVersion { .. } => "version",
+        ServerError::TooManyConnections { .. } => "too many connections",
+        ServerError::TooLate { .. } => "too late",
+        ServerError::TooStale { .. } => "too stale",
+        ServerError::BehindContext { .. } => "behind context",
+        ServerError::Other { .. } => "other",
     };
     RequestError {
         kind,
         message: failure.to_string(),
-        is_temporary: matches!(failure, Failure::Overloaded { .. } | Failure::TooLate { .. }),
+        is_temporary: matches!(failure, ServerError::Overloaded { .. } | ServerError::TooLate { .. }),
     }
 }
 

@@ -6,10 +6,10 @@
 //! client, and deletable.
 
 use bytes::{Bytes, BytesMut};
-use sloop_wire::answer::{decode_response, encode_response};
-use sloop_wire::frame::{CallId, Frame};
+use sloop_wire::frame::{CorrelationId, Frame};
 use sloop_wire::limits::MAX_SIBLINGS;
-use sloop_wire::message::{Answer, Reply, Written};
+use sloop_wire::message::{ClientResponse, Reply, WriteResult};
+use sloop_wire::response::{decode_response, encode_response};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
 use crate::causality::{Context, ContextKey, DotRange, Supersedes, VersionSet, Write};
@@ -121,9 +121,10 @@ impl Cluster {
         assert!(set.as_slice().len() <= REPLICAS * (MAX_SIBLINGS + 2), "{} versions", set.as_slice().len());
 
         let token = set.context_token(self.context_key, &self.key);
-        let answer = Answer::Single(Ok(Reply::Write(Written { context: token.clone(), ..Written::default() })));
+        let answer =
+            ClientResponse::Single(Ok(Reply::Write(WriteResult { context: token.clone(), ..WriteResult::default() })));
         let mut frame = BytesMut::new();
-        encode_response(&mut frame, CallId(1), &answer);
+        encode_response(&mut frame, CorrelationId(1), &answer);
         assert!(decode_response(Frame::borrowed(&frame)) == Ok(answer), "a client cannot decode the context");
 
         for supersedes in [Supersedes::All, self.open(&token)] {

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use sloop_wire::message::{Failure, Outcome, Request};
-use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::message::{Outcome, Request, ServerError};
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, WallTime};
 use smallvec::SmallVec;
 
@@ -27,7 +27,7 @@ pub enum Input {
     Request { id: RequestId, request: Request, held: Held, deadline: Instant },
     /// A client's write that this core's disk cannot take: another owner may do it. If no other node can, the reply is
     /// `failure`. Answered like [`Input::Request`].
-    Elsewhere { id: RequestId, request: Request, failure: Failure, deadline: Instant },
+    Elsewhere { id: RequestId, request: Request, failure: ServerError, deadline: Instant },
     /// The result of [`Effect::Load`]: the newest *durable* state of the key; `None` if the key has no set here.
     Loaded { load: LoadId, found: Result<Option<Arc<VersionSet>>, Unreadable> },
     /// The result of every [`Effect::Append`] up to this number: the records are durable.
@@ -114,7 +114,7 @@ pub enum Effect {
     SaveClock { time: WallTime, flush: bool },
     /// This core has completed a step of the change to this layout. The shard repeats this until the next step begins.
     /// No input follows.
-    Reached { stamp: LayoutStamp, step: ChangeStep },
+    Reached { stamp: LayoutId, step: ChangeStep },
     /// This core has copied a partition again whose data was lost to damage ([`ShardConfig::missing`]). No input
     /// follows.
     ///
@@ -136,7 +136,7 @@ pub enum Effect {
     /// Respond to a peer's request. No input follows.
     PeerResponse { ticket: TicketId, response: PeerResponse },
     /// A peer uses another layout: exchange layouts with it. A newer layout arrives as [`Input::View`].
-    Compare(LayoutStamp),
+    Compare(LayoutId),
     /// Reply to a client. No input follows.
     Reply { id: RequestId, outcome: Outcome },
 }
@@ -183,7 +183,7 @@ pub enum Change {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct SenderState {
     /// The newest layout that the sender knows.
-    pub layout: LayoutStamp,
+    pub layout: LayoutId,
     /// Whether the sender's reads use that layout. This is so from the last step of the change to it.
     pub reads: bool,
     /// The last garbage collection round of the partition for which the sender has drained, from 1; 0 for none.

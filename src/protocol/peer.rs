@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sloop_wire::message::{Outcome, Request};
-use sloop_wire::ring::{LayoutStamp, Partition, Ring};
+use sloop_wire::ring::{LayoutId, Partition, Ring};
 use sloop_wire::types::{Key, NodeId};
 
 use super::background_work::BackgroundWork;
@@ -283,7 +283,7 @@ impl PeerRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
     /// The peer knows a newer layout than the sender: exchange layouts, then send the request again.
-    Layout(LayoutStamp),
+    Layout(LayoutId),
     /// The peer knows a later garbage collection round than the sender: the sender may send a copy from before that
     /// round.
     Round(u32),

@@ -1,6 +1,6 @@
 //! Counts responses against a quorum. The result is enough, impossible or wait (after Riak's `put_core`).
 
-use sloop_wire::message::{Failure, Level};
+use sloop_wire::message::{QuorumReport, ServerError};
 
 use crate::ring::{Layout, ReplicationConfig};
 
@@ -30,7 +30,7 @@ impl DefaultQuorums {
     ///
     /// # Errors
     /// [`Failure::QuorumImpossible`] if `quorum` is larger than N.
-    pub fn read(self, quorum: u8) -> Result<Quorum, Failure> {
+    pub fn read(self, quorum: u8) -> Result<Quorum, ServerError> {
         self.count(quorum, self.r)
     }
 
@@ -38,7 +38,7 @@ impl DefaultQuorums {
     ///
     /// # Errors
     /// [`Failure::QuorumImpossible`] if `quorum` is larger than N.
-    pub fn write(self, quorum: u8) -> Result<Quorum, Failure> {
+    pub fn write(self, quorum: u8) -> Result<Quorum, ServerError> {
         self.count(quorum, self.w)
     }
 
@@ -57,9 +57,9 @@ impl DefaultQuorums {
         Quorum::new(self.n, self.r.max(self.n + 1 - self.w))
     }
 
-    fn count(self, asked: u8, default: u8) -> Result<Quorum, Failure> {
+    fn count(self, asked: u8, default: u8) -> Result<Quorum, ServerError> {
         match asked {
-            _ if asked > self.n => Err(Failure::QuorumImpossible { requested: asked, replication_factor: self.n }),
+            _ if asked > self.n => Err(ServerError::QuorumImpossible { requested: asked, replication_factor: self.n }),
             0 => Ok(Quorum::new(self.n, default)),
             _ => Ok(Quorum::new(self.n, asked)),
         }
@@ -128,14 +128,14 @@ impl Quorum {
     }
 
     /// The counts that the reply shows.
-    pub fn level(self) -> Level {
+    pub fn level(self) -> QuorumReport {
         let Quorum { n, needed: quorum, owners, fallbacks, .. } = self;
-        Level { n, required: quorum, replicas: owners, fallbacks, ..Level::default() }
+        QuorumReport { n, required: quorum, replicas: owners, fallbacks, ..QuorumReport::default() }
     }
 
     /// The failure of a request that has timed out.
-    pub fn not_met(self) -> Failure {
-        Failure::QuorumNotMet { needed: self.needed, got: self.got() }
+    pub fn not_met(self) -> ServerError {
+        ServerError::QuorumNotMet { needed: self.needed, got: self.got() }
     }
 
     fn got(self) -> u8 {
@@ -184,6 +184,6 @@ mod tests {
     #[test]
     fn a_quorum_larger_than_n_is_refused() {
         let refused = DefaultQuorums::of(&layout(1)).write(2);
-        assert_eq!(refused, Err(Failure::QuorumImpossible { requested: 2, replication_factor: 1 }));
+        assert_eq!(refused, Err(ServerError::QuorumImpossible { requested: 2, replication_factor: 1 }));
     }
 }

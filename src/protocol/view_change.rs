@@ -1,6 +1,6 @@
 //! How far this core is in the current layout change (docs/ARCHITECTURE.md, "Layout changes").
 
-use sloop_wire::ring::LayoutStamp;
+use sloop_wire::ring::LayoutId;
 use sloop_wire::types::Instant;
 
 use super::config::REACHED_AGAIN;
@@ -15,7 +15,7 @@ pub(super) struct ChangeProgress(Option<CurrentStep>);
 
 #[derive(Debug)]
 struct CurrentStep {
-    stamp: LayoutStamp,
+    stamp: LayoutId,
     step: ChangeStep,
     /// The last append before the step began.
     before: AppendId,

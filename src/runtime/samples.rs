@@ -17,7 +17,7 @@ use sloop_store::wal::log::LogConfig;
 use sloop_store::{Engine, EngineConfig};
 use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use sloop_wire::message::NodeInfo;
-use sloop_wire::ring::{Cores, Ring};
+use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId};
 use tokio::sync::watch;
 
@@ -35,7 +35,7 @@ use crate::peers::dial::DialRequest;
 
 const MIB: u64 = 1024 * 1024;
 
-pub(super) const CORES: Cores = Cores { count: 2, salt: 1 };
+pub(super) const CORES: ShardMap = ShardMap { count: 2, salt: 1 };
 
 /// Core 0 of two. The other core and the store thread never run.
 pub(super) struct World {
@@ -91,7 +91,7 @@ impl World {
 }
 
 /// A view with this node and others, by name, address and cores.
-pub(super) fn view(others: &[(&str, SocketAddr, Cores)]) -> Arc<View> {
+pub(super) fn view(others: &[(&str, SocketAddr, ShardMap)]) -> Arc<View> {
     let member = |name: &str, address, cores| Member {
         node: NodeId::from_name(name),
         name: name.into(),

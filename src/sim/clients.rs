@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use sloop_wire::frame::{CallId, Frame};
+use sloop_wire::frame::{CorrelationId, Frame};
 use sloop_wire::message::{
-    Answer, Call, Causality, Delete, Expiry, Found, Get, Keys, Outcome, Page, Put, Reply, Request, Sent, Terms, Written,
+    ClientRequest, ClientResponse, Delete, Expiry, Get, ListKeys, Outcome, Page, Put, ReadResult, Reply, Request,
+    RequestOptions, SendTime, WriteMode, WriteResult,
 };
 use sloop_wire::types::{Key, OperationId, Value};
 use sloop_wire::{decode_response, encode_request};
@@ -142,7 +143,7 @@ impl Clients {
             }
             Some(Planned::Replace(key)) => {
                 let newest = self.context(client, &key).cloned();
-                self.write(client, key, newest.map_or(Causality::Blind, Causality::Context), env)
+                self.write(client, key, newest.map_or(WriteMode::Blind, WriteMode::Context), env)
             }
             None => self.request(client, env),
         };
@@ -170,7 +171,7 @@ impl Clients {
         let sent = env.random.per_mille(700).then(|| {
             // A client that hedges a write does not want the first node to begin it later.
             let begin_ms = env.random.pick(&[0, 20, 50, 200]);
-            Sent { sent_at_ms: (env.now.0 / 1_000) as u32, max_delay_ms: begin_ms }
+            SendTime { sent_at_ms: (env.now.0 / 1_000) as u32, max_delay_ms: begin_ms }
         });
         if let Some(terms) = request.options_mut() {
             terms.send_time = sent;
@@ -188,7 +189,7 @@ impl Clients {
         let Some((_, request, node)) = state.pending.take_if(|(pending, ..)| *pending == number) else { return };
         self.ended += 1;
         on_reply(env, Caller { client, number }, &outcome);
-        if let Ok(Ok(Reply::Read(Found { context, .. }) | Reply::Write(Written { context, .. }))) = &outcome {
+        if let Ok(Ok(Reply::Read(ReadResult { context, .. }) | Reply::Write(WriteResult { context, .. }))) = &outcome {
             let key = request.key().expect("only a listing has no key").clone();
             let contexts = state.contexts.entry(key).or_default();
             contexts.push_front(context.clone());
@@ -225,7 +226,7 @@ impl Clients {
         }
     }
 
-    fn write(&mut self, client: usize, key: Key, causality: Causality, env: &mut Env) -> Request {
+    fn write(&mut self, client: usize, key: Key, causality: WriteMode, env: &mut Env) -> Request {
         self.values += 1;
         let named = &mut self.clients[client].named;
         let is_named = env.random.per_mille(400);
@@ -238,7 +239,7 @@ impl Clients {
         let request = if env.random.per_mille(env.config.deletes) {
             let causality = match causality {
                 // These are valid only for a put.
-                Causality::Sibling | Causality::Absent => Causality::Blind,
+                WriteMode::Sibling | WriteMode::Absent => WriteMode::Blind,
                 causality => causality,
             };
             Request::Delete(Delete { key, mode: causality, operation, options: terms })
@@ -250,7 +251,7 @@ impl Clients {
             // Some values expire during the run, and some after its end.
             let expires = env.random.per_mille(env.config.expiring);
             let expiry = expires.then(|| Expiry::After(env.random.pick(&[1_000, 3_000, 8_000, 1_800_000])));
-            Request::Put(Put { key, value, mode: causality, operation, options: Terms { expiry, ..terms } })
+            Request::Put(Put { key, value, mode: causality, operation, options: RequestOptions { expiry, ..terms } })
         };
         if is_named {
             named.push_front(request.clone());
@@ -259,20 +260,20 @@ impl Clients {
         request
     }
 
-    fn causality(&self, client: usize, key: &Key, env: &mut Env) -> Causality {
+    fn causality(&self, client: usize, key: &Key, env: &mut Env) -> WriteMode {
         let all = &self.clients[client].contexts;
         match (env.random.below(100), all.get(key)) {
-            (0..15, _) => Causality::Sibling,
-            (15..50, Some(contexts)) => Causality::Context(contexts[0].clone()),
-            (50..58, Some(contexts)) => Causality::Context(contexts[env.random.index(contexts.len())].clone()),
+            (0..15, _) => WriteMode::Sibling,
+            (15..50, Some(contexts)) => WriteMode::Context(contexts[0].clone()),
+            (50..58, Some(contexts)) => WriteMode::Context(contexts[env.random.index(contexts.len())].clone()),
             // The context of another key.
             (58..60, _) => match all.iter().rfind(|(other, _)| *other != key) {
-                Some((_, contexts)) => Causality::Context(contexts[0].clone()),
-                None => Causality::Blind,
+                Some((_, contexts)) => WriteMode::Context(contexts[0].clone()),
+                None => WriteMode::Blind,
             },
-            (60..64, _) => Causality::Absent,
-            (64..70, Some(contexts)) => Causality::Unchanged(contexts[0].clone()),
-            _ => Causality::Blind,
+            (60..64, _) => WriteMode::Absent,
+            (64..70, Some(contexts)) => WriteMode::Unchanged(contexts[0].clone()),
+            _ => WriteMode::Blind,
         }
     }
 }
@@ -283,9 +284,9 @@ struct Lister {
     client: usize,
     random: Random,
     calls: u64,
-    pending: Option<(u64, Keys)>,
+    pending: Option<(u64, ListKeys)>,
     /// The next page, if the last one did not reach the end of its partition.
-    next: Option<Keys>,
+    next: Option<ListKeys>,
 }
 
 impl Lister {
@@ -314,16 +315,16 @@ impl Lister {
     }
 
     /// The first page of a partition that has a key.
-    fn first_page(&mut self, env: &Env) -> Keys {
+    fn first_page(&mut self, env: &Env) -> ListKeys {
         let key = Key::new(format!("k{}", self.random.below(env.config.keys))).expect("a short key");
         let n = env.config.wanted.n;
         let quorum = if self.random.per_mille(600) { 0 } else { self.random.between(1, n.into()) as u8 };
-        Keys {
+        ListKeys {
             partition: env.ring().partition(&key),
             prefix: Bytes::new(),
             after: None,
             limit: self.random.between(1, 3) as u16,
-            options: Terms { quorum, ..Terms::default() },
+            options: RequestOptions { quorum, ..RequestOptions::default() },
         }
     }
 
@@ -331,7 +332,7 @@ impl Lister {
         let Some((_, keys)) = self.pending.take_if(|(pending, _)| *pending == number) else { return };
         on_reply(env, Caller { client: self.client, number }, &outcome);
         if let Ok(Ok(Reply::Keys(Page { next: after @ Some(_), .. }))) = outcome {
-            self.next = Some(Keys { after, ..keys });
+            self.next = Some(ListKeys { after, ..keys });
         }
         let think = env.config.think;
         env.after(self.random.time(think, 4 * think), Event::Client(self.client, ClientEvent::Next));
@@ -344,7 +345,8 @@ fn post(env: &mut Env, caller: Caller, node: NodeIndex, request: &Request, delay
     env.note(|_| format!("c{client} asks n{node}: {}", describe::request(request)));
     env.checker.invoked(env.now, caller, node, request);
     let mut frame = BytesMut::new();
-    encode_request(&mut frame, CallId(number), &Call::Single(request.clone())).expect("small requests fit in a frame");
+    encode_request(&mut frame, CorrelationId(number), &ClientRequest::Single(request.clone()))
+        .expect("small requests fit in a frame");
     let partition = request.partition(env.ring());
     let endpoint = &env.endpoints[node];
     let pid = endpoint.pid.expect("only nodes that run are called");
@@ -357,7 +359,7 @@ fn post(env: &mut Env, caller: Caller, node: NodeIndex, request: &Request, delay
 /// Decodes the reply of a node. Fails if the connection has ended.
 fn read(frame: Option<Bytes>) -> Result<Outcome, Point> {
     match decode_response(Frame::owned(&frame.ok_or(Point::HungUp)?)).expect("nodes encode valid replies") {
-        Answer::Single(outcome) => Ok(outcome),
+        ClientResponse::Single(outcome) => Ok(outcome),
         other => panic!("one call was answered by {other:?}"),
     }
 }
@@ -381,7 +383,7 @@ fn retry(mut request: Request) -> Request {
     request
 }
 
-fn terms(env: &mut Env, is_write: bool) -> Terms {
+fn terms(env: &mut Env, is_write: bool) -> RequestOptions {
     let wanted = env.config.wanted;
     let least = if is_write { env.config.least_w.min(wanted.n) } else { 1 };
     let quorum = match env.random.below(100) {
@@ -396,11 +398,11 @@ fn terms(env: &mut Env, is_write: bool) -> Terms {
     };
     let strict = env.random.per_mille(300);
     let stale_ms = match env.random.below(8) {
-        0 if !is_write => Some(Terms::ANY_STALENESS),
+        0 if !is_write => Some(RequestOptions::ANY_STALENESS),
         1 | 2 if !is_write => Some(u32::try_from(env.random.between(1, 8_000)).expect("small")),
         _ => None,
     };
-    Terms {
+    RequestOptions {
         quorum,
         strict,
         retry: false,

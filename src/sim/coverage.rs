@@ -5,7 +5,7 @@ use sloop_protocol::membership::Note;
 use sloop_protocol::peer::{CollectStep, NoResponse, PeerRequest, PeerResponse, Refused, TreeLevel};
 use sloop_protocol::ring::{ChangeStep, Liveness};
 use sloop_store::wal::Replay;
-use sloop_wire::message::{Failure, Outcome, Reply};
+use sloop_wire::message::{Outcome, Reply, ServerError};
 
 macro_rules! points {
     ($($kind:ident { $($variant:ident $name:literal,)* })*) => {
@@ -261,18 +261,18 @@ impl Coverage {
             Ok(Reply::Write(written)) if written.deduplicated => Point::Remembered,
             Ok(Reply::Write(written)) if 0 < written.quorum.fallbacks => Point::WithFallbacks,
             Ok(_) => Point::Written,
-            Err(Failure::Context(_)) => Point::ContextRefused,
-            Err(Failure::OperationReused) => Point::OperationReused,
-            Err(Failure::QuorumImpossible { .. }) => Point::QuorumImpossible,
-            Err(Failure::QuorumNotMet { .. }) => Point::QuorumNotMet,
-            Err(Failure::GuardRefused { .. }) => Point::GuardRefused,
-            Err(Failure::GuardUnchecked { .. }) => Point::GuardUnchecked,
-            Err(Failure::Overloaded { .. }) => Point::Overloaded,
-            Err(Failure::TooLate { .. }) => Point::TooLate,
-            Err(Failure::TooStale { .. }) => Point::TooStale,
-            Err(Failure::BehindContext { .. }) => Point::BehindContext,
-            Err(Failure::DiskFull) => Point::DiskFull,
-            Err(Failure::WritesStopped { .. }) => Point::WritesStopped,
+            Err(ServerError::Context(_)) => Point::ContextRefused,
+            Err(ServerError::OperationReused) => Point::OperationReused,
+            Err(ServerError::QuorumImpossible { .. }) => Point::QuorumImpossible,
+            Err(ServerError::QuorumNotMet { .. }) => Point::QuorumNotMet,
+            Err(ServerError::PreconditionFailed { .. }) => Point::GuardRefused,
+            Err(ServerError::PreconditionUnchecked { .. }) => Point::GuardUnchecked,
+            Err(ServerError::Overloaded { .. }) => Point::Overloaded,
+            Err(ServerError::TooLate { .. }) => Point::TooLate,
+            Err(ServerError::TooStale { .. }) => Point::TooStale,
+            Err(ServerError::BehindContext { .. }) => Point::BehindContext,
+            Err(ServerError::DiskFull) => Point::DiskFull,
+            Err(ServerError::WalFailed { .. }) => Point::WritesStopped,
             Err(_) => return,
         };
         self.hit(point);

@@ -7,7 +7,7 @@ use sloop_protocol::io::{Append, Change};
 use sloop_protocol::membership::{Mark, Note};
 use sloop_protocol::peer::{CollectStep, NoResponse, PeerRequest, PeerResponse, Refused, TreeLevel};
 use sloop_protocol::ring::Liveness;
-use sloop_wire::message::{Causality, Expiry, Outcome, Reply, Request, Terms};
+use sloop_wire::message::{Expiry, Outcome, Reply, Request, RequestOptions, WriteMode};
 use sloop_wire::types::{Dot, OperationId, Value};
 
 pub(super) fn request(request: &Request) -> String {
@@ -184,13 +184,13 @@ pub(super) fn value(value: Option<&Value>) -> String {
     text.trim_end_matches('.').to_owned()
 }
 
-fn causality(causality: &Causality) -> &'static str {
+fn causality(causality: &WriteMode) -> &'static str {
     match causality {
-        Causality::Blind => "",
-        Causality::Sibling => " beside",
-        Causality::Context(_) => " in context",
-        Causality::Unchanged(_) => " if unchanged",
-        Causality::Absent => " if absent",
+        WriteMode::Blind => "",
+        WriteMode::Sibling => " beside",
+        WriteMode::Context(_) => " in context",
+        WriteMode::Unchanged(_) => " if unchanged",
+        WriteMode::Absent => " if absent",
     }
 }
 
@@ -203,7 +203,7 @@ fn name(request: &Request) -> String {
     }
 }
 
-fn terms(terms: Terms) -> String {
+fn terms(terms: RequestOptions) -> String {
     let quorum = if terms.quorum == 0 { String::new() } else { format!(" q={}", terms.quorum) };
     let strict = if terms.strict { " strict" } else { "" };
     let retry = if terms.retry { " retry" } else { "" };

@@ -11,7 +11,7 @@ use sloop_protocol::peer::NoResponse;
 use sloop_protocol::ring::{ChangeStep, View};
 use sloop_store::wal::SpareSegment;
 use sloop_store::{KeyState, QueueRead};
-use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{CoreId, Instant, Key, NodeId};
 
 /// The index of a node.
@@ -107,9 +107,9 @@ pub(super) enum MembersEvent {
     /// The write of the membership's file has ended.
     Persisted,
     /// A core has reached a step of a layout change.
-    Reached(CoreId, LayoutStamp, ChangeStep),
+    Reached(CoreId, LayoutId, ChangeStep),
     /// A core knows another layout than a peer.
-    Differs(LayoutStamp),
+    Differs(LayoutId),
     Order(OrderId, Order),
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::ring::{Liveness, View};
-use sloop_wire::message::{Get, Request, Terms};
+use sloop_wire::message::{Get, Request, RequestOptions};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, WallTime};
 
@@ -394,7 +394,7 @@ fn read_all(world: &mut World) -> Result<(), Stuck> {
     let keys: Vec<_> = world.cluster.env.checker.model.keys.keys().cloned().collect();
     for key in keys {
         let node = some_member(world);
-        let terms = Terms { strict: true, ..Terms::default() };
+        let terms = RequestOptions { strict: true, ..RequestOptions::default() };
         let request = Request::Get(Get { options: terms, ..Get::new(key.clone()) });
         let failed = world.cluster.env.coverage.hits(Point::QuorumNotMet);
         world.clients.send(0, node, request, &mut world.cluster.env);

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use sloop_protocol::ReplacedOperation;
 use sloop_protocol::config::OPERATION_MEMORY;
 use sloop_protocol::ids::{AppendId, LogId};
-use sloop_wire::ring::Cores;
+use sloop_wire::ring::ShardMap;
 use sloop_wire::types::Instant;
 
 /// Identifies a block by the log record that replaced its first operation. Ids ascend with time.
@@ -56,7 +56,7 @@ impl LoadedOperations {
     /// The first error of `read`.
     pub fn load<E>(
         ids: &[BlockId],
-        cores: Cores,
+        cores: ShardMap,
         capacity: u32,
         mut read: impl FnMut(BlockId) -> Result<Vec<ReplacedOperation>, E>,
     ) -> Result<LoadedOperations, E> {
@@ -159,7 +159,7 @@ mod tests {
             let replacement = Replacement { operation: OperationHash(id.append.0), logical_time: 1, by: Dot::NONE };
             Ok::<_, Infallible>(vec![ReplacedOperation { partition: Partition(0), key: KeyHash(0), replacement }])
         };
-        LoadedOperations::load(&ids, Cores { count: 1, salt: 0 }, capacity, read).unwrap()
+        LoadedOperations::load(&ids, ShardMap { count: 1, salt: 0 }, capacity, read).unwrap()
     }
 
     #[test]

@@ -24,10 +24,10 @@ use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::Hint;
 use sloop_protocol::merkle::{LEAVES_PER_TREE, MerkleTree, PartitionSummary, key_digest};
 use sloop_protocol::{KeyHash, ReplacedOperation};
-use sloop_wire::reader::get_dot;
+use sloop_wire::codec::get_dot;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId, WallTime};
-use sloop_wire::{Reader, WireError};
+use sloop_wire::{DecodeError, Reader};
 
 use crate::dedup::{BlockId, OperationBlock};
 
@@ -74,7 +74,7 @@ pub enum KeyspaceError {
         /// Key of the entry.
         key: Vec<u8>,
         /// What is wrong with the value.
-        cause: WireError,
+        cause: DecodeError,
     },
 }
 
@@ -154,11 +154,11 @@ pub fn decode_hint(key: &[u8], value: &[u8]) -> Result<(Place, Hint), KeyspaceEr
 }
 
 /// Decodes whether a hint counted towards W.
-pub(super) fn get_counted(from: &mut Reader) -> Result<bool, WireError> {
+pub(super) fn get_counted(from: &mut Reader) -> Result<bool, DecodeError> {
     match from.u8("counted")? {
         0 => Ok(false),
         1 => Ok(true),
-        tag => Err(WireError::UnknownTag { what: "counted", tag: tag.into() }),
+        tag => Err(DecodeError::UnknownTag { what: "counted", tag: tag.into() }),
     }
 }
 
@@ -216,7 +216,7 @@ pub fn decode_block_id(key: &[u8]) -> Result<BlockId, KeyspaceError> {
     block_id(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))
 }
 
-fn get_operation(from: &mut Reader) -> Result<ReplacedOperation, WireError> {
+fn get_operation(from: &mut Reader) -> Result<ReplacedOperation, DecodeError> {
     let partition = Partition(from.u16("partition")?);
     let key = KeyHash(from.u64("key hash")?);
     let operation = OperationHash(from.u64("operation")?);
@@ -261,7 +261,7 @@ pub fn decode_tree(key: &[u8], value: &[u8]) -> Result<(Partition, MerkleTree), 
     Ok((Partition(u16::from_be_bytes([*high, *low])), tree))
 }
 
-fn get_tree(from: &mut Reader) -> Result<MerkleTree, WireError> {
+fn get_tree(from: &mut Reader) -> Result<MerkleTree, DecodeError> {
     let (keys, tombstones) = (from.u64("keys")?, from.u64("tombstones")?);
     let (expiring, bytes) = (from.u64("expiring keys")?, from.u64("bytes")?);
     let mut leaves = [0; LEAVES_PER_TREE];
@@ -369,12 +369,12 @@ impl Known {
         }
     }
 
-    fn learn_closed(&mut self, from: &mut Reader) -> Result<(), WireError> {
+    fn learn_closed(&mut self, from: &mut Reader) -> Result<(), DecodeError> {
         self.closed_below = from.u64("closed below")?;
         Ok(())
     }
 
-    fn learn_position(&mut self, core: CoreId, from: &mut Reader) -> Result<(), WireError> {
+    fn learn_position(&mut self, core: CoreId, from: &mut Reader) -> Result<(), DecodeError> {
         let start = from.u64("start")?;
         let position = AppendId(from.u64("position")?);
         self.positions.insert(core, (start, position));

@@ -14,8 +14,8 @@ use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::{Features, Limits, SUPPORTED_VERSIONS, Welcome};
 use sloop_wire::limits::{DEFAULT_PARTITIONS, DEFAULT_TIMEOUT};
-use sloop_wire::message::{Answer, Call, NodeInfo, Outcome, Request, RingMap, validate_batch};
-use sloop_wire::ring::{Cores, LayoutStamp, Ring};
+use sloop_wire::message::{ClientRequest, ClientResponse, NodeInfo, Outcome, Request, RingMap, validate_batch};
+use sloop_wire::ring::{LayoutId, Ring, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Instant, Key, NodeId, Now, WallTime};
 use tokio::sync::{mpsc, oneshot};
 
@@ -33,7 +33,7 @@ pub(super) const NAME: &str = "test-node";
 
 /// What the nodes and the tests ask of the memory.
 pub(super) enum Order {
-    Call { at: Target, call: Call, reaction: oneshot::Sender<Reaction> },
+    Call { at: Target, call: ClientRequest, reaction: oneshot::Sender<Reaction> },
     Fault(Fault, oneshot::Sender<()>),
     View { members: Vec<Member>, layout: Option<Layout>, done: oneshot::Sender<()> },
     Faults(oneshot::Sender<usize>),
@@ -44,7 +44,7 @@ pub(super) enum Order {
 
 /// What a connection does after a request.
 pub(super) enum Reaction {
-    Answer(Answer),
+    Answer(ClientResponse),
     Nothing,
     HangUp,
 }
@@ -80,11 +80,11 @@ pub(super) async fn run(mut state: State, mut queue: mpsc::Receiver<Order>) {
                 let _ = done.send(());
             }
             Order::Faults(done) => drop(done.send(faults.len())),
-            Order::Map(done) => drop(done.send(state.map(NodeId::from_name(NAME), LayoutStamp::default()))),
+            Order::Map(done) => drop(done.send(state.map(NodeId::from_name(NAME), LayoutId::default()))),
             Order::Received(done) => drop(done.send(std::mem::take(&mut state.received))),
             Order::Call { at, reaction, .. } if silent.contains(&at.node) => drop(reaction.send(Reaction::Nothing)),
-            Order::Call { at, call: Call::Ring { known }, reaction } => {
-                drop(reaction.send(Reaction::Answer(Answer::Ring(state.map(at.node, known)))));
+            Order::Call { at, call: ClientRequest::Ring { known }, reaction } => {
+                drop(reaction.send(Reaction::Answer(ClientResponse::Ring(state.map(at.node, known)))));
             }
             Order::Call { at, call, reaction } => {
                 state.note(at, &call);
@@ -114,7 +114,7 @@ impl State {
         let cluster = ClusterId(u128::from(actor).rotate_left(64) | 1);
         let shard_config = {
             let actor = ActorId::new(NodeId::from_name(NAME), actor);
-            let view = View::standalone(NAME, Cores { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
+            let view = View::standalone(NAME, ShardMap { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
             ShardConfig::new(ContextKey::new(cluster.0), CoreId(0), actor, view)
         };
         State {
@@ -131,7 +131,7 @@ impl State {
     }
 
     /// The ring as the node reports it.
-    fn map(&self, me: NodeId, known: LayoutStamp) -> RingMap {
+    fn map(&self, me: NodeId, known: LayoutId) -> RingMap {
         match &self.layout {
             None => self.shard.view().ring_map(known),
             Some(layout) => {
@@ -141,14 +141,14 @@ impl State {
         }
     }
 
-    fn note(&mut self, at: Target, call: &Call) {
+    fn note(&mut self, at: Target, call: &ClientRequest) {
         if self.layout.is_some() {
-            let batched = matches!(call, Call::Batch(_));
+            let batched = matches!(call, ClientRequest::Batch(_));
             self.received.extend(call.keys().map(|key| (at, key.clone(), batched)));
         }
     }
 
-    fn obey(&mut self, call: Call, fault: Option<Fault>) -> Reaction {
+    fn obey(&mut self, call: ClientRequest, fault: Option<Fault>) -> Reaction {
         match fault {
             None => Reaction::Answer(self.answer(call)),
             Some(Fault::LoseAnswer) => {
@@ -157,20 +157,20 @@ impl State {
             }
             Some(Fault::LoseCall) => Reaction::HangUp,
             Some(Fault::Ignore) => Reaction::Nothing,
-            Some(Fault::Refuse(failure)) => Reaction::Answer(Answer::Single(Err(failure))),
+            Some(Fault::Refuse(failure)) => Reaction::Answer(ClientResponse::Single(Err(failure))),
         }
     }
 
-    fn answer(&mut self, call: Call) -> Answer {
+    fn answer(&mut self, call: ClientRequest) -> ClientResponse {
         match call {
-            Call::Single(request) => Answer::Single(self.decide(request)),
-            Call::Batch(requests) => match validate_batch(&requests, self.now().wall) {
-                Ok(()) => Answer::Batch(requests.into_iter().map(|request| self.decide(request)).collect()),
-                Err(invalid) => Answer::Single(Err(invalid)),
+            ClientRequest::Single(request) => ClientResponse::Single(self.decide(request)),
+            ClientRequest::Batch(requests) => match validate_batch(&requests, self.now().wall) {
+                Ok(()) => ClientResponse::Batch(requests.into_iter().map(|request| self.decide(request)).collect()),
+                Err(invalid) => ClientResponse::Single(Err(invalid)),
             },
-            Call::Ping => Answer::Pong,
-            Call::Info => Answer::Info(self.info()),
-            Call::Ring { known } => Answer::Ring(self.map(NodeId::from_name(NAME), known)),
+            ClientRequest::Ping => ClientResponse::Pong,
+            ClientRequest::Info => ClientResponse::Info(self.info()),
+            ClientRequest::Ring { known } => ClientResponse::Ring(self.map(NodeId::from_name(NAME), known)),
         }
     }
 

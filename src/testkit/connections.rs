@@ -7,9 +7,9 @@ use bytes::BytesMut;
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_wire::frame::MAX_REQUEST_FRAME_BYTES;
 use sloop_wire::handshake::{Handshake, HandshakeReply, SUPPORTED_VERSIONS, Token, Welcome, encode_handshake_reply};
-use sloop_wire::message::{Answer, Call, Failure};
+use sloop_wire::message::{ClientRequest, ClientResponse, ServerError};
 use sloop_wire::types::{CoreId, Instant, NodeId};
-use sloop_wire::{CallId, decode_request, encode_response, next_frame};
+use sloop_wire::{CorrelationId, decode_request, encode_response, next_frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
@@ -66,9 +66,9 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, orders: mp
         let mut answers = Vec::new();
         for (id, call) in together {
             let (reaction, received) = oneshot::channel();
-            let call = call.map_err(Failure::from).and_then(|call| in_time(call, begun.elapsed(), &mut delay));
+            let call = call.map_err(ServerError::from).and_then(|call| in_time(call, begun.elapsed(), &mut delay));
             let answer = match call {
-                Err(failure) => Answer::Single(Err(failure)),
+                Err(failure) => ClientResponse::Single(Err(failure)),
                 Ok(call) => {
                     orders.send(Order::Call { at, call, reaction }).await.map_err(io::Error::other)?;
                     match received.await.map_err(io::Error::other)? {
@@ -82,7 +82,7 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, orders: mp
         }
         answers.iter().rev().for_each(|(id, answer)| encode_response(&mut out, *id, answer));
         if let Some(error) = broken {
-            encode_response(&mut out, CallId::NONE, &Answer::Single(Err(error.into())));
+            encode_response(&mut out, CorrelationId::NONE, &ClientResponse::Single(Err(error.into())));
             return stream.write_all_buf(&mut out).await;
         }
         stream.write_all_buf(&mut out).await?;
@@ -93,8 +93,8 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, orders: mp
 }
 
 /// Refuses a request that was on its way for too long, as a real node does. `now` is the age of the connection.
-fn in_time(call: Call, now: Duration, delay: &mut QueueingDelay) -> Result<Call, Failure> {
-    if let Call::Single(request) = &call
+fn in_time(call: ClientRequest, now: Duration, delay: &mut QueueingDelay) -> Result<ClientRequest, ServerError> {
+    if let ClientRequest::Single(request) = &call
         && let Some(sent) = request.options().send_time
     {
         request.time_left(delay.of(Instant(0) + now, sent.sent_at_ms))?;
@@ -104,8 +104,8 @@ fn in_time(call: Call, now: Duration, delay: &mut QueueingDelay) -> Result<Call,
 
 fn answer_handshake(handshake: &Handshake, token: &Token, welcome: Welcome) -> HandshakeReply {
     match handshake.versions.negotiate(SUPPORTED_VERSIONS) {
-        None => Err(Failure::Version { min: SUPPORTED_VERSIONS.min, max: SUPPORTED_VERSIONS.max }),
-        Some(_) if handshake.token != *token => Err(Failure::Unauthorized),
+        None => Err(ServerError::UnsupportedVersion { min: SUPPORTED_VERSIONS.min, max: SUPPORTED_VERSIONS.max }),
+        Some(_) if handshake.token != *token => Err(ServerError::Unauthorized),
         Some(version) => {
             let core = handshake.core.filter(|core| core.0 < welcome.cores).unwrap_or(CoreId(0));
             Ok(Welcome { version, core, ..welcome })

@@ -38,8 +38,8 @@ use connections::accept;
 use sloop_protocol::ring::{Layout, LayoutNode, Liveness, Member, ReplicationConfig};
 use sloop_wire::handshake::{Token, Welcome};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
-use sloop_wire::message::Failure;
-use sloop_wire::ring::{Cores, Ring};
+use sloop_wire::message::ServerError;
+use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{CoreId, Key, NodeId};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::mpsc;
@@ -88,7 +88,7 @@ pub enum Fault {
     /// Ignores the request.
     Ignore,
     /// Does not do the request, and responds with this failure.
-    Refuse(Failure),
+    Refuse(ServerError),
 }
 
 impl Node {
@@ -108,7 +108,7 @@ impl Node {
     pub async fn start_with(token: &str) -> io::Result<Node> {
         let token = Token::new(token.to_owned()).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         let state = State::new(getrandom::u64().map_err(io::Error::other)?);
-        let (welcome, cores) = (state.welcome(), Cores { count: 1, salt: 0 });
+        let (welcome, cores) = (state.welcome(), ShardMap { count: 1, salt: 0 });
         let (orders, queue) = mpsc::channel(1);
         tokio::spawn(run(state, queue));
         Node::listen("127.0.0.1:0", token, welcome, cores, orders).await
@@ -118,7 +118,7 @@ impl Node {
         addr: &str,
         token: Token,
         welcome: Welcome,
-        cores: Cores,
+        cores: ShardMap,
         orders: mpsc::Sender<Order>,
     ) -> io::Result<Node> {
         let listener = TcpListener::bind(addr).await?;
@@ -159,7 +159,7 @@ impl Cluster {
         };
         for at in 0..nodes {
             let name = format!("{NAME}-{at}");
-            let cores = Cores { count: cores, salt: at as u64 };
+            let cores = ShardMap { count: cores, salt: at as u64 };
             let welcome = Welcome { node: name.clone(), ..cluster.welcome.clone() };
             let reserved = TcpSocket::new_v4()?;
             reserved.set_reuseaddr(true)?;

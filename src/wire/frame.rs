@@ -11,7 +11,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::reader::{MAX_COPIED_BYTES, Reader, Result, WireError};
+use super::codec::{DecodeError, MAX_COPIED_BYTES, Reader, Result};
 use crate::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 /// Largest frame of a call, in bytes. It has room for the largest value with its key and context. A core can hold one
@@ -30,18 +30,18 @@ const _: () = assert!(
 
 /// Number that a caller gives to a call. The answer repeats it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct CallId(pub u64);
+pub struct CorrelationId(pub u64);
 
-impl CallId {
+impl CorrelationId {
     /// No call. The frame is about the connection itself, which the node is about to close.
-    pub const NONE: CallId = CallId(0);
+    pub const NONE: CorrelationId = CorrelationId(0);
 }
 
 /// One complete frame. Its body is not decoded yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
     /// Call to which the frame belongs.
-    pub id: CallId,
+    pub id: CorrelationId,
     /// Kind of the body; see `call`, `answer` and `peer`.
     pub kind: u8,
     /// The bytes after the header.
@@ -80,10 +80,10 @@ impl<'a> Frame<'a> {
 
     #[inline]
     fn read(total: usize, mut from: Reader<'a>) -> Frame<'a> {
-        let mut head = || Ok::<_, WireError>((from.u32("length")?, from.u64("id")?, from.u8("kind")?));
+        let mut head = || Ok::<_, DecodeError>((from.u32("length")?, from.u64("id")?, from.u8("kind")?));
         let (length, id, kind) = head().expect("a frame is complete when it is read");
         assert_eq!(LENGTH_BYTES + length as usize, total, "a frame is read alone");
-        Frame { id: CallId(id), kind, body: from }
+        Frame { id: CorrelationId(id), kind, body: from }
     }
 }
 
@@ -91,15 +91,15 @@ impl<'a> Frame<'a> {
 /// itself may still be incomplete.
 ///
 /// # Errors
-/// [`WireError::TooLong`] if the frame is larger than `max`, [`WireError::Truncated`] if it is too short for a frame.
+/// [`DecodeError::TooLong`] if the frame is larger than `max`, [`DecodeError::Truncated`] if it is too short for a frame.
 /// The connection cannot be read any further then.
 #[inline]
 pub fn frame_bytes(buffer: &[u8], max: usize) -> Result<Option<usize>> {
     let Some(length) = buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
     let length = u32::from_le_bytes(*length) as usize;
     match length {
-        _ if length > max => Err(WireError::TooLong { what: "frame", found: length, max }),
-        _ if length < HEAD_BYTES => Err(WireError::Truncated { what: "frame", needed: HEAD_BYTES, left: length }),
+        _ if length > max => Err(DecodeError::TooLong { what: "frame", found: length, max }),
+        _ if length < HEAD_BYTES => Err(DecodeError::Truncated { what: "frame", needed: HEAD_BYTES, left: length }),
         _ => Ok(Some(LENGTH_BYTES + length)),
     }
 }
@@ -142,7 +142,7 @@ pub fn reserve_frame(buffer: &mut BytesMut, max: usize) -> Result<()> {
 }
 
 /// Appends one frame. `rest` encodes its kind and its body.
-pub fn put_frame(out: &mut BytesMut, id: CallId, rest: impl FnOnce(&mut BytesMut)) {
+pub fn put_frame(out: &mut BytesMut, id: CorrelationId, rest: impl FnOnce(&mut BytesMut)) {
     let start = out.len();
     out.put_u32_le(0);
     out.put_u64_le(id.0);

@@ -15,10 +15,10 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::failure::{get_error, put_error};
-use super::reader::{Reader, Result, WireError, put_bytes16, put_text, put_variant, unknown_tag};
+use super::codec::{DecodeError, Reader, Result, put_bytes16, put_text, put_variant, unknown_tag};
+use super::error::{get_error, put_error};
 use crate::limits::MAX_NODE_NAME_BYTES;
-use crate::message::Failure;
+use crate::message::ServerError;
 use crate::types::{ClusterId, CoreId, LengthError};
 
 const MAGIC: [u8; 4] = *b"SLOP";
@@ -41,7 +41,7 @@ const REFUSAL: u8 = 1;
 
 /// Versions of the binary protocol that one side speaks, both limits included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Versions {
+pub struct VersionRange {
     /// The lowest version.
     pub min: u16,
     /// The highest version.
@@ -49,7 +49,7 @@ pub struct Versions {
 }
 
 /// Versions that this program speaks.
-pub const SUPPORTED_VERSIONS: Versions = Versions { min: 1, max: 1 };
+pub const SUPPORTED_VERSIONS: VersionRange = VersionRange { min: 1, max: 1 };
 
 /// The next version, as far as builds with debug assertions know it: kinds of frames between nodes have other numbers.
 /// With the hidden option `--protocol`, a test runs nodes of both versions in one cluster.
@@ -60,9 +60,9 @@ pub fn kind_mask(version: u16) -> u8 {
     if cfg!(debug_assertions) && version == TEST_VERSION { 0x10 } else { 0 }
 }
 
-impl Versions {
+impl VersionRange {
     /// Returns the highest version that both sides speak.
-    pub fn negotiate(self, other: Versions) -> Option<u16> {
+    pub fn negotiate(self, other: VersionRange) -> Option<u16> {
         let highest = self.max.min(other.max);
         (self.min.max(other.min) <= highest).then_some(highest)
     }
@@ -90,7 +90,7 @@ impl Features {
 
 /// Purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ConnectionKind {
     /// A client sends calls.
     Client,
     /// A core of another node sends requests. It proves the cluster secret first (`peer_handshake`).
@@ -101,7 +101,8 @@ pub enum Kind {
     Gossip,
 }
 
-const KINDS: [Kind; 4] = [Kind::Client, Kind::Peer, Kind::Membership, Kind::Gossip];
+const KINDS: [ConnectionKind; 4] =
+    [ConnectionKind::Client, ConnectionKind::Peer, ConnectionKind::Membership, ConnectionKind::Gossip];
 
 /// Secret with which clients are admitted. `Debug` never shows it.
 #[derive(Clone, PartialEq, Eq, Default)]
@@ -136,11 +137,11 @@ impl std::fmt::Debug for Token {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Handshake {
     /// Versions that the client speaks.
-    pub versions: Versions,
+    pub versions: VersionRange,
     /// Optional features of the client.
     pub features: Features,
     /// Purpose of the connection.
-    pub kind: Kind,
+    pub kind: ConnectionKind,
     /// Core that the client wants to reach; `None` for any.
     pub core: Option<CoreId>,
     /// Authentication token, or an empty one.
@@ -182,10 +183,10 @@ pub struct Limits {
 }
 
 /// Reply of a node to a message of the handshake. After a refusal, the node closes the connection.
-pub type Reply<T> = std::result::Result<T, Failure>;
+pub type HandshakeResult<T> = std::result::Result<T, ServerError>;
 
 /// Reply of a node to the first message.
-pub type HandshakeReply = Reply<Welcome>;
+pub type HandshakeReply = HandshakeResult<Welcome>;
 
 /// A decoded message and its length in bytes; `None` if it is not complete yet.
 pub type Decoded<T> = Result<Option<(T, usize)>>;
@@ -211,11 +212,11 @@ impl Handshake {
     /// Decodes the message at the start of `from`.
     ///
     /// # Errors
-    /// Any [`WireError`]. The other side is no client of sloop.
+    /// Any [`DecodeError`]. The other side is no client of sloop.
     pub fn decode(from: &[u8]) -> Decoded<Handshake> {
         get_message(from, "handshake", MAX_HANDSHAKE_BYTES, |body| {
             Ok(Handshake {
-                versions: Versions { min: body.u16("lowest version")?, max: body.u16("highest version")? },
+                versions: VersionRange { min: body.u16("lowest version")?, max: body.u16("highest version")? },
                 features: Features(body.u64("features")?),
                 kind: body.variant("kind", &KINDS)?,
                 core: Some(body.u16("core")?).filter(|&core| core != CORE_ANY).map(CoreId),
@@ -233,7 +234,7 @@ pub fn encode_handshake_reply(out: &mut BytesMut, handshake_reply: &HandshakeRep
 /// Decodes the reply at the start of `from`.
 ///
 /// # Errors
-/// Any [`WireError`]. The other side is no node of sloop.
+/// Any [`DecodeError`]. The other side is no node of sloop.
 pub fn decode_handshake_reply(from: &[u8]) -> Decoded<HandshakeReply> {
     get_reply(from, "handshake reply", WELCOME, get_welcome)
 }
@@ -273,7 +274,7 @@ pub fn get_welcome(body: &mut Reader) -> Result<Welcome> {
 }
 
 /// Encodes `accepted` and the fields of a reply, or a refusal.
-pub fn put_reply<T>(out: &mut BytesMut, accepted: u8, reply: &Reply<T>, put: impl FnOnce(&mut BytesMut, &T)) {
+pub fn put_reply<T>(out: &mut BytesMut, accepted: u8, reply: &HandshakeResult<T>, put: impl FnOnce(&mut BytesMut, &T)) {
     put_message(out, MAX_HANDSHAKE_REPLY_BYTES, |out| match reply {
         Ok(reply) => {
             out.put_u8(accepted);
@@ -292,7 +293,7 @@ pub fn get_reply<T>(
     what: &'static str,
     accepted: u8,
     get: impl FnOnce(&mut Reader) -> Result<T>,
-) -> Decoded<Reply<T>> {
+) -> Decoded<HandshakeResult<T>> {
     get_message(from, what, MAX_HANDSHAKE_REPLY_BYTES, |body| match body.u8(what)? {
         REFUSAL => Ok(Err(get_error(body)?)),
         tag if tag == accepted => Ok(Ok(get(body)?)),
@@ -323,12 +324,12 @@ pub fn get_message<T>(
     if !MAGIC.starts_with(magic) {
         let mut found = [0; MAGIC.len()];
         found[..magic.len()].copy_from_slice(magic);
-        return Err(WireError::BadMagic { found });
+        return Err(DecodeError::BadMagic { found });
     }
     let Some(length) = from.get(MAGIC.len()..HEAD_BYTES) else { return Ok(None) };
     let found = HEAD_BYTES + usize::from(u16::from_le_bytes([length[0], length[1]]));
     if found > max {
-        return Err(WireError::TooLong { what, found, max });
+        return Err(DecodeError::TooLong { what, found, max });
     }
     let Some(body) = from.get(HEAD_BYTES..found) else { return Ok(None) };
     Ok(Some((get(&mut Reader::new(body))?, found)))

@@ -5,24 +5,24 @@
 //! All integers are little-endian. Those that clients decode have a fixed width, and
 //! `docs/PROTOCOL.md` is enough to write a client in any language. Every length is checked against its limit, and
 //! against the bytes that are there, before memory is allocated for it. Decoders refuse wrong bytes with a
-//! [`WireError`].
+//! [`DecodeError`].
 
 pub mod limits;
 pub mod duration;
 pub mod types;
 pub mod ring;
 pub mod message;
-pub mod walk;
-pub mod reader;
+pub mod pager;
+pub mod codec;
 pub mod frame;
 pub mod handshake;
-pub mod call;
-pub mod answer;
-pub mod failure;
+pub mod request;
+pub mod response;
+pub mod error;
 pub mod ring_map;
 
-pub use answer::{Peek, decode_response, encode_response, peek};
-pub use call::{decode_request, encode_request};
-pub use frame::{CallId, Frame, frame_bytes, next_frame, reserve_frame};
+pub use codec::{DecodeError, Reader};
+pub use frame::{CorrelationId, Frame, frame_bytes, next_frame, reserve_frame};
 pub use handshake::{Handshake, HandshakeReply, Welcome};
-pub use reader::{Reader, WireError};
+pub use request::{decode_request, encode_request};
+pub use response::{Peek, decode_response, encode_response, peek};

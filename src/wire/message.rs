@@ -1,21 +1,21 @@
 //! Requests of clients and the replies of nodes, as plain types. `wire` encodes them.
 
-mod failure;
+mod error;
 
 use core::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-pub use failure::{ContextError, Failure, Guard, SetLimit};
+pub use error::{ContextError, Precondition, ServerError, VersionLimit};
 use smallvec::SmallVec;
 
-use super::ring::{Cores, InvalidLayout, LayoutStamp, Partition, Ring};
+use super::ring::{InvalidLayout, LayoutId, Partition, Ring, ShardMap};
 use super::types::{ClusterId, CoreId, Dot, Key, NodeId, OperationId, Value, WallTime};
 use crate::limits::{DEFAULT_TIMEOUT, MAX_NODES, MAX_PAGE_KEYS, MAX_TIMEOUT, MAX_TTL, MIN_TTL};
 
 /// Everything that a client can send to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Call {
+pub enum ClientRequest {
     /// A request for one key, or for one page of keys.
     Single(Request),
     /// Up to `BATCH_KEYS_MAX` GETs and PUTs, answered by [`Answer::Batch`] in the same order. A batch is no transaction:
@@ -28,7 +28,7 @@ pub enum Call {
     /// Get the owners of all partitions. Answered by [`Answer::Ring`].
     Ring {
         /// The layout that the client already has; the default, number 0, means none.
-        known: LayoutStamp,
+        known: LayoutId,
     },
 }
 
@@ -44,12 +44,12 @@ pub enum Request {
     /// Read this node's own copy of a key: all versions, tombstones too, and who wrote each of them.
     Siblings(Key),
     /// List one page of the keys of a partition.
-    ListKeys(Keys),
+    ListKeys(ListKeys),
 }
 
 /// The quorum and timeout of a request. Zero means the cluster's default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Terms {
+pub struct RequestOptions {
     /// The R of a read, or the W of a write.
     pub quorum: u8,
     /// Only owners count towards the quorum, not fallbacks (sloppy quorum off).
@@ -62,7 +62,7 @@ pub struct Terms {
     /// owners must respond.
     pub max_staleness_ms: Option<u32>,
     /// When the request was sent, so that no node begins it too late. `None` if the sender does not say.
-    pub send_time: Option<Sent>,
+    pub send_time: Option<SendTime>,
     /// When the value of a PUT expires; `None` for never. Other requests must not have it.
     pub expiry: Option<Expiry>,
     /// The reply to a GET names the owners that have responded.
@@ -72,7 +72,7 @@ pub struct Terms {
 /// When a request was sent. A node that was paused, or has more work than it can do, finds old requests in its sockets.
 /// It does not begin those whose clients have turned to another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sent {
+pub struct SendTime {
     /// The time in milliseconds, by a clock that all requests on a connection share. It may wrap around.
     pub sent_at_ms: u32,
     /// The node begins the request only if it was on its way for no longer than this. 0: the timeout decides.
@@ -94,10 +94,10 @@ impl Expiry {
     /// # Errors
     /// [`Failure::AlreadyExpired`] if the time is not after `now`, and [`Failure::Malformed`] if the value would live
     /// for less than [`MIN_TTL`] or more than [`MAX_TTL`].
-    pub fn resolve(self, now: WallTime) -> Result<WallTime, Failure> {
+    pub fn resolve(self, now: WallTime) -> Result<WallTime, ServerError> {
         match self {
             Expiry::After(ms) => check_ttl(ms).map(|()| WallTime(now.0.saturating_add(ms))),
-            Expiry::At(expires_at) if expires_at <= now => Err(Failure::AlreadyExpired { expires_at, now }),
+            Expiry::At(expires_at) if expires_at <= now => Err(ServerError::AlreadyExpired { expires_at, now }),
             Expiry::At(expires_at) if Duration::from_millis(expires_at.0 - now.0) > MAX_TTL => Err(malformed(format!(
                 "the expiry time {} is more than 100 years away: give it in milliseconds since 1970",
                 expires_at.0
@@ -107,15 +107,15 @@ impl Expiry {
     }
 }
 
-fn check_ttl(ms: u64) -> Result<(), Failure> {
+fn check_ttl(ms: u64) -> Result<(), ServerError> {
     if (MIN_TTL..=MAX_TTL).contains(&Duration::from_millis(ms)) {
         return Ok(());
     }
     Err(malformed(format!("a value can expire after 1 second to 100 years, not after {ms} ms")))
 }
 
-fn malformed(reason: impl Into<String>) -> Failure {
-    Failure::Malformed { reason: reason.into() }
+fn malformed(reason: impl Into<String>) -> ServerError {
+    ServerError::Malformed { reason: reason.into() }
 }
 
 /// Validates a batch before any of its requests starts. `now` is the time of the cluster.
@@ -123,7 +123,7 @@ fn malformed(reason: impl Into<String>) -> Failure {
 /// # Errors
 /// The first error of [`Request::validate`] or [`Expiry::resolve`]. A retry may have expired since its first attempt
 /// succeeded, so its expiry time is left to its coordinator.
-pub fn validate_batch(requests: &[Request], now: WallTime) -> Result<(), Failure> {
+pub fn validate_batch(requests: &[Request], now: WallTime) -> Result<(), ServerError> {
     for request in requests {
         request.validate()?;
         let terms = request.options();
@@ -136,7 +136,7 @@ pub fn validate_batch(requests: &[Request], now: WallTime) -> Result<(), Failure
     Ok(())
 }
 
-impl Terms {
+impl RequestOptions {
     /// A read accepts whatever can be had in time.
     pub const ANY_STALENESS: u32 = u32::MAX;
 }
@@ -147,7 +147,7 @@ pub struct Get {
     /// The key to read.
     pub key: Key,
     /// Quorum and timeout.
-    pub options: Terms,
+    pub options: RequestOptions,
     /// The context of an earlier reply for this key: the read must show everything that the context has seen, or what
     /// replaced it.
     pub after: Option<Bytes>,
@@ -156,13 +156,13 @@ pub struct Get {
 impl Get {
     /// A read of a key with the cluster's defaults.
     pub fn new(key: Key) -> Get {
-        Get { key, options: Terms::default(), after: None }
+        Get { key, options: RequestOptions::default(), after: None }
     }
 }
 
 /// Which versions a write replaces, as the client says.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub enum Causality {
+pub enum WriteMode {
     /// No context: the write replaces every value that was acknowledged before it started.
     #[default]
     Blind,
@@ -170,36 +170,36 @@ pub enum Causality {
     Sibling,
     /// The context of an earlier reply: the write replaces exactly what that reply showed.
     Context(Bytes),
-    /// Like [`Causality::Context`], but the write is refused if the key has changed since that reply.
+    /// Like [`WriteMode::Context`], but the write is refused if the key has changed since that reply.
     Unchanged(Bytes),
     /// The write is refused if the key has a value.
     Absent,
 }
 
-impl Causality {
+impl WriteMode {
     /// The context of the write; `None` if the client gives none.
     pub fn context(&self) -> Option<&Bytes> {
         match self {
-            Causality::Context(token) | Causality::Unchanged(token) => Some(token),
-            Causality::Blind | Causality::Sibling | Causality::Absent => None,
+            WriteMode::Context(token) | WriteMode::Unchanged(token) => Some(token),
+            WriteMode::Blind | WriteMode::Sibling | WriteMode::Absent => None,
         }
     }
 
     /// Whether the write replaces all values, including those that the client has not read.
     pub fn is_blind(&self) -> bool {
-        matches!(self, Causality::Blind | Causality::Absent)
+        matches!(self, WriteMode::Blind | WriteMode::Absent)
     }
 }
 
-impl From<&Written> for Causality {
-    fn from(written: &Written) -> Causality {
-        Causality::Context(written.context.clone())
+impl From<&WriteResult> for WriteMode {
+    fn from(written: &WriteResult) -> WriteMode {
+        WriteMode::Context(written.context.clone())
     }
 }
 
-impl From<Bytes> for Causality {
-    fn from(context: Bytes) -> Causality {
-        Causality::Context(context)
+impl From<Bytes> for WriteMode {
+    fn from(context: Bytes) -> WriteMode {
+        WriteMode::Context(context)
     }
 }
 
@@ -209,10 +209,10 @@ impl From<Bytes> for Causality {
 pub struct Put {
     pub key: Key,
     pub value: Value,
-    pub mode: Causality,
+    pub mode: WriteMode,
     /// The client's id for this write, which makes retries safe.
     pub operation: Option<OperationId>,
-    pub options: Terms,
+    pub options: RequestOptions,
 }
 
 /// Delete a key.
@@ -220,17 +220,17 @@ pub struct Put {
 #[expect(missing_docs, reason = "the other fields are named for what they hold")]
 pub struct Delete {
     pub key: Key,
-    pub mode: Causality,
+    pub mode: WriteMode,
     /// The client's id for this delete, which makes retries safe.
     pub operation: Option<OperationId>,
-    pub options: Terms,
+    pub options: RequestOptions,
 }
 
 /// List the keys of a partition that hold a value: exactly those of which a GET with the same quorum would show one.
 /// The order is that of their bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Keys {
-    /// The partition. [`Walk`](super::walk::Walk) goes through all of them.
+pub struct ListKeys {
+    /// The partition. [`Pager`](super::walk::Walk) goes through all of them.
     pub partition: Partition,
     /// List only keys that begin with this prefix.
     pub prefix: Bytes,
@@ -239,12 +239,12 @@ pub struct Keys {
     /// Most keys on the page, 1 to `MAX_PAGE_KEYS`.
     pub limit: u16,
     /// Quorum and timeout.
-    pub options: Terms,
+    pub options: RequestOptions,
 }
 
-/// A node's answer to a [`Call`].
+/// A node's answer to a [`ClientRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ClientResponse {
     /// Answers [`Call::Single`].
     Single(Outcome),
     /// Answers [`Call::Batch`].
@@ -258,24 +258,24 @@ pub enum Answer {
 }
 
 /// The result of one request: a reply or a failure.
-pub type Outcome = Result<Reply, Failure>;
+pub type Outcome = Result<Reply, ServerError>;
 
 /// The result of a request that succeeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// Replies to a GET, also if the key holds nothing.
-    Read(Found),
+    Read(ReadResult),
     /// Replies to a PUT or DELETE.
-    Write(Written),
+    Write(WriteResult),
     /// Replies to [`Request::Siblings`].
-    Siblings(Copies),
+    Siblings(VersionList),
     /// Replies to a listing.
     Keys(Page),
 }
 
 /// How many replicas took part in a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Level {
+pub struct QuorumReport {
     /// N: how many copies of the key the layout keeps.
     pub n: u8,
     /// The R or W that the request needed.
@@ -313,14 +313,14 @@ pub struct Sibling {
 
 /// The result of a GET.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct ReadResult {
     /// All live siblings, by dot; empty if the key is absent or deleted.
     pub siblings: Vec<Sibling>,
     /// The context. A write that passes this context on replaces exactly these siblings. A key that was never written
     /// has a context too.
     pub context: Bytes,
     /// How many replicas took part in the read.
-    pub quorum: Level,
+    pub quorum: QuorumReport,
     /// The names of the owners that had responded; empty if the request does not ask for them ([`Terms::replica_names`]).
     pub replica_names: Vec<String>,
 }
@@ -328,7 +328,7 @@ pub struct Found {
 /// The result of a PUT or DELETE.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 #[cfg_attr(not(feature = "server"), non_exhaustive)]
-pub struct Written {
+pub struct WriteResult {
     /// The id of the version. It is [`Dot::NONE`] if another write has already replaced the version, which can only
     /// happen with `remembered` or `incomplete`.
     pub dot: Dot,
@@ -346,14 +346,14 @@ pub struct Written {
     /// `superseded` may lack versions that it replaced, and other replies may know it by another dot.
     pub incomplete: bool,
     /// How many replicas took part in the write.
-    pub quorum: Level,
+    pub quorum: QuorumReport,
 }
 
 /// The result of [`Request::Siblings`]: this node's own copy of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Copies {
+pub struct VersionList {
     /// All versions, tombstones too, by dot.
-    pub versions: Vec<Copy>,
+    pub versions: Vec<VersionInfo>,
     /// The context. A write that passes this context on replaces exactly these versions. A key that was never written
     /// has a context too.
     pub context: Bytes,
@@ -362,7 +362,7 @@ pub struct Copies {
 /// One version, and where it comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(not(feature = "server"), non_exhaustive)]
-pub struct Copy {
+pub struct VersionInfo {
     /// The id of the version.
     pub dot: Dot,
     /// The name of the node that created the version. If this node cannot tell, the actor in hexadecimal digits.
@@ -386,7 +386,7 @@ pub struct Page {
     /// page is empty: an owner reads only so many deleted keys for one page.
     pub next: Option<Key>,
     /// How many replicas took part.
-    pub quorum: Level,
+    pub quorum: QuorumReport,
 }
 
 /// The answer to [`Call::Info`].
@@ -415,7 +415,7 @@ pub struct NodeInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RingMap {
     /// The number and hash of the layout.
-    pub layout_id: LayoutStamp,
+    pub layout_id: LayoutId,
     /// The number of partitions of the ring.
     pub partitions: u16,
     /// The number of owners of each partition.
@@ -436,14 +436,14 @@ pub struct RingNode {
     /// Where the node listens for clients. If the port is 0, the client uses the address at which it has reached the
     /// node.
     pub address: SocketAddr,
-    pub shard_map: Cores,
+    pub shard_map: ShardMap,
     /// Whether the node responds, as far as the answering node knows.
     pub is_up: bool,
 }
 
 impl Reply {
     /// How many replicas took part; `None` if the request concerned this node alone.
-    pub fn quorum_mut(&mut self) -> Option<&mut Level> {
+    pub fn quorum_mut(&mut self) -> Option<&mut QuorumReport> {
         match self {
             Reply::Read(found) => Some(&mut found.quorum),
             Reply::Write(written) => Some(&mut written.quorum),
@@ -453,13 +453,13 @@ impl Reply {
     }
 }
 
-impl Call {
+impl ClientRequest {
     /// All requests in this call.
     pub fn requests(&self) -> &[Request] {
         match self {
-            Call::Single(request) => std::slice::from_ref(request),
-            Call::Batch(requests) => requests,
-            Call::Ping | Call::Info | Call::Ring { .. } => &[],
+            ClientRequest::Single(request) => std::slice::from_ref(request),
+            ClientRequest::Batch(requests) => requests,
+            ClientRequest::Ping | ClientRequest::Info | ClientRequest::Ring { .. } => &[],
         }
     }
 
@@ -480,8 +480,8 @@ impl Request {
     /// # Errors
     /// [`Failure::Malformed`], which names the option.
     #[inline(always)]
-    pub fn validate(&self) -> Result<(), Failure> {
-        let Terms { max_staleness_ms: stale_ms, replica_names: names, expiry, .. } = self.options();
+    pub fn validate(&self) -> Result<(), ServerError> {
+        let RequestOptions { max_staleness_ms: stale_ms, replica_names: names, expiry, .. } = self.options();
         if !matches!(self, Request::Get(_)) {
             if stale_ms.is_some() {
                 return Err(malformed("only a get can have a staleness bound"));
@@ -494,13 +494,13 @@ impl Request {
             (Request::Put(_), Some(Expiry::After(ms))) => check_ttl(ms),
             (Request::Put(_), _) => Ok(()),
             (_, Some(_)) => Err(malformed("only a put can have a time to live or an expiry time")),
-            (Request::Delete(Delete { mode: Causality::Sibling, .. }), _) => {
+            (Request::Delete(Delete { mode: WriteMode::Sibling, .. }), _) => {
                 Err(malformed("a delete that replaces nothing has no effect: give the context of a read, or omit it"))
             }
-            (Request::Delete(Delete { mode: Causality::Absent, .. }), _) => {
+            (Request::Delete(Delete { mode: WriteMode::Absent, .. }), _) => {
                 Err(malformed("a delete on condition that the key is absent has no effect: omit the condition"))
             }
-            (Request::ListKeys(Keys { limit, .. }), _) if !(1..=MAX_PAGE_KEYS).contains(&usize::from(*limit)) => {
+            (Request::ListKeys(ListKeys { limit, .. }), _) if !(1..=MAX_PAGE_KEYS).contains(&usize::from(*limit)) => {
                 Err(malformed(format!("the limit of a page must be 1 to {MAX_PAGE_KEYS} keys, not {limit}")))
             }
             _ => Ok(()),
@@ -532,18 +532,18 @@ impl Request {
 
     /// The quorum and timeout of the request; the defaults if the request names none.
     #[inline]
-    pub fn options(&self) -> Terms {
+    pub fn options(&self) -> RequestOptions {
         match self {
             Request::Get(get) => get.options,
             Request::Put(put) => put.options,
             Request::Delete(delete) => delete.options,
             Request::ListKeys(keys) => keys.options,
-            Request::Siblings(_) => Terms::default(),
+            Request::Siblings(_) => RequestOptions::default(),
         }
     }
 
     /// Mutable access to the quorum and timeout; `None` if the request has none.
-    pub fn options_mut(&mut self) -> Option<&mut Terms> {
+    pub fn options_mut(&mut self) -> Option<&mut RequestOptions> {
         match self {
             Request::Get(get) => Some(&mut get.options),
             Request::Put(put) => Some(&mut put.options),
@@ -585,12 +585,12 @@ impl Request {
     /// # Errors
     /// [`Failure::TooLate`] if nobody waits for the request any more.
     #[inline]
-    pub fn time_left(&self, waited: Duration) -> Result<Duration, Failure> {
+    pub fn time_left(&self, waited: Duration) -> Result<Duration, ServerError> {
         let begin_ms = self.options().send_time.map_or(0, |sent| sent.max_delay_ms);
         let is_given_up = begin_ms != 0 && Duration::from_millis(begin_ms.into()) < waited;
         match self.timeout().checked_sub(waited) {
             Some(left) if !left.is_zero() && !is_given_up => Ok(left),
-            _ => Err(Failure::TooLate { waited_ms: u32::try_from(waited.as_millis()).unwrap_or(u32::MAX) }),
+            _ => Err(ServerError::TooLate { waited_ms: u32::try_from(waited.as_millis()).unwrap_or(u32::MAX) }),
         }
     }
 
@@ -609,7 +609,7 @@ impl Request {
         let (Request::Put(Put { mode: causality, .. }) | Request::Delete(Delete { mode: causality, .. })) = self else {
             return false;
         };
-        matches!(causality, Causality::Unchanged(_) | Causality::Absent)
+        matches!(causality, WriteMode::Unchanged(_) | WriteMode::Absent)
     }
 }
 
@@ -621,21 +621,21 @@ impl RingMap {
     pub fn validate(&self) -> Result<(), InvalidLayout> {
         let (nodes, copies) = (self.nodes.len(), usize::from(self.replication_factor));
         if !(1..=MAX_NODES).contains(&nodes) {
-            return Err(InvalidLayout::Nodes { nodes });
+            return Err(InvalidLayout::NodeCount { nodes });
         }
         if let Some(node) = self.nodes.iter().find(|node| node.shard_map.count == 0) {
-            return Err(InvalidLayout::Cores { node: node.id });
+            return Err(InvalidLayout::NoCores { node: node.id });
         }
         let owners = self.replicas.as_ref().map_or(usize::from(self.partitions) * copies, Vec::len);
         let is_ring = Ring::try_new(self.partitions).is_some();
         if !is_ring || !(1..=nodes).contains(&copies) || owners != usize::from(self.partitions) * copies {
-            return Err(InvalidLayout::Owners { replicas: owners, replication_factor: copies });
+            return Err(InvalidLayout::ReplicaCount { replicas: owners, replication_factor: copies });
         }
         let stray = self.replicas.iter().flatten().position(|row| nodes <= usize::from(*row));
         match (&self.replicas, stray) {
             (Some(owners), Some(at)) => {
                 let partition = Partition(u16::try_from(at / copies).expect("there are at most 32,768 partitions"));
-                Err(InvalidLayout::Row { partition, index: owners[at], nodes })
+                Err(InvalidLayout::NodeIndex { partition, index: owners[at], nodes })
             }
             _ => Ok(()),
         }
@@ -644,13 +644,13 @@ impl RingMap {
 
 /// The digest of a write's value, causality and expiry. A retry has the digest of its first try; another operation
 /// under the same id has not.
-pub fn write_digest(value: Option<&Value>, causality: &Causality, expiry: Option<Expiry>) -> u64 {
+pub fn write_digest(value: Option<&Value>, causality: &WriteMode, expiry: Option<Expiry>) -> u64 {
     let (mode, token): (u8, &[u8]) = match causality {
-        Causality::Blind => (0, &[]),
-        Causality::Sibling => (1, &[]),
-        Causality::Context(token) => (2, token),
-        Causality::Unchanged(token) => (3, token),
-        Causality::Absent => (4, &[]),
+        WriteMode::Blind => (0, &[]),
+        WriteMode::Sibling => (1, &[]),
+        WriteMode::Context(token) => (2, token),
+        WriteMode::Unchanged(token) => (3, token),
+        WriteMode::Absent => (4, &[]),
     };
     let (way, time) = match expiry.filter(|_| value.is_some()) {
         None => (0, 0),

@@ -69,14 +69,14 @@ impl Ring {
 
 /// How one node distributes its partitions over its cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cores {
+pub struct ShardMap {
     /// Number of cores, from 1.
     pub count: u16,
     /// The node's own salt. Peers and clients learn it in the handshake.
     pub salt: u64,
 }
 
-impl Cores {
+impl ShardMap {
     /// The core that owns a partition on this node.
     #[inline]
     pub fn core_of(self, partition: Partition) -> CoreId {
@@ -93,16 +93,16 @@ impl Cores {
 
 /// Identifies a layout by its number, and by the hash of its contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct LayoutStamp {
+pub struct LayoutId {
     /// Counts the layouts of one cluster, from 1.
     pub number: u64,
     /// Hash of the contents. Of two layouts with the same number, the one with the lower hash wins.
     pub hash: u64,
 }
 
-impl LayoutStamp {
+impl LayoutId {
     /// Whether this layout replaces `other`: it has a higher number, or the same number and a lower hash.
-    pub fn is_newer_than(self, other: LayoutStamp) -> bool {
+    pub fn is_newer_than(self, other: LayoutId) -> bool {
         (self.number, std::cmp::Reverse(self.hash)) > (other.number, std::cmp::Reverse(other.hash))
     }
 }
@@ -112,23 +112,23 @@ impl LayoutStamp {
 #[expect(missing_docs, reason = "the messages say it")]
 pub enum InvalidLayout {
     #[error("a layout has 1 to {MAX_NODES} nodes, not {nodes}")]
-    Nodes { nodes: usize },
+    NodeCount { nodes: usize },
     #[error("node {node} is listed twice, or out of order")]
-    Order { node: NodeId },
+    NodeOrder { node: NodeId },
     #[error("node {node} has weight {weight}: 1 to {MAX_WEIGHT} are allowed")]
     Weight { node: NodeId, weight: u32 },
     #[error("the zone of node {node} has a name of {bytes} bytes: {MAX_ZONE_BYTES} are allowed")]
     ZoneName { node: NodeId, bytes: usize },
     #[error("N = {n}, R = {r}, W = {w}: N must be 1 to {MAX_REPLICATION_FACTOR}, and R and W must be 1 to N")]
-    Wanted { n: u8, r: u8, w: u8 },
+    Quorums { n: u8, r: u8, w: u8 },
     #[error(
         "{replicas} owners with {replication_factor} copies give no power of two of partitions up to {MAX_PARTITIONS}"
     )]
-    Owners { replicas: usize, replication_factor: usize },
+    ReplicaCount { replicas: usize, replication_factor: usize },
     #[error("partition {partition} is owned by row {index}, but the layout has {nodes} rows")]
-    Row { partition: Partition, index: u16, nodes: usize },
+    NodeIndex { partition: Partition, index: u16, nodes: usize },
     #[error("node {node} owns partition {partition} twice")]
-    Twice { partition: Partition, node: NodeId },
+    DuplicateReplica { partition: Partition, node: NodeId },
     #[error("the layout came with hash {claimed:016x}, but its contents have hash {found:016x}")]
     Hash { claimed: u64, found: u64 },
     #[error("the owners of partition {partition} are in {found} zones, but could be in {needed}")]
@@ -136,7 +136,7 @@ pub enum InvalidLayout {
     #[error("node {node} owns {found} partitions, but its share is {min} to {max}")]
     Load { node: NodeId, found: u32, min: u32, max: u32 },
     #[error("node {node} has no cores")]
-    Cores { node: NodeId },
+    NoCores { node: NodeId },
     #[error("layout {found} does not follow layout {previous}")]
     Number { found: u64, previous: u64 },
     #[error("the layout has {found} partitions, but the cluster was founded with {expected}")]

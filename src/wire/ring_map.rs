@@ -12,10 +12,10 @@ use core::net::{IpAddr, SocketAddr};
 
 use bytes::BufMut;
 
+use crate::codec::{Reader, Result, put_list, put_option, put_text, put_u64s, unknown_tag};
 use crate::limits::{MAX_NODE_NAME_BYTES, MAX_NODES, MAX_PARTITIONS, MAX_REPLICATION_FACTOR};
 use crate::message::{RingMap, RingNode};
-use crate::reader::{Reader, Result, put_list, put_option, put_text, put_u64s, unknown_tag};
-use crate::ring::{Cores, LayoutStamp};
+use crate::ring::{LayoutId, ShardMap};
 use crate::types::NodeId;
 
 /// Maximum number of replicas of all partitions together.
@@ -26,13 +26,13 @@ const ADDRESS_BYTES_MIN: usize = 1 + 4 + 2;
 const NODE_BYTES_MIN: usize = 8 + 2 + ADDRESS_BYTES_MIN + 2 + 8 + 1;
 
 /// Encodes a stamp.
-pub fn put_layout_id(out: &mut impl BufMut, stamp: LayoutStamp) {
+pub fn put_layout_id(out: &mut impl BufMut, stamp: LayoutId) {
     put_u64s(out, &[stamp.number, stamp.hash]);
 }
 
 /// Decodes a stamp.
-pub fn get_layout_id(from: &mut Reader) -> Result<LayoutStamp> {
-    Ok(LayoutStamp { number: from.u64("layout number")?, hash: from.u64("layout hash")? })
+pub fn get_layout_id(from: &mut Reader) -> Result<LayoutId> {
+    Ok(LayoutId { number: from.u64("layout number")?, hash: from.u64("layout hash")? })
 }
 
 /// Encodes the preference lists of all partitions.
@@ -79,7 +79,7 @@ fn get_node(from: &mut Reader) -> Result<RingNode> {
         id: NodeId(from.u64("node")?),
         name: from.text("name", MAX_NODE_NAME_BYTES)?,
         address: get_address(from)?,
-        shard_map: Cores { count: from.u16("cores")?, salt: from.u64("salt")? },
+        shard_map: ShardMap { count: from.u16("cores")?, salt: from.u64("salt")? },
         is_up: from.flag("flags of a node")?,
     })
 }

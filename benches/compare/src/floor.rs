@@ -23,9 +23,11 @@ use rustix::io::Errno;
 use sloop_protocol::causality::{Context, ContextKey};
 use sloop_wire::frame::{MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES};
 use sloop_wire::handshake::{Features, Limits, SUPPORTED_VERSIONS, encode_handshake_reply};
-use sloop_wire::message::{Answer, Call, Found, Level, Reply, Request, Sibling, Written};
+use sloop_wire::message::{
+    ClientRequest, ClientResponse, QuorumReport, ReadResult, Reply, Request, Sibling, WriteResult,
+};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, Key, Value};
-use sloop_wire::{CallId, Frame, Handshake, Welcome, decode_request, encode_response, frame_bytes};
+use sloop_wire::{CorrelationId, Frame, Handshake, Welcome, decode_request, encode_response, frame_bytes};
 
 use crate::log::Log;
 
@@ -149,7 +151,7 @@ impl Store {
     fn new(log: Log) -> Store {
         let key = Key::new("floor").expect("the length is valid");
         let context = Context::from_history([DOT].into_iter().collect()).encode(ContextKey::new(0), &key);
-        let written = Written { context: context.clone(), superseded: [DOT].into(), ..Written::default() };
+        let written = WriteResult { context: context.clone(), superseded: [DOT].into(), ..WriteResult::default() };
         Store {
             found: HashMap::new(),
             log,
@@ -166,8 +168,8 @@ impl Store {
         let frame = Frame::borrowed(request);
         let id = frame.id;
         let answer = match decode_request(frame).map_err(io::Error::other)? {
-            Call::Single(Request::Get(get)) => self.found.get(&get.key).unwrap_or(&self.absent),
-            Call::Single(Request::Put(put)) => {
+            ClientRequest::Single(Request::Get(get)) => self.found.get(&get.key).unwrap_or(&self.absent),
+            ClientRequest::Single(Request::Put(put)) => {
                 self.batch.extend_from_slice(request);
                 let answer = encode(found(&self.context, vec![sibling(put.value)]));
                 self.found.insert(put.key, answer);
@@ -193,7 +195,12 @@ impl Store {
 }
 
 fn found(context: &Bytes, siblings: Vec<Sibling>) -> Reply {
-    Reply::Read(Found { siblings, context: context.clone(), quorum: Level::default(), replica_names: vec![] })
+    Reply::Read(ReadResult {
+        siblings,
+        context: context.clone(),
+        quorum: QuorumReport::default(),
+        replica_names: vec![],
+    })
 }
 
 fn sibling(value: Value) -> Sibling {
@@ -203,7 +210,7 @@ fn sibling(value: Value) -> Sibling {
 /// Encodes an answer whose id is still missing.
 fn encode(reply: Reply) -> BytesMut {
     let mut out = BytesMut::new();
-    encode_response(&mut out, CallId::NONE, &Answer::Single(Ok(reply)));
+    encode_response(&mut out, CorrelationId::NONE, &ClientResponse::Single(Ok(reply)));
     out
 }
 

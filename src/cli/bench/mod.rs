@@ -16,7 +16,7 @@ use sloop_loadgen::sloop::Sloop;
 use sloop_loadgen::tally::Tally;
 use sloop_loadgen::workload::Source;
 use sloop_tls::Trust;
-use sloop_wire::message::Failure;
+use sloop_wire::message::ServerError;
 
 use self::history::{History, Pass};
 pub(crate) use self::options::Bench;
@@ -119,7 +119,7 @@ fn reachable(list: &str, trust: Option<&Trust>, dialect: &Sloop) -> Result<Vec<S
     let one = |node: &str| {
         let mut addresses = node.to_socket_addrs().map_err(|error| no_response(node, error))?;
         let address = addresses.next().ok_or_else(|| no_response(node, "the name has no address"))?;
-        driver::probe(address, trust, dialect).map_err(|why| match why == Failure::Unauthorized.to_string() {
+        driver::probe(address, trust, dialect).map_err(|why| match why == ServerError::Unauthorized.to_string() {
             true => Failed::refused(format!("{why}; {TOKEN_ADVICE}")),
             false => no_response(node, why),
         })?;

@@ -11,7 +11,7 @@ use sloop_protocol::ring::ReplicationConfig;
 use sloop_runtime::clients::access::Grant;
 use sloop_runtime::io::IoBackend;
 use sloop_tls::{Files, Tls};
-use sloop_wire::handshake::Versions;
+use sloop_wire::handshake::VersionRange;
 
 use super::snapshot::Snapshot;
 use crate::secret::Token;
@@ -83,7 +83,7 @@ pub(crate) struct Hidden {
     /// `--disk-delay`: a file with the milliseconds that each write to the log takes longer.
     pub(crate) disk_delay: Option<PathBuf>,
     /// `--protocol` of debug builds: versions in place of the real ones, to test upgrades.
-    pub(crate) versions: Option<Versions>,
+    pub(crate) versions: Option<VersionRange>,
 }
 
 /// How log lines look: for people, or as one JSON object a line.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand, print_subcommands};
 use sloop_protocol::repair::RepairOrder;
-use sloop_wire::handshake::{SUPPORTED_VERSIONS, TEST_VERSION, Versions};
+use sloop_wire::handshake::{SUPPORTED_VERSIONS, TEST_VERSION, VersionRange};
 
 use super::effective::{Config, Hidden};
 use super::layers::{Layers, nearest};
@@ -59,10 +59,11 @@ impl SubCommand for Serve {
 }
 
 /// Reads versions such as `1-2`.
-fn versions(text: &str) -> Result<Versions, String> {
-    let versions =
-        text.split_once('-').and_then(|(min, max)| Some(Versions { min: min.parse().ok()?, max: max.parse().ok()? }));
-    let is_known = |versions: &Versions| SUPPORTED_VERSIONS.min <= versions.min && versions.max <= TEST_VERSION;
+fn versions(text: &str) -> Result<VersionRange, String> {
+    let versions = text
+        .split_once('-')
+        .and_then(|(min, max)| Some(VersionRange { min: min.parse().ok()?, max: max.parse().ok()? }));
+    let is_known = |versions: &VersionRange| SUPPORTED_VERSIONS.min <= versions.min && versions.max <= TEST_VERSION;
     versions.filter(is_known).ok_or_else(|| format!("--protocol {text}: give two versions up to {TEST_VERSION}\n"))
 }
 

@@ -12,8 +12,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use argh::FromArgs;
 use serde_json::json;
-use sloop_client::{Causality, Client, Key, OperationId};
-use sloop_wire::message::{Expiry, Failure, write_digest};
+use sloop_client::{Client, Key, OperationId, WriteMode};
+use sloop_wire::message::{Expiry, ServerError, write_digest};
 use tokio::task::JoinSet;
 
 use super::line::{self, Line, SavedValue};
@@ -189,7 +189,7 @@ impl Loader {
                 self.loaded.written += u64::from(is_written);
                 Ok(())
             }
-            Err(sloop_client::Error::Failure(Failure::SetLimit(_))) => {
+            Err(sloop_client::Error::Failure(ServerError::VersionLimit(_))) => {
                 self.loaded.keys += 1;
                 self.loaded.written += 1;
                 self.loaded.overfull.push(key.to_string());
@@ -220,7 +220,7 @@ async fn settle(client: &Client, key: &Key, mut values: Vec<SavedValue>, keep: b
         list.sort();
         list.sort_by_key(|saved| (saved.expires_at.is_none(), saved.expires_at));
     }
-    let seen = Causality::from(&entry);
+    let seen = WriteMode::from(&entry);
     let (mut is_replaced, mut expired) = (false, 0);
     for (at, saved) in values.iter().enumerate() {
         if !is_replaced && held == values[at..] {
@@ -228,7 +228,7 @@ async fn settle(client: &Client, key: &Key, mut values: Vec<SavedValue>, keep: b
         }
         let (value, expires_at) = (saved.value.clone(), saved.expires_at);
         let id = operation_id(at, write_digest(Some(&value), &seen, expires_at.map(Expiry::At)));
-        let causality = if is_replaced { Causality::Sibling } else { seen.clone() };
+        let causality = if is_replaced { WriteMode::Sibling } else { seen.clone() };
         let put = || {
             let put = client.put(key, value.clone()).context(causality.clone()).operation_id(id.clone());
             match expires_at {
@@ -238,7 +238,7 @@ async fn settle(client: &Client, key: &Key, mut values: Vec<SavedValue>, keep: b
         };
         match retried(put).await {
             Ok(_) => is_replaced = true,
-            Err(sloop_client::Error::Failure(Failure::AlreadyExpired { .. })) => expired += 1,
+            Err(sloop_client::Error::Failure(ServerError::AlreadyExpired { .. })) => expired += 1,
             Err(error) => return Err(error),
         }
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use argh::FromArgs;
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
-use sloop_client::{Client, Copy, Entry, Level, OwnerCopies, Sibling};
+use sloop_client::{Client, Entry, OwnerCopies, QuorumReport, Sibling, VersionInfo};
 use sloop_runtime::clock::Clock;
 use sloop_wire::types::WallTime;
 
@@ -109,8 +109,15 @@ impl Get {
 
 /// Describes how a read was served.
 fn served(entry: &Entry) -> String {
-    let Level { n, required: quorum, replicas: owners, hedged, staleness_ms: stale_ms, behind_context: unseen, .. } =
-        entry.level();
+    let QuorumReport {
+        n,
+        required: quorum,
+        replicas: owners,
+        hedged,
+        staleness_ms: stale_ms,
+        behind_context: unseen,
+        ..
+    } = entry.level();
     let names = entry.owners().join(", ");
     let hedged = if hedged { ", one of them because others were late" } else { "" };
     let stale = match stale_ms {
@@ -193,8 +200,8 @@ impl Siblings {
 }
 
 /// All versions of the owners, each one once.
-fn versions(owners: &[OwnerCopies]) -> Vec<&Copy> {
-    let mut versions: Vec<&Copy> = vec![];
+fn versions(owners: &[OwnerCopies]) -> Vec<&VersionInfo> {
+    let mut versions: Vec<&VersionInfo> = vec![];
     for copy in owners.iter().filter_map(|owner| owner.copies.as_ref().ok()).flat_map(|held| &held.versions) {
         if versions.iter().all(|known| known.dot != copy.dot) {
             versions.push(copy);
@@ -203,7 +210,7 @@ fn versions(owners: &[OwnerCopies]) -> Vec<&Copy> {
     versions
 }
 
-fn copy_json(copy: &Copy, now: WallTime) -> Json {
+fn copy_json(copy: &VersionInfo, now: WallTime) -> Json {
     json!({
         "tombstone": copy.value.is_none(),
         "valueBase64": copy.value.as_ref().map(|value| BASE64.encode(value.as_bytes())),
@@ -216,7 +223,7 @@ fn copy_json(copy: &Copy, now: WallTime) -> Json {
     })
 }
 
-fn copy_line(copy: &Copy, now: WallTime) -> String {
+fn copy_line(copy: &VersionInfo, now: WallTime) -> String {
     let expires = match copy.expires_at {
         None => String::new(),
         Some(at) if at <= now => format!("\texpired {}", time(at)),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sloop_client::{Error, Failure, Operation, Result};
+use sloop_client::{Error, Operation, Result, ServerError};
 use tokio::time::{Instant, sleep};
 
 /// How long a job waits for the cluster before it fails.
@@ -45,14 +45,14 @@ fn is_temporary(error: &Error) -> bool {
         Error::Connection { .. } | Error::Deadline { .. } => true,
         Error::Failure(failure) => matches!(
             failure,
-            Failure::QuorumNotMet { .. }
-                | Failure::Overloaded { .. }
-                | Failure::DiskFull
-                | Failure::WritesStopped { .. }
-                | Failure::Unreadable { .. }
-                | Failure::TooLate { .. }
-                | Failure::Stopping
-                | Failure::Connections { .. }
+            ServerError::QuorumNotMet { .. }
+                | ServerError::Overloaded { .. }
+                | ServerError::DiskFull
+                | ServerError::WalFailed { .. }
+                | ServerError::Unreadable { .. }
+                | ServerError::TooLate { .. }
+                | ServerError::ShuttingDown
+                | ServerError::TooManyConnections { .. }
         ),
         _ => false,
     }

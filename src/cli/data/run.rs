@@ -5,7 +5,7 @@ use std::io::{self, BufWriter, Read, Write};
 use std::path::Path;
 
 use serde_json::Value as Json;
-use sloop_client::{Client, Error, Failure, Options};
+use sloop_client::{Client, Error, Options, ServerError};
 
 use crate::command::{CommandOutput, Failed, block_on, note};
 use crate::options::{TOKEN_ADVICE, ToNode, no_response, time, token};
@@ -51,7 +51,7 @@ async fn connect(node: &ToNode) -> Result<Client, Failed> {
     }
     options.connect().await.map_err(|error| match error {
         Error::Connection { node, reason, .. } => no_response(&node, reason),
-        refused @ Error::Failure(Failure::Unauthorized) => Failed::refused(format!("{refused}; {TOKEN_ADVICE}")),
+        refused @ Error::Failure(ServerError::Unauthorized) => Failed::refused(format!("{refused}; {TOKEN_ADVICE}")),
         other => other.into(),
     })
 }

@@ -4,9 +4,9 @@ use std::io::{self, Write};
 
 use argh::FromArgs;
 use serde_json::Value as Json;
-use sloop_client::{Client, Entry, Key, Level, Sibling, Value};
+use sloop_client::{Client, Entry, Key, QuorumReport, Sibling, Value};
 use sloop_testkit::Node;
-use sloop_wire::message::Found;
+use sloop_wire::message::ReadResult;
 use sloop_wire::types::{ActorId, Dot, WallTime};
 
 use super::run::{CommandResult, Output};
@@ -348,10 +348,10 @@ fn the_lines_of_a_dump_never_change() {
         written_at: WallTime(7),
         expires_at: expires_at.map(WallTime),
     };
-    let found = Found {
+    let found = ReadResult {
         siblings: vec![sibling("zwei Äpfel\n".as_bytes(), None), sibling(&[0, 1, 2, 0xff], Some(1_728_000_000_000))],
         context: bytes::Bytes::new(),
-        quorum: Level::default(),
+        quorum: QuorumReport::default(),
         replica_names: vec![],
     };
     let encoded = line::entry(&Entry::new(Key::new(&b"\xff"[..]).unwrap(), found));

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use argh::FromArgs;
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
-use sloop_client::{Causality, Client, Key, Operation, Result as Done, Value, Written};
+use sloop_client::{Client, Key, Operation, Result as Done, Value, WriteMode, WriteResult};
 use sloop_wire::limits::MAX_VALUE_BYTES;
 use sloop_wire::types::Dot;
 use tokio::task::JoinSet;
@@ -61,7 +61,7 @@ impl Put {
     pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, Failed> {
         let key = key(&self.key, self.hex)?;
         let causality = causality(self.context, self.if_unchanged, self.if_absent)?;
-        let has_read = matches!(causality, Causality::Context(_) | Causality::Unchanged(_));
+        let has_read = matches!(causality, WriteMode::Context(_) | WriteMode::Unchanged(_));
         let mut put = client.put(&key, value(self.value, self.file.as_deref())?).context(causality);
         match self.ttl.as_deref() {
             Some("never") => {}
@@ -100,19 +100,24 @@ fn value(text: Option<String>, file: Option<&Path>) -> Result<Value, Failed> {
 }
 
 /// What a write replaces, by its options.
-fn causality(given: Option<String>, if_unchanged: Option<String>, if_absent: bool) -> Result<Causality, Failed> {
+fn causality(given: Option<String>, if_unchanged: Option<String>, if_absent: bool) -> Result<WriteMode, Failed> {
     match (given.as_deref(), if_unchanged.as_deref(), if_absent) {
-        (None, None, false) => Ok(Causality::Blind),
-        (None, None, true) => Ok(Causality::Absent),
-        (None, Some(text), false) => context("--if-unchanged", text).map(Causality::Unchanged),
-        (Some("none"), None, false) => Ok(Causality::Sibling),
-        (Some(text), None, false) => context("--context", text).map(Causality::Context),
+        (None, None, false) => Ok(WriteMode::Blind),
+        (None, None, true) => Ok(WriteMode::Absent),
+        (None, Some(text), false) => context("--if-unchanged", text).map(WriteMode::Unchanged),
+        (Some("none"), None, false) => Ok(WriteMode::Sibling),
+        (Some(text), None, false) => context("--context", text).map(WriteMode::Context),
         _ => Err(Failed::wrong_use("give only one of --context, --if-unchanged and --if-absent")),
     }
 }
 
 /// Writes a key, and tells what was replaced.
-async fn write(key: &Key, tombstone: bool, write: Operation<Written>, is_json: bool) -> Result<CommandResult, Failed> {
+async fn write(
+    key: &Key,
+    tombstone: bool,
+    write: Operation<WriteResult>,
+    is_json: bool,
+) -> Result<CommandResult, Failed> {
     let written = write.await?;
     let replaced = written.superseded.len();
     if is_json {
@@ -125,7 +130,7 @@ async fn write(key: &Key, tombstone: bool, write: Operation<Written>, is_json: b
     Ok(result)
 }
 
-fn written_json(key: &Key, tombstone: bool, written: &Written) -> Json {
+fn written_json(key: &Key, tombstone: bool, written: &WriteResult) -> Json {
     let fields = json!({
         "ok": true,
         "tombstone": tombstone,

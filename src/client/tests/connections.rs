@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 use sloop_wire::handshake::{Features, Limits, Welcome, encode_handshake_reply};
-use sloop_wire::message::Call;
+use sloop_wire::message::ClientRequest;
 use sloop_wire::types::{ClusterId, CoreId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -40,7 +40,7 @@ async fn nobody_there_is_an_error_with_the_address() {
 async fn a_wrong_token_is_refused_at_the_door() {
     ignore_stalls();
     let node = Node::start_with("secret").await.unwrap();
-    assert_eq!(Client::connect(node.addr()).await.unwrap_err(), Error::Failure(Failure::Unauthorized));
+    assert_eq!(Client::connect(node.addr()).await.unwrap_err(), Error::Failure(ServerError::Unauthorized));
     let client = with(&node, |options| options.set_token("secret").unwrap()).await;
     client.ping().await.unwrap();
 }
@@ -94,7 +94,7 @@ async fn a_node_that_is_stopping_is_left() {
     options.routing = false;
     let client = options.connect().await.unwrap();
     client.put("a", "1").await.unwrap();
-    cluster.inject(Fault::Refuse(Failure::Stopping)).await;
+    cluster.inject(Fault::Refuse(ServerError::ShuttingDown)).await;
     client.put("a", "2").await.unwrap();
     let nodes: Vec<usize> = cluster.received().await.iter().map(|received| received.node).collect();
     assert_eq!((nodes.first(), nodes.last()), (Some(&0), Some(&1)), "{nodes:?}");
@@ -111,7 +111,7 @@ async fn a_node_that_is_stopping_keeps_nobody_waiting_for_its_last_answers() {
     let waiting = patient.clone();
     let waits = tokio::spawn(async move { waiting.ping().await });
     while cluster.faults().await != 0 {}
-    cluster.inject(Fault::Refuse(Failure::Stopping)).await;
+    cluster.inject(Fault::Refuse(ServerError::ShuttingDown)).await;
     timeout(LIMIT, patient.put("a", "1")).await.expect("another node is there").unwrap();
     assert_eq!(value(&client, "a").await, Some(b"1".to_vec()));
     waits.abort();
@@ -184,7 +184,7 @@ async fn a_node_that_has_calls_and_says_nothing_is_quiet_and_one_that_answers_a_
     let (jobs, queue) = mpsc::channel(1);
     let carried = tokio::spawn(connection.carry(queue, Arc::default()));
     let (answer, _received) = tokio::sync::oneshot::channel();
-    let job = connection::Job { call: Call::Info, ends: Instant::now() + LIMIT, answer };
+    let job = connection::Job { call: ClientRequest::Info, ends: Instant::now() + LIMIT, answer };
     jobs.send(job).await.unwrap();
     becomes(true).await;
     becomes(false).await;
@@ -261,7 +261,11 @@ async fn a_quiet_connection_makes_idle_ones_detect_that_they_were_dropped() {
     drop_all.send_replace(());
 
     let (answer, _received) = tokio::sync::oneshot::channel();
-    connections[0].0.send(connection::Job { call: Call::Info, ends: Instant::now() + LIMIT, answer }).await.unwrap();
+    connections[0]
+        .0
+        .send(connection::Job { call: ClientRequest::Info, ends: Instant::now() + LIMIT, answer })
+        .await
+        .unwrap();
     for (_jobs, carried) in connections {
         assert!(timeout(Duration::from_secs(2), carried).await.expect("the connection ends").unwrap());
     }

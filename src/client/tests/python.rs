@@ -30,9 +30,9 @@ async fn the_python_client_writes_once_whatever_becomes_of_its_tries() {
     for fault in [
         Fault::LoseAnswer,
         Fault::LoseCall,
-        Fault::Refuse(Failure::Stopping),
-        Fault::Refuse(Failure::TooLate { waited_ms: 9_000 }),
-        Fault::Refuse(Failure::QuorumNotMet { needed: 2, got: 1 }),
+        Fault::Refuse(ServerError::ShuttingDown),
+        Fault::Refuse(ServerError::TooLate { waited_ms: 9_000 }),
+        Fault::Refuse(ServerError::QuorumNotMet { needed: 2, got: 1 }),
         Fault::Ignore,
     ] {
         cluster.inject(fault).await;

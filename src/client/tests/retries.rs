@@ -41,7 +41,7 @@ async fn a_write_without_an_operation_id_is_not_tried_twice_and_the_error_says_t
 async fn an_earlier_try_that_may_have_written_is_not_forgotten() {
     let (node, client) = pair().await;
     node.inject(Fault::LoseAnswer).await;
-    node.inject(Fault::Refuse(Failure::DiskFull)).await;
+    node.inject(Fault::Refuse(ServerError::DiskFull)).await;
     let error = client.put("a", "1").await.unwrap_err();
     assert!(error.may_have_written(), "{error}");
     assert_eq!(value(&client, "a").await.unwrap(), b"1");
@@ -68,7 +68,7 @@ async fn reads_are_tried_again() {
 #[tokio::test]
 async fn an_overloaded_node_is_asked_again_when_it_says() {
     let (node, client) = pair().await;
-    node.inject(Fault::Refuse(Failure::Overloaded { retry_after_ms: 30 })).await;
+    node.inject(Fault::Refuse(ServerError::Overloaded { retry_after_ms: 30 })).await;
     let started = Instant::now();
     client.put("a", "1").await.unwrap();
     assert!(Duration::from_millis(30) <= started.elapsed());
@@ -77,9 +77,9 @@ async fn an_overloaded_node_is_asked_again_when_it_says() {
 #[tokio::test]
 async fn a_full_disk_is_not_asked_again() {
     let (node, client) = pair().await;
-    node.inject(Fault::Refuse(Failure::DiskFull)).await;
+    node.inject(Fault::Refuse(ServerError::DiskFull)).await;
     let error = client.put("a", "1").await.unwrap_err();
-    assert_eq!(error, Error::Failure(Failure::DiskFull));
+    assert_eq!(error, Error::Failure(ServerError::DiskFull));
     assert!(!error.may_have_written());
 }
 

@@ -93,7 +93,7 @@ async fn what_met_no_quorum_on_one_node_is_tried_on_two_others_and_no_more() {
     for name in names(10) {
         goes(&cluster, &client, &name, async |received| came_straight(&cluster, received).await).await;
     }
-    let unmet = || Failure::QuorumNotMet { needed: 2, got: 1 };
+    let unmet = || ServerError::QuorumNotMet { needed: 2, got: 1 };
     for failures in 1..=3 {
         for _ in 0..failures {
             cluster.inject(Fault::Refuse(unmet())).await;
@@ -108,7 +108,7 @@ async fn what_met_no_quorum_on_one_node_is_tried_on_two_others_and_no_more() {
     options.operation_ids = false;
     let nameless = options.connect().await.unwrap();
     cluster.inject(Fault::Refuse(unmet())).await;
-    assert!(matches!(nameless.put("key 1", "2").await, Err(Error::Failure(Failure::QuorumNotMet { .. }))));
+    assert!(matches!(nameless.put("key 1", "2").await, Err(Error::Failure(ServerError::QuorumNotMet { .. }))));
 }
 
 /// A node that is cut off from the others still answers, and a client without the ring knows only this node.
@@ -120,7 +120,7 @@ async fn a_client_leaves_a_node_that_reaches_too_few_owners() {
         options.routing = routing;
         options.hedge_percent = 0;
         let client = options.connect().await.unwrap();
-        cluster.inject(Fault::Refuse(Failure::QuorumNotMet { needed: 2, got: 1 })).await;
+        cluster.inject(Fault::Refuse(ServerError::QuorumNotMet { needed: 2, got: 1 })).await;
         client.put("a", "1").await.unwrap();
         client.get("a").await.unwrap();
         let received: Vec<usize> = cluster.received().await.iter().map(|received| received.node).collect();

@@ -42,7 +42,7 @@ async fn a_guard_refuses_whoever_comes_late() {
         client.delete("page").if_unchanged(&page).await,
     ] {
         let refused = late.unwrap_err();
-        assert!(matches!(refused, Error::Failure(Failure::GuardRefused { .. })), "{refused}");
+        assert!(matches!(refused, Error::Failure(ServerError::PreconditionFailed { .. })), "{refused}");
         assert!(!refused.may_have_written());
     }
     assert_eq!(value(&client, "page").await.unwrap(), b"2");
@@ -109,7 +109,7 @@ async fn siblings_of_a_typed_value_are_merged_and_written_only_if_something_chan
     let (_node, client) = pair().await;
     assert_eq!(client.get("a").await.unwrap().merged::<Tags>().unwrap(), None);
     for tag in ["x", "y"] {
-        client.put("a", tag).context(Causality::Sibling).await.unwrap();
+        client.put("a", tag).context(WriteMode::Sibling).await.unwrap();
     }
     let tags = client.modify("a", |tags: &mut Tags| tags.0.extend(['z'])).await.unwrap();
     assert_eq!(tags, Tags(BTreeSet::from(['x', 'y', 'z'])));
@@ -136,7 +136,7 @@ async fn updates_keep_the_latest_expiry_unless_they_set_one() {
     let hour = Duration::from_secs(3_600);
     let expiry = async || client.get("a").await.unwrap().siblings()[0].expires_at;
     let later = client.put("a", "x").ttl(2 * hour).await.unwrap().expires_at;
-    client.put("a", "y").context(Causality::Sibling).ttl(hour).await.unwrap();
+    client.put("a", "y").context(WriteMode::Sibling).ttl(hour).await.unwrap();
 
     client.modify("a", |tags: &mut Tags| tags.0.extend(['z'])).await.unwrap();
     assert_eq!(expiry().await, later);
@@ -148,7 +148,7 @@ async fn updates_keep_the_latest_expiry_unless_they_set_one() {
     client.update("a", |_| Change::PutWithTtl("3".into(), None)).await.unwrap();
     assert_eq!(expiry().await, None);
 
-    client.put("a", "y").context(Causality::Sibling).ttl(hour).await.unwrap();
+    client.put("a", "y").context(WriteMode::Sibling).ttl(hour).await.unwrap();
     client.update("a", |_| Change::Put("4".into())).await.unwrap();
     assert_eq!(expiry().await, None, "one sibling never expired");
 }
@@ -158,6 +158,6 @@ async fn an_update_writes_nothing_if_the_value_has_expired_since_the_read() {
     let (node, client) = pair().await;
     let expires_at = client.put("a", "1").ttl(Duration::from_secs(3_600)).await.unwrap().expires_at.unwrap();
     let entry = client.get("a").await.unwrap();
-    node.inject(Fault::Refuse(Failure::AlreadyExpired { expires_at, now: expires_at })).await;
+    node.inject(Fault::Refuse(ServerError::AlreadyExpired { expires_at, now: expires_at })).await;
     assert_eq!(client.replace(&entry, "2".into()).await, Ok(None));
 }

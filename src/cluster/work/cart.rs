@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sloop_checker::Replaces;
-use sloop_client::{Causality, Entry, Key, Value};
+use sloop_client::{Entry, Key, Value, WriteMode};
 
 use crate::worker::Worker;
 
@@ -64,7 +64,7 @@ impl Client {
         let change = next_change(worker, &changes);
         changes.insert(change.clone());
         let value = Value::new(changes.into_iter().collect::<Vec<_>>().join("\n")).expect("carts are small");
-        let replaces = (Replaces::Shown(name), Causality::from(&entry));
+        let replaces = (Replaces::Shown(name), WriteMode::from(&entry));
         if let Some((_, written)) = worker.write(key, Some(value), replaces).await
             && written.quorum.required <= written.quorum.replicas
         {

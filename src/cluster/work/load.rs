@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use sloop_checker::Replaces;
-use sloop_client::{Causality, Key};
+use sloop_client::{Key, WriteMode};
 use sloop_loadgen::workload::{Chooser, Kind, Workload};
 
 use crate::worker::{Worker, numbered};
@@ -67,10 +67,10 @@ impl Keys {
     }
 
     pub(crate) async fn put(&self, worker: &mut Worker, key: u64, bytes: usize) {
-        self.write(worker, key, bytes, (Replaces::Held, Causality::Blind)).await;
+        self.write(worker, key, bytes, (Replaces::Held, WriteMode::Blind)).await;
     }
 
-    async fn write(&self, worker: &mut Worker, key: u64, bytes: usize, replaces: (Replaces, Causality)) {
+    async fn write(&self, worker: &mut Worker, key: u64, bytes: usize, replaces: (Replaces, WriteMode)) {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let is_acknowledged = worker.write(self.key(key), Some(numbered(number, bytes)), replaces).await.is_some();
         if let Some(tracked) = self.tracked(key) {
@@ -106,8 +106,8 @@ impl Client {
             (Kind::Put, Some(key)) => keys.put(worker, key, bytes).await,
             (Kind::ReadModifyWrite, Some(key)) => {
                 let read = worker.read(keys.key(key)).await;
-                let replaces = read.map(|(name, entry)| (Replaces::Shown(name), Causality::from(&entry)));
-                keys.write(worker, key, bytes, replaces.unwrap_or((Replaces::Held, Causality::Blind))).await;
+                let replaces = read.map(|(name, entry)| (Replaces::Shown(name), WriteMode::from(&entry)));
+                keys.write(worker, key, bytes, replaces.unwrap_or((Replaces::Held, WriteMode::Blind))).await;
             }
             // A write becomes a read if all chosen keys are being written.
             (Kind::Get | Kind::Put | Kind::ReadModifyWrite, _) => {

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use sloop_checker::Replaces;
-use sloop_client::{Causality, Key, Value};
+use sloop_client::{Key, Value, WriteMode};
 use tokio::time::sleep;
 
 use crate::worker::{GroupState, Worker};
@@ -62,12 +62,12 @@ impl Client {
 async fn write(worker: &mut Worker, number: u64, deletes: bool) {
     let key = hot_key(number);
     let replaces = if is_blind(number) {
-        (Replaces::Held, Causality::Blind)
+        (Replaces::Held, WriteMode::Blind)
     } else if worker.random.below(16) == 0 && !deletes {
-        (Replaces::Nothing, Causality::Sibling)
+        (Replaces::Nothing, WriteMode::Sibling)
     } else {
         let Some((name, entry)) = worker.read(key.clone()).await else { return };
-        (Replaces::Shown(name), Causality::from(&entry))
+        (Replaces::Shown(name), WriteMode::from(&entry))
     };
     let value = (!deletes).then(|| Value::new(worker.unique_id()).expect("it is short"));
     worker.write(key, value, replaces).await;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use sloop_checker::Replaces;
-use sloop_client::{Causality, Key};
+use sloop_client::{Key, WriteMode};
 use tokio::time::sleep;
 
 use crate::worker::{NextRequest, Worker, numbered};
@@ -45,7 +45,7 @@ impl Client {
         }
         let key = Key::new(format!("{}{trial}", self.group.prefix)).expect("it is short");
         let number = trial + 1;
-        let replaces = (Replaces::Held, Causality::Blind);
+        let replaces = (Replaces::Held, WriteMode::Blind);
         if worker.write(key.clone(), Some(numbered(number, 0)), replaces).await.is_some() {
             if !delay.is_zero() {
                 sleep(delay).await;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 use sloop_checker::Replaces;
-use sloop_client::{Causality, Key, Value};
+use sloop_client::{Key, Value, WriteMode};
 
 use crate::worker::Worker;
 
@@ -42,7 +42,7 @@ pub(crate) struct Client {
     done: usize,
     is_first: bool,
     /// What the next write of each key replaces.
-    seen: BTreeMap<Key, (Replaces, Causality)>,
+    seen: BTreeMap<Key, (Replaces, WriteMode)>,
 }
 
 impl Client {
@@ -64,14 +64,14 @@ impl Client {
         self.done += 1;
         if verb == Verb::Get {
             if let Some((name, entry)) = worker.read(key.clone()).await {
-                self.seen.insert(key, (Replaces::Shown(name), Causality::from(&entry)));
+                self.seen.insert(key, (Replaces::Shown(name), WriteMode::from(&entry)));
             }
             return true;
         }
-        let replaces = self.seen.get(&key).cloned().unwrap_or((Replaces::Held, Causality::Blind));
+        let replaces = self.seen.get(&key).cloned().unwrap_or((Replaces::Held, WriteMode::Blind));
         let value = (verb == Verb::Put).then(|| if is_unique { value } else { with_id(&value, &worker.unique_id()) });
         if let Some((name, written)) = worker.write(key.clone(), value, replaces).await {
-            self.seen.insert(key, (Replaces::Shown(name), Causality::from(&written)));
+            self.seen.insert(key, (Replaces::Shown(name), WriteMode::from(&written)));
         }
         true
     }

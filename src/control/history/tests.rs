@@ -6,7 +6,7 @@ use std::time::Duration;
 use metrics::with_local_recorder;
 use sloop_protocol::peer::Traffic;
 use sloop_runtime::metrics::core::{DeadlineClass, OperationKind};
-use sloop_wire::message::{Failure, Request};
+use sloop_wire::message::{Request, ServerError};
 use sloop_wire::types::{CoreId, Key};
 use tokio::time::timeout;
 
@@ -25,7 +25,7 @@ fn a_sample_counts_all_cores_between_two_readings() {
     let cores = [0, 1].map(|core| metrics.core(CoreId(core)));
     let siblings = OperationKind::of(&Request::Siblings(Key::new("a").unwrap()));
     let fail = |core: usize| {
-        cores[core].operation(siblings, DeadlineClass::of(Duration::ZERO), &Err(Failure::DiskFull), Duration::ZERO)
+        cores[core].operation(siblings, DeadlineClass::of(Duration::ZERO), &Err(ServerError::DiskFull), Duration::ZERO)
     };
     fail(0);
     assert_eq!(sampler.take(2_000, Duration::from_secs(2), metrics.recorder()), None, "nothing to compare with");

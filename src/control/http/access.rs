@@ -18,7 +18,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use sloop_runtime::clients::access::{Access, NODE, Right};
 use sloop_runtime::fair::{Limiter, Tenant};
-use sloop_wire::message::{Failure, Outcome, Request as KeyRequest};
+use sloop_wire::message::{Outcome, Request as KeyRequest, ServerError};
 use sloop_wire::types::Key;
 
 use super::budget::{Budget, Held};
@@ -38,7 +38,7 @@ impl FromRequestParts<Arc<Api>> for CheckedRequest {
     type Rejection = Refusal;
 
     async fn from_request_parts(head: &mut Parts, api: &Arc<Api>) -> Result<CheckedRequest> {
-        let requester = head.extensions.remove().ok_or(Failure::Unauthorized)?;
+        let requester = head.extensions.remove().ok_or(ServerError::Unauthorized)?;
         let (uri, headers) = (mem::take(&mut head.uri), mem::take(&mut head.headers));
         Ok(CheckedRequest { api: Arc::clone(api), requester, uri, headers })
     }
@@ -66,12 +66,12 @@ pub(super) enum Need {
 
 impl Requester {
     /// Checks that the requester's token allows a request about keys.
-    pub(super) fn check(&self, request: &KeyRequest) -> Result<(), Failure> {
+    pub(super) fn check(&self, request: &KeyRequest) -> Result<(), ServerError> {
         self.access.check(request)
     }
 
     /// Checks that the requester's token may write a key. Handlers call this before they read the body.
-    pub(super) fn check_write(&self, key: &Key) -> Result<(), Failure> {
+    pub(super) fn check_write(&self, key: &Key) -> Result<(), ServerError> {
         self.access.check_write(key)
     }
 
@@ -107,7 +107,7 @@ pub(super) async fn guarded(api: &Api, mut request: Request, next: Next) -> Resp
             next.run(request).await
         }
         Err(refusal) => {
-            if refusal == Failure::Unauthorized.into() && request.headers().contains_key(AUTHORIZATION) {
+            if refusal == ServerError::Unauthorized.into() && request.headers().contains_key(AUTHORIZATION) {
                 auth_failures::log_and_delay(address(&request), "token").await;
             }
             refusal.into_response()
@@ -120,7 +120,7 @@ pub(super) async fn guarded(api: &Api, mut request: Request, next: Next) -> Resp
 
 /// Refuses a request whose token lacks the right that the path needs.
 pub(super) async fn check(State(need): State<Need>, request: Request, next: Next) -> Result {
-    let requester = request.extensions().get::<Requester>().ok_or(Failure::Unauthorized)?;
+    let requester = request.extensions().get::<Requester>().ok_or(ServerError::Unauthorized)?;
     let right = if request.method().is_safe() { Right::Metrics } else { Right::Admin };
     match need {
         Need::Token => {}
@@ -136,7 +136,7 @@ pub(super) async fn check(State(need): State<Need>, request: Request, next: Next
 
 /// Holds a permit of `limiter` until the response has been sent.
 pub(super) async fn limit(State(limiter): State<Limiter>, request: Request, next: Next) -> Result {
-    let budget = request.extensions().get::<Requester>().ok_or(Failure::Unauthorized)?.share(&limiter);
+    let budget = request.extensions().get::<Requester>().ok_or(ServerError::Unauthorized)?.share(&limiter);
     let permit = budget.take(1).await?;
     Ok(next.run(request).await.map(|body| Body::new(Held::new(body, permit))))
 }

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use serde::Serialize;
 use sloop_protocol::merkle::{Digest, SnapshotLeaf};
-use sloop_wire::message::Failure;
+use sloop_wire::message::ServerError;
 
 use super::access::CheckedRequest;
 use super::request::token_range;
@@ -113,7 +113,7 @@ pub(super) async fn merkle_snapshot(CheckedRequest { api, uri, .. }: CheckedRequ
     let _permit = Arc::clone(&api.whole_reads).try_acquire_owned().map_err(|_| Refusal::Busy)?;
     api.node.door.checkpoint().await?;
     let made = (api.node.trees)(range).into_recv_async().await;
-    let unreadable = |reason| Failure::Unreadable { reason };
+    let unreadable = |reason| ServerError::Unreadable { reason };
     let tree = made.map_err(|_| unreadable("the store thread has ended".to_owned()))?.map_err(unreadable)?;
     let base64 = |digest: Digest| BASE64.encode(digest.0.to_be_bytes());
     let leaf = |leaf: SnapshotLeaf| MerkleLeaf { token: leaf.token, digest_base64: base64(leaf.digest) };

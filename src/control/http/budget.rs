@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::body::{Body, Bytes, HttpBody};
 use hyper::body::{Frame, SizeHint};
 use sloop_runtime::fair::{Limiter, Permit, Tenant};
-use sloop_wire::message::Failure;
+use sloop_wire::message::ServerError;
 use tokio::time::{Instant, timeout_at};
 
 use super::Result;
@@ -69,7 +69,7 @@ impl Budget {
 
     async fn take_until(&self, deadline: Instant, amount: usize) -> Result<Permit> {
         let permit = timeout_at(deadline, self.limiter.acquire(self.tenant, amount)).await;
-        permit.map_err(|_elapsed| Failure::Overloaded { retry_after_ms: 1_000 }.into())
+        permit.map_err(|_elapsed| ServerError::Overloaded { retry_after_ms: 1_000 }.into())
     }
 }
 

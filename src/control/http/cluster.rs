@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use sloop_protocol::membership::{Row, RowState};
 use sloop_protocol::ring::{ChangeStep, Liveness, View};
-use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
 
 use super::access::CheckedRequest;
@@ -299,7 +299,7 @@ impl<'a> ClusterJson<'a> {
 }
 
 impl StampJson {
-    pub(super) fn of(stamp: LayoutStamp) -> StampJson {
+    pub(super) fn of(stamp: LayoutId) -> StampJson {
         StampJson { number: stamp.number, hash: format!("{:016x}", stamp.hash) }
     }
 }

@@ -11,7 +11,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
-use sloop_wire::message::Causality;
+use sloop_wire::message::WriteMode;
 
 use super::{BASE64, Refusal, Result};
 
@@ -112,15 +112,15 @@ pub(super) fn check_supported(method: &Method, uri: &Uri, headers: &HeaderMap) -
 }
 
 /// Returns the precondition of a write to a key, if it has one.
-pub(super) fn precondition(headers: &HeaderMap) -> Result<Option<Causality>> {
+pub(super) fn precondition(headers: &HeaderMap) -> Result<Option<WriteMode>> {
     match (tags(headers, IF_MATCH).as_deref(), tags(headers, IF_NONE_MATCH).as_deref()) {
         (None, None) => Ok(None),
-        (None, Some([tag])) if tag == "*" => Ok(Some(Causality::Absent)),
+        (None, Some([tag])) if tag == "*" => Ok(Some(WriteMode::Absent)),
         (Some([tag]), None) if tag != "*" => {
             // A weak tag never matches, and fails here: its quote is not base64.
             let context = tag.trim_matches('"').split('.').next().unwrap_or_default();
             let context = BASE64.decode(context).map_err(|_| Refusal::TagMismatch)?;
-            Ok(Some(Causality::Unchanged(context.into())))
+            Ok(Some(WriteMode::Unchanged(context.into())))
         }
         (_, Some(_)) => Err(Refusal::Condition { header: IF_NONE_MATCH }),
         (Some(_), None) => Err(Refusal::Condition { header: IF_MATCH }),

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use sloop_protocol::merkle::PartitionSummary;
 use sloop_protocol::ring::View;
-use sloop_wire::message::{Keys, Reply, Request, Terms};
+use sloop_wire::message::{ListKeys, Reply, Request, RequestOptions};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::hash_tag;
 use tokio::time::{Instant, timeout_at};
@@ -191,8 +191,8 @@ async fn common_tag(node: &Node, requester: &Requester, partition: Partition) ->
     }
     let door = node.door.for_tenant(requester.tenant());
     let deadline = Instant::now() + TAG_TIME_MAX;
-    let terms = Terms { quorum: 1, ..Terms::default() };
-    let mut listing = Keys { partition, prefix: Bytes::new(), after: None, limit: 2 * TAG_KEYS, options: terms };
+    let terms = RequestOptions { quorum: 1, ..RequestOptions::default() };
+    let mut listing = ListKeys { partition, prefix: Bytes::new(), after: None, limit: 2 * TAG_KEYS, options: terms };
     let mut counts = BTreeMap::<Vec<u8>, u16>::new();
     loop {
         let reply = timeout_at(deadline, door.request(Request::ListKeys(listing.clone()))).await;

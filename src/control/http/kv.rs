@@ -10,11 +10,13 @@ use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use sloop_runtime::core::door::Door;
-use sloop_wire::call::MAX_PAGE_LIMIT;
-use sloop_wire::message::{Copies, Delete, Failure, Found, Get, Keys, Page, Put, Reply, Request, Terms};
+use sloop_wire::message::{
+    Delete, Get, ListKeys, Page, Put, ReadResult, Reply, Request, RequestOptions, ServerError, VersionList,
+};
+use sloop_wire::pager::{Cursor, CursorError, Pager};
+use sloop_wire::request::MAX_PAGE_LIMIT;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
-use sloop_wire::walk::{Cursor, CursorError, Walk};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -54,9 +56,9 @@ pub(super) async fn get(CheckedRequest { api, requester, uri, headers }: Checked
     let key = request::key(&uri, "/kv/")?;
     let representation = accepted(&headers);
     let names = representation == Representation::Json;
-    let terms = Terms { replica_names: names, ..request::terms(&uri, &headers, "r")? };
+    let terms = RequestOptions { replica_names: names, ..request::terms(&uri, &headers, "r")? };
     let get = Get { key, options: terms, after: request::after(&headers)? };
-    let size = |found: &Found| reply::found_bytes(found, representation);
+    let size = |found: &ReadResult| reply::found_bytes(found, representation);
     let (found, permit) = requester.share(&api.replies).read(|| find(&api, &requester, get.clone()), size).await?;
     let mut response = match representation {
         Representation::Json => reply::found(&api.node, found, permit).await?,
@@ -66,7 +68,7 @@ pub(super) async fn get(CheckedRequest { api, requester, uri, headers }: Checked
     Ok(response)
 }
 
-async fn find(api: &Api, requester: &Requester, get: Get) -> Result<Found> {
+async fn find(api: &Api, requester: &Requester, get: Get) -> Result<ReadResult> {
     match api.request(requester, Request::Get(get)).await? {
         Reply::Read(found) => Ok(found),
         other => unreachable!("a GET was answered by {other:?}"),
@@ -101,7 +103,7 @@ pub(super) async fn siblings(CheckedRequest { api, requester, uri, .. }: Checked
 }
 
 /// The copy of a key on this node.
-pub(super) async fn copies(api: &Api, requester: &Requester, key: &Key) -> Result<Copies> {
+pub(super) async fn copies(api: &Api, requester: &Requester, key: &Key) -> Result<VersionList> {
     match api.request(requester, Request::Siblings(key.clone())).await? {
         Reply::Siblings(copies) => Ok(copies),
         other => unreachable!("a siblings request was answered by {other:?}"),
@@ -113,7 +115,7 @@ async fn write(api: &Api, requester: &Requester, headers: &HeaderMap, request: R
     match api.request(requester, request).await {
         Ok(Reply::Write(written)) => reply::written(&api.node, tombstone, &written, accepted(headers)),
         Ok(other) => unreachable!("a write was answered by {other:?}"),
-        Err(Failure::Context(_)) if headers.contains_key(IF_MATCH) => Err(Refusal::TagMismatch),
+        Err(ServerError::Context(_)) if headers.contains_key(IF_MATCH) => Err(Refusal::TagMismatch),
         Err(failure) => Err(failure.into()),
     }
 }
@@ -165,10 +167,10 @@ fn listing_bytes(keys: &[Key]) -> usize {
 }
 
 /// Which keys to list, and where the listing continues. The partition is not set yet.
-fn wanted_keys(uri: &Uri, headers: &HeaderMap) -> Result<(Keys, Option<Cursor>)> {
-    let terms = Terms { timeout_ms: request::deadline(headers)?, ..Terms::default() };
+fn wanted_keys(uri: &Uri, headers: &HeaderMap) -> Result<(ListKeys, Option<Cursor>)> {
+    let terms = RequestOptions { timeout_ms: request::deadline(headers)?, ..RequestOptions::default() };
     let mut keys =
-        Keys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: MAX_PAGE_LIMIT, options: terms };
+        ListKeys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: MAX_PAGE_LIMIT, options: terms };
     let mut cursor = None;
     let wrong_cursor = |error: CursorError| Refusal::malformed(format!("cursor: {error}"));
     for (name, value) in request::parameters(uri) {
@@ -189,8 +191,8 @@ fn wanted_keys(uri: &Uri, headers: &HeaderMap) -> Result<(Keys, Option<Cursor>)>
 }
 
 /// Reads pages until there are enough keys, or the time is over. An error ends the response only if it comes first.
-async fn read_keys(door: &Door, wanted: &Keys, start: Cursor) -> Result<(Vec<Key>, Option<Cursor>), Failure> {
-    let (mut walk, mut in_flight) = (Walk::new(start.clone()), JoinSet::new());
+async fn read_keys(door: &Door, wanted: &ListKeys, start: Cursor) -> Result<(Vec<Key>, Option<Cursor>), ServerError> {
+    let (mut walk, mut in_flight) = (Pager::new(start.clone()), JoinSet::new());
     let (began, limit) = (Instant::now(), usize::from(wanted.limit));
     let mut keys = Vec::new();
     // Without any progress, the client would send the same cursor for ever.
@@ -204,7 +206,7 @@ async fn read_keys(door: &Door, wanted: &Keys, start: Cursor) -> Result<(Vec<Key
             Some(Err(_)) => break,
             None => {
                 while let Some((partition, after)) = walk.next_request() {
-                    in_flight.spawn(page(door.clone(), Keys { partition, after, ..wanted.clone() }));
+                    in_flight.spawn(page(door.clone(), ListKeys { partition, after, ..wanted.clone() }));
                 }
                 let ended = in_flight.join_next().await.expect("the next page was asked for");
                 let (partition, result) = ended.expect("a panic ends the process");
@@ -221,7 +223,7 @@ async fn read_keys(door: &Door, wanted: &Keys, start: Cursor) -> Result<(Vec<Key
     Ok((keys, next))
 }
 
-async fn page(door: Door, keys: Keys) -> (Partition, Result<Page, Failure>) {
+async fn page(door: Door, keys: ListKeys) -> (Partition, Result<Page, ServerError>) {
     let partition = keys.partition;
     match door.request(Request::ListKeys(keys)).await {
         Ok(Reply::Keys(page)) => (partition, Ok(page)),

@@ -8,8 +8,8 @@ use std::slice;
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
-use sloop_wire::call::MAX_PAGE_LIMIT;
 use sloop_wire::limits::MAX_KEY_BYTES;
+use sloop_wire::request::MAX_PAGE_LIMIT;
 
 use super::OPEN_PATHS;
 use super::admin::{Health, Info, Merkle};

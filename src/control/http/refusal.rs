@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
 use sloop_protocol::membership::OrderRefused;
-use sloop_wire::message::Failure;
+use sloop_wire::message::ServerError;
 
 use super::{BASE64, CONTEXT, Phase, context_header};
 
@@ -52,12 +52,12 @@ pub(super) enum Refusal {
     #[error(transparent)]
     Unready(#[from] Phase),
     #[error(transparent)]
-    Failed(#[from] Failure),
+    Failed(#[from] ServerError),
 }
 
 impl Refusal {
     pub(super) fn malformed(reason: impl Into<String>) -> Refusal {
-        Refusal::Failed(Failure::Malformed { reason: reason.into() })
+        Refusal::Failed(ServerError::Malformed { reason: reason.into() })
     }
 
     fn status(&self) -> StatusCode {
@@ -82,30 +82,34 @@ impl Refusal {
     fn numbers(&self) -> Json {
         let Refusal::Failed(failure) = self else { return json!({}) };
         match failure {
-            Failure::QuorumNotMet { needed, got } | Failure::GuardUnchecked { needed, got } => {
+            ServerError::QuorumNotMet { needed, got } | ServerError::PreconditionUnchecked { needed, got } => {
                 json!({"needed": needed, "got": got})
             }
-            Failure::GuardRefused { context, .. } => json!({"context": BASE64.encode(context)}),
-            Failure::QuorumImpossible { requested: asked, replication_factor: copies } => {
+            ServerError::PreconditionFailed { context, .. } => json!({"context": BASE64.encode(context)}),
+            ServerError::QuorumImpossible { requested: asked, replication_factor: copies } => {
                 json!({"asked": asked, "copies": copies})
             }
-            Failure::Overloaded { retry_after_ms } => json!({"retryAfterMs": retry_after_ms}),
-            Failure::TooStale { max_staleness_ms: accepted_ms, staleness_ms: proven_ms } => {
+            ServerError::Overloaded { retry_after_ms } => json!({"retryAfterMs": retry_after_ms}),
+            ServerError::TooStale { max_staleness_ms: accepted_ms, staleness_ms: proven_ms } => {
                 json!({"acceptedMs": accepted_ms, "provenMs": proven_ms})
             }
-            Failure::BehindContext { responded, replicas: copies } => json!({"responded": responded, "copies": copies}),
+            ServerError::BehindContext { responded, replicas: copies } => {
+                json!({"responded": responded, "copies": copies})
+            }
             _ => json!({}),
         }
     }
 
     fn header(&self) -> Option<(HeaderName, HeaderValue)> {
         match self {
-            Refusal::Failed(Failure::Unauthorized) => Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
+            Refusal::Failed(ServerError::Unauthorized) => Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
             Refusal::Encoding { .. } => Some((ACCEPT_ENCODING, HeaderValue::from_static("identity"))),
-            Refusal::Failed(Failure::Overloaded { retry_after_ms }) => {
+            Refusal::Failed(ServerError::Overloaded { retry_after_ms }) => {
                 Some((RETRY_AFTER, HeaderValue::from(retry_after_ms.div_ceil(1_000))))
             }
-            Refusal::Failed(Failure::GuardRefused { context, .. }) => Some((CONTEXT.clone(), context_header(context)?)),
+            Refusal::Failed(ServerError::PreconditionFailed { context, .. }) => {
+                Some((CONTEXT.clone(), context_header(context)?))
+            }
             _ => None,
         }
     }
@@ -113,33 +117,33 @@ impl Refusal {
 
 /// 400: the request can never succeed. 409: it could, in another state of the key. 500 and 507: this node has a
 /// problem. 503: try again later.
-fn status(failure: &Failure) -> StatusCode {
+fn status(failure: &ServerError) -> StatusCode {
     match failure {
-        Failure::Length(length) if length.what == "value" => StatusCode::PAYLOAD_TOO_LARGE,
-        Failure::Malformed { .. }
-        | Failure::Length(_)
-        | Failure::ReservedKey
-        | Failure::AlreadyExpired { .. }
-        | Failure::Context(_)
-        | Failure::QuorumImpossible { .. }
-        | Failure::Version { .. } => StatusCode::BAD_REQUEST,
-        Failure::Unauthorized => StatusCode::UNAUTHORIZED,
-        Failure::Forbidden { .. } => StatusCode::FORBIDDEN,
-        Failure::SetLimit(_) | Failure::OperationReused => StatusCode::CONFLICT,
-        Failure::GuardRefused { .. } => StatusCode::PRECONDITION_FAILED,
-        Failure::Unreadable { .. } | Failure::ReplyTooLarge { .. } | Failure::Other { .. } => {
+        ServerError::Length(length) if length.what == "value" => StatusCode::PAYLOAD_TOO_LARGE,
+        ServerError::Malformed { .. }
+        | ServerError::Length(_)
+        | ServerError::ReservedKey
+        | ServerError::AlreadyExpired { .. }
+        | ServerError::Context(_)
+        | ServerError::QuorumImpossible { .. }
+        | ServerError::UnsupportedVersion { .. } => StatusCode::BAD_REQUEST,
+        ServerError::Unauthorized => StatusCode::UNAUTHORIZED,
+        ServerError::Forbidden { .. } => StatusCode::FORBIDDEN,
+        ServerError::VersionLimit(_) | ServerError::OperationReused => StatusCode::CONFLICT,
+        ServerError::PreconditionFailed { .. } => StatusCode::PRECONDITION_FAILED,
+        ServerError::Unreadable { .. } | ServerError::ReplyTooLarge { .. } | ServerError::Other { .. } => {
             StatusCode::INTERNAL_SERVER_ERROR
         }
-        Failure::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
-        Failure::QuorumNotMet { .. }
-        | Failure::TooLate { .. }
-        | Failure::TooStale { .. }
-        | Failure::BehindContext { .. }
-        | Failure::GuardUnchecked { .. }
-        | Failure::Overloaded { .. }
-        | Failure::WritesStopped { .. }
-        | Failure::Stopping
-        | Failure::Connections { .. } => StatusCode::SERVICE_UNAVAILABLE,
+        ServerError::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
+        ServerError::QuorumNotMet { .. }
+        | ServerError::TooLate { .. }
+        | ServerError::TooStale { .. }
+        | ServerError::BehindContext { .. }
+        | ServerError::PreconditionUnchecked { .. }
+        | ServerError::Overloaded { .. }
+        | ServerError::WalFailed { .. }
+        | ServerError::ShuttingDown
+        | ServerError::TooManyConnections { .. } => StatusCode::SERVICE_UNAVAILABLE,
     }
 }
 

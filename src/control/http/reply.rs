@@ -14,7 +14,7 @@ use serde_json::ser::Formatter;
 use sloop_protocol::causality::Context;
 use sloop_runtime::fair::Permit;
 use sloop_wire::message;
-use sloop_wire::message::{Copies, Failure, Found, Level, Sibling, Written};
+use sloop_wire::message::{QuorumReport, ReadResult, ServerError, Sibling, VersionList, WriteResult};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
 use super::budget::Held;
@@ -88,7 +88,7 @@ pub(super) struct FoundJson<'a> {
     /// All values that no write has replaced.
     siblings: Vec<SiblingJson<'a>>,
     #[serde(with = "LevelJson")]
-    level: Level,
+    level: QuorumReport,
     /// The names of the owners that responded.
     answered_by: &'a [String],
 }
@@ -130,7 +130,7 @@ pub(super) struct WrittenJson<'a> {
     /// Whether the cluster may have created more than one version for this write, so that `superseded` may lack some.
     incomplete: bool,
     #[serde(with = "LevelJson")]
-    level: Level,
+    level: QuorumReport,
 }
 
 #[derive(Serialize)]
@@ -191,7 +191,7 @@ struct LevelJson {
 }
 
 /// Returns the approximate size of the response to a GET, in bytes.
-pub(super) fn found_bytes(found: &Found, representation: Representation) -> usize {
+pub(super) fn found_bytes(found: &ReadResult, representation: Representation) -> usize {
     let Some(at) = latest(&found.siblings) else { return 0 };
     let value = &found.siblings[at].value;
     match representation {
@@ -201,7 +201,7 @@ pub(super) fn found_bytes(found: &Found, representation: Representation) -> usiz
 }
 
 /// The response to a GET in JSON: the last written value, and all siblings.
-pub(super) async fn found(node: &Node, found: Found, permit: Option<Permit>) -> Result {
+pub(super) async fn found(node: &Node, found: ReadResult, permit: Option<Permit>) -> Result {
     let Some(at) = latest(&found.siblings) else { return absent(&found) };
     let bytes = found_bytes(&found, Representation::Json);
     let vector_clock = vector_clock(node, &found.context)?;
@@ -225,7 +225,7 @@ pub(super) async fn found(node: &Node, found: Found, permit: Option<Permit>) -> 
 }
 
 /// The response to a GET for raw bytes: the last written value.
-pub(super) fn found_raw(found: &Found, permit: Option<Permit>) -> Result {
+pub(super) fn found_raw(found: &ReadResult, permit: Option<Permit>) -> Result {
     let Some(at) = latest(&found.siblings) else { return absent(found) };
     let value = &found.siblings[at].value;
     let mut response = typed_response(Body::new(Held::new(value.bytes().clone(), permit)), RAW);
@@ -240,7 +240,7 @@ pub(super) fn found_raw(found: &Found, permit: Option<Permit>) -> Result {
 }
 
 /// The response to a PUT or DELETE. The entity tag of a PUT is that of the representation that its client accepts.
-pub(super) fn written(node: &Node, tombstone: bool, written: &Written, accepted: Representation) -> Result {
+pub(super) fn written(node: &Node, tombstone: bool, written: &WriteResult, accepted: Representation) -> Result {
     let body = WrittenJson {
         ok: true,
         tombstone,
@@ -265,7 +265,7 @@ pub(super) fn written(node: &Node, tombstone: bool, written: &Written, accepted:
 /// The response to a siblings request. `value_bytes` limits how much of each value it has.
 pub(super) async fn siblings(
     key: Key,
-    copies: Copies,
+    copies: VersionList,
     value_bytes: Option<usize>,
     now: WallTime,
     permit: Option<Permit>,
@@ -274,13 +274,13 @@ pub(super) async fn siblings(
 }
 
 /// Returns the approximate size of the response to a siblings request, in bytes.
-pub(super) fn copies_bytes(copies: &Copies) -> usize {
+pub(super) fn copies_bytes(copies: &VersionList) -> usize {
     base64_bytes(copies.versions.iter().filter_map(|copy| copy.value.as_ref()))
 }
 
 /// The body of the response to a siblings request. A key that is not text has replacement characters in `key`, and is
 /// exact in `keyBase64`.
-pub(super) fn copies(key: &Key, copies: &Copies, value_bytes: Option<usize>, now: WallTime) -> Vec<u8> {
+pub(super) fn copies(key: &Key, copies: &VersionList, value_bytes: Option<usize>, now: WallTime) -> Vec<u8> {
     text(&CopiesJson {
         key: String::from_utf8_lossy(key.as_bytes()),
         key_base64: Base64(key.as_bytes()),
@@ -327,18 +327,18 @@ fn typed_response(body: Body, content_type: &'static str) -> Response {
 }
 
 /// The response to a GET without a value. Headers have the context and the level.
-fn absent(found: &Found) -> Result {
+fn absent(found: &ReadResult) -> Result {
     let mut response = json(&BTreeMap::from([("found", false)]));
     *response.status_mut() = StatusCode::NOT_FOUND;
     put_headers(response.headers_mut(), &found.context, found.quorum);
     Ok(response)
 }
 
-fn put_headers(headers: &mut HeaderMap, context: &[u8], level: Level) {
+fn put_headers(headers: &mut HeaderMap, context: &[u8], level: QuorumReport) {
     if let Some(context) = context_header(context) {
         headers.insert(&CONTEXT, context);
     }
-    let Level {
+    let QuorumReport {
         n,
         required: quorum,
         replicas: owners,
@@ -366,7 +366,7 @@ fn sibling(sibling: &Sibling) -> SiblingJson<'_> {
     }
 }
 
-fn copy(copy: &message::Copy, value_bytes: Option<usize>, now: WallTime) -> CopyJson<'_> {
+fn copy(copy: &message::VersionInfo, value_bytes: Option<usize>, now: WallTime) -> CopyJson<'_> {
     let first = |value: &Value| value.len().min(value_bytes.unwrap_or(usize::MAX));
     CopyJson {
         tombstone: copy.value.is_none(),
@@ -392,7 +392,7 @@ fn base64_bytes<'a>(values: impl Iterator<Item = &'a Value>) -> usize {
 
 /// The writes that a context has seen, summed over the actors of each node.
 fn vector_clock(node: &Node, token: &[u8]) -> Result<VectorClock> {
-    let context = Context::decode_unverified(token).map_err(Failure::from)?;
+    let context = Context::decode_unverified(token).map_err(ServerError::from)?;
     let mut by_actor: BTreeMap<ActorId, u64> = BTreeMap::new();
     for dot in context.history().dots() {
         let counter = by_actor.entry(dot.actor).or_default();

@@ -17,7 +17,7 @@ use sloop_protocol::merkle::TokenRange;
 use sloop_runtime::fair::Permit;
 use sloop_wire::duration::parse_duration;
 use sloop_wire::limits::MAX_VALUE_BYTES;
-use sloop_wire::message::{Causality, Expiry, Failure, Terms};
+use sloop_wire::message::{Expiry, RequestOptions, ServerError, WriteMode};
 use sloop_wire::types::{Key, OperationId, Value, WallTime};
 use tokio::time::timeout;
 
@@ -65,7 +65,7 @@ const BODY_BYTES_FREE: usize = 16 * 1_024;
 /// The parts of a write except for its key and value.
 #[derive(Debug)]
 pub(super) struct WriteParts {
-    pub(super) causality: Causality,
+    pub(super) causality: WriteMode,
     pub(super) operation: Option<OperationId>,
 }
 
@@ -92,7 +92,7 @@ pub(super) struct WriteJson<'a> {
 /// The key: everything after `prefix`, percent-decoded. It may contain slashes and any other bytes.
 pub(super) fn key(uri: &Uri, prefix: &str) -> Result<Key> {
     let rest = uri.path().strip_prefix(prefix).unwrap_or("");
-    Ok(Key::new(Cow::from(percent_decode_str(rest))).map_err(Failure::from)?)
+    Ok(Key::new(Cow::from(percent_decode_str(rest))).map_err(ServerError::from)?)
 }
 
 /// The key after `prefix`, or from the parameter `hex`.
@@ -110,20 +110,21 @@ pub(super) fn key_or_hex(uri: &Uri, prefix: &str) -> Result<Key> {
         Some(digits) => {
             let bytes = hex::decode(digits)
                 .map_err(|error| Refusal::malformed(format!("hex: \"{digits}\" is not hexadecimal: {error}")))?;
-            Ok(Key::new(bytes).map_err(Failure::from)?)
+            Ok(Key::new(bytes).map_err(ServerError::from)?)
         }
     }
 }
 
 /// Quorum, deadline and expiry, from the query and the header. `quorum` is the name of the parameter: `r` or `w`.
-pub(super) fn terms(uri: &Uri, headers: &HeaderMap, quorum: &str) -> Result<Terms> {
-    let mut terms = Terms { timeout_ms: deadline(headers)?, expiry: expiry(headers)?, ..Terms::default() };
+pub(super) fn terms(uri: &Uri, headers: &HeaderMap, quorum: &str) -> Result<RequestOptions> {
+    let mut terms =
+        RequestOptions { timeout_ms: deadline(headers)?, expiry: expiry(headers)?, ..RequestOptions::default() };
     for (name, value) in parameters(uri) {
         match name {
             "deadline_ms" => terms.timeout_ms = number(name, value, u32::MAX)?,
             "consistency" => terms.strict = choice(name, value, ["sloppy", "strict"])?,
             "retry" => terms.retry = choice(name, value, ["false", "true"])?,
-            "stale_ms" if value == "any" => terms.max_staleness_ms = Some(Terms::ANY_STALENESS),
+            "stale_ms" if value == "any" => terms.max_staleness_ms = Some(RequestOptions::ANY_STALENESS),
             "stale_ms" => terms.max_staleness_ms = Some(number(name, value, u32::MAX - 1)?),
             _ if name == quorum => terms.quorum = copies(name, value)?,
             _ => {
@@ -305,14 +306,14 @@ pub(super) fn put(headers: &HeaderMap, body: Bytes) -> Result<(Value, WriteParts
         return Err(Refusal::malformed(reason));
     }
     if !is_envelope(headers, &body) {
-        let value = Value::new(body).map_err(Failure::from)?;
+        let value = Value::new(body).map_err(ServerError::from)?;
         return Ok((value, write_parts(headers, &WriteJson::default())?));
     }
     let json: WriteJson<'_> = object(&body, PUT_FORM)?;
     let Some(base64) = json.value_base64.as_deref() else {
         return Err(Refusal::malformed(format!("valueBase64 is missing: the body has the form {PUT_FORM}")));
     };
-    let value = Value::new(unbase64("valueBase64", base64)?).map_err(Failure::from)?;
+    let value = Value::new(unbase64("valueBase64", base64)?).map_err(ServerError::from)?;
     Ok((value, write_parts(headers, &json)?))
 }
 
@@ -329,7 +330,7 @@ pub(super) fn delete(headers: &HeaderMap, body: &Bytes) -> Result<WriteParts> {
 fn write_parts(headers: &HeaderMap, json: &WriteJson<'_>) -> Result<WriteParts> {
     let context = either("context", json.context.as_deref(), headers, &CONTEXT)?;
     let id = either("opId", json.op_id.as_deref(), headers, &OPERATION)?;
-    let operation = id.map(OperationId::new).transpose().map_err(Failure::from)?;
+    let operation = id.map(OperationId::new).transpose().map_err(ServerError::from)?;
     Ok(WriteParts { causality: causality(headers, context)?, operation })
 }
 
@@ -353,15 +354,15 @@ pub(super) fn after(headers: &HeaderMap) -> Result<Option<Bytes>> {
     Ok(Some(unbase64(CONTEXT.as_str(), text)?.into()))
 }
 
-fn causality(headers: &HeaderMap, context: Option<&str>) -> Result<Causality> {
+fn causality(headers: &HeaderMap, context: Option<&str>) -> Result<WriteMode> {
     match (conditional::precondition(headers)?, context) {
         (Some(guard), None) => Ok(guard),
         (Some(_), Some(_)) => {
             Err(Refusal::malformed("If-Match and If-None-Match need no context beside them: send one of them"))
         }
-        (None, None) => Ok(Causality::Blind),
-        (None, Some(NO_CONTEXT)) => Ok(Causality::Sibling),
-        (None, Some(base64)) => Ok(Causality::Context(unbase64("context", base64)?.into())),
+        (None, None) => Ok(WriteMode::Blind),
+        (None, Some(NO_CONTEXT)) => Ok(WriteMode::Sibling),
+        (None, Some(base64)) => Ok(WriteMode::Context(unbase64("context", base64)?.into())),
     }
 }
 

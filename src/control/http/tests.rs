@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use serde_json::{Value as Json, json};
 use sloop_protocol::membership::Order;
 use sloop_tls::Tls;
-use sloop_wire::message::Failure;
+use sloop_wire::message::ServerError;
 use sloop_wire::types::CoreId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -421,7 +421,7 @@ async fn a_quorum_that_cannot_be_met_is_named_with_its_numbers() {
     assert_eq!(response.status, StatusCode::BAD_REQUEST);
     assert_eq!((&response.json()["asked"], &response.json()["copies"]), (&json!(2), &json!(1)));
 
-    let unmet = Refusal::from(Failure::QuorumNotMet { needed: 2, got: 1 }).into_response();
+    let unmet = Refusal::from(ServerError::QuorumNotMet { needed: 2, got: 1 }).into_response();
     assert_eq!(unmet.status(), StatusCode::SERVICE_UNAVAILABLE);
     let body = unmet.into_body().collect().await.unwrap().to_bytes();
     let json: Json = serde_json::from_slice(&body).unwrap();
@@ -430,7 +430,7 @@ async fn a_quorum_that_cannot_be_met_is_named_with_its_numbers() {
 
 #[tokio::test]
 async fn a_full_node_says_when_to_come_again() {
-    let full = Refusal::from(Failure::Overloaded { retry_after_ms: 50 }).into_response();
+    let full = Refusal::from(ServerError::Overloaded { retry_after_ms: 50 }).into_response();
     assert_eq!(full.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(full.headers()["retry-after"], "1");
 }

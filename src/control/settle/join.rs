@@ -9,7 +9,7 @@ use sloop_protocol::membership::{Candidate, Decision, Durable, Knowledge, Refusa
 use sloop_runtime::start::opening::founding;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_runtime::storage::data_dir::{Founding, Home};
-use sloop_wire::ring::Cores;
+use sloop_wire::ring::ShardMap;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -48,7 +48,7 @@ pub(super) async fn begin(
         moves: 0,
         address: wants.address,
         http: wants.http,
-        cores: Cores { count: wants.cores, salt: fresh.salt },
+        cores: ShardMap { count: wants.cores, salt: fresh.salt },
     };
     let mut row = Row::staged(wants.name.as_str().into(), 0, fresh.incarnation, start);
     if let Some(zone) = &wants.zone {
@@ -361,7 +361,7 @@ mod tests {
             moves: 0,
             address: node.wants.address,
             http: node.wants.http,
-            cores: Cores { count: 1, salt: 0 },
+            cores: ShardMap { count: 1, salt: 0 },
         };
         let other = Candidate::new(Row::staged("n2".into(), 0, 2, start.clone())).knowledge();
         let known = Knowledge { cluster: Some(cluster), context_key: Some(context_key), partitions, ..other };

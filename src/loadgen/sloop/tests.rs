@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use proptest::prelude::*;
 use sloop_client::{Client, Operation};
 use sloop_wire::handshake::{Limits, Welcome, encode_handshake_reply};
-use sloop_wire::message::{Found, Level, Written};
+use sloop_wire::message::{QuorumReport, ReadResult, WriteResult};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, WallTime};
 use sloop_wire::{Frame, decode_request, encode_response, next_frame};
 use smallvec::SmallVec;
@@ -47,25 +47,25 @@ fn welcomed() -> Sloop {
     sloop
 }
 
-fn answer(id: u64, answer: Answer) -> BytesMut {
+fn answer(id: u64, answer: ClientResponse) -> BytesMut {
     let mut encoded = BytesMut::new();
-    encode_response(&mut encoded, CallId(id), &answer);
+    encode_response(&mut encoded, CorrelationId(id), &answer);
     encoded
 }
 
-fn found(siblings: usize) -> Answer {
+fn found(siblings: usize) -> ClientResponse {
     let sibling = Sibling { dot: DOT, value: Value::default(), written_at: WallTime(1), expires_at: None };
     let context = Bytes::from_static(b"seen");
-    Answer::Single(Ok(Reply::Read(Found {
+    ClientResponse::Single(Ok(Reply::Read(ReadResult {
         siblings: vec![sibling; siblings],
         context,
-        quorum: Level::default(),
+        quorum: QuorumReport::default(),
         replica_names: vec![],
     })))
 }
 
 /// Decodes the requests in `out` as a node does.
-fn read(out: &[u8]) -> Vec<(CallId, Call)> {
+fn read(out: &[u8]) -> Vec<(CorrelationId, ClientRequest)> {
     let mut bytes = BytesMut::from(out);
     let mut calls = vec![];
     let read = |frame: Frame<'_>| (frame.id, decode_request(frame).unwrap());
@@ -94,8 +94,8 @@ proptest! {
                 Some(value) => KeyRequest::Put { key, value, context: context.as_deref() },
             };
             sloop.encode(Slot(*slot), request, sloop.epoch + Duration::from_millis((*at_ms).into()), &mut out);
-            let sent = Some(Sent { sent_at_ms: *at_ms, max_delay_ms: 0 });
-            let terms = Terms { timeout_ms: 4_500, send_time, ..Terms::default() };
+            let sent = Some(SendTime { sent_at_ms: *at_ms, max_delay_ms: 0 });
+            let terms = RequestOptions { timeout_ms: 4_500, send_time, ..RequestOptions::default() };
             let key = Key::new(key).unwrap();
             let request = match value {
                 None => Request::Get(Get { key, options, after: None }),
@@ -103,8 +103,8 @@ proptest! {
                     key,
                     value: Value::new(value.clone()).unwrap(),
                     mode: match context {
-                        None => Causality::Blind,
-                        Some(context) => Causality::Context(context.clone().into()),
+                        None => WriteMode::Blind,
+                        Some(context) => WriteMode::Context(context.clone().into()),
                     },
                     operation: prefix.as_ref().map(|prefix| {
                         OperationId::new(format!("{prefix}{:x}", counts.next().unwrap())).unwrap()
@@ -112,7 +112,7 @@ proptest! {
                     options,
                 }),
             };
-            expected.push((CallId(u64::from(*slot) + 1), Call::Single(request)));
+            expected.push((CorrelationId(u64::from(*slot) + 1), ClientRequest::Single(request)));
         }
         prop_assert_eq!(read(&out), expected);
     }
@@ -134,7 +134,8 @@ fn capture(listener: &TcpListener) -> (TcpStream, Vec<u8>, Request) {
     loop {
         socket.read_exact(&mut byte).unwrap();
         received.extend_from_slice(&byte);
-        if let Some(Ok(Call::Single(request))) = next_frame(&mut received, usize::MAX, decode_request).unwrap() {
+        if let Some(Ok(ClientRequest::Single(request))) = next_frame(&mut received, usize::MAX, decode_request).unwrap()
+        {
             return (socket, handshake, request);
         }
     }
@@ -172,7 +173,9 @@ async fn assert_matches_client<T: 'static>(
     assert_eq!(out, handshake);
     out.clear();
     sloop.encode(Slot(0), request, sloop.epoch, &mut out);
-    let Some((_, Call::Single(mut actual))) = read(&out).pop() else { panic!("not a single request: {out:?}") };
+    let Some((_, ClientRequest::Single(mut actual))) = read(&out).pop() else {
+        panic!("not a single request: {out:?}")
+    };
     mask_operation_id(&mut actual);
     mask_operation_id(&mut expected);
     assert_eq!(actual, expected);
@@ -186,7 +189,7 @@ async fn default_requests_match_the_rust_client() {
     let put = KeyRequest::Put { key, value, context: None };
     assert_matches_client(with_defaults(), put, |client| client.put(key, value)).await;
     let put = KeyRequest::Put { key, value, context: Some(context) };
-    let causality = Causality::Context(context.into());
+    let causality = WriteMode::Context(context.into());
     assert_matches_client(with_defaults(), put, |client| client.put(key, value).context(causality.clone())).await;
 }
 
@@ -214,7 +217,7 @@ fn operation_ids_differ_between_connections_and_runs() {
 #[test]
 fn answers_are_decoded_in_any_order() {
     let mut sloop = welcomed();
-    let written = Written {
+    let written = WriteResult {
         dot: DOT,
         context: Bytes::new(),
         superseded: SmallVec::new(),
@@ -222,15 +225,15 @@ fn answers_are_decoded_in_any_order() {
         expires_at: None,
         deduplicated: false,
         incomplete: false,
-        quorum: Level::default(),
+        quorum: QuorumReport::default(),
     };
-    let busy = Failure::Overloaded { retry_after_ms: 5 };
+    let busy = ServerError::Overloaded { retry_after_ms: 5 };
     let error = RequestError::temporary("overloaded", busy.to_string());
     let answers = [
         (8, found(2), Outcome::Found { context: b"seen" }),
-        (1, Answer::Single(Ok(Reply::Write(written))), Outcome::Written),
+        (1, ClientResponse::Single(Ok(Reply::Write(written))), Outcome::Written),
         (5, found(0), Outcome::Absent),
-        (2, Answer::Single(Err(busy)), Outcome::Failed(error)),
+        (2, ClientResponse::Single(Err(busy)), Outcome::Failed(error)),
     ];
     for (id, reply, outcome) in answers {
         let encoded = answer(id, reply);
@@ -242,14 +245,14 @@ fn answers_are_decoded_in_any_order() {
 
 #[test]
 fn connection_errors_have_a_reason() {
-    let refused = sloop_after(|out| encode_handshake_reply(out, &Err(Failure::Unauthorized)), with_defaults());
+    let refused = sloop_after(|out| encode_handshake_reply(out, &Err(ServerError::Unauthorized)), with_defaults());
     assert_eq!(refused.kind, "unauthorized");
     let stranger = sloop_after(|out| out.extend_from_slice(b"HTTP/1.1 400"), with_defaults());
     assert!(stranger.message.contains("not a sloop handshake"), "{stranger:?}");
-    let closing = answer(0, Answer::Single(Err(Failure::Stopping)));
+    let closing = answer(0, ClientResponse::Single(Err(ServerError::ShuttingDown)));
     let closing = sloop_after(|out| out.extend_from_slice(&closing), welcomed());
     assert_eq!(closing.kind, "stopping");
-    for unexpected in [answer(1, Answer::Pong), answer(0, found(1)), answer(1 << 20, found(1))] {
+    for unexpected in [answer(1, ClientResponse::Pong), answer(0, found(1)), answer(1 << 20, found(1))] {
         let unexpected = sloop_after(|out| out.extend_from_slice(&unexpected), welcomed());
         assert_eq!(unexpected.kind, "malformed response");
     }

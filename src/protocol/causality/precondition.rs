@@ -1,6 +1,6 @@
 //! The guard of a conditional write. The coordinator checks the guard in the step that creates the version.
 
-use sloop_wire::message::Guard;
+use sloop_wire::message::Precondition;
 use sloop_wire::types::WallTime;
 
 use super::{CreatedVersion, VersionSet};
@@ -8,7 +8,7 @@ use super::{CreatedVersion, VersionSet};
 /// Whether the condition holds. `before` is the state of the key before the write, and `created` is the result of
 /// the write. `has_read` says whether the writer's context covers any version.
 pub fn precondition_holds(
-    guard: Guard,
+    guard: Precondition,
     now: WallTime,
     before: Option<&VersionSet>,
     has_read: bool,
@@ -16,11 +16,11 @@ pub fn precondition_holds(
 ) -> bool {
     let before = before.filter(|set| !set.as_slice().is_empty());
     match (guard, before) {
-        (Guard::Absent, _) => before.is_none_or(|set| set.visible(now).next().is_none()),
+        (Precondition::Absent, _) => before.is_none_or(|set| set.visible(now).next().is_none()),
         // The versions that the writer has read were deleted and garbage-collected since.
-        (Guard::Unchanged, None) => !has_read,
+        (Precondition::Unchanged, None) => !has_read,
         // Any version that the writer has not read stays as a sibling.
-        (Guard::Unchanged, Some(_)) => created.versions.as_slice().len() == 1,
+        (Precondition::Unchanged, Some(_)) => created.versions.as_slice().len() == 1,
     }
 }
 
@@ -45,7 +45,7 @@ mod tests {
     fn is_unchanged(now: Option<&VersionSet>, context: &Context) -> bool {
         let empty = VersionSet::default();
         let created = written(now.unwrap_or(&empty), 9, Some("new"), Supersedes::Seen(context.clone()));
-        precondition_holds(Guard::Unchanged, WallTime(0), now, !context.history().ranges().is_empty(), &created)
+        precondition_holds(Precondition::Unchanged, WallTime(0), now, !context.history().ranges().is_empty(), &created)
     }
 
     #[test]
@@ -66,7 +66,7 @@ mod tests {
     fn a_key_is_absent_without_a_value_whatever_was_deleted() {
         let is_absent = |now: Option<&VersionSet>| {
             let created = written(now.unwrap_or(&VersionSet::default()), 9, Some("new"), Supersedes::All);
-            precondition_holds(Guard::Absent, WallTime(0), now, false, &created)
+            precondition_holds(Precondition::Absent, WallTime(0), now, false, &created)
         };
         let first = written(&VersionSet::default(), 1, Some("a"), Supersedes::All).versions;
         let deleted = written(&first, 2, None, Supersedes::All).versions;

@@ -1,8 +1,8 @@
 use bytes::Bytes;
 use proptest::prelude::*;
+use sloop_wire::codec::InvalidVersionSet;
 use sloop_wire::limits::{MAX_CLOCK_ENTRIES, MAX_CONTEXT_BYTES, MAX_SIBLINGS, MAX_VALUE_BYTES, MAX_VERSION_SET_BYTES};
-use sloop_wire::message::{ContextError, Guard, SetLimit};
-use sloop_wire::reader::Unsound;
+use sloop_wire::message::{ContextError, Precondition, VersionLimit};
 use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 
 use super::naive::{Step, World};
@@ -359,7 +359,7 @@ fn writes_are_refused_above_100_siblings_and_joins_are_not() {
     let (one, other) = (full(1), full(2));
     let refused = one.create(dot(1, 101), put("v", Supersedes::Nothing)).unwrap_err();
     let (siblings, max) = (101, 100);
-    assert_eq!(refused, SetLimit::Siblings { siblings, max });
+    assert_eq!(refused, VersionLimit::Siblings { siblings, max });
 
     let joined = one.join(&other);
     assert_eq!(joined.with_values().count(), 200);
@@ -377,7 +377,9 @@ fn writes_are_refused_above_the_bytes_of_a_set_and_joins_are_not() {
     let other = VersionSet::default().create(dot(2, 1), large()).unwrap().versions;
 
     let refused = one.create(dot(1, 2), large()).unwrap_err();
-    assert!(matches!(refused, SetLimit::Bytes { bytes, max: MAX_VERSION_SET_BYTES } if bytes > 2 * MAX_VALUE_BYTES));
+    assert!(
+        matches!(refused, VersionLimit::Bytes { bytes, max: MAX_VERSION_SET_BYTES } if bytes > 2 * MAX_VALUE_BYTES)
+    );
     assert_eq!(one.join(&other).with_values().count(), 2);
 }
 
@@ -390,7 +392,7 @@ fn writes_are_refused_above_the_entries_of_a_clock_and_joins_are_not() {
     let unknown = || Supersedes::Seen(Context::from_history(vector(&[(1 << 40, 1)])));
     let refused = one.create(dot(0, 1), put("v", unknown())).unwrap_err();
     let (entries, max) = (4_098, 4_096);
-    assert_eq!(refused, SetLimit::Clock { entries, max });
+    assert_eq!(refused, VersionLimit::Clock { entries, max });
     assert_eq!(one.join(&other).history().ranges().len(), 2 * MAX_CLOCK_ENTRIES);
 
     // A node that has restarted writes as a new actor.
@@ -405,7 +407,7 @@ fn a_context_cannot_exchange_ranges_of_a_full_history_for_new_ones() {
     let set = VersionSet::new(alternating(1, 1).collect(), vec![]).unwrap();
     let context = Context::from_history(alternating(1, 2).chain(alternating(2, 1).take(4_990)).collect());
     let result = set.create(dot(3, 1), put("v", Supersedes::Seen(context)));
-    assert!(matches!(result, Err(SetLimit::Clock { .. })));
+    assert!(matches!(result, Err(VersionLimit::Clock { .. })));
 }
 
 #[test]
@@ -425,7 +427,7 @@ fn a_conditional_delete_notices_any_number_of_tombstones() {
     let mut set = VersionSet::default();
     for n in 1..=2 * MAX_SIBLINGS as u64 {
         let created = set.create(dot(1, n), delete(Supersedes::Seen(Context::default()))).unwrap();
-        assert_eq!(precondition_holds(Guard::Unchanged, WallTime(0), Some(&set), false, &created), n == 1);
+        assert_eq!(precondition_holds(Precondition::Unchanged, WallTime(0), Some(&set), false, &created), n == 1);
         set = created.versions;
     }
 }
@@ -457,10 +459,10 @@ fn a_set_that_breaks_its_own_invariants_is_refused() {
     let covered = || vector(&[(1, 2)]);
     assert!(VersionSet::new(covered(), vec![version(dot(1, 1)), version(dot(1, 2))]).is_ok());
     let twice = VersionSet::new(covered(), vec![version(dot(1, 1)), version(dot(1, 1))]);
-    assert_eq!(twice, Err(Unsound::Unsorted(dot(1, 1))));
+    assert_eq!(twice, Err(InvalidVersionSet::Unsorted(dot(1, 1))));
     let unordered = VersionSet::new(covered(), vec![version(dot(1, 2)), version(dot(1, 1))]);
-    assert_eq!(unordered, Err(Unsound::Unsorted(dot(1, 1))));
-    assert_eq!(VersionSet::new(covered(), [version(dot(2, 1))]), Err(Unsound::Uncovered(dot(2, 1))));
+    assert_eq!(unordered, Err(InvalidVersionSet::Unsorted(dot(1, 1))));
+    assert_eq!(VersionSet::new(covered(), [version(dot(2, 1))]), Err(InvalidVersionSet::Uncovered(dot(2, 1))));
 }
 
 #[test]

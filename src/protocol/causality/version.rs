@@ -1,6 +1,6 @@
 //! One version of a key.
 
-use sloop_wire::message::{Causality, Expiry, write_digest};
+use sloop_wire::message::{Expiry, WriteMode, write_digest};
 use sloop_wire::types::{Dot, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
@@ -112,7 +112,7 @@ impl Operation {
     pub fn from_request(
         id: Option<OperationId>,
         value: Option<&Value>,
-        causality: &Causality,
+        causality: &WriteMode,
         expiry: Option<Expiry>,
     ) -> Option<Operation> {
         id.map(|id| Operation::new(id, write_digest(value, causality, expiry)))

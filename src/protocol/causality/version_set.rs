@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
-use sloop_wire::reader::Unsound;
+use sloop_wire::codec::InvalidVersionSet;
 use sloop_wire::types::{Dot, Key, Value, WallTime};
 use smallvec::SmallVec;
 
@@ -38,17 +38,20 @@ impl VersionSet {
     /// Builds a set from its decoded parts.
     ///
     /// # Errors
-    /// [`Unsound`] if the parts break the invariants of a set.
-    pub fn new(history: CausalHistory, versions: impl Into<SmallVec<[Version; 1]>>) -> Result<VersionSet, Unsound> {
+    /// [`InvalidVersionSet`] if the parts break the invariants of a set.
+    pub fn new(
+        history: CausalHistory,
+        versions: impl Into<SmallVec<[Version; 1]>>,
+    ) -> Result<VersionSet, InvalidVersionSet> {
         let versions = versions.into();
         if let Some(pair) = versions.windows(2).find(|pair| pair[0].dot >= pair[1].dot) {
-            return Err(Unsound::Unsorted(pair[1].dot));
+            return Err(InvalidVersionSet::Unsorted(pair[1].dot));
         }
         if let Some(version) = versions.iter().find(|version| !history.covers(version.dot)) {
-            return Err(Unsound::Uncovered(version.dot));
+            return Err(InvalidVersionSet::Uncovered(version.dot));
         }
         match versions.iter().find(|version| is_replaced(&history, version)) {
-            Some(version) => Err(Unsound::Replaced(version.dot)),
+            Some(version) => Err(InvalidVersionSet::Replaced(version.dot)),
             None => Ok(VersionSet { history, versions }),
         }
     }

@@ -2,7 +2,7 @@
 //! it.
 
 use sloop_wire::limits::{MAX_CLOCK_ENTRIES, MAX_SIBLINGS, MAX_VERSION_SET_BYTES};
-use sloop_wire::message::SetLimit;
+use sloop_wire::message::VersionLimit;
 use sloop_wire::types::{Dot, Value, WallTime};
 use smallvec::{SmallVec, smallvec};
 
@@ -54,11 +54,11 @@ impl VersionSet {
     /// this key.
     ///
     /// # Errors
-    /// [`SetLimit`] if a put would take the set beyond a limit. Nothing is changed. A delete never fails.
+    /// [`VersionLimit`] if a put would take the set beyond a limit. Nothing is changed. A delete never fails.
     ///
     /// # Panics
     /// If the set has seen `dot` before, since a dot is used only once.
-    pub fn create(&self, dot: Dot, write: Write) -> Result<CreatedVersion, SetLimit> {
+    pub fn create(&self, dot: Dot, write: Write) -> Result<CreatedVersion, VersionLimit> {
         // Copies of a write without a context may replace different versions. So a copy ranks just above what it
         // replaces, and below every write that has seen it.
         let step = if write.supersedes == Supersedes::All && write.operation.is_some() { 1 } else { 2 };
@@ -69,11 +69,11 @@ impl VersionSet {
     /// the `missed` versions of this set.
     ///
     /// # Errors
-    /// [`SetLimit`], as for [`VersionSet::create`].
+    /// [`VersionLimit`], as for [`VersionSet::create`].
     ///
     /// # Panics
     /// If the set has seen `dot` before.
-    pub fn rewrite(&self, dot: Dot, first: &Version, missed: &[&Version]) -> Result<CreatedVersion, SetLimit> {
+    pub fn rewrite(&self, dot: Dot, first: &Version, missed: &[&Version]) -> Result<CreatedVersion, VersionLimit> {
         let copies = self.versions.iter().filter(|other| other.dot != first.dot && other.is_duplicate_of(first));
         let mut versions: SmallVec<[Version; 1]> =
             copies.chain(missed.iter().copied()).chain([first]).cloned().collect();
@@ -91,7 +91,7 @@ impl VersionSet {
     }
 
     /// Creates a version that ranks `step` above everything that it has seen.
-    fn create_version(&self, dot: Dot, write: Write, step: u64) -> Result<CreatedVersion, SetLimit> {
+    fn create_version(&self, dot: Dot, write: Write, step: u64) -> Result<CreatedVersion, VersionLimit> {
         assert!(!self.history.covers(dot), "dot {dot} is used a second time");
         let Write { value, supersedes, operation, is_retry, written_at, expires_at } = write;
         let seen = match supersedes {
@@ -165,20 +165,20 @@ impl VersionSet {
     /// that replaces enough versions is allowed. If smaller steps were allowed, writes on several owners at once could
     /// make the set larger and larger.
     #[inline(always)]
-    fn check_limits(&self, after: &VersionSet, dot: Dot) -> Result<(), SetLimit> {
+    fn check_limits(&self, after: &VersionSet, dot: Dot) -> Result<(), VersionLimit> {
         let (siblings, bytes, entries) = (after.versions.len(), after.bytes(), after.history.ranges().len());
         if MAX_SIBLINGS < siblings {
-            return Err(SetLimit::Siblings { siblings, max: MAX_SIBLINGS });
+            return Err(VersionLimit::Siblings { siblings, max: MAX_SIBLINGS });
         }
         if MAX_VERSION_SET_BYTES < bytes {
-            return Err(SetLimit::Bytes { bytes, max: MAX_VERSION_SET_BYTES });
+            return Err(VersionLimit::Bytes { bytes, max: MAX_VERSION_SET_BYTES });
         }
         // No write makes the history shorter, so a put may always add its own dot. Only its context is limited.
         if entries > MAX_CLOCK_ENTRIES {
             let mut known = self.history.clone();
             known.insert(DotRange { actor: dot.actor, after: known.max_counter(dot.actor), through: dot.counter });
             if !known.covers_all(&after.history) {
-                return Err(SetLimit::Clock { entries, max: MAX_CLOCK_ENTRIES });
+                return Err(VersionLimit::Clock { entries, max: MAX_CLOCK_ENTRIES });
             }
         }
         Ok(())

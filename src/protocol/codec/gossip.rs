@@ -10,8 +10,8 @@
 //! A node ignores packets in another format, of another cluster, or that its secret does not decrypt.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sloop_wire::reader::{Reader, WireError, put_u64s};
-use sloop_wire::ring::LayoutStamp;
+use sloop_wire::codec::{DecodeError, Reader, put_u64s};
+use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{ClusterId, NodeId, WallTime};
 
 use super::proof::{NONCE_BYTES, Secret, TAG_BYTES};
@@ -92,10 +92,10 @@ pub fn decode_packet(cluster: ClusterId, bytes: &[u8], secret: &Secret) -> Resul
     read(&text).map_err(|_| Dropped::Malformed)
 }
 
-fn read(text: &[u8]) -> Result<Packet, WireError> {
+fn read(text: &[u8]) -> Result<Packet, DecodeError> {
     let mut from = Reader::new(text);
     let sender = NodeId(from.u64("sender")?);
-    let layout = LayoutStamp { number: from.u64("layout")?, hash: from.u64("layout")? };
+    let layout = LayoutId { number: from.u64("layout")?, hash: from.u64("layout")? };
     let rows = from.u64("rows")?;
     let watermark = from.u32("watermark")?;
     let mut time = || from.u64("times").map(WallTime);
@@ -113,7 +113,7 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId(7);
 
     fn packet(payload: Vec<u8>) -> Packet {
-        let layout = LayoutStamp { number: 2, hash: 3 };
+        let layout = LayoutId { number: 2, hash: 3 };
         let times = Times { sent_at: WallTime(8), echo: WallTime(9), echo_received_at: WallTime(10) };
         Packet { sender: NodeId(1), layout, rows: 4, watermark: 12, payload: payload.into(), times }
     }

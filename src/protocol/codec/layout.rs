@@ -8,8 +8,8 @@
 //! rows if there are fewer.
 
 use bytes::BufMut;
+use sloop_wire::codec::{Reader, Result, put_bytes16, put_list};
 use sloop_wire::limits::{MAX_NODES, MAX_ZONE_BYTES};
-use sloop_wire::reader::{Reader, Result, put_bytes16, put_list};
 use sloop_wire::ring_map::{MAX_TOTAL_REPLICAS, get_layout_id, get_replicas, put_layout_id, put_replicas};
 use sloop_wire::types::NodeId;
 
@@ -50,7 +50,7 @@ pub fn get_layout(from: &mut Reader) -> Result<Layout> {
 mod tests {
     use proptest::prelude::*;
     use sloop_wire::limits::{MAX_REPLICATION_FACTOR, MAX_WEIGHT};
-    use sloop_wire::ring::{InvalidLayout, LayoutStamp};
+    use sloop_wire::ring::{InvalidLayout, LayoutId};
 
     use super::*;
 
@@ -117,12 +117,12 @@ mod tests {
         let owners =
             (0..MAX_TOTAL_REPLICAS).map(|at| (at % usize::from(MAX_REPLICATION_FACTOR)) as u16).collect::<Vec<_>>();
         let wanted = ReplicationConfig { n: MAX_REPLICATION_FACTOR, r: 1, w: 1 };
-        let claimed = LayoutStamp { number: 1, hash: 0 };
+        let claimed = LayoutId { number: 1, hash: 0 };
         let Err(InvalidLayout::Hash { found, .. }) = Layout::from_parts(claimed, wanted, rows.clone(), owners.clone())
         else {
             panic!("a hash of zero would be a great chance");
         };
-        let layout = Layout::from_parts(LayoutStamp { hash: found, ..claimed }, wanted, rows, owners).unwrap();
+        let layout = Layout::from_parts(LayoutId { hash: found, ..claimed }, wanted, rows, owners).unwrap();
         let bytes = encoded(&layout);
         assert_eq!(bytes.len(), LAYOUT_BYTES_MAX);
         assert_eq!(read(&bytes), Ok(layout));

@@ -21,9 +21,9 @@
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
+use sloop_wire::codec::{Reader, Result, put_list, put_option, put_text, put_u64s, put_variant, unknown_tag};
 use sloop_wire::limits::{MAX_NODE_NAME_BYTES, MAX_NODES, MAX_WEIGHT, MAX_ZONE_BYTES};
-use sloop_wire::reader::{Reader, Result, put_list, put_option, put_text, put_u64s, put_variant, unknown_tag};
-use sloop_wire::ring::{Cores, LayoutStamp};
+use sloop_wire::ring::{LayoutId, ShardMap};
 use sloop_wire::ring_map::{get_address, put_address, put_layout_id};
 use sloop_wire::types::{ClusterId, NodeId};
 
@@ -171,7 +171,7 @@ fn get_row(from: &mut Reader) -> Result<Row> {
         state: from.variant("state", &STATES)?,
         intent: get_register(from, "intent", |from| from.variant("intent", &INTENTS))?,
         progress: Progress {
-            stamp: LayoutStamp { number: from.u64("progress")?, hash: from.u64("progress")? },
+            stamp: LayoutId { number: from.u64("progress")?, hash: from.u64("progress")? },
             mark: from.variant("mark", &MARKS)?,
         },
         holds_data: from.flag("holds data")?,
@@ -183,7 +183,7 @@ fn get_row(from: &mut Reader) -> Result<Row> {
             moves: from.u32("moves")?,
             address: get_address(from)?,
             http: get_address(from)?,
-            cores: Cores { count: from.u16("cores")?, salt: from.u64("salt")? },
+            cores: ShardMap { count: from.u16("cores")?, salt: from.u64("salt")? },
         },
         watermark: Watermark {
             current: from.u32("watermark")?,
@@ -238,7 +238,7 @@ mod tests {
             incarnation: 2,
             state: RowState::Leaving,
             intent: Register { counter: 2, setter, value: Intent::Replace },
-            progress: Progress { stamp: LayoutStamp { number: 3, hash: 4 }, mark: Mark::Holds },
+            progress: Progress { stamp: LayoutId { number: 3, hash: 4 }, mark: Mark::Holds },
             holds_data: true,
             zone: Register { counter: 3, setter, value: "a".into() },
             weight: Register { counter: 4, setter, value: 5 },
@@ -248,7 +248,7 @@ mod tests {
                 moves: 8,
                 address: address.parse().unwrap(),
                 http: address.parse().unwrap(),
-                cores: Cores { count: 8, salt: 9 },
+                cores: ShardMap { count: 8, salt: 9 },
             },
             watermark: Watermark { current: 11, recovered: 10, recovered_from: 12 },
             is_rolled_back: true,

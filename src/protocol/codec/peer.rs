@@ -39,16 +39,16 @@
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
-use sloop_wire::answer::{ERROR_KIND, get_outcome, limit_size, put_outcome};
-use sloop_wire::call::{get_range, get_request, put_range, put_request, request_bytes};
-use sloop_wire::failure::{get_error, put_error};
-use sloop_wire::frame::{CallId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, put_frame, xor_kind};
-use sloop_wire::limits::MAX_PARTITIONS;
-use sloop_wire::message::Failure;
-use sloop_wire::reader::{
-    Reader, Result, WireError, flag, put_count, put_key, put_list, put_option, put_variant, unknown_tag,
+use sloop_wire::codec::{
+    DecodeError, Reader, Result, flag, put_count, put_key, put_list, put_option, put_variant, unknown_tag,
 };
-use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::error::{get_error, put_error};
+use sloop_wire::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, put_frame, xor_kind};
+use sloop_wire::limits::MAX_PARTITIONS;
+use sloop_wire::message::ServerError;
+use sloop_wire::request::{get_range, get_request, put_range, put_request, request_bytes};
+use sloop_wire::response::{ERROR_KIND, get_outcome, limit_size, put_outcome};
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::ring_map::{get_layout_id, put_layout_id};
 use sloop_wire::types::NodeId;
 
@@ -148,7 +148,7 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
 /// [`PeerRequestTooLarge`] if the frame would exceed [`PEER_BYTES_MAX`].
 pub fn encode_peer_request(
     out: &mut BytesMut,
-    id: CallId,
+    id: CorrelationId,
     sender: SenderState,
     deadline_ms: u32,
     request: &PeerRequest,
@@ -211,7 +211,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
 /// Decodes a request. Parts that are kept hold no more memory than they need ([`Reader::to_bytes`]).
 ///
 /// # Errors
-/// Any [`WireError`]. The frame has ended, so the node can respond with a failure and read the next
+/// Any [`DecodeError`]. The frame has ended, so the node can respond with a failure and read the next
 /// frame.
 pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<Question> {
     let body = &mut frame.body;
@@ -271,7 +271,7 @@ fn get_merge(from: &mut Reader) -> Result<Merge> {
 
 /// Appends one frame. A response that does not fit into a frame becomes a refusal. An outcome that does not fit becomes
 /// a failure. The peer sends no hedges to a saturated core.
-pub fn encode_peer_response(out: &mut BytesMut, id: CallId, response: &PeerResponse, is_saturated: bool) {
+pub fn encode_peer_response(out: &mut BytesMut, id: CorrelationId, response: &PeerResponse, is_saturated: bool) {
     let start = out.len();
     put_frame(out, id, |out| put_response(out, response));
     if PEER_BYTES_MAX < out.len() - start {
@@ -282,7 +282,7 @@ pub fn encode_peer_response(out: &mut BytesMut, id: CallId, response: &PeerRespo
 }
 
 /// Appends a probe, which tests whether large packets pass a link. The response has the same encoding.
-pub fn encode_probe(out: &mut BytesMut, id: CallId) {
+pub fn encode_probe(out: &mut BytesMut, id: CorrelationId) {
     put_frame(out, id, |out| {
         out.put_u8(PROBE);
         out.put_bytes(0, PROBE_BYTES);
@@ -299,8 +299,8 @@ pub fn is_saturated(frame: &Frame<'_>) -> bool {
     frame.kind & 0xf0 == STORED + SATURATED
 }
 
-/// Encodes the failure for a request that was not understood. With [`CallId::NONE`], no further frame can be read.
-pub fn encode_misunderstood(out: &mut BytesMut, id: CallId, failure: &Failure) {
+/// Encodes the failure for a request that was not understood. With [`CorrelationId::NONE`], no further frame can be read.
+pub fn encode_misunderstood(out: &mut BytesMut, id: CorrelationId, failure: &ServerError) {
     put_frame(out, id, |out| {
         out.put_u8(ERROR_KIND);
         put_error(out, failure);
@@ -348,7 +348,7 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
 }
 
 /// Decodes a response. A failure says that the request was not understood, and that nothing was done.
-pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<PeerResponse, Failure>> {
+pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<PeerResponse, ServerError>> {
     let kind = if is_saturated(&frame) { frame.kind ^ SATURATED } else { frame.kind };
     let body = &mut frame.body;
     let response = match kind {
@@ -395,10 +395,10 @@ const REFUSALS: [(u8, Refused); 9] = [
 fn put_refused(out: &mut BytesMut, refused: Refused) {
     let (reason, stamp) = match refused {
         Refused::Layout(stamp) => (0, stamp),
-        Refused::Round(round) => (8, LayoutStamp { number: round.into(), hash: 0 }),
+        Refused::Round(round) => (8, LayoutId { number: round.into(), hash: 0 }),
         other => {
             let reason = REFUSALS.iter().find(|(_, refused)| *refused == other);
-            (reason.expect("the list has every other refusal").0, LayoutStamp::default())
+            (reason.expect("the list has every other refusal").0, LayoutId::default())
         }
     };
     out.put_u8(reason);
@@ -533,7 +533,7 @@ fn put_bits(out: &mut BytesMut, bits: &[bool]) {
 fn get_bits(from: &mut Reader) -> Result<Vec<bool>> {
     let (count, max) = (from.u32("bits")? as usize, PAGE_SETS_MAX.min(8 * from.remaining()));
     if max < count {
-        return Err(WireError::TooLong { what: "bits", found: count, max });
+        return Err(DecodeError::TooLong { what: "bits", found: count, max });
     }
     let bytes = from.take("bits", count.div_ceil(8))?;
     Ok((0..count).map(|at| bytes[at / 8] >> (at % 8) & 1 == 1).collect())

@@ -20,7 +20,7 @@
 
 use bytes::{BufMut, BytesMut};
 use sloop_wire::handshake::{
-    Decoded, Features, Handshake, MAX_HANDSHAKE_BYTES, Reply, Welcome, get_message, get_reply, get_welcome,
+    Decoded, Features, Handshake, HandshakeResult, MAX_HANDSHAKE_BYTES, Welcome, get_message, get_reply, get_welcome,
     put_message, put_reply, put_welcome,
 };
 use sloop_wire::types::{ClusterId, NodeId};
@@ -112,7 +112,7 @@ impl Claim {
     /// Decodes the claim at the start of `from`.
     ///
     /// # Errors
-    /// Any [`WireError`](sloop_wire::WireError). The other side is no node of sloop.
+    /// Any [`DecodeError`](sloop_wire::WireError). The other side is no node of sloop.
     pub fn decode(from: &[u8]) -> Decoded<Claim> {
         get_message(from, "claim", MAX_HANDSHAKE_BYTES, |body| {
             Ok(Claim {
@@ -160,7 +160,7 @@ fn encoded(welcome: &Welcome) -> BytesMut {
 }
 
 /// Encodes the reply to the first message of a node.
-pub fn encode_challenge(out: &mut BytesMut, challenge: &Reply<Challenge>) {
+pub fn encode_challenge(out: &mut BytesMut, challenge: &HandshakeResult<Challenge>) {
     put_reply(out, CHALLENGE, challenge, |out, challenge| {
         out.put_u16_le(challenge.version);
         out.put_u64_le(challenge.features.0);
@@ -171,8 +171,8 @@ pub fn encode_challenge(out: &mut BytesMut, challenge: &Reply<Challenge>) {
 /// Decodes the reply to the first message of a node.
 ///
 /// # Errors
-/// Any [`WireError`](sloop_wire::WireError). The other side is no node of sloop.
-pub fn decode_challenge(from: &[u8]) -> Decoded<Reply<Challenge>> {
+/// Any [`DecodeError`](sloop_wire::WireError). The other side is no node of sloop.
+pub fn decode_challenge(from: &[u8]) -> Decoded<HandshakeResult<Challenge>> {
     get_reply(from, "challenge", CHALLENGE, |body| {
         let (version, features) = (body.u16("version")?, Features(body.u64("features")?));
         Ok(Challenge { version, features, nonce: body.array("challenge")? })
@@ -180,7 +180,7 @@ pub fn decode_challenge(from: &[u8]) -> Decoded<Reply<Challenge>> {
 }
 
 /// Encodes the reply to a claim.
-pub fn encode_accepted(out: &mut BytesMut, accepted: &Reply<Accepted>) {
+pub fn encode_accepted(out: &mut BytesMut, accepted: &HandshakeResult<Accepted>) {
     put_reply(out, ACCEPTED, accepted, |out, accepted| {
         out.put_slice(&accepted.proof);
         put_welcome(out, &accepted.welcome);
@@ -190,8 +190,8 @@ pub fn encode_accepted(out: &mut BytesMut, accepted: &Reply<Accepted>) {
 /// Decodes the reply to a claim.
 ///
 /// # Errors
-/// Any [`WireError`](sloop_wire::WireError). The other side is no node of sloop.
-pub fn decode_accepted(from: &[u8]) -> Decoded<Reply<Accepted>> {
+/// Any [`DecodeError`](sloop_wire::WireError). The other side is no node of sloop.
+pub fn decode_accepted(from: &[u8]) -> Decoded<HandshakeResult<Accepted>> {
     get_reply(from, "answer to a claim", ACCEPTED, |body| {
         Ok(Accepted { proof: body.array("proof")?, welcome: get_welcome(body)? })
     })
@@ -200,8 +200,8 @@ pub fn decode_accepted(from: &[u8]) -> Decoded<Reply<Accepted>> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use sloop_wire::handshake::{Kind, Limits, SUPPORTED_VERSIONS, Token};
-    use sloop_wire::message::Failure;
+    use sloop_wire::handshake::{ConnectionKind, Limits, SUPPORTED_VERSIONS, Token};
+    use sloop_wire::message::ServerError;
     use sloop_wire::types::CoreId;
 
     use super::*;
@@ -209,7 +209,7 @@ mod tests {
     const CHALLENGED: Nonce = [1; 32];
     const NONCE: Nonce = [2; 32];
 
-    fn handshake(kind: Kind) -> Handshake {
+    fn handshake(kind: ConnectionKind) -> Handshake {
         let core = Some(CoreId(3));
         Handshake { versions: SUPPORTED_VERSIONS, features: Features::default(), kind, core, token: Token::default() }
     }
@@ -233,7 +233,7 @@ mod tests {
     }
 
     fn claim(secret: &Secret) -> Claim {
-        let handshake = handshake(Kind::Peer);
+        let handshake = handshake(ConnectionKind::Peer);
         Claim::new(secret, on(&handshake, &CHALLENGED), (NodeId(9), Some(ClusterId(7))), NONCE)
     }
 
@@ -244,17 +244,17 @@ mod tests {
     #[test]
     fn a_claim_holds_for_its_own_challenge_connection_and_node_only() {
         let secret = Secret::new(b"cluster");
-        let (claim, peer) = (claim(&secret), handshake(Kind::Peer));
+        let (claim, peer) = (claim(&secret), handshake(ConnectionKind::Peer));
         let ours = on(&peer, &CHALLENGED);
         assert!(claim.is_proven(&secret, ours));
         assert!(!claim.is_proven(&secret, on(&peer, &NONCE)));
-        assert!(!claim.is_proven(&secret, on(&handshake(Kind::Membership), &CHALLENGED)));
+        assert!(!claim.is_proven(&secret, on(&handshake(ConnectionKind::Membership), &CHALLENGED)));
         assert!(!claim.is_proven(&Secret::new(b"other"), ours));
         let another = Claim { node: NodeId(10), ..claim.clone() };
         assert!(!another.is_proven(&secret, ours));
         let joiner = Claim { cluster: None, ..claim.clone() };
         assert!(!joiner.is_proven(&secret, ours));
-        let offers_tls = Handshake { features: Features::TLS, ..handshake(Kind::Peer) };
+        let offers_tls = Handshake { features: Features::TLS, ..handshake(ConnectionKind::Peer) };
         assert!(!claim.is_proven(&secret, on(&offers_tls, &CHALLENGED)), "nobody turns TLS off on the way");
         assert!(!claim.is_proven(&secret, Transcript { channel: b"another", ..ours }), "nobody is in the middle");
         for other in [None, Some(NodeId(6))] {
@@ -265,7 +265,7 @@ mod tests {
     #[test]
     fn an_acceptance_holds_for_its_own_claim_and_welcome_only() {
         let secret = Secret::new(b"cluster");
-        let (claim, peer) = (claim(&secret), handshake(Kind::Peer));
+        let (claim, peer) = (claim(&secret), handshake(ConnectionKind::Peer));
         let ours = on(&peer, &CHALLENGED);
         let accepted = Accepted::new(&secret, ours, &claim, welcome());
         assert!(accepted.is_proven(&secret, ours, &claim));
@@ -281,7 +281,7 @@ mod tests {
     fn messages_are_decoded_again_and_cut_ones_wait_for_more_bytes() {
         let secret = Secret::new(b"cluster");
         let claim = claim(&secret);
-        let accepted = Ok(Accepted::new(&secret, on(&handshake(Kind::Peer), &CHALLENGED), &claim, welcome()));
+        let accepted = Ok(Accepted::new(&secret, on(&handshake(ConnectionKind::Peer), &CHALLENGED), &claim, welcome()));
         let (mut one, mut two, mut three) = (BytesMut::new(), BytesMut::new(), BytesMut::new());
         encode_challenge(&mut one, &Ok(challenge()));
         claim.encode(&mut two);
@@ -296,8 +296,8 @@ mod tests {
         assert!(decode_accepted(&one).is_err(), "a challenge accepts nobody");
         assert!(decode_challenge(&three).is_err());
         let mut refused = BytesMut::new();
-        encode_challenge(&mut refused, &Err(Failure::Stopping));
-        assert_eq!(decode_accepted(&refused), Ok(Some((Err(Failure::Stopping), refused.len()))));
+        encode_challenge(&mut refused, &Err(ServerError::ShuttingDown));
+        assert_eq!(decode_accepted(&refused), Ok(Some((Err(ServerError::ShuttingDown), refused.len()))));
     }
 
     #[test]
@@ -309,7 +309,7 @@ mod tests {
         claim.encode(&mut two);
         encode_accepted(
             &mut three,
-            &Ok(Accepted::new(&secret, on(&handshake(Kind::Peer), &CHALLENGED), &claim, welcome())),
+            &Ok(Accepted::new(&secret, on(&handshake(ConnectionKind::Peer), &CHALLENGED), &claim, welcome())),
         );
         assert_eq!([one, two, three].map(hex::encode), GOLDEN);
     }

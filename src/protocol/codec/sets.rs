@@ -15,10 +15,10 @@
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sloop_wire::limits::{MAX_OPERATION_ID_BYTES, MAX_VALUE_BYTES};
-use sloop_wire::reader::{
+use sloop_wire::codec::{
     DOT_BYTES, Reader, Result, UNLIMITED, flag, get_dot, put_bytes16, put_list, put_u64s, put_varint,
 };
+use sloop_wire::limits::{MAX_OPERATION_ID_BYTES, MAX_VALUE_BYTES};
 use sloop_wire::types::{ActorId, Dot, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 

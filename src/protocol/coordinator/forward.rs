@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use sloop_hedging::HEDGE_AFTER;
-use sloop_wire::message::{Causality, Delete, Failure, Outcome, Request, Sent};
+use sloop_wire::message::{Delete, Outcome, Request, SendTime, ServerError, WriteMode};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId, OperationId};
 use smallvec::SmallVec;
@@ -38,7 +38,7 @@ pub(super) struct Forward {
     /// Whether this node may coordinate the request. A node whose disk is full does not coordinate writes.
     is_possible_here: bool,
     /// The failure of the last node that refused the request.
-    refused: Option<Failure>,
+    refused: Option<ServerError>,
 }
 
 impl Forward {
@@ -58,15 +58,15 @@ impl Forward {
         if matches!(self.request, Request::ListKeys(_)) { LIST_HEDGE_AFTER } else { HEDGE_AFTER }
     }
 
-    pub(crate) fn not_met(&self) -> Failure {
+    pub(crate) fn not_met(&self) -> ServerError {
         let needed = self.needed;
         match &self.refused {
-            Some(refused @ Failure::QuorumNotMet { .. }) => refused.clone(),
+            Some(refused @ ServerError::QuorumNotMet { .. }) => refused.clone(),
             Some(refused) if !self.may_be_done() => refused.clone(),
             None if self.request.is_conditional() && self.asked.is_empty() => {
-                Failure::GuardUnchecked { needed, got: 0 }
+                ServerError::PreconditionUnchecked { needed, got: 0 }
             }
-            _ => Failure::QuorumNotMet { needed, got: 0 },
+            _ => ServerError::QuorumNotMet { needed, got: 0 },
         }
     }
 
@@ -90,7 +90,7 @@ impl Coordinator {
         match is_possible_here {
             // This node's log has failed. If no other node can do the write, the reply says so.
             true if core.stopped && request.is_write() => {
-                let stopped = Failure::WritesStopped { core: core.id };
+                let stopped = ServerError::WalFailed { core: core.id };
                 self.forward(core, reply_to, request, Some(stopped));
             }
             true => self.coordinate(core, reply_to, request, held),
@@ -99,9 +99,15 @@ impl Coordinator {
     }
 
     /// Forwards a request. If no node can coordinate it, the reply is `refused`.
-    pub(crate) fn forward(&mut self, core: &mut Core, reply_to: ReplyTo, request: Request, refused: Option<Failure>) {
+    pub(crate) fn forward(
+        &mut self,
+        core: &mut Core,
+        reply_to: ReplyTo,
+        request: Request,
+        refused: Option<ServerError>,
+    ) {
         if !core.has_room() {
-            return core.finish(reply_to.requester, Err(Failure::overloaded()));
+            return core.finish(reply_to.requester, Err(ServerError::overloaded()));
         }
         let partition = request.partition(core.ring);
         let is_possible_here = refused.is_none();
@@ -233,7 +239,7 @@ impl Coordinator {
                         }
                     }
                     // Another node that was asked may have done the write.
-                    Err(Failure::GuardRefused { is_retry, .. }) => *is_retry |= 1 < forward.asked.len(),
+                    Err(ServerError::PreconditionFailed { is_retry, .. }) => *is_retry |= 1 < forward.asked.len(),
                     Err(_) => {}
                 }
                 if forward.may_be_done() {
@@ -254,8 +260,8 @@ impl Coordinator {
                 }
                 let refused = match other {
                     Ok(PeerResponse::Outcome(outcome)) => outcome.err(),
-                    Ok(PeerResponse::Refused(Refused::Overloaded)) => Some(Failure::overloaded()),
-                    Ok(PeerResponse::Refused(Refused::DiskFull)) => Some(Failure::DiskFull),
+                    Ok(PeerResponse::Refused(Refused::Overloaded)) => Some(ServerError::overloaded()),
+                    Ok(PeerResponse::Refused(Refused::DiskFull)) => Some(ServerError::DiskFull),
                     _ => None,
                 };
                 forward.refused = refused.or(forward.refused.take());
@@ -331,14 +337,14 @@ impl Coordinator {
 }
 
 /// The note that a request is sent now, and that a peer may begin it within this time; zero for any time.
-fn sent(now: Instant, begin: Duration) -> Sent {
-    Sent { sent_at_ms: (now.0 / 1_000) as u32, max_delay_ms: u16::try_from(begin.as_millis()).unwrap_or(u16::MAX) }
+fn sent(now: Instant, begin: Duration) -> SendTime {
+    SendTime { sent_at_ms: (now.0 / 1_000) as u32, max_delay_ms: u16::try_from(begin.as_millis()).unwrap_or(u16::MAX) }
 }
 
 /// Whether only an owner of the key may coordinate a write. A fallback does not know what the owners hold, so it can
 /// neither check a guard nor delete without a context.
 fn needs_owner(request: &Request) -> bool {
-    let is_blind_delete = matches!(request, Request::Delete(Delete { mode: Causality::Blind, .. }));
+    let is_blind_delete = matches!(request, Request::Delete(Delete { mode: WriteMode::Blind, .. }));
     request.options().strict || request.is_conditional() || is_blind_delete
 }
 
@@ -347,12 +353,12 @@ fn needs_owner(request: &Request) -> bool {
 fn may_succeed_elsewhere(outcome: &Outcome) -> bool {
     matches!(
         outcome,
-        Err(Failure::WritesStopped { .. }
-            | Failure::DiskFull
-            | Failure::Stopping
-            | Failure::Unreadable { .. }
-            | Failure::TooLate { .. }
-            | Failure::QuorumNotMet { .. }
-            | Failure::GuardUnchecked { .. })
+        Err(ServerError::WalFailed { .. }
+            | ServerError::DiskFull
+            | ServerError::ShuttingDown
+            | ServerError::Unreadable { .. }
+            | ServerError::TooLate { .. }
+            | ServerError::QuorumNotMet { .. }
+            | ServerError::PreconditionUnchecked { .. })
     )
 }

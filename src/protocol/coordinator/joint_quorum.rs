@@ -3,7 +3,7 @@
 //! Each copy belongs to a node. So when the layouts change, the same copies are counted again for the new layouts, and
 //! no work is lost.
 
-use sloop_wire::message::{Failure, Level};
+use sloop_wire::message::{QuorumReport, ServerError};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 use smallvec::SmallVec;
@@ -169,12 +169,12 @@ impl JointQuorum {
     }
 
     /// The counts that the reply shows: those of the layout that lacks the most owners.
-    pub(super) fn level(&self) -> Level {
+    pub(super) fn level(&self) -> QuorumReport {
         self.least().level()
     }
 
     /// The failure of a write that has timed out.
-    pub(super) fn not_met(&self) -> Failure {
+    pub(super) fn not_met(&self) -> ServerError {
         let counts = self.counts.iter().map(|count| self.count(count));
         let unmet =
             counts.filter(|quorum| quorum.verdict() != Verdict::Enough).min_by_key(|quorum| quorum.level().replicas);
@@ -225,7 +225,7 @@ fn is_owner(counts: &[LayoutCount], node: NodeId) -> bool {
 mod tests {
     use std::sync::Arc;
 
-    use sloop_wire::ring::Cores;
+    use sloop_wire::ring::ShardMap;
 
     use super::*;
     use crate::ring::{ChangeStep, Layout, LayoutChange, LayoutNode, ReplicationConfig};
@@ -243,7 +243,7 @@ mod tests {
         let change =
             |pending| Arc::new(LayoutChange { current: Arc::clone(&stored), pending, step: ChangeStep::Write });
         let change = pending.map(|nodes| change(layout(2, nodes)));
-        let alone = View::standalone("", Cores { count: 1, salt: 0 }, 1);
+        let alone = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
         View { me: NodeId(1), epoch: 1, layout: Arc::clone(&stored), change, ..alone }
     }
 
@@ -262,7 +262,7 @@ mod tests {
         quorum.own_settled = true;
         done(&mut quorum, 2, 2);
         assert_eq!(quorum.verdict(), Verdict::Wait);
-        assert_eq!(quorum.not_met(), Failure::QuorumNotMet { needed: 2, got: 0 });
+        assert_eq!(quorum.not_met(), ServerError::QuorumNotMet { needed: 2, got: 0 });
         done(&mut quorum, 3, 3);
         assert_eq!(quorum.verdict(), Verdict::Wait);
         done(&mut quorum, 5, 5);
@@ -280,7 +280,10 @@ mod tests {
 
         quorum.rebase(&view(&[1, 2, 3], Some(&[3, 4, 5])), ONE, 0);
         assert_eq!(quorum.lacking().as_slice(), [3, 5].map(NodeId));
-        assert_eq!((quorum.verdict(), quorum.not_met()), (Verdict::Wait, Failure::QuorumNotMet { needed: 2, got: 1 }));
+        assert_eq!(
+            (quorum.verdict(), quorum.not_met()),
+            (Verdict::Wait, ServerError::QuorumNotMet { needed: 2, got: 1 })
+        );
         done(&mut quorum, 3, 3);
         assert_eq!(quorum.verdict(), Verdict::Enough);
 
@@ -297,7 +300,7 @@ mod tests {
         // This node owns nothing: its copy stands in for one owner of each layout.
         assert_eq!(quorum.stand_in().as_slice(), [2, 4].map(NodeId));
         quorum.own_settled = true;
-        assert_eq!(quorum.not_met(), Failure::QuorumNotMet { needed: 2, got: 1 });
+        assert_eq!(quorum.not_met(), ServerError::QuorumNotMet { needed: 2, got: 1 });
         done(&mut quorum, 3, 7);
         done(&mut quorum, 5, 7);
         let level = quorum.level();

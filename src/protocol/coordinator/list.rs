@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use sloop_wire::message::{Failure, Keys, Level, Page, Reply};
+use sloop_wire::message::{ListKeys, Page, QuorumReport, Reply, ServerError};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId, WallTime};
 use smallvec::SmallVec;
@@ -24,7 +24,7 @@ use crate::quorum::{Quorum, Verdict};
 /// One page of a listing in flight.
 #[derive(Debug)]
 pub(super) struct Listing {
-    keys: Keys,
+    keys: ListKeys,
     quorum: Quorum,
     /// How often the page was begun again. Responses to earlier attempts are ignored.
     attempt: u32,
@@ -33,7 +33,7 @@ pub(super) struct Listing {
     /// What the owners hold that have responded.
     pages: SmallVec<[OwnerPage; 3]>,
     /// Why an owner has failed.
-    failure: Option<Failure>,
+    failure: Option<ServerError>,
     hedged: bool,
 }
 
@@ -46,7 +46,7 @@ struct OwnerPage {
 }
 
 impl Listing {
-    fn new(keys: Keys, quorum: Quorum, attempt: u32) -> Listing {
+    fn new(keys: ListKeys, quorum: Quorum, attempt: u32) -> Listing {
         let (not_asked, pages) = (SmallVec::new(), SmallVec::new());
         Listing { keys, quorum, attempt, not_asked, pages, failure: None, hedged: false }
     }
@@ -56,13 +56,13 @@ impl Listing {
     }
 
     /// The failure of a page to which too few owners have responded.
-    pub(super) fn not_met(&self) -> Failure {
+    pub(super) fn not_met(&self) -> ServerError {
         self.failure.clone().unwrap_or_else(|| self.quorum.not_met())
     }
 
     /// What each owner has to read.
     fn list(&self) -> List {
-        let Keys { partition, prefix, after, limit, .. } = self.keys.clone();
+        let ListKeys { partition, prefix, after, limit, .. } = self.keys.clone();
         List { partition, prefix, after, limit }
     }
 
@@ -79,7 +79,7 @@ impl Listing {
 
 impl Coordinator {
     /// Coordinates a page of a listing on this node.
-    pub(super) fn on_keys(&mut self, core: &mut Core, reply_to: ReplyTo, keys: Keys) {
+    pub(super) fn on_keys(&mut self, core: &mut Core, reply_to: ReplyTo, keys: ListKeys) {
         match core.quorums.read(keys.options.quorum) {
             Ok(quorum) => self.list(core, reply_to, Listing::new(keys, quorum, 0)),
             Err(failure) => core.finish(reply_to.requester, Err(failure)),
@@ -89,7 +89,7 @@ impl Coordinator {
     /// Begins a page. This owner's own sets count as a response, and may be all that the page needs.
     fn list(&mut self, core: &mut Core, reply_to: ReplyTo, mut listing: Listing) {
         if !core.has_room() || LOOKS_MAX <= core.reads.looks().max(self.listings) {
-            return core.finish(reply_to.requester, Err(Failure::overloaded()));
+            return core.finish(reply_to.requester, Err(ServerError::overloaded()));
         }
         let (requester, partition) = (reply_to.requester, listing.partition());
         let is_read_here = core.coordinates(partition);
@@ -148,7 +148,7 @@ impl Coordinator {
             Ok(ScanPage { sets, next, .. }) => _ = listing.add(OwnerPage { sets, next }),
             Err(Unreadable { reason, .. }) => {
                 listing.quorum.on_failed();
-                listing.failure = Some(Failure::Unreadable { reason });
+                listing.failure = Some(ServerError::Unreadable { reason });
                 self.ask_for_page(core, requester);
             }
         }
@@ -180,7 +180,7 @@ impl Coordinator {
             Ok(PeerResponse::Refused(Refused::Layout(newer))) => {
                 return self.resume_once_known(core, requester, newer);
             }
-            Ok(PeerResponse::Refused(Refused::Overloaded)) => Some(Failure::overloaded()),
+            Ok(PeerResponse::Refused(Refused::Overloaded)) => Some(ServerError::overloaded()),
             _ => None,
         };
         listing.quorum.on_failed();
@@ -222,7 +222,7 @@ fn page(core: &Core, listing: Listing) -> Page {
     let level = quorum.level();
     // R owners and W owners have one in common if there are fewer than R + W copies.
     let is_proven = core.quorums.n < level.replicas + core.quorums.w;
-    Page { keys, next, quorum: Level { hedged, staleness_ms: is_proven.then_some(0), ..level } }
+    Page { keys, next, quorum: QuorumReport { hedged, staleness_ms: is_proven.then_some(0), ..level } }
 }
 
 /// The end of the shortest page; `None` if all pages go to the end of the partition.

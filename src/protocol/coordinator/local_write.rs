@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use sloop_wire::message::{Level, Reply, Written};
+use sloop_wire::message::{QuorumReport, Reply, WriteResult};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 
@@ -18,7 +18,7 @@ use crate::core::waiters::Requester;
 #[derive(Debug)]
 pub(super) struct LocalWrite {
     /// The reply, without its counts.
-    pub(super) written: Written,
+    pub(super) written: WriteResult,
     /// The W that the client asks for, 0 for the layout's W.
     pub(super) asked: u8,
     pub(super) strict: bool,
@@ -35,7 +35,7 @@ pub(super) fn is_only_owner(core: &Core, partition: Partition) -> bool {
 }
 
 /// Replies that a write is durable, and counts it.
-pub(super) fn acknowledge(core: &mut Core, requester: Requester, written: Written) {
+pub(super) fn acknowledge(core: &mut Core, requester: Requester, written: WriteResult) {
     core.hedge_budget.on_success();
     core.stats.remembered_writes += u64::from(written.deduplicated);
     match written.quorum.fallbacks {
@@ -49,8 +49,8 @@ impl Coordinator {
     /// The only copy is durable: replies to the client.
     pub(super) fn acknowledge_local_write(&mut self, core: &mut Core, requester: Requester) {
         if let Some((_, Coordinated::LocalWrite(write))) = self.take(core, requester) {
-            let level = Level { n: 1, required: 1, replicas: 1, ..Level::default() };
-            acknowledge(core, requester, Written { quorum: level, ..write.written });
+            let level = QuorumReport { n: 1, required: 1, replicas: 1, ..QuorumReport::default() };
+            acknowledge(core, requester, WriteResult { quorum: level, ..write.written });
         }
     }
 }

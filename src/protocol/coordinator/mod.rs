@@ -29,8 +29,8 @@ use overwrite::Reconciliation;
 use pending::PendingWrite;
 use read_state::Read;
 use replicate::Replication;
-use sloop_wire::message::{Failure, Outcome, Request};
-use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::message::{Outcome, Request, ServerError};
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{ActorId, Instant};
 
 use super::core::Core;
@@ -49,7 +49,7 @@ pub(super) struct Coordinator {
     /// One timer for each request in `waiting`: if the request still waits then, it may ask a further node.
     timers: Timers<Requester>,
     /// Requests that wait until this node knows this layout, or a newer one.
-    awaiting_layout: BTreeMap<Requester, LayoutStamp>,
+    awaiting_layout: BTreeMap<Requester, LayoutId>,
     /// Reads that have a reply, and still wait for responses, for read repair.
     late: Table<Requester, Read>,
     reads: u64,
@@ -102,13 +102,13 @@ impl Coordinated {
     }
 
     /// The failure of a request that has timed out.
-    fn timeout_failure(&self, core: &Core) -> Failure {
+    fn timeout_failure(&self, core: &Core) -> ServerError {
         match self {
             Coordinated::Read(read) => read.timeout_failure(core),
             Coordinated::Create(pending) => pending.not_met(),
             Coordinated::Write(replication) => replication.not_met(),
             Coordinated::Reconcile(put) => put.quorum_failure(),
-            Coordinated::LocalWrite(_) => Failure::QuorumNotMet { needed: 1, got: 0 },
+            Coordinated::LocalWrite(_) => ServerError::QuorumNotMet { needed: 1, got: 0 },
             Coordinated::Forward(forward) => forward.not_met(),
             Coordinated::List(listing) => listing.not_met(),
         }
@@ -142,7 +142,7 @@ impl Coordinator {
             Request::ListKeys(keys) if !core.ring.contains(keys.partition) => {
                 let (partition, all) = (keys.partition, core.ring.partitions());
                 let reason = format!("there is no partition {partition}: the ring has {all} partitions, from 0 on");
-                core.finish(reply_to.requester, Err(Failure::Malformed { reason }));
+                core.finish(reply_to.requester, Err(ServerError::Malformed { reason }));
             }
             request => self.route(core, reply_to, request, held),
         }
@@ -189,7 +189,7 @@ impl Coordinator {
 
     /// A peer has refused a request because it uses another layout. The request continues when this node knows that
     /// layout too, unless the request times out first.
-    fn resume_once_known(&mut self, core: &mut Core, requester: Requester, newer: LayoutStamp) {
+    fn resume_once_known(&mut self, core: &mut Core, requester: Requester, newer: LayoutId) {
         let mine = core.view.newest_layout_id();
         if mine.number <= newer.number && mine != newer {
             self.awaiting_layout.insert(requester, newer);
@@ -326,6 +326,6 @@ impl Coordinator {
 }
 
 /// The layouts in which a write needs its quorum.
-fn stamps(view: &View) -> impl Iterator<Item = LayoutStamp> {
+fn stamps(view: &View) -> impl Iterator<Item = LayoutId> {
     view.write_layouts().map(|layout| layout.id())
 }

@@ -21,7 +21,7 @@
 use std::sync::Arc;
 
 use sloop_hedging::HEDGE_AFTER;
-use sloop_wire::message::{Failure, Written};
+use sloop_wire::message::{ServerError, WriteResult};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Dot, Instant, NodeId};
 use smallvec::SmallVec;
@@ -98,7 +98,7 @@ pub(super) struct Reconciliation {
 impl Overwrite {
     /// Starts tracking a put whose version is in `write`. Returns `None` for a retry whose value has been replaced.
     pub(super) fn new(core: &Core, write: &LocalWrite, deadline: Instant) -> Option<Overwrite> {
-        let Written { dot, deduplicated: remembered, .. } = write.written;
+        let WriteResult { dot, deduplicated: remembered, .. } = write.written;
         write.state.version(dot)?.value.as_ref()?;
         let now = core.now.instant;
         let mut overwrite = Overwrite {
@@ -246,7 +246,7 @@ impl Overwrite {
 
 impl Reconciliation {
     /// The failure of a put that cannot continue. Its first version is stored, so this must not say "nothing written".
-    pub(super) fn quorum_failure(&self) -> Failure {
-        Failure::QuorumNotMet { needed: self.needed, got: 0 }
+    pub(super) fn quorum_failure(&self) -> ServerError {
+        ServerError::QuorumNotMet { needed: self.needed, got: 0 }
     }
 }

@@ -1,6 +1,6 @@
 //! A write whose version is not created yet.
 
-use sloop_wire::message::{Causality, Delete, Expiry, Failure, Guard, Put, Request, Terms};
+use sloop_wire::message::{Delete, Expiry, Precondition, Put, Request, RequestOptions, ServerError, WriteMode};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, Value};
 
@@ -15,7 +15,7 @@ pub(super) struct PendingWrite {
     pub(super) partition: Partition,
     pub(super) value: Option<Value>,
     pub(super) supersedes: Supersedes,
-    pub(super) guard: Option<Guard>,
+    pub(super) guard: Option<Precondition>,
     pub(super) operation: Option<Operation>,
     pub(super) is_retry: bool,
     /// The W that the client asks for, 0 for the layout's W. `needed` is the resulting W when the request arrived.
@@ -30,10 +30,10 @@ pub(super) struct PendingWrite {
 
 impl PendingWrite {
     /// The failure of a write that has timed out before its version was created.
-    pub(super) fn not_met(&self) -> Failure {
+    pub(super) fn not_met(&self) -> ServerError {
         match self.guard {
-            Some(_) => Failure::GuardUnchecked { needed: self.needed, got: 0 },
-            None => Failure::QuorumNotMet { needed: self.needed, got: 0 },
+            Some(_) => ServerError::PreconditionUnchecked { needed: self.needed, got: 0 },
+            None => ServerError::QuorumNotMet { needed: self.needed, got: 0 },
         }
     }
 
@@ -75,19 +75,19 @@ impl PendingWrite {
     pub(super) fn into_request(self, context_key: ContextKey) -> Request {
         let key = self.key;
         let causality = match (self.supersedes, self.guard) {
-            (Supersedes::All, None) => Causality::Blind,
-            (Supersedes::All, Some(_)) => Causality::Absent,
-            (Supersedes::Nothing, _) => Causality::Sibling,
-            (Supersedes::Seen(context), None) => Causality::Context(context.encode(context_key, &key)),
-            (Supersedes::Seen(context), Some(_)) => Causality::Unchanged(context.encode(context_key, &key)),
+            (Supersedes::All, None) => WriteMode::Blind,
+            (Supersedes::All, Some(_)) => WriteMode::Absent,
+            (Supersedes::Nothing, _) => WriteMode::Sibling,
+            (Supersedes::Seen(context), None) => WriteMode::Context(context.encode(context_key, &key)),
+            (Supersedes::Seen(context), Some(_)) => WriteMode::Unchanged(context.encode(context_key, &key)),
         };
         let operation = self.operation.map(|operation| operation.id);
-        let terms = Terms {
+        let terms = RequestOptions {
             quorum: self.asked,
             strict: self.strict,
             retry: self.is_retry,
             expiry: self.expiry,
-            ..Terms::default()
+            ..RequestOptions::default()
         };
         match self.value {
             Some(value) => Request::Put(Put { key, value, mode: causality, operation, options: terms }),

@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use sloop_wire::message::{Copies, Copy, Failure, Found, Get, Level, Outcome, Reply, Sibling, Terms};
+use sloop_wire::message::{
+    Get, Outcome, QuorumReport, ReadResult, Reply, RequestOptions, ServerError, Sibling, VersionInfo, VersionList,
+};
 use sloop_wire::types::{Key, NodeId};
 
 use super::owners::find_other_owners;
@@ -44,7 +46,7 @@ impl Coordinator {
     /// Begins a read. This owner's own copy counts as a response, and may be all that the read needs.
     pub(super) fn read(&mut self, core: &mut Core, reply_to: ReplyTo, mut read: Read, held: Held) {
         if !core.has_room() {
-            return core.finish(reply_to.requester, Err(Failure::overloaded()));
+            return core.finish(reply_to.requester, Err(ServerError::overloaded()));
         }
         read.half_over_at = core.now.instant + reply_to.deadline.since(core.now.instant) / 2;
         let is_local = matches!(read.purpose, ReadPurpose::Siblings);
@@ -320,7 +322,7 @@ impl Coordinator {
         }
         core.stats.quorum_failures += 1;
         let failure = match read.unreadable {
-            Some(Unreadable { reason, .. }) => Failure::Unreadable { reason },
+            Some(Unreadable { reason, .. }) => ServerError::Unreadable { reason },
             None => not_met,
         };
         core.finish(requester, Err(failure));
@@ -328,7 +330,7 @@ impl Coordinator {
 
     /// R owners have responded, and the client asks for fresher data than theirs. One more owner is asked. If there is
     /// none, the read fails.
-    fn read_on(&mut self, core: &mut Core, requester: Requester, failure: Failure) {
+    fn read_on(&mut self, core: &mut Core, requester: Requester, failure: ServerError) {
         let Some(Coordinated::Read(read)) = self.waiting.get(requester) else { return };
         match () {
             () if read.is_loading(core) || !read.in_flight.is_empty() => {}
@@ -394,18 +396,18 @@ impl Coordinator {
         } else {
             vec![]
         };
-        Ok(Reply::Read(Found { siblings, context, quorum: read_level(core, read), replica_names: owners }))
+        Ok(Reply::Read(ReadResult { siblings, context, quorum: read_level(core, read), replica_names: owners }))
     }
 
     fn list_versions(&self, core: &Core, set: Option<&VersionSet>, key: &Key) -> Outcome {
         let empty = VersionSet::default();
         let set = set.unwrap_or(&empty);
         let copies = set.as_slice().iter().map(|version| self.describe_version(core, version)).collect();
-        Ok(Reply::Siblings(Copies { versions: copies, context: set.context_token(core.context_key, key) }))
+        Ok(Reply::Siblings(VersionList { versions: copies, context: set.context_token(core.context_key, key) }))
     }
 
-    fn describe_version(&self, core: &Core, version: &Version) -> Copy {
-        Copy {
+    fn describe_version(&self, core: &Core, version: &Version) -> VersionInfo {
+        VersionInfo {
             dot: version.dot,
             node: core.view.actor_name(version.dot.actor),
             value: version.value.clone(),
@@ -417,24 +419,24 @@ impl Coordinator {
 }
 
 /// The read that a client asks for.
-fn read_of(core: &Core, get: Get) -> Result<Read, Failure> {
+fn read_of(core: &Core, get: Get) -> Result<Read, ServerError> {
     let Get { key, options: terms, after } = get;
     core.quorums.read(terms.quorum)?;
     let after = after.map(|token| Context::decode(&token, core.context_key, &key)).transpose()?;
     let after = after.map(|context| Box::new(context.history().clone()));
     let partition = core.ring.partition(&key);
-    let Terms { quorum: asked, max_staleness_ms: stale_ms, replica_names: names, .. } = terms;
+    let RequestOptions { quorum: asked, max_staleness_ms: stale_ms, replica_names: names, .. } = terms;
     Ok(Read { asked, stale_ms, names, after, ..Read::new(key, partition, ReadPurpose::Get) })
 }
 
 /// The reply's account of a read.
-fn read_level(core: &mut Core, read: &Read) -> Level {
+fn read_level(core: &mut Core, read: &Read) -> QuorumReport {
     let staleness = read.staleness(core);
     if staleness != Some(Duration::ZERO) {
         core.sync_proofs.on_read(core.now.instant);
     }
     let level = read.quorum.level();
-    Level {
+    QuorumReport {
         hedged: read.hedged.is_some(),
         degraded: level.replicas < level.required,
         staleness_ms: staleness.map(in_millis),

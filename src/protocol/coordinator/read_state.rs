@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_wire::message::{Failure, Terms};
+use sloop_wire::message::{RequestOptions, ServerError};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId, Now};
 use smallvec::SmallVec;
@@ -85,12 +85,12 @@ pub(super) enum ReadPurpose {
 impl Read {
     /// The failure of a read to which too few owners have responded. If a write with a guard waits for the read,
     /// nothing was written.
-    pub(super) fn not_met(&self) -> Failure {
+    pub(super) fn not_met(&self) -> ServerError {
         match (&self.purpose, self.quorum.not_met()) {
-            (ReadPurpose::Write(pending) | ReadPurpose::Retry(pending), Failure::QuorumNotMet { needed, got })
+            (ReadPurpose::Write(pending) | ReadPurpose::Retry(pending), ServerError::QuorumNotMet { needed, got })
                 if pending.guard.is_some() =>
             {
-                Failure::GuardUnchecked { needed, got }
+                ServerError::PreconditionUnchecked { needed, got }
             }
             (_, failure) => failure,
         }
@@ -192,7 +192,7 @@ impl Read {
     }
 
     /// The failure of a read that has timed out.
-    pub(super) fn timeout_failure(&self, core: &Core) -> Failure {
+    pub(super) fn timeout_failure(&self, core: &Core) -> ServerError {
         let is_quorum = self.quorum.verdict() == Verdict::Enough;
         is_quorum.then(|| self.shortfall(core)).flatten().unwrap_or_else(|| self.not_met())
     }
@@ -273,32 +273,32 @@ impl Read {
     }
 
     /// Why the responses are not as fresh as the client asks for; `None` if they are.
-    pub(super) fn shortfall(&self, core: &Core) -> Option<Failure> {
+    pub(super) fn shortfall(&self, core: &Core) -> Option<ServerError> {
         let copies = self.quorum.copies();
         let responded = u8::try_from(self.responses.len()).unwrap_or(u8::MAX);
         // If no owner has a write that the context has seen, the key was garbage-collected, or only a fallback has the
         // write. The reply then says `unseen`.
         if responded < copies && self.is_behind_context() {
-            return Some(Failure::BehindContext { responded, replicas: copies });
+            return Some(ServerError::BehindContext { responded, replicas: copies });
         }
         self.too_stale(core)
     }
 
     /// Whether the responses are staler than the client accepts. R owners of the cluster are always fresh enough.
-    fn too_stale(&self, core: &Core) -> Option<Failure> {
+    fn too_stale(&self, core: &Core) -> Option<ServerError> {
         let accepted_ms = self.stale_ms.filter(|_| self.responses.len() < usize::from(core.quorums.r))?;
         let proven_ms = self.staleness(core).map(in_millis);
         let is_accepted = match accepted_ms {
-            Terms::ANY_STALENESS => !self.responses.is_empty(),
+            RequestOptions::ANY_STALENESS => !self.responses.is_empty(),
             accepted_ms => proven_ms.is_some_and(|proven_ms| proven_ms <= accepted_ms),
         };
-        (!is_accepted).then_some(Failure::TooStale { max_staleness_ms: accepted_ms, staleness_ms: proven_ms })
+        (!is_accepted).then_some(ServerError::TooStale { max_staleness_ms: accepted_ms, staleness_ms: proven_ms })
     }
 
     /// Whether the read may reply although it did not get all that the client asks for. A client that accepts any
     /// staleness also gets data that is behind its context, and is told so.
     pub(super) fn may_be_reduced(&self, core: &Core) -> bool {
-        let accepts_any = self.stale_ms == Some(Terms::ANY_STALENESS) && !self.responses.is_empty();
+        let accepts_any = self.stale_ms == Some(RequestOptions::ANY_STALENESS) && !self.responses.is_empty();
         accepts_any || (self.stale_ms.is_some() && self.shortfall(core).is_none())
     }
 }

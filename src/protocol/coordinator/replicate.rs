@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_hedging::HEDGE_AFTER;
-use sloop_wire::message::{Failure, Written};
+use sloop_wire::message::{ServerError, WriteResult};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
@@ -35,7 +35,7 @@ use crate::quorum::Verdict;
 #[derive(Debug)]
 pub(super) struct Replication {
     /// The reply without its counts; `None` once the client has the reply.
-    written: Option<Written>,
+    written: Option<WriteResult>,
     /// When the client got its reply.
     answered_at: Option<Instant>,
     /// The W that the client asks for, 0 for the layout's W.
@@ -95,7 +95,7 @@ impl Replication {
     }
 
     /// The failure of a write that has timed out.
-    pub(crate) fn not_met(&self) -> Failure {
+    pub(crate) fn not_met(&self) -> ServerError {
         self.quorum.not_met()
     }
 
@@ -124,7 +124,7 @@ impl Replication {
     /// Replies that W copies are durable.
     fn acknowledge(&mut self, core: &mut Core, requester: Requester) {
         let written = self.written.take().expect("a write gets one reply");
-        acknowledge(core, requester, Written { quorum: self.quorum.level(), ..written });
+        acknowledge(core, requester, WriteResult { quorum: self.quorum.level(), ..written });
     }
 
     /// How long ago the client got its reply.
@@ -385,7 +385,7 @@ impl Coordinator {
             _ => false,
         };
         if needs_reply {
-            core.finish(requester, Err(Failure::WritesStopped { core: core.id }));
+            core.finish(requester, Err(ServerError::WalFailed { core: core.id }));
         }
     }
 

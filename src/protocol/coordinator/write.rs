@@ -3,7 +3,9 @@
 
 use std::sync::Arc;
 
-use sloop_wire::message::{Causality, ContextError, Delete, Failure, Guard, Level, Put, Terms, Written};
+use sloop_wire::message::{
+    ContextError, Delete, Precondition, Put, QuorumReport, RequestOptions, ServerError, WriteMode, WriteResult,
+};
 use sloop_wire::types::{Dot, Key, Value};
 use smallvec::SmallVec;
 
@@ -27,7 +29,7 @@ use crate::io::{Change, Held, Unreadable};
 /// A write that is appended, or an earlier write that a retry has found.
 pub(super) struct AppendedWrite {
     /// The reply, without its counts.
-    pub(super) written: Written,
+    pub(super) written: WriteResult,
     /// The append that makes this node's copy durable.
     pub(super) append: AppendId,
     /// The newest state of the key, with the write in it.
@@ -42,9 +44,9 @@ pub(super) struct AppendedWrite {
 struct WriteRequest {
     key: Key,
     value: Option<Value>,
-    causality: Causality,
+    causality: WriteMode,
     operation: Option<Operation>,
-    terms: Terms,
+    terms: RequestOptions,
 }
 
 impl Coordinator {
@@ -71,7 +73,7 @@ impl Coordinator {
                 return core.finish(reply_to.requester, Err(pending.not_met()));
             }
             Ok(pending) if core.has_room() => pending,
-            Ok(_) => return core.finish(reply_to.requester, Err(Failure::overloaded())),
+            Ok(_) => return core.finish(reply_to.requester, Err(ServerError::overloaded())),
             Err(failure) => return core.finish(reply_to.requester, Err(failure)),
         };
         let is_read_here = core.coordinates(partition);
@@ -142,7 +144,7 @@ impl Coordinator {
     /// The store cannot read the key, so another owner has to do the write. If a peer forwarded the request, this node
     /// sends a failure, and the peer asks the next owner.
     pub(crate) fn write_elsewhere(&mut self, core: &mut Core, requester: Requester, unreadable: &Unreadable) {
-        let failure = Failure::Unreadable { reason: unreadable.reason.clone() };
+        let failure = ServerError::Unreadable { reason: unreadable.reason.clone() };
         match self.take(core, requester) {
             Some((reply_to, Coordinated::Create(pending))) if matches!(requester, Requester::Client(_)) => {
                 let request = pending.into_request(core.context_key);
@@ -155,28 +157,28 @@ impl Coordinator {
         }
     }
 
-    fn pending(&self, core: &Core, request: WriteRequest) -> Result<PendingWrite, Failure> {
+    fn pending(&self, core: &Core, request: WriteRequest) -> Result<PendingWrite, ServerError> {
         if request.key.is_reserved() {
-            return Err(Failure::ReservedKey);
+            return Err(ServerError::ReservedKey);
         }
         if core.stopped {
-            return Err(Failure::WritesStopped { core: core.id });
+            return Err(ServerError::WalFailed { core: core.id });
         }
         if self.write_bytes >= WAITING_WRITE_BYTES_MAX {
-            return Err(Failure::overloaded());
+            return Err(ServerError::overloaded());
         }
         let WriteRequest { key, value, causality, operation, terms } = request;
         let needed = core.quorums.write(terms.quorum)?.needed();
         let (supersedes, guard) = match causality {
-            Causality::Blind => (Supersedes::All, None),
-            Causality::Sibling => (Supersedes::Nothing, None),
-            Causality::Context(token) => (Supersedes::Seen(self.open(core, &token, &key, operation.as_ref())?), None),
-            Causality::Unchanged(token) => {
-                (Supersedes::Seen(self.open(core, &token, &key, operation.as_ref())?), Some(Guard::Unchanged))
+            WriteMode::Blind => (Supersedes::All, None),
+            WriteMode::Sibling => (Supersedes::Nothing, None),
+            WriteMode::Context(token) => (Supersedes::Seen(self.open(core, &token, &key, operation.as_ref())?), None),
+            WriteMode::Unchanged(token) => {
+                (Supersedes::Seen(self.open(core, &token, &key, operation.as_ref())?), Some(Precondition::Unchanged))
             }
-            Causality::Absent => (Supersedes::All, Some(Guard::Absent)),
+            WriteMode::Absent => (Supersedes::All, Some(Precondition::Absent)),
         };
-        let Terms { strict, quorum: asked, retry: is_retry, expiry, .. } = terms;
+        let RequestOptions { strict, quorum: asked, retry: is_retry, expiry, .. } = terms;
         let (partition, seen) = (core.ring.partition(&key), None);
         Ok(PendingWrite {
             key,
@@ -259,9 +261,9 @@ impl Coordinator {
         core: &mut Core,
         pending: PendingWrite,
         newest: State,
-    ) -> Result<AppendedWrite, Failure> {
+    ) -> Result<AppendedWrite, ServerError> {
         if core.stopped {
-            return Err(Failure::WritesStopped { core: core.id });
+            return Err(ServerError::WalFailed { core: core.id });
         }
         if let (Some(operation), Some(set)) = (&pending.operation, &newest)
             && let Some(appended) = self.find_first_try(core, &pending, operation, set)?
@@ -284,7 +286,7 @@ impl Coordinator {
             guard.filter(|&guard| !precondition_holds(guard, now, newest.as_deref(), has_read, &created))
         {
             let context = newest.unwrap_or_default().context_token(core.context_key, &key);
-            return Err(Failure::GuardRefused { precondition: guard, is_retry, context });
+            return Err(ServerError::PreconditionFailed { precondition: guard, is_retry, context });
         }
         core.actor.use_dot(dot);
         Ok(self.append(core, key, newest.as_deref(), dot, created))
@@ -298,13 +300,13 @@ impl Coordinator {
         pending: &PendingWrite,
         operation: &Operation,
         newest: &Arc<VersionSet>,
-    ) -> Result<Option<AppendedWrite>, Failure> {
+    ) -> Result<Option<AppendedWrite>, ServerError> {
         let key = &pending.key;
         let hash = operation.hash();
         let replacement = core.keys.operations.replacement(key, hash, newest);
         let copies = || newest.as_slice().iter().filter(|version| version.operation() == Some(operation));
         let (version, rank) = match newest.version_of(operation) {
-            Some(version) if version.operation() != Some(operation) => return Err(Failure::OperationReused),
+            Some(version) if version.operation() != Some(operation) => return Err(ServerError::OperationReused),
             Some(version) => (Some(version), copies().map(|copy| copy.logical_time).fold(0, u64::max)),
             None => (None, newest.history().replaced_at(hash).max(replacement.map_or(0, |known| known.logical_time))),
         };
@@ -315,7 +317,7 @@ impl Coordinator {
             Supersedes::All | Supersedes::Nothing => Context::default(),
             Supersedes::Seen(context) => context.clone(),
         };
-        let written = Written {
+        let written = WriteResult {
             dot: version.map_or(Dot::NONE, |version| version.dot),
             context: context.after_retry(hash, rank, copies().map(|copy| copy.dot)).encode(core.context_key, key),
             superseded: SmallVec::new(),
@@ -323,7 +325,7 @@ impl Coordinator {
             expires_at: version.and_then(Version::expires_at),
             deduplicated: true,
             incomplete: false,
-            quorum: Level::default(),
+            quorum: QuorumReport::default(),
         };
         // The reply says that W owners have the write, so they must all recognise the next retry. This node may only
         // just have learned of the replacement, in a record that is not about the key's state.
@@ -343,7 +345,7 @@ impl Coordinator {
     ) -> AppendedWrite {
         let context = created.delta().context_token(core.context_key, &key);
         let CreatedVersion { versions: set, delta, superseded } = created;
-        let written = Written {
+        let written = WriteResult {
             dot,
             context,
             superseded,
@@ -351,7 +353,7 @@ impl Coordinator {
             expires_at: set.version(dot).and_then(Version::expires_at),
             deduplicated: false,
             incomplete: false,
-            quorum: Level::default(),
+            quorum: QuorumReport::default(),
         };
         let state = Arc::new(set);
         let delta = delta.map_or_else(|| Arc::clone(&state), Arc::new);

@@ -35,7 +35,7 @@ use peer_requests::PeerRequests;
 use served::Served;
 use sloop_hedging::budget::HedgeBudget;
 use sloop_hedging::peers::{Health, PeerCore, Peers, Rank};
-use sloop_wire::message::{Failure, Outcome, Reply};
+use sloop_wire::message::{Outcome, Reply, ServerError};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId, Now, WallTime};
 use store::Reads;
@@ -280,7 +280,7 @@ impl Core {
                     written.deduplicated &= is_retry;
                     written.incomplete = !written.deduplicated;
                 }
-                Err(failure) if failure.is_node_local() => *failure = Failure::QuorumNotMet { needed, got: 0 },
+                Err(failure) if failure.is_node_local() => *failure = ServerError::QuorumNotMet { needed, got: 0 },
                 _ => {}
             }
         }

@@ -9,7 +9,7 @@ use sloop_wire::types::NodeId;
 use super::io::{Answer, Effect, ExchangeId, Knowledge, MemberRequest, Note, Unanswered};
 use super::refusal::Refusal;
 use super::row::Row;
-use super::{LayoutStamp, Membership, admission};
+use super::{LayoutId, Membership, admission};
 
 /// Packets start at most one exchange with the same node in this time.
 const COMPARE_PERIOD: Duration = Duration::from_millis(200);
@@ -33,7 +33,7 @@ pub(super) struct OpenExchange {
 impl Membership {
     /// A core has heard from a peer with another layout. The core does not say which peer, so this node asks a few
     /// members. During a layout change, the same layout counts too: some members may be a step ahead.
-    pub(super) fn on_differs(&mut self, stamp: LayoutStamp) {
+    pub(super) fn on_differs(&mut self, stamp: LayoutId) {
         if stamp == self.layouts.stamp() && self.layouts.pending.is_none() {
             return;
         }

@@ -112,13 +112,13 @@ impl Candidate {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use sloop_wire::ring::Cores;
+    use sloop_wire::ring::ShardMap;
 
     use super::super::RowStart;
     use super::*;
 
     fn candidate(name: &str, incarnation: u128) -> Candidate {
-        let (address, cores) = (([127, 0, 0, 1], 7_600).into(), Cores { count: 1, salt: 0 });
+        let (address, cores) = (([127, 0, 0, 1], 7_600).into(), ShardMap { count: 1, salt: 0 });
         let start = RowStart { count: 0, stamp: 0, moves: 0, address, http: address, cores };
         Candidate::new(Row::staged(name.into(), 0, incarnation, start))
     }

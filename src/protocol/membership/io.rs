@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sloop_wire::ring::{InvalidLayout, LayoutStamp};
+use sloop_wire::ring::{InvalidLayout, LayoutId};
 use sloop_wire::types::{ClusterId, CoreId, NodeId, WallTime};
 
 use super::order::{Order, OrderId, OrderRefused, Plan};
@@ -29,7 +29,7 @@ pub struct Packet {
     /// The node that sent the packet.
     pub sender: NodeId,
     /// The newest layout that the sender uses.
-    pub layout: LayoutStamp,
+    pub layout: LayoutId,
     /// Digest of the sender's member table.
     pub rows: u64,
     /// The current value of the sender's [`Watermark`](super::Watermark).
@@ -142,11 +142,11 @@ pub enum Input {
     /// A core has written to its log since the last input of this kind. Needed at least once per second during writes.
     Appended,
     /// A core has heard from a peer that uses this layout.
-    Differs(LayoutStamp),
+    Differs(LayoutId),
     /// An operator gives an order. The response is one [`Effect::Ordered`].
     Order { id: OrderId, order: Order },
     /// A core has completed a step of the change to this pending layout. The core may report that more than once.
-    Reached { core: CoreId, stamp: LayoutStamp, step: ChangeStep },
+    Reached { core: CoreId, stamp: LayoutId, step: ChangeStep },
     /// Addresses at which members may be found, in addition to those in the member table.
     Seeds(Vec<SocketAddr>),
     /// This node has a new address.
@@ -203,15 +203,15 @@ pub enum Note {
     /// A node has joined, and waits for a place in a layout.
     Staged { name: Arc<str> },
     /// A layout change has begun.
-    Pending { stamp: LayoutStamp, nodes: usize },
+    Pending { stamp: LayoutId, nodes: usize },
     /// This node has made a mark in a layout change.
-    Marked { stamp: LayoutStamp, mark: Mark },
+    Marked { stamp: LayoutId, mark: Mark },
     /// A pending layout has lost against another one of the same number. Its changes are staged again.
-    Outdone { stamp: LayoutStamp },
+    Outdone { stamp: LayoutId },
     /// A layout change has ended, so the layout is the stored one now.
-    Layout { stamp: LayoutStamp, nodes: usize },
+    Layout { stamp: LayoutId, nodes: usize },
     /// Another member sent a layout that breaks a rule. This node does not use it.
-    InvalidLayout { stamp: LayoutStamp, rule: InvalidLayout },
+    InvalidLayout { stamp: LayoutId, rule: InvalidLayout },
     /// A joined node waits for an operator, since members hold data.
     HeldByData,
     /// A node was started from an old image of its data directory. It does not serve.

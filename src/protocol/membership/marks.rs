@@ -14,7 +14,7 @@ use super::io::{Durable, Effect, Note};
 use super::order::OrderId;
 use super::row::{Mark, Progress, Row, RowState};
 use super::time::Alarm;
-use super::{ChangeStep, Layout, LayoutStamp, Membership};
+use super::{ChangeStep, Layout, LayoutId, Membership};
 use crate::ring::LayoutNode;
 
 /// The delay before a failed write to disk is tried again.
@@ -41,7 +41,7 @@ impl Layouts {
     }
 
     /// The stamp of the newest layout.
-    pub(super) fn stamp(&self) -> LayoutStamp {
+    pub(super) fn stamp(&self) -> LayoutId {
         self.newest().id()
     }
 
@@ -50,7 +50,7 @@ impl Layouts {
         std::iter::once(&self.stored).chain(&self.pending).any(|layout| layout.contains(node))
     }
 
-    pub(super) fn stamps(&self) -> (LayoutStamp, Option<LayoutStamp>) {
+    pub(super) fn stamps(&self) -> (LayoutId, Option<LayoutId>) {
         (self.stored.id(), self.pending.as_ref().map(|pending| pending.id()))
     }
 }
@@ -85,7 +85,7 @@ fn step_after(mark: Mark) -> Option<ChangeStep> {
 
 impl Membership {
     /// A core has completed a step.
-    pub(super) fn on_reached(&mut self, core: CoreId, stamp: LayoutStamp, step: ChangeStep) {
+    pub(super) fn on_reached(&mut self, core: CoreId, stamp: LayoutId, step: ChangeStep) {
         let is_now = self.layouts.pending.as_ref().is_some_and(|pending| pending.id() == stamp);
         if !is_now || step != self.step || self.newest.stamps() != self.layouts.stamps() {
             return;
@@ -116,7 +116,7 @@ impl Membership {
     }
 
     /// The lowest mark of all members that the change waits for; `None` if there are none.
-    fn least_mark(&self, stamp: LayoutStamp) -> Option<Mark> {
+    fn least_mark(&self, stamp: LayoutId) -> Option<Mark> {
         let mark_of = |node| self.rows.get(node).map_or(Mark::Known, |row| row.progress.mark_of(stamp));
         self.awaited().map(mark_of).min()
     }
@@ -170,7 +170,7 @@ impl Membership {
     /// Whether this node may give up its pending layout for this rival. It may if no member can ever read by the
     /// pending layout. That holds while this node has not marked that it holds its share, or once another member has
     /// switched to the rival.
-    fn may_give_up(&self, rival: LayoutStamp) -> bool {
+    fn may_give_up(&self, rival: LayoutId) -> bool {
         let others = self.awaited().filter(|node| *node != self.me).filter_map(|node| self.rows.get(node));
         self.mark < Mark::Holds || others.into_iter().any(|row| row.progress.stamp == rival)
     }

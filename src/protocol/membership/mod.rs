@@ -57,7 +57,7 @@ pub use io::{
 pub use order::{Order, OrderId, OrderRefused, Plan, PlannedLoad, Staged, StagedChange};
 pub use refusal::Refusal;
 pub use row::{Intent, Mark, MemberTable, Progress, Register, Row, RowStart, RowState, Watermark};
-use sloop_wire::ring::LayoutStamp;
+use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{ClusterId, CoreId, Instant, NodeId, Now};
 
 use self::exchange::OpenExchange;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use sloop_wire::ring::LayoutStamp;
+use sloop_wire::ring::LayoutId;
 use sloop_wire::types::NodeId;
 
 /// One order, until its response.
@@ -64,8 +64,8 @@ pub enum StagedChange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
 pub struct Plan {
-    pub stored: LayoutStamp,
-    pub pending: Option<LayoutStamp>,
+    pub stored: LayoutId,
+    pub pending: Option<LayoutId>,
     pub staged: Vec<Staged>,
     /// The load of every node in the present or the next layout.
     pub loads: Vec<PlannedLoad>,
@@ -115,7 +115,7 @@ pub enum OrderRefused {
          has ended; only nodes that are down can be removed before",
         .pending.number
     )]
-    UnderWay { pending: LayoutStamp },
+    UnderWay { pending: LayoutId },
     #[error(
         "{} {} not respond, and a change waits for every member: start the missing nodes, or stage `sloop cluster \
          remove` or `replace` for nodes that do not come back",

@@ -7,7 +7,7 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use sloop_wire::limits::MAX_NODES;
-use sloop_wire::ring::{Cores, LayoutStamp};
+use sloop_wire::ring::{LayoutId, ShardMap};
 use sloop_wire::types::NodeId;
 
 /// The state of a node in the cluster. A node only moves forward through these states.
@@ -56,14 +56,14 @@ pub enum Mark {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Progress {
     /// Stamp of the layout; all zeros if there is none.
-    pub stamp: LayoutStamp,
+    pub stamp: LayoutId,
     /// The highest mark that the member has made for this layout.
     pub mark: Mark,
 }
 
 impl Progress {
     /// How far the member has come in the change to this layout.
-    pub fn mark_of(self, stamp: LayoutStamp) -> Mark {
+    pub fn mark_of(self, stamp: LayoutId) -> Mark {
         match self.stamp.number.cmp(&stamp.number) {
             std::cmp::Ordering::Greater => Mark::Stored,
             std::cmp::Ordering::Equal if self.stamp == stamp => self.mark,
@@ -126,7 +126,7 @@ pub struct RowStart {
     /// The address for HTTP.
     pub http: SocketAddr,
     /// How the node distributes partitions over its cores.
-    pub cores: Cores,
+    pub cores: ShardMap,
 }
 
 impl RowStart {
@@ -374,13 +374,13 @@ mod tests {
                     moves,
                     address: ([127, 0, 0, 1], port).into(),
                     http: ([127, 0, 0, 1], port + 1).into(),
-                    cores: Cores { count: cores, salt: stamp },
+                    cores: ShardMap { count: cores, salt: stamp },
                 }
             });
         let intent = prop_oneof![Just(Intent::Stay), Just(Intent::Leave), Just(Intent::Remove), Just(Intent::Replace)];
         let marks = [Mark::Known, Mark::Writes, Mark::Holds, Mark::Reads, Mark::Stored];
         let progress = (0..3_u64, 0..2_u64, prop::sample::select(marks.to_vec()))
-            .prop_map(|(number, hash, mark)| Progress { stamp: LayoutStamp { number, hash }, mark });
+            .prop_map(|(number, hash, mark)| Progress { stamp: LayoutId { number, hash }, mark });
         let zone = register("[ab]".prop_map(Arc::from));
         let staged = (state, register(intent), progress, any::<(bool, bool)>());
         (0..3_u64, "[ab]", 0..2_u32, 0..2_u128, staged, zone, register(1..4_u32), start).prop_map(

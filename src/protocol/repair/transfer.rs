@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use sloop_hedging::peers::PeerCore;
-use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{Instant, NodeId};
 
 use super::Repair;
@@ -29,7 +29,7 @@ type Source = (Partition, NodeId);
 #[derive(Debug)]
 pub(super) struct Transfers {
     /// The pending layout.
-    stamp: LayoutStamp,
+    stamp: LayoutId,
     /// Number of transfers, done or not.
     total: u64,
     /// Transfers that are not done, and when each may be tried.
@@ -43,7 +43,7 @@ pub(super) struct Transfers {
 /// All partitions to copy from one core of a source, with the roots of this node's trees.
 #[derive(Clone, Debug)]
 pub(super) struct Gains {
-    stamp: LayoutStamp,
+    stamp: LayoutId,
     from: PeerCore,
     partitions: Arc<[Partition]>,
     roots: Vec<u64>,

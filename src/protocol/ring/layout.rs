@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use sloop_wire::ring::{InvalidLayout, LayoutStamp, Partition};
+use sloop_wire::ring::{InvalidLayout, LayoutId, Partition};
 use sloop_wire::types::NodeId;
 
 use crate::config::N_DEFAULT;
@@ -43,7 +43,7 @@ impl Default for ReplicationConfig {
 /// Invariants: rows ascend by node. Each partition has N distinct owners, or all nodes if there are fewer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layout {
-    id: LayoutStamp,
+    id: LayoutId,
     replication: ReplicationConfig,
     nodes: Vec<LayoutNode>,
     /// The owners of all partitions, one partition after the other, as indices of `rows`.
@@ -68,7 +68,7 @@ impl Layout {
     /// # Errors
     /// [`InvalidLayout`] if the structure or the hash is wrong.
     pub fn from_parts(
-        stamp: LayoutStamp,
+        stamp: LayoutId,
         wanted: ReplicationConfig,
         rows: Vec<LayoutNode>,
         owners: Vec<u16>,
@@ -83,11 +83,11 @@ impl Layout {
 
     pub(crate) fn new(number: u64, wanted: ReplicationConfig, rows: Vec<LayoutNode>, owners: Vec<u16>) -> Layout {
         let hash = hash(number, wanted, &rows, &owners);
-        Layout { id: LayoutStamp { number, hash }, replication: wanted, nodes: rows, replicas: owners }
+        Layout { id: LayoutId { number, hash }, replication: wanted, nodes: rows, replicas: owners }
     }
 
     /// Number and hash of the layout.
-    pub fn id(&self) -> LayoutStamp {
+    pub fn id(&self) -> LayoutId {
         self.id
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 use sloop_wire::limits::MAX_PARTITIONS;
-use sloop_wire::ring::{Cores, InvalidLayout, LayoutStamp, Partition, Ring};
+use sloop_wire::ring::{InvalidLayout, LayoutId, Partition, Ring, ShardMap};
 use sloop_wire::types::{CoreId, Key, NodeId, hash_tag};
 
 use super::*;
@@ -29,7 +29,7 @@ fn a_ring_of_one_partition_holds_every_key() {
 #[test]
 fn the_place_of_a_key_never_changes() {
     assert_eq!(Key::new("cart:17").unwrap().ring_hash(), 0x7920_2bf2_4fa6_9069);
-    assert_eq!(Cores { count: 7, salt: 42 }.core_of(Partition(900)), CoreId(3));
+    assert_eq!(ShardMap { count: 7, salt: 42 }.core_of(Partition(900)), CoreId(3));
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn a_tag_places_a_key_and_nothing_else() {
 
 #[test]
 fn salts_spread_a_partition_over_different_cores() {
-    let on = |salt| Cores { count: 8, salt }.core_of(Partition(3));
+    let on = |salt| ShardMap { count: 8, salt }.core_of(Partition(3));
     let cores: BTreeSet<_> = (0..64).map(on).collect();
     assert_eq!(cores.len(), 8);
 }
@@ -347,19 +347,25 @@ fn each_broken_rule_is_reported_with_its_details() {
     };
     let node = |at: usize| good.nodes()[at].id;
 
-    assert_eq!(with(|rows, _, _| rows.clear()), InvalidLayout::Nodes { nodes: 0 });
-    assert_eq!(with(|rows, _, _| rows.swap(1, 2)), InvalidLayout::Order { node: node(1) });
-    assert_eq!(with(|rows, _, _| rows[1] = rows[0].clone()), InvalidLayout::Order { node: node(0) });
+    assert_eq!(with(|rows, _, _| rows.clear()), InvalidLayout::NodeCount { nodes: 0 });
+    assert_eq!(with(|rows, _, _| rows.swap(1, 2)), InvalidLayout::NodeOrder { node: node(1) });
+    assert_eq!(with(|rows, _, _| rows[1] = rows[0].clone()), InvalidLayout::NodeOrder { node: node(0) });
     assert_eq!(with(|rows, _, _| rows[3].weight = 0), InvalidLayout::Weight { node: node(3), weight: 0 });
     let long = with(|rows, _, _| rows[0].zone = "z".repeat(65).into());
     assert_eq!(long, InvalidLayout::ZoneName { node: node(0), bytes: 65 });
-    assert_eq!(with(|_, _, wanted| wanted.n = 0), InvalidLayout::Wanted { n: 0, r: 2, w: 2 });
-    assert_eq!(with(|_, _, wanted| wanted.w = 4), InvalidLayout::Wanted { n: 3, r: 2, w: 4 });
-    assert_eq!(with(|_, owners, _| owners.truncate(9)), InvalidLayout::Owners { replicas: 9, replication_factor: 3 });
-    assert_eq!(with(|_, owners, _| owners.clear()), InvalidLayout::Owners { replicas: 0, replication_factor: 3 });
-    assert_eq!(with(|_, owners, _| owners[5] = 4), InvalidLayout::Row { partition: Partition(1), index: 4, nodes: 4 });
+    assert_eq!(with(|_, _, wanted| wanted.n = 0), InvalidLayout::Quorums { n: 0, r: 2, w: 2 });
+    assert_eq!(with(|_, _, wanted| wanted.w = 4), InvalidLayout::Quorums { n: 3, r: 2, w: 4 });
+    assert_eq!(
+        with(|_, owners, _| owners.truncate(9)),
+        InvalidLayout::ReplicaCount { replicas: 9, replication_factor: 3 }
+    );
+    assert_eq!(with(|_, owners, _| owners.clear()), InvalidLayout::ReplicaCount { replicas: 0, replication_factor: 3 });
+    assert_eq!(
+        with(|_, owners, _| owners[5] = 4),
+        InvalidLayout::NodeIndex { partition: Partition(1), index: 4, nodes: 4 }
+    );
     let twice = with(|_, owners, _| owners[4] = owners[3]);
-    assert!(matches!(twice, InvalidLayout::Twice { partition: Partition(1), .. }), "{twice}");
+    assert!(matches!(twice, InvalidLayout::DuplicateReplica { partition: Partition(1), .. }), "{twice}");
     let zones = with(|rows, _, _| (0..4).for_each(|at| rows[at].zone = ["a", "a", "b", "c"][at].into()));
     assert!(matches!(zones, InvalidLayout::Zones { found: 2, needed: 3, .. }), "{zones}");
     let load = with(|rows, _, _| rows[0].weight = 2);
@@ -377,7 +383,7 @@ fn each_broken_rule_is_reported_with_its_details() {
 
 #[test]
 fn of_two_layouts_the_higher_number_wins_then_the_lower_hash() {
-    let stamp = |number, hash| LayoutStamp { number, hash };
+    let stamp = |number, hash| LayoutId { number, hash };
     assert!(stamp(3, 9).is_newer_than(stamp(2, 1)));
     assert!(stamp(2, 1).is_newer_than(stamp(2, 9)));
     assert!(!stamp(2, 9).is_newer_than(stamp(2, 9)));
@@ -392,7 +398,7 @@ fn view(liveness: impl Fn(u64) -> Liveness) -> View {
         is_removed: false,
         address: ([127, 0, 0, 1], 7_600).into(),
         http: ([127, 0, 0, 1], 7_601).into(),
-        cores: Cores { count: 2, salt: at },
+        cores: ShardMap { count: 2, salt: at },
         liveness: liveness(at),
     };
     let mut members: Vec<Member> = (0..7).map(member).collect();

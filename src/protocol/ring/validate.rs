@@ -36,10 +36,10 @@ impl Layout {
     pub(super) fn validate_structure(&self) -> Result<(), InvalidLayout> {
         let (rows, wanted) = (self.nodes(), self.replication());
         if !(1..=MAX_NODES).contains(&rows.len()) {
-            return Err(InvalidLayout::Nodes { nodes: rows.len() });
+            return Err(InvalidLayout::NodeCount { nodes: rows.len() });
         }
         if let Some(pair) = rows.windows(2).find(|pair| pair[1].id <= pair[0].id) {
-            return Err(InvalidLayout::Order { node: pair[1].id });
+            return Err(InvalidLayout::NodeOrder { node: pair[1].id });
         }
         for row in rows {
             if !(1..=MAX_WEIGHT).contains(&row.weight) {
@@ -54,7 +54,7 @@ impl Layout {
             || !quorums.contains(&wanted.r)
             || !quorums.contains(&wanted.w)
         {
-            return Err(InvalidLayout::Wanted { n: wanted.n, r: wanted.r, w: wanted.w });
+            return Err(InvalidLayout::Quorums { n: wanted.n, r: wanted.r, w: wanted.w });
         }
         self.validate_replicas()
     }
@@ -64,17 +64,17 @@ impl Layout {
         let partitions = owners.len() / copies;
         let is_whole = partitions * copies == owners.len();
         if !is_whole || !partitions.is_power_of_two() || usize::from(MAX_PARTITIONS) < partitions {
-            return Err(InvalidLayout::Owners { replicas: owners.len(), replication_factor: copies });
+            return Err(InvalidLayout::ReplicaCount { replicas: owners.len(), replication_factor: copies });
         }
         // The last partition in which each row was an owner.
         let mut last = vec![None; rows];
         for (partition, owners) in (0..).map(Partition).zip(owners.chunks(copies)) {
             for &row in owners {
                 let Some(last) = last.get_mut(usize::from(row)) else {
-                    return Err(InvalidLayout::Row { partition, index: row, nodes: rows });
+                    return Err(InvalidLayout::NodeIndex { partition, index: row, nodes: rows });
                 };
                 if last.replace(partition) == Some(partition) {
-                    return Err(InvalidLayout::Twice { partition, node: self.nodes()[usize::from(row)].id });
+                    return Err(InvalidLayout::DuplicateReplica { partition, node: self.nodes()[usize::from(row)].id });
                 }
             }
         }

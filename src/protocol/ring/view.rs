@@ -5,7 +5,7 @@ use core::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use sloop_wire::message::{RingMap, RingNode};
-use sloop_wire::ring::{Cores, LayoutStamp, Partition};
+use sloop_wire::ring::{LayoutId, Partition, ShardMap};
 use sloop_wire::types::{ActorId, NodeId};
 
 use super::{Layout, LayoutChange, LayoutNode, ReplicationConfig};
@@ -35,7 +35,7 @@ pub struct Member {
     /// The address for clients, peers and gossip.
     pub address: SocketAddr,
     pub http: SocketAddr,
-    pub cores: Cores,
+    pub cores: ShardMap,
     pub liveness: Liveness,
 }
 
@@ -67,7 +67,7 @@ pub struct ClusterClock {
 impl View {
     /// A node alone, which owns everything, and which no other node reaches. A node uses this view until it knows its
     /// cluster.
-    pub fn standalone(name: &str, cores: Cores, partitions: u16) -> View {
+    pub fn standalone(name: &str, cores: ShardMap, partitions: u16) -> View {
         let node = NodeId::from_name(name);
         let row = LayoutNode { id: node, data_dir_id: 0, zone: "".into(), weight: 1 };
         let layout = Arc::new(Layout::bootstrap(partitions, ReplicationConfig::default(), row));
@@ -86,7 +86,7 @@ impl View {
     }
 
     /// The stamp of the newest layout that this node uses. Requests to peers carry it.
-    pub fn newest_layout_id(&self) -> LayoutStamp {
+    pub fn newest_layout_id(&self) -> LayoutId {
         self.change.as_ref().map_or(self.layout.id(), |change| change.pending.id())
     }
 
@@ -116,7 +116,7 @@ impl View {
 
     /// Whether a node with this layout is behind this one. Its layout has a lower number, or has lost against another
     /// of the same number. Once reads use a layout, no other layout of the same number can win, whatever its hash.
-    pub fn is_outdated(&self, stamp: LayoutStamp) -> bool {
+    pub fn is_outdated(&self, stamp: LayoutId) -> bool {
         let mine = self.newest_layout_id();
         mine.is_newer_than(stamp) || (self.reads_use_newest() && mine.number == stamp.number && mine != stamp)
     }
@@ -158,7 +158,7 @@ impl View {
 
     /// The map of the ring for a client. It leaves out the owners if the client already knows them: `known` is the
     /// stamp of the client's layout.
-    pub fn ring_map(&self, known: LayoutStamp) -> RingMap {
+    pub fn ring_map(&self, known: LayoutId) -> RingMap {
         let nowhere = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0);
         let node = |row: &LayoutNode| {
             let member = self.member(row.id);
@@ -166,7 +166,7 @@ impl View {
                 id: row.id,
                 name: member.map_or_else(String::new, |member| member.name.to_string()),
                 address: member.map_or(nowhere, |member| member.address),
-                shard_map: member.map_or(Cores { count: 1, salt: 0 }, |member| member.cores),
+                shard_map: member.map_or(ShardMap { count: 1, salt: 0 }, |member| member.cores),
                 is_up: self.is_up(row.id) && member.is_some(),
             }
         };
@@ -222,7 +222,7 @@ mod tests {
     fn is_read_from(stored: (u128, bool), pending: (u128, bool), step: ChangeStep, mine: u128) -> bool {
         let (stored, pending) = (layout(1, stored.0, stored.1), layout(2, pending.0, pending.1));
         let reads = Arc::clone(if step == ChangeStep::Read { &pending } else { &stored });
-        let View { members, .. } = View::standalone("", Cores { count: 1, salt: 0 }, 1);
+        let View { members, .. } = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
         let members = vec![Member { node: ME, data_dir_id: mine, ..members[0].clone() }];
         let change = Some(Arc::new(LayoutChange { current: stored, pending, step }));
         View { me: ME, epoch: 1, layout: reads, change, members, clock: ClusterClock::default() }
@@ -231,13 +231,13 @@ mod tests {
 
     #[test]
     fn an_actor_is_named_by_its_node_unless_two_may_be_meant() {
-        let named = |name: &str| View::standalone(name, Cores { count: 1, salt: 0 }, 1).members.remove(0);
+        let named = |name: &str| View::standalone(name, ShardMap { count: 1, salt: 0 }, 1).members.remove(0);
         let (a, b) = (named("node-a"), named("node-b"));
         let twin = Member { node: NodeId(a.node.0 ^ 1), ..named("twin") };
         let actor = ActorId::new(a.node, u64::MAX);
         let name = |members: &[&Member]| {
             let members = members.iter().copied().cloned().collect();
-            View { members, ..View::standalone("", Cores { count: 1, salt: 0 }, 1) }.actor_name(actor)
+            View { members, ..View::standalone("", ShardMap { count: 1, salt: 0 }, 1) }.actor_name(actor)
         };
         assert_eq!(name(&[&a, &b]), "node-a");
         assert_eq!([name(&[&b]), name(&[&a, &twin])], [actor.to_string(), actor.to_string()]);
@@ -246,13 +246,13 @@ mod tests {
     #[test]
     fn a_layout_that_lost_is_outdated_once_reads_use_the_winner() {
         let [stored, pending] = [layout(1, 1, true), layout(2, 1, true)];
-        let LayoutStamp { number, hash } = pending.id();
-        let [lower, higher] = [hash - 1, hash + 1].map(|hash| LayoutStamp { number, hash });
+        let LayoutId { number, hash } = pending.id();
+        let [lower, higher] = [hash - 1, hash + 1].map(|hash| LayoutId { number, hash });
         let past = |change: Option<ChangeStep>| {
             let reads = Arc::clone(if change.is_none_or(|step| step == ChangeStep::Read) { &pending } else { &stored });
             let both = (Arc::clone(&stored), Arc::clone(&pending));
             let change = change.map(|step| Arc::new(LayoutChange { current: both.0, pending: both.1, step }));
-            let View { members, .. } = View::standalone("", Cores { count: 1, salt: 0 }, 1);
+            let View { members, .. } = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
             let view = View { me: ME, epoch: 1, layout: reads, change, members, clock: ClusterClock::default() };
             [stored.id(), lower, pending.id(), higher].map(|stamp| view.is_outdated(stamp))
         };

@@ -10,9 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use sloop_wire::limits::{DEFAULT_TIMEOUT, MAX_SIBLINGS};
 use sloop_wire::message::{
-    Causality, ContextError, Delete, Failure, Found, Get, Guard, Outcome, Put, Reply, Request, Terms, Written,
+    ContextError, Delete, Get, Outcome, Precondition, Put, ReadResult, Reply, Request, RequestOptions, ServerError,
+    WriteMode, WriteResult,
 };
-use sloop_wire::ring::{Cores, Ring};
+use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{CoreId, Dot, NodeId, OperationId, Value};
 
 use super::*;
@@ -43,7 +44,7 @@ struct World {
 }
 
 fn config(actor: u64, replaced: Vec<(Key, Replacement)>) -> ShardConfig {
-    let view = View::standalone("node-a", Cores { count: 1, salt: 0 }, 16);
+    let view = View::standalone("node-a", ShardMap { count: 1, salt: 0 }, 16);
     let stored = |(key, replacement)| ReplacedOperation::new(Ring::new(16), &key, replacement);
     let replaced = replaced.into_iter().map(stored).collect();
     ShardConfig { replaced, ..ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(actor), view) }
@@ -135,7 +136,7 @@ impl World {
         self.replies.remove(&id).expect("the request has an answer")
     }
 
-    fn written(&mut self, request: Request) -> Written {
+    fn written(&mut self, request: Request) -> WriteResult {
         let id = self.request(request);
         self.sync();
         match self.outcome(id) {
@@ -144,7 +145,7 @@ impl World {
         }
     }
 
-    fn get(&mut self, name: &str) -> Found {
+    fn get(&mut self, name: &str) -> ReadResult {
         let id = self.request(Request::Get(Get::new(key(name))));
         match self.outcome(id) {
             Ok(Reply::Read(found)) => found,
@@ -169,22 +170,27 @@ fn key(name: &str) -> Key {
     Key::new(name).unwrap()
 }
 
-fn put_as(name: &str, value: &str, causality: Causality, operation: Option<&str>) -> Request {
+fn put_as(name: &str, value: &str, causality: WriteMode, operation: Option<&str>) -> Request {
     Request::Put(Put {
         key: key(name),
         value: Value::new(value.to_owned()).unwrap(),
         mode: causality,
         operation: operation.map(|id| OperationId::new(id).unwrap()),
-        options: Terms::default(),
+        options: RequestOptions::default(),
     })
 }
 
 fn put(name: &str, value: &str) -> Request {
-    put_as(name, value, Causality::Blind, None)
+    put_as(name, value, WriteMode::Blind, None)
 }
 
 fn delete(name: &str) -> Request {
-    Request::Delete(Delete { key: key(name), mode: Causality::Blind, operation: None, options: Terms::default() })
+    Request::Delete(Delete {
+        key: key(name),
+        mode: WriteMode::Blind,
+        operation: None,
+        options: RequestOptions::default(),
+    })
 }
 
 #[test]
@@ -244,17 +250,17 @@ fn fault_05_concurrent_writers_with_contexts_lose_no_update() {
     let mut world = World::new();
     world.written(put("cart", "milk"));
     let (one, two) = (world.get("cart").context, world.get("cart").context);
-    world.written(put_as("cart", "milk,bread", Causality::Context(one), None));
-    world.written(put_as("cart", "milk,eggs", Causality::Context(two), None));
+    world.written(put_as("cart", "milk,bread", WriteMode::Context(one), None));
+    world.written(put_as("cart", "milk,eggs", WriteMode::Context(two), None));
     assert_eq!(world.values("cart"), ["milk,bread", "milk,eggs"]);
 
     let both = world.get("cart").context;
-    world.written(put_as("cart", "milk,bread,eggs", Causality::Context(both), None));
+    world.written(put_as("cart", "milk,bread,eggs", WriteMode::Context(both), None));
     assert_eq!(world.values("cart"), ["milk,bread,eggs"]);
 }
 
 /// The failure of a conditional write, or `None` if it was done.
-fn refused(world: &mut World, request: Request) -> Option<Failure> {
+fn refused(world: &mut World, request: Request) -> Option<ServerError> {
     let id = world.request(request);
     world.sync();
     world.outcome(id).err()
@@ -263,12 +269,12 @@ fn refused(world: &mut World, request: Request) -> Option<Failure> {
 #[test]
 fn a_write_if_absent_is_done_once_and_its_retry_finds_it() {
     let mut world = World::new();
-    let if_absent = |value, id| put_as("name", value, Causality::Absent, id);
+    let if_absent = |value, id| put_as("name", value, WriteMode::Absent, id);
     let first = if_absent("ann", Some("op-1"));
     assert_eq!(refused(&mut world, first.clone()), None);
 
     let context = world.get("name").context;
-    let expected = Failure::GuardRefused { precondition: Guard::Absent, is_retry: false, context };
+    let expected = ServerError::PreconditionFailed { precondition: Precondition::Absent, is_retry: false, context };
     assert_eq!(refused(&mut world, if_absent("bob", None)), Some(expected));
     assert!(world.written(first).deduplicated, "its own first try is no stranger");
     assert_eq!(world.values("name"), ["ann"]);
@@ -283,11 +289,14 @@ fn a_write_if_unchanged_is_refused_to_those_who_read_before_the_last_write() {
     let mut world = World::new();
     world.written(put("page", "1"));
     let read = world.get("page").context;
-    let if_unchanged = |value, context: &Bytes| put_as("page", value, Causality::Unchanged(context.clone()), None);
+    let if_unchanged = |value, context: &Bytes| put_as("page", value, WriteMode::Unchanged(context.clone()), None);
     assert_eq!(refused(&mut world, if_unchanged("2", &read)), None);
 
-    let expected =
-        Failure::GuardRefused { precondition: Guard::Unchanged, is_retry: false, context: world.get("page").context };
+    let expected = ServerError::PreconditionFailed {
+        precondition: Precondition::Unchanged,
+        is_retry: false,
+        context: world.get("page").context,
+    };
     assert_eq!(refused(&mut world, if_unchanged("3", &read)), Some(expected));
     assert_eq!(world.values("page"), ["2"]);
 }
@@ -325,7 +334,7 @@ fn a_hot_key_is_not_limited_to_one_write_a_sync() {
 #[test]
 fn fault_08_a_retry_under_the_same_operation_id_is_one_write() {
     let mut world = World::new();
-    let request = put_as("a", "1", Causality::Blind, Some("op-1"));
+    let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
     let first = world.written(request.clone());
     world.written(put("a", "2"));
 
@@ -337,23 +346,23 @@ fn fault_08_a_retry_under_the_same_operation_id_is_one_write() {
 #[test]
 fn fault_08_the_same_id_on_another_key_is_another_operation() {
     let mut world = World::new();
-    world.written(put_as("a", "1", Causality::Blind, Some("op-1")));
-    world.written(put_as("b", "2", Causality::Blind, Some("op-1")));
+    world.written(put_as("a", "1", WriteMode::Blind, Some("op-1")));
+    world.written(put_as("b", "2", WriteMode::Blind, Some("op-1")));
     assert_eq!(world.values("b"), ["2"]);
 }
 
 #[test]
 fn the_same_id_with_another_operation_is_refused() {
     let mut world = World::new();
-    world.written(put_as("a", "1", Causality::Blind, Some("op-1")));
-    let id = world.request(put_as("a", "2", Causality::Blind, Some("op-1")));
-    assert_eq!(world.outcome(id), Err(Failure::OperationReused));
+    world.written(put_as("a", "1", WriteMode::Blind, Some("op-1")));
+    let id = world.request(put_as("a", "2", WriteMode::Blind, Some("op-1")));
+    assert_eq!(world.outcome(id), Err(ServerError::OperationReused));
 }
 
 #[test]
 fn a_delete_upon_a_remembered_retry_deletes_every_copy_of_the_write() {
     let mut world = World::new();
-    let request = put_as("a", "1", Causality::Blind, Some("op-1"));
+    let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
     world.written(request.clone());
     // Another node has created a second copy, upon versions with higher ranks.
     let set = Arc::clone(&world.durable[&key("a")]);
@@ -365,12 +374,12 @@ fn a_delete_upon_a_remembered_retry_deletes_every_copy_of_the_write() {
 
     let retry = world.written(request);
     assert!(retry.deduplicated);
-    let causality = Causality::Context(retry.context);
+    let causality = WriteMode::Context(retry.context);
     world.written(Request::Delete(Delete {
         key: key("a"),
         mode: causality,
         operation: None,
-        options: Terms::default(),
+        options: RequestOptions::default(),
     }));
     assert!(world.values("a").is_empty());
 }
@@ -378,7 +387,7 @@ fn a_delete_upon_a_remembered_retry_deletes_every_copy_of_the_write() {
 #[test]
 fn a_retry_beside_its_first_try_waits_for_the_same_append() {
     let mut world = World::new();
-    let request = put_as("a", "1", Causality::Blind, Some("op-1"));
+    let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
     let (first, retry) = (world.request(request.clone()), world.request(request));
     assert!(world.replies.is_empty());
 
@@ -392,7 +401,7 @@ fn a_retry_beside_its_first_try_waits_for_the_same_append() {
 #[test]
 fn a_retry_waits_for_its_first_try_and_not_for_what_came_between() {
     let mut world = World::new();
-    let request = put_as("a", "1", Causality::Blind, Some("op-1"));
+    let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
     let first = world.request(request.clone());
     let between = world.request(put("b", "1"));
     let retry = world.request(request);
@@ -406,7 +415,7 @@ fn a_retry_waits_for_its_first_try_and_not_for_what_came_between() {
 #[test]
 fn fault_08_operation_ids_survive_a_restart() {
     let mut world = World::new();
-    let request = put_as("a", "1", Causality::Blind, Some("op-1"));
+    let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
     let first = world.written(request.clone());
     world.crash(vec![]);
     assert_eq!(world.written(request.clone()).dot, first.dot);
@@ -428,7 +437,7 @@ fn a_failed_log_fails_what_was_under_way_and_stops_writes_but_not_reads() {
     world.log.clear();
     world.feed(Input::AppendsFailed { actor: ActorId(9) });
 
-    let stopped = Err(Failure::WritesStopped { core: CoreId(0) });
+    let stopped = Err(ServerError::WalFailed { core: CoreId(0) });
     assert_eq!(world.outcome(id), stopped);
     let id = world.request(put("a", "3"));
     assert_eq!(world.outcome(id), stopped);
@@ -443,7 +452,7 @@ fn a_write_that_waited_for_the_store_when_the_log_failed_is_refused() {
     let id = world.request(put("a", "1"));
     world.feed(Input::AppendsFailed { actor: ActorId(9) });
     world.finish_loads();
-    assert_eq!(world.outcome(id), Err(Failure::WritesStopped { core: CoreId(0) }));
+    assert_eq!(world.outcome(id), Err(ServerError::WalFailed { core: CoreId(0) }));
     assert!(world.log.is_empty());
 }
 
@@ -457,7 +466,7 @@ fn every_request_ends_by_its_deadline_with_numbers() {
     world.now = world.now + DEFAULT_TIMEOUT;
     world.feed(Input::Tick);
     for id in [append, create, read] {
-        assert_eq!(world.outcome(id), Err(Failure::QuorumNotMet { needed: 1, got: 0 }));
+        assert_eq!(world.outcome(id), Err(ServerError::QuorumNotMet { needed: 1, got: 0 }));
     }
 
     world.finish_loads();
@@ -488,9 +497,9 @@ fn no_actor_creates_versions_in_a_partition_whose_sets_its_core_has_dropped() {
 fn too_many_siblings_are_refused_with_the_numbers() {
     let mut world = World::new();
     for n in 0..MAX_SIBLINGS {
-        world.written(put_as("a", &n.to_string(), Causality::Sibling, None));
+        world.written(put_as("a", &n.to_string(), WriteMode::Sibling, None));
     }
-    let id = world.request(put_as("a", "one more", Causality::Sibling, None));
+    let id = world.request(put_as("a", "one more", WriteMode::Sibling, None));
     let refused = world.outcome(id).unwrap_err();
     assert!(refused.to_string().contains("101 siblings, allowed are 100"), "{refused}");
     world.written(put("a", "all replaced"));
@@ -503,8 +512,8 @@ fn a_context_of_another_key_is_refused() {
     world.written(put("x", "1"));
     world.written(put("y", "1"));
     let context = world.get("y").context;
-    let id = world.request(put_as("x", "2", Causality::Context(context), None));
-    assert!(matches!(world.outcome(id), Err(Failure::Context(_))));
+    let id = world.request(put_as("x", "2", WriteMode::Context(context), None));
+    assert!(matches!(world.outcome(id), Err(ServerError::Context(_))));
     assert_eq!(world.values("x"), ["1"]);
 }
 
@@ -514,19 +523,19 @@ fn a_context_that_has_seen_versions_of_the_future_is_refused() {
     let dot = |counter| Dot { actor: ActorId(1), counter };
     for seen in [DotRange::up_to(dot(100)), DotRange::single(dot(100))] {
         let token = Context::from_history([seen].into_iter().collect()).encode(ContextKey::new(7), &key("a"));
-        let id = world.request(put_as("a", "1", Causality::Context(token), None));
-        assert!(matches!(world.outcome(id), Err(Failure::Context(ContextError::Corrupt { .. }))));
+        let id = world.request(put_as("a", "1", WriteMode::Context(token), None));
+        assert!(matches!(world.outcome(id), Err(ServerError::Context(ContextError::Corrupt { .. }))));
         world.written(put("a", "2"));
     }
     let newest = Context::from_history([dot(2)].into_iter().collect()).encode(ContextKey::new(7), &key("a"));
-    world.written(put_as("a", "3", Causality::Context(newest), None));
+    world.written(put_as("a", "3", WriteMode::Context(newest), None));
     assert_eq!(world.values("a"), ["3"]);
 }
 
 #[test]
 fn retry_after_the_deduplication_window_is_a_new_write() {
     let mut world = World::new();
-    let request = put_as("a", "1", Causality::Blind, Some("op-1"));
+    let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
     world.written(request.clone());
     world.written(put("a", "2"));
     for (elapsed, is_remembered) in [(OPERATION_MEMORY / 2, true), (OPERATION_MEMORY / 2, false)] {
@@ -541,7 +550,7 @@ fn reserved_names_can_be_read_and_not_written() {
     let mut world = World::new();
     for write in [put("=a", "1"), delete("=a")] {
         let id = world.request(write);
-        assert_eq!(world.outcome(id), Err(Failure::ReservedKey));
+        assert_eq!(world.outcome(id), Err(ServerError::ReservedKey));
     }
     assert!(world.values("=a").is_empty());
 }
@@ -549,9 +558,9 @@ fn reserved_names_can_be_read_and_not_written() {
 #[test]
 fn a_quorum_beyond_the_copies_is_refused() {
     let mut world = World::new();
-    let terms = Terms { quorum: 2, ..Terms::default() };
+    let terms = RequestOptions { quorum: 2, ..RequestOptions::default() };
     let id = world.request(Request::Get(Get { key: key("a"), options: terms, after: None }));
-    assert_eq!(world.outcome(id), Err(Failure::QuorumImpossible { requested: 2, replication_factor: 1 }));
+    assert_eq!(world.outcome(id), Err(ServerError::QuorumImpossible { requested: 2, replication_factor: 1 }));
 }
 
 #[test]
@@ -559,13 +568,13 @@ fn siblings_tell_who_wrote_what() {
     let mut world = World::new();
     let actor = ActorId::new(NodeId::from_name("node-a"), 1);
     world.shard = Shard::new(Instant(0), ShardConfig { actor, ..config(1, vec![]) });
-    world.written(put_as("a", "1", Causality::Sibling, Some("op-1")));
-    world.written(put_as("a", "2", Causality::Sibling, None));
+    world.written(put_as("a", "1", WriteMode::Sibling, Some("op-1")));
+    world.written(put_as("a", "2", WriteMode::Sibling, None));
     world.written(Request::Delete(Delete {
         key: key("a"),
-        mode: Causality::Context(Context::default().encode(ContextKey::new(7), &key("a"))),
+        mode: WriteMode::Context(Context::default().encode(ContextKey::new(7), &key("a"))),
         operation: None,
-        options: Terms::default(),
+        options: RequestOptions::default(),
     }));
     let id = world.request(Request::Siblings(key("a")));
     let Ok(Reply::Siblings(copies)) = world.outcome(id) else { panic!("the copies are shown") };

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use metrics::Counter;
 use sloop_protocol::codec::proof::{Secret, sha256};
-use sloop_wire::message::{Failure, Request};
+use sloop_wire::message::{Request, ServerError};
 use sloop_wire::types::Key;
 
 use crate::fair::Tenant;
@@ -147,19 +147,19 @@ impl Access {
     }
 
     /// Checks that the token may write a key, before the value is known. A refusal is counted.
-    pub fn check_write(&self, key: &Key) -> Result<(), Failure> {
+    pub fn check_write(&self, key: &Key) -> Result<(), ServerError> {
         self.demand(Right::Write)?;
         self.demand_keys(key.as_bytes())
     }
 
     /// Checks that the token allows a request of a client. A refusal is counted.
     #[inline]
-    pub fn check(&self, request: &Request) -> Result<(), Failure> {
+    pub fn check(&self, request: &Request) -> Result<(), ServerError> {
         if self.reads_and_writes_all { Ok(()) } else { self.check_limits(request) }
     }
 
     /// Checks that the token has a right. A refusal is counted.
-    pub fn demand(&self, right: Right) -> Result<(), Failure> {
+    pub fn demand(&self, right: Right) -> Result<(), ServerError> {
         match self.grant.rights.has(right) {
             true => Ok(()),
             false => Err(self.deny(format!("the token \"{}\" does not have the right \"{right}\"", self.name()))),
@@ -167,7 +167,7 @@ impl Access {
     }
 
     /// Checks that no prefixes limit the token. A refusal is counted.
-    pub fn demand_all_keys(&self) -> Result<(), Failure> {
+    pub fn demand_all_keys(&self) -> Result<(), ServerError> {
         self.demand_keys(b"")
     }
 
@@ -180,7 +180,7 @@ impl Access {
         rights.has(Right::Read) && prefixes.iter().any(|prefix| beginning.starts_with(prefix))
     }
 
-    fn check_limits(&self, request: &Request) -> Result<(), Failure> {
+    fn check_limits(&self, request: &Request) -> Result<(), ServerError> {
         self.demand(if request.is_write() { Right::Write } else { Right::Read })?;
         match request {
             Request::ListKeys(keys) => self.demand_keys(&keys.prefix),
@@ -189,7 +189,7 @@ impl Access {
     }
 
     /// Checks that the token allows all keys that begin with these bytes.
-    fn demand_keys(&self, beginning: &[u8]) -> Result<(), Failure> {
+    fn demand_keys(&self, beginning: &[u8]) -> Result<(), ServerError> {
         let prefixes = &self.grant.prefixes;
         if prefixes.is_empty() || prefixes.iter().any(|prefix| beginning.starts_with(prefix)) {
             return Ok(());
@@ -199,9 +199,9 @@ impl Access {
         Err(self.deny(format!("the token \"{}\" allows only keys that begin with {prefixes}", self.name())))
     }
 
-    fn deny(&self, reason: String) -> Failure {
+    fn deny(&self, reason: String) -> ServerError {
         self.denied.increment(1);
-        Failure::Forbidden { reason }
+        ServerError::Forbidden { reason }
     }
 }
 
@@ -259,16 +259,16 @@ impl Guard {
     }
 
     /// Returns what a token allows, or [`Failure::Unauthorized`] if the token is not valid, which is counted.
-    pub fn identify(&self, token: &TokenHash) -> Result<Arc<Access>, Failure> {
+    pub fn identify(&self, token: &TokenHash) -> Result<Arc<Access>, ServerError> {
         let access = self.0.everybody.as_ref().or_else(|| self.0.tokens.get(token));
         access.cloned().ok_or_else(|| {
             self.0.unknown.increment(1);
-            Failure::Unauthorized
+            ServerError::Unauthorized
         })
     }
 
     /// Returns what the token of an HTTP request allows, like [`Guard::identify`]. It may be the token of a node.
-    pub fn identify_http(&self, token: &[u8], path: &str) -> Result<Arc<Access>, Failure> {
+    pub fn identify_http(&self, token: &[u8], path: &str) -> Result<Arc<Access>, ServerError> {
         match &self.0.everybody {
             Some(everybody) => Ok(Arc::clone(everybody)),
             None if self.is_of_node(token, path) => Ok(Arc::clone(&self.0.node)),
@@ -309,7 +309,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use bytes::Bytes;
-    use sloop_wire::message::{Causality, Delete, Get, Keys, Terms};
+    use sloop_wire::message::{Delete, Get, ListKeys, RequestOptions, WriteMode};
     use sloop_wire::ring::Partition;
 
     use super::*;
@@ -320,12 +320,12 @@ mod tests {
 
     fn delete(key: &'static str) -> Request {
         let key = Key::new(key).unwrap();
-        Request::Delete(Delete { key, mode: Causality::Blind, operation: None, options: Terms::default() })
+        Request::Delete(Delete { key, mode: WriteMode::Blind, operation: None, options: RequestOptions::default() })
     }
 
     fn list(prefix: &'static str) -> Request {
-        let (partition, terms) = (Partition(0), Terms::default());
-        Request::ListKeys(Keys { partition, prefix: Bytes::from(prefix), after: None, limit: 1, options: terms })
+        let (partition, terms) = (Partition(0), RequestOptions::default());
+        Request::ListKeys(ListKeys { partition, prefix: Bytes::from(prefix), after: None, limit: 1, options: terms })
     }
 
     fn grant(name: &str, rights: &str, prefixes: &[&str]) -> Grant {
@@ -337,8 +337,8 @@ mod tests {
         }
     }
 
-    fn reason(refused: Result<(), Failure>) -> String {
-        let Err(Failure::Forbidden { reason }) = refused else { panic!("{refused:?}") };
+    fn reason(refused: Result<(), ServerError>) -> String {
+        let Err(ServerError::Forbidden { reason }) = refused else { panic!("{refused:?}") };
         reason
     }
 
@@ -379,7 +379,7 @@ mod tests {
         let guard = Guard::simple(Some("secret"));
         assert!(guard.identify(&TokenHash::of(b"secret")).is_ok());
         for other in [&b""[..], b"secre", b"secret2", b"Secret", b"secret\0"] {
-            assert_eq!(guard.identify(&TokenHash::of(other)).unwrap_err(), Failure::Unauthorized);
+            assert_eq!(guard.identify(&TokenHash::of(other)).unwrap_err(), ServerError::Unauthorized);
         }
         let open = Guard::simple(None);
         assert!(open.is_open() && open.identify(&TokenHash::of(b"anything")).unwrap().check(&delete("k")).is_ok());

@@ -20,11 +20,11 @@ use sloop_protocol::codec::peer::{
 use sloop_protocol::peer::PeerResponse;
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_tls::Session;
-use sloop_wire::answer::encode_response;
-use sloop_wire::call::decode_request;
-use sloop_wire::frame::{CallId, MAX_REQUEST_FRAME_BYTES};
+use sloop_wire::frame::{CorrelationId, MAX_REQUEST_FRAME_BYTES};
 use sloop_wire::handshake::kind_mask;
-use sloop_wire::message::{Answer, Call, Failure, Request};
+use sloop_wire::message::{ClientRequest, ClientResponse, Request, ServerError};
+use sloop_wire::request::decode_request;
+use sloop_wire::response::encode_response;
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::access::{Access, Guard, TokenHash};
@@ -122,14 +122,14 @@ pub struct Connection {
 pub enum End {
     Closed,
     /// The bytes were not a valid frame.
-    Refused(Failure),
+    Refused(ServerError),
     Lost(io::Error),
 }
 
 /// A request that arrived on a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReceivedRequest {
-    Call(Call),
+    Call(ClientRequest),
     PeerRequest(Question),
     /// A peer tests its link.
     Probe,
@@ -139,7 +139,7 @@ pub enum ReceivedRequest {
 #[derive(Debug)]
 pub struct QueuedRequest {
     /// The id for its response.
-    pub id: CallId,
+    pub id: CorrelationId,
     /// The decoded request.
     pub request: Box<ReceivedRequest>,
     /// Bytes of its tenant's reservations that it holds until it is dispatched.
@@ -148,13 +148,13 @@ pub struct QueuedRequest {
 
 /// A decoded frame, or why it is invalid. Later frames can be read in both cases. Both variants are boxed, because a
 /// request has 200 bytes and is moved often.
-pub type Decoded = Result<Box<ReceivedRequest>, Box<Failure>>;
+pub type Decoded = Result<Box<ReceivedRequest>, Box<ServerError>>;
 
 impl ReceivedRequest {
     /// The key of a single request.
     pub fn key(&self) -> Option<&Key> {
         match self {
-            ReceivedRequest::Call(Call::Single(request)) => request.key(),
+            ReceivedRequest::Call(ClientRequest::Single(request)) => request.key(),
             ReceivedRequest::Call(_) | ReceivedRequest::Probe => None,
             ReceivedRequest::PeerRequest(question) => question.request.key(),
         }
@@ -238,7 +238,7 @@ impl Connection {
     }
 
     /// Looks up what the client's token allows now. Fails if the token is not valid any more.
-    pub fn renew_access(&self, guard: &Guard) -> Result<(), Failure> {
+    pub fn renew_access(&self, guard: &Guard) -> Result<(), ServerError> {
         let Caller::Client(token) = &self.caller else { return Ok(()) };
         self.access.replace(None);
         let access = guard.identify(token)?;
@@ -248,8 +248,8 @@ impl Connection {
     }
 
     /// Checks that the client's token allows a request, and was not revoked.
-    pub fn check(&self, request: &Request) -> Result<(), Failure> {
-        self.access.borrow().as_ref().ok_or(Failure::Unauthorized)?.check(request)
+    pub fn check(&self, request: &Request) -> Result<(), ServerError> {
+        self.access.borrow().as_ref().ok_or(ServerError::Unauthorized)?.check(request)
     }
 
     pub fn want_turn(self: &Rc<Self>) {
@@ -347,7 +347,7 @@ impl Connection {
     }
 
     /// The next complete request, with the id for its response. After an invalid frame, nothing more can be read.
-    pub fn next_call(&self, now: Instant) -> Result<Option<(CallId, Decoded)>, End> {
+    pub fn next_call(&self, now: Instant) -> Result<Option<(CorrelationId, Decoded)>, End> {
         if self.finishing.get() {
             return Ok(None);
         }
@@ -366,8 +366,8 @@ impl Connection {
             return Ok(None);
         };
         self.frame_since.set(None);
-        if id == CallId::NONE {
-            return Err(End::Refused(Failure::Malformed { reason: "id 0 is not a request".to_owned() }));
+        if id == CorrelationId::NONE {
+            return Err(End::Refused(ServerError::Malformed { reason: "id 0 is not a request".to_owned() }));
         }
         self.in_flight.set(self.in_flight.get() + 1);
         Ok(Some((id, request)))
@@ -384,7 +384,7 @@ impl Connection {
 
     /// Encodes a response behind those that wait, and returns its size in bytes; 0 if the connection is closed.
     #[inline]
-    pub fn answer(&self, id: CallId, answer: &Answer) -> usize {
+    pub fn answer(&self, id: CorrelationId, answer: &ClientResponse) -> usize {
         let bytes = self.end(id, |out| encode_response(out, id, answer));
         let previous = self.response_bytes.get();
         self.response_bytes.set(bytes.max(previous - previous / RESPONSE_DECAY_DIVISOR));
@@ -397,25 +397,25 @@ impl Connection {
     }
 
     /// Responds to a peer, like [`answer`](Connection::answer), and says whether this core is saturated.
-    pub fn respond(&self, id: CallId, response: &PeerResponse, is_saturated: bool) -> usize {
+    pub fn respond(&self, id: CorrelationId, response: &PeerResponse, is_saturated: bool) -> usize {
         self.end(id, |out| encode_peer_response(out, id, response, is_saturated))
     }
 
     /// Responds to a probe, like [`answer`](Connection::answer).
-    pub fn echo_probe(&self, id: CallId) -> usize {
+    pub fn echo_probe(&self, id: CorrelationId) -> usize {
         self.end(id, |out| encode_probe(out, id))
     }
 
     /// Responds that a frame was invalid, like [`answer`](Connection::answer).
-    pub fn refuse(&self, id: CallId, failure: &Failure) -> usize {
+    pub fn refuse(&self, id: CorrelationId, failure: &ServerError) -> usize {
         match self.caller {
-            Caller::Client(_) => self.answer(id, &Answer::Single(Err(failure.clone()))),
+            Caller::Client(_) => self.answer(id, &ClientResponse::Single(Err(failure.clone()))),
             Caller::Peer(_) => self.end(id, |out| encode_misunderstood(out, id, failure)),
         }
     }
 
-    fn end(&self, id: CallId, encode: impl FnOnce(&mut BytesMut)) -> usize {
-        if id != CallId::NONE {
+    fn end(&self, id: CorrelationId, encode: impl FnOnce(&mut BytesMut)) -> usize {
+        if id != CorrelationId::NONE {
             self.in_flight.set(self.in_flight.get() - 1);
         }
         self.stream.put(encode)

@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
-use sloop_wire::frame::{CallId, MAX_RESPONSE_FRAME_BYTES};
-use sloop_wire::message::{Answer, Failure, Outcome, Reply};
+use sloop_wire::frame::{CorrelationId, MAX_RESPONSE_FRAME_BYTES};
+use sloop_wire::message::{ClientResponse, Outcome, Reply, ServerError};
 
 use super::connection::Connection;
 
@@ -11,7 +11,7 @@ use super::connection::Connection;
 #[derive(Debug)]
 pub struct Gather {
     connection: Rc<Connection>,
-    id: CallId,
+    id: CorrelationId,
     outcomes: Vec<Option<Outcome>>,
     missing: usize,
     /// Bytes of the values in `outcomes`.
@@ -19,7 +19,7 @@ pub struct Gather {
 }
 
 impl Gather {
-    pub fn new(connection: Rc<Connection>, id: CallId, count: usize) -> Gather {
+    pub fn new(connection: Rc<Connection>, id: CorrelationId, count: usize) -> Gather {
         Gather { connection, id, outcomes: vec![None; count], missing: count, held: 0 }
     }
 
@@ -42,14 +42,15 @@ impl Gather {
             let bytes = value_bytes(outcome);
             if bytes != 0 {
                 self.held -= bytes;
-                *outcome = Err(Failure::ReplyTooLarge { bytes: bytes as u64, max: MAX_RESPONSE_FRAME_BYTES as u64 });
+                *outcome =
+                    Err(ServerError::ReplyTooLarge { bytes: bytes as u64, max: MAX_RESPONSE_FRAME_BYTES as u64 });
             }
         }
     }
 
-    pub fn end(self) -> (Rc<Connection>, CallId, Answer) {
+    pub fn end(self) -> (Rc<Connection>, CorrelationId, ClientResponse) {
         let outcomes = self.outcomes.into_iter().map(|outcome| outcome.expect("every part has ended"));
-        (self.connection, self.id, Answer::Batch(outcomes.collect()))
+        (self.connection, self.id, ClientResponse::Batch(outcomes.collect()))
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use sloop_protocol::config::WAITING_WRITE_BYTES_MAX;
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::{Held, Input};
-use sloop_wire::message::{Failure, Request};
+use sloop_wire::message::{Request, ServerError};
 use sloop_wire::types::Instant;
 
 use super::Core;
@@ -162,7 +162,7 @@ impl Core {
             page.deadline > now
         });
         for id in expired {
-            self.on_outcome(id, Err(Failure::overloaded()));
+            self.on_outcome(id, Err(ServerError::overloaded()));
         }
     }
 

@@ -6,8 +6,10 @@ use std::time::Duration;
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::{Held, Input};
 use sloop_store::Refusal;
-use sloop_wire::frame::CallId;
-use sloop_wire::message::{Answer, Call, Failure, NodeInfo, Outcome, Reply, Request, validate_batch};
+use sloop_wire::frame::CorrelationId;
+use sloop_wire::message::{
+    ClientRequest, ClientResponse, NodeInfo, Outcome, Reply, Request, ServerError, validate_batch,
+};
 use sloop_wire::types::Instant;
 use slotmap::DefaultKey;
 
@@ -28,30 +30,35 @@ pub(super) const VALUES_BYTES_SMALL: usize = 64 * 1024;
 impl Core {
     /// Starts a request that has arrived on a connection.
     #[expect(clippy::boxed_local, reason = "each move would copy the request")]
-    pub fn on_received_request(&mut self, connection: &Rc<Connection>, id: CallId, request: Box<ReceivedRequest>) {
+    pub fn on_received_request(
+        &mut self,
+        connection: &Rc<Connection>,
+        id: CorrelationId,
+        request: Box<ReceivedRequest>,
+    ) {
         match *request {
-            ReceivedRequest::Call(Call::Single(request)) => match connection.check(&request) {
-                Err(refused) => self.send(connection, id, &Answer::Single(Err(refused))),
+            ReceivedRequest::Call(ClientRequest::Single(request)) => match connection.check(&request) {
+                Err(refused) => self.send(connection, id, &ClientResponse::Single(Err(refused))),
                 Ok(()) => {
                     let waited = connection.delay_of(self.now.instant, &request);
                     self.request(Origin::Connection(Rc::clone(connection), id), connection.tenant(), request, waited);
                 }
             },
-            ReceivedRequest::Call(Call::Batch(requests)) => {
+            ReceivedRequest::Call(ClientRequest::Batch(requests)) => {
                 match validate_batch(&requests, self.parts.shard.cluster_time()) {
                     Ok(()) => self.begin_gather(connection, id, requests),
-                    Err(invalid) => self.send(connection, id, &Answer::Single(Err(invalid))),
+                    Err(invalid) => self.send(connection, id, &ClientResponse::Single(Err(invalid))),
                 }
             }
-            ReceivedRequest::Call(Call::Ping) => self.send(connection, id, &Answer::Pong),
-            ReceivedRequest::Call(Call::Info) => {
+            ReceivedRequest::Call(ClientRequest::Ping) => self.send(connection, id, &ClientResponse::Pong),
+            ReceivedRequest::Call(ClientRequest::Info) => {
                 let uptime_ms = self.now.instant.0 / 1_000;
                 let info = NodeInfo { uptime_ms, ..self.parts.info.clone() };
-                self.send(connection, id, &Answer::Info(info));
+                self.send(connection, id, &ClientResponse::Info(info));
             }
-            ReceivedRequest::Call(Call::Ring { known }) => {
+            ReceivedRequest::Call(ClientRequest::Ring { known }) => {
                 let map = self.parts.shard.view().ring_map(known);
-                self.send(connection, id, &Answer::Ring(map));
+                self.send(connection, id, &ClientResponse::Ring(map));
             }
             ReceivedRequest::PeerRequest(question) => self.on_peer_request(connection, id, question),
             ReceivedRequest::Probe => self.on_probe(connection, id),
@@ -59,15 +66,15 @@ impl Core {
     }
 
     /// A frame is not a valid request. Only this request fails, because later frames can still be read.
-    pub fn on_malformed(&mut self, connection: &Rc<Connection>, id: CallId, failure: &Failure) {
+    pub fn on_malformed(&mut self, connection: &Rc<Connection>, id: CorrelationId, failure: &ServerError) {
         self.parts.metrics.frames_refused.increment(1);
         self.replies.charge(connection.account(), connection.refuse(id, failure));
         self.becomes_dirty(connection);
     }
 
     /// Nothing more can be read from the connection. The last response says why, with the id 0.
-    pub fn farewell(&mut self, connection: &Rc<Connection>, failure: &Failure) {
-        self.on_malformed(connection, CallId::NONE, failure);
+    pub fn farewell(&mut self, connection: &Rc<Connection>, failure: &ServerError) {
+        self.on_malformed(connection, CorrelationId::NONE, failure);
         self.flush();
     }
 
@@ -75,12 +82,12 @@ impl Core {
     pub(super) fn give_up(&mut self) {
         let now = self.now.instant;
         while let Some(ticket) = self.pending.overdue(now) {
-            self.on_outcome(ticket, Err(Failure::QuorumNotMet { needed: 1, got: 0 }));
+            self.on_outcome(ticket, Err(ServerError::QuorumNotMet { needed: 1, got: 0 }));
         }
     }
 
     /// Begins the parts of one answer. A part that the client may not ask for ends at once.
-    fn begin_gather(&mut self, connection: &Rc<Connection>, id: CallId, requests: Vec<Request>) {
+    fn begin_gather(&mut self, connection: &Rc<Connection>, id: CorrelationId, requests: Vec<Request>) {
         let waited = requests.first().map_or(Duration::ZERO, |first| connection.delay_of(self.now.instant, first));
         let number = self.gathers.insert(Gather::new(Rc::clone(connection), id, requests.len()));
         if requests.is_empty() {
@@ -127,7 +134,7 @@ impl Core {
         }
         let ticket = self.enter(origin, &request, Some(deadline + GRACE));
         if !self.try_charge(ticket, tenant, &request) {
-            return self.on_outcome(ticket, Err(Failure::overloaded()));
+            return self.on_outcome(ticket, Err(ServerError::overloaded()));
         }
         let message = CoreMessage::Forward { from: self.parts.id, ticket, tenant, request, deadline };
         if let Err(failure) = self.parts.mesh[core.index()].send(message) {
@@ -139,15 +146,15 @@ impl Core {
     pub(super) fn request_here(&mut self, origin: Origin, tenant: Tenant, request: Request, deadline: Instant) {
         let id = self.enter(origin, &request, None);
         if self.phase != Phase::Serving {
-            return self.on_outcome(id, Err(Failure::Stopping));
+            return self.on_outcome(id, Err(ServerError::ShuttingDown));
         }
         if deadline <= self.now.instant {
             // This core was paused, or stuck, while the request lay in its inbox.
             let waited_ms = u32::try_from(self.now.instant.since(deadline).as_millis()).unwrap_or(u32::MAX);
-            return self.on_outcome(id, Err(Failure::TooLate { waited_ms }));
+            return self.on_outcome(id, Err(ServerError::TooLate { waited_ms }));
         }
         if !self.try_charge(id, tenant, &request) {
-            return self.on_outcome(id, Err(Failure::overloaded()));
+            return self.on_outcome(id, Err(ServerError::overloaded()));
         }
         if matches!(request, Request::ListKeys(_)) {
             return self.enqueue_page(id, tenant, request, deadline);
@@ -188,11 +195,11 @@ impl Core {
         // A forwarded request counts on the core that served it.
         if given_up.is_none() && kind.is_of_one_key() {
             self.served.replies += 1;
-            let is_refused = matches!(outcome, Err(Failure::TooLate { .. }));
+            let is_refused = matches!(outcome, Err(ServerError::TooLate { .. }));
             self.served.late += u32::from(is_refused || self.parts.late_after < took);
         }
         match origin {
-            Origin::Connection(connection, call) => self.send(&connection, call, &Answer::Single(outcome)),
+            Origin::Connection(connection, call) => self.send(&connection, call, &ClientResponse::Single(outcome)),
             Origin::Gather(number, at) => self.end_part(number, at, outcome),
             Origin::Core(from, ticket) => {
                 // If that core has ended, the node is stopping, and nobody waits.
@@ -205,7 +212,7 @@ impl Core {
         }
     }
 
-    fn send(&mut self, connection: &Rc<Connection>, id: CallId, answer: &Answer) {
+    fn send(&mut self, connection: &Rc<Connection>, id: CorrelationId, answer: &ClientResponse) {
         let account = connection.account();
         let cramped =
             self.replies_are_full(account) && (connection.is_behind() || VALUES_BYTES_SMALL < value_bytes(answer));
@@ -222,25 +229,25 @@ impl Core {
     }
 }
 
-fn value_bytes(answer: &Answer) -> usize {
+fn value_bytes(answer: &ClientResponse) -> usize {
     match answer {
-        Answer::Single(Ok(Reply::Keys(page))) => page.keys.iter().map(|key| key.as_bytes().len()).sum(),
-        Answer::Single(outcome) => gather::value_bytes(outcome),
-        Answer::Batch(outcomes) => outcomes.iter().map(gather::value_bytes).sum(),
-        Answer::Pong | Answer::Info(_) | Answer::Ring(_) => 0,
+        ClientResponse::Single(Ok(Reply::Keys(page))) => page.keys.iter().map(|key| key.as_bytes().len()).sum(),
+        ClientResponse::Single(outcome) => gather::value_bytes(outcome),
+        ClientResponse::Batch(outcomes) => outcomes.iter().map(gather::value_bytes).sum(),
+        ClientResponse::Pong | ClientResponse::Info(_) | ClientResponse::Ring(_) => 0,
     }
 }
 
 /// The response if there is no memory for values or keys. Clients can repeat reads; the result of a write is always
 /// sent.
-fn refused_values(answer: &Answer) -> Answer {
+fn refused_values(answer: &ClientResponse) -> ClientResponse {
     let refused = |outcome: &Outcome| match outcome {
-        Ok(Reply::Read(_) | Reply::Siblings(_) | Reply::Keys(_)) => Err(Failure::overloaded()),
+        Ok(Reply::Read(_) | Reply::Siblings(_) | Reply::Keys(_)) => Err(ServerError::overloaded()),
         other => other.clone(),
     };
     match answer {
-        Answer::Single(outcome) => Answer::Single(refused(outcome)),
-        Answer::Batch(outcomes) => Answer::Batch(outcomes.iter().map(refused).collect()),
+        ClientResponse::Single(outcome) => ClientResponse::Single(refused(outcome)),
+        ClientResponse::Batch(outcomes) => ClientResponse::Batch(outcomes.iter().map(refused).collect()),
         other => other.clone(),
     }
 }

@@ -8,7 +8,7 @@ use sloop_protocol::ids::LoadId;
 use sloop_protocol::io::{Input, Unreadable};
 use sloop_store::wal::{Life, LogWrite, SegmentRequest, SpareSegment};
 use sloop_store::{Lookup, Refusal};
-use sloop_wire::message::Failure;
+use sloop_wire::message::ServerError;
 use sloop_wire::types::{ActorId, Key};
 
 use super::Core;
@@ -149,8 +149,10 @@ impl Core {
                 self.parts.metrics.flush_failures.increment(1);
                 self.parts.engine.on_flush_failed(self.now.instant, full);
                 let failure = match full {
-                    true => Failure::DiskFull,
-                    false => Failure::Unreadable { reason: "the flush has failed: see the log of the node".to_owned() },
+                    true => ServerError::DiskFull,
+                    false => {
+                        ServerError::Unreadable { reason: "the flush has failed: see the log of the node".to_owned() }
+                    }
                 };
                 for (_, done) in self.checkpoints.drain(..) {
                     // The requester may have given up.

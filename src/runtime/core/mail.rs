@@ -5,8 +5,8 @@ use std::sync::Arc;
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::repair::OutOfSync;
 use sloop_protocol::ring::{ChangeStep, View};
-use sloop_wire::message::{Failure, Outcome, Request};
-use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::message::{Outcome, Request, ServerError};
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{CoreId, Instant, Key, NodeId};
 use tokio::sync::oneshot;
 
@@ -41,12 +41,12 @@ impl<T> Mailbox<T> {
         Mailbox { queue, notifier }
     }
 
-    /// Queues a message. Returns [`Failure::Overloaded`] if the queue is full, and [`Failure::Stopping`] if the core
+    /// Queues a message. Returns [`Failure::Overloaded`] if the queue is full, and [`Failure::ShuttingDown`] if the core
     /// has ended.
-    pub fn send(&self, message: T) -> Result<(), Failure> {
+    pub fn send(&self, message: T) -> Result<(), ServerError> {
         self.queue.try_send(message).map_err(|refused| match refused {
-            flume::TrySendError::Full(_) => Failure::overloaded(),
-            flume::TrySendError::Disconnected(_) => Failure::Stopping,
+            flume::TrySendError::Full(_) => ServerError::overloaded(),
+            flume::TrySendError::Disconnected(_) => ServerError::ShuttingDown,
         })?;
         self.notifier.notify();
         Ok(())
@@ -79,9 +79,9 @@ pub enum Mail {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Notice {
     /// A peer uses this layout. Compare it with this node's own.
-    Compare(LayoutStamp),
+    Compare(LayoutId),
     /// The core has reached a step of the change to this layout. It repeats this until the view changes.
-    Reached { core: CoreId, stamp: LayoutStamp, step: ChangeStep },
+    Reached { core: CoreId, stamp: LayoutId, step: ChangeStep },
 }
 
 /// A request of the control thread. If `answer` or `done` is dropped without a result, the core has ended.
@@ -90,7 +90,7 @@ pub enum ControlRequest {
     /// A client's request for the shard of this core. Its deadline counts from now.
     Request { tenant: Tenant, request: Request, answer: oneshot::Sender<Outcome> },
     /// Flush everything that is durable now into the LSM tree, which a Merkle tree is built from.
-    Checkpoint { done: oneshot::Sender<Result<(), Failure>> },
+    Checkpoint { done: oneshot::Sender<Result<(), ServerError>> },
     /// List the partitions that are out of sync with another owner.
     OutOfSync { answer: oneshot::Sender<Vec<OutOfSync>> },
     /// Report the hottest keys and the sizes of the partitions.

@@ -19,9 +19,9 @@ use sloop_protocol::ids::{AppendId, LoadId};
 use sloop_protocol::io::{Effect, Effects, Input, ScanPage, ServedRequests};
 use sloop_protocol::shard::Shard;
 use sloop_store::{Engine, PREFETCH_MAX};
-use sloop_wire::frame::CallId;
-use sloop_wire::message::{Failure, NodeInfo};
-use sloop_wire::ring::{Cores, LayoutStamp, Ring};
+use sloop_wire::frame::CorrelationId;
+use sloop_wire::message::{NodeInfo, ServerError};
+use sloop_wire::ring::{LayoutId, Ring, ShardMap};
 use sloop_wire::types::{CoreId, Instant, Key, Now, WallTime};
 use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::oneshot;
@@ -64,7 +64,7 @@ pub struct Parts {
     /// The store's memory and log.
     pub engine: Engine,
     pub ring: Ring,
-    pub cores: Cores,
+    pub cores: ShardMap,
     /// The response to an info request.
     pub info: NodeInfo,
     /// The inboxes of all cores.
@@ -101,15 +101,15 @@ pub struct Core {
     pending: Requests,
     admission: Admission,
     /// Requests of peers in flight.
-    tickets: SlotMap<DefaultKey, (Rc<Connection>, CallId)>,
+    tickets: SlotMap<DefaultKey, (Rc<Connection>, CorrelationId)>,
     links: Links,
     /// The layout that was last compared, and when.
-    compared: (LayoutStamp, Instant),
+    compared: (LayoutId, Instant),
     gathers: SlotMap<DefaultKey, Gather>,
     /// The loads that wait for each key that the store thread fetches.
     fetching: BTreeMap<Key, Vec<LoadId>>,
     fetches: Vec<Key>,
-    checkpoints: Vec<(AppendId, oneshot::Sender<Result<(), Failure>>)>,
+    checkpoints: Vec<(AppendId, oneshot::Sender<Result<(), ServerError>>)>,
     /// Connections with bytes to send.
     dirty: Vec<Rc<Connection>>,
     /// Bytes of responses that have not been sent yet.

@@ -9,10 +9,10 @@ use sloop_protocol::ids::{PeerRequestId, TicketId};
 use sloop_protocol::io::{Held, Input};
 use sloop_protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
 use sloop_protocol::ring::View;
-use sloop_wire::frame::CallId;
+use sloop_wire::frame::CorrelationId;
 use sloop_wire::limits::MAX_TIMEOUT;
-use sloop_wire::message::Failure;
-use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::message::ServerError;
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
 use slotmap::{Key as _, KeyData};
 
@@ -29,17 +29,17 @@ use crate::peers::link::{End, Link, Question, Received};
 const COMPARED_AGAIN: Duration = Duration::from_millis(100);
 
 impl Core {
-    pub(super) fn on_peer_request(&mut self, connection: &Rc<Connection>, id: CallId, question: wire::Question) {
+    pub(super) fn on_peer_request(&mut self, connection: &Rc<Connection>, id: CorrelationId, question: wire::Question) {
         let wire::Question { sender, deadline_ms, request } = question;
         let partition = request.partition(self.parts.ring);
         if !self.parts.ring.contains(partition) {
             let reason = format!("there is no partition {partition}");
-            return self.on_malformed(connection, id, &Failure::Malformed { reason });
+            return self.on_malformed(connection, id, &ServerError::Malformed { reason });
         }
         let owner = self.parts.cores.core_of(partition);
         if owner != self.parts.id {
             let reason = format!("the partition belongs to core {owner}, not to core {}", self.parts.id);
-            return self.on_malformed(connection, id, &Failure::Malformed { reason });
+            return self.on_malformed(connection, id, &ServerError::Malformed { reason });
         }
         let ticket = TicketId(self.tickets.insert((Rc::clone(connection), id)).data().as_ffi());
         if let Err(refused) = self.admit(&request) {
@@ -90,7 +90,7 @@ impl Core {
     }
 
     /// A peer uses another layout.
-    pub(super) fn compare(&mut self, stamp: LayoutStamp) {
+    pub(super) fn compare(&mut self, stamp: LayoutId) {
         let (last, at) = self.compared;
         let is_known = last == stamp && self.now.instant.since(at) < COMPARED_AGAIN;
         // If the channel is full, enough notices wait already, and the next request causes another one.
@@ -116,7 +116,7 @@ impl Core {
     }
 
     /// Echoes the probe of a peer.
-    pub(super) fn on_probe(&mut self, connection: &Rc<Connection>, id: CallId) {
+    pub(super) fn on_probe(&mut self, connection: &Rc<Connection>, id: CorrelationId) {
         self.replies.charge(connection.account(), connection.echo_probe(id));
         self.becomes_dirty(connection);
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use sloop_protocol::ids::RequestId;
-use sloop_wire::frame::CallId;
+use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::Outcome;
 use sloop_wire::types::{CoreId, Instant};
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
@@ -18,7 +18,7 @@ use crate::metrics::core::{DeadlineClass, OperationKind};
 #[derive(Debug)]
 pub enum Origin {
     /// A client, with the id of the request.
-    Connection(Rc<Connection>, CallId),
+    Connection(Rc<Connection>, CorrelationId),
     /// Part of a batch, with its index.
     Gather(DefaultKey, usize),
     /// Another core, with the id that it uses.

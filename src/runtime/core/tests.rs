@@ -5,7 +5,7 @@ use sloop_protocol::ids::RequestId;
 use sloop_protocol::quorum::DefaultQuorums;
 use sloop_protocol::ring::{Layout, LayoutNode, ReplicationConfig, View};
 use sloop_store::Refusal;
-use sloop_wire::message::{Causality, Expiry, Found, Get, Outcome, Put, Reply, Request, Terms};
+use sloop_wire::message::{Expiry, Get, Outcome, Put, ReadResult, Reply, Request, RequestOptions, WriteMode};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{NodeId, Value};
 
@@ -17,8 +17,11 @@ impl World {
     fn request_other(&mut self, deadline_ms: u32) -> oneshot::Receiver<Outcome> {
         let key = key_of(CoreId(1));
         let (answer, reply) = oneshot::channel();
-        let request =
-            Request::Get(Get { key, options: Terms { timeout_ms: deadline_ms, ..Terms::default() }, after: None });
+        let request = Request::Get(Get {
+            key,
+            options: RequestOptions { timeout_ms: deadline_ms, ..RequestOptions::default() },
+            after: None,
+        });
         self.core.on_control_request(ControlRequest::Request { tenant: Tenant::SOLE, request, answer });
         reply
     }
@@ -33,9 +36,9 @@ impl World {
 
 fn found() -> Outcome {
     let level =
-        DefaultQuorums::of(&View::standalone("a", Cores { count: 1, salt: 0 }, 1).layout).read(0).unwrap().level();
+        DefaultQuorums::of(&View::standalone("a", ShardMap { count: 1, salt: 0 }, 1).layout).read(0).unwrap().level();
     let context = VersionSet::default().context().encode(ContextKey::new(7), &Key::new("a").unwrap());
-    Ok(Reply::Read(Found { siblings: vec![], context, quorum: level, replica_names: vec![] }))
+    Ok(Reply::Read(ReadResult { siblings: vec![], context, quorum: level, replica_names: vec![] }))
 }
 
 #[test]
@@ -50,7 +53,7 @@ fn a_forwarded_request_ends_by_its_deadline_when_the_other_core_says_nothing() {
             break answer;
         }
     };
-    assert_eq!(answer, Err(Failure::QuorumNotMet { needed: 1, got: 0 }));
+    assert_eq!(answer, Err(ServerError::QuorumNotMet { needed: 1, got: 0 }));
     assert!(!world.core.is_busy());
 
     world.core.on_core_message(CoreMessage::Answered { ticket, outcome: found() });
@@ -65,7 +68,7 @@ fn a_forwarded_request_does_not_wait_for_all_those_of_another_tenant() {
     world.core.note_tenant(modest);
     let deadline = world.core.instant() + Duration::from_secs(60);
     // A get with an expiry is invalid, so it is answered without a read from the store.
-    let terms = Terms { expiry: Some(Expiry::After(1_000)), ..Terms::default() };
+    let terms = RequestOptions { expiry: Some(Expiry::After(1_000)), ..RequestOptions::default() };
     let forward = |ticket, tenant| {
         let request = Request::Get(Get { key: key_of(CoreId(0)), options: terms, after: None });
         CoreMessage::Forward { from: CoreId(1), ticket: RequestId(ticket), tenant, request, deadline }
@@ -109,7 +112,7 @@ fn a_tenant_with_too_many_requests_in_flight_is_rejected_and_others_are_not() {
         let (answer, mut reply) = oneshot::channel();
         let request = Request::Get(Get::new(key_of(CoreId(1))));
         world.core.on_control_request(ControlRequest::Request { tenant: Tenant::named(name), request, answer });
-        reply.try_recv() != Ok(Err(Failure::overloaded()))
+        reply.try_recv() != Ok(Err(ServerError::overloaded()))
     };
     assert_eq!((0..100).filter(|_| is_admitted(&mut world, "greedy")).count(), 56);
     assert!(is_admitted(&mut world, "modest"));
@@ -125,12 +128,13 @@ fn a_put_larger_than_the_share_runs_alongside_small_requests_of_its_tenant() {
     let mut world = World::new();
     let (key, value) = (key_of(CoreId(1)), Value::new(vec![0; 100_000]).unwrap());
     let get = Request::Get(Get::new(key.clone()));
-    let put = Request::Put(Put { key, value, mode: Causality::Blind, operation: None, options: Terms::default() });
+    let put =
+        Request::Put(Put { key, value, mode: WriteMode::Blind, operation: None, options: RequestOptions::default() });
     let admitted = [&get, &put, &get, &put].map(|request| {
         let (answer, mut reply) = oneshot::channel();
         let (tenant, request) = (Tenant::named("shop"), request.clone());
         world.core.on_control_request(ControlRequest::Request { tenant, request, answer });
-        reply.try_recv() != Ok(Err(Failure::overloaded()))
+        reply.try_recv() != Ok(Err(ServerError::overloaded()))
     });
     assert_eq!(admitted, [true, true, true, false]);
 }

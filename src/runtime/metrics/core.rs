@@ -9,7 +9,7 @@ use std::time::Duration;
 use metrics::{Counter, Gauge, Histogram, Recorder, with_local_recorder};
 use sloop_protocol::peer::Traffic;
 use sloop_protocol::shard::Health;
-use sloop_wire::message::{Failure, Outcome, Reply, Request};
+use sloop_wire::message::{Outcome, Reply, Request, ServerError};
 use sloop_wire::types::CoreId;
 
 use super::register::{counter, gauge, histogram};
@@ -336,34 +336,34 @@ fn outcome_label(outcome: &Outcome) -> usize {
     match outcome {
         Ok(_) => 0,
         Err(
-            Failure::Malformed { .. }
-            | Failure::Length(_)
-            | Failure::Context(_)
-            | Failure::SetLimit(_)
-            | Failure::ReservedKey
-            | Failure::AlreadyExpired { .. }
-            | Failure::OperationReused
-            | Failure::QuorumImpossible { .. }
-            | Failure::GuardRefused { .. }
-            | Failure::ReplyTooLarge { .. }
-            | Failure::Unauthorized
-            | Failure::Forbidden { .. }
-            | Failure::Version { .. },
+            ServerError::Malformed { .. }
+            | ServerError::Length(_)
+            | ServerError::Context(_)
+            | ServerError::VersionLimit(_)
+            | ServerError::ReservedKey
+            | ServerError::AlreadyExpired { .. }
+            | ServerError::OperationReused
+            | ServerError::QuorumImpossible { .. }
+            | ServerError::PreconditionFailed { .. }
+            | ServerError::ReplyTooLarge { .. }
+            | ServerError::Unauthorized
+            | ServerError::Forbidden { .. }
+            | ServerError::UnsupportedVersion { .. },
         ) => REFUSED,
         Err(
-            Failure::QuorumNotMet { .. }
-            | Failure::GuardUnchecked { .. }
-            | Failure::TooStale { .. }
-            | Failure::BehindContext { .. },
+            ServerError::QuorumNotMet { .. }
+            | ServerError::PreconditionUnchecked { .. }
+            | ServerError::TooStale { .. }
+            | ServerError::BehindContext { .. },
         ) => 2,
-        Err(Failure::Overloaded { .. } | Failure::Connections { .. }) => 3,
+        Err(ServerError::Overloaded { .. } | ServerError::TooManyConnections { .. }) => 3,
         Err(
-            Failure::DiskFull
-            | Failure::WritesStopped { .. }
-            | Failure::Unreadable { .. }
-            | Failure::Stopping
-            | Failure::Other { .. },
+            ServerError::DiskFull
+            | ServerError::WalFailed { .. }
+            | ServerError::Unreadable { .. }
+            | ServerError::ShuttingDown
+            | ServerError::Other { .. },
         ) => 4,
-        Err(Failure::TooLate { .. }) => 5,
+        Err(ServerError::TooLate { .. }) => 5,
     }
 }

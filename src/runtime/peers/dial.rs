@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use bytes::Bytes;
 use sloop_tls::Session;
-use sloop_wire::ring::Cores;
+use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{CoreId, NodeId};
 
 /// A core needs a connection to a core of another node. The dialer returns a [`Line`], or nothing.
@@ -16,7 +16,7 @@ pub struct DialRequest {
     pub node: NodeId,
     pub address: SocketAddr,
     /// The expected cores of the target node.
-    pub cores: Cores,
+    pub cores: ShardMap,
     pub core: CoreId,
     /// Failed attempts since the last success.
     pub failures: u32,

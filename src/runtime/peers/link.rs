@@ -15,10 +15,10 @@ use sloop_protocol::codec::peer::{
 use sloop_protocol::ids::PeerRequestId;
 use sloop_protocol::io::SenderState;
 use sloop_protocol::peer::{NoResponse, PeerRequest, PeerResponse, Traffic};
-use sloop_wire::frame::{CallId, Frame};
+use sloop_wire::codec::DecodeError;
+use sloop_wire::frame::{CorrelationId, Frame};
 use sloop_wire::handshake::kind_mask;
-use sloop_wire::message::Failure;
-use sloop_wire::reader::WireError;
+use sloop_wire::message::ServerError;
 use sloop_wire::types::{CoreId, Instant, NodeId};
 use slotmap::{DefaultKey, Key, KeyData, SlotMap};
 
@@ -38,7 +38,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(30);
 const KEPT_BYTES: usize = 64 * 1024;
 
 /// The id of all probes. The ids of requests are at least 2^32.
-const PROBE_ID: CallId = CallId(1);
+const PROBE_ID: CorrelationId = CorrelationId(1);
 
 pub type End = (NodeId, CoreId);
 
@@ -105,12 +105,12 @@ pub enum Broken {
     #[error("{0}")]
     Lost(std::io::Error),
     #[error("invalid response from the peer: {0}")]
-    Wire(#[from] WireError),
+    Wire(#[from] DecodeError),
     /// No request has this id.
     #[error("the peer responded to no request: id {}", .0.0)]
-    Stray(CallId),
+    Stray(CorrelationId),
     #[error("refused: {0}")]
-    Refused(Failure),
+    Refused(ServerError),
 }
 
 impl Link {
@@ -178,7 +178,7 @@ impl Link {
         let Some(frame) = self.stream.next_frame(read)? else { return Ok(None) };
         let Some((id, bytes, is_saturated, response)) = frame else { return Ok(Some(Received::Probe)) };
         match (response?, id) {
-            (Err(failure), CallId::NONE) => Err(Broken::Refused(failure)),
+            (Err(failure), CorrelationId::NONE) => Err(Broken::Refused(failure)),
             (response, id) => {
                 let sent =
                     self.in_flight.borrow_mut().remove(KeyData::from_ffi(id.0).into()).ok_or(Broken::Stray(id))?;
@@ -209,7 +209,7 @@ impl Link {
         let mut encoded = Ok(());
         let bytes = self
             .stream
-            .put(|out| encoded = encode_peer_request(out, CallId(place.data().as_ffi()), sender, left, request));
+            .put(|out| encoded = encode_peer_request(out, CorrelationId(place.data().as_ffi()), sender, left, request));
         if let Err(too_large) = encoded {
             self.in_flight.borrow_mut().remove(place);
             return Err(too_large);

@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use rustix::net::sockopt;
 use sloop_tls::Session;
+use sloop_wire::codec::DecodeError;
 use sloop_wire::frame::{Frame, frame_bytes, next_frame, reserve_frame, xor_kind};
-use sloop_wire::reader::WireError;
 use sloop_wire::types::Instant;
 
 /// Detects within about 20 seconds that an idle peer has vanished, because its machine or the cable failed.
@@ -182,7 +182,7 @@ impl Stream {
     ///
     /// # Errors
     /// If the bytes are not a valid frame. Nothing after them can be read.
-    pub fn next_frame<T>(&self, read: impl FnOnce(Frame<'_>) -> T) -> Result<Option<T>, WireError> {
+    pub fn next_frame<T>(&self, read: impl FnOnce(Frame<'_>) -> T) -> Result<Option<T>, DecodeError> {
         let mut incoming = self.incoming.borrow_mut();
         let read = |frame: Frame<'_>| read(frame.xor_kind(self.kind_bits));
         let read = next_frame(&mut incoming, self.frame_bytes_max, read)?;

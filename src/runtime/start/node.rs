@@ -18,7 +18,7 @@ use sloop_store::wal::SpareSegment;
 use sloop_store::wal::log::LogConfig;
 use sloop_store::{Engine, EngineConfig, Flush};
 use sloop_wire::message::NodeInfo;
-use sloop_wire::ring::{Cores, Ring};
+use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, Key, NodeId};
 use tokio::sync::watch;
 
@@ -49,7 +49,7 @@ pub struct Node {
     clock: Clock,
     lsm: Lsm,
     ring: Ring,
-    cores: Cores,
+    cores: ShardMap,
     info: NodeInfo,
     heartbeats: Arc<Heartbeats>,
     holdings: Arc<Holdings>,
@@ -71,7 +71,7 @@ impl Node {
         let memory = Memory::divide(config.memory, config.cores)?;
         let Opened { home, lsm, damage, mut entries, ring, actors, spares, segment_last } = open(config, &memory)?;
         let identity = &home.identity;
-        let cores = Cores { count: config.cores, salt: identity.salt };
+        let cores = ShardMap { count: config.cores, salt: identity.salt };
         let info = NodeInfo {
             name: config.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -239,7 +239,7 @@ impl Node {
         self.ring
     }
 
-    pub fn cores(&self) -> Cores {
+    pub fn cores(&self) -> ShardMap {
         self.cores
     }
 

@@ -16,7 +16,7 @@ use sloop_store::wal::segment::{BLOCK, Header, NoHeader};
 use sloop_store::wal::{Replay, SegmentFile, SegmentId, SpareSegment};
 use sloop_store::{Flush, Known, Place};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
-use sloop_wire::ring::{Cores, Ring};
+use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId, WallTime};
 
 use super::config::{NodeConfig, StartError, Torn};
@@ -74,7 +74,7 @@ pub fn open(config: &NodeConfig, memory: &Memory) -> Result<Opened, StartError> 
     damage.is_suspected &= is_repairable;
     let mut damaged = DamagedPartitions { is_known: damage.is_suspected, ..DamagedPartitions::default() };
     logs.flush(known, &mut damaged, is_repairable)?;
-    let cores = Cores { count: config.cores, salt: home.identity.salt };
+    let cores = ShardMap { count: config.cores, salt: home.identity.salt };
     let mut entries = Entries::read(&lsm, cores, memory);
     let needs_repair = is_repairable && (damaged.is_known || entries.as_ref().is_err_and(LsmError::is_damage));
     if needs_repair {
@@ -108,7 +108,7 @@ pub struct Entries {
 }
 
 impl Entries {
-    fn read(lsm: &Lsm, cores: Cores, memory: &Memory) -> Result<Entries, LsmError> {
+    fn read(lsm: &Lsm, cores: ShardMap, memory: &Memory) -> Result<Entries, LsmError> {
         Ok(Entries {
             merkle_trees: lsm.merkle_trees()?,
             operations: lsm.operations(cores, memory.operations_max)?,

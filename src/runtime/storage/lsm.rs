@@ -29,7 +29,7 @@ use sloop_store::dedup::LoadedOperations;
 use sloop_store::keyspace::{KeyspaceError, Known, Place};
 use sloop_store::memtable::flush::{Flush, KeyState};
 use sloop_store::{QueueRead, keyspace};
-use sloop_wire::ring::{Cores, Partition, Ring};
+use sloop_wire::ring::{Partition, Ring, ShardMap};
 use sloop_wire::types::Key;
 
 pub use self::compaction::RECLAIM_BYTES_MAX;
@@ -261,7 +261,7 @@ impl Lsm {
     ///
     /// # Errors
     /// [`LsmError`].
-    pub fn operations(&self, cores: Cores, capacity: u32) -> Result<LoadedOperations, LsmError> {
+    pub fn operations(&self, cores: ShardMap, capacity: u32) -> Result<LoadedOperations, LsmError> {
         let mut ids = Vec::new();
         for entry in self.data.prefix(keyspace::operation_prefix()) {
             let key = entry.key().map_err(|cause| self.error("cannot read", cause))?;

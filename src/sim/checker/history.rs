@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use sloop_protocol::causality::{Context, ContextKey, Operation, Version, VersionSet};
-use sloop_wire::message::{Causality, Found, Outcome, Reply, Request};
+use sloop_wire::message::{Outcome, ReadResult, Reply, Request, WriteMode};
 use sloop_wire::types::{Dot, Instant, Key, OperationId, Value};
 
 /// Everything that happened to one key.
@@ -50,7 +50,7 @@ pub(super) struct Author {
     /// The versions that the author was shown. For a blind write, also what the coordinator had seen.
     pub saw: BTreeSet<Dot>,
     /// What the request says about these versions. A blind write replaces what its coordinator has seen.
-    pub causality: Causality,
+    pub causality: WriteMode,
     /// No other request can have led to the version.
     pub is_certain: bool,
     /// Whether the client has sent the request more than once.
@@ -82,7 +82,7 @@ impl History {
                 other.is_retried = true;
                 other.saw.extend(saw);
                 if causality.is_blind() {
-                    other.causality = Causality::Blind;
+                    other.causality = WriteMode::Blind;
                 }
                 other.is_certain = false;
             }
@@ -141,13 +141,13 @@ impl History {
     }
 
     /// What a client that sends this context has seen.
-    fn shown_with(&self, causality: &Causality) -> Shown {
+    fn shown_with(&self, causality: &WriteMode) -> Shown {
         causality.context().and_then(|token| self.shown.get(token)).cloned().unwrap_or_default()
     }
 
     /// The versions that a reply shows. Its context also covers tombstones, expired values, and other copies of the
     /// siblings.
-    fn shown_by(&self, context_key: ContextKey, key: &Key, found: &Found) -> BTreeSet<Dot> {
+    fn shown_by(&self, context_key: ContextKey, key: &Key, found: &ReadResult) -> BTreeSet<Dot> {
         let mut shown: BTreeSet<Dot> = found.siblings.iter().map(|sibling| sibling.dot).collect();
         let Ok(context) = Context::decode(&found.context, context_key, key) else { return shown };
         let is_shown = |copy: &Dot| found.siblings.iter().any(|sibling| sibling.dot == *copy);
@@ -188,7 +188,7 @@ impl History {
 
     /// Adds a version for a test.
     #[cfg(test)]
-    pub(super) fn add_version(&mut self, version: Version, saw: BTreeSet<Dot>, causality: Causality) {
+    pub(super) fn add_version(&mut self, version: Version, saw: BTreeSet<Dot>, causality: WriteMode) {
         let author = Author { saw, causality, is_certain: true, is_retried: false };
         self.insert(Created { version, at: Instant(1), author });
     }
@@ -274,7 +274,7 @@ pub(super) fn named_operation(request: &Request) -> Option<Operation> {
 }
 
 /// What a write is meant to replace.
-pub(super) fn causality(request: &Request) -> Option<&Causality> {
+pub(super) fn causality(request: &Request) -> Option<&WriteMode> {
     match request {
         Request::Put(put) => Some(&put.mode),
         Request::Delete(delete) => Some(&delete.mode),

@@ -9,8 +9,8 @@ use sloop_protocol::io::{Append, Change, Hint};
 use sloop_protocol::merkle::MerkleTrees;
 use sloop_protocol::peer::PeerRequest;
 use sloop_protocol::ring::{ChangeStep, View};
-use sloop_wire::message::{Outcome, Reply, Request, Written};
-use sloop_wire::ring::{Cores, LayoutStamp, Partition, Ring};
+use sloop_wire::message::{Outcome, Reply, Request, WriteResult};
+use sloop_wire::ring::{LayoutId, Partition, Ring, ShardMap};
 use sloop_wire::types::{Dot, Instant, Key, NodeId, OperationId, WallTime};
 
 use super::history::History;
@@ -139,7 +139,7 @@ pub(crate) struct NodeModel {
     pub resumed_at: Instant,
     /// The latest cluster time that one of its cores has used.
     pub latest_time: WallTime,
-    pub cores: Cores,
+    pub cores: ShardMap,
 }
 
 /// The partition that a request of a peer is about.
@@ -222,7 +222,7 @@ impl Model {
 
     /// A client gets a reply, or learns that there will be none.
     pub(crate) fn received(&mut self, now: Instant, call: &Call, outcome: Option<&Outcome>) {
-        let Some(Ok(Reply::Write(Written { dot, quorum: level, .. }))) = outcome else { return };
+        let Some(Ok(Reply::Write(WriteResult { dot, quorum: level, .. }))) = outcome else { return };
         self.acknowledged += 1;
         let number = self.acknowledged;
         let of_key = self.key(call.key());
@@ -330,7 +330,7 @@ impl Model {
 
 impl NodeModel {
     /// A node that was never started.
-    pub(crate) fn new(id: NodeId, cores: Cores) -> NodeModel {
+    pub(crate) fn new(id: NodeId, cores: ShardMap) -> NodeModel {
         NodeModel {
             id,
             is_alive: false,
@@ -372,6 +372,6 @@ impl NodeModel {
 }
 
 /// The layouts of a view, and the step of its change.
-pub(crate) fn layouts_of(view: &View) -> (LayoutStamp, LayoutStamp, Option<ChangeStep>) {
+pub(crate) fn layouts_of(view: &View) -> (LayoutId, LayoutId, Option<ChangeStep>) {
     (view.layout.id(), view.newest_layout_id(), view.change.as_ref().map(|change| change.step))
 }

@@ -15,10 +15,10 @@ use sloop_protocol::shard::Shard;
 use sloop_store::engine::{Engine, Lookup, Refusal};
 use sloop_store::wal::{Life as LogLife, LogWrite, SegmentId};
 use sloop_store::{KeyState, Place as StorePlace, QueueRead};
-use sloop_wire::frame::{CallId, Frame};
+use sloop_wire::frame::{CorrelationId, Frame};
 use sloop_wire::limits::MAX_TIMEOUT;
-use sloop_wire::message::{Answer, Call, Failure, Outcome, Request};
-use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Request, ServerError};
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{ActorId, Instant, Key, NodeId};
 use sloop_wire::{decode_request, encode_response};
 
@@ -71,7 +71,7 @@ pub(super) struct Core {
     /// How long requests wait in the sockets of each sender.
     delays: BTreeMap<Sender, QueueingDelay>,
     is_saturated: bool,
-    compared: (LayoutStamp, Instant),
+    compared: (LayoutId, Instant),
     /// The number of the next tick. Ticks with other numbers are outdated.
     tick: u64,
     /// When [`Input::Timers`] comes next, by the node's clock.
@@ -232,7 +232,7 @@ impl Core {
     fn on_called(&mut self, caller: Caller, frame: &Bytes, env: &mut Env) {
         self.wake(env);
         let call = decode_request(Frame::owned(frame)).expect("clients encode valid requests");
-        let Call::Single(request) = call else { unreachable!("simulated clients send no batches") };
+        let ClientRequest::Single(request) = call else { unreachable!("simulated clients send no batches") };
         self.requests += 1;
         let id = RequestId(self.requests);
         self.calls.insert(id, (caller, self.instant(env)));
@@ -462,7 +462,7 @@ impl Core {
         env.checker.observe(env.now, &Observation::PeerRequest { node: self.place.node, request });
         let left = u32::try_from(deadline.since(self.instant(env)).as_millis()).unwrap_or(u32::MAX).max(1);
         let mut frame = BytesMut::new();
-        let encoded = peer::encode_peer_request(&mut frame, CallId(id.0 + 1), sender, left, request);
+        let encoded = peer::encode_peer_request(&mut frame, CorrelationId(id.0 + 1), sender, left, request);
         let no_response = match (encoded, env.at(to)) {
             (Err(_), _) => Some(NoResponse::NotTaken),
             (Ok(()), None) => Some(NoResponse::NotSent),
@@ -487,24 +487,24 @@ impl Core {
         let (place, number) = (reply_to.place, reply_to.request.0);
         env.note(|_| format!("{} tells {place} #{number}: {}", self.place, describe::peer_response(response)));
         let mut frame = BytesMut::new();
-        peer::encode_peer_response(&mut frame, CallId(number + 1), response, self.is_saturated);
+        peer::encode_peer_response(&mut frame, CorrelationId(number + 1), response, self.is_saturated);
         env.send_response(self.place.node, reply_to, frame.freeze());
     }
 
     fn reply(&mut self, id: RequestId, outcome: Outcome, env: &mut Env) {
         let (caller, begun) = self.calls.remove(&id).expect("a request is answered once");
         self.served.replies += 1;
-        let is_refused = matches!(outcome, Err(Failure::TooLate { .. }));
+        let is_refused = matches!(outcome, Err(ServerError::TooLate { .. }));
         self.served.late += u32::from(is_refused || LATENCY_OBJECTIVE * 3 / 4 < self.instant(env).since(begun));
         env.checker.answered(env.now, caller, &outcome);
         let mut frame = BytesMut::new();
-        encode_response(&mut frame, CallId(caller.number), &Answer::Single(outcome));
+        encode_response(&mut frame, CorrelationId(caller.number), &ClientResponse::Single(outcome));
         let hop = env.config.hop;
         let delay = env.random.time(hop, 2 * hop);
         env.after(delay, Event::Client(caller.client, ClientEvent::Reply(caller.number, Some(frame.freeze()))));
     }
 
-    fn compare(&mut self, stamp: LayoutStamp, env: &mut Env) {
+    fn compare(&mut self, stamp: LayoutId, env: &mut Env) {
         let ((last, at), now) = (self.compared, self.instant(env));
         if last != stamp || COMPARED_AGAIN <= now.since(at) {
             self.compared = (stamp, now);

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_protocol::ring::View;
-use sloop_wire::ring::Cores;
+use sloop_wire::ring::ShardMap;
 
 use self::node::Paused;
 pub(super) use self::node::{Node, Part};
@@ -59,7 +59,7 @@ impl Cluster {
         let name = format!("n{at}");
         let most = self.env.config.cores;
         let count = u16::try_from(self.env.random.between(1, most.into())).expect("a few cores");
-        let cores = Cores { count, salt: self.env.random.bits() };
+        let cores = ShardMap { count, salt: self.env.random.bits() };
         let node = Node::new(at, &name, cores, &mut self.env);
         self.env.endpoints.push(Endpoint::new(node.id(), cores));
         self.env.checker.model.nodes.push(NodeModel::new(node.id(), cores));

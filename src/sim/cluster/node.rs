@@ -21,7 +21,7 @@ use sloop_store::keyspace::KeyspaceError;
 use sloop_store::recovery::{DamagedPartitions, recover};
 use sloop_store::wal::{SpareSegment, replay};
 use sloop_store::{Place as StorePlace, keyspace};
-use sloop_wire::ring::{Cores, Partition};
+use sloop_wire::ring::{Partition, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, Key, NodeId};
 
 use super::core::Core;
@@ -36,7 +36,7 @@ use crate::run_config::OPERATIONS_MAX;
 pub(crate) struct Node {
     pub(super) at: NodeIndex,
     pub name: String,
-    pub cores: Cores,
+    pub cores: ShardMap,
     /// The identity of its data directory.
     pub incarnation: u128,
     starts: u64,
@@ -69,7 +69,7 @@ pub(super) struct Process {
 
 impl Node {
     /// A node that was never started.
-    pub(crate) fn new(at: NodeIndex, name: &str, cores: Cores, env: &mut Env) -> Node {
+    pub(crate) fn new(at: NodeIndex, name: &str, cores: ShardMap, env: &mut Env) -> Node {
         Node {
             at,
             name: name.to_owned(),

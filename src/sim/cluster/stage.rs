@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sloop_protocol::ids::TicketId;
 use sloop_protocol::membership::{OrderId, OrderRefused};
-use sloop_wire::ring::{Cores, Ring};
+use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{Instant, NodeId, Now, WallTime};
 
 use super::clock::Clock;
@@ -32,7 +32,7 @@ pub(crate) struct Endpoint {
     /// Number of cores that know the cluster. When all do, the node accepts connections.
     pub open: u16,
     /// How its cores share the partitions.
-    pub cores: Cores,
+    pub cores: ShardMap,
     /// Additional time of every message to the node.
     pub lag: Duration,
     pub clock: Clock,
@@ -40,7 +40,7 @@ pub(crate) struct Endpoint {
 
 impl Endpoint {
     /// A node that does not run.
-    pub(crate) fn new(id: NodeId, cores: Cores) -> Endpoint {
+    pub(crate) fn new(id: NodeId, cores: ShardMap) -> Endpoint {
         Endpoint { id, pid: None, open: 0, cores, lag: Duration::ZERO, clock: Clock::default() }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use sloop_protocol::config::TOMBSTONE_GRACE;
 use sloop_protocol::membership::{Order, OrderId};
 use sloop_protocol::ring::ReplicationConfig;
-use sloop_wire::message::{Causality, Delete, Expiry, Get, Put, Request, Terms};
+use sloop_wire::message::{Delete, Expiry, Get, Put, Request, RequestOptions, WriteMode};
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Key, OperationId, Value};
 
@@ -186,15 +186,15 @@ impl Script {
         let operation = after("named").map(|id| OperationId::new(id).expect("a short id"));
         let context = || self.world.clients.context(client, &key).expect("the client has a context of the key").clone();
         let causality = if words.contains(&"context") {
-            Causality::Context(context())
+            WriteMode::Context(context())
         } else if words.contains(&"if-unchanged") {
-            Causality::Unchanged(context())
+            WriteMode::Unchanged(context())
         } else if words.contains(&"if-absent") {
-            Causality::Absent
+            WriteMode::Absent
         } else if words.contains(&"beside") {
-            Causality::Sibling
+            WriteMode::Sibling
         } else {
-            Causality::Blind
+            WriteMode::Blind
         };
         let request = match words[0] {
             "get" => Request::Get(Get { key, options: terms, after: None }),
@@ -364,9 +364,9 @@ fn client(name: &str) -> usize {
     CLIENTS.iter().position(|known| *known == name).unwrap_or_else(|| panic!("no client is called {name}"))
 }
 
-fn terms(words: &[&str]) -> Terms {
+fn terms(words: &[&str]) -> RequestOptions {
     let number = |name: &str| words.iter().find_map(|word| word.strip_prefix(name)?.parse().ok()).unwrap_or(0);
-    Terms {
+    RequestOptions {
         quorum: u8::try_from(number("q=")).expect("a quorum"),
         strict: words.contains(&"strict"),
         retry: words.contains(&"retry"),
@@ -375,7 +375,7 @@ fn terms(words: &[&str]) -> Terms {
             .iter()
             .find_map(|word| word.strip_prefix("ttl="))
             .map(|time| Expiry::After(u64::try_from(duration(time).as_millis()).expect("a short time"))),
-        ..Terms::default()
+        ..RequestOptions::default()
     }
 }
 

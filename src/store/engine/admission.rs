@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sloop_protocol::peer::Refused;
-use sloop_wire::message::Failure;
+use sloop_wire::message::ServerError;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::CoreId;
 
@@ -49,12 +49,12 @@ pub enum Refusal {
 
 impl Refusal {
     /// The error that a client of this core gets.
-    pub fn failure(self, core: CoreId) -> Failure {
+    pub fn failure(self, core: CoreId) -> ServerError {
         match self {
-            Refusal::Overloaded { .. } => Failure::overloaded(),
-            Refusal::DiskFull => Failure::DiskFull,
-            Refusal::Stopped => Failure::WritesStopped { core },
-            Refusal::Damaged(_) => Failure::Unreadable { reason: self.to_string() },
+            Refusal::Overloaded { .. } => ServerError::overloaded(),
+            Refusal::DiskFull => ServerError::DiskFull,
+            Refusal::Stopped => ServerError::WalFailed { core },
+            Refusal::Damaged(_) => ServerError::Unreadable { reason: self.to_string() },
         }
     }
 }

@@ -11,7 +11,7 @@ use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::io::{Scan, ScanPage, Unreadable};
 use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
 use sloop_protocol::scan::Scanner;
-use sloop_wire::WireError;
+use sloop_wire::DecodeError;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
@@ -202,6 +202,6 @@ impl Tree {
     }
 }
 
-fn undecodable(cause: &WireError) -> Unreadable {
+fn undecodable(cause: &DecodeError) -> Unreadable {
     Unreadable { reason: cause.to_string(), is_damage: false, is_undecodable: true }
 }

@@ -34,10 +34,10 @@ use sloop_protocol::codec::sets;
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Append, Change, Hint};
 use sloop_protocol::merkle::{KeyContent, LeafDelta};
+use sloop_wire::codec::{put_bytes16, put_varint};
 use sloop_wire::limits::MAX_KEY_BYTES;
-use sloop_wire::reader::{put_bytes16, put_varint};
 use sloop_wire::types::{CoreId, Key, NodeId, WallTime};
-use sloop_wire::{Reader, WireError};
+use sloop_wire::{DecodeError, Reader};
 
 use super::segment::Life;
 use crate::keyspace;
@@ -174,8 +174,8 @@ impl Frame {
     /// Decodes the content.
     ///
     /// # Errors
-    /// Any [`WireError`]. The checksum is correct, so another version of sloop wrote the record.
-    pub fn decode(&self) -> Result<Record, WireError> {
+    /// Any [`DecodeError`]. The checksum is correct, so another version of sloop wrote the record.
+    pub fn decode(&self) -> Result<Record, DecodeError> {
         // A large value keeps its segment in memory. The segment stays there anyway until all of it is flushed.
         let mut reader = Reader::shared(&self.payload);
         let key = Key::new(reader.bytes16("key", MAX_KEY_BYTES)?)?;
@@ -189,7 +189,7 @@ impl Frame {
             DROP => Record::Drop { key, shift: get_leaf_delta(&mut reader)? },
             REPLACED => Record::Replaced { key, replaced: sets::get_replacements(&mut reader)? },
             kind => {
-                return Err(WireError::UnknownTag { what: "record kind", tag: kind.into() });
+                return Err(DecodeError::UnknownTag { what: "record kind", tag: kind.into() });
             }
         };
         reader.finish()?;
@@ -197,18 +197,18 @@ impl Frame {
     }
 }
 
-fn get_set(from: &mut Reader, key: Key, whole: bool) -> Result<Record, WireError> {
+fn get_set(from: &mut Reader, key: Key, whole: bool) -> Result<Record, DecodeError> {
     let shift = get_leaf_delta(from)?;
     let set = sets::get_set(from)?;
     Ok(Record::Set { key, set, whole, shift })
 }
 
-fn get_leaf_delta(from: &mut Reader) -> Result<LeafDelta, WireError> {
+fn get_leaf_delta(from: &mut Reader) -> Result<LeafDelta, DecodeError> {
     let digest = from.u64("digest of a leaf delta")?;
     let head = from.u8("contents of a leaf delta")?;
     let (before, after, length) = (content(head & 3), content(head >> 2 & 3), usize::from(head >> 4));
     if 8 < length {
-        return Err(WireError::UnknownTag { what: "length of a leaf delta", tag: length as u64 });
+        return Err(DecodeError::UnknownTag { what: "length of a leaf delta", tag: length as u64 });
     }
     let mut bytes = 0;
     for at in 0..length {
@@ -452,7 +452,10 @@ mod tests {
         }
         for head in [0x90, 0xf0] {
             let foreign = [&[0; 8][..], &[head], &[0; 16]].concat();
-            assert!(matches!(get_leaf_delta(&mut Reader::new(&foreign)), Err(WireError::UnknownTag { .. })), "{head}");
+            assert!(
+                matches!(get_leaf_delta(&mut Reader::new(&foreign)), Err(DecodeError::UnknownTag { .. })),
+                "{head}"
+            );
         }
     }
 

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use sloop_protocol::ids::{AppendId, LogId};
-use sloop_wire::WireError;
+use sloop_wire::DecodeError;
 
 use super::record::{Frame, Record, STATEMENT_BYTES, Statement};
 use super::segment::{BLOCK, FORMAT, Header, Life, NoHeader, SegmentId, align};
@@ -119,7 +119,7 @@ pub enum ReplayError {
         /// Offset in the file, in bytes.
         offset: usize,
         /// What is wrong with the content.
-        cause: WireError,
+        cause: DecodeError,
     },
 }
 

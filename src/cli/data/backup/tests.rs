@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use sloop_client::{Causality, Entry, Failure, Key, Sibling, Value};
+use sloop_client::{Entry, Key, ServerError, Sibling, Value, WriteMode};
 use sloop_testkit::{Fault, Node};
-use sloop_wire::message::{Found, Level};
+use sloop_wire::message::{QuorumReport, ReadResult};
 use sloop_wire::types::{ActorId, Dot, WallTime};
 
 use super::*;
@@ -16,10 +16,10 @@ fn entry(key: &str, value: &'static str) -> Entry {
         written_at: WallTime(7),
         expires_at: None,
     };
-    let found = Found {
+    let found = ReadResult {
         siblings: vec![sibling],
         context: bytes::Bytes::new(),
-        quorum: Level::default(),
+        quorum: QuorumReport::default(),
         replica_names: vec![],
     };
     Entry::new(Key::new(key).unwrap(), found)
@@ -64,11 +64,11 @@ async fn a_restored_cluster_gives_the_same_backup() {
     let (nodes, dir) = ([Node::start().await.unwrap(), Node::start().await.unwrap()], tempfile::tempdir().unwrap());
     let (from, to) = (connect(&nodes[0]).await, connect(&nodes[1]).await);
     from.put_many((0..500).map(|n| (format!("key {n}"), format!("value {n}")))).await;
-    from.put("key 7", "another").context(Causality::Sibling).await.unwrap();
+    from.put("key 7", "another").context(WriteMode::Sibling).await.unwrap();
     let (first, second) = (dir.path().join("first"), dir.path().join("second"));
     create(&from, &first).await.unwrap();
 
-    nodes[1].inject(Fault::Refuse(Failure::DiskFull)).await;
+    nodes[1].inject(Fault::Refuse(ServerError::DiskFull)).await;
     assert_eq!(restore(&to, &first, &["--yes"]).await.unwrap(), "500 keys: 500 written, 0 unchanged\n");
     create(&to, &second).await.unwrap();
     assert_eq!(Manifest::verify(&second).unwrap(), Manifest::verify(&first).unwrap());
@@ -84,7 +84,7 @@ async fn a_listing_goes_on_after_an_outage() {
     let client = connect(&node).await;
     client.put("a", "1").await.unwrap();
     let mut entries = Entries::new(&client, client.list(""));
-    node.inject(Fault::Refuse(Failure::DiskFull)).await;
+    node.inject(Fault::Refuse(ServerError::DiskFull)).await;
     assert_eq!(entries.next().await.unwrap().unwrap().len(), 1);
     assert!(entries.next().await.unwrap().is_none());
 }

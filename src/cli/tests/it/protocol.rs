@@ -4,16 +4,16 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sloop_wire::answer::decode_response;
 use sloop_wire::frame::{MAX_RESPONSE_FRAME_BYTES, next_frame};
 use sloop_wire::handshake::decode_handshake_reply;
 use sloop_wire::message::{
-    Answer, Call, Causality, ContextError, Delete, Expiry, Failure, Get, Keys, Outcome, Put, Reply, Request, Terms,
-    Written,
+    ClientRequest, ClientResponse, ContextError, Delete, Expiry, Get, ListKeys, Outcome, Put, Reply, Request,
+    RequestOptions, ServerError, WriteMode, WriteResult,
 };
+use sloop_wire::response::decode_response;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, OperationId, Value, WallTime};
-use sloop_wire::{CallId, encode_request};
+use sloop_wire::{CorrelationId, encode_request};
 
 use crate::harness::{Home, LIMIT, Node, eventually};
 
@@ -44,9 +44,9 @@ impl RawClient {
         self.received.extend_from_slice(&buffer[..length]);
     }
 
-    fn call(&mut self, call: &Call) -> Answer {
+    fn call(&mut self, call: &ClientRequest) -> ClientResponse {
         let mut frame = BytesMut::new();
-        encode_request(&mut frame, CallId(1), call).unwrap();
+        encode_request(&mut frame, CorrelationId(1), call).unwrap();
         self.socket.write_all(&frame).unwrap();
         loop {
             match next_frame(&mut self.received, MAX_RESPONSE_FRAME_BYTES, decode_response).unwrap() {
@@ -57,13 +57,13 @@ impl RawClient {
     }
 
     fn request(&mut self, request: Request) -> Outcome {
-        match self.call(&Call::Single(request)) {
-            Answer::Single(outcome) => outcome,
+        match self.call(&ClientRequest::Single(request)) {
+            ClientResponse::Single(outcome) => outcome,
             other => panic!("unexpected response: {other:?}"),
         }
     }
 
-    fn write(&mut self, request: Request) -> Written {
+    fn write(&mut self, request: Request) -> WriteResult {
         match self.request(request) {
             Ok(Reply::Write(written)) => written,
             other => panic!("the write failed: {other:?}"),
@@ -75,11 +75,11 @@ fn key(name: &str) -> Key {
     Key::new(name).unwrap()
 }
 
-fn get(name: &str, after: Option<Bytes>, terms: Terms) -> Request {
+fn get(name: &str, after: Option<Bytes>, terms: RequestOptions) -> Request {
     Request::Get(Get { key: key(name), options: terms, after })
 }
 
-fn put(name: &str, value: &'static str, causality: Causality, terms: Terms) -> Request {
+fn put(name: &str, value: &'static str, causality: WriteMode, terms: RequestOptions) -> Request {
     Request::Put(Put {
         key: key(name),
         value: Value::new(value).unwrap(),
@@ -90,19 +90,19 @@ fn put(name: &str, value: &'static str, causality: Causality, terms: Terms) -> R
 }
 
 fn plain_put(name: &str, value: &'static str) -> Request {
-    put(name, value, Causality::Blind, Terms::default())
+    put(name, value, WriteMode::Blind, RequestOptions::default())
 }
 
-fn delete(name: &str, causality: Causality, terms: Terms) -> Request {
+fn delete(name: &str, causality: WriteMode, terms: RequestOptions) -> Request {
     Request::Delete(Delete { key: key(name), mode: causality, operation: None, options: terms })
 }
 
-fn keys(limit: u16, terms: Terms) -> Request {
-    Request::ListKeys(Keys { partition: Partition(0), prefix: Bytes::new(), after: None, limit, options: terms })
+fn keys(limit: u16, terms: RequestOptions) -> Request {
+    Request::ListKeys(ListKeys { partition: Partition(0), prefix: Bytes::new(), after: None, limit, options: terms })
 }
 
-fn expiring(expiry: Expiry) -> Terms {
-    Terms { expiry: Some(expiry), ..Terms::default() }
+fn expiring(expiry: Expiry) -> RequestOptions {
+    RequestOptions { expiry: Some(expiry), ..RequestOptions::default() }
 }
 
 /// Keeps the header of an authentic context, and adds a history of invented actors and a correct checksum.
@@ -124,13 +124,13 @@ fn every_request_rejects_an_invented_history() {
     let node = home.start();
     let mut client = RawClient::connect(&node);
     let forged = forge(&client.write(plain_put("k", "old")).context, 4_095);
-    let rejected = Err(Failure::Context(ContextError::Corrupt { bytes: forged.len() }));
+    let rejected = Err(ServerError::Context(ContextError::Corrupt { bytes: forged.len() }));
 
-    let terms = Terms::default();
-    for causality in [Causality::Context(forged.clone()), Causality::Unchanged(forged.clone())] {
+    let terms = RequestOptions::default();
+    for causality in [WriteMode::Context(forged.clone()), WriteMode::Unchanged(forged.clone())] {
         let put = put("k", "new", causality.clone(), terms);
         assert_eq!(client.request(put.clone()), rejected);
-        assert_eq!(client.call(&Call::Batch(vec![put])), Answer::Batch(vec![rejected.clone()]));
+        assert_eq!(client.call(&ClientRequest::Batch(vec![put])), ClientResponse::Batch(vec![rejected.clone()]));
         assert_eq!(client.request(delete("k", causality, terms)), rejected);
     }
     assert_eq!(client.request(get("k", Some(forged), terms)), rejected);
@@ -147,7 +147,7 @@ fn a_context_outlives_a_crash_and_a_new_secret_but_not_its_cluster() {
     let (home, other_home) = (Home::new(), Home::new());
     let node = home.start_with(&["--cluster-secret", "the-secret-before-the-rotation-1"]);
     let context = RawClient::connect(&node).write(plain_put("k", "old")).context;
-    let replace = put("k", "new", Causality::Context(context), Terms::default());
+    let replace = put("k", "new", WriteMode::Context(context), RequestOptions::default());
     node.kill();
 
     let secret = ["--cluster-secret", "the-secret-after-the-rotation-22"];
@@ -156,7 +156,7 @@ fn a_context_outlives_a_crash_and_a_new_secret_but_not_its_cluster() {
     assert_eq!(node.values("k"), ["new"]);
 
     let other = other_home.start_with(&secret);
-    assert_eq!(RawClient::connect(&other).request(replace), Err(Failure::Context(ContextError::WrongCluster)));
+    assert_eq!(RawClient::connect(&other).request(replace), Err(ServerError::Context(ContextError::WrongCluster)));
 }
 
 #[test]
@@ -165,19 +165,20 @@ fn options_that_do_not_fit_a_request_are_rejected() {
     let node = home.start();
     node.put("k", "old");
     let mut client = RawClient::connect(&node);
-    let none = Terms::default();
-    let (stale, names) = (Terms { max_staleness_ms: Some(100), ..none }, Terms { replica_names: true, ..none });
+    let none = RequestOptions::default();
+    let (stale, names) =
+        (RequestOptions { max_staleness_ms: Some(100), ..none }, RequestOptions { replica_names: true, ..none });
     let (ttl, until) = (expiring(Expiry::After(60_000)), expiring(Expiry::At(WallTime(4_000_000_000_000))));
 
     let mut requests = vec![keys(0, none), keys(1_001, none)];
     requests.extend([ttl, until].map(|terms| get("k", None, terms)));
-    requests.extend([stale, names].map(|terms| put("k", "new", Causality::Blind, terms)));
-    requests.extend([stale, names, ttl, until].map(|terms| delete("k", Causality::Blind, terms)));
+    requests.extend([stale, names].map(|terms| put("k", "new", WriteMode::Blind, terms)));
+    requests.extend([stale, names, ttl, until].map(|terms| delete("k", WriteMode::Blind, terms)));
     requests.extend([stale, names, ttl, until].map(|terms| keys(10, terms)));
-    requests.extend([Causality::Sibling, Causality::Absent].map(|causality| delete("k", causality, none)));
+    requests.extend([WriteMode::Sibling, WriteMode::Absent].map(|causality| delete("k", causality, none)));
     for request in requests {
         let outcome = client.request(request.clone());
-        assert!(matches!(outcome, Err(Failure::Malformed { .. })), "{request:?}: {outcome:?}");
+        assert!(matches!(outcome, Err(ServerError::Malformed { .. })), "{request:?}: {outcome:?}");
     }
     for header in [("X-Sloop-Ttl", "1m"), ("X-Sloop-Context", "none"), ("If-None-Match", "*")] {
         assert_eq!(node.request("DELETE", "/kv/k", &[header], b"").status, 400, "{header:?}");
@@ -194,10 +195,10 @@ fn an_invalid_request_rejects_its_whole_batch() {
     let mut client = RawClient::connect(&node);
     let expiries =
         [Expiry::After(999), Expiry::After(u64::MAX), Expiry::At(WallTime(1)), Expiry::At(WallTime(u64::MAX))];
-    let puts = expiries.map(|expiry| put("b", "2", Causality::Blind, expiring(expiry)));
+    let puts = expiries.map(|expiry| put("b", "2", WriteMode::Blind, expiring(expiry)));
     for invalid in puts.into_iter().chain([get("b", None, expiring(Expiry::After(60_000)))]) {
-        let answer = client.call(&Call::Batch(vec![plain_put("a", "1"), invalid]));
-        assert!(matches!(answer, Answer::Single(Err(_))), "{answer:?}");
+        let answer = client.call(&ClientRequest::Batch(vec![plain_put("a", "1"), invalid]));
+        assert!(matches!(answer, ClientResponse::Single(Err(_))), "{answer:?}");
     }
     assert_eq!(node.get("/kv/a").status, 404);
 }
@@ -208,15 +209,15 @@ fn a_put_that_has_already_expired_is_rejected_unless_it_is_a_duplicate() {
     let node = home.start();
     let mut client = RawClient::connect(&node);
     let now = client.write(plain_put("k", "old")).written_at.0;
-    let put_until = |time| put("k", "new", Causality::Blind, expiring(Expiry::At(WallTime(time))));
+    let put_until = |time| put("k", "new", WriteMode::Blind, expiring(Expiry::At(WallTime(time))));
 
     let in_seconds = now / 1_000 + 3_600;
     for time in [in_seconds, now - 1, 0] {
         let outcome = client.request(put_until(time));
-        assert!(matches!(outcome, Err(Failure::AlreadyExpired { .. })), "{time}: {outcome:?}");
+        assert!(matches!(outcome, Err(ServerError::AlreadyExpired { .. })), "{time}: {outcome:?}");
     }
     let in_microseconds = now * 1_000;
-    assert!(matches!(client.request(put_until(in_microseconds)), Err(Failure::Malformed { .. })));
+    assert!(matches!(client.request(put_until(in_microseconds)), Err(ServerError::Malformed { .. })));
     assert_eq!(node.values("k"), ["old"]);
 
     let mut request = put_until(client.write(plain_put("clock", "")).written_at.0 + 3_000);
@@ -226,6 +227,6 @@ fn a_put_that_has_already_expired_is_rejected_unless_it_is_a_duplicate() {
     let duplicate = client.write(request.clone());
     assert_eq!((duplicate.deduplicated, duplicate.dot), (true, first.dot));
     request.options_mut().unwrap().retry = true;
-    let answer = client.call(&Call::Batch(vec![request]));
-    assert!(matches!(&answer, Answer::Batch(outcomes) if outcomes[0].is_ok()), "{answer:?}");
+    let answer = client.call(&ClientRequest::Batch(vec![request]));
+    assert!(matches!(&answer, ClientResponse::Batch(outcomes) if outcomes[0].is_ok()), "{answer:?}");
 }

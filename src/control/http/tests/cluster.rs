@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 
 use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
 use sloop_runtime::metrics::holdings::Holding;
-use sloop_wire::ring::Cores;
+use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{Key, NodeId};
 
 use super::*;
 
 fn member(name: &str, http: SocketAddr, liveness: Liveness) -> Member {
-    let (node, name, cores) = (NodeId::from_name(name), name.into(), Cores { count: 3, salt: 4 });
+    let (node, name, cores) = (NodeId::from_name(name), name.into(), ShardMap { count: 3, salt: 4 });
     let address = ([127, 0, 0, 1], 7_600).into();
     Member { node, name, data_dir_id: 1, is_removed: false, address, http, cores, liveness }
 }
@@ -126,7 +126,7 @@ async fn the_ring_tells_where_a_key_lives() {
     assert_eq!(names("owners"), view.layout.replicas(partition).map(named).collect::<Vec<_>>());
     assert_eq!(names("fallbacks"), view.fallbacks(partition).into_iter().map(named).collect::<Vec<_>>());
     assert_eq!((names("owners").len(), names("fallbacks").len()), (3, 1));
-    assert_eq!(response["owners"][0]["core"], json!(Cores { count: 3, salt: 4 }.core_of(partition).0));
+    assert_eq!(response["owners"][0]["core"], json!(ShardMap { count: 3, salt: 4 }.core_of(partition).0));
 
     for same in ["/admin/ring/cart%2F17", "/admin/ring/?hex=636172742f3137"] {
         assert_eq!(site.get(same).await.json(), response, "{same}");

@@ -2,7 +2,7 @@
 
 use sloop_protocol::membership::{OrderRefused, Plan, PlannedLoad, Staged, StagedChange};
 use sloop_protocol::ring::{ChangeStep, LayoutChange, LayoutNode, ReplicationConfig, View};
-use sloop_wire::ring::LayoutStamp;
+use sloop_wire::ring::LayoutId;
 use sloop_wire::types::NodeId;
 
 use super::*;
@@ -19,7 +19,7 @@ pub(super) fn plan() -> Plan {
         PlannedLoad { node, name: name.into(), before, after, gains }
     };
     Plan {
-        stored: LayoutStamp { number: 3, hash: 0xabc },
+        stored: LayoutId { number: 3, hash: 0xabc },
         pending: None,
         staged: vec![
             staged("node-b", StagedChange::Join),

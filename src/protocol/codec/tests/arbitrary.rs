@@ -4,14 +4,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use sloop_wire::call::MAX_PAGE_LIMIT;
-use sloop_wire::handshake::{Features, Handshake, HandshakeReply, Kind, Limits, Token, Versions, Welcome};
+use sloop_wire::handshake::{
+    ConnectionKind, Features, Handshake, HandshakeReply, Limits, Token, VersionRange, Welcome,
+};
 use sloop_wire::limits::MAX_PARTITIONS;
 use sloop_wire::message::{
-    Answer, Call, Causality, ContextError, Copies, Copy, Delete, Expiry, Failure, Found, Get, Guard, Keys, Level,
-    NodeInfo, Outcome, Page, Put, Reply, Request, RingMap, RingNode, Sent, SetLimit, Sibling, Terms, Written,
+    ClientRequest, ClientResponse, ContextError, Delete, Expiry, Get, ListKeys, NodeInfo, Outcome, Page, Precondition,
+    Put, QuorumReport, ReadResult, Reply, Request, RequestOptions, RingMap, RingNode, SendTime, ServerError, Sibling,
+    VersionInfo, VersionLimit, VersionList, WriteMode, WriteResult,
 };
-use sloop_wire::ring::{Cores, LayoutStamp, Partition};
+use sloop_wire::request::MAX_PAGE_LIMIT;
+use sloop_wire::ring::{LayoutId, Partition, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Dot, Key, LengthError, NodeId, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
@@ -117,11 +120,16 @@ pub(super) fn set() -> BoxedStrategy<VersionSet> {
 }
 
 pub(super) fn handshake() -> BoxedStrategy<Handshake> {
-    let kind = prop_oneof![Just(Kind::Client), Just(Kind::Peer), Just(Kind::Membership), Just(Kind::Gossip)];
+    let kind = prop_oneof![
+        Just(ConnectionKind::Client),
+        Just(ConnectionKind::Peer),
+        Just(ConnectionKind::Membership),
+        Just(ConnectionKind::Gossip)
+    ];
     let core = prop::option::of((0..u16::MAX).prop_map(CoreId));
     (any::<(u16, u16, u64)>(), kind, core, bytes(0..=256))
         .prop_map(|((min, max, features), kind, core, token)| Handshake {
-            versions: Versions { min, max },
+            versions: VersionRange { min, max },
             features: Features(features),
             kind,
             core,
@@ -148,30 +156,30 @@ pub(super) fn handshake_reply() -> BoxedStrategy<HandshakeReply> {
     prop_oneof![welcome.prop_map(Ok), failure().prop_map(Err)].boxed()
 }
 
-fn terms() -> BoxedStrategy<Terms> {
+fn terms() -> BoxedStrategy<RequestOptions> {
     let expiry = prop_oneof![any::<u64>().prop_map(Expiry::After), wall_time().prop_map(Expiry::At)];
     let fields = any::<(u8, [bool; 3], u32, Option<u32>, Option<(u32, u16)>)>();
     (fields, prop::option::of(expiry))
-        .prop_map(|((quorum, [strict, retry, names], deadline_ms, stale_ms, sent), expiry)| Terms {
+        .prop_map(|((quorum, [strict, retry, names], deadline_ms, stale_ms, sent), expiry)| RequestOptions {
             quorum,
             strict,
             retry,
             timeout_ms: deadline_ms,
             max_staleness_ms: stale_ms,
-            send_time: sent.map(|(at_ms, begin_ms)| Sent { sent_at_ms: at_ms, max_delay_ms: begin_ms }),
+            send_time: sent.map(|(at_ms, begin_ms)| SendTime { sent_at_ms: at_ms, max_delay_ms: begin_ms }),
             expiry,
             replica_names: names,
         })
         .boxed()
 }
 
-fn causality() -> BoxedStrategy<Causality> {
+fn causality() -> BoxedStrategy<WriteMode> {
     prop_oneof![
-        Just(Causality::Blind),
-        Just(Causality::Sibling),
-        bytes(0..90).prop_map(Causality::Context),
-        bytes(0..90).prop_map(Causality::Unchanged),
-        Just(Causality::Absent),
+        Just(WriteMode::Blind),
+        Just(WriteMode::Sibling),
+        bytes(0..90).prop_map(WriteMode::Context),
+        bytes(0..90).prop_map(WriteMode::Unchanged),
+        Just(WriteMode::Absent),
     ]
     .boxed()
 }
@@ -201,7 +209,7 @@ fn delete() -> BoxedStrategy<Request> {
 fn keys() -> BoxedStrategy<Request> {
     (list(), terms())
         .prop_map(|(List { partition, prefix, after, limit }, terms)| {
-            Request::ListKeys(Keys { partition, prefix, after, limit, options: terms })
+            Request::ListKeys(ListKeys { partition, prefix, after, limit, options: terms })
         })
         .boxed()
 }
@@ -212,25 +220,25 @@ fn list() -> BoxedStrategy<List> {
         .boxed()
 }
 
-pub(super) fn call() -> BoxedStrategy<Call> {
+pub(super) fn call() -> BoxedStrategy<ClientRequest> {
     prop_oneof![
-        get().prop_map(Call::Single),
-        put().prop_map(Call::Single),
-        delete().prop_map(Call::Single),
-        key().prop_map(Request::Siblings).prop_map(Call::Single),
-        keys().prop_map(Call::Single),
-        prop::collection::vec(prop_oneof![get(), put()], 0..5).prop_map(Call::Batch),
-        Just(Call::Ping),
-        Just(Call::Info),
-        any::<(u64, u64)>().prop_map(|(number, hash)| Call::Ring { known: LayoutStamp { number, hash } }),
+        get().prop_map(ClientRequest::Single),
+        put().prop_map(ClientRequest::Single),
+        delete().prop_map(ClientRequest::Single),
+        key().prop_map(Request::Siblings).prop_map(ClientRequest::Single),
+        keys().prop_map(ClientRequest::Single),
+        prop::collection::vec(prop_oneof![get(), put()], 0..5).prop_map(ClientRequest::Batch),
+        Just(ClientRequest::Ping),
+        Just(ClientRequest::Info),
+        any::<(u64, u64)>().prop_map(|(number, hash)| ClientRequest::Ring { known: LayoutId { number, hash } }),
     ]
     .boxed()
 }
 
-fn level() -> BoxedStrategy<Level> {
+fn level() -> BoxedStrategy<QuorumReport> {
     let fields = any::<([u8; 4], [bool; 4], Option<u32>)>();
     fields
-        .prop_map(|([n, quorum, owners, fallbacks], [hedged, reduced, unseen, saturated], stale_ms)| Level {
+        .prop_map(|([n, quorum, owners, fallbacks], [hedged, reduced, unseen, saturated], stale_ms)| QuorumReport {
             n,
             required: quorum,
             replicas: owners,
@@ -249,7 +257,7 @@ fn found() -> BoxedStrategy<Reply> {
         .prop_map(|(dot, value, written_at, expires_at)| Sibling { dot, value, written_at, expires_at });
     (prop::collection::vec(sibling, 0..4), bytes(0..90), level(), prop::collection::vec("[a-z]{0,9}", 0..4))
         .prop_map(|(siblings, context, level, owners)| {
-            Reply::Read(Found { siblings, context, quorum: level, replica_names: owners })
+            Reply::Read(ReadResult { siblings, context, quorum: level, replica_names: owners })
         })
         .boxed()
 }
@@ -258,7 +266,7 @@ fn written() -> BoxedStrategy<Reply> {
     (dot(), bytes(0..90), dots(), wall_time(), expires_at(), any::<(bool, bool)>(), level())
         .prop_map(|(dot, context, mut superseded, written_at, expires_at, (remembered, incomplete), level)| {
             superseded.retain(|dot| *dot != Dot::NONE);
-            Reply::Write(Written {
+            Reply::Write(WriteResult {
                 dot,
                 context,
                 superseded,
@@ -275,7 +283,7 @@ fn written() -> BoxedStrategy<Reply> {
 fn copies() -> BoxedStrategy<Reply> {
     let operation = prop::option::of(operation_id());
     let copy = (dot(), "[a-zü]{0,20}", prop::option::of(value()), wall_time(), expires_at(), operation).prop_map(
-        |(dot, node, value, written_at, expires_at, operation)| Copy {
+        |(dot, node, value, written_at, expires_at, operation)| VersionInfo {
             dot,
             node,
             value,
@@ -285,7 +293,7 @@ fn copies() -> BoxedStrategy<Reply> {
         },
     );
     (prop::collection::vec(copy, 0..4), bytes(0..90))
-        .prop_map(|(copies, context)| Reply::Siblings(Copies { versions: copies, context }))
+        .prop_map(|(copies, context)| Reply::Siblings(VersionList { versions: copies, context }))
         .boxed()
 }
 
@@ -322,7 +330,7 @@ fn ring_map() -> BoxedStrategy<RingMap> {
             name,
             // Flow and scope of an address have a meaning only on one machine.
             address: std::net::SocketAddr::new(address.ip(), address.port()),
-            shard_map: Cores { count, salt },
+            shard_map: ShardMap { count, salt },
             is_up,
         },
     );
@@ -333,7 +341,7 @@ fn ring_map() -> BoxedStrategy<RingMap> {
             let owner = |at: usize| (at.wrapping_mul(chance | 1) % nodes.len()) as u16;
             let owners = (!is_known).then(|| (0..usize::from(partitions) * copies).map(owner).collect());
             RingMap {
-                layout_id: LayoutStamp { number, hash },
+                layout_id: LayoutId { number, hash },
                 partitions,
                 replication_factor: copies as u8,
                 nodes,
@@ -343,80 +351,84 @@ fn ring_map() -> BoxedStrategy<RingMap> {
         .boxed()
 }
 
-pub(super) fn answer() -> BoxedStrategy<Answer> {
+pub(super) fn answer() -> BoxedStrategy<ClientResponse> {
     prop_oneof![
-        outcome().prop_map(Answer::Single),
-        copies().prop_map(Ok).prop_map(Answer::Single),
-        page().prop_map(Ok).prop_map(Answer::Single),
-        prop::collection::vec(outcome(), 0..5).prop_map(Answer::Batch),
-        Just(Answer::Pong),
-        info().prop_map(Answer::Info),
-        ring_map().prop_map(Answer::Ring),
+        outcome().prop_map(ClientResponse::Single),
+        copies().prop_map(Ok).prop_map(ClientResponse::Single),
+        page().prop_map(Ok).prop_map(ClientResponse::Single),
+        prop::collection::vec(outcome(), 0..5).prop_map(ClientResponse::Batch),
+        Just(ClientResponse::Pong),
+        info().prop_map(ClientResponse::Info),
+        ring_map().prop_map(ClientResponse::Ring),
     ]
     .boxed()
 }
 
-pub(super) fn failure() -> BoxedStrategy<Failure> {
+pub(super) fn failure() -> BoxedStrategy<ServerError> {
     let length = |what, min| {
         (0..1_000_000_000_usize, 0..1_000_000_usize)
-            .prop_map(move |(bytes, max)| Failure::Length(LengthError { what, bytes, min, max }))
+            .prop_map(move |(bytes, max)| ServerError::Length(LengthError { what, bytes, min, max }))
     };
     let sizes = || (0..1_000_000_usize, 0..1_000_000_usize);
     prop_oneof![
-        ".{0,40}".prop_map(|reason| Failure::Malformed { reason }),
+        ".{0,40}".prop_map(|reason| ServerError::Malformed { reason }),
         prop_oneof![length("key", 1), length("value", 0), length("operation id", 1)],
         (0..1_000_000_usize).prop_map(|bytes| ContextError::Corrupt { bytes }.into()),
         any::<u8>().prop_map(|format| ContextError::Format { format }.into()),
         Just(ContextError::WrongCluster.into()),
         Just(ContextError::WrongKey.into()),
-        sizes().prop_map(|(siblings, max)| SetLimit::Siblings { siblings, max }.into()),
-        sizes().prop_map(|(bytes, max)| SetLimit::Bytes { bytes, max }.into()),
-        sizes().prop_map(|(entries, max)| SetLimit::Clock { entries, max }.into()),
+        sizes().prop_map(|(siblings, max)| VersionLimit::Siblings { siblings, max }.into()),
+        sizes().prop_map(|(bytes, max)| VersionLimit::Bytes { bytes, max }.into()),
+        sizes().prop_map(|(entries, max)| VersionLimit::Clock { entries, max }.into()),
         plain_failure(),
     ]
     .boxed()
 }
 
-fn guard_refused() -> BoxedStrategy<Failure> {
-    let guard = prop_oneof![Just(Guard::Absent), Just(Guard::Unchanged)];
+fn guard_refused() -> BoxedStrategy<ServerError> {
+    let guard = prop_oneof![Just(Precondition::Absent), Just(Precondition::Unchanged)];
     (guard, any::<bool>(), bytes(0..90))
-        .prop_map(|(guard, is_retry, context)| Failure::GuardRefused { precondition: guard, is_retry, context })
+        .prop_map(|(guard, is_retry, context)| ServerError::PreconditionFailed {
+            precondition: guard,
+            is_retry,
+            context,
+        })
         .boxed()
 }
 
-fn plain_failure() -> BoxedStrategy<Failure> {
+fn plain_failure() -> BoxedStrategy<ServerError> {
     let other = (300..u16::MAX, any::<(u64, u64)>(), ".{0,40}");
     prop_oneof![
-        Just(Failure::ReservedKey),
-        (wall_time(), wall_time()).prop_map(|(expires_at, now)| Failure::AlreadyExpired { expires_at, now }),
-        Just(Failure::OperationReused),
-        any::<(u8, u8)>().prop_map(|(asked, copies)| Failure::QuorumImpossible { requested, replication_factor }),
+        Just(ServerError::ReservedKey),
+        (wall_time(), wall_time()).prop_map(|(expires_at, now)| ServerError::AlreadyExpired { expires_at, now }),
+        Just(ServerError::OperationReused),
+        any::<(u8, u8)>().prop_map(|(asked, copies)| ServerError::QuorumImpossible { requested, replication_factor }),
         guard_refused(),
-        any::<(u8, u8)>().prop_map(|(needed, got)| Failure::GuardUnchecked { needed, got }),
-        any::<(u8, u8)>().prop_map(|(needed, got)| Failure::QuorumNotMet { needed, got }),
-        any::<u32>().prop_map(|retry_after_ms| Failure::Overloaded { retry_after_ms }),
-        any::<u32>().prop_map(|waited_ms| Failure::TooLate { waited_ms }),
-        any::<(u32, Option<u32>)>().prop_map(|(accepted_ms, proven_ms)| Failure::TooStale {
+        any::<(u8, u8)>().prop_map(|(needed, got)| ServerError::PreconditionUnchecked { needed, got }),
+        any::<(u8, u8)>().prop_map(|(needed, got)| ServerError::QuorumNotMet { needed, got }),
+        any::<u32>().prop_map(|retry_after_ms| ServerError::Overloaded { retry_after_ms }),
+        any::<u32>().prop_map(|waited_ms| ServerError::TooLate { waited_ms }),
+        any::<(u32, Option<u32>)>().prop_map(|(accepted_ms, proven_ms)| ServerError::TooStale {
             max_staleness_ms,
             staleness_ms: proven_ms.filter(|proven_ms| *proven_ms != u32::MAX),
         }),
-        any::<(u8, u8)>().prop_map(|(responded, copies)| Failure::BehindContext { responded, replicas }),
-        Just(Failure::DiskFull),
-        any::<u16>().prop_map(|core| Failure::WritesStopped { core: CoreId(core) }),
-        ".{0,40}".prop_map(|reason| Failure::Unreadable { reason }),
-        any::<(u64, u64)>().prop_map(|(bytes, max)| Failure::ReplyTooLarge { bytes, max }),
-        Just(Failure::Stopping),
-        Just(Failure::Unauthorized),
-        ".{0,40}".prop_map(|reason| Failure::Forbidden { reason }),
-        any::<(u16, u16)>().prop_map(|(min, max)| Failure::Version { min, max }),
-        any::<(u32, u32)>().prop_map(|(open, max)| Failure::Connections { open, max }),
-        other.prop_map(|(code, (first, second), text)| Failure::Other { code, first, second, text }),
+        any::<(u8, u8)>().prop_map(|(responded, copies)| ServerError::BehindContext { responded, replicas }),
+        Just(ServerError::DiskFull),
+        any::<u16>().prop_map(|core| ServerError::WalFailed { core: CoreId(core) }),
+        ".{0,40}".prop_map(|reason| ServerError::Unreadable { reason }),
+        any::<(u64, u64)>().prop_map(|(bytes, max)| ServerError::ReplyTooLarge { bytes, max }),
+        Just(ServerError::ShuttingDown),
+        Just(ServerError::Unauthorized),
+        ".{0,40}".prop_map(|reason| ServerError::Forbidden { reason }),
+        any::<(u16, u16)>().prop_map(|(min, max)| ServerError::UnsupportedVersion { min, max }),
+        any::<(u32, u32)>().prop_map(|(open, max)| ServerError::TooManyConnections { open, max }),
+        other.prop_map(|(code, (first, second), text)| ServerError::Other { code, first, second, text }),
     ]
     .boxed()
 }
 
-fn stamp() -> BoxedStrategy<LayoutStamp> {
-    any::<(u64, u64)>().prop_map(|(number, hash)| LayoutStamp { number, hash }).boxed()
+fn stamp() -> BoxedStrategy<LayoutId> {
+    any::<(u64, u64)>().prop_map(|(number, hash)| LayoutId { number, hash }).boxed()
 }
 
 fn stands_for() -> BoxedStrategy<Option<NodeId>> {

@@ -7,11 +7,12 @@ use core::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use sloop_wire::handshake::{Features, HandshakeReply, Kind, Limits, SUPPORTED_VERSIONS, Token, Welcome};
+use sloop_wire::handshake::{ConnectionKind, Features, HandshakeReply, Limits, SUPPORTED_VERSIONS, Token, Welcome};
 use sloop_wire::message::{
-    ContextError, Copies, Copy, Delete, Expiry, Guard, Keys, NodeInfo, Page, RingMap, RingNode, Sent, SetLimit, Written,
+    ContextError, Delete, Expiry, ListKeys, NodeInfo, Page, Precondition, RingMap, RingNode, SendTime, VersionInfo,
+    VersionLimit, VersionList, WriteResult,
 };
-use sloop_wire::ring::{Cores, LayoutStamp, Partition};
+use sloop_wire::ring::{LayoutId, Partition, ShardMap};
 use sloop_wire::types::{ClusterId, CoreId, LengthError, NodeId, OperationId};
 use smallvec::smallvec;
 
@@ -29,7 +30,7 @@ use crate::peer::{
     Collect, CollectStep, Compare, List, Merge, Page as PulledPage, PeerRequest, PeerResponse, Pull, Refused, TreeLevel,
 };
 
-const STAND: SenderState = SenderState { layout: LayoutStamp { number: 3, hash: 0x5eed }, reads: true, round: 2 };
+const STAND: SenderState = SenderState { layout: LayoutId { number: 3, hash: 0x5eed }, reads: true, round: 2 };
 
 /// Result of decoding some bytes.
 #[derive(Debug, PartialEq)]
@@ -79,14 +80,14 @@ impl Sample {
         Sample::new(format!("greeting/{name}"), out, decode)
     }
 
-    fn call(name: &str, call: Call) -> Sample {
+    fn call(name: &str, call: ClientRequest) -> Sample {
         Sample::new(format!("call/{name}"), call_frame(&call), move |bytes| {
             let decoded = next_frame(&mut BytesMut::from(bytes), MAX_REQUEST_FRAME_BYTES, decode_request)?;
             Ok(decoded.transpose()?.map(|decoded| decoded == call))
         })
     }
 
-    fn answer(name: &str, answer: Answer) -> Sample {
+    fn answer(name: &str, answer: ClientResponse) -> Sample {
         Sample::new(format!("answer/{name}"), answer_frame(&answer), move |bytes| {
             let decoded = next_frame(&mut BytesMut::from(bytes), MAX_RESPONSE_FRAME_BYTES, decode_response)?;
             Ok(decoded.transpose()?.map(|decoded| decoded == answer))
@@ -101,11 +102,11 @@ impl Sample {
         })
     }
 
-    fn response(name: &str, response: std::result::Result<PeerResponse, Failure>) -> Sample {
+    fn response(name: &str, response: std::result::Result<PeerResponse, ServerError>) -> Sample {
         let mut out = BytesMut::new();
         match &response {
-            Ok(response) => encode_peer_response(&mut out, CallId(7), response, false),
-            Err(failure) => encode_misunderstood(&mut out, CallId(7), failure),
+            Ok(response) => encode_peer_response(&mut out, CorrelationId(7), response, false),
+            Err(failure) => encode_misunderstood(&mut out, CorrelationId(7), failure),
         }
         Sample::new(format!("told/{name}"), out, move |bytes| {
             let decoded = next_frame(&mut BytesMut::from(bytes), PEER_BYTES_MAX, decode_peer_response)?;
@@ -146,8 +147,8 @@ fn id() -> Option<OperationId> {
     Some(OperationId::new("op-1").unwrap())
 }
 
-fn terms() -> Terms {
-    Terms {
+fn terms() -> RequestOptions {
+    RequestOptions {
         quorum: 2,
         strict: true,
         retry: true,
@@ -164,7 +165,7 @@ fn ring_map(owners: Option<Vec<u16>>) -> RingMap {
         id: NodeId::from_name(name),
         name: name.to_owned(),
         address,
-        shard_map: Cores { count: 4, salt: 42 },
+        shard_map: ShardMap { count: 4, salt: 42 },
         is_up,
     };
     let nodes = vec![
@@ -172,7 +173,7 @@ fn ring_map(owners: Option<Vec<u16>>) -> RingMap {
         node("b", SocketAddr::new(Ipv6Addr::LOCALHOST.into(), 7_610), false),
     ];
     RingMap {
-        layout_id: LayoutStamp { number: 3, hash: 0x5eed },
+        layout_id: LayoutId { number: 3, hash: 0x5eed },
         partitions: 2,
         replication_factor: 2,
         nodes,
@@ -180,8 +181,8 @@ fn ring_map(owners: Option<Vec<u16>>) -> RingMap {
     }
 }
 
-fn level() -> Level {
-    Level {
+fn level() -> QuorumReport {
+    QuorumReport {
         n: 3,
         required: 2,
         replicas: 2,
@@ -198,7 +199,7 @@ pub(super) fn plain_handshake() -> Handshake {
     Handshake {
         versions: SUPPORTED_VERSIONS,
         features: Features::default(),
-        kind: Kind::Client,
+        kind: ConnectionKind::Client,
         core: None,
         token: Token::default(),
     }
@@ -207,7 +208,7 @@ pub(super) fn plain_handshake() -> Handshake {
 fn handshakes() -> Vec<Sample> {
     let token = Handshake {
         features: Features::TLS,
-        kind: Kind::Peer,
+        kind: ConnectionKind::Peer,
         core: Some(CoreId(3)),
         token: Token::new("secret").unwrap(),
         ..plain_handshake()
@@ -227,21 +228,21 @@ fn handshakes() -> Vec<Sample> {
         Sample::handshake("plain", plain_handshake()),
         Sample::handshake("peer", token),
         Sample::handshake_reply("welcome", Ok(welcome)),
-        Sample::handshake_reply("refusal", Err(Failure::Unauthorized)),
+        Sample::handshake_reply("refusal", Err(ServerError::Unauthorized)),
     ]
 }
 
 fn calls() -> Vec<Sample> {
     let get = Request::Get(Get { key: key("cart:17"), options: terms(), after: None });
-    let sent = Some(Sent { sent_at_ms: 70_000, max_delay_ms: 50 });
+    let sent = Some(SendTime { sent_at_ms: 70_000, max_delay_ms: 50 });
     let get_after = Request::Get(Get {
         key: key("cart:17"),
-        options: Terms { send_time: sent, ..terms() },
+        options: RequestOptions { send_time: sent, ..terms() },
         after: Some(Bytes::from_static(b"token")),
     });
     let get_names = Request::Get(Get {
         key: key("cart:17"),
-        options: Terms { replica_names: true, ..Terms::default() },
+        options: RequestOptions { replica_names: true, ..RequestOptions::default() },
         after: None,
     });
     let put = |causality, operation| {
@@ -250,54 +251,57 @@ fn calls() -> Vec<Sample> {
             value: text("two apples"),
             mode: causality,
             operation,
-            options: Terms::default(),
+            options: RequestOptions::default(),
         })
     };
     let expiring = |expiry| {
-        let mut request = put(Causality::Blind, None);
+        let mut request = put(WriteMode::Blind, None);
         request.options_mut().unwrap().expiry = Some(expiry);
         request
     };
     let delete = Request::Delete(Delete {
         key: key("cart:17"),
-        mode: Causality::Context(Bytes::from_static(b"token")),
+        mode: WriteMode::Context(Bytes::from_static(b"token")),
         operation: id(),
-        options: Terms { max_staleness_ms: None, ..terms() },
+        options: RequestOptions { max_staleness_ms: None, ..terms() },
     });
     let keys = |after| {
         let (partition, prefix) = (Partition(484), Bytes::from_static(b"cart:"));
-        Request::ListKeys(Keys {
+        Request::ListKeys(ListKeys {
             partition,
             prefix,
             after,
             limit: 100,
-            options: Terms { max_staleness_ms: None, ..terms() },
+            options: RequestOptions { max_staleness_ms: None, ..terms() },
         })
     };
     vec![
-        Sample::call("get", Call::Single(get.clone())),
-        Sample::call("get-after", Call::Single(get_after)),
-        Sample::call("get-names", Call::Single(get_names)),
-        Sample::call("put-blind", Call::Single(put(Causality::Blind, None))),
-        Sample::call("put-sibling", Call::Single(put(Causality::Sibling, id()))),
-        Sample::call("put-if-unchanged", Call::Single(put(Causality::Unchanged(Bytes::from_static(b"token")), None))),
-        Sample::call("put-if-absent", Call::Single(put(Causality::Absent, None))),
-        Sample::call("put-ttl", Call::Single(expiring(Expiry::After(1_800_000)))),
-        Sample::call("put-expiry", Call::Single(expiring(Expiry::At(WallTime(1_728_001_800_000))))),
-        Sample::call("delete-context", Call::Single(delete)),
-        Sample::call("siblings", Call::Single(Request::Siblings(key("cart:17")))),
-        Sample::call("keys-first", Call::Single(keys(None))),
-        Sample::call("keys-next", Call::Single(keys(Some(key("cart:17"))))),
-        Sample::call("many", Call::Batch(vec![get, put(Causality::Blind, None)])),
-        Sample::call("ping", Call::Ping),
-        Sample::call("info", Call::Info),
-        Sample::call("ring", Call::Ring { known: LayoutStamp { number: 3, hash: 0x5eed } }),
+        Sample::call("get", ClientRequest::Single(get.clone())),
+        Sample::call("get-after", ClientRequest::Single(get_after)),
+        Sample::call("get-names", ClientRequest::Single(get_names)),
+        Sample::call("put-blind", ClientRequest::Single(put(WriteMode::Blind, None))),
+        Sample::call("put-sibling", ClientRequest::Single(put(WriteMode::Sibling, id()))),
+        Sample::call(
+            "put-if-unchanged",
+            ClientRequest::Single(put(WriteMode::Unchanged(Bytes::from_static(b"token")), None)),
+        ),
+        Sample::call("put-if-absent", ClientRequest::Single(put(WriteMode::Absent, None))),
+        Sample::call("put-ttl", ClientRequest::Single(expiring(Expiry::After(1_800_000)))),
+        Sample::call("put-expiry", ClientRequest::Single(expiring(Expiry::At(WallTime(1_728_001_800_000))))),
+        Sample::call("delete-context", ClientRequest::Single(delete)),
+        Sample::call("siblings", ClientRequest::Single(Request::Siblings(key("cart:17")))),
+        Sample::call("keys-first", ClientRequest::Single(keys(None))),
+        Sample::call("keys-next", ClientRequest::Single(keys(Some(key("cart:17"))))),
+        Sample::call("many", ClientRequest::Batch(vec![get, put(WriteMode::Blind, None)])),
+        Sample::call("ping", ClientRequest::Ping),
+        Sample::call("info", ClientRequest::Info),
+        Sample::call("ring", ClientRequest::Ring { known: LayoutId { number: 3, hash: 0x5eed } }),
     ]
 }
 
 fn answers() -> Vec<Sample> {
     let context = Bytes::from_static(b"token");
-    let found = Reply::Read(Found {
+    let found = Reply::Read(ReadResult {
         siblings: vec![Sibling {
             dot: dot(0xa, 7),
             value: text("two apples"),
@@ -308,15 +312,19 @@ fn answers() -> Vec<Sample> {
         quorum: level(),
         replica_names: vec![],
     });
-    let absent =
-        Reply::Read(Found { siblings: vec![], context: Bytes::new(), quorum: Level::default(), replica_names: vec![] });
-    let named = Reply::Read(Found {
+    let absent = Reply::Read(ReadResult {
+        siblings: vec![],
+        context: Bytes::new(),
+        quorum: QuorumReport::default(),
+        replica_names: vec![],
+    });
+    let named = Reply::Read(ReadResult {
         siblings: vec![],
         context: Bytes::new(),
         quorum: level(),
         replica_names: ["node-a", "node-c"].map(str::to_owned).to_vec(),
     });
-    let written = Reply::Write(Written {
+    let written = Reply::Write(WriteResult {
         dot: dot(0xa, 8),
         context: context.clone(),
         superseded: smallvec![dot(0xa, 7), dot(0xb, 1)],
@@ -326,7 +334,7 @@ fn answers() -> Vec<Sample> {
         incomplete: false,
         quorum: level(),
     });
-    let copy = |counter, value, operation| Copy {
+    let copy = |counter, value, operation| VersionInfo {
         dot: dot(0xa, counter),
         node: "node-a".to_owned(),
         value,
@@ -334,7 +342,7 @@ fn answers() -> Vec<Sample> {
         expires_at: None,
         operation,
     };
-    let copies = Reply::Siblings(Copies {
+    let copies = Reply::Siblings(VersionList {
         versions: vec![copy(8, Some(text("two apples")), id()), copy(9, None, None)],
         context,
     });
@@ -350,64 +358,70 @@ fn answers() -> Vec<Sample> {
         uptime_ms: 86_400_000,
     };
     vec![
-        Sample::answer("found", Answer::Single(Ok(found))),
-        Sample::answer("found-absent", Answer::Single(Ok(absent.clone()))),
-        Sample::answer("found-names", Answer::Single(Ok(named))),
-        Sample::answer("written", Answer::Single(Ok(written.clone()))),
-        Sample::answer("copies", Answer::Single(Ok(copies))),
-        Sample::answer("page", Answer::Single(Ok(page(Some(key("cart:5")))))),
-        Sample::answer("page-last", Answer::Single(Ok(page(None)))),
-        Sample::answer("many", Answer::Batch(vec![Ok(absent), Ok(written), Err(Failure::DiskFull)])),
-        Sample::answer("pong", Answer::Pong),
-        Sample::answer("info", Answer::Info(info)),
-        Sample::answer("ring", Answer::Ring(ring_map(Some(vec![1, 0, 0, 1])))),
-        Sample::answer("ring-known", Answer::Ring(ring_map(None))),
+        Sample::answer("found", ClientResponse::Single(Ok(found))),
+        Sample::answer("found-absent", ClientResponse::Single(Ok(absent.clone()))),
+        Sample::answer("found-names", ClientResponse::Single(Ok(named))),
+        Sample::answer("written", ClientResponse::Single(Ok(written.clone()))),
+        Sample::answer("copies", ClientResponse::Single(Ok(copies))),
+        Sample::answer("page", ClientResponse::Single(Ok(page(Some(key("cart:5")))))),
+        Sample::answer("page-last", ClientResponse::Single(Ok(page(None)))),
+        Sample::answer("many", ClientResponse::Batch(vec![Ok(absent), Ok(written), Err(ServerError::DiskFull)])),
+        Sample::answer("pong", ClientResponse::Pong),
+        Sample::answer("info", ClientResponse::Info(info)),
+        Sample::answer("ring", ClientResponse::Ring(ring_map(Some(vec![1, 0, 0, 1])))),
+        Sample::answer("ring-known", ClientResponse::Ring(ring_map(None))),
     ]
 }
 
 fn failures() -> Vec<Sample> {
-    let length = |what, bytes, min, max| Failure::Length(LengthError { what, bytes, min, max });
-    let guard_refused = |guard, is_retry| Failure::GuardRefused {
+    let length = |what, bytes, min, max| ServerError::Length(LengthError { what, bytes, min, max });
+    let guard_refused = |guard, is_retry| ServerError::PreconditionFailed {
         precondition: guard,
         is_retry,
         context: Bytes::from_static(b"token"),
     };
     let all = [
-        ("malformed", Failure::Malformed { reason: "kind of call: unknown tag 9".to_owned() }),
+        ("malformed", ServerError::Malformed { reason: "kind of call: unknown tag 9".to_owned() }),
         ("key-length", length("key", 1_025, 1, 1_024)),
         ("value-length", length("value", 10_485_761, 0, 10_485_760)),
         ("operation-length", length("operation id", 65, 1, 64)),
-        ("key-reserved", Failure::ReservedKey),
-        ("expired", Failure::AlreadyExpired { expires_at: WallTime(1_728_001_800), now: WallTime(1_728_000_000_000) }),
+        ("key-reserved", ServerError::ReservedKey),
+        (
+            "expired",
+            ServerError::AlreadyExpired { expires_at: WallTime(1_728_001_800), now: WallTime(1_728_000_000_000) },
+        ),
         ("context-damaged", ContextError::Corrupt { bytes: 5 }.into()),
         ("context-format", ContextError::Format { format: 2 }.into()),
         ("context-other-cluster", ContextError::WrongCluster.into()),
         ("context-other-key", ContextError::WrongKey.into()),
-        ("set-siblings", SetLimit::Siblings { siblings: 101, max: 100 }.into()),
-        ("set-bytes", SetLimit::Bytes { bytes: 16_777_217, max: 16_777_216 }.into()),
-        ("set-clock", SetLimit::Clock { entries: 4_097, max: 4_096 }.into()),
-        ("operation-reused", Failure::OperationReused),
-        ("quorum-impossible", Failure::QuorumImpossible { requested: 4, replication_factor: 3 }),
-        ("guard-refused", guard_refused(Guard::Absent, false)),
-        ("guard-refused-retry", guard_refused(Guard::Unchanged, true)),
-        ("unauthorized", Failure::Unauthorized),
-        ("version", Failure::Version { min: 1, max: 1 }),
-        ("forbidden", Failure::Forbidden { reason: "the token \"shop\" does not have the right \"write\"".to_owned() }),
-        ("overloaded", Failure::Overloaded { retry_after_ms: 50 }),
-        ("disk-full", Failure::DiskFull),
-        ("stopping", Failure::Stopping),
-        ("too-late", Failure::TooLate { waited_ms: 800 }),
-        ("too-stale", Failure::TooStale { max_staleness_ms: 500, staleness_ms: Some(2_300) }),
-        ("unproven", Failure::TooStale { max_staleness_ms: 500, staleness_ms: None }),
-        ("behind-context", Failure::BehindContext { responded: 2, replicas: 3 }),
-        ("connections", Failure::Connections { open: 1_024, max: 1_024 }),
-        ("guard-unchecked", Failure::GuardUnchecked { needed: 2, got: 1 }),
-        ("quorum-not-met", Failure::QuorumNotMet { needed: 2, got: 1 }),
-        ("writes-stopped", Failure::WritesStopped { core: CoreId(1) }),
-        ("unreadable", Failure::Unreadable { reason: "checksum of 0001.sst".to_owned() }),
-        ("reply-too-large", Failure::ReplyTooLarge { bytes: 70_000_000, max: 67_108_864 }),
+        ("set-siblings", VersionLimit::Siblings { siblings: 101, max: 100 }.into()),
+        ("set-bytes", VersionLimit::Bytes { bytes: 16_777_217, max: 16_777_216 }.into()),
+        ("set-clock", VersionLimit::Clock { entries: 4_097, max: 4_096 }.into()),
+        ("operation-reused", ServerError::OperationReused),
+        ("quorum-impossible", ServerError::QuorumImpossible { requested: 4, replication_factor: 3 }),
+        ("guard-refused", guard_refused(Precondition::Absent, false)),
+        ("guard-refused-retry", guard_refused(Precondition::Unchanged, true)),
+        ("unauthorized", ServerError::Unauthorized),
+        ("version", ServerError::UnsupportedVersion { min: 1, max: 1 }),
+        (
+            "forbidden",
+            ServerError::Forbidden { reason: "the token \"shop\" does not have the right \"write\"".to_owned() },
+        ),
+        ("overloaded", ServerError::Overloaded { retry_after_ms: 50 }),
+        ("disk-full", ServerError::DiskFull),
+        ("stopping", ServerError::ShuttingDown),
+        ("too-late", ServerError::TooLate { waited_ms: 800 }),
+        ("too-stale", ServerError::TooStale { max_staleness_ms: 500, staleness_ms: Some(2_300) }),
+        ("unproven", ServerError::TooStale { max_staleness_ms: 500, staleness_ms: None }),
+        ("behind-context", ServerError::BehindContext { responded: 2, replicas: 3 }),
+        ("connections", ServerError::TooManyConnections { open: 1_024, max: 1_024 }),
+        ("guard-unchecked", ServerError::PreconditionUnchecked { needed: 2, got: 1 }),
+        ("quorum-not-met", ServerError::QuorumNotMet { needed: 2, got: 1 }),
+        ("writes-stopped", ServerError::WalFailed { core: CoreId(1) }),
+        ("unreadable", ServerError::Unreadable { reason: "checksum of 0001.sst".to_owned() }),
+        ("reply-too-large", ServerError::ReplyTooLarge { bytes: 70_000_000, max: 67_108_864 }),
     ];
-    let sample = |(name, failure)| Sample::answer(&format!("failure-{name}"), Answer::Single(Err(failure)));
+    let sample = |(name, failure)| Sample::answer(&format!("failure-{name}"), ClientResponse::Single(Err(failure)));
     all.into_iter().map(sample).collect()
 }
 
@@ -505,8 +519,8 @@ fn response() -> Vec<Sample> {
             "replaced",
             Ok(PeerResponse::Replaced { set: Arc::new(two_versions()), replaced: [replacement()].into() }),
         ),
-        Sample::response("outcome", Ok(PeerResponse::Outcome(Box::new(Err(Failure::DiskFull))))),
-        refused("layout", Refused::Layout(LayoutStamp { number: 4, hash: 0xfeed })),
+        Sample::response("outcome", Ok(PeerResponse::Outcome(Box::new(Err(ServerError::DiskFull))))),
+        refused("layout", Refused::Layout(LayoutId { number: 4, hash: 0xfeed })),
         refused("overloaded", Refused::Overloaded),
         refused("disk-full", Refused::DiskFull),
         refused("writes-stopped", Refused::WritesStopped),
@@ -515,7 +529,10 @@ fn response() -> Vec<Sample> {
         refused("undecodable", Refused::Undecodable),
         refused("stopping", Refused::Stopping),
         refused("too-late", Refused::TooLate),
-        Sample::response("misunderstood", Err(Failure::Malformed { reason: "kind of ask: unknown tag 47".to_owned() })),
+        Sample::response(
+            "misunderstood",
+            Err(ServerError::Malformed { reason: "kind of ask: unknown tag 47".to_owned() }),
+        ),
     ]
 }
 

@@ -6,18 +6,20 @@ mod peers;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use proptest::prelude::*;
-use sloop_wire::answer::{Peek, decode_response, encode_response, peek};
-use sloop_wire::call::{decode_request, encode_request};
+use sloop_wire::codec::{DecodeError, Reader, Result};
 use sloop_wire::frame::{
-    CallId, Frame, MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES, frame_bytes, next_frame, put_frame, reserve_frame,
+    CorrelationId, Frame, MAX_REQUEST_FRAME_BYTES, MAX_RESPONSE_FRAME_BYTES, frame_bytes, next_frame, put_frame,
+    reserve_frame,
 };
 use sloop_wire::handshake::{
     Handshake, MAX_HANDSHAKE_BYTES, MAX_HANDSHAKE_REPLY_BYTES, decode_handshake_reply, encode_handshake_reply,
 };
 use sloop_wire::message::{
-    Answer, Call, Causality, Failure, Found, Get, Level, Outcome, Put, Reply, Request, Sibling, Terms,
+    ClientRequest, ClientResponse, Get, Outcome, Put, QuorumReport, ReadResult, Reply, Request, RequestOptions,
+    ServerError, Sibling, WriteMode,
 };
-use sloop_wire::reader::{Reader, Result, WireError};
+use sloop_wire::request::{decode_request, encode_request};
+use sloop_wire::response::{Peek, decode_response, encode_response, peek};
 use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 
 use self::arbitrary::{answer, call, failure, handshake, handshake_reply, set};
@@ -48,28 +50,28 @@ fn only<T>(bytes: BytesMut, decode: impl Fn(Frame<'_>) -> Result<T>) -> Result<T
 /// A frame of any kind with any body.
 fn frame_of(kind: u8, body: &[u8]) -> BytesMut {
     let mut out = BytesMut::new();
-    put_frame(&mut out, CallId(1), |out| {
+    put_frame(&mut out, CorrelationId(1), |out| {
         out.put_u8(kind);
         out.put_slice(body);
     });
     out
 }
 
-fn call_frame(call: &Call) -> BytesMut {
+fn call_frame(call: &ClientRequest) -> BytesMut {
     let mut out = BytesMut::new();
-    encode_request(&mut out, CallId(7), call).unwrap();
+    encode_request(&mut out, CorrelationId(7), call).unwrap();
     out
 }
 
-fn answer_frame(answer: &Answer) -> BytesMut {
+fn answer_frame(answer: &ClientResponse) -> BytesMut {
     let mut out = BytesMut::new();
-    encode_response(&mut out, CallId(7), answer);
+    encode_response(&mut out, CorrelationId(7), answer);
     out
 }
 
 fn request_frame(question: &Question) -> BytesMut {
     let mut out = BytesMut::new();
-    encode_peer_request(&mut out, CallId(7), question.sender, question.deadline_ms, &question.request).unwrap();
+    encode_peer_request(&mut out, CorrelationId(7), question.sender, question.deadline_ms, &question.request).unwrap();
     out
 }
 
@@ -81,9 +83,9 @@ fn put(name: &str, value: Vec<u8>) -> Request {
     Request::Put(Put {
         key: key(name),
         value: Value::new(value).unwrap(),
-        mode: Causality::Blind,
+        mode: WriteMode::Blind,
         operation: None,
-        options: Terms::default(),
+        options: RequestOptions::default(),
     })
 }
 
@@ -94,10 +96,10 @@ fn found(bytes: usize) -> Outcome {
         written_at: WallTime(1),
         expires_at: None,
     };
-    Ok(Reply::Read(Found {
+    Ok(Reply::Read(ReadResult {
         siblings: vec![sibling(1)],
         context: Bytes::new(),
-        quorum: Level::default(),
+        quorum: QuorumReport::default(),
         replica_names: vec![],
     }))
 }
@@ -164,14 +166,14 @@ proptest! {
         let total = bytes.len();
         bytes.put_slice(&behind);
         let (id, seen, taken) = peek(&bytes).unwrap().unwrap();
-        prop_assert_eq!((id, taken), (CallId(7), total));
+        prop_assert_eq!((id, taken), (CorrelationId(7), total));
         match &answer {
-            Answer::Single(Ok(Reply::Read(found))) => {
+            ClientResponse::Single(Ok(Reply::Read(found))) => {
                 let siblings = found.siblings.len() as u32;
                 prop_assert_eq!(seen, Peek::Read { siblings, context: &found.context[..] });
             }
-            Answer::Single(Ok(Reply::Write(_))) => prop_assert_eq!(seen, Peek::Write),
-            Answer::Single(Err(failure)) => prop_assert_eq!(seen, Peek::Error(failure.clone())),
+            ClientResponse::Single(Ok(Reply::Write(_))) => prop_assert_eq!(seen, Peek::Write),
+            ClientResponse::Single(Err(failure)) => prop_assert_eq!(seen, Peek::Error(failure.clone())),
             _ => prop_assert!(matches!(seen, Peek::Other { .. }), "another answer"),
         }
         prop_assert_eq!(peek(&bytes[..total - 1]), Ok(None));
@@ -190,7 +192,7 @@ proptest! {
     ) {
         let mut whole = BytesMut::new();
         for (n, call) in calls.iter().enumerate() {
-            encode_request(&mut whole, CallId(n as u64), call).unwrap();
+            encode_request(&mut whole, CorrelationId(n as u64), call).unwrap();
         }
 
         let mut buffer = BytesMut::new();
@@ -201,7 +203,7 @@ proptest! {
             buffer.put_slice(&piece);
             let read = |frame: Frame<'_>| (frame.id, decode_request(frame).unwrap());
             while let Some((id, call)) = next_frame(&mut buffer, MAX_REQUEST_FRAME_BYTES, read).unwrap() {
-                prop_assert_eq!(id, CallId(decoded.len() as u64));
+                prop_assert_eq!(id, CorrelationId(decoded.len() as u64));
                 decoded.push(call);
             }
         }
@@ -239,8 +241,8 @@ proptest! {
     #[test]
     fn a_failure_says_the_same_sentence_on_the_other_side(failure in failure()) {
         let sentence = failure.to_string();
-        match only(answer_frame(&Answer::Single(Err(failure))), decode_response) {
-            Ok(Answer::Single(Err(decoded))) => prop_assert_eq!(decoded.to_string(), sentence),
+        match only(answer_frame(&ClientResponse::Single(Err(failure))), decode_response) {
+            Ok(ClientResponse::Single(Err(decoded))) => prop_assert_eq!(decoded.to_string(), sentence),
             other => prop_assert!(false, "{other:?}"),
         }
     }
@@ -251,14 +253,14 @@ fn another_protocol_is_refused_at_its_first_byte() {
     assert_eq!(Handshake::decode(b""), Ok(None));
     assert_eq!(Handshake::decode(b"SL"), Ok(None));
     let refused = Handshake::decode(b"GET / HTTP/1.1\r\n").unwrap_err();
-    assert_eq!(refused, WireError::BadMagic { found: *b"GET " });
-    assert_eq!(Handshake::decode(b"G"), Err(WireError::BadMagic { found: [b'G', 0, 0, 0] }));
+    assert_eq!(refused, DecodeError::BadMagic { found: *b"GET " });
+    assert_eq!(Handshake::decode(b"G"), Err(DecodeError::BadMagic { found: [b'G', 0, 0, 0] }));
 }
 
 #[test]
 fn a_handshake_that_is_too_long_is_refused_by_its_length_alone() {
     let refused = Handshake::decode(b"SLOP\xff\xff").unwrap_err();
-    let expected = WireError::TooLong { what: "handshake", found: 65_541, max: MAX_HANDSHAKE_BYTES };
+    let expected = DecodeError::TooLong { what: "handshake", found: 65_541, max: MAX_HANDSHAKE_BYTES };
     assert_eq!(refused, expected);
 }
 
@@ -275,12 +277,12 @@ fn a_later_version_may_add_fields_to_its_handshake() {
 
 #[test]
 fn the_highest_common_version_is_spoken() {
-    use sloop_wire::handshake::Versions;
-    let ours = Versions { min: 2, max: 5 };
-    assert_eq!(ours.negotiate(Versions { min: 1, max: 3 }), Some(3));
-    assert_eq!(ours.negotiate(Versions { min: 5, max: 9 }), Some(5));
-    assert_eq!(ours.negotiate(Versions { min: 6, max: 9 }), None);
-    assert_eq!(ours.negotiate(Versions { min: 0, max: 1 }), None);
+    use sloop_wire::handshake::VersionRange;
+    let ours = VersionRange { min: 2, max: 5 };
+    assert_eq!(ours.negotiate(VersionRange { min: 1, max: 3 }), Some(3));
+    assert_eq!(ours.negotiate(VersionRange { min: 5, max: 9 }), Some(5));
+    assert_eq!(ours.negotiate(VersionRange { min: 6, max: 9 }), None);
+    assert_eq!(ours.negotiate(VersionRange { min: 0, max: 1 }), None);
 }
 
 #[test]
@@ -295,7 +297,7 @@ fn a_length_beyond_the_bound_is_refused_before_anything_is_allocated() {
     let mut buffer = BytesMut::from(&[0xff, 0xff, 0xff, 0xff, 1, 2, 3][..]);
     let before = buffer.capacity();
     let refused = next_frame(&mut buffer, MAX_REQUEST_FRAME_BYTES, |_| ()).unwrap_err();
-    let expected = WireError::TooLong { what: "frame", found: u32::MAX as usize, max: MAX_REQUEST_FRAME_BYTES };
+    let expected = DecodeError::TooLong { what: "frame", found: u32::MAX as usize, max: MAX_REQUEST_FRAME_BYTES };
     assert_eq!(refused, expected);
     assert_eq!(buffer.capacity(), before);
 }
@@ -303,7 +305,7 @@ fn a_length_beyond_the_bound_is_refused_before_anything_is_allocated() {
 #[test]
 fn a_frame_without_room_for_its_head_is_refused() {
     let mut buffer = BytesMut::from(&8_u32.to_le_bytes()[..]);
-    assert!(matches!(next_frame(&mut buffer, 100, |_| ()), Err(WireError::Truncated { .. })));
+    assert!(matches!(next_frame(&mut buffer, 100, |_| ()), Err(DecodeError::Truncated { .. })));
 }
 
 /// A count is refused if fewer bytes are left than its items need at least.
@@ -318,7 +320,7 @@ fn a_count_is_checked_against_what_is_there() {
         let frame = frame_of(kind, &body);
         let refused =
             if kind < 0x80 { only(frame, decode_request).map(drop) } else { only(frame, decode_response).map(drop) };
-        assert!(matches!(refused, Err(WireError::Truncated { .. })), "{kind:#x}: {refused:?}");
+        assert!(matches!(refused, Err(DecodeError::Truncated { .. })), "{kind:#x}: {refused:?}");
     }
 }
 
@@ -333,52 +335,56 @@ fn a_key_value_or_id_out_of_bounds_is_named_in_the_refusal() {
         (0x01, long_key, "key has 1025 bytes, allowed are 1 to 1024"),
         (0x02, long_value, "value has 10485761 bytes, allowed are 0 to 10485760"),
     ] {
-        let failure = Failure::from(only(frame_of(kind, &body), decode_request).unwrap_err());
-        assert!(matches!(failure, Failure::Length(_)));
+        let failure = ServerError::from(only(frame_of(kind, &body), decode_request).unwrap_err());
+        assert!(matches!(failure, ServerError::Length(_)));
         assert_eq!(failure.to_string(), sentence);
     }
 }
 
 #[test]
 fn a_batch_has_only_reads_and_writes() {
-    let refused = only(call_frame(&Call::Batch(vec![Request::Siblings(key("a long key")); 2])), decode_request);
-    let expected = WireError::UnknownTag { what: "kind in a batch", tag: 4 };
+    let refused =
+        only(call_frame(&ClientRequest::Batch(vec![Request::Siblings(key("a long key")); 2])), decode_request);
+    let expected = DecodeError::UnknownTag { what: "kind in a batch", tag: 4 };
     assert_eq!(refused, Err(expected));
 }
 
 #[test]
 fn a_call_beyond_a_frame_is_refused_and_leaves_nothing_behind() {
     let mut out = BytesMut::from(&b"before"[..]);
-    let call = Call::Batch(vec![put("a", vec![0; 9_000_000]); 2]);
-    let refused = encode_request(&mut out, CallId(1), &call).unwrap_err();
+    let call = ClientRequest::Batch(vec![put("a", vec![0; 9_000_000]); 2]);
+    let refused = encode_request(&mut out, CorrelationId(1), &call).unwrap_err();
     assert_eq!(refused.bytes, 13 + 4 + 2 * (1 + 3 + 6 + 1 + 2 + 4 + 9_000_000));
     assert_eq!(&out[..], b"before");
 }
 
 #[test]
 fn a_largest_value_fits_in_a_call_and_in_an_answer() {
-    let call = Call::Single(put(&"k".repeat(1_024), vec![7; 10 * 1024 * 1024]));
+    let call = ClientRequest::Single(put(&"k".repeat(1_024), vec![7; 10 * 1024 * 1024]));
     assert_eq!(only(call_frame(&call), decode_request), Ok(call));
-    let answer = Answer::Single(found(10 * 1024 * 1024));
+    let answer = ClientResponse::Single(found(10 * 1024 * 1024));
     assert_eq!(only(answer_frame(&answer), decode_response), Ok(answer));
 }
 
 #[test]
 fn a_reply_that_does_not_fit_becomes_a_failure_and_the_others_arrive() {
     let outcomes = [vec![found(10 * 1024 * 1024); 8], vec![found(10)]].concat();
-    let Ok(Answer::Batch(decoded)) = only(answer_frame(&Answer::Batch(outcomes)), decode_response) else {
+    let Ok(ClientResponse::Batch(decoded)) = only(answer_frame(&ClientResponse::Batch(outcomes)), decode_response)
+    else {
         panic!("a batch is answered by a batch");
     };
     let fits: Vec<bool> = decoded.iter().map(|outcome| outcome.is_ok()).collect();
     assert_eq!(fits, [true, true, true, true, true, true, false, false, true]);
-    let refused =
-        Err(Failure::ReplyTooLarge { bytes: 9 + 4 + 4 + 36 + 10 * 1024 * 1024, max: MAX_RESPONSE_FRAME_BYTES as u64 });
+    let refused = Err(ServerError::ReplyTooLarge {
+        bytes: 9 + 4 + 4 + 36 + 10 * 1024 * 1024,
+        max: MAX_RESPONSE_FRAME_BYTES as u64,
+    });
     assert_eq!(decoded[6], refused);
 }
 
-fn value_of(call: Result<Call>) -> Value {
+fn value_of(call: Result<ClientRequest>) -> Value {
     match call {
-        Ok(Call::Single(Request::Put(put))) => put.value,
+        Ok(ClientRequest::Single(Request::Put(put))) => put.value,
         other => panic!("a put is a put: {other:?}"),
     }
 }
@@ -386,7 +392,7 @@ fn value_of(call: Result<Call>) -> Value {
 #[test]
 fn a_small_frame_does_not_keep_the_receive_buffer_alive() {
     let mut buffer = BytesMut::with_capacity(64 * 1024);
-    buffer.put_slice(&call_frame(&Call::Single(put("a", vec![0; 100]))));
+    buffer.put_slice(&call_frame(&ClientRequest::Single(put("a", vec![0; 100]))));
     let start = buffer.as_ptr();
 
     let value = value_of(next_frame(&mut buffer, MAX_REQUEST_FRAME_BYTES, decode_request).unwrap().unwrap());
@@ -397,9 +403,9 @@ fn a_small_frame_does_not_keep_the_receive_buffer_alive() {
 
 #[test]
 fn a_large_frame_is_not_copied() {
-    let call = Call::Single(put("a", vec![0; 1_000_000]));
+    let call = ClientRequest::Single(put("a", vec![0; 1_000_000]));
     let mut whole = call_frame(&call);
-    let next = call_frame(&Call::Ping);
+    let next = call_frame(&ClientRequest::Ping);
     let mut buffer = BytesMut::with_capacity(64 * 1024);
     buffer.put_slice(&whole.split_to(60_000));
     assert_eq!(next_frame(&mut buffer, MAX_REQUEST_FRAME_BYTES, |_| ()), Ok(None));
@@ -414,7 +420,7 @@ fn a_large_frame_is_not_copied() {
     let value = value_of(next_frame(&mut buffer, MAX_REQUEST_FRAME_BYTES, decode_request).unwrap().unwrap());
     assert!(frame.contains(&value.as_bytes().as_ptr()), "the value is not copied");
     assert!(buffer.capacity() < 1_000, "what stands behind it does not keep its memory");
-    assert_eq!(next_frame(&mut buffer, MAX_REQUEST_FRAME_BYTES, decode_request), Ok(Some(Ok(Call::Ping))));
+    assert_eq!(next_frame(&mut buffer, MAX_REQUEST_FRAME_BYTES, decode_request), Ok(Some(Ok(ClientRequest::Ping))));
 }
 
 /// A kept value is a copy, unless it is large, makes up at least half of its frame, and the frame may be shared.
@@ -422,10 +428,12 @@ fn a_large_frame_is_not_copied() {
 fn a_kept_value_holds_no_more_than_twice_its_size() {
     let is_copied = |values: &[usize]| {
         let puts: Vec<Request> = values.iter().map(|&bytes| put("a", vec![0; bytes])).collect();
-        let frame = call_frame(&Call::Batch(puts)).freeze();
-        let Ok(Call::Batch(requests)) = decode_request(Frame::owned(&frame)) else { panic!("a batch is a batch") };
+        let frame = call_frame(&ClientRequest::Batch(puts)).freeze();
+        let Ok(ClientRequest::Batch(requests)) = decode_request(Frame::owned(&frame)) else {
+            panic!("a batch is a batch")
+        };
         let is_copied = |request: Request| {
-            let value = value_of(Ok(Call::Single(request)));
+            let value = value_of(Ok(ClientRequest::Single(request)));
             !frame.as_ptr_range().contains(&value.as_bytes().as_ptr())
         };
         requests.into_iter().map(is_copied).collect::<Vec<_>>()
@@ -438,7 +446,7 @@ fn a_kept_value_holds_no_more_than_twice_its_size() {
 
 #[test]
 fn a_frame_is_measured_by_its_length_alone() {
-    let frame = call_frame(&Call::Single(get("key")));
+    let frame = call_frame(&ClientRequest::Single(get("key")));
     assert_eq!(frame_bytes(&frame[..3], MAX_REQUEST_FRAME_BYTES), Ok(None));
     assert_eq!(frame_bytes(&frame[..4], MAX_REQUEST_FRAME_BYTES), Ok(Some(frame.len())));
     assert!(frame_bytes(&frame, frame.len() - 5).is_err(), "the bound is on the length, without its own four bytes");
@@ -446,42 +454,42 @@ fn a_frame_is_measured_by_its_length_alone() {
 
 #[test]
 fn a_reply_is_written_into_the_room_that_was_made_for_it() {
-    let answer = Answer::Single(found(1_000));
+    let answer = ClientResponse::Single(found(1_000));
     let mut out = BytesMut::with_capacity(2_000);
     let start = out.as_ptr();
-    encode_response(&mut out, CallId(1), &answer);
+    encode_response(&mut out, CorrelationId(1), &answer);
     assert_eq!(out.as_ptr(), start);
     assert_eq!(out.len(), 13 + 9 + 4 + 4 + 36 + 1_000);
 }
 
 #[test]
 fn a_code_of_a_newer_node_keeps_its_hundreds_and_its_sentence() {
-    let newer = Failure::Other { code: 250, first: 1, second: 2, text: "the moon is full".to_owned() };
-    let answer = Answer::Single(Err(newer));
+    let newer = ServerError::Other { code: 250, first: 1, second: 2, text: "the moon is full".to_owned() };
+    let answer = ClientResponse::Single(Err(newer));
     assert_eq!(only(answer_frame(&answer), decode_response), Ok(answer));
 }
 
 #[test]
 fn a_long_sentence_is_cut_between_two_characters() {
-    let failure = Failure::Malformed { reason: "ü".repeat(400) };
-    let answer = Answer::Single(Err(failure));
-    let expected = Failure::Malformed { reason: "ü".repeat(256) };
-    assert_eq!(only(answer_frame(&answer), decode_response), Ok(Answer::Single(Err(expected))));
+    let failure = ServerError::Malformed { reason: "ü".repeat(400) };
+    let answer = ClientResponse::Single(Err(failure));
+    let expected = ServerError::Malformed { reason: "ü".repeat(256) };
+    assert_eq!(only(answer_frame(&answer), decode_response), Ok(ClientResponse::Single(Err(expected))));
 }
 
 #[test]
 fn peek_refuses_cut_and_too_long_answers() {
-    let whole = answer_frame(&Answer::Single(found(10)));
+    let whole = answer_frame(&ClientResponse::Single(found(10)));
     let body_of = |bytes: &[u8]| frame_of(0x81, bytes);
     for cut in 0..17 {
-        assert!(matches!(peek(&body_of(&whole[13..13 + cut])), Err(WireError::Truncated { .. })), "{cut}");
+        assert!(matches!(peek(&body_of(&whole[13..13 + cut])), Err(DecodeError::Truncated { .. })), "{cut}");
     }
     let long = peek(&body_of(&[0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 255, 255])).map(|_| ());
-    assert!(matches!(long, Err(WireError::TooLong { what: "context", .. })), "{long:?}");
-    assert!(matches!(peek(&[255; 4]), Err(WireError::TooLong { what: "frame", .. })));
+    assert!(matches!(long, Err(DecodeError::TooLong { what: "context", .. })), "{long:?}");
+    assert!(matches!(peek(&[255; 4]), Err(DecodeError::TooLong { what: "frame", .. })));
 }
 
 #[test]
 fn a_get_is_21_bytes_around_its_key() {
-    assert_eq!(call_frame(&Call::Single(get("key"))).len(), 13 + 2 + 3 + 6);
+    assert_eq!(call_frame(&ClientRequest::Single(get("key"))).len(), 13 + 2 + 3 + 6);
 }

@@ -14,7 +14,7 @@ use crate::peer::{Merge, PeerRequest, PeerResponse, Refused};
 
 fn response_frame(response: &PeerResponse) -> BytesMut {
     let mut out = BytesMut::new();
-    encode_peer_response(&mut out, CallId(7), response, false);
+    encode_peer_response(&mut out, CorrelationId(7), response, false);
     out
 }
 
@@ -49,7 +49,7 @@ proptest! {
         prop_assert!(!is_saturated(&Frame::borrowed(&bytes)));
 
         let mut saturated = BytesMut::new();
-        encode_peer_response(&mut saturated, CallId(7), &response, true);
+        encode_peer_response(&mut saturated, CorrelationId(7), &response, true);
         prop_assert!(is_saturated(&Frame::borrowed(&saturated)));
         prop_assert_eq!(decode_peer_response(Frame::borrowed(&saturated)), Ok(Ok(response)));
     }
@@ -93,7 +93,7 @@ fn a_set_beyond_a_frame_is_refused_and_one_below_it_travels() {
     assert_eq!(only(request_frame(&fits), decode_peer_request), Ok(fits));
 
     let mut out = BytesMut::from(&b"before"[..]);
-    let refused = encode_peer_request(&mut out, CallId(1), SenderState::default(), 1, &merge(set_of(7)));
+    let refused = encode_peer_request(&mut out, CorrelationId(1), SenderState::default(), 1, &merge(set_of(7)));
     assert!(matches!(refused, Err(PeerRequestTooLarge { bytes }) if PEER_BYTES_MAX < bytes));
     assert_eq!(&out[..], b"before");
 
@@ -110,16 +110,22 @@ fn an_outcome_beyond_a_frame_becomes_a_failure() {
         expires_at: None,
     };
     let siblings = (1..=7).map(sibling).collect();
-    let outcome: Outcome =
-        Ok(Reply::Read(Found { siblings, context: Bytes::new(), quorum: Level::default(), replica_names: vec![] }));
+    let outcome: Outcome = Ok(Reply::Read(ReadResult {
+        siblings,
+        context: Bytes::new(),
+        quorum: QuorumReport::default(),
+        replica_names: vec![],
+    }));
     let decoded = only(response_frame(&PeerResponse::Outcome(Box::new(outcome))), decode_peer_response);
-    assert!(matches!(decoded, Ok(Ok(PeerResponse::Outcome(it))) if matches!(*it, Err(Failure::ReplyTooLarge { .. }))));
+    assert!(
+        matches!(decoded, Ok(Ok(PeerResponse::Outcome(it))) if matches!(*it, Err(ServerError::ReplyTooLarge { .. })))
+    );
 }
 
 #[test]
 fn the_response_to_an_unknown_request_says_why() {
-    let failure = Failure::Malformed { reason: "kind of request: unknown tag 47".to_owned() };
+    let failure = ServerError::Malformed { reason: "kind of request: unknown tag 47".to_owned() };
     let mut out = BytesMut::new();
-    encode_misunderstood(&mut out, CallId(7), &failure);
+    encode_misunderstood(&mut out, CorrelationId(7), &failure);
     assert_eq!(only(out, decode_peer_response), Ok(Err(failure)));
 }

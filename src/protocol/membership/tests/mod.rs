@@ -7,7 +7,7 @@ use core::net::SocketAddr;
 use std::time::Duration;
 
 use sloop_wire::limits::MAX_NODES;
-use sloop_wire::ring::Cores;
+use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{ClusterId, NodeId};
 
 use self::world::{CLUSTER, World};
@@ -368,7 +368,7 @@ fn a_name_belongs_to_one_node() {
 
 /// The result of a join with a new data directory at this address, by what the members know.
 fn joins(name: &str, at: SocketAddr, known: Knowledge) -> Result<Durable, Refusal> {
-    let cores = Cores { count: 1, salt: 1 };
+    let cores = ShardMap { count: 1, salt: 1 };
     may_join(name, 99, RowStart { count: 0, stamp: 0, moves: 0, address: at, http: at, cores }, known)
 }
 
@@ -376,7 +376,7 @@ fn joins(name: &str, at: SocketAddr, known: Knowledge) -> Result<Durable, Refusa
 fn a_cluster_that_remembers_no_more_names_offers_those_of_nodes_that_left() {
     let mut known = World::cluster(6, 1).knowledge(0);
     let at = ([127, 0, 0, 1], 9_999).into();
-    let start = RowStart { count: 1, stamp: 1, moves: 0, address: at, http: at, cores: Cores { count: 1, salt: 1 } };
+    let start = RowStart { count: 1, stamp: 1, moves: 0, address: at, http: at, cores: ShardMap { count: 1, salt: 1 } };
     for old in known.rows.len()..MAX_NODES {
         let row = Row::staged(format!("old{old}").into(), 0, 1, start.clone());
         known.rows.join_row(Row { state: RowState::Removed, ..row });

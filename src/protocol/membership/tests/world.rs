@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
-use sloop_wire::ring::Cores;
+use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{ClusterId, CoreId, Instant, NodeId, Now, WallTime};
 
 use crate::causality::ContextKey;
@@ -185,7 +185,7 @@ impl World {
     fn row_start(&self, at: usize, count: u64, stamp: u64) -> RowStart {
         let address = self.nodes[at].address;
         let http = SocketAddr::new(address.ip(), address.port() + 1_000);
-        RowStart { count, stamp, moves: 0, address, http, cores: Cores { count: 2, salt: at as u64 } }
+        RowStart { count, stamp, moves: 0, address, http, cores: ShardMap { count: 2, salt: at as u64 } }
     }
 
     pub(super) fn knowledge(&self, at: usize) -> Knowledge {

@@ -14,9 +14,9 @@ impl World {
     fn step(&mut self, (verb, which, how): Step, tokens: &mut BTreeMap<&'static str, Bytes>) {
         let name = ["a", "b", "a key too long to stand in the struct"][usize::from(which) % 3];
         let causality = match how % 4 {
-            0 | 1 => Causality::Blind,
-            2 => Causality::Sibling,
-            _ => tokens.get(name).map_or(Causality::Blind, |token| Causality::Context(token.clone())),
+            0 | 1 => WriteMode::Blind,
+            2 => WriteMode::Sibling,
+            _ => tokens.get(name).map_or(WriteMode::Blind, |token| WriteMode::Context(token.clone())),
         };
         let operation = (how % 5 == 0).then(|| format!("op-{}", how % 3));
         match verb % 10 {
@@ -26,7 +26,7 @@ impl World {
                     key: key(name),
                     mode: causality,
                     operation: None,
-                    options: Terms::default(),
+                    options: RequestOptions::default(),
                 }))
             }
             5 | 6 => _ = tokens.insert(name, self.get(name).context),

@@ -10,7 +10,7 @@ fn hung() -> World {
 }
 
 fn is_overloaded(outcome: Outcome) -> bool {
-    matches!(outcome, Err(Failure::Overloaded { .. }))
+    matches!(outcome, Err(ServerError::Overloaded { .. }))
 }
 
 #[test]
@@ -33,7 +33,7 @@ fn a_store_that_hangs_holds_no_more_loads_than_requests_may_wait() {
 #[test]
 fn a_store_that_hangs_keeps_no_write_whose_deadline_is_over() {
     let mut world = hung();
-    let retried = put_as("b", "1", Causality::Blind, Some("op-1"));
+    let retried = put_as("b", "1", WriteMode::Blind, Some("op-1"));
     let late = world.request(put("a", "1"));
     world.now = world.now + DEFAULT_TIMEOUT;
     world.feed(Input::Tick);

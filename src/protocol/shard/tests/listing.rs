@@ -1,18 +1,18 @@
 //! Listings of a node that owns every key.
 
-use sloop_wire::message::{Keys, Page};
+use sloop_wire::message::{ListKeys, Page};
 use sloop_wire::ring::Partition;
 
 use super::*;
 use crate::config::LOOKS_MAX;
 use crate::io::ScanPage;
 
-fn keys(prefix: &'static str, after: Option<Key>, limit: u16) -> Keys {
-    Keys { partition: Partition(3), prefix: prefix.into(), after, limit, options: Terms::default() }
+fn keys(prefix: &'static str, after: Option<Key>, limit: u16) -> ListKeys {
+    ListKeys { partition: Partition(3), prefix: prefix.into(), after, limit, options: RequestOptions::default() }
 }
 
 impl World {
-    fn page(&mut self, keys: Keys) -> Page {
+    fn page(&mut self, keys: ListKeys) -> Page {
         let id = self.request(Request::ListKeys(keys));
         match self.outcome(id) {
             Ok(Reply::Keys(page)) => page,
@@ -49,7 +49,7 @@ fn a_listing_shows_the_keys_of_which_a_get_shows_a_value() {
 #[test]
 fn a_partition_beyond_the_ring_is_refused() {
     let mut world = World::new();
-    let id = world.request(Request::ListKeys(Keys { partition: Partition(16), ..keys("", None, 1) }));
+    let id = world.request(Request::ListKeys(ListKeys { partition: Partition(16), ..keys("", None, 1) }));
     let refused = world.outcome(id).unwrap_err().to_string();
     assert!(refused.contains("no partition 16"), "{refused}");
 }
@@ -71,7 +71,7 @@ fn pages_are_bounded_until_the_store_has_read_them() {
     effects.clear();
 
     request(&mut shard, LOOKS_MAX, &mut effects);
-    assert!(matches!(&effects[..], [Effect::Reply { outcome: Err(Failure::Overloaded { .. }), .. }]));
+    assert!(matches!(&effects[..], [Effect::Reply { outcome: Err(ServerError::Overloaded { .. }), .. }]));
     effects.clear();
     for effect in scans {
         let Effect::Scan { scan, .. } = effect else { unreachable!("they are all scans") };

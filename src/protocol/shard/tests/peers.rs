@@ -21,7 +21,7 @@ impl World {
 
 #[test]
 fn an_owner_that_was_away_learns_from_a_hint_which_operations_were_replaced() {
-    let retry = put_as("a", "1", Causality::Blind, Some("op-1"));
+    let retry = put_as("a", "1", WriteMode::Blind, Some("op-1"));
     let mut fallback = World::new();
     fallback.written(retry.clone());
     for value in ["2", "3"] {
@@ -43,7 +43,7 @@ fn an_owner_that_was_away_learns_from_a_hint_which_operations_were_replaced() {
 #[test]
 fn an_owner_agrees_to_forget_an_expired_value_by_its_own_time_only() {
     let mut world = World::new();
-    let terms = Terms { expiry: Some(Expiry::After(1_000)), ..Terms::default() };
+    let terms = RequestOptions { expiry: Some(Expiry::After(1_000)), ..RequestOptions::default() };
     let Request::Put(put) = put("a", "1") else { unreachable!("it is a PUT") };
     world.written(Request::Put(Put { options: terms, ..put }));
     let (key, partition) = (key("a"), world.shard.core.ring.partition(&key("a")));
@@ -107,7 +107,7 @@ fn an_undecodable_key_fails_reads_until_it_is_deleted() {
     world.finish_loads();
     world.sync();
 
-    assert!(matches!(world.outcome(read), Err(Failure::Unreadable { .. })));
+    assert!(matches!(world.outcome(read), Err(ServerError::Unreadable { .. })));
     let Ok(Reply::Write(written)) = world.outcome(deleted) else { panic!("the delete failed") };
     assert_ne!(written.dot.actor, lost.actor, "an actor must not claim dots that it has lost");
     assert!(world.values("a").is_empty());
@@ -116,7 +116,7 @@ fn an_undecodable_key_fails_reads_until_it_is_deleted() {
 #[test]
 fn a_delete_succeeds_if_no_replica_can_decode_the_key() {
     let names = ["node-a", "node-b", "node-c"];
-    let views = names.map(|name| View::standalone(name, Cores { count: 1, salt: 0 }, 16));
+    let views = names.map(|name| View::standalone(name, ShardMap { count: 1, salt: 0 }, 16));
     let mut rows: Vec<LayoutNode> = views.iter().map(|view| view.layout.nodes()[0].clone()).collect();
     rows.sort_by_key(|row| row.id);
     let mut members: Vec<_> = views.iter().map(|view| view.members[0].clone()).collect();

@@ -5,7 +5,7 @@ use std::net::Shutdown;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
-use sloop_wire::message::{Found, Level, Reply, Sibling};
+use sloop_wire::message::{QuorumReport, ReadResult, Reply, Sibling};
 use sloop_wire::types::{ActorId, Dot, Value, WallTime};
 use sloop_wire::{decode_response, encode_request, next_frame};
 
@@ -25,7 +25,7 @@ fn pair() -> (TcpStream, Rc<Connection>, Rc<Turns<Connection>>) {
 
 fn pings(ids: std::ops::RangeInclusive<u64>) -> BytesMut {
     let mut out = BytesMut::new();
-    ids.for_each(|id| encode_request(&mut out, CallId(id), &Call::Ping).unwrap());
+    ids.for_each(|id| encode_request(&mut out, CorrelationId(id), &ClientRequest::Ping).unwrap());
     out
 }
 
@@ -41,7 +41,7 @@ fn receive_calls(connection: &Connection, now: Instant) -> (Vec<u64>, Option<End
     let end = loop {
         match connection.next_call(now) {
             Ok(Some((id, call))) => {
-                assert_eq!(call, Ok(Box::new(ReceivedRequest::Call(Call::Ping))));
+                assert_eq!(call, Ok(Box::new(ReceivedRequest::Call(ClientRequest::Ping))));
                 ids.push(id.0);
             }
             Ok(None) => match connection.receive(now, &mut scratch) {
@@ -63,7 +63,7 @@ fn answers(client: &mut TcpStream) -> Vec<u64> {
     while let Some((id, answer)) =
         next_frame(&mut bytes, MAX_RESPONSE_FRAME_BYTES, |frame| (frame.id.0, decode_response(frame))).unwrap()
     {
-        assert_eq!(answer, Ok(Answer::Pong));
+        assert_eq!(answer, Ok(ClientResponse::Pong));
         ids.push(id);
     }
     ids
@@ -105,18 +105,18 @@ fn who_sends_nothing_more_is_answered_first_and_calls_that_were_put_off_too() {
     let (ids, _end) = receive_calls(&connection, BEGIN);
 
     for &id in &ids[1..] {
-        let request = Box::new(ReceivedRequest::Call(Call::Ping));
-        connection.put_off(QueuedRequest { id: CallId(id), request, reserved_bytes: 0 });
+        let request = Box::new(ReceivedRequest::Call(ClientRequest::Ping));
+        connection.put_off(QueuedRequest { id: CorrelationId(id), request, reserved_bytes: 0 });
     }
     connection.finish();
-    connection.answer(CallId(1), &Answer::Pong);
+    connection.answer(CorrelationId(1), &ClientResponse::Pong);
     connection.send(BEGIN);
     assert!(!connection.is_closed() && connection.has_put_off());
     assert_eq!(turns.len(), 1, "it looks for room");
 
     for QueuedRequest { id, request: call, .. } in connection.take_put_off() {
-        assert_eq!(call, Box::new(ReceivedRequest::Call(Call::Ping)));
-        connection.answer(id, &Answer::Pong);
+        assert_eq!(call, Box::new(ReceivedRequest::Call(ClientRequest::Ping)));
+        connection.answer(id, &ClientResponse::Pong);
     }
     connection.send(BEGIN);
     assert!(connection.is_closed() && connection.is_answered());
@@ -135,8 +135,9 @@ fn an_answer_that_the_socket_does_not_take_at_once_goes_on_whenever_room_is_told
     let dot = Dot { actor: ActorId(1), counter: 1 };
     let value = Value::new(vec![b'v'; 10 * 1024 * 1024]).unwrap();
     let siblings = vec![Sibling { dot, value, written_at: WallTime(1), expires_at: None }; 4];
-    let found = Found { siblings, context: bytes::Bytes::new(), quorum: Level::default(), replica_names: vec![] };
-    let all = connection.answer(CallId(1), &Answer::Single(Ok(Reply::Read(found))));
+    let found =
+        ReadResult { siblings, context: bytes::Bytes::new(), quorum: QuorumReport::default(), replica_names: vec![] };
+    let all = connection.answer(CorrelationId(1), &ClientResponse::Single(Ok(Reply::Read(found))));
     let (mut sent, mut taken, mut later_sends) = (connection.send(BEGIN), 0, 0);
     assert!(0 < sent && sent < all && connection.is_behind());
 
@@ -200,10 +201,10 @@ fn a_client_that_is_gone_is_told_by_the_next_send_and_nothing_waits_for_it() {
     drop(client);
     wait_for(&[(connection.socket(), PollFlags::HUP)]);
 
-    let bytes = connection.answer(CallId(1), &Answer::Pong);
+    let bytes = connection.answer(CorrelationId(1), &ClientResponse::Pong);
     assert_eq!(connection.send(BEGIN), bytes, "what was dropped waits no more");
     assert!(connection.is_closed());
     assert_eq!(turns.len(), 1, "its last turn");
-    assert_eq!(connection.answer(CallId(2), &Answer::Pong), 0);
+    assert_eq!(connection.answer(CorrelationId(2), &ClientResponse::Pong), 0);
     assert!(connection.is_answered());
 }

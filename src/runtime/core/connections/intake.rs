@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use sloop_store::PREFETCH_MAX;
-use sloop_wire::frame::CallId;
-use sloop_wire::message::{Call, Failure};
+use sloop_wire::frame::CorrelationId;
+use sloop_wire::message::{ClientRequest, ServerError};
 use sloop_wire::types::Key;
 
 use super::Turn;
@@ -63,7 +63,7 @@ impl ReadQuota {
 /// Something that arrived on a connection.
 enum Received {
     Request(QueuedRequest),
-    Malformed(CallId, Box<Failure>),
+    Malformed(CorrelationId, Box<ServerError>),
     End(Box<End>),
 }
 
@@ -230,7 +230,7 @@ impl Received {
     fn requests(&self) -> usize {
         match self {
             Received::Request(queued) => match &*queued.request {
-                ReceivedRequest::Call(Call::Batch(batch)) => batch.len().max(1),
+                ReceivedRequest::Call(ClientRequest::Batch(batch)) => batch.len().max(1),
                 _ => 1,
             },
             Received::Malformed(..) | Received::End(_) => 1,

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes, BytesMut};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use sloop_protocol::causality::{Supersedes, VersionSet, Write as Written};
-use sloop_wire::frame::{CallId, MAX_RESPONSE_FRAME_BYTES};
-use sloop_wire::message::{Answer, Call, Causality, Failure, Get, Keys, Put, Reply, Request, Terms};
+use sloop_wire::frame::{CorrelationId, MAX_RESPONSE_FRAME_BYTES};
+use sloop_wire::message::{
+    ClientRequest, ClientResponse, Get, ListKeys, Put, Reply, Request, RequestOptions, ServerError, WriteMode,
+};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, CoreId, Dot, Key, Value, WallTime};
 use sloop_wire::{Frame, decode_response, encode_request, next_frame};
@@ -78,7 +80,7 @@ impl Node {
     }
 
     /// The next `count` responses that a client reads.
-    fn receive(&mut self, client: &mut Client, count: usize) -> Vec<(u64, Answer)> {
+    fn receive(&mut self, client: &mut Client, count: usize) -> Vec<(u64, ClientResponse)> {
         let mut received = vec![];
         self.turn_until("all are answered", |_| {
             received.extend(client.take());
@@ -99,13 +101,13 @@ impl Node {
 }
 
 impl Client {
-    fn say(&mut self, calls: impl IntoIterator<Item = (u64, Call)>) {
+    fn say(&mut self, calls: impl IntoIterator<Item = (u64, ClientRequest)>) {
         let mut out = BytesMut::new();
-        calls.into_iter().for_each(|(id, call)| encode_request(&mut out, CallId(id), &call).unwrap());
+        calls.into_iter().for_each(|(id, call)| encode_request(&mut out, CorrelationId(id), &call).unwrap());
         self.socket.write_all(&out).unwrap();
     }
 
-    fn take(&mut self) -> Vec<(u64, Answer)> {
+    fn take(&mut self) -> Vec<(u64, ClientResponse)> {
         let (mut bytes, mut received) = (vec![0; READ_BYTES], vec![]);
         while let Ok(read @ 1..) = self.socket.read(&mut bytes) {
             self.read.extend_from_slice(&bytes[..read]);
@@ -135,16 +137,16 @@ fn large() -> Arc<VersionSet> {
     Arc::new(VersionSet::default().create(Dot { actor: ActorId(1), counter: 1 }, write).unwrap().versions)
 }
 
-fn get() -> Call {
-    Call::Single(Request::Get(Get::new(key_of(CoreId(0)))))
+fn get() -> ClientRequest {
+    ClientRequest::Single(Request::Get(Get::new(key_of(CoreId(0)))))
 }
 
-fn pongs(ids: std::ops::RangeInclusive<u64>) -> Vec<(u64, Answer)> {
-    ids.map(|id| (id, Answer::Pong)).collect()
+fn pongs(ids: std::ops::RangeInclusive<u64>) -> Vec<(u64, ClientResponse)> {
+    ids.map(|id| (id, ClientResponse::Pong)).collect()
 }
 
-fn pings(ids: std::ops::RangeInclusive<u64>) -> impl Iterator<Item = (u64, Call)> {
-    ids.map(|id| (id, Call::Ping))
+fn pings(ids: std::ops::RangeInclusive<u64>) -> impl Iterator<Item = (u64, ClientRequest)> {
+    ids.map(|id| (id, ClientRequest::Ping))
 }
 
 /// Waits until every connection is readable.
@@ -273,7 +275,9 @@ fn who_sends_nothing_more_is_answered_from_the_disk_before_the_end() {
 
     node.fetch();
     let received = node.receive(&mut client, 1);
-    assert!(matches!(&received[..], [(1, Answer::Single(Ok(Reply::Read(found))))] if found.siblings.len() == 1));
+    assert!(
+        matches!(&received[..], [(1, ClientResponse::Single(Ok(Reply::Read(found))))] if found.siblings.len() == 1)
+    );
     node.turn_until("it is closed", |node| node.connections.iter().count() == 0);
 }
 
@@ -297,9 +301,9 @@ fn who_is_gone_while_calls_are_under_way_or_waiting_leaves_nothing() {
 fn large_put(id: u64) -> (BytesMut, BytesMut) {
     let mut out = BytesMut::new();
     let value = Value::new(vec![b'v'; LARGE]).unwrap();
-    let (causality, terms) = (Causality::Blind, Terms::default());
+    let (causality, terms) = (WriteMode::Blind, RequestOptions::default());
     let put = Put { key: key_of(CoreId(1)), value, mode: causality, operation: None, options: terms };
-    encode_request(&mut out, CallId(id), &Call::Single(Request::Put(put))).unwrap();
+    encode_request(&mut out, CorrelationId(id), &ClientRequest::Single(Request::Put(put))).unwrap();
     let rest = out.split_off(1_000);
     (out, rest)
 }
@@ -393,30 +397,30 @@ fn a_client_can_do_what_its_token_allows_until_the_token_is_revoked() {
     node.connections.guard = current;
     let mut client = node.join_with("secret");
     let list = |prefix| {
-        let (partition, terms) = (Partition(0), Terms::default());
+        let (partition, terms) = (Partition(0), RequestOptions::default());
         let prefix = Bytes::from_static(prefix);
-        Call::Single(Request::ListKeys(Keys { partition, prefix, after: None, limit: 9, options: terms }))
+        ClientRequest::Single(Request::ListKeys(ListKeys { partition, prefix, after: None, limit: 9, options: terms }))
     };
-    let Call::Single(own) = get() else { unreachable!("a get is one request") };
+    let ClientRequest::Single(own) = get() else { unreachable!("a get is one request") };
     let prefix = String::from_utf8(own.key().unwrap().as_bytes().to_vec()).unwrap();
     reload.send_replace(guard("secret", &prefix));
     let other = Get::new(Key::new("x").unwrap());
-    let batch = Call::Batch(vec![own, Request::Get(other)]);
-    client.say([(1, batch), (2, list(b"")), (3, Call::Ping)]);
+    let batch = ClientRequest::Batch(vec![own, Request::Get(other)]);
+    client.say([(1, batch), (2, list(b"")), (3, ClientRequest::Ping)]);
     node.turn_until("it is asked for", |node| !node.world.jobs.is_empty());
     node.fetch();
 
     let mut received = node.receive(&mut client, 3);
     received.sort_by_key(|(id, _)| *id);
-    let (Answer::Batch(outcomes), Answer::Single(listed)) = (&received[0].1, &received[1].1) else {
+    let (ClientResponse::Batch(outcomes), ClientResponse::Single(listed)) = (&received[0].1, &received[1].1) else {
         panic!("{received:?}")
     };
-    assert!(matches!(&outcomes[..], [Ok(Reply::Read(_)), Err(Failure::Forbidden { .. })]), "{outcomes:?}");
-    assert!(matches!(listed, Err(Failure::Forbidden { .. })), "{listed:?}");
+    assert!(matches!(&outcomes[..], [Ok(Reply::Read(_)), Err(ServerError::Forbidden { .. })]), "{outcomes:?}");
+    assert!(matches!(listed, Err(ServerError::Forbidden { .. })), "{listed:?}");
 
     reload.send_replace(guard("new", ""));
     let received = node.receive(&mut client, 1);
-    assert_eq!(received, [(0, Answer::Single(Err(Failure::Unauthorized)))]);
+    assert_eq!(received, [(0, ClientResponse::Single(Err(ServerError::Unauthorized)))]);
     node.turn_until("it is closed", |node| node.connections.iter().count() == 0);
 }
 
@@ -428,6 +432,6 @@ fn who_breaks_the_protocol_is_told_behind_the_answers_to_what_was_sound() {
     client.socket.write_all(&[255; 64]).unwrap();
     let received = node.receive(&mut client, 3);
     assert_eq!(received[..2], pongs(1..=2));
-    assert!(matches!(received[2], (0, Answer::Single(Err(Failure::Malformed { .. })))));
+    assert!(matches!(received[2], (0, ClientResponse::Single(Err(ServerError::Malformed { .. })))));
     node.turn_until("it is closed", |node| node.connections.iter().count() == 0);
 }

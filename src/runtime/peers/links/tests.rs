@@ -12,9 +12,9 @@ use sloop_protocol::codec::peer::{
 };
 use sloop_protocol::io::{Effect, Input, SenderState};
 use sloop_protocol::peer::{Merge, PeerRequest, Traffic};
-use sloop_wire::ring::{Cores, LayoutStamp};
+use sloop_wire::ring::{LayoutId, ShardMap};
 use sloop_wire::types::Key;
-use sloop_wire::{CallId, Frame, next_frame};
+use sloop_wire::{CorrelationId, Frame, next_frame};
 
 use super::*;
 use crate::core::connections::Connections;
@@ -26,8 +26,8 @@ use crate::sockets::notifier::Notifier;
 use crate::sockets::poller::Poller;
 
 const LIMIT: Duration = Duration::from_secs(20);
-const ONE_CORE: Cores = Cores { count: 1, salt: 5 };
-const STAMP: LayoutStamp = LayoutStamp { number: 3, hash: 4 };
+const ONE_CORE: ShardMap = ShardMap { count: 1, salt: 5 };
+const STAMP: LayoutId = LayoutId { number: 3, hash: 4 };
 const STAND: SenderState = SenderState { layout: STAMP, reads: true, round: 5 };
 
 /// How requests have ended, by id.
@@ -88,7 +88,7 @@ impl Here {
         (here, peer)
     }
 
-    fn see(&mut self, others: &[(&str, SocketAddr, Cores)]) {
+    fn see(&mut self, others: &[(&str, SocketAddr, ShardMap)]) {
         self.world.core.begin_turn();
         self.world.core.on_control_request(ControlRequest::View(view(others)));
     }
@@ -188,14 +188,14 @@ impl Peer {
         self.socket.write_all(bytes).unwrap();
     }
 
-    fn respond(&mut self, id: CallId, response: &PeerResponse) {
+    fn respond(&mut self, id: CorrelationId, response: &PeerResponse) {
         let mut out = BytesMut::new();
         encode_peer_response(&mut out, id, response, false);
         self.say(&out);
     }
 
     /// Requests that have arrived, without probes.
-    fn received(&mut self) -> Vec<(CallId, WireQuestion)> {
+    fn received(&mut self) -> Vec<(CorrelationId, WireQuestion)> {
         let mut bytes = vec![0; 64 * 1024];
         loop {
             match self.socket.read(&mut bytes) {
@@ -216,7 +216,7 @@ impl Peer {
     }
 
     /// The next `count` requests.
-    fn receive(&mut self, here: &mut Here, count: usize) -> Vec<(CallId, WireQuestion)> {
+    fn receive(&mut self, here: &mut Here, count: usize) -> Vec<(CorrelationId, WireQuestion)> {
         let mut received = vec![];
         here.turn_until("all requests arrive", |_| {
             received.extend(self.received());
@@ -248,10 +248,11 @@ fn a_request_reaches_the_peer_with_its_remaining_time_and_the_response_comes_bac
 }
 
 /// What happens to a link with two requests in flight, and how those end.
-type Fate = (&'static str, fn(&mut Here, Peer, [CallId; 2]) -> Option<Peer>, [Result<PeerResponse, NoResponse>; 2]);
+type Fate =
+    (&'static str, fn(&mut Here, Peer, [CorrelationId; 2]) -> Option<Peer>, [Result<PeerResponse, NoResponse>; 2]);
 
 /// A part of a response.
-fn part(id: CallId) -> BytesMut {
+fn part(id: CorrelationId) -> BytesMut {
     let mut out = BytesMut::new();
     encode_peer_response(&mut out, id, &PeerResponse::Set(None), false);
     out.truncate(out.len() - 1);
@@ -270,9 +271,9 @@ const FATES: [Fate; 9] = [
     (
         "it is not understood",
         |_, mut peer, ids| {
-            use sloop_wire::message::Failure;
+            use sloop_wire::message::ServerError;
             let mut out = BytesMut::new();
-            let failure = Failure::Malformed { reason: String::new() };
+            let failure = ServerError::Malformed { reason: String::new() };
             encode_misunderstood(&mut out, ids[0], &failure);
             peer.say(&out);
             peer.respond(ids[1], &PeerResponse::Stored);
@@ -327,9 +328,9 @@ const FATES: [Fate; 9] = [
     (
         "the peer refuses the link",
         |_, mut peer, _| {
-            use sloop_wire::message::Failure;
+            use sloop_wire::message::ServerError;
             let mut out = BytesMut::new();
-            encode_misunderstood(&mut out, CallId::NONE, &Failure::Stopping);
+            encode_misunderstood(&mut out, CorrelationId::NONE, &ServerError::ShuttingDown);
             peer.say(&out);
             Some(peer)
         },
@@ -528,7 +529,7 @@ fn a_line_that_comes_late_is_dropped() {
 fn a_layout_that_is_to_be_compared_is_told_once_in_a_while() {
     use crate::core::mail::Notice;
     let mut here = Here::new();
-    let other = LayoutStamp { number: 9, hash: 9 };
+    let other = LayoutId { number: 9, hash: 9 };
     here.world.core.begin_turn();
     here.world.core.act([Effect::Compare(STAMP), Effect::Compare(STAMP), Effect::Compare(other)]);
     let notices: Vec<Notice> = here.world.notices.try_iter().collect();

@@ -12,11 +12,12 @@ use sloop_store::Place;
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::limits::{DEFAULT_PARTITIONS, MAX_TIMEOUT};
 use sloop_wire::message::{
-    Answer, Call, Causality, Delete, Failure, Found, Get, Keys, Outcome, Put, Reply, Request, Terms,
+    ClientRequest, ClientResponse, Delete, Get, ListKeys, Outcome, Put, ReadResult, Reply, Request, RequestOptions,
+    ServerError, WriteMode,
 };
+use sloop_wire::pager::{Cursor, Pager};
 use sloop_wire::types::{OperationId, Value};
-use sloop_wire::walk::{Cursor, Walk};
-use sloop_wire::{CallId, Frame, decode_response, encode_request, next_frame};
+use sloop_wire::{CorrelationId, Frame, decode_response, encode_request, next_frame};
 
 use super::*;
 use crate::samples::{arrival, open_guard};
@@ -73,9 +74,9 @@ fn put_as(name: &str, value: &str, operation: Option<&str>) -> Request {
     Request::Put(Put {
         key: key(name),
         value: Value::new(value.to_owned()).unwrap(),
-        mode: Causality::Blind,
+        mode: WriteMode::Blind,
         operation: operation.map(|id| OperationId::new(id).unwrap()),
-        options: Terms::default(),
+        options: RequestOptions::default(),
     })
 }
 
@@ -85,14 +86,14 @@ fn put(node: &Node, name: &str, value: &str) {
 }
 
 fn delete(node: &Node, name: &str) {
-    let terms = Terms::default();
-    let request = Request::Delete(Delete { key: key(name), mode: Causality::Blind, operation: None, options: terms });
+    let terms = RequestOptions::default();
+    let request = Request::Delete(Delete { key: key(name), mode: WriteMode::Blind, operation: None, options: terms });
     assert!(outcome(node, request).is_ok());
 }
 
 fn values(node: &Node, name: &str) -> Vec<Bytes> {
     match outcome(node, Request::Get(Get::new(key(name)))) {
-        Ok(Reply::Read(Found { siblings, .. })) => {
+        Ok(Reply::Read(ReadResult { siblings, .. })) => {
             siblings.into_iter().map(|sibling| sibling.value.bytes().clone()).collect()
         }
         other => panic!("{other:?}"),
@@ -100,13 +101,14 @@ fn values(node: &Node, name: &str) -> Vec<Bytes> {
 }
 
 fn list(node: &Node, prefix: &'static str, limit: u16) -> Vec<Key> {
-    let mut walk = Walk::new(Cursor::start(Ring::new(DEFAULT_PARTITIONS), prefix.as_bytes()));
+    let mut walk = Pager::new(Cursor::start(Ring::new(DEFAULT_PARTITIONS), prefix.as_bytes()));
     let mut all = Vec::new();
     while walk.cursor().partition().is_some() {
         while let Some((partition, after)) = walk.next_request() {
-            let request = Keys { partition, prefix: prefix.into(), after, limit, options: Terms::default() };
+            let request =
+                ListKeys { partition, prefix: prefix.into(), after, limit, options: RequestOptions::default() };
             match outcome(node, Request::ListKeys(request)) {
-                Ok(Reply::Keys(page)) => walk.on_result(partition, Ok::<_, Failure>(page)),
+                Ok(Reply::Keys(page)) => walk.on_result(partition, Ok::<_, ServerError>(page)),
                 other => panic!("{other:?}"),
             }
         }
@@ -126,7 +128,8 @@ fn concurrent_listing_pages_wait_instead_of_failing() {
         put(&node, &format!("{{tag}}{n}"), "v");
     }
     let partition = Ring::new(DEFAULT_PARTITIONS).partition(&key("{tag}"));
-    let page = Keys { partition, prefix: "{tag}".into(), after: None, limit: 1_000, options: Terms::default() };
+    let page =
+        ListKeys { partition, prefix: "{tag}".into(), after: None, limit: 1_000, options: RequestOptions::default() };
     let outcomes = block_on(async {
         let mut pages = tokio::task::JoinSet::new();
         for _ in 0..4 * config::LOOKS_MAX {
@@ -153,14 +156,14 @@ impl Client {
     }
 
     /// Sends all requests at once, under these ids.
-    fn call(&mut self, calls: impl IntoIterator<Item = (u64, Call)>) {
+    fn call(&mut self, calls: impl IntoIterator<Item = (u64, ClientRequest)>) {
         let mut out = BytesMut::new();
-        calls.into_iter().for_each(|(id, call)| encode_request(&mut out, CallId(id), &call).unwrap());
+        calls.into_iter().for_each(|(id, call)| encode_request(&mut out, CorrelationId(id), &call).unwrap());
         self.socket.write_all(&out).unwrap();
     }
 
     /// The next response; `None` if the node has closed the connection.
-    fn answer(&mut self) -> Option<(u64, Answer)> {
+    fn answer(&mut self) -> Option<(u64, ClientResponse)> {
         loop {
             let read = |frame: Frame<'_>| (frame.id.0, decode_response(frame).unwrap());
             if let Some(received) = next_frame(&mut self.read, MAX_RESPONSE_FRAME_BYTES, read).unwrap() {
@@ -294,7 +297,7 @@ fn calls_that_came_in_one_go_are_all_answered_when_their_answers_do_not_fit_at_o
     put(&node, "large", &"x".repeat(64 * 1024));
     let mut client = Client::connect(&node);
 
-    let get = || Call::Single(Request::Get(Get::new(key("large"))));
+    let get = || ClientRequest::Single(Request::Get(Get::new(key("large"))));
     client.call((1..=100).map(|id| (id, get())));
     let answered: Vec<u64> = (1..=100).map_while(|_| Some(client.answer()?.0)).collect();
 
@@ -321,22 +324,24 @@ fn cold_reads_that_come_in_together_hold_no_more_replies_than_there_is_memory_fo
 
     let node = small();
     let (mut client, mut other) = (Client::connect(&node), Client::connect(&node));
-    let get = |name: &String| Call::Single(with_max_deadline(Request::Get(Get::new(key(name)))));
-    client.call((1..).zip(names.iter().map(get)).chain([(100, Call::Ping)]));
-    assert_eq!(client.answer(), Some((100, Answer::Pong)), "all are asked, and nothing was read yet");
+    let get = |name: &String| ClientRequest::Single(with_max_deadline(Request::Get(Get::new(key(name)))));
+    client.call((1..).zip(names.iter().map(get)).chain([(100, ClientRequest::Ping)]));
+    assert_eq!(client.answer(), Some((100, ClientResponse::Pong)), "all are asked, and nothing was read yet");
 
     // Values are read in the order of the requests. So when the other client has its response, all values were read,
     // and none was taken.
     other.call([(1, get(&names[7]))]);
     assert!(other.answer().is_some());
-    let answers: Vec<Answer> = names.iter().map_while(|_| Some(client.answer()?.1)).collect();
-    let found = answers.iter().filter(|answer| matches!(answer, Answer::Single(Ok(Reply::Read(_))))).count();
-    let refused =
-        answers.iter().filter(|answer| matches!(answer, Answer::Single(Err(Failure::Overloaded { .. })))).count();
+    let answers: Vec<ClientResponse> = names.iter().map_while(|_| Some(client.answer()?.1)).collect();
+    let found = answers.iter().filter(|answer| matches!(answer, ClientResponse::Single(Ok(Reply::Read(_))))).count();
+    let refused = answers
+        .iter()
+        .filter(|answer| matches!(answer, ClientResponse::Single(Err(ServerError::Overloaded { .. }))))
+        .count();
     assert!(found >= 1 && refused >= 1 && found + refused == names.len(), "{found} found, {refused} refused");
 
     client.call([(9, get(&names[7]))]);
-    assert!(matches!(client.answer(), Some((9, Answer::Single(Ok(_))))), "there is room again");
+    assert!(matches!(client.answer(), Some((9, ClientResponse::Single(Ok(_))))), "there is room again");
     node.stop().unwrap();
 }
 
@@ -347,7 +352,7 @@ fn clients_that_do_not_read_hold_up_nobody_else() {
     let node = Node::start(&config, |core| CoreMetrics::new(Arc::new(NoopRecorder), core)).unwrap();
     put(&node, "large", &"x".repeat(10 * 1024 * 1024));
     put(&node, "small", "x");
-    let get = |name: &str| Call::Single(Request::Get(Get::new(key(name))));
+    let get = |name: &str| ClientRequest::Single(Request::Get(Get::new(key(name))));
 
     let mut slow: Vec<Client> = (0..4).map(|_| Client::connect(&node)).collect();
     for client in &mut slow {
@@ -357,15 +362,18 @@ fn clients_that_do_not_read_hold_up_nobody_else() {
 
     let mut other = Client::connect(&node);
     other.call([(1, get("small")), (2, get("large"))]);
-    assert!(matches!(other.answer(), Some((1, Answer::Single(Ok(_))))));
-    assert!(matches!(other.answer(), Some((2, Answer::Single(Err(Failure::Overloaded { .. }))))), "it finds no room");
+    assert!(matches!(other.answer(), Some((1, ClientResponse::Single(Ok(_))))));
+    assert!(
+        matches!(other.answer(), Some((2, ClientResponse::Single(Err(ServerError::Overloaded { .. }))))),
+        "it finds no room"
+    );
 
     let heartbeats = node.heartbeats();
     let begun_ms = heartbeats.uptime_ms();
     let mut found = false;
     while !found && heartbeats.uptime_ms() - begun_ms < 20_000 {
         other.call([(3, get("large"))]);
-        found = matches!(other.answer(), Some((3, Answer::Single(Ok(_)))));
+        found = matches!(other.answer(), Some((3, ClientResponse::Single(Ok(_)))));
     }
     assert!(found, "who reads nothing makes room soon");
     drop(slow);
@@ -378,10 +386,10 @@ fn a_call_under_the_id_of_no_call_ends_the_connection() {
     let node = start(dir.path(), 1);
     let mut client = Client::connect(&node);
 
-    client.call([(7, Call::Ping), (0, Call::Ping)]);
+    client.call([(7, ClientRequest::Ping), (0, ClientRequest::Ping)]);
 
-    assert_eq!(client.answer(), Some((7, Answer::Pong)));
-    assert!(matches!(client.answer(), Some((0, Answer::Single(Err(Failure::Malformed { .. }))))));
+    assert_eq!(client.answer(), Some((7, ClientResponse::Pong)));
+    assert!(matches!(client.answer(), Some((0, ClientResponse::Single(Err(ServerError::Malformed { .. }))))));
     assert_eq!(client.answer(), None, "nothing is under way, so nothing keeps it open");
     node.stop().unwrap();
 }

@@ -11,7 +11,7 @@ use std::{fs, io};
 use bytes::{BufMut, Bytes, BytesMut};
 use sloop_protocol::codec::members::{get_durable, put_durable};
 use sloop_protocol::membership::Durable;
-use sloop_wire::{Reader, WireError};
+use sloop_wire::{DecodeError, Reader};
 
 use super::{HomeError, io_error, replace};
 
@@ -66,7 +66,7 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<Durable, HomeError> {
     get(&body[12..]).map_err(|error| damaged(error.to_string()))
 }
 
-fn get(body: &[u8]) -> Result<Durable, WireError> {
+fn get(body: &[u8]) -> Result<Durable, DecodeError> {
     let mut from = Reader::new(body);
     let durable = get_durable(&mut from)?;
     from.finish()?;
@@ -77,7 +77,7 @@ fn get(body: &[u8]) -> Result<Durable, WireError> {
 mod tests {
     use sloop_protocol::causality::ContextKey;
     use sloop_protocol::membership::{Knowledge, RowStart, may_join};
-    use sloop_wire::ring::Cores;
+    use sloop_wire::ring::ShardMap;
     use sloop_wire::types::ClusterId;
 
     use super::*;
@@ -85,7 +85,7 @@ mod tests {
     fn durable() -> Durable {
         let address = ([127, 0, 0, 1], 7_600).into();
         let start =
-            RowStart { count: 0, stamp: 0, moves: 0, address, http: address, cores: Cores { count: 1, salt: 2 } };
+            RowStart { count: 0, stamp: 0, moves: 0, address, http: address, cores: ShardMap { count: 1, salt: 2 } };
         let context_key = Some(ContextKey::new(9));
         let known = Knowledge { cluster: Some(ClusterId(7)), context_key, partitions: 16, ..Knowledge::default() };
         may_join("node-a", 3, start, known).unwrap()

@@ -17,10 +17,10 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use sloop_wire::codec::put_count;
 use sloop_wire::limits::MAX_PARTITIONS;
-use sloop_wire::reader::put_count;
 use sloop_wire::ring::Partition;
-use sloop_wire::{Reader, WireError};
+use sloop_wire::{DecodeError, Reader};
 
 use super::{HomeError, io_error, replace};
 
@@ -85,10 +85,10 @@ fn decode(bytes: &[u8]) -> Result<Damage, String> {
     get(&mut Reader::new(&body[MAGIC.len()..])).map_err(|error| error.to_string())
 }
 
-fn get(from: &mut Reader) -> Result<Damage, WireError> {
+fn get(from: &mut Reader) -> Result<Damage, DecodeError> {
     let format = from.u32("format")?;
     if format != FORMAT {
-        return Err(WireError::UnknownTag { what: "format", tag: format.into() });
+        return Err(DecodeError::UnknownTag { what: "format", tag: format.into() });
     }
     let is_suspected = from.u8("suspected")? != 0;
     let count = from.count("partitions", MAX_PARTITIONS.into(), 2)?;

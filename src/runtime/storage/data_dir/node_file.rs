@@ -11,9 +11,9 @@ use std::path::Path;
 use bytes::{BufMut, Bytes, BytesMut};
 use sloop_protocol::causality::ContextKey;
 use sloop_protocol::ids::AppendId;
-use sloop_wire::reader::put_count;
+use sloop_wire::codec::put_count;
 use sloop_wire::types::{ActorId, ClusterId};
-use sloop_wire::{Reader, WireError};
+use sloop_wire::{DecodeError, Reader};
 
 use super::{Founding, HomeError};
 
@@ -127,7 +127,7 @@ pub(super) fn decode(path: &Path, bytes: &[u8]) -> Result<Identity, HomeError> {
     }
 }
 
-fn read(body: &[u8]) -> Result<Identity, WireError> {
+fn read(body: &[u8]) -> Result<Identity, DecodeError> {
     let mut from = Reader::new(body);
     let identity = Identity {
         cluster: ClusterId(from.u128("cluster")?),
@@ -146,12 +146,12 @@ fn read(body: &[u8]) -> Result<Identity, WireError> {
                     let (actor, counter) = (ActorId(from.u64("actor")?), from.u64("counter")?);
                     Ok(Left { actor, counter, last: AppendId(from.u64("last record")?) })
                 };
-                Some((0..count).map(|_| core(&mut from)).collect::<Result<_, WireError>>()?)
+                Some((0..count).map(|_| core(&mut from)).collect::<Result<_, DecodeError>>()?)
             }
         },
         actors: {
             let count = from.count("actors", ACTORS_MAX, 8)?;
-            (0..count).map(|_| Ok(ActorId(from.u64("actor")?))).collect::<Result<_, WireError>>()?
+            (0..count).map(|_| Ok(ActorId(from.u64("actor")?))).collect::<Result<_, DecodeError>>()?
         },
     };
     from.finish()?;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
 use sloop_store::keyspace::KeyspaceError;
-use sloop_wire::WireError;
+use sloop_wire::DecodeError;
 use sloop_wire::types::Key;
 
 use super::descriptors_max;
@@ -65,7 +65,7 @@ pub enum LsmError {
         /// The key.
         key: Box<Key>,
         /// What is wrong with the set.
-        cause: WireError,
+        cause: DecodeError,
     },
     /// The LSM tree holds another entry that cannot be decoded.
     #[error("{path}: {cause}. Treat the disk as lost (docs/OPERATING.md)")]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sloop_wire::message::{Failure, Request, Terms};
+use sloop_wire::message::{Request, RequestOptions, ServerError};
 
 use super::retry::is_reused;
 use super::{Call, Checked, Instant, Model, Observation, about};
@@ -16,10 +16,10 @@ const PATIENCE_MIN: Duration = Duration::from_secs(1);
 pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     let Observation::Answered { call, outcome: Err(failure) } = seen else { return Ok(()) };
     match failure {
-        Failure::QuorumNotMet { needed, got } | Failure::GuardUnchecked { needed, got } => {
+        ServerError::QuorumNotMet { needed, got } | ServerError::PreconditionUnchecked { needed, got } => {
             failed(model, call, *needed, *got)
         }
-        Failure::TooStale { .. } => failed(model, call, 0, 0),
+        ServerError::TooStale { .. } => failed(model, call, 0, 0),
         _ => Ok(()),
     }
 }
@@ -49,7 +49,8 @@ fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> Checked {
     // first.
     let copies = u8::try_from(view.layout.replicas(partition).count()).unwrap_or(u8::MAX);
     // If fewer owners cannot prove the staleness that the client accepts, the read needs the cluster's R.
-    let is_bounded = request.options().max_staleness_ms.is_some_and(|stale_ms| stale_ms != Terms::ANY_STALENESS);
+    let is_bounded =
+        request.options().max_staleness_ms.is_some_and(|stale_ms| stale_ms != RequestOptions::ANY_STALENESS);
     let needed = if is_bounded { needed.max(view.layout.replication().r) } else { needed };
     let enough =
         if is_read { needed } else { needed.max((copies + 1).saturating_sub(needed)).max(view.layout.replication().r) };
@@ -61,7 +62,7 @@ fn failed(model: &Model, call: &Call, needed: u8, got: u8) -> Checked {
 
 /// A read that has heard R owners does not fail, whatever else it waits for.
 pub(super) fn answered(_: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
-    let Observation::Answered { call, outcome: Err(Failure::QuorumNotMet { needed, got }) } = seen else {
+    let Observation::Answered { call, outcome: Err(ServerError::QuorumNotMet { needed, got }) } = seen else {
         return Ok(());
     };
     match &call.request {
@@ -75,7 +76,7 @@ pub(super) fn answered(_: &Model, _: Instant, seen: &Observation<'_>) -> Checked
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::message::Causality;
+    use sloop_wire::message::WriteMode;
 
     use super::super::fixture::{Fixture, dot, get, put};
     use super::*;
@@ -88,7 +89,7 @@ mod tests {
 
     fn check_request(fixture: &Fixture, request: Request) -> bool {
         let call = Call { begun: BEGUN, ..fixture.call(request) };
-        let outcome = Err(Failure::QuorumNotMet { needed: 2, got: 1 });
+        let outcome = Err(ServerError::QuorumNotMet { needed: 2, got: 1 });
         observe(&fixture.model, BEGUN, &Observation::Answered { call: &call, outcome: &outcome }).is_ok()
     }
 
@@ -109,7 +110,7 @@ mod tests {
     #[test]
     fn a_write_whose_operation_id_was_used_for_another_may_fail() {
         let mut fixture = Fixture::new(3);
-        let write = |value| put(value, Causality::Blind, Some("id"));
+        let write = |value| put(value, WriteMode::Blind, Some("id"));
         fixture.name(dot(1, 1), write("a"));
         assert!(!check_request(&fixture, write("a")));
         assert!(check_request(&fixture, write("b")));
@@ -130,7 +131,7 @@ mod tests {
         let fixture = Fixture::new(3);
         let call = fixture.call(get());
         let fails = |got| {
-            let outcome = Err(Failure::QuorumNotMet { needed: 2, got });
+            let outcome = Err(ServerError::QuorumNotMet { needed: 2, got });
             answered(&fixture.model, Instant(12), &Observation::Answered { call: &call, outcome: &outcome })
         };
         assert!(fails(1).is_ok() && fails(2).is_err());

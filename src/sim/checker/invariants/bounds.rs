@@ -86,7 +86,7 @@ fn is_same(one: &Request, other: &Request) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::message::Causality;
+    use sloop_wire::message::WriteMode;
 
     use super::super::fixture::{Fixture, put};
     use super::*;
@@ -96,10 +96,10 @@ mod tests {
     fn a_node_forwards_only_requests_of_its_clients() {
         let mut fixture = Fixture::new(2);
         let mut bounds = Bounds::default();
-        let call = fixture.call(put("a", Causality::Blind, None));
+        let call = fixture.call(put("a", WriteMode::Blind, None));
         fixture.model.calls.insert(Caller { client: 0, number: 1 }, call.clone());
         let forwards = |fixture: &Fixture, bounds: &mut Bounds, node, value| {
-            let request = PeerRequest::Forward(Box::new(put(value, Causality::Blind, None)));
+            let request = PeerRequest::Forward(Box::new(put(value, WriteMode::Blind, None)));
             bounds.observe(&fixture.model, Instant(1), &Observation::PeerRequest { node, request: &request }).is_ok()
         };
         assert!(forwards(&fixture, &mut bounds, 0, "a"));

@@ -83,7 +83,7 @@ impl TooLate {
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::message::{Failure, Sent};
+    use sloop_wire::message::{SendTime, ServerError};
 
     use super::super::fixture::{Fixture, get};
     use super::*;
@@ -92,7 +92,7 @@ mod tests {
     fn late_and_missing_replies_are_found_unless_the_node_was_paused() {
         let mut fixture = Fixture::new(1);
         let call = Call { begun: Instant(1_000), deadline: Some(Instant(2_000)), ..fixture.call(get()) };
-        let outcome = Err(Failure::QuorumNotMet { needed: 2, got: 1 });
+        let outcome = Err(ServerError::QuorumNotMet { needed: 2, got: 1 });
         let is_fine = |fixture: &Fixture, at: Instant| {
             let answered = Observation::Answered { call: &call, outcome: &outcome };
             let received = Observation::Received { call: &call, outcome: None };
@@ -108,7 +108,7 @@ mod tests {
     fn a_request_that_arrives_too_late_must_be_refused() {
         let fixture = Fixture::new(1);
         let mut request = get();
-        request.options_mut().unwrap().send_time = Some(Sent { sent_at_ms: 1, max_delay_ms: 50 });
+        request.options_mut().unwrap().send_time = Some(SendTime { sent_at_ms: 1, max_delay_ms: 50 });
         let call = |begun| Call { begun, ..fixture.call(request.clone()) };
         let mut too_late = TooLate::default();
         let (first, second) = (Instant(1_000_000), Instant(2_000_000));

@@ -2,7 +2,7 @@
 //! the write is still there, or a write that replaced it.
 
 use sloop_protocol::causality::{Version, VersionSet};
-use sloop_wire::message::{Reply, Written};
+use sloop_wire::message::{Reply, WriteResult};
 use sloop_wire::types::Dot;
 
 use super::{Call, Checked, Instant, Model, Observation, Rest, about};
@@ -15,7 +15,7 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
     }
 }
 
-fn answered(model: &Model, call: &Call, Written { dot, quorum: level, .. }: &Written) -> Checked {
+fn answered(model: &Model, call: &Call, WriteResult { dot, quorum: level, .. }: &WriteResult) -> Checked {
     let copies = model.holders(call.key(), *dot);
     if usize::from(level.required) <= copies {
         return Ok(());
@@ -44,7 +44,7 @@ fn rested(model: &Model, rest: &Rest) -> Checked {
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::message::{Causality, Level};
+    use sloop_wire::message::{QuorumReport, WriteMode};
 
     use super::super::fixture::{Fixture, dot, key, put, set, written};
     use super::*;
@@ -55,11 +55,11 @@ mod tests {
 
     /// Checks a reply that says that this number of owners has the first version.
     fn says(fixture: &Fixture, quorum: u8) -> Checked {
-        let level = Level { n: 3, required: quorum, replicas: quorum, fallbacks: 0, ..Level::default() };
-        let outcome = Ok(Reply::Write(Written { quorum: level, ..written(dot(1, 1), &[], false) }));
+        let level = QuorumReport { n: 3, required: quorum, replicas: quorum, fallbacks: 0, ..QuorumReport::default() };
+        let outcome = Ok(Reply::Write(WriteResult { quorum: level, ..written(dot(1, 1), &[], false) }));
         check(
             fixture,
-            &Observation::Answered { call: &fixture.call(put("a", Causality::Blind, None)), outcome: &outcome },
+            &Observation::Answered { call: &fixture.call(put("a", WriteMode::Blind, None)), outcome: &outcome },
         )
     }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use sloop_protocol::causality::{Context, Version, VersionSet};
 use sloop_protocol::io::{Append, Change};
-use sloop_wire::message::{Found, Reply};
+use sloop_wire::message::{ReadResult, Reply};
 use sloop_wire::types::{Dot, Key, WallTime};
 
 use super::{Call, Checked, Instant, Invariant, Model, NodeIndex, Observation, about};
@@ -43,7 +43,7 @@ impl Invariant for Expiry {
 }
 
 impl Expiry {
-    fn read(&self, model: &Model, now: WallTime, call: &Call, found: &Found) -> Checked {
+    fn read(&self, model: &Model, now: WallTime, call: &Call, found: &ReadResult) -> Checked {
         let (key, of_key) = model.key_of(call);
         let is_late = |expires_at: Option<WallTime>| expires_at.is_some_and(|at| at.offset_by(TOLERANCE_MS) < now);
         if let Some(sibling) = found.siblings.iter().find(|sibling| is_late(sibling.expires_at)) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sloop_protocol::MARK_MAX_AGE;
 use sloop_protocol::config::FIRST_READ_MAX;
-use sloop_wire::message::{Found, Reply};
+use sloop_wire::message::{ReadResult, Reply};
 use sloop_wire::types::{CoreId, Key};
 
 use super::{Call, Checked, Instant, Invariant, Model, NodeIndex, Observation, about};
@@ -93,7 +93,7 @@ impl FirstReads {
     }
 
     /// A read needs more responses only if all other owners are well.
-    fn answered(&mut self, model: &Model, now: Instant, call: &Call, found: &Found) {
+    fn answered(&mut self, model: &Model, now: Instant, call: &Call, found: &ReadResult) {
         let (key, level, wanted) = (call.key(), found.quorum, model.config.wanted);
         let is_below = level.n == wanted.n && level.required + wanted.w <= wanted.n && level.replicas <= level.required;
         let longest = FIRST_READ_MAX.min(call.request.timeout());

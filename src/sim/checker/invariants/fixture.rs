@@ -11,8 +11,10 @@ use sloop_protocol::io::{Append, Change};
 use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
 use sloop_protocol::ring::{Layout, LayoutNode, ReplicationConfig, View};
 use sloop_store::Engine;
-use sloop_wire::message::{Causality, Found, Get, Level, Put, Reply, Request, Sibling, Terms, Written};
-use sloop_wire::ring::{Cores, InvalidLayout, LayoutStamp};
+use sloop_wire::message::{
+    Get, Put, QuorumReport, ReadResult, Reply, Request, RequestOptions, Sibling, WriteMode, WriteResult,
+};
+use sloop_wire::ring::{InvalidLayout, LayoutId, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, OperationId, Value, WallTime};
 use smallvec::SmallVec;
 
@@ -21,7 +23,7 @@ use crate::checker::model::{Call, Model, NodeModel};
 use crate::event::NodeIndex;
 use crate::run_config::{RunConfig, Scenario};
 
-const CORES: Cores = Cores { count: 1, salt: 0 };
+const CORES: ShardMap = ShardMap { count: 1, salt: 0 };
 
 /// A cluster without faults. Up to three nodes own everything.
 pub(super) struct Fixture {
@@ -58,7 +60,7 @@ impl Fixture {
         let upon: CausalHistory = upon.iter().map(|(actor, counter)| up_to(*actor, *counter)).collect();
         let history = &mut self.model.key(&key()).history;
         let saw = history.versions().keys().copied().filter(|dot| upon.covers(*dot)).collect();
-        history.add_version(version.clone(), saw, Causality::Blind);
+        history.add_version(version.clone(), saw, WriteMode::Blind);
         version
     }
 
@@ -74,9 +76,9 @@ impl Fixture {
 
     /// This number of owners acknowledges a version, and a client gets the reply.
     pub(super) fn acknowledge(&mut self, dot: Dot, owners: u8) {
-        let level = Level { n: 3, required: owners, replicas: owners, fallbacks: 0, ..Level::default() };
-        let reply = Reply::Write(Written { quorum: level, ..written(dot, &[], false) });
-        let call = self.call(put("", Causality::Blind, None));
+        let level = QuorumReport { n: 3, required: owners, replicas: owners, fallbacks: 0, ..QuorumReport::default() };
+        let reply = Reply::Write(WriteResult { quorum: level, ..written(dot, &[], false) });
+        let call = self.call(put("", WriteMode::Blind, None));
         self.model.received(Instant(10), &call, Some(&Ok(reply)));
     }
 
@@ -101,7 +103,7 @@ impl Fixture {
 
 /// A layout, valid or not.
 pub(super) fn layout(wanted: ReplicationConfig, rows: Vec<LayoutNode>, owners: Vec<u16>) -> Layout {
-    let fixture = |hash| Layout::from_parts(LayoutStamp { number: 2, hash }, wanted, rows.clone(), owners.clone());
+    let fixture = |hash| Layout::from_parts(LayoutId { number: 2, hash }, wanted, rows.clone(), owners.clone());
     match fixture(0) {
         Err(InvalidLayout::Hash { found, .. }) => fixture(found).unwrap(),
         other => other.unwrap(),
@@ -155,23 +157,28 @@ pub(super) fn get() -> Request {
     Request::Get(Get::new(key()))
 }
 
-pub(super) fn put(value: &'static str, causality: Causality, name: Option<&str>) -> Request {
+pub(super) fn put(value: &'static str, causality: WriteMode, name: Option<&str>) -> Request {
     let operation = name.map(|name| OperationId::new(name).unwrap());
     Request::Put(Put {
         key: key(),
         value: Value::new(value).unwrap(),
         mode: causality,
         operation,
-        options: Terms::default(),
+        options: RequestOptions::default(),
     })
 }
 
-pub(super) fn written(dot: Dot, superseded: &[Dot], remembered: bool) -> Written {
-    Written { dot, superseded: superseded.iter().copied().collect(), deduplicated: remembered, ..Written::default() }
+pub(super) fn written(dot: Dot, superseded: &[Dot], remembered: bool) -> WriteResult {
+    WriteResult {
+        dot,
+        superseded: superseded.iter().copied().collect(),
+        deduplicated: remembered,
+        ..WriteResult::default()
+    }
 }
 
 /// A read from R of three owners that shows these versions.
-pub(super) fn found(context_key: ContextKey, shown: &[(Dot, &'static str)], r: u8) -> Found {
+pub(super) fn found(context_key: ContextKey, shown: &[(Dot, &'static str)], r: u8) -> ReadResult {
     let sibling = |(dot, value): &(Dot, &'static str)| Sibling {
         dot: *dot,
         value: Value::new(*value).unwrap(),
@@ -180,6 +187,6 @@ pub(super) fn found(context_key: ContextKey, shown: &[(Dot, &'static str)], r: u
     };
     let context =
         Context::from_history(shown.iter().map(|(dot, _)| DotRange::up_to(*dot)).collect()).encode(context_key, &key());
-    let level = Level { n: 3, required: r, replicas: r, fallbacks: 0, ..Level::default() };
-    Found { siblings: shown.iter().map(sibling).collect(), context, quorum: level, replica_names: vec![] }
+    let level = QuorumReport { n: 3, required: r, replicas: r, fallbacks: 0, ..QuorumReport::default() };
+    ReadResult { siblings: shown.iter().map(sibling).collect(), context, quorum: level, replica_names: vec![] }
 }

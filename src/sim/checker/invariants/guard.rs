@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use sloop_protocol::causality::Version;
 use sloop_protocol::io::{Append, Change};
-use sloop_wire::message::{Causality, Delete, Failure, Guard, Reply, Request, Written};
+use sloop_wire::message::{Delete, Precondition, Reply, Request, ServerError, WriteMode, WriteResult};
 use sloop_wire::types::{Dot, Key, Value};
 
 use super::{Call, Checked, Instant, Invariant, KeyModel, Model, Observation, about};
@@ -25,7 +25,7 @@ impl Invariant for Guards {
             Observation::Answered { call, outcome: Ok(Reply::Write(written)) } if !written.deduplicated => {
                 done(model, call, written)
             }
-            Observation::Answered { call, outcome: Err(Failure::GuardRefused { is_retry: false, .. }) } => {
+            Observation::Answered { call, outcome: Err(ServerError::PreconditionFailed { is_retry: false, .. }) } => {
                 self.refused(model, call)
             }
             Observation::Appended { append, is_new: true, .. } => self.created(append),
@@ -34,10 +34,10 @@ impl Invariant for Guards {
     }
 }
 
-fn done(model: &Model, call: &Call, Written { dot: by, quorum: level, .. }: &Written) -> Checked {
+fn done(model: &Model, call: &Call, WriteResult { dot: by, quorum: level, .. }: &WriteResult) -> Checked {
     let guard = match causality(&call.request) {
-        Some(Causality::Absent) => Guard::Absent,
-        Some(Causality::Unchanged(_)) => Guard::Unchanged,
+        Some(WriteMode::Absent) => Precondition::Absent,
+        Some(WriteMode::Unchanged(_)) => Precondition::Unchanged,
         _ => return Ok(()),
     };
     let (key, of_key) = model.key_of(call);
@@ -59,12 +59,12 @@ fn done(model: &Model, call: &Call, Written { dot: by, quorum: level, .. }: &Wri
 pub(super) fn deleted(model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     let Observation::Answered {
         call,
-        outcome: Ok(Reply::Write(Written { dot: by, quorum: level, deduplicated: false, .. })),
+        outcome: Ok(Reply::Write(WriteResult { dot: by, quorum: level, deduplicated: false, .. })),
     } = seen
     else {
         return Ok(());
     };
-    if !matches!(&call.request, Request::Delete(Delete { mode: Causality::Blind, .. })) {
+    if !matches!(&call.request, Request::Delete(Delete { mode: WriteMode::Blind, .. })) {
         return Ok(());
     }
     let (key, of_key) = model.key_of(call);
@@ -117,11 +117,11 @@ impl Guards {
 
 /// Whether the guard allows a write although a version exists: the writer had seen the version, or what replaced it. A
 /// writer with the guard [`Guard::Absent`] needs a delete or an expiry that ended the version.
-fn is_allowed(of_key: &KeyModel, guard: Guard, dot: Dot, by: Dot) -> bool {
+fn is_allowed(of_key: &KeyModel, guard: Precondition, dot: Dot, by: Dot) -> bool {
     let history = &of_key.history;
     let Some(created) = history.get(by).filter(|created| created.author.is_certain) else { return true };
     // A delete that asked for a sibling has deleted nothing.
-    let is_nothing = |other: &Created| other.version.is_tombstone() && other.author.causality == Causality::Sibling;
+    let is_nothing = |other: &Created| other.version.is_tombstone() && other.author.causality == WriteMode::Sibling;
     if of_key.forgotten.contains(&dot)
         || history.copies(dot).any(|copy| of_key.forgotten.contains(&copy))
         || history.copies(by).any(|copy| copy == dot)
@@ -130,8 +130,8 @@ fn is_allowed(of_key: &KeyModel, guard: Guard, dot: Dot, by: Dot) -> bool {
         return true;
     }
     match guard {
-        Guard::Unchanged => history.leads_to(created.author.saw.iter().copied(), dot),
-        Guard::Absent => {
+        Precondition::Unchanged => history.leads_to(created.author.saw.iter().copied(), dot),
+        Precondition::Absent => {
             let is_end = |version: &Version| version.is_tombstone() || version.expires_at().is_some();
             let ends = history.versions().values().map(|created| &created.version).filter(|version| is_end(version));
             let ends = ends.map(|version| version.dot).filter(|end| *end != by);
@@ -143,7 +143,7 @@ fn is_allowed(of_key: &KeyModel, guard: Guard, dot: Dot, by: Dot) -> bool {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use sloop_wire::message::{Level, Outcome};
+    use sloop_wire::message::{Outcome, QuorumReport};
 
     use super::super::fixture::{Fixture, append_version, dot, put, written};
     use super::*;
@@ -154,15 +154,15 @@ mod tests {
 
     /// Checks a write if absent, which became 2:1.
     fn absent(fixture: &Fixture) -> Checked {
-        let level = Level { n: 3, required: 2, replicas: 2, ..Level::default() };
-        let outcome = Ok(Reply::Write(Written { quorum: level, ..written(dot(2, 1), &[], false) }));
-        answers(fixture, &mut Guards::default(), put("b", Causality::Absent, None), &outcome)
+        let level = QuorumReport { n: 3, required: 2, replicas: 2, ..QuorumReport::default() };
+        let outcome = Ok(Reply::Write(WriteResult { quorum: level, ..written(dot(2, 1), &[], false) }));
+        answers(fixture, &mut Guards::default(), put("b", WriteMode::Absent, None), &outcome)
     }
 
     #[test]
     fn a_write_if_absent_succeeds_only_after_a_delete_of_the_acknowledged_value() {
         let mut fixture = Fixture::new(3);
-        fixture.name(dot(2, 1), put("b", Causality::Absent, None));
+        fixture.name(dot(2, 1), put("b", WriteMode::Absent, None));
         assert_eq!(absent(&fixture), Ok(()));
         fixture.create(dot(1, 1), &[], Some("a"));
         assert_eq!(absent(&fixture), Ok(()), "the value was not acknowledged");
@@ -176,9 +176,10 @@ mod tests {
 
     #[test]
     fn a_refused_write_never_appears() {
-        let refused =
-            |is_retry| Err(Failure::GuardRefused { precondition: Guard::Absent, is_retry, context: Bytes::new() });
-        let request = || put("a", Causality::Absent, None);
+        let refused = |is_retry| {
+            Err(ServerError::PreconditionFailed { precondition: Precondition::Absent, is_retry, context: Bytes::new() })
+        };
+        let request = || put("a", WriteMode::Absent, None);
         let mut fixture = Fixture::new(3);
         let mut guards = Guards::default();
         assert_eq!(answers(&fixture, &mut guards, request(), &refused(false)), Ok(()));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use sloop_protocol::causality::{CausalHistory, VersionSet};
 use sloop_protocol::io::{Append, Change};
-use sloop_wire::message::{Reply, Written};
+use sloop_wire::message::{Reply, WriteResult};
 use sloop_wire::types::{Dot, Key, NodeId};
 
 use super::{Call, Checked, Instant, Invariant, Model, NodeIndex, Observation, about};
@@ -59,7 +59,7 @@ impl Hints {
 
     /// The reply says how many fallbacks have stored a hint. This number of nodes must hold a hint, or have delivered
     /// it.
-    fn written(&self, model: &Model, call: &Call, Written { dot, quorum: level, .. }: &Written) -> Checked {
+    fn written(&self, model: &Model, call: &Call, WriteResult { dot, quorum: level, .. }: &WriteResult) -> Checked {
         let (wanted, key) = (usize::from(level.fallbacks), call.key());
         let keeps = |at: &NodeIndex| model.nodes[*at].has_seen(key, *dot) && self.has_hint(model, *at, key, *dot);
         let found = (0..model.nodes.len()).filter(keeps).count();
@@ -106,7 +106,7 @@ fn delivered(
 #[cfg(test)]
 mod tests {
     use sloop_protocol::io::Hint;
-    use sloop_wire::message::{Causality, Level};
+    use sloop_wire::message::{QuorumReport, WriteMode};
 
     use super::super::fixture::{Fixture, append, dot, key, put, set, written};
     use super::*;
@@ -142,10 +142,10 @@ mod tests {
     #[test]
     fn a_reply_counts_only_fallbacks_that_keep_a_hint() {
         let (fixture, mut hints, _) = with_hint();
-        let call = fixture.call(put("a", Causality::Blind, None));
+        let call = fixture.call(put("a", WriteMode::Blind, None));
         for (fallbacks, is_so) in [(0, true), (1, true), (2, false)] {
-            let level = Level { n: 3, required: 2, replicas: 1, fallbacks, ..Level::default() };
-            let outcome = Ok(Reply::Write(Written { quorum: level, ..written(dot(1, 1), &[], false) }));
+            let level = QuorumReport { n: 3, required: 2, replicas: 1, fallbacks, ..QuorumReport::default() };
+            let outcome = Ok(Reply::Write(WriteResult { quorum: level, ..written(dot(1, 1), &[], false) }));
             let answered = Observation::Answered { call: &call, outcome: &outcome };
             assert_eq!(hints.observe(&fixture.model, LATER, &answered).is_ok(), is_so);
         }

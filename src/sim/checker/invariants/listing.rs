@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use sloop_protocol::causality::Version;
-use sloop_wire::message::{Keys, Page, Reply, Request};
+use sloop_wire::message::{ListKeys, Page, Reply, Request};
 use sloop_wire::ring::Ring;
 use sloop_wire::types::{Dot, Key};
 
@@ -34,7 +34,7 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
 }
 
 /// Whether a key belongs on the page if it has a value.
-fn covers(ring: Ring, wanted: &Keys, page: &Page, key: &Key) -> bool {
+fn covers(ring: Ring, wanted: &ListKeys, page: &Page, key: &Key) -> bool {
     ring.partition(key) == wanted.partition
         && key.as_bytes().starts_with(&wanted.prefix)
         && wanted.after.as_ref().is_none_or(|after| after < key)
@@ -67,7 +67,7 @@ fn is_lasting(of_key: &KeyModel, dot: Dot) -> bool {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use sloop_wire::message::{Level, Terms};
+    use sloop_wire::message::{QuorumReport, RequestOptions};
 
     use super::super::fixture::{Fixture, dot, key};
     use super::*;
@@ -75,9 +75,10 @@ mod tests {
     /// Checks a page of R owners that begins after a key.
     fn check(fixture: &Fixture, keys: &[Key], r: u8, after: Option<Key>) -> Checked {
         let partition = fixture.model.ring.partition(&key());
-        let request = Keys { partition, prefix: Bytes::new(), after, limit: 10, options: Terms::default() };
+        let request =
+            ListKeys { partition, prefix: Bytes::new(), after, limit: 10, options: RequestOptions::default() };
         let call = fixture.call(Request::ListKeys(request));
-        let level = Level { n: 3, required: r, replicas: r, ..Level::default() };
+        let level = QuorumReport { n: 3, required: r, replicas: r, ..QuorumReport::default() };
         let outcome = Ok(Reply::Keys(Page { keys: keys.to_vec(), next: None, quorum: level }));
         observe(&fixture.model, Instant(1), &Observation::Answered { call: &call, outcome: &outcome })
     }

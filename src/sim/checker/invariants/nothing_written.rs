@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use sloop_protocol::causality::Version;
 use sloop_protocol::io::{Append, Change};
-use sloop_wire::message::{Failure, Request};
+use sloop_wire::message::{Request, ServerError};
 use sloop_wire::types::{Key, Value};
 
 use super::{Call, Checked, Instant, Invariant, Model, Observation, about};
@@ -42,7 +42,7 @@ impl Invariant for NothingWritten {
 }
 
 impl NothingWritten {
-    fn refused(&mut self, model: &Model, call: &Call, failure: &Failure) -> Checked {
+    fn refused(&mut self, model: &Model, call: &Call, failure: &ServerError) -> Checked {
         let Request::Put(put) = &call.request else { return Ok(()) };
         let history = &model.key_of(call).1.history;
         let is_it = |value: &Option<Value>| value.as_ref() == Some(&put.value);
@@ -60,7 +60,7 @@ impl NothingWritten {
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::message::Causality;
+    use sloop_wire::message::WriteMode;
 
     use super::super::fixture::{Fixture, append_version, dot, key, put};
     use super::*;
@@ -69,12 +69,12 @@ mod tests {
     fn a_refused_write_leaves_no_version_unless_the_client_retries() {
         for is_retried in [false, true] {
             let (mut fixture, mut check) = (Fixture::new(1), NothingWritten::default());
-            let request = put("a", Causality::Blind, None);
+            let request = put("a", WriteMode::Blind, None);
             for _ in 0..=u8::from(is_retried) {
                 fixture.model.key(&key()).history.requested(&request);
             }
             let call = fixture.call(request);
-            let refusal = Observation::Answered { call: &call, outcome: &Err(Failure::DiskFull) };
+            let refusal = Observation::Answered { call: &call, outcome: &Err(ServerError::DiskFull) };
             assert_eq!(check.observe(&fixture.model, Instant(1), &refusal), Ok(()));
 
             let append = append_version(&fixture.create(dot(1, 1), &[], Some("a")));

@@ -85,7 +85,7 @@ fn answered(model: &Model, call: &Call, outcome: &Outcome) -> Checked {
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::message::{Causality, Delete, Request, Terms};
+    use sloop_wire::message::{Delete, Request, RequestOptions, WriteMode};
 
     use super::super::fixture::{Fixture, append_set, append_version, dot, found, get, key, put, set, written};
     use super::*;
@@ -93,7 +93,7 @@ mod tests {
     /// Adds requests of clients to write these values.
     fn requested(fixture: &mut Fixture, values: &[&'static str]) {
         let history = &mut fixture.model.key(&key()).history;
-        values.iter().copied().for_each(|value| history.requested(&put(value, Causality::Blind, None)));
+        values.iter().copied().for_each(|value| history.requested(&put(value, WriteMode::Blind, None)));
     }
 
     fn creates(fixture: &Fixture, check: &mut OneDot, version: &Version) -> Checked {
@@ -123,8 +123,8 @@ mod tests {
         assert!(creates(&fixture, &mut check, &other).is_err(), "no client asked for the value");
         let delete = fixture.create(dot(1, 4), &[], None);
         assert!(creates(&fixture, &mut check, &delete).is_err(), "no client asked for a delete");
-        let (key, causality) = (key(), Causality::Blind);
-        let request = Delete { key: key.clone(), mode: causality, operation: None, options: Terms::default() };
+        let (key, causality) = (key(), WriteMode::Blind);
+        let request = Delete { key: key.clone(), mode: causality, operation: None, options: RequestOptions::default() };
         fixture.model.key(&key).history.requested(&Request::Delete(request));
         assert_eq!(creates(&fixture, &mut OneDot::default(), &delete), Ok(()));
     }

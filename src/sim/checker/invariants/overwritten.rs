@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use sloop_protocol::causality::Version;
-use sloop_wire::message::{Causality, Found, Put, Reply, Request, Written};
+use sloop_wire::message::{Put, ReadResult, Reply, Request, WriteMode, WriteResult};
 use sloop_wire::types::{Dot, Key, Value};
 
 use super::{Call, Checked, Instant, Invariant, Model, Observation, about};
@@ -56,7 +56,7 @@ impl Invariant for Overwritten {
 }
 
 impl Overwritten {
-    fn acknowledged(&mut self, model: &Model, call: &Call, started: u64, written: &Written) {
+    fn acknowledged(&mut self, model: &Model, call: &Call, started: u64, written: &WriteResult) {
         let (key, of_key) = model.key_of(call);
         let (history, level) = (&of_key.history, written.quorum);
         let copies: Vec<Dot> = history.copies(written.dot).chain([written.dot]).collect();
@@ -81,7 +81,7 @@ impl Overwritten {
         }
     }
 
-    fn read(&self, call: &Call, found: &Found) -> Checked {
+    fn read(&self, call: &Call, found: &ReadResult) -> Checked {
         let r = found.quorum.required.min(found.quorum.replicas);
         for sibling in &found.siblings {
             if let Some(by) = self.gone.get(&(call.key().clone(), sibling.dot))
@@ -98,14 +98,14 @@ impl Overwritten {
 
 fn blind_put(call: &Call) -> Option<&Put> {
     match &call.request {
-        Request::Put(put) if put.mode == Causality::Blind => Some(put),
+        Request::Put(put) if put.mode == WriteMode::Blind => Some(put),
         _ => None,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::message::Level;
+    use sloop_wire::message::QuorumReport;
 
     use super::super::fixture::{Fixture, dot, found, get, put, written};
     use super::*;
@@ -115,10 +115,10 @@ mod tests {
         let (mut fixture, mut invariant) = (Fixture::new(3), Overwritten::default());
         fixture.create(dot(1, 1), &[], Some("old"));
         fixture.acknowledge(dot(1, 1), 2);
-        let call = fixture.call(put("new", Causality::Blind, None));
+        let call = fixture.call(put("new", WriteMode::Blind, None));
         fixture.create(dot(2, 1), &[], Some("new"));
-        let level = Level { n: 3, required: w, replicas: w, ..Level::default() };
-        let reply = Ok(Reply::Write(Written { quorum: level, ..written(dot(2, 1), &[], false) }));
+        let level = QuorumReport { n: 3, required: w, replicas: w, ..QuorumReport::default() };
+        let reply = Ok(Reply::Write(WriteResult { quorum: level, ..written(dot(2, 1), &[], false) }));
         let received = Observation::Received { call: &call, outcome: Some(&reply) };
         assert_eq!(invariant.observe(&fixture.model, Instant(12), &received), Ok(()));
         fixture.acknowledge(dot(2, 1), w);

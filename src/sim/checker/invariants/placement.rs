@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use sloop_protocol::ring::Layout;
-use sloop_wire::ring::{LayoutStamp, Partition};
+use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
 
 use super::{Checked, Instant, Invariant, Model, Observation, Problem, problem};
@@ -12,7 +12,7 @@ use super::{Checked, Instant, Invariant, Model, Observation, Problem, problem};
 #[derive(Default)]
 pub(super) struct Placement {
     /// Layouts that were verified.
-    known: BTreeSet<LayoutStamp>,
+    known: BTreeSet<LayoutId>,
 }
 
 impl Invariant for Placement {

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use sloop_protocol::causality::Context;
 use sloop_protocol::ring::View;
-use sloop_wire::message::{Found, Reply, Request, Terms, Written};
+use sloop_wire::message::{ReadResult, Reply, Request, RequestOptions, WriteResult};
 use sloop_wire::types::{Dot, Key, NodeId};
 
 use super::{Call, Checked, Instant, Model, NodeModel, Observation, Problem, about};
@@ -22,7 +22,7 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
 }
 
 /// Every later read sees this write, whichever node coordinates the read.
-fn acknowledged(model: &Model, call: &Call, Written { dot, quorum: level, .. }: &Written) -> Checked {
+fn acknowledged(model: &Model, call: &Call, WriteResult { dot, quorum: level, .. }: &WriteResult) -> Checked {
     if level.replicas < level.required {
         return Ok(());
     }
@@ -85,7 +85,7 @@ fn are_visible(model: &Model, view: &View, key: &Key, dots: impl IntoIterator<It
     Ok(())
 }
 
-fn read(model: &Model, call: &Call, found: &Found) -> Checked {
+fn read(model: &Model, call: &Call, found: &ReadResult) -> Checked {
     let (key, of_key) = model.key_of(call);
     let seen = Context::decode(&found.context, model.config.context_key, key).map_err(|error| Problem {
         what: format!("the context of a read is invalid: {error}"),
@@ -121,7 +121,7 @@ pub(super) fn session(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
     if is_unseen != level.behind_context {
         return about(&get.key, format!("a read says unseen: {}, and it is {is_unseen}", level.behind_context));
     }
-    let accepts_any = get.options.max_staleness_ms == Some(Terms::ANY_STALENESS);
+    let accepts_any = get.options.max_staleness_ms == Some(RequestOptions::ANY_STALENESS);
     if is_unseen && level.replicas < level.n && !accepts_any {
         let (owners, n) = (level.replicas, level.n);
         return about(&get.key, format!("{owners} of {n} owners lack what the context of a read has seen"));

@@ -3,7 +3,7 @@
 //! created.
 
 use sloop_protocol::causality::VersionSet;
-use sloop_wire::message::{Found, Reply};
+use sloop_wire::message::{ReadResult, Reply};
 use sloop_wire::types::{Dot, Key};
 
 use super::{Call, Checked, Instant, KeyModel, Model, NodeIndex, Observation, about};
@@ -18,7 +18,7 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
     }
 }
 
-fn read(model: &Model, call: &Call, found: &Found) -> Checked {
+fn read(model: &Model, call: &Call, found: &ReadResult) -> Checked {
     let (key, of_key) = model.key_of(call);
     let (r, n) = (found.quorum.required.min(found.quorum.replicas), found.quorum.n);
     for sibling in &found.siblings {
@@ -77,7 +77,7 @@ fn is_checked(of_key: &KeyModel, gone: Dot) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::message::Causality;
+    use sloop_wire::message::WriteMode;
 
     use super::super::Rest;
     use super::super::fixture::{Fixture, dot, found, get, key, put, set};
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn at_rest_no_owner_holds_a_copy_of_a_replaced_operation() {
         let mut fixture = Fixture::new(1);
-        let request = || put("a", Causality::Sibling, Some("id"));
+        let request = || put("a", WriteMode::Sibling, Some("id"));
         let (_, late) = (fixture.name(dot(1, 1), request()), fixture.name(dot(2, 1), request()));
         let second = fixture.create(dot(1, 2), &[(1, 1)], None);
         fixture.hold(0, &set(&[(1, 2), (2, 1)], &[&second, &late]));

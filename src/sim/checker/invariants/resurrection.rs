@@ -2,7 +2,7 @@
 //! and no owner holds it when the cluster is at rest.
 
 use sloop_protocol::io::{Append, Change};
-use sloop_wire::message::{Found, Reply};
+use sloop_wire::message::{ReadResult, Reply};
 
 use super::{Call, Checked, Instant, Model, NodeIndex, Observation, about};
 
@@ -21,7 +21,7 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
     }
 }
 
-fn read(model: &Model, call: &Call, found: &Found) -> Checked {
+fn read(model: &Model, call: &Call, found: &ReadResult) -> Checked {
     let (key, of_key) = model.key_of(call);
     match found.siblings.iter().find(|sibling| of_key.forgotten.contains(&sibling.dot)) {
         Some(sibling) => about(key, format!("a read shows {}, which was garbage-collected", sibling.dot)),

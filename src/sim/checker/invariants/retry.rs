@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sloop_protocol::causality::Operation;
 use sloop_protocol::config::OPERATION_MEMORY;
-use sloop_wire::message::{Failure, Reply, Request, Written};
+use sloop_wire::message::{Reply, Request, ServerError, WriteResult};
 use sloop_wire::types::{Dot, Key};
 
 use super::{Call, Checked, Instant, Invariant, KeyModel, Model, Observation, about};
@@ -36,7 +36,7 @@ impl Invariant for Retry {
                 about(call.key(), format!("{} was acknowledged as a new write twice", written.dot))
             }
             // A node refuses an operation id only if it was used on this key for something else.
-            Observation::Answered { call, outcome: Err(Failure::OperationReused) } => {
+            Observation::Answered { call, outcome: Err(ServerError::OperationReused) } => {
                 if is_reused(model, call) {
                     return Ok(());
                 }
@@ -50,7 +50,7 @@ impl Invariant for Retry {
 }
 
 /// A put that the client has sent once is not reported as a duplicate.
-fn is_first_attempt_new(model: &Model, call: &Call, written: &Written) -> Checked {
+fn is_first_attempt_new(model: &Model, call: &Call, written: &WriteResult) -> Checked {
     match &call.request {
         Request::Put(put)
             if written.deduplicated && !model.key_of(call).1.history.is_retried(&put.value) && !put.options.retry =>
@@ -74,7 +74,7 @@ fn is_outdated(model: &Model, call: &Call) -> Checked {
 }
 
 /// The reply names a version of this very operation.
-fn names_its_version(model: &Model, call: &Call, named: &Operation, written: &Written) -> Checked {
+fn names_its_version(model: &Model, call: &Call, named: &Operation, written: &WriteResult) -> Checked {
     let (key, of_key) = model.key_of(call);
     match of_key.history.get(written.dot).map(|created| created.version.operation()) {
         Some(other) if other != Some(named) => {
@@ -86,7 +86,7 @@ fn names_its_version(model: &Model, call: &Call, named: &Operation, written: &Wr
 
 /// A retry of an acknowledged write gets the reply that it was done before, as long as the owners are the same. If the
 /// key was deleted and garbage-collected, the reply names no version.
-fn is_remembered(model: &Model, now: Instant, call: &Call, named: &Operation, written: &Written) -> Checked {
+fn is_remembered(model: &Model, now: Instant, call: &Call, named: &Operation, written: &WriteResult) -> Checked {
     let ((key, of_key), terms) = (model.key_of(call), call.request.options());
     let Some(done) = call.done.filter(|_| terms.retry && terms.strict) else { return Ok(()) };
     let Some(acknowledged) = of_key.acknowledged.get(&done) else { return Ok(()) };
@@ -135,14 +135,14 @@ pub(super) fn one_version(model: &Model, _: Instant, seen: &Observation<'_>) -> 
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::message::Causality;
+    use sloop_wire::message::WriteMode;
 
     use super::super::fixture::{Fixture, dot, found, get, put, written};
     use super::*;
 
     /// Checks a reply to a retry of "a" under "id", which was acknowledged as 1:1.
-    fn check(fixture: &Fixture, name: &str, reply: Written) -> bool {
-        let mut request = put("a", Causality::Blind, Some(name));
+    fn check(fixture: &Fixture, name: &str, reply: WriteResult) -> bool {
+        let mut request = put("a", WriteMode::Blind, Some(name));
         let terms = request.options_mut().unwrap();
         (terms.retry, terms.strict) = (true, true);
         let call = Call { done: Some(dot(1, 1)), ..fixture.call(request) };
@@ -153,7 +153,7 @@ mod tests {
 
     fn done() -> Fixture {
         let mut fixture = Fixture::new(1);
-        fixture.name(dot(1, 1), put("a", Causality::Blind, Some("id")));
+        fixture.name(dot(1, 1), put("a", WriteMode::Blind, Some("id")));
         fixture.create(dot(1, 2), &[(1, 1)], Some("a"));
         fixture.acknowledge(dot(1, 1), 1);
         fixture
@@ -166,7 +166,7 @@ mod tests {
         assert!(!check(&fixture, "id", written(dot(1, 1), &[], false)), "the retry did not write it");
         assert!(!check(&fixture, "id", written(dot(1, 2), &[], true)), "another operation wrote it");
         assert!(!check(&fixture, "other", written(dot(1, 1), &[], true)), "the operation has another id");
-        fixture.name(dot(2, 1), put("a", Causality::Blind, Some("id")));
+        fixture.name(dot(2, 1), put("a", WriteMode::Blind, Some("id")));
         assert!(!check(&fixture, "id", written(dot(2, 1), &[], false)), "the write was done a second time");
         fixture.model.changed_at = Instant(19);
         assert!(check(&fixture, "id", written(dot(2, 1), &[], false)), "owners have changed since");
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn a_version_is_acknowledged_as_new_only_once() {
         let (fixture, mut retry) = (done(), Retry::default());
-        let call = fixture.call(put("a", Causality::Blind, None));
+        let call = fixture.call(put("a", WriteMode::Blind, None));
         let outcome = Ok(Reply::Write(written(dot(1, 2), &[], false)));
         let mut answer = || {
             retry
@@ -189,7 +189,7 @@ mod tests {
     fn copies_of_an_operation_are_not_shown_side_by_side() {
         let mut fixture = Fixture::new(3);
         for (dot, id) in [(dot(1, 1), "id"), (dot(2, 1), "id"), (dot(3, 1), "other")] {
-            fixture.name(dot, put("a", Causality::Sibling, Some(id)));
+            fixture.name(dot, put("a", WriteMode::Sibling, Some(id)));
         }
         let reads = |other| {
             let outcome = Ok(Reply::Read(found(fixture.context_key, &[(dot(1, 1), "a"), (other, "a")], 2)));

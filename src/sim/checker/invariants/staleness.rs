@@ -7,7 +7,7 @@ use std::time::Duration;
 use sloop_protocol::causality::Context;
 use sloop_protocol::ring::View;
 use sloop_protocol::shard::Shard;
-use sloop_wire::message::{Reply, Terms};
+use sloop_wire::message::{Reply, RequestOptions};
 use sloop_wire::types::{CoreId, Dot};
 
 use super::reading::has_no_value;
@@ -26,7 +26,7 @@ pub(super) fn observe(model: &Model, now: Instant, seen: &Observation<'_>) -> Ch
     if level.degraded && accepted.is_none() {
         return about(key, format!("a read of R {} is answered by only {} owners", level.required, level.replicas));
     }
-    if let Some(accepted) = accepted.filter(|accepted| *accepted != Terms::ANY_STALENESS)
+    if let Some(accepted) = accepted.filter(|accepted| *accepted != RequestOptions::ANY_STALENESS)
         && level.replicas < wanted.r
         && level.staleness_ms.is_none_or(|stale_ms| accepted < stale_ms)
     {
@@ -95,13 +95,13 @@ fn check_copies(model: &Model, now: Instant, (node, core): (NodeIndex, CoreId), 
 
 #[cfg(test)]
 mod tests {
-    use sloop_wire::message::Found;
+    use sloop_wire::message::ReadResult;
 
     use super::super::fixture::{Fixture, dot, found, get};
     use super::*;
     use crate::checker::model::Call;
 
-    fn check(fixture: &Fixture, accepted: Option<u32>, level: impl FnOnce(&mut Found)) -> Checked {
+    fn check(fixture: &Fixture, accepted: Option<u32>, level: impl FnOnce(&mut ReadResult)) -> Checked {
         let mut reply = found(fixture.context_key, &[], 1);
         level(&mut reply);
         let mut request = get();
@@ -124,10 +124,10 @@ mod tests {
     #[test]
     fn only_clients_that_accept_staleness_get_stale_reads() {
         let fixture = Fixture::new(3);
-        let reduced = |reply: &mut Found| (reply.quorum.degraded, reply.quorum.staleness_ms) = (true, Some(300));
+        let reduced = |reply: &mut ReadResult| (reply.quorum.degraded, reply.quorum.staleness_ms) = (true, Some(300));
         assert!(check(&fixture, None, reduced).is_err());
         assert!(check(&fixture, Some(100), reduced).is_err());
         assert_eq!(check(&fixture, Some(500), reduced), Ok(()));
-        assert_eq!(check(&fixture, Some(Terms::ANY_STALENESS), reduced), Ok(()));
+        assert_eq!(check(&fixture, Some(RequestOptions::ANY_STALENESS), reduced), Ok(()));
     }
 }

@@ -3,7 +3,7 @@
 
 use sloop_protocol::causality::{Context, Version, VersionSet};
 use sloop_protocol::io::{Append, Change};
-use sloop_wire::message::{Causality, Reply, Written};
+use sloop_wire::message::{Reply, WriteMode, WriteResult};
 use sloop_wire::types::Dot;
 
 use super::{Call, Checked, Instant, KeyModel, Model, NodeIndex, Observation, about};
@@ -18,9 +18,9 @@ pub(super) fn observe(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
 }
 
 /// The reply names only versions that the author had seen, or, for a blind write, the coordinator.
-fn answered(model: &Model, call: &Call, Written { dot, superseded, .. }: &Written) -> Checked {
+fn answered(model: &Model, call: &Call, WriteResult { dot, superseded, .. }: &WriteResult) -> Checked {
     let (key, of_key) = model.key_of(call);
-    if let Some(token) = causality(&call.request).and_then(Causality::context)
+    if let Some(token) = causality(&call.request).and_then(WriteMode::context)
         && let Err(error) = Context::decode(token, model.config.context_key, key)
     {
         return about(key, format!("{dot} was written with an invalid context: {error}"));
@@ -124,8 +124,8 @@ mod tests {
             let outcome = Ok(Reply::Write(written(dot(3, 1), superseded, false)));
             check(&fixture, &Observation::Answered { call: &call, outcome: &outcome }).is_ok()
         };
-        assert!(of(Causality::Context(token.clone()), &[dot(1, 1)]));
-        assert!(!of(Causality::Context(token), &[dot(2, 1)]));
-        assert!(!of(Causality::Context(foreign), &[]));
+        assert!(of(WriteMode::Context(token.clone()), &[dot(1, 1)]));
+        assert!(!of(WriteMode::Context(token), &[dot(2, 1)]));
+        assert!(!of(WriteMode::Context(foreign), &[]));
     }
 }

@@ -9,8 +9,8 @@ use sloop_protocol::codec::peer::encode_peer_request;
 use sloop_protocol::config::{COMPARE_AGAIN, LEAF_MISMATCH_TIMEOUT, PULL_BYTES, SYNC_NAMES, SYNCS_MAX};
 use sloop_protocol::io::SenderState;
 use sloop_protocol::peer::{Compare, PeerRequest, TreeLevel};
-use sloop_wire::frame::CallId;
-use sloop_wire::message::{Causality, Put, Request, Terms};
+use sloop_wire::frame::CorrelationId;
+use sloop_wire::message::{Put, Request, RequestOptions, WriteMode};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, Value};
 
@@ -43,8 +43,9 @@ fn write(script: &mut Script, node: NodeIndex, keys: impl Iterator<Item = usize>
             // Clients write each value once.
             let mut value = format!("{n} at {}", script.world.cluster.env.now.0).into_bytes();
             value.resize(value.len().max(bytes), b'.');
-            let (value, terms) = (Value::new(value).unwrap(), Terms { quorum: 1, ..Terms::default() });
-            let put = Put { key: key(*n), value, mode: Causality::Blind, operation: None, options: terms };
+            let (value, terms) =
+                (Value::new(value).unwrap(), RequestOptions { quorum: 1, ..RequestOptions::default() });
+            let put = Put { key: key(*n), value, mode: WriteMode::Blind, operation: None, options: terms };
             script.world.clients.send(client, node, Request::Put(put), &mut script.world.cluster.env);
         }
         script.wait(|world| world.clients.are_done());
@@ -243,8 +244,8 @@ fn write_constantly(script: &mut Script, duration: Duration) {
 
 fn write_key(script: &mut Script, node: NodeIndex, key: &Key) {
     let value = Value::new(format!("{key} at {}", script.world.cluster.env.now.0)).unwrap();
-    let terms = Terms { quorum: 1, ..Terms::default() };
-    let put = Put { key: key.clone(), value, mode: Causality::Blind, operation: None, options: terms };
+    let terms = RequestOptions { quorum: 1, ..RequestOptions::default() };
+    let put = Put { key: key.clone(), value, mode: WriteMode::Blind, operation: None, options: terms };
     script.world.clients.send(0, node, Request::Put(put), &mut script.world.cluster.env);
     script.wait(|world| world.clients.are_done());
 }
@@ -311,6 +312,7 @@ fn a_comparison_of_equal_copies_is_one_short_request() {
 
     let compare = Compare { partitions: (0..1_024).map(Partition).collect(), level: TreeLevel::Root, digest: 1 };
     let mut frame = BytesMut::new();
-    encode_peer_request(&mut frame, CallId(1), SenderState::default(), 1_000, &PeerRequest::Compare(compare)).unwrap();
+    encode_peer_request(&mut frame, CorrelationId(1), SenderState::default(), 1_000, &PeerRequest::Compare(compare))
+        .unwrap();
     assert!(frame.len() < 256, "{} bytes", frame.len());
 }

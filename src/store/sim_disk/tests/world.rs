@@ -11,7 +11,7 @@ use sloop_protocol::causality::{
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Append, Change, Hint, Survey, Surveyed};
 use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, MerkleTrees, PartitionSummary};
-use sloop_wire::ring::{Cores, Partition};
+use sloop_wire::ring::{Partition, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, NodeId, OperationId, Value, WallTime};
 
 use super::model::{Appended, Model, There};
@@ -221,7 +221,7 @@ impl World {
             },
         };
         let (merkle_trees, cores) =
-            (self.tree.merkle_trees(), Cores { count: u16::try_from(count).unwrap(), salt: self.salt });
+            (self.tree.merkle_trees(), ShardMap { count: u16::try_from(count).unwrap(), salt: self.salt });
         let part = |core| merkle_trees.filtered(|partition| cores.core_of(partition) == core);
         let core = |(at, spares)| Core {
             engine: Engine::new(config(CoreId(at)), spares, part(CoreId(at))),
@@ -237,9 +237,9 @@ impl World {
         self.cores = (0..).zip(spares).map(core).collect();
     }
 
-    fn cores(&self) -> Cores {
+    fn cores(&self) -> ShardMap {
         let count = u16::try_from(self.cores.len()).unwrap();
-        Cores { count, salt: self.salt }
+        ShardMap { count, salt: self.salt }
     }
 
     fn core_of(&self, key: &Key) -> CoreId {

@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use serde_json::Value;
-use sloop_client::{Causality, Client};
+use sloop_client::{Client, WriteMode};
 
 use super::clients::runtime;
 use super::fleet::{Fleet, Kind};
@@ -20,7 +20,7 @@ async fn fill(client: &Client) {
         written.unwrap();
     }
     for key in (0..KEYS).step_by(50) {
-        client.put(format!("key {key}"), "a sibling").context(Causality::Sibling).await.unwrap();
+        client.put(format!("key {key}"), "a sibling").context(WriteMode::Sibling).await.unwrap();
     }
     client.put("key 7", "a session").ttl(Duration::from_secs(3_600)).await.unwrap();
     client.put("deleted", "1").await.unwrap();

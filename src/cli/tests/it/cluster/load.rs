@@ -14,7 +14,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use sloop_client::{Causality, Client, Copies, Entry, Error, Options, Value, Written};
+use sloop_client::{Client, Entry, Error, Options, Value, VersionList, WriteMode, WriteResult};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
@@ -201,7 +201,7 @@ impl Worker {
         self.writes += 1;
         let text = (!deletes).then(|| format!("{name}={}", self.writes));
         let state = self.keys.get_mut(&name).unwrap();
-        let causality = state.context.clone().map_or(Causality::Blind, Causality::Context);
+        let causality = state.context.clone().map_or(WriteMode::Blind, WriteMode::Context);
         let write = match &text {
             Some(text) => self.client.put(&name, text.clone()),
             None => self.client.delete(&name),
@@ -212,7 +212,7 @@ impl Worker {
             self.live.retain(|live| *live != name);
         }
         match outcome {
-            Ok(Written { context, quorum: level, .. }) => {
+            Ok(WriteResult { context, quorum: level, .. }) => {
                 let must_be_shown = level.required <= level.replicas;
                 *state = KeyState { context: Some(context), acked: text, must_be_shown, unknown: None };
                 Ok(())
@@ -248,7 +248,7 @@ fn values(entry: &Entry) -> Vec<String> {
 }
 
 /// The versions of a key on one node: their dots and values.
-fn versions(copies: Copies) -> Vec<(String, Option<Value>)> {
+fn versions(copies: VersionList) -> Vec<(String, Option<Value>)> {
     copies.versions.into_iter().map(|copy| (copy.dot.to_string(), copy.value)).collect()
 }
 

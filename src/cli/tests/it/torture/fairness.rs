@@ -9,11 +9,13 @@ use bytes::{Bytes, BytesMut};
 use sloop_runtime::clients::access::TokenHash;
 use sloop_tls::{Socket, Transport, Trust};
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
-use sloop_wire::handshake::{Features, Kind, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
-use sloop_wire::message::{Answer, Call, Causality, Failure, Get, Keys, Put, Request, Terms};
+use sloop_wire::handshake::{ConnectionKind, Features, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
+use sloop_wire::message::{
+    ClientRequest, ClientResponse, Get, ListKeys, Put, Request, RequestOptions, ServerError, WriteMode,
+};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, Value};
-use sloop_wire::{CallId, Handshake, decode_response, encode_request, next_frame};
+use sloop_wire::{CorrelationId, Handshake, decode_response, encode_request, next_frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -54,13 +56,14 @@ struct Connection {
 }
 
 impl Connection {
-    async fn open(node: &Node, token: &str) -> Result<Connection, Failure> {
+    async fn open(node: &Node, token: &str) -> Result<Connection, ServerError> {
         Connection::shake_hands(Transport::Plain(TcpStream::connect(node.binary).await.unwrap()), token).await
     }
 
-    async fn shake_hands(socket: Socket, token: &str) -> Result<Connection, Failure> {
+    async fn shake_hands(socket: Socket, token: &str) -> Result<Connection, ServerError> {
         let (features, token, mut out) = (Features::default(), Token::new(token.to_owned()).unwrap(), BytesMut::new());
-        Handshake { versions: SUPPORTED_VERSIONS, features, kind: Kind::Client, core: None, token }.encode(&mut out);
+        Handshake { versions: SUPPORTED_VERSIONS, features, kind: ConnectionKind::Client, core: None, token }
+            .encode(&mut out);
         let mut connection = Connection { socket, received: BytesMut::new() };
         connection.send(&out).await;
         loop {
@@ -81,7 +84,7 @@ impl Connection {
         assert_ne!(self.socket.read_buf(&mut self.received).await.unwrap(), 0, "the node closed the connection");
     }
 
-    async fn answer(&mut self) -> Answer {
+    async fn answer(&mut self) -> ClientResponse {
         loop {
             if let Some(answer) = next_frame(&mut self.received, MAX_RESPONSE_FRAME_BYTES, decode_response).unwrap() {
                 return answer.unwrap();
@@ -91,10 +94,10 @@ impl Connection {
     }
 
     /// Sends a request `count` times at once, and asserts that all succeed.
-    async fn succeed(&mut self, call: &Call, count: u64) {
+    async fn succeed(&mut self, call: &ClientRequest, count: u64) {
         self.send(&frames(call, count)).await;
         for _ in 0..count {
-            if let Answer::Single(Err(failure)) = self.answer().await {
+            if let ClientResponse::Single(Err(failure)) = self.answer().await {
                 panic!("a request failed: {failure}");
             }
         }
@@ -104,30 +107,30 @@ impl Connection {
     async fn send_partial_frame(&mut self, length: usize, sent: usize) {
         let mut frame = vec![1; sent];
         frame[..4].copy_from_slice(&u32::try_from(length).unwrap().to_le_bytes());
-        self.send(&[&frames(&Call::Ping, 1), &frame[..]].concat()).await;
-        assert_eq!(self.answer().await, Answer::Pong);
+        self.send(&[&frames(&ClientRequest::Ping, 1), &frame[..]].concat()).await;
+        assert_eq!(self.answer().await, ClientResponse::Pong);
     }
 }
 
-fn frames(call: &Call, count: u64) -> BytesMut {
+fn frames(call: &ClientRequest, count: u64) -> BytesMut {
     let mut out = BytesMut::new();
     for id in 1..=count {
-        encode_request(&mut out, CallId(id), call).unwrap();
+        encode_request(&mut out, CorrelationId(id), call).unwrap();
     }
     out
 }
 
-fn terms() -> Terms {
-    Terms { timeout_ms: 60_000, ..Terms::default() }
+fn terms() -> RequestOptions {
+    RequestOptions { timeout_ms: 60_000, ..RequestOptions::default() }
 }
 
-fn put(bytes: usize) -> Call {
+fn put(bytes: usize) -> ClientRequest {
     let (key, value) = (Key::new("k").unwrap(), Value::new(vec![7; bytes]).unwrap());
-    Call::Single(Request::Put(Put { key, value, mode: Causality::Blind, operation: None, options: terms() }))
+    ClientRequest::Single(Request::Put(Put { key, value, mode: WriteMode::Blind, operation: None, options: terms() }))
 }
 
-fn get() -> Call {
-    Call::Single(Request::Get(Get { key: Key::new("k").unwrap(), options: terms(), after: None }))
+fn get() -> ClientRequest {
+    ClientRequest::Single(Request::Get(Get { key: Key::new("k").unwrap(), options: terms(), after: None }))
 }
 
 /// Opens a connection, and sends these bytes.
@@ -247,8 +250,8 @@ fn stalled_large_request_heads_do_not_block_a_complete_one() {
 fn listing_pages_of_one_token_do_not_fail_those_of_another() {
     let home = Home::new();
     let node = start(&home, &[]);
-    let keys = Keys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: 1_000, options: terms() };
-    let page = Call::Single(Request::ListKeys(keys));
+    let keys = ListKeys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: 1_000, options: terms() };
+    let page = ClientRequest::Single(Request::ListKeys(keys));
     run(async {
         let mut attacker = Connection::open(&node, "reader").await.unwrap();
         let mut app = Connection::open(&node, "app").await.unwrap();
@@ -323,7 +326,7 @@ fn with_few_descriptors_idle_clients_block_neither_health_checks_nor_the_store()
                 Err(refusal) => break refusal,
             }
         };
-        assert!(matches!(refusal, Failure::Connections { .. }), "{refusal}");
+        assert!(matches!(refusal, ServerError::TooManyConnections { .. }), "{refusal}");
         for _ in 0..100 {
             let mut socket = send(node.http, &head("GET /admin/info", "monitor", 0)).await;
             assert_eq!(status(&mut socket).await, 200);
@@ -425,7 +428,7 @@ fn wrong_tokens_are_logged_once_with_the_address_and_answered_slowly() {
                 if is_http {
                     assert_eq!(status(&mut send(node.http, &head("GET /kv/k", "guess", 0)).await).await, 401);
                 } else {
-                    assert_eq!(Connection::open(&node, "guess").await.err(), Some(Failure::Unauthorized));
+                    assert_eq!(Connection::open(&node, "guess").await.err(), Some(ServerError::Unauthorized));
                 }
             }
             assert!(started.elapsed() >= 3 * Duration::from_millis(200), "{:?}", started.elapsed());

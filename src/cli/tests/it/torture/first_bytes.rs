@@ -13,8 +13,8 @@ use sloop_protocol::codec::proof::{NONCE_BYTES, Secret};
 use sloop_protocol::membership::{Packet, Times};
 use sloop_tls::Trust;
 use sloop_wire::Handshake;
-use sloop_wire::handshake::{Features, Kind};
-use sloop_wire::ring::LayoutStamp;
+use sloop_wire::handshake::{ConnectionKind, Features};
+use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{ClusterId, NodeId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
@@ -90,7 +90,10 @@ impl Noise {
         let gossip: Vec<SocketAddr> = nodes.iter().map(|node| node.binary).collect();
         let ports = nodes.iter().flat_map(|node| [node.binary, node.http]).collect();
         let mut messages = real_requests();
-        messages.extend([Kind::Client, Kind::Peer, Kind::Membership, Kind::Gossip].map(handshake));
+        messages.extend(
+            [ConnectionKind::Client, ConnectionKind::Peer, ConnectionKind::Membership, ConnectionKind::Gossip]
+                .map(handshake),
+        );
         let mut tls = vec![];
         Trust::load(ca).unwrap().begin(gossip[0]).unwrap().flush(&mut tls).unwrap();
         messages.push(tls);
@@ -140,7 +143,7 @@ async fn connect(to: SocketAddr, message: &[u8], closes: bool) {
     }
 }
 
-fn handshake(kind: Kind) -> Vec<u8> {
+fn handshake(kind: ConnectionKind) -> Vec<u8> {
     let mut out = BytesMut::new();
     Handshake { kind, features: Features::TLS, ..our_handshake() }.encode(&mut out);
     out.to_vec()
@@ -149,7 +152,7 @@ fn handshake(kind: Kind) -> Vec<u8> {
 /// A gossip packet for the cluster of this node, with a wrong secret.
 fn packet(node: &Node) -> Vec<u8> {
     let cluster = node.get("/admin/node").ok()["cluster"].as_str().map(|id| u128::from_str_radix(id, 16));
-    let (layout, times) = (LayoutStamp { number: 1, hash: 2 }, Times::default());
+    let (layout, times) = (LayoutId { number: 1, hash: 2 }, Times::default());
     let packet =
         Packet { sender: NodeId(4), layout, rows: 5, watermark: 0, payload: Bytes::from_static(&[6; 200]), times };
     let cluster = ClusterId(cluster.unwrap().unwrap());

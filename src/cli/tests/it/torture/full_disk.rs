@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use sloop_client::{Client, Error, Failure};
+use sloop_client::{Client, Error, ServerError};
 use tokio::runtime::Builder;
 
 use super::mount::Mount;
@@ -82,7 +82,7 @@ fn with_a_full_disk_a_node_refuses_writes_and_serves_reads() {
     for _ in 0..2 {
         let ballast = disk.fill();
         written.until_full(&node);
-        assert_eq!(put_by_binary(&node), Err(Error::Failure(Failure::DiskFull)));
+        assert_eq!(put_by_binary(&node), Err(Error::Failure(ServerError::DiskFull)));
         written.check(&node);
         eventually("the readiness check reports the full disk", || {
             let ready = node.get("/health/ready");

@@ -4,13 +4,13 @@
 use std::net::SocketAddr;
 
 use bytes::{Bytes, BytesMut};
-use sloop_client::{Causality, Client};
+use sloop_client::{Client, WriteMode};
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
-use sloop_wire::handshake::{Features, Kind, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
-use sloop_wire::message::{Call, Delete, Get, Keys, Put, Request, Terms};
+use sloop_wire::handshake::{ConnectionKind, Features, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
+use sloop_wire::message::{ClientRequest, Delete, Get, ListKeys, Put, Request, RequestOptions};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, OperationId, Value};
-use sloop_wire::{CallId, Handshake, decode_response, encode_request, next_frame};
+use sloop_wire::{CorrelationId, Handshake, decode_response, encode_request, next_frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Builder;
@@ -112,7 +112,7 @@ fn real_frames(to: SocketAddr) -> Vec<Vec<u8>> {
         client.put("a", "1").await.unwrap().context
     });
     let key = |name: &str| Key::new(name).unwrap();
-    let terms = Terms { quorum: 1, timeout_ms: 1_000, ..Terms::default() };
+    let terms = RequestOptions { quorum: 1, timeout_ms: 1_000, ..RequestOptions::default() };
     let id = |name: &str| Some(OperationId::new(name).unwrap());
     let get = |name: &str| Request::Get(Get { key: key(name), options: terms, after: None });
     let put = |name: &str, bytes, causality, operation| {
@@ -122,29 +122,44 @@ fn real_frames(to: SocketAddr) -> Vec<Vec<u8>> {
     let delete = |name: &str, causality, operation| {
         Request::Delete(Delete { key: key(name), mode: causality, operation, options: terms })
     };
-    let seen = || Causality::Context(context.clone());
+    let seen = || WriteMode::Context(context.clone());
     let keys = |after: Option<Key>| {
-        Request::ListKeys(Keys { partition: Partition(0), prefix: Bytes::from("a"), after, limit: 10, options: terms })
+        Request::ListKeys(ListKeys {
+            partition: Partition(0),
+            prefix: Bytes::from("a"),
+            after,
+            limit: 10,
+            options: terms,
+        })
     };
     let one = [
         get("a"),
         get(&"k".repeat(1_024)),
-        put("a", 10, Causality::Blind, None),
-        put("a", 0, Causality::Sibling, None),
+        put("a", 10, WriteMode::Blind, None),
+        put("a", 0, WriteMode::Sibling, None),
         put("a", 100, seen(), id("an-operation")),
-        put("b", 20_000, Causality::Blind, id("another")),
-        delete("a", Causality::Blind, None),
+        put("b", 20_000, WriteMode::Blind, id("another")),
+        delete("a", WriteMode::Blind, None),
         delete("a", seen(), id("a-third")),
         Request::Siblings(key("a")),
         keys(None),
         keys(Some(key("aa"))),
     ];
-    let many =
-        Call::Batch(vec![get("a"), put("c", 50, Causality::Blind, None), get("b"), put("a", 5, seen(), id("x"))]);
-    let calls = one.into_iter().map(Call::Single).chain([many, Call::Batch(vec![]), Call::Ping, Call::Info]);
-    let encode = |call: Call| {
+    let many = ClientRequest::Batch(vec![
+        get("a"),
+        put("c", 50, WriteMode::Blind, None),
+        get("b"),
+        put("a", 5, seen(), id("x")),
+    ]);
+    let calls = one.into_iter().map(ClientRequest::Single).chain([
+        many,
+        ClientRequest::Batch(vec![]),
+        ClientRequest::Ping,
+        ClientRequest::Info,
+    ]);
+    let encode = |call: ClientRequest| {
         let mut out = BytesMut::new();
-        encode_request(&mut out, CallId(7), &call).unwrap();
+        encode_request(&mut out, CorrelationId(7), &call).unwrap();
         out.to_vec()
     };
     calls.map(encode).collect()
@@ -185,7 +200,7 @@ pub(super) fn our_handshake() -> Handshake {
     Handshake {
         versions: SUPPORTED_VERSIONS,
         features: Features::default(),
-        kind: Kind::Client,
+        kind: ConnectionKind::Client,
         core: None,
         token: Token::default(),
     }

@@ -10,8 +10,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use sloop_checker::{Action, Event, History, Level, Name, Outcome, Replaces, Shown, judge};
-use sloop_client::{Causality, Client, Copies, Error, Failure, Options, Result as ClientResult, Sibling, Written};
-use sloop_wire::message::Terms;
+use sloop_client::{
+    Client, Error, Options, Result as ClientResult, ServerError, Sibling, VersionList, WriteMode, WriteResult,
+};
+use sloop_wire::message::RequestOptions;
 use sloop_wire::types::{Dot, Key, Value};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
@@ -195,7 +197,7 @@ fn mark(value: &Value) -> Value {
 }
 
 /// The checker for a single node does not use the level of a reply.
-fn acknowledged(written: &Written) -> Outcome {
+fn acknowledged(written: &WriteResult) -> Outcome {
     // The client has retried, and the version of its first attempt was replaced meanwhile, so the reply has no dot.
     if written.dot == Dot::NONE {
         return Outcome::Unknown;
@@ -223,8 +225,8 @@ async fn work(settings: Settings, mut dice: Dice) {
             0..3 => worker.get(key).await,
             3..4 => worker.copies(key).await,
             // A delete has to replace something.
-            4..6 if causality.1 == Causality::Sibling => {
-                worker.write(key, None, (Replaces::Held, Causality::Blind)).await
+            4..6 if causality.1 == WriteMode::Sibling => {
+                worker.write(key, None, (Replaces::Held, WriteMode::Blind)).await
             }
             4..6 => worker.write(key, None, causality).await,
             _ => {
@@ -291,13 +293,13 @@ impl Worker {
     }
 
     /// Chooses what the next write of this key replaces, for the history and for the node.
-    fn choose_causality(&self, key: &Key, dice: &mut Dice) -> (Replaces, Causality) {
+    fn choose_causality(&self, key: &Key, dice: &mut Dice) -> (Replaces, WriteMode) {
         match (&self.known, dice.below(4)) {
             (Some((name, of, context)), 0..3) if of == key => {
-                (Replaces::Shown(*name), Causality::Context(context.clone()))
+                (Replaces::Shown(*name), WriteMode::Context(context.clone()))
             }
-            (_, 0) => (Replaces::Nothing, Causality::Sibling),
-            _ => (Replaces::Held, Causality::Blind),
+            (_, 0) => (Replaces::Nothing, WriteMode::Sibling),
+            _ => (Replaces::Held, WriteMode::Blind),
         }
     }
 
@@ -311,7 +313,7 @@ impl Worker {
     fn begin(&mut self, key: Key, action: Action) -> Name {
         self.operations += 1;
         let name = Name { client: self.settings.client, number: self.settings.round * 1_000_000 + self.operations };
-        self.report(Report::Event(Event::Begin { name, key, action, asked: Terms::default().into() }));
+        self.report(Report::Event(Event::Begin { name, key, action, asked: RequestOptions::default().into() }));
         name
     }
 
@@ -324,9 +326,9 @@ impl Worker {
 
     async fn copies(&mut self, key: Key) -> ControlFlow<()> {
         let name = self.begin(key.clone(), Action::Read);
-        let shown = |copy: sloop_client::Copy| Shown { dot: copy.dot, value: copy.value.as_ref().map(mark) };
+        let shown = |copy: sloop_client::VersionInfo| Shown { dot: copy.dot, value: copy.value.as_ref().map(mark) };
         let read = self.node.siblings(&key).await;
-        let read = read.map(|Copies { versions: copies, context }| {
+        let read = read.map(|VersionList { versions: copies, context }| {
             (read_shows(copies.into_iter().map(shown).collect(), true), context)
         });
         self.end(name, key, read)
@@ -337,7 +339,7 @@ impl Worker {
         &mut self,
         key: Key,
         value: Option<Value>,
-        (replaces, causality): (Replaces, Causality),
+        (replaces, causality): (Replaces, WriteMode),
     ) -> ControlFlow<()> {
         let name = self.begin(key.clone(), Action::Write { value: value.as_ref().map(mark), replaces });
         let write = match value {
@@ -400,11 +402,13 @@ impl Worker {
         }
         match error {
             Error::Connection { .. } => return ControlFlow::Break(()),
-            Error::Deadline { .. } | Error::Failure(Failure::QuorumNotMet { .. } | Failure::TooLate { .. }) => {
+            Error::Deadline { .. } | Error::Failure(ServerError::QuorumNotMet { .. } | ServerError::TooLate { .. }) => {
                 self.report(Report::Overdue)
             }
             // The queue is full, the node is stopping, or the key has too many siblings.
-            Error::Failure(Failure::Overloaded { .. } | Failure::Stopping | Failure::SetLimit(_)) => {}
+            Error::Failure(
+                ServerError::Overloaded { .. } | ServerError::ShuttingDown | ServerError::VersionLimit(_),
+            ) => {}
             other => self.report(Report::Unexpected(format!("{name:?}: {other}"))),
         }
         ControlFlow::Continue(())

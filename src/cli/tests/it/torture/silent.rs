@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use sloop_client::{Client, Error, Options};
-use sloop_wire::handshake::{Features, Kind, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
+use sloop_wire::handshake::{ConnectionKind, Features, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
 use sloop_wire::limits::MAX_VALUE_BYTES;
-use sloop_wire::message::{Call, Causality, Failure, Get, Put, Request, Terms};
+use sloop_wire::message::{ClientRequest, Get, Put, Request, RequestOptions, ServerError, WriteMode};
 use sloop_wire::types::{Key, Value};
-use sloop_wire::{CallId, Handshake, encode_request};
+use sloop_wire::{CorrelationId, Handshake, encode_request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
@@ -48,8 +48,14 @@ pub(super) fn runtime() -> Runtime {
 fn encoded_handshake() -> BytesMut {
     let mut handshake = BytesMut::new();
     let features = Features::default();
-    Handshake { versions: SUPPORTED_VERSIONS, features, kind: Kind::Client, core: None, token: Token::default() }
-        .encode(&mut handshake);
+    Handshake {
+        versions: SUPPORTED_VERSIONS,
+        features,
+        kind: ConnectionKind::Client,
+        core: None,
+        token: Token::default(),
+    }
+    .encode(&mut handshake);
     handshake
 }
 
@@ -237,7 +243,7 @@ pub(super) async fn send_and_never_read(to: SocketAddr, calls: u64) -> TcpStream
     let mut out = BytesMut::new();
     for id in 1..=calls {
         let get = Get::new(Key::new("large").unwrap());
-        encode_request(&mut out, CallId(id), &Call::Single(Request::Get(get))).unwrap();
+        encode_request(&mut out, CorrelationId(id), &ClientRequest::Single(Request::Get(get))).unwrap();
     }
     socket.write_all(&out).await.unwrap();
     socket
@@ -252,8 +258,8 @@ async fn send_incomplete_put(to: SocketAddr) -> TcpStream {
     let mut socket = connect(to).await;
     let mut out = BytesMut::new();
     let (key, value) = (Key::new("large").unwrap(), Value::new(vec![b'v'; MAX_VALUE_BYTES]).unwrap());
-    let put = Put { key, value, mode: Causality::Blind, operation: None, options: Terms::default() };
-    encode_request(&mut out, CallId(1), &Call::Single(Request::Put(put))).unwrap();
+    let put = Put { key, value, mode: WriteMode::Blind, operation: None, options: RequestOptions::default() };
+    encode_request(&mut out, CorrelationId(1), &ClientRequest::Single(Request::Put(put))).unwrap();
     // The node stops reading when its memory for requests is full, and closes the connection later.
     let _ = timeout(Duration::from_secs(3), socket.write_all(&out[..out.len() - 1])).await;
     socket
@@ -319,7 +325,7 @@ fn run_clients_that_never_read(timing: Timing) {
             while node.metric("sloop_connections_dropped_total") == 0.0 || read < 20 {
                 match reader.get("large").await {
                     // The memory for replies is full until the node disconnects a client that does not read.
-                    Err(Error::Failure(Failure::Overloaded { .. })) => {}
+                    Err(Error::Failure(ServerError::Overloaded { .. })) => {}
                     Err(Error::Deadline { .. }) if timing == Timing::Unchecked => {}
                     large => {
                         assert_eq!(large.expect("a client that reads is served").siblings()[0].value.len(), LARGE);

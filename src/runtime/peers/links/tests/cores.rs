@@ -4,7 +4,7 @@ use sloop_protocol::codec::peer::{decode_peer_response, encode_peer_request};
 use sloop_protocol::ids::TicketId;
 use sloop_protocol::io::Held;
 use sloop_protocol::peer::{Refused, Traffic};
-use sloop_wire::message::{Answer, Call, Failure, Get, Request, Terms};
+use sloop_wire::message::{ClientRequest, ClientResponse, Get, Request, RequestOptions, ServerError};
 use sloop_wire::{decode_response, encode_request};
 
 use super::*;
@@ -69,12 +69,12 @@ impl Here {
 impl Peer {
     fn request(&mut self, id: u64, request: &PeerRequest) {
         let mut out = BytesMut::new();
-        encode_peer_request(&mut out, CallId(id), STAND, 1_500, request).unwrap();
+        encode_peer_request(&mut out, CorrelationId(id), STAND, 1_500, request).unwrap();
         self.say(&out);
     }
 
     /// The next response.
-    fn response(&mut self, here: &mut Here) -> (u64, Result<PeerResponse, Failure>) {
+    fn response(&mut self, here: &mut Here) -> (u64, Result<PeerResponse, ServerError>) {
         let mut response = None;
         here.turn_until("a response arrives", |_| {
             let mut bytes = vec![0; 64 * 1024];
@@ -198,13 +198,13 @@ fn a_client_may_not_send_peer_requests_and_a_peer_may_not_call() {
         0 < read
     });
     let answer = decode_response(Frame::borrowed(&bytes[..read]));
-    assert!(matches!(answer, Ok(Answer::Single(Err(Failure::Malformed { .. })))), "{answer:?}");
+    assert!(matches!(answer, Ok(ClientResponse::Single(Err(ServerError::Malformed { .. })))), "{answer:?}");
 
     let mut peer = here.peer();
     let mut out = BytesMut::new();
-    encode_request(&mut out, CallId(1), &Call::Ping).unwrap();
+    encode_request(&mut out, CorrelationId(1), &ClientRequest::Ping).unwrap();
     peer.say(&out);
-    assert!(matches!(peer.response(&mut here), (1, Err(Failure::Malformed { .. }))));
+    assert!(matches!(peer.response(&mut here), (1, Err(ServerError::Malformed { .. }))));
     peer.request(2, &fetch_of(CoreId(0)));
     here.turn_until("its stream is sound", |here| !here.take_requests().is_empty());
 }
@@ -214,7 +214,7 @@ fn a_peer_that_breaks_the_protocol_is_told_why_and_dropped() {
     let mut here = Here::new();
     let mut peer = here.peer();
     peer.say(&[255; 64]);
-    assert!(matches!(peer.response(&mut here), (0, Err(Failure::Malformed { .. }))));
+    assert!(matches!(peer.response(&mut here), (0, Err(ServerError::Malformed { .. }))));
     here.turn_until("it is closed", |here| here.connections.iter().count() == 0);
 }
 
@@ -223,7 +223,7 @@ fn what_belongs_to_another_core_is_not_taken() {
     let mut here = Here::new();
     let mut peer = here.peer();
     peer.request(1, &fetch_of(CoreId(1)));
-    let (1, Err(Failure::Malformed { reason })) = peer.response(&mut here) else { panic!("it was taken") };
+    let (1, Err(ServerError::Malformed { reason })) = peer.response(&mut here) else { panic!("it was taken") };
     assert!(reason.contains("belongs to core 1"), "{reason}");
     assert!(here.take_requests().is_empty() && !here.world.core.is_busy());
 }
@@ -291,15 +291,15 @@ fn large_values_are_refused_to_peers_where_unread_answers_fill_the_memory() {
 
 #[test]
 fn clients_that_send_slowly_keep_no_peer_waiting_for_room() {
-    use sloop_wire::message::{Causality, Put};
+    use sloop_wire::message::{Put, WriteMode};
     use sloop_wire::types::Value;
     let mut here = Here::with_room(100_000);
     let mut client = here.welcome(Caller::Client(TokenHash::default()));
     let value = Value::new(vec![0; 90_000]).unwrap();
-    let (causality, terms) = (Causality::Blind, Terms::default());
+    let (causality, terms) = (WriteMode::Blind, RequestOptions::default());
     let put = Request::Put(Put { key: key_of(CoreId(0)), value, mode: causality, operation: None, options: terms });
     let mut out = BytesMut::new();
-    encode_request(&mut out, CallId(1), &Call::Single(put)).unwrap();
+    encode_request(&mut out, CorrelationId(1), &ClientRequest::Single(put)).unwrap();
     client.write_all(&out[..1_000]).unwrap();
     here.turn_until("it has all room of clients", |here| {
         here.connections.iter().any(|client| client.has_reservation())
@@ -316,7 +316,7 @@ fn a_peer_is_not_dropped_for_being_silent_but_for_stopping_within_a_frame() {
     let mut here = Here::new();
     let mut peer = here.peer();
     let mut out = BytesMut::new();
-    encode_peer_request(&mut out, CallId(1), STAND, 1_500, &merge()).unwrap();
+    encode_peer_request(&mut out, CorrelationId(1), STAND, 1_500, &merge()).unwrap();
     here.turn();
     let late = |here: &Here, after| {
         let now = here.world.core.instant() + Duration::from_secs(after);

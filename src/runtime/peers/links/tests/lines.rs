@@ -18,7 +18,7 @@ impl Table {
         Table { links, dial_requests, metrics: CoreMetrics::new(Arc::new(NoopRecorder), CoreId(3)), now: Instant(0) }
     }
 
-    fn see(&mut self, others: &[(&str, SocketAddr, Cores)]) {
+    fn see(&mut self, others: &[(&str, SocketAddr, ShardMap)]) {
         self.see_view(&view(others));
     }
 
@@ -53,7 +53,7 @@ impl Table {
 #[test]
 fn all_cores_of_all_others_are_dialed_ahead() {
     let mut table = Table::new(1);
-    table.see(&[("node-b", nowhere(), Cores { count: 3, salt: 7 }), ("node-c", nowhere(), ONE_CORE)]);
+    table.see(&[("node-b", nowhere(), ShardMap { count: 3, salt: 7 }), ("node-c", nowhere(), ONE_CORE)]);
     let mut wished: Vec<_> = table
         .dial_requests()
         .into_iter()
@@ -65,9 +65,9 @@ fn all_cores_of_all_others_are_dialed_ahead() {
     expected.sort_unstable();
     assert_eq!(wished, expected);
 
-    table.see(&[("node-b", nowhere(), Cores { count: 3, salt: 7 }), ("node-c", nowhere(), ONE_CORE)]);
+    table.see(&[("node-b", nowhere(), ShardMap { count: 3, salt: 7 }), ("node-c", nowhere(), ONE_CORE)]);
     assert_eq!(table.dial_requests(), [], "nothing is dialed twice");
-    table.see(&[("node-b", nowhere(), Cores { count: 3, salt: 8 })]);
+    table.see(&[("node-b", nowhere(), ShardMap { count: 3, salt: 8 })]);
     assert_eq!(table.dial_requests().len(), 3, "one that was started anew with another salt is another");
 }
 

@@ -24,12 +24,12 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::frame::{CallId, FRAME_HEADER_BYTES, Frame, MAX_REQUEST_FRAME_BYTES, put_frame};
-use super::reader::{
+use super::codec::{
     Reader, Result, flag, put_bytes16, put_bytes32, put_key, put_key_or_none, put_list, put_operation, unknown_tag,
 };
+use super::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_REQUEST_FRAME_BYTES, put_frame};
 use crate::limits::{MAX_BATCH_KEYS, MAX_KEY_BYTES, MAX_PAGE_KEYS};
-use crate::message::{Call, Causality, Delete, Expiry, Get, Keys, Put, Request, Sent, Terms};
+use crate::message::{ClientRequest, Delete, Expiry, Get, ListKeys, Put, Request, RequestOptions, SendTime, WriteMode};
 use crate::ring::Partition;
 use crate::ring_map::{get_layout_id, put_layout_id};
 use crate::types::{Key, WallTime};
@@ -73,7 +73,7 @@ const _: () = assert!(MAX_PAGE_KEYS <= u16::MAX as usize);
 #[error(
     "the request has {bytes} bytes, and a frame can have {MAX_REQUEST_FRAME_BYTES}: put fewer requests into a batch"
 )]
-pub struct CallTooLarge {
+pub struct RequestTooLarge {
     /// Bytes that the call would take.
     pub bytes: usize,
 }
@@ -81,29 +81,33 @@ pub struct CallTooLarge {
 /// Appends one frame.
 ///
 /// # Errors
-/// [`CallTooLarge`] if the frame would exceed [`MAX_REQUEST_FRAME_BYTES`]. Only a batch can be that large, or a context that no
+/// [`RequestTooLarge`] if the frame would exceed [`MAX_REQUEST_FRAME_BYTES`]. Only a batch can be that large, or a context that no
 /// node has issued.
-pub fn encode_request(out: &mut BytesMut, id: CallId, call: &Call) -> std::result::Result<(), CallTooLarge> {
+pub fn encode_request(
+    out: &mut BytesMut,
+    id: CorrelationId,
+    call: &ClientRequest,
+) -> std::result::Result<(), RequestTooLarge> {
     let bytes = FRAME_HEADER_BYTES
         + match call {
-            Call::Single(request) => request_bytes(request) - 1,
-            Call::Batch(requests) => 4 + requests.iter().map(request_bytes).sum::<usize>(),
-            Call::Ping | Call::Info => 0,
-            Call::Ring { .. } => 16,
+            ClientRequest::Single(request) => request_bytes(request) - 1,
+            ClientRequest::Batch(requests) => 4 + requests.iter().map(request_bytes).sum::<usize>(),
+            ClientRequest::Ping | ClientRequest::Info => 0,
+            ClientRequest::Ring { .. } => 16,
         };
     if MAX_REQUEST_FRAME_BYTES < bytes {
-        return Err(CallTooLarge { bytes });
+        return Err(RequestTooLarge { bytes });
     }
     out.reserve(bytes);
     put_frame(out, id, |out| match call {
-        Call::Single(request) => put_request(out, request),
-        Call::Batch(requests) => {
+        ClientRequest::Single(request) => put_request(out, request),
+        ClientRequest::Batch(requests) => {
             out.put_u8(MANY);
             put_list(out, requests.iter(), put_request);
         }
-        Call::Ping => out.put_u8(PING),
-        Call::Info => out.put_u8(INFO),
-        Call::Ring { known } => {
+        ClientRequest::Ping => out.put_u8(PING),
+        ClientRequest::Info => out.put_u8(INFO),
+        ClientRequest::Ring { known } => {
             out.put_u8(RING);
             put_layout_id(out, *known);
         }
@@ -114,9 +118,9 @@ pub fn encode_request(out: &mut BytesMut, id: CallId, call: &Call) -> std::resul
 /// Bytes of a request in a batch. Clients add them up to fill a frame.
 pub fn request_bytes(request: &Request) -> usize {
     let key = 2 + request.key().map_or(0, |key| key.as_bytes().len());
-    let Terms { max_staleness_ms: stale_ms, expiry, send_time: sent, .. } = request.options();
+    let RequestOptions { max_staleness_ms: stale_ms, expiry, send_time: sent, .. } = request.options();
     let terms = TERMS_BYTES + stale_ms.map_or(0, |_| 4) + expiry.map_or(0, |_| 8) + sent.map_or(0, |_| SEND_TIME_BYTES);
-    let written = |causality: &Causality| {
+    let written = |causality: &WriteMode| {
         let context = causality.context().map_or(0, |context| 4 + context.len());
         1 + context + 2 + request.operation().map_or(0, |id| id.as_bytes().len())
     };
@@ -173,16 +177,16 @@ pub fn put_request(out: &mut BytesMut, request: &Request) {
 /// Decodes a call. Parts that are kept hold no more memory than they need ([`Reader::to_bytes`]).
 ///
 /// # Errors
-/// Any [`WireError`](super::WireError). The frame has ended, so the node can answer with a failure and read the next
+/// Any [`DecodeError`](super::WireError). The frame has ended, so the node can answer with a failure and read the next
 /// frame.
-pub fn decode_request(mut frame: Frame<'_>) -> Result<Call> {
+pub fn decode_request(mut frame: Frame<'_>) -> Result<ClientRequest> {
     let body = &mut frame.body;
     let call = match frame.kind {
-        MANY => Call::Batch(body.list("batch", MAX_BATCH_KEYS, REQUEST_BYTES_MIN, get_batched)?),
-        PING => Call::Ping,
-        INFO => Call::Info,
-        RING => Call::Ring { known: get_layout_id(body)? },
-        kind => Call::Single(get_request(body, kind)?),
+        MANY => ClientRequest::Batch(body.list("batch", MAX_BATCH_KEYS, REQUEST_BYTES_MIN, get_batched)?),
+        PING => ClientRequest::Ping,
+        INFO => ClientRequest::Info,
+        RING => ClientRequest::Ring { known: get_layout_id(body)? },
+        kind => ClientRequest::Single(get_request(body, kind)?),
     };
     body.finish()?;
     Ok(call)
@@ -219,7 +223,7 @@ pub fn get_request(from: &mut Reader, kind: u8) -> Result<Request> {
         SIBLINGS => Request::Siblings(from.key()?),
         KEYS => {
             let (partition, prefix, after, limit) = get_range(from)?;
-            Request::ListKeys(Keys { partition, prefix, after, limit, options: get_terms(from, 0)?.0 })
+            Request::ListKeys(ListKeys { partition, prefix, after, limit, options: get_terms(from, 0)?.0 })
         }
         tag => return Err(unknown_tag("kind of call", tag)),
     })
@@ -241,7 +245,7 @@ pub fn get_range(from: &mut Reader) -> Result<(Partition, Bytes, Option<Key>, u1
 }
 
 /// Encodes terms. `others` are the flags of fields that follow the terms.
-fn put_terms(out: &mut BytesMut, terms: Terms, others: u8) {
+fn put_terms(out: &mut BytesMut, terms: RequestOptions, others: u8) {
     let (expiry, time) = match terms.expiry {
         None => (0, None),
         Some(Expiry::After(ms)) => (TTL, Some(ms)),
@@ -264,7 +268,7 @@ fn put_terms(out: &mut BytesMut, terms: Terms, others: u8) {
     if let Some(time) = time {
         out.put_u64_le(time);
     }
-    if let Some(Sent { sent_at_ms: at_ms, max_delay_ms: begin_ms }) = terms.send_time {
+    if let Some(SendTime { sent_at_ms: at_ms, max_delay_ms: begin_ms }) = terms.send_time {
         out.put_u32_le(at_ms);
         out.put_u16_le(begin_ms);
     }
@@ -272,7 +276,7 @@ fn put_terms(out: &mut BytesMut, terms: Terms, others: u8) {
 
 /// Decodes terms. Also returns those flags of `others` that are set.
 #[inline(always)]
-fn get_terms(from: &mut Reader, others: u8) -> Result<(Terms, u8)> {
+fn get_terms(from: &mut Reader, others: u8) -> Result<(RequestOptions, u8)> {
     let quorum = from.u8("quorum")?;
     let flags = from.flags("flags of terms", STRICT | RETRY | STALENESS | TTL | EXPIRY | SENT | NAMES | others)?;
     let is_set = |flag| flags & flag != 0;
@@ -289,10 +293,10 @@ fn get_terms(from: &mut Reader, others: u8) -> Result<(Terms, u8)> {
     };
     let sent = match flags & SENT {
         0 => None,
-        _ => Some(Sent { sent_at_ms: from.u32("time")?, max_delay_ms: from.u16("time to begin")? }),
+        _ => Some(SendTime { sent_at_ms: from.u32("time")?, max_delay_ms: from.u16("time to begin")? }),
     };
     Ok((
-        Terms {
+        RequestOptions {
             quorum,
             strict,
             retry,
@@ -306,26 +310,26 @@ fn get_terms(from: &mut Reader, others: u8) -> Result<(Terms, u8)> {
     ))
 }
 
-fn put_causality(out: &mut BytesMut, causality: &Causality) {
+fn put_causality(out: &mut BytesMut, causality: &WriteMode) {
     out.put_u8(match causality {
-        Causality::Blind => 0,
-        Causality::Sibling => 1,
-        Causality::Context(_) => 2,
-        Causality::Unchanged(_) => 3,
-        Causality::Absent => 4,
+        WriteMode::Blind => 0,
+        WriteMode::Sibling => 1,
+        WriteMode::Context(_) => 2,
+        WriteMode::Unchanged(_) => 3,
+        WriteMode::Absent => 4,
     });
     if let Some(context) = causality.context() {
         put_bytes32(out, context);
     }
 }
 
-fn get_causality(from: &mut Reader) -> Result<Causality> {
+fn get_causality(from: &mut Reader) -> Result<WriteMode> {
     match from.u8("causality")? {
-        0 => Ok(Causality::Blind),
-        1 => Ok(Causality::Sibling),
-        2 => Ok(Causality::Context(from.context()?)),
-        3 => Ok(Causality::Unchanged(from.context()?)),
-        4 => Ok(Causality::Absent),
+        0 => Ok(WriteMode::Blind),
+        1 => Ok(WriteMode::Sibling),
+        2 => Ok(WriteMode::Context(from.context()?)),
+        3 => Ok(WriteMode::Unchanged(from.context()?)),
+        4 => Ok(WriteMode::Absent),
         tag => Err(unknown_tag("causality", tag)),
     }
 }

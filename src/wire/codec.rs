@@ -8,7 +8,7 @@ use crate::types::{ActorId, Dot, Key, LengthError, OperationId, Value};
 
 /// Why bytes cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WireError {
+pub enum DecodeError {
     /// The bytes end too early.
     #[error("{what}: {needed} bytes expected, {left} found")]
     Truncated {
@@ -60,7 +60,7 @@ pub enum WireError {
     },
     /// A sibling set is inconsistent.
     #[error("sibling set: {0}")]
-    InvalidVersionSet(#[from] Unsound),
+    InvalidVersionSet(#[from] InvalidVersionSet),
     /// A layout is invalid.
     #[error("layout: {0}")]
     InvalidLayout(#[from] crate::ring::InvalidLayout),
@@ -68,7 +68,7 @@ pub enum WireError {
 
 /// A set that breaks its own invariants. The bytes are damaged, or come from another program. Nothing was merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unsound {
+pub enum InvalidVersionSet {
     /// Two versions are out of order, or one occurs twice.
     #[error("version {0} is out of order in its set")]
     Unsorted(Dot),
@@ -81,7 +81,7 @@ pub enum Unsound {
 }
 
 /// Result of a decoder.
-pub type Result<T> = std::result::Result<T, WireError>;
+pub type Result<T> = std::result::Result<T, DecodeError>;
 
 /// Largest part of a message that is always copied when it is kept, in bytes. Up to this size, copying costs less than
 /// sharing.
@@ -96,8 +96,8 @@ pub const UNLIMITED: usize = usize::MAX;
 
 /// Decodes bytes from front to back. Only parts that are kept are copied ([`Reader::to_bytes`]).
 ///
-/// Every method fails with [`WireError::Truncated`] if too few bytes are left. Lengths and counts above their limit are
-/// [`WireError::TooLong`].
+/// Every method fails with [`DecodeError::Truncated`] if too few bytes are left. Lengths and counts above their limit are
+/// [`DecodeError::TooLong`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reader<'a> {
     rest: &'a [u8],
@@ -174,7 +174,7 @@ impl<'a> Reader<'a> {
     /// Reads a u16 length, and as many bytes of UTF-8. The length must not exceed `max`.
     pub fn text(&mut self, what: &'static str, max: usize) -> Result<String> {
         let bytes = self.bytes16(what, max)?;
-        Ok(str::from_utf8(bytes).map_err(|_| WireError::InvalidUtf8 { what })?.to_owned())
+        Ok(str::from_utf8(bytes).map_err(|_| DecodeError::InvalidUtf8 { what })?.to_owned())
     }
 
     /// Returns a part of the bytes in memory that can be kept. The part is copied, unless it is large and makes up at
@@ -190,7 +190,7 @@ impl<'a> Reader<'a> {
     /// Reads a number of 1 to 10 bytes ([`put_varint`]).
     ///
     /// # Errors
-    /// [`WireError::Truncated`], or [`WireError::UnknownTag`] for a number above 64 bits.
+    /// [`DecodeError::Truncated`], or [`DecodeError::UnknownTag`] for a number above 64 bits.
     #[inline]
     pub fn varint(&mut self, what: &'static str) -> Result<u64> {
         let mut number = 0;
@@ -205,7 +205,7 @@ impl<'a> Reader<'a> {
                 return Ok(number);
             }
         }
-        Err(WireError::Truncated { what, needed: 1, left: 0 })
+        Err(DecodeError::Truncated { what, needed: 1, left: 0 })
     }
 
     /// Reads a u32 count of items that have at least `least` bytes each. The count must not exceed `max`.
@@ -229,7 +229,7 @@ impl<'a> Reader<'a> {
     pub fn checked_count(&self, what: &'static str, found: u64, max: usize, least: usize) -> Result<usize> {
         let found = usize::try_from(found).unwrap_or(usize::MAX);
         if found > max {
-            return Err(WireError::TooLong { what, found, max });
+            return Err(DecodeError::TooLong { what, found, max });
         }
         let needed = found.saturating_mul(least);
         if needed <= self.rest.len() { Ok(found) } else { Err(self.truncated(what, needed)) }
@@ -307,10 +307,10 @@ impl<'a> Reader<'a> {
     /// Checks that no bytes are left.
     ///
     /// # Errors
-    /// [`WireError::Trailing`].
+    /// [`DecodeError::Trailing`].
     #[inline]
     pub fn finish(&self) -> Result<()> {
-        if self.rest.is_empty() { Ok(()) } else { Err(WireError::Trailing { left: self.rest.len() }) }
+        if self.rest.is_empty() { Ok(()) } else { Err(DecodeError::Trailing { left: self.rest.len() }) }
     }
 
     /// Reads exactly `N` bytes.
@@ -324,19 +324,19 @@ impl<'a> Reader<'a> {
 
     fn bounded(&mut self, what: &'static str, length: usize, max: usize) -> Result<&'a [u8]> {
         if length > max {
-            return Err(WireError::TooLong { what, found: length, max });
+            return Err(DecodeError::TooLong { what, found: length, max });
         }
         self.take(what, length)
     }
 
-    fn truncated(&self, what: &'static str, needed: usize) -> WireError {
-        WireError::Truncated { what, needed, left: self.rest.len() }
+    fn truncated(&self, what: &'static str, needed: usize) -> DecodeError {
+        DecodeError::Truncated { what, needed, left: self.rest.len() }
     }
 }
 
 /// The error for a number that stands for nothing.
-pub fn unknown_tag(what: &'static str, tag: impl Into<u64>) -> WireError {
-    WireError::UnknownTag { what, tag: tag.into() }
+pub fn unknown_tag(what: &'static str, tag: impl Into<u64>) -> DecodeError {
+    DecodeError::UnknownTag { what, tag: tag.into() }
 }
 
 /// Encodes a u16 length, and the bytes. Their type limits the length.
@@ -439,7 +439,7 @@ mod tests {
             let mut bytes = vec![];
             put_varint(&mut bytes, number);
             assert_eq!(read(&bytes), Ok(number));
-            assert!(matches!(read(&bytes[..bytes.len() - 1]), Err(WireError::Truncated { .. })));
+            assert!(matches!(read(&bytes[..bytes.len() - 1]), Err(DecodeError::Truncated { .. })));
         }
         for last in [2, 0x80] {
             assert_eq!(read(&[&[0xff; 9][..], &[last, 0]].concat()), Err(unknown_tag("number", last)));

@@ -30,15 +30,18 @@ use std::borrow::Cow;
 use bytes::{BufMut, Bytes, BytesMut};
 use smallvec::SmallVec;
 
-use super::failure::{MAX_ERROR_BYTES, get_error, put_error};
-use super::frame::{CallId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, frame_bytes, put_frame};
-use super::reader::{
+use super::codec::{
     Reader, Result, UNKNOWN_STALENESS, UNLIMITED, flag, put_bytes32, put_key, put_key_or_none, put_list, put_operation,
     put_option, put_text, put_u64s, unknown_tag,
 };
+use super::error::{MAX_ERROR_BYTES, get_error, put_error};
+use super::frame::{CorrelationId, FRAME_HEADER_BYTES, Frame, MAX_RESPONSE_FRAME_BYTES, frame_bytes, put_frame};
+use crate::codec::{DOT_BYTES, get_dot, put_dot};
 use crate::limits::{MAX_BATCH_KEYS, MAX_CONTEXT_BYTES, MAX_NODE_NAME_BYTES, MAX_PAGE_KEYS};
-use crate::message::{Answer, Copies, Copy, Failure, Found, Level, NodeInfo, Outcome, Page, Reply, Sibling, Written};
-use crate::reader::{DOT_BYTES, get_dot, put_dot};
+use crate::message::{
+    ClientResponse, NodeInfo, Outcome, Page, QuorumReport, ReadResult, Reply, ServerError, Sibling, VersionInfo,
+    VersionList, WriteResult,
+};
 use crate::ring_map::{get_ring_map, put_ring_map};
 use crate::types::{ClusterId, CoreId, Dot, WallTime};
 
@@ -65,17 +68,17 @@ const COPY_BYTES_MIN: usize = DOT_BYTES + 2 + 16 + 2 + 1;
 
 /// Appends one frame, and allocates nothing else. An outcome that does not fit into the frame becomes
 /// [`Failure::ReplyTooLarge`]: the request was carried out. The other outcomes of a batch are not affected.
-pub fn encode_response(out: &mut BytesMut, id: CallId, answer: &Answer) {
+pub fn encode_response(out: &mut BytesMut, id: CorrelationId, answer: &ClientResponse) {
     match answer {
-        Answer::Single(outcome) => {
+        ClientResponse::Single(outcome) => {
             let (outcome, bytes) = limit_size(outcome, MAX_RESPONSE_FRAME_BYTES - FRAME_HEADER_BYTES);
             out.reserve(FRAME_HEADER_BYTES + bytes);
             put_frame(out, id, |out| put_outcome(out, &outcome));
         }
-        Answer::Batch(outcomes) => put_frame(out, id, |out| put_many(out, outcomes)),
-        Answer::Pong => put_frame(out, id, |out| out.put_u8(PONG)),
-        Answer::Info(info) => put_frame(out, id, |out| put_info(out, info)),
-        Answer::Ring(map) => put_frame(out, id, |out| {
+        ClientResponse::Batch(outcomes) => put_frame(out, id, |out| put_many(out, outcomes)),
+        ClientResponse::Pong => put_frame(out, id, |out| out.put_u8(PONG)),
+        ClientResponse::Info(info) => put_frame(out, id, |out| put_info(out, info)),
+        ClientResponse::Ring(map) => put_frame(out, id, |out| {
             out.put_u8(RING);
             put_ring_map(out, map);
         }),
@@ -101,11 +104,11 @@ pub fn limit_size(outcome: &Outcome, room: usize) -> (Cow<'_, Outcome>, usize) {
     let bytes = outcome_bytes(outcome);
     let failure = match outcome {
         _ if bytes <= room => return (Cow::Borrowed(outcome), bytes),
-        Err(Failure::GuardRefused { precondition: guard, is_retry, .. }) => {
-            Failure::GuardRefused { precondition: *guard, is_retry: *is_retry, context: Bytes::new() }
+        Err(ServerError::PreconditionFailed { precondition: guard, is_retry, .. }) => {
+            ServerError::PreconditionFailed { precondition: *guard, is_retry: *is_retry, context: Bytes::new() }
         }
         Err(_) => return (Cow::Borrowed(outcome), bytes),
-        Ok(_) => Failure::ReplyTooLarge { bytes: bytes as u64, max: MAX_RESPONSE_FRAME_BYTES as u64 },
+        Ok(_) => ServerError::ReplyTooLarge { bytes: bytes as u64, max: MAX_RESPONSE_FRAME_BYTES as u64 },
     };
     (Cow::Owned(Err(failure)), MAX_ERROR_BYTES)
 }
@@ -130,12 +133,12 @@ fn outcome_bytes(outcome: &Outcome) -> usize {
             let keys = page.next.iter().chain(&page.keys).map(|key| 2 + key.as_bytes().len());
             LEVEL_BYTES + 2 + 4 + keys.sum::<usize>()
         }
-        Err(Failure::GuardRefused { context, .. }) => MAX_ERROR_BYTES + context.len(),
+        Err(ServerError::PreconditionFailed { context, .. }) => MAX_ERROR_BYTES + context.len(),
         Err(_) => MAX_ERROR_BYTES,
     }
 }
 
-fn copy_bytes(copy: &Copy) -> usize {
+fn copy_bytes(copy: &VersionInfo) -> usize {
     let node = copy.node.floor_char_boundary(MAX_NODE_NAME_BYTES);
     let operation = copy.operation.as_ref().map_or(0, |id| id.as_bytes().len());
     COPY_BYTES_MIN + node + operation + copy.value.as_ref().map_or(0, |value| 4 + value.len())
@@ -156,17 +159,17 @@ pub fn put_outcome(out: &mut BytesMut, outcome: &Outcome) {
 }
 
 /// Decodes an answer.
-pub fn decode_response(mut frame: Frame<'_>) -> Result<Answer> {
+pub fn decode_response(mut frame: Frame<'_>) -> Result<ClientResponse> {
     let body = &mut frame.body;
     let answer = match frame.kind {
-        MANY => Answer::Batch(body.list("batch", MAX_BATCH_KEYS, 1, |body| {
+        MANY => ClientResponse::Batch(body.list("batch", MAX_BATCH_KEYS, 1, |body| {
             let kind = body.u8("kind in a batch")?;
             get_outcome(body, kind)
         })?),
-        PONG => Answer::Pong,
-        INFO => Answer::Info(get_info(body)?),
-        RING => Answer::Ring(get_ring_map(body)?),
-        kind => Answer::Single(get_outcome(body, kind)?),
+        PONG => ClientResponse::Pong,
+        INFO => ClientResponse::Info(get_info(body)?),
+        RING => ClientResponse::Ring(get_ring_map(body)?),
+        kind => ClientResponse::Single(get_outcome(body, kind)?),
     };
     body.finish()?;
     Ok(answer)
@@ -184,7 +187,7 @@ pub fn get_outcome(from: &mut Reader, kind: u8) -> Result<Outcome> {
     })
 }
 
-fn put_found(out: &mut BytesMut, found: &Found) {
+fn put_found(out: &mut BytesMut, found: &ReadResult) {
     out.put_u8(FOUND);
     put_level(out, found.quorum, flag(!found.replica_names.is_empty(), NAMES));
     put_bytes32(out, &found.context);
@@ -198,9 +201,9 @@ fn put_found(out: &mut BytesMut, found: &Found) {
     }
 }
 
-fn get_found(from: &mut Reader) -> Result<Found> {
+fn get_found(from: &mut Reader) -> Result<ReadResult> {
     let (level, flags) = get_level(from, NAMES)?;
-    Ok(Found {
+    Ok(ReadResult {
         quorum: level,
         context: from.context()?,
         siblings: from.list("siblings", UNLIMITED, SIBLING_BYTES_MIN, |from| {
@@ -214,7 +217,7 @@ fn get_found(from: &mut Reader) -> Result<Found> {
     })
 }
 
-fn put_written(out: &mut BytesMut, written: &Written) {
+fn put_written(out: &mut BytesMut, written: &WriteResult) {
     out.put_u8(WRITTEN);
     put_level(out, written.quorum, 0);
     out.put_u8(written.deduplicated.into());
@@ -229,7 +232,7 @@ fn put_written(out: &mut BytesMut, written: &Written) {
     }
 }
 
-fn get_written(from: &mut Reader) -> Result<Written> {
+fn get_written(from: &mut Reader) -> Result<WriteResult> {
     let (level, remembered) = (get_level(from, 0)?.0, from.flag("flags of a write")?);
     let (dot, (written_at, expires_at)) = (get_dot(from)?, get_times(from)?);
     let context = from.context()?;
@@ -239,7 +242,7 @@ fn get_written(from: &mut Reader) -> Result<Written> {
     if incomplete {
         superseded.pop();
     }
-    Ok(Written {
+    Ok(WriteResult {
         quorum: level,
         deduplicated: remembered,
         incomplete,
@@ -251,7 +254,7 @@ fn get_written(from: &mut Reader) -> Result<Written> {
     })
 }
 
-fn put_copies(out: &mut BytesMut, copies: &Copies) {
+fn put_copies(out: &mut BytesMut, copies: &VersionList) {
     out.put_u8(COPIES);
     put_bytes32(out, &copies.context);
     put_list(out, copies.versions.iter(), |out, copy| {
@@ -263,14 +266,21 @@ fn put_copies(out: &mut BytesMut, copies: &Copies) {
     });
 }
 
-fn get_copies(from: &mut Reader) -> Result<Copies> {
+fn get_copies(from: &mut Reader) -> Result<VersionList> {
     let context = from.context()?;
     let copies = from.list("copies", UNLIMITED, COPY_BYTES_MIN, |from| {
         let (dot, node) = (get_dot(from)?, from.text("node", MAX_NODE_NAME_BYTES)?);
         let ((written_at, expires_at), operation) = (get_times(from)?, from.operation()?);
-        Ok(Copy { dot, node, written_at, expires_at, operation, value: from.option("flags of a copy", Reader::value)? })
+        Ok(VersionInfo {
+            dot,
+            node,
+            written_at,
+            expires_at,
+            operation,
+            value: from.option("flags of a copy", Reader::value)?,
+        })
     })?;
-    Ok(Copies { versions: copies, context })
+    Ok(VersionList { versions: copies, context })
 }
 
 fn put_page(out: &mut BytesMut, page: &Page) {
@@ -311,7 +321,7 @@ fn get_info(from: &mut Reader) -> Result<NodeInfo> {
 }
 
 /// Encodes a level. `others` are the flags of fields that follow it.
-fn put_level(out: &mut BytesMut, level: Level, others: u8) {
+fn put_level(out: &mut BytesMut, level: QuorumReport, others: u8) {
     let flags = flag(level.hedged, HEDGED)
         | flag(level.degraded, REDUCED)
         | flag(level.behind_context, UNSEEN)
@@ -322,7 +332,7 @@ fn put_level(out: &mut BytesMut, level: Level, others: u8) {
 }
 
 /// Decodes a level. Also returns those flags of `others` that are set.
-fn get_level(from: &mut Reader, others: u8) -> Result<(Level, u8)> {
+fn get_level(from: &mut Reader, others: u8) -> Result<(QuorumReport, u8)> {
     let [n, quorum, owners, fallbacks, flags] = from.array("level")?;
     if flags & !(HEDGED | REDUCED | UNSEEN | SATURATED | others) != 0 {
         return Err(unknown_tag("flags of a level", flags));
@@ -332,7 +342,7 @@ fn get_level(from: &mut Reader, others: u8) -> Result<(Level, u8)> {
     let (hedged, reduced) = (is_set(HEDGED), is_set(REDUCED));
     let (unseen, saturated) = (is_set(UNSEEN), is_set(SATURATED));
     Ok((
-        Level {
+        QuorumReport {
             n,
             required: quorum,
             replicas: owners,
@@ -369,7 +379,7 @@ pub enum Peek<'a> {
     /// Answer to a write or a delete.
     Write,
     /// The request has failed.
-    Error(Failure),
+    Error(ServerError),
     /// Any other answer.
     Other {
         /// Kind of the frame.
@@ -384,9 +394,9 @@ pub enum Peek<'a> {
 /// that it receives a hundred thousand times a second.
 ///
 /// # Errors
-/// [`WireError`](super::WireError) if the length of the frame or one of the fields is invalid. Later fields are not
+/// [`DecodeError`](super::WireError) if the length of the frame or one of the fields is invalid. Later fields are not
 /// checked.
-pub fn peek(from: &[u8]) -> Result<Option<(CallId, Peek<'_>, usize)>> {
+pub fn peek(from: &[u8]) -> Result<Option<(CorrelationId, Peek<'_>, usize)>> {
     let bytes = frame_bytes(from, MAX_RESPONSE_FRAME_BYTES)?;
     let Some(mut frame) = bytes.and_then(|bytes| from.get(..bytes)).map(Frame::borrowed) else {
         return Ok(None);

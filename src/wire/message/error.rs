@@ -9,7 +9,7 @@ use crate::types::{CoreId, LengthError, WallTime};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[cfg_attr(not(feature = "server"), non_exhaustive)]
 #[expect(missing_docs, reason = "the messages say what the fields hold")]
-pub enum Failure {
+pub enum ServerError {
     /// The node did not understand the request. Nothing was written.
     #[error("malformed request: {reason}")]
     Malformed { reason: String },
@@ -31,7 +31,7 @@ pub enum Failure {
     Context(#[from] ContextError),
     /// The write would take the key's set beyond a limit. Nothing was written.
     #[error(transparent)]
-    SetLimit(#[from] SetLimit),
+    VersionLimit(#[from] VersionLimit),
     /// The client used the operation id for another operation on this key. Nothing was written.
     #[error("this operation id was used on this key for another operation: use a fresh id for each operation")]
     OperationReused,
@@ -42,10 +42,10 @@ pub enum Failure {
     /// may still become visible. `context` is that of the key as it is now, without its values; empty if the reply to a
     /// batch has no room for it.
     #[error("{}", precondition_message(*precondition, *is_retry))]
-    GuardRefused { precondition: Guard, is_retry: bool, context: Bytes },
+    PreconditionFailed { precondition: Precondition, is_retry: bool, context: Bytes },
     /// Fewer than R owners responded, so the guard of a conditional write could not be checked. Nothing was written.
     #[error("nothing was written: the guard needs the answers of {needed} owners, and {got} responded")]
-    GuardUnchecked { needed: u8, got: u8 },
+    PreconditionUnchecked { needed: u8, got: u8 },
     /// Too few replicas responded before the deadline. A write may still become visible later.
     #[error("quorum not met: {got} of {needed} required replicas responded before the deadline")]
     QuorumNotMet { needed: u8, got: u8 },
@@ -60,7 +60,7 @@ pub enum Failure {
     #[error(
         "core {core} of this node refuses writes because its log has failed: repair the disk, then restart the node"
     )]
-    WritesStopped { core: CoreId },
+    WalFailed { core: CoreId },
     /// The store could not read the key's data. `reason` names the file.
     #[error("the stored data could not be read: {reason}")]
     Unreadable { reason: String },
@@ -82,7 +82,7 @@ pub enum Failure {
     BehindContext { responded: u8, replicas: u8 },
     /// The node is stopping. Nothing was written.
     #[error("the node is stopping: connect to another node, or retry in a moment")]
-    Stopping,
+    ShuttingDown,
     /// The node requires an authentication token, and the client sent none or a wrong one.
     #[error("an authentication token is required: pass the token that is configured on the node")]
     Unauthorized,
@@ -92,34 +92,34 @@ pub enum Failure {
     Forbidden { reason: String },
     /// Client and node support no common version of the protocol.
     #[error("this node supports only protocol versions {min} to {max}")]
-    Version { min: u16, max: u16 },
+    UnsupportedVersion { min: u16, max: u16 },
     /// The node has too many connections. Try again later, or on another node.
     #[error("too many connections: {open} are open, and {max} are allowed")]
-    Connections { open: u32, max: u32 },
+    TooManyConnections { open: u32, max: u32 },
     /// A failure that only newer nodes know; this version never creates one. The code's range says whether anything was
     /// written (docs/PROTOCOL.md). `first` and `second` are numbers that belong to the failure.
     #[error("{text} (code {code})")]
     Other { code: u16, first: u64, second: u64, text: String },
 }
 
-impl Failure {
+impl ServerError {
     /// The failure of a request for which the node has no room.
-    pub fn overloaded() -> Failure {
-        Failure::Overloaded { retry_after_ms: u32::try_from(RETRY_AFTER.as_millis()).expect("the pause is short") }
+    pub fn overloaded() -> ServerError {
+        ServerError::Overloaded { retry_after_ms: u32::try_from(RETRY_AFTER.as_millis()).expect("the pause is short") }
     }
 
     /// Whether this node wrote nothing, but another node may accept the same write.
     pub fn is_node_local(&self) -> bool {
         matches!(
             self,
-            Failure::Overloaded { .. }
-                | Failure::DiskFull
-                | Failure::Stopping
-                | Failure::TooLate { .. }
-                | Failure::SetLimit(_)
-                | Failure::OperationReused
-                | Failure::QuorumImpossible { .. }
-                | Failure::GuardUnchecked { .. }
+            ServerError::Overloaded { .. }
+                | ServerError::DiskFull
+                | ServerError::ShuttingDown
+                | ServerError::TooLate { .. }
+                | ServerError::VersionLimit(_)
+                | ServerError::OperationReused
+                | ServerError::QuorumImpossible { .. }
+                | ServerError::PreconditionUnchecked { .. }
         )
     }
 
@@ -127,12 +127,12 @@ impl Failure {
     /// (`wire::failure`).
     pub fn may_have_written(&self) -> bool {
         match self {
-            Failure::QuorumNotMet { .. }
-            | Failure::WritesStopped { .. }
-            | Failure::Unreadable { .. }
-            | Failure::ReplyTooLarge { .. } => true,
-            Failure::GuardRefused { is_retry, .. } => *is_retry,
-            Failure::Other { code, .. } => *code >= 200,
+            ServerError::QuorumNotMet { .. }
+            | ServerError::WalFailed { .. }
+            | ServerError::Unreadable { .. }
+            | ServerError::ReplyTooLarge { .. } => true,
+            ServerError::PreconditionFailed { is_retry, .. } => *is_retry,
+            ServerError::Other { code, .. } => *code >= 200,
             _ => false,
         }
     }
@@ -147,10 +147,10 @@ fn too_stale_message(accepted_ms: u32, proven_ms: Option<u32>) -> String {
 }
 
 /// What a refused guard says.
-fn precondition_message(guard: Guard, is_retry: bool) -> String {
+fn precondition_message(guard: Precondition, is_retry: bool) -> String {
     let (reason, advice) = match guard {
-        Guard::Absent => ("the key has a value", ""),
-        Guard::Unchanged => ("the key has changed since it was read", ": read it again, and decide anew"),
+        Precondition::Absent => ("the key has a value", ""),
+        Precondition::Unchanged => ("the key has changed since it was read", ": read it again, and decide anew"),
     };
     match is_retry {
         true => format!("{reason}, so this retry wrote nothing. An earlier try may have: read the key to find out"),
@@ -184,7 +184,7 @@ pub enum ContextError {
 /// The write of a client would exceed a limit of its set. No version was created. The client should read the key, and
 /// write with the context of that read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SetLimit {
+pub enum VersionLimit {
     /// The set would have too many siblings.
     #[error("the write would leave {siblings} siblings, allowed are {max}: read the key and write with its context")]
     Siblings {
@@ -213,7 +213,7 @@ pub enum SetLimit {
 
 /// The condition of a write. If the condition does not hold, the coordinator refuses the write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Guard {
+pub enum Precondition {
     /// The key has no value, or its value has expired.
     Absent,
     /// Nobody has written the key since the writer has read it.

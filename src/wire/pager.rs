@@ -107,9 +107,9 @@ impl FromStr for Cursor {
 }
 
 /// Which pages of a listing to ask for, and in which order to return them. The caller sends each request of
-/// [`Walk::next_request`], hands in its result, and takes the results whose turn it is.
+/// [`Pager::next_request`], hands in its result, and takes the results whose turn it is.
 #[derive(Debug)]
-pub struct Walk<E> {
+pub struct Pager<E> {
     /// The position after the last page that was taken.
     at: Cursor,
     /// Partitions from this one on were not asked for.
@@ -122,10 +122,10 @@ pub struct Walk<E> {
     results: BTreeMap<Partition, Result<Page, E>>,
 }
 
-impl<E> Walk<E> {
+impl<E> Pager<E> {
     /// A walk from a position to the end of its listing.
-    pub fn new(at: Cursor) -> Walk<E> {
-        Walk { next: at.partition, at, has_rest: false, empty_pages: 0, results: BTreeMap::new() }
+    pub fn new(at: Cursor) -> Pager<E> {
+        Pager { next: at.partition, at, has_rest: false, empty_pages: 0, results: BTreeMap::new() }
     }
 
     /// The position after the last page that was taken.
@@ -198,7 +198,7 @@ mod tests {
     fn keys_of_a_prefix_with_a_whole_tag_are_in_one_partition() {
         let ring = Ring::new(1_024);
         let start = Cursor::start(ring, b"{cart:17}/a");
-        let mut walk = Walk::<()>::new(start.clone());
+        let mut walk = Pager::<()>::new(start.clone());
         assert_eq!(walk.next_request(), Some((ring.partition(&key("{cart:17}/apples")), None)));
         assert_eq!((walk.next_request(), start.split(7).len()), (None, 1));
         assert_eq!(Cursor::start(ring, b"{cart:"), Cursor::start(ring, b""), "the tag goes on");
@@ -230,7 +230,7 @@ mod tests {
             let next = keys.first().cloned().filter(|_| left.next().is_some());
             (partition, Page { keys, next, ..Page::default() })
         };
-        let (mut walk, mut found, mut requests, mut errors) = (Walk::new(Cursor::start(ring, b"key")), vec![], 0, 0);
+        let (mut walk, mut found, mut requests, mut errors) = (Pager::new(Cursor::start(ring, b"key")), vec![], 0, 0);
         while walk.cursor().partition().is_some() {
             let asked: Vec<_> = std::iter::from_fn(|| walk.next_request()).collect();
             assert!(asked.len() <= usize::from(AHEAD));

@@ -1,0 +1,157 @@
+//! Encodes failures: a code, two numbers, and a sentence.
+//!
+//! ```text
+//! failure = code u16, number u64, number u64, length u16, text, [length u32, context] (with codes 32 and 204 only)
+//! ```
+//! The hundreds of a code say what happened to the data, so that a client can act on an unknown code:
+//! - Below 100, the request is invalid, and nothing was written.
+//! - From 100, nothing was written, and the same request may succeed later.
+//! - From 200, the write may have been done, or may still show up.
+
+use bytes::{BufMut, BytesMut};
+
+use super::codec::{DecodeError, Reader, Result, UNKNOWN_STALENESS, put_bytes32, put_text, put_u64s, unknown_tag};
+use crate::message::{ContextError, Precondition, ServerError, VersionLimit};
+use crate::types::{CoreId, LengthError, WallTime};
+
+/// Longest sentence of a failure in bytes. A longer one is cut.
+const TEXT_BYTES_MAX: usize = 512;
+
+/// Most bytes of an encoded failure, without the context of a refused guard.
+pub(crate) const MAX_ERROR_BYTES: usize = 2 + 16 + 2 + TEXT_BYTES_MAX + 4;
+
+/// Codes for a wrong length of these fields, each with the shortest allowed length. Other fields have code 1, and the
+/// text names the field.
+const LENGTHS: [(u16, &str, usize); 3] = [(2, "key", 1), (3, "value", 0), (4, "operation id", 1)];
+
+/// The failure for a message that cannot be decoded.
+impl From<DecodeError> for ServerError {
+    fn from(error: DecodeError) -> ServerError {
+        match error {
+            DecodeError::Length(length) => ServerError::Length(length),
+            other => ServerError::Malformed { reason: other.to_string() },
+        }
+    }
+}
+
+/// Encodes a failure.
+pub fn put_error(out: &mut BytesMut, failure: &ServerError) {
+    let (code, first, second) = encoded_fields(failure);
+    out.put_u16_le(code);
+    put_u64s(out, &[first, second]);
+    match failure {
+        ServerError::Malformed { reason: text }
+        | ServerError::Forbidden { reason: text }
+        | ServerError::Unreadable { reason: text }
+        | ServerError::Other { text, .. } => put_text(out, text, TEXT_BYTES_MAX),
+        other => put_text(out, &other.to_string(), TEXT_BYTES_MAX),
+    }
+    if let ServerError::PreconditionFailed { context, .. } = failure {
+        put_bytes32(out, context);
+    }
+}
+
+fn encoded_fields(failure: &ServerError) -> (u16, u64, u64) {
+    match *failure {
+        ServerError::Malformed { .. } => (1, 0, 0),
+        ServerError::Length(LengthError { what, bytes, max, .. }) => {
+            let known = LENGTHS.iter().find(|(_, field, _)| *field == what);
+            (known.map_or(1, |(code, ..)| *code), bytes as u64, max as u64)
+        }
+        ServerError::ReservedKey => (5, 0, 0),
+        ServerError::AlreadyExpired { expires_at, now } => (6, expires_at.0, now.0),
+        ServerError::Context(ContextError::Corrupt { bytes }) => (10, bytes as u64, 0),
+        ServerError::Context(ContextError::Format { format }) => (11, format.into(), 0),
+        ServerError::Context(ContextError::WrongCluster) => (12, 0, 0),
+        ServerError::Context(ContextError::WrongKey) => (13, 0, 0),
+        ServerError::VersionLimit(VersionLimit::Siblings { siblings, max }) => (20, siblings as u64, max as u64),
+        ServerError::VersionLimit(VersionLimit::Bytes { bytes, max }) => (21, bytes as u64, max as u64),
+        ServerError::VersionLimit(VersionLimit::Clock { entries, max }) => (22, entries as u64, max as u64),
+        ServerError::OperationReused => (30, 0, 0),
+        ServerError::QuorumImpossible { requested: asked, replication_factor: copies } => {
+            (31, asked.into(), copies.into())
+        }
+        ServerError::PreconditionFailed { precondition: guard, is_retry, .. } => {
+            (if is_retry { 204 } else { 32 }, u64::from(guard == Precondition::Absent), 0)
+        }
+        ServerError::Unauthorized => (40, 0, 0),
+        ServerError::UnsupportedVersion { min, max } => (41, min.into(), max.into()),
+        ServerError::Forbidden { .. } => (42, 0, 0),
+        ServerError::Overloaded { retry_after_ms } => (100, retry_after_ms.into(), 0),
+        ServerError::DiskFull => (101, 0, 0),
+        ServerError::ShuttingDown => (102, 0, 0),
+        ServerError::TooManyConnections { open, max } => (103, open.into(), max.into()),
+        ServerError::PreconditionUnchecked { needed, got } => (104, needed.into(), got.into()),
+        ServerError::TooLate { waited_ms } => (105, waited_ms.into(), 0),
+        ServerError::TooStale { max_staleness_ms: accepted_ms, staleness_ms: proven_ms } => {
+            (106, accepted_ms.into(), proven_ms.unwrap_or(UNKNOWN_STALENESS).into())
+        }
+        ServerError::BehindContext { responded, replicas: copies } => (107, responded.into(), copies.into()),
+        ServerError::QuorumNotMet { needed, got } => (200, needed.into(), got.into()),
+        ServerError::WalFailed { core } => (201, core.0.into(), 0),
+        ServerError::Unreadable { .. } => (202, 0, 0),
+        ServerError::ReplyTooLarge { bytes, max } => (203, bytes, max),
+        ServerError::Other { code, first, second, .. } => (code, first, second),
+    }
+}
+
+/// Decodes a failure.
+///
+/// # Errors
+/// Any [`DecodeError`]. An unknown code becomes a [`Failure::Other`].
+pub fn get_error(from: &mut Reader) -> Result<ServerError> {
+    let code = from.u16("failure code")?;
+    let first = from.u64("failure number")?;
+    let second = from.u64("failure number")?;
+    let text = from.text("failure text", TEXT_BYTES_MAX)?;
+    if let Some(&(_, what, min)) = LENGTHS.iter().find(|(known, ..)| *known == code) {
+        return Ok(ServerError::Length(LengthError { what, bytes: size(first), min, max: size(second) }));
+    }
+    Ok(match code {
+        1 => ServerError::Malformed { reason: text },
+        5 => ServerError::ReservedKey,
+        6 => ServerError::AlreadyExpired { expires_at: WallTime(first), now: WallTime(second) },
+        10 => ContextError::Corrupt { bytes: size(first) }.into(),
+        11 => ContextError::Format { format: narrow(first)? }.into(),
+        12 => ContextError::WrongCluster.into(),
+        13 => ContextError::WrongKey.into(),
+        20 => VersionLimit::Siblings { siblings: size(first), max: size(second) }.into(),
+        21 => VersionLimit::Bytes { bytes: size(first), max: size(second) }.into(),
+        22 => VersionLimit::Clock { entries: size(first), max: size(second) }.into(),
+        30 => ServerError::OperationReused,
+        31 => ServerError::QuorumImpossible { requested: narrow(first)?, replication_factor: narrow(second)? },
+        32 | 204 => ServerError::PreconditionFailed {
+            precondition: if first == 0 { Precondition::Unchanged } else { Precondition::Absent },
+            is_retry: code == 204,
+            context: from.context()?,
+        },
+        40 => ServerError::Unauthorized,
+        41 => ServerError::UnsupportedVersion { min: narrow(first)?, max: narrow(second)? },
+        42 => ServerError::Forbidden { reason: text },
+        100 => ServerError::Overloaded { retry_after_ms: narrow(first)? },
+        101 => ServerError::DiskFull,
+        102 => ServerError::ShuttingDown,
+        103 => ServerError::TooManyConnections { open: narrow(first)?, max: narrow(second)? },
+        104 => ServerError::PreconditionUnchecked { needed: narrow(first)?, got: narrow(second)? },
+        105 => ServerError::TooLate { waited_ms: narrow(first)? },
+        106 => ServerError::TooStale {
+            max_staleness_ms: narrow(first)?,
+            staleness_ms: Some(narrow(second)?).filter(|proven_ms| *proven_ms != UNKNOWN_STALENESS),
+        },
+        107 => ServerError::BehindContext { responded: narrow(first)?, replicas: narrow(second)? },
+        200 => ServerError::QuorumNotMet { needed: narrow(first)?, got: narrow(second)? },
+        201 => ServerError::WalFailed { core: CoreId(narrow(first)?) },
+        202 => ServerError::Unreadable { reason: text },
+        203 => ServerError::ReplyTooLarge { bytes: first, max: second },
+        code => ServerError::Other { code, first, second, text },
+    })
+}
+
+/// Converts a number of bytes or items for this machine.
+fn size(number: u64) -> usize {
+    usize::try_from(number).unwrap_or(usize::MAX)
+}
+
+fn narrow<T: TryFrom<u64>>(number: u64) -> Result<T> {
+    T::try_from(number).map_err(|_| unknown_tag("failure number", number))
+}

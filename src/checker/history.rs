@@ -9,16 +9,16 @@ use sloop_wire::types::{Dot, Key, Value};
 /// A point in time. An event with a lower number was over before an event with a higher number began. Events with the
 /// same number have no order. Recorded times are microseconds of one clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Moment(pub u64);
+pub struct Timestamp(pub u64);
 
-impl Moment {
+impl Timestamp {
     /// After all other moments.
-    pub const NEVER: Moment = Moment(u64::MAX);
+    pub const NEVER: Timestamp = Timestamp(u64::MAX);
 }
 
 /// Name of an operation: its client, and its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Name {
+pub struct OpId {
     /// Client that sent the operation.
     pub client: u32,
     /// Number of the operation among those of its client.
@@ -26,7 +26,7 @@ pub struct Name {
 }
 
 /// Shown as `3#17`: client 3, operation 17.
-impl fmt::Display for Name {
+impl fmt::Display for OpId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}#{}", self.client, self.number)
     }
@@ -39,29 +39,29 @@ pub enum Event {
     /// A client is about to send an operation.
     Begin {
         /// Name of the operation.
-        name: Name,
+        id: OpId,
         /// Key of the operation.
         key: Key,
         /// The operation.
         action: Action,
         /// Quorum of the operation.
-        asked: Asked,
+        requested: RequestedLevel,
     },
     /// An operation is over. All tries with the same operation id are one operation, which ends with the last try.
     End {
         /// Name of the operation.
-        name: Name,
+        id: OpId,
         /// Result of the operation.
         outcome: Outcome,
     },
     /// All copies of all keys are equal: no hint, transfer or request is in flight. From now on, every read shows each
     /// write that was acknowledged before, or what replaced it.
-    Rest,
+    Quiescent,
 }
 
 /// The quorum that an operation asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Asked {
+pub struct RequestedLevel {
     /// R of a read, or W of a write; 0 for the default.
     pub quorum: u8,
     /// Whether only owners count, and no fallbacks.
@@ -71,7 +71,7 @@ pub struct Asked {
 /// The copies that a reply counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Level {
+pub struct AchievedLevel {
     /// Number of copies of the key (N); 0 if the reply does not say, and so promises nothing.
     pub n: u8,
     /// The R or W that was used.
@@ -86,17 +86,17 @@ pub struct Level {
     pub stale_ms: Option<u32>,
 }
 
-impl From<message::QuorumReport> for Level {
-    fn from(level: message::QuorumReport) -> Level {
+impl From<message::QuorumReport> for AchievedLevel {
+    fn from(level: message::QuorumReport) -> AchievedLevel {
         let message::QuorumReport { n, required: quorum, replicas: owners, fallbacks, staleness_ms: stale_ms, .. } =
             level;
-        Level { n, quorum, owners, fallbacks, stale_ms }
+        AchievedLevel { n, quorum, owners, fallbacks, stale_ms }
     }
 }
 
-impl From<message::RequestOptions> for Asked {
-    fn from(terms: message::RequestOptions) -> Asked {
-        Asked { quorum: terms.quorum, strict: terms.strict }
+impl From<message::RequestOptions> for RequestedLevel {
+    fn from(terms: message::RequestOptions) -> RequestedLevel {
+        RequestedLevel { quorum: terms.quorum, strict: terms.strict }
     }
 }
 
@@ -118,11 +118,11 @@ pub enum Action {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Replaces {
     /// What its coordinator holds: the write has no context.
-    Held,
+    Current,
     /// Nothing: the write asks for a sibling.
     Nothing,
     /// What the reply to this operation showed: the write has the context of that reply.
-    Shown(Name),
+    Context(OpId),
 }
 
 /// Result of an operation.
@@ -135,24 +135,24 @@ pub enum Outcome {
         /// Versions that the write replaced, according to the reply.
         superseded: Vec<Dot>,
         /// Copies of the write.
-        level: Level,
+        level: AchievedLevel,
         /// Whether the write may have been tried more than once. A node that remembers the first try may not know what
         /// that try replaced. Two nodes may also have created a version each, and each version replaced what its node
         /// held.
         retried: bool,
     },
     /// The read was answered.
-    Shown {
+    Read {
         /// Versions that the read showed.
-        versions: Vec<Shown>,
+        versions: Vec<ObservedVersion>,
         /// Whether the read shows tombstones. A request for siblings does, and shows only one node's copy. A GET does
         /// not.
         tombstones: bool,
         /// Replicas that responded.
-        level: Level,
+        level: AchievedLevel,
     },
     /// The operation was refused with an error that promises that nothing was written.
-    Refused,
+    Rejected,
     /// There was no reply, or one that promises nothing. For the checker of one node, record this only when the write
     /// can have no effect any more: when the process is dead.
     Unknown,
@@ -160,7 +160,7 @@ pub enum Outcome {
 
 /// A version, as a read showed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shown {
+pub struct ObservedVersion {
     /// Dot of the version.
     pub dot: Dot,
     /// Value of the version; `None` for a tombstone.
@@ -171,15 +171,15 @@ pub struct Shown {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
     /// Name of the operation.
-    pub name: Name,
+    pub id: OpId,
     /// What the operation does.
     pub action: Action,
     /// Quorum of the operation.
-    pub asked: Asked,
+    pub requested: RequestedLevel,
     /// When the client was about to send it.
-    pub begun: Moment,
+    pub start: Timestamp,
     /// When it was over; [`Moment::NEVER`] if that was not recorded.
-    pub ended: Moment,
+    pub end: Timestamp,
     /// Result of the operation.
     pub outcome: Outcome,
 }
@@ -188,30 +188,30 @@ pub struct Operation {
 #[derive(Clone, Copy)]
 pub(super) struct Read<'a> {
     pub(super) operation: &'a Operation,
-    pub(super) versions: &'a [Shown],
+    pub(super) versions: &'a [ObservedVersion],
     pub(super) tombstones: bool,
-    pub(super) level: Level,
+    pub(super) level: AchievedLevel,
 }
 
 impl Operation {
     /// The operation as a read that was answered.
     pub(super) fn as_read(&self) -> Option<Read<'_>> {
-        let Outcome::Shown { versions, tombstones, level } = &self.outcome else { return None };
+        let Outcome::Read { versions, tombstones, level } = &self.outcome else { return None };
         Some(Read { operation: self, versions, tombstones: *tombstones, level: *level })
     }
 
     /// Whether this operation is a deletion that explains why the read shows nothing: reads do not show tombstones.
-    pub(super) fn hides_from(&self, read: &Operation) -> bool {
+    pub(super) fn may_delete_before(&self, read: &Operation) -> bool {
         let is_delete = matches!(self.action, Action::Write { value: None, .. });
-        is_delete && self.outcome != Outcome::Refused && self.begun < read.ended
+        is_delete && self.outcome != Outcome::Rejected && self.start < read.end
     }
 }
 
 /// One line without the key: time, name, action and result.
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Operation { name, action, asked, begun, ended, outcome } = self;
-        let ended = if *ended == Moment::NEVER { "?".to_owned() } else { ended.0.to_string() };
+        let Operation { id: name, action, requested: asked, start: begun, end: ended, outcome } = self;
+        let ended = if *ended == Timestamp::NEVER { "?".to_owned() } else { ended.0.to_string() };
         write!(f, "{} to {ended}: {name} {action}{asked}: {outcome}", begun.0)
     }
 }
@@ -224,14 +224,14 @@ impl fmt::Display for Action {
             None => write!(f, "delete")?,
         }
         match replaces {
-            Replaces::Held => Ok(()),
+            Replaces::Current => Ok(()),
             Replaces::Nothing => write!(f, " beside all others"),
-            Replaces::Shown(name) => write!(f, " with the context of {name}"),
+            Replaces::Context(name) => write!(f, " with the context of {name}"),
         }
     }
 }
 
-impl fmt::Display for Asked {
+impl fmt::Display for RequestedLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.quorum > 0 {
             write!(f, " of {}", self.quorum)?;
@@ -250,16 +250,16 @@ impl fmt::Display for Outcome {
                 }
                 write!(f, "{level}{}", if *retried { ", maybe tried again" } else { "" })
             }
-            Outcome::Shown { versions, level, .. } => write!(f, "shows {}{level}", List(versions)),
-            Outcome::Refused => write!(f, "refused"),
+            Outcome::Read { versions, level, .. } => write!(f, "shows {}{level}", VersionList(versions)),
+            Outcome::Rejected => write!(f, "refused"),
             Outcome::Unknown => write!(f, "no reply"),
         }
     }
 }
 
-impl fmt::Display for Level {
+impl fmt::Display for AchievedLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Level { n, quorum, owners, fallbacks, stale_ms } = self;
+        let AchievedLevel { n, quorum, owners, fallbacks, stale_ms } = self;
         match (n, fallbacks) {
             (0, _) => return Ok(()),
             (_, 0) => write!(f, ", {owners} of {n} owners for {quorum}")?,
@@ -270,14 +270,14 @@ impl fmt::Display for Level {
 }
 
 /// Versions, separated by commas.
-pub(super) struct List<'a>(pub(super) &'a [Shown]);
+pub(super) struct VersionList<'a>(pub(super) &'a [ObservedVersion]);
 
-impl fmt::Display for List<'_> {
+impl fmt::Display for VersionList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.is_empty() {
             return write!(f, "nothing");
         }
-        for (at, Shown { dot, value }) in self.0.iter().enumerate() {
+        for (at, ObservedVersion { dot, value }) in self.0.iter().enumerate() {
             let before = if at == 0 { "" } else { ", " };
             match value {
                 Some(value) => write!(f, "{before}{value:?} ({dot})")?,
@@ -292,112 +292,119 @@ impl fmt::Display for List<'_> {
 #[derive(Clone, Debug, Default)]
 pub struct History {
     keys: BTreeMap<Key, Vec<Operation>>,
-    places: BTreeMap<Name, (Key, usize)>,
+    positions: BTreeMap<OpId, (Key, usize)>,
     values: BTreeSet<(Key, Value)>,
-    rests: Vec<Moment>,
-    last: u64,
+    quiescent_times: Vec<Timestamp>,
+    latest: u64,
 }
 
 /// Number of operations with each result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Outcomes {
+pub struct OutcomeCounts {
     /// Acknowledged writes.
     pub written: usize,
     /// Answered reads.
-    pub shown: usize,
+    pub read: usize,
     /// Refused operations.
-    pub refused: usize,
+    pub rejected: usize,
     /// Operations without a reply that tells their result.
     pub unknown: usize,
 }
 
 /// An impossible event. It means that the recorder is wrong, so the result of a check would be worthless.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Misrecorded {
+pub enum InvalidEvent {
     /// Two operations have the same name.
     #[error("{0} begins a second time")]
-    BeginsTwice(Name),
+    DuplicateBegin(OpId),
     /// Two writes of a key have the same value, so the value does not identify the write.
     #[error("{0} writes the value {1:?}, which was already written to {2}")]
-    SameValue(Name, Value, Key),
+    DuplicateValue(OpId, Value, Key),
     /// A write has the context of an operation that did not return one.
     #[error("{0} has the context of {1}, which returned none of key {2}")]
-    NoContext(Name, Name, Key),
+    MissingContext(OpId, OpId, Key),
     /// The end of an operation comes before its beginning, or has none.
     #[error("{0} ends before it begins")]
-    EndsEarly(Name),
+    EndBeforeBegin(OpId),
     /// An operation has two ends.
     #[error("{0} ends a second time")]
-    EndsTwice(Name),
+    DuplicateEnd(OpId),
     /// A read ends as a write, or a write ends as a read.
     #[error("{0} has a wrong end: a write ends with `written`, a read with `shown`")]
-    EndsOtherwise(Name),
+    MismatchedEnd(OpId),
 }
 
 impl History {
     /// Appends the next event.
     ///
     /// # Panics
-    /// If the event is [`Misrecorded`].
+    /// If the event is [`InvalidEvent`].
     pub fn record(&mut self, event: Event) {
-        let next = Moment(self.last + 1);
+        let next = Timestamp(self.latest + 1);
         self.record_at(next, event).unwrap_or_else(|error| panic!("{error}"));
     }
 
     /// Adds an event at this moment. Moments may come in any order, but each operation must begin before it ends.
     ///
     /// # Errors
-    /// [`Misrecorded`]. The event was not added.
-    pub fn record_at(&mut self, at: Moment, event: Event) -> Result<(), Misrecorded> {
+    /// [`InvalidEvent`]. The event was not added.
+    pub fn record_at(&mut self, at: Timestamp, event: Event) -> Result<(), InvalidEvent> {
         match event {
-            Event::Begin { name, key, action, asked } => self.begin(at, name, key, action, asked)?,
-            Event::End { name, outcome } => self.end(at, name, outcome)?,
-            Event::Rest => self.rests.push(at),
+            Event::Begin { id: name, key, action, requested: asked } => self.begin(at, name, key, action, asked)?,
+            Event::End { id: name, outcome } => self.end(at, name, outcome)?,
+            Event::Quiescent => self.quiescent_times.push(at),
         }
-        self.last = self.last.max(at.0);
+        self.latest = self.latest.max(at.0);
         Ok(())
     }
 
-    fn begin(&mut self, at: Moment, name: Name, key: Key, action: Action, asked: Asked) -> Result<(), Misrecorded> {
-        if self.places.contains_key(&name) {
-            return Err(Misrecorded::BeginsTwice(name));
+    fn begin(
+        &mut self,
+        at: Timestamp,
+        name: OpId,
+        key: Key,
+        action: Action,
+        asked: RequestedLevel,
+    ) -> Result<(), InvalidEvent> {
+        if self.positions.contains_key(&name) {
+            return Err(InvalidEvent::DuplicateBegin(name));
         }
-        if let Action::Write { replaces: Replaces::Shown(shown), .. } = &action
-            && !self.has_shown(*shown, &key)
+        if let Action::Write { replaces: Replaces::Context(shown), .. } = &action
+            && !self.has_context(*shown, &key)
         {
-            return Err(Misrecorded::NoContext(name, *shown, key));
+            return Err(InvalidEvent::MissingContext(name, *shown, key));
         }
         if let Action::Write { value: Some(value), .. } = &action
             && !self.values.insert((key.clone(), value.clone()))
         {
-            return Err(Misrecorded::SameValue(name, value.clone(), key));
+            return Err(InvalidEvent::DuplicateValue(name, value.clone(), key));
         }
         let operations = self.keys.entry(key.clone()).or_default();
-        self.places.insert(name, (key, operations.len()));
+        self.positions.insert(name, (key, operations.len()));
         let outcome = Outcome::Unknown;
-        operations.push(Operation { name, action, asked, begun: at, ended: Moment::NEVER, outcome });
+        operations.push(Operation { id: name, action, requested: asked, start: at, end: Timestamp::NEVER, outcome });
         Ok(())
     }
 
     /// Whether an operation was answered with a context of this key.
-    fn has_shown(&self, name: Name, key: &Key) -> bool {
-        let place = self.places.get(&name).filter(|(of, _)| of == key);
-        let outcome = place.map(|(_, at)| &self.of_key(key)[*at].outcome);
-        matches!(outcome, Some(Outcome::Shown { .. } | Outcome::Written { .. }))
+    fn has_context(&self, name: OpId, key: &Key) -> bool {
+        let place = self.positions.get(&name).filter(|(of, _)| of == key);
+        let outcome = place.map(|(_, at)| &self.operations(key)[*at].outcome);
+        matches!(outcome, Some(Outcome::Read { .. } | Outcome::Written { .. }))
     }
 
-    fn end(&mut self, at: Moment, name: Name, outcome: Outcome) -> Result<(), Misrecorded> {
-        let Some((key, place)) = self.places.get(&name) else { return Err(Misrecorded::EndsEarly(name)) };
+    fn end(&mut self, at: Timestamp, name: OpId, outcome: Outcome) -> Result<(), InvalidEvent> {
+        let Some((key, place)) = self.positions.get(&name) else { return Err(InvalidEvent::EndBeforeBegin(name)) };
         let operation = &mut self.keys.get_mut(key).expect("begun under this key")[*place];
         match (&operation.action, &outcome) {
-            _ if operation.ended != Moment::NEVER => return Err(Misrecorded::EndsTwice(name)),
-            _ if at < operation.begun => return Err(Misrecorded::EndsEarly(name)),
-            (Action::Read, Outcome::Written { .. }) | (Action::Write { .. }, Outcome::Shown { .. }) => {
-                return Err(Misrecorded::EndsOtherwise(name));
+            _ if operation.end != Timestamp::NEVER => return Err(InvalidEvent::DuplicateEnd(name)),
+            _ if at < operation.start => return Err(InvalidEvent::EndBeforeBegin(name)),
+            (Action::Read, Outcome::Written { .. }) | (Action::Write { .. }, Outcome::Read { .. }) => {
+                return Err(InvalidEvent::MismatchedEnd(name));
             }
             _ => {}
         }
-        operation.ended = at;
+        operation.end = at;
         operation.outcome = outcome;
         Ok(())
     }
@@ -408,22 +415,22 @@ impl History {
     }
 
     /// Returns the operations of one key, in the order in which they were recorded.
-    pub fn of_key(&self, key: &Key) -> &[Operation] {
+    pub fn operations(&self, key: &Key) -> &[Operation] {
         self.keys.get(key).map_or(&[], |operations| &operations[..])
     }
 
     /// Returns the moments at which all copies were equal, in the order in which they were recorded.
-    pub fn rests(&self) -> &[Moment] {
-        &self.rests
+    pub fn quiescent_times(&self) -> &[Timestamp] {
+        &self.quiescent_times
     }
 
     /// Returns the number of operations with each result.
-    pub fn outcomes(&self) -> Outcomes {
-        self.keys.values().flatten().fold(Outcomes::default(), |mut counts, operation| {
+    pub fn outcomes(&self) -> OutcomeCounts {
+        self.keys.values().flatten().fold(OutcomeCounts::default(), |mut counts, operation| {
             *match operation.outcome {
                 Outcome::Written { .. } => &mut counts.written,
-                Outcome::Shown { .. } => &mut counts.shown,
-                Outcome::Refused => &mut counts.refused,
+                Outcome::Read { .. } => &mut counts.read,
+                Outcome::Rejected => &mut counts.rejected,
                 Outcome::Unknown => &mut counts.unknown,
             } += 1;
             counts
@@ -432,7 +439,7 @@ impl History {
 
     /// Returns the number of all operations, and that of acknowledged writes.
     pub fn totals(&self) -> (usize, usize) {
-        let Outcomes { written, shown, refused, unknown } = self.outcomes();
+        let OutcomeCounts { written, read: shown, rejected: refused, unknown } = self.outcomes();
         (written + shown + refused + unknown, written)
     }
 }

@@ -21,7 +21,7 @@ use std::fmt;
 
 use sloop_wire::types::{Dot, Key, Value};
 
-use super::history::{Action, History, Moment, Name, Operation, Outcome, Read, Replaces};
+use super::history::{Action, History, OpId, Operation, Outcome, Read, Replaces, Timestamp};
 
 /// A broken promise.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub struct Violation {
     /// Key with the broken promise.
     pub key: Key,
     /// Operation that shows the problem.
-    pub shown_by: Name,
+    pub shown_by: OpId,
     /// Version with the problem.
     pub dot: Dot,
     /// The broken promise.
@@ -70,7 +70,7 @@ pub fn judge(history: &History) -> Vec<Violation> {
 /// The check of one key.
 struct Case<'a> {
     key: &'a Key,
-    operations: BTreeMap<Name, &'a Operation>,
+    operations: BTreeMap<OpId, &'a Operation>,
     /// Writes, in the order in which they began.
     writes: Vec<Written<'a>>,
     /// The write that created each dot, as an index into `writes`.
@@ -89,21 +89,21 @@ struct Written<'a> {
     replaces: Replaces,
     dot: Option<Dot>,
     /// When the write is known to have happened: a reply acknowledged it, or a read showed it.
-    certain: Moment,
+    certain: Timestamp,
     /// When the write is known to be replaced.
-    gone: Moment,
+    gone: Timestamp,
 }
 
 impl<'a> Case<'a> {
     fn new(key: &'a Key, operations: &'a [Operation]) -> Case<'a> {
         let write = |operation: &'a Operation| {
             let Action::Write { value, replaces } = &operation.action else { return None };
-            let (value, never) = (value.as_ref(), Moment::NEVER);
+            let (value, never) = (value.as_ref(), Timestamp::NEVER);
             Some(Written { operation, value, replaces: *replaces, dot: None, certain: never, gone: never })
         };
         Case {
             key,
-            operations: operations.iter().map(|operation| (operation.name, operation)).collect(),
+            operations: operations.iter().map(|operation| (operation.id, operation)).collect(),
             writes: operations.iter().filter_map(write).collect(),
             dots: BTreeMap::new(),
             tombstones: BTreeSet::new(),
@@ -127,7 +127,7 @@ impl<'a> Case<'a> {
         self.violations
     }
 
-    fn report(&mut self, shown_by: Name, dot: Dot, promise: Broken) {
+    fn report(&mut self, shown_by: OpId, dot: Dot, promise: Broken) {
         let violation = Violation { key: self.key.clone(), shown_by, dot, promise };
         if !self.violations.contains(&violation) {
             self.violations.push(violation);
@@ -139,9 +139,9 @@ impl<'a> Case<'a> {
             let operation = self.writes[at].operation;
             if let Outcome::Written { dot, .. } = operation.outcome {
                 self.writes[at].dot = Some(dot);
-                self.writes[at].certain = operation.ended;
+                self.writes[at].certain = operation.end;
                 if self.dots.insert(dot, at).is_some() {
-                    self.report(operation.name, dot, Broken::NotOneDot);
+                    self.report(operation.id, dot, Broken::NotOneDot);
                 }
             }
         }
@@ -150,7 +150,7 @@ impl<'a> Case<'a> {
     /// Finds the write behind every version that a read shows. Reads go in the order of their ends, so that no read
     /// counts the tombstones of deletes that began after its end.
     fn name_shown(&mut self) {
-        self.reads.sort_by_key(|read| read.operation.ended);
+        self.reads.sort_by_key(|read| read.operation.end);
         for read in 0..self.reads.len() {
             let Read { operation, versions, .. } = self.reads[read];
             for shown in versions {
@@ -159,24 +159,24 @@ impl<'a> Case<'a> {
                     None => self.name_tombstone(shown.dot, operation),
                 };
                 if let Err(promise) = known {
-                    self.report(operation.name, shown.dot, promise);
+                    self.report(operation.id, shown.dot, promise);
                 }
             }
         }
     }
 
     fn name_value(&mut self, dot: Dot, value: &Value, read: &Operation) -> Result<(), Broken> {
-        let wrote_it = |write: &Written<'_>| write.value == Some(value) && write.operation.begun < read.ended;
+        let wrote_it = |write: &Written<'_>| write.value == Some(value) && write.operation.start < read.end;
         let at = self.writes.iter().position(wrote_it).ok_or(Broken::Invented)?;
         let write = &mut self.writes[at];
-        if write.operation.outcome == Outcome::Refused {
+        if write.operation.outcome == Outcome::Rejected {
             return Err(Broken::RefusedButWritten);
         }
         let is_other = self.tombstones.contains(&dot) || self.dots.get(&dot).is_some_and(|other| *other != at);
         if is_other || *write.dot.get_or_insert(dot) != dot {
             return Err(Broken::NotOneDot);
         }
-        write.certain = write.certain.min(read.ended);
+        write.certain = write.certain.min(read.end);
         self.dots.insert(dot, at);
         Ok(())
     }
@@ -184,7 +184,7 @@ impl<'a> Case<'a> {
     fn name_tombstone(&mut self, dot: Dot, read: &Operation) -> Result<(), Broken> {
         if let Some(&at) = self.dots.get(&dot) {
             let write = &mut self.writes[at];
-            write.certain = write.certain.min(read.ended);
+            write.certain = write.certain.min(read.end);
             return if write.value.is_none() { Ok(()) } else { Err(Broken::NotOneDot) };
         }
         self.tombstones.insert(dot);
@@ -193,9 +193,9 @@ impl<'a> Case<'a> {
     }
 
     fn unknown_deletes(&self, read: &Operation) -> impl Iterator<Item = usize> {
-        let before = read.ended;
+        let before = read.end;
         let may_be = move |write: &Written<'_>| {
-            write.value.is_none() && write.operation.outcome == Outcome::Unknown && write.operation.begun < before
+            write.value.is_none() && write.operation.outcome == Outcome::Unknown && write.operation.start < before
         };
         (0..self.writes.len()).filter(move |at| may_be(&self.writes[*at]))
     }
@@ -206,16 +206,16 @@ impl<'a> Case<'a> {
             let Written { operation, replaces, .. } = self.writes[at];
             let Outcome::Written { superseded, .. } = &operation.outcome else { continue };
             let seen = match replaces {
-                Replaces::Held => continue,
+                Replaces::Current => continue,
                 Replaces::Nothing => BTreeSet::new(),
-                Replaces::Shown(name) => self.shown_by(name),
+                Replaces::Context(name) => self.shown_by(name),
             };
             for dot in superseded {
                 // A GET has seen tombstones, although it does not show them.
                 let may_be_a_tombstone = self.dots.get(dot).is_none_or(|at| self.writes[*at].value.is_none());
                 let is_allowed = may_be_a_tombstone && replaces != Replaces::Nothing;
                 if !seen.contains(dot) && !is_allowed {
-                    self.report(operation.name, *dot, Broken::ReplacedUnseen);
+                    self.report(operation.id, *dot, Broken::ReplacedUnseen);
                 }
             }
         }
@@ -223,22 +223,22 @@ impl<'a> Case<'a> {
 
     /// Returns the versions that the context of a reply has certainly seen. The context of a write covers more, but
     /// only versions that were replaced before.
-    fn shown_by(&self, name: Name) -> BTreeSet<Dot> {
+    fn shown_by(&self, name: OpId) -> BTreeSet<Dot> {
         match self.operations.get(&name).map(|operation| &operation.outcome) {
-            Some(Outcome::Shown { versions, .. }) => versions.iter().map(|version| version.dot).collect(),
+            Some(Outcome::Read { versions, .. }) => versions.iter().map(|version| version.dot).collect(),
             Some(Outcome::Written { dot, superseded, .. }) => superseded.iter().chain([dot]).copied().collect(),
-            Some(Outcome::Refused | Outcome::Unknown) | None => BTreeSet::new(),
+            Some(Outcome::Rejected | Outcome::Unknown) | None => BTreeSet::new(),
         }
     }
 
     /// Returns the deletes that the context may also have seen: a GET does not show tombstones, but its context covers
     /// them.
-    fn hidden_from(&self, name: Name) -> impl Iterator<Item = usize> {
-        let hides = |operation: &&&Operation| matches!(operation.outcome, Outcome::Shown { tombstones: false, .. });
-        let before = self.operations.get(&name).filter(hides).map(|read| read.ended);
+    fn hidden_from(&self, name: OpId) -> impl Iterator<Item = usize> {
+        let hides = |operation: &&&Operation| matches!(operation.outcome, Outcome::Read { tombstones: false, .. });
+        let before = self.operations.get(&name).filter(hides).map(|read| read.end);
         (0..self.writes.len()).filter(move |at| {
             let write = &self.writes[*at];
-            write.value.is_none() && before.is_some_and(|before| write.operation.begun < before)
+            write.value.is_none() && before.is_some_and(|before| write.operation.start < before)
         })
     }
 
@@ -250,7 +250,7 @@ impl<'a> Case<'a> {
             for dot in superseded {
                 if let Some(&replaced) = self.dots.get(dot) {
                     let gone = &mut self.writes[replaced].gone;
-                    *gone = operation.ended.min(*gone);
+                    *gone = operation.end.min(*gone);
                 }
             }
         }
@@ -259,8 +259,8 @@ impl<'a> Case<'a> {
             for write in &mut self.writes {
                 let visible = read.tombstones || write.value.is_some();
                 let missing = write.dot.is_none_or(|dot| !shown.contains(&dot));
-                if visible && missing && write.certain < read.operation.begun {
-                    write.gone = write.gone.min(read.operation.ended);
+                if visible && missing && write.certain < read.operation.start {
+                    write.gone = write.gone.min(read.operation.end);
                 }
             }
         }
@@ -269,10 +269,10 @@ impl<'a> Case<'a> {
     fn check_lost(&mut self, read: usize) {
         let explained = self.explained(&self.reads[read]);
         let Read { operation, .. } = self.reads[read];
-        let is_lost = |(at, write): &(usize, &Written<'_>)| write.certain < operation.begun && !explained[*at];
+        let is_lost = |(at, write): &(usize, &Written<'_>)| write.certain < operation.start && !explained[*at];
         let lost: Vec<Dot> =
             self.writes.iter().enumerate().filter(is_lost).filter_map(|(_, write)| write.dot).collect();
-        lost.into_iter().for_each(|dot| self.report(operation.name, dot, Broken::Lost));
+        lost.into_iter().for_each(|dot| self.report(operation.id, dot, Broken::Lost));
     }
 
     /// Returns for each write whether a read explains it. The read shows the write, or one that may have replaced it,
@@ -285,7 +285,9 @@ impl<'a> Case<'a> {
             next.extend(self.unknown_deletes(read.operation));
         }
         if !read.tombstones {
-            next.extend((0..self.writes.len()).filter(|at| self.writes[*at].operation.hides_from(read.operation)));
+            next.extend(
+                (0..self.writes.len()).filter(|at| self.writes[*at].operation.may_delete_before(read.operation)),
+            );
         }
         while let Some(at) = next.pop() {
             if !std::mem::replace(&mut explained[at], true) {
@@ -304,15 +306,15 @@ impl<'a> Case<'a> {
         }
         match replaces {
             Replaces::Nothing => {}
-            Replaces::Shown(name) => {
+            Replaces::Context(name) => {
                 dots.extend(self.shown_by(name));
                 replaced.extend(self.hidden_from(name));
             }
-            Replaces::Held if operation.outcome == Outcome::Unknown => {
-                let begun = |other: &usize| self.writes[*other].operation.begun < operation.ended;
+            Replaces::Current if operation.outcome == Outcome::Unknown => {
+                let begun = |other: &usize| self.writes[*other].operation.start < operation.end;
                 replaced.extend((0..self.writes.len()).filter(begun));
             }
-            Replaces::Held => {}
+            Replaces::Current => {}
         }
         replaced.extend(dots.iter().filter_map(|dot| self.dots.get(dot)));
         if dots.iter().any(|dot| !self.dots.contains_key(dot)) {
@@ -330,9 +332,9 @@ impl<'a> Case<'a> {
     fn check_came_back(&mut self, read: usize) {
         let Read { operation, versions, .. } = self.reads[read];
         for shown in versions {
-            let gone = self.dots.get(&shown.dot).map_or(Moment::NEVER, |at| self.writes[*at].gone);
-            if gone < operation.begun {
-                self.report(operation.name, shown.dot, Broken::CameBack);
+            let gone = self.dots.get(&shown.dot).map_or(Timestamp::NEVER, |at| self.writes[*at].gone);
+            if gone < operation.start {
+                self.report(operation.id, shown.dot, Broken::CameBack);
             }
         }
     }
@@ -343,16 +345,16 @@ impl<'a> Case<'a> {
         for &later in &there {
             let write = &self.writes[later];
             let seen = match write.replaces {
-                Replaces::Shown(name) => self.shown_by(name),
-                Replaces::Held | Replaces::Nothing => BTreeSet::new(),
+                Replaces::Context(name) => self.shown_by(name),
+                Replaces::Current | Replaces::Nothing => BTreeSet::new(),
             };
             let is_left = |earlier: &&usize| {
                 let Written { dot, certain, .. } = self.writes[**earlier];
-                let held = write.replaces == Replaces::Held && certain < write.operation.begun;
+                let held = write.replaces == Replaces::Current && certain < write.operation.start;
                 held || dot.is_some_and(|dot| seen.contains(&dot))
             };
             let left: Vec<Dot> = there.iter().filter(is_left).filter_map(|at| self.writes[*at].dot).collect();
-            left.into_iter().for_each(|dot| self.report(operation.name, dot, Broken::LeftBeside));
+            left.into_iter().for_each(|dot| self.report(operation.id, dot, Broken::LeftBeside));
         }
     }
 }

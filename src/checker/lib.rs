@@ -12,8 +12,11 @@
 
 pub mod history;
 pub mod judge;
-pub mod cluster;
-pub mod file;
+pub mod consistency;
+pub mod jsonl;
 
-pub use history::{Action, Asked, Event, History, Level, Misrecorded, Moment, Name, Outcome, Replaces, Shown};
+pub use history::{
+    AchievedLevel, Action, Event, History, InvalidEvent, ObservedVersion, OpId, Outcome, Replaces, RequestedLevel,
+    Timestamp,
+};
 pub use judge::{Violation, judge};

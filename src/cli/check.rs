@@ -5,9 +5,9 @@ use std::io::{self, BufRead, BufReader};
 
 use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand};
 use serde_json::{Value as Json, json};
-use sloop_checker::cluster::{Violation, judge};
-use sloop_checker::history::Outcomes;
-use sloop_checker::{History, file};
+use sloop_checker::consistency::{Violation, check};
+use sloop_checker::history::OutcomeCounts;
+use sloop_checker::{History, jsonl};
 
 use super::command::{CommandOutput, Failed};
 
@@ -50,7 +50,7 @@ impl Check {
     /// Reads the history, checks it, and prints the violations. Fails if a promise was broken.
     pub(super) fn run(self) -> Result<CommandOutput, Failed> {
         let history = self.read()?;
-        let violations = judge(&history);
+        let violations = check(&history);
         let mut output = CommandOutput::default();
         if self.0.json {
             output.line(&as_json(&history, &violations).to_string());
@@ -71,18 +71,18 @@ impl Check {
             STANDARD_INPUT => ("standard input", Box::new(io::stdin().lock())),
             path => {
                 let file = File::open(path).map_err(|error| Failed::wrong_use(format!("{path}: {error}")))?;
-                (path, Box::new(BufReader::new(file)))
+                (path, Box::new(BufReader::new(jsonl)))
             }
         };
-        file::read(name, from).map_err(Failed::wrong_use)
+        jsonl::read(name, from).map_err(Failed::wrong_use)
     }
 }
 
 fn totals(history: &History) -> String {
-    let Outcomes { written, shown, refused, unknown } = history.outcomes();
+    let OutcomeCounts { written, read: shown, rejected: refused, unknown } = history.outcomes();
     let operations = counted(history.totals().0, "operation");
     let keys = counted(history.keys().count(), "key");
-    let rests = match history.rests().len() {
+    let rests = match history.quiescent_times().len() {
         0 => String::new(),
         count => format!(", at rest {}", counted(count, "time")),
     };
@@ -96,18 +96,18 @@ fn counted(count: usize, what: &str) -> String {
 }
 
 fn describe(output: &mut CommandOutput, history: &History, violation: &Violation) {
-    output.line(&format!("{}: {violation}", violation.promise.name()));
+    output.line(&format!("{}: {violation}", violation.kind.name()));
     violation.operations(history).into_iter().for_each(|operation| output.line(&format!("  {operation}")));
 }
 
 fn as_json(history: &History, violations: &[Violation]) -> Json {
-    let Outcomes { written, shown, refused, unknown } = history.outcomes();
+    let OutcomeCounts { written, read: shown, rejected: refused, unknown } = history.outcomes();
     let violation = |violation: &Violation| {
         let operations = violation.operations(history);
         json!({
-            "promise": violation.promise.name(),
+            "promise": violation.kind.name(),
             "key": violation.key.to_string(),
-            "what": violation.what,
+            "what": violation.message,
             "operations": operations.into_iter().map(ToString::to_string).collect::<Vec<_>>(),
         })
     };
@@ -115,7 +115,7 @@ fn as_json(history: &History, violations: &[Violation]) -> Json {
         "operations": history.totals().0,
         "keys": history.keys().count(),
         "outcomes": {"written": written, "shown": shown, "refused": refused, "unknown": unknown},
-        "rests": history.rests().len(),
+        "rests": history.quiescent_times().len(),
         "violations": violations.iter().map(violation).collect::<Vec<_>>(),
     })
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use serde_json::Value as Json;
-use sloop_loadgen::workload::Random;
+use sloop_loadgen::workload::Rng;
 use tokio::time::sleep;
 
 use super::faults::{CHANGES, Change};
@@ -18,7 +18,7 @@ const FAULTS_DURING_CHANGE_MAX: Duration = Duration::from_secs(8);
 
 impl Trial<'_> {
     /// Makes random layout changes, one after the other, until the run is over.
-    pub async fn inject_changes(&self, nodes_at_first: usize, mut random: Random) -> Result<()> {
+    pub async fn inject_changes(&self, nodes_at_first: usize, mut random: Rng) -> Result<()> {
         let mut bag = ShuffleBag::new(CHANGES.map(|(change, _)| change));
         while !self.is_over() {
             sleep(millis(&mut random, 100, 1_500)).await;
@@ -35,7 +35,7 @@ impl Trial<'_> {
     }
 
     /// Makes a layout change with a random node.
-    async fn draw_change(&self, change: Change, random: &mut Random) -> Result<()> {
+    async fn draw_change(&self, change: Change, random: &mut Rng) -> Result<()> {
         if change.loses_disk() {
             self.wait_until_idle().await?;
             self.resume();

@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use sloop_checker::cluster::{Violation, judge};
-use sloop_checker::{Event, History, Moment, Replaces, file};
+use sloop_checker::consistency::{Violation, check};
+use sloop_checker::{Event, History, Replaces, Timestamp, jsonl};
 use sloop_client::{Key, Value, WriteMode};
 use sloop_loadgen::now;
-use sloop_loadgen::samples::{Ending, Sample};
-use sloop_loadgen::workload::Random;
+use sloop_loadgen::samples::{OpResult, Sample};
+use sloop_loadgen::workload::Rng;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
@@ -83,11 +83,11 @@ impl Tally {
     }
 
     fn count(&mut self, sample: &Sample, why: Option<String>, is_wrong: bool) {
-        match sample.ending {
-            Ending::Found | Ending::Absent => self.reads += 1,
-            Ending::Written => self.writes += 1,
-            Ending::Failed => self.failed += 1,
-            Ending::Unknown => self.unknown += 1,
+        match sample.result {
+            OpResult::Found | OpResult::Absent => self.reads += 1,
+            OpResult::Written => self.writes += 1,
+            OpResult::Failed => self.failed += 1,
+            OpResult::Unknown => self.unknown += 1,
         }
         self.slowest = self.slowest.max(Duration::from_micros(sample.latency_us.into()));
         self.wrong.extend(why.clone().filter(|_| is_wrong));
@@ -149,7 +149,7 @@ impl Fill {
         match self {
             Fill::Still(first, bytes) => {
                 let (key, value) = (still_key(first + key), still_value(first + key, *bytes));
-                worker.write(key, Some(value), (Replaces::Held, WriteMode::Blind)).await;
+                worker.write(key, Some(value), (Replaces::Current, WriteMode::Blind)).await;
             }
             Fill::Keys(keys, bytes) => keys.put(worker, key, *bytes).await,
         }
@@ -191,7 +191,7 @@ impl Record {
     /// An empty record that is also written to a file (docs/HISTORY.md).
     pub fn in_file(seed: u64, path: &Path) -> io::Result<Record> {
         let mut file = BufWriter::new(File::create(path)?);
-        writeln!(file, "{}", file::head())?;
+        writeln!(file, "{}", jsonl::header())?;
         Ok(Record { file: Some(file), ..Record::new(seed) })
     }
 
@@ -209,7 +209,7 @@ impl Record {
     pub async fn write_each(&mut self, nodes: &[SocketAddr], keys: u64, fill: &Fill) -> io::Result<()> {
         let mut fillers = JoinSet::new();
         for first in 0..FILLERS {
-            let (mut worker, fill) = (self.worker(nodes.into(), Random::new(self.seed)), fill.clone());
+            let (mut worker, fill) = (self.worker(nodes.into(), Rng::new(self.seed)), fill.clone());
             fillers.spawn(async move {
                 for key in (first..keys).step_by(FILLERS as usize) {
                     fill.write(&mut worker, key).await;
@@ -220,7 +220,7 @@ impl Record {
         self.take()
     }
 
-    fn worker(&mut self, nodes: Arc<[SocketAddr]>, random: Random) -> Worker {
+    fn worker(&mut self, nodes: Arc<[SocketAddr]>, random: Rng) -> Worker {
         self.clients += 1;
         Worker::new(self.clients, nodes, self.access.clone(), random, self.sender.clone())
     }
@@ -237,7 +237,7 @@ impl Record {
     /// Starts a group of clients. They skip nodes that do not respond.
     pub fn start(&mut self, nodes: &[SocketAddr], group: &Group) -> io::Result<Clients> {
         self.groups += 1;
-        let mut random = Random::new(self.seed ^ u64::from(self.groups));
+        let mut random = Rng::new(self.seed ^ u64::from(self.groups));
         let workers: Vec<(Worker, Task)> =
             (0..group.clients).map(|_| self.client(nodes, group, random.split())).collect();
         let (state, receiver) = watch::channel(GroupState {
@@ -260,7 +260,7 @@ impl Record {
         Ok(Clients { state, paused, count: group.clients as usize, thread })
     }
 
-    fn client(&mut self, nodes: &[SocketAddr], group: &Group, mut random: Random) -> (Worker, Task) {
+    fn client(&mut self, nodes: &[SocketAddr], group: &Group, mut random: Rng) -> (Worker, Task) {
         let other = random.split();
         let worker = self.worker(nodes.into(), random).in_group(group.number, group.requests);
         let task = match &group.work {
@@ -307,7 +307,7 @@ impl Record {
                 Report::Event(at, event) => self.record(at, event)?,
                 Report::Ended { group, due, sample, why, is_wrong } => {
                     self.tally.count(&sample, why, is_wrong);
-                    let sample = Sample { at_us: self.micros_at(due), ..sample };
+                    let sample = Sample { start_us: self.micros_at(due), ..sample };
                     self.samples.iter_mut().for_each(|samples| samples.push((group, sample)));
                 }
             }
@@ -316,9 +316,9 @@ impl Record {
     }
 
     fn record(&mut self, at: Instant, event: Event) -> io::Result<()> {
-        let at = Moment(at.duration_since(self.begun).as_micros() as u64);
+        let at = Timestamp(at.duration_since(self.begun).as_micros() as u64);
         if let Some(file) = &mut self.file {
-            writeln!(file, "{}", file::line(at, &event))?;
+            writeln!(file, "{}", jsonl::encode_event(at, &event))?;
         }
         self.history.record_at(at, event).map_err(io::Error::other)
     }
@@ -331,11 +331,11 @@ impl Record {
     /// A key that could not be read, and why.
     pub fn read_all(&mut self, nodes: &[SocketAddr]) -> impl Future<Output = Result<(), String>> + use<> {
         // The event comes after all earlier requests.
-        let _ = self.sender.send(Report::Event(now(), Event::Rest));
+        let _ = self.sender.send(Report::Event(now(), Event::Quiescent));
         let keys: Arc<[Key]> = self.history.keys().map(|(key, _)| key.clone()).collect();
         let mut readers = vec![];
         for &node in nodes {
-            readers.extend((0..CHECKERS).map(|at| (node, at, self.worker([node].into(), Random::new(self.seed)))));
+            readers.extend((0..CHECKERS).map(|at| (node, at, self.worker([node].into(), Rng::new(self.seed)))));
         }
         async move {
             let mut reads = JoinSet::new();
@@ -356,7 +356,7 @@ impl Record {
 
     /// Checks the record. Returns all violations.
     pub fn verdict(&self) -> Vec<Violation> {
-        judge(&self.history)
+        check(&self.history)
     }
 
     /// The recorded requests and responses.

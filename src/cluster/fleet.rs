@@ -7,7 +7,7 @@ use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use rustix::process::Signal;
-use sloop_loadgen::workload::Random;
+use sloop_loadgen::workload::Rng;
 use tokio::process::Command;
 
 use super::links::Network;
@@ -65,11 +65,11 @@ pub(super) struct Fleet {
     setup: Setup,
     pub(super) network: Network,
     pub(super) slots: Vec<NodeSlot>,
-    random: Random,
+    random: Rng,
 }
 
 impl Fleet {
-    pub(super) fn new(setup: Setup, random: Random) -> Fleet {
+    pub(super) fn new(setup: Setup, random: Rng) -> Fleet {
         Fleet { setup, network: Network::default(), slots: vec![], random }
     }
 

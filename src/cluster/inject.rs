@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rustix::process::Signal;
-use sloop_loadgen::workload::Random;
+use sloop_loadgen::workload::Rng;
 use tokio::time::sleep;
 
 use super::faults::{FAULTS, Fault};
@@ -15,7 +15,7 @@ use super::{POLL_INTERVAL, Result, Trial, millis};
 
 impl Trial<'_> {
     /// Injects random faults, one after the other, until the run is over.
-    pub async fn inject_faults(&self, mut random: Random) -> Result<()> {
+    pub async fn inject_faults(&self, mut random: Rng) -> Result<()> {
         let mut bag = ShuffleBag::new(FAULTS.map(|(fault, _)| fault));
         while !self.is_over() {
             sleep(millis(&mut random, 100, 2_000)).await;
@@ -32,7 +32,7 @@ impl Trial<'_> {
     }
 
     /// Injects a fault with random nodes and durations.
-    async fn inject(&self, fault: Fault, random: &mut Random) -> Result<()> {
+    async fn inject(&self, fault: Fault, random: &mut Rng) -> Result<()> {
         match fault {
             Fault::Kill | Fault::Restart | Fault::Stall | Fault::Pause | Fault::SlowDisk => {
                 let available = self.nodes_where(NodeSlot::is_available);

@@ -28,7 +28,7 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use sloop_loadgen::workload::Random;
+use sloop_loadgen::workload::Rng;
 
 pub use self::clients::Tally;
 use self::clients::{Clients, Record};
@@ -93,7 +93,7 @@ pub struct Trial<'a> {
 
 impl<'a> Trial<'a> {
     /// A trial without nodes and clients.
-    pub fn new(setup: Setup, record: Record, log: Log<'a>, random: Random) -> Trial<'a> {
+    pub fn new(setup: Setup, record: Record, log: Log<'a>, random: Rng) -> Trial<'a> {
         Trial {
             fleet: RefCell::new(Fleet::new(setup, random)),
             record: RefCell::new(record),
@@ -288,6 +288,6 @@ pub async fn try_join_all(mut futures: Vec<BoxFuture<'_>>) -> Result<()> {
 }
 
 /// A random duration from `from` up to, but not including, `to` milliseconds.
-fn millis(random: &mut Random, from: u64, to: u64) -> Duration {
+fn millis(random: &mut Rng, from: u64, to: u64) -> Duration {
     Duration::from_millis(from + random.below(to - from))
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use sloop_loadgen::now;
-use sloop_loadgen::workload::Random;
+use sloop_loadgen::workload::Rng;
 
 pub struct Log<'a> {
     begun: Instant,
@@ -68,7 +68,7 @@ impl<T: Copy> ShuffleBag<T> {
         ShuffleBag { all: all.into(), left: vec![] }
     }
 
-    pub(super) fn draw(&mut self, random: &mut Random) -> T {
+    pub(super) fn draw(&mut self, random: &mut Rng) -> T {
         if self.left.is_empty() {
             self.left.clone_from(&self.all);
         }

@@ -15,7 +15,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use sloop_loadgen::now;
-use sloop_loadgen::workload::Random;
+use sloop_loadgen::workload::Rng;
 use sloop_protocol::codec::peer_handshake::Claim;
 use sloop_wire::types::NodeId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional};
@@ -62,7 +62,7 @@ impl Delays {
     pub const SOME: Delays = Delays { per_thousand: 50, time: Duration::from_millis(500), jitter: Duration::ZERO };
 
     /// The delay of the next frame, if it is delayed.
-    fn draw(self, random: &mut Random) -> Option<Duration> {
+    fn draw(self, random: &mut Rng) -> Option<Duration> {
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let is_late = random.below(1_000) < self.per_thousand;
         is_late.then(|| Duration::from_micros(micros(self.time) + random.below(micros(self.jitter) + 1)))
@@ -96,7 +96,7 @@ impl Proxy {
     ///
     /// # Errors
     /// The addresses are in use, or there are no free threads.
-    pub fn begin(place: Place, name: &str, network: &Network, delays: Delays, random: Random) -> Result<Proxy> {
+    pub fn begin(place: Place, name: &str, network: &Network, delays: Delays, random: Rng) -> Result<Proxy> {
         let zeros = || std::array::from_fn(|_| AtomicU64::new(0));
         let counts = Arc::new(Counts {
             bytes: zeros(),
@@ -201,7 +201,7 @@ async fn forward_gossip(from: &UdpSocket, route: &Route) -> Result<()> {
     }
 }
 
-async fn accept_all(listener: &TcpListener, route: &Route, mut random: Random) {
+async fn accept_all(listener: &TcpListener, route: &Route, mut random: Rng) {
     let mut connections = JoinSet::new();
     loop {
         if let Ok((stream, _)) = listener.accept().await {
@@ -216,7 +216,7 @@ async fn accept_all(listener: &TcpListener, route: &Route, mut random: Random) {
 }
 
 /// Forwards a connection until one side closes it.
-async fn forward_connection(mut near: TcpStream, route: &Route, random: Random) -> Result<()> {
+async fn forward_connection(mut near: TcpStream, route: &Route, random: Rng) -> Result<()> {
     let mut far = TcpStream::connect(route.place.node()).await?;
     near.set_nodelay(true)?;
     far.set_nodelay(true)?;
@@ -229,7 +229,7 @@ async fn forward_connection(mut near: TcpStream, route: &Route, random: Random) 
 }
 
 /// Forwards the connection of a node after the first message of the handshake.
-async fn forward_node(mut near: TcpStream, mut far: TcpStream, kind: u8, route: &Route, random: Random) -> Result<()> {
+async fn forward_node(mut near: TcpStream, mut far: TcpStream, kind: u8, route: &Route, random: Rng) -> Result<()> {
     let challenge = read_message(&mut far).await?;
     near.write_all(&challenge).await?;
     if challenge.get(MESSAGE_HEAD_BYTES) != Some(&CHALLENGE) {
@@ -251,7 +251,7 @@ async fn forward_claimed(
     (claim, node): (Vec<u8>, NodeId),
     kind: u8,
     route: &Route,
-    mut random: Random,
+    mut random: Rng,
 ) -> Result<()> {
     let (there, back) = ((node, route.links.to), (route.links.to, node));
     route.links.wait_until_open(there.0, there.1).await;
@@ -293,7 +293,7 @@ async fn forward_frames(
     (mut from, mut to): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
     ends: (NodeId, NodeId),
     route: &Route,
-    mut random: Random,
+    mut random: Rng,
 ) -> Result<()> {
     let (sender, mut frames) = mpsc::channel(FRAMES_WAITING_MAX);
     let read = async move {

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use sloop_checker::cluster::Violation;
-use sloop_loadgen::workload::Random;
+use sloop_checker::consistency::Violation;
+use sloop_loadgen::workload::Rng;
 use tokio::time::sleep;
 
 use super::clients::{Record, Tally};
@@ -89,7 +89,7 @@ impl Report {
 /// # Errors
 /// An error of the machine, such as a full disk. Violations are in the report.
 pub async fn run(plan: &Plan, progress: &dyn Fn(&str)) -> Result<Report> {
-    let mut random = Random::new(plan.seed);
+    let mut random = Rng::new(plan.seed);
     let kinds = FAULTS.iter().map(|(_, name)| *name).chain(CHANGES.iter().map(|(_, name)| *name));
     let setup = Setup {
         program: plan.program.clone(),
@@ -111,7 +111,7 @@ pub async fn run(plan: &Plan, progress: &dyn Fn(&str)) -> Result<Report> {
     Ok(Report { faults, delayed, rests: trial.rests.get(), tally, broken, violations, took })
 }
 
-async fn work(trial: &Trial<'_>, plan: &Plan, mut random: Random) -> Result<()> {
+async fn work(trial: &Trial<'_>, plan: &Plan, mut random: Rng) -> Result<()> {
     begin(trial, plan).await?;
     trial.begin_run(plan.time);
     let [first, second] = [random.split(), random.split()].map(|random| trial.inject_faults(random));

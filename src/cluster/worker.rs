@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use sloop_checker::{Action, Event, Name, Outcome, Replaces, Shown};
+use sloop_checker::{Action, Event, ObservedVersion, OpId, Outcome, Replaces};
 use sloop_client::{Client, Entry, Error, Key, Options, Value, WriteMode, WriteResult};
 use sloop_hedging::HEDGE_AFTER;
 use sloop_loadgen::now;
-use sloop_loadgen::samples::{Ending, Sample};
-use sloop_loadgen::workload::Random;
+use sloop_loadgen::samples::{OpResult, Sample};
+use sloop_loadgen::workload::Rng;
 use sloop_tls::Trust;
 use sloop_wire::handshake::Token;
 use sloop_wire::message::RequestOptions;
@@ -95,7 +95,7 @@ pub(super) struct Worker {
     /// `None` until a node accepts the connection.
     pub(super) client: Option<Client>,
     requests: Requests,
-    pub(super) random: Random,
+    pub(super) random: Rng,
     reports: UnboundedSender<Report>,
     /// The error of the last failed request.
     pub(super) failure: String,
@@ -117,7 +117,7 @@ pub(super) struct NextRequest {
 
 /// A request in flight.
 struct Call {
-    name: Name,
+    name: OpId,
     operation: &'static str,
     begun: Instant,
     next: NextRequest,
@@ -129,7 +129,7 @@ impl Worker {
         number: u32,
         nodes: Arc<[SocketAddr]>,
         access: Access,
-        random: Random,
+        random: Rng,
         reports: UnboundedSender<Report>,
     ) -> Worker {
         Worker {
@@ -164,7 +164,7 @@ impl Worker {
     /// Reports a step that missed its deadline, because all clients of the group were busy.
     pub(super) fn report_late(&mut self, due: Option<Instant>) {
         let call = self.call("get", NextRequest { due, ..NextRequest::default() });
-        self.failed(&call, Ending::Failed, "no client was free before the deadline".to_owned(), false);
+        self.failed(&call, OpResult::Failed, "no client was free before the deadline".to_owned(), false);
     }
 
     /// Puts a value, or deletes the key. Returns the name of the request and the response.
@@ -173,7 +173,7 @@ impl Worker {
         key: Key,
         value: Option<Value>,
         (replaces, causality): (Replaces, WriteMode),
-    ) -> Option<(Name, WriteResult)> {
+    ) -> Option<(OpId, WriteResult)> {
         let client = self.connect().await?;
         let write = match value.clone() {
             Some(value) => client.put(&key, value),
@@ -195,13 +195,13 @@ impl Worker {
             Dot::NONE => Outcome::Unknown,
             dot => Outcome::Written { dot, superseded: superseded.to_vec(), level: (*level).into(), retried },
         };
-        self.ended(&call, Ending::Written, false, None, false);
-        self.report(Report::Event(now(), Event::End { name: call.name, outcome }));
+        self.ended(&call, OpResult::Written, false, None, false);
+        self.report(Report::Event(now(), Event::End { id: call.name, outcome }));
         Some((call.name, written))
     }
 
     /// Reads a key. Returns the name of the request and the response.
-    pub(super) async fn read(&mut self, key: Key) -> Option<(Name, Entry)> {
+    pub(super) async fn read(&mut self, key: Key) -> Option<(OpId, Entry)> {
         let client = self.connect().await?;
         let Requests { read_quorum: quorum, staleness, .. } = self.requests;
         let mut get = client.get(&key).quorum(quorum).deadline(self.deadline());
@@ -211,13 +211,13 @@ impl Worker {
         let call = self.begin(key, "get", Action::Read, RequestOptions { quorum, ..RequestOptions::default() });
         let answer = get.await;
         let entry = self.answered(&call, answer)?;
-        let shown = entry.siblings().iter().map(|one| Shown { dot: one.dot, value: Some(one.value.clone()) });
-        let outcome = Outcome::Shown { versions: shown.collect(), tombstones: false, level: entry.level().into() };
+        let shown = entry.siblings().iter().map(|one| ObservedVersion { dot: one.dot, value: Some(one.value.clone()) });
+        let outcome = Outcome::Read { versions: shown.collect(), tombstones: false, level: entry.level().into() };
         let newest = entry.siblings().iter().filter_map(|one| number_in(one.value.as_bytes())).max();
         let is_stale = call.next.newest.is_some_and(|number| newest < Some(number));
-        let ending = if entry.is_absent() { Ending::Absent } else { Ending::Found };
+        let ending = if entry.is_absent() { OpResult::Absent } else { OpResult::Found };
         self.ended(&call, ending, is_stale, None, false);
-        self.report(Report::Event(now(), Event::End { name: call.name, outcome }));
+        self.report(Report::Event(now(), Event::End { id: call.name, outcome }));
         Some((call.name, entry))
     }
 
@@ -237,7 +237,7 @@ impl Worker {
                 Ok(client) => self.client = Some(client),
                 Err(error) => {
                     let call = self.call("get", self.next);
-                    self.failed(&call, Ending::Failed, error.to_string(), false);
+                    self.failed(&call, OpResult::Failed, error.to_string(), false);
                 }
             }
         }
@@ -248,13 +248,13 @@ impl Worker {
     fn begin(&mut self, key: Key, operation: &'static str, action: Action, terms: RequestOptions) -> Call {
         let next = std::mem::take(&mut self.next);
         let call = self.call(operation, next);
-        self.report(Report::Event(now(), Event::Begin { name: call.name, key, action, asked: terms.into() }));
+        self.report(Report::Event(now(), Event::Begin { id: call.name, key, action, requested: terms.into() }));
         Call { begun: now(), ..call }
     }
 
     fn call(&mut self, operation: &'static str, next: NextRequest) -> Call {
         self.calls += 1;
-        let name = Name { client: self.number, number: self.calls };
+        let name = OpId { client: self.number, number: self.calls };
         Call { name, operation, begun: now(), next, did_connections_break: self.connections_break() }
     }
 
@@ -266,9 +266,9 @@ impl Worker {
         };
         let may_have_written = call.operation != "get" && error.may_have_written();
         if !error.may_have_written() {
-            self.report(Report::Event(now(), Event::End { name: call.name, outcome: Outcome::Refused }));
+            self.report(Report::Event(now(), Event::End { id: call.name, outcome: Outcome::Rejected }));
         }
-        let ending = if may_have_written { Ending::Unknown } else { Ending::Failed };
+        let ending = if may_have_written { OpResult::Unknown } else { OpResult::Failed };
         self.failed(call, ending, error.to_string(), matches!(error, Error::Unexpected { .. }));
         None
     }
@@ -276,21 +276,21 @@ impl Worker {
     /// Reports a response that cannot be correct. This ends the run.
     pub(super) fn report_wrong_response(&mut self, why: String) {
         let call = self.call("get", NextRequest::default());
-        self.failed(&call, Ending::Failed, why, true);
+        self.failed(&call, OpResult::Failed, why, true);
     }
 
-    fn failed(&mut self, call: &Call, ending: Ending, why: String, is_wrong: bool) {
+    fn failed(&mut self, call: &Call, ending: OpResult, why: String, is_wrong: bool) {
         self.failure.clone_from(&why);
         self.ended(call, ending, false, Some(why), is_wrong);
     }
 
-    fn ended(&self, call: &Call, ending: Ending, is_stale: bool, why: Option<String>, is_wrong: bool) {
+    fn ended(&self, call: &Call, ending: OpResult, is_stale: bool, why: Option<String>, is_wrong: bool) {
         let due = call.next.due.unwrap_or(call.begun);
         let sample = Sample {
-            at_us: 0,
+            start_us: 0,
             latency_us: u32::try_from(due.elapsed().as_micros()).unwrap_or(u32::MAX),
             operation: call.operation,
-            ending,
+            result: ending,
             is_stale,
             delay_ms: call.next.delay_ms,
             weight: 1,

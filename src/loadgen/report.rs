@@ -6,12 +6,12 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 use serde_json::{Map, Value as Json, json};
 
-use super::tally::{Failures, Tally};
-use super::workload::Kind;
+use super::stats::{ErrorSummary, RunStats};
+use super::workload::OpKind;
 
 /// Latencies of one kind of operation, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct Latency {
+pub struct LatencySummary {
     /// Number of operations.
     pub count: u64,
     /// The median.
@@ -26,12 +26,12 @@ pub struct Latency {
     pub max_us: f64,
 }
 
-impl Latency {
+impl LatencySummary {
     /// Summarises a histogram of nanoseconds.
-    pub fn of(nanos: &Histogram<u64>) -> Latency {
+    pub fn of(nanos: &Histogram<u64>) -> LatencySummary {
         let micros = |nanos: u64| nanos as f64 / 1_000.0;
         let at = |quantile| micros(nanos.value_at_quantile(quantile));
-        Latency {
+        LatencySummary {
             count: nanos.len(),
             p50_us: at(0.5),
             p95_us: at(0.95),
@@ -45,17 +45,17 @@ impl Latency {
 /// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    tally: Tally,
+    tally: RunStats,
 }
 
 impl Report {
     /// A report of this tally.
-    pub fn new(tally: Tally) -> Report {
+    pub fn new(tally: RunStats) -> Report {
         Report { tally }
     }
 
     /// The counts and latencies.
-    pub fn tally(&self) -> &Tally {
+    pub fn tally(&self) -> &RunStats {
         &self.tally
     }
 
@@ -77,8 +77,8 @@ impl Report {
     }
 
     /// Latencies of each kind of operation. Kinds without a successful operation are left out.
-    pub fn latencies(&self) -> impl Iterator<Item = (Kind, Latency)> {
-        let kinds = Kind::ALL.into_iter().map(|kind| (kind, Latency::of(self.tally.latencies(kind))));
+    pub fn latencies(&self) -> impl Iterator<Item = (OpKind, LatencySummary)> {
+        let kinds = OpKind::ALL.into_iter().map(|kind| (kind, LatencySummary::of(self.tally.latencies(kind))));
         kinds.filter(|(_, latency)| latency.count > 0)
     }
 
@@ -88,7 +88,7 @@ impl Report {
             self.latencies().map(|(kind, latency)| (kind.name().to_owned(), json!(latency))).collect();
         let failures = self.tally.errors.kinds();
         let failures =
-            failures.map(|(kind, Failures { count, first })| json!({ "kind": kind, "count": count, "first": first }));
+            failures.map(|(kind, ErrorSummary { count, first_message: first })| json!({ "kind": kind, "count": count, "first": first }));
         json!({
             "operations": self.tally.operations(),
             "errors": self.tally.errors.count(),
@@ -117,8 +117,8 @@ impl Report {
         let [count, p50, p95, p99, p999, max] = ["count", "p50", "p95", "p99", "p99.9", "max"];
         writeln!(out, "{:17} {count:>11} {p50:>9} {p95:>9} {p99:>9} {p999:>9} {max:>9}", "")?;
         for (kind, latency) in self.latencies() {
-            let Latency { count, p50_us, p95_us, p99_us, p999_us, max_us } = latency;
-            let [p50, p95, p99, p999, max] = [p50_us, p95_us, p99_us, p999_us, max_us].map(time);
+            let LatencySummary { count, p50_us, p95_us, p99_us, p999_us, max_us } = latency;
+            let [p50, p95, p99, p999, max] = [p50_us, p95_us, p99_us, p999_us, max_us].map(format_latency);
             writeln!(out, "{:17} {count:>11} {p50:>9} {p95:>9} {p99:>9} {p999:>9} {max:>9}", kind.name())?;
         }
         if tally.hits + tally.misses > 0 {
@@ -131,14 +131,14 @@ impl Report {
             writeln!(out, "\n{} errors:", tally.errors.count())?;
         }
         for (kind, failures) in tally.errors.kinds() {
-            writeln!(out, "  {} x {kind}, the first: {}", failures.count, failures.first)?;
+            writeln!(out, "  {} x {kind}, the first: {}", failures.count, failures.first_message)?;
         }
         Ok(())
     }
 }
 
 /// Formats a time with three digits and a unit.
-fn time(micros: f64) -> String {
+fn format_latency(micros: f64) -> String {
     let (number, unit) = match micros {
         less if less < 1_000.0 => (less, "us"),
         less if less < 1_000_000.0 => (less / 1_000.0, "ms"),
@@ -155,10 +155,10 @@ mod tests {
     use super::*;
 
     /// 1 to 1,000 us of gets, one put of 2 s, in 4 s.
-    fn tally() -> Tally {
-        let mut tally = Tally::new();
-        (1..=1_000).for_each(|micros| tally.done(Kind::Get, Duration::from_micros(micros)));
-        tally.done(Kind::Put, Duration::from_secs(2));
+    fn tally() -> RunStats {
+        let mut tally = RunStats::new();
+        (1..=1_000).for_each(|micros| tally.record_success(OpKind::Get, Duration::from_micros(micros)));
+        tally.record_success(OpKind::Put, Duration::from_secs(2));
         (tally.hits, tally.misses, tally.elapsed) = (900, 100, Duration::from_secs(4));
         tally
     }
@@ -169,8 +169,8 @@ mod tests {
 
     #[test]
     fn latencies_keep_three_digits() {
-        let latency = Latency::of(tally().latencies(Kind::Get));
-        let Latency { count, p50_us, p95_us, p99_us, p999_us, max_us } = latency;
+        let latency = LatencySummary::of(tally().latencies(OpKind::Get));
+        let LatencySummary { count, p50_us, p95_us, p99_us, p999_us, max_us } = latency;
         assert_eq!(count, 1_000);
         let pairs = [(p50_us, 500.0), (p95_us, 950.0), (p99_us, 990.0), (p999_us, 999.0), (max_us, 1_000.0)];
         assert!(pairs.iter().all(|&(found, expected)| is_near(found, expected)), "{latency:?}");
@@ -179,10 +179,10 @@ mod tests {
 
     #[test]
     fn a_latency_above_the_maximum_counts_as_the_maximum() {
-        let mut tally = Tally::new();
-        tally.done(Kind::Put, Duration::from_secs(86_400));
-        tally.done(Kind::Put, Duration::ZERO);
-        let latency = Latency::of(tally.latencies(Kind::Put));
+        let mut tally = RunStats::new();
+        tally.record_success(OpKind::Put, Duration::from_secs(86_400));
+        tally.record_success(OpKind::Put, Duration::ZERO);
+        let latency = LatencySummary::of(tally.latencies(OpKind::Put));
         assert!(latency.count == 2 && is_near(latency.max_us, 600e6), "{latency:?}");
     }
 
@@ -197,7 +197,8 @@ mod tests {
         whole.merge(&other);
         assert_eq!((whole.operations(), whole.hits, whole.misses, whole.unstarted), (2_002, 1_800, 200, 3));
         assert_eq!(whole.elapsed, Duration::from_secs(5));
-        let kinds: Vec<_> = whole.errors.kinds().map(|(kind, all)| (kind, all.count, all.first.as_str())).collect();
+        let kinds: Vec<_> =
+            whole.errors.kinds().map(|(kind, all)| (kind, all.count, all.first_message.as_str())).collect();
         assert_eq!(kinds, [("disk full", 1, "no room"), ("overloaded", 3, "first")]);
     }
 
@@ -222,13 +223,13 @@ mod tests {
 
     #[test]
     fn a_run_without_operations_has_no_throughput() {
-        let report = Report::new(Tally::new());
+        let report = Report::new(RunStats::new());
         assert_eq!((report.throughput(), report.latencies().count()), (0.0, 0));
     }
 
     #[test]
     fn times_have_three_digits_and_a_unit() {
-        let shown = [0.5, 9.99, 54.3, 999.0, 1_500.0, 12_345.0, 2_000_000.0].map(time);
+        let shown = [0.5, 9.99, 54.3, 999.0, 1_500.0, 12_345.0, 2_000_000.0].map(format_latency);
         assert_eq!(shown, ["0.50 us", "9.99 us", "54.3 us", "999 us", "1.50 ms", "12.3 ms", "2.00 s"]);
     }
 }

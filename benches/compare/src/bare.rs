@@ -4,8 +4,8 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use sloop_loadgen::tally::Tally;
-use sloop_loadgen::workload::{KEY_BYTES, Kind, Source};
+use sloop_loadgen::stats::RunStats;
+use sloop_loadgen::workload::{KEY_BYTES, OpGenerator, OpKind};
 
 use crate::log::Log;
 
@@ -15,9 +15,9 @@ use crate::log::Log;
 /// # Errors
 /// An error of the kernel.
 #[expect(clippy::disallowed_methods, reason = "latencies are what this is about")]
-pub(crate) fn commit(log: &mut Log, writers: usize, source: &mut Source, time: Duration) -> io::Result<Tally> {
+pub(crate) fn commit(log: &mut Log, writers: usize, source: &mut OpGenerator, time: Duration) -> io::Result<RunStats> {
     let record_bytes = KEY_BYTES + source.value().len();
-    let mut tally = Tally::new();
+    let mut tally = RunStats::new();
     let begun = Instant::now();
     while tally.elapsed < time {
         let from = Instant::now();
@@ -27,7 +27,7 @@ pub(crate) fn commit(log: &mut Log, writers: usize, source: &mut Source, time: D
             }
         })?;
         let latency = from.elapsed();
-        (0..writers).for_each(|_| tally.done(Kind::Put, latency));
+        (0..writers).for_each(|_| tally.record_success(OpKind::Put, latency));
         tally.elapsed = begun.elapsed();
     }
     Ok(tally)
@@ -43,7 +43,7 @@ mod tests {
     #[test]
     fn every_write_holds_a_record_of_each_writer() {
         let home = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-        let mut source = Workload::named("put", 1, 100).unwrap().sources(0, 1).remove(0);
+        let mut source = Workload::named("put", 1, 100).unwrap().generators(0, 1).remove(0);
         let mut log = Log::new(home.path()).unwrap();
         let tally = commit(&mut log, 64, &mut source, Duration::from_millis(50)).unwrap();
         assert_eq!(tally.operations() % 64, 0);

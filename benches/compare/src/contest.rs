@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
-use sloop_loadgen::driver::{Limit, Plan, Running};
+use sloop_loadgen::driver::{Limit, LoadConfig, LoadHandle};
 use sloop_loadgen::report::Report;
-use sloop_loadgen::tally::Tally;
+use sloop_loadgen::stats::RunStats;
 use sloop_loadgen::workload::{Distribution, Workload};
 use tempfile::TempDir;
 
@@ -151,16 +151,33 @@ impl Served {
         Ok(())
     }
 
-    fn drive(&self, case: &Case, workload: &Workload, seed: u64, time: Duration, rules: &Rules) -> io::Result<Tally> {
+    fn drive(
+        &self,
+        case: &Case,
+        workload: &Workload,
+        seed: u64,
+        time: Duration,
+        rules: &Rules,
+    ) -> io::Result<RunStats> {
         let plan = self.plan(case.connections, case.pipeline, Limit::Time(time));
-        finish(self.peer.drive(&plan, workload.sources(seed, 1))?, rules)
+        finish(self.peer.drive(&plan, workload.generators(seed, 1))?, rules)
     }
 
     /// Distributes the connections over the nodes.
-    fn plan(&self, connections: usize, pipeline: u16, limit: Limit) -> Plan {
+    fn plan(&self, connections: usize, pipeline: u16, limit: Limit) -> LoadConfig {
         let addresses = self.addresses.clone();
         let warmup = Duration::ZERO;
-        Plan { addresses, trust: None, connections, pipeline, warmup, limit, rate: None, deadline: None, samples: 0 }
+        LoadConfig {
+            addresses,
+            tls: None,
+            connections,
+            pipeline,
+            warmup,
+            limit,
+            rate: None,
+            deadline: None,
+            samples: 0,
+        }
     }
 
     fn cost(&self) -> io::Result<Cost> {
@@ -197,7 +214,7 @@ impl Contestant for Served {
     fn load(&mut self, rules: &Rules) -> io::Result<()> {
         let workload = Workload::named("put", rules.keys, rules.value_bytes).expect("it has that name");
         let plan = self.plan(LOAD.0, LOAD.1, Limit::Exhaustion);
-        let tally = finish(self.peer.drive(&plan, workload.load(0, 1))?, rules)?;
+        let tally = finish(self.peer.drive(&plan, workload.preload(0, 1))?, rules)?;
         if tally.operations() == rules.keys {
             return Ok(());
         }
@@ -264,7 +281,7 @@ impl Contestant for BareLimit {
 
     fn measure(&mut self, config: RoundConfig<'_>, rules: &Rules) -> io::Result<Measured> {
         let workload = config.case.workload(config.distribution, rules.keys, rules.value_bytes);
-        let mut source = workload.sources(config.seed, 1).remove(0);
+        let mut source = workload.generators(config.seed, 1).remove(0);
         let writers = config.case.connections * usize::from(config.case.pipeline);
         let log = &mut self.log;
         let commit = || {
@@ -283,7 +300,7 @@ impl Contestant for BareLimit {
 }
 
 /// Waits until a run ends, and stops it early after Ctrl-C.
-fn finish(running: Running, rules: &Rules) -> io::Result<Tally> {
+fn finish(running: LoadHandle, rules: &Rules) -> io::Result<RunStats> {
     while !running.is_finished() {
         if rules.stop.load(Ordering::Relaxed) {
             running.stop();

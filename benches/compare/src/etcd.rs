@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use sloop_loadgen::dialect::{Decoded, Dialect, KeyRequest, Message, Opening, Outcome, RequestError, Slot};
+use sloop_loadgen::codec::{Codec, Decoded, HandshakeState, KeyRequest, Message, Outcome, RequestError, Slot};
 use sloop_loadgen::workload::KEY_BYTES;
 
 use crate::http2::{
@@ -79,8 +79,8 @@ impl Etcd {
     }
 }
 
-impl Dialect for Etcd {
-    fn open(&mut self, out: &mut Vec<u8>) -> Opening {
+impl Codec for Etcd {
+    fn open(&mut self, out: &mut Vec<u8>) -> HandshakeState {
         *self = Etcd::new();
         out.extend_from_slice(PREFACE);
         let settings = http2::begin(out, kind::SETTINGS, 0, 0);
@@ -90,7 +90,7 @@ impl Dialect for Etcd {
         }
         http2::end(out, settings);
         http2::widen_window(out, 0, RECEIVE_BYTES - WINDOW_BYTES);
-        Opening::HandshakeReply
+        HandshakeState::Pending
     }
 
     fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, _now: Instant, out: &mut Vec<u8>) {
@@ -132,7 +132,7 @@ impl Dialect for Etcd {
             kind::DATA => self.on_data(frame, out)?,
             kind::HEADERS if frame.has(flag::END_STREAM) => self.on_end(frame)?,
             kind::RST_STREAM => self.on_reset(frame)?,
-            kind::GOAWAY => return Err(RequestError::temporary("going away", "the server accepts no more calls")),
+            kind::GOAWAY => return Err(RequestError::retryable("going away", "the server accepts no more calls")),
             _ => Message::Control,
         };
         Ok(Some(Decoded { bytes: frame.bytes(), message }))
@@ -211,7 +211,7 @@ impl Etcd {
         // The message may still wait here, but the server does not want it.
         self.unsent.retain(|(stream, _)| *stream != frame.stream);
         let code = frame.number().ok_or_else(|| malformed("a reset without a code".to_owned()))?;
-        let error = RequestError::temporary("reset", format!("the server reset the call, code {code}"));
+        let error = RequestError::retryable("reset", format!("the server reset the call, code {code}"));
         Ok(Message::Response { slot: call.slot, outcome: Outcome::Failed(error) })
     }
 
@@ -233,7 +233,7 @@ impl Call {
     /// Decodes the complete response.
     fn outcome(&self) -> Result<Outcome<'static>, RequestError> {
         if self.bytes == 0 {
-            return Err(RequestError::temporary("failed call", "the server ended a call without a message"));
+            return Err(RequestError::retryable("failed call", "the server ended a call without a message"));
         }
         let odd = |what: &str| malformed(format!("{what}: \"{}\"", self.front.escape_ascii()));
         let [compressed, length @ ..] = self.front.first_chunk::<PREFIX_BYTES>().expect("it is longer");
@@ -334,7 +334,7 @@ mod tests {
 
     fn ready() -> Etcd {
         let mut etcd = Etcd::new();
-        assert_eq!(etcd.open(&mut vec![]), Opening::HandshakeReply);
+        assert_eq!(etcd.open(&mut vec![]), HandshakeState::Pending);
         assert_eq!(
             decode_all(&mut etcd, &settings()),
             Ok((vec![Message::Ready], frame(kind::SETTINGS, flag::ACK, 0, &[])))
@@ -449,7 +449,7 @@ mod tests {
             [absent, present, written],
             [&response(2, Outcome::Absent), &response(1, FOUND), &response(3, Outcome::Written)]
         );
-        assert_eq!((error.kind, error.is_temporary), ("failed call", true));
+        assert_eq!((error.kind, error.is_retryable), ("failed call", true));
         assert!(out.is_empty() && etcd.calls.is_empty());
     }
 

@@ -239,8 +239,8 @@ mod tests {
     use std::time::Duration;
 
     use sloop_loadgen::driver;
-    use sloop_loadgen::driver::{Limit, Plan};
-    use sloop_loadgen::sloop::{RequestConfig, Sloop};
+    use sloop_loadgen::driver::{Limit, LoadConfig};
+    use sloop_loadgen::sloop_codec::{RequestConfig, SloopCodec};
     use sloop_loadgen::workload::Workload;
     use sloop_wire::handshake::Token;
 
@@ -253,14 +253,14 @@ mod tests {
         let (address, path) = (free_addresses(1).unwrap()[0], home.path().to_owned());
         // The server ends with the process.
         let server = thread::Builder::new().spawn(move || serve(address, &path)).unwrap();
-        let dialect = Sloop::new(Token::default(), RequestConfig::default()).unwrap();
+        let dialect = SloopCodec::new(Token::default(), RequestConfig::default()).unwrap();
         while let Err(error) = driver::probe(address, None, &dialect) {
             assert!(!server.is_finished(), "{error}");
             thread::yield_now();
         }
-        let plan = Plan {
+        let plan = LoadConfig {
             addresses: vec![address],
-            trust: None,
+            tls: None,
             connections: 3,
             pipeline: 8,
             warmup: Duration::ZERO,
@@ -269,12 +269,12 @@ mod tests {
             deadline: None,
             samples: 0,
         };
-        let run = |plan: &Plan, sources| driver::start(plan, sources, &dialect).unwrap().join().unwrap();
-        let written = run(&plan, Workload::named("put", 500, 100).unwrap().load(0, 1));
+        let run = |plan: &LoadConfig, sources| driver::start(plan, sources, &dialect).unwrap().join().unwrap();
+        let written = run(&plan, Workload::named("put", 500, 100).unwrap().preload(0, 1));
         assert_eq!((written.operations(), written.errors.count()), (500, 0), "{:?}", written.errors);
 
-        let plan = Plan { limit: Limit::Operations(2_000), ..plan };
-        let read = run(&plan, Workload::named("get", 500, 100).unwrap().sources(0, 1));
+        let plan = LoadConfig { limit: Limit::Operations(2_000), ..plan };
+        let read = run(&plan, Workload::named("get", 500, 100).unwrap().generators(0, 1));
         assert_eq!((read.misses, read.errors.count()), (0, 0), "{:?}", read.errors);
         assert!(read.hits > 0);
     }

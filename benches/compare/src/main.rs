@@ -70,7 +70,7 @@ use std::{env, io};
 use argh::FromArgs;
 use serde_json::json;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use sloop_loadgen::sloop::RequestConfig;
+use sloop_loadgen::sloop_codec::RequestConfig;
 use sloop_loadgen::workload::Distribution;
 
 use crate::case::Case;

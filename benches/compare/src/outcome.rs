@@ -226,14 +226,14 @@ mod tests {
     use std::time::Duration;
 
     use sloop_loadgen::report::Report;
-    use sloop_loadgen::tally::Tally;
-    use sloop_loadgen::workload::Kind;
+    use sloop_loadgen::stats::RunStats;
+    use sloop_loadgen::workload::OpKind;
 
     use super::*;
 
     fn measured(operations: u64) -> Measured {
-        let mut tally = Tally::new();
-        (0..operations).for_each(|_| tally.done(Kind::Put, Duration::from_micros(100)));
+        let mut tally = RunStats::new();
+        (0..operations).for_each(|_| tally.record_success(OpKind::Put, Duration::from_micros(100)));
         tally.elapsed = Duration::from_secs(2);
         Measured { report: Report::new(tally), server_cpu_us: Some(operations as f64), generator_cpu_us: None }
     }

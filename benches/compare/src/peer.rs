@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value as Json;
 use sloop_loadgen::driver;
-use sloop_loadgen::driver::{Plan, Running};
-use sloop_loadgen::sloop::{RequestConfig, Sloop};
-use sloop_loadgen::workload::Source;
+use sloop_loadgen::driver::{LoadConfig, LoadHandle};
+use sloop_loadgen::sloop_codec::{RequestConfig, SloopCodec};
+use sloop_loadgen::workload::OpGenerator;
 use sloop_wire::handshake::Token;
 
 use crate::etcd::Etcd;
@@ -50,7 +50,7 @@ pub(crate) trait Peer {
     ///
     /// # Errors
     /// An error of the kernel.
-    fn drive(&self, plan: &Plan, sources: Vec<Source>) -> io::Result<Running>;
+    fn drive(&self, plan: &LoadConfig, sources: Vec<OpGenerator>) -> io::Result<LoadHandle>;
 }
 
 /// sloop itself.
@@ -117,8 +117,8 @@ impl Peer for SloopPeer {
         if self.nodes == 1 { Ok(()) } else { started.iter().try_for_each(|place| sees(place, started.len())) }
     }
 
-    fn drive(&self, plan: &Plan, sources: Vec<Source>) -> io::Result<Running> {
-        driver::start(plan, sources, &Sloop::new(Token::default(), self.requests)?)
+    fn drive(&self, plan: &LoadConfig, sources: Vec<OpGenerator>) -> io::Result<LoadHandle> {
+        driver::start(plan, sources, &SloopCodec::new(Token::default(), self.requests)?)
     }
 }
 
@@ -146,7 +146,7 @@ fn node_name(at: usize) -> String {
 
 /// Checks that a server of sloop's protocol completes a handshake.
 fn probe_sloop(place: &Place) -> Result<(), String> {
-    let dialect = Sloop::new(Token::default(), RequestConfig::default()).map_err(|error| error.to_string())?;
+    let dialect = SloopCodec::new(Token::default(), RequestConfig::default()).map_err(|error| error.to_string())?;
     driver::probe(place.address, None, &dialect)
 }
 
@@ -171,7 +171,7 @@ impl Peer for Redis {
         started.iter().try_for_each(|place| driver::probe(place.address, None, &Resp::default()))
     }
 
-    fn drive(&self, plan: &Plan, sources: Vec<Source>) -> io::Result<Running> {
+    fn drive(&self, plan: &LoadConfig, sources: Vec<OpGenerator>) -> io::Result<LoadHandle> {
         driver::start(plan, sources, &Resp::default())
     }
 }
@@ -196,8 +196,8 @@ impl Peer for Floor {
         started.iter().try_for_each(probe_sloop)
     }
 
-    fn drive(&self, plan: &Plan, sources: Vec<Source>) -> io::Result<Running> {
-        driver::start(plan, sources, &Sloop::new(Token::default(), RequestConfig::default())?)
+    fn drive(&self, plan: &LoadConfig, sources: Vec<OpGenerator>) -> io::Result<LoadHandle> {
+        driver::start(plan, sources, &SloopCodec::new(Token::default(), RequestConfig::default())?)
     }
 }
 
@@ -244,7 +244,7 @@ impl Peer for EtcdPeer {
         Ok(())
     }
 
-    fn drive(&self, plan: &Plan, sources: Vec<Source>) -> io::Result<Running> {
+    fn drive(&self, plan: &LoadConfig, sources: Vec<OpGenerator>) -> io::Result<LoadHandle> {
         driver::start(plan, sources, &Etcd::new())
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use sloop_loadgen::dialect::{Decoded, Dialect, KeyRequest, Message, Opening, Outcome, RequestError, Slot};
+use sloop_loadgen::codec::{Codec, Decoded, HandshakeState, KeyRequest, Message, Outcome, RequestError, Slot};
 use sloop_loadgen::workload::KEY_BYTES;
 
 /// One connection.
@@ -13,10 +13,10 @@ pub(crate) struct Resp {
     slots: VecDeque<Slot>,
 }
 
-impl Dialect for Resp {
-    fn open(&mut self, _out: &mut Vec<u8>) -> Opening {
+impl Codec for Resp {
+    fn open(&mut self, _out: &mut Vec<u8>) -> HandshakeState {
         self.slots.clear();
-        Opening::Ready
+        HandshakeState::Ready
     }
 
     fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, _now: Instant, out: &mut Vec<u8>) {
@@ -80,7 +80,7 @@ fn reply(from: &[u8]) -> Result<Option<(Outcome<'static>, usize)>, RequestError>
 fn request_error(text: &[u8]) -> RequestError {
     let kind = if text.starts_with(b"OOM") { "out of memory" } else { "refused" };
     let message = String::from_utf8_lossy(text).into_owned();
-    RequestError { kind, message, is_temporary: text.starts_with(b"LOADING") }
+    RequestError { kind, message, is_retryable: text.starts_with(b"LOADING") }
 }
 
 fn malformed(what: &str, found: &[u8]) -> RequestError {

@@ -3,15 +3,15 @@ use proptest::strategy::ValueTree;
 use sloop_protocol::causality::{Context, Supersedes, VersionSet, Write};
 use sloop_wire::types::{ActorId, WallTime};
 
-use super::super::history::{Asked, Event, Level, Shown};
+use super::super::history::{AchievedLevel, Event, ObservedVersion, RequestedLevel};
 use super::*;
 
 fn key() -> Key {
     Key::new("k").unwrap()
 }
 
-fn name(client: u32, number: u32) -> Name {
-    Name { client, number }
+fn name(client: u32, number: u32) -> OpId {
+    OpId { client, number }
 }
 
 fn dot(counter: u64) -> Dot {
@@ -23,11 +23,11 @@ fn value(n: u64) -> Option<Value> {
 }
 
 fn written(n: u64, superseded: Vec<Dot>) -> Outcome {
-    Outcome::Written { dot: dot(n), superseded, level: Level::default(), retried: false }
+    Outcome::Written { dot: dot(n), superseded, level: AchievedLevel::default(), retried: false }
 }
 
-fn read_shows(versions: Vec<Shown>, tombstones: bool) -> Outcome {
-    Outcome::Shown { versions, tombstones, level: Level::default() }
+fn read_shows(versions: Vec<ObservedVersion>, tombstones: bool) -> Outcome {
+    Outcome::Read { versions, tombstones, level: AchievedLevel::default() }
 }
 
 /// Records operations one after the other.
@@ -38,37 +38,37 @@ struct Story {
 }
 
 impl Story {
-    fn record(&mut self, action: Action, outcome: Outcome) -> Name {
+    fn record(&mut self, action: Action, outcome: Outcome) -> OpId {
         self.number += 1;
         let name = name(1, self.number);
-        self.history.record(Event::Begin { name, key: key(), action, asked: Asked::default() });
-        self.history.record(Event::End { name, outcome });
+        self.history.record(Event::Begin { id: name, key: key(), action, requested: RequestedLevel::default() });
+        self.history.record(Event::End { id: name, outcome });
         name
     }
 
     /// Writes value `n` as version `n`. The reply says that this replaced `superseded`.
-    fn put(&mut self, n: u64, replaces: Replaces, superseded: &[u64]) -> Name {
+    fn put(&mut self, n: u64, replaces: Replaces, superseded: &[u64]) -> OpId {
         let superseded = superseded.iter().copied().map(dot).collect();
         self.record(Action::Write { value: value(n), replaces }, written(n, superseded))
     }
 
-    fn delete(&mut self, n: u64, superseded: &[u64]) -> Name {
+    fn delete(&mut self, n: u64, superseded: &[u64]) -> OpId {
         let superseded = superseded.iter().copied().map(dot).collect();
-        let action = Action::Write { value: None, replaces: Replaces::Held };
+        let action = Action::Write { value: None, replaces: Replaces::Current };
         self.record(action, written(n, superseded))
     }
 
-    fn put_that_ends(&mut self, n: u64, replaces: Replaces, outcome: Outcome) -> Name {
+    fn put_that_ends(&mut self, n: u64, replaces: Replaces, outcome: Outcome) -> OpId {
         self.record(Action::Write { value: value(n), replaces }, outcome)
     }
 
-    fn get(&mut self, shown: &[u64]) -> Name {
-        let versions = shown.iter().map(|&n| Shown { dot: dot(n), value: value(n) }).collect();
+    fn get(&mut self, shown: &[u64]) -> OpId {
+        let versions = shown.iter().map(|&n| ObservedVersion { dot: dot(n), value: value(n) }).collect();
         self.record(Action::Read, read_shows(versions, false))
     }
 
-    fn copies(&mut self, shown: &[(u64, Option<Value>)]) -> Name {
-        let versions = shown.iter().map(|(n, value)| Shown { dot: dot(*n), value: value.clone() }).collect();
+    fn copies(&mut self, shown: &[(u64, Option<Value>)]) -> OpId {
+        let versions = shown.iter().map(|(n, value)| ObservedVersion { dot: dot(*n), value: value.clone() }).collect();
         self.record(Action::Read, read_shows(versions, true))
     }
 
@@ -80,11 +80,11 @@ impl Story {
 #[test]
 fn a_correct_history_has_no_violations() {
     let mut story = Story::default();
-    story.put(1, Replaces::Held, &[]);
+    story.put(1, Replaces::Current, &[]);
     story.get(&[1]);
     story.put(2, Replaces::Nothing, &[]);
     let both = story.get(&[1, 2]);
-    story.put(3, Replaces::Shown(both), &[1, 2]);
+    story.put(3, Replaces::Context(both), &[1, 2]);
     story.delete(4, &[3]);
     story.get(&[]);
     story.copies(&[(4, None)]);
@@ -94,7 +94,7 @@ fn a_correct_history_has_no_violations() {
 #[test]
 fn an_acknowledged_write_that_is_not_there_is_lost() {
     let mut story = Story::default();
-    story.put(1, Replaces::Held, &[]);
+    story.put(1, Replaces::Current, &[]);
     story.put(2, Replaces::Nothing, &[]);
     story.get(&[2]);
     assert_eq!(story.verdict(), [(Broken::Lost, dot(1))]);
@@ -103,7 +103,7 @@ fn an_acknowledged_write_that_is_not_there_is_lost() {
 #[test]
 fn a_write_that_asked_for_a_sibling_explains_no_loss() {
     let mut story = Story::default();
-    story.put(1, Replaces::Held, &[]);
+    story.put(1, Replaces::Current, &[]);
     story.put_that_ends(2, Replaces::Nothing, Outcome::Unknown);
     story.get(&[2]);
     assert_eq!(story.verdict(), [(Broken::Lost, dot(1))]);
@@ -113,8 +113,8 @@ fn a_write_that_asked_for_a_sibling_explains_no_loss() {
 fn a_write_without_a_reply_may_have_replaced_or_not() {
     for shown in [1, 2] {
         let mut story = Story::default();
-        story.put(1, Replaces::Held, &[]);
-        story.put_that_ends(2, Replaces::Held, Outcome::Unknown);
+        story.put(1, Replaces::Current, &[]);
+        story.put_that_ends(2, Replaces::Current, Outcome::Unknown);
         story.get(&[shown]);
         assert_eq!(story.verdict(), []);
     }
@@ -123,7 +123,7 @@ fn a_write_without_a_reply_may_have_replaced_or_not() {
 #[test]
 fn a_write_that_began_later_was_not_replaced_by_one_that_was_given_up() {
     let mut story = Story::default();
-    story.put_that_ends(1, Replaces::Held, Outcome::Unknown);
+    story.put_that_ends(1, Replaces::Current, Outcome::Unknown);
     story.put(2, Replaces::Nothing, &[]);
     story.get(&[1]);
     assert_eq!(story.verdict(), [(Broken::Lost, dot(2))]);
@@ -132,9 +132,9 @@ fn a_write_that_began_later_was_not_replaced_by_one_that_was_given_up() {
 #[test]
 fn a_write_that_no_read_showed_may_explain_a_missing_version() {
     let mut story = Story::default();
-    story.put(1, Replaces::Held, &[]);
-    story.put_that_ends(2, Replaces::Held, Outcome::Unknown);
-    story.put(3, Replaces::Held, &[2]);
+    story.put(1, Replaces::Current, &[]);
+    story.put_that_ends(2, Replaces::Current, Outcome::Unknown);
+    story.put(3, Replaces::Current, &[2]);
     story.get(&[3]);
     assert_eq!(story.verdict(), []);
 }
@@ -142,7 +142,7 @@ fn a_write_that_no_read_showed_may_explain_a_missing_version() {
 #[test]
 fn a_value_that_a_read_has_shown_must_stay() {
     let mut story = Story::default();
-    story.put_that_ends(1, Replaces::Held, Outcome::Unknown);
+    story.put_that_ends(1, Replaces::Current, Outcome::Unknown);
     story.get(&[1]);
     story.get(&[]);
     assert_eq!(story.verdict(), [(Broken::Lost, dot(1))]);
@@ -151,7 +151,7 @@ fn a_value_that_a_read_has_shown_must_stay() {
 #[test]
 fn a_deleted_key_that_returns_is_reported() {
     let mut story = Story::default();
-    story.put(1, Replaces::Held, &[]);
+    story.put(1, Replaces::Current, &[]);
     story.delete(2, &[1]);
     story.get(&[1]);
     assert_eq!(story.verdict(), [(Broken::CameBack, dot(1))]);
@@ -160,8 +160,8 @@ fn a_deleted_key_that_returns_is_reported() {
 #[test]
 fn a_replaced_version_must_not_return() {
     let mut story = Story::default();
-    story.put(1, Replaces::Held, &[]);
-    story.put_that_ends(2, Replaces::Held, Outcome::Unknown);
+    story.put(1, Replaces::Current, &[]);
+    story.put_that_ends(2, Replaces::Current, Outcome::Unknown);
     story.get(&[2]);
     story.get(&[1]);
     assert_eq!(story.verdict(), [(Broken::Lost, dot(2)), (Broken::CameBack, dot(1))]);
@@ -184,8 +184,8 @@ fn a_tombstone_may_belong_to_any_delete_without_a_reply() {
     let delete = |replaces| Action::Write { value: None, replaces };
     let mut story = Story::default();
     story.record(delete(Replaces::Nothing), Outcome::Unknown);
-    story.put(1, Replaces::Held, &[]);
-    story.record(delete(Replaces::Held), Outcome::Unknown);
+    story.put(1, Replaces::Current, &[]);
+    story.record(delete(Replaces::Current), Outcome::Unknown);
     story.copies(&[(2, None)]);
     assert_eq!(story.verdict(), []);
 
@@ -197,14 +197,14 @@ fn a_tombstone_may_belong_to_any_delete_without_a_reply() {
 fn a_value_is_not_there_before_it_is_written() {
     let mut story = Story::default();
     story.get(&[1]);
-    story.put_that_ends(1, Replaces::Held, Outcome::Unknown);
+    story.put_that_ends(1, Replaces::Current, Outcome::Unknown);
     assert_eq!(story.verdict(), [(Broken::Invented, dot(1))]);
 }
 
 #[test]
 fn a_refused_write_must_not_be_there() {
     let mut story = Story::default();
-    story.put_that_ends(1, Replaces::Held, Outcome::Refused);
+    story.put_that_ends(1, Replaces::Current, Outcome::Rejected);
     story.get(&[1]);
     assert_eq!(story.verdict(), [(Broken::RefusedButWritten, dot(1))]);
 }
@@ -213,17 +213,17 @@ fn a_refused_write_must_not_be_there() {
 fn a_dot_names_one_version_and_a_version_has_one_dot() {
     let mut story = Story::default();
     let written = || written(1, vec![]);
-    story.put_that_ends(1, Replaces::Held, written());
+    story.put_that_ends(1, Replaces::Current, written());
     story.put_that_ends(2, Replaces::Nothing, written());
     assert_eq!(story.verdict(), [(Broken::NotOneDot, dot(1))]);
 
     let mut story = Story::default();
-    story.put(1, Replaces::Held, &[]);
+    story.put(1, Replaces::Current, &[]);
     story.copies(&[(1, value(1)), (2, value(1))]);
     assert_eq!(story.verdict(), [(Broken::NotOneDot, dot(2))], "a retry created a second version");
 
     let mut story = Story::default();
-    story.put(1, Replaces::Held, &[]);
+    story.put(1, Replaces::Current, &[]);
     story.put_that_ends(2, Replaces::Nothing, Outcome::Unknown);
     story.copies(&[(1, value(2))]);
     assert_eq!(story.verdict(), [(Broken::NotOneDot, dot(1))], "two values have one dot");
@@ -232,21 +232,21 @@ fn a_dot_names_one_version_and_a_version_has_one_dot() {
 #[test]
 fn a_context_replaces_what_it_has_seen_and_nothing_else() {
     let mut story = Story::default();
-    story.put(1, Replaces::Held, &[]);
+    story.put(1, Replaces::Current, &[]);
     let seen = story.get(&[1]);
     story.put(2, Replaces::Nothing, &[]);
-    story.put(3, Replaces::Shown(seen), &[1, 2]);
+    story.put(3, Replaces::Context(seen), &[1, 2]);
     assert_eq!(story.verdict(), [(Broken::ReplacedUnseen, dot(2))]);
 
     let mut story = Story::default();
-    story.put(1, Replaces::Held, &[]);
+    story.put(1, Replaces::Current, &[]);
     story.put(2, Replaces::Nothing, &[1]);
     assert_eq!(story.verdict(), [(Broken::ReplacedUnseen, dot(1))]);
 
     let mut story = Story::default();
-    story.put(1, Replaces::Held, &[]);
+    story.put(1, Replaces::Current, &[]);
     let seen = story.get(&[1]);
-    story.put(2, Replaces::Shown(seen), &[]);
+    story.put(2, Replaces::Context(seen), &[]);
     story.get(&[1, 2]);
     assert_eq!(story.verdict(), [(Broken::LeftBeside, dot(1))]);
 }
@@ -254,10 +254,10 @@ fn a_context_replaces_what_it_has_seen_and_nothing_else() {
 #[test]
 fn the_context_of_a_write_replaces_only_what_its_author_saw() {
     let mut story = Story::default();
-    story.put(1, Replaces::Held, &[]);
+    story.put(1, Replaces::Current, &[]);
     let mine = story.put(2, Replaces::Nothing, &[]);
-    let again = story.put(3, Replaces::Shown(mine), &[2]);
-    story.put(4, Replaces::Shown(again), &[3]);
+    let again = story.put(3, Replaces::Context(mine), &[2]);
+    story.put(4, Replaces::Context(again), &[3]);
     story.get(&[1, 4]);
     assert_eq!(story.verdict(), []);
 }
@@ -265,8 +265,8 @@ fn the_context_of_a_write_replaces_only_what_its_author_saw() {
 #[test]
 fn a_blind_write_leaves_nothing_beside_it() {
     let mut story = Story::default();
-    story.put(1, Replaces::Held, &[]);
-    story.put(2, Replaces::Held, &[]);
+    story.put(1, Replaces::Current, &[]);
+    story.put(2, Replaces::Current, &[]);
     story.get(&[1, 2]);
     assert_eq!(story.verdict(), [(Broken::LeftBeside, dot(1))]);
 }
@@ -286,11 +286,11 @@ enum Fault {
 struct Client {
     operations: u32,
     in_flight: Option<InFlight>,
-    context: Option<(Name, Context)>,
+    context: Option<(OpId, Context)>,
 }
 
 struct InFlight {
-    name: Name,
+    name: OpId,
     action: Action,
     supersedes: Supersedes,
     done: Option<(Outcome, Context)>,
@@ -333,7 +333,7 @@ impl Node {
             Some(InFlight { name, done, .. }) => {
                 let (outcome, context) = done.expect("the operation is done");
                 self.clients[at].context = Some((name, context));
-                self.history.record(Event::End { name, outcome });
+                self.history.record(Event::End { id: name, outcome });
             }
         }
     }
@@ -343,9 +343,9 @@ impl Node {
         client.operations += 1;
         let name = name(u32::try_from(at).unwrap(), client.operations);
         let (replaces, supersedes) = match (how % 3, &client.context) {
-            (0, Some((shown, context))) => (Replaces::Shown(*shown), Supersedes::Seen(context.clone())),
+            (0, Some((shown, context))) => (Replaces::Context(*shown), Supersedes::Seen(context.clone())),
             (1, _) => (Replaces::Nothing, Supersedes::Nothing),
-            _ => (Replaces::Held, Supersedes::All),
+            _ => (Replaces::Current, Supersedes::All),
         };
         let value = value(u64::from(name.client) * 1_000_000 + u64::from(name.number));
         let action = match what % 4 {
@@ -353,7 +353,12 @@ impl Node {
             1 => Action::Write { value: None, replaces },
             _ => Action::Write { value, replaces },
         };
-        self.history.record(Event::Begin { name, key: key(), action: action.clone(), asked: Asked::default() });
+        self.history.record(Event::Begin {
+            id: name,
+            key: key(),
+            action: action.clone(),
+            requested: RequestedLevel::default(),
+        });
         client.in_flight = Some(InFlight { name, action, supersedes, done: None });
     }
 
@@ -361,7 +366,8 @@ impl Node {
         let Action::Write { value, .. } = &in_flight.action else {
             let tombstones = in_flight.name.number.is_multiple_of(2);
             let versions = self.set.as_slice().iter().filter(|version| tombstones || !version.is_tombstone());
-            let versions = versions.map(|version| Shown { dot: version.dot, value: version.value.clone() }).collect();
+            let versions =
+                versions.map(|version| ObservedVersion { dot: version.dot, value: version.value.clone() }).collect();
             return (read_shows(versions, tombstones), self.set.context());
         };
         let mut supersedes = in_flight.supersedes.clone();
@@ -401,7 +407,7 @@ impl Node {
             if in_flight.done.is_none() && which >> at & 1 == 1 {
                 self.perform(&in_flight);
             }
-            self.history.record(Event::End { name: in_flight.name, outcome: Outcome::Unknown });
+            self.history.record(Event::End { id: in_flight.name, outcome: Outcome::Unknown });
         }
     }
 }

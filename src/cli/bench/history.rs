@@ -6,9 +6,9 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread::{Builder, JoinHandle};
 use std::time::Instant;
 
-use sloop_checker::{Event, Moment, file};
+use sloop_checker::{Event, Timestamp, jsonl};
 use sloop_loadgen::recorder::{Recorder, UNIQUE_BYTES};
-use sloop_loadgen::workload::{PREFIX_BYTES, Source};
+use sloop_loadgen::workload::{OpGenerator, PREFIX_BYTES};
 
 use crate::command::Failed;
 
@@ -35,7 +35,7 @@ impl History {
         let failed = |error: io::Error| Failed::refused(format!("--history {path}: {error}"));
         let file = File::create_new(path).map_err(failed)?;
         let (to, events) = sync_channel(WAITING_EVENTS_MAX);
-        let writer = Builder::new().name("history".to_owned()).spawn(move || write(file, &events)).map_err(failed)?;
+        let writer = Builder::new().name("history".to_owned()).spawn(move || write(jsonl, &events)).map_err(failed)?;
         let prefix = prefix(getrandom::u64().map_err(|error| Failed::refused(error.to_string()))?);
         Ok(History { path: path.to_owned(), recorder: Recorder::new(to, clock()), writer, prefix })
     }
@@ -43,12 +43,12 @@ impl History {
     /// The recorder of a pass over the keys. Each pass has its own clients in the history.
     pub(super) fn recorder(&self, pass: Pass, connections: usize) -> Recorder {
         let connections = u32::try_from(connections).expect("there are fewer connections than ports");
-        self.recorder.from_client(connections * pass as u32)
+        self.recorder.with_first_client(connections * pass as u32)
     }
 
     /// Makes the keys unique to this run, and all values unique.
-    pub(super) fn sources(&self, pass: Pass, sources: Vec<Source>) -> Vec<Source> {
-        let unique = |(thread, source): (u16, Source)| source.unique(self.prefix, pass as u8, thread);
+    pub(super) fn sources(&self, pass: Pass, sources: Vec<OpGenerator>) -> Vec<OpGenerator> {
+        let unique = |(thread, source): (u16, OpGenerator)| source.unique(self.prefix, pass as u8, thread);
         (0..).zip(sources).map(unique).collect()
     }
 
@@ -67,11 +67,11 @@ pub(super) enum Pass {
     Measured = 1,
 }
 
-fn write(file: File, events: &Receiver<(Moment, Event)>) -> io::Result<()> {
-    let mut out = BufWriter::new(file);
-    writeln!(out, "{}", file::head())?;
+fn write(file: File, events: &Receiver<(Timestamp, Event)>) -> io::Result<()> {
+    let mut out = BufWriter::new(jsonl);
+    writeln!(out, "{}", jsonl::header())?;
     for (at, event) in events {
-        writeln!(out, "{}", file::line(at, &event))?;
+        writeln!(out, "{}", jsonl::encode_event(at, &event))?;
     }
     out.flush()
 }

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use serde_json::json;
 use sloop_loadgen::driver;
-use sloop_loadgen::driver::{Limit, Plan, Running};
+use sloop_loadgen::driver::{Limit, LoadConfig, LoadHandle};
 use sloop_loadgen::report::Report;
-use sloop_loadgen::sloop::Sloop;
-use sloop_loadgen::tally::Tally;
-use sloop_loadgen::workload::Source;
+use sloop_loadgen::sloop_codec::SloopCodec;
+use sloop_loadgen::stats::RunStats;
+use sloop_loadgen::workload::OpGenerator;
 use sloop_tls::Trust;
 use sloop_wire::message::ServerError;
 
@@ -32,9 +32,9 @@ const PRELOAD_PIPELINE_MIN: u16 = 16;
 impl Bench {
     pub(crate) fn run(self) -> Result<CommandOutput, Failed> {
         let mut setup = self.setup()?;
-        let dialect = Sloop::new(self.token()?, setup.requests)?;
-        setup.plan.trust = self.node().trust()?;
-        setup.plan.addresses = reachable(&self.node().addresses()?, setup.plan.trust.as_ref(), &dialect)?;
+        let dialect = SloopCodec::new(self.token()?, setup.requests)?;
+        setup.plan.tls = self.node().trust()?;
+        setup.plan.addresses = reachable(&self.node().addresses()?, setup.plan.tls.as_ref(), &dialect)?;
         if !setup.ignored.is_empty() {
             note(&format!("sloop: note: {}: ignored properties: {}", self.workload, setup.ignored.join(", ")));
         }
@@ -47,12 +47,12 @@ impl Bench {
     }
 
     /// Runs the preload and the measurement, if the options request them.
-    fn work(&self, setup: &Setup, dialect: &Sloop, history: Option<&History>) -> Result<Works, Failed> {
+    fn work(&self, setup: &Setup, dialect: &SloopCodec, history: Option<&History>) -> Result<Works, Failed> {
         let preload = if self.preload { Some(self.preload(setup, dialect, history)?) } else { None };
         if self.preload && setup.plan.limit == Limit::Operations(0) {
             return Ok((preload, None));
         }
-        let sources = setup.workload.sources(self.seed, self.threads as u64);
+        let sources = setup.workload.generators(self.seed, self.threads as u64);
         let running = start(&setup.plan, sources, dialect, history.map(|history| (history, Pass::Measured)))?;
         let Watched { tally, .. } = watch(running, "measuring")?;
         if tally.misses > 0 && !self.preload {
@@ -61,11 +61,12 @@ impl Bench {
         Ok((preload, Some(Report::new(tally))))
     }
 
-    fn preload(&self, setup: &Setup, dialect: &Sloop, history: Option<&History>) -> Result<Report, Failed> {
+    fn preload(&self, setup: &Setup, dialect: &SloopCodec, history: Option<&History>) -> Result<Report, Failed> {
         let Setup { workload, plan, .. } = setup;
         let pipeline = plan.pipeline.max(PRELOAD_PIPELINE_MIN);
-        let plan = Plan { pipeline, warmup: Duration::ZERO, limit: Limit::Exhaustion, rate: None, ..plan.clone() };
-        let sources = workload.load(self.seed, self.threads as u64);
+        let plan =
+            LoadConfig { pipeline, warmup: Duration::ZERO, limit: Limit::Exhaustion, rate: None, ..plan.clone() };
+        let sources = workload.preload(self.seed, self.threads as u64);
         let running = start(&plan, sources, dialect, history.map(|history| (history, Pass::Preload)))?;
         let Watched { tally, is_stopped } = watch(running, "preloading")?;
         if tally.operations() == workload.keys {
@@ -73,7 +74,7 @@ impl Bench {
         }
         let why = match tally.errors.kinds().next() {
             _ if is_stopped => "stopped",
-            Some((_, failures)) => &failures.first,
+            Some((_, failures)) => &failures.first_message,
             None => "the node does not respond",
         };
         Err(Failed::refused(format!(
@@ -91,7 +92,7 @@ impl Bench {
     ) -> Result<CommandOutput, Failed> {
         let mut output = CommandOutput::default();
         if self.json {
-            let report = measured.as_ref().map_or_else(|| Report::new(Tally::new()).json(), Report::json);
+            let report = measured.as_ref().map_or_else(|| Report::new(RunStats::new()).json(), Report::json);
             let load = preload.map(|load| json!({ "seconds": load.seconds(), "throughput": load.throughput() }));
             let fields = with(self.fields(setup), json!({ "preload": load }));
             output.line(&with(fields, report).to_string());
@@ -108,14 +109,19 @@ impl Bench {
 type Works = (Option<Report>, Option<Report>);
 
 /// Starts a pass over the keys, with or without a history.
-fn start(plan: &Plan, sources: Vec<Source>, dialect: &Sloop, history: Option<(&History, Pass)>) -> io::Result<Running> {
+fn start(
+    plan: &LoadConfig,
+    sources: Vec<OpGenerator>,
+    dialect: &SloopCodec,
+    history: Option<(&History, Pass)>,
+) -> io::Result<LoadHandle> {
     let Some((history, pass)) = history else { return dialect.start(plan, sources, None) };
     let recorder = history.recorder(pass, plan.connections);
     dialect.start(plan, history.sources(pass, sources), Some(&recorder))
 }
 
 /// Resolves a list of hosts and ports, and checks that a node responds at each.
-fn reachable(list: &str, trust: Option<&Trust>, dialect: &Sloop) -> Result<Vec<SocketAddr>, Failed> {
+fn reachable(list: &str, trust: Option<&Trust>, dialect: &SloopCodec) -> Result<Vec<SocketAddr>, Failed> {
     let one = |node: &str| {
         let mut addresses = node.to_socket_addrs().map_err(|error| no_response(node, error))?;
         let address = addresses.next().ok_or_else(|| no_response(node, "the name has no address"))?;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use argh::FromArgs;
 use bytesize::ByteSize;
 use serde_json::{Value as Json, json};
-use sloop_loadgen::driver::{Limit, Plan};
-use sloop_loadgen::sloop::RequestConfig;
-use sloop_loadgen::workload::{Distribution, KEYS_MAX, Properties, Workload};
+use sloop_loadgen::driver::{Limit, LoadConfig};
+use sloop_loadgen::sloop_codec::RequestConfig;
+use sloop_loadgen::workload::{Distribution, MAX_KEYS, Properties, Workload};
 use sloop_wire::handshake::Token;
 use sloop_wire::limits::{MAX_TTL, MAX_VALUE_BYTES, MIN_TTL};
 
@@ -96,7 +96,7 @@ pub(crate) struct Bench {
 pub(super) struct Setup {
     pub(super) workload: Workload,
     /// The addresses are added later.
-    pub(super) plan: Plan,
+    pub(super) plan: LoadConfig,
     pub(super) requests: RequestConfig,
     /// Properties of a file that have no effect.
     pub(super) ignored: Vec<String>,
@@ -135,7 +135,7 @@ impl Bench {
     }
 
     fn adjusted(&self, mut workload: Workload) -> Result<Workload, Failed> {
-        within("--keys", workload.keys, 1, KEYS_MAX)?;
+        within("--keys", workload.keys, 1, MAX_KEYS)?;
         if let Some(text) = &self.value_size {
             workload.value_bytes = value_size(text)?;
         }
@@ -156,7 +156,7 @@ impl Bench {
         }
     }
 
-    fn plan(&self, limit: Limit, rate: Option<f64>) -> Result<Plan, Failed> {
+    fn plan(&self, limit: Limit, rate: Option<f64>) -> Result<LoadConfig, Failed> {
         within("--threads", self.threads as u64, 1, 256)?;
         within("--connections", self.connections as u64, self.threads as u64, 60_000)?;
         within("--pipeline", self.pipeline.into(), 1, 10_000)?;
@@ -170,9 +170,9 @@ impl Bench {
             None if matches!(limit, Limit::Time(_)) => WARMUP,
             None => Duration::ZERO,
         };
-        Ok(Plan {
+        Ok(LoadConfig {
             addresses: vec![],
-            trust: None,
+            tls: None,
             connections: self.connections,
             pipeline: self.pipeline,
             warmup,

@@ -3,8 +3,8 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
-use sloop_loadgen::driver::{Progress, Running};
-use sloop_loadgen::tally::Tally;
+use sloop_loadgen::driver::{LoadHandle, Progress};
+use sloop_loadgen::stats::RunStats;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::command::{Failed, block_on};
@@ -19,18 +19,18 @@ const SHOW_EVERY: Duration = Duration::from_millis(500);
 /// The result of a run.
 #[derive(Debug)]
 pub(super) struct Watched {
-    pub(super) tally: Tally,
+    pub(super) tally: RunStats,
     /// Whether a signal has ended the run early.
     pub(super) is_stopped: bool,
 }
 
 /// Waits for the end of a run. SIGINT and SIGTERM end it early.
-pub(super) fn watch(running: Running, what: &str) -> Result<Watched, Failed> {
+pub(super) fn watch(running: LoadHandle, what: &str) -> Result<Watched, Failed> {
     let is_stopped = block_on(wait(&running, what))?;
     Ok(Watched { tally: running.join()?, is_stopped })
 }
 
-async fn wait(running: &Running, what: &str) -> Result<bool, Failed> {
+async fn wait(running: &LoadHandle, what: &str) -> Result<bool, Failed> {
     let mut stop = StopSignals::listen()?;
     let mut look = interval(POLL_INTERVAL);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);

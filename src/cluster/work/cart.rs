@@ -64,7 +64,7 @@ impl Client {
         let change = next_change(worker, &changes);
         changes.insert(change.clone());
         let value = Value::new(changes.into_iter().collect::<Vec<_>>().join("\n")).expect("carts are small");
-        let replaces = (Replaces::Shown(name), WriteMode::from(&entry));
+        let replaces = (Replaces::Context(name), WriteMode::from(&entry));
         if let Some((_, written)) = worker.write(key, Some(value), replaces).await
             && written.quorum.required <= written.quorum.replicas
         {

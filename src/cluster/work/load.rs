@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use sloop_checker::Replaces;
 use sloop_client::{Key, WriteMode};
-use sloop_loadgen::workload::{Chooser, Kind, Workload};
+use sloop_loadgen::workload::{KeyGenerator, OpKind, Workload};
 
 use crate::worker::{Worker, numbered};
 
@@ -45,7 +45,7 @@ pub struct Load {
 
 pub(crate) struct Client {
     load: Arc<Load>,
-    chooser: Chooser,
+    chooser: KeyGenerator,
 }
 
 impl Keys {
@@ -67,7 +67,7 @@ impl Keys {
     }
 
     pub(crate) async fn put(&self, worker: &mut Worker, key: u64, bytes: usize) {
-        self.write(worker, key, bytes, (Replaces::Held, WriteMode::Blind)).await;
+        self.write(worker, key, bytes, (Replaces::Current, WriteMode::Blind)).await;
     }
 
     async fn write(&self, worker: &mut Worker, key: u64, bytes: usize, replaces: (Replaces, WriteMode)) {
@@ -88,7 +88,7 @@ impl Keys {
 
 impl Client {
     pub(crate) fn new(load: &Arc<Load>) -> Client {
-        let chooser = Chooser::new(load.workload.distribution, load.workload.keys);
+        let chooser = KeyGenerator::new(load.workload.distribution, load.workload.keys);
         Client { load: Arc::clone(load), chooser }
     }
 
@@ -96,22 +96,22 @@ impl Client {
         let load = Arc::clone(&self.load);
         let Load { workload, keys } = &*load;
         let (kind, bytes) = (workload.mix.choose(&mut worker.random), workload.value_bytes);
-        let claimed = if matches!(kind, Kind::Put | Kind::ReadModifyWrite) { self.claim(worker) } else { None };
+        let claimed = if matches!(kind, OpKind::Put | OpKind::ReadModifyWrite) { self.claim(worker) } else { None };
         match (kind, claimed) {
-            (Kind::Insert, _) => {
+            (OpKind::Insert, _) => {
                 let key = keys.count() + keys.inserted.fetch_add(1, Ordering::Relaxed);
                 keys.put(worker, key, bytes).await;
             }
-            (Kind::Delete, _) => unreachable!("the lab runs workloads with deletes only on bare connections"),
-            (Kind::Put, Some(key)) => keys.put(worker, key, bytes).await,
-            (Kind::ReadModifyWrite, Some(key)) => {
+            (OpKind::Delete, _) => unreachable!("the lab runs workloads with deletes only on bare connections"),
+            (OpKind::Put, Some(key)) => keys.put(worker, key, bytes).await,
+            (OpKind::ReadModifyWrite, Some(key)) => {
                 let read = worker.read(keys.key(key)).await;
-                let replaces = read.map(|(name, entry)| (Replaces::Shown(name), WriteMode::from(&entry)));
-                keys.write(worker, key, bytes, replaces.unwrap_or((Replaces::Held, WriteMode::Blind))).await;
+                let replaces = read.map(|(name, entry)| (Replaces::Context(name), WriteMode::from(&entry)));
+                keys.write(worker, key, bytes, replaces.unwrap_or((Replaces::Current, WriteMode::Blind))).await;
             }
             // A write becomes a read if all chosen keys are being written.
-            (Kind::Get | Kind::Put | Kind::ReadModifyWrite, _) => {
-                let key = self.chooser.choose(workload.keys, &mut worker.random);
+            (OpKind::Get | OpKind::Put | OpKind::ReadModifyWrite, _) => {
+                let key = self.chooser.next_key(workload.keys, &mut worker.random);
                 worker.next.newest = keys.newest(key);
                 worker.read(keys.key(key)).await;
             }
@@ -122,7 +122,7 @@ impl Client {
     /// Chooses a key that no other client is writing, and reserves it.
     fn claim(&mut self, worker: &mut Worker) -> Option<u64> {
         let Load { workload, keys } = &*self.load;
-        let mut tries = (0..TRIES).map(|_| self.chooser.choose(workload.keys, &mut worker.random));
+        let mut tries = (0..TRIES).map(|_| self.chooser.next_key(workload.keys, &mut worker.random));
         let is_free = |key: &u64| keys.tracked(*key).is_some_and(|key| !key.is_written.swap(true, Ordering::Relaxed));
         tries.find(is_free)
     }

@@ -62,12 +62,12 @@ impl Client {
 async fn write(worker: &mut Worker, number: u64, deletes: bool) {
     let key = hot_key(number);
     let replaces = if is_blind(number) {
-        (Replaces::Held, WriteMode::Blind)
+        (Replaces::Current, WriteMode::Blind)
     } else if worker.random.below(16) == 0 && !deletes {
         (Replaces::Nothing, WriteMode::Sibling)
     } else {
         let Some((name, entry)) = worker.read(key.clone()).await else { return };
-        (Replaces::Shown(name), WriteMode::from(&entry))
+        (Replaces::Context(name), WriteMode::from(&entry))
     };
     let value = (!deletes).then(|| Value::new(worker.unique_id()).expect("it is short"));
     worker.write(key, value, replaces).await;

@@ -45,7 +45,7 @@ impl Client {
         }
         let key = Key::new(format!("{}{trial}", self.group.prefix)).expect("it is short");
         let number = trial + 1;
-        let replaces = (Replaces::Held, WriteMode::Blind);
+        let replaces = (Replaces::Current, WriteMode::Blind);
         if worker.write(key.clone(), Some(numbered(number, 0)), replaces).await.is_some() {
             if !delay.is_zero() {
                 sleep(delay).await;

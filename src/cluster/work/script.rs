@@ -64,14 +64,14 @@ impl Client {
         self.done += 1;
         if verb == Verb::Get {
             if let Some((name, entry)) = worker.read(key.clone()).await {
-                self.seen.insert(key, (Replaces::Shown(name), WriteMode::from(&entry)));
+                self.seen.insert(key, (Replaces::Context(name), WriteMode::from(&entry)));
             }
             return true;
         }
-        let replaces = self.seen.get(&key).cloned().unwrap_or((Replaces::Held, WriteMode::Blind));
+        let replaces = self.seen.get(&key).cloned().unwrap_or((Replaces::Current, WriteMode::Blind));
         let value = (verb == Verb::Put).then(|| if is_unique { value } else { with_id(&value, &worker.unique_id()) });
         if let Some((name, written)) = worker.write(key.clone(), value, replaces).await {
-            self.seen.insert(key, (Replaces::Shown(name), WriteMode::from(&written)));
+            self.seen.insert(key, (Replaces::Context(name), WriteMode::from(&written)));
         }
         true
     }

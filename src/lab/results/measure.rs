@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sloop_loadgen::samples::{Ending, Sample};
+use sloop_loadgen::samples::{OpResult, Sample};
 
 use crate::job::{Dimension, Filter, Measure, is_one_of};
 use crate::run::{GroupOutcome, Outcome, RunOutcome};
@@ -122,7 +122,7 @@ impl<'a> Part<'a> {
         let step = duration.as_secs_f64() / STEPS;
         let mut steps: BTreeMap<i64, Vec<&Sample>> = BTreeMap::new();
         for sample in &self.samples {
-            steps.entry((sample.at_us as f64 / 1e6 / step) as i64).or_default().push(sample);
+            steps.entry((sample.start_us as f64 / 1e6 / step) as i64).or_default().push(sample);
         }
         let point = |(at, samples): (i64, Vec<&'a Sample>)| {
             let value = self.of(samples, step).measure(measure)?;
@@ -139,7 +139,7 @@ impl<'a> Part<'a> {
         let quantile = |quantile| quantiles_ms(&self.samples, &[quantile]).map(|found| found[0]);
         match measure {
             Measure::Throughput => {
-                (0.0 < self.seconds).then(|| weight(&|sample| sample.ending.is_success()) / self.seconds)
+                (0.0 < self.seconds).then(|| weight(&|sample| sample.result.is_success()) / self.seconds)
             }
             Measure::Capacity => self.group.capacity,
             Measure::P50 => quantile(0.5),
@@ -162,13 +162,13 @@ impl<'a> Part<'a> {
         let deadline_us = self.deadline.map_or(u128::MAX, |deadline| deadline.as_micros());
         let mut counts = (0.0, 0.0);
         for sample in &self.samples {
-            let is_success = sample.ending.is_success();
+            let is_success = sample.result.is_success();
             let is_it = match measure {
                 Measure::Failed => !is_success,
                 Measure::InTime => is_success && u128::from(sample.latency_us) <= deadline_us,
                 // All other percentages are about successful reads.
                 _ if sample.operation != "get" || !is_success => continue,
-                Measure::Absent => sample.ending == Ending::Absent,
+                Measure::Absent => sample.result == OpResult::Absent,
                 _ => sample.is_stale,
             };
             counts.0 += if is_it { f64::from(sample.weight) } else { 0.0 };
@@ -180,7 +180,7 @@ impl<'a> Part<'a> {
 
 /// Quantiles of the latencies of successful operations, in milliseconds; `None` without any.
 pub(crate) fn quantiles_ms(samples: &[&Sample], quantiles: &[f64]) -> Option<Vec<f64>> {
-    let done = samples.iter().filter(|sample| sample.ending.is_success());
+    let done = samples.iter().filter(|sample| sample.result.is_success());
     let mut latencies: Vec<(u32, u32)> = done.map(|sample| (sample.latency_us, sample.weight)).collect();
     latencies.sort_unstable();
     let all: u64 = latencies.iter().map(|(_, weight)| u64::from(*weight)).sum();
@@ -228,13 +228,13 @@ fn wilson(part: f64, of: f64) -> Estimate {
 
 #[cfg(test)]
 mod tests {
-    use sloop_loadgen::samples::Ending;
+    use sloop_loadgen::samples::OpResult;
 
     use super::*;
 
     fn sample(latency_us: u32, weight: u32) -> Sample {
-        let (operation, ending) = ("get", Ending::Found);
-        Sample { at_us: 0, latency_us, operation, ending, is_stale: false, delay_ms: None, weight }
+        let (operation, ending) = ("get", OpResult::Found);
+        Sample { start_us: 0, latency_us, operation, result: ending, is_stale: false, delay_ms: None, weight }
     }
 
     #[test]

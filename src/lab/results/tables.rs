@@ -92,9 +92,9 @@ pub(super) fn write_samples(outcome: &Outcome, path: &Path) -> io::Result<()> {
             let values: String =
                 swept.iter().map(|one| format!("{},", case.value(*one, at).unwrap_or_default())).collect();
             for sample in &group.samples {
-                let (seconds, latency) = (sample.at_us as f64 / 1e6, f64::from(sample.latency_us) / 1e3);
+                let (seconds, latency) = (sample.start_us as f64 / 1e6, f64::from(sample.latency_us) / 1e3);
                 let delay = sample.delay_ms.map(|delay| delay.to_string()).unwrap_or_default();
-                let (operation, ending, weight) = (sample.operation, sample.ending.name(), sample.weight);
+                let (operation, ending, weight) = (sample.operation, sample.result.name(), sample.weight);
                 let (repeat, stale) = (run.repeat + 1, u8::from(sample.is_stale));
                 write!(file, "{values}{repeat},{seconds:.6},{operation},{latency:.3},{ending},")?;
                 writeln!(file, "{stale},{delay},{weight}")?;

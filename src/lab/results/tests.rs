@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use sloop_loadgen::samples::{Ending, Sample};
-use sloop_loadgen::workload::Random;
+use sloop_loadgen::samples::{OpResult, Sample};
+use sloop_loadgen::workload::Rng;
 
 use super::*;
 use crate::job::{Case, Job, Measure, Must, SHIPPED};
@@ -28,25 +28,25 @@ kill = "n2"
 fn outcome(more: &str) -> Outcome {
     let job = Job::parse("test", &format!("{JOB}{more}")).unwrap().job;
     let cases = job.cases();
-    let mut random = Random::new(7);
+    let mut random = Rng::new(7);
     let mut runs = vec![];
     for (case, repeat) in (0..cases.len()).flat_map(|case| (0..3).map(move |repeat| (case, repeat))) {
         let speed = if case < 3 { 1.0 } else { 0.5 };
         let slower = speed * f64::from(cases[case].clients[0].connections).sqrt() * (1.0 + 0.1 * f64::from(repeat));
         let samples = (0..2_000).map(|number| {
             let is_read = random.below(2) == 0;
-            let spread = (-random.unit().max(1e-9).ln()).powf(1.5);
+            let spread = (-random.next_f64().max(1e-9).ln()).powf(1.5);
             let latency = slower * (if is_read { 400.0 } else { 1_500.0 }) * (0.5 + spread);
             let ending = match (random.below(200), is_read) {
-                (0, _) => Ending::Failed,
-                (_, true) => Ending::Found,
-                (_, false) => Ending::Written,
+                (0, _) => OpResult::Failed,
+                (_, true) => OpResult::Found,
+                (_, false) => OpResult::Written,
             };
             Sample {
-                at_us: number * 10_000,
+                start_us: number * 10_000,
                 latency_us: latency as u32,
                 operation: if is_read { "get" } else { "put" },
-                ending,
+                result: ending,
                 is_stale: is_read && random.below(10) == 0,
                 delay_ms: None,
                 weight: 1,
@@ -140,17 +140,17 @@ fn extreme(job: &Job, must: &Must, is_high: bool) -> Outcome {
                     _ => true,
                 };
                 let ending = match (is_success, must.measure) {
-                    (false, _) => Ending::Failed,
-                    (true, Some(Measure::Absent)) if is_it => Ending::Absent,
-                    _ => Ending::Found,
+                    (false, _) => OpResult::Failed,
+                    (true, Some(Measure::Absent)) if is_it => OpResult::Absent,
+                    _ => OpResult::Found,
                 };
                 let operation = if number % 2 == 0 { "get" } else { "put" };
                 let (at, latency_us) = step(number);
                 Sample {
-                    at_us: (at * 1e6) as i64,
+                    start_us: (at * 1e6) as i64,
                     latency_us,
                     operation,
-                    ending,
+                    result: ending,
                     is_stale: is_it,
                     delay_ms: None,
                     weight: 1,

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use sloop_cluster::clients::Requests;
 use sloop_cluster::{Error, POLL_INTERVAL, Result};
-use sloop_loadgen::driver::{Limit, Plan, Running};
+use sloop_loadgen::driver::{Limit, LoadConfig, LoadHandle};
 use sloop_loadgen::report::Report;
-use sloop_loadgen::sloop::{RequestConfig, Sloop};
-use sloop_loadgen::tally::Tally;
-use sloop_loadgen::workload::{Source, Workload};
+use sloop_loadgen::sloop_codec::{RequestConfig, SloopCodec};
+use sloop_loadgen::stats::RunStats;
+use sloop_loadgen::workload::{OpGenerator, Workload};
 
 use super::GroupOutcome;
 use super::case::{Capacities, Run};
@@ -53,7 +53,7 @@ impl Run<'_, '_> {
                 let quorum = self.case.cluster.quorum;
                 let key = (workload.name.clone(), clients.connections, clients.value_bytes, quorum.r, quorum.w);
                 if !capacities.contains_key(&key) {
-                    let tally = ended(self.start(at, &plan, workload.sources(self.job.run.seed, 1))?).await?;
+                    let tally = ended(self.start(at, &plan, workload.generators(self.job.run.seed, 1))?).await?;
                     capacities.insert(key.clone(), Report::new(tally).throughput());
                 }
                 groups[at].capacity = capacities.get(&key).copied();
@@ -64,7 +64,7 @@ impl Run<'_, '_> {
 
     /// Runs all groups with bare connections until the end of the run.
     pub(super) async fn run_bare(&self, groups: &mut [GroupOutcome]) -> Result<()> {
-        let mut running: Vec<(usize, Running)> = vec![];
+        let mut running: Vec<(usize, LoadHandle)> = vec![];
         let samples = self.job.run.duration.0.as_secs().saturating_mul(SAMPLES_PER_SECOND);
         let samples = samples.clamp(SAMPLES_MIN, SAMPLES_MAX) as usize;
         for (at, workload) in bare(self.job, self.case) {
@@ -73,8 +73,8 @@ impl Run<'_, '_> {
                 (Some(Rate::Percent(percent)), Some(capacity)) => Some(capacity * percent / 100.0),
                 _ => None,
             };
-            let plan = Plan { samples, rate, ..self.plan(at)? };
-            running.push((at, self.start(at, &plan, workload.sources(self.job.run.seed, 1))?));
+            let plan = LoadConfig { samples, rate, ..self.plan(at)? };
+            running.push((at, self.start(at, &plan, workload.generators(self.job.run.seed, 1))?));
         }
         for (at, running) in running {
             let tally = ended(running).await?;
@@ -85,11 +85,11 @@ impl Run<'_, '_> {
     }
 
     /// A closed loop for the duration of a run.
-    fn plan(&self, at: usize) -> Result<Plan> {
+    fn plan(&self, at: usize) -> Result<LoadConfig> {
         let clients = &self.case.clients[at];
-        Ok(Plan {
+        Ok(LoadConfig {
             addresses: self.nodes.addresses(&self.job.clients[at].get_ref().via)?,
-            trust: self.options.trust.clone(),
+            tls: self.options.trust.clone(),
             connections: clients.connections.into(),
             pipeline: 1,
             warmup: self.job.run.warmup.0,
@@ -100,7 +100,7 @@ impl Run<'_, '_> {
         })
     }
 
-    fn start(&self, at: usize, plan: &Plan, sources: Vec<Source>) -> io::Result<Running> {
+    fn start(&self, at: usize, plan: &LoadConfig, sources: Vec<OpGenerator>) -> io::Result<LoadHandle> {
         let of_cluster = self.nodes.has_own_quorums(self.job);
         let requests = self.job.clients[at].get_ref().requests(self.case, at, of_cluster);
         let Requests { read_quorum, write_quorum, .. } = requests;
@@ -108,12 +108,12 @@ impl Run<'_, '_> {
         let deadline = plan.deadline.unwrap_or(defaults.deadline);
         let ttl = self.job.clients[at].get_ref().ttl.map(|ttl| ttl.0);
         let options = RequestConfig { read_quorum, write_quorum, deadline, ttl, ..defaults };
-        Sloop::new(self.options.token.clone(), options)?.start(plan, sources, None)
+        SloopCodec::new(self.options.token.clone(), options)?.start(plan, sources, None)
     }
 
     /// Writes all keys once.
-    async fn load_bare(&self, at: usize, plan: &Plan, workload: &Workload) -> Result<()> {
-        let plan = Plan {
+    async fn load_bare(&self, at: usize, plan: &LoadConfig, workload: &Workload) -> Result<()> {
+        let plan = LoadConfig {
             connections: LOAD_CONNECTIONS,
             pipeline: LOAD_PIPELINE,
             warmup: Duration::ZERO,
@@ -121,17 +121,18 @@ impl Run<'_, '_> {
             deadline: None,
             ..plan.clone()
         };
-        let tally = ended(self.start(at, &plan, workload.load(self.job.run.seed, 1))?).await?;
+        let tally = ended(self.start(at, &plan, workload.preload(self.job.run.seed, 1))?).await?;
         let (written, keys) = (tally.operations(), workload.keys);
         if written == keys {
             return Ok(());
         }
-        let why = tally.errors.kinds().next().map_or("the nodes do not respond", |(_, failures)| &failures.first);
+        let why =
+            tally.errors.kinds().next().map_or("the nodes do not respond", |(_, failures)| &failures.first_message);
         Err(Error::Broken(format!("only {written} of {keys} keys were written before the run: {why}")))
     }
 }
 
-async fn ended(running: Running) -> io::Result<Tally> {
+async fn ended(running: LoadHandle) -> io::Result<RunStats> {
     while !running.is_finished() {
         tokio::time::sleep(POLL_INTERVAL / 10).await;
     }

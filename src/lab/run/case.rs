@@ -138,15 +138,15 @@ impl Run<'_, '_> {
         let mut record = self.nodes.trial.record.borrow_mut();
         let zero = record.micros_at(self.zero);
         for (number, mut sample) in record.take_samples() {
-            sample.at_us -= zero;
-            if let Some(group) = groups.get_mut(usize::from(number)).filter(|_| 0 <= sample.at_us) {
+            sample.start_us -= zero;
+            if let Some(group) = groups.get_mut(usize::from(number)).filter(|_| 0 <= sample.start_us) {
                 group.samples.push(sample);
             }
         }
         let clients = self.job.clients.iter().map(|clients| clients.get_ref());
         for (clients, group) in clients.zip(groups).filter(|(clients, _)| !clients.bare) {
             let until = clients.until.map_or(self.job.run.duration.0, |until| until.0);
-            group.samples.sort_by_key(|sample| sample.at_us);
+            group.samples.sort_by_key(|sample| sample.start_us);
             group.seconds = until.saturating_sub(clients.from.0).as_secs_f64();
         }
     }

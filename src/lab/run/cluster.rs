@@ -9,7 +9,7 @@ use sloop_cluster::fleet::Setup;
 use sloop_cluster::log::Log;
 use sloop_cluster::proxy::Delays;
 use sloop_cluster::{Error, Result, Trial};
-use sloop_loadgen::workload::Random;
+use sloop_loadgen::workload::Rng;
 
 use super::Options;
 use crate::job::{Case, Cluster, ClusterCase, Delay, Job, Repairs, Setting};
@@ -56,7 +56,7 @@ impl<'a> Nodes<'a> {
                 .any(|fault| fault.get_ref().slow_disk.is_some() || fault.get_ref().random),
         };
         let log = Log::begin(&folder, std::iter::empty(), progress)?;
-        let mut random = Random::new(job.run.seed);
+        let mut random = Rng::new(job.run.seed);
         let trial = Trial::new(setup, Record::new(job.run.seed), log, random.split());
         let given = options.addresses.clone();
         let directory = NodesDirectory { path: folder, keeps_logs: false };

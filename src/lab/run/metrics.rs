@@ -98,7 +98,7 @@ fn sum(text: &str, name: &str) -> Option<f64> {
 
 #[cfg(test)]
 mod tests {
-    use sloop_loadgen::workload::Random;
+    use sloop_loadgen::workload::Rng;
 
     use super::*;
 
@@ -114,8 +114,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("lsm")).unwrap();
         // Random bytes, in case the file system compresses.
-        let mut random = Random::new(1);
-        let bytes: Vec<u8> = (0..MIB / 8).flat_map(|_| random.word().to_le_bytes()).collect();
+        let mut random = Rng::new(1);
+        let bytes: Vec<u8> = (0..MIB / 8).flat_map(|_| random.next_u64().to_le_bytes()).collect();
         let mut table = File::create(directory.path().join("lsm/table")).unwrap();
         table.write_all(&bytes).unwrap();
         table.sync_all().unwrap();

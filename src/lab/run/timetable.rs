@@ -6,7 +6,7 @@ use sloop_cluster::faults::{Change, Fault as Kind};
 use sloop_cluster::links::Cut;
 use sloop_cluster::{BoxFuture, Error, Result, try_join_all};
 use sloop_loadgen::now;
-use sloop_loadgen::workload::Random;
+use sloop_loadgen::workload::Rng;
 use tokio::time::sleep;
 
 use super::FaultSpan;
@@ -24,13 +24,13 @@ enum Action {
 impl Run<'_, '_> {
     /// Injects all faults, and records their times.
     pub(super) async fn run_faults(&self) -> Result<()> {
-        let mut random = Random::new(self.job.run.seed);
+        let mut random = Rng::new(self.job.run.seed);
         let faults = self.job.faults.iter().map(|fault| (fault.get_ref(), random.split()));
         let futures = faults.map(|(fault, random)| -> BoxFuture<'_> { Box::pin(self.repeat(fault, random)) }).collect();
         try_join_all(futures).await
     }
 
-    async fn repeat(&self, fault: &Fault, mut random: Random) -> Result<()> {
+    async fn repeat(&self, fault: &Fault, mut random: Rng) -> Result<()> {
         let mut at = self.zero + fault.at.0;
         loop {
             sleep(at.saturating_duration_since(now())).await;
@@ -43,7 +43,7 @@ impl Run<'_, '_> {
         }
     }
 
-    async fn inject(&self, fault: &Fault, random: &mut Random) -> Result<()> {
+    async fn inject(&self, fault: &Fault, random: &mut Rng) -> Result<()> {
         let actions = [
             (&fault.kill, Action::Fault(Kind::Kill), "killed"),
             (&fault.stop, Action::Fault(Kind::Restart), "stopped"),
@@ -81,7 +81,7 @@ impl Run<'_, '_> {
         try_join_all(futures).await
     }
 
-    fn names(&self, nodes: &Nodes, random: &mut Random) -> Result<Vec<String>> {
+    fn names(&self, nodes: &Nodes, random: &mut Rng) -> Result<Vec<String>> {
         Ok(self.chosen(nodes, random)?.into_iter().map(|at| self.nodes.trial.name(at)).collect())
     }
 
@@ -90,7 +90,7 @@ impl Run<'_, '_> {
         self.nodes.trial.names().into_iter().filter(|name| !side.contains(name)).collect()
     }
 
-    fn chosen(&self, nodes: &Nodes, random: &mut Random) -> Result<Vec<usize>> {
+    fn chosen(&self, nodes: &Nodes, random: &mut Rng) -> Result<Vec<usize>> {
         let names = match nodes {
             Nodes::Named(names) => names.clone(),
             Nodes::Any(count) => {
@@ -147,7 +147,7 @@ impl Run<'_, '_> {
     }
 
     /// Random faults and layout changes, as in `sloop torture`.
-    async fn random(&self, mut random: Random) -> Result<()> {
+    async fn random(&self, mut random: Rng) -> Result<()> {
         let (trial, begun) = (&self.nodes.trial, now());
         let (nodes, faults, changes) = (trial.names().len(), random.split(), random.split());
         tokio::try_join!(trial.inject_faults(faults), trial.inject_changes(nodes, changes))?;

@@ -11,9 +11,9 @@ use sloop_tls::Trust;
 use super::buffer::{Input, Output, Received};
 use super::scheduler::Scheduler;
 use super::socket::Socket;
-use crate::dialect::{Dialect, KeyRequest, Message, Opening, Outcome, RequestError, Slot};
-use crate::recorder::{Begun, ClientRecorder};
-use crate::workload::{Kind, Operation};
+use crate::codec::{Codec, HandshakeState, KeyRequest, Message, Outcome, RequestError, Slot};
+use crate::recorder::{ClientRecorder, PendingOp};
+use crate::workload::{OpKind, Operation};
 
 /// The connection begins no more requests while this many bytes wait to be sent.
 const UNSENT_BYTES_MAX: usize = 256 * 1024;
@@ -54,10 +54,10 @@ struct SlotState {
     /// Whether a read-modify-write has completed its read, and now writes.
     is_writing: bool,
     /// The request in flight, if a history records it.
-    recorded: Option<Begun>,
+    recorded: Option<PendingOp>,
 }
 
-impl<D: Dialect> Connection<D> {
+impl<D: Codec> Connection<D> {
     pub(super) fn new(
         (address, trust): (SocketAddr, Option<Trust>),
         token: Token,
@@ -120,7 +120,7 @@ impl<D: Dialect> Connection<D> {
         registry.register(&mut socket, self.token, Interest::READABLE | Interest::WRITABLE)?;
         self.socket = Some(Socket::new(socket, self.address, self.trust.as_ref())?);
         self.received_at = now;
-        self.is_ready = self.dialect.open(&mut self.output.bytes) == Opening::Ready;
+        self.is_ready = self.dialect.open(&mut self.output.bytes) == HandshakeState::Ready;
         Ok(())
     }
 
@@ -176,7 +176,7 @@ impl<D: Dialect> Connection<D> {
                     let state = state.ok_or_else(|| lost(format!("response to no request, id {}", slot.0)))?;
                     let read = state.recorded.take();
                     if let (Some(recorder), Some(begun)) = (&self.recorder, read) {
-                        recorder.ends(begun, now, self.dialect.recorded_outcome(&self.input.unread()[..decoded.bytes]));
+                        recorder.end(begun, now, self.dialect.recorded_outcome(&self.input.unread()[..decoded.bytes]));
                     }
                     if state.on_response(outcome, now, scheduler) {
                         self.free.push(slot);
@@ -184,7 +184,8 @@ impl<D: Dialect> Connection<D> {
                         let key = scheduler.source.key(state.operation.expect("it goes on").key);
                         let (value, context) = (scheduler.source.value(), state.context.as_deref());
                         let read = read.filter(|_| context.is_some());
-                        state.recorded = self.recorder.as_mut().map(|recorder| recorder.writes(&key, value, read, now));
+                        state.recorded =
+                            self.recorder.as_mut().map(|recorder| recorder.begin_put(&key, value, read, now));
                         let put = KeyRequest::Put { key: &key, value, context };
                         self.dialect.encode(slot, put, now, &mut self.output.bytes);
                     }
@@ -217,14 +218,16 @@ impl<D: Dialect> Connection<D> {
         (state.operation, state.began, state.is_writing) = (Some(operation), began, false);
         let key = scheduler.source.key(operation.key);
         let request = match operation.kind {
-            Kind::Get | Kind::ReadModifyWrite => KeyRequest::Get { key: &key },
-            Kind::Put | Kind::Insert => KeyRequest::Put { key: &key, value: scheduler.source.value(), context: None },
-            Kind::Delete => KeyRequest::Delete { key: &key },
+            OpKind::Get | OpKind::ReadModifyWrite => KeyRequest::Get { key: &key },
+            OpKind::Put | OpKind::Insert => {
+                KeyRequest::Put { key: &key, value: scheduler.source.value(), context: None }
+            }
+            OpKind::Delete => KeyRequest::Delete { key: &key },
         };
         state.recorded = self.recorder.as_mut().map(|recorder| match request {
-            KeyRequest::Get { key } => recorder.reads(key, now),
-            KeyRequest::Put { key, value, .. } => recorder.writes(key, value, None, now),
-            KeyRequest::Delete { key } => recorder.deletes(key, now),
+            KeyRequest::Get { key } => recorder.begin_read(key, now),
+            KeyRequest::Put { key, value, .. } => recorder.begin_put(key, value, None, now),
+            KeyRequest::Delete { key } => recorder.begin_delete(key, now),
         });
         self.dialect.encode(slot, request, now, &mut self.output.bytes);
         true
@@ -255,13 +258,13 @@ impl<D: Dialect> Connection<D> {
 
     /// Counts all operations in flight as failed.
     pub(super) fn fail_in_flight(&mut self, now: Instant, scheduler: &mut Scheduler) {
-        let error = RequestError::temporary("no response", "the connection broke before the response");
+        let error = RequestError::retryable("no response", "the connection broke before the response");
         for (slot, state) in self.slots.iter_mut().enumerate() {
             if let Some(operation) = state.operation.take() {
                 scheduler.failed(operation, state.began, now, &error);
                 self.free.push(Slot(slot as u16));
                 if let (Some(recorder), Some(begun)) = (&self.recorder, state.recorded.take()) {
-                    recorder.ends(begun, now, sloop_checker::Outcome::Unknown);
+                    recorder.end(begun, now, sloop_checker::Outcome::Unknown);
                 }
             }
         }
@@ -279,7 +282,7 @@ impl SlotState {
                 let context = if let Outcome::Found { context } = outcome { Some(context) } else { None };
                 let is_found = context.is_some();
                 scheduler.read(self.began, is_found);
-                if operation.kind == Kind::ReadModifyWrite && !self.is_writing {
+                if operation.kind == OpKind::ReadModifyWrite && !self.is_writing {
                     self.keep_context(context);
                     self.is_writing = true;
                     return false;
@@ -303,9 +306,9 @@ impl SlotState {
 }
 
 fn lost(message: String) -> RequestError {
-    RequestError::temporary("connection lost", message)
+    RequestError::retryable("connection lost", message)
 }
 
 fn no_connection(error: &io::Error) -> RequestError {
-    RequestError::temporary("no connection", error.to_string())
+    RequestError::retryable("no connection", error.to_string())
 }

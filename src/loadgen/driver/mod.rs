@@ -28,22 +28,22 @@ use self::connection::Connection;
 use self::scheduler::{Pace, Schedule, Scheduler};
 use self::socket::Socket;
 use self::worker::Worker;
-use super::dialect::{Decoded, Dialect, Message, Opening};
+use super::codec::{Codec, Decoded, HandshakeState, Message};
 use super::now;
 use super::recorder::Recorder;
-use super::tally::Tally;
-use super::workload::Source;
+use super::stats::RunStats;
+use super::workload::OpGenerator;
 
 /// How long a run waits for its connections before it starts without the missing ones.
-const CONNECT_MAX: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The load of a run, and its limits.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct LoadConfig {
     /// Addresses of the servers. The connections are distributed over them.
     pub addresses: Vec<SocketAddr>,
     /// The CA of the servers, if connections use TLS.
-    pub trust: Option<Trust>,
+    pub tls: Option<Trust>,
     /// Connections of all threads together, at least one for each thread.
     pub connections: usize,
     /// Maximum number of requests in flight on each connection.
@@ -73,7 +73,7 @@ pub enum Limit {
 }
 
 impl Limit {
-    fn share(self, thread: u64, threads: u64) -> Limit {
+    fn per_thread(self, thread: u64, threads: u64) -> Limit {
         match self {
             Limit::Time(_) | Limit::Exhaustion => self,
             Limit::Operations(count) => Limit::Operations(count / threads + u64::from(thread < count % threads)),
@@ -105,8 +105,8 @@ pub struct Progress {
 
 /// A run in progress. The run continues if this value is dropped.
 #[derive(Debug)]
-pub struct Running {
-    threads: Vec<JoinHandle<io::Result<Tally>>>,
+pub struct LoadHandle {
+    threads: Vec<JoinHandle<io::Result<RunStats>>>,
     shared: Arc<Shared>,
 }
 
@@ -114,7 +114,7 @@ pub struct Running {
 ///
 /// # Errors
 /// There are no free threads or file descriptors.
-pub fn start<D: Dialect>(plan: &Plan, sources: Vec<Source>, dialect: &D) -> io::Result<Running> {
+pub fn start<D: Codec>(plan: &LoadConfig, sources: Vec<OpGenerator>, dialect: &D) -> io::Result<LoadHandle> {
     start_recorded(plan, sources, dialect, None)
 }
 
@@ -122,13 +122,13 @@ pub fn start<D: Dialect>(plan: &Plan, sources: Vec<Source>, dialect: &D) -> io::
 /// ([`Source::unique`]).
 ///
 /// # Errors
-/// Those of [`start`]. Also, a recorder needs a dialect with [`Dialect::HAS_VERSION_IDS`].
-pub fn start_recorded<D: Dialect>(
-    plan: &Plan,
-    sources: Vec<Source>,
+/// Those of [`start`]. Also, a recorder needs a dialect with [`Codec::HAS_VERSION_IDS`].
+pub fn start_recorded<D: Codec>(
+    plan: &LoadConfig,
+    sources: Vec<OpGenerator>,
     dialect: &D,
     recorder: Option<&Recorder>,
-) -> io::Result<Running> {
+) -> io::Result<LoadHandle> {
     if recorder.is_some() && !D::HAS_VERSION_IDS {
         let why = "cannot record a history: responses of this protocol do not name versions";
         return Err(io::Error::new(io::ErrorKind::Unsupported, why));
@@ -141,8 +141,8 @@ pub fn start_recorded<D: Dialect>(
     for (thread, source) in sources.into_iter().enumerate() {
         let (plan, shared, barrier) = (plan.clone(), shared.clone(), barrier.clone());
         let connection = |(at, number): (usize, usize)| {
-            let to = (plan.addresses[number % plan.addresses.len()], plan.trust.clone());
-            let recorder = recorder.map(|recorder| recorder.recorder(number));
+            let to = (plan.addresses[number % plan.addresses.len()], plan.tls.clone());
+            let recorder = recorder.map(|recorder| recorder.for_connection(number));
             Connection::new(to, mio::Token(at), dialect.clone(), plan.pipeline, now(), recorder)
         };
         let connections = (thread..plan.connections).step_by(threads).enumerate().map(connection).collect();
@@ -153,16 +153,16 @@ pub fn start_recorded<D: Dialect>(
             connected?;
             let now = now();
             let pace = plan.rate.map_or(Pace::Closed, |rate| Pace::Open(Schedule::new(now, rate, thread, threads)));
-            let limit = plan.limit.share(thread as u64, threads as u64);
+            let limit = plan.limit.per_thread(thread as u64, threads as u64);
             worker.scheduler.open(pace, now, &plan, limit);
             worker.run()
         };
         running.push(Builder::new().name(format!("lab-{thread}")).spawn(work)?);
     }
-    Ok(Running { threads: running, shared })
+    Ok(LoadHandle { threads: running, shared })
 }
 
-impl Running {
+impl LoadHandle {
     /// The progress so far.
     pub fn progress(&self) -> Progress {
         let sum = |of: fn(&ThreadProgress) -> &AtomicU64| {
@@ -185,8 +185,8 @@ impl Running {
     ///
     /// # Errors
     /// An error of the kernel has ended a thread.
-    pub fn join(self) -> io::Result<Tally> {
-        let mut total = Tally::new();
+    pub fn join(self) -> io::Result<RunStats> {
+        let mut total = RunStats::new();
         for thread in self.threads {
             let tally = thread.join().expect("a thread of the driver ends without a panic")?;
             total.merge(&tally);
@@ -199,13 +199,13 @@ impl Running {
 ///
 /// # Errors
 /// The reason why the server accepts no requests.
-pub fn probe<D: Dialect>(address: SocketAddr, trust: Option<&Trust>, dialect: &D) -> Result<(), String> {
+pub fn probe<D: Codec>(address: SocketAddr, trust: Option<&Trust>, dialect: &D) -> Result<(), String> {
     let failed = |error: io::Error| error.to_string();
-    let socket = TcpStream::connect_timeout(&address, CONNECT_MAX).map_err(failed)?;
-    socket.set_read_timeout(Some(CONNECT_MAX)).map_err(failed)?;
+    let socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).map_err(failed)?;
+    socket.set_read_timeout(Some(CONNECT_TIMEOUT)).map_err(failed)?;
     let mut socket = Socket::new(socket, address, trust).map_err(failed)?;
     let (mut dialect, mut out, mut received) = (dialect.clone(), vec![], vec![]);
-    if dialect.open(&mut out) == Opening::Ready {
+    if dialect.open(&mut out) == HandshakeState::Ready {
         return Ok(());
     }
     loop {

@@ -3,11 +3,11 @@
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use super::{Limit, Plan};
-use crate::dialect::RequestError;
-use crate::samples::{Ending, Sample, Samples};
-use crate::tally::Tally;
-use crate::workload::{End, Kind, Operation, Source};
+use super::{Limit, LoadConfig};
+use crate::codec::RequestError;
+use crate::samples::{OpResult, Sample, Samples};
+use crate::stats::RunStats;
+use crate::workload::{Completion, OpGenerator, OpKind, Operation};
 
 /// How long the thread waits for the last responses after the end of a measurement.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
@@ -68,8 +68,8 @@ impl Schedule {
 
 #[derive(Debug)]
 pub(super) struct Scheduler {
-    pub(super) source: Source,
-    pub(super) tally: Tally,
+    pub(super) source: OpGenerator,
+    pub(super) tally: RunStats,
     /// Operations that have ended, warm-up and failures too.
     pub(super) ended: u64,
     pace: Pace,
@@ -92,10 +92,10 @@ pub(super) struct Scheduler {
 
 impl Scheduler {
     /// A scheduler that begins nothing until [`Scheduler::open`].
-    pub(super) fn new(source: Source, now: Instant) -> Scheduler {
+    pub(super) fn new(source: OpGenerator, now: Instant) -> Scheduler {
         Scheduler {
             source,
-            tally: Tally::new(),
+            tally: RunStats::new(),
             ended: 0,
             pace: Pace::Closed,
             deadline: None,
@@ -111,11 +111,11 @@ impl Scheduler {
     }
 
     /// Starts the warm-up now.
-    pub(super) fn open(&mut self, pace: Pace, now: Instant, plan: &Plan, limit: Limit) {
+    pub(super) fn open(&mut self, pace: Pace, now: Instant, plan: &LoadConfig, limit: Limit) {
         self.pace = pace;
         self.done_at = now;
         self.deadline = plan.deadline;
-        self.tally.samples = Samples::with_room(plan.samples);
+        self.tally.samples = Samples::with_capacity(plan.samples);
         self.measured_from = now + plan.warmup;
         (self.end, self.left) = match limit {
             Limit::Time(time) => (Some(self.measured_from + time), u64::MAX),
@@ -189,26 +189,27 @@ impl Scheduler {
         if self.is_late(began, now) {
             return self.failed(operation, began, now, &LATE);
         }
-        self.complete(operation, End::Done);
+        self.complete(operation, Completion::Done);
         self.done_at = now;
         if self.measured_from <= began {
-            self.tally.done(operation.kind, now.saturating_duration_since(began));
+            self.tally.record_success(operation.kind, now.saturating_duration_since(began));
             let ending = match operation.kind {
-                Kind::Get if is_found => Ending::Found,
-                Kind::Get => Ending::Absent,
-                Kind::Put | Kind::Insert | Kind::ReadModifyWrite | Kind::Delete => Ending::Written,
+                OpKind::Get if is_found => OpResult::Found,
+                OpKind::Get => OpResult::Absent,
+                OpKind::Put | OpKind::Insert | OpKind::ReadModifyWrite | OpKind::Delete => OpResult::Written,
             };
             self.sample(operation, began, now, ending);
         }
     }
 
-    fn sample(&mut self, operation: Operation, began: Instant, now: Instant, ending: Ending) {
+    fn sample(&mut self, operation: Operation, began: Instant, now: Instant, ending: OpResult) {
         let latency = now.saturating_duration_since(began).as_micros();
         self.tally.samples.add(Sample {
-            at_us: i64::try_from(began.saturating_duration_since(self.measured_from).as_micros()).unwrap_or(i64::MAX),
+            start_us: i64::try_from(began.saturating_duration_since(self.measured_from).as_micros())
+                .unwrap_or(i64::MAX),
             latency_us: u32::try_from(latency).unwrap_or(u32::MAX),
             operation: operation.kind.name(),
-            ending,
+            result: ending,
             is_stale: false,
             delay_ms: None,
             weight: 1,
@@ -217,17 +218,17 @@ impl Scheduler {
 
     /// Counts a failed operation. A load repeats it after a temporary error.
     pub(super) fn failed(&mut self, operation: Operation, began: Instant, now: Instant, error: &RequestError) {
-        let is_retried = self.source.retries() && error.is_temporary;
-        self.complete(operation, if is_retried { End::Retry } else { End::Done });
+        let is_retried = self.source.is_preload() && error.is_retryable;
+        self.complete(operation, if is_retried { Completion::Retry } else { Completion::Done });
         if is_retried {
             self.paused_until = now + RETRY_PAUSE;
         } else if self.measured_from <= began {
             self.tally.errors.add(error.kind, 1, &error.message);
-            self.sample(operation, began, now, Ending::Failed);
+            self.sample(operation, began, now, OpResult::Failed);
         }
     }
 
-    fn complete(&mut self, operation: Operation, end: End) {
+    fn complete(&mut self, operation: Operation, end: Completion) {
         self.source.complete(operation, end);
         self.in_flight -= 1;
         self.ended += 1;
@@ -241,7 +242,7 @@ impl Scheduler {
 
     /// Whether all operations have ended, or the time to wait for them is over.
     pub(super) fn is_over(&mut self, now: Instant) -> bool {
-        if self.source.retries() && self.done_at + NO_PROGRESS_MAX <= now {
+        if self.source.is_preload() && self.done_at + NO_PROGRESS_MAX <= now {
             self.stop(now);
         }
         if self.over_at.is_none() && self.is_exhausted(now) {
@@ -263,7 +264,7 @@ impl Scheduler {
     }
 
     /// Ends the measurement, and returns its results.
-    pub(super) fn close(mut self, now: Instant) -> Tally {
+    pub(super) fn close(mut self, now: Instant) -> RunStats {
         let over_at = self.over_at.unwrap_or(now);
         let issued_until = self.end.map_or(over_at, |end| end.min(over_at));
         let until = issued_until.max(self.done_at);

@@ -6,8 +6,8 @@ use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
 
 use super::*;
-use crate::dialect::{Decoded, KeyRequest, Outcome, RequestError, Slot};
-use crate::workload::{Kind, Workload};
+use crate::codec::{Decoded, KeyRequest, Outcome, RequestError, Slot};
+use crate::workload::{OpKind, Workload};
 
 /// Each message has three bytes: the slot, and the kind of the request or of the response.
 #[derive(Clone, Debug)]
@@ -21,9 +21,9 @@ const DONE: u8 = 3;
 const FOUND: u8 = 4;
 const BUSY: u8 = 5;
 
-impl Dialect for TestDialect {
-    fn open(&mut self, _out: &mut Vec<u8>) -> Opening {
-        Opening::Ready
+impl Codec for TestDialect {
+    fn open(&mut self, _out: &mut Vec<u8>) -> HandshakeState {
+        HandshakeState::Ready
     }
 
     fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, _now: Instant, out: &mut Vec<u8>) {
@@ -43,7 +43,7 @@ impl Dialect for TestDialect {
         let outcome = match kind {
             DONE => Outcome::Written,
             FOUND => Outcome::Found { context: b"seen" },
-            _ => Outcome::Failed(RequestError::temporary("busy", "try again later")),
+            _ => Outcome::Failed(RequestError::retryable("busy", "try again later")),
         };
         let slot = Slot(u16::from_le_bytes([low, high]));
         Ok(Some(Decoded { bytes: MESSAGE_BYTES, message: Message::Response { slot, outcome } }))
@@ -85,10 +85,10 @@ fn answer(request: &[u8; 3]) -> [u8; 3] {
 }
 
 /// A plan with one request at a time, on one connection.
-fn plan(address: SocketAddr, limit: Limit) -> Plan {
-    Plan {
+fn plan(address: SocketAddr, limit: Limit) -> LoadConfig {
+    LoadConfig {
         addresses: vec![address],
-        trust: None,
+        tls: None,
         connections: 1,
         pipeline: 1,
         warmup: Duration::ZERO,
@@ -99,8 +99,8 @@ fn plan(address: SocketAddr, limit: Limit) -> Plan {
     }
 }
 
-fn run(address: SocketAddr, limit: Limit, sources: Vec<Source>) -> Tally {
-    let plan = Plan { connections: 5, pipeline: 7, ..plan(address, limit) };
+fn run(address: SocketAddr, limit: Limit, sources: Vec<OpGenerator>) -> RunStats {
+    let plan = LoadConfig { connections: 5, pipeline: 7, ..plan(address, limit) };
     start(&plan, sources, &TestDialect).unwrap().join().unwrap()
 }
 
@@ -112,10 +112,10 @@ fn workload(name: &str) -> Workload {
 fn responses_arrive_in_any_order_and_in_any_pieces() {
     for piece in [1, 2, 1_000] {
         let address = server(piece, |requests| requests.iter().rev().flat_map(answer).collect());
-        let tally = run(address, Limit::Operations(2_001), workload("f").sources(1, 2));
+        let tally = run(address, Limit::Operations(2_001), workload("f").generators(1, 2));
         assert_eq!((tally.operations(), tally.errors.count()), (2_001, 0), "{:?}", tally.errors);
         assert_eq!((tally.hits, tally.misses), (2_001, 0));
-        let [gets, changes] = [Kind::Get, Kind::ReadModifyWrite].map(|kind| tally.latencies(kind).len());
+        let [gets, changes] = [OpKind::Get, OpKind::ReadModifyWrite].map(|kind| tally.latencies(kind).len());
         assert!(gets + changes == 2_001 && gets.abs_diff(changes) < 300, "{gets} {changes}");
     }
 }
@@ -131,11 +131,11 @@ fn a_load_retries_until_every_key_is_written() {
         };
         requests.iter().flat_map(busy_or_done).collect()
     });
-    let tally = run(address, Limit::Exhaustion, workload("put").load(1, 1));
+    let tally = run(address, Limit::Exhaustion, workload("put").preload(1, 1));
     assert_eq!((tally.operations(), tally.errors.count()), (1_000, 0));
 
     let address = server(1_000, |requests| requests.iter().flat_map(|&[low, high, _]| [low, high, BUSY]).collect());
-    let tally = run(address, Limit::Operations(100), workload("put").sources(1, 1));
+    let tally = run(address, Limit::Operations(100), workload("put").generators(1, 1));
     let kinds: Vec<_> = tally.errors.kinds().map(|(kind, failures)| (kind, failures.count)).collect();
     assert_eq!((tally.operations(), kinds), (0, vec![("busy", 100)]), "a measurement does not retry");
 }
@@ -143,12 +143,12 @@ fn a_load_retries_until_every_key_is_written() {
 #[test]
 fn a_response_without_a_request_ends_the_connection() {
     let address = server(1_000, |_| vec![200, 200, DONE]);
-    let tally = run(address, Limit::Operations(50), workload("put").sources(1, 1));
+    let tally = run(address, Limit::Operations(50), workload("put").generators(1, 1));
     let kinds: Vec<_> = tally.errors.kinds().map(|(kind, failures)| (kind, failures.count)).collect();
     let [("connection lost", lost), ("no response", unanswered)] = kinds[..] else { panic!("{kinds:?}") };
     assert_eq!((tally.operations(), unanswered), (0, 50));
     assert!((8..=50).contains(&lost), "seven at once on each: {lost}");
-    let first = &tally.errors.kinds().next().unwrap().1.first;
+    let first = &tally.errors.kinds().next().unwrap().1.first_message;
     assert_eq!(first, "response to no request, id 51400");
 }
 
@@ -156,14 +156,14 @@ fn a_response_without_a_request_ends_the_connection() {
 fn an_open_loop_keeps_its_rate() {
     let address = server(1_000, |requests| requests.iter().flat_map(answer).collect());
     let limit = Limit::Time(Duration::from_millis(500));
-    let plan = Plan { connections: 4, rate: Some(1_000.0), samples: 300, ..plan(address, limit) };
-    let tally = start(&plan, workload("put").sources(1, 2), &TestDialect).unwrap().join().unwrap();
+    let plan = LoadConfig { connections: 4, rate: Some(1_000.0), samples: 300, ..plan(address, limit) };
+    let tally = start(&plan, workload("put").generators(1, 2), &TestDialect).unwrap().join().unwrap();
     assert_eq!((tally.operations(), tally.unstarted, tally.errors.count()), (500, 0, 0));
     assert!(Duration::from_millis(500) <= tally.elapsed, "{:?}", tally.elapsed);
     let samples = tally.samples.into_vec();
     let last = samples.last().expect("there are some");
     assert_eq!((samples.len(), last.operation, last.weight), (500, "put", 1));
-    assert!((490_000..500_000).contains(&last.at_us), "samples have the scheduled time: {last:?}");
+    assert!((490_000..500_000).contains(&last.start_us), "samples have the scheduled time: {last:?}");
 }
 
 #[test]
@@ -175,8 +175,8 @@ fn a_response_after_the_deadline_is_an_error() {
     });
     let limit = Limit::Time(Duration::from_millis(300));
     let deadline = Some(Duration::from_millis(15));
-    let plan = Plan { rate: Some(100.0), deadline, samples: 100, ..plan(address, limit) };
-    let tally = start(&plan, workload("put").sources(1, 1), &TestDialect).unwrap().join().unwrap();
+    let plan = LoadConfig { rate: Some(100.0), deadline, samples: 100, ..plan(address, limit) };
+    let tally = start(&plan, workload("put").generators(1, 1), &TestDialect).unwrap().join().unwrap();
     let kinds: Vec<_> = tally.errors.kinds().map(|(kind, failures)| (kind, failures.count)).collect();
     assert_eq!((tally.operations(), kinds), (0, vec![("late", 30)]));
     assert_eq!(tally.samples.into_vec().len(), 30);
@@ -187,9 +187,9 @@ fn a_response_after_the_deadline_is_an_error() {
 fn scheduler_sheds_requests_that_would_miss_their_deadline() {
     let limit = Limit::Time(Duration::from_millis(600));
     let deadline = Some(Duration::from_millis(100));
-    let plan = Plan { deadline, ..plan(([127, 0, 0, 1], 1).into(), limit) };
+    let plan = LoadConfig { deadline, ..plan(([127, 0, 0, 1], 1).into(), limit) };
     let mut time = now();
-    let mut scheduler = Scheduler::new(workload("put").sources(1, 1).remove(0), time);
+    let mut scheduler = Scheduler::new(workload("put").generators(1, 1).remove(0), time);
     scheduler.open(Pace::Open(Schedule::new(time, 200.0, 0, 1)), time, &plan, limit);
     while let Some((operation, began)) = scheduler.next(time) {
         time += Duration::from_millis(20);
@@ -209,8 +209,8 @@ fn an_overloaded_server_still_completes_requests_in_time() {
     });
     let limit = Limit::Time(Duration::from_millis(600));
     let deadline = Some(Duration::from_millis(100));
-    let plan = Plan { rate: Some(200.0), deadline, ..plan(address, limit) };
-    let tally = start(&plan, workload("put").sources(1, 1), &TestDialect).unwrap().join().unwrap();
+    let plan = LoadConfig { rate: Some(200.0), deadline, ..plan(address, limit) };
+    let tally = start(&plan, workload("put").generators(1, 1), &TestDialect).unwrap().join().unwrap();
     assert!(12 <= tally.operations(), "only {} of about 30", tally.operations());
 }
 
@@ -218,8 +218,8 @@ fn an_overloaded_server_still_completes_requests_in_time() {
 fn a_run_can_be_stopped_although_the_server_is_silent() {
     let address = server(1_000, |_| vec![]);
     let limit = Limit::Time(Duration::from_secs(600));
-    let plan = Plan { connections: 2, pipeline: 3, ..plan(address, limit) };
-    let running = start(&plan, workload("put").sources(1, 1), &TestDialect).unwrap();
+    let plan = LoadConfig { connections: 2, pipeline: 3, ..plan(address, limit) };
+    let running = start(&plan, workload("put").generators(1, 1), &TestDialect).unwrap();
     assert_eq!((running.progress(), running.is_finished()), (Progress::default(), false));
     running.stop();
     let tally = running.join().unwrap();

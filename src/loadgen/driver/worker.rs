@@ -14,10 +14,10 @@ use rustix::time::{
 
 use super::connection::Connection;
 use super::scheduler::Scheduler;
-use super::{CONNECT_MAX, Shared};
-use crate::dialect::Dialect;
+use super::{CONNECT_TIMEOUT, Shared};
+use crate::codec::Codec;
 use crate::now as clock;
-use crate::tally::Tally;
+use crate::stats::RunStats;
 
 /// Maximum number of events that one poll returns.
 const EVENTS_MAX: usize = 1_024;
@@ -41,7 +41,7 @@ pub(super) struct Worker<D> {
     next_connection: usize,
 }
 
-impl<D: Dialect> Worker<D> {
+impl<D: Codec> Worker<D> {
     /// # Errors
     /// There are no free file descriptors.
     pub(super) fn new(
@@ -57,10 +57,10 @@ impl<D: Dialect> Worker<D> {
         Ok(Worker { connections, scheduler, poll, events, timer, shared, thread, maintain_at, next_connection: 0 })
     }
 
-    /// Opens all connections. Returns when each is ready or has failed once, or after [`CONNECT_MAX`].
+    /// Opens all connections. Returns when each is ready or has failed once, or after [`CONNECT_TIMEOUT`].
     pub(super) fn connect(&mut self) -> io::Result<()> {
         let begun = clock();
-        while !self.connections.iter().all(Connection::is_settled) && begun.elapsed() < CONNECT_MAX {
+        while !self.connections.iter().all(Connection::is_settled) && begun.elapsed() < CONNECT_TIMEOUT {
             self.poll_once()?;
             if self.shared.stop.load(Ordering::Relaxed) {
                 break;
@@ -70,7 +70,7 @@ impl<D: Dialect> Worker<D> {
     }
 
     /// Runs operations until the end of the measurement.
-    pub(super) fn run(mut self) -> io::Result<Tally> {
+    pub(super) fn run(mut self) -> io::Result<RunStats> {
         self.maintain_at = clock();
         loop {
             self.poll_once()?;
@@ -130,7 +130,7 @@ impl<D: Dialect> Worker<D> {
         progress.errors.store(self.scheduler.tally.errors.count(), Ordering::Relaxed);
     }
 
-    fn close(mut self, now: Instant) -> Tally {
+    fn close(mut self, now: Instant) -> RunStats {
         self.connections.iter_mut().for_each(|connection| connection.fail_in_flight(now, &mut self.scheduler));
         self.publish();
         self.scheduler.close(now)

@@ -4,20 +4,20 @@
 //! is a get here, and its `update` is a put. The `sessions` workload is our own: of 16 operations, 10 create a key, and
 //! the others read (3), overwrite (2) or delete (1) a recent one.
 
-mod random;
-mod chooser;
+mod rng;
+mod distribution;
 mod operation;
-mod source;
+mod generator;
 mod properties;
 #[cfg(test)]
 mod tests;
 
-pub use self::chooser::{Chooser, Distribution, Zipfian};
+pub use self::distribution::{Distribution, KeyGenerator, Zipfian};
+pub use self::generator::{Completion, OpGenerator};
 pub(crate) use self::operation::write_digits;
-pub use self::operation::{KEY_BYTES, KEYS_MAX, Kind, Mix, Operation, PREFIX_BYTES, Share, key_bytes};
+pub use self::operation::{KEY_BYTES, MAX_KEYS, Mix, OpKind, Operation, PREFIX_BYTES, Proportion, key_bytes};
 pub use self::properties::Properties;
-pub use self::random::Random;
-pub use self::source::{End, Source};
+pub use self::rng::Rng;
 
 /// The parameters of a workload.
 #[derive(Clone, Debug, PartialEq)]
@@ -35,31 +35,31 @@ pub struct Workload {
 }
 
 /// The predefined workloads.
-const NAMED: [(&str, Distribution, &[Share]); 8] = [
-    ("put", Distribution::Uniform, &[(Kind::Put, 1.0)]),
-    ("get", Distribution::Uniform, &[(Kind::Get, 1.0)]),
-    ("a", Distribution::Zipfian, &[(Kind::Get, 0.5), (Kind::Put, 0.5)]),
-    ("b", Distribution::Zipfian, &[(Kind::Get, 0.95), (Kind::Put, 0.05)]),
-    ("c", Distribution::Zipfian, &[(Kind::Get, 1.0)]),
-    ("d", Distribution::Latest, &[(Kind::Get, 0.95), (Kind::Insert, 0.05)]),
-    ("f", Distribution::Zipfian, &[(Kind::Get, 0.5), (Kind::ReadModifyWrite, 0.5)]),
+const BUILTIN: [(&str, Distribution, &[Proportion]); 8] = [
+    ("put", Distribution::Uniform, &[(OpKind::Put, 1.0)]),
+    ("get", Distribution::Uniform, &[(OpKind::Get, 1.0)]),
+    ("a", Distribution::Zipfian, &[(OpKind::Get, 0.5), (OpKind::Put, 0.5)]),
+    ("b", Distribution::Zipfian, &[(OpKind::Get, 0.95), (OpKind::Put, 0.05)]),
+    ("c", Distribution::Zipfian, &[(OpKind::Get, 1.0)]),
+    ("d", Distribution::Latest, &[(OpKind::Get, 0.95), (OpKind::Insert, 0.05)]),
+    ("f", Distribution::Zipfian, &[(OpKind::Get, 0.5), (OpKind::ReadModifyWrite, 0.5)]),
     (
         "sessions",
         Distribution::Recent,
-        &[(Kind::Insert, 0.625), (Kind::Get, 0.1875), (Kind::Put, 0.125), (Kind::Delete, 0.0625)],
+        &[(OpKind::Insert, 0.625), (OpKind::Get, 0.1875), (OpKind::Put, 0.125), (OpKind::Delete, 0.0625)],
     ),
 ];
 
 impl Workload {
     /// The names that [`Workload::named`] knows.
     pub fn names() -> impl Iterator<Item = &'static str> {
-        NAMED.iter().map(|(name, ..)| *name)
+        BUILTIN.iter().map(|(name, ..)| *name)
     }
 
     /// The predefined workload with this name.
     pub fn named(name: &str, keys: u64, value_bytes: usize) -> Option<Workload> {
-        let (name, distribution, shares) = NAMED.iter().find(|(known, ..)| *known == name)?;
-        let mix = Mix { shares: shares.to_vec() };
+        let (name, distribution, shares) = BUILTIN.iter().find(|(known, ..)| *known == name)?;
+        let mix = Mix { proportions: shares.to_vec() };
         Some(Workload { name: (*name).to_owned(), mix, distribution: *distribution, keys, value_bytes })
     }
 }

@@ -1,6 +1,6 @@
 //! Operations, and their mix.
 
-use super::random::Random;
+use super::rng::Rng;
 
 /// Size of a key in bytes.
 pub const KEY_BYTES: usize = 16;
@@ -9,11 +9,11 @@ pub const KEY_BYTES: usize = 16;
 pub const PREFIX_BYTES: usize = 4;
 
 /// Maximum number of keys of a workload. Half of the twelve-digit numbers are left for inserts.
-pub const KEYS_MAX: u64 = 500_000_000_000;
+pub const MAX_KEYS: u64 = 500_000_000_000;
 
 /// The kind of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum OpKind {
     /// Reads a key.
     Get,
     /// Writes a key without having read it.
@@ -26,18 +26,18 @@ pub enum Kind {
     Delete,
 }
 
-impl Kind {
+impl OpKind {
     /// All kinds.
-    pub const ALL: [Kind; 5] = [Kind::Get, Kind::Put, Kind::Insert, Kind::ReadModifyWrite, Kind::Delete];
+    pub const ALL: [OpKind; 5] = [OpKind::Get, OpKind::Put, OpKind::Insert, OpKind::ReadModifyWrite, OpKind::Delete];
 
     /// The name in reports.
     pub fn name(self) -> &'static str {
         match self {
-            Kind::Get => "get",
-            Kind::Put => "put",
-            Kind::Insert => "insert",
-            Kind::ReadModifyWrite => "read-modify-write",
-            Kind::Delete => "delete",
+            OpKind::Get => "get",
+            OpKind::Put => "put",
+            OpKind::Insert => "insert",
+            OpKind::ReadModifyWrite => "read-modify-write",
+            OpKind::Delete => "delete",
         }
     }
 }
@@ -46,31 +46,31 @@ impl Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
     /// The kind of the operation.
-    pub kind: Kind,
+    pub kind: OpKind,
     /// The number of the key; see [`key_bytes`].
     pub key: u64,
 }
 
 /// A kind of operation, and its share of all operations.
-pub type Share = (Kind, f64);
+pub type Proportion = (OpKind, f64);
 
 /// The share of each kind of operation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Mix {
     /// At least one share. Their sum is 1.
-    pub shares: Vec<Share>,
+    pub proportions: Vec<Proportion>,
 }
 
 impl Mix {
     /// Returns whether some of the operations are deletes.
     pub fn has_deletes(&self) -> bool {
-        self.shares.iter().any(|(kind, _)| *kind == Kind::Delete)
+        self.proportions.iter().any(|(kind, _)| *kind == OpKind::Delete)
     }
 
     /// Draws a kind according to the shares.
-    pub fn choose(&self, random: &mut Random) -> Kind {
-        let (last, rest) = self.shares.split_last().expect("a mix has a kind");
-        let mut left = random.unit();
+    pub fn choose(&self, random: &mut Rng) -> OpKind {
+        let (last, rest) = self.proportions.split_last().expect("a mix has a kind");
+        let mut left = random.next_f64();
         for (kind, share) in rest {
             if left < *share {
                 return *kind;

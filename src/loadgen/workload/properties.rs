@@ -9,8 +9,8 @@ use std::str::FromStr;
 
 use sloop_wire::limits::MAX_VALUE_BYTES;
 
-use super::chooser::Distribution;
-use super::operation::{Kind, Mix};
+use super::distribution::Distribution;
+use super::operation::{Mix, OpKind};
 
 /// The contents of a workload file.
 #[derive(Clone, Debug, PartialEq)]
@@ -32,11 +32,11 @@ pub struct Properties {
 }
 
 /// The proportion of each kind of operation, with YCSB's defaults.
-const PROPORTIONS: [(&str, Kind, f64); 4] = [
-    ("readproportion", Kind::Get, 0.95),
-    ("updateproportion", Kind::Put, 0.05),
-    ("insertproportion", Kind::Insert, 0.0),
-    ("readmodifywriteproportion", Kind::ReadModifyWrite, 0.0),
+const PROPORTIONS: [(&str, OpKind, f64); 4] = [
+    ("readproportion", OpKind::Get, 0.95),
+    ("updateproportion", OpKind::Put, 0.05),
+    ("insertproportion", OpKind::Insert, 0.0),
+    ("readmodifywriteproportion", OpKind::ReadModifyWrite, 0.0),
 ];
 
 /// Properties with their supported values, and why others are not supported.
@@ -118,7 +118,7 @@ impl Given<'_> {
             return Err(unexpected("readproportion", 0, expected));
         }
         shares.iter_mut().for_each(|(_, share)| *share /= sum);
-        Ok(Mix { shares })
+        Ok(Mix { proportions: shares })
     }
 
     fn distribution(&mut self) -> Result<Distribution, String> {
@@ -170,7 +170,7 @@ mod tests {
     fn a_workload_file_of_ycsb_is_parsed() {
         let a = Properties::parse(A).unwrap();
         assert_eq!((a.keys, a.operations, a.rate), (Some(1_000), Some(1_000), None));
-        assert_eq!(a.mix.shares, [(Kind::Get, 0.5), (Kind::Put, 0.5)]);
+        assert_eq!(a.mix.proportions, [(OpKind::Get, 0.5), (OpKind::Put, 0.5)]);
         assert_eq!((a.distribution, a.value_bytes), (Distribution::Zipfian, 1_000));
         assert_eq!(a.ignored, ["readallfields"]);
     }
@@ -178,7 +178,7 @@ mod tests {
     #[test]
     fn defaults_are_those_of_ycsb() {
         let empty = Properties::parse("").unwrap();
-        assert_eq!(empty.mix.shares, [(Kind::Get, 0.95), (Kind::Put, 0.05)]);
+        assert_eq!(empty.mix.proportions, [(OpKind::Get, 0.95), (OpKind::Put, 0.05)]);
         assert_eq!((empty.distribution, empty.value_bytes), (Distribution::Uniform, 1_000));
         assert_eq!((empty.keys, empty.ignored), (None, vec![]));
     }
@@ -195,7 +195,7 @@ mod tests {
     fn proportions_are_scaled_to_a_sum_of_one() {
         let text = "readproportion=1\nupdateproportion=0\ninsertproportion=2\nreadmodifywriteproportion=1";
         let read = Properties::parse(text).unwrap();
-        assert_eq!(read.mix.shares, [(Kind::Get, 0.25), (Kind::Insert, 0.5), (Kind::ReadModifyWrite, 0.25)]);
+        assert_eq!(read.mix.proportions, [(OpKind::Get, 0.25), (OpKind::Insert, 0.5), (OpKind::ReadModifyWrite, 0.25)]);
     }
 
     #[test]

@@ -7,10 +7,10 @@ use super::*;
 const DRAWS: u64 = 200_000;
 
 fn counts(distribution: Distribution, keys: u64) -> BTreeMap<u64, u64> {
-    let (mut chooser, mut random) = (Chooser::new(distribution, keys), Random::new(1));
+    let (mut chooser, mut random) = (KeyGenerator::new(distribution, keys), Rng::new(1));
     let mut counts = BTreeMap::new();
     for _ in 0..DRAWS {
-        *counts.entry(chooser.choose(keys, &mut random)).or_default() += 1;
+        *counts.entry(chooser.next_key(keys, &mut random)).or_default() += 1;
     }
     counts
 }
@@ -31,10 +31,10 @@ fn workload(name: &str, keys: u64) -> Workload {
     Workload::named(name, keys, 100).unwrap()
 }
 
-fn operations(source: &mut Source, count: usize) -> Vec<Operation> {
+fn operations(source: &mut OpGenerator, count: usize) -> Vec<Operation> {
     let mut next = || {
         let operation = source.next_operation().expect("a mix does not end");
-        source.complete(operation, End::Done);
+        source.complete(operation, Completion::Done);
         operation
     };
     (0..count).map(|_| next()).collect()
@@ -58,7 +58,7 @@ fn uniform_chooses_all_keys_equally_often() {
 
 #[test]
 fn the_first_ranks_of_a_zipfian_have_their_share() {
-    let (zipfian, mut random) = (Zipfian::new(1_000), Random::new(1));
+    let (zipfian, mut random) = (Zipfian::new(1_000), Rng::new(1));
     let mut counts = BTreeMap::new();
     for _ in 0..DRAWS {
         *counts.entry(zipfian.rank(&mut random)).or_default() += 1;
@@ -90,8 +90,8 @@ fn scrambled_keys_have_the_shares_of_ycsb_and_are_scattered() {
 
 #[test]
 fn latest_prefers_the_newest_keys_also_after_inserts() {
-    let (mut chooser, mut random) = (Chooser::new(Distribution::Latest, 1_000), Random::new(1));
-    let mut newest = |keys: u64| (0..10_000).filter(|_| chooser.choose(keys, &mut random) == keys - 1).count() as f64;
+    let (mut chooser, mut random) = (KeyGenerator::new(Distribution::Latest, 1_000), Rng::new(1));
+    let mut newest = |keys: u64| (0..10_000).filter(|_| chooser.next_key(keys, &mut random) == keys - 1).count() as f64;
     let (before, after) = (newest(1_000) / 10_000.0, newest(5_000) / 10_000.0);
     assert!((before * zeta(1_000) - 1.0).abs() < 0.15 && (after * zeta(5_000) - 1.0).abs() < 0.15, "{before} {after}");
 
@@ -99,7 +99,7 @@ fn latest_prefers_the_newest_keys_also_after_inserts() {
     let (mut grown, whole) = (grown.clone(), Zipfian::new(5_000));
     grown.grow(5_000);
     let ranks = |zipfian: &Zipfian| {
-        let mut random = Random::new(3);
+        let mut random = Rng::new(3);
         (0..1_000).map(|_| zipfian.rank(&mut random)).collect::<Vec<_>>()
     };
     assert_eq!(ranks(&grown), ranks(&whole), "a grown distribution equals a new one of the same size");
@@ -108,8 +108,8 @@ fn latest_prefers_the_newest_keys_also_after_inserts() {
 #[test]
 fn sessions_use_only_the_newest_keys() {
     let (mut newest, mut oldest_age) = (99, 0);
-    for operation in operations(&mut workload("sessions", 100).sources(1, 1)[0], 10_000) {
-        if operation.kind == Kind::Insert {
+    for operation in operations(&mut workload("sessions", 100).generators(1, 1)[0], 10_000) {
+        if operation.kind == OpKind::Insert {
             newest += 1;
             assert_eq!(operation.key, newest);
         }
@@ -122,7 +122,7 @@ fn sessions_use_only_the_newest_keys() {
 fn a_seed_repeats_and_threads_differ() {
     let workload = workload("d", 1_000);
     let all = |seed| -> Vec<_> {
-        let mut sources = workload.sources(seed, 2);
+        let mut sources = workload.generators(seed, 2);
         sources.iter_mut().map(|source| (operations(source, 1_000), source.value().to_vec())).collect()
     };
     let (one, same, other) = (all(7), all(7), all(8));
@@ -133,10 +133,10 @@ fn a_seed_repeats_and_threads_differ() {
 
 #[test]
 fn a_mix_has_its_shares() {
-    for (name, ..) in NAMED {
+    for (name, ..) in BUILTIN {
         let workload = workload(name, 1_000);
-        let operations = operations(&mut workload.sources(1, 1)[0], 100_000);
-        for (kind, share) in &workload.mix.shares {
+        let operations = operations(&mut workload.generators(1, 1)[0], 100_000);
+        for (kind, share) in &workload.mix.proportions {
             let found = operations.iter().filter(|operation| operation.kind == *kind).count() as f64 / 100_000.0;
             assert!((found - share).abs() < 0.01, "{name}: {found} of {kind:?}");
         }
@@ -145,14 +145,14 @@ fn a_mix_has_its_shares() {
 
 #[test]
 fn inserts_are_new_keys_and_only_completed_inserts_are_read() {
-    let mut sources = workload("d", 100).sources(1, 3);
+    let mut sources = workload("d", 100).generators(1, 3);
     let mut inserted = BTreeSet::new();
     for (thread, source) in sources.iter_mut().enumerate() {
         let mut in_flight = vec![];
         let mut ended = BTreeSet::new();
         for turn in 0..20_000 {
             let operation = source.next_operation().unwrap();
-            if operation.kind == Kind::Insert {
+            if operation.kind == OpKind::Insert {
                 assert!(operation.key >= 100 && inserted.insert(operation.key), "thread {thread}: {operation:?}");
                 in_flight.push(operation);
             } else {
@@ -161,7 +161,7 @@ fn inserts_are_new_keys_and_only_completed_inserts_are_read() {
             // Inserts may end in any order.
             if turn % 50 == 0 && !in_flight.is_empty() {
                 let operation = in_flight.swap_remove(turn / 50 % in_flight.len());
-                source.complete(operation, End::Done);
+                source.complete(operation, Completion::Done);
                 ended.insert(operation.key);
             }
         }
@@ -172,13 +172,13 @@ fn inserts_are_new_keys_and_only_completed_inserts_are_read() {
 #[test]
 fn a_load_writes_every_key_and_repeats_failed_writes() {
     let mut written = BTreeSet::new();
-    for (thread, mut source) in workload("put", 1_000).load(1, 3).into_iter().enumerate() {
+    for (thread, mut source) in workload("put", 1_000).preload(1, 3).into_iter().enumerate() {
         let mut failed = false;
         while let Some(operation) = source.next_operation() {
-            assert_eq!(operation.kind, Kind::Put);
+            assert_eq!(operation.kind, OpKind::Put);
             let fails = operation.key % 100 == 0 && !failed;
             failed = fails;
-            source.complete(operation, if fails { End::Retry } else { End::Done });
+            source.complete(operation, if fails { Completion::Retry } else { Completion::Done });
             assert!(fails || written.insert(operation.key), "thread {thread} writes {} twice", operation.key);
         }
         assert!(source.is_done());
@@ -190,7 +190,7 @@ fn a_load_writes_every_key_and_repeats_failed_writes() {
 fn keys_and_values_have_their_size() {
     assert_eq!(&key_bytes(0), b"user000000000000");
     assert_eq!(&key_bytes(123_456_789_012), b"user123456789012");
-    let mut source = workload("put", 10).sources(1, 1).remove(0);
+    let mut source = workload("put", 10).generators(1, 1).remove(0);
     let values: BTreeSet<Vec<u8>> = (0..1_000).map(|_| source.value().to_vec()).collect();
     assert!(values.len() > 990 && values.iter().all(|value| value.len() == 100));
 }

@@ -31,7 +31,7 @@ fn series<'a>(outcome: &'a Outcome, plot: &Plot) -> Vec<(String, Vec<Series<'a>>
             let runs = selections.into_iter().flat_map(|selection| selection.parts);
             (name, runs.flat_map(|run| run.samples).collect())
         });
-        let has_samples = |(_, samples): &Series<'_>| samples.iter().any(|sample| sample.ending.is_success());
+        let has_samples = |(_, samples): &Series<'_>| samples.iter().any(|sample| sample.result.is_success());
         panels.push((part.title, series.filter(has_samples).collect()));
     }
     panels.retain(|(_, series): &(String, Vec<Series<'_>>)| !series.is_empty());
@@ -50,7 +50,7 @@ pub(super) fn histogram(outcome: &Outcome, plot: &Plot) -> Picture {
         let (first, last) = (bar_of(low), bar_of(high));
         let mut bars = vec![0.0; (last - first) as usize + 1];
         let mut all = 0.0;
-        for sample in samples.iter().filter(|sample| sample.ending.is_success()) {
+        for sample in samples.iter().filter(|sample| sample.result.is_success()) {
             let bar = bar_of(f64::from(sample.latency_us.max(1)) / 1_000.0).clamp(first, last) - first;
             bars[bar as usize] += f64::from(sample.weight);
             all += f64::from(sample.weight);

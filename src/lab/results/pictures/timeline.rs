@@ -140,19 +140,19 @@ fn subtitle(outcome: &Outcome, what: &str) -> String {
 }
 
 fn seconds(sample: &Sample) -> f64 {
-    sample.at_us as f64 / 1e6
+    sample.start_us as f64 / 1e6
 }
 
 /// The latencies of some successful operations.
 fn cloud(run: &Part<'_>) -> Vec<(f64, f64)> {
     let every = run.samples.len().div_ceil(DOTS_MAX).max(1);
-    let done = run.samples.iter().step_by(every).filter(|sample| sample.ending.is_success());
+    let done = run.samples.iter().step_by(every).filter(|sample| sample.result.is_success());
     done.map(|sample| (seconds(sample), f64::from(sample.latency_us) / 1_000.0)).collect()
 }
 
 fn failed(run: &Part<'_>) -> Vec<f64> {
     let failed: Vec<f64> =
-        run.samples.iter().filter(|sample| !sample.ending.is_success()).map(|one| seconds(one)).collect();
+        run.samples.iter().filter(|sample| !sample.result.is_success()).map(|one| seconds(one)).collect();
     let every = failed.len().div_ceil(FAILURES_MAX).max(1);
     failed.into_iter().step_by(every).collect()
 }

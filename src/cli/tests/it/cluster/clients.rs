@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 
-use sloop_checker::cluster::Violation;
+use sloop_checker::consistency::Violation;
 use sloop_client::{Client, Key, Options};
 use sloop_cluster::clients;
 use sloop_cluster::clients::Clients;

@@ -10,7 +10,7 @@ use serde_json::Value;
 use sloop_cluster::links::{Cut, Network};
 use sloop_cluster::place::Place;
 use sloop_cluster::proxy::{Delays, Proxy, Traffic};
-use sloop_loadgen::workload::Random;
+use sloop_loadgen::workload::Rng;
 
 use super::{flags, secret, seen};
 use crate::dice::{Dice, seed};
@@ -99,7 +99,7 @@ impl Fleet {
     /// Starts a new node with this data directory. Returns its index.
     fn add_in(&mut self, home: Home) -> usize {
         let (at, place) = (self.slots.len(), Place::find().unwrap());
-        let (name, random) = (format!("n{at}"), Random::new(self.dice.next()));
+        let (name, random) = (format!("n{at}"), Rng::new(self.dice.next()));
         let proxy = |delays| Some(Proxy::begin(place, &name, &self.network, delays, random).unwrap());
         let proxy = match self.kind {
             Kind::Plain => None,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use sloop_cluster::links::{Cut, Network};
 use sloop_cluster::place::Place;
 use sloop_cluster::proxy::{Delays, Proxy};
-use sloop_loadgen::workload::Random;
+use sloop_loadgen::workload::Rng;
 use sloop_protocol::codec::peer_handshake::Claim;
 use sloop_wire::types::NodeId;
 
@@ -55,7 +55,7 @@ impl Connection {
     fn new(delays: Delays) -> Connection {
         let (place, network) = (Place::find().unwrap(), Network::default());
         let node = TcpListener::bind(place.node()).unwrap();
-        let proxy = Proxy::begin(place, "there", &network, delays, Random::new(seed())).unwrap();
+        let proxy = Proxy::begin(place, "there", &network, delays, Rng::new(seed())).unwrap();
         let mut near = TcpStream::connect(proxy.address).unwrap();
         near.write_all(&handshake(1)).unwrap();
         let (far, _) = node.accept().unwrap();
@@ -158,7 +158,7 @@ fn a_reset_link_closes_its_connections() {
 #[test]
 fn gossip_on_a_cut_link_is_lost() {
     let (here, there, network) = (Place::find().unwrap(), Place::find().unwrap(), Network::default());
-    let begin = |place, name| Proxy::begin(place, name, &network, Delays::NONE, Random::new(seed())).unwrap();
+    let begin = |place, name| Proxy::begin(place, name, &network, Delays::NONE, Rng::new(seed())).unwrap();
     let (_here, proxy) = (begin(here, "here"), begin(there, "there"));
     let (from, to) = (UdpSocket::bind(here.node()).unwrap(), UdpSocket::bind(there.node()).unwrap());
     to.set_read_timeout(Some(LIMIT)).unwrap();

@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sloop_checker::{Action, Event, History, Level, Name, Outcome, Replaces, Shown, judge};
+use sloop_checker::{AchievedLevel, Action, Event, History, ObservedVersion, OpId, Outcome, Replaces, judge};
 use sloop_client::{
     Client, Error, Options, Result as ClientResult, ServerError, Sibling, VersionList, WriteMode, WriteResult,
 };
@@ -42,7 +42,7 @@ const BULK_BYTES: usize = 100_000;
 pub(crate) struct Record {
     history: History,
     /// Operations with an unknown outcome. They can take effect until the node ends.
-    open: BTreeSet<Name>,
+    open: BTreeSet<OpId>,
     acknowledged: u64,
     overdue: u64,
     /// Failures that a healthy node does not return.
@@ -60,12 +60,12 @@ impl Record {
 
     fn take(&mut self, event: Event) {
         match &event {
-            Event::Begin { name, .. } => self.open.insert(*name),
-            Event::End { name, outcome } => {
+            Event::Begin { id: name, .. } => self.open.insert(*name),
+            Event::End { id: name, outcome } => {
                 self.acknowledged += u64::from(matches!(outcome, Outcome::Written { .. }));
                 self.open.remove(name)
             }
-            Event::Rest => false,
+            Event::Quiescent => false,
         };
         self.history.record(event);
     }
@@ -73,7 +73,7 @@ impl Record {
     /// The process is dead, so no open operation can take effect any more.
     pub(crate) fn node_ended(&mut self) {
         for name in std::mem::take(&mut self.open) {
-            self.history.record(Event::End { name, outcome: Outcome::Unknown });
+            self.history.record(Event::End { id: name, outcome: Outcome::Unknown });
         }
     }
 
@@ -203,15 +203,15 @@ fn acknowledged(written: &WriteResult) -> Outcome {
         return Outcome::Unknown;
     }
     let superseded = written.superseded.to_vec();
-    Outcome::Written { dot: written.dot, superseded, level: Level::default(), retried: false }
+    Outcome::Written { dot: written.dot, superseded, level: AchievedLevel::default(), retried: false }
 }
 
-fn shown(siblings: &[Sibling]) -> Vec<Shown> {
-    siblings.iter().map(|sibling| Shown { dot: sibling.dot, value: Some(mark(&sibling.value)) }).collect()
+fn shown(siblings: &[Sibling]) -> Vec<ObservedVersion> {
+    siblings.iter().map(|sibling| ObservedVersion { dot: sibling.dot, value: Some(mark(&sibling.value)) }).collect()
 }
 
-fn read_shows(versions: Vec<Shown>, tombstones: bool) -> Outcome {
-    Outcome::Shown { versions, tombstones, level: Level::default() }
+fn read_shows(versions: Vec<ObservedVersion>, tombstones: bool) -> Outcome {
+    Outcome::Read { versions, tombstones, level: AchievedLevel::default() }
 }
 
 /// A client that sends requests until its node is gone.
@@ -226,7 +226,7 @@ async fn work(settings: Settings, mut dice: Dice) {
             3..4 => worker.copies(key).await,
             // A delete has to replace something.
             4..6 if causality.1 == WriteMode::Sibling => {
-                worker.write(key, None, (Replaces::Held, WriteMode::Blind)).await
+                worker.write(key, None, (Replaces::Current, WriteMode::Blind)).await
             }
             4..6 => worker.write(key, None, causality).await,
             _ => {
@@ -279,7 +279,7 @@ struct Worker {
     settings: Settings,
     operations: u32,
     /// The last reply with a context: its operation, key and context.
-    known: Option<(Name, Key, Bytes)>,
+    known: Option<(OpId, Key, Bytes)>,
 }
 
 impl Worker {
@@ -296,10 +296,10 @@ impl Worker {
     fn choose_causality(&self, key: &Key, dice: &mut Dice) -> (Replaces, WriteMode) {
         match (&self.known, dice.below(4)) {
             (Some((name, of, context)), 0..3) if of == key => {
-                (Replaces::Shown(*name), WriteMode::Context(context.clone()))
+                (Replaces::Context(*name), WriteMode::Context(context.clone()))
             }
             (_, 0) => (Replaces::Nothing, WriteMode::Sibling),
-            _ => (Replaces::Held, WriteMode::Blind),
+            _ => (Replaces::Current, WriteMode::Blind),
         }
     }
 
@@ -310,10 +310,10 @@ impl Worker {
         Value::new(name.repeat(1 + bytes / name.len())).unwrap()
     }
 
-    fn begin(&mut self, key: Key, action: Action) -> Name {
+    fn begin(&mut self, key: Key, action: Action) -> OpId {
         self.operations += 1;
-        let name = Name { client: self.settings.client, number: self.settings.round * 1_000_000 + self.operations };
-        self.report(Report::Event(Event::Begin { name, key, action, asked: RequestOptions::default().into() }));
+        let name = OpId { client: self.settings.client, number: self.settings.round * 1_000_000 + self.operations };
+        self.report(Report::Event(Event::Begin { id: name, key, action, requested: RequestOptions::default().into() }));
         name
     }
 
@@ -326,7 +326,8 @@ impl Worker {
 
     async fn copies(&mut self, key: Key) -> ControlFlow<()> {
         let name = self.begin(key.clone(), Action::Read);
-        let shown = |copy: sloop_client::VersionInfo| Shown { dot: copy.dot, value: copy.value.as_ref().map(mark) };
+        let shown =
+            |copy: sloop_client::VersionInfo| ObservedVersion { dot: copy.dot, value: copy.value.as_ref().map(mark) };
         let read = self.node.siblings(&key).await;
         let read = read.map(|VersionList { versions: copies, context }| {
             (read_shows(copies.into_iter().map(shown).collect(), true), context)
@@ -352,27 +353,27 @@ impl Worker {
     }
 
     /// Records the end of an operation. Breaks if the node is gone.
-    fn end(&mut self, name: Name, key: Key, ended: ClientResult<(Outcome, Bytes)>) -> ControlFlow<()> {
+    fn end(&mut self, name: OpId, key: Key, ended: ClientResult<(Outcome, Bytes)>) -> ControlFlow<()> {
         let (outcome, context) = match ended {
             Ok(ended) => ended,
             Err(error) => return self.failed(name, &error),
         };
         self.known = (!context.is_empty()).then_some((name, key, context));
-        self.report(Report::Event(Event::End { name, outcome }));
+        self.report(Report::Event(Event::End { id: name, outcome }));
         ControlFlow::Continue(())
     }
 
     async fn write_many(&mut self, keys: Vec<Key>) -> ControlFlow<()> {
         let values: Vec<Value> = (0..).zip(&keys).map(|(ahead, _)| self.value(ahead, BULK_BYTES)).collect();
-        let write = |value| Action::Write { value: Some(mark(value)), replaces: Replaces::Held };
-        let names: Vec<Name> =
+        let write = |value| Action::Write { value: Some(mark(value)), replaces: Replaces::Current };
+        let names: Vec<OpId> =
             keys.iter().zip(&values).map(|(key, value)| self.begin(key.clone(), write(value))).collect();
         let written = self.node.put_many(keys.iter().zip(values)).await;
         self.ended(names, written, |written| acknowledged(&written))
     }
 
     async fn read_many(&mut self, keys: Vec<Key>) -> ControlFlow<()> {
-        let names: Vec<Name> = keys.iter().map(|key| self.begin(key.clone(), Action::Read)).collect();
+        let names: Vec<OpId> = keys.iter().map(|key| self.begin(key.clone(), Action::Read)).collect();
         let read = self.node.get_many(keys).await;
         self.ended(names, read, |entry| read_shows(shown(entry.siblings()), false))
     }
@@ -380,14 +381,14 @@ impl Worker {
     /// Records the end of each operation of a batch.
     fn ended<T>(
         &mut self,
-        names: Vec<Name>,
+        names: Vec<OpId>,
         ends: Vec<ClientResult<T>>,
         outcome: impl Fn(T) -> Outcome,
     ) -> ControlFlow<()> {
         let mut next = ControlFlow::Continue(());
         for (name, end) in names.into_iter().zip(ends) {
             match end {
-                Ok(done) => self.report(Report::Event(Event::End { name, outcome: outcome(done) })),
+                Ok(done) => self.report(Report::Event(Event::End { id: name, outcome: outcome(done) })),
                 Err(error) if self.failed(name, &error).is_break() => next = ControlFlow::Break(()),
                 Err(_) => {}
             }
@@ -396,9 +397,9 @@ impl Worker {
     }
 
     /// Records a failure. An operation that may have written stays open until the node ends.
-    fn failed(&self, name: Name, error: &Error) -> ControlFlow<()> {
+    fn failed(&self, name: OpId, error: &Error) -> ControlFlow<()> {
         if !error.may_have_written() {
-            self.report(Report::Event(Event::End { name, outcome: Outcome::Refused }));
+            self.report(Report::Event(Event::End { id: name, outcome: Outcome::Rejected }));
         }
         match error {
             Error::Connection { .. } => return ControlFlow::Break(()),

@@ -15,8 +15,8 @@ use super::*;
 
 const DOT: Dot = Dot { actor: ActorId(1), counter: 2 };
 
-fn with_defaults() -> Sloop {
-    Sloop::new(Token::default(), RequestConfig::default()).unwrap()
+fn with_defaults() -> SloopCodec {
+    SloopCodec::new(Token::default(), RequestConfig::default()).unwrap()
 }
 
 fn welcome() -> BytesMut {
@@ -36,9 +36,9 @@ fn welcome() -> BytesMut {
     encoded
 }
 
-fn welcomed() -> Sloop {
+fn welcomed() -> SloopCodec {
     let (mut sloop, encoded) = (with_defaults(), welcome());
-    assert_eq!(sloop.open(&mut vec![]), Opening::HandshakeReply);
+    assert_eq!(sloop.open(&mut vec![]), HandshakeState::Pending);
     assert_eq!(sloop.decode(&encoded[..encoded.len() - 1], &mut vec![]), Ok(None));
     assert_eq!(
         sloop.decode(&encoded, &mut vec![]),
@@ -85,7 +85,7 @@ proptest! {
         operation_ids: bool,
     ) {
         let options = RequestConfig { operation_ids, ..RequestConfig::default() };
-        let (mut sloop, mut out, mut expected) = (Sloop::new(Token::default(), options).unwrap(), vec![], vec![]);
+        let (mut sloop, mut out, mut expected) = (SloopCodec::new(Token::default(), options).unwrap(), vec![], vec![]);
         let prefix = sloop.operation_ids.as_ref().map(|ids| ids.prefix.escape_ascii().to_string());
         let mut counts = 0u64..;
         for (slot, key, value, context, at_ms) in &requests {
@@ -151,7 +151,7 @@ fn mask_operation_id(request: &mut Request) {
 
 /// Checks that `sloop` encodes `request` as a new Rust client with default options encodes `operation`.
 async fn assert_matches_client<T: 'static>(
-    mut sloop: Sloop,
+    mut sloop: SloopCodec,
     request: KeyRequest<'_>,
     operation: impl Fn(&Client) -> Operation<T>,
 ) {
@@ -196,7 +196,8 @@ async fn default_requests_match_the_rust_client() {
 #[tokio::test(start_paused = true)]
 async fn a_ttl_applies_only_to_puts() {
     let (key, value, ttl) = (b"user000000000007", &b"value"[..], Duration::from_secs(60));
-    let sloop = Sloop::new(Token::default(), RequestConfig { ttl: Some(ttl), ..RequestConfig::default() }).unwrap();
+    let sloop =
+        SloopCodec::new(Token::default(), RequestConfig { ttl: Some(ttl), ..RequestConfig::default() }).unwrap();
     let put = KeyRequest::Put { key, value, context: None };
     assert_matches_client(sloop.clone(), put, |client| client.put(key, value).ttl(ttl)).await;
     assert_matches_client(sloop.clone(), KeyRequest::Get { key }, |client| client.get(key)).await;
@@ -228,7 +229,7 @@ fn answers_are_decoded_in_any_order() {
         quorum: QuorumReport::default(),
     };
     let busy = ServerError::Overloaded { retry_after_ms: 5 };
-    let error = RequestError::temporary("overloaded", busy.to_string());
+    let error = RequestError::retryable("overloaded", busy.to_string());
     let answers = [
         (8, found(2), Outcome::Found { context: b"seen" }),
         (1, ClientResponse::Single(Ok(Reply::Write(written))), Outcome::Written),
@@ -258,7 +259,7 @@ fn connection_errors_have_a_reason() {
     }
 }
 
-fn sloop_after(encode: impl FnOnce(&mut BytesMut), mut sloop: Sloop) -> RequestError {
+fn sloop_after(encode: impl FnOnce(&mut BytesMut), mut sloop: SloopCodec) -> RequestError {
     let mut encoded = BytesMut::new();
     encode(&mut encoded);
     sloop.decode(&encoded, &mut vec![]).unwrap_err()

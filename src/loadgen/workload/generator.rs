@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 
 use super::Workload;
-use super::chooser::Chooser;
-use super::operation::{KEY_BYTES, Kind, Mix, Operation, PREFIX_BYTES, key_bytes, write_digits};
-use super::random::Random;
+use super::distribution::KeyGenerator;
+use super::operation::{KEY_BYTES, Mix, OpKind, Operation, PREFIX_BYTES, key_bytes, write_digits};
+use super::rng::Rng;
 
 /// Values are pieces of a pool of random bytes, which has this size plus the size of a value. So a value costs only a
 /// copy.
@@ -14,9 +14,9 @@ const POOL_BYTES: usize = 1 << 20;
 /// The operations of one thread. The same seed, thread and number of threads repeat the operations, if these complete
 /// in the same order.
 #[derive(Clone, Debug)]
-pub struct Source {
+pub struct OpGenerator {
     sequence: Sequence,
-    random: Random,
+    rng: Rng,
     pool: Vec<u8>,
     value_bytes: usize,
     prefix: [u8; PREFIX_BYTES],
@@ -35,53 +35,57 @@ const VALUES_PER_PASS: u64 = 1 << 56;
 
 #[derive(Clone, Debug)]
 enum Sequence {
-    Mixed(Mixed),
-    Load(Load),
+    Mixed(MixedOps),
+    Preload(Preload),
 }
 
 impl Workload {
     /// The operations of each of `threads` threads.
-    pub fn sources(&self, seed: u64, threads: u64) -> Vec<Source> {
-        let mixed = |thread| Mixed {
+    pub fn generators(&self, seed: u64, threads: u64) -> Vec<OpGenerator> {
+        let mixed = |thread| MixedOps {
             mix: self.mix.clone(),
-            chooser: Chooser::new(self.distribution, self.keys),
+            key_generator: KeyGenerator::new(self.distribution, self.keys),
             keys: self.keys,
             thread,
             threads,
-            begun: 0,
+            started: 0,
             inserted: 0,
-            ended: VecDeque::new(),
+            completed: VecDeque::new(),
         };
-        (0..threads).map(|thread| Source::new(Sequence::Mixed(mixed(thread)), self.value_bytes, seed, thread)).collect()
+        (0..threads)
+            .map(|thread| OpGenerator::new(Sequence::Mixed(mixed(thread)), self.value_bytes, seed, thread))
+            .collect()
     }
 
     /// A load, which writes every key once, divided into `threads` parts.
-    pub fn load(&self, seed: u64, threads: u64) -> Vec<Source> {
+    pub fn preload(&self, seed: u64, threads: u64) -> Vec<OpGenerator> {
         let bound = |thread: u64| (u128::from(self.keys) * u128::from(thread) / u128::from(threads)) as u64;
-        let load = |thread| Load { next: bound(thread), end: bound(thread + 1), failed: vec![] };
-        (0..threads).map(|thread| Source::new(Sequence::Load(load(thread)), self.value_bytes, seed, thread)).collect()
+        let load = |thread| Preload { next: bound(thread), end: bound(thread + 1), failed: vec![] };
+        (0..threads)
+            .map(|thread| OpGenerator::new(Sequence::Preload(load(thread)), self.value_bytes, seed, thread))
+            .collect()
     }
 }
 
-impl Source {
-    fn new(sequence: Sequence, value_bytes: usize, seed: u64, thread: u64) -> Source {
+impl OpGenerator {
+    fn new(sequence: Sequence, value_bytes: usize, seed: u64, thread: u64) -> OpGenerator {
         // Each thread has its own random numbers.
-        let mut seeds = Random::new(seed);
+        let mut seeds = Rng::new(seed);
         for _ in 0..thread {
-            seeds.word();
+            seeds.next_u64();
         }
         let mut random = seeds.split();
         let words = (POOL_BYTES + value_bytes).div_ceil(8);
-        let pool = (0..words).flat_map(|_| random.word().to_le_bytes()).collect();
-        Source { sequence, random, pool, value_bytes, prefix: PREFIX, unique: None }
+        let pool = (0..words).flat_map(|_| random.next_u64().to_le_bytes()).collect();
+        OpGenerator { sequence, rng: random, pool, value_bytes, prefix: PREFIX, unique: None }
     }
 
     /// Uses another prefix for all keys, and makes the first 16 bytes of each value unique among all threads and passes
     /// over the same keys. Values must have at least 16 bytes.
     #[must_use]
-    pub fn unique(self, prefix: [u8; PREFIX_BYTES], pass: u8, thread: u16) -> Source {
+    pub fn unique(self, prefix: [u8; PREFIX_BYTES], pass: u8, thread: u16) -> OpGenerator {
         let first = u64::from(pass) * VALUES_PER_PASS + u64::from(thread) * VALUES_PER_THREAD;
-        Source { prefix, unique: Some(first), ..self }
+        OpGenerator { prefix, unique: Some(first), ..self }
     }
 
     /// The key with this number: the prefix, and twelve digits.
@@ -94,36 +98,36 @@ impl Source {
     /// The next operation; `None` at the end of a load.
     pub fn next_operation(&mut self) -> Option<Operation> {
         match &mut self.sequence {
-            Sequence::Mixed(mixed) => Some(mixed.next_operation(&mut self.random)),
-            Sequence::Load(load) => load.next_operation(),
+            Sequence::Mixed(mixed) => Some(mixed.next_operation(&mut self.rng)),
+            Sequence::Preload(load) => load.next_operation(),
         }
     }
 
     /// Reports the end of an operation. A load repeats it if `end` is [`End::Retry`].
-    pub fn complete(&mut self, operation: Operation, end: End) {
+    pub fn complete(&mut self, operation: Operation, end: Completion) {
         match &mut self.sequence {
             Sequence::Mixed(mixed) => mixed.complete(operation),
-            Sequence::Load(load) if end == End::Retry => load.failed.push(operation.key),
-            Sequence::Load(_) => {}
+            Sequence::Preload(load) if end == Completion::Retry => load.failed.push(operation.key),
+            Sequence::Preload(_) => {}
         }
     }
 
     /// Whether failed operations are repeated, as a load does.
-    pub fn retries(&self) -> bool {
-        matches!(self.sequence, Sequence::Load(_))
+    pub fn is_preload(&self) -> bool {
+        matches!(self.sequence, Sequence::Preload(_))
     }
 
     /// Whether a load has begun all its operations. A mix never ends.
     pub fn is_done(&self) -> bool {
         match &self.sequence {
             Sequence::Mixed(_) => false,
-            Sequence::Load(load) => load.failed.is_empty() && load.next == load.end,
+            Sequence::Preload(load) => load.failed.is_empty() && load.next == load.end,
         }
     }
 
     /// The value of the next write.
     pub fn value(&mut self) -> &[u8] {
-        let at = self.random.below(POOL_BYTES as u64) as usize;
+        let at = self.rng.below(POOL_BYTES as u64) as usize;
         let value = &mut self.pool[at..at + self.value_bytes];
         if let Some(unique) = &mut self.unique {
             write_digits::<16>(&mut value[..16], *unique);
@@ -135,7 +139,7 @@ impl Source {
 
 /// How an operation ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum Completion {
     /// The operation succeeded, or failed for good.
     Done,
     /// The operation failed, and a retry can succeed.
@@ -146,30 +150,30 @@ pub enum End {
 /// other threads have inserted. A thread reads only inserted keys from before its first unfinished insert, so all keys
 /// that it reads exist.
 #[derive(Clone, Debug)]
-struct Mixed {
+struct MixedOps {
     mix: Mix,
-    chooser: Chooser,
+    key_generator: KeyGenerator,
     keys: u64,
     thread: u64,
     threads: u64,
     /// Inserts that have begun.
-    begun: u64,
+    started: u64,
     /// Number of inserts that have ended before the first unfinished one.
     inserted: u64,
     /// Whether each insert from `inserted` to `begun` has ended.
-    ended: VecDeque<bool>,
+    completed: VecDeque<bool>,
 }
 
-impl Mixed {
-    fn next_operation(&mut self, random: &mut Random) -> Operation {
+impl MixedOps {
+    fn next_operation(&mut self, random: &mut Rng) -> Operation {
         let kind = self.mix.choose(random);
-        if kind == Kind::Insert {
-            let key = self.inserted_key(self.begun);
-            self.begun += 1;
-            self.ended.push_back(false);
+        if kind == OpKind::Insert {
+            let key = self.inserted_key(self.started);
+            self.started += 1;
+            self.completed.push_back(false);
             return Operation { kind, key };
         }
-        let chosen = self.chooser.choose(self.keys + self.inserted, random);
+        let chosen = self.key_generator.next_key(self.keys + self.inserted, random);
         let key = chosen.checked_sub(self.keys).map_or(chosen, |insert| self.inserted_key(insert));
         Operation { kind, key }
     }
@@ -179,13 +183,13 @@ impl Mixed {
     }
 
     fn complete(&mut self, operation: Operation) {
-        if operation.kind != Kind::Insert {
+        if operation.kind != OpKind::Insert {
             return;
         }
         let insert = (operation.key - self.keys) / self.threads;
-        self.ended[(insert - self.inserted) as usize] = true;
-        while self.ended.front() == Some(&true) {
-            self.ended.pop_front();
+        self.completed[(insert - self.inserted) as usize] = true;
+        while self.completed.front() == Some(&true) {
+            self.completed.pop_front();
             self.inserted += 1;
         }
     }
@@ -193,13 +197,13 @@ impl Mixed {
 
 /// Writes every key once, in order, and repeats failed writes.
 #[derive(Clone, Debug)]
-struct Load {
+struct Preload {
     next: u64,
     end: u64,
     failed: Vec<u64>,
 }
 
-impl Load {
+impl Preload {
     fn next_operation(&mut self) -> Option<Operation> {
         let key = match self.failed.pop() {
             Some(key) => key,
@@ -209,6 +213,6 @@ impl Load {
             }
             None => return None,
         };
-        Some(Operation { kind: Kind::Put, key })
+        Some(Operation { kind: OpKind::Put, key })
     }
 }

@@ -3,11 +3,11 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::cluster;
+use crate::consistency;
 
-const NAME: Name = Name { client: 3, number: 17 };
+const NAME: OpId = OpId { client: 3, number: 17 };
 const DOT: Dot = Dot { actor: ActorId(0xa1), counter: 5 };
-const LEVEL: Level = Level { n: 3, quorum: 2, owners: 1, fallbacks: 1, stale_ms: None };
+const LEVEL: AchievedLevel = AchievedLevel { n: 3, quorum: 2, owners: 1, fallbacks: 1, stale_ms: None };
 
 fn key() -> Key {
     Key::new("cart").unwrap()
@@ -17,43 +17,44 @@ fn value(text: &'static str) -> Value {
     Value::new(text).unwrap()
 }
 
-fn begin(action: Action, asked: Asked) -> Event {
-    Event::Begin { name: NAME, key: key(), action, asked }
+fn begin(action: Action, asked: RequestedLevel) -> Event {
+    Event::Begin { id: NAME, key: key(), action, requested: asked }
 }
 
 fn end(outcome: Outcome) -> Event {
-    Event::End { name: NAME, outcome }
+    Event::End { id: NAME, outcome }
 }
 
 /// If you change a byte here, also change docs/HISTORY.md and the number of the format.
 #[test]
 fn lines_keep_their_bytes() {
-    let put = Action::Write { value: Some(value("v1")), replaces: Replaces::Held };
+    let put = Action::Write { value: Some(value("v1")), replaces: Replaces::Current };
     let delete = |replaces| Action::Write { value: None, replaces };
-    let context = Replaces::Shown(Name { client: 3, number: 16 });
+    let context = Replaces::Context(OpId { client: 3, number: 16 });
     let written = Outcome::Written { dot: DOT, superseded: vec![DOT], level: LEVEL, retried: true };
-    let versions = vec![Shown { dot: DOT, value: Some(value("v1")) }, Shown { dot: DOT, value: None }];
+    let versions =
+        vec![ObservedVersion { dot: DOT, value: Some(value("v1")) }, ObservedVersion { dot: DOT, value: None }];
     let binary = Event::Begin {
-        name: NAME,
+        id: NAME,
         key: Key::new([0xff]).unwrap(),
-        action: Action::Write { value: Some(Value::new(vec![0xfe]).unwrap()), replaces: Replaces::Held },
-        asked: Asked::default(),
+        action: Action::Write { value: Some(Value::new(vec![0xfe]).unwrap()), replaces: Replaces::Current },
+        requested: RequestedLevel::default(),
     };
     let golden = [
         (
-            begin(Action::Read, Asked { quorum: 2, strict: true }),
+            begin(Action::Read, RequestedLevel { quorum: 2, strict: true }),
             r#"{"at":9,"op":[3,17],"begin":"read","key":"cart","quorum":2,"strict":true}"#,
         ),
         (
-            begin(put, Asked::default()),
+            begin(put, RequestedLevel::default()),
             r#"{"at":9,"op":[3,17],"begin":"put","key":"cart","value":"v1","replaces":"held"}"#,
         ),
         (
-            begin(delete(Replaces::Nothing), Asked::default()),
+            begin(delete(Replaces::Nothing), RequestedLevel::default()),
             r#"{"at":9,"op":[3,17],"begin":"delete","key":"cart","replaces":"nothing"}"#,
         ),
         (
-            begin(delete(context), Asked::default()),
+            begin(delete(context), RequestedLevel::default()),
             r#"{"at":9,"op":[3,17],"begin":"delete","key":"cart","replaces":{"shown":[3,16]}}"#,
         ),
         (binary, r#"{"at":9,"op":[3,17],"begin":"put","keyHex":"ff","valueHex":"fe","replaces":"held"}"#),
@@ -65,25 +66,25 @@ fn lines_keep_their_bytes() {
             ),
         ),
         (
-            end(Outcome::Shown { versions, tombstones: true, level: Level::default() }),
+            end(Outcome::Read { versions, tombstones: true, level: AchievedLevel::default() }),
             concat!(
                 r#"{"at":9,"op":[3,17],"end":"shown","versions":[{"dot":"00000000000000a1:5","value":"v1"},"#,
                 r#"{"dot":"00000000000000a1:5","deleted":true}],"tombstones":true}"#
             ),
         ),
-        (end(Outcome::Refused), r#"{"at":9,"op":[3,17],"end":"refused"}"#),
+        (end(Outcome::Rejected), r#"{"at":9,"op":[3,17],"end":"refused"}"#),
         (end(Outcome::Unknown), r#"{"at":9,"op":[3,17],"end":"unknown"}"#),
-        (Event::Rest, r#"{"at":9,"rest":true}"#),
+        (Event::Quiescent, r#"{"at":9,"rest":true}"#),
     ];
-    assert_eq!(head(), r#"{"sloop":"history","format":1}"#);
+    assert_eq!(header(), r#"{"sloop":"history","format":1}"#);
     for (event, bytes) in golden {
-        assert_eq!(line(Moment(9), &event), bytes);
-        assert_eq!(parse(bytes.as_bytes()).unwrap(), (Moment(9), event));
+        assert_eq!(encode_event(Timestamp(9), &event), bytes);
+        assert_eq!(decode_event(bytes.as_bytes()).unwrap(), (Timestamp(9), event));
     }
 }
 
-fn names() -> impl Strategy<Value = Name> {
-    (any::<u32>(), any::<u32>()).prop_map(|(client, number)| Name { client, number })
+fn names() -> impl Strategy<Value = OpId> {
+    (any::<u32>(), any::<u32>()).prop_map(|(client, number)| OpId { client, number })
 }
 
 fn dots() -> impl Strategy<Value = Dot> {
@@ -95,8 +96,8 @@ fn values() -> impl Strategy<Value = Option<Value>> {
     prop::option::of(bytes.prop_map(|bytes| Value::new(bytes).unwrap()))
 }
 
-fn levels() -> impl Strategy<Value = Level> {
-    any::<([u8; 4], Option<u32>)>().prop_map(|([n, quorum, owners, fallbacks], stale_ms)| Level {
+fn levels() -> impl Strategy<Value = AchievedLevel> {
+    any::<([u8; 4], Option<u32>)>().prop_map(|([n, quorum, owners, fallbacks], stale_ms)| AchievedLevel {
         n,
         quorum,
         owners,
@@ -106,32 +107,32 @@ fn levels() -> impl Strategy<Value = Level> {
 }
 
 fn actions() -> impl Strategy<Value = Action> {
-    let replaces = prop_oneof![Just(Replaces::Held), Just(Replaces::Nothing), names().prop_map(Replaces::Shown)];
+    let replaces = prop_oneof![Just(Replaces::Current), Just(Replaces::Nothing), names().prop_map(Replaces::Context)];
     let write = (values(), replaces).prop_map(|(value, replaces)| Action::Write { value, replaces });
     prop_oneof![Just(Action::Read), write]
 }
 
 fn outcomes() -> impl Strategy<Value = Outcome> {
-    let shown = (dots(), values()).prop_map(|(dot, value)| Shown { dot, value });
+    let shown = (dots(), values()).prop_map(|(dot, value)| ObservedVersion { dot, value });
     let superseded = proptest::collection::vec(dots(), 0..4);
     let written = (dots(), superseded, levels(), any::<bool>())
         .prop_map(|(dot, superseded, level, retried)| Outcome::Written { dot, superseded, level, retried });
     let read = (proptest::collection::vec(shown, 0..4), any::<bool>(), levels())
-        .prop_map(|(versions, tombstones, level)| Outcome::Shown { versions, tombstones, level });
-    prop_oneof![Just(Outcome::Refused), Just(Outcome::Unknown), written, read]
+        .prop_map(|(versions, tombstones, level)| Outcome::Read { versions, tombstones, level });
+    prop_oneof![Just(Outcome::Rejected), Just(Outcome::Unknown), written, read]
 }
 
 fn events() -> impl Strategy<Value = Event> {
     let keys = proptest::collection::vec(any::<u8>(), 1..40).prop_map(|bytes| Key::new(bytes).unwrap());
-    let asked = (any::<u8>(), any::<bool>()).prop_map(|(quorum, strict)| Asked { quorum, strict });
+    let asked = (any::<u8>(), any::<bool>()).prop_map(|(quorum, strict)| RequestedLevel { quorum, strict });
     let begin = (names(), keys, actions(), asked).prop_map(|(name, key, action, asked)| Event::Begin {
-        name,
+        id: name,
         key,
         action,
-        asked,
+        requested: asked,
     });
-    let end = (names(), outcomes()).prop_map(|(name, outcome)| Event::End { name, outcome });
-    prop_oneof![Just(Event::Rest), begin, end]
+    let end = (names(), outcomes()).prop_map(|(name, outcome)| Event::End { id: name, outcome });
+    prop_oneof![Just(Event::Quiescent), begin, end]
 }
 
 proptest! {
@@ -139,21 +140,21 @@ proptest! {
 
     #[test]
     fn what_is_written_is_read_back(at in any::<u64>(), event in events()) {
-        let line = line(Moment(at), &event);
+        let line = encode_event(Timestamp(at), &event);
         prop_assert!(!line.contains('\n'));
-        prop_assert_eq!(parse(line.as_bytes()).unwrap(), (Moment(at), event));
+        prop_assert_eq!(decode_event(line.as_bytes()).unwrap(), (Timestamp(at), event));
     }
 
     #[test]
     fn no_input_causes_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
         let _ = read("history", &bytes[..]);
-        let _ = parse(&bytes);
+        let _ = decode_event(&bytes);
     }
 }
 
 /// Reads a history with these lines after the first one.
 fn of(lines: &[&str]) -> Result<History, String> {
-    let text = [&[&head()[..]], lines].concat().join("\n") + "\n";
+    let text = [&[&header()[..]], lines].concat().join("\n") + "\n";
     read("a.jsonl", text.as_bytes()).map_err(|error| error.to_string())
 }
 
@@ -202,13 +203,13 @@ fn the_document_shows_a_history() {
     let document = include_str!("../../../docs/HISTORY.md");
     let history = document.split("```").nth(1).expect("the first example").trim_start();
     let history = read("docs/HISTORY.md", history.as_bytes()).unwrap();
-    assert_eq!((history.totals(), history.rests().len()), ((3, 2), 1));
-    assert_eq!(cluster::judge(&history), vec![]);
+    assert_eq!((history.totals(), history.quiescent_times().len()), ((3, 2), 1));
+    assert_eq!(consistency::check(&history), vec![]);
 }
 
 #[test]
 fn an_incomplete_last_line_is_ignored() {
-    let text = format!("{}\n{}\n{{\"at\":2,\"op\":[1,", head(), r#"{"at":1,"op":[1,1],"begin":"read","key":"k"}"#);
+    let text = format!("{}\n{}\n{{\"at\":2,\"op\":[1,", header(), r#"{"at":1,"op":[1,1],"begin":"read","key":"k"}"#);
     assert_eq!(read("-", text.as_bytes()).unwrap().totals(), (1, 0));
     assert!(read("-", format!("{text}\n").as_bytes()).is_err());
 }

@@ -6,25 +6,25 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 
 use super::samples::Samples;
-use super::workload::Kind;
+use super::workload::OpKind;
 
 /// The longest latency of a histogram. A longer one counts as this one.
-const LATENCY_MAX: Duration = Duration::from_secs(600);
+const MAX_LATENCY: Duration = Duration::from_secs(600);
 
 /// The shortest latency that a histogram can distinguish from 0.
-const LATENCY_UNIT: Duration = Duration::from_nanos(64);
+const LATENCY_RESOLUTION: Duration = Duration::from_nanos(64);
 
 /// The results of one thread, or of all threads.
 #[derive(Clone, Debug)]
-pub struct Tally {
+pub struct RunStats {
     /// Latencies of successful operations in nanoseconds, with three significant digits, in the order of [`Kind::ALL`].
-    latencies: [Histogram<u64>; Kind::ALL.len()],
+    latencies: [Histogram<u64>; OpKind::ALL.len()],
     /// Reads that found a value.
     pub hits: u64,
     /// Reads that found no value.
     pub misses: u64,
     /// Failed operations and lost connections.
-    pub errors: Errors,
+    pub errors: ErrorCounts,
     /// Operations that were due, but did not begin before the end, because the server was slower than the rate.
     pub unstarted: u64,
     /// Time from the end of the warm-up to the last response.
@@ -35,30 +35,30 @@ pub struct Tally {
 
 /// Errors by kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Errors {
-    kinds: BTreeMap<&'static str, Failures>,
+pub struct ErrorCounts {
+    kinds: BTreeMap<&'static str, ErrorSummary>,
 }
 
 /// The errors of one kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failures {
+pub struct ErrorSummary {
     /// Number of errors.
     pub count: u64,
     /// Message of the first error.
-    pub first: String,
+    pub first_message: String,
 }
 
-impl Tally {
+impl RunStats {
     /// An empty tally.
-    pub fn new() -> Tally {
+    pub fn new() -> RunStats {
         let nanos = |time: Duration| time.as_nanos() as u64;
-        let histogram = || Histogram::new_with_bounds(nanos(LATENCY_UNIT), nanos(LATENCY_MAX), 3);
+        let histogram = || Histogram::new_with_bounds(nanos(LATENCY_RESOLUTION), nanos(MAX_LATENCY), 3);
         let latencies = std::array::from_fn(|_| histogram().expect("bounds that are in order"));
-        Tally {
+        RunStats {
             latencies,
             hits: 0,
             misses: 0,
-            errors: Errors::default(),
+            errors: ErrorCounts::default(),
             unstarted: 0,
             elapsed: Duration::ZERO,
             samples: Samples::default(),
@@ -66,12 +66,12 @@ impl Tally {
     }
 
     /// Counts a successful operation.
-    pub fn done(&mut self, kind: Kind, latency: Duration) {
+    pub fn record_success(&mut self, kind: OpKind, latency: Duration) {
         self.latencies[kind as usize].saturating_record(latency.as_nanos() as u64);
     }
 
     /// Latencies of one kind, in nanoseconds.
-    pub fn latencies(&self, kind: Kind) -> &Histogram<u64> {
+    pub fn latencies(&self, kind: OpKind) -> &Histogram<u64> {
         &self.latencies[kind as usize]
     }
 
@@ -88,7 +88,7 @@ impl Tally {
     }
 
     /// Adds the results of another thread of the same run.
-    pub fn merge(&mut self, other: &Tally) {
+    pub fn merge(&mut self, other: &RunStats) {
         for (latencies, more) in self.latencies.iter_mut().zip(&other.latencies) {
             latencies.add(more).expect("the same bounds");
         }
@@ -101,16 +101,17 @@ impl Tally {
     }
 }
 
-impl Default for Tally {
-    fn default() -> Tally {
-        Tally::new()
+impl Default for RunStats {
+    fn default() -> RunStats {
+        RunStats::new()
     }
 }
 
-impl Errors {
+impl ErrorCounts {
     /// Counts `count` errors of a kind. Only the first message of each kind is kept.
     pub fn add(&mut self, kind: &'static str, count: u64, message: &str) {
-        let failures = self.kinds.entry(kind).or_insert_with(|| Failures { count: 0, first: message.to_owned() });
+        let failures =
+            self.kinds.entry(kind).or_insert_with(|| ErrorSummary { count: 0, first_message: message.to_owned() });
         failures.count += count;
     }
 
@@ -120,13 +121,13 @@ impl Errors {
     }
 
     /// All kinds, sorted by name.
-    pub fn kinds(&self) -> impl Iterator<Item = (&'static str, &Failures)> {
+    pub fn kinds(&self) -> impl Iterator<Item = (&'static str, &ErrorSummary)> {
         self.kinds.iter().map(|(kind, failures)| (*kind, failures))
     }
 
-    fn merge(&mut self, other: &Errors) {
+    fn merge(&mut self, other: &ErrorCounts) {
         for (kind, failures) in other.kinds() {
-            self.add(kind, failures.count, &failures.first);
+            self.add(kind, failures.count, &failures.first_message);
         }
     }
 }

@@ -11,11 +11,11 @@ pub struct Slot(pub u16);
 
 /// Whether the server must respond before the first request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Opening {
+pub enum HandshakeState {
     /// Requests can be sent at once.
     Ready,
     /// The server must first complete the handshake, with [`Message::Ready`].
-    HandshakeReply,
+    Pending,
 }
 
 /// One request.
@@ -91,28 +91,28 @@ pub struct RequestError {
     /// The reason, for people.
     pub message: String,
     /// Whether a retry can succeed.
-    pub is_temporary: bool,
+    pub is_retryable: bool,
 }
 
 impl RequestError {
     /// An error that a retry cannot fix.
     pub fn permanent(kind: &'static str, message: impl Into<String>) -> RequestError {
-        RequestError { kind, message: message.into(), is_temporary: false }
+        RequestError { kind, message: message.into(), is_retryable: false }
     }
 
     /// An error after which a retry can succeed.
-    pub fn temporary(kind: &'static str, message: impl Into<String>) -> RequestError {
-        RequestError { is_temporary: true, ..RequestError::permanent(kind, message) }
+    pub fn retryable(kind: &'static str, message: impl Into<String>) -> RequestError {
+        RequestError { is_retryable: true, ..RequestError::permanent(kind, message) }
     }
 }
 
 /// The client side of one connection. Responses may arrive in any order.
-pub trait Dialect: Clone + Send + 'static {
+pub trait Codec: Clone + Send + 'static {
     /// Whether responses contain the ids of versions. A history can only be recorded with these.
     const HAS_VERSION_IDS: bool = false;
 
     /// Forgets the last connection, and encodes the first message of a new one.
-    fn open(&mut self, out: &mut Vec<u8>) -> Opening;
+    fn open(&mut self, out: &mut Vec<u8>) -> HandshakeState;
 
     /// Encodes a request that is sent at `now`.
     fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, now: Instant, out: &mut Vec<u8>);
@@ -124,7 +124,7 @@ pub trait Dialect: Clone + Send + 'static {
     /// The connection cannot be used any more.
     fn decode<'a>(&mut self, from: &'a [u8], out: &mut Vec<u8>) -> Result<Option<Decoded<'a>>, RequestError>;
 
-    /// The result in an encoded response, as a history records it. Only used with [`Dialect::HAS_VERSION_IDS`].
+    /// The result in an encoded response, as a history records it. Only used with [`Codec::HAS_VERSION_IDS`].
     fn recorded_outcome(&self, _response: &[u8]) -> sloop_checker::Outcome {
         sloop_checker::Outcome::Unknown
     }

@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeSet, BinaryHeap};
 
-use super::{Broken, Case, Level, Write, meets, proven_until};
-use crate::history::{List, Moment, Operation, Read};
+use super::{AchievedLevel, KeyChecker, ViolationKind, Write, meets, proven_until};
+use crate::history::{Operation, Read, Timestamp, VersionList};
 
 /// Largest number of other operations in a violation.
 const OTHERS_MAX: usize = 6;
@@ -32,7 +32,7 @@ struct Replacements {
 }
 
 impl Replacements {
-    fn of(case: &Case<'_>) -> Replacements {
+    fn of(case: &KeyChecker<'_>) -> Replacements {
         let writes = &case.writes;
         let at_all = |is: fn(&Write<'_>) -> bool| (0..writes.len()).filter(|at| is(&writes[*at])).collect();
         let mut replacements = Replacements {
@@ -63,7 +63,7 @@ impl Replacements {
 
 /// Checks the reads of one level in order. Keeps track of the writes that count for them.
 struct Pass<'a> {
-    case: &'a Case<'a>,
+    case: &'a KeyChecker<'a>,
     replacements: &'a Replacements,
     counted: Vec<bool>,
     frontier: Vec<usize>,
@@ -85,7 +85,7 @@ struct Pass<'a> {
 }
 
 impl<'a> Pass<'a> {
-    fn new(case: &'a Case<'a>, replacements: &'a Replacements) -> Pass<'a> {
+    fn new(case: &'a KeyChecker<'a>, replacements: &'a Replacements) -> Pass<'a> {
         let writes = case.writes.len();
         Pass {
             case,
@@ -163,7 +163,7 @@ impl<'a> Pass<'a> {
     /// Whether a read shows this write, or one that may have replaced it, step by step. Writes that began after the end
     /// of the read cannot have done so.
     fn explains(&mut self, read: &Read<'_>, shown: &BTreeSet<usize>, at: usize) -> bool {
-        let end = self.case.writes.partition_point(|write| write.operation.begun < read.operation.ended);
+        let end = self.case.writes.partition_point(|write| write.operation.start < read.operation.end);
         self.search += 1;
         let mut next = BinaryHeap::from([at]);
         let mut by_vague = false;
@@ -198,7 +198,7 @@ impl<'a> Pass<'a> {
                 continue;
             }
             let write = &self.case.writes[at];
-            if shown.contains(&at) || write.operation.hides_from(read.operation) {
+            if shown.contains(&at) || write.operation.may_delete_before(read.operation) {
                 return true;
             }
             next.extend(self.replacements.replacers[at].iter().filter(|at| **at < end));
@@ -210,7 +210,7 @@ impl<'a> Pass<'a> {
     }
 }
 
-impl Case<'_> {
+impl KeyChecker<'_> {
     pub(super) fn check_missed(&mut self) {
         let replacements = Replacements::of(self);
         let (mut missed, mut staler) = (self.find_missed(&replacements), self.find_staler(&replacements));
@@ -219,15 +219,15 @@ impl Case<'_> {
         let mut reported = BTreeSet::new();
         missed.retain(|(_, at)| reported.insert(*at));
         staler.retain(|(_, at)| reported.insert(*at));
-        missed.into_iter().for_each(|(read, at)| self.report_missed(Broken::Missed, read, at));
-        staler.into_iter().for_each(|(read, at)| self.report_missed(Broken::Staler, read, at));
+        missed.into_iter().for_each(|(read, at)| self.report_missed(ViolationKind::MissedWrite, read, at));
+        staler.into_iter().for_each(|(read, at)| self.report_missed(ViolationKind::StalenessExceeded, read, at));
     }
 
     /// Returns reads, each with a write that it misses although the write is older than the bound in the reply.
     fn find_staler(&self, replacements: &Replacements) -> Vec<(usize, usize)> {
         let bounded = self.reads.iter().enumerate().filter(|(_, read)| !read.tombstones);
-        let bounded = bounded.filter_map(|(at, read)| Some((proven_until(read.operation.begun, read.level)?, at)));
-        let mut bounded: Vec<(Moment, usize)> = bounded.collect();
+        let bounded = bounded.filter_map(|(at, read)| Some((proven_until(read.operation.start, read.level)?, at)));
+        let mut bounded: Vec<(Timestamp, usize)> = bounded.collect();
         bounded.sort();
         let copies: BTreeSet<u8> = bounded.iter().map(|(_, at)| self.reads[*at].level.n).collect();
         let by_end = self.by_end();
@@ -237,7 +237,7 @@ impl Case<'_> {
             for (until, at) in bounded.iter().filter(|(_, at)| self.reads[*at].level.n == n) {
                 self.pass_by(&by_end, &mut next, *until, |write, level| {
                     // The bound is about writes with the cluster's W.
-                    let is_default = self.writes[write].operation.asked.quorum == 0;
+                    let is_default = self.writes[write].operation.requested.quorum == 0;
                     if is_default && level.n == n && level.quorum <= level.owners {
                         pass.count(write);
                     }
@@ -251,7 +251,7 @@ impl Case<'_> {
     /// The acknowledged writes, in the order in which they ended.
     fn by_end(&self) -> Vec<usize> {
         let mut by_end: Vec<usize> = (0..self.writes.len()).filter(|at| self.writes[*at].level().is_some()).collect();
-        by_end.sort_by_key(|at| self.writes[*at].operation.ended);
+        by_end.sort_by_key(|at| self.writes[*at].operation.end);
         by_end
     }
 
@@ -267,7 +267,7 @@ impl Case<'_> {
             let (mut next, mut next_rested) = (0, 0);
             for (at, read) in self.reads.iter().enumerate().filter(|(_, read)| !read.tombstones && level(read) == each)
             {
-                let begun = read.operation.begun;
+                let begun = read.operation.start;
                 self.pass_by(&by_end, &mut next, begun, |at, written| {
                     if meets(written, read.level) {
                         pass.count(at);
@@ -284,34 +284,42 @@ impl Case<'_> {
     }
 
     /// Calls `each` for all further writes that ended before this moment.
-    fn pass_by(&self, by_end: &[usize], next: &mut usize, before: Moment, mut each: impl FnMut(usize, Level)) {
-        while let Some(at) = by_end.get(*next).filter(|at| self.writes[**at].operation.ended < before) {
+    fn pass_by(
+        &self,
+        by_end: &[usize],
+        next: &mut usize,
+        before: Timestamp,
+        mut each: impl FnMut(usize, AchievedLevel),
+    ) {
+        while let Some(at) = by_end.get(*next).filter(|at| self.writes[**at].operation.end < before) {
             each(*at, self.writes[*at].level().unwrap_or_default());
             *next += 1;
         }
     }
 
-    fn report_missed(&mut self, promise: Broken, read: usize, at: usize) {
+    fn report_missed(&mut self, promise: ViolationKind, read: usize, at: usize) {
         let Read { operation: read, versions, level: read_level, .. } = self.reads[read];
         let missed = self.writes[at].operation;
         let shown = versions.iter().filter_map(|version| self.dots.get(&version.dot)).map(|at| &self.writes[*at]);
         let is_after = |write: &&Write<'_>| {
-            let Operation { begun, ended, .. } = *write.operation;
-            missed.begun < ended && begun < read.ended && write.operation.name != missed.name
+            let Operation { start: begun, end: ended, .. } = *write.operation;
+            missed.start < ended && begun < read.end && write.operation.id != missed.id
         };
         let later = self.writes[at..].iter().filter(is_after);
-        let mut others = vec![missed.name];
-        for name in shown.chain(later).map(|write| write.operation.name) {
+        let mut others = vec![missed.id];
+        for name in shown.chain(later).map(|write| write.operation.id) {
             if others.len() < OTHERS_MAX && !others.contains(&name) {
                 others.push(name);
             }
         }
         let bound = match (promise, read_level.stale_ms) {
-            (Broken::Staler, Some(stale_ms)) => format!("; its reply says that it is at most {stale_ms} ms stale"),
+            (ViolationKind::StalenessExceeded, Some(stale_ms)) => {
+                format!("; its reply says that it is at most {stale_ms} ms stale")
+            }
             _ => String::new(),
         };
-        let shows = List(versions);
-        let what = format!("{} misses {} ({}) and shows {shows}{bound}", read.name, missed.name, missed.action);
-        self.report(promise, read.name, others, what);
+        let shows = VersionList(versions);
+        let what = format!("{} misses {} ({}) and shows {shows}{bound}", read.id, missed.id, missed.action);
+        self.report(promise, read.id, others, what);
     }
 }

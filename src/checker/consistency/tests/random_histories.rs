@@ -1,7 +1,7 @@
 //! Long random histories of one key. The store carries out each operation at one point between its beginning and its
 //! end, or has one kind of fault.
 
-use super::super::super::history::{Asked, Event};
+use super::super::super::history::{Event, RequestedLevel};
 use super::*;
 
 /// Microseconds between two operations, and the longest time from the beginning of an operation to its middle, and to
@@ -38,10 +38,10 @@ impl Dice {
 struct Life {
     dice: Dice,
     fault: Fault,
-    held: Vec<Shown>,
-    before: Vec<Vec<Shown>>,
+    held: Vec<ObservedVersion>,
+    before: Vec<Vec<ObservedVersion>>,
     /// Reads that returned a context: when they ended, and what they showed.
-    contexts: Vec<(Name, u64, Vec<Dot>)>,
+    contexts: Vec<(OpId, u64, Vec<Dot>)>,
     events: Vec<(u64, Event)>,
 }
 
@@ -53,7 +53,7 @@ impl Life {
         life.events.sort_by_key(|(at, _)| *at);
         let mut history = History::default();
         for (at, event) in life.events {
-            history.record_at(Moment(at), event).unwrap();
+            history.record_at(Timestamp(at), event).unwrap();
         }
         history
     }
@@ -61,7 +61,7 @@ impl Life {
     fn step(&mut self, number: u32) {
         let now = 2 * REACH + u64::from(number) * STEP;
         let (begun, ended) = (now - 1 - self.dice.below(REACH), now + 1 + self.dice.below(REACH));
-        let name = Name { client: number % 32, number };
+        let name = OpId { client: number % 32, number };
         let is_faulty = self.fault != Fault::None && self.dice.below(FAULTS) == 0;
         if is_faulty && self.fault == Fault::Forgets {
             self.held.clear();
@@ -73,37 +73,37 @@ impl Life {
             self.write(number, begun, is_faulty)
         };
         self.before.push(self.held.clone());
-        self.events.push((begun, Event::Begin { name, key: key(), action, asked: Asked::default() }));
+        self.events.push((begun, Event::Begin { id: name, key: key(), action, requested: RequestedLevel::default() }));
         if has_reply {
-            self.events.push((ended, Event::End { name, outcome }));
+            self.events.push((ended, Event::End { id: name, outcome }));
         }
     }
 
-    fn read(&mut self, name: Name, ended: Option<u64>, is_faulty: bool) -> Outcome {
+    fn read(&mut self, name: OpId, ended: Option<u64>, is_faulty: bool) -> Outcome {
         let is_weak = self.dice.below(8) == 0;
         let is_behind = is_weak || is_faulty && self.fault == Fault::IsBehind;
         let past = self.before.len().checked_sub(30).filter(|_| is_behind);
         let versions = past.map_or(&self.held, |at| &self.before[at]).clone();
         let dots = versions.iter().map(|version| version.dot).collect();
         self.contexts.extend(ended.map(|ended| (name, ended, dots)));
-        let level = if is_weak { Level { quorum: 1, owners: 1, ..BY_OWNERS } } else { BY_OWNERS };
-        Outcome::Shown { versions, tombstones: false, level }
+        let level = if is_weak { AchievedLevel { quorum: 1, owners: 1, ..BY_OWNERS } } else { BY_OWNERS };
+        Outcome::Read { versions, tombstones: false, level }
     }
 
     fn write(&mut self, number: u32, begun: u64, is_faulty: bool) -> (Action, Outcome) {
         let value = Value::new(number.to_string()).unwrap();
         let context = self.contexts.iter().rev().take(40).find(|(_, ended, _)| *ended < begun);
         let (replaces, seen) = match (self.dice.below(4), context) {
-            (0..2, Some((name, _, seen))) => (Replaces::Shown(*name), Some(seen.clone())),
+            (0..2, Some((name, _, seen))) => (Replaces::Context(*name), Some(seen.clone())),
             (2, _) if self.held.len() < 4 => (Replaces::Nothing, Some(vec![])),
-            _ => (Replaces::Held, None),
+            _ => (Replaces::Current, None),
         };
-        let is_replaced = |held: &Shown| seen.as_ref().is_none_or(|seen| seen.contains(&held.dot));
+        let is_replaced = |held: &ObservedVersion| seen.as_ref().is_none_or(|seen| seen.contains(&held.dot));
         let superseded = self.held.iter().filter(|held| is_replaced(held)).map(|held| held.dot).collect();
         let replaces_all = is_faulty && self.fault == Fault::ReplacesUnseen;
         self.held.retain(|held| !replaces_all && !is_replaced(held));
         let dot = dot(number.into());
-        self.held.push(Shown { dot, value: Some(value.clone()) });
+        self.held.push(ObservedVersion { dot, value: Some(value.clone()) });
         let outcome = Outcome::Written { dot, superseded, level: BY_OWNERS, retried: false };
         (Action::Write { value: Some(value), replaces }, outcome)
     }
@@ -112,7 +112,7 @@ impl Life {
 #[test]
 fn a_correct_store_has_no_violations() {
     for seed in 0..300 {
-        assert_eq!(judge(&Life::random(seed, 300, Fault::None)), vec![], "seed {seed}");
+        assert_eq!(check(&Life::random(seed, 300, Fault::None)), vec![], "seed {seed}");
     }
 }
 
@@ -120,7 +120,7 @@ fn a_correct_store_has_no_violations() {
 #[test]
 fn a_faulty_store_is_detected() {
     for fault in [Fault::Forgets, Fault::IsBehind, Fault::ReplacesUnseen] {
-        let found = (0..200).filter(|seed| !judge(&Life::random(*seed, 300, fault)).is_empty()).count();
+        let found = (0..200).filter(|seed| !check(&Life::random(*seed, 300, fault)).is_empty()).count();
         assert!(found > 100, "{fault:?} was found in {found} of 200 histories");
     }
 }
@@ -128,5 +128,5 @@ fn a_faulty_store_is_detected() {
 /// This test would take hours if each read were compared with each write.
 #[test]
 fn checking_a_hot_key_takes_time_in_proportion_to_its_operations() {
-    assert_eq!(judge(&Life::random(1, 50_000, Fault::None)), vec![]);
+    assert_eq!(check(&Life::random(1, 50_000, Fault::None)), vec![]);
 }

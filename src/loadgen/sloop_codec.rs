@@ -1,4 +1,4 @@
-//! The [`Dialect`] of sloop's binary protocol (docs/PROTOCOL.md).
+//! The [`Codec`] of sloop's binary protocol (docs/PROTOCOL.md).
 //!
 //! Requests are those that the bundled clients send by default: each has a deadline and the time at which it was sent,
 //! and each write has an operation id. The generator neither retries nor hedges, so like the Python client it sets no
@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use sloop_checker::Shown;
+use sloop_checker::ObservedVersion;
 use sloop_wire::handshake::{ConnectionKind, Features, Handshake, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
 use sloop_wire::limits::{DEFAULT_TIMEOUT, MAX_TIMEOUT};
 use sloop_wire::message::{
@@ -24,17 +24,17 @@ use sloop_wire::message::{
 use sloop_wire::types::{Dot, Key, OperationId, Value};
 use sloop_wire::{CorrelationId, Frame, Peek, decode_response, encode_request, peek};
 
-use super::dialect::{Decoded, Dialect, KeyRequest, Message, Opening, Outcome, RequestError, Slot};
+use super::codec::{Codec, Decoded, HandshakeState, KeyRequest, Message, Outcome, RequestError, Slot};
 use super::workload::{KEY_BYTES, write_digits};
-use crate::driver::{self, Plan, Running};
+use crate::driver::{self, LoadConfig, LoadHandle};
 use crate::recorder::Recorder;
-use crate::workload::Source;
+use crate::workload::OpGenerator;
 
 /// One connection to a node. Clones share one sequence of operation ids, as the connections of a client do.
 #[derive(Clone, Debug)]
-pub struct Sloop {
+pub struct SloopCodec {
     token: Token,
-    welcomed: bool,
+    is_ready: bool,
     /// The zero of the clock for [`Sent::sent_at_ms`].
     epoch: Instant,
     operation_ids: Option<Arc<OperationIds>>,
@@ -65,12 +65,12 @@ impl Default for RequestConfig {
     }
 }
 
-impl Sloop {
+impl SloopCodec {
     /// Creates a connection that authenticates with `token`, which may be empty.
     ///
     /// # Errors
     /// The operating system provides no random numbers for the operation ids.
-    pub fn new(token: Token, options: RequestConfig) -> io::Result<Sloop> {
+    pub fn new(token: Token, options: RequestConfig) -> io::Result<SloopCodec> {
         let deadline_ms = (options.deadline.min(MAX_TIMEOUT).as_millis() as u32 * 9 / 10).max(1);
         let sent = Some(SendTime { sent_at_ms: 0, max_delay_ms: 0 });
         let read = RequestOptions {
@@ -83,9 +83,9 @@ impl Sloop {
         let expiry = options.ttl.map(|ttl| Expiry::After(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)));
         let put = RequestOptions { expiry, ..write };
         let operation_ids = if options.operation_ids { Some(Arc::new(OperationIds::new()?)) } else { None };
-        Ok(Sloop {
+        Ok(SloopCodec {
             token,
-            welcomed: false,
+            is_ready: false,
             epoch: crate::now(),
             operation_ids,
             get: Template::new(Method::Get, read, Lengths::default()),
@@ -100,16 +100,21 @@ impl Sloop {
     ///
     /// # Errors
     /// There are no free threads or file descriptors.
-    pub fn start(&self, plan: &Plan, sources: Vec<Source>, recorder: Option<&Recorder>) -> io::Result<Running> {
+    pub fn start(
+        &self,
+        plan: &LoadConfig,
+        sources: Vec<OpGenerator>,
+        recorder: Option<&Recorder>,
+    ) -> io::Result<LoadHandle> {
         driver::start_recorded(plan, sources, self, recorder)
     }
 }
 
-impl Dialect for Sloop {
+impl Codec for SloopCodec {
     const HAS_VERSION_IDS: bool = true;
 
-    fn open(&mut self, out: &mut Vec<u8>) -> Opening {
-        self.welcomed = false;
+    fn open(&mut self, out: &mut Vec<u8>) -> HandshakeState {
+        self.is_ready = false;
         let handshake = Handshake {
             versions: SUPPORTED_VERSIONS,
             features: Features::default(),
@@ -120,7 +125,7 @@ impl Dialect for Sloop {
         let mut encoded = BytesMut::new();
         handshake.encode(&mut encoded);
         out.extend_from_slice(&encoded);
-        Opening::HandshakeReply
+        HandshakeState::Pending
     }
 
     fn encode(&mut self, slot: Slot, request: KeyRequest<'_>, now: Instant, out: &mut Vec<u8>) {
@@ -130,7 +135,7 @@ impl Dialect for Sloop {
             KeyRequest::Put { key, value, context } => (&mut self.put_with_context, key, context, value),
             KeyRequest::Delete { key } => (&mut self.delete, key, None, &[][..]),
         };
-        let mut buffer = [0; OPERATION_ID_BYTES];
+        let mut buffer = [0; MAX_OPERATION_ID_BYTES];
         let operation = match &self.operation_ids {
             Some(ids) if template.method != Method::Get => ids.next(&mut buffer),
             _ => &[],
@@ -141,11 +146,11 @@ impl Dialect for Sloop {
     }
 
     fn decode<'a>(&mut self, from: &'a [u8], _out: &mut Vec<u8>) -> Result<Option<Decoded<'a>>, RequestError> {
-        if !self.welcomed {
+        if !self.is_ready {
             return match decode_handshake_reply(from).map_err(malformed)? {
                 None => Ok(None),
                 Some((Ok(_welcome), bytes)) => {
-                    self.welcomed = true;
+                    self.is_ready = true;
                     Ok(Some(Decoded { bytes, message: Message::Ready }))
                 }
                 Some((Err(failure), _)) => Err(request_error(&failure)),
@@ -168,9 +173,9 @@ impl Dialect for Sloop {
     fn recorded_outcome(&self, response: &[u8]) -> sloop_checker::Outcome {
         match decode_response(Frame::borrowed(response)) {
             Ok(ClientResponse::Single(Ok(Reply::Read(found)))) => {
-                let shown = |one: Sibling| Shown { dot: one.dot, value: Some(one.value) };
+                let shown = |one: Sibling| ObservedVersion { dot: one.dot, value: Some(one.value) };
                 let versions = found.siblings.into_iter().map(shown).collect();
-                sloop_checker::Outcome::Shown { versions, tombstones: false, level: found.quorum.into() }
+                sloop_checker::Outcome::Read { versions, tombstones: false, level: found.quorum.into() }
             }
             // Another write has replaced the version already, so the checker must find the write by its value.
             Ok(ClientResponse::Single(Ok(Reply::Write(written)))) if written.dot == Dot::NONE => {
@@ -182,7 +187,7 @@ impl Dialect for Sloop {
                 level: written.quorum.into(),
                 retried: written.deduplicated || written.incomplete,
             },
-            Ok(ClientResponse::Single(Err(failure))) if !failure.may_have_written() => sloop_checker::Outcome::Refused,
+            Ok(ClientResponse::Single(Err(failure))) if !failure.may_have_written() => sloop_checker::Outcome::Rejected,
             Ok(_) | Err(_) => sloop_checker::Outcome::Unknown,
         }
     }
@@ -199,7 +204,7 @@ struct OperationIds {
 const OPERATION_PREFIX_BYTES: usize = 16 + 1;
 
 /// Maximum length of a generated operation id.
-const OPERATION_ID_BYTES: usize = OPERATION_PREFIX_BYTES + 16;
+const MAX_OPERATION_ID_BYTES: usize = OPERATION_PREFIX_BYTES + 16;
 
 impl OperationIds {
     /// The prefix must not come from the seed of the run, or nodes would take a second run for retries of the first.
@@ -211,7 +216,7 @@ impl OperationIds {
     }
 
     /// Writes the next id to the start of `buffer`, and returns that part.
-    fn next<'a>(&self, buffer: &'a mut [u8; OPERATION_ID_BYTES]) -> &'a [u8] {
+    fn next<'a>(&self, buffer: &'a mut [u8; MAX_OPERATION_ID_BYTES]) -> &'a [u8] {
         let count = self.count.fetch_add(1, Ordering::Relaxed);
         let digits = count.max(1).ilog(16) as usize + 1;
         let id = &mut buffer[..OPERATION_PREFIX_BYTES + digits];
@@ -251,15 +256,15 @@ enum Method {
 struct Template {
     frame: Vec<u8>,
     method: Method,
-    terms: RequestOptions,
+    options: RequestOptions,
     lengths: Lengths,
 }
 
 /// Offset of the id: after the length of the frame.
-const ID_AT: usize = 4;
+const ID_OFFSET: usize = 4;
 
 /// Offset of the key: after the id, the kind and the length of the key.
-const KEY_AT: usize = ID_AT + 8 + 1 + 2;
+const KEY_OFFSET: usize = ID_OFFSET + 8 + 1 + 2;
 
 impl Template {
     fn new(method: Method, terms: RequestOptions, lengths: Lengths) -> Template {
@@ -278,7 +283,7 @@ impl Template {
         let mut frame = BytesMut::new();
         let encoded = encode_request(&mut frame, CorrelationId::NONE, &ClientRequest::Single(request));
         encoded.expect("a key, a value and a context that a node gave out fit in a frame");
-        Template { frame: frame.to_vec(), method, terms, lengths }
+        Template { frame: frame.to_vec(), method, options: terms, lengths }
     }
 
     /// Appends a request to `out`. The template is encoded again if the length of a field has changed.
@@ -286,7 +291,7 @@ impl Template {
         let &Fields { slot, key, sent_ms, context, operation, value } = fields;
         let lengths = Lengths { context: context.map(<[u8]>::len), operation: operation.len(), value: value.len() };
         if self.lengths != lengths {
-            *self = Template::new(self.method, self.terms, lengths);
+            *self = Template::new(self.method, self.options, lengths);
         }
         let start = out.len();
         out.extend_from_slice(&self.frame[..self.frame.len() - value.len()]);
@@ -296,10 +301,10 @@ impl Template {
             out[start + offset..][..field.len()].copy_from_slice(field);
             offset + field.len()
         };
-        fill(ID_AT, &(u64::from(slot.0) + 1).to_le_bytes());
-        let mut offset = fill(KEY_AT, key);
+        fill(ID_OFFSET, &(u64::from(slot.0) + 1).to_le_bytes());
+        let mut offset = fill(KEY_OFFSET, key);
         offset += 1 + 1 + 4; // quorum, flags and deadline
-        if self.terms.expiry.is_some() {
+        if self.options.expiry.is_some() {
             offset += 8;
         }
         offset = fill(offset, &sent_ms.to_le_bytes());
@@ -348,7 +353,7 @@ fn request_error(failure: &ServerError) -> RequestError {
     RequestError {
         kind,
         message: failure.to_string(),
-        is_temporary: matches!(failure, ServerError::Overloaded { .. } | ServerError::TooLate { .. }),
+        is_retryable: matches!(failure, ServerError::Overloaded { .. } | ServerError::TooLate { .. }),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Chooses keys with the distributions of YCSB (Cooper et al., SoCC 2010).
 
-use super::random::Random;
+use super::rng::Rng;
 
 /// How keys are chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ const SCRAMBLED_ZETA: f64 = 26.469_028_201_783_02;
 
 /// Chooses numbers of keys. The number of keys may grow.
 #[derive(Clone, Debug)]
-pub enum Chooser {
+pub enum KeyGenerator {
     /// See [`Distribution::Uniform`].
     Uniform,
     /// See [`Distribution::Zipfian`]: hashed ranks.
@@ -56,27 +56,27 @@ pub enum Chooser {
     Recent(u64),
 }
 
-impl Chooser {
+impl KeyGenerator {
     /// Creates a chooser for at least 1 key. [`Distribution::Latest`] needs about 20 ms for each million keys.
-    pub fn new(distribution: Distribution, keys: u64) -> Chooser {
+    pub fn new(distribution: Distribution, keys: u64) -> KeyGenerator {
         match distribution {
-            Distribution::Uniform => Chooser::Uniform,
-            Distribution::Zipfian => Chooser::Scrambled(Zipfian::with_zeta(SCRAMBLED_ITEMS, SCRAMBLED_ZETA)),
-            Distribution::Latest => Chooser::Latest(Zipfian::new(keys)),
-            Distribution::Recent => Chooser::Recent(keys),
+            Distribution::Uniform => KeyGenerator::Uniform,
+            Distribution::Zipfian => KeyGenerator::Scrambled(Zipfian::with_zeta(SCRAMBLED_ITEMS, SCRAMBLED_ZETA)),
+            Distribution::Latest => KeyGenerator::Latest(Zipfian::new(keys)),
+            Distribution::Recent => KeyGenerator::Recent(keys),
         }
     }
 
     /// Chooses a number below `keys`, which is at least 1 and never decreases.
-    pub fn choose(&mut self, keys: u64, random: &mut Random) -> u64 {
+    pub fn next_key(&mut self, keys: u64, random: &mut Rng) -> u64 {
         match self {
-            Chooser::Uniform => random.below(keys),
-            Chooser::Scrambled(ranks) => scramble(ranks.rank(random)) % keys,
-            Chooser::Latest(ages) => {
+            KeyGenerator::Uniform => random.below(keys),
+            KeyGenerator::Scrambled(ranks) => scramble(ranks.rank(random)) % keys,
+            KeyGenerator::Latest(ages) => {
                 ages.grow(keys);
                 keys - 1 - ages.rank(random)
             }
-            Chooser::Recent(window) => keys - 1 - random.below(*window),
+            KeyGenerator::Recent(window) => keys - 1 - random.below(*window),
         }
     }
 }
@@ -110,8 +110,8 @@ impl Zipfian {
     }
 
     /// Draws a rank.
-    pub fn rank(&self, random: &mut Random) -> u64 {
-        let unit = random.unit();
+    pub fn rank(&self, random: &mut Rng) -> u64 {
+        let unit = random.next_f64();
         let weight = unit * self.zeta;
         if weight < 1.0 {
             return 0;

@@ -40,7 +40,9 @@ use std::fmt;
 
 use sloop_wire::types::{Dot, Key, Value};
 
-use super::history::{Action, History, Level, List, Moment, Name, Operation, Outcome, Read, Replaces, Shown};
+use super::history::{
+    AchievedLevel, Action, History, ObservedVersion, OpId, Operation, Outcome, Read, Replaces, Timestamp, VersionList,
+};
 
 /// A broken promise.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,79 +50,82 @@ pub struct Violation {
     /// Key with the broken promise.
     pub key: Key,
     /// The broken promise.
-    pub promise: Broken,
+    pub kind: ViolationKind,
     /// Operation that shows the problem.
-    pub shown_by: Name,
+    pub operation: OpId,
     /// A few other operations that matter.
-    pub others: Vec<Name>,
+    pub related: Vec<OpId>,
     /// Description of the problem, in one sentence.
-    pub what: String,
+    pub message: String,
 }
 
 /// The kind of a broken promise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Broken {
+pub enum ViolationKind {
     /// A read misses an acknowledged write, and shows nothing that may have replaced it.
-    Missed,
+    MissedWrite,
     /// A read misses an acknowledged write that is older than the bound on staleness in the reply.
-    Staler,
+    StalenessExceeded,
     /// A read shows a version that a write had replaced, although the read must see that write.
-    CameBack,
+    Resurrected,
     /// A read shows a version that no client wrote, or that was written later.
-    Invented,
+    PhantomVersion,
     /// A read shows a write whose reply said that nothing was written.
-    RefusedButWritten,
+    RejectedWriteVisible,
     /// Two writes have the same dot.
-    NotOneDot,
+    DuplicateDot,
     /// A write replaced something that its context cannot have seen.
     ReplacedUnseen,
     /// A reply counts fewer copies than requested.
-    TooFew,
+    QuorumNotMet,
 }
 
-impl Broken {
+impl ViolationKind {
     /// Name of the promise, in words with hyphens.
     pub fn name(self) -> &'static str {
         match self {
-            Broken::Missed => "missed",
-            Broken::Staler => "staler",
-            Broken::CameBack => "came-back",
-            Broken::Invented => "invented",
-            Broken::RefusedButWritten => "refused-but-written",
-            Broken::NotOneDot => "not-one-dot",
-            Broken::ReplacedUnseen => "replaced-unseen",
-            Broken::TooFew => "too-few",
+            ViolationKind::MissedWrite => "missed",
+            ViolationKind::StalenessExceeded => "staler",
+            ViolationKind::Resurrected => "came-back",
+            ViolationKind::PhantomVersion => "invented",
+            ViolationKind::RejectedWriteVisible => "refused-but-written",
+            ViolationKind::DuplicateDot => "not-one-dot",
+            ViolationKind::ReplacedUnseen => "replaced-unseen",
+            ViolationKind::QuorumNotMet => "too-few",
         }
     }
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.key, self.what)
+        write!(f, "{}: {}", self.key, self.message)
     }
 }
 
 impl Violation {
     /// Returns the operations that matter, in the order in which they began.
     pub fn operations<'a>(&self, history: &'a History) -> Vec<&'a Operation> {
-        let matters = |operation: &&Operation| operation.name == self.shown_by || self.others.contains(&operation.name);
-        let mut operations: Vec<&Operation> = history.of_key(&self.key).iter().filter(matters).collect();
-        operations.sort_by_key(|operation| operation.begun);
+        let matters = |operation: &&Operation| operation.id == self.operation || self.related.contains(&operation.id);
+        let mut operations: Vec<&Operation> = history.operations(&self.key).iter().filter(matters).collect();
+        operations.sort_by_key(|operation| operation.start);
         operations
     }
 }
 
 /// Finds all broken promises of a history, by key. A missed write is reported once, with the first read that misses it.
-pub fn judge(history: &History) -> Vec<Violation> {
-    history.keys().flat_map(|(key, operations)| Case::new(key, operations, history.rests()).verdict()).collect()
+pub fn check(history: &History) -> Vec<Violation> {
+    history
+        .keys()
+        .flat_map(|(key, operations)| KeyChecker::new(key, operations, history.quiescent_times()).verdict())
+        .collect()
 }
 
 /// The check of one key.
-struct Case<'a> {
+struct KeyChecker<'a> {
     key: &'a Key,
     /// When all copies were equal, in order.
-    rests: Vec<Moment>,
-    operations: BTreeMap<Name, &'a Operation>,
+    rests: Vec<Timestamp>,
+    operations: BTreeMap<OpId, &'a Operation>,
     /// Writes, in the order in which they began.
     writes: Vec<Write<'a>>,
     /// Reads, in the order in which they began.
@@ -145,7 +150,7 @@ struct Write<'a> {
 
 impl Write<'_> {
     /// Copies of the write, if it was acknowledged.
-    fn level(&self) -> Option<Level> {
+    fn level(&self) -> Option<AchievedLevel> {
         match self.operation.outcome {
             Outcome::Written { level, .. } => Some(level),
             _ => None,
@@ -154,18 +159,18 @@ impl Write<'_> {
 
     /// Whether the write may have replaced any version.
     fn may_be_all(&self) -> bool {
-        self.is_vague && self.replaces == Replaces::Held
+        self.is_vague && self.replaces == Replaces::Current
     }
 }
 
-impl<'a> Case<'a> {
-    fn new(key: &'a Key, operations: &'a [Operation], rests: &[Moment]) -> Case<'a> {
+impl<'a> KeyChecker<'a> {
+    fn new(key: &'a Key, operations: &'a [Operation], rests: &[Timestamp]) -> KeyChecker<'a> {
         let mut rests = rests.to_vec();
         rests.sort();
-        let mut case = Case {
+        let mut case = KeyChecker {
             key,
             rests,
-            operations: operations.iter().map(|operation| (operation.name, operation)).collect(),
+            operations: operations.iter().map(|operation| (operation.id, operation)).collect(),
             writes: vec![],
             reads: vec![],
             values: BTreeMap::new(),
@@ -173,7 +178,7 @@ impl<'a> Case<'a> {
             violations: vec![],
         };
         let mut operations: Vec<&Operation> = operations.iter().collect();
-        operations.sort_by_key(|operation| operation.begun);
+        operations.sort_by_key(|operation| operation.start);
         case.reads = operations.iter().filter_map(|operation| operation.as_read()).collect();
         operations.into_iter().for_each(|operation| case.add_write(operation));
         case
@@ -183,12 +188,12 @@ impl<'a> Case<'a> {
         let Action::Write { value, replaces } = &operation.action else { return };
         let (at, value, replaces) = (self.writes.len(), value.as_ref(), *replaces);
         let (mut replaced, mut maybe) = (BTreeSet::new(), BTreeSet::new());
-        if let Replaces::Shown(name) = replaces {
+        if let Replaces::Context(name) = replaces {
             match self.operations.get(&name).map(|operation| &operation.outcome) {
-                Some(Outcome::Shown { versions, .. }) => replaced.extend(versions.iter().map(|version| version.dot)),
+                Some(Outcome::Read { versions, .. }) => replaced.extend(versions.iter().map(|version| version.dot)),
                 // The dot may be separate in the context. Then it is replaced only if the coordinator has seen it.
                 Some(Outcome::Written { dot, superseded, .. }) => maybe.extend(superseded.iter().chain([dot])),
-                Some(Outcome::Refused | Outcome::Unknown) | None => {}
+                Some(Outcome::Rejected | Outcome::Unknown) | None => {}
             }
         }
         let mut is_vague = operation.outcome == Outcome::Unknown;
@@ -205,13 +210,19 @@ impl<'a> Case<'a> {
 
     fn name(&mut self, dot: Dot, at: usize, by: &Operation) {
         if let Some(other) = self.dots.insert(dot, at).filter(|other| *other != at) {
-            let others = vec![self.writes[other].operation.name];
-            self.report(Broken::NotOneDot, by.name, others, format!("two writes have the version id {dot}"));
+            let others = vec![self.writes[other].operation.id];
+            self.report(ViolationKind::DuplicateDot, by.id, others, format!("two writes have the version id {dot}"));
         }
     }
 
-    fn report(&mut self, promise: Broken, shown_by: Name, others: Vec<Name>, what: String) {
-        self.violations.push(Violation { key: self.key.clone(), promise, shown_by, others, what });
+    fn report(&mut self, promise: ViolationKind, shown_by: OpId, others: Vec<OpId>, what: String) {
+        self.violations.push(Violation {
+            key: self.key.clone(),
+            kind: promise,
+            operation: shown_by,
+            related: others,
+            message: what,
+        });
     }
 
     fn verdict(mut self) -> Vec<Violation> {
@@ -224,36 +235,41 @@ impl<'a> Case<'a> {
         self.violations
     }
 
-    fn name_shown(&mut self, read: &Operation, version: &Shown) {
+    fn name_shown(&mut self, read: &Operation, version: &ObservedVersion) {
         let Some(value) = &version.value else { return self.name_tombstone(read, version.dot) };
-        let by = read.name;
+        let by = read.id;
         let Some(&at) = self.values.get(value) else {
             let what = format!("{by} shows {value:?}, which nobody wrote");
-            return self.report(Broken::Invented, by, vec![], what);
+            return self.report(ViolationKind::PhantomVersion, by, vec![], what);
         };
         let write = self.writes[at].operation;
-        if write.outcome == Outcome::Refused {
+        if write.outcome == Outcome::Rejected {
             let what = format!("{by} shows {value:?}, which was refused");
-            self.report(Broken::RefusedButWritten, by, vec![write.name], what);
+            self.report(ViolationKind::RejectedWriteVisible, by, vec![write.id], what);
         }
-        if read.ended < write.begun {
+        if read.end < write.start {
             let what = format!("{by} shows {value:?} before it was written");
-            self.report(Broken::Invented, by, vec![write.name], what);
+            self.report(ViolationKind::PhantomVersion, by, vec![write.id], what);
         }
         self.name(version.dot, at, read);
     }
 
     /// Only a reply tells which delete created a tombstone.
     fn name_tombstone(&mut self, read: &Operation, dot: Dot) {
-        let by = read.name;
+        let by = read.id;
         if let Some(write) = self.dots.get(&dot).map(|at| &self.writes[*at])
             && write.value.is_some()
         {
             let (what, others) =
-                (format!("{by} shows version {dot} as deleted, which is a value"), vec![write.operation.name]);
-            self.report(Broken::NotOneDot, by, others, what);
-        } else if !self.writes.iter().any(|write| write.operation.hides_from(read)) {
-            self.report(Broken::Invented, by, vec![], format!("{by} shows the delete {dot}, which nobody requested"));
+                (format!("{by} shows version {dot} as deleted, which is a value"), vec![write.operation.id]);
+            self.report(ViolationKind::DuplicateDot, by, others, what);
+        } else if !self.writes.iter().any(|write| write.operation.may_delete_before(read)) {
+            self.report(
+                ViolationKind::PhantomVersion,
+                by,
+                vec![],
+                format!("{by} shows the delete {dot}, which nobody requested"),
+            );
         }
     }
 
@@ -262,31 +278,32 @@ impl<'a> Case<'a> {
         for at in 0..self.writes.len() {
             let Write { operation, replaces, .. } = self.writes[at];
             let Outcome::Written { superseded, level, retried, .. } = &operation.outcome else { continue };
-            let name = operation.name;
+            let name = operation.id;
             for dot in superseded {
                 if let Some((what, other)) = self.cannot_have_seen(replaces, *dot) {
                     let what = format!("{name} says that it replaced {dot}, {what}");
-                    self.report(Broken::ReplacedUnseen, name, other.into_iter().collect(), what);
+                    self.report(ViolationKind::ReplacedUnseen, name, other.into_iter().collect(), what);
                 }
             }
-            let got = if operation.asked.strict { level.owners } else { level.owners.saturating_add(level.fallbacks) };
+            let got =
+                if operation.requested.strict { level.owners } else { level.owners.saturating_add(level.fallbacks) };
             if level.n > 0 && !retried && got < level.quorum {
                 let what = format!("{name} was acknowledged with {got} of {} copies", level.quorum);
-                self.report(Broken::TooFew, name, vec![], what);
+                self.report(ViolationKind::QuorumNotMet, name, vec![], what);
             }
         }
     }
 
     /// Explains why a write cannot have seen a version, and returns the operation that wrote this version.
-    fn cannot_have_seen(&self, replaces: Replaces, dot: Dot) -> Option<(String, Option<Name>)> {
+    fn cannot_have_seen(&self, replaces: Replaces, dot: Dot) -> Option<(String, Option<OpId>)> {
         let other = self.dots.get(&dot).map(|at| self.writes[*at].operation);
         match replaces {
-            Replaces::Held => None,
-            Replaces::Nothing => Some(("but should replace nothing".to_owned(), other.map(|other| other.name))),
-            Replaces::Shown(context) => {
-                let seen_by = self.operations.get(&context).map_or(Moment::NEVER, |context| context.ended);
-                let other = other.filter(|other| seen_by < other.begun)?;
-                Some((format!("which began after its context was read by {context}"), Some(other.name)))
+            Replaces::Current => None,
+            Replaces::Nothing => Some(("but should replace nothing".to_owned(), other.map(|other| other.id))),
+            Replaces::Context(context) => {
+                let seen_by = self.operations.get(&context).map_or(Timestamp::NEVER, |context| context.end);
+                let other = other.filter(|other| seen_by < other.start)?;
+                Some((format!("which began after its context was read by {context}"), Some(other.id)))
             }
         }
     }
@@ -295,11 +312,11 @@ impl<'a> Case<'a> {
     /// across layouts: new owners copy all data, and the majorities of both layouts overlap.
     fn counts(&self, write: &Write<'_>, read: &Read<'_>) -> bool {
         let Some(level) = write.level() else { return false };
-        write.operation.ended < read.operation.begun
-            && (meets(level, read.level) || self.has_rested(write.operation.ended, read.operation.begun))
+        write.operation.end < read.operation.start
+            && (meets(level, read.level) || self.has_rested(write.operation.end, read.operation.start))
     }
 
-    fn has_rested(&self, after: Moment, before: Moment) -> bool {
+    fn has_rested(&self, after: Timestamp, before: Timestamp) -> bool {
         let next = self.rests.partition_point(|rest| *rest <= after);
         self.rests.get(next).is_some_and(|rest| *rest < before)
     }
@@ -315,12 +332,13 @@ impl<'a> Case<'a> {
             for version in read.versions {
                 let by = replacers.get(&version.dot).into_iter().flatten().map(|at| &self.writes[*at]);
                 let Some(by) = by.into_iter().find(|by| self.counts(by, &read)) else { continue };
-                let (name, by, replaces) = (read.operation.name, by.operation.name, by.replaces);
+                let (name, by, replaces) = (read.operation.id, by.operation.id, by.replaces);
                 let mut others = vec![by];
-                others.extend(self.dots.get(&version.dot).map(|at| self.writes[*at].operation.name));
-                others.extend(if let Replaces::Shown(context) = replaces { Some(context) } else { None });
-                let what = format!("{name} shows {}, which {by} had replaced", List(std::slice::from_ref(version)));
-                self.report(Broken::CameBack, name, others, what);
+                others.extend(self.dots.get(&version.dot).map(|at| self.writes[*at].operation.id));
+                others.extend(if let Replaces::Context(context) = replaces { Some(context) } else { None });
+                let what =
+                    format!("{name} shows {}, which {by} had replaced", VersionList(std::slice::from_ref(version)));
+                self.report(ViolationKind::Resurrected, name, others, what);
             }
         }
     }
@@ -329,18 +347,18 @@ impl<'a> Case<'a> {
 /// The moment before which a read with this beginning and level must show every write that W owners have. Each node has
 /// its own clock, which may go wrong by a fiftieth. `None` if the reply promises nothing, or if its quorum promises
 /// more.
-fn proven_until(begun: Moment, level: Level) -> Option<Moment> {
+fn proven_until(begun: Timestamp, level: AchievedLevel) -> Option<Timestamp> {
     let stale_us = u64::from(level.stale_ms.filter(|_| !is_majority(level))?) * 1_000;
-    begun.0.checked_sub(stale_us + stale_us / 50).map(Moment)
+    begun.0.checked_sub(stale_us + stale_us / 50).map(Timestamp)
 }
 
 /// Whether the quorum is more than half of the copies.
-fn is_majority(level: Level) -> bool {
+fn is_majority(level: AchievedLevel) -> bool {
     u16::from(level.n) < 2 * u16::from(level.quorum)
 }
 
 /// Whether a read and a write have at least one owner in common.
-fn meets(write: Level, read: Level) -> bool {
+fn meets(write: AchievedLevel, read: AchievedLevel) -> bool {
     let overlaps = u16::from(write.n) < u16::from(write.quorum) + u16::from(read.quorum);
     0 < write.n
         && 0 < read.n

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use argh::FromArgs;
 use serde_json::{Value as Json, json};
-use sloop_cluster::{NODES_MAX, NODES_MIN, Plan, Report, Tally, torture};
+use sloop_cluster::{MAX_NODES, MIN_NODES, OpCounts, TortureConfig, TortureReport, torture};
 use sloop_runtime::entropy;
 
 use super::command::{CommandOutput, Failed, block_on, note};
@@ -50,15 +50,15 @@ pub(crate) struct Torture {
 impl Torture {
     pub(super) fn run(self) -> Result<CommandOutput, Failed> {
         let time = time_within("--duration", &self.duration, DURATION_MAX)?;
-        if !(NODES_MIN..=NODES_MAX).contains(&self.nodes) {
+        if !(MIN_NODES..=MAX_NODES).contains(&self.nodes) {
             let nodes = self.nodes;
-            return Err(Failed::wrong_use(format!("--nodes {nodes}: from {NODES_MIN} to {NODES_MAX} nodes")));
+            return Err(Failed::wrong_use(format!("--nodes {nodes}: from {MIN_NODES} to {MAX_NODES} nodes")));
         }
         let mut folder = Folder::make(self.data_dir)?;
-        let plan = Plan {
+        let plan = TortureConfig {
             program: std::env::current_exe()?,
-            folder: folder.path.clone(),
-            time,
+            dir: folder.path.clone(),
+            duration: time,
             nodes: self.nodes,
             // A random seed is short enough to be typed.
             seed: self.seed.unwrap_or_else(|| entropy::word() >> 32),
@@ -69,7 +69,7 @@ impl Torture {
         if let Some(file) = &self.history {
             fs::copy(plan.history(), file).map_err(Failed::at(file))?;
         }
-        let is_broken = !report.complaints().is_empty();
+        let is_broken = !report.failures().is_empty();
         folder.is_kept |= is_broken;
         let output = match self.json {
             true => CommandOutput::json(&as_json(&plan, &report, folder.is_kept.then_some(&*folder.path))),
@@ -110,10 +110,10 @@ impl Drop for Folder {
 }
 
 /// The result for people.
-fn summary(report: &Report) -> String {
-    let Report { faults, delayed, rests, tally, took, .. } = report;
-    let violations = report.complaints();
-    let Tally { reads, writes, failed, unknown, slowest, .. } = tally;
+fn summary(report: &TortureReport) -> String {
+    let TortureReport { faults, delayed, rests, tally, took, .. } = report;
+    let violations = report.failures();
+    let OpCounts { reads, writes, failed, unknown, slowest, .. } = tally;
     let mut words = format!("{:.0} s\n", took.as_secs_f64());
     for (kind, count) in faults {
         words += &format!("  {kind:<14} {count:>6}\n");
@@ -121,7 +121,7 @@ fn summary(report: &Report) -> String {
     words += &format!("  {:<14} {delayed:>6}\n", "late messages");
     words += &format!(
         "{} operations: {reads} reads, {writes} writes, {failed} failed, {unknown} unknown; slowest {:.1} s\n",
-        tally.calls(),
+        tally.total(),
         slowest.as_secs_f64()
     );
     words += &format!("at rest {rests} times; {} violations\n", violations.len());
@@ -134,10 +134,10 @@ fn summary(report: &Report) -> String {
     words
 }
 
-fn as_json(plan: &Plan, report: &Report, kept: Option<&Path>) -> Json {
-    let Report { faults, delayed, rests, tally, took, .. } = report;
-    let violations = report.complaints();
-    let Tally { reads, writes, failed, unknown, slowest, .. } = tally;
+fn as_json(plan: &TortureConfig, report: &TortureReport, kept: Option<&Path>) -> Json {
+    let TortureReport { faults, delayed, rests, tally, took, .. } = report;
+    let violations = report.failures();
+    let OpCounts { reads, writes, failed, unknown, slowest, .. } = tally;
     json!({
         "seed": plan.seed,
         "nodes": plan.nodes,
@@ -153,12 +153,12 @@ fn as_json(plan: &Plan, report: &Report, kept: Option<&Path>) -> Json {
 }
 
 /// Where to look, and how to repeat the faults.
-fn broken(plan: &Plan, report: &Report) -> String {
-    let Plan { folder, time, nodes, seed, .. } = plan;
+fn broken(plan: &TortureConfig, report: &TortureReport) -> String {
+    let TortureConfig { dir: folder, duration: time, nodes, seed, .. } = plan;
     format!(
         "{} violations. Logs, faults (faults.log) and the history are in {}. Repeat the faults: sloop torture \
          --seed {seed} --nodes {nodes} --duration {}ms",
-        report.complaints().len(),
+        report.failures().len(),
         folder.display(),
         time.as_millis()
     )

@@ -22,10 +22,10 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-pub use super::work::still_key;
-use super::work::{Keys, Task, Work, cart, load, mix, read_after, script};
-pub use super::worker::{Access, Phase, Requests};
+pub use super::worker::{Credentials, Phase, RequestOptions};
 use super::worker::{GroupState, Report, Worker};
+pub use super::workloads::preloaded_key;
+use super::workloads::{ClientWorkload, KeySpace, Task, cart, hot_keys, read_after_write, script, ycsb};
 
 /// Number of clients that write keys before a run.
 const FILLERS: u64 = 32;
@@ -35,10 +35,10 @@ const CHECKERS: usize = 4;
 
 /// Everything that the clients of one cluster have sent and received.
 #[derive(Debug)]
-pub struct Record {
+pub struct HistoryRecorder {
     seed: u64,
     history: History,
-    tally: Tally,
+    tally: OpCounts,
     /// Each request, with the number of the group; `None` if samples are not collected.
     pub samples: Option<Vec<(u16, Sample)>>,
     /// Number of still keys: those that are written once, before the run.
@@ -50,7 +50,7 @@ pub struct Record {
     /// Number of clients so far.
     clients: u32,
     has_script: bool,
-    pub access: Access,
+    pub credentials: Credentials,
     sender: UnboundedSender<Report>,
     reports: UnboundedReceiver<Report>,
     begun: Instant,
@@ -59,7 +59,7 @@ pub struct Record {
 
 /// How requests ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct OpCounts {
     /// Successful reads.
     pub reads: u64,
     /// Writes that were acknowledged.
@@ -71,14 +71,14 @@ pub struct Tally {
     /// Latency of the slowest request.
     pub slowest: Duration,
     /// The first error.
-    pub failure: Option<String>,
+    pub first_error: Option<String>,
     /// Descriptions of responses that cannot be correct.
-    pub wrong: Vec<String>,
+    pub invalid_responses: Vec<String>,
 }
 
-impl Tally {
+impl OpCounts {
     /// All requests that have ended.
-    pub fn calls(&self) -> u64 {
+    pub fn total(&self) -> u64 {
         self.reads + self.writes + self.failed + self.unknown
     }
 
@@ -90,38 +90,38 @@ impl Tally {
             OpResult::Unknown => self.unknown += 1,
         }
         self.slowest = self.slowest.max(Duration::from_micros(sample.latency_us.into()));
-        self.wrong.extend(why.clone().filter(|_| is_wrong));
-        self.failure = self.failure.take().or(why);
+        self.invalid_responses.extend(why.clone().filter(|_| is_wrong));
+        self.first_error = self.first_error.take().or(why);
     }
 }
 
 #[derive(Clone, Debug)]
-pub struct Group {
+pub struct GroupConfig {
     /// Number of the group in the samples.
-    pub number: u16,
+    pub id: u16,
     pub clients: u32,
-    pub work: Work,
-    pub requests: Requests,
+    pub workload: ClientWorkload,
+    pub options: RequestOptions,
     /// The schedule of an open loop; `None` for a closed loop.
-    pub pace: Option<Pace>,
+    pub schedule: Option<RateSchedule>,
 }
 
 /// The schedule of an open loop. Latency counts from the scheduled time, also if no client is free then.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Pace {
+pub struct RateSchedule {
     /// Steps a second, for all clients of the group together.
     pub rate: f64,
-    pub begin: Instant,
+    pub start: Instant,
     pub end: Instant,
 }
 
-impl Pace {
+impl RateSchedule {
     /// Starts a thread that sends the scheduled time of each step when it is due. Timers of tokio can be a millisecond
     /// late, which would count as latency.
     fn start(self) -> io::Result<flume::Receiver<Instant>> {
         let (sender, steps) = flume::unbounded();
         let work = move || {
-            let mut dues = (0u32..).map(|step| self.begin + Duration::from_secs_f64(f64::from(step) / self.rate));
+            let mut dues = (0u32..).map(|step| self.start + Duration::from_secs_f64(f64::from(step) / self.rate));
             while let Some(due) = dues.next().filter(|due| *due < self.end) {
                 #[expect(clippy::disallowed_methods, reason = "this thread is a clock")]
                 thread::sleep(due.saturating_duration_since(now()));
@@ -137,28 +137,28 @@ impl Pace {
 
 /// Keys that are written before a run, and the size of their values in bytes.
 #[derive(Clone)]
-pub enum Fill {
+pub enum Preload {
     /// Still keys from this number on.
-    Still(u64, usize),
+    Static(u64, usize),
     /// The keys of workloads.
-    Keys(Arc<Keys>, usize),
+    Keys(Arc<KeySpace>, usize),
 }
 
-impl Fill {
+impl Preload {
     async fn write(&self, worker: &mut Worker, key: u64) {
         match self {
-            Fill::Still(first, bytes) => {
-                let (key, value) = (still_key(first + key), still_value(first + key, *bytes));
+            Preload::Static(first, bytes) => {
+                let (key, value) = (preloaded_key(first + key), still_value(first + key, *bytes));
                 worker.write(key, Some(value), (Replaces::Current, WriteMode::Blind)).await;
             }
-            Fill::Keys(keys, bytes) => keys.put(worker, key, *bytes).await,
+            Preload::Keys(keys, bytes) => keys.put(worker, key, *bytes).await,
         }
     }
 }
 
 /// A running group of clients. It has its own thread.
 #[derive(Debug)]
-pub struct Clients {
+pub struct ClientGroup {
     state: watch::Sender<GroupState>,
     /// Number of clients that are paused, or have ended.
     paused: watch::Receiver<usize>,
@@ -166,21 +166,21 @@ pub struct Clients {
     thread: JoinHandle<()>,
 }
 
-impl Record {
+impl HistoryRecorder {
     /// An empty record. Clients derive their random choices from the seed.
-    pub fn new(seed: u64) -> Record {
+    pub fn new(seed: u64) -> HistoryRecorder {
         let (sender, reports) = unbounded_channel();
-        Record {
+        HistoryRecorder {
             seed,
             history: History::default(),
-            tally: Tally::default(),
+            tally: OpCounts::default(),
             samples: None,
             still: 0,
             generation: 0,
             groups: 0,
             clients: 0,
             has_script: false,
-            access: Access::default(),
+            credentials: Credentials::default(),
             sender,
             reports,
             begun: now(),
@@ -189,24 +189,24 @@ impl Record {
     }
 
     /// An empty record that is also written to a file (docs/HISTORY.md).
-    pub fn in_file(seed: u64, path: &Path) -> io::Result<Record> {
+    pub fn with_file(seed: u64, path: &Path) -> io::Result<HistoryRecorder> {
         let mut file = BufWriter::new(File::create(path)?);
         writeln!(file, "{}", jsonl::header())?;
-        Ok(Record { file: Some(file), ..Record::new(seed) })
+        Ok(HistoryRecorder { file: Some(file), ..HistoryRecorder::new(seed) })
     }
 
     /// Writes more still keys through these nodes, with values of `bytes` bytes. The tally counts failed writes.
     ///
     /// # Errors
-    /// Those of [`Record::take`].
-    pub async fn fill(&mut self, nodes: &[SocketAddr], keys: u64, bytes: usize) -> io::Result<()> {
+    /// Those of [`Record::collect`].
+    pub async fn preload(&mut self, nodes: &[SocketAddr], keys: u64, bytes: usize) -> io::Result<()> {
         let first = self.still;
         self.still = first + keys;
-        self.write_each(nodes, keys, &Fill::Still(first, bytes)).await
+        self.write_keys(nodes, keys, &Preload::Static(first, bytes)).await
     }
 
     /// Writes each key once. The tally counts failed writes.
-    pub async fn write_each(&mut self, nodes: &[SocketAddr], keys: u64, fill: &Fill) -> io::Result<()> {
+    pub async fn write_keys(&mut self, nodes: &[SocketAddr], keys: u64, fill: &Preload) -> io::Result<()> {
         let mut fillers = JoinSet::new();
         for first in 0..FILLERS {
             let (mut worker, fill) = (self.worker(nodes.into(), Rng::new(self.seed)), fill.clone());
@@ -217,25 +217,28 @@ impl Record {
             });
         }
         fillers.join_all().await;
-        self.take()
+        self.collect()
     }
 
     fn worker(&mut self, nodes: Arc<[SocketAddr]>, random: Rng) -> Worker {
         self.clients += 1;
-        Worker::new(self.clients, nodes, self.access.clone(), random, self.sender.clone())
+        Worker::new(self.clients, nodes, self.credentials.clone(), random, self.sender.clone())
     }
 
     /// Starts clients that read, write and delete a few hot keys. They skip nodes that do not respond.
     ///
     /// # Errors
     /// The kernel has no free threads.
-    pub fn start_clients(&mut self, nodes: &[SocketAddr], clients: u32) -> io::Result<Clients> {
-        let requests = Requests::default();
-        self.start(nodes, &Group { number: 0, clients, work: Work::Mix, requests, pace: None })
+    pub fn start_clients(&mut self, nodes: &[SocketAddr], clients: u32) -> io::Result<ClientGroup> {
+        let requests = RequestOptions::default();
+        self.start(
+            nodes,
+            &GroupConfig { id: 0, clients, workload: ClientWorkload::HotKeys, options: requests, schedule: None },
+        )
     }
 
     /// Starts a group of clients. They skip nodes that do not respond.
-    pub fn start(&mut self, nodes: &[SocketAddr], group: &Group) -> io::Result<Clients> {
+    pub fn start(&mut self, nodes: &[SocketAddr], group: &GroupConfig) -> io::Result<ClientGroup> {
         self.groups += 1;
         let mut random = Rng::new(self.seed ^ u64::from(self.groups));
         let workers: Vec<(Worker, Task)> =
@@ -248,7 +251,7 @@ impl Record {
         });
         let (counter, paused) = watch::channel(0);
         let (runtime, counter) = (runtime()?, Arc::new(counter));
-        let pace = group.pace.map(Pace::start).transpose()?;
+        let pace = group.schedule.map(RateSchedule::start).transpose()?;
         let work = async move {
             let mut tasks = JoinSet::new();
             for (worker, task) in workers {
@@ -257,31 +260,31 @@ impl Record {
             tasks.join_all().await;
         };
         let thread = thread::Builder::new().name("clients".to_owned()).spawn(move || runtime.block_on(work))?;
-        Ok(Clients { state, paused, count: group.clients as usize, thread })
+        Ok(ClientGroup { state, paused, count: group.clients as usize, thread })
     }
 
-    fn client(&mut self, nodes: &[SocketAddr], group: &Group, mut random: Rng) -> (Worker, Task) {
+    fn client(&mut self, nodes: &[SocketAddr], group: &GroupConfig, mut random: Rng) -> (Worker, Task) {
         let other = random.split();
-        let worker = self.worker(nodes.into(), random).in_group(group.number, group.requests);
-        let task = match &group.work {
-            Work::Mix => Task::Mix(mix::Client { still: self.still }),
-            Work::Load(load) => Task::Load(load::Client::new(load)),
-            Work::Carts(carts) => Task::Carts(cart::Client::new(carts)),
-            Work::Script(script) => {
+        let worker = self.worker(nodes.into(), random).in_group(group.id, group.options);
+        let task = match &group.workload {
+            ClientWorkload::HotKeys => Task::Mix(hot_keys::Client { still: self.still }),
+            ClientWorkload::Ycsb(load) => Task::Load(ycsb::Client::new(load)),
+            ClientWorkload::Carts(carts) => Task::Carts(cart::Client::new(carts)),
+            ClientWorkload::Script(script) => {
                 let is_first = !std::mem::replace(&mut self.has_script, true);
                 Task::Script(script::Client::new(script, is_first))
             }
-            Work::ReadAfter(trials) => {
+            ClientWorkload::ReadAfterWrite(trials) => {
                 // It has the next number, so it prefers the next node.
-                let reader = self.worker(nodes.into(), other).in_group(group.number, group.requests);
-                Task::ReadAfter(Box::new(read_after::Client::new(trials, reader)))
+                let reader = self.worker(nodes.into(), other).in_group(group.id, group.options);
+                Task::ReadAfter(Box::new(read_after_write::Client::new(trials, reader)))
             }
         };
         (worker, task)
     }
 
     /// Makes the clients write a new generation of hot keys. They only read the earlier ones.
-    pub(super) fn begin_generation(&mut self, clients: &Clients) {
+    pub(super) fn begin_generation(&mut self, clients: &ClientGroup) {
         self.generation += 1;
         clients.state.send_modify(|state| state.generation = self.generation);
     }
@@ -289,19 +292,19 @@ impl Record {
     /// Ends a group, and adds its requests to the record. Blocks until the last request has ended.
     ///
     /// # Errors
-    /// Those of [`Record::take`].
-    pub fn add(&mut self, clients: Clients) -> io::Result<()> {
+    /// Those of [`Record::collect`].
+    pub fn stop(&mut self, clients: ClientGroup) -> io::Result<()> {
         clients.set_phase(Phase::End);
         // A panic is already on standard error. The requests before it are checked all the same.
         let _ = clients.thread.join();
-        self.take()
+        self.collect()
     }
 
     /// Adds the requests that clients have reported so far.
     ///
     /// # Errors
     /// The file of the record cannot be written.
-    pub fn take(&mut self) -> io::Result<()> {
+    pub fn collect(&mut self) -> io::Result<()> {
         while let Ok(report) = self.reports.try_recv() {
             match report {
                 Report::Event(at, event) => self.record(at, event)?,
@@ -325,7 +328,7 @@ impl Record {
 
     /// Reads all keys of the record through each of these nodes. The cluster must be idle, with all copies in sync:
     /// from now on, the checker requires every acknowledged write, also those that only fallbacks had stored. Call
-    /// [`Record::take`] afterwards.
+    /// [`Record::collect`] afterwards.
     ///
     /// # Errors
     /// A key that could not be read, and why.
@@ -355,7 +358,7 @@ impl Record {
     }
 
     /// Checks the record. Returns all violations.
-    pub fn verdict(&self) -> Vec<Violation> {
+    pub fn check(&self) -> Vec<Violation> {
         check(&self.history)
     }
 
@@ -365,7 +368,7 @@ impl Record {
     }
 
     /// Counts of the requests so far.
-    pub fn tally(&self) -> &Tally {
+    pub fn counts(&self) -> &OpCounts {
         &self.tally
     }
 
@@ -381,7 +384,7 @@ impl Record {
     }
 }
 
-impl Clients {
+impl ClientGroup {
     /// Makes the clients use these nodes from their next request on.
     pub(super) fn set_nodes(&self, nodes: &[SocketAddr]) {
         self.state.send_if_modified(|state| {
@@ -438,7 +441,7 @@ mod tests {
     #[test]
     fn steps_are_sent_when_they_are_due_and_end() {
         let begin = now();
-        let pace = Pace { rate: 200.0, begin, end: begin + Duration::from_millis(50) };
+        let pace = RateSchedule { rate: 200.0, start: begin, end: begin + Duration::from_millis(50) };
         let steps: Vec<Instant> = pace.start().unwrap().into_iter().inspect(|due| assert!(*due <= now())).collect();
         let apart = Duration::from_millis(5);
         assert_eq!(steps, (0..10).map(|step| begin + apart * step).collect::<Vec<_>>());

@@ -1,6 +1,6 @@
 //! The kinds of transient faults and of layout changes.
 
-use super::NODES_MIN;
+use super::MIN_NODES;
 
 /// Maximum number of additional nodes.
 const MORE_MAX: usize = 2;
@@ -34,7 +34,7 @@ pub(super) const FAULTS: [(Fault, &str); 9] = [
 
 /// A change of the layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum TopologyChange {
     Join,
     Leave,
     Swap,
@@ -45,14 +45,14 @@ pub enum Change {
 }
 
 /// All layout changes, with their names in logs and reports.
-pub(super) const CHANGES: [(Change, &str); 7] = [
-    (Change::Join, "join"),
-    (Change::Leave, "leave"),
-    (Change::Swap, "join-and-leave"),
-    (Change::Weight, "weight"),
-    (Change::Wipe, "wipe"),
-    (Change::Remove, "remove"),
-    (Change::Replace, "replace"),
+pub(super) const CHANGES: [(TopologyChange, &str); 7] = [
+    (TopologyChange::Join, "join"),
+    (TopologyChange::Leave, "leave"),
+    (TopologyChange::Swap, "join-and-leave"),
+    (TopologyChange::Weight, "weight"),
+    (TopologyChange::Wipe, "wipe"),
+    (TopologyChange::Remove, "remove"),
+    (TopologyChange::Replace, "replace"),
 ];
 
 impl Fault {
@@ -61,21 +61,21 @@ impl Fault {
     }
 }
 
-impl Change {
+impl TopologyChange {
     pub(super) fn name(self) -> &'static str {
         CHANGES.into_iter().find(|(change, _)| *change == self).expect("every change has a name").1
     }
 
     /// Whether a node loses its disk.
     pub(super) fn loses_disk(self) -> bool {
-        matches!(self, Change::Wipe | Change::Remove | Change::Replace)
+        matches!(self, TopologyChange::Wipe | TopologyChange::Remove | TopologyChange::Replace)
     }
 
     /// Whether a cluster with this many nodes can have the change.
     pub(super) fn is_possible(self, nodes: usize, nodes_at_first: usize) -> bool {
         match self {
-            Change::Join => nodes < nodes_at_first + MORE_MAX,
-            Change::Leave | Change::Remove => NODES_MIN < nodes,
+            TopologyChange::Join => nodes < nodes_at_first + MORE_MAX,
+            TopologyChange::Leave | TopologyChange::Remove => MIN_NODES < nodes,
             _ => true,
         }
     }

@@ -6,18 +6,18 @@
 #![expect(missing_docs, reason = "only the binary uses this crate, and most of its fields are self-explanatory")]
 
 pub mod faults;
-pub mod log;
-pub mod place;
-pub mod links;
+pub mod event_log;
+pub mod addrs;
+pub mod network;
 pub mod proxy;
 pub mod process;
 mod worker;
-mod work;
+mod workloads;
 pub mod clients;
-pub mod fleet;
-mod inject;
-mod idle;
-mod changes;
+pub mod local;
+mod nemesis;
+mod quiesce;
+mod topology;
 pub mod torture;
 
 use std::cell::{Cell, RefCell};
@@ -30,18 +30,18 @@ use std::time::Duration;
 
 use sloop_loadgen::workload::Rng;
 
-pub use self::clients::Tally;
-use self::clients::{Clients, Record};
-use self::fleet::{Fleet, Membership, NodeSlot, Setup, command_result};
-use self::log::Log;
+pub use self::clients::OpCounts;
+use self::clients::{ClientGroup, HistoryRecorder};
+use self::event_log::EventLog;
+use self::local::{ClusterConfig, LocalCluster, LocalNode, Membership, command_result};
 use self::process::is_clean;
-pub use self::torture::{Plan, Report};
-pub use self::work::{Carts, Keys, Load, ReadAfter, Script, Step, Verb, Work};
+pub use self::torture::{TortureConfig, TortureReport};
+pub use self::workloads::{Carts, ClientWorkload, KeySpace, ReadAfterWrite, Script, Step, Verb, Ycsb};
 
 /// Minimum number of nodes of `sloop torture`, for three copies of each key.
-pub const NODES_MIN: usize = 3;
+pub const MIN_NODES: usize = 3;
 /// Maximum number of nodes. A higher number is probably a mistake.
-pub const NODES_MAX: usize = 30;
+pub const MAX_NODES: usize = 30;
 
 /// How often processes and clients are checked.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -57,12 +57,12 @@ const STOP_MAX: Duration = Duration::from_secs(60);
 pub enum Error {
     /// A promise is broken, or the cluster does not work.
     #[error("{0}")]
-    Broken(String),
+    Failed(String),
     /// A node refuses a command, or has not reached the expected state yet. A retry can succeed.
     #[error("{0}")]
-    Refused(String),
+    Retryable(String),
     #[error("I/O error: {0}")]
-    Machine(#[from] io::Error),
+    Io(#[from] io::Error),
 }
 
 pub type Result<T> = std::result::Result<T, Error>;
@@ -72,11 +72,11 @@ pub type BoxFuture<'a> = Pin<Box<dyn Future<Output = Result<()>> + 'a>>;
 
 /// A cluster of real processes with its clients. All parts of a run share it, on one thread. So no part may hold a
 /// borrow while it waits.
-pub struct Trial<'a> {
-    fleet: RefCell<Fleet>,
-    pub record: RefCell<Record>,
-    pub clients: RefCell<Vec<Clients>>,
-    log: Log<'a>,
+pub struct TestRun<'a> {
+    fleet: RefCell<LocalCluster>,
+    pub recorder: RefCell<HistoryRecorder>,
+    pub client_groups: RefCell<Vec<ClientGroup>>,
+    log: EventLog<'a>,
     /// Whether no new transient faults begin.
     are_faults_paused: Cell<bool>,
     /// Number of transient faults in progress.
@@ -91,13 +91,13 @@ pub struct Trial<'a> {
     link_fault_ended: Cell<Duration>,
 }
 
-impl<'a> Trial<'a> {
+impl<'a> TestRun<'a> {
     /// A trial without nodes and clients.
-    pub fn new(setup: Setup, record: Record, log: Log<'a>, random: Rng) -> Trial<'a> {
-        Trial {
-            fleet: RefCell::new(Fleet::new(setup, random)),
-            record: RefCell::new(record),
-            clients: RefCell::default(),
+    pub fn new(setup: ClusterConfig, record: HistoryRecorder, log: EventLog<'a>, random: Rng) -> TestRun<'a> {
+        TestRun {
+            fleet: RefCell::new(LocalCluster::new(setup, random)),
+            recorder: RefCell::new(record),
+            client_groups: RefCell::default(),
             log,
             are_faults_paused: Cell::default(),
             faults_in_progress: Cell::default(),
@@ -117,24 +117,24 @@ impl<'a> Trial<'a> {
     }
 
     /// Begins a run that lasts for `time`.
-    pub fn begin_run(&self, time: Duration) {
+    pub fn start_timer(&self, time: Duration) {
         self.ends_at.set(self.log.time() + time);
     }
 
     /// Time until the end of the run.
-    pub fn left(&self) -> Duration {
+    pub fn remaining(&self) -> Duration {
         self.ends_at.get().saturating_sub(self.log.time())
     }
 
     pub fn is_over(&self) -> bool {
-        self.left().is_zero()
+        self.remaining().is_zero()
     }
 
     /// Returns why a run has failed, if it has. Logs the states of all nodes first.
-    pub async fn why_broken(&self, ended: Result<()>) -> Result<Option<String>> {
+    pub async fn failure_reason(&self, ended: Result<()>) -> Result<Option<String>> {
         let why = match ended {
             Ok(()) => return Ok(None),
-            Err(error @ Error::Machine(_)) => return Err(error),
+            Err(error @ Error::Io(_)) => return Err(error),
             Err(error) => error.to_string(),
         };
         // The first error is more important than an error here.
@@ -145,10 +145,10 @@ impl<'a> Trial<'a> {
     /// Logs an error, and then the state and the threads of each running node.
     async fn log_node_states(&self, what: &str) -> Result<()> {
         self.log.line(what)?;
-        for at in self.nodes_where(NodeSlot::is_running) {
+        for at in self.nodes_where(LocalNode::is_running) {
             let state = match self.run_command(at, &["wait", "--for", "ready", "--timeout", "1ms"]).await {
                 Ok(_) => "ready".to_owned(),
-                Err(Error::Refused(why)) => why,
+                Err(Error::Retryable(why)) => why,
                 Err(error) => return Err(error),
             };
             let lines = [vec![state], self.fleet.borrow().threads(at)].concat();
@@ -160,7 +160,7 @@ impl<'a> Trial<'a> {
     /// Call this before a fault that breaks connections between nodes.
     fn begin_link_fault(&self) {
         self.link_faults.set(self.link_faults.get() + 1);
-        self.clients.borrow().iter().for_each(|clients| clients.set_connections_break(true));
+        self.client_groups.borrow().iter().for_each(|clients| clients.set_connections_break(true));
     }
 
     /// Call this after such a fault.
@@ -172,14 +172,14 @@ impl<'a> Trial<'a> {
     /// Collects the reports of clients. Fails after a wrong response, or if a node has exited by itself.
     pub fn check(&self) -> Result<()> {
         if self.link_faults.get() == 0 && self.link_fault_ended.get() + LINK_FAULT_EFFECT < self.log.time() {
-            self.clients.borrow().iter().for_each(|clients| clients.set_connections_break(false));
+            self.client_groups.borrow().iter().for_each(|clients| clients.set_connections_break(false));
         }
-        let mut record = self.record.borrow_mut();
-        record.take()?;
-        if let Some(wrong) = record.tally().wrong.first() {
-            return Err(Error::Broken(wrong.clone()));
+        let mut record = self.recorder.borrow_mut();
+        record.collect()?;
+        if let Some(wrong) = record.counts().invalid_responses.first() {
+            return Err(Error::Failed(wrong.clone()));
         }
-        self.fleet.borrow_mut().find_exited()?.map_or(Ok(()), |ended| Err(Error::Broken(ended)))
+        self.fleet.borrow_mut().find_exited()?.map_or(Ok(()), |ended| Err(Error::Failed(ended)))
     }
 
     /// Client addresses of all members, including those that are down.
@@ -202,7 +202,7 @@ impl<'a> Trial<'a> {
     }
 
     /// The index of the node with this name.
-    pub fn node(&self, name: &str) -> Option<usize> {
+    pub fn node_index(&self, name: &str) -> Option<usize> {
         self.nodes_where(|slot| slot.name == name).first().copied()
     }
 
@@ -214,14 +214,14 @@ impl<'a> Trial<'a> {
     }
 
     /// Indexes of the nodes that meet a condition.
-    fn nodes_where(&self, is_it: impl Fn(&NodeSlot) -> bool) -> Vec<usize> {
+    fn nodes_where(&self, is_it: impl Fn(&LocalNode) -> bool) -> Vec<usize> {
         let fleet = self.fleet.borrow();
         (0..fleet.slots.len()).filter(|at| is_it(&fleet.slots[*at])).collect()
     }
 
     /// Makes clients use the current members.
     fn update_clients(&self) {
-        self.clients.borrow().iter().for_each(|clients| clients.set_nodes(&self.addresses()));
+        self.client_groups.borrow().iter().for_each(|clients| clients.set_nodes(&self.addresses()));
     }
 
     /// Runs a `sloop` command against a node. Returns its output.
@@ -230,8 +230,8 @@ impl<'a> Trial<'a> {
         let output = command.output().await?;
         command_result(&output).map_err(|reason| match output.status.code() {
             // Exit code 2 is wrong use: a retry cannot help.
-            Some(2) => Error::Broken(format!("sloop {}: {reason}", arguments.join(" "))),
-            _ => Error::Refused(reason),
+            Some(2) => Error::Failed(format!("sloop {}: {reason}", arguments.join(" "))),
+            _ => Error::Retryable(reason),
         })
     }
 
@@ -249,7 +249,7 @@ impl<'a> Trial<'a> {
         let (name, process) = (self.name(at), self.fleet.borrow_mut().slots[at].process.take());
         let has_left = self.fleet.borrow().slots[at].membership != Membership::Present;
         let Some(process) = process else { return Ok(()) };
-        Err(Error::Broken(match process.stop(STOP_MAX).await? {
+        Err(Error::Failed(match process.stop(STOP_MAX).await? {
             // A node that has left its cluster exits with code 3.
             Some(status) if is_clean(status) || has_left && status.code() == Some(3) => return Ok(()),
             Some(status) => format!("{name} stopped with {status} after SIGTERM"),
@@ -258,16 +258,16 @@ impl<'a> Trial<'a> {
     }
 
     pub async fn kill_nodes(&self) -> io::Result<()> {
-        for at in self.nodes_where(NodeSlot::is_running) {
+        for at in self.nodes_where(LocalNode::is_running) {
             self.kill(at).await?;
         }
         Ok(())
     }
 
     /// Ends all clients, and adds their requests to the record. Blocks until the last request has ended.
-    pub fn end_clients(&self) -> io::Result<()> {
-        let clients = self.clients.take();
-        clients.into_iter().try_for_each(|clients| self.record.borrow_mut().add(clients))
+    pub fn stop_clients(&self) -> io::Result<()> {
+        let clients = self.client_groups.take();
+        clients.into_iter().try_for_each(|clients| self.recorder.borrow_mut().stop(clients))
     }
 }
 

@@ -13,11 +13,11 @@ use tokio::time::timeout;
 
 /// A running node. It is killed when this value is dropped.
 #[derive(Debug)]
-pub struct Process {
+pub struct NodeProcess {
     child: Child,
 }
 
-impl Process {
+impl NodeProcess {
     /// Starts `sloop serve` with these arguments, and without the environment variables that are `dropped`. The node
     /// has its own process group, so Ctrl-C does not reach it. Its output goes to the log file, or to
     /// [`Process::output`].
@@ -26,7 +26,7 @@ impl Process {
         arguments: Vec<String>,
         dropped: impl Fn(&str) -> bool,
         log: Option<File>,
-    ) -> io::Result<Process> {
+    ) -> io::Result<NodeProcess> {
         let mut command = Command::new(program);
         for (name, _) in std::env::vars_os().filter(|(name, _)| dropped(&name.to_string_lossy())) {
             command.env_remove(name);
@@ -39,7 +39,7 @@ impl Process {
             None => (Stdio::piped(), Stdio::piped()),
         };
         let child = command.stdin(Stdio::piped()).stdout(stdout).stderr(stderr).spawn()?;
-        Ok(Process { child })
+        Ok(NodeProcess { child })
     }
 
     /// The process id; `None` after the process has ended.

@@ -25,8 +25,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
-use super::links::{Links, Network};
-use super::place::Place;
+use super::addrs::NodeAddrs;
+use super::network::{Links, Network};
 
 /// Kinds of connections in the first message of the handshake: between peers, and for an exchange of members.
 const PEER: u8 = 1;
@@ -50,22 +50,22 @@ pub struct Delays {
     /// Number of delayed frames of each thousand.
     pub per_thousand: u64,
     /// Shortest delay.
-    pub time: Duration,
+    pub min: Duration,
     /// Maximum of the random time that is added to the shortest delay.
     pub jitter: Duration,
 }
 
 impl Delays {
     /// No delays.
-    pub const NONE: Delays = Delays { per_thousand: 0, time: Duration::ZERO, jitter: Duration::ZERO };
+    pub const NONE: Delays = Delays { per_thousand: 0, min: Duration::ZERO, jitter: Duration::ZERO };
     /// Delays one frame in twenty, at random, by half a second.
-    pub const SOME: Delays = Delays { per_thousand: 50, time: Duration::from_millis(500), jitter: Duration::ZERO };
+    pub const SOME: Delays = Delays { per_thousand: 50, min: Duration::from_millis(500), jitter: Duration::ZERO };
 
     /// The delay of the next frame, if it is delayed.
     fn draw(self, random: &mut Rng) -> Option<Duration> {
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let is_late = random.below(1_000) < self.per_thousand;
-        is_late.then(|| Duration::from_micros(micros(self.time) + random.below(micros(self.jitter) + 1)))
+        is_late.then(|| Duration::from_micros(micros(self.min) + random.below(micros(self.jitter) + 1)))
     }
 }
 
@@ -96,7 +96,7 @@ impl Proxy {
     ///
     /// # Errors
     /// The addresses are in use, or there are no free threads.
-    pub fn begin(place: Place, name: &str, network: &Network, delays: Delays, random: Rng) -> Result<Proxy> {
+    pub fn begin(place: NodeAddrs, name: &str, network: &Network, delays: Delays, random: Rng) -> Result<Proxy> {
         let zeros = || std::array::from_fn(|_| AtomicU64::new(0));
         let counts = Arc::new(Counts {
             bytes: zeros(),
@@ -183,7 +183,7 @@ impl Traffic {
 /// The node behind the proxy, its links, and the counts.
 #[derive(Clone)]
 struct Route {
-    place: Place,
+    place: NodeAddrs,
     links: Links,
     counts: Arc<Counts>,
 }

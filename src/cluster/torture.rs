@@ -14,12 +14,12 @@ use sloop_checker::consistency::Violation;
 use sloop_loadgen::workload::Rng;
 use tokio::time::sleep;
 
-use super::clients::{Record, Tally};
+use super::clients::{HistoryRecorder, OpCounts};
+use super::event_log::EventLog;
 use super::faults::{CHANGES, FAULTS};
-use super::fleet::Setup;
-use super::log::Log;
+use super::local::ClusterConfig;
 use super::proxy::Delays;
-use super::{Error, POLL_INTERVAL, Result, Trial};
+use super::{Error, POLL_INTERVAL, Result, TestRun};
 
 /// Settings of all nodes. Many nodes share a machine. Copies are compared often, and tombstones are collected within a
 /// short run, but not before the last retry of a request.
@@ -40,21 +40,21 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const GENERATION_INTERVAL: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct TortureConfig {
     /// The binary that the nodes run.
     pub program: PathBuf,
     /// An empty directory for data and logs.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// Duration of the faults. The recovery and the final check take additional time.
-    pub time: Duration,
-    /// Nodes at first: from [`NODES_MIN`](super::NODES_MIN) to [`NODES_MAX`](super::NODES_MAX).
+    pub duration: Duration,
+    /// Nodes at first: from [`MIN_NODES`](super::NODES_MIN) to [`NODES_MAX`](super::NODES_MAX).
     pub nodes: usize,
     /// The seed of all random choices.
     pub seed: u64,
 }
 
 #[derive(Debug)]
-pub struct Report {
+pub struct TortureReport {
     /// Number of faults of each kind, also of those that never happened.
     pub faults: BTreeMap<&'static str, u64>,
     /// Number of delayed messages between nodes.
@@ -62,7 +62,7 @@ pub struct Report {
     /// How often the cluster was idle, and all keys were read.
     pub rests: u64,
     /// Counts of the clients' requests.
-    pub tally: Tally,
+    pub tally: OpCounts,
     /// Why the run ended early, if it did.
     broken: Option<String>,
     /// Broken promises to clients.
@@ -70,16 +70,16 @@ pub struct Report {
     pub took: Duration,
 }
 
-impl Plan {
+impl TortureConfig {
     /// The file with all requests of the clients and their responses (docs/HISTORY.md).
     pub fn history(&self) -> PathBuf {
-        self.folder.join("history")
+        self.dir.join("history")
     }
 }
 
-impl Report {
+impl TortureReport {
     /// Descriptions of all errors and violations.
-    pub fn complaints(&self) -> Vec<String> {
+    pub fn failures(&self) -> Vec<String> {
         self.broken.iter().cloned().chain(self.violations.iter().map(Violation::to_string)).collect()
     }
 }
@@ -88,32 +88,32 @@ impl Report {
 ///
 /// # Errors
 /// An error of the machine, such as a full disk. Violations are in the report.
-pub async fn run(plan: &Plan, progress: &dyn Fn(&str)) -> Result<Report> {
+pub async fn run(plan: &TortureConfig, progress: &dyn Fn(&str)) -> Result<TortureReport> {
     let mut random = Rng::new(plan.seed);
     let kinds = FAULTS.iter().map(|(_, name)| *name).chain(CHANGES.iter().map(|(_, name)| *name));
-    let setup = Setup {
+    let setup = ClusterConfig {
         program: plan.program.clone(),
-        folder: plan.folder.clone(),
+        dir: plan.dir.clone(),
         flags: SETTINGS.split(' ').map(str::to_owned).collect(),
         zones: vec![],
-        links: Delays::NONE,
+        link_delays: Delays::NONE,
         has_slow_disks: true,
     };
-    let record = Record::in_file(plan.seed, &plan.history())?;
-    let trial = Trial::new(setup, record, Log::begin(&plan.folder, kinds, progress)?, random.split());
+    let record = HistoryRecorder::with_file(plan.seed, &plan.history())?;
+    let trial = TestRun::new(setup, record, EventLog::create(&plan.dir, kinds, progress)?, random.split());
     let ended = work(&trial, plan, random).await;
-    let broken = trial.why_broken(ended).await?;
+    let broken = trial.failure_reason(ended).await?;
     trial.log.line("checking the history")?;
     let (faults, took, delayed) = (trial.log.faults(), trial.log.time(), trial.fleet.borrow().delayed());
-    trial.end_clients()?;
-    let record = trial.record.borrow();
-    let (violations, tally) = (record.verdict(), record.tally().clone());
-    Ok(Report { faults, delayed, rests: trial.rests.get(), tally, broken, violations, took })
+    trial.stop_clients()?;
+    let record = trial.recorder.borrow();
+    let (violations, tally) = (record.check(), record.counts().clone());
+    Ok(TortureReport { faults, delayed, rests: trial.rests.get(), tally, broken, violations, took })
 }
 
-async fn work(trial: &Trial<'_>, plan: &Plan, mut random: Rng) -> Result<()> {
+async fn work(trial: &TestRun<'_>, plan: &TortureConfig, mut random: Rng) -> Result<()> {
     begin(trial, plan).await?;
-    trial.begin_run(plan.time);
+    trial.start_timer(plan.duration);
     let [first, second] = [random.split(), random.split()].map(|random| trial.inject_faults(random));
     tokio::try_join!(first, second, trial.inject_changes(plan.nodes, random.split()), monitor(trial))?;
     trial.log.say("no more faults, the cluster recovers")?;
@@ -121,25 +121,25 @@ async fn work(trial: &Trial<'_>, plan: &Plan, mut random: Rng) -> Result<()> {
 }
 
 /// Starts the nodes, writes keys, and starts the clients.
-async fn begin(trial: &Trial<'_>, plan: &Plan) -> Result<()> {
+async fn begin(trial: &TestRun<'_>, plan: &TortureConfig) -> Result<()> {
     trial.log.say(&format!("{} nodes start, seed {}", plan.nodes, plan.seed))?;
     trial.add_nodes(plan.nodes).await?;
     // Nothing else uses the record before there are clients.
-    let mut record = trial.record.replace(Record::new(plan.seed));
-    record.fill(&trial.addresses(), STILL_KEYS, STILL_BYTES).await?;
-    if record.tally().writes < STILL_KEYS {
-        let why = record.tally().failure.clone().unwrap_or_default();
-        return Err(Error::Broken(format!("a write failed before there was any fault: {why}")));
+    let mut record = trial.recorder.replace(HistoryRecorder::new(plan.seed));
+    record.preload(&trial.addresses(), STILL_KEYS, STILL_BYTES).await?;
+    if record.counts().writes < STILL_KEYS {
+        let why = record.counts().first_error.clone().unwrap_or_default();
+        return Err(Error::Failed(format!("a write failed before there was any fault: {why}")));
     }
     let clients = record.start_clients(&trial.addresses(), CLIENTS)?;
-    trial.record.replace(record);
-    trial.clients.replace(vec![clients]);
+    trial.recorder.replace(record);
+    trial.client_groups.replace(vec![clients]);
     trial.log.say(&format!("{} nodes serve {CLIENTS} clients, faults begin", plan.nodes))?;
     Ok(())
 }
 
 /// Checks clients and nodes, and shows the progress, until the run is over.
-async fn monitor(trial: &Trial<'_>) -> Result<()> {
+async fn monitor(trial: &TestRun<'_>) -> Result<()> {
     let begun = trial.log.time();
     let (mut progress_at, mut generation_at) = (begun + PROGRESS_INTERVAL, begun + GENERATION_INTERVAL);
     while !trial.is_over() {
@@ -152,15 +152,19 @@ async fn monitor(trial: &Trial<'_>) -> Result<()> {
         }
         if generation_at <= now {
             generation_at = now + GENERATION_INTERVAL;
-            trial.clients.borrow().iter().for_each(|clients| trial.record.borrow_mut().begin_generation(clients));
+            trial
+                .client_groups
+                .borrow()
+                .iter()
+                .for_each(|clients| trial.recorder.borrow_mut().begin_generation(clients));
         }
     }
     Ok(())
 }
 
-fn progress(trial: &Trial<'_>) -> String {
-    let record = trial.record.borrow();
-    let Tally { reads, writes, failed, unknown, .. } = record.tally();
+fn progress(trial: &TestRun<'_>) -> String {
+    let record = trial.recorder.borrow();
+    let OpCounts { reads, writes, failed, unknown, .. } = record.counts();
     let faults = trial.log.faults().into_iter().filter(|(_, count)| 0 < *count);
     let faults: Vec<String> = faults.map(|(kind, count)| format!("{kind} {count}")).collect();
     format!("{reads} reads, {writes} writes, {failed} failed, {unknown} unknown; {}", faults.join(", "))

@@ -32,7 +32,7 @@ const DIGITS: usize = 16;
 
 /// How clients authenticate.
 #[derive(Clone, Debug, Default)]
-pub struct Access {
+pub struct Credentials {
     /// The authentication token; empty for none.
     pub token: Token,
     /// The CA of the nodes, if connections use TLS.
@@ -41,7 +41,7 @@ pub struct Access {
 
 /// Options of all requests of a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Requests {
+pub struct RequestOptions {
     /// R; 0 for the R of the cluster.
     pub read_quorum: u8,
     /// W; 0 for the W of the cluster.
@@ -91,10 +91,10 @@ pub(super) struct Worker {
     calls: u32,
     group: u16,
     pub(super) nodes: Arc<[SocketAddr]>,
-    access: Access,
+    access: Credentials,
     /// `None` until a node accepts the connection.
     pub(super) client: Option<Client>,
-    requests: Requests,
+    requests: RequestOptions,
     pub(super) random: Rng,
     reports: UnboundedSender<Report>,
     /// The error of the last failed request.
@@ -128,7 +128,7 @@ impl Worker {
     pub(super) fn new(
         number: u32,
         nodes: Arc<[SocketAddr]>,
-        access: Access,
+        access: Credentials,
         random: Rng,
         reports: UnboundedSender<Report>,
     ) -> Worker {
@@ -139,7 +139,7 @@ impl Worker {
             nodes,
             access,
             client: None,
-            requests: Requests::default(),
+            requests: RequestOptions::default(),
             random,
             reports,
             failure: String::new(),
@@ -148,7 +148,7 @@ impl Worker {
         }
     }
 
-    pub(super) fn in_group(self, group: u16, requests: Requests) -> Worker {
+    pub(super) fn in_group(self, group: u16, requests: RequestOptions) -> Worker {
         Worker { group, requests, ..self }
     }
 
@@ -203,7 +203,7 @@ impl Worker {
     /// Reads a key. Returns the name of the request and the response.
     pub(super) async fn read(&mut self, key: Key) -> Option<(OpId, Entry)> {
         let client = self.connect().await?;
-        let Requests { read_quorum: quorum, staleness, .. } = self.requests;
+        let RequestOptions { read_quorum: quorum, staleness, .. } = self.requests;
         let mut get = client.get(&key).quorum(quorum).deadline(self.deadline());
         if let Some(most) = staleness {
             get = get.staleness(most);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitStatus;
 
-use sloop_cluster::process::{Process, is_clean};
+use sloop_cluster::process::{NodeProcess, is_clean};
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::process::ChildStdin;
 use tokio::sync::watch;
@@ -48,7 +48,7 @@ impl Nodes {
         let width = plan.nodes.iter().map(|node| node.name.len()).max().unwrap_or(0);
         for at in which {
             let dropped = |name: &str| VARIABLES_DROPPED.contains(&name);
-            let mut process = Process::start(&program, plan.arguments(at), dropped, None)?;
+            let mut process = NodeProcess::start(&program, plan.arguments(at), dropped, None)?;
             let colour = is_coloured.then(|| COLOURS[at % COLOURS.len()]);
             let prefix = prefix(&format!("{:<width$}", plan.nodes[at].name), colour);
             let (mut stdout, stderr) = process.output().expect("it has no log file");
@@ -102,7 +102,7 @@ impl Nodes {
 /// Waits until a node ends, or kills it after [`Nodes::kill`].
 async fn wait_or_kill(
     at: usize,
-    mut process: Process,
+    mut process: NodeProcess,
     mut kill: watch::Receiver<bool>,
 ) -> (usize, io::Result<ExitStatus>) {
     tokio::select! {

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use sloop_cluster::NODES_MAX;
+use sloop_cluster::MAX_NODES;
 use sloop_wire::limits::{MAX_REPLICATION_FACTOR, MAX_TTL, MIN_TTL};
 use toml::Spanned;
 
@@ -50,9 +50,9 @@ fn check_one(job: &Job) -> Result<(), Mistake> {
                 cluster.quorum
             )));
         }
-        if cluster.nodes < cluster.quorum.n || NODES_MAX < usize::from(cluster.nodes) {
+        if cluster.nodes < cluster.quorum.n || MAX_NODES < usize::from(cluster.nodes) {
             let (nodes, quorum) = (cluster.nodes, cluster.quorum);
-            return Err(nowhere(format!("nodes = {nodes}: for {quorum}, choose {} to {NODES_MAX}", quorum.n)));
+            return Err(nowhere(format!("nodes = {nodes}: for {quorum}, choose {} to {MAX_NODES}", quorum.n)));
         }
     }
     let nodes = cases.iter().map(|case| case.cluster.nodes).min().unwrap_or(0);

@@ -5,8 +5,8 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use sloop_client::{Key, Value};
-use sloop_cluster::clients::Requests;
-use sloop_cluster::{Carts, Keys, Load, ReadAfter, Script, Step, Work};
+use sloop_cluster::clients::RequestOptions;
+use sloop_cluster::{Carts, ClientWorkload, KeySpace, ReadAfterWrite, Script, Step, Ycsb};
 use sloop_wire::duration::parse_duration;
 
 use super::case::{Case, ClientsCase};
@@ -25,26 +25,37 @@ pub(super) fn steps(script: &[ScriptStep]) -> Result<Vec<Step>, String> {
 impl Clients {
     /// The work of the group. Workloads use `keys`, scripts name their own keys, and all other keys begin with
     /// `prefix`. `is_checked` says whether every read must show all acknowledged writes.
-    pub(crate) fn work(&self, case: &ClientsCase, keys: &Arc<Keys>, prefix: &str, is_checked: bool) -> Work {
+    pub(crate) fn work(
+        &self,
+        case: &ClientsCase,
+        keys: &Arc<KeySpace>,
+        prefix: &str,
+        is_checked: bool,
+    ) -> ClientWorkload {
         let prefix = format!("{prefix}{}-", self.name);
         if let Some(workload) = &case.workload {
-            return Work::Load(Arc::new(Load { workload: workload.clone(), keys: Arc::clone(keys) }));
+            return ClientWorkload::Ycsb(Arc::new(Ycsb { workload: workload.clone(), keys: Arc::clone(keys) }));
         }
         if !self.script.is_empty() {
             let steps = steps(&self.script).expect("the job was checked");
-            return Work::Script(Arc::new(Script { steps, times: self.times }));
+            return ClientWorkload::Script(Arc::new(Script { steps, times: self.times }));
         }
         if let Some(count) = self.carts {
-            return Work::Carts(Arc::new(Carts { count, prefix, is_checked }));
+            return ClientWorkload::Carts(Arc::new(Carts { count, prefix, is_checked }));
         }
         let delays = self.read_after.iter().map(|time| time.0).collect();
-        Work::ReadAfter(Arc::new(ReadAfter { delays, trials: self.trials, prefix, begun: AtomicU64::new(0) }))
+        ClientWorkload::ReadAfterWrite(Arc::new(ReadAfterWrite {
+            delays,
+            trials: self.trials,
+            prefix,
+            started: AtomicU64::new(0),
+        }))
     }
 
     /// The options of the group's requests. `of_cluster` says whether they use the quorums of the cluster.
-    pub(crate) fn requests(&self, case: &Case, group: usize, of_cluster: bool) -> Requests {
+    pub(crate) fn requests(&self, case: &Case, group: usize, of_cluster: bool) -> RequestOptions {
         let quorum = self.quorum.or_else(|| (!of_cluster).then_some(case.cluster.quorum));
-        Requests {
+        RequestOptions {
             read_quorum: quorum.map_or(0, |quorum| quorum.r),
             write_quorum: quorum.map_or(0, |quorum| quorum.w),
             deadline: case.clients[group].deadline,

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use sloop_cluster::clients::Requests;
+use sloop_cluster::clients::RequestOptions;
 use sloop_cluster::{Error, POLL_INTERVAL, Result};
 use sloop_loadgen::driver::{Limit, LoadConfig, LoadHandle};
 use sloop_loadgen::report::Report;
@@ -103,7 +103,7 @@ impl Run<'_, '_> {
     fn start(&self, at: usize, plan: &LoadConfig, sources: Vec<OpGenerator>) -> io::Result<LoadHandle> {
         let of_cluster = self.nodes.has_own_quorums(self.job);
         let requests = self.job.clients[at].get_ref().requests(self.case, at, of_cluster);
-        let Requests { read_quorum, write_quorum, .. } = requests;
+        let RequestOptions { read_quorum, write_quorum, .. } = requests;
         let defaults = RequestConfig::default();
         let deadline = plan.deadline.unwrap_or(defaults.deadline);
         let ttl = self.job.clients[at].get_ref().ttl.map(|ttl| ttl.0);
@@ -128,7 +128,7 @@ impl Run<'_, '_> {
         }
         let why =
             tally.errors.kinds().next().map_or("the nodes do not respond", |(_, failures)| &failures.first_message);
-        Err(Error::Broken(format!("only {written} of {keys} keys were written before the run: {why}")))
+        Err(Error::Failed(format!("only {written} of {keys} keys were written before the run: {why}")))
     }
 }
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use sloop_cluster::clients::{Access, Fill, Phase, Record};
-use sloop_cluster::{BoxFuture, Error, Keys, Result, try_join_all};
+use sloop_cluster::clients::{Credentials, HistoryRecorder, Phase, Preload};
+use sloop_cluster::{BoxFuture, Error, KeySpace, Result, try_join_all};
 use sloop_loadgen::now;
 use tokio::time::sleep;
 
@@ -42,20 +42,20 @@ pub(super) async fn run(
     number: usize,
 ) -> Result<RunOutcome> {
     let seed = job.run.seed + number as u64;
-    let mut record = Record::new(seed);
+    let mut record = HistoryRecorder::new(seed);
     if job.clients.iter().any(|clients| !clients.get_ref().bare) {
-        record = Record::in_file(seed, &options.folder.join(format!("history-{}.jsonl", number + 1)))?;
+        record = HistoryRecorder::with_file(seed, &options.folder.join(format!("history-{}.jsonl", number + 1)))?;
     }
     record.samples = Some(vec![]);
-    record.access = Access { token: options.token.clone(), trust: options.trust.clone() };
-    nodes.trial.record.replace(record);
+    record.credentials = Credentials { token: options.token.clone(), trust: options.trust.clone() };
+    nodes.trial.recorder.replace(record);
     let mut run = Run { job, case, nodes, options, number, zero: now(), faults: RefCell::default() };
     let mut outcome = RunOutcome::default();
     let ended = run.work(&mut outcome, capacities).await;
     let trial = &run.nodes.trial;
-    outcome.broken = trial.why_broken(ended).await?;
-    trial.end_clients()?;
-    outcome.violations = trial.record.borrow().verdict().iter().map(ToString::to_string).collect();
+    outcome.broken = trial.failure_reason(ended).await?;
+    trial.stop_clients()?;
+    outcome.violations = trial.recorder.borrow().check().iter().map(ToString::to_string).collect();
     Ok(outcome)
 }
 
@@ -65,7 +65,7 @@ impl Run<'_, '_> {
         let mut groups = self.prepare_bare(capacities).await?;
         let (warmup, duration) = (self.job.run.warmup.0, self.job.run.duration.0);
         self.zero = now() + warmup;
-        self.nodes.trial.begin_run(warmup + duration);
+        self.nodes.trial.start_timer(warmup + duration);
         // If the run ends early, the metrics and faults up to then help to explain why.
         let measured = self.measure(&keys, &mut groups, &mut outcome.metrics).await;
         outcome.faults = self.faults.take();
@@ -89,23 +89,23 @@ impl Run<'_, '_> {
     }
 
     /// Writes the keys of all workloads that use the client library.
-    async fn load(&self) -> Result<Arc<Keys>> {
+    async fn load(&self) -> Result<Arc<KeySpace>> {
         let workloads = self.job.clients.iter().zip(&self.case.clients).filter(|(clients, _)| !clients.get_ref().bare);
         let workloads = workloads.filter_map(|(_, case)| case.workload.as_ref());
         let (count, bytes) = workloads
             .fold((0, 0), |(count, bytes), workload| (count.max(workload.keys), bytes.max(workload.value_bytes)));
-        let keys = Arc::new(Keys::new(self.prefix(), count));
+        let keys = Arc::new(KeySpace::new(self.prefix(), count));
         let addresses = self.nodes.addresses(&[])?;
         // Nothing else uses the record before there are clients.
-        let mut record = self.nodes.trial.record.replace(Record::new(0));
-        let filled = record.write_each(&addresses, count, &Fill::Keys(Arc::clone(&keys), bytes)).await;
-        let (writes, failure) = (record.tally().writes, record.tally().failure.clone());
+        let mut record = self.nodes.trial.recorder.replace(HistoryRecorder::new(0));
+        let filled = record.write_keys(&addresses, count, &Preload::Keys(Arc::clone(&keys), bytes)).await;
+        let (writes, failure) = (record.counts().writes, record.counts().first_error.clone());
         record.take_samples();
-        self.nodes.trial.record.replace(record);
+        self.nodes.trial.recorder.replace(record);
         filled?;
         if writes < count {
             let why = failure.unwrap_or_default();
-            return Err(Error::Broken(format!("only {writes} of {count} keys were written before the run: {why}")));
+            return Err(Error::Failed(format!("only {writes} of {count} keys were written before the run: {why}")));
         }
         Ok(keys)
     }
@@ -113,7 +113,7 @@ impl Run<'_, '_> {
     /// Runs clients, injects faults and collects metrics.
     async fn measure(
         &self,
-        keys: &Arc<Keys>,
+        keys: &Arc<KeySpace>,
         groups: &mut [GroupOutcome],
         metrics: &mut Vec<MetricSample>,
     ) -> Result<()> {
@@ -126,8 +126,8 @@ impl Run<'_, '_> {
         try_join_all(futures).await?;
         // The last responses may still arrive.
         let (trial, begun) = (&self.nodes.trial, now());
-        trial.clients.borrow().iter().for_each(|clients| clients.set_phase(Phase::Finish));
-        while !trial.clients.borrow().iter().all(|clients| clients.is_done()) && begun.elapsed() < DRAIN_MAX {
+        trial.client_groups.borrow().iter().for_each(|clients| clients.set_phase(Phase::Finish));
+        while !trial.client_groups.borrow().iter().all(|clients| clients.is_done()) && begun.elapsed() < DRAIN_MAX {
             sleep(Duration::from_millis(10)).await;
         }
         trial.check()
@@ -135,7 +135,7 @@ impl Run<'_, '_> {
 
     /// Adds the samples of the groups that use the client library, without those of the warm-up.
     fn add_samples(&self, groups: &mut [GroupOutcome]) {
-        let mut record = self.nodes.trial.record.borrow_mut();
+        let mut record = self.nodes.trial.recorder.borrow_mut();
         let zero = record.micros_at(self.zero);
         for (number, mut sample) in record.take_samples() {
             sample.start_us -= zero;

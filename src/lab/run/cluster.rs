@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::{fs, io};
 
-use sloop_cluster::clients::Record;
-use sloop_cluster::fleet::Setup;
-use sloop_cluster::log::Log;
+use sloop_cluster::clients::HistoryRecorder;
+use sloop_cluster::event_log::EventLog;
+use sloop_cluster::local::ClusterConfig;
 use sloop_cluster::proxy::Delays;
-use sloop_cluster::{Error, Result, Trial};
+use sloop_cluster::{Error, Result, TestRun};
 use sloop_loadgen::workload::Rng;
 
 use super::Options;
@@ -16,7 +16,7 @@ use crate::job::{Case, Cluster, ClusterCase, Delay, Job, Repairs, Setting};
 
 /// The nodes of a case. Similar cases can share them.
 pub(super) struct Nodes<'a> {
-    pub(super) trial: Trial<'a>,
+    pub(super) trial: TestRun<'a>,
     cluster: ClusterCase,
     /// Addresses of a cluster that exists already; empty for a new cluster.
     given: Vec<SocketAddr>,
@@ -44,20 +44,20 @@ impl<'a> Nodes<'a> {
     ) -> Result<Nodes<'a>> {
         let folder = options.folder.join(format!("nodes-{}", number + 1));
         fs::create_dir_all(&folder)?;
-        let setup = Setup {
+        let setup = ClusterConfig {
             program: options.program.clone(),
-            folder: folder.clone(),
+            dir: folder.clone(),
             flags: flags(&job.cluster, &case.cluster),
             zones: job.cluster.zones.clone(),
-            links: delays(case.cluster.links, 100.0),
+            link_delays: delays(case.cluster.links, 100.0),
             has_slow_disks: job
                 .faults
                 .iter()
                 .any(|fault| fault.get_ref().slow_disk.is_some() || fault.get_ref().random),
         };
-        let log = Log::begin(&folder, std::iter::empty(), progress)?;
+        let log = EventLog::create(&folder, std::iter::empty(), progress)?;
         let mut random = Rng::new(job.run.seed);
-        let trial = Trial::new(setup, Record::new(job.run.seed), log, random.split());
+        let trial = TestRun::new(setup, HistoryRecorder::new(job.run.seed), log, random.split());
         let given = options.addresses.clone();
         let directory = NodesDirectory { path: folder, keeps_logs: false };
         let nodes = Nodes { trial, cluster: case.cluster.clone(), given, loaded: vec![], directory };
@@ -90,8 +90,8 @@ impl<'a> Nodes<'a> {
             return Ok(self.trial.addresses());
         }
         let address = |name: &String| {
-            let unknown = || Error::Broken(format!("via = {name:?}: there is no such node"));
-            Ok(self.trial.address(self.trial.node(name).ok_or_else(unknown)?))
+            let unknown = || Error::Failed(format!("via = {name:?}: there is no such node"));
+            Ok(self.trial.address(self.trial.node_index(name).ok_or_else(unknown)?))
         };
         names.iter().map(address).collect()
     }
@@ -146,5 +146,5 @@ fn flags(job: &Cluster, case: &ClusterCase) -> Vec<String> {
 /// Delays this percentage of all messages.
 pub(super) fn delays(Delay { least, most }: Delay, percent: f64) -> Delays {
     let per_thousand = if most.0.is_zero() { 0 } else { (10.0 * percent).round() as u64 };
-    Delays { per_thousand, time: least.0, jitter: most.0.saturating_sub(least.0) }
+    Delays { per_thousand, min: least.0, jitter: most.0.saturating_sub(least.0) }
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use sloop_cluster::clients::{Group, Pace, Phase};
-use sloop_cluster::{Keys, POLL_INTERVAL, Result};
+use sloop_cluster::clients::{GroupConfig, Phase, RateSchedule};
+use sloop_cluster::{KeySpace, POLL_INTERVAL, Result};
 use sloop_loadgen::now;
 use tokio::time::sleep;
 
@@ -13,7 +13,7 @@ use crate::job::{Clients, Rate};
 
 impl Run<'_, '_> {
     /// Starts and ends each group at its time, until the end of the run.
-    pub(super) async fn run_groups(&self, keys: &Arc<Keys>) -> Result<()> {
+    pub(super) async fn run_groups(&self, keys: &Arc<KeySpace>) -> Result<()> {
         let trial = &self.nodes.trial;
         let groups = self.job.clients.iter().map(|clients| clients.get_ref()).enumerate();
         let mut waiting: Vec<(usize, &Clients)> = groups.filter(|(_, clients)| !clients.bare).collect();
@@ -26,11 +26,11 @@ impl Run<'_, '_> {
                 waiting.remove(0);
                 let group = self.group(at, clients, keys);
                 let addresses = self.nodes.addresses(&clients.via)?;
-                let started = trial.record.borrow_mut().start(&addresses, &group)?;
-                trial.clients.borrow_mut().push(started);
-                ends.push(clients.until.filter(|_| group.pace.is_none()).map(|until| self.zero + until.0));
+                let started = trial.recorder.borrow_mut().start(&addresses, &group)?;
+                trial.client_groups.borrow_mut().push(started);
+                ends.push(clients.until.filter(|_| group.schedule.is_none()).map(|until| self.zero + until.0));
             }
-            for (clients, until) in trial.clients.borrow().iter().zip(&ends) {
+            for (clients, until) in trial.client_groups.borrow().iter().zip(&ends) {
                 if until.is_some_and(|until| until <= now()) {
                     clients.set_phase(Phase::Finish);
                 }
@@ -38,7 +38,7 @@ impl Run<'_, '_> {
             if waiting.is_empty() && self.is_done() {
                 return Ok(());
             }
-            sleep(trial.left().min(POLL_INTERVAL)).await;
+            sleep(trial.remaining().min(POLL_INTERVAL)).await;
         }
         Ok(())
     }
@@ -48,7 +48,7 @@ impl Run<'_, '_> {
         let has_end = self.job.clients.iter().all(|clients| !clients.get_ref().is_endless());
         has_end
             && self.job.faults.is_empty()
-            && self.nodes.trial.clients.borrow().iter().all(|clients| clients.is_done())
+            && self.nodes.trial.client_groups.borrow().iter().all(|clients| clients.is_done())
     }
 
     /// When a group begins. By default, clients that work until the end of the run also take part in the warm-up.
@@ -59,17 +59,17 @@ impl Run<'_, '_> {
         self.zero + clients.from.0
     }
 
-    fn group(&self, at: usize, clients: &Clients, keys: &Arc<Keys>) -> Group {
+    fn group(&self, at: usize, clients: &Clients, keys: &Arc<KeySpace>) -> GroupConfig {
         let case = &self.case.clients[at];
         let is_checked = clients.quorum.unwrap_or(self.case.cluster.quorum).overlaps();
         let until: Duration = clients.until.map_or(self.job.run.duration.0, |until| until.0);
-        let pace = |rate| Pace { rate, begin: self.begin(clients), end: self.zero + until };
-        Group {
-            number: u16::try_from(at).expect("a job has few groups"),
+        let pace = |rate| RateSchedule { rate, start: self.begin(clients), end: self.zero + until };
+        GroupConfig {
+            id: u16::try_from(at).expect("a job has few groups"),
             clients: case.connections.into(),
-            work: clients.work(case, keys, &self.prefix(), is_checked),
-            requests: clients.requests(self.case, at, self.nodes.has_own_quorums(self.job)),
-            pace: match case.rate {
+            workload: clients.work(case, keys, &self.prefix(), is_checked),
+            options: clients.requests(self.case, at, self.nodes.has_own_quorums(self.job)),
+            schedule: match case.rate {
                 Some(Rate::Number(rate)) => Some(pace(rate)),
                 Some(Rate::Percent(_)) | None => None,
             },

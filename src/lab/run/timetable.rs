@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use sloop_cluster::faults::{Change, Fault as Kind};
-use sloop_cluster::links::Cut;
+use sloop_cluster::faults::{Fault as Kind, TopologyChange};
+use sloop_cluster::network::Cut;
 use sloop_cluster::{BoxFuture, Error, Result, try_join_all};
 use sloop_loadgen::now;
 use sloop_loadgen::workload::Rng;
@@ -18,7 +18,7 @@ use crate::job::{Fault, Nodes};
 #[derive(Clone, Copy)]
 enum Action {
     Fault(Kind),
-    Change(Change),
+    Change(TopologyChange),
 }
 
 impl Run<'_, '_> {
@@ -50,8 +50,8 @@ impl Run<'_, '_> {
             (&fault.pause, Action::Fault(Kind::Pause), "paused"),
             (&fault.slow, Action::Fault(Kind::Slow), "slow"),
             (&fault.slow_disk, Action::Fault(Kind::SlowDisk), "slow disk"),
-            (&fault.leave, Action::Change(Change::Leave), "leaves"),
-            (&fault.lose_disk, Action::Change(Change::Wipe), "lost its disk"),
+            (&fault.leave, Action::Change(TopologyChange::Leave), "leaves"),
+            (&fault.lose_disk, Action::Change(TopologyChange::Wipe), "lost its disk"),
         ];
         let mut futures: Vec<BoxFuture<'_>> = vec![];
         for (nodes, action, what) in actions {
@@ -102,21 +102,21 @@ impl Run<'_, '_> {
         };
         let number = |name: &String| {
             let unknown = || format!("a fault names {name}: there is no such node, they are n1, n2 and so on");
-            self.nodes.trial.node(name).ok_or_else(|| Error::Broken(unknown()))
+            self.nodes.trial.node_index(name).ok_or_else(|| Error::Failed(unknown()))
         };
         names.iter().map(number).collect()
     }
 
     /// Duration of a fault.
     fn time(&self, fault: &Fault) -> Duration {
-        fault.lasts.map_or(self.nodes.trial.left(), |time| time.0)
+        fault.lasts.map_or(self.nodes.trial.remaining(), |time| time.0)
     }
 
     async fn apply(&self, at: usize, action: Action, what: &str, fault: &Fault) -> Result<()> {
         let (trial, begun, time) = (&self.nodes.trial, now(), self.time(fault));
         let (name, delay) = (trial.name(at), fault.delay.unwrap_or_default());
         match action {
-            Action::Fault(Kind::Slow) => trial.slow(at, delays(delay, fault.share.unwrap_or(100.0)), time).await?,
+            Action::Fault(Kind::Slow) => trial.slow_link(at, delays(delay, fault.share.unwrap_or(100.0)), time).await?,
             Action::Fault(Kind::SlowDisk) => trial.slow_disk(at, delay.most.0, time).await?,
             Action::Fault(kind) => trial.disrupt(at, kind, time).await?,
             Action::Change(change) => trial.change(change, at, 1).await?,

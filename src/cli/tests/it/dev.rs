@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
-use sloop_cluster::place::probe;
+use sloop_cluster::addrs::probe;
 use tempfile::TempDir;
 
 use crate::harness::{LIMIT, eventually, try_exchange};

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Condvar, Mutex, PoisonError};
 
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
-use sloop_cluster::place::Place;
+use sloop_cluster::addrs::NodeAddrs;
 
 /// Maximum number of tests that run nodes at the same time, however many threads the test runner has.
 ///
@@ -65,7 +65,7 @@ pub(crate) fn require_root() {
 ///
 /// A port of 127.0.0.1 is not safe to use again: once it is closed, any other test may get it.
 pub(crate) fn private_address() -> SocketAddr {
-    Place::find().expect("a loopback address is free").node()
+    NodeAddrs::find().expect("a loopback address is free").node()
 }
 
 /// Returns a value for `--listen`: any port of a private IP address. The node can use the same port after a restart.

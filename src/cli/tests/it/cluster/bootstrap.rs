@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::TcpStream;
 
-use sloop_cluster::place::Place;
+use sloop_cluster::addrs::NodeAddrs;
 
 use super::{agree, flags, secret};
 use crate::harness::{Home, Node, eventually};
@@ -35,7 +35,7 @@ fn assert_waits(node: &Node) {
 /// Every node fails once during the bootstrap, and they come back one after the other.
 fn bootstrap_with_restarts(count: usize, replicas: usize) {
     let homes: Vec<Home> = (0..count).map(|_| Home::new()).collect();
-    let places: Vec<Place> = (0..count).map(|_| Place::find().unwrap()).collect();
+    let places: Vec<NodeAddrs> = (0..count).map(|_| NodeAddrs::find().unwrap()).collect();
     let join = places.iter().map(|place| place.node().to_string()).collect::<Vec<_>>().join(",");
     let begin = |i: usize| {
         let (name, listen, secret) = (format!("n{i}"), places[i].node().to_string(), secret());

@@ -7,7 +7,7 @@ use std::time::Duration;
 use sloop_checker::consistency::Violation;
 use sloop_client::{Client, Key, Options};
 use sloop_cluster::clients;
-use sloop_cluster::clients::Clients;
+use sloop_cluster::clients::ClientGroup;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
@@ -20,37 +20,44 @@ const DEADLINE: Duration = Duration::from_secs(10);
 const DELETES: usize = 16;
 
 /// The history of all clients of one cluster.
-pub(super) struct Record(clients::Record);
+pub(super) struct Record(clients::HistoryRecorder);
 
 impl Default for Record {
     fn default() -> Record {
-        Record(clients::Record::new(seed()))
+        Record(clients::HistoryRecorder::new(seed()))
     }
 }
 
 impl Record {
     /// Writes `keys` keys that no client changes later, with values of this size.
     pub(super) fn fill(&mut self, nodes: &[SocketAddr], keys: u64, bytes: u64) {
-        runtime().block_on(self.0.fill(nodes, keys, usize::try_from(bytes).unwrap())).unwrap();
-        let tally = self.0.tally();
-        assert_eq!(tally.failed + tally.unknown, 0, "every write succeeds without faults: {:?}", tally.failure);
+        runtime().block_on(self.0.preload(nodes, keys, usize::try_from(bytes).unwrap())).unwrap();
+        let tally = self.0.counts();
+        assert_eq!(tally.failed + tally.unknown, 0, "every write succeeds without faults: {:?}", tally.first_error);
     }
 
     /// Starts clients that use these nodes. They skip nodes that do not respond.
-    pub(super) fn start_clients(&mut self, nodes: &[SocketAddr]) -> Clients {
+    pub(super) fn start_clients(&mut self, nodes: &[SocketAddr]) -> ClientGroup {
         let clients = u32::try_from(setting("SLOOP_TEST_CLIENTS", 3)).unwrap();
         self.0.start_clients(nodes, clients).unwrap()
     }
 
     /// Stops these clients, and adds their history.
-    pub(super) fn add(&mut self, clients: Clients) {
-        self.0.add(clients).unwrap();
+    pub(super) fn add(&mut self, clients: ClientGroup) {
+        self.0.stop(clients).unwrap();
     }
 
     /// Asserts that every request so far has succeeded, if necessary after retries.
     pub(super) fn assert_none_failed(&self) {
-        let tally = self.0.tally();
-        assert_eq!(tally.failed + tally.unknown, 0, "seed {}, of {} calls: {:?}", seed(), tally.calls(), tally.failure);
+        let tally = self.0.counts();
+        assert_eq!(
+            tally.failed + tally.unknown,
+            0,
+            "seed {}, of {} calls: {:?}",
+            seed(),
+            tally.total(),
+            tally.first_error
+        );
     }
 
     /// Reads all keys with R 2 through each of these nodes, and checks the whole history. The cluster must be at rest,
@@ -58,15 +65,15 @@ impl Record {
     pub(super) fn check(mut self, what: &str, nodes: &[SocketAddr]) {
         let read = runtime().block_on(self.0.read_all(nodes));
         read.unwrap_or_else(|unread| panic!("{what}, seed {}: {unread}", seed()));
-        self.0.take().unwrap();
-        let broken = self.0.verdict();
+        self.0.collect().unwrap();
+        let broken = self.0.check();
         broken.iter().for_each(|violation| println!("{}", self.show(violation)));
         assert!(broken.is_empty(), "{what}, seed {}: {}, {} violations", seed(), broken[0], broken.len());
-        let tally = self.0.tally();
-        assert!(tally.wrong.is_empty(), "{what}, seed {}: {:?}", seed(), tally.wrong);
-        let (calls, written, failed) = (tally.calls(), tally.writes, tally.failed + tally.unknown);
+        let tally = self.0.counts();
+        assert!(tally.invalid_responses.is_empty(), "{what}, seed {}: {:?}", seed(), tally.invalid_responses);
+        let (calls, written, failed) = (tally.total(), tally.writes, tally.failed + tally.unknown);
         println!("{what}: {calls} calls, {written} writes acknowledged, no violation");
-        println!("  {failed} requests failed or have an unknown outcome, the first: {:?}", tally.failure);
+        println!("  {failed} requests failed or have an unknown outcome, the first: {:?}", tally.first_error);
     }
 
     /// Describes a violation and the operations that matter, one on each line.
@@ -117,5 +124,5 @@ pub(super) fn runtime() -> Runtime {
 }
 
 pub(super) fn still_key(number: u64) -> Key {
-    clients::still_key(number)
+    clients::preloaded_key(number)
 }

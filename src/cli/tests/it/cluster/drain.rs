@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rustix::process::Signal;
-use sloop_cluster::place::Place;
+use sloop_cluster::addrs::NodeAddrs;
 
 use super::clients::{Record, runtime};
 use super::{agree, flags, secret, together};
@@ -76,7 +76,7 @@ struct Balancer(Child);
 
 impl Balancer {
     /// Checks the nodes every second, and otherwise keeps the defaults: a failed request is not sent to another node.
-    fn start(home: &Home, front: SocketAddr, nodes: &[Place]) -> Balancer {
+    fn start(home: &Home, front: SocketAddr, nodes: &[NodeAddrs]) -> Balancer {
         let mut config = format!(
             "global\n maxconn 64\nlisten sloop\n mode http\n bind {front}\n timeout connect 30s\n timeout client 60s\n \
              timeout server 60s\n timeout check 30s\n option httpchk GET /health/ready\n"
@@ -115,7 +115,7 @@ impl Drop for SetOnDrop<'_> {
 #[ignore = "needs haproxy"]
 fn a_rolling_restart_behind_haproxy_fails_no_request() {
     let homes = [(); 3].map(|()| Home::new().run_with(&["env", "-u", "SLOOP_DRAIN_PERIOD"]));
-    let places = [(); 3].map(|()| Place::find().unwrap());
+    let places = [(); 3].map(|()| NodeAddrs::find().unwrap());
     let (join, secret) = (places.map(|place| place.node().to_string()).join(","), secret());
     let start = |i: usize| {
         let (name, listen, http) = (format!("n{i}"), places[i].node().to_string(), places[i].http().to_string());

@@ -7,8 +7,8 @@ use std::process::{Command, Output, Stdio};
 
 use rustix::process::Signal;
 use serde_json::Value;
-use sloop_cluster::links::{Cut, Network};
-use sloop_cluster::place::Place;
+use sloop_cluster::addrs::NodeAddrs;
+use sloop_cluster::network::{Cut, Network};
 use sloop_cluster::proxy::{Delays, Proxy, Traffic};
 use sloop_loadgen::workload::Rng;
 
@@ -49,7 +49,7 @@ pub(super) struct Fleet {
 /// A node, whether it is running or not.
 struct NodeSlot {
     name: String,
-    place: Place,
+    place: NodeAddrs,
     home: Home,
     proxy: Option<Proxy>,
     /// `None` while the node is down.
@@ -98,7 +98,7 @@ impl Fleet {
 
     /// Starts a new node with this data directory. Returns its index.
     fn add_in(&mut self, home: Home) -> usize {
-        let (at, place) = (self.slots.len(), Place::find().unwrap());
+        let (at, place) = (self.slots.len(), NodeAddrs::find().unwrap());
         let (name, random) = (format!("n{at}"), Rng::new(self.dice.next()));
         let proxy = |delays| Some(Proxy::begin(place, &name, &self.network, delays, random).unwrap());
         let proxy = match self.kind {

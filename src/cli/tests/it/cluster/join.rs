@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use sloop_cluster::place::Place;
+use sloop_cluster::addrs::NodeAddrs;
 
 use super::{agree, flags, secret, seen, start, start_new, three, together};
 use crate::harness::{Home, Metrics, Node, eventually};
@@ -28,7 +28,7 @@ fn three_nodes_form_one_cluster_again_after_all_were_stopped() {
 #[test]
 fn nodes_with_the_same_join_list_form_one_cluster() {
     let (homes, secret) = ([Home::new(), Home::new(), Home::new()], secret());
-    let places = [(); 3].map(|()| Place::find().unwrap());
+    let places = [(); 3].map(|()| NodeAddrs::find().unwrap());
     let join = places.map(|place| place.node().to_string()).join(",");
     let nodes = together(|at| {
         let (name, listen, http) = (format!("n{at}"), places[at].node().to_string(), places[at].http().to_string());

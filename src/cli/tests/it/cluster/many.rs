@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use sloop_client::Client;
-use sloop_cluster::place::Place;
+use sloop_cluster::addrs::NodeAddrs;
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 
@@ -31,7 +31,7 @@ const PAUSED: usize = NODES - 1;
 
 /// Starts all nodes at the same time, with the same list of addresses.
 fn start_all(homes: &[Home]) -> Vec<Node> {
-    let (secret, places) = (secret(), homes.iter().map(|_| Place::find().unwrap()).collect::<Vec<_>>());
+    let (secret, places) = (secret(), homes.iter().map(|_| NodeAddrs::find().unwrap()).collect::<Vec<_>>());
     let join = places.iter().map(|place| place.node().to_string()).collect::<Vec<_>>().join(",");
     let quorums = ["--replicas", "8", "--read-quorum", "4", "--write-quorum", "4"];
     let start = |number: usize| {

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use sloop_cluster::place::Place;
+use sloop_cluster::addrs::NodeAddrs;
 use tempfile::TempDir;
 
 use super::{agree, flags, now, secret, together};
@@ -30,7 +30,7 @@ impl Hosts {
     fn new() -> Hosts {
         require_root();
         let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder for the files");
-        let server = SocketAddr::new(Place::find().unwrap().node().ip(), 53);
+        let server = SocketAddr::new(NodeAddrs::find().unwrap().node().ip(), 53);
         fs::write(folder.path().join("resolv.conf"), format!("nameserver {}\n", server.ip())).unwrap();
         let hosts = Hosts { folder, _silent_server: UdpSocket::bind(server).unwrap() };
         hosts.forget();
@@ -49,8 +49,8 @@ impl Hosts {
     }
 
     /// Writes the addresses of the nodes to the hosts file.
-    fn write(&self, places: &[Place; 3]) {
-        let line = |(name, place): (&str, &Place)| format!("{} {name}.sloop\n", place.node().ip());
+    fn write(&self, places: &[NodeAddrs; 3]) {
+        let line = |(name, place): (&str, &NodeAddrs)| format!("{} {name}.sloop\n", place.node().ip());
         let lines: String = NAMES.into_iter().zip(places).map(line).collect();
         // The file is mounted, so it must not be replaced by a new file.
         fs::write(self.file(), lines).unwrap();
@@ -66,7 +66,7 @@ impl Hosts {
     }
 }
 
-fn start(home: &Home, name: &str, place: Place) -> Node {
+fn start(home: &Home, name: &str, place: NodeAddrs) -> Node {
     let join = NAMES.map(|name| format!("{name}.sloop:7600")).join(",");
     let (listen, http, own) = (place.node().to_string(), place.http().to_string(), format!("{name}.sloop:7600"));
     let secret = secret();
@@ -75,8 +75,8 @@ fn start(home: &Home, name: &str, place: Place) -> Node {
     home.start_with(&flags)
 }
 
-fn places() -> [Place; 3] {
-    NAMES.map(|_| Place::find().unwrap())
+fn places() -> [NodeAddrs; 3] {
+    NAMES.map(|_| NodeAddrs::find().unwrap())
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn nodes_restart_without_dns_and_find_each_other_once_it_has_their_new_addresses
 fn commands_get_past_a_paused_node_behind_a_name_with_several_addresses() {
     let hosts = Hosts::new();
     let homes = [(); 2].map(|()| Home::new());
-    let places = [(); 2].map(|()| Place::find().unwrap());
+    let places = [(); 2].map(|()| NodeAddrs::find().unwrap());
     fs::write(hosts.file(), places.map(|place| format!("{} all.sloop\n", place.node().ip())).concat()).unwrap();
     let nodes = [0, 1].map(|i| {
         let (listen, http) = (places[i].node().to_string(), places[i].http().to_string());

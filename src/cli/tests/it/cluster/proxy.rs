@@ -5,8 +5,8 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use sloop_cluster::links::{Cut, Network};
-use sloop_cluster::place::Place;
+use sloop_cluster::addrs::NodeAddrs;
+use sloop_cluster::network::{Cut, Network};
 use sloop_cluster::proxy::{Delays, Proxy};
 use sloop_loadgen::workload::Rng;
 use sloop_protocol::codec::peer_handshake::Claim;
@@ -53,7 +53,7 @@ struct Connection {
 
 impl Connection {
     fn new(delays: Delays) -> Connection {
-        let (place, network) = (Place::find().unwrap(), Network::default());
+        let (place, network) = (NodeAddrs::find().unwrap(), Network::default());
         let node = TcpListener::bind(place.node()).unwrap();
         let proxy = Proxy::begin(place, "there", &network, delays, Rng::new(seed())).unwrap();
         let mut near = TcpStream::connect(proxy.address).unwrap();
@@ -88,7 +88,7 @@ fn expect(from: &mut TcpStream, bytes: &[u8]) {
 
 #[test]
 fn every_frame_arrives_once_and_delayed_frames_are_overtaken() {
-    let delays = Delays { per_thousand: 100, time: Duration::from_millis(100), jitter: Duration::ZERO };
+    let delays = Delays { per_thousand: 100, min: Duration::from_millis(100), jitter: Duration::ZERO };
     let mut connection = Connection::new(delays);
     connection.handshake();
     let Connection { proxy, mut near, mut far, network: _network } = connection;
@@ -157,7 +157,7 @@ fn a_reset_link_closes_its_connections() {
 
 #[test]
 fn gossip_on_a_cut_link_is_lost() {
-    let (here, there, network) = (Place::find().unwrap(), Place::find().unwrap(), Network::default());
+    let (here, there, network) = (NodeAddrs::find().unwrap(), NodeAddrs::find().unwrap(), Network::default());
     let begin = |place, name| Proxy::begin(place, name, &network, Delays::NONE, Rng::new(seed())).unwrap();
     let (_here, proxy) = (begin(here, "here"), begin(there, "there"));
     let (from, to) = (UdpSocket::bind(here.node()).unwrap(), UdpSocket::bind(there.node()).unwrap());

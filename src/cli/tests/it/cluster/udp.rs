@@ -4,7 +4,7 @@ use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use sloop_cluster::place::Place;
+use sloop_cluster::addrs::NodeAddrs;
 
 use super::{agree, flags, pass, secret, together};
 use crate::harness::{Home, eventually};
@@ -46,7 +46,7 @@ fn without_udp_nodes_warn_promptly_and_suspect_nobody() {
 
 fn run_without_udp(timing: Timing) {
     let (homes, secret) = ([Home::new(), Home::new(), Home::new()], secret());
-    let places = [(); 3].map(|()| Place::find().unwrap());
+    let places = [(); 3].map(|()| NodeAddrs::find().unwrap());
     places.iter().for_each(|place| publish(place.proxy(), place.node()));
     let join = places.map(|place| place.proxy().to_string()).join(",");
     let nodes = together(|at| {

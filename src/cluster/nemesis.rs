@@ -6,14 +6,14 @@ use rustix::process::Signal;
 use sloop_loadgen::workload::Rng;
 use tokio::time::sleep;
 
+use super::event_log::ShuffleBag;
 use super::faults::{FAULTS, Fault};
-use super::fleet::{Membership, NodeSlot};
-use super::links::Cut;
-use super::log::ShuffleBag;
+use super::local::{LocalNode, Membership};
+use super::network::Cut;
 use super::proxy::Delays;
-use super::{POLL_INTERVAL, Result, Trial, millis};
+use super::{POLL_INTERVAL, Result, TestRun, millis};
 
-impl Trial<'_> {
+impl TestRun<'_> {
     /// Injects random faults, one after the other, until the run is over.
     pub async fn inject_faults(&self, mut random: Rng) -> Result<()> {
         let mut bag = ShuffleBag::new(FAULTS.map(|(fault, _)| fault));
@@ -35,7 +35,7 @@ impl Trial<'_> {
     async fn inject(&self, fault: Fault, random: &mut Rng) -> Result<()> {
         match fault {
             Fault::Kill | Fault::Restart | Fault::Stall | Fault::Pause | Fault::SlowDisk => {
-                let available = self.nodes_where(NodeSlot::is_available);
+                let available = self.nodes_where(LocalNode::is_available);
                 if available.is_empty() {
                     return Ok(());
                 }
@@ -116,8 +116,8 @@ impl Trial<'_> {
     }
 
     /// Delays messages of other nodes to this one for `time`.
-    pub async fn slow(&self, at: usize, delays: Delays, time: Duration) -> Result<()> {
-        self.log.fault(Fault::Slow.name(), &format!("{}, {:?} late, {time:?}", self.name(at), delays.time))?;
+    pub async fn slow_link(&self, at: usize, delays: Delays, time: Duration) -> Result<()> {
+        self.log.fault(Fault::Slow.name(), &format!("{}, {:?} late, {time:?}", self.name(at), delays.min))?;
         self.delay(|node| node == at, delays, time).await;
         Ok(())
     }

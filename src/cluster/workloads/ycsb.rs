@@ -18,7 +18,7 @@ const TRIES: usize = 32;
 
 /// The keys that all workloads of a run share, and the state of each.
 #[derive(Debug)]
-pub struct Keys {
+pub struct KeySpace {
     prefix: String,
     tracked: Vec<Tracked>,
     /// The number of the next value.
@@ -37,21 +37,21 @@ struct Tracked {
 
 /// The settings of a group.
 #[derive(Debug)]
-pub struct Load {
+pub struct Ycsb {
     /// The workload uses the first of the `keys`.
     pub workload: Workload,
-    pub keys: Arc<Keys>,
+    pub keys: Arc<KeySpace>,
 }
 
 pub(crate) struct Client {
-    load: Arc<Load>,
+    load: Arc<Ycsb>,
     chooser: KeyGenerator,
 }
 
-impl Keys {
-    pub fn new(prefix: String, count: u64) -> Keys {
+impl KeySpace {
+    pub fn new(prefix: String, count: u64) -> KeySpace {
         let tracked = (0..count).map(|_| Tracked::default()).collect();
-        Keys { prefix, tracked, next: AtomicU64::new(1), inserted: AtomicU64::new(0) }
+        KeySpace { prefix, tracked, next: AtomicU64::new(1), inserted: AtomicU64::new(0) }
     }
 
     pub(crate) fn count(&self) -> u64 {
@@ -87,14 +87,14 @@ impl Keys {
 }
 
 impl Client {
-    pub(crate) fn new(load: &Arc<Load>) -> Client {
+    pub(crate) fn new(load: &Arc<Ycsb>) -> Client {
         let chooser = KeyGenerator::new(load.workload.distribution, load.workload.keys);
         Client { load: Arc::clone(load), chooser }
     }
 
     pub(super) async fn step(&mut self, worker: &mut Worker) -> bool {
         let load = Arc::clone(&self.load);
-        let Load { workload, keys } = &*load;
+        let Ycsb { workload, keys } = &*load;
         let (kind, bytes) = (workload.mix.choose(&mut worker.random), workload.value_bytes);
         let claimed = if matches!(kind, OpKind::Put | OpKind::ReadModifyWrite) { self.claim(worker) } else { None };
         match (kind, claimed) {
@@ -121,7 +121,7 @@ impl Client {
 
     /// Chooses a key that no other client is writing, and reserves it.
     fn claim(&mut self, worker: &mut Worker) -> Option<u64> {
-        let Load { workload, keys } = &*self.load;
+        let Ycsb { workload, keys } = &*self.load;
         let mut tries = (0..TRIES).map(|_| self.chooser.next_key(workload.keys, &mut worker.random));
         let is_free = |key: &u64| keys.tracked(*key).is_some_and(|key| !key.is_written.swap(true, Ordering::Relaxed));
         tries.find(is_free)

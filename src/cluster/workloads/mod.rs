@@ -1,10 +1,10 @@
 //! The work of clients, step by step.
 
-pub(super) mod mix;
-pub(super) mod load;
+pub(super) mod hot_keys;
+pub(super) mod ycsb;
 pub(super) mod script;
 pub(super) mod cart;
-pub(super) mod read_after;
+pub(super) mod read_after_write;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -12,33 +12,33 @@ use std::time::Instant;
 use tokio::sync::watch;
 
 pub use self::cart::Carts;
-pub use self::load::{Keys, Load};
-pub use self::mix::still_key;
-pub use self::read_after::ReadAfter;
+pub use self::hot_keys::preloaded_key;
+pub use self::read_after_write::ReadAfterWrite;
 pub use self::script::{Script, Step, Verb};
+pub use self::ycsb::{KeySpace, Ycsb};
 use super::worker::{GroupState, NextRequest, Phase, Worker};
 
 /// The work of a group of clients.
 #[derive(Clone, Debug)]
-pub enum Work {
+pub enum ClientWorkload {
     /// Write, read and delete a few hot keys, with contexts and without.
-    Mix,
+    HotKeys,
     /// Read and write in the proportions of a YCSB workload.
-    Load(Arc<Load>),
+    Ycsb(Arc<Ycsb>),
     Script(Arc<Script>),
     /// Add items to shopping carts, and remove them.
     Carts(Arc<Carts>),
     /// Write a key through one node, and read it a moment later through another one.
-    ReadAfter(Arc<ReadAfter>),
+    ReadAfterWrite(Arc<ReadAfterWrite>),
 }
 
 /// The work of one client.
 pub(super) enum Task {
-    Mix(mix::Client),
-    Load(load::Client),
+    Mix(hot_keys::Client),
+    Load(ycsb::Client),
     Script(script::Client),
     Carts(cart::Client),
-    ReadAfter(Box<read_after::Client>),
+    ReadAfter(Box<read_after_write::Client>),
 }
 
 impl Task {

@@ -7,16 +7,16 @@ use serde_json::Value as Json;
 use sloop_loadgen::workload::Rng;
 use tokio::time::sleep;
 
-use super::faults::{CHANGES, Change};
-use super::fleet::{Membership, NodeSlot};
-use super::idle::{CONVERGE_MAX, node, rows};
-use super::log::ShuffleBag;
-use super::{Error, POLL_INTERVAL, Result, Trial, millis};
+use super::event_log::ShuffleBag;
+use super::faults::{CHANGES, TopologyChange};
+use super::local::{LocalNode, Membership};
+use super::quiesce::{CONVERGE_MAX, node, rows};
+use super::{Error, POLL_INTERVAL, Result, TestRun, millis};
 
 /// If a layout change takes longer than this, transient faults pause until it is done.
 const FAULTS_DURING_CHANGE_MAX: Duration = Duration::from_secs(8);
 
-impl Trial<'_> {
+impl TestRun<'_> {
     /// Makes random layout changes, one after the other, until the run is over.
     pub async fn inject_changes(&self, nodes_at_first: usize, mut random: Rng) -> Result<()> {
         let mut bag = ShuffleBag::new(CHANGES.map(|(change, _)| change));
@@ -35,7 +35,7 @@ impl Trial<'_> {
     }
 
     /// Makes a layout change with a random node.
-    async fn draw_change(&self, change: Change, random: &mut Rng) -> Result<()> {
+    async fn draw_change(&self, change: TopologyChange, random: &mut Rng) -> Result<()> {
         if change.loses_disk() {
             self.wait_until_idle().await?;
             self.resume();
@@ -51,44 +51,46 @@ impl Trial<'_> {
     /// Adds nodes in one layout change.
     pub async fn join(&self, nodes: usize) -> Result<()> {
         (0..nodes).try_for_each(|_| self.add_node())?;
-        self.finish_change(Change::Join.name()).await
+        self.finish_change(TopologyChange::Join.name()).await
     }
 
     fn add_node(&self) -> Result<()> {
         let added = self.fleet.borrow_mut().add()?;
-        Ok(self.log.fault(Change::Join.name(), &self.name(added))?)
+        Ok(self.log.fault(TopologyChange::Join.name(), &self.name(added))?)
     }
 
     /// Makes a layout change, and waits until it is done. Only [`Change::Weight`] uses the `weight`.
-    pub async fn change(&self, change: Change, at: usize, weight: u32) -> Result<()> {
+    pub async fn change(&self, change: TopologyChange, at: usize, weight: u32) -> Result<()> {
         let name = self.name(at);
         match change {
-            Change::Join => self.add_node()?,
-            Change::Leave | Change::Swap => {
+            TopologyChange::Join => self.add_node()?,
+            TopologyChange::Leave | TopologyChange::Swap => {
                 self.log.fault(change.name(), &name)?;
-                if change == Change::Swap {
+                if change == TopologyChange::Swap {
                     self.fleet.borrow_mut().add()?;
                 }
                 self.fleet.borrow_mut().slots[at].membership = Membership::Leaving;
                 self.update_clients();
                 self.operate(&["leave", &name, "--yes"]).await?;
             }
-            Change::Weight => {
+            TopologyChange::Weight => {
                 let weight = weight.to_string();
                 self.log.fault(change.name(), &format!("{name} {weight}"))?;
                 self.operate(&["weight", &name, &weight]).await?;
             }
-            Change::Wipe | Change::Remove | Change::Replace => self.lose_disk(change, at).await?,
+            TopologyChange::Wipe | TopologyChange::Remove | TopologyChange::Replace => {
+                self.lose_disk(change, at).await?
+            }
         }
         self.finish_change(change.name()).await?;
-        if matches!(change, Change::Leave | Change::Swap) {
+        if matches!(change, TopologyChange::Leave | TopologyChange::Swap) {
             self.finish_leave(at).await?;
         }
         Ok(self.log.line(&format!("{} is done", change.name()))?)
     }
 
     /// Kills a node and deletes its data. Then the node is replaced or removed.
-    async fn lose_disk(&self, change: Change, at: usize) -> Result<()> {
+    async fn lose_disk(&self, change: TopologyChange, at: usize) -> Result<()> {
         self.lock(at).await;
         let name = self.name(at);
         self.log.fault(change.name(), &name)?;
@@ -96,7 +98,7 @@ impl Trial<'_> {
         self.kill(at).await?;
         self.end_link_fault();
         self.fleet.borrow().wipe(at)?;
-        if change == Change::Wipe {
+        if change == TopologyChange::Wipe {
             self.operate(&["replace", &name, "--yes"]).await?;
             self.wait_for_replacement(at, &name).await?;
             self.fleet.borrow_mut().start(at)?;
@@ -105,7 +107,7 @@ impl Trial<'_> {
         }
         self.fleet.borrow_mut().slots[at].membership = Membership::Gone;
         self.update_clients();
-        if change == Change::Replace {
+        if change == TopologyChange::Replace {
             let by = self.fleet.borrow_mut().add()?;
             self.operate(&["replace", &name, "--by", &self.name(by), "--yes"]).await
         } else {
@@ -134,10 +136,10 @@ impl Trial<'_> {
         self.retry(&format!("all nodes know that {name} is replaced"), async |_| {
             for at in self.present().into_iter().filter(|other| *other != at) {
                 if !self.fleet.borrow().slots[at].is_available() {
-                    return Err(Error::Refused(format!("{} is down", self.name(at))));
+                    return Err(Error::Retryable(format!("{} is down", self.name(at))));
                 }
                 if !rows(&self.cluster(at, "plan").await?, "staged").any(is_it) {
-                    return Err(Error::Refused(format!("{} does not know of the replacement yet", self.name(at))));
+                    return Err(Error::Retryable(format!("{} does not know of the replacement yet", self.name(at))));
                 }
             }
             Ok(())
@@ -152,24 +154,24 @@ impl Trial<'_> {
         Ok(())
     }
 
-    /// Commits staged changes. Returns [`Error::Refused`] until this node sees the expected layout.
+    /// Commits staged changes. Returns [`Error::Retryable`] until this node sees the expected layout.
     async fn commit(&self, via: usize) -> Result<()> {
         let plan = self.cluster(via, "plan").await?;
         // A change in progress may wait for a dead node. The removal of this node must then be committed, too.
         if !plan["pending"].is_null() && !rows(&plan, "staged").any(|staged| staged["change"] == "remove") {
-            return Err(Error::Refused("a layout change is in progress".to_owned()));
+            return Err(Error::Retryable("a layout change is in progress".to_owned()));
         }
         if rows(&plan, "staged").next().is_some() {
             self.run_command(via, &["cluster", "commit", "--yes"]).await?;
-            return Err(Error::Refused(format!("staged: {}", plan["staged"])));
+            return Err(Error::Retryable(format!("staged: {}", plan["staged"])));
         }
         let cluster = self.cluster(via, "status").await?;
-        for NodeSlot { name, membership, .. } in &self.fleet.borrow().slots {
+        for LocalNode { name, membership, .. } in &self.fleet.borrow().slots {
             let is_member = node(&cluster, name).is_some_and(|node| node["state"] == "member");
             if is_member != (*membership == Membership::Present) {
                 let state = |node: &Json| format!("{}: {}", node["name"], node["state"]);
                 let nodes = rows(&cluster, "nodes").map(state).collect::<Vec<_>>().join(", ");
-                return Err(Error::Refused(format!("{name} should be {membership:?}, but the states are {nodes}")));
+                return Err(Error::Retryable(format!("{name} should be {membership:?}, but the states are {nodes}")));
             }
         }
         Ok(())
@@ -181,7 +183,7 @@ impl Trial<'_> {
         self.retry(&format!("{name} leaves"), async |via| {
             let cluster = self.cluster(via, "status").await?;
             let state = node(&cluster, &name).map(|node| &node["state"]).filter(|state| **state != "removed");
-            state.map_or(Ok(()), |state| Err(Error::Refused(format!("it is {state}"))))
+            state.map_or(Ok(()), |state| Err(Error::Retryable(format!("it is {state}"))))
         })
         .await?;
         self.lock(at).await;
@@ -205,7 +207,7 @@ impl Trial<'_> {
                 attempts += 1;
                 let reason = match attempt(available[attempts % available.len()]).await {
                     Ok(()) => break,
-                    Err(Error::Refused(reason)) => reason,
+                    Err(Error::Retryable(reason)) => reason,
                     Err(error) => return Err(error),
                 };
                 // The text before the reason names the node, which changes with each attempt.
@@ -220,7 +222,7 @@ impl Trial<'_> {
                 self.pause_faults().await;
             }
             if FAULTS_DURING_CHANGE_MAX + CONVERGE_MAX < waited {
-                return Err(Error::Broken(format!("{what} was not done within {waited:?}: {last}")));
+                return Err(Error::Failed(format!("{what} was not done within {waited:?}: {last}")));
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use sloop_loadgen::now;
 use sloop_loadgen::workload::Rng;
 
-pub struct Log<'a> {
+pub struct EventLog<'a> {
     begun: Instant,
     file: RefCell<File>,
     /// Number of faults of each kind.
@@ -19,15 +19,15 @@ pub struct Log<'a> {
     progress: &'a dyn Fn(&str),
 }
 
-impl<'a> Log<'a> {
+impl<'a> EventLog<'a> {
     /// Creates the log. `faults` returns all these kinds, also those that never happened.
-    pub fn begin(
+    pub fn create(
         folder: &Path,
         kinds: impl Iterator<Item = &'static str>,
         progress: &'a dyn Fn(&str),
-    ) -> io::Result<Log<'a>> {
+    ) -> io::Result<EventLog<'a>> {
         let (file, faults) = (File::create(folder.join("faults.log"))?, kinds.map(|kind| (kind, 0)).collect());
-        Ok(Log { begun: now(), file: RefCell::new(file), faults: RefCell::new(faults), progress })
+        Ok(EventLog { begun: now(), file: RefCell::new(file), faults: RefCell::new(faults), progress })
     }
 
     /// Time since the beginning.

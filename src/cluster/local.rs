@@ -10,9 +10,9 @@ use rustix::process::Signal;
 use sloop_loadgen::workload::Rng;
 use tokio::process::Command;
 
-use super::links::Network;
-use super::place::Place;
-use super::process::Process;
+use super::addrs::NodeAddrs;
+use super::network::Network;
+use super::process::NodeProcess;
 use super::proxy::{Delays, Proxy};
 
 /// If a node exits by itself, this many bytes from the end of its log are shown.
@@ -31,55 +31,55 @@ pub(super) enum Membership {
 
 /// A node, whether it is running or not.
 #[derive(Debug)]
-pub(super) struct NodeSlot {
+pub(super) struct LocalNode {
     pub(super) name: String,
     pub(super) membership: Membership,
     /// Whether a fault or a layout change controls the process. No other one may touch it then.
     pub(super) is_locked: bool,
-    pub(super) place: Place,
+    pub(super) place: NodeAddrs,
     proxy: Proxy,
     /// `None` while the node is down.
-    pub(super) process: Option<Process>,
+    pub(super) process: Option<NodeProcess>,
 }
 
 /// The settings of all nodes.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub struct ClusterConfig {
     /// The binary that the nodes run.
     pub program: PathBuf,
     /// A folder for data and logs.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// Options of `sloop serve`.
     pub flags: Vec<String>,
     /// Nodes are distributed over these zones; empty for no zones.
     pub zones: Vec<String>,
     /// Delays of messages between nodes.
-    pub links: Delays,
+    pub link_delays: Delays,
     /// Whether slow disks can be simulated. It costs the nodes a system call for each write.
     pub has_slow_disks: bool,
 }
 
 /// All nodes, including those that have left.
 #[derive(Debug)]
-pub(super) struct Fleet {
-    setup: Setup,
+pub(super) struct LocalCluster {
+    setup: ClusterConfig,
     pub(super) network: Network,
-    pub(super) slots: Vec<NodeSlot>,
+    pub(super) slots: Vec<LocalNode>,
     random: Rng,
 }
 
-impl Fleet {
-    pub(super) fn new(setup: Setup, random: Rng) -> Fleet {
-        Fleet { setup, network: Network::default(), slots: vec![], random }
+impl LocalCluster {
+    pub(super) fn new(setup: ClusterConfig, random: Rng) -> LocalCluster {
+        LocalCluster { setup, network: Network::default(), slots: vec![], random }
     }
 
     /// Starts a new node, which joins the others. Returns its index.
     pub(super) fn add(&mut self) -> io::Result<usize> {
-        let (at, place) = (self.slots.len(), Place::find()?);
+        let (at, place) = (self.slots.len(), NodeAddrs::find()?);
         let name = format!("n{}", at + 1);
-        let proxy = Proxy::begin(place, &name, &self.network, self.setup.links, self.random.split())?;
+        let proxy = Proxy::begin(place, &name, &self.network, self.setup.link_delays, self.random.split())?;
         let membership = Membership::Present;
-        self.slots.push(NodeSlot { name, membership, is_locked: false, place, proxy, process: None });
+        self.slots.push(LocalNode { name, membership, is_locked: false, place, proxy, process: None });
         self.start(at)?;
         Ok(at)
     }
@@ -89,12 +89,13 @@ impl Fleet {
         let log_file = OpenOptions::new().create(true).append(true).open(self.path(at, ".log"))?;
         // The I/O backend is a property of the host, so the nodes inherit it.
         let dropped = |name: &str| name.starts_with("SLOOP_") && name != "SLOOP_IO_BACKEND";
-        self.slots[at].process = Some(Process::start(&self.setup.program, self.flags(at), dropped, Some(log_file))?);
+        self.slots[at].process =
+            Some(NodeProcess::start(&self.setup.program, self.flags(at), dropped, Some(log_file))?);
         Ok(())
     }
 
     fn flags(&self, at: usize) -> Vec<String> {
-        let NodeSlot { name, place, proxy, .. } = &self.slots[at];
+        let LocalNode { name, place, proxy, .. } = &self.slots[at];
         // The first node has no others to join, so it founds the cluster.
         let others = self.slots.iter().filter(|other| other.name != *name && other.membership != Membership::Gone);
         let join: Vec<String> = others.map(|other| other.proxy.address.to_string()).collect();
@@ -120,7 +121,7 @@ impl Fleet {
     /// Path of a file of the node: its log ends with `.log`, and the delay of its disk with `.delay`. The data
     /// directory has no ending.
     fn path(&self, at: usize, ending: &str) -> PathBuf {
-        self.setup.folder.join(format!("{}{ending}", self.slots[at].name))
+        self.setup.dir.join(format!("{}{ending}", self.slots[at].name))
     }
 
     pub(super) fn data_directory(&self, at: usize) -> PathBuf {
@@ -143,7 +144,7 @@ impl Fleet {
     /// Changes the delays of messages to these nodes; `None` restores those of the setup.
     pub(super) fn delay(&self, is_slow: impl Fn(usize) -> bool, delays: Option<Delays>) {
         let slow = self.slots.iter().enumerate().filter(|(at, _)| is_slow(*at));
-        slow.for_each(|(_, slot)| slot.proxy.delay(delays.unwrap_or(self.setup.links)));
+        slow.for_each(|(_, slot)| slot.proxy.delay(delays.unwrap_or(self.setup.link_delays)));
     }
 
     /// Makes each write to the log of a node slower.
@@ -159,7 +160,7 @@ impl Fleet {
     /// Finds a member that has exited by itself. Returns a description with the end of its log.
     pub(super) fn find_exited(&mut self) -> io::Result<Option<String>> {
         for at in 0..self.slots.len() {
-            let Some(status) = self.slots[at].process.as_mut().map(Process::ended).transpose()?.flatten() else {
+            let Some(status) = self.slots[at].process.as_mut().map(NodeProcess::ended).transpose()?.flatten() else {
                 continue;
             };
             self.slots[at].process = None;
@@ -173,7 +174,7 @@ impl Fleet {
 
     /// Describes the threads of a node: name, state, CPU time in ticks (user and system), and kernel function.
     pub(super) fn threads(&self, at: usize) -> Vec<String> {
-        let Some(id) = self.slots[at].process.as_ref().and_then(Process::id) else { return vec![] };
+        let Some(id) = self.slots[at].process.as_ref().and_then(NodeProcess::id) else { return vec![] };
         let tasks = fs::read_dir(format!("/proc/{id}/task")).into_iter().flatten().flatten();
         // Files of a thread that has just ended cannot be read.
         let part = |task: &Path, file: &str| fs::read_to_string(task.join(file)).unwrap_or_default();
@@ -197,7 +198,7 @@ impl Fleet {
     }
 }
 
-impl NodeSlot {
+impl LocalNode {
     pub(super) fn is_running(&self) -> bool {
         self.process.is_some()
     }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use sloop_wire::types::NodeId;
 use tokio::sync::watch;
 
-use super::place::Place;
+use super::addrs::NodeAddrs;
 
 /// How a link is cut. Gossip is lost in both cases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub(super) struct Links {
 
 impl Network {
     /// Adds a node, which sends gossip from this place.
-    pub(super) fn links(&self, name: &str, place: Place) -> Links {
+    pub(super) fn links(&self, name: &str, place: NodeAddrs) -> Links {
         let to = NodeId::from_name(name);
         self.0.send_modify(|state| {
             state.nodes.insert(place.node(), to);

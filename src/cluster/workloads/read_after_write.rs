@@ -13,7 +13,7 @@ use crate::worker::{NextRequest, Worker, numbered};
 
 /// The settings of a group.
 #[derive(Debug)]
-pub struct ReadAfter {
+pub struct ReadAfterWrite {
     /// Times between acknowledgement and read.
     pub delays: Vec<Duration>,
     /// Number of writes for each delay.
@@ -21,22 +21,22 @@ pub struct ReadAfter {
     /// The prefix of all keys.
     pub prefix: String,
     /// Trials that have begun.
-    pub begun: AtomicU64,
+    pub started: AtomicU64,
 }
 
 /// One client, and a second one that reads.
 pub(crate) struct Client {
-    group: Arc<ReadAfter>,
+    group: Arc<ReadAfterWrite>,
     reader: Worker,
 }
 
 impl Client {
-    pub(crate) fn new(group: &Arc<ReadAfter>, reader: Worker) -> Client {
+    pub(crate) fn new(group: &Arc<ReadAfterWrite>, reader: Worker) -> Client {
         Client { group: Arc::clone(group), reader }
     }
 
     pub(super) async fn step(&mut self, worker: &mut Worker) -> bool {
-        let trial = self.group.begun.fetch_add(1, Ordering::Relaxed);
+        let trial = self.group.started.fetch_add(1, Ordering::Relaxed);
         let delays = &self.group.delays;
         // Delays take turns, so that a disturbance affects all of them equally.
         let delay = delays[usize::try_from(trial % delays.len() as u64).expect("below their number")];

@@ -26,7 +26,7 @@ pub(crate) struct Client {
 }
 
 /// A key that is written once, before the run, and then only read.
-pub fn still_key(number: u64) -> Key {
+pub fn preloaded_key(number: u64) -> Key {
     Key::new(format!("still-{number}")).expect("it is short")
 }
 
@@ -49,7 +49,7 @@ impl Client {
         if 8 <= choice {
             write(worker, generation * HOT_KEYS + number, choice == 19).await;
         } else if choice < 4 && 0 < self.still {
-            let key = still_key(worker.random.below(self.still));
+            let key = preloaded_key(worker.random.below(self.still));
             worker.read(key).await;
         } else {
             worker.read(hot_key(read_generation * HOT_KEYS + number)).await;

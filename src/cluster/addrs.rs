@@ -16,14 +16,14 @@ const ADDRESSES: u32 = 254;
 /// An IP address of the loopback network for one node, its HTTP API and its proxy. No other place of this process has
 /// the same address, and no other running process uses its ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place(Ipv4Addr);
+pub struct NodeAddrs(Ipv4Addr);
 
-impl Place {
+impl NodeAddrs {
     /// Finds a free IP address.
     ///
     /// # Errors
     /// No address is free. This is the error of the last one.
-    pub fn find() -> Result<Place> {
+    pub fn find() -> Result<NodeAddrs> {
         static LAST: AtomicU32 = AtomicU32::new(0);
         let process = std::process::id();
         let byte = |number: u32, first: u32| u8::try_from(first + number).expect("below 256");
@@ -31,7 +31,7 @@ impl Place {
         for _ in 0..ADDRESSES {
             let own = LAST.fetch_add(1, Ordering::Relaxed) % ADDRESSES;
             let (high, low) = (byte(process / 200 % 200, 16), byte(process % 200, 0));
-            let place = Place(Ipv4Addr::new(127, high, low, byte(own, 1)));
+            let place = NodeAddrs(Ipv4Addr::new(127, high, low, byte(own, 1)));
             match place.try_all() {
                 Ok(()) => return Ok(place),
                 Err(error) => last = error,

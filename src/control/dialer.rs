@@ -117,7 +117,7 @@ mod tests {
     use std::net::SocketAddr;
     use std::path::Path;
 
-    use sloop_protocol::config;
+    use sloop_protocol::limits;
     use sloop_protocol::repair::RepairOrder;
     use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
     use sloop_runtime::clients::connection::{Arrival, Caller};
@@ -248,15 +248,15 @@ mod tests {
                 memory: 512 * 1024 * 1024,
                 guard: testing::node(None).0.guard,
                 idle_max: Duration::from_secs(60),
-                background_rate: config::BACKGROUND_BYTES_PER_SECOND,
-                latency_objective: config::LATENCY_OBJECTIVE,
+                background_rate: limits::BACKGROUND_BYTES_PER_SECOND,
+                latency_objective: limits::LATENCY_OBJECTIVE,
                 scrub_interval: None,
-                anti_entropy_interval: config::ANTI_ENTROPY_INTERVAL,
+                anti_entropy_interval: limits::ANTI_ENTROPY_INTERVAL,
                 repair_order: RepairOrder::Urgency,
                 keeps_hints: true,
                 disk_delay: None,
-                hedge_percent: config::HEDGE_PERCENT,
-                tombstone_grace: config::TOMBSTONE_GRACE,
+                hedge_percent: limits::HEDGE_PERCENT,
+                tombstone_grace: limits::TOMBSTONE_GRACE,
             };
             let metrics = Arc::new(Metrics::recording("test"));
             let node = runtime::Node::start(&config, |core| metrics.core(core)).unwrap();

@@ -52,7 +52,7 @@ pub enum Input {
     /// This core has a connection to the peer again, after the connection was lost or had never been there.
     Linked(NodeId),
     /// Whether this core is saturated: it has had no idle moment for
-    /// [`SATURATED_AFTER`](super::config::SATURATED_AFTER).
+    /// [`SATURATED_AFTER`](super::limits::SATURATED_AFTER).
     Saturated(bool),
     /// The core that responds to this request is saturated. The response itself follows.
     PeerSaturated(PeerRequestId),

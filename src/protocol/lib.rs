@@ -6,11 +6,13 @@
 //! [`membership`] for the whole node.
 
 pub mod ids;
-pub mod config;
+pub mod limits;
 mod digest;
 pub mod table;
 pub mod queueing_delay;
-mod core;
+mod state;
+mod dedup;
+mod timers;
 mod stats;
 pub mod background_work;
 pub mod throttle;
@@ -34,6 +36,6 @@ pub mod codec;
 #[cfg(any(test, feature = "test-util"))]
 pub mod adversary;
 
-pub use self::core::doubts::MARK_MAX_AGE;
-pub use self::core::operations::{KeyHash, OPERATION_BYTES, ReplacedOperation};
+pub use self::dedup::{KeyHash, OPERATION_BYTES, ReplacedOperation};
+pub use self::state::doubts::MARK_MAX_AGE;
 pub use self::stats::Stats;

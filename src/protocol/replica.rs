@@ -5,13 +5,13 @@ use std::sync::Arc;
 use sloop_wire::types::{Key, NodeId};
 
 use super::causality::{Operation, OperationHash, Replacement, VersionSet};
-use super::config::HINT_OPERATIONS_MAX;
-use super::core::Core;
-use super::core::keys::State;
-use super::core::served::{ReplicaRequest, Served};
-use super::core::waiters::{Load, ReplyTo, Requester, Scanning, Task};
 use super::io::{Held, ScanPage, ScanResult, Unreadable};
+use super::limits::HINT_OPERATIONS_MAX;
 use super::peer::{List, Merge, Page, PeerResponse, Refused};
+use super::state::Core;
+use super::state::continuations::{Load, ReplyTo, Requester, Scanning, Task};
+use super::state::key_queues::State;
+use super::state::pending_responses::{ReplicaRequest, Served};
 use crate::ids::AppendId;
 
 /// A peer reads the durable state of a key.

@@ -8,8 +8,8 @@ use sloop_wire::ring::Ring;
 use sloop_wire::types::Key;
 
 use super::causality::VersionSet;
-use super::config::PULL_BYTES;
 use super::io::{Name, Scan, ScanPage, ScanWant};
+use super::limits::PULL_BYTES;
 use super::merkle::{LeafIndex, LeafSet, key_digest};
 use super::peer::List;
 

@@ -23,23 +23,24 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
 
 use super::background_work::BackgroundWork;
-use super::config::SYNCS_MAX;
 use super::coordinator::staleness::bound_of_own_copy;
 use super::coordinator::{Coordinator, owners};
-use super::core::Core;
-pub use super::core::config::ShardConfig;
-use super::core::keys::State;
-use super::core::peer_requests::PendingPeerRequest;
-use super::core::served::{ReplicaRequest, Served};
-use super::core::waiters::{About, InFlight, Load, ReplyTo, Requester, Scanning, Surveying, Task};
 use super::gc::GarbageCollection;
+use super::hints::delivery;
 use super::io::{Effect, Effects, Held, Input, ScanResult, SenderState, Surveyed, Unreadable};
+use super::limits::SYNCS_MAX;
 use super::peer::{Collect, CollectStep, NoResponse, PeerRequest, PeerResponse, PeerResult, Refused};
 use super::repair::{OutOfSync, Purpose, Repair};
+use super::replica;
 use super::ring::View;
+use super::state::Core;
+pub use super::state::config::ShardConfig;
+use super::state::continuations::{About, InFlight, Load, ReplyTo, Requester, Scanning, Surveying, Task};
+use super::state::key_queues::State;
+use super::state::pending_responses::{ReplicaRequest, Served};
+use super::state::rpc::PendingPeerRequest;
 use super::stats::Stats;
 use super::view_change::ChangeProgress;
-use super::{hints, replica};
 use crate::ids::{AppendId, LoadId, ScanId, SurveyId};
 
 /// The state machine of one core.
@@ -105,7 +106,7 @@ impl Shard {
             Input::Linked(node) => {
                 core.peers.on_linked(node);
                 repair.on_linked(core, node);
-                hints::deliver(core);
+                delivery::deliver(core);
             }
             Input::Saturated(is_saturated) => core.is_saturated = is_saturated,
             Input::PeerSaturated(request) => core.on_peer_saturated(request),
@@ -218,7 +219,7 @@ impl Shard {
             About::Forward(requester, number) => {
                 coordinator.on_forward_response(core, requester, number, response);
             }
-            About::Hint(due) => hints::on_response(core, &due, &response),
+            About::Hint(due) => delivery::on_response(core, &due, &response),
             About::Repair => {}
             About::Same(look) => repair.on_compared(core, look, response),
             About::Gains(look) => repair.on_gains_compared(core, look, response),
@@ -235,7 +236,7 @@ impl Shard {
             Load::Copy(requester, _) if core.served.contains(&requester) => replica::on_copy(core, requester, found),
             Load::Copy(requester, attempt) => coordinator.on_copy(core, (requester, attempt), found),
             Load::State(key) => self.on_state(&key, found),
-            Load::Hint(due) => hints::on_loaded(core, due, found),
+            Load::Hint(due) => delivery::on_loaded(core, due, found),
             Load::Lacking(job, key) => repair.on_lacking_read(core, job, key, found),
             Load::Agree(partition, round, at) => gc.on_agree_read(core, partition, round, at, found),
         }
@@ -347,7 +348,7 @@ impl Shard {
             core.refuse_outdated();
         }
         coordinator.on_view(core, &before);
-        hints::deliver(core);
+        delivery::deliver(core);
         repair.on_view(core);
         progress.enter_step(core);
         progress.report(core, repair.has_transferred_all(core));
@@ -360,7 +361,7 @@ impl Shard {
         }
         let Shard { core, coordinator, repair, gc, progress } = self;
         coordinator.on_timers(core);
-        hints::deliver(core);
+        delivery::deliver(core);
         repair.on_tick(core);
         core.end_restored();
         progress.report(core, repair.has_transferred_all(core));

@@ -16,8 +16,8 @@ use std::time::Duration;
 use sloop_wire::types::Instant;
 
 use super::background_work::BackgroundWork;
-use super::config::{COLLECTION_CREDIT_MAX, PEER_PAUSE_MAX};
 use super::io::ServedRequests;
+use super::limits::{COLLECTION_CREDIT_MAX, PEER_PAUSE_MAX};
 use super::stats::Stats;
 
 /// What a set costs beside its bytes: merging a set takes some 10 us, however small the set is.

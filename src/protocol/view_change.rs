@@ -3,10 +3,10 @@
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::Instant;
 
-use super::config::REACHED_AGAIN;
-use super::core::Core;
 use super::io::Effect;
+use super::limits::REACHED_AGAIN;
 use super::ring::ChangeStep;
+use super::state::Core;
 use crate::ids::AppendId;
 
 /// The step of the layout change that this core is in; `None` if there is no change.

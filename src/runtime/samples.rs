@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use metrics::NoopRecorder;
 use sloop_protocol::causality::ContextKey;
-use sloop_protocol::config;
 use sloop_protocol::ids::LogId;
+use sloop_protocol::limits;
 use sloop_protocol::merkle::MerkleTrees;
 use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
 use sloop_protocol::shard::{Shard, ShardConfig};
@@ -80,7 +80,7 @@ impl World {
             maintenance: flume::unbounded().0,
             metrics: CoreMetrics::new(Arc::new(NoopRecorder), id),
             holdings: Arc::new(Holdings::new(CORES.count)),
-            late_after: config::LATENCY_OBJECTIVE,
+            late_after: limits::LATENCY_OBJECTIVE,
             replies_bytes_max: 65_536,
             peer_requests_bytes_max: 1024 * 1024,
             dial_requests: dial_request,

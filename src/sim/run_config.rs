@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use sloop_protocol::causality::ContextKey;
 use sloop_protocol::codec::proof::Secret;
-use sloop_protocol::config::HINTS_BYTES_MIN;
 use sloop_protocol::ids::LogId;
+use sloop_protocol::limits::HINTS_BYTES_MIN;
 use sloop_protocol::ring::ReplicationConfig;
 use sloop_store::EngineConfig;
 use sloop_store::wal::log::LogConfig;

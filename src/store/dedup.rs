@@ -8,8 +8,8 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 
 use sloop_protocol::ReplacedOperation;
-use sloop_protocol::config::OPERATION_MEMORY;
 use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::limits::OPERATION_MEMORY;
 use sloop_wire::ring::ShardMap;
 use sloop_wire::types::Instant;
 

@@ -8,8 +8,8 @@ use std::collections::btree_map::Entry;
 use std::convert::Infallible;
 use std::ops::Bound;
 
-use sloop_protocol::config::ROUND_BYTES_MAX;
 use sloop_protocol::gc_queue::{Deletion, GcQueue, QueuePage, QueuePosition, QueueRange};
+use sloop_protocol::limits::ROUND_BYTES_MAX;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::config::{
+use sloop_protocol::limits::{
     ANTI_ENTROPY_INTERVAL, BACKGROUND_BYTES_PER_SECOND, HEDGE_PERCENT, LATENCY_OBJECTIVE, N_DEFAULT, SCRUB_INTERVAL,
     TOMBSTONE_GRACE,
 };

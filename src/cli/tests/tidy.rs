@@ -11,8 +11,11 @@ use std::path::Path;
 /// The rooms of `src/runtime`. A room names none that stands behind it.
 const ROOMS: [&str; 9] = ["io", "storage", "metrics", "sockets", "clients", "peers", "disk", "core", "start"];
 
-/// The parts of a shard. All of them stand on `core`, which names none of them, and none names another.
+/// The parts of a shard. All of them stand on `state`, which names none of them, and none names another.
 const PARTS: [&str; 6] = ["coordinator", "repair", "gc", "hints", "replica", "view_change"];
+
+/// Modules of a part that define fields of the shard state. They belong to the same layer as `state`.
+const SHARED_STATE: [&str; 1] = ["hints::table"];
 
 /// Where a foreign crate may be named, by the beginnings of paths. Tests may stand in for a neighbour.
 const HOMES: [(&str, &[&str]); 13] = [
@@ -155,8 +158,10 @@ fn rooms_of_the_runtime(file: &File) -> Vec<String> {
 
 fn parts_of_a_shard(file: &File) -> Vec<String> {
     let Some(module) = module(file) else { return vec![] };
+    let is_shared = |path: &[String]| SHARED_STATE.iter().any(|shared| path[1..].join("::").starts_with(shared));
     let own = match &module[..] {
-        [top, own, ..] if top == "protocol" && (own == "core" || PARTS.contains(&own.as_str())) => own,
+        [top, ..] if top == "protocol" && is_shared(&module) => "state",
+        [top, own, ..] if top == "protocol" && (own == "state" || PARTS.contains(&own.as_str())) => own,
         _ => return vec![],
     };
     let code = file.code_before_tests();
@@ -164,6 +169,7 @@ fn parts_of_a_shard(file: &File) -> Vec<String> {
     // Code also names paths that it does not import.
     named.extend(code.split(|c: char| !is_in_path(c)).map(str::to_owned));
     let other_part = |path: &String| match &whole_path(path, &module)?[..] {
+        whole if is_shared(whole) => None,
         [top, part, ..] if top == "protocol" && part != own => PARTS.into_iter().find(|other| other == part),
         _ => None,
     };
@@ -171,7 +177,7 @@ fn parts_of_a_shard(file: &File) -> Vec<String> {
     others.into_iter().map(|part| format!("{}: {own} names {part}", file.path)).collect()
 }
 
-/// The module of a file, such as `protocol::core::keys`.
+/// The module of a file, such as `protocol::state::rpc`.
 fn module(file: &File) -> Option<Vec<String>> {
     let path = file.path.strip_prefix("src/")?.strip_suffix(".rs").filter(|_| !file.is_test())?;
     Some(
@@ -391,9 +397,9 @@ fn rooms_of_the_runtime_name_none_above_them() {
 #[test]
 fn the_parts_of_a_shard_stand_on_its_core_and_not_on_each_other() {
     assert_holds(parts_of_a_shard);
-    let clean = "use crate::core::hints::DueHint;\nuse super::hints::Hints;\n";
-    assert_can_fail(parts_of_a_shard, "src/protocol/core/keys.rs", "use crate::repair::Repair;\n", clean);
-    let (wrong, clean) = ("use super::gc::GarbageCollection;\n", "use super::core::Core;\n");
+    let clean = "use crate::hints::table::DueHint;\nuse super::hints::Hints;\n";
+    assert_can_fail(parts_of_a_shard, "src/protocol/state/rpc.rs", "use crate::repair::Repair;\n", clean);
+    let (wrong, clean) = ("use super::gc::GarbageCollection;\n", "use super::state::ShardState;\n");
     assert_can_fail(parts_of_a_shard, "src/protocol/repair/mod.rs", wrong, clean);
     for wrong in ["use super::super::gc::A;\n", "use crate::{gc::A};\n", "    super::super::gc::a();\n"] {
         assert_can_fail(parts_of_a_shard, "src/protocol/repair/session.rs", wrong, "use super::gc::A;\n");

@@ -6,9 +6,9 @@
 use std::mem;
 use std::time::Duration;
 
-use sloop_protocol::config::WAITING_WRITE_BYTES_MAX;
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::{Held, Input};
+use sloop_protocol::limits::WAITING_WRITE_BYTES_MAX;
 use sloop_wire::message::{Request, ServerError};
 use sloop_wire::types::Instant;
 

@@ -14,9 +14,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::config::SATURATED_AFTER;
 use sloop_protocol::ids::{AppendId, LoadId};
 use sloop_protocol::io::{Effect, Effects, Input, ScanPage, ServedRequests};
+use sloop_protocol::limits::SATURATED_AFTER;
 use sloop_protocol::shard::Shard;
 use sloop_store::{Engine, PREFETCH_MAX};
 use sloop_wire::frame::CorrelationId;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sloop_protocol::OPERATION_BYTES;
-use sloop_protocol::config::HINTS_BYTES_MIN;
+use sloop_protocol::limits::HINTS_BYTES_MIN;
 
 /// The smallest memory of a core, in bytes: the largest value fits three times, as it arrives, is stored, and leaves.
 pub const CORE_BYTES_MIN: u64 = 96 * MIB;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sloop_protocol::codec::peer;
-use sloop_protocol::config::LATENCY_OBJECTIVE;
 use sloop_protocol::ids::{LoadId, PeerRequestId, RequestId, ScanId, TicketId};
 use sloop_protocol::io::{Append, Effect, Effects, Held, Input, Scan, ScanPage, SenderState, ServedRequests};
+use sloop_protocol::limits::LATENCY_OBJECTIVE;
 use sloop_protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_protocol::shard::Shard;

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use sloop_protocol::ReplacedOperation;
 use sloop_protocol::Stats;
-use sloop_protocol::config::HEDGE_PERCENT;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Survey, Surveyed};
+use sloop_protocol::limits::HEDGE_PERCENT;
 use sloop_protocol::membership::{Candidate, Durable, Knowledge, MembershipConfig, Past, Row, RowStart, may_join};
 use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, LeafIndex, PartitionSummary};
 use sloop_protocol::repair::RepairOrder;

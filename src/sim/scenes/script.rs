@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sloop_protocol::config::TOMBSTONE_GRACE;
+use sloop_protocol::limits::TOMBSTONE_GRACE;
 use sloop_protocol::membership::{Order, OrderId};
 use sloop_protocol::ring::ReplicationConfig;
 use sloop_wire::message::{Delete, Expiry, Get, Put, Request, RequestOptions, WriteMode};

@@ -1,5 +1,5 @@
-use sloop_protocol::config::OPERATION_MEMORY;
 use sloop_protocol::io::Hint;
+use sloop_protocol::limits::OPERATION_MEMORY;
 use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, LeafIndex, LeafSet, PartitionSummary, key_digest};
 use sloop_wire::types::NodeId;
 

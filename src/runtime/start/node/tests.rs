@@ -6,7 +6,7 @@ use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
 use metrics::NoopRecorder;
-use sloop_protocol::config;
+use sloop_protocol::limits;
 use sloop_protocol::repair::RepairOrder;
 use sloop_store::Place;
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
@@ -34,15 +34,15 @@ fn config(data_dir: &Path, cores: u16) -> NodeConfig {
         memory: 512 * 1024 * 1024,
         guard: open_guard(),
         idle_max: Duration::from_secs(60),
-        background_rate: config::BACKGROUND_BYTES_PER_SECOND,
-        latency_objective: config::LATENCY_OBJECTIVE,
+        background_rate: limits::BACKGROUND_BYTES_PER_SECOND,
+        latency_objective: limits::LATENCY_OBJECTIVE,
         scrub_interval: None,
-        anti_entropy_interval: config::ANTI_ENTROPY_INTERVAL,
+        anti_entropy_interval: limits::ANTI_ENTROPY_INTERVAL,
         repair_order: RepairOrder::Urgency,
         keeps_hints: true,
         disk_delay: None,
-        hedge_percent: config::HEDGE_PERCENT,
-        tombstone_grace: config::TOMBSTONE_GRACE,
+        hedge_percent: limits::HEDGE_PERCENT,
+        tombstone_grace: limits::TOMBSTONE_GRACE,
     }
 }
 
@@ -132,7 +132,7 @@ fn concurrent_listing_pages_wait_instead_of_failing() {
         ListKeys { partition, prefix: "{tag}".into(), after: None, limit: 1_000, options: RequestOptions::default() };
     let outcomes = block_on(async {
         let mut pages = tokio::task::JoinSet::new();
-        for _ in 0..4 * config::LOOKS_MAX {
+        for _ in 0..4 * limits::LOOKS_MAX {
             let (door, request) = (node.door(), with_max_deadline(Request::ListKeys(page.clone())));
             pages.spawn(async move { door.request(request).await });
         }

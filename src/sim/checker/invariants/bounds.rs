@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sloop_protocol::config::ANSWERED_WRITE_MAX;
+use sloop_protocol::limits::ANSWERED_WRITE_MAX;
 use sloop_protocol::peer::PeerRequest;
 use sloop_protocol::shard::Shard;
 use sloop_store::{Engine, EngineStats};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sloop_protocol::MARK_MAX_AGE;
-use sloop_protocol::config::FIRST_READ_MAX;
+use sloop_protocol::limits::FIRST_READ_MAX;
 use sloop_wire::message::{ReadResult, Reply};
 use sloop_wire::types::{CoreId, Key};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sloop_hedging::{HEDGE_AFTER, HEDGE_AFTER_MIN};
 use sloop_protocol::Stats;
-use sloop_protocol::config::HEDGE_PERCENT;
+use sloop_protocol::limits::HEDGE_PERCENT;
 use sloop_protocol::shard::Shard;
 use sloop_wire::message::{Reply, Request};
 use sloop_wire::ring::Partition;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sloop_protocol::causality::Operation;
-use sloop_protocol::config::OPERATION_MEMORY;
+use sloop_protocol::limits::OPERATION_MEMORY;
 use sloop_wire::message::{Reply, Request, ServerError, WriteResult};
 use sloop_wire::types::{Dot, Key};
 

@@ -1,6 +1,6 @@
 //! Replies to clients, and their latency, while nodes are down, silent or full.
 
-use sloop_protocol::config::REPLACED_OPERATIONS_MAX;
+use sloop_protocol::limits::REPLACED_OPERATIONS_MAX;
 
 use super::holds;
 

@@ -17,8 +17,8 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Dot, Instant, Key};
 
 use crate::causality::{OperationHash, Replacement, VersionSet};
-use crate::config::OPERATION_MEMORY;
 use crate::ids::AppendId;
+use crate::limits::OPERATION_MEMORY;
 use crate::table::Hashes;
 
 /// Bytes of memory per remembered operation, including its share of the index.

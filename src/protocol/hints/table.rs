@@ -11,12 +11,11 @@ use std::ops::Bound;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
-use super::Core;
-use super::operations::{KeyHash, ReplacedOperation};
 use crate::causality::Replacement;
 use crate::config::{HINT_OPERATIONS_MAX, HINTS_IN_FLIGHT_MAX, HINTS_IN_FLIGHT_MIN, HINTS_PAUSE};
+use crate::dedup::{KeyHash, ReplacedOperation};
 use crate::ids::AppendId;
-use crate::io::{Change, Hint};
+use crate::io::Hint;
 
 /// Memory of a hint beside its key, in bytes.
 const HINT_BYTES: usize = 96;
@@ -258,26 +257,6 @@ impl Hints {
         if !self.has_hint(key) {
             self.bytes -= self.replaced.remove(key).map_or(0, |noted| noted.len() * REPLACEMENT_BYTES);
         }
-    }
-}
-
-impl Core {
-    /// Stores a hint durably, and returns its append. A hint that counts towards W is always stored: the caller has
-    /// checked that there is room. Any other hint is dropped if there is no room.
-    pub(crate) fn store_hint(&mut self, target: NodeId, key: Key, counted: bool) -> Option<AppendId> {
-        if !counted && !self.hints.keeps_all {
-            return None;
-        }
-        if self.stopped || (!counted && !self.hints.has_room()) {
-            self.stats.hints_dropped += 1;
-            self.hints.lost.insert(self.ring.partition(&key));
-            return None;
-        }
-        let counted = counted || self.hints.is_counted(target, &key);
-        let append = self.append_beside(key.clone(), Change::Hint(Hint { target, counted }));
-        self.hints.keep(target, key, counted, append);
-        self.stats.hints_stored += 1;
-        Some(append)
     }
 }
 

@@ -2,50 +2,48 @@
 //! store, and requests to peers.
 //!
 //! This module uses none of the parts above it: coordinator, replica, hints, repair and garbage collection. The ids in
-//! [`waiters`] say which part waits for a result; that part keeps the data.
+//! [`continuations`] say which part waits for a result; that part keeps the data.
 
 pub(crate) mod actor;
-pub(crate) mod peer_requests;
+pub(crate) mod rpc;
 pub(crate) mod fences;
-pub(crate) mod hints;
-pub(crate) mod keys;
+pub(crate) mod key_queues;
 pub(crate) mod missing;
-pub(crate) mod operations;
-pub(crate) mod served;
+pub(crate) mod pending_responses;
 pub(crate) mod config;
-mod store;
+mod store_reads;
 pub(crate) mod doubts;
 pub(crate) mod sync_proofs;
-pub(crate) mod timers;
-pub(crate) mod waiters;
-pub(crate) mod waiting;
+pub(crate) mod continuations;
+pub(crate) mod request_table;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::dedup::Operations;
+use super::hints::table::Hints;
 use actor::Actor;
 use config::ShardConfig;
+use continuations::Requester;
 use doubts::{Doubt, Doubts};
 use fences::Fences;
-use hints::Hints;
-use keys::Keys;
+use key_queues::Keys;
 use missing::MissingPartitions;
-use operations::Operations;
-use peer_requests::PeerRequests;
-use served::Served;
+use pending_responses::Served;
+use request_table::Waiting;
+use rpc::PeerRequests;
 use sloop_hedging::budget::HedgeBudget;
 use sloop_hedging::peers::{Health, PeerCore, Peers, Rank};
 use sloop_wire::message::{Outcome, Reply, ServerError};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId, Now, WallTime};
-use store::Reads;
+use store_reads::Reads;
 use sync_proofs::SyncProofs;
-use waiters::Requester;
-use waiting::Waiting;
 
 use super::causality::ContextKey;
 use super::config::WAITING_MAX;
-use super::io::{Effect, Effects};
+use super::ids::AppendId;
+use super::io::{Change, Effect, Effects, Hint};
 use super::peer::PeerResponse;
 use super::quorum::DefaultQuorums;
 use super::ring::{Liveness, View};
@@ -264,6 +262,24 @@ impl Core {
     /// Whether one more request may wait. If not, the core refuses requests that would have to wait as overloaded.
     pub(crate) fn has_room(&self) -> bool {
         (self.coordinated + self.served.len()).max(self.reads.loads()) < WAITING_MAX
+    }
+
+    /// Stores a hint durably, and returns its append. A hint that counts towards W is always stored: the caller has
+    /// checked that there is room. Any other hint is dropped if there is no room.
+    pub(crate) fn store_hint(&mut self, target: NodeId, key: Key, counted: bool) -> Option<AppendId> {
+        if !counted && !self.hints.keeps_all {
+            return None;
+        }
+        if self.stopped || (!counted && !self.hints.has_room()) {
+            self.stats.hints_dropped += 1;
+            self.hints.lost.insert(self.ring.partition(&key));
+            return None;
+        }
+        let counted = counted || self.hints.is_counted(target, &key);
+        let append = self.append_beside(key.clone(), Change::Hint(Hint { target, counted }));
+        self.hints.keep(target, key, counted, append);
+        self.stats.hints_stored += 1;
+        Some(append)
     }
 
     /// Notes that another coordinator may have done this write, so that the reply takes it into account.

@@ -15,7 +15,7 @@ use super::peer::{Merge, NoResponse, PeerRequest, PeerResponse};
 use super::throttle::copy_cost;
 
 /// Sends hints to every target that can be reached.
-pub(super) fn deliver(core: &mut Core) {
+pub(crate) fn deliver(core: &mut Core) {
     core.hints.tick(core.now.instant);
     for target in core.hints.targets() {
         deliver_to(core, target);
@@ -38,7 +38,7 @@ fn deliver_to(core: &mut Core, target: NodeId) {
 }
 
 /// The store has read the key of a hint.
-pub(super) fn on_loaded(core: &mut Core, due: DueHint, found: Result<Option<Arc<VersionSet>>, Unreadable>) {
+pub(crate) fn on_loaded(core: &mut Core, due: DueHint, found: Result<Option<Arc<VersionSet>>, Unreadable>) {
     let partition = core.ring.partition(&due.key);
     match found {
         Err(_) => core.hints.on_failed(&due, core.now.instant),
@@ -56,7 +56,7 @@ pub(super) fn on_loaded(core: &mut Core, due: DueHint, found: Result<Option<Arc<
 }
 
 /// The target has responded to a hint, or will not respond.
-pub(super) fn on_response(core: &mut Core, due: &DueHint, response: &Result<PeerResponse, NoResponse>) {
+pub(crate) fn on_response(core: &mut Core, due: &DueHint, response: &Result<PeerResponse, NoResponse>) {
     if *response == Ok(PeerResponse::Stored) {
         on_delivered(core, due);
         deliver_to(core, due.target);

@@ -33,7 +33,7 @@ use super::peer::{Collect, CollectStep, NoResponse, PeerRequest, PeerResponse, P
 use super::repair::{OutOfSync, Purpose, Repair};
 use super::replica;
 use super::ring::View;
-use super::state::Core;
+use super::state::ShardState;
 pub use super::state::config::ShardConfig;
 use super::state::continuations::{About, InFlight, Load, ReplyTo, Requester, Scanning, Surveying, Task};
 use super::state::key_queues::State;
@@ -46,7 +46,7 @@ use crate::ids::{AppendId, LoadId, ScanId, SurveyId};
 /// The state machine of one core.
 #[derive(Debug)]
 pub struct Shard {
-    core: Core,
+    state: ShardState,
     coordinator: Coordinator,
     repair: Repair,
     gc: GarbageCollection,
@@ -61,60 +61,60 @@ impl Shard {
             repair: Repair::new(&config),
             gc: GarbageCollection::new(now, config.tombstone_grace, config.saved_clock),
             progress: ChangeProgress::default(),
-            core: Core::new(Now { instant: now, wall: WallTime(0) }, config),
+            state: ShardState::new(Now { instant: now, wall: WallTime(0) }, config),
         };
-        shard.repair.on_view(&mut shard.core);
+        shard.repair.on_view(&mut shard.state);
         shard
     }
 
     /// Handles one input, and puts the resulting effects into `effects`, in order.
     #[inline]
     pub fn handle(&mut self, now: Now, input: Input, effects: &mut Effects) {
-        self.core.now = now;
-        std::mem::swap(&mut self.core.effects, effects);
+        self.state.now = now;
+        std::mem::swap(&mut self.state.effects, effects);
         self.dispatch(input);
         self.take_own_steps();
-        std::mem::swap(&mut self.core.effects, effects);
+        std::mem::swap(&mut self.state.effects, effects);
     }
 
     fn dispatch(&mut self, input: Input) {
-        let Shard { core, coordinator, repair, gc, .. } = self;
+        let Shard { state, coordinator, repair, gc, .. } = self;
         let client = |id, deadline| ReplyTo { requester: Requester::Client(id), deadline };
         match input {
             Input::Request { id, request, held, deadline } => {
-                coordinator.on_request(core, client(id, deadline), request, held);
+                coordinator.on_request(state, client(id, deadline), request, held);
             }
             Input::Elsewhere { id, request, failure, deadline } => match request.validate() {
-                Ok(()) => coordinator.forward(core, client(id, deadline), request, Some(failure)),
-                Err(invalid) => core.finish(Requester::Client(id), Err(invalid)),
+                Ok(()) => coordinator.forward(state, client(id, deadline), request, Some(failure)),
+                Err(invalid) => state.finish(Requester::Client(id), Err(invalid)),
             },
             Input::PeerRequest { ticket, sender, request, held, deadline } => {
                 self.on_peer_request(ReplyTo { requester: Requester::Peer(ticket), deadline }, sender, request, held);
             }
             Input::PeerResponse { request, response } => {
-                if let Some(request) = core.on_response(request, &response) {
+                if let Some(request) = state.on_response(request, &response) {
                     self.on_response(request, response);
                 }
             }
             Input::Loaded { load, found } => self.on_loaded(load, found),
             Input::Surveyed { survey, found } => self.on_surveyed(survey, found),
             Input::Scanned { scan, page } => self.on_scanned(scan, page),
-            Input::QueueRead { partition, page } => gc.on_queue_read(core, partition, page),
+            Input::QueueRead { partition, page } => gc.on_queue_read(state, partition, page),
             Input::Appended { through } => self.on_appended(through),
             Input::AppendsFailed { actor } => self.on_appends_failed(actor),
             Input::View(view) => self.on_view(view),
             Input::Linked(node) => {
-                core.peers.on_linked(node);
-                repair.on_linked(core, node);
-                delivery::deliver(core);
+                state.peers.on_linked(node);
+                repair.on_linked(state, node);
+                delivery::deliver(state);
             }
-            Input::Saturated(is_saturated) => core.is_saturated = is_saturated,
-            Input::PeerSaturated(request) => core.on_peer_saturated(request),
+            Input::Saturated(is_saturated) => state.is_saturated = is_saturated,
+            Input::PeerSaturated(request) => state.on_peer_saturated(request),
             Input::Timers => {
-                coordinator.on_timers(core);
+                coordinator.on_timers(state);
                 self.end_expired();
             }
-            Input::Served(served) => core.budget.on_load_sample(core.now.instant, served),
+            Input::Served(served) => state.budget.on_load_sample(state.now.instant, served),
             Input::Tick => self.on_tick(),
         }
     }
@@ -122,17 +122,17 @@ impl Shard {
     /// The actor to continue as after a clean stop, and its last counter. This is a fresh actor if the core may have
     /// forgotten dots of the current one.
     pub fn actor(&self) -> (ActorId, u64) {
-        self.core.actor.after_stop()
+        self.state.actor.after_stop()
     }
 
     /// The newest view of the cluster that this core knows.
     pub fn view(&self) -> &View {
-        &self.core.view
+        &self.state.view
     }
 
     /// The time of the cluster, as this core knows it.
     pub fn cluster_time(&self) -> WallTime {
-        self.core.cluster_time()
+        self.state.cluster_time()
     }
 
     /// When the shard needs [`Input::Timers`]: the owners that a request waits for are late then.
@@ -142,51 +142,54 @@ impl Shard {
 
     /// The counters since the start, and the present gauges.
     pub fn stats(&self) -> Stats {
-        let hints = &self.core.hints;
+        let hints = &self.state.hints;
         let stats = Stats {
             hints_waiting: hints.len() as u64,
             hints_bytes: hints.bytes() as u64,
             partitions_marked: hints.lost.len() as u64,
-            partitions_missing: self.core.missing.len() as u64,
-            operations: self.core.keys.operations.len(),
-            dedup_window: self.core.keys.operations.window(self.core.now.instant),
-            rollbacks: self.core.actor.rollbacks,
-            collection_lag_seconds: self.gc.lag(&self.core).as_secs(),
-            ..self.core.stats
+            partitions_missing: self.state.missing.len() as u64,
+            operations: self.state.keys.operations.len(),
+            dedup_window: self.state.keys.operations.window(self.state.now.instant),
+            rollbacks: self.state.actor.rollbacks,
+            collection_lag_seconds: self.gc.lag(&self.state).as_secs(),
+            ..self.state.stats
         };
-        let stats = self.core.budget.add_stats(self.repair.add_stats(stats));
+        let stats = self.state.budget.add_stats(self.repair.add_stats(stats));
         Stats { differing_since: stats.differing_since.into_iter().chain(hints.oldest()).min(), ..stats }
     }
 
     /// How the worst core of a peer responds, and the time after which its responses are late.
     pub fn health_of(&self, peer: NodeId) -> (Health, Duration) {
-        self.core.peers.worst(peer, self.core.now.instant)
+        self.state.peers.worst(peer, self.state.now.instant)
     }
 
     /// All partitions that are out of sync with another owner, the oldest difference first.
     pub fn out_of_sync(&self) -> Vec<OutOfSync> {
-        self.repair.out_of_sync(&self.core)
+        self.repair.out_of_sync(&self.state)
     }
 
     /// A peer's request. If the peer uses an older layout, the response is a refusal that names the newer one.
     fn on_peer_request(&mut self, reply_to: ReplyTo, sender: SenderState, request: PeerRequest, held: Held) {
-        let Shard { core, coordinator, repair, .. } = self;
-        if let Some(refused) = refusal(core, sender, &request) {
-            return core.respond(reply_to.requester, PeerResponse::Refused(refused));
+        let Shard { state, coordinator, repair, .. } = self;
+        if let Some(refused) = refusal(state, sender, &request) {
+            return state.respond(reply_to.requester, PeerResponse::Refused(refused));
         }
         match request {
-            PeerRequest::Forward(request) => coordinator.on_forwarded(core, reply_to, *request, held),
-            PeerRequest::Fetch { key, known } => replica::on_fetch(core, reply_to, key, known, held),
-            PeerRequest::Merge(merge) => replica::on_merge(core, reply_to, merge, held),
+            PeerRequest::Forward(request) => coordinator.on_forwarded(state, reply_to, *request, held),
+            PeerRequest::Fetch { key, known } => replica::on_fetch(state, reply_to, key, known, held),
+            PeerRequest::Merge(merge) => replica::on_merge(state, reply_to, merge, held),
             PeerRequest::Recall { key, operation } => {
-                replica::serve_upon(core, reply_to, ReplicaRequest::Recall(key, operation), held);
+                replica::serve_upon(state, reply_to, ReplicaRequest::Recall(key, operation), held);
             }
-            PeerRequest::Compare(compare) => repair.on_compare_request(core, reply_to, compare),
-            PeerRequest::Pull(pull) => repair.on_pull_request(core, reply_to, pull),
-            PeerRequest::List(list) => replica::on_list(core, reply_to, *list),
+            PeerRequest::Compare(compare) => repair.on_compare_request(state, reply_to, compare),
+            PeerRequest::Pull(pull) => repair.on_pull_request(state, reply_to, pull),
+            PeerRequest::List(list) => replica::on_list(state, reply_to, *list),
             // Both nodes must use the same layout, without a layout change.
-            PeerRequest::Collect(_) if sender.layout != core.view.newest_layout_id() || core.view.change.is_some() => {
-                core.respond(reply_to.requester, PeerResponse::Refused(Refused::Layout(core.view.newest_layout_id())));
+            PeerRequest::Collect(_)
+                if sender.layout != state.view.newest_layout_id() || state.view.change.is_some() =>
+            {
+                state
+                    .respond(reply_to.requester, PeerResponse::Refused(Refused::Layout(state.view.newest_layout_id())));
             }
             PeerRequest::Collect(collect) => self.take_part(Some(reply_to), *collect),
         }
@@ -203,54 +206,54 @@ impl Shard {
     fn take_part(&mut self, reply_to: Option<ReplyTo>, collect: Collect) {
         let is_drain = collect.step == CollectStep::Drain;
         let in_flight = if is_drain { self.in_flight(collect.partition) } else { BTreeSet::new() };
-        self.gc.take_part(&mut self.core, reply_to, collect, in_flight);
+        self.gc.take_part(&mut self.state, reply_to, collect, in_flight);
     }
 
     /// A peer has responded, or will not respond.
     fn on_response(&mut self, request: PendingPeerRequest, response: PeerResult) {
-        let Shard { core, coordinator, repair, gc, .. } = self;
+        let Shard { state, coordinator, repair, gc, .. } = self;
         let PendingPeerRequest { to, partition, about, .. } = request;
         match about {
-            About::Read(requester, attempt) => coordinator.on_read_response(core, (requester, attempt), to, response),
-            About::List(requester, attempt) => coordinator.on_page_response(core, (requester, attempt), response),
+            About::Read(requester, attempt) => coordinator.on_read_response(state, (requester, attempt), to, response),
+            About::List(requester, attempt) => coordinator.on_page_response(state, (requester, attempt), response),
             About::Copy(requester, round, owner) => {
-                coordinator.on_copy_response(core, (requester, round), owner, to, response);
+                coordinator.on_copy_response(state, (requester, round), owner, to, response);
             }
             About::Forward(requester, number) => {
-                coordinator.on_forward_response(core, requester, number, response);
+                coordinator.on_forward_response(state, requester, number, response);
             }
-            About::Hint(due) => delivery::on_response(core, &due, &response),
+            About::Hint(due) => delivery::on_response(state, &due, &response),
             About::Repair => {}
-            About::Same(look) => repair.on_compared(core, look, response),
-            About::Gains(look) => repair.on_gains_compared(core, look, response),
-            About::Synced(job, _) => repair.on_synced(core, job, response),
-            About::Lacking(job) => repair.on_lacking_response(core, job, response),
-            About::Collect(round) => gc.on_round_response(core, partition, round, to, response),
+            About::Same(look) => repair.on_compared(state, look, response),
+            About::Gains(look) => repair.on_gains_compared(state, look, response),
+            About::Synced(job, _) => repair.on_synced(state, job, response),
+            About::Lacking(job) => repair.on_lacking_response(state, job, response),
+            About::Collect(round) => gc.on_round_response(state, partition, round, to, response),
         }
     }
 
     /// The store has read the durable state of a key.
     fn on_loaded(&mut self, load: LoadId, found: Result<State, Unreadable>) {
-        let Shard { core, coordinator, repair, gc, .. } = self;
-        match core.reads.on_loaded(load) {
-            Load::Copy(requester, _) if core.served.contains(&requester) => replica::on_copy(core, requester, found),
-            Load::Copy(requester, attempt) => coordinator.on_copy(core, (requester, attempt), found),
+        let Shard { state, coordinator, repair, gc, .. } = self;
+        match state.reads.on_loaded(load) {
+            Load::Copy(requester, _) if state.served.contains(&requester) => replica::on_copy(state, requester, found),
+            Load::Copy(requester, attempt) => coordinator.on_copy(state, (requester, attempt), found),
             Load::State(key) => self.on_state(&key, found),
-            Load::Hint(due) => delivery::on_loaded(core, due, found),
-            Load::Lacking(job, key) => repair.on_lacking_read(core, job, key, found),
-            Load::Agree(partition, round, at) => gc.on_agree_read(core, partition, round, at, found),
+            Load::Hint(due) => delivery::on_loaded(state, due, found),
+            Load::Lacking(job, key) => repair.on_lacking_read(state, job, key, found),
+            Load::Agree(partition, round, at) => gc.on_agree_read(state, partition, round, at, found),
         }
     }
 
     /// The durable state of a key is known: runs all tasks that wait for it. Each task builds on the state that the
     /// task before it left.
     fn on_state(&mut self, key: &Key, found: Result<State, Unreadable>) {
-        let tasks = self.core.keys.take_tasks(key);
+        let tasks = self.state.keys.take_tasks(key);
         let mut newest = match found {
             Ok(newest) => newest,
             // The copy is lost, so writes and merges start over. It may have held dots of the current actor.
             Err(unreadable) if unreadable.is_undecodable => {
-                self.core.actor.note_dropped(self.core.ring.partition(key));
+                self.state.actor.note_dropped(self.state.ring.partition(key));
                 None
             }
             Err(unreadable) => return tasks.into_iter().for_each(|task| self.fail_task(key, &task, &unreadable)),
@@ -261,134 +264,134 @@ impl Shard {
     }
 
     fn run_task(&mut self, key: &Key, task: Task, newest: State) -> State {
-        let Shard { core, coordinator, repair, gc, .. } = self;
+        let Shard { state, coordinator, repair, gc, .. } = self;
         match task {
-            Task::Create(requester) => coordinator.on_state(core, requester, newest),
-            Task::Serve(requester) => replica::on_state(core, requester, newest),
-            Task::Merge(set) => core.merge_in(key, &set, newest).0,
-            Task::Pulled(job, set) => repair.merge_pulled(core, job, key, &set, newest),
-            Task::Drop(job, digest) => repair.drop_proven(core, job, key, digest, newest),
-            Task::Forget(round, digest) => gc.on_state(core, key, round, digest, newest),
-            Task::DropValues => gc.drop_values(core, key, newest),
+            Task::Create(requester) => coordinator.on_state(state, requester, newest),
+            Task::Serve(requester) => replica::on_state(state, requester, newest),
+            Task::Merge(set) => state.merge_in(key, &set, newest).0,
+            Task::Pulled(job, set) => repair.merge_pulled(state, job, key, &set, newest),
+            Task::Drop(job, digest) => repair.drop_proven(state, job, key, digest, newest),
+            Task::Forget(round, digest) => gc.on_state(state, key, round, digest, newest),
+            Task::DropValues => gc.drop_values(state, key, newest),
         }
     }
 
     fn fail_task(&mut self, key: &Key, task: &Task, unreadable: &Unreadable) {
-        let Shard { core, coordinator, repair, gc, .. } = self;
+        let Shard { state, coordinator, repair, gc, .. } = self;
         match task {
-            Task::Create(requester) => coordinator.write_elsewhere(core, *requester, unreadable),
-            Task::Serve(requester) => core.respond_to_waiting(*requester, PeerResponse::Refused(Refused::Unreadable)),
+            Task::Create(requester) => coordinator.write_elsewhere(state, *requester, unreadable),
+            Task::Serve(requester) => state.respond_to_waiting(*requester, PeerResponse::Refused(Refused::Unreadable)),
             Task::Merge(_) => {}
-            Task::DropValues => gc.on_values_handled(core, key),
-            Task::Pulled(job, _) | Task::Drop(job, _) => repair.fail_job(core, *job),
-            Task::Forget(round, _) => gc.on_key_handled(core, core.ring.partition(key), *round),
+            Task::DropValues => gc.on_values_handled(state, key),
+            Task::Pulled(job, _) | Task::Drop(job, _) => repair.fail_job(state, *job),
+            Task::Forget(round, _) => gc.on_key_handled(state, state.ring.partition(key), *round),
         }
     }
 
     /// The store has read Merkle trees.
     fn on_surveyed(&mut self, survey: SurveyId, found: Surveyed) {
-        let Shard { core, repair, gc, .. } = self;
-        match (core.reads.on_surveyed(survey), found) {
+        let Shard { state, repair, gc, .. } = self;
+        match (state.reads.on_surveyed(survey), found) {
             (Surveying::Drain(partition, round, reply_to), Surveyed::Sums(sums)) => {
-                gc.on_drain_surveyed(core, (partition, round, reply_to), sums[0].keys);
+                gc.on_drain_surveyed(state, (partition, round, reply_to), sums[0].keys);
             }
-            (surveying, found) => repair.on_surveyed(core, surveying, found),
+            (surveying, found) => repair.on_surveyed(state, surveying, found),
         }
     }
 
     /// The store has read a page of a partition's keys.
     fn on_scanned(&mut self, scan: ScanId, page: ScanResult) {
-        let Shard { core, coordinator, repair, .. } = self;
-        match core.reads.on_scanned(scan) {
-            Scanning::List(requester, attempt) => coordinator.on_own_page(core, (requester, attempt), page),
-            Scanning::ServeList(requester) => replica::on_listed(core, requester, page),
-            Scanning::Pull(requester, pull) => repair.respond_with_page(core, requester, &pull, page),
-            Scanning::Job(job) => repair.on_job_scanned(core, job, page),
+        let Shard { state, coordinator, repair, .. } = self;
+        match state.reads.on_scanned(scan) {
+            Scanning::List(requester, attempt) => coordinator.on_own_page(state, (requester, attempt), page),
+            Scanning::ServeList(requester) => replica::on_listed(state, requester, page),
+            Scanning::Pull(requester, pull) => repair.respond_with_page(state, requester, &pull, page),
+            Scanning::Job(job) => repair.on_job_scanned(state, job, page),
         }
     }
 
     /// All appends up to `through` are durable: counts the copies of writes, and responds to peers.
     fn on_appended(&mut self, through: AppendId) {
-        let Shard { core, coordinator, repair, .. } = self;
-        core.keys.on_durable(through);
-        while let Some(requester) = core.keys.next_awaited() {
-            match core.served.take(requester) {
-                Some((_, Served::Durable(response))) => core.respond(requester, response),
-                Some((reply_to, served)) => core.served.wait(reply_to, served),
-                None => coordinator.on_own_copy(core, requester),
+        let Shard { state, coordinator, repair, .. } = self;
+        state.keys.on_durable(through);
+        while let Some(requester) = state.keys.next_awaited() {
+            match state.served.take(requester) {
+                Some((_, Served::Durable(response))) => state.respond(requester, response),
+                Some((reply_to, served)) => state.served.wait(reply_to, served),
+                None => coordinator.on_own_copy(state, requester),
             }
         }
-        repair.settle_jobs(core);
+        repair.settle_jobs(state);
     }
 
     /// The log has failed. Appends in flight may be on disk or not, so this core continues as another actor, and
     /// refuses writes.
     fn on_appends_failed(&mut self, actor: ActorId) {
-        let Shard { core, coordinator, .. } = self;
-        core.stopped = true;
-        core.actor.replace(actor);
-        for requester in core.keys.on_appends_failed() {
-            if core.served.contains(&requester) {
-                core.respond_to_waiting(requester, PeerResponse::Refused(Refused::WritesStopped));
+        let Shard { state, coordinator, .. } = self;
+        state.stopped = true;
+        state.actor.replace(actor);
+        for requester in state.keys.on_appends_failed() {
+            if state.served.contains(&requester) {
+                state.respond_to_waiting(requester, PeerResponse::Refused(Refused::WritesStopped));
             } else {
-                coordinator.on_own_copy_failed(core, requester);
+                coordinator.on_own_copy_failed(state, requester);
             }
         }
     }
 
     /// A new view of the cluster. Requests in flight use the new view from now on.
     fn on_view(&mut self, view: Arc<View>) {
-        let Shard { core, coordinator, repair, gc, progress } = self;
-        if view.newest_layout_id() != core.view.newest_layout_id() || view.change.is_some() {
-            gc.end_rounds(core);
+        let Shard { state, coordinator, repair, gc, progress } = self;
+        if view.newest_layout_id() != state.view.newest_layout_id() || view.change.is_some() {
+            gc.end_rounds(state);
         }
-        let before = core.set_view(view);
-        repair.on_view(core);
-        if core.view.newest_layout_id() != before.newest_layout_id() {
-            core.refuse_outdated();
+        let before = state.set_view(view);
+        repair.on_view(state);
+        if state.view.newest_layout_id() != before.newest_layout_id() {
+            state.refuse_outdated();
         }
-        coordinator.on_view(core, &before);
-        delivery::deliver(core);
-        repair.on_view(core);
-        progress.enter_step(core);
-        progress.report(core, repair.has_transferred_all(core));
+        coordinator.on_view(state, &before);
+        delivery::deliver(state);
+        repair.on_view(state);
+        progress.enter_step(state);
+        progress.report(state, repair.has_transferred_all(state));
     }
 
     fn on_tick(&mut self) {
-        self.core.keys.operations.expire(self.core.now.instant);
-        while let Some(request) = self.core.next_timed_out() {
+        self.state.keys.operations.expire(self.state.now.instant);
+        while let Some(request) = self.state.next_timed_out() {
             self.on_response(request, Err(NoResponse::Lost));
         }
-        let Shard { core, coordinator, repair, gc, progress } = self;
-        coordinator.on_timers(core);
-        delivery::deliver(core);
-        repair.on_tick(core);
-        core.end_restored();
-        progress.report(core, repair.has_transferred_all(core));
-        gc.on_tick(core);
+        let Shard { state, coordinator, repair, gc, progress } = self;
+        coordinator.on_timers(state);
+        delivery::deliver(state);
+        repair.on_tick(state);
+        state.end_restored();
+        progress.report(state, repair.has_transferred_all(state));
+        gc.on_tick(state);
         self.end_expired();
     }
 
     /// Ends the requests whose deadline has passed, and forgets what was kept for them.
     fn end_expired(&mut self) {
-        let Shard { core, coordinator, .. } = self;
-        let now = core.now.instant;
-        if !coordinator.is_due(now) && !core.served.is_due(now) {
+        let Shard { state, coordinator, .. } = self;
+        let now = state.now.instant;
+        if !coordinator.is_due(now) && !state.served.is_due(now) {
             return;
         }
         let mut expired = coordinator.expired(now);
-        expired.extend(core.served.expired(now));
+        expired.extend(state.served.expired(now));
         expired.sort_unstable();
         for requester in expired {
-            if core.served.contains(&requester) {
-                core.respond_to_waiting(requester, PeerResponse::Refused(Refused::TooLate));
+            if state.served.contains(&requester) {
+                state.respond_to_waiting(requester, PeerResponse::Refused(Refused::TooLate));
             } else {
-                coordinator.on_deadline(core, requester);
+                coordinator.on_deadline(state, requester);
             }
         }
         coordinator.forget_expired();
-        core.served.find_soonest();
-        let Core { keys, peer_requests, served, .. } = core;
+        state.served.find_soonest();
+        let ShardState { keys, peer_requests, served, .. } = state;
         let is_waiting = |requester: &Requester| coordinator.is_waiting(requester) || served.contains(requester);
         keys.forget(is_waiting);
         peer_requests.forget(is_waiting);
@@ -396,11 +399,11 @@ impl Shard {
 
     /// Everything in flight that holds sets of a partition. If a table were missing here, deleted values could return.
     fn in_flight(&self, partition: Partition) -> BTreeSet<InFlight> {
-        let Shard { core, coordinator, repair, gc: _, progress: _ } = self;
+        let Shard { state, coordinator, repair, gc: _, progress: _ } = self;
         let requests = coordinator.requests_of(partition).into_iter();
-        let served = core.served.all(|served| served.partition(core.ring) == Some(partition)).into_iter();
-        let peer_requests = core.peer_requests.of(partition).into_iter().map(InFlight::PeerRequest);
-        let loads = core.reads.loads_of(partition).into_iter().map(InFlight::Load);
+        let served = state.served.all(|served| served.partition(state.ring) == Some(partition)).into_iter();
+        let peer_requests = state.peer_requests.of(partition).into_iter().map(InFlight::PeerRequest);
+        let loads = state.reads.loads_of(partition).into_iter().map(InFlight::Load);
         let jobs =
             repair.sessions.iter().filter(|(_, job)| job.partition == partition).map(|(id, _)| InFlight::Job(*id));
         requests.chain(served).map(InFlight::Request).chain(peer_requests).chain(loads).chain(jobs).collect()
@@ -411,7 +414,7 @@ impl Shard {
 impl Shard {
     /// Repairs that this core has started with the core of another owner that holds a partition.
     pub fn repairs_with(&self, partition: Partition, owner: NodeId) -> u64 {
-        let group = self.core.peering((partition, owner)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
+        let group = self.state.peering((partition, owner)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
         group.map_or(0, |group| group.repairs)
     }
 
@@ -422,88 +425,90 @@ impl Shard {
 
     /// Whether the next read of a key below the quorum has to hear one replica more, and can.
     pub fn needs_more(&self, key: &Key) -> bool {
-        let core = &self.core;
-        let partition = core.ring.partition(key);
+        let state = &self.state;
+        let partition = state.ring.partition(key);
         let is_good = |owner: NodeId| {
-            owner != core.view.me && core.can_reach(partition, owner) && core.view.has_data(&core.view.layout, owner)
+            owner != state.view.me
+                && state.can_reach(partition, owner)
+                && state.view.has_data(&state.view.layout, owner)
         };
-        let doubt = core.doubt_of(key);
+        let doubt = state.doubt_of(key);
         doubt.is_some_and(|doubt| doubt.may_be_behind)
-            && core.coordinates(partition)
-            && core.view.layout.replicas(partition).any(is_good)
+            && state.coordinates(partition)
+            && state.view.layout.replicas(partition).any(is_good)
     }
 
     /// Whether a write that has its reply has waited for silent owners for longer than this.
     pub fn has_answered_write(&self, longer: Duration) -> bool {
-        self.coordinator.has_answered_write(self.core.now.instant, longer)
+        self.coordinator.has_answered_write(self.state.now.instant, longer)
     }
 
     /// The time after which a read of a partition is late, and the time in which the fastest other owner answers 99 of
     /// 100 reads. `None` without other owners.
     pub fn read_pace(&self, partition: Partition) -> Option<(Duration, Duration)> {
-        owners::read_pace(&self.core, partition)
+        owners::read_pace(&self.state, partition)
     }
 
     /// How stale a read of this core's copy alone would be. `None` if nothing is proven.
     pub fn staleness_of_own_copy(&self, partition: Partition) -> Option<Duration> {
-        bound_of_own_copy(&self.core, partition)
+        bound_of_own_copy(&self.state, partition)
     }
 
     /// The mark of a key that a read has found up to date lately.
     pub fn mark_of(&self, key: &Key) -> Option<u32> {
-        self.core.mark_of(key)
+        self.state.mark_of(key)
     }
 
     /// The partition and the peers of each sync in flight; `None` if no further repair may start now.
     pub fn syncs(&self) -> Option<Vec<(Partition, &[NodeId])>> {
-        let Shard { core, repair, .. } = self;
+        let Shard { state, repair, .. } = self;
         let repairs = repair.sessions.values().filter(|job| job.purpose == Purpose::Repair).count();
-        let is_allowed = core.budget.allows(core.now.instant, BackgroundWork::Repair);
-        let may_start = repairs < SYNCS_MAX && is_allowed && core.has_room() && !core.stopped;
+        let is_allowed = state.budget.allows(state.now.instant, BackgroundWork::Repair);
+        let may_start = repairs < SYNCS_MAX && is_allowed && state.has_room() && !state.stopped;
         may_start.then(|| repair.sessions.values().map(|job| (job.partition, &job.peers[..])).collect())
     }
 
     /// Whether this core has compared the partitions that it shares with the core of another owner since its start.
     pub fn has_compared(&self, partition: Partition, owner: NodeId) -> bool {
-        let group = self.core.peering((partition, owner)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
+        let group = self.state.peering((partition, owner)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
         group.is_some_and(|group| group.compared_at.is_some())
     }
 
     /// The number of entries in all tables: 0 once a shard has been idle for a while. Comparisons do not count, since
     /// anti-entropy never ends.
     pub fn under_way(&self) -> usize {
-        let Shard { core, coordinator, repair, gc, progress: _ } = self;
-        core.in_flight() + coordinator.in_flight() + repair.sessions.len() + gc.in_flight()
+        let Shard { state, coordinator, repair, gc, progress: _ } = self;
+        state.in_flight() + coordinator.in_flight() + repair.sessions.len() + gc.in_flight()
     }
 }
 
 /// Why this core refuses a peer's request at once; `None` if it does not.
-fn refusal(core: &mut Core, sender: SenderState, request: &PeerRequest) -> Option<Refused> {
-    let (mine, stamp) = (core.view.newest_layout_id(), sender.layout);
-    let is_outdated = core.view.is_outdated(stamp) || reads_old_owners(core, sender, request);
+fn refusal(state: &mut ShardState, sender: SenderState, request: &PeerRequest) -> Option<Refused> {
+    let (mine, stamp) = (state.view.newest_layout_id(), sender.layout);
+    let is_outdated = state.view.is_outdated(stamp) || reads_old_owners(state, sender, request);
     if is_outdated {
         return Some(Refused::Layout(mine));
     }
     if stamp.is_newer_than(mine) {
-        core.effects.push(Effect::Compare(stamp));
+        state.effects.push(Effect::Compare(stamp));
     }
-    if !core.has_room() {
+    if !state.has_room() {
         return Some(Refused::Overloaded);
     }
     if request.is_read() {
-        let partition = request.partition(core.ring);
-        if !core.view.serves_reads(partition) || core.is_missing(partition) {
+        let partition = request.partition(state.ring);
+        if !state.view.serves_reads(partition) || state.is_missing(partition) {
             return Some(Refused::LostData);
         }
     }
-    core.newer_fence(sender, request).map(Refused::Round)
+    state.newer_fence(sender, request).map(Refused::Round)
 }
 
 /// Whether the sender still reads from the old owners, while this node reads from the new ones. A node that was paused,
 /// and removed meanwhile, may lag so far behind that writes use the new owners alone. The reads of such a node would
 /// miss those writes.
-fn reads_old_owners(core: &Core, sender: SenderState, request: &PeerRequest) -> bool {
-    let is_behind = sender.layout == core.view.newest_layout_id() && !sender.reads && core.view.reads_use_newest();
+fn reads_old_owners(state: &ShardState, sender: SenderState, request: &PeerRequest) -> bool {
+    let is_behind = sender.layout == state.view.newest_layout_id() && !sender.reads && state.view.reads_use_newest();
     is_behind && request.is_read()
 }
 

@@ -6,7 +6,7 @@ use sloop_wire::types::Instant;
 use super::io::Effect;
 use super::limits::REACHED_AGAIN;
 use super::ring::ChangeStep;
-use super::state::Core;
+use super::state::ShardState;
 use crate::ids::AppendId;
 
 /// The step of the layout change that this core is in; `None` if there is no change.
@@ -25,26 +25,26 @@ struct CurrentStep {
 
 impl ChangeProgress {
     /// Enters the step of a new view, if that differs from the current one.
-    pub(super) fn enter_step(&mut self, core: &Core) {
-        let entered = core.view.change.as_ref().map(|change| (change.pending.id(), change.step));
+    pub(super) fn enter_step(&mut self, state: &ShardState) {
+        let entered = state.view.change.as_ref().map(|change| (change.pending.id(), change.step));
         if self.0.as_ref().map(|current| (current.stamp, current.step)) != entered {
-            let (before, repeat_at) = (core.keys.appended(), Instant::default());
+            let (before, repeat_at) = (state.keys.appended(), Instant::default());
             self.0 = entered.map(|(stamp, step)| CurrentStep { stamp, step, before, repeat_at });
         }
     }
 
     /// Reports the step once this core has completed it: everything from before the step has ended, or all gained
     /// partitions are copied. The report is repeated, since it may get lost.
-    pub(super) fn report(&mut self, core: &mut Core, has_fetched_all: bool) {
-        let Some(current) = self.0.as_mut().filter(|current| current.repeat_at <= core.now.instant) else { return };
+    pub(super) fn report(&mut self, state: &mut ShardState, has_fetched_all: bool) {
+        let Some(current) = self.0.as_mut().filter(|current| current.repeat_at <= state.now.instant) else { return };
         let is_reached = match current.step {
             // If the log has failed, no append is in flight.
-            ChangeStep::Write | ChangeStep::Read => core.stopped || current.before <= core.keys.durable(),
+            ChangeStep::Write | ChangeStep::Read => state.stopped || current.before <= state.keys.durable(),
             ChangeStep::Transfer => has_fetched_all,
         };
         if is_reached {
-            core.effects.push(Effect::Reached { stamp: current.stamp, step: current.step });
-            current.repeat_at = core.now.instant + REACHED_AGAIN;
+            state.effects.push(Effect::Reached { stamp: current.stamp, step: current.step });
+            current.repeat_at = state.now.instant + REACHED_AGAIN;
         }
     }
 }

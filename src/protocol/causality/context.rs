@@ -24,7 +24,7 @@ use sloop_wire::types::{ActorId, Dot, Key};
 use smallvec::{SmallVec, smallvec};
 
 use super::{CausalHistory, DotRange, OperationHash, ReplacedRetry};
-use crate::config::REPLACED_OPERATIONS_MAX;
+use crate::limits::REPLACED_OPERATIONS_MAX;
 
 const FORMAT: u8 = 3;
 const RANGE_BYTES: usize = 24;

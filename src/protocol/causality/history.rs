@@ -18,7 +18,7 @@ use sloop_wire::types::{ActorId, Dot};
 use smallvec::SmallVec;
 
 use super::{OperationHash, Version, VersionExtras};
-use crate::config::REPLACED_OPERATIONS_MAX;
+use crate::limits::REPLACED_OPERATIONS_MAX;
 
 /// All dots of one key that were seen, and the retried operations that were replaced. Ranges are sorted, and no two of
 /// them touch. Operations are sorted by hash.

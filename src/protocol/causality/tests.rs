@@ -7,7 +7,7 @@ use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 
 use super::naive::{Step, World};
 use super::*;
-use crate::config::REPLACED_OPERATIONS_MAX;
+use crate::limits::REPLACED_OPERATIONS_MAX;
 
 fn context_key() -> ContextKey {
     ContextKey::new(7)

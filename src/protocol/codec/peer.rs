@@ -55,8 +55,8 @@ use sloop_wire::types::NodeId;
 use super::sets::{get_replacements, get_set, put_replacements, put_set};
 use crate::background_work::BackgroundWork;
 use crate::causality::{OperationHash, VersionSet};
-use crate::config::PAGE_SETS_MAX;
 use crate::io::SenderState;
+use crate::limits::PAGE_SETS_MAX;
 use crate::merkle::LeafSet;
 use crate::peer::{
     Collect, CollectStep, Compare, List, Merge, Page, PeerRequest, PeerResponse, Pull, Refused, TreeLevel,

@@ -25,7 +25,7 @@ use smallvec::SmallVec;
 use crate::causality::{
     CausalHistory, DotRange, Operation, OperationHash, ReplacedRetry, Replacement, Version, VersionExtras, VersionSet,
 };
-use crate::config::{HINT_OPERATIONS_MAX, REPLACED_OPERATIONS_MAX};
+use crate::limits::{HINT_OPERATIONS_MAX, REPLACED_OPERATIONS_MAX};
 
 const HAS_VALUE: u8 = 1;
 const HAS_EXPIRY: u8 = 2;

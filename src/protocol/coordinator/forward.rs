@@ -10,12 +10,12 @@ use sloop_wire::types::{Instant, NodeId, OperationId};
 use smallvec::SmallVec;
 
 use super::{Coordinated, Coordinator};
-use crate::config::{FALLBACK_AFTER, FORWARD_MAX, LIST_HEDGE_AFTER};
-use crate::core::waiters::{About, ReplyTo, Requester};
-use crate::core::{Core, MaybeWritten};
 use crate::io::Held;
+use crate::limits::{FALLBACK_AFTER, FORWARD_MAX, LIST_HEDGE_AFTER};
 use crate::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
 use crate::ring::View;
+use crate::state::continuations::{About, ReplyTo, Requester};
+use crate::state::{MaybeWritten, ShardState};
 
 /// A request that another node coordinates.
 #[derive(Debug)]
@@ -82,39 +82,39 @@ impl Forward {
 
 impl Coordinator {
     /// Coordinates a client's request on this node, or forwards the request.
-    pub(crate) fn route(&mut self, core: &mut Core, reply_to: ReplyTo, request: Request, held: Held) {
+    pub(crate) fn route(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Held) {
         let is_possible_here = match &request {
-            Request::ListKeys(keys) => core.coordinates(keys.partition),
-            other => core.coordinates(other.partition(core.ring)),
+            Request::ListKeys(keys) => state.coordinates(keys.partition),
+            other => state.coordinates(other.partition(state.ring)),
         };
         match is_possible_here {
             // This node's log has failed. If no other node can do the write, the reply says so.
-            true if core.stopped && request.is_write() => {
-                let stopped = ServerError::WalFailed { core: core.id };
-                self.forward(core, reply_to, request, Some(stopped));
+            true if state.stopped && request.is_write() => {
+                let stopped = ServerError::WalFailed { core: state.id };
+                self.forward(state, reply_to, request, Some(stopped));
             }
-            true => self.coordinate(core, reply_to, request, held),
-            false => self.forward(core, reply_to, request, None),
+            true => self.coordinate(state, reply_to, request, held),
+            false => self.forward(state, reply_to, request, None),
         }
     }
 
     /// Forwards a request. If no node can coordinate it, the reply is `refused`.
     pub(crate) fn forward(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         reply_to: ReplyTo,
         request: Request,
         refused: Option<ServerError>,
     ) {
-        if !core.has_room() {
-            return core.finish(reply_to.requester, Err(ServerError::overloaded()));
+        if !state.has_room() {
+            return state.finish(reply_to.requester, Err(ServerError::overloaded()));
         }
-        let partition = request.partition(core.ring);
+        let partition = request.partition(state.ring);
         let is_possible_here = refused.is_none();
-        let candidates = self.coordinators(core, partition, &request, is_possible_here);
+        let candidates = self.coordinators(state, partition, &request, is_possible_here);
         self.forwards += 1;
         let request = self.with_operation_id(request);
-        let needed = self.needed(core, &request);
+        let needed = self.needed(state, &request);
         let forward = Forward {
             number: self.forwards,
             request,
@@ -123,68 +123,68 @@ impl Coordinator {
             in_flight: 0,
             asked: SmallVec::new(),
             hedged: false,
-            began: core.now.instant,
+            began: state.now.instant,
             needed,
             is_possible_here,
             refused,
         };
-        core.stats.forwarded += 1;
-        self.wait(core, reply_to, Coordinated::Forward(Box::new(forward)));
-        self.ask_next_coordinator(core, reply_to.requester);
+        state.stats.forwarded += 1;
+        self.wait(state, reply_to, Coordinated::Forward(Box::new(forward)));
+        self.ask_next_coordinator(state, reply_to.requester);
     }
 
     /// A peer has forwarded a request to this node, which may not forward the request again.
-    pub(crate) fn on_forwarded(&mut self, core: &mut Core, reply_to: ReplyTo, request: Request, held: Held) {
+    pub(crate) fn on_forwarded(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Held) {
         if matches!(request, Request::Siblings(_)) {
-            return core.respond(reply_to.requester, PeerResponse::Refused(Refused::TooLate));
+            return state.respond(reply_to.requester, PeerResponse::Refused(Refused::TooLate));
         }
-        let (partition, me) = (request.partition(core.ring), core.view.me);
+        let (partition, me) = (request.partition(state.ring), state.view.me);
         // Every layout change waits for all nodes of both layouts, so such a node knows from whom to read. Any other
         // node may be outdated.
         let is_able = match request.is_write() {
-            true => !needs_owner(&request) || core.view.is_write_replica(me, partition),
-            false => core.view.write_layouts().any(|layout| layout.contains(me)),
+            true => !needs_owner(&request) || state.view.is_write_replica(me, partition),
+            false => state.view.write_layouts().any(|layout| layout.contains(me)),
         };
         if !is_able {
-            return core.respond(reply_to.requester, PeerResponse::Refused(Refused::LostData));
+            return state.respond(reply_to.requester, PeerResponse::Refused(Refused::LostData));
         }
-        self.coordinate(core, reply_to, request, held);
+        self.coordinate(state, reply_to, request, held);
     }
 
     /// Asks the next node that can coordinate the request. If no node is left and none may still respond, the request
     /// fails.
-    pub(crate) fn ask_next_coordinator(&mut self, core: &mut Core, requester: Requester) {
-        let Some((reply_to, Coordinated::Forward(mut forward))) = self.take(core, requester) else {
+    pub(crate) fn ask_next_coordinator(&mut self, state: &mut ShardState, requester: Requester) {
+        let Some((reply_to, Coordinated::Forward(mut forward))) = self.take(state, requester) else {
             return;
         };
         match forward.candidates.pop_front() {
-            Some(next) if next == core.view.me => self.coordinate_after_all(core, reply_to, &forward),
+            Some(next) if next == state.view.me => self.coordinate_after_all(state, reply_to, &forward),
             Some(next) => {
                 let left_ms =
-                    u32::try_from(reply_to.deadline.since(core.now.instant).as_millis()).unwrap_or(u32::MAX).max(1);
+                    u32::try_from(reply_to.deadline.since(state.now.instant).as_millis()).unwrap_or(u32::MAX).max(1);
                 let mut request = Box::new(forward.next_request());
                 // Another node gets the write meanwhile, unless this is the last one that can do it.
                 let is_limited = request.is_write() && !forward.candidates.is_empty();
                 let begin = if is_limited { FORWARD_MAX } else { Duration::ZERO };
                 if let Some(terms) = request.options_mut() {
                     terms.timeout_ms = left_ms;
-                    terms.send_time = Some(sent(core.now.instant, begin));
+                    terms.send_time = Some(sent(state.now.instant, begin));
                 }
                 forward.asked.push(next);
                 let request = PeerRequest::Forward(request);
                 let (number, partition) = (forward.number, forward.partition);
                 forward.in_flight += 1;
                 let late = forward.hedge_after();
-                self.wait(core, reply_to, Coordinated::Forward(forward));
-                self.set_timer(core, requester, late);
-                core.request(next, partition, request, About::Forward(requester, number));
+                self.wait(state, reply_to, Coordinated::Forward(forward));
+                self.set_timer(state, requester, late);
+                state.request(next, partition, request, About::Forward(requester, number));
             }
             None if forward.in_flight == 0 => {
-                core.stats.quorum_failures += 1;
+                state.stats.quorum_failures += 1;
                 let failure = forward.not_met();
-                core.finish(requester, Err(failure));
+                state.finish(requester, Err(failure));
             }
-            None => self.wait(core, reply_to, Coordinated::Forward(forward)),
+            None => self.wait(state, reply_to, Coordinated::Forward(forward)),
         }
     }
 
@@ -192,34 +192,34 @@ impl Coordinator {
     /// unless the last node is silent, or has not done the request after [`FORWARD_MAX`]: that node may be cut off from
     /// the other owners. A fallback does not know what the owners hold, so fallbacks are asked only after
     /// [`FALLBACK_AFTER`].
-    pub(crate) fn hedge_forward(&mut self, core: &mut Core, requester: Requester) {
+    pub(crate) fn hedge_forward(&mut self, state: &mut ShardState, requester: Requester) {
         let Some(Coordinated::Forward(forward)) = self.waiting.get_mut(requester) else { return };
-        let (partition, waited) = (forward.partition, core.now.instant.since(forward.began));
+        let (partition, waited) = (forward.partition, state.now.instant.since(forward.began));
         let next = forward.candidates.front().copied();
         let is_waited_for = 0 < forward.in_flight;
         let is_silent =
-            FORWARD_MAX < waited || forward.asked.last().is_none_or(|asked| core.is_silent(partition, *asked));
+            FORWARD_MAX < waited || forward.asked.last().is_none_or(|asked| state.is_silent(partition, *asked));
         let is_allowed = match next {
             _ if !is_waited_for => true,
             None => false,
-            Some(next) if waited < FALLBACK_AFTER && !core.view.layout.is_replica(next, partition) => false,
-            Some(next) => is_silent || core.may_hedge(partition, next),
+            Some(next) if waited < FALLBACK_AFTER && !state.view.layout.is_replica(next, partition) => false,
+            Some(next) => is_silent || state.may_hedge(partition, next),
         };
         if !is_allowed {
             let late = forward.hedge_after();
-            return self.set_timer(core, requester, late);
+            return self.set_timer(state, requester, late);
         }
         if is_waited_for {
             forward.hedged = true;
-            core.stats.hedges += 1;
-            core.stats.hedges_of_slow += u64::from(!is_silent);
+            state.stats.hedges += 1;
+            state.stats.hedges_of_slow += u64::from(!is_silent);
         }
-        self.ask_next_coordinator(core, requester);
+        self.ask_next_coordinator(state, requester);
     }
 
     pub(crate) fn on_forward_response(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         requester: Requester,
         number: u64,
         response: Result<PeerResponse, NoResponse>,
@@ -235,7 +235,7 @@ impl Coordinator {
                     Ok(reply) => {
                         if let Some(level) = reply.quorum_mut() {
                             level.hedged |= forward.hedged;
-                            core.hedge_budget.on_success();
+                            state.hedge_budget.on_success();
                         }
                     }
                     // Another node that was asked may have done the write.
@@ -243,11 +243,11 @@ impl Coordinator {
                     Err(_) => {}
                 }
                 if forward.may_be_done() {
-                    core.note_maybe_written(requester, forward.maybe_written());
+                    state.note_maybe_written(requester, forward.maybe_written());
                 }
-                self.answer(core, requester, *outcome)
+                self.answer(state, requester, *outcome)
             }
-            Ok(PeerResponse::Refused(Refused::Layout(newer))) => self.resume_once_known(core, requester, newer),
+            Ok(PeerResponse::Refused(Refused::Layout(newer))) => self.resume_once_known(state, requester, newer),
             other => {
                 let may_have_written = match &other {
                     Ok(PeerResponse::Outcome(outcome)) => {
@@ -256,7 +256,7 @@ impl Coordinator {
                     other => matches!(other, Err(NoResponse::Lost)),
                 };
                 if may_have_written && forward.request.is_write() {
-                    core.note_maybe_written(requester, forward.maybe_written());
+                    state.note_maybe_written(requester, forward.maybe_written());
                 }
                 let refused = match other {
                     Ok(PeerResponse::Outcome(outcome)) => outcome.err(),
@@ -265,63 +265,69 @@ impl Coordinator {
                     _ => None,
                 };
                 forward.refused = refused.or(forward.refused.take());
-                self.ask_next_coordinator(core, requester);
+                self.ask_next_coordinator(state, requester);
             }
         }
     }
 
     /// Coordinates a request here that was forwarded before.
-    fn coordinate_after_all(&mut self, core: &mut Core, reply_to: ReplyTo, forward: &Forward) {
+    fn coordinate_after_all(&mut self, state: &mut ShardState, reply_to: ReplyTo, forward: &Forward) {
         if forward.may_be_done() {
-            core.note_maybe_written(reply_to.requester, forward.maybe_written());
+            state.note_maybe_written(reply_to.requester, forward.maybe_written());
         }
-        self.coordinate(core, reply_to, forward.next_request(), Held::Unknown);
+        self.coordinate(state, reply_to, forward.next_request(), Held::Unknown);
     }
 
     /// The layout has changed: looks for nodes that can coordinate the request again.
-    pub(crate) fn restart_forward(&mut self, core: &mut Core, requester: Requester) {
-        let Some((reply_to, Coordinated::Forward(mut forward))) = self.take(core, requester) else {
+    pub(crate) fn restart_forward(&mut self, state: &mut ShardState, requester: Requester) {
+        let Some((reply_to, Coordinated::Forward(mut forward))) = self.take(state, requester) else {
             return;
         };
-        if forward.is_possible_here && core.coordinates(forward.partition) {
-            return self.coordinate_after_all(core, reply_to, &forward);
+        if forward.is_possible_here && state.coordinates(forward.partition) {
+            return self.coordinate_after_all(state, reply_to, &forward);
         }
-        forward.candidates = self.coordinators(core, forward.partition, &forward.request, forward.is_possible_here);
-        self.wait(core, reply_to, Coordinated::Forward(forward));
-        self.ask_next_coordinator(core, requester);
+        forward.candidates = self.coordinators(state, forward.partition, &forward.request, forward.is_possible_here);
+        self.wait(state, reply_to, Coordinated::Forward(forward));
+        self.ask_next_coordinator(state, requester);
     }
 
     /// The nodes that can coordinate a request, the best first: connected owners that have their data. A write can also
     /// use other owners and, unless it is strict, the first connected fallback. This node may be among them.
-    fn coordinators(&self, core: &Core, partition: Partition, request: &Request, here: bool) -> VecDeque<NodeId> {
-        let View { me, layout, .. } = &*core.view;
+    fn coordinators(
+        &self,
+        state: &ShardState,
+        partition: Partition,
+        request: &Request,
+        here: bool,
+    ) -> VecDeque<NodeId> {
+        let View { me, layout, .. } = &*state.view;
         let has_its_data = |owner: &NodeId| match owner == me {
-            true => core.coordinates(partition),
-            false => layout.is_replica(*owner, partition) && core.view.has_data(layout, *owner),
+            true => state.coordinates(partition),
+            false => layout.is_replica(*owner, partition) && state.view.has_data(layout, *owner),
         };
-        let is_good = |node: &NodeId| if node == me { here } else { core.can_reach(partition, *node) };
+        let is_good = |node: &NodeId| if node == me { here } else { state.can_reach(partition, *node) };
         let owners = layout.replicas(partition).filter(|owner| owner != me && has_its_data(owner) && is_good(owner));
         let mut ranked: Vec<NodeId> = owners.collect();
-        ranked.sort_by_key(|owner| core.rank(partition, *owner));
+        ranked.sort_by_key(|owner| state.rank(partition, *owner));
         let mut candidates = VecDeque::from(ranked);
         if request.is_write() {
-            let all = core.view.write_layouts().flat_map(|layout| layout.replicas(partition));
+            let all = state.view.write_layouts().flat_map(|layout| layout.replicas(partition));
             let mut others: Vec<NodeId> = all.filter(|owner| !has_its_data(owner) && is_good(owner)).collect();
             others.sort_unstable();
             others.dedup();
             candidates.extend(others);
         }
         if request.is_write() && !needs_owner(request) {
-            candidates.extend(core.view.fallbacks(partition).into_iter().find(is_good));
+            candidates.extend(state.view.fallbacks(partition).into_iter().find(is_good));
         }
         candidates
     }
 
     /// The R or W that a request needs.
-    fn needed(&self, core: &Core, request: &Request) -> u8 {
+    fn needed(&self, state: &ShardState, request: &Request) -> u8 {
         match request.options().quorum {
-            0 if request.is_write() => core.quorums.w,
-            0 => core.quorums.r,
+            0 if request.is_write() => state.quorums.w,
+            0 => state.quorums.r,
             quorum => quorum,
         }
     }

@@ -14,12 +14,12 @@ use smallvec::SmallVec;
 use super::owners::find_other_owners;
 use super::{Coordinated, Coordinator};
 use crate::causality::VersionSet;
-use crate::config::{LIST_HEDGE_AFTER, LOOKS_MAX};
-use crate::core::Core;
-use crate::core::waiters::{About, ReplyTo, Requester, Scanning};
 use crate::io::{ScanPage, Unreadable};
+use crate::limits::{LIST_HEDGE_AFTER, LOOKS_MAX};
 use crate::peer::{List, NoResponse, PeerRequest, PeerResponse, Refused};
 use crate::quorum::{Quorum, Verdict};
+use crate::state::ShardState;
+use crate::state::continuations::{About, ReplyTo, Requester, Scanning};
 
 /// One page of a listing in flight.
 #[derive(Debug)]
@@ -79,86 +79,86 @@ impl Listing {
 
 impl Coordinator {
     /// Coordinates a page of a listing on this node.
-    pub(super) fn on_keys(&mut self, core: &mut Core, reply_to: ReplyTo, keys: ListKeys) {
-        match core.quorums.read(keys.options.quorum) {
-            Ok(quorum) => self.list(core, reply_to, Listing::new(keys, quorum, 0)),
-            Err(failure) => core.finish(reply_to.requester, Err(failure)),
+    pub(super) fn on_keys(&mut self, state: &mut ShardState, reply_to: ReplyTo, keys: ListKeys) {
+        match state.quorums.read(keys.options.quorum) {
+            Ok(quorum) => self.list(state, reply_to, Listing::new(keys, quorum, 0)),
+            Err(failure) => state.finish(reply_to.requester, Err(failure)),
         }
     }
 
     /// Begins a page. This owner's own sets count as a response, and may be all that the page needs.
-    fn list(&mut self, core: &mut Core, reply_to: ReplyTo, mut listing: Listing) {
-        if !core.has_room() || LOOKS_MAX <= core.reads.looks().max(self.listings) {
-            return core.finish(reply_to.requester, Err(ServerError::overloaded()));
+    fn list(&mut self, state: &mut ShardState, reply_to: ReplyTo, mut listing: Listing) {
+        if !state.has_room() || LOOKS_MAX <= state.reads.looks().max(self.listings) {
+            return state.finish(reply_to.requester, Err(ServerError::overloaded()));
         }
         let (requester, partition) = (reply_to.requester, listing.partition());
-        let is_read_here = core.coordinates(partition);
-        listing.not_asked = find_other_owners(core, partition).0;
+        let is_read_here = state.coordinates(partition);
+        listing.not_asked = find_other_owners(state, partition).0;
         // Owners that are down or have lost their data are not asked. If too few others remain, the page fails at once.
         let others = usize::from(listing.quorum.copies()) - usize::from(is_read_here);
         (listing.not_asked.len()..others).for_each(|_| listing.quorum.on_failed());
         let more = usize::from(listing.quorum.needed()) - usize::from(is_read_here);
         if is_read_here {
-            core.scan(Scanning::List(requester, listing.attempt), listing.list().scan());
+            state.scan(Scanning::List(requester, listing.attempt), listing.list().scan());
         }
-        self.wait(core, reply_to, Coordinated::List(Box::new(listing)));
-        (0..more).for_each(|_| self.ask_for_page(core, requester));
-        self.set_timer(core, requester, LIST_HEDGE_AFTER);
-        self.check_list(core, requester);
+        self.wait(state, reply_to, Coordinated::List(Box::new(listing)));
+        (0..more).for_each(|_| self.ask_for_page(state, requester));
+        self.set_timer(state, requester, LIST_HEDGE_AFTER);
+        self.check_list(state, requester);
     }
 
     /// Begins a page again, because the layout has changed. Pages under the old layout do not count.
-    pub(super) fn restart_list(&mut self, core: &mut Core, requester: Requester) {
-        if let Some((reply_to, Coordinated::List(listing))) = self.take(core, requester) {
-            let quorum = core.quorums.read_at_most(listing.keys.options.quorum);
-            self.list(core, reply_to, Listing::new(listing.keys, quorum, listing.attempt + 1));
+    pub(super) fn restart_list(&mut self, state: &mut ShardState, requester: Requester) {
+        if let Some((reply_to, Coordinated::List(listing))) = self.take(state, requester) {
+            let quorum = state.quorums.read_at_most(listing.keys.options.quorum);
+            self.list(state, reply_to, Listing::new(listing.keys, quorum, listing.attempt + 1));
         }
     }
 
-    fn ask_for_page(&mut self, core: &mut Core, requester: Requester) {
+    fn ask_for_page(&mut self, state: &mut ShardState, requester: Requester) {
         let Some(Coordinated::List(listing)) = self.waiting.get_mut(requester) else { return };
         if listing.not_asked.is_empty() {
             return;
         }
         let next = listing.not_asked.remove(0);
         let (request, about) = (PeerRequest::List(Box::new(listing.list())), About::List(requester, listing.attempt));
-        core.request(next, listing.partition(), request, about);
+        state.request(next, listing.partition(), request, about);
     }
 
     /// An owner is late. One more owner is asked, at no cost to the budget of hedges.
-    pub(super) fn hedge_list(&mut self, core: &mut Core, requester: Requester) {
+    pub(super) fn hedge_list(&mut self, state: &mut ShardState, requester: Requester) {
         let Some(Coordinated::List(listing)) = self.waiting.get_mut(requester) else { return };
         if !listing.not_asked.is_empty() {
             listing.hedged = true;
-            core.stats.hedges += 1;
-            self.ask_for_page(core, requester);
-            self.set_timer(core, requester, LIST_HEDGE_AFTER);
+            state.stats.hedges += 1;
+            self.ask_for_page(state, requester);
+            self.set_timer(state, requester, LIST_HEDGE_AFTER);
         }
     }
 
     /// The store has read this node's own sets.
     pub(crate) fn on_own_page(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         (requester, attempt): (Requester, u32),
         page: Result<ScanPage, Unreadable>,
     ) {
         let Some(listing) = self.listing(requester, attempt) else { return };
-        match page.map(|page| core.shown_page(page)) {
+        match page.map(|page| state.shown_page(page)) {
             Ok(ScanPage { sets, next, .. }) => _ = listing.add(OwnerPage { sets, next }),
             Err(Unreadable { reason, .. }) => {
                 listing.quorum.on_failed();
                 listing.failure = Some(ServerError::Unreadable { reason });
-                self.ask_for_page(core, requester);
+                self.ask_for_page(state, requester);
             }
         }
-        self.check_list(core, requester);
+        self.check_list(state, requester);
     }
 
     /// An owner has sent its sets, or will not send them.
     pub(crate) fn on_page_response(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         (requester, attempt): (Requester, u32),
         response: Result<PeerResponse, NoResponse>,
     ) {
@@ -166,27 +166,27 @@ impl Coordinator {
         let failure = match response {
             Ok(PeerResponse::Page(page)) => {
                 if listing.add(OwnerPage { sets: page.sets, next: page.next }) {
-                    return self.check_list(core, requester);
+                    return self.check_list(state, requester);
                 }
                 None
             }
             // The peer is one step ahead, and reads by that layout already. This node soon gets there, and then begins
             // the page again.
             Ok(PeerResponse::Refused(Refused::Layout(newer)))
-                if newer == core.view.newest_layout_id() && !core.view.reads_use_newest() =>
+                if newer == state.view.newest_layout_id() && !state.view.reads_use_newest() =>
             {
-                return self.ask_for_page(core, requester);
+                return self.ask_for_page(state, requester);
             }
             Ok(PeerResponse::Refused(Refused::Layout(newer))) => {
-                return self.resume_once_known(core, requester, newer);
+                return self.resume_once_known(state, requester, newer);
             }
             Ok(PeerResponse::Refused(Refused::Overloaded)) => Some(ServerError::overloaded()),
             _ => None,
         };
         listing.quorum.on_failed();
         listing.failure = failure.or(listing.failure.take());
-        self.ask_for_page(core, requester);
-        self.check_list(core, requester);
+        self.ask_for_page(state, requester);
+        self.check_list(state, requester);
     }
 
     /// The listing that this attempt belongs to, unless it has timed out or was begun again.
@@ -197,31 +197,31 @@ impl Coordinator {
         }
     }
 
-    fn check_list(&mut self, core: &mut Core, requester: Requester) {
+    fn check_list(&mut self, state: &mut ShardState, requester: Requester) {
         let Some(Coordinated::List(listing)) = self.waiting.get(requester) else { return };
         let verdict = listing.quorum.verdict();
         if verdict == Verdict::Wait {
             return;
         }
-        let Some((_, Coordinated::List(listing))) = self.take(core, requester) else {
+        let Some((_, Coordinated::List(listing))) = self.take(state, requester) else {
             unreachable!("the listing was in the table just before")
         };
         if verdict == Verdict::Impossible {
-            core.stats.quorum_failures += 1;
-            return core.finish(requester, Err(listing.not_met()));
+            state.stats.quorum_failures += 1;
+            return state.finish(requester, Err(listing.not_met()));
         }
-        core.finish(requester, Ok(Reply::Keys(page(core, *listing))));
+        state.finish(requester, Ok(Reply::Keys(page(state, *listing))));
     }
 }
 
 /// The page that all owners together give.
-fn page(core: &Core, listing: Listing) -> Page {
+fn page(state: &ShardState, listing: Listing) -> Page {
     let Listing { keys, quorum, pages, hedged, .. } = listing;
     let horizon = horizon(&pages).cloned();
-    let (keys, next) = merge(pages, horizon, keys.limit.into(), core.cluster_time());
+    let (keys, next) = merge(pages, horizon, keys.limit.into(), state.cluster_time());
     let level = quorum.level();
     // R owners and W owners have one in common if there are fewer than R + W copies.
-    let is_proven = core.quorums.n < level.replicas + core.quorums.w;
+    let is_proven = state.quorums.n < level.replicas + state.quorums.w;
     Page { keys, next, quorum: QuorumReport { hedged, staleness_ms: is_proven.then_some(0), ..level } }
 }
 

@@ -11,8 +11,8 @@ use sloop_wire::types::Key;
 
 use super::{Coordinated, Coordinator};
 use crate::causality::{Replacement, VersionSet};
-use crate::core::Core;
-use crate::core::waiters::Requester;
+use crate::state::ShardState;
+use crate::state::continuations::Requester;
 
 /// A write that this node has appended to its log. A write with further owners starts from this too.
 #[derive(Debug)]
@@ -24,33 +24,33 @@ pub(super) struct LocalWrite {
     pub(super) strict: bool,
     pub(super) key: Key,
     pub(super) partition: Partition,
-    pub(super) state: Arc<VersionSet>,
+    pub(super) versions: Arc<VersionSet>,
     /// For a retry: what has replaced its operation, if anything.
     pub(super) replaced: Box<[Replacement]>,
 }
 
 /// Whether writes of this partition have no owner but this node.
-pub(super) fn is_only_owner(core: &Core, partition: Partition) -> bool {
-    core.quorums.n == 1 && core.view.change.is_none() && core.view.layout.is_replica(core.view.me, partition)
+pub(super) fn is_only_owner(state: &ShardState, partition: Partition) -> bool {
+    state.quorums.n == 1 && state.view.change.is_none() && state.view.layout.is_replica(state.view.me, partition)
 }
 
 /// Replies that a write is durable, and counts it.
-pub(super) fn acknowledge(core: &mut Core, requester: Requester, written: WriteResult) {
-    core.hedge_budget.on_success();
-    core.stats.remembered_writes += u64::from(written.deduplicated);
+pub(super) fn acknowledge(state: &mut ShardState, requester: Requester, written: WriteResult) {
+    state.hedge_budget.on_success();
+    state.stats.remembered_writes += u64::from(written.deduplicated);
     match written.quorum.fallbacks {
-        0 => core.stats.writes_by_owners += 1,
-        _ => core.stats.writes_with_fallbacks += 1,
+        0 => state.stats.writes_by_owners += 1,
+        _ => state.stats.writes_with_fallbacks += 1,
     }
-    core.finish(requester, Ok(Reply::Write(written)));
+    state.finish(requester, Ok(Reply::Write(written)));
 }
 
 impl Coordinator {
     /// The only copy is durable: replies to the client.
-    pub(super) fn acknowledge_local_write(&mut self, core: &mut Core, requester: Requester) {
-        if let Some((_, Coordinated::LocalWrite(write))) = self.take(core, requester) {
+    pub(super) fn acknowledge_local_write(&mut self, state: &mut ShardState, requester: Requester) {
+        if let Some((_, Coordinated::LocalWrite(write))) = self.take(state, requester) {
             let level = QuorumReport { n: 1, required: 1, replicas: 1, ..QuorumReport::default() };
-            acknowledge(core, requester, WriteResult { quorum: level, ..write.written });
+            acknowledge(state, requester, WriteResult { quorum: level, ..write.written });
         }
     }
 }

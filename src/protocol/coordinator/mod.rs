@@ -33,13 +33,13 @@ use sloop_wire::message::{Outcome, Request, ServerError};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{ActorId, Instant};
 
-use super::core::Core;
-use super::core::timers::Timers;
-use super::core::waiters::{ReplyTo, Requester};
-use super::core::waiting::Waiting;
 use super::io::Held;
 use super::ring::View;
+use super::state::ShardState;
+use super::state::continuations::{ReplyTo, Requester};
+use super::state::request_table::Waiting;
 use super::table::Table;
+use super::timers::Timers;
 
 /// Requests of clients, and requests that peers have forwarded.
 #[derive(Debug)]
@@ -102,9 +102,9 @@ impl Coordinated {
     }
 
     /// The failure of a request that has timed out.
-    fn timeout_failure(&self, core: &Core) -> ServerError {
+    fn timeout_failure(&self, state: &ShardState) -> ServerError {
         match self {
-            Coordinated::Read(read) => read.timeout_failure(core),
+            Coordinated::Read(read) => read.timeout_failure(state),
             Coordinated::Create(pending) => pending.not_met(),
             Coordinated::Write(replication) => replication.not_met(),
             Coordinated::Reconcile(put) => put.quorum_failure(),
@@ -133,84 +133,84 @@ impl Coordinator {
     }
 
     /// A client's request.
-    pub(super) fn on_request(&mut self, core: &mut Core, reply_to: ReplyTo, request: Request, held: Held) {
+    pub(super) fn on_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Held) {
         if let Err(failure) = request.validate() {
-            return core.finish(reply_to.requester, Err(failure));
+            return state.finish(reply_to.requester, Err(failure));
         }
         match request {
-            Request::Siblings(key) => self.on_siblings(core, reply_to, key, held),
-            Request::ListKeys(keys) if !core.ring.contains(keys.partition) => {
-                let (partition, all) = (keys.partition, core.ring.partitions());
+            Request::Siblings(key) => self.on_siblings(state, reply_to, key, held),
+            Request::ListKeys(keys) if !state.ring.contains(keys.partition) => {
+                let (partition, all) = (keys.partition, state.ring.partitions());
                 let reason = format!("there is no partition {partition}: the ring has {all} partitions, from 0 on");
-                core.finish(reply_to.requester, Err(ServerError::Malformed { reason }));
+                state.finish(reply_to.requester, Err(ServerError::Malformed { reason }));
             }
-            request => self.route(core, reply_to, request, held),
+            request => self.route(state, reply_to, request, held),
         }
     }
 
     /// Coordinates a request on this node.
-    fn coordinate(&mut self, core: &mut Core, reply_to: ReplyTo, request: Request, held: Held) {
+    fn coordinate(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Held) {
         match request {
-            Request::Get(get) => self.on_get(core, reply_to, get, held),
-            Request::Put(put) => self.on_put(core, reply_to, put, held),
-            Request::Delete(delete) => self.on_delete(core, reply_to, delete, held),
-            Request::ListKeys(keys) => self.on_keys(core, reply_to, keys),
+            Request::Get(get) => self.on_get(state, reply_to, get, held),
+            Request::Put(put) => self.on_put(state, reply_to, put, held),
+            Request::Delete(delete) => self.on_delete(state, reply_to, delete, held),
+            Request::ListKeys(keys) => self.on_keys(state, reply_to, keys),
             Request::Siblings(_) => unreachable!("a request about this node's own copy is never coordinated"),
         }
     }
 
     /// A new view of the cluster. Writes count their copies again for the new layouts, and reads and listings start
     /// again.
-    pub(super) fn on_view(&mut self, core: &mut Core, before: &View) {
-        if !stamps(&core.view).eq(stamps(before)) {
-            self.replicate_local_writes(core);
+    pub(super) fn on_view(&mut self, state: &mut ShardState, before: &View) {
+        if !stamps(&state.view).eq(stamps(before)) {
+            self.replicate_local_writes(state);
             for requester in self.waiting.all(|request| matches!(request, Coordinated::Write(_))) {
-                self.rebase_write(core, requester);
+                self.rebase_write(state, requester);
             }
         }
         // Nodes that know the newer layout refuse requests that use the older one.
         let asked_by = |view: &View| (view.newest_layout_id(), view.layout.id());
-        if asked_by(&core.view) != asked_by(before) {
+        if asked_by(&state.view) != asked_by(before) {
             for requester in self.waiting.all(|request| matches!(request, Coordinated::Read(_))) {
-                self.restart_read(core, requester);
+                self.restart_read(state, requester);
             }
             for requester in self.waiting.all(|request| matches!(request, Coordinated::List(_))) {
-                self.restart_list(core, requester);
+                self.restart_list(state, requester);
             }
         }
         for (requester, newer) in std::mem::take(&mut self.awaiting_layout) {
-            if newer.is_newer_than(core.view.newest_layout_id()) {
+            if newer.is_newer_than(state.view.newest_layout_id()) {
                 self.awaiting_layout.insert(requester, newer);
             } else {
-                self.resume(core, requester);
+                self.resume(state, requester);
             }
         }
     }
 
     /// A peer has refused a request because it uses another layout. The request continues when this node knows that
     /// layout too, unless the request times out first.
-    fn resume_once_known(&mut self, core: &mut Core, requester: Requester, newer: LayoutId) {
-        let mine = core.view.newest_layout_id();
+    fn resume_once_known(&mut self, state: &mut ShardState, requester: Requester, newer: LayoutId) {
+        let mine = state.view.newest_layout_id();
         if mine.number <= newer.number && mine != newer {
             self.awaiting_layout.insert(requester, newer);
         } else {
-            self.resume(core, requester);
+            self.resume(state, requester);
         }
     }
 
-    fn resume(&mut self, core: &mut Core, requester: Requester) {
+    fn resume(&mut self, state: &mut ShardState, requester: Requester) {
         match self.waiting.get(requester) {
-            Some(Coordinated::Write(_)) => self.send_to_missing_owners(core, requester),
-            Some(Coordinated::Read(_)) => self.restart_read(core, requester),
-            Some(Coordinated::List(_)) => self.restart_list(core, requester),
-            Some(Coordinated::Forward(_)) => self.restart_forward(core, requester),
+            Some(Coordinated::Write(_)) => self.send_to_missing_owners(state, requester),
+            Some(Coordinated::Read(_)) => self.restart_read(state, requester),
+            Some(Coordinated::List(_)) => self.restart_list(state, requester),
+            Some(Coordinated::Forward(_)) => self.restart_forward(state, requester),
             _ => {}
         }
     }
 
     /// Looks at a request again after `delay`, if the request still waits then.
-    fn set_timer(&mut self, core: &Core, requester: Requester, delay: Duration) {
-        self.timers.set(core.now.instant, core.now.instant + delay, requester);
+    fn set_timer(&mut self, state: &ShardState, requester: Requester, delay: Duration) {
+        self.timers.set(state.now.instant, state.now.instant + delay, requester);
     }
 
     /// When [`Coordinator::on_timers`] has something to do. `None` if no request waits for other nodes.
@@ -220,13 +220,13 @@ impl Coordinator {
     }
 
     /// Looks at the requests whose timer has run out. The nodes that were asked may be slow or silent.
-    pub(super) fn on_timers(&mut self, core: &mut Core) {
-        while let Some(requester) = self.timers.next(core.now.instant) {
+    pub(super) fn on_timers(&mut self, state: &mut ShardState) {
+        while let Some(requester) = self.timers.next(state.now.instant) {
             match self.waiting.get(requester) {
-                Some(Coordinated::Read(_)) => self.hedge_read(core, requester),
-                Some(Coordinated::List(_)) => self.hedge_list(core, requester),
-                Some(Coordinated::Write(_)) => self.hedge_write(core, requester),
-                Some(Coordinated::Forward(_)) => self.hedge_forward(core, requester),
+                Some(Coordinated::Read(_)) => self.hedge_read(state, requester),
+                Some(Coordinated::List(_)) => self.hedge_list(state, requester),
+                Some(Coordinated::Write(_)) => self.hedge_write(state, requester),
+                Some(Coordinated::Forward(_)) => self.hedge_forward(state, requester),
                 _ => {}
             }
         }
@@ -244,23 +244,23 @@ impl Coordinator {
 
     /// A request's deadline has passed. Copies of a write that are in flight may still arrive, so the write stays after
     /// its reply. Owners without a copy get a hint.
-    pub(super) fn on_deadline(&mut self, core: &mut Core, requester: Requester) {
-        match self.take(core, requester) {
+    pub(super) fn on_deadline(&mut self, state: &mut ShardState, requester: Requester) {
+        match self.take(state, requester) {
             Some((_, Coordinated::Write(mut replication))) => {
                 if !replication.is_answered() {
-                    core.stats.quorum_failures += 1;
-                    replication.set_answered(core.now.instant);
-                    core.finish(requester, Err(replication.not_met()));
+                    state.stats.quorum_failures += 1;
+                    replication.set_answered(state.now.instant);
+                    state.finish(requester, Err(replication.not_met()));
                 }
-                self.hint_missing_replicas(core, &mut replication);
+                self.hint_missing_replicas(state, &mut replication);
                 if replication.is_in_flight() {
                     let reply_to = ReplyTo { requester, deadline: Instant(u64::MAX) };
-                    self.wait(core, reply_to, Coordinated::Write(replication));
+                    self.wait(state, reply_to, Coordinated::Write(replication));
                 }
             }
             Some((_, request)) => {
-                core.stats.quorum_failures += 1;
-                core.finish(requester, Err(request.timeout_failure(core)));
+                state.stats.quorum_failures += 1;
+                state.finish(requester, Err(request.timeout_failure(state)));
             }
             None => {}
         }
@@ -301,26 +301,26 @@ impl Coordinator {
     }
 
     /// Adds a request to the table. The caller has checked that there is room.
-    fn wait(&mut self, core: &mut Core, reply_to: ReplyTo, request: Coordinated) {
-        core.coordinated += 1;
+    fn wait(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Coordinated) {
+        state.coordinated += 1;
         self.write_bytes += request.write_bytes();
         self.listings += usize::from(matches!(request, Coordinated::List(_)));
         self.waiting.wait(reply_to, request);
     }
 
     /// Removes a request from the table. The caller replies, or adds the request again.
-    fn take(&mut self, core: &mut Core, requester: Requester) -> Option<(ReplyTo, Coordinated)> {
+    fn take(&mut self, state: &mut ShardState, requester: Requester) -> Option<(ReplyTo, Coordinated)> {
         let (reply_to, request) = self.waiting.take(requester)?;
-        core.coordinated -= 1;
+        state.coordinated -= 1;
         self.write_bytes -= request.write_bytes();
         self.listings -= usize::from(matches!(request, Coordinated::List(_)));
         Some((reply_to, request))
     }
 
     /// Replies to a request, unless it has a reply already.
-    fn answer(&mut self, core: &mut Core, requester: Requester, outcome: Outcome) {
-        if self.take(core, requester).is_some() {
-            core.finish(requester, outcome);
+    fn answer(&mut self, state: &mut ShardState, requester: Requester, outcome: Outcome) {
+        if self.take(state, requester).is_some() {
+            state.finish(requester, outcome);
         }
     }
 }

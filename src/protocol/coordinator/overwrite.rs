@@ -28,9 +28,9 @@ use smallvec::SmallVec;
 
 use super::local_write::LocalWrite;
 use crate::causality::{Operation, Version, VersionSet};
-use crate::core::Core;
-use crate::core::keys::State;
 use crate::peer::{NoResponse, PeerResponse};
+use crate::state::ShardState;
+use crate::state::key_queues::State;
 
 /// What the replicas have reported about a put without a context.
 #[derive(Debug)]
@@ -97,12 +97,12 @@ pub(super) struct Reconciliation {
 
 impl Overwrite {
     /// Starts tracking a put whose version is in `write`. Returns `None` for a retry whose value has been replaced.
-    pub(super) fn new(core: &Core, write: &LocalWrite, deadline: Instant) -> Option<Overwrite> {
+    pub(super) fn new(state: &ShardState, write: &LocalWrite, deadline: Instant) -> Option<Overwrite> {
         let WriteResult { dot, deduplicated: remembered, .. } = write.written;
-        write.state.version(dot)?.value.as_ref()?;
-        let now = core.now.instant;
+        write.versions.version(dot)?.value.as_ref()?;
+        let now = state.now.instant;
         let mut overwrite = Overwrite {
-            first: Arc::clone(&write.state),
+            first: Arc::clone(&write.versions),
             dot,
             is_remembered: remembered,
             reports: SmallVec::new(),
@@ -113,12 +113,12 @@ impl Overwrite {
             report_deadline: now + deadline.since(now) / 2,
         };
         // The first attempt may have failed before it could rewrite its value.
-        if remembered && !overwrite.missed(&write.state, &write.state).is_empty() {
-            overwrite.reported = Some(Arc::clone(&write.state));
+        if remembered && !overwrite.missed(&write.versions, &write.versions).is_empty() {
+            overwrite.reported = Some(Arc::clone(&write.versions));
             overwrite.phase = Phase::Preliminary;
         }
-        if core.coordinates(write.partition) {
-            overwrite.reports.push((core.view.me, Report::Covered));
+        if state.coordinates(write.partition) {
+            overwrite.reports.push((state.view.me, Report::Covered));
         }
         Some(overwrite)
     }
@@ -179,35 +179,35 @@ impl Overwrite {
     }
 
     /// Decides how the put continues. `needed` is its W.
-    pub(super) fn next(&self, core: &Core, partition: Partition, needed: u8) -> Next {
+    pub(super) fn next(&self, state: &ShardState, partition: Partition, needed: u8) -> Next {
         if self.phase == Phase::Deferred {
             return Next::Reconcile;
         }
-        let covered = self.replicas(core, partition).filter(|(_, report)| *report == Report::Covered).count();
+        let covered = self.replicas(state, partition).filter(|(_, report)| *report == Report::Covered).count();
         if covered >= usize::from(needed) && self.phase == Phase::Tentative {
             return Next::Acknowledge;
         }
         // With W reports, another one can only save the rewrite, so it gets little time. With fewer, as when a fallback
         // has completed the quorum, it may be the only one that names an acknowledged value.
         let mut wait_until = self.report_deadline;
-        if self.has_quorum_of_reports(core, partition, needed) {
+        if self.has_quorum_of_reports(state, partition, needed) {
             wait_until = wait_until.min(self.started + HEDGE_AFTER);
         }
-        let is_expected = |(node, report)| report == Report::Pending && !core.is_silent(partition, node);
-        if core.now.instant < wait_until && self.replicas(core, partition).any(is_expected) {
+        let is_expected = |(node, report)| report == Report::Pending && !state.is_silent(partition, node);
+        if state.now.instant < wait_until && self.replicas(state, partition).any(is_expected) {
             return Next::Wait;
         }
         if self.reported.is_some() { Next::Reconcile } else { Next::Acknowledge }
     }
 
     /// The reports of the replicas that serve reads, without those of fallbacks.
-    fn replicas(&self, core: &Core, partition: Partition) -> impl Iterator<Item = (NodeId, Report)> {
-        self.reports.iter().copied().filter(move |(node, _)| core.view.layout.is_replica(*node, partition))
+    fn replicas(&self, state: &ShardState, partition: Partition) -> impl Iterator<Item = (NodeId, Report)> {
+        self.reports.iter().copied().filter(move |(node, _)| state.view.layout.is_replica(*node, partition))
     }
 
-    pub(super) fn has_quorum_of_reports(&self, core: &Core, partition: Partition, needed: u8) -> bool {
+    pub(super) fn has_quorum_of_reports(&self, state: &ShardState, partition: Partition, needed: u8) -> bool {
         let has_reported = |(_, report): &(NodeId, Report)| matches!(report, Report::Covered | Report::Uncovered);
-        self.replicas(core, partition).filter(has_reported).count() >= usize::from(needed)
+        self.replicas(state, partition).filter(has_reported).count() >= usize::from(needed)
     }
 
     pub(super) fn first_version(&self) -> &Version {

@@ -7,16 +7,16 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 use smallvec::SmallVec;
 
-use crate::core::Core;
 use crate::ring::View;
+use crate::state::ShardState;
 
 /// Finds the other owners of a partition that are up and have their data, in the order in which they are asked, and the
 /// time after which the response to a read of one key is late.
-pub(super) fn find_other_owners(core: &Core, partition: Partition) -> (SmallVec<[NodeId; 3]>, Duration) {
-    let View { me, layout, .. } = &*core.view;
-    let is_good = |owner: &NodeId| owner != me && core.view.is_up(*owner) && core.view.has_data(layout, *owner);
+pub(super) fn find_other_owners(state: &ShardState, partition: Partition) -> (SmallVec<[NodeId; 3]>, Duration) {
+    let View { me, layout, .. } = &*state.view;
+    let is_good = |owner: &NodeId| owner != me && state.view.is_up(*owner) && state.view.has_data(layout, *owner);
     let owners = layout.replicas(partition).filter(is_good);
-    let mut others: SmallVec<[(Rank, NodeId); 3]> = owners.map(|owner| (core.rank(partition, owner), owner)).collect();
+    let mut others: SmallVec<[(Rank, NodeId); 3]> = owners.map(|owner| (state.rank(partition, owner), owner)).collect();
     others.sort_unstable();
     let late = hedge_after(others.iter().map(|(rank, _)| rank.late));
     (others.into_iter().map(|(_, owner)| owner).collect(), late)
@@ -24,7 +24,7 @@ pub(super) fn find_other_owners(core: &Core, partition: Partition) -> (SmallVec<
 
 /// The time after which a read of a partition is late, and the time in which the fastest other owner answers 99 of 100
 /// reads. `None` without other owners.
-pub(crate) fn read_pace(core: &Core, partition: Partition) -> Option<(Duration, Duration)> {
-    let (owners, late) = find_other_owners(core, partition);
-    Some((late, owners.iter().map(|owner| core.rank(partition, *owner).late).min()?))
+pub(crate) fn read_pace(state: &ShardState, partition: Partition) -> Option<(Duration, Duration)> {
+    let (owners, late) = find_other_owners(state, partition);
+    Some((late, owners.iter().map(|owner| state.rank(partition, *owner).late).min()?))
 }

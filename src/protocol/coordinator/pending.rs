@@ -5,8 +5,8 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, Value};
 
 use crate::causality::{ContextKey, Operation, Supersedes};
-use crate::core::keys::State;
 use crate::quorum::{DefaultQuorums, Quorum};
+use crate::state::key_queues::State;
 
 /// A write whose version is not created yet.
 #[derive(Debug)]

@@ -5,50 +5,50 @@ use std::sync::Arc;
 
 use super::Coordinator;
 use super::read_state::Read;
-use crate::config::LATE_READS_MAX;
-use crate::core::Core;
-use crate::core::keys::{State, are_in_sync};
-use crate::core::waiters::{About, Requester};
+use crate::limits::LATE_READS_MAX;
 use crate::peer::PeerRequest;
 use crate::quorum::DefaultQuorums;
+use crate::state::ShardState;
+use crate::state::continuations::{About, Requester};
+use crate::state::key_queues::{State, are_in_sync};
 
 impl Coordinator {
     /// Repairs once all nodes that were asked have responded, or will not respond.
-    pub(super) fn repair_later(&mut self, core: &mut Core, requester: Requester, read: Read) {
+    pub(super) fn repair_later(&mut self, state: &mut ShardState, requester: Requester, read: Read) {
         if read.in_flight.is_empty() || LATE_READS_MAX <= self.late.len() {
-            self.repair(core, &read);
+            self.repair(state, &read);
         } else {
             self.late.insert(requester, read);
         }
     }
 
-    pub(super) fn repair(&mut self, core: &mut Core, read: &Read) {
+    pub(super) fn repair(&mut self, state: &mut ShardState, read: &Read) {
         if read.responses.len() < 2 {
             return;
         }
         if let Some(was_stale) = read.was_stale() {
-            let samples = match read.is_below_quorum(core) {
-                true => &mut core.stats.samples_below_quorum,
-                false => &mut core.stats.samples_of_quorum,
+            let samples = match read.is_below_quorum(state) {
+                true => &mut state.stats.samples_below_quorum,
+                false => &mut state.stats.samples_of_quorum,
             };
             samples.reads += 1;
             samples.stale += u64::from(was_stale);
         }
-        let joined = core.shown(&read.key, read.joined());
-        if is_up_to_date(core, read, &joined) {
-            core.mark_up_to_date(&read.key);
+        let joined = state.shown(&read.key, read.joined());
+        if is_up_to_date(state, read, &joined) {
+            state.mark_up_to_date(&read.key);
         }
         let Some(joined) = joined else { return };
-        core.actor.detect_rollback(&joined);
+        state.actor.detect_rollback(&joined);
         let is_behind = |(_, set): &&(_, State)| set.as_ref().is_none_or(|set| !set.is_in_sync(&joined));
         for (node, _) in read.responses.iter().filter(is_behind) {
-            core.stats.read_repairs += 1;
+            state.stats.read_repairs += 1;
             let (key, set) = (read.key.clone(), Arc::clone(&joined));
-            if *node == core.view.me {
-                core.merge_in_background(key, set);
+            if *node == state.view.me {
+                state.merge_in_background(key, set);
             } else {
                 let request = PeerRequest::merge(&key, &set, None);
-                core.request(*node, read.partition, request, About::Repair);
+                state.request(*node, read.partition, request, About::Repair);
             }
         }
     }
@@ -56,9 +56,9 @@ impl Coordinator {
 
 /// Whether this core's own copy holds everything that the other owners hold. All of them were asked, and enough have
 /// responded to know every acknowledged write.
-fn is_up_to_date(core: &Core, read: &Read, joined: &State) -> bool {
-    let own = read.responses.iter().find(|(node, _)| *node == core.view.me);
-    let DefaultQuorums { n, w, .. } = core.quorums;
+fn is_up_to_date(state: &ShardState, read: &Read, joined: &State) -> bool {
+    let own = read.responses.iter().find(|(node, _)| *node == state.view.me);
+    let DefaultQuorums { n, w, .. } = state.quorums;
     let is_complete = read.not_asked.is_empty() && usize::from(n) < read.responses.len() + usize::from(w);
     is_complete && own.is_some_and(|(_, own)| are_in_sync(own, joined))
 }

@@ -11,13 +11,13 @@ use smallvec::SmallVec;
 use super::pending::PendingWrite;
 use super::staleness::{self, OwnerFreshness};
 use crate::causality::{CausalHistory, Operation, VersionSet};
-use crate::core::Core;
-use crate::core::doubts::Doubt;
-use crate::core::keys::{State, are_in_sync};
-use crate::core::sync_proofs::age;
 use crate::io::Unreadable;
 use crate::peer::{NoResponse, PeerResponse};
 use crate::quorum::{Quorum, Verdict};
+use crate::state::ShardState;
+use crate::state::doubts::Doubt;
+use crate::state::key_queues::{State, are_in_sync};
+use crate::state::sync_proofs::age;
 
 /// A read in flight.
 #[derive(Debug)]
@@ -144,21 +144,21 @@ impl Read {
         pending.value.is_none() && pending.is_blind()
     }
 
-    pub(super) fn add_response(&mut self, core: &Core, node: NodeId, set: State) {
+    pub(super) fn add_response(&mut self, state: &ShardState, node: NodeId, set: State) {
         self.quorum.on_owner();
         self.responses.push((node, set));
-        if usize::from(core.quorums.n) < self.responses.len() + usize::from(core.quorums.w) {
+        if usize::from(state.quorums.n) < self.responses.len() + usize::from(state.quorums.w) {
             // The responses include every acknowledged write.
             return;
         }
-        if self.stale_ms.is_none() && !self.is_below_quorum(core) {
+        if self.stale_ms.is_none() && !self.is_below_quorum(state) {
             // The reply will include every acknowledged write, and needs no sync proof.
             return;
         }
-        let proof = |owner| Some((owner, core.sync_proofs.of(self.partition, owner)?));
-        if node == core.view.me {
-            self.in_sync = core.view.layout.replicas(self.partition).filter_map(proof).collect();
-        } else if !self.has_response_from(core.view.me) {
+        let proof = |owner| Some((owner, state.sync_proofs.of(self.partition, owner)?));
+        if node == state.view.me {
+            self.in_sync = state.view.layout.replicas(self.partition).filter_map(proof).collect();
+        } else if !self.has_response_from(state.view.me) {
             self.in_sync.extend(proof(node));
         }
     }
@@ -176,8 +176,8 @@ impl Read {
     }
 
     /// Whether R is so small that the read can miss acknowledged writes.
-    pub(super) fn is_below_quorum(&self, core: &Core) -> bool {
-        self.quorum.needed() + core.quorums.w <= core.quorums.n
+    pub(super) fn is_below_quorum(&self, state: &ShardState) -> bool {
+        self.quorum.needed() + state.quorums.w <= state.quorums.n
     }
 
     pub(super) fn has_response_from(&self, owner: NodeId) -> bool {
@@ -192,29 +192,29 @@ impl Read {
     }
 
     /// The failure of a read that has timed out.
-    pub(super) fn timeout_failure(&self, core: &Core) -> ServerError {
+    pub(super) fn timeout_failure(&self, state: &ShardState) -> ServerError {
         let is_quorum = self.quorum.verdict() == Verdict::Enough;
-        is_quorum.then(|| self.shortfall(core)).flatten().unwrap_or_else(|| self.not_met())
+        is_quorum.then(|| self.shortfall(state)).flatten().unwrap_or_else(|| self.not_met())
     }
 
     /// Counts an owner's response. Returns false if there is nothing to count.
     pub(super) fn take_in(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         from: NodeId,
         response: Result<PeerResponse, NoResponse>,
     ) -> bool {
         self.in_flight.retain(|node| *node != from);
         match response {
-            Ok(PeerResponse::Set(set)) => self.add_response(core, from, set),
+            Ok(PeerResponse::Set(set)) => self.add_response(state, from, set),
             Ok(PeerResponse::Replaced { set, replaced }) => {
-                core.learn_replaced(&self.key, &set, &replaced);
+                state.learn_replaced(&self.key, &set, &replaced);
                 self.is_known_replaced = true;
-                self.add_response(core, from, Some(set));
+                self.add_response(state, from, Some(set));
             }
             Ok(PeerResponse::Same) => {
                 let same = self.own.clone();
-                self.add_response(core, from, same);
+                self.add_response(state, from, same);
             }
             _ => return false,
         }
@@ -222,15 +222,15 @@ impl Read {
     }
 
     /// Whether R owners have responded, and the read waits for more.
-    pub(super) fn waits_for_more(&self, core: &Core) -> bool {
+    pub(super) fn waits_for_more(&self, state: &ShardState) -> bool {
         let has_more = usize::from(self.quorum.needed()) < self.responses.len();
         let wants_more = self.waits_for_all || (self.wait_for_more_until.is_some() && !has_more);
-        wants_more && (!self.in_flight.is_empty() || self.is_loading(core))
+        wants_more && (!self.in_flight.is_empty() || self.is_loading(state))
     }
 
     /// Whether the store still reads this owner's own copy.
-    pub(super) fn is_loading(&self, core: &Core) -> bool {
-        !self.has_response_from(core.view.me) && self.unreadable.is_none() && core.coordinates(self.partition)
+    pub(super) fn is_loading(&self, state: &ShardState) -> bool {
+        !self.has_response_from(state.view.me) && self.unreadable.is_none() && state.coordinates(self.partition)
     }
 
     /// Whether two owners hold different sets.
@@ -254,26 +254,26 @@ impl Read {
 
     /// Whether the first read of a key has to hear one replica more than R: this core's copy may be behind, R owners
     /// need not have every acknowledged write, and the client accepts no staleness.
-    pub(super) fn needs_more(&self, core: &Core, doubt: Doubt) -> bool {
-        doubt.may_be_behind && self.is_below_quorum(core) && self.stale_ms.is_none()
+    pub(super) fn needs_more(&self, state: &ShardState, doubt: Doubt) -> bool {
+        doubt.may_be_behind && self.is_below_quorum(state) && self.stale_ms.is_none()
     }
 
     /// The time for which writes may be missing from the read. `None` if nothing is proven.
-    pub(super) fn staleness(&self, core: &Core) -> Option<Duration> {
-        if usize::from(core.quorums.n) < self.responses.len() + usize::from(core.quorums.w) {
+    pub(super) fn staleness(&self, state: &ShardState) -> Option<Duration> {
+        if usize::from(state.quorums.n) < self.responses.len() + usize::from(state.quorums.w) {
             return Some(Duration::ZERO);
         }
         let owner = |owner| OwnerFreshness {
             is_read: self.has_response_from(owner),
-            is_own: owner == core.view.me && core.coordinates(self.partition),
-            in_sync: self.in_sync.iter().find(|(node, _)| *node == owner).map(|(_, proof)| age(*proof, core.now)),
+            is_own: owner == state.view.me && state.coordinates(self.partition),
+            in_sync: self.in_sync.iter().find(|(node, _)| *node == owner).map(|(_, proof)| age(*proof, state.now)),
         };
-        let owners: SmallVec<[OwnerFreshness; 3]> = core.view.layout.replicas(self.partition).map(owner).collect();
-        staleness::bound(&owners, core.quorums.w)
+        let owners: SmallVec<[OwnerFreshness; 3]> = state.view.layout.replicas(self.partition).map(owner).collect();
+        staleness::bound(&owners, state.quorums.w)
     }
 
     /// Why the responses are not as fresh as the client asks for; `None` if they are.
-    pub(super) fn shortfall(&self, core: &Core) -> Option<ServerError> {
+    pub(super) fn shortfall(&self, state: &ShardState) -> Option<ServerError> {
         let copies = self.quorum.copies();
         let responded = u8::try_from(self.responses.len()).unwrap_or(u8::MAX);
         // If no owner has a write that the context has seen, the key was garbage-collected, or only a fallback has the
@@ -281,13 +281,13 @@ impl Read {
         if responded < copies && self.is_behind_context() {
             return Some(ServerError::BehindContext { responded, replicas: copies });
         }
-        self.too_stale(core)
+        self.too_stale(state)
     }
 
     /// Whether the responses are staler than the client accepts. R owners of the cluster are always fresh enough.
-    fn too_stale(&self, core: &Core) -> Option<ServerError> {
-        let accepted_ms = self.stale_ms.filter(|_| self.responses.len() < usize::from(core.quorums.r))?;
-        let proven_ms = self.staleness(core).map(in_millis);
+    fn too_stale(&self, state: &ShardState) -> Option<ServerError> {
+        let accepted_ms = self.stale_ms.filter(|_| self.responses.len() < usize::from(state.quorums.r))?;
+        let proven_ms = self.staleness(state).map(in_millis);
         let is_accepted = match accepted_ms {
             RequestOptions::ANY_STALENESS => !self.responses.is_empty(),
             accepted_ms => proven_ms.is_some_and(|proven_ms| proven_ms <= accepted_ms),
@@ -297,9 +297,9 @@ impl Read {
 
     /// Whether the read may reply although it did not get all that the client asks for. A client that accepts any
     /// staleness also gets data that is behind its context, and is told so.
-    pub(super) fn may_be_reduced(&self, core: &Core) -> bool {
+    pub(super) fn may_be_reduced(&self, state: &ShardState) -> bool {
         let accepts_any = self.stale_ms == Some(RequestOptions::ANY_STALENESS) && !self.responses.is_empty();
-        accepts_any || (self.stale_ms.is_some() && self.shortfall(core).is_none())
+        accepts_any || (self.stale_ms.is_some() && self.shortfall(state).is_none())
     }
 }
 

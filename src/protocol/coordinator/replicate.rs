@@ -24,12 +24,12 @@ use super::local_write::{LocalWrite, acknowledge};
 use super::overwrite::{Next, Overwrite, Reconciliation};
 use super::{Coordinated, Coordinator};
 use crate::causality::{Replacement, VersionSet};
-use crate::config::ANSWERED_WRITE_MAX;
-use crate::core::Core;
-use crate::core::waiters::{About, ReplyTo, Requester};
 use crate::ids::AppendId;
+use crate::limits::ANSWERED_WRITE_MAX;
 use crate::peer::{Merge, NoResponse, PeerRequest, PeerResponse, Refused};
 use crate::quorum::Verdict;
+use crate::state::ShardState;
+use crate::state::continuations::{About, ReplyTo, Requester};
 
 /// A write whose version is created, and which waits for its copies.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub(super) struct Replication {
     strict: bool,
     key: Key,
     partition: Partition,
-    state: Arc<VersionSet>,
+    versions: Arc<VersionSet>,
     /// See [`LocalWrite::replaced`].
     replaced: Box<[Replacement]>,
     /// Fallbacks that were not asked yet; `None` until the first one is needed.
@@ -58,7 +58,7 @@ pub(super) struct Replication {
 impl Replication {
     /// A write that is appended on this node, and needs the copies of `quorum`.
     pub(super) fn new(write: LocalWrite, quorum: JointQuorum, round: u8, overwrite: Option<Overwrite>) -> Replication {
-        let LocalWrite { written, asked, strict, key, partition, state, replaced } = write;
+        let LocalWrite { written, asked, strict, key, partition, versions, replaced } = write;
         Replication {
             written: Some(written),
             answered_at: None,
@@ -67,7 +67,7 @@ impl Replication {
             strict,
             key,
             partition,
-            state,
+            versions,
             replaced,
             fallbacks: None,
             round,
@@ -77,10 +77,11 @@ impl Replication {
 
     /// Ends this round of a put without a context.
     fn into_reconciliation(self) -> Reconciliation {
-        let Replication { written, asked, strict, key, partition, state, replaced, quorum, round, overwrite, .. } =
-            self;
+        let Replication {
+            written, asked, strict, key, partition, versions, replaced, quorum, round, overwrite, ..
+        } = self;
         let (written, overwrite) = written.zip(overwrite).expect("only a put without a reply has another round");
-        let write = LocalWrite { written, asked, strict, key, partition, state, replaced };
+        let write = LocalWrite { written, asked, strict, key, partition, versions, replaced };
         Reconciliation { write, overwrite, round, needed: quorum.needed() }
     }
 
@@ -114,17 +115,17 @@ impl Replication {
     }
 
     /// What the write does once W copies are durable.
-    fn next(&self, core: &Core) -> Next {
+    fn next(&self, state: &ShardState) -> Next {
         match &self.overwrite {
-            Some(overwrite) => overwrite.next(core, self.partition, self.quorum.needed()),
+            Some(overwrite) => overwrite.next(state, self.partition, self.quorum.needed()),
             None => Next::Acknowledge,
         }
     }
 
     /// Replies that W copies are durable.
-    fn acknowledge(&mut self, core: &mut Core, requester: Requester) {
+    fn acknowledge(&mut self, state: &mut ShardState, requester: Requester) {
         let written = self.written.take().expect("a write gets one reply");
-        acknowledge(core, requester, WriteResult { quorum: self.quorum.level(), ..written });
+        acknowledge(state, requester, WriteResult { quorum: self.quorum.level(), ..written });
     }
 
     /// How long ago the client got its reply.
@@ -142,58 +143,58 @@ impl Coordinator {
     /// Waits for this node's own append, and sends the write to all other owners at the same time.
     pub(super) fn replicate(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         reply_to: ReplyTo,
         mut replication: Box<Replication>,
         mut append: AppendId,
         delta: &Arc<VersionSet>,
     ) {
         let requester = reply_to.requester;
-        if !core.view.is_write_replica(core.view.me, replication.partition) {
+        if !state.view.is_write_replica(state.view.me, replication.partition) {
             for owner in replication.quorum.stand_in() {
-                append = core.store_hint(owner, replication.key.clone(), true).unwrap_or(append);
+                append = state.store_hint(owner, replication.key.clone(), true).unwrap_or(append);
             }
         }
-        replication.quorum.own_settled = core.counts(append);
+        replication.quorum.own_settled = state.counts(append);
         let settled = replication.quorum.own_settled;
         let owners = replication.quorum.lacking();
         let request = (!owners.is_empty()).then(|| replication.merge_request(delta, None));
         let has_next_round = replication.overwrite.as_ref().is_some_and(Overwrite::needs_another_round);
-        self.wait_for_own(core, reply_to, replication, settled, append);
+        self.wait_for_own(state, reply_to, replication, settled, append);
         if let Some(request) = request {
-            self.send_to(core, requester, &owners, &request);
-            self.set_timer(core, requester, HEDGE_AFTER);
+            self.send_to(state, requester, &owners, &request);
+            self.set_timer(state, requester, HEDGE_AFTER);
         }
         if has_next_round {
             // The next round changes the key's state, which the caller is still using.
-            return self.set_timer(core, requester, HEDGE_AFTER);
+            return self.set_timer(state, requester, HEDGE_AFTER);
         }
-        self.check_write(core, requester);
+        self.check_write(state, requester);
     }
 
-    fn send_to(&mut self, core: &mut Core, requester: Requester, owners: &[NodeId], request: &PeerRequest) {
+    fn send_to(&mut self, state: &mut ShardState, requester: Requester, owners: &[NodeId], request: &PeerRequest) {
         let Some(partition) = self.replication(requester).map(Replication::partition) else { return };
         for owner in owners {
-            if core.can_reach(partition, *owner) {
-                self.ask_for_copy(core, requester, *owner, *owner, request.clone());
+            if state.can_reach(partition, *owner) {
+                self.ask_for_copy(state, requester, *owner, *owner, request.clone());
             } else {
-                self.ask_fallback(core, requester, *owner);
+                self.ask_fallback(state, requester, *owner);
             }
         }
     }
 
     fn wait_for_own(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         reply_to: ReplyTo,
         replication: Box<Replication>,
         settled: bool,
         append: AppendId,
     ) {
         let requester = reply_to.requester;
-        self.wait(core, reply_to, Coordinated::Write(replication));
+        self.wait(state, reply_to, Coordinated::Write(replication));
         if !settled {
-            core.keys.await_append(append, requester);
+            state.keys.await_append(append, requester);
         }
     }
 
@@ -211,7 +212,14 @@ impl Coordinator {
         }
     }
 
-    fn ask_for_copy(&mut self, core: &mut Core, requester: Requester, owner: NodeId, to: NodeId, request: PeerRequest) {
+    fn ask_for_copy(
+        &mut self,
+        state: &mut ShardState,
+        requester: Requester,
+        owner: NodeId,
+        to: NodeId,
+        request: PeerRequest,
+    ) {
         let Some(replication) = self.replication_mut(requester) else { return };
         if let Some(copy) = replication.quorum.copy_for(owner) {
             copy.in_flight += 1;
@@ -219,32 +227,32 @@ impl Coordinator {
         if let Some(overwrite) = &mut replication.overwrite {
             overwrite.on_sent(to);
         }
-        core.request(to, replication.partition, request, About::Copy(requester, replication.round, owner));
+        state.request(to, replication.partition, request, About::Copy(requester, replication.round, owner));
     }
 
     /// Lets the next fallback store the copy of an owner. If there is none, this node keeps a hint for the owner, which
     /// does not count towards W.
-    fn ask_fallback(&mut self, core: &mut Core, requester: Requester, owner: NodeId) {
-        let Some(fallback) = self.next_fallback(core, requester) else {
-            return self.hint_replica(core, requester, owner);
+    fn ask_fallback(&mut self, state: &mut ShardState, requester: Requester, owner: NodeId) {
+        let Some(fallback) = self.next_fallback(state, requester) else {
+            return self.hint_replica(state, requester, owner);
         };
         let Some(request) = self.merge_request(requester, Some(owner)) else { return };
-        self.ask_for_copy(core, requester, owner, fallback, request);
+        self.ask_for_copy(state, requester, owner, fallback, request);
     }
 
     fn merge_request(&self, requester: Requester, stands_for: Option<NodeId>) -> Option<PeerRequest> {
-        self.replication(requester).map(|replication| replication.merge_request(&replication.state, stands_for))
+        self.replication(requester).map(|replication| replication.merge_request(&replication.versions, stands_for))
     }
 
-    fn next_fallback(&mut self, core: &mut Core, requester: Requester) -> Option<NodeId> {
-        let view = Arc::clone(&core.view);
+    fn next_fallback(&mut self, state: &mut ShardState, requester: Requester) -> Option<NodeId> {
+        let view = Arc::clone(&state.view);
         let replication = self.replication_mut(requester).filter(|replication| !replication.strict)?;
         let partition = replication.partition;
         let fallbacks = replication.fallbacks.get_or_insert_with(|| view.fallbacks(partition).into());
         let mut left = std::mem::take(fallbacks);
         let has_it =
             |node: &NodeId| self.replication(requester).is_some_and(|replication| replication.quorum.has(*node));
-        let is_good = |node: &NodeId| *node != view.me && core.can_reach(partition, *node) && !has_it(node);
+        let is_good = |node: &NodeId| *node != view.me && state.can_reach(partition, *node) && !has_it(node);
         let found = std::iter::from_fn(|| left.pop_front()).find(is_good);
         if let Some(replication) = self.replication_mut(requester) {
             replication.fallbacks = Some(left);
@@ -252,7 +260,7 @@ impl Coordinator {
         found
     }
 
-    fn hint_replica(&mut self, core: &mut Core, requester: Requester, owner: NodeId) {
+    fn hint_replica(&mut self, state: &mut ShardState, requester: Requester, owner: NodeId) {
         let Some(replication) = self.replication_mut(requester) else { return };
         let key = replication.key.clone();
         let Some(copy) =
@@ -261,13 +269,13 @@ impl Coordinator {
             return;
         };
         copy.state = CopyState::Hinted;
-        core.store_hint(owner, key, false);
+        state.store_hint(owner, key, false);
     }
 
     /// A node has responded to the request to store a copy, or will not respond.
     pub(crate) fn on_copy_response(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         (requester, round): (Requester, u8),
         owner: NodeId,
         from: NodeId,
@@ -293,136 +301,136 @@ impl Coordinator {
             Ok(PeerResponse::Refused(Refused::Round(_))) => {
                 let stands_for = (from != owner).then_some(owner);
                 let Some(request) = self.merge_request(requester, stands_for) else { return };
-                self.ask_for_copy(core, requester, owner, from, request);
+                self.ask_for_copy(state, requester, owner, from, request);
             }
-            Ok(PeerResponse::Refused(Refused::Layout(newer))) => self.resume_once_known(core, requester, newer),
-            _ if is_missing && is_owner => self.ask_fallback(core, requester, owner),
+            Ok(PeerResponse::Refused(Refused::Layout(newer))) => self.resume_once_known(state, requester, newer),
+            _ if is_missing && is_owner => self.ask_fallback(state, requester, owner),
             _ => {}
         }
-        self.check_write(core, requester);
+        self.check_write(state, requester);
     }
 
     /// Some owners have not responded to a write. A fallback is asked for each silent owner; a slow owner is waited
     /// for, as another copy would only add load. A write that has its reply waits for [`ANSWERED_WRITE_MAX`].
-    pub(crate) fn hedge_write(&mut self, core: &mut Core, requester: Requester) {
+    pub(crate) fn hedge_write(&mut self, state: &mut ShardState, requester: Requester) {
         let Some(replication) = self.replication_mut(requester) else { return };
         if let Some(answered_at) = replication.answered_at {
-            let left = (answered_at + ANSWERED_WRITE_MAX).since(core.now.instant);
+            let left = (answered_at + ANSWERED_WRITE_MAX).since(state.now.instant);
             if left.is_zero() {
-                return self.hint_late_replicas(core, requester);
+                return self.hint_late_replicas(state, requester);
             }
-            return self.set_timer(core, requester, left);
+            return self.set_timer(state, requester, left);
         }
         let (partition, is_overwrite) = (replication.partition, replication.overwrite.is_some());
         for owner in replication.quorum.late() {
-            if core.is_silent(partition, owner) {
-                self.ask_fallback(core, requester, owner);
+            if state.is_silent(partition, owner) {
+                self.ask_fallback(state, requester, owner);
             }
         }
-        self.set_timer(core, requester, HEDGE_AFTER);
+        self.set_timer(state, requester, HEDGE_AFTER);
         if is_overwrite {
-            self.check_write(core, requester);
+            self.check_write(state, requester);
         }
     }
 
     /// Stores a hint for each owner that has not stored an answered write yet, and forgets the write.
-    fn hint_late_replicas(&mut self, core: &mut Core, requester: Requester) {
-        if let Some((_, Coordinated::Write(replication))) = self.take(core, requester) {
+    fn hint_late_replicas(&mut self, state: &mut ShardState, requester: Requester) {
+        if let Some((_, Coordinated::Write(replication))) = self.take(state, requester) {
             for owner in replication.quorum.missing() {
-                core.store_hint(owner, replication.key.clone(), false);
+                state.store_hint(owner, replication.key.clone(), false);
             }
         }
     }
 
     /// The layouts have changed: turns each local write into a write that counts its copies.
-    pub(super) fn replicate_local_writes(&mut self, core: &mut Core) {
+    pub(super) fn replicate_local_writes(&mut self, state: &mut ShardState) {
         for requester in self.waiting.all(|request| matches!(request, Coordinated::LocalWrite(_))) {
-            if let Some((reply_to, Coordinated::LocalWrite(write))) = self.take(core, requester) {
-                let quorum = JointQuorum::new(&core.view, write.partition, write.asked);
-                self.wait(core, reply_to, Coordinated::Write(Box::new(Replication::new(*write, quorum, 0, None))));
+            if let Some((reply_to, Coordinated::LocalWrite(write))) = self.take(state, requester) {
+                let quorum = JointQuorum::new(&state.view, write.partition, write.asked);
+                self.wait(state, reply_to, Coordinated::Write(Box::new(Replication::new(*write, quorum, 0, None))));
             }
         }
     }
 
     /// The layouts have changed: counts the copies again, and sends the write to owners that lack it.
-    pub(crate) fn rebase_write(&mut self, core: &mut Core, requester: Requester) {
-        let view = Arc::clone(&core.view);
+    pub(crate) fn rebase_write(&mut self, state: &mut ShardState, requester: Requester) {
+        let view = Arc::clone(&state.view);
         let Some(replication) = self.replication_mut(requester) else { return };
         replication.quorum.rebase(&view, replication.partition, replication.asked);
         replication.fallbacks = None;
-        self.send_to_missing_owners(core, requester);
-        self.check_write(core, requester);
+        self.send_to_missing_owners(state, requester);
+        self.check_write(state, requester);
     }
 
     /// Sends the write to the owners for which no copy is stored or in flight, under the newest layout.
-    pub(crate) fn send_to_missing_owners(&mut self, core: &mut Core, requester: Requester) {
+    pub(crate) fn send_to_missing_owners(&mut self, state: &mut ShardState, requester: Requester) {
         let Some(lacking) = self.replication(requester).map(|replication| replication.quorum.lacking()) else { return };
         if lacking.is_empty() {
             return;
         }
         let Some(request) = self.merge_request(requester, None) else { return };
-        self.send_to(core, requester, &lacking, &request);
-        self.set_timer(core, requester, HEDGE_AFTER);
+        self.send_to(state, requester, &lacking, &request);
+        self.set_timer(state, requester, HEDGE_AFTER);
     }
 
     /// This node's own copy is durable.
-    pub(crate) fn on_own_copy(&mut self, core: &mut Core, requester: Requester) {
+    pub(crate) fn on_own_copy(&mut self, state: &mut ShardState, requester: Requester) {
         match self.waiting.get_mut(requester) {
             Some(Coordinated::Write(replication)) => {
                 replication.quorum.own_settled = true;
-                self.check_write(core, requester);
+                self.check_write(state, requester);
             }
-            Some(Coordinated::LocalWrite(_)) => self.acknowledge_local_write(core, requester),
+            Some(Coordinated::LocalWrite(_)) => self.acknowledge_local_write(state, requester),
             _ => {}
         }
     }
 
     /// This node's log has failed during the write.
-    pub(crate) fn on_own_copy_failed(&mut self, core: &mut Core, requester: Requester) {
-        let needs_reply = match self.take(core, requester) {
+    pub(crate) fn on_own_copy_failed(&mut self, state: &mut ShardState, requester: Requester) {
+        let needs_reply = match self.take(state, requester) {
             Some((_, Coordinated::Write(replication))) => !replication.is_answered(),
             Some((_, Coordinated::LocalWrite(_))) => true,
             _ => false,
         };
         if needs_reply {
-            core.finish(requester, Err(ServerError::WalFailed { core: core.id }));
+            state.finish(requester, Err(ServerError::WalFailed { core: state.id }));
         }
     }
 
     /// Stores a hint for each owner without a copy, because no further nodes will be asked.
-    pub(super) fn hint_missing_replicas(&mut self, core: &mut Core, replication: &mut Replication) {
+    pub(super) fn hint_missing_replicas(&mut self, state: &mut ShardState, replication: &mut Replication) {
         for owner in replication.quorum.give_up() {
-            core.store_hint(owner, replication.key.clone(), false);
+            state.store_hint(owner, replication.key.clone(), false);
         }
     }
 
-    fn check_write(&mut self, core: &mut Core, requester: Requester) {
+    fn check_write(&mut self, state: &mut ShardState, requester: Requester) {
         let Some(replication) = self.replication_mut(requester) else { return };
         if !replication.is_answered() {
             match replication.quorum.verdict() {
                 Verdict::Wait => return,
-                Verdict::Enough => match replication.next(core) {
-                    Next::Acknowledge => replication.acknowledge(core, requester),
+                Verdict::Enough => match replication.next(state) {
+                    Next::Acknowledge => replication.acknowledge(state, requester),
                     Next::Wait => return,
                     Next::Reconcile => {
                         if !replication.quorum.own_settled {
-                            core.keys.stop_awaiting(requester);
+                            state.keys.stop_awaiting(requester);
                         }
-                        if let Some((reply_to, Coordinated::Write(replication))) = self.take(core, requester) {
-                            self.reconcile(core, reply_to, Box::new(replication.into_reconciliation()));
+                        if let Some((reply_to, Coordinated::Write(replication))) = self.take(state, requester) {
+                            self.reconcile(state, reply_to, Box::new(replication.into_reconciliation()));
                         }
                         return;
                     }
                 },
                 Verdict::Impossible => {
-                    core.stats.quorum_failures += 1;
-                    core.finish(requester, Err(replication.not_met()));
+                    state.stats.quorum_failures += 1;
+                    state.finish(requester, Err(replication.not_met()));
                 }
             }
-            replication.set_answered(core.now.instant);
+            replication.set_answered(state.now.instant);
         }
         if replication.quorum.is_complete() && !replication.is_in_flight() {
-            self.take(core, requester);
+            self.take(state, requester);
         }
     }
 }

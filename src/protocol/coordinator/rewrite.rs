@@ -10,19 +10,19 @@ use super::replicate::Replication;
 use super::write::AppendedWrite;
 use super::{Coordinated, Coordinator};
 use crate::causality::Version;
-use crate::core::Core;
-use crate::core::keys::State;
-use crate::core::waiters::{ReplyTo, Task};
 use crate::io::Held;
+use crate::state::ShardState;
+use crate::state::continuations::{ReplyTo, Task};
+use crate::state::key_queues::State;
 
 impl Coordinator {
     /// Starts the next round of a put as soon as the newest state of its key is known.
-    pub(super) fn reconcile(&mut self, core: &mut Core, reply_to: ReplyTo, put: Box<Reconciliation>) {
-        match core.newest(&put.write.key, Held::Unknown) {
-            Held::Known(newest) => _ = self.reconcile_with(core, reply_to, *put, newest),
+    pub(super) fn reconcile(&mut self, state: &mut ShardState, reply_to: ReplyTo, put: Box<Reconciliation>) {
+        match state.newest(&put.write.key, Held::Unknown) {
+            Held::Known(newest) => _ = self.reconcile_with(state, reply_to, *put, newest),
             Held::Unknown => {
-                core.queue(&put.write.key, Task::Create(reply_to.requester));
-                self.wait(core, reply_to, Coordinated::Reconcile(put));
+                state.queue(&put.write.key, Task::Create(reply_to.requester));
+                self.wait(state, reply_to, Coordinated::Reconcile(put));
             }
         }
     }
@@ -31,7 +31,7 @@ impl Coordinator {
     /// key's new state.
     pub(super) fn reconcile_with(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         reply_to: ReplyTo,
         put: Reconciliation,
         newest: State,
@@ -39,62 +39,62 @@ impl Coordinator {
         let failure = put.quorum_failure();
         let Reconciliation { mut write, overwrite, round, needed } = put;
         let reported = overwrite.reported.clone().expect("only a put with a report is reconciled");
-        let (newest, mut append) = core.merge_in(&write.key, &reported, newest);
+        let (newest, mut append) = state.merge_in(&write.key, &reported, newest);
         let may_coordinate =
-            core.view.is_write_replica(core.view.me, write.partition) || (!write.strict && core.hints.has_room());
-        let state = match &newest {
-            Some(state) if may_coordinate && !core.stopped => Arc::clone(state),
+            state.view.is_write_replica(state.view.me, write.partition) || (!write.strict && state.hints.has_room());
+        let versions = match &newest {
+            Some(versions) if may_coordinate && !state.stopped => Arc::clone(versions),
             _ => {
-                core.finish(reply_to.requester, Err(failure));
+                state.finish(reply_to.requester, Err(failure));
                 return newest;
             }
         };
-        write.state = Arc::clone(&state);
-        let missed = overwrite.missed(&reported, &state);
+        write.versions = Arc::clone(&versions);
+        let missed = overwrite.missed(&reported, &versions);
         // A later put that has replaced this one has missed the same values, and is about to rewrite its own. It gets
         // one round trip to do so, because a rewrite of this put would bring back a value that was already replaced.
-        let defers = !missed.is_empty() && !state.contains(overwrite.dot) && round == 0;
+        let defers = !missed.is_empty() && !versions.contains(overwrite.dot) && round == 0;
         if !missed.is_empty() && !defers {
-            match self.rewrite(core, &write, &overwrite, &missed) {
+            match self.rewrite(state, &write, &overwrite, &missed) {
                 Some(appended) => {
-                    (write.written, write.state, append) = (appended.written, appended.state, appended.append)
+                    (write.written, write.versions, append) = (appended.written, appended.versions, appended.append)
                 }
                 None => {
-                    core.finish(reply_to.requester, Err(failure));
+                    state.finish(reply_to.requester, Err(failure));
                     return newest;
                 }
             }
         }
         let overwrite = if defers {
             Some(overwrite.deferred())
-        } else if round == 0 && !overwrite.has_quorum_of_reports(core, write.partition, needed) {
+        } else if round == 0 && !overwrite.has_quorum_of_reports(state, write.partition, needed) {
             // The next round may reach replicas that have not reported, and the reply would count them.
-            Overwrite::new(core, &write, reply_to.deadline).map(|next| next.after(&overwrite))
+            Overwrite::new(state, &write, reply_to.deadline).map(|next| next.after(&overwrite))
         } else {
             None
         };
-        let state = Arc::clone(&write.state);
-        let quorum = JointQuorum::new(&core.view, write.partition, write.asked);
+        let versions = Arc::clone(&write.versions);
+        let quorum = JointQuorum::new(&state.view, write.partition, write.asked);
         let replication = Replication::new(write, quorum, round + 1, overwrite);
-        self.replicate(core, reply_to, Box::new(replication), append, &state);
-        Some(state)
+        self.replicate(state, reply_to, Box::new(replication), append, &versions);
+        Some(versions)
     }
 
     /// Appends the second version of a put. Returns `None` if the key would exceed a limit.
     fn rewrite(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         write: &LocalWrite,
         overwrite: &Overwrite,
         missed: &[&Version],
     ) -> Option<AppendedWrite> {
         let first = overwrite.first_version();
-        core.actor.renew_if_dropped(write.partition);
-        let dot = core.actor.next_dot(Some(&write.state));
-        let created = write.state.rewrite(dot, first, missed).ok()?;
-        core.actor.use_dot(dot);
-        core.stats.rewrites += 1;
-        let mut appended = self.append(core, write.key.clone(), Some(&write.state), dot, created);
+        state.actor.renew_if_dropped(write.partition);
+        let dot = state.actor.next_dot(Some(&write.versions));
+        let created = write.versions.rewrite(dot, first, missed).ok()?;
+        state.actor.use_dot(dot);
+        state.stats.rewrites += 1;
+        let mut appended = self.append(state, write.key.clone(), Some(&write.versions), dot, created);
         let written = &mut appended.written;
         written.superseded.retain(|replaced| missed.iter().any(|version| version.dot == *replaced));
         written.superseded.extend(write.written.superseded.iter().copied());

@@ -3,15 +3,15 @@
 //!
 //! A write is acknowledged by W of N owners. So N - W + 1 owners have every acknowledged write among them. An owner
 //! that did not respond counts too, as of the time when its copy was last proven equal to this core's copy
-//! ([`SyncProofs`](crate::core::sync_proofs::SyncProofs)), if this core's own copy was read.
+//! ([`SyncProofs`](crate::state::sync_proofs::SyncProofs)), if this core's own copy was read.
 
 use std::time::Duration;
 
 use sloop_wire::ring::Partition;
 use smallvec::SmallVec;
 
-use crate::core::Core;
-use crate::core::sync_proofs::age;
+use crate::state::ShardState;
+use crate::state::sync_proofs::age;
 
 /// How fresh the copy of one owner is, as far as a read knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,15 +46,15 @@ pub(super) fn bound(owners: &[OwnerFreshness], w: u8) -> Option<Duration> {
 }
 
 /// How stale a read of this core's copy alone would be. `None` if nothing is proven, or if the copy is not read.
-pub(crate) fn bound_of_own_copy(core: &Core, partition: Partition) -> Option<Duration> {
-    let me = core.view.me;
+pub(crate) fn bound_of_own_copy(state: &ShardState, partition: Partition) -> Option<Duration> {
+    let me = state.view.me;
     let owner = |owner| OwnerFreshness {
         is_read: owner == me,
         is_own: owner == me,
-        in_sync: core.sync_proofs.of(partition, owner).map(|proof| age(proof, core.now)),
+        in_sync: state.sync_proofs.of(partition, owner).map(|proof| age(proof, state.now)),
     };
-    let owners: SmallVec<[OwnerFreshness; 3]> = core.view.layout.replicas(partition).map(owner).collect();
-    bound(&owners, core.quorums.w).filter(|_| core.coordinates(partition))
+    let owners: SmallVec<[OwnerFreshness; 3]> = state.view.layout.replicas(partition).map(owner).collect();
+    bound(&owners, state.quorums.w).filter(|_| state.coordinates(partition))
 }
 
 #[cfg(test)]

@@ -19,12 +19,12 @@ use super::{Coordinated, Coordinator};
 use crate::causality::{
     Context, CreatedVersion, Operation, Replacement, Supersedes, Version, VersionSet, Write, precondition_holds,
 };
-use crate::config::WAITING_WRITE_BYTES_MAX;
-use crate::core::Core;
-use crate::core::keys::State;
-use crate::core::waiters::{ReplyTo, Requester, Task};
 use crate::ids::AppendId;
 use crate::io::{Change, Held, Unreadable};
+use crate::limits::WAITING_WRITE_BYTES_MAX;
+use crate::state::ShardState;
+use crate::state::continuations::{ReplyTo, Requester, Task};
+use crate::state::key_queues::State;
 
 /// A write that is appended, or an earlier write that a retry has found.
 pub(super) struct AppendedWrite {
@@ -33,7 +33,7 @@ pub(super) struct AppendedWrite {
     /// The append that makes this node's copy durable.
     pub(super) append: AppendId,
     /// The newest state of the key, with the write in it.
-    pub(super) state: Arc<VersionSet>,
+    pub(super) versions: Arc<VersionSet>,
     /// The set that the other owners have to merge.
     delta: Arc<VersionSet>,
     /// See [`LocalWrite::replaced`].
@@ -50,136 +50,136 @@ struct WriteRequest {
 }
 
 impl Coordinator {
-    pub(crate) fn on_put(&mut self, core: &mut Core, reply_to: ReplyTo, put: Put, held: Held) {
+    pub(crate) fn on_put(&mut self, state: &mut ShardState, reply_to: ReplyTo, put: Put, held: Held) {
         let Put { key, value, mode: causality, operation: name, options: terms } = put;
         let operation = Operation::from_request(name, Some(&value), &causality, terms.expiry);
-        self.write(core, reply_to, WriteRequest { key, value: Some(value), causality, operation, terms }, held);
+        self.write(state, reply_to, WriteRequest { key, value: Some(value), causality, operation, terms }, held);
     }
 
-    pub(crate) fn on_delete(&mut self, core: &mut Core, reply_to: ReplyTo, delete: Delete, held: Held) {
+    pub(crate) fn on_delete(&mut self, state: &mut ShardState, reply_to: ReplyTo, delete: Delete, held: Held) {
         let Delete { key, mode: causality, operation: name, options: terms } = delete;
         let operation = Operation::from_request(name, None, &causality, None);
-        self.write(core, reply_to, WriteRequest { key, value: None, causality, operation, terms }, held);
+        self.write(state, reply_to, WriteRequest { key, value: None, causality, operation, terms }, held);
     }
 
-    fn write(&mut self, core: &mut Core, reply_to: ReplyTo, request: WriteRequest, held: Held) {
+    fn write(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: WriteRequest, held: Held) {
         let retry = request.terms.retry;
-        let partition = core.ring.partition(&request.key);
-        let is_owner = core.view.is_write_replica(core.view.me, partition);
-        let pending = match self.pending(core, request) {
+        let partition = state.ring.partition(&request.key);
+        let is_owner = state.view.is_write_replica(state.view.me, partition);
+        let pending = match self.pending(state, request) {
             // This node is no owner, so every copy would need a hint that counts.
-            Ok(pending) if !is_owner && (pending.needs_owner() || !core.hints.has_room()) => {
-                core.stats.quorum_failures += 1;
-                return core.finish(reply_to.requester, Err(pending.not_met()));
+            Ok(pending) if !is_owner && (pending.needs_owner() || !state.hints.has_room()) => {
+                state.stats.quorum_failures += 1;
+                return state.finish(reply_to.requester, Err(pending.not_met()));
             }
-            Ok(pending) if core.has_room() => pending,
-            Ok(_) => return core.finish(reply_to.requester, Err(ServerError::overloaded())),
-            Err(failure) => return core.finish(reply_to.requester, Err(failure)),
+            Ok(pending) if state.has_room() => pending,
+            Ok(_) => return state.finish(reply_to.requester, Err(ServerError::overloaded())),
+            Err(failure) => return state.finish(reply_to.requester, Err(failure)),
         };
-        let is_read_here = core.coordinates(partition);
-        if is_owner && !(is_read_here && core.quorums.n == 1) {
-            if retry && pending.operation.is_some() && !self.knows_of(core, &pending, held.clone()) {
-                return self.read_first(core, reply_to, ReadPurpose::Retry, pending, held);
+        let is_read_here = state.coordinates(partition);
+        if is_owner && !(is_read_here && state.quorums.n == 1) {
+            if retry && pending.operation.is_some() && !self.knows_of(state, &pending, held.clone()) {
+                return self.read_first(state, reply_to, ReadPurpose::Retry, pending, held);
             }
             // Any write that depends on what is stored reads first if this owner is new, or has lost its data.
             let needs_read = pending.needs_quorum_read();
-            let needs_others = needs_read && 1 < pending.read_quorum(core.quorums).needed();
+            let needs_others = needs_read && 1 < pending.read_quorum(state.quorums).needed();
             if needs_others || ((needs_read || pending.is_blind()) && !is_read_here) {
-                return self.read_first(core, reply_to, ReadPurpose::Write, pending, held);
+                return self.read_first(state, reply_to, ReadPurpose::Write, pending, held);
             }
         }
-        match core.newest(&pending.key, held) {
+        match state.newest(&pending.key, held) {
             Held::Known(newest) => {
-                self.create(core, reply_to, pending, newest);
+                self.create(state, reply_to, pending, newest);
             }
-            Held::Unknown => self.create_later(core, reply_to, pending),
+            Held::Unknown => self.create_later(state, reply_to, pending),
         }
     }
 
     /// Whether this node knows that an earlier try of the write was done.
-    fn knows_of(&self, core: &Core, pending: &PendingWrite, held: Held) -> bool {
-        let Held::Known(Some(set)) = core.newest(&pending.key, held) else { return false };
+    fn knows_of(&self, state: &ShardState, pending: &PendingWrite, held: Held) -> bool {
+        let Held::Known(Some(set)) = state.newest(&pending.key, held) else { return false };
         let operation = pending.operation();
-        knows_operation(&set, operation) || 0 < core.keys.operations.rank_over(&pending.key, operation.hash(), &set)
+        knows_operation(&set, operation) || 0 < state.keys.operations.rank_over(&pending.key, operation.hash(), &set)
     }
 
     fn read_first(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         reply_to: ReplyTo,
         purpose: impl FnOnce(Box<PendingWrite>) -> ReadPurpose,
         pending: PendingWrite,
         held: Held,
     ) {
         let (key, partition) = (pending.key.clone(), pending.partition);
-        self.read(core, reply_to, Read::new(key, partition, purpose(Box::new(pending))), held);
+        self.read(state, reply_to, Read::new(key, partition, purpose(Box::new(pending))), held);
     }
 
     /// Creates the version as soon as the newest state of the key is known.
-    pub(super) fn create_upon(&mut self, core: &mut Core, reply_to: ReplyTo, pending: PendingWrite) {
-        match core.newest(&pending.key, Held::Unknown) {
+    pub(super) fn create_upon(&mut self, state: &mut ShardState, reply_to: ReplyTo, pending: PendingWrite) {
+        match state.newest(&pending.key, Held::Unknown) {
             Held::Known(newest) => {
-                self.create(core, reply_to, pending, newest);
+                self.create(state, reply_to, pending, newest);
             }
-            Held::Unknown => self.create_later(core, reply_to, pending),
+            Held::Unknown => self.create_later(state, reply_to, pending),
         }
     }
 
     /// The newest state of a key is known, and a write waits for it. Returns the state after the write.
-    pub(crate) fn on_state(&mut self, core: &mut Core, requester: Requester, newest: State) -> State {
-        match self.take(core, requester) {
-            Some((reply_to, Coordinated::Create(pending))) => self.create(core, reply_to, *pending, newest),
-            Some((reply_to, Coordinated::Reconcile(put))) => self.reconcile_with(core, reply_to, *put, newest),
+    pub(crate) fn on_state(&mut self, state: &mut ShardState, requester: Requester, newest: State) -> State {
+        match self.take(state, requester) {
+            Some((reply_to, Coordinated::Create(pending))) => self.create(state, reply_to, *pending, newest),
+            Some((reply_to, Coordinated::Reconcile(put))) => self.reconcile_with(state, reply_to, *put, newest),
             // The request has timed out.
             _ => newest,
         }
     }
 
-    fn create_later(&mut self, core: &mut Core, reply_to: ReplyTo, pending: PendingWrite) {
+    fn create_later(&mut self, state: &mut ShardState, reply_to: ReplyTo, pending: PendingWrite) {
         let key = pending.key.clone();
-        self.wait(core, reply_to, Coordinated::Create(Box::new(pending)));
-        core.queue(&key, Task::Create(reply_to.requester));
+        self.wait(state, reply_to, Coordinated::Create(Box::new(pending)));
+        state.queue(&key, Task::Create(reply_to.requester));
     }
 
     /// The store cannot read the key, so another owner has to do the write. If a peer forwarded the request, this node
     /// sends a failure, and the peer asks the next owner.
-    pub(crate) fn write_elsewhere(&mut self, core: &mut Core, requester: Requester, unreadable: &Unreadable) {
+    pub(crate) fn write_elsewhere(&mut self, state: &mut ShardState, requester: Requester, unreadable: &Unreadable) {
         let failure = ServerError::Unreadable { reason: unreadable.reason.clone() };
-        match self.take(core, requester) {
+        match self.take(state, requester) {
             Some((reply_to, Coordinated::Create(pending))) if matches!(requester, Requester::Client(_)) => {
-                let request = pending.into_request(core.context_key);
-                self.forward(core, reply_to, request, Some(failure));
+                let request = pending.into_request(state.context_key);
+                self.forward(state, reply_to, request, Some(failure));
             }
-            Some((_, Coordinated::Reconcile(put))) => core.finish(requester, Err(put.quorum_failure())),
-            Some(_) => core.finish(requester, Err(failure)),
+            Some((_, Coordinated::Reconcile(put))) => state.finish(requester, Err(put.quorum_failure())),
+            Some(_) => state.finish(requester, Err(failure)),
             // The request has timed out.
             None => {}
         }
     }
 
-    fn pending(&self, core: &Core, request: WriteRequest) -> Result<PendingWrite, ServerError> {
+    fn pending(&self, state: &ShardState, request: WriteRequest) -> Result<PendingWrite, ServerError> {
         if request.key.is_reserved() {
             return Err(ServerError::ReservedKey);
         }
-        if core.stopped {
-            return Err(ServerError::WalFailed { core: core.id });
+        if state.stopped {
+            return Err(ServerError::WalFailed { core: state.id });
         }
         if self.write_bytes >= WAITING_WRITE_BYTES_MAX {
             return Err(ServerError::overloaded());
         }
         let WriteRequest { key, value, causality, operation, terms } = request;
-        let needed = core.quorums.write(terms.quorum)?.needed();
+        let needed = state.quorums.write(terms.quorum)?.needed();
         let (supersedes, guard) = match causality {
             WriteMode::Blind => (Supersedes::All, None),
             WriteMode::Sibling => (Supersedes::Nothing, None),
-            WriteMode::Context(token) => (Supersedes::Seen(self.open(core, &token, &key, operation.as_ref())?), None),
+            WriteMode::Context(token) => (Supersedes::Seen(self.open(state, &token, &key, operation.as_ref())?), None),
             WriteMode::Unchanged(token) => {
-                (Supersedes::Seen(self.open(core, &token, &key, operation.as_ref())?), Some(Precondition::Unchanged))
+                (Supersedes::Seen(self.open(state, &token, &key, operation.as_ref())?), Some(Precondition::Unchanged))
             }
             WriteMode::Absent => (Supersedes::All, Some(Precondition::Absent)),
         };
         let RequestOptions { strict, quorum: asked, retry: is_retry, expiry, .. } = terms;
-        let (partition, seen) = (core.ring.partition(&key), None);
+        let (partition, seen) = (state.ring.partition(&key), None);
         Ok(PendingWrite {
             key,
             partition,
@@ -201,55 +201,61 @@ impl Coordinator {
     /// replaced.
     fn open(
         &self,
-        core: &Core,
+        state: &ShardState,
         token: &[u8],
         key: &Key,
         operation: Option<&Operation>,
     ) -> Result<Context, ContextError> {
-        let context = Context::decode(token, core.context_key, key)?;
+        let context = Context::decode(token, state.context_key, key)?;
         let history = context.history();
         let names_itself = operation.is_some_and(|operation| 0 < history.replaced_at(operation.hash()));
-        if names_itself || core.actor.is_unknown(history) {
+        if names_itself || state.actor.is_unknown(history) {
             return Err(ContextError::Corrupt { bytes: token.len() });
         }
         Ok(context)
     }
 
     /// Creates the version of a write, and returns the key's new state.
-    fn create(&mut self, core: &mut Core, reply_to: ReplyTo, mut pending: PendingWrite, mut newest: State) -> State {
+    fn create(
+        &mut self,
+        state: &mut ShardState,
+        reply_to: ReplyTo,
+        mut pending: PendingWrite,
+        mut newest: State,
+    ) -> State {
         let seen = pending.seen.take();
-        if let Some(seen) = core.shown(&pending.key, seen) {
-            (newest, _) = core.merge_in(&pending.key, &seen, newest);
+        if let Some(seen) = state.shown(&pending.key, seen) {
+            (newest, _) = state.merge_in(&pending.key, &seen, newest);
         }
         let (key, partition) = (pending.key.clone(), pending.partition);
         let (strict, asked) = (pending.strict, pending.asked);
         // The other writes without a context have read from a quorum already.
         let is_overwrite = pending.is_blind() && !pending.needs_quorum_read();
         // Checked again, since the layout may have changed after the request arrived.
-        if pending.needs_owner() && !core.view.is_write_replica(core.view.me, partition) {
-            core.stats.quorum_failures += 1;
-            core.finish(reply_to.requester, Err(pending.not_met()));
+        if pending.needs_owner() && !state.view.is_write_replica(state.view.me, partition) {
+            state.stats.quorum_failures += 1;
+            state.finish(reply_to.requester, Err(pending.not_met()));
             return newest;
         }
-        match self.create_version(core, pending, newest.clone()) {
+        match self.create_version(state, pending, newest.clone()) {
             Err(failure) => {
-                core.finish(reply_to.requester, Err(failure));
+                state.finish(reply_to.requester, Err(failure));
                 newest
             }
-            Ok(AppendedWrite { written, append, state, delta, replaced }) => {
-                let newest = Arc::clone(&state);
-                let write = LocalWrite { written, asked, strict, key, partition, state, replaced };
-                let is_local = is_only_owner(core, partition);
+            Ok(AppendedWrite { written, append, versions, delta, replaced }) => {
+                let newest = Arc::clone(&versions);
+                let write = LocalWrite { written, asked, strict, key, partition, versions, replaced };
+                let is_local = is_only_owner(state, partition);
                 // A sole replica has missed nothing, unless a fallback took the first attempt.
                 let may_have_missed = is_overwrite && (!is_local || write.written.deduplicated);
-                let overwrite = if may_have_missed { Overwrite::new(core, &write, reply_to.deadline) } else { None };
-                if is_local && overwrite.is_none() && !core.counts(append) {
-                    core.keys.await_append(append, reply_to.requester);
-                    self.wait(core, reply_to, Coordinated::LocalWrite(Box::new(write)));
+                let overwrite = if may_have_missed { Overwrite::new(state, &write, reply_to.deadline) } else { None };
+                if is_local && overwrite.is_none() && !state.counts(append) {
+                    state.keys.await_append(append, reply_to.requester);
+                    self.wait(state, reply_to, Coordinated::LocalWrite(Box::new(write)));
                 } else {
-                    let quorum = JointQuorum::new(&core.view, partition, asked);
+                    let quorum = JointQuorum::new(&state.view, partition, asked);
                     let replication = Replication::new(write, quorum, 0, overwrite);
-                    self.replicate(core, reply_to, Box::new(replication), append, &delta);
+                    self.replicate(state, reply_to, Box::new(replication), append, &delta);
                 }
                 Some(newest)
             }
@@ -258,23 +264,23 @@ impl Coordinator {
 
     fn create_version(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         pending: PendingWrite,
         newest: State,
     ) -> Result<AppendedWrite, ServerError> {
-        if core.stopped {
-            return Err(ServerError::WalFailed { core: core.id });
+        if state.stopped {
+            return Err(ServerError::WalFailed { core: state.id });
         }
         if let (Some(operation), Some(set)) = (&pending.operation, &newest)
-            && let Some(appended) = self.find_first_try(core, &pending, operation, set)?
+            && let Some(appended) = self.find_first_try(state, &pending, operation, set)?
         {
             return Ok(appended);
         }
         let PendingWrite { key, partition, value, supersedes, guard, operation, is_retry, expiry, .. } = pending;
         let has_read = matches!(&supersedes, Supersedes::Seen(context) if !context.history().ranges().is_empty());
-        core.actor.renew_if_dropped(partition);
-        let dot = core.actor.next_dot(newest.as_deref());
-        let now = core.cluster_time();
+        state.actor.renew_if_dropped(partition);
+        let dot = state.actor.next_dot(newest.as_deref());
+        let now = state.cluster_time();
         // Checked only now, because a retry of a write that succeeded may arrive after the value has expired.
         let expires_at = expiry.map(|expiry| expiry.resolve(now)).transpose()?;
         let write = Write { value, supersedes, operation, is_retry, written_at: now, expires_at };
@@ -285,25 +291,25 @@ impl Coordinator {
         if let Some(guard) =
             guard.filter(|&guard| !precondition_holds(guard, now, newest.as_deref(), has_read, &created))
         {
-            let context = newest.unwrap_or_default().context_token(core.context_key, &key);
+            let context = newest.unwrap_or_default().context_token(state.context_key, &key);
             return Err(ServerError::PreconditionFailed { precondition: guard, is_retry, context });
         }
-        core.actor.use_dot(dot);
-        Ok(self.append(core, key, newest.as_deref(), dot, created))
+        state.actor.use_dot(dot);
+        Ok(self.append(state, key, newest.as_deref(), dot, created))
     }
 
     /// Answers a retry whose first try was done: the other owners get the key's newest state, and no version is
     /// created. Returns `None` if there was no first try.
     fn find_first_try(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         pending: &PendingWrite,
         operation: &Operation,
         newest: &Arc<VersionSet>,
     ) -> Result<Option<AppendedWrite>, ServerError> {
         let key = &pending.key;
         let hash = operation.hash();
-        let replacement = core.keys.operations.replacement(key, hash, newest);
+        let replacement = state.keys.operations.replacement(key, hash, newest);
         let copies = || newest.as_slice().iter().filter(|version| version.operation() == Some(operation));
         let (version, rank) = match newest.version_of(operation) {
             Some(version) if version.operation() != Some(operation) => return Err(ServerError::OperationReused),
@@ -319,7 +325,7 @@ impl Coordinator {
         };
         let written = WriteResult {
             dot: version.map_or(Dot::NONE, |version| version.dot),
-            context: context.after_retry(hash, rank, copies().map(|copy| copy.dot)).encode(core.context_key, key),
+            context: context.after_retry(hash, rank, copies().map(|copy| copy.dot)).encode(state.context_key, key),
             superseded: SmallVec::new(),
             written_at: version.map(|version| version.written_at).unwrap_or_default(),
             expires_at: version.and_then(Version::expires_at),
@@ -330,41 +336,41 @@ impl Coordinator {
         // The reply says that W owners have the write, so they must all recognise the next retry. This node may only
         // just have learned of the replacement, in a record that is not about the key's state.
         let replaced: Box<[Replacement]> = replacement.into_iter().collect();
-        let append = if replaced.is_empty() { core.append_of(key) } else { core.keys.appended() };
-        Ok(Some(AppendedWrite { written, append, state: Arc::clone(newest), delta: Arc::clone(newest), replaced }))
+        let append = if replaced.is_empty() { state.append_of(key) } else { state.keys.appended() };
+        Ok(Some(AppendedWrite { written, append, versions: Arc::clone(newest), delta: Arc::clone(newest), replaced }))
     }
 
     #[inline(always)]
     pub(super) fn append(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         key: Key,
         before: Option<&VersionSet>,
         dot: Dot,
         created: CreatedVersion,
     ) -> AppendedWrite {
-        let context = created.delta().context_token(core.context_key, &key);
+        let context = created.delta().context_token(state.context_key, &key);
         let CreatedVersion { versions: set, delta, superseded } = created;
         let written = WriteResult {
             dot,
             context,
             superseded,
-            written_at: core.cluster_time(),
+            written_at: state.cluster_time(),
             expires_at: set.version(dot).and_then(Version::expires_at),
             deduplicated: false,
             incomplete: false,
             quorum: QuorumReport::default(),
         };
-        let state = Arc::new(set);
-        let delta = delta.map_or_else(|| Arc::clone(&state), Arc::new);
-        let mut change = Change::set(&key, before, Arc::clone(&delta), Arc::clone(&state));
+        let versions = Arc::new(set);
+        let delta = delta.map_or_else(|| Arc::clone(&versions), Arc::new);
+        let mut change = Change::set(&key, before, Arc::clone(&delta), Arc::clone(&versions));
         if let Change::Set { replaced, .. } = &mut change
             && !replaced.is_empty()
         {
-            core.retain_new(&key, replaced, before, &state);
-            core.remember(&key, replaced);
+            state.retain_new(&key, replaced, before, &versions);
+            state.remember(&key, replaced);
         }
-        let append = core.append_state(key, Some(Arc::clone(&state)), change);
-        AppendedWrite { written, append, state, delta, replaced: Box::default() }
+        let append = state.append_state(key, Some(Arc::clone(&versions)), change);
+        AppendedWrite { written, append, versions, delta, replaced: Box::default() }
     }
 }

@@ -7,10 +7,10 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::GarbageCollection;
-use crate::config::{DRAIN_RETRY_DELAY_MAX, ROUND_KEYS_MAX, ROUND_KEYS_STEP, ROUND_TIMEOUT};
-use crate::core::Core;
-use crate::core::waiters::About;
+use crate::limits::{DRAIN_RETRY_DELAY_MAX, ROUND_KEYS_MAX, ROUND_KEYS_STEP, ROUND_TIMEOUT};
 use crate::peer::{Collect, CollectStep, PeerRequest, PeerResponse, PeerResult, Refused};
+use crate::state::ShardState;
+use crate::state::continuations::About;
 
 /// A round that this core leads.
 #[derive(Debug)]
@@ -42,26 +42,26 @@ enum Stage {
 
 impl GarbageCollection {
     /// Asks members again that had not drained, and ends rounds that take too long.
-    pub(super) fn advance_rounds(&mut self, core: &mut Core) {
+    pub(super) fn advance_rounds(&mut self, state: &mut ShardState) {
         let led: Vec<Partition> = self.rounds.keys().copied().collect();
         for partition in led {
             let Some(round) = self.rounds.get_mut(&partition) else { continue };
-            if core.now.instant.since(round.started_at) >= ROUND_TIMEOUT {
-                self.fail_round(core, partition);
-            } else if !round.retry.is_empty() && round.retry_at <= core.now.instant {
+            if state.now.instant.since(round.started_at) >= ROUND_TIMEOUT {
+                self.fail_round(state, partition);
+            } else if !round.retry.is_empty() && round.retry_at <= state.now.instant {
                 let retry = std::mem::take(&mut round.retry);
-                self.request_step(core, partition, retry);
+                self.request_step(state, partition, retry);
             }
         }
     }
 
     /// Announces a round to all members, and its keys with their digests to the owners.
-    pub(super) fn start_round(&mut self, core: &mut Core, partition: Partition, keys: Vec<(Key, u64)>) {
-        core.stats.rounds += 1;
+    pub(super) fn start_round(&mut self, state: &mut ShardState, partition: Partition, keys: Vec<(Key, u64)>) {
+        state.stats.rounds += 1;
         let highest_known = self.backlogs.get(&partition).map_or(0, |backlog| backlog.highest_known);
-        let known = self.latest_round(core, partition);
+        let known = self.latest_round(state, partition);
         // A leader that has restarted must not use a number twice, even if all members have forgotten the number.
-        let seconds = u32::try_from(core.now.wall.0 / 1_000).unwrap_or_default();
+        let seconds = u32::try_from(state.now.wall.0 / 1_000).unwrap_or_default();
         let round = Round {
             number: highest_known.max(known).saturating_add(1).max(seconds),
             stage: Stage::Agree,
@@ -69,15 +69,15 @@ impl GarbageCollection {
             keys,
             unconfirmed: BTreeSet::new(),
             retry: Vec::new(),
-            retry_at: core.now.instant,
-            started_at: core.now.instant,
+            retry_at: state.now.instant,
+            started_at: state.now.instant,
         };
         self.rounds.insert(partition, round);
-        self.enter_stage(core, partition, Stage::Agree);
+        self.enter_stage(state, partition, Stage::Agree);
     }
 
-    fn enter_stage(&mut self, core: &mut Core, partition: Partition, stage: Stage) {
-        let view = Arc::clone(&core.view);
+    fn enter_stage(&mut self, state: &mut ShardState, partition: Partition, stage: Stage) {
+        let view = Arc::clone(&state.view);
         let members = view.members.iter().filter(|member| !member.is_removed).map(|member| member.node);
         let owners = view.layout.replicas(partition);
         let asked: Vec<NodeId> = match stage {
@@ -90,30 +90,30 @@ impl GarbageCollection {
         round.stage = stage;
         round.unconfirmed = asked.iter().copied().collect();
         if asked.is_empty() {
-            return self.enter_stage(core, partition, Stage::ForgetHere);
+            return self.enter_stage(state, partition, Stage::ForgetHere);
         }
-        self.request_step(core, partition, asked);
+        self.request_step(state, partition, asked);
     }
 
     /// Asks these nodes to take the step. This core takes its own step at the end of the current input.
-    fn request_step(&mut self, core: &mut Core, partition: Partition, nodes: Vec<NodeId>) {
-        let me = core.view.me;
+    fn request_step(&mut self, state: &mut ShardState, partition: Partition, nodes: Vec<NodeId>) {
+        let me = state.view.me;
         for node in nodes.iter().copied().filter(|node| *node != me) {
-            let Some(collect) = self.step_for(core, partition, node) else { return };
+            let Some(collect) = self.step_for(state, partition, node) else { return };
             let (round, request) = (collect.round, PeerRequest::Collect(Box::new(collect)));
-            core.request(node, partition, request, About::Collect(round));
+            state.request(node, partition, request, About::Collect(round));
         }
         if nodes.contains(&me)
-            && let Some(collect) = self.step_for(core, partition, me)
+            && let Some(collect) = self.step_for(state, partition, me)
         {
             self.own_steps.push_back(collect);
         }
     }
 
-    fn step_for(&self, core: &Core, partition: Partition, node: NodeId) -> Option<Collect> {
+    fn step_for(&self, state: &ShardState, partition: Partition, node: NodeId) -> Option<Collect> {
         let round = self.rounds.get(&partition)?;
         let step = match round.stage {
-            Stage::Agree if core.view.layout.is_replica(node, partition) => CollectStep::Agree(round.keys.clone()),
+            Stage::Agree if state.view.layout.is_replica(node, partition) => CollectStep::Agree(round.keys.clone()),
             Stage::Agree => CollectStep::Agree(Vec::new()),
             Stage::Drain => CollectStep::Drain,
             Stage::Fence => CollectStep::Fence,
@@ -127,13 +127,13 @@ impl GarbageCollection {
     /// response other than a confirmation ends the round.
     pub(crate) fn on_round_response(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         partition: Partition,
         number: u32,
         from: NodeId,
         response: PeerResult,
     ) {
-        let is_owner = core.view.layout.is_replica(from, partition);
+        let is_owner = state.view.layout.is_replica(from, partition);
         let Some(round) = self.rounds.get_mut(&partition) else { return };
         if round.number != number || !round.unconfirmed.contains(&from) {
             return;
@@ -142,7 +142,7 @@ impl GarbageCollection {
             Ok(PeerResponse::Collected(confirmed)) if round.stage == Stage::Agree => {
                 match confirmed.len() == round.keys.len() {
                     true => round.agreed.iter_mut().zip(confirmed).for_each(|(agreed, confirmed)| *agreed &= confirmed),
-                    false if is_owner => return self.fail_round(core, partition),
+                    false if is_owner => return self.fail_round(state, partition),
                     false => {}
                 }
             }
@@ -151,7 +151,7 @@ impl GarbageCollection {
                 round.retry.push(from);
                 // Most members only wait for one write to the log. The longer it takes, the less often they are asked.
                 round.retry_at =
-                    core.now.instant + (core.now.instant.since(round.started_at) / 2).min(DRAIN_RETRY_DELAY_MAX);
+                    state.now.instant + (state.now.instant.since(round.started_at) / 2).min(DRAIN_RETRY_DELAY_MAX);
                 return;
             }
             response => {
@@ -159,47 +159,47 @@ impl GarbageCollection {
                     let backlog = self.backlogs.entry(partition).or_default();
                     backlog.highest_known = backlog.highest_known.max(known);
                 }
-                return self.fail_round(core, partition);
+                return self.fail_round(state, partition);
             }
         }
         round.unconfirmed.remove(&from);
         if round.unconfirmed.is_empty() {
-            self.on_step_done(core, partition);
+            self.on_step_done(state, partition);
         }
     }
 
-    fn on_step_done(&mut self, core: &mut Core, partition: Partition) {
+    fn on_step_done(&mut self, state: &mut ShardState, partition: Partition) {
         let Some(round) = self.rounds.get(&partition) else { return };
         let next = match round.stage {
-            Stage::Agree if !round.agreed.contains(&true) => return self.close_round(core, partition),
+            Stage::Agree if !round.agreed.contains(&true) => return self.close_round(state, partition),
             Stage::Agree => Stage::Drain,
             Stage::Drain => Stage::Fence,
             Stage::Fence => Stage::Retire,
             Stage::Retire => Stage::Forget,
             Stage::Forget => Stage::ForgetHere,
-            Stage::ForgetHere => return self.close_round(core, partition),
+            Stage::ForgetHere => return self.close_round(state, partition),
         };
-        self.enter_stage(core, partition, next);
+        self.enter_stage(state, partition, next);
     }
 
     /// Ends a complete round. Keys without agreement stay in the queue for a later sweep.
-    fn close_round(&mut self, core: &mut Core, partition: Partition) {
+    fn close_round(&mut self, state: &mut ShardState, partition: Partition) {
         let Some(round) = self.rounds.remove(&partition) else { return };
         self.round_keys = (self.round_keys + ROUND_KEYS_STEP).min(ROUND_KEYS_MAX);
         self.backlogs.entry(partition).or_default().has_failed |= round.agreed.contains(&false);
-        self.on_page_done(core, partition);
+        self.on_page_done(state, partition);
     }
 
     /// Ends a failed round, and with it the sweeps of its partition.
-    pub(super) fn fail_round(&mut self, core: &mut Core, partition: Partition) {
+    pub(super) fn fail_round(&mut self, state: &mut ShardState, partition: Partition) {
         let Some(round) = self.rounds.remove(&partition) else { return };
-        core.stats.rounds_ended += 1;
+        state.stats.rounds_ended += 1;
         if round.stage == Stage::Agree || round.stage == Stage::Forget {
             self.round_keys = (self.round_keys / 2).max(ROUND_KEYS_STEP);
         }
         let backlog = self.backlogs.entry(partition).or_default();
         backlog.has_failed = true;
         backlog.cancel_sweeps();
-        self.on_page_done(core, partition);
+        self.on_page_done(state, partition);
     }
 }

@@ -57,16 +57,16 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, WallTime};
 use sweep::Backlog;
 
-use super::config::{CLOCK_FLUSH_PERIOD_MIN, ROUND_KEYS_MAX};
-use super::core::Core;
 use super::io::Effect;
+use super::limits::{CLOCK_FLUSH_PERIOD_MIN, ROUND_KEYS_MAX};
 use super::peer::Collect;
+use super::state::ShardState;
 
 /// How often a core forgets what has timed out, and hands its clock to the store.
 const HOUSEKEEPING_PERIOD: Duration = Duration::from_secs(1);
 
 /// What a core knows of rounds: those that it leads, and what it has promised in the rounds of other leaders.
-/// [`core::fences`](super::core::fences) holds what other parts of the core must know of them.
+/// [`core::fences`](super::state::fences) holds what other parts of the core must know of them.
 #[derive(Debug, Default)]
 pub(super) struct GarbageCollection {
     /// Tombstones stay for at least this long.
@@ -118,22 +118,22 @@ impl GarbageCollection {
     }
 
     /// Advances the rounds that this core leads, and starts the work that has become due.
-    pub(super) fn on_tick(&mut self, core: &mut Core) {
-        self.note_new_entries(core);
-        if core.view.epoch > 0 && core.view.clock.is_reliable {
-            self.clock.observe(core.now.instant, core.cluster_time());
+    pub(super) fn on_tick(&mut self, state: &mut ShardState) {
+        self.note_new_entries(state);
+        if state.view.epoch > 0 && state.view.clock.is_reliable {
+            self.clock.observe(state.now.instant, state.cluster_time());
         }
-        self.advance_rounds(core);
-        self.visit_partitions(core);
-        self.read_pages(core);
-        if core.now.instant >= self.next_housekeeping {
-            self.next_housekeeping = core.now.instant + HOUSEKEEPING_PERIOD;
-            core.fences.restore_old(core.now.instant);
+        self.advance_rounds(state);
+        self.visit_partitions(state);
+        self.read_pages(state);
+        if state.now.instant >= self.next_housekeeping {
+            self.next_housekeeping = state.now.instant + HOUSEKEEPING_PERIOD;
+            state.fences.restore_old(state.now.instant);
             for known_round in self.known_rounds.values_mut() {
-                known_round.forget_keys_after(core.now.instant);
+                known_round.forget_keys_after(state.now.instant);
             }
-            self.earliest_deletion = self.find_earliest_deletion(core);
-            self.save_clock(core);
+            self.earliest_deletion = self.find_earliest_deletion(state);
+            self.save_clock(state);
         }
     }
 
@@ -143,51 +143,51 @@ impl GarbageCollection {
     }
 
     /// Returns for how long the oldest dead key of the partitions that this core leads has been due.
-    pub(super) fn lag(&self, core: &Core) -> Duration {
+    pub(super) fn lag(&self, state: &ShardState) -> Duration {
         let Some(earliest) = self.earliest_deletion else { return Duration::ZERO };
-        Duration::from_millis(core.cluster_time().0.saturating_sub(earliest.0)).saturating_sub(self.grace)
+        Duration::from_millis(state.cluster_time().0.saturating_sub(earliest.0)).saturating_sub(self.grace)
     }
 
     /// Returns the latest deletion time whose grace period is over. A node that is cut off cannot tell, since its own
     /// clock may be wrong.
-    fn horizon(&self, core: &Core) -> Option<WallTime> {
-        if !core.view.clock.is_reliable {
+    fn horizon(&self, state: &ShardState) -> Option<WallTime> {
+        if !state.view.clock.is_reliable {
             return None;
         }
-        Some(self.clock.time(core.now.instant)?.offset_by(-millis(self.grace)))
+        Some(self.clock.time(state.now.instant)?.offset_by(-millis(self.grace)))
     }
 
     /// Hands the clock to the store. While dead keys wait, it must reach the disk even if nothing is written: otherwise
     /// they would never age on a node that keeps crashing.
-    fn save_clock(&mut self, core: &mut Core) {
-        let now = core.now.instant;
+    fn save_clock(&mut self, state: &mut ShardState) {
+        let now = state.now.instant;
         let Some(time) = self.clock.time(now).or_else(|| self.clock.time_ignoring_restart(now)) else { return };
         let flush = match (self.earliest_deletion, self.next_clock_flush) {
             (None, _) => false,
             (Some(_), None) => true,
-            (Some(deletion), Some(next)) => deletion <= core.cluster_time() && next <= core.now.instant,
+            (Some(deletion), Some(next)) => deletion <= state.cluster_time() && next <= state.now.instant,
         };
         if flush {
-            self.next_clock_flush = Some(core.now.instant + CLOCK_FLUSH_PERIOD_MIN.max(self.grace / 4));
+            self.next_clock_flush = Some(state.now.instant + CLOCK_FLUSH_PERIOD_MIN.max(self.grace / 4));
         }
-        core.effects.push(Effect::SaveClock { time, flush });
+        state.effects.push(Effect::SaveClock { time, flush });
     }
 
     /// Whether all members respond, all owners have their data, and no layout change is in flight.
-    fn is_settled(&self, core: &Core) -> bool {
-        let view = &core.view;
-        let responds = |node| node == view.me || core.is_reachable(node);
+    fn is_settled(&self, state: &ShardState) -> bool {
+        let view = &state.view;
+        let responds = |node| node == view.me || state.is_reachable(node);
         let is_placed = |node| view.member(node).is_some_and(|member| !member.is_removed);
         0 < view.epoch
             && view.change.is_none()
-            && !core.stopped
+            && !state.stopped
             && view.members.iter().all(|member| member.is_removed || responds(member.node))
             && view.layout.nodes().iter().all(|row| is_placed(row.id) && view.has_data(&view.layout, row.id))
     }
 
     /// The latest round of a partition that this core knows of, from a leader, or from a peer that refused an older
     /// one. No new round may have a lower number, whatever the clock of its leader says.
-    fn latest_round(&self, core: &Core, partition: Partition) -> u32 {
-        self.known_rounds.get(&partition).map_or(0, |known| known.number).max(core.fences.drained(partition))
+    fn latest_round(&self, state: &ShardState, partition: Partition) -> u32 {
+        self.known_rounds.get(&partition).map_or(0, |known| known.number).max(state.fences.drained(partition))
     }
 }

@@ -8,15 +8,15 @@ use sloop_wire::types::{Instant, Key};
 use super::GarbageCollection;
 use super::clock::millis;
 use crate::causality::{Version, VersionSet};
-use crate::config::{CLOCK_SKEW_MAX, DROPPED_FOR, RETIRED_FOR, ROUND_LOADS_MAX, ROUND_LOADS_MIN};
-use crate::core::Core;
-use crate::core::keys::State;
-use crate::core::served::Served;
-use crate::core::waiters::{InFlight, Load, ReplyTo, Surveying, Task};
 use crate::ids::AppendId;
 use crate::io::{Change, Held, Survey, Unreadable};
+use crate::limits::{CLOCK_SKEW_MAX, DROPPED_FOR, RETIRED_FOR, ROUND_LOADS_MAX, ROUND_LOADS_MIN};
 use crate::merkle::{LeafDelta, key_digest};
 use crate::peer::{Collect, CollectStep, PeerResponse, Refused};
+use crate::state::ShardState;
+use crate::state::continuations::{InFlight, Load, ReplyTo, Surveying, Task};
+use crate::state::key_queues::State;
+use crate::state::pending_responses::Served;
 
 /// What a core has promised in the latest round of a partition that it knows of.
 #[derive(Debug, Default)]
@@ -80,14 +80,14 @@ impl GarbageCollection {
     /// holds sets of the partition, if the step is to drain.
     pub(crate) fn take_part(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         reply_to: Option<ReplyTo>,
         collect: Collect,
         in_flight: BTreeSet<InFlight>,
     ) {
         let Collect { partition, round, step } = collect;
         let request = StepRequest { partition, round, reply_to };
-        let newest = self.latest_round(core, partition);
+        let newest = self.latest_round(state, partition);
         let known_round = self.known_rounds.entry(partition).or_default();
         let is_next = match step {
             CollectStep::Agree(_) => newest < round,
@@ -98,77 +98,77 @@ impl GarbageCollection {
             _ => true,
         };
         if !is_next || !is_listed {
-            return self.respond_to_leader(core, request, PeerResponse::Refused(Refused::Round(newest)));
+            return self.respond_to_leader(state, request, PeerResponse::Refused(Refused::Round(newest)));
         }
         let is_done = match step {
-            CollectStep::Agree(keys) => return self.begin_round(core, request, keys),
-            CollectStep::Drain => return self.drain(core, request, in_flight),
-            CollectStep::Forget(flags) => return self.start_step(core, request, Kind::Forget, flags),
+            CollectStep::Agree(keys) => return self.begin_round(state, request, keys),
+            CollectStep::Drain => return self.drain(state, request, in_flight),
+            CollectStep::Forget(flags) => return self.start_step(state, request, Kind::Forget, flags),
             CollectStep::Fence => {
-                let has_drained = core.fences.drained(partition) == round;
+                let has_drained = state.fences.drained(partition) == round;
                 if has_drained {
-                    core.fences.fence(partition, round);
+                    state.fences.fence(partition, round);
                 }
-                let was_quiet = core.fences.end_watch(partition);
-                has_drained && (was_quiet || core.owns(partition))
+                let was_quiet = state.fences.end_watch(partition);
+                has_drained && (was_quiet || state.owns(partition))
             }
             CollectStep::Retire(flags) => {
-                let expires_at = core.now.instant + RETIRED_FOR;
+                let expires_at = state.now.instant + RETIRED_FOR;
                 for ((key, digest), _) in known_round.keys.iter().zip(flags).filter(|(_, is_one)| *is_one) {
-                    core.fences.retire(key.clone(), *digest, expires_at);
+                    state.fences.retire(key.clone(), *digest, expires_at);
                 }
                 true
             }
         };
-        self.respond_to_leader(core, request, PeerResponse::Collected(vec![is_done]));
+        self.respond_to_leader(state, request, PeerResponse::Collected(vec![is_done]));
     }
 
     /// Sends the result of a step to the leader of the round.
-    fn respond_to_leader(&mut self, core: &mut Core, request: StepRequest, response: PeerResponse) {
+    fn respond_to_leader(&mut self, state: &mut ShardState, request: StepRequest, response: PeerResponse) {
         match request.reply_to {
-            Some(reply_to) => core.respond(reply_to.requester, response),
-            None => self.on_round_response(core, request.partition, request.round, core.view.me, Ok(response)),
+            Some(reply_to) => state.respond(reply_to.requester, response),
+            None => self.on_round_response(state, request.partition, request.round, state.view.me, Ok(response)),
         }
     }
 
-    fn begin_round(&mut self, core: &mut Core, request: StepRequest, keys: Vec<(Key, u64)>) {
-        self.end_promises(core, request.partition);
+    fn begin_round(&mut self, state: &mut ShardState, request: StepRequest, keys: Vec<(Key, u64)>) {
+        self.end_promises(state, request.partition);
         let flags = vec![false; keys.len()];
         let known_round = self.known_rounds.entry(request.partition).or_default();
         (known_round.number, known_round.keys) = (request.round, keys);
-        known_round.expires_at = core.now.instant + RETIRED_FOR;
-        if core.stopped {
-            return self.respond_to_leader(core, request, PeerResponse::Refused(Refused::WritesStopped));
+        known_round.expires_at = state.now.instant + RETIRED_FOR;
+        if state.stopped {
+            return self.respond_to_leader(state, request, PeerResponse::Refused(Refused::WritesStopped));
         }
-        self.start_step(core, request, Kind::Agree, flags);
+        self.start_step(state, request, Kind::Agree, flags);
     }
 
     /// Ends all promises of the latest round of a partition, except for its fence.
-    fn end_promises(&mut self, core: &mut Core, partition: Partition) {
-        core.fences.end_watch(partition);
+    fn end_promises(&mut self, state: &mut ShardState, partition: Partition) {
+        state.fences.end_watch(partition);
         let Some(known_round) = self.known_rounds.get_mut(&partition) else { return };
-        known_round.keys.drain(..).for_each(|(key, _)| core.fences.restore(&key));
+        known_round.keys.drain(..).for_each(|(key, _)| state.fences.restore(&key));
         known_round.drain_start = None;
         if let Some(reply_to) = known_round.pending.take().and_then(|pending| pending.request.reply_to) {
-            core.respond_to_waiting(reply_to.requester, PeerResponse::Refused(Refused::TooLate));
+            state.respond_to_waiting(reply_to.requester, PeerResponse::Refused(Refused::TooLate));
         }
     }
 
     /// Ends all rounds, since the layout has changed.
-    pub(crate) fn end_rounds(&mut self, core: &mut Core) {
+    pub(crate) fn end_rounds(&mut self, state: &mut ShardState) {
         let led: Vec<Partition> = self.rounds.keys().copied().collect();
-        led.into_iter().for_each(|partition| self.fail_round(core, partition));
+        led.into_iter().for_each(|partition| self.fail_round(state, partition));
         let known: Vec<Partition> = self.known_rounds.keys().copied().collect();
-        known.into_iter().for_each(|partition| self.end_promises(core, partition));
+        known.into_iter().for_each(|partition| self.end_promises(state, partition));
     }
 
-    fn start_step(&mut self, core: &mut Core, request: StepRequest, kind: Kind, flags: Vec<bool>) {
+    fn start_step(&mut self, state: &mut ShardState, request: StepRequest, kind: Kind, flags: Vec<bool>) {
         if let Some(reply_to) = request.reply_to {
-            core.served.wait(reply_to, Served::Collect);
+            state.served.wait(reply_to, Served::Collect);
         }
         let pending = PendingStep { request, kind, next: 0, in_flight: 0, append: AppendId::default(), flags };
         self.known_rounds.entry(request.partition).or_default().pending = Some(pending);
-        self.advance_step(core, request.partition, request.round);
+        self.advance_step(state, request.partition, request.round);
     }
 
     /// The step and the keys of a round, if the round is still the latest one.
@@ -178,8 +178,8 @@ impl GarbageCollection {
     }
 
     /// Looks at the next keys, and responds once all are done.
-    fn advance_step(&mut self, core: &mut Core, partition: Partition, round: u32) {
-        let other_loads = core.reads.loads().saturating_sub(self.loads);
+    fn advance_step(&mut self, state: &mut ShardState, partition: Partition, round: u32) {
+        let other_loads = state.reads.loads().saturating_sub(self.loads);
         let room = ROUND_LOADS_MAX.max(other_loads).saturating_sub(self.loads);
         let Some((pending, keys)) = self.pending_step(partition, round) else { return };
         let in_flight_before = pending.in_flight;
@@ -190,14 +190,14 @@ impl GarbageCollection {
             match pending.kind {
                 Kind::Agree => {
                     pending.in_flight += 1;
-                    core.load(Load::Agree(partition, round, at), key.clone());
+                    state.load(Load::Agree(partition, round, at), key.clone());
                 }
                 Kind::Forget if !pending.flags[at] => {}
-                Kind::Forget => match core.newest(key, Held::Unknown) {
-                    Held::Known(newest) => _ = drop_agreed(core, pending, key, *digest, newest),
+                Kind::Forget => match state.newest(key, Held::Unknown) {
+                    Held::Known(newest) => _ = drop_agreed(state, pending, key, *digest, newest),
                     Held::Unknown => {
                         pending.in_flight += 1;
-                        core.queue(key, Task::Forget(round, *digest));
+                        state.queue(key, Task::Forget(round, *digest));
                     }
                 },
             }
@@ -205,16 +205,16 @@ impl GarbageCollection {
         let is_done = pending.next == keys.len() && pending.in_flight == 0;
         self.loads += pending.in_flight - in_flight_before;
         if is_done {
-            self.end_step(core, partition);
+            self.end_step(state, partition);
         }
     }
 
-    fn end_step(&mut self, core: &mut Core, partition: Partition) {
+    fn end_step(&mut self, state: &mut ShardState, partition: Partition) {
         let Some(known_round) = self.known_rounds.get_mut(&partition) else { return };
         let Some(pending) = known_round.pending.take() else { return };
         let response = match pending.kind {
             Kind::Agree => PeerResponse::Collected(pending.flags),
-            Kind::Forget if core.stopped => PeerResponse::Refused(Refused::WritesStopped),
+            Kind::Forget if state.stopped => PeerResponse::Refused(Refused::WritesStopped),
             Kind::Forget => PeerResponse::Collected(vec![true]),
         };
         if pending.kind == Kind::Forget {
@@ -222,19 +222,19 @@ impl GarbageCollection {
             known_round.keys.clear();
         }
         match pending.request.reply_to {
-            Some(reply_to) if core.served.take(reply_to.requester).is_some() => {
-                core.respond_once_durable(reply_to, response, pending.append)
+            Some(reply_to) if state.served.take(reply_to.requester).is_some() => {
+                state.respond_once_durable(reply_to, response, pending.append)
             }
             // The deadline of the request has passed.
             Some(_) => {}
-            None => self.respond_to_leader(core, pending.request, response),
+            None => self.respond_to_leader(state, pending.request, response),
         }
     }
 
     /// The store has read the durable state of a key that the round asks about.
     pub(crate) fn on_agree_read(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         partition: Partition,
         round: u32,
         at: usize,
@@ -244,9 +244,9 @@ impl GarbageCollection {
         let grace = millis(self.grace);
         let Some((pending, keys)) = self.pending_step(partition, round) else { return };
         let (key, agreed) = &keys[at];
-        let is_at_rest = core.owns(partition) && !core.keys.is_busy(key) && !core.hints.has_hint(key);
+        let is_at_rest = state.owns(partition) && !state.keys.is_busy(key) && !state.hints.has_hint(key);
         // Each owner decides by itself whether the values have expired.
-        let now = core.cluster_time();
+        let now = state.cluster_time();
         let is_over = |set: &VersionSet| set.expires_at().is_some_and(|expires_at| expires_at <= now);
         // The leader's queue lists a key with values by their expiry, but a tombstone beside them may be younger.
         let recent = now.offset_by(1 - grace)..now.offset_by(millis(CLOCK_SKEW_MAX));
@@ -256,75 +256,87 @@ impl GarbageCollection {
         pending.flags[at] =
             is_at_rest && matches!(&found, Ok(Some(set)) if key_digest(key, set) == *agreed && is_due(set));
         pending.in_flight -= 1;
-        self.advance_step(core, partition, round);
+        self.advance_step(state, partition, round);
     }
 
     /// The newest state of a key that the round drops is known. Returns the state after the drop.
-    pub(crate) fn on_state(&mut self, core: &mut Core, key: &Key, round: u32, agreed: u64, newest: State) -> State {
-        let partition = core.ring.partition(key);
+    pub(crate) fn on_state(
+        &mut self,
+        state: &mut ShardState,
+        key: &Key,
+        round: u32,
+        agreed: u64,
+        newest: State,
+    ) -> State {
+        let partition = state.ring.partition(key);
         let newest = match self.pending_step(partition, round) {
-            Some((pending, _)) => drop_agreed(core, pending, key, agreed, newest),
+            Some((pending, _)) => drop_agreed(state, pending, key, agreed, newest),
             None => newest,
         };
-        self.on_key_handled(core, partition, round);
+        self.on_key_handled(state, partition, round);
         newest
     }
 
     /// The round has handled a key that it was to drop.
-    pub(crate) fn on_key_handled(&mut self, core: &mut Core, partition: Partition, round: u32) {
+    pub(crate) fn on_key_handled(&mut self, state: &mut ShardState, partition: Partition, round: u32) {
         self.loads -= 1;
         let Some((pending, _)) = self.pending_step(partition, round) else { return };
         pending.in_flight -= 1;
-        self.advance_step(core, partition, round);
+        self.advance_step(state, partition, round);
     }
 
     /// Responds whether everything has ended that was in flight when the leader first asked.
-    fn drain(&mut self, core: &mut Core, request: StepRequest, in_flight: BTreeSet<InFlight>) {
+    fn drain(&mut self, state: &mut ShardState, request: StepRequest, in_flight: BTreeSet<InFlight>) {
         let StepRequest { partition, round, reply_to } = request;
-        let is_owner = core.owns(partition);
+        let is_owner = state.owns(partition);
         let known_round = self.known_rounds.entry(partition).or_default();
-        if !is_owner && !core.fences.is_quiet(partition) {
+        if !is_owner && !state.fences.is_quiet(partition) {
             // A set of the partition has arrived since the last request, so the drain starts anew.
             known_round.drain_start = None;
         }
         let is_idle = in_flight.is_empty();
-        let appended = core.keys.appended();
+        let appended = state.keys.appended();
         let drain_start =
             known_round.drain_start.get_or_insert_with(|| DrainStart { in_flight: in_flight.clone(), appended });
-        let is_over = drain_start.in_flight.is_disjoint(&in_flight) && drain_start.appended <= core.keys.durable();
+        let is_over = drain_start.in_flight.is_disjoint(&in_flight) && drain_start.appended <= state.keys.durable();
         if !is_owner {
-            core.fences.watch(partition);
+            state.fences.watch(partition);
             if is_over && is_idle {
                 let surveying = Surveying::Drain(partition, round, reply_to);
-                return core.survey(surveying, Survey::Sums([partition].into()));
+                return state.survey(surveying, Survey::Sums([partition].into()));
             }
         }
-        self.respond_drained(core, request, is_owner && is_over);
+        self.respond_drained(state, request, is_owner && is_over);
     }
 
     /// The store has counted the keys that a member that is no owner holds of the partition.
-    pub(crate) fn on_drain_surveyed(&mut self, core: &mut Core, drain: (Partition, u32, Option<ReplyTo>), keys: u64) {
+    pub(crate) fn on_drain_surveyed(
+        &mut self,
+        state: &mut ShardState,
+        drain: (Partition, u32, Option<ReplyTo>),
+        keys: u64,
+    ) {
         let (partition, round, reply_to) = drain;
-        let is_empty = keys == 0 && core.fences.is_quiet(partition);
-        self.respond_drained(core, StepRequest { partition, round, reply_to }, is_empty);
+        let is_empty = keys == 0 && state.fences.is_quiet(partition);
+        self.respond_drained(state, StepRequest { partition, round, reply_to }, is_empty);
     }
 
-    fn respond_drained(&mut self, core: &mut Core, request: StepRequest, is_done: bool) {
+    fn respond_drained(&mut self, state: &mut ShardState, request: StepRequest, is_done: bool) {
         if is_done {
-            core.fences.on_drained(request.partition, request.round);
+            state.fences.on_drained(request.partition, request.round);
         }
-        self.respond_to_leader(core, request, PeerResponse::Collected(vec![is_done]));
+        self.respond_to_leader(state, request, PeerResponse::Collected(vec![is_done]));
     }
 }
 
 /// Drops a key's set if it is still the agreed one, and returns the newest state.
-fn drop_agreed(core: &mut Core, pending: &mut PendingStep, key: &Key, agreed: u64, newest: State) -> State {
-    let is_at_rest = !core.stopped && !core.hints.has_hint(key);
+fn drop_agreed(state: &mut ShardState, pending: &mut PendingStep, key: &Key, agreed: u64, newest: State) -> State {
+    let is_at_rest = !state.stopped && !state.hints.has_hint(key);
     let Some(set) = newest.as_deref().filter(|set| is_at_rest && key_digest(key, set) == agreed) else { return newest };
     let change = Change::Drop { shift: LeafDelta::between(key, Some(set), None) };
-    pending.append = core.append_state(key.clone(), None, change);
-    core.budget.charge_collected_key(core.now.instant);
-    core.stats.tombstones_forgotten += 1;
-    core.fences.retire(key.clone(), agreed, core.now.instant + DROPPED_FOR);
+    pending.append = state.append_state(key.clone(), None, change);
+    state.budget.charge_collected_key(state.now.instant);
+    state.stats.tombstones_forgotten += 1;
+    state.fences.retire(key.clone(), agreed, state.now.instant + DROPPED_FOR);
     None
 }

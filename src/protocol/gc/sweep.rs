@@ -15,12 +15,12 @@ use sloop_wire::types::{Instant, WallTime};
 use super::GarbageCollection;
 use super::clock::millis;
 use crate::background_work::BackgroundWork;
-use crate::config::{
-    CLOCK_SKEW_MAX, CONCURRENT_SWEEPS_MAX, DROPPED_VALUES_AT_ONCE, ROUND_PAUSE_MAX, ROUND_PAUSE_MIN, SWEEP_PERIOD_MAX,
-};
-use crate::core::Core;
 use crate::gc_queue::{GcQueue, QueuePage, QueuePosition, QueueRange};
 use crate::io::{Effect, Unreadable};
+use crate::limits::{
+    CLOCK_SKEW_MAX, CONCURRENT_SWEEPS_MAX, DROPPED_VALUES_AT_ONCE, ROUND_PAUSE_MAX, ROUND_PAUSE_MIN, SWEEP_PERIOD_MAX,
+};
+use crate::state::ShardState;
 use crate::throttle::LOOKUP_COST;
 
 /// The budget does not shrink a page below this many keys, because a round has a high fixed cost.
@@ -122,13 +122,13 @@ impl Backlog {
 
     /// Plans a sweep of the tombstones that a wrong clock has dated in the future, since they might not become due for
     /// years. They are collected one grace period after a probe has found some.
-    fn plan_future(&mut self, core: &Core, grace: Duration) {
-        if core.now.instant < self.probe_at || self.oldest[GcQueue::Tombstones as usize].is_none() {
+    fn plan_future(&mut self, state: &ShardState, grace: Duration) {
+        if state.now.instant < self.probe_at || self.oldest[GcQueue::Tombstones as usize].is_none() {
             return;
         }
-        self.probe_at = core.now.instant + grace;
+        self.probe_at = state.now.instant + grace;
         let action = if std::mem::take(&mut self.has_future_tombstones) { Action::Collect } else { Action::Probe };
-        let from = QueuePosition::first_at(core.cluster_time().offset_by(millis(CLOCK_SKEW_MAX)));
+        let from = QueuePosition::first_at(state.cluster_time().offset_by(millis(CLOCK_SKEW_MAX)));
         self.sweeps.push(Sweep { action, queue: GcQueue::Tombstones, from, until: Some(WallTime(u64::MAX)) });
     }
 
@@ -174,68 +174,68 @@ impl Backlog {
 
 impl GarbageCollection {
     /// Lowers the bounds of the queues to the entries that have become durable.
-    pub(super) fn note_new_entries(&mut self, core: &mut Core) {
-        while let Some((partition, deletion)) = core.keys.next_durable_deletion() {
+    pub(super) fn note_new_entries(&mut self, state: &mut ShardState) {
+        while let Some((partition, deletion)) = state.keys.next_durable_deletion() {
             self.backlogs.entry(partition).or_default().note(deletion.queue, deletion.time);
         }
     }
 
     /// Returns the earliest known deletion time in the partitions that this core leads.
-    pub(super) fn find_earliest_deletion(&self, core: &Core) -> Option<WallTime> {
-        let led = self.backlogs.iter().filter(|(partition, _)| leads(core, **partition));
+    pub(super) fn find_earliest_deletion(&self, state: &ShardState) -> Option<WallTime> {
+        let led = self.backlogs.iter().filter(|(partition, _)| leads(state, **partition));
         led.filter_map(|(_, backlog)| backlog.earliest_deletion()).min()
     }
 
     /// Visits the partitions whose turn has come.
-    pub(super) fn visit_partitions(&mut self, core: &Core) {
-        let now = core.now.instant;
+    pub(super) fn visit_partitions(&mut self, state: &ShardState) {
+        let now = state.now.instant;
         if now < self.next_visit {
             return;
         }
         if self.unvisited.is_empty() {
             // The first periods are short, so that a node that restarts often still reaches all of its partitions.
             let period = SWEEP_PERIOD_MAX.min(self.grace / 4).min(now.since(self.started_at) / 2);
-            self.unvisited = core.partitions_of_core().collect();
+            self.unvisited = state.partitions_of_core().collect();
             self.visit_interval = period / u32::try_from(self.unvisited.len().max(1)).unwrap_or(u32::MAX);
             // A core that was paused does not make up for the visits that it has missed.
             if now.since(self.next_visit) > period {
                 self.next_visit = now;
             }
         }
-        let is_settled = self.is_settled(core);
+        let is_settled = self.is_settled(state);
         while self.next_visit <= now
             && let Some(partition) = self.unvisited.pop()
         {
             self.next_visit = self.next_visit + self.visit_interval;
-            self.visit(core, partition, is_settled);
+            self.visit(state, partition, is_settled);
         }
     }
 
     /// Plans the sweeps that are due in a partition.
-    fn visit(&mut self, core: &Core, partition: Partition, is_settled: bool) {
-        let (horizon, value_horizon) = (self.horizon(core), self.value_horizon(core));
+    fn visit(&mut self, state: &ShardState, partition: Partition, is_settled: bool) {
+        let (horizon, value_horizon) = (self.horizon(state), self.value_horizon(state));
         let backlog = self.backlogs.entry(partition).or_default();
         if backlog.is_sweeping {
             return;
         }
         let may_collect =
-            Action::Collect.is_possible(core, partition, is_settled) && backlog.backoff_until <= core.now.instant;
+            Action::Collect.is_possible(state, partition, is_settled) && backlog.backoff_until <= state.now.instant;
         // Only the first action that is planned for a queue takes place. A full disk cannot wait for a round.
         if let Some(horizon) = value_horizon
-            && Action::DropValues.is_possible(core, partition, is_settled)
-            && (!may_collect || core.budget.is_out_of_space)
+            && Action::DropValues.is_possible(state, partition, is_settled)
+            && (!may_collect || state.budget.is_out_of_space)
         {
             backlog.plan(Action::DropValues, GcQueue::Expiring, horizon);
         }
         if let Some(horizon) = horizon
             && may_collect
         {
-            backlog.plan_future(core, self.grace);
+            backlog.plan_future(state, self.grace);
             for queue in GcQueue::ALL {
                 backlog.plan(Action::Collect, queue, horizon);
             }
         }
-        if leads(core, partition) {
+        if leads(state, partition) {
             backlog.plan_unread();
         }
         if !backlog.sweeps.is_empty() {
@@ -245,12 +245,12 @@ impl GarbageCollection {
     }
 
     /// Reads the next page of the waiting partitions, as far as the limits allow.
-    pub(super) fn read_pages(&mut self, core: &mut Core) {
+    pub(super) fn read_pages(&mut self, state: &mut ShardState) {
         while self.pages < CONCURRENT_SWEEPS_MAX
-            && let quota @ 1.. = core.budget.gc_quota(core.now.instant, self.page_keys)
+            && let quota @ 1.. = state.budget.gc_quota(state.now.instant, self.page_keys)
             && let Some(partition) = self.waiting.pop_front()
         {
-            let (horizon, value_horizon) = (self.horizon(core), self.value_horizon(core));
+            let (horizon, value_horizon) = (self.horizon(state), self.value_horizon(state));
             let backlog = self.backlogs.entry(partition).or_default();
             let Some(sweep) = backlog.sweeps.last_mut() else { continue };
             let (horizon, max) = match sweep.action {
@@ -261,7 +261,7 @@ impl GarbageCollection {
             // Without a known clock, nothing is due.
             let until = *sweep.until.get_or_insert(horizon.unwrap_or_default());
             let range = QueueRange { partition, queue: sweep.queue, from: sweep.from.clone(), until, max };
-            core.effects.push(Effect::ReadQueue(range));
+            state.effects.push(Effect::ReadQueue(range));
             self.pages += 1;
             self.page_keys += max;
             backlog.page_keys = max;
@@ -269,53 +269,58 @@ impl GarbageCollection {
     }
 
     /// Handles the keys of a page that the store has read.
-    pub(crate) fn on_queue_read(&mut self, core: &mut Core, partition: Partition, page: Result<QueuePage, Unreadable>) {
-        core.budget.charge(core.now.instant, BackgroundWork::Gc, LOOKUP_COST);
-        let is_settled = self.is_settled(core);
+    pub(crate) fn on_queue_read(
+        &mut self,
+        state: &mut ShardState,
+        partition: Partition,
+        page: Result<QueuePage, Unreadable>,
+    ) {
+        state.budget.charge(state.now.instant, BackgroundWork::Gc, LOOKUP_COST);
+        let is_settled = self.is_settled(state);
         let backlog = self.backlogs.entry(partition).or_default();
         let action = backlog.sweeps.last().map(|sweep| sweep.action);
-        let action = action.filter(|action| action.is_possible(core, partition, is_settled));
+        let action = action.filter(|action| action.is_possible(state, partition, is_settled));
         let (Some(action), Ok(page)) = (action, page) else {
             backlog.cancel_sweeps();
-            return self.on_page_done(core, partition);
+            return self.on_page_done(state, partition);
         };
         backlog.advance(&page);
         self.page_keys -= backlog.page_keys - page.entries.len();
         backlog.page_keys = page.entries.len();
         let keys: Vec<_> = page.entries.into_iter().map(|(position, digest)| (position.key, digest)).collect();
         match action {
-            Action::Collect if !keys.is_empty() => self.start_round(core, partition, keys),
-            Action::DropValues => self.start_dropping(core, partition, keys),
-            Action::Collect | Action::Probe => self.on_page_done(core, partition),
+            Action::Collect if !keys.is_empty() => self.start_round(state, partition, keys),
+            Action::DropValues => self.start_dropping(state, partition, keys),
+            Action::Collect | Action::Probe => self.on_page_done(state, partition),
         }
     }
 
     /// Ends the work on a page, and gives the next partition its turn.
-    pub(super) fn on_page_done(&mut self, core: &mut Core, partition: Partition) {
+    pub(super) fn on_page_done(&mut self, state: &mut ShardState, partition: Partition) {
         self.pages -= 1;
         let backlog = self.backlogs.entry(partition).or_default();
         self.page_keys -= std::mem::take(&mut backlog.page_keys);
         if backlog.sweeps.is_empty() {
-            backlog.finish(core.now.instant, self.grace);
+            backlog.finish(state.now.instant, self.grace);
         } else {
             self.waiting.push_back(partition);
         }
-        self.read_pages(core);
+        self.read_pages(state);
     }
 }
 
 impl Action {
     /// Whether this core is the one to take the action in a partition now.
-    fn is_possible(self, core: &Core, partition: Partition, is_settled: bool) -> bool {
+    fn is_possible(self, state: &ShardState, partition: Partition, is_settled: bool) -> bool {
         match self {
-            Action::Collect => is_settled && leads(core, partition),
-            Action::Probe => leads(core, partition),
-            Action::DropValues => core.owns(partition) && !core.stopped,
+            Action::Collect => is_settled && leads(state, partition),
+            Action::Probe => leads(state, partition),
+            Action::DropValues => state.owns(partition) && !state.stopped,
         }
     }
 }
 
 /// Whether this node leads the rounds of a partition: it is the first owner, and has the partition's data.
-fn leads(core: &Core, partition: Partition) -> bool {
-    core.view.layout.replicas(partition).next() == Some(core.view.me) && !core.missing.contains(partition)
+fn leads(state: &ShardState, partition: Partition) -> bool {
+    state.view.layout.replicas(partition).next() == Some(state.view.me) && !state.missing.contains(partition)
 }

@@ -12,10 +12,10 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use crate::causality::Replacement;
-use crate::config::{HINT_OPERATIONS_MAX, HINTS_IN_FLIGHT_MAX, HINTS_IN_FLIGHT_MIN, HINTS_PAUSE};
 use crate::dedup::{KeyHash, ReplacedOperation};
 use crate::ids::AppendId;
 use crate::io::Hint;
+use crate::limits::{HINT_OPERATIONS_MAX, HINTS_IN_FLIGHT_MAX, HINTS_IN_FLIGHT_MIN, HINTS_PAUSE};
 
 /// Memory of a hint beside its key, in bytes.
 const HINT_BYTES: usize = 96;

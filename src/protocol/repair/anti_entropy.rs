@@ -13,13 +13,13 @@ use sloop_wire::types::{Instant, NodeId, Now};
 
 use super::divergence::{Certainty, Divergence, Pair};
 use super::{Repair, RepairOrder};
-use crate::config::{COMPARE_AGAIN, COMPARE_PERIOD_READ, LEAVES_COMPARED_MAX};
-use crate::core::Core;
-use crate::core::doubts::Doubt;
-use crate::core::waiters::{About, ComparisonId, Surveying};
 use crate::io::Survey;
+use crate::limits::{COMPARE_AGAIN, COMPARE_PERIOD_READ, LEAVES_COMPARED_MAX};
 use crate::merkle::{LeafIndex, LeafSet, combine_digests};
 use crate::peer::{Compare, NoResponse, PeerRequest, PeerResponse, PeerResult, TreeLevel};
+use crate::state::ShardState;
+use crate::state::continuations::{About, ComparisonId, Surveying};
+use crate::state::doubts::Doubt;
 use crate::stats::Stats;
 
 /// The partitions that this core shares with other nodes, and those that are out of sync.
@@ -84,11 +84,11 @@ impl Comparisons {
 
     /// The leaves that differed when the difference was confirmed; `None` if a sync has to compare them anew.
     /// If others differ by now, the comparison after the sync finds them.
-    pub(super) fn known_leaves(&self, core: &Core, at: Pair) -> Option<LeafSet> {
+    pub(super) fn known_leaves(&self, state: &ShardState, at: Pair) -> Option<LeafSet> {
         let differing = self.differing.get(&at)?;
         let is_known = differing.certainty == Certainty::Confirmed && !differing.lost_hint;
         let leaves = Some(differing.leaf_set()).filter(|leaves| is_known && *leaves != LeafSet::ALL);
-        leaves.filter(|_| !core.missing.waits_for(at.0, at.1))
+        leaves.filter(|_| !state.missing.waits_for(at.0, at.1))
     }
 
     /// One of the two copies cannot be read.
@@ -122,24 +122,24 @@ impl Comparisons {
 
     /// What is in doubt about this core's copy of a partition. Owners that cannot be read from raise no doubt: nobody
     /// could ask them.
-    fn doubt(&self, core: &Core, partition: Partition, period: Duration) -> Doubt {
-        let layout = &core.view.layout;
+    fn doubt(&self, state: &ShardState, partition: Partition, period: Duration) -> Doubt {
+        let layout = &state.view.layout;
         let (mut doubt, mut in_sync) = (Doubt::default(), 1);
-        for owner in layout.replicas(partition).filter(|owner| *owner != core.view.me) {
+        for owner in layout.replicas(partition).filter(|owner| *owner != state.view.me) {
             let pair = (partition, owner);
             let difference =
-                self.differing.get(&pair).filter(|differing| differing.is_lasting(core.now.instant, period));
-            let group = core.peering(pair).and_then(|peer| self.groups.get(&peer));
+                self.differing.get(&pair).filter(|differing| differing.is_lasting(state.now.instant, period));
+            let group = state.peering(pair).and_then(|peer| self.groups.get(&peer));
             let compared_at = group.and_then(|group| group.compared_at);
-            let is_in_sync = compared_at.is_some_and(|compared_at| core.now.instant.since(compared_at) < 2 * period);
+            let is_in_sync = compared_at.is_some_and(|compared_at| state.now.instant.since(compared_at) < 2 * period);
             if difference.is_none() && is_in_sync {
                 in_sync += 1;
-            } else if core.is_reachable(owner) && core.view.has_data(layout, owner) {
+            } else if state.is_reachable(owner) && state.view.has_data(layout, owner) {
                 doubt.leaves.0 |= difference.map_or(u64::MAX, |difference| difference.leaf_set().0);
             }
         }
         // This many owners have every acknowledged write among them.
-        doubt.may_be_behind = in_sync < core.quorums.n + 1 - core.quorums.w;
+        doubt.may_be_behind = in_sync < state.quorums.n + 1 - state.quorums.w;
         doubt
     }
 }
@@ -166,10 +166,10 @@ pub(super) fn differing_leaves(mine: &[u64], theirs: &[u64]) -> impl Iterator<It
 
 impl Repair {
     /// The view has changed: finds the partitions that this core now shares with each peer core.
-    pub(super) fn plan_comparisons(&mut self, core: &mut Core) {
-        let (view, me) = (Arc::clone(&core.view), core.view.me);
+    pub(super) fn plan_comparisons(&mut self, state: &mut ShardState) {
+        let (view, me) = (Arc::clone(&state.view), state.view.me);
         let mut shared = BTreeMap::<PeerCore, Vec<Partition>>::new();
-        for partition in core.partitions_of_core().filter(|partition| view.layout.is_replica(me, *partition)) {
+        for partition in state.partitions_of_core().filter(|partition| view.layout.is_replica(me, *partition)) {
             for owner in view.layout.replicas(partition).filter(|owner| *owner != me) {
                 if let Some(member) = view.member(owner).filter(|member| !member.is_removed) {
                     shared.entry((owner, member.cores.core_of(partition))).or_default().push(partition);
@@ -180,48 +180,48 @@ impl Repair {
         let mut before = std::mem::take(groups);
         for (peering, partitions) in shared {
             let kept = before.remove(&peering).filter(|group| *group.partitions == *partitions);
-            let new = || Group { partitions: partitions.into(), due: core.now.instant, ..Group::default() };
+            let new = || Group { partitions: partitions.into(), due: state.now.instant, ..Group::default() };
             groups.insert(peering, kept.unwrap_or_else(new));
         }
         *is_alone = groups.is_empty();
         differing.retain(|(partition, node), _| {
             groups.iter().any(|((other, _), group)| other == node && group.has(*partition))
         });
-        core.doubts.clear();
+        state.doubts.clear();
         let partitions: BTreeSet<Partition> =
             groups.values().flat_map(|group| group.partitions.iter().copied()).collect();
-        self.update_doubts(core, &partitions.into_iter().collect::<Vec<_>>());
+        self.update_doubts(state, &partitions.into_iter().collect::<Vec<_>>());
     }
 
     /// Starts comparisons that are due, and lets the scheduler sync partitions that lost a hint. The comparisons need
     /// no limit: together they cover each of the core's partitions once per other owner.
-    pub(super) fn start_due_comparisons(&mut self, core: &mut Core) {
-        self.schedule_lost_hints(core);
-        self.comparisons.checked_at = core.now.instant;
-        if core.has_lost_data() {
+    pub(super) fn start_due_comparisons(&mut self, state: &mut ShardState) {
+        self.schedule_lost_hints(state);
+        self.comparisons.checked_at = state.now.instant;
+        if state.has_lost_data() {
             return;
         }
         let next = |group: &Group| group.recheck_at.unwrap_or(group.due).min(group.due);
-        let is_due = |group: &Group| group.comparison.is_none() && next(group) <= core.now.instant;
-        let takes_part = |node: NodeId| core.is_reachable(node) && core.view.has_data(&core.view.layout, node);
+        let is_due = |group: &Group| group.comparison.is_none() && next(group) <= state.now.instant;
+        let takes_part = |node: NodeId| state.is_reachable(node) && state.view.has_data(&state.view.layout, node);
         let due = self.comparisons.groups.iter().filter(|((node, _), group)| is_due(group) && takes_part(*node));
         let due: Vec<PeerCore> = due.map(|(peering, _)| *peering).collect();
         for peering in due {
-            self.start_comparison(core, peering);
+            self.start_comparison(state, peering);
         }
     }
 
     /// The node is connected again. Both nodes may have missed writes, so this core compares their data now.
-    pub(crate) fn on_linked(&mut self, core: &mut Core, node: NodeId) {
+    pub(crate) fn on_linked(&mut self, state: &mut ShardState, node: NodeId) {
         let mut shared = Vec::new();
         for (_, group) in self.comparisons.groups.iter_mut().filter(|((other, _), _)| *other == node) {
-            group.due = core.now.instant;
+            group.due = state.now.instant;
             shared.extend_from_slice(&group.partitions);
         }
-        self.update_doubts(core, &shared);
+        self.update_doubts(state, &shared);
     }
 
-    fn start_comparison(&mut self, core: &mut Core, peering: PeerCore) {
+    fn start_comparison(&mut self, state: &mut ShardState, peering: PeerCore) {
         self.comparisons_started += 1;
         let id = ComparisonId(peering, self.comparisons_started);
         let Comparisons { groups, differing, .. } = &mut self.comparisons;
@@ -250,23 +250,23 @@ impl Repair {
             TreeLevel::Root => Survey::Sums(Arc::clone(&partitions)),
             TreeLevel::Leaves => Survey::Leaves(Arc::clone(&partitions)),
         };
-        group.comparison = Some(Comparison { id, partitions, level, begun: core.now, digests: Vec::new() });
-        core.survey(Surveying::Group(id), of);
+        group.comparison = Some(Comparison { id, partitions, level, begun: state.now, digests: Vec::new() });
+        state.survey(Surveying::Group(id), of);
     }
 
     /// The digests of this node are known: asks the peer whether it has the same.
-    pub(super) fn request_comparison(&mut self, core: &mut Core, id: ComparisonId, digests: Vec<u64>) {
+    pub(super) fn request_comparison(&mut self, state: &mut ShardState, id: ComparisonId, digests: Vec<u64>) {
         let ComparisonId(peering, _) = id;
         let comparison = self.comparisons.groups.get_mut(&peering).and_then(|group| group.comparison.as_mut());
         // If the group has changed since, this survey is stale.
         let Some(comparison) = comparison.filter(|comparison| comparison.id == id) else { return };
         comparison.digests = digests;
         let request = compare_request(&comparison.partitions, comparison.level, &comparison.digests);
-        core.request(peering.0, comparison.partitions[0], request, About::Same(id));
+        state.request(peering.0, comparison.partitions[0], request, About::Same(id));
     }
 
     /// The peer has responded to a comparison.
-    pub(crate) fn on_compared(&mut self, core: &mut Core, id: ComparisonId, response: PeerResult) {
+    pub(crate) fn on_compared(&mut self, state: &mut ShardState, id: ComparisonId, response: PeerResult) {
         let period = self.anti_entropy_interval;
         let Comparisons { groups, differing, .. } = &mut self.comparisons;
         let ComparisonId(peering, _) = id;
@@ -274,37 +274,37 @@ impl Repair {
         let Some(comparison) = group.comparison.take_if(|comparison| comparison.id == id) else { return };
         let is_recheck = comparison.level == TreeLevel::Leaves;
         if !is_recheck {
-            let is_urgent = core.sync_proofs.are_wanted(core.now.instant);
+            let is_urgent = state.sync_proofs.are_wanted(state.now.instant);
             let pause = match response {
                 // The next comparison starts once there is a connection.
                 Err(NoResponse::NotSent) => COMPARE_PERIOD_READ,
                 _ if is_urgent => COMPARE_PERIOD_READ,
                 // The first comparisons with all peers come together, after a start. The next ones do not.
-                _ if group.compared_at.is_none() => part_of(period, self.seed, core.view.me, peering),
+                _ if group.compared_at.is_none() => part_of(period, self.seed, state.view.me, peering),
                 _ => period,
             };
-            group.due = core.now.instant + pause.min(period);
+            group.due = state.now.instant + pause.min(period);
         }
         let Some(digests) = peer_digests(response, &comparison.digests) else { return };
         let compared_before = group.compared_at;
         if !is_recheck {
             group.compared_at = Some(comparison.begun.instant);
-            core.stats.comparisons += 1;
-            core.stats.comparisons_equal += u64::from(digests == comparison.digests);
+            state.stats.comparisons += 1;
+            state.stats.comparisons_equal += u64::from(digests == comparison.digests);
         }
         let width = comparison.level.digests();
         let both = comparison.digests.chunks(width).zip(digests.chunks(width));
         for (partition, (mine, theirs)) in comparison.partitions.iter().zip(both) {
             let at = (*partition, peering.0);
-            if mine == theirs && core.missing.waits_for(*partition, peering.0) {
+            if mine == theirs && state.missing.waits_for(*partition, peering.0) {
                 // Equal roots prove nothing here: both copies may lack the same. A sync copies all that the peer has.
                 let suspected = Divergence::new(comparison.begun.instant, None, Certainty::Suspected);
                 differing.entry(at).or_insert(suspected).certainty = Certainty::Suspected;
                 continue;
             }
             if mine == theirs {
-                core.sync_proofs.prove(*partition, peering.0, comparison.begun);
-                core.stats.leaves_synced += differing.remove(&at).map_or(0, |synced| synced.leaf_count());
+                state.sync_proofs.prove(*partition, peering.0, comparison.begun);
+                state.stats.leaves_synced += differing.remove(&at).map_or(0, |synced| synced.leaf_count());
                 continue;
             }
             // Without an entry, the copies were equal in the last comparison, or later.
@@ -316,7 +316,7 @@ impl Repair {
             let is_confirmed = is_recheck && seen.on_leaves_compared(differing_leaves(mine, theirs), begun);
             if is_confirmed && seen.certainty == Certainty::Seen {
                 seen.certainty = Certainty::Confirmed;
-                core.stats.partitions_differed += u64::from(seen.syncs == 0);
+                state.stats.partitions_differed += u64::from(seen.syncs == 0);
             }
         }
         let left = || group.partitions.iter().filter_map(|partition| differing.get(&(*partition, peering.0)));
@@ -324,39 +324,39 @@ impl Repair {
         let needs_leaves = left().any(Divergence::needs_leaves);
         group.in_sync_at = group.in_sync_at.max(in_sync_at);
         if needs_leaves {
-            group.schedule_recheck(core.now.instant);
+            group.schedule_recheck(state.now.instant);
         }
-        if !core.doubts.is_empty() || digests != comparison.digests {
-            self.update_doubts(core, &comparison.partitions);
+        if !state.doubts.is_empty() || digests != comparison.digests {
+            self.update_doubts(state, &comparison.partitions);
         }
     }
 
     /// Works out anew what is in doubt about these partitions.
-    fn update_doubts(&self, core: &mut Core, partitions: &[Partition]) {
+    fn update_doubts(&self, state: &mut ShardState, partitions: &[Partition]) {
         if self.repair_order == RepairOrder::Urgency {
             for partition in partitions {
-                let doubt = self.comparisons.doubt(core, *partition, self.anti_entropy_interval);
-                core.doubts.set(*partition, doubt);
+                let doubt = self.comparisons.doubt(state, *partition, self.anti_entropy_interval);
+                state.doubts.set(*partition, doubt);
             }
         }
     }
 
     /// Marks each partition that lost a hint for a sync with all its other owners, before any comparison finds a
     /// difference.
-    fn schedule_lost_hints(&mut self, core: &mut Core) {
-        if core.view.epoch == 0 {
+    fn schedule_lost_hints(&mut self, state: &mut ShardState) {
+        if state.view.epoch == 0 {
             // The other owners are unknown.
             return;
         }
-        let view = Arc::clone(&core.view);
+        let view = Arc::clone(&state.view);
         let is_owned = |partition: &Partition| view.layout.is_replica(view.me, *partition);
-        let owned: Vec<Partition> = core.hints.lost.iter().copied().filter(is_owned).collect();
+        let owned: Vec<Partition> = state.hints.lost.iter().copied().filter(is_owned).collect();
         for partition in owned {
-            core.hints.lost.remove(&partition);
+            state.hints.lost.remove(&partition);
             for owner in view.layout.replicas(partition).filter(|owner| *owner != view.me) {
-                let suspected = Divergence::new(core.now.instant, None, Certainty::Suspected);
+                let suspected = Divergence::new(state.now.instant, None, Certainty::Suspected);
                 let differing = self.comparisons.differing.entry((partition, owner)).or_insert(suspected);
-                (differing.lost_hint, differing.not_before) = (true, core.now.instant);
+                (differing.lost_hint, differing.not_before) = (true, state.now.instant);
                 differing.certainty =
                     if differing.certainty == Certainty::Seen { Certainty::Confirmed } else { differing.certainty };
             }

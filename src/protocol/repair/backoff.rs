@@ -6,7 +6,7 @@ use std::time::Duration;
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::types::Instant;
 
-use crate::config::{SYNC_PAUSE, SYNC_PAUSE_MAX};
+use crate::limits::{SYNC_PAUSE, SYNC_PAUSE_MAX};
 
 /// The delay after this many failures in a row: [`SYNC_PAUSE`] at first, doubled each time up to [`SYNC_PAUSE_MAX`].
 pub(super) fn backoff(failures: u32) -> Duration {

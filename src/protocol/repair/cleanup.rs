@@ -13,12 +13,12 @@ use sloop_wire::types::{Instant, Key};
 
 use super::Repair;
 use crate::background_work::BackgroundWork;
-use crate::config::LEFTOVERS_PERIOD;
-use crate::core::Core;
-use crate::core::keys::State;
-use crate::core::waiters::{JobId, Surveying};
 use crate::io::Survey;
+use crate::limits::LEFTOVERS_PERIOD;
 use crate::merkle::{PartitionSummary, key_digest};
+use crate::state::ShardState;
+use crate::state::continuations::{JobId, Surveying};
+use crate::state::key_queues::State;
 use crate::throttle::KEY_COST;
 
 /// The cleanup of partitions that this node does not own.
@@ -36,36 +36,36 @@ pub(super) struct Cleanup {
 }
 
 impl Repair {
-    pub(super) fn plan_cleanup(&mut self, core: &mut Core) {
-        let foreign = core.partitions_of_core().filter(|partition| is_foreign(core, *partition));
+    pub(super) fn plan_cleanup(&mut self, state: &mut ShardState) {
+        let foreign = state.partitions_of_core().filter(|partition| is_foreign(state, *partition));
         let foreign: Arc<[Partition]> = foreign.collect();
         let cleanup = &mut self.cleanup;
-        if core.view.epoch == 0 || *cleanup.foreign != *foreign {
+        if state.view.epoch == 0 || *cleanup.foreign != *foreign {
             cleanup.unsynced.clear();
-            cleanup.due = core.now.instant;
+            cleanup.due = state.now.instant;
         }
         cleanup.found = if foreign.is_empty() { 0 } else { cleanup.found };
         cleanup.foreign = foreign;
     }
 
     /// Surveys every [`LEFTOVERS_PERIOD`] which of these partitions hold keys.
-    pub(super) fn survey_foreign_partitions(&mut self, core: &mut Core) {
-        let is_settled = 0 < core.view.epoch && may_clean_up(core);
+    pub(super) fn survey_foreign_partitions(&mut self, state: &mut ShardState) {
+        let is_settled = 0 < state.view.epoch && may_clean_up(state);
         let cleanup = &mut self.cleanup;
-        let is_due = !cleanup.is_surveying && cleanup.due <= core.now.instant && !cleanup.foreign.is_empty();
+        let is_due = !cleanup.is_surveying && cleanup.due <= state.now.instant && !cleanup.foreign.is_empty();
         if is_settled && is_due {
             cleanup.is_surveying = true;
-            cleanup.due = core.now.instant + LEFTOVERS_PERIOD;
-            core.survey(Surveying::Cleanup, Survey::Sums(Arc::clone(&cleanup.foreign)));
+            cleanup.due = state.now.instant + LEFTOVERS_PERIOD;
+            state.survey(Surveying::Cleanup, Survey::Sums(Arc::clone(&cleanup.foreign)));
         }
     }
 
-    pub(super) fn on_cleanup_surveyed(&mut self, core: &mut Core, sums: &[PartitionSummary]) {
+    pub(super) fn on_cleanup_surveyed(&mut self, state: &mut ShardState, sums: &[PartitionSummary]) {
         let in_progress: Vec<Partition> = self.sessions.values().map(|job| job.partition).collect();
         let cleanup = &mut self.cleanup;
         cleanup.is_surveying = false;
         if sums.len() != cleanup.foreign.len() {
-            cleanup.due = core.now.instant;
+            cleanup.due = state.now.instant;
             return;
         }
         let held = cleanup.foreign.iter().zip(sums).filter(|(_, sum)| 0 < sum.keys).map(|(partition, _)| *partition);
@@ -75,23 +75,37 @@ impl Repair {
     }
 
     /// The newest state of a key that is to be dropped is known. Returns the state after the drop.
-    pub(crate) fn drop_proven(&mut self, core: &mut Core, id: JobId, key: &Key, digest: u64, newest: State) -> State {
-        let newest = self.drop_if_same(core, id, key, digest, newest);
-        self.drop_next_keys(core, id);
+    pub(crate) fn drop_proven(
+        &mut self,
+        state: &mut ShardState,
+        id: JobId,
+        key: &Key,
+        digest: u64,
+        newest: State,
+    ) -> State {
+        let newest = self.drop_if_same(state, id, key, digest, newest);
+        self.drop_next_keys(state, id);
         newest
     }
 
     /// Drops the key if other nodes own it, its digest is still the proven one, and this node holds no hint for it.
-    pub(super) fn drop_if_same(&mut self, core: &mut Core, id: JobId, key: &Key, proven: u64, newest: State) -> State {
-        let is_foreign = is_foreign(core, core.ring.partition(key)) && may_clean_up(core);
-        let may_drop = is_foreign && !core.stopped && !core.hints.has_hint(key);
+    pub(super) fn drop_if_same(
+        &mut self,
+        state: &mut ShardState,
+        id: JobId,
+        key: &Key,
+        proven: u64,
+        newest: State,
+    ) -> State {
+        let is_foreign = is_foreign(state, state.ring.partition(key)) && may_clean_up(state);
+        let may_drop = is_foreign && !state.stopped && !state.hints.has_hint(key);
         let Some(job) = self.sessions.get_mut(&id) else { return newest };
         job.exchange.merging -= 1;
         match newest {
             Some(set) if may_drop && key_digest(key, &set) == proven => {
-                core.budget.charge(core.now.instant, BackgroundWork::Cleanup, KEY_COST);
-                job.append = core.append_drop(key.clone(), &set);
-                core.stats.leftovers_dropped += 1;
+                state.budget.charge(state.now.instant, BackgroundWork::Cleanup, KEY_COST);
+                job.append = state.append_drop(key.clone(), &set);
+                state.stats.leftovers_dropped += 1;
                 None
             }
             newest => newest,
@@ -100,11 +114,11 @@ impl Repair {
 }
 
 /// Whether this node owns the partition in no layout that writes use.
-fn is_foreign(core: &Core, partition: Partition) -> bool {
-    !core.view.is_write_replica(core.view.me, partition)
+fn is_foreign(state: &ShardState, partition: Partition) -> bool {
+    !state.view.is_write_replica(state.view.me, partition)
 }
 
 /// Whether cleanup may run. It waits for the end of a layout change, since only then all owners have their data.
-pub(super) fn may_clean_up(core: &Core) -> bool {
-    core.view.change.is_none()
+pub(super) fn may_clean_up(state: &ShardState) -> bool {
+    state.view.change.is_none()
 }

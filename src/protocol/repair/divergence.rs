@@ -7,7 +7,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId};
 
 use super::backoff::backoff;
-use crate::config::{COMPARE_AGAIN, LEAF_MISMATCH_TIMEOUT, VAIN_SYNCS_MAX};
+use crate::limits::{COMPARE_AGAIN, LEAF_MISMATCH_TIMEOUT, VAIN_SYNCS_MAX};
 use crate::merkle::{LeafIndex, LeafSet};
 
 /// A partition, and another owner of it.

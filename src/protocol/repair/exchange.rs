@@ -10,13 +10,13 @@ use super::serve::page_cost;
 use super::{Purpose, Repair};
 use crate::background_work::BackgroundWork;
 use crate::causality::VersionSet;
-use crate::config::{PEER_PAUSE_MAX, SYNC_SETS_AT_ONCE};
-use crate::core::Core;
-use crate::core::keys::State;
-use crate::core::waiters::{About, JobId, Load, Task};
 use crate::io::{Held, Name, Unreadable};
+use crate::limits::{PEER_PAUSE_MAX, SYNC_SETS_AT_ONCE};
 use crate::merkle::key_digest;
 use crate::peer::{Page, PeerRequest, PeerResponse, PeerResult, Pull};
+use crate::state::ShardState;
+use crate::state::continuations::{About, JobId, Load, Task};
+use crate::state::key_queues::State;
 use crate::throttle::copy_cost;
 
 /// How far the exchange of a window has come.
@@ -57,13 +57,13 @@ impl Exchange {
 
 impl Repair {
     /// Asks the peer for the next page, unless a budget delays the page.
-    pub(super) fn pull(&mut self, core: &mut Core, id: JobId) {
+    pub(super) fn pull(&mut self, state: &mut ShardState, id: JobId) {
         let Some(job) = self.sessions.get_mut(&id) else { return };
         let (peer, purpose, partition, leaves) = (job.peer(), job.purpose, job.partition, job.leaves);
-        let (now, work) = (core.now.instant, job.work(core));
+        let (now, work) = (state.now.instant, job.work(state));
         let (window, exchange) = (&job.window, &mut job.exchange);
-        let resume_at = core.peering((partition, peer)).and_then(|peer| self.resume_at.get(&(peer, work)));
-        exchange.is_paused = resume_at.is_some_and(|at| now < *at) || !core.budget.allows_more_data(now, work);
+        let resume_at = state.peering((partition, peer)).and_then(|peer| self.resume_at.get(&(peer, work)));
+        exchange.is_paused = resume_at.is_some_and(|at| now < *at) || !state.budget.allows_more_data(now, work);
         if exchange.is_paused {
             return;
         }
@@ -71,27 +71,27 @@ impl Repair {
         let known: Arc<[u64]> = names_after(&window.names, after.as_ref()).iter().map(|name| name.digest).collect();
         exchange.listed = known.len();
         let pull = Pull { partition, leaves, after, through, known, work };
-        core.request(peer, partition, PeerRequest::Pull(Box::new(pull)), About::Synced(id, purpose.traffic()));
+        state.request(peer, partition, PeerRequest::Pull(Box::new(pull)), About::Synced(id, purpose.traffic()));
     }
 
     /// Continues the exchanges that had to wait for a budget, if they may go on now.
-    pub(super) fn resume_exchanges(&mut self, core: &mut Core) {
+    pub(super) fn resume_exchanges(&mut self, state: &mut ShardState) {
         let paused = self.sessions.iter().filter(|(_, job)| job.is_exchanging() && job.exchange.is_paused);
         let paused: Vec<JobId> = paused.map(|(id, _)| *id).collect();
-        paused.into_iter().for_each(|id| self.exchange_more(core, id));
+        paused.into_iter().for_each(|id| self.exchange_more(state, id));
     }
 
-    pub(super) fn on_page(&mut self, core: &mut Core, id: JobId, page: Page) {
-        let peer_core = self.peer_core_of(core, id);
-        let ring = core.ring;
+    pub(super) fn on_page(&mut self, state: &mut ShardState, id: JobId, page: Page) {
+        let peer_core = self.peer_core_of(state, id);
+        let ring = state.ring;
         let Some(job) = self.sessions.get_mut(&id) else { return };
-        let (purpose, partition, work) = (job.purpose, job.partition, job.work(core));
+        let (purpose, partition, work) = (job.purpose, job.partition, job.work(state));
         let (window, exchange) = (&job.window, &mut job.exchange);
         let Page { sets, met, next, pause_ms } = page;
         let advances = next.as_ref().is_none_or(|next| exchange.after.as_ref().is_none_or(|after| after < next));
         let is_in_partition = |(key, _): &(Key, _)| ring.partition(key) == partition;
         if met.len() != exchange.listed || !advances || !sets.iter().all(is_in_partition) {
-            return self.fail_job(core, id);
+            return self.fail_job(state, id);
         }
         let is_within = |key: &Key| next.as_ref().is_none_or(|next| key <= next);
         let is_in_page = |key: &Key| sets.binary_search_by(|(other, _)| other.cmp(key)).is_ok();
@@ -101,48 +101,48 @@ impl Repair {
             // For a key that the page brings, the merge shows whether the peer lacks something.
             exchange.to_send.extend(unmet.filter(|key| !is_in_page(key)).cloned());
         }
-        count_pulled(core, purpose, work, &sets);
+        count_pulled(state, purpose, work, &sets);
         job.has_copied |= !sets.is_empty();
         exchange.arrived.extend(sets);
         exchange.is_last = next.is_none();
         exchange.after = next;
         if let Some(peer) = peer_core {
             self.busy_peers.on_page(peer);
-            let resume_at = core.now.instant + Duration::from_millis(pause_ms.into()).min(PEER_PAUSE_MAX);
+            let resume_at = state.now.instant + Duration::from_millis(pause_ms.into()).min(PEER_PAUSE_MAX);
             self.resume_at.insert((peer, work), resume_at);
         }
-        self.exchange_more(core, id);
+        self.exchange_more(state, id);
     }
 
     /// Merges and sends as many sets as there is room for. Once all are done, asks for the next page or ends the
     /// window.
-    fn exchange_more(&mut self, core: &mut Core, id: JobId) {
+    fn exchange_more(&mut self, state: &mut ShardState, id: JobId) {
         loop {
             let Some(job) = self.sessions.get_mut(&id) else { return };
-            let (work, exchange) = (job.work(core), &mut job.exchange);
+            let (work, exchange) = (job.work(state), &mut job.exchange);
             if !exchange.has_room() {
                 return;
             }
             if let Some((key, set)) = exchange.arrived.pop_front() {
                 exchange.merging += 1;
-                match core.newest(&key, Held::Unknown) {
-                    Held::Known(newest) => _ = self.merge_set(core, id, &key, &set, newest),
-                    Held::Unknown => core.queue(&key, Task::Pulled(id, set)),
+                match state.newest(&key, Held::Unknown) {
+                    Held::Known(newest) => _ = self.merge_set(state, id, &key, &set, newest),
+                    Held::Unknown => state.queue(&key, Task::Pulled(id, set)),
                 }
                 continue;
             }
-            exchange.is_paused = !exchange.to_send.is_empty() && !core.budget.allows(core.now.instant, work);
+            exchange.is_paused = !exchange.to_send.is_empty() && !state.budget.allows(state.now.instant, work);
             if exchange.is_paused {
                 return;
             }
             if let Some(key) = exchange.to_send.pop_front() {
                 exchange.sending += 1;
-                core.load(Load::Lacking(id, key.clone()), key);
+                state.load(Load::Lacking(id, key.clone()), key);
             } else {
                 return match (exchange.is_idle(), exchange.is_last) {
                     (false, _) => {}
-                    (true, false) => self.pull(core, id),
-                    (true, true) => self.on_exchanged(core, id),
+                    (true, false) => self.pull(state, id),
+                    (true, true) => self.on_exchanged(state, id),
                 };
             }
         }
@@ -151,19 +151,26 @@ impl Repair {
     /// The newest state of a key that a page brought is known. Returns the state after the merge.
     pub(crate) fn merge_pulled(
         &mut self,
-        core: &mut Core,
+        state: &mut ShardState,
         id: JobId,
         key: &Key,
         set: &Arc<VersionSet>,
         newest: State,
     ) -> State {
-        let newest = self.merge_set(core, id, key, set, newest);
-        self.exchange_more(core, id);
+        let newest = self.merge_set(state, id, key, set, newest);
+        self.exchange_more(state, id);
         newest
     }
 
-    fn merge_set(&mut self, core: &mut Core, id: JobId, key: &Key, set: &Arc<VersionSet>, newest: State) -> State {
-        let (newest, append) = core.merge_in(key, set, newest);
+    fn merge_set(
+        &mut self,
+        state: &mut ShardState,
+        id: JobId,
+        key: &Key,
+        set: &Arc<VersionSet>,
+        newest: State,
+    ) -> State {
+        let (newest, append) = state.merge_in(key, set, newest);
         if let Some(job) = self.sessions.get_mut(&id) {
             job.append = job.append.max(append);
             let has_more = newest.as_ref().is_some_and(|newest| !newest.is_in_sync(set));
@@ -175,53 +182,59 @@ impl Repair {
     }
 
     /// The store has read the state of a key of which the peer lacks something.
-    pub(crate) fn on_lacking_read(&mut self, core: &mut Core, id: JobId, key: Key, found: Result<State, Unreadable>) {
+    pub(crate) fn on_lacking_read(
+        &mut self,
+        state: &mut ShardState,
+        id: JobId,
+        key: Key,
+        found: Result<State, Unreadable>,
+    ) {
         let Some(job) = self.sessions.get_mut(&id) else { return };
         let (peer, partition) = (job.peer(), job.partition);
-        let Ok(found) = found else { return self.fail_job(core, id) };
+        let Ok(found) = found else { return self.fail_job(state, id) };
         let named = job.window.names.binary_search_by(|name| name.key.cmp(&key)).map(|at| job.window.names[at].digest);
         let set = found.filter(|set| job.purpose != Purpose::Cleanup || named == Ok(key_digest(&key, set)));
-        match set.filter(|set| !core.is_retired(&key, key_digest(&key, set))) {
+        match set.filter(|set| !state.is_retired(&key, key_digest(&key, set))) {
             Some(set) => {
                 job.has_copied = true;
-                let work = job.work(core);
-                core.budget.charge(core.now.instant, work, copy_cost(key.as_bytes().len(), set.bytes()));
+                let work = job.work(state);
+                state.budget.charge(state.now.instant, work, copy_cost(key.as_bytes().len(), set.bytes()));
                 let request = PeerRequest::merge(&key, &set, None);
-                core.request(peer, partition, request, About::Lacking(id));
+                state.request(peer, partition, request, About::Lacking(id));
             }
-            None => self.on_sent(core, id, Some(key)),
+            None => self.on_sent(state, id, Some(key)),
         }
     }
 
-    pub(crate) fn on_lacking_response(&mut self, core: &mut Core, id: JobId, response: PeerResult) {
+    pub(crate) fn on_lacking_response(&mut self, state: &mut ShardState, id: JobId, response: PeerResult) {
         if response == Ok(PeerResponse::Stored) {
-            core.stats.repairs_pushed += 1;
-            self.on_sent(core, id, None);
+            state.stats.repairs_pushed += 1;
+            self.on_sent(state, id, None);
         } else {
-            self.on_unserved(core, id, &response);
+            self.on_unserved(state, id, &response);
         }
     }
 
     /// The peer has stored a set; or nothing was sent, since the state of the `unproven` key has changed.
-    fn on_sent(&mut self, core: &mut Core, id: JobId, unproven: Option<Key>) {
+    fn on_sent(&mut self, state: &mut ShardState, id: JobId, unproven: Option<Key>) {
         if let Some(job) = self.sessions.get_mut(&id) {
             job.exchange.sending -= 1;
             job.unproven.extend(unproven);
-            self.exchange_more(core, id);
+            self.exchange_more(state, id);
         }
     }
 }
 
 /// Counts and charges the sets of a page.
-fn count_pulled(core: &mut Core, purpose: Purpose, work: BackgroundWork, sets: &[(Key, Arc<VersionSet>)]) {
+fn count_pulled(state: &mut ShardState, purpose: Purpose, work: BackgroundWork, sets: &[(Key, Arc<VersionSet>)]) {
     if purpose == Purpose::Transfer {
-        core.stats.transfers_sets += sets.len() as u64;
+        state.stats.transfers_sets += sets.len() as u64;
         let bytes = sets.iter().map(|(key, set)| key.as_bytes().len() + set.bytes()).sum::<usize>();
-        core.stats.transfers_bytes += bytes as u64;
+        state.stats.transfers_bytes += bytes as u64;
     } else {
-        core.stats.repairs_pulled += sets.len() as u64;
+        state.stats.repairs_pulled += sets.len() as u64;
     }
-    core.budget.charge(core.now.instant, work, page_cost(sets));
+    state.budget.charge(state.now.instant, work, page_cost(sets));
 }
 
 /// The names that follow a key, in an ascending list.

@@ -40,12 +40,12 @@ pub use status::{OutOfSync, RepairState};
 use transfer::{Gains, Transfers};
 
 use super::background_work::BackgroundWork;
-use super::core::Core;
-pub use super::core::config::RepairOrder;
-use super::core::config::ShardConfig;
-use super::core::waiters::{ComparisonId, JobId, Surveying};
 use super::io::Surveyed;
 use super::peer::Traffic;
+use super::state::ShardState;
+pub use super::state::config::RepairOrder;
+use super::state::config::ShardConfig;
+use super::state::continuations::{ComparisonId, JobId, Surveying};
 use super::stats::Stats;
 
 /// What a sync is for.
@@ -69,11 +69,11 @@ impl Purpose {
 
     /// The kind of background work that pays for the sync. While this core restores missing partitions, all its repairs
     /// are urgent: a slow repair would keep the owners busy that have the missing data.
-    fn work(self, core: &Core) -> BackgroundWork {
+    fn work(self, state: &ShardState) -> BackgroundWork {
         match self {
-            Purpose::Transfer if core.has_lost_data() => BackgroundWork::Restore,
+            Purpose::Transfer if state.has_lost_data() => BackgroundWork::Restore,
             Purpose::Transfer => BackgroundWork::Transfer,
-            Purpose::Repair if 0 < core.missing.len() => BackgroundWork::Restore,
+            Purpose::Repair if 0 < state.missing.len() => BackgroundWork::Restore,
             Purpose::Repair => BackgroundWork::Repair,
             Purpose::Cleanup => BackgroundWork::Cleanup,
         }
@@ -114,37 +114,37 @@ impl Repair {
     }
 
     /// The store has read the Merkle trees.
-    pub(crate) fn on_surveyed(&mut self, core: &mut Core, surveying: Surveying, found: Surveyed) {
+    pub(crate) fn on_surveyed(&mut self, state: &mut ShardState, surveying: Surveying, found: Surveyed) {
         match (surveying, found) {
             (Surveying::Compare(requester, compare), found) => {
-                respond_compared(core, requester, &compare, found.digests())
+                respond_compared(state, requester, &compare, found.digests())
             }
-            (Surveying::Group(comparison), found) => self.request_comparison(core, comparison, found.digests()),
-            (Surveying::Job(job), Surveyed::Leaves(leaves)) => self.on_job_surveyed(core, job, leaves),
-            (Surveying::Gains(comparison), Surveyed::Sums(sums)) => self.compare_gains(core, comparison, &sums),
-            (Surveying::Cleanup, Surveyed::Sums(sums)) => self.on_cleanup_surveyed(core, &sums),
+            (Surveying::Group(comparison), found) => self.request_comparison(state, comparison, found.digests()),
+            (Surveying::Job(job), Surveyed::Leaves(leaves)) => self.on_job_surveyed(state, job, leaves),
+            (Surveying::Gains(comparison), Surveyed::Sums(sums)) => self.compare_gains(state, comparison, &sums),
+            (Surveying::Cleanup, Surveyed::Sums(sums)) => self.on_cleanup_surveyed(state, &sums),
             (surveying, found) => unreachable!("a survey for {surveying:?} ended with {found:?}"),
         }
     }
 
     /// The view has changed: plans comparisons, transfers and cleanup anew.
-    pub(crate) fn on_view(&mut self, core: &mut Core) {
-        self.plan_comparisons(core);
-        self.plan_transfers(core);
-        self.plan_cleanup(core);
-        self.end_outdated_jobs(core);
+    pub(crate) fn on_view(&mut self, state: &mut ShardState) {
+        self.plan_comparisons(state);
+        self.plan_transfers(state);
+        self.plan_cleanup(state);
+        self.end_outdated_jobs(state);
     }
 
     /// Starts everything that is due.
-    pub(crate) fn on_tick(&mut self, core: &mut Core) {
-        if core.stopped {
+    pub(crate) fn on_tick(&mut self, state: &mut ShardState) {
+        if state.stopped {
             self.sessions.clear();
             return;
         }
-        self.start_due_comparisons(core);
-        self.survey_foreign_partitions(core);
-        self.compare_with_sources(core);
-        self.resume_exchanges(core);
-        self.start_jobs(core);
+        self.start_due_comparisons(state);
+        self.survey_foreign_partitions(state);
+        self.compare_with_sources(state);
+        self.resume_exchanges(state);
+        self.start_jobs(state);
     }
 }

@@ -19,8 +19,8 @@ use super::Purpose;
 use super::anti_entropy::Comparisons;
 use super::divergence::{Certainty, Divergence, Pair};
 use crate::background_work::BackgroundWork;
-use crate::core::Core;
-use crate::core::config::RepairOrder;
+use crate::state::ShardState;
+use crate::state::config::RepairOrder;
 use crate::stats::RepairCounts;
 
 /// One in this many repairs with a peer core takes the oldest difference.
@@ -77,20 +77,25 @@ fn next(order: RepairOrder, begun: u64, now: Instant, candidates: &[Candidate]) 
 impl Comparisons {
     /// The next repair, among the pairs that `can_sync` admits. Peer cores take turns. If the budget allows only urgent
     /// work, only repairs of data with few copies can start.
-    pub(super) fn choose(&self, core: &Core, order: RepairOrder, can_sync: impl Fn(Pair) -> bool) -> Option<Choice> {
-        let allows = |work| core.budget.allows(core.now.instant, work);
-        let is_any_allowed = allows(Purpose::Repair.work(core));
+    pub(super) fn choose(
+        &self,
+        state: &ShardState,
+        order: RepairOrder,
+        can_sync: impl Fn(Pair) -> bool,
+    ) -> Option<Choice> {
+        let allows = |work| state.budget.allows(state.now.instant, work);
+        let is_any_allowed = allows(Purpose::Repair.work(state));
         if !is_any_allowed && (order == RepairOrder::Fifo || !allows(BackgroundWork::Restore)) {
             return None;
         }
-        let now = core.now.instant;
+        let now = state.now.instant;
         let mut due = BTreeMap::<PeerCore, Vec<Pair>>::new();
         for (pair, difference) in &self.differing {
             if difference.certainty != Certainty::Seen
                 && difference.not_before <= now
-                && (is_any_allowed || self.has_few_copies(core, *pair, difference))
+                && (is_any_allowed || self.has_few_copies(state, *pair, difference))
                 && can_sync(*pair)
-                && let Some(peer) = core.peering(*pair)
+                && let Some(peer) = state.peering(*pair)
             {
                 due.entry(peer).or_default().push(*pair);
             }
@@ -98,7 +103,7 @@ impl Comparisons {
         let turns =
             |peer: &PeerCore| self.groups.get(peer).map_or((None, 0), |group| (group.repaired_at, group.repairs));
         let (peer, pairs) = due.into_iter().min_by_key(|(peer, _)| turns(peer).0)?;
-        let candidate = |pair: &Pair| self.candidate(core, *pair, &self.differing[pair]);
+        let candidate = |pair: &Pair| self.candidate(state, *pair, &self.differing[pair]);
         let candidates: Vec<Candidate> = pairs.iter().map(candidate).collect();
         let begun = turns(&peer).1;
         let chosen = next(order, begun, now, &candidates)?;
@@ -108,46 +113,46 @@ impl Comparisons {
         Some(Choice { pair: chosen.pair, has_few_copies, peer, considered, selected: chosen.leaves, is_younger })
     }
 
-    fn candidate(&self, core: &Core, pair: Pair, difference: &Divergence) -> Candidate {
+    fn candidate(&self, state: &ShardState, pair: Pair, difference: &Divergence) -> Candidate {
         Candidate {
             pair,
-            has_few_copies: self.has_few_copies(core, pair, difference),
-            is_preferred: is_preferred(core, pair.0),
+            has_few_copies: self.has_few_copies(state, pair, difference),
+            is_preferred: is_preferred(state, pair.0),
             since: difference.since(),
             leaves: difference.leaf_count(),
-            by_age: by_age(core.view.me, pair, difference.since()),
+            by_age: by_age(state.view.me, pair, difference.since()),
         }
     }
 
     /// Whether this node probably has data that no other owner has. If this copy differs from all others after a
     /// restart, this node has probably missed writes instead.
-    fn has_few_copies(&self, core: &Core, pair: Pair, difference: &Divergence) -> bool {
-        difference.lost_hint || (difference.in_sync_at.is_some() && self.is_alone(core, pair.0))
+    fn has_few_copies(&self, state: &ShardState, pair: Pair, difference: &Divergence) -> bool {
+        difference.lost_hint || (difference.in_sync_at.is_some() && self.is_alone(state, pair.0))
     }
 
     /// Whether this copy differs from all others that can be reached, while those are equal: the XOR of the two roots
     /// is the same number for each of them.
-    pub(super) fn is_alone(&self, core: &Core, partition: Partition) -> bool {
+    pub(super) fn is_alone(&self, state: &ShardState, partition: Partition) -> bool {
         let others =
-            core.view.layout.replicas(partition).filter(|owner| *owner != core.view.me && core.is_reachable(*owner));
+            state.view.layout.replicas(partition).filter(|owner| *owner != state.view.me && state.is_reachable(*owner));
         let mut xors =
             others.map(|owner| self.differing.get(&(partition, owner)).map_or(0, |difference| difference.xor));
         xors.next().is_some_and(|first| first != 0 && xors.all(|xor| xor == first))
     }
 
     /// A repair starts.
-    pub(super) fn on_begun(&mut self, core: &mut Core, order: RepairOrder, choice: &Choice) {
+    pub(super) fn on_begun(&mut self, state: &mut ShardState, order: RepairOrder, choice: &Choice) {
         if let Some(group) = self.groups.get_mut(&choice.peer) {
             group.repairs += 1;
             group.passed_over = if choice.is_younger { group.passed_over + 1 } else { 0 };
-            group.repaired_at = Some(core.now.instant);
+            group.repaired_at = Some(state.now.instant);
         }
         if let Some(difference) = self.differing.get_mut(&choice.pair) {
             difference.is_damaged = false;
         }
         let RepairCounts { sessions, considered, selected } = match order {
-            RepairOrder::Urgency => &mut core.stats.repairs_by_urgency,
-            RepairOrder::Fifo => &mut core.stats.repairs_by_age,
+            RepairOrder::Urgency => &mut state.stats.repairs_by_urgency,
+            RepairOrder::Fifo => &mut state.stats.repairs_by_age,
         };
         *sessions += 1;
         *considered += choice.considered;
@@ -157,9 +162,9 @@ impl Comparisons {
 
 /// Whether this node is the owner that prefers to repair a partition. The partitions of a ring prefer their owners in
 /// turn.
-fn is_preferred(core: &Core, partition: Partition) -> bool {
-    let layout = &core.view.layout;
-    layout.replicas(partition).nth(usize::from(partition.0) % layout.replica_count().max(1)) == Some(core.view.me)
+fn is_preferred(state: &ShardState, partition: Partition) -> bool {
+    let layout = &state.view.layout;
+    layout.replicas(partition).nth(usize::from(partition.0) % layout.replica_count().max(1)) == Some(state.view.me)
 }
 
 #[cfg(test)]

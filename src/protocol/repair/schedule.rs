@@ -8,26 +8,26 @@ use super::cleanup::may_clean_up;
 use super::priority::Choice;
 use super::session::Session;
 use super::{Purpose, Repair};
-use crate::config::{CLEANUPS_MAX, SYNC_PAUSE, SYNCS_MAX};
-use crate::core::Core;
 use crate::io::Effect;
+use crate::limits::{CLEANUPS_MAX, SYNC_PAUSE, SYNCS_MAX};
+use crate::state::ShardState;
 
 /// Which peer cores have room for one more sync.
 struct Room<'a> {
-    core: &'a Core,
+    state: &'a ShardState,
     repair: &'a Repair,
     /// The peer cores of all syncs in flight.
     in_progress: Vec<(Purpose, PeerCore)>,
 }
 
 impl<'a> Room<'a> {
-    fn of(core: &'a Core, repair: &'a Repair) -> Room<'a> {
+    fn of(state: &'a ShardState, repair: &'a Repair) -> Room<'a> {
         let peers = |job: &Session| {
             let (purpose, partition) = (job.purpose, job.partition);
-            let peers = job.peers.iter().filter_map(move |node| core.peering((partition, *node)));
+            let peers = job.peers.iter().filter_map(move |node| state.peering((partition, *node)));
             peers.map(move |peer| (purpose, peer)).collect::<Vec<_>>()
         };
-        Room { core, repair, in_progress: repair.sessions.values().flat_map(peers).collect() }
+        Room { state, repair, in_progress: repair.sessions.values().flat_map(peers).collect() }
     }
 
     /// Whether one more sync for this purpose may start: there is room, and the budget allows the sync. The budget
@@ -37,7 +37,7 @@ impl<'a> Room<'a> {
             Purpose::Cleanup => CLEANUPS_MAX,
             Purpose::Transfer | Purpose::Repair => SYNCS_MAX,
         };
-        let is_allowed = || self.core.budget.allows(self.core.now.instant, purpose.work(self.core));
+        let is_allowed = || self.state.budget.allows(self.state.now.instant, purpose.work(self.state));
         self.repair.sessions.values().filter(|job| job.purpose == purpose).count() < max
             && (purpose == Purpose::Repair || is_allowed())
     }
@@ -46,14 +46,14 @@ impl<'a> Room<'a> {
     /// same sets. A peer core takes part in one repair at a time. If the peer core is known to be busy, it takes part
     /// in one sync of any kind.
     fn can_sync(&self, purpose: Purpose, pair: (Partition, NodeId)) -> bool {
-        let Room { core, repair, in_progress } = self;
-        if !core.is_reachable(pair.1) || repair.sessions.values().any(|job| job.partition == pair.0) {
+        let Room { state, repair, in_progress } = self;
+        if !state.is_reachable(pair.1) || repair.sessions.values().any(|job| job.partition == pair.0) {
             return false;
         }
-        let Some(peer) = core.peering(pair) else { return false };
+        let Some(peer) = state.peering(pair) else { return false };
         let mut others = in_progress.iter().filter(|(_, other)| *other == peer);
         match repair.busy_peers.not_before(peer) {
-            Some(not_before) => not_before <= core.now.instant && others.next().is_none(),
+            Some(not_before) => not_before <= state.now.instant && others.next().is_none(),
             None => purpose != Purpose::Repair || others.all(|(other, _)| *other != Purpose::Repair),
         }
     }
@@ -61,8 +61,8 @@ impl<'a> Room<'a> {
     /// All owners of a partition; `None` during a layout change, or if an owner has lost its data or has no room for a
     /// sync.
     fn all_owners(&self, partition: Partition) -> Option<Vec<NodeId>> {
-        let view = &self.core.view;
-        let layout = may_clean_up(self.core).then_some(&view.layout)?;
+        let view = &self.state.view;
+        let layout = may_clean_up(self.state).then_some(&view.layout)?;
         let is_ready = |node| view.has_data(layout, node) && self.can_sync(Purpose::Cleanup, (partition, node));
         layout.replicas(partition).all(is_ready).then(|| layout.replicas(partition).collect())
     }
@@ -70,31 +70,31 @@ impl<'a> Room<'a> {
 
 impl Repair {
     /// Starts syncs that are due, as far as there is room.
-    pub(super) fn start_jobs(&mut self, core: &mut Core) {
-        while !core.stopped && core.has_room() {
-            let Some((job, choice)) = self.next_job(core) else { return };
+    pub(super) fn start_jobs(&mut self, state: &mut ShardState) {
+        while !state.stopped && state.has_room() {
+            let Some((job, choice)) = self.next_job(state) else { return };
             let mut leaves = None;
             if let Some(choice) = choice {
-                leaves = self.comparisons.known_leaves(core, choice.pair);
-                self.comparisons.on_begun(core, self.repair_order, &choice);
+                leaves = self.comparisons.known_leaves(state, choice.pair);
+                self.comparisons.on_begun(state, self.repair_order, &choice);
             }
-            self.start_job(core, job, leaves);
+            self.start_job(state, job, leaves);
         }
     }
 
     /// A sync that may start now, and how it was chosen, if it is a repair. Transfers for a layout change come first,
     /// then repairs of partitions that are out of sync, then cleanup.
-    fn next_job(&self, core: &Core) -> Option<(Session, Option<Choice>)> {
+    fn next_job(&self, state: &ShardState) -> Option<(Session, Option<Choice>)> {
         let Repair { transfers, comparisons, cleanup, .. } = self;
-        let room = Room::of(core, self);
+        let room = Room::of(state, self);
         let with = |purpose, (partition, peer)| Session::new(purpose, partition, vec![peer]);
         let fetched = || {
-            let mut due = transfers.as_ref().filter(|_| room.has_slot(Purpose::Transfer))?.due(core.now.instant);
+            let mut due = transfers.as_ref().filter(|_| room.has_slot(Purpose::Transfer))?.due(state.now.instant);
             due.find(|pair| room.can_sync(Purpose::Transfer, *pair)).map(|pair| (with(Purpose::Transfer, pair), None))
         };
         let repaired = || {
             let order = Some(self.repair_order).filter(|_| room.has_slot(Purpose::Repair))?;
-            let choice = comparisons.choose(core, order, |pair| room.can_sync(Purpose::Repair, pair))?;
+            let choice = comparisons.choose(state, order, |pair| room.can_sync(Purpose::Repair, pair))?;
             let mut job = with(Purpose::Repair, choice.pair);
             job.has_few_copies = choice.has_few_copies;
             Some((job, Some(choice)))
@@ -109,9 +109,9 @@ impl Repair {
     }
 
     /// The view has changed: ends syncs that no longer serve a purpose. What is still out of sync gets a new sync.
-    pub(super) fn end_outdated_jobs(&mut self, core: &mut Core) {
-        let may_clean_up = may_clean_up(core);
-        let (view, transfers) = (&core.view, &self.transfers);
+    pub(super) fn end_outdated_jobs(&mut self, state: &mut ShardState) {
+        let may_clean_up = may_clean_up(state);
+        let (view, transfers) = (&state.view, &self.transfers);
         self.sessions.retain(|_, job| {
             let partition = job.partition;
             match job.purpose {
@@ -127,33 +127,33 @@ impl Repair {
     }
 
     /// A sync has ended: records the result, and starts the syncs that are due.
-    pub(super) fn on_job_ended(&mut self, core: &mut Core, job: &Session, is_done: bool) {
-        let (partition, again) = (job.partition, core.now.instant + SYNC_PAUSE);
+    pub(super) fn on_job_ended(&mut self, state: &mut ShardState, job: &Session, is_done: bool) {
+        let (partition, again) = (job.partition, state.now.instant + SYNC_PAUSE);
         match (job.purpose, &job.peers[..]) {
             (Purpose::Transfer, [from]) => {
                 if let Some(transfers) = &mut self.transfers {
                     transfers.on_ended((partition, *from), is_done, again);
                 }
                 if is_done {
-                    core.missing.on_copied(partition, *from);
+                    state.missing.on_copied(partition, *from);
                 }
             }
             (Purpose::Repair, [with]) => {
-                if self.comparisons.on_ended((partition, *with), is_done, job.has_copied, core.now.instant) {
-                    core.effects.push(Effect::CheckTree { partition });
+                if self.comparisons.on_ended((partition, *with), is_done, job.has_copied, state.now.instant) {
+                    state.effects.push(Effect::CheckTree { partition });
                 }
                 if is_done {
-                    core.missing.on_copied(partition, *with);
+                    state.missing.on_copied(partition, *with);
                 }
             }
             _ => {
                 // The next survey finds what is still there.
                 self.cleanup.unsynced.retain(|other| *other != partition);
                 if is_done && !job.kept_any {
-                    core.hints.lost.remove(&partition);
+                    state.hints.lost.remove(&partition);
                 }
             }
         }
-        self.start_jobs(core);
+        self.start_jobs(state);
     }
 }

@@ -7,41 +7,41 @@ use sloop_wire::types::Key;
 
 use super::Repair;
 use crate::causality::VersionSet;
-use crate::config::{PULL_BYTES, SYNC_NAMES_SERVED};
-use crate::core::Core;
-use crate::core::served::Served;
-use crate::core::waiters::{ReplyTo, Requester, Scanning, Surveying};
 use crate::io::{Scan, ScanPage, ScanResult, ScanWant, Survey};
+use crate::limits::{PULL_BYTES, SYNC_NAMES_SERVED};
 use crate::merkle::{combine_digests, key_digest};
 use crate::peer::{Compare, Page, PeerResponse, Pull, Refused, TreeLevel};
+use crate::state::ShardState;
+use crate::state::continuations::{ReplyTo, Requester, Scanning, Surveying};
+use crate::state::pending_responses::Served;
 use crate::throttle::{copy_cost, scan_cost};
 
 impl Repair {
-    pub(crate) fn on_compare_request(&mut self, core: &mut Core, reply_to: ReplyTo, compare: Compare) {
+    pub(crate) fn on_compare_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, compare: Compare) {
         let lacks_data = match compare.level {
             // A node that has lost its data is out of sync with all others, until the next layout change restores the
             // data. Leaves are compared by transfers too, and they copy the writes that the node has taken since.
-            TreeLevel::Root => core.has_lost_data(),
+            TreeLevel::Root => state.has_lost_data(),
             // The peer wants to copy the partition, and must not take an incomplete copy for a complete one.
-            TreeLevel::Leaves => matches!(*compare.partitions, [partition] if core.missing.contains(partition)),
+            TreeLevel::Leaves => matches!(*compare.partitions, [partition] if state.missing.contains(partition)),
         };
         if lacks_data {
-            return core.respond(reply_to.requester, PeerResponse::Refused(Refused::LostData));
+            return state.respond(reply_to.requester, PeerResponse::Refused(Refused::LostData));
         }
-        if core.admit_look(reply_to, Served::Comparison) {
+        if state.admit_look(reply_to, Served::Comparison) {
             let of = match compare.level {
                 TreeLevel::Root => Survey::Sums(Arc::clone(&compare.partitions)),
                 TreeLevel::Leaves => Survey::Leaves(Arc::clone(&compare.partitions)),
             };
-            core.survey(Surveying::Compare(reply_to.requester, compare), of);
+            state.survey(Surveying::Compare(reply_to.requester, compare), of);
         }
     }
 
-    pub(crate) fn on_pull_request(&mut self, core: &mut Core, reply_to: ReplyTo, pull: Box<Pull>) {
-        if core.missing.contains(pull.partition) {
-            return core.respond(reply_to.requester, PeerResponse::Refused(Refused::LostData));
+    pub(crate) fn on_pull_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, pull: Box<Pull>) {
+        if state.missing.contains(pull.partition) {
+            return state.respond(reply_to.requester, PeerResponse::Refused(Refused::LostData));
         }
-        if !core.admit_look(reply_to, Served::Comparison) {
+        if !state.admit_look(reply_to, Served::Comparison) {
             return;
         }
         let want = match pull.takes() {
@@ -50,40 +50,46 @@ impl Repair {
         };
         let Pull { partition, leaves, .. } = *pull;
         let of = Scan { partition, prefix: Bytes::new(), leaves, after: pull.after.clone(), want };
-        core.scan(Scanning::Pull(reply_to.requester, pull), of);
+        state.scan(Scanning::Pull(reply_to.requester, pull), of);
     }
 
     /// The store has read the keys that a peer pulls.
-    pub(crate) fn respond_with_page(&self, core: &mut Core, requester: Requester, pull: &Pull, found: ScanResult) {
+    pub(crate) fn respond_with_page(
+        &self,
+        state: &mut ShardState,
+        requester: Requester,
+        pull: &Pull,
+        found: ScanResult,
+    ) {
         let response = match found {
             Ok(found) => {
                 let skipped = found.skipped;
-                let page = page(core, pull, found);
-                let (now, cost) = (core.now.instant, scan_cost(page.met.len(), skipped) + page_cost(&page.sets));
-                core.budget.charge(now, pull.work, cost);
-                let pause_ms = u16::try_from(core.budget.peer_pause(now, pull.work).as_millis()).unwrap_or(u16::MAX);
+                let page = page(state, pull, found);
+                let (now, cost) = (state.now.instant, scan_cost(page.met.len(), skipped) + page_cost(&page.sets));
+                state.budget.charge(now, pull.work, cost);
+                let pause_ms = u16::try_from(state.budget.peer_pause(now, pull.work).as_millis()).unwrap_or(u16::MAX);
                 PeerResponse::Page(Box::new(Page { pause_ms, ..page }))
             }
             Err(unreadable) if unreadable.is_damage => PeerResponse::Refused(Refused::LostData),
             Err(_) => PeerResponse::Refused(Refused::Unreadable),
         };
-        core.respond_to_waiting(requester, response);
+        state.respond_to_waiting(requester, response);
     }
 }
 
 /// Responds to a comparison with the digests of this node. A copy that is being restored counts as out of sync with
 /// every other: if both lacked the same write, equal digests would prove that neither lacks any.
-pub(super) fn respond_compared(core: &mut Core, requester: Requester, compare: &Compare, mut mine: Vec<u64>) {
+pub(super) fn respond_compared(state: &mut ShardState, requester: Requester, compare: &Compare, mut mine: Vec<u64>) {
     for (partition, digests) in compare.partitions.iter().zip(mine.chunks_mut(compare.level.digests())) {
-        if core.missing.contains(*partition) {
+        if state.missing.contains(*partition) {
             digests[0] = !digests[0];
         }
     }
     let is_same = combine_digests(&mine) == compare.digest;
-    core.respond_to_waiting(requester, if is_same { PeerResponse::Same } else { PeerResponse::Digests(mine) });
+    state.respond_to_waiting(requester, if is_same { PeerResponse::Same } else { PeerResponse::Digests(mine) });
 }
 
-fn page(core: &Core, pull: &Pull, found: ScanPage) -> Page {
+fn page(state: &ShardState, pull: &Pull, found: ScanPage) -> Page {
     let ScanPage { names, mut sets, met, next, .. } = found;
     let is_within = |key: &Key| pull.through.as_ref().is_none_or(|through| key <= through);
     let met = if pull.takes() {
@@ -93,7 +99,7 @@ fn page(core: &Core, pull: &Pull, found: ScanPage) -> Page {
         held.sort_unstable();
         pull.known.iter().map(|known| held.binary_search(known).is_ok()).collect()
     };
-    sets.retain(|(key, set)| is_within(key) && !core.is_retired(key, key_digest(key, set)));
+    sets.retain(|(key, set)| is_within(key) && !state.is_retired(key, key_digest(key, set)));
     let next = next.filter(|next| pull.through.as_ref().is_none_or(|through| next < through));
     Page { sets, met, next, pause_ms: 0 }
 }

@@ -15,13 +15,13 @@ use super::anti_entropy::{compare_request, differing_leaves, peer_digests};
 use super::exchange::Exchange;
 use super::{Purpose, Repair};
 use crate::background_work::BackgroundWork;
-use crate::config::SYNC_NAMES;
-use crate::core::Core;
-use crate::core::waiters::{About, JobId, Scanning, Surveying, Task};
 use crate::ids::AppendId;
 use crate::io::{Held, Name, Scan, ScanPage, ScanResult, ScanWant, Survey};
+use crate::limits::SYNC_NAMES;
 use crate::merkle::{LeafIndex, LeafSet};
 use crate::peer::{NoResponse, PeerResponse, PeerResult, Refused, TreeLevel};
+use crate::state::ShardState;
+use crate::state::continuations::{About, JobId, Scanning, Surveying, Task};
 use crate::throttle::scan_cost;
 
 /// One sync of a partition.
@@ -100,8 +100,8 @@ impl Session {
     }
 
     /// The kind of background work that pays for the sync.
-    pub(super) fn work(&self, core: &Core) -> BackgroundWork {
-        if self.has_few_copies { BackgroundWork::Restore } else { self.purpose.work(core) }
+    pub(super) fn work(&self, state: &ShardState) -> BackgroundWork {
+        if self.has_few_copies { BackgroundWork::Restore } else { self.purpose.work(state) }
     }
 
     pub(super) fn is_exchanging(&self) -> bool {
@@ -111,51 +111,51 @@ impl Session {
 
 impl Repair {
     /// Starts a sync of a partition. Without known `leaves`, it first finds out which of them differ.
-    pub(super) fn start_job(&mut self, core: &mut Core, mut job: Session, leaves: Option<LeafSet>) {
+    pub(super) fn start_job(&mut self, state: &mut ShardState, mut job: Session, leaves: Option<LeafSet>) {
         self.begun += 1;
         let (id, partition) = (JobId(self.begun), job.partition);
         let begins_with_keys = job.purpose == Purpose::Cleanup || leaves.is_some();
         job.leaves = leaves.unwrap_or(LeafSet::ALL);
         self.sessions.insert(id, job);
         match begins_with_keys {
-            true => self.next_window(core, id, None),
-            false => core.survey(Surveying::Job(id), Survey::Leaves([partition].into())),
+            true => self.next_window(state, id, None),
+            false => state.survey(Surveying::Job(id), Survey::Leaves([partition].into())),
         }
     }
 
     /// The store has read the leaves of this node's Merkle tree.
-    pub(super) fn on_job_surveyed(&mut self, core: &mut Core, id: JobId, leaves: Vec<u64>) {
+    pub(super) fn on_job_surveyed(&mut self, state: &mut ShardState, id: JobId, leaves: Vec<u64>) {
         let Some(job) = self.sessions.get_mut(&id) else { return };
         if leaves.iter().all(|leaf| *leaf == 0) {
             // This node holds nothing of the partition, so it lacks all keys of the peer.
-            return self.next_window(core, id, None);
+            return self.next_window(state, id, None);
         }
         let request = compare_request(&[job.partition].into(), TreeLevel::Leaves, &leaves);
         job.stage = Stage::Leaves(leaves);
-        core.request(job.peer(), job.partition, request, About::Synced(id, job.purpose.traffic()));
+        state.request(job.peer(), job.partition, request, About::Synced(id, job.purpose.traffic()));
     }
 
     /// The peer has compared the leaves, or has sent a page of keys.
-    pub(crate) fn on_synced(&mut self, core: &mut Core, id: JobId, response: PeerResult) {
+    pub(crate) fn on_synced(&mut self, state: &mut ShardState, id: JobId, response: PeerResult) {
         let Some(job) = self.sessions.get_mut(&id) else { return };
         match (response, &job.stage) {
             (Ok(response @ (PeerResponse::Same | PeerResponse::Digests(_))), Stage::Leaves(mine)) => {
-                let Some(theirs) = peer_digests(Ok(response), mine) else { return self.fail_job(core, id) };
+                let Some(theirs) = peer_digests(Ok(response), mine) else { return self.fail_job(state, id) };
                 job.leaves = differing_leaves(mine, &theirs).map(|(leaf, _)| leaf).collect();
                 match job.leaves.is_empty() {
-                    true => self.end_job(core, id),
-                    false => self.next_window(core, id, None),
+                    true => self.end_job(state, id),
+                    false => self.next_window(state, id, None),
                 }
             }
-            (Ok(PeerResponse::Page(page)), Stage::Exchange(_)) => self.on_page(core, id, *page),
-            (response, _) => self.on_unserved(core, id, &response),
+            (Ok(PeerResponse::Page(page)), Stage::Exchange(_)) => self.on_page(state, id, *page),
+            (response, _) => self.on_unserved(state, id, &response),
         }
     }
 
     /// Reads the keys of the next window.
-    fn next_window(&mut self, core: &mut Core, id: JobId, after: Option<Key>) {
-        if core.stopped {
-            return self.fail_job(core, id);
+    fn next_window(&mut self, state: &mut ShardState, id: JobId, after: Option<Key>) {
+        if state.stopped {
+            return self.fail_job(state, id);
         }
         let Some(job) = self.sessions.get_mut(&id) else { return };
         job.stage = Stage::Names;
@@ -166,33 +166,33 @@ impl Repair {
         let Session { partition, leaves, .. } = *job;
         let want = ScanWant::Names { max: SYNC_NAMES };
         let of = Scan { partition, prefix: Bytes::new(), leaves, after, want };
-        core.scan(Scanning::Job(id), of);
+        state.scan(Scanning::Job(id), of);
     }
 
-    pub(crate) fn on_job_scanned(&mut self, core: &mut Core, id: JobId, found: ScanResult) {
+    pub(crate) fn on_job_scanned(&mut self, state: &mut ShardState, id: JobId, found: ScanResult) {
         let Some(job) = self.sessions.get_mut(&id) else { return };
-        let (purpose, partition, work, ring) = (job.purpose, job.partition, job.work(core), core.ring);
+        let (purpose, partition, work, ring) = (job.purpose, job.partition, job.work(state), state.ring);
         let ScanPage { names, next, skipped, .. } = match found {
             Ok(page) => page,
             Err(unreadable) => {
                 if unreadable.is_damage {
                     self.comparisons.on_damaged((partition, job.peer()));
                 }
-                return self.fail_job(core, id);
+                return self.fail_job(state, id);
             }
         };
-        core.budget.charge(core.now.instant, work, scan_cost(names.len(), skipped));
-        let has_hint = |name: &Name| purpose == Purpose::Cleanup && core.hints.has_hint(&name.key);
+        state.budget.charge(state.now.instant, work, scan_cost(names.len(), skipped));
+        let has_hint = |name: &Name| purpose == Purpose::Cleanup && state.hints.has_hint(&name.key);
         let all = names.len();
         let names: Vec<Name> =
-            names.into_iter().filter(|name| !has_hint(name) && !core.is_retired(&name.key, name.digest)).collect();
+            names.into_iter().filter(|name| !has_hint(name) && !state.is_retired(&name.key, name.digest)).collect();
         job.kept_any |= names.len() < all;
         job.window.through = next.clone();
         if purpose == Purpose::Cleanup {
             let Some(last) = names.last() else {
                 return match next {
-                    Some(next) => self.next_window(core, id, Some(next)),
-                    None => self.end_job(core, id),
+                    Some(next) => self.next_window(state, id, Some(next)),
+                    None => self.end_job(state, id),
                 };
             };
             // Owners scan no further than the last key here. The next window shows whether more keys follow.
@@ -200,23 +200,23 @@ impl Repair {
             job.window.through = next.or_else(|| Some(last.key.clone()));
         }
         job.window.names = names;
-        self.begin_exchange(core, id, 0);
+        self.begin_exchange(state, id, 0);
     }
 
     /// Exchanges the window with the peer at this index.
-    fn begin_exchange(&mut self, core: &mut Core, id: JobId, at: usize) {
+    fn begin_exchange(&mut self, state: &mut ShardState, id: JobId, at: usize) {
         let Some(job) = self.sessions.get_mut(&id) else { return };
         job.stage = Stage::Exchange(at);
         job.exchange = Exchange::after(job.window.after.clone());
-        self.pull(core, id);
+        self.pull(state, id);
     }
 
     /// The window is exchanged with one peer. Goes on with the next peer, then with the drops, then with the next
     /// window.
-    pub(super) fn on_exchanged(&mut self, core: &mut Core, id: JobId) {
+    pub(super) fn on_exchanged(&mut self, state: &mut ShardState, id: JobId) {
         let Some(job) = self.sessions.get_mut(&id) else { return };
         match job.stage {
-            Stage::Exchange(at) if at + 1 < job.peers.len() => self.begin_exchange(core, id, at + 1),
+            Stage::Exchange(at) if at + 1 < job.peers.len() => self.begin_exchange(state, id, at + 1),
             _ if job.purpose == Purpose::Cleanup => {
                 let Session { window, unproven, .. } = job;
                 let proven = window.names.drain(..).filter(|name| !unproven.contains(&name.key));
@@ -224,22 +224,22 @@ impl Repair {
                 job.kept_any |= !job.unproven.is_empty();
                 job.unproven.clear();
                 job.stage = Stage::Drop(proven);
-                self.drop_next_keys(core, id);
+                self.drop_next_keys(state, id);
             }
-            _ => self.on_window_done(core, id),
+            _ => self.on_window_done(state, id),
         }
     }
 
-    fn on_window_done(&mut self, core: &mut Core, id: JobId) {
+    fn on_window_done(&mut self, state: &mut ShardState, id: JobId) {
         let Some(job) = self.sessions.get_mut(&id) else { return };
         match job.window.through.take() {
-            Some(through) => self.next_window(core, id, Some(through)),
-            None => self.end_job(core, id),
+            Some(through) => self.next_window(state, id, Some(through)),
+            None => self.end_job(state, id),
         }
     }
 
     /// Drops keys that all owners have, some at a time. A key that has changed since stays.
-    pub(super) fn drop_next_keys(&mut self, core: &mut Core, id: JobId) {
+    pub(super) fn drop_next_keys(&mut self, state: &mut ShardState, id: JobId) {
         loop {
             let Some(job) = self.sessions.get_mut(&id) else { return };
             let Stage::Drop(proven) = &mut job.stage else { return };
@@ -248,49 +248,49 @@ impl Repair {
             }
             let Some((key, digest)) = proven.pop_front() else {
                 if job.exchange.is_idle() {
-                    self.on_window_done(core, id);
+                    self.on_window_done(state, id);
                 }
                 return;
             };
             job.exchange.merging += 1;
-            match core.newest(&key, Held::Unknown) {
-                Held::Known(newest) => _ = self.drop_if_same(core, id, &key, digest, newest),
-                Held::Unknown => core.queue(&key, Task::Drop(id, digest)),
+            match state.newest(&key, Held::Unknown) {
+                Held::Known(newest) => _ = self.drop_if_same(state, id, &key, digest, newest),
+                Held::Unknown => state.queue(&key, Task::Drop(id, digest)),
             }
         }
     }
 
     /// Everything is exchanged. The sync is done when all of it is durable.
-    fn end_job(&mut self, core: &mut Core, id: JobId) {
+    fn end_job(&mut self, state: &mut ShardState, id: JobId) {
         if let Some(job) = self.sessions.get_mut(&id) {
             job.stage = Stage::Settle;
-            self.settle_jobs(core);
+            self.settle_jobs(state);
         }
     }
 
     /// More of the log is durable: ends the syncs that waited for it.
-    pub(crate) fn settle_jobs(&mut self, core: &mut Core) {
-        let durable = core.keys.durable();
+    pub(crate) fn settle_jobs(&mut self, state: &mut ShardState) {
+        let durable = state.keys.durable();
         let is_settled = |job: &Session| matches!(job.stage, Stage::Settle) && job.append <= durable;
         while let Some(id) = self.sessions.iter().find(|(_, job)| is_settled(job)).map(|(id, _)| *id) {
-            self.remove_job(core, id, !core.stopped);
+            self.remove_job(state, id, !state.stopped);
         }
     }
 
     /// Ends a sync without success. The scheduler tries the partition again later.
-    pub(crate) fn fail_job(&mut self, core: &mut Core, id: JobId) {
-        self.remove_job(core, id, false);
+    pub(crate) fn fail_job(&mut self, state: &mut ShardState, id: JobId) {
+        self.remove_job(state, id, false);
     }
 
     /// The peer did not serve the sync, so the sync fails. A peer core that is too busy gets a pause.
-    pub(super) fn on_unserved(&mut self, core: &mut Core, id: JobId, response: &PeerResult) {
+    pub(super) fn on_unserved(&mut self, state: &mut ShardState, id: JobId, response: &PeerResult) {
         let is_busy = matches!(
             response,
             Err(NoResponse::Lost | NoResponse::NotTaken)
                 | Ok(PeerResponse::Refused(Refused::Overloaded | Refused::TooLate))
         );
-        if is_busy && let Some(peer) = self.peer_core_of(core, id) {
-            self.busy_peers.on_failure(peer, core.now.instant);
+        if is_busy && let Some(peer) = self.peer_core_of(state, id) {
+            self.busy_peers.on_failure(peer, state.now.instant);
         }
         if let (Some(job), Ok(PeerResponse::Refused(refused))) = (self.sessions.get(&id), response) {
             let source = (job.partition, job.peer());
@@ -298,21 +298,21 @@ impl Repair {
                 self.comparisons.on_damaged(source);
             }
             if *refused == Refused::LostData {
-                core.missing.on_damaged(source.0, source.1);
+                state.missing.on_damaged(source.0, source.1);
                 self.transfers.iter_mut().for_each(|transfers| transfers.on_damaged(source));
             }
         }
-        self.fail_job(core, id);
+        self.fail_job(state, id);
     }
 
     /// The peer core that a sync exchanges data with.
-    pub(super) fn peer_core_of(&self, core: &Core, id: JobId) -> Option<PeerCore> {
-        self.sessions.get(&id).and_then(|job| core.peering((job.partition, job.peer())))
+    pub(super) fn peer_core_of(&self, state: &ShardState, id: JobId) -> Option<PeerCore> {
+        self.sessions.get(&id).and_then(|job| state.peering((job.partition, job.peer())))
     }
 
-    fn remove_job(&mut self, core: &mut Core, id: JobId, is_done: bool) {
+    fn remove_job(&mut self, state: &mut ShardState, id: JobId, is_done: bool) {
         if let Some(job) = self.sessions.remove(&id) {
-            self.on_job_ended(core, &job, is_done);
+            self.on_job_ended(state, &job, is_done);
         }
     }
 }

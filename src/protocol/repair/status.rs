@@ -8,7 +8,7 @@ use sloop_wire::types::{CoreId, NodeId};
 use super::divergence::{Certainty, Divergence, Pair};
 use super::priority::by_age;
 use super::{Purpose, Repair};
-use crate::core::Core;
+use crate::state::ShardState;
 
 /// A partition that is out of sync with another owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,37 +56,37 @@ pub enum RepairState {
 
 impl Repair {
     /// All partitions that are out of sync, the oldest difference first.
-    pub(crate) fn out_of_sync(&self, core: &Core) -> Vec<OutOfSync> {
+    pub(crate) fn out_of_sync(&self, state: &ShardState) -> Vec<OutOfSync> {
         let mut all: Vec<_> = self.comparisons.differing.iter().collect();
-        all.sort_by_cached_key(|(pair, difference)| by_age(core.view.me, **pair, difference.since()));
+        all.sort_by_cached_key(|(pair, difference)| by_age(state.view.me, **pair, difference.since()));
         let status = |(pair, difference): (&Pair, &Divergence)| {
             Some(OutOfSync {
                 partition: pair.0,
                 replica: pair.1,
-                core: core.peering(*pair)?.1,
-                age: core.now.instant.since(difference.since()),
+                core: state.peering(*pair)?.1,
+                age: state.now.instant.since(difference.since()),
                 leaves: difference.leaf_count(),
-                is_outlier: self.comparisons.is_alone(core, pair.0),
+                is_outlier: self.comparisons.is_alone(state, pair.0),
                 repairs: difference.syncs,
-                state: self.state(core, *pair, difference),
+                state: self.state(state, *pair, difference),
             })
         };
         all.into_iter().filter_map(status).collect()
     }
 
-    fn state(&self, core: &Core, pair: Pair, difference: &Divergence) -> RepairState {
-        let now = core.now.instant;
+    fn state(&self, state: &ShardState, pair: Pair, difference: &Divergence) -> RepairState {
+        let now = state.now.instant;
         let mut repairs = self.sessions.values().filter(|job| job.purpose == Purpose::Repair);
-        let busy_until = core.peering(pair).and_then(|peer| self.busy_peers.not_before(peer));
+        let busy_until = state.peering(pair).and_then(|peer| self.busy_peers.not_before(peer));
         match () {
-            () if core.stopped => RepairState::WritesStopped,
-            () if !core.is_reachable(pair.1) => RepairState::ReplicaDown,
+            () if state.stopped => RepairState::WritesStopped,
+            () if !state.is_reachable(pair.1) => RepairState::ReplicaDown,
             () if repairs.any(|job| (job.partition, job.peer()) == pair) => RepairState::Running,
             () if difference.is_damaged && now < difference.not_before => RepairState::Corrupt,
             () if difference.certainty == Certainty::Seen => RepairState::Unconfirmed,
             () if busy_until.is_some_and(|until| now < until) => RepairState::ReplicaBusy,
             () if now < difference.not_before => RepairState::Paused,
-            () if !core.budget.allows(now, Purpose::Repair.work(core)) => RepairState::Throttled,
+            () if !state.budget.allows(now, Purpose::Repair.work(state)) => RepairState::Throttled,
             () => RepairState::Waiting,
         }
     }

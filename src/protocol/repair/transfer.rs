@@ -14,13 +14,13 @@ use sloop_wire::types::{Instant, NodeId};
 
 use super::Repair;
 use super::anti_entropy::{compare_request, peer_digests};
-use crate::config::PEER_REQUEST_TIMEOUT;
-use crate::core::Core;
-use crate::core::waiters::{About, ComparisonId, Surveying};
 use crate::io::Survey;
+use crate::limits::PEER_REQUEST_TIMEOUT;
 use crate::merkle::PartitionSummary;
 use crate::peer::{PeerResult, TreeLevel};
 use crate::ring::{ChangeStep, LayoutChange};
+use crate::state::ShardState;
+use crate::state::continuations::{About, ComparisonId, Surveying};
 
 /// A partition, and an owner that it is copied from.
 type Source = (Partition, NodeId);
@@ -86,7 +86,7 @@ impl Transfers {
 impl Repair {
     /// Compares with the sources first, in one request to each of their cores. Partitions that are equal already need
     /// no transfer. Such partitions hold nothing, or were copied before a restart.
-    pub(super) fn compare_with_sources(&mut self, core: &mut Core) {
+    pub(super) fn compare_with_sources(&mut self, state: &mut ShardState) {
         let Some(transfers) = &mut self.transfers else { return };
         let (stamp, uncompared) = (transfers.stamp, std::mem::take(&mut transfers.uncompared));
         for (from, partitions) in uncompared {
@@ -95,19 +95,24 @@ impl Repair {
             self.comparisons_started += 1;
             let comparison = ComparisonId(from, self.comparisons_started);
             self.gains.insert(comparison, gains);
-            core.survey(Surveying::Gains(comparison), Survey::Sums(partitions));
+            state.survey(Surveying::Gains(comparison), Survey::Sums(partitions));
         }
     }
 
-    pub(super) fn compare_gains(&mut self, core: &mut Core, comparison: ComparisonId, sums: &[PartitionSummary]) {
+    pub(super) fn compare_gains(
+        &mut self,
+        state: &mut ShardState,
+        comparison: ComparisonId,
+        sums: &[PartitionSummary],
+    ) {
         let Some(gains) = self.gains.get_mut(&comparison) else { return };
         gains.roots = sums.iter().map(|sum| sum.root).collect();
         let request = compare_request(&gains.partitions, TreeLevel::Root, &gains.roots);
-        core.request(gains.from.0, gains.partitions[0], request, About::Gains(comparison));
+        state.request(gains.from.0, gains.partitions[0], request, About::Gains(comparison));
     }
 
     /// The source has responded. Where the roots are equal, this node already holds everything that the source holds.
-    pub(crate) fn on_gains_compared(&mut self, core: &mut Core, comparison: ComparisonId, response: PeerResult) {
+    pub(crate) fn on_gains_compared(&mut self, state: &mut ShardState, comparison: ComparisonId, response: PeerResult) {
         let Some(gains) = self.gains.remove(&comparison) else { return };
         let Some(transfers) = self.transfers.as_mut().filter(|transfers| transfers.stamp == gains.stamp) else {
             return;
@@ -116,15 +121,15 @@ impl Repair {
         for (at, partition) in gains.partitions.iter().enumerate() {
             // Without a response, each partition gets a transfer of its own.
             let is_equal = theirs.as_ref().is_some_and(|theirs| theirs[at] == gains.roots[at]);
-            transfers.on_ended((*partition, gains.from.0), is_equal, core.now.instant);
+            transfers.on_ended((*partition, gains.from.0), is_equal, state.now.instant);
         }
     }
 
     /// Whether everything that the layout change gives this core is here, and durable. True without a change.
-    pub(crate) fn has_transferred_all(&self, core: &Core) -> bool {
-        match (&core.view.change, &self.transfers) {
+    pub(crate) fn has_transferred_all(&self, state: &ShardState) -> bool {
+        match (&state.view.change, &self.transfers) {
             (Some(change), Some(transfers)) if transfers.stamp == change.pending.id() => {
-                transfers.is_complete(core.quorums.w)
+                transfers.is_complete(state.quorums.w)
             }
             (Some(change), _) => change.step == ChangeStep::Read,
             (None, _) => true,
@@ -132,15 +137,15 @@ impl Repair {
     }
 
     /// The view has changed: finds the partitions to copy, and their sources.
-    pub(super) fn plan_transfers(&mut self, core: &mut Core) {
-        let view = Arc::clone(&core.view);
+    pub(super) fn plan_transfers(&mut self, state: &mut ShardState) {
+        let view = Arc::clone(&state.view);
         let Some(change) = view.change.as_ref().filter(|change| change.step == ChangeStep::Transfer) else {
             self.transfers = None;
             return;
         };
         let stamp = change.pending.id();
         let wanted: Vec<Source> =
-            core.partitions_of_core().flat_map(|partition| sources(core, change, partition)).collect();
+            state.partitions_of_core().flat_map(|partition| sources(state, change, partition)).collect();
         match &mut self.transfers {
             // A source that was removed since is no longer waited for.
             Some(transfers) if transfers.stamp == stamp => {
@@ -148,7 +153,7 @@ impl Repair {
             }
             transfers => {
                 // A transfer waits until its source has responded to the comparison, or has not in time.
-                let not_before = core.now.instant + PEER_REQUEST_TIMEOUT;
+                let not_before = state.now.instant + PEER_REQUEST_TIMEOUT;
                 let mut uncompared = BTreeMap::<PeerCore, Vec<Partition>>::new();
                 for (partition, node) in &wanted {
                     if let Some(member) = view.member(*node) {
@@ -165,10 +170,10 @@ impl Repair {
 
 /// The owners that this node copies a partition from. Where the change leaves fewer owners, those that stay copy too.
 /// Otherwise all remaining owners might lack a write that W of the previous owners had acknowledged.
-fn sources(core: &Core, change: &LayoutChange, partition: Partition) -> Vec<Source> {
-    let (LayoutChange { current: stored, pending, .. }, view) = (change, &core.view);
+fn sources(state: &ShardState, change: &LayoutChange, partition: Partition) -> Vec<Source> {
+    let (LayoutChange { current: stored, pending, .. }, view) = (change, &state.view);
     let me = view.me;
-    let has_it = stored.is_replica(me, partition) && view.has_data(stored, me) && !core.missing.contains(partition);
+    let has_it = stored.is_replica(me, partition) && view.has_data(stored, me) && !state.missing.contains(partition);
     let is_enough = stored.replicas(partition).count() <= pending.replicas(partition).count();
     if (has_it && is_enough) || !pending.is_replica(me, partition) {
         return Vec::new();

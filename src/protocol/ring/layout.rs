@@ -6,7 +6,7 @@ use std::sync::Arc;
 use sloop_wire::ring::{InvalidLayout, LayoutId, Partition};
 use sloop_wire::types::NodeId;
 
-use crate::config::N_DEFAULT;
+use crate::limits::N_DEFAULT;
 
 /// One node in a layout.
 #[derive(Clone, Debug, PartialEq, Eq)]

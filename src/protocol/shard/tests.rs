@@ -18,11 +18,11 @@ use sloop_wire::types::{CoreId, Dot, NodeId, OperationId, Value};
 
 use super::*;
 use crate::causality::{CausalHistory, Context, ContextKey, DotRange, Replacement, Version, VersionSet};
-use crate::config::{OPERATION_MEMORY, WAITING_MAX, WAITING_WRITE_BYTES_MAX};
-use crate::core::operations::ReplacedOperation;
+use crate::dedup::ReplacedOperation;
 use crate::gc_queue::QueuePage;
 use crate::ids::RequestId;
 use crate::io::{Append, Change, Hint};
+use crate::limits::{OPERATION_MEMORY, WAITING_MAX, WAITING_WRITE_BYTES_MAX};
 use crate::scan::Scanner;
 
 /// One shard in a world of its own.
@@ -96,7 +96,7 @@ impl World {
                 }
                 Effect::SaveClock { .. } => {}
                 Effect::Scan { scan, of } => {
-                    let page = Scanner::read(self.shard.core.ring, &of, &self.durable);
+                    let page = Scanner::read(self.shard.state.ring, &of, &self.durable);
                     self.feed(Input::Scanned { scan, page: Ok(page) });
                 }
                 Effect::Survey { .. } | Effect::PeerResponse { .. } => {}
@@ -472,7 +472,7 @@ fn every_request_ends_by_its_deadline_with_numbers() {
     world.finish_loads();
     world.sync();
     assert!(world.replies.is_empty(), "a late end answers nobody twice");
-    assert_eq!(world.shard.core.coordinated, 0);
+    assert_eq!(world.shard.state.coordinated, 0);
     assert_eq!(world.values("a"), ["1"], "a failed write may still surface");
     assert_eq!(world.values("b"), [""; 0], "a version that was not created in time never is");
 }
@@ -481,8 +481,8 @@ fn every_request_ends_by_its_deadline_with_numbers() {
 fn no_actor_creates_versions_in_a_partition_whose_sets_its_core_has_dropped() {
     let mut world = World::new();
     let first = world.written(put("a", "1")).dot;
-    let partition = world.shard.core.ring.partition(&key("a"));
-    world.shard.core.actor.note_dropped(partition);
+    let partition = world.shard.state.ring.partition(&key("a"));
+    world.shard.state.actor.note_dropped(partition);
     assert_eq!(world.shard.actor(), (ActorId(u64::MAX), 0), "a clean stop leaves a fresh one behind");
 
     let second = world.written(put("a", "2")).dot;

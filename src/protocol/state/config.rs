@@ -7,10 +7,10 @@ use std::time::Duration;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{ActorId, CoreId, Key, WallTime};
 
-use super::operations::ReplacedOperation;
 use crate::causality::ContextKey;
-use crate::config;
+use crate::dedup::ReplacedOperation;
 use crate::io::Hint;
+use crate::limits;
 use crate::ring::View;
 
 /// The order in which a core repairs partitions that are out of sync.
@@ -85,13 +85,13 @@ impl ShardConfig {
             hints: vec![],
             missing: BTreeSet::new(),
             seed: 1,
-            background_rate: config::BACKGROUND_BYTES_PER_SECOND,
-            anti_entropy_interval: config::ANTI_ENTROPY_INTERVAL,
+            background_rate: limits::BACKGROUND_BYTES_PER_SECOND,
+            anti_entropy_interval: limits::ANTI_ENTROPY_INTERVAL,
             repair_order: RepairOrder::Urgency,
             keeps_hints: true,
-            hints_bytes_max: config::HINTS_BYTES_MIN,
-            hedge_percent: config::HEDGE_PERCENT,
-            tombstone_grace: config::TOMBSTONE_GRACE,
+            hints_bytes_max: limits::HINTS_BYTES_MIN,
+            hedge_percent: limits::HEDGE_PERCENT,
+            tombstone_grace: limits::TOMBSTONE_GRACE,
             saved_clock: None,
         }
     }

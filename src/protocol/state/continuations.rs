@@ -7,8 +7,8 @@ use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
-use super::hints::DueHint;
 use crate::causality::VersionSet;
+use crate::hints::table::DueHint;
 use crate::ids::{LoadId, PeerRequestId, RequestId, TicketId};
 use crate::peer::{Compare, Pull, Traffic};
 

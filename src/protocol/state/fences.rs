@@ -7,8 +7,8 @@ use std::sync::Arc;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key};
 
-use super::Core;
-use super::keys::State;
+use super::ShardState;
+use super::key_queues::State;
 use crate::causality::VersionSet;
 use crate::io::{ScanPage, SenderState};
 use crate::merkle::key_digest;
@@ -100,7 +100,7 @@ impl Fences {
     }
 }
 
-impl Core {
+impl ShardState {
     /// The round for which this core refuses the request: the request brings a copy from before that round.
     pub(crate) fn newer_fence(&self, sender: SenderState, request: &PeerRequest) -> Option<u32> {
         let PeerRequest::Merge(_) = request else { return None };

@@ -11,10 +11,10 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 use smallvec::SmallVec;
 
-use super::Core;
-use super::operations::Operations;
-use super::waiters::{Load, Requester, Task};
+use super::ShardState;
+use super::continuations::{Load, Requester, Task};
 use crate::causality::{Operation, Replacement, Version, VersionSet};
+use crate::dedup::Operations;
 use crate::gc_queue::Deletion;
 use crate::ids::AppendId;
 use crate::io::{Append, Change, Effect, Held};
@@ -164,7 +164,7 @@ impl Keys {
     }
 }
 
-impl Core {
+impl ShardState {
     /// The newest state of a key, if memory has it. `held` is the durable state that came with the request.
     pub(crate) fn newest(&self, key: &Key, held: Held) -> Held {
         match (self.keys.busy.get(key), held) {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
-use super::Core;
+use super::ShardState;
 use crate::io::Effect;
 
 /// All partitions that are not complete yet.
@@ -58,7 +58,7 @@ impl MissingPartitions {
     }
 }
 
-impl Core {
+impl ShardState {
     /// Ends the restoring of partitions that are complete. An owner whose copy is damaged too is not waited for, since
     /// that owner may be waiting for this one. Repair then copies what both can still read.
     pub(crate) fn end_restored(&mut self) {

@@ -41,9 +41,9 @@ use store_reads::Reads;
 use sync_proofs::SyncProofs;
 
 use super::causality::ContextKey;
-use super::config::WAITING_MAX;
 use super::ids::AppendId;
 use super::io::{Change, Effect, Effects, Hint};
+use super::limits::WAITING_MAX;
 use super::peer::PeerResponse;
 use super::quorum::DefaultQuorums;
 use super::ring::{Liveness, View};
@@ -52,7 +52,7 @@ use super::throttle::Throttle;
 
 /// The state that all parts of a shard share.
 #[derive(Debug)]
-pub(crate) struct Core {
+pub(crate) struct ShardState {
     /// The time of the current input.
     pub(crate) now: Now,
     /// The effects of the current input, in order.
@@ -101,9 +101,9 @@ pub(crate) struct MaybeWritten {
     pub(crate) is_retry: bool,
 }
 
-impl Core {
+impl ShardState {
     /// The state with which a shard starts.
-    pub(crate) fn new(now: Now, config: ShardConfig) -> Core {
+    pub(crate) fn new(now: Now, config: ShardConfig) -> ShardState {
         let ShardConfig {
             context_key,
             core,
@@ -123,7 +123,7 @@ impl Core {
             ..
         } = config;
         let hints = Hints::new(keeps_hints, hints_bytes_max, hints, &replaced, missing.clone());
-        Core {
+        ShardState {
             now,
             effects: Effects::new(),
             context_key,
@@ -155,7 +155,7 @@ impl Core {
 
     /// The number of entries in all tables.
     pub(crate) fn in_flight(&self) -> usize {
-        let Core { keys, peer_requests, reads, served, maybe_written, fences, .. } = self;
+        let ShardState { keys, peer_requests, reads, served, maybe_written, fences, .. } = self;
         let requests = peer_requests.in_flight() + served.len() + maybe_written.len();
         keys.in_use() + requests + reads.loads() + reads.looks() + fences.retired()
     }

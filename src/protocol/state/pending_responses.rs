@@ -3,11 +3,11 @@
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
-use super::Core;
-use super::waiters::{ReplyTo, Requester};
+use super::ShardState;
+use super::continuations::{ReplyTo, Requester};
 use crate::causality::OperationHash;
-use crate::config::LOOKS_MAX;
 use crate::ids::AppendId;
+use crate::limits::LOOKS_MAX;
 use crate::peer::{Merge, PeerResponse, Refused};
 
 /// What the response to a peer's request waits for.
@@ -55,7 +55,7 @@ impl Served {
     }
 }
 
-impl Core {
+impl ShardState {
     /// Responds to a peer that waits, unless the request has timed out.
     pub(crate) fn respond_to_waiting(&mut self, requester: Requester, response: PeerResponse) {
         if self.served.take(requester).is_some() {

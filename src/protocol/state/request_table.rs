@@ -2,7 +2,7 @@
 
 use sloop_wire::types::Instant;
 
-use super::waiters::{ReplyTo, Requester};
+use super::continuations::{ReplyTo, Requester};
 use crate::table::Table;
 
 /// Requests by the client or peer that waits for the reply.

@@ -6,11 +6,11 @@ use sloop_hedging::peers::PeerCore;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId};
 
-use super::Core;
-use super::waiters::{About, Requester};
-use crate::config::PEER_REQUEST_TIMEOUT;
+use super::ShardState;
+use super::continuations::{About, Requester};
 use crate::ids::PeerRequestId;
 use crate::io::{Effect, SenderState};
+use crate::limits::PEER_REQUEST_TIMEOUT;
 use crate::peer::{NoResponse, PeerRequest, PeerResponse, Refused, Traffic};
 use crate::table::Table;
 
@@ -78,7 +78,7 @@ impl About {
     }
 }
 
-impl Core {
+impl ShardState {
     /// Sends a request to a peer. The request times out after [`PEER_REQUEST_TIMEOUT`]; a forwarded request has the
     /// timeout of its client.
     pub(crate) fn request(&mut self, to: NodeId, partition: Partition, request: PeerRequest, about: About) {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 
-use super::Core;
-use super::waiters::{Load, Scanning, Surveying};
+use super::ShardState;
+use super::continuations::{Load, Scanning, Surveying};
 use crate::ids::{LoadId, ScanId, SurveyId};
 use crate::io::{Effect, Scan, Survey};
 use crate::table::Table;
@@ -59,7 +59,7 @@ impl Reads {
     }
 }
 
-impl Core {
+impl ShardState {
     /// Loads the newest durable state of a key.
     pub(crate) fn load(&mut self, load: Load, key: Key) {
         let id = LoadId(self.reads.next());

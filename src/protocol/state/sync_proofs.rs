@@ -10,7 +10,7 @@ use std::time::Duration;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId, Now};
 
-use crate::config::STALENESS_READ_FOR;
+use crate::limits::STALENESS_READ_FOR;
 
 /// The time since a proof.
 ///

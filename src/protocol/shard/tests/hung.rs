@@ -22,7 +22,7 @@ fn a_store_that_hangs_holds_no_more_loads_than_requests_may_wait() {
     }
     world.now = world.now + DEFAULT_TIMEOUT;
     world.feed(Input::Tick);
-    assert_eq!(world.shard.core.coordinated, 0, "all are answered");
+    assert_eq!(world.shard.state.coordinated, 0, "all are answered");
 
     let id = world.request(get(0));
     assert!(is_overloaded(world.outcome(id)), "the store still owes as many");
@@ -38,15 +38,15 @@ fn a_store_that_hangs_keeps_no_write_whose_deadline_is_over() {
     world.now = world.now + DEFAULT_TIMEOUT;
     world.feed(Input::Tick);
     assert!(world.outcome(late).is_err());
-    assert_eq!(world.shard.core.keys.tasks(&key("a")), 0);
+    assert_eq!(world.shard.state.keys.tasks(&key("a")), 0);
 
     world.finish_loads();
     world.request(retried.clone());
     world.request(retried);
-    assert_eq!(world.shard.core.keys.awaiting(), 2);
+    assert_eq!(world.shard.state.keys.awaiting(), 2);
     world.now = world.now + DEFAULT_TIMEOUT;
     world.feed(Input::Tick);
-    assert_eq!(world.shard.core.keys.awaiting(), 0);
+    assert_eq!(world.shard.state.keys.awaiting(), 0);
     world.sync();
     assert_eq!(world.values("b"), ["1"]);
 }

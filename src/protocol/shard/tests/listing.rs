@@ -4,8 +4,8 @@ use sloop_wire::message::{ListKeys, Page};
 use sloop_wire::ring::Partition;
 
 use super::*;
-use crate::config::LOOKS_MAX;
 use crate::io::ScanPage;
+use crate::limits::LOOKS_MAX;
 
 fn keys(prefix: &'static str, after: Option<Key>, limit: u16) -> ListKeys {
     ListKeys { partition: Partition(3), prefix: prefix.into(), after, limit, options: RequestOptions::default() }
@@ -27,7 +27,7 @@ fn a_listing_shows_the_keys_of_which_a_get_shows_a_value() {
     let names: Vec<String> = (0..300).map(|n| format!("{n:03}")).collect();
     names.iter().for_each(|name| drop(world.written(put(name, name))));
     names.iter().step_by(3).for_each(|name| drop(world.written(delete(name))));
-    let ring = world.shard.core.ring;
+    let ring = world.shard.state.ring;
     let is_listed = |name: &&String| name.starts_with('1') && ring.partition(&key(name)) == Partition(3);
     let mut expected: Vec<Key> = names.iter().filter(is_listed).map(|name| key(name)).collect();
     expected.retain(|key| !world.get(std::str::from_utf8(key.as_bytes()).unwrap()).siblings.is_empty());

@@ -13,7 +13,7 @@ use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
 impl World {
     /// A peer with the same layout sends a request.
     fn receive_request(&mut self, request: PeerRequest) {
-        let sender = SenderState { layout: self.shard.core.view.newest_layout_id(), ..SenderState::default() };
+        let sender = SenderState { layout: self.shard.state.view.newest_layout_id(), ..SenderState::default() };
         let deadline = self.now + DEFAULT_TIMEOUT;
         self.feed(Input::PeerRequest { ticket: TicketId(1), sender, request, held: Held::Unknown, deadline });
     }
@@ -46,7 +46,7 @@ fn an_owner_agrees_to_forget_an_expired_value_by_its_own_time_only() {
     let terms = RequestOptions { expiry: Some(Expiry::After(1_000)), ..RequestOptions::default() };
     let Request::Put(put) = put("a", "1") else { unreachable!("it is a PUT") };
     world.written(Request::Put(Put { options: terms, ..put }));
-    let (key, partition) = (key("a"), world.shard.core.ring.partition(&key("a")));
+    let (key, partition) = (key("a"), world.shard.state.ring.partition(&key("a")));
     let keys = vec![(key.clone(), key_digest(&key, &world.durable[&key]))];
     for (round, is_over) in [(1, false), (2, true)] {
         let step = CollectStep::Agree(keys.clone());

@@ -178,7 +178,7 @@ pub struct Operation {
     pub requested: RequestedLevel,
     /// When the client was about to send it.
     pub start: Timestamp,
-    /// When it was over; [`Moment::NEVER`] if that was not recorded.
+    /// When it was over; [`Interval::NEVER`] if that was not recorded.
     pub end: Timestamp,
     /// Result of the operation.
     pub outcome: Outcome,

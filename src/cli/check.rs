@@ -12,7 +12,7 @@ use sloop_checker::{History, jsonl};
 use super::command::{CommandOutput, Failed};
 
 /// Violations that are shown. The others are counted.
-const SHOWN_MAX: usize = 20;
+const MAX_PRINTED_VIOLATIONS: usize = 20;
 
 /// The file that `-` stands for.
 const STANDARD_INPUT: &str = "/dev/stdin";
@@ -56,13 +56,16 @@ impl Check {
             output.line(&as_json(&history, &violations).to_string());
         } else {
             output.line(&totals(&history));
-            let first = violations.iter().take(SHOWN_MAX);
+            let first = violations.iter().take(MAX_PRINTED_VIOLATIONS);
             first.for_each(|violation| describe(&mut output, &history, violation));
         }
         let count = violations.len();
-        let rest =
-            if count > SHOWN_MAX && !self.0.json { format!(", of which {SHOWN_MAX} are shown") } else { String::new() };
-        let broken = || Failed::refused(format!("{} broken{rest}", counted(count, "promise")));
+        let rest = if count > MAX_PRINTED_VIOLATIONS && !self.0.json {
+            format!(", of which {MAX_PRINTED_VIOLATIONS} are shown")
+        } else {
+            String::new()
+        };
+        let broken = || Failed::refused(format!("{} broken{rest}", pluralize(count, "promise")));
         output.unless((count != 0).then(broken))
     }
 
@@ -80,18 +83,18 @@ impl Check {
 
 fn totals(history: &History) -> String {
     let OutcomeCounts { written, read: shown, rejected: refused, unknown } = history.outcomes();
-    let operations = counted(history.totals().0, "operation");
-    let keys = counted(history.keys().count(), "key");
+    let operations = pluralize(history.totals().0, "operation");
+    let keys = pluralize(history.keys().count(), "key");
     let rests = match history.quiescent_times().len() {
         0 => String::new(),
-        count => format!(", at rest {}", counted(count, "time")),
+        count => format!(", at rest {}", pluralize(count, "time")),
     };
     format!(
         "{operations} on {keys}: {written} written, {shown} shown, {refused} refused, {unknown} without a reply{rests}"
     )
 }
 
-fn counted(count: usize, what: &str) -> String {
+fn pluralize(count: usize, what: &str) -> String {
     if count == 1 { format!("1 {what}") } else { format!("{count} {what}s") }
 }
 

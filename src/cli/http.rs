@@ -18,24 +18,24 @@ use super::command::{CommandOutput, Failed};
 use super::options::{TOKEN_ADVICE, ToHttp, tls_failure, token};
 
 /// Longest time for a response. The node itself waits for other nodes for up to a second.
-pub(super) const RESPONSE_TIME_MAX: Duration = Duration::from_secs(3);
+pub(super) const GET_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Longest time for a response to a POST request. The node responds when the change is durable.
-const POST_TIME_MAX: Duration = Duration::from_secs(10);
+const POST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The HTTP API of a node.
 #[derive(Clone, Debug)]
-pub(super) struct NodeApi {
+pub(super) struct AdminClient {
     pub(super) address: String,
     pub(super) token: Option<String>,
     /// The CA of the node, if the connection uses TLS.
     pub(super) trust: Option<Trust>,
 }
 
-impl NodeApi {
+impl AdminClient {
     /// Uses the options, the environment, or the defaults.
-    pub(super) fn new(node: &ToHttp) -> Result<NodeApi, Failed> {
-        Ok(NodeApi { address: node.address()?, token: token(node.token.clone())?, trust: node.trust()? })
+    pub(super) fn new(node: &ToHttp) -> Result<AdminClient, Failed> {
+        Ok(AdminClient { address: node.address()?, token: token(node.token.clone())?, trust: node.trust()? })
     }
 
     fn to(&self, address: SocketAddr) -> To<'_> {
@@ -74,13 +74,13 @@ impl NodeApi {
     }
 
     /// Sends a GET request. Returns the response with any status.
-    pub(super) async fn answer(&self, path: &str, time_max: Duration) -> Result<Answer, Failed> {
+    pub(super) async fn get_response(&self, path: &str, time_max: Duration) -> Result<Answer, Failed> {
         self.send(path, None, time_max).await
     }
 
     /// Sends a GET request. Returns the body of a successful response.
     pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failed> {
-        self.body(&self.answer(path, RESPONSE_TIME_MAX).await?)
+        self.parse(&self.get_response(path, GET_TIMEOUT).await?)
     }
 
     /// Sends a GET request. Returns the body of a successful response: formatted for people, or unchanged as JSON.
@@ -95,13 +95,13 @@ impl NodeApi {
 
     /// Sends a POST request. Returns the body of a successful response.
     pub(super) async fn post<T: DeserializeOwned>(&self, path: &str, body: &Json) -> Result<T, Failed> {
-        self.body(&self.send(path, Some(body.to_string()), POST_TIME_MAX).await?)
+        self.parse(&self.send(path, Some(body.to_string()), POST_TIMEOUT).await?)
     }
 
     /// Parses the body, unless the node has refused the request.
-    pub(super) fn body<T: DeserializeOwned>(&self, answer: &Answer) -> Result<T, Failed> {
+    pub(super) fn parse<T: DeserializeOwned>(&self, answer: &Answer) -> Result<T, Failed> {
         if answer.status != StatusCode::OK {
-            return Err(self.refused(answer));
+            return Err(self.rejected(answer));
         }
         serde_json::from_slice(&answer.body).map_err(|error| {
             Failed::refused(format!("the response of {} is not from a sloop node: {error}", self.url()))
@@ -117,7 +117,7 @@ impl NodeApi {
     }
 
     /// The error of a refused request, in the words of the node.
-    fn refused(&self, answer: &Answer) -> Failed {
+    fn rejected(&self, answer: &Answer) -> Failed {
         let response: Option<Json> = serde_json::from_slice(&answer.body).ok();
         let reason = response.as_ref().and_then(|response| response["error"].as_str()).unwrap_or("no reason given");
         let (url, status) = (self.url(), answer.status);

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_control::members_shown::MembersShown;
+use sloop_control::cluster_snapshot::ClusterSnapshot;
 use sloop_control::metrics::Metrics;
 use sloop_protocol::codec::proof::Secret;
 use sloop_runtime::clients::access::{Grant, Guard, Rights, TokenHash};
@@ -109,7 +109,7 @@ impl Reload {
 
     /// Reloads at each of these signals and when files change, and warns of expiring certificates. Runs on the control
     /// thread until it is dropped.
-    pub(super) async fn work(mut self, mut hangups: Signal, members: watch::Receiver<MembersShown>) -> Infallible {
+    pub(super) async fn work(mut self, mut hangups: Signal, members: watch::Receiver<ClusterSnapshot>) -> Infallible {
         let mut watcher = Watcher::new(self.current.files.clone(), false);
         loop {
             self.warn_of_expiry();
@@ -133,7 +133,7 @@ impl Reload {
                 .as_ref()
                 .is_some_and(|view| view.members.iter().any(|member| member.node != view.me && !member.is_removed));
             let read = read.and_then(|config| self.check(&config, trigger, has_peers).map(|()| config));
-            self.metrics.reloaded(read.is_ok());
+            self.metrics.record_reload(read.is_ok());
             match read {
                 Ok(config) => {
                     watcher = Watcher::new(config.files.clone(), false);
@@ -236,7 +236,7 @@ fn check_acl_is_complete(current: &Config, new: &Config) -> Result<(), Failed> {
 }
 
 fn show_certificate(metrics: &Metrics, tls: &Tls) {
-    tls.identity.iter().for_each(|identity| metrics.certificate(identity.expires_at));
+    tls.identity.iter().for_each(|identity| metrics.set_certificate_expiry(identity.expires_at));
 }
 
 /// The setting `token` is short for a line of the ACL file that allows everything.
@@ -249,7 +249,7 @@ fn guard(config: &Config, metrics: &Metrics) -> Guard {
     });
     // Nodes without a cluster secret have the token in common.
     let node_secret = own_secret(config).is_some().then(|| cluster_secret(config));
-    Guard::new(config.acl.iter().cloned().chain(default), node_secret, |token| metrics.denied(token))
+    Guard::new(config.acl.iter().cloned().chain(default), node_secret, |token| metrics.access_denied_counter(token))
 }
 
 /// What nodes prove to each other: the cluster secret, or the token if there is no such secret.

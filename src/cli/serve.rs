@@ -12,17 +12,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_control::acceptor::Acceptor;
+use sloop_control::cluster_snapshot::ClusterSnapshot;
 use sloop_control::dialer::Dialer;
 use sloop_control::gossip::Gossip;
-use sloop_control::history::History;
 use sloop_control::http::server;
 use sloop_control::listener::Listener;
-use sloop_control::members_shown::MembersShown;
 use sloop_control::metrics::Metrics;
-use sloop_control::node::{Experiment, Load, LoadSource, Node as Shown, Phase, Workload};
-use sloop_control::notify::Notify;
-use sloop_control::settle::{SettleError, Settled, Wants};
-use sloop_control::{gossip, history, http, listener, members, readiness, settle};
+use sloop_control::node::{BenchRequest, Experiment, ExperimentLauncher, NodeContext as Shown, Phase, Workload};
+use sloop_control::startup::{StartupConfig, StartupError, StartupPlan};
+use sloop_control::systemd::Notifier;
+use sloop_control::timeseries::TimeSeries;
+use sloop_control::{gossip, http, listener, member_rpc, readiness, startup, timeseries};
 use sloop_protocol::membership::{MembershipConfig, Refusal, RowStart};
 use sloop_runtime::clients::access::Guard;
 use sloop_runtime::clients::slots::Slots;
@@ -60,7 +60,7 @@ pub(super) fn run(flags: Serve) -> Result<CommandOutput, Failed> {
         end_with_stdin()?;
     }
     let config = flags.clone().config()?;
-    let metrics = Arc::new(Metrics::recording(env!("BUILD_COMMIT")));
+    let metrics = Arc::new(Metrics::new(env!("BUILD_COMMIT")));
     let logs = Logs::start(&config, metrics.log_lines_lost.clone())?;
     abort_on_panic(logs.clone());
     let reload = Reload::new(flags, config.clone(), logs.clone(), Arc::clone(&metrics));
@@ -81,14 +81,14 @@ fn serve(config: Config, metrics: Arc<Metrics>, reload: Reload) -> Result<Comman
 async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Result<CommandOutput, Failed> {
     // From here on, SIGHUP does not end the process. The node handles it once it serves.
     let hangups = signal(SignalKind::hangup())?;
-    let limits = listener::allow_descriptors(config.max_connections, config.memory);
+    let limits = listener::raise_descriptor_limit(config.max_connections, config.memory);
     let (binary, web) = (listener::bind("listen", config.listen)?, listener::bind("http", config.http)?);
     // The system may have chosen the ports.
     let addresses = (binary.local_addr()?, web.local_addr()?);
     let sockets = (binary, gossip::bind(addresses.0)?);
     if !config.origins.contains_key("name") {
         // The host may have a new name since the node joined its cluster. The node keeps its old name.
-        config.name = settle::owner(&config.data_dir)?.unwrap_or(config.name);
+        config.name = startup::stored_node_name(&config.data_dir)?.unwrap_or(config.name);
     }
     if config.pin && !config.origins.contains_key("pin") && !take_cpus() {
         tracing::info!("another node keeps its cores on the CPUs of this machine, so this one does not (pin)");
@@ -117,8 +117,8 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Resu
     let ready = ready(&config, addresses, &data_dir);
     let acceptor = Acceptor::new(shown.clone(), Slots::new(config.cores, limits.clients));
     let (dialer, dial_requests) = (Dialer::new(&shown), node.dial_requests());
-    let notify = Notify::here();
-    let mut membership = Gossip::begin(gossip, membership_config)?;
+    let notify = Notifier::from_env();
+    let mut membership = Gossip::start(gossip, membership_config)?;
     let binary = Listener::new(binary, limits.binary)?;
     let opening = async {
         wait_for_first_members(&shown, &front).await;
@@ -129,17 +129,17 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Resu
     };
     let serving = async {
         // Without a view, the cores would consider themselves the whole cluster.
-        let mut members = shown.members.clone();
-        members.wait_for(|shown| shown.view.is_some()).await.expect("the membership task runs as long as this one");
+        let mut members = shown.snapshot.clone();
+        member_rpc.wait_for(|shown| shown.view.is_some()).await.expect("the membership task runs as long as this one");
         // None of these futures can fail, so no error is lost here.
         tokio::join!(
             acceptor.serve(binary),
             opening,
             metrics.watch_disk(data_dir, node.lsm().space()),
-            metrics.watch_store(shown.store.clone()),
-            history::keep(shown.members.clone(), Arc::clone(shown.metrics.recorder()), past),
-            notify.watch(Arc::clone(&shown.heartbeats)),
-            reload.work(hangups, shown.members.clone()),
+            metrics.watch_store(shown.store_health.clone()),
+            timeseries::record(shown.snapshot.clone(), Arc::clone(shown.metrics.recorder()), past),
+            notify.run_watchdog(Arc::clone(&shown.heartbeats)),
+            reload.work(hangups, shown.snapshot.clone()),
         )
     };
     let stopping = async {
@@ -152,7 +152,7 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Resu
     let refusal = tokio::select! {
         (never, ..) = serving => match never {},
         () = dialer.serve(dial_requests) => return Err(Failed::refused("all cores have ended by themselves")),
-        refusal = membership.work() => {
+        refusal = membership.run() => {
             notify.stopping();
             Some(refusal)
         }
@@ -211,8 +211,8 @@ struct Started {
     node: Node,
     binary: TcpListener,
     shown: Shown,
-    past: watch::Sender<History>,
-    gossip: gossip::Parts,
+    past: watch::Sender<TimeSeries>,
+    gossip: gossip::GossipContext,
     membership_config: MembershipConfig,
 }
 
@@ -225,27 +225,29 @@ async fn start(
     metrics: &Arc<Metrics>,
     front: &Front,
 ) -> Result<Started, Failed> {
-    let (address, advertise) = settle::locate(config.advertise.as_ref(), listen, &config.data_dir).await?;
+    let (address, advertise) =
+        startup::resolve_advertised_address(config.advertise.as_ref(), listen, &config.data_dir).await?;
     let wants = wants(config, address, http, reload);
     // The names in `join` and `advertise` are resolved again while members are missing.
-    let (settled, join) = settle::settle(&wants, (&binary, &socket)).await.map_err(|error| match error {
-        SettleError::Refused(refusal) => refused(refusal),
+    let (settled, join) = startup::plan(&wants, (&binary, &socket)).await.map_err(|error| match error {
+        StartupError::Rejected(refusal) => refused(refusal),
         error => error.into(),
     })?;
     front.close(Phase::Recovering);
-    let (node_config, of_node) = (node_config(config, settled.founding, reload.guard.subscribe()), Arc::clone(metrics));
-    let node = on_thread("start", move || Node::start(&node_config, |core| of_node.core(core)).map_err(Failed::from))
+    let (node_config, of_node) =
+        (node_config(config, settled.data_dir_ids, reload.guard.subscribe()), Arc::clone(metrics));
+    let node = on_thread("start", move || Node::start(&node_config, |core| of_node.worker(core)).map_err(Failed::from))
         .await??;
-    metrics.io_backend(node.io_backend());
+    metrics.set_io_backend(node.io_backend());
     front.close(Phase::Connecting);
 
     // Through these channels, orders and messages reach the membership, and all parts see its members.
-    let (messages, received) = members::messages();
-    let (orders, ordered) = members::orders();
-    let (show, members) = watch::channel(MembersShown::default());
-    let (past, history) = watch::channel(History::default());
+    let (messages, received) = member_rpc::message_channel();
+    let (orders, ordered) = member_rpc::command_channel();
+    let (show, members) = watch::channel(ClusterSnapshot::default());
+    let (past, history) = watch::channel(TimeSeries::default());
     let (cluster, data_dir) = (node.info().cluster, node.data_dir().to_owned());
-    let party = settle::party(&wants, Some(cluster));
+    let party = startup::local_identity(&wants, Some(cluster));
     let (lsm, ring) = (node.lsm(), node.ring());
     let (store, scrubs) = node.store();
     let shown = Shown {
@@ -255,53 +257,53 @@ async fn start(
         cores: node.cores(),
         hosts: config.hosts.as_slice().into(),
         listen,
-        door: node.door(),
+        workers: node.door(),
         clock: node.clock(),
         heartbeats: node.heartbeats(),
         phase: front.phase.subscribe(),
         metrics: Arc::clone(metrics),
-        guard: reload.guard.subscribe(),
-        party: party.clone(),
+        authenticator: reload.guard.subscribe(),
+        identity: party.clone(),
         messages,
-        orders,
+        admin_commands: orders,
         background_rate: config.background_rate,
         memory: config.memory,
-        members,
-        history,
+        snapshot: member_rpc,
+        time_series: timeseries,
         experiments: config.experiments.then(load_source),
-        holdings: Arc::new(node.holdings()),
-        store,
-        scrubs,
-        trees: Arc::new(move |range| trees::begin(&lsm, ring, range)),
+        status: Arc::new(node.holdings()),
+        store_health: store,
+        maintenance: scrubs,
+        build_merkle_tree: Arc::new(move |range| trees::begin(&lsm, ring, range)),
     };
     let membership_config = membership_config(config, &node, &wants, settled, join.addresses());
-    let gossip = gossip::Parts {
+    let gossip = gossip::GossipContext {
         socket,
-        party,
+        identity: party,
         join,
         advertise,
         cluster,
         clock: node.clock(),
-        door: node.door(),
+        workers: node.door(),
         heartbeats: node.heartbeats(),
         notices: node.notices(),
         messages: received,
-        writer: Arc::new(move |durable| cluster_file::write(&data_dir, durable).map_err(|error| error.to_string())),
-        orders: ordered,
-        emptiness: Arc::new(node.emptiness()),
+        persist: Arc::new(move |durable| cluster_file::write(&data_dir, durable).map_err(|error| error.to_string())),
+        admin_commands: ordered,
+        is_empty: Arc::new(node.emptiness()),
         metrics: Arc::clone(metrics),
-        shown: show,
+        snapshot: show,
     };
     Ok(Started { node, binary, shown, past, gossip, membership_config })
 }
 
 /// Runs `sloop bench` or `sloop lab` from the same binary.
-fn load_source() -> LoadSource {
+fn load_source() -> ExperimentLauncher {
     Arc::new(|experiment, addresses, token| {
         let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         let mut command = Command::new("/proc/self/exe");
         match experiment {
-            Experiment::Load(load) => bench(&mut command, load),
+            Experiment::Bench(load) => bench(&mut command, load),
             Experiment::Lab(job) => {
                 command.args(["lab", "run", job, "--quick", "--json", "--results"]);
                 command.arg(std::env::temp_dir().join("sloop-experiments"));
@@ -315,7 +317,7 @@ fn load_source() -> LoadSource {
     })
 }
 
-fn bench(command: &mut Command, load: &Load) {
+fn bench(command: &mut Command, load: &BenchRequest) {
     let workload = match load.workload {
         Workload::A => "a",
         Workload::B => "b",
@@ -359,10 +361,10 @@ fn refused(refusal: Refusal) -> Failed {
 
 /// Waits until every node of the first layout has started. This only takes time while a new cluster bootstraps.
 async fn wait_for_first_members(shown: &Shown, front: &Front) {
-    let mut members = shown.members.clone();
+    let mut members = shown.snapshot.clone();
     let mut logged = Vec::new();
     loop {
-        let rows = Arc::clone(&members.borrow_and_update().rows);
+        let rows = Arc::clone(&member_rpc.borrow_and_update().members);
         let missing = rows.iter().filter(|row| !row.has_started() && !row.is_removed());
         let missing: Vec<String> = missing.map(|row| row.name.to_string()).collect();
         if missing.is_empty() {
@@ -373,7 +375,7 @@ async fn wait_for_first_members(shown: &Shown, front: &Front) {
             front.close(Phase::Bootstrapping);
             logged = missing;
         }
-        members.changed().await.expect("the membership task runs as long as this one");
+        member_rpc.changed().await.expect("the membership task runs as long as this one");
     }
 }
 
@@ -399,10 +401,10 @@ async fn wake_late_cores(heartbeats: Arc<Heartbeats>) {
 }
 
 /// The settings that decide how the node starts.
-fn wants(config: &Config, address: SocketAddr, web: SocketAddr, reload: &Reload) -> Wants {
+fn wants(config: &Config, address: SocketAddr, web: SocketAddr, reload: &Reload) -> StartupConfig {
     // If HTTP listens on all addresses, this one works too.
     let http = if web.ip().is_unspecified() { SocketAddr::new(address.ip(), web.port()) } else { web };
-    Wants {
+    StartupConfig {
         name: config.name.clone(),
         data_dir: config.data_dir.clone(),
         join: config.join.clone(),
@@ -413,7 +415,7 @@ fn wants(config: &Config, address: SocketAddr, web: SocketAddr, reload: &Reload)
         cores: config.cores,
         zone: config.zone.clone(),
         weight: config.weight,
-        wanted: config.wanted,
+        replication: config.wanted,
         secret: reload.cluster_secret.subscribe(),
         tls: reload.tls.subscribe(),
         versions: config.hidden.versions.unwrap_or(SUPPORTED_VERSIONS),
@@ -423,8 +425,8 @@ fn wants(config: &Config, address: SocketAddr, web: SocketAddr, reload: &Reload)
 fn membership_config(
     config: &Config,
     node: &Node,
-    wants: &Wants,
-    settled: Settled,
+    wants: &StartupConfig,
+    settled: StartupPlan,
     seeds: Vec<SocketAddr>,
 ) -> MembershipConfig {
     let identity = node.identity();
@@ -444,7 +446,7 @@ fn membership_config(
         },
         zone: config.zone.as_deref().map(Arc::from),
         weight: config.weight,
-        known: settled.known,
+        known: settled.state,
         wanted: config.wanted,
         auto_join: config.auto_join,
         seeds,

@@ -9,18 +9,18 @@ use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, Node};
 use super::command::{CommandOutput, Failed, block_on};
-use super::http::{NodeApi, RESPONSE_TIME_MAX};
+use super::http::{AdminClient, GET_TIMEOUT};
 use super::options::{ToHttp, choice, time};
 
 /// Time between two checks.
-const PERIOD: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The shortest timeout of a check, even if little time is left. The node itself waits for other nodes for up to a
 /// second.
-const LOOK_TIME_MIN: Duration = Duration::from_millis(1_500);
+const MIN_POLL_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// A node's figures can be this old. A comparison of copies counts only if it is younger than the wait by this much.
-const STALE_MAX: Duration = Duration::from_millis(250);
+const MAX_STATS_AGE: Duration = Duration::from_millis(250);
 
 /// Wait for a state of the cluster. The exit code is 1 if the time is over.
 #[derive(FromArgs, Debug)]
@@ -52,7 +52,7 @@ impl Wait {
     pub(super) fn run(self, node: &ToHttp) -> Result<CommandOutput, Failed> {
         let unmet = choice("--for", &self.goal, GOALS)?;
         let timeout = time("--timeout", &self.timeout)?;
-        let api = NodeApi::new(node)?;
+        let api = AdminClient::new(node)?;
         let (waited, reason) = block_on(wait(unmet, &api, timeout))?;
         let mut output = CommandOutput::default();
         if self.json {
@@ -66,24 +66,24 @@ impl Wait {
 }
 
 /// How long it took, and why the state was not reached.
-async fn wait(unmet: Unmet, api: &NodeApi, timeout: Duration) -> Result<(Duration, Option<String>), Failed> {
+async fn wait(unmet: Unmet, api: &AdminClient, timeout: Duration) -> Result<(Duration, Option<String>), Failed> {
     let begun = Instant::now();
     loop {
         let left = timeout.saturating_sub(begun.elapsed());
-        let reason = match look(api, left.clamp(LOOK_TIME_MIN, RESPONSE_TIME_MAX)).await? {
+        let reason = match poll_cluster(api, left.clamp(MIN_POLL_TIMEOUT, GET_TIMEOUT)).await? {
             Ok(cluster) => unmet(&cluster, begun.elapsed()),
             Err(reason) => Some(reason),
         };
         if reason.is_none() || timeout <= begun.elapsed() {
             return Ok((begun.elapsed(), reason));
         }
-        sleep(PERIOD).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The cluster of a running node, or why it is not available yet. Fails if waiting would not help.
-pub(super) async fn look(api: &NodeApi, time_max: Duration) -> Result<Result<Cluster, String>, Failed> {
-    let health = match api.answer("/health/ready", time_max).await {
+pub(super) async fn poll_cluster(api: &AdminClient, time_max: Duration) -> Result<Result<Cluster, String>, Failed> {
+    let health = match api.get_response("/health/ready", time_max).await {
         Ok(health) => health,
         Err(failed) => return Ok(Err(failed.message)),
     };
@@ -93,11 +93,11 @@ pub(super) async fn look(api: &NodeApi, time_max: Duration) -> Result<Result<Clu
             response.as_ref().and_then(|response| response["status"].as_str()).unwrap_or("the node is not ready");
         return Ok(Err(status.to_owned()));
     }
-    let answer = match api.answer("/admin/cluster", time_max).await {
+    let answer = match api.get_response("/admin/cluster", time_max).await {
         Ok(answer) => answer,
         Err(failed) => return Ok(Err(failed.message)),
     };
-    match api.body(&answer) {
+    match api.parse(&answer) {
         Err(refused) if answer.status == StatusCode::SERVICE_UNAVAILABLE => Ok(Err(refused.message)),
         cluster => cluster.map(Ok),
     }
@@ -143,7 +143,7 @@ impl Node {
     fn unconverged(&self, waited: Duration, is_shared: bool) -> Option<String> {
         let name = &self.name;
         let some = |count: Option<u64>| count.filter(|count| 0 < *count);
-        let is_fresh = |millis| Duration::from_millis(millis) + STALE_MAX < waited;
+        let is_fresh = |millis| Duration::from_millis(millis) + MAX_STATS_AGE < waited;
         if self.state == "leaving" {
             Some(format!("{name} is leaving, and has not handed over all its data"))
         } else if self.hints.is_none() {

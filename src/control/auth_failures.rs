@@ -13,7 +13,7 @@ const DELAY: Duration = Duration::from_millis(200);
 const LOG_PERIOD: Duration = Duration::from_secs(60);
 
 /// Maximum number of addresses that are logged in one period.
-const ADDRESSES_MAX: usize = 10;
+const MAX_ADDRESSES: usize = 10;
 
 /// Shared by all ports, like the log that it protects.
 #[expect(clippy::disallowed_types, reason = "only the control thread locks it")]
@@ -36,7 +36,7 @@ impl LogLimit {
             self.period_start = Some(now);
             self.logged.clear();
         }
-        if self.logged.len() == ADDRESSES_MAX || self.logged.contains(&address) {
+        if self.logged.len() == MAX_ADDRESSES || self.logged.contains(&address) {
             self.suppressed += 1;
             return None;
         }
@@ -63,7 +63,7 @@ mod tests {
         let (mut limit, now) = (LogLimit::new(), Instant::now());
         let address = |last: u8| IpAddr::from([10, 0, 0, last]);
         assert_eq!([1, 1, 1, 2].map(|last| limit.record(now, address(last))), [Some(0), None, None, Some(2)]);
-        assert_eq!((3..=20).filter_map(|last| limit.record(now, address(last))).count(), ADDRESSES_MAX - 2);
+        assert_eq!((3..=20).filter_map(|last| limit.record(now, address(last))).count(), MAX_ADDRESSES - 2);
         assert_eq!(limit.record(now + LOG_PERIOD, address(1)), Some(10));
     }
 }

@@ -19,57 +19,57 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::handshake::{self, HandshakeError, Party};
-use super::node::Node;
+use super::handshake::{self, HandshakeError, LocalIdentity};
+use super::node::NodeContext;
 
 /// Most connection attempts in flight to one node. Each node has its own limit, so a silent node delays no other node.
-const DIALS_MAX: usize = 64;
+const MAX_DIALS: usize = 64;
 
 /// Longest time that a request waits for other attempts to the same node. After that, the dialer drops the request
 /// without an answer, and the core gives it up 10 s after its start.
-const WAIT_MAX: Duration = Duration::from_secs(8);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Longest time for connecting, and again for the handshake.
-const DIAL_TIME_MAX: Duration = Duration::from_secs(1);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why there is no connection to a core of another node.
 #[derive(Debug, thiserror::Error)]
-enum Failed {
+enum DialError {
     #[error("no connection: {0}")]
-    Unreached(#[from] io::Error),
-    #[error("no response within {} s", DIAL_TIME_MAX.as_secs())]
-    Late,
+    Io(#[from] io::Error),
+    #[error("no response within {} s", DIAL_TIMEOUT.as_secs())]
+    Timeout,
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
     #[error("another node listens there: {}", .0)]
-    OtherNode(String),
+    UnexpectedNode(String),
     #[error("an unexpected core answered: {answered} of {cores:?}")]
-    OtherCores { answered: CoreId, cores: ShardMap },
+    UnexpectedShard { answered: CoreId, cores: ShardMap },
 }
 
 /// Opens the connections of one node.
 #[derive(Clone)]
 pub struct Dialer {
-    door: Door,
-    party: Party,
+    workers: Door,
+    identity: LocalIdentity,
 }
 
 impl Dialer {
-    pub fn new(node: &Node) -> Dialer {
-        Dialer { door: node.door.clone(), party: node.party.clone() }
+    pub fn new(node: &NodeContext) -> Dialer {
+        Dialer { workers: node.workers.clone(), identity: node.identity.clone() }
     }
 
     /// Carries out the requests of the cores until all cores are gone. Must run on the control thread.
     pub async fn serve(self, dial_requests: flume::Receiver<DialRequest>) {
         let mut permits = BTreeMap::<NodeId, Arc<Semaphore>>::new();
         while let Ok(dial_request) = dial_requests.recv_async().await {
-            let of_node = permits.entry(dial_request.node).or_insert_with(|| Arc::new(Semaphore::new(DIALS_MAX)));
-            tokio::spawn(self.clone().answer(dial_request, Arc::clone(of_node)));
+            let of_node = permits.entry(dial_request.node).or_insert_with(|| Arc::new(Semaphore::new(MAX_DIALS)));
+            tokio::spawn(self.clone().handle_request(dial_request, Arc::clone(of_node)));
         }
     }
 
-    async fn answer(self, dial_request: DialRequest, permits: Arc<Semaphore>) {
-        let Ok(_permit) = timeout(WAIT_MAX, permits.acquire()).await else { return };
+    async fn handle_request(self, dial_request: DialRequest, permits: Arc<Semaphore>) {
+        let Ok(_permit) = timeout(QUEUE_TIMEOUT, permits.acquire()).await else { return };
         let line = match self.dial(&dial_request).await {
             Ok(line) => Some(line),
             Err(failed) => {
@@ -83,31 +83,31 @@ impl Dialer {
             }
         };
         // A core whose mailbox is full asks again.
-        let _ = self.door.answer_dial_request(&dial_request, line);
+        let _ = self.workers.answer_dial_request(&dial_request, line);
     }
 
-    async fn dial(&self, dial_request: &DialRequest) -> Result<Line, Failed> {
-        let connecting = timeout(DIAL_TIME_MAX, TcpStream::connect(dial_request.address));
-        let socket = connecting.await.map_err(|_| Failed::Late)??;
+    async fn dial(&self, dial_request: &DialRequest) -> Result<Line, DialError> {
+        let connecting = timeout(DIAL_TIMEOUT, TcpStream::connect(dial_request.address));
+        let socket = connecting.await.map_err(|_| DialError::Timeout)??;
         socket.set_nodelay(true)?;
         let mut read = BytesMut::new();
         let purpose = (ConnectionKind::Peer, Some(dial_request.core));
-        let handshake = handshake::dial(socket, &mut read, purpose, Some(dial_request.node), &self.party);
-        let (socket, welcome) = timeout(DIAL_TIME_MAX, handshake).await.map_err(|_| Failed::Late)??;
-        expect(dial_request, &welcome)?;
+        let handshake = handshake::dial(socket, &mut read, purpose, Some(dial_request.node), &self.identity);
+        let (socket, welcome) = timeout(DIAL_TIMEOUT, handshake).await.map_err(|_| DialError::Timeout)??;
+        verify_peer(dial_request, &welcome)?;
         let (socket, tls) = socket.into_parts();
         let (in_flight_max, version) = (welcome.limits.in_flight, welcome.version);
         Ok(Line { socket: socket.into_std()?, tls, leftover: read.freeze(), in_flight_max, version })
     }
 }
 
-fn expect(dial_request: &DialRequest, welcome: &Welcome) -> Result<(), Failed> {
+fn verify_peer(dial_request: &DialRequest, welcome: &Welcome) -> Result<(), DialError> {
     if NodeId::from_name(&welcome.node) != dial_request.node {
-        return Err(Failed::OtherNode(welcome.node.clone()));
+        return Err(DialError::UnexpectedNode(welcome.node.clone()));
     }
     let cores = ShardMap { count: welcome.cores, salt: welcome.salt };
     if (welcome.core, cores) != (dial_request.core, dial_request.cores) {
-        return Err(Failed::OtherCores { answered: welcome.core, cores });
+        return Err(DialError::UnexpectedShard { answered: welcome.core, cores });
     }
     Ok(())
 }
@@ -136,15 +136,15 @@ mod tests {
     use crate::metrics::Metrics;
     use crate::testing;
 
-    const HERE: ShardMap = ShardMap { count: 1, salt: 9 };
+    const LOCAL_SHARDS: ShardMap = ShardMap { count: 1, salt: 9 };
 
     /// A node that connects to another one, which accepts.
     struct Pair {
         dial_requests: flume::Sender<DialRequest>,
         mail: flume::Receiver<Mail>,
-        there: Node,
+        remote: NodeContext,
         address: SocketAddr,
-        arrivals: flume::Receiver<Arrival>,
+        accepted: flume::Receiver<Arrival>,
     }
 
     impl Pair {
@@ -158,10 +158,10 @@ mod tests {
 
             let (inbox, mail) = flume::bounded(8);
             let (dial_requests, wished) = flume::unbounded();
-            let door = Door::new(Ring::new(16), HERE, vec![inbox.into()]);
-            let here = Node { door, party: testing::party("node-b", secret), ..there.clone() };
+            let door = Door::new(Ring::new(16), LOCAL_SHARDS, vec![inbox.into()]);
+            let here = NodeContext { workers: door, identity: testing::identity("node-b", secret), ..there.clone() };
             tokio::spawn(Dialer::new(&here).serve(wished));
-            Pair { dial_requests, mail, there, address, arrivals }
+            Pair { dial_requests, mail, remote: there, address, accepted: arrivals }
         }
 
         fn dial_request(&self) -> DialRequest {
@@ -170,7 +170,7 @@ mod tests {
                 attempt: 7,
                 node: NodeId::from_name("node-a"),
                 address: self.address,
-                cores: self.there.cores,
+                cores: self.remote.cores,
                 core: CoreId(1),
                 failures: 0,
             }
@@ -193,7 +193,7 @@ mod tests {
     async fn a_request_opens_a_connection_between_two_cores() {
         let pair = Pair::new(testing::SECRET);
         let line = pair.dial(pair.dial_request()).await.expect("it is let in");
-        let arrival = pair.arrivals.recv_async().await.unwrap();
+        let arrival = pair.accepted.recv_async().await.unwrap();
         assert_eq!((arrival.caller, arrival.slot.core()), (Caller::Peer(NodeId::from_name("node-b")), CoreId(1)));
         assert_eq!(arrival.peer, line.socket.local_addr().unwrap());
         assert_eq!(line.in_flight_max as usize, PEER_REQUESTS_MAX);
@@ -216,7 +216,7 @@ mod tests {
         let closed = DialRequest { address: ([127, 0, 0, 1], 1).into(), ..pair.dial_request() };
         let other_node = DialRequest { node: NodeId::from_name("node-c"), ..pair.dial_request() };
         let other_core = DialRequest { core: CoreId(5), ..pair.dial_request() };
-        let other_salt = DialRequest { cores: ShardMap { salt: 77, ..pair.there.cores }, ..pair.dial_request() };
+        let other_salt = DialRequest { cores: ShardMap { salt: 77, ..pair.remote.cores }, ..pair.dial_request() };
         for dial_request in [deaf, closed, other_node, other_core, other_salt] {
             assert!(pair.dial(dial_request.clone()).await.is_none(), "{dial_request:?}");
         }
@@ -226,18 +226,18 @@ mod tests {
     async fn a_node_without_the_secret_reaches_no_core() {
         let pair = Pair::new(b"another");
         assert!(pair.dial(pair.dial_request()).await.is_none());
-        assert!(pair.arrivals.is_empty());
+        assert!(pair.accepted.is_empty());
     }
 
     /// A complete node with two cores, as `sloop serve` runs it.
-    struct Whole {
+    struct FullNode {
         node: runtime::Node,
         metrics: Arc<Metrics>,
         serving: tokio::task::JoinHandle<()>,
     }
 
-    impl Whole {
-        fn start(name: &str, dir: &Path, listener: std::net::TcpListener, cluster: ClusterId) -> Whole {
+    impl FullNode {
+        fn start(name: &str, dir: &Path, listener: std::net::TcpListener, cluster: ClusterId) -> FullNode {
             let config = NodeConfig {
                 name: name.to_owned(),
                 data_dir: dir.to_owned(),
@@ -246,7 +246,7 @@ mod tests {
                 pin: false,
                 io_backend: None,
                 memory: 512 * 1024 * 1024,
-                guard: testing::node(None).0.guard,
+                guard: testing::node(None).0.authenticator,
                 idle_max: Duration::from_secs(60),
                 background_rate: limits::BACKGROUND_BYTES_PER_SECOND,
                 latency_objective: limits::LATENCY_OBJECTIVE,
@@ -258,17 +258,17 @@ mod tests {
                 hedge_percent: limits::HEDGE_PERCENT,
                 tombstone_grace: limits::TOMBSTONE_GRACE,
             };
-            let metrics = Arc::new(Metrics::recording("test"));
-            let node = runtime::Node::start(&config, |core| metrics.core(core)).unwrap();
-            let party = Party { cluster: Some(cluster), ..testing::party(name, testing::SECRET) };
-            let shown = Node {
+            let metrics = Arc::new(Metrics::new("test"));
+            let node = runtime::Node::start(&config, |core| metrics.worker(core)).unwrap();
+            let party = LocalIdentity { cluster: Some(cluster), ..testing::identity(name, testing::SECRET) };
+            let shown = NodeContext {
                 name: name.into(),
                 cluster,
                 ring: node.ring(),
                 cores: node.cores(),
-                door: node.door(),
+                workers: node.door(),
                 metrics: Arc::clone(&metrics),
-                party,
+                identity: party,
                 ..testing::node(None).0
             };
             let acceptor = Acceptor::new(shown.clone(), Slots::new(2, 8));
@@ -276,7 +276,7 @@ mod tests {
             let serving = tokio::spawn(async move {
                 tokio::join!(acceptor.serve(Listener::unlimited(listener)), dialer.serve(dial_requests));
             });
-            Whole { node, metrics, serving }
+            FullNode { node, metrics, serving }
         }
 
         async fn stop(self) {
@@ -286,7 +286,7 @@ mod tests {
         }
 
         /// Waits until each core of the node has this many connections to a peer.
-        async fn has_links(&self, peer: &str, links: u32) {
+        async fn wait_for_connections(&self, peer: &str, links: u32) {
             let lines: Vec<String> = (0..2)
                 .map(|core| format!("sloop_peer_connections{{core=\"{core}\",peer=\"{peer}\"}} {links}\n"))
                 .collect();
@@ -306,9 +306,9 @@ mod tests {
         let bind = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let (listener_a, listener_b) = (bind(), bind());
         let addresses = [listener_a.local_addr().unwrap(), listener_b.local_addr().unwrap()];
-        let a = Whole::start("node-a", dir_a.path(), listener_a, testing::CLUSTER);
+        let a = FullNode::start("node-a", dir_a.path(), listener_a, testing::CLUSTER);
         // The port stays bound during the restart, so that no other test can take it.
-        let b = Whole::start("node-b", dir_b.path(), listener_b.try_clone().unwrap(), testing::CLUSTER);
+        let b = FullNode::start("node-b", dir_b.path(), listener_b.try_clone().unwrap(), testing::CLUSTER);
         let (cores_a, cores_b) = (a.node.cores(), b.node.cores());
         let view = |me: &str| {
             let member = |(name, cores): (&str, ShardMap), address: SocketAddr| Member {
@@ -337,14 +337,14 @@ mod tests {
         };
         a.node.door().show(&view("node-a")).unwrap();
         b.node.door().show(&view("node-b")).unwrap();
-        a.has_links("node-b", 2).await;
-        b.has_links("node-a", 2).await;
+        a.wait_for_connections("node-b", 2).await;
+        b.wait_for_connections("node-a", 2).await;
 
         b.stop().await;
-        a.has_links("node-b", 0).await;
+        a.wait_for_connections("node-b", 0).await;
 
-        let b = Whole::start("node-b", dir_b.path(), listener_b, testing::CLUSTER);
-        a.has_links("node-b", 2).await;
+        let b = FullNode::start("node-b", dir_b.path(), listener_b, testing::CLUSTER);
+        a.wait_for_connections("node-b", 2).await;
         b.stop().await;
         a.stop().await;
     }

@@ -25,118 +25,118 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
-use super::handshake::Party;
-use super::listener::{BindError, refused};
-use super::members::{Ordered, Received, Relays, Wanted, exchange};
-use super::members_shown::MembersShown;
+use super::cluster_snapshot::ClusterSnapshot;
+use super::dns::Resolver;
+use super::handshake::LocalIdentity;
+use super::listener::{BindError, bind_error};
+use super::member_rpc::{CommandResult, MemberMessage, PendingCommand, TcpGossip, exchange};
 use super::metrics::Metrics;
-use super::names::Names;
 
 /// Packets that are read before other events are handled.
-const PACKETS_A_TURN: usize = 64;
+const MAX_PACKETS_PER_POLL: usize = 64;
 
 /// Delay before a view is offered again to a core that had no room for it.
-const RETRY: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// How often the membership is told whether this node holds data, if it needs to know.
-const HOLDINGS_PERIOD: Duration = Duration::from_secs(1);
+const DATA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often names are looked up again while a member is missing.
-const NAMES_PERIOD: Duration = Duration::from_secs(2);
+const DNS_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Writes what the membership knows durably. Blocks.
-pub(crate) type Writer = Arc<dyn Fn(&Durable) -> Result<(), String> + Send + Sync>;
+pub(crate) type PersistFn = Arc<dyn Fn(&Durable) -> Result<(), String> + Send + Sync>;
 
 /// Returns whether the node holds neither keys nor hints; `None` if its cores have not answered. Blocks.
-pub(crate) type Emptiness = Arc<dyn Fn() -> Option<bool> + Send + Sync>;
+pub(crate) type IsEmptyFn = Arc<dyn Fn() -> Option<bool> + Send + Sync>;
 
-pub struct Parts {
+pub struct GossipContext {
     pub socket: UdpSocket,
-    pub party: Party,
+    pub identity: LocalIdentity,
     /// Names in `join`.
-    pub join: Names,
+    pub join: Resolver,
     /// Name of this node, if it has one.
-    pub advertise: Names,
+    pub advertise: Resolver,
     pub cluster: ClusterId,
     /// The clock of the cores: the membership tells them the time of the cluster by it.
     pub clock: Clock,
-    pub door: Door,
+    pub workers: Door,
     pub heartbeats: Arc<Heartbeats>,
     pub notices: flume::Receiver<Notice>,
     /// Messages of other members.
-    pub messages: mpsc::Receiver<Received>,
-    pub writer: Writer,
-    pub orders: mpsc::Receiver<Wanted>,
-    pub emptiness: Emptiness,
+    pub messages: mpsc::Receiver<MemberMessage>,
+    pub persist: PersistFn,
+    pub admin_commands: mpsc::Receiver<PendingCommand>,
+    pub is_empty: IsEmptyFn,
     pub metrics: Arc<Metrics>,
     /// Channel for the newest view and member table.
-    pub shown: watch::Sender<MembersShown>,
+    pub snapshot: watch::Sender<ClusterSnapshot>,
 }
 
 /// A running membership.
 pub struct Gossip {
-    parts: Parts,
+    context: GossipContext,
     socket: tokio::net::UdpSocket,
-    relays: Relays,
+    tcp_gossip: TcpGossip,
     clock: Clock,
     membership: Membership,
     /// Slow operations. The result of each is an input.
     tasks: JoinSet<Input>,
-    answers: BTreeMap<MemberRequestId, oneshot::Sender<Answer>>,
-    requests: u64,
-    ordered: BTreeMap<OrderId, oneshot::Sender<Ordered>>,
-    orders: u64,
+    pending_requests: BTreeMap<MemberRequestId, oneshot::Sender<Answer>>,
+    last_request_id: u64,
+    pending_commands: BTreeMap<OrderId, oneshot::Sender<CommandResult>>,
+    last_command_id: u64,
     /// A view that some core may not have yet.
-    unshown: Option<Arc<View>>,
+    unpublished_view: Option<Arc<View>>,
     /// Whether a task is finding out if the node holds data.
-    counts: bool,
+    is_checking_data: bool,
     /// When the last such task began.
-    counted: Instant,
+    last_data_check: Instant,
     /// When names were looked up last.
-    looked_up: Instant,
-    refusal: Option<Refusal>,
+    last_dns_refresh: Instant,
+    stop_reason: Option<Refusal>,
 }
 
 impl Gossip {
     /// Must run on the control thread.
-    pub fn begin(parts: Parts, config: MembershipConfig) -> io::Result<Gossip> {
+    pub fn start(parts: GossipContext, config: MembershipConfig) -> io::Result<Gossip> {
         parts.socket.set_nonblocking(true)?;
         let socket = tokio::net::UdpSocket::from_std(parts.socket.try_clone()?)?;
         let clock = parts.clock;
         let mut effects = Vec::new();
         let membership = Membership::begin(clock.now(), config, &mut effects);
         let mut gossip = Gossip {
-            relays: Relays::new(parts.party.clone()),
-            parts,
+            tcp_gossip: TcpGossip::new(parts.identity.clone()),
+            context: parts,
             socket,
             clock,
             membership,
             tasks: JoinSet::new(),
-            answers: BTreeMap::new(),
-            requests: 0,
-            ordered: BTreeMap::new(),
-            orders: 0,
-            unshown: None,
-            counts: false,
-            counted: clock.instant(),
-            looked_up: clock.instant(),
-            refusal: None,
+            pending_requests: BTreeMap::new(),
+            last_request_id: 0,
+            pending_commands: BTreeMap::new(),
+            last_command_id: 0,
+            unpublished_view: None,
+            is_checking_data: false,
+            last_data_check: clock.instant(),
+            last_dns_refresh: clock.instant(),
+            stop_reason: None,
         };
-        gossip.perform(effects);
+        gossip.execute(effects);
         Ok(gossip)
     }
 
     /// Runs until the node must stop, and returns the reason.
-    pub async fn work(&mut self) -> Refusal {
+    pub async fn run(&mut self) -> Refusal {
         loop {
-            if let Some(refusal) = self.refusal.take() {
+            if let Some(refusal) = self.stop_reason.take() {
                 return refusal;
             }
-            self.settle();
+            self.run_housekeeping();
             let due = self.membership.wakes_at();
             let now = self.clock.instant();
-            let wait = due.map_or(HOLDINGS_PERIOD, |due| due.since(now)).min(HOLDINGS_PERIOD);
-            let wait = if self.unshown.is_some() { wait.min(RETRY) } else { wait };
+            let wait = due.map_or(DATA_CHECK_INTERVAL, |due| due.since(now)).min(DATA_CHECK_INTERVAL);
+            let wait = if self.unpublished_view.is_some() { wait.min(RETRY_DELAY) } else { wait };
             tokio::select! {
                 biased;
                 ready = self.socket.readable() => {
@@ -147,20 +147,20 @@ impl Gossip {
                 }
                 Some(ended) = self.tasks.join_next() => {
                     let ended = ended.expect("a panic has ended the process already");
-                    self.counts &= !matches!(ended, Input::Holds(_));
+                    self.is_checking_data &= !matches!(ended, Input::Holds(_));
                     self.handle(ended);
                 }
-                Some(received) = self.parts.messages.recv() => match received {
-                    Received::Request { from, request, answer } => self.on_request(from, request, answer),
-                    Received::Packet(bytes) => self.on_packet(None, &bytes),
+                Some(received) = self.context.messages.recv() => match received {
+                    MemberMessage::Request { from, request, responder } => self.on_request(from, request, answer),
+                    MemberMessage::Packet(bytes) => self.on_packet(None, &bytes),
                 },
-                Some((order, answer)) = self.parts.orders.recv() => {
-                    self.orders += 1;
-                    let id = OrderId(self.orders);
-                    self.ordered.insert(id, answer);
+                Some((order, answer)) = self.context.admin_commands.recv() => {
+                    self.last_command_id += 1;
+                    let id = OrderId(self.last_command_id);
+                    self.pending_commands.insert(id, answer);
                     self.handle(Input::Order { id, order });
                 }
-                Ok(notice) = self.parts.notices.recv_async() => self.handle(match notice {
+                Ok(notice) = self.context.notices.recv_async() => self.handle(match notice {
                     Notice::Compare(stamp) => Input::Differs(stamp),
                     Notice::Reached { core, stamp, step } => Input::Reached { core, stamp, step },
                 }),
@@ -180,7 +180,7 @@ impl Gossip {
     /// Returns whether there may be more packets.
     fn read_packets(&mut self) -> bool {
         let mut buffer = [0; PACKET_BYTES_MAX + 1];
-        for _ in 0..PACKETS_A_TURN {
+        for _ in 0..MAX_PACKETS_PER_POLL {
             // An error of a UDP socket belongs to a packet that was sent earlier, and packets may be lost.
             let Ok((bytes, from)) = self.socket.try_recv_from(&mut buffer) else { return false };
             self.on_packet(Some(from), &buffer[..bytes]);
@@ -190,29 +190,29 @@ impl Gossip {
 
     /// Handles a packet from this address, or from a TCP connection.
     fn on_packet(&mut self, from: Option<SocketAddr>, bytes: &[u8]) {
-        let read = decode_packet(self.parts.cluster, bytes, &self.parts.party.secret.borrow());
-        self.parts.metrics.gossip(read.as_ref().map(|_| ()).map_err(|dropped| *dropped));
+        let read = decode_packet(self.context.cluster, bytes, &self.context.identity.secret.borrow());
+        self.context.metrics.record_gossip_packet(read.as_ref().map(|_| ()).map_err(|dropped| *dropped));
         match read {
             Ok(packet) => {
                 let transport = if from.is_some() { Transport::Udp } else { Transport::Tcp };
                 let sender = packet.sender;
                 // With TCP, the address of the sender is in the packet.
-                if let Some(from) = from.or_else(|| packet.sender_address(self.parts.party.node)) {
+                if let Some(from) = from.or_else(|| packet.sender_address(self.context.identity.node)) {
                     self.handle(Input::Packet { from, transport, packet });
                 }
-                self.show_clock(sender);
+                self.publish_clock_offset(sender);
             }
-            Err(Dropped::Foreign) if self.refusal.is_none() => self.refusal = self.second_cluster(bytes),
+            Err(Dropped::Foreign) if self.stop_reason.is_none() => self.stop_reason = self.detect_second_cluster(bytes),
             Err(_) => {}
         }
     }
 
     /// Shows operators how far the clock of a member is off.
-    fn show_clock(&mut self, node: NodeId) {
+    fn publish_clock_offset(&mut self, node: NodeId) {
         let Some(offset) = self.membership.clocks().offset(node) else { return };
-        self.parts.shown.send_if_modified(|shown| {
+        self.context.snapshot.send_if_modified(|shown| {
             if let Some(member) = shown.view.as_ref().and_then(|view| view.member(node)) {
-                self.parts.metrics.clock_offset(&member.name, offset);
+                self.context.metrics.set_clock_offset(&member.name, offset);
                 shown.clock_offsets.insert(node, offset);
             }
             // No receiver waits for this change.
@@ -221,60 +221,61 @@ impl Gossip {
     }
 
     /// Returns why the node must stop: it has founded a cluster alone, and is a member of another one.
-    fn second_cluster(&self, bytes: &[u8]) -> Option<Refusal> {
-        let (me, ours) = (self.parts.party.node, self.parts.cluster);
+    fn detect_second_cluster(&self, bytes: &[u8]) -> Option<Refusal> {
+        let (me, ours) = (self.context.identity.node, self.context.cluster);
         let row = self.membership.rows().get(me).filter(|_| self.membership.rows().len() == 1)?;
         let theirs = cluster_of(bytes)?;
-        let packet = decode_packet(theirs, bytes, &self.parts.party.secret.borrow()).ok()?;
+        let packet = decode_packet(theirs, bytes, &self.context.identity.secret.borrow()).ok()?;
         packet.sender_address(me)?;
         Some(Refusal::SecondCluster { name: row.name.to_string(), ours, theirs })
     }
 
     fn on_request(&mut self, from: NodeId, request: MemberRequest, answer: oneshot::Sender<Answer>) {
-        self.requests += 1;
-        let id = MemberRequestId(self.requests);
-        self.answers.insert(id, answer);
+        self.last_request_id += 1;
+        let id = MemberRequestId(self.last_request_id);
+        self.pending_requests.insert(id, answer);
         self.handle(Input::Request { id, from, request });
     }
 
     fn handle(&mut self, input: Input) {
         let mut effects = Vec::new();
         self.membership.handle(self.clock.now(), input, &mut effects);
-        self.perform(effects);
+        self.execute(effects);
     }
 
-    fn perform(&mut self, effects: Vec<Effect>) {
+    fn execute(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::Send { to, transport, packet } => {
                     let nonce = entropy::bytes();
-                    let bytes = encode_packet(self.parts.cluster, &packet, &self.parts.party.secret.borrow(), &nonce);
+                    let bytes =
+                        encode_packet(self.context.cluster, &packet, &self.context.identity.secret.borrow(), &nonce);
                     match transport {
                         // Packets may be lost, here too.
                         Transport::Udp => drop(self.socket.try_send_to(&bytes, to)),
-                        Transport::Tcp => self.relays.send(to, bytes),
+                        Transport::Tcp => self.tcp_gossip.send(to, bytes),
                     }
                 }
                 Effect::Exchange { id, to, address, request } => {
-                    let party = self.parts.party.clone();
+                    let party = self.context.identity.clone();
                     self.tasks.spawn(async move {
                         let answer = exchange(&party, to, address, &request).await.map_err(|error| {
                             tracing::debug!(%address, %error, "an exchange with another node has failed");
-                            let foreign = error.foreign().map(|theirs| Unanswered::Foreign { theirs });
+                            let foreign = error.foreign_cluster().map(|theirs| Unanswered::Foreign { theirs });
                             foreign.unwrap_or(Unanswered::Silent)
                         });
                         Input::Answered { exchange: id, answer }
                     });
                 }
                 Effect::Answer { id, answer } => {
-                    let waiting = self.answers.remove(&id).expect("a message is answered once");
+                    let waiting = self.pending_requests.remove(&id).expect("a message is answered once");
                     // The other node may be gone.
                     let _ = waiting.send(answer);
                 }
                 Effect::Persist(durable) => {
                     // Every change of the member table is written durably.
-                    self.parts.shown.send_modify(|shown| shown.rows = Arc::new(durable.rows.clone()));
-                    let writer = Arc::clone(&self.parts.writer);
+                    self.context.snapshot.send_modify(|shown| shown.members = Arc::new(durable.rows.clone()));
+                    let writer = Arc::clone(&self.context.persist);
                     self.tasks.spawn(async move {
                         let written = spawn_blocking(move || writer(&durable)).await;
                         let written = written.expect("a panic has ended the process already");
@@ -285,30 +286,33 @@ impl Gossip {
                     });
                 }
                 Effect::Ordered { id, outcome } => {
-                    let waiting = self.ordered.remove(&id).expect("an order is answered once");
+                    let waiting = self.pending_commands.remove(&id).expect("an order is answered once");
                     // The operator may be gone.
                     let _ = waiting.send(outcome);
                 }
-                Effect::View(view) => self.show(view),
-                Effect::Refuse(refusal) => self.refusal = Some(refusal),
+                Effect::View(view) => self.on_view(view),
+                Effect::Refuse(refusal) => self.stop_reason = Some(refusal),
                 Effect::Note(note) => {
                     if matches!(note, Note::Rollback { .. }) {
-                        self.parts.metrics.member_rollbacks.increment(1);
+                        self.context.metrics.member_rollbacks.increment(1);
                     }
-                    log(note);
+                    log_event(note);
                 }
             }
         }
     }
 
     /// Finds out whether the node holds data, if the membership needs to know and enough time has passed.
-    fn count(&mut self) {
+    fn start_data_check(&mut self) {
         let now = self.clock.instant();
-        if self.counts || now < self.counted + HOLDINGS_PERIOD || !self.membership.needs_holdings() {
+        if self.is_checking_data
+            || now < self.last_data_check + DATA_CHECK_INTERVAL
+            || !self.membership.needs_holdings()
+        {
             return;
         }
-        (self.counts, self.counted) = (true, now);
-        let emptiness = Arc::clone(&self.parts.emptiness);
+        (self.is_checking_data, self.last_data_check) = (true, now);
+        let emptiness = Arc::clone(&self.context.is_empty);
         self.tasks.spawn(async move {
             loop {
                 let emptiness = Arc::clone(&emptiness);
@@ -316,54 +320,54 @@ impl Gossip {
                 match found {
                     Some(is_empty) => return Input::Holds(!is_empty),
                     // An unclear answer must not count as empty.
-                    None => sleep(RETRY).await,
+                    None => sleep(RETRY_DELAY).await,
                 }
             }
         });
     }
 
     /// Looks up the names of missing members, and tells the others if the address of this node has changed.
-    fn look_up(&mut self) {
+    fn refresh_dns(&mut self) {
         let now = self.clock.instant();
-        if now < self.looked_up + NAMES_PERIOD || !self.membership.has_down_member() {
+        if now < self.last_dns_refresh + DNS_REFRESH_INTERVAL || !self.membership.has_down_member() {
             return;
         }
-        self.looked_up = now;
-        self.handle(Input::Seeds(self.parts.join.addresses()));
-        let own = self.membership.rows().get(self.parts.party.node).map(|row| row.start.address);
-        let moved = own.and_then(|own| self.parts.advertise.address_like(own).filter(|address| *address != own));
+        self.last_dns_refresh = now;
+        self.handle(Input::Seeds(self.context.join.addresses()));
+        let own = self.membership.rows().get(self.context.identity.node).map(|row| row.start.address);
+        let moved = own.and_then(|own| self.context.advertise.closest_address(own).filter(|address| *address != own));
         if let Some(address) = moved {
             tracing::info!(%address, "this node has another address now");
             self.handle(Input::Moved(address));
         }
-        self.parts.join.look_again();
-        self.parts.advertise.look_again();
+        self.context.join.refresh();
+        self.context.advertise.refresh();
     }
 
-    fn show(&mut self, view: Arc<View>) {
-        self.parts.metrics.view(&view);
+    fn on_view(&mut self, view: Arc<View>) {
+        self.context.metrics.record_view(&view);
         let answers = |node| view.member(node).is_some_and(|member| member.liveness != Liveness::Down);
-        self.parts.shown.send_modify(|shown| shown.clock_offsets.retain(|node, _| answers(*node)));
-        self.unshown = Some(view);
+        self.context.snapshot.send_modify(|shown| shown.clock_offsets.retain(|node, _| answers(*node)));
+        self.unpublished_view = Some(view);
     }
 
     /// Passes the newest view to the cores, and finds out what the membership needs to know.
-    fn settle(&mut self) {
-        if self.parts.heartbeats.take_appended() {
+    fn run_housekeeping(&mut self) {
+        if self.context.heartbeats.take_appended() {
             self.handle(Input::Appended);
         }
-        self.count();
-        self.look_up();
-        if let Some(view) = self.unshown.take() {
-            match self.parts.door.show(&view) {
-                Ok(()) => self.parts.shown.send_modify(|shown| shown.view = Some(view)),
-                Err(_no_room) => self.unshown = Some(view),
+        self.start_data_check();
+        self.refresh_dns();
+        if let Some(view) = self.unpublished_view.take() {
+            match self.context.workers.show(&view) {
+                Ok(()) => self.context.snapshot.send_modify(|shown| shown.view = Some(view)),
+                Err(_no_room) => self.unpublished_view = Some(view),
             }
         }
     }
 }
 
-fn log(note: Note) {
+fn log_event(note: Note) {
     match note {
         Note::Liveness { name, liveness: Liveness::Up } => tracing::info!(%name, "a member is up"),
         Note::Liveness { name, liveness: Liveness::Suspect } => tracing::debug!(%name, "a member does not respond"),
@@ -418,5 +422,5 @@ fn log(note: Note) {
 
 /// Opens the UDP port with the same number as the binary port.
 pub fn bind(address: SocketAddr) -> Result<UdpSocket, BindError> {
-    UdpSocket::bind(address).map_err(|cause| refused("listen", address, cause))
+    UdpSocket::bind(address).map_err(|cause| bind_error("listen", address, cause))
 }

@@ -29,7 +29,7 @@ use super::listener::wait_for_client_hello;
 
 /// Identity of a node in a handshake.
 #[derive(Clone, Debug)]
-pub struct Party {
+pub struct LocalIdentity {
     pub node: NodeId,
     /// `None` while the node joins one.
     pub cluster: Option<ClusterId>,
@@ -39,20 +39,20 @@ pub struct Party {
     pub tls: watch::Receiver<Tls>,
     pub versions: VersionRange,
     /// Whether no other node can join the cluster, because the node is set to found one alone.
-    pub is_single: bool,
+    pub is_standalone: bool,
 }
 
-impl Party {
+impl LocalIdentity {
     /// The features that this node supports on connections between nodes.
     pub(crate) fn features(&self) -> Features {
         if self.tls.borrow().identity.is_some() { Features::TLS } else { Features::default() }
     }
 
     /// The identity for a connection on which both nodes have these features; `None` if it stays plain.
-    fn identity(&self, common: Features) -> Result<Option<Arc<Identity>>, HandshakeError> {
+    fn tls_for(&self, common: Features) -> Result<Option<Arc<Identity>>, HandshakeError> {
         let Tls { identity, is_required } = self.tls.borrow().clone();
         match identity.filter(|_| common.contains(Features::TLS)) {
-            None if is_required => Err(HandshakeError::NoTls),
+            None if is_required => Err(HandshakeError::TlsRequired),
             identity => Ok(identity),
         }
     }
@@ -60,7 +60,7 @@ impl Party {
 
 /// A node that has proven the secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Proven {
+pub(crate) struct AuthenticatedPeer {
     pub node: NodeId,
     /// The cluster of this node, or `None` if the other node has no cluster yet.
     pub cluster: Option<ClusterId>,
@@ -70,24 +70,24 @@ pub(crate) struct Proven {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandshakeError {
     #[error("the connection broke: {0}")]
-    Broken(#[from] io::Error),
+    Io(#[from] io::Error),
     #[error("TLS has failed: {0}")]
     Tls(io::Error),
     #[error("it has no certificate, and this node accepts only TLS (tls_required)")]
-    NoTls,
+    TlsRequired,
     #[error("it sent an invalid message: {0}")]
     Wire(#[from] DecodeError),
     #[error("it refused: {0}")]
-    Refused(ServerError),
+    Rejected(ServerError),
     #[error(
         "it does not accept the proof of this node: either its cluster_secret differs, or another node has this \
          address now"
     )]
-    Unproven,
+    AuthenticationFailed,
     #[error("it belongs to cluster {theirs}, but this node belongs to {ours}")]
-    Foreign { ours: ClusterId, theirs: ClusterId },
+    ClusterMismatch { ours: ClusterId, theirs: ClusterId },
     #[error("it wants to join, but this node runs with found = true")]
-    Single,
+    Standalone,
 }
 
 /// Begins a handshake as the side that connects. `to` is the expected node, if it is known. Returns the connection,
@@ -97,7 +97,7 @@ pub(crate) async fn dial(
     read: &mut BytesMut,
     (kind, core): (ConnectionKind, Option<CoreId>),
     to: Option<NodeId>,
-    party: &Party,
+    party: &LocalIdentity,
 ) -> Result<(Socket, Welcome), HandshakeError> {
     let (secret, features) = (party.secret.borrow().clone(), party.features());
     let handshake = Handshake { versions: party.versions, features, kind, core, token: Token::default() };
@@ -105,8 +105,8 @@ pub(crate) async fn dial(
     handshake.encode(&mut out);
     socket.write_all(&out).await?;
     read.reserve(MAX_HANDSHAKE_REPLY_BYTES);
-    let challenge = read_message(&mut socket, read, decode_challenge).await?.map_err(HandshakeError::Refused)?;
-    let mut socket = match party.identity(challenge.features)? {
+    let challenge = read_message(&mut socket, read, decode_challenge).await?.map_err(HandshakeError::Rejected)?;
+    let mut socket = match party.tls_for(challenge.features)? {
         Some(identity) => identity.dial_node(socket).await.map_err(HandshakeError::Tls)?,
         None => Transport::Plain(socket),
     };
@@ -119,13 +119,13 @@ pub(crate) async fn dial(
     let accepted = match read_message(&mut socket, read, decode_accepted).await? {
         Ok(accepted) => accepted,
         // Only a wrong proof is refused as unauthorized.
-        Err(ServerError::Unauthorized) => return Err(HandshakeError::Unproven),
-        Err(failure) => return Err(HandshakeError::Refused(failure)),
+        Err(ServerError::Unauthorized) => return Err(HandshakeError::AuthenticationFailed),
+        Err(failure) => return Err(HandshakeError::Rejected(failure)),
     };
     if !accepted.is_proven(&secret, transcript, &claim) {
-        return Err(HandshakeError::Unproven);
+        return Err(HandshakeError::AuthenticationFailed);
     }
-    same_cluster(party.cluster, Some(accepted.welcome.cluster).filter(|cluster| *cluster != ClusterId::NONE))?;
+    check_same_cluster(party.cluster, Some(accepted.welcome.cluster).filter(|cluster| *cluster != ClusterId::NONE))?;
     Ok((socket, accepted.welcome))
 }
 
@@ -136,15 +136,15 @@ pub(crate) async fn accept(
     mut socket: TcpStream,
     read: &mut BytesMut,
     handshake: &Handshake,
-    party: &Party,
+    party: &LocalIdentity,
     welcome: Welcome,
     on_large_input: impl FnOnce() + Send + Sync + 'static,
-) -> Result<(Socket, Proven), HandshakeError> {
+) -> Result<(Socket, AuthenticatedPeer), HandshakeError> {
     let secret = party.secret.borrow().clone();
     let mut out = BytesMut::new();
     let peer = socket.peer_addr()?;
     let nonce: Nonce = entropy::bytes();
-    let identity = match party.identity(welcome.features) {
+    let identity = match party.tls_for(welcome.features) {
         Ok(identity) => identity,
         Err(error) => {
             let reason = "this node accepts only TLS: give your node a certificate (tls_cert, tls_key)".to_owned();
@@ -175,20 +175,20 @@ pub(crate) async fn accept(
         auth_failures::log_and_delay(peer, "cluster secret").await;
         encode_accepted(&mut out, &Err(ServerError::Unauthorized));
         send(&mut socket, &out).await?;
-        return Err(HandshakeError::Unproven);
+        return Err(HandshakeError::AuthenticationFailed);
     }
-    if party.is_single && claim.cluster.is_none() {
+    if party.is_standalone && claim.cluster.is_none() {
         let reason = "the node there runs with found = true, so no other node can join it. Replace found by join in \
                       its configuration, with the addresses of all nodes, and restart it";
         encode_accepted(&mut out, &Err(ServerError::Forbidden { reason: reason.to_owned() }));
         send(&mut socket, &out).await?;
-        return Err(HandshakeError::Single);
+        return Err(HandshakeError::Standalone);
     }
     // The welcome tells a node of another cluster that the clusters differ.
     encode_accepted(&mut out, &Ok(Accepted::new(&secret, transcript, &claim, welcome)));
     send(&mut socket, &out).await?;
-    same_cluster(party.cluster, claim.cluster)?;
-    Ok((socket, Proven { node: claim.node, cluster: claim.cluster }))
+    check_same_cluster(party.cluster, claim.cluster)?;
+    Ok((socket, AuthenticatedPeer { node: claim.node, cluster: claim.cluster }))
 }
 
 /// Sends a whole message. An encrypted connection keeps a part back until it is flushed.
@@ -197,9 +197,9 @@ pub(super) async fn send(socket: &mut Socket, message: &[u8]) -> io::Result<()> 
     socket.flush().await
 }
 
-fn same_cluster(ours: Option<ClusterId>, theirs: Option<ClusterId>) -> Result<(), HandshakeError> {
+fn check_same_cluster(ours: Option<ClusterId>, theirs: Option<ClusterId>) -> Result<(), HandshakeError> {
     match (ours, theirs) {
-        (Some(ours), Some(theirs)) if ours != theirs => Err(HandshakeError::Foreign { ours, theirs }),
+        (Some(ours), Some(theirs)) if ours != theirs => Err(HandshakeError::ClusterMismatch { ours, theirs }),
         _ => Ok(()),
     }
 }
@@ -234,8 +234,8 @@ mod tests {
 
     const OURS: ClusterId = ClusterId(7);
 
-    fn party(name: &str, cluster: Option<ClusterId>, secret: &str) -> Party {
-        Party { cluster, ..testing::party(name, secret.as_bytes()) }
+    fn party(name: &str, cluster: Option<ClusterId>, secret: &str) -> LocalIdentity {
+        LocalIdentity { cluster, ..testing::identity(name, secret.as_bytes()) }
     }
 
     fn welcome() -> Welcome {
@@ -253,14 +253,16 @@ mod tests {
     }
 
     /// Runs both sides of one handshake with a node that others can join.
-    async fn both_sides(dialer: Party) -> (Result<Welcome, HandshakeError>, Result<Proven, HandshakeError>) {
-        between(dialer, party("node-a", Some(OURS), "secret")).await
+    async fn connect_to_member(
+        dialer: LocalIdentity,
+    ) -> (Result<Welcome, HandshakeError>, Result<AuthenticatedPeer, HandshakeError>) {
+        run_handshake(dialer, party("node-a", Some(OURS), "secret")).await
     }
 
-    async fn between(
-        dialer: Party,
-        acceptor: Party,
-    ) -> (Result<Welcome, HandshakeError>, Result<Proven, HandshakeError>) {
+    async fn run_handshake(
+        dialer: LocalIdentity,
+        acceptor: LocalIdentity,
+    ) -> (Result<Welcome, HandshakeError>, Result<AuthenticatedPeer, HandshakeError>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let accepting = async {
@@ -278,41 +280,41 @@ mod tests {
 
     #[tokio::test]
     async fn nodes_with_the_same_secret_connect() {
-        let (dialled, accepted) = both_sides(party("node-b", Some(OURS), "secret")).await;
+        let (dialled, accepted) = connect_to_member(party("node-b", Some(OURS), "secret")).await;
         assert_eq!(dialled.unwrap(), welcome());
-        assert_eq!(accepted.unwrap(), Proven { node: NodeId::from_name("node-b"), cluster: Some(OURS) });
+        assert_eq!(accepted.unwrap(), AuthenticatedPeer { node: NodeId::from_name("node-b"), cluster: Some(OURS) });
 
-        let (dialled, accepted) = both_sides(party("node-c", None, "secret")).await;
+        let (dialled, accepted) = connect_to_member(party("node-c", None, "secret")).await;
         assert!(dialled.is_ok());
         assert_eq!(accepted.unwrap().cluster, None, "one that joins has no cluster yet");
     }
 
     #[tokio::test]
     async fn nobody_joins_a_node_that_may_found_another_cluster_alone() {
-        let single = || Party { is_single: true, ..party("node-a", Some(OURS), "secret") };
-        let (dialled, accepted) = between(party("node-b", None, "secret"), single()).await;
+        let single = || LocalIdentity { is_standalone: true, ..party("node-a", Some(OURS), "secret") };
+        let (dialled, accepted) = run_handshake(party("node-b", None, "secret"), single()).await;
         let refusal = dialled.unwrap_err().to_string();
         assert!(refusal.contains("Replace found by join"), "{refusal}");
-        assert!(matches!(accepted, Err(HandshakeError::Single)));
+        assert!(matches!(accepted, Err(HandshakeError::Standalone)));
 
-        let (dialled, _) = between(party("node-b", Some(OURS), "secret"), single()).await;
+        let (dialled, _) = run_handshake(party("node-b", Some(OURS), "secret"), single()).await;
         assert!(dialled.is_ok(), "a member is heard");
     }
 
     #[tokio::test]
     async fn a_node_with_another_secret_is_refused_and_told() {
         let started = tokio::time::Instant::now();
-        let (dialled, accepted) = both_sides(party("node-b", Some(OURS), "Secret")).await;
+        let (dialled, accepted) = connect_to_member(party("node-b", Some(OURS), "Secret")).await;
         assert!(started.elapsed().as_millis() >= 200, "guessing is slowed down");
-        assert!(matches!(dialled, Err(HandshakeError::Unproven)));
-        assert!(matches!(accepted, Err(HandshakeError::Unproven)));
+        assert!(matches!(dialled, Err(HandshakeError::AuthenticationFailed)));
+        assert!(matches!(accepted, Err(HandshakeError::AuthenticationFailed)));
     }
 
     #[tokio::test]
     async fn nodes_of_two_clusters_refuse_each_other() {
-        let (dialled, accepted) = both_sides(party("node-b", Some(ClusterId(8)), "secret")).await;
+        let (dialled, accepted) = connect_to_member(party("node-b", Some(ClusterId(8)), "secret")).await;
         let expected = format!("it belongs to cluster {OURS}, but this node belongs to {}", ClusterId(8));
         assert_eq!(dialled.unwrap_err().to_string(), expected);
-        assert!(matches!(accepted, Err(HandshakeError::Foreign { ours: OURS, theirs: ClusterId(8) })));
+        assert!(matches!(accepted, Err(HandshakeError::ClusterMismatch { ours: OURS, theirs: ClusterId(8) })));
     }
 }

@@ -3,24 +3,24 @@
 
 #![expect(missing_docs, reason = "only the binary uses this crate, and most of its fields are self-explanatory")]
 
-pub mod members_shown;
+pub mod cluster_snapshot;
 pub mod node;
 pub mod pool;
 pub mod readiness;
 pub mod listener;
 mod auth_failures;
 pub mod handshake;
-pub mod members;
+pub mod member_rpc;
 pub mod gossip;
-pub mod names;
+pub mod dns;
 pub mod bootstrap;
-pub mod settle;
+pub mod startup;
 pub mod acceptor;
 pub mod dialer;
 pub mod http;
 pub mod metrics;
 mod histograms;
-pub mod history;
-pub mod notify;
+pub mod timeseries;
+pub mod systemd;
 #[cfg(test)]
 mod testing;

@@ -17,36 +17,36 @@ use super::pool::PoolLimits;
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     #[error("another program uses {address}, maybe another sloop: stop it, or choose another address with --{setting}")]
-    Taken { address: SocketAddr, setting: &'static str },
+    InUse { address: SocketAddr, setting: &'static str },
     /// Ports below 1,024 need special rights.
     #[error("no permission to listen on {address}: choose a port of 1024 or above with --{setting}")]
     Denied { address: SocketAddr, setting: &'static str },
     #[error("this machine does not have the address {}: choose another with --{setting}", address.ip())]
-    Elsewhere { address: SocketAddr, setting: &'static str },
+    NotAvailable { address: SocketAddr, setting: &'static str },
     #[error("cannot listen on {address}: {cause}")]
     Other { address: SocketAddr, cause: io::Error },
 }
 
 /// Connections that may wait to be accepted. `net.core.somaxconn` limits this to 4,096 too. The standard library uses
 /// 128: after a restart, when all clients connect at once, some would wait for seconds.
-const QUEUE_MAX: i32 = 4_096;
+const LISTEN_BACKLOG: i32 = 4_096;
 
 /// Opens the port of `setting`. The standard library sets SO_REUSEADDR, so a restart need not wait for old connections.
 /// It never sets SO_REUSEPORT, so two nodes cannot share a port by mistake.
 pub fn bind(setting: &'static str, address: SocketAddr) -> Result<TcpListener, BindError> {
     let bound = TcpListener::bind(address).and_then(|listener| {
-        rustix::net::listen(&listener, QUEUE_MAX)?;
+        rustix::net::listen(&listener, LISTEN_BACKLOG)?;
         Ok(listener)
     });
-    bound.map_err(|cause| refused(setting, address, cause))
+    bound.map_err(|cause| bind_error(setting, address, cause))
 }
 
 /// Explains why the port of `setting` could not be opened.
-pub(super) fn refused(setting: &'static str, address: SocketAddr, cause: io::Error) -> BindError {
+pub(super) fn bind_error(setting: &'static str, address: SocketAddr, cause: io::Error) -> BindError {
     match cause.kind() {
-        io::ErrorKind::AddrInUse => BindError::Taken { address, setting },
+        io::ErrorKind::AddrInUse => BindError::InUse { address, setting },
         io::ErrorKind::PermissionDenied => BindError::Denied { address, setting },
-        io::ErrorKind::AddrNotAvailable => BindError::Elsewhere { address, setting },
+        io::ErrorKind::AddrNotAvailable => BindError::NotAvailable { address, setting },
         _ => BindError::Other { address, cause },
     }
 }
@@ -62,12 +62,12 @@ const CONTROL_DESCRIPTORS: usize = 1_024;
 /// Bytes of `memory` for each unauthenticated connection of a port, and the bounds of their number. They cost about
 /// 2 KiB each, or 12 to 24 KiB in a TLS handshake. Holding a full backlog avoids evictions in most floods.
 const MEMORY_PER_UNAUTHENTICATED: usize = 48 * 1_024;
-const UNAUTHENTICATED_MIN: usize = 4_096;
-const UNAUTHENTICATED_MAX: usize = 8_192;
+const MIN_UNAUTHENTICATED: usize = 4_096;
+const MAX_UNAUTHENTICATED: usize = 8_192;
 
 /// Bytes of `memory` for each authenticated HTTP connection, and their maximum number.
 const MEMORY_PER_HTTP_CONNECTION: usize = 128 * 1_024;
-const HTTP_CONNECTIONS_MAX: usize = 4_096;
+const MAX_HTTP_CONNECTIONS: usize = 4_096;
 
 /// How long a handshake is safe from eviction. It is short for HTTP, where health checks wait in the backlog meanwhile.
 const BINARY_GRACE: Duration = Duration::from_secs(1);
@@ -93,8 +93,8 @@ impl ConnectionLimits {
         let clients = wanted.min(sockets - CONTROL_DESCRIPTORS.min(sockets / 2));
         let handshakes = (sockets - clients) / 4;
         let http = sockets - clients - handshakes;
-        let unauthenticated = (memory / MEMORY_PER_UNAUTHENTICATED).clamp(UNAUTHENTICATED_MIN, UNAUTHENTICATED_MAX);
-        let authenticated = (memory / MEMORY_PER_HTTP_CONNECTION).min(HTTP_CONNECTIONS_MAX).min(http / 2);
+        let unauthenticated = (memory / MEMORY_PER_UNAUTHENTICATED).clamp(MIN_UNAUTHENTICATED, MAX_UNAUTHENTICATED);
+        let authenticated = (memory / MEMORY_PER_HTTP_CONNECTION).min(MAX_HTTP_CONNECTIONS).min(http / 2);
         ConnectionLimits {
             clients: u32::try_from(clients).unwrap_or(max_connections),
             binary: PoolLimits {
@@ -111,7 +111,7 @@ impl ConnectionLimits {
 /// Raises the limit of file descriptors as far as the system allows, and divides them. Many systems begin with 1,024,
 /// which is less than the allowed number of connections. Logs a warning if the limit is still too low. `memory` is in
 /// bytes.
-pub fn allow_descriptors(max_connections: u32, memory: u64) -> ConnectionLimits {
+pub fn raise_descriptor_limit(max_connections: u32, memory: u64) -> ConnectionLimits {
     let limit = getrlimit(Resource::Nofile);
     // The limit that is in force is read below.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
@@ -130,7 +130,7 @@ pub fn allow_descriptors(max_connections: u32, memory: u64) -> ConnectionLimits 
 }
 
 /// Pause after a failed accept, which lacked a resource of the kernel.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A port that is served until the node ends. No error of a connection ends it.
 pub struct Listener {
@@ -160,7 +160,7 @@ impl Listener {
                 Ok(accepted) => return accepted,
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    sleep(ACCEPT_PAUSE).await;
+                    sleep(ACCEPT_BACKOFF).await;
                 }
             }
         }
@@ -175,25 +175,25 @@ pub(crate) async fn discard_input(socket: &mut (impl AsyncRead + Unpin)) -> io::
 }
 
 /// The longest message that [`peek_message`] waits for, in bytes.
-pub(crate) const PEEK_BYTES_MAX: usize = 16 * 1_024;
+pub(crate) const MAX_PEEK_BYTES: usize = 16 * 1_024;
 
 /// Each peek copies the whole message, so one that arrives in more pieces than this is only checked once per
 /// [`SLOW_PEEK_PERIOD`]. The longest message fits into 12 Ethernet frames.
-const FAST_PEEKS_MAX: usize = 16;
+const MAX_FAST_PEEKS: usize = 16;
 const SLOW_PEEK_PERIOD: Duration = Duration::from_millis(100);
 
 /// Waits until a message has arrived completely or the other side has stopped sending. The bytes stay in the kernel, so
-/// an incomplete message costs no buffer. Returns false if the message is longer than [`PEEK_BYTES_MAX`].
+/// an incomplete message costs no buffer. Returns false if the message is longer than [`MAX_PEEK_BYTES`].
 pub(crate) async fn peek_message(socket: &TcpStream, is_complete: impl Fn(&[u8]) -> bool) -> io::Result<bool> {
     let mut peeks = 0;
     loop {
         let is_closed = socket.ready(Interest::READABLE).await?.is_read_closed();
         let peeked = socket.try_io(Interest::READABLE, || {
-            let mut buffer = [0; PEEK_BYTES_MAX];
+            let mut buffer = [0; MAX_PEEK_BYTES];
             let (length, _) = recv(socket, &mut buffer[..], RecvFlags::PEEK)?;
             if is_closed || length == 0 || is_complete(&buffer[..length]) {
                 Ok(true)
-            } else if length == PEEK_BYTES_MAX {
+            } else if length == MAX_PEEK_BYTES {
                 Ok(false)
             } else {
                 // Makes tokio wait for further bytes.
@@ -204,7 +204,7 @@ pub(crate) async fn peek_message(socket: &TcpStream, is_complete: impl Fn(&[u8])
             return peeked;
         }
         peeks += 1;
-        if peeks >= FAST_PEEKS_MAX {
+        if peeks >= MAX_FAST_PEEKS {
             sleep(SLOW_PEEK_PERIOD).await;
         }
     }
@@ -222,7 +222,7 @@ pub(crate) async fn wait_for_client_hello(socket: &TcpStream) -> io::Result<()> 
     if peek_message(socket, is_complete).await? {
         Ok(())
     } else {
-        Err(io::Error::other(format!("the TLS ClientHello has more than {PEEK_BYTES_MAX} bytes")))
+        Err(io::Error::other(format!("the TLS ClientHello has more than {MAX_PEEK_BYTES} bytes")))
     }
 }
 
@@ -266,7 +266,7 @@ mod tests {
         assert!(tokio::join!(peek_message(&server, is_complete), drip).0.unwrap());
 
         let slow_peeks = started.elapsed().div_duration_f64(SLOW_PEEK_PERIOD) as usize;
-        assert!(scans.get() <= FAST_PEEKS_MAX + slow_peeks, "{} scans", scans.get());
+        assert!(scans.get() <= MAX_FAST_PEEKS + slow_peeks, "{} scans", scans.get());
     }
 
     #[test]

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::interval;
 
-use super::history::Recorder;
+use super::timeseries::Recorder;
 
 /// How often the free space of the data disk is measured.
 const DISK_PERIOD: Duration = Duration::from_secs(10);
@@ -92,7 +92,7 @@ const PACKETS: [(Result<(), Dropped>, &str); 5] = [
 
 impl Metrics {
     /// Creates a recorder, with all descriptions. `commit` is the revision that the binary was built from.
-    pub fn recording(commit: &'static str) -> Metrics {
+    pub fn new(commit: &'static str) -> Metrics {
         let recorder = Arc::new(Recorder::new());
         let process = Collector::default();
         with_local_recorder(&*Arc::clone(&recorder), || {
@@ -128,13 +128,13 @@ impl Metrics {
     }
 
     /// Counts a connection to the binary port whose handshake has succeeded or failed.
-    pub(crate) fn handshake(&self, accepted: bool) {
+    pub(crate) fn record_handshake(&self, accepted: bool) {
         let outcome = if accepted { &self.handshakes_accepted } else { &self.handshakes_refused };
         outcome.increment(1);
     }
 
     /// Creates the counter of requests that were refused because of this token.
-    pub fn denied(&self, token: &str) -> Counter {
+    pub fn access_denied_counter(&self, token: &str) -> Counter {
         with_local_recorder(&*self.recorder, || counter!(ACCESS_DENIED, "token" => token.to_owned()))
     }
 
@@ -143,37 +143,37 @@ impl Metrics {
         &self.recorder
     }
 
-    pub(crate) fn gossip(&self, outcome: Result<(), Dropped>) {
+    pub(crate) fn record_gossip_packet(&self, outcome: Result<(), Dropped>) {
         let at = PACKETS.iter().position(|(one, _)| *one == outcome).expect("every outcome has a label");
         self.packets[at].increment(1);
     }
 
     /// Sets whether the last reload was applied.
-    pub fn reloaded(&self, is_applied: bool) {
+    pub fn record_reload(&self, is_applied: bool) {
         self.last_reload.set(f64::from(u8::from(is_applied)));
     }
 
     /// Records the I/O backend that the node has selected.
-    pub fn io_backend(&self, backend: IoBackend) {
+    pub fn set_io_backend(&self, backend: IoBackend) {
         with_local_recorder(&*self.recorder, || gauge!(IO_BACKEND, "backend" => backend.to_string())).set(1);
     }
 
     /// Sets when the node's certificate expires, in seconds since 1970.
     #[expect(clippy::cast_precision_loss, reason = "a gauge; exact up to 2^53")]
-    pub fn certificate(&self, expires_at: u64) {
+    pub fn set_certificate_expiry(&self, expires_at: u64) {
         with_local_recorder(&*self.recorder, || gauge!(CERTIFICATE_EXPIRY)).set(expires_at as f64);
     }
 
     /// Sets how many milliseconds a member's clock is ahead of this node's.
     #[expect(clippy::cast_precision_loss, reason = "a gauge; exact for 285,000 years")]
-    pub(crate) fn clock_offset(&self, peer: &str, offset: i64) {
+    pub(crate) fn set_clock_offset(&self, peer: &str, offset: i64) {
         let gauge = with_local_recorder(&*self.recorder, || gauge!(CLOCK_OFFSET, "peer" => peer.to_owned()));
         gauge.set(offset as f64 / 1_000.0);
     }
 
     /// Sets the metrics of the cluster.
     #[expect(clippy::cast_precision_loss, reason = "gauges; exact up to 2^53")]
-    pub(crate) fn view(&self, view: &View) {
+    pub(crate) fn record_view(&self, view: &View) {
         self.view_epoch.set(view.epoch as f64);
         self.layout_number.set(view.layout.id().number as f64);
         self.layout_nodes.set(view.layout.nodes().len() as f64);
@@ -184,7 +184,7 @@ impl Metrics {
         }));
         // The offset of a clock is unknown while its member is down, so it is reset.
         for member in view.members.iter().filter(|member| member.liveness == Liveness::Down) {
-            self.clock_offset(&member.name, 0);
+            self.set_clock_offset(&member.name, 0);
         }
         for (gauge, liveness) in self.members.iter().zip([Liveness::Up, Liveness::Suspect, Liveness::Down]) {
             gauge.set(view.members.iter().filter(|member| member.liveness == liveness).count() as f64);
@@ -208,7 +208,7 @@ impl Metrics {
     }
 
     /// Creates the metrics of one core.
-    pub fn core(&self, core: CoreId) -> CoreMetrics {
+    pub fn worker(&self, core: CoreId) -> CoreMetrics {
         CoreMetrics::new(Arc::clone(&self.recorder) as _, core)
     }
 
@@ -248,8 +248,8 @@ mod tests {
 
     #[test]
     fn every_metric_stands_in_the_text_with_its_help_and_bounded_labels() {
-        let metrics = Metrics::recording("test");
-        let core = metrics.core(CoreId(3));
+        let metrics = Metrics::new("test");
+        let core = metrics.worker(CoreId(3));
         let siblings = OperationKind::of(&Request::Siblings(Key::new("a").unwrap()));
         core.operation(
             siblings,
@@ -285,7 +285,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_data_disk_is_measured_at_once() {
-        let metrics = Metrics::recording("test");
+        let metrics = Metrics::new("test");
         let folder = tempfile::tempdir().unwrap();
         // An empty tmpfs has no used blocks.
         std::fs::write(folder.path().join("data"), "x").unwrap();
@@ -308,7 +308,7 @@ mod tests {
     }
 
     /// The words of a text that are names of metrics.
-    fn named(text: &str) -> impl Iterator<Item = &str> {
+    fn metric_names(text: &str) -> impl Iterator<Item = &str> {
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         words.filter(|word| word.starts_with("sloop_") || word.starts_with("process_"))
     }
@@ -320,13 +320,13 @@ mod tests {
             include_str!("../../docs/monitoring/grafana.json"),
             include_str!("dashboard/metrics.js"),
         ];
-        let metrics = Metrics::recording("test");
-        let _peer = metrics.core(CoreId(0)).peer("node-b");
-        metrics.clock_offset("node-b", 0);
-        metrics.certificate(0);
-        metrics.io_backend(IoBackend::Blocking);
+        let metrics = Metrics::new("test");
+        let _peer = metrics.worker(CoreId(0)).peer("node-b");
+        metrics.set_clock_offset("node-b", 0);
+        metrics.set_certificate_expiry(0);
+        metrics.set_io_backend(IoBackend::Blocking);
         let exported = metrics.render(0);
-        for name in texts.into_iter().flat_map(named).chain(super::super::history::shown_metrics()) {
+        for name in texts.into_iter().flat_map(metric_names).chain(super::super::timeseries::dashboard_metrics()) {
             let bare = ["_bucket", "_sum", "_count"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(name);
             assert!(exported.contains(&format!("# TYPE {bare} ")), "there is no metric {name}");
         }
@@ -341,7 +341,7 @@ mod tests {
             assert!(tests.contains(&format!("alertname=\"{name}\"")), "{name} was not seen to fire");
         }
         let healthy = tests.split("\n  - ").nth(1).expect("the first test is that of a healthy cluster");
-        for name in named(alerts) {
+        for name in metric_names(alerts) {
             assert!(healthy.contains(&format!("'{name}{{")), "a healthy cluster has {name}, too");
         }
     }
@@ -349,11 +349,11 @@ mod tests {
     #[test]
     fn the_table_of_the_documents_names_every_metric() {
         let documented = include_str!("../../docs/METRICS.md");
-        let metrics = Metrics::recording("test");
-        let _peer = metrics.core(CoreId(0)).peer("node-b");
-        metrics.clock_offset("node-b", 0);
-        metrics.certificate(0);
-        metrics.io_backend(IoBackend::Blocking);
+        let metrics = Metrics::new("test");
+        let _peer = metrics.worker(CoreId(0)).peer("node-b");
+        metrics.set_clock_offset("node-b", 0);
+        metrics.set_certificate_expiry(0);
+        metrics.set_io_backend(IoBackend::Blocking);
         for line in metrics.render(0).lines().filter(|line| line.starts_with("# TYPE")) {
             let name = line.split(' ').nth(2).unwrap();
             assert!(documented.contains(&format!("`{name}`")), "{name} is not in docs/METRICS.md");

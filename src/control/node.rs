@@ -16,15 +16,15 @@ use sloop_wire::types::ClusterId;
 use tokio::process::Command;
 use tokio::sync::watch;
 
-use super::handshake::Party;
-use super::history::History;
-use super::members::{Messages, Orders};
-use super::members_shown::MembersShown;
+use super::cluster_snapshot::ClusterSnapshot;
+use super::handshake::LocalIdentity;
+use super::member_rpc::{CommandSender, MessageSender};
 use super::metrics::Metrics;
+use super::timeseries::TimeSeries;
 
 /// The parts of a node that the HTTP API and the acceptor use. They are set once, at the start.
 #[derive(Clone)]
-pub struct Node {
+pub struct NodeContext {
     pub name: Arc<str>,
     /// Further host names that the HTTP API accepts in requests.
     pub hosts: Arc<[String]>,
@@ -33,7 +33,7 @@ pub struct Node {
     pub cores: ShardMap,
     /// Address of the binary protocol.
     pub listen: SocketAddr,
-    pub door: Door,
+    pub workers: Door,
     /// The clock of the cores.
     pub clock: Clock,
     /// Whether the cores are responsive.
@@ -42,25 +42,25 @@ pub struct Node {
     pub phase: watch::Receiver<Option<Phase>>,
     pub metrics: Arc<Metrics>,
     /// The tokens of clients, from the current configuration.
-    pub guard: watch::Receiver<Guard>,
-    pub party: Party,
-    pub messages: Messages,
-    pub orders: Orders,
+    pub authenticator: watch::Receiver<Guard>,
+    pub identity: LocalIdentity,
+    pub messages: MessageSender,
+    pub admin_commands: CommandSender,
     /// Most bytes per second that the node copies when it gains partitions.
     pub background_rate: u64,
     /// The `memory` setting, in bytes.
     pub memory: u64,
     /// The cluster, as this node sees it now.
-    pub members: watch::Receiver<MembersShown>,
-    pub history: watch::Receiver<History>,
+    pub snapshot: watch::Receiver<ClusterSnapshot>,
+    pub time_series: watch::Receiver<TimeSeries>,
     /// Starts experiments, if the node may start any.
-    pub experiments: Option<LoadSource>,
-    pub holdings: HoldingsSource,
+    pub experiments: Option<ExperimentLauncher>,
+    pub status: StatusFn,
     /// What is known of the LSM tree.
-    pub store: watch::Receiver<StoreHealth>,
+    pub store_health: watch::Receiver<StoreHealth>,
     /// Where scrubs of the LSM tree are ordered.
-    pub scrubs: flume::Sender<Order>,
-    pub trees: TreeSource,
+    pub maintenance: flume::Sender<Order>,
+    pub build_merkle_tree: MerkleTreeFn,
 }
 
 /// Why a node is not ready while it starts or stops.
@@ -84,7 +84,7 @@ pub enum Phase {
     Stopping,
 }
 
-impl Node {
+impl NodeContext {
     /// Waits until the start is complete, so that clients may send requests.
     pub(crate) async fn wait_until_serving(&self) {
         let has_started = |phase: &Option<Phase>| matches!(phase, None | Some(Phase::Draining | Phase::Stopping));
@@ -94,32 +94,32 @@ impl Node {
 }
 
 /// Returns how much data the node holds. This reads the LSM tree, and may take a while.
-pub(crate) type HoldingsSource = Arc<dyn Fn() -> Holding + Send + Sync>;
+pub(crate) type StatusFn = Arc<dyn Fn() -> Holding + Send + Sync>;
 
 /// Builds the Merkle tree of a range from the LSM tree, on its own thread. Run a checkpoint before.
-pub(crate) type TreeSource = Arc<dyn Fn(TokenRange) -> flume::Receiver<Result<MerkleSnapshot, String>> + Send + Sync>;
+pub(crate) type MerkleTreeFn = Arc<dyn Fn(TokenRange) -> flume::Receiver<Result<MerkleSnapshot, String>> + Send + Sync>;
 
 /// Prepares a process that does this to these nodes, and prints its result as JSON. It uses the token of the request
 /// that has started the experiment, if there is one.
-pub type LoadSource = Arc<dyn Fn(&Experiment, &[SocketAddr], Option<&[u8]>) -> Command + Send + Sync>;
+pub type ExperimentLauncher = Arc<dyn Fn(&Experiment, &[SocketAddr], Option<&[u8]>) -> Command + Send + Sync>;
 
 /// An experiment that a node can start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Experiment {
     /// `sloop bench`.
-    Load(Load),
+    Bench(BenchRequest),
     /// `sloop lab run`, with the name of the job.
     Lab(String),
 }
 
-pub(super) const RATE_MAX: u32 = 20_000;
-pub(super) const SECONDS_MAX: u32 = 600;
+pub(super) const MAX_RATE: u32 = 20_000;
+pub(super) const MAX_SECONDS: u32 = 600;
 
 /// The parameters of an experiment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "ExperimentOrder", deny_unknown_fields)]
-pub struct Load {
+pub struct BenchRequest {
     /// What the clients do.
     pub workload: Workload,
     /// Requests a second.

@@ -16,11 +16,11 @@ use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{Instant, sleep};
 
 /// Maximum number of connections at [`Stage::Buffered`]. Each has 16 KiB of buffers, or up to 100 KiB with TLS.
-const BUFFERED_MAX: usize = 256;
+const MAX_BUFFERED: usize = 256;
 
 /// Maximum number of connections at [`Stage::LargeHead`]. It is below their share of the HTTP server's permits for
 /// large heads, so stalled connections cannot hold all of those.
-const LARGE_HEAD_MAX: usize = 24;
+const MAX_LARGE_HEAD: usize = 24;
 
 /// A full pool evicts at most one connection in this time on average. That still drains a full listen backlog within
 /// half a second.
@@ -74,9 +74,9 @@ enum Class {
 /// The connections of one port. Clones refer to the same pool.
 #[derive(Clone)]
 #[expect(clippy::disallowed_types, reason = "only the control thread locks it, but tasks must be Send")]
-pub(crate) struct Pool(Arc<std::sync::Mutex<State>>);
+pub(crate) struct Pool(Arc<std::sync::Mutex<PoolState>>);
 
-struct State {
+struct PoolState {
     limits: PoolLimits,
     next_id: u64,
     entries: BTreeMap<u64, Entry>,
@@ -106,7 +106,7 @@ pub(crate) struct InProgress(Arc<Ticket>);
 
 impl Pool {
     pub(crate) fn new(limits: PoolLimits) -> Pool {
-        let state = State {
+        let state = PoolState {
             limits,
             next_id: 0,
             entries: BTreeMap::new(),
@@ -119,9 +119,9 @@ impl Pool {
 
     /// Waits until there is room for another connection, and returns whether one was evicted for it. `on_cores` returns
     /// the number of the port's connections that have moved to a core. New clients wait in the backlog meanwhile.
-    pub(crate) async fn make_room(&self, on_cores: impl Fn() -> usize) -> bool {
+    pub(crate) async fn wait_for_capacity(&self, on_cores: impl Fn() -> usize) -> bool {
         let has_evicted = loop {
-            if let Some(has_evicted) = self.lock().try_make_room(on_cores()) {
+            if let Some(has_evicted) = self.lock().try_free_capacity(on_cores()) {
                 break has_evicted;
             }
             sleep(FULL_POLL_PERIOD).await;
@@ -152,12 +152,12 @@ impl Pool {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, PoolState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
+impl PoolState {
     fn insert(&mut self, id: u64, entry: Entry) {
         if let Class::Authenticated(tenant) = entry.class {
             self.authenticated.charge(tenant, 1);
@@ -206,7 +206,7 @@ impl State {
     }
 
     /// Returns whether a connection was evicted to make room, or `None` if there is no room yet.
-    fn try_make_room(&mut self, on_cores: usize) -> Option<bool> {
+    fn try_free_capacity(&mut self, on_cores: usize) -> Option<bool> {
         let classes = [Stage::LargeHead, Stage::Buffered, Stage::Handshaking, Stage::Queued, Stage::Waiting]
             .map(Class::Unauthenticated);
         let count: usize = classes.iter().map(|class| self.count(*class)).sum();
@@ -264,8 +264,8 @@ impl Ticket {
         }
         let count_max = match stage {
             Stage::Waiting | Stage::Queued | Stage::Handshaking => usize::MAX,
-            Stage::Buffered => BUFFERED_MAX,
-            Stage::LargeHead => LARGE_HEAD_MAX,
+            Stage::Buffered => MAX_BUFFERED,
+            Stage::LargeHead => MAX_LARGE_HEAD,
         };
         let has_evicted = state.count(class) >= count_max && state.evict(class, Duration::ZERO);
         state.update(self.id, |entry| entry.class = class);
@@ -410,7 +410,7 @@ mod tests {
         handshake.set_stage(Stage::Handshaking);
         let mut silent = vec![];
         for _ in 0..10 {
-            pool.make_room(|| 0).await;
+            pool.wait_for_capacity(|| 0).await;
             silent.push(connect(&pool));
         }
         assert!(is_open(&handshake));
@@ -424,7 +424,7 @@ mod tests {
         ordinary.set_stage(Stage::Handshaking);
         authenticated.authenticate(Tenant::SOLE).unwrap();
         authenticated.on_large_input()();
-        let oversized: Vec<Arc<Ticket>> = (0..BUFFERED_MAX + 2).map(|_| connect(&pool)).collect();
+        let oversized: Vec<Arc<Ticket>> = (0..MAX_BUFFERED + 2).map(|_| connect(&pool)).collect();
         for ticket in &oversized {
             ticket.on_large_input()();
             ticket.set_stage(Stage::Waiting);
@@ -457,7 +457,7 @@ mod tests {
         let (pool, (done, order)) = (pool(1_000, 0), flume::unbounded());
         for is_tls in [true; HANDSHAKES].into_iter().chain([false]) {
             let done = done.clone();
-            pool.make_room(|| 0).await;
+            pool.wait_for_capacity(|| 0).await;
             pool.spawn(|ticket| async move {
                 if is_tls {
                     ticket.start_handshake().await;
@@ -480,10 +480,10 @@ mod tests {
         let queued = connect(&pool);
         queued.set_stage(Stage::Queued);
         sleep(EVICTION_INTERVAL).await;
-        assert_eq!(pool.lock().try_make_room(0), None);
+        assert_eq!(pool.lock().try_free_capacity(0), None);
 
         queued.set_stage(Stage::Handshaking);
-        assert!(pool.make_room(|| 0).await);
+        assert!(pool.wait_for_capacity(|| 0).await);
     }
 
     #[tokio::test]

@@ -14,7 +14,7 @@ use sloop_protocol::ring::{Member, View};
 use sloop_runtime::metrics::heartbeat::{LinkState, Unresponsive};
 use sloop_wire::types::{CoreId, NodeId};
 
-use super::node::{Node, Phase};
+use super::node::{NodeContext, Phase};
 
 /// Something that keeps a node from serving, or that impairs it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,7 +24,7 @@ pub(crate) enum Problem {
     #[error("the node has left its cluster")]
     Removed,
     #[error(transparent)]
-    CoreStalled(Unresponsive),
+    WorkerStalled(Unresponsive),
     #[error("core {0} accepts no writes, because its log has failed")]
     LogFailed(CoreId),
     #[error("the disk is full")]
@@ -66,7 +66,7 @@ impl Problem {
             Problem::Phase(Phase::Draining | Phase::Stopping) => "stopping",
             Problem::Phase(_) => "starting",
             Problem::Removed => "removed",
-            Problem::CoreStalled(_) => "core_stalled",
+            Problem::WorkerStalled(_) => "core_stalled",
             Problem::LogFailed(_) => "log_failed",
             Problem::DiskFull => "disk_full",
             Problem::CertificateInvalid => "certificate_invalid",
@@ -81,7 +81,7 @@ impl Problem {
     fn advice(&self) -> &'static str {
         match self {
             Problem::Phase(_) | Problem::Removed => "Send requests to another node.",
-            Problem::CoreStalled(_) => "Restart the node if this lasts. Acknowledged writes are safe in its log.",
+            Problem::WorkerStalled(_) => "Restart the node if this lasts. Acknowledged writes are safe in its log.",
             Problem::LogFailed(_) => "Check the disk, and restart the node.",
             Problem::DiskFull => "Delete keys or free some space, then writes resume.",
             Problem::CertificateInvalid => "Renew it (`sloop tls init`), or correct the clock. The log names it.",
@@ -116,19 +116,19 @@ impl Problem {
 }
 
 /// Returns all problems of the node, the blocking ones first. The node is ready if none is blocking.
-pub(crate) fn problems(node: &Node) -> Vec<Problem> {
+pub(crate) fn problems(node: &NodeContext) -> Vec<Problem> {
     let mut problems = Vec::from_iter(node.phase.borrow().map(Problem::Phase));
-    problems.extend(node.heartbeats.live().err().map(Problem::CoreStalled));
+    problems.extend(node.heartbeats.live().err().map(Problem::WorkerStalled));
     problems.extend(node.heartbeats.failed_log().map(Problem::LogFailed));
     if node.heartbeats.is_disk_full() {
         problems.push(Problem::DiskFull);
     }
-    let tls = node.party.tls.borrow();
+    let tls = node.identity.tls.borrow();
     if tls.is_required && tls.identity.as_ref().is_some_and(|identity| identity.problem().is_some()) {
         problems.push(Problem::CertificateInvalid);
     }
-    let members = node.members.borrow();
-    if members.rows.get(node.party.node).is_some_and(Row::is_removed) {
+    let members = node.snapshot.borrow();
+    if members.members.get(node.identity.node).is_some_and(Row::is_removed) {
         problems.push(Problem::Removed);
     }
     if let Some(view) = &members.view {
@@ -140,8 +140,8 @@ pub(crate) fn problems(node: &Node) -> Vec<Problem> {
 
 /// Whether every link has been tested or has failed, and gossip agrees with the working ones. Before that, a node that
 /// has just started would fail requests for lack of a quorum.
-pub fn are_links_settled(node: &Node) -> bool {
-    let Some(view) = node.members.borrow().view.clone() else { return false };
+pub fn are_links_settled(node: &NodeContext) -> bool {
+    let Some(view) = node.snapshot.borrow().view.clone() else { return false };
     peers(&view).all(|peer| match node.heartbeats.link_state(peer.node) {
         LinkState::Working => view.is_up(peer.node),
         LinkState::Connecting => false,
@@ -156,7 +156,7 @@ fn peers(view: &View) -> impl Iterator<Item = &Member> {
 }
 
 /// Checks that enough members are reachable for reads and writes. Any member can be a fallback for a replica.
-fn no_quorum(node: &Node, view: &View) -> Option<Problem> {
+fn no_quorum(node: &NodeContext, view: &View) -> Option<Problem> {
     let is_linked = |peer: &NodeId| *peer == view.me || node.heartbeats.link_state(*peer) == LinkState::Working;
     view.write_layouts().find_map(|layout| {
         let DefaultQuorums { r: read, w: write, .. } = DefaultQuorums::of(layout);
@@ -167,7 +167,7 @@ fn no_quorum(node: &Node, view: &View) -> Option<Problem> {
     })
 }
 
-fn link_problem(node: &Node, peer: &Member) -> Option<Problem> {
+fn link_problem(node: &NodeContext, peer: &Member) -> Option<Problem> {
     let name = Arc::clone(&peer.name);
     match node.heartbeats.link_state(peer.node) {
         LinkState::Working => None,
@@ -179,7 +179,7 @@ fn link_problem(node: &Node, peer: &Member) -> Option<Problem> {
 
 /// Whether a member that has not reported its problems is evidently not ready. The fault that breaks its links often
 /// blocks its report too. A node without a quorum reports no peer, because it may be the one that is cut off.
-pub(crate) fn is_unreachable(node: &Node, view: &View, peer: NodeId) -> bool {
+pub(crate) fn is_unreachable(node: &NodeContext, view: &View, peer: NodeId) -> bool {
     let is_broken = matches!(node.heartbeats.link_state(peer), LinkState::Disconnected | LinkState::Stalled);
     is_broken && view.is_up(peer) && no_quorum(node, view).is_none()
 }

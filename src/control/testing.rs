@@ -29,51 +29,51 @@ use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Instant, Key, NodeId, Now, WallTime};
 use tokio::sync::watch;
 
-use super::handshake::Party;
-use super::history::History;
-use super::members_shown::MembersShown;
+use super::cluster_snapshot::ClusterSnapshot;
+use super::handshake::LocalIdentity;
 use super::metrics::Metrics;
-use super::node::Node;
+use super::node::NodeContext;
+use super::timeseries::TimeSeries;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(0xc1);
 pub(super) const SECRET: &[u8] = b"cluster";
 const CORES: ShardMap = ShardMap { count: 2, salt: 3 };
-const RING: u16 = 16;
+const PARTITIONS: u16 = 16;
 
 /// Fixed wall clock of the cores.
 pub(super) const WALL: u64 = 1_728_000_000_000;
 
 /// A node, and the receiver of its binary connections.
-pub(super) fn node(token: Option<&str>) -> (Node, flume::Receiver<Arrival>) {
+pub(super) fn node(token: Option<&str>) -> (NodeContext, flume::Receiver<Arrival>) {
     let (arrived, arrivals) = flume::unbounded();
-    let boxes = (0..CORES.count).map(|core| begin_core(core, arrived.clone()).into()).collect();
+    let boxes = (0..CORES.count).map(|core| spawn_worker(core, arrived.clone()).into()).collect();
     let heartbeats = Heartbeats::new(CORES.count);
-    let ring = Ring::new(RING);
-    let node = Node {
+    let ring = Ring::new(PARTITIONS);
+    let node = NodeContext {
         name: "node-a".into(),
         hosts: Arc::default(),
         cluster: CLUSTER,
         ring,
         cores: CORES,
         listen: ([127, 0, 0, 1], 7600).into(),
-        door: Door::new(ring, CORES, boxes),
+        workers: Door::new(ring, CORES, boxes),
         clock: Clock::start(),
         heartbeats: Arc::new(heartbeats),
         phase: watch::channel(None).1,
-        metrics: Arc::new(Metrics::recording("test")),
-        guard: watch::channel(Guard::simple(token)).1,
-        party: party("node-a", SECRET),
-        messages: super::members::messages().0,
-        orders: super::members::orders().0,
+        metrics: Arc::new(Metrics::new("test")),
+        authenticator: watch::channel(Guard::simple(token)).1,
+        identity: identity("node-a", SECRET),
+        messages: super::member_rpc::message_channel().0,
+        admin_commands: super::member_rpc::command_channel().0,
         background_rate: 1 << 20,
         memory: 1 << 30,
-        members: members(Arc::new(View::standalone("node-a", CORES, RING))),
-        history: watch::channel(History::default()).1,
+        snapshot: fixed_snapshot(Arc::new(View::standalone("node-a", CORES, PARTITIONS))),
+        time_series: watch::channel(TimeSeries::default()).1,
         experiments: None,
-        holdings: Arc::new(|| Holding { keys: 5, bytes: 600, hints: 7, ..Holding::default() }),
-        store: watch::channel(StoreHealth::default()).1,
-        scrubs: flume::unbounded().0,
-        trees: Arc::new(|range| {
+        status: Arc::new(|| Holding { keys: 5, bytes: 600, hints: 7, ..Holding::default() }),
+        store_health: watch::channel(StoreHealth::default()).1,
+        maintenance: flume::unbounded().0,
+        build_merkle_tree: Arc::new(|range| {
             let (made, tree) = flume::bounded(1);
             made.send(Ok(MerkleSnapshot::new(range))).unwrap();
             tree
@@ -83,30 +83,30 @@ pub(super) fn node(token: Option<&str>) -> (Node, flume::Receiver<Arrival>) {
 }
 
 /// Identity of a node of the cluster in handshakes.
-pub(super) fn party(name: &str, secret: &[u8]) -> Party {
+pub(super) fn identity(name: &str, secret: &[u8]) -> LocalIdentity {
     let (secret, tls) = (watch::channel(Secret::new(secret)).1, watch::channel(Tls::default()).1);
-    Party {
+    LocalIdentity {
         node: NodeId::from_name(name),
         cluster: Some(CLUSTER),
         secret,
         tls,
         versions: SUPPORTED_VERSIONS,
-        is_single: false,
+        is_standalone: false,
     }
 }
 
 /// A channel with a view that never changes.
-pub(super) fn members(view: Arc<View>) -> watch::Receiver<MembersShown> {
-    watch::channel(MembersShown { view: Some(view), ..MembersShown::default() }).1
+pub(super) fn fixed_snapshot(view: Arc<View>) -> watch::Receiver<ClusterSnapshot> {
+    watch::channel(ClusterSnapshot { view: Some(view), ..ClusterSnapshot::default() }).1
 }
 
 fn actor(core: u16) -> ActorId {
     ActorId::new(NodeId::from_name("node-a"), u64::from(core) + 1)
 }
 
-fn begin_core(core: u16, arrived: flume::Sender<Arrival>) -> flume::Sender<Mail> {
+fn spawn_worker(core: u16, arrived: flume::Sender<Arrival>) -> flume::Sender<Mail> {
     let (sender, mail) = flume::bounded(MAIL_MAX);
-    let mut fake = FakeCore::new(core);
+    let mut fake = FakeWorker::new(core);
     tokio::spawn(async move {
         while let Ok(message) = mail.recv_async().await {
             match message {
@@ -133,19 +133,19 @@ fn begin_core(core: u16, arrived: flume::Sender<Arrival>) -> flume::Sender<Mail>
     sender
 }
 
-struct FakeCore {
+struct FakeWorker {
     shard: Shard,
     store: BTreeMap<Key, Arc<VersionSet>>,
     requests: u64,
 }
 
-impl FakeCore {
-    fn new(core: u16) -> FakeCore {
+impl FakeWorker {
+    fn new(core: u16) -> FakeWorker {
         let shard_config = {
             let view = View::standalone("node-a", ShardMap { count: 2, salt: 0 }, 16);
             ShardConfig::new(ContextKey::new(7), CoreId(core), actor(core), view)
         };
-        FakeCore { shard: Shard::new(Instant(0), shard_config), store: BTreeMap::new(), requests: 0 }
+        FakeWorker { shard: Shard::new(Instant(0), shard_config), store: BTreeMap::new(), requests: 0 }
     }
 
     fn handle(&mut self, request: Request) -> Outcome {
@@ -172,7 +172,7 @@ impl FakeCore {
                     }
                     Effect::SaveClock { .. } => {}
                     Effect::Scan { scan, of } => {
-                        let page = Scanner::read(Ring::new(RING), &of, &self.store);
+                        let page = Scanner::read(Ring::new(PARTITIONS), &of, &self.store);
                         inputs.push(Input::Scanned { scan, page: Ok(page) });
                     }
                     Effect::Load { load, key } => {

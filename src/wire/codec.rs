@@ -298,7 +298,7 @@ impl<'a> Reader<'a> {
         Ok((!id.is_empty()).then(|| OperationId::new(id)).transpose()?)
     }
 
-    /// Reads the number of a partition, which must be below [`PARTITIONS_MAX`].
+    /// Reads the number of a partition, which must be below [`MAX_PARTITIONS`].
     pub fn partition(&mut self) -> Result<Partition> {
         let partition = self.u16("partition")?;
         if partition < MAX_PARTITIONS { Ok(Partition(partition)) } else { Err(unknown_tag("partition", partition)) }

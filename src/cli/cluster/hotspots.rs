@@ -4,7 +4,7 @@ use argh::FromArgs;
 use base64::Engine as _;
 use serde::Deserialize;
 
-use super::name_silent;
+use super::list_unresponsive;
 use crate::command::CommandOutput;
 use crate::terminal::escape;
 use crate::text::{BASE64, bytes, table};
@@ -59,7 +59,7 @@ impl Hotspots {
         if let Some(line) = self.skew().or_else(|| self.largest_partition.as_ref().map(PartitionSize::describe)) {
             output.line(&line);
         }
-        name_silent(&mut output, &self.silent);
+        list_unresponsive(&mut output, &self.silent);
         output
     }
 

@@ -18,7 +18,7 @@ use self::repairs::Repairs;
 pub(super) use self::status::{Cluster, Node};
 use self::transfers::Transfers;
 use super::command::{CommandOutput, Failed, block_on};
-use super::http::NodeApi;
+use super::http::AdminClient;
 use super::options::ToHttp;
 
 /// Show and change a cluster.
@@ -26,14 +26,14 @@ use super::options::ToHttp;
 #[argh(subcommand, name = "cluster")]
 pub(crate) struct Command {
     #[argh(subcommand)]
-    what: What,
+    subcommand: Subcommand,
 }
 
 #[derive(FromArgs, Debug)]
 #[argh(subcommand)]
-enum What {
+enum Subcommand {
     Status(status::Show),
-    Ring(ring::RingOf),
+    Ring(ring::Show),
     Plan(ShowPlan),
     Leave(changes::Leave),
     Remove(changes::Remove),
@@ -50,38 +50,38 @@ enum What {
 
 impl Command {
     pub(super) fn run(self, node: &ToHttp) -> Result<CommandOutput, Failed> {
-        let api = &NodeApi::new(node)?;
+        let api = &AdminClient::new(node)?;
         block_on(async {
-            match self.what {
-                What::Status(status) => status.run(api).await,
-                What::Ring(ring) => ring.run(api).await,
-                What::Plan(ShowPlan { json }) => api.show("/admin/cluster/plan", json, Plan::shown).await,
-                What::Leave(leave) => leave.run(api).await,
-                What::Remove(remove) => remove.run(api).await,
-                What::Replace(replace) => replace.run(api).await,
-                What::Weight(Weight { node, weight, json }) => {
+            match self.subcommand {
+                Subcommand::Status(status) => status.run(api).await,
+                Subcommand::Ring(ring) => ring.run(api).await,
+                Subcommand::Plan(ShowPlan { json }) => api.show("/admin/cluster/plan", json, Plan::shown).await,
+                Subcommand::Leave(leave) => leave.run(api).await,
+                Subcommand::Remove(remove) => remove.run(api).await,
+                Subcommand::Replace(replace) => replace.run(api).await,
+                Subcommand::Weight(Weight { node, weight, json }) => {
                     stage(api, "weight", &json!({"node": node, "weight": weight}), json).await
                 }
-                What::Zone(Zone { node, zone, json }) => {
+                Subcommand::Zone(Zone { node, zone, json }) => {
                     stage(api, "zone", &json!({"node": node, "zone": zone}), json).await
                 }
-                What::Commit(commit) => commit.run(api).await,
-                What::Clear(Clear { json }) => stage(api, "clear", &json!({}), json).await,
-                What::Transfers(transfers::Show { json }) => {
+                Subcommand::Commit(commit) => commit.run(api).await,
+                Subcommand::Clear(Clear { json }) => stage(api, "clear", &json!({}), json).await,
+                Subcommand::Transfers(transfers::Show { json }) => {
                     api.show("/admin/cluster/transfers", json, Transfers::shown).await
                 }
-                What::Repairs(repairs::Show { partitions, json }) => {
+                Subcommand::Repairs(repairs::Show { partitions, json }) => {
                     api.show("/admin/repairs", json, |repairs: &Repairs| repairs.shown(partitions)).await
                 }
-                What::Scrub(scrub) => scrub.run(api).await,
-                What::Hotspots(hotspots::Show { json }) => api.show(hotspots::PATH, json, Hotspots::shown).await,
+                Subcommand::Scrub(scrub) => scrub.run(api).await,
+                Subcommand::Hotspots(hotspots::Show { json }) => api.show(hotspots::PATH, json, Hotspots::shown).await,
             }
         })
     }
 }
 
 /// Names the nodes that did not respond.
-fn name_silent(output: &mut CommandOutput, silent: &[String]) {
+fn list_unresponsive(output: &mut CommandOutput, silent: &[String]) {
     if !silent.is_empty() {
         output.line(&format!("no answer from {}: `sloop cluster status` shows who is down", silent.join(", ")));
     }

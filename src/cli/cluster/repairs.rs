@@ -3,7 +3,7 @@
 use argh::FromArgs;
 use serde::Deserialize;
 
-use super::name_silent;
+use super::list_unresponsive;
 use crate::command::CommandOutput;
 use crate::text::{age, bytes, or_unknown, table};
 
@@ -80,7 +80,7 @@ impl Repairs {
                 bytes(node.background_rate_max)
             ));
         }
-        name_silent(&mut output, &self.silent);
+        list_unresponsive(&mut output, &self.silent);
         output
     }
 }

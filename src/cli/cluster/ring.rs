@@ -5,13 +5,13 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Deserialize;
 
 use crate::command::{CommandOutput, Failed};
-use crate::http::NodeApi;
+use crate::http::AdminClient;
 use crate::text::{key, table};
 
 /// Show the owners of a key, and its fallbacks.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "ring")]
-pub(super) struct RingOf {
+pub(super) struct Show {
     /// the key
     #[argh(positional)]
     key: String,
@@ -39,8 +39,8 @@ struct Place {
     core: u16,
 }
 
-impl RingOf {
-    pub(super) async fn run(self, api: &NodeApi) -> Result<CommandOutput, Failed> {
+impl Show {
+    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, Failed> {
         let key = key(&self.key, self.hex)?;
         let path = format!("/admin/ring/{}", percent_encode(key.as_bytes(), NON_ALPHANUMERIC));
         api.show(&path, self.json, placed).await

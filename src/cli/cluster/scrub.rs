@@ -4,9 +4,9 @@ use argh::FromArgs;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
-use super::name_silent;
+use super::list_unresponsive;
 use crate::command::{CommandOutput, Failed};
-use crate::http::NodeApi;
+use crate::http::AdminClient;
 use crate::text::{age, bytes, table};
 
 /// Show whether the nodes' stores are sound. Each node reads its whole store once a week; --start does so at once.
@@ -49,7 +49,7 @@ struct Progress {
 }
 
 impl Scrub {
-    pub(super) async fn run(self, api: &NodeApi) -> Result<CommandOutput, Failed> {
+    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, Failed> {
         let path = "/admin/scrub";
         let response: Json = if self.start { api.post(path, &json!({})).await? } else { api.get(path).await? };
         if self.json {
@@ -65,7 +65,7 @@ impl Scrubs {
         let names = ["NODE", "STORE", "LAST SCRUB", "READ", "DAMAGED FILES"];
         table(&mut output, &names, self.nodes.iter().map(NodeScrub::row));
         self.nodes.iter().for_each(|node| node.advise(&mut output));
-        name_silent(&mut output, &self.silent);
+        list_unresponsive(&mut output, &self.silent);
         output
     }
 }

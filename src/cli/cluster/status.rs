@@ -5,14 +5,14 @@ use serde::Deserialize;
 
 use super::hotspots::{self, Hotspots};
 use crate::command::{CommandOutput, Failed};
-use crate::http::NodeApi;
+use crate::http::AdminClient;
 use crate::text::{age, bytes, number, or_unknown, table};
 
 /// Clock offsets from this many milliseconds on are reported. NTP keeps clocks within a few milliseconds.
-const CLOCK_OFFSET_MAX_MS: u64 = 1_000;
+const MAX_CLOCK_OFFSET_MS: u64 = 1_000;
 
 /// Certificates that are valid for less than 14 days are reported, as by the alarm `SloopCertificateExpires`.
-const CERTIFICATE_LEFT_MIN_MS: u64 = 14 * 86_400_000;
+const CERTIFICATE_WARNING_MS: u64 = 14 * 86_400_000;
 
 /// Show all nodes: state, data and repair. Say what is wrong, and what to do.
 #[derive(FromArgs, Debug)]
@@ -24,7 +24,7 @@ pub(super) struct Show {
 }
 
 impl Show {
-    pub(super) async fn run(self, api: &NodeApi) -> Result<CommandOutput, Failed> {
+    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, Failed> {
         let status = api.show("/admin/cluster", self.json, Cluster::shown);
         if self.json {
             return status.await;
@@ -215,7 +215,7 @@ impl Cluster {
         self.nodes.iter().filter_map(move |node| {
             let offset = node.clock_offset_ms?.saturating_sub(middle);
             let (time, direction) = (age(offset.unsigned_abs()), if offset < 0 { "behind" } else { "ahead of" });
-            (CLOCK_OFFSET_MAX_MS <= offset.unsigned_abs()).then(|| {
+            (MAX_CLOCK_OFFSET_MS <= offset.unsigned_abs()).then(|| {
                 format!(
                     "The clock of {} is {time} {direction} the others. Fix its NTP. Until then, the node goes by the \
                      median of all clocks.",
@@ -282,7 +282,7 @@ impl Node {
 
     /// Says that the certificate expires soon, or has expired.
     fn expiring_certificate(&self) -> Option<String> {
-        let (name, left) = (&self.name, self.certificate_left_ms.filter(|left| *left < CERTIFICATE_LEFT_MIN_MS)?);
+        let (name, left) = (&self.name, self.certificate_left_ms.filter(|left| *left < CERTIFICATE_WARNING_MS)?);
         let state = match left {
             0 => "has expired: clients and nodes refuse it".to_owned(),
             _ => format!("expires in {}. Then clients and nodes refuse it", age(left)),

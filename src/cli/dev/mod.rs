@@ -17,7 +17,7 @@ pub(crate) use self::plan::Dev;
 use self::plan::{Plan, Planned};
 use super::cluster::Cluster;
 use super::command::{CommandOutput, Failed, block_on, say};
-use super::http::{NodeApi, RESPONSE_TIME_MAX};
+use super::http::{AdminClient, GET_TIMEOUT};
 use super::signals::StopSignals;
 use super::text::quoted;
 
@@ -127,8 +127,8 @@ impl Plan {
         Ok(())
     }
 
-    fn api(&self, node: &Planned) -> NodeApi {
-        NodeApi { address: node.http.to_string(), token: self.token.clone(), trust: None }
+    fn api(&self, node: &Planned) -> AdminClient {
+        AdminClient { address: node.http.to_string(), token: self.token.clone(), trust: None }
     }
 
     /// Waits until each node serves, and sees all nodes as members. If the cluster had data before, new nodes have
@@ -149,7 +149,7 @@ impl Plan {
 
     /// The cluster as a node sees it, or why the node is not ready.
     async fn seen_by(&self, node: &Planned) -> Result<Result<Cluster, String>, Failed> {
-        let cluster = match super::wait::look(&self.api(node), RESPONSE_TIME_MAX).await? {
+        let cluster = match super::wait::poll_cluster(&self.api(node), GET_TIMEOUT).await? {
             Ok(cluster) => cluster,
             Err(reason) => return Ok(Err(format!("{}: {reason}", node.name))),
         };

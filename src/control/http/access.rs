@@ -21,26 +21,26 @@ use sloop_runtime::fair::{Limiter, Tenant};
 use sloop_wire::message::{Outcome, Request as KeyRequest, ServerError};
 use sloop_wire::types::Key;
 
-use super::budget::{Budget, Held};
-use super::{Api, OPEN_PATHS, Refusal, Result, conditional};
+use super::budget::{Budget, PermitBody};
+use super::{ApiError, AppState, PUBLIC_PATHS, Result, conditional};
 use crate::auth_failures;
 use crate::pool::Ticket;
 
 /// A request that has passed the checks of this file, without its body.
-pub(super) struct CheckedRequest {
-    pub(super) api: Arc<Api>,
+pub(super) struct AuthorizedRequest {
+    pub(super) state: Arc<AppState>,
     pub(super) requester: Requester,
     pub(super) uri: Uri,
     pub(super) headers: HeaderMap,
 }
 
-impl FromRequestParts<Arc<Api>> for CheckedRequest {
-    type Rejection = Refusal;
+impl FromRequestParts<Arc<AppState>> for AuthorizedRequest {
+    type Rejection = ApiError;
 
-    async fn from_request_parts(head: &mut Parts, api: &Arc<Api>) -> Result<CheckedRequest> {
+    async fn from_request_parts(head: &mut Parts, api: &Arc<AppState>) -> Result<AuthorizedRequest> {
         let requester = head.extensions.remove().ok_or(ServerError::Unauthorized)?;
         let (uri, headers) = (mem::take(&mut head.uri), mem::take(&mut head.headers));
-        Ok(CheckedRequest { api: Arc::clone(api), requester, uri, headers })
+        Ok(AuthorizedRequest { state: Arc::clone(api), requester, uri, headers })
     }
 }
 
@@ -53,12 +53,12 @@ pub(super) struct Requester {
 
 /// What a path needs of the requester's token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Need {
-    /// A valid token. Requests about a key also need a right on this key: [`Api::request`] checks it.
-    Token,
+pub(super) enum Permission {
+    /// A valid token. Requests about a key also need a right on this key: [`AppState::request`] checks it.
+    Authenticated,
     /// The right `metrics`; the right `admin` if the request changes something.
     Cluster,
-    /// As [`Need::Cluster`], but other nodes need no right: they pass on the order of an administrator.
+    /// As [`Permission::Cluster`], but other nodes need no right: they pass on the order of an administrator.
     ClusterOrNode,
     /// The right `admin`, and no limit to prefixes: the response reveals which keys exist.
     AllKeys,
@@ -80,7 +80,7 @@ impl Requester {
     }
 
     /// Returns the requester's share of a resource.
-    pub(super) fn share(&self, limiter: &Limiter) -> Budget {
+    pub(super) fn budget(&self, limiter: &Limiter) -> Budget {
         Budget::new(limiter, self.tenant())
     }
 
@@ -90,7 +90,7 @@ impl Requester {
     }
 
     /// Logs an order that changes the node or the cluster, and who gave it.
-    pub(super) fn log_order<T>(&self, order: &str, outcome: &Result<T, impl fmt::Display>) {
+    pub(super) fn audit<T>(&self, order: &str, outcome: &Result<T, impl fmt::Display>) {
         let (token, from) = (self.access.name(), self.address);
         match outcome {
             Ok(_) => tracing::info!(order, token, %from, "an operator gave an order"),
@@ -100,8 +100,8 @@ impl Requester {
 }
 
 /// Stands before everything else, so that a stranger learns nothing, not even which paths there are.
-pub(super) async fn guarded(api: &Api, mut request: Request, next: Next) -> Response {
-    let mut response = match api.admit(&request) {
+pub(super) async fn authenticate(api: &AppState, mut request: Request, next: Next) -> Response {
+    let mut response = match api.identify(&request) {
         Ok(requester) => {
             requester.map(|requester| request.extensions_mut().insert(requester));
             next.run(request).await
@@ -119,14 +119,14 @@ pub(super) async fn guarded(api: &Api, mut request: Request, next: Next) -> Resp
 }
 
 /// Refuses a request whose token lacks the right that the path needs.
-pub(super) async fn check(State(need): State<Need>, request: Request, next: Next) -> Result {
+pub(super) async fn authorize(State(need): State<Permission>, request: Request, next: Next) -> Result {
     let requester = request.extensions().get::<Requester>().ok_or(ServerError::Unauthorized)?;
     let right = if request.method().is_safe() { Right::Metrics } else { Right::Admin };
     match need {
-        Need::Token => {}
-        Need::ClusterOrNode if requester.access.name() == NODE => {}
-        Need::Cluster | Need::ClusterOrNode => requester.access.demand(right)?,
-        Need::AllKeys => {
+        Permission::Authenticated => {}
+        Permission::ClusterOrNode if requester.access.name() == NODE => {}
+        Permission::Cluster | Permission::ClusterOrNode => requester.access.demand(right)?,
+        Permission::AllKeys => {
             requester.access.demand(Right::Admin)?;
             requester.access.demand_all_keys()?;
         }
@@ -135,34 +135,34 @@ pub(super) async fn check(State(need): State<Need>, request: Request, next: Next
 }
 
 /// Holds a permit of `limiter` until the response has been sent.
-pub(super) async fn limit(State(limiter): State<Limiter>, request: Request, next: Next) -> Result {
-    let budget = request.extensions().get::<Requester>().ok_or(ServerError::Unauthorized)?.share(&limiter);
-    let permit = budget.take(1).await?;
-    Ok(next.run(request).await.map(|body| Body::new(Held::new(body, permit))))
+pub(super) async fn limit_concurrency(State(limiter): State<Limiter>, request: Request, next: Next) -> Result {
+    let budget = request.extensions().get::<Requester>().ok_or(ServerError::Unauthorized)?.budget(&limiter);
+    let permit = budget.acquire(1).await?;
+    Ok(next.run(request).await.map(|body| Body::new(PermitBody::new(body, permit))))
 }
 
 fn address(request: &Request) -> SocketAddr {
     request.extensions().get().copied().expect("the server says where a request comes from")
 }
 
-impl Api {
+impl AppState {
     /// Finds out who sends a request; nobody has to say so for a health check. Refuses pages of other sites, and
     /// conditions that would be ignored.
-    fn admit(&self, request: &Request) -> Result<Option<Requester>> {
+    fn identify(&self, request: &Request) -> Result<Option<Requester>> {
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
-        if OPEN_PATHS.contains(&request.uri().path()) {
+        if PUBLIC_PATHS.contains(&request.uri().path()) {
             return Ok(None);
         }
-        let guard = self.node.guard.borrow();
+        let guard = self.node.authenticator.borrow();
         let access = guard.identify_http(bearer(request.headers()).unwrap_or_default(), path)?;
         if guard.is_open() {
             // No page knows a token, under whatever name it reaches the node.
             let names = self.node.hosts.iter().map(String::as_str);
             let names = names.chain([&*self.node.name]);
-            check_host(text(request.headers(), HOST), names.clone())?;
-            if request.headers().contains_key(PREFLIGHTED) {
+            check_host(header_text(request.headers(), HOST), names.clone())?;
+            if request.headers().contains_key(REQUESTED_WITH) {
                 // A proxy may have replaced `Host`, and hidden an attacker's name.
-                let origin = text(request.headers(), ORIGIN);
+                let origin = header_text(request.headers(), ORIGIN);
                 check_host(origin.and_then(|origin| Some(origin.split_once("://")?.1.to_owned())), names)?;
             }
         }
@@ -176,7 +176,7 @@ impl Api {
     /// Passes a request about keys to its core, if the requester's token allows it.
     pub(super) async fn request(&self, requester: &Requester, request: KeyRequest) -> Outcome {
         requester.check(&request)?;
-        self.node.door.for_tenant(requester.tenant()).request(request).await
+        self.node.workers.for_tenant(requester.tenant()).request(request).await
     }
 }
 
@@ -191,17 +191,17 @@ const PRIVATE_DOMAINS: [&str; 3] = [".localhost", ".local", ".internal"];
 
 /// A header that the dashboard sends. A page of another origin could send it only after a CORS preflight, which nodes
 /// never grant. So it proves the origin even if a proxy has replaced `Host`.
-const PREFLIGHTED: &str = "x-requested-with";
+const REQUESTED_WITH: &str = "x-requested-with";
 
 /// Refuses writes that a page of another site may have sent. Reads are safe, because without CORS the page does not see
 /// the response.
 fn check_origin(method: &Method, headers: &HeaderMap) -> Result<()> {
-    let Some(origin) = text(headers, ORIGIN).filter(|_| !method.is_safe()) else { return Ok(()) };
-    let host = text(headers, HOST).unwrap_or_default();
+    let Some(origin) = header_text(headers, ORIGIN).filter(|_| !method.is_safe()) else { return Ok(()) };
+    let host = header_text(headers, HOST).unwrap_or_default();
     match origin.split_once("://") {
         Some((_scheme, site)) if site.eq_ignore_ascii_case(&host) => Ok(()),
-        Some(_) if headers.get(PREFLIGHTED).is_some_and(|sender| sender == "sloop") => Ok(()),
-        _ => Err(Refusal::Origin { origin, host }),
+        Some(_) if headers.get(REQUESTED_WITH).is_some_and(|sender| sender == "sloop") => Ok(()),
+        _ => Err(ApiError::CrossOrigin { origin, host }),
     }
 }
 
@@ -216,10 +216,10 @@ fn check_host<'a>(host: Option<String>, mut names: impl Iterator<Item = &'a str>
     if is_address || is_private || names.any(|own| own.eq_ignore_ascii_case(name)) {
         return Ok(());
     }
-    Err(Refusal::Host { host })
+    Err(ApiError::UnknownHost { host })
 }
 
-fn text(headers: &HeaderMap, header: HeaderName) -> Option<String> {
+fn header_text(headers: &HeaderMap, header: HeaderName) -> Option<String> {
     headers.get(header).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
 }
 
@@ -234,7 +234,7 @@ mod tests {
             assert_eq!(check(own), Ok(()), "{own:?}");
         }
         for other in ["example.com", "10.0.0.5.example.com:7601", "local.com", "alder@example.com", "1.2.3"] {
-            assert_eq!(check(other), Err(Refusal::Host { host: other.to_owned() }));
+            assert_eq!(check(other), Err(ApiError::UnknownHost { host: other.to_owned() }));
         }
         assert_eq!(check_host(None, std::iter::empty()), Ok(()), "no browser leaves it out");
     }

@@ -11,9 +11,9 @@ use serde::Serialize;
 use sloop_protocol::merkle::{Digest, SnapshotLeaf};
 use sloop_wire::message::ServerError;
 
-use super::access::CheckedRequest;
+use super::access::AuthorizedRequest;
 use super::request::token_range;
-use super::{Api, BASE64, Refusal, Result, reply};
+use super::{ApiError, AppState, BASE64, Result, response};
 use crate::readiness::{self, Problem, ProblemJson};
 
 #[derive(Serialize)]
@@ -29,7 +29,7 @@ pub(super) struct Health {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Info<'a> {
+pub(super) struct NodeInfo<'a> {
     name: &'a str,
     version: &'a str,
     /// The id of the cluster, in hexadecimal digits.
@@ -46,7 +46,7 @@ pub(super) struct Info<'a> {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Merkle {
+pub(super) struct MerkleSnapshot {
     /// Two nodes with equal roots have seen the same writes.
     root_hash_base64: String,
     leaf_count: usize,
@@ -63,11 +63,11 @@ struct MerkleLeaf {
     digest_base64: String,
 }
 
-pub(super) async fn live(State(api): State<Arc<Api>>) -> Response {
-    health(api.node.heartbeats.live().err().map(Problem::CoreStalled).as_slice())
+pub(super) async fn live(State(api): State<Arc<AppState>>) -> Response {
+    health(api.node.heartbeats.live().err().map(Problem::WorkerStalled).as_slice())
 }
 
-pub(super) async fn ready(State(api): State<Arc<Api>>) -> Response {
+pub(super) async fn ready(State(api): State<Arc<AppState>>) -> Response {
     health(&readiness::problems(&api.node))
 }
 
@@ -78,12 +78,12 @@ pub(super) fn health(problems: &[Problem]) -> Response {
         None => (StatusCode::OK, "ok".to_owned()),
         Some(first) => (StatusCode::SERVICE_UNAVAILABLE, format!("{}. {}", first.message, first.advice)),
     };
-    (code, reply::json(&Health { status, problems })).into_response()
+    (code, response::json(&Health { status, problems })).into_response()
 }
 
-pub(super) async fn info(State(api): State<Arc<Api>>) -> Response {
+pub(super) async fn info(State(api): State<Arc<AppState>>) -> Response {
     let node = &api.node;
-    reply::json(&Info {
+    response::json(&NodeInfo {
         name: &node.name,
         version: env!("CARGO_PKG_VERSION"),
         cluster: node.cluster.to_string(),
@@ -96,8 +96,8 @@ pub(super) async fn info(State(api): State<Arc<Api>>) -> Response {
 }
 
 /// Renders the metrics on another thread, because that takes milliseconds.
-pub(super) async fn metrics(CheckedRequest { api, requester, .. }: CheckedRequest) -> Result {
-    let permit = requester.share(&api.renders).take(1).await?;
+pub(super) async fn metrics(AuthorizedRequest { state: api, requester, .. }: AuthorizedRequest) -> Result {
+    let permit = requester.budget(&api.metrics_renders).acquire(1).await?;
     let render = move || {
         let _permit = permit;
         api.node.metrics.render(api.node.heartbeats.uptime_ms())
@@ -108,16 +108,16 @@ pub(super) async fn metrics(CheckedRequest { api, requester, .. }: CheckedReques
 
 /// The Merkle tree of a range of tokens, over everything that was durable when the request arrived. Replicas with equal
 /// data have equal roots.
-pub(super) async fn merkle_snapshot(CheckedRequest { api, uri, .. }: CheckedRequest) -> Result {
+pub(super) async fn merkle_snapshot(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
     let range = token_range(&uri)?;
-    let _permit = Arc::clone(&api.whole_reads).try_acquire_owned().map_err(|_| Refusal::Busy)?;
-    api.node.door.checkpoint().await?;
-    let made = (api.node.trees)(range).into_recv_async().await;
+    let _permit = Arc::clone(&api.merkle_builds).try_acquire_owned().map_err(|_| ApiError::Busy)?;
+    api.node.workers.checkpoint().await?;
+    let made = (api.node.build_merkle_tree)(range).into_recv_async().await;
     let unreadable = |reason| ServerError::Unreadable { reason };
     let tree = made.map_err(|_| unreadable("the store thread has ended".to_owned()))?.map_err(unreadable)?;
     let base64 = |digest: Digest| BASE64.encode(digest.0.to_be_bytes());
     let leaf = |leaf: SnapshotLeaf| MerkleLeaf { token: leaf.token, digest_base64: base64(leaf.digest) };
-    Ok(reply::json(&Merkle {
+    Ok(response::json(&MerkleSnapshot {
         root_hash_base64: base64(tree.root()),
         leaf_count: tree.leaf_count(),
         digests: tree.leaves().map(leaf).collect(),

@@ -14,10 +14,10 @@ use tokio::time::{Instant, timeout_at};
 use super::Result;
 
 /// Longest wait for a permit. After this time, clients have given up.
-const WAIT_MAX: Duration = Duration::from_secs(5);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Smaller responses do not reserve memory, because the number of connections is limited.
-const REPLY_BYTES_FREE: usize = 16 * 1_024;
+const MAX_UNRESERVED_RESPONSE_BYTES: usize = 16 * 1_024;
 
 /// The share of one tenant.
 #[derive(Clone, Debug)]
@@ -32,13 +32,13 @@ impl Budget {
     }
 
     /// Whether a request of any tenant is waiting.
-    pub(super) fn is_short(&self) -> bool {
+    pub(super) fn has_waiters(&self) -> bool {
         self.limiter.has_waiters()
     }
 
     /// Reserves `amount`, or fails as overloaded.
-    pub(super) async fn take(&self, amount: usize) -> Result<Permit> {
-        self.take_until(Instant::now() + WAIT_MAX, amount).await
+    pub(super) async fn acquire(&self, amount: usize) -> Result<Permit> {
+        self.acquire_until(Instant::now() + ACQUIRE_TIMEOUT, amount).await
     }
 
     /// Reads the data for a response, and reserves the response's `size` in bytes. If that has to wait, the data is
@@ -53,7 +53,7 @@ impl Budget {
         loop {
             let data = read().await?;
             let bytes = size(&data);
-            if bytes <= REPLY_BYTES_FREE {
+            if bytes <= MAX_UNRESERVED_RESPONSE_BYTES {
                 return Ok((data, None));
             }
             // The data may have grown since it was last read.
@@ -62,12 +62,12 @@ impl Budget {
                 return Ok((data, Some(permit)));
             }
             drop(data);
-            let deadline = *deadline.get_or_insert_with(|| Instant::now() + WAIT_MAX);
-            reserved = Some((bytes, self.take_until(deadline, bytes).await?));
+            let deadline = *deadline.get_or_insert_with(|| Instant::now() + ACQUIRE_TIMEOUT);
+            reserved = Some((bytes, self.acquire_until(deadline, bytes).await?));
         }
     }
 
-    async fn take_until(&self, deadline: Instant, amount: usize) -> Result<Permit> {
+    async fn acquire_until(&self, deadline: Instant, amount: usize) -> Result<Permit> {
         let permit = timeout_at(deadline, self.limiter.acquire(self.tenant, amount)).await;
         permit.map_err(|_elapsed| ServerError::Overloaded { retry_after_ms: 1_000 }.into())
     }
@@ -75,35 +75,35 @@ impl Budget {
 
 /// A body that releases something when it was sent or dropped. hyper drops a body as soon as it has queued the last
 /// frame, so each frame shares the ownership.
-pub(super) struct Held<T> {
+pub(super) struct PermitBody<T> {
     body: Body,
-    held: Arc<T>,
+    permit: Arc<T>,
 }
 
-struct HeldFrame<T> {
+struct PermitFrame<T> {
     data: Bytes,
-    _held: Arc<T>,
+    _permit: Arc<T>,
 }
 
-impl<T> AsRef<[u8]> for HeldFrame<T> {
+impl<T> AsRef<[u8]> for PermitFrame<T> {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
 }
 
-impl<T> Held<T> {
-    pub(super) fn new(body: impl Into<Body>, held: T) -> Held<T> {
-        Held { body: body.into(), held: Arc::new(held) }
+impl<T> PermitBody<T> {
+    pub(super) fn new(body: impl Into<Body>, held: T) -> PermitBody<T> {
+        PermitBody { body: body.into(), permit: Arc::new(held) }
     }
 }
 
-impl<T: Send + Sync + 'static> HttpBody for Held<T> {
+impl<T: Send + Sync + 'static> HttpBody for PermitBody<T> {
     type Data = Bytes;
     type Error = axum::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let frame = Pin::new(&mut self.body).poll_frame(cx);
-        let hold = |data| Bytes::from_owner(HeldFrame { data, _held: Arc::clone(&self.held) });
+        let hold = |data| Bytes::from_owner(PermitFrame { data, _permit: Arc::clone(&self.permit) });
         frame.map_ok(|frame| frame.map_data(hold))
     }
 

@@ -8,12 +8,12 @@ use sloop_protocol::ring::{ChangeStep, Liveness, View};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
 
-use super::access::CheckedRequest;
-use super::numbers::{HoldingJson, NumbersJson, request_numbers};
-use super::reply::Base64;
-use super::{Phase, Result, reply, request};
-use crate::members_shown::MembersShown;
-use crate::node::Node;
+use super::access::AuthorizedRequest;
+use super::node_stats::{HoldingJson, NodeStats, collect_stats};
+use super::response::Base64;
+use super::{Phase, Result, request, response};
+use crate::cluster_snapshot::ClusterSnapshot;
+use crate::node::NodeContext;
 use crate::readiness::{self, Problem, ProblemJson};
 
 #[derive(Serialize)]
@@ -185,29 +185,29 @@ pub(super) enum StepJson {
     Read,
 }
 
-pub(super) async fn cluster(CheckedRequest { api, uri, .. }: CheckedRequest) -> Result {
+pub(super) async fn cluster(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
-    let shown = api.node.members.borrow().clone();
+    let shown = api.node.snapshot.borrow().clone();
     let view = shown.view.clone().ok_or(Phase::Connecting)?;
-    let numbers = request_numbers(&api.node, &view, |_| None).await;
-    Ok(reply::json(&ClusterJson::of(&api.node, &shown, &view, &numbers)))
+    let numbers = collect_stats(&api.node, &view, |_| None).await;
+    Ok(response::json(&ClusterJson::of(&api.node, &shown, &view, &numbers)))
 }
 
-pub(super) async fn layout(CheckedRequest { api, uri, .. }: CheckedRequest) -> Result {
+pub(super) async fn layout(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
     let view = api.view()?;
     let (layout, rows) = (&view.layout, view.layout.nodes());
     let place = |node: NodeId| rows.binary_search_by_key(&node, |row| row.id).expect("an owner has a row");
     let name = |node| view.member(node).map_or_else(|| node.to_string(), |member| member.name.to_string());
     let partitions = (0..layout.partitions()).map(Partition);
-    Ok(reply::json(&OwnersJson {
+    Ok(response::json(&OwnersJson {
         number: layout.id().number,
         nodes: rows.iter().map(|row| name(row.id)).collect(),
         owners: partitions.map(|partition| layout.replicas(partition).map(place).collect()).collect(),
     }))
 }
 
-pub(super) async fn ring(CheckedRequest { api, uri, .. }: CheckedRequest) -> Result {
+pub(super) async fn ring(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
     let key = request::key_or_hex(&uri, "/admin/ring/")?;
     let view = api.view()?;
     let partition = api.node.ring.partition(&key);
@@ -216,7 +216,7 @@ pub(super) async fn ring(CheckedRequest { api, uri, .. }: CheckedRequest) -> Res
         let (address, core) = (member.address.to_string(), member.cores.core_of(partition).0);
         Some(PlaceJson { name: &member.name, address, liveness: member.liveness, core })
     };
-    Ok(reply::json(&RingJson {
+    Ok(response::json(&RingJson {
         key: String::from_utf8_lossy(key.as_bytes()).into_owned(),
         key_base64: Base64(key.as_bytes()),
         partition: partition.0,
@@ -229,10 +229,10 @@ pub(super) async fn ring(CheckedRequest { api, uri, .. }: CheckedRequest) -> Res
 impl<'a> ClusterJson<'a> {
     /// Combines the view of this node with the figures of the others.
     pub(super) fn of(
-        node: &'a Node,
-        shown: &'a MembersShown,
+        node: &'a NodeContext,
+        shown: &'a ClusterSnapshot,
         view: &'a View,
-        numbers: &BTreeMap<NodeId, NumbersJson>,
+        numbers: &BTreeMap<NodeId, NodeStats>,
     ) -> ClusterJson<'a> {
         let (layout, wanted, loads) = (&view.layout, view.layout.replication(), view.layout.partition_counts());
         let copies =
@@ -242,11 +242,11 @@ impl<'a> ClusterJson<'a> {
             Some((&layout.nodes()[at], loads[at]))
         };
         let nodes = view.members.iter().map(|member| {
-            let (row, place) = (shown.rows.get(member.node), in_layout(member.node));
+            let (row, place) = (shown.members.get(member.node), in_layout(member.node));
             let load = place.map_or(0, |(_, load)| load);
             let offset = shown.clock_offsets.get(&member.node).copied();
             let (ready, problems) = match numbers.get(&member.node) {
-                Some(NumbersJson { problems, .. }) => {
+                Some(NodeStats { problems, .. }) => {
                     (Some(problems.iter().all(|problem| !problem.blocking)), problems.clone())
                 }
                 None if readiness::is_unreachable(node, view, member.node) => {
@@ -267,7 +267,7 @@ impl<'a> ClusterJson<'a> {
                 partitions: load,
                 share: f64::from(load) / copies,
                 cores: member.cores.count,
-                figures: numbers.get(&member.node).map(|numbers| numbers.figures).unwrap_or_default(),
+                figures: numbers.get(&member.node).map(|numbers| numbers.stats).unwrap_or_default(),
                 start_count: row.map(|row| row.start.count),
                 holds_data: row.map(|row| row.holds_data),
                 clock_offset_ms: if member.node == view.me { Some(0) } else { offset },

@@ -13,11 +13,11 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use sloop_wire::message::WriteMode;
 
-use super::{BASE64, Refusal, Result};
+use super::{ApiError, BASE64, Result};
 
 /// Larger contexts get no entity tag. It would repeat `X-Sloop-Context`, and push the response head over the 4 KiB
 /// that nginx buffers by default.
-const TAGGED_CONTEXT_BYTES_MAX: usize = 1_024;
+const MAX_ETAG_CONTEXT_BYTES: usize = 1_024;
 
 /// The two representations of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub(super) enum Representation {
 ///
 /// The tag includes the number of siblings because a sibling can expire without changing the context.
 pub(super) fn entity_tag(context: &[u8], siblings: usize, representation: Representation) -> Option<HeaderValue> {
-    if context.len() > TAGGED_CONTEXT_BYTES_MAX {
+    if context.len() > MAX_ETAG_CONTEXT_BYTES {
         return None;
     }
     let context = BASE64.encode(context);
@@ -73,7 +73,7 @@ impl Preconditions {
             let current = response.headers().get(ETAG);
             let matches = |tag: &str| tag == "*" || current.is_some_and(|current| current == tag);
             if if_match.is_some_and(|tags| !tags.iter().any(|tag| matches(tag))) {
-                response = Refusal::TagMismatch.into_response();
+                response = ApiError::TagMismatch.into_response();
             } else if if_none_match.is_some_and(|tags| tags.iter().any(|tag| matches(tag.trim_start_matches("W/")))) {
                 response = not_modified(response);
             }
@@ -103,10 +103,10 @@ pub(super) fn check_supported(method: &Method, uri: &Uri, headers: &HeaderMap) -
     }
     // `If-Match` takes precedence over a date (RFC 9110, section 13.1.4).
     if headers.contains_key(IF_UNMODIFIED_SINCE) && !headers.contains_key(IF_MATCH) {
-        return Err(Refusal::Condition { header: IF_UNMODIFIED_SINCE });
+        return Err(ApiError::UnsupportedPrecondition { header: IF_UNMODIFIED_SINCE });
     }
     match [IF_MATCH, IF_NONE_MATCH].into_iter().find(|header| headers.contains_key(header)) {
-        Some(header) if !uri.path().starts_with("/kv/") => Err(Refusal::Condition { header }),
+        Some(header) if !uri.path().starts_with("/kv/") => Err(ApiError::UnsupportedPrecondition { header }),
         _ => Ok(()),
     }
 }
@@ -119,11 +119,11 @@ pub(super) fn precondition(headers: &HeaderMap) -> Result<Option<WriteMode>> {
         (Some([tag]), None) if tag != "*" => {
             // A weak tag never matches, and fails here: its quote is not base64.
             let context = tag.trim_matches('"').split('.').next().unwrap_or_default();
-            let context = BASE64.decode(context).map_err(|_| Refusal::TagMismatch)?;
+            let context = BASE64.decode(context).map_err(|_| ApiError::TagMismatch)?;
             Ok(Some(WriteMode::Unchanged(context.into())))
         }
-        (_, Some(_)) => Err(Refusal::Condition { header: IF_NONE_MATCH }),
-        (Some(_), None) => Err(Refusal::Condition { header: IF_MATCH }),
+        (_, Some(_)) => Err(ApiError::UnsupportedPrecondition { header: IF_NONE_MATCH }),
+        (Some(_), None) => Err(ApiError::UnsupportedPrecondition { header: IF_MATCH }),
     }
 }
 

@@ -9,7 +9,7 @@ use super::other_method;
 
 /// The page loads nothing from elsewhere, runs no script but its own, and cannot be framed. The hash is that of the
 /// inline script in `index.html`.
-const POLICY: &str = "default-src 'none'; script-src 'self' 'sha256-eFjo5ftaWEv3LYzE1uN6na1+Yev7i8ntgVmj9vpAXBo='; \
+const CSP: &str = "default-src 'none'; script-src 'self' 'sha256-eFjo5ftaWEv3LYzE1uN6na1+Yev7i8ntgVmj9vpAXBo='; \
     style-src 'self'; img-src 'self' data:; connect-src 'self'; base-uri 'none'; form-action 'none'; \
     frame-ancestors 'none'";
 
@@ -49,7 +49,7 @@ pub(super) fn files() -> Router {
     let served = |router: Router, (path, kind, text): File| {
         let headers = [
             (CONTENT_TYPE, kind),
-            (CONTENT_SECURITY_POLICY, POLICY),
+            (CONTENT_SECURITY_POLICY, CSP),
             (X_CONTENT_TYPE_OPTIONS, "nosniff"),
             (REFERRER_POLICY, "no-referrer"),
         ];
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     /// The page must load quickly over slow connections.
-    const BYTES_MAX: usize = 120_000;
+    const MAX_BYTES: usize = 120_000;
 
     fn count(folder: &Path) -> usize {
         let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
@@ -78,6 +78,6 @@ mod tests {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboard");
         assert_eq!(count(&folder), FILES.len());
         let bytes: usize = FILES.iter().map(|(.., text)| text.len()).sum();
-        assert!(bytes <= BYTES_MAX, "the dashboard has {bytes} bytes");
+        assert!(bytes <= MAX_BYTES, "the dashboard has {bytes} bytes");
     }
 }

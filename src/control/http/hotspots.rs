@@ -15,30 +15,30 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::hash_tag;
 use tokio::time::{Instant, timeout_at};
 
-use super::access::{CheckedRequest, Requester};
-use super::moments::round;
-use super::numbers::{by_name, responses_of_others};
-use super::{BASE64, Result, reply, request};
-use crate::node::Node;
+use super::access::{AuthorizedRequest, Requester};
+use super::cluster_series::round;
+use super::node_stats::{fan_out, sort_by_name};
+use super::{BASE64, Result, request, response};
+use crate::node::NodeContext;
 
 /// Hot keys in the response for the cluster.
-const KEYS_MAX: usize = 10;
+const MAX_KEYS: usize = 10;
 
 /// Hot keys in the response of one node. There are more, because a key's requests may be spread over all nodes.
-const NODE_KEYS_MAX: usize = 5 * KEYS_MAX;
+const MAX_NODE_KEYS: usize = 5 * MAX_KEYS;
 
 /// Partitions with fewer live keys are ignored: a few large values are not skew.
-const PARTITION_KEYS_MIN: u64 = 100;
+const MIN_PARTITION_KEYS: u64 = 100;
 
-/// A partition is skewed if it holds this many times its fair share of a node's data, and at least `SKEW_SHARE_MIN`.
+/// A partition is skewed if it holds this many times its fair share of a node's data, and at least `MIN_SKEW_SHARE`.
 const SKEW_FACTOR: f64 = 10.0;
-const SKEW_SHARE_MIN: f64 = 0.05;
+const MIN_SKEW_SHARE: f64 = 0.05;
 
 /// The search for a partition's tag ends when a tag has this many keys.
 const TAG_KEYS: u16 = 50;
 
 /// The search also ends after this time.
-const TAG_TIME_MAX: Duration = Duration::from_secs(1);
+const TAG_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Uneven load in the cluster.
 #[derive(Serialize)]
@@ -102,33 +102,33 @@ struct PartitionJson {
 }
 
 /// Reports the hotspots of this node.
-pub(super) async fn of_node(CheckedRequest { api, requester, uri, .. }: CheckedRequest) -> Result {
+pub(super) async fn local(AuthorizedRequest { state: api, requester, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
     let view = api.view()?;
-    Ok(reply::json(&own_hotspots(&api.node, &view, |key| requester.may_see(key)).await?))
+    Ok(response::json(&local_hotspots(&api.node, &view, |key| requester.may_see(key)).await?))
 }
 
 /// Reports the hotspots of the cluster.
-pub(super) async fn of_all(CheckedRequest { api, requester, uri, .. }: CheckedRequest) -> Result {
+pub(super) async fn cluster(AuthorizedRequest { state: api, requester, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
     let view = api.view()?;
-    let mut responses = responses_of_others(&api.node, &view, None, |_| "/admin/node/hotspots".to_owned()).await;
-    responses.insert(view.me, own_hotspots(&api.node, &view, |_| true).await?);
-    let (nodes, silent) = by_name(&view, responses, |node| &node.name);
+    let mut responses = fan_out(&api.node, &view, None, |_| "/admin/node/hotspots".to_owned()).await;
+    responses.insert(view.me, local_hotspots(&api.node, &view, |_| true).await?);
+    let (nodes, silent) = sort_by_name(&view, responses, |node| &node.name);
     let rates = nodes.iter().flat_map(|node| &node.hot_keys);
     let rates = rates.filter_map(|hot| Some((BASE64.decode(hot.key_base64.as_ref()?).ok()?, hot.requests_per_second)));
-    let hot_keys = hottest(rates, KEYS_MAX, |key| requester.may_see(key));
+    let hot_keys = hottest(rates, MAX_KEYS, |key| requester.may_see(key));
     let largest_partition = largest(nodes.iter().filter_map(|node| node.largest_partition));
     let tag = match largest_partition {
         Some(largest) if largest.is_skewed => common_tag(&api.node, &requester, Partition(largest.partition)).await,
         _ => None,
     };
     let requests_per_second = round(nodes.iter().map(|node| node.requests_per_second).sum());
-    Ok(reply::json(&HotspotsJson { requests_per_second, hot_keys, largest_partition, tag, silent }))
+    Ok(response::json(&HotspotsJson { requests_per_second, hot_keys, largest_partition, tag, silent }))
 }
 
-async fn own_hotspots(node: &Node, view: &View, may_see: impl Fn(&[u8]) -> bool) -> Result<NodeHotspotsJson> {
-    let hotspots = node.door.hotspots().await?;
+async fn local_hotspots(node: &NodeContext, view: &View, may_see: impl Fn(&[u8]) -> bool) -> Result<NodeHotspotsJson> {
+    let hotspots = node.workers.hotspots().await?;
     let rates = hotspots.keys.iter().map(|(key, rate)| (key.as_bytes().to_vec(), *rate));
     let partitions = (0..view.layout.partitions()).map(Partition);
     let owned = partitions.filter(|partition| view.layout.replicas(*partition).any(|owner| owner == view.me)).count();
@@ -136,7 +136,7 @@ async fn own_hotspots(node: &Node, view: &View, may_see: impl Fn(&[u8]) -> bool)
         name: node.name.to_string(),
         cluster: node.cluster.to_string(),
         requests_per_second: round(hotspots.rate),
-        hot_keys: hottest(rates, NODE_KEYS_MAX, may_see),
+        hot_keys: hottest(rates, MAX_NODE_KEYS, may_see),
         largest_partition: largest(sizes(&hotspots.partitions, owned)),
     })
 }
@@ -167,8 +167,8 @@ fn sizes(partitions: &[(Partition, PartitionSummary)], owned: usize) -> impl Ite
     let live = |sum: &PartitionSummary| sum.keys.saturating_sub(sum.tombstones);
     let all_keys: u64 = partitions.iter().map(|(_, sum)| live(sum)).sum();
     let all_bytes: u64 = partitions.iter().map(|(_, sum)| sum.bytes).sum();
-    let skewed_from = (SKEW_FACTOR / owned as f64).max(SKEW_SHARE_MIN);
-    partitions.iter().filter(move |(_, sum)| live(sum) >= PARTITION_KEYS_MIN).map(move |(partition, sum)| {
+    let skewed_from = (SKEW_FACTOR / owned as f64).max(MIN_SKEW_SHARE);
+    partitions.iter().filter(move |(_, sum)| live(sum) >= MIN_PARTITION_KEYS).map(move |(partition, sum)| {
         let share = (live(sum) as f64 / all_keys as f64).max(sum.bytes as f64 / all_bytes as f64);
         PartitionJson {
             partition: partition.0,
@@ -185,12 +185,12 @@ fn largest(partitions: impl Iterator<Item = PartitionJson>) -> Option<PartitionJ
 }
 
 /// Lists keys of a partition until a tag has occurred [`TAG_KEYS`] times, and returns that tag.
-async fn common_tag(node: &Node, requester: &Requester, partition: Partition) -> Option<String> {
+async fn common_tag(node: &NodeContext, requester: &Requester, partition: Partition) -> Option<String> {
     if !requester.may_see(b"") {
         return None;
     }
-    let door = node.door.for_tenant(requester.tenant());
-    let deadline = Instant::now() + TAG_TIME_MAX;
+    let door = node.workers.for_tenant(requester.tenant());
+    let deadline = Instant::now() + TAG_SEARCH_TIMEOUT;
     let terms = RequestOptions { quorum: 1, ..RequestOptions::default() };
     let mut listing = ListKeys { partition, prefix: Bytes::new(), after: None, limit: 2 * TAG_KEYS, options: terms };
     let mut counts = BTreeMap::<Vec<u8>, u16>::new();

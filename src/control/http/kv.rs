@@ -20,24 +20,24 @@ use sloop_wire::types::Key;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::access::{CheckedRequest, Requester};
+use super::access::{AuthorizedRequest, Requester};
 use super::conditional::Representation;
-use super::reply::Base64;
-use super::request::{self, WriteParts};
-use super::{Api, JSON, RAW, Refusal, Result, reply};
+use super::request::{self, WriteOptions};
+use super::response::Base64;
+use super::{ApiError, AppState, JSON, RAW, Result, response};
 
 /// A listing ends after this time with the keys that it has, so that no proxy gives up on a long one.
-const LIST_TIME_MAX: Duration = Duration::from_secs(2);
+const LIST_TIME_LIMIT: Duration = Duration::from_secs(2);
 
 /// Bytes in a listing for each byte of a key: once as text, once in base64.
-const BYTES_PER_BYTE: usize = 3;
+const RESPONSE_BYTES_PER_KEY_BYTE: usize = 3;
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Keys")]
-pub(super) struct KeysJson<'a> {
+pub(super) struct ListResponse<'a> {
     /// By partition, then by key. Keys with the same tag are in the order of their bytes.
-    keys: Vec<KeyJson<'a>>,
+    keys: Vec<ListedKey<'a>>,
     /// The cursor of the next request; null after the last key. More keys can follow also if `keys` is empty.
     next: Option<String>,
 }
@@ -45,83 +45,90 @@ pub(super) struct KeysJson<'a> {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Key", rename_all = "camelCase")]
-struct KeyJson<'a> {
+struct ListedKey<'a> {
     /// The key as text.
     key: Cow<'a, str>,
     /// The exact key.
     key_base64: Base64<'a>,
 }
 
-pub(super) async fn get(CheckedRequest { api, requester, uri, headers }: CheckedRequest) -> Result {
+pub(super) async fn get(AuthorizedRequest { state: api, requester, uri, headers }: AuthorizedRequest) -> Result {
     let key = request::key(&uri, "/kv/")?;
-    let representation = accepted(&headers);
+    let representation = negotiate(&headers);
     let names = representation == Representation::Json;
-    let terms = RequestOptions { replica_names: names, ..request::terms(&uri, &headers, "r")? };
+    let terms = RequestOptions { replica_names: names, ..request::options(&uri, &headers, "r")? };
     let get = Get { key, options: terms, after: request::after(&headers)? };
-    let size = |found: &ReadResult| reply::found_bytes(found, representation);
-    let (found, permit) = requester.share(&api.replies).read(|| find(&api, &requester, get.clone()), size).await?;
+    let size = |found: &ReadResult| response::get_size(found, representation);
+    let (found, permit) =
+        requester.budget(&api.response_memory).read(|| read(&api, &requester, get.clone()), size).await?;
     let mut response = match representation {
-        Representation::Json => reply::found(&api.node, found, permit).await?,
-        Representation::Raw => reply::found_raw(&found, permit)?,
+        Representation::Json => response::get_json(&api.node, found, permit).await?,
+        Representation::Raw => response::get_raw(&found, permit)?,
     };
     response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
 }
 
-async fn find(api: &Api, requester: &Requester, get: Get) -> Result<ReadResult> {
+async fn read(api: &AppState, requester: &Requester, get: Get) -> Result<ReadResult> {
     match api.request(requester, Request::Get(get)).await? {
         Reply::Read(found) => Ok(found),
         other => unreachable!("a GET was answered by {other:?}"),
     }
 }
 
-pub(super) async fn put(CheckedRequest { api, requester, uri, headers }: CheckedRequest, body: Body) -> Result {
+pub(super) async fn put(
+    AuthorizedRequest { state: api, requester, uri, headers }: AuthorizedRequest,
+    body: Body,
+) -> Result {
     let key = request::key(&uri, "/kv/")?;
     requester.check_write(&key)?;
-    let terms = request::terms(&uri, &headers, "w")?;
-    let (body, _taken) = request::body(&headers, body, &requester.share(&api.bodies)).await?;
-    let (parts, headers) = reply::elsewhere(body.len(), move || (request::put(&headers, body), headers)).await;
-    let (value, WriteParts { causality, operation }) = parts?;
+    let terms = request::options(&uri, &headers, "w")?;
+    let (body, _taken) = request::body(&headers, body, &requester.budget(&api.request_memory)).await?;
+    let (parts, headers) = response::offload(body.len(), move || (request::put(&headers, body), headers)).await;
+    let (value, WriteOptions { mode: causality, operation }) = parts?;
     write(&api, &requester, &headers, Request::Put(Put { key, value, mode: causality, operation, options: terms }))
         .await
 }
 
-pub(super) async fn delete(CheckedRequest { api, requester, uri, headers }: CheckedRequest, body: Body) -> Result {
+pub(super) async fn delete(
+    AuthorizedRequest { state: api, requester, uri, headers }: AuthorizedRequest,
+    body: Body,
+) -> Result {
     let key = request::key(&uri, "/kv/")?;
     requester.check_write(&key)?;
-    let terms = request::terms(&uri, &headers, "w")?;
-    let (body, _taken) = request::body(&headers, body, &requester.share(&api.bodies)).await?;
-    let WriteParts { causality, operation } = request::delete(&headers, &body)?;
+    let terms = request::options(&uri, &headers, "w")?;
+    let (body, _taken) = request::body(&headers, body, &requester.budget(&api.request_memory)).await?;
+    let WriteOptions { mode: causality, operation } = request::delete(&headers, &body)?;
     write(&api, &requester, &headers, Request::Delete(Delete { key, mode: causality, operation, options: terms })).await
 }
 
-pub(super) async fn siblings(CheckedRequest { api, requester, uri, .. }: CheckedRequest) -> Result {
+pub(super) async fn siblings(AuthorizedRequest { state: api, requester, uri, .. }: AuthorizedRequest) -> Result {
     let (key, value_bytes) = (request::key(&uri, "/debug/siblings/")?, request::value_bytes(&uri)?);
-    let budget = requester.share(&api.replies);
-    let (copies, permit) = budget.read(|| copies(&api, &requester, &key), reply::copies_bytes).await?;
-    reply::siblings(key, copies, value_bytes, api.cluster_time(), permit).await
+    let budget = requester.budget(&api.response_memory);
+    let (copies, permit) = budget.read(|| local_versions(&api, &requester, &key), response::siblings_size).await?;
+    response::siblings(key, copies, value_bytes, api.cluster_time(), permit).await
 }
 
 /// The copy of a key on this node.
-pub(super) async fn copies(api: &Api, requester: &Requester, key: &Key) -> Result<VersionList> {
+pub(super) async fn local_versions(api: &AppState, requester: &Requester, key: &Key) -> Result<VersionList> {
     match api.request(requester, Request::Siblings(key.clone())).await? {
         Reply::Siblings(copies) => Ok(copies),
         other => unreachable!("a siblings request was answered by {other:?}"),
     }
 }
 
-async fn write(api: &Api, requester: &Requester, headers: &HeaderMap, request: Request) -> Result {
+async fn write(api: &AppState, requester: &Requester, headers: &HeaderMap, request: Request) -> Result {
     let tombstone = matches!(request, Request::Delete(_));
     match api.request(requester, request).await {
-        Ok(Reply::Write(written)) => reply::written(&api.node, tombstone, &written, accepted(headers)),
+        Ok(Reply::Write(written)) => response::written(&api.node, tombstone, &written, negotiate(headers)),
         Ok(other) => unreachable!("a write was answered by {other:?}"),
-        Err(ServerError::Context(_)) if headers.contains_key(IF_MATCH) => Err(Refusal::TagMismatch),
+        Err(ServerError::Context(_)) if headers.contains_key(IF_MATCH) => Err(ApiError::TagMismatch),
         Err(failure) => Err(failure.into()),
     }
 }
 
 /// Negotiates the representation: raw if `Accept` names that type, and does not rank JSON higher.
-fn accepted(headers: &HeaderMap) -> Representation {
+fn negotiate(headers: &HeaderMap) -> Representation {
     let json = || [JSON, "application/*", "*/*"].into_iter().find_map(|range| quality(headers, range));
     match quality(headers, RAW) {
         Some(raw) if raw > 0.0 && raw >= json().unwrap_or(0.0) => Representation::Raw,
@@ -142,37 +149,37 @@ fn quality(headers: &HeaderMap, range: &str) -> Option<f32> {
 }
 
 /// The keys of the cluster, page by page.
-pub(super) async fn list(CheckedRequest { api, requester, uri, headers }: CheckedRequest) -> Result {
-    let (wanted, cursor) = wanted_keys(&uri, &headers)?;
+pub(super) async fn list(AuthorizedRequest { state: api, requester, uri, headers }: AuthorizedRequest) -> Result {
+    let (wanted, cursor) = parse_list_request(&uri, &headers)?;
     let start = match cursor {
         None => Cursor::start(api.node.ring, &wanted.prefix),
         Some(cursor) if cursor.ring() == api.node.ring => cursor,
-        Some(_) => return Err(Refusal::malformed("cursor: it belongs to another cluster")),
+        Some(_) => return Err(ApiError::malformed("cursor: it belongs to another cluster")),
     };
     requester.check(&Request::ListKeys(wanted.clone()))?;
-    let (door, budget) = (api.node.door.for_tenant(requester.tenant()), requester.share(&api.replies));
+    let (door, budget) = (api.node.workers.for_tenant(requester.tenant()), requester.budget(&api.response_memory));
     let read = || async { Ok(read_keys(&door, &wanted, start.clone()).await?) };
     let ((keys, next), permit) = budget.read(read, |(keys, _)| listing_bytes(keys)).await?;
     let bytes = listing_bytes(&keys);
     let encode = move || {
-        let key = |key| KeyJson { key: String::from_utf8_lossy(key), key_base64: Base64(key) };
+        let key = |key| ListedKey { key: String::from_utf8_lossy(key), key_base64: Base64(key) };
         let keys = keys.iter().map(|it: &Key| key(it.as_bytes())).collect();
-        reply::text(&KeysJson { keys, next: next.as_ref().map(Cursor::to_string) })
+        response::encode_json(&ListResponse { keys, next: next.as_ref().map(Cursor::to_string) })
     };
-    Ok(reply::large(bytes, permit, encode).await)
+    Ok(response::large(bytes, permit, encode).await)
 }
 
 fn listing_bytes(keys: &[Key]) -> usize {
-    keys.iter().map(|key| key.as_bytes().len() * BYTES_PER_BYTE).sum()
+    keys.iter().map(|key| key.as_bytes().len() * RESPONSE_BYTES_PER_KEY_BYTE).sum()
 }
 
 /// Which keys to list, and where the listing continues. The partition is not set yet.
-fn wanted_keys(uri: &Uri, headers: &HeaderMap) -> Result<(ListKeys, Option<Cursor>)> {
+fn parse_list_request(uri: &Uri, headers: &HeaderMap) -> Result<(ListKeys, Option<Cursor>)> {
     let terms = RequestOptions { timeout_ms: request::deadline(headers)?, ..RequestOptions::default() };
     let mut keys =
         ListKeys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: MAX_PAGE_LIMIT, options: terms };
     let mut cursor = None;
-    let wrong_cursor = |error: CursorError| Refusal::malformed(format!("cursor: {error}"));
+    let wrong_cursor = |error: CursorError| ApiError::malformed(format!("cursor: {error}"));
     for (name, value) in request::parameters(uri) {
         match name {
             // HTTP libraries encode a space in a query as a plus.
@@ -182,7 +189,7 @@ fn wanted_keys(uri: &Uri, headers: &HeaderMap) -> Result<(ListKeys, Option<Curso
                 keys.limit = u16::try_from(limit).expect("at most a page");
             }
             "cursor" => cursor = Some(value.parse().map_err(wrong_cursor)?),
-            "r" => keys.options.quorum = request::copies(name, value)?,
+            "r" => keys.options.quorum = request::parse_quorum(name, value)?,
             "deadline_ms" => keys.options.timeout_ms = request::number(name, value, u32::MAX)?,
             _ => return Err(request::unknown(name, "known here are prefix, limit, cursor, r and deadline_ms")),
         }
@@ -198,7 +205,7 @@ async fn read_keys(door: &Door, wanted: &ListKeys, start: Cursor) -> Result<(Vec
     // Without any progress, the client would send the same cursor for ever.
     while walk.cursor().partition().is_some()
         && keys.len() < limit
-        && (began.elapsed() < LIST_TIME_MAX || *walk.cursor() == start)
+        && (began.elapsed() < LIST_TIME_LIMIT || *walk.cursor() == start)
     {
         match walk.take() {
             Some(Ok(page)) => keys.extend(page.keys),

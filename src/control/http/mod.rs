@@ -12,21 +12,21 @@ mod request;
 mod kv;
 mod replicas;
 mod admin;
-mod numbers;
+mod node_stats;
 mod cluster;
 mod dashboard;
 mod experiments;
-mod live;
-mod moments;
-mod orders;
+mod overview;
+mod cluster_series;
+mod topology;
 mod transfers;
 mod repairs;
 mod scrub;
 mod hotspots;
 #[cfg(test)]
 mod openapi;
-mod reply;
-mod refusal;
+mod response;
+mod error;
 mod budget;
 #[cfg(test)]
 mod tests;
@@ -48,28 +48,28 @@ use sloop_runtime::fair::Limiter;
 use sloop_wire::types::WallTime;
 use tokio::sync::{Mutex, Semaphore};
 
-use self::access::Need;
+use self::access::Permission;
 use self::conditional::Preconditions;
+use self::error::ApiError;
 use self::experiments::Experiments;
-use self::live::LastResponses;
-use self::refusal::Refusal;
-use super::node::{Node, Phase};
+use self::overview::OverviewCache;
+use super::node::{NodeContext, Phase};
 use super::readiness::Problem;
 
 /// Memory for incoming request bodies. Further requests wait.
-const BODIES_BYTES_MAX: usize = 64 << 20;
+const MAX_REQUEST_MEMORY: usize = 64 << 20;
 
 /// Memory for responses that slow clients read. Further responses wait.
-const REPLIES_BYTES_MAX: usize = 128 << 20;
+const MAX_RESPONSE_MEMORY: usize = 128 << 20;
 
 /// Bodies and responses each get at most one part in this many of the node's memory.
 const MEMORY_DIVISOR: usize = 8;
 
 /// Requests about the cluster in progress, such as those of dashboards. Many of them query all other nodes.
-const CLUSTER_REQUESTS_MAX: usize = 32;
+const MAX_CLUSTER_REQUESTS: usize = 32;
 
 /// Health checks, which need no token and reveal only one bit each.
-const OPEN_PATHS: [&str; 3] = ["/admin/health", "/health/live", "/health/ready"];
+const PUBLIC_PATHS: [&str; 3] = ["/admin/health", "/health/live", "/health/ready"];
 
 /// The content type of the API's own format.
 const JSON: &str = "application/json";
@@ -84,7 +84,7 @@ static CONTEXT: HeaderName = HeaderName::from_static("x-sloop-context");
 static EXPIRES_AT: HeaderName = HeaderName::from_static("x-sloop-expires-at");
 
 /// Larger contexts are only in JSON bodies, because clients and proxies limit the length of headers.
-const CONTEXT_HEADER_BYTES_MAX: usize = 16 * 1_024;
+const MAX_CONTEXT_HEADER_BYTES: usize = 16 * 1_024;
 
 /// Base64 with or without padding.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -93,25 +93,25 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 );
 
 /// A response, or why there is none.
-type Result<T = Response, E = Refusal> = std::result::Result<T, E>;
+type Result<T = Response, E = ApiError> = std::result::Result<T, E>;
 
 /// The API with its limits.
-struct Api {
-    node: Node,
-    bodies: Limiter,
-    replies: Limiter,
+struct AppState {
+    node: NodeContext,
+    request_memory: Limiter,
+    response_memory: Limiter,
     /// Metrics are rendered one at a time, which leaves a blocking thread for other work.
-    renders: Limiter,
+    metrics_renders: Limiter,
     /// A Merkle tree can read the whole store, so only one is built at a time.
-    whole_reads: Arc<Semaphore>,
-    live: Mutex<LastResponses>,
+    merkle_builds: Arc<Semaphore>,
+    overview: Mutex<OverviewCache>,
     experiments: Arc<Experiments>,
 }
 
-impl Api {
+impl AppState {
     /// The cluster as this node sees it now.
     fn view(&self) -> Result<Arc<View>, Phase> {
-        self.node.members.borrow().view.clone().ok_or(Phase::Connecting)
+        self.node.snapshot.borrow().view.clone().ok_or(Phase::Connecting)
     }
 
     /// Returns the time by which values expire: the cluster's if this node knows it, and otherwise its own.
@@ -130,44 +130,44 @@ pub fn unready(phase: Phase) -> Router {
         .route("/health/ready", ready.clone())
         .route("/admin/health", ready)
         .merge(dashboard::files())
-        .fallback(move || async move { Refusal::Unready(phase) })
+        .fallback(move || async move { ApiError::NotReady(phase) })
         .method_not_allowed_fallback(other_method)
         .layer(from_fn(conditional::revalidate))
 }
 
 /// The complete API.
-pub fn router(node: Node) -> Router {
+pub fn router(node: NodeContext) -> Router {
     let bytes_max = usize::try_from(node.memory).unwrap_or(usize::MAX) / MEMORY_DIVISOR;
-    let cluster_requests = Limiter::new(CLUSTER_REQUESTS_MAX);
-    let api = Arc::new(Api {
+    let cluster_requests = Limiter::new(MAX_CLUSTER_REQUESTS);
+    let api = Arc::new(AppState {
         node,
-        bodies: Limiter::new(BODIES_BYTES_MAX.min(bytes_max)),
-        replies: Limiter::new(REPLIES_BYTES_MAX.min(bytes_max)),
-        renders: Limiter::new(1),
-        whole_reads: Arc::new(Semaphore::new(1)),
-        live: Mutex::default(),
+        request_memory: Limiter::new(MAX_REQUEST_MEMORY.min(bytes_max)),
+        response_memory: Limiter::new(MAX_RESPONSE_MEMORY.min(bytes_max)),
+        metrics_renders: Limiter::new(1),
+        merkle_builds: Arc::new(Semaphore::new(1)),
+        overview: Mutex::default(),
         experiments: Experiments::new(),
     });
     let routed = routes().into_iter().fold(Router::new(), |router, (path, need, mut methods)| {
-        if need != Need::Token {
+        if need != Permission::Authenticated {
             methods = methods
-                .route_layer(from_fn_with_state(cluster_requests.clone(), access::limit))
-                .route_layer(from_fn_with_state(need, access::check));
+                .route_layer(from_fn_with_state(cluster_requests.clone(), access::limit_concurrency))
+                .route_layer(from_fn_with_state(need, access::authorize));
         }
         router.route(path, methods)
     });
     routed
-        .fallback(async || Refusal::NotFound)
+        .fallback(async || ApiError::NotFound)
         .method_not_allowed_fallback(other_method)
-        .layer(from_fn_with_state(Arc::clone(&api), guard_and_revalidate))
+        .layer(from_fn_with_state(Arc::clone(&api), authenticate_and_revalidate))
         .with_state(api)
         .merge(dashboard::files().layer(from_fn(conditional::revalidate)))
 }
 
 /// The middleware of all API requests. It is a single layer, because each layer adds 4% to the cost of a GET.
-async fn guard_and_revalidate(State(api): State<Arc<Api>>, request: Request, next: Next) -> Response {
+async fn authenticate_and_revalidate(State(api): State<Arc<AppState>>, request: Request, next: Next) -> Response {
     let preconditions = Preconditions::of(&request);
-    preconditions.evaluate(access::guarded(&api, request, next).await)
+    preconditions.evaluate(access::authenticate(&api, request, next).await)
 }
 
 /// Makes every response of an API close its connection, so that clients and proxies move to other nodes.
@@ -181,57 +181,57 @@ pub fn draining(router: Router) -> Router {
 
 /// The response has an `Allow` header already.
 async fn other_method(method: Method) -> Result<StatusCode> {
-    if method == Method::OPTIONS { Ok(StatusCode::NO_CONTENT) } else { Err(Refusal::Method) }
+    if method == Method::OPTIONS { Ok(StatusCode::NO_CONTENT) } else { Err(ApiError::MethodNotAllowed) }
 }
 
 /// A context as a header; `None` if it is too large for one.
 fn context_header(context: &[u8]) -> Option<HeaderValue> {
     let text = BASE64.encode(context);
-    (text.len() <= CONTEXT_HEADER_BYTES_MAX).then(|| text.try_into().expect("base64 is visible ASCII"))
+    (text.len() <= MAX_CONTEXT_HEADER_BYTES).then(|| text.try_into().expect("base64 is visible ASCII"))
 }
 
 /// All paths, and what they need. The key is everything after the prefix of a path. An empty key is refused, except
 /// that `/kv/` is the list of keys.
-fn routes() -> Vec<(&'static str, Need, MethodRouter<Arc<Api>>)> {
+fn routes() -> Vec<(&'static str, Permission, MethodRouter<Arc<AppState>>)> {
     let key = get(kv::get).put(kv::put).delete(kv::delete);
     let (siblings, ring, replicas) = (get(kv::siblings), get(cluster::ring), get(replicas::replicas));
     let experiments = get(experiments::list).post(experiments::start).delete(experiments::stop);
     vec![
-        ("/kv/", Need::Token, get(kv::list)),
-        ("/kv/{*key}", Need::Token, key),
-        ("/debug/siblings/", Need::Token, siblings.clone()),
-        ("/debug/siblings/{*key}", Need::Token, siblings),
-        ("/health/live", Need::Token, get(admin::live)),
-        ("/health/ready", Need::Token, get(admin::ready)),
-        ("/admin/health", Need::Token, get(admin::ready)),
-        ("/admin/info", Need::Token, get(admin::info)),
-        ("/admin/cluster", Need::Cluster, get(cluster::cluster)),
-        ("/admin/node", Need::Cluster, get(numbers::numbers)),
-        ("/admin/live", Need::Cluster, get(live::live)),
-        ("/admin/layout", Need::Cluster, get(cluster::layout)),
-        ("/admin/copies/", Need::Cluster, replicas.clone()),
-        ("/admin/copies/{*key}", Need::Cluster, replicas),
-        ("/admin/experiments", Need::Cluster, experiments),
-        ("/admin/experiments/{job}", Need::Cluster, post(experiments::start_job)),
-        ("/admin/node/repairs", Need::Cluster, get(repairs::of_node)),
-        ("/admin/repairs", Need::Cluster, get(repairs::of_all)),
-        ("/admin/node/hotspots", Need::Cluster, get(hotspots::of_node)),
-        ("/admin/hotspots", Need::Cluster, get(hotspots::of_all)),
-        ("/admin/node/scrub", Need::ClusterOrNode, get(scrub::of_node).post(scrub::start_here)),
-        ("/admin/scrub", Need::Cluster, get(scrub::of_all).post(scrub::start)),
-        ("/admin/cluster/plan", Need::Cluster, get(orders::plan)),
-        ("/admin/cluster/leave", Need::Cluster, post(orders::leave)),
-        ("/admin/cluster/remove", Need::Cluster, post(orders::remove)),
-        ("/admin/cluster/replace", Need::Cluster, post(orders::replace)),
-        ("/admin/cluster/weight", Need::Cluster, post(orders::weight)),
-        ("/admin/cluster/zone", Need::Cluster, post(orders::zone)),
-        ("/admin/cluster/commit", Need::Cluster, post(orders::commit)),
-        ("/admin/cluster/clear", Need::Cluster, post(orders::clear)),
-        ("/admin/cluster/transfers", Need::Cluster, get(transfers::transfers)),
-        ("/admin/ring/", Need::Cluster, ring.clone()),
-        ("/admin/ring/{*key}", Need::Cluster, ring),
-        ("/admin/anti-entropy/merkle-snapshot", Need::AllKeys, get(admin::merkle_snapshot)),
-        ("/admin/openapi.json", Need::Token, get(admin::openapi)),
-        ("/metrics", Need::Cluster, get(admin::metrics)),
+        ("/kv/", Permission::Authenticated, get(kv::list)),
+        ("/kv/{*key}", Permission::Authenticated, key),
+        ("/debug/siblings/", Permission::Authenticated, siblings.clone()),
+        ("/debug/siblings/{*key}", Permission::Authenticated, siblings),
+        ("/health/live", Permission::Authenticated, get(admin::live)),
+        ("/health/ready", Permission::Authenticated, get(admin::ready)),
+        ("/admin/health", Permission::Authenticated, get(admin::ready)),
+        ("/admin/info", Permission::Authenticated, get(admin::info)),
+        ("/admin/cluster", Permission::Cluster, get(cluster::cluster)),
+        ("/admin/node", Permission::Cluster, get(node_stats::get)),
+        ("/admin/live", Permission::Cluster, get(overview::get)),
+        ("/admin/layout", Permission::Cluster, get(cluster::layout)),
+        ("/admin/copies/", Permission::Cluster, replicas.clone()),
+        ("/admin/copies/{*key}", Permission::Cluster, replicas),
+        ("/admin/experiments", Permission::Cluster, experiments),
+        ("/admin/experiments/{job}", Permission::Cluster, post(experiments::start_job)),
+        ("/admin/node/repairs", Permission::Cluster, get(repairs::local)),
+        ("/admin/repairs", Permission::Cluster, get(repairs::cluster)),
+        ("/admin/node/hotspots", Permission::Cluster, get(hotspots::local)),
+        ("/admin/hotspots", Permission::Cluster, get(hotspots::cluster)),
+        ("/admin/node/scrub", Permission::ClusterOrNode, get(scrub::local).post(scrub::start_local)),
+        ("/admin/scrub", Permission::Cluster, get(scrub::cluster).post(scrub::start)),
+        ("/admin/cluster/plan", Permission::Cluster, get(topology::plan)),
+        ("/admin/cluster/leave", Permission::Cluster, post(topology::leave)),
+        ("/admin/cluster/remove", Permission::Cluster, post(topology::remove)),
+        ("/admin/cluster/replace", Permission::Cluster, post(topology::replace)),
+        ("/admin/cluster/weight", Permission::Cluster, post(topology::weight)),
+        ("/admin/cluster/zone", Permission::Cluster, post(topology::zone)),
+        ("/admin/cluster/commit", Permission::Cluster, post(topology::commit)),
+        ("/admin/cluster/clear", Permission::Cluster, post(topology::clear)),
+        ("/admin/cluster/transfers", Permission::Cluster, get(transfers::transfers)),
+        ("/admin/ring/", Permission::Cluster, ring.clone()),
+        ("/admin/ring/{*key}", Permission::Cluster, ring),
+        ("/admin/anti-entropy/merkle-snapshot", Permission::AllKeys, get(admin::merkle_snapshot)),
+        ("/admin/openapi.json", Permission::Authenticated, get(admin::openapi)),
+        ("/metrics", Permission::Cluster, get(admin::metrics)),
     ]
 }

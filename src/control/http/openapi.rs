@@ -11,48 +11,51 @@ use serde_json::{Map, Value, json};
 use sloop_wire::limits::MAX_KEY_BYTES;
 use sloop_wire::request::MAX_PAGE_LIMIT;
 
-use super::OPEN_PATHS;
-use super::admin::{Health, Info, Merkle};
+use super::PUBLIC_PATHS;
+use super::admin::{Health, MerkleSnapshot, NodeInfo};
 use super::cluster::{ClusterJson, OwnersJson, RingJson};
-use super::experiments::RunJson;
+use super::experiments::ExperimentRun;
 use super::hotspots::{HotspotsJson, NodeHotspotsJson};
-use super::kv::KeysJson;
-use super::live::LiveJson;
-use super::numbers::NumbersJson;
-use super::orders::{NoBody, NodeBody, PlanJson, ReplaceBody, WeightBody, ZoneBody};
+use super::kv::ListResponse;
+use super::node_stats::NodeStats;
+use super::overview::Overview;
 use super::repairs::{NodeRepairsJson, RepairsJson};
-use super::replicas::ReplicasJson;
-use super::reply::{CopiesJson, FoundJson, WrittenJson};
-use super::request::{VALUE_BYTES, WriteJson};
+use super::replicas::KeyReplicas;
+use super::request::{VALUE_BYTES, WriteRequest};
+use super::response::{GetResponse, SiblingsResponse, WriteResponse};
 use super::scrub::{NodeScrubJson, ScrubsJson};
+use super::topology::{EmptyRequest, NodeRequest, PlanJson, ReplaceRequest, WeightRequest, ZoneRequest};
 use super::transfers::TransfersJson;
-use crate::node::Load;
+use crate::node::BenchRequest;
 
 /// A refusal: the status and the reason.
-type Refused = (u16, &'static str);
+type ErrorResponse = (u16, &'static str);
 
-const MALFORMED: Refused =
+const MALFORMED: ErrorResponse =
     (400, "malformed, out of bounds, a context of another key or cluster, or a quorum above the number of copies");
-const MISMATCH: Refused = (412, "If-Match does not name the current ETag");
-const UNAUTHORIZED: Refused = (401, "the token is missing or wrong");
-const FORBIDDEN: Refused =
+const MISMATCH: ErrorResponse = (412, "If-Match does not name the current ETag");
+const UNAUTHORIZED: ErrorResponse = (401, "the token is missing or wrong");
+const FORBIDDEN: ErrorResponse =
     (403, "a web page of another site sent the request, or a node without a token has no such name");
-const NO_SUCH_NODE: Refused = (404, "no node has this name");
-const TOO_SLOW: Refused = (408, "the body took more than 30 s, or stopped while others waited for its memory");
-const CONFLICT: Refused = (409, "another operation had this id, or the key has too many siblings or bytes");
-const BUSY: Refused = (409, "another request reads the whole store");
-const RUNNING: Refused = (409, "an experiment is running");
-const IMPOSSIBLE: Refused = (409, "the change is not possible now: the error says why, and what to do");
-const CHANGED: Refused = (412, "If-None-Match: the key has a value. If-Match: the key has changed. See its context");
-const TOO_LARGE: Refused = (413, "the value has more than 10 MiB");
-const ENCODED: Refused = (415, "the body has a Content-Encoding");
-const UNREADABLE: Refused = (500, "the node cannot read its data");
-const UNAVAILABLE: Refused = (503, "no quorum before the deadline, overloaded, writes stopped, starting or stopping");
-const FULL: Refused = (507, "the disk is full");
+const UNKNOWN_NODE: ErrorResponse = (404, "no node has this name");
+const TOO_SLOW: ErrorResponse = (408, "the body took more than 30 s, or stopped while others waited for its memory");
+const CONFLICT: ErrorResponse = (409, "another operation had this id, or the key has too many siblings or bytes");
+const BUSY: ErrorResponse = (409, "another request reads the whole store");
+const RUNNING: ErrorResponse = (409, "an experiment is running");
+const CHANGE_REJECTED: ErrorResponse = (409, "the change is not possible now: the error says why, and what to do");
+const CHANGED: ErrorResponse =
+    (412, "If-None-Match: the key has a value. If-Match: the key has changed. See its context");
+const TOO_LARGE: ErrorResponse = (413, "the value has more than 10 MiB");
+const ENCODED: ErrorResponse = (415, "the body has a Content-Encoding");
+const UNREADABLE: ErrorResponse = (500, "the node cannot read its data");
+const UNAVAILABLE: ErrorResponse =
+    (503, "no quorum before the deadline, overloaded, writes stopped, starting or stopping");
+const FULL: ErrorResponse = (507, "the disk is full");
 
-const READ: &[Refused] = &[MALFORMED, UNREADABLE, UNAVAILABLE];
-const WRITE: &[Refused] = &[MALFORMED, TOO_SLOW, CONFLICT, CHANGED, TOO_LARGE, ENCODED, UNREADABLE, UNAVAILABLE, FULL];
-const ORDER: &[Refused] = &[MALFORMED, TOO_SLOW, IMPOSSIBLE, TOO_LARGE, ENCODED, UNAVAILABLE];
+const READ: &[ErrorResponse] = &[MALFORMED, UNREADABLE, UNAVAILABLE];
+const WRITE: &[ErrorResponse] =
+    &[MALFORMED, TOO_SLOW, CONFLICT, CHANGED, TOO_LARGE, ENCODED, UNREADABLE, UNAVAILABLE, FULL];
+const TOPOLOGY_CHANGE: &[ErrorResponse] = &[MALFORMED, TOO_SLOW, CHANGE_REJECTED, TOO_LARGE, ENCODED, UNAVAILABLE];
 
 /// Matches base64, with or without padding.
 const BASE64: &str = "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw](==?)?|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=?)?$";
@@ -154,13 +157,13 @@ fn operations(sent: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Vec<Ope
         parameter("header", "If-None-Match", "ETags: respond with 304 if one of them is current", &string),
         parameter("header", "If-Match", "ETags: respond with 412 unless one of them is current", &string),
     ];
-    let read_terms = [vec![key.clone()], terms("r"), read_options].concat();
+    let read_terms = [vec![key.clone()], request_options("r"), read_options].concat();
     let write_options = vec![
         parameter("header", "X-Sloop-Context", "the same as context in the body", &nonempty),
         parameter("header", "X-Sloop-Op-Id", "the same as opId in the body", &matching("^[!-~]([ -~]{0,62}[!-~])?$")),
         parameter("header", "If-Match", "one ETag: write only if the key has not changed since", &string),
     ];
-    let write_terms = [vec![writable_key], terms("w"), write_options].concat();
+    let write_terms = [vec![writable_key], request_options("w"), write_options].concat();
     let digits = matching("^[0-9]+$");
     let put_options = vec![
         parameter("header", "If-None-Match", "*: write only if the key has no value", &matching("^\\*$")),
@@ -178,155 +181,155 @@ fn operations(sent: &mut SchemaGenerator, read: &mut SchemaGenerator) -> Vec<Ope
         parameter("query", "leafCount", "a power of two", &leaves),
     ];
 
-    let found = json!({"application/json": schema::<FoundJson>(sent), "application/octet-stream": raw});
+    let found = json!({"application/json": schema::<GetResponse>(sent), "application/octet-stream": raw});
     let absent = json!({"type": "object", "required": ["found"], "properties": {"found": {"type": "boolean"}}});
     let absent = json!({"application/json": {"schema": absent}});
-    let value = json!({"application/json": schema::<WriteJson>(read), "application/octet-stream": raw});
+    let value = json!({"application/json": schema::<WriteRequest>(read), "application/octet-stream": raw});
     let delete = json!({"application/json": {"schema": {"$ref": "#/components/schemas/Delete"}}});
-    let written = json_of::<WrittenJson>(sent);
+    let written = json_of::<WriteResponse>(sent);
     let object = json!({"application/json": {"schema": {"type": "object"}}});
-    let info = json_of::<Info>(sent);
+    let info = json_of::<NodeInfo>(sent);
     let status = json_of::<Health>(sent);
     let health = |path, id, summary, is_well| {
-        node(path, id, summary).answers(200, is_well, &status).answers(503, "what is wrong", &status)
+        node(path, id, summary).response(200, is_well, &status).response(503, "what is wrong", &status)
     };
     let plan = json_of::<PlanJson>(sent);
-    let experiments = json_of::<Vec<RunJson>>(sent);
+    let experiments = json_of::<Vec<ExperimentRun>>(sent);
     let order = |id, summary| {
         let order = Operation::new("post", &format!("/admin/cluster/{id}"), id, "cluster", summary);
-        order.answers(200, "the new plan", &plan).refuses(ORDER)
+        order.response(200, "the new plan", &plan).errors(TOPOLOGY_CHANGE)
     };
-    let order_for = |id, summary, body| order(id, summary).requires(&body).refuses(&[NO_SUCH_NODE]);
+    let order_for = |id, summary, body| order(id, summary).required_body(&body).errors(&[UNKNOWN_NODE]);
     vec![
         Operation::new("get", "/kv/{key}", "get", "keys", "Read the values of a key.")
-            .takes(&read_terms)
-            .answers(200, "all values; the newest alone with Accept: application/octet-stream", &found)
+            .parameters(&read_terms)
+            .response(200, "all values; the newest alone with Accept: application/octet-stream", &found)
             .with_headers(200, &["ETag", "X-Sloop-Context", "X-Sloop-Level", "X-Sloop-Siblings", "X-Sloop-Expires-At"])
-            .answers(304, "the ETag in If-None-Match is current", &json!({}))
+            .response(304, "the ETag in If-None-Match is current", &json!({}))
             .with_headers(304, &["ETag", "X-Sloop-Context", "X-Sloop-Level"])
-            .refuses(&[MISMATCH])
-            .answers(404, "the key has no value", &absent)
+            .errors(&[MISMATCH])
+            .response(404, "the key has no value", &absent)
             .with_headers(404, &["X-Sloop-Context", "X-Sloop-Level"])
-            .refuses(READ),
+            .errors(READ),
         Operation::new("get", "/kv/", "list", "keys", "List keys.")
-            .takes(&listing())
-            .answers(200, "some keys, and the cursor for the next ones", &json_of::<KeysJson>(sent))
-            .refuses(READ),
+            .parameters(&list_parameters())
+            .response(200, "some keys, and the cursor for the next ones", &json_of::<ListResponse>(sent))
+            .errors(READ),
         Operation::new("put", "/kv/{key}", "put", "keys", "Write a value.")
-            .takes(&put_terms)
-            .reads(&value)
-            .answers(200, "the value was written", &written)
+            .parameters(&put_terms)
+            .body(&value)
+            .response(200, "the value was written", &written)
             .with_headers(200, &["ETag", "X-Sloop-Context", "X-Sloop-Level"])
-            .refuses(WRITE),
+            .errors(WRITE),
         Operation::new("delete", "/kv/{key}", "delete", "keys", "Delete the values of a key.")
-            .takes(&write_terms)
-            .reads(&delete)
-            .answers(200, "the key has no value now", &written)
+            .parameters(&write_terms)
+            .body(&delete)
+            .response(200, "the key has no value now", &written)
             .with_headers(200, &["X-Sloop-Context", "X-Sloop-Level"])
-            .refuses(WRITE),
+            .errors(WRITE),
         Operation::new("get", "/debug/siblings/{key}", "siblings", "keys", "All versions that this node has of a key.")
-            .takes(&[key.clone(), parameter("query", VALUE_BYTES, "so many bytes of each value", &count)])
-            .answers(200, "the node's own copy, with tombstones", &json_of::<CopiesJson>(sent))
-            .refuses(READ),
+            .parameters(&[key.clone(), parameter("query", VALUE_BYTES, "so many bytes of each value", &count)])
+            .response(200, "the node's own copy, with tombstones", &json_of::<SiblingsResponse>(sent))
+            .errors(READ),
         health("/health/live", "live", "Whether every core responds.", "they do"),
         health("/health/ready", "ready", "Whether the node serves reads and writes.", "it does"),
         health("/admin/health", "health", "The same as /health/ready.", "the node is ready"),
-        node("/admin/info", "info", "Name, version and cluster of the node.").answers(200, "the node", &info),
+        node("/admin/info", "info", "Name, version and cluster of the node.").response(200, "the node", &info),
         node("/admin/anti-entropy/merkle-snapshot", "merkleSnapshot", "The Merkle tree of a range of tokens.")
-            .takes(&range)
-            .answers(200, "the tree", &json_of::<Merkle>(sent))
-            .refuses(&[MALFORMED, BUSY, UNREADABLE, UNAVAILABLE, FULL]),
-        node("/admin/openapi.json", "openapi", "This document.").answers(200, "OpenAPI 3.1", &object),
-        node("/metrics", "metrics", "All metrics, for Prometheus.").answers(200, "see docs/METRICS.md", &text),
+            .parameters(&range)
+            .response(200, "the tree", &json_of::<MerkleSnapshot>(sent))
+            .errors(&[MALFORMED, BUSY, UNREADABLE, UNAVAILABLE, FULL]),
+        node("/admin/openapi.json", "openapi", "This document.").response(200, "OpenAPI 3.1", &object),
+        node("/metrics", "metrics", "All metrics, for Prometheus.").response(200, "see docs/METRICS.md", &text),
         cluster("/admin/cluster", "cluster", "The cluster as this node sees it.")
-            .answers(200, "layout and nodes", &json_of::<ClusterJson>(sent))
-            .refuses(&[MALFORMED, UNAVAILABLE]),
+            .response(200, "layout and nodes", &json_of::<ClusterJson>(sent))
+            .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/live", "liveNumbers", "All that the dashboard shows.")
-            .takes(&since)
-            .answers(200, "the cluster, what each node does, and the last 15 minutes", &json_of::<LiveJson>(sent))
-            .refuses(&[MALFORMED, UNAVAILABLE]),
+            .parameters(&since)
+            .response(200, "the cluster, what each node does, and the last 15 minutes", &json_of::<Overview>(sent))
+            .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/layout", "layout", "The owners of all partitions.")
-            .answers(200, "the preference list of each partition", &json_of::<OwnersJson>(sent))
-            .refuses(&[MALFORMED, UNAVAILABLE]),
+            .response(200, "the preference list of each partition", &json_of::<OwnersJson>(sent))
+            .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/node", "node", "What this node holds, and has to do.")
-            .takes(&since)
-            .answers(200, "the node's own numbers", &json_of::<NumbersJson>(sent))
-            .refuses(&[MALFORMED]),
+            .parameters(&since)
+            .response(200, "the node's own numbers", &json_of::<NodeStats>(sent))
+            .errors(&[MALFORMED]),
         cluster("/admin/copies/{key}", "copies", "What each owner of a key has of it.")
-            .takes(slice::from_ref(&key))
-            .answers(200, "owners and versions", &json_of::<ReplicasJson>(sent))
-            .refuses(READ),
+            .parameters(slice::from_ref(&key))
+            .response(200, "owners and versions", &json_of::<KeyReplicas>(sent))
+            .errors(READ),
         cluster("/admin/experiments", "experiments", "The experiments of this node.")
-            .answers(200, "the newest first", &experiments)
-            .refuses(&[MALFORMED]),
+            .response(200, "the newest first", &experiments)
+            .errors(&[MALFORMED]),
         Operation::new("post", "/admin/experiments", "startExperiment", "cluster", "Put a load on the cluster.")
-            .requires(&json_of::<Load>(read))
-            .answers(200, "all experiments", &experiments)
-            .refuses(&[MALFORMED, TOO_SLOW, RUNNING, TOO_LARGE, ENCODED, UNAVAILABLE]),
+            .required_body(&json_of::<BenchRequest>(read))
+            .response(200, "all experiments", &experiments)
+            .errors(&[MALFORMED, TOO_SLOW, RUNNING, TOO_LARGE, ENCODED, UNAVAILABLE]),
         Operation::new("post", "/admin/experiments/{job}", "runExperiment", "cluster", "Run an experiment of the lab.")
-            .takes(&[parameter(
+            .parameters(&[parameter(
                 "path",
                 "job",
                 "its name for `sloop lab run`, such as ycsb",
                 &matching("^[a-z][^/.]*$"),
             )])
-            .answers(200, "all experiments", &experiments)
-            .refuses(&[MALFORMED, RUNNING, UNAVAILABLE]),
+            .response(200, "all experiments", &experiments)
+            .errors(&[MALFORMED, RUNNING, UNAVAILABLE]),
         Operation::new("delete", "/admin/experiments", "stopExperiment", "cluster", "Stop the experiment that runs.")
-            .answers(200, "all experiments", &experiments)
-            .refuses(&[MALFORMED]),
+            .response(200, "all experiments", &experiments)
+            .errors(&[MALFORMED]),
         cluster("/admin/node/repairs", "nodeRepairs", "Which copies are out of sync with this node's.")
-            .answers(200, "what this node knows", &json_of::<NodeRepairsJson>(sent))
-            .refuses(&[MALFORMED, UNAVAILABLE]),
+            .response(200, "what this node knows", &json_of::<NodeRepairsJson>(sent))
+            .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/repairs", "repairs", "Which copies are out of sync, and what their repair waits for.")
-            .answers(200, "what each node knows", &json_of::<RepairsJson>(sent))
-            .refuses(&[MALFORMED, UNAVAILABLE]),
+            .response(200, "what each node knows", &json_of::<RepairsJson>(sent))
+            .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/node/hotspots", "nodeHotspots", "The hottest keys and the largest partition of this node.")
-            .answers(200, "keys that the token may not see are null", &json_of::<NodeHotspotsJson>(sent))
-            .refuses(&[MALFORMED, UNAVAILABLE]),
+            .response(200, "keys that the token may not see are null", &json_of::<NodeHotspotsJson>(sent))
+            .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/hotspots", "hotspots", "The hottest keys and the largest partition of the cluster.")
-            .answers(200, "keys that the token may not see are null", &json_of::<HotspotsJson>(sent))
-            .refuses(&[MALFORMED, UNAVAILABLE]),
+            .response(200, "keys that the token may not see are null", &json_of::<HotspotsJson>(sent))
+            .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/node/scrub", "nodeScrub", "Whether this node's store is sound.")
-            .answers(200, "what the node knows, and how far the last scrub came", &json_of::<NodeScrubJson>(sent))
-            .refuses(&[MALFORMED]),
+            .response(200, "what the node knows, and how far the last scrub came", &json_of::<NodeScrubJson>(sent))
+            .errors(&[MALFORMED]),
         Operation::new("post", "/admin/node/scrub", "scrubNode", "cluster", "Let this node read its whole store now.")
-            .reads(&json_of::<NoBody>(read))
-            .answers(200, "the scrub that has begun", &json_of::<NodeScrubJson>(sent))
-            .refuses(&[MALFORMED, TOO_SLOW, TOO_LARGE, ENCODED, UNAVAILABLE]),
+            .body(&json_of::<EmptyRequest>(read))
+            .response(200, "the scrub that has begun", &json_of::<NodeScrubJson>(sent))
+            .errors(&[MALFORMED, TOO_SLOW, TOO_LARGE, ENCODED, UNAVAILABLE]),
         cluster("/admin/scrub", "scrubs", "Whether the stores of all nodes are sound.")
-            .answers(200, "what each node knows", &json_of::<ScrubsJson>(sent))
-            .refuses(&[MALFORMED, UNAVAILABLE]),
+            .response(200, "what each node knows", &json_of::<ScrubsJson>(sent))
+            .errors(&[MALFORMED, UNAVAILABLE]),
         Operation::new("post", "/admin/scrub", "scrub", "cluster", "Let all nodes read their whole stores now.")
-            .reads(&json_of::<NoBody>(read))
-            .answers(200, "the scrubs that have begun", &json_of::<ScrubsJson>(sent))
-            .refuses(&[MALFORMED, TOO_SLOW, TOO_LARGE, ENCODED, UNAVAILABLE]),
+            .body(&json_of::<EmptyRequest>(read))
+            .response(200, "the scrubs that have begun", &json_of::<ScrubsJson>(sent))
+            .errors(&[MALFORMED, TOO_SLOW, TOO_LARGE, ENCODED, UNAVAILABLE]),
         cluster("/admin/ring/{key}", "ring", "Which nodes have a key.")
-            .takes(&[key])
-            .answers(200, "partition, owners and fallbacks", &json_of::<RingJson>(sent))
-            .refuses(&[MALFORMED, UNAVAILABLE]),
+            .parameters(&[key])
+            .response(200, "partition, owners and fallbacks", &json_of::<RingJson>(sent))
+            .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/ring/", "ringOfHexKey", "Which nodes have a key that is given in hexadecimal digits.")
-            .takes(&[hex])
-            .answers(200, "partition, owners and fallbacks", &json_of::<RingJson>(sent))
-            .refuses(&[MALFORMED, UNAVAILABLE]),
+            .parameters(&[hex])
+            .response(200, "partition, owners and fallbacks", &json_of::<RingJson>(sent))
+            .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/cluster/transfers", "transfers", "The layout change in progress.")
-            .answers(200, "how far each member is", &json_of::<TransfersJson>(sent))
-            .refuses(&[MALFORMED, UNAVAILABLE]),
+            .response(200, "how far each member is", &json_of::<TransfersJson>(sent))
+            .errors(&[MALFORMED, UNAVAILABLE]),
         cluster("/admin/cluster/plan", "plan", "The staged changes, and what a commit would do.")
-            .answers(200, "the plan", &plan)
-            .refuses(&[MALFORMED, UNAVAILABLE]),
-        order_for("leave", "Stage that a node hands over its data, and leaves.", json_of::<NodeBody>(read)),
-        order_for("remove", "Stage that a node is removed that is down.", json_of::<NodeBody>(read)),
-        order_for("replace", "Stage that a node is replaced that is down.", json_of::<ReplaceBody>(read)),
-        order_for("weight", "Stage a new weight of a node.", json_of::<WeightBody>(read)),
-        order_for("zone", "Stage a new zone of a node.", json_of::<ZoneBody>(read)),
-        order("commit", "Start the layout change with all staged changes.").reads(&json_of::<NoBody>(read)),
-        order("clear", "Drop all staged changes but joins.").reads(&json_of::<NoBody>(read)),
+            .response(200, "the plan", &plan)
+            .errors(&[MALFORMED, UNAVAILABLE]),
+        order_for("leave", "Stage that a node hands over its data, and leaves.", json_of::<NodeRequest>(read)),
+        order_for("remove", "Stage that a node is removed that is down.", json_of::<NodeRequest>(read)),
+        order_for("replace", "Stage that a node is replaced that is down.", json_of::<ReplaceRequest>(read)),
+        order_for("weight", "Stage a new weight of a node.", json_of::<WeightRequest>(read)),
+        order_for("zone", "Stage a new zone of a node.", json_of::<ZoneRequest>(read)),
+        order("commit", "Start the layout change with all staged changes.").body(&json_of::<EmptyRequest>(read)),
+        order("clear", "Drop all staged changes but joins.").body(&json_of::<EmptyRequest>(read)),
     ]
 }
 
 /// Which keys to list, and on which terms.
-fn listing() -> Vec<Value> {
+fn list_parameters() -> Vec<Value> {
     let string = json!({"type": "string"});
     let limit = json!({"type": "integer", "minimum": 1, "maximum": MAX_PAGE_LIMIT, "default": MAX_PAGE_LIMIT});
     let cursor = json!({"type": "string", "minLength": 1});
@@ -335,11 +338,11 @@ fn listing() -> Vec<Value> {
         parameter("query", "limit", "most keys in the response", &limit),
         parameter("query", "cursor", "next of an earlier response: continue there", &cursor),
     ];
-    [&wanted[..], &quorum_and_time("r")].concat()
+    [&wanted[..], &quorum_and_deadline("r")].concat()
 }
 
 /// Quorum and time of a request.
-fn quorum_and_time(quorum: &str) -> [Value; 3] {
+fn quorum_and_deadline(quorum: &str) -> [Value; 3] {
     let count = json!({"type": "integer", "minimum": 1, "maximum": 255});
     let time = json!({"type": "integer", "minimum": 1, "maximum": u32::MAX, "default": 5_000});
     let digits = json!({"type": "string", "pattern": "^[1-9][0-9]{0,8}$"});
@@ -351,14 +354,14 @@ fn quorum_and_time(quorum: &str) -> [Value; 3] {
 }
 
 /// The terms of a request for one key.
-fn terms(quorum: &str) -> Vec<Value> {
+fn request_options(quorum: &str) -> Vec<Value> {
     let consistency = json!({"type": "string", "enum": ["sloppy", "strict"], "default": "sloppy"});
     let retry = json!({"type": "string", "enum": ["false", "true"], "default": "false"});
     let more = [
         parameter("query", "consistency", "strict: only owners count", &consistency),
         parameter("query", "retry", "whether this may be a second try", &retry),
     ];
-    [&quorum_and_time(quorum)[..], &more].concat()
+    [&quorum_and_deadline(quorum)[..], &more].concat()
 }
 
 fn parameter(place: &str, name: &str, description: &str, schema: &Value) -> Value {
@@ -377,30 +380,30 @@ impl Operation {
     fn new(method: &'static str, path: &str, id: &str, tag: &str, summary: &str) -> Operation {
         let json = json!({"operationId": id, "tags": [tag], "summary": summary, "parameters": [], "responses": {}});
         let mut operation = Operation { path: path.to_owned(), method, json };
-        if OPEN_PATHS.contains(&path) {
+        if PUBLIC_PATHS.contains(&path) {
             operation.json["security"] = json!([]);
             return operation;
         }
-        operation.refuses(&[UNAUTHORIZED, FORBIDDEN])
+        operation.errors(&[UNAUTHORIZED, FORBIDDEN])
     }
 
-    fn takes(mut self, parameters: &[Value]) -> Operation {
+    fn parameters(mut self, parameters: &[Value]) -> Operation {
         self.json["parameters"] = parameters.into();
         self
     }
 
-    fn reads(mut self, content: &Value) -> Operation {
+    fn body(mut self, content: &Value) -> Operation {
         self.json["requestBody"] = json!({"content": content});
         self
     }
 
-    fn requires(self, content: &Value) -> Operation {
-        let mut operation = self.reads(content);
+    fn required_body(self, content: &Value) -> Operation {
+        let mut operation = self.body(content);
         operation.json["requestBody"]["required"] = true.into();
         operation
     }
 
-    fn answers(mut self, status: u16, description: &str, content: &Value) -> Operation {
+    fn response(mut self, status: u16, description: &str, content: &Value) -> Operation {
         self.json["responses"][status.to_string()] = json!({"description": description, "content": content});
         self
     }
@@ -411,8 +414,8 @@ impl Operation {
         self
     }
 
-    fn refuses(self, refusals: &[Refused]) -> Operation {
+    fn errors(self, refusals: &[ErrorResponse]) -> Operation {
         let error = json!({"application/json": {"schema": {"$ref": "#/components/schemas/Error"}}});
-        refusals.iter().fold(self, |operation, (status, why)| operation.answers(*status, why, &error))
+        refusals.iter().fold(self, |operation, (status, why)| operation.response(*status, why, &error))
     }
 }

@@ -8,13 +8,13 @@ use sloop_protocol::repair::{OutOfSync, RepairState};
 use sloop_protocol::ring::View;
 use sloop_wire::types::NodeId;
 
-use super::access::CheckedRequest;
-use super::numbers::{by_name, own_holding, responses_of_others};
-use super::{Result, reply, request};
-use crate::node::Node;
+use super::access::AuthorizedRequest;
+use super::node_stats::{fan_out, local_status, sort_by_name};
+use super::{Result, request, response};
+use crate::node::NodeContext;
 
 /// The largest number of partitions in a response.
-const PARTITIONS_MAX: usize = 100;
+const MAX_PARTITIONS: usize = 100;
 
 /// Repairs of all nodes.
 #[derive(Serialize)]
@@ -109,24 +109,24 @@ enum StateJson {
 }
 
 /// This node's own repairs.
-pub(super) async fn of_node(CheckedRequest { api, uri, .. }: CheckedRequest) -> Result {
+pub(super) async fn local(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
     let view = api.view()?;
-    Ok(reply::json(&own_repairs(&api.node, &view).await?))
+    Ok(response::json(&local_repairs(&api.node, &view).await?))
 }
 
 /// The repairs of all nodes.
-pub(super) async fn of_all(CheckedRequest { api, uri, .. }: CheckedRequest) -> Result {
+pub(super) async fn cluster(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
     let view = api.view()?;
-    let mut responses = responses_of_others(&api.node, &view, None, |_| "/admin/node/repairs".to_owned()).await;
-    responses.insert(view.me, own_repairs(&api.node, &view).await?);
-    let (nodes, silent) = by_name(&view, responses, |node| &node.name);
-    Ok(reply::json(&RepairsJson { nodes, silent }))
+    let mut responses = fan_out(&api.node, &view, None, |_| "/admin/node/repairs".to_owned()).await;
+    responses.insert(view.me, local_repairs(&api.node, &view).await?);
+    let (nodes, silent) = sort_by_name(&view, responses, |node| &node.name);
+    Ok(response::json(&RepairsJson { nodes, silent }))
 }
 
-async fn own_repairs(node: &Node, view: &View) -> Result<NodeRepairsJson> {
-    let mut differences = node.door.out_of_sync().await?;
+async fn local_repairs(node: &NodeContext, view: &View) -> Result<NodeRepairsJson> {
+    let mut differences = node.workers.out_of_sync().await?;
     differences.sort_by_key(|difference| std::cmp::Reverse(difference.age));
     let name = |owner| view.member(owner).map_or_else(|| format!("{owner}"), |member| member.name.to_string());
     let mut owners = BTreeMap::<NodeId, OwnerJson>::new();
@@ -156,7 +156,7 @@ async fn own_repairs(node: &Node, view: &View) -> Result<NodeRepairsJson> {
         repairs: difference.repairs,
         state: difference.state,
     };
-    let holding = own_holding(node).await;
+    let holding = local_status(node).await;
     Ok(NodeRepairsJson {
         name: node.name.to_string(),
         cluster: node.cluster.to_string(),
@@ -164,7 +164,7 @@ async fn own_repairs(node: &Node, view: &View) -> Result<NodeRepairsJson> {
         background_rate: holding.background_rate,
         background_rate_max: node.background_rate,
         owners,
-        partitions: differences.iter().take(PARTITIONS_MAX).map(partition).collect(),
+        partitions: differences.iter().take(MAX_PARTITIONS).map(partition).collect(),
     })
 }
 

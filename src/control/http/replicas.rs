@@ -8,39 +8,39 @@ use sloop_protocol::ring::{Liveness, Member};
 use sloop_wire::message::Request;
 use tokio::task::JoinSet;
 
-use super::access::CheckedRequest;
+use super::access::AuthorizedRequest;
 use super::cluster::LivenessJson;
-use super::numbers::send_to_member;
-use super::reply::Base64;
+use super::node_stats::send_to_member;
 use super::request::VALUE_BYTES;
-use super::{Result, kv, reply, request};
-use crate::node::Node;
+use super::response::Base64;
+use super::{Result, kv, request, response};
+use crate::node::NodeContext;
 
 /// Bytes that are shown of each value. A read returns all of it.
-const SHOWN_BYTES: usize = 4_096;
+const VALUE_PREVIEW_BYTES: usize = 4_096;
 
 /// Time in which an owner must have responded.
-const OWNER_TIME_MAX: Duration = Duration::from_secs(1);
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Replicas", rename_all = "camelCase")]
-pub(super) struct ReplicasJson<'a> {
+pub(super) struct KeyReplicas<'a> {
     /// The key as text.
     key: String,
     /// The exact key.
     key_base64: Base64<'a>,
     partition: u16,
     /// The preference list of the key.
-    owners: Vec<OwnerJson<'a>>,
+    owners: Vec<ReplicaStatus<'a>>,
     /// All versions that any owner has, the newest first.
-    versions: Vec<VersionJson>,
+    versions: Vec<ReplicatedVersion>,
 }
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Owner")]
-struct OwnerJson<'a> {
+struct ReplicaStatus<'a> {
     name: &'a str,
     #[serde(with = "LivenessJson")]
     liveness: Liveness,
@@ -51,7 +51,7 @@ struct OwnerJson<'a> {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Version", rename_all = "camelCase")]
-struct VersionJson {
+struct ReplicatedVersion {
     /// The id of the version.
     dot: String,
     /// The node that wrote it; the actor in hexadecimal digits if the node has left.
@@ -73,13 +73,13 @@ struct VersionJson {
 
 /// What one owner has: its response to `/debug/siblings/{key}`, as far as it matters here.
 #[derive(Deserialize)]
-struct CopiesRead {
-    siblings: Vec<CopyRead>,
+struct ReplicaResponse {
+    siblings: Vec<ReplicaVersion>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct CopyRead {
+struct ReplicaVersion {
     dot: String,
     tombstone: bool,
     lww_millis: u64,
@@ -91,7 +91,7 @@ struct CopyRead {
     vector_clock: BTreeMap<String, u64>,
 }
 
-pub(super) async fn replicas(CheckedRequest { api, requester, uri, .. }: CheckedRequest) -> Result {
+pub(super) async fn replicas(AuthorizedRequest { state: api, requester, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
     let key = request::key(&uri, "/admin/copies/")?;
     // Other owners trust this node, and do not ask for whom it reads.
@@ -101,42 +101,46 @@ pub(super) async fn replicas(CheckedRequest { api, requester, uri, .. }: Checked
     let owners: Vec<&Member> = view.layout.replicas(partition).filter_map(|node| view.member(node)).collect();
     let mut requests = JoinSet::new();
     let path = uri.path().strip_prefix("/admin/copies/").unwrap_or_default();
-    let path = format!("/debug/siblings/{path}?{VALUE_BYTES}={SHOWN_BYTES}");
+    let path = format!("/debug/siblings/{path}?{VALUE_BYTES}={VALUE_PREVIEW_BYTES}");
     for owner in owners.iter().filter(|owner| owner.node != view.me && owner.liveness != Liveness::Down) {
-        requests.spawn(copies_of(api.node.clone(), (*owner).clone(), path.clone()));
+        requests.spawn(query_replica(api.node.clone(), (*owner).clone(), path.clone()));
     }
-    let mut responses: BTreeMap<String, CopiesRead> = BTreeMap::new();
+    let mut responses: BTreeMap<String, ReplicaResponse> = BTreeMap::new();
     if owners.iter().any(|owner| owner.node == view.me) {
-        let own =
-            reply::copies(&key, &kv::copies(&api, &requester, &key).await?, Some(SHOWN_BYTES), api.cluster_time());
+        let own = response::encode_siblings(
+            &key,
+            &kv::local_versions(&api, &requester, &key).await?,
+            Some(VALUE_PREVIEW_BYTES),
+            api.cluster_time(),
+        );
         responses.insert(api.node.name.to_string(), serde_json::from_slice(&own).expect("this node has written it"));
     }
     responses.extend(requests.join_all().await.into_iter().flatten());
     let shown = owners.iter().map(|owner| {
         let answered = responses.contains_key(&*owner.name);
-        OwnerJson { name: &owner.name, liveness: owner.liveness, answered }
+        ReplicaStatus { name: &owner.name, liveness: owner.liveness, answered }
     });
-    Ok(reply::json(&ReplicasJson {
+    Ok(response::json(&KeyReplicas {
         key: String::from_utf8_lossy(key.as_bytes()).into_owned(),
         key_base64: Base64(key.as_bytes()),
         partition: partition.0,
         owners: shown.collect(),
-        versions: versions(responses),
+        versions: merge_versions(responses),
     }))
 }
 
 /// The copy on another owner; `None` if it does not respond in time.
-async fn copies_of(node: Node, owner: Member, path: String) -> Option<(String, CopiesRead)> {
-    let answer = send_to_member(&node, &owner, None, &path, OWNER_TIME_MAX).await;
+async fn query_replica(node: NodeContext, owner: Member, path: String) -> Option<(String, ReplicaResponse)> {
+    let answer = send_to_member(&node, &owner, None, &path, REPLICA_TIMEOUT).await;
     let answer = answer.inspect_err(|error| tracing::debug!(name = %owner.name, %error, "an owner does not respond"));
     Some((owner.name.to_string(), serde_json::from_slice(&answer.ok()?.body).ok()?))
 }
 
-fn versions(responses: BTreeMap<String, CopiesRead>) -> Vec<VersionJson> {
-    let mut versions: BTreeMap<String, VersionJson> = BTreeMap::new();
+fn merge_versions(responses: BTreeMap<String, ReplicaResponse>) -> Vec<ReplicatedVersion> {
+    let mut versions: BTreeMap<String, ReplicatedVersion> = BTreeMap::new();
     for (owner, copies) in responses {
         for copy in copies.siblings {
-            let version = VersionJson {
+            let version = ReplicatedVersion {
                 dot: copy.dot,
                 by: copy.vector_clock.into_keys().next().unwrap_or_default(),
                 lww_millis: copy.lww_millis,
@@ -150,7 +154,7 @@ fn versions(responses: BTreeMap<String, CopiesRead>) -> Vec<VersionJson> {
             versions.entry(version.dot.clone()).or_insert(version).on.push(owner.clone());
         }
     }
-    let mut versions: Vec<VersionJson> = versions.into_values().collect();
+    let mut versions: Vec<ReplicatedVersion> = versions.into_values().collect();
     versions.sort_by_key(|version| std::cmp::Reverse(version.lww_millis));
     versions
 }

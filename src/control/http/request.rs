@@ -22,7 +22,7 @@ use sloop_wire::types::{Key, OperationId, Value, WallTime};
 use tokio::time::timeout;
 
 use super::budget::Budget;
-use super::{BASE64, CONTEXT, EXPIRES_AT, JSON, Refusal, Result, conditional};
+use super::{ApiError, BASE64, CONTEXT, EXPIRES_AT, JSON, Result, conditional};
 
 /// The content type that curl and Python's urllib send if the user names none.
 const FORM: &str = "application/x-www-form-urlencoded";
@@ -33,7 +33,7 @@ const PUT_FORM: &str = "{\"valueBase64\": \"..\", \"nodeId\": .., \"opId\": .., 
 const DELETE_FORM: &str = r#"{"nodeId": .., "opId": .., "context": ..}"#;
 
 /// The default number of leaves of a Merkle tree.
-const LEAVES_DEFAULT: usize = 1_024;
+const DEFAULT_LEAF_COUNT: usize = 1_024;
 
 /// Header with the operation id of a raw PUT.
 static OPERATION: HeaderName = HeaderName::from_static("x-sloop-op-id");
@@ -51,21 +51,21 @@ pub(super) const VALUE_BYTES: &str = "value_bytes";
 const NO_CONTEXT: &str = "none";
 
 /// The largest body: the largest value in base64, the largest context, and some reserve.
-const BODY_BYTES_MAX: usize = MAX_VALUE_BYTES.div_ceil(3) * 4 + 256 * 1_024;
+const MAX_BODY_BYTES: usize = MAX_VALUE_BYTES.div_ceil(3) * 4 + 256 * 1_024;
 
 /// Longest time for a body: 10 MiB at 3 Mbit/s.
-const BODY_TIME_MAX: Duration = Duration::from_secs(30);
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// If other requests wait for memory, a body that is silent for this long is dropped.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Smaller bodies do not reserve memory, because the number of connections is limited.
-const BODY_BYTES_FREE: usize = 16 * 1_024;
+const MAX_UNRESERVED_BODY_BYTES: usize = 16 * 1_024;
 
 /// The parts of a write except for its key and value.
 #[derive(Debug)]
-pub(super) struct WriteParts {
-    pub(super) causality: WriteMode,
+pub(super) struct WriteOptions {
+    pub(super) mode: WriteMode,
     pub(super) operation: Option<OperationId>,
 }
 
@@ -73,7 +73,7 @@ pub(super) struct WriteParts {
 #[derive(Debug, Default, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Write", rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct WriteJson<'a> {
+pub(super) struct WriteRequest<'a> {
     /// The value in base64. A PUT needs it, a DELETE has none.
     #[serde(borrow)]
     value_base64: Option<Cow<'a, str>>,
@@ -106,17 +106,17 @@ pub(super) fn key_or_hex(uri: &Uri, prefix: &str) -> Result<Key> {
     }
     match hex {
         None => key(uri, prefix),
-        Some(_) if uri.path() != prefix => Err(Refusal::malformed("the key is in the path and in hex: give it once")),
+        Some(_) if uri.path() != prefix => Err(ApiError::malformed("the key is in the path and in hex: give it once")),
         Some(digits) => {
             let bytes = hex::decode(digits)
-                .map_err(|error| Refusal::malformed(format!("hex: \"{digits}\" is not hexadecimal: {error}")))?;
+                .map_err(|error| ApiError::malformed(format!("hex: \"{digits}\" is not hexadecimal: {error}")))?;
             Ok(Key::new(bytes).map_err(ServerError::from)?)
         }
     }
 }
 
 /// Quorum, deadline and expiry, from the query and the header. `quorum` is the name of the parameter: `r` or `w`.
-pub(super) fn terms(uri: &Uri, headers: &HeaderMap, quorum: &str) -> Result<RequestOptions> {
+pub(super) fn options(uri: &Uri, headers: &HeaderMap, quorum: &str) -> Result<RequestOptions> {
     let mut terms =
         RequestOptions { timeout_ms: deadline(headers)?, expiry: expiry(headers)?, ..RequestOptions::default() };
     for (name, value) in parameters(uri) {
@@ -126,7 +126,7 @@ pub(super) fn terms(uri: &Uri, headers: &HeaderMap, quorum: &str) -> Result<Requ
             "retry" => terms.retry = choice(name, value, ["false", "true"])?,
             "stale_ms" if value == "any" => terms.max_staleness_ms = Some(RequestOptions::ANY_STALENESS),
             "stale_ms" => terms.max_staleness_ms = Some(number(name, value, u32::MAX - 1)?),
-            _ if name == quorum => terms.quorum = copies(name, value)?,
+            _ if name == quorum => terms.quorum = parse_quorum(name, value)?,
             _ => {
                 let others = "deadline_ms, stale_ms, consistency and retry";
                 return Err(unknown(name, &format!("known here are {quorum}, {others}")));
@@ -146,13 +146,13 @@ fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a st
     let mut values = headers.get_all(name).iter();
     match (values.next(), values.next()) {
         (None, _) => Ok(None),
-        (Some(value), None) => value.to_str().map(Some).map_err(|_| Refusal::malformed(format!("{name} is not text"))),
-        (Some(_), Some(_)) => Err(Refusal::malformed(format!("the request has several {name} headers: send one"))),
+        (Some(value), None) => value.to_str().map(Some).map_err(|_| ApiError::malformed(format!("{name} is not text"))),
+        (Some(_), Some(_)) => Err(ApiError::malformed(format!("the request has several {name} headers: send one"))),
     }
 }
 
 /// Parses a quorum.
-pub(super) fn copies(name: &str, value: &str) -> Result<u8> {
+pub(super) fn parse_quorum(name: &str, value: &str) -> Result<u8> {
     Ok(u8::try_from(number(name, value, 255)?).expect("at most 255"))
 }
 
@@ -162,22 +162,23 @@ fn expiry(headers: &HeaderMap) -> Result<Option<Expiry>> {
         (None, None) => Ok(None),
         (Some(text), None) => {
             let ttl = parse_duration(text).map_err(|error| {
-                Refusal::malformed(format!("{TTL}: \"{text}\" is not a time such as 30s or 12h: {error}"))
+                ApiError::malformed(format!("{TTL}: \"{text}\" is not a time such as 30s or 12h: {error}"))
             })?;
             Ok(Some(Expiry::After(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))))
         }
         (None, Some(text)) => Ok(Some(Expiry::At(WallTime(timestamp(EXPIRES_AT.as_str(), text)?)))),
-        (Some(_), Some(_)) => Err(Refusal::malformed(format!("send either {TTL} or {EXPIRES_AT}, not both"))),
+        (Some(_), Some(_)) => Err(ApiError::malformed(format!("send either {TTL} or {EXPIRES_AT}, not both"))),
     }
 }
 
 fn timestamp(name: &str, text: &str) -> Result<u64> {
-    text.parse().map_err(|_| Refusal::malformed(format!("{name}: \"{text}\" is not a time in milliseconds since 1970")))
+    text.parse()
+        .map_err(|_| ApiError::malformed(format!("{name}: \"{text}\" is not a time in milliseconds since 1970")))
 }
 
 /// The range of a Merkle tree, from the query. The default is the whole ring in 1,024 leaves.
 pub(super) fn token_range(uri: &Uri) -> Result<TokenRange> {
-    let (mut start, mut end, mut leaves) = (i64::MIN, i64::MAX, LEAVES_DEFAULT);
+    let (mut start, mut end, mut leaves) = (i64::MIN, i64::MAX, DEFAULT_LEAF_COUNT);
     for (name, value) in parameters(uri) {
         match name {
             "startToken" => start = token(name, value)?,
@@ -186,11 +187,11 @@ pub(super) fn token_range(uri: &Uri) -> Result<TokenRange> {
             _ => return Err(unknown(name, "known here are startToken, endToken and leafCount")),
         }
     }
-    TokenRange::new(start, end, leaves).map_err(|error| Refusal::malformed(error.to_string()))
+    TokenRange::new(start, end, leaves).map_err(|error| ApiError::malformed(error.to_string()))
 }
 
 fn token(name: &str, text: &str) -> Result<i64> {
-    let not_a_token = |_| Refusal::malformed(format!("{name}: \"{text}\" is not a signed whole number of 64 bits"));
+    let not_a_token = |_| ApiError::malformed(format!("{name}: \"{text}\" is not a signed whole number of 64 bits"));
     text.parse().map_err(not_a_token)
 }
 
@@ -200,8 +201,8 @@ pub(super) fn parameters(uri: &Uri) -> impl Iterator<Item = (&str, &str)> {
 }
 
 /// The refusal of an unknown parameter. `known` names the parameters of the path.
-pub(super) fn unknown(name: &str, known: &str) -> Refusal {
-    Refusal::malformed(format!("unknown parameter \"{name}\": {known}"))
+pub(super) fn unknown(name: &str, known: &str) -> ApiError {
+    ApiError::malformed(format!("unknown parameter \"{name}\": {known}"))
 }
 
 /// The limit for the bytes of each value, if the query has one.
@@ -227,14 +228,14 @@ fn only_parameter<T>(uri: &Uri, known: &str, parse: impl Fn(&str) -> Result<T>) 
 pub(super) fn no_query(uri: &Uri) -> Result<()> {
     match uri.query() {
         None | Some("") => Ok(()),
-        Some(query) => Err(Refusal::malformed(format!("\"{query}\": this path has no parameters"))),
+        Some(query) => Err(ApiError::malformed(format!("\"{query}\": this path has no parameters"))),
     }
 }
 
 pub(super) fn number(name: &str, text: &str, max: u32) -> Result<u32> {
     match text.parse() {
         Ok(number) if (1..=max).contains(&number) => Ok(number),
-        _ => Err(Refusal::malformed(format!("{name}: \"{text}\" is not a whole number from 1 to {max}"))),
+        _ => Err(ApiError::malformed(format!("{name}: \"{text}\" is not a whole number from 1 to {max}"))),
     }
 }
 
@@ -243,7 +244,7 @@ fn choice(name: &str, text: &str, [first, second]: [&str; 2]) -> Result<bool> {
     match text {
         _ if text == first => Ok(false),
         _ if text == second => Ok(true),
-        _ => Err(Refusal::malformed(format!("{name}: \"{text}\" is neither {first} nor {second}"))),
+        _ => Err(ApiError::malformed(format!("{name}: \"{text}\" is neither {first} nor {second}"))),
     }
 }
 
@@ -252,31 +253,33 @@ fn choice(name: &str, text: &str, [first, second]: [&str; 2]) -> Result<bool> {
 pub(super) async fn body(headers: &HeaderMap, body: Body, budget: &Budget) -> Result<(Bytes, Option<Permit>)> {
     check_encoding(headers)?;
     let announced = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
-    let most = announced.unwrap_or(BODY_BYTES_MAX);
-    if most > BODY_BYTES_MAX {
-        return Err(Refusal::TooLarge { max: BODY_BYTES_MAX });
+    let most = announced.unwrap_or(MAX_BODY_BYTES);
+    if most > MAX_BODY_BYTES {
+        return Err(ApiError::TooLarge { max: MAX_BODY_BYTES });
     }
-    let late = Refusal::TooSlow { seconds: BODY_TIME_MAX.as_secs() };
-    timeout(BODY_TIME_MAX, collect(body, most, budget)).await.unwrap_or(Err(late))
+    let late = ApiError::BodyTimeout { seconds: BODY_TIMEOUT.as_secs() };
+    timeout(BODY_TIMEOUT, collect(body, most, budget)).await.unwrap_or(Err(late))
 }
 
 async fn collect(mut body: Body, most: usize, budget: &Budget) -> Result<(Bytes, Option<Permit>)> {
     let (mut read, mut taken) = (BytesMut::new(), None);
     loop {
-        let frame = match timeout(SILENCE_MAX, body.frame()).await {
-            Ok(Some(frame)) => frame.map_err(|error| Refusal::malformed(format!("the body is incomplete: {error}")))?,
+        let frame = match timeout(BODY_IDLE_TIMEOUT, body.frame()).await {
+            Ok(Some(frame)) => {
+                frame.map_err(|error| ApiError::malformed(format!("the body is incomplete: {error}")))?
+            }
             Ok(None) => return Ok((read.freeze(), taken)),
-            Err(_silent) if taken.is_some() && budget.is_short() => return Err(Refusal::Stalled),
+            Err(_silent) if taken.is_some() && budget.has_waiters() => return Err(ApiError::BodyStalled),
             Err(_silent) => continue,
         };
         // Trailers have no meaning here.
         let Ok(piece) = frame.into_data() else { continue };
-        if read.len() + piece.len() > BODY_BYTES_MAX {
-            return Err(Refusal::TooLarge { max: BODY_BYTES_MAX });
+        if read.len() + piece.len() > MAX_BODY_BYTES {
+            return Err(ApiError::TooLarge { max: MAX_BODY_BYTES });
         }
-        if taken.is_none() && read.len() + piece.len() > BODY_BYTES_FREE {
-            taken = Some(budget.take(most).await?);
-            if most < BODY_BYTES_MAX {
+        if taken.is_none() && read.len() + piece.len() > MAX_UNRESERVED_BODY_BYTES {
+            taken = Some(budget.acquire(most).await?);
+            if most < MAX_BODY_BYTES {
                 // Growing by doubling would take more than was reserved.
                 read.reserve(most.saturating_sub(read.len()));
             }
@@ -288,53 +291,53 @@ async fn collect(mut body: Body, most: usize, budget: &Budget) -> Result<(Bytes,
 /// Rejects a body that is compressed or partial, which would otherwise be taken for the whole value.
 fn check_encoding(headers: &HeaderMap) -> Result<()> {
     if headers.contains_key(CONTENT_RANGE) {
-        return Err(Refusal::malformed("Content-Range is not supported: send the whole body"));
+        return Err(ApiError::malformed("Content-Range is not supported: send the whole body"));
     }
     for (name, supported) in [(CONTENT_ENCODING, "identity"), (TRANSFER_ENCODING, "chunked")] {
         let mut encodings = headers.get_all(name).iter().map(|header| String::from_utf8_lossy(header.as_bytes()));
         if let Some(encoding) = encodings.find(|encoding| !encoding.eq_ignore_ascii_case(supported)) {
-            return Err(Refusal::Encoding { encoding: encoding.into_owned() });
+            return Err(ApiError::UnsupportedEncoding { encoding: encoding.into_owned() });
         }
     }
     Ok(())
 }
 
 /// Reads the body of a PUT: the value itself, or JSON with the value.
-pub(super) fn put(headers: &HeaderMap, body: Bytes) -> Result<(Value, WriteParts)> {
+pub(super) fn put(headers: &HeaderMap, body: Bytes) -> Result<(Value, WriteOptions)> {
     if !headers.contains_key(CONTENT_LENGTH) && !headers.contains_key(TRANSFER_ENCODING) {
         let reason = "the request has no body: send the value as the body (curl -d VALUE, curl -T FILE)";
-        return Err(Refusal::malformed(reason));
+        return Err(ApiError::malformed(reason));
     }
     if !is_envelope(headers, &body) {
         let value = Value::new(body).map_err(ServerError::from)?;
-        return Ok((value, write_parts(headers, &WriteJson::default())?));
+        return Ok((value, write_options(headers, &WriteRequest::default())?));
     }
-    let json: WriteJson<'_> = object(&body, PUT_FORM)?;
+    let json: WriteRequest<'_> = object(&body, PUT_FORM)?;
     let Some(base64) = json.value_base64.as_deref() else {
-        return Err(Refusal::malformed(format!("valueBase64 is missing: the body has the form {PUT_FORM}")));
+        return Err(ApiError::malformed(format!("valueBase64 is missing: the body has the form {PUT_FORM}")));
     };
-    let value = Value::new(unbase64("valueBase64", base64)?).map_err(ServerError::from)?;
-    Ok((value, write_parts(headers, &json)?))
+    let value = Value::new(decode_base64("valueBase64", base64)?).map_err(ServerError::from)?;
+    Ok((value, write_options(headers, &json)?))
 }
 
 /// Reads the body of a DELETE: nothing, or JSON without a value.
-pub(super) fn delete(headers: &HeaderMap, body: &Bytes) -> Result<WriteParts> {
-    let json = if body.is_empty() { WriteJson::default() } else { object(body, DELETE_FORM)? };
+pub(super) fn delete(headers: &HeaderMap, body: &Bytes) -> Result<WriteOptions> {
+    let json = if body.is_empty() { WriteRequest::default() } else { object(body, DELETE_FORM)? };
     match json.value_base64 {
-        Some(_) => Err(Refusal::malformed("a DELETE cannot have valueBase64")),
-        None => write_parts(headers, &json),
+        Some(_) => Err(ApiError::malformed("a DELETE cannot have valueBase64")),
+        None => write_options(headers, &json),
     }
 }
 
 /// Combines body and headers. The context and the operation id may be in either.
-fn write_parts(headers: &HeaderMap, json: &WriteJson<'_>) -> Result<WriteParts> {
-    let context = either("context", json.context.as_deref(), headers, &CONTEXT)?;
-    let id = either("opId", json.op_id.as_deref(), headers, &OPERATION)?;
+fn write_options(headers: &HeaderMap, json: &WriteRequest<'_>) -> Result<WriteOptions> {
+    let context = body_or_header("context", json.context.as_deref(), headers, &CONTEXT)?;
+    let id = body_or_header("opId", json.op_id.as_deref(), headers, &OPERATION)?;
     let operation = id.map(OperationId::new).transpose().map_err(ServerError::from)?;
-    Ok(WriteParts { causality: causality(headers, context)?, operation })
+    Ok(WriteOptions { mode: write_mode(headers, context)?, operation })
 }
 
-fn either<'a>(
+fn body_or_header<'a>(
     field: &str,
     in_body: Option<&'a str>,
     headers: &'a HeaderMap,
@@ -342,7 +345,7 @@ fn either<'a>(
 ) -> Result<Option<&'a str>> {
     match (in_body, header(headers, name)?) {
         (Some(one), Some(other)) if one != other => {
-            Err(Refusal::malformed(format!("the body's {field} and the header {name} differ: give one")))
+            Err(ApiError::malformed(format!("the body's {field} and the header {name} differ: give one")))
         }
         (in_body, in_header) => Ok(in_body.or(in_header)),
     }
@@ -351,27 +354,27 @@ fn either<'a>(
 /// What the response to a GET has to include, if the request has the context of an earlier response.
 pub(super) fn after(headers: &HeaderMap) -> Result<Option<Bytes>> {
     let Some(text) = header(headers, &CONTEXT)? else { return Ok(None) };
-    Ok(Some(unbase64(CONTEXT.as_str(), text)?.into()))
+    Ok(Some(decode_base64(CONTEXT.as_str(), text)?.into()))
 }
 
-fn causality(headers: &HeaderMap, context: Option<&str>) -> Result<WriteMode> {
+fn write_mode(headers: &HeaderMap, context: Option<&str>) -> Result<WriteMode> {
     match (conditional::precondition(headers)?, context) {
         (Some(guard), None) => Ok(guard),
         (Some(_), Some(_)) => {
-            Err(Refusal::malformed("If-Match and If-None-Match need no context beside them: send one of them"))
+            Err(ApiError::malformed("If-Match and If-None-Match need no context beside them: send one of them"))
         }
         (None, None) => Ok(WriteMode::Blind),
         (None, Some(NO_CONTEXT)) => Ok(WriteMode::Sibling),
-        (None, Some(base64)) => Ok(WriteMode::Context(unbase64("context", base64)?.into())),
+        (None, Some(base64)) => Ok(WriteMode::Context(decode_base64("context", base64)?.into())),
     }
 }
 
 /// Parses a JSON object. Without this check, serde would also accept a list of the fields in their order.
 fn object<'a, T: Deserialize<'a>>(body: &'a [u8], form: &str) -> Result<T> {
     if body.trim_ascii_start().first() != Some(&b'{') {
-        return Err(wrong_form(form, "not a JSON object"));
+        return Err(invalid_body(form, "not a JSON object"));
     }
-    serde_json::from_slice(body).map_err(|error| wrong_form(form, error))
+    serde_json::from_slice(body).map_err(|error| invalid_body(form, error))
 }
 
 /// Parses the JSON object of an administrative request. As in JSON Schema, `2.0` counts as an integer.
@@ -382,15 +385,15 @@ pub(super) fn arguments<T: DeserializeOwned>(body: &[u8], form: &str) -> Result<
             *field = integer.into();
         }
     }
-    serde_json::from_value(fields.into()).map_err(|error| wrong_form(form, error))
+    serde_json::from_value(fields.into()).map_err(|error| invalid_body(form, error))
 }
 
-fn wrong_form(form: &str, reason: impl fmt::Display) -> Refusal {
-    Refusal::malformed(format!("the body is not of the form {form}: {reason}"))
+fn invalid_body(form: &str, reason: impl fmt::Display) -> ApiError {
+    ApiError::malformed(format!("the body is not of the form {form}: {reason}"))
 }
 
-fn unbase64(what: &str, text: &str) -> Result<Vec<u8>> {
-    BASE64.decode(text).map_err(|error| Refusal::malformed(format!("{what} is not base64: {error}")))
+fn decode_base64(what: &str, text: &str) -> Result<Vec<u8>> {
+    BASE64.decode(text).map_err(|error| ApiError::malformed(format!("{what} is not base64: {error}")))
 }
 
 /// Returns whether the body of a PUT is the envelope: a JSON object with the member `valueBase64`, sent as JSON or

@@ -11,10 +11,10 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{NodeId, WallTime};
 use tokio::time::timeout;
 
-use super::access::CheckedRequest;
-use super::numbers::{by_name, responses_of_others};
-use super::orders::NoBody;
-use super::{Api, Result, reply, request};
+use super::access::AuthorizedRequest;
+use super::node_stats::{fan_out, sort_by_name};
+use super::topology::EmptyRequest;
+use super::{AppState, Result, request, response};
 
 /// The stores of all nodes.
 #[derive(Serialize)]
@@ -68,8 +68,8 @@ struct ScrubJson {
 }
 
 impl NodeScrubJson {
-    fn of(api: &Api) -> NodeScrubJson {
-        let (health, now) = (api.node.store.borrow().clone(), api.node.clock.now().wall);
+    fn of(api: &AppState) -> NodeScrubJson {
+        let (health, now) = (api.node.store_health.borrow().clone(), api.node.clock.now().wall);
         let age = |since: WallTime| now.0.saturating_sub(since.0);
         let numbers = |partitions: &BTreeSet<Partition>| partitions.iter().map(|one| one.0).collect();
         let StoreHealth { is_damaged, unreadable, missing, scrub, .. } = &health;
@@ -94,58 +94,58 @@ impl NodeScrubJson {
 }
 
 /// This node's own store.
-pub(super) async fn of_node(CheckedRequest { api, uri, .. }: CheckedRequest) -> Result {
+pub(super) async fn local(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
-    Ok(reply::json(&NodeScrubJson::of(&api)))
+    Ok(response::json(&NodeScrubJson::of(&api)))
 }
 
 /// The stores of all nodes.
-pub(super) async fn of_all(CheckedRequest { api, uri, .. }: CheckedRequest) -> Result {
+pub(super) async fn cluster(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
     let view = api.view()?;
-    let others = responses_of_others(&api.node, &view, None, |_| PATH.to_owned()).await;
-    Ok(reply::json(&ScrubsJson::of(&api, &view, others)))
+    let others = fan_out(&api.node, &view, None, |_| PATH.to_owned()).await;
+    Ok(response::json(&ScrubsJson::of(&api, &view, others)))
 }
 
 /// Starts a scrub of this node's store.
-pub(super) async fn start_here(request: CheckedRequest, body: Body) -> Result {
-    let NoBody {} = request.order(body, "{}").await?;
-    Ok(reply::json(&begin(&request.api).await))
+pub(super) async fn start_local(request: AuthorizedRequest, body: Body) -> Result {
+    let EmptyRequest {} = request.parse_body(body, "{}").await?;
+    Ok(response::json(&start_scrub(&request.state).await))
 }
 
 /// Starts a scrub of all stores.
-pub(super) async fn start(request: CheckedRequest, body: Body) -> Result {
-    let NoBody {} = request.order(body, "{}").await?;
-    let CheckedRequest { api, requester, .. } = &request;
+pub(super) async fn start(request: AuthorizedRequest, body: Body) -> Result {
+    let EmptyRequest {} = request.parse_body(body, "{}").await?;
+    let AuthorizedRequest { state: api, requester, .. } = &request;
     let view = api.view();
-    requester.log_order("scrub", &view);
+    requester.audit("scrub", &view);
     let view = view?;
-    let others = responses_of_others(&api.node, &view, Some("{}"), |_| PATH.to_owned());
-    let (others, _own) = tokio::join!(others, begin(api));
-    Ok(reply::json(&ScrubsJson::of(api, &view, others)))
+    let others = fan_out(&api.node, &view, Some("{}"), |_| PATH.to_owned());
+    let (others, _own) = tokio::join!(others, start_scrub(api));
+    Ok(response::json(&ScrubsJson::of(api, &view, others)))
 }
 
 /// Where a node tells of its own store.
 const PATH: &str = "/admin/node/scrub";
 
 /// A thread that rewrites the store begins the scrub afterwards.
-const BEGINS_MAX: Duration = Duration::from_millis(500);
+const START_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Starts a scrub, and waits until it has begun.
-async fn begin(api: &Api) -> NodeScrubJson {
-    let mut store = api.node.store.clone();
+async fn start_scrub(api: &AppState) -> NodeScrubJson {
+    let mut store = api.node.store_health.clone();
     store.mark_unchanged();
     // A thread that has ended has stopped the node.
-    if api.node.scrubs.send(Order::Scrub).is_ok() {
-        let _ = timeout(BEGINS_MAX, store.changed()).await;
+    if api.node.maintenance.send(Order::Scrub).is_ok() {
+        let _ = timeout(START_TIMEOUT, store.changed()).await;
     }
     NodeScrubJson::of(api)
 }
 
 impl ScrubsJson {
-    fn of(api: &Api, view: &View, mut responses: BTreeMap<NodeId, NodeScrubJson>) -> ScrubsJson {
+    fn of(api: &AppState, view: &View, mut responses: BTreeMap<NodeId, NodeScrubJson>) -> ScrubsJson {
         responses.insert(view.me, NodeScrubJson::of(api));
-        let (nodes, silent) = by_name(view, responses, |node| &node.name);
+        let (nodes, silent) = sort_by_name(view, responses, |node| &node.name);
         ScrubsJson { nodes, silent }
     }
 }

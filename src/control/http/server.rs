@@ -31,25 +31,25 @@ use tokio::net::TcpStream;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Sleep, sleep, timeout};
 
-use super::budget::Held;
-use crate::listener::{Listener, PEEK_BYTES_MAX, discard_input, peek_message, wait_for_client_hello};
+use super::budget::PermitBody;
+use crate::listener::{Listener, MAX_PEEK_BYTES, discard_input, peek_message, wait_for_client_hello};
 use crate::pool::{InProgress, Pool, Stage, Ticket};
 
 /// A connection with bytes to send must accept some of them within this time.
-const STALL_MAX: Duration = Duration::from_secs(30);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The buffer of a connection, which fits headers with the largest context.
-const BUFFER_BYTES_MAX: usize = 128 * 1_024;
+const MAX_BUFFER_BYTES: usize = 128 * 1_024;
 
-/// Connections that may have a request head of more than [`PEEK_BYTES_MAX`] at the same time: 4 MiB of buffers.
-const LARGE_HEADS_MAX: usize = 32;
+/// Connections that may have a request head of more than [`MAX_PEEK_BYTES`] at the same time: 4 MiB of buffers.
+const MAX_LARGE_HEADS: usize = 32;
 
 /// While large heads evict each other, the node starts to read only one in this time. Parsing every head of a flood
 /// would delay health checks.
 const LARGE_HEAD_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Bytes of one read. hyper doubles its buffer whenever a read fills it, so this keeps the buffer at 16 KiB.
-const READ_BYTES_MAX: u64 = 16 * 1_024 - 1;
+const MAX_READ_BYTES: u64 = 16 * 1_024 - 1;
 
 /// The response to a request without TLS, if TLS is required (RFC 9110, section 15.5.22). It ends with the connection.
 const TLS_REQUIRED: &[u8] = b"HTTP/1.1 426 Upgrade Required\r\nUpgrade: TLS/1.3\r\nConnection: Upgrade, close\r\n\
@@ -57,17 +57,17 @@ const TLS_REQUIRED: &[u8] = b"HTTP/1.1 426 Upgrade Required\r\nUpgrade: TLS/1.3\
     {\"error\":\"this node accepts only TLS: use https://.., and --tls-ca with sloop\"}";
 
 /// Longest time for the rest of a body that no handler reads.
-const REST_TIME_MAX: Duration = Duration::from_secs(30);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client that sends nothing for this long waits for the response, or is gone.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What all connections share.
 struct Server {
     /// The current API. A node that starts or stops has another one.
     routers: watch::Receiver<Router>,
     tls: watch::Receiver<Tls>,
-    idle_max: Duration,
+    idle_timeout: Duration,
     large_heads: Limiter,
     /// Held for [`LARGE_HEAD_INTERVAL`] by each connection that has evicted another large head.
     large_head_pacing: Mutex<()>,
@@ -95,9 +95,15 @@ pub fn spawn(
     tls: watch::Receiver<Tls>,
     idle_max: Duration,
 ) -> watch::Sender<()> {
-    let (large_heads, requests) = (Limiter::new(LARGE_HEADS_MAX), watch::Sender::new(()));
-    let server =
-        Server { routers, tls, idle_max, large_heads, large_head_pacing: Mutex::new(()), requests: requests.clone() };
+    let (large_heads, requests) = (Limiter::new(MAX_LARGE_HEADS), watch::Sender::new(()));
+    let server = Server {
+        routers,
+        tls,
+        idle_timeout: idle_max,
+        large_heads,
+        large_head_pacing: Mutex::new(()),
+        requests: requests.clone(),
+    };
     tokio::spawn(serve(listener, Arc::new(server)));
     requests
 }
@@ -106,10 +112,10 @@ async fn serve(mut listener: Listener, server: Arc<Server>) -> Infallible {
     let pool = Pool::new(listener.limits);
     loop {
         let (socket, peer) = listener.accept().await;
-        pool.make_room(|| 0).await;
+        pool.wait_for_capacity(|| 0).await;
         let server = Arc::clone(&server);
         pool.spawn(|ticket| async move {
-            if let Err(error) = server.receive(socket, peer, ticket).await {
+            if let Err(error) = server.handle_connection(socket, peer, ticket).await {
                 tracing::debug!(%peer, %error, "http: a connection broke");
             }
         });
@@ -118,7 +124,7 @@ async fn serve(mut listener: Listener, server: Arc<Server>) -> Infallible {
 
 impl Server {
     /// Serves a connection until it ends.
-    async fn receive(
+    async fn handle_connection(
         &self,
         socket: TcpStream,
         peer: SocketAddr,
@@ -127,14 +133,19 @@ impl Server {
         // Responses are written at once, so waiting for full packets would only delay them.
         let _ = socket.set_nodelay(true);
         let connection = Connection { ticket, head_bytes: AtomicUsize::new(0), large_head: OnceLock::new() };
-        let socket = timeout(self.idle_max, self.open(socket, &connection)).await??;
+        let socket = timeout(self.idle_timeout, self.open(socket, &connection)).await??;
         connection.ticket.set_stage(Stage::Buffered);
         // Boxed, so that connections that never send a request take less memory.
-        Ok(Box::pin(self.converse(socket, peer, Arc::new(connection))).await?)
+        Ok(Box::pin(self.serve_connection(socket, peer, Arc::new(connection))).await?)
     }
 
     /// Answers requests until the connection ends.
-    async fn converse(&self, socket: Socket, peer: SocketAddr, connection: Arc<Connection>) -> hyper::Result<()> {
+    async fn serve_connection(
+        &self,
+        socket: Socket,
+        peer: SocketAddr,
+        connection: Arc<Connection>,
+    ) -> hyper::Result<()> {
         let large_heads = self.large_heads.clone();
         let socket = LimitedSocket { socket, connection: Arc::clone(&connection), large_heads, stalled: None };
         let routers = self.routers.clone();
@@ -145,9 +156,9 @@ impl Server {
             connection.head_bytes.store(0, Relaxed);
             async move {
                 let is_held_back = request.headers().contains_key(EXPECT);
-                let mut request = request.map(|body| Lingering {
+                let mut request = request.map(|body| LingeringBody {
                     body: Some(body),
-                    is_held_back,
+                    expects_continue: is_held_back,
                     in_progress: Arc::clone(&in_progress),
                 });
                 // Handlers learn from this who asks.
@@ -157,13 +168,13 @@ impl Server {
                 if connection.large_head.get().is_some() {
                     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
-                Ok::<_, Infallible>(response.map(|body| Body::new(Held::new(body, (in_progress, unfinished)))))
+                Ok::<_, Infallible>(response.map(|body| Body::new(PermitBody::new(body, (in_progress, unfinished)))))
             }
         });
         let mut server = http1::Builder::new();
-        server.timer(TokioTimer::new()).header_read_timeout(self.idle_max).half_close(true);
+        server.timer(TokioTimer::new()).header_read_timeout(self.idle_timeout).half_close(true);
         // Without vectored writes, hyper copies each response into a buffer that it keeps.
-        server.max_buf_size(BUFFER_BYTES_MAX).writev(true);
+        server.max_buf_size(MAX_BUFFER_BYTES).writev(true);
         server.serve_connection(TokioIo::new(socket), service).await
     }
 
@@ -188,7 +199,7 @@ impl Server {
                 Err(io::Error::other("it does not use TLS, and tls_required is set"))
             }
             _ => {
-                if !peek_message(&socket, can_be_answered).await? {
+                if !peek_message(&socket, is_head_complete).await? {
                     if connection.ticket.set_stage(Stage::LargeHead) {
                         let _pacing = self.large_head_pacing.lock().await;
                         sleep(LARGE_HEAD_INTERVAL).await;
@@ -203,7 +214,7 @@ impl Server {
 }
 
 /// Returns whether the first bytes of a connection contain a complete request head, or are clearly not HTTP.
-fn can_be_answered(bytes: &[u8]) -> bool {
+fn is_head_complete(bytes: &[u8]) -> bool {
     for (index, &byte) in bytes.iter().enumerate() {
         match byte {
             b'\n' if matches!(bytes[index + 1..], [b'\n', ..] | [b'\r', b'\n', ..]) => return true,
@@ -217,20 +228,20 @@ fn can_be_answered(bytes: &[u8]) -> bool {
 /// A request body. When it is dropped, the node reads the rest of it. Many clients send the whole body before they read
 /// the response. If the node closed the connection earlier, it would reset it, and the client would never see the
 /// reason of a refusal. So the node reads and drops the rest while it responds (nginx calls this a lingering close).
-struct Lingering {
+struct LingeringBody {
     /// `None` when the body was read completely, or cannot be read any more.
     body: Option<Incoming>,
     /// The client waits for `100 Continue`, which the first read sends.
-    is_held_back: bool,
+    expects_continue: bool,
     in_progress: Arc<InProgress>,
 }
 
-impl HttpBody for Lingering {
+impl HttpBody for LingeringBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        self.is_held_back = false;
+        self.expects_continue = false;
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         let frame = ready!(Pin::new(body).poll_frame(cx));
         if !matches!(frame, Some(Ok(_))) {
@@ -248,16 +259,16 @@ impl HttpBody for Lingering {
     }
 }
 
-impl Drop for Lingering {
+impl Drop for LingeringBody {
     fn drop(&mut self) {
-        if self.is_held_back || self.is_end_stream() {
+        if self.expects_continue || self.is_end_stream() {
             return;
         }
         let Some(mut body) = self.body.take() else { return };
         let in_progress = Arc::clone(&self.in_progress);
-        tokio::spawn(timeout(REST_TIME_MAX, async move {
+        tokio::spawn(timeout(LINGER_TIMEOUT, async move {
             let _in_progress = in_progress;
-            while let Ok(Some(Ok(_dropped))) = timeout(SILENCE_MAX, body.frame()).await {}
+            while let Ok(Some(Ok(_dropped))) = timeout(LINGER_IDLE_TIMEOUT, body.frame()).await {}
         }));
     }
 }
@@ -279,7 +290,7 @@ impl LimitedSocket {
             self.stalled = None;
             return outcome;
         }
-        ready!(self.stalled.get_or_insert_with(|| Box::pin(sleep(STALL_MAX))).as_mut().poll(cx));
+        ready!(self.stalled.get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT))).as_mut().poll(cx));
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not read")))
     }
 }
@@ -287,14 +298,14 @@ impl LimitedSocket {
 impl AsyncRead for LimitedSocket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let LimitedSocket { socket, connection, large_heads, .. } = &mut *self;
-        if connection.head_bytes.load(Relaxed) >= PEEK_BYTES_MAX && connection.large_head.get().is_none() {
+        if connection.head_bytes.load(Relaxed) >= MAX_PEEK_BYTES && connection.large_head.get().is_none() {
             connection.ticket.set_stage(Stage::LargeHead);
             let permit = large_heads.try_acquire(connection.ticket.tenant(), 1);
             let permit = permit.ok_or_else(|| io::Error::other("too many connections have large request headers"))?;
             connection.large_head.get_or_init(|| permit);
         }
         let before = to.filled().len();
-        ready!(Pin::new(&mut socket.take(READ_BYTES_MAX)).poll_read(cx, to))?;
+        ready!(Pin::new(&mut socket.take(MAX_READ_BYTES)).poll_read(cx, to))?;
         let bytes = to.filled().len() - before;
         if !connection.ticket.is_busy() {
             connection.head_bytes.fetch_add(bytes, Relaxed);

@@ -19,24 +19,24 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::listener::Listener;
-use crate::members::Ordered;
+use crate::member_rpc::CommandResult;
 use crate::testing::WALL;
-use crate::{members, testing};
+use crate::{member_rpc, testing};
 
 mod access;
 mod cluster;
 mod dashboard;
-mod orders;
+mod topology;
 mod openapi;
 
 /// No connection of these tests is idle for so long.
-const IDLE_MAX: std::time::Duration = std::time::Duration::from_secs(60);
+const IDLE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// A node's HTTP on a port of its own.
-struct Site {
+struct TestServer {
     address: std::net::SocketAddr,
     token: Option<&'static str>,
-    node: Node,
+    node: NodeContext,
 }
 
 struct HttpResponse {
@@ -63,34 +63,37 @@ impl HttpResponse {
     }
 }
 
-impl Site {
-    async fn open(token: Option<&'static str>) -> Site {
+impl TestServer {
+    async fn start(token: Option<&'static str>) -> TestServer {
         let (node, _) = testing::node(token);
-        Site::of(node, token)
+        TestServer::with_node(node, token)
     }
 
     /// A node whose membership answers every order in this way.
-    async fn obeying(token: Option<&'static str>, obey: impl Fn(Order) -> Ordered + Send + 'static) -> Site {
-        let (orders, mut wanted) = members::orders();
+    async fn with_membership(
+        token: Option<&'static str>,
+        obey: impl Fn(Order) -> CommandResult + Send + 'static,
+    ) -> TestServer {
+        let (orders, mut wanted) = member_rpc::command_channel();
         tokio::spawn(async move {
             while let Some((order, answer)) = wanted.recv().await {
                 answer.send(obey(order)).unwrap();
             }
         });
-        Site::of(Node { orders, ..testing::node(token).0 }, token)
+        TestServer::with_node(NodeContext { admin_commands: orders, ..testing::node(token).0 }, token)
     }
 
-    fn of(node: Node, token: Option<&'static str>) -> Site {
-        Site::serving(router(node.clone()), node, token)
+    fn with_node(node: NodeContext, token: Option<&'static str>) -> TestServer {
+        TestServer::with_router(router(node.clone()), node, token)
     }
 
-    fn serving(router: Router, node: Node, token: Option<&'static str>) -> Site {
+    fn with_router(router: Router, node: NodeContext, token: Option<&'static str>) -> TestServer {
         sloop_testkit::ignore_stalls();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let (_, routers) = watch::channel(router);
-        server::spawn(Listener::unlimited(listener), routers, watch::channel(Tls::default()).1, IDLE_MAX);
-        Site { address, token, node }
+        server::spawn(Listener::unlimited(listener), routers, watch::channel(Tls::default()).1, IDLE_TIMEOUT);
+        TestServer { address, token, node }
     }
 
     async fn send(&self, method: Method, path: &str, headers: &[(&str, &str)], body: impl Into<Bytes>) -> HttpResponse {
@@ -136,7 +139,7 @@ impl Site {
 
 #[tokio::test]
 async fn a_put_is_answered_as_the_seed_did() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let body = json!({"valueBase64": "aGk=", "nodeId": "node-b", "opId": null});
 
     let response = site.put("/kv/a", &body).await;
@@ -152,14 +155,14 @@ async fn a_put_is_answered_as_the_seed_did() {
 
 #[tokio::test]
 async fn a_put_may_name_nothing_but_the_value() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     assert_eq!(site.put("/kv/a", &json!({"valueBase64": ""})).await.status, StatusCode::OK);
     assert_eq!(site.get("/kv/a").await.json()["valueBase64"], json!(""), "an empty value is a value");
 }
 
 #[tokio::test]
 async fn a_delete_needs_no_body_and_no_key() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     site.put_text("/kv/a", "hi").await;
 
     for (path, clock) in [("/kv/a", 2), ("/kv/never-written", 1)] {
@@ -177,7 +180,7 @@ async fn a_delete_needs_no_body_and_no_key() {
 
 #[tokio::test]
 async fn a_get_is_answered_as_the_seed_did() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     site.put_text("/kv/a", "hi").await;
 
     let response = site.send(Method::GET, "/kv/a", &[("X-Deadline-Ms", "250")], "").await;
@@ -191,7 +194,7 @@ async fn a_get_is_answered_as_the_seed_did() {
 
 #[tokio::test]
 async fn what_is_absent_or_deleted_is_not_found() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     site.put_text("/kv/deleted", "hi").await;
     site.delete("/kv/deleted").await;
     for path in ["/kv/absent", "/kv/deleted"] {
@@ -204,7 +207,7 @@ async fn what_is_absent_or_deleted_is_not_found() {
 
 #[tokio::test]
 async fn the_debug_listing_shows_every_version() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     site.put_text("/kv/k", "one").await;
     site.put("/kv/k", &json!({"valueBase64": "dHdv", "context": "none", "opId": "op-2"})).await;
     let deleted = json!({"context": site.put("/kv/t", &json!({"valueBase64": ""})).await.context()});
@@ -231,9 +234,9 @@ async fn the_debug_listing_shows_every_version() {
 
 #[tokio::test]
 async fn health_is_ok_when_it_is_true() {
-    let site = Site::open(Some("secret")).await;
-    let stranger = Site { address: site.address, token: None, node: site.node.clone() };
-    for path in OPEN_PATHS {
+    let site = TestServer::start(Some("secret")).await;
+    let stranger = TestServer { address: site.address, token: None, node: site.node.clone() };
+    for path in PUBLIC_PATHS {
         let response = stranger.get(path).await;
         assert_eq!((response.status, &response.body[..]), (StatusCode::OK, &br#"{"status":"ok"}"#[..]), "{path}");
     }
@@ -254,10 +257,10 @@ async fn health_is_ok_when_it_is_true() {
 
 #[tokio::test]
 async fn a_configured_token_guards_everything_but_health() {
-    let site = Site::open(Some("secret")).await;
+    let site = TestServer::start(Some("secret")).await;
     assert_eq!(site.put_text("/kv/a", "hi").await.status, StatusCode::OK);
     for token in [None, Some("wrong"), Some("secre"), Some("")] {
-        let stranger = Site { address: site.address, token, node: site.node.clone() };
+        let stranger = TestServer { address: site.address, token, node: site.node.clone() };
         for path in ["/kv/a", "/debug/siblings/a", "/admin/info", "/metrics", "/no/such/path"] {
             let response = stranger.get(path).await;
             assert_eq!(response.status, StatusCode::UNAUTHORIZED, "{path} with {token:?}");
@@ -272,7 +275,7 @@ async fn a_configured_token_guards_everything_but_health() {
 
 #[tokio::test]
 async fn paths_that_are_none_are_not_found() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     for path in ["/kv", "/nothing", "/admin/anti-entropy"] {
         let response = site.get(path).await;
         assert_eq!((response.status, response.error().as_str()), (StatusCode::NOT_FOUND, "not found"), "{path}");
@@ -281,7 +284,7 @@ async fn paths_that_are_none_are_not_found() {
 
 #[tokio::test]
 async fn a_method_that_is_not_allowed_is_told_which_are() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let response = site.send(Method::POST, "/kv/a", &[], "").await;
     assert_eq!(response.status, StatusCode::METHOD_NOT_ALLOWED);
     assert_eq!(response.header("allow"), "GET,HEAD,PUT,DELETE");
@@ -291,7 +294,7 @@ async fn a_method_that_is_not_allowed_is_told_which_are() {
 
 #[tokio::test]
 async fn keys_are_the_rest_of_the_path_whatever_bytes_they_hold() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     for path in ["/kv/a/b/c", "/kv/%00%FF", "/kv//lead", "/kv/trail/", "/kv/%2F", "/kv/a+b", "/kv/a%20b"] {
         assert_eq!(site.put_text(path, path).await.status, StatusCode::OK, "{path}");
     }
@@ -304,7 +307,7 @@ async fn keys_are_the_rest_of_the_path_whatever_bytes_they_hold() {
 
 #[tokio::test]
 async fn keys_are_listed_page_by_page() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let names: BTreeSet<String> = (0..40).map(|n| format!("cart:{n}")).collect();
     for name in &names {
         site.put_text(&format!("/kv/{name}"), "1").await;
@@ -332,7 +335,7 @@ async fn keys_are_listed_page_by_page() {
 
 #[tokio::test]
 async fn keys_have_1_to_1024_bytes() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let long = "k".repeat(1_024);
     assert_eq!(site.put_text(&format!("/kv/{long}"), "v").await.status, StatusCode::OK);
     let path = format!("/kv/{long}k");
@@ -348,7 +351,7 @@ async fn keys_have_1_to_1024_bytes() {
 
 #[tokio::test]
 async fn bad_input_is_told_what_is_wrong_with_it() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let wrong: [(&str, &str); 7] = [
         ("", "the request has no body"),
         (r#"{"valueBase64":"#, "the body is not of the form"),
@@ -373,7 +376,7 @@ async fn bad_input_is_told_what_is_wrong_with_it() {
 
 #[tokio::test]
 async fn bad_terms_are_told_what_is_wrong_with_them() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     for query in ["r=0", "r=256", "r=x", "w=1", "deadline_ms=0", "consistency=maybe", "retry=1", "nonsense"] {
         let response = site.get(&format!("/kv/a?{query}")).await;
         assert_eq!(response.status, StatusCode::BAD_REQUEST, "{query}");
@@ -387,7 +390,7 @@ async fn bad_terms_are_told_what_is_wrong_with_them() {
 
 #[tokio::test]
 async fn a_value_beyond_10_mib_is_too_large_and_one_of_10_mib_is_not() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let most = vec![b'v'; 10 << 20];
     let raw = [("content-type", "application/octet-stream")];
 
@@ -406,7 +409,7 @@ async fn a_value_beyond_10_mib_is_too_large_and_one_of_10_mib_is_not() {
 
 #[tokio::test]
 async fn a_body_that_announces_too_much_is_refused_before_it_comes() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let mut socket = TcpStream::connect(site.address).await.unwrap();
     socket.write_all(b"PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: 99999999999\r\n\r\n").await.unwrap();
     let mut answer = vec![0; 12];
@@ -416,12 +419,12 @@ async fn a_body_that_announces_too_much_is_refused_before_it_comes() {
 
 #[tokio::test]
 async fn a_quorum_that_cannot_be_met_is_named_with_its_numbers() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let response = site.get("/kv/a?r=2").await;
     assert_eq!(response.status, StatusCode::BAD_REQUEST);
     assert_eq!((&response.json()["asked"], &response.json()["copies"]), (&json!(2), &json!(1)));
 
-    let unmet = Refusal::from(ServerError::QuorumNotMet { needed: 2, got: 1 }).into_response();
+    let unmet = ApiError::from(ServerError::QuorumNotMet { needed: 2, got: 1 }).into_response();
     assert_eq!(unmet.status(), StatusCode::SERVICE_UNAVAILABLE);
     let body = unmet.into_body().collect().await.unwrap().to_bytes();
     let json: Json = serde_json::from_slice(&body).unwrap();
@@ -430,14 +433,14 @@ async fn a_quorum_that_cannot_be_met_is_named_with_its_numbers() {
 
 #[tokio::test]
 async fn a_full_node_says_when_to_come_again() {
-    let full = Refusal::from(ServerError::Overloaded { retry_after_ms: 50 }).into_response();
+    let full = ApiError::from(ServerError::Overloaded { retry_after_ms: 50 }).into_response();
     assert_eq!(full.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(full.headers()["retry-after"], "1");
 }
 
 #[tokio::test]
 async fn a_write_with_a_context_replaces_what_its_reader_saw_and_nothing_else() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let first = site.put_text("/kv/a", "one").await;
     let read = site.get("/kv/a").await;
     assert_eq!(read.json()["context"], json!(read.context()), "the body and the header carry the same");
@@ -456,7 +459,7 @@ async fn a_write_with_a_context_replaces_what_its_reader_saw_and_nothing_else() 
 
 #[tokio::test]
 async fn a_delete_with_a_context_leaves_what_its_reader_never_saw() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let seen = site.put_text("/kv/a", "seen").await.context();
     site.put("/kv/a", &json!({"valueBase64": BASE64.encode("unseen"), "context": "none"})).await;
 
@@ -469,7 +472,7 @@ async fn a_delete_with_a_context_leaves_what_its_reader_never_saw() {
 
 #[tokio::test]
 async fn a_context_of_another_key_is_refused() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let other = site.put_text("/kv/x", "one").await.context();
     let response = site.put("/kv/y", &json!({"valueBase64": "", "context": other})).await;
     assert_eq!(response.status, StatusCode::BAD_REQUEST);
@@ -482,7 +485,7 @@ async fn a_context_of_another_key_is_refused() {
 
 #[tokio::test]
 async fn raw_bytes_go_both_ways() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let raw = "application/octet-stream";
     let put = site.send(Method::PUT, "/kv/a", &[("content-type", raw), ("x-sloop-op-id", "o")], &b"\0\xff"[..]).await;
     assert_eq!(put.status, StatusCode::OK);
@@ -501,7 +504,7 @@ async fn raw_bytes_go_both_ways() {
 
 #[tokio::test]
 async fn the_reply_says_what_it_got() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let put =
         site.send(Method::PUT, "/kv/a?w=1&consistency=strict&deadline_ms=100", &[], r#"{"valueBase64":""}"#).await;
     let level = |stale_ms: Option<u32>| {
@@ -520,7 +523,7 @@ async fn the_reply_says_what_it_got() {
 
 #[tokio::test]
 async fn a_read_behind_a_context_says_whether_it_includes_what_the_context_has_seen() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let written = site.put("/kv/a", &json!({"valueBase64": "aGk="})).await;
     let context = written.context();
     let seen = [("x-sloop-context", &*context)];
@@ -535,7 +538,7 @@ async fn a_read_behind_a_context_says_whether_it_includes_what_the_context_has_s
 
 #[tokio::test]
 async fn a_retry_under_the_same_operation_id_is_one_write() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let body = json!({"valueBase64": "aGk=", "opId": "once"});
     let first = site.put("/kv/a", &body).await.json();
     let again = site.put("/kv/a?retry=true", &body).await.json();
@@ -555,7 +558,7 @@ async fn a_retry_under_the_same_operation_id_is_one_write() {
 
 #[tokio::test]
 async fn the_node_tells_about_itself() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let info = site.get("/admin/info").await.json();
     assert_eq!((&info["name"], &info["cores"]), (&json!("node-a"), &json!(2)));
     assert_eq!(info["version"], json!(env!("CARGO_PKG_VERSION")));

@@ -8,12 +8,12 @@ use sloop_protocol::ring::{ChangeStep, LayoutChange, Liveness, View};
 use sloop_runtime::metrics::holdings::Holding;
 use sloop_wire::types::NodeId;
 
-use super::access::CheckedRequest;
+use super::access::AuthorizedRequest;
 use super::cluster::{LivenessJson, StampJson, StepJson};
-use super::numbers::numbers_of_all;
-use super::orders::{Mean, millis};
-use super::{Phase, Result, reply, request};
-use crate::members_shown::MembersShown;
+use super::node_stats::numbers_of_all;
+use super::topology::{MeanPartitionSize, transfer_millis};
+use super::{Phase, Result, request, response};
+use crate::cluster_snapshot::ClusterSnapshot;
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -81,25 +81,25 @@ enum ProgressJson {
     Stored,
 }
 
-pub(super) async fn transfers(CheckedRequest { api, uri, .. }: CheckedRequest) -> Result {
+pub(super) async fn transfers(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
-    let shown = api.node.members.borrow().clone();
+    let shown = api.node.snapshot.borrow().clone();
     let view = shown.view.clone().ok_or(Phase::Connecting)?;
     let Some(change) = view.change.as_deref() else {
-        return Ok(reply::json(&TransfersJson { change: None }));
+        return Ok(response::json(&TransfersJson { change: None }));
     };
     let numbers = numbers_of_all(&api.node, &view).await;
     let in_progress = in_progress(&shown, &view, change, &numbers);
-    Ok(reply::json(&TransfersJson { change: Some(in_progress) }))
+    Ok(response::json(&TransfersJson { change: Some(in_progress) }))
 }
 
 fn in_progress<'a>(
-    shown: &'a MembersShown,
+    shown: &'a ClusterSnapshot,
     view: &View,
     change: &LayoutChange,
     numbers: &BTreeMap<NodeId, Holding>,
 ) -> ChangeInProgressJson<'a> {
-    let mean = Mean::of(view, numbers);
+    let mean = MeanPartitionSize::of(view, numbers);
     let sources = u64::try_from(change.current.replica_count()).unwrap_or(1).max(1);
     let member = |(row, mark): (&'a Row, Mark)| {
         let held = numbers.get(&row.node);
@@ -109,13 +109,13 @@ fn in_progress<'a>(
         let time = |bytes| match held.map_or(0, |held| held.transfers_rate) {
             _ if bytes == 0 => Some(0),
             0 => None,
-            rate => Some(millis(bytes, rate)),
+            rate => Some(transfer_millis(bytes, rate)),
         };
         MemberJson {
             name: &row.name,
             liveness: view.member(row.node).map_or(Liveness::Down, |member| member.liveness),
             progress: mark,
-            is_waited_for: mark < wanted(change.step),
+            is_waited_for: mark < required_progress(change.step),
             transfers: held.map(|held| held.transfers),
             left: held.map(|held| held.transfers_left),
             bytes: held.map(|held| held.transfers_bytes),
@@ -124,7 +124,7 @@ fn in_progress<'a>(
             estimated_left_ms: left_bytes.and_then(time),
         }
     };
-    let mut nodes: Vec<MemberJson<'_>> = shown.marks().into_iter().map(member).collect();
+    let mut nodes: Vec<MemberJson<'_>> = shown.change_progress().into_iter().map(member).collect();
     nodes.sort_unstable_by_key(|node| node.name);
     let waited = nodes.iter().filter(|node| node.is_waited_for).map(|node| node.estimated_left_ms);
     let times: Option<Vec<u64>> = waited.collect();
@@ -138,7 +138,7 @@ fn in_progress<'a>(
 }
 
 /// The progress that ends a step.
-fn wanted(step: ChangeStep) -> Mark {
+fn required_progress(step: ChangeStep) -> Mark {
     match step {
         ChangeStep::Write => Mark::Writes,
         ChangeStep::Transfer => Mark::Holds,

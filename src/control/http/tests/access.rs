@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use metrics::Counter;
 use sloop_runtime::clients::access::{Grant, Guard, TokenHash};
 
-use super::orders::plan;
+use super::topology::plan;
 use super::*;
 
 /// Paths that every valid token opens, because they say nothing about keys or the cluster.
@@ -13,7 +13,7 @@ const OPEN_TO_TOKENS: [&str; 2] = ["/admin/info", "/admin/openapi.json"];
 
 /// A node that admits these tokens, each with its rights and one prefix of keys. Its membership obeys every order. The
 /// number counts refusals.
-fn node(tokens: &[(&str, &str, &str)]) -> (Node, Arc<AtomicU64>) {
+fn node(tokens: &[(&str, &str, &str)]) -> (NodeContext, Arc<AtomicU64>) {
     let grant = |(name, rights, prefix): &(&str, &str, &str)| Grant {
         name: (*name).to_owned(),
         token: TokenHash::of(name.as_bytes()),
@@ -22,22 +22,22 @@ fn node(tokens: &[(&str, &str, &str)]) -> (Node, Arc<AtomicU64>) {
     };
     let denied = Arc::new(AtomicU64::new(0));
     let guard = Guard::new(tokens.iter().map(grant), None, |_| Counter::from_arc(Arc::clone(&denied)));
-    let (orders, mut wanted) = members::orders();
+    let (orders, mut wanted) = member_rpc::command_channel();
     tokio::spawn(async move {
         while let Some((_, answer)) = wanted.recv().await {
             answer.send(Ok(Box::new(plan()))).unwrap();
         }
     });
-    (Node { guard: watch::channel(guard).1, orders, ..testing::node(None).0 }, denied)
+    (NodeContext { authenticator: watch::channel(guard).1, admin_commands: orders, ..testing::node(None).0 }, denied)
 }
 
 #[tokio::test]
 async fn a_token_for_some_keys_opens_no_other_path() {
     let (node, denied) = node(&[("shop", "read,write", "cart:")]);
-    let site = Site::of(node, Some("shop"));
+    let site = TestServer::with_node(node, Some("shop"));
     let mut refused = 0;
     for (path, ..) in routes() {
-        if OPEN_PATHS.contains(&path) || OPEN_TO_TOKENS.contains(&path) || path.ends_with('/') {
+        if PUBLIC_PATHS.contains(&path) || OPEN_TO_TOKENS.contains(&path) || path.ends_with('/') {
             continue;
         }
         let path = path.replace("{*key}", "k");
@@ -69,7 +69,7 @@ async fn each_right_opens_its_own_paths() {
         (Method::PUT, "/kv/k"),
     ];
     for (token, opened) in [("prometheus", 2), ("ops", 3), ("backup", 4)] {
-        let site = Site::of(node.clone(), Some(token));
+        let site = TestServer::with_node(node.clone(), Some(token));
         for (at, (method, path)) in paths.iter().enumerate() {
             let response = site.send(method.clone(), path, &[("content-type", "application/octet-stream")], "{}").await;
             let expected = if at < opened { StatusCode::OK } else { StatusCode::FORBIDDEN };
@@ -80,10 +80,10 @@ async fn each_right_opens_its_own_paths() {
 
 #[tokio::test]
 async fn another_node_passes_on_the_order_for_a_scrub_and_gives_no_other_order() {
-    let site = Site::open(Some("secret")).await;
-    let other = Site { address: site.address, token: None, node: site.node.clone() };
+    let site = TestServer::start(Some("secret")).await;
+    let other = TestServer { address: site.address, token: None, node: site.node.clone() };
     for (path, status) in [("/admin/node/scrub", StatusCode::OK), ("/admin/scrub", StatusCode::FORBIDDEN)] {
-        let token = site.node.guard.borrow().node_token(path).unwrap();
+        let token = site.node.authenticator.borrow().node_token(path).unwrap();
         let bearer = format!("Bearer {token}");
         let response = other.send(Method::POST, path, &[("authorization", bearer.as_str())], "{}").await;
         assert_eq!(response.status, status, "{path}");
@@ -94,7 +94,8 @@ async fn another_node_passes_on_the_order_for_a_scrub_and_gives_no_other_order()
 async fn merkle_snapshots_need_admin_on_all_keys() {
     let (node, _) = node(&[("prometheus", "metrics,read", ""), ("tenant", "admin", "cart:"), ("ops", "admin", "")]);
     for (token, is_forbidden) in [("prometheus", true), ("tenant", true), ("ops", false)] {
-        let response = Site::of(node.clone(), Some(token)).get("/admin/anti-entropy/merkle-snapshot").await;
+        let response =
+            TestServer::with_node(node.clone(), Some(token)).get("/admin/anti-entropy/merkle-snapshot").await;
         assert_eq!(response.status == StatusCode::FORBIDDEN, is_forbidden, "{token}");
     }
 }

@@ -32,13 +32,13 @@ fn view(mut members: Vec<Member>) -> Arc<View> {
     })
 }
 
-fn node_with(view: Arc<View>, token: Option<&'static str>) -> Node {
-    Node { members: testing::members(view), ..testing::node(token).0 }
+fn node_with(view: Arc<View>, token: Option<&'static str>) -> NodeContext {
+    NodeContext { snapshot: testing::fixed_snapshot(view), ..testing::node(token).0 }
 }
 
 #[tokio::test]
 async fn a_node_alone_is_a_cluster_of_one() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let cluster = site.get("/admin/cluster").await.json();
     assert_eq!(cluster["cluster"], json!(testing::CLUSTER.to_string()));
     assert_eq!((&cluster["self"], &cluster["layout"]["number"]), (&json!("node-a"), &json!(1)));
@@ -53,8 +53,8 @@ async fn a_node_alone_is_a_cluster_of_one() {
 
 #[tokio::test]
 async fn a_node_that_has_not_met_its_cluster_yet_says_so() {
-    let node = Node { members: tokio::sync::watch::channel(Default::default()).1, ..testing::node(None).0 };
-    let site = Site::of(node, None);
+    let node = NodeContext { snapshot: tokio::sync::watch::channel(Default::default()).1, ..testing::node(None).0 };
+    let site = TestServer::with_node(node, None);
     for path in ["/admin/cluster", "/admin/ring/k"] {
         let response = site.get(path).await;
         assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE, "{path}");
@@ -64,12 +64,12 @@ async fn a_node_that_has_not_met_its_cluster_yet_says_so() {
 
 #[tokio::test]
 async fn every_node_that_answers_tells_its_own_numbers_and_the_others_have_none() {
-    let response = Node {
+    let response = NodeContext {
         name: "node-b".into(),
-        holdings: Arc::new(|| Holding { keys: 1, bytes: 2, hints: 3, ..Holding::default() }),
+        status: Arc::new(|| Holding { keys: 1, bytes: 2, hints: 3, ..Holding::default() }),
         ..testing::node(Some("secret")).0
     };
-    let other = Site::of(response, Some("secret"));
+    let other = TestServer::with_node(response, Some("secret"));
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let silent = silent.local_addr().unwrap();
     let nowhere = SocketAddr::from(([127, 0, 0, 1], 1));
@@ -82,7 +82,7 @@ async fn every_node_that_answers_tells_its_own_numbers_and_the_others_have_none(
         member("node-e", other.address, Liveness::Down),
         member("node-f", nowhere, Liveness::Up),
     ]);
-    let site = Site::of(node_with(view, Some("secret")), Some("secret"));
+    let site = TestServer::with_node(node_with(view, Some("secret")), Some("secret"));
 
     let cluster = site.get("/admin/cluster").await.json();
 
@@ -111,7 +111,7 @@ async fn the_ring_tells_where_a_key_lives() {
     let nowhere = SocketAddr::from(([127, 0, 0, 1], 1));
     let names = ["node-a", "node-b", "node-c", "node-d", "node-e"];
     let view = view(names.map(|name| member(name, nowhere, Liveness::Up)).to_vec());
-    let site = Site::of(node_with(Arc::clone(&view), None), None);
+    let site = TestServer::with_node(node_with(Arc::clone(&view), None), None);
     let key = Key::new("cart/17").unwrap();
     let partition = site.node.ring.partition(&key);
 
@@ -150,7 +150,7 @@ async fn a_node_stays_ready_until_broken_links_cost_it_the_quorum() {
     use sloop_runtime::metrics::heartbeat::LinkState::{Connecting, Disconnected, Stalled, Working};
     let nowhere = SocketAddr::from(([127, 0, 0, 1], 1));
     let members = ["node-a", "node-b", "node-c", "staged"].map(|name| member(name, nowhere, Liveness::Up));
-    let site = Site::of(node_with(view(members.to_vec()), None), None);
+    let site = TestServer::with_node(node_with(view(members.to_vec()), None), None);
     let cases = [
         ([Working, Working], json!([true, null, null]), vec![]),
         ([Working, Stalled], json!([true, null, false]), vec!["link_stalled"]),

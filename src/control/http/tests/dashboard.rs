@@ -5,14 +5,14 @@ use std::time::Duration;
 use tokio::process::Command;
 
 use super::*;
-use crate::history::{Event, History, Sample};
-use crate::node::{Experiment, LoadSource};
+use crate::node::{Experiment, ExperimentLauncher};
+use crate::timeseries::{Event, Sample, TimeSeries};
 
 /// A node that starts this command as an experiment.
-fn loading(script: &'static str) -> Site {
-    let load: LoadSource = Arc::new(move |experiment, addresses, token| {
+fn with_experiment(script: &'static str) -> TestServer {
+    let load: ExperimentLauncher = Arc::new(move |experiment, addresses, token| {
         let is_known = match experiment {
-            Experiment::Load(load) => load.rate == 7,
+            Experiment::Bench(load) => load.rate == 7,
             Experiment::Lab(job) => job == "ycsb",
         };
         assert!(is_known && addresses.len() == 1 && token.is_none());
@@ -20,11 +20,11 @@ fn loading(script: &'static str) -> Site {
         command.args(["-c", script]);
         command
     });
-    Site::of(Node { experiments: Some(load), ..testing::node(None).0 }, None)
+    TestServer::with_node(NodeContext { experiments: Some(load), ..testing::node(None).0 }, None)
 }
 
 /// The experiments, once the newest one has ended.
-async fn ended(site: &Site) -> Json {
+async fn finished_runs(site: &TestServer) -> Json {
     let look = async {
         loop {
             let runs = site.get("/admin/experiments").await.json();
@@ -38,8 +38,8 @@ async fn ended(site: &Site) -> Json {
 
 #[tokio::test]
 async fn the_page_needs_no_token_and_loads_nothing_from_elsewhere() {
-    let site = Site::open(Some("secret")).await;
-    let stranger = Site { token: None, ..site };
+    let site = TestServer::start(Some("secret")).await;
+    let stranger = TestServer { token: None, ..site };
     for (path, kind) in [("/", "text/html"), ("/app.js", "text/javascript"), ("/style.css", "text/css")] {
         let response = stranger.get(path).await;
         assert_eq!(response.status, StatusCode::OK, "{path}");
@@ -54,7 +54,7 @@ async fn the_page_needs_no_token_and_loads_nothing_from_elsewhere() {
 
 #[tokio::test]
 async fn a_node_that_starts_serves_the_page() {
-    let site = Site::serving(unready(Phase::Recovering), testing::node(None).0, None);
+    let site = TestServer::with_router(unready(Phase::Recovering), testing::node(None).0, None);
     assert_eq!(site.get("/").await.status, StatusCode::OK);
     let response = site.get("/admin/live").await;
     assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE);
@@ -63,13 +63,13 @@ async fn a_node_that_starts_serves_the_page() {
 
 #[tokio::test]
 async fn the_past_is_told_from_a_moment_on() {
-    let (history, past) = watch::channel(History::default());
+    let (history, past) = watch::channel(TimeSeries::default());
     let sample = |t| Sample { t, span: 2_000, counts: [("reads".to_owned(), 42)].into(), ..Sample::default() };
     history.send_modify(|history| {
         [2_000, 4_000].into_iter().for_each(|t| history.add((sample(t), Default::default())));
-        history.note(3_000, vec!["n2 left".to_owned()]);
+        history.add_events(3_000, vec!["n2 left".to_owned()]);
     });
-    let site = Site::of(Node { history: past, ..testing::node(None).0 }, None);
+    let site = TestServer::with_node(NodeContext { time_series: past, ..testing::node(None).0 }, None);
 
     let all = site.get("/admin/live").await.json();
     assert_eq!(all["history"].as_array().unwrap().len(), 2);
@@ -87,7 +87,7 @@ async fn the_past_is_told_from_a_moment_on() {
 
 #[tokio::test]
 async fn the_layout_names_the_owners_of_each_partition() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let layout = site.get("/admin/layout").await.json();
     assert_eq!(layout["nodes"], json!(["node-a"]));
     assert_eq!(layout["owners"], json!(vec![[0]; 16]));
@@ -95,7 +95,7 @@ async fn the_layout_names_the_owners_of_each_partition() {
 
 #[tokio::test]
 async fn the_copies_of_a_key_are_shown_with_who_has_them() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let long = "v".repeat(5_000);
     site.put_text("/kv/a/b", &long).await;
 
@@ -114,21 +114,21 @@ async fn the_copies_of_a_key_are_shown_with_who_has_them() {
 
 #[tokio::test]
 async fn an_experiment_ends_with_its_result() {
-    let site = loading(r#"echo '{"throughput": 6.9, "errors": 0, "latencies": {"get": {"p99_us": 1500}}}'"#);
+    let site = with_experiment(r#"echo '{"throughput": 6.9, "errors": 0, "latencies": {"get": {"p99_us": 1500}}}'"#);
     let order = json!({"workload": "b", "rate": 7, "seconds": 1});
     assert_eq!(site.post("/admin/experiments", &order).await.status, StatusCode::OK);
-    let runs = ended(&site).await;
+    let runs = finished_runs(&site).await;
     let result = json!({"throughput": 6.9, "errors": 0, "readP99": 1.5, "writeP99": null});
     assert_eq!((&runs[0]["result"], &runs[0]["workload"]), (&result, &json!("b")));
 }
 
 #[tokio::test]
 async fn an_experiment_of_the_lab_ends_with_its_claims() {
-    let site = loading(
+    let site = with_experiment(
         r#"echo '{"claims": [{"that": "It is fast", "holds": false, "found": "9 ms"}], "report": "/r.html"}'; exit 1"#,
     );
     assert_eq!(site.post("/admin/experiments/ycsb", &json!({})).await.status, StatusCode::OK);
-    let runs = ended(&site).await;
+    let runs = finished_runs(&site).await;
     assert_eq!((&runs[0]["job"], &runs[0]["report"]), (&json!("ycsb"), &json!("/r.html")));
     assert_eq!((&runs[0]["claims"][0]["holds"], &runs[0]["failure"]), (&json!(false), &json!(null)));
     assert_eq!(site.post("/admin/experiments/--help", &json!({})).await.status, StatusCode::BAD_REQUEST);
@@ -136,14 +136,14 @@ async fn an_experiment_of_the_lab_ends_with_its_claims() {
 
 #[tokio::test]
 async fn one_experiment_runs_at_a_time_and_can_be_stopped() {
-    let site = loading("sleep 600");
+    let site = with_experiment("sleep 600");
     let order = json!({"workload": "a", "rate": 7, "seconds": 600});
     site.post("/admin/experiments", &order).await;
     let second = site.post("/admin/experiments", &order).await;
     assert_eq!(second.status, StatusCode::CONFLICT);
     assert!(second.error().starts_with("an experiment is running"));
     site.delete("/admin/experiments").await;
-    assert_eq!(ended(&site).await[0]["failure"], json!("stopped"));
+    assert_eq!(finished_runs(&site).await[0]["failure"], json!("stopped"));
     for wrong in [json!({"workload": "x"}), json!({"workload": "a", "rate": 0, "seconds": 1}), json!({})] {
         assert_eq!(site.post("/admin/experiments", &wrong).await.status, StatusCode::BAD_REQUEST);
     }
@@ -151,7 +151,7 @@ async fn one_experiment_runs_at_a_time_and_can_be_stopped() {
 
 #[tokio::test]
 async fn a_node_starts_no_experiment_unless_it_may() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let refused = site.post("/admin/experiments", &json!({"workload": "a", "rate": 7, "seconds": 1})).await;
     assert_eq!(refused.status, StatusCode::FORBIDDEN);
     assert!(refused.error().contains("experiments = true"), "{}", refused.error());

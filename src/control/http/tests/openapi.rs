@@ -36,10 +36,11 @@ fn each_reference(json: &Json, visit: &mut impl FnMut(&Json)) {
 }
 
 /// Why a value does not match a schema. Supports only the parts of JSON Schema that the document uses.
-fn misfit(document: &Json, schema: &Json, value: &Json, at: &str) -> Option<String> {
+fn schema_violation(document: &Json, schema: &Json, value: &Json, at: &str) -> Option<String> {
     let schema = resolve(document, schema);
     if let Some(schemas) = schema["anyOf"].as_array() {
-        let misfits: Option<Vec<_>> = schemas.iter().map(|schema| misfit(document, schema, value, at)).collect();
+        let misfits: Option<Vec<_>> =
+            schemas.iter().map(|schema| schema_violation(document, schema, value, at)).collect();
         return misfits.map(|misfits| misfits.join(", and "));
     }
     if let Some(only) = schema.get("const") {
@@ -66,7 +67,7 @@ fn misfit(document: &Json, schema: &Json, value: &Json, at: &str) -> Option<Stri
         return Some(format!("{at}: {value} is not listed"));
     }
     match value {
-        Json::Array(items) => items.iter().find_map(|item| misfit(document, &schema["items"], item, at)),
+        Json::Array(items) => items.iter().find_map(|item| schema_violation(document, &schema["items"], item, at)),
         Json::Object(fields) => {
             let missing = schema["required"].as_array().into_iter().flatten();
             let missing = missing.filter_map(Json::as_str).find(|name| !fields.contains_key(*name));
@@ -76,7 +77,7 @@ fn misfit(document: &Json, schema: &Json, value: &Json, at: &str) -> Option<Stri
             fields.iter().find_map(|(name, field)| {
                 let known = schema["properties"].get(name).or(schema.get("additionalProperties"));
                 match known {
-                    Some(known) => misfit(document, known, field, &format!("{at}.{name}")),
+                    Some(known) => schema_violation(document, known, field, &format!("{at}.{name}")),
                     None if schema.get("properties").is_none() => None,
                     None => Some(format!("{at}: {name} is not documented")),
                 }
@@ -87,13 +88,13 @@ fn misfit(document: &Json, schema: &Json, value: &Json, at: &str) -> Option<Stri
 }
 
 /// The paths that can be read.
-fn gets(document: &Json) -> Vec<String> {
+fn get_paths(document: &Json) -> Vec<String> {
     let paths = paths(document).into_iter().filter(|(_, methods)| methods.contains("GET"));
     paths.map(|(path, _)| path).collect()
 }
 
 /// Every order, for this node.
-fn orders() -> [(&'static str, Json); 7] {
+fn topology_requests() -> [(&'static str, Json); 7] {
     let node = json!({"node": "node-a"});
     [
         ("/admin/cluster/leave", node.clone()),
@@ -108,7 +109,7 @@ fn orders() -> [(&'static str, Json); 7] {
 
 #[tokio::test]
 async fn document_and_routes_name_the_same_paths_and_methods() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     let mut served = BTreeMap::new();
     for (path, ..) in routes() {
         // Without a key the same handlers say that one is missing.
@@ -150,14 +151,14 @@ fn the_document_holds_together() {
 #[tokio::test]
 async fn what_is_answered_is_what_the_document_says() {
     let document = document();
-    let site = Site::obeying(None, |_| Ok(Box::new(orders::plan()))).await;
+    let site = TestServer::with_membership(None, |_| Ok(Box::new(topology::plan()))).await;
     let fits = |path: &str, method: &str, response: &HttpResponse| {
         let responses = &document["paths"][path][method]["responses"];
         let content_type = response.header("content-type").split(';').next().unwrap();
         let content = &responses[response.status.as_str()]["content"][content_type];
         assert!(content.is_object(), "{method} {path}: {} {content_type}", response.status);
         if content_type == "application/json" {
-            let misfit = misfit(&document, &content["schema"], &response.json(), path);
+            let misfit = schema_violation(&document, &content["schema"], &response.json(), path);
             assert_eq!(misfit, None, "{method} {path}");
         }
     };
@@ -165,7 +166,7 @@ async fn what_is_answered_is_what_the_document_says() {
     fits("/kv/{key}", "put", &site.put("/kv/k", &written).await);
     fits("/kv/{key}", "put", &site.put("/kv/k", &json!({"valueBase64": "", "opId": "o"})).await);
     fits("/kv/{key}", "put", &site.put("/kv/k", &json!({"valueBase64": "*"})).await);
-    for path in gets(&document) {
+    for path in get_paths(&document) {
         fits(&path, "get", &site.get(&path.replace("{key}", "k")).await);
     }
     let raw = site.send(Method::GET, "/kv/k", &[("accept", "application/octet-stream")], "").await;
@@ -179,16 +180,16 @@ async fn what_is_answered_is_what_the_document_says() {
     for (path, body) in refusals {
         fits(path, "post", &site.post(path, &body).await);
     }
-    for (path, body) in orders() {
+    for (path, body) in topology_requests() {
         fits(path, "post", &site.post(path, &body).await);
     }
 
     let (node, _) = testing::node(Some("secret"));
-    let stranger = Site::of(node, None);
-    for path in gets(&document) {
+    let stranger = TestServer::with_node(node, None);
+    for path in get_paths(&document) {
         fits(&path, "get", &stranger.get(&path.replace("{key}", "k")).await);
     }
-    for (path, body) in orders() {
+    for (path, body) in topology_requests() {
         fits(path, "post", &stranger.post(path, &body).await);
     }
     assert_eq!(site.get("/admin/openapi.json").await.json(), document);

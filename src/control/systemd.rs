@@ -10,25 +10,25 @@ use sloop_runtime::metrics::heartbeat::Heartbeats;
 
 /// Connection to the service manager, if there is one.
 #[derive(Debug)]
-pub struct Notify {
+pub struct Notifier {
     socket: Option<UnixDatagram>,
     /// The manager restarts the node after this time without a message.
-    patience: Option<Duration>,
+    watchdog_timeout: Option<Duration>,
 }
 
-impl Notify {
+impl Notifier {
     /// Reads the environment: `NOTIFY_SOCKET`, and `WATCHDOG_USEC` for the watchdog.
-    pub fn here() -> Notify {
+    pub fn from_env() -> Notifier {
         let micros = var("WATCHDOG_USEC").ok().and_then(|text| text.parse().ok());
-        Notify::to(var("NOTIFY_SOCKET").ok().as_deref(), micros.map(Duration::from_micros))
+        Notifier::new(var("NOTIFY_SOCKET").ok().as_deref(), micros.map(Duration::from_micros))
     }
 
-    fn to(path: Option<&str>, patience: Option<Duration>) -> Notify {
+    fn new(path: Option<&str>, patience: Option<Duration>) -> Notifier {
         let socket = path.and_then(|path| {
-            let socket = connected(path);
+            let socket = connect(path);
             socket.inspect_err(|error| tracing::warn!(path, %error, "cannot connect to the service manager")).ok()
         });
-        Notify { socket, patience }
+        Notifier { socket, watchdog_timeout: patience }
     }
 
     pub fn ready(&self) {
@@ -41,8 +41,8 @@ impl Notify {
 
     /// Sends signs of life to the watchdog while all cores are responsive. So systemd restarts a node that hangs. Runs
     /// on the control thread until it is dropped.
-    pub async fn watch(&self, heartbeats: Arc<Heartbeats>) {
-        let Some(patience) = self.patience.filter(|patience| !patience.is_zero()) else {
+    pub async fn run_watchdog(&self, heartbeats: Arc<Heartbeats>) {
+        let Some(patience) = self.watchdog_timeout.filter(|patience| !patience.is_zero()) else {
             return std::future::pending().await;
         };
         let mut period = tokio::time::interval(patience / 3);
@@ -63,7 +63,7 @@ impl Notify {
 }
 
 /// Connects to a path, or to an abstract name after an `@`.
-fn connected(path: &str) -> std::io::Result<UnixDatagram> {
+fn connect(path: &str) -> std::io::Result<UnixDatagram> {
     let socket = UnixDatagram::unbound()?;
     // The control thread must not wait for a manager that does not read.
     socket.set_nonblocking(true)?;
@@ -92,7 +92,7 @@ mod tests {
         let path = dir.path().join("notify");
         let manager = UnixDatagram::bind(&path).unwrap();
 
-        let notify = Notify::to(path.to_str(), None);
+        let notify = Notifier::new(path.to_str(), None);
         notify.ready();
         notify.stopping();
 
@@ -106,8 +106,8 @@ mod tests {
         let heartbeats = Arc::new(Heartbeats::new(1));
         heartbeats.beat(CoreId(0));
 
-        let notify = Notify::to(Some(&format!("@{name}")), Some(Duration::from_millis(30)));
-        let watching = tokio::time::timeout(Duration::from_millis(100), notify.watch(heartbeats)).await;
+        let notify = Notifier::new(Some(&format!("@{name}")), Some(Duration::from_millis(30)));
+        let watching = tokio::time::timeout(Duration::from_millis(100), notify.run_watchdog(heartbeats)).await;
 
         assert!(watching.is_err(), "it watches until it is dropped");
         assert_eq!(received(&manager), "WATCHDOG=1");
@@ -115,8 +115,8 @@ mod tests {
 
     #[test]
     fn without_a_manager_nothing_is_sent() {
-        let notify = Notify::to(None, None);
+        let notify = Notifier::new(None, None);
         notify.ready();
-        Notify::to(Some("/nowhere/notify"), None).ready();
+        Notifier::new(Some("/nowhere/notify"), None).ready();
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// Result of looking up one name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct LookUp {
+pub(crate) struct Lookup {
     /// The name and its port (`HOST:PORT`).
     pub name: String,
     /// Addresses that were found last. A failed look-up does not change them.
@@ -23,69 +23,69 @@ pub(crate) struct LookUp {
     is_done: bool,
 }
 
-impl From<SocketAddr> for LookUp {
-    fn from(address: SocketAddr) -> LookUp {
-        LookUp { name: address.to_string(), addresses: vec![address], error: None, is_done: true }
+impl From<SocketAddr> for Lookup {
+    fn from(address: SocketAddr) -> Lookup {
+        Lookup { name: address.to_string(), addresses: vec![address], error: None, is_done: true }
     }
 }
 
 /// Names that are looked up repeatedly, in their original order.
 #[derive(Debug)]
-pub struct Names(Vec<Name>);
+pub struct Resolver(Vec<Entry>);
 
 #[derive(Debug)]
-struct Name {
-    known: watch::Receiver<LookUp>,
+struct Entry {
+    result: watch::Receiver<Lookup>,
     /// Requests the next look-up. The thread ends when the sender is dropped. `None` for an address.
-    again: Option<flume::Sender<()>>,
+    refresh: Option<flume::Sender<()>>,
 }
 
-impl Names {
+impl Resolver {
     /// Begins to look up all names. Addresses are known at once.
-    pub(crate) fn look_up(names: &[String]) -> io::Result<Names> {
-        Ok(Names(names.iter().map(|name| Name::begin(name)).collect::<io::Result<_>>()?))
+    pub(crate) fn start(names: &[String]) -> io::Result<Resolver> {
+        Ok(Resolver(names.iter().map(|name| Entry::start(name)).collect::<io::Result<_>>()?))
     }
 
     /// Requests another look-up of all names whose last one has ended. Does not wait.
-    pub(crate) fn look_again(&self) {
-        for again in self.0.iter().filter_map(|name| name.again.as_ref()) {
+    pub(crate) fn refresh(&self) {
+        for again in self.0.iter().filter_map(|name| name.refresh.as_ref()) {
             // If the channel is full, the next look-up is already requested.
             let _ = again.try_send(());
         }
     }
 
     /// Waits until each name was looked up once, but no longer than `longest`.
-    pub(crate) async fn first(&mut self, longest: Duration) {
+    pub(crate) async fn wait_for_first_results(&mut self, longest: Duration) {
         let until = Instant::now() + longest;
         for name in &mut self.0 {
             // The result of a slower look-up is used later.
-            let _ = timeout_at(until, name.known.wait_for(|known| known.is_done)).await;
+            let _ = timeout_at(until, name.result.wait_for(|known| known.is_done)).await;
         }
     }
 
-    pub(crate) fn known(&self) -> impl Iterator<Item = LookUp> {
-        self.0.iter().map(|name| name.known.borrow().clone())
+    pub(crate) fn results(&self) -> impl Iterator<Item = Lookup> {
+        self.0.iter().map(|name| name.result.borrow().clone())
     }
 
     pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.known().flat_map(|known| known.addresses).collect()
+        self.results().flat_map(|known| known.addresses).collect()
     }
 
     /// Returns this address if it is known, or else one of the same family, or any. A name can have several addresses,
     /// in another order each time.
-    pub(crate) fn address_like(&self, like: SocketAddr) -> Option<SocketAddr> {
+    pub(crate) fn closest_address(&self, like: SocketAddr) -> Option<SocketAddr> {
         let differs = |address: &SocketAddr| (*address != like, address.is_ipv4() != like.is_ipv4());
         self.addresses().into_iter().min_by_key(differs)
     }
 }
 
-impl Name {
-    fn begin(name: &str) -> io::Result<Name> {
+impl Entry {
+    fn start(name: &str) -> io::Result<Entry> {
         if let Ok(address) = name.parse::<SocketAddr>() {
-            return Ok(Name { known: watch::channel(address.into()).1, again: None });
+            return Ok(Entry { result: watch::channel(address.into()).1, refresh: None });
         }
         let name = name.to_owned();
-        let unknown = LookUp { name: name.clone(), addresses: vec![], error: None, is_done: false };
+        let unknown = Lookup { name: name.clone(), addresses: vec![], error: None, is_done: false };
         let (show, known) = watch::channel(unknown);
         let (again, wanted) = flume::bounded(1);
         let work = move || {
@@ -107,7 +107,7 @@ impl Name {
             }
         };
         std::thread::Builder::new().name("names".to_owned()).spawn(work)?;
-        Ok(Name { known, again: Some(again) })
+        Ok(Entry { result: known, refresh: Some(again) })
     }
 }
 
@@ -120,10 +120,10 @@ mod tests {
         // The resolver rejects the empty label without asking a name server, which may be slow or answer any name.
         // Only the resolver understands `127.1`, and unlike `localhost` it needs no /etc/hosts.
         let given = ["10.0.0.5:7600", "127.1:7600", "nobody..invalid:7600"].map(str::to_owned);
-        let mut names = Names::look_up(&given).unwrap();
-        assert_eq!(names.known().next().unwrap().addresses, [SocketAddr::from(([10, 0, 0, 5], 7600))]);
-        names.first(Duration::from_secs(60)).await;
-        let known: Vec<LookUp> = names.known().collect();
+        let mut names = Resolver::start(&given).unwrap();
+        assert_eq!(names.results().next().unwrap().addresses, [SocketAddr::from(([10, 0, 0, 5], 7600))]);
+        names.wait_for_first_results(Duration::from_secs(60)).await;
+        let known: Vec<Lookup> = names.results().collect();
         assert!(known[1].addresses.iter().all(|address| address.ip().is_loopback()) && known[1].error.is_none());
         assert!(known[2].addresses.is_empty() && known[2].error.is_some());
         assert_eq!(names.addresses().len(), 1 + known[1].addresses.len());
@@ -133,10 +133,10 @@ mod tests {
     fn the_current_address_is_kept_if_a_name_has_several() {
         let names = ["10.0.0.5:1", "[::1]:1", "10.0.0.6:1"].map(str::to_owned);
         let like = |address: &str| {
-            let names = Names::look_up(&names).unwrap();
-            names.address_like(address.parse().unwrap()).unwrap().to_string()
+            let names = Resolver::start(&names).unwrap();
+            names.closest_address(address.parse().unwrap()).unwrap().to_string()
         };
         assert_eq!(["10.0.0.6:1", "10.0.0.7:1", "[::2]:1"].map(like), ["10.0.0.6:1", "10.0.0.5:1", "[::1]:1"]);
-        assert!(Names::look_up(&[]).unwrap().address_like(([10, 0, 0, 5], 1).into()).is_none());
+        assert!(Resolver::start(&[]).unwrap().closest_address(([10, 0, 0, 5], 1).into()).is_none());
     }
 }

@@ -21,31 +21,31 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::handshake::{HandshakeError, Party};
-use super::members::{self, ExchangeError};
-use super::names::{LookUp, Names};
+use super::dns::{Lookup, Resolver};
+use super::handshake::{HandshakeError, LocalIdentity};
+use super::member_rpc::{self, ExchangeError};
 
 /// How long a restarted node asks the members of its cluster before it starts without an answer.
-pub(super) const CHECK_MAX: Duration = Duration::from_secs(2);
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a start waits for the other members after the first one has answered.
-const OTHER_ANSWERS_MAX: Duration = Duration::from_millis(200);
+const EXTRA_RESPONSES_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How long a start waits for name servers. Addresses that are found later are used later.
-pub(super) const NAMES_MAX: Duration = Duration::from_millis(500);
+pub(super) const DNS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How often the log repeats what a start waits for.
-pub(super) const REPEAT: Duration = Duration::from_secs(60);
+pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long a start waits until the members notice that the node no longer runs elsewhere, or that its name is free.
-pub(super) const RUNNING_MAX: Duration = Duration::from_secs(4);
+pub(super) const FAILURE_DETECTION_WAIT: Duration = Duration::from_secs(4);
 
 /// Members that are asked at the same time.
-pub(super) const REQUESTS_MAX: usize = 16;
+pub(super) const MAX_QUERIED_MEMBERS: usize = 16;
 
 /// The settings of a node that matter here.
 #[derive(Clone, Debug)]
-pub struct Wants {
+pub struct StartupConfig {
     pub name: String,
     pub data_dir: PathBuf,
     /// Addresses of the cluster's nodes.
@@ -62,7 +62,7 @@ pub struct Wants {
     pub zone: Option<String>,
     pub weight: Option<u32>,
     /// Replication factor and quorums, if this node bootstraps the cluster.
-    pub wanted: ReplicationConfig,
+    pub replication: ReplicationConfig,
     pub secret: watch::Receiver<Secret>,
     pub tls: watch::Receiver<Tls>,
     pub versions: VersionRange,
@@ -70,47 +70,47 @@ pub struct Wants {
 
 /// How a node starts.
 #[derive(Debug)]
-pub struct Settled {
+pub struct StartupPlan {
     /// Identity of the data directory, if it is empty.
-    pub founding: Founding,
+    pub data_dir_ids: Founding,
     /// What the node knows of its cluster; `None` if it bootstraps one alone.
-    pub known: Option<Durable>,
+    pub state: Option<Durable>,
 }
 
-impl Settled {
+impl StartupPlan {
     /// The node joins a cluster, or continues an interrupted join.
-    pub(super) fn joins(known: Durable) -> Settled {
+    pub(super) fn joining(known: Durable) -> StartupPlan {
         let row = known.rows.get(known.me).expect("`get_durable` has checked this row");
         let (incarnation, salt) = (row.incarnation, row.start.cores.salt);
         let Durable { cluster, context_key, partitions, .. } = known;
         let founding = Founding { cluster, context_key, incarnation, partitions, salt };
-        Settled { founding, known: Some(known) }
+        StartupPlan { data_dir_ids: founding, state: Some(known) }
     }
 }
 
 /// Why a node does not start. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
-pub enum SettleError {
+pub enum StartupError {
     #[error(transparent)]
-    Home(#[from] HomeError),
+    DataDir(#[from] HomeError),
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Rejected(#[from] Refusal),
     #[error(
         "{path} belongs to node \"{owner}\", not to \"{name}\": start the node with --name {owner}, or choose \
          another --data-dir"
     )]
-    OtherName { path: PathBuf, owner: String, name: String },
+    NameMismatch { path: PathBuf, owner: String, name: String },
     #[error(
         "{path} is empty, and join has no other node. If this node had data, mount its disk there. To start a \
          cluster of several nodes, give all of them the same list of addresses with --join. To start one with this \
          node alone, add --found"
     )]
-    Unfounded { path: PathBuf },
+    NoSeeds { path: PathBuf },
     #[error(
         "found is set, but this node's cluster has {nodes} nodes: replace found by join, with the addresses of all \
          nodes. With found, the node could found a second cluster if it lost its disk"
     )]
-    NotSingle { nodes: usize },
+    NotStandalone { nodes: usize },
     #[error(
         "{path} is empty, but node \"{name}\" of cluster {cluster} has data: mount its disk there. If the disk is \
          lost, run `sloop cluster replace {name}` on another node, and start this node again"
@@ -118,9 +118,9 @@ pub enum SettleError {
     DiskMissing { path: PathBuf, name: String, cluster: ClusterId },
     /// Threads or ports are missing.
     #[error("cannot wait for other nodes: {0}")]
-    Waiting(#[from] io::Error),
+    Io(#[from] io::Error),
     #[error("{path}: the files \"node\" and \"cluster\" belong to different nodes: put back the original files")]
-    Torn { path: PathBuf },
+    MismatchedFiles { path: PathBuf },
     #[error(
         "{path} has data, but the file \"cluster\" is missing: put it back, or run `sloop cluster replace {name}` on \
          another node and start on an empty --data-dir"
@@ -130,28 +130,31 @@ pub enum SettleError {
         "{address} has another cluster secret: set the same cluster_secret on all nodes. While you change it, set \
          accepted_secret to the other one"
     )]
-    Unproven { address: SocketAddr },
+    SecretMismatch { address: SocketAddr },
 }
 
 /// Decides how the node starts, and begins to look up the names in `join`. A node that should join a cluster waits for
 /// a member without limit. It answers other nodes at its two sockets meanwhile.
-pub async fn settle(wants: &Wants, sockets: (&TcpListener, &UdpSocket)) -> Result<(Settled, Names), SettleError> {
+pub async fn plan(
+    wants: &StartupConfig,
+    sockets: (&TcpListener, &UdpSocket),
+) -> Result<(StartupPlan, Resolver), StartupError> {
     let identity = Home::peek(&wants.data_dir)?;
     let known = cluster_file::read(&wants.data_dir)?;
     if let Some(known) = &known {
-        own(wants, known, identity.as_ref())?;
+        check_data_dir(wants, known, identity.as_ref())?;
     }
-    let mut names = Names::look_up(&wants.join)?;
+    let mut names = Resolver::start(&wants.join)?;
     let settled = match (identity, known) {
-        (None, None) => join::begin(wants, &mut names, sockets).await?,
-        (None, Some(known)) => Settled::joins(known),
+        (None, None) => join::first_start(wants, &mut names, sockets).await?,
+        (None, Some(known)) => StartupPlan::joining(known),
         // Without the file, the node would take itself for the whole cluster.
         (Some(_), None) if !wants.join.is_empty() => {
-            return Err(SettleError::NoClusterFile { path: wants.data_dir.clone(), name: wants.name.clone() });
+            return Err(StartupError::NoClusterFile { path: wants.data_dir.clone(), name: wants.name.clone() });
         }
         (Some(identity), known) => {
-            check(wants, &identity, known.as_ref(), &mut names).await?;
-            Settled { founding: founding(), known }
+            check_rejoin(wants, &identity, known.as_ref(), &mut names).await?;
+            StartupPlan { data_dir_ids: founding(), state: known }
         }
     };
     Ok((settled, names))
@@ -159,73 +162,73 @@ pub async fn settle(wants: &Wants, sockets: (&TcpListener, &UdpSocket)) -> Resul
 
 /// Returns the address at which other nodes reach this one, and its name. If the name is not resolved soon, the address
 /// of the last start is used. The first start waits for the address.
-pub async fn locate(
+pub async fn resolve_advertised_address(
     advertise: Option<&String>,
     listen: SocketAddr,
     data_dir: &Path,
-) -> Result<(SocketAddr, Names), SettleError> {
-    let mut names = Names::look_up(advertise.map(std::slice::from_ref).unwrap_or_default())?;
+) -> Result<(SocketAddr, Resolver), StartupError> {
+    let mut names = Resolver::start(advertise.map(std::slice::from_ref).unwrap_or_default())?;
     if advertise.is_none() {
         return Ok((listen, names));
     }
-    names.first(NAMES_MAX).await;
+    names.wait_for_first_results(DNS_TIMEOUT).await;
     let last = cluster_file::read(data_dir)?.and_then(|known| Some(known.rows.get(known.me)?.start.address));
     let mut logged = None;
     loop {
-        if let Some(address) = names.address_like(last.unwrap_or(listen)).or(last) {
+        if let Some(address) = names.closest_address(last.unwrap_or(listen)).or(last) {
             return Ok((address, names));
         }
-        if logged.is_none_or(|logged: Instant| REPEAT <= logged.elapsed()) {
+        if logged.is_none_or(|logged: Instant| LOG_INTERVAL <= logged.elapsed()) {
             logged = Some(Instant::now());
-            for LookUp { name, error, .. } in names.known() {
+            for Lookup { name, error, .. } in names.results() {
                 let error = error.unwrap_or_else(|| "no name server has answered yet".to_owned());
                 tracing::warn!("waiting for the address of this node: advertise is {name}: {error}");
             }
         }
-        names.look_again();
-        sleep(NAMES_MAX).await;
+        names.refresh();
+        sleep(DNS_TIMEOUT).await;
     }
 }
 
 /// Returns the name of the node that owns a data directory; `None` if the directory has none.
-pub fn owner(data_dir: &Path) -> Result<Option<String>, HomeError> {
+pub fn stored_node_name(data_dir: &Path) -> Result<Option<String>, HomeError> {
     let known = cluster_file::read(data_dir)?;
     Ok(known.and_then(|known| Some(known.rows.get(known.me)?.name.to_string())))
 }
 
 /// Checks that the data directory belongs to this node, and that the node may found a cluster alone if it says so.
-fn own(wants: &Wants, known: &Durable, identity: Option<&Identity>) -> Result<(), SettleError> {
+fn check_data_dir(wants: &StartupConfig, known: &Durable, identity: Option<&Identity>) -> Result<(), StartupError> {
     let path = || wants.data_dir.clone();
     let row = known.rows.get(known.me).expect("`get_durable` has checked this row");
     if known.me != NodeId::from_name(&wants.name) {
         let (owner, name) = (row.name.to_string(), wants.name.clone());
-        return Err(SettleError::OtherName { path: path(), owner, name });
+        return Err(StartupError::NameMismatch { path: path(), owner, name });
     }
     let nodes = known.rows.iter().filter(|row| !row.is_removed()).count();
     if wants.found && 1 < nodes {
-        return Err(SettleError::NotSingle { nodes });
+        return Err(StartupError::NotStandalone { nodes });
     }
     let is_torn = |identity: &Identity| {
         let ours = (identity.cluster, identity.incarnation, identity.partitions);
         ours != (known.cluster, row.incarnation, known.partitions)
     };
-    if identity.is_some_and(is_torn) { Err(SettleError::Torn { path: path() }) } else { Ok(()) }
+    if identity.is_some_and(is_torn) { Err(StartupError::MismatchedFiles { path: path() }) } else { Ok(()) }
 }
 
 /// Identity of the node in handshakes.
-pub fn party(wants: &Wants, cluster: Option<ClusterId>) -> Party {
-    let Wants { name, secret, tls, versions, found, .. } = wants;
+pub fn local_identity(wants: &StartupConfig, cluster: Option<ClusterId>) -> LocalIdentity {
+    let StartupConfig { name, secret, tls, versions, found, .. } = wants;
     let (secret, tls) = (secret.clone(), tls.clone());
-    Party { node: NodeId::from_name(name), cluster, secret, tls, versions: *versions, is_single: *found }
+    LocalIdentity { node: NodeId::from_name(name), cluster, secret, tls, versions: *versions, is_standalone: *found }
 }
 
 /// Asks the members whether this directory may start again. Without an answer, it may.
-async fn check(
-    wants: &Wants,
+async fn check_rejoin(
+    wants: &StartupConfig,
     identity: &Identity,
     known: Option<&Durable>,
-    names: &mut Names,
-) -> Result<(), SettleError> {
+    names: &mut Resolver,
+) -> Result<(), StartupError> {
     let me = NodeId::from_name(&wants.name);
     let own = known.and_then(|known| known.rows.get(me));
     let past = Past {
@@ -237,19 +240,19 @@ async fn check(
         address: wants.address,
     };
     let rows = known.into_iter().flat_map(|known| known.rows.iter()).filter(|row| row.node != me);
-    let members: Vec<SocketAddr> = rows.map(|row| row.start.address).take(REQUESTS_MAX).collect();
-    names.first(NAMES_MAX).await;
+    let members: Vec<SocketAddr> = rows.map(|row| row.start.address).take(MAX_QUERIED_MEMBERS).collect();
+    names.wait_for_first_results(DNS_TIMEOUT).await;
     let seeds: Vec<SocketAddr> = names.addresses().into_iter().filter(|seed| *seed != wants.address).collect();
-    let party = party(wants, Some(identity.cluster));
+    let party = local_identity(wants, Some(identity.cluster));
     let begun = Instant::now();
     loop {
         let addresses = members.iter().chain(seeds.iter().filter(|seed| !members.contains(seed)));
-        let mut answers = members::request_knowledge(&party, addresses.copied());
-        let answer = timeout(CHECK_MAX, first_answer(&mut answers, &seeds)).await;
+        let mut answers = member_rpc::query_nodes(&party, addresses.copied());
+        let answer = timeout(QUERY_TIMEOUT, first_response(&mut answers, &seeds)).await;
         let Some(first) = answer.unwrap_or(Ok(None))? else { return Ok(()) };
-        match past.may_start(&merge_other_answers(first, answers).await) {
+        match past.may_start(&merge_other_responses(first, answers).await) {
             // The node may have stopped a moment ago, and no member has noticed yet.
-            Err(Refusal::Running { .. }) if begun.elapsed() < RUNNING_MAX => sleep(CHECK_MAX / 4).await,
+            Err(Refusal::Running { .. }) if begun.elapsed() < FAILURE_DETECTION_WAIT => sleep(QUERY_TIMEOUT / 4).await,
             Err(refusal @ (Refusal::Behind { .. } | Refusal::OldImage { .. })) => {
                 if let Some(own) = own {
                     report_old_image(&party, &members, own).await;
@@ -263,22 +266,22 @@ async fn check(
 
 /// Sends the members this node's row from the old image, so that they log and count the rollback. This process is about
 /// to exit, so nobody would see a metric of its own.
-async fn report_old_image(party: &Party, members: &[SocketAddr], own: &Row) {
+async fn report_old_image(party: &LocalIdentity, members: &[SocketAddr], own: &Row) {
     let knowledge = Knowledge { rows: MemberTable::from_iter([own.clone()]), ..Knowledge::default() };
     let mut reports = JoinSet::new();
     for &address in members {
         let (party, request) = (party.clone(), MemberRequest::Compare(Box::new(knowledge.clone())));
-        reports.spawn(async move { members::exchange(&party, None, address, &request).await });
+        reports.spawn(async move { member_rpc::exchange(&party, None, address, &request).await });
     }
     // A member that does not respond misses the report.
     reports.join_all().await;
 }
 
 /// Requests for what the nodes at some addresses know.
-type Answers = JoinSet<(SocketAddr, Result<Knowledge, ExchangeError>)>;
+type Queries = JoinSet<(SocketAddr, Result<Knowledge, ExchangeError>)>;
 
 /// Adds the answers that arrive soon after the first one, which may be stale if its sender is cut off from the others.
-async fn merge_other_answers(mut known: Knowledge, mut answers: Answers) -> Knowledge {
+async fn merge_other_responses(mut known: Knowledge, mut answers: Queries) -> Knowledge {
     let merge = async {
         while let Some(answered) = answers.join_next().await {
             if let (_, Ok(other)) = answered.expect("a panic has ended the process already") {
@@ -288,17 +291,19 @@ async fn merge_other_answers(mut known: Knowledge, mut answers: Answers) -> Know
         }
     };
     // Silent members are left out.
-    let _all = timeout(OTHER_ANSWERS_MAX, merge).await;
+    let _all = timeout(EXTRA_RESPONSES_TIMEOUT, merge).await;
     known
 }
 
 /// Returns what the first member that answers knows; `None` if none answers.
-async fn first_answer(answers: &mut Answers, seeds: &[SocketAddr]) -> Result<Option<Knowledge>, SettleError> {
+async fn first_response(answers: &mut Queries, seeds: &[SocketAddr]) -> Result<Option<Knowledge>, StartupError> {
     while let Some(answered) = answers.join_next().await {
         match answered.expect("a panic has ended the process already") {
             (_, Ok(known)) if known.cluster.is_some() => return Ok(Some(known)),
             (address, Ok(_)) => tracing::info!(%address, "a node has no cluster yet"),
-            (at, Err(ExchangeError::Handshake(HandshakeError::Foreign { ours, theirs }))) if seeds.contains(&at) => {
+            (at, Err(ExchangeError::Handshake(HandshakeError::ClusterMismatch { ours, theirs })))
+                if seeds.contains(&at) =>
+            {
                 return Err(Refusal::Foreign { ours, theirs }.into());
             }
             (address, Err(error)) => tracing::info!(%address, %error, "a member does not respond"),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-use super::buckets::{BUCKETS, Times};
+use super::buckets::{BUCKETS, LatencyHistogram};
 use super::recorder::{Reading, Recorder};
 
 /// The activity of one node in about two seconds. Metrics that this version of sloop does not have are missing.
@@ -20,13 +20,13 @@ pub(crate) struct Sample {
     /// The number of events by name: `reads`, `writes`, and so on.
     pub counts: BTreeMap<String, u64>,
     /// Durations by name.
-    pub times: BTreeMap<String, Times>,
+    pub times: BTreeMap<String, LatencyHistogram>,
 }
 
 /// The current activity of a node.
 #[derive(Clone, Debug, PartialEq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Now {
+pub struct CurrentStats {
     /// Busy CPUs: 0.5 is half of one.
     pub cpu: f64,
     /// Memory of the process, in bytes.
@@ -34,13 +34,13 @@ pub struct Now {
     /// The last values of gauges: `diskFree` and `diskSize` in bytes, and `damaged`, 1 if a part of the store is.
     pub levels: BTreeMap<String, f64>,
     /// The traffic with other nodes.
-    pub flows: Vec<Flow>,
+    pub flows: Vec<PeerTraffic>,
 }
 
 /// The requests to another node, each second.
 #[derive(Clone, Debug, PartialEq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Flow {
+pub struct PeerTraffic {
     /// The name of the other node.
     pub peer: String,
     /// The kind of traffic: `request`, `hint`, `repair` or `transfer`.
@@ -61,7 +61,7 @@ pub(super) struct Sampler {
 
 impl Sampler {
     /// The sample since the last call, which had another `uptime`. The first call returns `None`.
-    pub(super) fn take(&mut self, t: u64, uptime: Duration, recorder: &Recorder) -> Option<(Sample, Now)> {
+    pub(super) fn take(&mut self, t: u64, uptime: Duration, recorder: &Recorder) -> Option<(Sample, CurrentStats)> {
         let (cpu, reading) = (cpu_time(), recorder.read());
         let before = self.last.replace((uptime, cpu, reading));
         let ((uptime_before, cpu_before, before), (_, _, after)) = (before?, self.last.as_ref()?);
@@ -74,7 +74,7 @@ impl Sampler {
             times: times(&before, after),
         };
         let levels = after.levels.iter().map(|(name, level)| ((*name).to_owned(), *level)).collect();
-        Some((sample, Now { cpu: busy, memory: memory(), levels, flows: flows(&before, after, span) }))
+        Some((sample, CurrentStats { cpu: busy, memory: memory(), levels, flows: flows(&before, after, span) }))
     }
 }
 
@@ -83,21 +83,21 @@ fn counts(before: &Reading, after: &Reading) -> BTreeMap<String, u64> {
     after.counts.iter().map(|(name, count)| ((*name).to_owned(), since(name, *count))).collect()
 }
 
-fn times(before: &Reading, after: &Reading) -> BTreeMap<String, Times> {
+fn times(before: &Reading, after: &Reading) -> BTreeMap<String, LatencyHistogram> {
     let since = |name: &str, counts: &[u64]| match before.times.get(name) {
-        Some(before) => Times::between(before, counts),
-        None => Times::between(&[0; BUCKETS], counts),
+        Some(before) => LatencyHistogram::between(before, counts),
+        None => LatencyHistogram::between(&[0; BUCKETS], counts),
     };
     after.times.iter().map(|(name, counts)| ((*name).to_owned(), since(name, counts))).collect()
 }
 
 /// The traffic with peers that are not idle.
-fn flows(before: &Reading, after: &Reading, span: Duration) -> Vec<Flow> {
+fn flows(before: &Reading, after: &Reading, span: Duration) -> Vec<PeerTraffic> {
     let flow = |(ends, counts): (&(String, String), &[u64; 3])| {
         let before = before.flows.get(ends).copied().unwrap_or_default();
         let rate = |at: usize| counts[at].saturating_sub(before[at]) as f64 / span.as_secs_f64().max(f64::MIN_POSITIVE);
         let (peer, kind) = ends.clone();
-        Flow { peer, kind, requests: rate(0), sent: rate(1), received: rate(2) }
+        PeerTraffic { peer, kind, requests: rate(0), sent: rate(1), received: rate(2) }
     };
     after.flows.iter().map(flow).filter(|flow| 0.0 < flow.requests).collect()
 }

@@ -17,10 +17,10 @@ use sloop_wire::message;
 use sloop_wire::message::{QuorumReport, ReadResult, ServerError, Sibling, VersionList, WriteResult};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
-use super::budget::Held;
+use super::budget::PermitBody;
 use super::conditional::{Representation, entity_tag};
 use super::{BASE64, CONTEXT, EXPIRES_AT, JSON, RAW, Result, context_header};
-use crate::node::Node;
+use crate::node::NodeContext;
 
 /// Header with the number of values, for raw responses.
 static SIBLINGS: HeaderName = HeaderName::from_static("x-sloop-siblings");
@@ -29,7 +29,7 @@ static SIBLINGS: HeaderName = HeaderName::from_static("x-sloop-siblings");
 static LEVEL: HeaderName = HeaderName::from_static("x-sloop-level");
 
 /// Up to this size, the control thread converts values itself, which takes about a millisecond.
-const BYTES_HERE_MAX: usize = 256 * 1_024;
+const MAX_INLINE_BYTES: usize = 256 * 1_024;
 
 /// Counters by the names of nodes.
 type VectorClock = BTreeMap<String, u64>;
@@ -77,7 +77,7 @@ impl schemars::JsonSchema for Base64<'_> {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Found", rename_all = "camelCase")]
-pub(super) struct FoundJson<'a> {
+pub(super) struct GetResponse<'a> {
     found: bool,
     /// The value that was written last.
     value_base64: Base64<'a>,
@@ -109,7 +109,7 @@ struct SiblingJson<'a> {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Written", rename_all = "camelCase")]
-pub(super) struct WrittenJson<'a> {
+pub(super) struct WriteResponse<'a> {
     ok: bool,
     /// Whether it was a delete.
     tombstone: bool,
@@ -136,12 +136,12 @@ pub(super) struct WrittenJson<'a> {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Copies", rename_all = "camelCase")]
-pub(super) struct CopiesJson<'a> {
+pub(super) struct SiblingsResponse<'a> {
     /// The key as text.
     key: Cow<'a, str>,
     /// The exact key.
     key_base64: Base64<'a>,
-    siblings: Vec<CopyJson<'a>>,
+    siblings: Vec<StoredVersion<'a>>,
     /// The context of this node's copy.
     context: Base64<'a>,
 }
@@ -149,7 +149,7 @@ pub(super) struct CopiesJson<'a> {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Copy", rename_all = "camelCase")]
-struct CopyJson<'a> {
+struct StoredVersion<'a> {
     tombstone: bool,
     lww_millis: u64,
     /// When the value expires, or has expired; null for never.
@@ -169,7 +169,7 @@ struct CopyJson<'a> {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(remote = "Level", rename = "Level", rename_all = "camelCase")]
-struct LevelJson {
+struct QuorumReportJson {
     /// Copies that the cluster keeps of the key.
     n: u8,
     /// R or W of the request.
@@ -191,7 +191,7 @@ struct LevelJson {
 }
 
 /// Returns the approximate size of the response to a GET, in bytes.
-pub(super) fn found_bytes(found: &ReadResult, representation: Representation) -> usize {
+pub(super) fn get_size(found: &ReadResult, representation: Representation) -> usize {
     let Some(at) = latest(&found.siblings) else { return 0 };
     let value = &found.siblings[at].value;
     match representation {
@@ -201,14 +201,14 @@ pub(super) fn found_bytes(found: &ReadResult, representation: Representation) ->
 }
 
 /// The response to a GET in JSON: the last written value, and all siblings.
-pub(super) async fn found(node: &Node, found: ReadResult, permit: Option<Permit>) -> Result {
-    let Some(at) = latest(&found.siblings) else { return absent(&found) };
-    let bytes = found_bytes(&found, Representation::Json);
+pub(super) async fn get_json(node: &NodeContext, found: ReadResult, permit: Option<Permit>) -> Result {
+    let Some(at) = latest(&found.siblings) else { return not_found(&found) };
+    let bytes = get_size(&found, Representation::Json);
     let vector_clock = vector_clock(node, &found.context)?;
     let (context, level) = (found.context.clone(), found.quorum);
     let tag = entity_tag(&context, found.siblings.len(), Representation::Json);
     let encode = move || {
-        text(&FoundJson {
+        encode_json(&GetResponse {
             found: true,
             value_base64: Base64(found.siblings[at].value.as_bytes()),
             vector_clock,
@@ -219,29 +219,29 @@ pub(super) async fn found(node: &Node, found: ReadResult, permit: Option<Permit>
         })
     };
     let mut response = large(bytes, permit, encode).await;
-    put_headers(response.headers_mut(), &context, level);
+    insert_headers(response.headers_mut(), &context, level);
     response.headers_mut().extend(tag.map(|tag| (ETAG, tag)));
     Ok(response)
 }
 
 /// The response to a GET for raw bytes: the last written value.
-pub(super) fn found_raw(found: &ReadResult, permit: Option<Permit>) -> Result {
-    let Some(at) = latest(&found.siblings) else { return absent(found) };
+pub(super) fn get_raw(found: &ReadResult, permit: Option<Permit>) -> Result {
+    let Some(at) = latest(&found.siblings) else { return not_found(found) };
     let value = &found.siblings[at].value;
-    let mut response = typed_response(Body::new(Held::new(value.bytes().clone(), permit)), RAW);
+    let mut response = typed_response(Body::new(PermitBody::new(value.bytes().clone(), permit)), RAW);
     let headers = response.headers_mut();
     headers.insert(&SIBLINGS, found.siblings.len().into());
     if let Some(expires_at) = found.siblings[at].expires_at {
         headers.insert(&EXPIRES_AT, expires_at.0.into());
     }
     headers.extend(entity_tag(&found.context, found.siblings.len(), Representation::Raw).map(|tag| (ETAG, tag)));
-    put_headers(headers, &found.context, found.quorum);
+    insert_headers(headers, &found.context, found.quorum);
     Ok(response)
 }
 
 /// The response to a PUT or DELETE. The entity tag of a PUT is that of the representation that its client accepts.
-pub(super) fn written(node: &Node, tombstone: bool, written: &WriteResult, accepted: Representation) -> Result {
-    let body = WrittenJson {
+pub(super) fn written(node: &NodeContext, tombstone: bool, written: &WriteResult, accepted: Representation) -> Result {
+    let body = WriteResponse {
         ok: true,
         tombstone,
         lww_millis: written.written_at.0,
@@ -255,7 +255,7 @@ pub(super) fn written(node: &Node, tombstone: bool, written: &WriteResult, accep
         level: written.quorum,
     };
     let mut response = json(&body);
-    put_headers(response.headers_mut(), &written.context, written.quorum);
+    insert_headers(response.headers_mut(), &written.context, written.quorum);
     if !tombstone && written.dot != Dot::NONE {
         response.headers_mut().extend(entity_tag(&written.context, 1, accepted).map(|tag| (ETAG, tag)));
     }
@@ -270,21 +270,21 @@ pub(super) async fn siblings(
     now: WallTime,
     permit: Option<Permit>,
 ) -> Result {
-    Ok(large(copies_bytes(&copies), permit, move || self::copies(&key, &copies, value_bytes, now)).await)
+    Ok(large(siblings_size(&copies), permit, move || self::encode_siblings(&key, &copies, value_bytes, now)).await)
 }
 
 /// Returns the approximate size of the response to a siblings request, in bytes.
-pub(super) fn copies_bytes(copies: &VersionList) -> usize {
+pub(super) fn siblings_size(copies: &VersionList) -> usize {
     base64_bytes(copies.versions.iter().filter_map(|copy| copy.value.as_ref()))
 }
 
 /// The body of the response to a siblings request. A key that is not text has replacement characters in `key`, and is
 /// exact in `keyBase64`.
-pub(super) fn copies(key: &Key, copies: &VersionList, value_bytes: Option<usize>, now: WallTime) -> Vec<u8> {
-    text(&CopiesJson {
+pub(super) fn encode_siblings(key: &Key, copies: &VersionList, value_bytes: Option<usize>, now: WallTime) -> Vec<u8> {
+    encode_json(&SiblingsResponse {
         key: String::from_utf8_lossy(key.as_bytes()),
         key_base64: Base64(key.as_bytes()),
-        siblings: copies.versions.iter().map(|it| copy(it, value_bytes, now)).collect(),
+        siblings: copies.versions.iter().map(|it| stored_version(it, value_bytes, now)).collect(),
         context: Base64(&copies.context),
     })
 }
@@ -295,24 +295,24 @@ pub(super) async fn large(
     permit: Option<Permit>,
     encode: impl FnOnce() -> Vec<u8> + Send + 'static,
 ) -> Response {
-    typed_response(Body::new(Held::new(elsewhere(bytes, encode).await, permit)), JSON)
+    typed_response(Body::new(PermitBody::new(offload(bytes, encode).await, permit)), JSON)
 }
 
 /// A small JSON response.
 pub(super) fn json(body: &impl Serialize) -> Response {
-    typed_response(text(body).into(), JSON)
+    typed_response(encode_json(body).into(), JSON)
 }
 
 /// Runs slow work on another thread, because this thread also accepts connections and answers health checks.
-pub(super) async fn elsewhere<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> T {
-    if bytes < BYTES_HERE_MAX {
+pub(super) async fn offload<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> T {
+    if bytes < MAX_INLINE_BYTES {
         return work();
     }
     tokio::task::spawn_blocking(work).await.expect("a panic ends the process")
 }
 
 /// Serialises a body as JSON.
-pub(super) fn text(body: &impl Serialize) -> Vec<u8> {
+pub(super) fn encode_json(body: &impl Serialize) -> Vec<u8> {
     let mut serializer = serde_json::Serializer::with_formatter(Vec::with_capacity(1_024), Base64Formatter);
     body.serialize(&mut serializer).expect("names are text and numbers are finite");
     serializer.into_inner()
@@ -327,14 +327,14 @@ fn typed_response(body: Body, content_type: &'static str) -> Response {
 }
 
 /// The response to a GET without a value. Headers have the context and the level.
-fn absent(found: &ReadResult) -> Result {
+fn not_found(found: &ReadResult) -> Result {
     let mut response = json(&BTreeMap::from([("found", false)]));
     *response.status_mut() = StatusCode::NOT_FOUND;
-    put_headers(response.headers_mut(), &found.context, found.quorum);
+    insert_headers(response.headers_mut(), &found.context, found.quorum);
     Ok(response)
 }
 
-fn put_headers(headers: &mut HeaderMap, context: &[u8], level: QuorumReport) {
+fn insert_headers(headers: &mut HeaderMap, context: &[u8], level: QuorumReport) {
     if let Some(context) = context_header(context) {
         headers.insert(&CONTEXT, context);
     }
@@ -366,9 +366,9 @@ fn sibling(sibling: &Sibling) -> SiblingJson<'_> {
     }
 }
 
-fn copy(copy: &message::VersionInfo, value_bytes: Option<usize>, now: WallTime) -> CopyJson<'_> {
+fn stored_version(copy: &message::VersionInfo, value_bytes: Option<usize>, now: WallTime) -> StoredVersion<'_> {
     let first = |value: &Value| value.len().min(value_bytes.unwrap_or(usize::MAX));
-    CopyJson {
+    StoredVersion {
         tombstone: copy.value.is_none(),
         lww_millis: copy.written_at.0,
         expires_at_millis: copy.expires_at.map(|expires_at| expires_at.0),
@@ -391,14 +391,14 @@ fn base64_bytes<'a>(values: impl Iterator<Item = &'a Value>) -> usize {
 }
 
 /// The writes that a context has seen, summed over the actors of each node.
-fn vector_clock(node: &Node, token: &[u8]) -> Result<VectorClock> {
+fn vector_clock(node: &NodeContext, token: &[u8]) -> Result<VectorClock> {
     let context = Context::decode_unverified(token).map_err(ServerError::from)?;
     let mut by_actor: BTreeMap<ActorId, u64> = BTreeMap::new();
     for dot in context.history().dots() {
         let counter = by_actor.entry(dot.actor).or_default();
         *counter = dot.counter.max(*counter);
     }
-    let view = node.members.borrow().view.clone();
+    let view = node.snapshot.borrow().view.clone();
     let mut clock = VectorClock::new();
     for (actor, counter) in by_actor {
         let name = view.as_ref().map_or_else(|| actor.to_string(), |view| view.actor_name(actor));

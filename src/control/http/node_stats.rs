@@ -15,54 +15,54 @@ use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, timeout_at};
 
-use super::access::CheckedRequest;
+use super::access::AuthorizedRequest;
 use super::client::{self, Answer, RequestError, To};
-use super::{Result, reply, request};
-use crate::history::{Now, Sample};
-use crate::node::Node;
+use super::{Result, request, response};
+use crate::node::NodeContext;
 use crate::readiness::{self, Problem, ProblemJson};
+use crate::timeseries::{CurrentStats, Sample};
 
 /// Longest time for the responses of all other nodes. Later ones are ignored.
-const NUMBERS_TIME_MAX: Duration = Duration::from_secs(1);
+const FANOUT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Nodes that are asked at the same time.
-const REQUESTS_MAX: usize = 64;
+const MAX_CONCURRENT_REQUESTS: usize = 64;
 
 /// What one node holds, and has to do.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Numbers")]
-pub(super) struct NumbersJson {
+pub(super) struct NodeStats {
     name: String,
     /// The id of the cluster, in hexadecimal digits.
     cluster: String,
     #[serde(flatten)]
-    pub(super) figures: HoldingJson,
+    pub(super) stats: HoldingJson,
     /// What keeps the node from serving, or impairs it.
     pub(super) problems: Vec<ProblemJson>,
     /// What the node did lately. Only for a request with `since`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) activity: Option<ActivityJson>,
+    pub(super) activity: Option<RecentActivity>,
 }
 
 /// What a node does, and did lately.
 #[derive(Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Activity")]
-pub(super) struct ActivityJson {
+pub(super) struct RecentActivity {
     /// The number of the layout that is in force on the node.
     pub(super) layout: u64,
-    pub(super) now: Now,
+    pub(super) now: CurrentStats,
     /// The samples that ended after `since`, oldest first.
     pub(super) samples: Vec<Sample>,
 }
 
-impl ActivityJson {
-    fn of(node: &Node, since: u64) -> ActivityJson {
-        let (history, members) = (node.history.borrow(), node.members.borrow());
-        ActivityJson {
+impl RecentActivity {
+    fn of(node: &NodeContext, since: u64) -> RecentActivity {
+        let (history, members) = (node.time_series.borrow(), node.snapshot.borrow());
+        RecentActivity {
             layout: members.view.as_ref().map_or(0, |view| view.layout.id().number),
-            now: history.now.clone(),
+            now: history.current.clone(),
             samples: history.since(since).cloned().collect(),
         }
     }
@@ -161,48 +161,48 @@ impl HoldingJson {
 }
 
 /// The figures of this node only. The node that serves `/admin/cluster` requests them from each node.
-pub(super) async fn numbers(CheckedRequest { api, uri, .. }: CheckedRequest) -> Result {
+pub(super) async fn get(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
     let since = request::since(&uri)?;
-    Ok(reply::json(&own_numbers(&api.node, since).await))
+    Ok(response::json(&local_stats(&api.node, since).await))
 }
 
 /// The figures of this node, with its samples after `since`.
-async fn own_numbers(node: &Node, since: Option<u64>) -> NumbersJson {
-    let certificate_left = node.party.tls.borrow().identity.as_ref().map(|identity| identity.time_left());
-    NumbersJson {
+async fn local_stats(node: &NodeContext, since: Option<u64>) -> NodeStats {
+    let certificate_left = node.identity.tls.borrow().identity.as_ref().map(|identity| identity.time_left());
+    NodeStats {
         name: node.name.to_string(),
         cluster: node.cluster.to_string(),
-        figures: HoldingJson::of(&own_holding(node).await, certificate_left),
+        stats: HoldingJson::of(&local_status(node).await, certificate_left),
         problems: readiness::problems(node).iter().map(Problem::json).collect(),
-        activity: since.map(|since| ActivityJson::of(node, since)),
+        activity: since.map(|since| RecentActivity::of(node, since)),
     }
 }
 
 /// How much data this node holds. A blocking thread reads the LSM tree, which may take a while.
-pub(super) async fn own_holding(node: &Node) -> Holding {
-    let holdings = Arc::clone(&node.holdings);
+pub(super) async fn local_status(node: &NodeContext) -> Holding {
+    let holdings = Arc::clone(&node.status);
     spawn_blocking(move || holdings()).await.expect("a panic ends the process")
 }
 
 /// How much data each node holds, without nodes that respond late.
-pub(super) async fn numbers_of_all(node: &Node, view: &View) -> BTreeMap<NodeId, Holding> {
-    let all = request_numbers(node, view, |_| None).await;
-    all.into_iter().filter_map(|(node, numbers)| Some((node, numbers.figures.holding()?))).collect()
+pub(super) async fn numbers_of_all(node: &NodeContext, view: &View) -> BTreeMap<NodeId, Holding> {
+    let all = collect_stats(node, view, |_| None).await;
+    all.into_iter().filter_map(|(node, numbers)| Some((node, numbers.stats.holding()?))).collect()
 }
 
 /// The figures of all nodes that respond in time, with their samples after `since`.
-pub(super) async fn request_numbers(
-    node: &Node,
+pub(super) async fn collect_stats(
+    node: &NodeContext,
     view: &View,
     since: impl Fn(NodeId) -> Option<u64>,
-) -> BTreeMap<NodeId, NumbersJson> {
+) -> BTreeMap<NodeId, NodeStats> {
     let path = |node| since(node).map_or("/admin/node".to_owned(), |since| format!("/admin/node?since={since}"));
-    let (own, others) = tokio::join!(own_numbers(node, since(view.me)), responses_of_others(node, view, None, path));
+    let (own, others) = tokio::join!(local_stats(node, since(view.me)), fan_out(node, view, None, path));
     others.into_iter().chain([(view.me, own)]).collect()
 }
 
 /// The responses of the nodes, sorted by their names, and the names of the members that have not responded.
-pub(super) fn by_name<T>(
+pub(super) fn sort_by_name<T>(
     view: &View,
     responses: BTreeMap<NodeId, T>,
     name: impl Fn(&T) -> &String,
@@ -217,21 +217,21 @@ pub(super) fn by_name<T>(
 
 /// The responses of other nodes to a GET, or to an order with this body, without late ones. Nodes that are down are not
 /// asked.
-pub(super) async fn responses_of_others<T: DeserializeOwned + Send + 'static>(
-    node: &Node,
+pub(super) async fn fan_out<T: DeserializeOwned + Send + 'static>(
+    node: &NodeContext,
     view: &View,
     order: Option<&'static str>,
     path: impl Fn(NodeId) -> String,
 ) -> BTreeMap<NodeId, T> {
-    let until = Instant::now() + NUMBERS_TIME_MAX;
-    let places = Arc::new(Semaphore::new(REQUESTS_MAX));
+    let until = Instant::now() + FANOUT_TIMEOUT;
+    let places = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
     let mut requests = JoinSet::new();
     let others = view.members.iter().filter(|member| member.node != view.me && member.liveness != Liveness::Down);
     for member in others.cloned() {
         let (node, places, path) = (node.clone(), Arc::clone(&places), path(member.node));
         requests.spawn(async move {
             let _place = places.acquire().await.expect("nobody closes the places");
-            response_of(&node, &member, order, &path).await.map(|response| (member.node, response))
+            query_member(&node, &member, order, &path).await.map(|response| (member.node, response))
         });
     }
     let mut answers = BTreeMap::new();
@@ -243,21 +243,21 @@ pub(super) async fn responses_of_others<T: DeserializeOwned + Send + 'static>(
 
 /// The node that has responded.
 #[derive(Deserialize)]
-struct Sender {
+struct Responder {
     name: String,
     cluster: String,
 }
 
 /// Sends a GET or an order to another node. The connection is encrypted if both nodes have certificates.
 pub(super) async fn send_to_member(
-    node: &Node,
+    node: &NodeContext,
     member: &Member,
     order: Option<&str>,
     path: &str,
     patience: Duration,
 ) -> Result<Answer, RequestError> {
-    let token = node.guard.borrow().node_token(path);
-    let Tls { identity, is_required } = node.party.tls.borrow().clone();
+    let token = node.authenticator.borrow().node_token(path);
+    let Tls { identity, is_required } = node.identity.tls.borrow().clone();
     let host = member.http.to_string();
     let send = async |trust| {
         let to = To { address: member.http, host: &host, token: token.as_deref().map(str::as_bytes), trust };
@@ -272,13 +272,18 @@ pub(super) async fn send_to_member(
 }
 
 /// The response of another node; `None` if it does not respond, or if a different node has its address now.
-async fn response_of<T: DeserializeOwned>(node: &Node, member: &Member, order: Option<&str>, path: &str) -> Option<T> {
-    let answer = send_to_member(node, member, order, path, NUMBERS_TIME_MAX).await;
+async fn query_member<T: DeserializeOwned>(
+    node: &NodeContext,
+    member: &Member,
+    order: Option<&str>,
+    path: &str,
+) -> Option<T> {
+    let answer = send_to_member(node, member, order, path, FANOUT_TIMEOUT).await;
     let answer = answer.inspect_err(|error| {
         tracing::debug!(name = %member.name, path, %error, "a node does not answer");
     });
     let body = answer.ok()?.body;
-    let sender: Sender = serde_json::from_slice(&body).ok()?;
+    let sender: Responder = serde_json::from_slice(&body).ok()?;
     let is_it = sender.name == *member.name && sender.cluster == node.cluster.to_string();
     if is_it { serde_json::from_slice(&body).ok() } else { None }
 }

@@ -34,7 +34,7 @@ pub(super) fn plan() -> Plan {
 
 #[tokio::test]
 async fn a_plan_says_what_is_staged_what_it_costs_and_why_it_cannot_be_committed() {
-    let site = Site::obeying(None, |order| {
+    let site = TestServer::with_membership(None, |order| {
         assert_eq!(order, Order::Plan);
         Ok(Box::new(plan()))
     })
@@ -56,7 +56,7 @@ async fn a_plan_says_what_is_staged_what_it_costs_and_why_it_cannot_be_committed
 #[tokio::test]
 async fn each_order_reaches_the_membership_as_it_was_given() {
     let (sender, received) = flume::unbounded();
-    let site = Site::obeying(None, move |order| {
+    let site = TestServer::with_membership(None, move |order| {
         sender.send(order).unwrap();
         Ok(Box::new(plan()))
     })
@@ -83,7 +83,7 @@ async fn each_order_reaches_the_membership_as_it_was_given() {
 
 #[tokio::test]
 async fn what_cannot_be_done_says_why_and_how_bad_it_is() {
-    let site = Site::obeying(None, |order| {
+    let site = TestServer::with_membership(None, |order| {
         Err(match order {
             Order::Weight(..) => OrderRefused::Invalid { reason: "weight: 0".to_owned() },
             Order::Zone(..) => OrderRefused::NoSuchNode,
@@ -109,24 +109,24 @@ async fn what_cannot_be_done_says_why_and_how_bad_it_is() {
         assert_eq!(response.status, status, "{path} {body}: {}", response.error());
         assert!(response.error().contains(why), "{path} {body}: {}", response.error());
     }
-    let stopping = Site::open(None).await;
+    let stopping = TestServer::start(None).await;
     let response = stopping.post("/admin/cluster/leave", &node).await;
     assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE, "nobody takes orders");
 }
 
 #[tokio::test]
 async fn without_a_change_there_are_no_transfers_and_with_one_they_say_whom_they_wait_for() {
-    let site = Site::open(None).await;
+    let site = TestServer::start(None).await;
     assert_eq!(site.get("/admin/cluster/transfers").await.json(), json!({"change": null}));
 
     let (mut node, _) = testing::node(None);
-    let before = node.members.borrow().view.clone().unwrap();
+    let before = node.snapshot.borrow().view.clone().unwrap();
     let row = LayoutNode { id: id(), data_dir_id: 0, zone: "z".into(), weight: 2 };
     let pending = Arc::new(before.layout.next(vec![row], ReplicationConfig::default()));
     let change =
         LayoutChange { current: Arc::clone(&before.layout), pending: Arc::clone(&pending), step: ChangeStep::Transfer };
-    node.members = testing::members(Arc::new(View { change: Some(change.into()), ..View::clone(&before) }));
-    let response = Site::of(node, None).get("/admin/cluster/transfers").await.json();
+    node.snapshot = testing::fixed_snapshot(Arc::new(View { change: Some(change.into()), ..View::clone(&before) }));
+    let response = TestServer::with_node(node, None).get("/admin/cluster/transfers").await.json();
     assert_eq!(response["change"]["from"]["number"], json!(before.layout.id().number));
     assert_eq!(response["change"]["to"]["number"], json!(pending.id().number));
     assert_eq!(

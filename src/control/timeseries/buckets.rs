@@ -60,17 +60,17 @@ impl Histogram {
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Times")]
-pub(crate) struct Times(Vec<(u8, u64)>);
+pub(crate) struct LatencyHistogram(Vec<(u8, u64)>);
 
-impl Times {
+impl LatencyHistogram {
     /// The difference of two readings.
-    pub(super) fn between(before: &[u64], after: &[u64]) -> Times {
+    pub(super) fn between(before: &[u64], after: &[u64]) -> LatencyHistogram {
         let counts = after.iter().zip(before).map(|(after, before)| after.saturating_sub(*before));
-        Times((0..).zip(counts).filter(|(_, count)| 0 < *count).collect())
+        LatencyHistogram((0..).zip(counts).filter(|(_, count)| 0 < *count).collect())
     }
 
     /// Adds the counts of another node or period.
-    pub(crate) fn add(&mut self, other: &Times) {
+    pub(crate) fn add(&mut self, other: &LatencyHistogram) {
         for (bucket, count) in &other.0 {
             match self.0.binary_search_by_key(bucket, |(bucket, _)| *bucket) {
                 Ok(at) => self.0[at].1 = self.0[at].1.saturating_add(*count),
@@ -99,11 +99,11 @@ impl Times {
 mod tests {
     use super::*;
 
-    fn times(recorded: impl IntoIterator<Item = f64>) -> Times {
+    fn times(recorded: impl IntoIterator<Item = f64>) -> LatencyHistogram {
         let (histogram, mut counts) = (Histogram::default(), [0; BUCKETS]);
         recorded.into_iter().for_each(|seconds| histogram.record(seconds));
         histogram.add_to(&mut counts);
-        Times::between(&[0; BUCKETS], &counts)
+        LatencyHistogram::between(&[0; BUCKETS], &counts)
     }
 
     #[test]

@@ -11,7 +11,7 @@ use sloop_wire::types::{CoreId, Key};
 use tokio::time::timeout;
 
 use super::*;
-use crate::members_shown::MembersShown;
+use crate::cluster_snapshot::ClusterSnapshot;
 use crate::metrics::Metrics;
 use crate::testing;
 
@@ -21,8 +21,8 @@ fn at(t: u64) -> Sample {
 
 #[test]
 fn a_sample_counts_all_cores_between_two_readings() {
-    let (metrics, mut sampler) = (Metrics::recording("test"), Sampler::default());
-    let cores = [0, 1].map(|core| metrics.core(CoreId(core)));
+    let (metrics, mut sampler) = (Metrics::new("test"), Sampler::default());
+    let cores = [0, 1].map(|core| metrics.worker(CoreId(core)));
     let siblings = OperationKind::of(&Request::Siblings(Key::new("a").unwrap()));
     let fail = |core: usize| {
         cores[core].operation(siblings, DeadlineClass::of(Duration::ZERO), &Err(ServerError::DiskFull), Duration::ZERO)
@@ -37,14 +37,14 @@ fn a_sample_counts_all_cores_between_two_readings() {
 
     assert_eq!((sample.t, sample.span), (4_000, 2_000));
     assert_eq!((sample.counts["error"], sample.counts["ok"]), (4, 0));
-    let flow = Flow { peer: "n2".into(), kind: "hint".into(), requests: 0.5, sent: 250.0, received: 0.0 };
+    let flow = PeerTraffic { peer: "n2".into(), kind: "hint".into(), requests: 0.5, sent: 250.0, received: 0.0 };
     assert_eq!(now.flows, [flow]);
     assert!(now.memory.is_some_and(|bytes| 1 << 20 < bytes) && 0.0 < now.cpu, "{now:?}");
 }
 
 #[test]
 fn a_metric_that_no_core_has_is_left_out_and_appears_with_the_metric() {
-    let (metrics, mut sampler) = (Metrics::recording("test"), Sampler::default());
+    let (metrics, mut sampler) = (Metrics::new("test"), Sampler::default());
     let take = |sampler: &mut Sampler| sampler.take(0, Duration::ZERO, metrics.recorder());
     take(&mut sampler);
     assert!(!take(&mut sampler).unwrap().0.counts.contains_key("missed"));
@@ -55,27 +55,27 @@ fn a_metric_that_no_core_has_is_left_out_and_appears_with_the_metric() {
 
 #[test]
 fn memory_is_bounded_and_a_clock_that_is_set_back_replaces_what_it_repeats() {
-    let mut history = History::default();
-    (1..=1_000).for_each(|t| history.add((at(t), Now::default())));
-    assert_eq!(history.since(0).count(), SAMPLES_MAX);
+    let mut history = TimeSeries::default();
+    (1..=1_000).for_each(|t| history.add((at(t), CurrentStats::default())));
+    assert_eq!(history.since(0).count(), MAX_SAMPLES);
     assert_eq!(history.since(998).map(|sample| sample.t).collect::<Vec<_>>(), [999, 1_000]);
-    history.add((at(900), Now::default()));
+    history.add((at(900), CurrentStats::default()));
     assert_eq!(history.since(898).map(|sample| sample.t).collect::<Vec<_>>(), [899, 900]);
-    (0..100).for_each(|t| history.note(t, vec!["n2 left".to_owned()]));
+    (0..100).for_each(|t| history.add_events(t, vec!["n2 left".to_owned()]));
     assert_eq!(history.events.iter().map(|event| event.t).collect::<Vec<_>>(), (50..100).collect::<Vec<_>>());
 }
 
 #[tokio::test]
 async fn what_happens_in_the_cluster_is_noted() {
     let (node, _) = testing::node(None);
-    let (show, members) = watch::channel(node.members.borrow().clone());
-    let (past, mut history) = watch::channel(History::default());
-    let keeper = tokio::spawn(keep(members, Arc::clone(node.metrics.recorder()), past));
+    let (show, members) = watch::channel(node.snapshot.borrow().clone());
+    let (past, mut history) = watch::channel(TimeSeries::default());
+    let keeper = tokio::spawn(record(members, Arc::clone(node.metrics.recorder()), past));
     // The recorder has seen the first state of the cluster.
     tokio::task::yield_now().await;
-    let mut view = (**node.members.borrow().view.as_ref().unwrap()).clone();
+    let mut view = (**node.snapshot.borrow().view.as_ref().unwrap()).clone();
     view.members.clear();
-    show.send_replace(MembersShown { view: Some(Arc::new(view)), ..MembersShown::default() });
+    show.send_replace(ClusterSnapshot { view: Some(Arc::new(view)), ..ClusterSnapshot::default() });
     let noted = history.wait_for(|history| history.events.iter().any(|event| event.text == "node-a left"));
     timeout(Duration::from_secs(10), noted).await.unwrap().unwrap();
     keeper.abort();
@@ -83,14 +83,20 @@ async fn what_happens_in_the_cluster_is_noted() {
 
 #[test]
 fn each_change_of_the_cluster_is_told_once() {
-    let seen = |layout, is_changing, nodes: &[(&str, bool)]| Seen {
+    let seen = |layout, is_changing, nodes: &[(&str, bool)]| ClusterSummary {
         layout,
         is_changing,
         nodes: nodes.iter().map(|(name, is_down)| ((*name).to_owned(), *is_down)).collect(),
     };
     let calm = seen(2, false, &[("n1", false), ("n2", false), ("n3", true)]);
-    assert_eq!(calm.since(&calm), Vec::<String>::new());
+    assert_eq!(calm.events_since(&calm), Vec::<String>::new());
     let later = seen(2, true, &[("n2", true), ("n3", false), ("n4", false)]);
-    assert_eq!(later.since(&calm), ["n1 left", "n2 went down", "n3 came back", "n4 joined", "Data began to move"]);
-    assert_eq!(Seen { layout: 3, is_changing: false, ..later.clone() }.since(&later), ["Layout 3 is in force"]);
+    assert_eq!(
+        later.events_since(&calm),
+        ["n1 left", "n2 went down", "n3 came back", "n4 joined", "Data began to move"]
+    );
+    assert_eq!(
+        ClusterSummary { layout: 3, is_changing: false, ..later.clone() }.events_since(&later),
+        ["Layout 3 is in force"]
+    );
 }

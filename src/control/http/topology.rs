@@ -12,16 +12,16 @@ use sloop_runtime::metrics::holdings::Holding;
 use sloop_wire::types::NodeId;
 use tokio::sync::oneshot;
 
-use super::access::CheckedRequest;
+use super::access::AuthorizedRequest;
 use super::cluster::StampJson;
-use super::numbers::numbers_of_all;
-use super::{Api, Phase, Refusal, Result, reply, request};
-use crate::node::Node;
+use super::node_stats::numbers_of_all;
+use super::{ApiError, AppState, Phase, Result, request, response};
+use crate::node::NodeContext;
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "NodeOrder", deny_unknown_fields)]
-pub(super) struct NodeBody {
+pub(super) struct NodeRequest {
     /// The name of the node.
     node: String,
 }
@@ -29,7 +29,7 @@ pub(super) struct NodeBody {
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "ReplaceOrder", deny_unknown_fields)]
-pub(super) struct ReplaceBody {
+pub(super) struct ReplaceRequest {
     /// The name of the node that is down.
     node: String,
     /// The node that takes its place. Without it, a node that starts under the same name on an empty data directory
@@ -40,7 +40,7 @@ pub(super) struct ReplaceBody {
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "WeightOrder", deny_unknown_fields)]
-pub(super) struct WeightBody {
+pub(super) struct WeightRequest {
     /// The name of the node.
     node: String,
     #[cfg_attr(test, schemars(range(min = 1, max = sloop_wire::limits::MAX_WEIGHT)))]
@@ -50,7 +50,7 @@ pub(super) struct WeightBody {
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "ZoneOrder", deny_unknown_fields)]
-pub(super) struct ZoneBody {
+pub(super) struct ZoneRequest {
     /// The name of the node.
     node: String,
     /// At most 64 bytes.
@@ -61,7 +61,7 @@ pub(super) struct ZoneBody {
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename = "Nothing", deny_unknown_fields)]
-pub(super) struct NoBody {}
+pub(super) struct EmptyRequest {}
 
 /// The staged changes, and what a commit would do.
 #[derive(Serialize)]
@@ -119,79 +119,80 @@ struct LoadJson<'a> {
     estimated_ms: Option<u64>,
 }
 
-pub(super) async fn plan(CheckedRequest { api, uri, .. }: CheckedRequest) -> Result {
+pub(super) async fn plan(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
     let view = api.view()?;
-    ordered(&api, &view, Order::Plan).await
+    submit(&api, &view, Order::Plan).await
 }
 
-pub(super) async fn leave(request: CheckedRequest, body: Body) -> Result {
-    let NodeBody { node } = request.order(body, r#"{"node": ".."}"#).await?;
-    request.carry_out(Order::Leave(request.named(&node)?)).await
+pub(super) async fn leave(request: AuthorizedRequest, body: Body) -> Result {
+    let NodeRequest { node } = request.parse_body(body, r#"{"node": ".."}"#).await?;
+    request.execute(Order::Leave(request.resolve_node(&node)?)).await
 }
 
-pub(super) async fn remove(request: CheckedRequest, body: Body) -> Result {
-    let NodeBody { node } = request.order(body, r#"{"node": ".."}"#).await?;
-    request.carry_out(Order::Remove(request.named(&node)?)).await
+pub(super) async fn remove(request: AuthorizedRequest, body: Body) -> Result {
+    let NodeRequest { node } = request.parse_body(body, r#"{"node": ".."}"#).await?;
+    request.execute(Order::Remove(request.resolve_node(&node)?)).await
 }
 
-pub(super) async fn replace(request: CheckedRequest, body: Body) -> Result {
-    let ReplaceBody { node, by } = request.order(body, r#"{"node": "..", "by": ".."}"#).await?;
-    let by = by.map(|by| request.named(&by)).transpose()?;
-    request.carry_out(Order::Replace { node: request.named(&node)?, by }).await
+pub(super) async fn replace(request: AuthorizedRequest, body: Body) -> Result {
+    let ReplaceRequest { node, by } = request.parse_body(body, r#"{"node": "..", "by": ".."}"#).await?;
+    let by = by.map(|by| request.resolve_node(&by)).transpose()?;
+    request.execute(Order::Replace { node: request.resolve_node(&node)?, by }).await
 }
 
-pub(super) async fn weight(request: CheckedRequest, body: Body) -> Result {
-    let WeightBody { node, weight } = request.order(body, r#"{"node": "..", "weight": 1}"#).await?;
-    request.carry_out(Order::Weight(request.named(&node)?, weight)).await
+pub(super) async fn weight(request: AuthorizedRequest, body: Body) -> Result {
+    let WeightRequest { node, weight } = request.parse_body(body, r#"{"node": "..", "weight": 1}"#).await?;
+    request.execute(Order::Weight(request.resolve_node(&node)?, weight)).await
 }
 
-pub(super) async fn zone(request: CheckedRequest, body: Body) -> Result {
-    let ZoneBody { node, zone } = request.order(body, r#"{"node": "..", "zone": ".."}"#).await?;
-    request.carry_out(Order::Zone(request.named(&node)?, zone.into())).await
+pub(super) async fn zone(request: AuthorizedRequest, body: Body) -> Result {
+    let ZoneRequest { node, zone } = request.parse_body(body, r#"{"node": "..", "zone": ".."}"#).await?;
+    request.execute(Order::Zone(request.resolve_node(&node)?, zone.into())).await
 }
 
-pub(super) async fn commit(request: CheckedRequest, body: Body) -> Result {
-    let NoBody {} = request.order(body, "{}").await?;
-    request.carry_out(Order::Commit).await
+pub(super) async fn commit(request: AuthorizedRequest, body: Body) -> Result {
+    let EmptyRequest {} = request.parse_body(body, "{}").await?;
+    request.execute(Order::Commit).await
 }
 
-pub(super) async fn clear(request: CheckedRequest, body: Body) -> Result {
-    let NoBody {} = request.order(body, "{}").await?;
-    request.carry_out(Order::Clear).await
+pub(super) async fn clear(request: AuthorizedRequest, body: Body) -> Result {
+    let EmptyRequest {} = request.parse_body(body, "{}").await?;
+    request.execute(Order::Clear).await
 }
 
-impl CheckedRequest {
+impl AuthorizedRequest {
     /// Parses the body of an order, which must be an object. An empty body counts as an empty object.
-    pub(super) async fn order<T: DeserializeOwned>(&self, body: Body, form: &str) -> Result<T> {
+    pub(super) async fn parse_body<T: DeserializeOwned>(&self, body: Body, form: &str) -> Result<T> {
         request::no_query(&self.uri)?;
-        let (body, _taken) = request::body(&self.headers, body, &self.requester.share(&self.api.bodies)).await?;
+        let (body, _taken) =
+            request::body(&self.headers, body, &self.requester.budget(&self.state.request_memory)).await?;
         request::arguments(if body.is_empty() { b"{}" } else { &body }, form)
     }
 
     /// The node of a name, if there is or was one.
-    fn named(&self, name: &str) -> Result<NodeId> {
-        let (shown, node) = (self.api.node.members.borrow(), NodeId::from_name(name));
+    fn resolve_node(&self, name: &str) -> Result<NodeId> {
+        let (shown, node) = (self.state.node.snapshot.borrow(), NodeId::from_name(name));
         let is_seen = shown.view.as_ref().is_some_and(|view| view.member(node).is_some());
-        if is_seen || shown.rows.get(node).is_some() {
+        if is_seen || shown.members.get(node).is_some() {
             Ok(node)
         } else {
-            Err(Refusal::NoSuchNode { name: name.to_owned() })
+            Err(ApiError::NoSuchNode { name: name.to_owned() })
         }
     }
 
     /// Gives the order to the membership, and logs who has given it.
-    async fn carry_out(&self, order: Order) -> Result {
-        let view = self.api.view()?;
-        let text = spelled(&order, &view);
-        let outcome = ordered(&self.api, &view, order).await;
-        self.requester.log_order(&text, &outcome);
+    async fn execute(&self, order: Order) -> Result {
+        let view = self.state.view()?;
+        let text = command_line(&order, &view);
+        let outcome = submit(&self.state, &view, order).await;
+        self.requester.audit(&text, &outcome);
         outcome
     }
 }
 
 /// An order as `sloop cluster` takes it, for the log.
-fn spelled(order: &Order, view: &View) -> String {
+fn command_line(order: &Order, view: &View) -> String {
     let name = |node: &NodeId| view.member(*node).map_or_else(|| node.to_string(), |member| member.name.to_string());
     match order {
         Order::Plan => "plan".to_owned(),
@@ -207,18 +208,18 @@ fn spelled(order: &Order, view: &View) -> String {
 }
 
 /// Sends an order to the membership, and returns the new plan.
-async fn ordered(api: &Api, view: &View, order: Order) -> Result {
+async fn submit(api: &AppState, view: &View, order: Order) -> Result {
     let node = &api.node;
     let (answer, answered) = oneshot::channel();
-    node.orders.send((order, answer)).await.map_err(|_stopping| Phase::Stopping)?;
+    node.admin_commands.send((order, answer)).await.map_err(|_stopping| Phase::Stopping)?;
     let plan = answered.await.map_err(|_stopping| Phase::Stopping)??;
     let numbers = numbers_of_all(node, view).await;
-    Ok(reply::json(&PlanJson::of(&plan, node, view, &numbers)))
+    Ok(response::json(&PlanJson::of(&plan, node, view, &numbers)))
 }
 
 impl<'a> PlanJson<'a> {
-    fn of(plan: &'a Plan, node: &Node, view: &View, numbers: &BTreeMap<NodeId, Holding>) -> PlanJson<'a> {
-        let (mean, rate) = (Mean::of(view, numbers), node.background_rate);
+    fn of(plan: &'a Plan, node: &NodeContext, view: &View, numbers: &BTreeMap<NodeId, Holding>) -> PlanJson<'a> {
+        let (mean, rate) = (MeanPartitionSize::of(view, numbers), node.background_rate);
         let mut nodes: Vec<_> = plan.loads.iter().map(|load| LoadJson::of(load, mean, rate)).collect();
         nodes.sort_unstable_by_key(|load| load.name);
         let mut staged: Vec<_> = plan.staged.iter().map(StagedJson::of).collect();
@@ -257,7 +258,7 @@ impl<'a> StagedJson<'a> {
 }
 
 impl LoadJson<'_> {
-    fn of(load: &PlannedLoad, mean: Mean, rate: u64) -> LoadJson<'_> {
+    fn of(load: &PlannedLoad, mean: MeanPartitionSize, rate: u64) -> LoadJson<'_> {
         let estimated_bytes = mean.bytes_of(u64::from(load.gains));
         LoadJson {
             name: &load.name,
@@ -265,46 +266,48 @@ impl LoadJson<'_> {
             after: load.after,
             gains: load.gains,
             estimated_bytes,
-            estimated_ms: mean.cost_of(u64::from(load.gains)).map(|cost| millis(cost, rate)),
+            estimated_ms: mean.cost_of(u64::from(load.gains)).map(|cost| transfer_millis(cost, rate)),
         }
     }
 }
 
 /// The time for copying `bytes` at `rate` bytes a second.
-pub(super) fn millis(bytes: u64, rate: u64) -> u64 {
+pub(super) fn transfer_millis(bytes: u64, rate: u64) -> u64 {
     u64::try_from(u128::from(bytes) * 1_000 / u128::from(rate.max(1))).unwrap_or(u64::MAX)
 }
 
 /// The mean size of a partition's copy, from the nodes that report their data.
 #[derive(Clone, Copy)]
-pub(super) struct Mean {
+pub(super) struct MeanPartitionSize {
     bytes: u64,
     keys: u64,
     partitions: u64,
 }
 
-impl Mean {
-    pub(super) fn of(view: &View, numbers: &BTreeMap<NodeId, Holding>) -> Mean {
+impl MeanPartitionSize {
+    pub(super) fn of(view: &View, numbers: &BTreeMap<NodeId, Holding>) -> MeanPartitionSize {
         let owners = view.layout.nodes().iter().zip(view.layout.partition_counts());
         let holdings = owners.filter_map(|(row, load)| Some((numbers.get(&row.id)?, u64::from(load))));
-        holdings.fold(Mean { bytes: 0, keys: 0, partitions: 0 }, |sum, (held, partitions)| Mean {
-            bytes: sum.bytes + held.bytes,
-            keys: sum.keys + held.keys,
-            partitions: sum.partitions + partitions,
+        holdings.fold(MeanPartitionSize { bytes: 0, keys: 0, partitions: 0 }, |sum, (held, partitions)| {
+            MeanPartitionSize {
+                bytes: sum.bytes + held.bytes,
+                keys: sum.keys + held.keys,
+                partitions: sum.partitions + partitions,
+            }
         })
     }
 
     /// The estimated size of this many copies; `None` if no node reports its data.
     pub(super) fn bytes_of(self, partitions: u64) -> Option<u64> {
-        self.part(self.bytes, partitions)
+        self.scale(self.bytes, partitions)
     }
 
     /// What their transfer takes out of the budget of background work.
     fn cost_of(self, partitions: u64) -> Option<u64> {
-        self.part(self.bytes + KEY_COST * self.keys, partitions)
+        self.scale(self.bytes + KEY_COST * self.keys, partitions)
     }
 
-    fn part(self, of_all: u64, partitions: u64) -> Option<u64> {
+    fn scale(self, of_all: u64, partitions: u64) -> Option<u64> {
         let all = u128::from(of_all) * u128::from(partitions);
         Some(u64::try_from(all.checked_div(u128::from(self.partitions))?).unwrap_or(u64::MAX))
     }

@@ -18,31 +18,31 @@ use sloop_runtime::clock::Clock;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-pub(crate) use self::buckets::Times;
+pub(crate) use self::buckets::LatencyHistogram;
 pub(crate) use self::recorder::Recorder;
 use self::sample::Sampler;
-pub(crate) use self::sample::{Flow, Now, Sample};
-use super::members_shown::MembersShown;
+pub(crate) use self::sample::{CurrentStats, PeerTraffic, Sample};
+use super::cluster_snapshot::ClusterSnapshot;
 
 /// Time from one sample to the next.
-pub(crate) const PERIOD: Duration = Duration::from_secs(2);
+pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Samples that are kept: 15 minutes. One takes 2 KiB, and never more than 10 KiB.
-pub(crate) const SAMPLES_MAX: usize = 450;
+pub(crate) const MAX_SAMPLES: usize = 450;
 
 /// Events that are kept.
-const EVENTS_MAX: usize = 50;
+const MAX_EVENTS: usize = 50;
 
 /// The history of a node, in bounded memory.
 #[derive(Clone, Debug, Default)]
-pub struct History {
+pub struct TimeSeries {
     samples: VecDeque<Sample>,
-    pub now: Now,
+    pub current: CurrentStats,
     /// Oldest first.
     pub events: VecDeque<Event>,
 }
 
-impl History {
+impl TimeSeries {
     /// The samples that ended after `since`, oldest first. Returns all samples if `since` is later than the last one,
     /// because then the clock was set back.
     pub(crate) fn since(&self, since: u64) -> impl Iterator<Item = &Sample> {
@@ -51,35 +51,35 @@ impl History {
         self.samples.range(first..)
     }
 
-    pub(super) fn add(&mut self, (sample, now): (Sample, Now)) {
+    pub(super) fn add(&mut self, (sample, now): (Sample, CurrentStats)) {
         // The clock may have been set back.
         while self.samples.back().is_some_and(|last| sample.t <= last.t) {
             self.samples.pop_back();
         }
-        if self.samples.len() == SAMPLES_MAX {
+        if self.samples.len() == MAX_SAMPLES {
             self.samples.pop_front();
         }
         self.samples.push_back(sample);
-        self.now = now;
+        self.current = now;
     }
 
-    pub(super) fn note(&mut self, t: u64, texts: Vec<String>) {
+    pub(super) fn add_events(&mut self, t: u64, texts: Vec<String>) {
         self.events.extend(texts.into_iter().map(|text| Event { t, text }));
-        let surplus = self.events.len().saturating_sub(EVENTS_MAX);
+        let surplus = self.events.len().saturating_sub(MAX_EVENTS);
         self.events.drain(..surplus);
     }
 }
 
 /// Records the history of a node while it serves. Runs on the control thread.
-pub async fn keep(
-    mut members: watch::Receiver<MembersShown>,
+pub async fn record(
+    mut members: watch::Receiver<ClusterSnapshot>,
     recorder: Arc<Recorder>,
-    history: watch::Sender<History>,
+    history: watch::Sender<TimeSeries>,
 ) -> Infallible {
     let (clock, mut sampler) = (Clock::start(), Sampler::default());
     let (mut seen, mut sampled) = (None, 0);
     members.mark_changed();
-    let period = u64::try_from(PERIOD.as_millis()).expect("two seconds");
+    let period = u64::try_from(SAMPLE_INTERVAL.as_millis()).expect("two seconds");
     let wall = || clock.now().wall.0;
     loop {
         tokio::select! {
@@ -96,10 +96,10 @@ pub async fn keep(
             }
             changed = members.changed() => {
                 changed.expect("the membership is at work for as long as the node serves");
-                let now = members.borrow().view.as_deref().map(Seen::of);
+                let now = members.borrow().view.as_deref().map(ClusterSummary::of);
                 if let (Some(now), Some(before)) = (&now, &seen) {
-                    let texts = now.since(before);
-                    history.send_modify(|history| history.note(wall(), texts));
+                    let texts = now.events_since(before);
+                    history.send_modify(|history| history.add_events(wall(), texts));
                 }
                 seen = now;
             }
@@ -119,17 +119,17 @@ pub struct Event {
 
 /// A state of the cluster. Events are the differences between two of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Seen {
+struct ClusterSummary {
     layout: u64,
     is_changing: bool,
     /// For each node, whether it is down.
     nodes: BTreeMap<String, bool>,
 }
 
-impl Seen {
-    fn of(view: &View) -> Seen {
+impl ClusterSummary {
+    fn of(view: &View) -> ClusterSummary {
         let is_down = |liveness| liveness == Liveness::Down;
-        Seen {
+        ClusterSummary {
             layout: view.layout.id().number,
             is_changing: view.change.is_some(),
             nodes: view.members.iter().map(|member| (member.name.to_string(), is_down(member.liveness))).collect(),
@@ -137,7 +137,7 @@ impl Seen {
     }
 
     /// The events since an earlier state.
-    fn since(&self, before: &Seen) -> Vec<String> {
+    fn events_since(&self, before: &ClusterSummary) -> Vec<String> {
         let gone = before.nodes.keys().filter(|name| !self.nodes.contains_key(*name));
         let mut changes: Vec<String> = gone.map(|name| format!("{name} left")).collect();
         changes.extend(self.nodes.iter().filter_map(|(name, is_down)| match (before.nodes.get(name), is_down) {
@@ -158,7 +158,7 @@ impl Seen {
 
 /// All metrics of the dashboard that a core has.
 #[cfg(test)]
-pub(super) fn shown_metrics() -> impl Iterator<Item = &'static str> {
+pub(super) fn dashboard_metrics() -> impl Iterator<Item = &'static str> {
     [&recorder::COUNTS[..], &recorder::TIMES, &recorder::LEVELS].concat().into_iter().map(|row| row.metric)
 }
 

@@ -30,64 +30,64 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::handshake::{self, HandshakeError, Party};
+use super::handshake::{self, HandshakeError, LocalIdentity};
 
 /// Longest time for an exchange.
-const EXCHANGE_MAX: Duration = Duration::from_secs(3);
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Messages of other members that may wait for the membership.
-const MESSAGES_MAX: usize = 256;
+const MAX_QUEUED_MESSAGES: usize = 256;
 
 /// Orders of operators that may wait for the membership.
-const ORDERS_MAX: usize = 16;
+const MAX_QUEUED_COMMANDS: usize = 16;
 
 /// Something that another node has sent over TCP.
 #[derive(Debug)]
-pub enum Received {
+pub enum MemberMessage {
     /// A message that needs an answer.
     Request {
         from: NodeId,
         request: MemberRequest,
         /// Channel for the answer. If it is dropped, the connection closes without an answer.
-        answer: oneshot::Sender<Answer>,
+        responder: oneshot::Sender<Answer>,
     },
     /// A gossip packet.
     Packet(Bytes),
 }
 
 /// Channel for messages of other members.
-pub(crate) type Messages = mpsc::Sender<Received>;
+pub(crate) type MessageSender = mpsc::Sender<MemberMessage>;
 
-pub fn messages() -> (Messages, mpsc::Receiver<Received>) {
-    mpsc::channel(MESSAGES_MAX)
+pub fn message_channel() -> (MessageSender, mpsc::Receiver<MemberMessage>) {
+    mpsc::channel(MAX_QUEUED_MESSAGES)
 }
 
-pub(crate) type Ordered = Result<Box<Plan>, OrderRefused>;
+pub(crate) type CommandResult = Result<Box<Plan>, OrderRefused>;
 
 /// An order of an operator, and the channel for its result. The result is sent when all changes are durable. The
 /// channel is dropped if the node stops.
-pub(crate) type Wanted = (Order, oneshot::Sender<Ordered>);
+pub(crate) type PendingCommand = (Order, oneshot::Sender<CommandResult>);
 
 /// Channel for orders of operators.
-pub(crate) type Orders = mpsc::Sender<Wanted>;
+pub(crate) type CommandSender = mpsc::Sender<PendingCommand>;
 
-pub fn orders() -> (Orders, mpsc::Receiver<Wanted>) {
-    mpsc::channel(ORDERS_MAX)
+pub fn command_channel() -> (CommandSender, mpsc::Receiver<PendingCommand>) {
+    mpsc::channel(MAX_QUEUED_COMMANDS)
 }
 
 /// Why an exchange has failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ExchangeError {
     #[error("no connection: {0}")]
-    Broken(#[from] io::Error),
-    #[error("no response within {} s", EXCHANGE_MAX.as_secs())]
-    Late,
+    Io(#[from] io::Error),
+    #[error("no response within {} s", EXCHANGE_TIMEOUT.as_secs())]
+    Timeout,
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
     #[error(transparent)]
     Wire(#[from] DecodeError),
     #[error("another node listens there: \"{0}\"")]
-    OtherNode(String),
+    UnexpectedNode(String),
     /// The membership does not accept messages.
     #[error("the node is stopping")]
     Stopping,
@@ -95,9 +95,9 @@ pub(crate) enum ExchangeError {
 
 impl ExchangeError {
     /// The cluster of the other node, if it is another one.
-    pub(crate) fn foreign(&self) -> Option<ClusterId> {
+    pub(crate) fn foreign_cluster(&self) -> Option<ClusterId> {
         match self {
-            ExchangeError::Handshake(HandshakeError::Foreign { theirs, .. }) => Some(*theirs),
+            ExchangeError::Handshake(HandshakeError::ClusterMismatch { theirs, .. }) => Some(*theirs),
             _ => None,
         }
     }
@@ -105,7 +105,7 @@ impl ExchangeError {
 
 /// Sends a message to the node at an address, and returns its answer. `to` is the expected node, if it is known.
 pub(crate) async fn exchange(
-    party: &Party,
+    party: &LocalIdentity,
     to: Option<NodeId>,
     address: SocketAddr,
     request: &MemberRequest,
@@ -117,12 +117,12 @@ pub(crate) async fn exchange(
         handshake::send(&mut socket, &out).await?;
         Ok(decode_member_answer(&read_message(&mut socket, &mut read).await?)?)
     };
-    timeout(EXCHANGE_MAX, exchange).await.unwrap_or(Err(ExchangeError::Late))
+    timeout(EXCHANGE_TIMEOUT, exchange).await.unwrap_or(Err(ExchangeError::Timeout))
 }
 
 /// Connects to the node at an address, with a handshake. `to` is the expected node, if it is known.
 async fn connect(
-    party: &Party,
+    party: &LocalIdentity,
     kind: ConnectionKind,
     to: Option<NodeId>,
     address: SocketAddr,
@@ -132,24 +132,24 @@ async fn connect(
     let mut read = BytesMut::new();
     let (socket, welcome) = handshake::dial(socket, &mut read, (kind, None), to, party).await?;
     if to.is_some_and(|to| to != NodeId::from_name(&welcome.node)) {
-        return Err(ExchangeError::OtherNode(welcome.node));
+        return Err(ExchangeError::UnexpectedNode(welcome.node));
     }
     Ok((socket, read))
 }
 
 /// Asks the nodes at all these addresses at the same time what they know about the cluster.
-pub(super) fn request_knowledge(
-    party: &Party,
+pub(super) fn query_nodes(
+    party: &LocalIdentity,
     addresses: impl IntoIterator<Item = SocketAddr>,
 ) -> JoinSet<(SocketAddr, Result<Knowledge, ExchangeError>)> {
     let task = |address| {
         let party = party.clone();
-        async move { (address, request_knowledge_from(&party, address).await) }
+        async move { (address, query_node(&party, address).await) }
     };
     addresses.into_iter().map(task).collect()
 }
 
-async fn request_knowledge_from(party: &Party, address: SocketAddr) -> Result<Knowledge, ExchangeError> {
+async fn query_node(party: &LocalIdentity, address: SocketAddr) -> Result<Knowledge, ExchangeError> {
     let request = MemberRequest::Compare(Box::default());
     let Answer::Knowledge(knowledge) = exchange(party, None, address, &request).await?;
     Ok(*knowledge)
@@ -160,11 +160,13 @@ pub(crate) async fn serve(
     socket: &mut Socket,
     read: &mut BytesMut,
     from: NodeId,
-    messages: &Messages,
+    messages: &MessageSender,
 ) -> Result<(), ExchangeError> {
     let request = decode_member_request(&read_message(socket, read).await?)?;
     let (answer, answered) = oneshot::channel();
-    messages.try_send(Received::Request { from, request, answer }).map_err(|_| ExchangeError::Stopping)?;
+    messages
+        .try_send(MemberMessage::Request { from, request, responder: answer })
+        .map_err(|_| ExchangeError::Stopping)?;
     let answer = answered.await.map_err(|_| ExchangeError::Stopping)?;
     let mut out = BytesMut::new();
     encode_member_answer(&mut out, &answer);
@@ -191,33 +193,33 @@ async fn read_message(socket: &mut Socket, read: &mut BytesMut) -> Result<Bytes,
 }
 
 /// Packets that may wait for one connection.
-const PACKETS_MAX: usize = 64;
+const MAX_QUEUED_PACKETS: usize = 64;
 
 /// Longest time for a handshake, and for sending a packet.
-const SEND_MAX: Duration = Duration::from_secs(3);
+const SEND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time after which a connection is replaced. A dead connection is not noticed earlier.
-const CONNECTION_MAX: Duration = Duration::from_secs(30);
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
 
 /// The connections over which a node sends gossip.
-pub(crate) struct Relays {
-    party: Party,
-    open: BTreeMap<SocketAddr, mpsc::Sender<Bytes>>,
+pub(crate) struct TcpGossip {
+    identity: LocalIdentity,
+    connections: BTreeMap<SocketAddr, mpsc::Sender<Bytes>>,
 }
 
-impl Relays {
-    pub(crate) fn new(party: Party) -> Relays {
-        Relays { party, open: BTreeMap::new() }
+impl TcpGossip {
+    pub(crate) fn new(party: LocalIdentity) -> TcpGossip {
+        TcpGossip { identity: party, connections: BTreeMap::new() }
     }
 
     /// Sends a packet to the node at this address. Must be called within a runtime.
     pub(crate) fn send(&mut self, to: SocketAddr, packet: Bytes) {
-        self.open.retain(|_, packets| !packets.is_closed());
-        let packets = self.open.entry(to).or_insert_with(|| {
-            let (packets, waiting) = mpsc::channel(PACKETS_MAX);
-            let party = self.party.clone();
+        self.connections.retain(|_, packets| !packets.is_closed());
+        let packets = self.connections.entry(to).or_insert_with(|| {
+            let (packets, waiting) = mpsc::channel(MAX_QUEUED_PACKETS);
+            let party = self.identity.clone();
             tokio::spawn(async move {
-                if let Err(error) = relay(&party, to, waiting).await {
+                if let Err(error) = send_packets(&party, to, waiting).await {
                     tracing::debug!(%to, %error, "gossip over TCP has failed");
                 }
             });
@@ -228,28 +230,32 @@ impl Relays {
     }
 }
 
-async fn relay(party: &Party, to: SocketAddr, mut packets: mpsc::Receiver<Bytes>) -> Result<(), ExchangeError> {
+async fn send_packets(
+    party: &LocalIdentity,
+    to: SocketAddr,
+    mut packets: mpsc::Receiver<Bytes>,
+) -> Result<(), ExchangeError> {
     let connecting = connect(party, ConnectionKind::Gossip, None, to);
-    let (mut socket, _) = timeout(SEND_MAX, connecting).await.unwrap_or(Err(ExchangeError::Late))?;
-    let end = Instant::now() + CONNECTION_MAX;
+    let (mut socket, _) = timeout(SEND_TIMEOUT, connecting).await.unwrap_or(Err(ExchangeError::Timeout))?;
+    let end = Instant::now() + CONNECTION_LIFETIME;
     let mut out = BytesMut::new();
     while let Ok(Some(packet)) = timeout_at(end, packets.recv()).await {
         out.clear();
         out.put_u16_le(u16::try_from(packet.len()).expect("a packet is small"));
         out.put_slice(&packet);
-        timeout(SEND_MAX, handshake::send(&mut socket, &out)).await.map_err(|_| ExchangeError::Late)??;
+        timeout(SEND_TIMEOUT, handshake::send(&mut socket, &out)).await.map_err(|_| ExchangeError::Timeout)??;
     }
     Ok(())
 }
 
 /// Passes the packets of a proven node to the membership, until the connection ends.
-pub(super) async fn receive_gossip(mut socket: Socket, mut read: BytesMut, messages: &Messages) -> io::Result<()> {
+pub(super) async fn receive_gossip(mut socket: Socket, mut read: BytesMut, messages: &MessageSender) -> io::Result<()> {
     loop {
         while let Some(packet) = take_packet(&mut read)? {
             // The packet is dropped if the channel is full.
-            let _ = messages.try_send(Received::Packet(packet));
+            let _ = messages.try_send(MemberMessage::Packet(packet));
         }
-        if timeout(2 * CONNECTION_MAX, socket.read_buf(&mut read)).await?? == 0 {
+        if timeout(2 * CONNECTION_LIFETIME, socket.read_buf(&mut read)).await?? == 0 {
             return Ok(());
         }
     }

@@ -12,75 +12,77 @@ use super::{BASE64, CONTEXT, Phase, context_header};
 
 /// Why a request was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refusal {
+pub(super) enum ApiError {
     #[error("not found")]
     NotFound,
     #[error("method not allowed: see the Allow header")]
-    Method,
+    MethodNotAllowed,
     #[error("the body has more than {max} bytes: a value can have at most 10 MiB")]
     TooLarge { max: usize },
     #[error("the body was not complete after {seconds} s")]
-    TooSlow { seconds: u64 },
+    BodyTimeout { seconds: u64 },
     #[error("the body stopped arriving while other requests waited for memory: send it again")]
-    Stalled,
+    BodyStalled,
     #[error("the encoding \"{encoding}\" is not supported: send the body without it")]
-    Encoding { encoding: String },
+    UnsupportedEncoding { encoding: String },
     #[error(
         "this use of {header} is not supported, and nothing was done. A write of a key takes If-None-Match: *, and \
          If-Match with one ETag of the key"
     )]
-    Condition { header: HeaderName },
+    UnsupportedPrecondition { header: HeaderName },
     #[error("If-Match does not name the current ETag, and nothing was done: read again to get it")]
     TagMismatch,
     #[error(
         "a web page of {origin} sent this request to {host}. If a proxy is in between, it must pass on the Host \
          header"
     )]
-    Origin { origin: String, host: String },
+    CrossOrigin { origin: String, host: String },
     #[error("{host} is not a name of this node: use its address, \"localhost\" or its own name, or set a token")]
-    Host { host: String },
+    UnknownHost { host: String },
     #[error("the node builds another Merkle tree: try again later")]
     Busy,
     #[error("this node starts no experiments: `sloop dev` does, and nodes with the setting experiments = true")]
-    NoExperiments,
+    ExperimentsDisabled,
     #[error("an experiment is running: wait for its end, or stop it")]
-    Experimenting,
+    ExperimentRunning,
     #[error("there is no node \"{name}\": `sloop cluster status` lists the nodes")]
     NoSuchNode { name: String },
     #[error(transparent)]
-    Ordered(#[from] OrderRefused),
+    CommandRejected(#[from] OrderRefused),
     #[error(transparent)]
-    Unready(#[from] Phase),
+    NotReady(#[from] Phase),
     #[error(transparent)]
     Failed(#[from] ServerError),
 }
 
-impl Refusal {
-    pub(super) fn malformed(reason: impl Into<String>) -> Refusal {
-        Refusal::Failed(ServerError::Malformed { reason: reason.into() })
+impl ApiError {
+    pub(super) fn malformed(reason: impl Into<String>) -> ApiError {
+        ApiError::Failed(ServerError::Malformed { reason: reason.into() })
     }
 
     fn status(&self) -> StatusCode {
         match self {
-            Refusal::NotFound | Refusal::NoSuchNode { .. } | Refusal::Ordered(OrderRefused::NoSuchNode) => {
+            ApiError::NotFound | ApiError::NoSuchNode { .. } | ApiError::CommandRejected(OrderRefused::NoSuchNode) => {
                 StatusCode::NOT_FOUND
             }
-            Refusal::Ordered(OrderRefused::Invalid { .. }) => StatusCode::BAD_REQUEST,
-            Refusal::Method => StatusCode::METHOD_NOT_ALLOWED,
-            Refusal::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
-            Refusal::TooSlow { .. } | Refusal::Stalled => StatusCode::REQUEST_TIMEOUT,
-            Refusal::Encoding { .. } => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            Refusal::Condition { .. } => StatusCode::BAD_REQUEST,
-            Refusal::TagMismatch => StatusCode::PRECONDITION_FAILED,
-            Refusal::Origin { .. } | Refusal::Host { .. } | Refusal::NoExperiments => StatusCode::FORBIDDEN,
-            Refusal::Busy | Refusal::Experimenting | Refusal::Ordered(_) => StatusCode::CONFLICT,
-            Refusal::Unready(_) => StatusCode::SERVICE_UNAVAILABLE,
-            Refusal::Failed(failure) => status(failure),
+            ApiError::CommandRejected(OrderRefused::Invalid { .. }) => StatusCode::BAD_REQUEST,
+            ApiError::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
+            ApiError::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
+            ApiError::BodyTimeout { .. } | ApiError::BodyStalled => StatusCode::REQUEST_TIMEOUT,
+            ApiError::UnsupportedEncoding { .. } => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            ApiError::UnsupportedPrecondition { .. } => StatusCode::BAD_REQUEST,
+            ApiError::TagMismatch => StatusCode::PRECONDITION_FAILED,
+            ApiError::CrossOrigin { .. } | ApiError::UnknownHost { .. } | ApiError::ExperimentsDisabled => {
+                StatusCode::FORBIDDEN
+            }
+            ApiError::Busy | ApiError::ExperimentRunning | ApiError::CommandRejected(_) => StatusCode::CONFLICT,
+            ApiError::NotReady(_) => StatusCode::SERVICE_UNAVAILABLE,
+            ApiError::Failed(failure) => status(failure),
         }
     }
 
-    fn numbers(&self) -> Json {
-        let Refusal::Failed(failure) = self else { return json!({}) };
+    fn details(&self) -> Json {
+        let ApiError::Failed(failure) = self else { return json!({}) };
         match failure {
             ServerError::QuorumNotMet { needed, got } | ServerError::PreconditionUnchecked { needed, got } => {
                 json!({"needed": needed, "got": got})
@@ -102,12 +104,12 @@ impl Refusal {
 
     fn header(&self) -> Option<(HeaderName, HeaderValue)> {
         match self {
-            Refusal::Failed(ServerError::Unauthorized) => Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
-            Refusal::Encoding { .. } => Some((ACCEPT_ENCODING, HeaderValue::from_static("identity"))),
-            Refusal::Failed(ServerError::Overloaded { retry_after_ms }) => {
+            ApiError::Failed(ServerError::Unauthorized) => Some((WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
+            ApiError::UnsupportedEncoding { .. } => Some((ACCEPT_ENCODING, HeaderValue::from_static("identity"))),
+            ApiError::Failed(ServerError::Overloaded { retry_after_ms }) => {
                 Some((RETRY_AFTER, HeaderValue::from(retry_after_ms.div_ceil(1_000))))
             }
-            Refusal::Failed(ServerError::PreconditionFailed { context, .. }) => {
+            ApiError::Failed(ServerError::PreconditionFailed { context, .. }) => {
                 Some((CONTEXT.clone(), context_header(context)?))
             }
             _ => None,
@@ -147,9 +149,9 @@ fn status(failure: &ServerError) -> StatusCode {
     }
 }
 
-impl IntoResponse for Refusal {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let mut body = self.numbers();
+        let mut body = self.details();
         body["error"] = self.to_string().into();
         let mut response = (self.status(), axum::Json(body)).into_response();
         response.headers_mut().extend(self.header());

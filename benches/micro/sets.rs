@@ -3,7 +3,7 @@
 use divan::counter::BytesCount;
 use divan::{Bencher, black_box};
 use sloop_protocol::causality::Supersedes;
-use sloop_protocol::codec::sets::{decode_set, encode_set};
+use sloop_protocol::codec::sets::{decode_versions, encode_versions};
 
 use crate::samples::{dot, siblings, write};
 
@@ -37,12 +37,12 @@ fn join_delta(bencher: Bencher<'_, '_>, count: usize) {
 #[divan::bench(args = [1, 8, 64])]
 fn encode(bencher: Bencher<'_, '_>, count: usize) {
     let set = siblings(0..count, 256);
-    bencher.counter(BytesCount::new(encode_set(&set).len())).bench_local(|| encode_set(black_box(&set)));
+    bencher.counter(BytesCount::new(encode_versions(&set).len())).bench_local(|| encode_versions(black_box(&set)));
 }
 
 /// Decodes the same set.
 #[divan::bench(args = [1, 8, 64])]
 fn decode(bencher: Bencher<'_, '_>, count: usize) {
-    let encoded = encode_set(&siblings(0..count, 256));
-    bencher.counter(BytesCount::new(encoded.len())).bench_local(|| decode_set(black_box(&encoded)).unwrap());
+    let encoded = encode_versions(&siblings(0..count, 256));
+    bencher.counter(BytesCount::new(encoded.len())).bench_local(|| decode_versions(black_box(&encoded)).unwrap());
 }

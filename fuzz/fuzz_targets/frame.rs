@@ -6,7 +6,7 @@
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
 use sloop_protocol::codec::peer::{
-    PEER_BYTES_MAX, decode_peer_request, decode_peer_response, encode_misunderstood, encode_peer_request,
+    MAX_PEER_FRAME_BYTES, decode_peer_request, decode_peer_response, encode_peer_error, encode_peer_request,
     encode_peer_response,
 };
 use sloop_wire::frame::{MAX_RESPONSE_FRAME_BYTES, MAX_REQUEST_FRAME_BYTES, Frame};
@@ -25,8 +25,8 @@ fuzz_target!(|bytes: &[u8]| {
             peek_all(bytes);
             frames(bytes, MAX_RESPONSE_FRAME_BYTES, answer);
         }
-        4 => frames(bytes, PEER_BYTES_MAX, request),
-        _ => frames(bytes, PEER_BYTES_MAX, response),
+        4 => frames(bytes, MAX_PEER_FRAME_BYTES, request),
+        _ => frames(bytes, MAX_PEER_FRAME_BYTES, response),
     }
 });
 
@@ -97,7 +97,7 @@ fn response(frame: Frame<'_>) {
     let mut again = BytesMut::new();
     match &response {
         Ok(response) => encode_peer_response(&mut again, id, response, false),
-        Err(failure) => encode_misunderstood(&mut again, id, failure),
+        Err(failure) => encode_peer_error(&mut again, id, failure),
     }
     let again = again.freeze();
     assert_eq!(decode_peer_response(Frame::borrowed(&again)).expect("we wrote it"), response);

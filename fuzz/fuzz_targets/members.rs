@@ -9,9 +9,9 @@ use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
 use sloop_protocol::codec::gossip::{HEADER_BYTES, decode_packet, encode_packet};
 use sloop_protocol::codec::members::{
-    decode_member_answer, decode_member_request, encode_member_answer, encode_member_request, get_durable, put_durable,
+    decode_member_response, decode_member_request, encode_member_response, encode_member_request, get_persisted_state, put_persisted_state,
 };
-use sloop_protocol::codec::peer_handshake::{Claim, decode_accepted, decode_challenge};
+use sloop_protocol::codec::peer_handshake::{Claim, decode_auth_response, decode_challenge};
 use sloop_protocol::codec::proof::Secret;
 use sloop_protocol::ring::Layout;
 use sloop_wire::Reader;
@@ -34,7 +34,7 @@ fuzz_target!(|bytes: &[u8]| {
         }
         _ => {
             let _ = decode_challenge(bytes);
-            let _ = decode_accepted(bytes);
+            let _ = decode_auth_response(bytes);
         }
     }
 });
@@ -47,17 +47,17 @@ fn request(bytes: &[u8]) {
 }
 
 fn answer(bytes: &[u8]) {
-    let Ok(answer) = decode_member_answer(bytes) else { return };
+    let Ok(answer) = decode_member_response(bytes) else { return };
     let mut again = BytesMut::new();
-    encode_member_answer(&mut again, &answer);
-    assert_eq!(decode_member_answer(&again[LENGTH_BYTES..]).expect("we wrote it"), answer);
+    encode_member_response(&mut again, &answer);
+    assert_eq!(decode_member_response(&again[LENGTH_BYTES..]).expect("we wrote it"), answer);
 }
 
 fn durable(bytes: &[u8]) {
-    let Ok(durable) = get_durable(&mut Reader::new(bytes)) else { return };
+    let Ok(durable) = get_persisted_state(&mut Reader::new(bytes)) else { return };
     let mut again = BytesMut::new();
-    put_durable(&mut again, &durable);
-    assert_eq!(get_durable(&mut Reader::new(&again)).expect("we wrote it"), durable);
+    put_persisted_state(&mut again, &durable);
+    assert_eq!(get_persisted_state(&mut Reader::new(&again)).expect("we wrote it"), durable);
     durable.layout.iter().for_each(|layout| owners(layout));
 }
 

@@ -6,7 +6,7 @@
 use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
 use sloop_protocol::codec::layout::{get_layout, put_layout};
-use sloop_protocol::codec::sets::{decode_set, encode_set, get_set};
+use sloop_protocol::codec::sets::{decode_versions, encode_versions, get_set};
 use sloop_wire::Reader;
 
 fuzz_target!(|bytes: &[u8]| {
@@ -15,7 +15,7 @@ fuzz_target!(|bytes: &[u8]| {
     match way % 2 {
         0 => {
             let Ok(set) = get_set(&mut reader) else { return };
-            assert_eq!(decode_set(&encode_set(&set)).expect("we wrote it"), set);
+            assert_eq!(decode_versions(&encode_versions(&set)).expect("we wrote it"), set);
             assert_eq!(set.join(&set), set);
             let Ok(other) = get_set(&mut reader) else { return };
             assert_eq!(set.join(&other), other.join(&set));

@@ -160,7 +160,7 @@ impl Reload {
         if trigger != Trigger::Signal {
             check_acl_is_complete(&self.current, new)?;
         }
-        let problem = |config: &Config| config.tls.identity.as_ref()?.problem();
+        let problem = |config: &Config| config.tls.server.as_ref()?.problem();
         match (problem(&self.current), problem(new)) {
             (None, Some(problem)) => Err(Failed::wrong_use(format!("the new certificates are unusable: {problem}"))),
             _ => Ok(()),
@@ -168,7 +168,7 @@ impl Reload {
     }
 
     fn warn_of_expiry(&mut self) {
-        let Some(identity) = &self.current.tls.identity else { return };
+        let Some(identity) = &self.current.tls.server else { return };
         let Some(warning) = identity.warning() else { return };
         let (now, is_unusable) = (Instant::now(), identity.problem().is_some());
         if self.warned.is_some_and(|(at, was_unusable)| was_unusable == is_unusable && now - at < WARNING_INTERVAL) {
@@ -236,7 +236,7 @@ fn check_acl_is_complete(current: &Config, new: &Config) -> Result<(), Failed> {
 }
 
 fn show_certificate(metrics: &Metrics, tls: &Tls) {
-    tls.identity.iter().for_each(|identity| metrics.set_certificate_expiry(identity.expires_at));
+    tls.server.iter().for_each(|identity| metrics.set_certificate_expiry(identity.expires_at));
 }
 
 /// The setting `token` is short for a line of the ACL file that allows everything.
@@ -260,7 +260,7 @@ fn own_secret(config: &Config) -> Option<&Token> {
 fn cluster_secret(config: &Config) -> Secret {
     let own = Secret::new(own_secret(config).map_or("", Token::reveal).as_bytes());
     match &config.accepted_secret {
-        Some(second) => own.accepting(second.reveal().as_bytes()),
+        Some(second) => own.with_secondary(second.reveal().as_bytes()),
         None => own,
     }
 }

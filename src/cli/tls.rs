@@ -62,7 +62,7 @@ impl Command {
         let issued = nodes.iter().map(issue).collect::<Result<Vec<Issued>, Failed>>()?;
         // The disk may have filled up after the key was written.
         if !is_written {
-            write(&dir, CA, &authority.own()?)?;
+            write(&dir, CA, &authority.self_signed()?)?;
         }
         for (names, issued) in nodes.iter().zip(&issued) {
             write(&dir, names[0], issued)?;
@@ -82,7 +82,7 @@ fn authority(dir: &Path) -> Result<(Authority, bool), Failed> {
             certificate.display(),
             key.display()
         ))),
-        Err(_) => Ok((Authority::create()?, true)),
+        Err(_) => Ok((Authority::generate()?, true)),
     }
 }
 

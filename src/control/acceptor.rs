@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use sloop_protocol::codec::peer::PEER_BYTES_MAX;
+use sloop_protocol::codec::peer::MAX_PEER_FRAME_BYTES;
 use sloop_runtime::clients::access::TokenHash;
 use sloop_runtime::clients::connection::{Arrival, CALLS_MAX, Caller};
 use sloop_runtime::clients::slots::{Slot, Slots};
@@ -134,11 +134,11 @@ impl Acceptor {
     /// Encrypts a connection that begins with TLS, if this node has a certificate. A silent connection stays plain.
     /// Also returns the deadline for the handshake.
     async fn negotiate_tls(&self, socket: TcpStream, ticket: &Arc<Ticket>) -> Result<(Socket, Instant), AcceptError> {
-        let has_identity = self.node.identity.tls.borrow().identity.is_some();
+        let has_identity = self.node.identity.tls.borrow().server.is_some();
         let begins_tls =
-            has_identity && timeout(TLS_HANDSHAKE_TIMEOUT, sloop_tls::begins(&socket)).await.unwrap_or(Ok(false))?;
+            has_identity && timeout(TLS_HANDSHAKE_TIMEOUT, sloop_tls::is_tls(&socket)).await.unwrap_or(Ok(false))?;
         let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-        let identity = self.node.identity.tls.borrow().identity.clone().filter(|_| begins_tls);
+        let identity = self.node.identity.tls.borrow().server.clone().filter(|_| begins_tls);
         let Some(identity) = identity else { return Ok((Transport::Plain(socket), deadline)) };
         timeout_at(deadline, wait_for_client_hello(&socket)).await.map_err(|_late| AcceptError::Timeout)??;
         ticket.start_handshake().await;
@@ -268,9 +268,11 @@ impl Acceptor {
         let bytes = |max: usize| u32::try_from(max).expect("a frame is far below 4 GiB");
         let (features, request_bytes, in_flight) = match handshake.kind {
             ConnectionKind::Client => (Features::default(), MAX_REQUEST_FRAME_BYTES, CALLS_MAX),
-            ConnectionKind::Peer | ConnectionKind::Membership | ConnectionKind::Gossip => {
-                (handshake.features.intersection(self.node.identity.features()), PEER_BYTES_MAX, PEER_REQUESTS_MAX)
-            }
+            ConnectionKind::Peer | ConnectionKind::Membership | ConnectionKind::Gossip => (
+                handshake.features.intersection(self.node.identity.features()),
+                MAX_PEER_FRAME_BYTES,
+                PEER_REQUESTS_MAX,
+            ),
         };
         Welcome {
             version: self.node.identity.versions.negotiate(handshake.versions).expect("the version was checked"),

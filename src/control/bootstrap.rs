@@ -9,7 +9,7 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use sloop_protocol::codec::gossip::{PACKET_BYTES_MAX, cluster_of, decode_packet};
+use sloop_protocol::codec::gossip::{MAX_PACKET_BYTES, cluster_of, decode_packet};
 use sloop_protocol::membership::{Answer, Knowledge, MemberRequest};
 use sloop_wire::handshake::{ConnectionKind, Handshake, Limits, MAX_HANDSHAKE_BYTES, Welcome};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
@@ -67,7 +67,7 @@ impl BootstrapServer {
     pub(crate) async fn serve(self) -> Infallible {
         let (messages, mut received) = member_rpc::message_channel();
         let mut connections = JoinSet::new();
-        let mut packet = [0; PACKET_BYTES_MAX + 1];
+        let mut packet = [0; MAX_PACKET_BYTES + 1];
         loop {
             tokio::select! {
                 accepted = self.listener.accept() => match accepted {
@@ -92,13 +92,18 @@ impl BootstrapServer {
         }
     }
 
-    fn on_request(&self, from: NodeId, MemberRequest::Compare(theirs): MemberRequest, answer: oneshot::Sender<Answer>) {
-        let is_member = theirs.rows.get(self.identity.node).is_some_and(|row| !row.is_removed());
-        if let Some(row) = theirs.rows.get(from).filter(|_| theirs.cluster.is_some() && is_member) {
-            self.contacted_by.send_replace(Some(row.start.address));
+    fn on_request(
+        &self,
+        from: NodeId,
+        MemberRequest::PushPull(theirs): MemberRequest,
+        answer: oneshot::Sender<Answer>,
+    ) {
+        let is_member = theirs.members.get(self.identity.node).is_some_and(|row| !row.is_removed());
+        if let Some(row) = theirs.members.get(from).filter(|_| theirs.cluster.is_some() && is_member) {
+            self.contacted_by.send_replace(Some(row.boot.address));
         }
         // The other node may be gone.
-        let _ = answer.send(Answer::Knowledge(Box::new(self.cluster_state.borrow().clone())));
+        let _ = answer.send(Answer::State(Box::new(self.cluster_state.borrow().clone())));
     }
 
     fn on_packet(&self, bytes: &[u8]) {

@@ -30,6 +30,6 @@ impl ClusterSnapshot {
             layouts.iter().any(|layout| layout.nodes().binary_search_by_key(&row.node, |row| row.id).is_ok())
         };
         let waited = self.members.iter().filter(|row| row.state != RowState::Removed).filter(has_place);
-        waited.map(|row| (row, row.progress.mark_of(stamp))).collect()
+        waited.map(|row| (row, row.progress.completed_for(stamp))).collect()
     }
 }

@@ -9,7 +9,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::codec::gossip::{Dropped, PACKET_BYTES_MAX, cluster_of, decode_packet, encode_packet};
+use sloop_protocol::codec::gossip::{Dropped, MAX_PACKET_BYTES, cluster_of, decode_packet, encode_packet};
 use sloop_protocol::membership::{
     Answer, Durable, Effect, Input, MemberRequest, MemberRequestId, Membership, MembershipConfig, Note, OrderId,
     Refusal, Transport, Unanswered,
@@ -104,7 +104,7 @@ impl Gossip {
         let socket = tokio::net::UdpSocket::from_std(parts.socket.try_clone()?)?;
         let clock = parts.clock;
         let mut effects = Vec::new();
-        let membership = Membership::begin(clock.now(), config, &mut effects);
+        let membership = Membership::new(clock.now(), config, &mut effects);
         let mut gossip = Gossip {
             tcp_gossip: TcpGossip::new(parts.identity.clone()),
             context: parts,
@@ -133,7 +133,7 @@ impl Gossip {
                 return refusal;
             }
             self.run_housekeeping();
-            let due = self.membership.wakes_at();
+            let due = self.membership.next_deadline();
             let now = self.clock.instant();
             let wait = due.map_or(DATA_CHECK_INTERVAL, |due| due.since(now)).min(DATA_CHECK_INTERVAL);
             let wait = if self.unpublished_view.is_some() { wait.min(RETRY_DELAY) } else { wait };
@@ -147,7 +147,7 @@ impl Gossip {
                 }
                 Some(ended) = self.tasks.join_next() => {
                     let ended = ended.expect("a panic has ended the process already");
-                    self.is_checking_data &= !matches!(ended, Input::Holds(_));
+                    self.is_checking_data &= !matches!(ended, Input::HasData(_));
                     self.handle(ended);
                 }
                 Some(received) = self.context.messages.recv() => match received {
@@ -158,15 +158,15 @@ impl Gossip {
                     self.last_command_id += 1;
                     let id = OrderId(self.last_command_id);
                     self.pending_commands.insert(id, answer);
-                    self.handle(Input::Order { id, order });
+                    self.handle(Input::Order { id, command });
                 }
                 Ok(notice) = self.context.notices.recv_async() => self.handle(match notice {
-                    Notice::Compare(stamp) => Input::Differs(stamp),
-                    Notice::Reached { core, stamp, step } => Input::Reached { core, stamp, step },
+                    Notice::Compare(stamp) => Input::PeerLayout(stamp),
+                    Notice::Reached { core, stamp, step } => Input::Reached { core, layout_id, step },
                 }),
                 () = sleep(wait) => {}
             }
-            if self.membership.wakes_at().is_some_and(|due| due <= self.clock.instant()) {
+            if self.membership.next_deadline().is_some_and(|due| due <= self.clock.instant()) {
                 self.handle(Input::Tick);
             }
         }
@@ -179,7 +179,7 @@ impl Gossip {
 
     /// Returns whether there may be more packets.
     fn read_packets(&mut self) -> bool {
-        let mut buffer = [0; PACKET_BYTES_MAX + 1];
+        let mut buffer = [0; MAX_PACKET_BYTES + 1];
         for _ in 0..MAX_PACKETS_PER_POLL {
             // An error of a UDP socket belongs to a packet that was sent earlier, and packets may be lost.
             let Ok((bytes, from)) = self.socket.try_recv_from(&mut buffer) else { return false };
@@ -202,7 +202,9 @@ impl Gossip {
                 }
                 self.publish_clock_offset(sender);
             }
-            Err(Dropped::Foreign) if self.stop_reason.is_none() => self.stop_reason = self.detect_second_cluster(bytes),
+            Err(Dropped::WrongCluster) if self.stop_reason.is_none() => {
+                self.stop_reason = self.detect_second_cluster(bytes)
+            }
             Err(_) => {}
         }
     }
@@ -223,7 +225,7 @@ impl Gossip {
     /// Returns why the node must stop: it has founded a cluster alone, and is a member of another one.
     fn detect_second_cluster(&self, bytes: &[u8]) -> Option<Refusal> {
         let (me, ours) = (self.context.identity.node, self.context.cluster);
-        let row = self.membership.rows().get(me).filter(|_| self.membership.rows().len() == 1)?;
+        let row = self.membership.members().get(me).filter(|_| self.membership.members().len() == 1)?;
         let theirs = cluster_of(bytes)?;
         let packet = decode_packet(theirs, bytes, &self.context.identity.secret.borrow()).ok()?;
         packet.sender_address(me)?;
@@ -261,20 +263,20 @@ impl Gossip {
                     self.tasks.spawn(async move {
                         let answer = exchange(&party, to, address, &request).await.map_err(|error| {
                             tracing::debug!(%address, %error, "an exchange with another node has failed");
-                            let foreign = error.foreign_cluster().map(|theirs| Unanswered::Foreign { theirs });
-                            foreign.unwrap_or(Unanswered::Silent)
+                            let foreign = error.foreign_cluster().map(|theirs| Unanswered::WrongCluster { theirs });
+                            foreign.unwrap_or(Unanswered::Timeout)
                         });
-                        Input::Answered { exchange: id, answer }
+                        Input::Answered { exchange: id, result: answer }
                     });
                 }
-                Effect::Answer { id, answer } => {
+                Effect::Answer { id, response: answer } => {
                     let waiting = self.pending_requests.remove(&id).expect("a message is answered once");
                     // The other node may be gone.
                     let _ = waiting.send(answer);
                 }
                 Effect::Persist(durable) => {
                     // Every change of the member table is written durably.
-                    self.context.snapshot.send_modify(|shown| shown.members = Arc::new(durable.rows.clone()));
+                    self.context.snapshot.send_modify(|shown| shown.members = Arc::new(durable.members.clone()));
                     let writer = Arc::clone(&self.context.persist);
                     self.tasks.spawn(async move {
                         let written = spawn_blocking(move || writer(&durable)).await;
@@ -285,14 +287,14 @@ impl Gossip {
                         Input::Persisted(written.is_ok())
                     });
                 }
-                Effect::Ordered { id, outcome } => {
+                Effect::Ordered { id, result: outcome } => {
                     let waiting = self.pending_commands.remove(&id).expect("an order is answered once");
                     // The operator may be gone.
                     let _ = waiting.send(outcome);
                 }
                 Effect::View(view) => self.on_view(view),
-                Effect::Refuse(refusal) => self.stop_reason = Some(refusal),
-                Effect::Note(note) => {
+                Effect::Stop(refusal) => self.stop_reason = Some(refusal),
+                Effect::Event(note) => {
                     if matches!(note, Note::Rollback { .. }) {
                         self.context.metrics.member_rollbacks.increment(1);
                     }
@@ -307,7 +309,7 @@ impl Gossip {
         let now = self.clock.instant();
         if self.is_checking_data
             || now < self.last_data_check + DATA_CHECK_INTERVAL
-            || !self.membership.needs_holdings()
+            || !self.membership.needs_data_report()
         {
             return;
         }
@@ -318,7 +320,7 @@ impl Gossip {
                 let emptiness = Arc::clone(&emptiness);
                 let found = spawn_blocking(move || emptiness()).await.expect("a panic has ended the process already");
                 match found {
-                    Some(is_empty) => return Input::Holds(!is_empty),
+                    Some(is_empty) => return Input::HasData(!is_empty),
                     // An unclear answer must not count as empty.
                     None => sleep(RETRY_DELAY).await,
                 }
@@ -334,11 +336,11 @@ impl Gossip {
         }
         self.last_dns_refresh = now;
         self.handle(Input::Seeds(self.context.join.addresses()));
-        let own = self.membership.rows().get(self.context.identity.node).map(|row| row.start.address);
+        let own = self.membership.members().get(self.context.identity.node).map(|row| row.boot.address);
         let moved = own.and_then(|own| self.context.advertise.closest_address(own).filter(|address| *address != own));
         if let Some(address) = moved {
             tracing::info!(%address, "this node has another address now");
-            self.handle(Input::Moved(address));
+            self.handle(Input::AddressChanged(address));
         }
         self.context.join.refresh();
         self.context.advertise.refresh();
@@ -373,26 +375,26 @@ fn log_event(note: Note) {
         Note::Liveness { name, liveness: Liveness::Suspect } => tracing::debug!(%name, "a member does not respond"),
         Note::Liveness { name, liveness: Liveness::Down } => tracing::warn!(%name, "a member is down"),
         Note::Staged { name } => tracing::info!(%name, "a node has joined"),
-        Note::Layout { stamp, nodes } => {
+        Note::Layout { layout_id: stamp, nodes } => {
             let hash = format!("{:016x}", stamp.hash);
             tracing::info!(number = stamp.number, hash, nodes, "a new layout is in force");
         }
-        Note::Pending { stamp, nodes } => {
+        Note::Pending { layout_id: stamp, nodes } => {
             let hash = format!("{:016x}", stamp.hash);
             tracing::info!(number = stamp.number, hash, nodes, "a layout change has started");
         }
-        Note::Marked { stamp, mark } => {
+        Note::Marked { layout_id: stamp, completed: mark } => {
             let reached = format!("{mark:?}").to_lowercase();
             tracing::info!(number = stamp.number, reached, "the layout change has reached the next step");
         }
-        Note::Outdone { stamp } => {
+        Note::Outdone { layout_id: stamp } => {
             let number = stamp.number;
             tracing::warn!(number, "another node committed first: changes that its commit lacks are staged again");
         }
-        Note::InvalidLayout { stamp, rule } => {
+        Note::InvalidLayout { layout_id: stamp, rule } => {
             tracing::error!(number = stamp.number, %rule, "refused an invalid layout from a member");
         }
-        Note::HeldByData => {
+        Note::JoinNeedsCommit => {
             tracing::warn!(
                 "nodes have joined, but have no data yet: see `sloop cluster plan`, and start the transfer with \
                  `sloop cluster commit`"
@@ -401,7 +403,7 @@ fn log_event(note: Note) {
         Note::Rollback { name } => {
             tracing::error!(%name, "detected a rollback: a member was started from an old disk image");
         }
-        Note::Foreign { address, theirs } => {
+        Note::WrongCluster { address, theirs } => {
             tracing::warn!(%address, cluster = %theirs, "a node of another cluster responds at a member's address");
         }
         Note::UdpFails { name, address } => {
@@ -413,10 +415,10 @@ fn log_event(note: Note) {
             );
         }
         Note::UdpWorks { name } => tracing::info!(%name, "UDP to a member works again"),
-        Note::Late { late } => {
+        Note::Late { delay: late } => {
             tracing::warn!(?late, "the control thread was paused: suspected nodes get more time to respond");
         }
-        Note::NotPersisted => tracing::warn!("retrying"),
+        Note::PersistFailed => tracing::warn!("retrying"),
     }
 }
 

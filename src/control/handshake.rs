@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use sloop_protocol::codec::peer_handshake::{
-    Accepted, Challenge, Claim, Nonce, Transcript, decode_accepted, decode_challenge, encode_accepted, encode_challenge,
+    Accepted, Challenge, Claim, Nonce, Transcript, decode_auth_response, decode_challenge, encode_auth_response,
+    encode_challenge,
 };
 use sloop_protocol::codec::proof::Secret;
 use sloop_runtime::entropy;
@@ -45,12 +46,12 @@ pub struct LocalIdentity {
 impl LocalIdentity {
     /// The features that this node supports on connections between nodes.
     pub(crate) fn features(&self) -> Features {
-        if self.tls.borrow().identity.is_some() { Features::TLS } else { Features::default() }
+        if self.tls.borrow().server.is_some() { Features::TLS } else { Features::default() }
     }
 
     /// The identity for a connection on which both nodes have these features; `None` if it stays plain.
     fn tls_for(&self, common: Features) -> Result<Option<Arc<Identity>>, HandshakeError> {
-        let Tls { identity, is_required } = self.tls.borrow().clone();
+        let Tls { server: identity, is_required } = self.tls.borrow().clone();
         match identity.filter(|_| common.contains(Features::TLS)) {
             None if is_required => Err(HandshakeError::TlsRequired),
             identity => Ok(identity),
@@ -107,22 +108,23 @@ pub(crate) async fn dial(
     read.reserve(MAX_HANDSHAKE_REPLY_BYTES);
     let challenge = read_message(&mut socket, read, decode_challenge).await?.map_err(HandshakeError::Rejected)?;
     let mut socket = match party.tls_for(challenge.features)? {
-        Some(identity) => identity.dial_node(socket).await.map_err(HandshakeError::Tls)?,
+        Some(identity) => identity.connect_node(socket).await.map_err(HandshakeError::Tls)?,
         None => Transport::Plain(socket),
     };
-    let channel = socket.channel()?;
-    let transcript = Transcript { handshake: &handshake, challenge: &challenge.nonce, channel: &channel, acceptor: to };
+    let channel = socket.channel_binding()?;
+    let transcript =
+        Transcript { handshake: &handshake, challenge: &challenge.nonce, channel_binding: &channel, acceptor: to };
     let claim = Claim::new(&secret, transcript, (party.node, party.cluster), entropy::bytes());
     out.clear();
     claim.encode(&mut out);
     send(&mut socket, &out).await?;
-    let accepted = match read_message(&mut socket, read, decode_accepted).await? {
+    let accepted = match read_message(&mut socket, read, decode_auth_response).await? {
         Ok(accepted) => accepted,
         // Only a wrong proof is refused as unauthorized.
         Err(ServerError::Unauthorized) => return Err(HandshakeError::AuthenticationFailed),
         Err(failure) => return Err(HandshakeError::Rejected(failure)),
     };
-    if !accepted.is_proven(&secret, transcript, &claim) {
+    if !accepted.verify(&secret, transcript, &claim) {
         return Err(HandshakeError::AuthenticationFailed);
     }
     check_same_cluster(party.cluster, Some(accepted.welcome.cluster).filter(|cluster| *cluster != ClusterId::NONE))?;
@@ -162,30 +164,30 @@ pub(crate) async fn accept(
         }
         None => Transport::Plain(socket),
     };
-    let channel = socket.channel()?;
-    let transcript = Transcript { handshake, challenge: &nonce, channel: &channel, acceptor: Some(party.node) };
+    let channel = socket.channel_binding()?;
+    let transcript = Transcript { handshake, challenge: &nonce, channel_binding: &channel, acceptor: Some(party.node) };
     read.reserve(MAX_HANDSHAKE_REPLY_BYTES);
     let claim = read_message(&mut socket, read, Claim::decode).await?;
     out.clear();
     // A node that joins or looks for members may know only an address. One that sends requests knows the node.
     let for_anybody = Transcript { acceptor: None, ..transcript };
-    let is_proven = claim.is_proven(&secret, transcript)
-        || (handshake.kind != ConnectionKind::Peer && claim.is_proven(&secret, for_anybody));
+    let is_proven = claim.verify(&secret, transcript)
+        || (handshake.kind != ConnectionKind::Peer && claim.verify(&secret, for_anybody));
     if !is_proven {
         auth_failures::log_and_delay(peer, "cluster secret").await;
-        encode_accepted(&mut out, &Err(ServerError::Unauthorized));
+        encode_auth_response(&mut out, &Err(ServerError::Unauthorized));
         send(&mut socket, &out).await?;
         return Err(HandshakeError::AuthenticationFailed);
     }
     if party.is_standalone && claim.cluster.is_none() {
         let reason = "the node there runs with found = true, so no other node can join it. Replace found by join in \
                       its configuration, with the addresses of all nodes, and restart it";
-        encode_accepted(&mut out, &Err(ServerError::Forbidden { reason: reason.to_owned() }));
+        encode_auth_response(&mut out, &Err(ServerError::Forbidden { reason: reason.to_owned() }));
         send(&mut socket, &out).await?;
         return Err(HandshakeError::Standalone);
     }
     // The welcome tells a node of another cluster that the clusters differ.
-    encode_accepted(&mut out, &Ok(Accepted::new(&secret, transcript, &claim, welcome)));
+    encode_auth_response(&mut out, &Ok(Accepted::new(&secret, transcript, &claim, welcome)));
     send(&mut socket, &out).await?;
     check_same_cluster(party.cluster, claim.cluster)?;
     Ok((socket, AuthenticatedPeer { node: claim.node, cluster: claim.cluster }))

@@ -15,9 +15,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sloop_protocol::codec::gossip::PACKET_BYTES_MAX;
+use sloop_protocol::codec::gossip::MAX_PACKET_BYTES;
 use sloop_protocol::codec::members::{
-    MESSAGE_BYTES_MAX, decode_member_answer, decode_member_request, encode_member_answer, encode_member_request,
+    MAX_MESSAGE_BYTES, decode_member_request, decode_member_response, encode_member_request, encode_member_response,
 };
 use sloop_protocol::membership::{Answer, Knowledge, MemberRequest, Order, OrderRefused, Plan};
 use sloop_tls::Socket;
@@ -115,7 +115,7 @@ pub(crate) async fn exchange(
         let mut out = BytesMut::new();
         encode_member_request(&mut out, request);
         handshake::send(&mut socket, &out).await?;
-        Ok(decode_member_answer(&read_message(&mut socket, &mut read).await?)?)
+        Ok(decode_member_response(&read_message(&mut socket, &mut read).await?)?)
     };
     timeout(EXCHANGE_TIMEOUT, exchange).await.unwrap_or(Err(ExchangeError::Timeout))
 }
@@ -150,8 +150,8 @@ pub(super) fn query_nodes(
 }
 
 async fn query_node(party: &LocalIdentity, address: SocketAddr) -> Result<Knowledge, ExchangeError> {
-    let request = MemberRequest::Compare(Box::default());
-    let Answer::Knowledge(knowledge) = exchange(party, None, address, &request).await?;
+    let request = MemberRequest::PushPull(Box::default());
+    let Answer::State(knowledge) = exchange(party, None, address, &request).await?;
     Ok(*knowledge)
 }
 
@@ -169,7 +169,7 @@ pub(crate) async fn serve(
         .map_err(|_| ExchangeError::Stopping)?;
     let answer = answered.await.map_err(|_| ExchangeError::Stopping)?;
     let mut out = BytesMut::new();
-    encode_member_answer(&mut out, &answer);
+    encode_member_response(&mut out, &answer);
     handshake::send(socket, &out).await?;
     Ok(socket.shutdown().await?)
 }
@@ -179,8 +179,8 @@ async fn read_message(socket: &mut Socket, read: &mut BytesMut) -> Result<Bytes,
     loop {
         if let Some(head) = read.first_chunk() {
             let found = u32::from_le_bytes(*head) as usize;
-            if found > MESSAGE_BYTES_MAX {
-                return Err(DecodeError::TooLong { what: "message", found, max: MESSAGE_BYTES_MAX }.into());
+            if found > MAX_MESSAGE_BYTES {
+                return Err(DecodeError::TooLong { what: "message", found, max: MAX_MESSAGE_BYTES }.into());
             }
             if 4 + found <= read.len() {
                 return Ok(read.split_to(4 + found).freeze().slice(4..));
@@ -266,7 +266,7 @@ fn take_packet(read: &mut BytesMut) -> io::Result<Option<Bytes>> {
     let Some(length) = read.first_chunk().map(|length| usize::from(u16::from_le_bytes(*length))) else {
         return Ok(None);
     };
-    if PACKET_BYTES_MAX < length {
+    if MAX_PACKET_BYTES < length {
         return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a packet of {length} bytes")));
     }
     Ok((2 + length <= read.len()).then(|| read.split_to(2 + length).freeze().slice(2..)))

@@ -86,8 +86,8 @@ const PACKETS: [(Result<(), Dropped>, &str); 5] = [
     (Ok(()), "accepted"),
     (Err(Dropped::Malformed), "malformed"),
     (Err(Dropped::Format), "format"),
-    (Err(Dropped::Foreign), "foreign"),
-    (Err(Dropped::Unproven), "unauthenticated"),
+    (Err(Dropped::WrongCluster), "foreign"),
+    (Err(Dropped::Unauthenticated), "unauthenticated"),
 ];
 
 impl Metrics {

@@ -124,7 +124,7 @@ pub(crate) fn problems(node: &NodeContext) -> Vec<Problem> {
         problems.push(Problem::DiskFull);
     }
     let tls = node.identity.tls.borrow();
-    if tls.is_required && tls.identity.as_ref().is_some_and(|identity| identity.problem().is_some()) {
+    if tls.is_required && tls.server.as_ref().is_some_and(|identity| identity.problem().is_some()) {
         problems.push(Problem::CertificateInvalid);
     }
     let members = node.snapshot.borrow();

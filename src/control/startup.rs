@@ -80,8 +80,8 @@ pub struct StartupPlan {
 impl StartupPlan {
     /// The node joins a cluster, or continues an interrupted join.
     pub(super) fn joining(known: Durable) -> StartupPlan {
-        let row = known.rows.get(known.me).expect("`get_durable` has checked this row");
-        let (incarnation, salt) = (row.incarnation, row.start.cores.salt);
+        let row = known.members.get(known.me).expect("`get_persisted_state` has checked this row");
+        let (incarnation, salt) = (row.data_dir_id, row.boot.shard_map.salt);
         let Durable { cluster, context_key, partitions, .. } = known;
         let founding = Founding { cluster, context_key, incarnation, partitions, salt };
         StartupPlan { data_dir_ids: founding, state: Some(known) }
@@ -172,7 +172,7 @@ pub async fn resolve_advertised_address(
         return Ok((listen, names));
     }
     names.wait_for_first_results(DNS_TIMEOUT).await;
-    let last = cluster_file::read(data_dir)?.and_then(|known| Some(known.rows.get(known.me)?.start.address));
+    let last = cluster_file::read(data_dir)?.and_then(|known| Some(known.members.get(known.me)?.boot.address));
     let mut logged = None;
     loop {
         if let Some(address) = names.closest_address(last.unwrap_or(listen)).or(last) {
@@ -193,24 +193,24 @@ pub async fn resolve_advertised_address(
 /// Returns the name of the node that owns a data directory; `None` if the directory has none.
 pub fn stored_node_name(data_dir: &Path) -> Result<Option<String>, HomeError> {
     let known = cluster_file::read(data_dir)?;
-    Ok(known.and_then(|known| Some(known.rows.get(known.me)?.name.to_string())))
+    Ok(known.and_then(|known| Some(known.members.get(known.me)?.name.to_string())))
 }
 
 /// Checks that the data directory belongs to this node, and that the node may found a cluster alone if it says so.
 fn check_data_dir(wants: &StartupConfig, known: &Durable, identity: Option<&Identity>) -> Result<(), StartupError> {
     let path = || wants.data_dir.clone();
-    let row = known.rows.get(known.me).expect("`get_durable` has checked this row");
+    let row = known.members.get(known.me).expect("`get_persisted_state` has checked this row");
     if known.me != NodeId::from_name(&wants.name) {
         let (owner, name) = (row.name.to_string(), wants.name.clone());
         return Err(StartupError::NameMismatch { path: path(), owner, name });
     }
-    let nodes = known.rows.iter().filter(|row| !row.is_removed()).count();
+    let nodes = known.members.iter().filter(|row| !row.is_removed()).count();
     if wants.found && 1 < nodes {
         return Err(StartupError::NotStandalone { nodes });
     }
     let is_torn = |identity: &Identity| {
         let ours = (identity.cluster, identity.incarnation, identity.partitions);
-        ours != (known.cluster, row.incarnation, known.partitions)
+        ours != (known.cluster, row.data_dir_id, known.partitions)
     };
     if identity.is_some_and(is_torn) { Err(StartupError::MismatchedFiles { path: path() }) } else { Ok(()) }
 }
@@ -230,17 +230,17 @@ async fn check_rejoin(
     names: &mut Resolver,
 ) -> Result<(), StartupError> {
     let me = NodeId::from_name(&wants.name);
-    let own = known.and_then(|known| known.rows.get(me));
+    let own = known.and_then(|known| known.members.get(me));
     let past = Past {
         node: me,
-        incarnation: identity.incarnation,
-        starts: identity.starts,
-        stamp: identity.stamp,
+        data_dir_id: identity.incarnation,
+        boot_count: identity.starts,
+        boot_id: identity.stamp,
         watermark: own.map_or(0, |row| row.watermark.current),
         address: wants.address,
     };
-    let rows = known.into_iter().flat_map(|known| known.rows.iter()).filter(|row| row.node != me);
-    let members: Vec<SocketAddr> = rows.map(|row| row.start.address).take(MAX_QUERIED_MEMBERS).collect();
+    let rows = known.into_iter().flat_map(|known| known.members.iter()).filter(|row| row.node != me);
+    let members: Vec<SocketAddr> = rows.map(|row| row.boot.address).take(MAX_QUERIED_MEMBERS).collect();
     names.wait_for_first_results(DNS_TIMEOUT).await;
     let seeds: Vec<SocketAddr> = names.addresses().into_iter().filter(|seed| *seed != wants.address).collect();
     let party = local_identity(wants, Some(identity.cluster));
@@ -250,10 +250,12 @@ async fn check_rejoin(
         let mut answers = member_rpc::query_nodes(&party, addresses.copied());
         let answer = timeout(QUERY_TIMEOUT, first_response(&mut answers, &seeds)).await;
         let Some(first) = answer.unwrap_or(Ok(None))? else { return Ok(()) };
-        match past.may_start(&merge_other_responses(first, answers).await) {
+        match past.check_restart(&merge_other_responses(first, answers).await) {
             // The node may have stopped a moment ago, and no member has noticed yet.
-            Err(Refusal::Running { .. }) if begun.elapsed() < FAILURE_DETECTION_WAIT => sleep(QUERY_TIMEOUT / 4).await,
-            Err(refusal @ (Refusal::Behind { .. } | Refusal::OldImage { .. })) => {
+            Err(Refusal::AlreadyRunning { .. }) if begun.elapsed() < FAILURE_DETECTION_WAIT => {
+                sleep(QUERY_TIMEOUT / 4).await
+            }
+            Err(refusal @ (Refusal::OldBoot { .. } | Refusal::OldImage { .. })) => {
                 if let Some(own) = own {
                     report_old_image(&party, &members, own).await;
                 }
@@ -267,10 +269,10 @@ async fn check_rejoin(
 /// Sends the members this node's row from the old image, so that they log and count the rollback. This process is about
 /// to exit, so nobody would see a metric of its own.
 async fn report_old_image(party: &LocalIdentity, members: &[SocketAddr], own: &Row) {
-    let knowledge = Knowledge { rows: MemberTable::from_iter([own.clone()]), ..Knowledge::default() };
+    let knowledge = Knowledge { members: MemberTable::from_iter([own.clone()]), ..Knowledge::default() };
     let mut reports = JoinSet::new();
     for &address in members {
-        let (party, request) = (party.clone(), MemberRequest::Compare(Box::new(knowledge.clone())));
+        let (party, request) = (party.clone(), MemberRequest::PushPull(Box::new(knowledge.clone())));
         reports.spawn(async move { member_rpc::exchange(&party, None, address, &request).await });
     }
     // A member that does not respond misses the report.
@@ -286,7 +288,7 @@ async fn merge_other_responses(mut known: Knowledge, mut answers: Queries) -> Kn
         while let Some(answered) = answers.join_next().await {
             if let (_, Ok(other)) = answered.expect("a panic has ended the process already") {
                 // A restart at a new address does not wait until every member has noticed that the node was down.
-                known.join(Knowledge { up: Vec::new(), ..other });
+                known.merge(Knowledge { up: Vec::new(), ..other });
             }
         }
     };
@@ -304,7 +306,7 @@ async fn first_response(answers: &mut Queries, seeds: &[SocketAddr]) -> Result<O
             (at, Err(ExchangeError::Handshake(HandshakeError::ClusterMismatch { ours, theirs })))
                 if seeds.contains(&at) =>
             {
-                return Err(Refusal::Foreign { ours, theirs }.into());
+                return Err(Refusal::WrongCluster { ours, theirs }.into());
             }
             (address, Err(error)) => tracing::info!(%address, %error, "a member does not respond"),
         }

@@ -13,7 +13,7 @@ use sloop_wire::response::{decode_response, encode_response};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
 use crate::causality::{Context, ContextKey, DotRange, Supersedes, VersionSet, Write};
-use crate::codec::sets::{decode_set, encode_set};
+use crate::codec::sets::{decode_versions, encode_versions};
 
 const REPLICAS: usize = 3;
 
@@ -117,7 +117,7 @@ impl Cluster {
     fn check(&mut self, index: usize) {
         let dot = self.next_dot(index);
         let set = &self.replicas[index].set;
-        assert!(decode_set(&encode_set(set)).as_ref() == Ok(set), "the stored set cannot be decoded");
+        assert!(decode_versions(&encode_versions(set)).as_ref() == Ok(set), "the stored set cannot be decoded");
         assert!(set.as_slice().len() <= REPLICAS * (MAX_SIBLINGS + 2), "{} versions", set.as_slice().len());
 
         let token = set.context_token(self.context_key, &self.key);

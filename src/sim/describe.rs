@@ -144,26 +144,26 @@ pub(super) fn note(note: &Note) -> String {
         }
         Note::Rollback { name } => format!("{name} was started from an old image"),
         Note::Staged { name } => format!("{name} has joined and waits for a layout"),
-        Note::Pending { stamp, nodes } => format!("layout {} of {nodes} nodes is pending", stamp.number),
-        Note::Marked { stamp, mark } => {
+        Note::Pending { layout_id: stamp, nodes } => format!("layout {} of {nodes} nodes is pending", stamp.number),
+        Note::Marked { layout_id: stamp, completed: mark } => {
             let how = match mark {
-                Mark::Known => "knows",
-                Mark::Writes => "writes by",
-                Mark::Holds => "holds all of",
-                Mark::Reads => "reads by",
-                Mark::Stored => "uses only",
+                Mark::None => "knows",
+                Mark::Write => "writes by",
+                Mark::Transfer => "holds all of",
+                Mark::Read => "reads by",
+                Mark::All => "uses only",
             };
             format!("{how} layout {}", stamp.number)
         }
-        Note::Layout { stamp, nodes } => format!("layout {} of {nodes} nodes is stored", stamp.number),
-        Note::HeldByData => "joined nodes wait for an operator, because members hold data".to_owned(),
+        Note::Layout { layout_id: stamp, nodes } => format!("layout {} of {nodes} nodes is stored", stamp.number),
+        Note::JoinNeedsCommit => "joined nodes wait for an operator, because members hold data".to_owned(),
         Note::Outdone { .. }
         | Note::InvalidLayout { .. }
-        | Note::Foreign { .. }
+        | Note::WrongCluster { .. }
         | Note::UdpFails { .. }
         | Note::UdpWorks { .. }
         | Note::Late { .. }
-        | Note::NotPersisted => format!("{note:?}"),
+        | Note::PersistFailed => format!("{note:?}"),
     }
 }
 

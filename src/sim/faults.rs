@@ -333,7 +333,7 @@ impl Faults<'_> {
                 // The node finds its cluster, which refuses it until an operator replaces it.
                 continue;
             }
-            if node.candidate().decide(&vec![None; others.len()]) == Decision::Found {
+            if node.candidate().decide(&vec![None; others.len()]) == Decision::Bootstrap {
                 let what = format!("n{at} founds a second cluster on its empty disk");
                 env.checker.report(env.now, "one_cluster", what);
             }

@@ -164,7 +164,11 @@ impl Operator {
             // The node that knew of the removal has lost it, or another staged change has won.
             (
                 Goal::Commit,
-                Err(OrderRefused::Silent { .. } | OrderRefused::NothingStaged | OrderRefused::UnderWay { .. }),
+                Err(
+                    OrderRefused::Unresponsive { .. }
+                    | OrderRefused::NothingStaged
+                    | OrderRefused::ChangeInProgress { .. },
+                ),
             ) if !cluster.has_schedule && cluster.has_removed() => {
                 self.goals.extend(cluster.removed().map(Goal::RemoveAgain));
             }
@@ -176,17 +180,17 @@ impl Operator {
                 self.must_commit = !is_sure;
             }
             // Another node must join before this one can go.
-            (Goal::Commit, Err(OrderRefused::TooFewCopies { .. })) if cluster.has_removed() => {
+            (Goal::Commit, Err(OrderRefused::TooFewNodes { .. })) if cluster.has_removed() => {
                 let at = cluster.add();
                 self.goals.push_front(Goal::Join(at));
             }
-            (Goal::Commit, Err(OrderRefused::TooFewCopies { .. })) => self.goals.push_front(Goal::Clear),
+            (Goal::Commit, Err(OrderRefused::TooFewNodes { .. })) => self.goals.push_front(Goal::Clear),
             // The node to remove was only paused, and the member that staged its removal has died.
             (Goal::Commit, Err(OrderRefused::StillUp { .. })) if ACCEPTED_AFTER < self.tries => {
                 self.goals.push_front(Goal::Clear);
             }
             // The node was leaving, so it needs no replacement.
-            (Goal::Replace(at), Err(OrderRefused::NotPlaced { .. })) if cluster.is_placed(at) => {
+            (Goal::Replace(at), Err(OrderRefused::NotInLayout { .. })) if cluster.is_placed(at) => {
                 self.goals.retain(|other| *other != goal);
                 self.goals.push_front(Goal::Remove(at));
             }
@@ -195,9 +199,10 @@ impl Operator {
                 self.goals.retain(|other| *other != goal);
             }
             // The node had no place yet, or the member that got the order has not heard of it.
-            (Goal::Replace(at) | Goal::Remove(at), Err(OrderRefused::NoSuchNode | OrderRefused::NotPlaced { .. }))
-                if !cluster.is_placed(at) && ACCEPTED_AFTER < self.tries =>
-            {
+            (
+                Goal::Replace(at) | Goal::Remove(at),
+                Err(OrderRefused::NoSuchNode | OrderRefused::NotInLayout { .. }),
+            ) if !cluster.is_placed(at) && ACCEPTED_AFTER < self.tries => {
                 self.done(goal, cluster);
             }
             (_, Ok(())) => self.done(goal, cluster),

@@ -252,7 +252,7 @@ fn restart_from_image(world: &mut World) -> Result<(), Stuck> {
         return come_to_rest(world);
     }
     let mut peers = world.cluster.nodes.iter().filter_map(|node| node.knowledge());
-    if peers.any(|known| image.past.may_start(&known).is_err()) {
+    if peers.any(|known| image.past.check_restart(&known).is_err()) {
         world.cluster.env.coverage.hit(Point::ImageRejected);
     } else if is_old && has_written {
         return Err(("rollback", format!("n{at} may start from an image that lacks writes of {IMAGE_AGE:?} ago")));

@@ -9,13 +9,13 @@ use rcgen::{
 };
 
 /// How long the CA is valid: 10 years. A new CA means new files for all nodes and clients.
-const CA_VALID: Duration = Duration::from_secs(3_650 * 86_400);
+const CA_VALIDITY: Duration = Duration::from_secs(3_650 * 86_400);
 
 /// Certificates are valid from this long before now: other clocks may be behind.
-const CLOCKS_APART: Duration = Duration::from_secs(3_600);
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 
 /// Every certificate is valid for these names, too: commands on the node's own machine use them.
-const OWN_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Why there is no certificate.
 #[derive(Debug, thiserror::Error)]
@@ -47,8 +47,8 @@ impl Authority {
     ///
     /// # Errors
     /// [`AuthorityError::Key`].
-    pub fn create() -> Result<Authority, AuthorityError> {
-        Authority::of(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?)
+    pub fn generate() -> Result<Authority, AuthorityError> {
+        Authority::new(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?)
     }
 
     /// The authority with this private key, in PEM format.
@@ -56,12 +56,12 @@ impl Authority {
     /// # Errors
     /// [`AuthorityError::Key`].
     pub fn with_key(pem: &str) -> Result<Authority, AuthorityError> {
-        Authority::of(KeyPair::from_pem(pem)?)
+        Authority::new(KeyPair::from_pem(pem)?)
     }
 
     /// The name follows from the key, so an authority keeps its name, and no two have the same.
-    fn of(key: KeyPair) -> Result<Authority, AuthorityError> {
-        let mut params = valid_for(CA_VALID);
+    fn new(key: KeyPair) -> Result<Authority, AuthorityError> {
+        let mut params = valid_for(CA_VALIDITY);
         let id = hex::encode(&params.key_identifier(&key)[..4]);
         params.distinguished_name.push(DnType::CommonName, format!("sloop CA {id}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -73,7 +73,7 @@ impl Authority {
     ///
     /// # Errors
     /// [`AuthorityError::Key`].
-    pub fn own(&self) -> Result<Issued, AuthorityError> {
+    pub fn self_signed(&self) -> Result<Issued, AuthorityError> {
         let certificate = self.params.self_signed(&self.key)?.pem();
         Ok(Issued { certificate, key: self.key.serialize_pem() })
     }
@@ -88,7 +88,7 @@ impl Authority {
             return Err(AuthorityError::Name((*wrong).to_owned()));
         }
         let mut all: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
-        all.extend(OWN_NAMES.iter().filter(|own| !names.contains(own)).map(|&own| own.to_owned()));
+        all.extend(LOOPBACK_NAMES.iter().filter(|own| !names.contains(own)).map(|&own| own.to_owned()));
         let mut params = valid_for(valid);
         params.subject_alt_names = CertificateParams::new(all)?.subject_alt_names;
         params.distinguished_name.push(DnType::CommonName, names.first().copied().unwrap_or("sloop"));
@@ -107,7 +107,7 @@ fn valid_for(valid: Duration) -> CertificateParams {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
-    params.not_before = date_time_ymd(1970, 1, 1) + now.saturating_sub(CLOCKS_APART);
+    params.not_before = date_time_ymd(1970, 1, 1) + now.saturating_sub(MAX_CLOCK_SKEW);
     params.not_after = date_time_ymd(1970, 1, 1) + now + valid;
     params
 }

@@ -41,23 +41,23 @@ pub(super) fn rejected(reason: String) -> Error {
 }
 
 /// Explains an error of a TLS connection, and marks it with [`ERROR_PREFIX`].
-pub(super) fn prefixed(error: io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{ERROR_PREFIX}{}", explained(error)))
+pub(super) fn with_prefix(error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{ERROR_PREFIX}{}", with_context(error)))
 }
 
 /// Explains an error of a TLS connection; other errors stay as they are.
-pub(super) fn explained(error: io::Error) -> io::Error {
+pub(super) fn with_context(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()) {
-        Some(cause) => io::Error::new(error.kind(), sentence(cause)),
+        Some(cause) => io::Error::new(error.kind(), describe(cause)),
         None => error,
     }
 }
 
 /// What went wrong, with the other side as the subject.
-pub(super) fn sentence(error: &Error) -> String {
+pub(super) fn describe(error: &Error) -> String {
     match error {
-        Error::InvalidCertificate(error) => format!("its certificate {}", flaw(error)),
-        Error::AlertReceived(alert) => refusal(*alert),
+        Error::InvalidCertificate(error) => format!("its certificate {}", describe_certificate_error(error)),
+        Error::AlertReceived(alert) => describe_alert(*alert),
         Error::InvalidMessage(_) => "it does not speak TLS".to_owned(),
         Error::NoCertificatesPresented => "it showed no certificate".to_owned(),
         Error::PeerIncompatible(_) => "it does not support TLS 1.3".to_owned(),
@@ -66,16 +66,16 @@ pub(super) fn sentence(error: &Error) -> String {
 }
 
 /// What is wrong with a certificate. Completes a sentence that begins with it.
-pub(super) fn flaw(error: &CertificateError) -> String {
+pub(super) fn describe_certificate_error(error: &CertificateError) -> String {
     match error {
         CertificateError::ExpiredContext { time, not_after } => {
-            format!("expired {} ago: renew it", age(since(*not_after, *time)))
+            format!("expired {} ago: renew it", format_duration(since(*not_after, *time)))
         }
         CertificateError::NotValidYetContext { time, not_before } => {
-            format!("is not valid yet, only in {}: check the clocks", age(since(*time, *not_before)))
+            format!("is not valid yet, only in {}: check the clocks", format_duration(since(*time, *not_before)))
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
-            let names: Vec<String> = presented.iter().map(|name| bare(name)).collect();
+            let names: Vec<String> = presented.iter().map(|name| strip_name_type(name)).collect();
             format!("is for {}, and not for {}", names.join(", "), expected.to_str())
         }
         CertificateError::UnknownIssuer => {
@@ -96,7 +96,7 @@ pub(super) fn flaw(error: &CertificateError) -> String {
     }
 }
 
-fn refusal(alert: AlertDescription) -> String {
+fn describe_alert(alert: AlertDescription) -> String {
     match alert {
         AlertDescription::CertificateExpired => "it refused this side's certificate: expired".to_owned(),
         AlertDescription::UnknownCA | AlertDescription::DecryptError => {
@@ -109,7 +109,7 @@ fn refusal(alert: AlertDescription) -> String {
 }
 
 /// `DnsName("n1")` and `IpAddress(10.0.0.5)` without their types.
-fn bare(name: &str) -> String {
+fn strip_name_type(name: &str) -> String {
     let inside = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
     let inside = inside.unwrap_or(name).trim_matches('"');
     inside.parse().map_or_else(|_| inside.to_owned(), |address: IpAddr| address.to_string())
@@ -120,7 +120,7 @@ fn since(earlier: UnixTime, later: UnixTime) -> Duration {
 }
 
 /// A time in its largest unit.
-pub(super) fn age(time: Duration) -> String {
+pub(super) fn format_duration(time: Duration) -> String {
     let seconds = time.as_secs();
     let (count, unit) = match seconds {
         172_800.. => (seconds / 86_400, "days"),

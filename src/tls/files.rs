@@ -12,7 +12,7 @@ use super::der::{Element, INTEGER, sequence};
 use super::error::FileError;
 
 /// Most bytes of a file. The bundle of all public CAs has a quarter of them.
-const FILE_BYTES_MAX: u64 = 1024 * 1024;
+const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// Some Windows editors put this at the start of a text file.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
@@ -35,7 +35,7 @@ const CONTENTS: [(&str, &str); 11] = [
 ];
 
 /// Reads all certificates of a file, in their order. There is at least one.
-pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
+pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
     let bytes = read(path)?;
     let error = match CertificateDer::pem_slice_iter(&bytes).collect::<Result<Vec<_>, _>>() {
         Ok(found) if !found.is_empty() => return Ok(found),
@@ -46,7 +46,7 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
 }
 
 /// Reads the private key of a file.
-pub(super) fn key(path: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
+pub(super) fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
     let bytes = read(path)?;
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| FileError::new(path, explain("private key", &bytes, &error)))
 }
@@ -66,7 +66,7 @@ fn explain(wanted: &str, bytes: &[u8], error: &pem::Error) -> String {
         return "its PEM text is indented or has lost its line breaks: BEGIN and END must each start a line".to_owned();
     }
     match error {
-        pem::Error::NoItemsFound => match contents(bytes, &text) {
+        pem::Error::NoItemsFound => match identify_contents(bytes, &text) {
             Some(found) => format!("it has no {wanted} in PEM format. It holds {found}"),
             None if text.trim().is_empty() => "the file is empty".to_owned(),
             None => format!("it has no {wanted} in PEM format"),
@@ -77,7 +77,7 @@ fn explain(wanted: &str, bytes: &[u8], error: &pem::Error) -> String {
 }
 
 /// Recognizes what a file holds.
-fn contents(bytes: &[u8], text: &str) -> Option<&'static str> {
+fn identify_contents(bytes: &[u8], text: &str) -> Option<&'static str> {
     if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
         return Some("UTF-16 text: save it as UTF-8");
     }
@@ -101,10 +101,10 @@ fn contents(bytes: &[u8], text: &str) -> Option<&'static str> {
 
 fn read(path: &Path) -> Result<Vec<u8>, FileError> {
     let mut text = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut text));
+    let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut text));
     match read {
-        Ok(bytes) if FILE_BYTES_MAX < bytes as u64 => {
-            Err(FileError::new(path, format!("the file has more than {FILE_BYTES_MAX} bytes")))
+        Ok(bytes) if MAX_FILE_BYTES < bytes as u64 => {
+            Err(FileError::new(path, format!("the file has more than {MAX_FILE_BYTES} bytes")))
         }
         Ok(_) => Ok(text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text).to_vec()),
         Err(error) => Err(FileError::new(path, error)),

@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::certificate::{Certificate, SUPPORTED_KEYS};
-use super::error::{FileError, age, explained, sentence};
+use super::error::{FileError, describe, format_duration, with_context};
 use super::files;
 use super::roots::{Roots, path_from, unix_time};
 use super::socket::{MeteredStream, Socket};
@@ -41,7 +41,7 @@ pub struct Files {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tls {
     /// The node's identity; without one, the node does not speak TLS.
-    pub identity: Option<Arc<Identity>>,
+    pub server: Option<Arc<Identity>>,
     /// Whether the node refuses connections without TLS.
     pub is_required: bool,
 }
@@ -53,12 +53,12 @@ pub struct Identity {
     /// These certificates, each with a description: the node's own, its intermediates, and the CA that has signed them.
     path: Vec<(&'static str, Certificate)>,
     /// For clients, which show no certificate.
-    clients: TlsAcceptor,
+    client_acceptor: TlsAcceptor,
     /// For nodes. Both sides show their certificates if there is a CA.
-    nodes: TlsAcceptor,
-    dialer: TlsConnector,
+    node_acceptor: TlsAcceptor,
+    node_connector: TlsConnector,
     /// For HTTP requests to other nodes.
-    trust: Trust,
+    client_tls: Trust,
 }
 
 type Chain = Vec<CertificateDer<'static>>;
@@ -70,7 +70,7 @@ impl Identity {
     /// # Errors
     /// [`FileError`].
     pub fn load(files: &Files) -> Result<Identity, FileError> {
-        let (chain, key) = (files::certificates(&files.certificate)?, files::key(&files.key)?);
+        let (chain, key) = (files::read_certificates(&files.certificate)?, files::read_key(&files.key)?);
         let unusable = |reason: String| FileError::new(&files.certificate, reason);
         let leaf = Certificate::parse(&chain[0]).ok_or_else(|| unusable("its first certificate is corrupt".into()))?;
         if let Some(defect) = leaf.defect() {
@@ -93,13 +93,13 @@ impl Identity {
             let top = &path[path.len() - 1];
             roots.verify(&chain[0], &chain[1..], at).map_err(|error| {
                 let (issuer, file) = (&top.issuer, file.display());
-                unusable(format!("issued by {issuer}, it cannot be verified with {file}: {}", sentence(&error)))
+                unusable(format!("issued by {issuer}, it cannot be verified with {file}: {}", describe(&error)))
             })?;
             ca = roots.signer(&chain, top, at);
         }
         let roles = iter::once("the node's certificate").chain(iter::repeat("the intermediate certificate"));
         let path = roles.zip(path).chain(ca.map(|ca| ("the CA certificate", ca))).collect();
-        Identity::new(path, &chain, &key, roots.map(Arc::new)).map_err(|error| unusable(sentence(&error)))
+        Identity::new(path, &chain, &key, roots.map(Arc::new)).map_err(|error| unusable(describe(&error)))
     }
 
     fn new(
@@ -126,10 +126,10 @@ impl Identity {
         Ok(Identity {
             expires_at: path.iter().map(|(_, link)| link.not_after).min().unwrap_or(0),
             path,
-            clients: Arc::new(clients).into(),
-            nodes: Arc::new(nodes).into(),
-            trust: Trust::of_node(Arc::clone(&dialer)),
-            dialer: dialer.into(),
+            client_acceptor: Arc::new(clients).into(),
+            node_acceptor: Arc::new(nodes).into(),
+            client_tls: Trust::for_node(Arc::clone(&dialer)),
+            node_connector: dialer.into(),
         })
     }
 
@@ -138,9 +138,12 @@ impl Identity {
         let now = UnixTime::now().as_secs();
         self.path.iter().find_map(|(role, Certificate { subject, not_before, not_after, .. })| {
             if now > *not_after {
-                Some(format!("{role} {subject} expired {} ago: renew it", age(Duration::from_secs(now - not_after))))
+                Some(format!(
+                    "{role} {subject} expired {} ago: renew it",
+                    format_duration(Duration::from_secs(now - not_after))
+                ))
             } else if now < *not_before {
-                let wait = age(Duration::from_secs(not_before - now));
+                let wait = format_duration(Duration::from_secs(not_before - now));
                 Some(format!("{role} {subject} is not valid yet, only in {wait}: check the clocks"))
             } else {
                 None
@@ -153,7 +156,8 @@ impl Identity {
         self.problem().or_else(|| {
             let (role, first) = self.path.iter().min_by_key(|(_, link)| link.not_after)?;
             let left = self.time_left();
-            (left < EXPIRY_WARNING).then(|| format!("{role} {} expires in {}: renew it", first.subject, age(left)))
+            (left < EXPIRY_WARNING)
+                .then(|| format!("{role} {} expires in {}: renew it", first.subject, format_duration(left)))
         })
     }
 
@@ -173,7 +177,7 @@ impl Identity {
         on_large_input: impl FnOnce() + Send + Sync + 'static,
     ) -> io::Result<Socket> {
         let socket = MeteredStream::new(socket, on_large_input);
-        Ok(Socket::tls(self.clients.accept(socket).await.map_err(explained)?))
+        Ok(Socket::tls(self.client_acceptor.accept(socket).await.map_err(with_context)?))
     }
 
     /// Encrypts the connection of another node. `on_large_input` is as in [`accept_client`](Identity::accept_client).
@@ -186,21 +190,23 @@ impl Identity {
         on_large_input: impl FnOnce() + Send + Sync + 'static,
     ) -> io::Result<Socket> {
         let socket = MeteredStream::new(socket, on_large_input);
-        Ok(Socket::tls(self.nodes.accept(socket).await.map_err(explained)?))
+        Ok(Socket::tls(self.node_acceptor.accept(socket).await.map_err(with_context)?))
     }
 
     /// What the node accepts when it sends HTTP requests to other nodes.
-    pub fn trust(&self) -> &Trust {
-        &self.trust
+    pub fn client_tls(&self) -> &Trust {
+        &self.client_tls
     }
 
     /// Encrypts a connection to another node.
     ///
     /// # Errors
     /// As [`accept_node`](Identity::accept_node).
-    pub async fn dial_node(&self, socket: TcpStream) -> io::Result<Socket> {
+    pub async fn connect_node(&self, socket: TcpStream) -> io::Result<Socket> {
         let name = socket.peer_addr()?.ip().into();
-        Ok(Socket::tls(self.dialer.connect(name, MeteredStream::unmetered(socket)).await.map_err(explained)?))
+        Ok(Socket::tls(
+            self.node_connector.connect(name, MeteredStream::unmetered(socket)).await.map_err(with_context)?,
+        ))
     }
 }
 
@@ -220,14 +226,14 @@ fn check_key(files: &Files, chain: &Chain, key: &PrivateKeyDer<'static>) -> Resu
             let certificate = files.certificate.display();
             Err(FileError::new(&files.key, format!("it is not the key of the certificate in {certificate}")))
         }
-        Err(error) => Err(FileError::new(&files.certificate, sentence(&error))),
+        Err(error) => Err(FileError::new(&files.certificate, describe(&error))),
     }
 }
 
 impl PartialEq for Identity {
     /// Whether they are the same one: two that were read from the same files are not.
     fn eq(&self, other: &Identity) -> bool {
-        Arc::ptr_eq(self.clients.config(), other.clients.config())
+        Arc::ptr_eq(self.client_acceptor.config(), other.client_acceptor.config())
     }
 }
 

@@ -1,6 +1,6 @@
 //! TLS 1.3 for the connections of clients and nodes.
 //!
-//! Each port serves plain connections and TLS. The first byte tells them apart ([`begins`]). A node shows the
+//! Each port serves plain connections and TLS. The first byte tells them apart ([`is_tls`]). A node shows the
 //! certificate of its [`Identity`], and a client checks that certificate by its [`Trust`]. After the handshake, a
 //! [`Session`] encrypts the bytes of one connection for code that does its own I/O.
 
@@ -38,7 +38,7 @@ const FIRST_BYTE: u8 = 0x16;
 ///
 /// # Errors
 /// If the connection breaks.
-pub async fn begins(socket: &TcpStream) -> io::Result<bool> {
+pub async fn is_tls(socket: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     Ok(socket.peek(&mut first).await? == 1 && first[0] == FIRST_BYTE)
 }

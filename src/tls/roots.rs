@@ -28,7 +28,7 @@ impl Roots {
     /// Reads a CA file.
     pub(super) fn load(path: &Path) -> Result<Roots, FileError> {
         let mut roots = Roots::empty();
-        for (index, der) in files::certificates(path)?.into_iter().enumerate() {
+        for (index, der) in files::read_certificates(path)?.into_iter().enumerate() {
             let corrupt =
                 |error| FileError::new(path, format!("its certificate number {} is corrupt: {error}", index + 1));
             roots.add(der).map_err(corrupt)?;

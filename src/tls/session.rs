@@ -5,18 +5,18 @@ use std::io::{self, BufRead, ErrorKind, Write};
 use bytes::BytesMut;
 use rustls::Connection;
 
-use super::error::prefixed;
+use super::error::with_prefix;
 
 /// Encrypts and decrypts the bytes of one connection. It never waits.
 #[derive(Debug)]
 pub struct Session {
     connection: Connection,
-    has_ended: bool,
+    peer_has_closed: bool,
 }
 
 impl Session {
     pub(super) fn new(connection: impl Into<Connection>) -> Session {
-        Session { connection: connection.into(), has_ended: false }
+        Session { connection: connection.into(), peer_has_closed: false }
     }
 
     /// Decrypts bytes of the socket, and appends the plain bytes. A message that is not complete yet is kept.
@@ -24,7 +24,7 @@ impl Session {
     /// # Errors
     /// If the bytes are no TLS, or were changed on their way. Then [`flush`](Session::flush) tells the other side, and
     /// the connection cannot be used any more.
-    pub fn open(&mut self, mut sealed: &[u8], plain: &mut BytesMut) -> io::Result<()> {
+    pub fn decrypt(&mut self, mut sealed: &[u8], plain: &mut BytesMut) -> io::Result<()> {
         loop {
             let mut reader = self.connection.reader();
             while let Ok(bytes @ [_, ..]) = reader.fill_buf() {
@@ -32,19 +32,19 @@ impl Session {
                 plain.extend_from_slice(bytes);
                 reader.consume(length);
             }
-            if sealed.is_empty() || self.has_ended {
+            if sealed.is_empty() || self.peer_has_closed {
                 return Ok(());
             }
             self.connection.read_tls(&mut sealed)?;
             let state = self.connection.process_new_packets();
-            let state = state.map_err(|error| prefixed(io::Error::new(ErrorKind::InvalidData, error)))?;
-            self.has_ended = state.peer_has_closed();
+            let state = state.map_err(|error| with_prefix(io::Error::new(ErrorKind::InvalidData, error)))?;
+            self.peer_has_closed = state.peer_has_closed();
         }
     }
 
     /// Whether the other side has said that it sends nothing more.
-    pub fn has_ended(&self) -> bool {
-        self.has_ended
+    pub fn peer_has_closed(&self) -> bool {
+        self.peer_has_closed
     }
 
     /// Encrypts bytes, as far as there is room for them, and returns how many. During the handshake they wait for its
@@ -52,7 +52,7 @@ impl Session {
     ///
     /// # Errors
     /// If the connection cannot be used any more.
-    pub fn seal(&mut self, plain: &[u8]) -> io::Result<usize> {
+    pub fn encrypt(&mut self, plain: &[u8]) -> io::Result<usize> {
         self.connection.writer().write(plain)
     }
 
@@ -74,7 +74,7 @@ impl Session {
     }
 
     /// Tells the other side that nothing more comes. [`flush`](Session::flush) sends that.
-    pub fn end(&mut self) {
+    pub fn close(&mut self) {
         self.connection.send_close_notify();
     }
 }

@@ -13,7 +13,7 @@ use tokio_rustls::TlsStream;
 use super::session::Session;
 
 /// Input beyond this many bytes is large. Ordinary handshakes need less than half of it.
-const SMALL_INPUT_BYTES_MAX: usize = 8 * 1_024;
+const MAX_SMALL_INPUT_BYTES: usize = 8 * 1_024;
 
 /// The TCP stream below a TLS session. It reports when its input becomes large, because rustls buffers up to 64 KiB of
 /// an incomplete message, even from a peer that has not authenticated.
@@ -44,7 +44,7 @@ impl AsyncRead for MeteredStream {
         let before = to.filled().len();
         ready!(Pin::new(&mut self.socket).poll_read(cx, to))?;
         self.read_bytes = self.read_bytes.saturating_add(to.filled().len() - before);
-        if self.read_bytes > SMALL_INPUT_BYTES_MAX
+        if self.read_bytes > MAX_SMALL_INPUT_BYTES
             && let Some(on_large_input) = self.on_large_input.take()
         {
             on_large_input();
@@ -121,7 +121,7 @@ impl Socket {
     ///
     /// # Errors
     /// If the handshake is not complete.
-    pub fn channel(&self) -> io::Result<Vec<u8>> {
+    pub fn channel_binding(&self) -> io::Result<Vec<u8>> {
         let Transport::Tls(stream) = self else { return Ok(vec![]) };
         let (label, out) = (b"EXPORTER-Channel-Binding", vec![0; 32]);
         let exported = match &**stream {

@@ -28,8 +28,8 @@ struct Made {
 
 impl Made {
     fn new(names: &[&str], valid: Duration) -> Made {
-        let (dir, authority) = (tempfile::tempdir().unwrap(), Authority::create().unwrap());
-        let (own, node) = (authority.own().unwrap(), authority.issue(names, valid).unwrap());
+        let (dir, authority) = (tempfile::tempdir().unwrap(), Authority::generate().unwrap());
+        let (own, node) = (authority.self_signed().unwrap(), authority.issue(names, valid).unwrap());
         for (name, text) in [("ca", &own.certificate), ("node", &node.certificate), ("key", &node.key)] {
             std::fs::write(dir.path().join(name), text).unwrap();
         }
@@ -60,7 +60,7 @@ async fn pair() -> (TcpStream, TcpStream) {
 async fn greet(trust: &Trust, address: &str, identity: &Identity) -> (io::Result<Socket>, io::Result<Socket>) {
     let (client, node) = pair().await;
     let accept = async {
-        assert!(begins(&node).await.unwrap());
+        assert!(is_tls(&node).await.unwrap());
         identity.accept_client(node, || ()).await
     };
     tokio::join!(trust.connect(address, client), accept)
@@ -307,7 +307,7 @@ fn parsing_a_corrupt_certificate_does_not_panic() {
 /// What two nodes say of their handshake.
 async fn meet(dialer: &Identity, acceptor: &Identity) -> (io::Result<Socket>, io::Result<Socket>) {
     let (one, other) = pair().await;
-    tokio::join!(dialer.dial_node(one), acceptor.accept_node(other, || ()))
+    tokio::join!(dialer.connect_node(one), acceptor.accept_node(other, || ()))
 }
 
 #[tokio::test]
@@ -316,7 +316,7 @@ async fn nodes_share_a_channel_that_nobody_else_has() {
     // Without a CA, the cluster secret decides: its proof covers the channel.
     let (dialer, acceptor) = (made.identity(None), other.identity(None));
     let (one, two) = (meet(&dialer, &acceptor).await, meet(&dialer, &acceptor).await);
-    let channel = |socket: io::Result<Socket>| socket.unwrap().channel().unwrap();
+    let channel = |socket: io::Result<Socket>| socket.unwrap().channel_binding().unwrap();
     let (one, two) = ((channel(one.0), channel(one.1)), (channel(two.0), channel(two.1)));
     assert!(one.0.len() == 32 && one.0 == one.1 && two.0 == two.1 && one.0 != two.0);
 }
@@ -351,16 +351,16 @@ async fn a_session_takes_bytes_in_any_pieces() {
     let sent: Vec<u8> = (0..100_000u32).map(|at| at as u8).collect();
     let (mut sealed, mut received, mut at) = (vec![], BytesMut::new(), 0);
     while at < sent.len() {
-        at += client.seal(&sent[at..]).unwrap();
+        at += client.encrypt(&sent[at..]).unwrap();
         assert!(client.flush(&mut sealed).unwrap());
     }
-    client.end();
+    client.close();
     client.flush(&mut sealed).unwrap();
     for piece in sealed.chunks(777) {
-        assert!(!node.has_ended());
-        node.open(piece, &mut received).unwrap();
+        assert!(!node.peer_has_closed());
+        node.decrypt(piece, &mut received).unwrap();
     }
-    assert!(node.has_ended() && received == sent);
+    assert!(node.peer_has_closed() && received == sent);
 }
 
 proptest! {
@@ -371,7 +371,7 @@ proptest! {
         let (_, mut node) = runtime.block_on(sessions());
         let mut received = BytesMut::new();
         // Most noise is an error at once, and the rest waits for the end of a message that never comes.
-        let _ = node.open(&noise, &mut received);
+        let _ = node.decrypt(&noise, &mut received);
         prop_assert!(received.is_empty());
     }
 }

@@ -11,7 +11,7 @@ use rustls::{ClientConfig, ClientConnection, version::TLS13};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::error::{FileError, prefixed};
+use super::error::{FileError, with_prefix};
 use super::roots::Roots;
 use super::session::Session;
 use super::socket::{MeteredStream, Socket};
@@ -36,7 +36,7 @@ impl Trust {
     }
 
     /// Accepts what a node accepts of other nodes.
-    pub(super) fn of_node(config: Arc<ClientConfig>) -> Trust {
+    pub(super) fn for_node(config: Arc<ClientConfig>) -> Trust {
         Trust { roots: Arc::new(Roots::empty()), names: vec![], config }
     }
 
@@ -59,7 +59,7 @@ impl Trust {
     /// What did not match, or an error of the connection.
     pub async fn connect(&self, address: &str, socket: TcpStream) -> io::Result<Socket> {
         let connector = TlsConnector::from(Arc::clone(&self.config));
-        let stream = connector.connect(name(address)?, MeteredStream::unmetered(socket)).await.map_err(prefixed)?;
+        let stream = connector.connect(name(address)?, MeteredStream::unmetered(socket)).await.map_err(with_prefix)?;
         Ok(Socket::tls(stream))
     }
 
@@ -67,7 +67,7 @@ impl Trust {
     ///
     /// # Errors
     /// If there are no random numbers.
-    pub fn begin(&self, address: SocketAddr) -> io::Result<Session> {
+    pub fn start_session(&self, address: SocketAddr) -> io::Result<Session> {
         let connection = ClientConnection::new(Arc::clone(&self.config), address.ip().into());
         Ok(Session::new(connection.map_err(io::Error::other)?))
     }
@@ -75,7 +75,7 @@ impl Trust {
 
 fn config(roots: &Arc<Roots>, names: Vec<ServerName<'static>>) -> Arc<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(super::provider()).with_protocol_versions(&[&TLS13]);
-    let verifier = Arc::new(Verifier { roots: Some(Arc::clone(roots)), names: Names::Of(names) });
+    let verifier = Arc::new(Verifier { roots: Some(Arc::clone(roots)), names: Names::HostOr(names) });
     let builder = builder.expect("the provider supports TLS 1.3").dangerous();
     Arc::new(builder.with_custom_certificate_verifier(verifier).with_no_client_auth())
 }

@@ -27,7 +27,7 @@ pub(super) struct Verifier {
 #[derive(Debug)]
 pub(super) enum Names {
     /// That of the connection, or one of these.
-    Of(Vec<ServerName<'static>>),
+    HostOr(Vec<ServerName<'static>>),
     /// Any name: nodes of a cluster move, and only they have certificates of its CA.
     Any,
 }
@@ -115,7 +115,7 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         self.check_signer(certificate, intermediates, now)?;
-        if let Names::Of(names) = &self.names
+        if let Names::HostOr(names) = &self.names
             && !names.iter().any(|name| self.check_name(certificate, name).is_ok())
         {
             self.check_name(certificate, name)?;

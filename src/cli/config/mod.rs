@@ -76,7 +76,7 @@ impl Command {
 fn checked(config: &Config) -> CommandOutput {
     let mut output = CommandOutput::default();
     config.warnings.iter().for_each(|warning| output.line(&format!("warning: {warning}")));
-    if let Some(warning) = config.tls.identity.as_ref().and_then(|identity| identity.warning()) {
+    if let Some(warning) = config.tls.server.as_ref().and_then(|identity| identity.warning()) {
         output.line(&format!("warning: {warning}"));
     }
     output.line("the configuration is valid");

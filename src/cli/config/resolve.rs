@@ -276,7 +276,7 @@ fn tls(layers: &Layers, files: Option<&Files>) -> Result<Tls, Failed> {
         let wrong = others.into_iter().find(|(_, path)| **path == error.path);
         layers.unusable(wrong.map_or("tls_ca", |(setting, _)| setting), &error.to_string())
     })?;
-    Ok(Tls { identity: Some(Arc::new(identity)), is_required })
+    Ok(Tls { server: Some(Arc::new(identity)), is_required })
 }
 
 /// Reads a secret from the stronger one of its two settings.

@@ -268,8 +268,8 @@ impl<'a> ClusterJson<'a> {
                 share: f64::from(load) / copies,
                 cores: member.cores.count,
                 figures: numbers.get(&member.node).map(|numbers| numbers.stats).unwrap_or_default(),
-                start_count: row.map(|row| row.start.count),
-                holds_data: row.map(|row| row.holds_data),
+                start_count: row.map(|row| row.boot.count),
+                holds_data: row.map(|row| row.has_data),
                 clock_offset_ms: if member.node == view.me { Some(0) } else { offset },
             }
         });

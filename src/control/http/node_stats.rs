@@ -168,7 +168,7 @@ pub(super) async fn get(AuthorizedRequest { state: api, uri, .. }: AuthorizedReq
 
 /// The figures of this node, with its samples after `since`.
 async fn local_stats(node: &NodeContext, since: Option<u64>) -> NodeStats {
-    let certificate_left = node.identity.tls.borrow().identity.as_ref().map(|identity| identity.time_left());
+    let certificate_left = node.identity.tls.borrow().server.as_ref().map(|identity| identity.time_left());
     NodeStats {
         name: node.name.to_string(),
         cluster: node.cluster.to_string(),
@@ -257,13 +257,13 @@ pub(super) async fn send_to_member(
     patience: Duration,
 ) -> Result<Answer, RequestError> {
     let token = node.authenticator.borrow().node_token(path);
-    let Tls { identity, is_required } = node.identity.tls.borrow().clone();
+    let Tls { server: identity, is_required } = node.identity.tls.borrow().clone();
     let host = member.http.to_string();
     let send = async |trust| {
         let to = To { address: member.http, host: &host, token: token.as_deref().map(str::as_bytes), trust };
         client::send(to, path, order.map(str::to_owned), patience).await
     };
-    let trust = identity.as_ref().map(|identity| identity.trust());
+    let trust = identity.as_ref().map(|identity| identity.client_tls());
     match send(trust).await {
         // The other node may have no certificate yet.
         Err(RequestError::Unreachable(_)) if trust.is_some() && !is_required => send(None).await,

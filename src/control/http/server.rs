@@ -180,9 +180,9 @@ impl Server {
 
     /// Waits for the first request. Encrypts a connection that begins with TLS, if this node has a certificate.
     async fn open(&self, mut socket: TcpStream, connection: &Connection) -> io::Result<Socket> {
-        let Tls { identity, is_required } = self.tls.borrow().clone();
+        let Tls { server: identity, is_required } = self.tls.borrow().clone();
         match identity {
-            Some(identity) if sloop_tls::begins(&socket).await? => {
+            Some(identity) if sloop_tls::is_tls(&socket).await? => {
                 wait_for_client_hello(&socket).await?;
                 connection.ticket.start_handshake().await;
                 let mut socket = Box::pin(identity.accept_client(socket, connection.ticket.on_large_input())).await?;

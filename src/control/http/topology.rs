@@ -228,13 +228,13 @@ impl<'a> PlanJson<'a> {
             stored: StampJson::of(plan.stored),
             pending: plan.pending.map(StampJson::of),
             staged,
-            copies: plan.copies,
+            copies: plan.replication_factor,
             rate,
             estimated_bytes: nodes.iter().map(|load| load.estimated_bytes).sum(),
             // All nodes copy at the same time.
             estimated_ms: nodes.iter().map(|load| load.estimated_ms).max().flatten(),
             nodes,
-            refusal: plan.refusal.as_ref().map(ToString::to_string),
+            refusal: plan.error.as_ref().map(ToString::to_string),
         }
     }
 }
@@ -242,11 +242,13 @@ impl<'a> PlanJson<'a> {
 impl<'a> StagedJson<'a> {
     fn of(staged: &'a Staged) -> StagedJson<'a> {
         let bare = |change| StagedJson { node: &staged.name, change, from: None, to: None, is_there: None };
-        match &staged.what {
+        match &staged.kind {
             StagedChange::Join => bare("join"),
             StagedChange::Leave => bare("leave"),
             StagedChange::Remove => bare("remove"),
-            StagedChange::Replace { is_there } => StagedJson { is_there: Some(*is_there), ..bare("replace") },
+            StagedChange::Replace { has_joined: is_there } => {
+                StagedJson { is_there: Some(*is_there), ..bare("replace") }
+            }
             StagedChange::Weight { from, to } => {
                 StagedJson { from: Some(from.to_string()), to: Some(to.to_string()), ..bare("weight") }
             }

@@ -140,8 +140,8 @@ fn in_progress<'a>(
 /// The progress that ends a step.
 fn required_progress(step: ChangeStep) -> Mark {
     match step {
-        ChangeStep::Write => Mark::Writes,
-        ChangeStep::Transfer => Mark::Holds,
-        ChangeStep::Read => Mark::Reads,
+        ChangeStep::Write => Mark::Write,
+        ChangeStep::Transfer => Mark::Transfer,
+        ChangeStep::Read => Mark::Read,
     }
 }

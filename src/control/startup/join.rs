@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
-use sloop_protocol::membership::{Candidate, Decision, Durable, Knowledge, Refusal, Row, RowStart, may_join};
+use sloop_protocol::membership::{Candidate, Decision, Durable, Knowledge, Refusal, Row, RowStart, admit};
 use sloop_runtime::start::opening::founding;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_runtime::storage::data_dir::{Founding, Home};
@@ -45,11 +45,11 @@ pub(super) async fn first_start(
     let fresh = founding();
     let start = RowStart {
         count: 0,
-        stamp: 0,
-        moves: 0,
+        id: 0,
+        address_version: 0,
         address: wants.address,
         http: wants.http,
-        cores: ShardMap { count: wants.cores, salt: fresh.salt },
+        shard_map: ShardMap { count: wants.cores, salt: fresh.salt },
     };
     let mut row = Row::staged(wants.name.as_str().into(), 0, fresh.incarnation, start);
     if let Some(zone) = &wants.zone {
@@ -104,7 +104,7 @@ impl JoiningNode<'_> {
         names.wait_for_first_results(DNS_TIMEOUT).await;
         let known = self.find_cluster(names).await?;
         let durable = self.request_admission(known).await?;
-        tracing::info!(cluster = %durable.cluster, nodes = durable.rows.len() - 1, "joining");
+        tracing::info!(cluster = %durable.cluster, nodes = durable.members.len() - 1, "joining");
         cluster_file::write(&self.config.data_dir, &durable)?;
         Ok(StartupPlan::joining(durable))
     }
@@ -119,7 +119,7 @@ impl JoiningNode<'_> {
     async fn find_cluster(&mut self, names: &Resolver) -> Result<Knowledge, StartupError> {
         let mut wait = MIN_BACKOFF;
         loop {
-            self.publish.send_replace(self.candidate.knowledge());
+            self.publish.send_replace(self.candidate.cluster_state());
             let missed_by = self.contacted_by.borrow().map(Lookup::from);
             let seeds: Vec<Lookup> = names.results().chain(missed_by).collect();
             let candidates = match self.discover(&seeds).await? {
@@ -129,13 +129,13 @@ impl JoiningNode<'_> {
             let silent: Vec<String> =
                 seeds.iter().filter_map(|seed| self.describe_unreachable(seed, &candidates)).collect();
             // A node with several addresses has answered several times.
-            let others = candidates.into_values().flatten().map(|other| (other.row.incarnation, other));
+            let others = candidates.into_values().flatten().map(|other| (other.record.data_dir_id, other));
             let mut others: BTreeMap<u128, Candidate> = others.collect();
-            others.remove(&self.candidate.row.incarnation);
+            others.remove(&self.candidate.record.data_dir_id);
             let answers: Vec<_> = others.into_values().map(Some).chain(silent.iter().map(|_| None)).collect();
             let decision = self.candidate.decide(&answers);
             self.log(&decision, &silent);
-            if decision == Decision::Found {
+            if decision == Decision::Bootstrap {
                 let others: Vec<Candidate> = answers.into_iter().flatten().collect();
                 let Founding { cluster, context_key, partitions, .. } = self.new_ids;
                 return Ok(self.candidate.bootstrap(
@@ -165,14 +165,15 @@ impl JoiningNode<'_> {
                 Ok(known) if known.cluster.is_some() => {
                     return Ok(Discovery::Cluster(Box::new(merge_other_responses(known, answers).await)));
                 }
-                Ok(known) => Candidate::of(&known).ok_or_else(|| "has no cluster yet".to_owned()),
+                Ok(known) => Candidate::from_state(&known).ok_or_else(|| "has no cluster yet".to_owned()),
                 Err(ExchangeError::Handshake(HandshakeError::AuthenticationFailed)) => {
                     return Err(StartupError::SecretMismatch { address });
                 }
                 Err(error) => Err(error.to_string()),
             };
             let is_namesake = |other: &Candidate| {
-                other.row.name == self.candidate.row.name && other.row.incarnation != self.candidate.row.incarnation
+                other.record.name == self.candidate.record.name
+                    && other.record.data_dir_id != self.candidate.record.data_dir_id
             };
             if candidate.as_ref().is_ok_and(is_namesake) {
                 let name = self.config.name.clone();
@@ -211,7 +212,7 @@ impl JoiningNode<'_> {
     /// Logs what the node is doing, if that is new or was logged more than a minute ago.
     fn log(&mut self, decision: &Decision, silent: &[String]) {
         let words = match decision {
-            Decision::Found => "founding a cluster: all nodes in join are up, and none has a cluster".to_owned(),
+            Decision::Bootstrap => "founding a cluster: all nodes in join are up, and none has a cluster".to_owned(),
             Decision::Retry => format!(
                 "waiting for {}. The node joins when one of them has a cluster. A new cluster starts when all nodes \
                  in join are up",
@@ -236,14 +237,13 @@ impl JoiningNode<'_> {
         let StartupConfig { name, data_dir, address, .. } = self.config;
         let begun = Instant::now();
         loop {
-            match may_join(name, self.candidate.row.incarnation, self.candidate.row.start.clone(), known.clone()) {
+            match admit(name, self.candidate.record.data_dir_id, self.candidate.record.boot.clone(), known.clone()) {
                 Ok(durable) => return Ok(durable),
                 // Other members may know more, or will soon: that the node of this name is down, or will be replaced.
                 Err(Refusal::NameTaken { .. }) if begun.elapsed() < FAILURE_DETECTION_WAIT => {
                     sleep(QUERY_TIMEOUT / 4).await;
-                    let rows = known.rows.iter().filter(|row| !row.is_removed() && row.start.address != *address);
-                    let members: Vec<SocketAddr> =
-                        rows.map(|row| row.start.address).take(MAX_QUERIED_MEMBERS).collect();
+                    let rows = known.members.iter().filter(|row| !row.is_removed() && row.boot.address != *address);
+                    let members: Vec<SocketAddr> = rows.map(|row| row.boot.address).take(MAX_QUERIED_MEMBERS).collect();
                     known = merged_cluster_state(&local_identity(self.config, known.cluster), &members)
                         .await
                         .unwrap_or(known);
@@ -266,7 +266,7 @@ async fn merged_cluster_state(party: &LocalIdentity, members: &[SocketAddr]) -> 
         while let Some(answered) = answers.join_next().await {
             let (_, answer) = answered.expect("a panic has ended the process already");
             match (answer, &mut all) {
-                (Ok(known), Some(all)) => all.join(known),
+                (Ok(known), Some(all)) => all.merge(known),
                 (Ok(known), None) => all = Some(known),
                 (Err(_), _) => {}
             }
@@ -383,16 +383,16 @@ mod tests {
         let Founding { cluster, context_key, partitions, .. } = founding();
         let start = RowStart {
             count: 0,
-            stamp: 0,
-            moves: 0,
+            id: 0,
+            address_version: 0,
             address: node.config.address,
             http: node.config.http,
-            cores: ShardMap { count: 1, salt: 0 },
+            shard_map: ShardMap { count: 1, salt: 0 },
         };
-        let other = Candidate::new(Row::staged("n2".into(), 0, 2, start.clone())).knowledge();
+        let other = Candidate::new(Row::staged("n2".into(), 0, 2, start.clone())).cluster_state();
         let known = Knowledge { cluster: Some(cluster), context_key: Some(context_key), partitions, ..other };
         std::fs::create_dir(&node.config.data_dir).unwrap();
-        cluster_file::write(&node.config.data_dir, &may_join("n1", 1, start, known).unwrap()).unwrap();
+        cluster_file::write(&node.config.data_dir, &admit("n1", 1, start, known).unwrap()).unwrap();
         assert!(node.plan().await.unwrap().state.is_some());
 
         node.config.found = true;

@@ -29,7 +29,7 @@ impl<S> Socket<S> {
     /// # Errors
     /// There are no random numbers.
     pub(super) fn new(socket: S, address: SocketAddr, trust: Option<&Trust>) -> io::Result<Socket<S>> {
-        let session = trust.map(|trust| trust.begin(address)).transpose()?;
+        let session = trust.map(|trust| trust.start_session(address)).transpose()?;
         let state = |session| TlsState { session, encrypted: vec![0; ENCRYPTED_BYTES], plain: BytesMut::new() };
         Ok(Socket { socket, tls: session.map(state) })
     }
@@ -47,7 +47,7 @@ impl<S: Read + Write> Read for Socket<S> {
                 Err(error) if error.kind() == ErrorKind::WouldBlock && !plain.is_empty() => break,
                 read => read?,
             };
-            session.open(&encrypted[..read], plain)?;
+            session.decrypt(&encrypted[..read], plain)?;
             // Replies of the TLS handshake, and data that waited for its end.
             session.flush(&mut self.socket)?;
             if read < encrypted.len() && !plain.is_empty() {
@@ -64,7 +64,7 @@ impl<S: Read + Write> Write for Socket<S> {
     fn write(&mut self, from: &[u8]) -> io::Result<usize> {
         let Some(TlsState { session, .. }) = &mut self.tls else { return self.socket.write(from) };
         session.flush(&mut self.socket)?;
-        let bytes = session.seal(from)?;
+        let bytes = session.encrypt(from)?;
         session.flush(&mut self.socket)?;
         if bytes == 0 && !from.is_empty() { Err(ErrorKind::WouldBlock.into()) } else { Ok(bytes) }
     }

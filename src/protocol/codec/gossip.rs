@@ -15,7 +15,7 @@ use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{ClusterId, NodeId, WallTime};
 
 use super::proof::{NONCE_BYTES, Secret, TAG_BYTES};
-use crate::membership::{PAYLOAD_BYTES_MAX, Packet, Times};
+use crate::membership::{MAX_SWIM_PAYLOAD_BYTES, Packet, Times};
 
 const MAGIC: &[u8; 4] = b"SLGP";
 const FORMAT: u16 = 5;
@@ -28,9 +28,9 @@ const FIELDS_BYTES: usize = 8 + 16 + 8 + 4 + 24;
 
 /// Largest packet in bytes. With the headers of IPv6 (40 bytes) and UDP (8 bytes), it has 1,280 bytes, which every IPv6
 /// path carries without fragments.
-pub const PACKET_BYTES_MAX: usize = 1_280 - 40 - 8;
+pub const MAX_PACKET_BYTES: usize = 1_280 - 40 - 8;
 
-const _: () = assert!(HEADER_BYTES + FIELDS_BYTES + PAYLOAD_BYTES_MAX + TAG_BYTES <= PACKET_BYTES_MAX);
+const _: () = assert!(HEADER_BYTES + FIELDS_BYTES + MAX_SWIM_PAYLOAD_BYTES + TAG_BYTES <= MAX_PACKET_BYTES);
 
 /// Why a packet is dropped. The node counts it, and does not answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,9 +40,9 @@ pub enum Dropped {
     /// Another version of sloop sent the packet.
     Format,
     /// The packet belongs to another cluster.
-    Foreign,
+    WrongCluster,
     /// The packet was encrypted with another secret, or was changed.
-    Unproven,
+    Unauthenticated,
 }
 
 /// Encodes and encrypts a packet. Each packet needs a new random `nonce`.
@@ -52,9 +52,9 @@ pub fn encode_packet(cluster: ClusterId, packet: &Packet, secret: &Secret, nonce
     out.put_u16_le(FORMAT);
     out.put_u128_le(cluster.0);
     out.put_slice(nonce);
-    put_u64s(&mut out, &[packet.sender.0, packet.layout.number, packet.layout.hash, packet.rows]);
+    put_u64s(&mut out, &[packet.sender.0, packet.layout.number, packet.layout.hash, packet.table_digest]);
     out.put_u32_le(packet.watermark);
-    let Times { sent_at, echo, echo_received_at } = packet.times;
+    let Times { sent_at, echo, echo_received_at } = packet.timestamps;
     put_u64s(&mut out, &[sent_at.0, echo.0, echo_received_at.0]);
     out.put_slice(&packet.payload);
     let (header, text) = out.split_at_mut(HEADER_BYTES);
@@ -78,16 +78,16 @@ pub fn decode_packet(cluster: ClusterId, bytes: &[u8], secret: &Secret) -> Resul
     if *format != FORMAT.to_le_bytes() {
         return Err(Dropped::Format);
     }
-    let has_its_size = (HEADER_BYTES + FIELDS_BYTES + TAG_BYTES..=PACKET_BYTES_MAX).contains(&bytes.len());
+    let has_its_size = (HEADER_BYTES + FIELDS_BYTES + TAG_BYTES..=MAX_PACKET_BYTES).contains(&bytes.len());
     let (header, rest) = bytes.split_at_checked(HEADER_BYTES).filter(|_| has_its_size).ok_or(Dropped::Malformed)?;
     let (text, tag) = rest.split_last_chunk().ok_or(Dropped::Malformed)?;
     let nonce = header.last_chunk().ok_or(Dropped::Malformed)?;
     if cluster_of(header) != Some(cluster) {
-        return Err(Dropped::Foreign);
+        return Err(Dropped::WrongCluster);
     }
     let mut text = text.to_vec();
     if !secret.decrypt(nonce, header, &mut text, tag) {
-        return Err(Dropped::Unproven);
+        return Err(Dropped::Unauthenticated);
     }
     read(&text).map_err(|_| Dropped::Malformed)
 }
@@ -101,7 +101,7 @@ fn read(text: &[u8]) -> Result<Packet, DecodeError> {
     let mut time = || from.u64("times").map(WallTime);
     let times = Times { sent_at: time()?, echo: time()?, echo_received_at: time()? };
     let payload = Bytes::copy_from_slice(from.take("payload", from.remaining())?);
-    Ok(Packet { sender, layout, rows, watermark, payload, times })
+    Ok(Packet { sender, layout, table_digest: rows, watermark, payload, timestamps: times })
 }
 
 #[cfg(test)]
@@ -115,7 +115,7 @@ mod tests {
     fn packet(payload: Vec<u8>) -> Packet {
         let layout = LayoutId { number: 2, hash: 3 };
         let times = Times { sent_at: WallTime(8), echo: WallTime(9), echo_received_at: WallTime(10) };
-        Packet { sender: NodeId(1), layout, rows: 4, watermark: 12, payload: payload.into(), times }
+        Packet { sender: NodeId(1), layout, table_digest: 4, watermark: 12, payload: payload.into(), timestamps: times }
     }
 
     fn secret() -> Secret {
@@ -131,10 +131,10 @@ mod tests {
         let bytes = encoded(vec![5, 6]);
         let read = |cluster, bytes: &[u8], secret: &[u8]| decode_packet(cluster, bytes, &Secret::new(secret));
         assert_eq!(read(CLUSTER, &bytes, b"cluster"), Ok(packet(vec![5, 6])));
-        assert_eq!(read(CLUSTER, &bytes, b"other"), Err(Dropped::Unproven));
-        assert_eq!(read(ClusterId(8), &bytes, b"cluster"), Err(Dropped::Foreign));
+        assert_eq!(read(CLUSTER, &bytes, b"other"), Err(Dropped::Unauthenticated));
+        assert_eq!(read(ClusterId(8), &bytes, b"cluster"), Err(Dropped::WrongCluster));
         assert_eq!(read(CLUSTER, &bytes[..40], b"cluster"), Err(Dropped::Malformed));
-        let older = [&bytes[..4], &2_u16.to_le_bytes(), &[0; PACKET_BYTES_MAX]].concat();
+        let older = [&bytes[..4], &2_u16.to_le_bytes(), &[0; MAX_PACKET_BYTES]].concat();
         assert_eq!(read(CLUSTER, &older, b"cluster"), Err(Dropped::Format));
         for at in 0..bytes.len() {
             let mut flipped = bytes.to_vec();
@@ -164,10 +164,14 @@ mod tests {
     #[test]
     fn a_packet_under_the_second_secret_is_accepted() {
         let bytes = encoded(vec![5, 6]);
-        let changing = Secret::new(b"new").accepting(b"cluster");
+        let changing = Secret::new(b"new").with_secondary(b"cluster");
         assert_eq!(decode_packet(CLUSTER, &bytes, &changing), Ok(packet(vec![5, 6])));
         let answer = encode_packet(CLUSTER, &packet(vec![7]), &changing, &[12; NONCE_BYTES]);
-        assert_eq!(decode_packet(CLUSTER, &answer, &secret()), Err(Dropped::Unproven), "the first secret encrypts");
+        assert_eq!(
+            decode_packet(CLUSTER, &answer, &secret()),
+            Err(Dropped::Unauthenticated),
+            "the first secret encrypts"
+        );
     }
 
     const GOLDEN: [&str; 1] = [concat!(
@@ -178,9 +182,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_packet_is_read_back(payload in prop::collection::vec(any::<u8>(), 0..=PAYLOAD_BYTES_MAX)) {
+        fn a_packet_is_read_back(payload in prop::collection::vec(any::<u8>(), 0..=MAX_SWIM_PAYLOAD_BYTES)) {
             let bytes = encoded(payload.clone());
-            prop_assert!(bytes.len() <= PACKET_BYTES_MAX);
+            prop_assert!(bytes.len() <= MAX_PACKET_BYTES);
             prop_assert_eq!(decode_packet(CLUSTER, &bytes, &secret()), Ok(packet(payload)));
         }
 

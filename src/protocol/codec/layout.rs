@@ -18,7 +18,7 @@ use crate::ring::{Layout, LayoutNode, ReplicationConfig};
 const ROW_BYTES_MIN: usize = 8 + 16 + 4 + 2;
 
 /// Size of the largest layout in bytes.
-pub const LAYOUT_BYTES_MAX: usize =
+pub const MAX_LAYOUT_BYTES: usize =
     8 + 8 + 3 + 4 + MAX_NODES * (ROW_BYTES_MIN + MAX_ZONE_BYTES) + 4 + 2 * MAX_TOTAL_REPLICAS;
 
 /// Encodes a layout.
@@ -124,7 +124,7 @@ mod tests {
         };
         let layout = Layout::from_parts(LayoutId { hash: found, ..claimed }, wanted, rows, owners).unwrap();
         let bytes = encoded(&layout);
-        assert_eq!(bytes.len(), LAYOUT_BYTES_MAX);
+        assert_eq!(bytes.len(), MAX_LAYOUT_BYTES);
         assert_eq!(read(&bytes), Ok(layout));
     }
 

@@ -27,7 +27,7 @@ use sloop_wire::ring::{LayoutId, ShardMap};
 use sloop_wire::ring_map::{get_address, put_address, put_layout_id};
 use sloop_wire::types::{ClusterId, NodeId};
 
-use super::layout::{LAYOUT_BYTES_MAX, get_layout, put_layout};
+use super::layout::{MAX_LAYOUT_BYTES, get_layout, put_layout};
 use crate::causality::ContextKey;
 use crate::membership::{
     Answer, Durable, Intent, Knowledge, Mark, MemberRequest, MemberTable, Progress, Register, Row, RowStart, RowState,
@@ -36,7 +36,7 @@ use crate::membership::{
 use crate::ring::Layout;
 
 /// Largest message of an exchange in bytes, without its length. It has room for all nodes that a cluster may have.
-pub const MESSAGE_BYTES_MAX: usize = 6 * 1024 * 1024;
+pub const MAX_MESSAGE_BYTES: usize = 6 * 1024 * 1024;
 
 /// The only kind of message.
 const KNOWLEDGE: u8 = 0;
@@ -44,46 +44,46 @@ const KNOWLEDGE: u8 = 0;
 const ROW_BYTES_MIN: usize = 2 + 4 + 16 + 1 + 17 + 17 + 1 + 18 + 20 + 20 + 14 + 10 + 16 + 1;
 const ROW_BYTES_MAX: usize = ROW_BYTES_MIN + MAX_NODE_NAME_BYTES + MAX_ZONE_BYTES + 2 * 12;
 
-const _: () = assert!(MAX_NODES * (ROW_BYTES_MAX + 8) + 2 * LAYOUT_BYTES_MAX + 64 <= MESSAGE_BYTES_MAX);
+const _: () = assert!(MAX_NODES * (ROW_BYTES_MAX + 8) + 2 * MAX_LAYOUT_BYTES + 64 <= MAX_MESSAGE_BYTES);
 
 // The fields of a row are encoded as positions in these lists.
 const STATES: [RowState; 4] = [RowState::Staged, RowState::Member, RowState::Leaving, RowState::Removed];
 const INTENTS: [Intent; 4] = [Intent::Stay, Intent::Leave, Intent::Remove, Intent::Replace];
-const MARKS: [Mark; 5] = [Mark::Known, Mark::Writes, Mark::Holds, Mark::Reads, Mark::Stored];
+const MARKS: [Mark; 5] = [Mark::None, Mark::Write, Mark::Transfer, Mark::Read, Mark::All];
 
 /// Encodes a request, with its length before it.
-pub fn encode_member_request(out: &mut BytesMut, MemberRequest::Compare(knowledge): &MemberRequest) {
+pub fn encode_member_request(out: &mut BytesMut, MemberRequest::PushPull(knowledge): &MemberRequest) {
     put_message(out, knowledge);
 }
 
 /// Decodes a request, without its length.
 pub fn decode_member_request(bytes: &[u8]) -> Result<MemberRequest> {
-    Ok(MemberRequest::Compare(get_message(bytes, "request")?))
+    Ok(MemberRequest::PushPull(get_message(bytes, "request")?))
 }
 
 /// Encodes an answer, with its length before it.
-pub fn encode_member_answer(out: &mut BytesMut, Answer::Knowledge(knowledge): &Answer) {
+pub fn encode_member_response(out: &mut BytesMut, Answer::State(knowledge): &Answer) {
     put_message(out, knowledge);
 }
 
 /// Decodes an answer, without its length.
-pub fn decode_member_answer(bytes: &[u8]) -> Result<Answer> {
-    Ok(Answer::Knowledge(get_message(bytes, "answer")?))
+pub fn decode_member_response(bytes: &[u8]) -> Result<Answer> {
+    Ok(Answer::State(get_message(bytes, "answer")?))
 }
 
 /// Encodes what a node stores about its cluster.
-pub fn put_durable(out: &mut BytesMut, durable: &Durable) {
+pub fn put_persisted_state(out: &mut BytesMut, durable: &Durable) {
     out.put_u128_le(durable.cluster.0);
     out.put_u128_le(durable.context_key.secret());
     out.put_u16_le(durable.partitions);
     out.put_u64_le(durable.me.0);
-    put_list(out, durable.rows.iter(), put_row);
+    put_list(out, durable.members.iter(), put_row);
     put_option(out, durable.layout.as_deref(), put_layout);
     put_option(out, durable.pending.as_deref(), put_layout);
 }
 
 /// Decodes what a node has stored about its cluster.
-pub fn get_durable(from: &mut Reader) -> Result<Durable> {
+pub fn get_persisted_state(from: &mut Reader) -> Result<Durable> {
     let cluster = ClusterId(from.u128("cluster")?);
     let context_key = ContextKey::new(from.u128("context key")?);
     let partitions = get_partitions(from)?;
@@ -92,7 +92,7 @@ pub fn get_durable(from: &mut Reader) -> Result<Durable> {
         return Err(unknown_tag("node", 0_u8));
     }
     let layout = get_known_layout(from)?;
-    Ok(Durable { cluster, context_key, partitions, me, rows, layout, pending: get_known_layout(from)? })
+    Ok(Durable { cluster, context_key, partitions, me, members: rows, layout, pending: get_known_layout(from)? })
 }
 
 fn put_message(out: &mut BytesMut, knowledge: &Knowledge) {
@@ -104,12 +104,12 @@ fn put_message(out: &mut BytesMut, knowledge: &Knowledge) {
         out.put_u128_le(context_key.secret());
     }
     out.put_u16_le(knowledge.partitions);
-    put_list(out, knowledge.rows.iter(), put_row);
+    put_list(out, knowledge.members.iter(), put_row);
     put_list(out, knowledge.up.iter(), |out, node| out.put_u64_le(node.0));
     put_option(out, knowledge.layout.as_deref(), put_layout);
     put_option(out, knowledge.pending.as_deref(), put_layout);
     let length = out.len() - start - 4;
-    assert!(length <= MESSAGE_BYTES_MAX, "a message between members has {length} bytes");
+    assert!(length <= MAX_MESSAGE_BYTES, "a message between members has {length} bytes");
     let length = u32::try_from(length).expect("the length was just checked");
     out[start..start + 4].copy_from_slice(&length.to_le_bytes());
 }
@@ -125,7 +125,7 @@ fn get_message(bytes: &[u8], what: &'static str) -> Result<Box<Knowledge>> {
         cluster,
         context_key: if cluster.is_some() { Some(ContextKey::new(from.u128("context key")?)) } else { None },
         partitions: if cluster.is_some() { get_partitions(&mut from)? } else { from.u16("partitions")? },
-        rows: get_rows(&mut from)?,
+        members: get_rows(&mut from)?,
         up: from.list("nodes that are up", MAX_NODES, 8, |from| Ok(NodeId(from.u64("node")?)))?,
         layout: get_known_layout(&mut from)?,
         pending: get_known_layout(&mut from)?,
@@ -141,20 +141,20 @@ fn get_rows(from: &mut Reader) -> Result<MemberTable> {
 fn put_row(out: &mut BytesMut, row: &Row) {
     put_text(out, &row.name, MAX_NODE_NAME_BYTES);
     out.put_u32_le(row.generation);
-    out.put_u128_le(row.incarnation);
+    out.put_u128_le(row.data_dir_id);
     put_variant(out, &STATES, row.state);
     put_register(out, &row.intent, |out, intent| put_variant(out, &INTENTS, *intent));
-    put_layout_id(out, row.progress.stamp);
-    put_variant(out, &MARKS, row.progress.mark);
-    out.put_u8(u8::from(row.holds_data));
+    put_layout_id(out, row.progress.layout_id);
+    put_variant(out, &MARKS, row.progress.completed);
+    out.put_u8(u8::from(row.has_data));
     put_register(out, &row.zone, |out, zone| put_text(out, zone, MAX_ZONE_BYTES));
     put_register(out, &row.weight, |out, weight| out.put_u32_le(*weight));
-    put_u64s(out, &[row.start.count, row.start.stamp]);
-    out.put_u32_le(row.start.moves);
-    put_address(out, row.start.address);
-    put_address(out, row.start.http);
-    out.put_u16_le(row.start.cores.count);
-    out.put_u64_le(row.start.cores.salt);
+    put_u64s(out, &[row.boot.count, row.boot.id]);
+    out.put_u32_le(row.boot.address_version);
+    put_address(out, row.boot.address);
+    put_address(out, row.boot.http);
+    out.put_u16_le(row.boot.shard_map.count);
+    out.put_u64_le(row.boot.shard_map.salt);
     out.put_u32_le(row.watermark.current);
     out.put_u32_le(row.watermark.recovered);
     out.put_u64_le(row.watermark.recovered_from);
@@ -167,23 +167,23 @@ fn get_row(from: &mut Reader) -> Result<Row> {
         node: NodeId::from_name(&name),
         name,
         generation: from.u32("generation")?,
-        incarnation: from.u128("incarnation")?,
+        data_dir_id: from.u128("incarnation")?,
         state: from.variant("state", &STATES)?,
         intent: get_register(from, "intent", |from| from.variant("intent", &INTENTS))?,
         progress: Progress {
-            stamp: LayoutId { number: from.u64("progress")?, hash: from.u64("progress")? },
-            mark: from.variant("mark", &MARKS)?,
+            layout_id: LayoutId { number: from.u64("progress")?, hash: from.u64("progress")? },
+            completed: from.variant("mark", &MARKS)?,
         },
-        holds_data: from.flag("holds data")?,
+        has_data: from.flag("holds data")?,
         zone: get_register(from, "zone", |from| Ok(from.text("zone", MAX_ZONE_BYTES)?.into()))?,
         weight: get_register(from, "weight", get_weight)?,
-        start: RowStart {
+        boot: RowStart {
             count: from.u64("starts")?,
-            stamp: from.u64("stamp")?,
-            moves: from.u32("moves")?,
+            id: from.u64("stamp")?,
+            address_version: from.u32("moves")?,
             address: get_address(from)?,
             http: get_address(from)?,
-            cores: ShardMap { count: from.u16("cores")?, salt: from.u64("salt")? },
+            shard_map: ShardMap { count: from.u16("cores")?, salt: from.u64("salt")? },
         },
         watermark: Watermark {
             current: from.u32("watermark")?,
@@ -192,7 +192,7 @@ fn get_row(from: &mut Reader) -> Result<Row> {
         },
         is_rolled_back: from.flag("rolled back")?,
     };
-    if row.start.cores.count == 0 { Err(unknown_tag("cores", 0_u8)) } else { Ok(row) }
+    if row.boot.shard_map.count == 0 { Err(unknown_tag("cores", 0_u8)) } else { Ok(row) }
 }
 
 fn get_weight(from: &mut Reader) -> Result<u32> {
@@ -201,7 +201,7 @@ fn get_weight(from: &mut Reader) -> Result<u32> {
 }
 
 fn put_register<T>(out: &mut BytesMut, register: &Register<T>, put: impl FnOnce(&mut BytesMut, &T)) {
-    put_u64s(out, &[register.counter, register.setter.0]);
+    put_u64s(out, &[register.counter, register.writer.0]);
     put(out, &register.value);
 }
 
@@ -210,7 +210,7 @@ fn get_register<T>(
     what: &'static str,
     get: impl FnOnce(&mut Reader) -> Result<T>,
 ) -> Result<Register<T>> {
-    Ok(Register { counter: from.u64(what)?, setter: NodeId(from.u64(what)?), value: get(from)? })
+    Ok(Register { counter: from.u64(what)?, writer: NodeId(from.u64(what)?), value: get(from)? })
 }
 
 fn get_known_layout(from: &mut Reader) -> Result<Option<Arc<Layout>>> {
@@ -235,20 +235,20 @@ mod tests {
             node: NodeId::from_name(name),
             name: name.into(),
             generation: 1,
-            incarnation: 2,
+            data_dir_id: 2,
             state: RowState::Leaving,
-            intent: Register { counter: 2, setter, value: Intent::Replace },
-            progress: Progress { stamp: LayoutId { number: 3, hash: 4 }, mark: Mark::Holds },
-            holds_data: true,
-            zone: Register { counter: 3, setter, value: "a".into() },
-            weight: Register { counter: 4, setter, value: 5 },
-            start: RowStart {
+            intent: Register { counter: 2, writer: setter, value: Intent::Replace },
+            progress: Progress { layout_id: LayoutId { number: 3, hash: 4 }, completed: Mark::Transfer },
+            has_data: true,
+            zone: Register { counter: 3, writer: setter, value: "a".into() },
+            weight: Register { counter: 4, writer: setter, value: 5 },
+            boot: RowStart {
                 count: 6,
-                stamp: 7,
-                moves: 8,
+                id: 7,
+                address_version: 8,
                 address: address.parse().unwrap(),
                 http: address.parse().unwrap(),
-                cores: ShardMap { count: 8, salt: 9 },
+                shard_map: ShardMap { count: 8, salt: 9 },
             },
             watermark: Watermark { current: 11, recovered: 10, recovered_from: 12 },
             is_rolled_back: true,
@@ -273,7 +273,7 @@ mod tests {
             cluster: Some(ClusterId(7)),
             context_key: Some(ContextKey::new(0x0b)),
             partitions: 2,
-            rows: [row("node-a", "127.0.0.1:7600"), row("node-b", "[::1]:7600")].into_iter().collect(),
+            members: [row("node-a", "127.0.0.1:7600"), row("node-b", "[::1]:7600")].into_iter().collect(),
             up: vec![NodeId(1)],
             layout: Some(layout()),
             pending: Some(next()),
@@ -281,7 +281,7 @@ mod tests {
     }
 
     fn requests() -> [MemberRequest; 2] {
-        [MemberRequest::Compare(Box::new(knowledge())), MemberRequest::Compare(Box::default())]
+        [MemberRequest::PushPull(Box::new(knowledge())), MemberRequest::PushPull(Box::default())]
     }
 
     fn encoded(request: &MemberRequest) -> BytesMut {
@@ -291,14 +291,14 @@ mod tests {
     }
 
     fn durable() -> Durable {
-        let Knowledge { rows, layout, pending, .. } = knowledge();
+        let Knowledge { members: rows, layout, pending, .. } = knowledge();
         let context_key = ContextKey::new(0x0b);
         Durable {
             cluster: ClusterId(7),
             context_key,
             partitions: 2,
             me: NodeId::from_name("node-b"),
-            rows,
+            members: rows,
             layout,
             pending,
         }
@@ -314,19 +314,19 @@ mod tests {
                 assert!(decode_member_request(&bytes[4..cut]).is_err());
             }
         }
-        let answer = Answer::Knowledge(Box::new(knowledge()));
+        let answer = Answer::State(Box::new(knowledge()));
         let mut out = BytesMut::new();
-        encode_member_answer(&mut out, &answer);
-        assert_eq!(decode_member_answer(&out[4..]), Ok(answer));
+        encode_member_response(&mut out, &answer);
+        assert_eq!(decode_member_response(&out[4..]), Ok(answer));
         let mut out = BytesMut::new();
-        put_durable(&mut out, &durable());
-        assert_eq!(get_durable(&mut Reader::new(&out)), Ok(durable()));
+        put_persisted_state(&mut out, &durable());
+        assert_eq!(get_persisted_state(&mut Reader::new(&out)), Ok(durable()));
     }
 
     #[test]
     fn the_bytes_never_change() {
         let mut durable_bytes = BytesMut::new();
-        put_durable(&mut durable_bytes, &durable());
+        put_persisted_state(&mut durable_bytes, &durable());
         let [one, two] = requests().map(|request| encoded(&request));
         assert_eq!([one, two, durable_bytes].map(hex::encode), GOLDEN);
     }
@@ -371,8 +371,8 @@ mod tests {
             bent[at..end].copy_from_slice(&noise[..end - at]);
             for bytes in [&noise[..], &bent[4..]] {
                 let _ = decode_member_request(bytes);
-                let _ = decode_member_answer(bytes);
-                let _ = get_durable(&mut Reader::new(bytes));
+                let _ = decode_member_response(bytes);
+                let _ = get_persisted_state(&mut Reader::new(bytes));
             }
         }
     }

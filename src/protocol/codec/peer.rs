@@ -52,7 +52,7 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::ring_map::{get_layout_id, put_layout_id};
 use sloop_wire::types::NodeId;
 
-use super::sets::{get_replacements, get_set, put_replacements, put_set};
+use super::sets::{get_replacements, get_versions, put_replacements, put_versions};
 use crate::background_work::BackgroundWork;
 use crate::causality::{OperationHash, VersionSet};
 use crate::io::SenderState;
@@ -105,7 +105,7 @@ const SMALL_PARTS_BYTES: usize = 256;
 const PROBE_BYTES: usize = 9 * 1024;
 
 /// Largest frame between nodes, in bytes. It has room for a set of the largest size, merged with some more.
-pub const PEER_BYTES_MAX: usize = MAX_RESPONSE_FRAME_BYTES;
+pub const MAX_PEER_FRAME_BYTES: usize = MAX_RESPONSE_FRAME_BYTES;
 
 /// A request that another node has sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,7 +113,7 @@ pub struct Question {
     /// Layout and round of the requester.
     pub sender: SenderState,
     /// Milliseconds that are left for the request, from its arrival on.
-    pub deadline_ms: u32,
+    pub timeout_ms: u32,
     /// The request.
     pub request: PeerRequest,
 }
@@ -145,7 +145,7 @@ pub fn peer_request_bytes(request: &PeerRequest) -> usize {
 /// Appends one frame.
 ///
 /// # Errors
-/// [`PeerRequestTooLarge`] if the frame would exceed [`PEER_BYTES_MAX`].
+/// [`PeerRequestTooLarge`] if the frame would exceed [`MAX_PEER_FRAME_BYTES`].
 pub fn encode_peer_request(
     out: &mut BytesMut,
     id: CorrelationId,
@@ -163,7 +163,7 @@ pub fn encode_peer_request(
         put_request_body(out, request);
     });
     let bytes = out.len() - start;
-    if bytes <= PEER_BYTES_MAX {
+    if bytes <= MAX_PEER_FRAME_BYTES {
         return Ok(());
     }
     out.truncate(start);
@@ -242,7 +242,7 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<Question> {
         }
     };
     body.finish()?;
-    Ok(Question { sender, deadline_ms, request })
+    Ok(Question { sender, timeout_ms: deadline_ms, request })
 }
 
 fn put_merge(out: &mut BytesMut, Merge { key, set, stands_for, replaced, wants_report }: &Merge) {
@@ -258,7 +258,7 @@ fn put_merge(out: &mut BytesMut, Merge { key, set, stands_for, replaced, wants_r
     if !replaced.is_empty() {
         put_replacements(out, replaced);
     }
-    put_set(out, set);
+    put_versions(out, set);
 }
 
 fn get_merge(from: &mut Reader) -> Result<Merge> {
@@ -266,7 +266,7 @@ fn get_merge(from: &mut Reader) -> Result<Merge> {
     let flags = from.flags("flags of a merge", STANDS_FOR | HAS_REPLACED | WANTS_REPORT)?;
     let stands_for = if flags & STANDS_FOR == 0 { None } else { Some(NodeId(from.u64("node")?)) };
     let replaced = if flags & HAS_REPLACED == 0 { Box::default() } else { get_replacements(from)?.into() };
-    Ok(Merge { key, set: Arc::new(get_set(from)?), stands_for, replaced, wants_report: flags & WANTS_REPORT != 0 })
+    Ok(Merge { key, set: Arc::new(get_versions(from)?), stands_for, replaced, wants_report: flags & WANTS_REPORT != 0 })
 }
 
 /// Appends one frame. A response that does not fit into a frame becomes a refusal. An outcome that does not fit becomes
@@ -274,7 +274,7 @@ fn get_merge(from: &mut Reader) -> Result<Merge> {
 pub fn encode_peer_response(out: &mut BytesMut, id: CorrelationId, response: &PeerResponse, is_saturated: bool) {
     let start = out.len();
     put_frame(out, id, |out| put_response(out, response));
-    if PEER_BYTES_MAX < out.len() - start {
+    if MAX_PEER_FRAME_BYTES < out.len() - start {
         out.truncate(start);
         return encode_peer_response(out, id, &PeerResponse::Refused(Refused::Unreadable), is_saturated);
     }
@@ -300,7 +300,7 @@ pub fn is_saturated(frame: &Frame<'_>) -> bool {
 }
 
 /// Encodes the failure for a request that was not understood. With [`CorrelationId::NONE`], no further frame can be read.
-pub fn encode_misunderstood(out: &mut BytesMut, id: CorrelationId, failure: &ServerError) {
+pub fn encode_peer_error(out: &mut BytesMut, id: CorrelationId, failure: &ServerError) {
     put_frame(out, id, |out| {
         out.put_u8(ERROR_KIND);
         put_error(out, failure);
@@ -313,20 +313,20 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
         PeerResponse::Same => out.put_u8(SAME),
         PeerResponse::Set(set) => {
             out.put_u8(SET);
-            put_option(out, set.as_deref(), put_set);
+            put_option(out, set.as_deref(), put_versions);
         }
         PeerResponse::Report(set) => {
             out.put_u8(REPORT);
-            put_option(out, set.as_deref(), put_set);
+            put_option(out, set.as_deref(), put_versions);
         }
         PeerResponse::Replaced { set, replaced } => {
             out.put_u8(REPLACED);
             put_replacements(out, replaced);
-            put_set(out, set);
+            put_versions(out, set);
         }
         PeerResponse::Outcome(outcome) => {
             out.put_u8(OUTCOME);
-            put_outcome(out, &limit_size(outcome, PEER_BYTES_MAX - FRAME_HEADER_BYTES - 1).0);
+            put_outcome(out, &limit_size(outcome, MAX_PEER_FRAME_BYTES - FRAME_HEADER_BYTES - 1).0);
         }
         PeerResponse::Refused(refused) => {
             out.put_u8(REFUSED);
@@ -358,7 +358,7 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
         REPORT => Ok(PeerResponse::Report(get_optional_set(body)?)),
         REPLACED => {
             let replaced = get_replacements(body)?.into();
-            Ok(PeerResponse::Replaced { set: Arc::new(get_set(body)?), replaced })
+            Ok(PeerResponse::Replaced { set: Arc::new(get_versions(body)?), replaced })
         }
         OUTCOME => {
             let kind = body.u8("kind of an outcome")?;
@@ -376,7 +376,7 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
 }
 
 fn get_optional_set(from: &mut Reader) -> Result<Option<Arc<VersionSet>>> {
-    from.option("flags between nodes", |from| get_set(from).map(Arc::new))
+    from.option("flags between nodes", |from| get_versions(from).map(Arc::new))
 }
 
 /// Refusals that have no number, by their reason.
@@ -463,7 +463,7 @@ fn put_page(out: &mut BytesMut, page: &Page) {
     put_bits(out, &page.met);
     put_list(out, page.sets.iter(), |out, (key, set)| {
         put_key(out, key);
-        put_set(out, set);
+        put_versions(out, set);
     });
 }
 
@@ -472,7 +472,7 @@ fn get_page(from: &mut Reader) -> Result<Page> {
         pause_ms: from.u16("pause")?,
         next: from.option("flags between nodes", Reader::key)?,
         met: get_bits(from)?,
-        sets: from.list("sets", PAGE_SETS_MAX, 2 + 1 + 1, |from| Ok((from.key()?, Arc::new(get_set(from)?))))?,
+        sets: from.list("sets", PAGE_SETS_MAX, 2 + 1 + 1, |from| Ok((from.key()?, Arc::new(get_versions(from)?))))?,
     })
 }
 

@@ -25,7 +25,7 @@ use sloop_wire::handshake::{
 };
 use sloop_wire::types::{ClusterId, NodeId};
 
-use super::proof::{CHALLENGE_BYTES, PROOF_BYTES, Secret};
+use super::proof::{CHALLENGE_BYTES, MAC_BYTES, Secret};
 
 const CHALLENGE: u8 = 2;
 const ACCEPTED: u8 = 3;
@@ -41,7 +41,7 @@ pub struct Transcript<'a> {
     /// Random bytes of the acceptor.
     pub challenge: &'a Nonce,
     /// Bytes that identify the TLS connection; none without TLS.
-    pub channel: &'a [u8],
+    pub channel_binding: &'a [u8],
     /// The node that the dialer expects; `None` if it knows only an address. Without this field, a stranger at another
     /// node's address could relay the dialer's proof to this node, and pass for the dialer.
     pub acceptor: Option<NodeId>,
@@ -68,14 +68,14 @@ pub struct Claim {
     /// Random bytes for the acceptor's proof.
     pub nonce: Nonce,
     /// Proof that the dialer knows the secret.
-    pub proof: [u8; PROOF_BYTES],
+    pub mac: [u8; MAC_BYTES],
 }
 
 /// Reply of the acceptor to a proven claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Accepted {
     /// Proof that the acceptor knows the secret.
-    pub proof: [u8; PROOF_BYTES],
+    pub mac: [u8; MAC_BYTES],
     /// Description of the acceptor's node.
     pub welcome: Welcome,
 }
@@ -88,15 +88,16 @@ impl Claim {
         (node, cluster): (NodeId, Option<ClusterId>),
         nonce: Nonce,
     ) -> Claim {
-        let claim = Claim { node, cluster, nonce, proof: [0; PROOF_BYTES] };
-        let proof = secret.prove("dial", &[transcript.challenge, &claim.proven_bytes(transcript), transcript.channel]);
-        Claim { proof, ..claim }
+        let claim = Claim { node, cluster, nonce, mac: [0; MAC_BYTES] };
+        let proof =
+            secret.sign("dial", &[transcript.challenge, &claim.signed_bytes(transcript), transcript.channel_binding]);
+        Claim { mac: proof, ..claim }
     }
 
     /// Whether the proof is valid for this connection.
-    pub fn is_proven(&self, secret: &Secret, transcript: Transcript<'_>) -> bool {
-        let Transcript { challenge, channel, .. } = transcript;
-        secret.verifies("dial", &[challenge, &self.proven_bytes(transcript), channel], &self.proof)
+    pub fn verify(&self, secret: &Secret, transcript: Transcript<'_>) -> bool {
+        let Transcript { challenge, channel_binding: channel, .. } = transcript;
+        secret.verify("dial", &[challenge, &self.signed_bytes(transcript), channel], &self.mac)
     }
 
     /// Encodes the claim.
@@ -105,7 +106,7 @@ impl Claim {
             out.put_u64_le(self.node.0);
             out.put_u128_le(self.cluster.map_or(0, |cluster| cluster.0));
             out.put_slice(&self.nonce);
-            out.put_slice(&self.proof);
+            out.put_slice(&self.mac);
         });
     }
 
@@ -119,14 +120,14 @@ impl Claim {
                 node: NodeId(body.u64("node")?),
                 cluster: Some(body.u128("cluster")?).filter(|&cluster| cluster != 0).map(ClusterId),
                 nonce: body.array("nonce")?,
-                proof: body.array("proof")?,
+                mac: body.array("proof")?,
             })
         })
     }
 
     /// What the proof covers in addition to the challenge and the channel: both nodes, the dialer's random bytes, and
     /// the purpose and features of the connection.
-    fn proven_bytes(&self, Transcript { handshake, acceptor, .. }: Transcript<'_>) -> BytesMut {
+    fn signed_bytes(&self, Transcript { handshake, acceptor, .. }: Transcript<'_>) -> BytesMut {
         let mut proven_bytes = BytesMut::with_capacity(64);
         handshake.put_kind_and_core(&mut proven_bytes);
         proven_bytes.put_u64_le(self.node.0);
@@ -141,15 +142,15 @@ impl Claim {
 impl Accepted {
     /// Creates the reply to a proven claim.
     pub fn new(secret: &Secret, transcript: Transcript<'_>, claim: &Claim, welcome: Welcome) -> Accepted {
-        let Transcript { challenge, channel, .. } = transcript;
-        let proof = secret.prove("accept", &[&claim.nonce, challenge, &encoded(&welcome), channel]);
-        Accepted { proof, welcome }
+        let Transcript { challenge, channel_binding: channel, .. } = transcript;
+        let proof = secret.sign("accept", &[&claim.nonce, challenge, &encoded(&welcome), channel]);
+        Accepted { mac: proof, welcome }
     }
 
     /// Whether the proof is valid for this claim.
-    pub fn is_proven(&self, secret: &Secret, transcript: Transcript<'_>, claim: &Claim) -> bool {
-        let Transcript { challenge, channel, .. } = transcript;
-        secret.verifies("accept", &[&claim.nonce, challenge, &encoded(&self.welcome), channel], &self.proof)
+    pub fn verify(&self, secret: &Secret, transcript: Transcript<'_>, claim: &Claim) -> bool {
+        let Transcript { challenge, channel_binding: channel, .. } = transcript;
+        secret.verify("accept", &[&claim.nonce, challenge, &encoded(&self.welcome), channel], &self.mac)
     }
 }
 
@@ -180,9 +181,9 @@ pub fn decode_challenge(from: &[u8]) -> Decoded<HandshakeResult<Challenge>> {
 }
 
 /// Encodes the reply to a claim.
-pub fn encode_accepted(out: &mut BytesMut, accepted: &HandshakeResult<Accepted>) {
+pub fn encode_auth_response(out: &mut BytesMut, accepted: &HandshakeResult<Accepted>) {
     put_reply(out, ACCEPTED, accepted, |out, accepted| {
-        out.put_slice(&accepted.proof);
+        out.put_slice(&accepted.mac);
         put_welcome(out, &accepted.welcome);
     });
 }
@@ -191,9 +192,9 @@ pub fn encode_accepted(out: &mut BytesMut, accepted: &HandshakeResult<Accepted>)
 ///
 /// # Errors
 /// Any [`DecodeError`](sloop_wire::WireError). The other side is no node of sloop.
-pub fn decode_accepted(from: &[u8]) -> Decoded<HandshakeResult<Accepted>> {
+pub fn decode_auth_response(from: &[u8]) -> Decoded<HandshakeResult<Accepted>> {
     get_reply(from, "answer to a claim", ACCEPTED, |body| {
-        Ok(Accepted { proof: body.array("proof")?, welcome: get_welcome(body)? })
+        Ok(Accepted { mac: body.array("proof")?, welcome: get_welcome(body)? })
     })
 }
 
@@ -229,7 +230,7 @@ mod tests {
     }
 
     fn on<'a>(handshake: &'a Handshake, challenge: &'a Nonce) -> Transcript<'a> {
-        Transcript { handshake, challenge, channel: b"", acceptor: Some(NodeId(5)) }
+        Transcript { handshake, challenge, channel_binding: b"", acceptor: Some(NodeId(5)) }
     }
 
     fn claim(secret: &Secret) -> Claim {
@@ -246,19 +247,19 @@ mod tests {
         let secret = Secret::new(b"cluster");
         let (claim, peer) = (claim(&secret), handshake(ConnectionKind::Peer));
         let ours = on(&peer, &CHALLENGED);
-        assert!(claim.is_proven(&secret, ours));
-        assert!(!claim.is_proven(&secret, on(&peer, &NONCE)));
-        assert!(!claim.is_proven(&secret, on(&handshake(ConnectionKind::Membership), &CHALLENGED)));
-        assert!(!claim.is_proven(&Secret::new(b"other"), ours));
+        assert!(claim.verify(&secret, ours));
+        assert!(!claim.verify(&secret, on(&peer, &NONCE)));
+        assert!(!claim.verify(&secret, on(&handshake(ConnectionKind::Membership), &CHALLENGED)));
+        assert!(!claim.verify(&Secret::new(b"other"), ours));
         let another = Claim { node: NodeId(10), ..claim.clone() };
-        assert!(!another.is_proven(&secret, ours));
+        assert!(!another.verify(&secret, ours));
         let joiner = Claim { cluster: None, ..claim.clone() };
-        assert!(!joiner.is_proven(&secret, ours));
+        assert!(!joiner.verify(&secret, ours));
         let offers_tls = Handshake { features: Features::TLS, ..handshake(ConnectionKind::Peer) };
-        assert!(!claim.is_proven(&secret, on(&offers_tls, &CHALLENGED)), "nobody turns TLS off on the way");
-        assert!(!claim.is_proven(&secret, Transcript { channel: b"another", ..ours }), "nobody is in the middle");
+        assert!(!claim.verify(&secret, on(&offers_tls, &CHALLENGED)), "nobody turns TLS off on the way");
+        assert!(!claim.verify(&secret, Transcript { channel_binding: b"another", ..ours }), "nobody is in the middle");
         for other in [None, Some(NodeId(6))] {
-            assert!(!claim.is_proven(&secret, Transcript { acceptor: other, ..ours }), "nobody passes it on");
+            assert!(!claim.verify(&secret, Transcript { acceptor: other, ..ours }), "nobody passes it on");
         }
     }
 
@@ -268,13 +269,13 @@ mod tests {
         let (claim, peer) = (claim(&secret), handshake(ConnectionKind::Peer));
         let ours = on(&peer, &CHALLENGED);
         let accepted = Accepted::new(&secret, ours, &claim, welcome());
-        assert!(accepted.is_proven(&secret, ours, &claim));
-        assert!(!accepted.is_proven(&Secret::new(b""), ours, &claim));
-        assert!(!accepted.is_proven(&secret, ours, &Claim { nonce: [3; 32], ..claim.clone() }));
-        assert!(!accepted.is_proven(&secret, Transcript { channel: b"another", ..ours }, &claim));
+        assert!(accepted.verify(&secret, ours, &claim));
+        assert!(!accepted.verify(&Secret::new(b""), ours, &claim));
+        assert!(!accepted.verify(&secret, ours, &Claim { nonce: [3; 32], ..claim.clone() }));
+        assert!(!accepted.verify(&secret, Transcript { channel_binding: b"another", ..ours }, &claim));
         let node = "node-b".to_owned();
         let another = Accepted { welcome: Welcome { node, ..welcome() }, ..accepted };
-        assert!(!another.is_proven(&secret, ours, &claim));
+        assert!(!another.verify(&secret, ours, &claim));
     }
 
     #[test]
@@ -285,19 +286,19 @@ mod tests {
         let (mut one, mut two, mut three) = (BytesMut::new(), BytesMut::new(), BytesMut::new());
         encode_challenge(&mut one, &Ok(challenge()));
         claim.encode(&mut two);
-        encode_accepted(&mut three, &accepted);
+        encode_auth_response(&mut three, &accepted);
 
         assert_eq!(decode_challenge(&one), Ok(Some((Ok(challenge()), one.len()))));
         assert_eq!(Claim::decode(&two), Ok(Some((claim, two.len()))));
-        assert_eq!(decode_accepted(&three), Ok(Some((accepted, three.len()))));
+        assert_eq!(decode_auth_response(&three), Ok(Some((accepted, three.len()))));
         for cut in 0..two.len() {
             assert_eq!(Claim::decode(&two[..cut]), Ok(None));
         }
-        assert!(decode_accepted(&one).is_err(), "a challenge accepts nobody");
+        assert!(decode_auth_response(&one).is_err(), "a challenge accepts nobody");
         assert!(decode_challenge(&three).is_err());
         let mut refused = BytesMut::new();
         encode_challenge(&mut refused, &Err(ServerError::ShuttingDown));
-        assert_eq!(decode_accepted(&refused), Ok(Some((Err(ServerError::ShuttingDown), refused.len()))));
+        assert_eq!(decode_auth_response(&refused), Ok(Some((Err(ServerError::ShuttingDown), refused.len()))));
     }
 
     #[test]
@@ -307,7 +308,7 @@ mod tests {
         let (mut one, mut two, mut three) = (BytesMut::new(), BytesMut::new(), BytesMut::new());
         encode_challenge(&mut one, &Ok(challenge()));
         claim.encode(&mut two);
-        encode_accepted(
+        encode_auth_response(
             &mut three,
             &Ok(Accepted::new(&secret, on(&handshake(ConnectionKind::Peer), &CHALLENGED), &claim, welcome())),
         );
@@ -333,7 +334,7 @@ mod tests {
             for bytes in [noise, whole] {
                 let _ = Claim::decode(&bytes);
                 let _ = decode_challenge(&bytes);
-                let _ = decode_accepted(&bytes);
+                let _ = decode_auth_response(&bytes);
             }
         }
     }

@@ -6,7 +6,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use sha2::{Digest, Sha256};
 
 /// Size of a proof in bytes.
-pub const PROOF_BYTES: usize = 32;
+pub const MAC_BYTES: usize = 32;
 
 /// Size of a challenge in bytes.
 pub const CHALLENGE_BYTES: usize = 32;
@@ -21,46 +21,46 @@ pub const TAG_BYTES: usize = 16;
 #[derive(Clone)]
 pub struct Secret {
     /// Keys that this node uses.
-    own: Keys,
+    primary: Keys,
     /// Second keys that other nodes may use.
-    accepted: Option<Keys>,
+    secondary: Option<Keys>,
 }
 
 /// The keys that are derived from one secret.
 #[derive(Clone)]
 struct Keys {
-    proofs: Hmac<Sha256>,
-    encryption: XChaCha20Poly1305,
+    mac: Hmac<Sha256>,
+    cipher: XChaCha20Poly1305,
 }
 
 impl Secret {
     /// Creates a secret from bytes of any length. Nodes without a secret use an empty one: their proofs only show that
     /// both speak the same protocol, and everybody can read their gossip.
     pub fn new(secret: &[u8]) -> Secret {
-        Secret { own: Keys::new(secret), accepted: None }
+        Secret { primary: Keys::new(secret), secondary: None }
     }
 
     /// Also accepts proofs and messages of a second secret. This node still uses the first one. So the nodes of a
     /// cluster can change their secret one after the other.
     #[must_use]
-    pub fn accepting(self, second: &[u8]) -> Secret {
-        Secret { accepted: Some(Keys::new(second)), ..self }
+    pub fn with_secondary(self, second: &[u8]) -> Secret {
+        Secret { secondary: Some(Keys::new(second)), ..self }
     }
 
     /// Computes the proof of these parts, in this order. A proof for one `purpose` is not valid for another.
-    pub fn prove(&self, purpose: &'static str, parts: &[&[u8]]) -> [u8; PROOF_BYTES] {
-        over(&self.own.proofs, purpose, parts).finalize().into_bytes().into()
+    pub fn sign(&self, purpose: &'static str, parts: &[&[u8]]) -> [u8; MAC_BYTES] {
+        mac_of(&self.primary.mac, purpose, parts).finalize().into_bytes().into()
     }
 
     /// Whether the proof belongs to these parts. The check takes equally long for right and wrong proofs.
-    pub fn verifies(&self, purpose: &'static str, parts: &[&[u8]], proof: &[u8]) -> bool {
-        self.keys().any(|keys| over(&keys.proofs, purpose, parts).verify_slice(proof).is_ok())
+    pub fn verify(&self, purpose: &'static str, parts: &[&[u8]], proof: &[u8]) -> bool {
+        self.keys().any(|keys| mac_of(&keys.mac, purpose, parts).verify_slice(proof).is_ok())
     }
 
     /// Encrypts `text` in place, and returns the tag of `header` and `text`. Use a new random `nonce` for each message:
     /// two messages with one nonce can be read without the secret.
     pub fn encrypt(&self, nonce: &[u8; NONCE_BYTES], header: &[u8], text: &mut [u8]) -> [u8; TAG_BYTES] {
-        let tag = self.own.encryption.encrypt_inout_detached(nonce.into(), header, text.into());
+        let tag = self.primary.cipher.encrypt_inout_detached(nonce.into(), header, text.into());
         tag.expect("the message is below 256 GB").into()
     }
 
@@ -69,21 +69,21 @@ impl Secret {
     #[must_use]
     pub fn decrypt(&self, nonce: &[u8; NONCE_BYTES], header: &[u8], text: &mut [u8], tag: &[u8; TAG_BYTES]) -> bool {
         self.keys().any(|keys| {
-            let decrypted = keys.encryption.decrypt_inout_detached(nonce.into(), header, text.into(), tag.into());
+            let decrypted = keys.cipher.decrypt_inout_detached(nonce.into(), header, text.into(), tag.into());
             decrypted.is_ok()
         })
     }
 
     fn keys(&self) -> impl Iterator<Item = &Keys> {
-        std::iter::once(&self.own).chain(&self.accepted)
+        std::iter::once(&self.primary).chain(&self.secondary)
     }
 }
 
 impl Keys {
     fn new(secret: &[u8]) -> Keys {
         let proofs = Hmac::new_from_slice(secret).expect("HMAC takes keys of any length");
-        let encryption = XChaCha20Poly1305::new(&over(&proofs, "encryption key", &[]).finalize().into_bytes());
-        Keys { proofs, encryption }
+        let encryption = XChaCha20Poly1305::new(&mac_of(&proofs, "encryption key", &[]).finalize().into_bytes());
+        Keys { mac: proofs, cipher: encryption }
     }
 }
 
@@ -92,7 +92,7 @@ pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     Sha256::digest(bytes).into()
 }
 
-fn over(key: &Hmac<Sha256>, purpose: &'static str, parts: &[&[u8]]) -> Hmac<Sha256> {
+fn mac_of(key: &Hmac<Sha256>, purpose: &'static str, parts: &[&[u8]]) -> Hmac<Sha256> {
     let mut mac = key.clone();
     for part in std::iter::once(purpose.as_bytes()).chain(parts.iter().copied()) {
         mac.update(&(part.len() as u64).to_le_bytes());
@@ -114,20 +114,20 @@ mod tests {
     #[test]
     fn a_proof_holds_for_its_own_secret_purpose_and_parts_only() {
         let secret = Secret::new(b"cluster");
-        let proof = secret.prove("dial", &[b"ab", b"c"]);
-        assert!(secret.verifies("dial", &[b"ab", b"c"], &proof));
-        assert!(!secret.verifies("dial", &[b"a", b"bc"], &proof), "parts do not run together");
-        assert!(!secret.verifies("accept", &[b"ab", b"c"], &proof));
-        assert!(!secret.verifies("dial", &[b"ab", b"c"], &proof[..31]));
-        assert!(!Secret::new(b"other").verifies("dial", &[b"ab", b"c"], &proof));
+        let proof = secret.sign("dial", &[b"ab", b"c"]);
+        assert!(secret.verify("dial", &[b"ab", b"c"], &proof));
+        assert!(!secret.verify("dial", &[b"a", b"bc"], &proof), "parts do not run together");
+        assert!(!secret.verify("accept", &[b"ab", b"c"], &proof));
+        assert!(!secret.verify("dial", &[b"ab", b"c"], &proof[..31]));
+        assert!(!Secret::new(b"other").verify("dial", &[b"ab", b"c"], &proof));
     }
 
     #[test]
     fn each_step_of_a_change_of_secrets_gets_on_with_the_next() {
         let steps = [
             Secret::new(b"old"),
-            Secret::new(b"old").accepting(b"new"),
-            Secret::new(b"new").accepting(b"old"),
+            Secret::new(b"old").with_secondary(b"new"),
+            Secret::new(b"new").with_secondary(b"old"),
             Secret::new(b"new"),
         ];
         let takes = |one: &Secret, other: &Secret| {
@@ -135,7 +135,7 @@ mod tests {
             let tag = other.encrypt(&[1; NONCE_BYTES], b"header", &mut text);
             let is_decrypted = one.decrypt(&[1; NONCE_BYTES], b"header", &mut text, &tag);
             assert_eq!(is_decrypted, text == *b"text");
-            assert_eq!(is_decrypted, one.verifies("dial", &[b"a"], &other.prove("dial", &[b"a"])));
+            assert_eq!(is_decrypted, one.verify("dial", &[b"a"], &other.sign("dial", &[b"a"])));
             is_decrypted
         };
         for pair in steps.windows(2) {
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn the_bytes_of_a_proof_never_change() {
-        let proof = Secret::new(b"cluster").prove("dial", &[b"ab", b"c"]);
+        let proof = Secret::new(b"cluster").sign("dial", &[b"ab", b"c"]);
         assert_eq!(hex::encode(proof), "c5888325854a8d5d2038ba6ec9e4da305e4bfce9d72e77fda3021f0dc998d308");
     }
 }

@@ -38,23 +38,23 @@ const REPLACED_BYTES_MIN: usize = 8 + 1;
 const VERSION_BYTES_MIN: usize = 8 + 1 + 1 + 1 + 1;
 
 /// Encodes a set.
-pub fn encode_set(set: &VersionSet) -> Bytes {
+pub fn encode_versions(set: &VersionSet) -> Bytes {
     let mut out = BytesMut::with_capacity(set.bytes() + 32);
-    put_set(&mut out, set);
+    put_versions(&mut out, set);
     out.freeze()
 }
 
 /// Decodes a set that fills `bytes`.
 #[inline]
-pub fn decode_set(bytes: &[u8]) -> Result<VersionSet> {
+pub fn decode_versions(bytes: &[u8]) -> Result<VersionSet> {
     let mut reader = Reader::new(bytes);
-    let set = get_set(&mut reader)?;
+    let set = get_versions(&mut reader)?;
     reader.finish()?;
     Ok(set)
 }
 
 /// Encodes a set at the end of `out`.
-pub fn put_set(out: &mut impl BufMut, set: &VersionSet) {
+pub fn put_versions(out: &mut impl BufMut, set: &VersionSet) {
     let (versions, history) = (set.as_slice(), set.history());
     let is_implied = history.replaced().is_empty() && history.ranges().iter().copied().eq(implied(versions));
     put_varint(out, 2 * versions.len() as u64 + u64::from(!is_implied));
@@ -70,7 +70,7 @@ fn implied(versions: &[Version]) -> impl Iterator<Item = DotRange> {
 }
 
 /// Decodes a set.
-pub fn get_set(from: &mut Reader) -> Result<VersionSet> {
+pub fn get_versions(from: &mut Reader) -> Result<VersionSet> {
     let head = from.varint("versions")?;
     let (is_implied, mut history) = (head % 2 == 0, CausalHistory::default());
     if !is_implied {

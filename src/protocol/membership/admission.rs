@@ -16,11 +16,11 @@ pub struct Past {
     /// Id of the node.
     pub node: NodeId,
     /// Random id of the data directory.
-    pub incarnation: u128,
+    pub data_dir_id: u128,
     /// How often the data directory was started.
-    pub starts: u64,
+    pub boot_count: u64,
     /// Random bits of the last start.
-    pub stamp: u64,
+    pub boot_id: u64,
     /// The current value of the node's [`Watermark`](super::Watermark) on disk.
     pub watermark: u32,
     /// The address that the node will have.
@@ -32,11 +32,11 @@ impl Past {
     ///
     /// # Errors
     /// [`Refusal`] if the node may not start.
-    pub fn may_start(&self, known: &Knowledge) -> Result<(), Refusal> {
-        let Some(row) = known.rows.get(self.node) else { return Ok(()) };
-        check_start(row, self.incarnation, (self.starts, self.stamp))?;
+    pub fn check_restart(&self, known: &Knowledge) -> Result<(), Refusal> {
+        let Some(row) = known.members.get(self.node) else { return Ok(()) };
+        check_start(row, self.data_dir_id, (self.boot_count, self.boot_id))?;
         if runs_elsewhere(known, row, self.address) {
-            return Err(Refusal::Running { name: row.name.to_string(), address: row.start.address });
+            return Err(Refusal::AlreadyRunning { name: row.name.to_string(), address: row.boot.address });
         }
         if self.watermark < row.watermark.current {
             return Err(Refusal::OldImage { name: row.name.to_string() });
@@ -48,14 +48,14 @@ impl Past {
 /// Whether a member sees the node respond, at an address other than `taken`. A node whose address was taken cannot
 /// respond there any more, though some members may not have noticed yet.
 fn runs_elsewhere(known: &Knowledge, row: &Row, taken: SocketAddr) -> bool {
-    known.up.contains(&row.node) && row.start.address != taken
+    known.up.contains(&row.node) && row.boot.address != taken
 }
 
 /// Checks whether a data directory with this last start may serve, by the row that other members have of it.
 pub(super) fn check_start(row: &Row, incarnation: u128, (starts, stamp): (u64, u64)) -> Result<(), Refusal> {
     let name = row.name.to_string();
-    if row.incarnation != incarnation {
-        return Err(Refusal::Replaced { name, address: row.start.address });
+    if row.data_dir_id != incarnation {
+        return Err(Refusal::Replaced { name, address: row.boot.address });
     }
     if row.state == RowState::Removed {
         let has_left = row.intent.value == Intent::Leave;
@@ -64,9 +64,9 @@ pub(super) fn check_start(row: &Row, incarnation: u128, (starts, stamp): (u64, u
     if row.is_rolled_back {
         return Err(Refusal::RolledBack { name });
     }
-    match row.start.count.cmp(&starts) {
-        std::cmp::Ordering::Greater => Err(Refusal::Behind { name, starts, seen: row.start.count }),
-        std::cmp::Ordering::Equal if row.start.stamp != stamp => Err(Refusal::Clone { name }),
+    match row.boot.count.cmp(&starts) {
+        std::cmp::Ordering::Greater => Err(Refusal::OldBoot { name, starts, seen: row.boot.count }),
+        std::cmp::Ordering::Equal if row.boot.id != stamp => Err(Refusal::Cloned { name }),
         _ => Ok(()),
     }
 }
@@ -76,37 +76,37 @@ pub(super) fn check_start(row: &Row, incarnation: u128, (starts, stamp): (u64, u
 ///
 /// # Errors
 /// [`Refusal::NameTaken`] if another node has the name. A node that is down gives its name free if it is to be
-/// replaced, or has no place in a layout. [`Refusal::Full`] if the cluster has had [`MAX_NODES`] names, and this one is
+/// replaced, or has no place in a layout. [`Refusal::TableFull`] if the cluster has had [`MAX_NODES`] names, and this one is
 /// new.
-pub fn may_join(name: &str, incarnation: u128, start: RowStart, known: Knowledge) -> Result<Durable, Refusal> {
+pub fn admit(name: &str, incarnation: u128, start: RowStart, known: Knowledge) -> Result<Durable, Refusal> {
     let me = NodeId::from_name(name);
     let layouts = [&known.layout, &known.pending].into_iter().flatten();
     let has_place = layouts.flat_map(|layout| layout.nodes()).any(|row| row.id == me);
-    let is_up = known.rows.get(me).is_some_and(|row| runs_elsewhere(&known, row, start.address));
-    let (generation, incarnation, zone, weight) = match known.rows.get(me) {
-        None if MAX_NODES <= known.rows.len() => {
-            let free = known.rows.iter().find(|row| row.is_removed()).map(|row| row.name.to_string());
-            return Err(Refusal::Full { free });
+    let is_up = known.members.get(me).is_some_and(|row| runs_elsewhere(&known, row, start.address));
+    let (generation, incarnation, zone, weight) = match known.members.get(me) {
+        None if MAX_NODES <= known.members.len() => {
+            let free = known.members.iter().find(|row| row.is_removed()).map(|row| row.name.to_string());
+            return Err(Refusal::TableFull { free });
         }
-        None => (0, incarnation, Register::first(me, Arc::from("")), Register::first(me, 1)),
+        None => (0, incarnation, Register::new(me, Arc::from("")), Register::new(me, 1)),
         // An earlier join was interrupted, or the first layout has a place for this node. A node that was restarted
         // before it took that place has drawn another id since. It has never held data, so it adopts the old id.
-        Some(row) if row.incarnation == incarnation || (!row.has_started() && !is_up) => {
-            (row.generation, row.incarnation, row.zone.clone(), row.weight.clone())
+        Some(row) if row.data_dir_id == incarnation || (!row.has_booted() && !is_up) => {
+            (row.generation, row.data_dir_id, row.zone.clone(), row.weight.clone())
         }
         Some(row) if !is_up && may_take_over(row, has_place) => {
             (row.generation + 1, incarnation, row.zone.clone(), row.weight.clone())
         }
         Some(row) => {
-            let (name, address) = (name.to_owned(), row.start.address);
+            let (name, address) = (name.to_owned(), row.boot.address);
             return Err(Refusal::NameTaken { name, address, is_up, has_place });
         }
     };
-    let mut rows = known.rows;
-    rows.join_row(Row { zone, weight, ..Row::staged(name.into(), generation, incarnation, start) });
+    let mut rows = known.members;
+    rows.merge_record(Row { zone, weight, ..Row::staged(name.into(), generation, incarnation, start) });
     let (cluster, context_key) = known.cluster.zip(known.context_key).expect("a member knows its cluster");
     let (layout, pending) = (known.layout, known.pending);
-    Ok(Durable { cluster, context_key, partitions: known.partitions, me, rows, layout, pending })
+    Ok(Durable { cluster, context_key, partitions: known.partitions, me, members: rows, layout, pending })
 }
 
 /// Whether an empty data directory may take over the name of a node that is down.

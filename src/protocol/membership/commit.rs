@@ -42,12 +42,12 @@ impl Membership {
                 (self.is_dirty, self.has_news) = (true, true);
                 self.orders.push(id);
             }
-            Err(refused) => self.effects.push(Effect::Ordered { id, outcome: Err(refused) }),
+            Err(refused) => self.effects.push(Effect::Ordered { id, result: Err(refused) }),
         }
     }
 
     pub(super) fn answer_order(&mut self, id: OrderId) {
-        self.effects.push(Effect::Ordered { id, outcome: Ok(Box::new(self.plan())) });
+        self.effects.push(Effect::Ordered { id, result: Ok(Box::new(self.plan())) });
     }
 
     fn order_leave(&mut self, node: NodeId) -> Result<(), OrderRefused> {
@@ -100,10 +100,10 @@ impl Membership {
                 self.begin_change(rows);
                 Ok(())
             }
-            Err(OrderRefused::UnderWay { pending }) => {
+            Err(OrderRefused::ChangeInProgress { pending }) => {
                 let down_removals = self.down_removals(&staged);
                 if down_removals.is_empty() {
-                    return Err(OrderRefused::UnderWay { pending });
+                    return Err(OrderRefused::ChangeInProgress { pending });
                 }
                 self.check_lost(&down_removals)?;
                 self.check_owners_left(&down_removals)?;
@@ -147,7 +147,7 @@ impl Membership {
         if self.newest.newest().contains(node) {
             Ok(row)
         } else {
-            Err(OrderRefused::NotPlaced { name: Arc::clone(&row.name) })
+            Err(OrderRefused::NotInLayout { name: Arc::clone(&row.name) })
         }
     }
 
@@ -172,7 +172,7 @@ impl Membership {
     fn begin_change(&mut self, rows: Vec<LayoutNode>) {
         let stored = Arc::clone(&self.newest.stored);
         let pending = Some(Arc::new(stored.next(rows, stored.replication())));
-        self.adopt(Layouts { stored, pending }, Mark::Known);
+        self.adopt(Layouts { stored, pending }, Mark::None);
         self.has_news = true;
     }
 
@@ -183,7 +183,7 @@ impl Membership {
         }
         if self.waits_for_operator() {
             if !std::mem::replace(&mut self.noted_data, true) {
-                self.effects.push(Effect::Note(Note::HeldByData));
+                self.effects.push(Effect::Event(Note::JoinNeedsCommit));
             }
             return;
         }
@@ -211,6 +211,6 @@ impl Membership {
     }
 
     fn waits_for_operator(&self) -> bool {
-        !self.auto_join && self.rows.iter().any(|row| row.holds_data && row.state != RowState::Removed)
+        !self.auto_join && self.rows.iter().any(|row| row.has_data && row.state != RowState::Removed)
     }
 }

@@ -46,11 +46,11 @@ impl Membership {
         }
         let Some(detour) = self.detours.get_mut(&packet.sender).filter(|_| packet.is_reply()) else { return };
         let Some(row) = self.rows.get(packet.sender) else { return };
-        let (name, address) = (Arc::clone(&row.name), row.start.address);
+        let (name, address) = (Arc::clone(&row.name), row.boot.address);
         match transport {
             Transport::Udp => {
                 if detour.is_noted {
-                    self.effects.push(Effect::Note(Note::UdpWorks { name }));
+                    self.effects.push(Effect::Event(Note::UdpWorks { name }));
                 }
                 self.detours.remove(&packet.sender);
             }
@@ -58,7 +58,7 @@ impl Membership {
                 let replied = *detour.replied.get_or_insert(self.now.instant);
                 if !detour.is_noted && replied + TCP_ALONE_MIN <= self.now.instant {
                     detour.is_noted = true;
-                    self.effects.push(Effect::Note(Note::UdpFails { name, address }));
+                    self.effects.push(Effect::Event(Note::UdpFails { name, address }));
                 }
             }
         }

@@ -46,13 +46,15 @@ impl Membership {
     pub(super) fn on_answered(&mut self, exchange: ExchangeId, answer: Result<Answer, Unanswered>) {
         let Some(OpenExchange { address, is_last, .. }) = self.exchanges.remove(&exchange) else { return };
         match answer {
-            Ok(Answer::Knowledge(theirs)) if is_last && theirs.rows.get(self.me).is_some_and(Row::is_removed) => {
+            Ok(Answer::State(theirs)) if is_last && theirs.members.get(self.me).is_some_and(Row::is_removed) => {
                 let name = self.own().name.to_string();
                 self.refuse(Refusal::Left { name });
             }
-            Ok(Answer::Knowledge(theirs)) => self.learn(&theirs),
-            Err(Unanswered::Foreign { theirs }) => self.effects.push(Effect::Note(Note::Foreign { address, theirs })),
-            Err(Unanswered::Silent) => {}
+            Ok(Answer::State(theirs)) => self.learn(&theirs),
+            Err(Unanswered::WrongCluster { theirs }) => {
+                self.effects.push(Effect::Event(Note::WrongCluster { address, theirs }))
+            }
+            Err(Unanswered::Timeout) => {}
         }
     }
 
@@ -68,11 +70,11 @@ impl Membership {
         if self.own().is_rolled_back {
             return self.refuse(Refusal::RolledBack { name: self.own().name.to_string() });
         }
-        let joined = theirs.rows.iter().filter(|row| self.rows.get(row.node).is_none());
+        let joined = theirs.members.iter().filter(|row| self.rows.get(row.node).is_none());
         for name in joined.map(|row| Arc::clone(&row.name)) {
-            self.effects.push(Effect::Note(Note::Staged { name }));
+            self.effects.push(Effect::Event(Note::Staged { name }));
         }
-        if self.rows.join(&theirs.rows) {
+        if self.rows.merge(&theirs.members) {
             self.on_table_changed();
         }
         theirs.layout.iter().for_each(|layout| self.learn_stored(layout));
@@ -81,27 +83,27 @@ impl Membership {
 
     /// Why this node must stop, by what another member knows of it; `None` if it may go on.
     fn refusal(&self, theirs: &Knowledge) -> Option<Refusal> {
-        let (mine, row) = (self.own(), theirs.rows.get(self.me)?);
-        let start = (mine.start.count, mine.start.stamp);
+        let (mine, row) = (self.own(), theirs.members.get(self.me)?);
+        let start = (mine.boot.count, mine.boot.id);
         // If two nodes claim the same identity, one of them goes on: the one whose row wins the merge.
-        let is_behind = (mine.life(), start) < (row.life(), (row.start.count, row.start.stamp));
+        let is_behind = (mine.identity(), start) < (row.identity(), (row.boot.count, row.boot.id));
         // A node that has left knows it first. It stops once another member has confirmed it.
-        let is_removed = !mine.is_removed() && mine.life() == row.life() && row.is_removed();
+        let is_removed = !mine.is_removed() && mine.identity() == row.identity() && row.is_removed();
         if !is_behind && !is_removed {
             return None;
         }
-        admission::check_start(row, mine.incarnation, start).err()
+        admission::check_start(row, mine.data_dir_id, start).err()
     }
 
     fn refuse(&mut self, refusal: Refusal) {
         self.is_refused = true;
-        self.effects.push(Effect::Refuse(refusal));
+        self.effects.push(Effect::Stop(refusal));
     }
 
     /// The other members that respond.
     fn others(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
         let others = self.rows.iter().filter(|row| row.node != self.me && !row.is_removed());
-        others.filter(|row| self.is_up(row.node)).map(|row| (row.node, row.start.address))
+        others.filter(|row| self.is_up(row.node)).map(|row| (row.node, row.boot.address))
     }
 
     /// Tells members the news. Members of the layouts come first, since a change waits for their marks.
@@ -136,7 +138,7 @@ impl Membership {
     pub(super) fn compare(&mut self, to: Option<NodeId>, address: SocketAddr) {
         self.exchanges_begun += 1;
         let id = ExchangeId(self.exchanges_begun);
-        let request = MemberRequest::Compare(Box::new(self.knowledge()));
+        let request = MemberRequest::PushPull(Box::new(self.cluster_state()));
         self.effects.push(Effect::Exchange { id, to, address, request });
         // Another member that leaves may stop before it has passed on the news.
         let stays = to.is_some_and(|node| self.layouts.has_place(node));

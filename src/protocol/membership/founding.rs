@@ -21,7 +21,7 @@ use crate::ring::{Layout, ReplicationConfig};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// The row that the node will have in the member table. It has not started yet, so its start count is 0.
-    pub row: Row,
+    pub record: Row,
     /// The nodes of the `join` list, with the candidate itself; empty while some of them do not respond.
     pub peers: BTreeSet<NodeId>,
 }
@@ -30,7 +30,7 @@ pub struct Candidate {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// The candidate founds the cluster.
-    Found,
+    Bootstrap,
     /// The candidate asks again, since a node of its list has not responded.
     Retry,
     /// The candidate waits for this node, which founds the cluster, or has not heard from all others yet.
@@ -44,22 +44,22 @@ pub enum Decision {
 impl Candidate {
     /// A candidate that has heard from no other node.
     pub fn new(row: Row) -> Candidate {
-        Candidate { row, peers: BTreeSet::new() }
+        Candidate { record: row, peers: BTreeSet::new() }
     }
 
     /// What the candidate tells other nodes.
-    pub fn knowledge(&self) -> Knowledge {
+    pub fn cluster_state(&self) -> Knowledge {
         Knowledge {
-            rows: MemberTable::from_iter([self.row.clone()]),
+            members: MemberTable::from_iter([self.record.clone()]),
             up: self.peers.iter().copied().collect(),
             ..Knowledge::default()
         }
     }
 
     /// The candidate that sent this; `None` if the sender is a member of a cluster, or founds one by itself.
-    pub fn of(known: &Knowledge) -> Option<Candidate> {
-        let row = known.rows.iter().next().filter(|_| known.cluster.is_none())?;
-        Some(Candidate { row: row.clone(), peers: known.up.iter().copied().collect() })
+    pub fn from_state(known: &Knowledge) -> Option<Candidate> {
+        let row = known.members.iter().next().filter(|_| known.cluster.is_none())?;
+        Some(Candidate { record: row.clone(), peers: known.up.iter().copied().collect() })
     }
 
     /// Decides by the responses of the other nodes in the list; `None` stands for a node that has not responded. No
@@ -70,20 +70,20 @@ impl Candidate {
             self.peers.clear();
             return Decision::Retry;
         }
-        self.peers = others.iter().map(|other| other.row.node).chain([self.row.node]).collect();
+        self.peers = others.iter().map(|other| other.record.node).chain([self.record.node]).collect();
         if answers.is_empty() {
             return Decision::Alone;
         }
         if let Some(other) = others.iter().find(|other| !other.peers.is_empty() && other.peers != self.peers) {
-            return Decision::ListsDiffer(Arc::clone(&other.row.name));
+            return Decision::ListsDiffer(Arc::clone(&other.record.name));
         }
-        let first = others.iter().map(|other| &other.row.name).min().filter(|name| **name < self.row.name);
-        let late = others.iter().find(|other| other.peers.is_empty()).map(|other| &other.row.name);
-        first.or(late).map_or(Decision::Found, |name| Decision::WaitFor(Arc::clone(name)))
+        let first = others.iter().map(|other| &other.record.name).min().filter(|name| **name < self.record.name);
+        let late = others.iter().find(|other| other.peers.is_empty()).map(|other| &other.record.name);
+        first.or(late).map_or(Decision::Bootstrap, |name| Decision::WaitFor(Arc::clone(name)))
     }
 
-    /// Creates a cluster that consists of this candidate and `others`, after [`Decision::Found`]. Every node, this one
-    /// included, then enters it with [`may_join`](super::may_join).
+    /// Creates a cluster that consists of this candidate and `others`, after [`Decision::Bootstrap`]. Every node, this one
+    /// included, then enters it with [`admit`](super::may_join).
     ///
     /// # Panics
     /// If `partitions` or `wanted` break a rule of [`Layout::validate`].
@@ -95,14 +95,14 @@ impl Candidate {
         partitions: u16,
         wanted: ReplicationConfig,
     ) -> Knowledge {
-        let rows: MemberTable = std::iter::once(self).chain(others).map(|candidate| candidate.row.clone()).collect();
-        let alone = Layout::bootstrap(partitions, wanted, layout_row(&self.row));
+        let rows: MemberTable = std::iter::once(self).chain(others).map(|candidate| candidate.record.clone()).collect();
+        let alone = Layout::bootstrap(partitions, wanted, layout_row(&self.record));
         let layout = Arc::new(alone.next(rows.iter().map(layout_row).collect(), wanted));
         Knowledge {
             cluster: Some(cluster),
             context_key: Some(context_key),
             partitions,
-            rows,
+            members: rows,
             layout: Some(layout),
             ..Knowledge::default()
         }
@@ -119,7 +119,7 @@ mod tests {
 
     fn candidate(name: &str, incarnation: u128) -> Candidate {
         let (address, cores) = (([127, 0, 0, 1], 7_600).into(), ShardMap { count: 1, salt: 0 });
-        let start = RowStart { count: 0, stamp: 0, moves: 0, address, http: address, cores };
+        let start = RowStart { count: 0, id: 0, address_version: 0, address, http: address, shard_map: cores };
         Candidate::new(Row::staged(name.into(), 0, incarnation, start))
     }
 
@@ -166,7 +166,7 @@ mod tests {
                 }
                 let answer = |other: &usize| answers(other).then(|| nodes[*other].candidate.clone());
                 let answers: Vec<Option<Candidate>> = others.iter().map(answer).collect();
-                let founds = nodes[node].candidate.decide(&answers) == Decision::Found;
+                let founds = nodes[node].candidate.decide(&answers) == Decision::Bootstrap;
                 nodes[node].cluster = founds.then_some(now);
                 return founds;
             }

@@ -31,13 +31,13 @@ pub struct Packet {
     /// The newest layout that the sender uses.
     pub layout: LayoutId,
     /// Digest of the sender's member table.
-    pub rows: u64,
+    pub table_digest: u64,
     /// The current value of the sender's [`Watermark`](super::Watermark).
     pub watermark: u32,
     /// The payload of SWIM, at most [`PAYLOAD_BYTES_MAX`](super::PAYLOAD_BYTES_MAX) bytes.
     pub payload: Bytes,
     /// Timestamps to compare the wall clocks of nodes.
-    pub times: Times,
+    pub timestamps: Times,
 }
 
 /// Wall clock times on a packet. A packet and its reply show how far the clocks of two nodes differ.
@@ -70,7 +70,7 @@ pub struct Knowledge {
     /// Number of partitions of the cluster's ring; 0 for a node that is joining.
     pub partitions: u16,
     /// The member table.
-    pub rows: MemberTable,
+    pub members: MemberTable,
     /// The nodes that respond, as far as the member knows, with the member itself.
     pub up: Vec<NodeId>,
     /// The stored layout.
@@ -83,11 +83,11 @@ impl Knowledge {
     /// Merges what another member of the same cluster knows. The result has the newest state of each row, all nodes
     /// that respond to one of the members, and the newest layouts. What a member of another cluster knows changes
     /// nothing.
-    pub fn join(&mut self, other: Knowledge) {
+    pub fn merge(&mut self, other: Knowledge) {
         if (self.cluster, self.partitions) != (other.cluster, other.partitions) {
             return;
         }
-        self.rows.join(&other.rows);
+        self.members.merge(&other.members);
         self.up.extend(other.up);
         self.up.sort_unstable();
         self.up.dedup();
@@ -103,15 +103,15 @@ impl Knowledge {
 /// A request from one member to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberRequest {
-    /// What the sender knows. The response is [`Answer::Knowledge`].
-    Compare(Box<Knowledge>),
+    /// What the sender knows. The response is [`Answer::State`].
+    PushPull(Box<Knowledge>),
 }
 
 /// A response to another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// What the responder knew before it read the request.
-    Knowledge(Box<Knowledge>),
+    State(Box<Knowledge>),
 }
 
 /// Why an exchange got no response.
@@ -119,9 +119,9 @@ pub enum Answer {
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
 pub enum Unanswered {
     /// No node responded at the address in time.
-    Silent,
+    Timeout,
     /// A node of another cluster responded.
-    Foreign { theirs: ClusterId },
+    WrongCluster { theirs: ClusterId },
 }
 
 /// An input of a membership.
@@ -133,27 +133,27 @@ pub enum Input {
     /// A request from a node that proved the cluster secret. The response is one [`Effect::Answer`].
     Request { id: MemberRequestId, from: NodeId, request: MemberRequest },
     /// Ends [`Effect::Exchange`].
-    Answered { exchange: ExchangeId, answer: Result<Answer, Unanswered> },
+    Answered { exchange: ExchangeId, result: Result<Answer, Unanswered> },
     /// Ends [`Effect::Persist`]. True if the data is durable now.
     Persisted(bool),
     /// Whether the node holds any keys, or hints for other nodes. Needed about once a second while
-    /// [`Membership::needs_holdings`](super::Membership::needs_holdings) is true.
-    Holds(bool),
+    /// [`Membership::needs_data_report`](super::Membership::needs_holdings) is true.
+    HasData(bool),
     /// A core has written to its log since the last input of this kind. Needed at least once per second during writes.
     Appended,
     /// A core has heard from a peer that uses this layout.
-    Differs(LayoutId),
+    PeerLayout(LayoutId),
     /// An operator gives an order. The response is one [`Effect::Ordered`].
-    Order { id: OrderId, order: Order },
+    Order { id: OrderId, command: Order },
     /// A core has completed a step of the change to this pending layout. The core may report that more than once.
-    Reached { core: CoreId, stamp: LayoutId, step: ChangeStep },
+    Reached { core: CoreId, layout_id: LayoutId, step: ChangeStep },
     /// Addresses at which members may be found, in addition to those in the member table.
     Seeds(Vec<SocketAddr>),
     /// This node has a new address.
-    Moved(SocketAddr),
+    AddressChanged(SocketAddr),
     /// The node stops, and tells a few members, who tell the others. No other input may follow.
     Leave,
-    /// Time has passed; see [`Membership::wakes_at`](super::Membership::wakes_at).
+    /// Time has passed; see [`Membership::next_deadline`](super::Membership::wakes_at).
     Tick,
 }
 
@@ -166,18 +166,18 @@ pub enum Effect {
     /// Send a request to a member; if `to` is `None`, to any node at this address. Ended by [`Input::Answered`].
     Exchange { id: ExchangeId, to: Option<NodeId>, address: SocketAddr, request: MemberRequest },
     /// Respond to the request of a member.
-    Answer { id: MemberRequestId, answer: Answer },
+    Answer { id: MemberRequestId, response: Answer },
     /// Respond to an operator, with the staged changes and their results, or with the reason for a refusal. What was
     /// staged or committed is durable at this point.
-    Ordered { id: OrderId, outcome: Result<Box<Plan>, OrderRefused> },
+    Ordered { id: OrderId, result: Result<Box<Plan>, OrderRefused> },
     /// Make this durable. Ended by [`Input::Persisted`]. There is only one such write at a time.
     Persist(Box<Durable>),
     /// Show this view to the cores.
     View(Arc<View>),
     /// Stop the node, which may not serve.
-    Refuse(Refusal),
+    Stop(Refusal),
     /// Report this in the log.
-    Note(Note),
+    Event(Note),
 }
 
 /// What a member stores on disk.
@@ -188,7 +188,7 @@ pub struct Durable {
     pub context_key: ContextKey,
     pub partitions: u16,
     pub me: NodeId,
-    pub rows: MemberTable,
+    pub members: MemberTable,
     /// The stored layout; `None` if the node has joined, but has not started since.
     pub layout: Option<Arc<Layout>>,
     pub pending: Option<Arc<Layout>>,
@@ -203,27 +203,27 @@ pub enum Note {
     /// A node has joined, and waits for a place in a layout.
     Staged { name: Arc<str> },
     /// A layout change has begun.
-    Pending { stamp: LayoutId, nodes: usize },
+    Pending { layout_id: LayoutId, nodes: usize },
     /// This node has made a mark in a layout change.
-    Marked { stamp: LayoutId, mark: Mark },
+    Marked { layout_id: LayoutId, completed: Mark },
     /// A pending layout has lost against another one of the same number. Its changes are staged again.
-    Outdone { stamp: LayoutId },
+    Outdone { layout_id: LayoutId },
     /// A layout change has ended, so the layout is the stored one now.
-    Layout { stamp: LayoutId, nodes: usize },
+    Layout { layout_id: LayoutId, nodes: usize },
     /// Another member sent a layout that breaks a rule. This node does not use it.
-    InvalidLayout { stamp: LayoutId, rule: InvalidLayout },
+    InvalidLayout { layout_id: LayoutId, rule: InvalidLayout },
     /// A joined node waits for an operator, since members hold data.
-    HeldByData,
+    JoinNeedsCommit,
     /// A node was started from an old image of its data directory. It does not serve.
     Rollback { name: Arc<str> },
     /// A node of another cluster responded where a member was expected.
-    Foreign { address: SocketAddr, theirs: ClusterId },
+    WrongCluster { address: SocketAddr, theirs: ClusterId },
     /// A member replies over TCP, but never over UDP.
     UdpFails { name: Arc<str>, address: SocketAddr },
     /// The member replies over UDP after all.
     UdpWorks { name: Arc<str> },
     /// This node's own loop was late. The node waits for a moment before it declares a member down.
-    Late { late: Duration },
+    Late { delay: Duration },
     /// The state could not be written to disk. The node tries again.
-    NotPersisted,
+    PersistFailed,
 }

@@ -58,28 +58,28 @@ impl Layouts {
 /// The step that a node with this mark has at least entered.
 pub(super) fn step_of(mark: Mark) -> ChangeStep {
     match mark {
-        Mark::Known | Mark::Writes => ChangeStep::Write,
-        Mark::Holds => ChangeStep::Transfer,
-        Mark::Reads | Mark::Stored => ChangeStep::Read,
+        Mark::None | Mark::Write => ChangeStep::Write,
+        Mark::Transfer => ChangeStep::Transfer,
+        Mark::Read | Mark::All => ChangeStep::Read,
     }
 }
 
 /// The mark that a node makes at the end of a step.
 fn mark_after(step: ChangeStep) -> Mark {
     match step {
-        ChangeStep::Write => Mark::Writes,
-        ChangeStep::Transfer => Mark::Holds,
-        ChangeStep::Read => Mark::Reads,
+        ChangeStep::Write => Mark::Write,
+        ChangeStep::Transfer => Mark::Transfer,
+        ChangeStep::Read => Mark::Read,
     }
 }
 
 /// The step that follows once all members have made this mark; `None` if the change is complete.
 fn step_after(mark: Mark) -> Option<ChangeStep> {
     match mark {
-        Mark::Known => Some(ChangeStep::Write),
-        Mark::Writes => Some(ChangeStep::Transfer),
-        Mark::Holds => Some(ChangeStep::Read),
-        Mark::Reads | Mark::Stored => None,
+        Mark::None => Some(ChangeStep::Write),
+        Mark::Write => Some(ChangeStep::Transfer),
+        Mark::Transfer => Some(ChangeStep::Read),
+        Mark::Read | Mark::All => None,
     }
 }
 
@@ -91,7 +91,7 @@ impl Membership {
             return;
         }
         self.reached.insert(core);
-        let cores = self.own().start.cores.count;
+        let cores = self.own().boot.shard_map.count;
         let mark = mark_after(step);
         if (0..cores).all(|core| self.reached.contains(&CoreId(core))) && self.mark < mark {
             self.mark = mark;
@@ -106,7 +106,7 @@ impl Membership {
             return;
         }
         let Some(step) = self.least_mark(pending.id()).and_then(step_after) else {
-            return self.adopt(Layouts { stored: pending, pending: None }, Mark::Stored);
+            return self.adopt(Layouts { stored: pending, pending: None }, Mark::All);
         };
         // A node that was replaced during the change has no marks, so the others stay in their step until it has.
         if self.step < step {
@@ -117,7 +117,7 @@ impl Membership {
 
     /// The lowest mark of all members that the change waits for; `None` if there are none.
     fn least_mark(&self, stamp: LayoutId) -> Option<Mark> {
-        let mark_of = |node| self.rows.get(node).map_or(Mark::Known, |row| row.progress.mark_of(stamp));
+        let mark_of = |node| self.rows.get(node).map_or(Mark::None, |row| row.progress.completed_for(stamp));
         self.awaited().map(mark_of).min()
     }
 
@@ -149,7 +149,7 @@ impl Membership {
         if !is_known && !self.is_valid(layout, before.as_deref()) {
             return;
         }
-        self.adopt(Layouts { stored: Arc::clone(layout), pending: None }, Mark::Stored);
+        self.adopt(Layouts { stored: Arc::clone(layout), pending: None }, Mark::All);
     }
 
     /// Another member has this pending layout.
@@ -163,8 +163,8 @@ impl Membership {
         if !known.is_none_or(wins) || !self.is_valid(layout, Some(&stored)) {
             return;
         }
-        self.effects.extend(known.map(|stamp| Effect::Note(Note::Outdone { stamp })));
-        self.adopt(Layouts { stored, pending: Some(Arc::clone(layout)) }, Mark::Known);
+        self.effects.extend(known.map(|stamp| Effect::Event(Note::Outdone { layout_id: stamp })));
+        self.adopt(Layouts { stored, pending: Some(Arc::clone(layout)) }, Mark::None);
     }
 
     /// Whether this node may give up its pending layout for this rival. It may if no member can ever read by the
@@ -172,7 +172,7 @@ impl Membership {
     /// switched to the rival.
     fn may_give_up(&self, rival: LayoutId) -> bool {
         let others = self.awaited().filter(|node| *node != self.me).filter_map(|node| self.rows.get(node));
-        self.mark < Mark::Holds || others.into_iter().any(|row| row.progress.stamp == rival)
+        self.mark < Mark::Transfer || others.into_iter().any(|row| row.progress.layout_id == rival)
     }
 
     fn is_valid(&mut self, layout: &Layout, before: Option<&Layout>) -> bool {
@@ -183,7 +183,7 @@ impl Membership {
             Some(before) => layout.validate(Some(before)),
         };
         let Err(rule) = checked else { return true };
-        self.effects.push(Effect::Note(Note::InvalidLayout { stamp: layout.id(), rule }));
+        self.effects.push(Effect::Event(Note::InvalidLayout { layout_id: layout.id(), rule }));
         false
     }
 
@@ -194,18 +194,25 @@ impl Membership {
         }
         self.is_dirty = false;
         let advances = self.take_watermark_increment();
-        let progress = Progress { stamp: self.newest.stamp(), mark: self.mark };
+        let progress = Progress { layout_id: self.newest.stamp(), completed: self.mark };
         let mut rows = self.rows.clone();
         let own = rows.get_mut(self.me).expect("a node has a row of its own");
-        own.progress.join(progress);
+        own.progress.merge(progress);
         own.watermark.current = own.watermark.current.saturating_add(advances.into());
         let watermark = own.watermark.current;
         let orders = std::mem::take(&mut self.orders);
         self.writing = Some(Writing { layouts: self.newest.clone(), progress: own.progress, watermark, orders });
         let (cluster, partitions, me) = (self.cluster, self.partitions, self.me);
         let Layouts { stored, pending } = self.newest.clone();
-        let durable =
-            Durable { cluster, context_key: self.context_key, partitions, me, rows, layout: Some(stored), pending };
+        let durable = Durable {
+            cluster,
+            context_key: self.context_key,
+            partitions,
+            me,
+            members: rows,
+            layout: Some(stored),
+            pending,
+        };
         self.effects.push(Effect::Persist(Box::new(durable)));
     }
 
@@ -214,7 +221,7 @@ impl Membership {
         if !is_durable {
             (self.is_dirty, self.awaits_retry) = (true, true);
             self.orders.extend(orders);
-            self.effects.push(Effect::Note(Note::NotPersisted));
+            self.effects.push(Effect::Event(Note::PersistFailed));
             return self.set(self.now.instant + PERSIST_RETRY, Alarm::Persist);
         }
         self.own_mut().watermark.current = watermark;
@@ -223,9 +230,9 @@ impl Membership {
             self.set(self.now.instant, Alarm::Reach);
         }
         if self.own().progress != progress {
-            let Progress { stamp, mark } = progress;
-            if matches!(mark, Mark::Writes | Mark::Holds | Mark::Reads) {
-                self.effects.push(Effect::Note(Note::Marked { stamp, mark }));
+            let Progress { layout_id: stamp, completed: mark } = progress;
+            if matches!(mark, Mark::Write | Mark::Transfer | Mark::Read) {
+                self.effects.push(Effect::Event(Note::Marked { layout_id: stamp, completed: mark }));
             }
             self.own_mut().progress = progress;
             self.digest = self.rows.digest();
@@ -250,11 +257,11 @@ impl Membership {
         self.reached.clear();
         if let Some(pending) = &self.layouts.pending {
             let (stamp, nodes) = (pending.id(), pending.nodes().len());
-            self.effects.push(Effect::Note(Note::Pending { stamp, nodes }));
+            self.effects.push(Effect::Event(Note::Pending { layout_id: stamp, nodes }));
         }
         if before.stored.id() != self.layouts.stored.id() {
             let (stamp, nodes) = (self.layouts.stored.id(), self.layouts.stored.nodes().len());
-            self.effects.push(Effect::Note(Note::Layout { stamp, nodes }));
+            self.effects.push(Effect::Event(Note::Layout { layout_id: stamp, nodes }));
             self.noted_data = false;
             self.retire(&before.stored);
         }
@@ -276,7 +283,7 @@ impl Membership {
     /// The nodes of a layout that are in this state, and have the data directory that the layout names.
     fn nodes_in(&self, layout: &Layout, state: RowState) -> Vec<NodeId> {
         let is_in = |placed: &&LayoutNode| {
-            self.rows.get(placed.id).is_some_and(|row| row.state == state && row.incarnation == placed.data_dir_id)
+            self.rows.get(placed.id).is_some_and(|row| row.state == state && row.data_dir_id == placed.data_dir_id)
         };
         layout.nodes().iter().filter(is_in).map(|placed| placed.id).collect()
     }
@@ -295,7 +302,7 @@ impl Membership {
     pub(super) fn end_leave(&mut self) {
         let stamp = self.layouts.stored.id();
         let is_over = self.own().state == RowState::Leaving && 2 <= self.empty_reports;
-        let knows = |node| self.rows.get(node).is_some_and(|row| row.progress.mark_of(stamp) == Mark::Stored);
+        let knows = |node| self.rows.get(node).is_some_and(|row| row.progress.completed_for(stamp) == Mark::All);
         if is_over && self.awaited().all(knows) {
             self.advance_rows(&[self.me], RowState::Removed);
             self.has_news = true;

@@ -47,7 +47,7 @@ use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub use admission::{Past, may_join};
+pub use admission::{Past, admit};
 pub use clocks::Clocks;
 pub use founding::{Candidate, Decision};
 pub use io::{
@@ -69,7 +69,7 @@ use crate::causality::ContextKey;
 
 /// Most bytes of SWIM in one packet. With all headers, such a packet has at most 1,280 bytes, which every IPv6 path
 /// carries without fragments.
-pub const PAYLOAD_BYTES_MAX: usize = 1_110;
+pub const MAX_SWIM_PAYLOAD_BYTES: usize = 1_110;
 
 /// What a membership starts with.
 #[derive(Clone, Debug)]
@@ -80,17 +80,17 @@ pub struct MembershipConfig {
     pub partitions: u16,
     pub name: Arc<str>,
     /// Random id of the node's data directory.
-    pub incarnation: u128,
+    pub data_dir_id: u128,
     /// This start of the data directory, with the node's addresses.
-    pub start: RowStart,
+    pub boot: RowStart,
     /// The node's zone; `None` keeps the zone in the member table.
     pub zone: Option<Arc<str>>,
     /// The node's weight; `None` keeps the weight in the member table.
     pub weight: Option<u32>,
     /// What the node knew when it stopped; `None` if it bootstraps a cluster alone.
-    pub known: Option<Durable>,
+    pub persisted: Option<Durable>,
     /// Copies and quorums, if the node bootstraps a cluster alone.
-    pub wanted: ReplicationConfig,
+    pub replication: ReplicationConfig,
     /// Whether joins are committed without an operator, even while members hold data.
     pub auto_join: bool,
     /// Addresses at which members may be found, in addition to those in the member table.
@@ -166,23 +166,23 @@ impl Membership {
     ///
     /// # Panics
     /// If `config.known` belongs to another node or cluster. The caller has checked that.
-    pub fn begin(now: Now, config: MembershipConfig, effects: &mut Vec<Effect>) -> Membership {
+    pub fn new(now: Now, config: MembershipConfig, effects: &mut Vec<Effect>) -> Membership {
         let me = NodeId::from_name(&config.name);
-        let known = config.known.as_ref();
+        let known = config.persisted.as_ref();
         assert!(
             known.is_none_or(|known| known.me == me && known.cluster == config.cluster),
             "another node's knowledge"
         );
-        let mut rows = known.map(|known| known.rows.clone()).unwrap_or_default();
+        let mut rows = known.map(|known| known.members.clone()).unwrap_or_default();
         let row = own_row(me, &config, rows.get(me));
-        rows.join_row(row.clone());
-        let founding = || Arc::new(Layout::bootstrap(config.partitions, config.wanted, layout_row(&row)));
+        rows.merge_record(row.clone());
+        let founding = || Arc::new(Layout::bootstrap(config.partitions, config.replication, layout_row(&row)));
         let stored = known.and_then(|known| known.layout.clone()).unwrap_or_else(founding);
         let layouts = Layouts { stored, pending: known.and_then(|known| known.pending.clone()) };
-        let epoch = (u64::from(row.generation) << 48) | config.start.count;
-        let session = Session { epoch, renewals: 0, stamp: config.start.stamp };
-        let identity = Identity { node: me, session, address: config.start.address };
-        let mark = layouts.pending.as_ref().map_or(Mark::Stored, |pending| row.progress.mark_of(pending.id()));
+        let epoch = (u64::from(row.generation) << 48) | config.boot.count;
+        let session = Session { epoch, renewals: 0, stamp: config.boot.id };
+        let identity = Identity { node: me, session, address: config.boot.address };
+        let mark = layouts.pending.as_ref().map_or(Mark::All, |pending| row.progress.completed_for(pending.id()));
         let mut membership = Membership {
             me,
             cluster: config.cluster,
@@ -237,28 +237,28 @@ impl Membership {
         std::mem::swap(&mut self.effects, effects);
         match input {
             Input::Packet { from, transport, packet } => self.on_packet(from, transport, &packet),
-            Input::Request { id, from, request: MemberRequest::Compare(theirs) } => {
-                let mut knowledge = self.knowledge();
-                let has_left = theirs.rows.get(from).is_some_and(Row::is_removed);
+            Input::Request { id, from, request: MemberRequest::PushPull(theirs) } => {
+                let mut knowledge = self.cluster_state();
+                let has_left = theirs.members.get(from).is_some_and(Row::is_removed);
                 if has_left && (self.is_dirty || self.writing.is_some()) {
                     // The node stops when another member confirms that it has left. That member must still know after a
                     // crash.
-                    knowledge.rows.leave_out_removed(from);
+                    knowledge.members.leave_out_removed(from);
                 }
-                let answer = Answer::Knowledge(Box::new(knowledge));
-                self.effects.push(Effect::Answer { id, answer });
+                let answer = Answer::State(Box::new(knowledge));
+                self.effects.push(Effect::Answer { id, response: answer });
                 self.note_refused_image(from, &theirs);
                 self.learn(&theirs);
             }
-            Input::Answered { exchange, answer } => self.on_answered(exchange, answer),
+            Input::Answered { exchange, result: answer } => self.on_answered(exchange, answer),
             Input::Persisted(is_durable) => self.on_persisted(is_durable),
-            Input::Holds(is_held) => self.on_holds(is_held),
+            Input::HasData(is_held) => self.on_holds(is_held),
             Input::Appended => self.has_appended = true,
-            Input::Differs(stamp) => self.on_differs(stamp),
-            Input::Order { id, order } => self.on_order(id, order),
-            Input::Reached { core, stamp, step } => self.on_reached(core, stamp, step),
+            Input::PeerLayout(stamp) => self.on_differs(stamp),
+            Input::Order { id, command: order } => self.on_order(id, order),
+            Input::Reached { core, layout_id: stamp, step } => self.on_reached(core, stamp, step),
             Input::Seeds(seeds) => self.seeds = seeds,
-            Input::Moved(address) => self.move_to(address),
+            Input::AddressChanged(address) => self.move_to(address),
             Input::Leave => {
                 self.swim.leave();
                 self.carry(None);
@@ -270,17 +270,17 @@ impl Membership {
     }
 
     /// When the next [`Input::Tick`] is due; `None` if no tick is needed.
-    pub fn wakes_at(&self) -> Option<Instant> {
+    pub fn next_deadline(&self) -> Option<Instant> {
         self.alarms.first_key_value().map(|((due, _), _)| *due).filter(|_| !self.is_refused)
     }
 
     /// Everything that this node knows, as it tells others.
-    pub fn knowledge(&self) -> Knowledge {
+    pub fn cluster_state(&self) -> Knowledge {
         Knowledge {
             cluster: Some(self.cluster),
             context_key: Some(self.context_key),
             partitions: self.partitions,
-            rows: self.rows.clone(),
+            members: self.rows.clone(),
             up: self.rows.iter().map(|row| row.node).filter(|node| self.is_up(*node)).collect(),
             layout: Some(Arc::clone(&self.layouts.stored)),
             pending: self.layouts.pending.clone(),
@@ -288,7 +288,7 @@ impl Membership {
     }
 
     /// The member table.
-    pub fn rows(&self) -> &MemberTable {
+    pub fn members(&self) -> &MemberTable {
         &self.rows
     }
 
@@ -297,9 +297,9 @@ impl Membership {
         &self.clocks
     }
 
-    /// Whether the membership needs [`Input::Holds`].
-    pub fn needs_holdings(&self) -> bool {
-        self.has_begun && (!self.own().holds_data || self.own().state == RowState::Leaving)
+    /// Whether the membership needs [`Input::HasData`].
+    pub fn needs_data_report(&self) -> bool {
+        self.has_begun && (!self.own().has_data || self.own().state == RowState::Leaving)
     }
 
     /// Whether a member is down.
@@ -309,11 +309,11 @@ impl Membership {
 
     /// Tells the members this node's new address. The address for HTTP changes too, if it had the same host.
     fn move_to(&mut self, address: SocketAddr) {
-        let start = &mut self.own_mut().start;
+        let start = &mut self.own_mut().boot;
         if start.http.ip() == start.address.ip() {
             start.http.set_ip(address.ip());
         }
-        (start.address, start.moves) = (address, start.moves + 1);
+        (start.address, start.address_version) = (address, start.address_version + 1);
         self.on_table_changed();
         self.swim.move_to(address);
         self.carry(None);
@@ -324,23 +324,23 @@ impl Membership {
             return;
         }
         if self.rows.get(packet.sender).is_some_and(|row| !row.is_removed()) {
-            self.clocks.receive(self.now, packet.sender, packet.times);
+            self.clocks.receive(self.now, packet.sender, packet.timestamps);
         }
         self.learn_watermark(packet);
         self.learn_udp(packet, transport);
         self.swim.on_payload(&packet.payload);
         self.carry(Some((packet.sender, transport)));
-        if packet.layout != self.layouts.stamp() || packet.rows != self.digest {
-            let address = self.rows.get(packet.sender).map_or(from, |row| row.start.address);
+        if packet.layout != self.layouts.stamp() || packet.table_digest != self.digest {
+            let address = self.rows.get(packet.sender).map_or(from, |row| row.boot.address);
             self.compare_soon(packet.sender, address);
         }
     }
 
     fn on_holds(&mut self, is_held: bool) {
-        let (state, holds_data) = (self.own().state, self.own().holds_data);
+        let (state, holds_data) = (self.own().state, self.own().has_data);
         self.empty_reports = if is_held || state != RowState::Leaving { 0 } else { self.empty_reports + 1 };
         if is_held && !holds_data {
-            self.own_mut().holds_data = true;
+            self.own_mut().has_data = true;
             self.on_table_changed();
         }
     }
@@ -385,11 +385,11 @@ impl Membership {
 /// The node's row for this start, based on its row of the last start.
 fn own_row(me: NodeId, config: &MembershipConfig, before: Option<&Row>) -> Row {
     let mut row = match before {
-        Some(before) if before.incarnation == config.incarnation => before.clone(),
-        _ => Row::staged(Arc::clone(&config.name), 0, config.incarnation, config.start.clone()),
+        Some(before) if before.data_dir_id == config.data_dir_id => before.clone(),
+        _ => Row::staged(Arc::clone(&config.name), 0, config.data_dir_id, config.boot.clone()),
     };
     row.watermark = row.recovered_watermark();
-    row.start = config.start.clone();
+    row.boot = config.boot.clone();
     if let Some(zone) = &config.zone {
         row.zone.set(me, Arc::clone(zone));
     }
@@ -402,7 +402,7 @@ fn own_row(me: NodeId, config: &MembershipConfig, before: Option<&Row>) -> Row {
 fn layout_row(row: &Row) -> LayoutNode {
     LayoutNode {
         id: row.node,
-        data_dir_id: row.incarnation,
+        data_dir_id: row.data_dir_id,
         zone: Arc::clone(&row.zone.value),
         weight: row.weight.value,
     }

@@ -38,7 +38,7 @@ pub enum Order {
 pub struct Staged {
     pub node: NodeId,
     pub name: Arc<str>,
-    pub what: StagedChange,
+    pub kind: StagedChange,
 }
 
 /// A change of one node, which the next commit makes.
@@ -53,7 +53,7 @@ pub enum StagedChange {
     Remove,
     /// An empty data directory takes the place of the node. `is_there` says whether a node with that
     /// directory has joined.
-    Replace { is_there: bool },
+    Replace { has_joined: bool },
     /// The node gets another weight.
     Weight { from: u32, to: u32 },
     /// The node gets another zone.
@@ -70,9 +70,9 @@ pub struct Plan {
     /// The load of every node in the present or the next layout.
     pub loads: Vec<PlannedLoad>,
     /// Number of copies of each partition in the next layout.
-    pub copies: usize,
+    pub replication_factor: usize,
     /// Why a commit would be refused; `None` if it would succeed.
-    pub refusal: Option<OrderRefused>,
+    pub error: Option<OrderRefused>,
 }
 
 /// The load of a node before and after the staged changes.
@@ -100,7 +100,7 @@ pub enum OrderRefused {
         "node \"{name}\" has no place in the layout: it waits for one, or is leaving. To withdraw the node, stop it, \
          and run `sloop cluster remove {name}`"
     )]
-    NotPlaced { name: Arc<str> },
+    NotInLayout { name: Arc<str> },
     #[error("node \"{name}\" is up: use `sloop cluster leave {name}`, so that the node hands over its data first")]
     StillUp { name: Arc<str> },
     #[error(
@@ -115,16 +115,16 @@ pub enum OrderRefused {
          has ended; only nodes that are down can be removed before",
         .pending.number
     )]
-    UnderWay { pending: LayoutId },
+    ChangeInProgress { pending: LayoutId },
     #[error(
         "{} {} not respond, and a change waits for every member: start the missing nodes, or stage `sloop cluster \
          remove` or `replace` for nodes that do not come back",
         .names.join(", "),
         if .names.len() == 1 { "does" } else { "do" }
     )]
-    Silent { names: Vec<String> },
+    Unresponsive { names: Vec<String> },
     #[error("{left} nodes would be left, but every key has {n} copies: add nodes first")]
-    TooFewCopies { left: usize, n: u8 },
+    TooFewNodes { left: usize, n: u8 },
     #[error(
         "{partitions} partitions have copies only on removed nodes, and would lose their data: start one of these nodes"
     )]
@@ -133,9 +133,9 @@ pub enum OrderRefused {
         "{partitions} partitions would have too few owners with all of their data, because the change in progress \
          moves them to the nodes that you remove: start one of these nodes, or replace it (`sloop cluster replace`)"
     )]
-    LosesOwners { partitions: u32 },
+    LosesReplicas { partitions: u32 },
     #[error("node \"{name}\" is to be replaced: start it on an empty --data-dir with --name {name} and --join first")]
-    NotThereYet { name: Arc<str> },
+    ReplacementMissing { name: Arc<str> },
     /// A value is out of bounds.
     #[error("{reason}")]
     Invalid { reason: String },

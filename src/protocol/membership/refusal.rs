@@ -14,7 +14,7 @@ pub enum Refusal {
          seen start {seen}. Writes acknowledged since would be lost. Start the newest data directory of the node; if \
          that is lost, start on an empty --data-dir under a new --name with --join"
     )]
-    Behind { name: String, starts: u64, seen: u64 },
+    OldBoot { name: String, starts: u64, seen: u64 },
     /// The image is from the node's last run.
     #[error(
         "this data directory is an old image of node \"{name}\": its cluster has seen the node continue after the \
@@ -34,12 +34,12 @@ pub enum Refusal {
         "this data directory is a copy: another one of node \"{name}\" was started too, from the same image. Only \
          one of them may serve: stop this one, and start a new node on an empty --data-dir with --name and --join"
     )]
-    Clone { name: String },
+    Cloned { name: String },
     #[error(
         "node \"{name}\" already runs at {address}: stop that node first, or start this one on an empty --data-dir \
          with another --name and --join"
     )]
-    Running { name: String, address: SocketAddr },
+    AlreadyRunning { name: String, address: SocketAddr },
     #[error(
         "node \"{name}\" was removed from its cluster, which no longer accepts its data directory: start on an empty \
          --data-dir with --join"
@@ -67,7 +67,7 @@ pub enum Refusal {
             None => "found another cluster for more nodes".to_owned(),
         }
     )]
-    Full { free: Option<String> },
+    TableFull { free: Option<String> },
     #[error(
         "node \"{name}\" was replaced by another data directory, at {address}, and the cluster no longer accepts this \
          one: start on an empty --data-dir under another --name with --join"
@@ -88,5 +88,5 @@ pub enum Refusal {
         "this data directory belongs to cluster {ours}, and --join names a node of cluster {theirs}: start without \
          --join, or choose an empty --data-dir"
     )]
-    Foreign { ours: ClusterId, theirs: ClusterId },
+    WrongCluster { ours: ClusterId, theirs: ClusterId },
 }

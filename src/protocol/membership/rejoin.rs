@@ -61,7 +61,7 @@ impl Membership {
         }
         self.swim.expire_inherited(now);
         for (at, node) in missing.iter().enumerate() {
-            let address = self.rows.get(*node).expect("it is one of the rows").start.address;
+            let address = self.rows.get(*node).expect("it is one of the rows").boot.address;
             self.swim.announce(*node, address);
             if is_alone && at == 0 {
                 self.compare_soon(*node, address);
@@ -81,7 +81,7 @@ impl Membership {
     /// Asks the node at one of the configured addresses for everything that it knows, since a missing member may have a
     /// new address. Skips the addresses of members that respond.
     fn ask_seed(&mut self) {
-        let met = self.rows.iter().filter(|row| self.is_up(row.node)).map(|row| row.start.address);
+        let met = self.rows.iter().filter(|row| self.is_up(row.node)).map(|row| row.boot.address);
         let met: BTreeSet<SocketAddr> = met.collect();
         let unmet: Vec<SocketAddr> = self.seeds.iter().copied().filter(|seed| !met.contains(seed)).collect();
         if !unmet.is_empty() {

@@ -3,7 +3,7 @@
 //! Such a node lacks writes that it has acknowledged, and may hold values whose tombstones were garbage-collected
 //! since. The start count only reveals images from an earlier run. For images from the last run, each node increments a
 //! durable counter, its [`Watermark`], and sends it with every gossip packet. A node whose disk has a lower watermark
-//! than its peers have seen may not start ([`Past::may_start`](super::Past::may_start)). If it started while no peer
+//! than its peers have seen may not start ([`Past::check_restart`](super::Past::may_start)). If it started while no peer
 //! responded, the first exchange reveals the rollback, and the node stops.
 
 use std::sync::Arc;
@@ -25,12 +25,12 @@ impl Row {
     /// Returns the watermark of a start that finds this row on its disk.
     pub(super) fn recovered_watermark(&self) -> Watermark {
         let current = self.watermark.current;
-        Watermark { current, recovered: current, recovered_from: self.start.stamp }
+        Watermark { current, recovered: current, recovered_from: self.boot.id }
     }
 
     /// Whether this start replaces the run `other` in a merge, although it recovered less than that run had written.
     fn rolls_back(&self, other: &Row) -> bool {
-        (self.start.count, self.start.stamp) > (other.start.count, other.start.stamp)
+        (self.boot.count, self.boot.id) > (other.boot.count, other.boot.id)
             && self.watermark.recovered < other.watermark.current
     }
 }
@@ -59,7 +59,7 @@ impl Membership {
     pub(super) fn learn_watermark(&mut self, packet: &Packet) {
         if let Some(row) = self.rows.get_mut(packet.sender)
             && packet.watermark > row.watermark.current
-            && packet.sender_stamp() == Some(row.start.stamp)
+            && packet.sender_stamp() == Some(row.boot.id)
         {
             row.watermark.current = packet.watermark;
         }
@@ -68,20 +68,20 @@ impl Membership {
     /// Marks the nodes that turn out to run on an old image. This must precede the merge of the two tables, which keeps
     /// only the newest start of each node.
     pub(super) fn detect_rollbacks(&mut self, theirs: &Knowledge) {
-        for other in theirs.rows.iter() {
+        for other in theirs.members.iter() {
             let Some(row) = self.rows.get_mut(other.node) else { continue };
-            if row.is_rolled_back || row.life() != other.life() {
+            if row.is_rolled_back || row.identity() != other.identity() {
                 continue;
             }
             // `other` may come from an image that has run in isolation, whose watermark says nothing about the real
             // directory. It counts only if `row` continues that run, or if a peer reports it about this node.
-            let is_evidence = row.watermark.recovered_from == other.start.stamp || row.node == self.me;
+            let is_evidence = row.watermark.recovered_from == other.boot.id || row.node == self.me;
             let is_rolled_back =
                 other.is_rolled_back || other.rolls_back(row) || (is_evidence && row.rolls_back(other));
             // Of two starts with the same count, the one that loses the merge stops without a mark.
-            let is_fork = row.start.count == other.start.count && row.start.stamp != other.start.stamp;
+            let is_fork = row.boot.count == other.boot.count && row.boot.id != other.boot.id;
             if is_rolled_back || is_fork {
-                self.effects.push(Effect::Note(Note::Rollback { name: Arc::clone(&other.name) }));
+                self.effects.push(Effect::Event(Note::Rollback { name: Arc::clone(&other.name) }));
             }
             if is_rolled_back {
                 row.is_rolled_back = true;
@@ -93,11 +93,11 @@ impl Membership {
     /// Reports a node that has refused to start from an old image. It sends its row from that image, and no cluster.
     pub(super) fn note_refused_image(&mut self, from: NodeId, theirs: &Knowledge) {
         if theirs.cluster.is_none()
-            && let (Some(image), Some(row)) = (theirs.rows.get(from), self.rows.get(from))
-            && image.life() == row.life()
+            && let (Some(image), Some(row)) = (theirs.members.get(from), self.rows.get(from))
+            && image.identity() == row.identity()
             && image.watermark.current < row.watermark.current
         {
-            self.effects.push(Effect::Note(Note::Rollback { name: Arc::clone(&row.name) }));
+            self.effects.push(Effect::Event(Note::Rollback { name: Arc::clone(&row.name) }));
         }
     }
 }

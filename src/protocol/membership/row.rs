@@ -41,42 +41,42 @@ pub enum Intent {
 pub enum Mark {
     /// The member knows the pending layout.
     #[default]
-    Known,
+    None,
     /// The member writes by the pending layout.
-    Writes,
+    Write,
     /// The member holds all data that it owns in the pending layout.
-    Holds,
+    Transfer,
     /// The member reads by the pending layout.
-    Reads,
+    Read,
     /// The change is complete: the member uses only this layout.
-    Stored,
+    All,
 }
 
 /// The newest layout for which a member has made a mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Progress {
     /// Stamp of the layout; all zeros if there is none.
-    pub stamp: LayoutId,
+    pub layout_id: LayoutId,
     /// The highest mark that the member has made for this layout.
-    pub mark: Mark,
+    pub completed: Mark,
 }
 
 impl Progress {
     /// How far the member has come in the change to this layout.
-    pub fn mark_of(self, stamp: LayoutId) -> Mark {
-        match self.stamp.number.cmp(&stamp.number) {
-            std::cmp::Ordering::Greater => Mark::Stored,
-            std::cmp::Ordering::Equal if self.stamp == stamp => self.mark,
-            _ => Mark::Known,
+    pub fn completed_for(self, stamp: LayoutId) -> Mark {
+        match self.layout_id.number.cmp(&stamp.number) {
+            std::cmp::Ordering::Greater => Mark::All,
+            std::cmp::Ordering::Equal if self.layout_id == stamp => self.completed,
+            _ => Mark::None,
         }
     }
 
     /// Merges another report about the same member.
-    pub fn join(&mut self, other: Progress) {
-        if other.stamp.is_newer_than(self.stamp) {
+    pub fn merge(&mut self, other: Progress) {
+        if other.layout_id.is_newer_than(self.layout_id) {
             *self = other;
-        } else if other.stamp == self.stamp {
-            self.mark = self.mark.max(other.mark);
+        } else if other.layout_id == self.layout_id {
+            self.completed = self.completed.max(other.completed);
         }
     }
 }
@@ -87,25 +87,25 @@ pub struct Register<T> {
     /// Counts the changes, from 1. The first value of a node has counter 0.
     pub counter: u64,
     /// The node that made the last change. If two changes have the same counter, the one with the higher setter wins.
-    pub setter: NodeId,
+    pub writer: NodeId,
     /// The value of the setting.
     pub value: T,
 }
 
 impl<T: Ord> Register<T> {
     /// The first value of a node's setting.
-    pub fn first(setter: NodeId, value: T) -> Register<T> {
-        Register { counter: 0, setter, value }
+    pub fn new(setter: NodeId, value: T) -> Register<T> {
+        Register { counter: 0, writer: setter, value }
     }
 
     /// Changes the value, unless it is the same.
     pub fn set(&mut self, setter: NodeId, value: T) {
         if self.value != value {
-            *self = Register { counter: self.counter + 1, setter, value };
+            *self = Register { counter: self.counter + 1, writer: setter, value };
         }
     }
 
-    fn join(&mut self, other: Register<T>) {
+    fn merge(&mut self, other: Register<T>) {
         if *self < other {
             *self = other;
         }
@@ -118,20 +118,20 @@ pub struct RowStart {
     /// How often the data directory was started.
     pub count: u64,
     /// Random bits of the start.
-    pub stamp: u64,
+    pub id: u64,
     /// How often the node's address has changed since the start.
-    pub moves: u32,
+    pub address_version: u32,
     /// The address for clients, peers and gossip.
     pub address: SocketAddr,
     /// The address for HTTP.
     pub http: SocketAddr,
     /// How the node distributes partitions over its cores.
-    pub cores: ShardMap,
+    pub shard_map: ShardMap,
 }
 
 impl RowStart {
-    fn rank(&self) -> impl Ord + use<> {
-        (self.count, self.stamp, self.moves, self.address, self.http, self.cores.count, self.cores.salt)
+    fn merge_order(&self) -> impl Ord + use<> {
+        (self.count, self.id, self.address_version, self.address, self.http, self.shard_map.count, self.shard_map.salt)
     }
 }
 
@@ -142,7 +142,7 @@ pub struct Watermark {
     pub current: u32,
     /// The value that the newest start found on disk.
     pub recovered: u32,
-    /// The [`RowStart::stamp`] of the start that had written that value.
+    /// The [`RowStart::id`] of the start that had written that value.
     pub recovered_from: u64,
 }
 
@@ -155,17 +155,17 @@ pub struct Row {
     /// Counts the data directories that have had this name, from 0.
     pub generation: u32,
     /// Random id of the node's data directory.
-    pub incarnation: u128,
+    pub data_dir_id: u128,
     pub state: RowState,
     pub intent: Register<Intent>,
     pub progress: Progress,
     /// Whether the node was ever seen to hold data. This never becomes false again.
-    pub holds_data: bool,
+    pub has_data: bool,
     /// The node's zone: nodes in one zone may fail together.
     pub zone: Register<Arc<str>>,
     /// The node's share of the partitions, relative to the weights of other nodes; at least 1.
     pub weight: Register<u32>,
-    pub start: RowStart,
+    pub boot: RowStart,
     pub watermark: Watermark,
     /// Whether the node was found running on an old image of its data directory. It then has to be replaced.
     pub is_rolled_back: bool,
@@ -179,22 +179,22 @@ impl Row {
             node,
             name,
             generation,
-            incarnation,
+            data_dir_id: incarnation,
             state: RowState::Staged,
-            intent: Register::first(node, Intent::Stay),
+            intent: Register::new(node, Intent::Stay),
             progress: Progress::default(),
-            holds_data: false,
-            zone: Register::first(node, Arc::from("")),
-            weight: Register::first(node, 1),
-            start,
+            has_data: false,
+            zone: Register::new(node, Arc::from("")),
+            weight: Register::new(node, 1),
+            boot: start,
             watermark: Watermark::default(),
             is_rolled_back: false,
         }
     }
 
     /// Identifies the data directory of the node. The highest value wins.
-    pub fn life(&self) -> (u32, u128) {
-        (self.generation, self.incarnation)
+    pub fn identity(&self) -> (u32, u128) {
+        (self.generation, self.data_dir_id)
     }
 
     /// Whether the node is no longer a member.
@@ -203,29 +203,27 @@ impl Row {
     }
 
     /// Whether the node is known to have started. Only a node of the first layout has a row before its first start.
-    pub fn has_started(&self) -> bool {
-        self.start.count > 0
+    pub fn has_booted(&self) -> bool {
+        self.boot.count > 0
     }
 
     /// Merges another row of the same node.
-    pub fn join(&mut self, other: Row) {
-        if (self.life(), &self.name) < (other.life(), &other.name) {
+    pub fn merge(&mut self, other: Row) {
+        if (self.identity(), &self.name) < (other.identity(), &other.name) {
             *self = other;
-        } else if self.life() == other.life() && self.name == other.name {
+        } else if self.identity() == other.identity() && self.name == other.name {
             self.state = self.state.max(other.state);
-            self.intent.join(other.intent);
-            self.progress.join(other.progress);
-            self.holds_data |= other.holds_data;
-            self.zone.join(other.zone);
-            self.weight.join(other.weight);
+            self.intent.merge(other.intent);
+            self.progress.merge(other.progress);
+            self.has_data |= other.has_data;
+            self.zone.merge(other.zone);
+            self.weight.merge(other.weight);
             self.is_rolled_back |= other.is_rolled_back;
-            if (self.start.count, self.start.stamp, self.watermark)
-                < (other.start.count, other.start.stamp, other.watermark)
-            {
+            if (self.boot.count, self.boot.id, self.watermark) < (other.boot.count, other.boot.id, other.watermark) {
                 self.watermark = other.watermark;
             }
-            if self.start.rank() < other.start.rank() {
-                self.start = other.start;
+            if self.boot.merge_order() < other.boot.merge_order() {
+                self.boot = other.boot;
             }
         }
     }
@@ -236,26 +234,26 @@ impl Row {
         out.extend_from_slice(&self.node.0.to_le_bytes());
         text(out, &self.name);
         out.extend_from_slice(&self.generation.to_le_bytes());
-        out.extend_from_slice(&self.incarnation.to_le_bytes());
-        out.extend_from_slice(&[self.state as u8, self.progress.mark as u8, u8::from(self.holds_data)]);
+        out.extend_from_slice(&self.data_dir_id.to_le_bytes());
+        out.extend_from_slice(&[self.state as u8, self.progress.completed as u8, u8::from(self.has_data)]);
         out.push(u8::from(self.is_rolled_back));
-        out.extend_from_slice(&self.progress.stamp.number.to_le_bytes());
-        out.extend_from_slice(&self.progress.stamp.hash.to_le_bytes());
+        out.extend_from_slice(&self.progress.layout_id.number.to_le_bytes());
+        out.extend_from_slice(&self.progress.layout_id.hash.to_le_bytes());
         out.extend_from_slice(&self.intent.counter.to_le_bytes());
-        out.extend_from_slice(&self.intent.setter.0.to_le_bytes());
+        out.extend_from_slice(&self.intent.writer.0.to_le_bytes());
         out.push(self.intent.value as u8);
         out.extend_from_slice(&self.zone.counter.to_le_bytes());
-        out.extend_from_slice(&self.zone.setter.0.to_le_bytes());
+        out.extend_from_slice(&self.zone.writer.0.to_le_bytes());
         text(out, &self.zone.value);
         out.extend_from_slice(&self.weight.counter.to_le_bytes());
-        out.extend_from_slice(&self.weight.setter.0.to_le_bytes());
+        out.extend_from_slice(&self.weight.writer.0.to_le_bytes());
         out.extend_from_slice(&self.weight.value.to_le_bytes());
-        out.extend_from_slice(&self.start.count.to_le_bytes());
-        out.extend_from_slice(&self.start.stamp.to_le_bytes());
-        address(out, self.start.address);
-        address(out, self.start.http);
-        out.extend_from_slice(&self.start.cores.count.to_le_bytes());
-        out.extend_from_slice(&self.start.cores.salt.to_le_bytes());
+        out.extend_from_slice(&self.boot.count.to_le_bytes());
+        out.extend_from_slice(&self.boot.id.to_le_bytes());
+        address(out, self.boot.address);
+        address(out, self.boot.http);
+        out.extend_from_slice(&self.boot.shard_map.count.to_le_bytes());
+        out.extend_from_slice(&self.boot.shard_map.salt.to_le_bytes());
     }
 }
 
@@ -307,10 +305,10 @@ impl MemberTable {
     }
 
     /// Merges the row of one node. A full table accepts no new node.
-    pub fn join_row(&mut self, row: Row) {
+    pub fn merge_record(&mut self, row: Row) {
         let is_full = MAX_NODES <= self.0.len();
         match self.0.entry(row.node) {
-            Entry::Occupied(mut known) => known.get_mut().join(row),
+            Entry::Occupied(mut known) => known.get_mut().merge(row),
             Entry::Vacant(place) if !is_full => {
                 place.insert(row);
             }
@@ -319,9 +317,9 @@ impl MemberTable {
     }
 
     /// Merges another table. Returns whether this table has changed.
-    pub fn join(&mut self, other: &MemberTable) -> bool {
+    pub fn merge(&mut self, other: &MemberTable) -> bool {
         let before = self.digest();
-        other.iter().for_each(|row| self.join_row(row.clone()));
+        other.iter().for_each(|row| self.merge_record(row.clone()));
         self.digest() != before
     }
 
@@ -339,7 +337,7 @@ impl MemberTable {
 impl FromIterator<Row> for MemberTable {
     fn from_iter<I: IntoIterator<Item = Row>>(rows: I) -> MemberTable {
         let mut table = MemberTable::default();
-        rows.into_iter().for_each(|row| table.join_row(row));
+        rows.into_iter().for_each(|row| table.merge_record(row));
         table
     }
 }
@@ -353,7 +351,7 @@ mod tests {
     fn register<T: Clone + std::fmt::Debug>(values: impl Strategy<Value = T>) -> impl Strategy<Value = Register<T>> {
         (0..3_u64, 0..3_u64, values).prop_map(|(counter, setter, value)| Register {
             counter,
-            setter: NodeId(setter),
+            writer: NodeId(setter),
             value,
         })
     }
@@ -370,17 +368,17 @@ mod tests {
             (0..3_u64, 0..3_u64, 0..2_u32, 1..3_u16, 1..3_u16).prop_map(|(count, stamp, moves, port, cores)| {
                 RowStart {
                     count,
-                    stamp,
-                    moves,
+                    id: stamp,
+                    address_version: moves,
                     address: ([127, 0, 0, 1], port).into(),
                     http: ([127, 0, 0, 1], port + 1).into(),
-                    cores: ShardMap { count: cores, salt: stamp },
+                    shard_map: ShardMap { count: cores, salt: stamp },
                 }
             });
         let intent = prop_oneof![Just(Intent::Stay), Just(Intent::Leave), Just(Intent::Remove), Just(Intent::Replace)];
-        let marks = [Mark::Known, Mark::Writes, Mark::Holds, Mark::Reads, Mark::Stored];
+        let marks = [Mark::None, Mark::Write, Mark::Transfer, Mark::Read, Mark::All];
         let progress = (0..3_u64, 0..2_u64, prop::sample::select(marks.to_vec()))
-            .prop_map(|(number, hash, mark)| Progress { stamp: LayoutId { number, hash }, mark });
+            .prop_map(|(number, hash, mark)| Progress { layout_id: LayoutId { number, hash }, completed: mark });
         let zone = register("[ab]".prop_map(Arc::from));
         let staged = (state, register(intent), progress, any::<(bool, bool)>());
         (0..3_u64, "[ab]", 0..2_u32, 0..2_u128, staged, zone, register(1..4_u32), start).prop_map(
@@ -388,16 +386,16 @@ mod tests {
                 node: NodeId(node),
                 name: name.into(),
                 generation,
-                incarnation,
+                data_dir_id: incarnation,
                 state,
                 intent,
                 progress,
-                holds_data: flags.0,
+                has_data: flags.0,
                 is_rolled_back: flags.1,
-                watermark: Watermark { current: start.moves, ..Watermark::default() },
+                watermark: Watermark { current: start.address_version, ..Watermark::default() },
                 zone,
                 weight,
-                start,
+                boot: start,
             },
         )
     }
@@ -407,7 +405,7 @@ mod tests {
     }
 
     fn joined(mut one: MemberTable, other: &MemberTable) -> MemberTable {
-        one.join(other);
+        one.merge(other);
         one
     }
 

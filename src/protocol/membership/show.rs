@@ -34,7 +34,7 @@ impl Membership {
                 // A member that appears for the first time, and is down, has not gone down.
                 if before.unwrap_or(Liveness::Down) != member.liveness {
                     let (name, liveness) = (Arc::clone(&member.name), member.liveness);
-                    self.effects.push(Effect::Note(Note::Liveness { name, liveness }));
+                    self.effects.push(Effect::Event(Note::Liveness { name, liveness }));
                 }
             }
         }
@@ -75,11 +75,11 @@ impl Membership {
         Member {
             node: row.node,
             name: Arc::clone(&row.name),
-            data_dir_id: row.incarnation,
+            data_dir_id: row.data_dir_id,
             is_removed,
-            address: row.start.address,
-            http: row.start.http,
-            cores: row.start.cores,
+            address: row.boot.address,
+            http: row.boot.http,
+            cores: row.boot.shard_map,
             liveness,
         }
     }

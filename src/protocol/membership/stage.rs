@@ -24,7 +24,11 @@ impl Membership {
                 None if self.joins(row) => vec![StagedChange::Join],
                 None => Vec::new(),
             };
-            all.extend(whats.into_iter().map(|what| Staged { node: row.node, name: Arc::clone(&row.name), what }));
+            all.extend(whats.into_iter().map(|what| Staged {
+                node: row.node,
+                name: Arc::clone(&row.name),
+                kind: what,
+            }));
         }
         all
     }
@@ -56,8 +60,8 @@ impl Membership {
             stored: self.newest.stored.id(),
             pending: self.newest.pending.as_ref().map(|pending| pending.id()),
             loads: self.loads(base, next),
-            copies: next.replica_count(),
-            refusal: self.check_commit(&staged, &rows).err(),
+            replication_factor: next.replica_count(),
+            error: self.check_commit(&staged, &rows).err(),
             staged,
         }
     }
@@ -77,31 +81,31 @@ impl Membership {
     /// Checks whether the staged changes can be committed.
     pub(super) fn check_commit(&self, staged: &[Staged], rows: &[LayoutNode]) -> Result<(), OrderRefused> {
         if let Some(pending) = &self.newest.pending {
-            return Err(OrderRefused::UnderWay { pending: pending.id() });
+            return Err(OrderRefused::ChangeInProgress { pending: pending.id() });
         }
         if staged.is_empty() {
             return Err(OrderRefused::NothingStaged);
         }
-        for Staged { node, name, what } in staged {
+        for Staged { node, name, kind: what } in staged {
             let (is_up, name) = (self.is_up(*node), Arc::clone(name));
             match what {
                 StagedChange::Remove if is_up && !self.is_removed(*node) => return Err(OrderRefused::StillUp { name }),
-                StagedChange::Replace { is_there: false } if is_up => return Err(OrderRefused::StillUp { name }),
-                StagedChange::Replace { is_there: false } => return Err(OrderRefused::NotThereYet { name }),
+                StagedChange::Replace { has_joined: false } if is_up => return Err(OrderRefused::StillUp { name }),
+                StagedChange::Replace { has_joined: false } => return Err(OrderRefused::ReplacementMissing { name }),
                 _ => {}
             }
         }
         let base = self.newest.newest();
         let (left, n) = (rows.len(), base.replication().n);
         if left == 0 || left < base.replica_count().min(usize::from(n)) {
-            return Err(OrderRefused::TooFewCopies { left, n });
+            return Err(OrderRefused::TooFewNodes { left, n });
         }
         let leaves: BTreeSet<NodeId> = removals(staged).collect();
         let nodes: BTreeSet<NodeId> = base.nodes().iter().chain(rows).map(|row| row.id).collect();
         let awaited = nodes.into_iter().filter(|node| !leaves.contains(node) && !self.is_removed(*node));
         let silent: Vec<String> = awaited.filter(|node| !self.is_up(*node)).map(|node| self.name_of(node)).collect();
         if !silent.is_empty() {
-            return Err(OrderRefused::Silent { names: silent });
+            return Err(OrderRefused::Unresponsive { names: silent });
         }
         self.check_lost(&leaves)
     }
@@ -111,7 +115,7 @@ impl Membership {
     pub(super) fn check_lost(&self, leaves: &BTreeSet<NodeId>) -> Result<(), OrderRefused> {
         let base = &self.newest.stored;
         let is_source = |row: &LayoutNode| {
-            let has_its_data = self.rows.get(row.id).is_some_and(|own| own.incarnation == row.data_dir_id);
+            let has_its_data = self.rows.get(row.id).is_some_and(|own| own.data_dir_id == row.data_dir_id);
             has_its_data && !leaves.contains(&row.id) && !self.is_removed(row.id)
         };
         let sources: Vec<bool> = base.nodes().iter().map(is_source).collect();
@@ -137,7 +141,7 @@ impl Membership {
         let unsafe_count = (0..pending.partitions()).filter(|partition| !is_safe(Partition(*partition))).count();
         match unsafe_count {
             0 => Ok(()),
-            partitions => Err(OrderRefused::LosesOwners { partitions: count(partitions) }),
+            partitions => Err(OrderRefused::LosesReplicas { partitions: count(partitions) }),
         }
     }
 
@@ -148,12 +152,12 @@ impl Membership {
 
 /// Nodes that are to leave without handing over their data.
 pub(super) fn removals(staged: &[Staged]) -> impl Iterator<Item = NodeId> {
-    staged.iter().filter(|staged| staged.what == StagedChange::Remove).map(|staged| staged.node)
+    staged.iter().filter(|staged| staged.kind == StagedChange::Remove).map(|staged| staged.node)
 }
 
 /// Whether the node loses its place.
 fn loses_place(row: &Row, placed: &LayoutNode) -> bool {
-    let is_same = row.incarnation == placed.data_dir_id;
+    let is_same = row.data_dir_id == placed.data_dir_id;
     let loses = match row.intent.value {
         Intent::Leave => is_same,
         Intent::Remove => true,
@@ -164,7 +168,7 @@ fn loses_place(row: &Row, placed: &LayoutNode) -> bool {
 
 /// The staged changes of a node that has a place in the newest layout.
 fn staged_of_placed(row: &Row, placed: &LayoutNode) -> Vec<StagedChange> {
-    let is_same = row.incarnation == placed.data_dir_id;
+    let is_same = row.data_dir_id == placed.data_dir_id;
     match row.intent.value {
         _ if row.state == RowState::Removed => return vec![StagedChange::Remove],
         Intent::Leave if is_same => return vec![StagedChange::Leave],
@@ -174,7 +178,7 @@ fn staged_of_placed(row: &Row, placed: &LayoutNode) -> Vec<StagedChange> {
     }
     let mut all = Vec::new();
     if !is_same || row.intent.value == Intent::Replace {
-        all.push(StagedChange::Replace { is_there: !is_same });
+        all.push(StagedChange::Replace { has_joined: !is_same });
     }
     if row.weight.value != placed.weight {
         all.push(StagedChange::Weight { from: placed.weight, to: row.weight.value });

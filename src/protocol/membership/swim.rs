@@ -22,7 +22,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::SeedableRng;
 use sloop_wire::types::{Instant, NodeId};
 
-use super::{PAYLOAD_BYTES_MAX, Packet};
+use super::{MAX_SWIM_PAYLOAD_BYTES, Packet};
 use crate::ring::Liveness;
 
 /// The time between two probes that a node sends. Each node probes the others in turn. With three nodes, a silent node
@@ -247,7 +247,7 @@ fn config() -> foca::Config {
         max_transmissions: NonZeroU8::new(TRANSMISSIONS_MAX).expect("it is not zero"),
         suspect_to_down_after: SUSPICION,
         remove_down_after: Some(REMEMBER_DOWN),
-        max_packet_size: some(PAYLOAD_BYTES_MAX),
+        max_packet_size: some(MAX_SWIM_PAYLOAD_BYTES),
         notify_down_members: true,
         periodic_announce: Some(PeriodicParams { frequency: FEED_PERIOD, num_members: some(1) }),
         // The membership itself looks for members that are not up, at the addresses in the member table.

@@ -38,7 +38,7 @@ impl Membership {
         if LATE_MIN < late {
             self.stretch = (self.stretch + 1).min(STRETCH_MAX);
             if VERDICT_WAIT_MAX < late {
-                self.effects.push(Effect::Note(Note::Late { late }));
+                self.effects.push(Effect::Event(Note::Late { delay: late }));
             }
         }
         // Alarms that are set in this loop are due later than now, or the loop would never end.
@@ -80,7 +80,7 @@ impl Membership {
             let (sender, layout, rows) = (self.me, self.layouts.stamp(), self.digest);
             let times = self.clocks.times(self.now, to.node);
             let watermark = self.own().watermark.current;
-            let packet = Packet { sender, layout, rows, watermark, payload, times };
+            let packet = Packet { sender, layout, table_digest: rows, watermark, payload, timestamps: times };
             for &transport in self.transports(to.node, replies_to) {
                 self.effects.push(Effect::Send { to: to.address, transport, packet: packet.clone() });
             }

@@ -279,14 +279,14 @@ impl Guard {
     /// Returns the token with which this node asks another one for a path. It proves the cluster secret, and is valid
     /// for this path only. `None` if the nodes share no secret.
     pub fn node_token(&self, path: &str) -> Option<String> {
-        let proof = self.0.node_secret.as_ref()?.prove(NODE_TOKEN_PURPOSE, &[path.as_bytes()]);
+        let proof = self.0.node_secret.as_ref()?.sign(NODE_TOKEN_PURPOSE, &[path.as_bytes()]);
         Some(format!("{NODE_TOKEN}{}", hex::encode(proof)))
     }
 
     fn is_of_node(&self, token: &[u8], path: &str) -> bool {
         let proof = token.strip_prefix(NODE_TOKEN.as_bytes()).and_then(|digits| hex::decode(digits).ok());
         let Some((secret, proof)) = self.0.node_secret.as_ref().zip(proof) else { return false };
-        secret.verifies(NODE_TOKEN_PURPOSE, &[path.as_bytes()], &proof)
+        secret.verify(NODE_TOKEN_PURPOSE, &[path.as_bytes()], &proof)
     }
 }
 

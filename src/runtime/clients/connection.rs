@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sloop_protocol::codec::peer::{
-    PEER_BYTES_MAX, Question, decode_peer_request, encode_misunderstood, encode_peer_response, encode_probe, is_probe,
+    MAX_PEER_FRAME_BYTES, Question, decode_peer_request, encode_peer_error, encode_peer_response, encode_probe,
+    is_probe,
 };
 use sloop_protocol::peer::PeerResponse;
 use sloop_protocol::queueing_delay::QueueingDelay;
@@ -167,7 +168,7 @@ impl Connection {
         let Arrival { socket, tls, leftover, peer, slot, caller, version } = arrival;
         let (frame_bytes_max, answers_bytes_max, in_flight_max) = match caller {
             Caller::Client(_) => (MAX_REQUEST_FRAME_BYTES, ANSWERS_BYTES_MAX, CALLS_MAX),
-            Caller::Peer(_) => (PEER_BYTES_MAX, PEER_ANSWERS_BYTES_MAX, PEER_REQUESTS_MAX),
+            Caller::Peer(_) => (MAX_PEER_FRAME_BYTES, PEER_ANSWERS_BYTES_MAX, PEER_REQUESTS_MAX),
         };
         let mut stream = Stream::new(now, (socket, tls, &leftover, peer), frame_bytes_max, KEPT_BYTES)?;
         if let Caller::Peer(_) = caller {
@@ -410,7 +411,7 @@ impl Connection {
     pub fn refuse(&self, id: CorrelationId, failure: &ServerError) -> usize {
         match self.caller {
             Caller::Client(_) => self.answer(id, &ClientResponse::Single(Err(failure.clone()))),
-            Caller::Peer(_) => self.end(id, |out| encode_misunderstood(out, id, failure)),
+            Caller::Peer(_) => self.end(id, |out| encode_peer_error(out, id, failure)),
         }
     }
 

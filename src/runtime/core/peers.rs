@@ -30,7 +30,7 @@ const COMPARED_AGAIN: Duration = Duration::from_millis(100);
 
 impl Core {
     pub(super) fn on_peer_request(&mut self, connection: &Rc<Connection>, id: CorrelationId, question: wire::Question) {
-        let wire::Question { sender, deadline_ms, request } = question;
+        let wire::Question { sender, timeout_ms: deadline_ms, request } = question;
         let partition = request.partition(self.parts.ring);
         if !self.parts.ring.contains(partition) {
             let reason = format!("there is no partition {partition}");

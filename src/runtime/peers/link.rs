@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use sloop_protocol::codec::peer::{
-    PEER_BYTES_MAX, PeerRequestTooLarge, decode_peer_response, encode_peer_request, encode_probe, is_probe,
+    MAX_PEER_FRAME_BYTES, PeerRequestTooLarge, decode_peer_response, encode_peer_request, encode_probe, is_probe,
     is_saturated,
 };
 use sloop_protocol::ids::PeerRequestId;
@@ -118,7 +118,7 @@ impl Link {
     pub fn new(token: u64, now: Instant, to: End, line: Line, turns: Rc<Turns<Link>>) -> std::io::Result<Rc<Link>> {
         let Line { socket, tls, leftover, in_flight_max, version } = line;
         let peer = socket.peer_addr()?;
-        let mut stream = Stream::new(now, (socket, tls, &leftover, peer), PEER_BYTES_MAX, KEPT_BYTES)?;
+        let mut stream = Stream::new(now, (socket, tls, &leftover, peer), MAX_PEER_FRAME_BYTES, KEPT_BYTES)?;
         stream.keep_alive()?;
         stream.turn_kind_bits(kind_mask(version));
         Ok(Rc::new(Link {

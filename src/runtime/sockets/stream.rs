@@ -78,7 +78,7 @@ impl Stream {
         let mut incoming = BytesMut::from(&leftover[..]);
         let mut encryption = tls.map(|session| Encryption { session, sealed: 0 });
         if let Some(encryption) = &mut encryption {
-            encryption.session.open(&[], &mut incoming)?;
+            encryption.session.decrypt(&[], &mut incoming)?;
         }
         Ok(Stream {
             socket,
@@ -141,7 +141,7 @@ impl Stream {
     /// # Errors
     /// [`Ended`] if nothing more will arrive.
     pub fn receive(&self, now: Instant, scratch: &mut [u8]) -> Result<usize, Ended> {
-        if self.tls.as_ref().is_some_and(|tls| tls.borrow().session.has_ended()) {
+        if self.tls.as_ref().is_some_and(|tls| tls.borrow().session.peer_has_closed()) {
             return Err(Ended::Closed);
         }
         while self.readable.get() {
@@ -170,7 +170,7 @@ impl Stream {
 
     /// Decrypts what was read, and appends it to `incoming`.
     fn decrypt(&self, tls: &mut Encryption, sealed: &[u8], incoming: &mut BytesMut) -> Result<(), Ended> {
-        if let Err(error) = tls.session.open(sealed, incoming) {
+        if let Err(error) = tls.session.decrypt(sealed, incoming) {
             // The other end is told why, if the socket takes it.
             let _ = tls.session.flush(&mut &self.socket);
             return Err(Ended::Lost(error));
@@ -277,7 +277,7 @@ impl Stream {
             if outgoing.is_empty() {
                 break;
             }
-            tls.sealed = match tls.session.seal(outgoing)? {
+            tls.sealed = match tls.session.encrypt(outgoing)? {
                 0 => return Err(ErrorKind::WriteZero.into()),
                 bytes => bytes,
             };
@@ -296,7 +296,7 @@ impl Stream {
         if was_open {
             if let Some(tls) = &self.tls {
                 let session = &mut tls.borrow_mut().session;
-                session.end();
+                session.close();
                 // Without this message, the other end cannot know that nothing is missing. It may be gone already.
                 let _ = session.flush(&mut &self.socket);
             }

@@ -399,7 +399,7 @@ impl Lsm {
     }
 
     fn decode(&self, key: &Key, value: &[u8]) -> Result<VersionSet, LsmError> {
-        sets::decode_set(value).map_err(|cause| LsmError::Undecodable {
+        sets::decode_versions(value).map_err(|cause| LsmError::Undecodable {
             path: self.path.clone(),
             key: Box::new(key.clone()),
             cause,

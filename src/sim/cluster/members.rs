@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use sloop_protocol::codec::gossip::{decode_packet, encode_packet};
 use sloop_protocol::codec::members::{
-    decode_member_answer, decode_member_request, encode_member_answer, encode_member_request,
+    decode_member_request, decode_member_response, encode_member_request, encode_member_response,
 };
 use sloop_protocol::codec::proof::NONCE_BYTES;
 use sloop_protocol::membership::{
@@ -47,7 +47,7 @@ impl Members {
     /// Starts the membership with the state on the node's disk.
     pub(super) fn begin(at: NodeIndex, config: MembershipConfig, env: &mut Env) -> Members {
         let mut effects = Vec::new();
-        let membership = Membership::begin(env.clocks(at), config, &mut effects);
+        let membership = Membership::new(env.clocks(at), config, &mut effects);
         let pid = env.endpoints[at].pid.expect("the process has just started");
         let mut members = Members {
             at,
@@ -74,7 +74,7 @@ impl Members {
 
     /// What it tells other nodes.
     pub(super) fn knowledge(&self) -> Knowledge {
-        self.membership.knowledge()
+        self.membership.cluster_state()
     }
 
     /// An event for the membership. True if the node must end.
@@ -93,7 +93,7 @@ impl Members {
             }
             MembersEvent::Count => {
                 env.after(COUNT, Event::Members(self.at, self.pid, MembersEvent::Count));
-                self.membership.needs_holdings().then(|| Input::Holds(holds()))
+                self.membership.needs_data_report().then(|| Input::HasData(holds()))
             }
             MembersEvent::Packet(from, transport, bytes) => {
                 let packet = decode_packet(env.config.cluster, &bytes, &env.config.secret).ok();
@@ -102,8 +102,9 @@ impl Members {
             MembersEvent::Request { to: Some(to), .. } if to != env.endpoints[self.at].id => None,
             MembersEvent::Request { from, exchange, bytes, .. } => Some(self.on_request(from, exchange, &bytes, env)),
             MembersEvent::Answered(exchange, bytes) => {
-                let answer = bytes.map(|bytes| decode_member_answer(&bytes[4..]).expect("nodes encode valid answers"));
-                Some(Input::Answered { exchange, answer: answer.ok_or(Unanswered::Silent) })
+                let answer =
+                    bytes.map(|bytes| decode_member_response(&bytes[4..]).expect("nodes encode valid answers"));
+                Some(Input::Answered { exchange, result: answer.ok_or(Unanswered::Timeout) })
             }
             MembersEvent::Persisted => {
                 let written = self.writing.take();
@@ -112,9 +113,9 @@ impl Members {
                 }
                 Some(Input::Persisted(!is_full))
             }
-            MembersEvent::Reached(core, stamp, step) => Some(Input::Reached { core, stamp, step }),
-            MembersEvent::Differs(stamp) => Some(Input::Differs(stamp)),
-            MembersEvent::Order(id, order) => Some(Input::Order { id, order }),
+            MembersEvent::Reached(core, stamp, step) => Some(Input::Reached { core, layout_id: stamp, step }),
+            MembersEvent::Differs(stamp) => Some(Input::PeerLayout(stamp)),
+            MembersEvent::Order(id, order) => Some(Input::Order { id, command: order }),
         };
         let is_refused = input.is_some_and(|input| self.handle(input, env));
         self.set_timer(env);
@@ -146,7 +147,7 @@ impl Members {
     }
 
     fn set_timer(&mut self, env: &mut Env) {
-        let Some(wakes) = self.membership.wakes_at() else { return };
+        let Some(wakes) = self.membership.next_deadline() else { return };
         if self.wakes.is_none_or(|set| wakes < set) {
             self.wakes = Some(wakes);
             let wait = wakes.since(env.clocks(self.at).instant);
@@ -164,9 +165,9 @@ impl Members {
                     encode_member_request(&mut bytes, &request);
                     self.exchange(id, to, address, bytes.freeze(), env);
                 }
-                Effect::Answer { id, answer } => {
+                Effect::Answer { id, response: answer } => {
                     let mut bytes = BytesMut::new();
-                    encode_member_answer(&mut bytes, &answer);
+                    encode_member_response(&mut bytes, &answer);
                     self.answer(id, bytes.freeze(), env);
                 }
                 Effect::Persist(durable) => {
@@ -175,19 +176,19 @@ impl Members {
                     let took = env.random.time(2 * sync, 8 * sync);
                     env.after(took, Event::Members(self.at, self.pid, MembersEvent::Persisted));
                 }
-                Effect::Ordered { id, outcome } => {
+                Effect::Ordered { id, result: outcome } => {
                     env.coverage.hit(if outcome.is_ok() { Point::OrderDone } else { Point::OrderRefused });
                     env.ordered.insert(id, outcome.map(|_| ()));
                 }
                 Effect::View(view) => self.show(view, env),
-                Effect::Refuse(refusal) => {
+                Effect::Stop(refusal) => {
                     env.note(|_| format!("n{} must end: {refusal}", self.at));
                     if matches!(refusal, Refusal::Left { .. }) {
                         env.coverage.hit(Point::NodeLeft);
                     }
                     is_refused = true;
                 }
-                Effect::Note(note) => {
+                Effect::Event(note) => {
                     env.coverage.noted(&note);
                     env.note(|_| format!("n{} notes: {}", self.at, describe::note(&note)));
                 }

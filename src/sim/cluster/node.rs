@@ -10,7 +10,7 @@ use sloop_protocol::Stats;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Survey, Surveyed};
 use sloop_protocol::limits::HEDGE_PERCENT;
-use sloop_protocol::membership::{Candidate, Durable, Knowledge, MembershipConfig, Past, Row, RowStart, may_join};
+use sloop_protocol::membership::{Candidate, Durable, Knowledge, MembershipConfig, Past, Row, RowStart, admit};
 use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, LeafIndex, PartitionSummary};
 use sloop_protocol::repair::RepairOrder;
 use sloop_protocol::ring::View;
@@ -108,8 +108,8 @@ impl Node {
 
     /// Asks a member to let the node join. `None` if another node has the same name.
     pub(crate) fn join(&mut self, known: Knowledge) -> Option<()> {
-        let durable = may_join(&self.name, self.incarnation, self.row_start(0), known).ok()?;
-        self.incarnation = durable.rows.get(durable.me)?.incarnation;
+        let durable = admit(&self.name, self.incarnation, self.row_start(0), known).ok()?;
+        self.incarnation = durable.members.get(durable.me)?.data_dir_id;
         self.known = Some(durable);
         Some(())
     }
@@ -121,10 +121,10 @@ impl Node {
         let known = self.known.clone().expect("a member has stored its cluster");
         let past = Past {
             node: self.id(),
-            incarnation: self.incarnation,
-            starts: self.starts,
-            stamp: self.stamp,
-            watermark: known.rows.get(known.me).expect("a node has a row of its own").watermark.current,
+            data_dir_id: self.incarnation,
+            boot_count: self.starts,
+            boot_id: self.stamp,
+            watermark: known.members.get(known.me).expect("a node has a row of its own").watermark.current,
             address: address(self.at),
         };
         Image { store, known, past }
@@ -147,7 +147,7 @@ impl Node {
     fn row_start(&self, count: u64) -> RowStart {
         let address = address(self.at);
         let http = SocketAddr::new(address.ip(), address.port() + 1);
-        RowStart { count, stamp: self.stamp, moves: 0, address, http, cores: self.cores }
+        RowStart { count, id: self.stamp, address_version: 0, address, http, shard_map: self.cores }
     }
 
     /// Starts the process with what is on the disk.
@@ -285,12 +285,12 @@ impl Node {
             context_key: env.config.context_key,
             partitions: env.config.partitions,
             name: self.name.as_str().into(),
-            incarnation: self.incarnation,
-            start: self.row_start(self.starts),
+            data_dir_id: self.incarnation,
+            boot: self.row_start(self.starts),
             zone: None,
             weight: None,
-            known: self.known.clone(),
-            wanted: env.config.wanted,
+            persisted: self.known.clone(),
+            replication: env.config.wanted,
             auto_join: env.config.auto_join,
             seeds: vec![],
             seed: env.random.bits(),

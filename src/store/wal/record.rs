@@ -199,7 +199,7 @@ impl Frame {
 
 fn get_set(from: &mut Reader, key: Key, whole: bool) -> Result<Record, DecodeError> {
     let shift = get_leaf_delta(from)?;
-    let set = sets::get_set(from)?;
+    let set = sets::get_versions(from)?;
     Ok(Record::Set { key, set, whole, shift })
 }
 
@@ -249,7 +249,7 @@ pub fn put_append(out: &mut Vec<u8>, life: Life, append: &Append) {
         match &append.change {
             Change::Set { came, shift, .. } => {
                 put_leaf_delta(out, *shift);
-                sets::put_set(out, came);
+                sets::put_versions(out, came);
             }
             Change::Drop { shift } => put_leaf_delta(out, *shift),
             Change::Replaced(replaced) => sets::put_replacements(out, replaced),

@@ -13,7 +13,7 @@ fn id() -> NodeId {
 
 /// A plan with one of each change.
 pub(super) fn plan() -> Plan {
-    let staged = |name: &str, what| Staged { node: NodeId::from_name(name), name: name.into(), what };
+    let staged = |name: &str, what| Staged { node: NodeId::from_name(name), name: name.into(), kind: what };
     let load = |name: &str, before, after, gains| {
         let node = NodeId::from_name(name);
         PlannedLoad { node, name: name.into(), before, after, gains }
@@ -24,11 +24,11 @@ pub(super) fn plan() -> Plan {
         staged: vec![
             staged("node-b", StagedChange::Join),
             staged("node-a", StagedChange::Weight { from: 1, to: 2 }),
-            staged("node-c", StagedChange::Replace { is_there: false }),
+            staged("node-c", StagedChange::Replace { has_joined: false }),
         ],
         loads: vec![load("node-b", 0, 8, 8), load("node-a", 16, 16, 0)],
-        copies: 2,
-        refusal: Some(OrderRefused::NotThereYet { name: "node-c".into() }),
+        replication_factor: 2,
+        error: Some(OrderRefused::ReplacementMissing { name: "node-c".into() }),
     }
 }
 

@@ -528,7 +528,7 @@ pub(super) fn question() -> BoxedStrategy<Question> {
     (stamp(), any::<(bool, u32, u32)>(), request())
         .prop_map(|(layout, (reads, round, deadline_ms), request)| Question {
             sender: SenderState { layout, reads, round },
-            deadline_ms,
+            timeout_ms: deadline_ms,
             request,
         })
         .boxed()

@@ -22,7 +22,7 @@ use crate::causality::{
     CausalHistory, DotRange, Operation, OperationHash, ReplacedRetry, Replacement, Version, VersionExtras, VersionSet,
 };
 use crate::codec::peer::{
-    PEER_BYTES_MAX, Question, decode_peer_request, decode_peer_response, encode_misunderstood, encode_peer_response,
+    MAX_PEER_FRAME_BYTES, Question, decode_peer_request, decode_peer_response, encode_peer_error, encode_peer_response,
 };
 use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet};
@@ -95,9 +95,9 @@ impl Sample {
     }
 
     fn request(name: &str, request: PeerRequest) -> Sample {
-        let question = Question { sender: STAND, deadline_ms: 1_500, request };
+        let question = Question { sender: STAND, timeout_ms: 1_500, request };
         Sample::new(format!("ask/{name}"), request_frame(&question), move |bytes| {
-            let decoded = next_frame(&mut BytesMut::from(bytes), PEER_BYTES_MAX, decode_peer_request)?;
+            let decoded = next_frame(&mut BytesMut::from(bytes), MAX_PEER_FRAME_BYTES, decode_peer_request)?;
             Ok(decoded.transpose()?.map(|decoded| decoded == question))
         })
     }
@@ -106,10 +106,10 @@ impl Sample {
         let mut out = BytesMut::new();
         match &response {
             Ok(response) => encode_peer_response(&mut out, CorrelationId(7), response, false),
-            Err(failure) => encode_misunderstood(&mut out, CorrelationId(7), failure),
+            Err(failure) => encode_peer_error(&mut out, CorrelationId(7), failure),
         }
         Sample::new(format!("told/{name}"), out, move |bytes| {
-            let decoded = next_frame(&mut BytesMut::from(bytes), PEER_BYTES_MAX, decode_peer_response)?;
+            let decoded = next_frame(&mut BytesMut::from(bytes), MAX_PEER_FRAME_BYTES, decode_peer_response)?;
             Ok(decoded.transpose()?.map(|decoded| decoded == response))
         })
     }
@@ -556,9 +556,9 @@ fn stored() -> Vec<Sample> {
     let tombstone = Version { dot: dot(0xb, 1), value: None, written_at: WallTime(1), logical_time: 2, extras: None };
     let all = VersionSet::new(history, vec![full, tombstone]).unwrap();
     vec![
-        Sample::part("set/empty", VersionSet::default(), put_set, get_set),
-        Sample::part("set/two", two_versions(), put_set, get_set),
-        Sample::part("set/all", all, put_set, get_set),
+        Sample::part("set/empty", VersionSet::default(), put_versions, get_versions),
+        Sample::part("set/two", two_versions(), put_versions, get_versions),
+        Sample::part("set/all", all, put_versions, get_versions),
     ]
 }
 

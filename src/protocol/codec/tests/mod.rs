@@ -24,7 +24,7 @@ use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 
 use self::arbitrary::{answer, call, failure, handshake, handshake_reply, set};
 use super::peer::{Question, encode_peer_request};
-use super::sets::{decode_set, encode_set, get_set, put_set};
+use super::sets::{decode_versions, encode_versions, get_versions, put_versions};
 use crate::causality::{Operation, Supersedes, VersionSet, Write};
 
 fn key(name: &str) -> Key {
@@ -71,7 +71,7 @@ fn answer_frame(answer: &ClientResponse) -> BytesMut {
 
 fn request_frame(question: &Question) -> BytesMut {
     let mut out = BytesMut::new();
-    encode_peer_request(&mut out, CorrelationId(7), question.sender, question.deadline_ms, &question.request).unwrap();
+    encode_peer_request(&mut out, CorrelationId(7), question.sender, question.timeout_ms, &question.request).unwrap();
     out
 }
 
@@ -120,7 +120,7 @@ fn a_write_with_an_operation_id_takes_few_bytes_beside_its_value() {
         held.create(Dot { actor: ActorId(1), counter }, write).unwrap().versions
     };
     let first = write(1, &VersionSet::default(), None);
-    let bytes = |id| encode_set(&write(2, &first, id)).len() - "value".len();
+    let bytes = |id| encode_versions(&write(2, &first, id)).len() - "value".len();
     assert_eq!([bytes(None), bytes(Some("0123456789abcdef-1"))], [14, 42]);
 }
 
@@ -181,8 +181,8 @@ proptest! {
 
     #[test]
     fn a_set_is_read_back(set in set()) {
-        let bytes = encode_set(&set);
-        prop_assert_eq!(decode_set(&bytes), Ok(set));
+        let bytes = encode_versions(&set);
+        prop_assert_eq!(decode_versions(&bytes), Ok(set));
     }
 
     #[test]
@@ -225,8 +225,8 @@ proptest! {
         let _ = decoded(change(call_frame(&call)), MAX_REQUEST_FRAME_BYTES, decode_request);
         let _ = decoded(change(answer_frame(&answer)), MAX_RESPONSE_FRAME_BYTES, decode_response);
         let mut out = BytesMut::new();
-        put_set(&mut out, &set);
-        let _ = get_set(&mut Reader::new(&change(out)));
+        put_versions(&mut out, &set);
+        let _ = get_versions(&mut Reader::new(&change(out)));
     }
 
     #[test]
@@ -235,7 +235,7 @@ proptest! {
         let _ = only(frame_of(kind, &noise), decode_response);
         let _ = Handshake::decode(&noise);
         let _ = decode_handshake_reply(&noise);
-        let _ = get_set(&mut Reader::new(&noise));
+        let _ = get_versions(&mut Reader::new(&noise));
     }
 
     #[test]

@@ -6,7 +6,7 @@ use super::arbitrary::{question, response};
 use super::*;
 use crate::causality::{Version, VersionSet};
 use crate::codec::peer::{
-    PEER_BYTES_MAX, PeerRequestTooLarge, decode_peer_request, decode_peer_response, encode_misunderstood,
+    MAX_PEER_FRAME_BYTES, PeerRequestTooLarge, decode_peer_request, decode_peer_response, encode_peer_error,
     encode_peer_response, is_saturated, peer_request_bytes,
 };
 use crate::io::SenderState;
@@ -65,8 +65,8 @@ proptest! {
             bytes[at] = to;
             bytes
         };
-        let _ = decoded(change(request_frame(&question)), PEER_BYTES_MAX, decode_peer_request);
-        let _ = decoded(change(response_frame(&response)), PEER_BYTES_MAX, decode_peer_response);
+        let _ = decoded(change(request_frame(&question)), MAX_PEER_FRAME_BYTES, decode_peer_request);
+        let _ = decoded(change(response_frame(&response)), MAX_PEER_FRAME_BYTES, decode_peer_response);
     }
 
     #[test]
@@ -85,7 +85,7 @@ proptest! {
 #[test]
 fn a_set_beyond_a_frame_is_refused_and_one_below_it_travels() {
     let merge = |set| PeerRequest::Merge(Merge::new(&key("a"), &set, None));
-    let fits = Question { sender: SenderState::default(), deadline_ms: 1, request: merge(set_of(6)) };
+    let fits = Question { sender: SenderState::default(), timeout_ms: 1, request: merge(set_of(6)) };
     assert!(
         request_frame(&fits).len().abs_diff(peer_request_bytes(&fits.request)) < 1_000,
         "its size is known before it is encoded"
@@ -94,7 +94,7 @@ fn a_set_beyond_a_frame_is_refused_and_one_below_it_travels() {
 
     let mut out = BytesMut::from(&b"before"[..]);
     let refused = encode_peer_request(&mut out, CorrelationId(1), SenderState::default(), 1, &merge(set_of(7)));
-    assert!(matches!(refused, Err(PeerRequestTooLarge { bytes }) if PEER_BYTES_MAX < bytes));
+    assert!(matches!(refused, Err(PeerRequestTooLarge { bytes }) if MAX_PEER_FRAME_BYTES < bytes));
     assert_eq!(&out[..], b"before");
 
     let decoded = only(response_frame(&PeerResponse::Set(Some(set_of(7)))), decode_peer_response);
@@ -126,6 +126,6 @@ fn an_outcome_beyond_a_frame_becomes_a_failure() {
 fn the_response_to_an_unknown_request_says_why() {
     let failure = ServerError::Malformed { reason: "kind of request: unknown tag 47".to_owned() };
     let mut out = BytesMut::new();
-    encode_misunderstood(&mut out, CorrelationId(7), &failure);
+    encode_peer_error(&mut out, CorrelationId(7), &failure);
     assert_eq!(only(out, decode_peer_response), Ok(Err(failure)));
 }

@@ -17,7 +17,7 @@ fn cluster(seed: u64, nodes: usize) -> World {
     let mut world = World::cluster(seed, nodes);
     (0..nodes).for_each(|at| world.nodes[at].holds_data = true);
     world.until("all know of the data", 5, |world| {
-        (0..nodes).all(|at| world.knowledge(at).rows.iter().all(|row| row.holds_data))
+        (0..nodes).all(|at| world.knowledge(at).members.iter().all(|row| row.has_data))
     });
     world
 }
@@ -44,7 +44,7 @@ fn down(world: &mut World, at: usize) {
 
 fn staged(world: &mut World, at: usize) -> Vec<(String, StagedChange)> {
     let plan = world.order(at, Order::Plan).unwrap();
-    plan.staged.into_iter().map(|staged| (staged.name.to_string(), staged.what)).collect()
+    plan.staged.into_iter().map(|staged| (staged.name.to_string(), staged.kind)).collect()
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn a_node_joins_a_cluster_with_data_by_a_commit() {
         world.until("it is known", 5, |world| world.agree_on_members(4));
         assert_eq!(staged(&mut world, 0), [("n3".to_owned(), StagedChange::Join)]);
         let plan = world.order(0, Order::Plan).unwrap();
-        assert_eq!(plan.refusal, None);
+        assert_eq!(plan.error, None);
         let load = plan.loads.iter().find(|load| load.node == world.id(joined)).unwrap();
         assert_eq!((load.before, load.after, load.gains), (0, 12, 12));
 
@@ -99,7 +99,7 @@ fn a_node_that_leaves_stops_once_it_holds_nothing() {
         let leaver = world.id(3);
         world.run(seconds(5));
         assert!(world.nodes[3].refused.is_none(), "it still holds something");
-        assert_eq!(world.knowledge(0).rows.get(leaver).unwrap().state, RowState::Leaving);
+        assert_eq!(world.knowledge(0).members.get(leaver).unwrap().state, RowState::Leaving);
         assert!(view(&world, 0).member(leaver).is_some_and(|member| !member.is_removed));
         assert_eq!(staged(&mut world, 0), [], "it does not join again");
 
@@ -169,12 +169,12 @@ fn no_commit_leaves_fewer_copies_than_there_were() {
     let (dead, node) = (world.id(2), world.id(1));
     world.order(0, Order::Leave(node)).unwrap();
     let refused = world.order(0, Order::Commit).unwrap_err();
-    assert_eq!(refused, OrderRefused::TooFewCopies { left: 2, n: 3 });
+    assert_eq!(refused, OrderRefused::TooFewNodes { left: 2, n: 3 });
     world.order(0, Order::Clear).unwrap();
     assert_eq!(world.order(0, Order::Commit).unwrap_err(), OrderRefused::NothingStaged);
     down(&mut world, 2);
     world.order(0, Order::Remove(dead)).unwrap();
-    assert_eq!(world.order(0, Order::Commit).unwrap_err(), OrderRefused::TooFewCopies { left: 2, n: 3 });
+    assert_eq!(world.order(0, Order::Commit).unwrap_err(), OrderRefused::TooFewNodes { left: 2, n: 3 });
 }
 
 #[test]
@@ -196,8 +196,8 @@ fn a_change_is_refused_while_a_member_is_down() {
     let node = world.id(1);
     world.order(0, Order::Weight(node, 5)).unwrap();
     let refused = world.order(0, Order::Commit).unwrap_err();
-    assert_eq!(refused, OrderRefused::Silent { names: vec!["n3".to_owned()] });
-    assert_eq!(world.order(0, Order::Plan).unwrap().refusal, Some(refused));
+    assert_eq!(refused, OrderRefused::Unresponsive { names: vec!["n3".to_owned()] });
+    assert_eq!(world.order(0, Order::Plan).unwrap().error, Some(refused));
 }
 
 #[test]
@@ -211,15 +211,15 @@ fn a_lost_node_is_replaced_by_an_empty_directory_of_its_name() {
         assert!(matches!(world.join("n2", 0), Err(Refusal::NameTaken { .. })));
         world.order(0, Order::Replace { node: dead, by: None }).unwrap();
         let refused = world.order(0, Order::Commit).unwrap_err();
-        assert!(matches!(refused, OrderRefused::NotThereYet { .. }), "{refused}");
+        assert!(matches!(refused, OrderRefused::ReplacementMissing { .. }), "{refused}");
 
         let fresh = world.join("n2", 0).unwrap();
         let incarnation = world.nodes[fresh].incarnation;
         world.until("it is known", 10, |world| {
-            let row = world.knowledge(0).rows.get(dead).map(|row| row.incarnation);
+            let row = world.knowledge(0).members.get(dead).map(|row| row.data_dir_id);
             row == Some(incarnation) && world.sees(0, fresh) == Some(Liveness::Up)
         });
-        assert_eq!(staged(&mut world, 0), [("n2".to_owned(), StagedChange::Replace { is_there: true })]);
+        assert_eq!(staged(&mut world, 0), [("n2".to_owned(), StagedChange::Replace { has_joined: true })]);
         let layout = view(&world, 0).layout.clone();
         assert!(!view(&world, 0).has_data(&layout, dead), "it holds nothing of what it owns");
         world.order(0, Order::Commit).unwrap();
@@ -263,7 +263,7 @@ fn one_commit_makes_one_layout_of_all_staged_changes() {
         world.order(1, Order::Zone(zoned, "b".into())).unwrap();
         world.order(2, Order::Leave(leaver)).unwrap();
         world.until("all know what is staged", 5, |world| {
-            let digests = |at| world.knowledge(at).rows.digest();
+            let digests = |at| world.knowledge(at).members.digest();
             (1..6).all(|at| digests(at) == digests(0))
         });
         let before = number(&world, 0);
@@ -284,7 +284,7 @@ fn staged_changes_can_be_withdrawn() {
     world.order(0, Order::Weight(heavy, 3)).unwrap();
     world.order(0, Order::Leave(leaver)).unwrap();
     let plan = world.order(0, Order::Clear).unwrap();
-    assert_eq!((plan.staged, plan.refusal), (vec![], Some(OrderRefused::NothingStaged)));
+    assert_eq!((plan.staged, plan.error), (vec![], Some(OrderRefused::NothingStaged)));
     assert!(matches!(world.order(0, Order::Weight(heavy, 0)), Err(OrderRefused::Invalid { .. })));
     assert!(matches!(world.order(0, Order::Leave(NodeId(1))), Err(OrderRefused::NoSuchNode)));
 }
@@ -333,7 +333,7 @@ fn a_change_waits_for_a_member_that_is_down() {
             world.run(seconds(5));
             assert!((0..3).all(|at| step(&world, at) == Some(held)), "seed {seed}, {held:?}");
             let refused = world.order(0, Order::Commit).unwrap_err();
-            assert!(matches!(refused, OrderRefused::UnderWay { .. }), "{refused}");
+            assert!(matches!(refused, OrderRefused::ChangeInProgress { .. }), "{refused}");
             world.nodes[3].stuck_at = None;
             world.start(3);
             world.until("the change ends", 10, |world| world.rest(4));
@@ -381,7 +381,7 @@ fn a_growth_whose_new_nodes_all_die_does_not_take_the_data_with_it() {
             world.order(0, Order::Remove(node)).unwrap();
         }
         let refused = world.order(0, Order::Commit).unwrap_err();
-        assert!(matches!(refused, OrderRefused::LosesOwners { partitions: 1.. }), "{refused}");
+        assert!(matches!(refused, OrderRefused::LosesReplicas { partitions: 1.. }), "{refused}");
 
         let lost = world.id(new[0]);
         world.order(0, Order::Replace { node: lost, by: None }).unwrap();
@@ -481,7 +481,7 @@ fn a_node_that_never_had_a_place_is_removed_at_once() {
     let joined = world.join("n3", 0).unwrap();
     let node = world.id(joined);
     world.until("it is known", 5, |world| world.agree_on_members(4));
-    assert!(matches!(world.order(0, Order::Leave(node)), Err(OrderRefused::NotPlaced { .. })));
+    assert!(matches!(world.order(0, Order::Leave(node)), Err(OrderRefused::NotInLayout { .. })));
     down(&mut world, joined);
     world.order(0, Order::Remove(node)).unwrap();
     assert!(view(&world, 0).member(node).is_none());

@@ -11,7 +11,7 @@ use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{ClusterId, NodeId};
 
 use self::world::{CLUSTER, World};
-use super::{Durable, Input, Knowledge, MemberRequest, Note, Order, Past, Refusal, Row, RowStart, RowState, may_join};
+use super::{Durable, Input, Knowledge, MemberRequest, Note, Order, Past, Refusal, Row, RowStart, RowState, admit};
 use crate::ring::Liveness;
 
 const SEEDS: std::ops::Range<u64> = 0..20;
@@ -52,7 +52,7 @@ fn three_nodes_that_join_at_once_share_one_layout_change() {
         }
         world.until("all agree", 10, |world| world.agree(4));
         assert_eq!(world.nodes[0].view.as_ref().unwrap().layout.id().number, 2, "one layout for all of them");
-        let members = world.knowledge(2).rows;
+        let members = world.knowledge(2).members;
         assert!(members.iter().all(|row| row.state == RowState::Member));
     }
 }
@@ -195,7 +195,7 @@ fn members_learn_of_a_restart_that_was_too_short_to_be_noticed() {
     world.start(1);
     world.until("all agree", 5, |world| world.agree(3));
     world.until("all know the start", 5, |world| {
-        let count = |at| world.knowledge(at).rows.get(NodeId::from_name("n1")).map(|row| row.start.count);
+        let count = |at| world.knowledge(at).members.get(NodeId::from_name("n1")).map(|row| row.boot.count);
         (0..3).all(|at| count(at) == Some(2))
     });
 }
@@ -213,29 +213,29 @@ fn an_old_image_of_a_data_directory_is_refused() {
     // Before the node starts, it asks a member.
     let past = Past {
         node: NodeId::from_name("n2"),
-        incarnation: world.nodes[2].incarnation,
-        starts: image.0,
-        stamp: image.1,
+        data_dir_id: world.nodes[2].incarnation,
+        boot_count: image.0,
+        boot_id: image.1,
         watermark: 0,
         address: world.nodes[2].address,
     };
-    let refused = past.may_start(&world.knowledge(0)).unwrap_err();
-    assert!(matches!(refused, Refusal::Behind { starts: 1, seen: 2, .. }), "{refused}");
+    let refused = past.check_restart(&world.knowledge(0)).unwrap_err();
+    assert!(matches!(refused, Refusal::OldBoot { starts: 1, seen: 2, .. }), "{refused}");
     assert!(refused.to_string().contains("old image") && refused.to_string().contains("--data-dir"), "{refused}");
 
     // If it can ask no member, it learns this from the first member that it meets. Another start had the same number.
     (world.nodes[2].starts, world.nodes[2].stamp, world.nodes[2].disk) = (0, image.1, image.2);
     world.start(2);
     world.until("it ends", 5, |world| world.nodes[2].refused.is_some());
-    assert!(matches!(world.nodes[2].refused, Some(Refusal::Behind { starts: 1, seen: 2, .. })));
+    assert!(matches!(world.nodes[2].refused, Some(Refusal::OldBoot { starts: 1, seen: 2, .. })));
 }
 
 /// What the data directory of a node says about itself.
 fn past_of(world: &World, at: usize) -> Past {
     let (node, id) = (&world.nodes[at], world.id(at));
-    let watermark = node.disk.as_ref().unwrap().rows.get(id).unwrap().watermark.current;
+    let watermark = node.disk.as_ref().unwrap().members.get(id).unwrap().watermark.current;
     let (incarnation, starts, stamp, address) = (node.incarnation, node.starts, node.stamp, node.address);
-    Past { node: id, incarnation, starts, stamp, watermark, address }
+    Past { node: id, data_dir_id: incarnation, boot_count: starts, boot_id: stamp, watermark, address }
 }
 
 #[test]
@@ -250,9 +250,9 @@ fn an_image_of_the_last_run_is_rejected_after_two_seconds_of_writes_or_an_idle_m
         world.run(age);
         world.kill(2);
         for at in [0, 1] {
-            let refused = image.may_start(&world.knowledge(at)).unwrap_err();
+            let refused = image.check_restart(&world.knowledge(at)).unwrap_err();
             assert!(matches!(refused, Refusal::OldImage { .. }), "{refused}");
-            assert_eq!(past_of(&world, 2).may_start(&world.knowledge(at)), Ok(()));
+            assert_eq!(past_of(&world, 2).check_restart(&world.knowledge(at)), Ok(()));
         }
     }
 }
@@ -279,7 +279,7 @@ fn a_node_that_started_from_an_image_while_cut_off_stops_and_stays_out() {
         assert!(matches!(world.nodes[2].refused, Some(Refusal::RolledBack { .. })), "seed {seed}");
         let note = Note::Rollback { name: "n2".into() };
         world.until("both peers report it", 5, |world| world.nodes[..2].iter().all(|node| node.notes.contains(&note)));
-        let refused = past_of(&world, 2).may_start(&world.knowledge(0)).unwrap_err();
+        let refused = past_of(&world, 2).check_restart(&world.knowledge(0)).unwrap_err();
         assert!(matches!(refused, Refusal::RolledBack { .. }), "seed {seed}: {refused}");
     }
 }
@@ -304,7 +304,7 @@ fn an_image_of_the_previous_run_stops_although_its_start_count_catches_up() {
         world.until("it ends", 10, |world| world.nodes[2].refused.is_some());
         let refused = &world.nodes[2].refused;
         assert!(
-            matches!(refused, Some(Refusal::RolledBack { .. } | Refusal::Clone { .. })),
+            matches!(refused, Some(Refusal::RolledBack { .. } | Refusal::Cloned { .. })),
             "seed {seed}: {refused:?}"
         );
         let note = Note::Rollback { name: "n2".into() };
@@ -331,7 +331,7 @@ fn of_a_data_directory_and_its_copy_only_one_may_serve() {
 
         world.run(seconds(5));
         let refused: Vec<&Refusal> = [2, copy].into_iter().filter_map(|at| world.nodes[at].refused.as_ref()).collect();
-        assert!(matches!(refused[..], [Refusal::Clone { .. }]), "seed {seed}: {refused:?}");
+        assert!(matches!(refused[..], [Refusal::Cloned { .. }]), "seed {seed}: {refused:?}");
     }
 }
 
@@ -341,16 +341,16 @@ fn a_copy_of_the_data_directory_of_a_running_node_does_not_start() {
     let node = &world.nodes[1];
     let past = |port: u16| Past {
         node: NodeId::from_name("n1"),
-        incarnation: node.incarnation,
-        starts: node.starts,
-        stamp: node.stamp,
+        data_dir_id: node.incarnation,
+        boot_count: node.starts,
+        boot_id: node.stamp,
         watermark: past_of(&world, 1).watermark,
         address: ([127, 0, 0, 1], port).into(),
     };
-    let refused = past(9_999).may_start(&world.knowledge(0)).unwrap_err();
-    assert!(matches!(refused, Refusal::Running { .. }), "{refused}");
+    let refused = past(9_999).check_restart(&world.knowledge(0)).unwrap_err();
+    assert!(matches!(refused, Refusal::AlreadyRunning { .. }), "{refused}");
     let restarted = past(node.address.port());
-    assert_eq!(restarted.may_start(&world.knowledge(0)), Ok(()), "at its own address it was restarted quickly");
+    assert_eq!(restarted.check_restart(&world.knowledge(0)), Ok(()), "at its own address it was restarted quickly");
 }
 
 #[test]
@@ -369,17 +369,24 @@ fn a_name_belongs_to_one_node() {
 /// The result of a join with a new data directory at this address, by what the members know.
 fn joins(name: &str, at: SocketAddr, known: Knowledge) -> Result<Durable, Refusal> {
     let cores = ShardMap { count: 1, salt: 1 };
-    may_join(name, 99, RowStart { count: 0, stamp: 0, moves: 0, address: at, http: at, cores }, known)
+    admit(name, 99, RowStart { count: 0, id: 0, address_version: 0, address: at, http: at, shard_map: cores }, known)
 }
 
 #[test]
 fn a_cluster_that_remembers_no_more_names_offers_those_of_nodes_that_left() {
     let mut known = World::cluster(6, 1).knowledge(0);
     let at = ([127, 0, 0, 1], 9_999).into();
-    let start = RowStart { count: 1, stamp: 1, moves: 0, address: at, http: at, cores: ShardMap { count: 1, salt: 1 } };
-    for old in known.rows.len()..MAX_NODES {
+    let start = RowStart {
+        count: 1,
+        id: 1,
+        address_version: 0,
+        address: at,
+        http: at,
+        shard_map: ShardMap { count: 1, salt: 1 },
+    };
+    for old in known.members.len()..MAX_NODES {
         let row = Row::staged(format!("old{old}").into(), 0, 1, start.clone());
-        known.rows.join_row(Row { state: RowState::Removed, ..row });
+        known.members.merge_record(Row { state: RowState::Removed, ..row });
     }
     let refused = joins("new", at, known.clone()).unwrap_err();
     assert!(refused.to_string().contains("--name old"), "{refused}");
@@ -411,15 +418,15 @@ fn merged_knowledge_has_the_newest_state_of_each_row() {
     assert!(joins("n2", world.nodes[2].address, old.clone()).is_err(), "it has not heard of the order");
 
     let (mut one, mut other) = (old.clone(), new.clone());
-    one.join(new.clone());
-    other.join(old.clone());
+    one.merge(new.clone());
+    other.merge(old.clone());
     assert_eq!(one, other, "whoever answered first");
-    assert_eq!((&one.rows, &one.layout), (&new.rows, &new.layout));
+    assert_eq!((&one.members, &one.layout), (&new.members, &new.layout));
     assert!(one.up.contains(&lost) && !new.up.contains(&lost), "one still sees it up");
     joins("n2", world.nodes[2].address, one).unwrap();
 
     let mut same = old.clone();
-    same.join(Knowledge { cluster: Some(ClusterId(CLUSTER.0 + 1)), ..new });
+    same.merge(Knowledge { cluster: Some(ClusterId(CLUSTER.0 + 1)), ..new });
     assert_eq!(same, old, "another cluster's");
 }
 
@@ -437,16 +444,16 @@ fn a_node_that_never_had_a_place_may_join_again() {
     world.run(seconds(3));
 
     assert!(world.nodes[second].refused.is_none());
-    let row = world.knowledge(0).rows.get(NodeId::from_name("n1")).unwrap().clone();
-    assert_eq!((row.generation, row.incarnation), (1, world.nodes[second].incarnation));
+    let row = world.knowledge(0).members.get(NodeId::from_name("n1")).unwrap().clone();
+    assert_eq!((row.generation, row.data_dir_id), (1, world.nodes[second].incarnation));
 }
 
 #[test]
 fn a_removed_node_stops() {
     let mut world = World::cluster(8, 3);
     let mut known = world.knowledge(0);
-    known.rows.get_mut(NodeId::from_name("n1")).unwrap().state = RowState::Removed;
-    let request = MemberRequest::Compare(Box::new(known));
+    known.members.get_mut(NodeId::from_name("n1")).unwrap().state = RowState::Removed;
+    let request = MemberRequest::PushPull(Box::new(known));
     world.send_request(0, request);
     world.until("it ends", 5, |world| world.nodes[1].refused.is_some());
     assert!(matches!(world.nodes[1].refused, Some(Refusal::Removed { .. })));
@@ -456,7 +463,7 @@ fn a_removed_node_stops() {
 fn knowledge_of_another_cluster_is_ignored() {
     let mut world = World::cluster(9, 2);
     let known = Knowledge { cluster: Some(ClusterId(CLUSTER.0 + 1)), ..World::cluster(10, 4).knowledge(3) };
-    world.send_request(0, MemberRequest::Compare(Box::new(known)));
+    world.send_request(0, MemberRequest::PushPull(Box::new(known)));
     world.run(seconds(1));
     assert!(world.agree(2));
 }
@@ -490,10 +497,10 @@ fn a_node_that_changes_its_address_while_it_runs_is_found_there() {
         let address = move_elsewhere(&mut world, 1);
         world.run(seconds(5));
         assert_eq!(world.sees(0, 1), Some(Liveness::Down));
-        world.handle(1, Input::Moved(address));
+        world.handle(1, Input::AddressChanged(address));
         world.until("all agree again", 10, |world| world.agree(3));
         world.until("its address is known", 1, |world| {
-            (0..3).all(|at| world.knowledge(at).rows.get(NodeId::from_name("n1")).unwrap().start.address == address)
+            (0..3).all(|at| world.knowledge(at).members.get(NodeId::from_name("n1")).unwrap().boot.address == address)
         });
     }
 }
@@ -559,9 +566,9 @@ fn while_a_member_holds_data_a_joined_node_waits_for_an_operator() {
 
         let view = world.nodes[joined].view.as_ref().unwrap();
         assert_eq!((view.layout.nodes().len(), view.members.len()), (2, 3), "it is known, and owns nothing");
-        let noted = world.live().filter(|node| node.notes.contains(&Note::HeldByData)).count();
+        let noted = world.live().filter(|node| node.notes.contains(&Note::JoinNeedsCommit)).count();
         assert_eq!(noted, 1, "whoever would commit says why it does not");
-        let row = world.knowledge(0).rows.get(NodeId::from_name("n2")).unwrap().clone();
+        let row = world.knowledge(0).members.get(NodeId::from_name("n2")).unwrap().clone();
         assert_eq!(row.state, RowState::Staged);
     }
 }

@@ -16,7 +16,7 @@ use crate::causality::ContextKey;
 use crate::membership::{
     Answer, Candidate, Durable, Effect, ExchangeId, Input, Knowledge, Mark, MemberRequest, MemberRequestId,
     MemberTable, Membership, MembershipConfig, Note, Order, OrderId, OrderRefused, Packet, Plan, Refusal, Row,
-    RowStart, RowState, Transport, Unanswered, may_join,
+    RowStart, RowState, Transport, Unanswered, admit,
 };
 use crate::ring::{ChangeStep, Layout, LayoutChange, Liveness, ReplicationConfig, View};
 
@@ -175,8 +175,8 @@ impl World {
     pub(super) fn enter(&mut self, at: usize, known: Knowledge) -> Result<(), Refusal> {
         let start = self.row_start(at, 0, 0);
         let node = &mut self.nodes[at];
-        let durable = may_join(&node.name, node.incarnation, start, known)?;
-        node.incarnation = durable.rows.get(durable.me).unwrap().incarnation;
+        let durable = admit(&node.name, node.incarnation, start, known)?;
+        node.incarnation = durable.members.get(durable.me).unwrap().data_dir_id;
         node.disk = Some(durable);
         self.start(at);
         Ok(())
@@ -185,11 +185,18 @@ impl World {
     fn row_start(&self, at: usize, count: u64, stamp: u64) -> RowStart {
         let address = self.nodes[at].address;
         let http = SocketAddr::new(address.ip(), address.port() + 1_000);
-        RowStart { count, stamp, moves: 0, address, http, cores: ShardMap { count: 2, salt: at as u64 } }
+        RowStart {
+            count,
+            id: stamp,
+            address_version: 0,
+            address,
+            http,
+            shard_map: ShardMap { count: 2, salt: at as u64 },
+        }
     }
 
     pub(super) fn knowledge(&self, at: usize) -> Knowledge {
-        self.nodes[at].membership.as_ref().expect("it runs").knowledge()
+        self.nodes[at].membership.as_ref().expect("it runs").cluster_state()
     }
 
     pub(super) fn start(&mut self, at: usize) {
@@ -206,19 +213,19 @@ impl World {
             context_key: ContextKey::new(7),
             partitions: PARTITIONS,
             name: node.name.as_str().into(),
-            incarnation: node.incarnation,
-            start,
+            data_dir_id: node.incarnation,
+            boot: start,
             zone: None,
             weight: None,
-            known: node.disk.clone(),
-            wanted: ReplicationConfig { n: 3, r: 2, w: 2 },
+            persisted: node.disk.clone(),
+            replication: ReplicationConfig { n: 3, r: 2, w: 2 },
             auto_join,
             seeds: vec![],
             seed,
         };
         let mut effects = vec![];
         let now = Now { instant: self.now, wall: WallTime(self.now.0 / 1_000) };
-        node.membership = Some(Membership::begin(now, config, &mut effects));
+        node.membership = Some(Membership::new(now, config, &mut effects));
         self.perform(at, effects);
         self.after(Duration::from_millis(500), at, Event::Counted);
     }
@@ -245,7 +252,7 @@ impl World {
     pub(super) fn send_order(&mut self, at: usize, order: Order) -> OrderId {
         self.orders += 1;
         let id = OrderId(self.orders);
-        self.handle(at, Input::Order { id, order });
+        self.handle(at, Input::Order { id, command: order });
         id
     }
 
@@ -338,7 +345,7 @@ impl World {
     }
 
     fn wakes(&self) -> Option<(Instant, usize)> {
-        let wakes = |(at, node): (usize, &Sim)| Some((self.turn(at, node.membership.as_ref()?.wakes_at()?), at));
+        let wakes = |(at, node): (usize, &Sim)| Some((self.turn(at, node.membership.as_ref()?.next_deadline()?), at));
         self.nodes.iter().enumerate().filter_map(wakes).min()
     }
 
@@ -401,7 +408,7 @@ impl World {
                 let from = NodeId::from_name(&self.nodes[from].name);
                 self.handle(at, Input::Request { id: request_id, from, request });
             }
-            Event::Answered { id, answer } => self.handle(at, Input::Answered { exchange: id, answer }),
+            Event::Answered { id, answer } => self.handle(at, Input::Answered { exchange: id, result: answer }),
             Event::Persisted => {
                 let written = self.nodes[at].writing.take();
                 self.nodes[at].disk = written.or(self.nodes[at].disk.take());
@@ -410,8 +417,8 @@ impl World {
             Event::Reached(core) => self.reach(at, core),
             Event::Counted => {
                 let holds_data = self.nodes[at].holds_data;
-                if self.nodes[at].membership.as_ref().is_some_and(Membership::needs_holdings) {
-                    self.handle(at, Input::Holds(holds_data));
+                if self.nodes[at].membership.as_ref().is_some_and(Membership::needs_data_report) {
+                    self.handle(at, Input::HasData(holds_data));
                 }
                 self.after(Duration::from_millis(500), at, Event::Counted);
             }
@@ -426,7 +433,7 @@ impl World {
         };
         let again = if node.stuck_at.is_some_and(|step| step <= change.step) { 200 } else { 1_000 };
         if again == 1_000 {
-            self.handle(at, Input::Reached { core, stamp: change.pending.id(), step: change.step });
+            self.handle(at, Input::Reached { core, layout_id: change.pending.id(), step: change.step });
         }
         self.after(Duration::from_millis(again), at, Event::Reached(core));
     }
@@ -444,15 +451,15 @@ impl World {
             for change in before.into_iter().filter(|change| change.pending.id() == stamp) {
                 for node in self.awaited(at, &change) {
                     let mark = self.disk_mark(node, &change);
-                    assert!(Mark::Reads <= mark, "n{at} stores it, and n{node} has made {mark:?} durable");
+                    assert!(Mark::Read <= mark, "n{at} stores it, and n{node} has made {mark:?} durable");
                 }
             }
             return;
         };
         let least = match change.step {
-            ChangeStep::Write => Mark::Known,
-            ChangeStep::Transfer => Mark::Writes,
-            ChangeStep::Read => Mark::Holds,
+            ChangeStep::Write => Mark::None,
+            ChangeStep::Transfer => Mark::Write,
+            ChangeStep::Read => Mark::Transfer,
         };
         assert_eq!(
             view.layout.id(),
@@ -461,19 +468,19 @@ impl World {
         for node in self.awaited(at, change) {
             let mark = self.disk_mark(node, change);
             // A node that replaces another one catches up, and the others stay in their step until it has.
-            let is_late = self.knowledge(at).rows.get(self.id(node)).is_some_and(|row| 0 < row.generation);
+            let is_late = self.knowledge(at).members.get(self.id(node)).is_some_and(|row| 0 < row.generation);
             assert!(is_late || least <= mark, "n{at} is at {:?}, and n{node} has made {mark:?} durable", change.step);
         }
     }
 
     fn awaited(&self, at: usize, change: &LayoutChange) -> Vec<usize> {
-        let known = self.knowledge(at).rows;
+        let known = self.knowledge(at).members;
         let is_copied = |incarnation| 1 < self.nodes.iter().filter(|node| node.incarnation == incarnation).count();
         let is_waited = |node: &usize| {
             let id = self.id(*node);
             let has_place = |layout: &Layout| layout.nodes().iter().any(|row| row.id == id);
             let row = known.get(id);
-            let is_this = row.is_some_and(|row| row.incarnation == self.nodes[*node].incarnation);
+            let is_this = row.is_some_and(|row| row.data_dir_id == self.nodes[*node].incarnation);
             is_this
                 && !is_copied(self.nodes[*node].incarnation)
                 && row.is_none_or(|row| row.state != RowState::Removed)
@@ -485,17 +492,17 @@ impl World {
     /// How far a node has come, by what its disk says.
     fn disk_mark(&self, at: usize, change: &LayoutChange) -> Mark {
         let disk = self.nodes[at].disk.as_ref().expect("it has begun");
-        let row = disk.rows.get(disk.me).expect("it has a row of its own");
-        row.progress.mark_of(change.pending.id())
+        let row = disk.members.get(disk.me).expect("it has a row of its own");
+        row.progress.completed_for(change.pending.id())
     }
 
     /// Checks that the sender's own progress in a message is durable.
     fn check_sender_progress(&self, at: usize, response: &Knowledge) {
         let Some(disk) = &self.nodes[at].disk else { return };
         let progress = |rows: &MemberTable| rows.get(disk.me).map(|row| row.progress);
-        let (response, durable) = (progress(&response.rows).unwrap(), progress(&disk.rows).unwrap());
-        let is_covered = durable.stamp.is_newer_than(response.stamp)
-            || durable.stamp == response.stamp && response.mark <= durable.mark;
+        let (response, durable) = (progress(&response.members).unwrap(), progress(&disk.members).unwrap());
+        let is_covered = durable.layout_id.is_newer_than(response.layout_id)
+            || durable.layout_id == response.layout_id && response.completed <= durable.completed;
         assert!(is_covered, "n{at} tells {response:?}, and {durable:?} is durable");
     }
 
@@ -527,16 +534,16 @@ impl World {
                     }
                 }
                 Effect::Exchange { id, to, address, request } => {
-                    let MemberRequest::Compare(response) = &request;
+                    let MemberRequest::PushPull(response) = &request;
                     self.check_sender_progress(at, response);
-                    self.after(PATIENCE, at, Event::Answered { id, answer: Err(Unanswered::Silent) });
+                    self.after(PATIENCE, at, Event::Answered { id, answer: Err(Unanswered::Timeout) });
                     if let Some(other) = self.reached(at, address) {
                         let way = self.way();
                         self.after(way, other, Event::Request { from: at, id, to, request });
                     }
                 }
-                Effect::Answer { id: request, answer } => {
-                    let Answer::Knowledge(response) = &answer;
+                Effect::Answer { id: request, response: answer } => {
+                    let Answer::State(response) = &answer;
                     self.check_sender_progress(at, response);
                     let (from, life, id) =
                         self.nodes[at].requests.remove(&request).expect("a request is answered once");
@@ -548,7 +555,7 @@ impl World {
                     self.nodes[at].writing = Some(*durable);
                     self.after(Duration::from_millis(5), at, Event::Persisted);
                 }
-                Effect::Ordered { id, outcome } => {
+                Effect::Ordered { id, result: outcome } => {
                     let before = self.nodes[at].ordered.insert(id, outcome);
                     assert!(before.is_none(), "an order is answered once");
                 }
@@ -563,11 +570,11 @@ impl World {
                         self.after(took, at, Event::Reached(CoreId(core)));
                     }
                 }
-                Effect::Refuse(refusal) => {
+                Effect::Stop(refusal) => {
                     self.nodes[at].refused = Some(refusal);
                     self.kill(at);
                 }
-                Effect::Note(note) => self.nodes[at].notes.push(note),
+                Effect::Event(note) => self.nodes[at].notes.push(note),
             }
         }
     }

@@ -8,7 +8,8 @@ use std::net::{SocketAddr, TcpStream};
 
 use bytes::{Bytes, BytesMut};
 use sloop_protocol::codec::peer::{
-    PEER_BYTES_MAX, Question as WireQuestion, decode_peer_request, encode_misunderstood, encode_peer_response, is_probe,
+    MAX_PEER_FRAME_BYTES, Question as WireQuestion, decode_peer_request, encode_peer_error, encode_peer_response,
+    is_probe,
 };
 use sloop_protocol::io::{Effect, Input, SenderState};
 use sloop_protocol::peer::{Merge, PeerRequest, Traffic};
@@ -209,7 +210,7 @@ impl Peer {
         }
         let mut received = vec![];
         let read = |frame: Frame<'_>| (!is_probe(&frame)).then(|| (frame.id, decode_peer_request(frame).unwrap()));
-        while let Some(request) = next_frame(&mut self.read, PEER_BYTES_MAX, read).unwrap() {
+        while let Some(request) = next_frame(&mut self.read, MAX_PEER_FRAME_BYTES, read).unwrap() {
             received.extend(request);
         }
         received
@@ -234,9 +235,9 @@ fn a_request_reaches_the_peer_with_its_remaining_time_and_the_response_comes_bac
 
     let requests = peer.receive(&mut here, 2);
     assert_eq!((requests[0].1.sender, &requests[0].1.request), (STAND, &fetch()));
-    assert!((1_000..=1_500).contains(&requests[0].1.deadline_ms));
+    assert!((1_000..=1_500).contains(&requests[0].1.timeout_ms));
     assert_eq!(
-        (requests[1].1.deadline_ms, &requests[1].1.request),
+        (requests[1].1.timeout_ms, &requests[1].1.request),
         (1, &large(300_000)),
         "there is always some time left"
     );
@@ -274,7 +275,7 @@ const FATES: [Fate; 9] = [
             use sloop_wire::message::ServerError;
             let mut out = BytesMut::new();
             let failure = ServerError::Malformed { reason: String::new() };
-            encode_misunderstood(&mut out, ids[0], &failure);
+            encode_peer_error(&mut out, ids[0], &failure);
             peer.say(&out);
             peer.respond(ids[1], &PeerResponse::Stored);
             Some(peer)
@@ -330,7 +331,7 @@ const FATES: [Fate; 9] = [
         |_, mut peer, _| {
             use sloop_wire::message::ServerError;
             let mut out = BytesMut::new();
-            encode_misunderstood(&mut out, CorrelationId::NONE, &ServerError::ShuttingDown);
+            encode_peer_error(&mut out, CorrelationId::NONE, &ServerError::ShuttingDown);
             peer.say(&out);
             Some(peer)
         },

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sloop_protocol::codec::members::{get_durable, put_durable};
+use sloop_protocol::codec::members::{get_persisted_state, put_persisted_state};
 use sloop_protocol::membership::Durable;
 use sloop_wire::{DecodeError, Reader};
 
@@ -44,7 +44,7 @@ fn encode(durable: &Durable) -> Bytes {
     let mut out = BytesMut::new();
     out.put_slice(MAGIC);
     out.put_u32_le(FORMAT);
-    put_durable(&mut out, durable);
+    put_persisted_state(&mut out, durable);
     out.put_u32_le(crc32c::crc32c(&out));
     out.freeze()
 }
@@ -68,7 +68,7 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<Durable, HomeError> {
 
 fn get(body: &[u8]) -> Result<Durable, DecodeError> {
     let mut from = Reader::new(body);
-    let durable = get_durable(&mut from)?;
+    let durable = get_persisted_state(&mut from)?;
     from.finish()?;
     Ok(durable)
 }
@@ -76,7 +76,7 @@ fn get(body: &[u8]) -> Result<Durable, DecodeError> {
 #[cfg(test)]
 mod tests {
     use sloop_protocol::causality::ContextKey;
-    use sloop_protocol::membership::{Knowledge, RowStart, may_join};
+    use sloop_protocol::membership::{Knowledge, RowStart, admit};
     use sloop_wire::ring::ShardMap;
     use sloop_wire::types::ClusterId;
 
@@ -84,11 +84,17 @@ mod tests {
 
     fn durable() -> Durable {
         let address = ([127, 0, 0, 1], 7_600).into();
-        let start =
-            RowStart { count: 0, stamp: 0, moves: 0, address, http: address, cores: ShardMap { count: 1, salt: 2 } };
+        let start = RowStart {
+            count: 0,
+            id: 0,
+            address_version: 0,
+            address,
+            http: address,
+            shard_map: ShardMap { count: 1, salt: 2 },
+        };
         let context_key = Some(ContextKey::new(9));
         let known = Knowledge { cluster: Some(ClusterId(7)), context_key, partitions: 16, ..Knowledge::default() };
-        may_join("node-a", 3, start, known).unwrap()
+        admit("node-a", 3, start, known).unwrap()
     }
 
     #[test]

@@ -60,7 +60,7 @@ impl Lsm {
                 for place in hinted.iter().filter(|place| place.partition == partition) {
                     let Some(set): Option<VersionSet> = read(place) else { continue };
                     trees.apply_delta(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
-                    put(&place.set_key(), Some(&sets::encode_set(&set)))?;
+                    put(&place.set_key(), Some(&sets::encode_versions(&set)))?;
                 }
             }
             if let Some((key, value)) = known.clock.map(keyspace::clock_entry) {

@@ -39,7 +39,7 @@ fn frame(id: u64) -> Vec<u8> {
 /// The claim of a node, as far as the proxy reads it.
 fn claim(name: &str) -> Vec<u8> {
     let mut out = bytes::BytesMut::new();
-    Claim { node: NodeId::from_name(name), cluster: None, nonce: [1; 32], proof: [2; 32] }.encode(&mut out);
+    Claim { node: NodeId::from_name(name), cluster: None, nonce: [1; 32], mac: [2; 32] }.encode(&mut out);
     out.to_vec()
 }
 

@@ -95,7 +95,7 @@ impl Noise {
                 .map(handshake),
         );
         let mut tls = vec![];
-        Trust::load(ca).unwrap().begin(gossip[0]).unwrap().flush(&mut tls).unwrap();
+        Trust::load(ca).unwrap().start_session(gossip[0]).unwrap().flush(&mut tls).unwrap();
         messages.push(tls);
         let packets = nodes.iter().map(packet).collect();
         Noise { ports, gossip, messages, packets, connections: Arc::default() }
@@ -153,8 +153,14 @@ fn handshake(kind: ConnectionKind) -> Vec<u8> {
 fn packet(node: &Node) -> Vec<u8> {
     let cluster = node.get("/admin/node").ok()["cluster"].as_str().map(|id| u128::from_str_radix(id, 16));
     let (layout, times) = (LayoutId { number: 1, hash: 2 }, Times::default());
-    let packet =
-        Packet { sender: NodeId(4), layout, rows: 5, watermark: 0, payload: Bytes::from_static(&[6; 200]), times };
+    let packet = Packet {
+        sender: NodeId(4),
+        layout,
+        table_digest: 5,
+        watermark: 0,
+        payload: Bytes::from_static(&[6; 200]),
+        timestamps: times,
+    };
     let cluster = ClusterId(cluster.unwrap().unwrap());
     encode_packet(cluster, &packet, &Secret::new(b"another"), &[7; NONCE_BYTES]).to_vec()
 }

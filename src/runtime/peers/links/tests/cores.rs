@@ -82,7 +82,7 @@ impl Peer {
                 self.read.extend_from_slice(&bytes[..read]);
             }
             let read = |frame: Frame<'_>| (frame.id.0, decode_peer_response(frame).unwrap());
-            response = next_frame(&mut self.read, PEER_BYTES_MAX, read).unwrap();
+            response = next_frame(&mut self.read, MAX_PEER_FRAME_BYTES, read).unwrap();
             response.is_some()
         });
         response.unwrap()

@@ -3,7 +3,7 @@
 use divan::counter::BytesCount;
 use divan::{Bencher, black_box};
 use sloop_protocol::causality::Supersedes;
-use sloop_protocol::codec::sets::{decode_versions, encode_versions};
+use sloop_protocol::codec::versions::{decode_versions, encode_versions};
 
 use crate::samples::{dot, siblings, write};
 

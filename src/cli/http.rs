@@ -10,7 +10,7 @@ use serde_json::Value as Json;
 use sloop_client::failover::{is_unreachable, race};
 use sloop_control::http::client;
 use sloop_control::http::client::{Answer, RequestError, To};
-use sloop_tls::Trust;
+use sloop_tls::ClientTls;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
@@ -29,7 +29,7 @@ pub(super) struct AdminClient {
     pub(super) address: String,
     pub(super) token: Option<String>,
     /// The CA of the node, if the connection uses TLS.
-    pub(super) trust: Option<Trust>,
+    pub(super) trust: Option<ClientTls>,
 }
 
 impl AdminClient {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand};
-use sloop_tls::{ERROR_PREFIX, Trust};
+use sloop_tls::{ClientTls, ERROR_PREFIX};
 use sloop_wire::duration::parse_duration;
 
 use super::command::Failed;
@@ -149,7 +149,7 @@ impl ToNode {
     }
 
     /// The CA of the nodes, if connections use TLS.
-    pub(super) fn trust(&self) -> Result<Option<Trust>, Failed> {
+    pub(super) fn trust(&self) -> Result<Option<ClientTls>, Failed> {
         let addresses = self.addresses()?;
         Ok(trust(self.tls_ca.clone())?.map(|trust| trust.for_hosts(addresses.split(',').map(str::trim))))
     }
@@ -173,7 +173,7 @@ impl ToHttp {
     }
 
     /// The CA of the node, if the connection uses TLS.
-    pub(super) fn trust(&self) -> Result<Option<Trust>, Failed> {
+    pub(super) fn trust(&self) -> Result<Option<ClientTls>, Failed> {
         match trust(self.tls_ca.clone())? {
             None if self.given().starts_with("https://") => {
                 Err(Failed::wrong_use(format!("--http {}: {TLS_ADVICE}", self.given())))
@@ -184,9 +184,9 @@ impl ToHttp {
 }
 
 /// Loads the CA that the option or the environment names.
-fn trust(option: Option<PathBuf>) -> Result<Option<Trust>, Failed> {
+fn trust(option: Option<PathBuf>) -> Result<Option<ClientTls>, Failed> {
     let Some(ca) = option.or_else(|| env("SLOOP_TLS_CA").map(PathBuf::from)) else { return Ok(None) };
-    Trust::load(&ca).map(Some).map_err(|error| Failed::wrong_use(format!("--tls-ca {error}")))
+    ClientTls::load(&ca).map(Some).map_err(|error| Failed::wrong_use(format!("--tls-ca {error}")))
 }
 
 /// The value of an environment variable, unless it is empty.

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use sloop_control::cluster_snapshot::ClusterSnapshot;
 use sloop_control::metrics::Metrics;
-use sloop_protocol::codec::proof::Secret;
+use sloop_protocol::codec::auth::Secret;
 use sloop_runtime::clients::access::{Grant, Guard, Rights, TokenHash};
-use sloop_tls::Tls;
+use sloop_tls::TlsConfig;
 use tokio::signal::unix::Signal;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -53,7 +53,7 @@ pub(super) struct Reload {
     /// The current tokens of clients.
     pub(super) guard: watch::Sender<Guard>,
     pub(super) cluster_secret: watch::Sender<Secret>,
-    pub(super) tls: watch::Sender<Tls>,
+    pub(super) tls: watch::Sender<TlsConfig>,
 }
 
 /// What causes a reload.
@@ -235,7 +235,7 @@ fn check_acl_is_complete(current: &Config, new: &Config) -> Result<(), Failed> {
     Ok(())
 }
 
-fn show_certificate(metrics: &Metrics, tls: &Tls) {
+fn show_certificate(metrics: &Metrics, tls: &TlsConfig) {
     tls.server.iter().for_each(|identity| metrics.set_certificate_expiry(identity.expires_at));
 }
 

@@ -23,7 +23,7 @@ use sloop_control::startup::{StartupConfig, StartupError, StartupPlan};
 use sloop_control::systemd::Notifier;
 use sloop_control::timeseries::TimeSeries;
 use sloop_control::{gossip, http, listener, member_rpc, readiness, startup, timeseries};
-use sloop_protocol::membership::{MembershipConfig, Refusal, RowStart};
+use sloop_protocol::membership::{BootInfo, MembershipConfig, NodeRejection};
 use sloop_runtime::clients::access::Guard;
 use sloop_runtime::clients::slots::Slots;
 use sloop_runtime::core::executor::DRAIN_MAX;
@@ -352,9 +352,9 @@ async fn stop(node: Node, mut signals: StopSignals) -> Result<(), Failed> {
 }
 
 /// Explains why the node cannot continue in its cluster.
-fn refused(refusal: Refusal) -> Failed {
+fn refused(refusal: NodeRejection) -> Failed {
     match refusal {
-        Refusal::Left { .. } | Refusal::Removed { .. } => Failed::gone(refusal),
+        NodeRejection::Left { .. } | NodeRejection::Removed { .. } => Failed::gone(refusal),
         refusal => refusal.into(),
     }
 }
@@ -436,7 +436,7 @@ fn membership_config(
         partitions: identity.partitions,
         name: config.name.as_str().into(),
         data_dir_id: identity.incarnation,
-        boot: RowStart {
+        boot: BootInfo {
             count: identity.starts,
             id: identity.stamp,
             address_version: 0,

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use argh::FromArgs;
-use sloop_tls::authority::{Authority, Issued};
+use sloop_tls::ca::{CertificateAuthority, IssuedCertificate};
 
 use super::command::{CommandOutput, Failed};
 use super::config::Machine;
@@ -59,7 +59,7 @@ impl Command {
         let (authority, is_new) = authority(&dir)?;
         let is_written = path(&dir, CA, "").exists();
         let issue = |names: &Vec<&str>| authority.issue(names, valid).map_err(Failed::wrong_use);
-        let issued = nodes.iter().map(issue).collect::<Result<Vec<Issued>, Failed>>()?;
+        let issued = nodes.iter().map(issue).collect::<Result<Vec<IssuedCertificate>, Failed>>()?;
         // The disk may have filled up after the key was written.
         if !is_written {
             write(&dir, CA, &authority.self_signed()?)?;
@@ -72,17 +72,17 @@ impl Command {
 }
 
 /// Loads the CA in the directory, or creates one. Returns whether it is new.
-fn authority(dir: &Path) -> Result<(Authority, bool), Failed> {
+fn authority(dir: &Path) -> Result<(CertificateAuthority, bool), Failed> {
     let (certificate, key) = (path(dir, CA, ""), path(dir, CA, "-key"));
     match fs::read_to_string(&key) {
-        Ok(pem) => Ok((Authority::with_key(&pem).map_err(Failed::at(&key))?, false)),
+        Ok(pem) => Ok((CertificateAuthority::with_key(&pem).map_err(Failed::at(&key))?, false)),
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(Failed::at(&key)(error)),
         Err(_) if certificate.exists() => Err(Failed::refused(format!(
             "{} has no key beside it: put {} there, or choose another directory for a new CA",
             certificate.display(),
             key.display()
         ))),
-        Err(_) => Ok((Authority::generate()?, true)),
+        Err(_) => Ok((CertificateAuthority::generate()?, true)),
     }
 }
 
@@ -91,7 +91,7 @@ fn path(dir: &Path, name: &str, what: &str) -> PathBuf {
 }
 
 /// Writes a certificate and its key. Existing files are replaced atomically.
-fn write(dir: &Path, name: &str, issued: &Issued) -> Result<(), Failed> {
+fn write(dir: &Path, name: &str, issued: &IssuedCertificate) -> Result<(), Failed> {
     for (what, text, mode) in [("-key", &issued.key, 0o600), ("", &issued.certificate, 0o644)] {
         let path = path(dir, name, what);
         let fresh = path.with_extension("new");

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 #[cfg(feature = "tls")]
-use sloop_tls::Trust;
+use sloop_tls::ClientTls;
 use sloop_wire::handshake::Token;
 use sloop_wire::limits::DEFAULT_TIMEOUT;
 use sloop_wire::types::{ClusterId, CoreId};
@@ -39,7 +39,7 @@ pub struct Options {
     pub token: Token,
     /// The CAs that sign the nodes' certificates. `None` connects without TLS.
     #[cfg(feature = "tls")]
-    pub(super) trust: Option<Trust>,
+    pub(super) trust: Option<ClientTls>,
     /// The cluster of the first connection. Later, a node at the same address may belong to another cluster.
     pub(super) cluster: Option<ClusterId>,
     /// Use only this core of each node. `None` uses the core that owns the key.
@@ -106,13 +106,13 @@ impl Options {
     /// [`Error::Certificate`](super::Error::Certificate) if the file has no certificates.
     #[cfg(feature = "tls")]
     pub fn set_tls_ca(&mut self, ca: impl AsRef<Path>) -> Result<()> {
-        self.set_trust(Trust::load(ca.as_ref())?);
+        self.set_trust(ClientTls::load(ca.as_ref())?);
         Ok(())
     }
 
     /// Like [`Options::set_tls_ca`], with certificates that are already loaded.
     #[cfg(feature = "tls")]
-    pub fn set_trust(&mut self, trust: Trust) {
+    pub fn set_trust(&mut self, trust: ClientTls) {
         self.trust = Some(trust);
     }
 }

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use sloop_loadgen::now;
 use sloop_loadgen::workload::Rng;
-use sloop_protocol::codec::peer_handshake::Claim;
+use sloop_protocol::codec::peer_handshake::AuthRequest;
 use sloop_wire::types::NodeId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -236,7 +236,7 @@ async fn forward_node(mut near: TcpStream, mut far: TcpStream, kind: u8, route: 
         return copy_bidirectional(&mut near, &mut far).await.map(drop);
     }
     let claim = read_message(&mut near).await?;
-    let Ok(Some((Claim { node, .. }, _))) = Claim::decode(&claim) else {
+    let Ok(Some((AuthRequest { node, .. }, _))) = AuthRequest::decode(&claim) else {
         return Err(Error::other("no claim of a node"));
     };
     tokio::select! {

@@ -10,7 +10,7 @@ use sloop_hedging::HEDGE_AFTER;
 use sloop_loadgen::now;
 use sloop_loadgen::samples::{OpResult, Sample};
 use sloop_loadgen::workload::Rng;
-use sloop_tls::Trust;
+use sloop_tls::ClientTls;
 use sloop_wire::handshake::Token;
 use sloop_wire::message::RequestOptions;
 use sloop_wire::types::Dot;
@@ -36,7 +36,7 @@ pub struct Credentials {
     /// The authentication token; empty for none.
     pub token: Token,
     /// The CA of the nodes, if connections use TLS.
-    pub trust: Option<Trust>,
+    pub trust: Option<ClientTls>,
 }
 
 /// Options of all requests of a group.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use sloop_protocol::codec::gossip::{MAX_PACKET_BYTES, cluster_of, decode_packet};
-use sloop_protocol::membership::{Answer, Knowledge, MemberRequest};
+use sloop_protocol::membership::{ClusterState, MemberRequest, MemberResponse};
 use sloop_wire::handshake::{ConnectionKind, Handshake, Limits, MAX_HANDSHAKE_BYTES, Welcome};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::types::{ClusterId, CoreId, NodeId};
@@ -38,7 +38,7 @@ pub(crate) struct BootstrapServer {
     identity: LocalIdentity,
     name: String,
     /// What other nodes are told.
-    cluster_state: watch::Receiver<Knowledge>,
+    cluster_state: watch::Receiver<ClusterState>,
     /// Address of the member that looks for this node.
     contacted_by: watch::Sender<Option<SocketAddr>>,
 }
@@ -48,7 +48,7 @@ impl BootstrapServer {
     pub(crate) fn new(
         (listener, packets): (&TcpListener, &UdpSocket),
         (name, party): (&str, LocalIdentity),
-        knowledge: watch::Receiver<Knowledge>,
+        knowledge: watch::Receiver<ClusterState>,
         missed_by: watch::Sender<Option<SocketAddr>>,
     ) -> io::Result<BootstrapServer> {
         listener.set_nonblocking(true)?;
@@ -96,14 +96,14 @@ impl BootstrapServer {
         &self,
         from: NodeId,
         MemberRequest::PushPull(theirs): MemberRequest,
-        answer: oneshot::Sender<Answer>,
+        answer: oneshot::Sender<MemberResponse>,
     ) {
         let is_member = theirs.members.get(self.identity.node).is_some_and(|row| !row.is_removed());
         if let Some(row) = theirs.members.get(from).filter(|_| theirs.cluster.is_some() && is_member) {
             self.contacted_by.send_replace(Some(row.boot.address));
         }
         // The other node may be gone.
-        let _ = answer.send(Answer::State(Box::new(self.cluster_state.borrow().clone())));
+        let _ = answer.send(MemberResponse::State(Box::new(self.cluster_state.borrow().clone())));
     }
 
     fn on_packet(&self, bytes: &[u8]) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use sloop_protocol::membership::{Mark, MemberTable, Row, RowState};
+use sloop_protocol::membership::{CompletedStep, MemberRecord, MemberState, MemberTable};
 use sloop_protocol::ring::View;
 use sloop_wire::types::NodeId;
 
@@ -22,14 +22,14 @@ pub struct ClusterSnapshot {
 impl ClusterSnapshot {
     /// Returns the progress of each member that takes part in the current layout change, as far as this node knows.
     /// Returns nothing if there is no change.
-    pub(crate) fn change_progress(&self) -> Vec<(&Row, Mark)> {
+    pub(crate) fn change_progress(&self) -> Vec<(&MemberRecord, CompletedStep)> {
         let Some(change) = self.view.as_ref().and_then(|view| view.change.as_ref()) else { return Vec::new() };
         let stamp = change.pending.id();
-        let has_place = |row: &&Row| {
+        let has_place = |row: &&MemberRecord| {
             let layouts = [&change.current, &change.pending];
             layouts.iter().any(|layout| layout.nodes().binary_search_by_key(&row.node, |row| row.id).is_ok())
         };
-        let waited = self.members.iter().filter(|row| row.state != RowState::Removed).filter(has_place);
+        let waited = self.members.iter().filter(|row| row.state != MemberState::Removed).filter(has_place);
         waited.map(|row| (row, row.progress.completed_for(stamp))).collect()
     }
 }

@@ -9,10 +9,10 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::codec::gossip::{Dropped, MAX_PACKET_BYTES, cluster_of, decode_packet, encode_packet};
+use sloop_protocol::codec::gossip::{DropReason, MAX_PACKET_BYTES, cluster_of, decode_packet, encode_packet};
 use sloop_protocol::membership::{
-    Answer, Durable, Effect, Input, MemberRequest, MemberRequestId, Membership, MembershipConfig, Note, OrderId,
-    Refusal, Transport, Unanswered,
+    CommandId, Effect, ExchangeError, Input, MemberRequest, MemberRequestId, MemberResponse, Membership,
+    MembershipConfig, MembershipEvent, NodeRejection, PersistedState, Transport,
 };
 use sloop_protocol::ring::{Liveness, View};
 use sloop_runtime::clock::Clock;
@@ -45,7 +45,7 @@ const DATA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const DNS_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Writes what the membership knows durably. Blocks.
-pub(crate) type PersistFn = Arc<dyn Fn(&Durable) -> Result<(), String> + Send + Sync>;
+pub(crate) type PersistFn = Arc<dyn Fn(&PersistedState) -> Result<(), String> + Send + Sync>;
 
 /// Returns whether the node holds neither keys nor hints; `None` if its cores have not answered. Blocks.
 pub(crate) type IsEmptyFn = Arc<dyn Fn() -> Option<bool> + Send + Sync>;
@@ -82,9 +82,9 @@ pub struct Gossip {
     membership: Membership,
     /// Slow operations. The result of each is an input.
     tasks: JoinSet<Input>,
-    pending_requests: BTreeMap<MemberRequestId, oneshot::Sender<Answer>>,
+    pending_requests: BTreeMap<MemberRequestId, oneshot::Sender<MemberResponse>>,
     last_request_id: u64,
-    pending_commands: BTreeMap<OrderId, oneshot::Sender<CommandResult>>,
+    pending_commands: BTreeMap<CommandId, oneshot::Sender<CommandResult>>,
     last_command_id: u64,
     /// A view that some core may not have yet.
     unpublished_view: Option<Arc<View>>,
@@ -94,7 +94,7 @@ pub struct Gossip {
     last_data_check: Instant,
     /// When names were looked up last.
     last_dns_refresh: Instant,
-    stop_reason: Option<Refusal>,
+    stop_reason: Option<NodeRejection>,
 }
 
 impl Gossip {
@@ -127,7 +127,7 @@ impl Gossip {
     }
 
     /// Runs until the node must stop, and returns the reason.
-    pub async fn run(&mut self) -> Refusal {
+    pub async fn run(&mut self) -> NodeRejection {
         loop {
             if let Some(refusal) = self.stop_reason.take() {
                 return refusal;
@@ -156,13 +156,13 @@ impl Gossip {
                 },
                 Some((order, answer)) = self.context.admin_commands.recv() => {
                     self.last_command_id += 1;
-                    let id = OrderId(self.last_command_id);
+                    let id = CommandId(self.last_command_id);
                     self.pending_commands.insert(id, answer);
-                    self.handle(Input::Order { id, command });
+                    self.handle(Input::Command { id, command });
                 }
                 Ok(notice) = self.context.notices.recv_async() => self.handle(match notice {
                     Notice::Compare(stamp) => Input::PeerLayout(stamp),
-                    Notice::Reached { core, stamp, step } => Input::Reached { core, layout_id, step },
+                    Notice::Reached { core, stamp, step } => Input::StepCompleted { core, layout_id, step },
                 }),
                 () = sleep(wait) => {}
             }
@@ -202,7 +202,7 @@ impl Gossip {
                 }
                 self.publish_clock_offset(sender);
             }
-            Err(Dropped::WrongCluster) if self.stop_reason.is_none() => {
+            Err(DropReason::WrongCluster) if self.stop_reason.is_none() => {
                 self.stop_reason = self.detect_second_cluster(bytes)
             }
             Err(_) => {}
@@ -223,16 +223,16 @@ impl Gossip {
     }
 
     /// Returns why the node must stop: it has founded a cluster alone, and is a member of another one.
-    fn detect_second_cluster(&self, bytes: &[u8]) -> Option<Refusal> {
+    fn detect_second_cluster(&self, bytes: &[u8]) -> Option<NodeRejection> {
         let (me, ours) = (self.context.identity.node, self.context.cluster);
         let row = self.membership.members().get(me).filter(|_| self.membership.members().len() == 1)?;
         let theirs = cluster_of(bytes)?;
         let packet = decode_packet(theirs, bytes, &self.context.identity.secret.borrow()).ok()?;
         packet.sender_address(me)?;
-        Some(Refusal::SecondCluster { name: row.name.to_string(), ours, theirs })
+        Some(NodeRejection::SecondCluster { name: row.name.to_string(), ours, theirs })
     }
 
-    fn on_request(&mut self, from: NodeId, request: MemberRequest, answer: oneshot::Sender<Answer>) {
+    fn on_request(&mut self, from: NodeId, request: MemberRequest, answer: oneshot::Sender<MemberResponse>) {
         self.last_request_id += 1;
         let id = MemberRequestId(self.last_request_id);
         self.pending_requests.insert(id, answer);
@@ -263,13 +263,13 @@ impl Gossip {
                     self.tasks.spawn(async move {
                         let answer = exchange(&party, to, address, &request).await.map_err(|error| {
                             tracing::debug!(%address, %error, "an exchange with another node has failed");
-                            let foreign = error.foreign_cluster().map(|theirs| Unanswered::WrongCluster { theirs });
-                            foreign.unwrap_or(Unanswered::Timeout)
+                            let foreign = error.foreign_cluster().map(|theirs| ExchangeError::WrongCluster { theirs });
+                            foreign.unwrap_or(ExchangeError::Timeout)
                         });
-                        Input::Answered { exchange: id, result: answer }
+                        Input::Response { exchange: id, result: answer }
                     });
                 }
-                Effect::Answer { id, response: answer } => {
+                Effect::Respond { id, response: answer } => {
                     let waiting = self.pending_requests.remove(&id).expect("a message is answered once");
                     // The other node may be gone.
                     let _ = waiting.send(answer);
@@ -287,7 +287,7 @@ impl Gossip {
                         Input::Persisted(written.is_ok())
                     });
                 }
-                Effect::Ordered { id, result: outcome } => {
+                Effect::CommandDone { id, result: outcome } => {
                     let waiting = self.pending_commands.remove(&id).expect("an order is answered once");
                     // The operator may be gone.
                     let _ = waiting.send(outcome);
@@ -295,7 +295,7 @@ impl Gossip {
                 Effect::View(view) => self.on_view(view),
                 Effect::Stop(refusal) => self.stop_reason = Some(refusal),
                 Effect::Event(note) => {
-                    if matches!(note, Note::Rollback { .. }) {
+                    if matches!(note, MembershipEvent::Rollback { .. }) {
                         self.context.metrics.member_rollbacks.increment(1);
                     }
                     log_event(note);
@@ -369,44 +369,46 @@ impl Gossip {
     }
 }
 
-fn log_event(note: Note) {
+fn log_event(note: MembershipEvent) {
     match note {
-        Note::Liveness { name, liveness: Liveness::Up } => tracing::info!(%name, "a member is up"),
-        Note::Liveness { name, liveness: Liveness::Suspect } => tracing::debug!(%name, "a member does not respond"),
-        Note::Liveness { name, liveness: Liveness::Down } => tracing::warn!(%name, "a member is down"),
-        Note::Staged { name } => tracing::info!(%name, "a node has joined"),
-        Note::Layout { layout_id: stamp, nodes } => {
+        MembershipEvent::Liveness { name, liveness: Liveness::Up } => tracing::info!(%name, "a member is up"),
+        MembershipEvent::Liveness { name, liveness: Liveness::Suspect } => {
+            tracing::debug!(%name, "a member does not respond")
+        }
+        MembershipEvent::Liveness { name, liveness: Liveness::Down } => tracing::warn!(%name, "a member is down"),
+        MembershipEvent::Staged { name } => tracing::info!(%name, "a node has joined"),
+        MembershipEvent::ChangeCompleted { layout_id: stamp, nodes } => {
             let hash = format!("{:016x}", stamp.hash);
             tracing::info!(number = stamp.number, hash, nodes, "a new layout is in force");
         }
-        Note::Pending { layout_id: stamp, nodes } => {
+        MembershipEvent::ChangeStarted { layout_id: stamp, nodes } => {
             let hash = format!("{:016x}", stamp.hash);
             tracing::info!(number = stamp.number, hash, nodes, "a layout change has started");
         }
-        Note::Marked { layout_id: stamp, completed: mark } => {
+        MembershipEvent::StepCompleted { layout_id: stamp, completed: mark } => {
             let reached = format!("{mark:?}").to_lowercase();
             tracing::info!(number = stamp.number, reached, "the layout change has reached the next step");
         }
-        Note::Outdone { layout_id: stamp } => {
+        MembershipEvent::ChangeSuperseded { layout_id: stamp } => {
             let number = stamp.number;
             tracing::warn!(number, "another node committed first: changes that its commit lacks are staged again");
         }
-        Note::InvalidLayout { layout_id: stamp, rule } => {
+        MembershipEvent::InvalidLayout { layout_id: stamp, rule } => {
             tracing::error!(number = stamp.number, %rule, "refused an invalid layout from a member");
         }
-        Note::JoinNeedsCommit => {
+        MembershipEvent::JoinNeedsCommit => {
             tracing::warn!(
                 "nodes have joined, but have no data yet: see `sloop cluster plan`, and start the transfer with \
                  `sloop cluster commit`"
             );
         }
-        Note::Rollback { name } => {
+        MembershipEvent::Rollback { name } => {
             tracing::error!(%name, "detected a rollback: a member was started from an old disk image");
         }
-        Note::WrongCluster { address, theirs } => {
+        MembershipEvent::WrongCluster { address, theirs } => {
             tracing::warn!(%address, cluster = %theirs, "a node of another cluster responds at a member's address");
         }
-        Note::UdpFails { name, address } => {
+        MembershipEvent::UdpFails { name, address } => {
             let port = address.port();
             tracing::warn!(
                 %name, %address,
@@ -414,11 +416,11 @@ fn log_event(note: Note) {
                  {port}:{port}/udp)"
             );
         }
-        Note::UdpWorks { name } => tracing::info!(%name, "UDP to a member works again"),
-        Note::Late { delay: late } => {
+        MembershipEvent::UdpWorks { name } => tracing::info!(%name, "UDP to a member works again"),
+        MembershipEvent::EventLoopStalled { delay: late } => {
             tracing::warn!(?late, "the control thread was paused: suspected nodes get more time to respond");
         }
-        Note::PersistFailed => tracing::warn!("retrying"),
+        MembershipEvent::PersistFailed => tracing::warn!("retrying"),
     }
 }
 

@@ -8,13 +8,13 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use sloop_protocol::codec::auth::Secret;
 use sloop_protocol::codec::peer_handshake::{
-    Accepted, Challenge, Claim, Nonce, Transcript, decode_auth_response, decode_challenge, encode_auth_response,
-    encode_challenge,
+    AuthRequest, AuthResponse, Challenge, Nonce, Transcript, decode_auth_response, decode_challenge,
+    encode_auth_response, encode_challenge,
 };
-use sloop_protocol::codec::proof::Secret;
 use sloop_runtime::entropy;
-use sloop_tls::{Identity, Socket, Tls, Transport};
+use sloop_tls::{ServerTls, Socket, TlsConfig, Transport};
 use sloop_wire::DecodeError;
 use sloop_wire::handshake::{
     ConnectionKind, Features, Handshake, MAX_HANDSHAKE_REPLY_BYTES, Token, VersionRange, Welcome,
@@ -37,7 +37,7 @@ pub struct LocalIdentity {
     /// The cluster secret, from the current configuration.
     pub secret: watch::Receiver<Secret>,
     /// What the node does about TLS, from the current configuration.
-    pub tls: watch::Receiver<Tls>,
+    pub tls: watch::Receiver<TlsConfig>,
     pub versions: VersionRange,
     /// Whether no other node can join the cluster, because the node is set to found one alone.
     pub is_standalone: bool,
@@ -50,8 +50,8 @@ impl LocalIdentity {
     }
 
     /// The identity for a connection on which both nodes have these features; `None` if it stays plain.
-    fn tls_for(&self, common: Features) -> Result<Option<Arc<Identity>>, HandshakeError> {
-        let Tls { server: identity, is_required } = self.tls.borrow().clone();
+    fn tls_for(&self, common: Features) -> Result<Option<Arc<ServerTls>>, HandshakeError> {
+        let TlsConfig { server: identity, is_required } = self.tls.borrow().clone();
         match identity.filter(|_| common.contains(Features::TLS)) {
             None if is_required => Err(HandshakeError::TlsRequired),
             identity => Ok(identity),
@@ -114,7 +114,7 @@ pub(crate) async fn dial(
     let channel = socket.channel_binding()?;
     let transcript =
         Transcript { handshake: &handshake, challenge: &challenge.nonce, channel_binding: &channel, acceptor: to };
-    let claim = Claim::new(&secret, transcript, (party.node, party.cluster), entropy::bytes());
+    let claim = AuthRequest::new(&secret, transcript, (party.node, party.cluster), entropy::bytes());
     out.clear();
     claim.encode(&mut out);
     send(&mut socket, &out).await?;
@@ -167,7 +167,7 @@ pub(crate) async fn accept(
     let channel = socket.channel_binding()?;
     let transcript = Transcript { handshake, challenge: &nonce, channel_binding: &channel, acceptor: Some(party.node) };
     read.reserve(MAX_HANDSHAKE_REPLY_BYTES);
-    let claim = read_message(&mut socket, read, Claim::decode).await?;
+    let claim = read_message(&mut socket, read, AuthRequest::decode).await?;
     out.clear();
     // A node that joins or looks for members may know only an address. One that sends requests knows the node.
     let for_anybody = Transcript { acceptor: None, ..transcript };
@@ -187,7 +187,7 @@ pub(crate) async fn accept(
         return Err(HandshakeError::Standalone);
     }
     // The welcome tells a node of another cluster that the clusters differ.
-    encode_auth_response(&mut out, &Ok(Accepted::new(&secret, transcript, &claim, welcome)));
+    encode_auth_response(&mut out, &Ok(AuthResponse::new(&secret, transcript, &claim, welcome)));
     send(&mut socket, &out).await?;
     check_same_cluster(party.cluster, claim.cluster)?;
     Ok((socket, AuthenticatedPeer { node: claim.node, cluster: claim.cluster }))

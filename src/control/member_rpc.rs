@@ -19,7 +19,7 @@ use sloop_protocol::codec::gossip::MAX_PACKET_BYTES;
 use sloop_protocol::codec::members::{
     MAX_MESSAGE_BYTES, decode_member_request, decode_member_response, encode_member_request, encode_member_response,
 };
-use sloop_protocol::membership::{Answer, Knowledge, MemberRequest, Order, OrderRefused, Plan};
+use sloop_protocol::membership::{AdminCommand, ClusterState, CommandError, MemberRequest, MemberResponse, Plan};
 use sloop_tls::Socket;
 use sloop_wire::DecodeError;
 use sloop_wire::handshake::ConnectionKind;
@@ -49,7 +49,7 @@ pub enum MemberMessage {
         from: NodeId,
         request: MemberRequest,
         /// Channel for the answer. If it is dropped, the connection closes without an answer.
-        responder: oneshot::Sender<Answer>,
+        responder: oneshot::Sender<MemberResponse>,
     },
     /// A gossip packet.
     Packet(Bytes),
@@ -62,11 +62,11 @@ pub fn message_channel() -> (MessageSender, mpsc::Receiver<MemberMessage>) {
     mpsc::channel(MAX_QUEUED_MESSAGES)
 }
 
-pub(crate) type CommandResult = Result<Box<Plan>, OrderRefused>;
+pub(crate) type CommandResult = Result<Box<Plan>, CommandError>;
 
 /// An order of an operator, and the channel for its result. The result is sent when all changes are durable. The
 /// channel is dropped if the node stops.
-pub(crate) type PendingCommand = (Order, oneshot::Sender<CommandResult>);
+pub(crate) type PendingCommand = (AdminCommand, oneshot::Sender<CommandResult>);
 
 /// Channel for orders of operators.
 pub(crate) type CommandSender = mpsc::Sender<PendingCommand>;
@@ -109,7 +109,7 @@ pub(crate) async fn exchange(
     to: Option<NodeId>,
     address: SocketAddr,
     request: &MemberRequest,
-) -> Result<Answer, ExchangeError> {
+) -> Result<MemberResponse, ExchangeError> {
     let exchange = async {
         let (mut socket, mut read) = connect(party, ConnectionKind::Membership, to, address).await?;
         let mut out = BytesMut::new();
@@ -141,7 +141,7 @@ async fn connect(
 pub(super) fn query_nodes(
     party: &LocalIdentity,
     addresses: impl IntoIterator<Item = SocketAddr>,
-) -> JoinSet<(SocketAddr, Result<Knowledge, ExchangeError>)> {
+) -> JoinSet<(SocketAddr, Result<ClusterState, ExchangeError>)> {
     let task = |address| {
         let party = party.clone();
         async move { (address, query_node(&party, address).await) }
@@ -149,9 +149,9 @@ pub(super) fn query_nodes(
     addresses.into_iter().map(task).collect()
 }
 
-async fn query_node(party: &LocalIdentity, address: SocketAddr) -> Result<Knowledge, ExchangeError> {
+async fn query_node(party: &LocalIdentity, address: SocketAddr) -> Result<ClusterState, ExchangeError> {
     let request = MemberRequest::PushPull(Box::default());
-    let Answer::State(knowledge) = exchange(party, None, address, &request).await?;
+    let MemberResponse::State(knowledge) = exchange(party, None, address, &request).await?;
     Ok(*knowledge)
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use metrics::{Counter, Gauge, counter, gauge, with_local_recorder};
 use metrics_process::Collector;
 use rustix::fs::statvfs;
-use sloop_protocol::codec::gossip::Dropped;
+use sloop_protocol::codec::gossip::DropReason;
 use sloop_protocol::ring::{ChangeStep, Liveness, View};
 use sloop_runtime::disk::maintenance::StoreHealth;
 use sloop_runtime::io::IoBackend;
@@ -82,12 +82,12 @@ pub struct Metrics {
 }
 
 /// What becomes of gossip packets, with the label of each outcome.
-const PACKETS: [(Result<(), Dropped>, &str); 5] = [
+const PACKETS: [(Result<(), DropReason>, &str); 5] = [
     (Ok(()), "accepted"),
-    (Err(Dropped::Malformed), "malformed"),
-    (Err(Dropped::Format), "format"),
-    (Err(Dropped::WrongCluster), "foreign"),
-    (Err(Dropped::Unauthenticated), "unauthenticated"),
+    (Err(DropReason::Malformed), "malformed"),
+    (Err(DropReason::Format), "format"),
+    (Err(DropReason::WrongCluster), "foreign"),
+    (Err(DropReason::Unauthenticated), "unauthenticated"),
 ];
 
 impl Metrics {
@@ -143,7 +143,7 @@ impl Metrics {
         &self.recorder
     }
 
-    pub(crate) fn record_gossip_packet(&self, outcome: Result<(), Dropped>) {
+    pub(crate) fn record_gossip_packet(&self, outcome: Result<(), DropReason>) {
         let at = PACKETS.iter().position(|(one, _)| *one == outcome).expect("every outcome has a label");
         self.packets[at].increment(1);
     }

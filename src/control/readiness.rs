@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use sloop_protocol::membership::Row;
+use sloop_protocol::membership::MemberRecord;
 use sloop_protocol::quorum::DefaultQuorums;
 use sloop_protocol::ring::{Member, View};
 use sloop_runtime::metrics::heartbeat::{LinkState, Unresponsive};
@@ -128,7 +128,7 @@ pub(crate) fn problems(node: &NodeContext) -> Vec<Problem> {
         problems.push(Problem::CertificateInvalid);
     }
     let members = node.snapshot.borrow();
-    if members.members.get(node.identity.node).is_some_and(Row::is_removed) {
+    if members.members.get(node.identity.node).is_some_and(MemberRecord::is_removed) {
         problems.push(Problem::Removed);
     }
     if let Some(view) = &members.view {

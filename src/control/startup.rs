@@ -8,13 +8,15 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use sloop_protocol::codec::proof::Secret;
-use sloop_protocol::membership::{Durable, Knowledge, MemberRequest, MemberTable, Past, Refusal, Row};
+use sloop_protocol::codec::auth::Secret;
+use sloop_protocol::membership::{
+    ClusterState, LastBoot, MemberRecord, MemberRequest, MemberTable, NodeRejection, PersistedState,
+};
 use sloop_protocol::ring::ReplicationConfig;
 use sloop_runtime::start::opening::founding;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_runtime::storage::data_dir::{Founding, Home, HomeError, Identity};
-use sloop_tls::Tls;
+use sloop_tls::TlsConfig;
 use sloop_wire::handshake::VersionRange;
 use sloop_wire::types::{ClusterId, NodeId};
 use tokio::sync::watch;
@@ -64,7 +66,7 @@ pub struct StartupConfig {
     /// Replication factor and quorums, if this node bootstraps the cluster.
     pub replication: ReplicationConfig,
     pub secret: watch::Receiver<Secret>,
-    pub tls: watch::Receiver<Tls>,
+    pub tls: watch::Receiver<TlsConfig>,
     pub versions: VersionRange,
 }
 
@@ -74,15 +76,15 @@ pub struct StartupPlan {
     /// Identity of the data directory, if it is empty.
     pub data_dir_ids: Founding,
     /// What the node knows of its cluster; `None` if it bootstraps one alone.
-    pub state: Option<Durable>,
+    pub state: Option<PersistedState>,
 }
 
 impl StartupPlan {
     /// The node joins a cluster, or continues an interrupted join.
-    pub(super) fn joining(known: Durable) -> StartupPlan {
+    pub(super) fn joining(known: PersistedState) -> StartupPlan {
         let row = known.members.get(known.me).expect("`get_persisted_state` has checked this row");
         let (incarnation, salt) = (row.data_dir_id, row.boot.shard_map.salt);
-        let Durable { cluster, context_key, partitions, .. } = known;
+        let PersistedState { cluster, context_key, partitions, .. } = known;
         let founding = Founding { cluster, context_key, incarnation, partitions, salt };
         StartupPlan { data_dir_ids: founding, state: Some(known) }
     }
@@ -94,7 +96,7 @@ pub enum StartupError {
     #[error(transparent)]
     DataDir(#[from] HomeError),
     #[error(transparent)]
-    Rejected(#[from] Refusal),
+    Rejected(#[from] NodeRejection),
     #[error(
         "{path} belongs to node \"{owner}\", not to \"{name}\": start the node with --name {owner}, or choose \
          another --data-dir"
@@ -197,7 +199,11 @@ pub fn stored_node_name(data_dir: &Path) -> Result<Option<String>, HomeError> {
 }
 
 /// Checks that the data directory belongs to this node, and that the node may found a cluster alone if it says so.
-fn check_data_dir(wants: &StartupConfig, known: &Durable, identity: Option<&Identity>) -> Result<(), StartupError> {
+fn check_data_dir(
+    wants: &StartupConfig,
+    known: &PersistedState,
+    identity: Option<&Identity>,
+) -> Result<(), StartupError> {
     let path = || wants.data_dir.clone();
     let row = known.members.get(known.me).expect("`get_persisted_state` has checked this row");
     if known.me != NodeId::from_name(&wants.name) {
@@ -226,12 +232,12 @@ pub fn local_identity(wants: &StartupConfig, cluster: Option<ClusterId>) -> Loca
 async fn check_rejoin(
     wants: &StartupConfig,
     identity: &Identity,
-    known: Option<&Durable>,
+    known: Option<&PersistedState>,
     names: &mut Resolver,
 ) -> Result<(), StartupError> {
     let me = NodeId::from_name(&wants.name);
     let own = known.and_then(|known| known.members.get(me));
-    let past = Past {
+    let past = LastBoot {
         node: me,
         data_dir_id: identity.incarnation,
         boot_count: identity.starts,
@@ -252,10 +258,10 @@ async fn check_rejoin(
         let Some(first) = answer.unwrap_or(Ok(None))? else { return Ok(()) };
         match past.check_restart(&merge_other_responses(first, answers).await) {
             // The node may have stopped a moment ago, and no member has noticed yet.
-            Err(Refusal::AlreadyRunning { .. }) if begun.elapsed() < FAILURE_DETECTION_WAIT => {
+            Err(NodeRejection::AlreadyRunning { .. }) if begun.elapsed() < FAILURE_DETECTION_WAIT => {
                 sleep(QUERY_TIMEOUT / 4).await
             }
-            Err(refusal @ (Refusal::OldBoot { .. } | Refusal::OldImage { .. })) => {
+            Err(refusal @ (NodeRejection::OldBoot { .. } | NodeRejection::OldImage { .. })) => {
                 if let Some(own) = own {
                     report_old_image(&party, &members, own).await;
                 }
@@ -268,8 +274,8 @@ async fn check_rejoin(
 
 /// Sends the members this node's row from the old image, so that they log and count the rollback. This process is about
 /// to exit, so nobody would see a metric of its own.
-async fn report_old_image(party: &LocalIdentity, members: &[SocketAddr], own: &Row) {
-    let knowledge = Knowledge { members: MemberTable::from_iter([own.clone()]), ..Knowledge::default() };
+async fn report_old_image(party: &LocalIdentity, members: &[SocketAddr], own: &MemberRecord) {
+    let knowledge = ClusterState { members: MemberTable::from_iter([own.clone()]), ..ClusterState::default() };
     let mut reports = JoinSet::new();
     for &address in members {
         let (party, request) = (party.clone(), MemberRequest::PushPull(Box::new(knowledge.clone())));
@@ -280,15 +286,15 @@ async fn report_old_image(party: &LocalIdentity, members: &[SocketAddr], own: &R
 }
 
 /// Requests for what the nodes at some addresses know.
-type Queries = JoinSet<(SocketAddr, Result<Knowledge, ExchangeError>)>;
+type Queries = JoinSet<(SocketAddr, Result<ClusterState, ExchangeError>)>;
 
 /// Adds the answers that arrive soon after the first one, which may be stale if its sender is cut off from the others.
-async fn merge_other_responses(mut known: Knowledge, mut answers: Queries) -> Knowledge {
+async fn merge_other_responses(mut known: ClusterState, mut answers: Queries) -> ClusterState {
     let merge = async {
         while let Some(answered) = answers.join_next().await {
             if let (_, Ok(other)) = answered.expect("a panic has ended the process already") {
                 // A restart at a new address does not wait until every member has noticed that the node was down.
-                known.merge(Knowledge { up: Vec::new(), ..other });
+                known.merge(ClusterState { up: Vec::new(), ..other });
             }
         }
     };
@@ -298,7 +304,7 @@ async fn merge_other_responses(mut known: Knowledge, mut answers: Queries) -> Kn
 }
 
 /// Returns what the first member that answers knows; `None` if none answers.
-async fn first_response(answers: &mut Queries, seeds: &[SocketAddr]) -> Result<Option<Knowledge>, StartupError> {
+async fn first_response(answers: &mut Queries, seeds: &[SocketAddr]) -> Result<Option<ClusterState>, StartupError> {
     while let Some(answered) = answers.join_next().await {
         match answered.expect("a panic has ended the process already") {
             (_, Ok(known)) if known.cluster.is_some() => return Ok(Some(known)),
@@ -306,7 +312,7 @@ async fn first_response(answers: &mut Queries, seeds: &[SocketAddr]) -> Result<O
             (at, Err(ExchangeError::Handshake(HandshakeError::ClusterMismatch { ours, theirs })))
                 if seeds.contains(&at) =>
             {
-                return Err(Refusal::WrongCluster { ours, theirs }.into());
+                return Err(NodeRejection::WrongCluster { ours, theirs }.into());
             }
             (address, Err(error)) => tracing::info!(%address, %error, "a member does not respond"),
         }

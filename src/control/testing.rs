@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use sloop_protocol::causality::{ContextKey, VersionSet};
-use sloop_protocol::codec::proof::Secret;
+use sloop_protocol::codec::auth::Secret;
 use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::{Effect, Effects, Held, Input};
@@ -22,7 +22,7 @@ use sloop_runtime::disk::maintenance::StoreHealth;
 use sloop_runtime::metrics::heartbeat::Heartbeats;
 use sloop_runtime::metrics::holdings::Holding;
 use sloop_runtime::metrics::hotspots::Hotspots;
-use sloop_tls::Tls;
+use sloop_tls::TlsConfig;
 use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use sloop_wire::message::{Outcome, Request};
 use sloop_wire::ring::{Ring, ShardMap};
@@ -84,7 +84,7 @@ pub(super) fn node(token: Option<&str>) -> (NodeContext, flume::Receiver<Arrival
 
 /// Identity of a node of the cluster in handshakes.
 pub(super) fn identity(name: &str, secret: &[u8]) -> LocalIdentity {
-    let (secret, tls) = (watch::channel(Secret::new(secret)).1, watch::channel(Tls::default()).1);
+    let (secret, tls) = (watch::channel(Secret::new(secret)).1, watch::channel(TlsConfig::default()).1);
     LocalIdentity {
         node: NodeId::from_name(name),
         cluster: Some(CLUSTER),

@@ -13,7 +13,7 @@ use sloop_wire::response::{decode_response, encode_response};
 use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
 use crate::causality::{Context, ContextKey, DotRange, Supersedes, VersionSet, Write};
-use crate::codec::sets::{decode_versions, encode_versions};
+use crate::codec::versions::{decode_versions, encode_versions};
 
 const REPLICAS: usize = 3;
 

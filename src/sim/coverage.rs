@@ -1,7 +1,7 @@
 //! What a run has reached: faults, errors, and states of the state machines. A point that no run reaches is not tested.
 
 use sloop_protocol::io::{Append, Change};
-use sloop_protocol::membership::Note;
+use sloop_protocol::membership::MembershipEvent;
 use sloop_protocol::peer::{CollectStep, NoResponse, PeerRequest, PeerResponse, Refused, TreeLevel};
 use sloop_protocol::ring::{ChangeStep, Liveness};
 use sloop_store::wal::Replay;
@@ -307,13 +307,13 @@ impl Coverage {
         }
     }
 
-    pub(super) fn noted(&mut self, note: &Note) {
+    pub(super) fn noted(&mut self, note: &MembershipEvent) {
         let point = match note {
-            Note::Liveness { liveness: Liveness::Suspect, .. } => Point::MemberSuspect,
-            Note::Liveness { liveness: Liveness::Down, .. } => Point::MemberDown,
-            Note::Layout { .. } => Point::ChangeDone,
-            Note::Outdone { .. } => Point::LayoutOutdone,
-            Note::Late { .. } => Point::OwnLoopLate,
+            MembershipEvent::Liveness { liveness: Liveness::Suspect, .. } => Point::MemberSuspect,
+            MembershipEvent::Liveness { liveness: Liveness::Down, .. } => Point::MemberDown,
+            MembershipEvent::ChangeCompleted { .. } => Point::ChangeDone,
+            MembershipEvent::ChangeSuperseded { .. } => Point::LayoutOutdone,
+            MembershipEvent::EventLoopStalled { .. } => Point::OwnLoopLate,
             _ => return,
         };
         self.hit(point);

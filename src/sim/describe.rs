@@ -4,7 +4,7 @@
 use sloop_protocol::causality::Version;
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::io::{Append, Change};
-use sloop_protocol::membership::{Mark, Note};
+use sloop_protocol::membership::{CompletedStep, MembershipEvent};
 use sloop_protocol::peer::{CollectStep, NoResponse, PeerRequest, PeerResponse, Refused, TreeLevel};
 use sloop_protocol::ring::Liveness;
 use sloop_wire::message::{Expiry, Outcome, Reply, Request, RequestOptions, WriteMode};
@@ -132,9 +132,9 @@ pub(super) fn no_response(no_response: NoResponse) -> &'static str {
     }
 }
 
-pub(super) fn note(note: &Note) -> String {
+pub(super) fn note(note: &MembershipEvent) -> String {
     match note {
-        Note::Liveness { name, liveness } => {
+        MembershipEvent::Liveness { name, liveness } => {
             let seen = match liveness {
                 Liveness::Up => "up",
                 Liveness::Suspect => "silent",
@@ -142,28 +142,32 @@ pub(super) fn note(note: &Note) -> String {
             };
             format!("{name} is {seen}")
         }
-        Note::Rollback { name } => format!("{name} was started from an old image"),
-        Note::Staged { name } => format!("{name} has joined and waits for a layout"),
-        Note::Pending { layout_id: stamp, nodes } => format!("layout {} of {nodes} nodes is pending", stamp.number),
-        Note::Marked { layout_id: stamp, completed: mark } => {
+        MembershipEvent::Rollback { name } => format!("{name} was started from an old image"),
+        MembershipEvent::Staged { name } => format!("{name} has joined and waits for a layout"),
+        MembershipEvent::ChangeStarted { layout_id: stamp, nodes } => {
+            format!("layout {} of {nodes} nodes is pending", stamp.number)
+        }
+        MembershipEvent::StepCompleted { layout_id: stamp, completed: mark } => {
             let how = match mark {
-                Mark::None => "knows",
-                Mark::Write => "writes by",
-                Mark::Transfer => "holds all of",
-                Mark::Read => "reads by",
-                Mark::All => "uses only",
+                CompletedStep::None => "knows",
+                CompletedStep::Write => "writes by",
+                CompletedStep::Transfer => "holds all of",
+                CompletedStep::Read => "reads by",
+                CompletedStep::All => "uses only",
             };
             format!("{how} layout {}", stamp.number)
         }
-        Note::Layout { layout_id: stamp, nodes } => format!("layout {} of {nodes} nodes is stored", stamp.number),
-        Note::JoinNeedsCommit => "joined nodes wait for an operator, because members hold data".to_owned(),
-        Note::Outdone { .. }
-        | Note::InvalidLayout { .. }
-        | Note::WrongCluster { .. }
-        | Note::UdpFails { .. }
-        | Note::UdpWorks { .. }
-        | Note::Late { .. }
-        | Note::PersistFailed => format!("{note:?}"),
+        MembershipEvent::ChangeCompleted { layout_id: stamp, nodes } => {
+            format!("layout {} of {nodes} nodes is stored", stamp.number)
+        }
+        MembershipEvent::JoinNeedsCommit => "joined nodes wait for an operator, because members hold data".to_owned(),
+        MembershipEvent::ChangeSuperseded { .. }
+        | MembershipEvent::InvalidLayout { .. }
+        | MembershipEvent::WrongCluster { .. }
+        | MembershipEvent::UdpFails { .. }
+        | MembershipEvent::UdpWorks { .. }
+        | MembershipEvent::EventLoopStalled { .. }
+        | MembershipEvent::PersistFailed => format!("{note:?}"),
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use sloop_protocol::ids::{PeerRequestId, ScanId, TicketId};
 use sloop_protocol::io::Scan;
-use sloop_protocol::membership::{ExchangeId, Order, OrderId, Transport};
+use sloop_protocol::membership::{AdminCommand, CommandId, ExchangeId, Transport};
 use sloop_protocol::peer::NoResponse;
 use sloop_protocol::ring::{ChangeStep, View};
 use sloop_store::wal::SpareSegment;
@@ -110,7 +110,7 @@ pub(super) enum MembersEvent {
     Reached(CoreId, LayoutId, ChangeStep),
     /// A core knows another layout than a peer.
     Differs(LayoutId),
-    Order(OrderId, Order),
+    Order(CommandId, AdminCommand),
 }
 
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use sloop_protocol::membership::{Order, OrderId, OrderRefused};
+use sloop_protocol::membership::{AdminCommand, CommandError, CommandId};
 
 use crate::cluster::{Cluster, Env};
 use crate::coverage::Point;
@@ -37,7 +37,7 @@ pub(super) struct Operator {
 
 #[derive(Clone, Copy, Debug)]
 struct Sent {
-    id: OrderId,
+    id: CommandId,
     goal: Goal,
     checks: u32,
 }
@@ -158,50 +158,50 @@ impl Operator {
         }
     }
 
-    fn on_outcome(&mut self, goal: Goal, outcome: Result<(), OrderRefused>, cluster: &mut Cluster) {
+    fn on_outcome(&mut self, goal: Goal, outcome: Result<(), CommandError>, cluster: &mut Cluster) {
         match (goal, outcome) {
             (Goal::Commit, Ok(())) => self.must_commit = false,
             // The node that knew of the removal has lost it, or another staged change has won.
             (
                 Goal::Commit,
                 Err(
-                    OrderRefused::Unresponsive { .. }
-                    | OrderRefused::NothingStaged
-                    | OrderRefused::ChangeInProgress { .. },
+                    CommandError::Unresponsive { .. }
+                    | CommandError::NothingStaged
+                    | CommandError::ChangeInProgress { .. },
                 ),
             ) if !cluster.has_schedule && cluster.has_removed() => {
                 self.goals.extend(cluster.removed().map(Goal::RemoveAgain));
             }
             // The node may not have heard of the staged change yet.
-            (Goal::Commit, Err(OrderRefused::NothingStaged)) => {
+            (Goal::Commit, Err(CommandError::NothingStaged)) => {
                 self.tries += 1;
                 let is_left = cluster.has_removed() || cluster.has_lost_data();
                 let is_sure = !cluster.has_schedule && ACCEPTED_AFTER < self.tries && !is_left;
                 self.must_commit = !is_sure;
             }
             // Another node must join before this one can go.
-            (Goal::Commit, Err(OrderRefused::TooFewNodes { .. })) if cluster.has_removed() => {
+            (Goal::Commit, Err(CommandError::TooFewNodes { .. })) if cluster.has_removed() => {
                 let at = cluster.add();
                 self.goals.push_front(Goal::Join(at));
             }
-            (Goal::Commit, Err(OrderRefused::TooFewNodes { .. })) => self.goals.push_front(Goal::Clear),
+            (Goal::Commit, Err(CommandError::TooFewNodes { .. })) => self.goals.push_front(Goal::Clear),
             // The node to remove was only paused, and the member that staged its removal has died.
-            (Goal::Commit, Err(OrderRefused::StillUp { .. })) if ACCEPTED_AFTER < self.tries => {
+            (Goal::Commit, Err(CommandError::StillUp { .. })) if ACCEPTED_AFTER < self.tries => {
                 self.goals.push_front(Goal::Clear);
             }
             // The node was leaving, so it needs no replacement.
-            (Goal::Replace(at), Err(OrderRefused::NotInLayout { .. })) if cluster.is_placed(at) => {
+            (Goal::Replace(at), Err(CommandError::NotInLayout { .. })) if cluster.is_placed(at) => {
                 self.goals.retain(|other| *other != goal);
                 self.goals.push_front(Goal::Remove(at));
             }
             // The node was only paused.
-            (Goal::Remove(at), Err(OrderRefused::StillUp { .. })) if cluster.nodes[at].is_well() => {
+            (Goal::Remove(at), Err(CommandError::StillUp { .. })) if cluster.nodes[at].is_well() => {
                 self.goals.retain(|other| *other != goal);
             }
             // The node had no place yet, or the member that got the order has not heard of it.
             (
                 Goal::Replace(at) | Goal::Remove(at),
-                Err(OrderRefused::NoSuchNode | OrderRefused::NotInLayout { .. }),
+                Err(CommandError::NoSuchNode | CommandError::NotInLayout { .. }),
             ) if !cluster.is_placed(at) && ACCEPTED_AFTER < self.tries => {
                 self.done(goal, cluster);
             }
@@ -248,29 +248,29 @@ impl Operator {
     fn next_order(&mut self, cluster: &mut Cluster) {
         let Some(goal) = self.goals.front().copied() else {
             if self.must_commit {
-                self.order(Goal::Commit, Order::Commit, cluster);
+                self.order(Goal::Commit, AdminCommand::Commit, cluster);
             }
             return;
         };
         let id = |at: NodeIndex| cluster.env.endpoints[at].id;
         let order = match goal {
             Goal::Join(at) | Goal::Rejoin(at) => return self.let_join(at, goal, cluster),
-            Goal::Leave(at) => Order::Leave(id(at)),
-            Goal::Remove(at) | Goal::RemoveAgain(at) => Order::Remove(id(at)),
-            Goal::Replace(at) => Order::Replace { node: id(at), by: None },
-            Goal::Weight(at, weight) => Order::Weight(id(at), weight),
-            Goal::Zone(at, zone) => Order::Zone(id(at), format!("z{zone}").into()),
-            Goal::Commit => Order::Commit,
-            Goal::Clear => Order::Clear,
+            Goal::Leave(at) => AdminCommand::Leave(id(at)),
+            Goal::Remove(at) | Goal::RemoveAgain(at) => AdminCommand::Remove(id(at)),
+            Goal::Replace(at) => AdminCommand::Replace { node: id(at), by: None },
+            Goal::Weight(at, weight) => AdminCommand::Weight(id(at), weight),
+            Goal::Zone(at, zone) => AdminCommand::Zone(id(at), format!("z{zone}").into()),
+            Goal::Commit => AdminCommand::Commit,
+            Goal::Clear => AdminCommand::Clear,
         };
         self.order(goal, order, cluster);
     }
 
     /// Gives an order to some member.
-    fn order(&mut self, goal: Goal, order: Order, cluster: &mut Cluster) {
+    fn order(&mut self, goal: Goal, order: AdminCommand, cluster: &mut Cluster) {
         let Some(member) = some_member(cluster, None) else { return };
         self.orders += 1;
-        let id = OrderId(self.orders);
+        let id = CommandId(self.orders);
         let pid = cluster.env.endpoints[member].pid.expect("the member runs");
         cluster.env.note(|_| format!("-- operator tells n{member}: {order:?}"));
         cluster.env.after(Duration::from_millis(1), Event::Members(member, pid, MembersEvent::Order(id, order)));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sloop_protocol::causality::ContextKey;
-use sloop_protocol::codec::proof::Secret;
+use sloop_protocol::codec::auth::Secret;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::limits::HINTS_BYTES_MIN;
 use sloop_protocol::ring::ReplicationConfig;

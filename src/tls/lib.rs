@@ -1,21 +1,21 @@
 //! TLS 1.3 for the connections of clients and nodes.
 //!
 //! Each port serves plain connections and TLS. The first byte tells them apart ([`is_tls`]). A node shows the
-//! certificate of its [`Identity`], and a client checks that certificate by its [`Trust`]. After the handshake, a
+//! certificate of its [`Identity`], and a client checks that certificate by its [`ClientTls`]. After the handshake, a
 //! [`Session`] encrypts the bytes of one connection for code that does its own I/O.
 
 mod certificate;
 mod der;
 mod error;
-mod files;
-mod identity;
+mod pem;
+mod server;
 mod roots;
 mod session;
 mod socket;
-mod trust;
+mod client;
 mod verifier;
 #[cfg(feature = "authority")]
-pub mod authority;
+pub mod ca;
 #[cfg(test)]
 mod tests;
 
@@ -25,11 +25,11 @@ use std::sync::Arc;
 use rustls::crypto::{CryptoProvider, ring};
 use tokio::net::TcpStream;
 
+pub use self::client::ClientTls;
 pub use self::error::{ERROR_PREFIX, FileError};
-pub use self::identity::{Files, Identity, Tls};
+pub use self::server::{ServerTls, TlsConfig, TlsFiles};
 pub use self::session::Session;
 pub use self::socket::{MeteredStream, Reader, Socket, Transport, Writer};
-pub use self::trust::Trust;
 
 /// First byte of each TLS connection: the type of a handshake record. No other protocol of sloop begins with it.
 const FIRST_BYTE: u8 = 0x16;

@@ -10,7 +10,7 @@ use rustls::{CertificateError, Error, RootCertStore};
 
 use super::certificate::{Certificate, SUPPORTED_KEYS};
 use super::error::{FileError, rejected};
-use super::files;
+use super::pem;
 
 /// The trusted certificates.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ impl Roots {
     /// Reads a CA file.
     pub(super) fn load(path: &Path) -> Result<Roots, FileError> {
         let mut roots = Roots::empty();
-        for (index, der) in files::read_certificates(path)?.into_iter().enumerate() {
+        for (index, der) in pem::read_certificates(path)?.into_iter().enumerate() {
             let corrupt =
                 |error| FileError::new(path, format!("its certificate number {} is corrupt: {error}", index + 1));
             roots.add(der).map_err(corrupt)?;

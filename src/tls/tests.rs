@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::authority::Authority;
+use super::ca::CertificateAuthority;
 use super::certificate::Certificate;
 use super::*;
 
@@ -28,7 +28,7 @@ struct Made {
 
 impl Made {
     fn new(names: &[&str], valid: Duration) -> Made {
-        let (dir, authority) = (tempfile::tempdir().unwrap(), Authority::generate().unwrap());
+        let (dir, authority) = (tempfile::tempdir().unwrap(), CertificateAuthority::generate().unwrap());
         let (own, node) = (authority.self_signed().unwrap(), authority.issue(names, valid).unwrap());
         for (name, text) in [("ca", &own.certificate), ("node", &node.certificate), ("key", &node.key)] {
             std::fs::write(dir.path().join(name), text).unwrap();
@@ -40,12 +40,12 @@ impl Made {
         self.dir.path().join(name)
     }
 
-    fn identity(&self, ca: Option<PathBuf>) -> Identity {
-        Identity::load(&Files { certificate: self.path("node"), key: self.path("key"), ca }).unwrap()
+    fn identity(&self, ca: Option<PathBuf>) -> ServerTls {
+        ServerTls::load(&TlsFiles { certificate: self.path("node"), key: self.path("key"), ca }).unwrap()
     }
 
-    fn trust(&self) -> Trust {
-        Trust::load(&self.path("ca")).unwrap()
+    fn trust(&self) -> ClientTls {
+        ClientTls::load(&self.path("ca")).unwrap()
     }
 }
 
@@ -57,7 +57,7 @@ async fn pair() -> (TcpStream, TcpStream) {
 }
 
 /// What a client and a node say of their handshake.
-async fn greet(trust: &Trust, address: &str, identity: &Identity) -> (io::Result<Socket>, io::Result<Socket>) {
+async fn greet(trust: &ClientTls, address: &str, identity: &ServerTls) -> (io::Result<Socket>, io::Result<Socket>) {
     let (client, node) = pair().await;
     let accept = async {
         assert!(is_tls(&node).await.unwrap());
@@ -67,7 +67,7 @@ async fn greet(trust: &Trust, address: &str, identity: &Identity) -> (io::Result
 }
 
 /// Why a client does not accept a node.
-async fn refusal(trust: &Trust, address: &str, identity: &Identity) -> String {
+async fn refusal(trust: &ClientTls, address: &str, identity: &ServerTls) -> String {
     greet(trust, address, identity).await.0.unwrap_err().to_string()
 }
 
@@ -172,8 +172,8 @@ fn the_time_at_which_a_certificate_expires_is_known() {
 fn files_that_do_not_belong_together_are_named() {
     let (made, other) = (Made::new(&["n1"], DAY), Made::new(&["n1"], DAY));
     let load = |certificate: &Path, key: &Path, ca: Option<PathBuf>| {
-        let files = Files { certificate: certificate.to_owned(), key: key.to_owned(), ca };
-        Identity::load(&files).unwrap_err()
+        let files = TlsFiles { certificate: certificate.to_owned(), key: key.to_owned(), ca };
+        ServerTls::load(&files).unwrap_err()
     };
     let (node, key) = (made.path("node"), made.path("key"));
     assert_eq!(load(&node, &other.path("key"), None).path, other.path("key"));
@@ -305,7 +305,7 @@ fn parsing_a_corrupt_certificate_does_not_panic() {
 }
 
 /// What two nodes say of their handshake.
-async fn meet(dialer: &Identity, acceptor: &Identity) -> (io::Result<Socket>, io::Result<Socket>) {
+async fn meet(dialer: &ServerTls, acceptor: &ServerTls) -> (io::Result<Socket>, io::Result<Socket>) {
     let (one, other) = pair().await;
     tokio::join!(dialer.connect_node(one), acceptor.accept_node(other, || ()))
 }

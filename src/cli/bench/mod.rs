@@ -15,7 +15,7 @@ use sloop_loadgen::report::Report;
 use sloop_loadgen::sloop_codec::SloopCodec;
 use sloop_loadgen::stats::RunStats;
 use sloop_loadgen::workload::OpGenerator;
-use sloop_tls::Trust;
+use sloop_tls::ClientTls;
 use sloop_wire::message::ServerError;
 
 use self::history::{History, Pass};
@@ -121,7 +121,7 @@ fn start(
 }
 
 /// Resolves a list of hosts and ports, and checks that a node responds at each.
-fn reachable(list: &str, trust: Option<&Trust>, dialect: &SloopCodec) -> Result<Vec<SocketAddr>, Failed> {
+fn reachable(list: &str, trust: Option<&ClientTls>, dialect: &SloopCodec) -> Result<Vec<SocketAddr>, Failed> {
     let one = |node: &str| {
         let mut addresses = node.to_socket_addrs().map_err(|error| no_response(node, error))?;
         let address = addresses.next().ok_or_else(|| no_response(node, "the name has no address"))?;

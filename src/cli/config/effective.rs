@@ -10,7 +10,7 @@ use sloop_protocol::repair::RepairOrder;
 use sloop_protocol::ring::ReplicationConfig;
 use sloop_runtime::clients::access::Grant;
 use sloop_runtime::io::IoBackend;
-use sloop_tls::{Files, Tls};
+use sloop_tls::{TlsConfig, TlsFiles};
 use sloop_wire::handshake::VersionRange;
 
 use super::snapshot::Snapshot;
@@ -49,9 +49,9 @@ pub(crate) struct Config {
     pub(crate) memory: u64,
     pub(crate) token: Option<Token>,
     /// Where the node's certificate is, if it has one.
-    pub(crate) tls_files: Option<Files>,
+    pub(crate) tls_files: Option<TlsFiles>,
     /// The content of these files, and `tls_required`.
-    pub(crate) tls: Tls,
+    pub(crate) tls: TlsConfig,
     pub(crate) acl_file: Option<PathBuf>,
     /// The tokens in this file.
     pub(crate) acl: Vec<Grant>,

@@ -13,7 +13,7 @@ use sloop_protocol::limits::{
 use sloop_protocol::ring::ReplicationConfig;
 use sloop_runtime::clients::access::TokenHash;
 use sloop_runtime::start::memory::CORE_BYTES_MIN;
-use sloop_tls::{Files, Identity, Tls};
+use sloop_tls::{ServerTls, TlsConfig, TlsFiles};
 use sloop_wire::limits::{MAX_REPLICATION_FACTOR, MAX_WEIGHT};
 
 use super::acl;
@@ -250,11 +250,11 @@ fn wanted(layers: &Layers) -> Result<ReplicationConfig, Failed> {
 }
 
 /// The files of the node's certificate. The settings have no meaning without each other.
-fn tls_files(layers: &Layers) -> Result<Option<Files>, Failed> {
+fn tls_files(layers: &Layers) -> Result<Option<TlsFiles>, Failed> {
     let [certificate, key, ca] = ["tls_cert", "tls_key", "tls_ca"];
     let missing = |setting, other: &str| Err(layers.unusable(setting, &format!("{other} is missing: {INIT}")));
     match (layers.read(certificate, path)?, layers.read(key, path)?, layers.read(ca, path)?) {
-        (Some(certificate), Some(key), ca) => Ok(Some(Files { certificate, key, ca })),
+        (Some(certificate), Some(key), ca) => Ok(Some(TlsFiles { certificate, key, ca })),
         (Some(_), None, _) => missing(certificate, key),
         (None, Some(_), _) => missing(key, certificate),
         (None, None, Some(_)) => missing(ca, certificate),
@@ -263,20 +263,20 @@ fn tls_files(layers: &Layers) -> Result<Option<Files>, Failed> {
 }
 
 /// Loads the files now, so that the node does not start if one of them is invalid.
-fn tls(layers: &Layers, files: Option<&Files>) -> Result<Tls, Failed> {
+fn tls(layers: &Layers, files: Option<&TlsFiles>) -> Result<TlsConfig, Failed> {
     let is_required = layers.read("tls_required", yes_or_no)?.unwrap_or(false);
     let Some(files) = files else {
         return match is_required {
             true => Err(layers.unusable("tls_required", &format!("tls_cert is missing: {INIT}"))),
-            false => Ok(Tls::default()),
+            false => Ok(TlsConfig::default()),
         };
     };
-    let identity = Identity::load(files).map_err(|error| {
+    let identity = ServerTls::load(files).map_err(|error| {
         let others = [("tls_cert", &files.certificate), ("tls_key", &files.key)];
         let wrong = others.into_iter().find(|(_, path)| **path == error.path);
         layers.unusable(wrong.map_or("tls_ca", |(setting, _)| setting), &error.to_string())
     })?;
-    Ok(Tls { server: Some(Arc::new(identity)), is_required })
+    Ok(TlsConfig { server: Some(Arc::new(identity)), is_required })
 }
 
 /// Reads a secret from the stronger one of its two settings.

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use argh::FromArgs;
-use sloop_protocol::membership::Durable;
+use sloop_protocol::membership::PersistedState;
 use sloop_runtime::storage::data_dir::Home;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_wire::types::NodeId;
@@ -168,8 +168,8 @@ struct Present {
 impl Present {
     fn of(data_dir: &Path) -> Result<Present, Failed> {
         let mut there = BTreeSet::new();
-        let mut newest: Option<Durable> = None;
-        let number = |known: &Durable| known.layout.as_ref().map(|layout| layout.id().number);
+        let mut newest: Option<PersistedState> = None;
+        let number = |known: &PersistedState| known.layout.as_ref().map(|layout| layout.id().number);
         for at in 0..NODES_MAX {
             let folder = data_dir.join(name(at));
             let known = cluster_file::read(&folder)?;

@@ -20,9 +20,9 @@ const SHARED_STATE: [&str; 1] = ["hints::table"];
 /// Where a foreign crate may be named, by the beginnings of paths. Tests may stand in for a neighbour.
 const HOMES: [(&str, &[&str]); 13] = [
     ("foca", &["src/protocol/membership"]),
-    ("chacha20poly1305", &["src/protocol/codec/proof.rs"]),
-    ("hmac", &["src/protocol/codec/proof.rs"]),
-    ("sha2", &["src/protocol/codec/proof.rs", "src/cli/data/backup/folder.rs"]),
+    ("chacha20poly1305", &["src/protocol/codec/auth.rs"]),
+    ("hmac", &["src/protocol/codec/auth.rs"]),
+    ("sha2", &["src/protocol/codec/auth.rs", "src/cli/data/backup/folder.rs"]),
     ("fjall", &["src/runtime/storage/lsm"]),
     ("xxhash_rust", &["src/runtime/storage/lsm"]),
     ("glommio", &["src/runtime/io/uring.rs"]),

@@ -11,7 +11,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::Request;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use sloop_tls::{Transport, Trust};
+use sloop_tls::{ClientTls, Transport};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -50,7 +50,7 @@ pub struct To<'a> {
     pub host: &'a str,
     pub token: Option<&'a [u8]>,
     /// Whom to trust, if the connection is to be encrypted.
-    pub trust: Option<&'a Trust>,
+    pub trust: Option<&'a ClientTls>,
 }
 
 /// Sends a GET, or a POST with this JSON, on its own connection. A refusal by the node is a response, not an error.

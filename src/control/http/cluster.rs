@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use sloop_protocol::membership::{Row, RowState};
+use sloop_protocol::membership::{MemberRecord, MemberState};
 use sloop_protocol::ring::{ChangeStep, Liveness, View};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::NodeId;
@@ -63,7 +63,7 @@ struct NodeJson<'a> {
     http: String,
     /// A staged node has joined, and waits for a layout that includes it.
     #[serde(with = "RowStateJson")]
-    state: RowState,
+    state: MemberState,
     #[serde(with = "LivenessJson")]
     liveness: Liveness,
     /// Whether the node passes its readiness check; null if that is not known.
@@ -305,9 +305,9 @@ impl StampJson {
 }
 
 /// A node that founds its cluster is in the layout before it is in the member table.
-fn state(row: Option<&Row>, is_in_layout: bool) -> RowState {
-    match row.map_or(RowState::Staged, |row| row.state) {
-        RowState::Staged if is_in_layout => RowState::Member,
+fn state(row: Option<&MemberRecord>, is_in_layout: bool) -> MemberState {
+    match row.map_or(MemberState::Staged, |row| row.state) {
+        MemberState::Staged if is_in_layout => MemberState::Member,
         state => state,
     }
 }

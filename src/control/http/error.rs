@@ -5,7 +5,7 @@ use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
-use sloop_protocol::membership::OrderRefused;
+use sloop_protocol::membership::CommandError;
 use sloop_wire::message::ServerError;
 
 use super::{BASE64, CONTEXT, Phase, context_header};
@@ -48,7 +48,7 @@ pub(super) enum ApiError {
     #[error("there is no node \"{name}\": `sloop cluster status` lists the nodes")]
     NoSuchNode { name: String },
     #[error(transparent)]
-    CommandRejected(#[from] OrderRefused),
+    CommandRejected(#[from] CommandError),
     #[error(transparent)]
     NotReady(#[from] Phase),
     #[error(transparent)]
@@ -62,10 +62,10 @@ impl ApiError {
 
     fn status(&self) -> StatusCode {
         match self {
-            ApiError::NotFound | ApiError::NoSuchNode { .. } | ApiError::CommandRejected(OrderRefused::NoSuchNode) => {
+            ApiError::NotFound | ApiError::NoSuchNode { .. } | ApiError::CommandRejected(CommandError::NoSuchNode) => {
                 StatusCode::NOT_FOUND
             }
-            ApiError::CommandRejected(OrderRefused::Invalid { .. }) => StatusCode::BAD_REQUEST,
+            ApiError::CommandRejected(CommandError::Invalid { .. }) => StatusCode::BAD_REQUEST,
             ApiError::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
             ApiError::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
             ApiError::BodyTimeout { .. } | ApiError::BodyStalled => StatusCode::REQUEST_TIMEOUT,

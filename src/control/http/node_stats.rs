@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sloop_protocol::ring::{Liveness, Member, View};
 use sloop_runtime::metrics::holdings::Holding;
-use sloop_tls::Tls;
+use sloop_tls::TlsConfig;
 use sloop_wire::types::NodeId;
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -257,7 +257,7 @@ pub(super) async fn send_to_member(
     patience: Duration,
 ) -> Result<Answer, RequestError> {
     let token = node.authenticator.borrow().node_token(path);
-    let Tls { server: identity, is_required } = node.identity.tls.borrow().clone();
+    let TlsConfig { server: identity, is_required } = node.identity.tls.borrow().clone();
     let host = member.http.to_string();
     let send = async |trust| {
         let to = To { address: member.http, host: &host, token: token.as_deref().map(str::as_bytes), trust };

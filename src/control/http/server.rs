@@ -25,7 +25,7 @@ use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use sloop_runtime::fair::{Limiter, Permit};
-use sloop_tls::{Socket, Tls, Transport};
+use sloop_tls::{Socket, TlsConfig, Transport};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::{Mutex, watch};
@@ -66,7 +66,7 @@ const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 struct Server {
     /// The current API. A node that starts or stops has another one.
     routers: watch::Receiver<Router>,
-    tls: watch::Receiver<Tls>,
+    tls: watch::Receiver<TlsConfig>,
     idle_timeout: Duration,
     large_heads: Limiter,
     /// Held for [`LARGE_HEAD_INTERVAL`] by each connection that has evicted another large head.
@@ -92,7 +92,7 @@ struct Connection {
 pub fn spawn(
     listener: Listener,
     routers: watch::Receiver<Router>,
-    tls: watch::Receiver<Tls>,
+    tls: watch::Receiver<TlsConfig>,
     idle_max: Duration,
 ) -> watch::Sender<()> {
     let (large_heads, requests) = (Limiter::new(MAX_LARGE_HEADS), watch::Sender::new(()));
@@ -180,7 +180,7 @@ impl Server {
 
     /// Waits for the first request. Encrypts a connection that begins with TLS, if this node has a certificate.
     async fn open(&self, mut socket: TcpStream, connection: &Connection) -> io::Result<Socket> {
-        let Tls { server: identity, is_required } = self.tls.borrow().clone();
+        let TlsConfig { server: identity, is_required } = self.tls.borrow().clone();
         match identity {
             Some(identity) if sloop_tls::is_tls(&socket).await? => {
                 wait_for_client_hello(&socket).await?;

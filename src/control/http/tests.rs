@@ -9,8 +9,8 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value as Json, json};
-use sloop_protocol::membership::Order;
-use sloop_tls::Tls;
+use sloop_protocol::membership::AdminCommand;
+use sloop_tls::TlsConfig;
 use sloop_wire::message::ServerError;
 use sloop_wire::types::CoreId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -72,7 +72,7 @@ impl TestServer {
     /// A node whose membership answers every order in this way.
     async fn with_membership(
         token: Option<&'static str>,
-        obey: impl Fn(Order) -> CommandResult + Send + 'static,
+        obey: impl Fn(AdminCommand) -> CommandResult + Send + 'static,
     ) -> TestServer {
         let (orders, mut wanted) = member_rpc::command_channel();
         tokio::spawn(async move {
@@ -92,7 +92,7 @@ impl TestServer {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let (_, routers) = watch::channel(router);
-        server::spawn(Listener::unlimited(listener), routers, watch::channel(Tls::default()).1, IDLE_TIMEOUT);
+        server::spawn(Listener::unlimited(listener), routers, watch::channel(TlsConfig::default()).1, IDLE_TIMEOUT);
         TestServer { address, token, node }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::body::Body;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sloop_protocol::membership::{Order, Plan, PlannedLoad, Staged, StagedChange};
+use sloop_protocol::membership::{AdminCommand, ChangeKind, Plan, PlannedLoad, StagedChange};
 use sloop_protocol::ring::View;
 use sloop_protocol::throttle::KEY_COST;
 use sloop_runtime::metrics::holdings::Holding;
@@ -122,43 +122,43 @@ struct LoadJson<'a> {
 pub(super) async fn plan(AuthorizedRequest { state: api, uri, .. }: AuthorizedRequest) -> Result {
     request::no_query(&uri)?;
     let view = api.view()?;
-    submit(&api, &view, Order::Plan).await
+    submit(&api, &view, AdminCommand::Plan).await
 }
 
 pub(super) async fn leave(request: AuthorizedRequest, body: Body) -> Result {
     let NodeRequest { node } = request.parse_body(body, r#"{"node": ".."}"#).await?;
-    request.execute(Order::Leave(request.resolve_node(&node)?)).await
+    request.execute(AdminCommand::Leave(request.resolve_node(&node)?)).await
 }
 
 pub(super) async fn remove(request: AuthorizedRequest, body: Body) -> Result {
     let NodeRequest { node } = request.parse_body(body, r#"{"node": ".."}"#).await?;
-    request.execute(Order::Remove(request.resolve_node(&node)?)).await
+    request.execute(AdminCommand::Remove(request.resolve_node(&node)?)).await
 }
 
 pub(super) async fn replace(request: AuthorizedRequest, body: Body) -> Result {
     let ReplaceRequest { node, by } = request.parse_body(body, r#"{"node": "..", "by": ".."}"#).await?;
     let by = by.map(|by| request.resolve_node(&by)).transpose()?;
-    request.execute(Order::Replace { node: request.resolve_node(&node)?, by }).await
+    request.execute(AdminCommand::Replace { node: request.resolve_node(&node)?, by }).await
 }
 
 pub(super) async fn weight(request: AuthorizedRequest, body: Body) -> Result {
     let WeightRequest { node, weight } = request.parse_body(body, r#"{"node": "..", "weight": 1}"#).await?;
-    request.execute(Order::Weight(request.resolve_node(&node)?, weight)).await
+    request.execute(AdminCommand::Weight(request.resolve_node(&node)?, weight)).await
 }
 
 pub(super) async fn zone(request: AuthorizedRequest, body: Body) -> Result {
     let ZoneRequest { node, zone } = request.parse_body(body, r#"{"node": "..", "zone": ".."}"#).await?;
-    request.execute(Order::Zone(request.resolve_node(&node)?, zone.into())).await
+    request.execute(AdminCommand::Zone(request.resolve_node(&node)?, zone.into())).await
 }
 
 pub(super) async fn commit(request: AuthorizedRequest, body: Body) -> Result {
     let EmptyRequest {} = request.parse_body(body, "{}").await?;
-    request.execute(Order::Commit).await
+    request.execute(AdminCommand::Commit).await
 }
 
 pub(super) async fn clear(request: AuthorizedRequest, body: Body) -> Result {
     let EmptyRequest {} = request.parse_body(body, "{}").await?;
-    request.execute(Order::Clear).await
+    request.execute(AdminCommand::Clear).await
 }
 
 impl AuthorizedRequest {
@@ -182,7 +182,7 @@ impl AuthorizedRequest {
     }
 
     /// Gives the order to the membership, and logs who has given it.
-    async fn execute(&self, order: Order) -> Result {
+    async fn execute(&self, order: AdminCommand) -> Result {
         let view = self.state.view()?;
         let text = command_line(&order, &view);
         let outcome = submit(&self.state, &view, order).await;
@@ -192,23 +192,23 @@ impl AuthorizedRequest {
 }
 
 /// An order as `sloop cluster` takes it, for the log.
-fn command_line(order: &Order, view: &View) -> String {
+fn command_line(order: &AdminCommand, view: &View) -> String {
     let name = |node: &NodeId| view.member(*node).map_or_else(|| node.to_string(), |member| member.name.to_string());
     match order {
-        Order::Plan => "plan".to_owned(),
-        Order::Leave(node) => format!("leave {}", name(node)),
-        Order::Remove(node) => format!("remove {}", name(node)),
-        Order::Replace { node, by: None } => format!("replace {}", name(node)),
-        Order::Replace { node, by: Some(by) } => format!("replace {} --by {}", name(node), name(by)),
-        Order::Weight(node, weight) => format!("weight {} {weight}", name(node)),
-        Order::Zone(node, zone) => format!("zone {} {zone}", name(node)),
-        Order::Commit => "commit".to_owned(),
-        Order::Clear => "clear".to_owned(),
+        AdminCommand::Plan => "plan".to_owned(),
+        AdminCommand::Leave(node) => format!("leave {}", name(node)),
+        AdminCommand::Remove(node) => format!("remove {}", name(node)),
+        AdminCommand::Replace { node, by: None } => format!("replace {}", name(node)),
+        AdminCommand::Replace { node, by: Some(by) } => format!("replace {} --by {}", name(node), name(by)),
+        AdminCommand::Weight(node, weight) => format!("weight {} {weight}", name(node)),
+        AdminCommand::Zone(node, zone) => format!("zone {} {zone}", name(node)),
+        AdminCommand::Commit => "commit".to_owned(),
+        AdminCommand::Clear => "clear".to_owned(),
     }
 }
 
 /// Sends an order to the membership, and returns the new plan.
-async fn submit(api: &AppState, view: &View, order: Order) -> Result {
+async fn submit(api: &AppState, view: &View, order: AdminCommand) -> Result {
     let node = &api.node;
     let (answer, answered) = oneshot::channel();
     node.admin_commands.send((order, answer)).await.map_err(|_stopping| Phase::Stopping)?;
@@ -240,19 +240,17 @@ impl<'a> PlanJson<'a> {
 }
 
 impl<'a> StagedJson<'a> {
-    fn of(staged: &'a Staged) -> StagedJson<'a> {
+    fn of(staged: &'a StagedChange) -> StagedJson<'a> {
         let bare = |change| StagedJson { node: &staged.name, change, from: None, to: None, is_there: None };
         match &staged.kind {
-            StagedChange::Join => bare("join"),
-            StagedChange::Leave => bare("leave"),
-            StagedChange::Remove => bare("remove"),
-            StagedChange::Replace { has_joined: is_there } => {
-                StagedJson { is_there: Some(*is_there), ..bare("replace") }
-            }
-            StagedChange::Weight { from, to } => {
+            ChangeKind::Join => bare("join"),
+            ChangeKind::Leave => bare("leave"),
+            ChangeKind::Remove => bare("remove"),
+            ChangeKind::Replace { has_joined: is_there } => StagedJson { is_there: Some(*is_there), ..bare("replace") },
+            ChangeKind::Weight { from, to } => {
                 StagedJson { from: Some(from.to_string()), to: Some(to.to_string()), ..bare("weight") }
             }
-            StagedChange::Zone { from, to } => {
+            ChangeKind::Zone { from, to } => {
                 StagedJson { from: Some(from.to_string()), to: Some(to.to_string()), ..bare("zone") }
             }
         }

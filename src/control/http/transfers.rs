@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use sloop_protocol::membership::{Mark, Row};
+use sloop_protocol::membership::{CompletedStep, MemberRecord};
 use sloop_protocol::ring::{ChangeStep, LayoutChange, Liveness, View};
 use sloop_runtime::metrics::holdings::Holding;
 use sloop_wire::types::NodeId;
@@ -48,7 +48,7 @@ struct MemberJson<'a> {
     /// The last step that the member has completed, as far as the node that responds knows. done: the member has stored
     /// the new layout, too.
     #[serde(with = "ProgressJson")]
-    progress: Mark,
+    progress: CompletedStep,
     /// Whether the step waits for this member.
     is_waited_for: bool,
     /// One for each partition that the member gains, and each old owner of it.
@@ -101,7 +101,7 @@ fn in_progress<'a>(
 ) -> ChangeInProgressJson<'a> {
     let mean = MeanPartitionSize::of(view, numbers);
     let sources = u64::try_from(change.current.replica_count()).unwrap_or(1).max(1);
-    let member = |(row, mark): (&'a Row, Mark)| {
+    let member = |(row, mark): (&'a MemberRecord, CompletedStep)| {
         let held = numbers.get(&row.node);
         // One old owner sends the data of a partition. The others are only compared.
         let left = |held: &Holding| mean.bytes_of(held.transfers_left.div_ceil(sources));
@@ -138,10 +138,10 @@ fn in_progress<'a>(
 }
 
 /// The progress that ends a step.
-fn required_progress(step: ChangeStep) -> Mark {
+fn required_progress(step: ChangeStep) -> CompletedStep {
     match step {
-        ChangeStep::Write => Mark::Write,
-        ChangeStep::Transfer => Mark::Transfer,
-        ChangeStep::Read => Mark::Read,
+        ChangeStep::Write => CompletedStep::Write,
+        ChangeStep::Transfer => CompletedStep::Transfer,
+        ChangeStep::Read => CompletedStep::Read,
     }
 }

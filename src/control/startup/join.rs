@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
-use sloop_protocol::membership::{Candidate, Decision, Durable, Knowledge, Refusal, Row, RowStart, admit};
+use sloop_protocol::membership::{
+    BootInfo, Candidate, ClusterState, Decision, MemberRecord, NodeRejection, PersistedState, admit,
+};
 use sloop_runtime::start::opening::founding;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_runtime::storage::data_dir::{Founding, Home};
@@ -39,11 +41,11 @@ pub(super) async fn first_start(
     if wants.join.is_empty() && !wants.found && !wants.address.ip().is_loopback() {
         return Err(StartupError::NoSeeds { path: wants.data_dir.clone() });
     }
-    let (publish, knowledge) = watch::channel(Knowledge::default());
+    let (publish, knowledge) = watch::channel(ClusterState::default());
     let (miss, missed_by) = watch::channel(None);
     let ports = BootstrapServer::new(sockets, (&wants.name, local_identity(wants, None)), knowledge, miss)?;
     let fresh = founding();
-    let start = RowStart {
+    let start = BootInfo {
         count: 0,
         id: 0,
         address_version: 0,
@@ -51,7 +53,7 @@ pub(super) async fn first_start(
         http: wants.http,
         shard_map: ShardMap { count: wants.cores, salt: fresh.salt },
     };
-    let mut row = Row::staged(wants.name.as_str().into(), 0, fresh.incarnation, start);
+    let mut row = MemberRecord::staged(wants.name.as_str().into(), 0, fresh.incarnation, start);
     if let Some(zone) = &wants.zone {
         row.zone.set(row.node, zone.as_str().into());
     }
@@ -79,7 +81,7 @@ struct JoiningNode<'a> {
     new_ids: Founding,
     candidate: Candidate,
     /// What other nodes are told.
-    publish: watch::Sender<Knowledge>,
+    publish: watch::Sender<ClusterState>,
     /// Address of a member that looks for this node.
     contacted_by: watch::Receiver<Option<SocketAddr>>,
     /// The last log message, and its time.
@@ -89,7 +91,7 @@ struct JoiningNode<'a> {
 /// Answers of the other nodes.
 enum Discovery {
     /// One node belongs to a cluster, and knows this about it.
-    Cluster(Box<Knowledge>),
+    Cluster(Box<ClusterState>),
     /// No node has a cluster. For each address: the node there, or why it is unknown.
     Candidates(BTreeMap<SocketAddr, Result<Candidate, String>>),
 }
@@ -116,7 +118,7 @@ impl JoiningNode<'_> {
     }
 
     /// Returns what a member knows about the cluster, or a new cluster if this node has to bootstrap it.
-    async fn find_cluster(&mut self, names: &Resolver) -> Result<Knowledge, StartupError> {
+    async fn find_cluster(&mut self, names: &Resolver) -> Result<ClusterState, StartupError> {
         let mut wait = MIN_BACKOFF;
         loop {
             self.publish.send_replace(self.candidate.cluster_state());
@@ -177,7 +179,7 @@ impl JoiningNode<'_> {
             };
             if candidate.as_ref().is_ok_and(is_namesake) {
                 let name = self.config.name.clone();
-                return Err(Refusal::NameTaken { name, address, is_up: true, has_place: false }.into());
+                return Err(NodeRejection::NameTaken { name, address, is_up: true, has_place: false }.into());
             }
             candidates.insert(address, candidate);
         }
@@ -233,14 +235,14 @@ impl JoiningNode<'_> {
     }
 
     /// Returns what this node needs to join the cluster, if the cluster accepts it.
-    async fn request_admission(&self, mut known: Knowledge) -> Result<Durable, StartupError> {
+    async fn request_admission(&self, mut known: ClusterState) -> Result<PersistedState, StartupError> {
         let StartupConfig { name, data_dir, address, .. } = self.config;
         let begun = Instant::now();
         loop {
             match admit(name, self.candidate.record.data_dir_id, self.candidate.record.boot.clone(), known.clone()) {
                 Ok(durable) => return Ok(durable),
                 // Other members may know more, or will soon: that the node of this name is down, or will be replaced.
-                Err(Refusal::NameTaken { .. }) if begun.elapsed() < FAILURE_DETECTION_WAIT => {
+                Err(NodeRejection::NameTaken { .. }) if begun.elapsed() < FAILURE_DETECTION_WAIT => {
                     sleep(QUERY_TIMEOUT / 4).await;
                     let rows = known.members.iter().filter(|row| !row.is_removed() && row.boot.address != *address);
                     let members: Vec<SocketAddr> = rows.map(|row| row.boot.address).take(MAX_QUERIED_MEMBERS).collect();
@@ -248,7 +250,9 @@ impl JoiningNode<'_> {
                         .await
                         .unwrap_or(known);
                 }
-                Err(Refusal::NameTaken { address: last, is_up: false, has_place: true, .. }) if last == *address => {
+                Err(NodeRejection::NameTaken { address: last, is_up: false, has_place: true, .. })
+                    if last == *address =>
+                {
                     let cluster = known.cluster.expect("a member knows its cluster");
                     return Err(StartupError::DiskMissing { path: data_dir.clone(), name: name.clone(), cluster });
                 }
@@ -259,9 +263,9 @@ impl JoiningNode<'_> {
 }
 
 /// Merges what the members know, without those that answer late. Returns `None` if none answers.
-async fn merged_cluster_state(party: &LocalIdentity, members: &[SocketAddr]) -> Option<Knowledge> {
+async fn merged_cluster_state(party: &LocalIdentity, members: &[SocketAddr]) -> Option<ClusterState> {
     let mut answers = member_rpc::query_nodes(party, members.iter().copied());
-    let mut all: Option<Knowledge> = None;
+    let mut all: Option<ClusterState> = None;
     let gather = async {
         while let Some(answered) = answers.join_next().await {
             let (_, answer) = answered.expect("a panic has ended the process already");
@@ -281,9 +285,9 @@ async fn merged_cluster_state(party: &LocalIdentity, members: &[SocketAddr]) -> 
 mod tests {
     use std::path::Path;
 
-    use sloop_protocol::codec::proof::Secret;
+    use sloop_protocol::codec::auth::Secret;
     use sloop_protocol::ring::ReplicationConfig;
-    use sloop_tls::Tls;
+    use sloop_tls::TlsConfig;
     use sloop_wire::handshake::SUPPORTED_VERSIONS;
 
     use super::super::{StartupPlan, plan};
@@ -322,7 +326,7 @@ mod tests {
             weight: None,
             replication: ReplicationConfig::default(),
             secret: watch::channel(Secret::new(b"secret")).1,
-            tls: watch::channel(Tls::default()).1,
+            tls: watch::channel(TlsConfig::default()).1,
             versions: SUPPORTED_VERSIONS,
         };
         NewNode { config: wants, sockets: (listener, socket) }
@@ -381,7 +385,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let mut node = new_node("n1", folder.path());
         let Founding { cluster, context_key, partitions, .. } = founding();
-        let start = RowStart {
+        let start = BootInfo {
             count: 0,
             id: 0,
             address_version: 0,
@@ -389,8 +393,8 @@ mod tests {
             http: node.config.http,
             shard_map: ShardMap { count: 1, salt: 0 },
         };
-        let other = Candidate::new(Row::staged("n2".into(), 0, 2, start.clone())).cluster_state();
-        let known = Knowledge { cluster: Some(cluster), context_key: Some(context_key), partitions, ..other };
+        let other = Candidate::new(MemberRecord::staged("n2".into(), 0, 2, start.clone())).cluster_state();
+        let known = ClusterState { cluster: Some(cluster), context_key: Some(context_key), partitions, ..other };
         std::fs::create_dir(&node.config.data_dir).unwrap();
         cluster_file::write(&node.config.data_dir, &admit("n1", 1, start, known).unwrap()).unwrap();
         assert!(node.plan().await.unwrap().state.is_some());

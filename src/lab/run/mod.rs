@@ -15,7 +15,7 @@ use std::time::Duration;
 use sloop_cluster::Result;
 use sloop_loadgen::now;
 use sloop_loadgen::samples::Sample;
-use sloop_tls::Trust;
+use sloop_tls::ClientTls;
 use sloop_wire::handshake::Token;
 
 use self::cluster::Nodes;
@@ -32,7 +32,7 @@ pub struct Options {
     /// Addresses of a cluster that exists already; empty to start a new cluster.
     pub addresses: Vec<SocketAddr>,
     /// The CA of that cluster, if connections use TLS.
-    pub trust: Option<Trust>,
+    pub trust: Option<ClientTls>,
     pub token: Token,
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
-use sloop_tls::Trust;
+use sloop_tls::ClientTls;
 
 use super::buffer::{Input, Output, Received};
 use super::scheduler::Scheduler;
@@ -28,7 +28,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct Connection<D> {
     address: SocketAddr,
-    trust: Option<Trust>,
+    trust: Option<ClientTls>,
     token: Token,
     dialect: D,
     socket: Option<Socket<TcpStream>>,
@@ -59,7 +59,7 @@ struct SlotState {
 
 impl<D: Codec> Connection<D> {
     pub(super) fn new(
-        (address, trust): (SocketAddr, Option<Trust>),
+        (address, trust): (SocketAddr, Option<ClientTls>),
         token: Token,
         dialect: D,
         pipeline: u16,

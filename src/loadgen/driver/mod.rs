@@ -22,7 +22,7 @@ use std::sync::{Arc, Barrier};
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
-use sloop_tls::Trust;
+use sloop_tls::ClientTls;
 
 use self::connection::Connection;
 use self::scheduler::{Pace, Schedule, Scheduler};
@@ -43,7 +43,7 @@ pub struct LoadConfig {
     /// Addresses of the servers. The connections are distributed over them.
     pub addresses: Vec<SocketAddr>,
     /// The CA of the servers, if connections use TLS.
-    pub tls: Option<Trust>,
+    pub tls: Option<ClientTls>,
     /// Connections of all threads together, at least one for each thread.
     pub connections: usize,
     /// Maximum number of requests in flight on each connection.
@@ -199,7 +199,7 @@ impl LoadHandle {
 ///
 /// # Errors
 /// The reason why the server accepts no requests.
-pub fn probe<D: Codec>(address: SocketAddr, trust: Option<&Trust>, dialect: &D) -> Result<(), String> {
+pub fn probe<D: Codec>(address: SocketAddr, trust: Option<&ClientTls>, dialect: &D) -> Result<(), String> {
     let failed = |error: io::Error| error.to_string();
     let socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).map_err(failed)?;
     socket.set_read_timeout(Some(CONNECT_TIMEOUT)).map_err(failed)?;

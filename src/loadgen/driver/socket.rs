@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::SocketAddr;
 
 use bytes::{Buf, BytesMut};
-use sloop_tls::{Session, Trust};
+use sloop_tls::{ClientTls, Session};
 
 /// Size of the buffer for encrypted bytes.
 const ENCRYPTED_BYTES: usize = 32 * 1024;
@@ -28,7 +28,7 @@ impl<S> Socket<S> {
     ///
     /// # Errors
     /// There are no random numbers.
-    pub(super) fn new(socket: S, address: SocketAddr, trust: Option<&Trust>) -> io::Result<Socket<S>> {
+    pub(super) fn new(socket: S, address: SocketAddr, trust: Option<&ClientTls>) -> io::Result<Socket<S>> {
         let session = trust.map(|trust| trust.start_session(address)).transpose()?;
         let state = |session| TlsState { session, encrypted: vec![0; ENCRYPTED_BYTES], plain: BytesMut::new() };
         Ok(Socket { socket, tls: session.map(state) })

@@ -14,8 +14,8 @@ use sloop_wire::codec::{DecodeError, Reader, put_u64s};
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{ClusterId, NodeId, WallTime};
 
-use super::proof::{NONCE_BYTES, Secret, TAG_BYTES};
-use crate::membership::{MAX_SWIM_PAYLOAD_BYTES, Packet, Times};
+use super::auth::{NONCE_BYTES, Secret, TAG_BYTES};
+use crate::membership::{MAX_SWIM_PAYLOAD_BYTES, Packet, Timestamps};
 
 const MAGIC: &[u8; 4] = b"SLGP";
 const FORMAT: u16 = 5;
@@ -34,7 +34,7 @@ const _: () = assert!(HEADER_BYTES + FIELDS_BYTES + MAX_SWIM_PAYLOAD_BYTES + TAG
 
 /// Why a packet is dropped. The node counts it, and does not answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Dropped {
+pub enum DropReason {
     /// The packet is no gossip, or is damaged.
     Malformed,
     /// Another version of sloop sent the packet.
@@ -54,7 +54,7 @@ pub fn encode_packet(cluster: ClusterId, packet: &Packet, secret: &Secret, nonce
     out.put_slice(nonce);
     put_u64s(&mut out, &[packet.sender.0, packet.layout.number, packet.layout.hash, packet.table_digest]);
     out.put_u32_le(packet.watermark);
-    let Times { sent_at, echo, echo_received_at } = packet.timestamps;
+    let Timestamps { sent_at, echo, echo_received_at } = packet.timestamps;
     put_u64s(&mut out, &[sent_at.0, echo.0, echo_received_at.0]);
     out.put_slice(&packet.payload);
     let (header, text) = out.split_at_mut(HEADER_BYTES);
@@ -73,23 +73,23 @@ pub fn cluster_of(bytes: &[u8]) -> Option<ClusterId> {
 ///
 /// # Errors
 /// Why the packet is dropped.
-pub fn decode_packet(cluster: ClusterId, bytes: &[u8], secret: &Secret) -> Result<Packet, Dropped> {
-    let format = bytes.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk()).ok_or(Dropped::Malformed)?;
+pub fn decode_packet(cluster: ClusterId, bytes: &[u8], secret: &Secret) -> Result<Packet, DropReason> {
+    let format = bytes.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk()).ok_or(DropReason::Malformed)?;
     if *format != FORMAT.to_le_bytes() {
-        return Err(Dropped::Format);
+        return Err(DropReason::Format);
     }
     let has_its_size = (HEADER_BYTES + FIELDS_BYTES + TAG_BYTES..=MAX_PACKET_BYTES).contains(&bytes.len());
-    let (header, rest) = bytes.split_at_checked(HEADER_BYTES).filter(|_| has_its_size).ok_or(Dropped::Malformed)?;
-    let (text, tag) = rest.split_last_chunk().ok_or(Dropped::Malformed)?;
-    let nonce = header.last_chunk().ok_or(Dropped::Malformed)?;
+    let (header, rest) = bytes.split_at_checked(HEADER_BYTES).filter(|_| has_its_size).ok_or(DropReason::Malformed)?;
+    let (text, tag) = rest.split_last_chunk().ok_or(DropReason::Malformed)?;
+    let nonce = header.last_chunk().ok_or(DropReason::Malformed)?;
     if cluster_of(header) != Some(cluster) {
-        return Err(Dropped::WrongCluster);
+        return Err(DropReason::WrongCluster);
     }
     let mut text = text.to_vec();
     if !secret.decrypt(nonce, header, &mut text, tag) {
-        return Err(Dropped::Unauthenticated);
+        return Err(DropReason::Unauthenticated);
     }
-    read(&text).map_err(|_| Dropped::Malformed)
+    read(&text).map_err(|_| DropReason::Malformed)
 }
 
 fn read(text: &[u8]) -> Result<Packet, DecodeError> {
@@ -99,7 +99,7 @@ fn read(text: &[u8]) -> Result<Packet, DecodeError> {
     let rows = from.u64("rows")?;
     let watermark = from.u32("watermark")?;
     let mut time = || from.u64("times").map(WallTime);
-    let times = Times { sent_at: time()?, echo: time()?, echo_received_at: time()? };
+    let times = Timestamps { sent_at: time()?, echo: time()?, echo_received_at: time()? };
     let payload = Bytes::copy_from_slice(from.take("payload", from.remaining())?);
     Ok(Packet { sender, layout, table_digest: rows, watermark, payload, timestamps: times })
 }
@@ -114,7 +114,7 @@ mod tests {
 
     fn packet(payload: Vec<u8>) -> Packet {
         let layout = LayoutId { number: 2, hash: 3 };
-        let times = Times { sent_at: WallTime(8), echo: WallTime(9), echo_received_at: WallTime(10) };
+        let times = Timestamps { sent_at: WallTime(8), echo: WallTime(9), echo_received_at: WallTime(10) };
         Packet { sender: NodeId(1), layout, table_digest: 4, watermark: 12, payload: payload.into(), timestamps: times }
     }
 
@@ -131,11 +131,11 @@ mod tests {
         let bytes = encoded(vec![5, 6]);
         let read = |cluster, bytes: &[u8], secret: &[u8]| decode_packet(cluster, bytes, &Secret::new(secret));
         assert_eq!(read(CLUSTER, &bytes, b"cluster"), Ok(packet(vec![5, 6])));
-        assert_eq!(read(CLUSTER, &bytes, b"other"), Err(Dropped::Unauthenticated));
-        assert_eq!(read(ClusterId(8), &bytes, b"cluster"), Err(Dropped::WrongCluster));
-        assert_eq!(read(CLUSTER, &bytes[..40], b"cluster"), Err(Dropped::Malformed));
+        assert_eq!(read(CLUSTER, &bytes, b"other"), Err(DropReason::Unauthenticated));
+        assert_eq!(read(ClusterId(8), &bytes, b"cluster"), Err(DropReason::WrongCluster));
+        assert_eq!(read(CLUSTER, &bytes[..40], b"cluster"), Err(DropReason::Malformed));
         let older = [&bytes[..4], &2_u16.to_le_bytes(), &[0; MAX_PACKET_BYTES]].concat();
-        assert_eq!(read(CLUSTER, &older, b"cluster"), Err(Dropped::Format));
+        assert_eq!(read(CLUSTER, &older, b"cluster"), Err(DropReason::Format));
         for at in 0..bytes.len() {
             let mut flipped = bytes.to_vec();
             flipped[at] ^= 1;
@@ -169,7 +169,7 @@ mod tests {
         let answer = encode_packet(CLUSTER, &packet(vec![7]), &changing, &[12; NONCE_BYTES]);
         assert_eq!(
             decode_packet(CLUSTER, &answer, &secret()),
-            Err(Dropped::Unauthenticated),
+            Err(DropReason::Unauthenticated),
             "the first secret encrypts"
         );
     }

@@ -30,8 +30,8 @@ use sloop_wire::types::{ClusterId, NodeId};
 use super::layout::{MAX_LAYOUT_BYTES, get_layout, put_layout};
 use crate::causality::ContextKey;
 use crate::membership::{
-    Answer, Durable, Intent, Knowledge, Mark, MemberRequest, MemberTable, Progress, Register, Row, RowStart, RowState,
-    Watermark,
+    BootInfo, ClusterState, CompletedStep, Intent, LwwRegister, MemberRecord, MemberRequest, MemberResponse,
+    MemberState, MemberTable, PersistedState, Progress, Watermark,
 };
 use crate::ring::Layout;
 
@@ -47,9 +47,10 @@ const ROW_BYTES_MAX: usize = ROW_BYTES_MIN + MAX_NODE_NAME_BYTES + MAX_ZONE_BYTE
 const _: () = assert!(MAX_NODES * (ROW_BYTES_MAX + 8) + 2 * MAX_LAYOUT_BYTES + 64 <= MAX_MESSAGE_BYTES);
 
 // The fields of a row are encoded as positions in these lists.
-const STATES: [RowState; 4] = [RowState::Staged, RowState::Member, RowState::Leaving, RowState::Removed];
+const STATES: [MemberState; 4] = [MemberState::Staged, MemberState::Member, MemberState::Leaving, MemberState::Removed];
 const INTENTS: [Intent; 4] = [Intent::Stay, Intent::Leave, Intent::Remove, Intent::Replace];
-const MARKS: [Mark; 5] = [Mark::None, Mark::Write, Mark::Transfer, Mark::Read, Mark::All];
+const MARKS: [CompletedStep; 5] =
+    [CompletedStep::None, CompletedStep::Write, CompletedStep::Transfer, CompletedStep::Read, CompletedStep::All];
 
 /// Encodes a request, with its length before it.
 pub fn encode_member_request(out: &mut BytesMut, MemberRequest::PushPull(knowledge): &MemberRequest) {
@@ -62,17 +63,17 @@ pub fn decode_member_request(bytes: &[u8]) -> Result<MemberRequest> {
 }
 
 /// Encodes an answer, with its length before it.
-pub fn encode_member_response(out: &mut BytesMut, Answer::State(knowledge): &Answer) {
+pub fn encode_member_response(out: &mut BytesMut, MemberResponse::State(knowledge): &MemberResponse) {
     put_message(out, knowledge);
 }
 
 /// Decodes an answer, without its length.
-pub fn decode_member_response(bytes: &[u8]) -> Result<Answer> {
-    Ok(Answer::State(get_message(bytes, "answer")?))
+pub fn decode_member_response(bytes: &[u8]) -> Result<MemberResponse> {
+    Ok(MemberResponse::State(get_message(bytes, "answer")?))
 }
 
 /// Encodes what a node stores about its cluster.
-pub fn put_persisted_state(out: &mut BytesMut, durable: &Durable) {
+pub fn put_persisted_state(out: &mut BytesMut, durable: &PersistedState) {
     out.put_u128_le(durable.cluster.0);
     out.put_u128_le(durable.context_key.secret());
     out.put_u16_le(durable.partitions);
@@ -83,7 +84,7 @@ pub fn put_persisted_state(out: &mut BytesMut, durable: &Durable) {
 }
 
 /// Decodes what a node has stored about its cluster.
-pub fn get_persisted_state(from: &mut Reader) -> Result<Durable> {
+pub fn get_persisted_state(from: &mut Reader) -> Result<PersistedState> {
     let cluster = ClusterId(from.u128("cluster")?);
     let context_key = ContextKey::new(from.u128("context key")?);
     let partitions = get_partitions(from)?;
@@ -92,10 +93,10 @@ pub fn get_persisted_state(from: &mut Reader) -> Result<Durable> {
         return Err(unknown_tag("node", 0_u8));
     }
     let layout = get_known_layout(from)?;
-    Ok(Durable { cluster, context_key, partitions, me, members: rows, layout, pending: get_known_layout(from)? })
+    Ok(PersistedState { cluster, context_key, partitions, me, members: rows, layout, pending: get_known_layout(from)? })
 }
 
-fn put_message(out: &mut BytesMut, knowledge: &Knowledge) {
+fn put_message(out: &mut BytesMut, knowledge: &ClusterState) {
     let start = out.len();
     out.put_u32_le(0);
     out.put_u8(KNOWLEDGE);
@@ -114,14 +115,14 @@ fn put_message(out: &mut BytesMut, knowledge: &Knowledge) {
     out[start..start + 4].copy_from_slice(&length.to_le_bytes());
 }
 
-fn get_message(bytes: &[u8], what: &'static str) -> Result<Box<Knowledge>> {
+fn get_message(bytes: &[u8], what: &'static str) -> Result<Box<ClusterState>> {
     let mut from = Reader::new(bytes);
     match from.u8(what)? {
         KNOWLEDGE => {}
         tag => return Err(unknown_tag(what, tag)),
     }
     let cluster = Some(from.u128("cluster")?).filter(|&cluster| cluster != 0).map(ClusterId);
-    let knowledge = Knowledge {
+    let knowledge = ClusterState {
         cluster,
         context_key: if cluster.is_some() { Some(ContextKey::new(from.u128("context key")?)) } else { None },
         partitions: if cluster.is_some() { get_partitions(&mut from)? } else { from.u16("partitions")? },
@@ -138,7 +139,7 @@ fn get_rows(from: &mut Reader) -> Result<MemberTable> {
     from.list("rows", MAX_NODES, ROW_BYTES_MIN, get_row)
 }
 
-fn put_row(out: &mut BytesMut, row: &Row) {
+fn put_row(out: &mut BytesMut, row: &MemberRecord) {
     put_text(out, &row.name, MAX_NODE_NAME_BYTES);
     out.put_u32_le(row.generation);
     out.put_u128_le(row.data_dir_id);
@@ -161,9 +162,9 @@ fn put_row(out: &mut BytesMut, row: &Row) {
     out.put_u8(u8::from(row.is_rolled_back));
 }
 
-fn get_row(from: &mut Reader) -> Result<Row> {
+fn get_row(from: &mut Reader) -> Result<MemberRecord> {
     let name: Arc<str> = from.text("name", MAX_NODE_NAME_BYTES)?.into();
-    let row = Row {
+    let row = MemberRecord {
         node: NodeId::from_name(&name),
         name,
         generation: from.u32("generation")?,
@@ -177,7 +178,7 @@ fn get_row(from: &mut Reader) -> Result<Row> {
         has_data: from.flag("holds data")?,
         zone: get_register(from, "zone", |from| Ok(from.text("zone", MAX_ZONE_BYTES)?.into()))?,
         weight: get_register(from, "weight", get_weight)?,
-        boot: RowStart {
+        boot: BootInfo {
             count: from.u64("starts")?,
             id: from.u64("stamp")?,
             address_version: from.u32("moves")?,
@@ -200,7 +201,7 @@ fn get_weight(from: &mut Reader) -> Result<u32> {
     if (1..=MAX_WEIGHT).contains(&weight) { Ok(weight) } else { Err(unknown_tag("weight", 0_u8)) }
 }
 
-fn put_register<T>(out: &mut BytesMut, register: &Register<T>, put: impl FnOnce(&mut BytesMut, &T)) {
+fn put_register<T>(out: &mut BytesMut, register: &LwwRegister<T>, put: impl FnOnce(&mut BytesMut, &T)) {
     put_u64s(out, &[register.counter, register.writer.0]);
     put(out, &register.value);
 }
@@ -209,8 +210,8 @@ fn get_register<T>(
     from: &mut Reader,
     what: &'static str,
     get: impl FnOnce(&mut Reader) -> Result<T>,
-) -> Result<Register<T>> {
-    Ok(Register { counter: from.u64(what)?, writer: NodeId(from.u64(what)?), value: get(from)? })
+) -> Result<LwwRegister<T>> {
+    Ok(LwwRegister { counter: from.u64(what)?, writer: NodeId(from.u64(what)?), value: get(from)? })
 }
 
 fn get_known_layout(from: &mut Reader) -> Result<Option<Arc<Layout>>> {
@@ -229,20 +230,20 @@ mod tests {
     use super::*;
     use crate::ring::{LayoutNode, ReplicationConfig};
 
-    fn row(name: &str, address: &str) -> Row {
+    fn row(name: &str, address: &str) -> MemberRecord {
         let setter = NodeId(9);
-        Row {
+        MemberRecord {
             node: NodeId::from_name(name),
             name: name.into(),
             generation: 1,
             data_dir_id: 2,
-            state: RowState::Leaving,
-            intent: Register { counter: 2, writer: setter, value: Intent::Replace },
-            progress: Progress { layout_id: LayoutId { number: 3, hash: 4 }, completed: Mark::Transfer },
+            state: MemberState::Leaving,
+            intent: LwwRegister { counter: 2, writer: setter, value: Intent::Replace },
+            progress: Progress { layout_id: LayoutId { number: 3, hash: 4 }, completed: CompletedStep::Transfer },
             has_data: true,
-            zone: Register { counter: 3, writer: setter, value: "a".into() },
-            weight: Register { counter: 4, writer: setter, value: 5 },
-            boot: RowStart {
+            zone: LwwRegister { counter: 3, writer: setter, value: "a".into() },
+            weight: LwwRegister { counter: 4, writer: setter, value: 5 },
+            boot: BootInfo {
                 count: 6,
                 id: 7,
                 address_version: 8,
@@ -268,8 +269,8 @@ mod tests {
         Arc::new(layout.next(vec![layout_row(1), layout_row(2)], layout.replication()))
     }
 
-    fn knowledge() -> Knowledge {
-        Knowledge {
+    fn knowledge() -> ClusterState {
+        ClusterState {
             cluster: Some(ClusterId(7)),
             context_key: Some(ContextKey::new(0x0b)),
             partitions: 2,
@@ -290,10 +291,10 @@ mod tests {
         out
     }
 
-    fn durable() -> Durable {
-        let Knowledge { members: rows, layout, pending, .. } = knowledge();
+    fn durable() -> PersistedState {
+        let ClusterState { members: rows, layout, pending, .. } = knowledge();
         let context_key = ContextKey::new(0x0b);
-        Durable {
+        PersistedState {
             cluster: ClusterId(7),
             context_key,
             partitions: 2,
@@ -314,7 +315,7 @@ mod tests {
                 assert!(decode_member_request(&bytes[4..cut]).is_err());
             }
         }
-        let answer = Answer::State(Box::new(knowledge()));
+        let answer = MemberResponse::State(Box::new(knowledge()));
         let mut out = BytesMut::new();
         encode_member_response(&mut out, &answer);
         assert_eq!(decode_member_response(&out[4..]), Ok(answer));

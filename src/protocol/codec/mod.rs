@@ -2,9 +2,9 @@
 //!
 //! The framing and the primitives are those of [`sloop_wire`]. The state machines never use this module.
 
-pub mod sets;
+pub mod versions;
 pub mod layout;
-pub mod proof;
+pub mod auth;
 pub mod peer_handshake;
 pub mod gossip;
 pub mod members;

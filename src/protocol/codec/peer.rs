@@ -52,7 +52,7 @@ use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::ring_map::{get_layout_id, put_layout_id};
 use sloop_wire::types::NodeId;
 
-use super::sets::{get_replacements, get_versions, put_replacements, put_versions};
+use super::versions::{get_replacements, get_versions, put_replacements, put_versions};
 use crate::background_work::BackgroundWork;
 use crate::causality::{OperationHash, VersionSet};
 use crate::io::SenderState;
@@ -109,7 +109,7 @@ pub const MAX_PEER_FRAME_BYTES: usize = MAX_RESPONSE_FRAME_BYTES;
 
 /// A request that another node has sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Question {
+pub struct PeerEnvelope {
     /// Layout and round of the requester.
     pub sender: SenderState,
     /// Milliseconds that are left for the request, from its arrival on.
@@ -213,7 +213,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
 /// # Errors
 /// Any [`DecodeError`]. The frame has ended, so the node can respond with a failure and read the next
 /// frame.
-pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<Question> {
+pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     let body = &mut frame.body;
     if !(MERGE..=LIST).contains(&frame.kind) {
         return Err(unknown_tag("kind of request", frame.kind));
@@ -242,7 +242,7 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<Question> {
         }
     };
     body.finish()?;
-    Ok(Question { sender, timeout_ms: deadline_ms, request })
+    Ok(PeerEnvelope { sender, timeout_ms: deadline_ms, request })
 }
 
 fn put_merge(out: &mut BytesMut, Merge { key, set, stands_for, replaced, wants_report }: &Merge) {

@@ -25,7 +25,7 @@ use sloop_wire::handshake::{
 };
 use sloop_wire::types::{ClusterId, NodeId};
 
-use super::proof::{CHALLENGE_BYTES, MAC_BYTES, Secret};
+use super::auth::{CHALLENGE_BYTES, MAC_BYTES, Secret};
 
 const CHALLENGE: u8 = 2;
 const ACCEPTED: u8 = 3;
@@ -60,7 +60,7 @@ pub struct Challenge {
 
 /// Reply of the dialer to a challenge.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Claim {
+pub struct AuthRequest {
     /// Node that dials.
     pub node: NodeId,
     /// Cluster of this node; `None` if it has none yet.
@@ -73,25 +73,25 @@ pub struct Claim {
 
 /// Reply of the acceptor to a proven claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Accepted {
+pub struct AuthResponse {
     /// Proof that the acceptor knows the secret.
     pub mac: [u8; MAC_BYTES],
     /// Description of the acceptor's node.
     pub welcome: Welcome,
 }
 
-impl Claim {
+impl AuthRequest {
     /// Creates a claim, with its proof for this connection.
     pub fn new(
         secret: &Secret,
         transcript: Transcript<'_>,
         (node, cluster): (NodeId, Option<ClusterId>),
         nonce: Nonce,
-    ) -> Claim {
-        let claim = Claim { node, cluster, nonce, mac: [0; MAC_BYTES] };
+    ) -> AuthRequest {
+        let claim = AuthRequest { node, cluster, nonce, mac: [0; MAC_BYTES] };
         let proof =
             secret.sign("dial", &[transcript.challenge, &claim.signed_bytes(transcript), transcript.channel_binding]);
-        Claim { mac: proof, ..claim }
+        AuthRequest { mac: proof, ..claim }
     }
 
     /// Whether the proof is valid for this connection.
@@ -114,9 +114,9 @@ impl Claim {
     ///
     /// # Errors
     /// Any [`DecodeError`](sloop_wire::WireError). The other side is no node of sloop.
-    pub fn decode(from: &[u8]) -> Decoded<Claim> {
+    pub fn decode(from: &[u8]) -> Decoded<AuthRequest> {
         get_message(from, "claim", MAX_HANDSHAKE_BYTES, |body| {
-            Ok(Claim {
+            Ok(AuthRequest {
                 node: NodeId(body.u64("node")?),
                 cluster: Some(body.u128("cluster")?).filter(|&cluster| cluster != 0).map(ClusterId),
                 nonce: body.array("nonce")?,
@@ -139,16 +139,16 @@ impl Claim {
     }
 }
 
-impl Accepted {
+impl AuthResponse {
     /// Creates the reply to a proven claim.
-    pub fn new(secret: &Secret, transcript: Transcript<'_>, claim: &Claim, welcome: Welcome) -> Accepted {
+    pub fn new(secret: &Secret, transcript: Transcript<'_>, claim: &AuthRequest, welcome: Welcome) -> AuthResponse {
         let Transcript { challenge, channel_binding: channel, .. } = transcript;
         let proof = secret.sign("accept", &[&claim.nonce, challenge, &encoded(&welcome), channel]);
-        Accepted { mac: proof, welcome }
+        AuthResponse { mac: proof, welcome }
     }
 
     /// Whether the proof is valid for this claim.
-    pub fn verify(&self, secret: &Secret, transcript: Transcript<'_>, claim: &Claim) -> bool {
+    pub fn verify(&self, secret: &Secret, transcript: Transcript<'_>, claim: &AuthRequest) -> bool {
         let Transcript { challenge, channel_binding: channel, .. } = transcript;
         secret.verify("accept", &[&claim.nonce, challenge, &encoded(&self.welcome), channel], &self.mac)
     }
@@ -181,7 +181,7 @@ pub fn decode_challenge(from: &[u8]) -> Decoded<HandshakeResult<Challenge>> {
 }
 
 /// Encodes the reply to a claim.
-pub fn encode_auth_response(out: &mut BytesMut, accepted: &HandshakeResult<Accepted>) {
+pub fn encode_auth_response(out: &mut BytesMut, accepted: &HandshakeResult<AuthResponse>) {
     put_reply(out, ACCEPTED, accepted, |out, accepted| {
         out.put_slice(&accepted.mac);
         put_welcome(out, &accepted.welcome);
@@ -192,9 +192,9 @@ pub fn encode_auth_response(out: &mut BytesMut, accepted: &HandshakeResult<Accep
 ///
 /// # Errors
 /// Any [`DecodeError`](sloop_wire::WireError). The other side is no node of sloop.
-pub fn decode_auth_response(from: &[u8]) -> Decoded<HandshakeResult<Accepted>> {
+pub fn decode_auth_response(from: &[u8]) -> Decoded<HandshakeResult<AuthResponse>> {
     get_reply(from, "answer to a claim", ACCEPTED, |body| {
-        Ok(Accepted { mac: body.array("proof")?, welcome: get_welcome(body)? })
+        Ok(AuthResponse { mac: body.array("proof")?, welcome: get_welcome(body)? })
     })
 }
 
@@ -233,9 +233,9 @@ mod tests {
         Transcript { handshake, challenge, channel_binding: b"", acceptor: Some(NodeId(5)) }
     }
 
-    fn claim(secret: &Secret) -> Claim {
+    fn claim(secret: &Secret) -> AuthRequest {
         let handshake = handshake(ConnectionKind::Peer);
-        Claim::new(secret, on(&handshake, &CHALLENGED), (NodeId(9), Some(ClusterId(7))), NONCE)
+        AuthRequest::new(secret, on(&handshake, &CHALLENGED), (NodeId(9), Some(ClusterId(7))), NONCE)
     }
 
     fn challenge() -> Challenge {
@@ -251,9 +251,9 @@ mod tests {
         assert!(!claim.verify(&secret, on(&peer, &NONCE)));
         assert!(!claim.verify(&secret, on(&handshake(ConnectionKind::Membership), &CHALLENGED)));
         assert!(!claim.verify(&Secret::new(b"other"), ours));
-        let another = Claim { node: NodeId(10), ..claim.clone() };
+        let another = AuthRequest { node: NodeId(10), ..claim.clone() };
         assert!(!another.verify(&secret, ours));
-        let joiner = Claim { cluster: None, ..claim.clone() };
+        let joiner = AuthRequest { cluster: None, ..claim.clone() };
         assert!(!joiner.verify(&secret, ours));
         let offers_tls = Handshake { features: Features::TLS, ..handshake(ConnectionKind::Peer) };
         assert!(!claim.verify(&secret, on(&offers_tls, &CHALLENGED)), "nobody turns TLS off on the way");
@@ -268,13 +268,13 @@ mod tests {
         let secret = Secret::new(b"cluster");
         let (claim, peer) = (claim(&secret), handshake(ConnectionKind::Peer));
         let ours = on(&peer, &CHALLENGED);
-        let accepted = Accepted::new(&secret, ours, &claim, welcome());
+        let accepted = AuthResponse::new(&secret, ours, &claim, welcome());
         assert!(accepted.verify(&secret, ours, &claim));
         assert!(!accepted.verify(&Secret::new(b""), ours, &claim));
-        assert!(!accepted.verify(&secret, ours, &Claim { nonce: [3; 32], ..claim.clone() }));
+        assert!(!accepted.verify(&secret, ours, &AuthRequest { nonce: [3; 32], ..claim.clone() }));
         assert!(!accepted.verify(&secret, Transcript { channel_binding: b"another", ..ours }, &claim));
         let node = "node-b".to_owned();
-        let another = Accepted { welcome: Welcome { node, ..welcome() }, ..accepted };
+        let another = AuthResponse { welcome: Welcome { node, ..welcome() }, ..accepted };
         assert!(!another.verify(&secret, ours, &claim));
     }
 
@@ -282,17 +282,18 @@ mod tests {
     fn messages_are_decoded_again_and_cut_ones_wait_for_more_bytes() {
         let secret = Secret::new(b"cluster");
         let claim = claim(&secret);
-        let accepted = Ok(Accepted::new(&secret, on(&handshake(ConnectionKind::Peer), &CHALLENGED), &claim, welcome()));
+        let accepted =
+            Ok(AuthResponse::new(&secret, on(&handshake(ConnectionKind::Peer), &CHALLENGED), &claim, welcome()));
         let (mut one, mut two, mut three) = (BytesMut::new(), BytesMut::new(), BytesMut::new());
         encode_challenge(&mut one, &Ok(challenge()));
         claim.encode(&mut two);
         encode_auth_response(&mut three, &accepted);
 
         assert_eq!(decode_challenge(&one), Ok(Some((Ok(challenge()), one.len()))));
-        assert_eq!(Claim::decode(&two), Ok(Some((claim, two.len()))));
+        assert_eq!(AuthRequest::decode(&two), Ok(Some((claim, two.len()))));
         assert_eq!(decode_auth_response(&three), Ok(Some((accepted, three.len()))));
         for cut in 0..two.len() {
-            assert_eq!(Claim::decode(&two[..cut]), Ok(None));
+            assert_eq!(AuthRequest::decode(&two[..cut]), Ok(None));
         }
         assert!(decode_auth_response(&one).is_err(), "a challenge accepts nobody");
         assert!(decode_challenge(&three).is_err());
@@ -310,7 +311,7 @@ mod tests {
         claim.encode(&mut two);
         encode_auth_response(
             &mut three,
-            &Ok(Accepted::new(&secret, on(&handshake(ConnectionKind::Peer), &CHALLENGED), &claim, welcome())),
+            &Ok(AuthResponse::new(&secret, on(&handshake(ConnectionKind::Peer), &CHALLENGED), &claim, welcome())),
         );
         assert_eq!([one, two, three].map(hex::encode), GOLDEN);
     }
@@ -332,7 +333,7 @@ mod tests {
         fn any_bytes_are_read_without_harm(noise in prop::collection::vec(any::<u8>(), 0..400)) {
             let whole = [&b"SLOP"[..], &u16::try_from(noise.len()).unwrap().to_le_bytes(), &noise].concat();
             for bytes in [noise, whole] {
-                let _ = Claim::decode(&bytes);
+                let _ = AuthRequest::decode(&bytes);
                 let _ = decode_challenge(&bytes);
                 let _ = decode_auth_response(&bytes);
             }

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use sloop_wire::limits::MAX_NODES;
 use sloop_wire::types::NodeId;
 
-use super::io::{Durable, Knowledge};
-use super::refusal::Refusal;
-use super::row::{Intent, Register, Row, RowStart, RowState};
+use super::io::{ClusterState, PersistedState};
+use super::member_table::{BootInfo, Intent, LwwRegister, MemberRecord, MemberState};
+use super::rejection::NodeRejection;
 
 /// What a data directory says of itself before the node starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Past {
+pub struct LastBoot {
     /// Id of the node.
     pub node: NodeId,
     /// Random id of the data directory.
@@ -27,19 +27,19 @@ pub struct Past {
     pub address: SocketAddr,
 }
 
-impl Past {
+impl LastBoot {
     /// Checks whether the node may start once more, by what a member of its cluster knows.
     ///
     /// # Errors
     /// [`Refusal`] if the node may not start.
-    pub fn check_restart(&self, known: &Knowledge) -> Result<(), Refusal> {
+    pub fn check_restart(&self, known: &ClusterState) -> Result<(), NodeRejection> {
         let Some(row) = known.members.get(self.node) else { return Ok(()) };
         check_start(row, self.data_dir_id, (self.boot_count, self.boot_id))?;
         if runs_elsewhere(known, row, self.address) {
-            return Err(Refusal::AlreadyRunning { name: row.name.to_string(), address: row.boot.address });
+            return Err(NodeRejection::AlreadyRunning { name: row.name.to_string(), address: row.boot.address });
         }
         if self.watermark < row.watermark.current {
-            return Err(Refusal::OldImage { name: row.name.to_string() });
+            return Err(NodeRejection::OldImage { name: row.name.to_string() });
         }
         Ok(())
     }
@@ -47,26 +47,30 @@ impl Past {
 
 /// Whether a member sees the node respond, at an address other than `taken`. A node whose address was taken cannot
 /// respond there any more, though some members may not have noticed yet.
-fn runs_elsewhere(known: &Knowledge, row: &Row, taken: SocketAddr) -> bool {
+fn runs_elsewhere(known: &ClusterState, row: &MemberRecord, taken: SocketAddr) -> bool {
     known.up.contains(&row.node) && row.boot.address != taken
 }
 
 /// Checks whether a data directory with this last start may serve, by the row that other members have of it.
-pub(super) fn check_start(row: &Row, incarnation: u128, (starts, stamp): (u64, u64)) -> Result<(), Refusal> {
+pub(super) fn check_start(
+    row: &MemberRecord,
+    incarnation: u128,
+    (starts, stamp): (u64, u64),
+) -> Result<(), NodeRejection> {
     let name = row.name.to_string();
     if row.data_dir_id != incarnation {
-        return Err(Refusal::Replaced { name, address: row.boot.address });
+        return Err(NodeRejection::Replaced { name, address: row.boot.address });
     }
-    if row.state == RowState::Removed {
+    if row.state == MemberState::Removed {
         let has_left = row.intent.value == Intent::Leave;
-        return Err(if has_left { Refusal::Left { name } } else { Refusal::Removed { name } });
+        return Err(if has_left { NodeRejection::Left { name } } else { NodeRejection::Removed { name } });
     }
     if row.is_rolled_back {
-        return Err(Refusal::RolledBack { name });
+        return Err(NodeRejection::RolledBack { name });
     }
     match row.boot.count.cmp(&starts) {
-        std::cmp::Ordering::Greater => Err(Refusal::OldBoot { name, starts, seen: row.boot.count }),
-        std::cmp::Ordering::Equal if row.boot.id != stamp => Err(Refusal::Cloned { name }),
+        std::cmp::Ordering::Greater => Err(NodeRejection::OldBoot { name, starts, seen: row.boot.count }),
+        std::cmp::Ordering::Equal if row.boot.id != stamp => Err(NodeRejection::Cloned { name }),
         _ => Ok(()),
     }
 }
@@ -78,7 +82,12 @@ pub(super) fn check_start(row: &Row, incarnation: u128, (starts, stamp): (u64, u
 /// [`Refusal::NameTaken`] if another node has the name. A node that is down gives its name free if it is to be
 /// replaced, or has no place in a layout. [`Refusal::TableFull`] if the cluster has had [`MAX_NODES`] names, and this one is
 /// new.
-pub fn admit(name: &str, incarnation: u128, start: RowStart, known: Knowledge) -> Result<Durable, Refusal> {
+pub fn admit(
+    name: &str,
+    incarnation: u128,
+    start: BootInfo,
+    known: ClusterState,
+) -> Result<PersistedState, NodeRejection> {
     let me = NodeId::from_name(name);
     let layouts = [&known.layout, &known.pending].into_iter().flatten();
     let has_place = layouts.flat_map(|layout| layout.nodes()).any(|row| row.id == me);
@@ -86,9 +95,9 @@ pub fn admit(name: &str, incarnation: u128, start: RowStart, known: Knowledge) -
     let (generation, incarnation, zone, weight) = match known.members.get(me) {
         None if MAX_NODES <= known.members.len() => {
             let free = known.members.iter().find(|row| row.is_removed()).map(|row| row.name.to_string());
-            return Err(Refusal::TableFull { free });
+            return Err(NodeRejection::TableFull { free });
         }
-        None => (0, incarnation, Register::new(me, Arc::from("")), Register::new(me, 1)),
+        None => (0, incarnation, LwwRegister::new(me, Arc::from("")), LwwRegister::new(me, 1)),
         // An earlier join was interrupted, or the first layout has a place for this node. A node that was restarted
         // before it took that place has drawn another id since. It has never held data, so it adopts the old id.
         Some(row) if row.data_dir_id == incarnation || (!row.has_booted() && !is_up) => {
@@ -99,18 +108,22 @@ pub fn admit(name: &str, incarnation: u128, start: RowStart, known: Knowledge) -
         }
         Some(row) => {
             let (name, address) = (name.to_owned(), row.boot.address);
-            return Err(Refusal::NameTaken { name, address, is_up, has_place });
+            return Err(NodeRejection::NameTaken { name, address, is_up, has_place });
         }
     };
     let mut rows = known.members;
-    rows.merge_record(Row { zone, weight, ..Row::staged(name.into(), generation, incarnation, start) });
+    rows.merge_record(MemberRecord {
+        zone,
+        weight,
+        ..MemberRecord::staged(name.into(), generation, incarnation, start)
+    });
     let (cluster, context_key) = known.cluster.zip(known.context_key).expect("a member knows its cluster");
     let (layout, pending) = (known.layout, known.pending);
-    Ok(Durable { cluster, context_key, partitions: known.partitions, me, members: rows, layout, pending })
+    Ok(PersistedState { cluster, context_key, partitions: known.partitions, me, members: rows, layout, pending })
 }
 
 /// Whether an empty data directory may take over the name of a node that is down.
-fn may_take_over(row: &Row, has_place: bool) -> bool {
-    let has_none = !has_place && matches!(row.state, RowState::Staged | RowState::Removed);
+fn may_take_over(row: &MemberRecord, has_place: bool) -> bool {
+    let has_none = !has_place && matches!(row.state, MemberState::Staged | MemberState::Removed);
     has_none || row.intent.value == Intent::Replace
 }

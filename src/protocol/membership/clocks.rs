@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use sloop_wire::types::{Instant, NodeId, Now, WallTime};
 
-use super::Times;
+use super::Timestamps;
 use crate::ring::{ClusterClock, Liveness};
 
 /// Longest round trip of a probe that is used. The error of an offset is up to half the round trip.
@@ -55,18 +55,18 @@ impl Clocks {
     }
 
     /// Returns the times for a packet that is sent now.
-    pub(super) fn times(&self, now: Now, to: NodeId) -> Times {
+    pub(super) fn times(&self, now: Now, to: NodeId) -> Timestamps {
         let sent_at = now.wall;
         let Some(Received { sent_at: echo, received_at }) = self.received.get(&to).copied() else {
-            return Times { sent_at, echo: WallTime(0), echo_received_at: WallTime(0) };
+            return Timestamps { sent_at, echo: WallTime(0), echo_received_at: WallTime(0) };
         };
         // Both times are by the same clock, even if somebody has set it since.
         let ago = i64::try_from(now.instant.since(received_at).as_millis()).unwrap_or(i64::MAX);
-        Times { sent_at, echo, echo_received_at: now.wall.offset_by(-ago) }
+        Timestamps { sent_at, echo, echo_received_at: now.wall.offset_by(-ago) }
     }
 
     /// Learns from the times of a packet that arrived now.
-    pub(super) fn receive(&mut self, now: Now, from: NodeId, times: Times) {
+    pub(super) fn receive(&mut self, now: Now, from: NodeId, times: Timestamps) {
         self.received.insert(from, Received { sent_at: times.sent_at, received_at: now.instant });
         if let Some(offset) = measure(now.wall, times) {
             self.zeros.insert(from, zero(now).saturating_add(offset));
@@ -128,7 +128,7 @@ fn zero(now: Now) -> i64 {
 
 /// How many milliseconds the sender's clock is ahead, if its packet answers one of this node's. A negative number means
 /// that it is behind.
-fn measure(now: WallTime, times: Times) -> Option<i64> {
+fn measure(now: WallTime, times: Timestamps) -> Option<i64> {
     let away = now.0.checked_sub(times.echo.0)?;
     if u128::from(away) > WAY_MAX.as_millis() {
         return None;
@@ -178,7 +178,7 @@ mod tests {
             let [now, sent_at, echo, echo_received_at] = [now, sent_at, echo, echo_received_at].map(WallTime);
             let now = Now { instant: Instant(0), wall: now };
             let mut clocks = Clocks::new(now);
-            clocks.receive(now, OTHER, Times { sent_at, echo, echo_received_at });
+            clocks.receive(now, OTHER, Timestamps { sent_at, echo, echo_received_at });
             assert_eq!(clocks.offset(OTHER), None, "at {now:?}");
         }
     }
@@ -241,11 +241,11 @@ mod tests {
         clocks.receive(
             at(50, HOUR),
             newcomer,
-            Times { sent_at: WallTime(7), echo: WallTime(0), echo_received_at: WallTime(0) },
+            Timestamps { sent_at: WallTime(7), echo: WallTime(0), echo_received_at: WallTime(0) },
         );
         clocks.notice(at(50, HOUR));
         assert_eq!((clocks.cluster_clock(3), clocks.offset(ME)), (before, Some(-HOUR)));
-        let Times { sent_at, echo, echo_received_at } = clocks.times(at(60, -HOUR), newcomer);
+        let Timestamps { sent_at, echo, echo_received_at } = clocks.times(at(60, -HOUR), newcomer);
         assert_eq!((sent_at.0 - echo_received_at.0, echo), (10, WallTime(7)), "both times are by the new clock");
     }
 }

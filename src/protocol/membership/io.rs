@@ -9,9 +9,9 @@ use bytes::Bytes;
 use sloop_wire::ring::{InvalidLayout, LayoutId};
 use sloop_wire::types::{ClusterId, CoreId, NodeId, WallTime};
 
-use super::order::{Order, OrderId, OrderRefused, Plan};
-use super::refusal::Refusal;
-use super::row::{Mark, MemberTable};
+use super::command::{AdminCommand, CommandError, CommandId, Plan};
+use super::member_table::{CompletedStep, MemberTable};
+use super::rejection::NodeRejection;
 use crate::causality::ContextKey;
 use crate::ring::{ChangeStep, Layout, Liveness, View};
 
@@ -37,12 +37,12 @@ pub struct Packet {
     /// The payload of SWIM, at most [`PAYLOAD_BYTES_MAX`](super::PAYLOAD_BYTES_MAX) bytes.
     pub payload: Bytes,
     /// Timestamps to compare the wall clocks of nodes.
-    pub timestamps: Times,
+    pub timestamps: Timestamps,
 }
 
 /// Wall clock times on a packet. A packet and its reply show how far the clocks of two nodes differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Times {
+pub struct Timestamps {
     /// When the packet was sent, by its sender's clock.
     pub sent_at: WallTime,
     /// [`Times::sent_at`] of the last packet that the sender got from the receiver; 0 for none.
@@ -62,7 +62,7 @@ pub enum Transport {
 
 /// Everything that a member knows.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Knowledge {
+pub struct ClusterState {
     /// The member's cluster; `None` for a node that is joining.
     pub cluster: Option<ClusterId>,
     /// The key with which the cluster authenticates contexts; present exactly if `cluster` is.
@@ -79,11 +79,11 @@ pub struct Knowledge {
     pub pending: Option<Arc<Layout>>,
 }
 
-impl Knowledge {
+impl ClusterState {
     /// Merges what another member of the same cluster knows. The result has the newest state of each row, all nodes
     /// that respond to one of the members, and the newest layouts. What a member of another cluster knows changes
     /// nothing.
-    pub fn merge(&mut self, other: Knowledge) {
+    pub fn merge(&mut self, other: ClusterState) {
         if (self.cluster, self.partitions) != (other.cluster, other.partitions) {
             return;
         }
@@ -104,20 +104,20 @@ impl Knowledge {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberRequest {
     /// What the sender knows. The response is [`Answer::State`].
-    PushPull(Box<Knowledge>),
+    PushPull(Box<ClusterState>),
 }
 
 /// A response to another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum MemberResponse {
     /// What the responder knew before it read the request.
-    State(Box<Knowledge>),
+    State(Box<ClusterState>),
 }
 
 /// Why an exchange got no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
-pub enum Unanswered {
+pub enum ExchangeError {
     /// No node responded at the address in time.
     Timeout,
     /// A node of another cluster responded.
@@ -130,10 +130,10 @@ pub enum Unanswered {
 pub enum Input {
     /// A packet has arrived from a node that proved the cluster secret.
     Packet { from: SocketAddr, transport: Transport, packet: Packet },
-    /// A request from a node that proved the cluster secret. The response is one [`Effect::Answer`].
+    /// A request from a node that proved the cluster secret. The response is one [`Effect::Respond`].
     Request { id: MemberRequestId, from: NodeId, request: MemberRequest },
     /// Ends [`Effect::Exchange`].
-    Answered { exchange: ExchangeId, result: Result<Answer, Unanswered> },
+    Response { exchange: ExchangeId, result: Result<MemberResponse, ExchangeError> },
     /// Ends [`Effect::Persist`]. True if the data is durable now.
     Persisted(bool),
     /// Whether the node holds any keys, or hints for other nodes. Needed about once a second while
@@ -143,10 +143,10 @@ pub enum Input {
     Appended,
     /// A core has heard from a peer that uses this layout.
     PeerLayout(LayoutId),
-    /// An operator gives an order. The response is one [`Effect::Ordered`].
-    Order { id: OrderId, command: Order },
+    /// An operator gives an order. The response is one [`Effect::CommandDone`].
+    Command { id: CommandId, command: AdminCommand },
     /// A core has completed a step of the change to this pending layout. The core may report that more than once.
-    Reached { core: CoreId, layout_id: LayoutId, step: ChangeStep },
+    StepCompleted { core: CoreId, layout_id: LayoutId, step: ChangeStep },
     /// Addresses at which members may be found, in addition to those in the member table.
     Seeds(Vec<SocketAddr>),
     /// This node has a new address.
@@ -163,27 +163,27 @@ pub enum Input {
 pub enum Effect {
     /// Send a packet, which may get lost.
     Send { to: SocketAddr, transport: Transport, packet: Packet },
-    /// Send a request to a member; if `to` is `None`, to any node at this address. Ended by [`Input::Answered`].
+    /// Send a request to a member; if `to` is `None`, to any node at this address. Ended by [`Input::Response`].
     Exchange { id: ExchangeId, to: Option<NodeId>, address: SocketAddr, request: MemberRequest },
     /// Respond to the request of a member.
-    Answer { id: MemberRequestId, response: Answer },
+    Respond { id: MemberRequestId, response: MemberResponse },
     /// Respond to an operator, with the staged changes and their results, or with the reason for a refusal. What was
     /// staged or committed is durable at this point.
-    Ordered { id: OrderId, result: Result<Box<Plan>, OrderRefused> },
+    CommandDone { id: CommandId, result: Result<Box<Plan>, CommandError> },
     /// Make this durable. Ended by [`Input::Persisted`]. There is only one such write at a time.
-    Persist(Box<Durable>),
+    Persist(Box<PersistedState>),
     /// Show this view to the cores.
     View(Arc<View>),
     /// Stop the node, which may not serve.
-    Stop(Refusal),
+    Stop(NodeRejection),
     /// Report this in the log.
-    Event(Note),
+    Event(MembershipEvent),
 }
 
 /// What a member stores on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the other fields are those of `Knowledge`")]
-pub struct Durable {
+#[expect(missing_docs, reason = "the other fields are those of `ClusterState`")]
+pub struct PersistedState {
     pub cluster: ClusterId,
     pub context_key: ContextKey,
     pub partitions: u16,
@@ -197,19 +197,19 @@ pub struct Durable {
 /// An event for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
-pub enum Note {
+pub enum MembershipEvent {
     /// A member's liveness has changed.
     Liveness { name: Arc<str>, liveness: Liveness },
     /// A node has joined, and waits for a place in a layout.
     Staged { name: Arc<str> },
     /// A layout change has begun.
-    Pending { layout_id: LayoutId, nodes: usize },
+    ChangeStarted { layout_id: LayoutId, nodes: usize },
     /// This node has made a mark in a layout change.
-    Marked { layout_id: LayoutId, completed: Mark },
+    StepCompleted { layout_id: LayoutId, completed: CompletedStep },
     /// A pending layout has lost against another one of the same number. Its changes are staged again.
-    Outdone { layout_id: LayoutId },
+    ChangeSuperseded { layout_id: LayoutId },
     /// A layout change has ended, so the layout is the stored one now.
-    Layout { layout_id: LayoutId, nodes: usize },
+    ChangeCompleted { layout_id: LayoutId, nodes: usize },
     /// Another member sent a layout that breaks a rule. This node does not use it.
     InvalidLayout { layout_id: LayoutId, rule: InvalidLayout },
     /// A joined node waits for an operator, since members hold data.
@@ -223,7 +223,7 @@ pub enum Note {
     /// The member replies over UDP after all.
     UdpWorks { name: Arc<str> },
     /// This node's own loop was late. The node waits for a moment before it declares a member down.
-    Late { delay: Duration },
+    EventLoopStalled { delay: Duration },
     /// The state could not be written to disk. The node tries again.
     PersistFailed,
 }

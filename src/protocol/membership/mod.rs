@@ -23,23 +23,23 @@
 //!   at rest ─────────────▶ Write ──────────▶ Hold ───────────▶ Read ─────────▶ at rest: the pending layout is stored
 //! ```
 
-mod row;
-mod refusal;
+mod member_table;
+mod rejection;
 mod admission;
-mod founding;
+mod bootstrap;
 mod io;
-mod order;
+mod command;
 mod swim;
 mod clocks;
-mod stage;
-mod commit;
-mod marks;
-mod exchange;
-mod show;
-mod time;
+mod plan;
+mod admin;
+mod layout_change;
+mod push_pull;
+mod view;
+mod timers;
 mod rejoin;
 mod rollback;
-mod detour;
+mod tcp_fallback;
 #[cfg(test)]
 mod tests;
 
@@ -47,23 +47,25 @@ use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub use admission::{Past, admit};
+pub use admission::{LastBoot, admit};
+pub use bootstrap::{Candidate, Decision};
 pub use clocks::Clocks;
-pub use founding::{Candidate, Decision};
+pub use command::{AdminCommand, ChangeKind, CommandError, CommandId, Plan, PlannedLoad, StagedChange};
 pub use io::{
-    Answer, Durable, Effect, ExchangeId, Input, Knowledge, MemberRequest, MemberRequestId, Note, Packet, Times,
-    Transport, Unanswered,
+    ClusterState, Effect, ExchangeError, ExchangeId, Input, MemberRequest, MemberRequestId, MemberResponse,
+    MembershipEvent, Packet, PersistedState, Timestamps, Transport,
 };
-pub use order::{Order, OrderId, OrderRefused, Plan, PlannedLoad, Staged, StagedChange};
-pub use refusal::Refusal;
-pub use row::{Intent, Mark, MemberTable, Progress, Register, Row, RowStart, RowState, Watermark};
+pub use member_table::{
+    BootInfo, CompletedStep, Intent, LwwRegister, MemberRecord, MemberState, MemberTable, Progress, Watermark,
+};
+pub use rejection::NodeRejection;
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::{ClusterId, CoreId, Instant, NodeId, Now};
 
-use self::exchange::OpenExchange;
-use self::marks::{Layouts, Writing};
+use self::layout_change::{Layouts, Writing};
+use self::push_pull::OpenExchange;
 use self::swim::{Identity, Session, Swim};
-use self::time::Alarm;
+use self::timers::Alarm;
 use super::ring::{ChangeStep, Layout, LayoutNode, Liveness, ReplicationConfig, View};
 use crate::causality::ContextKey;
 
@@ -82,13 +84,13 @@ pub struct MembershipConfig {
     /// Random id of the node's data directory.
     pub data_dir_id: u128,
     /// This start of the data directory, with the node's addresses.
-    pub boot: RowStart,
+    pub boot: BootInfo,
     /// The node's zone; `None` keeps the zone in the member table.
     pub zone: Option<Arc<str>>,
     /// The node's weight; `None` keeps the weight in the member table.
     pub weight: Option<u32>,
     /// What the node knew when it stopped; `None` if it bootstraps a cluster alone.
-    pub persisted: Option<Durable>,
+    pub persisted: Option<PersistedState>,
     /// Copies and quorums, if the node bootstraps a cluster alone.
     pub replication: ReplicationConfig,
     /// Whether joins are committed without an operator, even while members hold data.
@@ -115,7 +117,7 @@ pub struct Membership {
     /// The newest layouts. They come into force when they are durable.
     newest: Layouts,
     /// How far this node has come in the change to the newest layouts. Others learn it when it is durable.
-    mark: Mark,
+    mark: CompletedStep,
     /// The step of the layout change in force that this node is in. It never goes back.
     step: ChangeStep,
     /// The cores that have completed this step.
@@ -134,7 +136,7 @@ pub struct Membership {
     /// Whether members must be told the news, once everything is durable.
     has_news: bool,
     /// Orders that get their response when their change is durable.
-    orders: Vec<OrderId>,
+    orders: Vec<CommandId>,
     swim: Swim,
     alarms: BTreeMap<(Instant, u64), Alarm>,
     alarms_set: u64,
@@ -146,7 +148,7 @@ pub struct Membership {
     compared: BTreeMap<NodeId, Instant>,
     reach: rejoin::Reach,
     /// Members to which packets go over TCP as well.
-    detours: BTreeMap<NodeId, detour::Detour>,
+    detours: BTreeMap<NodeId, tcp_fallback::Detour>,
     /// Both clocks of this node at the current input. Only [`Clocks`] need the wall clock.
     now: Now,
     /// The effects of the current input, in order.
@@ -182,7 +184,8 @@ impl Membership {
         let epoch = (u64::from(row.generation) << 48) | config.boot.count;
         let session = Session { epoch, renewals: 0, stamp: config.boot.id };
         let identity = Identity { node: me, session, address: config.boot.address };
-        let mark = layouts.pending.as_ref().map_or(Mark::All, |pending| row.progress.completed_for(pending.id()));
+        let mark =
+            layouts.pending.as_ref().map_or(CompletedStep::All, |pending| row.progress.completed_for(pending.id()));
         let mut membership = Membership {
             me,
             cluster: config.cluster,
@@ -195,7 +198,7 @@ impl Membership {
             newest: layouts.clone(),
             layouts,
             mark,
-            step: marks::step_of(mark),
+            step: layout_change::step_of(mark),
             reached: BTreeSet::new(),
             writing: None,
             is_dirty: true,
@@ -239,24 +242,24 @@ impl Membership {
             Input::Packet { from, transport, packet } => self.on_packet(from, transport, &packet),
             Input::Request { id, from, request: MemberRequest::PushPull(theirs) } => {
                 let mut knowledge = self.cluster_state();
-                let has_left = theirs.members.get(from).is_some_and(Row::is_removed);
+                let has_left = theirs.members.get(from).is_some_and(MemberRecord::is_removed);
                 if has_left && (self.is_dirty || self.writing.is_some()) {
                     // The node stops when another member confirms that it has left. That member must still know after a
                     // crash.
                     knowledge.members.leave_out_removed(from);
                 }
-                let answer = Answer::State(Box::new(knowledge));
-                self.effects.push(Effect::Answer { id, response: answer });
+                let answer = MemberResponse::State(Box::new(knowledge));
+                self.effects.push(Effect::Respond { id, response: answer });
                 self.note_refused_image(from, &theirs);
                 self.learn(&theirs);
             }
-            Input::Answered { exchange, result: answer } => self.on_answered(exchange, answer),
+            Input::Response { exchange, result: answer } => self.on_answered(exchange, answer),
             Input::Persisted(is_durable) => self.on_persisted(is_durable),
             Input::HasData(is_held) => self.on_holds(is_held),
             Input::Appended => self.has_appended = true,
             Input::PeerLayout(stamp) => self.on_differs(stamp),
-            Input::Order { id, command: order } => self.on_order(id, order),
-            Input::Reached { core, layout_id: stamp, step } => self.on_reached(core, stamp, step),
+            Input::Command { id, command: order } => self.on_order(id, order),
+            Input::StepCompleted { core, layout_id: stamp, step } => self.on_reached(core, stamp, step),
             Input::Seeds(seeds) => self.seeds = seeds,
             Input::AddressChanged(address) => self.move_to(address),
             Input::Leave => {
@@ -275,8 +278,8 @@ impl Membership {
     }
 
     /// Everything that this node knows, as it tells others.
-    pub fn cluster_state(&self) -> Knowledge {
-        Knowledge {
+    pub fn cluster_state(&self) -> ClusterState {
+        ClusterState {
             cluster: Some(self.cluster),
             context_key: Some(self.context_key),
             partitions: self.partitions,
@@ -299,7 +302,7 @@ impl Membership {
 
     /// Whether the membership needs [`Input::HasData`].
     pub fn needs_data_report(&self) -> bool {
-        self.has_begun && (!self.own().has_data || self.own().state == RowState::Leaving)
+        self.has_begun && (!self.own().has_data || self.own().state == MemberState::Leaving)
     }
 
     /// Whether a member is down.
@@ -338,7 +341,7 @@ impl Membership {
 
     fn on_holds(&mut self, is_held: bool) {
         let (state, holds_data) = (self.own().state, self.own().has_data);
-        self.empty_reports = if is_held || state != RowState::Leaving { 0 } else { self.empty_reports + 1 };
+        self.empty_reports = if is_held || state != MemberState::Leaving { 0 } else { self.empty_reports + 1 };
         if is_held && !holds_data {
             self.own_mut().has_data = true;
             self.on_table_changed();
@@ -367,11 +370,11 @@ impl Membership {
         self.liveness(node) != Liveness::Down
     }
 
-    fn own(&self) -> &Row {
+    fn own(&self) -> &MemberRecord {
         self.rows.get(self.me).expect("a node has a row of its own")
     }
 
-    fn own_mut(&mut self) -> &mut Row {
+    fn own_mut(&mut self) -> &mut MemberRecord {
         self.rows.get_mut(self.me).expect("a node has a row of its own")
     }
 
@@ -383,10 +386,10 @@ impl Membership {
 }
 
 /// The node's row for this start, based on its row of the last start.
-fn own_row(me: NodeId, config: &MembershipConfig, before: Option<&Row>) -> Row {
+fn own_row(me: NodeId, config: &MembershipConfig, before: Option<&MemberRecord>) -> MemberRecord {
     let mut row = match before {
         Some(before) if before.data_dir_id == config.data_dir_id => before.clone(),
-        _ => Row::staged(Arc::clone(&config.name), 0, config.data_dir_id, config.boot.clone()),
+        _ => MemberRecord::staged(Arc::clone(&config.name), 0, config.data_dir_id, config.boot.clone()),
     };
     row.watermark = row.recovered_watermark();
     row.boot = config.boot.clone();
@@ -399,7 +402,7 @@ fn own_row(me: NodeId, config: &MembershipConfig, before: Option<&Row>) -> Row {
     row
 }
 
-fn layout_row(row: &Row) -> LayoutNode {
+fn layout_row(row: &MemberRecord) -> LayoutNode {
     LayoutNode {
         id: row.node,
         data_dir_id: row.data_dir_id,

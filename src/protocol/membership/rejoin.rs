@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use sloop_wire::types::{Instant, NodeId};
 
-use super::time::Alarm;
-use super::{Membership, RowState};
+use super::timers::Alarm;
+use super::{MemberState, Membership};
 
 /// The pause between two searches, if some member responds.
 const REACH_PERIOD: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ impl Membership {
         let is_next = self.reach.due <= now;
         // With a renewed session, SWIM probes no member before one has heard of this node.
         let silent = |node: &NodeId| *node != self.me && (!self.is_up(*node) || !self.swim.is_probing());
-        let rows = self.rows.iter().filter(|row| row.state != RowState::Removed).map(|row| row.node);
+        let rows = self.rows.iter().filter(|row| row.state != MemberState::Removed).map(|row| row.node);
         let mut missing: Vec<NodeId> = rows.filter(silent).collect();
         let is_alone = !self.rows.iter().any(|row| row.node != self.me && self.is_up(row.node));
         let next = missing.partition_point(|node| *node <= self.reach.last);

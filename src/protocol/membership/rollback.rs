@@ -3,7 +3,7 @@
 //! Such a node lacks writes that it has acknowledged, and may hold values whose tombstones were garbage-collected
 //! since. The start count only reveals images from an earlier run. For images from the last run, each node increments a
 //! durable counter, its [`Watermark`], and sends it with every gossip packet. A node whose disk has a lower watermark
-//! than its peers have seen may not start ([`Past::check_restart`](super::Past::may_start)). If it started while no peer
+//! than its peers have seen may not start ([`LastBoot::check_restart`](super::Past::may_start)). If it started while no peer
 //! responded, the first exchange reveals the rollback, and the node stops.
 
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use std::time::Duration;
 use sloop_wire::types::NodeId;
 
 use super::Membership;
-use super::io::{Effect, Knowledge, Note, Packet};
-use super::row::{Row, Watermark};
+use super::io::{ClusterState, Effect, MembershipEvent, Packet};
+use super::member_table::{MemberRecord, Watermark};
 
 /// Interval between two increments while the node writes to its log. Each increment costs an fsync.
 const INTERVAL_BUSY: Duration = Duration::from_secs(1);
@@ -21,7 +21,7 @@ const INTERVAL_BUSY: Duration = Duration::from_secs(1);
 /// Interval between two increments on an idle node.
 const INTERVAL_IDLE: Duration = Duration::from_secs(60);
 
-impl Row {
+impl MemberRecord {
     /// Returns the watermark of a start that finds this row on its disk.
     pub(super) fn recovered_watermark(&self) -> Watermark {
         let current = self.watermark.current;
@@ -29,7 +29,7 @@ impl Row {
     }
 
     /// Whether this start replaces the run `other` in a merge, although it recovered less than that run had written.
-    fn rolls_back(&self, other: &Row) -> bool {
+    fn rolls_back(&self, other: &MemberRecord) -> bool {
         (self.boot.count, self.boot.id) > (other.boot.count, other.boot.id)
             && self.watermark.recovered < other.watermark.current
     }
@@ -67,7 +67,7 @@ impl Membership {
 
     /// Marks the nodes that turn out to run on an old image. This must precede the merge of the two tables, which keeps
     /// only the newest start of each node.
-    pub(super) fn detect_rollbacks(&mut self, theirs: &Knowledge) {
+    pub(super) fn detect_rollbacks(&mut self, theirs: &ClusterState) {
         for other in theirs.members.iter() {
             let Some(row) = self.rows.get_mut(other.node) else { continue };
             if row.is_rolled_back || row.identity() != other.identity() {
@@ -81,7 +81,7 @@ impl Membership {
             // Of two starts with the same count, the one that loses the merge stops without a mark.
             let is_fork = row.boot.count == other.boot.count && row.boot.id != other.boot.id;
             if is_rolled_back || is_fork {
-                self.effects.push(Effect::Event(Note::Rollback { name: Arc::clone(&other.name) }));
+                self.effects.push(Effect::Event(MembershipEvent::Rollback { name: Arc::clone(&other.name) }));
             }
             if is_rolled_back {
                 row.is_rolled_back = true;
@@ -91,13 +91,13 @@ impl Membership {
     }
 
     /// Reports a node that has refused to start from an old image. It sends its row from that image, and no cluster.
-    pub(super) fn note_refused_image(&mut self, from: NodeId, theirs: &Knowledge) {
+    pub(super) fn note_refused_image(&mut self, from: NodeId, theirs: &ClusterState) {
         if theirs.cluster.is_none()
             && let (Some(image), Some(row)) = (theirs.members.get(from), self.rows.get(from))
             && image.identity() == row.identity()
             && image.watermark.current < row.watermark.current
         {
-            self.effects.push(Effect::Event(Note::Rollback { name: Arc::clone(&row.name) }));
+            self.effects.push(Effect::Event(MembershipEvent::Rollback { name: Arc::clone(&row.name) }));
         }
     }
 }

@@ -10,7 +10,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use metrics::Counter;
-use sloop_protocol::codec::proof::{Secret, sha256};
+use sloop_protocol::codec::auth::{Secret, sha256};
 use sloop_wire::message::{Request, ServerError};
 use sloop_wire::types::Key;
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sloop_protocol::codec::peer::{
-    MAX_PEER_FRAME_BYTES, Question, decode_peer_request, encode_peer_error, encode_peer_response, encode_probe,
+    MAX_PEER_FRAME_BYTES, PeerEnvelope, decode_peer_request, encode_peer_error, encode_peer_response, encode_probe,
     is_probe,
 };
 use sloop_protocol::peer::PeerResponse;
@@ -131,7 +131,7 @@ pub enum End {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReceivedRequest {
     Call(ClientRequest),
-    PeerRequest(Question),
+    PeerRequest(PeerEnvelope),
     /// A peer tests its link.
     Probe,
 }

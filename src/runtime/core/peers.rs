@@ -29,8 +29,13 @@ use crate::peers::link::{End, Link, Question, Received};
 const COMPARED_AGAIN: Duration = Duration::from_millis(100);
 
 impl Core {
-    pub(super) fn on_peer_request(&mut self, connection: &Rc<Connection>, id: CorrelationId, question: wire::Question) {
-        let wire::Question { sender, timeout_ms: deadline_ms, request } = question;
+    pub(super) fn on_peer_request(
+        &mut self,
+        connection: &Rc<Connection>,
+        id: CorrelationId,
+        question: wire::PeerEnvelope,
+    ) {
+        let wire::PeerEnvelope { sender, timeout_ms: deadline_ms, request } = question;
         let partition = request.partition(self.parts.ring);
         if !self.parts.ring.contains(partition) {
             let reason = format!("there is no partition {partition}");

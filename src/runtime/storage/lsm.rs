@@ -20,7 +20,7 @@ use fjall::compaction::Leveled;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, PersistMode, Readable};
 use rustix::process::{Resource, getrlimit};
 use sloop_protocol::causality::VersionSet;
-use sloop_protocol::codec::sets;
+use sloop_protocol::codec::versions;
 use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::io::{Hint, Scan, ScanPage};
 use sloop_protocol::merkle::{LeafIndex, MerkleTree, MerkleTrees};
@@ -399,7 +399,7 @@ impl Lsm {
     }
 
     fn decode(&self, key: &Key, value: &[u8]) -> Result<VersionSet, LsmError> {
-        sets::decode_versions(value).map_err(|cause| LsmError::Undecodable {
+        versions::decode_versions(value).map_err(|cause| LsmError::Undecodable {
             path: self.path.clone(),
             key: Box::new(key.clone()),
             cause,

@@ -260,7 +260,7 @@ impl Core {
 
     fn on_peer_request(&mut self, reply_to: ReplyTo, frame: &Bytes, env: &mut Env) {
         self.wake(env);
-        let peer::Question { sender, timeout_ms: deadline_ms, request } =
+        let peer::PeerEnvelope { sender, timeout_ms: deadline_ms, request } =
             peer::decode_peer_request(Frame::owned(frame)).expect("nodes encode valid requests");
         let about = env.checker.model.about(self.place.node, &request);
         self.tickets.insert(reply_to.ticket, (reply_to, about));

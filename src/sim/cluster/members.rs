@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use sloop_protocol::codec::auth::NONCE_BYTES;
 use sloop_protocol::codec::gossip::{decode_packet, encode_packet};
 use sloop_protocol::codec::members::{
     decode_member_request, decode_member_response, encode_member_request, encode_member_response,
 };
-use sloop_protocol::codec::proof::NONCE_BYTES;
 use sloop_protocol::membership::{
-    Durable, Effect, ExchangeId, Input, Knowledge, MemberRequestId, Membership, MembershipConfig, Packet, Refusal,
-    Transport, Unanswered,
+    ClusterState, Effect, ExchangeError, ExchangeId, Input, MemberRequestId, Membership, MembershipConfig,
+    NodeRejection, Packet, PersistedState, Transport,
 };
 use sloop_protocol::ring::View;
 use sloop_wire::types::{CoreId, Instant, NodeId};
@@ -35,7 +35,7 @@ pub(super) struct Members {
     membership: Membership,
     /// When the next timer is due.
     wakes: Option<Instant>,
-    writing: Option<Durable>,
+    writing: Option<PersistedState>,
     requests: BTreeMap<MemberRequestId, (NodeIndex, Pid, ExchangeId)>,
     requests_begun: u64,
     pub(super) view: Option<Arc<View>>,
@@ -68,12 +68,12 @@ impl Members {
     }
 
     /// The state that is being written to the disk.
-    pub(super) fn into_written(self) -> Option<Durable> {
+    pub(super) fn into_written(self) -> Option<PersistedState> {
         self.writing
     }
 
     /// What it tells other nodes.
-    pub(super) fn knowledge(&self) -> Knowledge {
+    pub(super) fn knowledge(&self) -> ClusterState {
         self.membership.cluster_state()
     }
 
@@ -83,7 +83,7 @@ impl Members {
         event: MembersEvent,
         holds: impl Fn() -> bool,
         is_full: bool,
-        known: &mut Option<Durable>,
+        known: &mut Option<PersistedState>,
         env: &mut Env,
     ) -> bool {
         let input = match event {
@@ -104,7 +104,7 @@ impl Members {
             MembersEvent::Answered(exchange, bytes) => {
                 let answer =
                     bytes.map(|bytes| decode_member_response(&bytes[4..]).expect("nodes encode valid answers"));
-                Some(Input::Answered { exchange, result: answer.ok_or(Unanswered::Timeout) })
+                Some(Input::Response { exchange, result: answer.ok_or(ExchangeError::Timeout) })
             }
             MembersEvent::Persisted => {
                 let written = self.writing.take();
@@ -113,9 +113,9 @@ impl Members {
                 }
                 Some(Input::Persisted(!is_full))
             }
-            MembersEvent::Reached(core, stamp, step) => Some(Input::Reached { core, layout_id: stamp, step }),
+            MembersEvent::Reached(core, stamp, step) => Some(Input::StepCompleted { core, layout_id: stamp, step }),
             MembersEvent::Differs(stamp) => Some(Input::PeerLayout(stamp)),
-            MembersEvent::Order(id, order) => Some(Input::Order { id, command: order }),
+            MembersEvent::Order(id, order) => Some(Input::Command { id, command: order }),
         };
         let is_refused = input.is_some_and(|input| self.handle(input, env));
         self.set_timer(env);
@@ -165,7 +165,7 @@ impl Members {
                     encode_member_request(&mut bytes, &request);
                     self.exchange(id, to, address, bytes.freeze(), env);
                 }
-                Effect::Answer { id, response: answer } => {
+                Effect::Respond { id, response: answer } => {
                     let mut bytes = BytesMut::new();
                     encode_member_response(&mut bytes, &answer);
                     self.answer(id, bytes.freeze(), env);
@@ -176,14 +176,14 @@ impl Members {
                     let took = env.random.time(2 * sync, 8 * sync);
                     env.after(took, Event::Members(self.at, self.pid, MembersEvent::Persisted));
                 }
-                Effect::Ordered { id, result: outcome } => {
+                Effect::CommandDone { id, result: outcome } => {
                     env.coverage.hit(if outcome.is_ok() { Point::OrderDone } else { Point::OrderRefused });
                     env.ordered.insert(id, outcome.map(|_| ()));
                 }
                 Effect::View(view) => self.show(view, env),
                 Effect::Stop(refusal) => {
                     env.note(|_| format!("n{} must end: {refusal}", self.at));
-                    if matches!(refusal, Refusal::Left { .. }) {
+                    if matches!(refusal, NodeRejection::Left { .. }) {
                         env.coverage.hit(Point::NodeLeft);
                     }
                     is_refused = true;

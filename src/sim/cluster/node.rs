@@ -10,7 +10,9 @@ use sloop_protocol::Stats;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Survey, Surveyed};
 use sloop_protocol::limits::HEDGE_PERCENT;
-use sloop_protocol::membership::{Candidate, Durable, Knowledge, MembershipConfig, Past, Row, RowStart, admit};
+use sloop_protocol::membership::{
+    BootInfo, Candidate, ClusterState, LastBoot, MemberRecord, MembershipConfig, PersistedState, admit,
+};
 use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, LeafIndex, PartitionSummary};
 use sloop_protocol::repair::RepairOrder;
 use sloop_protocol::ring::View;
@@ -43,7 +45,7 @@ pub(crate) struct Node {
     stamp: u64,
     /// What survives its process.
     pub store: Store,
-    pub(super) known: Option<Durable>,
+    pub(super) known: Option<PersistedState>,
     pub(super) process: Option<Process>,
     pid: Pid,
     pub paused: Option<Paused>,
@@ -57,9 +59,9 @@ pub(crate) struct Node {
 /// A snapshot of the disk of a running node.
 pub(crate) struct Image {
     store: Store,
-    known: Durable,
+    known: PersistedState,
     /// What the image says about itself before a start.
-    pub past: Past,
+    pub past: LastBoot,
 }
 
 pub(super) struct Process {
@@ -103,11 +105,11 @@ impl Node {
 
     /// The node before it has a cluster.
     pub(crate) fn candidate(&self) -> Candidate {
-        Candidate::new(Row::staged(self.name.as_str().into(), 0, self.incarnation, self.row_start(0)))
+        Candidate::new(MemberRecord::staged(self.name.as_str().into(), 0, self.incarnation, self.row_start(0)))
     }
 
     /// Asks a member to let the node join. `None` if another node has the same name.
-    pub(crate) fn join(&mut self, known: Knowledge) -> Option<()> {
+    pub(crate) fn join(&mut self, known: ClusterState) -> Option<()> {
         let durable = admit(&self.name, self.incarnation, self.row_start(0), known).ok()?;
         self.incarnation = durable.members.get(durable.me)?.data_dir_id;
         self.known = Some(durable);
@@ -119,7 +121,7 @@ impl Node {
         let mut store = self.store.clone();
         store.crash(env);
         let known = self.known.clone().expect("a member has stored its cluster");
-        let past = Past {
+        let past = LastBoot {
             node: self.id(),
             data_dir_id: self.incarnation,
             boot_count: self.starts,
@@ -144,10 +146,10 @@ impl Node {
         *self = Node { pid: self.pid, is_gone: self.is_gone, ..fresh };
     }
 
-    fn row_start(&self, count: u64) -> RowStart {
+    fn row_start(&self, count: u64) -> BootInfo {
         let address = address(self.at);
         let http = SocketAddr::new(address.ip(), address.port() + 1);
-        RowStart { count, id: self.stamp, address_version: 0, address, http, shard_map: self.cores }
+        BootInfo { count, id: self.stamp, address_version: 0, address, http, shard_map: self.cores }
     }
 
     /// Starts the process with what is on the disk.
@@ -397,7 +399,7 @@ impl Node {
     }
 
     /// What a node that joins learns from this one. `None` while it does not run.
-    pub(crate) fn knowledge(&self) -> Option<Knowledge> {
+    pub(crate) fn knowledge(&self) -> Option<ClusterState> {
         Some(self.process.as_ref()?.members.knowledge())
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use sloop_protocol::ids::TicketId;
-use sloop_protocol::membership::{OrderId, OrderRefused};
+use sloop_protocol::membership::{CommandError, CommandId};
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{Instant, NodeId, Now, WallTime};
 
@@ -84,7 +84,7 @@ pub(crate) struct Env {
     /// Requests between nodes without a response, by receiver.
     pub in_flight: BTreeMap<NodeIndex, BTreeMap<TicketId, ReplyTo>>,
     /// The outcome of each order of an operator.
-    pub ordered: BTreeMap<OrderId, Result<(), OrderRefused>>,
+    pub ordered: BTreeMap<CommandId, Result<(), CommandError>>,
     /// Pending events, by their time and number.
     queue: BTreeMap<(Instant, u64), Event>,
     scheduled: u64,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sloop_protocol::limits::TOMBSTONE_GRACE;
-use sloop_protocol::membership::{Order, OrderId};
+use sloop_protocol::membership::{AdminCommand, CommandId};
 use sloop_protocol::ring::ReplicationConfig;
 use sloop_wire::message::{Delete, Expiry, Get, Put, Request, RequestOptions, WriteMode};
 use sloop_wire::ring::Ring;
@@ -271,19 +271,19 @@ impl Script {
     fn order(&mut self, order: &[&str], member: &str) {
         let id = |node: &str| self.world.cluster.nodes[self.node(node)].id();
         let order = match order {
-            ["leave", node] => Order::Leave(id(node)),
-            ["remove", node] => Order::Remove(id(node)),
-            ["replace", node] => Order::Replace { node: id(node), by: None },
-            ["weight", node, weight] => Order::Weight(id(node), weight.parse().expect("a weight")),
-            ["commit"] => Order::Commit,
+            ["leave", node] => AdminCommand::Leave(id(node)),
+            ["remove", node] => AdminCommand::Remove(id(node)),
+            ["replace", node] => AdminCommand::Replace { node: id(node), by: None },
+            ["weight", node, weight] => AdminCommand::Weight(id(node), weight.parse().expect("a weight")),
+            ["commit"] => AdminCommand::Commit,
             _ => panic!("no such order: {}", order.join(" ")),
         };
-        if let Order::Remove(removed) = &order {
+        if let AdminCommand::Remove(removed) = &order {
             let at = self.world.cluster.env.at(*removed).expect("it was named");
             self.world.cluster.env.checker.model.nodes[at].is_removed = true;
         }
         self.orders += 1;
-        let (id, at) = (OrderId(self.orders), self.node(member));
+        let (id, at) = (CommandId(self.orders), self.node(member));
         let pid = self.world.cluster.env.endpoints[at].pid.expect("the member runs");
         self.world.cluster.env.after(Duration::ZERO, Event::Members(at, pid, MembersEvent::Order(id, order)));
         while !self.world.cluster.env.ordered.contains_key(&id) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sloop_protocol::causality::VersionSet;
-use sloop_protocol::codec::sets;
+use sloop_protocol::codec::versions;
 use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::io::{Scan, ScanPage, Unreadable};
 use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
@@ -74,7 +74,7 @@ impl Tree {
     /// # Errors
     /// [`Unreadable`] if the entry is no set.
     pub fn get(&self, place: &Place) -> Result<Option<Arc<VersionSet>>, Unreadable> {
-        let set = |value: &Bytes| sets::decode_versions(value).map(Arc::new);
+        let set = |value: &Bytes| versions::decode_versions(value).map(Arc::new);
         let found = self.entries.get(&place.set_key()).map(set).transpose();
         found.map_err(|cause| undecodable(&cause))
     }
@@ -91,7 +91,7 @@ impl Tree {
             Some((place.key, value))
         });
         for (key, value) in of_partition.filter(|(key, _)| of.is_in_range(key)) {
-            let set = of.covers(ring, &key).then(|| sets::decode_versions(value).map(Arc::new)).transpose();
+            let set = of.covers(ring, &key).then(|| versions::decode_versions(value).map(Arc::new)).transpose();
             sets.insert(key, set.map_err(|cause| undecodable(&cause))?);
         }
         sets.extend(newer.into_iter().map(|state| (state.key, state.set)));

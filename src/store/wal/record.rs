@@ -30,7 +30,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use sloop_protocol::causality::{Replacement, VersionSet};
-use sloop_protocol::codec::sets;
+use sloop_protocol::codec::versions;
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Append, Change, Hint};
 use sloop_protocol::merkle::{KeyContent, LeafDelta};
@@ -187,7 +187,7 @@ impl Frame {
             }
             DELIVERED => Record::Delivered { key, target: NodeId(reader.u64("target")?) },
             DROP => Record::Drop { key, shift: get_leaf_delta(&mut reader)? },
-            REPLACED => Record::Replaced { key, replaced: sets::get_replacements(&mut reader)? },
+            REPLACED => Record::Replaced { key, replaced: versions::get_replacements(&mut reader)? },
             kind => {
                 return Err(DecodeError::UnknownTag { what: "record kind", tag: kind.into() });
             }
@@ -199,7 +199,7 @@ impl Frame {
 
 fn get_set(from: &mut Reader, key: Key, whole: bool) -> Result<Record, DecodeError> {
     let shift = get_leaf_delta(from)?;
-    let set = sets::get_versions(from)?;
+    let set = versions::get_versions(from)?;
     Ok(Record::Set { key, set, whole, shift })
 }
 
@@ -249,10 +249,10 @@ pub fn put_append(out: &mut Vec<u8>, life: Life, append: &Append) {
         match &append.change {
             Change::Set { came, shift, .. } => {
                 put_leaf_delta(out, *shift);
-                sets::put_versions(out, came);
+                versions::put_versions(out, came);
             }
             Change::Drop { shift } => put_leaf_delta(out, *shift),
-            Change::Replaced(replaced) => sets::put_replacements(out, replaced),
+            Change::Replaced(replaced) => versions::put_replacements(out, replaced),
             Change::Hint(Hint { target, counted }) => {
                 out.put_u64_le(target.0);
                 out.put_u8(u8::from(*counted));

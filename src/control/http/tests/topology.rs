@@ -1,6 +1,6 @@
 //! Tests the orders of operators: what reaches the membership, and how its answers are returned.
 
-use sloop_protocol::membership::{OrderRefused, Plan, PlannedLoad, Staged, StagedChange};
+use sloop_protocol::membership::{ChangeKind, CommandError, Plan, PlannedLoad, StagedChange};
 use sloop_protocol::ring::{ChangeStep, LayoutChange, LayoutNode, ReplicationConfig, View};
 use sloop_wire::ring::LayoutId;
 use sloop_wire::types::NodeId;
@@ -13,7 +13,7 @@ fn id() -> NodeId {
 
 /// A plan with one of each change.
 pub(super) fn plan() -> Plan {
-    let staged = |name: &str, what| Staged { node: NodeId::from_name(name), name: name.into(), kind: what };
+    let staged = |name: &str, what| StagedChange { node: NodeId::from_name(name), name: name.into(), kind: what };
     let load = |name: &str, before, after, gains| {
         let node = NodeId::from_name(name);
         PlannedLoad { node, name: name.into(), before, after, gains }
@@ -22,20 +22,20 @@ pub(super) fn plan() -> Plan {
         stored: LayoutId { number: 3, hash: 0xabc },
         pending: None,
         staged: vec![
-            staged("node-b", StagedChange::Join),
-            staged("node-a", StagedChange::Weight { from: 1, to: 2 }),
-            staged("node-c", StagedChange::Replace { has_joined: false }),
+            staged("node-b", ChangeKind::Join),
+            staged("node-a", ChangeKind::Weight { from: 1, to: 2 }),
+            staged("node-c", ChangeKind::Replace { has_joined: false }),
         ],
         loads: vec![load("node-b", 0, 8, 8), load("node-a", 16, 16, 0)],
         replication_factor: 2,
-        error: Some(OrderRefused::ReplacementMissing { name: "node-c".into() }),
+        error: Some(CommandError::ReplacementMissing { name: "node-c".into() }),
     }
 }
 
 #[tokio::test]
 async fn a_plan_says_what_is_staged_what_it_costs_and_why_it_cannot_be_committed() {
     let site = TestServer::with_membership(None, |order| {
-        assert_eq!(order, Order::Plan);
+        assert_eq!(order, AdminCommand::Plan);
         Ok(Box::new(plan()))
     })
     .await;
@@ -63,14 +63,14 @@ async fn each_order_reaches_the_membership_as_it_was_given() {
     .await;
     let (node, by) = (json!({"node": "node-a"}), json!({"node": "node-a", "by": "node-a"}));
     for (path, body, order) in [
-        ("leave", &node, Order::Leave(id())),
-        ("remove", &node, Order::Remove(id())),
-        ("replace", &node, Order::Replace { node: id(), by: None }),
-        ("replace", &by, Order::Replace { node: id(), by: Some(id()) }),
-        ("weight", &json!({"node": "node-a", "weight": 7}), Order::Weight(id(), 7)),
-        ("zone", &json!({"node": "node-a", "zone": "z"}), Order::Zone(id(), "z".into())),
-        ("commit", &json!({}), Order::Commit),
-        ("clear", &json!({}), Order::Clear),
+        ("leave", &node, AdminCommand::Leave(id())),
+        ("remove", &node, AdminCommand::Remove(id())),
+        ("replace", &node, AdminCommand::Replace { node: id(), by: None }),
+        ("replace", &by, AdminCommand::Replace { node: id(), by: Some(id()) }),
+        ("weight", &json!({"node": "node-a", "weight": 7}), AdminCommand::Weight(id(), 7)),
+        ("zone", &json!({"node": "node-a", "zone": "z"}), AdminCommand::Zone(id(), "z".into())),
+        ("commit", &json!({}), AdminCommand::Commit),
+        ("clear", &json!({}), AdminCommand::Clear),
     ] {
         let response = site.post(&format!("/admin/cluster/{path}"), body).await;
         assert_eq!(response.status, StatusCode::OK, "{path}: {:?}", response.body);
@@ -85,9 +85,9 @@ async fn each_order_reaches_the_membership_as_it_was_given() {
 async fn what_cannot_be_done_says_why_and_how_bad_it_is() {
     let site = TestServer::with_membership(None, |order| {
         Err(match order {
-            Order::Weight(..) => OrderRefused::Invalid { reason: "weight: 0".to_owned() },
-            Order::Zone(..) => OrderRefused::NoSuchNode,
-            _ => OrderRefused::StillUp { name: "node-a".into() },
+            AdminCommand::Weight(..) => CommandError::Invalid { reason: "weight: 0".to_owned() },
+            AdminCommand::Zone(..) => CommandError::NoSuchNode,
+            _ => CommandError::StillUp { name: "node-a".into() },
         })
     })
     .await;

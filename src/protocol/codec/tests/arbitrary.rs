@@ -22,7 +22,7 @@ use crate::background_work::BackgroundWork;
 use crate::causality::{
     CausalHistory, DotRange, Operation, OperationHash, ReplacedRetry, Replacement, Version, VersionExtras, VersionSet,
 };
-use crate::codec::peer::Question;
+use crate::codec::peer::PeerEnvelope;
 use crate::io::SenderState;
 use crate::merkle::LeafSet;
 use crate::peer::{Collect, CollectStep, Compare, List, Merge, PeerRequest, PeerResponse, Pull, Refused, TreeLevel};
@@ -524,9 +524,9 @@ fn request() -> BoxedStrategy<PeerRequest> {
     .boxed()
 }
 
-pub(super) fn question() -> BoxedStrategy<Question> {
+pub(super) fn question() -> BoxedStrategy<PeerEnvelope> {
     (stamp(), any::<(bool, u32, u32)>(), request())
-        .prop_map(|(layout, (reads, round, deadline_ms), request)| Question {
+        .prop_map(|(layout, (reads, round, deadline_ms), request)| PeerEnvelope {
             sender: SenderState { layout, reads, round },
             timeout_ms: deadline_ms,
             request,

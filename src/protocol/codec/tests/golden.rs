@@ -22,7 +22,8 @@ use crate::causality::{
     CausalHistory, DotRange, Operation, OperationHash, ReplacedRetry, Replacement, Version, VersionExtras, VersionSet,
 };
 use crate::codec::peer::{
-    MAX_PEER_FRAME_BYTES, Question, decode_peer_request, decode_peer_response, encode_peer_error, encode_peer_response,
+    MAX_PEER_FRAME_BYTES, PeerEnvelope, decode_peer_request, decode_peer_response, encode_peer_error,
+    encode_peer_response,
 };
 use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet};
@@ -95,7 +96,7 @@ impl Sample {
     }
 
     fn request(name: &str, request: PeerRequest) -> Sample {
-        let question = Question { sender: STAND, timeout_ms: 1_500, request };
+        let question = PeerEnvelope { sender: STAND, timeout_ms: 1_500, request };
         Sample::new(format!("ask/{name}"), request_frame(&question), move |bytes| {
             let decoded = next_frame(&mut BytesMut::from(bytes), MAX_PEER_FRAME_BYTES, decode_peer_request)?;
             Ok(decoded.transpose()?.map(|decoded| decoded == question))

@@ -23,8 +23,8 @@ use sloop_wire::response::{Peek, decode_response, encode_response, peek};
 use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 
 use self::arbitrary::{answer, call, failure, handshake, handshake_reply, set};
-use super::peer::{Question, encode_peer_request};
-use super::sets::{decode_versions, encode_versions, get_versions, put_versions};
+use super::peer::{PeerEnvelope, encode_peer_request};
+use super::versions::{decode_versions, encode_versions, get_versions, put_versions};
 use crate::causality::{Operation, Supersedes, VersionSet, Write};
 
 fn key(name: &str) -> Key {
@@ -69,7 +69,7 @@ fn answer_frame(answer: &ClientResponse) -> BytesMut {
     out
 }
 
-fn request_frame(question: &Question) -> BytesMut {
+fn request_frame(question: &PeerEnvelope) -> BytesMut {
     let mut out = BytesMut::new();
     encode_peer_request(&mut out, CorrelationId(7), question.sender, question.timeout_ms, &question.request).unwrap();
     out

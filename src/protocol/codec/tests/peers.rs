@@ -85,7 +85,7 @@ proptest! {
 #[test]
 fn a_set_beyond_a_frame_is_refused_and_one_below_it_travels() {
     let merge = |set| PeerRequest::Merge(Merge::new(&key("a"), &set, None));
-    let fits = Question { sender: SenderState::default(), timeout_ms: 1, request: merge(set_of(6)) };
+    let fits = PeerEnvelope { sender: SenderState::default(), timeout_ms: 1, request: merge(set_of(6)) };
     assert!(
         request_frame(&fits).len().abs_diff(peer_request_bytes(&fits.request)) < 1_000,
         "its size is known before it is encoded"

@@ -11,7 +11,10 @@ use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{ClusterId, NodeId};
 
 use self::world::{CLUSTER, World};
-use super::{Durable, Input, Knowledge, MemberRequest, Note, Order, Past, Refusal, Row, RowStart, RowState, admit};
+use super::{
+    AdminCommand, BootInfo, ClusterState, Input, LastBoot, MemberRecord, MemberRequest, MemberState, MembershipEvent,
+    NodeRejection, PersistedState, admit,
+};
 use crate::ring::Liveness;
 
 const SEEDS: std::ops::Range<u64> = 0..20;
@@ -53,7 +56,7 @@ fn three_nodes_that_join_at_once_share_one_layout_change() {
         world.until("all agree", 10, |world| world.agree(4));
         assert_eq!(world.nodes[0].view.as_ref().unwrap().layout.id().number, 2, "one layout for all of them");
         let members = world.knowledge(2).members;
-        assert!(members.iter().all(|row| row.state == RowState::Member));
+        assert!(members.iter().all(|row| row.state == MemberState::Member));
     }
 }
 
@@ -211,7 +214,7 @@ fn an_old_image_of_a_data_directory_is_refused() {
     world.kill(2);
 
     // Before the node starts, it asks a member.
-    let past = Past {
+    let past = LastBoot {
         node: NodeId::from_name("n2"),
         data_dir_id: world.nodes[2].incarnation,
         boot_count: image.0,
@@ -220,22 +223,22 @@ fn an_old_image_of_a_data_directory_is_refused() {
         address: world.nodes[2].address,
     };
     let refused = past.check_restart(&world.knowledge(0)).unwrap_err();
-    assert!(matches!(refused, Refusal::OldBoot { starts: 1, seen: 2, .. }), "{refused}");
+    assert!(matches!(refused, NodeRejection::OldBoot { starts: 1, seen: 2, .. }), "{refused}");
     assert!(refused.to_string().contains("old image") && refused.to_string().contains("--data-dir"), "{refused}");
 
     // If it can ask no member, it learns this from the first member that it meets. Another start had the same number.
     (world.nodes[2].starts, world.nodes[2].stamp, world.nodes[2].disk) = (0, image.1, image.2);
     world.start(2);
     world.until("it ends", 5, |world| world.nodes[2].refused.is_some());
-    assert!(matches!(world.nodes[2].refused, Some(Refusal::OldBoot { starts: 1, seen: 2, .. })));
+    assert!(matches!(world.nodes[2].refused, Some(NodeRejection::OldBoot { starts: 1, seen: 2, .. })));
 }
 
 /// What the data directory of a node says about itself.
-fn past_of(world: &World, at: usize) -> Past {
+fn past_of(world: &World, at: usize) -> LastBoot {
     let (node, id) = (&world.nodes[at], world.id(at));
     let watermark = node.disk.as_ref().unwrap().members.get(id).unwrap().watermark.current;
     let (incarnation, starts, stamp, address) = (node.incarnation, node.starts, node.stamp, node.address);
-    Past { node: id, data_dir_id: incarnation, boot_count: starts, boot_id: stamp, watermark, address }
+    LastBoot { node: id, data_dir_id: incarnation, boot_count: starts, boot_id: stamp, watermark, address }
 }
 
 #[test]
@@ -251,7 +254,7 @@ fn an_image_of_the_last_run_is_rejected_after_two_seconds_of_writes_or_an_idle_m
         world.kill(2);
         for at in [0, 1] {
             let refused = image.check_restart(&world.knowledge(at)).unwrap_err();
-            assert!(matches!(refused, Refusal::OldImage { .. }), "{refused}");
+            assert!(matches!(refused, NodeRejection::OldImage { .. }), "{refused}");
             assert_eq!(past_of(&world, 2).check_restart(&world.knowledge(at)), Ok(()));
         }
     }
@@ -276,11 +279,11 @@ fn a_node_that_started_from_an_image_while_cut_off_stops_and_stays_out() {
         world.silent.clear();
 
         world.until("it ends", 10, |world| world.nodes[2].refused.is_some());
-        assert!(matches!(world.nodes[2].refused, Some(Refusal::RolledBack { .. })), "seed {seed}");
-        let note = Note::Rollback { name: "n2".into() };
+        assert!(matches!(world.nodes[2].refused, Some(NodeRejection::RolledBack { .. })), "seed {seed}");
+        let note = MembershipEvent::Rollback { name: "n2".into() };
         world.until("both peers report it", 5, |world| world.nodes[..2].iter().all(|node| node.notes.contains(&note)));
         let refused = past_of(&world, 2).check_restart(&world.knowledge(0)).unwrap_err();
-        assert!(matches!(refused, Refusal::RolledBack { .. }), "seed {seed}: {refused}");
+        assert!(matches!(refused, NodeRejection::RolledBack { .. }), "seed {seed}: {refused}");
     }
 }
 
@@ -304,10 +307,10 @@ fn an_image_of_the_previous_run_stops_although_its_start_count_catches_up() {
         world.until("it ends", 10, |world| world.nodes[2].refused.is_some());
         let refused = &world.nodes[2].refused;
         assert!(
-            matches!(refused, Some(Refusal::RolledBack { .. } | Refusal::Cloned { .. })),
+            matches!(refused, Some(NodeRejection::RolledBack { .. } | NodeRejection::Cloned { .. })),
             "seed {seed}: {refused:?}"
         );
-        let note = Note::Rollback { name: "n2".into() };
+        let note = MembershipEvent::Rollback { name: "n2".into() };
         world.until("a peer reports it", 5, |world| world.nodes[..2].iter().any(|node| node.notes.contains(&note)));
     }
 }
@@ -330,8 +333,9 @@ fn of_a_data_directory_and_its_copy_only_one_may_serve() {
         world.until("one ends", 10, |world| world.nodes[2].refused.is_some() || world.nodes[copy].refused.is_some());
 
         world.run(seconds(5));
-        let refused: Vec<&Refusal> = [2, copy].into_iter().filter_map(|at| world.nodes[at].refused.as_ref()).collect();
-        assert!(matches!(refused[..], [Refusal::Cloned { .. }]), "seed {seed}: {refused:?}");
+        let refused: Vec<&NodeRejection> =
+            [2, copy].into_iter().filter_map(|at| world.nodes[at].refused.as_ref()).collect();
+        assert!(matches!(refused[..], [NodeRejection::Cloned { .. }]), "seed {seed}: {refused:?}");
     }
 }
 
@@ -339,7 +343,7 @@ fn of_a_data_directory_and_its_copy_only_one_may_serve() {
 fn a_copy_of_the_data_directory_of_a_running_node_does_not_start() {
     let world = World::cluster(5, 2);
     let node = &world.nodes[1];
-    let past = |port: u16| Past {
+    let past = |port: u16| LastBoot {
         node: NodeId::from_name("n1"),
         data_dir_id: node.incarnation,
         boot_count: node.starts,
@@ -348,7 +352,7 @@ fn a_copy_of_the_data_directory_of_a_running_node_does_not_start() {
         address: ([127, 0, 0, 1], port).into(),
     };
     let refused = past(9_999).check_restart(&world.knowledge(0)).unwrap_err();
-    assert!(matches!(refused, Refusal::AlreadyRunning { .. }), "{refused}");
+    assert!(matches!(refused, NodeRejection::AlreadyRunning { .. }), "{refused}");
     let restarted = past(node.address.port());
     assert_eq!(restarted.check_restart(&world.knowledge(0)), Ok(()), "at its own address it was restarted quickly");
 }
@@ -357,26 +361,26 @@ fn a_copy_of_the_data_directory_of_a_running_node_does_not_start() {
 fn a_name_belongs_to_one_node() {
     let mut world = World::cluster(6, 2);
     let refused = world.join("n1", 0).unwrap_err();
-    assert!(matches!(refused, Refusal::NameTaken { is_up: true, .. }), "{refused}");
+    assert!(matches!(refused, NodeRejection::NameTaken { is_up: true, .. }), "{refused}");
 
     world.kill(1);
     world.run(seconds(3));
     let refused = world.join("n1", 0).unwrap_err();
-    assert!(matches!(refused, Refusal::NameTaken { is_up: false, has_place: true, .. }), "{refused}");
+    assert!(matches!(refused, NodeRejection::NameTaken { is_up: false, has_place: true, .. }), "{refused}");
     assert!(refused.to_string().contains("sloop cluster replace n1"), "{refused}");
 }
 
 /// The result of a join with a new data directory at this address, by what the members know.
-fn joins(name: &str, at: SocketAddr, known: Knowledge) -> Result<Durable, Refusal> {
+fn joins(name: &str, at: SocketAddr, known: ClusterState) -> Result<PersistedState, NodeRejection> {
     let cores = ShardMap { count: 1, salt: 1 };
-    admit(name, 99, RowStart { count: 0, id: 0, address_version: 0, address: at, http: at, shard_map: cores }, known)
+    admit(name, 99, BootInfo { count: 0, id: 0, address_version: 0, address: at, http: at, shard_map: cores }, known)
 }
 
 #[test]
 fn a_cluster_that_remembers_no_more_names_offers_those_of_nodes_that_left() {
     let mut known = World::cluster(6, 1).knowledge(0);
     let at = ([127, 0, 0, 1], 9_999).into();
-    let start = RowStart {
+    let start = BootInfo {
         count: 1,
         id: 1,
         address_version: 0,
@@ -385,8 +389,8 @@ fn a_cluster_that_remembers_no_more_names_offers_those_of_nodes_that_left() {
         shard_map: ShardMap { count: 1, salt: 1 },
     };
     for old in known.members.len()..MAX_NODES {
-        let row = Row::staged(format!("old{old}").into(), 0, 1, start.clone());
-        known.members.merge_record(Row { state: RowState::Removed, ..row });
+        let row = MemberRecord::staged(format!("old{old}").into(), 0, 1, start.clone());
+        known.members.merge_record(MemberRecord { state: MemberState::Removed, ..row });
     }
     let refused = joins("new", at, known.clone()).unwrap_err();
     assert!(refused.to_string().contains("--name old"), "{refused}");
@@ -399,11 +403,11 @@ fn a_node_whose_address_was_taken_does_not_block_its_name() {
     let lost = NodeId::from_name("n2");
     world.kill(2);
     world.run(seconds(3));
-    world.order(0, Order::Replace { node: lost, by: None }).unwrap();
+    world.order(0, AdminCommand::Replace { node: lost, by: None }).unwrap();
     // A member that was paused until now does not know yet that the node is down.
-    let late = Knowledge { up: vec![NodeId::from_name("n0"), lost], ..world.knowledge(0) };
+    let late = ClusterState { up: vec![NodeId::from_name("n0"), lost], ..world.knowledge(0) };
     let elsewhere = joins("n2", ([127, 0, 0, 1], 9_999).into(), late.clone()).unwrap_err();
-    assert!(matches!(elsewhere, Refusal::NameTaken { is_up: true, .. }), "{elsewhere}");
+    assert!(matches!(elsewhere, NodeRejection::NameTaken { is_up: true, .. }), "{elsewhere}");
     joins("n2", world.nodes[2].address, late).unwrap();
 }
 
@@ -413,7 +417,7 @@ fn merged_knowledge_has_the_newest_state_of_each_row() {
     let (old, lost) = (world.knowledge(1), NodeId::from_name("n2"));
     world.kill(2);
     world.run(seconds(3));
-    world.order(0, Order::Replace { node: lost, by: None }).unwrap();
+    world.order(0, AdminCommand::Replace { node: lost, by: None }).unwrap();
     let new = world.knowledge(0);
     assert!(joins("n2", world.nodes[2].address, old.clone()).is_err(), "it has not heard of the order");
 
@@ -426,7 +430,7 @@ fn merged_knowledge_has_the_newest_state_of_each_row() {
     joins("n2", world.nodes[2].address, one).unwrap();
 
     let mut same = old.clone();
-    same.merge(Knowledge { cluster: Some(ClusterId(CLUSTER.0 + 1)), ..new });
+    same.merge(ClusterState { cluster: Some(ClusterId(CLUSTER.0 + 1)), ..new });
     assert_eq!(same, old, "another cluster's");
 }
 
@@ -452,17 +456,17 @@ fn a_node_that_never_had_a_place_may_join_again() {
 fn a_removed_node_stops() {
     let mut world = World::cluster(8, 3);
     let mut known = world.knowledge(0);
-    known.members.get_mut(NodeId::from_name("n1")).unwrap().state = RowState::Removed;
+    known.members.get_mut(NodeId::from_name("n1")).unwrap().state = MemberState::Removed;
     let request = MemberRequest::PushPull(Box::new(known));
     world.send_request(0, request);
     world.until("it ends", 5, |world| world.nodes[1].refused.is_some());
-    assert!(matches!(world.nodes[1].refused, Some(Refusal::Removed { .. })));
+    assert!(matches!(world.nodes[1].refused, Some(NodeRejection::Removed { .. })));
 }
 
 #[test]
 fn knowledge_of_another_cluster_is_ignored() {
     let mut world = World::cluster(9, 2);
-    let known = Knowledge { cluster: Some(ClusterId(CLUSTER.0 + 1)), ..World::cluster(10, 4).knowledge(3) };
+    let known = ClusterState { cluster: Some(ClusterId(CLUSTER.0 + 1)), ..World::cluster(10, 4).knowledge(3) };
     world.send_request(0, MemberRequest::PushPull(Box::new(known)));
     world.run(seconds(1));
     assert!(world.agree(2));
@@ -509,9 +513,11 @@ fn a_node_that_changes_its_address_while_it_runs_is_found_there() {
 fn nodes_stay_up_if_only_tcp_works_and_report_that_udp_fails() {
     for seed in SEEDS {
         let mut world = World::cluster(seed, 3);
-        let count = |node: &world::Sim, is_it: fn(&Note) -> bool| node.notes.iter().filter(|note| is_it(note)).count();
-        let fails = |note: &Note| matches!(note, Note::UdpFails { .. });
-        let works = |note: &Note| matches!(note, Note::UdpWorks { .. });
+        let count = |node: &world::Sim, is_it: fn(&MembershipEvent) -> bool| {
+            node.notes.iter().filter(|note| is_it(note)).count()
+        };
+        let fails = |note: &MembershipEvent| matches!(note, MembershipEvent::UdpFails { .. });
+        let works = |note: &MembershipEvent| matches!(note, MembershipEvent::UdpWorks { .. });
         assert!(world.nodes.iter().all(|node| count(node, fails) == 0));
         world.loss = 100;
         world.run(seconds(10));
@@ -566,10 +572,10 @@ fn while_a_member_holds_data_a_joined_node_waits_for_an_operator() {
 
         let view = world.nodes[joined].view.as_ref().unwrap();
         assert_eq!((view.layout.nodes().len(), view.members.len()), (2, 3), "it is known, and owns nothing");
-        let noted = world.live().filter(|node| node.notes.contains(&Note::JoinNeedsCommit)).count();
+        let noted = world.live().filter(|node| node.notes.contains(&MembershipEvent::JoinNeedsCommit)).count();
         assert_eq!(noted, 1, "whoever would commit says why it does not");
         let row = world.knowledge(0).members.get(NodeId::from_name("n2")).unwrap().clone();
-        assert_eq!(row.state, RowState::Staged);
+        assert_eq!(row.state, MemberState::Staged);
     }
 }
 
@@ -577,7 +583,7 @@ impl World {
     /// Whether the node `at` has ever declared the node `other` down.
     fn has_condemned(&self, at: usize, other: usize) -> bool {
         let (name, liveness) = (self.nodes[other].name.as_str().into(), Liveness::Down);
-        self.nodes[at].notes.contains(&Note::Liveness { name, liveness })
+        self.nodes[at].notes.contains(&MembershipEvent::Liveness { name, liveness })
     }
 
     /// Sends a node a request, as if from another node.

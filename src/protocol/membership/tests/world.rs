@@ -14,9 +14,9 @@ use sloop_wire::types::{ClusterId, CoreId, Instant, NodeId, Now, WallTime};
 
 use crate::causality::ContextKey;
 use crate::membership::{
-    Answer, Candidate, Durable, Effect, ExchangeId, Input, Knowledge, Mark, MemberRequest, MemberRequestId,
-    MemberTable, Membership, MembershipConfig, Note, Order, OrderId, OrderRefused, Packet, Plan, Refusal, Row,
-    RowStart, RowState, Transport, Unanswered, admit,
+    AdminCommand, BootInfo, Candidate, ClusterState, CommandError, CommandId, CompletedStep, Effect, ExchangeError,
+    ExchangeId, Input, MemberRecord, MemberRequest, MemberRequestId, MemberResponse, MemberState, MemberTable,
+    Membership, MembershipConfig, MembershipEvent, NodeRejection, Packet, PersistedState, Plan, Transport, admit,
 };
 use crate::ring::{ChangeStep, Layout, LayoutChange, Liveness, ReplicationConfig, View};
 
@@ -30,7 +30,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 enum Event {
     Packet { from: usize, transport: Transport, packet: Packet },
     Request { from: usize, id: ExchangeId, to: Option<NodeId>, request: MemberRequest },
-    Answered { id: ExchangeId, answer: Result<Answer, Unanswered> },
+    Answered { id: ExchangeId, answer: Result<MemberResponse, ExchangeError> },
     Persisted,
     Reached(CoreId),
     Counted,
@@ -43,20 +43,20 @@ pub(super) struct Sim {
     pub(super) incarnation: u128,
     pub(super) starts: u64,
     pub(super) stamp: u64,
-    pub(super) disk: Option<Durable>,
+    pub(super) disk: Option<PersistedState>,
     /// The state that is being written to disk.
-    writing: Option<Durable>,
+    writing: Option<PersistedState>,
     pub(super) holds_data: bool,
     /// The node's cores never complete this step, or a later one.
     pub(super) stuck_at: Option<ChangeStep>,
     /// The responses to orders.
-    pub(super) ordered: BTreeMap<OrderId, Result<Box<Plan>, OrderRefused>>,
+    pub(super) ordered: BTreeMap<CommandId, Result<Box<Plan>, CommandError>>,
     pub(super) membership: Option<Membership>,
     /// Counts the starts and crashes of the node. Messages for an earlier start are lost.
     life: u64,
     pub(super) view: Option<Arc<View>>,
-    pub(super) refused: Option<Refusal>,
-    pub(super) notes: Vec<Note>,
+    pub(super) refused: Option<NodeRejection>,
+    pub(super) notes: Vec<MembershipEvent>,
     /// The node's loop runs only once in this time.
     pub(super) lag: Duration,
     /// The node's loop is paused until then.
@@ -151,7 +151,7 @@ impl World {
         for i in 0..nodes {
             let name = format!("n{i}");
             let at = self.add(&name);
-            let row = Row::staged(name.into(), 0, self.nodes[at].incarnation, self.row_start(at, 0, 0));
+            let row = MemberRecord::staged(name.into(), 0, self.nodes[at].incarnation, self.row_start(at, 0, 0));
             candidates.push(Candidate::new(row));
         }
         let known = candidates[0].bootstrap(
@@ -165,14 +165,14 @@ impl World {
     }
 
     /// Adds a node that joins through the node `seed`, and starts it.
-    pub(super) fn join(&mut self, name: &str, seed: usize) -> Result<usize, Refusal> {
+    pub(super) fn join(&mut self, name: &str, seed: usize) -> Result<usize, NodeRejection> {
         let at = self.add(name);
         self.enter(at, self.knowledge(seed))?;
         Ok(at)
     }
 
     /// Starts a node with an empty data directory in the cluster that `known` describes.
-    pub(super) fn enter(&mut self, at: usize, known: Knowledge) -> Result<(), Refusal> {
+    pub(super) fn enter(&mut self, at: usize, known: ClusterState) -> Result<(), NodeRejection> {
         let start = self.row_start(at, 0, 0);
         let node = &mut self.nodes[at];
         let durable = admit(&node.name, node.incarnation, start, known)?;
@@ -182,10 +182,10 @@ impl World {
         Ok(())
     }
 
-    fn row_start(&self, at: usize, count: u64, stamp: u64) -> RowStart {
+    fn row_start(&self, at: usize, count: u64, stamp: u64) -> BootInfo {
         let address = self.nodes[at].address;
         let http = SocketAddr::new(address.ip(), address.port() + 1_000);
-        RowStart {
+        BootInfo {
             count,
             id: stamp,
             address_version: 0,
@@ -195,7 +195,7 @@ impl World {
         }
     }
 
-    pub(super) fn knowledge(&self, at: usize) -> Knowledge {
+    pub(super) fn knowledge(&self, at: usize) -> ClusterState {
         self.nodes[at].membership.as_ref().expect("it runs").cluster_state()
     }
 
@@ -242,17 +242,17 @@ impl World {
 
     /// Gives a node an order, and waits for the response.
     #[track_caller]
-    pub(super) fn order(&mut self, at: usize, order: Order) -> Result<Plan, OrderRefused> {
+    pub(super) fn order(&mut self, at: usize, order: AdminCommand) -> Result<Plan, CommandError> {
         let id = self.send_order(at, order);
         self.until("the order is answered", 5, |world| world.nodes[at].ordered.contains_key(&id));
         self.nodes[at].ordered.remove(&id).unwrap().map(|plan| *plan)
     }
 
     /// Gives a node an order.
-    pub(super) fn send_order(&mut self, at: usize, order: Order) -> OrderId {
+    pub(super) fn send_order(&mut self, at: usize, order: AdminCommand) -> CommandId {
         self.orders += 1;
-        let id = OrderId(self.orders);
-        self.handle(at, Input::Order { id, command: order });
+        let id = CommandId(self.orders);
+        self.handle(at, Input::Command { id, command: order });
         id
     }
 
@@ -408,7 +408,7 @@ impl World {
                 let from = NodeId::from_name(&self.nodes[from].name);
                 self.handle(at, Input::Request { id: request_id, from, request });
             }
-            Event::Answered { id, answer } => self.handle(at, Input::Answered { exchange: id, result: answer }),
+            Event::Answered { id, answer } => self.handle(at, Input::Response { exchange: id, result: answer }),
             Event::Persisted => {
                 let written = self.nodes[at].writing.take();
                 self.nodes[at].disk = written.or(self.nodes[at].disk.take());
@@ -433,7 +433,7 @@ impl World {
         };
         let again = if node.stuck_at.is_some_and(|step| step <= change.step) { 200 } else { 1_000 };
         if again == 1_000 {
-            self.handle(at, Input::Reached { core, layout_id: change.pending.id(), step: change.step });
+            self.handle(at, Input::StepCompleted { core, layout_id: change.pending.id(), step: change.step });
         }
         self.after(Duration::from_millis(again), at, Event::Reached(core));
     }
@@ -451,15 +451,15 @@ impl World {
             for change in before.into_iter().filter(|change| change.pending.id() == stamp) {
                 for node in self.awaited(at, &change) {
                     let mark = self.disk_mark(node, &change);
-                    assert!(Mark::Read <= mark, "n{at} stores it, and n{node} has made {mark:?} durable");
+                    assert!(CompletedStep::Read <= mark, "n{at} stores it, and n{node} has made {mark:?} durable");
                 }
             }
             return;
         };
         let least = match change.step {
-            ChangeStep::Write => Mark::None,
-            ChangeStep::Transfer => Mark::Write,
-            ChangeStep::Read => Mark::Transfer,
+            ChangeStep::Write => CompletedStep::None,
+            ChangeStep::Transfer => CompletedStep::Write,
+            ChangeStep::Read => CompletedStep::Transfer,
         };
         assert_eq!(
             view.layout.id(),
@@ -483,21 +483,21 @@ impl World {
             let is_this = row.is_some_and(|row| row.data_dir_id == self.nodes[*node].incarnation);
             is_this
                 && !is_copied(self.nodes[*node].incarnation)
-                && row.is_none_or(|row| row.state != RowState::Removed)
+                && row.is_none_or(|row| row.state != MemberState::Removed)
                 && (has_place(&change.current) || has_place(&change.pending))
         };
         (0..self.nodes.len()).filter(is_waited).collect()
     }
 
     /// How far a node has come, by what its disk says.
-    fn disk_mark(&self, at: usize, change: &LayoutChange) -> Mark {
+    fn disk_mark(&self, at: usize, change: &LayoutChange) -> CompletedStep {
         let disk = self.nodes[at].disk.as_ref().expect("it has begun");
         let row = disk.members.get(disk.me).expect("it has a row of its own");
         row.progress.completed_for(change.pending.id())
     }
 
     /// Checks that the sender's own progress in a message is durable.
-    fn check_sender_progress(&self, at: usize, response: &Knowledge) {
+    fn check_sender_progress(&self, at: usize, response: &ClusterState) {
         let Some(disk) = &self.nodes[at].disk else { return };
         let progress = |rows: &MemberTable| rows.get(disk.me).map(|row| row.progress);
         let (response, durable) = (progress(&response.members).unwrap(), progress(&disk.members).unwrap());
@@ -536,14 +536,14 @@ impl World {
                 Effect::Exchange { id, to, address, request } => {
                     let MemberRequest::PushPull(response) = &request;
                     self.check_sender_progress(at, response);
-                    self.after(PATIENCE, at, Event::Answered { id, answer: Err(Unanswered::Timeout) });
+                    self.after(PATIENCE, at, Event::Answered { id, answer: Err(ExchangeError::Timeout) });
                     if let Some(other) = self.reached(at, address) {
                         let way = self.way();
                         self.after(way, other, Event::Request { from: at, id, to, request });
                     }
                 }
-                Effect::Answer { id: request, response: answer } => {
-                    let Answer::State(response) = &answer;
+                Effect::Respond { id: request, response: answer } => {
+                    let MemberResponse::State(response) = &answer;
                     self.check_sender_progress(at, response);
                     let (from, life, id) =
                         self.nodes[at].requests.remove(&request).expect("a request is answered once");
@@ -555,7 +555,7 @@ impl World {
                     self.nodes[at].writing = Some(*durable);
                     self.after(Duration::from_millis(5), at, Event::Persisted);
                 }
-                Effect::Ordered { id, result: outcome } => {
+                Effect::CommandDone { id, result: outcome } => {
                     let before = self.nodes[at].ordered.insert(id, outcome);
                     assert!(before.is_none(), "an order is answered once");
                 }

@@ -8,7 +8,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use bytes::{Bytes, BytesMut};
 use sloop_protocol::codec::peer::{
-    MAX_PEER_FRAME_BYTES, Question as WireQuestion, decode_peer_request, encode_peer_error, encode_peer_response,
+    MAX_PEER_FRAME_BYTES, PeerEnvelope as WireQuestion, decode_peer_request, encode_peer_error, encode_peer_response,
     is_probe,
 };
 use sloop_protocol::io::{Effect, Input, SenderState};

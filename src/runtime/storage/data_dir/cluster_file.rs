@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sloop_protocol::codec::members::{get_persisted_state, put_persisted_state};
-use sloop_protocol::membership::Durable;
+use sloop_protocol::membership::PersistedState;
 use sloop_wire::{DecodeError, Reader};
 
 use super::{HomeError, io_error, replace};
@@ -23,7 +23,7 @@ const FILE: &str = "cluster";
 ///
 /// # Errors
 /// [`HomeError`].
-pub fn read(folder: &Path) -> Result<Option<Durable>, HomeError> {
+pub fn read(folder: &Path) -> Result<Option<PersistedState>, HomeError> {
     let path = folder.join(FILE);
     match fs::read(&path) {
         Ok(bytes) => decode(&path, &bytes).map(Some),
@@ -36,11 +36,11 @@ pub fn read(folder: &Path) -> Result<Option<Durable>, HomeError> {
 ///
 /// # Errors
 /// [`HomeError`].
-pub fn write(folder: &Path, durable: &Durable) -> Result<(), HomeError> {
+pub fn write(folder: &Path, durable: &PersistedState) -> Result<(), HomeError> {
     replace(&folder.join(FILE), &encode(durable))
 }
 
-fn encode(durable: &Durable) -> Bytes {
+fn encode(durable: &PersistedState) -> Bytes {
     let mut out = BytesMut::new();
     out.put_slice(MAGIC);
     out.put_u32_le(FORMAT);
@@ -49,7 +49,7 @@ fn encode(durable: &Durable) -> Bytes {
     out.freeze()
 }
 
-fn decode(path: &Path, bytes: &[u8]) -> Result<Durable, HomeError> {
+fn decode(path: &Path, bytes: &[u8]) -> Result<PersistedState, HomeError> {
     let path = || path.to_owned();
     let damaged = |reason: String| HomeError::Damaged { path: path(), reason };
     if bytes.len() < 16 || !bytes.starts_with(MAGIC) {
@@ -66,7 +66,7 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<Durable, HomeError> {
     get(&body[12..]).map_err(|error| damaged(error.to_string()))
 }
 
-fn get(body: &[u8]) -> Result<Durable, DecodeError> {
+fn get(body: &[u8]) -> Result<PersistedState, DecodeError> {
     let mut from = Reader::new(body);
     let durable = get_persisted_state(&mut from)?;
     from.finish()?;
@@ -76,15 +76,15 @@ fn get(body: &[u8]) -> Result<Durable, DecodeError> {
 #[cfg(test)]
 mod tests {
     use sloop_protocol::causality::ContextKey;
-    use sloop_protocol::membership::{Knowledge, RowStart, admit};
+    use sloop_protocol::membership::{BootInfo, ClusterState, admit};
     use sloop_wire::ring::ShardMap;
     use sloop_wire::types::ClusterId;
 
     use super::*;
 
-    fn durable() -> Durable {
+    fn durable() -> PersistedState {
         let address = ([127, 0, 0, 1], 7_600).into();
-        let start = RowStart {
+        let start = BootInfo {
             count: 0,
             id: 0,
             address_version: 0,
@@ -93,7 +93,8 @@ mod tests {
             shard_map: ShardMap { count: 1, salt: 2 },
         };
         let context_key = Some(ContextKey::new(9));
-        let known = Knowledge { cluster: Some(ClusterId(7)), context_key, partitions: 16, ..Knowledge::default() };
+        let known =
+            ClusterState { cluster: Some(ClusterId(7)), context_key, partitions: 16, ..ClusterState::default() };
         admit("node-a", 3, start, known).unwrap()
     }
 

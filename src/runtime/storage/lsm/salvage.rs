@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use sloop_protocol::causality::VersionSet;
-use sloop_protocol::codec::sets;
+use sloop_protocol::codec::versions;
 use sloop_protocol::io::Hint;
 use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
 use sloop_store::keyspace;
@@ -60,7 +60,7 @@ impl Lsm {
                 for place in hinted.iter().filter(|place| place.partition == partition) {
                     let Some(set): Option<VersionSet> = read(place) else { continue };
                     trees.apply_delta(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
-                    put(&place.set_key(), Some(&sets::encode_versions(&set)))?;
+                    put(&place.set_key(), Some(&versions::encode_versions(&set)))?;
                 }
             }
             if let Some((key, value)) = known.clock.map(keyspace::clock_entry) {

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use sloop_protocol::causality::VersionSet;
-use sloop_protocol::codec::sets;
+use sloop_protocol::codec::versions;
 use sloop_wire::types::Key;
 use smallvec::SmallVec;
 
@@ -72,7 +72,7 @@ impl<'a> Encoded<'a> {
         buffer.extend_from_slice(&[0; WORD]);
         buffer.extend_from_slice(key);
         if let (Some(small), None) = (set, large_set) {
-            sets::put_versions(buffer, small);
+            versions::put_versions(buffer, small);
         }
         let length = |bytes: usize| u16::try_from(bytes).expect("an entry has a few KiB at most").to_le_bytes();
         let set_bytes = buffer.len() - WORD - key.len();
@@ -144,7 +144,7 @@ impl<'a> Entry<'a> {
     /// Calls `read` with the set as the LSM tree stores it; with `None` if the key has no set.
     pub(crate) fn with_encoded_set<T>(self, read: impl FnOnce(Option<&[u8]>) -> T) -> T {
         match self.large_set() {
-            Some(large) => read(Some(&sets::encode_versions(&large))),
+            Some(large) => read(Some(&versions::encode_versions(&large))),
             None => self.with_bytes(self.set_range(), |bytes| read(Some(bytes).filter(|bytes| !bytes.is_empty()))),
         }
     }
@@ -155,7 +155,11 @@ impl<'a> Entry<'a> {
         if range.is_empty() {
             return self.large_set();
         }
-        Some(self.with_bytes(range, |bytes| Arc::new(sets::decode_versions(bytes).expect("a slot holds a valid set"))))
+        Some(
+            self.with_bytes(range, |bytes| {
+                Arc::new(versions::decode_versions(bytes).expect("a slot holds a valid set"))
+            }),
+        )
     }
 
     /// Bytes of memory that the entry takes.
@@ -233,7 +237,7 @@ mod tests {
             entry.set_age(Age { generation: Age::GENERATION_MAX, is_touched: true });
             prop_assert_eq!((entry.key(), &entry.set()), (key(&name), &set));
             let stored = entry.with_encoded_set(|bytes| bytes.map(bytes::Bytes::copy_from_slice));
-            prop_assert_eq!(stored, set.as_deref().map(sets::encode_versions));
+            prop_assert_eq!(stored, set.as_deref().map(versions::encode_versions));
             let shorter = &name[..name.len() - 1];
             let others = [shorter.to_owned(), format!("{shorter}b"), format!("b{}", &name[1..]), format!("{name}\0")];
             prop_assert!(entry.has_key(name.as_bytes()) && !others.iter().any(|other| entry.has_key(other.as_bytes())));

@@ -9,7 +9,7 @@ use sloop_cluster::addrs::NodeAddrs;
 use sloop_cluster::network::{Cut, Network};
 use sloop_cluster::proxy::{Delays, Proxy};
 use sloop_loadgen::workload::Rng;
-use sloop_protocol::codec::peer_handshake::Claim;
+use sloop_protocol::codec::peer_handshake::AuthRequest;
 use sloop_wire::types::NodeId;
 
 use super::fleet::{Fleet, Kind};
@@ -39,7 +39,7 @@ fn frame(id: u64) -> Vec<u8> {
 /// The claim of a node, as far as the proxy reads it.
 fn claim(name: &str) -> Vec<u8> {
     let mut out = bytes::BytesMut::new();
-    Claim { node: NodeId::from_name(name), cluster: None, nonce: [1; 32], mac: [2; 32] }.encode(&mut out);
+    AuthRequest { node: NodeId::from_name(name), cluster: None, nonce: [1; 32], mac: [2; 32] }.encode(&mut out);
     out.to_vec()
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use sloop_runtime::clients::access::TokenHash;
-use sloop_tls::{Socket, Transport, Trust};
+use sloop_tls::{ClientTls, Socket, Transport};
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::handshake::{ConnectionKind, Features, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
 use sloop_wire::message::{
@@ -363,7 +363,7 @@ fn incomplete_requests_without_a_token_do_not_delay_health_checks() {
 fn flood_with_incomplete_requests(timing: Timing) {
     require_descriptors(10_000);
     let certificates = Certificates::new(&["n1,127.0.0.1"]);
-    let trust = Trust::load(certificates.file("ca.pem").as_ref()).unwrap();
+    let trust = ClientTls::load(certificates.file("ca.pem").as_ref()).unwrap();
     let endless_header = [b"GET /health/live HTTP/1.1\r\nX: ".as_slice(), &[b'x'; 126_000]].concat();
     let floods = [(b"G".as_slice(), 4_500, 4_500), (&[0x16], 4_500, 4_500), (&endless_header, 1_000, 24)];
     for (first_bytes, count, kept) in floods {
@@ -395,7 +395,7 @@ fn three_thousand_tls_clients_can_connect_at_once() {
     require_descriptors(10_000);
     let (home, certificates) = (Home::new(), Certificates::new(&["n1,127.0.0.1"]));
     let node = start(&home, &words(&certificates.flags("n1")));
-    let (trust, address) = (Trust::load(certificates.file("ca.pem").as_ref()).unwrap(), node.binary.to_string());
+    let (trust, address) = (ClientTls::load(certificates.file("ca.pem").as_ref()).unwrap(), node.binary.to_string());
     run(async {
         let mut handshakes = vec![];
         for _ in 0..3_000 {

@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use sloop_protocol::codec::auth::{NONCE_BYTES, Secret};
 use sloop_protocol::codec::gossip::encode_packet;
-use sloop_protocol::codec::proof::{NONCE_BYTES, Secret};
-use sloop_protocol::membership::{Packet, Times};
-use sloop_tls::Trust;
+use sloop_protocol::membership::{Packet, Timestamps};
+use sloop_tls::ClientTls;
 use sloop_wire::Handshake;
 use sloop_wire::handshake::{ConnectionKind, Features};
 use sloop_wire::ring::LayoutId;
@@ -95,7 +95,7 @@ impl Noise {
                 .map(handshake),
         );
         let mut tls = vec![];
-        Trust::load(ca).unwrap().start_session(gossip[0]).unwrap().flush(&mut tls).unwrap();
+        ClientTls::load(ca).unwrap().start_session(gossip[0]).unwrap().flush(&mut tls).unwrap();
         messages.push(tls);
         let packets = nodes.iter().map(packet).collect();
         Noise { ports, gossip, messages, packets, connections: Arc::default() }
@@ -152,7 +152,7 @@ fn handshake(kind: ConnectionKind) -> Vec<u8> {
 /// A gossip packet for the cluster of this node, with a wrong secret.
 fn packet(node: &Node) -> Vec<u8> {
     let cluster = node.get("/admin/node").ok()["cluster"].as_str().map(|id| u128::from_str_radix(id, 16));
-    let (layout, times) = (LayoutId { number: 1, hash: 2 }, Times::default());
+    let (layout, times) = (LayoutId { number: 1, hash: 2 }, Timestamps::default());
     let packet = Packet {
         sender: NodeId(4),
         layout,

@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use sloop_wire::types::{ClusterId, NodeId};
 
-use super::io::Knowledge;
+use super::io::ClusterState;
 use super::layout_row;
-use super::row::{MemberTable, Row};
+use super::member_table::{MemberRecord, MemberTable};
 use crate::causality::ContextKey;
 use crate::ring::{Layout, ReplicationConfig};
 
@@ -21,7 +21,7 @@ use crate::ring::{Layout, ReplicationConfig};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// The row that the node will have in the member table. It has not started yet, so its start count is 0.
-    pub record: Row,
+    pub record: MemberRecord,
     /// The nodes of the `join` list, with the candidate itself; empty while some of them do not respond.
     pub peers: BTreeSet<NodeId>,
 }
@@ -43,21 +43,21 @@ pub enum Decision {
 
 impl Candidate {
     /// A candidate that has heard from no other node.
-    pub fn new(row: Row) -> Candidate {
+    pub fn new(row: MemberRecord) -> Candidate {
         Candidate { record: row, peers: BTreeSet::new() }
     }
 
     /// What the candidate tells other nodes.
-    pub fn cluster_state(&self) -> Knowledge {
-        Knowledge {
+    pub fn cluster_state(&self) -> ClusterState {
+        ClusterState {
             members: MemberTable::from_iter([self.record.clone()]),
             up: self.peers.iter().copied().collect(),
-            ..Knowledge::default()
+            ..ClusterState::default()
         }
     }
 
     /// The candidate that sent this; `None` if the sender is a member of a cluster, or founds one by itself.
-    pub fn from_state(known: &Knowledge) -> Option<Candidate> {
+    pub fn from_state(known: &ClusterState) -> Option<Candidate> {
         let row = known.members.iter().next().filter(|_| known.cluster.is_none())?;
         Some(Candidate { record: row.clone(), peers: known.up.iter().copied().collect() })
     }
@@ -94,17 +94,17 @@ impl Candidate {
         context_key: ContextKey,
         partitions: u16,
         wanted: ReplicationConfig,
-    ) -> Knowledge {
+    ) -> ClusterState {
         let rows: MemberTable = std::iter::once(self).chain(others).map(|candidate| candidate.record.clone()).collect();
         let alone = Layout::bootstrap(partitions, wanted, layout_row(&self.record));
         let layout = Arc::new(alone.next(rows.iter().map(layout_row).collect(), wanted));
-        Knowledge {
+        ClusterState {
             cluster: Some(cluster),
             context_key: Some(context_key),
             partitions,
             members: rows,
             layout: Some(layout),
-            ..Knowledge::default()
+            ..ClusterState::default()
         }
     }
 }
@@ -114,13 +114,13 @@ mod tests {
     use proptest::prelude::*;
     use sloop_wire::ring::ShardMap;
 
-    use super::super::RowStart;
+    use super::super::BootInfo;
     use super::*;
 
     fn candidate(name: &str, incarnation: u128) -> Candidate {
         let (address, cores) = (([127, 0, 0, 1], 7_600).into(), ShardMap { count: 1, salt: 0 });
-        let start = RowStart { count: 0, id: 0, address_version: 0, address, http: address, shard_map: cores };
-        Candidate::new(Row::staged(name.into(), 0, incarnation, start))
+        let start = BootInfo { count: 0, id: 0, address_version: 0, address, http: address, shard_map: cores };
+        Candidate::new(MemberRecord::staged(name.into(), 0, incarnation, start))
     }
 
     /// A node of the list: the contents of its disk, and whether the node runs.

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use sloop_wire::types::NodeId;
 
-use super::io::{Answer, Effect, ExchangeId, Knowledge, MemberRequest, Note, Unanswered};
-use super::refusal::Refusal;
-use super::row::Row;
+use super::io::{ClusterState, Effect, ExchangeError, ExchangeId, MemberRequest, MemberResponse, MembershipEvent};
+use super::member_table::MemberRecord;
+use super::rejection::NodeRejection;
 use super::{LayoutId, Membership, admission};
 
 /// Packets start at most one exchange with the same node in this time.
@@ -43,23 +43,25 @@ impl Membership {
         }
     }
 
-    pub(super) fn on_answered(&mut self, exchange: ExchangeId, answer: Result<Answer, Unanswered>) {
+    pub(super) fn on_answered(&mut self, exchange: ExchangeId, answer: Result<MemberResponse, ExchangeError>) {
         let Some(OpenExchange { address, is_last, .. }) = self.exchanges.remove(&exchange) else { return };
         match answer {
-            Ok(Answer::State(theirs)) if is_last && theirs.members.get(self.me).is_some_and(Row::is_removed) => {
+            Ok(MemberResponse::State(theirs))
+                if is_last && theirs.members.get(self.me).is_some_and(MemberRecord::is_removed) =>
+            {
                 let name = self.own().name.to_string();
-                self.refuse(Refusal::Left { name });
+                self.refuse(NodeRejection::Left { name });
             }
-            Ok(Answer::State(theirs)) => self.learn(&theirs),
-            Err(Unanswered::WrongCluster { theirs }) => {
-                self.effects.push(Effect::Event(Note::WrongCluster { address, theirs }))
+            Ok(MemberResponse::State(theirs)) => self.learn(&theirs),
+            Err(ExchangeError::WrongCluster { theirs }) => {
+                self.effects.push(Effect::Event(MembershipEvent::WrongCluster { address, theirs }))
             }
-            Err(Unanswered::Timeout) => {}
+            Err(ExchangeError::Timeout) => {}
         }
     }
 
     /// Merges what another member knows into what this node knows.
-    pub(super) fn learn(&mut self, theirs: &Knowledge) {
+    pub(super) fn learn(&mut self, theirs: &ClusterState) {
         if theirs.cluster != Some(self.cluster) || theirs.partitions != self.partitions {
             return;
         }
@@ -68,11 +70,11 @@ impl Membership {
         }
         self.detect_rollbacks(theirs);
         if self.own().is_rolled_back {
-            return self.refuse(Refusal::RolledBack { name: self.own().name.to_string() });
+            return self.refuse(NodeRejection::RolledBack { name: self.own().name.to_string() });
         }
         let joined = theirs.members.iter().filter(|row| self.rows.get(row.node).is_none());
         for name in joined.map(|row| Arc::clone(&row.name)) {
-            self.effects.push(Effect::Event(Note::Staged { name }));
+            self.effects.push(Effect::Event(MembershipEvent::Staged { name }));
         }
         if self.rows.merge(&theirs.members) {
             self.on_table_changed();
@@ -82,7 +84,7 @@ impl Membership {
     }
 
     /// Why this node must stop, by what another member knows of it; `None` if it may go on.
-    fn refusal(&self, theirs: &Knowledge) -> Option<Refusal> {
+    fn refusal(&self, theirs: &ClusterState) -> Option<NodeRejection> {
         let (mine, row) = (self.own(), theirs.members.get(self.me)?);
         let start = (mine.boot.count, mine.boot.id);
         // If two nodes claim the same identity, one of them goes on: the one whose row wins the merge.
@@ -95,7 +97,7 @@ impl Membership {
         admission::check_start(row, mine.data_dir_id, start).err()
     }
 
-    fn refuse(&mut self, refusal: Refusal) {
+    fn refuse(&mut self, refusal: NodeRejection) {
         self.is_refused = true;
         self.effects.push(Effect::Stop(refusal));
     }

@@ -19,31 +19,31 @@ use super::verifier::{Names, Verifier};
 
 /// The CAs that a client trusts, and the names that the client knows the cluster by.
 #[derive(Clone)]
-pub struct Trust {
+pub struct ClientTls {
     roots: Arc<Roots>,
     names: Vec<ServerName<'static>>,
     config: Arc<ClientConfig>,
 }
 
-impl Trust {
+impl ClientTls {
     /// Trusts the CAs of a file in PEM format.
     ///
     /// # Errors
     /// [`FileError`].
-    pub fn load(ca: &Path) -> Result<Trust, FileError> {
+    pub fn load(ca: &Path) -> Result<ClientTls, FileError> {
         let roots = Arc::new(Roots::load(ca)?);
-        Ok(Trust { names: vec![], config: config(&roots, vec![]), roots })
+        Ok(ClientTls { names: vec![], config: config(&roots, vec![]), roots })
     }
 
     /// Accepts what a node accepts of other nodes.
-    pub(super) fn for_node(config: Arc<ClientConfig>) -> Trust {
-        Trust { roots: Arc::new(Roots::empty()), names: vec![], config }
+    pub(super) fn for_node(config: Arc<ClientConfig>) -> ClientTls {
+        ClientTls { roots: Arc::new(Roots::empty()), names: vec![], config }
     }
 
     /// Also accepts certificates for the hosts of these addresses (`host:port`). A client reaches some nodes at
     /// addresses that other nodes have told it, and certificates need not have all of these.
     #[must_use]
-    pub fn for_hosts<'a>(mut self, addresses: impl IntoIterator<Item = &'a str>) -> Trust {
+    pub fn for_hosts<'a>(mut self, addresses: impl IntoIterator<Item = &'a str>) -> ClientTls {
         for name in addresses.into_iter().filter_map(|address| name(address).ok()) {
             if !self.names.contains(&name) {
                 self.names.push(name);
@@ -87,7 +87,7 @@ fn name(address: &str) -> io::Result<ServerName<'static>> {
         .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, format!("\"{host}\" is not the name of a host")))
 }
 
-impl fmt::Debug for Trust {
+impl fmt::Debug for ClientTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Trust({} CAs)", self.roots.count())
     }

@@ -16,11 +16,11 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::certificate::{Certificate, SUPPORTED_KEYS};
+use super::client::ClientTls;
 use super::error::{FileError, describe, format_duration, with_context};
-use super::files;
+use super::pem;
 use super::roots::{Roots, path_from, unix_time};
 use super::socket::{MeteredStream, Socket};
-use super::trust::Trust;
 use super::verifier::{Names, Verifier};
 
 /// How long before its expiry a certificate causes a warning: 14 days.
@@ -28,7 +28,7 @@ const EXPIRY_WARNING: Duration = Duration::from_secs(14 * 86_400);
 
 /// The files of a node's identity, in PEM format.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Files {
+pub struct TlsFiles {
     /// The certificate, and behind it those of intermediate CAs.
     pub certificate: PathBuf,
     /// The private key of the certificate.
@@ -39,15 +39,15 @@ pub struct Files {
 
 /// What a node does about TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tls {
+pub struct TlsConfig {
     /// The node's identity; without one, the node does not speak TLS.
-    pub server: Option<Arc<Identity>>,
+    pub server: Option<Arc<ServerTls>>,
     /// Whether the node refuses connections without TLS.
     pub is_required: bool,
 }
 
 /// The certificate of a node, ready for connections.
-pub struct Identity {
+pub struct ServerTls {
     /// When the first of the certificates that the node depends on expires, in seconds since 1970.
     pub expires_at: u64,
     /// These certificates, each with a description: the node's own, its intermediates, and the CA that has signed them.
@@ -58,19 +58,19 @@ pub struct Identity {
     node_acceptor: TlsAcceptor,
     node_connector: TlsConnector,
     /// For HTTP requests to other nodes.
-    client_tls: Trust,
+    client_tls: ClientTls,
 }
 
 type Chain = Vec<CertificateDer<'static>>;
 
-impl Identity {
+impl ServerTls {
     /// Reads the files, and checks that they belong together. Certificates outside their validity period are loaded,
     /// and reported by [`problem`](Identity::problem).
     ///
     /// # Errors
     /// [`FileError`].
-    pub fn load(files: &Files) -> Result<Identity, FileError> {
-        let (chain, key) = (files::read_certificates(&files.certificate)?, files::read_key(&files.key)?);
+    pub fn load(files: &TlsFiles) -> Result<ServerTls, FileError> {
+        let (chain, key) = (pem::read_certificates(&files.certificate)?, pem::read_key(&files.key)?);
         let unusable = |reason: String| FileError::new(&files.certificate, reason);
         let leaf = Certificate::parse(&chain[0]).ok_or_else(|| unusable("its first certificate is corrupt".into()))?;
         if let Some(defect) = leaf.defect() {
@@ -99,7 +99,7 @@ impl Identity {
         }
         let roles = iter::once("the node's certificate").chain(iter::repeat("the intermediate certificate"));
         let path = roles.zip(path).chain(ca.map(|ca| ("the CA certificate", ca))).collect();
-        Identity::new(path, &chain, &key, roots.map(Arc::new)).map_err(|error| unusable(describe(&error)))
+        ServerTls::new(path, &chain, &key, roots.map(Arc::new)).map_err(|error| unusable(describe(&error)))
     }
 
     fn new(
@@ -107,7 +107,7 @@ impl Identity {
         chain: &Chain,
         key: &PrivateKeyDer<'static>,
         roots: Option<Arc<Roots>>,
-    ) -> Result<Identity, Error> {
+    ) -> Result<ServerTls, Error> {
         let server = || ServerConfig::builder_with_provider(super::provider()).with_protocol_versions(&[&TLS13]);
         let clients = server()?.with_no_client_auth().with_single_cert(chain.clone(), key.clone_key())?;
         let verifier = Arc::new(Verifier { roots: roots.clone(), names: Names::Any });
@@ -123,12 +123,12 @@ impl Identity {
         let mut dialer = dialer.with_client_auth_cert(chain.clone(), key.clone_key())?;
         dialer.resumption = Resumption::disabled();
         let dialer = Arc::new(dialer);
-        Ok(Identity {
+        Ok(ServerTls {
             expires_at: path.iter().map(|(_, link)| link.not_after).min().unwrap_or(0),
             path,
             client_acceptor: Arc::new(clients).into(),
             node_acceptor: Arc::new(nodes).into(),
-            client_tls: Trust::for_node(Arc::clone(&dialer)),
+            client_tls: ClientTls::for_node(Arc::clone(&dialer)),
             node_connector: dialer.into(),
         })
     }
@@ -194,7 +194,7 @@ impl Identity {
     }
 
     /// What the node accepts when it sends HTTP requests to other nodes.
-    pub fn client_tls(&self) -> &Trust {
+    pub fn client_tls(&self) -> &ClientTls {
         &self.client_tls
     }
 
@@ -211,7 +211,7 @@ impl Identity {
 }
 
 /// Checks that `key` is the private key of the first certificate of `chain`.
-fn check_key(files: &Files, chain: &Chain, key: &PrivateKeyDer<'static>) -> Result<(), FileError> {
+fn check_key(files: &TlsFiles, chain: &Chain, key: &PrivateKeyDer<'static>) -> Result<(), FileError> {
     let signer = super::provider().key_provider.load_private_key(key.clone_key()).map_err(|_| {
         FileError::new(&files.key, format!("its key is corrupt, or of an unsupported type: use {SUPPORTED_KEYS}"))
     })?;
@@ -230,16 +230,16 @@ fn check_key(files: &Files, chain: &Chain, key: &PrivateKeyDer<'static>) -> Resu
     }
 }
 
-impl PartialEq for Identity {
+impl PartialEq for ServerTls {
     /// Whether they are the same one: two that were read from the same files are not.
-    fn eq(&self, other: &Identity) -> bool {
+    fn eq(&self, other: &ServerTls) -> bool {
         Arc::ptr_eq(self.client_acceptor.config(), other.client_acceptor.config())
     }
 }
 
-impl Eq for Identity {}
+impl Eq for ServerTls {}
 
-impl fmt::Debug for Identity {
+impl fmt::Debug for ServerTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Identity").field("expires_at", &self.expires_at).finish_non_exhaustive()
     }

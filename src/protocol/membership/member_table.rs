@@ -12,7 +12,7 @@ use sloop_wire::types::NodeId;
 
 /// The state of a node in the cluster. A node only moves forward through these states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum RowState {
+pub enum MemberState {
     /// The node has joined, and waits for a place in a layout.
     Staged,
     /// The node has a place in a layout.
@@ -38,7 +38,7 @@ pub enum Intent {
 
 /// How far a member has come in a layout change. A mark is durable before others see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub enum Mark {
+pub enum CompletedStep {
     /// The member knows the pending layout.
     #[default]
     None,
@@ -58,16 +58,16 @@ pub struct Progress {
     /// Stamp of the layout; all zeros if there is none.
     pub layout_id: LayoutId,
     /// The highest mark that the member has made for this layout.
-    pub completed: Mark,
+    pub completed: CompletedStep,
 }
 
 impl Progress {
     /// How far the member has come in the change to this layout.
-    pub fn completed_for(self, stamp: LayoutId) -> Mark {
+    pub fn completed_for(self, stamp: LayoutId) -> CompletedStep {
         match self.layout_id.number.cmp(&stamp.number) {
-            std::cmp::Ordering::Greater => Mark::All,
+            std::cmp::Ordering::Greater => CompletedStep::All,
             std::cmp::Ordering::Equal if self.layout_id == stamp => self.completed,
-            _ => Mark::None,
+            _ => CompletedStep::None,
         }
     }
 
@@ -83,7 +83,7 @@ impl Progress {
 
 /// A setting that any node may change. The change with the highest counter wins.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Register<T> {
+pub struct LwwRegister<T> {
     /// Counts the changes, from 1. The first value of a node has counter 0.
     pub counter: u64,
     /// The node that made the last change. If two changes have the same counter, the one with the higher setter wins.
@@ -92,20 +92,20 @@ pub struct Register<T> {
     pub value: T,
 }
 
-impl<T: Ord> Register<T> {
+impl<T: Ord> LwwRegister<T> {
     /// The first value of a node's setting.
-    pub fn new(setter: NodeId, value: T) -> Register<T> {
-        Register { counter: 0, writer: setter, value }
+    pub fn new(setter: NodeId, value: T) -> LwwRegister<T> {
+        LwwRegister { counter: 0, writer: setter, value }
     }
 
     /// Changes the value, unless it is the same.
     pub fn set(&mut self, setter: NodeId, value: T) {
         if self.value != value {
-            *self = Register { counter: self.counter + 1, writer: setter, value };
+            *self = LwwRegister { counter: self.counter + 1, writer: setter, value };
         }
     }
 
-    fn merge(&mut self, other: Register<T>) {
+    fn merge(&mut self, other: LwwRegister<T>) {
         if *self < other {
             *self = other;
         }
@@ -114,7 +114,7 @@ impl<T: Ord> Register<T> {
 
 /// The newest start of a node, with its addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RowStart {
+pub struct BootInfo {
     /// How often the data directory was started.
     pub count: u64,
     /// Random bits of the start.
@@ -129,7 +129,7 @@ pub struct RowStart {
     pub shard_map: ShardMap,
 }
 
-impl RowStart {
+impl BootInfo {
     fn merge_order(&self) -> impl Ord + use<> {
         (self.count, self.id, self.address_version, self.address, self.http, self.shard_map.count, self.shard_map.salt)
     }
@@ -142,50 +142,50 @@ pub struct Watermark {
     pub current: u32,
     /// The value that the newest start found on disk.
     pub recovered: u32,
-    /// The [`RowStart::id`] of the start that had written that value.
+    /// The [`BootInfo::id`] of the start that had written that value.
     pub recovered_from: u64,
 }
 
 /// What all members know of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the types of the other fields have comments")]
-pub struct Row {
+pub struct MemberRecord {
     pub node: NodeId,
     pub name: Arc<str>,
     /// Counts the data directories that have had this name, from 0.
     pub generation: u32,
     /// Random id of the node's data directory.
     pub data_dir_id: u128,
-    pub state: RowState,
-    pub intent: Register<Intent>,
+    pub state: MemberState,
+    pub intent: LwwRegister<Intent>,
     pub progress: Progress,
     /// Whether the node was ever seen to hold data. This never becomes false again.
     pub has_data: bool,
     /// The node's zone: nodes in one zone may fail together.
-    pub zone: Register<Arc<str>>,
+    pub zone: LwwRegister<Arc<str>>,
     /// The node's share of the partitions, relative to the weights of other nodes; at least 1.
-    pub weight: Register<u32>,
-    pub boot: RowStart,
+    pub weight: LwwRegister<u32>,
+    pub boot: BootInfo,
     pub watermark: Watermark,
     /// Whether the node was found running on an old image of its data directory. It then has to be replaced.
     pub is_rolled_back: bool,
 }
 
-impl Row {
+impl MemberRecord {
     /// The row of a node that has just joined, with default settings.
-    pub fn staged(name: Arc<str>, generation: u32, incarnation: u128, start: RowStart) -> Row {
+    pub fn staged(name: Arc<str>, generation: u32, incarnation: u128, start: BootInfo) -> MemberRecord {
         let node = NodeId::from_name(&name);
-        Row {
+        MemberRecord {
             node,
             name,
             generation,
             data_dir_id: incarnation,
-            state: RowState::Staged,
-            intent: Register::new(node, Intent::Stay),
+            state: MemberState::Staged,
+            intent: LwwRegister::new(node, Intent::Stay),
             progress: Progress::default(),
             has_data: false,
-            zone: Register::new(node, Arc::from("")),
-            weight: Register::new(node, 1),
+            zone: LwwRegister::new(node, Arc::from("")),
+            weight: LwwRegister::new(node, 1),
             boot: start,
             watermark: Watermark::default(),
             is_rolled_back: false,
@@ -199,7 +199,7 @@ impl Row {
 
     /// Whether the node is no longer a member.
     pub fn is_removed(&self) -> bool {
-        self.state == RowState::Removed
+        self.state == MemberState::Removed
     }
 
     /// Whether the node is known to have started. Only a node of the first layout has a row before its first start.
@@ -208,7 +208,7 @@ impl Row {
     }
 
     /// Merges another row of the same node.
-    pub fn merge(&mut self, other: Row) {
+    pub fn merge(&mut self, other: MemberRecord) {
         if (self.identity(), &self.name) < (other.identity(), &other.name) {
             *self = other;
         } else if self.identity() == other.identity() && self.name == other.name {
@@ -272,16 +272,16 @@ fn address(out: &mut Vec<u8>, address: SocketAddr) {
 
 /// All rows by node.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct MemberTable(BTreeMap<NodeId, Row>);
+pub struct MemberTable(BTreeMap<NodeId, MemberRecord>);
 
 impl MemberTable {
     /// The row of a node; `None` if the node never joined.
-    pub fn get(&self, node: NodeId) -> Option<&Row> {
+    pub fn get(&self, node: NodeId) -> Option<&MemberRecord> {
         self.0.get(&node)
     }
 
     /// The row of a node, to be changed. Changes must only move forward, as merges do.
-    pub(super) fn get_mut(&mut self, node: NodeId) -> Option<&mut Row> {
+    pub(super) fn get_mut(&mut self, node: NodeId) -> Option<&mut MemberRecord> {
         self.0.get_mut(&node)
     }
 
@@ -290,7 +290,7 @@ impl MemberTable {
     }
 
     /// All rows by node.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Row> {
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &MemberRecord> {
         self.0.values()
     }
 
@@ -305,7 +305,7 @@ impl MemberTable {
     }
 
     /// Merges the row of one node. A full table accepts no new node.
-    pub fn merge_record(&mut self, row: Row) {
+    pub fn merge_record(&mut self, row: MemberRecord) {
         let is_full = MAX_NODES <= self.0.len();
         match self.0.entry(row.node) {
             Entry::Occupied(mut known) => known.get_mut().merge(row),
@@ -334,8 +334,8 @@ impl MemberTable {
     }
 }
 
-impl FromIterator<Row> for MemberTable {
-    fn from_iter<I: IntoIterator<Item = Row>>(rows: I) -> MemberTable {
+impl FromIterator<MemberRecord> for MemberTable {
+    fn from_iter<I: IntoIterator<Item = MemberRecord>>(rows: I) -> MemberTable {
         let mut table = MemberTable::default();
         rows.into_iter().for_each(|row| table.merge_record(row));
         table
@@ -348,8 +348,8 @@ mod tests {
 
     use super::*;
 
-    fn register<T: Clone + std::fmt::Debug>(values: impl Strategy<Value = T>) -> impl Strategy<Value = Register<T>> {
-        (0..3_u64, 0..3_u64, values).prop_map(|(counter, setter, value)| Register {
+    fn register<T: Clone + std::fmt::Debug>(values: impl Strategy<Value = T>) -> impl Strategy<Value = LwwRegister<T>> {
+        (0..3_u64, 0..3_u64, values).prop_map(|(counter, setter, value)| LwwRegister {
             counter,
             writer: NodeId(setter),
             value,
@@ -357,16 +357,16 @@ mod tests {
     }
 
     /// Few different values, so that equal, older and conflicting rows all occur.
-    fn row() -> impl Strategy<Value = Row> {
+    fn row() -> impl Strategy<Value = MemberRecord> {
         let state = prop_oneof![
-            Just(RowState::Staged),
-            Just(RowState::Member),
-            Just(RowState::Leaving),
-            Just(RowState::Removed)
+            Just(MemberState::Staged),
+            Just(MemberState::Member),
+            Just(MemberState::Leaving),
+            Just(MemberState::Removed)
         ];
         let start =
             (0..3_u64, 0..3_u64, 0..2_u32, 1..3_u16, 1..3_u16).prop_map(|(count, stamp, moves, port, cores)| {
-                RowStart {
+                BootInfo {
                     count,
                     id: stamp,
                     address_version: moves,
@@ -376,26 +376,34 @@ mod tests {
                 }
             });
         let intent = prop_oneof![Just(Intent::Stay), Just(Intent::Leave), Just(Intent::Remove), Just(Intent::Replace)];
-        let marks = [Mark::None, Mark::Write, Mark::Transfer, Mark::Read, Mark::All];
+        let marks = [
+            CompletedStep::None,
+            CompletedStep::Write,
+            CompletedStep::Transfer,
+            CompletedStep::Read,
+            CompletedStep::All,
+        ];
         let progress = (0..3_u64, 0..2_u64, prop::sample::select(marks.to_vec()))
             .prop_map(|(number, hash, mark)| Progress { layout_id: LayoutId { number, hash }, completed: mark });
         let zone = register("[ab]".prop_map(Arc::from));
         let staged = (state, register(intent), progress, any::<(bool, bool)>());
         (0..3_u64, "[ab]", 0..2_u32, 0..2_u128, staged, zone, register(1..4_u32), start).prop_map(
-            |(node, name, generation, incarnation, (state, intent, progress, flags), zone, weight, start)| Row {
-                node: NodeId(node),
-                name: name.into(),
-                generation,
-                data_dir_id: incarnation,
-                state,
-                intent,
-                progress,
-                has_data: flags.0,
-                is_rolled_back: flags.1,
-                watermark: Watermark { current: start.address_version, ..Watermark::default() },
-                zone,
-                weight,
-                boot: start,
+            |(node, name, generation, incarnation, (state, intent, progress, flags), zone, weight, start)| {
+                MemberRecord {
+                    node: NodeId(node),
+                    name: name.into(),
+                    generation,
+                    data_dir_id: incarnation,
+                    state,
+                    intent,
+                    progress,
+                    has_data: flags.0,
+                    is_rolled_back: flags.1,
+                    watermark: Watermark { current: start.address_version, ..Watermark::default() },
+                    zone,
+                    weight,
+                    boot: start,
+                }
             },
         )
     }

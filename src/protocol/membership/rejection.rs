@@ -8,7 +8,7 @@ use sloop_wire::types::ClusterId;
 /// Why a node may not serve. Its data directory is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say it")]
-pub enum Refusal {
+pub enum NodeRejection {
     #[error(
         "this data directory is an old image of node \"{name}\": it was started {starts} times, but its cluster has \
          seen start {seen}. Writes acknowledged since would be lost. Start the newest data directory of the node; if \

@@ -7,12 +7,12 @@ use sloop_wire::types::NodeId;
 
 /// One order, until its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct OrderId(pub u64);
+pub struct CommandId(pub u64);
 
 /// An order of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
-pub enum Order {
+pub enum AdminCommand {
     /// Show the staged changes, and their results.
     Plan,
     /// Stage that a node hands over its data, and leaves.
@@ -35,16 +35,16 @@ pub enum Order {
 /// One staged change of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
-pub struct Staged {
+pub struct StagedChange {
     pub node: NodeId,
     pub name: Arc<str>,
-    pub kind: StagedChange,
+    pub kind: ChangeKind,
 }
 
 /// A change of one node, which the next commit makes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
-pub enum StagedChange {
+pub enum ChangeKind {
     /// The node joined, and gets its share of the partitions.
     Join,
     /// The node hands over its data, and leaves.
@@ -66,13 +66,13 @@ pub enum StagedChange {
 pub struct Plan {
     pub stored: LayoutId,
     pub pending: Option<LayoutId>,
-    pub staged: Vec<Staged>,
+    pub staged: Vec<StagedChange>,
     /// The load of every node in the present or the next layout.
     pub loads: Vec<PlannedLoad>,
     /// Number of copies of each partition in the next layout.
     pub replication_factor: usize,
     /// Why a commit would be refused; `None` if it would succeed.
-    pub error: Option<OrderRefused>,
+    pub error: Option<CommandError>,
 }
 
 /// The load of a node before and after the staged changes.
@@ -93,7 +93,7 @@ pub struct PlannedLoad {
 /// Why an order was refused. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages say it")]
-pub enum OrderRefused {
+pub enum CommandError {
     #[error("there is no such node: `sloop cluster status` lists all nodes")]
     NoSuchNode,
     #[error(

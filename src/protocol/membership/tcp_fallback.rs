@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sloop_wire::types::{Instant, NodeId};
 
-use super::io::{Effect, Note, Packet, Transport};
+use super::io::{Effect, MembershipEvent, Packet, Transport};
 use super::{Liveness, Membership};
 
 /// Replies must arrive over TCP alone for this long before the node reports it.
@@ -50,7 +50,7 @@ impl Membership {
         match transport {
             Transport::Udp => {
                 if detour.is_noted {
-                    self.effects.push(Effect::Event(Note::UdpWorks { name }));
+                    self.effects.push(Effect::Event(MembershipEvent::UdpWorks { name }));
                 }
                 self.detours.remove(&packet.sender);
             }
@@ -58,7 +58,7 @@ impl Membership {
                 let replied = *detour.replied.get_or_insert(self.now.instant);
                 if !detour.is_noted && replied + TCP_ALONE_MIN <= self.now.instant {
                     detour.is_noted = true;
-                    self.effects.push(Effect::Event(Note::UdpFails { name, address }));
+                    self.effects.push(Effect::Event(MembershipEvent::UdpFails { name, address }));
                 }
             }
         }

@@ -19,7 +19,7 @@ const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Why there is no certificate.
 #[derive(Debug, thiserror::Error)]
-pub enum AuthorityError {
+pub enum CaError {
     /// Not a name that a certificate can have.
     #[error("\"{0}\" is neither a host name nor an IP address")]
     Name(String),
@@ -29,63 +29,63 @@ pub enum AuthorityError {
 }
 
 /// A certificate authority.
-pub struct Authority {
+pub struct CertificateAuthority {
     key: KeyPair,
     params: CertificateParams,
 }
 
 /// A certificate and its private key, in PEM format.
-pub struct Issued {
+pub struct IssuedCertificate {
     /// The certificate.
     pub certificate: String,
     /// The key.
     pub key: String,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Creates an authority with a new key.
     ///
     /// # Errors
-    /// [`AuthorityError::Key`].
-    pub fn generate() -> Result<Authority, AuthorityError> {
-        Authority::new(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?)
+    /// [`CaError::Key`].
+    pub fn generate() -> Result<CertificateAuthority, CaError> {
+        CertificateAuthority::new(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?)
     }
 
     /// The authority with this private key, in PEM format.
     ///
     /// # Errors
-    /// [`AuthorityError::Key`].
-    pub fn with_key(pem: &str) -> Result<Authority, AuthorityError> {
-        Authority::new(KeyPair::from_pem(pem)?)
+    /// [`CaError::Key`].
+    pub fn with_key(pem: &str) -> Result<CertificateAuthority, CaError> {
+        CertificateAuthority::new(KeyPair::from_pem(pem)?)
     }
 
     /// The name follows from the key, so an authority keeps its name, and no two have the same.
-    fn new(key: KeyPair) -> Result<Authority, AuthorityError> {
+    fn new(key: KeyPair) -> Result<CertificateAuthority, CaError> {
         let mut params = valid_for(CA_VALIDITY);
         let id = hex::encode(&params.key_identifier(&key)[..4]);
         params.distinguished_name.push(DnType::CommonName, format!("sloop CA {id}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        Ok(Authority { key, params })
+        Ok(CertificateAuthority { key, params })
     }
 
     /// The certificate and the key of the authority itself.
     ///
     /// # Errors
-    /// [`AuthorityError::Key`].
-    pub fn self_signed(&self) -> Result<Issued, AuthorityError> {
+    /// [`CaError::Key`].
+    pub fn self_signed(&self) -> Result<IssuedCertificate, CaError> {
         let certificate = self.params.self_signed(&self.key)?.pem();
-        Ok(Issued { certificate, key: self.key.serialize_pem() })
+        Ok(IssuedCertificate { certificate, key: self.key.serialize_pem() })
     }
 
     /// Signs a new certificate with a new key. It is valid for these host names and IP addresses, and on the machine
     /// of the node.
     ///
     /// # Errors
-    /// [`AuthorityError`].
-    pub fn issue(&self, names: &[&str], valid: Duration) -> Result<Issued, AuthorityError> {
+    /// [`CaError`].
+    pub fn issue(&self, names: &[&str], valid: Duration) -> Result<IssuedCertificate, CaError> {
         if let Some(wrong) = names.iter().find(|name| !is_host(name)) {
-            return Err(AuthorityError::Name((*wrong).to_owned()));
+            return Err(CaError::Name((*wrong).to_owned()));
         }
         let mut all: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
         all.extend(LOOPBACK_NAMES.iter().filter(|own| !names.contains(own)).map(|&own| own.to_owned()));
@@ -98,7 +98,7 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let certificate = params.signed_by(&key, &Issuer::from_params(&self.params, &self.key))?;
-        Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
+        Ok(IssuedCertificate { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 }
 

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use sloop_wire::types::{CoreId, NodeId};
 
-use super::io::{Durable, Effect, Note};
-use super::order::OrderId;
-use super::row::{Mark, Progress, Row, RowState};
-use super::time::Alarm;
+use super::command::CommandId;
+use super::io::{Effect, MembershipEvent, PersistedState};
+use super::member_table::{CompletedStep, MemberRecord, MemberState, Progress};
+use super::timers::Alarm;
 use super::{ChangeStep, Layout, LayoutId, Membership};
 use crate::ring::LayoutNode;
 
@@ -32,7 +32,7 @@ pub(super) struct Writing {
     layouts: Layouts,
     progress: Progress,
     watermark: u32,
-    orders: Vec<OrderId>,
+    orders: Vec<CommandId>,
 }
 
 impl Layouts {
@@ -56,30 +56,30 @@ impl Layouts {
 }
 
 /// The step that a node with this mark has at least entered.
-pub(super) fn step_of(mark: Mark) -> ChangeStep {
+pub(super) fn step_of(mark: CompletedStep) -> ChangeStep {
     match mark {
-        Mark::None | Mark::Write => ChangeStep::Write,
-        Mark::Transfer => ChangeStep::Transfer,
-        Mark::Read | Mark::All => ChangeStep::Read,
+        CompletedStep::None | CompletedStep::Write => ChangeStep::Write,
+        CompletedStep::Transfer => ChangeStep::Transfer,
+        CompletedStep::Read | CompletedStep::All => ChangeStep::Read,
     }
 }
 
 /// The mark that a node makes at the end of a step.
-fn mark_after(step: ChangeStep) -> Mark {
+fn mark_after(step: ChangeStep) -> CompletedStep {
     match step {
-        ChangeStep::Write => Mark::Write,
-        ChangeStep::Transfer => Mark::Transfer,
-        ChangeStep::Read => Mark::Read,
+        ChangeStep::Write => CompletedStep::Write,
+        ChangeStep::Transfer => CompletedStep::Transfer,
+        ChangeStep::Read => CompletedStep::Read,
     }
 }
 
 /// The step that follows once all members have made this mark; `None` if the change is complete.
-fn step_after(mark: Mark) -> Option<ChangeStep> {
+fn step_after(mark: CompletedStep) -> Option<ChangeStep> {
     match mark {
-        Mark::None => Some(ChangeStep::Write),
-        Mark::Write => Some(ChangeStep::Transfer),
-        Mark::Transfer => Some(ChangeStep::Read),
-        Mark::Read | Mark::All => None,
+        CompletedStep::None => Some(ChangeStep::Write),
+        CompletedStep::Write => Some(ChangeStep::Transfer),
+        CompletedStep::Transfer => Some(ChangeStep::Read),
+        CompletedStep::Read | CompletedStep::All => None,
     }
 }
 
@@ -106,7 +106,7 @@ impl Membership {
             return;
         }
         let Some(step) = self.least_mark(pending.id()).and_then(step_after) else {
-            return self.adopt(Layouts { stored: pending, pending: None }, Mark::All);
+            return self.adopt(Layouts { stored: pending, pending: None }, CompletedStep::All);
         };
         // A node that was replaced during the change has no marks, so the others stay in their step until it has.
         if self.step < step {
@@ -116,8 +116,8 @@ impl Membership {
     }
 
     /// The lowest mark of all members that the change waits for; `None` if there are none.
-    fn least_mark(&self, stamp: LayoutId) -> Option<Mark> {
-        let mark_of = |node| self.rows.get(node).map_or(Mark::None, |row| row.progress.completed_for(stamp));
+    fn least_mark(&self, stamp: LayoutId) -> Option<CompletedStep> {
+        let mark_of = |node| self.rows.get(node).map_or(CompletedStep::None, |row| row.progress.completed_for(stamp));
         self.awaited().map(mark_of).min()
     }
 
@@ -129,11 +129,11 @@ impl Membership {
     }
 
     pub(super) fn is_removed(&self, node: NodeId) -> bool {
-        self.rows.get(node).is_some_and(Row::is_removed)
+        self.rows.get(node).is_some_and(MemberRecord::is_removed)
     }
 
     /// Sets the layouts that come into force as soon as they are durable.
-    pub(super) fn adopt(&mut self, layouts: Layouts, mark: Mark) {
+    pub(super) fn adopt(&mut self, layouts: Layouts, mark: CompletedStep) {
         (self.newest, self.mark, self.is_dirty) = (layouts, mark, true);
     }
 
@@ -149,7 +149,7 @@ impl Membership {
         if !is_known && !self.is_valid(layout, before.as_deref()) {
             return;
         }
-        self.adopt(Layouts { stored: Arc::clone(layout), pending: None }, Mark::All);
+        self.adopt(Layouts { stored: Arc::clone(layout), pending: None }, CompletedStep::All);
     }
 
     /// Another member has this pending layout.
@@ -163,8 +163,8 @@ impl Membership {
         if !known.is_none_or(wins) || !self.is_valid(layout, Some(&stored)) {
             return;
         }
-        self.effects.extend(known.map(|stamp| Effect::Event(Note::Outdone { layout_id: stamp })));
-        self.adopt(Layouts { stored, pending: Some(Arc::clone(layout)) }, Mark::None);
+        self.effects.extend(known.map(|stamp| Effect::Event(MembershipEvent::ChangeSuperseded { layout_id: stamp })));
+        self.adopt(Layouts { stored, pending: Some(Arc::clone(layout)) }, CompletedStep::None);
     }
 
     /// Whether this node may give up its pending layout for this rival. It may if no member can ever read by the
@@ -172,7 +172,7 @@ impl Membership {
     /// switched to the rival.
     fn may_give_up(&self, rival: LayoutId) -> bool {
         let others = self.awaited().filter(|node| *node != self.me).filter_map(|node| self.rows.get(node));
-        self.mark < Mark::Transfer || others.into_iter().any(|row| row.progress.layout_id == rival)
+        self.mark < CompletedStep::Transfer || others.into_iter().any(|row| row.progress.layout_id == rival)
     }
 
     fn is_valid(&mut self, layout: &Layout, before: Option<&Layout>) -> bool {
@@ -183,7 +183,7 @@ impl Membership {
             Some(before) => layout.validate(Some(before)),
         };
         let Err(rule) = checked else { return true };
-        self.effects.push(Effect::Event(Note::InvalidLayout { layout_id: layout.id(), rule }));
+        self.effects.push(Effect::Event(MembershipEvent::InvalidLayout { layout_id: layout.id(), rule }));
         false
     }
 
@@ -204,7 +204,7 @@ impl Membership {
         self.writing = Some(Writing { layouts: self.newest.clone(), progress: own.progress, watermark, orders });
         let (cluster, partitions, me) = (self.cluster, self.partitions, self.me);
         let Layouts { stored, pending } = self.newest.clone();
-        let durable = Durable {
+        let durable = PersistedState {
             cluster,
             context_key: self.context_key,
             partitions,
@@ -221,7 +221,7 @@ impl Membership {
         if !is_durable {
             (self.is_dirty, self.awaits_retry) = (true, true);
             self.orders.extend(orders);
-            self.effects.push(Effect::Event(Note::PersistFailed));
+            self.effects.push(Effect::Event(MembershipEvent::PersistFailed));
             return self.set(self.now.instant + PERSIST_RETRY, Alarm::Persist);
         }
         self.own_mut().watermark.current = watermark;
@@ -231,8 +231,8 @@ impl Membership {
         }
         if self.own().progress != progress {
             let Progress { layout_id: stamp, completed: mark } = progress;
-            if matches!(mark, Mark::Write | Mark::Transfer | Mark::Read) {
-                self.effects.push(Effect::Event(Note::Marked { layout_id: stamp, completed: mark }));
+            if matches!(mark, CompletedStep::Write | CompletedStep::Transfer | CompletedStep::Read) {
+                self.effects.push(Effect::Event(MembershipEvent::StepCompleted { layout_id: stamp, completed: mark }));
             }
             self.own_mut().progress = progress;
             self.digest = self.rows.digest();
@@ -257,11 +257,11 @@ impl Membership {
         self.reached.clear();
         if let Some(pending) = &self.layouts.pending {
             let (stamp, nodes) = (pending.id(), pending.nodes().len());
-            self.effects.push(Effect::Event(Note::Pending { layout_id: stamp, nodes }));
+            self.effects.push(Effect::Event(MembershipEvent::ChangeStarted { layout_id: stamp, nodes }));
         }
         if before.stored.id() != self.layouts.stored.id() {
             let (stamp, nodes) = (self.layouts.stored.id(), self.layouts.stored.nodes().len());
-            self.effects.push(Effect::Event(Note::Layout { layout_id: stamp, nodes }));
+            self.effects.push(Effect::Event(MembershipEvent::ChangeCompleted { layout_id: stamp, nodes }));
             self.noted_data = false;
             self.retire(&before.stored);
         }
@@ -269,19 +269,19 @@ impl Membership {
 
     /// Nodes that have a place in the stored layout become members.
     pub(super) fn mark_members(&mut self) {
-        let staged = self.nodes_in(&self.layouts.stored, RowState::Staged);
-        self.advance_rows(&staged, RowState::Member);
+        let staged = self.nodes_in(&self.layouts.stored, MemberState::Staged);
+        self.advance_rows(&staged, MemberState::Member);
     }
 
     /// Members that have lost their place hand over the data that they still hold.
     fn retire(&mut self, before: &Layout) {
-        let mut gone = self.nodes_in(before, RowState::Member);
+        let mut gone = self.nodes_in(before, MemberState::Member);
         gone.retain(|node| !self.layouts.has_place(*node));
-        self.advance_rows(&gone, RowState::Leaving);
+        self.advance_rows(&gone, MemberState::Leaving);
     }
 
     /// The nodes of a layout that are in this state, and have the data directory that the layout names.
-    fn nodes_in(&self, layout: &Layout, state: RowState) -> Vec<NodeId> {
+    fn nodes_in(&self, layout: &Layout, state: MemberState) -> Vec<NodeId> {
         let is_in = |placed: &&LayoutNode| {
             self.rows.get(placed.id).is_some_and(|row| row.state == state && row.data_dir_id == placed.data_dir_id)
         };
@@ -289,7 +289,7 @@ impl Membership {
     }
 
     /// Moves rows forward to a state.
-    pub(super) fn advance_rows(&mut self, nodes: &[NodeId], state: RowState) {
+    pub(super) fn advance_rows(&mut self, nodes: &[NodeId], state: MemberState) {
         for node in nodes {
             self.rows.get_mut(*node).expect("it is one of the rows").state = state;
         }
@@ -301,10 +301,11 @@ impl Membership {
     /// A node that leaves is removed once it holds nothing, and once no member can write to it any more.
     pub(super) fn end_leave(&mut self) {
         let stamp = self.layouts.stored.id();
-        let is_over = self.own().state == RowState::Leaving && 2 <= self.empty_reports;
-        let knows = |node| self.rows.get(node).is_some_and(|row| row.progress.completed_for(stamp) == Mark::All);
+        let is_over = self.own().state == MemberState::Leaving && 2 <= self.empty_reports;
+        let knows =
+            |node| self.rows.get(node).is_some_and(|row| row.progress.completed_for(stamp) == CompletedStep::All);
         if is_over && self.awaited().all(knows) {
-            self.advance_rows(&[self.me], RowState::Removed);
+            self.advance_rows(&[self.me], MemberState::Removed);
             self.has_news = true;
         }
     }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use sloop_wire::types::NodeId;
 
-use super::io::{Effect, Note};
-use super::row::Row;
+use super::io::{Effect, MembershipEvent};
+use super::member_table::MemberRecord;
 use super::{ChangeStep, Layout, Liveness, Membership, View};
 use crate::ring::{LayoutChange, Member};
 
@@ -16,7 +16,7 @@ impl Membership {
             return;
         }
         // A removed node stays in the view until it has no place in any layout.
-        let is_seen = |row: &&Row| !row.is_removed() || self.layouts.has_place(row.node);
+        let is_seen = |row: &&MemberRecord| !row.is_removed() || self.layouts.has_place(row.node);
         let members: Vec<Member> = self.rows.iter().filter(is_seen).map(|row| self.member(row)).collect();
         if self.view.as_ref().is_none_or(|view| view.members != members) {
             let found = |node: NodeId| members.binary_search_by_key(&node, |member| member.node).ok();
@@ -34,7 +34,7 @@ impl Membership {
                 // A member that appears for the first time, and is down, has not gone down.
                 if before.unwrap_or(Liveness::Down) != member.liveness {
                     let (name, liveness) = (Arc::clone(&member.name), member.liveness);
-                    self.effects.push(Effect::Event(Note::Liveness { name, liveness }));
+                    self.effects.push(Effect::Event(MembershipEvent::Liveness { name, liveness }));
                 }
             }
         }
@@ -67,7 +67,7 @@ impl Membership {
         Some(shown.cloned().unwrap_or_else(anew))
     }
 
-    fn member(&self, row: &Row) -> Member {
+    fn member(&self, row: &MemberRecord) -> Member {
         // A removed node that was only paused may still respond. It may lack data that it never copied, so it counts as
         // down.
         let is_removed = row.is_removed();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use sloop_wire::types::{Instant, NodeId};
 
 use super::Membership;
-use super::io::{Effect, Note, Packet, Transport};
+use super::io::{Effect, MembershipEvent, Packet, Transport};
 use super::swim::{self, PROBE_RTT};
 
 /// A loop that is later than this was held up, so its verdicts on other nodes wait.
@@ -38,7 +38,7 @@ impl Membership {
         if LATE_MIN < late {
             self.stretch = (self.stretch + 1).min(STRETCH_MAX);
             if VERDICT_WAIT_MAX < late {
-                self.effects.push(Effect::Event(Note::Late { delay: late }));
+                self.effects.push(Effect::Event(MembershipEvent::EventLoopStalled { delay: late }));
             }
         }
         // Alarms that are set in this loop are due later than now, or the loop would never end.

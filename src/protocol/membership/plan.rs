@@ -8,23 +8,23 @@ use sloop_wire::limits::MAX_NODES;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
-use super::marks::Layouts;
-use super::order::{OrderRefused, Plan, PlannedLoad, Staged, StagedChange};
-use super::row::{Intent, Row, RowState};
+use super::command::{ChangeKind, CommandError, Plan, PlannedLoad, StagedChange};
+use super::layout_change::Layouts;
+use super::member_table::{Intent, MemberRecord, MemberState};
 use super::{Layout, LayoutNode, Membership, layout_row};
 
 impl Membership {
     /// All staged changes, by node.
-    pub(super) fn staged(&self) -> Vec<Staged> {
+    pub(super) fn staged(&self) -> Vec<StagedChange> {
         let base = self.newest.newest();
         let mut all = Vec::new();
         for row in self.rows.iter() {
             let whats = match base.node(row.node) {
                 Some(placed) => staged_of_placed(row, placed),
-                None if self.joins(row) => vec![StagedChange::Join],
+                None if self.joins(row) => vec![ChangeKind::Join],
                 None => Vec::new(),
             };
-            all.extend(whats.into_iter().map(|what| Staged {
+            all.extend(whats.into_iter().map(|what| StagedChange {
                 node: row.node,
                 name: Arc::clone(&row.name),
                 kind: what,
@@ -34,8 +34,8 @@ impl Membership {
     }
 
     /// Whether the node responds, and waits for a place in a layout.
-    pub(super) fn joins(&self, row: &Row) -> bool {
-        row.state == RowState::Staged && !self.newest.has_place(row.node) && self.is_up(row.node)
+    pub(super) fn joins(&self, row: &MemberRecord) -> bool {
+        row.state == MemberState::Staged && !self.newest.has_place(row.node) && self.is_up(row.node)
     }
 
     /// The rows of the next layout, with all staged changes, or with the joins only.
@@ -79,40 +79,40 @@ impl Membership {
     }
 
     /// Checks whether the staged changes can be committed.
-    pub(super) fn check_commit(&self, staged: &[Staged], rows: &[LayoutNode]) -> Result<(), OrderRefused> {
+    pub(super) fn check_commit(&self, staged: &[StagedChange], rows: &[LayoutNode]) -> Result<(), CommandError> {
         if let Some(pending) = &self.newest.pending {
-            return Err(OrderRefused::ChangeInProgress { pending: pending.id() });
+            return Err(CommandError::ChangeInProgress { pending: pending.id() });
         }
         if staged.is_empty() {
-            return Err(OrderRefused::NothingStaged);
+            return Err(CommandError::NothingStaged);
         }
-        for Staged { node, name, kind: what } in staged {
+        for StagedChange { node, name, kind: what } in staged {
             let (is_up, name) = (self.is_up(*node), Arc::clone(name));
             match what {
-                StagedChange::Remove if is_up && !self.is_removed(*node) => return Err(OrderRefused::StillUp { name }),
-                StagedChange::Replace { has_joined: false } if is_up => return Err(OrderRefused::StillUp { name }),
-                StagedChange::Replace { has_joined: false } => return Err(OrderRefused::ReplacementMissing { name }),
+                ChangeKind::Remove if is_up && !self.is_removed(*node) => return Err(CommandError::StillUp { name }),
+                ChangeKind::Replace { has_joined: false } if is_up => return Err(CommandError::StillUp { name }),
+                ChangeKind::Replace { has_joined: false } => return Err(CommandError::ReplacementMissing { name }),
                 _ => {}
             }
         }
         let base = self.newest.newest();
         let (left, n) = (rows.len(), base.replication().n);
         if left == 0 || left < base.replica_count().min(usize::from(n)) {
-            return Err(OrderRefused::TooFewNodes { left, n });
+            return Err(CommandError::TooFewNodes { left, n });
         }
         let leaves: BTreeSet<NodeId> = removals(staged).collect();
         let nodes: BTreeSet<NodeId> = base.nodes().iter().chain(rows).map(|row| row.id).collect();
         let awaited = nodes.into_iter().filter(|node| !leaves.contains(node) && !self.is_removed(*node));
         let silent: Vec<String> = awaited.filter(|node| !self.is_up(*node)).map(|node| self.name_of(node)).collect();
         if !silent.is_empty() {
-            return Err(OrderRefused::Unresponsive { names: silent });
+            return Err(CommandError::Unresponsive { names: silent });
         }
         self.check_lost(&leaves)
     }
 
     /// Checks whether every partition keeps a copy for the next owners, if these nodes leave without handing over their
     /// data.
-    pub(super) fn check_lost(&self, leaves: &BTreeSet<NodeId>) -> Result<(), OrderRefused> {
+    pub(super) fn check_lost(&self, leaves: &BTreeSet<NodeId>) -> Result<(), CommandError> {
         let base = &self.newest.stored;
         let is_source = |row: &LayoutNode| {
             let has_its_data = self.rows.get(row.id).is_some_and(|own| own.data_dir_id == row.data_dir_id);
@@ -121,13 +121,13 @@ impl Membership {
         let sources: Vec<bool> = base.nodes().iter().map(is_source).collect();
         let has_source = |partition| base.replica_indices(partition).iter().any(|row| sources[usize::from(*row)]);
         let lost = (0..base.partitions()).filter(|partition| !has_source(Partition(*partition))).count();
-        if lost == 0 { Ok(()) } else { Err(OrderRefused::LosesData { partitions: count(lost) }) }
+        if lost == 0 { Ok(()) } else { Err(CommandError::LosesData { partitions: count(lost) }) }
     }
 
     /// Checks whether the change in flight can end without these nodes. Each partition needs an owner that gets all of
     /// its data. New owners copy from all previous ones. Without a new owner, enough previous owners must stay that one
     /// of them has each acknowledged write.
-    pub(super) fn check_owners_left(&self, leaves: &BTreeSet<NodeId>) -> Result<(), OrderRefused> {
+    pub(super) fn check_owners_left(&self, leaves: &BTreeSet<NodeId>) -> Result<(), CommandError> {
         let Layouts { stored, pending: Some(pending) } = &self.newest else { return Ok(()) };
         let stays = |node: &NodeId| !leaves.contains(node) && !self.is_removed(*node);
         let is_safe = |partition| {
@@ -141,7 +141,7 @@ impl Membership {
         let unsafe_count = (0..pending.partitions()).filter(|partition| !is_safe(Partition(*partition))).count();
         match unsafe_count {
             0 => Ok(()),
-            partitions => Err(OrderRefused::LosesReplicas { partitions: count(partitions) }),
+            partitions => Err(CommandError::LosesReplicas { partitions: count(partitions) }),
         }
     }
 
@@ -151,40 +151,40 @@ impl Membership {
 }
 
 /// Nodes that are to leave without handing over their data.
-pub(super) fn removals(staged: &[Staged]) -> impl Iterator<Item = NodeId> {
-    staged.iter().filter(|staged| staged.kind == StagedChange::Remove).map(|staged| staged.node)
+pub(super) fn removals(staged: &[StagedChange]) -> impl Iterator<Item = NodeId> {
+    staged.iter().filter(|staged| staged.kind == ChangeKind::Remove).map(|staged| staged.node)
 }
 
 /// Whether the node loses its place.
-fn loses_place(row: &Row, placed: &LayoutNode) -> bool {
+fn loses_place(row: &MemberRecord, placed: &LayoutNode) -> bool {
     let is_same = row.data_dir_id == placed.data_dir_id;
     let loses = match row.intent.value {
         Intent::Leave => is_same,
         Intent::Remove => true,
         Intent::Stay | Intent::Replace => false,
     };
-    loses || row.state == RowState::Removed
+    loses || row.state == MemberState::Removed
 }
 
 /// The staged changes of a node that has a place in the newest layout.
-fn staged_of_placed(row: &Row, placed: &LayoutNode) -> Vec<StagedChange> {
+fn staged_of_placed(row: &MemberRecord, placed: &LayoutNode) -> Vec<ChangeKind> {
     let is_same = row.data_dir_id == placed.data_dir_id;
     match row.intent.value {
-        _ if row.state == RowState::Removed => return vec![StagedChange::Remove],
-        Intent::Leave if is_same => return vec![StagedChange::Leave],
+        _ if row.state == MemberState::Removed => return vec![ChangeKind::Remove],
+        Intent::Leave if is_same => return vec![ChangeKind::Leave],
         // Also if an empty directory was to replace the node, and has died too.
-        Intent::Remove => return vec![StagedChange::Remove],
+        Intent::Remove => return vec![ChangeKind::Remove],
         _ => {}
     }
     let mut all = Vec::new();
     if !is_same || row.intent.value == Intent::Replace {
-        all.push(StagedChange::Replace { has_joined: !is_same });
+        all.push(ChangeKind::Replace { has_joined: !is_same });
     }
     if row.weight.value != placed.weight {
-        all.push(StagedChange::Weight { from: placed.weight, to: row.weight.value });
+        all.push(ChangeKind::Weight { from: placed.weight, to: row.weight.value });
     }
     if row.zone.value != placed.zone {
-        all.push(StagedChange::Zone { from: Arc::clone(&placed.zone), to: Arc::clone(&row.zone.value) });
+        all.push(ChangeKind::Zone { from: Arc::clone(&placed.zone), to: Arc::clone(&row.zone.value) });
     }
     all
 }

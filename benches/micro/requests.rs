@@ -57,7 +57,7 @@ impl Node {
             let ClientRequest::Single(request) = decode_request(Frame::owned(frame)).unwrap() else {
                 unreachable!("a single request")
             };
-            let held = self.engine.held(request.key().unwrap());
+            let held = self.engine.cached(request.key().unwrap());
             let deadline = NOW.instant + DEFAULT_TIMEOUT;
             self.feed(Input::Request { id: RequestId(id), request, held, deadline });
         }

@@ -9,9 +9,9 @@ use sloop_protocol::causality::{Supersedes, VersionSet};
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Append, Change};
 use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
-use sloop_store::wal::log::LogConfig;
+use sloop_store::wal::log::WalConfig;
 use sloop_store::wal::record::put_append;
-use sloop_store::wal::{Life, SegmentId, SpareSegment};
+use sloop_store::wal::{SegmentId, SegmentSalt, SpareSegment};
 use sloop_store::{Engine, EngineConfig, Lookup};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::ring::Ring;
@@ -20,7 +20,7 @@ use sloop_wire::types::CoreId;
 use crate::samples::{VALUE_BYTES, dot, key, siblings, write};
 
 const MIB: u64 = 1_024 * 1_024;
-pub(crate) const LIFE: Life = Life(7);
+pub(crate) const LIFE: SegmentSalt = SegmentSalt(7);
 
 /// Number of writes in one group commit.
 const BATCH: usize = 256;
@@ -34,22 +34,22 @@ fn append(n: usize, bytes: usize) -> Append {
 }
 
 pub(crate) fn engine() -> Engine {
-    let log = LogConfig {
+    let log = WalConfig {
         id: LogId { start: 1, core: CoreId(0) },
-        write_bytes_max: 4 * 1_024 * 1_024,
-        segment_bytes_min: 64 * MIB,
-        segment_bytes_max: 64 * MIB,
-        retry: Duration::from_secs(1),
+        max_write_bytes: 4 * 1_024 * 1_024,
+        min_segment_bytes: 64 * MIB,
+        max_segment_bytes: 64 * MIB,
+        retry_delay: Duration::from_secs(1),
     };
     let config = EngineConfig {
-        memtable_bytes_max: 64 * MIB,
-        queue_bytes_max: 16 * MIB,
+        max_memtable_bytes: 64 * MIB,
+        max_queue_bytes: 16 * MIB,
         cache_bytes: 16 * MIB,
         flush_bytes: 16 * MIB,
         flush_age: Duration::from_secs(300),
-        log_bytes_max: 64 * MIB,
-        operations_max: 65_536,
-        retry: Duration::from_secs(1),
+        max_log_bytes: 64 * MIB,
+        dedup_capacity: 65_536,
+        retry_delay: Duration::from_secs(1),
         ring: Ring::new(DEFAULT_PARTITIONS),
         seed: 7,
         log,

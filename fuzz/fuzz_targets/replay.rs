@@ -18,9 +18,9 @@ use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Append, Change, Hint};
 use sloop_protocol::merkle::LeafDelta;
 use sloop_store::keyspace::{hint_key, hint_prefix};
-use sloop_store::recovery::{DamagedPartitions, recover};
-use sloop_store::wal::log::{Log, LogConfig};
-use sloop_store::wal::record::{Record, Statement};
+use sloop_store::recovery::{CorruptPartitions, recover};
+use sloop_store::wal::log::{Log, WalConfig};
+use sloop_store::wal::record::{Record, BatchHeader};
 use sloop_store::wal::segment::{BLOCK, Header, Life, SegmentId, SpareSegment};
 use sloop_store::wal::{SegmentFile, replay};
 use sloop_store::{Flush, Known, Place};
@@ -65,7 +65,7 @@ fn spoiled(appends: u8, edits: &[u8]) {
             if files == whole {
                 assert_eq!(records.len(), appended.len(), "nothing was spoiled");
             }
-            let flush = recover(&replayed, ring(), 2, 7, &mut DamagedPartitions::default(), |_| Ok(None), |_| Ok(None))
+            let flush = recover(&replayed, ring(), 2, 7, &mut CorruptPartitions::default(), |_| Ok(None), |_| Ok(None))
                 .expect("each key's first write told its whole set");
             assert_eq!(hints(&flush), hints_of(&appended[..records.len()]), "the newest of each");
         }
@@ -120,7 +120,7 @@ fn hints_of(appended: &[Append]) -> Hints {
 /// Creates a log with a few records of two keys. Each write has two records, and segments fill up.
 fn written(appends: u8) -> (BTreeMap<SegmentId, Vec<u8>>, Vec<Append>) {
     let block = BLOCK as u64;
-    let config = LogConfig {
+    let config = WalConfig {
         id: LOG,
         write_bytes_max: 1024,
         segment_bytes_min: 3 * block,
@@ -250,7 +250,7 @@ fn forged(mut bytes: &[u8]) {
     let size = 16 * BLOCK as u64;
     let header = Header { life, log: LOG, index: 0, first: AppendId(1), bytes: size, synced: AppendId(0) };
     header.put(&mut segment);
-    let statement = Statement { life, log: LOG, next: AppendId(1), synced: AppendId(0) };
+    let statement = BatchHeader { life, log: LOG, next: AppendId(1), synced: AppendId(0) };
     statement.put(&mut segment);
     let mut sequence = 0_u64;
     while let Some((&[kind, high, low], rest)) = bytes.split_first_chunk() {
@@ -263,7 +263,7 @@ fn forged(mut bytes: &[u8]) {
     segment.resize(segment.len().next_multiple_of(BLOCK).max(16 * BLOCK), 0);
     let file = SegmentFile { id: SegmentId(0), bytes: segment.into() };
     if let Ok(replayed) = replay(&[file], &Known::default()) {
-        let _ = recover(&replayed, ring(), 2, 7, &mut DamagedPartitions::default(), |_| Ok(None), |_| Ok(None));
+        let _ = recover(&replayed, ring(), 2, 7, &mut CorruptPartitions::default(), |_| Ok(None), |_| Ok(None));
     }
 }
 

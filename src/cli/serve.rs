@@ -32,7 +32,7 @@ use sloop_runtime::entropy;
 use sloop_runtime::metrics::heartbeat::{Heartbeats, LATE_PERIOD};
 use sloop_runtime::start::config::NodeConfig;
 use sloop_runtime::start::node::Node;
-use sloop_runtime::storage::data_dir::Founding;
+use sloop_runtime::storage::data_dir::NewIdentity;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use tokio::process::Command;
@@ -435,10 +435,10 @@ fn membership_config(
         context_key: identity.context_key,
         partitions: identity.partitions,
         name: config.name.as_str().into(),
-        data_dir_id: identity.incarnation,
+        data_dir_id: identity.data_dir_id,
         boot: BootInfo {
-            count: identity.starts,
-            id: identity.stamp,
+            count: identity.boot_count,
+            id: identity.boot_id,
             address_version: 0,
             address: wants.address,
             http: wants.http,
@@ -454,7 +454,7 @@ fn membership_config(
     }
 }
 
-fn node_config(config: &Config, founding: Founding, guard: watch::Receiver<Guard>) -> NodeConfig {
+fn node_config(config: &Config, founding: NewIdentity, guard: watch::Receiver<Guard>) -> NodeConfig {
     NodeConfig {
         name: config.name.clone(),
         data_dir: config.data_dir.clone(),

@@ -9,7 +9,7 @@ use sloop_wire::types::{Key, NodeId, OperationId};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use super::config::{Nodes, Options};
+use super::config::{ClientConfig, IntoAddrs};
 use super::connection::{self, JOBS_MAX};
 use super::error::{Error, Result};
 use super::hedge::Hedges;
@@ -26,7 +26,7 @@ pub struct Client {
 
 #[derive(Debug)]
 pub(super) struct Shared {
-    pub(super) options: Options,
+    pub(super) options: ClientConfig,
     pub(super) ids: Ids,
     pub(super) links: watch::Receiver<Arc<Links>>,
     pub(super) commands: mpsc::Sender<Command>,
@@ -35,14 +35,14 @@ pub(super) struct Shared {
 
 /// The versions of a key on one of its owners.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OwnerCopies {
+pub struct ReplicaState {
     /// The owner's name.
     pub name: String,
     /// Its versions of the key, tombstones included, or the error if it does not respond.
-    pub copies: Result<VersionList>,
+    pub versions: Result<VersionList>,
 }
 
-impl Options {
+impl ClientConfig {
     /// Connects to the first node that accepts the handshake.
     ///
     /// # Errors
@@ -51,8 +51,8 @@ impl Options {
         let ids = Ids::new()?;
         // The client reaches other nodes at addresses that it learns from the ring.
         #[cfg(feature = "tls")]
-        if let Some(trust) = self.trust.take() {
-            self.trust = Some(trust.for_hosts(self.nodes.iter().map(String::as_str)));
+        if let Some(trust) = self.tls.take() {
+            self.tls = Some(trust.for_hosts(self.nodes.iter().map(String::as_str)));
         }
         let connection = connection::connect(&self, 0, Vec::new()).await?;
         self.cluster = Some(connection.cluster());
@@ -70,16 +70,16 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Connection`] if no node can be reached, [`Error::Failure`] if a node refuses.
-    pub async fn connect(nodes: impl Nodes) -> Result<Client> {
-        Options::new(nodes).connect().await
+    pub async fn connect(nodes: impl IntoAddrs) -> Result<Client> {
+        ClientConfig::new(nodes).connect().await
     }
 
-    /// Reads the versions of a key on one node, tombstones included. [`Client::copies_by_owner`] reads those of all
+    /// Reads the versions of a key on one node, tombstones included. [`Client::replica_states`] reads those of all
     /// owners.
     ///
     /// # Errors
     /// Any [`Error`].
-    pub async fn siblings(&self, key: impl AsRef<[u8]>) -> Result<VersionList> {
+    pub async fn local_versions(&self, key: impl AsRef<[u8]>) -> Result<VersionList> {
         match self.request(Request::Siblings(Key::new(key)?)).await? {
             Reply::Siblings(copies) => Ok(copies),
             other => Err(Error::unexpected("a siblings request", &other)),
@@ -91,7 +91,7 @@ impl Client {
     ///
     /// # Errors
     /// Any [`Error`] if no node returns the ring. An owner that does not respond has its error in the result.
-    pub async fn copies_by_owner(&self, key: impl AsRef<[u8]>) -> Result<Vec<OwnerCopies>> {
+    pub async fn replica_states(&self, key: impl AsRef<[u8]>) -> Result<Vec<ReplicaState>> {
         let key = Key::new(key)?;
         let ring = self.ring().await?;
         let is_alone = ring.nodes.len() == 1;
@@ -104,10 +104,10 @@ impl Client {
                 // port.
                 let own = if is_alone { Ok(client) } else { client.of_node(&node).await };
                 let copies = match own {
-                    Ok(client) => client.siblings(key).await,
+                    Ok(client) => client.local_versions(key).await,
                     Err(error) => Err(error),
                 };
-                (at, OwnerCopies { name: node.name, copies })
+                (at, ReplicaState { name: node.name, versions: copies })
             });
         }
         let mut all = tasks.join_all().await;
@@ -160,7 +160,7 @@ impl Client {
             return Err(failed("its address is unknown: set `advertise` on that node"));
         }
         let nodes = vec![node.address.to_string()];
-        let options = Options { nodes, core: None, routing: false, ..self.shared.options.clone() };
+        let options = ClientConfig { nodes, core: None, routing: false, ..self.shared.options.clone() };
         let client = options.connect().await?;
         let is_it = client.shared.links.borrow().home.is_some_and(|home| home.node == node.id);
         if is_it { Ok(client) } else { Err(failed("another node responds at its address")) }

@@ -31,7 +31,7 @@ use super::error::Result;
 /// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub struct Options {
+pub struct ClientConfig {
     /// Addresses of nodes, `host:port`. The client tries them in this order, giving each a head start of 250 ms, and
     /// learns the other nodes from the cluster.
     pub nodes: Vec<String>,
@@ -39,7 +39,7 @@ pub struct Options {
     pub token: Token,
     /// The CAs that sign the nodes' certificates. `None` connects without TLS.
     #[cfg(feature = "tls")]
-    pub(super) trust: Option<ClientTls>,
+    pub(super) tls: Option<ClientTls>,
     /// The cluster of the first connection. Later, a node at the same address may belong to another cluster.
     pub(super) cluster: Option<ClusterId>,
     /// Use only this core of each node. `None` uses the core that owns the key.
@@ -47,7 +47,7 @@ pub struct Options {
     /// Whether to send requests directly to an owner of the key. Otherwise the first node forwards all requests.
     pub routing: bool,
     /// How often the client requests the ring. It also does so when it loses a connection.
-    pub ring_interval: Duration,
+    pub ring_refresh_interval: Duration,
     /// Time for an operation, retries included. [`Operation::deadline`](super::Operation::deadline) sets it for one
     /// operation. The node gets nine tenths of this time, so that its own error, which has numbers, arrives before the
     /// client gives up.
@@ -61,19 +61,19 @@ pub struct Options {
     pub hedge_percent: u8,
 }
 
-impl Options {
+impl ClientConfig {
     /// The defaults: 5 seconds for an operation, 2 for connecting, a new ring every 3 seconds, operation ids, and no
     /// token.
-    pub fn new(nodes: impl Nodes) -> Options {
-        Options {
-            nodes: nodes.addresses(),
+    pub fn new(nodes: impl IntoAddrs) -> ClientConfig {
+        ClientConfig {
+            nodes: nodes.into_addrs(),
             token: Token::default(),
             #[cfg(feature = "tls")]
-            trust: None,
+            tls: None,
             cluster: None,
             core: None,
             routing: true,
-            ring_interval: Duration::from_secs(3),
+            ring_refresh_interval: Duration::from_secs(3),
             deadline: DEFAULT_TIMEOUT,
             connect_timeout: Duration::from_secs(2),
             operation_ids: true,
@@ -106,55 +106,55 @@ impl Options {
     /// [`Error::Certificate`](super::Error::Certificate) if the file has no certificates.
     #[cfg(feature = "tls")]
     pub fn set_tls_ca(&mut self, ca: impl AsRef<Path>) -> Result<()> {
-        self.set_trust(ClientTls::load(ca.as_ref())?);
+        self.set_tls(ClientTls::load(ca.as_ref())?);
         Ok(())
     }
 
     /// Like [`Options::set_tls_ca`], with certificates that are already loaded.
     #[cfg(feature = "tls")]
-    pub fn set_trust(&mut self, trust: ClientTls) {
-        self.trust = Some(trust);
+    pub fn set_tls(&mut self, trust: ClientTls) {
+        self.tls = Some(trust);
     }
 }
 
 /// Addresses of nodes: one text with commas, or several texts.
-pub trait Nodes {
+pub trait IntoAddrs {
     /// The addresses, `host:port`.
-    fn addresses(self) -> Vec<String>;
+    fn into_addrs(self) -> Vec<String>;
 }
 
-impl Nodes for &str {
-    fn addresses(self) -> Vec<String> {
+impl IntoAddrs for &str {
+    fn into_addrs(self) -> Vec<String> {
         self.split(',').map(|node| node.trim().to_owned()).collect()
     }
 }
 
-impl Nodes for &String {
-    fn addresses(self) -> Vec<String> {
-        self.as_str().addresses()
+impl IntoAddrs for &String {
+    fn into_addrs(self) -> Vec<String> {
+        self.as_str().into_addrs()
     }
 }
 
-impl Nodes for String {
-    fn addresses(self) -> Vec<String> {
-        self.as_str().addresses()
+impl IntoAddrs for String {
+    fn into_addrs(self) -> Vec<String> {
+        self.as_str().into_addrs()
     }
 }
 
-impl<S: AsRef<str>, const N: usize> Nodes for [S; N] {
-    fn addresses(self) -> Vec<String> {
-        self.iter().flat_map(|nodes| nodes.as_ref().addresses()).collect()
+impl<S: AsRef<str>, const N: usize> IntoAddrs for [S; N] {
+    fn into_addrs(self) -> Vec<String> {
+        self.iter().flat_map(|nodes| nodes.as_ref().into_addrs()).collect()
     }
 }
 
-impl<S: AsRef<str>> Nodes for &[S] {
-    fn addresses(self) -> Vec<String> {
-        self.iter().flat_map(|nodes| nodes.as_ref().addresses()).collect()
+impl<S: AsRef<str>> IntoAddrs for &[S] {
+    fn into_addrs(self) -> Vec<String> {
+        self.iter().flat_map(|nodes| nodes.as_ref().into_addrs()).collect()
     }
 }
 
-impl<S: AsRef<str>> Nodes for Vec<S> {
-    fn addresses(self) -> Vec<String> {
-        self.as_slice().addresses()
+impl<S: AsRef<str>> IntoAddrs for Vec<S> {
+    fn into_addrs(self) -> Vec<String> {
+        self.as_slice().into_addrs()
     }
 }

@@ -22,7 +22,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
-use super::config::Options;
+use super::config::ClientConfig;
 use super::error::{Error, Result};
 use super::failover::{is_unreachable, race};
 use super::ring::Target;
@@ -99,7 +99,7 @@ struct Pending {
 /// others. A node that has not responded after 250 ms no longer delays the next one.
 ///
 /// The search ends if a node refuses the token or the version, because the other nodes would refuse them, too.
-pub(super) async fn connect(options: &Options, start: usize, others: Vec<String>) -> Result<Connection> {
+pub(super) async fn connect(options: &ClientConfig, start: usize, others: Vec<String>) -> Result<Connection> {
     let nodes = options.nodes.len();
     let named = (start..start + nodes).map(|at| at % nodes).map(|at| (Some(at), options.nodes[at].clone()));
     let others = others.into_iter().filter(|node| !options.nodes.contains(node)).map(|node| (None, node));
@@ -128,7 +128,7 @@ fn is_final(error: &Error) -> bool {
 
 /// Connects to one `host:port`. If the name has several addresses, the first to accept the handshake wins.
 pub(super) async fn connect_to(
-    options: &Options,
+    options: &ClientConfig,
     place: Option<usize>,
     address: String,
     core: Option<CoreId>,
@@ -177,7 +177,12 @@ async fn within<T>(limit: Duration, operation: impl Future<Output = io::Result<T
 
 type Shaken = std::result::Result<(Socket, Welcome, BytesMut), ServerError>;
 
-async fn shake_hands(options: &Options, node: &str, address: SocketAddr, core: Option<CoreId>) -> io::Result<Shaken> {
+async fn shake_hands(
+    options: &ClientConfig,
+    node: &str,
+    address: SocketAddr,
+    core: Option<CoreId>,
+) -> io::Result<Shaken> {
     let socket = TcpStream::connect(address).await?;
     socket.set_nodelay(true)?;
     SockRef::from(&socket).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;

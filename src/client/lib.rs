@@ -29,9 +29,9 @@ pub use sloop_wire::message::{
 pub use sloop_wire::pager::{Cursor, CursorError};
 pub use sloop_wire::types::{Key, OperationId, Value};
 
-pub use self::client::{Client, OwnerCopies};
-pub use self::config::{Nodes, Options};
+pub use self::client::{Client, ReplicaState};
+pub use self::config::{ClientConfig, IntoAddrs};
 pub use self::error::{Error, Result};
 pub use self::operation::{Entry, Operation};
 pub use self::scan::Listing;
-pub use self::update::{Change, Stored};
+pub use self::update::{Change, Mergeable};

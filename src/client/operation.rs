@@ -147,7 +147,7 @@ impl Entry {
     }
 
     /// When the last sibling expires; `None` if one of them never does, or if the key is absent. Pass it to
-    /// [`Operation::until`] to replace the siblings without changing how long the key lives.
+    /// [`Operation::expires_at`] to replace the siblings without changing how long the key lives.
     pub fn expires_at(&self) -> Option<SystemTime> {
         let mut last = None;
         for sibling in self.siblings() {
@@ -162,23 +162,23 @@ impl Entry {
     }
 
     /// How many copies have responded.
-    pub fn level(&self) -> QuorumReport {
+    pub fn quorum_report(&self) -> QuorumReport {
         self.found.quorum
     }
 
     /// The names of the owners that have responded, if the read asked for [`names`](super::Operation::names).
-    pub fn owners(&self) -> &[String] {
+    pub fn replica_names(&self) -> &[String] {
         &self.found.replica_names
     }
 }
 
 impl Operation<Entry> {
-    /// Asks which owners respond to a read. [`Entry::owners`] has their names.
-    pub fn names(self) -> Operation<Entry> {
+    /// Asks which owners respond to a read. [`Entry::replica_names`] has their names.
+    pub fn with_replica_names(self) -> Operation<Entry> {
         self.with_terms(|terms| terms.replica_names = true)
     }
 
-    /// Accepts a read that is at most this stale, if the quorum does not respond in time. [`Entry::level`] says how
+    /// Accepts a read that is at most this stale, if the quorum does not respond in time. [`Entry::quorum_report`] says how
     /// stale the read can be. [`Duration::MAX`] accepts everything.
     pub fn staleness(self, most: Duration) -> Operation<Entry> {
         let stale_ms = u32::try_from(most.as_millis()).unwrap_or(RequestOptions::ANY_STALENESS);
@@ -232,7 +232,7 @@ impl Operation<WriteResult> {
 
     /// Lets the value expire at this time, by the clocks of the nodes. If that time has passed, the put fails with
     /// [`Failure::AlreadyExpired`](super::Failure::AlreadyExpired), and the key keeps its value.
-    pub fn until(self, time: SystemTime) -> Operation<WriteResult> {
+    pub fn expires_at(self, time: SystemTime) -> Operation<WriteResult> {
         let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
         let time = WallTime(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX));
         self.with_terms(|terms| terms.expiry = Some(Expiry::At(time)))

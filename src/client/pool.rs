@@ -10,7 +10,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use super::config::Options;
+use super::config::ClientConfig;
 use super::connection::{Connection, JOBS_MAX, Job, Remote, connect, connect_to};
 use super::error::{Error, Result};
 use super::ring::{Map, Target, is_nowhere};
@@ -42,7 +42,7 @@ enum Done {
 }
 
 pub(super) struct Driver {
-    options: Options,
+    options: ClientConfig,
     commands: mpsc::Receiver<Command>,
     published: watch::Sender<Arc<Links>>,
     links: Links,
@@ -68,7 +68,7 @@ pub(super) struct Driver {
 
 impl Driver {
     pub(super) fn new(
-        options: Options,
+        options: ClientConfig,
         first: Connection,
         commands: mpsc::Receiver<Command>,
         published: watch::Sender<Arc<Links>>,
@@ -279,7 +279,7 @@ impl Driver {
     /// Requests the ring from another node than last time.
     fn look(&mut self) {
         let now = Instant::now();
-        (self.looked_at, self.looks_at) = (now, now + self.options.ring_interval);
+        (self.looked_at, self.looks_at) = (now, now + self.options.ring_refresh_interval);
         if self.is_looking || !self.options.routing || self.options.core.is_some() {
             return;
         }

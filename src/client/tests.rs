@@ -11,7 +11,7 @@ mod siblings;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use sloop_testkit::{Cluster, Fault, Node, ReceivedRequest, ignore_stalls};
+use sloop_testkit::{Fault, ReceivedRequest, TestCluster, TestNode, ignore_stalls};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
@@ -20,25 +20,25 @@ use super::*;
 const VALUE_MAX: usize = 10 * 1024 * 1024;
 const LIMIT: Duration = Duration::from_secs(30);
 
-async fn pair() -> (Node, Client) {
+async fn pair() -> (TestNode, Client) {
     ignore_stalls();
-    let node = Node::start().await.unwrap();
+    let node = TestNode::start().await.unwrap();
     let client = Client::connect(node.addr()).await.unwrap();
     (node, client)
 }
 
-async fn with(node: &Node, change: impl FnOnce(&mut Options)) -> Client {
+async fn with(node: &TestNode, change: impl FnOnce(&mut ClientConfig)) -> Client {
     ignore_stalls();
-    let mut options = Options::new(node.addr());
+    let mut options = ClientConfig::new(node.addr());
     change(&mut options);
     options.connect().await.unwrap()
 }
 
 /// A cluster of so many nodes of so many cores, and a client that was told of the first.
-async fn cluster(nodes: usize, cores: u16, change: impl FnOnce(&mut Options)) -> (Cluster, Client) {
+async fn cluster(nodes: usize, cores: u16, change: impl FnOnce(&mut ClientConfig)) -> (TestCluster, Client) {
     ignore_stalls();
-    let cluster = Cluster::start(nodes, cores).await.unwrap();
-    let mut options = Options::new(cluster.addr(0));
+    let cluster = TestCluster::start(nodes, cores).await.unwrap();
+    let mut options = ClientConfig::new(cluster.addr(0));
     // Tests count the requests that nodes get, on machines that may be busy.
     options.hedge_percent = 0;
     change(&mut options);
@@ -66,7 +66,7 @@ async fn what_is_put_is_got_and_what_is_deleted_is_gone() {
     let deleted = client.delete("a").await.unwrap();
     assert_eq!(deleted.superseded[..], [again.dot]);
     assert!(client.get("a").await.unwrap().is_absent());
-    let copies = client.siblings("a").await.unwrap().versions;
+    let copies = client.local_versions("a").await.unwrap().versions;
     assert_eq!((copies.len(), copies[0].value.is_none()), (1, true), "the tombstone shows among the copies");
 }
 

@@ -6,11 +6,11 @@ use sloop_tls::Transport;
 pub(super) use sloop_tls::{Reader, Socket, Writer};
 use tokio::net::TcpStream;
 
-use crate::config::Options;
+use crate::config::ClientConfig;
 
 /// Performs the TLS handshake with `node`, if the options ask for TLS.
-pub(super) async fn open(options: &Options, node: &str, socket: TcpStream) -> io::Result<Socket> {
-    match &options.trust {
+pub(super) async fn open(options: &ClientConfig, node: &str, socket: TcpStream) -> io::Result<Socket> {
+    match &options.tls {
         Some(trust) => trust.connect(node, socket).await,
         None => Ok(Transport::Plain(socket)),
     }

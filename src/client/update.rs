@@ -60,7 +60,7 @@ pub enum Change {
 /// # Ok(())
 /// # }
 /// ```
-pub trait Stored: Sized {
+pub trait Mergeable: Sized {
     /// Decodes a value.
     ///
     /// # Errors
@@ -79,7 +79,7 @@ impl Entry {
     ///
     /// # Errors
     /// [`Error::Undecodable`] if a sibling is no value of this type.
-    pub fn merged<T: Stored>(&self) -> Result<Option<T>> {
+    pub fn merged<T: Mergeable>(&self) -> Result<Option<T>> {
         let values = self.siblings().iter().map(|sibling| T::from_bytes(sibling.value.as_bytes()));
         let merged = values.reduce(|merged, value| {
             let mut merged = merged?;
@@ -156,7 +156,11 @@ impl Client {
     ///
     /// # Errors
     /// Any [`Error`].
-    pub async fn modify<T: Stored + Default>(&self, key: impl AsRef<[u8]>, modify: impl FnOnce(&mut T)) -> Result<T> {
+    pub async fn modify<T: Mergeable + Default>(
+        &self,
+        key: impl AsRef<[u8]>,
+        modify: impl FnOnce(&mut T),
+    ) -> Result<T> {
         let entry = self.get(key).await?;
         let mut value: T = entry.merged()?.unwrap_or_default();
         modify(&mut value);
@@ -172,7 +176,7 @@ impl Client {
     pub(super) async fn replace(&self, entry: &Entry, value: Bytes) -> Result<Option<WriteResult>> {
         let put = self.put(entry.key(), value).context(entry);
         let Some(expires_at) = entry.expires_at() else { return put.await.map(Some) };
-        match put.until(expires_at).await {
+        match put.expires_at(expires_at).await {
             Err(Error::Failure(ServerError::AlreadyExpired { .. })) => Ok(None),
             outcome => outcome.map(Some),
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sloop_checker::{Action, Event, ObservedVersion, OpId, Outcome, Replaces};
-use sloop_client::{Client, Entry, Error, Key, Options, Value, WriteMode, WriteResult};
+use sloop_client::{Client, ClientConfig, Entry, Error, Key, Value, WriteMode, WriteResult};
 use sloop_hedging::HEDGE_AFTER;
 use sloop_loadgen::now;
 use sloop_loadgen::samples::{OpResult, Sample};
@@ -212,7 +212,8 @@ impl Worker {
         let answer = get.await;
         let entry = self.answered(&call, answer)?;
         let shown = entry.siblings().iter().map(|one| ObservedVersion { dot: one.dot, value: Some(one.value.clone()) });
-        let outcome = Outcome::Read { versions: shown.collect(), tombstones: false, level: entry.level().into() };
+        let outcome =
+            Outcome::Read { versions: shown.collect(), tombstones: false, level: entry.quorum_report().into() };
         let newest = entry.siblings().iter().filter_map(|one| number_in(one.value.as_bytes())).max();
         let is_stale = call.next.newest.is_some_and(|number| newest < Some(number));
         let ending = if entry.is_absent() { OpResult::Absent } else { OpResult::Found };
@@ -226,10 +227,10 @@ impl Worker {
         if self.client.is_none() {
             let first = self.number as usize % self.nodes.len();
             let order = self.nodes.iter().cycle().skip(first).take(self.nodes.len()).map(SocketAddr::to_string);
-            let mut options = Options::new(order.collect::<Vec<_>>());
+            let mut options = ClientConfig::new(order.collect::<Vec<_>>());
             options.token = self.access.token.clone();
             if let Some(trust) = &self.access.trust {
-                options.set_trust(trust.clone());
+                options.set_tls(trust.clone());
             }
             options.deadline = DEADLINE;
             options.routing = self.requests.routing.unwrap_or(self.number.is_multiple_of(2));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rustix::net::{RecvFlags, recv};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use sloop_runtime::storage::lsm::descriptors_max;
+use sloop_runtime::storage::lsm::max_open_files;
 use tokio::io::{AsyncRead, AsyncReadExt, Interest};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
@@ -115,7 +115,7 @@ pub fn raise_descriptor_limit(max_connections: u32, memory: u64) -> ConnectionLi
     let limit = getrlimit(Resource::Nofile);
     // The limit that is in force is read below.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
-    let allowed = descriptors_max();
+    let allowed = max_open_files();
     let limits = ConnectionLimits::new(allowed, max_connections, memory);
     if limits.clients < max_connections {
         tracing::warn!(

@@ -12,7 +12,7 @@ use sloop_protocol::ring::{ChangeStep, Liveness, View};
 use sloop_runtime::disk::maintenance::StoreHealth;
 use sloop_runtime::io::IoBackend;
 use sloop_runtime::metrics::core::CoreMetrics;
-use sloop_runtime::storage::lsm::Space;
+use sloop_runtime::storage::lsm::DiskSpace;
 use sloop_wire::types::CoreId;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -223,7 +223,7 @@ impl Metrics {
     /// Measures the data disk until the runtime ends. `statvfs` runs on another thread, so `/metrics` still works if
     /// the disk hangs.
     #[expect(clippy::cast_precision_loss, reason = "gauges; exact up to 8 PiB")]
-    pub async fn watch_disk(&self, data_dir: PathBuf, space: Arc<Space>) {
+    pub async fn watch_disk(&self, data_dir: PathBuf, space: Arc<DiskSpace>) {
         let mut period = interval(DISK_PERIOD);
         loop {
             period.tick().await;

@@ -15,7 +15,7 @@ use sloop_protocol::membership::{
 use sloop_protocol::ring::ReplicationConfig;
 use sloop_runtime::start::opening::founding;
 use sloop_runtime::storage::data_dir::cluster_file;
-use sloop_runtime::storage::data_dir::{Founding, Home, HomeError, Identity};
+use sloop_runtime::storage::data_dir::{DataDir, DataDirError, NewIdentity, NodeIdentity};
 use sloop_tls::TlsConfig;
 use sloop_wire::handshake::VersionRange;
 use sloop_wire::types::{ClusterId, NodeId};
@@ -74,7 +74,7 @@ pub struct StartupConfig {
 #[derive(Debug)]
 pub struct StartupPlan {
     /// Identity of the data directory, if it is empty.
-    pub data_dir_ids: Founding,
+    pub data_dir_ids: NewIdentity,
     /// What the node knows of its cluster; `None` if it bootstraps one alone.
     pub state: Option<PersistedState>,
 }
@@ -85,7 +85,7 @@ impl StartupPlan {
         let row = known.members.get(known.me).expect("`get_persisted_state` has checked this row");
         let (incarnation, salt) = (row.data_dir_id, row.boot.shard_map.salt);
         let PersistedState { cluster, context_key, partitions, .. } = known;
-        let founding = Founding { cluster, context_key, incarnation, partitions, salt };
+        let founding = NewIdentity { cluster, context_key, data_dir_id: incarnation, partitions, salt };
         StartupPlan { data_dir_ids: founding, state: Some(known) }
     }
 }
@@ -94,7 +94,7 @@ impl StartupPlan {
 #[derive(Debug, thiserror::Error)]
 pub enum StartupError {
     #[error(transparent)]
-    DataDir(#[from] HomeError),
+    DataDir(#[from] DataDirError),
     #[error(transparent)]
     Rejected(#[from] NodeRejection),
     #[error(
@@ -141,7 +141,7 @@ pub async fn plan(
     wants: &StartupConfig,
     sockets: (&TcpListener, &UdpSocket),
 ) -> Result<(StartupPlan, Resolver), StartupError> {
-    let identity = Home::peek(&wants.data_dir)?;
+    let identity = DataDir::read_identity(&wants.data_dir)?;
     let known = cluster_file::read(&wants.data_dir)?;
     if let Some(known) = &known {
         check_data_dir(wants, known, identity.as_ref())?;
@@ -193,7 +193,7 @@ pub async fn resolve_advertised_address(
 }
 
 /// Returns the name of the node that owns a data directory; `None` if the directory has none.
-pub fn stored_node_name(data_dir: &Path) -> Result<Option<String>, HomeError> {
+pub fn stored_node_name(data_dir: &Path) -> Result<Option<String>, DataDirError> {
     let known = cluster_file::read(data_dir)?;
     Ok(known.and_then(|known| Some(known.members.get(known.me)?.name.to_string())))
 }
@@ -202,7 +202,7 @@ pub fn stored_node_name(data_dir: &Path) -> Result<Option<String>, HomeError> {
 fn check_data_dir(
     wants: &StartupConfig,
     known: &PersistedState,
-    identity: Option<&Identity>,
+    identity: Option<&NodeIdentity>,
 ) -> Result<(), StartupError> {
     let path = || wants.data_dir.clone();
     let row = known.members.get(known.me).expect("`get_persisted_state` has checked this row");
@@ -214,8 +214,8 @@ fn check_data_dir(
     if wants.found && 1 < nodes {
         return Err(StartupError::NotStandalone { nodes });
     }
-    let is_torn = |identity: &Identity| {
-        let ours = (identity.cluster, identity.incarnation, identity.partitions);
+    let is_torn = |identity: &NodeIdentity| {
+        let ours = (identity.cluster, identity.data_dir_id, identity.partitions);
         ours != (known.cluster, row.data_dir_id, known.partitions)
     };
     if identity.is_some_and(is_torn) { Err(StartupError::MismatchedFiles { path: path() }) } else { Ok(()) }
@@ -231,7 +231,7 @@ pub fn local_identity(wants: &StartupConfig, cluster: Option<ClusterId>) -> Loca
 /// Asks the members whether this directory may start again. Without an answer, it may.
 async fn check_rejoin(
     wants: &StartupConfig,
-    identity: &Identity,
+    identity: &NodeIdentity,
     known: Option<&PersistedState>,
     names: &mut Resolver,
 ) -> Result<(), StartupError> {
@@ -239,9 +239,9 @@ async fn check_rejoin(
     let own = known.and_then(|known| known.members.get(me));
     let past = LastBoot {
         node: me,
-        data_dir_id: identity.incarnation,
-        boot_count: identity.starts,
-        boot_id: identity.stamp,
+        data_dir_id: identity.data_dir_id,
+        boot_count: identity.boot_count,
+        boot_id: identity.boot_id,
         watermark: own.map_or(0, |row| row.watermark.current),
         address: wants.address,
     };

@@ -13,7 +13,7 @@ use sloop_protocol::limits;
 use sloop_protocol::merkle::MerkleTrees;
 use sloop_protocol::ring::{ClusterClock, Layout, LayoutNode, Liveness, Member, ReplicationConfig, View};
 use sloop_protocol::shard::{Shard, ShardConfig};
-use sloop_store::wal::log::LogConfig;
+use sloop_store::wal::log::WalConfig;
 use sloop_store::{Engine, EngineConfig};
 use sloop_wire::handshake::SUPPORTED_VERSIONS;
 use sloop_wire::message::NodeInfo;
@@ -133,22 +133,22 @@ fn shard_config(core: CoreId) -> ShardConfig {
 }
 
 fn engine(core: CoreId) -> EngineConfig {
-    let log = LogConfig {
+    let log = WalConfig {
         id: LogId { start: 1, core },
-        write_bytes_max: 65_536,
-        segment_bytes_min: MIB,
-        segment_bytes_max: MIB,
-        retry: Duration::ZERO,
+        max_write_bytes: 65_536,
+        min_segment_bytes: MIB,
+        max_segment_bytes: MIB,
+        retry_delay: Duration::ZERO,
     };
     EngineConfig {
-        memtable_bytes_max: 8 * MIB,
-        queue_bytes_max: MIB,
+        max_memtable_bytes: 8 * MIB,
+        max_queue_bytes: MIB,
         cache_bytes: MIB,
         flush_bytes: MIB,
         flush_age: Duration::from_secs(60),
-        log_bytes_max: 8 * MIB,
-        operations_max: 65_536,
-        retry: Duration::ZERO,
+        max_log_bytes: 8 * MIB,
+        dedup_capacity: 65_536,
+        retry_delay: Duration::ZERO,
         ring: ring(),
         seed: 7,
         log,

@@ -299,7 +299,7 @@ impl Coverage {
     }
 
     pub(super) fn replayed(&mut self, replayed: &Replay) {
-        if !replayed.tails.is_empty() {
+        if !replayed.torn_tails.is_empty() {
             self.hit(Point::TailCut);
         }
         if replayed.logs.values().any(|records| !records.is_empty()) {

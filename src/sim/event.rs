@@ -10,7 +10,7 @@ use sloop_protocol::membership::{AdminCommand, CommandId, ExchangeId, Transport}
 use sloop_protocol::peer::NoResponse;
 use sloop_protocol::ring::{ChangeStep, View};
 use sloop_store::wal::SpareSegment;
-use sloop_store::{KeyState, QueueRead};
+use sloop_store::{KeyVersions, QueueRead};
 use sloop_wire::ring::{LayoutId, Partition};
 use sloop_wire::types::{CoreId, Instant, Key, NodeId};
 
@@ -64,7 +64,7 @@ pub(super) enum CoreEvent {
     /// The Merkle tree of a partition is compared with the sets.
     Scrubbed(Partition),
     /// A scan of the tree begins, with the newer sets that memory held when the shard asked for it.
-    Scanned(ScanId, Box<Scan>, Vec<KeyState>),
+    Scanned(ScanId, Box<Scan>, Vec<KeyVersions>),
     /// A read of a garbage collection queue reaches the tree.
     QueueRead(Box<QueueRead>),
     View(Arc<View>),

@@ -8,7 +8,7 @@ use sloop_protocol::ids::LogId;
 use sloop_protocol::limits::HINTS_BYTES_MIN;
 use sloop_protocol::ring::ReplicationConfig;
 use sloop_store::EngineConfig;
-use sloop_store::wal::log::LogConfig;
+use sloop_store::wal::log::WalConfig;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::ClusterId;
 
@@ -66,7 +66,7 @@ impl Scenario {
     }
 }
 
-/// Sizes of the store of a core, as in [`EngineConfig`] and [`LogConfig`]. They are small, so that a short run
+/// Sizes of the store of a core, as in [`EngineConfig`] and [`WalConfig`]. They are small, so that a short run
 /// exercises everything.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StoreSizes {
@@ -88,22 +88,22 @@ impl StoreSizes {
     pub(crate) fn engine_config(self, id: LogId, ring: Ring, seed: u64) -> EngineConfig {
         let retry = Duration::from_millis(50);
         EngineConfig {
-            memtable_bytes_max: self.memtable_bytes_max,
-            queue_bytes_max: self.queue_bytes_max,
+            max_memtable_bytes: self.memtable_bytes_max,
+            max_queue_bytes: self.queue_bytes_max,
             cache_bytes: self.cache_bytes,
             flush_bytes: self.flush_bytes,
             flush_age: self.flush_age,
-            log_bytes_max: self.log_bytes_max,
-            operations_max: OPERATIONS_MAX,
-            retry,
+            max_log_bytes: self.log_bytes_max,
+            dedup_capacity: OPERATIONS_MAX,
+            retry_delay: retry,
             ring,
             seed,
-            log: LogConfig {
+            log: WalConfig {
                 id,
-                write_bytes_max: self.write_bytes_max,
-                segment_bytes_min: self.segment_bytes_min,
-                segment_bytes_max: self.segment_bytes_max,
-                retry,
+                max_write_bytes: self.write_bytes_max,
+                min_segment_bytes: self.segment_bytes_min,
+                max_segment_bytes: self.segment_bytes_max,
+                retry_delay: retry,
             },
         }
     }

@@ -19,12 +19,12 @@ pub struct BlockId {
     /// The log of the record.
     pub log: LogId,
     /// The record's sequence number.
-    pub append: AppendId,
+    pub lsn: AppendId,
 }
 
 /// A block of replaced operations in the LSM tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OperationBlock {
+pub struct DedupBlock {
     /// The id of the block.
     pub id: BlockId,
     /// Its operations, in the order in which they were replaced.
@@ -149,14 +149,14 @@ mod tests {
     use super::*;
 
     fn id(start: u64, core: u16, append: u64) -> BlockId {
-        BlockId { log: LogId { start, core: CoreId(core) }, append: AppendId(append) }
+        BlockId { log: LogId { start, core: CoreId(core) }, lsn: AppendId(append) }
     }
 
     /// Loads two blocks of each of three logs into one core. Each block has one operation, numbered like the block.
     fn load(capacity: u32) -> LoadedOperations {
         let ids = [id(1, 0, 1), id(1, 0, 2), id(2, 0, 3), id(2, 0, 5), id(2, 1, 4), id(2, 1, 6)];
         let read = |id: BlockId| {
-            let replacement = Replacement { operation: OperationHash(id.append.0), logical_time: 1, by: Dot::NONE };
+            let replacement = Replacement { operation: OperationHash(id.lsn.0), logical_time: 1, by: Dot::NONE };
             Ok::<_, Infallible>(vec![ReplacedOperation { partition: Partition(0), key: KeyHash(0), replacement }])
         };
         LoadedOperations::load(&ids, ShardMap { count: 1, salt: 0 }, capacity, read).unwrap()

@@ -28,14 +28,14 @@ use sloop_wire::types::{Instant, Key, WallTime};
 
 use super::dedup::{BlockId, InheritedBlocks, StoredBlocks};
 use super::gc_queue::QueueRead;
-use super::memtable::{Memtable, PREFETCH_MAX};
-use super::wal::log::LogConfig;
-use super::wal::{Life, Log, LogWrite, SegmentRequest, SpareSegment};
-use crate::memtable::flush::{Flush, KeyState, Set};
+use super::memtable::{MAX_PREFETCH, Memtable};
+use super::wal::log::WalConfig;
+use super::wal::{SegmentRequest, SegmentSalt, SpareSegment, Wal, WalWrite};
+use crate::memtable::flush::{Flush, KeyVersions, Set};
 
 mod admission;
 
-pub use admission::Refusal;
+pub use admission::AdmissionError;
 
 /// Age at which the memtable is flushed while the disk is full. Compaction can only act on deletes that are flushed.
 const FLUSH_AGE_WHEN_FULL: Duration = Duration::from_secs(2);
@@ -44,9 +44,9 @@ const FLUSH_AGE_WHEN_FULL: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug)]
 pub struct EngineConfig {
     /// Writes are refused while queue, memtable and frozen flush hold this many bytes together.
-    pub memtable_bytes_max: u64,
+    pub max_memtable_bytes: u64,
     /// Writes are refused while the queue of the log holds this many bytes, because the disk does not keep up.
-    pub queue_bytes_max: u64,
+    pub max_queue_bytes: u64,
     /// Bytes that the memtable may hold, with the clean entries that it caches. Dirty entries alone may take more.
     pub cache_bytes: u64,
     /// A flush begins when the unflushed entries take this many bytes.
@@ -55,17 +55,17 @@ pub struct EngineConfig {
     pub flush_age: Duration,
     /// A flush begins after this many bytes of log, also if they overwrite only a few keys. A restart replays a few
     /// times as much at most.
-    pub log_bytes_max: u64,
+    pub max_log_bytes: u64,
     /// Maximum number of replaced operations that the shard remembers. The LSM tree keeps at least as many.
-    pub operations_max: u32,
+    pub dedup_capacity: u32,
     /// Delay before a failed flush is tried again.
-    pub retry: Duration,
+    pub retry_delay: Duration,
     /// Ring of the cluster, which maps keys to partitions.
     pub ring: Ring,
     /// Random bits for the hash of the memtable. Clients must not know them.
     pub seed: u64,
     /// Settings of the write-ahead log.
-    pub log: LogConfig,
+    pub log: WalConfig,
 }
 
 /// Where a key's newest durable state is.
@@ -121,9 +121,9 @@ pub struct EngineStats {
 /// The store of one core.
 pub struct Engine {
     config: EngineConfig,
-    log: Log,
+    log: Wal,
     memtable: Memtable,
-    operation_blocks: StoredBlocks,
+    dedup_blocks: StoredBlocks,
     /// Merkle trees of all durable data of the core.
     merkle_trees: MerkleTrees,
     /// Partitions whose Merkle tree was wrong and is corrected. The value is the XOR of the wrong root and the right
@@ -135,22 +135,22 @@ pub struct Engine {
     clock: Option<WallTime>,
     is_clock_due: bool,
     /// Partitions that take no writes, because the next start will leave them out.
-    damaged: BTreeSet<Partition>,
+    corrupt_partitions: BTreeSet<Partition>,
     /// This core's share of the disk space that puts may still use, in bytes.
     headroom: u64,
     /// When the engine first saw unflushed entries in the memtable.
     unflushed_since: Option<Instant>,
     /// Whether the next flush starts as soon as possible, whatever its size.
     is_flush_urgent: bool,
-    frozen: Option<Frozen>,
-    hits: u64,
-    misses: u64,
+    frozen: Option<FrozenFlush>,
+    cache_hits: u64,
+    cache_misses: u64,
     /// Fetches in flight. True if a newer state of the key became durable since the fetch began.
     fetches: BTreeMap<Key, bool>,
     /// The last record that the LSM tree has.
-    position: AppendId,
+    flushed_lsn: AppendId,
     /// A flush begins as soon as possible while `position` is below this record.
-    checkpoint: AppendId,
+    checkpoint_lsn: AppendId,
     /// Bytes of log since the last freeze, and bytes of log that the frozen flush covers.
     log_bytes: u64,
     log_bytes_frozen: u64,
@@ -159,7 +159,7 @@ pub struct Engine {
     writes: u64,
 }
 
-struct Frozen {
+struct FrozenFlush {
     flush: Arc<Flush>,
     state: FlushState,
 }
@@ -174,14 +174,14 @@ impl Engine {
     /// Creates the store of a core with an empty log. The LSM tree must have everything of earlier logs. `merkle_trees`
     /// are those of the core's partitions.
     pub fn new(config: EngineConfig, spares: Vec<SpareSegment>, merkle_trees: MerkleTrees) -> Engine {
-        assert!(config.flush_bytes <= config.memtable_bytes_max, "a flush fits into the memtable");
+        assert!(config.flush_bytes <= config.max_memtable_bytes, "a flush fits into the memtable");
         Engine {
-            log: Log::new(config.log, spares),
+            log: Wal::new(config.log, spares),
             memtable: Memtable::new(config.ring, config.cache_bytes, config.seed),
-            operation_blocks: StoredBlocks::new(config.operations_max),
+            dedup_blocks: StoredBlocks::new(config.dedup_capacity),
             merkle_trees,
             corrected_trees: BTreeMap::new(),
-            damaged: BTreeSet::new(),
+            corrupt_partitions: BTreeSet::new(),
             unflushed_trees: BTreeSet::new(),
             clock: None,
             is_clock_due: false,
@@ -189,11 +189,11 @@ impl Engine {
             unflushed_since: None,
             is_flush_urgent: false,
             frozen: None,
-            hits: 0,
-            misses: 0,
+            cache_hits: 0,
+            cache_misses: 0,
             fetches: BTreeMap::new(),
-            position: AppendId(0),
-            checkpoint: AppendId(0),
+            flushed_lsn: AppendId(0),
+            checkpoint_lsn: AppendId(0),
             log_bytes: 0,
             log_bytes_frozen: 0,
             batch_records: 0,
@@ -205,32 +205,32 @@ impl Engine {
 
     /// Makes this core delete the blocks of replaced operations that earlier starts have written. Obsolete ones are
     /// deleted at once, so that they do not pile up on a node that keeps restarting.
-    pub fn inherit_operations(&mut self, now: Instant, blocks: InheritedBlocks) {
-        for block in self.operation_blocks.inherit(now, blocks) {
+    pub fn inherit_dedup_blocks(&mut self, now: Instant, blocks: InheritedBlocks) {
+        for block in self.dedup_blocks.inherit(now, blocks) {
             self.memtable.delete_operations(block);
             self.is_flush_urgent = true;
         }
     }
 
-    /// Loads what look-ups of the first [`PREFETCH_MAX`] keys will read into the CPU caches. Changes no state.
+    /// Loads what look-ups of the first [`MAX_PREFETCH`] keys will read into the CPU caches. Changes no state.
     pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
         self.memtable.prefetch(keys);
     }
 
     /// Returns what memory holds of a key, and begins no fetch.
     #[inline]
-    pub fn held(&mut self, key: &Key) -> Held {
+    pub fn cached(&mut self, key: &Key) -> Held {
         let held = self.memtable.get(key);
-        self.hits += u64::from(matches!(held, Held::Known(_)));
+        self.cache_hits += u64::from(matches!(held, Held::Known(_)));
         held
     }
 
     /// Returns where the newest durable state of a key is.
     pub fn lookup(&mut self, key: &Key) -> Lookup {
-        if let Held::Known(set) = self.held(key) {
-            return known(set);
+        if let Held::Known(set) = self.cached(key) {
+            return lookup_result(set);
         }
-        self.misses += 1;
+        self.cache_misses += 1;
         if self.fetches.contains_key(key) {
             return Lookup::Fetching;
         }
@@ -246,8 +246,8 @@ impl Engine {
     pub fn on_fetched(&mut self, key: Key, found: Option<Arc<VersionSet>>) -> Lookup {
         let overtaken = self.fetches.remove(&key).expect("a fetch that ends was in flight");
         if !overtaken {
-            self.memtable.keep(&key, found.as_ref());
-            return known(found);
+            self.memtable.cache(&key, found.as_ref());
+            return lookup_result(found);
         }
         self.lookup(&key)
     }
@@ -258,8 +258,8 @@ impl Engine {
     }
 
     /// Whether a log write has failed. Records that are appended after that are dropped, and count as failed.
-    pub fn is_stopped(&self) -> bool {
-        self.log.is_stopped()
+    pub fn wal_failed(&self) -> bool {
+        self.log.has_failed()
     }
 
     /// Adds a record to the queue of the log.
@@ -269,7 +269,7 @@ impl Engine {
 
     /// Returns the next group commit, unless a log write is in flight. `life` draws 64 random bits. The caller writes
     /// the bytes, and reports with [`Engine::on_written`] or [`Engine::on_write_failed`].
-    pub fn next_write(&mut self, life: impl FnOnce() -> Life) -> Option<LogWrite> {
+    pub fn next_write(&mut self, life: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
         let write = self.log.next_write(life)?;
         self.batch_records = write.records;
         self.batch_bytes = write.bytes.len();
@@ -278,14 +278,14 @@ impl Engine {
 
     /// Ends a log write: its records are durable, and readers see them. Returns the last of these records. Takes the
     /// write back to reuse its buffer.
-    pub fn on_written(&mut self, write: LogWrite) -> AppendId {
+    pub fn on_written(&mut self, write: WalWrite) -> AppendId {
         self.log_bytes += write.bytes.len() as u64;
         self.writes += 1;
         let (appends, through) = self.log.on_written(write);
-        self.grow(&appends);
-        for group in appends.chunks(PREFETCH_MAX) {
+        self.apply_deltas(&appends);
+        for group in appends.chunks(MAX_PREFETCH) {
             self.memtable.prefetch(group.iter().map(|append| &append.key));
-            group.iter().for_each(|append| self.show(append));
+            group.iter().for_each(|append| self.apply(append));
         }
         through
     }
@@ -325,8 +325,8 @@ impl Engine {
     /// Returns the next flush if one is due and none is in flight. The runtime calls this at every turn. It writes the
     /// flush to the LSM tree, and reports with [`Engine::on_flushed`] or [`Engine::on_flush_failed`].
     pub fn next_flush(&mut self, now: Instant) -> Option<Arc<Flush>> {
-        self.memtable.make_room(0);
-        while let Some(block) = self.operation_blocks.pop_obsolete(now) {
+        self.memtable.evict(0);
+        while let Some(block) = self.dedup_blocks.pop_obsolete(now) {
             self.memtable.delete_operations(block);
         }
         if self.unflushed_since.is_none() && !self.unflushed().is_empty() {
@@ -345,27 +345,27 @@ impl Engine {
     }
 
     /// Makes the engine flush everything that is durable now, whatever its size. The LSM tree has it when
-    /// [`Engine::position`] reaches the returned record.
+    /// [`Engine::flushed_lsn`] reaches the returned record.
     pub fn checkpoint(&mut self) -> AppendId {
-        self.checkpoint = self.log.synced();
-        self.checkpoint
+        self.checkpoint_lsn = self.log.durable_lsn();
+        self.checkpoint_lsn
     }
 
     /// Whether memory has data that the LSM tree may lack. After a failed log write this stays true: the write may be
     /// on the disk, and return with the next start.
     pub fn holds_data(&self) -> bool {
         let dirty = self.memtable.keys() - self.memtable.clean().keys;
-        dirty != 0 || self.log.queued() != 0 || self.log.is_stopped()
+        dirty != 0 || self.log.queued() != 0 || self.log.has_failed()
     }
 
     /// The last durable record.
-    pub fn synced(&self) -> AppendId {
-        self.log.synced()
+    pub fn durable_lsn(&self) -> AppendId {
+        self.log.durable_lsn()
     }
 
     /// The last record that the LSM tree has.
-    pub fn position(&self) -> AppendId {
-        self.position
+    pub fn flushed_lsn(&self) -> AppendId {
+        self.flushed_lsn
     }
 
     /// Ends a flush: the LSM tree has it durably. Nobody may read the sets of the flush from now on.
@@ -373,21 +373,21 @@ impl Engine {
     /// # Panics
     /// If no flush is in flight.
     pub fn on_flushed(&mut self) {
-        let Frozen { flush, .. } = self.frozen.take().expect("a flush that ends was in flight");
+        let FrozenFlush { flush, .. } = self.frozen.take().expect("a flush that ends was in flight");
         let (_, position) = flush.position().expect("a frozen flush has a position");
-        self.position = position;
+        self.flushed_lsn = position;
         self.log_bytes_frozen = 0;
         self.log.recycle(position);
         self.memtable.on_flushed();
     }
 
-    /// Ends a failed flush. The engine returns the same flush again after [`EngineConfig::retry`].
+    /// Ends a failed flush. The engine returns the same flush again after [`EngineConfig::retry_delay`].
     ///
     /// # Panics
     /// If no flush is in flight.
     pub fn on_flush_failed(&mut self, now: Instant, full: bool) {
         let frozen = self.frozen.as_mut().expect("a flush that ends was in flight");
-        let until = now + self.config.retry;
+        let until = now + self.config.retry_delay;
         frozen.state = FlushState::Failed { full, until };
     }
 
@@ -396,12 +396,12 @@ impl Engine {
     ///
     /// Call this *before* reading the LSM tree. Then a key that is flushed in between appears in both, and never in
     /// neither.
-    pub fn newer_than_tree(&mut self, scan: &Scan) -> Vec<KeyState> {
+    pub fn scan_unflushed(&mut self, scan: &Scan) -> Vec<KeyVersions> {
         let frozen = self.frozen.as_ref().map(|frozen| &*frozen.flush);
         let mut page = Scanner::new(scan.want.clone());
         let mut newer = Vec::new();
         for state in self.memtable.dirty_of(scan, frozen) {
-            let is_full = page.push(state.key.clone(), state.set.clone()).is_break();
+            let is_full = page.push(state.key.clone(), state.versions.clone()).is_break();
             newer.push(state);
             if is_full {
                 break;
@@ -446,7 +446,7 @@ impl Engine {
     /// The LSM tree has `stored` as the Merkle tree of a partition, but the tree of its sets is `found`. Corrects the
     /// tree in memory, which may have grown since, and in the LSM tree with the next flush. Returns false for a
     /// second report of the same mistake: it may be from before that flush, and another correction would be wrong.
-    pub fn correct_tree(&mut self, partition: Partition, stored: &MerkleTree, found: &MerkleTree) -> bool {
+    pub fn correct_merkle_tree(&mut self, partition: Partition, stored: &MerkleTree, found: &MerkleTree) -> bool {
         let mistake = stored.summary().root ^ found.summary().root;
         let is_new = self.corrected_trees.insert(partition, mistake) != Some(mistake);
         if is_new {
@@ -457,12 +457,12 @@ impl Engine {
     }
 
     /// Number of keys and tombstones, and bytes, of all durable data of the core.
-    pub fn sum(&self) -> PartitionSummary {
+    pub fn summary(&self) -> PartitionSummary {
         self.merkle_trees.total()
     }
 
     /// The same for each partition that holds any data.
-    pub fn partition_sums(&self) -> impl Iterator<Item = (Partition, PartitionSummary)> {
+    pub fn partition_summaries(&self) -> impl Iterator<Item = (Partition, PartitionSummary)> {
         self.merkle_trees.iter().map(|(partition, tree)| (partition, tree.summary()))
     }
 
@@ -478,9 +478,9 @@ impl Engine {
             frozen_bytes: self.memtable.frozen_bytes(),
             cache_keys: clean.keys,
             cache_bytes: clean.bytes,
-            cache_hits: self.hits,
-            cache_misses: self.misses,
-            log_bytes: self.log_bytes_behind(),
+            cache_hits: self.cache_hits,
+            cache_misses: self.cache_misses,
+            log_bytes: self.unflushed_log_bytes(),
             segments_used,
             segments_spare,
             batch_records: self.batch_records,
@@ -495,7 +495,7 @@ impl Engine {
     }
 
     /// Applies the leaf deltas of records to the Merkle trees, in one loop, so that their cache misses overlap.
-    fn grow(&mut self, appends: &[Append]) {
+    fn apply_deltas(&mut self, appends: &[Append]) {
         for append in appends {
             if let Some(shift) = append.change.shift() {
                 self.merkle_trees.apply_delta(self.config.ring, &append.key, shift);
@@ -504,11 +504,11 @@ impl Engine {
     }
 
     /// Makes a durable record visible to readers.
-    fn show(&mut self, Append { id, key, change }: &Append) {
-        self.memtable.add_operations(BlockId { log: self.config.log.id, append: *id }, key, change.replaced());
+    fn apply(&mut self, Append { id, key, change }: &Append) {
+        self.memtable.add_operations(BlockId { log: self.config.log.id, lsn: *id }, key, change.replaced());
         match change {
-            Change::Set { state, shift, .. } => self.show_state(key, Some(state), *shift),
-            Change::Drop { shift } => self.show_state(key, None, *shift),
+            Change::Set { state, shift, .. } => self.apply_versions(key, Some(state), *shift),
+            Change::Drop { shift } => self.apply_versions(key, None, *shift),
             Change::Replaced(_) => {}
             Change::Hint(hint) => self.memtable.hint(key, *hint),
             Change::Delivered { target } => self.memtable.deliver(key, *target),
@@ -516,7 +516,7 @@ impl Engine {
     }
 
     /// Makes a durable state of a key visible to readers.
-    fn show_state(&mut self, key: &Key, state: Option<&Arc<VersionSet>>, shift: LeafDelta) {
+    fn apply_versions(&mut self, key: &Key, state: Option<&Arc<VersionSet>>, shift: LeafDelta) {
         if let Some(overtaken) = self.fetches.get_mut(key) {
             *overtaken = true;
         }
@@ -534,22 +534,22 @@ impl Engine {
             || !self.unflushed_trees.is_empty()
             || self.is_clock_due
             || self.config.flush_bytes <= self.unflushed().bytes()
-            || self.log_bytes_max() <= self.log_bytes
-            || self.position < self.checkpoint
+            || self.max_log_bytes() <= self.log_bytes
+            || self.flushed_lsn < self.checkpoint_lsn
     }
 
     fn freeze(&mut self, now: Instant) -> Arc<Flush> {
-        let mut flush = self.memtable.freeze(self.config.log.id, self.log.synced());
+        let mut flush = self.memtable.freeze(self.config.log.id, self.log.durable_lsn());
         let changed: BTreeSet<Partition> =
             flush.partitions().chain(std::mem::take(&mut self.unflushed_trees)).collect();
         for partition in changed {
-            flush.put_tree(
+            flush.put_merkle_tree(
                 partition,
                 self.merkle_trees.tree(partition).expect("a partition with changed sets has a Merkle tree"),
             );
         }
-        for (block, operations) in flush.operation_blocks() {
-            self.operation_blocks.push(now, block, operations);
+        for (block, operations) in flush.dedup_blocks() {
+            self.dedup_blocks.push(now, block, operations);
         }
         if let Some(time) = self.clock {
             flush.set_clock(time);
@@ -559,21 +559,21 @@ impl Engine {
         self.unflushed_since = None;
         self.is_flush_urgent = false;
         self.log_bytes_frozen = std::mem::take(&mut self.log_bytes);
-        self.frozen = Some(Frozen { flush: flush.clone(), state: FlushState::InFlight });
+        self.frozen = Some(FrozenFlush { flush: flush.clone(), state: FlushState::InFlight });
         flush
     }
 
-    fn log_bytes_behind(&self) -> u64 {
+    fn unflushed_log_bytes(&self) -> u64 {
         self.log_bytes + self.log_bytes_frozen
     }
 
-    fn flush_failed_full(&self) -> bool {
+    fn flush_hit_full_disk(&self) -> bool {
         let state = self.frozen.as_ref().map(|frozen| frozen.state);
         matches!(state, Some(FlushState::Failed { full: true, .. }))
     }
 }
 
-fn known(set: Set) -> Lookup {
+fn lookup_result(set: Set) -> Lookup {
     set.map_or(Lookup::Absent, Lookup::Found)
 }
 

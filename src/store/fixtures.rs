@@ -14,7 +14,7 @@ use sloop_wire::types::{ActorId, CoreId, Dot, Key, OperationId, Value, WallTime}
 
 use crate::memtable::flush::Set;
 use crate::memtable::slab::{self, Age, Slab};
-use crate::{Flush, KeyState, Place};
+use crate::{Flush, KeyVersions, PartitionKey};
 
 pub fn ring() -> Ring {
     Ring::new(8)
@@ -40,8 +40,8 @@ pub fn change(name: &str, before: Option<&VersionSet>, came: Arc<VersionSet>, st
 }
 
 /// A key and its state after the record.
-pub fn key_state(append: &Append) -> KeyState {
-    KeyState { key: append.key.clone(), set: append.state().cloned() }
+pub fn key_state(append: &Append) -> KeyVersions {
+    KeyVersions { key: append.key.clone(), versions: append.state().cloned() }
 }
 
 /// A flush of different keys, each in any partition.
@@ -57,13 +57,13 @@ pub fn flush_of(sets: impl IntoIterator<Item = (Partition, Key, Set)>) -> Flush 
 }
 
 /// A flush of sets and their Merkle trees into an empty LSM tree.
-pub fn flush(ring: Ring, sets: impl IntoIterator<Item = (Place, VersionSet)>) -> Flush {
+pub fn flush(ring: Ring, sets: impl IntoIterator<Item = (PartitionKey, VersionSet)>) -> Flush {
     let mut trees = MerkleTrees::default();
     let mut flush = flush_of(sets.into_iter().map(|(place, set)| {
         trees.apply_delta(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
         (place.partition, place.key, Some(Arc::new(set)))
     }));
-    trees.iter().for_each(|(partition, tree)| flush.put_tree(partition, tree));
+    trees.iter().for_each(|(partition, tree)| flush.put_merkle_tree(partition, tree));
     flush
 }
 

@@ -176,7 +176,7 @@ mod tests {
     use super::*;
     use crate::fixtures::{key, log_id};
     use crate::memtable::Memtable;
-    use crate::sim_disk::Tree;
+    use crate::sim_disk::SimLsm;
 
     /// A lasting value, an expiring value, a tombstone or no set, by `kind`.
     fn set(kind: u8, time: u64, counter: u64) -> Option<Arc<VersionSet>> {
@@ -200,7 +200,7 @@ mod tests {
             max in 1..5_usize,
         ) {
             let (ring, partition, until) = (Ring::new(1), Partition(0), WallTime(until));
-            let (mut table, mut tree, mut frozen) = (Memtable::new(ring, u64::MAX, 7), Tree::default(), None);
+            let (mut table, mut tree, mut frozen) = (Memtable::new(ring, u64::MAX, 7), SimLsm::default(), None);
             let mut sets: BTreeMap<Key, Arc<VersionSet>> = BTreeMap::new();
             for (counter, (name, kind, time, advances_flush)) in (1..).zip(writes) {
                 let (key, set) = (key(&name), set(kind, time, counter));
@@ -214,10 +214,10 @@ mod tests {
                 match frozen.take() {
                     None => frozen = Some(Arc::new(table.freeze(log_id(1), AppendId(counter)))),
                     Some(flush) => {
-                        tree.begin_flush(flush);
-                        tree.end_flushes();
+                        tree.start_flush(flush);
+                        tree.finish_flushes();
                         table.on_flushed();
-                        prop_assert!(tree.queues_match_sets());
+                        prop_assert!(tree.queues_match_data());
                     }
                 }
             }

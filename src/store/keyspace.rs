@@ -29,7 +29,7 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId, WallTime};
 use sloop_wire::{DecodeError, Reader};
 
-use crate::dedup::{BlockId, OperationBlock};
+use crate::dedup::{BlockId, DedupBlock};
 
 const HINT: u8 = b'h';
 const SET: u8 = b'k';
@@ -44,7 +44,7 @@ const POSITION: &[u8] = b"position";
 
 /// A key and its partition. Places have the order of the LSM tree: by partition, then by key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct PartitionKey {
     /// Partition of the key.
     pub partition: Partition,
     /// The key.
@@ -53,7 +53,7 @@ pub struct Place {
 
 /// Which records of the logs the LSM tree has. A start does not replay these.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Known {
+pub struct FlushedPositions {
     /// The tree has the complete logs of all starts before this one.
     pub closed_below: u64,
     /// The newest log of each core that was flushed: its start, and the last record that the tree has.
@@ -78,25 +78,25 @@ pub enum KeyspaceError {
     },
 }
 
-impl Place {
+impl PartitionKey {
     /// The place of a key.
-    pub fn of(ring: Ring, key: &Key) -> Place {
-        Place { partition: ring.partition(key), key: key.clone() }
+    pub fn of(ring: Ring, key: &Key) -> PartitionKey {
+        PartitionKey { partition: ring.partition(key), key: key.clone() }
     }
 
     /// Key of the set's entry.
-    pub fn set_key(&self) -> Vec<u8> {
-        set_keys_from(self.partition, self.key.as_bytes())
+    pub fn data_key(&self) -> Vec<u8> {
+        data_key(self.partition, self.key.as_bytes())
     }
 
     /// Decodes the place from the key of a set's entry.
     ///
     /// # Errors
     /// [`KeyspaceError::Key`] if it is not the key of a set.
-    pub fn from_set_key(key: &[u8]) -> Result<Place, KeyspaceError> {
+    pub fn from_data_key(key: &[u8]) -> Result<PartitionKey, KeyspaceError> {
         let foreign = || KeyspaceError::Key(key.to_vec());
         match key {
-            [SET, high, low, name @ ..] => Ok(Place {
+            [SET, high, low, name @ ..] => Ok(PartitionKey {
                 partition: Partition(u16::from_be_bytes([*high, *low])),
                 key: Key::new(name).map_err(|_| foreign())?,
             }),
@@ -106,21 +106,21 @@ impl Place {
 }
 
 /// First key of the sets of a partition whose names begin with `prefix`.
-pub fn set_keys_from(partition: Partition, prefix: &[u8]) -> Vec<u8> {
+pub fn data_key(partition: Partition, prefix: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(3 + prefix.len());
-    put_set_key(&mut key, partition, prefix);
+    put_data_key(&mut key, partition, prefix);
     key
 }
 
 /// Encodes the key of a set's entry.
-pub fn put_set_key(out: &mut Vec<u8>, partition: Partition, name: &[u8]) {
+pub fn put_data_key(out: &mut Vec<u8>, partition: Partition, name: &[u8]) {
     out.push(SET);
     out.extend_from_slice(&partition.0.to_be_bytes());
     out.extend_from_slice(name);
 }
 
 /// The first byte of every set's key.
-pub const fn set_prefix() -> [u8; 1] {
+pub const fn data_prefix() -> [u8; 1] {
     [SET]
 }
 
@@ -130,7 +130,7 @@ pub const fn hint_prefix() -> [u8; 1] {
 }
 
 /// Key of a hint's entry. Hints are sorted by node, so that those of one node are read together.
-pub fn hint_key(place: &Place, target: NodeId) -> Vec<u8> {
+pub fn hint_key(place: &PartitionKey, target: NodeId) -> Vec<u8> {
     let name = place.key.as_bytes();
     let mut key = Vec::with_capacity(11 + name.len());
     key.push(HINT);
@@ -144,7 +144,7 @@ pub fn hint_key(place: &Place, target: NodeId) -> Vec<u8> {
 ///
 /// # Errors
 /// [`KeyspaceError`] if the entry is no hint.
-pub fn decode_hint(key: &[u8], value: &[u8]) -> Result<(Place, Hint), KeyspaceError> {
+pub fn decode_hint(key: &[u8], value: &[u8]) -> Result<(PartitionKey, Hint), KeyspaceError> {
     let (place, target) = hint_place(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))?;
     let unreadable = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
     let mut reader = Reader::new(value);
@@ -162,20 +162,20 @@ pub(super) fn get_counted(from: &mut Reader) -> Result<bool, DecodeError> {
     }
 }
 
-fn hint_place(key: &[u8]) -> Option<(Place, NodeId)> {
+fn hint_place(key: &[u8]) -> Option<(PartitionKey, NodeId)> {
     let (target, rest) = key.strip_prefix(&[HINT])?.split_first_chunk()?;
     let (partition, name) = rest.split_first_chunk()?;
-    let place = Place { partition: Partition(u16::from_be_bytes(*partition)), key: Key::new(name).ok()? };
+    let place = PartitionKey { partition: Partition(u16::from_be_bytes(*partition)), key: Key::new(name).ok()? };
     Some((place, NodeId(u64::from_be_bytes(*target))))
 }
 
-/// The first byte of every key that [`Known::learn`] reads.
+/// The first byte of every key that [`Known::decode_entry`] reads.
 pub const fn meta_prefix() -> [u8; 1] {
     [META]
 }
 
 /// The first byte of the key of every block of replaced operations.
-pub const fn operation_prefix() -> [u8; 1] {
+pub const fn dedup_prefix() -> [u8; 1] {
     [OPERATION]
 }
 
@@ -183,7 +183,7 @@ pub const fn operation_prefix() -> [u8; 1] {
 pub(crate) const OPERATION_ENTRY_BYTES: usize = 42;
 
 /// Key of the entry for a block of replaced operations.
-pub fn operation_block_key(BlockId { log, append }: BlockId) -> Vec<u8> {
+pub fn dedup_block_key(BlockId { log, lsn: append }: BlockId) -> Vec<u8> {
     [&[OPERATION][..], &log.start.to_be_bytes(), &log.core.0.to_be_bytes(), &append.0.to_be_bytes()].concat()
 }
 
@@ -198,14 +198,11 @@ pub fn put_operation(out: &mut Vec<u8>, ReplacedOperation { partition, key, repl
 ///
 /// # Errors
 /// [`KeyspaceError`] if the entry is not such a block.
-pub fn decode_operation_block(key: &[u8], value: &[u8]) -> Result<OperationBlock, KeyspaceError> {
+pub fn decode_dedup_block(key: &[u8], value: &[u8]) -> Result<DedupBlock, KeyspaceError> {
     let id = decode_block_id(key)?;
     let operations = value.chunks(OPERATION_ENTRY_BYTES).map(|entry| get_operation(&mut Reader::new(entry)));
     let operations = operations.collect::<Result<_, _>>();
-    Ok(OperationBlock {
-        id,
-        operations: operations.map_err(|cause| KeyspaceError::Value { key: key.to_vec(), cause })?,
-    })
+    Ok(DedupBlock { id, operations: operations.map_err(|cause| KeyspaceError::Value { key: key.to_vec(), cause })? })
 }
 
 /// Decodes the key of a block of replaced operations.
@@ -228,23 +225,23 @@ fn block_id(key: &[u8]) -> Option<BlockId> {
     let (start, rest) = key.strip_prefix(&[OPERATION])?.split_first_chunk()?;
     let (core, append) = rest.split_first_chunk()?;
     let log = LogId { start: u64::from_be_bytes(*start), core: CoreId(u16::from_be_bytes(*core)) };
-    Some(BlockId { log, append: AppendId(u64::from_be_bytes(append.try_into().ok()?)) })
+    Some(BlockId { log, lsn: AppendId(u64::from_be_bytes(append.try_into().ok()?)) })
 }
 
 /// The first byte of the key of every Merkle tree.
-pub const fn tree_prefix() -> [u8; 1] {
+pub const fn merkle_prefix() -> [u8; 1] {
     [TREE]
 }
 
 /// Entry for the Merkle tree of a partition.
-pub fn tree_entry(partition: Partition, tree: &MerkleTree) -> (Vec<u8>, Vec<u8>) {
+pub fn merkle_entry(partition: Partition, tree: &MerkleTree) -> (Vec<u8>, Vec<u8>) {
     let sum = tree.summary();
     let parts = [sum.keys, sum.tombstones, sum.expiring, sum.bytes].into_iter().chain(*tree.leaves());
-    (tree_key(partition), parts.flat_map(u64::to_le_bytes).collect())
+    (merkle_key(partition), parts.flat_map(u64::to_le_bytes).collect())
 }
 
 /// Key of the entry for the Merkle tree of a partition.
-pub fn tree_key(partition: Partition) -> Vec<u8> {
+pub fn merkle_key(partition: Partition) -> Vec<u8> {
     [&[TREE][..], &partition.0.to_be_bytes()].concat()
 }
 
@@ -252,7 +249,7 @@ pub fn tree_key(partition: Partition) -> Vec<u8> {
 ///
 /// # Errors
 /// [`KeyspaceError`] if the entry is no Merkle tree.
-pub fn decode_tree(key: &[u8], value: &[u8]) -> Result<(Partition, MerkleTree), KeyspaceError> {
+pub fn decode_merkle_tree(key: &[u8], value: &[u8]) -> Result<(Partition, MerkleTree), KeyspaceError> {
     let [TREE, high, low] = key else {
         return Err(KeyspaceError::Key(key.to_vec()));
     };
@@ -293,7 +290,7 @@ pub fn queue_value(digest: u64) -> [u8; 8] {
 }
 
 /// Returns the entry of the garbage collection queues for a set; `None` if the set has a value that never expires.
-pub fn queue_entry(place: &Place, set: &VersionSet) -> Option<(Vec<u8>, [u8; 8])> {
+pub fn queue_entry(place: &PartitionKey, set: &VersionSet) -> Option<(Vec<u8>, [u8; 8])> {
     let Deletion { queue, time: at } = Deletion::of(set)?;
     let position = QueuePosition { time: at, key: place.key.clone() };
     Some((queue_key(place.partition, queue, &position), queue_value(key_digest(&place.key, set))))
@@ -303,7 +300,7 @@ pub fn queue_entry(place: &Place, set: &VersionSet) -> Option<(Vec<u8>, [u8; 8])
 ///
 /// # Errors
 /// [`KeyspaceError`] if the entry is not from a queue.
-pub fn decode_queued(key: &[u8], value: &[u8]) -> Result<(QueuePosition, u64), KeyspaceError> {
+pub fn decode_queue_entry(key: &[u8], value: &[u8]) -> Result<(QueuePosition, u64), KeyspaceError> {
     let position = queue_position(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))?;
     let unreadable = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
     let mut reader = Reader::new(value);
@@ -337,12 +334,12 @@ pub fn position_entry(log: LogId, position: AppendId) -> (Vec<u8>, Vec<u8>) {
     (key, value)
 }
 
-impl Known {
+impl FlushedPositions {
     /// Decodes an entry whose key begins with [`meta_prefix`]. Unknown names are ignored.
     ///
     /// # Errors
     /// [`KeyspaceError::Value`] if the value cannot be decoded.
-    pub fn learn(&mut self, key: &[u8], value: &[u8]) -> Result<(), KeyspaceError> {
+    pub fn decode_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), KeyspaceError> {
         let mut reader = Reader::new(value);
         let learned = match key.strip_prefix(&[META]) {
             Some(CLOCK) => reader.u64("clock").map(|time| self.clock = Some(WallTime(time))),
@@ -388,23 +385,23 @@ mod tests {
 
     use super::*;
 
-    const BLOCK: BlockId = BlockId { log: LogId { start: 4, core: CoreId(258) }, append: AppendId(5) };
+    const BLOCK: BlockId = BlockId { log: LogId { start: 4, core: CoreId(258) }, lsn: AppendId(5) };
 
-    fn place(partition: u16, key: &'static str) -> Place {
-        Place { partition: Partition(partition), key: Key::new(key).unwrap() }
+    fn place(partition: u16, key: &'static str) -> PartitionKey {
+        PartitionKey { partition: Partition(partition), key: Key::new(key).unwrap() }
     }
 
     #[test]
     fn the_tree_is_ordered_as_places_are() {
         let places = [place(0, "b"), place(1, "a"), place(1, "aa"), place(1, "b"), place(256, "a")];
         assert!(places.is_sorted());
-        assert!(places.iter().map(Place::set_key).is_sorted());
+        assert!(places.iter().map(PartitionKey::data_key).is_sorted());
     }
 
     #[test]
     fn the_bytes_of_keys_and_meta_never_change() {
-        assert_eq!(place(258, "cart").set_key(), b"k\x01\x02cart");
-        assert_eq!(operation_block_key(BLOCK), b"o\0\0\0\0\0\0\0\x04\x01\x02\0\0\0\0\0\0\0\x05");
+        assert_eq!(place(258, "cart").data_key(), b"k\x01\x02cart");
+        assert_eq!(dedup_block_key(BLOCK), b"o\0\0\0\0\0\0\0\x04\x01\x02\0\0\0\0\0\0\0\x05");
         assert_eq!(KeyHash::of(&place(258, "cart").key), KeyHash(895_353_130_889_249_712));
         assert_eq!(closed_below_entry(3), (b"mclosed-below".to_vec(), vec![3, 0, 0, 0, 0, 0, 0, 0]));
         assert_eq!(hint_key(&place(258, "cart"), NodeId(7)), b"h\0\0\0\0\0\0\0\x07\x01\x02cart");
@@ -419,9 +416,9 @@ mod tests {
 
     #[test]
     fn a_set_key_reads_back_and_a_foreign_one_is_refused() {
-        assert_eq!(Place::from_set_key(&place(258, "cart").set_key()), Ok(place(258, "cart")));
+        assert_eq!(PartitionKey::from_data_key(&place(258, "cart").data_key()), Ok(place(258, "cart")));
         for foreign in [&b""[..], b"k\x01", b"k\x01\x02", b"x\x01\x02a"] {
-            assert_eq!(Place::from_set_key(foreign), Err(KeyspaceError::Key(foreign.to_vec())));
+            assert_eq!(PartitionKey::from_data_key(foreign), Err(KeyspaceError::Key(foreign.to_vec())));
         }
     }
 
@@ -430,17 +427,14 @@ mod tests {
         let by = Dot { actor: ActorId(1), counter: 2 };
         let replacement = Replacement { operation: OperationHash(7), logical_time: 5, by };
         let operations = [1, 2].map(|n| ReplacedOperation { partition: Partition(258), key: KeyHash(n), replacement });
-        let (key, mut value) = (operation_block_key(BLOCK), Vec::new());
+        let (key, mut value) = (dedup_block_key(BLOCK), Vec::new());
         for operation in &operations {
             put_operation(&mut value, operation);
         }
 
-        assert_eq!(
-            decode_operation_block(&key, &value),
-            Ok(OperationBlock { id: BLOCK, operations: operations.into() })
-        );
-        assert!(matches!(decode_operation_block(&key, &value[1..]), Err(KeyspaceError::Value { .. })));
-        assert!(matches!(decode_operation_block(&key[..18], &value), Err(KeyspaceError::Key(_))));
+        assert_eq!(decode_dedup_block(&key, &value), Ok(DedupBlock { id: BLOCK, operations: operations.into() }));
+        assert!(matches!(decode_dedup_block(&key, &value[1..]), Err(KeyspaceError::Value { .. })));
+        assert!(matches!(decode_dedup_block(&key[..18], &value), Err(KeyspaceError::Key(_))));
     }
 
     #[test]
@@ -464,31 +458,31 @@ mod tests {
         leaves[1] = 0x0102;
         let sum = PartitionSummary { root: 0, keys: 3, tombstones: 2, expiring: 1, bytes: 1 << 40 };
         let tree = MerkleTree::from_parts(sum, leaves);
-        let (key, value) = tree_entry(Partition(258), &tree);
+        let (key, value) = merkle_entry(Partition(258), &tree);
         assert_eq!((&key[..], value.len()), (&b"t\x01\x02"[..], 32 + 8 * LEAVES_PER_TREE));
         let sums = "0300000000000000 0200000000000000 0100000000000000 0000000000010000";
         assert_eq!(hex::encode(&value[..32]), sums.replace(' ', ""));
         assert_eq!(hex::encode(&value[32..48]), "00000000000000000201000000000000");
 
-        assert_eq!(decode_tree(&key, &value), Ok((Partition(258), tree)));
-        assert!(matches!(decode_tree(&key, &value[1..]), Err(KeyspaceError::Value { .. })));
-        assert!(matches!(decode_tree(&key[1..], &value), Err(KeyspaceError::Key(_))));
+        assert_eq!(decode_merkle_tree(&key, &value), Ok((Partition(258), tree)));
+        assert!(matches!(decode_merkle_tree(&key, &value[1..]), Err(KeyspaceError::Value { .. })));
+        assert!(matches!(decode_merkle_tree(&key[1..], &value), Err(KeyspaceError::Key(_))));
     }
 
     #[test]
     fn positions_of_logs_are_decoded_again() {
         let log = |start, core| LogId { start, core: CoreId(core) };
-        let mut known = Known::default();
+        let mut known = FlushedPositions::default();
         let entries =
             [closed_below_entry(4), position_entry(log(4, 1), AppendId(9)), (b"mother-name".to_vec(), vec![1, 2, 3])];
         for (key, value) in entries {
-            known.learn(&key, &value).unwrap();
+            known.decode_entry(&key, &value).unwrap();
         }
 
         assert!(known.is_closed(log(3, 1)) && !known.is_closed(log(4, 1)));
         assert_eq!(known.position(log(4, 1)), AppendId(9));
         assert_eq!(known.position(log(5, 1)), AppendId(0), "a position counts for its own start only");
         assert_eq!(known.position(log(4, 0)), AppendId(0));
-        assert!(known.learn(b"mclosed-below", &[1]).is_err());
+        assert!(known.decode_entry(b"mclosed-below", &[1]).is_err());
     }
 }

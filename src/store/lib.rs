@@ -18,8 +18,8 @@ pub mod sim_disk;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fixtures;
 
-pub use engine::{Engine, EngineConfig, EngineStats, Lookup, Refusal};
+pub use engine::{AdmissionError, Engine, EngineConfig, EngineStats, Lookup};
 pub use gc_queue::QueueRead;
-pub use keyspace::{Known, Place};
-pub use memtable::PREFETCH_MAX;
-pub use memtable::flush::{Flush, KeyState};
+pub use keyspace::{FlushedPositions, PartitionKey};
+pub use memtable::MAX_PREFETCH;
+pub use memtable::flush::{Flush, KeyVersions};

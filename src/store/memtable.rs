@@ -38,11 +38,11 @@ use sloop_protocol::table::Hashes;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, NodeId};
 
-use self::flush::{Flush, KeyState};
+use self::flush::{Flush, KeyVersions};
 use self::order::KeyOrder;
 use self::slab::{Age, Encoded, Entry, Slab, Slot};
 use super::dedup::BlockId;
-use super::keyspace::Place;
+use super::keyspace::PartitionKey;
 
 /// Bytes of memory that an entry takes in addition to its slot: its part of the index, and of free slots.
 const ENTRY_BYTES: u64 = 24;
@@ -68,7 +68,7 @@ const STEPS: usize = 32;
 const STEP_BYTES: u64 = 16;
 
 /// Look-ups that are worth prefetching together. More would push each other out of the CPU caches.
-pub const PREFETCH_MAX: usize = 32;
+pub const MAX_PREFETCH: usize = 32;
 
 /// Number and size of the entries in one state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -146,10 +146,10 @@ impl Memtable {
         }
     }
 
-    /// Loads the entries of the first [`PREFETCH_MAX`] keys into the CPU caches. One look-up waits for several cache
+    /// Loads the entries of the first [`MAX_PREFETCH`] keys into the CPU caches. One look-up waits for several cache
     /// misses, one after the other. The misses of different keys overlap.
     pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
-        let (mut hashes, mut count) = ([0; PREFETCH_MAX], 0);
+        let (mut hashes, mut count) = ([0; MAX_PREFETCH], 0);
         for (hash, key) in hashes.iter_mut().zip(keys) {
             *hash = self.hash(key.as_bytes());
             count += 1;
@@ -157,7 +157,7 @@ impl Memtable {
         if count < 2 {
             return;
         }
-        let (mut slots, mut entries) = ([None; PREFETCH_MAX], [None; PREFETCH_MAX]);
+        let (mut slots, mut entries) = ([None; MAX_PREFETCH], [None; MAX_PREFETCH]);
         for (slot, hash) in slots.iter_mut().zip(&hashes[..count]) {
             *slot = self.index[self.table(*hash)].iter_hash(*hash).next().copied();
         }
@@ -196,7 +196,7 @@ impl Memtable {
         self.entry(slot).write(&encoded, Age { generation: self.generation, is_touched: found.is_some() }, position);
         self.dirty.add(bytes);
         self.buffer = buffer;
-        self.make_room(bytes);
+        self.evict(bytes);
     }
 
     /// Makes the next flush move a key's entry in the garbage collection queues. `shift` describes the change that has
@@ -215,14 +215,14 @@ impl Memtable {
     }
 
     /// Caches what the LSM tree has of a key. The key must not be in the table.
-    pub fn keep(&mut self, key: &Key, set: Option<&Arc<VersionSet>>) {
+    pub fn cache(&mut self, key: &Key, set: Option<&Arc<VersionSet>>) {
         let mut buffer = std::mem::take(&mut self.buffer);
         let encoded = Encoded::new(key, set, &mut buffer);
         let (slot, bytes) = (self.insert(self.hash(key.as_bytes()), &encoded), encoded.bytes());
         self.entry(slot).write(&encoded, Age { generation: 0, is_touched: false }, 0);
         self.clean.add(bytes);
         self.buffer = buffer;
-        self.make_room(bytes);
+        self.evict(bytes);
     }
 
     /// Adds the operations on `key` that a log record has replaced to the next flush.
@@ -234,17 +234,17 @@ impl Memtable {
 
     /// Makes the next flush delete a block of replaced operations.
     pub fn delete_operations(&mut self, block: BlockId) {
-        self.unflushed.delete_operations(block);
+        self.unflushed.delete_dedup_block(block);
     }
 
     /// Adds a hint to the next flush. The table cannot look up hints.
     pub fn hint(&mut self, key: &Key, hint: Hint) {
-        self.unflushed.hint(&Place::of(self.ring, key), hint);
+        self.unflushed.add_hint(&PartitionKey::of(self.ring, key), hint);
     }
 
     /// Makes the next flush delete a key's hint for a node.
     pub fn deliver(&mut self, key: &Key, target: NodeId) {
-        self.unflushed.deliver(&Place::of(self.ring, key), target);
+        self.unflushed.delete_hint(&PartitionKey::of(self.ring, key), target);
     }
 
     /// What the next flush will write.
@@ -287,7 +287,7 @@ impl Memtable {
     /// if there is one.
     ///
     /// Only keys that have arrived since the last call are sorted, so a page costs in proportion to its own keys.
-    pub fn dirty_of<'a>(&'a mut self, scan: &'a Scan, frozen: Option<&'a Flush>) -> impl Iterator<Item = KeyState> {
+    pub fn dirty_of<'a>(&'a mut self, scan: &'a Scan, frozen: Option<&'a Flush>) -> impl Iterator<Item = KeyVersions> {
         let (ring, pages) = (self.ring, self.slab.pages());
         let frozen = frozen.map_or(&[][..], |flush| flush.slots_of(scan.partition));
         let unflushed = self.unflushed.slots_of(scan.partition);
@@ -321,7 +321,7 @@ impl Memtable {
 
     /// Frees some retired slots of ended flushes. Then evicts clean entries while the table is too large. `bytes` is
     /// the size of the last addition: a larger addition allows more steps.
-    pub fn make_room(&mut self, bytes: u64) {
+    pub fn evict(&mut self, bytes: u64) {
         let steps = STEPS + usize::try_from(bytes / STEP_BYTES).expect("a set has less than 4 GiB");
         let flushed = std::iter::from_fn(|| self.retired.pop_front_if(|(since, _)| *since <= self.flushed));
         flushed.take(steps).for_each(|(_, slot)| self.slab.free(slot));
@@ -338,13 +338,13 @@ impl Memtable {
         let Some(slot) = self.slab.next_in_use() else { return };
         let age = self.entry(slot).age();
         if age.generation <= self.flushed && !age.is_touched {
-            self.evict(slot);
+            self.remove(slot);
         } else {
             self.entry(slot).set_age(Age { is_touched: false, ..age });
         }
     }
 
-    fn evict(&mut self, slot: Slot) {
+    fn remove(&mut self, slot: Slot) {
         let entry = self.entry(slot);
         let (hash, bytes) = (entry.with_key(|key| self.hash(key)), entry.bytes());
         self.index_entry(hash, slot).remove();
@@ -422,10 +422,10 @@ impl Memtable {
 }
 
 /// Decodes the entries that are not retired and that a scan covers.
-fn covered<'a>(ring: Ring, scan: &Scan, entries: impl Iterator<Item = Entry<'a>>) -> impl Iterator<Item = KeyState> {
+fn covered<'a>(ring: Ring, scan: &Scan, entries: impl Iterator<Item = Entry<'a>>) -> impl Iterator<Item = KeyVersions> {
     entries.filter(|entry| entry.age() != RETIRED).filter_map(move |entry| {
         let key = entry.key();
-        scan.covers(ring, &key).then(|| KeyState { key, set: entry.set() })
+        scan.covers(ring, &key).then(|| KeyVersions { key, versions: entry.set() })
     })
 }
 

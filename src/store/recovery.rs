@@ -45,9 +45,9 @@ pub enum RecoveryError {
 
 /// Partitions that a recovery cannot restore, because a block of the LSM tree is damaged.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct DamagedPartitions {
+pub struct CorruptPartitions {
     /// Whether any block is known to be damaged. Only then may states be missing on which later records build.
-    pub is_known: bool,
+    pub corruption_detected: bool,
     /// Partitions of which some keys have only what the log has of them.
     pub partitions: BTreeSet<Partition>,
 }
@@ -65,19 +65,19 @@ pub fn recover(
     ring: Ring,
     start: u64,
     seed: u64,
-    damaged: &mut DamagedPartitions,
+    damaged: &mut CorruptPartitions,
     base: impl FnMut(&Key) -> Result<Option<Arc<VersionSet>>, Unreadable>,
     tree: impl FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
 ) -> Result<Flush, RecoveryError> {
-    let bytes: usize = replay.logs.values().flatten().map(|logged| logged.frame.bytes()).sum();
+    let bytes: usize = replay.logs.values().flatten().map(|logged| logged.raw.bytes()).sum();
     let sets = Memtable::new(ring, bytes as u64, seed);
     let mut recovery = Recovery { base, tree, ring, sets, merkle_trees: MerkleTrees::default(), damaged };
     for (log, records) in &replay.logs {
-        records.iter().try_for_each(|logged| recovery.take(*log, logged.frame.sequence, logged.decode(*log)?))?;
+        records.iter().try_for_each(|logged| recovery.take(*log, logged.raw.lsn, logged.decode(*log)?))?;
     }
     let mut flush = recovery.sets.into_unflushed();
-    recovery.merkle_trees.iter().for_each(|(partition, tree)| flush.put_tree(partition, tree));
-    flush.close_below(start);
+    recovery.merkle_trees.iter().for_each(|(partition, tree)| flush.put_merkle_tree(partition, tree));
+    flush.close_logs_before(start);
     Ok(flush)
 }
 
@@ -88,7 +88,7 @@ struct Recovery<'a, B, T> {
     /// All entries are dirty, so none is evicted.
     sets: Memtable,
     merkle_trees: MerkleTrees,
-    damaged: &'a mut DamagedPartitions,
+    damaged: &'a mut CorruptPartitions,
 }
 
 impl<B, T> Recovery<'_, B, T>
@@ -104,7 +104,7 @@ where
                     true => (came.clone(), came.replacements(&came, None)),
                     false => self.joined(log, &key, &came, shift)?,
                 };
-                self.sets.add_operations(BlockId { log, append }, &key, &replaced);
+                self.sets.add_operations(BlockId { log, lsn: append }, &key, &replaced);
                 self.sets.requeue(&key, shift, Some(&set));
                 self.sets.put(&key, Some(&Arc::new(set)));
             }
@@ -114,7 +114,7 @@ where
                 self.sets.put(&key, None);
             }
             Record::Replaced { key, replaced } => {
-                self.sets.add_operations(BlockId { log, append }, &key, &replaced);
+                self.sets.add_operations(BlockId { log, lsn: append }, &key, &replaced);
             }
             Record::Hint { key, hint } => self.sets.hint(&key, hint),
             Record::Delivered { key, target } => self.sets.deliver(&key, target),
@@ -143,7 +143,7 @@ where
         };
         let joined = before.as_ref().map_or_else(|| came.clone(), |before| before.join(came));
         if LeafDelta::between(key, before.as_deref(), Some(&joined)) != shift {
-            if !self.damaged.is_known {
+            if !self.damaged.corruption_detected {
                 return Err(RecoveryError::Lost { log, key: key.clone() });
             }
             self.on_damage(self.ring.partition(key));
@@ -153,7 +153,7 @@ where
     }
 
     fn on_damage(&mut self, partition: Partition) {
-        self.damaged.is_known = true;
+        self.damaged.corruption_detected = true;
         self.damaged.partitions.insert(partition);
     }
 
@@ -181,31 +181,31 @@ mod tests {
 
     use super::*;
     use crate::fixtures::{Shard, change, entries, key, log_id, ring, state};
-    use crate::keyspace::Place;
-    use crate::wal::record::{Frame, put_append};
-    use crate::wal::segment::Life;
-    use crate::wal::{Logged, SegmentId};
-    use crate::{KeyState, keyspace};
+    use crate::keyspace::PartitionKey;
+    use crate::wal::record::{RawRecord, put_append};
+    use crate::wal::segment::SegmentSalt;
+    use crate::wal::{LoggedRecord, SegmentId};
+    use crate::{KeyVersions, keyspace};
 
-    fn replayed(append: &Append) -> Logged {
+    fn replayed(append: &Append) -> LoggedRecord {
         let mut bytes = Vec::new();
-        put_append(&mut bytes, Life(7), append);
-        Logged { frame: Frame::read(&bytes.into(), 0, Life(7)).unwrap(), file: SegmentId(0), offset: 0 }
+        put_append(&mut bytes, SegmentSalt(7), append);
+        LoggedRecord { raw: RawRecord::read(&bytes.into(), 0, SegmentSalt(7)).unwrap(), file: SegmentId(0), offset: 0 }
     }
 
     fn recovered(
-        records: Vec<Logged>,
+        records: Vec<LoggedRecord>,
         base: Option<&Arc<VersionSet>>,
     ) -> Result<(Option<Arc<VersionSet>>, usize), RecoveryError> {
-        let replay = Replay { logs: [(log_id(1), records)].into(), tails: vec![] };
+        let replay = Replay { logs: [(log_id(1), records)].into(), torn_tails: vec![] };
         let mut asked = 0;
         let base = |_: &Key| {
             asked += 1;
             Ok(base.cloned())
         };
-        let flush = recover(&replay, ring(), 2, 7, &mut DamagedPartitions::default(), base, |_| Ok(None))?;
+        let flush = recover(&replay, ring(), 2, 7, &mut CorruptPartitions::default(), base, |_| Ok(None))?;
         let of_a = flush.sets_of(ring().partition(&key("a")));
-        Ok((of_a.into_iter().next().and_then(|state| state.set), asked))
+        Ok((of_a.into_iter().next().and_then(|state| state.versions), asked))
     }
 
     #[test]
@@ -240,20 +240,20 @@ mod tests {
         let delivered = |target| Change::Delivered { target };
         let log = [hint(one, false), hint(two, true), delivered(one), hint(one, true), delivered(two)];
         let records = log.into_iter().map(|change| replayed(&shard.append("a", change))).collect();
-        let replay = Replay { logs: [(log_id(1), records)].into(), tails: vec![] };
+        let replay = Replay { logs: [(log_id(1), records)].into(), torn_tails: vec![] };
 
         let flush = recover(
             &replay,
             ring(),
             2,
             7,
-            &mut DamagedPartitions::default(),
+            &mut CorruptPartitions::default(),
             |_| panic!("a hint is no set"),
             |_| panic!("nor in a tree"),
         )
         .unwrap();
         let hints: Vec<_> = entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"h")).collect();
-        let key = |target| keyspace::hint_key(&Place::of(ring(), &key("a")), target);
+        let key = |target| keyspace::hint_key(&PartitionKey::of(ring(), &key("a")), target);
         assert_eq!(hints, [(key(one), Some(vec![1])), (key(two), None)]);
     }
 
@@ -268,12 +268,11 @@ mod tests {
             let append = Append { change, ..over.clone() };
             assert_eq!(append.is_joined(), !whole);
             let replay =
-                Replay { logs: [(log_id(1), vec![replayed(&first), replayed(&append)])].into(), tails: vec![] };
+                Replay { logs: [(log_id(1), vec![replayed(&first), replayed(&append)])].into(), torn_tails: vec![] };
             let flush =
-                recover(&replay, ring(), 2, 7, &mut DamagedPartitions::default(), |_| Ok(None), |_| Ok(None)).unwrap();
+                recover(&replay, ring(), 2, 7, &mut CorruptPartitions::default(), |_| Ok(None), |_| Ok(None)).unwrap();
             let operations = entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"o"));
-            let blocks =
-                operations.map(|(key, value)| keyspace::decode_operation_block(&key, &value.unwrap()).unwrap());
+            let blocks = operations.map(|(key, value)| keyspace::decode_dedup_block(&key, &value.unwrap()).unwrap());
             let found = blocks.flat_map(|block| block.operations).map(|operation| operation.replacement);
             let operation = state(&first).as_slice()[0].operation().unwrap().hash();
             let by = state(&over).as_slice()[0].dot;
@@ -286,14 +285,14 @@ mod tests {
         let mut shard = Shard::new();
         let first = shard.put("a", b"1", &VersionSet::default());
         let beside = replayed(&shard.put_beside("a", b"2", &state(&first)));
-        let replay = Replay { logs: [(log_id(1), vec![beside])].into(), tails: vec![] };
+        let replay = Replay { logs: [(log_id(1), vec![beside])].into(), torn_tails: vec![] };
         let unreadable = Unreadable { reason: "no luck".to_owned(), is_damage: false, is_undecodable: false };
         let ended = recover(
             &replay,
             ring(),
             2,
             7,
-            &mut DamagedPartitions::default(),
+            &mut CorruptPartitions::default(),
             |_| Err(unreadable.clone()),
             |_| Ok(None),
         );
@@ -303,7 +302,7 @@ mod tests {
             ring(),
             2,
             7,
-            &mut DamagedPartitions::default(),
+            &mut CorruptPartitions::default(),
             |_| Ok(None),
             |_| Err(unreadable.clone()),
         );
@@ -316,13 +315,13 @@ mod tests {
         let first = shard.put("a", b"1", &VersionSet::default());
         let beside = shard.put_beside("a", b"2", &state(&first));
         let damaged = Unreadable { reason: "a checksum differs".to_owned(), is_damage: true, is_undecodable: false };
-        let replay = Replay { logs: [(log_id(1), vec![replayed(&beside)])].into(), tails: vec![] };
-        let mut partitions = DamagedPartitions::default();
+        let replay = Replay { logs: [(log_id(1), vec![replayed(&beside)])].into(), torn_tails: vec![] };
+        let mut partitions = CorruptPartitions::default();
         let flush = recover(&replay, ring(), 2, 7, &mut partitions, |_| Err(damaged.clone()), |_| Ok(None)).unwrap();
         let partition = ring().partition(&key("a"));
-        assert_eq!(partitions, DamagedPartitions { is_known: true, partitions: [partition].into() });
+        assert_eq!(partitions, CorruptPartitions { corruption_detected: true, partitions: [partition].into() });
         let Change::Set { came, .. } = &beside.change else { panic!("a write changes a set") };
-        assert_eq!(flush.sets_of(partition), [KeyState { key: key("a"), set: Some(Arc::clone(came)) }]);
+        assert_eq!(flush.sets_of(partition), [KeyVersions { key: key("a"), versions: Some(Arc::clone(came)) }]);
     }
 
     #[test]
@@ -352,11 +351,12 @@ mod tests {
         grow(&mut expected, &over);
         grow(&mut expected, &b);
 
-        let replay = Replay { logs: [(log_id(1), vec![replayed(&b), replayed(&over)])].into(), tails: vec![] };
+        let replay = Replay { logs: [(log_id(1), vec![replayed(&b), replayed(&over)])].into(), torn_tails: vec![] };
         let tree = |partition| Ok(stored.tree(partition).cloned());
-        let flush = recover(&replay, ring(), 2, 7, &mut DamagedPartitions::default(), |_| Ok(None), tree).unwrap();
+        let flush = recover(&replay, ring(), 2, 7, &mut CorruptPartitions::default(), |_| Ok(None), tree).unwrap();
         let trees = entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"t"));
-        let trees: Vec<_> = trees.map(|(key, value)| keyspace::decode_tree(&key, &value.unwrap()).unwrap()).collect();
+        let trees: Vec<_> =
+            trees.map(|(key, value)| keyspace::decode_merkle_tree(&key, &value.unwrap()).unwrap()).collect();
         let expected: Vec<_> = expected.iter().map(|(partition, tree)| (partition, tree.clone())).collect();
         assert_eq!(trees, expected);
     }
@@ -364,7 +364,7 @@ mod tests {
     #[test]
     fn a_recovery_of_nothing_still_closes_the_logs() {
         let flush =
-            recover(&Replay::default(), ring(), 2, 7, &mut DamagedPartitions::default(), |_| Ok(None), |_| Ok(None))
+            recover(&Replay::default(), ring(), 2, 7, &mut CorruptPartitions::default(), |_| Ok(None), |_| Ok(None))
                 .unwrap();
         let keys: Vec<_> = entries(&flush).into_iter().map(|(key, _)| key).collect();
         assert_eq!(keys, [b"mclosed-below".to_vec()]);

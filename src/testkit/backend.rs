@@ -151,13 +151,13 @@ impl State {
     fn obey(&mut self, call: ClientRequest, fault: Option<Fault>) -> Reaction {
         match fault {
             None => Reaction::Answer(self.answer(call)),
-            Some(Fault::LoseAnswer) => {
+            Some(Fault::DropResponse) => {
                 self.answer(call);
                 Reaction::HangUp
             }
-            Some(Fault::LoseCall) => Reaction::HangUp,
+            Some(Fault::DropRequest) => Reaction::HangUp,
             Some(Fault::Ignore) => Reaction::Nothing,
-            Some(Fault::Refuse(failure)) => Reaction::Answer(ClientResponse::Single(Err(failure))),
+            Some(Fault::Reject(failure)) => Reaction::Answer(ClientResponse::Single(Err(failure))),
         }
     }
 

@@ -1,7 +1,7 @@
 //! A node in memory for tests. It speaks the real protocol over a real socket.
 //!
 //! The node runs the same state machine as a real one, with one core and one copy of each key. It responds to requests
-//! that arrive together in reverse order, because a client must not rely on their order. A [`Cluster`] has several
+//! that arrive together in reverse order, because a client must not rely on their order. A [`TestCluster`] has several
 //! nodes that share their memory, and shows which node a client uses. You can inject faults that are hard to cause with
 //! a real node:
 //!
@@ -47,7 +47,7 @@ use tokio::task::JoinHandle;
 
 /// A running node. Drop it to close all its connections.
 #[derive(Debug)]
-pub struct Node {
+pub struct TestNode {
     addr: String,
     orders: mpsc::Sender<Order>,
     task: JoinHandle<()>,
@@ -56,8 +56,8 @@ pub struct Node {
 /// Several nodes that share their memory. Each serves every key, and the ring names the owners, so that tests see which
 /// node a client uses. Drop it to close all connections.
 #[derive(Debug)]
-pub struct Cluster {
-    nodes: Vec<Option<Node>>,
+pub struct TestCluster {
+    nodes: Vec<Option<TestNode>>,
     /// Bound sockets that never listen. They prevent the kernel from reassigning the port of a stopped node.
     reserved_ports: Vec<TcpSocket>,
     members: Vec<Member>,
@@ -65,7 +65,7 @@ pub struct Cluster {
     orders: mpsc::Sender<Order>,
 }
 
-/// A request that a node of a [`Cluster`] has received.
+/// A request that a node of a [`TestCluster`] has received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceivedRequest {
     /// Number of the node, from 0.
@@ -82,22 +82,22 @@ pub struct ReceivedRequest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// Does the request, and closes the connection without a response.
-    LoseAnswer,
+    DropResponse,
     /// Closes the connection without doing the request.
-    LoseCall,
+    DropRequest,
     /// Ignores the request.
     Ignore,
     /// Does not do the request, and responds with this failure.
-    Refuse(ServerError),
+    Reject(ServerError),
 }
 
-impl Node {
+impl TestNode {
     /// Starts a node on a free port of 127.0.0.1.
     ///
     /// # Errors
     /// The error of the operating system about the port.
-    pub async fn start() -> io::Result<Node> {
-        Node::start_with("").await
+    pub async fn start() -> io::Result<TestNode> {
+        TestNode::start_with_token("").await
     }
 
     /// Starts a node with an authentication token.
@@ -105,13 +105,13 @@ impl Node {
     /// # Errors
     /// The error of the operating system about the port, and [`io::ErrorKind::InvalidInput`] for a token above 256
     /// bytes.
-    pub async fn start_with(token: &str) -> io::Result<Node> {
+    pub async fn start_with_token(token: &str) -> io::Result<TestNode> {
         let token = Token::new(token.to_owned()).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
         let state = State::new(getrandom::u64().map_err(io::Error::other)?);
         let (welcome, cores) = (state.welcome(), ShardMap { count: 1, salt: 0 });
         let (orders, queue) = mpsc::channel(1);
         tokio::spawn(run(state, queue));
-        Node::listen("127.0.0.1:0", token, welcome, cores, orders).await
+        TestNode::listen("127.0.0.1:0", token, welcome, cores, orders).await
     }
 
     async fn listen(
@@ -120,12 +120,12 @@ impl Node {
         welcome: Welcome,
         cores: ShardMap,
         orders: mpsc::Sender<Order>,
-    ) -> io::Result<Node> {
+    ) -> io::Result<TestNode> {
         let listener = TcpListener::bind(addr).await?;
         let addr = listener.local_addr()?.to_string();
         let welcome = Welcome { cores: cores.count, salt: cores.salt, ..welcome };
         let task = tokio::spawn(accept(listener, token, welcome, orders.clone()));
-        Ok(Node { addr, orders, task })
+        Ok(TestNode { addr, orders, task })
     }
 
     /// The address of the node.
@@ -139,18 +139,18 @@ impl Node {
     }
 }
 
-impl Cluster {
+impl TestCluster {
     /// Starts nodes with this many cores each, on free ports of 127.0.0.1. Each key has three owners, if there are
     /// three nodes.
     ///
     /// # Errors
     /// The error of the operating system about the ports.
-    pub async fn start(nodes: usize, cores: u16) -> io::Result<Cluster> {
+    pub async fn start(nodes: usize, cores: u16) -> io::Result<TestCluster> {
         let state = State::new(getrandom::u64().map_err(io::Error::other)?);
         let welcome = state.welcome();
         let (orders, queue) = mpsc::channel(1);
         tokio::spawn(run(state, queue));
-        let mut cluster = Cluster {
+        let mut cluster = TestCluster {
             nodes: Vec::new(),
             reserved_ports: Vec::new(),
             members: Vec::new(),
@@ -166,7 +166,7 @@ impl Cluster {
             reserved.bind(([127, 0, 0, 1], 0).into())?;
             let address = reserved.local_addr()?;
             cluster.reserved_ports.push(reserved);
-            let node = Node::listen(&address.to_string(), Token::default(), welcome, cores, orders.clone()).await?;
+            let node = TestNode::listen(&address.to_string(), Token::default(), welcome, cores, orders.clone()).await?;
             cluster.nodes.push(Some(node));
             let (node, liveness) = (NodeId::from_name(&name), Liveness::Up);
             cluster.members.push(Member {
@@ -180,7 +180,7 @@ impl Cluster {
                 liveness,
             });
         }
-        cluster.lay_out(&(0..nodes).collect::<Vec<_>>()).await;
+        cluster.set_layout(&(0..nodes).collect::<Vec<_>>()).await;
         Ok(cluster)
     }
 
@@ -190,7 +190,7 @@ impl Cluster {
     }
 
     /// The first owner of a key, and the core that serves it there.
-    pub async fn owner(&self, key: &Key) -> (usize, CoreId) {
+    pub async fn primary(&self, key: &Key) -> (usize, CoreId) {
         let map = carry_out(&self.orders, Order::Map).await;
         let partition = Ring::new(map.partitions).partition(key);
         let owners = map.replicas.expect("nothing is known beforehand");
@@ -199,7 +199,7 @@ impl Cluster {
     }
 
     /// Makes these nodes the only owners.
-    pub async fn lay_out(&mut self, nodes: &[usize]) {
+    pub async fn set_layout(&mut self, nodes: &[usize]) {
         let row = |node: &usize| LayoutNode {
             id: self.members[*node].node,
             data_dir_id: *node as u128,
@@ -223,18 +223,18 @@ impl Cluster {
     ///
     /// # Errors
     /// The error of the operating system about the port.
-    pub async fn start_again(&mut self, node: usize) -> io::Result<()> {
+    pub async fn restart(&mut self, node: usize) -> io::Result<()> {
         let Member { name, cores, .. } = self.members[node].clone();
         let welcome = Welcome { node: name.to_string(), ..self.welcome.clone() };
         let (addr, orders) = (self.addr(node), self.orders.clone());
-        self.nodes[node] = Some(Node::listen(&addr, Token::default(), welcome, cores, orders).await?);
+        self.nodes[node] = Some(TestNode::listen(&addr, Token::default(), welcome, cores, orders).await?);
         self.members[node].liveness = Liveness::Up;
         self.view(None).await;
         Ok(())
     }
 
     /// Makes a node accept requests without responding, or respond again. The other nodes report it as up.
-    pub async fn silence(&self, node: usize, is_silent: bool) {
+    pub async fn set_unresponsive(&self, node: usize, is_silent: bool) {
         let node = self.members[node].node;
         carry_out(&self.orders, |done| Order::Silence(node, is_silent, done)).await;
     }
@@ -245,12 +245,12 @@ impl Cluster {
     }
 
     /// Number of faults that have not happened yet.
-    pub async fn faults(&self) -> usize {
+    pub async fn pending_faults(&self) -> usize {
         carry_out(&self.orders, Order::Faults).await
     }
 
     /// All requests for keys since the last call of this function.
-    pub async fn received(&self) -> Vec<ReceivedRequest> {
+    pub async fn take_received(&self) -> Vec<ReceivedRequest> {
         let received = carry_out(&self.orders, Order::Received).await;
         let one = |(at, key, batched): (Target, Key, bool)| ReceivedRequest {
             node: self.place(at.node),
@@ -272,7 +272,7 @@ impl Cluster {
     }
 }
 
-impl Drop for Node {
+impl Drop for TestNode {
     fn drop(&mut self) {
         self.task.abort();
     }

@@ -232,7 +232,7 @@ async fn settle(client: &Client, key: &Key, mut values: Vec<SavedValue>, keep: b
         let put = || {
             let put = client.put(key, value.clone()).context(causality.clone()).operation_id(id.clone());
             match expires_at {
-                Some(time) => put.until(UNIX_EPOCH + Duration::from_millis(time.0)),
+                Some(time) => put.expires_at(UNIX_EPOCH + Duration::from_millis(time.0)),
                 None => put,
             }
         };
@@ -328,7 +328,7 @@ mod tests {
     #[tokio::test]
     async fn a_value_that_expires_during_a_load_is_left_out() {
         sloop_testkit::ignore_stalls();
-        let node = sloop_testkit::Node::start().await.unwrap();
+        let node = sloop_testkit::TestNode::start().await.unwrap();
         let client = Client::connect(node.addr()).await.unwrap();
         let key = Key::new("k").unwrap();
         let saved = |value, expires_at| SavedValue { value: Value::new(value).unwrap(), expires_at };

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use argh::FromArgs;
 use base64::Engine as _;
 use serde_json::{Value as Json, json};
-use sloop_client::{Client, Entry, OwnerCopies, QuorumReport, Sibling, VersionInfo};
+use sloop_client::{Client, Entry, QuorumReport, ReplicaState, Sibling, VersionInfo};
 use sloop_runtime::clock::Clock;
 use sloop_wire::types::WallTime;
 
@@ -65,7 +65,7 @@ impl Get {
         let key = key(&self.key, self.hex)?;
         let mut get = client.get(key).quorum(self.quorum.unwrap_or(0));
         if self.verbose {
-            get = get.names();
+            get = get.with_replica_names();
         }
         match self.stale.as_deref() {
             None => {}
@@ -117,8 +117,8 @@ fn served(entry: &Entry) -> String {
         staleness_ms: stale_ms,
         behind_context: unseen,
         ..
-    } = entry.level();
-    let names = entry.owners().join(", ");
+    } = entry.quorum_report();
+    let names = entry.replica_names().join(", ");
     let hedged = if hedged { ", one of them because others were late" } else { "" };
     let stale = match stale_ms {
         Some(0) => "every acknowledged write is in it".to_owned(),
@@ -143,7 +143,7 @@ fn entry_json(entry: &Entry) -> Json {
         "valueBase64": entry.latest().map(|sibling| BASE64.encode(sibling.value.as_bytes())),
         "siblings": entry.siblings().iter().map(sibling).collect::<Vec<_>>(),
         "context": BASE64.encode(entry.context()),
-        "level": level_fields(entry.level()),
+        "level": level_fields(entry.quorum_report()),
     });
     with(fields, key_fields(entry.key()))
 }
@@ -166,7 +166,7 @@ pub(crate) struct Siblings {
 impl Siblings {
     pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, Failed> {
         let key = key(&self.key, self.hex)?;
-        let owners = client.copies_by_owner(key.as_bytes()).await?;
+        let owners = client.replica_states(key.as_bytes()).await?;
         let mut result = CommandResult::default();
         let versions = versions(&owners);
         let now = Clock::start().now().wall;
@@ -179,7 +179,7 @@ impl Siblings {
         } else {
             versions.iter().for_each(|copy| result.output.line(&copy_line(copy, now)));
         }
-        for OwnerCopies { name, copies } in &owners {
+        for ReplicaState { name, versions: copies } in &owners {
             match copies {
                 Ok(held) if held.versions.len() == versions.len() => {}
                 Ok(held) => result.notes.push(format!(
@@ -191,7 +191,7 @@ impl Siblings {
             }
         }
         if versions.is_empty() {
-            let responds = owners.iter().any(|owner| owner.copies.is_ok());
+            let responds = owners.iter().any(|owner| owner.versions.is_ok());
             let missing = if responds { "not found" } else { "no owner responds, so nobody knows about" };
             result.failed = Some(Failed::refused(format!("{missing}: {key}")));
         }
@@ -200,9 +200,9 @@ impl Siblings {
 }
 
 /// All versions of the owners, each one once.
-fn versions(owners: &[OwnerCopies]) -> Vec<&VersionInfo> {
+fn versions(owners: &[ReplicaState]) -> Vec<&VersionInfo> {
     let mut versions: Vec<&VersionInfo> = vec![];
-    for copy in owners.iter().filter_map(|owner| owner.copies.as_ref().ok()).flat_map(|held| &held.versions) {
+    for copy in owners.iter().filter_map(|owner| owner.versions.as_ref().ok()).flat_map(|held| &held.versions) {
         if versions.iter().all(|known| known.dot != copy.dot) {
             versions.push(copy);
         }

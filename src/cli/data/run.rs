@@ -5,7 +5,7 @@ use std::io::{self, BufWriter, Read, Write};
 use std::path::Path;
 
 use serde_json::Value as Json;
-use sloop_client::{Client, Error, Options, ServerError};
+use sloop_client::{Client, ClientConfig, Error, ServerError};
 
 use crate::command::{CommandOutput, Failed, block_on, note};
 use crate::options::{TOKEN_ADVICE, ToNode, no_response, time, token};
@@ -39,12 +39,12 @@ pub(crate) fn run<F: Future<Output = Result<CommandResult, Failed>>>(
 }
 
 async fn connect(node: &ToNode) -> Result<Client, Failed> {
-    let mut options = Options::new(node.addresses()?);
+    let mut options = ClientConfig::new(node.addresses()?);
     if let Some(token) = token(node.token.clone())? {
         options.set_token(&token).map_err(Failed::wrong_use)?;
     }
     if let Some(trust) = node.trust()? {
-        options.set_trust(trust);
+        options.set_tls(trust);
     }
     if let Some(deadline) = &node.deadline {
         options.deadline = time("--deadline", deadline)?;

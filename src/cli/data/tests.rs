@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use argh::FromArgs;
 use serde_json::Value as Json;
 use sloop_client::{Client, Entry, Key, QuorumReport, Sibling, Value};
-use sloop_testkit::Node;
+use sloop_testkit::TestNode;
 use sloop_wire::message::ReadResult;
 use sloop_wire::types::{ActorId, Dot, WallTime};
 
@@ -16,7 +16,7 @@ use crate::options::{ToNode, With};
 
 /// A node, a client, and commands split into words as a shell does.
 struct Shell {
-    _node: Node,
+    _node: TestNode,
     client: Client,
 }
 
@@ -24,7 +24,7 @@ type Ran = Result<CommandResult, Failed>;
 
 impl Shell {
     async fn start() -> Shell {
-        let node = Node::start().await.unwrap();
+        let node = TestNode::start().await.unwrap();
         let client = Client::connect(node.addr()).await.unwrap();
         Shell { _node: node, client }
     }

@@ -70,7 +70,7 @@ impl Put {
                 let advice = "The put reads the key to keep its expiry. Set --ttl, or --ttl never, to skip that";
                 let entry = client.get(&key).await.map_err(|error| Failed::from(error).advise(advice))?;
                 if let Some(expires_at) = entry.expires_at() {
-                    put = put.until(expires_at);
+                    put = put.expires_at(expires_at);
                 }
             }
             None => {}

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use argh::FromArgs;
 use sloop_protocol::membership::PersistedState;
-use sloop_runtime::storage::data_dir::Home;
+use sloop_runtime::storage::data_dir::DataDir;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_wire::types::NodeId;
 
@@ -173,7 +173,7 @@ impl Present {
         for at in 0..NODES_MAX {
             let folder = data_dir.join(name(at));
             let known = cluster_file::read(&folder)?;
-            if known.is_some() || Home::peek(&folder)?.is_some() {
+            if known.is_some() || DataDir::read_identity(&folder)?.is_some() {
                 there.insert(at);
             }
             newest = newest.into_iter().chain(known).max_by_key(number);

@@ -5,13 +5,13 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 
-use sloop_client::{Client, Stored};
+use sloop_client::{Client, Mergeable};
 
 /// The items, stored as lines of text.
 #[derive(Debug, Default)]
 struct Cart(BTreeSet<String>);
 
-impl Stored for Cart {
+impl Mergeable for Cart {
     fn from_bytes(bytes: &[u8]) -> Result<Cart, Box<dyn Error + Send + Sync>> {
         Ok(Cart(std::str::from_utf8(bytes)?.lines().map(str::to_owned).collect()))
     }

@@ -46,7 +46,7 @@ async fn a_bad_key_in_a_batch_spoils_no_other() {
 #[tokio::test]
 async fn a_batch_whose_answer_is_lost_is_written_once() {
     let (node, client) = pair().await;
-    node.inject(Fault::LoseAnswer).await;
+    node.inject(Fault::DropResponse).await;
     for written in client.put_many([("a", "1"), ("b", "2")]).await {
         assert!(written.unwrap().deduplicated);
     }

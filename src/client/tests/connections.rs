@@ -20,7 +20,7 @@ const UNREACHABLE: &str = "127.0.0.1:1";
 #[tokio::test]
 async fn nodes_are_named_in_one_text_or_in_many() {
     ignore_stalls();
-    let node = Node::start().await.unwrap();
+    let node = TestNode::start().await.unwrap();
     let both = [UNREACHABLE, node.addr()];
     Client::connect(both.join(", ")).await.unwrap().ping().await.unwrap();
     Client::connect(both).await.unwrap().ping().await.unwrap();
@@ -39,7 +39,7 @@ async fn nobody_there_is_an_error_with_the_address() {
 #[tokio::test]
 async fn a_wrong_token_is_refused_at_the_door() {
     ignore_stalls();
-    let node = Node::start_with("secret").await.unwrap();
+    let node = TestNode::start_with_token("secret").await.unwrap();
     assert_eq!(Client::connect(node.addr()).await.unwrap_err(), Error::Failure(ServerError::Unauthorized));
     let client = with(&node, |options| options.set_token("secret").unwrap()).await;
     client.ping().await.unwrap();
@@ -63,7 +63,7 @@ async fn a_stranger_behind_the_port_is_named_as_such() {
 #[tokio::test]
 async fn a_node_that_does_not_listen_is_passed_over_and_one_that_goes_away_is_left() {
     ignore_stalls();
-    let mut cluster = Cluster::start(2, 1).await.unwrap();
+    let mut cluster = TestCluster::start(2, 1).await.unwrap();
     let client = Client::connect(format!("{UNREACHABLE}, {}, {}", cluster.addr(0), cluster.addr(1))).await.unwrap();
     client.put("a", "1").await.unwrap();
     cluster.stop(0).await;
@@ -73,8 +73,8 @@ async fn a_node_that_does_not_listen_is_passed_over_and_one_that_goes_away_is_le
 #[tokio::test]
 async fn a_client_does_not_move_to_another_cluster() {
     ignore_stalls();
-    let (first, other) = (Node::start().await.unwrap(), Node::start().await.unwrap());
-    let mut options = Options::new([first.addr(), other.addr()]);
+    let (first, other) = (TestNode::start().await.unwrap(), TestNode::start().await.unwrap());
+    let mut options = ClientConfig::new([first.addr(), other.addr()]);
     options.deadline = Duration::from_secs(1);
     let client = options.connect().await.unwrap();
     client.put("a", "1").await.unwrap();
@@ -89,29 +89,29 @@ async fn a_client_does_not_move_to_another_cluster() {
 #[tokio::test]
 async fn a_node_that_is_stopping_is_left() {
     ignore_stalls();
-    let cluster = Cluster::start(2, 1).await.unwrap();
-    let mut options = Options::new([cluster.addr(0), cluster.addr(1)]);
+    let cluster = TestCluster::start(2, 1).await.unwrap();
+    let mut options = ClientConfig::new([cluster.addr(0), cluster.addr(1)]);
     options.routing = false;
     let client = options.connect().await.unwrap();
     client.put("a", "1").await.unwrap();
-    cluster.inject(Fault::Refuse(ServerError::ShuttingDown)).await;
+    cluster.inject(Fault::Reject(ServerError::ShuttingDown)).await;
     client.put("a", "2").await.unwrap();
-    let nodes: Vec<usize> = cluster.received().await.iter().map(|received| received.node).collect();
+    let nodes: Vec<usize> = cluster.take_received().await.iter().map(|received| received.node).collect();
     assert_eq!((nodes.first(), nodes.last()), (Some(&0), Some(&1)), "{nodes:?}");
 }
 
 #[tokio::test]
 async fn a_node_that_is_stopping_keeps_nobody_waiting_for_its_last_answers() {
     let (cluster, client) = cluster(2, 1, |options| options.routing = false).await;
-    let change = |options: &mut Options| options.deadline = Duration::from_secs(60);
-    let mut options = Options::new([cluster.addr(0), cluster.addr(1)]);
+    let change = |options: &mut ClientConfig| options.deadline = Duration::from_secs(60);
+    let mut options = ClientConfig::new([cluster.addr(0), cluster.addr(1)]);
     change(&mut options);
     let patient = options.connect().await.unwrap();
     cluster.inject(Fault::Ignore).await;
     let waiting = patient.clone();
     let waits = tokio::spawn(async move { waiting.ping().await });
-    while cluster.faults().await != 0 {}
-    cluster.inject(Fault::Refuse(ServerError::ShuttingDown)).await;
+    while cluster.pending_faults().await != 0 {}
+    cluster.inject(Fault::Reject(ServerError::ShuttingDown)).await;
     timeout(LIMIT, patient.put("a", "1")).await.expect("another node is there").unwrap();
     assert_eq!(value(&client, "a").await, Some(b"1".to_vec()));
     waits.abort();
@@ -158,7 +158,7 @@ async fn the_last_client_closes_the_connection() {
 async fn a_node_that_has_gone_silent_is_left() {
     ignore_stalls();
     let (addr, closed) = mute().await;
-    let mut options = Options::new(addr);
+    let mut options = ClientConfig::new(addr);
     options.deadline = Duration::from_millis(20);
     let client = options.connect().await.unwrap();
     assert!(matches!(client.ping().await, Err(Error::Deadline { .. })));
@@ -168,8 +168,8 @@ async fn a_node_that_has_gone_silent_is_left() {
 #[tokio::test]
 async fn a_node_that_has_calls_and_says_nothing_is_quiet_and_one_that_answers_a_ping_is_not() {
     ignore_stalls();
-    let cluster = Cluster::start(1, 1).await.unwrap();
-    let options = Options::new(cluster.addr(0));
+    let cluster = TestCluster::start(1, 1).await.unwrap();
+    let options = ClientConfig::new(cluster.addr(0));
     let connection = connection::connect(&options, 0, Vec::new()).await.unwrap();
     let remote = Arc::clone(&connection.remote);
     let becomes = async |expected| {
@@ -188,7 +188,7 @@ async fn a_node_that_has_calls_and_says_nothing_is_quiet_and_one_that_answers_a_
     jobs.send(job).await.unwrap();
     becomes(true).await;
     becomes(false).await;
-    cluster.silence(0, true).await;
+    cluster.set_unresponsive(0, true).await;
     becomes(true).await;
     assert!(timeout(LIMIT, carried).await.expect("it is given up").unwrap(), "the node is lost");
 }
@@ -196,10 +196,10 @@ async fn a_node_that_has_calls_and_says_nothing_is_quiet_and_one_that_answers_a_
 #[tokio::test]
 async fn a_paused_node_delays_the_next_address_by_250_ms() {
     ignore_stalls();
-    let node = Node::start().await.unwrap();
+    let node = TestNode::start().await.unwrap();
     // The kernel accepts connections to a listener that nobody serves.
     let paused = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut options = Options::new([&paused.local_addr().unwrap().to_string(), node.addr()]);
+    let mut options = ClientConfig::new([&paused.local_addr().unwrap().to_string(), node.addr()]);
     options.connect_timeout = LIMIT;
     let started = Instant::now();
     options.connect().await.unwrap().ping().await.unwrap();
@@ -233,9 +233,9 @@ async fn firewall(node: String) -> (String, watch::Sender<()>) {
 #[tokio::test]
 async fn a_silently_dropped_connection_is_replaced_within_the_deadline() {
     ignore_stalls();
-    let node = Node::start().await.unwrap();
+    let node = TestNode::start().await.unwrap();
     let (address, drop_all) = firewall(node.addr().to_owned()).await;
-    let mut options = Options::new(address);
+    let mut options = ClientConfig::new(address);
     options.routing = false;
     options.deadline = Duration::from_millis(1_500);
     let client = options.connect().await.unwrap();
@@ -248,9 +248,9 @@ async fn a_silently_dropped_connection_is_replaced_within_the_deadline() {
 #[tokio::test]
 async fn a_quiet_connection_makes_idle_ones_detect_that_they_were_dropped() {
     ignore_stalls();
-    let node = Node::start().await.unwrap();
+    let node = TestNode::start().await.unwrap();
     let (address, drop_all) = firewall(node.addr().to_owned()).await;
-    let options = Options::new(address);
+    let options = ClientConfig::new(address);
     let suspicion = Arc::default();
     let mut connections = Vec::new();
     for _ in 0..3 {

@@ -17,7 +17,7 @@ async fn python(script: &str, arguments: &[&str]) {
 #[ignore = "needs python3"]
 async fn the_python_client_gets_along_with_the_node_behind_these_tests() {
     for token in ["", "secret"] {
-        let node = Node::start_with(token).await.unwrap();
+        let node = TestNode::start_with_token(token).await.unwrap();
         python("check.py", &[node.addr(), token]).await;
     }
 }
@@ -25,18 +25,18 @@ async fn the_python_client_gets_along_with_the_node_behind_these_tests() {
 #[tokio::test]
 #[ignore = "needs python3"]
 async fn the_python_client_writes_once_whatever_becomes_of_its_tries() {
-    let cluster = Cluster::start(2, 1).await.unwrap();
+    let cluster = TestCluster::start(2, 1).await.unwrap();
     let nodes = [cluster.addr(0), cluster.addr(1)].join(",");
     for fault in [
-        Fault::LoseAnswer,
-        Fault::LoseCall,
-        Fault::Refuse(ServerError::ShuttingDown),
-        Fault::Refuse(ServerError::TooLate { waited_ms: 9_000 }),
-        Fault::Refuse(ServerError::QuorumNotMet { needed: 2, got: 1 }),
+        Fault::DropResponse,
+        Fault::DropRequest,
+        Fault::Reject(ServerError::ShuttingDown),
+        Fault::Reject(ServerError::TooLate { waited_ms: 9_000 }),
+        Fault::Reject(ServerError::QuorumNotMet { needed: 2, got: 1 }),
         Fault::Ignore,
     ] {
         cluster.inject(fault).await;
     }
     python("retries.py", &[&nodes]).await;
-    assert_eq!(cluster.faults().await, 0);
+    assert_eq!(cluster.pending_faults().await, 0);
 }

@@ -9,11 +9,11 @@ fn names(count: usize) -> Vec<String> {
 }
 
 /// Reads the key until the request takes this way, which a connection in the background opens.
-async fn goes(cluster: &Cluster, client: &Client, name: &str, is_right: impl AsyncFn(&ReceivedRequest) -> bool) {
+async fn goes(cluster: &TestCluster, client: &Client, name: &str, is_right: impl AsyncFn(&ReceivedRequest) -> bool) {
     let gone = async {
         loop {
             client.get(name).await.unwrap();
-            let received = cluster.received().await.pop().unwrap();
+            let received = cluster.take_received().await.pop().unwrap();
             if is_right(&received).await {
                 return;
             }
@@ -23,8 +23,8 @@ async fn goes(cluster: &Cluster, client: &Client, name: &str, is_right: impl Asy
 }
 
 /// Whether a request came to the core of its key's first owner.
-async fn came_straight(cluster: &Cluster, received: &ReceivedRequest) -> bool {
-    cluster.owner(&received.key).await == (received.node, received.core)
+async fn came_straight(cluster: &TestCluster, received: &ReceivedRequest) -> bool {
+    cluster.primary(&received.key).await == (received.node, received.core)
 }
 
 #[tokio::test]
@@ -38,7 +38,7 @@ async fn a_request_goes_straight_to_the_core_of_the_first_owner() {
         client.get(&name).await.unwrap();
         client.delete(&name).await.unwrap();
     }
-    let received = cluster.received().await;
+    let received = cluster.take_received().await;
     assert_eq!(received.len(), 300);
     for received in received {
         assert!(came_straight(&cluster, &received).await, "{received:?}");
@@ -53,7 +53,7 @@ async fn a_batch_is_split_by_owners_and_keeps_its_order() {
     }
     let pairs = names(300).into_iter().map(|name| (name.clone(), name));
     client.put_many(pairs).await.into_iter().for_each(|written| drop(written.unwrap()));
-    for received in cluster.received().await {
+    for received in cluster.take_received().await {
         assert!(received.batched && came_straight(&cluster, &received).await, "{received:?}");
     }
     for (name, entry) in names(300).iter().zip(client.get_many(names(300)).await) {
@@ -68,22 +68,22 @@ async fn what_is_about_a_node_goes_to_the_first_that_was_named() {
         goes(&cluster, &client, &name, async |received| came_straight(&cluster, received).await).await;
     }
     for name in names(30) {
-        client.siblings(&name).await.unwrap();
+        client.local_versions(&name).await.unwrap();
     }
-    assert!(cluster.received().await.iter().all(|received| received.node == 0));
+    assert!(cluster.take_received().await.iter().all(|received| received.node == 0));
 }
 
 #[tokio::test]
 async fn a_client_without_routing_asks_the_node_that_it_was_told_of() {
     for core in [None, Some(CoreId(1))] {
-        let change = |options: &mut Options| (options.routing, options.core) = (core.is_some(), core);
+        let change = |options: &mut ClientConfig| (options.routing, options.core) = (core.is_some(), core);
         let (cluster, client) = cluster(3, 2, change).await;
         client.put_many(names(30).into_iter().map(|name| (name, "1"))).await;
         for name in names(30) {
             client.get(name).await.unwrap();
         }
         let is_there = |received: &ReceivedRequest| (received.node, received.core) == (0, core.unwrap_or(CoreId(0)));
-        assert!(cluster.received().await.iter().all(is_there));
+        assert!(cluster.take_received().await.iter().all(is_there));
     }
 }
 
@@ -96,18 +96,18 @@ async fn what_met_no_quorum_on_one_node_is_tried_on_two_others_and_no_more() {
     let unmet = || ServerError::QuorumNotMet { needed: 2, got: 1 };
     for failures in 1..=3 {
         for _ in 0..failures {
-            cluster.inject(Fault::Refuse(unmet())).await;
+            cluster.inject(Fault::Reject(unmet())).await;
         }
         let outcome = client.put("key 1", "1").await;
         let is_tried_enough = failures <= 2;
         assert_eq!(outcome.is_ok(), is_tried_enough, "{failures} failures: {outcome:?}");
-        assert_eq!(cluster.faults().await, 0, "all of them were met");
+        assert_eq!(cluster.pending_faults().await, 0, "all of them were met");
     }
     // A write without a name may have been done.
-    let mut options = Options::new(cluster.addr(0));
+    let mut options = ClientConfig::new(cluster.addr(0));
     options.operation_ids = false;
     let nameless = options.connect().await.unwrap();
-    cluster.inject(Fault::Refuse(unmet())).await;
+    cluster.inject(Fault::Reject(unmet())).await;
     assert!(matches!(nameless.put("key 1", "2").await, Err(Error::Failure(ServerError::QuorumNotMet { .. }))));
 }
 
@@ -116,14 +116,14 @@ async fn what_met_no_quorum_on_one_node_is_tried_on_two_others_and_no_more() {
 async fn a_client_leaves_a_node_that_reaches_too_few_owners() {
     let (cluster, _) = cluster(3, 1, |_| {}).await;
     for routing in [false, true] {
-        let mut options = Options::new([cluster.addr(0), cluster.addr(1)]);
+        let mut options = ClientConfig::new([cluster.addr(0), cluster.addr(1)]);
         options.routing = routing;
         options.hedge_percent = 0;
         let client = options.connect().await.unwrap();
-        cluster.inject(Fault::Refuse(ServerError::QuorumNotMet { needed: 2, got: 1 })).await;
+        cluster.inject(Fault::Reject(ServerError::QuorumNotMet { needed: 2, got: 1 })).await;
         client.put("a", "1").await.unwrap();
         client.get("a").await.unwrap();
-        let received: Vec<usize> = cluster.received().await.iter().map(|received| received.node).collect();
+        let received: Vec<usize> = cluster.take_received().await.iter().map(|received| received.node).collect();
         assert!(received.len() == 3 && received[0] != received[1], "{received:?}");
         assert!(routing || received[1] == received[2], "it stays with the second node: {received:?}");
     }
@@ -131,13 +131,14 @@ async fn a_client_leaves_a_node_that_reaches_too_few_owners() {
 
 #[tokio::test]
 async fn a_client_follows_a_changed_ring() {
-    let (mut cluster, client) = cluster(6, 2, |options| options.ring_interval = Duration::from_millis(50)).await;
-    cluster.lay_out(&[0, 1, 2]).await;
+    let (mut cluster, client) =
+        cluster(6, 2, |options| options.ring_refresh_interval = Duration::from_millis(50)).await;
+    cluster.set_layout(&[0, 1, 2]).await;
     for name in names(30) {
         goes(&cluster, &client, &name, async |received| came_straight(&cluster, received).await && received.node < 3)
             .await;
     }
-    cluster.lay_out(&[3, 4, 5]).await;
+    cluster.set_layout(&[3, 4, 5]).await;
     for name in names(30) {
         goes(&cluster, &client, &name, async |received| came_straight(&cluster, received).await && 3 <= received.node)
             .await;
@@ -166,8 +167,8 @@ fn load(client: &Client, tasks: u64, done: &tokio::sync::watch::Receiver<bool>) 
 }
 
 /// Waits until requests have come to the node.
-async fn comes_to(cluster: &Cluster, node: usize) {
-    let come = async { while cluster.received().await.iter().all(|received| received.node != node) {} };
+async fn comes_to(cluster: &TestCluster, node: usize) {
+    let come = async { while cluster.take_received().await.iter().all(|received| received.node != node) {} };
     timeout(LIMIT, come).await.unwrap_or_else(|_| panic!("nothing comes to node {node}"));
 }
 
@@ -179,9 +180,9 @@ async fn a_node_that_is_lost_in_the_middle_fails_nothing_and_is_found_again() {
     for node in [1, 0, 3] {
         comes_to(&cluster, node).await;
         cluster.stop(node).await;
-        cluster.received().await;
+        cluster.take_received().await;
         comes_to(&cluster, 2).await;
-        cluster.start_again(node).await.unwrap();
+        cluster.restart(node).await.unwrap();
         comes_to(&cluster, node).await;
     }
     end.send(true).unwrap();
@@ -190,12 +191,12 @@ async fn a_node_that_is_lost_in_the_middle_fails_nothing_and_is_found_again() {
 
 #[tokio::test]
 async fn what_a_node_had_that_fell_silent_is_asked_elsewhere() {
-    let change = |options: &mut Options| options.deadline = Duration::from_secs(60);
+    let change = |options: &mut ClientConfig| options.deadline = Duration::from_secs(60);
     let (cluster, client) = cluster(3, 1, change).await;
     for name in names(60) {
         goes(&cluster, &client, &name, async |received| came_straight(&cluster, received).await).await;
     }
-    cluster.silence(1, true).await;
+    cluster.set_unresponsive(1, true).await;
     let mut tasks = JoinSet::new();
     for name in names(60) {
         let client = client.clone();
@@ -206,7 +207,7 @@ async fn what_a_node_had_that_fell_silent_is_asked_elsewhere() {
     }
     let all = timeout(LIMIT, tasks.join_all()).await.expect("none waits for its deadline");
     assert!(all.into_iter().all(|entry| entry.unwrap().siblings().len() == 1));
-    assert!(cluster.received().await.iter().all(|received| received.node != 1));
+    assert!(cluster.take_received().await.iter().all(|received| received.node != 1));
 }
 
 #[tokio::test]

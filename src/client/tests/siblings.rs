@@ -90,7 +90,7 @@ async fn an_update_puts_deletes_keeps_or_fails() {
 #[derive(Debug, Default, PartialEq)]
 struct Tags(BTreeSet<char>);
 
-impl Stored for Tags {
+impl Mergeable for Tags {
     fn from_bytes(bytes: &[u8]) -> std::result::Result<Tags, Box<dyn std::error::Error + Send + Sync>> {
         Ok(Tags(std::str::from_utf8(bytes)?.chars().collect()))
     }
@@ -158,6 +158,6 @@ async fn an_update_writes_nothing_if_the_value_has_expired_since_the_read() {
     let (node, client) = pair().await;
     let expires_at = client.put("a", "1").ttl(Duration::from_secs(3_600)).await.unwrap().expires_at.unwrap();
     let entry = client.get("a").await.unwrap();
-    node.inject(Fault::Refuse(ServerError::AlreadyExpired { expires_at, now: expires_at })).await;
+    node.inject(Fault::Reject(ServerError::AlreadyExpired { expires_at, now: expires_at })).await;
     assert_eq!(client.replace(&entry, "2".into()).await, Ok(None));
 }

@@ -1,7 +1,7 @@
 //! The HTTP API (docs/HTTP.md).
 //!
 //! A request passes through [`server`] (connections and timeouts), `access` (tokens and their rights), a handler in
-//! `kv` or `admin`, and the door to the cores. Every failure becomes a `Refusal`: a status, and `{"error": ..}` with
+//! `kv` or `admin`, and the door to the cores. Every failure becomes a `AdmissionError`: a status, and `{"error": ..}` with
 //! a message that says what to do.
 
 pub mod server;

@@ -10,7 +10,7 @@ use sloop_protocol::membership::{
 };
 use sloop_runtime::start::opening::founding;
 use sloop_runtime::storage::data_dir::cluster_file;
-use sloop_runtime::storage::data_dir::{Founding, Home};
+use sloop_runtime::storage::data_dir::{DataDir, NewIdentity};
 use sloop_wire::ring::ShardMap;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -53,7 +53,7 @@ pub(super) async fn first_start(
         http: wants.http,
         shard_map: ShardMap { count: wants.cores, salt: fresh.salt },
     };
-    let mut row = MemberRecord::staged(wants.name.as_str().into(), 0, fresh.incarnation, start);
+    let mut row = MemberRecord::staged(wants.name.as_str().into(), 0, fresh.data_dir_id, start);
     if let Some(zone) = &wants.zone {
         row.zone.set(row.node, zone.as_str().into());
     }
@@ -78,7 +78,7 @@ pub(super) async fn first_start(
 struct JoiningNode<'a> {
     config: &'a StartupConfig,
     /// Identity of the data directory if the node founds a cluster.
-    new_ids: Founding,
+    new_ids: NewIdentity,
     candidate: Candidate,
     /// What other nodes are told.
     publish: watch::Sender<ClusterState>,
@@ -102,7 +102,7 @@ impl JoiningNode<'_> {
             return Ok(StartupPlan { data_dir_ids: self.new_ids, state: None });
         }
         // Checks the directory before the wait, which may be long.
-        drop(Home::open(&self.config.data_dir, self.new_ids)?);
+        drop(DataDir::open(&self.config.data_dir, self.new_ids)?);
         names.wait_for_first_results(DNS_TIMEOUT).await;
         let known = self.find_cluster(names).await?;
         let durable = self.request_admission(known).await?;
@@ -139,7 +139,7 @@ impl JoiningNode<'_> {
             self.log(&decision, &silent);
             if decision == Decision::Bootstrap {
                 let others: Vec<Candidate> = answers.into_iter().flatten().collect();
-                let Founding { cluster, context_key, partitions, .. } = self.new_ids;
+                let NewIdentity { cluster, context_key, partitions, .. } = self.new_ids;
                 return Ok(self.candidate.bootstrap(
                     &others,
                     cluster,
@@ -384,7 +384,7 @@ mod tests {
     async fn a_member_of_several_does_not_start_with_found() {
         let folder = tempfile::tempdir().unwrap();
         let mut node = new_node("n1", folder.path());
-        let Founding { cluster, context_key, partitions, .. } = founding();
+        let NewIdentity { cluster, context_key, partitions, .. } = founding();
         let start = BootInfo {
             count: 0,
             id: 0,

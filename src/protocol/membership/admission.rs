@@ -31,7 +31,7 @@ impl LastBoot {
     /// Checks whether the node may start once more, by what a member of its cluster knows.
     ///
     /// # Errors
-    /// [`Refusal`] if the node may not start.
+    /// [`AdmissionError`] if the node may not start.
     pub fn check_restart(&self, known: &ClusterState) -> Result<(), NodeRejection> {
         let Some(row) = known.members.get(self.node) else { return Ok(()) };
         check_start(row, self.data_dir_id, (self.boot_count, self.boot_id))?;
@@ -79,8 +79,8 @@ pub(super) fn check_start(
 /// addresses of the node, which has not started yet.
 ///
 /// # Errors
-/// [`Refusal::NameTaken`] if another node has the name. A node that is down gives its name free if it is to be
-/// replaced, or has no place in a layout. [`Refusal::TableFull`] if the cluster has had [`MAX_NODES`] names, and this one is
+/// [`AdmissionError::NameTaken`] if another node has the name. A node that is down gives its name free if it is to be
+/// replaced, or has no place in a layout. [`AdmissionError::TableFull`] if the cluster has had [`MAX_NODES`] names, and this one is
 /// new.
 pub fn admit(
     name: &str,

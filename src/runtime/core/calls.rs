@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::{Held, Input};
-use sloop_store::Refusal;
+use sloop_store::AdmissionError;
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{
     ClientRequest, ClientResponse, NodeInfo, Outcome, Reply, Request, ServerError, validate_batch,
@@ -165,14 +165,14 @@ impl Core {
         {
             let failure = refusal.failure(self.parts.id);
             return match refusal {
-                Refusal::Overloaded { .. } => self.on_outcome(id, Err(failure)),
+                AdmissionError::Overloaded { .. } => self.on_outcome(id, Err(failure)),
                 // The disk of another owner may be well.
-                Refusal::DiskFull | Refusal::Stopped | Refusal::Damaged(_) => {
+                AdmissionError::DiskFull | AdmissionError::WalFailed | AdmissionError::Corrupt(_) => {
                     self.feed(Input::Elsewhere { id, request, failure, deadline });
                 }
             };
         }
-        let held = request.key().map_or(Held::Unknown, |key| self.parts.engine.held(key));
+        let held = request.key().map_or(Held::Unknown, |key| self.parts.engine.cached(key));
         self.feed(Input::Request { id, request, held, deadline });
     }
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::ids::LoadId;
 use sloop_protocol::io::{Input, Unreadable};
-use sloop_store::wal::{Life, LogWrite, SegmentRequest, SpareSegment};
-use sloop_store::{Lookup, Refusal};
+use sloop_store::wal::{SegmentRequest, SegmentSalt, SpareSegment, WalWrite};
+use sloop_store::{AdmissionError, Lookup};
 use sloop_wire::message::ServerError;
 use sloop_wire::types::{ActorId, Key};
 
@@ -17,10 +17,10 @@ use crate::disk::storekeeper::{Finished, Job};
 impl Core {
     /// How long the next group commit should wait, because the disk is behind.
     pub fn strain(&self) -> Duration {
-        self.parts.engine.strain()
+        self.parts.engine.write_delay()
     }
 
-    pub fn next_write(&mut self, life: impl FnOnce() -> Life) -> Option<LogWrite> {
+    pub fn next_write(&mut self, life: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
         self.parts.engine.next_write(life)
     }
 
@@ -30,7 +30,7 @@ impl Core {
     }
 
     /// A group commit is durable.
-    pub fn on_written(&mut self, write: LogWrite, took: Duration) {
+    pub fn on_written(&mut self, write: WalWrite, took: Duration) {
         let metrics = &self.parts.metrics;
         metrics.wal_syncs.increment(1);
         metrics.wal_sync_seconds.record(took);
@@ -78,7 +78,7 @@ impl Core {
 
     /// Whether puts are refused because the disk is full.
     pub fn is_out_of_room(&self) -> bool {
-        self.parts.engine.admit() == Err(Refusal::DiskFull)
+        self.parts.engine.admit() == Err(AdmissionError::DiskFull)
     }
 
     pub(super) fn load(&mut self, load: LoadId, key: Key) {
@@ -129,7 +129,7 @@ impl Core {
         if let Some(flush) = self.parts.engine.next_flush(self.now.instant) {
             self.hand_over(Job::Flush(flush));
         }
-        let position = self.parts.engine.position();
+        let position = self.parts.engine.flushed_lsn();
         for (_, done) in self.checkpoints.extract_if(.., |(goal, _)| *goal <= position) {
             // The requester may have given up.
             let _ = done.send(Ok(()));

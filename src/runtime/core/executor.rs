@@ -17,7 +17,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_lite::future::yield_now;
-use sloop_store::wal::{Life, SegmentId};
+use sloop_store::wal::{SegmentId, SegmentSalt};
 use sloop_wire::types::{CoreId, Instant, WallTime};
 use tokio::sync::watch;
 
@@ -33,8 +33,8 @@ use crate::metrics::heartbeat::Heartbeats;
 use crate::signal::Signal;
 use crate::sockets::notifier::Notifier;
 use crate::sockets::poller::Poller;
-use crate::storage::data_dir::Left;
-use crate::storage::wal_writer::{Writer, prepare};
+use crate::storage::data_dir::ShutdownState;
+use crate::storage::wal_writer::{WalWriter, create_segment};
 
 /// Time between two checks for slow or silent connections.
 const SWEEP: Duration = Duration::from_secs(1);
@@ -118,7 +118,7 @@ struct Shared<B> {
 
 /// Runs until the node has stopped. Returns the core's actor, the last counter of the actor, and the last record of its
 /// log.
-pub(crate) async fn live<B: Backend>(backend: B, setup: Setup, poller: Poller, watch: B::Watch) -> Left {
+pub(crate) async fn live<B: Backend>(backend: B, setup: Setup, poller: Poller, watch: B::Watch) -> ShutdownState {
     let Setup { parts, inbox, wal, disk_delay, numbers, heartbeats, guard, idle_max, rest } = setup;
     let (log, segments) = (Rc::new(Signal::default()), Rc::new(Signal::default()));
     // Incoming requests may use as much memory as outgoing responses.
@@ -140,7 +140,7 @@ pub(crate) async fn live<B: Backend>(backend: B, setup: Setup, poller: Poller, w
     let beats =
         Beats { heartbeats: Arc::clone(&heartbeats), schedule: Schedule::default(), swept_at: Instant(0), idle_max };
     B::spawn(shared.clone().serve(watch, inbox, beats));
-    let writer = Writer::new(shared.backend.clone(), &wal);
+    let writer = WalWriter::new(shared.backend.clone(), &wal);
     B::spawn(shared.clone().keep_log(writer, disk_delay, heartbeats));
     B::spawn(shared.clone().keep_segments(wal, numbers));
     shared.stop.wait().await;
@@ -292,7 +292,7 @@ impl<B: Backend> Shared<B> {
 
     /// Group commit without a timer: the next write begins when the last one has ended, and takes everything that
     /// waits. The responses to the last write are sent after that, while the disk is busy.
-    async fn keep_log(self, mut writer: Writer<B>, disk_delay: Option<PathBuf>, heartbeats: Arc<Heartbeats>) {
+    async fn keep_log(self, mut writer: WalWriter<B>, disk_delay: Option<PathBuf>, heartbeats: Arc<Heartbeats>) {
         loop {
             let strain = self.core.borrow().strain();
             if !strain.is_zero() {
@@ -300,7 +300,7 @@ impl<B: Backend> Shared<B> {
                 self.core.borrow_mut().flush();
                 B::sleep(strain).await;
             }
-            let next = self.core.borrow_mut().next_write(|| Life(entropy::word()));
+            let next = self.core.borrow_mut().next_write(|| SegmentSalt(entropy::word()));
             let Some(write) = next else {
                 {
                     let mut core = self.core.borrow_mut();
@@ -348,12 +348,12 @@ impl<B: Backend> Shared<B> {
                 continue;
             };
             let id = SegmentId(numbers.fetch_add(1, Ordering::Relaxed) + 1);
-            let made = prepare(&self.backend, &wal, id, wanted.bytes).await;
+            let made = create_segment(&self.backend, &wal, id, wanted.bytes).await;
             if let Err(error) = &made {
                 tracing::error!(core = %self.id, %error, "cannot create a log segment: retrying");
             }
             let mut core = self.core();
-            core.on_segment(made.map_err(|error| error.is_full()));
+            core.on_segment(made.map_err(|error| error.is_disk_full()));
             core.flush();
         }
     }

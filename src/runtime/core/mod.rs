@@ -18,7 +18,7 @@ use sloop_protocol::ids::{AppendId, LoadId};
 use sloop_protocol::io::{Effect, Effects, Input, ScanPage, ServedRequests};
 use sloop_protocol::limits::SATURATED_AFTER;
 use sloop_protocol::shard::Shard;
-use sloop_store::{Engine, PREFETCH_MAX};
+use sloop_store::{Engine, MAX_PREFETCH};
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{NodeInfo, ServerError};
 use sloop_wire::ring::{LayoutId, Ring, ShardMap};
@@ -43,8 +43,8 @@ use crate::peers::dial::DialRequest;
 use crate::peers::link::Question;
 use crate::peers::links::Links;
 use crate::signal::Signal;
-use crate::storage::data_dir::Left;
-use crate::storage::lsm::Space;
+use crate::storage::data_dir::ShutdownState;
+use crate::storage::lsm::DiskSpace;
 
 /// A core serves, then finishes the requests in flight, then ends together with all others. Until it ends, it still
 /// refuses new requests of other cores.
@@ -71,7 +71,7 @@ pub struct Parts {
     pub mesh: Vec<Mailbox<CoreMessage>>,
     pub store: flume::Sender<Job>,
     /// How much disk space is left.
-    pub space: Arc<Space>,
+    pub space: Arc<DiskSpace>,
     /// The thread that looks after the LSM tree.
     pub maintenance: flume::Sender<Order>,
     pub metrics: CoreMetrics,
@@ -201,7 +201,7 @@ impl Core {
                 let _ = answer.send(self.parts.shard.out_of_sync());
             }
             ControlRequest::Hotspots { answer } => {
-                let partitions = self.parts.engine.partition_sums().collect();
+                let partitions = self.parts.engine.partition_summaries().collect();
                 // The requester may have given up.
                 let _ = answer.send(Hotspots { partitions, ..self.hot_keys.report(self.now.instant) });
             }
@@ -215,8 +215,8 @@ impl Core {
         self.schedule_forwarded(&mut messages);
         let mut messages = messages.into_iter();
         while messages.len() != 0 {
-            self.prefetch(messages.as_slice().iter().take(PREFETCH_MAX).filter_map(CoreMessage::key));
-            messages.by_ref().take(PREFETCH_MAX).for_each(|message| self.on_core_message(message));
+            self.prefetch(messages.as_slice().iter().take(MAX_PREFETCH).filter_map(CoreMessage::key));
+            messages.by_ref().take(MAX_PREFETCH).for_each(|message| self.on_core_message(message));
         }
     }
 
@@ -232,7 +232,7 @@ impl Core {
             CoreMessage::Answered { .. } => {}
             CoreMessage::Finished(finished) => self.on_finished(finished),
             CoreMessage::Faulty(partition, PartitionFault::WrongTree(checked)) => {
-                if self.parts.engine.correct_tree(partition, &checked.stored, &checked.found) {
+                if self.parts.engine.correct_merkle_tree(partition, &checked.stored, &checked.computed) {
                     tracing::error!(%partition, "the Merkle tree of a partition was wrong, and is corrected");
                 }
             }
@@ -240,7 +240,7 @@ impl Core {
                 let view = self.parts.shard.view();
                 // Without other owners, a start leaves nothing out, and nobody else can take the writes.
                 if view.layout.replicas(partition).any(|owner| owner != view.me) {
-                    self.parts.engine.set_damaged(partition);
+                    self.parts.engine.mark_corrupt(partition);
                 }
             }
             CoreMessage::Stop => self.phase = Phase::Stopping,
@@ -287,9 +287,9 @@ impl Core {
     }
 
     /// The actor, counter and log position of the core if it stops now.
-    pub fn left(&self) -> Left {
+    pub fn left(&self) -> ShutdownState {
         let (actor, counter) = self.parts.shard.actor();
-        Left { actor, counter, last: self.parts.engine.synced() }
+        ShutdownState { actor, counter, last_lsn: self.parts.engine.durable_lsn() }
     }
 
     /// The time of the garbage collection clock of this core.
@@ -372,7 +372,7 @@ impl Core {
                 self.inputs.push_back(Input::Scanned { scan, page: Ok(ScanPage::default()) });
             }
             Effect::Scan { scan, of } => {
-                let newer = self.parts.engine.newer_than_tree(&of);
+                let newer = self.parts.engine.scan_unflushed(&of);
                 self.hand_over(Job::Scan { scan, of, newer });
             }
             Effect::ReadQueue(range) => self.hand_over(Job::ReadQueue(self.parts.engine.read_queue(range))),
@@ -417,7 +417,7 @@ impl Core {
                 "detected a rollback: the data directory is an old image. Deleted keys may return, so replace this node"
             );
         }
-        let (now, held) = (self.now.instant, self.parts.engine.sum());
+        let (now, held) = (self.now.instant, self.parts.engine.summary());
         let holding = self.parts.holdings.show(now, self.parts.id, Holding::of(now, held, &shard));
         metrics.shard.show(now, &held, &shard, holding.repair_left());
     }

@@ -57,7 +57,7 @@ impl Core {
                 Err(_too_late) => return self.respond(ticket, &PeerResponse::Refused(Refused::TooLate)),
             }
         }
-        let held = request.key().map_or(Held::Unknown, |key| self.parts.engine.held(key));
+        let held = request.key().map_or(Held::Unknown, |key| self.parts.engine.cached(key));
         let deadline = self.now.instant + left;
         self.feed(Input::PeerRequest { ticket, sender, request, held, deadline });
     }

@@ -4,7 +4,7 @@ use sloop_protocol::causality::{ContextKey, VersionSet};
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::quorum::DefaultQuorums;
 use sloop_protocol::ring::{Layout, LayoutNode, ReplicationConfig, View};
-use sloop_store::Refusal;
+use sloop_store::AdmissionError;
 use sloop_wire::message::{Expiry, Get, Outcome, Put, ReadResult, Reply, Request, RequestOptions, WriteMode};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{NodeId, Value};
@@ -142,7 +142,7 @@ fn a_put_larger_than_the_share_runs_alongside_small_requests_of_its_tenant() {
 #[test]
 fn a_damaged_partition_takes_no_writes_if_another_node_owns_it() {
     let damaged = Partition(3);
-    for (owner, expected) in [("node-a", Ok(())), ("node-b", Err(Refusal::Damaged(damaged)))] {
+    for (owner, expected) in [("node-a", Ok(())), ("node-b", Err(AdmissionError::Corrupt(damaged)))] {
         let row = LayoutNode { id: NodeId::from_name(owner), data_dir_id: 1, zone: "a".into(), weight: 1 };
         let layout = Arc::new(Layout::bootstrap(ring().partitions(), ReplicationConfig { n: 3, r: 2, w: 2 }, row));
         let mut world = World::new();

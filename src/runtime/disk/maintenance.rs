@@ -18,8 +18,8 @@ use super::priority::{COMPACTION, be_nice};
 use super::scrub::{Found, Scrub, Scrubbed};
 use crate::clock::Clock;
 use crate::entropy;
-use crate::storage::data_dir::corruption::{Damage, forget_damaged_tree};
-use crate::storage::lsm::{CheckedPartition, Lsm, LsmError, RECLAIM_BYTES_MAX};
+use crate::storage::data_dir::corruption::{Corruption, remove_corrupt_tree};
+use crate::storage::lsm::{Lsm, LsmError, MAX_MAJOR_COMPACTION_BYTES, VerifiedPartition};
 
 /// Time between two checks of how much is deleted data. Each check reads the Merkle trees of all partitions, 2 MiB.
 const RECLAIM_PERIOD: Duration = Duration::from_secs(60);
@@ -73,7 +73,7 @@ pub struct Parts {
     pub ring: Ring,
     pub clock: Clock,
     pub folder: PathBuf,
-    pub damage: Damage,
+    pub damage: Corruption,
     /// Time between two scrubs; `None` for never.
     pub scrub_interval: Option<Duration>,
     /// Whether clients do not wait for too long. Otherwise, work that can wait does.
@@ -86,7 +86,7 @@ pub struct Parts {
 pub enum PartitionFault {
     Unreadable,
     /// The Merkle tree is not that of the sets.
-    WrongTree(Box<CheckedPartition>),
+    WrongTree(Box<VerifiedPartition>),
 }
 
 pub struct Maintenance {
@@ -100,7 +100,7 @@ impl Maintenance {
         let (orders, ordered) = flume::unbounded();
         let (end, ended) = flume::bounded(1);
         let known = StoreHealth {
-            is_damaged: parts.damage.is_suspected,
+            is_damaged: parts.damage.needs_salvage,
             missing: parts.damage.missing.clone(),
             ..StoreHealth::default()
         };
@@ -204,7 +204,7 @@ impl Keeper {
     /// Checks the disk space and takes a step of compaction, if that is due.
     fn poll(&mut self) {
         if self.poll_at <= self.parts.clock.instant() {
-            self.parts.lsm.tidy();
+            self.parts.lsm.clean_up();
             self.log_fullness();
             self.relieve();
             let pause = if self.compact() { Duration::ZERO } else { POLL_PERIOD };
@@ -253,8 +253,9 @@ impl Keeper {
         }
         // Garbage also enlarges the reserve, so waiting for a calm moment any longer would soon stop puts.
         let is_urgent = lsm.space().headroom() <= lsm.size().bytes_on_disk / 16;
-        let is_cheap =
-            (is_urgent || is_calm()) && !lsm.level_0_is_deep() && lsm.size().bytes_on_disk <= RECLAIM_BYTES_MAX;
+        let is_cheap = (is_urgent || is_calm())
+            && !lsm.should_stall_flushes()
+            && lsm.size().bytes_on_disk <= MAX_MAJOR_COMPACTION_BYTES;
         if !self.is_full && (self.known.is_damaged || !is_cheap) {
             return;
         }
@@ -283,7 +284,7 @@ impl Keeper {
 
     /// Reports the error, and returns how long to back off.
     fn on_compaction_failed(&mut self, error: &LsmError) -> Duration {
-        if error.is_damage() {
+        if error.is_corruption() {
             if !self.known.is_damaged {
                 self.on_damage();
                 // The scrub finds the partitions that are affected.
@@ -291,7 +292,7 @@ impl Keeper {
             }
             return RECLAIM_PERIOD;
         }
-        let backoff = if error.is_full() { NO_ROOM_BACKOFF } else { RECLAIM_PERIOD };
+        let backoff = if error.is_disk_full() { NO_ROOM_BACKOFF } else { RECLAIM_PERIOD };
         tracing::error!(%error, ?backoff, "compaction fails, so deletes free no space and reads get slower: retrying");
         backoff
     }
@@ -299,7 +300,10 @@ impl Keeper {
     fn reclaim_if_worth_it(&self) -> Result<(), LsmError> {
         let lsm = &self.parts.lsm;
         // Flushes wait for compaction then, and compaction waits for this.
-        if lsm.level_0_is_deep() || RECLAIM_BYTES_MAX < lsm.size().bytes_on_disk || !lsm.is_wasteful()? {
+        if lsm.should_stall_flushes()
+            || MAX_MAJOR_COMPACTION_BYTES < lsm.size().bytes_on_disk
+            || !lsm.needs_major_compaction()?
+        {
             return Ok(());
         }
         self.reclaim()
@@ -308,7 +312,7 @@ impl Keeper {
     fn reclaim(&self) -> Result<(), LsmError> {
         let lsm = &self.parts.lsm;
         let before = lsm.size().bytes_on_disk;
-        lsm.reclaim()?;
+        lsm.major_compact()?;
         let after = lsm.size().bytes_on_disk;
         if after < before - before / 100 {
             tracing::info!(before, after, "freed the disk space of deleted keys");
@@ -346,17 +350,17 @@ impl Keeper {
     /// `is_calm` allows it.
     fn rewrite(&mut self) {
         let Parts { lsm, is_calm, .. } = &self.parts;
-        if self.known.is_damaged || !is_calm() || lsm.level_0_is_deep() {
+        if self.known.is_damaged || !is_calm() || lsm.should_stall_flushes() {
             return;
         }
         let Some(path) = self.damaged_file.take() else { return };
-        if RECLAIM_BYTES_MAX < lsm.size().bytes_on_disk {
+        if MAX_MAJOR_COMPACTION_BYTES < lsm.size().bytes_on_disk {
             return self.on_damage();
         }
-        match lsm.reclaim() {
+        match lsm.major_compact() {
             Ok(()) if !path.exists() => tracing::info!("rewrote the store without the damaged file: no data is lost"),
             Ok(()) => self.on_damage(),
-            Err(error) if error.is_full() => {
+            Err(error) if error.is_disk_full() => {
                 tracing::error!(%error, "cannot rewrite the store without the damaged file: retrying later");
                 self.damaged_file = Some(path);
             }
@@ -394,7 +398,7 @@ impl Keeper {
         self.write_damage();
         if self.known.missing.is_empty() {
             tracing::info!("all partitions that were damaged are copied from the other owners");
-            if let Err(error) = forget_damaged_tree(&self.parts.folder) {
+            if let Err(error) = remove_corrupt_tree(&self.parts.folder) {
                 tracing::warn!(%error, "the damaged store takes disk space: remove it by hand");
             }
         }
@@ -402,7 +406,7 @@ impl Keeper {
 
     fn write_damage(&self) {
         let StoreHealth { is_damaged, missing, .. } = &self.known;
-        let damage = Damage { is_suspected: *is_damaged, missing: missing.clone() };
+        let damage = Corruption { needs_salvage: *is_damaged, missing: missing.clone() };
         if let Err(error) = damage.write(&self.parts.folder) {
             tracing::error!(%error, "cannot note the damage: the next start does not know of it");
         }
@@ -421,9 +425,9 @@ mod tests {
     fn a_flush_that_waits_for_compaction_gets_it() {
         let folder = tempfile::tempdir().unwrap();
         let lsm = Lsm::open(folder.path(), 1024 * 1024).unwrap();
-        while !lsm.level_0_is_deep() {
+        while !lsm.should_stall_flushes() {
             let mut flush = Flush::default();
-            flush.close_below(1);
+            flush.close_logs_before(1);
             lsm.write_flush(&flush, || {}).unwrap();
         }
         let clock = Clock::start();
@@ -432,14 +436,14 @@ mod tests {
             ring: Ring::new(16),
             clock,
             folder: folder.path().to_owned(),
-            damage: Damage::default(),
+            damage: Corruption::default(),
             scrub_interval: None,
             is_calm: Box::new(|| true),
             on_fault: Box::new(|_, _| {}),
         };
         let maintenance = Maintenance::start(parts).unwrap();
         let end = clock.instant() + LIMIT;
-        while lsm.level_0_is_deep() {
+        while lsm.should_stall_flushes() {
             assert!(clock.instant() < end, "nobody compacts");
             std::thread::yield_now();
         }

@@ -3,7 +3,7 @@
 //! If a core shares its CPU with compaction and flushes, the scheduler interrupts it for several milliseconds at a
 //! time, which determines p99 (docs/RESULTS.md). Linux has a nice value for each thread, and any thread may
 //! raise its own. Background work is not starved: when unflushed data fills its memory, the core slows down
-//! writes ([`Engine::strain`](sloop_store::Engine::strain)), which leaves time for it.
+//! writes ([`Engine::write_delay`](sloop_store::Engine::strain)), which leaves time for it.
 
 use rustix::process::nice;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Instant, Now, WallTime};
 
-use crate::storage::lsm::{Checked, CheckedPartition, Lsm, TreeFile};
+use crate::storage::lsm::{FileStatus, Lsm, TreeFile, VerifiedPartition};
 
 /// While clients wait for too long, a scrub that an operator has started rests this many times as long as it has read.
 const RESTS_BUSY: u32 = 20;
@@ -28,7 +28,7 @@ pub(super) enum Found {
     /// Some sets of the partition cannot be read.
     Unreadable(Partition),
     /// All sets can be read, and their Merkle tree is another one than that of the store.
-    WrongTree(Partition, Box<CheckedPartition>),
+    WrongTree(Partition, Box<VerifiedPartition>),
 }
 
 impl Found {
@@ -142,10 +142,10 @@ impl Scrub {
 }
 
 fn check_file(file: TreeFile) -> Found {
-    match file.check() {
-        Ok(Checked::Sound(bytes)) => Found::Sound(bytes),
-        Ok(Checked::Gone) => Found::Sound(0),
-        Ok(Checked::Damaged(bytes)) => Found::DamagedFile { path: file.path, bytes },
+    match file.verify() {
+        Ok(FileStatus::Intact(bytes)) => Found::Sound(bytes),
+        Ok(FileStatus::Deleted) => Found::Sound(0),
+        Ok(FileStatus::Corrupt(bytes)) => Found::DamagedFile { path: file.path, bytes },
         Err(error) => {
             tracing::error!(path = %file.path.display(), %error, "cannot read a file of the store");
             Found::DamagedFile { path: file.path, bytes: 0 }
@@ -158,14 +158,14 @@ fn check_partition(lsm: &Lsm, ring: Ring, partition: Partition) -> Found {
     // compaction reports a failure.
     let mut is_failing = false;
     let compact = || {
-        if !is_failing && lsm.level_0_is_deep() {
-            is_failing = lsm.catch_up().is_err();
+        if !is_failing && lsm.should_stall_flushes() {
+            is_failing = lsm.compact_level_0().is_err();
         }
     };
-    match lsm.check_partition(ring, partition, compact) {
-        Ok(checked) if checked.stored == checked.found => Found::Sound(0),
+    match lsm.verify_partition(ring, partition, compact) {
+        Ok(checked) if checked.stored == checked.computed => Found::Sound(0),
         Ok(checked) => Found::WrongTree(partition, Box::new(checked)),
-        Err(error) if error.is_damage() => Found::Unreadable(partition),
+        Err(error) if error.is_corruption() => Found::Unreadable(partition),
         Err(error) => {
             tracing::error!(%partition, %error, "cannot check a partition: retrying in the next scrub");
             Found::Sound(0)

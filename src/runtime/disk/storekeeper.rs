@@ -13,7 +13,7 @@ use sloop_protocol::causality::VersionSet;
 use sloop_protocol::gc_queue::QueuePage;
 use sloop_protocol::ids::ScanId;
 use sloop_protocol::io::{Scan, ScanPage, Unreadable};
-use sloop_store::{Flush, KeyState, Place, QueueRead};
+use sloop_store::{Flush, KeyVersions, PartitionKey, QueueRead};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key};
 
@@ -28,7 +28,7 @@ pub enum Job {
     /// Read these keys.
     Fetch(Vec<Key>),
     /// Read a page of sets. `newer` are the sets in memory that the tree may lack, by key.
-    Scan { scan: ScanId, of: Scan, newer: Vec<KeyState> },
+    Scan { scan: ScanId, of: Scan, newer: Vec<KeyVersions> },
     /// Read a page of a garbage collection queue.
     ReadQueue(QueueRead),
     /// Write a flush to the tree.
@@ -106,7 +106,7 @@ impl Storekeeper {
     }
 
     /// Scans continue from page to page. The limit on each page ([`Lsm::scan`]) is the longest time that flushes wait.
-    fn scan(&self, scan: ScanId, of: Scan, newer: Vec<KeyState>, later: &mut VecDeque<Job>) {
+    fn scan(&self, scan: ScanId, of: Scan, newer: Vec<KeyVersions>, later: &mut VecDeque<Job>) {
         let go_on = || {
             self.serve_reads(later);
             !later.iter().any(|job| matches!(job, Job::End))
@@ -131,7 +131,7 @@ impl Storekeeper {
     fn fetch(&self, keys: Vec<Key>) {
         let begun = self.clock.instant();
         let read = |key: Key| {
-            let place = Place { partition: self.ring.partition(&key), key };
+            let place = PartitionKey { partition: self.ring.partition(&key), key };
             let found = self.lsm.get(&place).map_err(|error| self.unreadable(place.partition, &error));
             (place.key, found.map(|set| set.map(Arc::new)))
         };
@@ -150,7 +150,7 @@ impl Storekeeper {
 
     /// Sets of a partition cannot be read. Damage is logged once, by the maintenance.
     fn unreadable(&self, partition: Partition, error: &LsmError) -> Unreadable {
-        let is_damage = error.is_damage();
+        let is_damage = error.is_corruption();
         match is_damage {
             true => self.report(Order::Unreadable(partition)),
             false => tracing::error!(%error, "cannot read the store"),
@@ -166,14 +166,14 @@ impl Storekeeper {
     fn write_flush(&self, flush: Arc<Flush>, later: &mut VecDeque<Job>) {
         let begun = self.clock.instant();
         // If the core has ended, its log still has everything in the flush.
-        if !self.wait_while(|| self.lsm.level_0_is_deep(), later) {
+        if !self.wait_while(|| self.lsm.should_stall_flushes(), later) {
             return;
         }
         let outcome = self.lsm.write_flush(&flush, || self.serve_reads(later));
         if let Err(failed) = &outcome {
             tracing::error!(core = %self.core, error = %failed, "a flush failed; it is kept and tried again");
         }
-        let outcome = outcome.map_err(|failed| failed.is_full());
+        let outcome = outcome.map_err(|failed| failed.is_disk_full());
         (self.on_finished)(Finished::Flushed { outcome, took: self.clock.instant().since(begun) });
         if outcome.is_ok() {
             self.report(Order::Flushed);
@@ -236,7 +236,10 @@ mod tests {
             after: None,
             want: want(),
         };
-        let newer = vec![KeyState { key: one.clone(), set: Some(Arc::default()) }, KeyState { key: other, set: None }];
+        let newer = vec![
+            KeyVersions { key: one.clone(), versions: Some(Arc::default()) },
+            KeyVersions { key: other, versions: None },
+        ];
         for scan in [1, 2].map(ScanId) {
             sender.send(Job::Scan { scan, of: of(), newer: newer.clone() }).unwrap();
         }

@@ -45,12 +45,12 @@ fn read(lsm: &Lsm, range: TokenRange) -> Result<MerkleSnapshot, LsmError> {
 #[cfg(test)]
 mod tests {
     use sloop_protocol::causality::{Supersedes, VersionSet, Write};
-    use sloop_store::{Place, fixtures};
+    use sloop_store::{PartitionKey, fixtures};
     use sloop_wire::types::{ActorId, Dot, Key, Value, WallTime};
 
     use super::*;
 
-    fn sets(ring: Ring) -> impl Iterator<Item = (Place, VersionSet)> {
+    fn sets(ring: Ring) -> impl Iterator<Item = (PartitionKey, VersionSet)> {
         let set = |counter| {
             let value = Some(Value::new("v").unwrap());
             let write = Write {
@@ -63,7 +63,7 @@ mod tests {
             };
             VersionSet::default().create(Dot { actor: ActorId(1), counter }, write).unwrap().versions
         };
-        (1..300).map(move |n| (Place::of(ring, &Key::new(format!("key {n}")).unwrap()), set(n)))
+        (1..300).map(move |n| (PartitionKey::of(ring, &Key::new(format!("key {n}")).unwrap()), set(n)))
     }
 
     #[test]

@@ -15,9 +15,9 @@ use super::memory::TooLittle;
 use crate::clients::access::Guard;
 use crate::io::IoBackend;
 use crate::io::probe::Refused;
-use crate::storage::data_dir::{Founding, HomeError};
+use crate::storage::data_dir::{DataDirError, NewIdentity};
 use crate::storage::lsm::LsmError;
-use crate::storage::wal_writer::WriteError;
+use crate::storage::wal_writer::WalIoError;
 
 /// What a node gets of its configuration. docs/CONFIGURATION.md explains the settings.
 #[derive(Clone, Debug)]
@@ -25,7 +25,7 @@ pub struct NodeConfig {
     pub name: String,
     pub data_dir: PathBuf,
     /// The cluster that an empty directory begins with.
-    pub founding: Founding,
+    pub founding: NewIdentity,
     /// At least 1.
     pub cores: u16,
     pub pin: bool,
@@ -56,7 +56,7 @@ pub struct NodeConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(transparent)]
-    Home(#[from] HomeError),
+    Home(#[from] DataDirError),
     #[error(transparent)]
     Lsm(#[from] LsmError),
     #[error("cannot read {path}: {cause}")]
@@ -74,7 +74,7 @@ pub enum StartError {
     Refused(Refused),
     /// The test write to the directory of the log has failed.
     #[error(transparent)]
-    Log(WriteError),
+    Log(WalIoError),
     #[error("core {core} did not start: {reason}")]
     Executor { core: CoreId, reason: String },
     #[error("cannot start a thread: {0}")]

@@ -21,8 +21,8 @@ use crate::io::probe::Refused;
 use crate::io::{Backend, Blocking, IoBackend, Uring};
 use crate::sockets::notifier::Notifier;
 use crate::sockets::poller::Poller;
-use crate::storage::data_dir::Left;
-use crate::storage::wal_writer::{self, WriteError};
+use crate::storage::data_dir::ShutdownState;
+use crate::storage::wal_writer::{self, WalIoError};
 
 /// Attempts to start an executor while locked memory is exhausted. The kernel frees the locked memory of a process
 /// only some time after it has exited, so a quick restart can run into its predecessor's.
@@ -33,7 +33,7 @@ const RING_WAIT: Duration = Duration::from_millis(100);
 const UP_MAX: Duration = Duration::from_secs(10);
 
 /// The thread of a core. It returns `None` if it never got a [`Setup`].
-pub(super) type CoreThread = JoinHandle<Option<Left>>;
+pub(super) type CoreThread = JoinHandle<Option<ShutdownState>>;
 
 /// An executor that has started and waits for its [`Setup`]. Dropping it ends its thread.
 pub(super) struct Executor {
@@ -63,7 +63,7 @@ pub(super) fn start_executors(
             Ok((backend, executors))
         }
         Err(StartError::Refused(reason)) if config.io_backend.is_none() => launcher.fall_back(&reason),
-        Err(StartError::Log(reason @ WriteError::NoDirectIo { .. })) if config.io_backend.is_none() => {
+        Err(StartError::Log(reason @ WalIoError::NoDirectIo { .. })) if config.io_backend.is_none() => {
             launcher.fall_back(&reason)
         }
         Err(error) => Err(error),
@@ -152,7 +152,7 @@ async fn prepare<B: Backend>(
     core: CoreId,
     notifier: &Notifier,
 ) -> Result<(Poller, B::Watch), StartError> {
-    wal_writer::probe(backend, wal, core).await.map_err(StartError::Log)?;
+    wal_writer::probe_direct_io(backend, wal, core).await.map_err(StartError::Log)?;
     let failed = |error: io::Error| StartError::Executor { core, reason: format!("cannot poll sockets: {error}") };
     let poller = Poller::new(notifier).map_err(failed)?;
     let watch = poller.as_fd().try_clone_to_owned().and_then(B::watch).map_err(failed)?;

@@ -15,7 +15,7 @@ use sloop_protocol::ids::LogId;
 use sloop_protocol::ring::View;
 use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_store::wal::SpareSegment;
-use sloop_store::wal::log::LogConfig;
+use sloop_store::wal::log::WalConfig;
 use sloop_store::{Engine, EngineConfig, Flush};
 use sloop_wire::message::NodeInfo;
 use sloop_wire::ring::{Ring, ShardMap};
@@ -41,11 +41,11 @@ use crate::metrics::heartbeat::Heartbeats;
 use crate::metrics::holdings::{Holding, Holdings};
 use crate::peers::dial::DialRequest;
 use crate::sockets::notifier::Notifier;
-use crate::storage::data_dir::{Home, Identity};
+use crate::storage::data_dir::{DataDir, NodeIdentity};
 use crate::storage::lsm::Lsm;
 
 pub struct Node {
-    home: Home,
+    home: DataDir,
     clock: Clock,
     lsm: Lsm,
     ring: Ring,
@@ -93,14 +93,14 @@ impl Node {
             queues.push(Inbox { mail, messages, notifier });
         }
         let numbers = Arc::new(AtomicU32::new(segment_last));
-        let start = identity.starts;
+        let start = identity.boot_count;
         let (rest, rests) = flume::unbounded();
         // One request for each missing connection. A core repeats a request that it has given up.
         let (dial_request, dial_requests) = flume::unbounded();
         let (notice, notices) = flume::bounded(NOTICES_MAX);
-        let wal = home.wal();
+        let wal = home.wal_dir();
         let (io_backend, executors) = start_executors(config, &wal, &queues)?;
-        lsm.tidy();
+        lsm.clean_up();
         let holdings = Arc::new(Holdings::new(config.cores));
         let (shown, full_rate) = (Arc::clone(&holdings), config.background_rate);
         let core_inboxes = inboxes.clone();
@@ -166,7 +166,7 @@ impl Node {
             };
             let mut engine = Engine::new(engine_config(&memory, ring, LogId { start, core: id }), spares, trees);
             // The first core gets all of them.
-            engine.inherit_operations(clock.instant(), std::mem::take(&mut entries.operations.blocks));
+            engine.inherit_dedup_blocks(clock.instant(), std::mem::take(&mut entries.operations.blocks));
             let jobs = node.start_storekeeper(id, clock)?;
             let parts = Parts {
                 id,
@@ -222,7 +222,7 @@ impl Node {
     }
 
     /// The id of the data directory, and the number of this start.
-    pub fn identity(&self) -> &Identity {
+    pub fn identity(&self) -> &NodeIdentity {
         &self.home.identity
     }
 
@@ -309,10 +309,10 @@ impl Node {
                 tracing::warn!(%error, "cannot save the clock: garbage collection may resume late after the restart");
             }
         }
-        self.lsm.make_room_to_stop();
+        self.lsm.ensure_space_for_shutdown();
         self.lsm.close()?;
         if rests.into_values().all(|rest| rest.drained) {
-            self.home.mark_clean(left)?;
+            self.home.record_clean_shutdown(left)?;
         }
         Ok(())
     }
@@ -350,22 +350,22 @@ impl Node {
 fn engine_config(memory: &Memory, ring: Ring, log: LogId) -> EngineConfig {
     const MIB: u64 = 1024 * 1024;
     EngineConfig {
-        memtable_bytes_max: memory.memtable_bytes_max,
-        queue_bytes_max: memory.queue_bytes_max,
+        max_memtable_bytes: memory.memtable_bytes_max,
+        max_queue_bytes: memory.queue_bytes_max,
         cache_bytes: memory.cache_bytes,
         flush_bytes: memory.flush_bytes,
         flush_age: FLUSH_AGE_MAX,
-        log_bytes_max: memory.log_bytes_max,
-        operations_max: memory.operations_max,
-        retry: Duration::from_secs(1),
+        max_log_bytes: memory.log_bytes_max,
+        dedup_capacity: memory.operations_max,
+        retry_delay: Duration::from_secs(1),
         ring,
         seed: entropy::word(),
-        log: LogConfig {
+        log: WalConfig {
             id: log,
-            write_bytes_max: 1024 * 1024,
-            segment_bytes_min: 4 * MIB,
-            segment_bytes_max: memory.segment_bytes_max,
-            retry: Duration::from_secs(1),
+            max_write_bytes: 1024 * 1024,
+            min_segment_bytes: 4 * MIB,
+            max_segment_bytes: memory.segment_bytes_max,
+            retry_delay: Duration::from_secs(1),
         },
     }
 }

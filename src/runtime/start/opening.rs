@@ -10,11 +10,11 @@ use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Unreadable};
 use sloop_protocol::merkle::MerkleTrees;
 use sloop_store::dedup::LoadedOperations;
-use sloop_store::recovery::DamagedPartitions;
-use sloop_store::recovery::incremental::{Part, Portion};
-use sloop_store::wal::segment::{BLOCK, Header, NoHeader};
+use sloop_store::recovery::CorruptPartitions;
+use sloop_store::recovery::incremental::{ReplayBatch, ReplaySegment};
+use sloop_store::wal::segment::{BLOCK, HeaderError, SegmentHeader};
 use sloop_store::wal::{Replay, SegmentFile, SegmentId, SpareSegment};
-use sloop_store::{Flush, Known, Place};
+use sloop_store::{Flush, FlushedPositions, PartitionKey};
 use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{ActorId, ClusterId, CoreId, Key, NodeId, WallTime};
@@ -23,17 +23,17 @@ use super::config::{NodeConfig, StartError, Torn};
 use super::memory::Memory;
 use super::repairing::{has_other_owners, repair};
 use crate::entropy;
-use crate::storage::data_dir::corruption::{Damage, forget_damaged_tree};
-use crate::storage::data_dir::{Founding, Home, Start};
+use crate::storage::data_dir::corruption::{Corruption, remove_corrupt_tree};
+use crate::storage::data_dir::{Boot, DataDir, NewIdentity};
 use crate::storage::lsm::{Ballast, Lsm, LsmError};
 
 pub struct Opened {
     /// The directory, locked.
-    pub home: Home,
+    pub home: DataDir,
     /// The LSM tree, with all acknowledged writes.
     pub lsm: Lsm,
     /// Partitions whose data was lost to damage, and whether the LSM tree is still damaged.
-    pub damage: Damage,
+    pub damage: Corruption,
     pub entries: Entries,
     pub ring: Ring,
     /// By core: its actor, and the last counter of the actor.
@@ -46,46 +46,47 @@ pub struct Opened {
 
 /// Opens the data directory, and flushes its logs into the LSM tree.
 pub fn open(config: &NodeConfig, memory: &Memory) -> Result<Opened, StartError> {
-    let mut home = Home::open(&config.data_dir, config.founding)?;
-    home.begin_founding()?;
-    let ballast = Ballast::new(home.ballast(), home.wal(), config.cores);
+    let mut home = DataDir::open(&config.data_dir, config.founding)?;
+    home.mark_first_boot()?;
+    let ballast = Ballast::new(home.ballast_path(), home.wal_dir(), config.cores);
     ballast.release_for_recovery();
-    let mut lsm = Lsm::open(&home.lsm(), memory.blocks_bytes)?;
+    let mut lsm = Lsm::open(&home.lsm_dir(), memory.blocks_bytes)?;
     let ring = Ring::new(home.identity.partitions);
-    let known = lsm.known()?;
-    let mut found = find_segments(&home.wal(), &known)?;
+    let known = lsm.flushed_positions()?;
+    let mut found = find_segments(&home.wal_dir(), &known)?;
     if let Some(cause) = found.torn {
         return Err(StartError::Torn { folder: config.data_dir.clone(), cause });
     }
 
-    let portions = Portion::all(found.open);
+    let portions = ReplaySegment::plan(found.open);
     let logs = Logs { home: &home, lsm: &lsm, ring, portions: &portions, part_bytes: memory.flush_bytes };
     let reach = logs.check(known.clone())?;
     if let Some(cause) = missing(&home, &reach) {
         return Err(StartError::Torn { folder: config.data_dir.clone(), cause });
     }
     // Nothing was changed until here.
-    let mut damage = Damage::read(home.path())?;
-    if damage == Damage::default() {
+    let mut damage = Corruption::read(home.path())?;
+    if damage == Corruption::default() {
         // A crash may have come before the old tree was removed.
-        forget_damaged_tree(home.path())?;
+        remove_corrupt_tree(home.path())?;
     }
     let is_repairable = has_other_owners(&home)?;
-    damage.is_suspected &= is_repairable;
-    let mut damaged = DamagedPartitions { is_known: damage.is_suspected, ..DamagedPartitions::default() };
+    damage.needs_salvage &= is_repairable;
+    let mut damaged = CorruptPartitions { corruption_detected: damage.needs_salvage, ..CorruptPartitions::default() };
     logs.flush(known, &mut damaged, is_repairable)?;
     let cores = ShardMap { count: config.cores, salt: home.identity.salt };
     let mut entries = Entries::read(&lsm, cores, memory);
-    let needs_repair = is_repairable && (damaged.is_known || entries.as_ref().is_err_and(LsmError::is_damage));
+    let needs_repair =
+        is_repairable && (damaged.corruption_detected || entries.as_ref().is_err_and(LsmError::is_corruption));
     if needs_repair {
         // The node forgets versions with the damaged partitions.
         home.renew_actors();
     }
     // The logs of earlier starts are closed, and this start was counted.
     let fresh = (0..config.cores).map(|_| ActorId::new(NodeId::from_name(&config.name), entropy::word())).collect();
-    let actors = home.begin(Start { stamp: entropy::word(), fresh })?;
+    let actors = home.record_boot(Boot { boot_id: entropy::word(), new_actors: fresh })?;
     let mut closing = Flush::default();
-    closing.close_below(home.identity.starts);
+    closing.close_logs_before(home.identity.boot_count);
     lsm.write_flush(&closing, || {})?;
     if needs_repair {
         (lsm, damage) = repair(&home, lsm, ring, &damage.missing, damaged.partitions, memory.blocks_bytes)?;
@@ -93,7 +94,7 @@ pub fn open(config: &NodeConfig, memory: &Memory) -> Result<Opened, StartError> 
     }
 
     let entries = entries?;
-    keep_spares(&home.wal(), &mut found.spares, config.cores, memory.segment_bytes_max)?;
+    keep_spares(&home.wal_dir(), &mut found.spares, config.cores, memory.segment_bytes_max)?;
     let lsm = lsm.with_reserve(ballast);
     Ok(Opened { home, lsm, damage, entries, ring, actors, spares: found.spares, segment_last: found.last })
 }
@@ -111,28 +112,28 @@ impl Entries {
     fn read(lsm: &Lsm, cores: ShardMap, memory: &Memory) -> Result<Entries, LsmError> {
         Ok(Entries {
             merkle_trees: lsm.merkle_trees()?,
-            operations: lsm.operations(cores, memory.operations_max)?,
+            operations: lsm.load_dedup_blocks(cores, memory.operations_max)?,
             hints: lsm.hints()?.into_iter().map(|(place, hint)| (place.key, hint)).collect(),
-            clock: lsm.known()?.clock,
+            clock: lsm.flushed_positions()?.clock,
         })
     }
 }
 
 /// The logs of the last start that are not in the LSM tree yet.
 struct Logs<'a> {
-    home: &'a Home,
+    home: &'a DataDir,
     lsm: &'a Lsm,
     ring: Ring,
-    portions: &'a [Portion],
+    portions: &'a [ReplaySegment],
     /// A part takes about this much memory.
     part_bytes: u64,
 }
 
 impl Logs<'_> {
     /// Reads all logs after the `known` positions, and reports incomplete writes. Returns the last records.
-    fn check(&self, mut known: Known) -> Result<Known, StartError> {
+    fn check(&self, mut known: FlushedPositions) -> Result<FlushedPositions, StartError> {
         for portion in self.portions {
-            for tail in self.replay(portion, &mut known)?.tails {
+            for tail in self.replay(portion, &mut known)?.torn_tails {
                 tracing::warn!(%tail, "the last stop was not clean");
             }
         }
@@ -140,29 +141,34 @@ impl Logs<'_> {
     }
 
     /// Flushes the logs into the LSM tree, in parts. Damaged sets in it end the start, unless the tree is repairable.
-    fn flush(&self, mut known: Known, damaged: &mut DamagedPartitions, is_repairable: bool) -> Result<(), StartError> {
+    fn flush(
+        &self,
+        mut known: FlushedPositions,
+        damaged: &mut CorruptPartitions,
+        is_repairable: bool,
+    ) -> Result<(), StartError> {
         let Logs { home, lsm, ring, part_bytes, .. } = *self;
         let (mut keys, mut bytes, mut can_compact) = (0, 0, true);
         for portion in self.portions {
-            for part in Part::all(self.replay(portion, &mut known)?, part_bytes) {
+            for part in ReplayBatch::split(self.replay(portion, &mut known)?, part_bytes) {
                 let unreadable = |error: LsmError| Unreadable {
                     reason: error.to_string(),
-                    is_damage: is_repairable && error.is_damage(),
+                    is_damage: is_repairable && error.is_corruption(),
                     is_undecodable: error.is_undecodable(),
                 };
                 let before = damaged.clone();
-                let base = |key: &Key| Ok(lsm.get(&Place::of(ring, key)).map_err(unreadable)?.map(Arc::new));
-                let tree = |partition| lsm.tree(partition).map_err(unreadable);
+                let base = |key: &Key| Ok(lsm.get(&PartitionKey::of(ring, key)).map_err(unreadable)?.map(Arc::new));
+                let tree = |partition| lsm.merkle_tree(partition).map_err(unreadable);
                 let failed = |cause| StartError::Recovery { folder: home.path().to_owned(), cause };
                 let flush = part.recover(ring, entropy::word(), damaged, base, tree).map_err(failed)?;
                 if *damaged != before {
                     // A crash must not make the next start trust what is incomplete.
-                    let Damage { mut missing, .. } = Damage::read(home.path())?;
+                    let Corruption { mut missing, .. } = Corruption::read(home.path())?;
                     missing.extend(&damaged.partitions);
-                    Damage { is_suspected: true, missing }.write(home.path())?;
+                    Corruption { needs_salvage: true, missing }.write(home.path())?;
                 }
                 // A step that fails again and again would fill the disk.
-                if can_compact && let Err(error) = lsm.catch_up() {
+                if can_compact && let Err(error) = lsm.compact_level_0() {
                     tracing::warn!(%error, "compaction fails, and reads get slower");
                     can_compact = false;
                 }
@@ -176,30 +182,30 @@ impl Logs<'_> {
         Ok(())
     }
 
-    fn replay(&self, portion: &Portion, known: &mut Known) -> Result<Replay, StartError> {
-        let path = self.home.wal().join(portion.segment.to_string());
+    fn replay(&self, portion: &ReplaySegment, known: &mut FlushedPositions) -> Result<Replay, StartError> {
+        let path = self.home.wal_dir().join(portion.segment.to_string());
         let bytes = fs::read(&path).map_err(|cause| StartError::Segment { path, cause })?;
-        let failed = |cause| StartError::Replay { folder: self.home.wal(), cause };
+        let failed = |cause| StartError::Replay { folder: self.home.wal_dir(), cause };
         portion.replay(bytes.into(), known).map_err(failed)
     }
 }
 
 /// A clean stop recorded the end of each log. A shorter log has lost its end.
-fn missing(home: &Home, reach: &Known) -> Option<Torn> {
-    let start = home.identity.starts;
-    (0..).map(CoreId).zip(home.left()?).find_map(|(core, left)| {
+fn missing(home: &DataDir, reach: &FlushedPositions) -> Option<Torn> {
+    let start = home.identity.boot_count;
+    (0..).map(CoreId).zip(home.shutdown_state()?).find_map(|(core, left)| {
         let log = LogId { start, core };
         let found = reach.position(log);
-        (found < left.last && !reach.is_closed(log)).then_some(Torn::End { log, found, last: left.last })
+        (found < left.last_lsn && !reach.is_closed(log)).then_some(Torn::End { log, found, last: left.last_lsn })
     })
 }
 
 /// The founding of a new cluster, with random numbers.
-pub fn founding() -> Founding {
-    Founding {
+pub fn founding() -> NewIdentity {
+    NewIdentity {
         cluster: ClusterId(entropy::wide()),
         context_key: ContextKey::new(entropy::wide()),
-        incarnation: entropy::wide(),
+        data_dir_id: entropy::wide(),
         partitions: DEFAULT_PARTITIONS,
         salt: entropy::word(),
     }
@@ -214,7 +220,7 @@ struct Segments {
     torn: Option<Torn>,
 }
 
-fn find_segments(wal: &Path, known: &Known) -> Result<Segments, StartError> {
+fn find_segments(wal: &Path, known: &FlushedPositions) -> Result<Segments, StartError> {
     let failed = |path: &Path| {
         let path = path.to_owned();
         move |cause| StartError::Segment { path, cause }
@@ -232,7 +238,7 @@ fn find_segments(wal: &Path, known: &Known) -> Result<Segments, StartError> {
         found.last = found.last.max(id.0);
         let bytes = fs::metadata(&path).map_err(failed(&path))?.len();
         let head = head(&path).map_err(failed(&path))?;
-        let header = Header::read(&head);
+        let header = SegmentHeader::read(&head);
         if let Ok(header) = header {
             found.torn = found.torn.or_else(|| torn(id, bytes, &header, known));
         }
@@ -258,7 +264,7 @@ fn head(path: &Path) -> io::Result<Bytes> {
 }
 
 /// Checks whether a segment belongs to this data directory.
-fn torn(segment: SegmentId, bytes: u64, header: &Header, known: &Known) -> Option<Torn> {
+fn torn(segment: SegmentId, bytes: u64, header: &SegmentHeader, known: &FlushedPositions) -> Option<Torn> {
     let (start, stated) = (header.log.start, header.bytes);
     if known.closed_below < start {
         return Some(Torn::Store { segment, start, known: known.closed_below });
@@ -267,11 +273,11 @@ fn torn(segment: SegmentId, bytes: u64, header: &Header, known: &Known) -> Optio
 }
 
 /// Whether a segment holds nothing that is needed: it was never used, or its log is closed.
-fn is_idle(header: Result<Header, NoHeader>, known: &Known) -> bool {
+fn is_idle(header: Result<SegmentHeader, HeaderError>, known: &FlushedPositions) -> bool {
     match header {
         Ok(header) => known.is_closed(header.log),
-        Err(NoHeader::Blank) => true,
-        Err(NoHeader::Format(_) | NoHeader::Damaged) => false,
+        Err(HeaderError::Blank) => true,
+        Err(HeaderError::Format(_) | HeaderError::Corrupt) => false,
     }
 }
 

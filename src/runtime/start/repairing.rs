@@ -6,15 +6,17 @@ use sloop_wire::ring::{Partition, Ring};
 
 use super::config::StartError;
 use crate::storage::data_dir::cluster_file;
-use crate::storage::data_dir::corruption::{Damage, begin_repair, cancel_repair, end_repair, forget_damaged_tree};
-use crate::storage::data_dir::{Home, HomeError};
+use crate::storage::data_dir::corruption::{
+    Corruption, cancel_salvage, finish_salvage, remove_corrupt_tree, start_salvage,
+};
+use crate::storage::data_dir::{DataDir, DataDirError};
 use crate::storage::lsm::{Lsm, LsmError};
 
 /// A repair reads each block once, so a cache is of no use.
 const REPAIR_BLOCKS_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Whether other nodes have copies of this node's data, so that damaged partitions can be left out.
-pub(super) fn has_other_owners(home: &Home) -> Result<bool, HomeError> {
+pub(super) fn has_other_owners(home: &DataDir) -> Result<bool, DataDirError> {
     let layout = cluster_file::read(home.path())?.and_then(|known| known.layout);
     Ok(layout.is_some_and(|layout| 1 < layout.replica_count()))
 }
@@ -23,13 +25,13 @@ pub(super) fn has_other_owners(home: &Home) -> Result<bool, HomeError> {
 /// The partitions in `lost` are left out in any case, and those in `missing` stay incomplete. If there is no room for a
 /// second tree, the damaged one stays.
 pub(super) fn repair(
-    home: &Home,
+    home: &DataDir,
     lsm: Lsm,
     ring: Ring,
     missing: &BTreeSet<Partition>,
     lost: BTreeSet<Partition>,
     blocks_bytes: u64,
-) -> Result<(Lsm, Damage), StartError> {
+) -> Result<(Lsm, Corruption), StartError> {
     let folder = home.path();
     tracing::warn!(bytes = lsm.size().bytes_on_disk, "the store is damaged: copying what can be read");
     let missing = match copy(home, &lsm, ring, lost.clone())? {
@@ -37,39 +39,39 @@ pub(super) fn repair(
         Err(error) => {
             tracing::error!(%error, "cannot repair the store. A repair needs as much free space as the store takes: \
                                      make room, and restart the node");
-            let damage = Damage { is_suspected: true, missing: missing | &lost };
+            let damage = Corruption { needs_salvage: true, missing: missing | &lost };
             damage.write(folder)?;
             return Ok((lsm, damage));
         }
     };
     // If a crash comes before the end of the exchange, the next start repeats the repair, and leaves out the same.
-    Damage { is_suspected: true, missing: missing.clone() }.write(folder)?;
+    Corruption { needs_salvage: true, missing: missing.clone() }.write(folder)?;
     lsm.close()?;
-    end_repair(folder)?;
-    let damage = Damage { is_suspected: false, missing };
+    finish_salvage(folder)?;
+    let damage = Corruption { needs_salvage: false, missing };
     damage.write(folder)?;
     let partitions = damage.missing.len();
     tracing::warn!(partitions, "repaired the store. The damaged partitions are copied from the other owners");
     if partitions == 0 {
-        forget_damaged_tree(folder)?;
+        remove_corrupt_tree(folder)?;
     }
-    Ok((Lsm::open(&home.lsm(), blocks_bytes)?, damage))
+    Ok((Lsm::open(&home.lsm_dir(), blocks_bytes)?, damage))
 }
 
 fn copy(
-    home: &Home,
+    home: &DataDir,
     lsm: &Lsm,
     ring: Ring,
     lost: BTreeSet<Partition>,
 ) -> Result<Result<BTreeSet<Partition>, LsmError>, StartError> {
-    let path = begin_repair(home.path())?;
+    let path = start_salvage(home.path())?;
     let copied = Lsm::open(&path, REPAIR_BLOCKS_BYTES).and_then(|to| {
-        let missing = lsm.copy_readable(&to, ring, lost)?;
+        let missing = lsm.salvage_into(&to, ring, lost)?;
         to.close()?;
         Ok(missing)
     });
     if copied.is_err() {
-        cancel_repair(home.path())?;
+        cancel_salvage(home.path())?;
     }
     Ok(copied)
 }

@@ -26,11 +26,11 @@ use rustix::fs::{Access, FlockOperation, access};
 use sloop_protocol::causality::ContextKey;
 use sloop_wire::types::{ActorId, ClusterId};
 
-pub use self::node_file::{FORMAT, Identity, Left};
+pub use self::node_file::{FORMAT, NodeIdentity, ShutdownState};
 
 /// Why a data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
-pub enum HomeError {
+pub enum DataDirError {
     /// Another process holds the directory.
     #[error("another sloop uses {path}: stop it first, or choose another --data-dir")]
     Locked {
@@ -72,7 +72,7 @@ pub enum HomeError {
     },
     /// The file is damaged.
     #[error("{path} is damaged ({reason}): treat the disk as lost (docs/OPERATING.md)")]
-    Damaged {
+    Corrupt {
         /// The file.
         path: PathBuf,
         /// What is wrong.
@@ -80,14 +80,14 @@ pub enum HomeError {
     },
 }
 
-pub(super) fn io_error(doing: &'static str, path: &Path, cause: io::Error) -> HomeError {
+pub(super) fn io_error(doing: &'static str, path: &Path, cause: io::Error) -> DataDirError {
     let hint = match cause.kind() {
         io::ErrorKind::PermissionDenied => " (run as the user who owns it, or choose another --data-dir)",
         io::ErrorKind::StorageFull => " (free some space first)",
         io::ErrorKind::ReadOnlyFilesystem => " (choose a --data-dir on a file system that can be written)",
         _ => "",
     };
-    HomeError::Io { doing, path: path.to_owned(), cause, hint }
+    DataDirError::Io { doing, path: path.to_owned(), cause, hint }
 }
 
 /// The exclusive lock on a data directory.
@@ -103,29 +103,39 @@ impl Drop for DirectoryLock {
 
 /// An open data directory. It is locked until this value is dropped.
 #[derive(Debug)]
-pub struct Home {
+pub struct DataDir {
     path: PathBuf,
     /// Content of the file `node`.
-    pub identity: Identity,
+    pub identity: NodeIdentity,
     _lock: DirectoryLock,
 }
 
 /// Name of a file that exists until the first start is counted.
-const FOUNDING: &str = "founding";
+const FIRST_BOOT_MARKER: &str = "founding";
 
 /// Names that a directory without a file `node` may contain.
-const OURS: &[&str] =
-    &["lock", "wal", "lsm", "node.tmp", FOUNDING, "founding.tmp", "cluster", "cluster.tmp", "ballast", "lost+found"];
+const FIRST_BOOT_FILES: &[&str] = &[
+    "lock",
+    "wal",
+    "lsm",
+    "node.tmp",
+    FIRST_BOOT_MARKER,
+    "founding.tmp",
+    "cluster",
+    "cluster.tmp",
+    "ballast",
+    "lost+found",
+];
 
 /// Identity of a new data directory.
 #[derive(Clone, Copy, Debug)]
-pub struct Founding {
+pub struct NewIdentity {
     /// Id of the new cluster.
     pub cluster: ClusterId,
     /// Key with which the cluster authenticates contexts.
     pub context_key: ContextKey,
     /// 128 random bits that identify the new directory.
-    pub incarnation: u128,
+    pub data_dir_id: u128,
     /// Number of partitions of the new ring.
     pub partitions: u16,
     /// Random number that spreads the partitions over the cores.
@@ -134,65 +144,68 @@ pub struct Founding {
 
 /// Random numbers of one start.
 #[derive(Clone, Debug)]
-pub struct Start {
+pub struct Boot {
     /// Random bits of this start.
-    pub stamp: u64,
+    pub boot_id: u64,
     /// A new actor for each core, used if the old one cannot continue.
-    pub fresh: Vec<ActorId>,
+    pub new_actors: Vec<ActorId>,
 }
 
-impl Home {
+impl DataDir {
     /// Counts a start, and returns the actor and its last counter for each core. After a clean stop, the cores continue
     /// as their old actors. They get new actors if the number of cores has changed, or if the directory is a copy.
     ///
     /// # Errors
-    /// [`HomeError`]; nothing was changed then.
-    pub fn begin(&mut self, start: Start) -> Result<Vec<(ActorId, u64)>, HomeError> {
+    /// [`DataDirError`]; nothing was changed then.
+    pub fn record_boot(&mut self, start: Boot) -> Result<Vec<(ActorId, u64)>, DataDirError> {
         let place = self.inode()?;
         let identity = &mut self.identity;
-        let clean = identity.clean.take().filter(|clean| clean.len() == start.fresh.len() && identity.place == place);
+        let clean = identity
+            .clean_shutdown
+            .take()
+            .filter(|clean| clean.len() == start.new_actors.len() && identity.inode == place);
         let actors = match clean {
             Some(clean) => clean.into_iter().map(|left| (left.actor, left.counter)).collect(),
             None => {
-                identity.actors.extend(&start.fresh);
-                let beyond = identity.actors.len().saturating_sub(node_file::ACTORS_MAX);
+                identity.actors.extend(&start.new_actors);
+                let beyond = identity.actors.len().saturating_sub(node_file::MAX_ACTORS);
                 identity.actors.drain(..beyond);
-                start.fresh.iter().map(|actor| (*actor, 0)).collect()
+                start.new_actors.iter().map(|actor| (*actor, 0)).collect()
             }
         };
-        identity.starts += 1;
-        identity.stamp = start.stamp;
-        identity.place = place;
-        self.write()?;
-        remove(&self.path.join(FOUNDING))?;
+        identity.boot_count += 1;
+        identity.boot_id = start.boot_id;
+        identity.inode = place;
+        self.write_identity()?;
+        remove_file(&self.path.join(FIRST_BOOT_MARKER))?;
         Ok(actors)
     }
 
     /// Lets the cores continue as new actors: the node may forget versions that the old ones have created.
     pub fn renew_actors(&mut self) {
-        self.identity.clean = None;
+        self.identity.clean_shutdown = None;
     }
 
     /// State of each core at the last stop; `None` if that stop was not clean, or if a start was counted since.
-    pub fn left(&self) -> Option<&[Left]> {
-        self.identity.clean.as_deref()
+    pub fn shutdown_state(&self) -> Option<&[ShutdownState]> {
+        self.identity.clean_shutdown.as_deref()
     }
 
     /// Opens a data directory. An empty or missing one gets the identity in `founding`.
     ///
     /// # Errors
-    /// [`HomeError`]; nothing was changed then.
-    pub fn open(path: &Path, founding: Founding) -> Result<Home, HomeError> {
+    /// [`DataDirError`]; nothing was changed then.
+    pub fn open(path: &Path, founding: NewIdentity) -> Result<DataDir, DataDirError> {
         fs::create_dir_all(path).map_err(|cause| io_error("cannot create", path, cause))?;
         // glommio cannot open relative paths.
         let path = &fs::canonicalize(path).map_err(|cause| io_error("cannot look at", path, cause))?;
         // A directory with foreign files is left as it is, without even a lock file.
-        if !path.join("node").exists() && !is_empty(path)? {
+        if !path.join("node").exists() && !has_only_first_boot_files(path)? {
             let reason = "it holds other files".to_owned();
-            return Err(HomeError::Foreign { path: path.to_owned(), reason });
+            return Err(DataDirError::Foreign { path: path.to_owned(), reason });
         }
         let lock = lock(path)?;
-        corruption::resume_repair(path)?;
+        corruption::resume_salvage(path)?;
         for folder in ["wal", "lsm"] {
             let folder = path.join(folder);
             fs::create_dir_all(&folder).map_err(|cause| io_error("cannot create", &folder, cause))?;
@@ -201,38 +214,40 @@ impl Home {
             access(&folder, all).map_err(|errno| io_error("cannot write in", &folder, errno.into()))?;
         }
         let file = path.join("node");
-        if !file.exists() && path.join(FOUNDING).exists() {
-            clear(path)?;
+        if !file.exists() && path.join(FIRST_BOOT_MARKER).exists() {
+            clear_first_boot(path)?;
         }
         let identity = match fs::read(&file) {
             Ok(bytes) => node_file::decode(&file, &bytes)?,
-            Err(cause) if cause.kind() == io::ErrorKind::NotFound && is_unused(path)? => node_file::founded(founding),
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound && has_no_data(path)? => {
+                node_file::new_identity(founding)
+            }
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => {
                 let reason = "the file \"node\" is missing, but there is data".to_owned();
-                return Err(HomeError::Damaged { path: file, reason });
+                return Err(DataDirError::Corrupt { path: file, reason });
             }
             Err(cause) => return Err(io_error("cannot read", &file, cause)),
         };
-        Ok(Home { path: path.to_owned(), identity, _lock: lock })
+        Ok(DataDir { path: path.to_owned(), identity, _lock: lock })
     }
 
     /// Marks the data as that of a first start. If this start ends before it is counted, the next one deletes the data
     /// and begins again. Does nothing if the directory has a file `node`.
     ///
     /// # Errors
-    /// [`HomeError`].
-    pub fn begin_founding(&self) -> Result<(), HomeError> {
+    /// [`DataDirError`].
+    pub fn mark_first_boot(&self) -> Result<(), DataDirError> {
         if self.path.join("node").exists() {
             return Ok(());
         }
-        replace(&self.path.join(FOUNDING), b"")
+        write_atomically(&self.path.join(FIRST_BOOT_MARKER), b"")
     }
 
     /// Reads the identity of a directory without opening it; `None` if the directory has no file `node`.
     ///
     /// # Errors
-    /// [`HomeError`].
-    pub fn peek(path: &Path) -> Result<Option<Identity>, HomeError> {
+    /// [`DataDirError`].
+    pub fn read_identity(path: &Path) -> Result<Option<NodeIdentity>, DataDirError> {
         let file = path.join("node");
         match fs::read(&file) {
             Ok(bytes) => node_file::decode(&file, &bytes).map(Some),
@@ -247,17 +262,17 @@ impl Home {
     }
 
     /// Folder of the log segments.
-    pub fn wal(&self) -> PathBuf {
+    pub fn wal_dir(&self) -> PathBuf {
         self.path.join("wal")
     }
 
     /// Folder of the LSM tree.
-    pub fn lsm(&self) -> PathBuf {
+    pub fn lsm_dir(&self) -> PathBuf {
         self.path.join("lsm")
     }
 
     /// Path of the ballast file.
-    pub fn ballast(&self) -> PathBuf {
+    pub fn ballast_path(&self) -> PathBuf {
         self.path.join("ballast")
     }
 
@@ -265,25 +280,25 @@ impl Home {
     /// a process.
     ///
     /// # Errors
-    /// [`HomeError`]. The next start then uses new actors, and nothing is lost.
-    pub fn mark_clean(&mut self, cores: Vec<Left>) -> Result<(), HomeError> {
-        self.identity.clean = Some(cores);
-        self.write()
+    /// [`DataDirError`]. The next start then uses new actors, and nothing is lost.
+    pub fn record_clean_shutdown(&mut self, cores: Vec<ShutdownState>) -> Result<(), DataDirError> {
+        self.identity.clean_shutdown = Some(cores);
+        self.write_identity()
     }
 
-    fn inode(&self) -> Result<u64, HomeError> {
+    fn inode(&self) -> Result<u64, DataDirError> {
         let path = &self.path;
         let metadata = fs::metadata(path).map_err(|cause| io_error("cannot look at", path, cause))?;
         Ok(metadata.ino())
     }
 
-    fn write(&self) -> Result<(), HomeError> {
-        replace(&self.path.join("node"), &node_file::encode(&self.identity))
+    fn write_identity(&self) -> Result<(), DataDirError> {
+        write_atomically(&self.path.join("node"), &node_file::encode(&self.identity))
     }
 }
 
 /// Replaces a whole file by rename, durably. After a crash the file has its old or its new content.
-pub(super) fn replace(path: &Path, bytes: &[u8]) -> Result<(), HomeError> {
+pub(super) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), DataDirError> {
     let fresh = path.with_extension("tmp");
     let write = || -> io::Result<()> {
         let mut file = File::create(&fresh)?;
@@ -296,24 +311,24 @@ pub(super) fn replace(path: &Path, bytes: &[u8]) -> Result<(), HomeError> {
     write().map_err(|cause| io_error("cannot write", path, cause))
 }
 
-fn lock(path: &Path) -> Result<DirectoryLock, HomeError> {
+fn lock(path: &Path) -> Result<DirectoryLock, DataDirError> {
     let file = path.join("lock");
     let opened = OpenOptions::new().create(true).truncate(false).write(true).open(&file);
     let lock = opened.map_err(|cause| io_error("cannot open", &file, cause))?;
     match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(DirectoryLock(lock)),
-        Err(rustix::io::Errno::WOULDBLOCK) => Err(HomeError::Locked { path: path.to_owned() }),
+        Err(rustix::io::Errno::WOULDBLOCK) => Err(DataDirError::Locked { path: path.to_owned() }),
         Err(errno) => Err(io_error("cannot lock", &file, errno.into())),
     }
 }
 
 /// Whether the directory holds only names that a first start may have created.
-fn is_empty(path: &Path) -> Result<bool, HomeError> {
+fn has_only_first_boot_files(path: &Path) -> Result<bool, DataDirError> {
     let entries = fs::read_dir(path).map_err(|cause| io_error("cannot list", path, cause))?;
     for entry in entries {
         let entry = entry.map_err(|cause| io_error("cannot list", path, cause))?;
         let name = entry.file_name();
-        if !OURS.iter().any(|ours| name == *ours) {
+        if !FIRST_BOOT_FILES.iter().any(|ours| name == *ours) {
             return Ok(false);
         }
     }
@@ -321,16 +336,16 @@ fn is_empty(path: &Path) -> Result<bool, HomeError> {
 }
 
 /// Deletes the data of a first start that was never counted. That start acknowledged nothing.
-fn clear(path: &Path) -> Result<(), HomeError> {
+fn clear_first_boot(path: &Path) -> Result<(), DataDirError> {
     for folder in ["wal", "lsm"] {
         let folder = path.join(folder);
         fs::remove_dir_all(&folder).map_err(|cause| io_error("cannot remove", &folder, cause))?;
         fs::create_dir(&folder).map_err(|cause| io_error("cannot create", &folder, cause))?;
     }
-    remove(&path.join(FOUNDING))
+    remove_file(&path.join(FIRST_BOOT_MARKER))
 }
 
-fn remove(file: &Path) -> Result<(), HomeError> {
+fn remove_file(file: &Path) -> Result<(), DataDirError> {
     match fs::remove_file(file) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(io_error("cannot remove", file, cause)),
         _ => Ok(()),
@@ -338,7 +353,7 @@ fn remove(file: &Path) -> Result<(), HomeError> {
 }
 
 /// Whether both data folders are empty. A crash during the first start can leave them like this.
-fn is_unused(path: &Path) -> Result<bool, HomeError> {
+fn has_no_data(path: &Path) -> Result<bool, DataDirError> {
     for folder in ["wal", "lsm"] {
         let folder = path.join(folder);
         let mut entries = fs::read_dir(&folder).map_err(|cause| io_error("cannot list", &folder, cause))?;
@@ -355,18 +370,24 @@ mod tests {
 
     use super::*;
 
-    fn founding() -> Founding {
-        Founding { cluster: ClusterId(7), context_key: ContextKey::new(6), incarnation: 8, partitions: 1_024, salt: 9 }
+    fn founding() -> NewIdentity {
+        NewIdentity {
+            cluster: ClusterId(7),
+            context_key: ContextKey::new(6),
+            data_dir_id: 8,
+            partitions: 1_024,
+            salt: 9,
+        }
     }
 
-    fn left(actor: u64, counter: u64) -> Left {
-        Left { actor: ActorId(actor), counter, last: AppendId(counter) }
+    fn left(actor: u64, counter: u64) -> ShutdownState {
+        ShutdownState { actor: ActorId(actor), counter, last_lsn: AppendId(counter) }
     }
 
-    fn start(path: &Path, fresh: &[u64]) -> (Home, Vec<(ActorId, u64)>) {
+    fn start(path: &Path, fresh: &[u64]) -> (DataDir, Vec<(ActorId, u64)>) {
         let fresh = fresh.iter().map(|actor| ActorId(*actor)).collect();
-        let mut home = Home::open(path, founding()).unwrap();
-        let actors = home.begin(Start { stamp: 1, fresh }).unwrap();
+        let mut home = DataDir::open(path, founding()).unwrap();
+        let actors = home.record_boot(Boot { boot_id: 1, new_actors: fresh }).unwrap();
         (home, actors)
     }
 
@@ -379,12 +400,12 @@ mod tests {
 
         let (mut home, actors) = start(dir.path(), &[3, 4]);
         assert_eq!(actors, [(ActorId(3), 0), (ActorId(4), 0)], "the first start did not end with a clean stop");
-        home.mark_clean(vec![left(3, 30), left(4, 40)]).unwrap();
+        home.record_clean_shutdown(vec![left(3, 30), left(4, 40)]).unwrap();
         drop(home);
 
         let (home, actors) = start(dir.path(), &[5, 6]);
         assert_eq!(actors, [(ActorId(3), 30), (ActorId(4), 40)]);
-        assert_eq!(home.identity.starts, 3);
+        assert_eq!(home.identity.boot_count, 3);
         drop(home);
 
         let (home, actors) = start(dir.path(), &[7, 8]);
@@ -395,31 +416,31 @@ mod tests {
     #[test]
     fn a_first_start_that_was_interrupted_begins_again() {
         let dir = tempfile::tempdir().unwrap();
-        let home = Home::open(dir.path(), founding()).unwrap();
-        home.begin_founding().unwrap();
-        fs::create_dir(home.lsm().join("keyspaces")).unwrap();
-        fs::write(home.wal().join("1.seg"), [0; 9]).unwrap();
+        let home = DataDir::open(dir.path(), founding()).unwrap();
+        home.mark_first_boot().unwrap();
+        fs::create_dir(home.lsm_dir().join("keyspaces")).unwrap();
+        fs::write(home.wal_dir().join("1.seg"), [0; 9]).unwrap();
         drop(home);
 
         let (home, actors) = start(dir.path(), &[3]);
-        assert_eq!((actors, home.identity.starts), (vec![(ActorId(3), 0)], 1));
-        assert!(is_unused(dir.path()).unwrap() && !dir.path().join(FOUNDING).exists());
-        fs::write(home.lsm().join("data"), "of a node").unwrap();
-        home.begin_founding().unwrap();
+        assert_eq!((actors, home.identity.boot_count), (vec![(ActorId(3), 0)], 1));
+        assert!(has_no_data(dir.path()).unwrap() && !dir.path().join(FIRST_BOOT_MARKER).exists());
+        fs::write(home.lsm_dir().join("data"), "of a node").unwrap();
+        home.mark_first_boot().unwrap();
         drop(home);
         drop(start(dir.path(), &[4]));
         assert!(dir.path().join("lsm/data").exists(), "a node's data is never deleted");
 
         fs::remove_file(dir.path().join("node")).unwrap();
-        let damaged = Home::open(dir.path(), founding()).unwrap_err();
-        assert!(matches!(damaged, HomeError::Damaged { .. }), "{damaged}");
+        let damaged = DataDir::open(dir.path(), founding()).unwrap_err();
+        assert!(matches!(damaged, DataDirError::Corrupt { .. }), "{damaged}");
     }
 
     #[test]
     fn another_number_of_cores_draws_fresh_actors() {
         let dir = tempfile::tempdir().unwrap();
         let (mut home, _) = start(dir.path(), &[1, 2]);
-        home.mark_clean(vec![left(1, 10), left(2, 20)]).unwrap();
+        home.record_clean_shutdown(vec![left(1, 10), left(2, 20)]).unwrap();
         drop(home);
         let (_, actors) = start(dir.path(), &[3]);
         assert_eq!(actors, [(ActorId(3), 0)]);
@@ -429,7 +450,7 @@ mod tests {
     fn a_copy_of_a_directory_draws_fresh_actors() {
         let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (mut home, _) = start(dir.path(), &[1]);
-        home.mark_clean(vec![left(1, 10)]).unwrap();
+        home.record_clean_shutdown(vec![left(1, 10)]).unwrap();
         fs::create_dir(copy.path().join("wal")).unwrap();
         fs::create_dir(copy.path().join("lsm")).unwrap();
         fs::copy(dir.path().join("node"), copy.path().join("node")).unwrap();
@@ -441,8 +462,8 @@ mod tests {
     fn a_directory_serves_one_process() {
         let dir = tempfile::tempdir().unwrap();
         let _home = start(dir.path(), &[1]);
-        let second = Home::open(dir.path(), founding());
-        assert!(matches!(second, Err(HomeError::Locked { .. })));
+        let second = DataDir::open(dir.path(), founding());
+        assert!(matches!(second, Err(DataDirError::Locked { .. })));
     }
 
     #[test]
@@ -451,14 +472,14 @@ mod tests {
         drop(start(dir.path(), &[1]));
         fs::write(dir.path().join("node.tmp"), b"half").unwrap();
         let (home, _) = start(dir.path(), &[2]);
-        assert_eq!(home.identity.starts, 2);
+        assert_eq!(home.identity.boot_count, 2);
     }
 
     #[test]
     fn foreign_newer_and_damaged_directories_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("thesis.tex"), b"do not touch").unwrap();
-        assert!(matches!(Home::open(dir.path(), founding()), Err(HomeError::Foreign { .. })));
+        assert!(matches!(DataDir::open(dir.path(), founding()), Err(DataDirError::Foreign { .. })));
         fs::remove_file(dir.path().join("thesis.tex")).unwrap();
 
         drop(start(dir.path(), &[1]));
@@ -467,15 +488,15 @@ mod tests {
             let mut flipped = good.clone();
             flipped[at] ^= 4;
             fs::write(dir.path().join("node"), &flipped).unwrap();
-            assert!(matches!(Home::open(dir.path(), founding()), Err(HomeError::Damaged { .. })), "byte {at}");
+            assert!(matches!(DataDir::open(dir.path(), founding()), Err(DataDirError::Corrupt { .. })), "byte {at}");
         }
         let mut newer = good.clone();
         newer[8] = 99;
         fs::write(dir.path().join("node"), &newer).unwrap();
-        assert!(matches!(Home::open(dir.path(), founding()), Err(HomeError::Format { found: 99, .. })));
+        assert!(matches!(DataDir::open(dir.path(), founding()), Err(DataDirError::Format { found: 99, .. })));
 
         fs::remove_file(dir.path().join("node")).unwrap();
         fs::write(dir.path().join("wal/00000001.seg"), b"data").unwrap();
-        assert!(matches!(Home::open(dir.path(), founding()), Err(HomeError::Damaged { .. })));
+        assert!(matches!(DataDir::open(dir.path(), founding()), Err(DataDirError::Corrupt { .. })));
     }
 }

@@ -26,64 +26,64 @@ use sloop_protocol::io::{Hint, Scan, ScanPage};
 use sloop_protocol::merkle::{LeafIndex, MerkleTree, MerkleTrees};
 use sloop_protocol::scan::Scanner;
 use sloop_store::dedup::LoadedOperations;
-use sloop_store::keyspace::{KeyspaceError, Known, Place};
-use sloop_store::memtable::flush::{Flush, KeyState};
+use sloop_store::keyspace::{FlushedPositions, KeyspaceError, PartitionKey};
+use sloop_store::memtable::flush::{Flush, KeyVersions};
 use sloop_store::{QueueRead, keyspace};
 use sloop_wire::ring::{Partition, Ring, ShardMap};
 use sloop_wire::types::Key;
 
-pub use self::compaction::RECLAIM_BYTES_MAX;
+pub use self::compaction::MAX_MAJOR_COMPACTION_BYTES;
 use self::compaction::{BLOB_GC_DIVISOR, BLOB_GC_STALE_DIVISOR};
 pub use self::error::LsmError;
 use self::error::error;
 use self::space::free_bytes;
-pub use self::space::{Ballast, Space};
-pub use self::verify::{Checked, CheckedPartition, TreeFile};
+pub use self::space::{Ballast, DiskSpace};
+pub use self::verify::{FileStatus, TreeFile, VerifiedPartition};
 
 /// Sets of at least this many bytes are stored in separate files, so that compaction does not copy them.
-const SEPARATED_BYTES_MIN: u32 = 32 * 1024;
+const MIN_BLOB_BYTES: u32 = 32 * 1024;
 
 /// Blob files are garbage-collected as a whole, so a disk should hold at least this many.
-const BLOB_FILES_MIN: u64 = 128;
+const MIN_BLOB_FILES: u64 = 128;
 
 /// Bounds on the size of a blob file.
-const BLOB_FILE_BYTES_MIN: u64 = 1024 * 1024;
-const BLOB_FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
+const MIN_BLOB_FILE_BYTES: u64 = 1024 * 1024;
+const MAX_BLOB_FILE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// Level 0 is merged into the next level when it has this many tables. A flush makes one table for each 64 MiB.
 ///
 /// With 12 tables, compaction costs 260 ns of CPU for each key; with fjall's default of 4 it costs 610 ns. In return,
 /// the tree takes 350 MB more disk, and a cold read takes a sixth more CPU. (Measured with flushes of 250,000 out of
 /// 1,000,000 keys of 100 bytes.)
-const LEVEL_0_TABLES: u8 = 12;
+const L0_COMPACTION_TRIGGER: u8 = 12;
 
 /// Flushes fail if level 0 has this many tables. fjall counts the flushes there with one byte, and cannot open a tree
 /// with 256.
-const LEVEL_0_TABLES_END: usize = 250;
+const L0_FAIL_TRIGGER: usize = 250;
 
 /// Entries that are read or written before the store thread looks for other work.
-const SLICE: usize = 512;
+const YIELD_ENTRIES: usize = 512;
 
 /// The same for the bytes of values that a scan reads.
-const SLICE_BYTES: usize = 4 * 1024 * 1024;
+const YIELD_BYTES: usize = 4 * 1024 * 1024;
 
 /// Keys that one page of a scan may read. That takes a few hundredths of a second, during which a flush may wait.
-const SCANNED_MAX: usize = 32_768;
+const MAX_SCAN_KEYS: usize = 32_768;
 
 /// The same for the bytes of their values.
-const SCANNED_BYTES_MAX: usize = 16 * SLICE_BYTES;
+const MAX_SCAN_BYTES: usize = 16 * YIELD_BYTES;
 
 /// Tables that fjall keeps open. More would gain nothing.
-const OPEN_TABLES_MAX: u64 = 900;
+const MAX_OPEN_TABLES: u64 = 900;
 
 /// Number of tables that fjall keeps open: at most a quarter of the file descriptors.
-fn open_tables_max() -> usize {
+fn max_open_tables() -> usize {
     // fjall needs at least ten.
-    (descriptors_max() / 4).clamp(10, OPEN_TABLES_MAX) as usize
+    (max_open_files() / 4).clamp(10, MAX_OPEN_TABLES) as usize
 }
 
 /// Number of file descriptors that this process may have.
-pub fn descriptors_max() -> u64 {
+pub fn max_open_files() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
@@ -92,7 +92,7 @@ pub fn descriptors_max() -> u64 {
 pub struct TreeSize {
     /// Number of entries in all tables: at least the number of keys. Hints, replaced operations and deletions also
     /// count, and so do old states until compaction removes them.
-    pub keys_approximately: u64,
+    pub approximate_keys: u64,
     /// Bytes that the tables and the files of large values take on the disk.
     pub bytes_on_disk: u64,
 }
@@ -103,13 +103,13 @@ pub struct Lsm {
     path: PathBuf,
     database: Database,
     data: Keyspace,
-    failing: Arc<Failing>,
-    space: Arc<Space>,
+    failures: Arc<Failures>,
+    space: Arc<DiskSpace>,
 }
 
 /// Which operations failed at their last try.
 #[derive(Debug, Default)]
-struct Failing {
+struct Failures {
     /// A step of compaction. Also set while no step can be taken.
     compaction: AtomicBool,
     /// Bytes of a flush that failed because the disk was full; 0 if none did.
@@ -122,21 +122,21 @@ impl Lsm {
     /// # Errors
     /// [`LsmError`].
     pub fn open(path: &Path, blocks_bytes: u64) -> Result<Lsm, LsmError> {
-        match manifest::find_damage(path) {
+        match manifest::find_corrupt_manifest(path) {
             Ok(None) => {}
-            Ok(Some(path)) => return Err(LsmError::Damaged { path }),
-            Err((path, cause)) => return Err(LsmError::Unread { path, cause }),
+            Ok(Some(path)) => return Err(LsmError::Corrupt { path }),
+            Err((path, cause)) => return Err(LsmError::Io { path, cause }),
         }
         let open = || -> fjall::Result<(Database, Keyspace)> {
             // fjall's own worker would compact whether or not the output fits, and exit at its first error.
             let builder = Database::builder(path).cache_size(blocks_bytes).worker_threads_unchecked(0);
-            let database = builder.max_cached_files(Some(open_tables_max())).open()?;
+            let database = builder.max_cached_files(Some(max_open_tables())).open()?;
             let separated = KvSeparationOptions::default()
-                .separation_threshold(SEPARATED_BYTES_MIN)
-                .file_target_size((free_bytes(path) / BLOB_FILES_MIN).clamp(BLOB_FILE_BYTES_MIN, BLOB_FILE_BYTES_MAX))
+                .separation_threshold(MIN_BLOB_BYTES)
+                .file_target_size((free_bytes(path) / MIN_BLOB_FILES).clamp(MIN_BLOB_FILE_BYTES, MAX_BLOB_FILE_BYTES))
                 .staleness_threshold(1.0 / f32::from(BLOB_GC_STALE_DIVISOR))
                 .age_cutoff(1.0 / f32::from(BLOB_GC_DIVISOR));
-            let levels = Leveled::default().with_l0_threshold(LEVEL_0_TABLES);
+            let levels = Leveled::default().with_l0_threshold(L0_COMPACTION_TRIGGER);
             let options = || {
                 let options = KeyspaceCreateOptions::default().with_kv_separation(Some(separated.clone()));
                 options.compaction_strategy(Arc::new(levels.clone()))
@@ -145,17 +145,17 @@ impl Lsm {
             Ok((database, data))
         };
         let (database, data) = open().map_err(|cause| error("cannot open", path, cause))?;
-        Ok(Lsm { path: path.to_owned(), database, data, failing: Arc::default(), space: Arc::default() })
+        Ok(Lsm { path: path.to_owned(), database, data, failures: Arc::default(), space: Arc::default() })
     }
 
     /// Makes the tree keep a reserve of disk space, partly in this ballast file.
     #[must_use]
     pub fn with_reserve(self, ballast: Ballast) -> Lsm {
-        Lsm { space: Arc::new(Space::new(ballast)), ..self }
+        Lsm { space: Arc::new(DiskSpace::new(ballast)), ..self }
     }
 
     /// Returns the accounting of disk space.
-    pub fn space(&self) -> Arc<Space> {
+    pub fn space(&self) -> Arc<DiskSpace> {
         Arc::clone(&self.space)
     }
 
@@ -163,8 +163,8 @@ impl Lsm {
     ///
     /// # Errors
     /// [`LsmError`].
-    pub fn get(&self, place: &Place) -> Result<Option<VersionSet>, LsmError> {
-        match self.data.get(place.set_key()).map_err(|cause| self.error("cannot read", cause))? {
+    pub fn get(&self, place: &PartitionKey) -> Result<Option<VersionSet>, LsmError> {
+        match self.data.get(place.data_key()).map_err(|cause| self.error("cannot read", cause))? {
             None => Ok(None),
             Some(value) => self.decode(&place.key, &value).map(Some),
         }
@@ -176,21 +176,21 @@ impl Lsm {
     /// # Errors
     /// [`LsmError`]. Nothing was written.
     pub fn write_flush(&self, flush: &Flush, mut between: impl FnMut()) -> Result<(), LsmError> {
-        if LEVEL_0_TABLES_END <= self.data.l0_table_count() {
-            return Err(LsmError::Uncompacted { path: self.path.clone() });
+        if L0_FAIL_TRIGGER <= self.data.l0_table_count() {
+            return Err(LsmError::CompactionStalled { path: self.path.clone() });
         }
-        let _flushing = self.space.begin_flush();
+        let _flushing = self.space.start_flush();
         // A flush usually takes about two thirds of its memory on the disk, and less if it compresses well. So it is
         // tried even if it may not fit, but not again and again.
-        let failed = self.failing.flush_bytes.load(Relaxed);
-        let room = self.make_room(flush.bytes()).or_else(|_| self.make_room(flush.bytes() / 3 * 2));
+        let failed = self.failures.flush_bytes.load(Relaxed);
+        let room = self.ensure_space(flush.bytes()).or_else(|_| self.ensure_space(flush.bytes() / 3 * 2));
         if 0 < failed {
             room?;
         }
         let mut slice = 0;
         let written = self.write_entries(|put| {
             flush.encode(|key, value| {
-                slice = (slice + 1) % SLICE;
+                slice = (slice + 1) % YIELD_ENTRIES;
                 if slice == 0 {
                     between();
                 }
@@ -198,9 +198,9 @@ impl Lsm {
             })
         });
         match &written {
-            Err(error) if error.is_full() => self.failing.flush_bytes.store(flush.bytes(), Relaxed),
+            Err(error) if error.is_disk_full() => self.failures.flush_bytes.store(flush.bytes(), Relaxed),
             // A smaller flush proves nothing.
-            _ if failed <= flush.bytes() => self.failing.flush_bytes.store(0, Relaxed),
+            _ if failed <= flush.bytes() => self.failures.flush_bytes.store(0, Relaxed),
             _ => {}
         }
         self.measure_space();
@@ -217,18 +217,18 @@ impl Lsm {
             })?;
             ingestion.finish().map_err(failed)
         });
-        written.inspect_err(|error| self.space.note_failure(error))
+        written.inspect_err(|error| self.space.record_failure(error))
     }
 
     /// Reads which records of the logs the tree has.
     ///
     /// # Errors
     /// [`LsmError`].
-    pub fn known(&self) -> Result<Known, LsmError> {
-        let mut known = Known::default();
+    pub fn flushed_positions(&self) -> Result<FlushedPositions, LsmError> {
+        let mut known = FlushedPositions::default();
         for entry in self.data.prefix(keyspace::meta_prefix()) {
             let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
-            known.learn(&key, &value).map_err(|cause| self.foreign(cause))?;
+            known.decode_entry(&key, &value).map_err(|cause| self.entry_error(cause))?;
         }
         Ok(known)
     }
@@ -237,12 +237,12 @@ impl Lsm {
     ///
     /// # Errors
     /// [`LsmError`].
-    pub fn tree(&self, partition: Partition) -> Result<Option<MerkleTree>, LsmError> {
-        let key = keyspace::tree_key(partition);
+    pub fn merkle_tree(&self, partition: Partition) -> Result<Option<MerkleTree>, LsmError> {
+        let key = keyspace::merkle_key(partition);
         let Some(value) = self.data.get(&key).map_err(|cause| self.error("cannot read", cause))? else {
             return Ok(None);
         };
-        keyspace::decode_tree(&key, &value).map(|(_, tree)| Some(tree)).map_err(|cause| self.foreign(cause))
+        keyspace::decode_merkle_tree(&key, &value).map(|(_, tree)| Some(tree)).map_err(|cause| self.entry_error(cause))
     }
 
     /// Reads the Merkle trees of all partitions.
@@ -251,7 +251,7 @@ impl Lsm {
     /// [`LsmError`].
     pub fn merkle_trees(&self) -> Result<MerkleTrees, LsmError> {
         let mut merkle_trees = MerkleTrees::default();
-        for (partition, tree) in self.all(keyspace::tree_prefix(), keyspace::decode_tree)? {
+        for (partition, tree) in self.collect_entries(keyspace::merkle_prefix(), keyspace::decode_merkle_tree)? {
             merkle_trees.insert(partition, tree);
         }
         Ok(merkle_trees)
@@ -261,17 +261,17 @@ impl Lsm {
     ///
     /// # Errors
     /// [`LsmError`].
-    pub fn operations(&self, cores: ShardMap, capacity: u32) -> Result<LoadedOperations, LsmError> {
+    pub fn load_dedup_blocks(&self, cores: ShardMap, capacity: u32) -> Result<LoadedOperations, LsmError> {
         let mut ids = Vec::new();
-        for entry in self.data.prefix(keyspace::operation_prefix()) {
+        for entry in self.data.prefix(keyspace::dedup_prefix()) {
             let key = entry.key().map_err(|cause| self.error("cannot read", cause))?;
-            ids.push(keyspace::decode_block_id(&key).map_err(|cause| self.foreign(cause))?);
+            ids.push(keyspace::decode_block_id(&key).map_err(|cause| self.entry_error(cause))?);
         }
         LoadedOperations::load(&ids, cores, capacity, |id| {
-            let key = keyspace::operation_block_key(id);
+            let key = keyspace::dedup_block_key(id);
             let value = self.data.get(&key).map_err(|cause| self.error("cannot read", cause))?;
-            let block = keyspace::decode_operation_block(&key, value.as_deref().unwrap_or_default());
-            Ok(block.map_err(|cause| self.foreign(cause))?.operations)
+            let block = keyspace::decode_dedup_block(&key, value.as_deref().unwrap_or_default());
+            Ok(block.map_err(|cause| self.entry_error(cause))?.operations)
         })
     }
 
@@ -279,8 +279,8 @@ impl Lsm {
     ///
     /// # Errors
     /// [`LsmError`].
-    pub fn hints(&self) -> Result<Vec<(Place, Hint)>, LsmError> {
-        self.all(keyspace::hint_prefix(), keyspace::decode_hint)
+    pub fn hints(&self) -> Result<Vec<(PartitionKey, Hint)>, LsmError> {
+        self.collect_entries(keyspace::hint_prefix(), keyspace::decode_hint)
     }
 
     /// Whether the tree has a set, even one without a value. Ask [`sloop_store::Engine::holds_data`] of all cores
@@ -289,14 +289,14 @@ impl Lsm {
     /// # Errors
     /// [`LsmError`].
     pub fn holds_data(&self) -> Result<bool, LsmError> {
-        let first = self.data.prefix(keyspace::set_prefix()).next();
+        let first = self.data.prefix(keyspace::data_prefix()).next();
         let found = first.map(fjall::Guard::key).transpose().map_err(|cause| self.error("cannot read", cause))?;
         Ok(found.is_some())
     }
 
     /// Returns the size of the tree without reading data.
     pub fn size(&self) -> TreeSize {
-        TreeSize { keys_approximately: self.data.approximate_len() as u64, bytes_on_disk: self.data.disk_space() }
+        TreeSize { approximate_keys: self.data.approximate_len() as u64, bytes_on_disk: self.data.disk_space() }
     }
 
     /// Returns one page of the sets of a partition. `newer` has the sets in memory that the tree may lack, by key. A
@@ -310,20 +310,20 @@ impl Lsm {
         &self,
         ring: Ring,
         of: Scan,
-        newer: Vec<KeyState>,
+        newer: Vec<KeyVersions>,
         mut go_on: impl FnMut() -> bool,
     ) -> Result<Option<ScanPage>, LsmError> {
         let mut scanner = Scanner::new(of.want);
         let mut newer = newer.into_iter().peekable();
-        let after = of.after.map(|key| Place { partition: of.partition, key });
+        let after = of.after.map(|key| PartitionKey { partition: of.partition, key });
         let range = page_range(of.partition, &of.prefix, after.as_ref());
         // Large values are in separate files. They are read only for the wanted leaves.
         let is_wanted = |key: &fjall::UserKey| {
-            Place::from_set_key(key).is_ok_and(|place| of.leaves.contains(LeafIndex::of(ring, &place.key)))
+            PartitionKey::from_data_key(key).is_ok_and(|place| of.leaves.contains(LeafIndex::of(ring, &place.key)))
         };
         let (mut read_bytes, mut slice_bytes) = (0, 0);
         for (at, entry) in range.into_iter().flat_map(|range| self.data.range(range)).enumerate() {
-            if at % SLICE == SLICE - 1 || SLICE_BYTES <= slice_bytes {
+            if at % YIELD_ENTRIES == YIELD_ENTRIES - 1 || YIELD_BYTES <= slice_bytes {
                 slice_bytes = 0;
                 if !go_on() {
                     return Ok(None);
@@ -332,25 +332,25 @@ impl Lsm {
             let (key, value) = entry.into_inner_if(is_wanted).map_err(|cause| self.error("cannot read", cause))?;
             let bytes = value.as_ref().map_or(0, |value| value.len());
             (read_bytes, slice_bytes) = (read_bytes + bytes, slice_bytes + bytes);
-            let place = Place::from_set_key(&key).map_err(|cause| self.foreign(cause))?;
+            let place = PartitionKey::from_data_key(&key).map_err(|cause| self.entry_error(cause))?;
             while let Some(before) = newer.next_if(|before| before.key < place.key) {
-                if scanner.push(before.key, before.set).is_break() {
+                if scanner.push(before.key, before.versions).is_break() {
                     return Ok(Some(scanner.finish()));
                 }
             }
             let set = match (newer.next_if(|newer| newer.key == place.key), value) {
-                (Some(newer), _) => newer.set,
+                (Some(newer), _) => newer.versions,
                 (None, Some(value)) => self.decode_or_skip(&place.key, &value).map(Arc::new),
                 (None, None) => None,
             };
             if scanner.push(place.key.clone(), set).is_break() {
                 return Ok(Some(scanner.finish()));
             }
-            if at == SCANNED_MAX || SCANNED_BYTES_MAX <= read_bytes {
+            if at == MAX_SCAN_KEYS || MAX_SCAN_BYTES <= read_bytes {
                 return Ok(Some(scanner.finish_after(place.key)));
             }
         }
-        let _full = newer.try_for_each(|newer| scanner.push(newer.key, newer.set));
+        let _full = newer.try_for_each(|newer| scanner.push(newer.key, newer.versions));
         Ok(Some(scanner.finish()))
     }
 
@@ -361,18 +361,18 @@ impl Lsm {
     pub fn read_queue(&self, read: QueueRead) -> Result<QueuePage, LsmError> {
         let stored = self.data.range(read.stored_keys()).map(|entry| {
             let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
-            keyspace::decode_queued(&key, &value).map_err(|cause| self.foreign(cause))
+            keyspace::decode_queue_entry(&key, &value).map_err(|cause| self.entry_error(cause))
         });
         read.finish(stored)
     }
 
     /// Returns all sets as they are now, by place. Later writes do not change the result.
-    pub fn snapshot(&self) -> impl Iterator<Item = Result<(Place, VersionSet), LsmError>> + use<> {
+    pub fn snapshot(&self) -> impl Iterator<Item = Result<(PartitionKey, VersionSet), LsmError>> + use<> {
         let lsm = self.clone();
         let snapshot = self.database.snapshot();
-        let sets = snapshot.prefix(&self.data, keyspace::set_prefix()).map(move |entry| {
+        let sets = snapshot.prefix(&self.data, keyspace::data_prefix()).map(move |entry| {
             let (key, value) = entry.into_inner().map_err(|cause| lsm.error("cannot read", cause))?;
-            let place = Place::from_set_key(&key).map_err(|cause| lsm.foreign(cause))?;
+            let place = PartitionKey::from_data_key(&key).map_err(|cause| lsm.entry_error(cause))?;
             Ok(lsm.decode_or_skip(&place.key, &value).map(|set| (place, set)))
         });
         sets.filter_map(Result::transpose)
@@ -386,14 +386,14 @@ impl Lsm {
         self.database.persist(PersistMode::SyncAll).map_err(|cause| self.error("cannot close", cause))
     }
 
-    fn all<T>(&self, prefix: [u8; 1], decode: Decode<T>) -> Result<Vec<T>, LsmError> {
+    fn collect_entries<T>(&self, prefix: [u8; 1], decode: Decode<T>) -> Result<Vec<T>, LsmError> {
         self.entries(prefix, decode).collect()
     }
 
     fn entries<T>(&self, prefix: [u8; 1], decode: Decode<T>) -> impl Iterator<Item = Result<T, LsmError>> {
         let read = move |entry: fjall::Guard| {
             let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
-            decode(&key, &value).map_err(|cause| self.foreign(cause))
+            decode(&key, &value).map_err(|cause| self.entry_error(cause))
         };
         self.data.prefix(prefix).map(read)
     }
@@ -416,7 +416,7 @@ impl Lsm {
         error(doing, &self.path, cause)
     }
 
-    fn foreign(&self, cause: KeyspaceError) -> LsmError {
+    fn entry_error(&self, cause: KeyspaceError) -> LsmError {
         LsmError::Entry { path: self.path.clone(), cause }
     }
 }
@@ -431,12 +431,12 @@ type Decode<T> = fn(&[u8], &[u8]) -> Result<T, KeyspaceError>;
 type KeyRange = (Bound<Vec<u8>>, Bound<Vec<u8>>);
 
 /// Range of the sets of a partition whose keys begin with `prefix` and come after `after`; `None` if it is empty.
-fn page_range(partition: Partition, prefix: &[u8], after: Option<&Place>) -> Option<KeyRange> {
-    let from = keyspace::set_keys_from(partition, prefix);
+fn page_range(partition: Partition, prefix: &[u8], after: Option<&PartitionKey>) -> Option<KeyRange> {
+    let from = keyspace::data_key(partition, prefix);
     let mut behind = from.clone();
     while behind.pop_if(|last| *last == u8::MAX).is_some() {}
     *behind.last_mut().expect("the first byte of a set's key is not 255") += 1;
-    let after = after.map(Place::set_key).filter(|after| from <= *after);
+    let after = after.map(PartitionKey::data_key).filter(|after| from <= *after);
     let begin = match after {
         Some(after) if behind <= after => return None,
         Some(after) => Bound::Excluded(after),

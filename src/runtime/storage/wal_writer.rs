@@ -9,7 +9,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use sloop_store::wal::log::LogWrite;
+use sloop_store::wal::log::WalWrite;
 use sloop_store::wal::segment::{BLOCK, SegmentId, SpareSegment};
 use sloop_wire::types::CoreId;
 
@@ -21,10 +21,10 @@ static ZEROS: [u8; 1024 * 1024] = [0; 1024 * 1024];
 
 /// Why a file could not be written.
 #[derive(Debug, thiserror::Error)]
-pub enum WriteError {
+pub enum WalIoError {
     /// The disk or the user's quota is full. The new segment was not created. Writes to existing segments need no room.
     #[error("the disk is full: cannot write {}: {cause}", .path.display())]
-    Full {
+    DiskFull {
         /// File that was to be written.
         path: PathBuf,
         /// Error of the kernel.
@@ -53,41 +53,41 @@ pub enum WriteError {
     },
 }
 
-impl WriteError {
+impl WalIoError {
     /// Whether the disk or the quota is full.
-    pub fn is_full(&self) -> bool {
-        matches!(self, WriteError::Full { .. })
+    pub fn is_disk_full(&self) -> bool {
+        matches!(self, WalIoError::DiskFull { .. })
     }
 
-    fn new(operation: &'static str, path: &Path, cause: io::Error) -> WriteError {
+    fn new(operation: &'static str, path: &Path, cause: io::Error) -> WalIoError {
         let path = path.to_owned();
         match cause.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => WriteError::Full { path, cause },
-            _ => WriteError::Failed { operation, path, cause },
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => WalIoError::DiskFull { path, cause },
+            _ => WalIoError::Failed { operation, path, cause },
         }
     }
 }
 
-type Result<T> = std::result::Result<T, WriteError>;
+type Result<T> = std::result::Result<T, WalIoError>;
 
 /// The open segment files of one core.
-pub(crate) struct Writer<B: Backend> {
+pub(crate) struct WalWriter<B: Backend> {
     backend: B,
     directory: PathBuf,
     open: BTreeMap<SegmentId, B::File>,
 }
 
-impl<B: Backend> Writer<B> {
+impl<B: Backend> WalWriter<B> {
     /// Creates a writer for segments in this directory.
-    pub(crate) fn new(backend: B, directory: &Path) -> Writer<B> {
-        Writer { backend, directory: directory.to_owned(), open: BTreeMap::new() }
+    pub(crate) fn new(backend: B, directory: &Path) -> WalWriter<B> {
+        WalWriter { backend, directory: directory.to_owned(), open: BTreeMap::new() }
     }
 
     /// Writes durably. Each file is opened at its first write, and stays open.
     ///
     /// # Errors
-    /// [`WriteError`]. The content on the disk is unknown then, and the log must not be written again.
-    pub(crate) async fn write(&mut self, write: &LogWrite) -> Result<()> {
+    /// [`WalIoError`]. The content on the disk is unknown then, and the log must not be written again.
+    pub(crate) async fn write(&mut self, write: &WalWrite) -> Result<()> {
         let path = self.directory.join(write.segment.to_string());
         let file = match self.open.entry(write.segment) {
             Entry::Occupied(entry) => entry.into_mut(),
@@ -100,8 +100,8 @@ impl<B: Backend> Writer<B> {
 /// Creates a segment: a file of `bytes` zeros that is durable under its name.
 ///
 /// # Errors
-/// [`WriteError`]; the file is removed then.
-pub(crate) async fn prepare(
+/// [`WalIoError`]; the file is removed then.
+pub(crate) async fn create_segment(
     backend: &impl Backend,
     directory: &Path,
     id: SegmentId,
@@ -109,10 +109,10 @@ pub(crate) async fn prepare(
 ) -> Result<SpareSegment> {
     let path = directory.join(id.to_string());
     let file = backend.open(&path, OpenMode::CreateNew).await;
-    let file = file.map_err(|cause| WriteError::new("creating", &path, cause))?;
+    let file = file.map_err(|cause| WalIoError::new("creating", &path, cause))?;
     let mut made = fill_with_zeros(backend, &file, &path, bytes).await;
     if made.is_ok() {
-        made = backend.sync_directory(directory).await.map_err(|cause| WriteError::new("syncing", directory, cause));
+        made = backend.sync_directory(directory).await.map_err(|cause| WalIoError::new("syncing", directory, cause));
     }
     backend.close(file).await;
     if made.is_err() {
@@ -128,22 +128,22 @@ pub(crate) async fn prepare(
 /// whether to poll this device. With an empty file it decides wrongly.
 ///
 /// # Errors
-/// [`WriteError`], for example [`WriteError::NoDirectIo`].
-pub(crate) async fn probe(backend: &impl Backend, directory: &Path, core: CoreId) -> Result<()> {
+/// [`WalIoError`], for example [`WalIoError::NoDirectIo`].
+pub(crate) async fn probe_direct_io(backend: &impl Backend, directory: &Path, core: CoreId) -> Result<()> {
     let path = directory.join(format!("probe-{core}"));
     let block = [0x5a; BLOCK];
     let prepared = fs::File::create(&path).and_then(|mut file| {
         file.write_all(&block)?;
         file.sync_all()
     });
-    prepared.map_err(|cause| WriteError::new("writing", &path, cause))?;
+    prepared.map_err(|cause| WalIoError::new("writing", &path, cause))?;
     let tried = write_and_read_back(backend, &path, &block).await;
-    fs::remove_file(&path).map_err(|cause| WriteError::new("removing", &path, cause))?;
+    fs::remove_file(&path).map_err(|cause| WalIoError::new("removing", &path, cause))?;
     tried.map_err(|error| match error {
-        WriteError::Failed { cause, .. }
+        WalIoError::Failed { cause, .. }
             if matches!(cause.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) =>
         {
-            WriteError::NoDirectIo { directory: directory.to_owned(), cause }
+            WalIoError::NoDirectIo { directory: directory.to_owned(), cause }
         }
         other => other,
     })
@@ -155,17 +155,17 @@ async fn write_and_read_back(backend: &impl Backend, path: &Path, block: &[u8]) 
     let read = backend.read_at(&file, block.len(), 0).await;
     backend.close(file).await;
     written?;
-    let read = read.map_err(|cause| WriteError::new("reading", path, cause))?;
+    let read = read.map_err(|cause| WalIoError::new("reading", path, cause))?;
     if read[..] == *block {
         Ok(())
     } else {
         let other = io::Error::other("the block that was read differs from the one that was written");
-        Err(WriteError::new("reading", path, other))
+        Err(WalIoError::new("reading", path, other))
     }
 }
 
 async fn open<B: Backend>(backend: &B, path: &Path) -> Result<B::File> {
-    backend.open(path, OpenMode::Durable).await.map_err(|cause| WriteError::new("opening", path, cause))
+    backend.open(path, OpenMode::Durable).await.map_err(|cause| WalIoError::new("opening", path, cause))
 }
 
 async fn fill_with_zeros<B: Backend>(backend: &B, file: &B::File, path: &Path, bytes: u64) -> Result<()> {
@@ -176,7 +176,7 @@ async fn fill_with_zeros<B: Backend>(backend: &B, file: &B::File, path: &Path, b
         write_all(backend, file, path, zeros, at).await?;
         at += zeros.len() as u64;
     }
-    backend.sync_data(file).await.map_err(|cause| WriteError::new("syncing", path, cause))
+    backend.sync_data(file).await.map_err(|cause| WalIoError::new("syncing", path, cause))
 }
 
 /// Writes whole blocks at a multiple of the block size. After a short write, for example because of a signal, it
@@ -186,10 +186,10 @@ async fn write_all<B: Backend>(backend: &B, file: &B::File, path: &Path, bytes: 
     let mut done = 0;
     while done < bytes.len() {
         let written = backend.write_at(file, &bytes[done..], offset + done as u64).await;
-        let written = written.map_err(|cause| WriteError::new("writing", path, cause))?;
+        let written = written.map_err(|cause| WalIoError::new("writing", path, cause))?;
         let whole = written - written % BLOCK;
         if whole == 0 {
-            return Err(WriteError::new("writing", path, io::ErrorKind::WriteZero.into()));
+            return Err(WalIoError::new("writing", path, io::ErrorKind::WriteZero.into()));
         }
         done += whole;
     }
@@ -203,9 +203,9 @@ mod tests {
     use sloop_protocol::causality::VersionSet;
     use sloop_protocol::ids::AppendId;
     use sloop_store::fixtures::{Shard, log_id};
-    use sloop_store::keyspace::Known;
-    use sloop_store::wal::log::{Log, LogConfig};
-    use sloop_store::wal::{Life, SegmentFile, replay};
+    use sloop_store::keyspace::FlushedPositions;
+    use sloop_store::wal::log::{Wal, WalConfig};
+    use sloop_store::wal::{SegmentFile, SegmentSalt, replay};
 
     use super::*;
     use crate::io::{Blocking, Uring};
@@ -230,7 +230,7 @@ mod tests {
     fn run<B: Backend>(check: impl AsyncFnOnce(B, &Path)) {
         let directory = tempfile::tempdir().unwrap();
         let main = async |backend: B| {
-            probe(&backend, directory.path(), CoreId(0)).await.unwrap();
+            probe_direct_io(&backend, directory.path(), CoreId(0)).await.unwrap();
             check(backend, directory.path()).await;
         };
         B::run(CoreId(0), main).unwrap();
@@ -247,24 +247,24 @@ mod tests {
     }
 
     async fn records_in_real_files_are_replayed(backend: impl Backend, directory: &Path) {
-        let config = LogConfig {
+        let config = WalConfig {
             id: log_id(1),
-            write_bytes_max: 64 * 1024,
-            segment_bytes_min: 2 * 1024 * 1024,
-            segment_bytes_max: 4 * 1024 * 1024,
-            retry: Duration::ZERO,
+            max_write_bytes: 64 * 1024,
+            min_segment_bytes: 2 * 1024 * 1024,
+            max_segment_bytes: 4 * 1024 * 1024,
+            retry_delay: Duration::ZERO,
         };
-        let mut log = Log::new(config, vec![]);
-        let mut writer = Writer::new(backend.clone(), directory);
+        let mut log = Wal::new(config, vec![]);
+        let mut writer = WalWriter::new(backend.clone(), directory);
         let mut shard = Shard::new();
         for turn in 0..300 {
             let value = vec![7; 20_000];
             (0..turn % 4 + 1).for_each(|_| log.append(shard.put("k", &value, &VersionSet::default())));
             if let Some(request) = log.next_segment(Default::default()) {
                 let id = SegmentId(turn);
-                log.on_segment_ready(prepare(&backend, directory, id, request.bytes).await.unwrap());
+                log.on_segment_ready(create_segment(&backend, directory, id, request.bytes).await.unwrap());
             }
-            if let Some(write) = log.next_write(|| Life(turn.into())) {
+            if let Some(write) = log.next_write(|| SegmentSalt(turn.into())) {
                 writer.write(&write).await.unwrap();
                 log.on_written(write);
             }
@@ -272,32 +272,32 @@ mod tests {
 
         let files = files(directory);
         assert!(files.len() > 2 && files.iter().any(|file| file.bytes.len() == 4 * 1024 * 1024));
-        let replayed = replay(&files, &Known::default()).unwrap();
+        let replayed = replay(&files, &FlushedPositions::default()).unwrap();
         let records = replayed.logs[&log_id(1)].len() as u64;
-        assert_eq!((AppendId(records), replayed.tails), (log.synced(), vec![]));
+        assert_eq!((AppendId(records), replayed.torn_tails), (log.durable_lsn(), vec![]));
         assert!(records > 500);
     }
 
     async fn the_error_for_a_missing_file_names_it(backend: impl Backend, directory: &Path) {
         let write =
-            LogWrite { segment: SegmentId(3), offset: 0, bytes: vec![0; BLOCK], starts_segment: true, records: 1 };
-        let error = Writer::new(backend.clone(), directory).write(&write).await.unwrap_err();
+            WalWrite { segment: SegmentId(3), offset: 0, bytes: vec![0; BLOCK], starts_segment: true, records: 1 };
+        let error = WalWriter::new(backend.clone(), directory).write(&write).await.unwrap_err();
         let path = directory.join("00000003.seg");
         assert_eq!(error.to_string(), format!("opening {}: No such file or directory (os error 2)", path.display()));
     }
 
     async fn a_new_segment_never_overwrites_another(backend: impl Backend, directory: &Path) {
-        prepare(&backend, directory, SegmentId(1), 8_192).await.unwrap();
-        let error = prepare(&backend, directory, SegmentId(1), 8_192).await.unwrap_err();
+        create_segment(&backend, directory, SegmentId(1), 8_192).await.unwrap();
+        let error = create_segment(&backend, directory, SegmentId(1), 8_192).await.unwrap_err();
         assert!(error.to_string().contains("File exists"), "{error}");
     }
 
     #[test]
     fn a_full_disk_is_told_from_other_errors() {
-        let of = |code| WriteError::new("writing", Path::new("x"), io::Error::from_raw_os_error(code));
+        let of = |code| WalIoError::new("writing", Path::new("x"), io::Error::from_raw_os_error(code));
         let full = of(rustix::io::Errno::NOSPC.raw_os_error());
         assert_eq!(full.to_string(), "the disk is full: cannot write x: No space left on device (os error 28)");
-        assert!(full.is_full() && of(rustix::io::Errno::DQUOT.raw_os_error()).is_full());
-        assert!(!of(rustix::io::Errno::IO.raw_os_error()).is_full());
+        assert!(full.is_disk_full() && of(rustix::io::Errno::DQUOT.raw_os_error()).is_disk_full());
+        assert!(!of(rustix::io::Errno::IO.raw_os_error()).is_disk_full());
     }
 }

@@ -12,9 +12,9 @@ use sloop_protocol::limits::LATENCY_OBJECTIVE;
 use sloop_protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_protocol::shard::Shard;
-use sloop_store::engine::{Engine, Lookup, Refusal};
-use sloop_store::wal::{Life as LogLife, LogWrite, SegmentId};
-use sloop_store::{KeyState, Place as StorePlace, QueueRead};
+use sloop_store::engine::{AdmissionError, Engine, Lookup};
+use sloop_store::wal::{SegmentId, SegmentSalt as LogLife, WalWrite};
+use sloop_store::{KeyVersions, PartitionKey as StorePlace, QueueRead};
 use sloop_wire::frame::{CorrelationId, Frame};
 use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{ClientRequest, ClientResponse, Outcome, Request, ServerError};
@@ -53,7 +53,7 @@ pub(super) struct Core {
     effects: Effects,
     /// Appends that are not durable yet, in order.
     unsynced: VecDeque<Append>,
-    writing: Option<LogWrite>,
+    writing: Option<WalWrite>,
     /// The segment of the last write that began, and the segment of the last durable one.
     begun: Option<SegmentId>,
     durable: Option<SegmentId>,
@@ -122,7 +122,7 @@ impl Core {
             CoreEvent::Timers(_) => {}
             CoreEvent::Written { is_durable } => self.on_written(is_durable, store, env),
             CoreEvent::Prepared(spare) => {
-                store.disk.end(spare.id);
+                store.disk.sync_segment(spare.id);
                 self.preparing = false;
                 self.engine.on_segment_ready(spare);
             }
@@ -180,7 +180,7 @@ impl Core {
             return;
         }
         self.check_load(env);
-        let is_disk_behind = !self.engine.strain().is_zero();
+        let is_disk_behind = !self.engine.write_delay().is_zero();
         let is_store_full = self.engine.admit().is_err();
         let served = ServedRequests { is_disk_behind, is_store_full, ..std::mem::take(&mut self.served) };
         self.feed(Input::Served(served), env);
@@ -248,13 +248,13 @@ impl Core {
         {
             let failure = refusal.failure(self.place.core);
             return match refusal {
-                Refusal::Overloaded { .. } => self.reply(id, Err(failure), env),
-                Refusal::DiskFull | Refusal::Stopped | Refusal::Damaged(_) => {
+                AdmissionError::Overloaded { .. } => self.reply(id, Err(failure), env),
+                AdmissionError::DiskFull | AdmissionError::WalFailed | AdmissionError::Corrupt(_) => {
                     self.feed(Input::Elsewhere { id, request, failure, deadline }, env);
                 }
             };
         }
-        let held = request.key().map_or(Held::Unknown, |key| self.engine.held(key));
+        let held = request.key().map_or(Held::Unknown, |key| self.engine.cached(key));
         self.feed(Input::Request { id, request, held, deadline }, env);
     }
 
@@ -277,7 +277,7 @@ impl Core {
                 Err(_too_late) => return self.respond(reply_to.ticket, &PeerResponse::Refused(Refused::TooLate), env),
             }
         }
-        let held = request.key().map_or(Held::Unknown, |key| self.engine.held(key));
+        let held = request.key().map_or(Held::Unknown, |key| self.engine.cached(key));
         let deadline = self.instant(env) + left;
         let ticket = reply_to.ticket;
         self.feed(Input::PeerRequest { ticket, sender, request, held, deadline }, env);
@@ -304,7 +304,7 @@ impl Core {
             let actor = ActorId(env.random.bits());
             return self.feed(Input::AppendsFailed { actor }, env);
         }
-        store.disk.end(write.segment);
+        store.disk.sync_segment(write.segment);
         store.has_appended = true;
         self.durable = Some(write.segment);
         let through = self.engine.on_written(write);
@@ -328,7 +328,7 @@ impl Core {
         if store.is_full {
             self.engine.on_flush_failed(self.instant(env), true);
         } else {
-            store.tree.end_flushes();
+            store.tree.finish_flushes();
             self.engine.on_flushed();
         }
     }
@@ -336,13 +336,13 @@ impl Core {
     /// Compares the sets of a partition with its Merkle tree, and corrects the tree. This repeats until the LSM tree
     /// has the corrected tree, as scrubs may come sooner than the next flush.
     fn on_scrubbed(&mut self, partition: Partition, store: &mut Store, env: &mut Env) {
-        let (stored, found) = store.tree.check_partition(env.ring(), partition);
+        let (stored, found) = store.tree.verify_partition(env.ring(), partition);
         let end = |wrong: &mut Option<Partition>| _ = wrong.take_if(|wrong| *wrong == partition);
         end(&mut env.checker.model.nodes[self.place.node].wrong_tree);
         if stored == found {
             return end(&mut store.wrong_tree);
         }
-        self.engine.correct_tree(partition, &stored, &found);
+        self.engine.correct_merkle_tree(partition, &stored, &found);
         env.after(SCRUB_AGAIN, Event::Core(self.place, CoreEvent::Scrubbed(partition)));
     }
 
@@ -367,7 +367,7 @@ impl Core {
         }
     }
 
-    fn on_scanned(&mut self, scan: ScanId, of: Scan, newer: Vec<KeyState>, store: &Store, env: &mut Env) {
+    fn on_scanned(&mut self, scan: ScanId, of: Scan, newer: Vec<KeyVersions>, store: &Store, env: &mut Env) {
         if store.hangs {
             let event = CoreEvent::Scanned(scan, Box::new(of), newer);
             return env.after(TICK_IDLE, Event::Core(self.place, event));
@@ -390,7 +390,7 @@ impl Core {
 
     /// Sets of a partition cannot be read. Blocks are damaged only on nodes that share their data with others.
     fn on_damage(&mut self, partition: Partition, env: &mut Env) {
-        self.engine.set_damaged(partition);
+        self.engine.mark_corrupt(partition);
         env.checker.model.nodes[self.place.node].damaged.insert(partition);
     }
 
@@ -424,7 +424,7 @@ impl Core {
                 self.inputs.push_back(Input::Scanned { scan, page: Ok(ScanPage::default()) });
             }
             Effect::Scan { scan, of } => {
-                let newer = self.engine.newer_than_tree(&of);
+                let newer = self.engine.scan_unflushed(&of);
                 let took = env.config.read_time(&mut env.random);
                 env.after(took, Event::Core(self.place, CoreEvent::Scanned(scan, Box::new(of), newer)));
             }
@@ -553,7 +553,7 @@ impl Core {
         if !self.flushing
             && let Some(flush) = self.engine.next_flush(self.instant(env))
         {
-            store.tree.begin_flush(flush);
+            store.tree.start_flush(flush);
             self.flushing = true;
             let took = env.config.flush_time(&mut env.random);
             env.after(took, Event::Core(self.place, CoreEvent::Flushed));

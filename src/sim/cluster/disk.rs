@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::io::{Scan, ScanPage, Unreadable};
-use sloop_store::sim_disk::{Disk, Tree};
+use sloop_store::sim_disk::{SimDisk, SimLsm};
 use sloop_store::wal::{SegmentId, SpareSegment};
-use sloop_store::{KeyState, Place as StorePlace};
+use sloop_store::{KeyVersions, PartitionKey as StorePlace};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
@@ -18,8 +18,8 @@ use super::stage::Env;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Store {
     /// The segments of the log.
-    pub disk: Disk,
-    pub tree: Tree,
+    pub disk: SimDisk,
+    pub tree: SimLsm,
     /// The disk has no room for new segments and flushes.
     pub is_full: bool,
     /// Additional time of each sync.
@@ -45,7 +45,7 @@ impl Store {
         }
         self.segments += 1;
         let spare = SpareSegment::new(SegmentId(self.segments), bytes)?;
-        self.disk.prepare(spare);
+        self.disk.create_segment(spare);
         Some(spare)
     }
 
@@ -56,7 +56,7 @@ impl Store {
         }
     }
 
-    pub(crate) fn scan(&self, ring: Ring, of: Scan, newer: Vec<KeyState>) -> Result<ScanPage, Unreadable> {
+    pub(crate) fn scan(&self, ring: Ring, of: Scan, newer: Vec<KeyVersions>) -> Result<ScanPage, Unreadable> {
         match self.damaged.iter().any(|key| ring.partition(key) == of.partition) {
             true => Err(damage()),
             false => self.tree.scan(ring, of, newer),
@@ -67,7 +67,7 @@ impl Store {
     pub(super) fn leave_out_damaged(&mut self, ring: Ring) {
         let damaged = std::mem::take(&mut self.damaged);
         let partitions: BTreeSet<Partition> = damaged.iter().map(|key| ring.partition(key)).collect();
-        self.tree.leave_out(ring, &partitions, &damaged);
+        self.tree.drop_partitions(ring, &partitions, &damaged);
         self.missing.extend(partitions);
     }
 
@@ -86,7 +86,7 @@ impl Store {
     /// The process ends, but not the machine. All writes in flight are completed.
     pub(crate) fn settle(&mut self) {
         self.disk.sync();
-        self.tree.end_flushes();
+        self.tree.finish_flushes();
     }
 }
 

@@ -20,9 +20,9 @@ use sloop_protocol::shard::{Shard, ShardConfig};
 use sloop_store::dedup::LoadedOperations;
 use sloop_store::engine::Engine;
 use sloop_store::keyspace::KeyspaceError;
-use sloop_store::recovery::{DamagedPartitions, recover};
+use sloop_store::recovery::{CorruptPartitions, recover};
 use sloop_store::wal::{SpareSegment, replay};
-use sloop_store::{Place as StorePlace, keyspace};
+use sloop_store::{PartitionKey as StorePlace, keyspace};
 use sloop_wire::ring::{Partition, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, Key, NodeId};
 
@@ -157,18 +157,18 @@ impl Node {
     /// # Errors
     /// If the disk is damaged; nothing was changed.
     pub(crate) fn start(&mut self, env: &mut Env) -> Result<(), String> {
-        let (files, known) = (self.store.disk.files(), self.store.tree.known());
+        let (files, known) = (self.store.disk.files(), self.store.tree.flushed_positions());
         let replayed = replay(&files, &known).map_err(|error| error.to_string())?;
         let (ring, seed) = (env.ring(), env.random.bits());
         let trees = self.store.tree.merkle_trees();
         let set = |key: &Key| self.store.tree.get(&StorePlace::of(ring, key));
         let tree = |partition| Ok(trees.tree(partition).cloned());
         let start = self.starts + 1;
-        let flush = recover(&replayed, ring, start, seed, &mut DamagedPartitions::default(), set, tree)
+        let flush = recover(&replayed, ring, start, seed, &mut CorruptPartitions::default(), set, tree)
             .map_err(|error| error.to_string())?;
         env.coverage.replayed(&replayed);
-        self.store.tree.begin_flush(Arc::new(flush));
-        self.store.tree.end_flushes();
+        self.store.tree.start_flush(Arc::new(flush));
+        self.store.tree.finish_flushes();
         self.starts = start;
         self.stamp = env.random.bits();
         self.pid += 1;
@@ -195,7 +195,7 @@ impl Node {
         for (n, spare) in spares.enumerate() {
             of_core[n % usize::from(self.cores.count)].push(spare);
         }
-        let blocks = self.kept(keyspace::operation_prefix(), keyspace::decode_operation_block);
+        let blocks = self.kept(keyspace::dedup_prefix(), keyspace::decode_dedup_block);
         let mut blocks: BTreeMap<_, _> = blocks.into_iter().map(|block| (block.id, block.operations)).collect();
         let ids: Vec<_> = blocks.keys().copied().collect();
         let mut operations =
@@ -211,7 +211,7 @@ impl Node {
             let log = LogId { start: self.starts, core: id };
             let config = env.config.store.engine_config(log, env.ring(), env.random.bits());
             let mut engine = Engine::new(config, spares, part);
-            engine.inherit_operations(env.clocks(at).instant, std::mem::take(&mut operations.blocks));
+            engine.inherit_dedup_blocks(env.clocks(at).instant, std::mem::take(&mut operations.blocks));
             cores.push(Core::new(Place { node: at, pid, core: id }, shard, engine, env));
         }
         // A scrub may take a week to reach the partition. Until then, only repairs that find nothing to copy reveal it.
@@ -249,7 +249,7 @@ impl Node {
             hints_bytes_max: env.config.hints_bytes_max,
             hedge_percent: HEDGE_PERCENT,
             tombstone_grace: env.config.tombstone_grace,
-            saved_clock: self.store.tree.known().clock,
+            saved_clock: self.store.tree.flushed_positions().clock,
         };
         Shard::new(env.clocks(self.at).instant, shard_config)
     }
@@ -269,9 +269,9 @@ impl Node {
         let hints = self.kept(keyspace::hint_prefix(), keyspace::decode_hint);
         let hints = hints.into_iter().map(|(place, hint)| (place.key, hint)).collect();
         Found {
-            sets: tree.places().into_iter().map(read).collect(),
+            sets: tree.keys().into_iter().map(read).collect(),
             trees: tree.merkle_trees(),
-            has_wrong_queues: !tree.queues_match_sets(),
+            has_wrong_queues: !tree.queues_match_data(),
             hints,
         }
     }
@@ -343,7 +343,7 @@ impl Node {
         match event {
             Event::Core(place, event) => cores[place.core.index()].on_event(event, &mut self.store, env),
             Event::Members(_, _, event) => {
-                let has_data = |core: &Core| 0 < core.engine.sum().keys || 0 < core.shard.stats().hints_waiting;
+                let has_data = |core: &Core| 0 < core.engine.summary().keys || 0 < core.shard.stats().hints_waiting;
                 if matches!(event, MembersEvent::Count) && std::mem::take(&mut self.store.has_appended) {
                     members.on_appended(env);
                 }
@@ -417,7 +417,7 @@ impl Node {
 
     /// Whether a core has stopped its writes.
     pub(crate) fn has_failed(&self) -> bool {
-        self.running().any(|core| core.engine.is_stopped())
+        self.running().any(|core| core.engine.wal_failed())
     }
 
     /// Flips a bit of the log, but not in the last write: no later write confirms it, so the damage would look like a
@@ -437,7 +437,7 @@ impl Node {
             }
             let at = env.random.index(file.bytes.len());
             if file.bytes[at] != 0 {
-                self.store.disk.flip(file.id, at * 8 + env.random.index(8));
+                self.store.disk.flip_bit(file.id, at * 8 + env.random.index(8));
                 self.has_bit_flip = true;
                 return true;
             }
@@ -447,7 +447,7 @@ impl Node {
 
     /// Damages the block of a set in the LSM tree. False if there is none.
     pub(crate) fn damage_block(&mut self, env: &mut Env) -> bool {
-        let places = self.store.tree.places();
+        let places = self.store.tree.keys();
         if places.is_empty() || !self.has_other_owners() {
             return false;
         }
@@ -466,7 +466,7 @@ impl Node {
         let mut tree = tree.clone();
         let leaf = LeafIndex(u8::try_from(env.random.index(LEAVES_PER_TREE)).expect("a leaf"));
         tree.apply(leaf, LeafDelta { digest: env.random.bits() | 1, ..LeafDelta::default() });
-        self.store.tree.put_tree(partition, &tree);
+        self.store.tree.put_merkle_tree(partition, &tree);
         self.store.wrong_tree = Some(partition);
     }
 

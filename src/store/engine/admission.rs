@@ -11,21 +11,21 @@ use super::Engine;
 
 /// Writes are refused while the LSM tree lacks this many times `log_bytes_max` of log. One or two times are normal.
 /// Without this limit, a few keys that are often overwritten would fill the disk with log while flushes fail.
-const LOGS_BEHIND_MAX: u64 = 4;
+const MAX_LOG_BACKLOG_FACTOR: u64 = 4;
 
-/// The log may grow to the headroom divided by this before it is flushed. Even at [`LOGS_BEHIND_MAX`], the segments,
+/// The log may grow to the headroom divided by this before it is flushed. Even at [`MAX_LOG_BACKLOG_FACTOR`], the segments,
 /// the flush and the reserve for both then fit into the headroom.
 const HEADROOM_DIVISOR: u64 = 32;
 
 /// Lower bound of that limit. The reserve of the disk has room for this much.
-const LOG_BYTES_MIN: u64 = 2 * 1024 * 1024;
+const MIN_LOG_BYTES: u64 = 2 * 1024 * 1024;
 
 /// The longest delay of a log write, just before writes are refused.
-pub(super) const STRAIN_MAX: Duration = Duration::from_millis(20);
+pub(super) const MAX_WRITE_DELAY: Duration = Duration::from_millis(20);
 
 /// Why the core refuses a write. A refused write changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum AdmissionError {
     /// Too much data waits for the disk. A client can try again after a short wait.
     #[error("{held} bytes wait for the disk, the limit is {max}")]
     Overloaded {
@@ -40,33 +40,33 @@ pub enum Refusal {
     /// A log write has failed, or no new log segment can be created. Reads go on. After a failed log write, only a
     /// restart resumes writes.
     #[error("the log has failed: this core accepts no writes")]
-    Stopped,
+    WalFailed,
     /// Some sets of the partition are damaged. The next start leaves out the partition, and copies it from the other
     /// owners.
     #[error("a part of partition {0} is damaged: restart the node")]
-    Damaged(Partition),
+    Corrupt(Partition),
 }
 
-impl Refusal {
+impl AdmissionError {
     /// The error that a client of this core gets.
     pub fn failure(self, core: CoreId) -> ServerError {
         match self {
-            Refusal::Overloaded { .. } => ServerError::overloaded(),
-            Refusal::DiskFull => ServerError::DiskFull,
-            Refusal::Stopped => ServerError::WalFailed { core },
-            Refusal::Damaged(_) => ServerError::Unreadable { reason: self.to_string() },
+            AdmissionError::Overloaded { .. } => ServerError::overloaded(),
+            AdmissionError::DiskFull => ServerError::DiskFull,
+            AdmissionError::WalFailed => ServerError::WalFailed { core },
+            AdmissionError::Corrupt(_) => ServerError::Unreadable { reason: self.to_string() },
         }
     }
 }
 
 /// The error that a peer gets.
-impl From<Refusal> for Refused {
-    fn from(refusal: Refusal) -> Refused {
+impl From<AdmissionError> for Refused {
+    fn from(refusal: AdmissionError) -> Refused {
         match refusal {
-            Refusal::Overloaded { .. } => Refused::Overloaded,
-            Refusal::DiskFull => Refused::DiskFull,
-            Refusal::Stopped => Refused::WritesStopped,
-            Refusal::Damaged(_) => Refused::Unreadable,
+            AdmissionError::Overloaded { .. } => Refused::Overloaded,
+            AdmissionError::DiskFull => Refused::DiskFull,
+            AdmissionError::WalFailed => Refused::WritesStopped,
+            AdmissionError::Corrupt(_) => Refused::Unreadable,
         }
     }
 }
@@ -87,23 +87,23 @@ impl Engine {
     /// Whether the shard may take a put now.
     ///
     /// # Errors
-    /// [`Refusal`].
-    pub fn admit(&self) -> Result<(), Refusal> {
+    /// [`AdmissionError`].
+    pub fn admit(&self) -> Result<(), AdmissionError> {
         self.admit_write(|| false)
     }
 
     #[inline]
-    fn admit_write(&self, is_delete: impl FnOnce() -> bool) -> Result<(), Refusal> {
-        if self.log.is_stopped() || self.log.segment_failure() == Some(false) {
-            return Err(Refusal::Stopped);
+    fn admit_write(&self, is_delete: impl FnOnce() -> bool) -> Result<(), AdmissionError> {
+        if self.log.has_failed() || self.log.segment_failure() == Some(false) {
+            return Err(AdmissionError::WalFailed);
         }
-        let is_full = self.is_out_of_space() || self.flush_failed_full();
+        let is_full = self.is_out_of_space() || self.flush_hit_full_disk();
         if self.log.segment_failure() == Some(true) || (is_full && !is_delete()) {
-            return Err(Refusal::DiskFull);
+            return Err(AdmissionError::DiskFull);
         }
-        match self.bounds().into_iter().find(|(held, max)| max <= held) {
-            Some(_) if self.flush_failed_full() => Err(Refusal::DiskFull),
-            Some((held, max)) => Err(Refusal::Overloaded { held, max }),
+        match self.backlogs().into_iter().find(|(held, max)| max <= held) {
+            Some(_) if self.flush_hit_full_disk() => Err(AdmissionError::DiskFull),
+            Some((held, max)) => Err(AdmissionError::Overloaded { held, max }),
             None => Ok(()),
         }
     }
@@ -111,52 +111,52 @@ impl Engine {
     /// Whether the shard may take a write of this partition now. Deletes may use the reserve of the disk.
     ///
     /// # Errors
-    /// [`Refusal`].
+    /// [`AdmissionError`].
     pub fn admit_to(
         &self,
         partition: impl FnOnce() -> Partition,
         is_delete: impl FnOnce() -> bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), AdmissionError> {
         self.admit_write(is_delete)?;
-        if self.damaged.is_empty() {
+        if self.corrupt_partitions.is_empty() {
             return Ok(());
         }
         let partition = partition();
-        if self.damaged.contains(&partition) { Err(Refusal::Damaged(partition)) } else { Ok(()) }
+        if self.corrupt_partitions.contains(&partition) { Err(AdmissionError::Corrupt(partition)) } else { Ok(()) }
     }
 
     /// Refuses all further writes of a partition, because the next start will leave it out.
-    pub fn set_damaged(&mut self, partition: Partition) {
-        self.damaged.insert(partition);
+    pub fn mark_corrupt(&mut self, partition: Partition) {
+        self.corrupt_partitions.insert(partition);
     }
 
     /// Delay before the next log write. It is zero until a limit is half reached, and then grows to 20 ms. So clients
-    /// that write faster than the disk see latency before they see [`Refusal::Overloaded`]. The delay also leaves CPU
+    /// that write faster than the disk see latency before they see [`AdmissionError::Overloaded`]. The delay also leaves CPU
     /// time to the store thread, if it shares a processor with this core.
-    pub fn strain(&self) -> Duration {
-        let fullest = self.bounds().into_iter().map(|(held, max)| 100 * held / max.max(1)).max();
+    pub fn write_delay(&self) -> Duration {
+        let fullest = self.backlogs().into_iter().map(|(held, max)| 100 * held / max.max(1)).max();
         let beyond_half = fullest.map_or(0, |percent| percent.clamp(50, 100) - 50);
-        STRAIN_MAX * u32::try_from(beyond_half * beyond_half).unwrap_or(u32::MAX) / (50 * 50)
+        MAX_WRITE_DELAY * u32::try_from(beyond_half * beyond_half).unwrap_or(u32::MAX) / (50 * 50)
     }
 
     /// Everything that waits for the disk, as bytes and their limit. In order: the queue of the log, all unflushed data
     /// in memory, and the log that a restart would replay.
-    fn bounds(&self) -> [(u64, u64); 3] {
+    fn backlogs(&self) -> [(u64, u64); 3] {
         let queued = self.log.queue_bytes();
         let unkept = queued + self.unflushed().bytes() + self.memtable.frozen_bytes();
         [
-            (queued, self.config.queue_bytes_max.min(LOGS_BEHIND_MAX * self.log_bytes_affordable())),
-            (unkept, self.config.memtable_bytes_max),
-            (self.log_bytes_behind(), LOGS_BEHIND_MAX * self.log_bytes_max()),
+            (queued, self.config.max_queue_bytes.min(MAX_LOG_BACKLOG_FACTOR * self.log_bytes_affordable())),
+            (unkept, self.config.max_memtable_bytes),
+            (self.unflushed_log_bytes(), MAX_LOG_BACKLOG_FACTOR * self.max_log_bytes()),
         ]
     }
 
     /// Bytes of log after which a flush starts.
-    pub(super) fn log_bytes_max(&self) -> u64 {
-        self.config.log_bytes_max.min(self.log_bytes_affordable())
+    pub(super) fn max_log_bytes(&self) -> u64 {
+        self.config.max_log_bytes.min(self.log_bytes_affordable())
     }
 
     fn log_bytes_affordable(&self) -> u64 {
-        (self.headroom / HEADROOM_DIVISOR).max(LOG_BYTES_MIN)
+        (self.headroom / HEADROOM_DIVISOR).max(MIN_LOG_BYTES)
     }
 }

@@ -3,7 +3,7 @@ use sloop_protocol::limits::OPERATION_MEMORY;
 use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, LeafIndex, LeafSet, PartitionSummary, key_digest};
 use sloop_wire::types::NodeId;
 
-use super::admission::STRAIN_MAX;
+use super::admission::MAX_WRITE_DELAY;
 use super::*;
 use crate::fixtures::{Shard, change, entries, key, key_state, log_id, ring, state};
 use crate::wal::SegmentId;
@@ -18,22 +18,22 @@ fn engine() -> Engine {
 }
 
 fn engine_that_keeps(cache_bytes: u64) -> Engine {
-    let log = LogConfig {
+    let log = WalConfig {
         id: log_id(1),
-        write_bytes_max: 64 * 1024,
-        segment_bytes_min: 16 * 1024,
-        segment_bytes_max: 64 * 1024,
-        retry: SECOND,
+        max_write_bytes: 64 * 1024,
+        min_segment_bytes: 16 * 1024,
+        max_segment_bytes: 64 * 1024,
+        retry_delay: SECOND,
     };
     let config = EngineConfig {
-        memtable_bytes_max: 8 * 1024,
-        queue_bytes_max: 4 * 1024,
+        max_memtable_bytes: 8 * 1024,
+        max_queue_bytes: 4 * 1024,
         cache_bytes,
         flush_bytes: 2 * 1024,
         flush_age: 10 * SECOND,
-        log_bytes_max: 32 * 1024,
-        operations_max: 4,
-        retry: SECOND,
+        max_log_bytes: 32 * 1024,
+        dedup_capacity: 4,
+        retry_delay: SECOND,
         ring: ring(),
         seed: 7,
         log,
@@ -44,7 +44,7 @@ fn engine_that_keeps(cache_bytes: u64) -> Engine {
 
 fn write(engine: &mut Engine, append: Append) {
     engine.append(append);
-    let write = engine.next_write(|| Life(7)).unwrap();
+    let write = engine.next_write(|| SegmentSalt(7)).unwrap();
     engine.on_written(write);
 }
 
@@ -60,7 +60,7 @@ fn a_state_is_read_once_it_is_durable_and_not_before() {
     let append = shard.put("a", b"1", &VersionSet::default());
     engine.append(append.clone());
     assert_eq!(engine.lookup(&append.key), Lookup::Fetch);
-    let write = engine.next_write(|| Life(7)).unwrap();
+    let write = engine.next_write(|| SegmentSalt(7)).unwrap();
     assert_eq!(engine.lookup(&append.key), Lookup::Fetching);
 
     assert_eq!(engine.on_written(write), AppendId(1));
@@ -114,11 +114,11 @@ fn a_fetch_that_a_write_overtook_neither_serves_nor_caches_the_old_state() {
 #[test]
 fn the_absence_of_a_key_is_cached_until_it_is_written() {
     let (mut engine, mut shard) = (engine(), Shard::new());
-    assert!(matches!(engine.held(&key("a")), Held::Unknown), "and no fetch is begun");
+    assert!(matches!(engine.cached(&key("a")), Held::Unknown), "and no fetch is begun");
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
     assert_eq!(engine.on_fetched(key("a"), None), Lookup::Absent);
     assert_eq!(engine.lookup(&key("a")), Lookup::Absent);
-    assert!(matches!(engine.held(&key("a")), Held::Known(None)));
+    assert!(matches!(engine.cached(&key("a")), Held::Known(None)));
 
     let append = shard.put("a", b"1", &VersionSet::default());
     write(&mut engine, append.clone());
@@ -157,9 +157,9 @@ fn a_flush_begins_by_size_by_age_by_length_of_the_log_and_on_request() {
 
     write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
     let requested = engine.checkpoint();
-    assert!(engine.position() < requested && engine.next_flush(NOW).is_some(), "it was requested");
+    assert!(engine.flushed_lsn() < requested && engine.next_flush(NOW).is_some(), "it was requested");
     engine.on_flushed();
-    assert_eq!((engine.position(), engine.stats().log_bytes), (requested, 0));
+    assert_eq!((engine.flushed_lsn(), engine.stats().log_bytes), (requested, 0));
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn without_headroom_only_deletes_are_admitted_and_they_are_flushed_early() {
     assert!(engine.next_flush(NOW).is_none() && engine.next_flush(NOW + FLUSH_AGE_WHEN_FULL).is_none());
 
     engine.set_headroom(0);
-    assert_eq!(engine.admit(), Err(Refusal::DiskFull));
+    assert_eq!(engine.admit(), Err(AdmissionError::DiskFull));
     assert_eq!(engine.admit_to(|| Partition(0), || true), Ok(()));
     assert!(engine.next_flush(NOW + FLUSH_AGE_WHEN_FULL).is_some());
 
@@ -184,7 +184,7 @@ fn a_failed_flush_is_repeated_and_a_full_disk_refuses_writes_until_then() {
     engine.checkpoint();
     let flush = engine.next_flush(NOW).unwrap();
     engine.on_flush_failed(NOW, true);
-    assert_eq!(engine.admit(), Err(Refusal::DiskFull));
+    assert_eq!(engine.admit(), Err(AdmissionError::DiskFull));
     assert!(engine.next_flush(NOW).is_none());
 
     let again = engine.next_flush(NOW + SECOND).unwrap();
@@ -196,8 +196,8 @@ fn a_failed_flush_is_repeated_and_a_full_disk_refuses_writes_until_then() {
 #[test]
 fn a_damaged_partition_takes_no_writes_and_the_others_do() {
     let mut engine = engine();
-    engine.set_damaged(Partition(1));
-    assert_eq!(engine.admit_to(|| Partition(1), || false), Err(Refusal::Damaged(Partition(1))));
+    engine.mark_corrupt(Partition(1));
+    assert_eq!(engine.admit_to(|| Partition(1), || false), Err(AdmissionError::Corrupt(Partition(1))));
     assert_eq!(engine.admit_to(|| Partition(0), || false), Ok(()));
 }
 
@@ -205,16 +205,16 @@ fn a_damaged_partition_takes_no_writes_and_the_others_do() {
 fn writes_are_refused_with_numbers_while_too_much_waits() {
     let (mut engine, mut shard) = (engine(), Shard::new());
     engine.append(shard.put("a", &[0; 5_000], &VersionSet::default()));
-    let Err(Refusal::Overloaded { held, max: 4_096 }) = engine.admit() else {
+    let Err(AdmissionError::Overloaded { held, max: 4_096 }) = engine.admit() else {
         panic!("{:?}", engine.admit());
     };
     assert!(held > 5_000);
 
-    let write = engine.next_write(|| Life(7)).unwrap();
+    let write = engine.next_write(|| SegmentSalt(7)).unwrap();
     engine.on_written(write);
     assert_eq!(engine.admit(), Ok(()));
     self::write(&mut engine, shard.put("b", &[0; 3_500], &VersionSet::default()));
-    assert!(matches!(engine.admit(), Err(Refusal::Overloaded { max: 8_192, .. })));
+    assert!(matches!(engine.admit(), Err(AdmissionError::Overloaded { max: 8_192, .. })));
     flush_all(&mut engine);
     assert_eq!(engine.admit(), Ok(()));
 }
@@ -235,7 +235,7 @@ fn while_flushes_fail_the_log_of_an_overwritten_key_stays_bounded() {
             engine.on_segment_ready(SpareSegment { id: SegmentId(10 + turns), bytes: request.bytes });
         }
     }
-    assert!(matches!(engine.admit(), Err(Refusal::Overloaded { held: 131_072.., max: 131_072 })));
+    assert!(matches!(engine.admit(), Err(AdmissionError::Overloaded { held: 131_072.., max: 131_072 })));
     assert!(engine.next_flush(NOW + SECOND).is_some());
     engine.on_flushed();
     assert_eq!(engine.next_flush(NOW).map(|_| engine.on_flushed()), Some(()));
@@ -248,13 +248,13 @@ fn after_a_failed_write_reads_go_on_and_writes_do_not() {
     let durable = shard.put("a", b"1", &VersionSet::default());
     write(&mut engine, durable.clone());
     engine.append(shard.put("a", b"2", &state(&durable)));
-    engine.next_write(|| Life(7)).unwrap();
+    engine.next_write(|| SegmentSalt(7)).unwrap();
     engine.on_write_failed();
 
-    assert_eq!(engine.admit(), Err(Refusal::Stopped));
+    assert_eq!(engine.admit(), Err(AdmissionError::WalFailed));
     assert_eq!(engine.lookup(&key("a")), Lookup::Found(state(&durable)));
     flush_all(&mut engine);
-    assert_eq!(engine.position(), AppendId(1));
+    assert_eq!(engine.flushed_lsn(), AppendId(1));
 }
 
 /// A scan of all keys with this prefix, in one page.
@@ -274,7 +274,7 @@ fn page_takes_only_as_many_unflushed_keys_as_fill_it() {
         for n in (first..24).step_by(3).rev() {
             write(&mut engine, shard.put(&name(n), b"v", &VersionSet::default()));
         }
-        let found: Vec<Key> = engine.newer_than_tree(&page).into_iter().map(|state| state.key).collect();
+        let found: Vec<Key> = engine.scan_unflushed(&page).into_iter().map(|state| state.key).collect();
         assert_eq!(found, expected.map(|n| key(&name(n))));
         engine.checkpoint();
         engine.next_flush(NOW);
@@ -294,9 +294,9 @@ fn unflushed_keys_are_listed_in_order_with_their_newest_state() {
     write(&mut engine, new.clone());
     write(&mut engine, shard.put("e", b"new", &VersionSet::default()));
 
-    let mut newer = |prefix| -> Vec<KeyState> {
+    let mut newer = |prefix| -> Vec<KeyVersions> {
         let partitions = (0..ring().partitions()).map(Partition);
-        partitions.flat_map(|partition| engine.newer_than_tree(&scan(partition, prefix))).collect()
+        partitions.flat_map(|partition| engine.scan_unflushed(&scan(partition, prefix))).collect()
     };
     let mut keys: Vec<(Partition, Key)> =
         ["a", "b", "c", "d", "e"].map(|name| (ring().partition(&key(name)), key(name))).into();
@@ -362,7 +362,7 @@ fn a_merged_set_is_readable_when_it_is_durable_and_its_replaced_operation_is_flu
     engine.append(shard.append("a", change("a", Some(&state(&held)), came, joined.clone())));
     assert_eq!(engine.lookup(&key("a")), Lookup::Found(state(&held)), "it is not durable");
 
-    let write = engine.next_write(|| Life(7)).unwrap();
+    let write = engine.next_write(|| SegmentSalt(7)).unwrap();
     engine.on_written(write);
     assert_eq!(engine.lookup(&key("a")), Lookup::Found(joined));
     assert_eq!(encoded(&mut engine, b'o'), [true]);
@@ -402,7 +402,7 @@ fn a_core_holds_data_from_the_append_until_the_end_of_the_flush() {
     assert!(!engine.holds_data());
     engine.append(shard.put("a", b"1", &VersionSet::default()));
     assert!(engine.holds_data(), "it waits");
-    let write = engine.next_write(|| Life(7)).unwrap();
+    let write = engine.next_write(|| SegmentSalt(7)).unwrap();
     assert!(engine.holds_data(), "it is written");
     engine.on_written(write);
     engine.checkpoint();
@@ -413,7 +413,7 @@ fn a_core_holds_data_from_the_append_until_the_end_of_the_flush() {
     assert!(!engine.holds_data(), "only kept");
 
     engine.append(shard.put("a", b"2", &VersionSet::default()));
-    engine.next_write(|| Life(7)).unwrap();
+    engine.next_write(|| SegmentSalt(7)).unwrap();
     engine.on_write_failed();
     assert!(engine.holds_data(), "it may be on the disk");
 }
@@ -433,7 +433,7 @@ fn on_a_full_disk_a_flush_frees_segments_and_new_segments_are_small() {
 
     let request = engine.next_segment(NOW).unwrap();
     engine.on_segment_failed(NOW, true);
-    assert_eq!(engine.admit(), Err(Refusal::DiskFull));
+    assert_eq!(engine.admit(), Err(AdmissionError::DiskFull));
     assert!(engine.next_flush(NOW).is_some());
     engine.on_flushed();
     assert_eq!(engine.admit(), Ok(()), "the segment behind is free again");
@@ -448,20 +448,20 @@ fn on_a_full_disk_a_flush_frees_segments_and_new_segments_are_small() {
 #[test]
 fn writes_are_delayed_more_and_more_before_they_are_refused() {
     let (mut engine, mut shard) = (engine(), Shard::new());
-    let mut waits = vec![engine.strain()];
+    let mut waits = vec![engine.write_delay()];
     for n in 0.. {
         if engine.admit().is_err() {
             break;
         }
-        waits.push(engine.strain());
+        waits.push(engine.write_delay());
         write(&mut engine, shard.put(&n.to_string(), &[0; 100], &VersionSet::default()));
     }
     assert_eq!(waits[0], Duration::ZERO);
-    assert!(waits.is_sorted() && waits[waits.len() / 2] < STRAIN_MAX / 50, "{waits:?}");
-    assert!(waits.last().is_some_and(|wait| *wait > STRAIN_MAX / 2 && *wait <= STRAIN_MAX), "{waits:?}");
+    assert!(waits.is_sorted() && waits[waits.len() / 2] < MAX_WRITE_DELAY / 50, "{waits:?}");
+    assert!(waits.last().is_some_and(|wait| *wait > MAX_WRITE_DELAY / 2 && *wait <= MAX_WRITE_DELAY), "{waits:?}");
 
     flush_all(&mut engine);
-    assert_eq!((engine.strain(), engine.admit()), (Duration::ZERO, Ok(())));
+    assert_eq!((engine.write_delay(), engine.admit()), (Duration::ZERO, Ok(())));
 }
 
 #[test]
@@ -477,11 +477,11 @@ fn a_dropped_key_stays_absent_and_its_deletion_is_flushed() {
     let shift = LeafDelta::between(&key("a"), Some(&state(&held)), None);
     engine.append(shard.append("a", Change::Drop { shift }));
     assert_eq!((engine.lookup(&key("a")), survey(&engine)), (Lookup::Found(state(&held)), full), "it is not durable");
-    let write = engine.next_write(|| Life(7)).unwrap();
+    let write = engine.next_write(|| SegmentSalt(7)).unwrap();
     engine.on_written(write);
     assert_eq!(survey(&engine), Surveyed::Sums(vec![PartitionSummary::default()]));
     assert_eq!(engine.lookup(&key("a")), Lookup::Absent);
-    assert_eq!(engine.newer_than_tree(&scan(partition, "")), [KeyState { key: key("a"), set: None }]);
+    assert_eq!(engine.scan_unflushed(&scan(partition, "")), [KeyVersions { key: key("a"), versions: None }]);
 
     engine.checkpoint();
     let flush = engine.next_flush(NOW).unwrap();

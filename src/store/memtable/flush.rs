@@ -20,7 +20,7 @@ pub use super::slab::Set;
 use super::slab::{Entry, Pages, Slot};
 use crate::dedup::BlockId;
 use crate::gc_queue::QueueChanges;
-use crate::keyspace::{self, OPERATION_ENTRY_BYTES, Place};
+use crate::keyspace::{self, OPERATION_ENTRY_BYTES, PartitionKey};
 
 /// Bytes of memory that a set takes in addition to its slot: its place in a list that doubles when it grows, its part
 /// of the memtable's index, and its part of fjall's buffers while the flush is written.
@@ -34,11 +34,11 @@ const BLOCK_BYTES: usize = 3_000 * OPERATION_ENTRY_BYTES;
 
 /// A key and its durable state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyState {
+pub struct KeyVersions {
     /// The key.
     pub key: Key,
     /// The set; `None` if the key has no set.
-    pub set: Set,
+    pub versions: Set,
 }
 
 /// Entries for the LSM tree.
@@ -92,7 +92,7 @@ impl Flush {
     }
 
     /// Adds the Merkle tree of a partition, as it is after this flush.
-    pub fn put_tree(&mut self, partition: Partition, tree: &MerkleTree) {
+    pub fn put_merkle_tree(&mut self, partition: Partition, tree: &MerkleTree) {
         self.trees.insert(partition, Box::new(tree.clone()));
     }
 
@@ -119,23 +119,23 @@ impl Flush {
     }
 
     /// Deletes a block of replaced operations that an earlier flush has written.
-    pub fn delete_operations(&mut self, block: BlockId) {
+    pub fn delete_dedup_block(&mut self, block: BlockId) {
         self.operations.insert(block, None);
         self.bytes += ENTRY_BYTES as u64;
     }
 
     /// The blocks of replaced operations that this flush writes, each with the number of its operations.
-    pub fn operation_blocks(&self) -> impl Iterator<Item = (BlockId, usize)> {
+    pub fn dedup_blocks(&self) -> impl Iterator<Item = (BlockId, usize)> {
         self.operations.iter().filter_map(|(id, block)| Some((*id, block.as_ref()?.len() / OPERATION_ENTRY_BYTES)))
     }
 
     /// Adds a hint.
-    pub fn hint(&mut self, place: &Place, hint: Hint) {
+    pub fn add_hint(&mut self, place: &PartitionKey, hint: Hint) {
         self.put_hint(keyspace::hint_key(place, hint.target), Some(hint.counted));
     }
 
     /// Deletes the hint for a node.
-    pub fn deliver(&mut self, place: &Place, target: NodeId) {
+    pub fn delete_hint(&mut self, place: &PartitionKey, target: NodeId) {
         self.put_hint(keyspace::hint_key(place, target), None);
     }
 
@@ -150,7 +150,7 @@ impl Flush {
     }
 
     /// Adds the note that the LSM tree has the complete logs of all starts before `start`.
-    pub fn close_below(&mut self, start: u64) {
+    pub fn close_logs_before(&mut self, start: u64) {
         self.closed_below = Some(start);
     }
 
@@ -161,9 +161,9 @@ impl Flush {
 
     /// The keys of a partition with their sets, not sorted.
     #[cfg(test)]
-    pub(crate) fn sets_of(&self, partition: Partition) -> Vec<KeyState> {
+    pub(crate) fn sets_of(&self, partition: Partition) -> Vec<KeyVersions> {
         let entries = self.slots_of(partition).iter().map(|slot| self.pages.entry(*slot));
-        entries.map(|entry| KeyState { key: entry.key(), set: entry.set() }).collect()
+        entries.map(|entry| KeyVersions { key: entry.key(), versions: entry.set() }).collect()
     }
 
     /// The log that this flush covers, and the last record of it.
@@ -207,10 +207,10 @@ impl Flush {
         let clock = self.clock.map(keyspace::clock_entry);
         clock.into_iter().chain(closed_below).chain(position).try_for_each(|(key, value)| put(&key, Some(&value)))?;
         for (id, block) in &self.operations {
-            put(&keyspace::operation_block_key(*id), block.as_deref())?;
+            put(&keyspace::dedup_block_key(*id), block.as_deref())?;
         }
         self.trees.iter().try_for_each(|(partition, tree)| {
-            let (key, value) = keyspace::tree_entry(*partition, tree);
+            let (key, value) = keyspace::merkle_entry(*partition, tree);
             put(&key, (!tree.is_empty()).then_some(&value))
         })?;
         self.queues.encode(put)
@@ -236,7 +236,7 @@ impl Flush {
         let mut key = Vec::new();
         sorted.iter().try_for_each(|(_, range, entry)| {
             key.clear();
-            keyspace::put_set_key(&mut key, partition, name(range));
+            keyspace::put_data_key(&mut key, partition, name(range));
             entry.with_encoded_set(|set| put(&key, set))
         })
     }
@@ -275,12 +275,12 @@ mod tests {
         }
         let mut flush = table.into_unflushed();
         flush.set_position(log_id(2), AppendId(3));
-        flush.close_below(2);
+        flush.close_logs_before(2);
         let by = Dot { actor: ActorId(1), counter: 3 };
         let replacement = Replacement { operation: OperationHash(7), logical_time: 5, by };
         let operation = ReplacedOperation { partition: Partition(3), key: KeyHash(6), replacement };
-        flush.add_operations(BlockId { log: log_id(2), append: AppendId(3) }, [operation].into_iter());
-        flush.delete_operations(BlockId { log: log_id(1), append: AppendId(8) });
+        flush.add_operations(BlockId { log: log_id(2), lsn: AppendId(3) }, [operation].into_iter());
+        flush.delete_dedup_block(BlockId { log: log_id(1), lsn: AppendId(8) });
 
         let entries = entries(&flush);
         assert!(entries.is_sorted_by(|one, other| one.0 < other.0));

@@ -37,7 +37,7 @@ fn flush_all(table: &mut Memtable) -> Flush {
 fn present_and_absent_keys_stay_while_there_is_room() {
     let mut table = table(64 * 1024 * 1024);
     (0..20_000).for_each(|n| table.put(&name(n), Some(&set(n))));
-    (20_000..30_000).for_each(|n| table.keep(&name(n), None));
+    (20_000..30_000).for_each(|n| table.cache(&name(n), None));
 
     assert!((0..20_000).all(|n| held(&mut table, n) == Some(Some(set(n)))));
     assert!((20_000..30_000).all(|n| held(&mut table, n) == Some(None)));
@@ -51,13 +51,13 @@ fn at_the_limit_clean_entries_are_evicted_and_dirty_ones_stay() {
     let slack = (500 / STEPS * 256) as u64;
     (0..500).for_each(|n| table.put(&name(n), Some(&set(n))));
     for n in 500..10_000 {
-        table.keep(&name(n), None);
+        table.cache(&name(n), None);
         assert!(table.bytes() <= 256 * 1024 + slack, "{} bytes", table.bytes());
     }
     assert!((0..500).all(|n| held(&mut table, n).is_some()));
 
     flush_all(&mut table);
-    (10_000..20_000).for_each(|n| table.keep(&name(n), None));
+    (10_000..20_000).for_each(|n| table.cache(&name(n), None));
     assert_eq!((0..500).filter(|&n| held(&mut table, n).is_some()).count(), 0);
 }
 
@@ -65,7 +65,7 @@ fn at_the_limit_clean_entries_are_evicted_and_dirty_ones_stay() {
 fn a_large_set_makes_its_own_room() {
     let mut table = table(1024 * 1024);
     // These are the smallest entries. The hand passes each of them twice, because each was read.
-    (0..30_000).for_each(|n| table.keep(&name(n), None));
+    (0..30_000).for_each(|n| table.cache(&name(n), None));
     (0..30_000).for_each(|n| _ = held(&mut table, n));
     let large = state(&Shard::new().put("k", &vec![0; 900 * 1024], &VersionSet::default()));
     table.put(&key("large"), Some(&large));
@@ -75,9 +75,9 @@ fn a_large_set_makes_its_own_room() {
 #[test]
 fn entries_that_are_read_often_stay() {
     let mut table = table(64 * 1024);
-    (0..20).for_each(|n| table.keep(&name(n), Some(&set(n))));
+    (0..20).for_each(|n| table.cache(&name(n), Some(&set(n))));
     for n in 20..10_000 {
-        table.keep(&name(n), None);
+        table.cache(&name(n), None);
         assert!(held(&mut table, n % 20).is_some(), "{} of {n}", n % 20);
     }
 }
@@ -88,15 +88,15 @@ fn an_entry_that_is_written_during_a_flush_stays_dirty() {
     table.put(&name(1), Some(&set(1)));
     let flush = table.freeze(log_id(1), AppendId(1));
     table.put(&name(1), Some(&set(2)));
-    assert_eq!(flush.sets_of(ring().partition(&name(1))), [KeyState { key: name(1), set: Some(set(1)) }]);
+    assert_eq!(flush.sets_of(ring().partition(&name(1))), [KeyVersions { key: name(1), versions: Some(set(1)) }]);
     table.on_flushed();
-    table.make_room(0);
+    table.evict(0);
 
     assert_eq!(held(&mut table, 1), Some(Some(set(2))));
     assert_eq!(table.clean(), Share::default());
     flush_all(&mut table);
-    table.make_room(0);
-    table.make_room(0);
+    table.evict(0);
+    table.evict(0);
     assert_eq!(held(&mut table, 1), None);
     assert_eq!((table.bytes(), table.keys()), (0, 0));
 }
@@ -107,7 +107,7 @@ fn equal_inputs_and_seeds_give_equal_evictions() {
         let mut table = Memtable::new(ring(), 16 * 1024, seed);
         for n in 0..1_000 {
             if held(&mut table, n * 7 % 500).is_none() {
-                table.keep(&name(n * 7 % 500), None);
+                table.cache(&name(n * 7 % 500), None);
             }
         }
         (0..500).map(|n| held(&mut table, n).is_some()).collect::<Vec<_>>()
@@ -171,7 +171,7 @@ proptest! {
                         Some(set) => prop_assert_eq!(set, expected),
                         None => {
                             prop_assert!(!is_frozen && !unflushed.contains_key(&name(n)), "a dirty key was evicted");
-                            table.keep(&name(n), expected.as_ref());
+                            table.cache(&name(n), expected.as_ref());
                         }
                     }
                 }
@@ -180,7 +180,7 @@ proptest! {
                 }
                 (Step::FreezeOrEnd, Some((flush, expected))) => {
                     let sets = flush.partitions().flat_map(|partition| flush.sets_of(partition));
-                    prop_assert_eq!(&sets.map(|state| (state.key, state.set)).collect::<BTreeMap<_, _>>(), expected);
+                    prop_assert_eq!(&sets.map(|state| (state.key, state.versions)).collect::<BTreeMap<_, _>>(), expected);
                     table.on_flushed();
                     frozen = None;
                 }
@@ -188,7 +188,7 @@ proptest! {
             prop_assert_eq!(table.slab.count().0, table.keys() + table.retired.len());
         }
         table.bytes_max = 0;
-        (0..100).for_each(|_| table.make_room(0));
+        (0..100).for_each(|_| table.evict(0));
         prop_assert_eq!((table.slab.count().0, table.bytes()), (0, 0));
     }
 }

@@ -16,10 +16,10 @@ use sloop_protocol::merkle::MerkleTree;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::Key;
 
-use super::{DamagedPartitions, RecoveryError, recover};
+use super::{CorruptPartitions, RecoveryError, recover};
 use crate::Flush;
-use crate::keyspace::Known;
-use crate::wal::segment::Header;
+use crate::keyspace::FlushedPositions;
+use crate::wal::segment::SegmentHeader;
 use crate::wal::{Replay, ReplayError, SegmentFile, SegmentId, replay};
 
 /// Bytes of memory that recovery needs for a record, in addition to the record itself: in the replay, in the memtable
@@ -28,7 +28,7 @@ const RECORD_BYTES: usize = 400;
 
 /// One segment that a start replays.
 #[derive(Clone, Debug)]
-pub struct Portion {
+pub struct ReplaySegment {
     /// The segment to replay.
     pub segment: SegmentId,
     /// First blocks of other segments: the next one of the log, and all without a readable header.
@@ -37,19 +37,19 @@ pub struct Portion {
 
 /// Records of one log that are flushed together.
 #[derive(Debug)]
-pub struct Part {
+pub struct ReplayBatch {
     log: LogId,
     last: AppendId,
     records: Replay,
 }
 
-impl Portion {
+impl ReplaySegment {
     /// Returns the portions of all open logs, in the order of their replay. `heads` are the first blocks of the logs'
     /// segments, in any order.
-    pub fn all(heads: Vec<SegmentFile>) -> Vec<Portion> {
+    pub fn plan(heads: Vec<SegmentFile>) -> Vec<ReplaySegment> {
         let (mut rows, mut unreadable) = (Vec::new(), Vec::new());
         for head in heads {
-            match Header::read(&head.bytes) {
+            match SegmentHeader::read(&head.bytes) {
                 Ok(header) => rows.push(((header.log, header.index), head)),
                 Err(_) => unreadable.push(head),
             }
@@ -58,11 +58,11 @@ impl Portion {
         let readable = rows.iter().enumerate().map(|(at, ((log, _), head))| {
             let next = rows.get(at + 1).filter(|((other, _), _)| other == log);
             let heads = next.map(|(_, head)| head).into_iter().chain(&unreadable).cloned().collect();
-            Portion { segment: head.id, heads }
+            ReplaySegment { segment: head.id, heads }
         });
         // Segments without a readable header come last. All records that their statements call durable must be known by
         // then.
-        let last = unreadable.iter().map(|head| Portion { segment: head.id, heads: Vec::new() });
+        let last = unreadable.iter().map(|head| ReplaySegment { segment: head.id, heads: Vec::new() });
         readable.chain(last).collect()
     }
 
@@ -71,34 +71,34 @@ impl Portion {
     ///
     /// # Errors
     /// [`ReplayError`].
-    pub fn replay(&self, bytes: Bytes, known: &mut Known) -> Result<Replay, ReplayError> {
+    pub fn replay(&self, bytes: Bytes, known: &mut FlushedPositions) -> Result<Replay, ReplayError> {
         let mut files = vec![SegmentFile { id: self.segment, bytes }];
         files.extend(self.heads.iter().cloned());
         let replayed = replay(&files, known)?;
         for (log, records) in &replayed.logs {
             if let Some(last) = records.last() {
-                known.positions.insert(log.core, (log.start, last.frame.sequence));
+                known.positions.insert(log.core, (log.start, last.raw.lsn));
             }
         }
         Ok(replayed)
     }
 }
 
-impl Part {
+impl ReplayBatch {
     /// Splits a replay into parts. The recovery of each part needs about `bytes_max` of memory.
-    pub fn all(replayed: Replay, bytes_max: u64) -> impl Iterator<Item = Part> {
+    pub fn split(replayed: Replay, bytes_max: u64) -> impl Iterator<Item = ReplayBatch> {
         replayed.logs.into_iter().flat_map(move |(log, mut records)| {
             std::iter::from_fn(move || {
                 let mut bytes = 0;
                 let fits = records.iter().take_while(|record| {
                     let has_room = bytes < bytes_max;
-                    bytes += (RECORD_BYTES + record.frame.bytes()) as u64;
+                    bytes += (RECORD_BYTES + record.raw.bytes()) as u64;
                     has_room
                 });
                 let fits = fits.count();
                 let part: Vec<_> = records.drain(..fits).collect();
-                let last = part.last()?.frame.sequence;
-                Some(Part { log, last, records: Replay { logs: [(log, part)].into(), tails: Vec::new() } })
+                let last = part.last()?.raw.lsn;
+                Some(ReplayBatch { log, last, records: Replay { logs: [(log, part)].into(), torn_tails: Vec::new() } })
             })
         })
     }
@@ -111,7 +111,7 @@ impl Part {
         &self,
         ring: Ring,
         seed: u64,
-        damaged: &mut DamagedPartitions,
+        damaged: &mut CorruptPartitions,
         base: impl FnMut(&Key) -> Result<Option<Arc<VersionSet>>, Unreadable>,
         tree: impl FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
     ) -> Result<Flush, RecoveryError> {

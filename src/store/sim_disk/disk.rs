@@ -6,14 +6,14 @@ use bytes::Bytes;
 
 use super::Rng;
 use crate::wal::segment::SpareSegment;
-use crate::wal::{LogWrite, SegmentFile, SegmentId};
+use crate::wal::{SegmentFile, SegmentId, WalWrite};
 
 /// Size of a sector in bytes. A write can be torn between sectors, never within one.
 const SECTOR: usize = 512;
 
 /// The segment files of one node.
 #[derive(Clone, Debug, Default)]
-pub struct Disk {
+pub struct SimDisk {
     durable: BTreeMap<SegmentId, Vec<u8>>,
     /// Writes in flight, in order.
     pending: Vec<Pending>,
@@ -26,15 +26,15 @@ struct Pending {
     bytes: Vec<u8>,
 }
 
-impl Disk {
-    /// Begins a write. It is durable after [`Disk::sync`]. A crash before that leaves random parts of it.
-    pub fn write(&mut self, write: &LogWrite) {
+impl SimDisk {
+    /// Begins a write. It is durable after [`SimDisk::sync`]. A crash before that leaves random parts of it.
+    pub fn write(&mut self, write: &WalWrite) {
         let offset = usize::try_from(write.offset).expect("a segment fits in memory");
         self.put(write.segment, offset, write.bytes.clone());
     }
 
     /// Begins to create a segment.
-    pub fn prepare(&mut self, spare: SpareSegment) {
+    pub fn create_segment(&mut self, spare: SpareSegment) {
         let bytes = usize::try_from(spare.bytes).expect("a segment fits in memory");
         self.put(spare.id, 0, vec![0; bytes]);
     }
@@ -48,7 +48,7 @@ impl Disk {
     }
 
     /// Ends the writes in flight to one segment.
-    pub fn end(&mut self, segment: SegmentId) {
+    pub fn sync_segment(&mut self, segment: SegmentId) {
         for pending in self.pending.extract_if(.., |pending| pending.segment == segment) {
             let file = self.durable.entry(pending.segment).or_default();
             put_at(file, pending.offset, &pending.bytes);
@@ -73,7 +73,7 @@ impl Disk {
     }
 
     /// Flips one bit of a file.
-    pub fn flip(&mut self, segment: SegmentId, bit: usize) {
+    pub fn flip_bit(&mut self, segment: SegmentId, bit: usize) {
         let file = self.durable.get_mut(&segment).expect("the file exists");
         file[bit / 8] ^= 1 << (bit % 8);
     }

@@ -100,7 +100,7 @@ fn a_flipped_bit_never_loses_durable_data_silently() {
             };
             if world.recover().is_err() {
                 world.tally.damaged += 1;
-                world.disk.flip(segment, bit);
+                world.disk.flip_bit(segment, bit);
                 world.recover().unwrap_or_else(|error| panic!("seed {seed}: {error} after healing"));
             }
         }
@@ -147,8 +147,8 @@ fn replaying_records_that_the_tree_already_has_changes_nothing() {
                 core.engine.next_flush(world.now)
             })
             .collect();
-        flushes.into_iter().for_each(|flush| world.tree.begin_flush(flush));
-        world.tree.end_flushes();
+        flushes.into_iter().for_each(|flush| world.tree.start_flush(flush));
+        world.tree.finish_flushes();
         world.crash();
         world.recover().unwrap();
 

@@ -18,19 +18,19 @@ use sloop_wire::types::Key;
 use super::Rng;
 use crate::gc_queue::QueueRead;
 use crate::keyspace;
-use crate::keyspace::{Known, Place};
-use crate::memtable::flush::{Flush, KeyState};
+use crate::keyspace::{FlushedPositions, PartitionKey};
+use crate::memtable::flush::{Flush, KeyVersions};
 
 /// The LSM tree of one node, shared by its cores.
 #[derive(Clone, Debug, Default)]
-pub struct Tree {
+pub struct SimLsm {
     entries: BTreeMap<Vec<u8>, Bytes>,
     in_flight: Vec<Arc<Flush>>,
 }
 
-impl Tree {
+impl SimLsm {
     /// Begins a flush.
-    pub fn begin_flush(&mut self, flush: Arc<Flush>) {
+    pub fn start_flush(&mut self, flush: Arc<Flush>) {
         self.in_flight.push(flush);
     }
 
@@ -38,7 +38,7 @@ impl Tree {
     ///
     /// # Panics
     /// If the entries of a flush do not ascend. The real tree refuses them too.
-    pub fn end_flushes(&mut self) {
+    pub fn finish_flushes(&mut self) {
         for flush in std::mem::take(&mut self.in_flight) {
             let mut last = Vec::new();
             let put = |key: &[u8], value: Option<&[u8]>| {
@@ -57,14 +57,14 @@ impl Tree {
     /// Simulates a power failure. The first of the flushes in flight may be in the tree.
     pub fn crash(&mut self, rng: &mut Rng) {
         self.in_flight.truncate(rng.below(self.in_flight.len() + 1));
-        self.end_flushes();
+        self.finish_flushes();
     }
 
     /// Returns which records of the logs the tree has.
-    pub fn known(&self) -> Known {
-        let mut known = Known::default();
+    pub fn flushed_positions(&self) -> FlushedPositions {
+        let mut known = FlushedPositions::default();
         for (key, value) in &self.entries {
-            known.learn(key, value).expect("the tree has only entries of flushes");
+            known.decode_entry(key, value).expect("the tree has only entries of flushes");
         }
         known
     }
@@ -73,9 +73,9 @@ impl Tree {
     ///
     /// # Errors
     /// [`Unreadable`] if the entry is no set.
-    pub fn get(&self, place: &Place) -> Result<Option<Arc<VersionSet>>, Unreadable> {
+    pub fn get(&self, place: &PartitionKey) -> Result<Option<Arc<VersionSet>>, Unreadable> {
         let set = |value: &Bytes| versions::decode_versions(value).map(Arc::new);
-        let found = self.entries.get(&place.set_key()).map(set).transpose();
+        let found = self.entries.get(&place.data_key()).map(set).transpose();
         found.map_err(|cause| undecodable(&cause))
     }
 
@@ -83,18 +83,18 @@ impl Tree {
     ///
     /// # Errors
     /// [`Unreadable`] if an entry is no set.
-    pub fn scan(&self, ring: Ring, of: Scan, newer: Vec<KeyState>) -> Result<ScanPage, Unreadable> {
+    pub fn scan(&self, ring: Ring, of: Scan, newer: Vec<KeyVersions>) -> Result<ScanPage, Unreadable> {
         let mut sets: BTreeMap<Key, Option<Arc<VersionSet>>> = BTreeMap::new();
-        let first = keyspace::set_keys_from(of.partition, b"");
+        let first = keyspace::data_key(of.partition, b"");
         let of_partition = self.entries.range(first..).map_while(|(key, value)| {
-            let place = Place::from_set_key(key).ok().filter(|place| place.partition == of.partition)?;
+            let place = PartitionKey::from_data_key(key).ok().filter(|place| place.partition == of.partition)?;
             Some((place.key, value))
         });
         for (key, value) in of_partition.filter(|(key, _)| of.is_in_range(key)) {
             let set = of.covers(ring, &key).then(|| versions::decode_versions(value).map(Arc::new)).transpose();
             sets.insert(key, set.map_err(|cause| undecodable(&cause))?);
         }
-        sets.extend(newer.into_iter().map(|state| (state.key, state.set)));
+        sets.extend(newer.into_iter().map(|state| (state.key, state.versions)));
         let mut scanner = Scanner::new(of.want);
         // A full page knows its end.
         let _full = sets.into_iter().try_for_each(|(key, set)| scanner.push(key, set));
@@ -106,18 +106,19 @@ impl Tree {
     /// # Panics
     /// If an entry cannot be decoded.
     pub fn read_queue(&self, read: QueueRead) -> QueuePage {
-        let stored = self.entries.range(read.stored_keys()).map(|(key, value)| keyspace::decode_queued(key, value));
+        let stored =
+            self.entries.range(read.stored_keys()).map(|(key, value)| keyspace::decode_queue_entry(key, value));
         read.finish(stored).expect("a flush encoded it")
     }
 
     /// Whether the garbage collection queues have exactly the entries of the sets.
-    pub fn queues_match_sets(&self) -> bool {
+    pub fn queues_match_data(&self) -> bool {
         self.entries(keyspace::queue_prefix()).eq(&self.queues_of_sets())
     }
 
     fn queues_of_sets(&self) -> BTreeMap<Vec<u8>, Bytes> {
         let mut entries = BTreeMap::new();
-        for place in self.places() {
+        for place in self.keys() {
             let set = self.get(&place).expect("a flush encoded it");
             if let Some((key, value)) = set.and_then(|set| keyspace::queue_entry(&place, &set)) {
                 entries.insert(key, Bytes::copy_from_slice(&value));
@@ -131,7 +132,7 @@ impl Tree {
     ///
     /// # Panics
     /// If an entry is no set or no hint.
-    pub fn leave_out(&mut self, ring: Ring, partitions: &BTreeSet<Partition>, damaged: &BTreeSet<Key>) {
+    pub fn drop_partitions(&mut self, ring: Ring, partitions: &BTreeSet<Partition>, damaged: &BTreeSet<Key>) {
         let hints: Vec<Vec<u8>> = self.entries(keyspace::hint_prefix()).map(|(key, _)| key.clone()).collect();
         let mut hinted = BTreeSet::new();
         for hint in hints {
@@ -143,16 +144,16 @@ impl Tree {
             }
         }
         let mut trees = MerkleTrees::default();
-        for place in self.places().into_iter().filter(|place| partitions.contains(&place.partition)) {
+        for place in self.keys().into_iter().filter(|place| partitions.contains(&place.partition)) {
             match self.get(&place).expect("a flush encoded it").filter(|_| hinted.contains(&place)) {
                 Some(set) => trees.apply_delta(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set))),
-                None => drop(self.entries.remove(&place.set_key())),
+                None => drop(self.entries.remove(&place.data_key())),
             }
         }
         for partition in partitions {
-            self.entries.remove(&keyspace::tree_key(*partition));
+            self.entries.remove(&keyspace::merkle_key(*partition));
         }
-        trees.iter().for_each(|(partition, tree)| self.put_tree(partition, tree));
+        trees.iter().for_each(|(partition, tree)| self.put_merkle_tree(partition, tree));
         self.entries.retain(|key, _| !key.starts_with(&keyspace::queue_prefix()));
         self.entries.append(&mut self.queues_of_sets());
     }
@@ -161,9 +162,9 @@ impl Tree {
     ///
     /// # Panics
     /// If an entry is no set.
-    pub fn check_partition(&self, ring: Ring, partition: Partition) -> (MerkleTree, MerkleTree) {
+    pub fn verify_partition(&self, ring: Ring, partition: Partition) -> (MerkleTree, MerkleTree) {
         let mut found = MerkleTrees::default();
-        for place in self.places().into_iter().filter(|place| place.partition == partition) {
+        for place in self.keys().into_iter().filter(|place| place.partition == partition) {
             let set = self.get(&place).expect("a flush encoded it");
             found.apply_delta(ring, &place.key, LeafDelta::between(&place.key, None, set.as_deref()));
         }
@@ -172,8 +173,8 @@ impl Tree {
     }
 
     /// Replaces the Merkle tree of a partition.
-    pub fn put_tree(&mut self, partition: Partition, tree: &MerkleTree) {
-        let (key, value) = keyspace::tree_entry(partition, tree);
+    pub fn put_merkle_tree(&mut self, partition: Partition, tree: &MerkleTree) {
+        let (key, value) = keyspace::merkle_entry(partition, tree);
         self.entries.insert(key, value.into());
     }
 
@@ -183,8 +184,9 @@ impl Tree {
     /// If an entry is no Merkle tree.
     pub fn merkle_trees(&self) -> MerkleTrees {
         let mut merkle_trees = MerkleTrees::default();
-        for (key, value) in self.entries(keyspace::tree_prefix()) {
-            let (partition, tree) = keyspace::decode_tree(key, value).expect("the tree has only entries of flushes");
+        for (key, value) in self.entries(keyspace::merkle_prefix()) {
+            let (partition, tree) =
+                keyspace::decode_merkle_tree(key, value).expect("the tree has only entries of flushes");
             merkle_trees.insert(partition, tree);
         }
         merkle_trees
@@ -196,9 +198,9 @@ impl Tree {
     }
 
     /// The places of all sets.
-    pub fn places(&self) -> Vec<Place> {
-        let sets = self.entries(keyspace::set_prefix());
-        sets.map(|(key, _)| Place::from_set_key(key).expect("the tree has only entries of flushes")).collect()
+    pub fn keys(&self) -> Vec<PartitionKey> {
+        let sets = self.entries(keyspace::data_prefix());
+        sets.map(|(key, _)| PartitionKey::from_data_key(key).expect("the tree has only entries of flushes")).collect()
     }
 }
 

@@ -19,28 +19,28 @@ use sloop_protocol::ids::{AppendId, LogId};
 use sloop_protocol::io::{Append, Change};
 use sloop_wire::types::Instant;
 
-use super::record::{self, STATEMENT_BYTES, Statement};
-use super::segment::{BLOCK, Header, Life, SEGMENT_BYTES_LEAST, SegmentId, SpareSegment, align};
+use super::record::{self, BATCH_HEADER_BYTES, BatchHeader};
+use super::segment::{BLOCK, MIN_SEGMENT_BYTES, SegmentHeader, SegmentId, SegmentSalt, SpareSegment, align};
 
 /// Settings of a log.
 #[derive(Clone, Copy, Debug)]
-pub struct LogConfig {
+pub struct WalConfig {
     /// Start and core of the log.
     pub id: LogId,
     /// A write takes no further record once it has this many bytes. Larger writes do not raise the throughput, and
     /// delay the acknowledgement of their first records.
-    pub write_bytes_max: usize,
+    pub max_write_bytes: usize,
     /// Bytes of the first new segment. Each further one has twice the size of the largest so far.
-    pub segment_bytes_min: u64,
+    pub min_segment_bytes: u64,
     /// Largest size of new segments, in bytes. A larger record gets a segment of its own size.
-    pub segment_bytes_max: u64,
+    pub max_segment_bytes: u64,
     /// Delay before a segment that could not be created is tried again.
-    pub retry: Duration,
+    pub retry_delay: Duration,
 }
 
 /// One group commit: which bytes to write durably, and where.
 #[derive(Debug)]
-pub struct LogWrite {
+pub struct WalWrite {
     /// Segment to write to.
     pub segment: SegmentId,
     /// Offset in the segment, in bytes; a multiple of [`BLOCK`].
@@ -62,8 +62,8 @@ pub struct SegmentRequest {
 
 /// The write-ahead log. It refers to files by number only.
 #[derive(Debug)]
-pub struct Log {
-    config: LogConfig,
+pub struct Wal {
+    config: WalConfig,
     queue: VecDeque<Append>,
     queue_bytes: u64,
     writing: Option<Writing>,
@@ -95,7 +95,7 @@ struct Writing {
 #[derive(Clone, Copy, Debug)]
 struct Active {
     file: SpareSegment,
-    life: Life,
+    life: SegmentSalt,
     /// Offset of the next write, in bytes.
     at: u64,
 }
@@ -107,15 +107,13 @@ enum Preparing {
     Failed { full: bool, until: Instant },
 }
 
-impl Log {
+impl Wal {
     /// Creates an empty log. The spare segments must hold nothing that is still needed.
-    pub fn new(config: LogConfig, spares: Vec<SpareSegment>) -> Log {
-        assert!(
-            SEGMENT_BYTES_LEAST <= config.segment_bytes_min && config.segment_bytes_min <= config.segment_bytes_max
-        );
+    pub fn new(config: WalConfig, spares: Vec<SpareSegment>) -> Wal {
+        assert!(MIN_SEGMENT_BYTES <= config.min_segment_bytes && config.min_segment_bytes <= config.max_segment_bytes);
         let largest = spares.iter().map(|spare| spare.bytes).max();
-        let next = largest.map_or(config.segment_bytes_min, |bytes| bytes.saturating_mul(2));
-        Log {
+        let next = largest.map_or(config.min_segment_bytes, |bytes| bytes.saturating_mul(2));
+        Wal {
             config,
             queue: VecDeque::new(),
             queue_bytes: 0,
@@ -126,7 +124,7 @@ impl Log {
             behind: VecDeque::new(),
             spares: spares.into(),
             segments_used: 0,
-            segment_bytes_next: next.clamp(config.segment_bytes_min, config.segment_bytes_max),
+            segment_bytes_next: next.clamp(config.min_segment_bytes, config.max_segment_bytes),
             segment_bytes_limit: u64::MAX,
             preparing: Preparing::No,
             needed: None,
@@ -151,7 +149,7 @@ impl Log {
 
     /// Returns the next write, with all waiting records that fit. Returns `None` if a write is in flight, no record
     /// waits, or no segment has room.
-    pub fn next_write(&mut self, life: impl FnOnce() -> Life) -> Option<LogWrite> {
+    pub fn next_write(&mut self, life: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
         if self.stopped || self.writing.is_some() || self.queue.is_empty() {
             return None;
         }
@@ -165,7 +163,7 @@ impl Log {
     ///
     /// # Panics
     /// If no write is in flight.
-    pub fn on_written(&mut self, write: LogWrite) -> (Vec<Append>, AppendId) {
+    pub fn on_written(&mut self, write: WalWrite) -> (Vec<Append>, AppendId) {
         let writing = self.writing.take().expect("a write that ends was in flight");
         self.buffer = write.bytes;
         self.queue_bytes -= writing.bytes;
@@ -204,9 +202,9 @@ impl Log {
         Some(SegmentRequest { bytes })
     }
 
-    /// Limits the size of new segments to `bytes`, rounded down to a multiple of [`LogConfig::segment_bytes_min`].
+    /// Limits the size of new segments to `bytes`, rounded down to a multiple of [`WalConfig::min_segment_bytes`].
     pub fn limit_segments(&mut self, bytes: u64) {
-        let min = self.config.segment_bytes_min;
+        let min = self.config.min_segment_bytes;
         self.segment_bytes_limit = (bytes - bytes % min).max(min);
     }
 
@@ -214,17 +212,17 @@ impl Log {
     pub fn on_segment_ready(&mut self, spare: SpareSegment) {
         self.preparing = Preparing::No;
         self.segment_bytes_next =
-            spare.bytes.saturating_mul(2).clamp(self.segment_bytes_next, self.config.segment_bytes_max);
+            spare.bytes.saturating_mul(2).clamp(self.segment_bytes_next, self.config.max_segment_bytes);
         self.spares.push_back(spare);
     }
 
-    /// Notes that the segment could not be created. The log asks again after [`LogConfig::retry`]. On a full disk it
+    /// Notes that the segment could not be created. The log asks again after [`WalConfig::retry_delay`]. On a full disk it
     /// asks for the smallest segment that will do.
     pub fn on_segment_failed(&mut self, now: Instant, full: bool) {
         if full {
-            self.segment_bytes_next = self.config.segment_bytes_min;
+            self.segment_bytes_next = self.config.min_segment_bytes;
         }
-        let until = now + self.config.retry;
+        let until = now + self.config.retry_delay;
         self.preparing = Preparing::Failed { full, until };
     }
 
@@ -236,7 +234,7 @@ impl Log {
     }
 
     /// Whether a failed write has stopped the log.
-    pub fn is_stopped(&self) -> bool {
+    pub fn has_failed(&self) -> bool {
         self.stopped
     }
 
@@ -250,7 +248,7 @@ impl Log {
     }
 
     /// The last durable record.
-    pub fn synced(&self) -> AppendId {
+    pub fn durable_lsn(&self) -> AppendId {
         self.synced
     }
 
@@ -275,7 +273,7 @@ impl Log {
         self.spares.iter().any(|spare| needed <= spare.bytes)
     }
 
-    fn write_into_active(&mut self) -> Option<LogWrite> {
+    fn write_into_active(&mut self) -> Option<WalWrite> {
         let active = self.active?;
         let mut bytes = self.empty_buffer();
         let Some(records) = self.put_records(&mut bytes, active.life, active.file.bytes - active.at) else {
@@ -286,7 +284,7 @@ impl Log {
     }
 
     /// Begins the first spare segment that has room for the next record.
-    fn write_into_spare(&mut self, life: impl FnOnce() -> Life) -> Option<LogWrite> {
+    fn write_into_spare(&mut self, life: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
         let needed = self.needed.unwrap_or_else(|| self.bytes_of_first());
         let Some(at) = self.spares.iter().position(|spare| needed <= spare.bytes) else {
             self.needed = Some(needed);
@@ -298,13 +296,13 @@ impl Log {
             self.behind.push_back((full.file, self.synced));
         }
         let active = Active { file, life: life(), at: 0 };
-        let header = Header {
-            life: active.life,
+        let header = SegmentHeader {
+            salt: active.life,
             log: self.config.id,
             index: self.segments_used,
-            first: self.synced.next(),
+            first_lsn: self.synced.next(),
             bytes: file.bytes,
-            synced: self.synced,
+            durable_lsn: self.synced,
         };
         self.segments_used += 1;
         let mut bytes = self.empty_buffer();
@@ -316,16 +314,17 @@ impl Log {
     /// Bytes that a segment must have for the next record.
     fn bytes_of_first(&mut self) -> u64 {
         let mut bytes = self.empty_buffer();
-        record::put_append(&mut bytes, Life(0), &self.queue[0]);
-        let needed = BLOCK + align(STATEMENT_BYTES + bytes.len());
+        record::put_append(&mut bytes, SegmentSalt(0), &self.queue[0]);
+        let needed = BLOCK + align(BATCH_HEADER_BYTES + bytes.len());
         self.buffer = bytes;
         needed as u64
     }
 
     /// Appends a statement and as many records as fit, and fills the last block with zeros. `room` counts from the
     /// start of `bytes`. Returns `None` if not even the first record fits.
-    fn put_records(&self, bytes: &mut Vec<u8>, life: Life, room: u64) -> Option<usize> {
-        let statement = Statement { life, log: self.config.id, next: self.synced.next(), synced: self.synced };
+    fn put_records(&self, bytes: &mut Vec<u8>, life: SegmentSalt, room: u64) -> Option<usize> {
+        let statement =
+            BatchHeader { salt: life, log: self.config.id, first_lsn: self.synced.next(), durable_lsn: self.synced };
         statement.put(bytes);
         let mut records = 0;
         for append in &self.queue {
@@ -336,7 +335,7 @@ impl Log {
                 break;
             }
             records += 1;
-            if self.config.write_bytes_max <= bytes.len() {
+            if self.config.max_write_bytes <= bytes.len() {
                 break;
             }
         }
@@ -344,21 +343,21 @@ impl Log {
         (records != 0).then_some(records)
     }
 
-    fn begin(&mut self, active: Active, bytes: Vec<u8>, records: usize) -> LogWrite {
+    fn begin(&mut self, active: Active, bytes: Vec<u8>, records: usize) -> WalWrite {
         let end = active.at + bytes.len() as u64;
         assert!(end <= active.file.bytes, "a write ends within its segment");
         self.active = Some(Active { at: end, ..active });
         let appends: Vec<Append> = self.queue.drain(..records).collect();
         let held = if self.queue.is_empty() { self.queue_bytes } else { appends.iter().map(memory).sum() };
         self.writing = Some(Writing { bytes: held, appends });
-        LogWrite { segment: active.file.id, offset: active.at, bytes, starts_segment: active.at == 0, records }
+        WalWrite { segment: active.file.id, offset: active.at, bytes, starts_segment: active.at == 0, records }
     }
 
     /// Returns the buffer of the last write. It is made smaller if a large record had made it too large.
     fn empty_buffer(&mut self) -> Vec<u8> {
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
-        buffer.shrink_to(4 * self.config.write_bytes_max);
+        buffer.shrink_to(4 * self.config.max_write_bytes);
         buffer
     }
 }
@@ -390,24 +389,24 @@ mod tests {
 
     const NOW: Instant = Instant(0);
 
-    fn log(spares: &[u64]) -> Log {
-        let config = LogConfig {
+    fn log(spares: &[u64]) -> Wal {
+        let config = WalConfig {
             id: log_id(1),
-            write_bytes_max: 3 * BLOCK,
-            segment_bytes_min: 4 * BLOCK as u64,
-            segment_bytes_max: 16 * BLOCK as u64,
-            retry: Duration::from_secs(1),
+            max_write_bytes: 3 * BLOCK,
+            min_segment_bytes: 4 * BLOCK as u64,
+            max_segment_bytes: 16 * BLOCK as u64,
+            retry_delay: Duration::from_secs(1),
         };
         let spare = |(at, blocks): (u32, &u64)| SpareSegment { id: SegmentId(at), bytes: blocks * BLOCK as u64 };
-        Log::new(config, (0..).zip(spares).map(spare).collect())
+        Wal::new(config, (0..).zip(spares).map(spare).collect())
     }
 
-    fn append(log: &mut Log, shard: &mut Shard, bytes: usize) {
+    fn append(log: &mut Wal, shard: &mut Shard, bytes: usize) {
         log.append(shard.put("k", &vec![1; bytes], &VersionSet::default()));
     }
 
-    fn next(log: &mut Log) -> Option<(u32, u64, usize, usize)> {
-        let write = log.next_write(|| Life(7))?;
+    fn next(log: &mut Wal) -> Option<(u32, u64, usize, usize)> {
+        let write = log.next_write(|| SegmentSalt(7))?;
         let seen = (write.segment.0, write.offset, write.bytes.len() / BLOCK, write.records);
         log.on_written(write);
         Some(seen)
@@ -417,15 +416,15 @@ mod tests {
     fn a_write_takes_all_that_waits_and_the_next_waits_for_its_end() {
         let (mut log, mut shard) = (log(&[8]), Shard::new());
         append(&mut log, &mut shard, 10);
-        let first = log.next_write(|| Life(7)).unwrap();
+        let first = log.next_write(|| SegmentSalt(7)).unwrap();
         (0..5).for_each(|_| append(&mut log, &mut shard, 10));
-        assert!(log.next_write(|| Life(8)).is_none(), "one write at a time");
-        assert_eq!((log.queued(), log.synced()), (6, AppendId(0)));
+        assert!(log.next_write(|| SegmentSalt(8)).is_none(), "one write at a time");
+        assert_eq!((log.queued(), log.durable_lsn()), (6, AppendId(0)));
 
         let (durable, through) = log.on_written(first);
         assert_eq!((durable.len(), through), (1, AppendId(1)));
         assert_eq!(next(&mut log), Some((0, 2 * BLOCK as u64, 1, 5)));
-        assert_eq!((log.queued(), log.queue_bytes(), log.synced()), (0, 0, AppendId(6)));
+        assert_eq!((log.queued(), log.queue_bytes(), log.durable_lsn()), (0, 0, AppendId(6)));
         assert_eq!(next(&mut log), None);
     }
 
@@ -506,10 +505,10 @@ mod tests {
     fn after_a_failed_write_nothing_is_written_again() {
         let (mut log, mut shard) = (log(&[8]), Shard::new());
         append(&mut log, &mut shard, 10);
-        log.next_write(|| Life(7)).unwrap();
+        log.next_write(|| SegmentSalt(7)).unwrap();
         log.on_write_failed();
         append(&mut log, &mut shard, 10);
-        assert!(log.next_write(|| Life(8)).is_none() && log.is_stopped());
+        assert!(log.next_write(|| SegmentSalt(8)).is_none() && log.has_failed());
         assert_eq!((log.queued(), log.queue_bytes()), (0, 0));
         assert_eq!(log.next_segment(NOW), None);
     }

@@ -11,6 +11,6 @@ pub mod segment;
 pub mod record;
 pub mod replay;
 
-pub use log::{Log, LogWrite, SegmentRequest};
-pub use replay::{Damage, Logged, Replay, ReplayError, SegmentFile, Tail, replay};
-pub use segment::{Life, SegmentId, SpareSegment};
+pub use log::{SegmentRequest, Wal, WalWrite};
+pub use replay::{LoggedRecord, Replay, ReplayError, SegmentFile, TornTail, WalCorruption, replay};
+pub use segment::{SegmentId, SegmentSalt, SpareSegment};

@@ -39,14 +39,14 @@ use sloop_wire::limits::MAX_KEY_BYTES;
 use sloop_wire::types::{CoreId, Key, NodeId, WallTime};
 use sloop_wire::{DecodeError, Reader};
 
-use super::segment::Life;
+use super::segment::SegmentSalt;
 use crate::keyspace;
 
 const HEAD_BYTES: usize = 17;
 const STATEMENT_PAYLOAD_BYTES: usize = 26;
 
 /// Bytes of a statement, which every write has in addition to its records.
-pub const STATEMENT_BYTES: usize = HEAD_BYTES + STATEMENT_PAYLOAD_BYTES;
+pub const BATCH_HEADER_BYTES: usize = HEAD_BYTES + STATEMENT_PAYLOAD_BYTES;
 
 const STATEMENT: u8 = 0;
 const WHOLE: u8 = 2;
@@ -102,9 +102,9 @@ pub enum Record {
 
 /// A record with a correct checksum, not decoded yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Frame {
+pub struct RawRecord {
     /// Sequence number of the record.
-    pub sequence: AppendId,
+    pub lsn: AppendId,
     /// Kind of the payload.
     pub kind: u8,
     /// Encoded content.
@@ -113,40 +113,40 @@ pub struct Frame {
 
 /// The beginning of every write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Statement {
+pub struct BatchHeader {
     /// Life of the segment that contains the statement.
-    pub life: Life,
+    pub salt: SegmentSalt,
     /// Log that the segment belongs to.
     pub log: LogId,
     /// Sequence number of the first record in the write.
-    pub next: AppendId,
+    pub first_lsn: AppendId,
     /// Highest sequence number of the log that was known to be durable.
-    pub synced: AppendId,
+    pub durable_lsn: AppendId,
 }
 
-impl Statement {
+impl BatchHeader {
     /// Encodes the statement.
     pub fn put(&self, out: &mut Vec<u8>) {
-        put_frame(out, self.life, self.next, STATEMENT, |out| {
-            out.put_u64_le(self.life.0);
+        put_frame(out, self.salt, self.first_lsn, STATEMENT, |out| {
+            out.put_u64_le(self.salt.0);
             out.put_u64_le(self.log.start);
             out.put_u16_le(self.log.core.0);
-            out.put_u64_le(self.synced.0);
+            out.put_u64_le(self.durable_lsn.0);
         });
     }
 
     /// Decodes the statement at the start of `bytes`; `None` if it is not of this life of the segment.
-    pub fn read(bytes: &[u8], life: Life) -> Option<Statement> {
-        Statement::read_of_any_life(bytes).filter(|statement| statement.life == life)
+    pub fn read(bytes: &[u8], life: SegmentSalt) -> Option<BatchHeader> {
+        BatchHeader::read_with_any_salt(bytes).filter(|statement| statement.salt == life)
     }
 
-    /// Decodes a statement of any life. This is weaker than [`Statement::read`]: a client may have written a value that
+    /// Decodes a statement of any life. This is weaker than [`BatchHeader::read`]: a client may have written a value that
     /// looks like a statement.
-    pub fn read_of_any_life(bytes: &[u8]) -> Option<Statement> {
+    pub fn read_with_any_salt(bytes: &[u8]) -> Option<BatchHeader> {
         // The length field is not trusted: these bytes can be part of a value.
-        let bytes = bytes.get(..STATEMENT_BYTES)?;
+        let bytes = bytes.get(..BATCH_HEADER_BYTES)?;
         let payload = &bytes[HEAD_BYTES..];
-        let life = Life(u64::from_le_bytes(*payload.first_chunk()?));
+        let life = SegmentSalt(u64::from_le_bytes(*payload.first_chunk()?));
         let (sequence, kind, length) = verify(bytes, life)?;
         if kind != STATEMENT || length != STATEMENT_PAYLOAD_BYTES {
             return None;
@@ -154,16 +154,21 @@ impl Statement {
         let mut rest = &payload[8..];
         let start = rest.get_u64_le();
         let core = CoreId(rest.get_u16_le());
-        Some(Statement { life, log: LogId { start, core }, next: sequence, synced: AppendId(rest.get_u64_le()) })
+        Some(BatchHeader {
+            salt: life,
+            log: LogId { start, core },
+            first_lsn: sequence,
+            durable_lsn: AppendId(rest.get_u64_le()),
+        })
     }
 }
 
-impl Frame {
+impl RawRecord {
     /// Reads the record at offset `at`; `None` if its checksum is wrong, or if it is a statement.
-    pub fn read(bytes: &Bytes, at: usize, life: Life) -> Option<Frame> {
+    pub fn read(bytes: &Bytes, at: usize, life: SegmentSalt) -> Option<RawRecord> {
         let (sequence, kind, length) = verify(bytes.get(at..)?, life)?;
         let payload = bytes.slice(at + HEAD_BYTES..at + HEAD_BYTES + length);
-        (kind != STATEMENT).then_some(Frame { sequence, kind, payload })
+        (kind != STATEMENT).then_some(RawRecord { lsn: sequence, kind, payload })
     }
 
     /// Bytes that the record takes in the log.
@@ -243,7 +248,7 @@ fn put_leaf_delta(out: &mut Vec<u8>, LeafDelta { digest, before, after, bytes, q
 }
 
 /// Encodes a record of the log.
-pub fn put_append(out: &mut Vec<u8>, life: Life, append: &Append) {
+pub fn put_append(out: &mut Vec<u8>, life: SegmentSalt, append: &Append) {
     put_frame(out, life, append.id, kind(append), |out| {
         put_bytes16(out, append.key.as_bytes());
         match &append.change {
@@ -273,7 +278,7 @@ fn kind(append: &Append) -> u8 {
     }
 }
 
-fn put_frame(out: &mut Vec<u8>, life: Life, sequence: AppendId, kind: u8, payload: impl FnOnce(&mut Vec<u8>)) {
+fn put_frame(out: &mut Vec<u8>, life: SegmentSalt, sequence: AppendId, kind: u8, payload: impl FnOnce(&mut Vec<u8>)) {
     let from = out.len();
     out.put_u64_le(0);
     out.put_u64_le(sequence.0);
@@ -286,7 +291,7 @@ fn put_frame(out: &mut Vec<u8>, life: Life, sequence: AppendId, kind: u8, payloa
 }
 
 /// Returns sequence number, kind, and length of the payload, if the checksum is correct.
-fn verify(mut bytes: &[u8], life: Life) -> Option<(AppendId, u8, usize)> {
+fn verify(mut bytes: &[u8], life: SegmentSalt) -> Option<(AppendId, u8, usize)> {
     let length = bytes.try_get_u32_le().ok().filter(|&length| length != 0)?;
     let found = bytes.try_get_u32_le().ok()?;
     let covered = bytes.get(..usize::try_from(length).ok()?.checked_add(HEAD_BYTES - 8)?)?;
@@ -301,7 +306,7 @@ fn verify(mut bytes: &[u8], life: Life) -> Option<(AppendId, u8, usize)> {
     Some((AppendId(sequence), bytes.get_u8(), length as usize))
 }
 
-fn checksum(life: Life, length: u32, covered: &[u8]) -> u32 {
+fn checksum(life: SegmentSalt, length: u32, covered: &[u8]) -> u32 {
     let head = u128::from(life.0) | u128::from(length) << 64;
     crc32c::crc32c_append(crc32c::crc32c(&head.to_le_bytes()[..12]), covered)
 }
@@ -316,10 +321,10 @@ mod tests {
     use super::*;
     use crate::fixtures::{Shard, change, key, log_id, state};
 
-    const LIFE: Life = Life(0x0807_0605_0403_0201);
+    const LIFE: SegmentSalt = SegmentSalt(0x0807_0605_0403_0201);
 
-    fn statement() -> Statement {
-        Statement { life: LIFE, log: log_id(3), next: AppendId(5), synced: AppendId(4) }
+    fn statement() -> BatchHeader {
+        BatchHeader { salt: LIFE, log: log_id(3), first_lsn: AppendId(5), durable_lsn: AppendId(4) }
     }
 
     fn encoded(append: &Append) -> Bytes {
@@ -376,12 +381,12 @@ mod tests {
         let append = Shard::new().put_as("k", b"value", &VersionSet::default(), "op");
         let bytes = encoded(&append);
 
-        let frame = Frame::read(&bytes, 0, LIFE).unwrap();
-        assert_eq!((frame.sequence, frame.bytes()), (AppendId(1), bytes.len()));
+        let frame = RawRecord::read(&bytes, 0, LIFE).unwrap();
+        assert_eq!((frame.lsn, frame.bytes()), (AppendId(1), bytes.len()));
         let shift = append.change.shift().unwrap();
         let expected = Record::Set { key: key("k"), set: VersionSet::clone(&state(&append)), whole: true, shift };
         assert_eq!(frame.decode(), Ok(expected));
-        assert_eq!(Frame::read(&bytes, 0, Life(7)), None);
+        assert_eq!(RawRecord::read(&bytes, 0, SegmentSalt(7)), None);
     }
 
     #[test]
@@ -390,14 +395,14 @@ mod tests {
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.to_vec();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Frame::read(&flipped.into(), 0, LIFE), None, "bit {bit}");
+            assert_eq!(RawRecord::read(&flipped.into(), 0, LIFE), None, "bit {bit}");
         }
     }
 
     #[test]
     fn a_record_says_whether_it_has_the_whole_state() {
         let mut shard = Shard::new();
-        let whole = |append: &Append| Frame::read(&encoded(append), 0, LIFE).unwrap().kind == WHOLE;
+        let whole = |append: &Append| RawRecord::read(&encoded(append), 0, LIFE).unwrap().kind == WHOLE;
 
         let first = shard.put("k", b"1", &VersionSet::default());
         let beside = shard.put_beside("k", b"2", &state(&first));
@@ -411,7 +416,7 @@ mod tests {
 
     fn read(change: Change) -> Record {
         let bytes = encoded(&Append { id: AppendId(9), key: key("k"), change });
-        Frame::read(&bytes, 0, LIFE).unwrap().decode().unwrap()
+        RawRecord::read(&bytes, 0, LIFE).unwrap().decode().unwrap()
     }
 
     #[test]
@@ -463,21 +468,21 @@ mod tests {
     fn a_statement_is_no_record_and_a_record_no_statement() {
         let mut bytes = Vec::new();
         statement().put(&mut bytes);
-        assert_eq!(bytes.len(), STATEMENT_BYTES);
-        assert_eq!(Statement::read(&bytes, LIFE), Some(statement()));
-        assert_eq!(Statement::read(&bytes, Life(7)), None);
-        assert_eq!(Statement::read_of_any_life(&bytes), Some(statement()));
-        assert_eq!(Frame::read(&bytes.into(), 0, LIFE), None);
+        assert_eq!(bytes.len(), BATCH_HEADER_BYTES);
+        assert_eq!(BatchHeader::read(&bytes, LIFE), Some(statement()));
+        assert_eq!(BatchHeader::read(&bytes, SegmentSalt(7)), None);
+        assert_eq!(BatchHeader::read_with_any_salt(&bytes), Some(statement()));
+        assert_eq!(RawRecord::read(&bytes.into(), 0, LIFE), None);
 
         let record = encoded(&Shard::new().put("k", b"value", &VersionSet::default()));
-        assert_eq!(Statement::read_of_any_life(&record), None);
+        assert_eq!(BatchHeader::read_with_any_salt(&record), None);
     }
 
     #[test]
     fn a_kind_of_a_later_version_is_named() {
         let mut bytes = Vec::new();
         put_frame(&mut bytes, LIFE, AppendId(1), 8, |out| out.extend_from_slice(b"\x01\x00k"));
-        let frame = Frame::read(&bytes.into(), 0, LIFE).unwrap();
+        let frame = RawRecord::read(&bytes.into(), 0, LIFE).unwrap();
         assert_eq!(frame.decode().unwrap_err().to_string(), "record kind: unknown tag 8");
     }
 }

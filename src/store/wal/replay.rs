@@ -22,9 +22,9 @@ use bytes::Bytes;
 use sloop_protocol::ids::{AppendId, LogId};
 use sloop_wire::DecodeError;
 
-use super::record::{Frame, Record, STATEMENT_BYTES, Statement};
-use super::segment::{BLOCK, FORMAT, Header, Life, NoHeader, SegmentId, align};
-use crate::keyspace::Known;
+use super::record::{BATCH_HEADER_BYTES, BatchHeader, RawRecord, Record};
+use super::segment::{BLOCK, FORMAT, HeaderError, SegmentHeader, SegmentId, SegmentSalt, align};
+use crate::keyspace::FlushedPositions;
 
 /// The file of one segment.
 #[derive(Clone, Debug)]
@@ -40,16 +40,16 @@ pub struct SegmentFile {
 pub struct Replay {
     /// Records of each open log after its position, in order. Recovery decodes them one by one: decoded, they would
     /// take several times the memory of the log.
-    pub logs: BTreeMap<LogId, Vec<Logged>>,
+    pub logs: BTreeMap<LogId, Vec<LoggedRecord>>,
     /// Dropped writes, which were in flight when a log ended and were never acknowledged.
-    pub tails: Vec<Tail>,
+    pub torn_tails: Vec<TornTail>,
 }
 
 /// A record with a correct checksum, and its place.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Logged {
+pub struct LoggedRecord {
     /// The record, not decoded yet.
-    pub frame: Frame,
+    pub raw: RawRecord,
     /// Segment of the record.
     pub file: SegmentId,
     /// Offset in the file, in bytes.
@@ -62,7 +62,7 @@ pub struct Logged {
     "log of {log}: dropped an incomplete write from record {}, at least {bytes} bytes, in {file} at byte {offset}",
     .from.0
 )]
-pub struct Tail {
+pub struct TornTail {
     /// Log that ends with the tail.
     pub log: LogId,
     /// First record that was dropped.
@@ -77,7 +77,7 @@ pub struct Tail {
 
 /// A durable record is missing. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
+pub struct WalCorruption {
     /// Log that lacks the record.
     pub log: LogId,
     /// The first missing record.
@@ -95,7 +95,7 @@ pub struct Damage {
 pub enum ReplayError {
     /// Durable records are missing.
     #[error(transparent)]
-    Damage(#[from] Damage),
+    Corrupt(#[from] WalCorruption),
     /// Another version of sloop wrote a segment.
     #[error(
         "{file} has log format {found}, and this version of sloop reads format {FORMAT}: use the version that \
@@ -123,9 +123,9 @@ pub enum ReplayError {
     },
 }
 
-impl std::error::Error for Damage {}
+impl std::error::Error for WalCorruption {}
 
-impl std::fmt::Display for Damage {
+impl std::fmt::Display for WalCorruption {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (missing, synced) = (self.missing.0, self.synced.0);
         write!(f, "log of {}: record {missing} is missing, but up to {synced} was durable: ", self.log)?;
@@ -137,17 +137,17 @@ impl std::fmt::Display for Damage {
     }
 }
 
-impl Logged {
+impl LoggedRecord {
     /// Decodes the record.
     ///
     /// # Errors
     /// [`ReplayError::Unknown`].
     pub fn decode(&self, log: LogId) -> Result<Record, ReplayError> {
         let unknown = |cause| {
-            let (sequence, file, offset) = (self.frame.sequence, self.file, self.offset);
+            let (sequence, file, offset) = (self.raw.lsn, self.file, self.offset);
             ReplayError::Unknown { log, sequence, file, offset, cause }
         };
-        self.frame.decode().map_err(unknown)
+        self.raw.decode().map_err(unknown)
     }
 }
 
@@ -155,39 +155,39 @@ impl Logged {
 ///
 /// # Errors
 /// [`ReplayError`]. The node must not serve then: it would lose acknowledged writes.
-pub fn replay(files: &[SegmentFile], known: &Known) -> Result<Replay, ReplayError> {
+pub fn replay(files: &[SegmentFile], known: &FlushedPositions) -> Result<Replay, ReplayError> {
     let mut scans: BTreeMap<LogId, Scan> = BTreeMap::new();
     let mut unreadable = Vec::new();
     for file in files {
-        match Header::read(&file.bytes) {
+        match SegmentHeader::read(&file.bytes) {
             Ok(header) if known.is_closed(header.log) => {}
             Ok(header) => scans
                 .entry(header.log)
                 .or_insert_with(|| Scan::behind(known.position(header.log)))
                 .read_segment(file, header),
-            Err(NoHeader::Blank) => {}
-            Err(NoHeader::Format(found)) => return Err(ReplayError::Format { file: file.id, found }),
-            Err(NoHeader::Damaged) => unreadable.push(file),
+            Err(HeaderError::Blank) => {}
+            Err(HeaderError::Format(found)) => return Err(ReplayError::Format { file: file.id, found }),
+            Err(HeaderError::Corrupt) => unreadable.push(file),
         }
     }
     for statement in unreadable.iter().flat_map(|file| statements_of_any_life(&file.bytes)) {
         if !known.is_closed(statement.log) {
             let scan = scans.entry(statement.log);
-            scan.or_insert_with(|| Scan::behind(known.position(statement.log))).note_synced(statement.synced);
+            scan.or_insert_with(|| Scan::behind(known.position(statement.log))).note_synced(statement.durable_lsn);
         }
     }
     let unreadable: Vec<SegmentId> = unreadable.iter().map(|file| file.id).collect();
     let mut replay = Replay::default();
     for (log, mut scan) in scans {
         scan.sort();
-        replay.tails.extend(scan.tail(log));
+        replay.torn_tails.extend(scan.tail(log));
         replay.logs.insert(log, scan.check(log, &unreadable)?);
     }
     Ok(replay)
 }
 
-fn statements_of_any_life(bytes: &Bytes) -> impl Iterator<Item = Statement> {
-    bytes.chunks(BLOCK).filter_map(Statement::read_of_any_life)
+fn statements_of_any_life(bytes: &Bytes) -> impl Iterator<Item = BatchHeader> {
+    bytes.chunks(BLOCK).filter_map(BatchHeader::read_with_any_salt)
 }
 
 /// Everything that was found of one log.
@@ -195,7 +195,7 @@ struct Scan {
     position: AppendId,
     synced: AppendId,
     /// Records in the order in which they were read, until [`Scan::sort`] sorts them.
-    found: Vec<Logged>,
+    found: Vec<LoggedRecord>,
     breaks: Vec<Break>,
 }
 
@@ -217,12 +217,12 @@ impl Scan {
         self.synced = self.synced.max(synced);
     }
 
-    fn read_segment(&mut self, file: &SegmentFile, header: Header) {
-        self.note_synced(header.synced);
-        self.breaks.push(Break { next: header.first, file: file.id, offset: BLOCK, torn: false });
+    fn read_segment(&mut self, file: &SegmentFile, header: SegmentHeader) {
+        self.note_synced(header.durable_lsn);
+        self.breaks.push(Break { next: header.first_lsn, file: file.id, offset: BLOCK, torn: false });
         let mut at = BLOCK;
         while at < file.bytes.len() {
-            at = match Statement::read(&file.bytes[at..], header.life) {
+            at = match BatchHeader::read(&file.bytes[at..], header.salt) {
                 Some(statement) if statement.log == header.log => self.read_write(file, at, statement),
                 _ => at + BLOCK,
             };
@@ -230,10 +230,10 @@ impl Scan {
     }
 
     /// Reads the records of the write whose statement is at `at`. Returns the next block boundary.
-    fn read_write(&mut self, file: &SegmentFile, at: usize, statement: Statement) -> usize {
-        self.note_synced(statement.synced);
-        let (mut at, mut next) = (at + STATEMENT_BYTES, statement.next);
-        while let Some(bytes) = self.read_record(file, statement.life, at, next) {
+    fn read_write(&mut self, file: &SegmentFile, at: usize, statement: BatchHeader) -> usize {
+        self.note_synced(statement.durable_lsn);
+        let (mut at, mut next) = (at + BATCH_HEADER_BYTES, statement.first_lsn);
+        while let Some(bytes) = self.read_record(file, statement.salt, at, next) {
             at += bytes;
             next = next.next();
         }
@@ -243,35 +243,35 @@ impl Scan {
     }
 
     /// Reads the record with this number at offset `at`. Returns its length in bytes.
-    fn read_record(&mut self, file: &SegmentFile, life: Life, at: usize, next: AppendId) -> Option<usize> {
-        let frame = Frame::read(&file.bytes, at, life).filter(|frame| frame.sequence == next)?;
+    fn read_record(&mut self, file: &SegmentFile, life: SegmentSalt, at: usize, next: AppendId) -> Option<usize> {
+        let frame = RawRecord::read(&file.bytes, at, life).filter(|frame| frame.lsn == next)?;
         let bytes = frame.bytes();
         if self.position < next {
-            self.found.push(Logged { frame, file: file.id, offset: at });
+            self.found.push(LoggedRecord { raw: frame, file: file.id, offset: at });
         }
         Some(bytes)
     }
 
     /// Sorts the records, because segments come in any order. Two records with the same number are equal.
     fn sort(&mut self) {
-        self.found.sort_by_key(|found| found.frame.sequence);
-        self.found.dedup_by_key(|found| found.frame.sequence);
+        self.found.sort_by_key(|found| found.raw.lsn);
+        self.found.dedup_by_key(|found| found.raw.lsn);
     }
 
     /// The first record after the position that is missing.
     fn gap(&self) -> AppendId {
         let first = AppendId(self.position.0.saturating_add(1));
-        self.found.iter().fold(first, |gap, found| if found.frame.sequence == gap { gap.next() } else { gap })
+        self.found.iter().fold(first, |gap, found| if found.raw.lsn == gap { gap.next() } else { gap })
     }
 
-    fn tail(&self, log: LogId) -> Option<Tail> {
+    fn tail(&self, log: LogId) -> Option<TornTail> {
         let from = self.gap();
         let (file, offset) = self.place_of(from)?;
-        let behind = self.found.iter().rev().take_while(|found| from <= found.frame.sequence);
-        let dropped: usize = behind.map(|found| found.frame.bytes()).sum();
+        let behind = self.found.iter().rev().take_while(|found| from <= found.raw.lsn);
+        let dropped: usize = behind.map(|found| found.raw.bytes()).sum();
         let broken: usize =
             self.breaks.iter().filter(|at| at.next == from && at.torn).map(|at| align(at.offset) - at.offset).sum();
-        (dropped + broken != 0).then_some(Tail { log, from, file, offset, bytes: dropped + broken })
+        (dropped + broken != 0).then_some(TornTail { log, from, file, offset, bytes: dropped + broken })
     }
 
     /// Segment and byte at which the search for this record ended.
@@ -279,10 +279,10 @@ impl Scan {
         self.breaks.iter().filter(|at| at.next <= sequence).max_by_key(|at| at.next).map(|at| (at.file, at.offset))
     }
 
-    fn check(mut self, log: LogId, unreadable: &[SegmentId]) -> Result<Vec<Logged>, Damage> {
+    fn check(mut self, log: LogId, unreadable: &[SegmentId]) -> Result<Vec<LoggedRecord>, WalCorruption> {
         let missing = self.gap();
         if missing <= self.synced {
-            let damage = Damage {
+            let damage = WalCorruption {
                 log,
                 missing,
                 synced: self.synced,
@@ -291,7 +291,7 @@ impl Scan {
             };
             return Err(damage);
         }
-        self.found.retain(|found| found.frame.sequence < missing);
+        self.found.retain(|found| found.raw.lsn < missing);
         Ok(self.found)
     }
 }

@@ -24,7 +24,7 @@ use sloop_wire::types::CoreId;
 pub const BLOCK: usize = 4_096;
 
 /// Smallest size of a segment in bytes: its header, and one block of records.
-pub const SEGMENT_BYTES_LEAST: u64 = 2 * BLOCK as u64;
+pub const MIN_SEGMENT_BYTES: u64 = 2 * BLOCK as u64;
 
 const MAGIC: [u8; 8] = *b"sloopwal";
 pub(super) const FORMAT: u32 = 2;
@@ -37,7 +37,7 @@ pub struct SegmentId(pub u32);
 
 /// The 64 random bits of one use of a segment's file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Life(pub u64);
+pub struct SegmentSalt(pub u64);
 
 /// A file that holds nothing which is still needed, ready to become the next segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,30 +50,30 @@ pub struct SpareSegment {
 
 /// The header of a segment, which describes its current life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Header {
+pub struct SegmentHeader {
     /// Random bits of this life, which are part of the checksum of every record.
-    pub life: Life,
+    pub salt: SegmentSalt,
     /// Log that the segment belongs to.
     pub log: LogId,
     /// Position of the segment in the log, from 0.
     pub index: u64,
     /// Sequence number of the first record.
-    pub first: AppendId,
+    pub first_lsn: AppendId,
     /// Size of the segment in bytes.
     pub bytes: u64,
     /// Highest sequence number of the log that was known to be durable.
-    pub synced: AppendId,
+    pub durable_lsn: AppendId,
 }
 
 /// Why the first block of a file is no header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NoHeader {
+pub enum HeaderError {
     /// All bytes are zero: the file was never used.
     Blank,
     /// Another version of sloop wrote the header, in this format.
     Format(u32),
     /// The block holds something else, or is damaged.
-    Damaged,
+    Corrupt,
 }
 
 impl SegmentId {
@@ -96,11 +96,11 @@ impl SpareSegment {
     /// Creates a spare segment from a file of this size; `None` if the file is too small.
     pub fn new(id: SegmentId, file_bytes: u64) -> Option<SpareSegment> {
         let bytes = file_bytes - file_bytes % BLOCK as u64;
-        (SEGMENT_BYTES_LEAST <= bytes).then_some(SpareSegment { id, bytes })
+        (MIN_SEGMENT_BYTES <= bytes).then_some(SpareSegment { id, bytes })
     }
 }
 
-impl Header {
+impl SegmentHeader {
     /// Encodes the header, and fills the block with zeros.
     pub fn put(&self, out: &mut Vec<u8>) {
         let from = out.len();
@@ -108,12 +108,12 @@ impl Header {
         out.put_u32_le(FORMAT);
         out.put_u16_le(self.log.core.0);
         out.put_u16_le(0);
-        out.put_u64_le(self.life.0);
+        out.put_u64_le(self.salt.0);
         out.put_u64_le(self.log.start);
         out.put_u64_le(self.index);
-        out.put_u64_le(self.first.0);
+        out.put_u64_le(self.first_lsn.0);
         out.put_u64_le(self.bytes);
-        out.put_u64_le(self.synced.0);
+        out.put_u64_le(self.durable_lsn.0);
         out.put_u32_le(crc32c::crc32c(&out[from..]));
         out.resize(from + BLOCK, 0);
     }
@@ -121,33 +121,33 @@ impl Header {
     /// Decodes the header at the start of a segment.
     ///
     /// # Errors
-    /// [`NoHeader`] if the block was not written by [`Header::put`].
-    pub fn read(segment: &[u8]) -> Result<Header, NoHeader> {
+    /// [`HeaderError`] if the block was not written by [`Header::put`].
+    pub fn read(segment: &[u8]) -> Result<SegmentHeader, HeaderError> {
         let block = &segment[..segment.len().min(BLOCK)];
         if block.iter().all(|&byte| byte == 0) {
-            return Err(NoHeader::Blank);
+            return Err(HeaderError::Blank);
         }
-        let (fields, rest) = block.split_at_checked(FIELDS_BYTES).ok_or(NoHeader::Damaged)?;
-        let crc = rest.first_chunk::<4>().ok_or(NoHeader::Damaged)?;
-        let mut rest = fields.strip_prefix(&MAGIC).ok_or(NoHeader::Damaged)?;
+        let (fields, rest) = block.split_at_checked(FIELDS_BYTES).ok_or(HeaderError::Corrupt)?;
+        let crc = rest.first_chunk::<4>().ok_or(HeaderError::Corrupt)?;
+        let mut rest = fields.strip_prefix(&MAGIC).ok_or(HeaderError::Corrupt)?;
         if crc32c::crc32c(fields) != u32::from_le_bytes(*crc) {
-            return Err(NoHeader::Damaged);
+            return Err(HeaderError::Corrupt);
         }
         match rest.get_u32_le() {
             FORMAT => {}
-            format => return Err(NoHeader::Format(format)),
+            format => return Err(HeaderError::Format(format)),
         }
         let core = CoreId(rest.get_u16_le());
         rest.advance(2);
-        let life = Life(rest.get_u64_le());
+        let life = SegmentSalt(rest.get_u64_le());
         let start = rest.get_u64_le();
-        Ok(Header {
-            life,
+        Ok(SegmentHeader {
+            salt: life,
             log: LogId { start, core },
             index: rest.get_u64_le(),
-            first: AppendId(rest.get_u64_le()),
+            first_lsn: AppendId(rest.get_u64_le()),
             bytes: rest.get_u64_le(),
-            synced: AppendId(rest.get_u64_le()),
+            durable_lsn: AppendId(rest.get_u64_le()),
         })
     }
 }
@@ -163,15 +163,15 @@ const _: () = assert!(FIELDS_BYTES + 4 <= 512);
 mod tests {
     use super::*;
 
-    fn header() -> Header {
+    fn header() -> SegmentHeader {
         let log = LogId { start: 3, core: CoreId(258) };
-        Header {
-            life: Life(0x0807_0605_0403_0201),
+        SegmentHeader {
+            salt: SegmentSalt(0x0807_0605_0403_0201),
             log,
             index: 4,
-            first: AppendId(5),
+            first_lsn: AppendId(5),
             bytes: 65_536,
-            synced: AppendId(6),
+            durable_lsn: AppendId(6),
         }
     }
 
@@ -189,7 +189,7 @@ mod tests {
         assert_eq!(hex::encode(&block()[..64]), expected);
         assert_eq!(hex::encode(&block()[64..68]), GOLDEN_CRC);
         assert_eq!(block()[68..], [0; BLOCK - 68]);
-        assert_eq!(Header::read(&block()), Ok(header()));
+        assert_eq!(SegmentHeader::read(&block()), Ok(header()));
     }
 
     const GOLDEN_CRC: &str = "c5e1e43e";
@@ -199,20 +199,20 @@ mod tests {
         for bit in 0..68 * 8 {
             let mut block = block();
             block[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Header::read(&block), Err(NoHeader::Damaged), "bit {bit}");
+            assert_eq!(SegmentHeader::read(&block), Err(HeaderError::Corrupt), "bit {bit}");
         }
     }
 
     #[test]
     fn blank_short_and_newer_headers_are_told_apart() {
-        assert_eq!(Header::read(&[]), Err(NoHeader::Blank));
-        assert_eq!(Header::read(&[0; BLOCK]), Err(NoHeader::Blank));
-        assert_eq!(Header::read(&block()[..60]), Err(NoHeader::Damaged));
+        assert_eq!(SegmentHeader::read(&[]), Err(HeaderError::Blank));
+        assert_eq!(SegmentHeader::read(&[0; BLOCK]), Err(HeaderError::Blank));
+        assert_eq!(SegmentHeader::read(&block()[..60]), Err(HeaderError::Corrupt));
         let mut newer = block();
         newer[8] = 3;
         let crc = crc32c::crc32c(&newer[..64]).to_le_bytes();
         newer[64..68].copy_from_slice(&crc);
-        assert_eq!(Header::read(&newer), Err(NoHeader::Format(3)));
+        assert_eq!(SegmentHeader::read(&newer), Err(HeaderError::Format(3)));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::fs;
 
 use sloop_client::{Entry, Key, ServerError, Sibling, Value, WriteMode};
-use sloop_testkit::{Fault, Node};
+use sloop_testkit::{Fault, TestNode};
 use sloop_wire::message::{QuorumReport, ReadResult};
 use sloop_wire::types::{ActorId, Dot, WallTime};
 
@@ -46,7 +46,7 @@ async fn the_files_of_a_backup_never_change() {
     assert_eq!(Manifest::verify(dir.path()).unwrap().keys, 4);
 }
 
-async fn connect(node: &Node) -> Client {
+async fn connect(node: &TestNode) -> Client {
     Client::connect(node.addr()).await.unwrap()
 }
 
@@ -61,14 +61,15 @@ async fn restore(client: &Client, dir: &Path, options: &[&str]) -> Result<String
 
 #[tokio::test]
 async fn a_restored_cluster_gives_the_same_backup() {
-    let (nodes, dir) = ([Node::start().await.unwrap(), Node::start().await.unwrap()], tempfile::tempdir().unwrap());
+    let (nodes, dir) =
+        ([TestNode::start().await.unwrap(), TestNode::start().await.unwrap()], tempfile::tempdir().unwrap());
     let (from, to) = (connect(&nodes[0]).await, connect(&nodes[1]).await);
     from.put_many((0..500).map(|n| (format!("key {n}"), format!("value {n}")))).await;
     from.put("key 7", "another").context(WriteMode::Sibling).await.unwrap();
     let (first, second) = (dir.path().join("first"), dir.path().join("second"));
     create(&from, &first).await.unwrap();
 
-    nodes[1].inject(Fault::Refuse(ServerError::DiskFull)).await;
+    nodes[1].inject(Fault::Reject(ServerError::DiskFull)).await;
     assert_eq!(restore(&to, &first, &["--yes"]).await.unwrap(), "500 keys: 500 written, 0 unchanged\n");
     create(&to, &second).await.unwrap();
     assert_eq!(Manifest::verify(&second).unwrap(), Manifest::verify(&first).unwrap());
@@ -80,18 +81,18 @@ async fn a_restored_cluster_gives_the_same_backup() {
 
 #[tokio::test]
 async fn a_listing_goes_on_after_an_outage() {
-    let node = Node::start().await.unwrap();
+    let node = TestNode::start().await.unwrap();
     let client = connect(&node).await;
     client.put("a", "1").await.unwrap();
     let mut entries = Entries::new(&client, client.list(""));
-    node.inject(Fault::Refuse(ServerError::DiskFull)).await;
+    node.inject(Fault::Reject(ServerError::DiskFull)).await;
     assert_eq!(entries.next().await.unwrap().unwrap().len(), 1);
     assert!(entries.next().await.unwrap().is_none());
 }
 
 #[tokio::test]
 async fn a_backup_that_is_damaged_or_interrupted_is_refused() {
-    let (node, dir) = (Node::start().await.unwrap(), tempfile::tempdir().unwrap());
+    let (node, dir) = (TestNode::start().await.unwrap(), tempfile::tempdir().unwrap());
     let client = connect(&node).await;
     client.put("a", "1").await.unwrap();
     create(&client, dir.path()).await.unwrap();

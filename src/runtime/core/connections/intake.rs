@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use sloop_store::PREFETCH_MAX;
+use sloop_store::MAX_PREFETCH;
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{ClientRequest, ServerError};
 use sloop_wire::types::Key;
@@ -101,7 +101,7 @@ impl Intake {
     pub(super) fn dispatch(&mut self, core: &mut Core) -> usize {
         let requests = self.received.len();
         while !self.received.is_empty() {
-            let group = self.received.len().min(PREFETCH_MAX);
+            let group = self.received.len().min(MAX_PREFETCH);
             core.prefetch(self.received.iter().take(group).filter_map(|(_, received)| received.key()));
             for (connection, received) in self.received.drain(..group) {
                 act(core, &mut self.input, &mut self.reservations, &connection, received);

@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use metrics::NoopRecorder;
 use sloop_protocol::limits;
 use sloop_protocol::repair::RepairOrder;
-use sloop_store::Place;
+use sloop_store::PartitionKey;
 use sloop_wire::frame::MAX_RESPONSE_FRAME_BYTES;
 use sloop_wire::limits::{DEFAULT_PARTITIONS, MAX_TIMEOUT};
 use sloop_wire::message::{
@@ -281,7 +281,7 @@ fn a_checkpoint_brings_everything_into_the_tree_and_cold_reads_find_it() {
     let node = start(dir.path(), 1);
     put(&node, "a", "1");
     block_on(node.door().checkpoint()).unwrap();
-    let place = Place::of(node.ring(), &key("a"));
+    let place = PartitionKey::of(node.ring(), &key("a"));
     assert!(node.lsm().get(&place).unwrap().is_some());
     node.stop().unwrap();
 

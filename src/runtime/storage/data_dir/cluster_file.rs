@@ -13,7 +13,7 @@ use sloop_protocol::codec::members::{get_persisted_state, put_persisted_state};
 use sloop_protocol::membership::PersistedState;
 use sloop_wire::{DecodeError, Reader};
 
-use super::{HomeError, io_error, replace};
+use super::{DataDirError, io_error, write_atomically};
 
 const MAGIC: &[u8; 8] = b"SLOOPCLU";
 const FORMAT: u32 = 4;
@@ -22,8 +22,8 @@ const FILE: &str = "cluster";
 /// Reads the file; `None` if the node has never written it.
 ///
 /// # Errors
-/// [`HomeError`].
-pub fn read(folder: &Path) -> Result<Option<PersistedState>, HomeError> {
+/// [`DataDirError`].
+pub fn read(folder: &Path) -> Result<Option<PersistedState>, DataDirError> {
     let path = folder.join(FILE);
     match fs::read(&path) {
         Ok(bytes) => decode(&path, &bytes).map(Some),
@@ -35,9 +35,9 @@ pub fn read(folder: &Path) -> Result<Option<PersistedState>, HomeError> {
 /// Writes the file durably. After a crash it has its old or its new content.
 ///
 /// # Errors
-/// [`HomeError`].
-pub fn write(folder: &Path, durable: &PersistedState) -> Result<(), HomeError> {
-    replace(&folder.join(FILE), &encode(durable))
+/// [`DataDirError`].
+pub fn write(folder: &Path, durable: &PersistedState) -> Result<(), DataDirError> {
+    write_atomically(&folder.join(FILE), &encode(durable))
 }
 
 fn encode(durable: &PersistedState) -> Bytes {
@@ -49,15 +49,15 @@ fn encode(durable: &PersistedState) -> Bytes {
     out.freeze()
 }
 
-fn decode(path: &Path, bytes: &[u8]) -> Result<PersistedState, HomeError> {
+fn decode(path: &Path, bytes: &[u8]) -> Result<PersistedState, DataDirError> {
     let path = || path.to_owned();
-    let damaged = |reason: String| HomeError::Damaged { path: path(), reason };
+    let damaged = |reason: String| DataDirError::Corrupt { path: path(), reason };
     if bytes.len() < 16 || !bytes.starts_with(MAGIC) {
         return Err(damaged("it was not written by sloop".to_owned()));
     }
     let found = u32::from_le_bytes([bytes[8], bytes[9], bytes[10], bytes[11]]);
     if found != FORMAT {
-        return Err(HomeError::Format { path: path(), found, known: FORMAT });
+        return Err(DataDirError::Format { path: path(), found, known: FORMAT });
     }
     let (body, crc) = bytes.split_last_chunk::<4>().expect("it has 16 bytes at least");
     if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {

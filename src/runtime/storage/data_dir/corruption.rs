@@ -22,35 +22,35 @@ use sloop_wire::limits::MAX_PARTITIONS;
 use sloop_wire::ring::Partition;
 use sloop_wire::{DecodeError, Reader};
 
-use super::{HomeError, io_error, replace};
+use super::{DataDirError, io_error, write_atomically};
 
 const MAGIC: &[u8; 8] = b"SLOOPDMG";
 const FORMAT: u32 = 1;
 const FILE: &str = "damage";
 
-const TREE: &str = "lsm";
-const REPAIRED: &str = "lsm-repaired";
-const DAMAGED: &str = "lsm-damaged";
+const TREE_DIR: &str = "lsm";
+const SALVAGED_DIR: &str = "lsm-repaired";
+const CORRUPT_DIR: &str = "lsm-damaged";
 
 /// What a node knows of damage to its LSM tree.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct Damage {
+pub struct Corruption {
     /// A file of the tree is damaged. The next start repairs the tree.
-    pub is_suspected: bool,
+    pub needs_salvage: bool,
     /// Partitions that a repair has left out, and that are not copied from other owners yet.
     pub missing: BTreeSet<Partition>,
 }
 
-impl Damage {
+impl Corruption {
     /// Reads what is known of the damage in a data directory.
     ///
     /// # Errors
-    /// [`HomeError`].
-    pub fn read(folder: &Path) -> Result<Damage, HomeError> {
+    /// [`DataDirError`].
+    pub fn read(folder: &Path) -> Result<Corruption, DataDirError> {
         let path = folder.join(FILE);
         match fs::read(&path) {
-            Ok(bytes) => decode(&bytes).map_err(|reason| HomeError::Damaged { path, reason }),
-            Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(Damage::default()),
+            Ok(bytes) => decode(&bytes).map_err(|reason| DataDirError::Corrupt { path, reason }),
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(Corruption::default()),
             Err(cause) => Err(io_error("cannot read", &path, cause)),
         }
     }
@@ -58,16 +58,16 @@ impl Damage {
     /// Writes this durably.
     ///
     /// # Errors
-    /// [`HomeError`].
-    pub fn write(&self, folder: &Path) -> Result<(), HomeError> {
-        replace(&folder.join(FILE), &self.encode())
+    /// [`DataDirError`].
+    pub fn write(&self, folder: &Path) -> Result<(), DataDirError> {
+        write_atomically(&folder.join(FILE), &self.encode())
     }
 
     fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_slice(MAGIC);
         out.put_u32_le(FORMAT);
-        out.put_u8(self.is_suspected.into());
+        out.put_u8(self.needs_salvage.into());
         put_count(&mut out, self.missing.len());
         self.missing.iter().for_each(|partition| out.put_u16_le(partition.0));
         out.put_u32_le(crc32c::crc32c(&out));
@@ -75,7 +75,7 @@ impl Damage {
     }
 }
 
-fn decode(bytes: &[u8]) -> Result<Damage, String> {
+fn decode(bytes: &[u8]) -> Result<Corruption, String> {
     let Some((body, crc)) = bytes.split_last_chunk::<4>().filter(|(body, _)| body.starts_with(MAGIC)) else {
         return Err("it was not written by sloop".to_owned());
     };
@@ -85,7 +85,7 @@ fn decode(bytes: &[u8]) -> Result<Damage, String> {
     get(&mut Reader::new(&body[MAGIC.len()..])).map_err(|error| error.to_string())
 }
 
-fn get(from: &mut Reader) -> Result<Damage, DecodeError> {
+fn get(from: &mut Reader) -> Result<Corruption, DecodeError> {
     let format = from.u32("format")?;
     if format != FORMAT {
         return Err(DecodeError::UnknownTag { what: "format", tag: format.into() });
@@ -94,15 +94,15 @@ fn get(from: &mut Reader) -> Result<Damage, DecodeError> {
     let count = from.count("partitions", MAX_PARTITIONS.into(), 2)?;
     let missing = (0..count).map(|_| from.u16("partition").map(Partition)).collect::<Result<_, _>>()?;
     from.finish()?;
-    Ok(Damage { is_suspected, missing })
+    Ok(Corruption { needs_salvage: is_suspected, missing })
 }
 
 /// An empty folder for the new tree.
 ///
 /// # Errors
-/// [`HomeError`].
-pub fn begin_repair(folder: &Path) -> Result<PathBuf, HomeError> {
-    let path = folder.join(REPAIRED);
+/// [`DataDirError`].
+pub fn start_salvage(folder: &Path) -> Result<PathBuf, DataDirError> {
+    let path = folder.join(SALVAGED_DIR);
     remove(&path)?;
     fs::create_dir(&path).map_err(|cause| io_error("cannot create", &path, cause))?;
     Ok(path)
@@ -111,46 +111,46 @@ pub fn begin_repair(folder: &Path) -> Result<PathBuf, HomeError> {
 /// Removes an incomplete new tree. The node needs the disk space.
 ///
 /// # Errors
-/// [`HomeError`].
-pub fn cancel_repair(folder: &Path) -> Result<(), HomeError> {
-    remove(&folder.join(REPAIRED))
+/// [`DataDirError`].
+pub fn cancel_salvage(folder: &Path) -> Result<(), DataDirError> {
+    remove(&folder.join(SALVAGED_DIR))
 }
 
 /// Puts the new tree, which is complete and durable, in the place of the old one.
 ///
 /// # Errors
-/// [`HomeError`]. The next start ends the exchange, or undoes it.
-pub fn end_repair(folder: &Path) -> Result<(), HomeError> {
-    remove(&folder.join(DAMAGED))?;
-    rename(folder, TREE, DAMAGED)?;
-    rename(folder, REPAIRED, TREE)
+/// [`DataDirError`]. The next start ends the exchange, or undoes it.
+pub fn finish_salvage(folder: &Path) -> Result<(), DataDirError> {
+    remove(&folder.join(CORRUPT_DIR))?;
+    rename(folder, TREE_DIR, CORRUPT_DIR)?;
+    rename(folder, SALVAGED_DIR, TREE_DIR)
 }
 
 /// Ends an exchange of the trees that a crash has interrupted, and removes what an interrupted repair has left. This
 /// comes before anything else is done with the tree.
-pub(super) fn resume_repair(folder: &Path) -> Result<(), HomeError> {
+pub(super) fn resume_salvage(folder: &Path) -> Result<(), DataDirError> {
     let exists = |name: &str| folder.join(name).exists();
-    if exists(DAMAGED) && !exists(TREE) {
-        return rename(folder, if exists(REPAIRED) { REPAIRED } else { DAMAGED }, TREE);
+    if exists(CORRUPT_DIR) && !exists(TREE_DIR) {
+        return rename(folder, if exists(SALVAGED_DIR) { SALVAGED_DIR } else { CORRUPT_DIR }, TREE_DIR);
     }
-    remove(&folder.join(REPAIRED))
+    remove(&folder.join(SALVAGED_DIR))
 }
 
 /// Removes the old tree: all of its data is here again.
 ///
 /// # Errors
-/// [`HomeError`].
-pub fn forget_damaged_tree(folder: &Path) -> Result<(), HomeError> {
-    remove(&folder.join(DAMAGED))
+/// [`DataDirError`].
+pub fn remove_corrupt_tree(folder: &Path) -> Result<(), DataDirError> {
+    remove(&folder.join(CORRUPT_DIR))
 }
 
-fn rename(folder: &Path, from: &str, to: &str) -> Result<(), HomeError> {
+fn rename(folder: &Path, from: &str, to: &str) -> Result<(), DataDirError> {
     let path = folder.join(from);
     let renamed = fs::rename(&path, folder.join(to)).and_then(|()| fs::File::open(folder)?.sync_all());
     renamed.map_err(|cause| io_error("cannot rename", &path, cause))
 }
 
-fn remove(folder: &Path) -> Result<(), HomeError> {
+fn remove(folder: &Path) -> Result<(), DataDirError> {
     match fs::remove_dir_all(folder) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => Err(io_error("cannot remove", folder, cause)),
         _ => Ok(()),
@@ -164,10 +164,10 @@ mod tests {
     #[test]
     fn damage_is_read_as_it_was_written_and_a_changed_file_is_refused() {
         let folder = tempfile::tempdir().unwrap();
-        assert_eq!(Damage::read(folder.path()).unwrap(), Damage::default());
-        let damage = Damage { is_suspected: true, missing: [3, 517].map(Partition).into() };
+        assert_eq!(Corruption::read(folder.path()).unwrap(), Corruption::default());
+        let damage = Corruption { needs_salvage: true, missing: [3, 517].map(Partition).into() };
         damage.write(folder.path()).unwrap();
-        assert_eq!(Damage::read(folder.path()).unwrap(), damage);
+        assert_eq!(Corruption::read(folder.path()).unwrap(), damage);
 
         let path = folder.path().join(FILE);
         let bytes = fs::read(&path).unwrap();
@@ -176,7 +176,7 @@ mod tests {
             let mut changed = bytes.clone();
             changed[at] ^= 1;
             fs::write(&path, changed).unwrap();
-            assert!(Damage::read(folder.path()).is_err(), "byte {at}");
+            assert!(Corruption::read(folder.path()).is_err(), "byte {at}");
         }
     }
 
@@ -187,16 +187,16 @@ mod tests {
             fs::create_dir(home.path().join(name)).unwrap();
             fs::write(home.path().join(name).join("name"), name).unwrap();
         }
-        resume_repair(home.path()).unwrap();
-        let tree = fs::read_to_string(home.path().join(TREE).join("name")).unwrap();
-        (tree, home.path().join(REPAIRED).exists())
+        resume_salvage(home.path()).unwrap();
+        let tree = fs::read_to_string(home.path().join(TREE_DIR).join("name")).unwrap();
+        (tree, home.path().join(SALVAGED_DIR).exists())
     }
 
     #[test]
     fn a_crash_leaves_the_old_tree_or_the_whole_new_one() {
-        assert_eq!(resumed(&[TREE, REPAIRED]), (TREE.to_owned(), false), "the new tree may be incomplete");
-        assert_eq!(resumed(&[DAMAGED, REPAIRED]), (REPAIRED.to_owned(), false));
-        assert_eq!(resumed(&[TREE, DAMAGED]), (TREE.to_owned(), false));
-        assert_eq!(resumed(&[DAMAGED]), (DAMAGED.to_owned(), false));
+        assert_eq!(resumed(&[TREE_DIR, SALVAGED_DIR]), (TREE_DIR.to_owned(), false), "the new tree may be incomplete");
+        assert_eq!(resumed(&[CORRUPT_DIR, SALVAGED_DIR]), (SALVAGED_DIR.to_owned(), false));
+        assert_eq!(resumed(&[TREE_DIR, CORRUPT_DIR]), (TREE_DIR.to_owned(), false));
+        assert_eq!(resumed(&[CORRUPT_DIR]), (CORRUPT_DIR.to_owned(), false));
     }
 }

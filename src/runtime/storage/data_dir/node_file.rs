@@ -15,7 +15,7 @@ use sloop_wire::codec::put_count;
 use sloop_wire::types::{ActorId, ClusterId};
 use sloop_wire::{DecodeError, Reader};
 
-use super::{Founding, HomeError};
+use super::{DataDirError, NewIdentity};
 
 const MAGIC: &[u8; 8] = b"SLOOPNOD";
 
@@ -23,80 +23,80 @@ const MAGIC: &[u8; 8] = b"SLOOPNOD";
 pub const FORMAT: u32 = 7;
 
 /// Actors that the file `node` remembers. An older actor is shown as a number, and has no other effect.
-pub(super) const ACTORS_MAX: usize = 4_096;
-const CORES_MAX: usize = u16::MAX as usize;
+pub(super) const MAX_ACTORS: usize = 4_096;
+const MAX_CORES: usize = u16::MAX as usize;
 
 /// Identity of a data directory: the content of its file `node`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct NodeIdentity {
     /// Cluster that the node founded or joined.
     pub cluster: ClusterId,
     /// Key with which that cluster authenticates contexts.
     pub context_key: ContextKey,
     /// 128 random bits that identify this directory.
-    pub incarnation: u128,
+    pub data_dir_id: u128,
     /// Number of partitions of the cluster's ring.
     pub partitions: u16,
     /// Random number that spreads the partitions over the cores.
     pub salt: u64,
     /// Number of starts.
-    pub starts: u64,
+    pub boot_count: u64,
     /// Random bits of the last start.
-    pub stamp: u64,
+    pub boot_id: u64,
     /// Inode of the directory. A copy of the directory has another inode.
-    pub(super) place: u64,
+    pub(super) inode: u64,
     /// State of each core at the last stop; `None` if that stop was not clean.
-    pub(super) clean: Option<Vec<Left>>,
+    pub(super) clean_shutdown: Option<Vec<ShutdownState>>,
     /// Actors that created versions here, the oldest first. Only the newest 4,096 are remembered.
     pub actors: Vec<ActorId>,
 }
 
 /// State of a core after a clean stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Left {
+pub struct ShutdownState {
     /// Actor of the core.
     pub actor: ActorId,
     /// Counter of the last version that this actor created.
     pub counter: u64,
     /// Last record of the core's log. All records up to this one are durable.
-    pub last: AppendId,
+    pub last_lsn: AppendId,
 }
 
-pub(super) fn founded(founding: Founding) -> Identity {
-    let Founding { cluster, context_key, incarnation, partitions, salt } = founding;
-    Identity {
+pub(super) fn new_identity(founding: NewIdentity) -> NodeIdentity {
+    let NewIdentity { cluster, context_key, data_dir_id: incarnation, partitions, salt } = founding;
+    NodeIdentity {
         cluster,
         context_key,
-        incarnation,
+        data_dir_id: incarnation,
         partitions,
         salt,
-        starts: 0,
-        stamp: 0,
-        place: 0,
-        clean: None,
+        boot_count: 0,
+        boot_id: 0,
+        inode: 0,
+        clean_shutdown: None,
         actors: Vec::new(),
     }
 }
 
-pub(super) fn encode(identity: &Identity) -> Bytes {
+pub(super) fn encode(identity: &NodeIdentity) -> Bytes {
     let mut out = BytesMut::new();
     out.put_slice(MAGIC);
     out.put_u32_le(FORMAT);
     out.put_u128_le(identity.cluster.0);
     out.put_u128_le(identity.context_key.secret());
-    out.put_u128_le(identity.incarnation);
+    out.put_u128_le(identity.data_dir_id);
     out.put_u16_le(identity.partitions);
     out.put_u64_le(identity.salt);
-    out.put_u64_le(identity.starts);
-    out.put_u64_le(identity.stamp);
-    out.put_u64_le(identity.place);
-    out.put_u8(u8::from(identity.clean.is_some()));
-    if let Some(clean) = &identity.clean {
+    out.put_u64_le(identity.boot_count);
+    out.put_u64_le(identity.boot_id);
+    out.put_u64_le(identity.inode);
+    out.put_u8(u8::from(identity.clean_shutdown.is_some()));
+    if let Some(clean) = &identity.clean_shutdown {
         put_count(&mut out, clean.len());
         for left in clean {
             out.put_u64_le(left.actor.0);
             out.put_u64_le(left.counter);
-            out.put_u64_le(left.last.0);
+            out.put_u64_le(left.last_lsn.0);
         }
     }
     put_count(&mut out, identity.actors.len());
@@ -105,15 +105,15 @@ pub(super) fn encode(identity: &Identity) -> Bytes {
     out.freeze()
 }
 
-pub(super) fn decode(path: &Path, bytes: &[u8]) -> Result<Identity, HomeError> {
-    let foreign = |reason: &str| HomeError::Foreign { path: path.to_owned(), reason: reason.to_owned() };
-    let damaged = |reason: String| HomeError::Damaged { path: path.to_owned(), reason };
+pub(super) fn decode(path: &Path, bytes: &[u8]) -> Result<NodeIdentity, DataDirError> {
+    let foreign = |reason: &str| DataDirError::Foreign { path: path.to_owned(), reason: reason.to_owned() };
+    let damaged = |reason: String| DataDirError::Corrupt { path: path.to_owned(), reason };
     if bytes.len() < 16 || !bytes.starts_with(MAGIC) {
         return Err(foreign("its file \"node\" was not written by sloop"));
     }
     let found = u32::from_le_bytes([bytes[8], bytes[9], bytes[10], bytes[11]]);
     if found != FORMAT {
-        return Err(HomeError::Format { path: path.to_owned(), found, known: FORMAT });
+        return Err(DataDirError::Format { path: path.to_owned(), found, known: FORMAT });
     }
     let (body, crc) = bytes.split_last_chunk::<4>().expect("it has 16 bytes at least");
     if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
@@ -127,30 +127,30 @@ pub(super) fn decode(path: &Path, bytes: &[u8]) -> Result<Identity, HomeError> {
     }
 }
 
-fn read(body: &[u8]) -> Result<Identity, DecodeError> {
+fn read(body: &[u8]) -> Result<NodeIdentity, DecodeError> {
     let mut from = Reader::new(body);
-    let identity = Identity {
+    let identity = NodeIdentity {
         cluster: ClusterId(from.u128("cluster")?),
         context_key: ContextKey::new(from.u128("context key")?),
-        incarnation: from.u128("incarnation")?,
+        data_dir_id: from.u128("incarnation")?,
         partitions: from.u16("partitions")?,
         salt: from.u64("salt")?,
-        starts: from.u64("starts")?,
-        stamp: from.u64("stamp")?,
-        place: from.u64("place")?,
-        clean: match from.u8("clean")? {
+        boot_count: from.u64("starts")?,
+        boot_id: from.u64("stamp")?,
+        inode: from.u64("place")?,
+        clean_shutdown: match from.u8("clean")? {
             0 => None,
             _ => {
-                let count = from.count("cores", CORES_MAX, 24)?;
+                let count = from.count("cores", MAX_CORES, 24)?;
                 let core = |from: &mut Reader| {
                     let (actor, counter) = (ActorId(from.u64("actor")?), from.u64("counter")?);
-                    Ok(Left { actor, counter, last: AppendId(from.u64("last record")?) })
+                    Ok(ShutdownState { actor, counter, last_lsn: AppendId(from.u64("last record")?) })
                 };
                 Some((0..count).map(|_| core(&mut from)).collect::<Result<_, DecodeError>>()?)
             }
         },
         actors: {
-            let count = from.count("actors", ACTORS_MAX, 8)?;
+            let count = from.count("actors", MAX_ACTORS, 8)?;
             (0..count).map(|_| Ok(ActorId(from.u64("actor")?))).collect::<Result<_, DecodeError>>()?
         },
     };
@@ -165,10 +165,10 @@ mod tests {
     #[test]
     fn the_bytes_of_the_node_file_never_change() {
         let context_key = ContextKey::new(6);
-        let founding = Founding { cluster: ClusterId(7), context_key, incarnation: 8, partitions: 1_024, salt: 9 };
-        let mut identity = founded(founding);
-        identity.starts = 2;
-        identity.clean = Some(vec![Left { actor: ActorId(3), counter: 4, last: AppendId(5) }]);
+        let founding = NewIdentity { cluster: ClusterId(7), context_key, data_dir_id: 8, partitions: 1_024, salt: 9 };
+        let mut identity = new_identity(founding);
+        identity.boot_count = 2;
+        identity.clean_shutdown = Some(vec![ShutdownState { actor: ActorId(3), counter: 4, last_lsn: AppendId(5) }]);
         identity.actors = vec![ActorId(3)];
         let golden = "534c4f4f504e4f440700000007000000000000000000000000000000\
                       06000000000000000000000000000000080000000000000000000000\

@@ -7,22 +7,22 @@ use fjall::AbstractTree;
 use lsm_tree::compaction::Choice;
 use sloop_store::keyspace;
 
-use super::{LEVEL_0_TABLES, Lsm, LsmError, TreeSize};
+use super::{L0_COMPACTION_TRIGGER, Lsm, LsmError, TreeSize};
 
 /// A flush waits for compaction while level 0 has more tables than this. Each table costs every read a look at its
 /// filter.
-pub(super) const LEVEL_0_TABLES_MAX: usize = 2 * LEVEL_0_TABLES as usize;
+pub(super) const L0_STALL_TRIGGER: usize = 2 * L0_COMPACTION_TRIGGER as usize;
 
 /// While compaction fails, a flush waits only if level 0 has more tables than this.
 ///
 /// fjall cannot open a tree with 256 tables there, and the next start writes some more tables before it can repair a
 /// damaged tree.
-pub(super) const LEVEL_0_TABLES_LIMIT: usize = 100;
+pub(super) const L0_HARD_STALL_TRIGGER: usize = 100;
 
 /// No larger tree is rewritten unless the disk is full. Compaction waits for a rewrite, and writes wait for compaction
 /// in the end: at 300 MB/s, this much takes two minutes. In larger trees, compaction frees the space of deleted keys in
 /// time.
-pub const RECLAIM_BYTES_MAX: u64 = 32 * 1024 * 1024 * 1024;
+pub const MAX_MAJOR_COMPACTION_BYTES: u64 = 32 * 1024 * 1024 * 1024;
 
 /// A blob file is worth rewriting once a fifth of it is garbage.
 pub(super) const BLOB_GC_STALE_DIVISOR: u8 = 5;
@@ -31,17 +31,17 @@ pub(super) const BLOB_GC_STALE_DIVISOR: u8 = 5;
 pub(super) const BLOB_GC_DIVISOR: u8 = 8;
 
 /// The tree is never rewritten because of fewer deletions than this: there would be little to gain.
-const DELETIONS_MIN: u64 = 10_000;
+const MIN_DELETIONS: u64 = 10_000;
 
 /// Bytes that a tree may take in addition to twice its live data, for the journal and for tables that are not merged
 /// yet.
-const WASTE_BYTES_MIN: u64 = 64 * 1024 * 1024;
+const MIN_GARBAGE_BYTES: u64 = 64 * 1024 * 1024;
 
 impl Lsm {
     /// Whether a flush should wait for compaction.
-    pub fn level_0_is_deep(&self) -> bool {
+    pub fn should_stall_flushes(&self) -> bool {
         let tables = self.data.l0_table_count();
-        tables > LEVEL_0_TABLES_MAX && (tables > LEVEL_0_TABLES_LIMIT || !self.failing.compaction.load(Relaxed))
+        tables > L0_STALL_TRIGGER && (tables > L0_HARD_STALL_TRIGGER || !self.failures.compaction.load(Relaxed))
     }
 
     /// Takes one step of compaction, at the level that needs it most. Returns false if no level needs any. Only one
@@ -51,28 +51,28 @@ impl Lsm {
     /// [`LsmError`], also if the output may not fit on the disk. No data was changed.
     pub fn compact(&self) -> Result<bool, LsmError> {
         let Some(bytes) = self.next_step_bytes() else {
-            self.failing.compaction.store(false, Relaxed);
+            self.failures.compaction.store(false, Relaxed);
             return Ok(false);
         };
         let compacted = self.compact_within(bytes, || {
             let strategy = Arc::clone(&self.data.config.compaction_strategy);
             self.data.tree.compact(strategy, self.watermark()).map_err(|cause| self.compaction_error(cause))
         });
-        self.failing.compaction.store(compacted.is_err(), Relaxed);
+        self.failures.compaction.store(compacted.is_err(), Relaxed);
         compacted.map(|()| true)
     }
 
     /// From now on, flushes do not wait for compaction. The next step of [`Lsm::compact`] that succeeds ends this.
-    pub fn do_without_compaction(&self) {
-        self.failing.compaction.store(true, Relaxed);
+    pub fn relax_flush_stall(&self) {
+        self.failures.compaction.store(true, Relaxed);
     }
 
     /// Compacts until level 0 is small enough for the next flush.
     ///
     /// # Errors
     /// [`LsmError`], at the first step that fails.
-    pub fn catch_up(&self) -> Result<(), LsmError> {
-        while self.data.l0_table_count() > LEVEL_0_TABLES_MAX && self.compact()? {}
+    pub fn compact_level_0(&self) -> Result<(), LsmError> {
+        while self.data.l0_table_count() > L0_STALL_TRIGGER && self.compact()? {}
         Ok(())
     }
 
@@ -104,7 +104,7 @@ impl Lsm {
     /// Bytes of all keys with their versions, and of the replaced operations, without compression.
     fn live_bytes(&self) -> Result<u64, LsmError> {
         let mut bytes = self.merkle_trees()?.total().bytes;
-        for block in self.data.prefix(keyspace::operation_prefix()) {
+        for block in self.data.prefix(keyspace::dedup_prefix()) {
             bytes += u64::from(block.size().map_err(|cause| self.error("cannot read", cause))?);
         }
         Ok(bytes)
@@ -115,10 +115,10 @@ impl Lsm {
     ///
     /// # Errors
     /// [`LsmError`].
-    pub fn is_wasteful(&self) -> Result<bool, LsmError> {
+    pub fn needs_major_compaction(&self) -> Result<bool, LsmError> {
         let deletions = self.data.tree.tombstone_count();
-        let TreeSize { keys_approximately, bytes_on_disk } = self.size();
-        Ok(is_wasteful(deletions, keys_approximately, self.live_bytes()?, bytes_on_disk))
+        let TreeSize { approximate_keys: keys_approximately, bytes_on_disk } = self.size();
+        Ok(is_half_garbage(deletions, keys_approximately, self.live_bytes()?, bytes_on_disk))
     }
 
     /// Rewrites the whole tree without deleted and replaced data. Reads and flushes go on meanwhile, and compaction
@@ -126,7 +126,7 @@ impl Lsm {
     ///
     /// # Errors
     /// [`LsmError`], also if the output may not fit on the disk. No data was changed.
-    pub fn reclaim(&self) -> Result<(), LsmError> {
+    pub fn major_compact(&self) -> Result<(), LsmError> {
         // The first pass only finds the garbage in blob files. Each further one collects a batch of them.
         self.rewrite_tables()?;
         while self.data.fragmented_blob_bytes() > 0 {
@@ -145,10 +145,10 @@ impl Lsm {
         self.compact_within(self.table_bytes().min(live + live / 8) + self.blob_gc_bytes(), || {
             self.drop_old_versions()?;
             // Compaction waits until the tree is rewritten.
-            self.do_without_compaction();
+            self.relax_flush_stall();
             self.data.major_compact().map_err(|cause| self.error("cannot compact", cause))
         })?;
-        self.failing.compaction.store(false, Relaxed);
+        self.failures.compaction.store(false, Relaxed);
         Ok(())
     }
 
@@ -170,8 +170,8 @@ impl Lsm {
     }
 }
 
-pub(super) fn is_wasteful(deletions: u64, entries: u64, bytes_held: u64, bytes_on_disk: u64) -> bool {
-    let by_entries = DELETIONS_MIN <= deletions && entries <= 4 * deletions;
-    let by_bytes = 2 * bytes_held + WASTE_BYTES_MIN <= bytes_on_disk;
+pub(super) fn is_half_garbage(deletions: u64, entries: u64, bytes_held: u64, bytes_on_disk: u64) -> bool {
+    let by_entries = MIN_DELETIONS <= deletions && entries <= 4 * deletions;
+    let by_bytes = 2 * bytes_held + MIN_GARBAGE_BYTES <= bytes_on_disk;
     by_entries || by_bytes
 }

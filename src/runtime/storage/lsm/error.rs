@@ -8,7 +8,7 @@ use sloop_store::keyspace::KeyspaceError;
 use sloop_wire::DecodeError;
 use sloop_wire::types::Key;
 
-use super::descriptors_max;
+use super::max_open_files;
 
 /// An operation on the LSM tree failed.
 #[derive(Debug, thiserror::Error)]
@@ -27,7 +27,7 @@ pub enum LsmError {
     },
     /// The disk has too little free space.
     #[error("the disk of {path} is nearly full: {free} bytes are free, and {needed} are needed")]
-    Room {
+    NoSpace {
         /// Folder of the LSM tree.
         path: PathBuf,
         /// Bytes that the operation may write.
@@ -37,19 +37,19 @@ pub enum LsmError {
     },
     /// Compaction has failed for so long that a further flush would make the tree unreadable.
     #[error("compaction of the store in {path} fails: free some disk space, and restart the node")]
-    Uncompacted {
+    CompactionStalled {
         /// Folder of the LSM tree.
         path: PathBuf,
     },
     /// The content of a file is not what was written.
     #[error("{path} is damaged. Treat the disk as lost (docs/OPERATING.md)")]
-    Damaged {
+    Corrupt {
         /// The file.
         path: PathBuf,
     },
     /// A file cannot be read.
     #[error("cannot read {path}: {cause}")]
-    Unread {
+    Io {
         /// The file.
         path: PathBuf,
         /// Error of the kernel.
@@ -79,14 +79,13 @@ pub enum LsmError {
 
 impl LsmError {
     /// Whether the disk is full.
-    pub fn is_full(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         match self {
-            LsmError::Fjall { cause, .. } => is_full(cause),
-            LsmError::Room { .. } | LsmError::Uncompacted { .. } => true,
-            LsmError::Damaged { .. }
-            | LsmError::Unread { .. }
-            | LsmError::Undecodable { .. }
-            | LsmError::Entry { .. } => false,
+            LsmError::Fjall { cause, .. } => is_disk_full(cause),
+            LsmError::NoSpace { .. } | LsmError::CompactionStalled { .. } => true,
+            LsmError::Corrupt { .. } | LsmError::Io { .. } | LsmError::Undecodable { .. } | LsmError::Entry { .. } => {
+                false
+            }
         }
     }
 
@@ -97,44 +96,44 @@ impl LsmError {
 
     /// Whether a block of the tree is not what was written, or the disk cannot read the block. A value that matches its
     /// checksum and cannot be decoded is another matter: more copies would not help.
-    pub fn is_damage(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         match self {
             LsmError::Fjall { cause: fjall::Error::Storage(cause), .. } => match cause {
                 fjall::LsmError::Io(cause) => Errno::from_io_error(cause) == Some(Errno::IO),
                 _ => true,
             },
-            LsmError::Fjall { cause, .. } => kernel_error(cause) == Some(Errno::IO),
-            LsmError::Room { .. }
-            | LsmError::Uncompacted { .. }
-            | LsmError::Damaged { .. }
-            | LsmError::Unread { .. }
+            LsmError::Fjall { cause, .. } => os_error(cause) == Some(Errno::IO),
+            LsmError::NoSpace { .. }
+            | LsmError::CompactionStalled { .. }
+            | LsmError::Corrupt { .. }
+            | LsmError::Io { .. }
             | LsmError::Undecodable { .. }
             | LsmError::Entry { .. } => false,
         }
     }
 }
 
-fn is_full(cause: &(dyn std::error::Error + 'static)) -> bool {
-    matches!(kernel_error(cause), Some(Errno::NOSPC | Errno::DQUOT))
+fn is_disk_full(cause: &(dyn std::error::Error + 'static)) -> bool {
+    matches!(os_error(cause), Some(Errno::NOSPC | Errno::DQUOT))
 }
 
 /// Finds the error of the kernel among the causes of an error.
-fn kernel_error(cause: &(dyn std::error::Error + 'static)) -> Option<Errno> {
+fn os_error(cause: &(dyn std::error::Error + 'static)) -> Option<Errno> {
     let here = cause.downcast_ref::<io::Error>().and_then(Errno::from_io_error);
-    here.or_else(|| cause.source().and_then(kernel_error))
+    here.or_else(|| cause.source().and_then(os_error))
 }
 
 pub(super) fn error(doing: &'static str, path: &Path, cause: fjall::Error) -> LsmError {
-    let hint = kernel_error(&cause).and_then(lacking).unwrap_or_else(|| hint(&cause).into());
+    let hint = os_error(&cause).and_then(resource_hint).unwrap_or_else(|| hint(&cause).into());
     LsmError::Fjall { doing, path: path.to_owned(), cause, hint }
 }
 
 /// Advice for an error of the kernel that means a lack of something, and no damage.
-fn lacking(errno: Errno) -> Option<Box<str>> {
+fn resource_hint(errno: Errno) -> Option<Box<str>> {
     match errno {
         Errno::NOSPC | Errno::DQUOT => Some(" (the disk is full: free some space)".into()),
         Errno::MFILE => {
-            let allowed = descriptors_max();
+            let allowed = max_open_files();
             let what =
                 format!(" (no file descriptors left, {allowed} allowed: raise the limit, ulimit -n or LimitNOFILE)");
             Some(what.into())

@@ -21,7 +21,7 @@ const XXH3: u8 = 0;
 ///
 /// # Errors
 /// If a folder or file cannot be read, with its path.
-pub(super) fn find_damage(lsm: &Path) -> Result<Option<PathBuf>, (PathBuf, io::Error)> {
+pub(super) fn find_corrupt_manifest(lsm: &Path) -> Result<Option<PathBuf>, (PathBuf, io::Error)> {
     let keyspaces = lsm.join("keyspaces");
     let failed = |cause| (keyspaces.clone(), cause);
     let entries = match fs::read_dir(&keyspaces) {
@@ -31,7 +31,7 @@ pub(super) fn find_damage(lsm: &Path) -> Result<Option<PathBuf>, (PathBuf, io::E
     for entry in entries {
         let folder = entry.map_err(failed)?.path();
         let Some(current) = read(&folder.join("current"))? else { continue };
-        let Some((id, sum)) = noted(&current) else { continue };
+        let Some((id, sum)) = parse_current(&current) else { continue };
         let manifest = folder.join(format!("v{id}"));
         if read(&manifest)?.is_none_or(|bytes| xxh3_128(&bytes) != sum) {
             return Ok(Some(manifest));
@@ -41,7 +41,7 @@ pub(super) fn find_damage(lsm: &Path) -> Result<Option<PathBuf>, (PathBuf, io::E
 }
 
 /// Number and checksum of the manifest.
-fn noted(current: &[u8]) -> Option<(u64, u128)> {
+fn parse_current(current: &[u8]) -> Option<(u64, u128)> {
     let (id, rest) = current.split_first_chunk()?;
     let (sum, rest) = rest.split_first_chunk()?;
     (rest == [XXH3]).then(|| (u64::from_le_bytes(*id), u128::from_le_bytes(*sum)))

@@ -7,7 +7,7 @@ use sloop_protocol::codec::versions;
 use sloop_protocol::io::Hint;
 use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
 use sloop_store::keyspace;
-use sloop_store::keyspace::Place;
+use sloop_store::keyspace::PartitionKey;
 use sloop_wire::ring::{Partition, Ring};
 
 use super::{Decode, Lsm, LsmError, page_range};
@@ -20,7 +20,7 @@ impl Lsm {
     ///
     /// # Errors
     /// [`LsmError`]. Then `to` is useless, and this tree has not changed.
-    pub fn copy_readable(
+    pub fn salvage_into(
         &self,
         to: &Lsm,
         ring: Ring,
@@ -31,22 +31,22 @@ impl Lsm {
             if lost.contains(&partition) {
                 continue;
             }
-            match self.check_partition(ring, partition, || {}) {
-                Ok(checked) if checked.found.is_empty() => {}
-                Ok(checked) => trees.insert(partition, checked.found),
-                Err(error) if error.is_damage() => {
+            match self.verify_partition(ring, partition, || {}) {
+                Ok(checked) if checked.computed.is_empty() => {}
+                Ok(checked) => trees.insert(partition, checked.computed),
+                Err(error) if error.is_corruption() => {
                     lost.insert(partition);
                 }
                 Err(error) => return Err(error),
             }
         }
-        let read = |place: &Place| self.get(place).ok().flatten();
-        let mut hints = self.readable(keyspace::hint_prefix(), keyspace::decode_hint)?;
+        let read = |place: &PartitionKey| self.get(place).ok().flatten();
+        let mut hints = self.readable_entries(keyspace::hint_prefix(), keyspace::decode_hint)?;
         hints.retain(|(place, _)| !lost.contains(&place.partition) || read(place).is_some());
-        let hinted: BTreeSet<&Place> =
+        let hinted: BTreeSet<&PartitionKey> =
             hints.iter().map(|(place, _)| place).filter(|place| lost.contains(&place.partition)).collect();
-        let operations = self.readable(keyspace::operation_prefix(), keyspace::decode_operation_block)?;
-        let known = self.known()?;
+        let operations = self.readable_entries(keyspace::dedup_prefix(), keyspace::decode_dedup_block)?;
+        let known = self.flushed_positions()?;
         let (closed, closed_below) = keyspace::closed_below_entry(known.closed_below);
         to.write_entries(|put| {
             for (place, Hint { target, counted }) in &hints {
@@ -60,7 +60,7 @@ impl Lsm {
                 for place in hinted.iter().filter(|place| place.partition == partition) {
                     let Some(set): Option<VersionSet> = read(place) else { continue };
                     trees.apply_delta(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
-                    put(&place.set_key(), Some(&versions::encode_versions(&set)))?;
+                    put(&place.data_key(), Some(&versions::encode_versions(&set)))?;
                 }
             }
             if let Some((key, value)) = known.clock.map(keyspace::clock_entry) {
@@ -72,10 +72,10 @@ impl Lsm {
                 for operation in &block.operations {
                     keyspace::put_operation(&mut value, operation);
                 }
-                put(&keyspace::operation_block_key(block.id), Some(&value))?;
+                put(&keyspace::dedup_block_key(block.id), Some(&value))?;
             }
             trees.iter().try_for_each(|(partition, tree)| {
-                let (key, value) = keyspace::tree_entry(partition, tree);
+                let (key, value) = keyspace::merkle_entry(partition, tree);
                 put(&key, Some(&value))
             })
         })?;
@@ -94,7 +94,7 @@ impl Lsm {
                 let mut queued = Vec::new();
                 for entry in page_range(partition, b"", None).into_iter().flat_map(|range| self.data.range(range)) {
                     let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
-                    let place = Place::from_set_key(&key).map_err(|cause| self.foreign(cause))?;
+                    let place = PartitionKey::from_data_key(&key).map_err(|cause| self.entry_error(cause))?;
                     if let Some(set) = self.decode_or_skip(&place.key, &value) {
                         queued.extend(keyspace::queue_entry(&place, &set));
                     }
@@ -119,12 +119,12 @@ impl Lsm {
 
     /// The entries under a prefix, up to the first one that is damaged. A lost hint is no loss of data: the set is
     /// still there, and anti-entropy or cleanup brings it to its owners.
-    fn readable<T>(&self, prefix: [u8; 1], decode: Decode<T>) -> Result<Vec<T>, LsmError> {
+    fn readable_entries<T>(&self, prefix: [u8; 1], decode: Decode<T>) -> Result<Vec<T>, LsmError> {
         let mut found = Vec::new();
         for entry in self.entries(prefix, decode) {
             match entry {
                 Ok(entry) => found.push(entry),
-                Err(error) if error.is_damage() => {
+                Err(error) if error.is_corruption() => {
                     tracing::warn!(%error, found = found.len(), "some hints or notes of replaced operations are lost");
                     break;
                 }
@@ -143,18 +143,18 @@ mod tests {
     use sloop_store::fixtures::{Shard, ring, state};
 
     use super::*;
-    use crate::storage::lsm::Checked;
+    use crate::storage::lsm::FileStatus;
 
     fn lsm(folder: &std::path::Path) -> Lsm {
         Lsm::open(folder, 1024 * 1024).unwrap()
     }
 
     /// Keys of several blocks.
-    fn places() -> Vec<(Place, VersionSet)> {
+    fn places() -> Vec<(PartitionKey, VersionSet)> {
         let mut shard = Shard::new();
         let mut place = |n: u32| {
             let append = shard.put(&format!("key {n}"), &n.to_le_bytes().repeat(25), &VersionSet::default());
-            (Place::of(ring(), &append.key), VersionSet::clone(&state(&append)))
+            (PartitionKey::of(ring(), &append.key), VersionSet::clone(&state(&append)))
         };
         let mut places: Vec<_> = (0..3_000).map(&mut place).collect();
         places.sort_by(|one, other| one.0.cmp(&other.0));
@@ -170,11 +170,11 @@ mod tests {
         }
         let (tree, repaired) = (lsm(old.path()), lsm(new.path()));
         tree.write_flush(&fixtures::flush(ring(), places.clone()), || {}).unwrap();
-        let lost = tree.copy_readable(&repaired, ring(), [Partition(1)].into()).unwrap();
+        let lost = tree.salvage_into(&repaired, ring(), [Partition(1)].into()).unwrap();
 
         let deleted = places.iter().step_by(2).filter(|(place, _)| !lost.contains(&place.partition));
         let expected: Vec<_> = deleted.map(|(place, _)| place.key.clone()).collect();
-        let queued = repaired.all(keyspace::queue_prefix(), keyspace::decode_queued).unwrap();
+        let queued = repaired.collect_entries(keyspace::queue_prefix(), keyspace::decode_queue_entry).unwrap();
         assert_eq!(queued.into_iter().map(|(position, _)| position.key).collect::<Vec<_>>(), expected);
     }
 
@@ -185,26 +185,26 @@ mod tests {
         tree.write_flush(&fixtures::flush(ring(), places.clone()), || {}).unwrap();
         let file = tree.files().remove(0);
         let bytes = fs::read(&file.path).unwrap();
-        assert_eq!(file.check().unwrap(), Checked::Sound(bytes.len() as u64));
+        assert_eq!(file.verify().unwrap(), FileStatus::Intact(bytes.len() as u64));
         tree.close().unwrap();
 
         // A bit within the first half, where the data is.
         let mut damaged = bytes.clone();
         damaged[bytes.len() / 4] ^= 8;
         fs::write(&file.path, &damaged).unwrap();
-        assert_eq!(file.check().unwrap(), Checked::Damaged(bytes.len() as u64));
+        assert_eq!(file.verify().unwrap(), FileStatus::Corrupt(bytes.len() as u64));
 
         let (tree, repaired) = (lsm(old.path()), lsm(new.path()));
-        let lost = tree.copy_readable(&repaired, ring(), BTreeSet::new()).unwrap();
+        let lost = tree.salvage_into(&repaired, ring(), BTreeSet::new()).unwrap();
         assert!((1..4).contains(&lost.len()), "a block lies in few partitions: {lost:?}");
         for (place, set) in &places {
             let expected = (!lost.contains(&place.partition)).then(|| set.clone());
             assert_eq!(repaired.get(place).unwrap(), expected, "{place:?}");
         }
         for partition in (0..ring().partitions()).map(Partition) {
-            let checked = repaired.check_partition(ring(), partition, || {}).unwrap();
-            assert_eq!(checked.stored, checked.found);
+            let checked = repaired.verify_partition(ring(), partition, || {}).unwrap();
+            assert_eq!(checked.stored, checked.computed);
         }
-        assert!(repaired.files().iter().all(|file| matches!(file.check(), Ok(Checked::Sound(_)))));
+        assert!(repaired.files().iter().all(|file| matches!(file.verify(), Ok(FileStatus::Intact(_)))));
     }
 }

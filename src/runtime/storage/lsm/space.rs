@@ -17,7 +17,7 @@ use std::{fs, io};
 use fjall::AbstractTree;
 use rustix::fs::{FallocateFlags, StatVfs, fallocate, statvfs};
 
-use super::compaction::{BLOB_GC_DIVISOR, RECLAIM_BYTES_MAX};
+use super::compaction::{BLOB_GC_DIVISOR, MAX_MAJOR_COMPACTION_BYTES};
 use super::{Lsm, LsmError};
 
 const MIB: u64 = 1024 * 1024;
@@ -30,7 +30,7 @@ const FLOOR_BYTES_PER_CORE: u64 = 8 * MIB;
 const RESUME_BYTES: u64 = 8 * MIB;
 
 /// Upper bound of that headroom. It also applies after each start, when a large node may not have been full at all.
-const RESUME_BYTES_MAX: u64 = 256 * MIB;
+const MAX_RESUME_BYTES: u64 = 256 * MIB;
 
 /// Allowance for small files such as manifests, which every operation writes.
 const METADATA_BYTES: u64 = MIB;
@@ -111,7 +111,7 @@ impl Ballast {
 
 /// The state of the accounting, shared by all users of a tree.
 #[derive(Debug, Default)]
-pub struct Space {
+pub struct DiskSpace {
     ballast: Option<Ballast>,
     /// The last measurement. It starts at 0, so a node that was full is still full after a restart.
     headroom: AtomicU64,
@@ -144,15 +144,15 @@ struct Usage {
 impl Usage {
     /// Bytes that puts may still add. The rest is reserved for a rewrite of the tables and one batch of blob files.
     fn headroom(self, floor: u64) -> u64 {
-        let rewrite = self.tables.min(RECLAIM_BYTES_MAX) + self.tree / u64::from(BLOB_GC_DIVISOR);
+        let rewrite = self.tables.min(MAX_MAJOR_COMPACTION_BYTES) + self.tree / u64::from(BLOB_GC_DIVISOR);
         self.free.saturating_sub(floor + rewrite.saturating_sub(self.spare_ballast))
     }
 }
 
-impl Space {
+impl DiskSpace {
     /// Creates the accounting of a node's tree.
-    pub fn new(ballast: Ballast) -> Space {
-        Space { ballast: Some(ballast), ..Space::default() }
+    pub fn new(ballast: Ballast) -> DiskSpace {
+        DiskSpace { ballast: Some(ballast), ..DiskSpace::default() }
     }
 
     /// Returns the bytes that puts may still add, as last measured; 0 if the disk is full. Never blocks.
@@ -160,13 +160,13 @@ impl Space {
         if self.ballast.is_some() { self.headroom.load(Relaxed) } else { u64::MAX }
     }
 
-    pub(super) fn begin_flush(&self) -> RwLockReadGuard<'_, ()> {
+    pub(super) fn start_flush(&self) -> RwLockReadGuard<'_, ()> {
         self.flushes.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Has the output of a failed operation removed if it ran out of space or met damage.
-    pub(super) fn note_failure(&self, error: &LsmError) {
-        if error.is_full() || error.is_damage() {
+    pub(super) fn record_failure(&self, error: &LsmError) {
+        if error.is_disk_full() || error.is_corruption() {
             self.has_orphans.store(true, Relaxed);
         }
     }
@@ -177,7 +177,7 @@ impl Space {
 }
 
 impl Lsm {
-    /// Measures the disk, and updates [`Space::headroom`].
+    /// Measures the disk, and updates [`DiskSpace::headroom`].
     pub fn measure_space(&self) {
         let Some(ballast) = &self.space.ballast else { return };
         let ledger = self.space.ledger();
@@ -188,7 +188,7 @@ impl Lsm {
         }
         let mut headroom = usage.headroom(ballast.floor);
         let was_full = self.space.headroom() == 0;
-        if was_full && headroom < (RESUME_BYTES + usage.tree / 32).min(RESUME_BYTES_MAX) {
+        if was_full && headroom < (RESUME_BYTES + usage.tree / 32).min(MAX_RESUME_BYTES) {
             headroom = 0;
         }
         self.space.headroom.store(headroom, Relaxed);
@@ -201,7 +201,7 @@ impl Lsm {
 
     /// Removes files that are no longer needed, refills the ballast, and measures the disk. Must not run concurrently
     /// with a compaction.
-    pub fn tidy(&self) {
+    pub fn clean_up(&self) {
         let has_obsolete = {
             let obsolete = &mut self.space.ledger().obsolete;
             obsolete.retain(|path| path.exists());
@@ -225,8 +225,8 @@ impl Lsm {
     /// Makes sure that `bytes` can be written, and takes what is missing from the ballast.
     ///
     /// # Errors
-    /// [`LsmError::Room`] if even the ballast is not enough. It is left as it is then.
-    pub(super) fn make_room(&self, bytes: u64) -> Result<(), LsmError> {
+    /// [`LsmError::NoSpace`] if even the ballast is not enough. It is left as it is then.
+    pub(super) fn ensure_space(&self, bytes: u64) -> Result<(), LsmError> {
         let (needed, free) = (bytes + METADATA_BYTES, free_bytes(&self.path));
         if needed <= free {
             return Ok(());
@@ -236,12 +236,12 @@ impl Lsm {
                 ballast.truncate(ballast.bytes().saturating_sub(needed - free));
                 Ok(())
             }
-            _ => Err(LsmError::Room { path: self.path.clone(), needed, free }),
+            _ => Err(LsmError::NoSpace { path: self.path.clone(), needed, free }),
         }
     }
 
     /// Makes room for the note of a clean stop, even if that takes from the last part of the ballast.
-    pub fn make_room_to_stop(&self) {
+    pub fn ensure_space_for_shutdown(&self) {
         if let Some(ballast) = &self.space.ballast
             && free_bytes(&self.path) < METADATA_BYTES
         {
@@ -255,7 +255,7 @@ impl Lsm {
         bytes: u64,
         compact: impl FnOnce() -> Result<(), LsmError>,
     ) -> Result<(), LsmError> {
-        self.make_room(bytes)?;
+        self.ensure_space(bytes)?;
         let before = self.file_paths();
         {
             let mut ledger = self.space.ledger();
@@ -267,7 +267,7 @@ impl Lsm {
             ledger.before_compaction = None;
             ledger.obsolete.extend(before.difference(&self.file_paths()).cloned());
         }
-        result.inspect_err(|error| self.space.note_failure(error))?;
+        result.inspect_err(|error| self.space.record_failure(error))?;
         self.drop_old_versions()?;
         self.measure_space();
         Ok(())

@@ -11,14 +11,14 @@ use sloop_store::fixtures::{Shard, flush_of, key, log_id, ring, state};
 use sloop_store::memtable::flush::Set;
 use sloop_wire::types::{ActorId, Dot, Key, NodeId, WallTime};
 
-use super::compaction::{LEVEL_0_TABLES_LIMIT, LEVEL_0_TABLES_MAX, is_wasteful};
+use super::compaction::{L0_HARD_STALL_TRIGGER, L0_STALL_TRIGGER, is_half_garbage};
 use super::*;
 
 const BLOCKS_BYTES: u64 = 1024 * 1024;
 
 /// A flush of sets, each at its place.
-fn placed_sets(sets: impl IntoIterator<Item = (Place, Set)>) -> Flush {
-    flush_of(sets.into_iter().map(|(Place { partition, key }, set)| (partition, key, set)))
+fn placed_sets(sets: impl IntoIterator<Item = (PartitionKey, Set)>) -> Flush {
+    flush_of(sets.into_iter().map(|(PartitionKey { partition, key }, set)| (partition, key, set)))
 }
 
 /// Writes sets into partition 0.
@@ -29,7 +29,7 @@ fn write_sets<'a>(lsm: &Lsm, sets: impl IntoIterator<Item = &'a (Key, Arc<Versio
 
 fn write_key(lsm: &Lsm, name: &str) {
     let set = state(&Shard::new().put(name, b"x", &VersionSet::default()));
-    lsm.write_flush(&placed_sets([(Place::of(ring(), &key(name)), Some(set))]), || {}).unwrap();
+    lsm.write_flush(&placed_sets([(PartitionKey::of(ring(), &key(name)), Some(set))]), || {}).unwrap();
 }
 
 #[test]
@@ -47,19 +47,19 @@ fn a_store_without_file_descriptors_is_not_called_damaged() {
 fn while_compaction_fails_flushes_wait_only_before_the_tree_is_too_deep_to_open() {
     let dir = tempfile::tempdir().unwrap();
     let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
-    for n in 0..=LEVEL_0_TABLES_MAX {
+    for n in 0..=L0_STALL_TRIGGER {
         lsm.write_flush(&placed_sets([(placed(0), None)]), || {}).unwrap();
-        assert_eq!(lsm.level_0_is_deep(), n == LEVEL_0_TABLES_MAX);
+        assert_eq!(lsm.should_stall_flushes(), n == L0_STALL_TRIGGER);
     }
-    lsm.do_without_compaction();
-    assert!(!lsm.level_0_is_deep(), "nobody compacts, and nobody is waited for");
-    for n in 0..=LEVEL_0_TABLES_LIMIT - lsm.data.l0_table_count() {
+    lsm.relax_flush_stall();
+    assert!(!lsm.should_stall_flushes(), "nobody compacts, and nobody is waited for");
+    for n in 0..=L0_HARD_STALL_TRIGGER - lsm.data.l0_table_count() {
         write_key(&lsm, &n.to_string());
     }
-    assert!(lsm.level_0_is_deep());
-    lsm.catch_up().unwrap();
-    assert!(!lsm.level_0_is_deep());
-    let place = Place::of(ring(), &key("0"));
+    assert!(lsm.should_stall_flushes());
+    lsm.compact_level_0().unwrap();
+    assert!(!lsm.should_stall_flushes());
+    let place = PartitionKey::of(ring(), &key("0"));
     assert!(lsm.get(&place).unwrap().is_some());
     lsm.close().unwrap();
 }
@@ -68,21 +68,22 @@ fn while_compaction_fails_flushes_wait_only_before_the_tree_is_too_deep_to_open(
 fn hints_are_listed_by_node_until_they_are_delivered() {
     let dir = tempfile::tempdir().unwrap();
     let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
-    let hinted = |name, target, counted| (Place::of(ring(), &key(name)), Hint { target: NodeId(target), counted });
+    let hinted =
+        |name, target, counted| (PartitionKey::of(ring(), &key(name)), Hint { target: NodeId(target), counted });
     let mut flush = Flush::default();
     for (place, hint) in
         [hinted("b", 2, true), hinted("a", 1, true), hinted("a", 0x1_0000, false), hinted("b", 1, false)]
     {
-        flush.hint(&place, hint);
+        flush.add_hint(&place, hint);
     }
     lsm.write_flush(&flush, || {}).unwrap();
     let all = [hinted("a", 1, true), hinted("b", 1, false), hinted("b", 2, true), hinted("a", 0x1_0000, false)];
     assert_eq!(lsm.hints().unwrap(), all);
 
     let mut flush = Flush::default();
-    flush.deliver(&all[0].0, NodeId(1));
+    flush.delete_hint(&all[0].0, NodeId(1));
     let again = hinted("b", 2, false);
-    flush.hint(&again.0, again.1);
+    flush.add_hint(&again.0, again.1);
     lsm.write_flush(&flush, || {}).unwrap();
     lsm.close().unwrap();
     let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
@@ -95,17 +96,17 @@ fn only_a_set_is_data() {
     let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
     let empty = lsm.size();
     assert!(!lsm.holds_data().unwrap());
-    let place = Place::of(ring(), &key("a"));
+    let place = PartitionKey::of(ring(), &key("a"));
     let mut flush = Flush::default();
-    flush.close_below(2);
-    flush.deliver(&place, NodeId(1));
+    flush.close_logs_before(2);
+    flush.delete_hint(&place, NodeId(1));
     lsm.write_flush(&flush, || {}).unwrap();
     assert!(!lsm.holds_data().unwrap());
 
     write_key(&lsm, "a");
     assert!(lsm.holds_data().unwrap());
     let size = lsm.size();
-    assert!((1..=3).contains(&size.keys_approximately), "{size:?}");
+    assert!((1..=3).contains(&size.approximate_keys), "{size:?}");
     assert!(empty.bytes_on_disk < size.bytes_on_disk, "{empty:?} {size:?}");
 }
 
@@ -113,8 +114,8 @@ fn only_a_set_is_data() {
 fn a_page_begins_behind_the_last_key_of_the_page_before() {
     let partition = Partition(0xffff);
     let place =
-        |partition, name: &'static [u8]| Place { partition: Partition(partition), key: Key::new(name).unwrap() };
-    let range = |prefix: &[u8], after: Option<Place>| page_range(partition, prefix, after.as_ref());
+        |partition, name: &'static [u8]| PartitionKey { partition: Partition(partition), key: Key::new(name).unwrap() };
+    let range = |prefix: &[u8], after: Option<PartitionKey>| page_range(partition, prefix, after.as_ref());
     let (all, some) = (Bound::Excluded(b"l".to_vec()), Bound::Excluded(b"k\xff\xffb".to_vec()));
 
     assert_eq!(range(b"", None), Some((Bound::Included(b"k\xff\xff".to_vec()), all.clone())));
@@ -127,8 +128,8 @@ fn a_page_begins_behind_the_last_key_of_the_page_before() {
     assert_eq!(range(b"\xff", None), Some((Bound::Included(b"k\xff\xff\xff".to_vec()), all)));
 }
 
-fn placed(n: usize) -> Place {
-    Place::of(ring(), &key(&format!("key {n:05}")))
+fn placed(n: usize) -> PartitionKey {
+    PartitionKey::of(ring(), &key(&format!("key {n:05}")))
 }
 
 /// Random bytes, which cannot be compressed.
@@ -143,24 +144,24 @@ fn reclaim_gives_back_the_room_of_deleted_keys() {
     let dir = tempfile::tempdir().unwrap();
     let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
     let set = |n: usize| {
-        let bytes = if n.is_multiple_of(1_000) { 2 * SEPARATED_BYTES_MIN as usize } else { 100 };
+        let bytes = if n.is_multiple_of(1_000) { 2 * MIN_BLOB_BYTES as usize } else { 100 };
         VersionSet::clone(&state(&Shard::new().put("k", &noise(n, bytes), &VersionSet::default())))
     };
     lsm.write_flush(&fixtures::flush(ring(), (0..50_000).map(|n| (placed(n), set(n)))), || {}).unwrap();
     let full = lsm.size();
-    assert!(full.bytes_on_disk > 8_000_000 && !lsm.is_wasteful().unwrap(), "{full:?}");
+    assert!(full.bytes_on_disk > 8_000_000 && !lsm.needs_major_compaction().unwrap(), "{full:?}");
 
     let mut flush = placed_sets((0..50_000).map(|n| (placed(n), None)));
     flush.set_position(log_id(1), AppendId(1));
-    (0..50_000).for_each(|n| flush.put_tree(placed(n).partition, &MerkleTree::default()));
+    (0..50_000).for_each(|n| flush.put_merkle_tree(placed(n).partition, &MerkleTree::default()));
     lsm.write_flush(&flush, || {}).unwrap();
-    assert!(!lsm.holds_data().unwrap() && lsm.is_wasteful().unwrap(), "{:?}", lsm.size());
+    assert!(!lsm.holds_data().unwrap() && lsm.needs_major_compaction().unwrap(), "{:?}", lsm.size());
     assert!(lsm.merkle_trees().unwrap().iter().next().is_none());
 
-    lsm.reclaim().unwrap();
+    lsm.major_compact().unwrap();
     let left = lsm.size();
-    assert!(left.bytes_on_disk < 100_000 && left.keys_approximately < 100, "{full:?} became {left:?}");
-    assert!(!lsm.is_wasteful().unwrap());
+    assert!(left.bytes_on_disk < 100_000 && left.approximate_keys < 100, "{full:?} became {left:?}");
+    assert!(!lsm.needs_major_compaction().unwrap());
     let files = files_bytes(lsm.data.path());
     assert!(files < 200_000, "{files} bytes of files are left");
 }
@@ -174,10 +175,10 @@ fn reads_go_on_during_a_reclaim() {
     let mut reader = lsm.snapshot();
     assert!(reader.next().is_some());
     lsm.write_flush(&placed_sets((0..1_000).map(|n| (placed(n), None))), || {}).unwrap();
-    lsm.reclaim().unwrap();
+    lsm.major_compact().unwrap();
     assert_eq!(reader.map(Result::unwrap).count(), 999);
 
-    lsm.reclaim().unwrap();
+    lsm.major_compact().unwrap();
     let files = files_bytes(lsm.data.path());
     assert!(files < 100_000, "{files} bytes of files are left");
 }
@@ -194,10 +195,10 @@ fn files_bytes(folder: &Path) -> u64 {
 #[test]
 fn a_tree_is_wasteful_when_half_of_it_is_dead() {
     let (million, gib) = (1_000_000, 1024 * 1024 * 1024);
-    assert!(!is_wasteful(0, million, gib, gib));
-    assert!(!is_wasteful(million / 5, million, gib, gib) && is_wasteful(million / 4, million, gib, gib));
-    assert!(!is_wasteful(9_999, 9_999, 0, 0), "it is not worth it");
-    assert!(is_wasteful(0, million, gib, 3 * gib) && !is_wasteful(0, million, gib, 2 * gib));
+    assert!(!is_half_garbage(0, million, gib, gib));
+    assert!(!is_half_garbage(million / 5, million, gib, gib) && is_half_garbage(million / 4, million, gib, gib));
+    assert!(!is_half_garbage(9_999, 9_999, 0, 0), "it is not worth it");
+    assert!(is_half_garbage(0, million, gib, 3 * gib) && !is_half_garbage(0, million, gib, 2 * gib));
 }
 
 fn scan(leaves: LeafSet, after: Option<Key>, want: ScanWant) -> Scan {
@@ -233,7 +234,7 @@ fn a_scan_merges_the_tree_with_newer_sets_in_memory() {
         (58, None),
         (59, Some(sets[59].1.clone())),
     ];
-    let newer = newer.map(|(at, set)| KeyState { key: sets[at].0.clone(), set });
+    let newer = newer.map(|(at, set)| KeyVersions { key: sets[at].0.clone(), versions: set });
     let mut expected = sets.clone();
     expected[3].1 = newest;
     expected.remove(58);
@@ -299,7 +300,7 @@ fn a_scan_reads_no_value_of_a_leaf_that_is_not_wanted() {
     let mut sets = scanned(2);
     let leaf = |key: &Key| LeafIndex::of(ring(), key);
     assert_ne!(leaf(&sets[0].0), leaf(&sets[1].0));
-    sets[0].1 = state(&Shard::new().put("k", &noise(1, 2 * SEPARATED_BYTES_MIN as usize), &VersionSet::default()));
+    sets[0].1 = state(&Shard::new().put("k", &noise(1, 2 * MIN_BLOB_BYTES as usize), &VersionSet::default()));
     write_sets(&lsm, &sets);
 
     // The first value is in a separate file, which is lost now. So every read of this value fails.
@@ -319,10 +320,10 @@ fn a_scan_reads_no_value_of_a_leaf_that_is_not_wanted() {
 fn a_scan_ends_when_nobody_waits_for_it() {
     let dir = tempfile::tempdir().unwrap();
     let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
-    write_sets(&lsm, &scanned(SLICE));
+    write_sets(&lsm, &scanned(YIELD_ENTRIES));
     let all = || scan(LeafSet::ALL, None, ScanWant::Names { max: usize::MAX });
     assert_eq!(lsm.scan(ring(), all(), vec![], || false).unwrap(), None);
-    assert_eq!(lsm.scan(ring(), all(), vec![], || true).unwrap().unwrap().names.len(), SLICE);
+    assert_eq!(lsm.scan(ring(), all(), vec![], || true).unwrap().unwrap().names.len(), YIELD_ENTRIES);
 }
 
 /// Every flipped bit of a manifest, or of the file that names it, is found. fjall would open some of them as another
@@ -357,7 +358,7 @@ fn a_manifest_that_is_not_as_it_was_written_is_refused_by_its_name() {
         fs::write(path, written).unwrap();
     }
     let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
-    assert!(lsm.get(&Place::of(ring(), &key("a"))).unwrap().is_some());
+    assert!(lsm.get(&PartitionKey::of(ring(), &key("a"))).unwrap().is_some());
 }
 
 #[test]
@@ -366,8 +367,8 @@ fn an_undecodable_key_does_not_fail_the_rest_of_its_partition() {
     let lsm = Lsm::open(folder.path(), BLOCKS_BYTES).unwrap();
     let sets = scanned(3);
     write_sets(&lsm, &sets);
-    let broken = Place { partition: Partition(0), key: sets[1].0.clone() };
-    lsm.write_entries(|put| put(&broken.set_key(), Some(b"\xff"))).unwrap();
+    let broken = PartitionKey { partition: Partition(0), key: sets[1].0.clone() };
+    lsm.write_entries(|put| put(&broken.data_key(), Some(b"\xff"))).unwrap();
 
     let error = lsm.get(&broken).unwrap_err();
     assert!(error.is_undecodable() && error.to_string().contains("Delete the key"), "{error}");
@@ -375,7 +376,7 @@ fn an_undecodable_key_does_not_fail_the_rest_of_its_partition() {
     let page = lsm.scan(ring(), all, vec![], || true).unwrap().unwrap();
     assert_eq!(page.names.iter().map(|name| &name.key).collect::<Vec<_>>(), [&sets[0].0, &sets[2].0]);
     assert_eq!(lsm.snapshot().map(Result::unwrap).count(), 2);
-    lsm.check_partition(ring(), Partition(0), || {}).unwrap();
+    lsm.verify_partition(ring(), Partition(0), || {}).unwrap();
 }
 
 #[test]
@@ -390,8 +391,8 @@ fn the_files_of_a_flush_that_ran_out_of_space_are_removed() {
     });
     assert!(failed.is_err() && files_bytes(lsm.data.path()) > before);
 
-    lsm.tidy();
+    lsm.clean_up();
     assert_eq!(files_bytes(lsm.data.path()), before);
     lsm.close().unwrap();
-    assert!(Lsm::open(dir.path(), BLOCKS_BYTES).unwrap().get(&Place::of(ring(), &key("a"))).unwrap().is_some());
+    assert!(Lsm::open(dir.path(), BLOCKS_BYTES).unwrap().get(&PartitionKey::of(ring(), &key("a"))).unwrap().is_some());
 }

@@ -9,14 +9,14 @@ use fjall::{AbstractTree, Readable};
 use rustix::fs::{Advice, fadvise};
 use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
 use sloop_store::keyspace;
-use sloop_store::keyspace::Place;
+use sloop_store::keyspace::PartitionKey;
 use sloop_wire::ring::{Partition, Ring};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Lsm, LsmError, SLICE, page_range};
+use super::{Lsm, LsmError, YIELD_ENTRIES, page_range};
 
 /// Bytes of a file that are read at a time.
-const PIECE_BYTES: usize = 256 * 1024;
+const CHUNK_BYTES: usize = 256 * 1024;
 
 /// A file of the tree. It never changes, and compaction deletes it some time.
 #[derive(Clone, Debug)]
@@ -28,22 +28,22 @@ pub struct TreeFile {
 
 /// What a file contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Checked {
+pub enum FileStatus {
     /// What was written, in this many bytes.
-    Sound(u64),
+    Intact(u64),
     /// Something else, in this many bytes.
-    Damaged(u64),
+    Corrupt(u64),
     /// Compaction has deleted the file.
-    Gone,
+    Deleted,
 }
 
 /// The Merkle tree of a partition as the store has it, and the one of the sets that are there.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CheckedPartition {
+pub struct VerifiedPartition {
     /// The tree that writes have maintained.
     pub stored: MerkleTree,
     /// The tree of the sets.
-    pub found: MerkleTree,
+    pub computed: MerkleTree,
 }
 
 impl TreeFile {
@@ -51,14 +51,14 @@ impl TreeFile {
     ///
     /// # Errors
     /// Why the file cannot be read.
-    pub fn check(&self) -> io::Result<Checked> {
+    pub fn verify(&self) -> io::Result<FileStatus> {
         let mut file = match File::open(&self.path) {
-            Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(Checked::Gone),
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(FileStatus::Deleted),
             file => file?,
         };
         // Without this, the check only finds less.
         let _ = fadvise(&file, 0, None, Advice::DontNeed);
-        let (mut hasher, mut piece, mut bytes) = (Xxh3::new(), vec![0; PIECE_BYTES], 0);
+        let (mut hasher, mut piece, mut bytes) = (Xxh3::new(), vec![0; CHUNK_BYTES], 0);
         loop {
             match file.read(&mut piece)? {
                 0 => break,
@@ -68,7 +68,7 @@ impl TreeFile {
                 }
             }
         }
-        Ok(if hasher.digest128() == self.checksum { Checked::Sound(bytes) } else { Checked::Damaged(bytes) })
+        Ok(if hasher.digest128() == self.checksum { FileStatus::Intact(bytes) } else { FileStatus::Corrupt(bytes) })
     }
 }
 
@@ -85,30 +85,30 @@ impl Lsm {
     /// work.
     ///
     /// # Errors
-    /// [`LsmError`]; see [`LsmError::is_damage`].
-    pub fn check_partition(
+    /// [`LsmError`]; see [`LsmError::is_corruption`].
+    pub fn verify_partition(
         &self,
         ring: Ring,
         partition: Partition,
         mut between: impl FnMut(),
-    ) -> Result<CheckedPartition, LsmError> {
+    ) -> Result<VerifiedPartition, LsmError> {
         let snapshot = self.database.snapshot();
-        let key = keyspace::tree_key(partition);
+        let key = keyspace::merkle_key(partition);
         let stored = snapshot.get(&self.data, &key).map_err(|cause| self.error("cannot read", cause))?;
-        let stored = stored.map(|value| keyspace::decode_tree(&key, &value)).transpose();
-        let stored = stored.map_err(|cause| self.foreign(cause))?.map(|(_, tree)| tree);
+        let stored = stored.map(|value| keyspace::decode_merkle_tree(&key, &value)).transpose();
+        let stored = stored.map_err(|cause| self.entry_error(cause))?.map(|(_, tree)| tree);
         let mut found = MerkleTrees::default();
         let range = page_range(partition, b"", None);
         for (at, entry) in range.into_iter().flat_map(|range| snapshot.range(&self.data, range)).enumerate() {
-            if at % SLICE == SLICE - 1 {
+            if at % YIELD_ENTRIES == YIELD_ENTRIES - 1 {
                 between();
             }
             let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
-            let place = Place::from_set_key(&key).map_err(|cause| self.foreign(cause))?;
+            let place = PartitionKey::from_data_key(&key).map_err(|cause| self.entry_error(cause))?;
             let Some(set) = self.decode_or_skip(&place.key, &value) else { continue };
             found.apply_delta(ring, &place.key, LeafDelta::between(&place.key, None, Some(&set)));
         }
         let found = found.tree(partition).cloned().unwrap_or_default();
-        Ok(CheckedPartition { stored: stored.unwrap_or_default(), found })
+        Ok(VerifiedPartition { stored: stored.unwrap_or_default(), computed: found })
     }
 }

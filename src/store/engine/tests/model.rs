@@ -5,7 +5,7 @@ use proptest::prelude::{Strategy, any, prop_oneof, proptest};
 use sloop_protocol::merkle::LeafDelta;
 
 use super::*;
-use crate::keyspace::{Place, decode_tree, hint_key};
+use crate::keyspace::{PartitionKey, decode_merkle_tree, hint_key};
 
 /// Few keys, so that steps with the same key meet often. Some keys share a partition.
 const KEYS: u8 = 40;
@@ -130,7 +130,7 @@ impl World {
             None => Change::Delivered { target },
         };
         let append = self.shard.append(name, change);
-        self.hints.insert(hint_key(&Place::of(ring(), &append.key), target), counted);
+        self.hints.insert(hint_key(&PartitionKey::of(ring(), &append.key), target), counted);
         self.commit(append);
     }
 
@@ -151,7 +151,7 @@ impl World {
     }
 
     fn read(&mut self, key: &Key) {
-        let held = self.engine.held(key);
+        let held = self.engine.cached(key);
         let found = self.engine.lookup(key);
         match (&held, &found) {
             (Held::Known(Some(held)), Lookup::Found(found)) => assert_eq!(held, found),
@@ -207,7 +207,7 @@ impl World {
         let frozen = self.frozen.take().unwrap();
         let sets = (0..ring().partitions()).flat_map(|partition| flush.sets_of(Partition(partition)));
         assert_eq!(
-            sets.map(|state| (state.key, state.set)).collect::<Sets>(),
+            sets.map(|state| (state.key, state.versions)).collect::<Sets>(),
             frozen,
             "what was written since is in the next flush"
         );
@@ -222,7 +222,7 @@ impl World {
         }
         for (key, value) in super::entries(&flush).into_iter().filter(|(key, _)| key.starts_with(b"t")) {
             let partition = Partition(u16::from_be_bytes([key[1], key[2]]));
-            let tree = value.map(|value| decode_tree(&key, &value).unwrap().1);
+            let tree = value.map(|value| decode_merkle_tree(&key, &value).unwrap().1);
             self.trees.insert(partition, tree.unwrap_or_default());
         }
         self.assert_grown(&self.trees, self.tree.iter());
@@ -231,13 +231,13 @@ impl World {
 
     fn assert_listed(&mut self) {
         let partitions = (0..ring().partitions()).map(Partition);
-        let listed: Vec<KeyState> =
-            partitions.flat_map(|partition| self.engine.newer_than_tree(&super::scan(partition, ""))).collect();
-        let place = |state: &KeyState| (ring().partition(&state.key), state.key.clone());
+        let listed: Vec<KeyVersions> =
+            partitions.flat_map(|partition| self.engine.scan_unflushed(&super::scan(partition, ""))).collect();
+        let place = |state: &KeyVersions| (ring().partition(&state.key), state.key.clone());
         assert!(listed.is_sorted_by(|one, other| place(one) < place(other)), "in order, and none twice");
         let mut expected = self.frozen.clone().unwrap_or_default();
         expected.extend(self.unflushed.clone());
-        assert_eq!(listed.into_iter().map(|state| (state.key, state.set)).collect::<Sets>(), expected);
+        assert_eq!(listed.into_iter().map(|state| (state.key, state.versions)).collect::<Sets>(), expected);
     }
 
     /// Checks that the Merkle trees match these sets.
@@ -263,7 +263,7 @@ impl World {
     /// two rounds.
     fn assert_bounded(&mut self) {
         let memtable = &mut self.engine.memtable;
-        (0..2 * KEYS).for_each(|_| memtable.make_room(0));
+        (0..2 * KEYS).for_each(|_| memtable.evict(0));
         let (held, clean) = (memtable.bytes(), memtable.clean());
         assert!(held <= self.engine.config.cache_bytes || clean.keys == 0, "{held} bytes, {clean:?} could go");
         let keys: std::collections::BTreeSet<&Key> =

@@ -11,7 +11,7 @@ use sloop_wire::types::{CoreId, Key, NodeId};
 
 use super::KEYS;
 use crate::keyspace;
-use crate::sim_disk::Tree;
+use crate::sim_disk::SimLsm;
 
 /// The content of a tree, with one map for each kind of entry.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -36,15 +36,15 @@ pub(super) struct Model {
 }
 
 impl There {
-    pub(super) fn read(tree: &Tree) -> There {
-        let set = |place: keyspace::Place| Some((place.key.clone(), tree.get(&place).unwrap()?));
-        let operations = tree.entries(keyspace::operation_prefix());
+    pub(super) fn read(tree: &SimLsm) -> There {
+        let set = |place: keyspace::PartitionKey| Some((place.key.clone(), tree.get(&place).unwrap()?));
+        let operations = tree.entries(keyspace::dedup_prefix());
         let operations =
-            operations.flat_map(|(key, value)| keyspace::decode_operation_block(key, value).unwrap().operations);
+            operations.flat_map(|(key, value)| keyspace::decode_dedup_block(key, value).unwrap().operations);
         let hints = tree.entries(keyspace::hint_prefix());
         let hints = hints.map(|(key, value)| keyspace::decode_hint(key, value).unwrap());
         There {
-            sets: tree.places().into_iter().filter_map(set).collect(),
+            sets: tree.keys().into_iter().filter_map(set).collect(),
             operations: operations.map(|replaced| (replaced.key, replaced.replacement.operation)).collect(),
             hints: hints.map(|(place, Hint { target, counted })| ((place.key, target), counted)).collect(),
         }

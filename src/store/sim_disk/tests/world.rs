@@ -16,24 +16,24 @@ use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, NodeId, OperationId,
 
 use super::model::{Appended, Model, There};
 use super::{KEYS, NODES, Tally, ring};
-use crate::engine::{Engine, EngineConfig, Lookup, Refusal};
-use crate::keyspace::{Known, Place};
+use crate::engine::{AdmissionError, Engine, EngineConfig, Lookup};
+use crate::keyspace::{FlushedPositions, PartitionKey};
 use crate::memtable::flush::Flush;
-use crate::recovery::DamagedPartitions;
-use crate::recovery::incremental::{Part, Portion};
-use crate::sim_disk::{Disk, Rng, Tree};
-use crate::wal::log::LogConfig;
+use crate::recovery::CorruptPartitions;
+use crate::recovery::incremental::{ReplayBatch, ReplaySegment};
+use crate::sim_disk::{Rng, SimDisk, SimLsm};
+use crate::wal::log::WalConfig;
 use crate::wal::record::{DELIVERED, DROP, HINT, SET};
-use crate::wal::segment::{BLOCK, Header, NoHeader};
-use crate::wal::{Life, LogWrite, Replay, ReplayError, SegmentFile, SegmentId, SpareSegment, replay};
+use crate::wal::segment::{BLOCK, HeaderError, SegmentHeader};
+use crate::wal::{Replay, ReplayError, SegmentFile, SegmentId, SegmentSalt, SpareSegment, WalWrite, replay};
 
 /// A node, and the model that checks it.
 pub(super) struct World {
     pub(super) tally: Tally,
     rng: Rng,
-    pub(super) disk: Disk,
+    pub(super) disk: SimDisk,
     pub(super) disk_lies: bool,
-    pub(super) tree: Tree,
+    pub(super) tree: SimLsm,
     pub(super) now: Instant,
     start: u64,
     pub(super) cores: Vec<Core>,
@@ -49,7 +49,7 @@ pub(super) struct World {
 
 pub(super) struct Core {
     pub(super) engine: Engine,
-    writing: Option<LogWrite>,
+    writing: Option<WalWrite>,
     preparing: Option<SpareSegment>,
     pub(super) flushing: bool,
     segments_seen: Vec<SegmentId>,
@@ -84,29 +84,33 @@ fn sums(merkle_trees: &MerkleTrees) -> Vec<(PartitionSummary, [u64; LEAVES_PER_T
 const PART_BYTES: u64 = 12_000;
 
 /// Portions of all open logs.
-fn portions(files: &[SegmentFile], known: &Known) -> Vec<Portion> {
+fn portions(files: &[SegmentFile], known: &FlushedPositions) -> Vec<ReplaySegment> {
     let head = |file: &SegmentFile| SegmentFile { id: file.id, bytes: file.bytes.slice(..BLOCK.min(file.bytes.len())) };
-    let is_open = |head: &SegmentFile| match Header::read(&head.bytes) {
+    let is_open = |head: &SegmentFile| match SegmentHeader::read(&head.bytes) {
         Ok(header) => !known.is_closed(header.log),
-        Err(error) => error != NoHeader::Blank,
+        Err(error) => error != HeaderError::Blank,
     };
-    Portion::all(files.iter().map(head).filter(is_open).collect())
+    ReplaySegment::plan(files.iter().map(head).filter(is_open).collect())
 }
 
-fn bytes(files: &[SegmentFile], portion: &Portion) -> Bytes {
+fn bytes(files: &[SegmentFile], portion: &ReplaySegment) -> Bytes {
     files.iter().find(|file| file.id == portion.segment).unwrap().bytes.clone()
 }
 
-fn judge(portions: &[Portion], files: &[SegmentFile], mut known: Known) -> Result<Known, ReplayError> {
+fn judge(
+    portions: &[ReplaySegment],
+    files: &[SegmentFile],
+    mut known: FlushedPositions,
+) -> Result<FlushedPositions, ReplayError> {
     portions.iter().try_for_each(|portion| portion.replay(bytes(files, portion), &mut known).map(drop))?;
     Ok(known)
 }
 
 /// What the tree will have of the logs when all these records are flushed.
-fn records(replayed: &Replay, mut known: Known) -> Known {
+fn records(replayed: &Replay, mut known: FlushedPositions) -> FlushedPositions {
     for (log, records) in &replayed.logs {
         if let Some(last) = records.last() {
-            known.positions.insert(log.core, (log.start, last.frame.sequence));
+            known.positions.insert(log.core, (log.start, last.raw.lsn));
         }
     }
     known
@@ -120,9 +124,9 @@ impl World {
         let mut world = World {
             tally: Tally::default(),
             rng: Rng::new(seed),
-            disk: Disk::default(),
+            disk: SimDisk::default(),
             disk_lies: false,
-            tree: Tree::default(),
+            tree: SimLsm::default(),
             now: Instant(0),
             start: 0,
             cores: Vec::new(),
@@ -141,18 +145,18 @@ impl World {
     pub(super) fn recover(&mut self) -> Result<(), ReplayError> {
         loop {
             self.start += 1;
-            let (files, known) = (self.disk.files(), self.tree.known());
+            let (files, known) = (self.disk.files(), self.tree.flushed_positions());
             let portions = portions(&files, &known);
             let reach = judge(&portions, &files, known.clone());
             // Portions must give the same result as the whole log, even after a flipped bit.
             let replayed = replay(&files, &known).inspect_err(|_| assert!(reach.is_err()))?;
             assert_eq!(reach.unwrap(), records(&replayed, known.clone()));
-            self.tally.tails += replayed.tails.len();
+            self.tally.tails += replayed.torn_tails.len();
             for logged in replayed.logs.values().flatten() {
                 self.tally.replayed += 1;
-                self.tally.sets_replayed += usize::from(logged.frame.kind == SET);
-                self.tally.drops_replayed += usize::from(logged.frame.kind == DROP);
-                self.tally.hints_replayed += usize::from(matches!(logged.frame.kind, HINT | DELIVERED));
+                self.tally.sets_replayed += usize::from(logged.raw.kind == SET);
+                self.tally.drops_replayed += usize::from(logged.raw.kind == DROP);
+                self.tally.hints_replayed += usize::from(matches!(logged.raw.kind, HINT | DELIVERED));
             }
             if self.flush_logs(&portions, &files, known) {
                 break;
@@ -166,31 +170,31 @@ impl World {
     }
 
     /// Flushes everything that the logs hold, and closes them. Returns false if a crash has interrupted this.
-    fn flush_logs(&mut self, portions: &[Portion], files: &[SegmentFile], mut known: Known) -> bool {
+    fn flush_logs(&mut self, portions: &[ReplaySegment], files: &[SegmentFile], mut known: FlushedPositions) -> bool {
         for portion in portions {
             let replayed = portion.replay(bytes(files, portion), &mut known).unwrap();
-            for part in Part::all(replayed, PART_BYTES) {
+            for part in ReplayBatch::split(replayed, PART_BYTES) {
                 let merkle_trees = self.tree.merkle_trees();
-                let set = |key: &Key| self.tree.get(&Place::of(ring(), key));
+                let set = |key: &Key| self.tree.get(&PartitionKey::of(ring(), key));
                 let flush = part
-                    .recover(ring(), 7, &mut DamagedPartitions::default(), set, |partition| {
+                    .recover(ring(), 7, &mut CorruptPartitions::default(), set, |partition| {
                         Ok(merkle_trees.tree(partition).cloned())
                     })
                     .unwrap();
-                self.tree.begin_flush(Arc::new(flush));
+                self.tree.start_flush(Arc::new(flush));
                 if self.rng.percent(10) {
                     return false;
                 }
-                self.tree.end_flushes();
+                self.tree.finish_flushes();
             }
         }
         let mut closing = Flush::default();
-        closing.close_below(self.start);
-        self.tree.begin_flush(Arc::new(closing));
+        closing.close_logs_before(self.start);
+        self.tree.start_flush(Arc::new(closing));
         if self.rng.percent(15) {
             return false;
         }
-        self.tree.end_flushes();
+        self.tree.finish_flushes();
         true
     }
 
@@ -202,22 +206,22 @@ impl World {
             spares[at % count].extend(SpareSegment::new(file.id, file.bytes.len() as u64));
         }
         let config = |core| EngineConfig {
-            memtable_bytes_max: 64 * 1024,
-            queue_bytes_max: 32 * 1024,
+            max_memtable_bytes: 64 * 1024,
+            max_queue_bytes: 32 * 1024,
             cache_bytes: 8 * 1024,
             flush_bytes: 6 * 1024,
             flush_age: Duration::from_millis(40),
-            log_bytes_max: 48 * 1024,
-            operations_max: u32::MAX,
-            retry: Duration::from_millis(5),
+            max_log_bytes: 48 * 1024,
+            dedup_capacity: u32::MAX,
+            retry_delay: Duration::from_millis(5),
             ring: ring(),
             seed: self.start,
-            log: LogConfig {
+            log: WalConfig {
                 id: LogId { start: self.start, core },
-                write_bytes_max: 8 * 1024,
-                segment_bytes_min: 12 * 1024,
-                segment_bytes_max: 32 * 1024,
-                retry: Duration::from_millis(5),
+                max_write_bytes: 8 * 1024,
+                min_segment_bytes: 12 * 1024,
+                max_segment_bytes: 32 * 1024,
+                retry_delay: Duration::from_millis(5),
             },
         };
         let (merkle_trees, cores) =
@@ -392,7 +396,7 @@ impl World {
             return;
         }
         let rng = &mut self.rng;
-        core.writing = core.engine.next_write(|| Life(rng.bits()));
+        core.writing = core.engine.next_write(|| SegmentSalt(rng.bits()));
         if let Some(write) = &core.writing {
             assert_eq!(write.bytes.len() % BLOCK, 0);
             assert_eq!(write.offset % BLOCK as u64, 0);
@@ -409,7 +413,7 @@ impl World {
         if let Some(write) = core.writing.take() {
             self.disk.fail(write.segment, &mut self.rng);
             core.engine.on_write_failed();
-            assert_eq!(core.engine.admit(), Err(Refusal::Stopped));
+            assert_eq!(core.engine.admit(), Err(AdmissionError::WalFailed));
             self.tally.failed += 1;
         }
     }
@@ -444,7 +448,7 @@ impl World {
         }
         self.segments += 1;
         let spare = SpareSegment::new(SegmentId(self.segments), request.bytes).unwrap();
-        self.disk.prepare(spare);
+        self.disk.create_segment(spare);
         core.preparing = Some(spare);
     }
 
@@ -455,7 +459,7 @@ impl World {
             core.engine.on_flush_failed(self.now, self.rng.percent(50));
             core.flushing = false;
         } else if core.flushing {
-            self.tree.end_flushes();
+            self.tree.finish_flushes();
             for core in self.cores.iter_mut().filter(|core| core.flushing) {
                 core.engine.on_flushed();
                 self.tally.flushed += 1;
@@ -466,7 +470,7 @@ impl World {
                 core.engine.checkpoint();
             }
             if let Some(flush) = core.engine.next_flush(self.now) {
-                self.tree.begin_flush(flush);
+                self.tree.start_flush(flush);
                 core.flushing = true;
             }
         }
@@ -484,7 +488,7 @@ impl World {
     }
 
     fn fetch(&mut self, core: CoreId, key: Key) {
-        let stored = self.tree.get(&Place::of(ring(), &key)).unwrap();
+        let stored = self.tree.get(&PartitionKey::of(ring(), &key)).unwrap();
         self.cores[core.index()].fetches.insert(key, stored);
     }
 
@@ -532,7 +536,7 @@ impl World {
     /// missed.
     pub(super) fn rot(&mut self) -> Option<(SegmentId, usize)> {
         let place = self.place_to_rot()?;
-        self.disk.flip(place.0, place.1);
+        self.disk.flip_bit(place.0, place.1);
         self.cores.iter_mut().for_each(|core| core.durable = core.stated);
         self.tally.rotten += 1;
         Some(place)

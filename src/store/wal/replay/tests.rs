@@ -6,28 +6,28 @@ use sloop_wire::types::CoreId;
 use super::*;
 use crate::fixtures::{Shard, log_id};
 use crate::keyspace;
-use crate::wal::log::{Log, LogConfig};
+use crate::wal::log::{Wal, WalConfig};
 use crate::wal::segment::SpareSegment;
 
 const SEGMENT_BLOCKS: usize = 4;
 
 /// The segments of one log. Each has four blocks: a header, and up to three small writes.
 fn written(log: LogId, first_file: u32, writes: &[usize]) -> Vec<SegmentFile> {
-    written_in(Life(77), log, first_file, writes)
+    written_in(SegmentSalt(77), log, first_file, writes)
 }
 
-fn written_in(life: Life, log: LogId, first_file: u32, writes: &[usize]) -> Vec<SegmentFile> {
-    let config = LogConfig {
+fn written_in(life: SegmentSalt, log: LogId, first_file: u32, writes: &[usize]) -> Vec<SegmentFile> {
+    let config = WalConfig {
         id: log,
-        write_bytes_max: 8 * BLOCK,
-        segment_bytes_min: 4 * BLOCK as u64,
-        segment_bytes_max: 4 * BLOCK as u64,
-        retry: Duration::ZERO,
+        max_write_bytes: 8 * BLOCK,
+        min_segment_bytes: 4 * BLOCK as u64,
+        max_segment_bytes: 4 * BLOCK as u64,
+        retry_delay: Duration::ZERO,
     };
     let bytes = (SEGMENT_BLOCKS * BLOCK) as u64;
     let spare = |at| SpareSegment { id: SegmentId(first_file + at), bytes };
     let mut files = vec![vec![0; SEGMENT_BLOCKS * BLOCK]; 4];
-    let mut log = Log::new(config, (0..4).map(spare).collect());
+    let mut log = Wal::new(config, (0..4).map(spare).collect());
     let mut shard = Shard::new();
     for records in writes {
         (0..*records).for_each(|_| log.append(shard.put("k", b"value", &VersionSet::default())));
@@ -46,13 +46,13 @@ fn damage_at(files: &mut [SegmentFile], file: usize, offset: usize) {
     files[file].bytes = bytes.into();
 }
 
-fn records(files: &[SegmentFile], known: &Known) -> usize {
+fn records(files: &[SegmentFile], known: &FlushedPositions) -> usize {
     replay(files, known).unwrap().logs.values().map(Vec::len).sum()
 }
 
-fn damage(files: &[SegmentFile]) -> Damage {
-    match replay(files, &Known::default()) {
-        Err(ReplayError::Damage(damage)) => damage,
+fn damage(files: &[SegmentFile]) -> WalCorruption {
+    match replay(files, &FlushedPositions::default()) {
+        Err(ReplayError::Corrupt(damage)) => damage,
         other => panic!("{other:?}"),
     }
 }
@@ -64,21 +64,21 @@ fn all_segments_of_all_logs_are_read_in_any_order() {
     let mut files = written(log_id(1), 0, &[2, 2, 2, 2, 2, 2, 2]);
     files.extend(written(other, 10, &[3, 1]));
     files.reverse();
-    let replayed = replay(&files, &Known::default()).unwrap();
+    let replayed = replay(&files, &FlushedPositions::default()).unwrap();
     let counts: Vec<_> = replayed.logs.values().map(Vec::len).collect();
-    assert_eq!((counts, replayed.tails), (vec![14, 4], vec![]));
+    assert_eq!((counts, replayed.torn_tails), (vec![14, 4], vec![]));
 }
 
 #[test]
 fn records_that_the_tree_has_are_not_replayed() {
     let files = written(log_id(4), 0, &[2, 2, 2, 2]);
-    let mut known = Known::default();
+    let mut known = FlushedPositions::default();
     let (key, value) = keyspace::position_entry(log_id(4), AppendId(5));
-    known.learn(&key, &value).unwrap();
+    known.decode_entry(&key, &value).unwrap();
     assert_eq!(records(&files, &known), 3);
 
     let (key, value) = keyspace::closed_below_entry(5);
-    known.learn(&key, &value).unwrap();
+    known.decode_entry(&key, &value).unwrap();
     assert_eq!(replay(&files, &known), Ok(Replay::default()));
 }
 
@@ -89,10 +89,10 @@ fn a_torn_last_write_is_a_tail_that_is_dropped_and_reported() {
     let (_, offset) = place_of_record(&files[0], 2 * BLOCK, 1);
     damage_at(&mut files, 0, offset + 20);
 
-    let replayed = replay(&files, &Known::default()).unwrap();
+    let replayed = replay(&files, &FlushedPositions::default()).unwrap();
     assert_eq!(replayed.logs[&log_id(1)].len(), 3);
-    let [tail] = replayed.tails[..] else {
-        panic!("{:?}", replayed.tails);
+    let [tail] = replayed.torn_tails[..] else {
+        panic!("{:?}", replayed.torn_tails);
     };
     assert_eq!((tail.from, tail.file, tail.offset), (AppendId(4), SegmentId(0), offset));
 }
@@ -128,7 +128,7 @@ fn a_segment_that_is_gone_is_damage() {
     let damage = damage(&files);
     assert_eq!((damage.missing, damage.synced), (AppendId(4), AppendId(6)));
     files.remove(0);
-    let lost = super::replay(&files, &Known::default()).unwrap_err().to_string();
+    let lost = super::replay(&files, &FlushedPositions::default()).unwrap_err().to_string();
     assert!(lost.ends_with("its segment is missing"), "{lost}");
 }
 
@@ -141,16 +141,16 @@ fn an_unreadable_header_is_reported_with_the_missing_record() {
     assert_eq!((damage.missing, damage.synced), (AppendId(1), AppendId(1)));
     assert!(damage.to_string().ends_with("; the header of 00000000.seg is unreadable"));
 
-    let mut known = Known::default();
+    let mut known = FlushedPositions::default();
     let (key, value) = keyspace::position_entry(log_id(1), AppendId(3));
-    known.learn(&key, &value).unwrap();
+    known.decode_entry(&key, &value).unwrap();
     assert_eq!(records(&files, &known), 0, "nothing that is missing was needed");
 }
 
 #[test]
 fn records_of_an_earlier_life_are_never_valid() {
-    let old = written_in(Life(77), log_id(1), 0, &[12, 12]);
-    let mut files = written_in(Life(78), log_id(2), 0, &[12]);
+    let old = written_in(SegmentSalt(77), log_id(1), 0, &[12, 12]);
+    let mut files = written_in(SegmentSalt(78), log_id(2), 0, &[12]);
     // Of the new life's only write, the header and one sector of records reached the disk. The old records behind it
     // have the right numbers and places.
     let mut bytes = old[0].bytes.to_vec();
@@ -158,21 +158,22 @@ fn records_of_an_earlier_life_are_never_valid() {
     bytes[..kept].copy_from_slice(&files[0].bytes[..kept]);
     files[0].bytes = bytes.into();
 
-    let replayed = replay(&files, &Known::default()).unwrap();
+    let replayed = replay(&files, &FlushedPositions::default()).unwrap();
     let records = replayed.logs[&log_id(2)].len();
     assert!((1..12).contains(&records), "{records}");
-    assert_eq!(replayed.tails[0].from, AppendId(records as u64 + 1));
+    assert_eq!(replayed.torn_tails[0].from, AppendId(records as u64 + 1));
 }
 
 #[test]
 fn a_value_that_looks_like_a_statement_is_ignored() {
     let mut forged = Vec::new();
-    Statement { life: Life(1), log: log_id(1), next: AppendId(9), synced: AppendId(1_000) }.put(&mut forged);
+    BatchHeader { salt: SegmentSalt(1), log: log_id(1), first_lsn: AppendId(9), durable_lsn: AppendId(1_000) }
+        .put(&mut forged);
     let mut files = written(log_id(1), 0, &[1, 1]);
     let mut bytes = files[0].bytes.to_vec();
     bytes[3 * BLOCK..3 * BLOCK + forged.len()].copy_from_slice(&forged);
     files[0].bytes = bytes.into();
-    assert_eq!(records(&files, &Known::default()), 2);
+    assert_eq!(records(&files, &FlushedPositions::default()), 2);
 }
 
 #[test]
@@ -183,7 +184,7 @@ fn a_log_of_a_later_format_is_refused_with_its_number() {
     let crc = crc32c::crc32c(&bytes[..64]).to_le_bytes();
     bytes[64..68].copy_from_slice(&crc);
     files[0].bytes = bytes.into();
-    let refused = replay(&files, &Known::default()).unwrap_err().to_string();
+    let refused = replay(&files, &FlushedPositions::default()).unwrap_err().to_string();
     assert_eq!(
         refused,
         "00000000.seg has log format 9, and this version of sloop reads format 2: use the version that wrote it"
@@ -217,15 +218,15 @@ fn any_bytes_at_all_are_read_without_panic() {
                 files[file].bytes = bytes.into();
             }
         }
-        let _ = replay(&files, &Known::default());
+        let _ = replay(&files, &FlushedPositions::default());
     }
 }
 
 /// Number and offset of the n-th record in the write whose statement is at `at`.
 fn place_of_record(file: &SegmentFile, at: usize, n: usize) -> (AppendId, usize) {
-    let mut offset = at + STATEMENT_BYTES;
+    let mut offset = at + BATCH_HEADER_BYTES;
     for _ in 0..n {
-        offset += Frame::read(&file.bytes, offset, Life(77)).unwrap().bytes();
+        offset += RawRecord::read(&file.bytes, offset, SegmentSalt(77)).unwrap().bytes();
     }
-    (Frame::read(&file.bytes, offset, Life(77)).unwrap().sequence, offset)
+    (RawRecord::read(&file.bytes, offset, SegmentSalt(77)).unwrap().lsn, offset)
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use sloop_checker::consistency::Violation;
-use sloop_client::{Client, Key, Options};
+use sloop_client::{Client, ClientConfig, Key};
 use sloop_cluster::clients;
 use sloop_cluster::clients::ClientGroup;
 use tokio::runtime::Runtime;
@@ -114,7 +114,7 @@ pub(super) async fn delete_all(nodes: &[SocketAddr], keys: Range<u64>, name: imp
 }
 
 async fn connect(nodes: &[SocketAddr]) -> Client {
-    let mut options = Options::new(nodes.iter().map(SocketAddr::to_string).collect::<Vec<_>>());
+    let mut options = ClientConfig::new(nodes.iter().map(SocketAddr::to_string).collect::<Vec<_>>());
     options.deadline = DEADLINE;
     options.connect().await.expect("a ready node accepts connections")
 }

@@ -40,8 +40,8 @@ fn assert_holds_all(fleet: &Fleet, at: usize, keys: u64) {
     let (client, reference) = (connect(at), connect(0));
     for number in 0..keys {
         let key = still_key(number);
-        let [copies, expected] =
-            [&client, &reference].map(|client| runtime.block_on(client.siblings(key.as_bytes())).unwrap().versions);
+        let [copies, expected] = [&client, &reference]
+            .map(|client| runtime.block_on(client.local_versions(key.as_bytes())).unwrap().versions);
         // A slow write is hedged, and may then have one version from each coordinator, all with the same value.
         let has_one_value = !copies.is_empty() && copies.iter().all(|copy| copy.value == copies[0].value);
         assert!(has_one_value, "seed {}: {key} on {}: {copies:?}", seed(), fleet.name(at));

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use sloop_client::{Client, Options};
+use sloop_client::{Client, ClientConfig};
 use tokio::task::JoinSet;
 
 use super::clients::runtime;
@@ -40,7 +40,7 @@ fn wall_ms() -> u64 {
 }
 
 async fn client(fleet: &Fleet, at: usize) -> Client {
-    let mut options = Options::new(fleet.address(at).to_string());
+    let mut options = ClientConfig::new(fleet.address(at).to_string());
     // Send each request to this node, not to an owner of the key.
     options.routing = false;
     options.connect().await.expect("a ready node accepts connections")

@@ -1,6 +1,6 @@
 //! Skewed data and hot keys are named, but only to tokens that may see them.
 
-use sloop_client::Options;
+use sloop_client::ClientConfig;
 
 use super::clients::runtime;
 use super::fleet::{Fleet, Kind};
@@ -33,7 +33,7 @@ fn the_largest_partition_and_the_hottest_keys_are_named() {
 
     runtime().block_on(async {
         // The commands ask the other node.
-        let mut options = Options::new(fleet.address(1).to_string());
+        let mut options = ClientConfig::new(fleet.address(1).to_string());
         options.set_token(&admin).unwrap();
         let client = options.connect().await.unwrap();
         for written in client.put_many((0..200).map(|id| (format!("cache:{TAG},\"id\":{id}}}"), "v"))).await {

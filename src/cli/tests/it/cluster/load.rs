@@ -14,7 +14,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use sloop_client::{Client, Entry, Error, Options, Value, VersionList, WriteMode, WriteResult};
+use sloop_client::{Client, ClientConfig, Entry, Error, Value, VersionList, WriteMode, WriteResult};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
@@ -232,7 +232,7 @@ impl Worker {
 async fn connect(nodes: &[SocketAddr], first: usize) -> Client {
     let order = nodes.iter().cycle().skip(first).take(nodes.len());
     let order: Vec<String> = order.map(SocketAddr::to_string).collect();
-    let mut options = Options::new(order.join(","));
+    let mut options = ClientConfig::new(order.join(","));
     options.deadline = DEADLINE;
     // All requests of a client go to the node that it has chosen.
     options.routing = false;
@@ -324,7 +324,7 @@ impl Record {
         }
         for name in self.workers.iter().flat_map(|worker| worker.keys.keys()) {
             eventually("the copies are equal", || {
-                let copies = clients.iter().map(|client| runtime.block_on(client.siblings(name)).unwrap());
+                let copies = clients.iter().map(|client| runtime.block_on(client.local_versions(name)).unwrap());
                 let copies: Vec<Vec<_>> = copies.map(versions).collect();
                 copies.iter().all(|copy| *copy == copies[0])
             });

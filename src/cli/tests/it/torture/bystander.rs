@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use sloop_client::{Client, Error, Options};
+use sloop_client::{Client, ClientConfig, Error};
 use tokio::runtime::Builder;
 
 use crate::harness::LIMIT;
@@ -31,7 +31,7 @@ impl Bystander {
     #[expect(clippy::disallowed_methods, reason = "its runtime must not wait for the misbehaving clients")]
     pub(crate) fn begin(to: SocketAddr) -> Bystander {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-        let mut options = Options::new(to.to_string());
+        let mut options = ClientConfig::new(to.to_string());
         // With a single connection, the test can count those of the other clients.
         options.routing = false;
         options.deadline = LIMIT;

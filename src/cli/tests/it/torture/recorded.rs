@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sloop_checker::{AchievedLevel, Action, Event, History, ObservedVersion, OpId, Outcome, Replaces, judge};
 use sloop_client::{
-    Client, Error, Options, Result as ClientResult, ServerError, Sibling, VersionList, WriteMode, WriteResult,
+    Client, ClientConfig, Error, Result as ClientResult, ServerError, Sibling, VersionList, WriteMode, WriteResult,
 };
 use sloop_wire::message::RequestOptions;
 use sloop_wire::types::{Dot, Key, Value};
@@ -284,7 +284,7 @@ struct Worker {
 
 impl Worker {
     async fn new(settings: Settings) -> Worker {
-        let mut options = Options::new(settings.to.to_string());
+        let mut options = ClientConfig::new(settings.to.to_string());
         options.operation_ids = settings.has_ids;
         options.deadline = settings.deadline;
         options.connect_timeout = Duration::from_secs(30);
@@ -328,7 +328,7 @@ impl Worker {
         let name = self.begin(key.clone(), Action::Read);
         let shown =
             |copy: sloop_client::VersionInfo| ObservedVersion { dot: copy.dot, value: copy.value.as_ref().map(mark) };
-        let read = self.node.siblings(&key).await;
+        let read = self.node.local_versions(&key).await;
         let read = read.map(|VersionList { versions: copies, context }| {
             (read_shows(copies.into_iter().map(shown).collect(), true), context)
         });

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use sloop_client::{Client, Error, Options};
+use sloop_client::{Client, ClientConfig, Error};
 use sloop_wire::handshake::{ConnectionKind, Features, SUPPORTED_VERSIONS, Token, decode_handshake_reply};
 use sloop_wire::limits::MAX_VALUE_BYTES;
 use sloop_wire::message::{ClientRequest, Get, Put, Request, RequestOptions, ServerError, WriteMode};
@@ -195,7 +195,7 @@ fn connect_without_handshakes(timing: Timing) {
             });
         }
         for _ in 0..20 {
-            let mut options = Options::new(node.binary.to_string());
+            let mut options = ClientConfig::new(node.binary.to_string());
             options.connect_timeout = timing.timeout(options.connect_timeout);
             options.deadline = timing.timeout(options.deadline);
             let client = options.connect().await.expect("a handshake succeeds within the timeout of the client");

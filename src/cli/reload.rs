@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::command::Failed;
-use super::config::{Config, Serve, Snapshot, acl};
+use super::config::{Config, FileSnapshot, Serve, acl};
 use super::logs::Logs;
 use super::secret::Token;
 
@@ -67,20 +67,20 @@ enum Trigger {
 /// Decides from successive snapshots when to reload.
 struct Watcher {
     /// The files at the last attempt to load them.
-    attempted: Snapshot,
+    attempted: FileSnapshot,
     /// Whether that attempt was automatic, and failed.
     should_retry: bool,
-    latest: Snapshot,
+    latest: FileSnapshot,
     /// Polls since `latest` was first seen.
     stable_polls: u32,
 }
 
 impl Watcher {
-    fn new(attempted: Snapshot, should_retry: bool) -> Watcher {
+    fn new(attempted: FileSnapshot, should_retry: bool) -> Watcher {
         Watcher { latest: attempted.clone(), attempted, should_retry, stable_polls: 0 }
     }
 
-    fn observe(&mut self, now: Snapshot) -> Option<Trigger> {
+    fn observe(&mut self, now: FileSnapshot) -> Option<Trigger> {
         self.stable_polls = if now == self.latest { self.stable_polls.saturating_add(1) } else { 0 };
         self.latest = now;
         if self.latest == self.attempted {
@@ -91,7 +91,7 @@ impl Watcher {
     }
 
     /// Returns the current state of the files.
-    async fn snapshot(&self) -> Snapshot {
+    async fn snapshot(&self) -> FileSnapshot {
         let files = self.latest.clone();
         spawn_blocking(move || files.refresh()).await.expect("a panic ends the process")
     }
@@ -110,7 +110,7 @@ impl Reload {
     /// Reloads at each of these signals and when files change, and warns of expiring certificates. Runs on the control
     /// thread until it is dropped.
     pub(super) async fn work(mut self, mut hangups: Signal, members: watch::Receiver<ClusterSnapshot>) -> Infallible {
-        let mut watcher = Watcher::new(self.current.files.clone(), false);
+        let mut watcher = Watcher::new(self.current.watched_files.clone(), false);
         loop {
             self.warn_of_expiry();
             let is_signal = tokio::select! {
@@ -136,7 +136,7 @@ impl Reload {
             self.metrics.record_reload(read.is_ok());
             match read {
                 Ok(config) => {
-                    watcher = Watcher::new(config.files.clone(), false);
+                    watcher = Watcher::new(config.watched_files.clone(), false);
                     self.take(&config);
                     self.current = config;
                     self.warned = None;
@@ -188,7 +188,8 @@ impl Reload {
         self.cluster_secret.send_replace(cluster_secret(config));
         self.tls.send_replace(config.tls.clone());
         show_certificate(&self.metrics, &config.tls);
-        let changed = config.shown().zip(self.started.shown()).filter(|(now, then)| now.1 != then.1);
+        let changed =
+            config.effective_settings().zip(self.started.effective_settings()).filter(|(now, then)| now.1 != then.1);
         let waiting: Vec<&str> =
             changed.map(|((setting, ..), _)| setting.name).filter(|name| !RELOADED.contains(name)).collect();
         let reloaded = "reloaded the tokens, the cluster secrets, the certificates and the log level";
@@ -224,8 +225,8 @@ fn check_secret_change(current: &Config, new: &Config) -> Result<(), Failed> {
 /// one, allows more keys.
 fn check_acl_is_complete(current: &Config, new: &Config) -> Result<(), Failed> {
     let (Some(path), Some(last)) = (&new.acl_file, new.acl.last()) else { return Ok(()) };
-    let is_cut_from = |old: &Grant| old != last && acl::line(old).starts_with(acl::line(last).trim_end());
-    if new.files.is_unterminated(path) && current.acl.iter().any(is_cut_from) {
+    let is_cut_from = |old: &Grant| old != last && acl::format_line(old).starts_with(acl::format_line(last).trim_end());
+    if new.watched_files.is_unterminated(path) && current.acl.iter().any(is_cut_from) {
         return Err(Failed::wrong_use(format!(
             "{} seems to be truncated in the line of \"{}\": if it is complete, end it with a line break",
             path.display(),
@@ -242,7 +243,7 @@ fn show_certificate(metrics: &Metrics, tls: &TlsConfig) {
 /// The setting `token` is short for a line of the ACL file that allows everything.
 fn guard(config: &Config, metrics: &Metrics) -> Guard {
     let default = config.token.as_ref().map(|token| Grant {
-        name: acl::DEFAULT.to_owned(),
+        name: acl::DEFAULT_TOKEN_NAME.to_owned(),
         token: TokenHash::of(token.reveal().as_bytes()),
         rights: Rights::ALL,
         prefixes: vec![],
@@ -287,7 +288,8 @@ mod tests {
     fn files_are_reloaded_once_they_have_settled() {
         let dir = tempfile::tempdir().unwrap();
         let (path, next) = (dir.path().join("token"), dir.path().join("next"));
-        let watch = |path: &Path, retry| Watcher::new(config(&["--token-file", path.to_str().unwrap()]).files, retry);
+        let watch =
+            |path: &Path, retry| Watcher::new(config(&["--token-file", path.to_str().unwrap()]).watched_files, retry);
         fs::write(&path, "old\n").unwrap();
         assert_eq!(polls(&mut watch(&path, true)), Some((RETRY_POLLS, Trigger::Retry)));
         let mut watcher = watch(&path, false);

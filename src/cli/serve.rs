@@ -42,7 +42,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use super::command::{CommandOutput, Failed};
-use super::config::{Config, Serve, take_cpus};
+use super::config::{Config, Serve, try_claim_cpus};
 use super::logs::{self, Logs};
 use super::reload::Reload;
 use super::signals::{StopSignals, end_with_stdin};
@@ -56,7 +56,7 @@ const LINKED_LOOK: Duration = Duration::from_millis(10);
 
 /// Runs a node.
 pub(super) fn run(flags: Serve) -> Result<CommandOutput, Failed> {
-    if flags.ends_with_stdin {
+    if flags.exit_on_stdin_eof {
         end_with_stdin()?;
     }
     let config = flags.clone().config()?;
@@ -90,7 +90,7 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Resu
         // The host may have a new name since the node joined its cluster. The node keeps its old name.
         config.name = startup::stored_node_name(&config.data_dir)?.unwrap_or(config.name);
     }
-    if config.pin && !config.origins.contains_key("pin") && !take_cpus() {
+    if config.pin && !config.origins.contains_key("pin") && !try_claim_cpus() {
         tracing::info!("another node keeps its cores on the CPUs of this machine, so this one does not (pin)");
         config.pin = false;
     }
@@ -415,10 +415,10 @@ fn wants(config: &Config, address: SocketAddr, web: SocketAddr, reload: &Reload)
         cores: config.cores,
         zone: config.zone.clone(),
         weight: config.weight,
-        replication: config.wanted,
+        replication: config.replication,
         secret: reload.cluster_secret.subscribe(),
         tls: reload.tls.subscribe(),
-        versions: config.hidden.versions.unwrap_or(SUPPORTED_VERSIONS),
+        versions: config.test_options.versions.unwrap_or(SUPPORTED_VERSIONS),
     }
 }
 
@@ -447,7 +447,7 @@ fn membership_config(
         zone: config.zone.as_deref().map(Arc::from),
         weight: config.weight,
         persisted: settled.state,
-        replication: config.wanted,
+        replication: config.replication,
         auto_join: config.auto_join,
         seeds,
         seed: entropy::word(),
@@ -469,9 +469,9 @@ fn node_config(config: &Config, founding: NewIdentity, guard: watch::Receiver<Gu
         latency_objective: config.latency_objective,
         scrub_interval: config.scrub_interval,
         anti_entropy_interval: config.anti_entropy_interval,
-        repair_order: config.hidden.repair_order,
-        keeps_hints: !config.hidden.has_no_hints,
-        disk_delay: config.hidden.disk_delay.clone(),
+        repair_order: config.test_options.repair_order,
+        keeps_hints: !config.test_options.no_hints,
+        disk_delay: config.test_options.disk_delay.clone(),
         hedge_percent: config.hedge_percent,
         tombstone_grace: config.tombstone_grace,
     }

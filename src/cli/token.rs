@@ -104,7 +104,7 @@ fn append(path: &Path, grant: &Grant) -> io::Result<usize> {
     #[expect(clippy::disallowed_methods, reason = "a note for people")]
     let now = humantime::format_rfc3339_seconds(SystemTime::now());
     // One write, so that a node never reads half a line.
-    file.write_all(format!("{beginning}# {} was added at {now}\n{}", grant.name, acl::line(grant)).as_bytes())?;
+    file.write_all(format!("{beginning}# {} was added at {now}\n{}", grant.name, acl::format_line(grant)).as_bytes())?;
     file.sync_all()?;
     Ok(others.iter().filter(|other| other.name == grant.name).count())
 }

@@ -18,7 +18,7 @@ use crate::limits::{DEFAULT_TIMEOUT, MAX_NODES, MAX_PAGE_KEYS, MAX_TIMEOUT, MAX_
 pub enum ClientRequest {
     /// A request for one key, or for one page of keys.
     Single(Request),
-    /// Up to `BATCH_KEYS_MAX` GETs and PUTs, answered by [`Answer::Batch`] in the same order. A batch is no transaction:
+    /// Up to `MAX_BATCH_KEYS` GETs and PUTs, answered by [`Answer::Batch`] in the same order. A batch is no transaction:
     /// each request succeeds or fails alone.
     Batch(Vec<Request>),
     /// Check that the node responds. Answered by [`Answer::Pong`].

@@ -20,20 +20,20 @@ use super::values::name;
 use crate::secret::{BYTE_ORDER_MARK, read_text};
 
 /// The name of the token from the settings `token` and `token_file`.
-pub(crate) const DEFAULT: &str = "default";
+pub(crate) const DEFAULT_TOKEN_NAME: &str = "default";
 
 /// Most bytes of an ACL file: tens of thousands of tokens.
-const FILE_BYTES_MAX: u64 = 4 * 1_024 * 1_024;
+const MAX_FILE_BYTES: u64 = 4 * 1_024 * 1_024;
 
 /// Bytes of a prefix that must be encoded: those that are syntax here, or in a shell.
-const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'#').add(b'"').add(b'\'').add(b'\\');
+const ESCAPED_BYTES: &AsciiSet = &CONTROLS.add(b' ').add(b'%').add(b'#').add(b'"').add(b'\'').add(b'\\');
 
 /// The prefix of a hash.
-const HASH: &str = "sha256:";
+const HASH_PREFIX: &str = "sha256:";
 
 /// Reads the ACL file at a path. A file without tokens is an error, too: it would admit everybody.
 pub(super) fn read(path: &str) -> Result<Vec<Grant>, String> {
-    let text = read_text(Path::new(path), FILE_BYTES_MAX).map_err(|error| format!("{path}: {error}"))?;
+    let text = read_text(Path::new(path), MAX_FILE_BYTES).map_err(|error| format!("{path}: {error}"))?;
     match parse(&text) {
         Ok(grants) if grants.is_empty() => Err(format!("{path} has no token: add one with `sloop token add`")),
         Ok(grants) => Ok(grants),
@@ -45,7 +45,7 @@ pub(super) fn read(path: &str) -> Result<Vec<Grant>, String> {
 pub(crate) fn parse(text: &str) -> Result<Vec<Grant>, String> {
     let (mut grants, mut lines) = (vec![], BTreeMap::new());
     for (line, text) in (1..).zip(text.trim_start_matches(BYTE_ORDER_MARK).lines()) {
-        let Some(grant) = grant(text).map_err(|reason| format!("line {line}: {reason}"))? else { continue };
+        let Some(grant) = parse_line(text).map_err(|reason| format!("line {line}: {reason}"))? else { continue };
         if let Some(first) = lines.insert(grant.token, line) {
             return Err(format!("line {line}: line {first} has the same token"));
         }
@@ -55,7 +55,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Grant>, String> {
 }
 
 /// Parses a line. Returns `None` if it is blank or a comment.
-fn grant(line: &str) -> Result<Option<Grant>, String> {
+fn parse_line(line: &str) -> Result<Option<Grant>, String> {
     if line.trim_end().contains('\r') {
         return Err("it has a carriage return without a line feed: end lines with LF or CRLF".to_owned());
     }
@@ -66,9 +66,10 @@ fn grant(line: &str) -> Result<Option<Grant>, String> {
         [name, token, rights, prefixes @ ..] => (name, token, rights, prefixes),
         _ => return Err("a line has a name, the hash of a token, and rights".to_owned()),
     };
-    let digits = token.strip_prefix(HASH).ok_or_else(|| format!("a hash begins with {HASH}"))?;
+    let digits = token.strip_prefix(HASH_PREFIX).ok_or_else(|| format!("a hash begins with {HASH_PREFIX}"))?;
     let mut hash = [0; 32];
-    hex::decode_to_slice(digits, &mut hash).map_err(|error| format!("{HASH} needs 64 hexadecimal digits: {error}"))?;
+    hex::decode_to_slice(digits, &mut hash)
+        .map_err(|error| format!("{HASH_PREFIX} needs 64 hexadecimal digits: {error}"))?;
     if TokenHash(hash) == TokenHash::of(b"") {
         return Err("this is the hash of the empty string, which would admit clients without a token".to_owned());
     }
@@ -82,12 +83,12 @@ fn grant(line: &str) -> Result<Option<Grant>, String> {
              a space after it"
         ));
     }
-    let prefixes = prefixes.iter().map(|word| prefix(word)).collect::<Result<_, _>>()?;
+    let prefixes = prefixes.iter().map(|word| parse_prefix(word)).collect::<Result<_, _>>()?;
     Ok(Some(Grant { name: token_name(name)?, token: TokenHash(hash), rights, prefixes }))
 }
 
 /// Decodes a prefix, unless the word was probably meant as something else.
-fn prefix(word: &str) -> Result<Vec<u8>, String> {
+fn parse_prefix(word: &str) -> Result<Vec<u8>, String> {
     let is_invisible = |c: char| c.is_control() || c.is_whitespace() || c == BYTE_ORDER_MARK;
     let problem = if word.contains('#') {
         "contains #: put a space before a comment, or write # as %23"
@@ -99,7 +100,7 @@ fn prefix(word: &str) -> Result<Vec<u8>, String> {
         "looks like the start of a comment: use #, or percent-encode its first character if it is a prefix"
     } else if word == "," || word.trim_matches(',').parse::<Rights>().is_ok() {
         "looks like part of the rights: remove the space, or percent-encode its first character if it is a prefix"
-    } else if word.strip_prefix(HASH).is_some_and(|digits| digits.len() == 64) {
+    } else if word.strip_prefix(HASH_PREFIX).is_some_and(|digits| digits.len() == 64) {
         "looks like the hash of another token: give each token a line of its own"
     } else {
         return Ok(percent_decode_str(word).collect());
@@ -107,11 +108,13 @@ fn prefix(word: &str) -> Result<Vec<u8>, String> {
     Err(format!("the prefix {word:?} {problem}"))
 }
 
-/// Encodes a prefix so that [`prefix`] accepts it.
-fn encode(bytes: &[u8]) -> String {
-    let word = percent_encode(bytes, ENCODED).to_string();
+/// Encodes a prefix so that [`parse_prefix`] accepts it.
+fn encode_prefix(bytes: &[u8]) -> String {
+    let word = percent_encode(bytes, ESCAPED_BYTES).to_string();
     match bytes {
-        [first, rest @ ..] if prefix(&word).is_err() => format!("%{first:02X}{}", percent_encode(rest, ENCODED)),
+        [first, rest @ ..] if parse_prefix(&word).is_err() => {
+            format!("%{first:02X}{}", percent_encode(rest, ESCAPED_BYTES))
+        }
         _ => word,
     }
 }
@@ -119,15 +122,17 @@ fn encode(bytes: &[u8]) -> String {
 /// Checks the name of a token.
 pub(crate) fn token_name(text: &str) -> Result<String, String> {
     match text {
-        ANONYMOUS | NODE | DEFAULT => Err(format!("\"{text}\" is the name of other requests: choose another one")),
+        ANONYMOUS | NODE | DEFAULT_TOKEN_NAME => {
+            Err(format!("\"{text}\" is the name of other requests: choose another one"))
+        }
         _ => name(text),
     }
 }
 
 /// Writes a line of the file.
-pub(crate) fn line(grant: &Grant) -> String {
-    let prefixes: String = grant.prefixes.iter().map(|prefix| format!(" {}", encode(prefix))).collect();
-    format!("{} {HASH}{} {}{prefixes}\n", grant.name, hex::encode(grant.token.0), grant.rights)
+pub(crate) fn format_line(grant: &Grant) -> String {
+    let prefixes: String = grant.prefixes.iter().map(|prefix| format!(" {}", encode_prefix(prefix))).collect();
+    format!("{} {HASH_PREFIX}{} {}{prefixes}\n", grant.name, hex::encode(grant.token.0), grant.rights)
 }
 
 #[cfg(test)]
@@ -135,18 +140,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_read_as_it_was_written() {
+    fn line_round_trips() {
         let grant = Grant {
             name: "shop".to_owned(),
             token: TokenHash::of(b"secret"),
             rights: Rights::of(&[Right::Read, Right::Write]),
             prefixes: vec![b"cart:".to_vec(), b"a b%#\xff\n".to_vec()],
         };
-        let line = line(&grant);
+        let line = format_line(&grant);
         let hash = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
         assert_eq!(line, format!("shop sha256:{hash} read,write cart: a%20b%25%23%FF%0A\n"));
         let all = Grant { token: TokenHash::of(b"other"), prefixes: vec![], ..grant.clone() };
-        let text = format!("# a comment\n\n{line}  {}", super::line(&all));
+        let text = format!("# a comment\n\n{line}  {}", super::format_line(&all));
         assert_eq!(parse(&text), Ok(vec![grant, all]));
     }
 
@@ -168,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn words_that_would_widen_access_by_mistake_are_rejected() {
+    fn rejects_words_that_accidentally_widen_access() {
         let joined = format!(" cart:ops sha256:{} admin", "1".repeat(64));
         for (rest, why) in [
             (" tenant#1", "contains #"),
@@ -190,20 +195,20 @@ mod tests {
             let refused = prefixes(rest).unwrap_err();
             assert!(refused.starts_with("line 1: ") && refused.contains(why), "{rest:?}: {refused}");
         }
-        let empty = format!("a {HASH}{} read", hex::encode(TokenHash::of(b"").0));
+        let empty = format!("a {HASH_PREFIX}{} read", hex::encode(TokenHash::of(b"").0));
         assert!(parse(&empty).unwrap_err().contains("without a token"));
     }
 
     #[test]
-    fn every_prefix_can_be_written() {
-        let hash = format!("{HASH}{}", "1".repeat(64));
+    fn special_prefixes_round_trip() {
+        let hash = format!("{HASH_PREFIX}{}", "1".repeat(64));
         for text in ["#tag:", "tenant#1", "\"a b\"", "a\\", "a\u{a0}", "//", ";", "--", "write", ",", "%41", &hash] {
-            assert_eq!(prefixes(&format!(" {}", encode(text.as_bytes()))).unwrap(), [text]);
+            assert_eq!(prefixes(&format!(" {}", encode_prefix(text.as_bytes()))).unwrap(), [text]);
         }
     }
 
     #[test]
-    fn a_mistake_is_reported_with_its_line() {
+    fn errors_include_line_number() {
         let hash = format!("sha256:{}", "0".repeat(64));
         for (text, why) in [
             ("\nshop\n".to_owned(), "line 2: a line has a name"),

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 /// Files with the memory limit of a group, in versions 2 and 1. Above `memory.high` the kernel throttles the process
 /// until it hardly runs.
-const LIMITS: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
+const LIMIT_FILES: [&str; 3] = ["memory.max", "memory.high", "memory.limit_in_bytes"];
 
 /// The lowest memory limit around this process, in bytes; `None` without a limit.
 pub(super) fn memory_limit() -> Option<u64> {
@@ -17,31 +17,31 @@ pub(super) fn memory_limit() -> Option<u64> {
 }
 
 fn lowest_limit(groups: &str, mounts: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let around = groups.lines().filter_map(Group::read).flat_map(|group| group.folders(mounts));
-    let limits = around.flat_map(|folder| LIMITS.map(|name| read(&folder.join(name))?.trim().parse().ok()));
+    let around = groups.lines().filter_map(Cgroup::parse).flat_map(|group| group.directories(mounts));
+    let limits = around.flat_map(|folder| LIMIT_FILES.map(|name| read(&folder.join(name))?.trim().parse().ok()));
     limits.flatten().min()
 }
 
 /// The control group of a process in one hierarchy.
-struct Group<'a> {
+struct Cgroup<'a> {
     /// Version 1 has a hierarchy for each resource, and this is the one for memory. Version 2 has one hierarchy for
     /// everything.
     is_version_1: bool,
     path: &'a Path,
 }
 
-impl Group<'_> {
+impl Cgroup<'_> {
     /// Reads a line such as `0::/system.slice/sloop.service` or `4:memory:/docker/cafe`.
-    fn read(line: &str) -> Option<Group<'_>> {
+    fn parse(line: &str) -> Option<Cgroup<'_>> {
         let mut parts = line.splitn(3, ':').skip(1);
         let (controllers, path) = (parts.next()?, parts.next()?);
         let is_version_1 = controllers.split(',').any(|controller| controller == "memory");
-        (is_version_1 || controllers.is_empty()).then_some(Group { is_version_1, path: Path::new(path) })
+        (is_version_1 || controllers.is_empty()).then_some(Cgroup { is_version_1, path: Path::new(path) })
     }
 
     /// The directories of the group and its ancestors, as far as this process sees them.
-    fn folders(&self, mounts: &str) -> Vec<PathBuf> {
-        let Some((root, mounted)) = mounts.lines().find_map(|line| self.mount(line)) else {
+    fn directories(&self, mounts: &str) -> Vec<PathBuf> {
+        let Some((root, mounted)) = mounts.lines().find_map(|line| self.parse_mount(line)) else {
             return Vec::new();
         };
         // A container may see its own group as the root.
@@ -50,7 +50,7 @@ impl Group<'_> {
     }
 
     /// The mount point of the hierarchy, and the group at its root, if this line of `mountinfo` describes it.
-    fn mount<'a>(&self, line: &'a str) -> Option<(&'a str, &'a str)> {
+    fn parse_mount<'a>(&self, line: &'a str) -> Option<(&'a str, &'a str)> {
         let (mount, system) = line.split_once(" - ")?;
         let mut system = system.split(' ');
         let is_ours = match system.next()? {
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_of_a_systemd_unit_is_found_and_that_of_a_slice_around_it() {
+    fn finds_limit_of_systemd_unit_or_slice() {
         let unit = "/sys/fs/cgroup/system.slice/sloop.service/memory.max";
         let groups = "0::/system.slice/sloop.service\n";
         assert_eq!(limit(groups, VERSION_2, &[(unit, "268435456\n")]), Some(256 << 20));
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_of_a_container_is_found_with_and_without_a_view_of_its_own() {
+    fn finds_container_limit_with_or_without_namespace() {
         let own = [("/sys/fs/cgroup/memory.max", "1000")];
         assert_eq!(limit("0::/\n", VERSION_2, &own), Some(1_000));
 
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn both_versions_are_followed_where_both_are_mounted() {
+    fn checks_both_versions_in_hybrid_hierarchy() {
         let groups = "4:memory:/a/b\n0::/c\n";
         let mounts = "41 32 0:34 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n\
                       42 32 0:35 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw";

@@ -13,7 +13,7 @@ use sloop_runtime::io::IoBackend;
 use sloop_tls::{TlsConfig, TlsFiles};
 use sloop_wire::handshake::VersionRange;
 
-use super::snapshot::Snapshot;
+use super::snapshot::FileSnapshot;
 use crate::secret::Token;
 
 /// The configuration of a node. `SETTINGS` explains the fields without a comment.
@@ -31,7 +31,7 @@ pub(crate) struct Config {
     pub(crate) zone: Option<String>,
     pub(crate) weight: Option<u32>,
     /// Copies and quorums of a cluster that the node founds.
-    pub(crate) wanted: ReplicationConfig,
+    pub(crate) replication: ReplicationConfig,
     pub(crate) cluster_secret: Option<Token>,
     pub(crate) accepted_secret: Option<Token>,
     pub(crate) auto_join: bool,
@@ -56,7 +56,7 @@ pub(crate) struct Config {
     /// The tokens in this file.
     pub(crate) acl: Vec<Grant>,
     /// The files with secrets, tokens and certificates, as they were just before they were read.
-    pub(crate) files: Snapshot,
+    pub(crate) watched_files: FileSnapshot,
     pub(crate) insecure: bool,
     pub(crate) experiments: bool,
     pub(crate) max_connections: u32,
@@ -66,7 +66,7 @@ pub(crate) struct Config {
     pub(crate) drain_period: Duration,
     pub(crate) log_format: LogFormat,
     pub(crate) log_level: String,
-    pub(crate) hidden: Hidden,
+    pub(crate) test_options: TestOptions,
     /// The origin of each setting that was given. The others have their defaults.
     pub(crate) origins: BTreeMap<&'static str, Origin>,
     /// Probable mistakes, for the log.
@@ -75,9 +75,9 @@ pub(crate) struct Config {
 
 /// Options of `sloop serve` for experiments and tests. They are no settings, and are not shown.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Hidden {
+pub(crate) struct TestOptions {
     /// `--no-hints`: the node stores only hints that count towards W, and no others.
-    pub(crate) has_no_hints: bool,
+    pub(crate) no_hints: bool,
     /// `--fifo-repairs` changes the order of repairs, for comparisons.
     pub(crate) repair_order: RepairOrder,
     /// `--disk-delay`: a file with the milliseconds that each write to the log takes longer.
@@ -104,7 +104,7 @@ pub(crate) enum Origin {
 
 impl Origin {
     /// A higher rank overrides a lower one.
-    pub(super) fn rank(&self) -> u8 {
+    pub(super) fn precedence(&self) -> u8 {
         match self {
             Origin::Default => 0,
             Origin::File { .. } => 1,

@@ -6,9 +6,9 @@ use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand, print_subcommands};
 use sloop_protocol::repair::RepairOrder;
 use sloop_wire::handshake::{SUPPORTED_VERSIONS, TEST_VERSION, VersionRange};
 
-use super::effective::{Config, Hidden};
-use super::layers::{Layers, nearest};
-use super::machine::Machine;
+use super::effective::{Config, TestOptions};
+use super::host::Host;
+use super::layers::{Layers, closest_setting};
 use super::settings::{SETTINGS, Setting, Value};
 use crate::command::Failed;
 
@@ -19,11 +19,11 @@ const ABOUT: &str = "Run a node. You can set each option in a file (data_dir = \
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Serve {
     file: Option<PathBuf>,
-    given: Vec<(&'static str, String)>,
+    flags: Vec<(&'static str, String)>,
     /// Whether the node stops when its standard input ends, as after SIGTERM. `sloop dev` keeps the other end open, so
     /// its nodes always end with it. This is not a setting, and is not shown.
-    pub(crate) ends_with_stdin: bool,
-    hidden: Hidden,
+    pub(crate) exit_on_stdin_eof: bool,
+    test_options: TestOptions,
 }
 
 impl FromArgs for Serve {
@@ -35,18 +35,20 @@ impl FromArgs for Serve {
             match word {
                 "--help" | "help" => return Err(EarlyExit { output: help(name), status: Ok(()) }),
                 "--config" => serve.file = Some(value()?.into()),
-                "--end-with-stdin" => serve.ends_with_stdin = true,
-                "--protocol" if cfg!(debug_assertions) => serve.hidden.versions = Some(versions(&value()?)?),
-                "--no-hints" => serve.hidden.has_no_hints = true,
-                "--disk-delay" => serve.hidden.disk_delay = Some(value()?.into()),
-                "--fifo-repairs" => serve.hidden.repair_order = RepairOrder::Fifo,
+                "--end-with-stdin" => serve.exit_on_stdin_eof = true,
+                "--protocol" if cfg!(debug_assertions) => {
+                    serve.test_options.versions = Some(parse_versions(&value()?)?)
+                }
+                "--no-hints" => serve.test_options.no_hints = true,
+                "--disk-delay" => serve.test_options.disk_delay = Some(value()?.into()),
+                "--fifo-repairs" => serve.test_options.repair_order = RepairOrder::Fifo,
                 _ => {
-                    let (setting, flag) = named(word)?;
+                    let (setting, flag) = parse_option(word)?;
                     let text = flag.map_or_else(value, |is_on| Ok(is_on.to_string()))?;
-                    if serve.given.iter().any(|(given, _)| *given == setting.name) {
+                    if serve.flags.iter().any(|(given, _)| *given == setting.name) {
                         return Err(format!("{} is given twice\n", setting.name).into());
                     }
-                    serve.given.push((setting.name, text));
+                    serve.flags.push((setting.name, text));
                 }
             }
         }
@@ -59,7 +61,7 @@ impl SubCommand for Serve {
 }
 
 /// Reads versions such as `1-2`.
-fn versions(text: &str) -> Result<VersionRange, String> {
+fn parse_versions(text: &str) -> Result<VersionRange, String> {
     let versions = text
         .split_once('-')
         .and_then(|(min, max)| Some(VersionRange { min: min.parse().ok()?, max: max.parse().ok()? }));
@@ -68,7 +70,7 @@ fn versions(text: &str) -> Result<VersionRange, String> {
 }
 
 /// The setting that an option names, and its value if the option is a flag.
-fn named(option: &str) -> Result<(&'static Setting, Option<bool>), String> {
+fn parse_option(option: &str) -> Result<(&'static Setting, Option<bool>), String> {
     let name = option.strip_prefix("--").unwrap_or_default().replace('-', "_");
     let is_flag = |setting: &&Setting| matches!(setting.value, Value::Flag(_));
     if let Some(setting) = Setting::named(&name) {
@@ -76,12 +78,12 @@ fn named(option: &str) -> Result<(&'static Setting, Option<bool>), String> {
     }
     match name.strip_prefix("no_").and_then(Setting::named).filter(is_flag) {
         Some(setting) => Ok((setting, Some(false))),
-        None => Err(format!("unknown option {option}: did you mean --{}?\n", nearest(&name).replace('_', "-"))),
+        None => Err(format!("unknown option {option}: did you mean --{}?\n", closest_setting(&name).replace('_', "-"))),
     }
 }
 
 fn help(name: &[&str]) -> String {
-    let all = SETTINGS.iter().map(|setting| (setting.option(), setting.about));
+    let all = SETTINGS.iter().map(|setting| (setting.option(), setting.help));
     let file = ("--config".to_owned(), "a TOML file with settings (SLOOP_CONFIG, or none)");
     // argh needs static text. This process ends after it has printed the help.
     let row = |(name, description): (String, _)| CommandInfo { name: name.leak(), short: &'\0', description };
@@ -98,7 +100,7 @@ impl Serve {
     /// Computes the configuration.
     pub(crate) fn config(self) -> Result<Config, Failed> {
         let mut layers = Layers::load(self.file)?;
-        self.given.into_iter().for_each(|(setting, text)| layers.flag(setting, text));
-        Ok(Config { hidden: self.hidden, ..Config::resolve(&layers, &Machine::detect())? })
+        self.flags.into_iter().for_each(|(setting, text)| layers.add_flag(setting, text));
+        Ok(Config { test_options: self.test_options, ..Config::resolve(&layers, &Host::detect())? })
     }
 }

@@ -12,28 +12,28 @@ use crate::command::Failed;
 use crate::secret::read_text;
 
 /// The largest configuration file, in bytes: a thousand times what one needs.
-const FILE_BYTES_MAX: u64 = 1_024 * 1_024;
+const MAX_FILE_BYTES: u64 = 1_024 * 1_024;
 
 /// The prefix of all environment variables that are settings.
 const VARIABLE_PREFIX: &str = "SLOOP_";
 
 /// Variables with the prefix that are not settings of a node. Client commands, tests and this module read them.
-const VARIABLES_OF_OTHERS: [&str; 3] = ["SLOOP_ADDR", "SLOOP_HTTP_ADDR", "SLOOP_CONFIG"];
+const NON_SETTING_VARIABLES: [&str; 3] = ["SLOOP_ADDR", "SLOOP_HTTP_ADDR", "SLOOP_CONFIG"];
 
 /// Settings whose value is a list: text with commas, or an array in the file.
-const LISTS: [&str; 2] = ["join", "log_level"];
+const LIST_SETTINGS: [&str; 2] = ["join", "log_level"];
 
 /// All given settings. Stronger layers override weaker ones.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Layers {
-    pub(super) given: BTreeMap<&'static str, Given>,
+    pub(super) settings: BTreeMap<&'static str, RawSetting>,
     /// Probable mistakes.
     pub(super) warnings: Vec<String>,
 }
 
 /// A value as text, and its origin.
 #[derive(Clone, Debug)]
-pub(crate) struct Given {
+pub(crate) struct RawSetting {
     pub(crate) text: String,
     pub(super) origin: Origin,
 }
@@ -43,12 +43,12 @@ impl Layers {
     pub(crate) fn load(file: Option<PathBuf>) -> Result<Layers, Failed> {
         let mut layers = Layers::default();
         if let Some(path) = file.or_else(|| std::env::var_os("SLOOP_CONFIG").map(PathBuf::from)) {
-            layers.file(&path)?;
+            layers.add_file(&path)?;
         }
         for (name, value) in std::env::vars_os() {
             let name = name.to_string_lossy().into_owned();
             match value.into_string() {
-                Ok(text) => layers.environment([(name, text)]),
+                Ok(text) => layers.add_environment([(name, text)]),
                 // Ignoring a token of random bytes would leave the node open.
                 Err(_) if name.starts_with(VARIABLE_PREFIX) => {
                     return Err(Failed::wrong_use(format!("{name} holds binary data, not UTF-8 text")));
@@ -59,14 +59,14 @@ impl Layers {
         Ok(layers)
     }
 
-    pub(super) fn file(&mut self, path: &Path) -> Result<(), Failed> {
-        let text = read_text(path, FILE_BYTES_MAX)
+    pub(super) fn add_file(&mut self, path: &Path) -> Result<(), Failed> {
+        let text = read_text(path, MAX_FILE_BYTES)
             .map_err(|error| Failed::wrong_use(format!("{}: {error}", path.display())))?;
-        self.toml(path, &text)
+        self.add_toml(path, &text)
     }
 
     /// Reads the text of a configuration file. Fails if it is not TOML, or has an unknown setting.
-    pub(super) fn toml(&mut self, path: &Path, text: &str) -> Result<(), Failed> {
+    pub(super) fn add_toml(&mut self, path: &Path, text: &str) -> Result<(), Failed> {
         let origin = |at: usize| Origin::File { path: path.to_owned(), line: 1 + text[..at].matches('\n').count() };
         let table = DeTable::parse(text).map_err(|error| {
             let origin = origin(error.span().map_or(0, |span| span.start));
@@ -75,67 +75,67 @@ impl Layers {
         for (key, value) in table.get_ref() {
             let (name, origin) = (key.get_ref(), origin(key.span().start));
             let Some(Setting { name: setting, .. }) = Setting::named(name) else {
-                let nearest = nearest(name);
+                let nearest = closest_setting(name);
                 let reason = format!("unknown setting \"{name}\": did you mean \"{nearest}\"?");
                 return Err(Failed::wrong_use(format!("{origin}: {reason}")));
             };
-            let text = plain(value.get_ref(), LISTS.contains(setting))
+            let text = toml_to_text(value.get_ref(), LIST_SETTINGS.contains(setting))
                 .map_err(|reason| Failed::wrong_use(format!("{setting}: {reason} ({origin})")))?;
-            self.give(setting, text, origin);
+            self.set(setting, text, origin);
         }
         Ok(())
     }
 
     /// Reads environment variables. An unknown variable with our prefix causes only a warning, because programs share
     /// the environment.
-    pub(crate) fn environment(&mut self, variables: impl IntoIterator<Item = (String, String)>) {
+    pub(crate) fn add_environment(&mut self, variables: impl IntoIterator<Item = (String, String)>) {
         for (variable, text) in variables {
             let Some(name) = variable.strip_prefix(VARIABLE_PREFIX).map(str::to_ascii_lowercase) else {
                 continue;
             };
             match Setting::named(&name) {
-                Some(Setting { name: setting, .. }) => self.give(setting, text, Origin::Environment { variable }),
-                None if VARIABLES_OF_OTHERS.contains(&variable.as_str()) || is_of_kubernetes(&name, &text) => {}
+                Some(Setting { name: setting, .. }) => self.set(setting, text, Origin::Environment { variable }),
+                None if NON_SETTING_VARIABLES.contains(&variable.as_str()) || is_kubernetes_variable(&name, &text) => {}
                 None => self.warnings.push(format!(
                     "the environment variable {variable} is no setting: did you mean {VARIABLE_PREFIX}{}?",
-                    nearest(&name).to_ascii_uppercase()
+                    closest_setting(&name).to_ascii_uppercase()
                 )),
             }
         }
     }
 
     /// Adds an option of the command line, which must be a setting.
-    pub(crate) fn flag(&mut self, setting: &'static str, text: String) {
+    pub(crate) fn add_flag(&mut self, setting: &'static str, text: String) {
         let known = Setting::named(setting).expect("a setting");
-        self.give(known.name, text, Origin::Flag { flag: known.option() });
+        self.set(known.name, text, Origin::Flag { flag: known.option() });
     }
 
     /// The given value of a setting.
-    pub(crate) fn get(&self, setting: &str) -> Option<&Given> {
-        self.given.get(setting)
+    pub(crate) fn get(&self, setting: &str) -> Option<&RawSetting> {
+        self.settings.get(setting)
     }
 
     /// Parses the given value of a setting.
-    pub(super) fn read<T>(
+    pub(super) fn parse<T>(
         &self,
         setting: &'static str,
         read: impl FnOnce(&str) -> Result<T, String>,
     ) -> Result<Option<T>, Failed> {
         let value = self.get(setting).map(|given| read(&given.text)).transpose();
-        value.map_err(|reason| self.unusable(setting, &reason))
+        value.map_err(|reason| self.invalid(setting, &reason))
     }
 
     /// The error for a value that cannot be used.
-    pub(super) fn unusable(&self, setting: &str, reason: &str) -> Failed {
+    pub(super) fn invalid(&self, setting: &str, reason: &str) -> Failed {
         let origin = self.get(setting).map_or(&Origin::Default, |given| &given.origin);
         Failed::wrong_use(format!("{setting}: {reason} ({origin})"))
     }
 
-    fn give(&mut self, setting: &'static str, text: String, origin: Origin) {
-        match self.given.get(setting) {
-            Some(stronger) if stronger.origin.rank() > origin.rank() => {}
+    fn set(&mut self, setting: &'static str, text: String, origin: Origin) {
+        match self.settings.get(setting) {
+            Some(stronger) if stronger.origin.precedence() > origin.precedence() => {}
             _ => {
-                self.given.insert(setting, Given { text, origin });
+                self.settings.insert(setting, RawSetting { text, origin });
             }
         }
     }
@@ -143,7 +143,7 @@ impl Layers {
 
 /// Whether Kubernetes has set the variable. It tells all containers of a namespace the address of a service called
 /// `sloop`: `SLOOP_SERVICE_HOST`, `SLOOP_PORT_7600_TCP_ADDR`, `SLOOP_PORT=tcp://10.0.0.11:7600`.
-fn is_of_kubernetes(name: &str, text: &str) -> bool {
+fn is_kubernetes_variable(name: &str, text: &str) -> bool {
     let words: Vec<&str> = name.split('_').collect();
     let is_of_service = |pair: &[&str]| match pair {
         ["service", "host" | "port"] => true,
@@ -154,7 +154,7 @@ fn is_of_kubernetes(name: &str, text: &str) -> bool {
 }
 
 /// Converts a TOML value to the text that an option would have. The items of a list are separated by commas.
-fn plain(value: &DeValue<'_>, is_list: bool) -> Result<String, String> {
+fn toml_to_text(value: &DeValue<'_>, is_list: bool) -> Result<String, String> {
     match value {
         DeValue::String(text) => Ok(text.to_string()),
         DeValue::Integer(number) => Ok(number.to_string()),
@@ -171,6 +171,6 @@ fn plain(value: &DeValue<'_>, is_list: bool) -> Result<String, String> {
 }
 
 /// The setting with the most similar name.
-pub(super) fn nearest(name: &str) -> &'static str {
+pub(super) fn closest_setting(name: &str) -> &'static str {
     job::nearest(name, SETTINGS.iter().map(|setting| setting.name)).expect("there are settings")
 }

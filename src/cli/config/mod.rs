@@ -10,7 +10,7 @@ mod cgroup;
 mod snapshot;
 mod effective;
 mod values;
-mod machine;
+mod host;
 mod settings;
 mod layers;
 mod resolve;
@@ -24,10 +24,10 @@ use argh::FromArgs;
 
 pub(crate) use self::effective::{Config, LogFormat};
 pub(crate) use self::flags::Serve;
+pub(crate) use self::host::{Host, try_claim_cpus};
 pub(crate) use self::layers::Layers;
-pub(crate) use self::machine::{Machine, take_cpus};
 pub(crate) use self::settings::Setting;
-pub(crate) use self::snapshot::Snapshot;
+pub(crate) use self::snapshot::FileSnapshot;
 use super::command::{CommandOutput, Failed};
 
 /// Check and show the configuration of a node.
@@ -35,12 +35,12 @@ use super::command::{CommandOutput, Failed};
 #[argh(subcommand, name = "config")]
 pub(crate) struct Command {
     #[argh(subcommand)]
-    what: What,
+    subcommand: Subcommand,
 }
 
 #[derive(FromArgs, Debug)]
 #[argh(subcommand)]
-enum What {
+enum Subcommand {
     Check(Check),
     Show(Show),
 }
@@ -65,15 +65,15 @@ struct Show {
 
 impl Command {
     pub(crate) fn run(self) -> Result<CommandOutput, Failed> {
-        let config = |file| Config::resolve(&Layers::load(file)?, &Machine::detect());
-        match self.what {
-            What::Check(Check { config: file }) => Ok(checked(&config(file)?)),
-            What::Show(Show { config: file }) => Ok(shown(&config(file)?)),
+        let config = |file| Config::resolve(&Layers::load(file)?, &Host::detect());
+        match self.subcommand {
+            Subcommand::Check(Check { config: file }) => Ok(render_check(&config(file)?)),
+            Subcommand::Show(Show { config: file }) => Ok(render(&config(file)?)),
         }
     }
 }
 
-fn checked(config: &Config) -> CommandOutput {
+fn render_check(config: &Config) -> CommandOutput {
     let mut output = CommandOutput::default();
     config.warnings.iter().for_each(|warning| output.line(&format!("warning: {warning}")));
     if let Some(warning) = config.tls.server.as_ref().and_then(|identity| identity.warning()) {
@@ -84,9 +84,9 @@ fn checked(config: &Config) -> CommandOutput {
 }
 
 /// Formats the configuration as a valid file, with an explanation of each setting.
-fn shown(config: &Config) -> CommandOutput {
+fn render(config: &Config) -> CommandOutput {
     let mut output = CommandOutput::default();
-    for (Setting { name, about, .. }, value, origin) in config.shown() {
+    for (Setting { name, help: about, .. }, value, origin) in config.effective_settings() {
         output.line(&format!("# {about}"));
         match value {
             Some(value) => output.line(&format!("{:<40} # {origin}", format!("{name} = {value}"))),

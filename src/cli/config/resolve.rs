@@ -17,92 +17,94 @@ use sloop_tls::{ServerTls, TlsConfig, TlsFiles};
 use sloop_wire::limits::{MAX_REPLICATION_FACTOR, MAX_WEIGHT};
 
 use super::acl;
-use super::effective::{Config, Hidden, LogFormat, Origin};
+use super::effective::{Config, LogFormat, Origin, TestOptions};
+use super::host::Host;
 use super::layers::Layers;
-use super::machine::Machine;
-use super::snapshot::Snapshot;
+use super::snapshot::FileSnapshot;
 use super::values::{
-    addresses, bytes_shown, host_and_port, io_backend, log_format, log_level, memory, name, own_address, path, rate,
-    time, time_or_never, time_or_zero, whole, yes_or_no, zone,
+    addresses, boolean, byte_size, duration, duration_or_never, duration_or_zero, format_bytes, host_and_port, integer,
+    io_backend, listen_address, log_format, log_level, name, path, rate, zone,
 };
 use crate::command::Failed;
 use crate::secret::{GENERATE, Token, secret, secret_in};
 
 /// What to do about a missing certificate.
-const INIT: &str = "`sloop tls init` makes all files";
+const TLS_INIT_ADVICE: &str = "`sloop tls init` makes all files";
 
 /// The default memory limit, unless the cores need more.
-const MEMORY_DEFAULT_MAX: u64 = 2 << 30;
+const MAX_DEFAULT_MEMORY: u64 = 2 << 30;
 
 /// Settings that name a file which a running node watches.
-const WATCHED: [&str; 7] =
+const WATCHED_SETTINGS: [&str; 7] =
     ["token_file", "acl_file", "cluster_secret_file", "accepted_secret_file", "tls_cert", "tls_key", "tls_ca"];
 
 /// Minimum length of the cluster secret of a node that other machines can reach.
-const SECRET_CHARS_MIN: usize = 16;
+const MIN_SECRET_CHARS: usize = 16;
 
 /// Minimum number of different characters in such a secret. It rules out padding, not every guessable secret.
-const SECRET_DISTINCT_CHARS_MIN: usize = 5;
+const MIN_SECRET_DISTINCT_CHARS: usize = 5;
 
 impl Config {
     /// Parses all layers, and fills in the defaults. Fails if a value is invalid, or if a listener would be open to
     /// everybody.
-    pub(crate) fn resolve(layers: &Layers, machine: &Machine) -> Result<Config, Failed> {
+    pub(crate) fn resolve(layers: &Layers, machine: &Host) -> Result<Config, Failed> {
         // Missing values follow from the given ones: less memory means fewer cores, and more cores mean more memory.
-        let memory = layers.read("memory", memory)?;
+        let memory = layers.parse("memory", byte_size)?;
         let room = memory.unwrap_or(machine.memory / 2) / CORE_BYTES_MIN;
-        let cores = layers.read("cores", |text| whole(text, 1..=1_024))?;
+        let cores = layers.parse("cores", |text| integer(text, 1..=1_024))?;
         let cores = cores.unwrap_or_else(|| u16::try_from(room).unwrap_or(u16::MAX).clamp(1, machine.cores));
         let least = CORE_BYTES_MIN * u64::from(cores);
-        let memory = memory.unwrap_or((machine.memory / 2).min(MEMORY_DEFAULT_MAX.max(2 * least)).max(least));
-        let files = Snapshot::of(WATCHED.iter().filter_map(|name| Some(PathBuf::from(&layers.get(name)?.text))));
+        let memory = memory.unwrap_or((machine.memory / 2).min(MAX_DEFAULT_MEMORY.max(2 * least)).max(least));
+        let files = FileSnapshot::capture(
+            WATCHED_SETTINGS.iter().filter_map(|name| Some(PathBuf::from(&layers.get(name)?.text))),
+        );
         let tls_files = tls_files(layers)?;
         let mut config = Config {
-            name: layers.read("name", name)?.unwrap_or_else(|| machine.name()),
-            data_dir: layers.read("data_dir", path)?.unwrap_or_else(|| "./sloop-data".into()),
-            listen: layers.read("listen", own_address)?.unwrap_or(([127, 0, 0, 1], 7600).into()),
-            http: layers.read("http", own_address)?.unwrap_or(([127, 0, 0, 1], 7601).into()),
+            name: layers.parse("name", name)?.unwrap_or_else(|| machine.default_node_name()),
+            data_dir: layers.parse("data_dir", path)?.unwrap_or_else(|| "./sloop-data".into()),
+            listen: layers.parse("listen", listen_address)?.unwrap_or(([127, 0, 0, 1], 7600).into()),
+            http: layers.parse("http", listen_address)?.unwrap_or(([127, 0, 0, 1], 7601).into()),
             hosts: hosts(layers, machine),
-            advertise: layers.read("advertise", host_and_port)?,
-            join: layers.read("join", addresses)?.unwrap_or_default(),
-            found: layers.read("found", yes_or_no)?.unwrap_or(false),
-            zone: layers.read("zone", zone)?,
-            weight: layers.read("weight", |text| whole(text, 1..=MAX_WEIGHT))?,
-            wanted: wanted(layers)?,
-            cluster_secret: secret_of(layers, "cluster_secret", "cluster_secret_file")?,
-            accepted_secret: secret_of(layers, "accepted_secret", "accepted_secret_file")?,
-            auto_join: layers.read("auto_join", yes_or_no)?.unwrap_or(false),
-            background_rate: layers.read("background_rate", rate)?.unwrap_or(BACKGROUND_BYTES_PER_SECOND),
-            latency_objective: layers.read("latency_objective", time)?.unwrap_or(LATENCY_OBJECTIVE),
-            scrub_interval: layers.read("scrub_interval", time_or_never)?.unwrap_or(Some(SCRUB_INTERVAL)),
-            anti_entropy_interval: layers.read("anti_entropy_interval", time)?.unwrap_or(ANTI_ENTROPY_INTERVAL),
-            hedge_percent: layers.read("hedge_percent", |text| whole(text, 0..=100))?.unwrap_or(HEDGE_PERCENT),
-            tombstone_grace: layers.read("tombstone_grace", time)?.unwrap_or(TOMBSTONE_GRACE),
+            advertise: layers.parse("advertise", host_and_port)?,
+            join: layers.parse("join", addresses)?.unwrap_or_default(),
+            found: layers.parse("found", boolean)?.unwrap_or(false),
+            zone: layers.parse("zone", zone)?,
+            weight: layers.parse("weight", |text| integer(text, 1..=MAX_WEIGHT))?,
+            replication: replication(layers)?,
+            cluster_secret: resolve_secret(layers, "cluster_secret", "cluster_secret_file")?,
+            accepted_secret: resolve_secret(layers, "accepted_secret", "accepted_secret_file")?,
+            auto_join: layers.parse("auto_join", boolean)?.unwrap_or(false),
+            background_rate: layers.parse("background_rate", rate)?.unwrap_or(BACKGROUND_BYTES_PER_SECOND),
+            latency_objective: layers.parse("latency_objective", duration)?.unwrap_or(LATENCY_OBJECTIVE),
+            scrub_interval: layers.parse("scrub_interval", duration_or_never)?.unwrap_or(Some(SCRUB_INTERVAL)),
+            anti_entropy_interval: layers.parse("anti_entropy_interval", duration)?.unwrap_or(ANTI_ENTROPY_INTERVAL),
+            hedge_percent: layers.parse("hedge_percent", |text| integer(text, 0..=100))?.unwrap_or(HEDGE_PERCENT),
+            tombstone_grace: layers.parse("tombstone_grace", duration)?.unwrap_or(TOMBSTONE_GRACE),
             cores,
             // If other processes share the CPUs, the scheduler must be free to move a core.
-            pin: layers.read("pin", yes_or_no)?.unwrap_or([cores, machine.cores] == [machine.cpus; 2]),
-            io_backend: layers.read("io_backend", io_backend)?.flatten(),
+            pin: layers.parse("pin", boolean)?.unwrap_or([cores, machine.cores] == [machine.cpus; 2]),
+            io_backend: layers.parse("io_backend", io_backend)?.flatten(),
             memory,
-            token: secret_of(layers, "token", "token_file")?,
+            token: resolve_secret(layers, "token", "token_file")?,
             tls: tls(layers, tls_files.as_ref())?,
             tls_files,
-            acl_file: layers.read("acl_file", path)?,
-            acl: layers.read("acl_file", acl::read)?.unwrap_or_default(),
-            files,
-            insecure: layers.read("insecure", yes_or_no)?.unwrap_or(false),
-            experiments: layers.read("experiments", yes_or_no)?.unwrap_or(false),
-            max_connections: layers.read("max_connections", |text| whole(text, 1..=65_536))?.unwrap_or(4_096),
-            idle_timeout: layers.read("idle_timeout", time)?.unwrap_or(Duration::from_secs(600)),
+            acl_file: layers.parse("acl_file", path)?,
+            acl: layers.parse("acl_file", acl::read)?.unwrap_or_default(),
+            watched_files: files,
+            insecure: layers.parse("insecure", boolean)?.unwrap_or(false),
+            experiments: layers.parse("experiments", boolean)?.unwrap_or(false),
+            max_connections: layers.parse("max_connections", |text| integer(text, 1..=65_536))?.unwrap_or(4_096),
+            idle_timeout: layers.parse("idle_timeout", duration)?.unwrap_or(Duration::from_secs(600)),
             // Load balancers keep idle connections for 60 s. If the node closed a connection first, the next request on
             // it would be lost.
-            http_idle_timeout: layers.read("http_idle_timeout", time)?.unwrap_or(Duration::from_secs(75)),
+            http_idle_timeout: layers.parse("http_idle_timeout", duration)?.unwrap_or(Duration::from_secs(75)),
             // A load balancer that checks every second and needs three failures takes up to 3 s to notice. Docker
             // kills a container after 10 s.
-            drain_period: layers.read("drain_period", time_or_zero)?.unwrap_or(Duration::from_secs(5)),
-            log_format: layers.read("log_format", log_format)?.unwrap_or(LogFormat::Text),
-            log_level: layers.read("log_level", log_level)?.unwrap_or_else(|| "info".to_owned()),
-            hidden: Hidden::default(),
-            origins: layers.given.iter().map(|(setting, given)| (*setting, given.origin.clone())).collect(),
+            drain_period: layers.parse("drain_period", duration_or_zero)?.unwrap_or(Duration::from_secs(5)),
+            log_format: layers.parse("log_format", log_format)?.unwrap_or(LogFormat::Text),
+            log_level: layers.parse("log_level", log_level)?.unwrap_or_else(|| "info".to_owned()),
+            test_options: TestOptions::default(),
+            origins: layers.settings.iter().map(|(setting, given)| (*setting, given.origin.clone())).collect(),
             warnings: layers.warnings.clone(),
         };
         config.check_join_or_found(layers)?;
@@ -126,28 +128,28 @@ impl Config {
         match self.origins.get("join") {
             Some(Origin::Flag { .. }) if self.join.is_empty() => {
                 let reason = "it is empty: give the addresses of other nodes, or leave it out to found a cluster";
-                Err(layers.unusable("join", reason))
+                Err(layers.invalid("join", reason))
             }
             _ if self.found && !self.join.is_empty() => {
                 let reason = "join is set, too: a node either joins a cluster or founds one alone";
-                Err(layers.unusable("found", reason))
+                Err(layers.invalid("found", reason))
             }
             _ => Ok(()),
         }
     }
 
-    fn check_memory(&self, layers: &Layers, machine: &Machine) -> Result<(), Failed> {
+    fn check_memory(&self, layers: &Layers, machine: &Host) -> Result<(), Failed> {
         let least = CORE_BYTES_MIN * u64::from(self.cores);
-        let (given, cores) = (bytes_shown(self.memory), self.cores);
+        let (given, cores) = (format_bytes(self.memory), self.cores);
         let reason = if self.memory < least {
-            let least = bytes_shown(least);
+            let least = format_bytes(least);
             format!("{given} is too little for cores = {cores}: set at least {least}, or fewer cores")
         } else if self.memory > machine.memory.max(least) {
-            format!("{given} is more than this process may use: {}", bytes_shown(machine.memory))
+            format!("{given} is more than this process may use: {}", format_bytes(machine.memory))
         } else {
             return Ok(());
         };
-        Err(layers.unusable("memory", &reason))
+        Err(layers.invalid("memory", &reason))
     }
 
     /// Without this check, the error would say that another program uses the port.
@@ -155,7 +157,7 @@ impl Config {
         if self.listen != self.http || self.listen.port() == 0 {
             return Ok(());
         }
-        Err(layers.unusable("http", &format!("{} is also the address of the binary protocol", self.http)))
+        Err(layers.invalid("http", &format!("{} is also the address of the binary protocol", self.http)))
     }
 
     /// Other nodes cannot connect to a wildcard address such as 0.0.0.0.
@@ -169,7 +171,7 @@ impl Config {
             return Ok(());
         };
         let reason = format!("other nodes cannot reach {address}: set advertise to an address of this machine");
-        Err(layers.unusable(setting, &reason))
+        Err(layers.invalid(setting, &reason))
     }
 
     /// Checks that clients need a token at these addresses, and other nodes the cluster secret, if other machines can
@@ -223,10 +225,10 @@ impl Config {
                 ));
             }
             let distinct = text.bytes().collect::<BTreeSet<u8>>().len();
-            if is_exposed && !self.insecure && (text.len() < SECRET_CHARS_MIN || distinct < SECRET_DISTINCT_CHARS_MIN) {
+            if is_exposed && !self.insecure && (text.len() < MIN_SECRET_CHARS || distinct < MIN_SECRET_DISTINCT_CHARS) {
                 return Err(format!(
                     "{setting} is too short or too simple for a node that other machines can reach, because it could \
-                     be guessed offline: use at least {SECRET_CHARS_MIN} random characters. {GENERATE}"
+                     be guessed offline: use at least {MIN_SECRET_CHARS} random characters. {GENERATE}"
                 ));
             }
         }
@@ -235,25 +237,26 @@ impl Config {
 }
 
 /// Host names under which operators know this machine.
-fn hosts(layers: &Layers, machine: &Machine) -> Vec<String> {
+fn hosts(layers: &Layers, machine: &Host) -> Vec<String> {
     let advertised = layers.get("advertise").and_then(|given| given.text.rsplit_once(':')).map(|(host, _port)| host);
     let is_name = |host: &&str| host.trim_matches(['[', ']']).parse::<IpAddr>().is_err();
-    advertised.filter(is_name).into_iter().chain([&*machine.host]).map(str::to_owned).collect()
+    advertised.filter(is_name).into_iter().chain([&*machine.hostname]).map(str::to_owned).collect()
 }
 
 /// The copies and quorums. The default of a quorum is a majority, which is the smallest one that sees every write.
-fn wanted(layers: &Layers) -> Result<ReplicationConfig, Failed> {
-    let n = layers.read("replicas", |text| whole(text, 1..=MAX_REPLICATION_FACTOR))?.unwrap_or(N_DEFAULT);
-    let r = layers.read("read_quorum", |text| whole(text, 1..=n))?.unwrap_or(n / 2 + 1);
-    let w = layers.read("write_quorum", |text| whole(text, 1..=n))?.unwrap_or(n / 2 + 1);
+fn replication(layers: &Layers) -> Result<ReplicationConfig, Failed> {
+    let n = layers.parse("replicas", |text| integer(text, 1..=MAX_REPLICATION_FACTOR))?.unwrap_or(N_DEFAULT);
+    let r = layers.parse("read_quorum", |text| integer(text, 1..=n))?.unwrap_or(n / 2 + 1);
+    let w = layers.parse("write_quorum", |text| integer(text, 1..=n))?.unwrap_or(n / 2 + 1);
     Ok(ReplicationConfig { n, r, w })
 }
 
 /// The files of the node's certificate. The settings have no meaning without each other.
 fn tls_files(layers: &Layers) -> Result<Option<TlsFiles>, Failed> {
     let [certificate, key, ca] = ["tls_cert", "tls_key", "tls_ca"];
-    let missing = |setting, other: &str| Err(layers.unusable(setting, &format!("{other} is missing: {INIT}")));
-    match (layers.read(certificate, path)?, layers.read(key, path)?, layers.read(ca, path)?) {
+    let missing =
+        |setting, other: &str| Err(layers.invalid(setting, &format!("{other} is missing: {TLS_INIT_ADVICE}")));
+    match (layers.parse(certificate, path)?, layers.parse(key, path)?, layers.parse(ca, path)?) {
         (Some(certificate), Some(key), ca) => Ok(Some(TlsFiles { certificate, key, ca })),
         (Some(_), None, _) => missing(certificate, key),
         (None, Some(_), _) => missing(key, certificate),
@@ -264,35 +267,35 @@ fn tls_files(layers: &Layers) -> Result<Option<TlsFiles>, Failed> {
 
 /// Loads the files now, so that the node does not start if one of them is invalid.
 fn tls(layers: &Layers, files: Option<&TlsFiles>) -> Result<TlsConfig, Failed> {
-    let is_required = layers.read("tls_required", yes_or_no)?.unwrap_or(false);
+    let is_required = layers.parse("tls_required", boolean)?.unwrap_or(false);
     let Some(files) = files else {
         return match is_required {
-            true => Err(layers.unusable("tls_required", &format!("tls_cert is missing: {INIT}"))),
+            true => Err(layers.invalid("tls_required", &format!("tls_cert is missing: {TLS_INIT_ADVICE}"))),
             false => Ok(TlsConfig::default()),
         };
     };
     let identity = ServerTls::load(files).map_err(|error| {
         let others = [("tls_cert", &files.certificate), ("tls_key", &files.key)];
         let wrong = others.into_iter().find(|(_, path)| **path == error.path);
-        layers.unusable(wrong.map_or("tls_ca", |(setting, _)| setting), &error.to_string())
+        layers.invalid(wrong.map_or("tls_ca", |(setting, _)| setting), &error.to_string())
     })?;
     Ok(TlsConfig { server: Some(Arc::new(identity)), is_required })
 }
 
 /// Reads a secret from the stronger one of its two settings.
-fn secret_of(layers: &Layers, setting: &'static str, setting_file: &'static str) -> Result<Option<Token>, Failed> {
-    let rank = |setting| layers.get(setting).map(|given| given.origin.rank());
+fn resolve_secret(layers: &Layers, setting: &'static str, setting_file: &'static str) -> Result<Option<Token>, Failed> {
+    let rank = |setting| layers.get(setting).map(|given| given.origin.precedence());
     match (rank(setting), rank(setting_file)) {
         (Some(text), Some(file)) if text == file => {
-            Err(layers.unusable(setting, &format!("{setting} and {setting_file} are both set: keep one")))
+            Err(layers.invalid(setting, &format!("{setting} and {setting_file} are both set: keep one")))
         }
-        (text, file) if text > file => layers.read(setting, |text| {
+        (text, file) if text > file => layers.parse(setting, |text| {
             // The name of the file would be an easy secret to guess.
             if text.contains('/') && Path::new(text).is_file() {
                 return Err(format!("it is the name of a file: to read the secret from there, set {setting_file}"));
             }
             secret(text)
         }),
-        _ => layers.read(setting_file, secret_in),
+        _ => layers.parse(setting_file, secret_in),
     }
 }

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 
 /// The state of some files at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Snapshot(Vec<(PathBuf, Option<Stamp>)>);
+pub(crate) struct FileSnapshot(Vec<(PathBuf, Option<FileState>)>);
 
 /// The state of a regular file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Stamp {
+struct FileState {
     /// The device and the inode.
     identity: (u64, u64),
     bytes: u64,
@@ -22,13 +22,13 @@ struct Stamp {
     ends_with_line_break: bool,
 }
 
-impl Stamp {
+impl FileState {
     /// Returns `None` if the file is unreadable, or is not a regular file: opening a pipe would block.
-    fn of(path: &Path) -> Option<Stamp> {
+    fn read(path: &Path) -> Option<FileState> {
         let metadata = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
         let mut last = [0];
         File::open(path).ok()?.read_at(&mut last, metadata.len().saturating_sub(1)).ok()?;
-        Some(Stamp {
+        Some(FileState {
             identity: (metadata.dev(), metadata.ino()),
             bytes: metadata.len(),
             changed_at: (metadata.ctime(), metadata.ctime_nsec()),
@@ -37,9 +37,9 @@ impl Stamp {
     }
 }
 
-impl Snapshot {
-    pub(super) fn of(paths: impl Iterator<Item = PathBuf>) -> Snapshot {
-        Snapshot(paths.map(|path| (path.clone(), Stamp::of(&path))).collect())
+impl FileSnapshot {
+    pub(super) fn capture(paths: impl Iterator<Item = PathBuf>) -> FileSnapshot {
+        FileSnapshot(paths.map(|path| (path.clone(), FileState::read(&path))).collect())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -47,13 +47,13 @@ impl Snapshot {
     }
 
     /// Returns the current state of the same files.
-    pub(crate) fn refresh(&self) -> Snapshot {
-        Snapshot::of(self.0.iter().map(|(path, _)| path.clone()))
+    pub(crate) fn refresh(&self) -> FileSnapshot {
+        FileSnapshot::capture(self.0.iter().map(|(path, _)| path.clone()))
     }
 
     /// Whether a file has been rewritten in place since `earlier` and ends in the middle of a line, so that its writer
     /// may not have finished.
-    pub(crate) fn may_be_partial(&self, earlier: &Snapshot) -> bool {
+    pub(crate) fn may_be_partial(&self, earlier: &FileSnapshot) -> bool {
         self.0.iter().zip(&earlier.0).any(|pair| match pair {
             ((_, Some(now)), (_, Some(then))) => {
                 now != then && now.identity == then.identity && !now.ends_with_line_break

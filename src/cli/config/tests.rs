@@ -9,23 +9,23 @@ use sloop_runtime::clients::access::TokenHash;
 use super::settings::SETTINGS;
 use super::*;
 
-fn machine() -> Machine {
-    Machine { host: "alder".to_owned(), cpus: 8, cores: 8, memory: 16 << 30 }
+fn host() -> Host {
+    Host { hostname: "alder".to_owned(), cpus: 8, cores: 8, memory: 16 << 30 }
 }
 
 fn from_file(text: &str) -> Result<Config, Failed> {
     let mut layers = Layers::default();
-    layers.toml("s.toml".as_ref(), text)?;
-    Config::resolve(&layers, &machine())
+    layers.add_toml("s.toml".as_ref(), text)?;
+    Config::resolve(&layers, &host())
 }
 
-fn refusal(text: &str) -> String {
+fn error_message(text: &str) -> String {
     from_file(text).unwrap_err().message
 }
 
 #[test]
-fn by_default_a_node_only_serves_this_machine() {
-    let config = Config::resolve(&Layers::default(), &machine()).unwrap();
+fn defaults_listen_on_loopback() {
+    let config = Config::resolve(&Layers::default(), &host()).unwrap();
     assert_eq!(config.name, "alder");
     assert_eq!(config.data_dir, PathBuf::from("./sloop-data"));
     assert_eq!(config.listen.to_string(), "127.0.0.1:7600");
@@ -36,66 +36,66 @@ fn by_default_a_node_only_serves_this_machine() {
 }
 
 #[test]
-fn the_default_memory_is_at_most_half_of_the_machine() {
-    let small = Machine { memory: 1 << 30, ..machine() };
+fn default_memory_is_capped_at_half() {
+    let small = Host { memory: 1 << 30, ..host() };
     assert_eq!(Config::resolve(&Layers::default(), &small).unwrap().memory, 512 << 20);
 }
 
 #[test]
-fn cores_and_memory_follow_from_each_other_where_one_is_given() {
-    let on = |machine: &Machine, text: &str| {
+fn cores_and_memory_derive_from_each_other() {
+    let on = |machine: &Host, text: &str| {
         let mut layers = Layers::default();
-        layers.toml("s.toml".as_ref(), text).unwrap();
+        layers.add_toml("s.toml".as_ref(), text).unwrap();
         let config = Config::resolve(&layers, machine).unwrap();
         (config.cores, config.memory)
     };
-    assert_eq!(on(&machine(), "memory = '200MiB'"), (2, 200 << 20), "the memory limits the number of cores");
-    assert_eq!(on(&Machine { cores: 32, memory: 256 << 30, ..machine() }, ""), (32, 6 << 30), "as much as they need");
-    assert_eq!(on(&Machine { memory: 512 << 20, ..machine() }, ""), (2, 256 << 20));
-    assert_eq!(on(&Machine { memory: 100 << 20, ..machine() }, ""), (1, 96 << 20));
+    assert_eq!(on(&host(), "memory = '200MiB'"), (2, 200 << 20), "the memory limits the number of cores");
+    assert_eq!(on(&Host { cores: 32, memory: 256 << 30, ..host() }, ""), (32, 6 << 30), "as much as they need");
+    assert_eq!(on(&Host { memory: 512 << 20, ..host() }, ""), (2, 256 << 20));
+    assert_eq!(on(&Host { memory: 100 << 20, ..host() }, ""), (1, 96 << 20));
 }
 
 #[test]
-fn cores_are_pinned_only_where_the_node_has_the_cpus_for_itself() {
-    let pins = |machine: &Machine, text: &str| {
+fn pins_only_when_using_all_cpus() {
+    let pins = |machine: &Host, text: &str| {
         let mut layers = Layers::default();
-        layers.toml("s.toml".as_ref(), text).unwrap();
+        layers.add_toml("s.toml".as_ref(), text).unwrap();
         Config::resolve(&layers, machine).unwrap().pin
     };
-    assert!(pins(&machine(), ""));
-    assert!(!pins(&machine(), "cores = 7"), "others use the eighth CPU, and perhaps more");
-    let half_a_core = Machine { cores: 1, ..machine() };
+    assert!(pins(&host(), ""));
+    assert!(!pins(&host(), "cores = 7"), "others use the eighth CPU, and perhaps more");
+    let half_a_core = Host { cores: 1, ..host() };
     assert!(!pins(&half_a_core, "") && !pins(&half_a_core, "cores = 8"));
     assert!(pins(&half_a_core, "pin = true"));
 }
 
 #[test]
-fn an_invalid_host_name_is_replaced_by_node() {
-    let odd = Machine { host: "böse kiste".to_owned(), ..machine() };
+fn invalid_hostname_falls_back_to_node() {
+    let odd = Host { hostname: "böse kiste".to_owned(), ..host() };
     assert_eq!(Config::resolve(&Layers::default(), &odd).unwrap().name, "node");
 }
 
 #[test]
-fn a_machine_is_known_by_its_host_name_and_by_the_name_that_it_advertises() {
+fn hosts_include_hostname_and_advertised_name() {
     assert_eq!(from_file("advertise = '127.0.0.1:7600'").unwrap().hosts, ["alder"]);
     assert_eq!(from_file("advertise = 'n1.example.com:7600'").unwrap().hosts, ["n1.example.com", "alder"]);
 }
 
 #[test]
-fn the_addresses_of_ports_need_no_name_server() {
+fn listen_addresses_need_no_dns() {
     let config = from_file("listen = '[::1]:7600'\nhttp = 'localhost:7602'").unwrap();
     assert_eq!((config.listen, config.http), (([0, 0, 0, 0, 0, 0, 0, 1], 7600).into(), ([127, 0, 0, 1], 7602).into()));
-    assert!(refusal("listen = 'n1.example.com:7600'").contains("Set host names in advertise"));
+    assert!(error_message("listen = 'n1.example.com:7600'").contains("Set host names in advertise"));
 }
 
 #[test]
-fn flags_win_over_the_environment_and_that_over_the_file() {
+fn flags_override_environment_overrides_file() {
     let mut layers = Layers::default();
-    layers.flag("cores", "1".to_owned());
-    layers.environment([("SLOOP_CORES".to_owned(), "2".to_owned()), ("SLOOP_NAME".to_owned(), "env".to_owned())]);
-    layers.toml("s.toml".as_ref(), "cores = 3\nname = 'file'\npin = false\n").unwrap();
+    layers.add_flag("cores", "1".to_owned());
+    layers.add_environment([("SLOOP_CORES".to_owned(), "2".to_owned()), ("SLOOP_NAME".to_owned(), "env".to_owned())]);
+    layers.add_toml("s.toml".as_ref(), "cores = 3\nname = 'file'\npin = false\n").unwrap();
 
-    let config = Config::resolve(&layers, &machine()).unwrap();
+    let config = Config::resolve(&layers, &host()).unwrap();
 
     assert_eq!((config.cores, config.name.as_str(), config.pin), (1, "env", false));
     let origin = |name| config.origins[name].to_string();
@@ -108,8 +108,8 @@ fn flags_win_over_the_environment_and_that_over_the_file() {
 fn variables_of_a_kubernetes_service_are_ignored() {
     let warnings = |variables: &[(&str, &str)]| {
         let mut layers = Layers::default();
-        layers.environment(variables.iter().map(|(name, text)| (format!("SLOOP_{name}"), (*text).to_owned())));
-        Config::resolve(&layers, &machine()).unwrap().warnings
+        layers.add_environment(variables.iter().map(|(name, text)| (format!("SLOOP_{name}"), (*text).to_owned())));
+        Config::resolve(&layers, &host()).unwrap().warnings
     };
     let service = [
         ("SERVICE_HOST", "10.0.0.11"),
@@ -128,25 +128,25 @@ fn variables_of_a_kubernetes_service_are_ignored() {
 }
 
 #[test]
-fn a_node_joins_others_or_founds_a_cluster_by_itself() {
-    let refusal = refusal("found = true\njoin = '10.0.0.5:7600'");
+fn join_and_found_are_mutually_exclusive() {
+    let refusal = error_message("found = true\njoin = '10.0.0.5:7600'");
     assert!(refusal.contains("found") && refusal.contains("join is set, too"), "{refusal}");
     assert!(from_file("found = true\njoin = ''").unwrap().found, "`config show` prints an empty join");
 }
 
 #[test]
-fn units_are_read_and_shown() {
+fn units_are_parsed_and_formatted() {
     let config = from_file("memory = '192MiB'\nidle_timeout = '1m 30s'\n").unwrap();
     assert_eq!(config.memory, 192 << 20);
     assert_eq!(config.idle_timeout, Duration::from_secs(90));
-    let encoded = |name| Setting::named(name).unwrap().encoded(&config).unwrap();
+    let encoded = |name| Setting::named(name).unwrap().toml_value(&config).unwrap();
     assert_eq!(encoded("memory"), "\"192MiB\"");
     assert_eq!(encoded("idle_timeout"), "\"1m 30s\"");
     assert_eq!(from_file("memory = 268435456").unwrap().memory, 256 << 20);
 }
 
 #[test]
-fn background_work_has_intervals_and_rates() {
+fn parses_background_intervals_and_rates() {
     let defaults = from_file("").unwrap();
     assert_eq!((defaults.auto_join, defaults.background_rate), (false, 64 << 20));
     assert_eq!(defaults.anti_entropy_interval, Duration::from_secs(5));
@@ -163,81 +163,83 @@ fn background_work_has_intervals_and_rates() {
         (Duration::from_millis(200), Duration::from_secs(2))
     );
     assert_eq!(
-        refusal("background_rate = '1KiB'"),
+        error_message("background_rate = '1KiB'"),
         "background_rate: 1KiB a second is too little: set at least 64KiB (s.toml line 1)"
     );
 }
 
 #[test]
-fn an_unknown_setting_names_file_line_and_the_nearest_known_one() {
+fn unknown_setting_reports_line_and_suggestion() {
     assert_eq!(
-        refusal("name = 'a'\n\nmemroy = '1GiB'\n"),
+        error_message("name = 'a'\n\nmemroy = '1GiB'\n"),
         "s.toml line 3: unknown setting \"memroy\": did you mean \"memory\"?"
     );
 }
 
 #[test]
-fn a_value_that_cannot_be_used_names_its_origin() {
-    assert_eq!(refusal("\ncores = 0"), "cores: \"0\" is not a whole number from 1 to 1024 (s.toml line 2)");
+fn invalid_value_reports_its_origin() {
+    assert_eq!(error_message("\ncores = 0"), "cores: \"0\" is not a whole number from 1 to 1024 (s.toml line 2)");
     assert_eq!(
-        refusal("memory = '1MiB'"),
+        error_message("memory = '1MiB'"),
         "memory: 1MiB is too little for cores = 1: set at least 96MiB, or fewer cores (s.toml line 1)"
     );
     assert_eq!(
-        refusal("memory = 'lots'"),
+        error_message("memory = 'lots'"),
         "memory: \"lots\" is not a size such as \"64MiB\" or \"2GiB\" (s.toml line 1)"
     );
-    assert_eq!(refusal("pin = 'yes'"), "pin: \"yes\" is neither true nor false (s.toml line 1)");
-    assert_eq!(refusal("listen = [1]"), "listen: it takes one value, not an array (s.toml line 1)");
-    assert!(refusal("listen = 'here'").starts_with("listen: \"here\" is not an IP address with a port"));
-    assert!(refusal("idle_timeout = '0s'").contains("the time must be more than 0"));
-    assert!(refusal("log_level = 'infoo'").contains("is not one of error, warn"));
-    assert!(refusal("name = 'a b'").contains("is not a name"));
+    assert_eq!(error_message("pin = 'yes'"), "pin: \"yes\" is neither true nor false (s.toml line 1)");
+    assert_eq!(error_message("listen = [1]"), "listen: it takes one value, not an array (s.toml line 1)");
+    assert!(error_message("listen = 'here'").starts_with("listen: \"here\" is not an IP address with a port"));
+    assert!(error_message("idle_timeout = '0s'").contains("the time must be more than 0"));
+    assert!(error_message("log_level = 'infoo'").contains("is not one of error, warn"));
+    assert!(error_message("name = 'a b'").contains("is not a name"));
 }
 
 #[test]
-fn both_listeners_cannot_have_one_address() {
+fn listeners_must_have_distinct_addresses() {
     assert_eq!(
-        refusal("listen = '127.0.0.1:7601'"),
+        error_message("listen = '127.0.0.1:7601'"),
         "http: 127.0.0.1:7601 is also the address of the binary protocol (default)"
     );
     assert!(from_file("listen = '127.0.0.1:0'\nhttp = '127.0.0.1:0'").is_ok());
 }
 
 #[test]
-fn a_file_that_is_not_toml_is_refused_with_its_line() {
-    assert!(refusal("name = 'a'\ncores = = 1\n").starts_with("s.toml line 2: "));
+fn invalid_toml_reports_line_number() {
+    assert!(error_message("name = 'a'\ncores = = 1\n").starts_with("s.toml line 2: "));
 }
 
 #[test]
-fn a_node_that_others_can_reach_needs_a_token_or_insecure() {
-    let refused = refusal("http = '0.0.0.0:7601'");
+fn exposed_node_needs_token_or_insecure() {
+    let refused = error_message("http = '0.0.0.0:7601'");
     assert!(refused.contains("--insecure") && refused.contains("token_file"), "{refused}");
     assert!(from_file("http = '0.0.0.0:7601'\ninsecure = true").is_ok());
     let reached = "listen = '[::]:7600'\nadvertise = '10.0.0.5:7600'";
-    let refused = refusal(&format!("{reached}\ntoken = 'secret'"));
+    let refused = error_message(&format!("{reached}\ntoken = 'secret'"));
     assert!(refused.contains("--insecure") && refused.contains("cluster_secret_file"), "{refused}");
     assert!(from_file(&format!("{reached}\ntoken = 'secret'\ncluster_secret = '0123456789abcdef'")).is_ok());
 }
 
 #[test]
-fn a_cluster_secret_must_be_hard_to_guess_and_differ_from_all_tokens() {
+fn rejects_weak_or_reused_cluster_secret() {
     let public = "listen = '10.0.0.5:7600'\ntoken = 'token-0123456789'";
     for weak in ["a", "0123456789abcde", "aaaaaaaaaaaaaaaaaaaa"] {
-        assert!(refusal(&format!("{public}\ncluster_secret = '{weak}'")).contains("guessed offline"), "{weak}");
+        assert!(error_message(&format!("{public}\ncluster_secret = '{weak}'")).contains("guessed offline"), "{weak}");
         assert!(from_file(&format!("cluster_secret = '{weak}'")).is_ok(), "only this machine reaches the node");
     }
-    assert!(refusal("http = '10.0.0.5:7601'\ntoken = 't'\ncluster_secret = 'a'").contains("guessed offline"));
+    assert!(error_message("http = '10.0.0.5:7601'\ntoken = 't'\ncluster_secret = 'a'").contains("guessed offline"));
     let second = format!("{public}\ncluster_secret = '0123456789abcdef'\naccepted_secret");
-    assert!(refusal(&format!("{second} = 'a'")).starts_with("accepted_secret is too short"));
-    assert!(refusal(&format!("{second} = 'token-0123456789'")).starts_with("accepted_secret is the same as token"));
+    assert!(error_message(&format!("{second} = 'a'")).starts_with("accepted_secret is too short"));
+    assert!(
+        error_message(&format!("{second} = 'token-0123456789'")).starts_with("accepted_secret is the same as token")
+    );
     assert!(from_file(&format!("{second} = 'token-0123456789'\ninsecure = true")).is_ok(), "a rotation needs this");
-    assert!(refusal("token = 'a'\ncluster_secret = 'a'").starts_with("cluster_secret is the same as token"));
+    assert!(error_message("token = 'a'\ncluster_secret = 'a'").starts_with("cluster_secret is the same as token"));
 
     let acl = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(acl.path(), format!("shop sha256:{} read cart:", hex::encode(TokenHash::of(b"a").0))).unwrap();
     for setting in ["token", "cluster_secret", "accepted_secret"] {
-        let refused = refusal(&format!("acl_file = {:?}\n{setting} = 'a'", acl.path()));
+        let refused = error_message(&format!("acl_file = {:?}\n{setting} = 'a'", acl.path()));
         assert!(refused.starts_with(&format!("{setting} is the same as the token \"shop\"")), "{refused}");
     }
 }
@@ -248,11 +250,11 @@ fn lists_can_be_arrays() {
     assert_eq!(config.join, ["a:1", "b:2"]);
     assert_eq!(config.log_level, "info,sloop_runtime=debug");
     assert!(from_file("\u{feff}join = []\r\n").unwrap().join.is_empty());
-    assert_eq!(refusal("join = ['a:1', 2]"), "join: every item of the array must be a string (s.toml line 1)");
+    assert_eq!(error_message("join = ['a:1', 2]"), "join: every item of the array must be a string (s.toml line 1)");
 }
 
 #[test]
-fn a_running_node_that_others_can_reach_keeps_its_tokens() {
+fn reload_cannot_disable_authentication_when_exposed() {
     let local = from_file("listen = '127.0.0.1:7600'").unwrap();
     assert!(local.check_authentication(local.listen, local.http).is_ok());
     let refused = local.check_authentication("10.0.0.5:7600".parse().unwrap(), local.http).unwrap_err().message;
@@ -261,22 +263,22 @@ fn a_running_node_that_others_can_reach_keeps_its_tokens() {
 
 #[test]
 fn the_advertised_address_must_be_reachable() {
-    let refused = refusal("listen = '0.0.0.0:7600'\ninsecure = true");
+    let refused = error_message("listen = '0.0.0.0:7600'\ninsecure = true");
     assert!(refused.contains("advertise"), "{refused}");
-    assert!(refusal("advertise = '0.0.0.0:7600'").contains("other nodes cannot reach"));
+    assert!(error_message("advertise = '0.0.0.0:7600'").contains("other nodes cannot reach"));
     assert!(from_file("listen = '0.0.0.0:7600'\nadvertise = '10.0.0.5:7600'\ninsecure = true").is_ok());
 }
 
 #[test]
-fn members_to_join_are_addresses_with_commas_between_them() {
+fn join_takes_comma_separated_addresses() {
     let config = from_file("join = 'a:7600, 10.0.0.5:7600,'").unwrap();
     assert_eq!(config.join, ["a:7600", "10.0.0.5:7600"]);
-    assert!(refusal("join = 'a'").contains("is not an address"));
+    assert!(error_message("join = 'a'").contains("is not an address"));
     assert!(from_file("join = ''").unwrap().join.is_empty());
     for nobody in ["", ","] {
         let mut layers = Layers::default();
-        layers.flag("join", nobody.to_owned());
-        let refused = Config::resolve(&layers, &machine()).unwrap_err().message;
+        layers.add_flag("join", nobody.to_owned());
+        let refused = Config::resolve(&layers, &host()).unwrap_err().message;
         assert_eq!(
             refused,
             "join: it is empty: give the addresses of other nodes, or leave it out to found a cluster (flag --join)"
@@ -285,14 +287,14 @@ fn members_to_join_are_addresses_with_commas_between_them() {
 }
 
 #[test]
-fn quorums_are_a_majority_of_the_replicas_unless_they_are_given() {
-    assert_eq!(from_file("").unwrap().wanted, ReplicationConfig { n: 3, r: 2, w: 2 });
-    assert_eq!(from_file("replicas = 5\nread_quorum = 1").unwrap().wanted, ReplicationConfig { n: 5, r: 1, w: 3 });
-    assert!(refusal("replicas = 2\nwrite_quorum = 3").contains("1 to 2"));
+fn quorums_default_to_majority() {
+    assert_eq!(from_file("").unwrap().replication, ReplicationConfig { n: 3, r: 2, w: 2 });
+    assert_eq!(from_file("replicas = 5\nread_quorum = 1").unwrap().replication, ReplicationConfig { n: 5, r: 1, w: 3 });
+    assert!(error_message("replicas = 2\nwrite_quorum = 3").contains("1 to 2"));
 }
 
 #[test]
-fn a_token_is_read_from_its_file_and_never_shown() {
+fn token_file_is_read_but_never_printed() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("token");
     std::fs::write(&path, "sesame\n").unwrap();
@@ -301,16 +303,16 @@ fn a_token_is_read_from_its_file_and_never_shown() {
 
     assert_eq!(config.token.as_ref().unwrap().reveal(), "sesame");
     assert!(!format!("{config:?}").contains("sesame"));
-    assert!(!format!("{:?}", config.shown().collect::<Vec<_>>()).contains("sesame"));
-    assert!(refusal("token = 'a'\ntoken_file = 'b'").contains("keep one"));
-    assert!(refusal("token_file = '/nowhere/token'").contains("/nowhere/token: No such file"));
-    assert!(refusal("token = 'two words'").contains("visible ASCII"));
+    assert!(!format!("{:?}", config.effective_settings().collect::<Vec<_>>()).contains("sesame"));
+    assert!(error_message("token = 'a'\ntoken_file = 'b'").contains("keep one"));
+    assert!(error_message("token_file = '/nowhere/token'").contains("/nowhere/token: No such file"));
+    assert!(error_message("token = 'two words'").contains("visible ASCII"));
 }
 
 #[test]
 fn an_unknown_variable_causes_a_warning() {
     let mut layers = Layers::default();
-    layers.environment([
+    layers.add_environment([
         ("SLOOP_CORE".to_owned(), "2".to_owned()),
         ("SLOOP_ADDR".to_owned(), "127.0.0.1:1".to_owned()),
         ("HOME".to_owned(), "/".to_owned()),
@@ -319,30 +321,32 @@ fn an_unknown_variable_causes_a_warning() {
 }
 
 #[test]
-fn the_shown_configuration_is_a_valid_file() {
+fn printed_configuration_round_trips() {
     let config = from_file("cores = 3\nmemory = '650MiB'\nlog_format = 'json'\nname = 'x'\n").unwrap();
-    let shown: String =
-        config.shown().filter_map(|(setting, value, _)| Some(format!("{} = {}\n", setting.name, value?))).collect();
+    let shown: String = config
+        .effective_settings()
+        .filter_map(|(setting, value, _)| Some(format!("{} = {}\n", setting.name, value?)))
+        .collect();
     let again = from_file(&shown).unwrap();
     assert_eq!(Config { origins: config.origins.clone(), ..again }, config);
 }
 
 #[test]
-fn more_memory_than_the_machine_has_is_refused() {
+fn rejects_more_memory_than_available() {
     let mut layers = Layers::default();
-    layers.flag("memory", "17GiB".to_owned());
-    let refused = Config::resolve(&layers, &machine()).unwrap_err().message;
+    layers.add_flag("memory", "17GiB".to_owned());
+    let refused = Config::resolve(&layers, &host()).unwrap_err().message;
     assert!(refused.contains("17GiB is more than this process may use: 16GiB"), "{refused}");
 }
 
 #[test]
-fn a_file_without_an_end_is_refused() {
+fn rejects_endless_file() {
     let mut layers = Layers::default();
-    let endless = layers.file(Path::new("/dev/zero")).unwrap_err().message;
+    let endless = layers.add_file(Path::new("/dev/zero")).unwrap_err().message;
     assert!(endless.contains("more than 1048576 bytes"), "{endless}");
 
-    layers.flag("token_file", "/dev/zero".to_owned());
-    let endless = Config::resolve(&layers, &machine()).unwrap_err().message;
+    layers.add_flag("token_file", "/dev/zero".to_owned());
+    let endless = Config::resolve(&layers, &host()).unwrap_err().message;
     assert!(endless.contains("more than 4096 bytes"), "{endless}");
 }
 
@@ -351,18 +355,18 @@ fn serve(words: &[&str]) -> Result<Serve, argh::EarlyExit> {
 }
 
 #[test]
-fn every_setting_is_an_option_and_stands_in_the_help_with_its_meaning() {
+fn help_lists_every_setting() {
     let help = serve(&["--help"]).unwrap_err().output;
     let words: Vec<&str> = help.split_whitespace().collect();
     for setting in SETTINGS {
         assert!(words.contains(&&*setting.option()), "{}", setting.name);
-        let about: Vec<&str> = setting.about.split_whitespace().collect();
+        let about: Vec<&str> = setting.help.split_whitespace().collect();
         assert!(words.windows(about.len()).any(|window| window == about), "{}", setting.name);
     }
 }
 
 #[test]
-fn options_are_read_with_their_values_and_flags_without() {
+fn parses_options_and_switches() {
     let words = ["--name", "n1", "--no-pin", "--auto-join", "--insecure", "--data-dir", "--odd"];
     let config = serve(&words).unwrap().config().unwrap();
     assert_eq!((&*config.name, config.pin, config.auto_join, config.insecure), ("n1", false, true, true));
@@ -370,7 +374,7 @@ fn options_are_read_with_their_values_and_flags_without() {
 }
 
 #[test]
-fn an_unknown_option_is_refused_with_the_most_similar_one() {
+fn unknown_option_suggests_closest() {
     let refusal = |words: &[&str]| serve(words).unwrap_err().output;
     assert_eq!(refusal(&["--memroy", "1GiB"]), "unknown option --memroy: did you mean --memory?\n");
     assert_eq!(refusal(&["--name"]), "--name needs a value\n");
@@ -389,9 +393,9 @@ fn any_value() -> impl Strategy<Value = String> {
 }
 
 #[test]
-fn the_default_memory_is_valid_when_given_explicitly() {
+fn default_memory_is_valid_when_explicit() {
     let default = from_file("cores = 171").unwrap().memory;
-    assert!(default > machine().memory, "the cores need more than the machine has");
+    assert!(default > host().memory, "the cores need more than the machine has");
     assert_eq!(from_file(&format!("cores = 171\nmemory = '{}MiB'", default >> 20)).unwrap().memory, default);
 }
 
@@ -406,7 +410,7 @@ proptest! {
         let text: String = lines.map(|(at, value)| format!("{} = {value}\n", SETTINGS[*at].name)).collect();
         if let Ok(config) = from_file(&text) {
             let shown = |config: &Config| -> Vec<(&str, String)> {
-                config.shown().filter_map(|(setting, value, _)| Some((setting.name, value?))).collect()
+                config.effective_settings().filter_map(|(setting, value, _)| Some((setting.name, value?))).collect()
             };
             let file: String = shown(&config).iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
             let again = from_file(&file).expect("what is shown can be used as a file");

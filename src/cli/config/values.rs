@@ -15,17 +15,17 @@ use crate::options::is_address;
 
 /// The longest name, in bytes. Every welcome contains the name, and so does each version that the node has written, for
 /// people.
-pub(super) const NAME_BYTES_MAX: usize = 64;
+pub(super) const MAX_NAME_BYTES: usize = 64;
 
 /// The lowest rate of background work. With a lower one, a layout change would take weeks.
-const BACKGROUND_RATE_MIN: u64 = 64 << 10;
+const MIN_BACKGROUND_RATE: u64 = 64 << 10;
 
 pub(super) fn name(text: &str) -> Result<String, String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-    if (1..=NAME_BYTES_MAX).contains(&text.len()) && text.chars().all(allowed) {
+    if (1..=MAX_NAME_BYTES).contains(&text.len()) && text.chars().all(allowed) {
         Ok(text.to_owned())
     } else {
-        Err(format!("\"{text}\" is not a name: 1 to {NAME_BYTES_MAX} letters, digits, dots, dashes and underscores"))
+        Err(format!("\"{text}\" is not a name: 1 to {MAX_NAME_BYTES} letters, digits, dots, dashes and underscores"))
     }
 }
 
@@ -37,7 +37,7 @@ pub(super) fn path(text: &str) -> Result<PathBuf, String> {
 }
 
 /// An address of this machine. A host name would need a name server, which may be down when the node starts.
-pub(super) fn own_address(text: &str) -> Result<SocketAddr, String> {
+pub(super) fn listen_address(text: &str) -> Result<SocketAddr, String> {
     let port = text.strip_prefix("localhost:").and_then(|port| port.parse().ok());
     port.map_or_else(|| text.parse(), |port: u16| Ok(([127, 0, 0, 1], port).into())).map_err(|_| {
         format!("\"{text}\" is not an IP address with a port, such as 10.0.0.5:7600. Set host names in advertise")
@@ -64,7 +64,7 @@ pub(super) fn zone(text: &str) -> Result<String, String> {
     }
 }
 
-pub(super) fn whole<T>(text: &str, allowed: std::ops::RangeInclusive<T>) -> Result<T, String>
+pub(super) fn integer<T>(text: &str, allowed: std::ops::RangeInclusive<T>) -> Result<T, String>
 where
     T: std::str::FromStr + PartialOrd + fmt::Display,
 {
@@ -73,7 +73,7 @@ where
     if allowed.contains(&number) { Ok(number) } else { Err(refused()) }
 }
 
-pub(super) fn yes_or_no(text: &str) -> Result<bool, String> {
+pub(super) fn boolean(text: &str) -> Result<bool, String> {
     match text {
         "true" => Ok(true),
         "false" => Ok(false),
@@ -81,7 +81,7 @@ pub(super) fn yes_or_no(text: &str) -> Result<bool, String> {
     }
 }
 
-pub(super) fn memory(text: &str) -> Result<u64, String> {
+pub(super) fn byte_size(text: &str) -> Result<u64, String> {
     let found: bytesize::ByteSize =
         text.parse().map_err(|_| format!("\"{text}\" is not a size such as \"64MiB\" or \"2GiB\""))?;
     Ok(found.0)
@@ -91,30 +91,30 @@ pub(super) fn memory(text: &str) -> Result<u64, String> {
 pub(super) const NEVER: &str = "never";
 
 pub(super) fn rate(text: &str) -> Result<u64, String> {
-    match memory(text)? {
-        found @ BACKGROUND_RATE_MIN.. => Ok(found),
+    match byte_size(text)? {
+        found @ MIN_BACKGROUND_RATE.. => Ok(found),
         found => Err(format!(
             "{} a second is too little: set at least {}",
-            bytes_shown(found),
-            bytes_shown(BACKGROUND_RATE_MIN)
+            format_bytes(found),
+            format_bytes(MIN_BACKGROUND_RATE)
         )),
     }
 }
 
-pub(super) fn time(text: &str) -> Result<Duration, String> {
-    let found = time_or_zero(text)?;
+pub(super) fn duration(text: &str) -> Result<Duration, String> {
+    let found = duration_or_zero(text)?;
     if found.is_zero() {
         return Err("the time must be more than 0".to_owned());
     }
     Ok(found)
 }
 
-pub(super) fn time_or_zero(text: &str) -> Result<Duration, String> {
+pub(super) fn duration_or_zero(text: &str) -> Result<Duration, String> {
     parse_duration(text).map_err(|error| format!("\"{text}\" is not a time such as \"20ms\" or \"10m\": {error}"))
 }
 
-pub(super) fn time_or_never(text: &str) -> Result<Option<Duration>, String> {
-    if text == NEVER { Ok(None) } else { time(text).map(Some) }
+pub(super) fn duration_or_never(text: &str) -> Result<Option<Duration>, String> {
+    if text == NEVER { Ok(None) } else { duration(text).map(Some) }
 }
 
 pub(super) fn io_backend(text: &str) -> Result<Option<IoBackend>, String> {
@@ -149,7 +149,7 @@ pub(super) fn log_level(text: &str) -> Result<String, String> {
 }
 
 /// Formats a size with the largest unit that divides it.
-pub(super) fn bytes_shown(bytes: u64) -> String {
+pub(super) fn format_bytes(bytes: u64) -> String {
     let units = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
     match units.into_iter().find(|(unit, _)| bytes > 0 && bytes.is_multiple_of(*unit)) {
         Some((unit, name)) => format!("{}{name}", bytes / unit),

@@ -7,8 +7,8 @@ use argh::FromArgs;
 use serde_json::json;
 use sloop_client::{Client, Entry};
 
+use super::dump_format;
 use super::entries::Entries;
-use super::line;
 use super::run::{CommandResult, Output, run};
 use crate::command::{CommandOutput, Failed};
 use crate::options::ToNode;
@@ -42,14 +42,14 @@ impl Dump {
 
     pub(super) async fn execute(&self, client: Client, out: Output<impl Write>) -> Result<CommandResult, Failed> {
         let mut entries = Entries::new(&client, client.list(prefix(&self.prefix, self.hex)?));
-        let mut dump = DumpWriter::begin(out)?;
+        let mut dump = DumpWriter::new(out)?;
         while let Some(some) = entries.next().await? {
             some.iter().try_for_each(|entry| dump.write(entry))?;
-            if dump.out.is_gone {
+            if dump.out.is_pipe_closed {
                 return Ok(CommandResult::default());
             }
         }
-        dump.end()?;
+        dump.finish()?;
         Ok(if self.json { CommandResult::json(&json!({ "keys": dump.keys })) } else { CommandResult::default() })
     }
 }
@@ -63,20 +63,20 @@ pub(super) struct DumpWriter<W: Write> {
 }
 
 impl<W: Write> DumpWriter<W> {
-    pub(super) fn begin(out: Output<W>) -> Result<DumpWriter<W>, Failed> {
+    pub(super) fn new(out: Output<W>) -> Result<DumpWriter<W>, Failed> {
         let mut dump = DumpWriter { out, keys: 0, bytes: 0 };
-        dump.line(&line::head())?;
+        dump.line(&dump_format::header())?;
         Ok(dump)
     }
 
     pub(super) fn write(&mut self, entry: &Entry) -> Result<(), Failed> {
         self.keys += 1;
-        self.line(&line::entry(entry))
+        self.line(&dump_format::entry(entry))
     }
 
     /// Writes the last line.
-    pub(super) fn end(&mut self) -> Result<(), Failed> {
-        self.line(&line::end(self.keys))?;
+    pub(super) fn finish(&mut self) -> Result<(), Failed> {
+        self.line(&dump_format::trailer(self.keys))?;
         self.out.flush()
     }
 

@@ -8,10 +8,10 @@ use sloop_wire::ring::Partition;
 use super::retry::Retries;
 
 /// Most keys that are read in one batch.
-const BATCH_KEYS_MAX: usize = 100;
+const MAX_BATCH_KEYS: usize = 100;
 
 /// Bytes of the values that one batch should have.
-const BATCH_BYTES: usize = 4 * 1024 * 1024;
+const TARGET_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
 /// The keys of a listing with their values, in the order of their hashes. This order is the same on every cluster,
 /// however many partitions and nodes it has.
@@ -23,12 +23,12 @@ pub(super) struct Entries {
     /// The other keys of this partition. The next key is the last one.
     keys: Vec<Key>,
     /// Size of the next batch.
-    batch: usize,
+    batch_size: usize,
 }
 
 impl Entries {
     pub(super) fn new(client: &Client, listing: Listing) -> Entries {
-        Entries { client: client.clone(), listing, page: vec![], keys: vec![], batch: 1 }
+        Entries { client: client.clone(), listing, page: vec![], keys: vec![], batch_size: 1 }
     }
 
     /// The next keys that have a value; `None` after the last key.
@@ -39,7 +39,7 @@ impl Entries {
             self.keys.sort_by_key(Key::ring_hash);
             self.keys.reverse();
         }
-        let mut batch = self.keys.split_off(self.keys.len().saturating_sub(self.batch));
+        let mut batch = self.keys.split_off(self.keys.len().saturating_sub(self.batch_size));
         if batch.is_empty() {
             return Ok(None);
         }
@@ -47,7 +47,8 @@ impl Entries {
         let mut entries = self.read(&batch).await?;
         let bytes: usize = entries.iter().flat_map(Entry::siblings).map(|sibling| sibling.value.len()).sum();
         // Batches grow slowly, and shrink at once, so that large values fit into memory.
-        self.batch = (batch.len() * BATCH_BYTES / bytes.max(1)).clamp(1, BATCH_KEYS_MAX.min(2 * self.batch));
+        self.batch_size =
+            (batch.len() * TARGET_BATCH_BYTES / bytes.max(1)).clamp(1, MAX_BATCH_KEYS.min(2 * self.batch_size));
         entries.retain(|entry| !entry.is_absent());
         Ok(Some(entries))
     }
@@ -73,7 +74,7 @@ impl Entries {
         let mut retries = Retries::default();
         loop {
             match self.listing.next_page().await {
-                Err(error) => retries.pause(error).await?,
+                Err(error) => retries.wait(error).await?,
                 page => return page,
             }
         }
@@ -83,7 +84,7 @@ impl Entries {
         let mut retries = Retries::default();
         loop {
             match self.client.get_many(keys).await.into_iter().collect() {
-                Err(error) => retries.pause(error).await?,
+                Err(error) => retries.wait(error).await?,
                 entries => return entries,
             }
         }

@@ -39,7 +39,7 @@ pub(crate) struct Keys {
 
 /// What a listing has found so far.
 #[derive(Debug, Default)]
-struct Listed {
+struct KeyCounts {
     keys: u64,
     /// Keys that are not plain text.
     escaped: u64,
@@ -55,11 +55,11 @@ impl Keys {
         if let Some(cursor) = &self.after {
             listing = listing.after(cursor.clone());
         }
-        let mut listed = Listed::default();
-        while !out.is_gone {
+        let mut listed = KeyCounts::default();
+        while !out.is_pipe_closed {
             match listing.next_page().await {
                 Ok(Some(page)) => self.print(&page, &mut listed, &mut out)?,
-                Ok(None) => return self.end(&listed, out),
+                Ok(None) => return self.finish(&listed, out),
                 Err(error) => {
                     out.flush()?;
                     return Err(self.interrupted(error, &listed, listing.cursor()));
@@ -69,7 +69,7 @@ impl Keys {
         Ok(CommandResult::default())
     }
 
-    fn print(&self, page: &[Key], listed: &mut Listed, out: &mut Output<impl Write>) -> Result<(), Failed> {
+    fn print(&self, page: &[Key], listed: &mut KeyCounts, out: &mut Output<impl Write>) -> Result<(), Failed> {
         listed.keys += page.len() as u64;
         for key in page.iter().filter(|_| !self.count) {
             let plain = escape(key.as_bytes());
@@ -83,7 +83,11 @@ impl Keys {
         Ok(())
     }
 
-    fn end(&self, &Listed { keys, escaped }: &Listed, mut out: Output<impl Write>) -> Result<CommandResult, Failed> {
+    fn finish(
+        &self,
+        &KeyCounts { keys, escaped }: &KeyCounts,
+        mut out: Output<impl Write>,
+    ) -> Result<CommandResult, Failed> {
         match (self.count, self.json) {
             (true, true) => out.line(&json!({ "keys": keys }).to_string())?,
             (true, false) => out.line(&keys.to_string())?,
@@ -100,15 +104,15 @@ impl Keys {
     }
 
     /// The message has the command that lists the rest.
-    fn interrupted(&self, error: Error, listed: &Listed, cursor: Option<&Cursor>) -> Failed {
+    fn interrupted(&self, error: Error, listed: &KeyCounts, cursor: Option<&Cursor>) -> Failed {
         let Some(cursor) = cursor else { return error.into() };
-        let (done, rest) = (if self.count { "counted" } else { "listed" }, rest(env::args(), cursor));
+        let (done, rest) = (if self.count { "counted" } else { "listed" }, resume_command(env::args(), cursor));
         Failed::from(error).advise(format!("{} keys were {done}. For the rest, run: {rest}", listed.keys))
     }
 }
 
 /// The same command, continued at the cursor. It has no token, because others may see the message.
-fn rest(mut words: impl Iterator<Item = String>, cursor: &Cursor) -> String {
+fn resume_command(mut words: impl Iterator<Item = String>, cursor: &Cursor) -> String {
     let mut rest = vec![];
     while let Some(word) = words.next() {
         match word.split('=').next() {
@@ -125,11 +129,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_for_the_rest_has_the_new_cursor_and_no_token() {
+    fn resume_command_replaces_cursor_and_omits_token() {
         let words = "sloop keys --addr a:1 --token secret --prefix a'b --after 16-0-16- --token=x --count";
         let cursor = "16-3-16-61".parse().unwrap();
         assert_eq!(
-            rest(words.split(' ').map(str::to_owned), &cursor),
+            resume_command(words.split(' ').map(str::to_owned), &cursor),
             r"sloop keys --addr a:1 --prefix 'a'\''b' --count --after 16-3-16-61"
         );
     }

@@ -16,22 +16,22 @@ use sloop_client::{Client, Key, OperationId, WriteMode};
 use sloop_wire::message::{Expiry, ServerError, write_digest};
 use tokio::task::JoinSet;
 
-use super::line::{self, Line, SavedValue};
-use super::retry::retried;
+use super::dump_format::{self, Line, SavedValue};
+use super::retry::with_retries;
 use super::run::{CommandResult, input, run};
 use crate::command::{CommandOutput, Failed};
 use crate::options::ToNode;
 use crate::text::scope;
 
 /// Keys that are written at the same time, and the bytes of their values.
-const WRITTEN_KEYS_MAX: usize = 64;
-const WRITTEN_BYTES_MAX: usize = 32 * 1024 * 1024;
+const MAX_IN_FLIGHT_KEYS: usize = 64;
+const MAX_IN_FLIGHT_BYTES: usize = 32 * 1024 * 1024;
 
 /// Keys with too many values that the error names.
-const OVERFULL_NAMED: usize = 20;
+const MAX_REPORTED_KEYS: usize = 20;
 
 /// The longest line. The largest sets take less.
-pub(super) const LINE_BYTES_MAX: u64 = 128 * 1024 * 1024;
+pub(super) const MAX_LINE_BYTES: u64 = 128 * 1024 * 1024;
 
 /// Write the keys of a dump. Each key then has exactly the values in the dump.
 #[derive(FromArgs, Debug)]
@@ -63,13 +63,13 @@ impl Load {
         let prefix = scope(self.prefix.as_deref(), self.hex, "leave it out to load all keys")?;
         let mut loader = Loader::new(client, prefix, self.keep);
         let ended = loader.load(from).await;
-        let loaded = loader.loaded;
+        let loaded = loader.stats;
         if let Err(Failed { message, code }) = ended {
             return Err(Failed { message: format!("{message} ({} keys were loaded)", loaded.keys), code });
         }
         loaded.check()?;
         if self.json {
-            let Loaded { keys, written, expired, .. } = loaded;
+            let LoadStats { keys, written, expired, .. } = loaded;
             return Ok(CommandResult::json(&json!({ "keys": keys, "written": written, "expiredValues": expired })));
         }
         Ok(CommandResult { notes: vec![loaded.to_string()], ..CommandResult::default() })
@@ -78,32 +78,32 @@ impl Load {
 
 /// The result of a load.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Loaded {
+pub(super) struct LoadStats {
     keys: u64,
     written: u64,
     /// Values that had expired, and were not written.
     expired: u64,
     /// Keys with more values in the dump than a write may leave. Writes on different nodes can exceed the limit.
-    overfull: Vec<String>,
+    oversized_keys: Vec<String>,
 }
 
-impl Loaded {
-    pub(super) fn plus(self, other: Loaded) -> Loaded {
-        Loaded {
+impl LoadStats {
+    pub(super) fn merge(self, other: LoadStats) -> LoadStats {
+        LoadStats {
             keys: self.keys + other.keys,
             written: self.written + other.written,
             expired: self.expired + other.expired,
-            overfull: [self.overfull, other.overfull].concat(),
+            oversized_keys: [self.oversized_keys, other.oversized_keys].concat(),
         }
     }
 
     /// Fails if some values could not be written.
     pub(super) fn check(&self) -> Result<(), Failed> {
-        if self.overfull.is_empty() {
+        if self.oversized_keys.is_empty() {
             return Ok(());
         }
-        let named = &self.overfull[..self.overfull.len().min(OVERFULL_NAMED)];
-        let more = match self.overfull.len() - named.len() {
+        let named = &self.oversized_keys[..self.oversized_keys.len().min(MAX_REPORTED_KEYS)];
+        let more = match self.oversized_keys.len() - named.len() {
             0 => String::new(),
             more => format!(" and {more} more"),
         };
@@ -114,9 +114,9 @@ impl Loaded {
     }
 }
 
-impl fmt::Display for Loaded {
+impl fmt::Display for LoadStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Loaded { keys, written, expired, .. } = self;
+        let LoadStats { keys, written, expired, .. } = self;
         write!(f, "{keys} keys: {written} written, {} unchanged", keys - written)?;
         if *expired > 0 {
             write!(f, "; {expired} values were left out, because they have expired")?;
@@ -132,15 +132,15 @@ pub(super) struct Loader {
     prefix: Vec<u8>,
     /// Whether keys that have other values stay as they are.
     keep: bool,
-    pub(super) loaded: Loaded,
-    writes: JoinSet<(Key, sloop_client::Result<Settled>)>,
+    pub(super) stats: LoadStats,
+    writes: JoinSet<(Key, sloop_client::Result<KeyOutcome>)>,
     /// The keys that are being written, with the bytes of their values.
     in_flight: BTreeMap<Key, usize>,
 }
 
 impl Loader {
     pub(super) fn new(client: Client, prefix: Vec<u8>, keep: bool) -> Loader {
-        Loader { client, prefix, keep, loaded: Loaded::default(), writes: JoinSet::new(), in_flight: BTreeMap::new() }
+        Loader { client, prefix, keep, stats: LoadStats::default(), writes: JoinSet::new(), in_flight: BTreeMap::new() }
     }
 
     /// Writes all keys of a dump. Also after an error, no write is in flight any more.
@@ -164,7 +164,7 @@ impl Loader {
     /// Begins to write a key, as soon as there is room for it.
     async fn write(&mut self, key: Key, values: Vec<SavedValue>) -> Result<(), Failed> {
         let is_full = |loader: &Loader| {
-            WRITTEN_KEYS_MAX <= loader.in_flight.len() || WRITTEN_BYTES_MAX <= loader.in_flight.values().sum()
+            MAX_IN_FLIGHT_KEYS <= loader.in_flight.len() || MAX_IN_FLIGHT_BYTES <= loader.in_flight.values().sum()
         };
         while is_full(self) || self.in_flight.contains_key(&key) {
             self.finish_one().await?;
@@ -172,7 +172,7 @@ impl Loader {
         self.in_flight.insert(key.clone(), values.iter().map(|saved| saved.value.len()).sum());
         let (client, keep) = (self.client.clone(), self.keep);
         self.writes.spawn(async move {
-            let written = settle(&client, &key, values, keep).await;
+            let written = load_key(&client, &key, values, keep).await;
             (key, written)
         });
         Ok(())
@@ -183,16 +183,16 @@ impl Loader {
         let (key, written) = done?;
         self.in_flight.remove(&key);
         match written {
-            Ok(Settled { is_written, expired }) => {
-                self.loaded.expired += expired;
-                self.loaded.keys += 1;
-                self.loaded.written += u64::from(is_written);
+            Ok(KeyOutcome { is_written, expired }) => {
+                self.stats.expired += expired;
+                self.stats.keys += 1;
+                self.stats.written += u64::from(is_written);
                 Ok(())
             }
             Err(sloop_client::Error::Failure(ServerError::VersionLimit(_))) => {
-                self.loaded.keys += 1;
-                self.loaded.written += 1;
-                self.loaded.overfull.push(key.to_string());
+                self.stats.keys += 1;
+                self.stats.written += 1;
+                self.stats.oversized_keys.push(key.to_string());
                 Ok(())
             }
             Err(error) => Err(Failed::refused(format!("key {key}: {}", Failed::from(error).message))),
@@ -201,7 +201,7 @@ impl Loader {
 }
 
 /// The result of loading one key.
-struct Settled {
+struct KeyOutcome {
     is_written: bool,
     /// Values that the cluster rejected because they had expired.
     expired: u64,
@@ -209,11 +209,16 @@ struct Settled {
 
 /// Makes a key have exactly those of these values that have not expired. The cluster decides which have, because this
 /// machine's clock may be wrong. With `keep`, a key stays as it is if it has any other value.
-async fn settle(client: &Client, key: &Key, mut values: Vec<SavedValue>, keep: bool) -> sloop_client::Result<Settled> {
-    let entry = retried(|| client.get(key)).await?;
-    let mut held = line::values(&entry);
+async fn load_key(
+    client: &Client,
+    key: &Key,
+    mut values: Vec<SavedValue>,
+    keep: bool,
+) -> sloop_client::Result<KeyOutcome> {
+    let entry = with_retries(|| client.get(key)).await?;
+    let mut held = dump_format::values(&entry);
     if keep && held.iter().any(|value| !values.contains(value)) {
-        return Ok(Settled { is_written: false, expired: 0 });
+        return Ok(KeyOutcome { is_written: false, expired: 0 });
     }
     // Expired values come first, so that a key that has all the others needs no write.
     for list in [&mut held, &mut values] {
@@ -224,7 +229,7 @@ async fn settle(client: &Client, key: &Key, mut values: Vec<SavedValue>, keep: b
     let (mut is_replaced, mut expired) = (false, 0);
     for (at, saved) in values.iter().enumerate() {
         if !is_replaced && held == values[at..] {
-            return Ok(Settled { is_written: false, expired });
+            return Ok(KeyOutcome { is_written: false, expired });
         }
         let (value, expires_at) = (saved.value.clone(), saved.expires_at);
         let id = operation_id(at, write_digest(Some(&value), &seen, expires_at.map(Expiry::At)));
@@ -236,7 +241,7 @@ async fn settle(client: &Client, key: &Key, mut values: Vec<SavedValue>, keep: b
                 None => put,
             }
         };
-        match retried(put).await {
+        match with_retries(put).await {
             Ok(_) => is_replaced = true,
             Err(sloop_client::Error::Failure(ServerError::AlreadyExpired { .. })) => expired += 1,
             Err(error) => return Err(error),
@@ -244,9 +249,9 @@ async fn settle(client: &Client, key: &Key, mut values: Vec<SavedValue>, keep: b
     }
     if !is_replaced && !held.is_empty() {
         let id = operation_id(0, write_digest(None, &seen, None));
-        retried(|| client.delete(key).context(seen.clone()).operation_id(id.clone())).await?;
+        with_retries(|| client.delete(key).context(seen.clone()).operation_id(id.clone())).await?;
     }
-    Ok(Settled { is_written: is_replaced || !held.is_empty(), expired })
+    Ok(KeyOutcome { is_written: is_replaced || !held.is_empty(), expired })
 }
 
 /// The same write on the same state of the key has the same id, also in another process. So a load that was killed can
@@ -257,8 +262,8 @@ fn operation_id(at: usize, digest: u64) -> OperationId {
 
 /// Reads the keys of a dump, and checks its structure.
 pub(super) struct DumpReader<R> {
-    from: BufReader<R>,
-    number: u64,
+    reader: BufReader<R>,
+    line_number: u64,
     line: Vec<u8>,
     /// Keys that were read so far.
     pub(super) keys: u64,
@@ -266,27 +271,27 @@ pub(super) struct DumpReader<R> {
 
 impl<R: Read> DumpReader<R> {
     pub(super) fn new(from: R) -> DumpReader<R> {
-        DumpReader { from: BufReader::new(from), number: 0, line: Vec::new(), keys: 0 }
+        DumpReader { reader: BufReader::new(from), line_number: 0, line: Vec::new(), keys: 0 }
     }
 
     /// Returns the next key with its values, or `None` at the end of a complete dump.
     pub(super) fn next_key(&mut self) -> Result<Option<(Key, Vec<SavedValue>)>, Failed> {
-        if self.number == 0 && self.parse_line()? != Line::Head {
-            return Err(self.failed("this is no dump: the first line must be {\"sloop\":\"dump\",\"format\":1}"));
+        if self.line_number == 0 && self.parse_line()? != Line::Header {
+            return Err(self.error("this is no dump: the first line must be {\"sloop\":\"dump\",\"format\":1}"));
         }
         match self.parse_line()? {
-            Line::Head => Err(self.failed("another dump begins here")),
+            Line::Header => Err(self.error("another dump begins here")),
             Line::Key(key, values) => {
                 self.keys += 1;
                 Ok(Some((key, values)))
             }
-            Line::End { keys } if keys != self.keys => {
-                Err(self.failed(&format!("the dump has {} keys, but should have {keys}", self.keys)))
+            Line::Trailer { keys } if keys != self.keys => {
+                Err(self.error(&format!("the dump has {} keys, but should have {keys}", self.keys)))
             }
-            Line::End { .. } => {
+            Line::Trailer { .. } => {
                 while self.read_line()? {
                     if !self.line.trim_ascii().is_empty() {
-                        return Err(self.failed("data follows the end of the dump: load one dump at a time"));
+                        return Err(self.error("data follows the end of the dump: load one dump at a time"));
                     }
                 }
                 Ok(None)
@@ -296,26 +301,26 @@ impl<R: Read> DumpReader<R> {
 
     fn parse_line(&mut self) -> Result<Line, Failed> {
         if !self.read_line()? {
-            return Err(self.failed("the dump is incomplete: its last line is missing"));
+            return Err(self.error("the dump is incomplete: its last line is missing"));
         }
-        line::parse(&self.line).map_err(|error| self.failed(&error))
+        dump_format::parse(&self.line).map_err(|error| self.error(&error))
     }
 
     /// Returns false at the end of the input.
     fn read_line(&mut self) -> Result<bool, Failed> {
-        self.number += 1;
+        self.line_number += 1;
         self.line.clear();
-        match self.from.by_ref().take(LINE_BYTES_MAX + 1).read_until(b'\n', &mut self.line) {
-            Err(error) => Err(self.failed(&error.to_string())),
-            Ok(bytes) if bytes as u64 > LINE_BYTES_MAX => {
-                Err(self.failed(&format!("the line is longer than {} MiB", LINE_BYTES_MAX >> 20)))
+        match self.reader.by_ref().take(MAX_LINE_BYTES + 1).read_until(b'\n', &mut self.line) {
+            Err(error) => Err(self.error(&error.to_string())),
+            Ok(bytes) if bytes as u64 > MAX_LINE_BYTES => {
+                Err(self.error(&format!("the line is longer than {} MiB", MAX_LINE_BYTES >> 20)))
             }
             Ok(bytes) => Ok(bytes > 0),
         }
     }
 
-    fn failed(&self, what: &str) -> Failed {
-        Failed::refused(format!("line {}: {what}", self.number))
+    fn error(&self, what: &str) -> Failed {
+        Failed::refused(format!("line {}: {what}", self.line_number))
     }
 }
 
@@ -326,7 +331,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_value_that_expires_during_a_load_is_left_out() {
+    async fn skips_value_that_expires_during_load() {
         sloop_testkit::ignore_stalls();
         let node = sloop_testkit::TestNode::start().await.unwrap();
         let client = Client::connect(node.addr()).await.unwrap();
@@ -335,19 +340,19 @@ mod tests {
         let (expired, lasting) = (saved("a", Some(WallTime(7))), saved("b", None));
         client.put(&key, "old").await.unwrap();
 
-        settle(&client, &key, vec![expired.clone(), lasting.clone()], false).await.unwrap();
-        assert_eq!(line::values(&client.get(&key).await.unwrap()), [lasting]);
-        let again = settle(&client, &key, vec![saved("b", None), expired.clone()], false).await.unwrap();
+        load_key(&client, &key, vec![expired.clone(), lasting.clone()], false).await.unwrap();
+        assert_eq!(dump_format::values(&client.get(&key).await.unwrap()), [lasting]);
+        let again = load_key(&client, &key, vec![saved("b", None), expired.clone()], false).await.unwrap();
         assert_eq!((again.is_written, again.expired), (false, 1));
-        settle(&client, &key, vec![expired], false).await.unwrap();
+        load_key(&client, &key, vec![expired], false).await.unwrap();
         assert!(client.get(&key).await.unwrap().is_absent());
     }
 
     #[test]
-    fn an_error_names_the_first_keys_with_too_many_values() {
+    fn error_lists_first_oversized_keys() {
         let loaded = |overfull: u32| {
             let overfull = (0..overfull).map(|key| format!("k{key}")).collect();
-            Loaded { keys: 30, written: 30, expired: 0, overfull }
+            LoadStats { keys: 30, written: 30, expired: 0, oversized_keys: overfull }
         };
         assert!(loaded(0).check().is_ok());
         let message = |overfull| loaded(overfull).check().unwrap_err().message;

@@ -4,7 +4,7 @@
 //! above all that a key has several values. `--json` prints everything, with the field names of the HTTP API.
 
 mod run;
-mod line;
+mod dump_format;
 mod read;
 mod keys;
 mod write;

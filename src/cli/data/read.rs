@@ -91,10 +91,10 @@ impl Get {
             result.output.bytes(latest.value.as_bytes());
         }
         if self.verbose {
-            result.notes.push(served(entry));
+            result.notes.push(describe_quorum(entry));
         }
         match entry.siblings().len() {
-            0 => result.failed = Some(Failed::refused(format!("not found: {}", entry.key()))),
+            0 => result.error = Some(Failed::refused(format!("not found: {}", entry.key()))),
             1 => {}
             _ if self.json => {}
             n => result.notes.push(format!(
@@ -108,7 +108,7 @@ impl Get {
 }
 
 /// Describes how a read was served.
-fn served(entry: &Entry) -> String {
+fn describe_quorum(entry: &Entry) -> String {
     let QuorumReport {
         n,
         required: quorum,
@@ -172,12 +172,12 @@ impl Siblings {
         let now = Clock::start().now().wall;
         if self.json {
             let fields = json!({
-                "siblings": versions.iter().map(|copy| copy_json(copy, now)).collect::<Vec<_>>(),
+                "siblings": versions.iter().map(|copy| version_json(copy, now)).collect::<Vec<_>>(),
                 "context": BASE64.encode(client.get(key.as_bytes()).await?.context()),
             });
             result.output.line(&with(fields, key_fields(&key)).to_string());
         } else {
-            versions.iter().for_each(|copy| result.output.line(&copy_line(copy, now)));
+            versions.iter().for_each(|copy| result.output.line(&version_line(copy, now)));
         }
         for ReplicaState { name, versions: copies } in &owners {
             match copies {
@@ -193,7 +193,7 @@ impl Siblings {
         if versions.is_empty() {
             let responds = owners.iter().any(|owner| owner.versions.is_ok());
             let missing = if responds { "not found" } else { "no owner responds, so nobody knows about" };
-            result.failed = Some(Failed::refused(format!("{missing}: {key}")));
+            result.error = Some(Failed::refused(format!("{missing}: {key}")));
         }
         Ok(result)
     }
@@ -210,7 +210,7 @@ fn versions(owners: &[ReplicaState]) -> Vec<&VersionInfo> {
     versions
 }
 
-fn copy_json(copy: &VersionInfo, now: WallTime) -> Json {
+fn version_json(copy: &VersionInfo, now: WallTime) -> Json {
     json!({
         "tombstone": copy.value.is_none(),
         "valueBase64": copy.value.as_ref().map(|value| BASE64.encode(value.as_bytes())),
@@ -223,11 +223,11 @@ fn copy_json(copy: &VersionInfo, now: WallTime) -> Json {
     })
 }
 
-fn copy_line(copy: &VersionInfo, now: WallTime) -> String {
+fn version_line(copy: &VersionInfo, now: WallTime) -> String {
     let expires = match copy.expires_at {
         None => String::new(),
-        Some(at) if at <= now => format!("\texpired {}", time(at)),
-        Some(at) => format!("\texpires {}", time(at)),
+        Some(at) if at <= now => format!("\texpired {}", format_time(at)),
+        Some(at) => format!("\texpires {}", format_time(at)),
     };
     let value = match &copy.value {
         // Garbage collection has dropped the bytes of an expired value.
@@ -240,10 +240,10 @@ fn copy_line(copy: &VersionInfo, now: WallTime) -> String {
             format!("{} B\t{begin}{more}{expires}", bytes.len())
         }
     };
-    format!("{}\t{}\t{}\t{value}", time(copy.written_at), copy.node, copy.dot)
+    format!("{}\t{}\t{}\t{value}", format_time(copy.written_at), copy.node, copy.dot)
 }
 
-fn time(at: WallTime) -> String {
+fn format_time(at: WallTime) -> String {
     let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(at.0));
     time.map_or_else(|| at.0.to_string(), |time| humantime::format_rfc3339_millis(time).to_string())
 }

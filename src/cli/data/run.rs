@@ -19,7 +19,7 @@ pub(crate) struct CommandResult {
     /// For standard error, a line each.
     pub(super) notes: Vec<String>,
     /// Why the exit code is not 0, although there is output.
-    pub(super) failed: Option<Failed>,
+    pub(super) error: Option<Failed>,
 }
 
 impl CommandResult {
@@ -35,7 +35,7 @@ pub(crate) fn run<F: Future<Output = Result<CommandResult, Failed>>>(
 ) -> Result<CommandOutput, Failed> {
     let result = block_on(async { command(connect(&node).await?).await })?;
     result.notes.iter().for_each(|text| note(&format!("sloop: note: {text}")));
-    result.output.unless(result.failed)
+    result.output.unless(result.error)
 }
 
 async fn connect(node: &ToNode) -> Result<Client, Failed> {
@@ -66,45 +66,45 @@ pub(super) fn input(file: Option<&Path>) -> Result<Box<dyn Read>, Failed> {
 
 /// Writes long output to standard output or to a file, line by line.
 pub(super) struct Output<W: Write> {
-    to: W,
+    writer: W,
     name: String,
     /// Whether the reader has closed the pipe, which is not an error.
-    pub(super) is_gone: bool,
+    pub(super) is_pipe_closed: bool,
 }
 
 impl Output<Box<dyn Write>> {
     /// Creates a new file, or uses standard output for `None` and `-`. An existing file is not overwritten.
     pub(super) fn open(file: Option<&Path>) -> Result<Self, Failed> {
         let Some(path) = file.filter(|path| *path != Path::new("-")) else {
-            return Ok(Output::to("standard output", Box::new(BufWriter::new(terminal::stdout()))));
+            return Ok(Output::new("standard output", Box::new(BufWriter::new(terminal::stdout()))));
         };
         let file = File::create_new(path).map_err(Failed::at(path))?;
-        Ok(Output::to(&path.display().to_string(), Box::new(BufWriter::new(file))))
+        Ok(Output::new(&path.display().to_string(), Box::new(BufWriter::new(file))))
     }
 }
 
 impl<W: Write> Output<W> {
-    pub(super) fn to(name: &str, to: W) -> Output<W> {
-        Output { to, name: name.to_owned(), is_gone: false }
+    pub(super) fn new(name: &str, to: W) -> Output<W> {
+        Output { writer: to, name: name.to_owned(), is_pipe_closed: false }
     }
 
     pub(super) fn line(&mut self, text: &str) -> Result<(), Failed> {
-        let written = self.to.write_all(text.as_bytes()).and_then(|()| self.to.write_all(b"\n"));
+        let written = self.writer.write_all(text.as_bytes()).and_then(|()| self.writer.write_all(b"\n"));
         self.check(written)
     }
 
     pub(super) fn flush(&mut self) -> Result<(), Failed> {
-        let flushed = self.to.flush();
+        let flushed = self.writer.flush();
         self.check(flushed)
     }
 
     pub(super) fn into_inner(self) -> W {
-        self.to
+        self.writer
     }
 
     fn check(&mut self, written: io::Result<()>) -> Result<(), Failed> {
         match written {
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => self.is_gone = true,
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => self.is_pipe_closed = true,
             Err(error) => return Err(Failed::refused(format!("{}: {error}", self.name))),
             Ok(()) => {}
         }

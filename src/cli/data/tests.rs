@@ -48,14 +48,14 @@ impl Shell {
     async fn keys(&self, words: &[&str]) -> (String, Ran) {
         let mut out = Vec::new();
         let keys = Keys::from_args(&["keys"], words).unwrap();
-        let result = keys.execute(self.client.clone(), Output::to("test", &mut out)).await;
+        let result = keys.execute(self.client.clone(), Output::new("test", &mut out)).await;
         (String::from_utf8(out).unwrap(), result)
     }
 
     async fn dump(&self, words: &[&str]) -> String {
         let mut out = Vec::new();
         let dump = Dump::from_args(&["dump"], words).unwrap();
-        dump.execute(self.client.clone(), Output::to("test", &mut out)).await.unwrap();
+        dump.execute(self.client.clone(), Output::new("test", &mut out)).await.unwrap();
         String::from_utf8(out).unwrap()
     }
 
@@ -69,9 +69,9 @@ impl Shell {
     }
 }
 
-fn out(ran: Ran) -> String {
+fn stdout(ran: Ran) -> String {
     let result = ran.unwrap();
-    assert_eq!((&result.notes, &result.failed), (&vec![], &None));
+    assert_eq!((&result.notes, &result.error), (&vec![], &None));
     String::from_utf8(result.output.0).unwrap()
 }
 
@@ -80,16 +80,16 @@ fn json(ran: Ran) -> Json {
 }
 
 #[tokio::test]
-async fn a_value_is_printed_as_it_is() {
+async fn value_is_printed_verbatim() {
     let shell = Shell::start().await;
-    assert_eq!(out(shell.put(&["a", "two apples"]).await), "");
-    assert_eq!(out(shell.get(&["a"]).await), "two apples");
-    assert_eq!(out(shell.del(&["a"]).await), "");
-    assert_eq!(shell.get(&["a"]).await.unwrap().failed.unwrap(), Failed::refused("not found: \"a\""));
+    assert_eq!(stdout(shell.put(&["a", "two apples"]).await), "");
+    assert_eq!(stdout(shell.get(&["a"]).await), "two apples");
+    assert_eq!(stdout(shell.del(&["a"]).await), "");
+    assert_eq!(shell.get(&["a"]).await.unwrap().error.unwrap(), Failed::refused("not found: \"a\""));
 }
 
 #[tokio::test]
-async fn a_verbose_read_says_who_answered_and_how_old_the_value_can_be() {
+async fn verbose_get_reports_replicas_and_staleness() {
     let shell = Shell::start().await;
     shell.put(&["a", "1"]).await.unwrap();
     let result = shell.get(&["a", "--verbose"]).await.unwrap();
@@ -98,27 +98,27 @@ async fn a_verbose_read_says_who_answered_and_how_old_the_value_can_be() {
 }
 
 #[tokio::test]
-async fn an_absent_key_is_json_too_and_ends_with_1() {
+async fn absent_key_prints_json_and_exits_1() {
     let shell = Shell::start().await;
     let result = shell.get(&["a", "--json"]).await.unwrap();
-    assert_eq!(result.failed.as_ref().unwrap().code, 1);
+    assert_eq!(result.error.as_ref().unwrap().code, 1);
     let shown: Json = serde_json::from_slice(&result.output.0).unwrap();
     assert_eq!((&shown["found"], &shown["key"], &shown["keyBase64"]), (&false.into(), &"a".into(), &"YQ==".into()));
 }
 
 #[tokio::test]
-async fn several_values_are_noted_and_settled_by_a_put_with_their_context() {
+async fn put_with_context_resolves_siblings() {
     let shell = Shell::start().await;
     shell.put(&["a", "1"]).await.unwrap();
     shell.put(&["a", "2", "--context", "none"]).await.unwrap();
 
     let result = shell.get(&["a"]).await.unwrap();
     assert!(result.notes[0].starts_with("\"a\" has 2 values"), "{:?}", result.notes);
-    assert_eq!((result.output.0.as_slice(), result.failed), (&b"2"[..], None), "the latest goes to standard output");
+    assert_eq!((result.output.0.as_slice(), result.error), (&b"2"[..], None), "the latest goes to standard output");
     let all = json(shell.get(&["a", "--json"]).await);
     assert_eq!(all["siblings"].as_array().unwrap().len(), 2);
 
-    let context = out(shell.get(&["a", "--context"]).await);
+    let context = stdout(shell.get(&["a", "--context"]).await);
     assert_eq!(all["context"], context.trim());
     shell.put(&["a", "unseen", "--context", "none"]).await.unwrap();
     let result = shell.put(&["a", "both", "--context", context.trim()]).await.unwrap();
@@ -128,7 +128,7 @@ async fn several_values_are_noted_and_settled_by_a_put_with_their_context() {
 }
 
 #[tokio::test]
-async fn the_json_of_a_write_has_its_result() {
+async fn write_prints_result_as_json() {
     let shell = Shell::start().await;
     let first = json(shell.put(&["a", "1", "--json", "--quorum", "1"]).await);
     let second = json(shell.del(&["a", "--json"]).await);
@@ -139,16 +139,16 @@ async fn the_json_of_a_write_has_its_result() {
 }
 
 #[tokio::test]
-async fn keys_may_be_given_in_hexadecimal_digits() {
+async fn accepts_hex_keys() {
     let shell = Shell::start().await;
     shell.put(&["--hex", "61", "1"]).await.unwrap();
-    assert_eq!(out(shell.get(&["a"]).await), "1");
+    assert_eq!(stdout(shell.get(&["a"]).await), "1");
     assert_eq!(shell.get(&["--hex", "6"]).await.unwrap_err().code, 2);
     assert_eq!(shell.get(&[""]).await.unwrap_err(), Failed::wrong_use("key has 0 bytes, allowed are 1 to 1024"));
 }
 
 #[tokio::test]
-async fn a_value_comes_from_the_line_or_from_a_file() {
+async fn value_comes_from_argument_or_file() {
     let shell = Shell::start().await;
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), [0, 0xff, b'\n']).unwrap();
@@ -168,32 +168,32 @@ async fn a_value_comes_from_the_line_or_from_a_file() {
 async fn a_key_may_be_called_help() {
     let shell = Shell::start().await;
     shell.put(&["help", "me"]).await.unwrap();
-    assert_eq!(out(shell.get(&["help"]).await), "me");
+    assert_eq!(stdout(shell.get(&["help"]).await), "me");
     assert!(Get::from_args(&["get"], &["--help"]).is_err());
 }
 
 #[tokio::test]
-async fn siblings_tell_who_wrote_what_and_when() {
+async fn siblings_show_time_node_and_value() {
     let shell = Shell::start().await;
     shell.put(&["a", "one\ntwo"]).await.unwrap();
-    let line = out(shell.siblings(&["a"]).await);
+    let line = stdout(shell.siblings(&["a"]).await);
     let fields: Vec<&str> = line.trim_end().split('\t').collect();
     let [time, node, dot, size, value] = fields[..] else { panic!("{line}") };
     assert!(time.ends_with('Z') && dot.ends_with(":1"), "{line}");
     assert_eq!((node, size, value), ("test-node", "7 B", "one\\ntwo"));
 
     shell.del(&["a"]).await.unwrap();
-    assert!(out(shell.siblings(&["a"]).await).ends_with("\t-\tdeleted\n"));
+    assert!(stdout(shell.siblings(&["a"]).await).ends_with("\t-\tdeleted\n"));
     let copies = json(shell.siblings(&["a", "--json"]).await);
     assert_eq!(
         (&copies["siblings"][0]["tombstone"], &copies["siblings"][0]["valueBase64"]),
         (&true.into(), &Json::Null)
     );
-    assert_eq!(shell.siblings(&["b"]).await.unwrap().failed.unwrap().code, 1);
+    assert_eq!(shell.siblings(&["b"]).await.unwrap().error.unwrap().code, 1);
 }
 
 #[tokio::test]
-async fn keys_are_listed_by_prefix_and_escaped_where_they_are_not_text() {
+async fn keys_lists_prefix_and_escapes_binary() {
     let shell = Shell::start().await;
     for key in ["cart:1", "cart:ü", "user:1"] {
         shell.put(&[key, "1"]).await.unwrap();
@@ -230,7 +230,7 @@ async fn keys_are_counted_and_deleted_by_prefix() {
 }
 
 #[tokio::test]
-async fn an_interrupted_listing_names_the_command_for_the_rest() {
+async fn interrupted_listing_prints_resume_command() {
     let shell = Shell::start().await;
     shell.put(&["{a}", "1"]).await.unwrap();
     let failed = shell.keys(&["--prefix", "{a}", "--quorum", "2"]).await.1.unwrap_err();
@@ -240,7 +240,7 @@ async fn an_interrupted_listing_names_the_command_for_the_rest() {
     assert!(Keys::from_args(&["keys"], &["--after", "yesterday"]).unwrap_err().output.contains("no cursor"));
 }
 
-async fn filled() -> Shell {
+async fn populated() -> Shell {
     let shell = Shell::start().await;
     for n in 0..250 {
         shell.put(&[&format!("key {n}"), &format!("value {n}")]).await.unwrap();
@@ -257,7 +257,7 @@ async fn filled() -> Shell {
 
 #[tokio::test]
 async fn loading_a_dump_twice_changes_nothing() {
-    let from = filled().await;
+    let from = populated().await;
     let dump = from.dump(&[]).await;
     assert!(dump.starts_with("{\"sloop\":\"dump\",\"format\":1}\n") && dump.ends_with("{\"keys\":254}\n"));
 
@@ -265,7 +265,7 @@ async fn loading_a_dump_twice_changes_nothing() {
     to.put(&["key 7", "an old value"]).await.unwrap();
     to.put(&["another", "1"]).await.unwrap();
     assert_eq!(to.load(&[], &dump).await.unwrap(), "254 keys: 254 written, 0 unchanged");
-    assert_eq!(out(to.get(&["another"]).await), "1", "other keys are not touched");
+    assert_eq!(stdout(to.get(&["another"]).await), "1", "other keys are not touched");
     to.del(&["another"]).await.unwrap();
     assert_eq!(to.dump(&[]).await, dump, "equal contents give equal bytes");
 
@@ -277,7 +277,7 @@ async fn loading_a_dump_twice_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_value_keeps_the_time_at_which_it_expires_and_an_expired_one_is_left_out() {
+async fn load_preserves_expiry_and_skips_expired_values() {
     let (from, to) = (Shell::start().await, Shell::start().await);
     from.put(&["session", "1", "--ttl", "1h"]).await.unwrap();
     let dump = from.dump(&[]).await;
@@ -285,14 +285,14 @@ async fn a_value_keeps_the_time_at_which_it_expires_and_an_expired_one_is_left_o
     assert_eq!(to.dump(&[]).await, dump);
 
     let line = "{\"key\":\"session\",\"siblings\":[{\"value\":\"0\",\"expiresAtMillis\":7}]}\n";
-    let result = to.load(&[], &format!("{}\n{line}{{\"keys\":1}}\n", line::head())).await.unwrap();
+    let result = to.load(&[], &format!("{}\n{line}{{\"keys\":1}}\n", dump_format::header())).await.unwrap();
     assert_eq!(result, "1 keys: 1 written, 0 unchanged; 1 values were left out, because they have expired");
     assert!(to.client.get("session").await.unwrap().is_absent());
 }
 
 #[tokio::test]
-async fn a_truncated_dump_is_loaded_partly_and_reported() {
-    let from = filled().await;
+async fn truncated_dump_loads_partially_and_fails() {
+    let from = populated().await;
     let dump = from.dump(&["--prefix", "key"]).await;
     let cut = &dump[..dump.len() - "{\"keys\":250}\n".len()];
     let to = Shell::start().await;
@@ -302,7 +302,7 @@ async fn a_truncated_dump_is_loaded_partly_and_reported() {
 }
 
 #[tokio::test]
-async fn an_invalid_dump_is_refused_with_the_line() {
+async fn invalid_dump_reports_line_number() {
     let shell = Shell::start().await;
     let head = "{\"sloop\":\"dump\",\"format\":1}\n";
     for (text, reason) in [
@@ -329,19 +329,19 @@ async fn an_invalid_dump_is_refused_with_the_line() {
 }
 
 #[tokio::test]
-async fn a_key_twice_in_a_dump_is_loaded_in_order() {
+async fn duplicate_keys_load_in_order() {
     let shell = Shell::start().await;
     let line = |value| format!("{{\"key\":\"a\",\"siblings\":[{{\"value\":\"{value}\"}}]}}\n");
-    let dump = format!("{}\n{}{}{{\"keys\":2}}\n", line::head(), line(1), line(2));
+    let dump = format!("{}\n{}{}{{\"keys\":2}}\n", dump_format::header(), line(1), line(2));
     shell.load(&[], &dump).await.unwrap();
-    assert_eq!(out(shell.get(&["a"]).await), "2");
+    assert_eq!(stdout(shell.get(&["a"]).await), "2");
 }
 
 /// Old dumps must stay readable.
 #[test]
-fn the_lines_of_a_dump_never_change() {
-    assert_eq!(line::head(), "{\"sloop\":\"dump\",\"format\":1}");
-    assert_eq!(line::end(2), "{\"keys\":2}");
+fn dump_format_is_stable() {
+    assert_eq!(dump_format::header(), "{\"sloop\":\"dump\",\"format\":1}");
+    assert_eq!(dump_format::trailer(2), "{\"keys\":2}");
     let sibling = |bytes: &'static [u8], expires_at: Option<u64>| Sibling {
         dot: Dot { actor: ActorId(1), counter: 1 },
         value: Value::new(bytes).unwrap(),
@@ -354,23 +354,23 @@ fn the_lines_of_a_dump_never_change() {
         quorum: QuorumReport::default(),
         replica_names: vec![],
     };
-    let encoded = line::entry(&Entry::new(Key::new(&b"\xff"[..]).unwrap(), found));
+    let encoded = dump_format::entry(&Entry::new(Key::new(&b"\xff"[..]).unwrap(), found));
     let golden = "{\"keyBase64\":\"/w==\",\"siblings\":[{\"valueBase64\":\"AAEC/w==\",\
                   \"expiresAtMillis\":1728000000000},{\"value\":\"zwei Äpfel\\n\"}]}";
     assert_eq!(encoded, golden);
-    let value = |bytes: &'static [u8], expires_at: Option<u64>| line::SavedValue {
+    let value = |bytes: &'static [u8], expires_at: Option<u64>| dump_format::SavedValue {
         value: Value::new(bytes).unwrap(),
         expires_at: expires_at.map(WallTime),
     };
     let values = vec![value(&[0, 1, 2, 0xff], Some(1_728_000_000_000)), value("zwei Äpfel\n".as_bytes(), None)];
-    let expected = line::Line::Key(Key::new(&b"\xff"[..]).unwrap(), values);
-    assert_eq!(line::parse(golden.as_bytes()).unwrap(), expected);
+    let expected = dump_format::Line::Key(Key::new(&b"\xff"[..]).unwrap(), values);
+    assert_eq!(dump_format::parse(golden.as_bytes()).unwrap(), expected);
     let earlier = golden.replace("}]}", ",\"lwwMillis\":7}]}");
-    assert_eq!(line::parse(earlier.as_bytes()).unwrap(), expected, "dumps of earlier versions have times");
+    assert_eq!(dump_format::parse(earlier.as_bytes()).unwrap(), expected, "dumps of earlier versions have times");
 }
 
 #[tokio::test]
-async fn a_closed_pipe_ends_a_listing_without_an_error() {
+async fn closed_pipe_is_not_an_error() {
     struct Gone;
     impl Write for Gone {
         fn write(&mut self, _: &[u8]) -> io::Result<usize> {
@@ -380,15 +380,15 @@ async fn a_closed_pipe_ends_a_listing_without_an_error() {
             Err(io::ErrorKind::BrokenPipe.into())
         }
     }
-    let shell = filled().await;
+    let shell = populated().await;
     let keys = Keys::from_args(&["keys"], &[]).unwrap();
-    assert!(keys.execute(shell.client.clone(), Output::to("test", Gone)).await.unwrap().failed.is_none());
+    assert!(keys.execute(shell.client.clone(), Output::new("test", Gone)).await.unwrap().error.is_none());
     let dump = Dump::from_args(&["dump"], &[]).unwrap();
-    assert!(dump.execute(shell.client.clone(), Output::to("test", Gone)).await.unwrap().failed.is_none());
+    assert!(dump.execute(shell.client.clone(), Output::new("test", Gone)).await.unwrap().error.is_none());
 }
 
 #[test]
-fn a_missing_node_is_reported_with_its_address_and_advice() {
+fn unreachable_node_reports_address() {
     let get = |words: &[&str]| {
         let With { options, command } = With::<ToNode, Get>::from_args(&["get"], words).unwrap();
         command.run(options).unwrap_err()

@@ -18,7 +18,7 @@ use crate::terminal::escape;
 use crate::text::{BASE64, context, key, key_fields, level_fields, scope, with};
 
 /// Keys that are read, and then deleted, at the same time.
-const KEYS_AT_ONCE: usize = 64;
+const DELETE_BATCH_KEYS: usize = 64;
 
 /// Write the value of a key. It replaces all values of the key; with --context, only those that you have read.
 #[derive(FromArgs, Debug)]
@@ -60,7 +60,7 @@ pub(crate) struct Put {
 impl Put {
     pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, Failed> {
         let key = key(&self.key, self.hex)?;
-        let causality = causality(self.context, self.if_unchanged, self.if_absent)?;
+        let causality = write_mode(self.context, self.if_unchanged, self.if_absent)?;
         let has_read = matches!(causality, WriteMode::Context(_) | WriteMode::Unchanged(_));
         let mut put = client.put(&key, value(self.value, self.file.as_deref())?).context(causality);
         match self.ttl.as_deref() {
@@ -100,7 +100,7 @@ fn value(text: Option<String>, file: Option<&Path>) -> Result<Value, Failed> {
 }
 
 /// What a write replaces, by its options.
-fn causality(given: Option<String>, if_unchanged: Option<String>, if_absent: bool) -> Result<WriteMode, Failed> {
+fn write_mode(given: Option<String>, if_unchanged: Option<String>, if_absent: bool) -> Result<WriteMode, Failed> {
     match (given.as_deref(), if_unchanged.as_deref(), if_absent) {
         (None, None, false) => Ok(WriteMode::Blind),
         (None, None, true) => Ok(WriteMode::Absent),
@@ -185,7 +185,7 @@ impl Del {
         match (&self.key, self.prefix.as_deref(), self.all) {
             (Some(name), None, false) => {
                 let key = key(name, self.hex)?;
-                let delete = client.delete(&key).context(causality(self.context, self.if_unchanged, false)?);
+                let delete = client.delete(&key).context(write_mode(self.context, self.if_unchanged, false)?);
                 write(&key, true, delete.quorum(self.quorum.unwrap_or(0)), self.json).await
             }
             (None, prefix @ Some(_), false) | (None, prefix @ None, true) => {
@@ -229,15 +229,15 @@ impl Del {
     async fn delete_listed(&self, client: &Client, prefix: Vec<u8>, deleted: &mut u64) -> Done<()> {
         let mut listing = client.list(prefix);
         while let Some(page) = listing.next_page().await? {
-            for keys in page.chunks(KEYS_AT_ONCE) {
-                self.delete_read(client, keys, deleted).await?;
+            for keys in page.chunks(DELETE_BATCH_KEYS) {
+                self.delete_batch(client, keys, deleted).await?;
             }
         }
         Ok(())
     }
 
     /// Deletes exactly the values that a read shows.
-    async fn delete_read(&self, client: &Client, keys: &[Key], deleted: &mut u64) -> Done<()> {
+    async fn delete_batch(&self, client: &Client, keys: &[Key], deleted: &mut u64) -> Done<()> {
         let mut deletes = JoinSet::new();
         for entry in client.get_many(keys).await {
             let entry = entry?;

@@ -11,7 +11,7 @@ use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_wire::types::NodeId;
 
 use crate::command::Failed;
-use crate::config::{Config, Layers, Machine, Setting};
+use crate::config::{Config, Host, Layers, Setting};
 
 /// The number of nodes, unless the options or the data say otherwise.
 const NODES_DEFAULT: u16 = 3;
@@ -111,7 +111,7 @@ impl Plan {
             ("experiments", "true".to_owned()),
         ];
         let token = config(&nodes[0], &settings)?.token.map(|token| token.reveal().to_owned());
-        let words = |(name, value): &(&str, String)| Setting::named(name).expect("a setting").words(value);
+        let words = |(name, value): &(&str, String)| Setting::named(name).expect("a setting").to_args(value);
         Ok(Plan { data_dir, nodes, lost: present.lost, token, common: settings.iter().flat_map(words).collect() })
     }
 
@@ -205,14 +205,14 @@ fn count(dev: &Dev, present: u16) -> Result<u16, Failed> {
 /// The configuration of a node. This reports an invalid value once, instead of once for each node.
 fn config(node: &Planned, settings: &[(&'static str, String)]) -> Result<Config, Failed> {
     let mut layers = Layers::default();
-    layers.environment(std::env::vars().filter(|(name, _)| !VARIABLES_DROPPED.contains(&&**name)));
-    layers.flag("name", node.name.clone());
-    layers.flag("listen", node.binary.to_string());
-    layers.flag("http", node.http.to_string());
+    layers.add_environment(std::env::vars().filter(|(name, _)| !VARIABLES_DROPPED.contains(&&**name)));
+    layers.add_flag("name", node.name.clone());
+    layers.add_flag("listen", node.binary.to_string());
+    layers.add_flag("http", node.http.to_string());
     for (setting, value) in settings {
-        layers.flag(setting, value.clone());
+        layers.add_flag(setting, value.clone());
     }
-    Config::resolve(&layers, &Machine::detect())
+    Config::resolve(&layers, &Host::detect())
 }
 
 #[cfg(test)]

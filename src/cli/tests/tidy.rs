@@ -22,7 +22,7 @@ const HOMES: [(&str, &[&str]); 13] = [
     ("foca", &["src/protocol/membership"]),
     ("chacha20poly1305", &["src/protocol/codec/auth.rs"]),
     ("hmac", &["src/protocol/codec/auth.rs"]),
-    ("sha2", &["src/protocol/codec/auth.rs", "src/cli/data/backup/folder.rs"]),
+    ("sha2", &["src/protocol/codec/auth.rs", "src/cli/data/backup/directory.rs"]),
     ("fjall", &["src/runtime/storage/lsm"]),
     ("xxhash_rust", &["src/runtime/storage/lsm"]),
     ("glommio", &["src/runtime/io/uring.rs"]),

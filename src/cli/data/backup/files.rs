@@ -9,59 +9,59 @@ use std::path::{Path, PathBuf};
 
 use sloop_client::Entry;
 
-use super::folder::{Summed, create, name, publish};
+use super::directory::{HashingWriter, create, file_name, publish};
 use super::manifest::BackupFile;
 use crate::command::Failed;
 use crate::data::dump::DumpWriter;
 use crate::data::run::Output;
 
 /// Writes keys, which must arrive in the order of their hashes.
-pub(super) struct Files {
+pub(super) struct BackupWriter {
     dir: PathBuf,
     /// A file with this many bytes is full.
-    full: u64,
-    open: Option<OpenFile>,
-    done: Vec<BackupFile>,
+    max_file_bytes: u64,
+    current: Option<OpenFile>,
+    finished: Vec<BackupFile>,
 }
 
 struct OpenFile {
     digit: u64,
     number: u32,
-    dump: DumpWriter<BufWriter<Summed<File>>>,
+    dump: DumpWriter<BufWriter<HashingWriter<File>>>,
 }
 
-impl Files {
-    pub(super) fn new(dir: &Path, full: u64) -> Files {
-        Files { dir: dir.to_owned(), full, open: None, done: vec![] }
+impl BackupWriter {
+    pub(super) fn new(dir: &Path, full: u64) -> BackupWriter {
+        BackupWriter { dir: dir.to_owned(), max_file_bytes: full, current: None, finished: vec![] }
     }
 
     pub(super) async fn write(&mut self, entry: &Entry) -> Result<(), Failed> {
         let digit = entry.key().ring_hash() >> 60;
-        let last = self.open.as_ref().filter(|open| open.digit == digit);
-        let number = last.map_or(0, |open| open.number + u32::from(self.full <= open.dump.bytes));
+        let last = self.current.as_ref().filter(|open| open.digit == digit);
+        let number = last.map_or(0, |open| open.number + u32::from(self.max_file_bytes <= open.dump.bytes));
         if last.is_none_or(|open| open.number < number) {
             self.close().await?;
-            let name = name(digit, number);
-            let file = BufWriter::new(Summed::new(create(&self.dir, &name)?));
-            self.open = Some(OpenFile { digit, number, dump: DumpWriter::begin(Output::to(&name, file))? });
+            let name = file_name(digit, number);
+            let file = BufWriter::new(HashingWriter::new(create(&self.dir, &name)?));
+            self.current = Some(OpenFile { digit, number, dump: DumpWriter::new(Output::new(&name, file))? });
         }
-        self.open.as_mut().expect("it is open now").dump.write(entry)
+        self.current.as_mut().expect("it is open now").dump.write(entry)
     }
 
     /// Ends the last file. Returns all files.
     pub(super) async fn finish(mut self) -> Result<Vec<BackupFile>, Failed> {
         self.close().await?;
-        Ok(self.done)
+        Ok(self.finished)
     }
 
     async fn close(&mut self) -> Result<(), Failed> {
-        let Some(OpenFile { digit, number, mut dump }) = self.open.take() else { return Ok(()) };
-        dump.end()?;
-        let (name, keys, bytes) = (name(digit, number), dump.keys, dump.bytes);
+        let Some(OpenFile { digit, number, mut dump }) = self.current.take() else { return Ok(()) };
+        dump.finish()?;
+        let (name, keys, bytes) = (file_name(digit, number), dump.keys, dump.bytes);
         let file = dump.into_inner().into_inner().map_err(Failed::at(&self.dir.join(&name)))?;
         let (file, sha256) = file.finish();
         publish(file, &self.dir, &name).await?;
-        self.done.push(BackupFile { name, keys, bytes, sha256 });
+        self.finished.push(BackupFile { name, keys, bytes, sha256 });
         Ok(())
     }
 }

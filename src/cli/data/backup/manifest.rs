@@ -8,20 +8,20 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
-use super::FILE_BYTES;
-use super::folder::{Summed, create, is_name, open, publish};
+use super::TARGET_FILE_BYTES;
+use super::directory::{HashingWriter, create, is_file_name, open, publish};
 use crate::command::Failed;
-use crate::data::load::{DumpReader, LINE_BYTES_MAX};
+use crate::data::load::{DumpReader, MAX_LINE_BYTES};
 use crate::terminal::escape;
 
-const NAME: &str = "manifest.json";
+const MANIFEST_NAME: &str = "manifest.json";
 const FORMAT: u32 = 1;
 
 /// Maximum size of a manifest, which is enough for a backup of 20 TiB.
-const BYTES_MAX: u64 = 64 * 1024 * 1024;
+const MAX_MANIFEST_BYTES: u64 = 64 * 1024 * 1024;
 
 /// Maximum size of a file of keys: almost full, one more key, and the last line.
-const FILE_BYTES_MAX: u64 = FILE_BYTES + LINE_BYTES_MAX + 1024;
+const MAX_FILE_BYTES: u64 = TARGET_FILE_BYTES + MAX_LINE_BYTES + 1024;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -59,7 +59,7 @@ impl Manifest {
     }
 
     /// Returns the prefix of the keys that are both wanted and covered by the backup. Fails if there can be none.
-    pub(super) fn narrow(&self, wanted: Vec<u8>) -> Result<Vec<u8>, Failed> {
+    pub(super) fn intersect_prefix(&self, wanted: Vec<u8>) -> Result<Vec<u8>, Failed> {
         if wanted.starts_with(&self.prefix) {
             return Ok(wanted);
         }
@@ -80,9 +80,9 @@ impl Manifest {
     /// Writes the manifest, which completes the backup.
     pub(super) async fn write(&self, dir: &Path) -> Result<(), Failed> {
         let text = serde_json::to_string_pretty(self)? + "\n";
-        let mut file = create(dir, NAME)?;
-        file.write_all(text.as_bytes()).map_err(Failed::at(&dir.join(NAME)))?;
-        publish(file, dir, NAME).await
+        let mut file = create(dir, MANIFEST_NAME)?;
+        file.write_all(text.as_bytes()).map_err(Failed::at(&dir.join(MANIFEST_NAME)))?;
+        publish(file, dir, MANIFEST_NAME).await
     }
 
     /// Reads the manifest, and compares all files with it. Fails if the backup is incomplete or damaged.
@@ -96,19 +96,21 @@ impl Manifest {
     }
 
     fn read(dir: &Path) -> Result<Manifest, Failed> {
-        let path = dir.join(NAME);
+        let path = dir.join(MANIFEST_NAME);
         let wrong = Failed::at::<String>(&path);
         let mut text = Vec::new();
-        let read = open(&path).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut text));
+        let read = open(&path).and_then(|file| file.take(MAX_MANIFEST_BYTES + 1).read_to_end(&mut text));
         read.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => {
                 let dir = dir.display();
-                Failed::refused(format!("{dir} has no {NAME}: it is no backup, or an interrupted one. Use another one"))
+                Failed::refused(format!(
+                    "{dir} has no {MANIFEST_NAME}: it is no backup, or an interrupted one. Use another one"
+                ))
             }
             _ => wrong(error.to_string()),
         })?;
-        if text.len() as u64 > BYTES_MAX {
-            return Err(wrong(format!("it is damaged: it is larger than {} MiB", BYTES_MAX >> 20)));
+        if text.len() as u64 > MAX_MANIFEST_BYTES {
+            return Err(wrong(format!("it is damaged: it is larger than {} MiB", MAX_MANIFEST_BYTES >> 20)));
         }
         let damaged = |error: serde_json::Error| wrong(format!("it is damaged: {error}"));
         let json: Json = serde_json::from_slice(&text).map_err(damaged)?;
@@ -120,7 +122,7 @@ impl Manifest {
             return Err(wrong(format!("the backup has format {format}, and this version of sloop reads {FORMAT}")));
         }
         let manifest: Manifest = serde_json::from_value(json).map_err(damaged)?;
-        if let Some(file) = manifest.files.iter().find(|file| !is_name(&file.name)) {
+        if let Some(file) = manifest.files.iter().find(|file| !is_file_name(&file.name)) {
             let name = escape(file.name.as_bytes());
             return Err(wrong(format!("it is damaged: \"{name}\" is not the name of a file of a backup")));
         }
@@ -144,10 +146,10 @@ impl BackupFile {
         if found != *bytes {
             return Err(format!("{name} has {found} bytes, but should have {bytes}"));
         }
-        if found > FILE_BYTES_MAX {
-            return Err(format!("{name} has {found} bytes, but no file of a backup has more than {FILE_BYTES_MAX}"));
+        if found > MAX_FILE_BYTES {
+            return Err(format!("{name} has {found} bytes, but no file of a backup has more than {MAX_FILE_BYTES}"));
         }
-        let mut sum = Summed::new(io::sink());
+        let mut sum = HashingWriter::new(io::sink());
         io::copy(&mut (&file).take(found), &mut sum).map_err(unreadable)?;
         if sum.finish().1 != *sha256 {
             return Err(format!("{name} has changed: its SHA-256 is wrong"));

@@ -3,7 +3,7 @@
 //! A backup is a listing of the cluster with all values, and a restore is ordinary writes. So neither depends on the
 //! number of nodes. The files are dumps: `sloop load` reads each of them.
 
-mod folder;
+mod directory;
 mod files;
 mod manifest;
 #[cfg(test)]
@@ -15,10 +15,10 @@ use argh::FromArgs;
 use sloop_client::{Client, Listing};
 use tokio::task::JoinSet;
 
-use self::files::Files;
+use self::files::BackupWriter;
 use self::manifest::{BackupFile, Manifest};
 use super::entries::Entries;
-use super::load::{Loaded, Loader};
+use super::load::{LoadStats, Loader};
 use super::run::{CommandResult, run};
 use crate::command::{CommandOutput, Failed, confirm};
 use crate::options::{ToNode, With};
@@ -29,19 +29,19 @@ use crate::text;
 const PARTS: usize = 16;
 
 /// A file with this many bytes is full. So a file is at most one line longer.
-const FILE_BYTES: u64 = 64 * 1024 * 1024;
+const TARGET_FILE_BYTES: u64 = 64 * 1024 * 1024;
 
 /// Back up all keys of a cluster, and restore them into any cluster.
 #[derive(FromArgs, Debug)]
 #[argh(subcommand, name = "backup")]
 pub(crate) struct Backup {
     #[argh(subcommand)]
-    what: What,
+    subcommand: Subcommand,
 }
 
 #[derive(FromArgs, Debug)]
 #[argh(subcommand)]
-enum What {
+enum Subcommand {
     Create(With<ToNode, Create>),
     Verify(Verify),
     Restore(With<ToNode, Restore>),
@@ -52,7 +52,7 @@ enum What {
 #[argh(subcommand, name = "create")]
 struct Create {
     /// new or empty directory for the backup
-    #[argh(positional, from_str_fn(directory))]
+    #[argh(positional, from_str_fn(parse_directory))]
     dir: PathBuf,
     /// back up only keys that begin with this text
     #[argh(option)]
@@ -70,7 +70,7 @@ struct Create {
 #[argh(subcommand, name = "verify")]
 struct Verify {
     /// directory of the backup
-    #[argh(positional, from_str_fn(directory))]
+    #[argh(positional, from_str_fn(parse_directory))]
     dir: PathBuf,
 }
 
@@ -80,7 +80,7 @@ struct Verify {
 #[argh(subcommand, name = "restore")]
 struct Restore {
     /// directory of the backup
-    #[argh(positional, from_str_fn(directory))]
+    #[argh(positional, from_str_fn(parse_directory))]
     dir: PathBuf,
     /// restore only keys that begin with this text
     #[argh(option)]
@@ -100,16 +100,16 @@ struct Restore {
 }
 
 /// Parses the directory of a backup. An empty argument would mean the working directory.
-fn directory(text: &str) -> Result<PathBuf, String> {
+fn parse_directory(text: &str) -> Result<PathBuf, String> {
     if text.is_empty() { Err("it is empty: name the directory of the backup".to_owned()) } else { Ok(text.into()) }
 }
 
 impl Backup {
     pub(crate) fn run(self) -> Result<CommandOutput, Failed> {
-        match self.what {
-            What::Create(With { options, command }) => run(options, |client| command.execute(client)),
-            What::Verify(Verify { dir }) => Ok(complete(&dir, &Manifest::verify(&dir)?)),
-            What::Restore(With { options, command }) => run(options, |client| command.execute(client)),
+        match self.subcommand {
+            Subcommand::Create(With { options, command }) => run(options, |client| command.execute(client)),
+            Subcommand::Verify(Verify { dir }) => Ok(render_summary(&dir, &Manifest::verify(&dir)?)),
+            Subcommand::Restore(With { options, command }) => run(options, |client| command.execute(client)),
         }
     }
 }
@@ -117,17 +117,17 @@ impl Backup {
 impl Create {
     async fn execute(self, client: Client) -> Result<CommandResult, Failed> {
         let prefix = text::scope(self.prefix.as_deref(), self.hex, "leave it out to back up all keys")?;
-        folder::begin(&self.dir)?;
+        directory::create_empty(&self.dir)?;
         let manifest = self.write(&client, prefix).await.map_err(|failed| {
             failed.advise(format!("The backup is incomplete: empty {}, and run this again", self.dir.display()))
         })?;
-        Ok(CommandResult { output: complete(&self.dir, &manifest), ..CommandResult::default() })
+        Ok(CommandResult { output: render_summary(&self.dir, &manifest), ..CommandResult::default() })
     }
 
     async fn write(&self, client: &Client, prefix: Vec<u8>) -> Result<Manifest, Failed> {
         let parts = client.list(prefix.clone()).split(PARTS).await?;
-        let write = |part| write_part(client.clone(), part, Files::new(&self.dir, FILE_BYTES));
-        let files = at_once(self.jobs, parts.into_iter().map(write)).await?;
+        let write = |part| write_part(client.clone(), part, BackupWriter::new(&self.dir, TARGET_FILE_BYTES));
+        let files = run_concurrently(self.jobs, parts.into_iter().map(write)).await?;
         let manifest = Manifest::new(prefix, files.concat());
         manifest.write(&self.dir).await?;
         Ok(manifest)
@@ -138,7 +138,7 @@ impl Restore {
     async fn execute(self, client: Client) -> Result<CommandResult, Failed> {
         let wanted = text::scope(self.prefix.as_deref(), self.hex, "leave it out to restore all keys")?;
         let manifest = Manifest::verify(&self.dir)?;
-        let prefix = manifest.narrow(wanted)?;
+        let prefix = manifest.intersect_prefix(wanted)?;
         if !self.keep && !self.yes && client.list(prefix.clone()).next_page().await?.is_some() {
             let what = "The cluster has keys already. If the backup has the same keys, their values are replaced by \
                         those in the backup. To skip such keys, use --keep.";
@@ -146,15 +146,15 @@ impl Restore {
         }
         let loader = || Loader::new(client.clone(), prefix.clone(), self.keep);
         let load = |file: &BackupFile| load_file(loader(), self.dir.join(&file.name));
-        let loaded = at_once(self.jobs, manifest.files.iter().map(load)).await;
+        let loaded = run_concurrently(self.jobs, manifest.files.iter().map(load)).await;
         let loaded = loaded.map_err(|failed| failed.advise("The restore is incomplete: run it again for the rest"))?;
-        let total = loaded.into_iter().fold(Loaded::default(), Loaded::plus);
+        let total = loaded.into_iter().fold(LoadStats::default(), LoadStats::merge);
         total.check()?;
         Ok(CommandResult { output: CommandOutput::from(format!("{total}\n")), ..CommandResult::default() })
     }
 }
 
-async fn write_part(client: Client, part: Listing, mut files: Files) -> Result<Vec<BackupFile>, Failed> {
+async fn write_part(client: Client, part: Listing, mut files: BackupWriter) -> Result<Vec<BackupFile>, Failed> {
     let mut entries = Entries::new(&client, part);
     while let Some(some) = entries.next().await? {
         for entry in &some {
@@ -164,14 +164,14 @@ async fn write_part(client: Client, part: Listing, mut files: Files) -> Result<V
     files.finish().await
 }
 
-async fn load_file(mut loader: Loader, path: PathBuf) -> Result<Loaded, Failed> {
-    let file = folder::open(&path).map_err(Failed::at(&path))?;
+async fn load_file(mut loader: Loader, path: PathBuf) -> Result<LoadStats, Failed> {
+    let file = directory::open(&path).map_err(Failed::at(&path))?;
     loader.load(file).await.map_err(|failed| failed.message).map_err(Failed::at(&path))?;
-    Ok(loader.loaded)
+    Ok(loader.stats)
 }
 
 /// Runs tasks, at most `jobs` of them at the same time. After an error, the others are cancelled.
-async fn at_once<T: Send + 'static>(
+async fn run_concurrently<T: Send + 'static>(
     jobs: usize,
     tasks: impl Iterator<Item = impl Future<Output = Result<T, Failed>> + Send + 'static>,
 ) -> Result<Vec<T>, Failed> {
@@ -188,7 +188,7 @@ async fn at_once<T: Send + 'static>(
     Ok(results)
 }
 
-fn complete(dir: &Path, manifest: &Manifest) -> CommandOutput {
+fn render_summary(dir: &Path, manifest: &Manifest) -> CommandOutput {
     let (keys, files, bytes) = (manifest.keys, manifest.files.len(), text::bytes(manifest.bytes()));
     let scope = match &manifest.prefix[..] {
         [] => String::new(),

@@ -27,9 +27,9 @@ fn entry(key: &str, value: &'static str) -> Entry {
 
 /// Old backups must stay readable, and equal data must give equal bytes in every version.
 #[tokio::test]
-async fn the_files_of_a_backup_never_change() {
+async fn backup_format_is_stable() {
     let dir = tempfile::tempdir().unwrap();
-    let mut files = Files::new(dir.path(), 80);
+    let mut files = BackupWriter::new(dir.path(), 80);
     let mut entries = [("{t}a", "1"), ("{t}b", "2"), ("{t}c", "3"), ("d", "4")].map(|(key, value)| entry(key, value));
     entries.sort_by_key(|entry| entry.key().ring_hash());
     for entry in &entries {
@@ -80,7 +80,7 @@ async fn a_restored_cluster_gives_the_same_backup() {
 }
 
 #[tokio::test]
-async fn a_listing_goes_on_after_an_outage() {
+async fn listing_resumes_after_outage() {
     let node = TestNode::start().await.unwrap();
     let client = connect(&node).await;
     client.put("a", "1").await.unwrap();
@@ -91,7 +91,7 @@ async fn a_listing_goes_on_after_an_outage() {
 }
 
 #[tokio::test]
-async fn a_backup_that_is_damaged_or_interrupted_is_refused() {
+async fn rejects_corrupt_or_incomplete_backup() {
     let (node, dir) = (TestNode::start().await.unwrap(), tempfile::tempdir().unwrap());
     let client = connect(&node).await;
     client.put("a", "1").await.unwrap();

@@ -8,13 +8,13 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use rustix::thread::sched_getaffinity;
 
 use super::cgroup;
-use super::values::{NAME_BYTES_MAX, name};
+use super::values::{MAX_NAME_BYTES, name};
 
 /// The resources that this process may use.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Machine {
+pub(crate) struct Host {
     /// The host name.
-    pub(crate) host: String,
+    pub(crate) hostname: String,
     /// The number of CPUs that this process may run on.
     pub(crate) cpus: u16,
     /// The number of CPUs that this process may use fully. A control group with a quota reduces it.
@@ -23,14 +23,14 @@ pub(crate) struct Machine {
     pub(crate) memory: u64,
 }
 
-impl Machine {
+impl Host {
     /// Reads the resources of this machine, and the limits of the control groups around this process.
-    pub(crate) fn detect() -> Machine {
+    pub(crate) fn detect() -> Host {
         let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get().min(1_024));
         let allowed = sched_getaffinity(None).map_or(cores, |cpus| (cpus.count() as usize).min(1_024));
         let total = read_to_string("/proc/meminfo").ok().and_then(|text| memory_total(&text));
-        Machine {
-            host: read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned(),
+        Host {
+            hostname: read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned(),
             cpus: u16::try_from(allowed).expect("at most 1,024"),
             cores: u16::try_from(cores).expect("at most 1,024"),
             memory: total.unwrap_or(u64::MAX).min(cgroup::memory_limit().unwrap_or(u64::MAX)),
@@ -38,21 +38,21 @@ impl Machine {
     }
 
     /// The default name of a node: the host name, if it is a valid name.
-    pub(super) fn name(&self) -> String {
-        let host: String = self.host.chars().take(NAME_BYTES_MAX).collect();
+    pub(super) fn default_node_name(&self) -> String {
+        let host: String = self.hostname.chars().take(MAX_NAME_BYTES).collect();
         name(&host).unwrap_or_else(|_| "node".to_owned())
     }
 }
 
 /// Lets only one node of a machine keep its cores on the CPUs. If two did, some CPUs would have two busy cores, and
 /// others none. Returns false if another process has them.
-pub(crate) fn take_cpus() -> bool {
+pub(crate) fn try_claim_cpus() -> bool {
     // Containers with a network of their own have their own names.
-    take("sloop-cpus")
+    try_lock_name("sloop-cpus")
 }
 
 /// Takes the name of a socket for this process, until it ends. Returns false if another process has it.
-fn take(name: &str) -> bool {
+fn try_lock_name(name: &str) -> bool {
     let bound = SocketAddr::from_abstract_name(name).and_then(|address| UnixDatagram::bind_addr(&address));
     !bound.map(std::mem::forget).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
@@ -68,21 +68,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_first_one_gets_the_name() {
+    fn name_lock_is_exclusive() {
         let name = format!("sloop-cpus-test-{}", std::process::id());
-        assert_eq!([take(&name), take(&name)], [true, false]);
+        assert_eq!([try_lock_name(&name), try_lock_name(&name)], [true, false]);
     }
 
     #[test]
-    fn the_total_of_meminfo_is_in_kib() {
+    fn parses_meminfo_total_as_kib() {
         let meminfo = "MemTotal:       16316412 kB\nMemFree:         1024 kB\n";
         assert_eq!(memory_total(meminfo), Some(16_316_412 * 1_024));
         assert_eq!(memory_total("nothing"), None);
     }
 
     #[test]
-    fn this_machine_has_a_core_and_memory() {
-        let here = Machine::detect();
+    fn detects_cores_and_memory() {
+        let here = Host::detect();
         assert!(0 < here.cores && here.cores <= here.cpus && 0 < here.memory, "{here:?}");
     }
 }

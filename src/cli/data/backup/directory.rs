@@ -12,7 +12,7 @@ use tokio::task::spawn_blocking;
 use crate::command::Failed;
 
 /// Creates the directory of a backup. Fails if it holds anything but the `lost+found` of a new file system.
-pub(super) fn begin(dir: &Path) -> Result<(), Failed> {
+pub(super) fn create_empty(dir: &Path) -> Result<(), Failed> {
     let entries = fs::create_dir_all(dir).and_then(|()| fs::read_dir(dir));
     let is_empty = entries.map(|mut all| all.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")));
     match is_empty.map_err(Failed::at(dir))? {
@@ -25,15 +25,15 @@ pub(super) fn begin(dir: &Path) -> Result<(), Failed> {
 }
 
 /// The name of the `number`th file with keys whose hashes start with this hexadecimal digit.
-pub(super) fn name(digit: u64, number: u32) -> String {
+pub(super) fn file_name(digit: u64, number: u32) -> String {
     format!("{digit:x}-{number:05}.jsonl")
 }
 
 /// Whether a backup can have a file of this name.
-pub(super) fn is_name(text: &str) -> bool {
+pub(super) fn is_file_name(text: &str) -> bool {
     let parts = text.strip_suffix(".jsonl").and_then(|stem| stem.split_once('-'));
     let numbers = parts.and_then(|(digit, number)| u64::from_str_radix(digit, 16).ok().zip(number.parse().ok()));
-    numbers.is_some_and(|(digit, number)| name(digit, number) == text)
+    numbers.is_some_and(|(digit, number)| file_name(digit, number) == text)
 }
 
 /// Opens a file of a backup for reading. A backup may come from anywhere, so only regular files are accepted: a link
@@ -52,12 +52,12 @@ pub(super) fn open(path: &Path) -> io::Result<File> {
 
 /// Creates a file under a temporary name.
 pub(super) fn create(dir: &Path, name: &str) -> Result<File, Failed> {
-    File::create_new(temporary(dir, name)).map_err(Failed::at(&dir.join(name)))
+    File::create_new(temp_path(dir, name)).map_err(Failed::at(&dir.join(name)))
 }
 
 /// Syncs a file and gives it its name, durably.
 pub(super) async fn publish(file: File, dir: &Path, name: &str) -> Result<(), Failed> {
-    let (from, to, folder) = (temporary(dir, name), dir.join(name), dir.to_owned());
+    let (from, to, folder) = (temp_path(dir, name), dir.join(name), dir.to_owned());
     let publish = move || {
         file.sync_all()?;
         fs::rename(from, to)?;
@@ -66,35 +66,35 @@ pub(super) async fn publish(file: File, dir: &Path, name: &str) -> Result<(), Fa
     spawn_blocking(publish).await?.map_err(Failed::at(&dir.join(name)))
 }
 
-fn temporary(dir: &Path, name: &str) -> PathBuf {
+fn temp_path(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!("{name}.tmp"))
 }
 
 /// Passes bytes on, and computes their SHA-256.
-pub(super) struct Summed<W> {
-    to: W,
-    sum: Sha256,
+pub(super) struct HashingWriter<W> {
+    inner: W,
+    hasher: Sha256,
 }
 
-impl<W> Summed<W> {
-    pub(super) fn new(to: W) -> Summed<W> {
-        Summed { to, sum: Sha256::new() }
+impl<W> HashingWriter<W> {
+    pub(super) fn new(to: W) -> HashingWriter<W> {
+        HashingWriter { inner: to, hasher: Sha256::new() }
     }
 
     /// Also returns the SHA-256 of all bytes, in hexadecimal digits.
     pub(super) fn finish(self) -> (W, String) {
-        (self.to, hex::encode(self.sum.finalize()))
+        (self.inner, hex::encode(self.hasher.finalize()))
     }
 }
 
-impl<W: Write> Write for Summed<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.to.write(bytes)?;
-        self.sum.update(&bytes[..written]);
+        let written = self.inner.write(bytes)?;
+        self.hasher.update(&bytes[..written]);
         Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.to.flush()
+        self.inner.flush()
     }
 }

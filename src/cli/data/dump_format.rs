@@ -22,9 +22,9 @@ const FORMAT: u32 = 1;
 /// One line of a dump.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Line {
-    Head,
+    Header,
     Key(Key, Vec<SavedValue>),
-    End { keys: u64 },
+    Trailer { keys: u64 },
 }
 
 /// A value, and the time at which it expires.
@@ -36,7 +36,7 @@ pub(super) struct SavedValue {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct HeadJson {
+struct HeaderJson {
     sloop: Dump,
     format: u32,
 }
@@ -49,7 +49,7 @@ enum Dump {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct EndJson {
+struct TrailerJson {
     keys: u64,
 }
 
@@ -77,16 +77,16 @@ struct SiblingJson {
     _written_at: Option<u64>,
 }
 
-pub(super) fn head() -> String {
-    encode(&HeadJson { sloop: Dump::Dump, format: FORMAT })
+pub(super) fn header() -> String {
+    encode(&HeaderJson { sloop: Dump::Dump, format: FORMAT })
 }
 
-pub(super) fn end(keys: u64) -> String {
-    encode(&EndJson { keys })
+pub(super) fn trailer(keys: u64) -> String {
+    encode(&TrailerJson { keys })
 }
 
 pub(super) fn entry(entry: &Entry) -> String {
-    let (key, key_base64) = either(entry.key().as_bytes());
+    let (key, key_base64) = encode_text_or_base64(entry.key().as_bytes());
     encode(&KeyJson { key, key_base64, siblings: values(entry).iter().map(sibling).collect() })
 }
 
@@ -99,7 +99,7 @@ pub(super) fn values(entry: &Entry) -> Vec<SavedValue> {
 }
 
 fn sibling(saved: &SavedValue) -> SiblingJson {
-    let (value, value_base64) = either(saved.value.as_bytes());
+    let (value, value_base64) = encode_text_or_base64(saved.value.as_bytes());
     SiblingJson { value, value_base64, expires_at_millis: saved.expires_at.map(|time| time.0), _written_at: None }
 }
 
@@ -109,7 +109,7 @@ fn encode(line: &impl Serialize) -> String {
 
 /// Returns text as text, and anything else in base64. In text with many control characters, base64 is shorter: JSON
 /// writes most of them with six characters.
-fn either(bytes: &[u8]) -> (Option<String>, Option<String>) {
+fn encode_text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
     let controls = bytes.iter().filter(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace()).count();
     match std::str::from_utf8(bytes) {
         Ok(text) if 15 * controls <= bytes.len() => (Some(text.to_owned()), None),
@@ -119,25 +119,25 @@ fn either(bytes: &[u8]) -> (Option<String>, Option<String>) {
 
 /// Reads one line. The error says why it is invalid.
 pub(super) fn parse(line: &[u8]) -> Result<Line, String> {
-    if let Ok(HeadJson { format, .. }) = serde_json::from_slice(line) {
+    if let Ok(HeaderJson { format, .. }) = serde_json::from_slice(line) {
         let wrong = format!("the dump has format {format}, and this version of sloop reads format {FORMAT}");
-        return if format == FORMAT { Ok(Line::Head) } else { Err(wrong) };
+        return if format == FORMAT { Ok(Line::Header) } else { Err(wrong) };
     }
-    if let Ok(EndJson { keys }) = serde_json::from_slice(line) {
-        return Ok(Line::End { keys });
+    if let Ok(TrailerJson { keys }) = serde_json::from_slice(line) {
+        return Ok(Line::Trailer { keys });
     }
     let KeyJson { key, key_base64, siblings } =
         serde_json::from_slice(line).map_err(|error| format!("not a line of a dump: {error}"))?;
-    let key = Key::new(one("the key", key, key_base64)?).map_err(|error| error.to_string())?;
+    let key = Key::new(decode_text_or_base64("the key", key, key_base64)?).map_err(|error| error.to_string())?;
     let value = |sibling: SiblingJson| {
-        let value = Value::new(one("a value", sibling.value, sibling.value_base64)?);
+        let value = Value::new(decode_text_or_base64("a value", sibling.value, sibling.value_base64)?);
         let expires_at = sibling.expires_at_millis.map(WallTime);
         Ok(SavedValue { value: value.map_err(|error| error.to_string())?, expires_at })
     };
     Ok(Line::Key(key, siblings.into_iter().map(value).collect::<Result<_, String>>()?))
 }
 
-fn one(what: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, String> {
+fn decode_text_or_base64(what: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, String> {
     match (text, base64) {
         (Some(text), None) => Ok(text.into()),
         (None, Some(base64)) => {

@@ -5,12 +5,12 @@
 #![allow(clippy::unwrap_used, reason = "a benchmark that cannot go on ends")]
 
 mod clock;
-mod sets;
+mod versions;
 mod wire;
 mod placement;
 mod requests;
 mod store;
-mod samples;
+mod fixtures;
 
 fn main() {
     divan::main();

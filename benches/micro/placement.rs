@@ -7,11 +7,11 @@ use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::ring::{Ring, ShardMap};
 use sloop_wire::types::{CoreId, NodeId};
 
-use crate::samples::{key, siblings};
+use crate::fixtures::{key, siblings};
 
 /// Finds the partition and the core of a key.
 #[divan::bench]
-fn core_of_key(bencher: Bencher<'_, '_>) {
+fn shard_of_key(bencher: Bencher<'_, '_>) {
     let (ring, cores, key) = (Ring::new(DEFAULT_PARTITIONS), ShardMap { count: 7, salt: 42 }, key(17));
     bencher.bench_local(|| -> CoreId { black_box(cores).core_of(ring.partition(black_box(&key))) });
 }
@@ -32,7 +32,7 @@ fn root(bencher: Bencher<'_, '_>, leaves: usize) {
 }
 
 /// The rows of a cluster with this many zones.
-fn rows(nodes: u64, zones: u64) -> Vec<LayoutNode> {
+fn members(nodes: u64, zones: u64) -> Vec<LayoutNode> {
     let row = |n: u64| LayoutNode {
         id: NodeId::from_name(&format!("node-{n}")),
         data_dir_id: n.into(),
@@ -42,32 +42,32 @@ fn rows(nodes: u64, zones: u64) -> Vec<LayoutNode> {
     (0..nodes).map(row).collect()
 }
 
-const WANTED: ReplicationConfig = ReplicationConfig { n: 3, r: 2, w: 2 };
+const REPLICATION: ReplicationConfig = ReplicationConfig { n: 3, r: 2, w: 2 };
 
 fn cluster(nodes: u64, zones: u64) -> Layout {
-    let first = rows(1, zones).remove(0);
-    Layout::bootstrap(DEFAULT_PARTITIONS, WANTED, first).next(rows(nodes, zones), WANTED)
+    let first = members(1, zones).remove(0);
+    Layout::bootstrap(DEFAULT_PARTITIONS, REPLICATION, first).next(members(nodes, zones), REPLICATION)
 }
 
 /// Computes the layout with one more node, for N = 3. The arguments are the numbers of nodes and zones.
 #[divan::bench(args = [(3, 1), (10, 1), (100, 1), (500, 1), (500, 5), (500, 500)])]
 fn next_with_one_more(bencher: Bencher<'_, '_>, (nodes, zones): (u64, u64)) {
-    let (layout, grown) = (cluster(nodes - 1, zones), rows(nodes, zones));
-    bencher.with_inputs(|| grown.clone()).bench_local_values(|rows| layout.next(rows, WANTED));
+    let (layout, grown) = (cluster(nodes - 1, zones), members(nodes, zones));
+    bencher.with_inputs(|| grown.clone()).bench_local_values(|rows| layout.next(rows, REPLICATION));
 }
 
 /// Computes the layout of a new cluster that this many nodes join at once.
 #[divan::bench(args = [(3, 1), (10, 1), (100, 1), (500, 1), (500, 5), (500, 500)])]
 fn next_with_all(bencher: Bencher<'_, '_>, (nodes, zones): (u64, u64)) {
-    let (layout, grown) = (cluster(1, zones), rows(nodes, zones));
-    bencher.with_inputs(|| grown.clone()).bench_local_values(|rows| layout.next(rows, WANTED));
+    let (layout, grown) = (cluster(1, zones), members(nodes, zones));
+    bencher.with_inputs(|| grown.clone()).bench_local_values(|rows| layout.next(rows, REPLICATION));
 }
 
 /// Computes the layout of a cluster that half of its nodes leave.
 #[divan::bench(args = [(500, 1), (500, 5), (500, 500)])]
 fn next_with_half(bencher: Bencher<'_, '_>, (nodes, zones): (u64, u64)) {
-    let (layout, shrunk) = (cluster(nodes, zones), rows(nodes / 2, zones));
-    bencher.with_inputs(|| shrunk.clone()).bench_local_values(|rows| layout.next(rows, WANTED));
+    let (layout, shrunk) = (cluster(nodes, zones), members(nodes / 2, zones));
+    bencher.with_inputs(|| shrunk.clone()).bench_local_values(|rows| layout.next(rows, REPLICATION));
 }
 
 /// Checks a layout, as every member does.

@@ -18,8 +18,8 @@ use sloop_wire::ring::ShardMap;
 use sloop_wire::types::{ActorId, CoreId, Instant, Key, Now, WallTime};
 use sloop_wire::{CorrelationId, Frame, decode_request, encode_request, encode_response};
 
-use crate::samples::{self, key};
-use crate::store::{LIFE, engine};
+use crate::fixtures::{self, key};
+use crate::store::{SALT, engine};
 
 /// Keys in memory.
 const KEYS: usize = 50_000;
@@ -30,20 +30,20 @@ const BATCH: usize = 64;
 const NOW: Now = Now { instant: Instant(1), wall: WallTime(1_728_000_000_000) };
 
 /// One core of a node alone.
-struct Node {
+struct SingleShard {
     shard: Shard,
     engine: Engine,
     effects: Effects,
     responses: BytesMut,
 }
 
-impl Node {
+impl SingleShard {
     /// A node that holds all keys.
-    fn new() -> Node {
+    fn new() -> SingleShard {
         let view = View::standalone("node-a", ShardMap { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
         let config = ShardConfig::new(ContextKey::new(7), CoreId(0), ActorId(1), view);
         let (shard, responses) = (Shard::new(NOW.instant, config), BytesMut::new());
-        let mut node = Node { shard, engine: engine(), effects: Effects::new(), responses };
+        let mut node = SingleShard { shard, engine: engine(), effects: Effects::new(), responses };
         for first in (0..KEYS).step_by(BATCH) {
             node.serve_batch(&batch(put, first));
         }
@@ -61,7 +61,7 @@ impl Node {
             let deadline = NOW.instant + DEFAULT_TIMEOUT;
             self.feed(Input::Request { id: RequestId(id), request, held, deadline });
         }
-        while let Some(write) = self.engine.next_write(|| LIFE) {
+        while let Some(write) = self.engine.next_write(|| SALT) {
             let through = self.engine.on_written(write);
             self.feed(Input::Appended { through });
         }
@@ -105,11 +105,11 @@ fn nth_key(n: usize) -> Key {
 }
 
 fn get(n: usize) -> Request {
-    samples::get(nth_key(n))
+    fixtures::get(nth_key(n))
 }
 
 fn put(n: usize) -> Request {
-    samples::put(nth_key(n), 100, n)
+    fixtures::put(nth_key(n), 100, n)
 }
 
 /// Encodes a batch of requests, from the `first`th on.
@@ -119,7 +119,7 @@ fn batch(request: fn(usize) -> Request, first: usize) -> Vec<Bytes> {
 
 /// Each request is new, because the node would take a repeated operation id for a retry.
 fn serve(bencher: Bencher<'_, '_>, request: fn(usize) -> Request) {
-    let (mut node, next) = (Node::new(), Cell::new(KEYS + BATCH));
+    let (mut node, next) = (SingleShard::new(), Cell::new(KEYS + BATCH));
     bencher
         .counter(ItemsCount::new(BATCH))
         .with_inputs(|| batch(request, next.replace(next.get() + BATCH)))

@@ -17,10 +17,10 @@ use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::ring::Ring;
 use sloop_wire::types::CoreId;
 
-use crate::samples::{VALUE_BYTES, dot, key, siblings, write};
+use crate::fixtures::{VALUE_BYTES, dot, key, siblings, write};
 
 const MIB: u64 = 1_024 * 1_024;
-pub(crate) const LIFE: SegmentSalt = SegmentSalt(7);
+pub(crate) const SALT: SegmentSalt = SegmentSalt(7);
 
 /// Number of writes in one group commit.
 const BATCH: usize = 256;
@@ -60,7 +60,7 @@ pub(crate) fn engine() -> Engine {
 /// Appends records, and makes them durable.
 fn commit(engine: &mut Engine, batch: Vec<Append>) {
     batch.into_iter().for_each(|append| engine.append(append));
-    while let Some(write) = engine.next_write(|| LIFE) {
+    while let Some(write) = engine.next_write(|| SALT) {
         engine.on_written(write);
     }
 }
@@ -76,14 +76,14 @@ fn record(bencher: Bencher<'_, '_>, bytes: usize) {
     let mut out = Vec::with_capacity(2 * bytes + 1_024);
     bencher.counter(BytesCount::new(bytes)).bench_local(|| {
         out.clear();
-        put_append(&mut out, LIFE, black_box(&append));
+        put_append(&mut out, SALT, black_box(&append));
         black_box(out.len())
     });
 }
 
 /// Computes only the checksum of this many bytes.
 #[divan::bench(args = VALUE_BYTES)]
-fn sum(bencher: Bencher<'_, '_>, bytes: usize) {
+fn checksum(bencher: Bencher<'_, '_>, bytes: usize) {
     let record = vec![b'v'; bytes];
     bencher.counter(BytesCount::new(bytes)).bench_local(|| crc32c::crc32c(black_box(&record)));
 }
@@ -119,7 +119,7 @@ fn lookup_in_cache(bencher: Bencher<'_, '_>) {
 
 /// Updates the Merkle tree for a write that replaces this many siblings.
 #[divan::bench(args = [0, 1, 8])]
-fn shift_and_apply(bencher: Bencher<'_, '_>, count: usize) {
+fn update_merkle_leaf(bencher: Bencher<'_, '_>, count: usize) {
     let (ring, key, before) = (Ring::new(DEFAULT_PARTITIONS), key(17), siblings(0..count, 256));
     let after = before.create(dot(1_000, 1), write(256, Supersedes::All)).unwrap().versions;
     let held = (count > 0).then_some(&before);

@@ -8,7 +8,7 @@ use sloop_wire::message::{ClientRequest, ClientResponse, QuorumReport, ReadResul
 use sloop_wire::types::WallTime;
 use sloop_wire::{CorrelationId, Frame, decode_request, decode_response, encode_request, encode_response, next_frame};
 
-use crate::samples::{self, VALUE_BYTES, dot, key, value};
+use crate::fixtures::{self, VALUE_BYTES, dot, key, value};
 
 /// Calls in one read from a busy connection.
 const FRAMES: usize = 128;
@@ -27,11 +27,11 @@ const LEVEL: QuorumReport = QuorumReport {
 };
 
 fn get() -> ClientRequest {
-    ClientRequest::Single(samples::get(key(17)))
+    ClientRequest::Single(fixtures::get(key(17)))
 }
 
 fn put(bytes: usize) -> ClientRequest {
-    ClientRequest::Single(samples::put(key(17), bytes, 1_000_000))
+    ClientRequest::Single(fixtures::put(key(17), bytes, 1_000_000))
 }
 
 fn found(bytes: usize) -> ClientResponse {

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use argh::FromArgs;
 use serde_json::{Value as Json, json};
-use sloop_lab::job::{Job, Parsed, SHIPPED, Shipped, nearest};
-use sloop_lab::results::{Claim, REPORT, claims, date};
-use sloop_lab::run::Options;
-use sloop_lab::{results, run};
+use sloop_lab::experiment::{BUILTIN, Builtin, Experiment, Parsed, nearest};
+use sloop_lab::results::{AssertionResult, REPORT, assertions, date};
+use sloop_lab::runner::RunOptions;
+use sloop_lab::{results, runner};
 use sloop_wire::handshake::Token;
 
 use super::command::{CommandOutput, Failed, block_on, note, say};
@@ -23,12 +23,12 @@ use super::text::table;
 #[argh(subcommand, name = "lab")]
 pub(crate) struct Lab {
     #[argh(subcommand)]
-    what: What,
+    command: Subcommand,
 }
 
 #[derive(FromArgs, Debug)]
 #[argh(subcommand)]
-enum What {
+enum Subcommand {
     Run(Run),
     List(List),
     Show(Show),
@@ -87,27 +87,29 @@ struct Compare {
 
 impl Lab {
     pub(super) fn run(self) -> Result<CommandOutput, Failed> {
-        match self.what {
-            What::Run(run) => run.run(),
-            What::List(_) => list(),
-            What::Show(Show { name }) => Ok(CommandOutput::from(shipped(&name)?.text.to_owned())),
-            What::Compare(Compare { first, second }) => Ok(CommandOutput::from(results::compare(&first, &second)?)),
+        match self.command {
+            Subcommand::Run(run) => runner.run(),
+            Subcommand::List(_) => list(),
+            Subcommand::Show(Show { name }) => Ok(CommandOutput::from(builtin(&name)?.text.to_owned())),
+            Subcommand::Compare(Compare { first, second }) => {
+                Ok(CommandOutput::from(results::compare(&first, &second)?))
+            }
         }
     }
 }
 
 fn list() -> Result<CommandOutput, Failed> {
-    let row = |shipped: &Shipped| Ok([shipped.name.to_owned(), shipped.parse()?.job.title]);
-    let rows = SHIPPED.iter().map(row).collect::<Result<Vec<_>, Failed>>()?;
+    let row = |shipped: &Builtin| Ok([shipped.name.to_owned(), shipped.parse()?.experiment.title]);
+    let rows = BUILTIN.iter().map(row).collect::<Result<Vec<_>, Failed>>()?;
     let mut output = CommandOutput::default();
     table(&mut output, &["NAME", "WHAT IT SHOWS"], rows);
     output.line("Run one with `sloop lab run NAME`, or all of them with `sloop lab run all --quick` (10 minutes).");
     Ok(output)
 }
 
-fn shipped(name: &str) -> Result<Shipped, Failed> {
-    Shipped::named(name).ok_or_else(|| {
-        let meant = nearest(name, SHIPPED.iter().map(|shipped| shipped.name)).unwrap_or_default();
+fn builtin(name: &str) -> Result<Builtin, Failed> {
+    Builtin::named(name).ok_or_else(|| {
+        let meant = nearest(name, BUILTIN.iter().map(|shipped| shipped.name)).unwrap_or_default();
         Failed::wrong_use(format!(
             "there is no experiment {name:?}: did you mean {meant:?}? `sloop lab list` lists all"
         ))
@@ -115,30 +117,30 @@ fn shipped(name: &str) -> Result<Shipped, Failed> {
 }
 
 /// An experiment that is to be run.
-struct Planned {
+struct PlannedExperiment {
     name: String,
-    job: Job,
+    experiment: Experiment,
     text: String,
 }
 
 impl Run {
     fn run(self) -> Result<CommandOutput, Failed> {
-        let planned = self.planned()?;
+        let planned = self.plan_all()?;
         let addresses = self.addresses()?;
         let mut failed = vec![];
         for one in &planned {
-            let wrong = self.run_one(one, &addresses)?.into_iter().filter(|claim| !claim.holds);
-            failed.extend(wrong.map(|claim| format!("{}: {}", one.name, claim.that)));
+            let wrong = self.run_one(one, &addresses)?.into_iter().filter(|claim| !claim.passed);
+            failed.extend(wrong.map(|claim| format!("{}: {}", one.name, claim.description)));
         }
         let failed = (!failed.is_empty()).then(|| Failed::refused(format!("does not hold: {}", failed.join("; "))));
         CommandOutput::default().unless(failed)
     }
 
     /// All experiments, read before the first one starts.
-    fn planned(&self) -> Result<Vec<Planned>, Failed> {
+    fn plan_all(&self) -> Result<Vec<PlannedExperiment>, Failed> {
         if self.name == "all" {
             // The soak would leave millions of keys in somebody's cluster.
-            let wanted = SHIPPED.iter().filter(|shipped| self.addr.is_none() || shipped.name != "soak");
+            let wanted = BUILTIN.iter().filter(|shipped| self.addr.is_none() || shipped.name != "soak");
             return wanted.map(|shipped| Ok(self.plan(shipped.name, shipped.parse()?))).collect();
         }
         let path = Path::new(&self.name);
@@ -146,24 +148,24 @@ impl Run {
             let failed = |error| Failed::wrong_use(format!("{}: {error}", self.name));
             let text = fs::read_to_string(path).map_err(failed)?;
             let name = path.file_stem().map_or_else(|| "job".into(), |stem| stem.to_string_lossy());
-            return Ok(vec![self.plan(&name, Job::parse(&self.name, &text).map_err(Failed::wrong_use)?)]);
+            return Ok(vec![self.plan(&name, Experiment::parse(&self.name, &text).map_err(Failed::wrong_use)?)]);
         }
-        Ok(vec![self.plan(&self.name, shipped(&self.name)?.parse()?)])
+        Ok(vec![self.plan(&self.name, builtin(&self.name)?.parse()?)])
     }
 
-    fn plan(&self, name: &str, Parsed { mut job, notes, mut text }: Parsed) -> Planned {
+    fn plan(&self, name: &str, Parsed { experiment: mut job, notes, mut text }: Parsed) -> PlannedExperiment {
         notes.iter().for_each(|line| note(&format!("{name}: {line}")));
         if self.quick {
             job = job.quick();
             text.insert_str(0, "# This ran with --quick: the numbers of [quick] were used.\n");
         }
         if self.addr.is_some() {
-            let (for_given, left_out) = job.for_given_cluster();
+            let (for_given, left_out) = job.for_existing_cluster();
             left_out.iter().for_each(|that| note(&format!("{name}: not checked without faults: {that}")));
             job = for_given;
             text.insert_str(0, "# This ran on a cluster that existed already: faults were left out.\n");
         }
-        Planned { name: name.to_owned(), job, text }
+        PlannedExperiment { name: name.to_owned(), experiment: job, text }
     }
 
     fn addresses(&self) -> Result<Vec<SocketAddr>, Failed> {
@@ -183,25 +185,29 @@ impl Run {
     }
 
     /// Runs one experiment, and prints its result.
-    fn run_one(&self, Planned { name, job, text }: &Planned, addresses: &[SocketAddr]) -> Result<Vec<Claim>, Failed> {
+    fn run_one(
+        &self,
+        PlannedExperiment { name, experiment: job, text }: &PlannedExperiment,
+        addresses: &[SocketAddr],
+    ) -> Result<Vec<AssertionResult>, Failed> {
         let (trust, token) = match addresses {
             [] => (None, String::new()),
             _ => (self.node().trust()?, token(self.token.clone())?.unwrap_or_default()),
         };
         let token = Token::new(token).map_err(Failed::wrong_use)?;
-        let folder = self.folder(name)?;
-        let options = Options {
+        let folder = self.create_results_directory(name)?;
+        let options = RunOptions {
             program: std::env::current_exe()?,
-            folder: folder.clone(),
+            directory: folder.clone(),
             addresses: addresses.to_vec(),
-            trust,
+            tls: trust,
             token,
         };
         note(&format!("{name}: {}", job.title));
         let progress = |line: &str| note(&format!("{name}: {line}"));
-        let work = run::run(job, &options, &progress);
+        let work = runner::run(job, &options, &progress);
         let outcome = block_on(unless_stopped(work, "stopped early: there is no report"));
-        let metrics = folder.join(run::METRICS);
+        let metrics = folder.join(runner::METRICS);
         if outcome.is_err() && metrics.exists() {
             note(&format!("{name}: the metrics collected so far are in {}", metrics.display()));
         } else if outcome.is_err() {
@@ -209,17 +215,17 @@ impl Run {
             let _ = fs::remove_dir_all(&folder);
         }
         let outcome = outcome?;
-        let found = claims(&outcome);
+        let found = check_assertions(&outcome);
         results::write(&outcome, &found, text, env!("BUILD_COMMIT"), &folder)?;
         let report = folder.join(REPORT);
         let output = if self.json {
-            let claim = |Claim { that, holds, found }: &Claim| json!({ "that": that, "holds": holds, "found": found });
+            let claim = |AssertionResult { description: that, passed: holds, detail: found }: &AssertionResult| json!({ "that": that, "holds": holds, "found": found });
             let claims: Vec<Json> = found.iter().map(claim).collect();
             CommandOutput::json(&json!({ "experiment": name, "claims": claims, "report": report }))
         } else {
             let mut output = CommandOutput::default();
-            output.line(&format!("{name} ({} s)", outcome.took.as_secs()));
-            for Claim { that, holds, found } in &found {
+            output.line(&format!("{name} ({} s)", outcome.elapsed.as_secs()));
+            for AssertionResult { description: that, passed: holds, detail: found } in &found {
                 output.line(&format!("  {:5}  {that}. {found}", if *holds { "holds" } else { "FAILS" }));
             }
             output.line(&format!("  report {}", report.display()));
@@ -230,7 +236,7 @@ impl Run {
     }
 
     /// A new folder for the results.
-    fn folder(&self, name: &str) -> Result<PathBuf, Failed> {
+    fn create_results_directory(&self, name: &str) -> Result<PathBuf, Failed> {
         let time: String = date().chars().filter(|c| c.is_ascii_digit() || *c == 'T').collect();
         let folder = self.results.join(format!("{}-{name}", time.replace('T', "-")));
         fs::create_dir_all(&folder).map_err(Failed::at(&folder))?;

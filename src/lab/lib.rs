@@ -5,7 +5,7 @@
 
 #![expect(missing_docs, reason = "only the binary uses this crate, and most of its fields are self-explanatory")]
 
-pub mod job;
-pub mod run;
+pub mod experiment;
+pub mod runner;
 mod plot;
 pub mod results;

@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     /// 1 to 1,000 us of gets, one put of 2 s, in 4 s.
-    fn tally() -> RunStats {
+    fn sample_stats() -> RunStats {
         let mut tally = RunStats::new();
         (1..=1_000).for_each(|micros| tally.record_success(OpKind::Get, Duration::from_micros(micros)));
         tally.record_success(OpKind::Put, Duration::from_secs(2));
@@ -169,16 +169,16 @@ mod tests {
 
     #[test]
     fn latencies_keep_three_digits() {
-        let latency = LatencySummary::of(tally().latencies(OpKind::Get));
+        let latency = LatencySummary::of(sample_stats().latencies(OpKind::Get));
         let LatencySummary { count, p50_us, p95_us, p99_us, p999_us, max_us } = latency;
         assert_eq!(count, 1_000);
         let pairs = [(p50_us, 500.0), (p95_us, 950.0), (p99_us, 990.0), (p999_us, 999.0), (max_us, 1_000.0)];
         assert!(pairs.iter().all(|&(found, expected)| is_near(found, expected)), "{latency:?}");
-        assert!(is_near(tally().quantile_us(0.5), 501.0) && is_near(tally().quantile_us(1.0), 2e6));
+        assert!(is_near(sample_stats().quantile_us(0.5), 501.0) && is_near(sample_stats().quantile_us(1.0), 2e6));
     }
 
     #[test]
-    fn a_latency_above_the_maximum_counts_as_the_maximum() {
+    fn latencies_saturate_at_the_maximum() {
         let mut tally = RunStats::new();
         tally.record_success(OpKind::Put, Duration::from_secs(86_400));
         tally.record_success(OpKind::Put, Duration::ZERO);
@@ -187,9 +187,9 @@ mod tests {
     }
 
     #[test]
-    fn the_results_of_threads_are_added() {
-        let mut whole = tally();
-        let mut other = tally();
+    fn stats_of_threads_merge() {
+        let mut whole = sample_stats();
+        let mut other = sample_stats();
         (other.elapsed, other.unstarted) = (Duration::from_secs(5), 3);
         other.errors.add("overloaded", 2, "later");
         whole.errors.add("overloaded", 1, "first");
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn json_and_table_have_the_same_results() {
-        let mut tally = tally();
+        let mut tally = sample_stats();
         tally.errors.add("overloaded", 2, "later");
         tally.unstarted = 7;
         let report = Report::new(tally);

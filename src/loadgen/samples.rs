@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_stand_for_all_operations_and_rare_failures_are_kept() {
+    fn downsampling_preserves_weights_and_rare_failures() {
         let mut samples = Samples::with_capacity(100);
         for at in 0..10_000 {
             samples.add(sample(at, if at % 1_000 == 7 { OpResult::Failed } else { OpResult::Found }));
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_of_two_threads_have_one_weight() {
+    fn merged_samples_have_equal_weights() {
         let (mut few, mut many) = (Samples::with_capacity(100), Samples::with_capacity(100));
         (0..80).for_each(|at| few.add(sample(at, OpResult::Written)));
         (0..400).for_each(|at| many.add(sample(at, OpResult::Written)));
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn without_room_nothing_is_kept() {
+    fn zero_capacity_stores_nothing() {
         let mut samples = Samples::default();
         samples.add(sample(1, OpResult::Failed));
         assert!(samples.into_vec().is_empty());

@@ -195,7 +195,7 @@ impl fmt::Display for Key {
     }
 }
 
-/// A value: 0 to [`VALUE_BYTES_MAX`] bytes. An empty value is a value.
+/// A value: 0 to [`MAX_VALUE_BYTES`] bytes. An empty value is a value.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Value(Bytes);
 

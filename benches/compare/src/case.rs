@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_case_is_read_and_shown() {
+    fn case_names_round_trip() {
         for text in ["put-1", "put-64", "get-64-p16", "a-256"] {
             assert_eq!(text.parse::<Case>().map(|case| case.to_string()), Ok(text.to_owned()));
         }

@@ -13,42 +13,43 @@ use sloop_loadgen::codec::{Codec, Decoded, HandshakeState, KeyRequest, Message, 
 use sloop_loadgen::workload::KEY_BYTES;
 
 use crate::http2::{
-    self, FIELDS_BYTES, Field, Fields, Frame, PAYLOAD_BYTES_MAX, PREFACE, WINDOW_BYTES, flag, kind, setting,
+    self, Frame, HEADER_TABLE_BYTES, HeaderEncoder, HeaderField, INITIAL_WINDOW_BYTES, MAX_PAYLOAD_BYTES, PREFACE,
+    flag, kind, setting,
 };
 
 /// Longest value in bytes: it must fit into the first window of a stream, together with its message.
-pub(crate) const VALUE_BYTES_MAX: usize = WINDOW_BYTES as usize - 64;
+pub(crate) const MAX_VALUE_BYTES: usize = INITIAL_WINDOW_BYTES as usize - 64;
 
 /// Bytes that the server may send before the window is opened again. This happens when half of them have arrived.
-const RECEIVE_BYTES: u32 = 16 << 20;
+const RECEIVE_WINDOW_BYTES: u32 = 16 << 20;
 
 /// Bytes before a message: whether it is compressed, and its length.
 const PREFIX_BYTES: usize = 5;
 
 /// Number of bytes that are kept from the start of a response. They contain the prefix, the header (at most four
 /// numbers of 11 bytes), and whether a key follows.
-const FRONT_BYTES: usize = 64;
+const HEAD_BYTES: usize = 64;
 
-const METHOD_POST: Field = Field::Static(3);
-const SCHEME_HTTP: Field = Field::Static(6);
-const PATH_PUT: Field = Field::Named(4, "/etcdserverpb.KV/Put");
-const PATH_RANGE: Field = Field::Named(4, "/etcdserverpb.KV/Range");
-const AUTHORITY: Field = Field::Named(1, "localhost");
-const CONTENT_TYPE: Field = Field::Named(31, "application/grpc");
-const TRAILERS: Field = Field::Own("te", "trailers");
+const METHOD_POST: HeaderField = HeaderField::Static(3);
+const SCHEME_HTTP: HeaderField = HeaderField::Static(6);
+const PATH_PUT: HeaderField = HeaderField::IndexedName(4, "/etcdserverpb.KV/Put");
+const PATH_RANGE: HeaderField = HeaderField::IndexedName(4, "/etcdserverpb.KV/Range");
+const AUTHORITY: HeaderField = HeaderField::IndexedName(1, "localhost");
+const CONTENT_TYPE: HeaderField = HeaderField::IndexedName(31, "application/grpc");
+const TRAILERS: HeaderField = HeaderField::Literal("te", "trailers");
 
 /// One connection to a member.
 #[derive(Clone, Debug)]
-pub(crate) struct Etcd {
+pub(crate) struct EtcdCodec {
     is_ready: bool,
-    fields: Fields,
+    headers: HeaderEncoder,
     next_stream: u32,
     /// Calls in flight, in the order of their streams.
     calls: VecDeque<Call>,
     /// Bytes that have arrived since the window was opened last.
     received: u32,
     /// Bytes that may still be sent on the connection.
-    sendable: usize,
+    send_window: usize,
     /// Messages that may not be sent yet, each with its stream, in order.
     unsent: VecDeque<(u32, Vec<u8>)>,
 }
@@ -60,36 +61,36 @@ struct Call {
     slot: Slot,
     is_put: bool,
     /// The first bytes of the response, and the number of all its bytes.
-    front: [u8; FRONT_BYTES],
+    head: [u8; HEAD_BYTES],
     bytes: usize,
 }
 
-impl Etcd {
+impl EtcdCodec {
     /// Creates a connection to a member without TLS and without users.
-    pub(crate) fn new() -> Etcd {
-        Etcd {
+    pub(crate) fn new() -> EtcdCodec {
+        EtcdCodec {
             is_ready: false,
-            fields: Fields::default(),
+            headers: HeaderEncoder::default(),
             next_stream: 1,
             calls: VecDeque::new(),
             received: 0,
-            sendable: WINDOW_BYTES as usize,
+            send_window: INITIAL_WINDOW_BYTES as usize,
             unsent: VecDeque::new(),
         }
     }
 }
 
-impl Codec for Etcd {
+impl Codec for EtcdCodec {
     fn open(&mut self, out: &mut Vec<u8>) -> HandshakeState {
-        *self = Etcd::new();
+        *self = EtcdCodec::new();
         out.extend_from_slice(PREFACE);
         let settings = http2::begin(out, kind::SETTINGS, 0, 0);
-        for (name, value) in [(setting::ENABLE_PUSH, 0), (setting::INITIAL_WINDOW_SIZE, RECEIVE_BYTES)] {
+        for (name, value) in [(setting::ENABLE_PUSH, 0), (setting::INITIAL_WINDOW_SIZE, RECEIVE_WINDOW_BYTES)] {
             out.extend_from_slice(&name.to_be_bytes());
             out.extend_from_slice(&u32::to_be_bytes(value));
         }
         http2::end(out, settings);
-        http2::widen_window(out, 0, RECEIVE_BYTES - WINDOW_BYTES);
+        http2::write_window_update(out, 0, RECEIVE_WINDOW_BYTES - INITIAL_WINDOW_BYTES);
         HandshakeState::Pending
     }
 
@@ -97,21 +98,21 @@ impl Codec for Etcd {
         let (stream, is_put) = (self.next_stream, matches!(request, KeyRequest::Put { .. }));
         self.next_stream += 2;
         assert!(self.next_stream < 1 << 31, "a connection does not last for a billion calls");
-        self.calls.push_back(Call { stream, slot, is_put, front: [0; FRONT_BYTES], bytes: 0 });
+        self.calls.push_back(Call { stream, slot, is_put, head: [0; HEAD_BYTES], bytes: 0 });
 
         let head = http2::begin(out, kind::HEADERS, flag::END_HEADERS, stream);
         let path = if is_put { PATH_PUT } else { PATH_RANGE };
         for field in [METHOD_POST, SCHEME_HTTP, path, AUTHORITY, CONTENT_TYPE, TRAILERS] {
-            self.fields.write(field, out);
+            self.headers.write(field, out);
         }
         http2::end(out, head);
 
         let bytes = PREFIX_BYTES + message_bytes(request);
-        if self.unsent.is_empty() && bytes <= self.sendable && bytes <= PAYLOAD_BYTES_MAX {
+        if self.unsent.is_empty() && bytes <= self.send_window && bytes <= MAX_PAYLOAD_BYTES {
             let data = http2::begin(out, kind::DATA, flag::END_STREAM, stream);
             write_message(request, out);
             http2::end(out, data);
-            self.sendable -= bytes;
+            self.send_window -= bytes;
         } else {
             let mut message = vec![];
             write_message(request, &mut message);
@@ -139,15 +140,15 @@ impl Codec for Etcd {
     }
 }
 
-impl Etcd {
+impl EtcdCodec {
     /// Sends the waiting messages, as far as the window of the server allows it.
     fn send(&mut self, out: &mut Vec<u8>) {
         while let Some((stream, message)) = self.unsent.front()
-            && message.len() <= self.sendable
+            && message.len() <= self.send_window
         {
-            self.sendable -= message.len();
-            let last = message.chunks(PAYLOAD_BYTES_MAX).len() - 1;
-            for (at, payload) in message.chunks(PAYLOAD_BYTES_MAX).enumerate() {
+            self.send_window -= message.len();
+            let last = message.chunks(MAX_PAYLOAD_BYTES).len() - 1;
+            for (at, payload) in message.chunks(MAX_PAYLOAD_BYTES).enumerate() {
                 let flags = if at == last { flag::END_STREAM } else { 0 };
                 Frame { kind: kind::DATA, flags, stream: *stream, payload }.write(out);
             }
@@ -160,8 +161,8 @@ impl Etcd {
             return Ok(Message::Control);
         }
         let is_less = |(name, value)| match name {
-            setting::INITIAL_WINDOW_SIZE => value < WINDOW_BYTES,
-            setting::HEADER_TABLE_SIZE => value < FIELDS_BYTES,
+            setting::INITIAL_WINDOW_SIZE => value < INITIAL_WINDOW_BYTES,
+            setting::HEADER_TABLE_SIZE => value < HEADER_TABLE_BYTES,
             _ => false,
         };
         if frame.settings().any(is_less) {
@@ -177,7 +178,7 @@ impl Etcd {
     fn on_window_update<'a>(&mut self, frame: Frame<'_>, out: &mut Vec<u8>) -> Result<Message<'a>, RequestError> {
         let by = frame.number().ok_or_else(|| malformed("a window without a number".to_owned()))?;
         if frame.stream == 0 {
-            self.sendable = self.sendable.saturating_add(by as usize);
+            self.send_window = self.send_window.saturating_add(by as usize);
             self.send(out);
         }
         Ok(Message::Control)
@@ -185,11 +186,11 @@ impl Etcd {
 
     fn on_data<'a>(&mut self, frame: Frame<'_>, out: &mut Vec<u8>) -> Result<Message<'a>, RequestError> {
         self.received += frame.payload.len() as u32;
-        if RECEIVE_BYTES / 2 <= self.received {
-            http2::widen_window(out, 0, self.received);
+        if RECEIVE_WINDOW_BYTES / 2 <= self.received {
+            http2::write_window_update(out, 0, self.received);
             self.received = 0;
         }
-        let at = self.call(frame.stream).ok_or_else(|| no_call(frame))?;
+        let at = self.find_call(frame.stream).ok_or_else(|| unknown_stream(frame))?;
         let data = frame.data().ok_or_else(|| malformed("padding without an end".to_owned()))?;
         self.calls[at].receive(data);
         if frame.has(flag::END_STREAM) {
@@ -199,14 +200,14 @@ impl Etcd {
     }
 
     fn on_end<'a>(&mut self, frame: Frame<'_>) -> Result<Message<'a>, RequestError> {
-        let at = self.call(frame.stream).ok_or_else(|| no_call(frame))?;
+        let at = self.find_call(frame.stream).ok_or_else(|| unknown_stream(frame))?;
         let call = self.calls.remove(at).expect("it was found");
         Ok(Message::Response { slot: call.slot, outcome: call.outcome().unwrap_or_else(Outcome::Failed) })
     }
 
     /// Handles a reset. A reset after the end of a stream is ignored.
     fn on_reset<'a>(&mut self, frame: Frame<'_>) -> Result<Message<'a>, RequestError> {
-        let Some(at) = self.call(frame.stream) else { return Ok(Message::Control) };
+        let Some(at) = self.find_call(frame.stream) else { return Ok(Message::Control) };
         let call = self.calls.remove(at).expect("it was found");
         // The message may still wait here, but the server does not want it.
         self.unsent.retain(|(stream, _)| *stream != frame.stream);
@@ -215,7 +216,7 @@ impl Etcd {
         Ok(Message::Response { slot: call.slot, outcome: Outcome::Failed(error) })
     }
 
-    fn call(&self, stream: u32) -> Option<usize> {
+    fn find_call(&self, stream: u32) -> Option<usize> {
         self.calls.binary_search_by_key(&stream, |call| call.stream).ok()
     }
 }
@@ -223,7 +224,7 @@ impl Etcd {
 impl Call {
     /// Adds bytes to the response.
     fn receive(&mut self, data: &[u8]) {
-        if let Some(room) = self.front.get_mut(self.bytes..) {
+        if let Some(room) = self.head.get_mut(self.bytes..) {
             let count = room.len().min(data.len());
             room[..count].copy_from_slice(&data[..count]);
         }
@@ -235,14 +236,14 @@ impl Call {
         if self.bytes == 0 {
             return Err(RequestError::retryable("failed call", "the server ended a call without a message"));
         }
-        let odd = |what: &str| malformed(format!("{what}: \"{}\"", self.front.escape_ascii()));
-        let [compressed, length @ ..] = self.front.first_chunk::<PREFIX_BYTES>().expect("it is longer");
+        let odd = |what: &str| malformed(format!("{what}: \"{}\"", self.head.escape_ascii()));
+        let [compressed, length @ ..] = self.head.first_chunk::<PREFIX_BYTES>().expect("it is longer");
         let length = u32::from_be_bytes(*length) as usize;
         if *compressed != 0 || PREFIX_BYTES + length != self.bytes {
             return Err(odd("not one plain message"));
         }
-        let message = &self.front[PREFIX_BYTES..self.bytes.min(FRONT_BYTES)];
-        match (self.is_put, has_pairs(message, length).ok_or_else(|| odd("not the message of a range"))?) {
+        let message = &self.head[PREFIX_BYTES..self.bytes.min(HEAD_BYTES)];
+        match (self.is_put, has_key_values(message, length).ok_or_else(|| odd("not the message of a range"))?) {
             (true, _) => Ok(Outcome::Written),
             (false, true) => Ok(Outcome::Found { context: &[] }),
             (false, false) => Ok(Outcome::Absent),
@@ -253,7 +254,7 @@ impl Call {
 /// Whether the message has field 2, according to its first bytes. In the response to a Range, this field has the pairs
 /// that were found. In the response to a Put, it has the previous pair, which is not requested. Returns `None` if this
 /// is no message with a header.
-fn has_pairs(front: &[u8], length: usize) -> Option<bool> {
+fn has_key_values(front: &[u8], length: usize) -> Option<bool> {
     const HEADER: u8 = 0x0a;
     const PAIR: u8 = 0x12;
     let [HEADER, header_bytes @ ..0x80, behind @ ..] = front else { return None };
@@ -271,7 +272,7 @@ const KEY_FIELD_BYTES: usize = 2 + KEY_BYTES;
 fn message_bytes(request: KeyRequest<'_>) -> usize {
     match request {
         KeyRequest::Get { .. } => KEY_FIELD_BYTES,
-        KeyRequest::Put { value, .. } => KEY_FIELD_BYTES + 1 + number_bytes(value.len()) + value.len(),
+        KeyRequest::Put { value, .. } => KEY_FIELD_BYTES + 1 + varint_bytes(value.len()) + value.len(),
         KeyRequest::Delete { .. } => unreachable!("no case has deletes"),
     }
 }
@@ -284,15 +285,15 @@ fn write_message(request: KeyRequest<'_>, out: &mut Vec<u8>) {
     out.extend_from_slice(&[0x0a, KEY_BYTES as u8]);
     out.extend_from_slice(key);
     if let KeyRequest::Put { value, .. } = request {
-        assert!(value.len() <= VALUE_BYTES_MAX, "the caller has checked the length");
+        assert!(value.len() <= MAX_VALUE_BYTES, "the caller has checked the length");
         out.push(0x12);
-        write_number(value.len(), out);
+        write_varint(value.len(), out);
         out.extend_from_slice(value);
     }
 }
 
 /// Encodes a number with seven bits in each byte, the lowest ones first.
-fn write_number(number: usize, out: &mut Vec<u8>) {
+fn write_varint(number: usize, out: &mut Vec<u8>) {
     let mut left = number;
     while 0x80 <= left {
         out.push(left as u8 | 0x80);
@@ -301,7 +302,7 @@ fn write_number(number: usize, out: &mut Vec<u8>) {
     out.push(left as u8);
 }
 
-fn number_bytes(number: usize) -> usize {
+fn varint_bytes(number: usize) -> usize {
     (number.max(1).ilog2() / 7 + 1) as usize
 }
 
@@ -309,7 +310,7 @@ fn malformed(what: String) -> RequestError {
     RequestError::permanent("malformed response", what)
 }
 
-fn no_call(frame: Frame<'_>) -> RequestError {
+fn unknown_stream(frame: Frame<'_>) -> RequestError {
     malformed(format!("a frame of kind {} for stream {}, which has no call", frame.kind, frame.stream))
 }
 
@@ -332,8 +333,8 @@ mod tests {
         frame(kind::SETTINGS, 0, 0, b"\x00\x05\x00\x00\x40\x00")
     }
 
-    fn ready() -> Etcd {
-        let mut etcd = Etcd::new();
+    fn ready() -> EtcdCodec {
+        let mut etcd = EtcdCodec::new();
         assert_eq!(etcd.open(&mut vec![]), HandshakeState::Pending);
         assert_eq!(
             decode_all(&mut etcd, &settings()),
@@ -343,7 +344,7 @@ mod tests {
     }
 
     /// Decodes all messages. Returns them without control messages, and the bytes that the client sends back.
-    fn decode_all(etcd: &mut Etcd, mut from: &[u8]) -> Result<(Vec<Message<'static>>, Vec<u8>), RequestError> {
+    fn decode_all(etcd: &mut EtcdCodec, mut from: &[u8]) -> Result<(Vec<Message<'static>>, Vec<u8>), RequestError> {
         let (mut messages, mut out) = (vec![], vec![]);
         while let Some(decoded) = etcd.decode(from, &mut out)? {
             from = &from[decoded.bytes..];
@@ -377,13 +378,13 @@ mod tests {
         [head, data, trailers].concat()
     }
 
-    fn put(etcd: &mut Etcd, slot: u16, value: &[u8]) -> Vec<u8> {
+    fn put(etcd: &mut EtcdCodec, slot: u16, value: &[u8]) -> Vec<u8> {
         let mut out = vec![];
         etcd.encode(Slot(slot), KeyRequest::Put { key: KEY, value, context: None }, now(), &mut out);
         out
     }
 
-    fn get(etcd: &mut Etcd, slot: u16) -> Vec<u8> {
+    fn get(etcd: &mut EtcdCodec, slot: u16) -> Vec<u8> {
         let mut out = vec![];
         etcd.encode(Slot(slot), KeyRequest::Get { key: KEY }, now(), &mut out);
         out
@@ -398,14 +399,14 @@ mod tests {
     #[test]
     fn a_connection_opens_with_wide_windows() {
         let mut out = vec![];
-        Etcd::new().open(&mut out);
+        EtcdCodec::new().open(&mut out);
         let settings = b"\x00\x00\x0c\x04\x00\x00\x00\x00\x00\x00\x02\x00\x00\x00\x00\x00\x04\x01\x00\x00\x00";
         let widened = b"\x00\x00\x04\x08\x00\x00\x00\x00\x00\x00\xff\x00\x01";
         assert_eq!(out, [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &settings[..], &widened[..]].concat());
     }
 
     #[test]
-    fn requests_keep_their_bytes() {
+    fn requests_match_golden_bytes() {
         let mut etcd = ready();
         let fields =
             b"\x83\x86\x44\x14/etcdserverpb.KV/Put\x41\x09localhost\x5f\x10application/grpc\x40\x02te\x08trailers";
@@ -430,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn responses_belong_to_the_calls_of_their_streams() {
+    fn responses_are_matched_by_stream() {
         let mut etcd = ready();
         put(&mut etcd, 3, b"value");
         for slot in [1, 2, 0] {
@@ -508,23 +509,23 @@ mod tests {
     }
 
     #[test]
-    fn the_window_is_opened_before_it_is_used_up() {
+    fn receive_window_is_replenished_in_time() {
         let (mut etcd, mut given, mut sent) = (ready(), 0, 0_usize);
         get(&mut etcd, 0);
-        let data = frame(kind::DATA, 0, 1, &[0; PAYLOAD_BYTES_MAX]);
-        while sent < 4 * RECEIVE_BYTES as usize {
+        let data = frame(kind::DATA, 0, 1, &[0; MAX_PAYLOAD_BYTES]);
+        while sent < 4 * RECEIVE_WINDOW_BYTES as usize {
             let (_, out) = decode_all(&mut etcd, &data).unwrap();
-            sent += PAYLOAD_BYTES_MAX;
+            sent += MAX_PAYLOAD_BYTES;
             if let Some(frame) = Frame::read(&out).unwrap() {
                 assert_eq!((frame.kind, frame.stream), (kind::WINDOW_UPDATE, 0));
                 given += frame.number().unwrap() as usize;
             }
-            assert!(sent - given < RECEIVE_BYTES as usize);
+            assert!(sent - given < RECEIVE_WINDOW_BYTES as usize);
         }
     }
 
     #[test]
-    fn messages_wait_until_the_window_is_large_enough() {
+    fn messages_respect_the_send_window() {
         let mut etcd = ready();
         let value = vec![b'v'; 40_000];
         let sent = data_sent(&put(&mut etcd, 0, &value));
@@ -534,14 +535,14 @@ mod tests {
         assert_eq!(data_sent(&get(&mut etcd, 2)), [], "nor does a small one overtake it");
 
         let mut wide = vec![];
-        http2::widen_window(&mut wide, 3, 65_535);
+        http2::write_window_update(&mut wide, 3, 65_535);
         assert_eq!(decode_all(&mut etcd, &wide), Ok((vec![], vec![])), "a stream is not the connection");
         wide.clear();
-        http2::widen_window(&mut wide, 0, 65_535);
+        http2::write_window_update(&mut wide, 0, 65_535);
         let (_, out) = decode_all(&mut etcd, &wide).unwrap();
         let sent = data_sent(&out);
         assert_eq!(sent[2..], [(3, body - 2 * 16_384, true), (5, PREFIX_BYTES + KEY_FIELD_BYTES, true)]);
-        assert_eq!(etcd.sendable, 2 * 65_535 - 2 * body - PREFIX_BYTES - KEY_FIELD_BYTES);
+        assert_eq!(etcd.send_window, 2 * 65_535 - 2 * body - PREFIX_BYTES - KEY_FIELD_BYTES);
     }
 
     fn data_sent(mut out: &[u8]) -> Vec<(u32, usize, bool)> {
@@ -581,7 +582,7 @@ mod tests {
             for byte in 0..=255 {
                 let mut bytes = bytes.clone();
                 bytes[at] = byte;
-                let (mut etcd, mut from) = (Etcd::new(), 0);
+                let (mut etcd, mut from) = (EtcdCodec::new(), 0);
                 etcd.open(&mut vec![]);
                 get(&mut etcd, 0);
                 while let Ok(Some(decoded)) = etcd.decode(&bytes[from..], &mut vec![]) {
@@ -592,11 +593,11 @@ mod tests {
     }
 
     #[test]
-    fn the_length_of_a_number_is_known_before_it_is_written() {
+    fn varint_length_matches_encoding() {
         for number in [0, 1, 127, 128, 16_383, 16_384, 2_097_151, 2_097_152] {
             let mut out = vec![];
-            write_number(number, &mut out);
-            assert_eq!(out.len(), number_bytes(number), "{number}");
+            write_varint(number, &mut out);
+            assert_eq!(out.len(), varint_bytes(number), "{number}");
         }
     }
 }

@@ -5,16 +5,16 @@
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Bytes of a frame before its payload: length, kind, flags and stream.
-pub(crate) const HEAD_BYTES: usize = 9;
+pub(crate) const FRAME_HEADER_BYTES: usize = 9;
 
 /// Longest payload in bytes, unless both sides agree on more. This client never does.
-pub(crate) const PAYLOAD_BYTES_MAX: usize = 16_384;
+pub(crate) const MAX_PAYLOAD_BYTES: usize = 16_384;
 
 /// Bytes that each side may send, on a connection and on each stream, before the window is opened again.
-pub(crate) const WINDOW_BYTES: u32 = 65_535;
+pub(crate) const INITIAL_WINDOW_BYTES: u32 = 65_535;
 
 /// Bytes of header fields that each side remembers by default.
-pub(crate) const FIELDS_BYTES: u32 = 4_096;
+pub(crate) const HEADER_TABLE_BYTES: u32 = 4_096;
 
 /// Kinds of frames.
 pub(crate) mod kind {
@@ -67,7 +67,7 @@ impl Frame<'_> {
             return Ok(None);
         };
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-        if PAYLOAD_BYTES_MAX < length {
+        if MAX_PAYLOAD_BYTES < length {
             return Err(format!("a frame of {length} bytes"));
         }
         let stream = u32::from_be_bytes([a, b, c, d]) & 0x7fff_ffff;
@@ -76,7 +76,7 @@ impl Frame<'_> {
 
     /// Size of the frame in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        HEAD_BYTES + self.payload.len()
+        FRAME_HEADER_BYTES + self.payload.len()
     }
 
     /// Whether the frame has this flag.
@@ -122,68 +122,68 @@ pub(crate) fn begin(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32) -> usiz
 
 /// Ends a frame, whose length is now known.
 pub(crate) fn end(out: &mut [u8], at: usize) {
-    let length = out.len() - at - HEAD_BYTES;
-    assert!(length <= PAYLOAD_BYTES_MAX, "a frame of {length} bytes");
+    let length = out.len() - at - FRAME_HEADER_BYTES;
+    assert!(length <= MAX_PAYLOAD_BYTES, "a frame of {length} bytes");
     out[at..at + 3].copy_from_slice(&(length as u32).to_be_bytes()[1..]);
 }
 
 /// Encodes a window update: the server may send `by` more bytes. Stream 0 is the connection.
-pub(crate) fn widen_window(out: &mut Vec<u8>, stream: u32, by: u32) {
+pub(crate) fn write_window_update(out: &mut Vec<u8>, stream: u32, by: u32) {
     Frame { kind: kind::WINDOW_UPDATE, flags: 0, stream, payload: &by.to_be_bytes() }.write(out);
 }
 
 /// A header field: name and value, each of which may be in the static table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Field {
+pub(crate) enum HeaderField {
     /// Both are in the static table, under this number.
     Static(u8),
     /// Only the name is in the static table.
-    Named(u8, &'static str),
+    IndexedName(u8, &'static str),
     /// Neither is in the static table.
-    Own(&'static str, &'static str),
+    Literal(&'static str, &'static str),
 }
 
 /// The header fields that the server remembers for this connection. A field that was sent before takes one byte.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Fields {
-    kept: Vec<Field>,
+pub(crate) struct HeaderEncoder {
+    dynamic_table: Vec<HeaderField>,
 }
 
 /// Number of entries in the static table.
-const STATIC: usize = 61;
+const STATIC_TABLE_LEN: usize = 61;
 
 /// Numbers and lengths below this limit take one byte.
-const SHORT: usize = 127;
+const ONE_BYTE_LIMIT: usize = 127;
 
-impl Fields {
-    /// Encodes a field. All different fields together must fit into [`FIELDS_BYTES`].
-    pub(crate) fn write(&mut self, field: Field, out: &mut Vec<u8>) {
+impl HeaderEncoder {
+    /// Encodes a field. All different fields together must fit into [`HEADER_TABLE_BYTES`].
+    pub(crate) fn write(&mut self, field: HeaderField, out: &mut Vec<u8>) {
         const INDEXED: u8 = 0x80;
         const KEEP: u8 = 0x40;
-        if let Some(at) = self.kept.iter().position(|kept| *kept == field) {
+        if let Some(at) = self.dynamic_table.iter().position(|kept| *kept == field) {
             // The newest field has the lowest number.
-            return out.push(INDEXED | (STATIC + self.kept.len() - at) as u8);
+            return out.push(INDEXED | (STATIC_TABLE_LEN + self.dynamic_table.len() - at) as u8);
         }
         let value = match field {
-            Field::Static(number) => return out.push(INDEXED | number),
-            Field::Named(number, value) => {
+            HeaderField::Static(number) => return out.push(INDEXED | number),
+            HeaderField::IndexedName(number, value) => {
                 out.push(KEEP | number);
                 value
             }
-            Field::Own(name, value) => {
+            HeaderField::Literal(name, value) => {
                 out.push(KEEP);
-                write_text(name, out);
+                write_string(name, out);
                 value
             }
         };
-        write_text(value, out);
-        self.kept.push(field);
-        assert!(STATIC + self.kept.len() < SHORT, "there are few kinds of requests");
+        write_string(value, out);
+        self.dynamic_table.push(field);
+        assert!(STATIC_TABLE_LEN + self.dynamic_table.len() < ONE_BYTE_LIMIT, "there are few kinds of requests");
     }
 }
 
-fn write_text(text: &str, out: &mut Vec<u8>) {
-    assert!(text.len() < SHORT, "{text}");
+fn write_string(text: &str, out: &mut Vec<u8>) {
+    assert!(text.len() < ONE_BYTE_LIMIT, "{text}");
     out.push(text.len() as u8);
     out.extend_from_slice(text.as_bytes());
 }
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_is_read_as_it_was_written_and_waits_for_the_rest() {
+    fn frames_round_trip_and_may_be_incomplete() {
         let frame = Frame { kind: kind::PING, flags: flag::ACK, stream: 7, payload: b"12345678" };
         let mut out = vec![];
         frame.write(&mut out);
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn padding_is_no_data() {
+    fn padding_is_stripped() {
         let padded = |payload| Frame { kind: kind::DATA, flags: flag::PADDED, stream: 1, payload };
         assert_eq!(padded(b"\x02ab..").data(), Some(&b"ab"[..]));
         assert_eq!(padded(b"\x02..").data(), Some(&b""[..]));
@@ -218,15 +218,15 @@ mod tests {
     }
 
     #[test]
-    fn a_field_is_sent_once_and_then_as_a_number() {
-        let (mut fields, mut out) = (Fields::default(), vec![]);
-        let all = [Field::Static(3), Field::Named(4, "/a"), Field::Own("te", "trailers")];
+    fn repeated_headers_use_the_dynamic_table() {
+        let (mut fields, mut out) = (HeaderEncoder::default(), vec![]);
+        let all = [HeaderField::Static(3), HeaderField::IndexedName(4, "/a"), HeaderField::Literal("te", "trailers")];
         all.iter().for_each(|&field| fields.write(field, &mut out));
         assert_eq!(out, b"\x83\x44\x02/a\x40\x02te\x08trailers");
         out.clear();
         all.iter().for_each(|&field| fields.write(field, &mut out));
         assert_eq!(out, b"\x83\xbf\xbe");
-        fields.write(Field::Named(4, "/b"), &mut out);
+        fields.write(HeaderField::IndexedName(4, "/b"), &mut out);
         out.clear();
         all.iter().for_each(|&field| fields.write(field, &mut out));
         assert_eq!(out, b"\x83\xc0\xbf", "a later one moves them on");

@@ -17,8 +17,8 @@ const BLOCK: usize = 4_096;
 #[derive(Debug)]
 pub(crate) struct Log {
     file: File,
-    at: usize,
-    memory: Vec<u8>,
+    offset: usize,
+    buffer: Vec<u8>,
 }
 
 impl Log {
@@ -36,7 +36,7 @@ impl Log {
         file.sync_all()?;
         let flags = OFlags::DIRECT | OFlags::DSYNC;
         let file = OpenOptions::new().write(true).custom_flags(flags.bits().cast_signed()).open(path)?;
-        Ok(Log { file, at: 0, memory: vec![] })
+        Ok(Log { file, offset: 0, buffer: vec![] })
     }
 
     /// Writes durably. `fill` gets a buffer of whole blocks, with at least `bytes` bytes.
@@ -45,17 +45,17 @@ impl Log {
     /// An error of the kernel.
     pub(crate) fn write(&mut self, bytes: usize, fill: impl FnOnce(&mut [u8])) -> io::Result<()> {
         let bytes = bytes.next_multiple_of(BLOCK);
-        if self.memory.len() < bytes + BLOCK {
-            self.memory = vec![0; bytes + BLOCK];
+        if self.buffer.len() < bytes + BLOCK {
+            self.buffer = vec![0; bytes + BLOCK];
         }
-        let aligned = self.memory.as_ptr().align_offset(BLOCK);
-        let buffer = &mut self.memory[aligned..aligned + bytes];
+        let aligned = self.buffer.as_ptr().align_offset(BLOCK);
+        let buffer = &mut self.buffer[aligned..aligned + bytes];
         fill(buffer);
-        if FILE_BYTES < self.at + bytes {
-            self.at = 0;
+        if FILE_BYTES < self.offset + bytes {
+            self.offset = 0;
         }
-        self.file.write_all_at(buffer, self.at as u64)?;
-        self.at += bytes;
+        self.file.write_all_at(buffer, self.offset as u64)?;
+        self.offset += bytes;
         Ok(())
     }
 }

@@ -46,16 +46,16 @@
 //! servers run during the whole benchmark, and are idle while another one is measured. The Debian package is
 //! `redis-server`.
 
-mod bare;
+mod disk_baseline;
 mod case;
-mod contest;
+mod runner;
 mod etcd;
-mod floor;
+mod baseline_server;
 mod http;
 mod http2;
 mod log;
-mod outcome;
-mod peer;
+mod summary;
+mod servers;
 mod process;
 mod resp;
 
@@ -74,11 +74,11 @@ use sloop_loadgen::sloop_codec::RequestConfig;
 use sloop_loadgen::workload::Distribution;
 
 use crate::case::Case;
-use crate::contest::{BareLimit, Contestant, RoundConfig, Rules, Served};
-use crate::etcd::VALUE_BYTES_MAX;
-use crate::outcome::{Entry, Memory, Outcome, table};
-use crate::peer::{EtcdPeer, Floor, Redis, SloopPeer};
-use crate::process::{Cpus, stay_on};
+use crate::etcd::MAX_VALUE_BYTES;
+use crate::process::{Cpus, set_affinity};
+use crate::runner::{DiskBaseline, RoundConfig, RunConfig, ServerTarget, Target};
+use crate::servers::{BaselineServer, EtcdServer, RedisServer, SloopServer};
+use crate::summary::{CaseResult, MemoryUsage, TargetResult, table};
 
 /// Compare sloop with other durable stores, with the same keys and workload, on this machine.
 #[derive(FromArgs, Debug)]
@@ -100,10 +100,10 @@ struct Options {
     #[argh(option, default = "100")]
     value_size: usize,
     /// how long to measure each (10s)
-    #[argh(option, from_str_fn(time), default = "Duration::from_secs(10)")]
+    #[argh(option, from_str_fn(parse_time), default = "Duration::from_secs(10)")]
     duration: Duration,
     /// how long to run before each measurement begins (1s)
-    #[argh(option, from_str_fn(time), default = "Duration::from_secs(1)")]
+    #[argh(option, from_str_fn(parse_time), default = "Duration::from_secs(1)")]
     warmup: Duration,
     /// rounds (5)
     #[argh(option, default = "5")]
@@ -140,14 +140,14 @@ struct Options {
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 /// What to do if rounds differ too much.
-const NO_CONCLUSION: &str = "no conclusion for these cases: other programs probably used the machine. Stop them, \
+const INCONCLUSIVE_ADVICE: &str = "no conclusion for these cases: other programs probably used the machine. Stop them, \
                              give the servers and the generator their own CPUs (--server-cpus 0 --generator-cpus 1), \
                              and run the cases again";
 
 fn main() -> ExitCode {
     let options: Options = argh::from_env();
     let ended = match options.serve_floor {
-        Some(address) => floor::serve(address, &directory(&options)).map(|()| vec![]),
+        Some(address) => baseline_server::serve(address, &directory(&options)).map(|()| vec![]),
         None => run(&options),
     };
     let problems = ended.unwrap_or_else(|error| vec![error.to_string()]);
@@ -155,21 +155,21 @@ fn main() -> ExitCode {
     if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn time(text: &str) -> Result<Duration, String> {
+fn parse_time(text: &str) -> Result<Duration, String> {
     sloop_wire::duration::parse_duration(text).map_err(|error| format!("not a time such as 10s: {error}"))
 }
 
 /// Runs the comparison and prints the result. Returns the reasons to doubt it.
 fn run(options: &Options) -> io::Result<Vec<String>> {
-    let cases: Vec<Case> = list(&options.cases, str::parse)?;
+    let cases: Vec<Case> = parse_list(&options.cases, str::parse)?;
     let named = |name: &str| Distribution::named(name).ok_or_else(|| format!("{name:?} is no distribution"));
-    let distributions = list(&options.distribution, named)?;
-    let rules = rules(options)?;
-    stay_on(&cpus(options.generator_cpus.as_deref())?)?;
+    let distributions = parse_list(&options.distribution, named)?;
+    let rules = run_config(options)?;
+    set_affinity(&parse_cpus(options.generator_cpus.as_deref())?)?;
 
-    let mut contestants = contestants(options, &rules)?;
-    let mut memories = load(&mut contestants, &rules)?;
-    let mut outcomes = outcomes(&cases, &distributions, &contestants);
+    let mut contestants = start_targets(options, &rules)?;
+    let mut memories = preload(&mut contestants, &rules)?;
+    let mut outcomes = empty_results(&cases, &distributions, &contestants);
     for round in 0..options.rounds {
         for (at, outcome) in outcomes.iter_mut().enumerate() {
             let (case, distribution) = (&cases[at % cases.len()], distributions[at / cases.len()]);
@@ -183,21 +183,21 @@ fn run(options: &Options) -> io::Result<Vec<String>> {
         memory.resident_bytes[2] = contestant.map_or(Ok(None), |one| one.resident_bytes())?.unwrap_or(0);
     }
     if options.json {
-        let outcomes: Vec<_> = outcomes.iter().map(Outcome::json).collect();
-        let memories: Vec<_> = memories.iter().map(Memory::json).collect();
-        println!("{}", json!({ "options": chosen(options), "cases": outcomes, "memory": memories }));
+        let outcomes: Vec<_> = outcomes.iter().map(CaseResult::json).collect();
+        let memories: Vec<_> = memories.iter().map(MemoryUsage::json).collect();
+        println!("{}", json!({ "options": options_json(options), "cases": outcomes, "memory": memories }));
     } else {
         print!("{}", table(&outcomes, &memories));
     }
     Ok(problems(&outcomes))
 }
 
-fn problems(outcomes: &[Outcome]) -> Vec<String> {
-    let mut problems: Vec<String> = outcomes.iter().flat_map(Outcome::doubts).collect();
+fn problems(outcomes: &[CaseResult]) -> Vec<String> {
+    let mut problems: Vec<String> = outcomes.iter().flat_map(CaseResult::noise_warnings).collect();
     if !problems.is_empty() {
-        problems.push(NO_CONCLUSION.to_owned());
+        problems.push(INCONCLUSIVE_ADVICE.to_owned());
     }
-    let errors: u64 = outcomes.iter().flat_map(|outcome| &outcome.entries).map(Entry::errors).sum();
+    let errors: u64 = outcomes.iter().flat_map(|outcome| &outcome.targets).map(TargetResult::errors).sum();
     if errors > 0 {
         problems.push(format!("{errors} errors"));
     }
@@ -209,36 +209,38 @@ fn directory(options: &Options) -> PathBuf {
     options.dir.clone().unwrap_or_else(|| Path::new(ROOT).join("target"))
 }
 
-fn rules(options: &Options) -> io::Result<Rules> {
+fn run_config(options: &Options) -> io::Result<RunConfig> {
     let stop = Arc::new(AtomicBool::new(false));
     for signal in [SIGINT, SIGTERM, SIGHUP] {
         signal_hook::flag::register(signal, stop.clone())?;
     }
-    Ok(Rules {
+    Ok(RunConfig {
         keys: options.keys.max(1),
         value_bytes: options.value_size,
-        time: options.duration,
+        duration: options.duration,
         warmup: options.warmup,
-        server_cpus: cpus(options.server_cpus.as_deref())?,
+        server_cpus: parse_cpus(options.server_cpus.as_deref())?,
         stop,
     })
 }
 
 /// Starts sloop first, and then the other contestants.
-fn contestants(options: &Options, rules: &Rules) -> io::Result<Vec<Box<dyn Contestant>>> {
+fn start_targets(options: &Options, rules: &RunConfig) -> io::Result<Vec<Box<dyn Target>>> {
     let below = directory(options);
     let (name, nodes) = ("sloop".to_owned(), sloop_nodes(options));
     let ours =
-        SloopPeer { name, binary: binary(options)?, cores: options.cores, nodes, requests: RequestConfig::default() };
-    let mut contestants: Vec<Box<dyn Contestant>> =
-        vec![Box::new(Served::start(Box::new(ours.clone()), &below, rules)?)];
+        SloopServer { name, binary: binary(options)?, cores: options.cores, nodes, requests: RequestConfig::default() };
+    let mut contestants: Vec<Box<dyn Target>> =
+        vec![Box::new(ServerTarget::start(Box::new(ours.clone()), &below, rules)?)];
     for name in options.peer.split(',').map(str::trim).filter(|name| !name.is_empty()) {
         contestants.push(match name {
-            "redis" => Box::new(Served::start(Box::new(Redis), &below, rules)?),
-            "etcd" => Box::new(Served::start(Box::new(etcd(options)?), &below, rules)?),
-            "floor" => Box::new(Served::start(Box::new(Floor { binary: env::current_exe()? }), &below, rules)?),
-            "bare" => Box::new(BareLimit::start(&below)?),
-            other => Box::new(Served::start(Box::new(other_sloop(other, &ours)?), &below, rules)?),
+            "redis" => Box::new(ServerTarget::start(Box::new(RedisServer), &below, rules)?),
+            "etcd" => Box::new(ServerTarget::start(Box::new(etcd(options)?), &below, rules)?),
+            "floor" => {
+                Box::new(ServerTarget::start(Box::new(BaselineServer { binary: env::current_exe()? }), &below, rules)?)
+            }
+            "bare" => Box::new(DiskBaseline::start(&below)?),
+            other => Box::new(ServerTarget::start(Box::new(other_sloop(other, &ours)?), &below, rules)?),
         });
     }
     Ok(contestants)
@@ -246,31 +248,31 @@ fn contestants(options: &Options, rules: &Rules) -> io::Result<Vec<Box<dyn Conte
 
 /// Returns sloop with another number of cores (`cores=2`), sloop without operation ids, or another build of sloop (its
 /// path).
-fn other_sloop(peer: &str, ours: &SloopPeer) -> io::Result<SloopPeer> {
+fn other_sloop(peer: &str, ours: &SloopServer) -> io::Result<SloopServer> {
     if peer == "no-operation-ids" {
         let requests = RequestConfig { operation_ids: false, ..ours.requests };
-        return Ok(SloopPeer { name: peer.to_owned(), requests, ..ours.clone() });
+        return Ok(SloopServer { name: peer.to_owned(), requests, ..ours.clone() });
     }
     if let Some(Ok(cores)) = peer.strip_prefix("cores=").map(str::parse) {
-        return Ok(SloopPeer { name: peer.to_owned(), cores, ..ours.clone() });
+        return Ok(SloopServer { name: peer.to_owned(), cores, ..ours.clone() });
     }
     let Ok(binary) = Path::new(peer).canonicalize() else {
         let choices = "redis, etcd, floor, bare, cores=N, no-operation-ids, or the path of another build of sloop";
         return Err(io::Error::other(format!("--peer {peer}: there is no such peer or file. Choose {choices}")));
     };
     let file = peer.rsplit('/').next().filter(|file| *file != ours.name);
-    Ok(SloopPeer { name: file.unwrap_or(peer).to_owned(), binary, ..ours.clone() })
+    Ok(SloopServer { name: file.unwrap_or(peer).to_owned(), binary, ..ours.clone() })
 }
 
 fn sloop_nodes(options: &Options) -> usize {
     options.sloop_nodes.unwrap_or(options.nodes).max(1)
 }
 
-fn etcd(options: &Options) -> io::Result<EtcdPeer> {
-    if VALUE_BYTES_MAX < options.value_size {
-        return Err(io::Error::other(format!("--value-size: for etcd, choose at most {VALUE_BYTES_MAX} bytes")));
+fn etcd(options: &Options) -> io::Result<EtcdServer> {
+    if MAX_VALUE_BYTES < options.value_size {
+        return Err(io::Error::other(format!("--value-size: for etcd, choose at most {MAX_VALUE_BYTES} bytes")));
     }
-    Ok(EtcdPeer { nodes: options.nodes.max(1) })
+    Ok(EtcdServer { nodes: options.nodes.max(1) })
 }
 
 /// Returns the given binary, or builds the one of this source.
@@ -287,39 +289,40 @@ fn binary(options: &Options) -> io::Result<PathBuf> {
     Path::new(ROOT).join("target/release/sloop").canonicalize()
 }
 
-fn load(contestants: &mut [Box<dyn Contestant>], rules: &Rules) -> io::Result<Vec<Memory>> {
+fn preload(contestants: &mut [Box<dyn Target>], rules: &RunConfig) -> io::Result<Vec<MemoryUsage>> {
     let mut memories = vec![];
     for contestant in contestants {
         let name = contestant.name().to_owned();
         let Some(empty) = contestant.resident_bytes()? else { continue };
         note(&format!("loading {} keys into {name}", rules.keys));
-        contestant.load(rules)?;
+        contestant.preload(rules)?;
         let loaded = contestant.resident_bytes()?.unwrap_or(0);
-        memories.push(Memory { name, keys: rules.keys, resident_bytes: [empty, loaded, 0] });
+        memories.push(MemoryUsage { name, keys: rules.keys, resident_bytes: [empty, loaded, 0] });
     }
     Ok(memories)
 }
 
 /// Creates the results: all cases with the first distribution, then with the next one.
-fn outcomes(cases: &[Case], distributions: &[Distribution], contestants: &[Box<dyn Contestant>]) -> Vec<Outcome> {
+fn empty_results(cases: &[Case], distributions: &[Distribution], contestants: &[Box<dyn Target>]) -> Vec<CaseResult> {
     let one = |case: &Case, distribution: Distribution| {
         let takers = contestants.iter().filter(|contestant| contestant.supports(case));
-        let entries = takers.map(|taker| Entry { name: taker.name().to_owned(), nodes: taker.nodes(), rounds: vec![] });
+        let entries =
+            takers.map(|taker| TargetResult { name: taker.name().to_owned(), nodes: taker.nodes(), rounds: vec![] });
         let entries = entries.collect();
-        Outcome { case: case.to_string(), distribution: distribution.name(), entries }
+        CaseResult { case: case.to_string(), distribution: distribution.name(), targets: entries }
     };
     distributions.iter().flat_map(|&distribution| cases.iter().map(move |case| one(case, distribution))).collect()
 }
 
 fn measure(
-    contestants: &mut [Box<dyn Contestant>],
-    outcome: &mut Outcome,
+    contestants: &mut [Box<dyn Target>],
+    outcome: &mut CaseResult,
     config: RoundConfig<'_>,
     is_turned: bool,
-    rules: &Rules,
+    rules: &RunConfig,
 ) -> io::Result<()> {
     let takers = contestants.iter_mut().filter(|contestant| contestant.supports(config.case));
-    let mut pairs: Vec<_> = takers.zip(&mut outcome.entries).collect();
+    let mut pairs: Vec<_> = takers.zip(&mut outcome.targets).collect();
     if is_turned {
         pairs.reverse();
     }
@@ -329,16 +332,16 @@ fn measure(
     Ok(())
 }
 
-fn list<T>(text: &str, read: impl Fn(&str) -> Result<T, String>) -> io::Result<Vec<T>> {
+fn parse_list<T>(text: &str, read: impl Fn(&str) -> Result<T, String>) -> io::Result<Vec<T>> {
     text.split(',').map(|part| read(part.trim()).map_err(io::Error::other)).collect()
 }
 
-fn cpus(text: Option<&str>) -> io::Result<Cpus> {
+fn parse_cpus(text: Option<&str>) -> io::Result<Cpus> {
     let number = |part: &str| part.parse().map_err(|_| format!("{part:?} is no number of a CPU"));
-    text.map(|text| list(text, number)).transpose()
+    text.map(|text| parse_list(text, number)).transpose()
 }
 
-fn chosen(options: &Options) -> serde_json::Value {
+fn options_json(options: &Options) -> serde_json::Value {
     json!({
         "keys": options.keys,
         "value_bytes": options.value_size,

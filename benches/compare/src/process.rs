@@ -20,7 +20,7 @@ pub(crate) struct Process {
 
 /// CPU time and memory of a process and its descendants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Cost {
+pub(crate) struct ResourceUsage {
     /// CPU time since the start, in steps of 10 ms. Threads and children that have ended count too.
     pub cpu: Duration,
     /// Resident memory in bytes.
@@ -36,7 +36,7 @@ impl Process {
         command.process_group(0);
         // A child inherits the CPUs of the thread that starts it.
         let start = || {
-            stay_on(cpus)?;
+            set_affinity(cpus)?;
             command.spawn()
         };
         let child = thread::scope(|scope| scope.spawn(start).join().expect("starting a process does not panic"))?;
@@ -55,9 +55,9 @@ impl Process {
     ///
     /// # Errors
     /// An error of the kernel, in most cases because the server has ended.
-    pub(crate) fn cost(&self) -> io::Result<Cost> {
-        let mut total = Cost { cpu: Duration::ZERO, resident_bytes: 0 };
-        for process in family(self.child.id())? {
+    pub(crate) fn usage(&self) -> io::Result<ResourceUsage> {
+        let mut total = ResourceUsage { cpu: Duration::ZERO, resident_bytes: 0 };
+        for process in process_tree(self.child.id())? {
             // A child may end between two steps. Its CPU time then belongs to its parent.
             let Ok(stat) = fs::read_to_string(format!("/proc/{process}/stat")) else { continue };
             let cost = cost(&stat).ok_or_else(|| io::Error::other(format!("/proc/{process}/stat: {stat}")))?;
@@ -80,7 +80,7 @@ impl Drop for Process {
 ///
 /// # Errors
 /// An error of the kernel if there is no such CPU.
-pub(crate) fn stay_on(cpus: &Cpus) -> io::Result<()> {
+pub(crate) fn set_affinity(cpus: &Cpus) -> io::Result<()> {
     let Some(cpus) = cpus else { return Ok(()) };
     let mut set = CpuSet::new();
     cpus.iter().for_each(|&cpu| set.set(cpu));
@@ -107,7 +107,7 @@ pub(crate) fn own_cpu() -> io::Result<Duration> {
 }
 
 /// Returns a process and its descendants.
-fn family(root: u32) -> io::Result<Vec<u32>> {
+fn process_tree(root: u32) -> io::Result<Vec<u32>> {
     let mut family = vec![root];
     let mut at = 0;
     while let Some(&process) = family.get(at) {
@@ -123,9 +123,9 @@ fn family(root: u32) -> io::Result<Vec<u32>> {
 
 /// Reads the cost from a line of /proc/PID/stat (proc_pid_stat(5)). These times include threads that have ended, as the
 /// kernel's workers for io_uring often do. The more exact times of schedstat do not.
-fn cost(stat: &str) -> Option<Cost> {
+fn cost(stat: &str) -> Option<ResourceUsage> {
     let Times { own, children } = times(stat)?;
-    Some(Cost { cpu: own + children, resident_bytes: field(stat, 24)? * rustix::param::page_size() as u64 })
+    Some(ResourceUsage { cpu: own + children, resident_bytes: field(stat, 24)? * rustix::param::page_size() as u64 })
 }
 
 /// CPU time of a process, and of its children that have ended.
@@ -167,17 +167,18 @@ mod tests {
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "a limit needs a clock")]
-    fn a_process_is_charged_for_its_children_and_leaves_nothing_behind() {
+    fn children_are_accounted_and_killed() {
         let mut command = Command::new("sh");
         command.args(["-c", "while :; do :; done & while :; do :; done"]);
         let process = Process::start(command, &Some(vec![0])).unwrap();
         let begun = Instant::now();
-        while process.cost().unwrap().cpu < Duration::from_millis(100) || family(process.child.id()).unwrap().len() < 2
+        while process.usage().unwrap().cpu < Duration::from_millis(100)
+            || process_tree(process.child.id()).unwrap().len() < 2
         {
-            assert!(begun.elapsed() < Duration::from_secs(30), "{:?}", process.cost());
+            assert!(begun.elapsed() < Duration::from_secs(30), "{:?}", process.usage());
             thread::yield_now();
         }
-        let family = family(process.child.id()).unwrap();
+        let family = process_tree(process.child.id()).unwrap();
         let cpus = fs::read_to_string(format!("/proc/{}/status", family[1])).unwrap();
         assert!(cpus.contains("Cpus_allowed_list:\t0\n"), "{cpus}");
 

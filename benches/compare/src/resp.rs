@@ -8,12 +8,12 @@ use sloop_loadgen::workload::KEY_BYTES;
 
 /// One connection.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Resp {
+pub(crate) struct RespCodec {
     /// Requests without a reply, the oldest first.
     slots: VecDeque<Slot>,
 }
 
-impl Codec for Resp {
+impl Codec for RespCodec {
     fn open(&mut self, _out: &mut Vec<u8>) -> HandshakeState {
         self.slots.clear();
         HandshakeState::Ready
@@ -30,7 +30,7 @@ impl Codec for Resp {
                 out.extend_from_slice(b"*3\r\n$3\r\nSET\r\n$16\r\n");
                 out.extend_from_slice(key);
                 out.extend_from_slice(b"\r\n$");
-                put_number(out, value.len());
+                write_decimal(out, value.len());
                 out.extend_from_slice(b"\r\n");
                 out.extend_from_slice(value);
             }
@@ -40,7 +40,7 @@ impl Codec for Resp {
     }
 
     fn decode<'a>(&mut self, from: &'a [u8], _out: &mut Vec<u8>) -> Result<Option<Decoded<'a>>, RequestError> {
-        let Some((outcome, bytes)) = reply(from)? else {
+        let Some((outcome, bytes)) = parse_reply(from)? else {
             return Ok(None);
         };
         let slot = self.slots.pop_front().ok_or_else(|| malformed("a reply to no request", from))?;
@@ -51,12 +51,12 @@ impl Codec for Resp {
 const _: () = assert!(KEY_BYTES == 16, "the length stands in the requests");
 
 /// Longest line of a reply in bytes. Errors of Redis are much shorter.
-const LINE_BYTES_MAX: usize = 64 * 1024;
+const MAX_LINE_BYTES: usize = 64 * 1024;
 
 /// Reads the reply at the start of `from`, and returns its length in bytes.
-fn reply(from: &[u8]) -> Result<Option<(Outcome<'static>, usize)>, RequestError> {
-    let Some(end) = from.iter().take(LINE_BYTES_MAX).position(|&byte| byte == b'\r') else {
-        return if from.len() < LINE_BYTES_MAX { Ok(None) } else { Err(malformed("a line without an end", from)) };
+fn parse_reply(from: &[u8]) -> Result<Option<(Outcome<'static>, usize)>, RequestError> {
+    let Some(end) = from.iter().take(MAX_LINE_BYTES).position(|&byte| byte == b'\r') else {
+        return if from.len() < MAX_LINE_BYTES { Ok(None) } else { Err(malformed("a line without an end", from)) };
     };
     if from.len() < end + 2 {
         return Ok(None);
@@ -89,7 +89,7 @@ fn malformed(what: &str, found: &[u8]) -> RequestError {
 }
 
 /// Writes the decimal digits of a number, without an allocation.
-fn put_number(out: &mut Vec<u8>, number: usize) {
+fn write_decimal(out: &mut Vec<u8>, number: usize) {
     let mut digits = [0; 20];
     let mut at = digits.len();
     let mut left = number;
@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn requests_are_encoded_as_the_protocol_says() {
-        let (mut resp, mut out) = (Resp::default(), vec![]);
+        let (mut resp, mut out) = (RespCodec::default(), vec![]);
         let key = b"user000000000007";
         resp.encode(Slot(1), KeyRequest::Get { key }, now(), &mut out);
         resp.encode(Slot(0), KeyRequest::Put { key, value: b"twelve bytes", context: None }, now(), &mut out);
@@ -127,8 +127,8 @@ mod tests {
     }
 
     #[test]
-    fn replies_belong_to_the_requests_in_their_order() {
-        let mut resp = Resp::default();
+    fn replies_match_requests_in_order() {
+        let mut resp = RespCodec::default();
         for slot in [3, 1, 2, 0] {
             resp.encode(Slot(slot), KeyRequest::Get { key: &[b'k'; 16] }, now(), &mut vec![]);
         }
@@ -142,14 +142,14 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_that_is_cut_waits_for_the_rest() {
+    fn incomplete_reply_waits_for_more_input() {
         let whole = b"$12\r\ntwelve bytes\r\n";
         for cut in 0..whole.len() {
-            assert_eq!(reply(&whole[..cut]), Ok(None));
+            assert_eq!(parse_reply(&whole[..cut]), Ok(None));
         }
-        assert!(reply(b"$x\r\n").is_err());
-        assert!(reply(b":1\r\n").is_err());
-        assert_eq!(reply(&[b'+'; LINE_BYTES_MAX - 1]), Ok(None));
-        assert!(reply(&[b'+'; LINE_BYTES_MAX]).is_err());
+        assert!(parse_reply(b"$x\r\n").is_err());
+        assert!(parse_reply(b":1\r\n").is_err());
+        assert_eq!(parse_reply(&[b'+'; MAX_LINE_BYTES - 1]), Ok(None));
+        assert!(parse_reply(&[b'+'; MAX_LINE_BYTES]).is_err());
     }
 }

@@ -13,11 +13,11 @@ use sloop_loadgen::workload::{OpGenerator, PREFIX_BYTES};
 use crate::command::Failed;
 
 /// Maximum number of events that wait to be written. At this limit, the run waits.
-const WAITING_EVENTS_MAX: usize = 1 << 16;
+const MAX_QUEUED_EVENTS: usize = 1 << 16;
 
 /// Writes the history of one run.
 #[derive(Debug)]
-pub(super) struct History {
+pub(super) struct HistoryWriter {
     path: String,
     recorder: Recorder,
     writer: JoinHandle<io::Result<()>>,
@@ -25,35 +25,35 @@ pub(super) struct History {
     prefix: [u8; PREFIX_BYTES],
 }
 
-impl History {
+impl HistoryWriter {
     /// Creates the file. Fails if it exists, or if values of this size are too short to be unique.
-    pub(super) fn begin(path: &str, value_bytes: usize) -> Result<History, Failed> {
+    pub(super) fn create(path: &str, value_bytes: usize) -> Result<HistoryWriter, Failed> {
         if value_bytes < UNIQUE_BYTES {
             let why = format!("with --history, values are unique, and have at least {UNIQUE_BYTES} bytes");
             return Err(Failed::wrong_use(format!("--value-size {value_bytes}: {why}")));
         }
         let failed = |error: io::Error| Failed::refused(format!("--history {path}: {error}"));
         let file = File::create_new(path).map_err(failed)?;
-        let (to, events) = sync_channel(WAITING_EVENTS_MAX);
+        let (to, events) = sync_channel(MAX_QUEUED_EVENTS);
         let writer = Builder::new().name("history".to_owned()).spawn(move || write(jsonl, &events)).map_err(failed)?;
         let prefix = prefix(getrandom::u64().map_err(|error| Failed::refused(error.to_string()))?);
-        Ok(History { path: path.to_owned(), recorder: Recorder::new(to, clock()), writer, prefix })
+        Ok(HistoryWriter { path: path.to_owned(), recorder: Recorder::new(to, clock()), writer, prefix })
     }
 
     /// The recorder of a pass over the keys. Each pass has its own clients in the history.
-    pub(super) fn recorder(&self, pass: Pass, connections: usize) -> Recorder {
+    pub(super) fn recorder(&self, pass: Phase, connections: usize) -> Recorder {
         let connections = u32::try_from(connections).expect("there are fewer connections than ports");
         self.recorder.with_first_client(connections * pass as u32)
     }
 
     /// Makes the keys unique to this run, and all values unique.
-    pub(super) fn sources(&self, pass: Pass, sources: Vec<OpGenerator>) -> Vec<OpGenerator> {
+    pub(super) fn make_unique(&self, pass: Phase, sources: Vec<OpGenerator>) -> Vec<OpGenerator> {
         let unique = |(thread, source): (u16, OpGenerator)| source.unique(self.prefix, pass as u8, thread);
         (0..).zip(sources).map(unique).collect()
     }
 
     /// Waits until everything is written.
-    pub(super) fn end(self) -> Result<(), Failed> {
+    pub(super) fn finish(self) -> Result<(), Failed> {
         drop(self.recorder);
         let written = self.writer.join().expect("the writer ends without a panic");
         written.map_err(|error| Failed::refused(format!("--history {}: {error}", self.path)))
@@ -62,7 +62,7 @@ impl History {
 
 /// A pass over the keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pass {
+pub(super) enum Phase {
     Preload = 0,
     Measured = 1,
 }

@@ -2,7 +2,7 @@
 
 mod options;
 mod history;
-mod watch;
+mod progress;
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -18,57 +18,67 @@ use sloop_loadgen::workload::OpGenerator;
 use sloop_tls::ClientTls;
 use sloop_wire::message::ServerError;
 
-use self::history::{History, Pass};
+use self::history::{HistoryWriter, Phase};
 pub(crate) use self::options::Bench;
-use self::options::Setup;
-use self::watch::{Watched, watch};
+use self::options::BenchConfig;
+use self::progress::{FinishedRun, wait_with_progress};
 use super::command::{CommandOutput, Failed, note};
 use super::options::{TOKEN_ADVICE, no_response};
 use super::text::with;
 
 /// A preload has at least this many requests in flight on each connection.
-const PRELOAD_PIPELINE_MIN: u16 = 16;
+const MIN_PRELOAD_PIPELINE: u16 = 16;
 
 impl Bench {
     pub(crate) fn run(self) -> Result<CommandOutput, Failed> {
-        let mut setup = self.setup()?;
+        let mut setup = self.config()?;
         let dialect = SloopCodec::new(self.token()?, setup.requests)?;
-        setup.plan.tls = self.node().trust()?;
-        setup.plan.addresses = reachable(&self.node().addresses()?, setup.plan.tls.as_ref(), &dialect)?;
+        setup.load.tls = self.client_args().trust()?;
+        setup.load.addresses = probe_nodes(&self.client_args().addresses()?, setup.load.tls.as_ref(), &dialect)?;
         if !setup.ignored.is_empty() {
             note(&format!("sloop: note: {}: ignored properties: {}", self.workload, setup.ignored.join(", ")));
         }
-        let begin = |path: &String| History::begin(path, setup.workload.value_bytes);
+        let begin = |path: &String| HistoryWriter::create(path, setup.workload.value_bytes);
         let history = self.history.as_ref().map(begin).transpose()?;
-        let done = self.work(&setup, &dialect, history.as_ref());
-        history.map_or(Ok(()), History::end)?;
+        let done = self.run_phases(&setup, &dialect, history.as_ref());
+        history.map_or(Ok(()), HistoryWriter::finish)?;
         let (preload, measured) = done?;
         self.summary(&setup, preload, measured)
     }
 
     /// Runs the preload and the measurement, if the options request them.
-    fn work(&self, setup: &Setup, dialect: &SloopCodec, history: Option<&History>) -> Result<Works, Failed> {
+    fn run_phases(
+        &self,
+        setup: &BenchConfig,
+        dialect: &SloopCodec,
+        history: Option<&HistoryWriter>,
+    ) -> Result<PhaseStats, Failed> {
         let preload = if self.preload { Some(self.preload(setup, dialect, history)?) } else { None };
-        if self.preload && setup.plan.limit == Limit::Operations(0) {
+        if self.preload && setup.load.limit == Limit::Operations(0) {
             return Ok((preload, None));
         }
         let sources = setup.workload.generators(self.seed, self.threads as u64);
-        let running = start(&setup.plan, sources, dialect, history.map(|history| (history, Pass::Measured)))?;
-        let Watched { tally, .. } = watch(running, "measuring")?;
+        let running = start(&setup.load, sources, dialect, history.map(|history| (history, Phase::Measured)))?;
+        let FinishedRun { stats: tally, .. } = wait_with_progress(running, "measuring")?;
         if tally.misses > 0 && !self.preload {
             note(&format!("sloop: note: {} reads found no value: --preload writes all keys first", tally.misses));
         }
         Ok((preload, Some(Report::new(tally))))
     }
 
-    fn preload(&self, setup: &Setup, dialect: &SloopCodec, history: Option<&History>) -> Result<Report, Failed> {
-        let Setup { workload, plan, .. } = setup;
-        let pipeline = plan.pipeline.max(PRELOAD_PIPELINE_MIN);
+    fn preload(
+        &self,
+        setup: &BenchConfig,
+        dialect: &SloopCodec,
+        history: Option<&HistoryWriter>,
+    ) -> Result<Report, Failed> {
+        let BenchConfig { workload, load: plan, .. } = setup;
+        let pipeline = plan.pipeline.max(MIN_PRELOAD_PIPELINE);
         let plan =
             LoadConfig { pipeline, warmup: Duration::ZERO, limit: Limit::Exhaustion, rate: None, ..plan.clone() };
         let sources = workload.preload(self.seed, self.threads as u64);
-        let running = start(&plan, sources, dialect, history.map(|history| (history, Pass::Preload)))?;
-        let Watched { tally, is_stopped } = watch(running, "preloading")?;
+        let running = start(&plan, sources, dialect, history.map(|history| (history, Phase::Preload)))?;
+        let FinishedRun { stats: tally, interrupted: is_stopped } = wait_with_progress(running, "preloading")?;
         if tally.operations() == workload.keys {
             return Ok(Report::new(tally));
         }
@@ -86,7 +96,7 @@ impl Bench {
 
     fn summary(
         &self,
-        setup: &Setup,
+        setup: &BenchConfig,
         preload: Option<Report>,
         measured: Option<Report>,
     ) -> Result<CommandOutput, Failed> {
@@ -94,7 +104,7 @@ impl Bench {
         if self.json {
             let report = measured.as_ref().map_or_else(|| Report::new(RunStats::new()).json(), Report::json);
             let load = preload.map(|load| json!({ "seconds": load.seconds(), "throughput": load.throughput() }));
-            let fields = with(self.fields(setup), json!({ "preload": load }));
+            let fields = with(self.config_json(setup), json!({ "preload": load }));
             output.line(&with(fields, report).to_string());
         } else {
             preload.iter().for_each(|load| output.line(&format!("preload: {}", load.headline())));
@@ -106,22 +116,22 @@ impl Bench {
 }
 
 /// The reports of the preload and of the measurement.
-type Works = (Option<Report>, Option<Report>);
+type PhaseStats = (Option<Report>, Option<Report>);
 
 /// Starts a pass over the keys, with or without a history.
 fn start(
     plan: &LoadConfig,
     sources: Vec<OpGenerator>,
     dialect: &SloopCodec,
-    history: Option<(&History, Pass)>,
+    history: Option<(&HistoryWriter, Phase)>,
 ) -> io::Result<LoadHandle> {
     let Some((history, pass)) = history else { return dialect.start(plan, sources, None) };
     let recorder = history.recorder(pass, plan.connections);
-    dialect.start(plan, history.sources(pass, sources), Some(&recorder))
+    dialect.start(plan, history.make_unique(pass, sources), Some(&recorder))
 }
 
 /// Resolves a list of hosts and ports, and checks that a node responds at each.
-fn reachable(list: &str, trust: Option<&ClientTls>, dialect: &SloopCodec) -> Result<Vec<SocketAddr>, Failed> {
+fn probe_nodes(list: &str, trust: Option<&ClientTls>, dialect: &SloopCodec) -> Result<Vec<SocketAddr>, Failed> {
     let one = |node: &str| {
         let mut addresses = node.to_socket_addrs().map_err(|error| no_response(node, error))?;
         let address = addresses.next().ok_or_else(|| no_response(node, "the name has no address"))?;

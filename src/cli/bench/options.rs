@@ -16,13 +16,13 @@ use sloop_wire::limits::{MAX_TTL, MAX_VALUE_BYTES, MIN_TTL};
 use crate::command::Failed;
 use crate::options::{ToNode, choice, time, time_within, token, within};
 
-const KEYS: u64 = 1_000_000;
-const VALUE_BYTES: usize = 100;
-const DURATION: Duration = Duration::from_secs(10);
-const DURATION_MAX: Duration = Duration::from_secs(86_400);
+const DEFAULT_KEYS: u64 = 1_000_000;
+const DEFAULT_VALUE_BYTES: usize = 100;
+const DEFAULT_DURATION: Duration = Duration::from_secs(10);
+const MAX_DURATION: Duration = Duration::from_secs(86_400);
 
 /// The default warm-up, unless `--operations` limits the run. Then there is none by default.
-const WARMUP: Duration = Duration::from_secs(1);
+const DEFAULT_WARMUP: Duration = Duration::from_secs(1);
 
 /// Measure operations a second and latencies of a running cluster. It writes keys of its own (user and twelve digits),
 /// and leaves them there.
@@ -93,10 +93,10 @@ pub(crate) struct Bench {
 
 /// The parsed options.
 #[derive(Clone, Debug)]
-pub(super) struct Setup {
+pub(super) struct BenchConfig {
     pub(super) workload: Workload,
     /// The addresses are added later.
-    pub(super) plan: LoadConfig,
+    pub(super) load: LoadConfig,
     pub(super) requests: RequestConfig,
     /// Properties of a file that have no effect.
     pub(super) ignored: Vec<String>,
@@ -104,22 +104,22 @@ pub(super) struct Setup {
 
 impl Bench {
     /// Reads all options except those of the connection. Options override the file of a workload.
-    pub(super) fn setup(&self) -> Result<Setup, Failed> {
-        let named = Workload::named(&self.workload, self.keys.unwrap_or(KEYS), VALUE_BYTES);
+    pub(super) fn config(&self) -> Result<BenchConfig, Failed> {
+        let named = Workload::named(&self.workload, self.keys.unwrap_or(DEFAULT_KEYS), DEFAULT_VALUE_BYTES);
         let (workload, operations, rate, ignored) = match named {
             Some(named) => (named, None, None, vec![]),
             None => {
                 let Properties { mix, distribution, keys, value_bytes, operations, rate, ignored } =
                     properties(&self.workload)?;
-                let (name, keys) = (self.workload.clone(), self.keys.or(keys).unwrap_or(KEYS));
+                let (name, keys) = (self.workload.clone(), self.keys.or(keys).unwrap_or(DEFAULT_KEYS));
                 (Workload { name, mix, distribution, keys, value_bytes }, operations, rate, ignored)
             }
         };
         let limit = self.limit(operations)?;
-        let (workload, plan) = (self.adjusted(workload)?, self.plan(limit, self.rate.or(rate))?);
+        let (workload, plan) = (self.apply_overrides(workload)?, self.load_config(limit, self.rate.or(rate))?);
         let requests =
             RequestConfig { operation_ids: !self.no_operation_ids, ttl: self.ttl()?, ..RequestConfig::default() };
-        Ok(Setup { workload, plan, requests, ignored })
+        Ok(BenchConfig { workload, load: plan, requests, ignored })
     }
 
     fn ttl(&self) -> Result<Option<Duration>, Failed> {
@@ -134,7 +134,7 @@ impl Bench {
         Ok(Some(ttl))
     }
 
-    fn adjusted(&self, mut workload: Workload) -> Result<Workload, Failed> {
+    fn apply_overrides(&self, mut workload: Workload) -> Result<Workload, Failed> {
         within("--keys", workload.keys, 1, MAX_KEYS)?;
         if let Some(text) = &self.value_size {
             workload.value_bytes = value_size(text)?;
@@ -148,15 +148,15 @@ impl Bench {
     fn limit(&self, of_file: Option<u64>) -> Result<Limit, Failed> {
         match (&self.duration, self.operations) {
             (Some(_), Some(_)) => Err(Failed::wrong_use("--duration and --operations: choose one")),
-            (Some(duration), None) => Ok(Limit::Time(time_within("--duration", duration, DURATION_MAX)?)),
+            (Some(duration), None) => Ok(Limit::Time(time_within("--duration", duration, MAX_DURATION)?)),
             (None, operations) => match operations.or(of_file) {
                 Some(operations) => Ok(Limit::Operations(operations)),
-                None => Ok(Limit::Time(DURATION)),
+                None => Ok(Limit::Time(DEFAULT_DURATION)),
             },
         }
     }
 
-    fn plan(&self, limit: Limit, rate: Option<f64>) -> Result<LoadConfig, Failed> {
+    fn load_config(&self, limit: Limit, rate: Option<f64>) -> Result<LoadConfig, Failed> {
         within("--threads", self.threads as u64, 1, 256)?;
         within("--connections", self.connections as u64, self.threads as u64, 60_000)?;
         within("--pipeline", self.pipeline.into(), 1, 10_000)?;
@@ -166,8 +166,8 @@ impl Bench {
             return Err(Failed::wrong_use(format!("--rate {rate}: choose 0.001 to 1000000000 operations a second")));
         }
         let warmup = match &self.warmup {
-            Some(warmup) => time_within("--warmup", warmup, DURATION_MAX)?,
-            None if matches!(limit, Limit::Time(_)) => WARMUP,
+            Some(warmup) => time_within("--warmup", warmup, MAX_DURATION)?,
+            None if matches!(limit, Limit::Time(_)) => DEFAULT_WARMUP,
             None => Duration::ZERO,
         };
         Ok(LoadConfig {
@@ -188,13 +188,13 @@ impl Bench {
     }
 
     /// The options of the connection.
-    pub(super) fn node(&self) -> ToNode {
+    pub(super) fn client_args(&self) -> ToNode {
         ToNode { addr: self.addr.clone(), token: self.token.clone(), tls_ca: self.tls_ca.clone(), deadline: None }
     }
 
     /// The settings of the run, for the JSON output.
-    pub(super) fn fields(&self, setup: &Setup) -> Json {
-        let Setup { workload, plan, requests, .. } = setup;
+    pub(super) fn config_json(&self, setup: &BenchConfig) -> Json {
+        let BenchConfig { workload, load: plan, requests, .. } = setup;
         json!({
             "workload": workload.name,
             "distribution": workload.distribution.name(),
@@ -233,13 +233,13 @@ mod tests {
 
     use super::*;
 
-    fn setup(words: &[&str]) -> Result<Setup, Failed> {
-        Bench::from_args(&["sloop", "bench"], words).expect("options that there are").setup()
+    fn parse(words: &[&str]) -> Result<BenchConfig, Failed> {
+        Bench::from_args(&["sloop", "bench"], words).expect("options that there are").config()
     }
 
     #[test]
     fn all_options_have_defaults() {
-        let Setup { workload, plan, .. } = setup(&[]).unwrap();
+        let BenchConfig { workload, load: plan, .. } = parse(&[]).unwrap();
         assert_eq!((workload.name.as_str(), workload.keys, workload.value_bytes), ("put", 1_000_000, 100));
         assert_eq!((plan.connections, plan.pipeline, plan.rate), (64, 1, None));
         assert_eq!((plan.warmup, plan.limit), (Duration::from_secs(1), Limit::Time(Duration::from_secs(10))));
@@ -248,15 +248,15 @@ mod tests {
     #[test]
     fn options_change_the_workload_and_the_limit() {
         let words = ["--workload", "a", "--distribution", "latest", "--keys", "7", "--value-size", "4KiB"];
-        let Setup { workload, plan, .. } = setup(&[&words[..], &["--operations", "5"]].concat()).unwrap();
+        let BenchConfig { workload, load: plan, .. } = parse(&[&words[..], &["--operations", "5"]].concat()).unwrap();
         assert_eq!((workload.distribution, workload.keys, workload.value_bytes), (Distribution::Latest, 7, 4_096));
         assert_eq!((plan.warmup, plan.limit), (Duration::ZERO, Limit::Operations(5)));
     }
 
     #[test]
-    fn requests_have_the_defaults_of_the_clients_unless_options_change_them() {
-        assert_eq!(setup(&[]).unwrap().requests, RequestConfig::default());
-        let requests = setup(&["--no-operation-ids", "--ttl", "1m"]).unwrap().requests;
+    fn request_options_default_to_client_defaults() {
+        assert_eq!(parse(&[]).unwrap().requests, RequestConfig::default());
+        let requests = parse(&["--no-operation-ids", "--ttl", "1m"]).unwrap().requests;
         assert_eq!((requests.operation_ids, requests.ttl), (false, Some(Duration::from_secs(60))));
     }
 
@@ -267,19 +267,19 @@ mod tests {
             "recordcount=50\noperationcount=60\nfieldcount=1\nrequestdistribution=zipfian\ntarget=9\nthreadcount=3";
         file.write_all(text.as_bytes()).unwrap();
         let path = file.path().to_str().unwrap();
-        let Setup { workload, plan, ignored, .. } = setup(&["--workload", path]).unwrap();
+        let BenchConfig { workload, load: plan, ignored, .. } = parse(&["--workload", path]).unwrap();
         assert_eq!((workload.distribution, workload.keys, workload.value_bytes), (Distribution::Zipfian, 50, 100));
         assert_eq!((plan.rate, plan.limit), (Some(9.0), Limit::Operations(60)));
         assert_eq!(ignored, ["threadcount"]);
 
         let words = ["--workload", path, "--keys", "8", "--duration", "2s", "--rate", "10", "--value-size", "1"];
-        let Setup { workload, plan, .. } = setup(&words).unwrap();
+        let BenchConfig { workload, load: plan, .. } = parse(&words).unwrap();
         assert_eq!((workload.keys, workload.value_bytes), (8, 1));
         assert_eq!((plan.rate, plan.limit), (Some(10.0), Limit::Time(Duration::from_secs(2))));
     }
 
     #[test]
-    fn invalid_options_are_wrong_use() {
+    fn invalid_options_are_usage_errors() {
         let cases: [(&[&str], &str); 12] = [
             (
                 &["--workload", "e"],
@@ -298,7 +298,7 @@ mod tests {
             (&["--rate", "0"], "--rate 0: choose 0.001 to 1000000000 operations a second"),
         ];
         for (words, message) in cases {
-            let failed = setup(words).unwrap_err();
+            let failed = parse(words).unwrap_err();
             assert!(failed.message.starts_with(message) && failed.code == 2, "{words:?}: {failed:?}");
         }
     }

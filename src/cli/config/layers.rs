@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use sloop_lab::job;
+use sloop_lab::experiment;
 use toml::de::{DeTable, DeValue};
 
 use super::effective::Origin;
@@ -172,5 +172,5 @@ fn toml_to_text(value: &DeValue<'_>, is_list: bool) -> Result<String, String> {
 
 /// The setting with the most similar name.
 pub(super) fn closest_setting(name: &str) -> &'static str {
-    job::nearest(name, SETTINGS.iter().map(|setting| setting.name)).expect("there are settings")
+    experiment::nearest(name, SETTINGS.iter().map(|setting| setting.name)).expect("there are settings")
 }

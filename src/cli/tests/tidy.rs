@@ -38,7 +38,7 @@ const HOMES: [(&str, &[&str]); 13] = [
             "src/runtime/core/door.rs",
             "src/runtime/io/blocking.rs",
             "src/cluster/",
-            "src/lab/run/",
+            "src/lab/runner/",
             "src/tls/",
         ],
     ),

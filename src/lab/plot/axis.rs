@@ -23,9 +23,10 @@ impl Axis {
 
     /// A linear axis between two values. Both ends are extended to the next tick.
     pub(crate) fn between(from: f64, to: f64) -> Axis {
-        let step = step((to - from) / 5.0);
+        let step = round_step((to - from) / 5.0);
         let (first, last) = ((from / step).floor() as i64, (to / step - 1e-9).ceil() as i64);
-        let ticks: Vec<(f64, String)> = (first..=last).map(|at| at as f64 * step).map(|at| (at, label(at))).collect();
+        let ticks: Vec<(f64, String)> =
+            (first..=last).map(|at| at as f64 * step).map(|at| (at, format_tick(at))).collect();
         Axis { is_log: false, from: first as f64 * step, to: last as f64 * step, ticks }
     }
 
@@ -47,7 +48,8 @@ impl Axis {
         let all: Vec<f64> = all.collect();
         let from = all.iter().copied().rfind(|tick| *tick <= low * 1.001).unwrap_or(low);
         let to = all.iter().copied().find(|tick| high * 0.999 <= *tick && from < *tick).unwrap_or(high);
-        let ticks = all.into_iter().filter(|tick| (from..=to).contains(tick)).map(|tick| (tick, label(tick))).collect();
+        let ticks =
+            all.into_iter().filter(|tick| (from..=to).contains(tick)).map(|tick| (tick, format_tick(tick))).collect();
         Axis { is_log: true, from, to, ticks }
     }
 
@@ -59,7 +61,7 @@ impl Axis {
     }
 
     /// Extends the axis at its upper end, so that this share of the new length is free for labels.
-    pub(crate) fn with_room(self, share: f64) -> Axis {
+    pub(crate) fn with_headroom(self, share: f64) -> Axis {
         let longer = 1.0 / (1.0 - share);
         let (from, to) = (self.from, self.to);
         let to = if self.is_log { from * (to / from).powf(longer) } else { from + (to - from) * longer };
@@ -76,7 +78,7 @@ impl Axis {
     }
 
     /// The position of a value, from 0 to 1.
-    fn place(&self, value: f64) -> f64 {
+    fn position(&self, value: f64) -> f64 {
         let share = if self.is_log {
             (value.max(f64::MIN_POSITIVE) / self.from).ln() / (self.to / self.from).ln()
         } else {
@@ -92,13 +94,13 @@ fn bounds(values: impl Iterator<Item = f64>) -> (f64, f64) {
 }
 
 /// Rounds up to 1, 2 or 5 times a power of ten.
-fn step(least: f64) -> f64 {
+fn round_step(least: f64) -> f64 {
     let power = 10f64.powf(least.log10().floor());
     [1.0, 2.0, 5.0].into_iter().map(|step| step * power).find(|step| least <= *step).unwrap_or(10.0 * power)
 }
 
 /// Formats a number with few characters: 0.5, 20, 5,000, 20k, 3M, 2G.
-pub(crate) fn label(value: f64) -> String {
+pub(crate) fn format_tick(value: f64) -> String {
     let short = |value: f64| format!("{:.2}", value).trim_end_matches('0').trim_end_matches('.').to_owned();
     match value.abs() {
         0.0 => "0".to_owned(),
@@ -119,7 +121,7 @@ impl Ranged for Axis {
     type ValueType = f64;
 
     fn map(&self, value: &f64, (from, to): (i32, i32)) -> i32 {
-        from + (self.place(*value) * f64::from(to - from)).round() as i32
+        from + (self.position(*value) * f64::from(to - from)).round() as i32
     }
 
     fn key_points<Hint: KeyPointHint>(&self, _hint: Hint) -> Vec<f64> {
@@ -134,7 +136,7 @@ impl Ranged for Axis {
 impl ValueFormatter<f64> for Axis {
     fn format_ext(&self, value: &f64) -> String {
         let tick = self.ticks.iter().find(|(at, _)| at == value);
-        tick.map_or_else(|| label(*value), |(_, label)| label.clone())
+        tick.map_or_else(|| format_tick(*value), |(_, label)| label.clone())
     }
 }
 
@@ -163,14 +165,14 @@ mod tests {
     }
 
     #[test]
-    fn room_for_labels_is_above_all_values() {
+    fn headroom_is_above_all_values() {
         for axis in [Axis::linear([100.0].into_iter()), Axis::log([1.0, 100.0].into_iter())] {
-            assert_eq!(axis.clone().with_room(0.25).map(&axis.to, (0, 400)), 300);
+            assert_eq!(axis.clone().with_headroom(0.25).map(&axis.to, (0, 400)), 300);
         }
     }
 
     #[test]
-    fn a_logarithm_puts_decades_at_even_distances() {
+    fn log_axis_spaces_decades_evenly() {
         let axis = Axis::log([1.0, 1_000.0].into_iter());
         let places = [1.0, 10.0, 100.0, 1_000.0, 0.0].map(|value| axis.map(&value, (0, 300)));
         assert_eq!(places, [0, 100, 200, 300, 0]);

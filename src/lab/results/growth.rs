@@ -7,7 +7,7 @@
 
 /// How the samples in a third of the run are reduced to one level.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Level {
+pub(super) enum Statistic {
     /// The 95th percentile: the peaks of a sawtooth, which are what a node needs room for. Unlike the maximum, a short
     /// spike after a restart does not raise it, and so cannot hide later growth.
     Peak,
@@ -17,21 +17,21 @@ pub(super) enum Level {
 
 /// Returns the growth in percent of `points`, which are pairs of seconds and values, in a run of `seconds`. Returns
 /// `None` if the middle or the last third has no points.
-pub(super) fn growth(points: &[(f64, f64)], seconds: f64, level: Level) -> Option<f64> {
+pub(super) fn growth(points: &[(f64, f64)], seconds: f64, level: Statistic) -> Option<f64> {
     let third = seconds / 3.0;
     let before = level.between(points, third, 2.0 * third)?;
     let after = level.between(points, 2.0 * third, seconds)?;
     Some(if after == before { 0.0 } else { 100.0 * (after - before) / before })
 }
 
-impl Level {
+impl Statistic {
     fn between(self, points: &[(f64, f64)], from: f64, until: f64) -> Option<f64> {
         let within = points.iter().filter(|(time, _)| (from..until).contains(time));
         let mut values: Vec<f64> = within.map(|(_, value)| *value).collect();
         values.sort_by(f64::total_cmp);
         let percentile = match self {
-            Level::Peak => 95,
-            Level::Median => 50,
+            Statistic::Peak => 95,
+            Statistic::Median => 50,
         };
         values.get(values.len() * percentile / 100).copied()
     }
@@ -45,7 +45,7 @@ mod tests {
     fn growth_of(value: impl Fn(f64) -> f64) -> f64 {
         let points: Vec<(f64, f64)> =
             (0..900).map(|i| f64::from(3 * i)).map(|time| (time, value(time / 60.0))).collect();
-        growth(&points, 2_700.0, Level::Peak).unwrap()
+        growth(&points, 2_700.0, Statistic::Peak).unwrap()
     }
 
     /// Rises from 100 to 200 in each period, as disk use does between two rewrites of the LSM tree.
@@ -59,13 +59,13 @@ mod tests {
     }
 
     #[test]
-    fn growth_before_the_last_third_does_not_count() {
+    fn early_growth_is_ignored() {
         assert_eq!(growth_of(|minute| minute.min(25.0)), 0.0);
         assert_eq!(growth_of(|_| 0.0), 0.0);
     }
 
     #[test]
-    fn a_steady_leak_counts_with_what_leaks_in_a_third() {
+    fn steady_leak_is_measured_per_third() {
         // 1,000 at minute 30, and 1,060 at minute 45.
         let found = growth_of(|minute| 880.0 + 4.0 * minute);
         assert!((found - 6.0).abs() < 0.1, "{found}");
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leak_that_starts_in_the_last_third_counts() {
+    fn late_leak_is_detected() {
         assert!(growth_of(|minute| 100.0 + (minute - 38.0).max(0.0)) > 5.0);
     }
 
@@ -94,13 +94,13 @@ mod tests {
     }
 
     #[test]
-    fn a_spike_after_a_restart_does_not_hide_a_leak() {
+    fn restart_spike_does_not_hide_a_leak() {
         let spike = |minute: f64| if (22.0..22.5).contains(&minute) { 5_000.0 } else { 0.0 };
         assert!(growth_of(|minute| 880.0 + 4.0 * minute + spike(minute)) > 5.0);
     }
 
     #[test]
-    fn a_series_that_ends_early_has_no_growth() {
-        assert_eq!(growth(&[(0.0, 1.0), (15.0, 1.0)], 30.0, Level::Peak), None);
+    fn truncated_series_has_no_growth() {
+        assert_eq!(growth(&[(0.0, 1.0), (15.0, 1.0)], 30.0, Statistic::Peak), None);
     }
 }

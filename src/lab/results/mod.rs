@@ -1,9 +1,9 @@
 //! Writes the results of a job: a report, plots, tables, the job itself, and a description of the machine.
 
-mod measure;
+mod aggregate;
 mod growth;
-pub mod claims;
-mod pictures;
+pub mod assertions;
+mod charts;
 mod tables;
 mod report;
 #[cfg(test)]
@@ -12,13 +12,13 @@ mod tests;
 use std::path::Path;
 use std::{fs, io};
 
-pub use self::claims::{Claim, claims};
+pub use self::assertions::{AssertionResult, check_assertions};
 pub use self::report::date;
 use self::tables::Table;
 pub use self::tables::compare;
-use crate::job::{Dimension, Filter, Plot, PlotKind};
+use crate::experiment::{Dimension, Filter, Plot, PlotKind};
 use crate::plot::DrawError;
-use crate::run::Outcome;
+use crate::runner::ExperimentResult;
 
 /// The report, in the folder of the results.
 pub const REPORT: &str = "report.html";
@@ -31,17 +31,23 @@ pub enum ResultsError {
     #[error("the results cannot be written: {0}")]
     File(#[from] io::Error),
     #[error(transparent)]
-    Picture(#[from] DrawError),
+    Draw(#[from] DrawError),
 }
 
-struct Drawn {
+struct RenderedFigure {
     /// Name of the files, without an ending.
     name: String,
     svg: String,
 }
 
 /// Writes all results into a directory. `text` is the text of the job.
-pub fn write(outcome: &Outcome, claims: &[Claim], text: &str, commit: &str, folder: &Path) -> Result<(), ResultsError> {
+pub fn write(
+    outcome: &ExperimentResult,
+    claims: &[AssertionResult],
+    text: &str,
+    commit: &str,
+    folder: &Path,
+) -> Result<(), ResultsError> {
     fs::write(folder.join("job.toml"), text)?;
     let machine = report::machine(outcome, commit);
     let lines: String = machine.iter().map(|(name, value)| format!("{name}: {value}\n")).collect();
@@ -56,20 +62,20 @@ pub fn write(outcome: &Outcome, claims: &[Claim], text: &str, commit: &str, fold
 }
 
 /// Draws the plots of the job, or default plots.
-fn draw(outcome: &Outcome, folder: &Path) -> Result<Vec<Drawn>, ResultsError> {
-    let given: Vec<Plot> = outcome.job.plots.iter().map(|plot| plot.get_ref().clone()).collect();
-    let plots = if given.is_empty() { defaults() } else { given };
+fn draw(outcome: &ExperimentResult, folder: &Path) -> Result<Vec<RenderedFigure>, ResultsError> {
+    let given: Vec<Plot> = outcome.experiment.plots.iter().map(|plot| plot.get_ref().clone()).collect();
+    let plots = if given.is_empty() { default_plots() } else { given };
     let mut drawn = vec![];
-    for picture in plots.iter().filter_map(|plot| pictures::picture(outcome, plot)) {
+    for picture in plots.iter().filter_map(|plot| charts::figure(outcome, plot)) {
         let (name, svg) = (file_name(&picture.title), picture.svg()?);
         fs::write(folder.join(format!("{name}.svg")), &svg)?;
         fs::write(folder.join(format!("{name}.png")), picture.png()?)?;
-        drawn.push(Drawn { name, svg });
+        drawn.push(RenderedFigure { name, svg });
     }
     Ok(drawn)
 }
 
-fn defaults() -> Vec<Plot> {
+fn default_plots() -> Vec<Plot> {
     let plot = |title: &str, kind, by| Plot {
         title: title.to_owned(),
         kind,

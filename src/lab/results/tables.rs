@@ -6,10 +6,10 @@ use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
 use super::SUMMARY;
-use super::claims::{rounded, swept};
-use super::measure::Selection;
-use crate::job::{Dimension, Filter, Measure};
-use crate::run::Outcome;
+use super::aggregate::Selection;
+use super::assertions::{format_number, swept_dimensions};
+use crate::experiment::{Dimension, Filter, Measure};
+use crate::runner::ExperimentResult;
 
 /// The measures of a summary.
 const MEASURES: [Measure; 12] = [
@@ -35,26 +35,26 @@ const COMPARED: [&str; 6] = ["throughput", "capacity", "p50", "p99", "failed", "
 pub(super) struct Table {
     pub(super) header: Vec<String>,
     /// Number of columns with dimensions. They come before the measures.
-    pub(super) keys: usize,
+    pub(super) key_columns: usize,
     pub(super) rows: Vec<Vec<String>>,
 }
 
 impl Table {
     /// A row for each case, group of clients and kind of operation. Empty columns are left out.
-    pub(super) fn summary(outcome: &Outcome) -> Table {
-        let by = [swept(outcome), vec![Dimension::Operation]].concat();
+    pub(super) fn summary(outcome: &ExperimentResult) -> Table {
+        let by = [swept_dimensions(outcome), vec![Dimension::Operation]].concat();
         let selections = outcome.select(&Filter::default(), &by);
         let value = |one: &Selection<'_>, measure| one.estimate(measure).map(|found| found.value);
         let values: Vec<_> = selections.iter().map(|one| MEASURES.map(|measure| value(one, measure))).collect();
         let shown: Vec<usize> = (0..MEASURES.len()).filter(|at| values.iter().any(|row| row[*at].is_some())).collect();
         let row = |(selection, values): (&Selection<'_>, &[Option<f64>; MEASURES.len()])| {
-            let measures = shown.iter().map(|at| values[*at].map_or_else(String::new, rounded));
+            let measures = shown.iter().map(|at| values[*at].map_or_else(String::new, format_number));
             selection.values.iter().cloned().chain(measures).collect()
         };
         let names = by.iter().map(|by| by.name()).chain(shown.iter().map(|at| MEASURES[*at].name()));
         Table {
             header: names.map(str::to_owned).collect(),
-            keys: by.len(),
+            key_columns: by.len(),
             rows: selections.iter().zip(&values).map(row).collect(),
         }
     }
@@ -66,7 +66,7 @@ impl Table {
         let header = rows.next().unwrap_or_default();
         let is_measure = |name: &String| MEASURES.iter().any(|measure| measure.name() == name);
         let keys = header.iter().position(is_measure).unwrap_or(header.len());
-        Ok(Table { rows: rows.filter(|row| row.len() == header.len()).collect(), header, keys })
+        Ok(Table { rows: rows.filter(|row| row.len() == header.len()).collect(), header, key_columns: keys })
     }
 
     /// Writes the table as CSV. Values have no commas.
@@ -81,9 +81,9 @@ impl Table {
     }
 }
 
-pub(super) fn write_samples(outcome: &Outcome, path: &Path) -> io::Result<()> {
+pub(super) fn write_samples(outcome: &ExperimentResult, path: &Path) -> io::Result<()> {
     let mut file = BufWriter::new(File::create(path)?);
-    let swept = swept(outcome);
+    let swept = swept_dimensions(outcome);
     let names: String = swept.iter().map(|dimension| format!("{},", dimension.name())).collect();
     writeln!(file, "{names}repeat,seconds,operation,latency_ms,result,stale,delay_ms,stands_for")?;
     for run in &outcome.runs {
@@ -115,7 +115,7 @@ pub fn compare(one: &Path, other: &Path) -> io::Result<String> {
     };
     let (one, other) = (named(one)?, named(other)?);
     let key_of = |table: &Table, row: &[String]| -> Vec<String> {
-        one.header[..one.keys].iter().map(|name| table.value(row, name).cloned().unwrap_or_default()).collect()
+        one.header[..one.key_columns].iter().map(|name| table.value(row, name).cloned().unwrap_or_default()).collect()
     };
     let mut lines: Vec<[String; 5]> = vec![["CASE", "MEASURE", "FIRST", "SECOND", "RATIO"].map(str::to_owned)];
     for row in &one.rows {

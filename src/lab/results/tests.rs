@@ -6,10 +6,10 @@ use sloop_loadgen::samples::{OpResult, Sample};
 use sloop_loadgen::workload::Rng;
 
 use super::*;
-use crate::job::{Case, Job, Measure, Must, SHIPPED};
-use crate::run::{FaultSpan, GroupOutcome, MetricSample, RunOutcome};
+use crate::experiment::{Assertion, BUILTIN, Case, Experiment, Measure};
+use crate::runner::{FaultSpan, GroupResult, MetricSample, RunResult};
 
-const JOB: &str = r#"
+const EXPERIMENT: &str = r#"
 title = "A test"
 about = "Invented."
 [run]
@@ -25,8 +25,8 @@ kill = "n2"
 
 /// Latencies grow with the number of clients. Writes are slower than reads, some operations fail, and workload b is
 /// twice as fast as a.
-fn outcome(more: &str) -> Outcome {
-    let job = Job::parse("test", &format!("{JOB}{more}")).unwrap().job;
+fn synthetic_result(more: &str) -> ExperimentResult {
+    let job = Experiment::parse("test", &format!("{EXPERIMENT}{more}")).unwrap().experiment;
     let cases = job.cases();
     let mut random = Rng::new(7);
     let mut runs = vec![];
@@ -52,77 +52,77 @@ fn outcome(more: &str) -> Outcome {
                 weight: 1,
             }
         });
-        let group = GroupOutcome { samples: samples.collect(), seconds: 20.0, capacity: Some(9_000.0 / speed) };
-        let fault = |from, until, what: &str| FaultSpan { from, until, what: what.to_owned() };
+        let group = GroupResult { samples: samples.collect(), seconds: 20.0, capacity: Some(9_000.0 / speed) };
+        let fault = |from, until, what: &str| FaultSpan { from, until, label: what.to_owned() };
         let metrics = (0..80).map(|at| MetricSample {
             at: f64::from(at) / 4.0,
             node: format!("n{}", 1 + at % 2),
             metric: "sloop_keys".to_owned(),
             value: f64::from(at * 10),
         });
-        runs.push(RunOutcome {
+        runs.push(RunResult {
             case,
             repeat,
             groups: vec![group],
             faults: vec![fault(5.0, 9.0, "n2 killed"), fault(6.0, 12.0, "n3 paused")],
             metrics: metrics.collect(),
-            ..RunOutcome::default()
+            ..RunResult::default()
         });
     }
-    Outcome { job, cases, runs, took: Duration::from_secs(60) }
+    ExperimentResult { experiment: job, cases, runs, elapsed: Duration::from_secs(60) }
 }
 
-fn check(must: &str) -> Claim {
-    claims(&outcome(&format!("[[must]]\nthat = \"it\"\n{must}\n"))).pop().unwrap()
+fn check(must: &str) -> AssertionResult {
+    check_assertions(&synthetic_result(&format!("[[must]]\nthat = \"it\"\n{must}\n"))).pop().unwrap()
 }
 
 #[test]
-fn a_claim_holds_only_if_every_case_meets_it() {
+fn assertion_must_hold_for_every_case() {
     let most = check("measure = \"p99\"\nat_most = 500");
-    assert!(most.holds && most.found.contains("connections 256") && most.found.contains("workload a"), "{most:?}");
-    assert!(!check("measure = \"p99\"\nat_most = 20").holds, "only some cases are below");
-    assert!(check("measure = \"p99\"\nat_most = 20\nwhere = { connections = 4, operation = \"get\" }").holds);
+    assert!(most.passed && most.detail.contains("connections 256") && most.detail.contains("workload a"), "{most:?}");
+    assert!(!check("measure = \"p99\"\nat_most = 20").passed, "only some cases are below");
+    assert!(check("measure = \"p99\"\nat_most = 20\nwhere = { connections = 4, operation = \"get\" }").passed);
     assert!(
         check(
             "measure = \"capacity\"\nwhere = { workload = \"b\" }\nrelative_to = { workload = \"a\" }\nat_least = 1.9"
         )
-        .holds
+        .passed
     );
     let nothing = check("measure = \"recovery\"\nat_most = 1");
-    assert!(!nothing.holds && nothing.found == "nothing was measured");
+    assert!(!nothing.passed && nothing.detail == "nothing was measured");
 }
 
 #[test]
-fn a_restart_of_one_node_does_not_hide_a_leak_on_another() {
+fn growth_is_checked_per_node() {
     let must = "[[must]]\nthat = \"it\"\nmetric = \"sloop_keys\"\ngrowth = true\nat_most = 5\n";
     let check = |must: &str| {
-        let mut outcome = outcome(must);
+        let mut outcome = synthetic_result(must);
         for sample in outcome.runs.iter_mut().flat_map(|run| &mut run.metrics) {
             if sample.node == "n2" {
                 sample.value = if sample.at < 13.0 { 10_000.0 } else { 0.0 };
             }
         }
-        claims(&outcome).pop().unwrap()
+        check_assertions(&outcome).pop().unwrap()
     };
     let leak = check(must);
-    assert!(!leak.holds && leak.found.starts_with("growth of sloop_keys, %: 50 "), "{leak:?}");
-    assert!(leak.found.contains("connections 4, n1)"), "{leak:?}");
-    assert!(check(&format!("{must}where = {{ node = \"n2\" }}\n")).holds);
+    assert!(!leak.passed && leak.detail.starts_with("growth of sloop_keys, %: 50 "), "{leak:?}");
+    assert!(leak.detail.contains("connections 4, n1)"), "{leak:?}");
+    assert!(check(&format!("{must}where = {{ node = \"n2\" }}\n")).passed);
 
     let misspelled = check(&must.replace("sloop_keys", "sloop_kyes"));
-    assert!(!misspelled.holds && misspelled.found == "nothing was measured");
+    assert!(!misspelled.passed && misspelled.detail == "nothing was measured");
 }
 
 #[test]
-fn a_run_that_ended_early_is_a_failure() {
-    let mut outcome = outcome("");
-    outcome.runs[0].broken = Some("n1 exited".to_owned());
-    assert_eq!(claims(&outcome)[0].found, "n1 exited");
-    assert!(!claims(&outcome)[0].holds);
+fn aborted_run_fails_the_experiment() {
+    let mut outcome = synthetic_result("");
+    outcome.runs[0].abort_reason = Some("n1 exited".to_owned());
+    assert_eq!(check_assertions(&outcome)[0].detail, "n1 exited");
+    assert!(!check_assertions(&outcome)[0].passed);
 }
 
 /// Results in which the measure of a claim is as high, or as low, as possible.
-fn extreme(job: &Job, must: &Must, is_high: bool) -> Outcome {
+fn extreme(job: &Experiment, must: &Assertion, is_high: bool) -> ExperimentResult {
     // The time in seconds, and the value, of each of 40 steps.
     let step = |number: u32| {
         let value = if is_high && must.growth { 1 + number * number } else { 1 };
@@ -131,7 +131,7 @@ fn extreme(job: &Job, must: &Must, is_high: bool) -> Outcome {
     let run = |(case, all): (usize, &Case)| {
         let group = |at: usize| {
             // One of two operations elsewhere, for claims that compare.
-            let share = if all.meets(&must.filter, at) { 2 * u32::from(is_high) } else { 1 };
+            let share = if all.matches(&must.filter, at) { 2 * u32::from(is_high) } else { 1 };
             let samples = (0..40).map(|number| {
                 let is_it = number / 2 % 2 < share;
                 let is_success = match must.measure {
@@ -156,7 +156,7 @@ fn extreme(job: &Job, must: &Must, is_high: bool) -> Outcome {
                     weight: 1,
                 }
             });
-            GroupOutcome { samples: samples.collect(), seconds: 1.0, capacity: None }
+            GroupResult { samples: samples.collect(), seconds: 1.0, capacity: None }
         };
         let mut metrics = vec![];
         if let Some(metric) = &must.metric {
@@ -164,29 +164,30 @@ fn extreme(job: &Job, must: &Must, is_high: bool) -> Outcome {
                 metrics.push(MetricSample { at, node: "n1".to_owned(), metric: metric.clone(), value: value.into() });
             }
         }
-        RunOutcome {
+        RunResult {
             case,
             metrics,
             groups: (0..all.clients.len()).map(group).collect(),
             violations: if is_high { vec!["a lost write".to_owned()] } else { vec![] },
             recovery: Some(Duration::from_secs(if is_high { 1_000 } else { 0 })),
-            ..RunOutcome::default()
+            ..RunResult::default()
         }
     };
     let cases = job.cases();
     let runs = cases.iter().enumerate().map(run).collect();
-    Outcome { job: job.clone(), cases, runs, took: Duration::ZERO }
+    ExperimentResult { experiment: job.clone(), cases, runs, elapsed: Duration::ZERO }
 }
 
 #[test]
-fn every_claim_of_a_shipped_experiment_can_hold_and_can_fail() {
-    let jobs = SHIPPED.map(|shipped| shipped.parse().unwrap().job);
+fn builtin_assertions_can_pass_and_fail() {
+    let jobs = BUILTIN.map(|shipped| shipped.parse().unwrap().experiment);
     for job in jobs.into_iter().flat_map(|job| [job.clone(), job.quick()]) {
-        for (at, must) in (1..).zip(&job.must) {
+        for (at, must) in (1..).zip(&job.assertions) {
             let must = must.get_ref();
-            let [low, high] = [false, true].map(|is_high| claims(&extreme(&job, must, is_high)).swap_remove(at));
+            let [low, high] =
+                [false, true].map(|is_high| check_assertions(&extreme(&job, must, is_high)).swap_remove(at));
             let expected = must.at_most.is_some();
-            assert_eq!((low.holds, high.holds), (expected, !expected), "{}: {low:?} {high:?}", job.title);
+            assert_eq!((low.passed, high.passed), (expected, !expected), "{}: {low:?} {high:?}", job.title);
         }
     }
 }
@@ -245,21 +246,21 @@ by = "connections"
 "#;
 
 #[test]
-fn there_is_a_picture_of_every_kind() {
-    let outcome = outcome(PLOTS);
-    for plot in &outcome.job.plots {
-        let picture = pictures::picture(&outcome, plot.get_ref()).expect("there is something to show");
-        let marks: usize = picture.panels.iter().map(|panel| panel.marks.len()).sum();
+fn every_plot_kind_renders() {
+    let outcome = synthetic_result(PLOTS);
+    for plot in &outcome.experiment.plots {
+        let picture = charts::figure(&outcome, plot.get_ref()).expect("there is something to show");
+        let marks: usize = picture.panels.iter().map(|panel| panel.shapes.len()).sum();
         assert!(0 < marks && !picture.subtitle.is_empty(), "{}", picture.title);
         assert!(picture.svg().unwrap().contains(&picture.title));
     }
 }
 
 #[test]
-fn everything_is_written_and_two_results_can_be_compared() {
-    let (outcome, folder) = (outcome(""), tempfile::tempdir().unwrap());
+fn results_are_written_and_can_be_compared() {
+    let (outcome, folder) = (synthetic_result(""), tempfile::tempdir().unwrap());
     let folder = folder.path();
-    write(&outcome, &claims(&outcome), JOB, "test", folder).unwrap();
+    write(&outcome, &check_assertions(&outcome), EXPERIMENT, "test", folder).unwrap();
 
     let report = fs::read_to_string(folder.join(REPORT)).unwrap();
     assert_eq!(report.matches("<svg ").count(), 2);

@@ -7,7 +7,7 @@ const INPUT_BYTES: usize = 16 * 1024;
 
 /// Received bytes.
 #[derive(Debug)]
-pub(super) struct Input {
+pub(super) struct InputBuffer {
     bytes: Vec<u8>,
     /// The unread bytes begin here.
     read: usize,
@@ -17,40 +17,40 @@ pub(super) struct Input {
 
 /// The result of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Received {
+pub(super) enum ReadStatus {
     /// No bytes are available now.
-    Nothing,
+    WouldBlock,
     /// All available bytes were read.
-    All,
+    Drained,
     /// More bytes may be available.
-    Part,
+    More,
     /// The server has closed the connection.
-    End,
+    Closed,
 }
 
-impl Input {
-    pub(super) fn new() -> Input {
-        Input { bytes: vec![0; INPUT_BYTES], read: 0, filled: 0 }
+impl InputBuffer {
+    pub(super) fn new() -> InputBuffer {
+        InputBuffer { bytes: vec![0; INPUT_BYTES], read: 0, filled: 0 }
     }
 
     /// Reads once. If the buffer is full, it doubles first.
-    pub(super) fn receive(&mut self, from: &mut impl Read) -> io::Result<Received> {
+    pub(super) fn receive(&mut self, from: &mut impl Read) -> io::Result<ReadStatus> {
         if self.filled == self.bytes.len() {
-            self.make_room();
+            self.compact_or_grow();
         }
         match from.read(&mut self.bytes[self.filled..]) {
-            Ok(0) => Ok(Received::End),
+            Ok(0) => Ok(ReadStatus::Closed),
             Ok(count) => {
                 self.filled += count;
-                Ok(if self.filled == self.bytes.len() { Received::Part } else { Received::All })
+                Ok(if self.filled == self.bytes.len() { ReadStatus::More } else { ReadStatus::Drained })
             }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(Received::Nothing),
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(Received::Part),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(ReadStatus::WouldBlock),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(ReadStatus::More),
             Err(error) => Err(error),
         }
     }
 
-    fn make_room(&mut self) {
+    fn compact_or_grow(&mut self) {
         if self.read == 0 {
             self.bytes.resize(2 * self.bytes.len(), 0);
         } else {
@@ -64,7 +64,7 @@ impl Input {
         &self.bytes[self.read..self.filled]
     }
 
-    pub(super) fn take(&mut self, count: usize) {
+    pub(super) fn consume(&mut self, count: usize) {
         self.read += count;
         if self.read == self.filled {
             self.clear();
@@ -78,13 +78,13 @@ impl Input {
 
 /// Bytes to send.
 #[derive(Debug, Default)]
-pub(super) struct Output {
+pub(super) struct OutputBuffer {
     /// Dialects append to it.
     pub(super) bytes: Vec<u8>,
     sent: usize,
 }
 
-impl Output {
+impl OutputBuffer {
     pub(super) fn unsent(&self) -> usize {
         self.bytes.len() - self.sent
     }
@@ -116,32 +116,32 @@ mod tests {
     #[test]
     fn the_buffer_grows_with_the_message() {
         let sent: Vec<u8> = (0..5 * INPUT_BYTES).map(|at| at as u8).collect();
-        let (mut from, mut input, mut rounds) = (&sent[..], Input::new(), 0);
-        while input.receive(&mut from).unwrap() != Received::End {
+        let (mut from, mut input, mut rounds) = (&sent[..], InputBuffer::new(), 0);
+        while input.receive(&mut from).unwrap() != ReadStatus::Closed {
             rounds += 1;
         }
         assert_eq!(input.unread(), &sent[..]);
         assert!(rounds <= 5, "it doubles: {rounds}");
 
-        input.take(INPUT_BYTES);
+        input.consume(INPUT_BYTES);
         assert_eq!(input.unread(), &sent[INPUT_BYTES..]);
-        input.take(4 * INPUT_BYTES);
+        input.consume(4 * INPUT_BYTES);
         assert!(input.unread().is_empty());
     }
 
     #[test]
-    fn read_bytes_make_room_for_new_ones() {
-        let mut input = Input::new();
-        assert_eq!(input.receive(&mut &[1; INPUT_BYTES][..]).unwrap(), Received::Part);
-        input.take(INPUT_BYTES - 1);
-        assert_eq!(input.receive(&mut &[2; 2][..]).unwrap(), Received::All);
+    fn consumed_space_is_reused() {
+        let mut input = InputBuffer::new();
+        assert_eq!(input.receive(&mut &[1; INPUT_BYTES][..]).unwrap(), ReadStatus::More);
+        input.consume(INPUT_BYTES - 1);
+        assert_eq!(input.receive(&mut &[2; 2][..]).unwrap(), ReadStatus::Drained);
         assert_eq!((input.unread(), input.bytes.len()), (&[1, 2, 2][..], INPUT_BYTES));
     }
 
     /// Accepts two bytes, and then blocks once.
-    struct Slow(Vec<u8>);
+    struct SlowWriter(Vec<u8>);
 
-    impl Write for Slow {
+    impl Write for SlowWriter {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             if self.0.len() % 4 == 2 {
                 self.0.push(b'.');
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn unsent_bytes_stay_in_order() {
-        let (mut output, mut slow) = (Output { bytes: b"abcd".to_vec(), sent: 0 }, Slow(vec![]));
+        let (mut output, mut slow) = (OutputBuffer { bytes: b"abcd".to_vec(), sent: 0 }, SlowWriter(vec![]));
         output.send(&mut slow).unwrap();
         assert_eq!(output.unsent(), 2);
         output.bytes.extend_from_slice(b"ef");

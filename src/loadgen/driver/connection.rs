@@ -8,7 +8,7 @@ use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 use sloop_tls::ClientTls;
 
-use super::buffer::{Input, Output, Received};
+use super::buffer::{InputBuffer, OutputBuffer, ReadStatus};
 use super::scheduler::Scheduler;
 use super::socket::Socket;
 use crate::codec::{Codec, HandshakeState, KeyRequest, Message, Outcome, RequestError, Slot};
@@ -16,25 +16,25 @@ use crate::recorder::{ClientRecorder, PendingOp};
 use crate::workload::{OpKind, Operation};
 
 /// The connection begins no more requests while this many bytes wait to be sent.
-const UNSENT_BYTES_MAX: usize = 256 * 1024;
+const MAX_UNSENT_BYTES: usize = 256 * 1024;
 
 /// Pause before a reconnect. It doubles after each failed attempt.
 const BACKOFF: Duration = Duration::from_millis(50);
-const BACKOFF_DOUBLINGS_MAX: u32 = 4;
+const MAX_BACKOFF_DOUBLINGS: u32 = 4;
 
 /// If a server sends nothing for this long while requests are in flight, the client closes the connection.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(super) struct Connection<D> {
     address: SocketAddr,
-    trust: Option<ClientTls>,
+    tls: Option<ClientTls>,
     token: Token,
-    dialect: D,
+    codec: D,
     socket: Option<Socket<TcpStream>>,
     is_ready: bool,
-    input: Input,
-    output: Output,
+    input: InputBuffer,
+    output: OutputBuffer,
     slots: Vec<SlotState>,
     free: Vec<Slot>,
     /// When the server last sent something, or when the first request after an idle time was sent.
@@ -48,7 +48,7 @@ pub(super) struct Connection<D> {
 #[derive(Clone, Debug)]
 struct SlotState {
     operation: Option<Operation>,
-    began: Instant,
+    start: Instant,
     /// The context from the read of a read-modify-write.
     context: Option<Vec<u8>>,
     /// Whether a read-modify-write has completed its read, and now writes.
@@ -66,16 +66,16 @@ impl<D: Codec> Connection<D> {
         now: Instant,
         recorder: Option<ClientRecorder>,
     ) -> Connection<D> {
-        let state = SlotState { operation: None, began: now, context: None, is_writing: false, recorded: None };
+        let state = SlotState { operation: None, start: now, context: None, is_writing: false, recorded: None };
         Connection {
             address,
-            trust,
+            tls: trust,
             token,
-            dialect,
+            codec: dialect,
             socket: None,
             is_ready: false,
-            input: Input::new(),
-            output: Output::default(),
+            input: InputBuffer::new(),
+            output: OutputBuffer::default(),
             slots: vec![state; pipeline.into()],
             free: (0..pipeline).rev().map(Slot).collect(),
             received_at: now,
@@ -86,7 +86,7 @@ impl<D: Codec> Connection<D> {
     }
 
     /// Whether the first attempt to connect has ended.
-    pub(super) fn is_settled(&self) -> bool {
+    pub(super) fn has_tried_connecting(&self) -> bool {
         self.is_ready || self.failures > 0
     }
 
@@ -106,10 +106,14 @@ impl<D: Codec> Connection<D> {
             return;
         }
         let is_waiting = !self.is_ready || self.free.len() < self.slots.len();
-        if is_waiting && SILENCE_MAX <= now.saturating_duration_since(self.received_at) {
-            self.disconnect(&lost(format!("{} did not respond for {SILENCE_MAX:?}", self.address)), now, scheduler);
+        if is_waiting && RESPONSE_TIMEOUT <= now.saturating_duration_since(self.received_at) {
+            self.disconnect(
+                &connection_lost(format!("{} did not respond for {RESPONSE_TIMEOUT:?}", self.address)),
+                now,
+                scheduler,
+            );
         } else if !scheduler.is_open_loop() {
-            self.begin_due(now, scheduler);
+            self.start_due(now, scheduler);
             self.flush(now, scheduler);
         }
     }
@@ -118,9 +122,9 @@ impl<D: Codec> Connection<D> {
         let mut socket = TcpStream::connect(self.address)?;
         socket.set_nodelay(true)?;
         registry.register(&mut socket, self.token, Interest::READABLE | Interest::WRITABLE)?;
-        self.socket = Some(Socket::new(socket, self.address, self.trust.as_ref())?);
+        self.socket = Some(Socket::new(socket, self.address, self.tls.as_ref())?);
         self.received_at = now;
-        self.is_ready = self.dialect.open(&mut self.output.bytes) == HandshakeState::Ready;
+        self.is_ready = self.codec.open(&mut self.output.bytes) == HandshakeState::Ready;
         Ok(())
     }
 
@@ -131,7 +135,7 @@ impl<D: Codec> Connection<D> {
             Err(error) => return self.disconnect(&error, now(), scheduler),
         };
         if !scheduler.is_open_loop() {
-            self.begin_due(at, scheduler);
+            self.start_due(at, scheduler);
         }
         self.flush(at, scheduler);
     }
@@ -149,22 +153,24 @@ impl<D: Codec> Connection<D> {
             let received = self.input.receive(socket);
             let at = now();
             match received {
-                Ok(Received::Nothing) => return Ok(at),
-                Ok(Received::End) => return Err(lost(format!("{} closed the connection", self.address))),
+                Ok(ReadStatus::WouldBlock) => return Ok(at),
+                Ok(ReadStatus::Closed) => {
+                    return Err(connection_lost(format!("{} closed the connection", self.address)));
+                }
                 Ok(received) => {
                     self.read_messages(at, scheduler)?;
-                    if received == Received::All && !has_ended {
+                    if received == ReadStatus::Drained && !has_ended {
                         return Ok(at);
                     }
                 }
-                Err(error) if self.is_ready => return Err(lost(format!("{}: {error}", self.address))),
+                Err(error) if self.is_ready => return Err(connection_lost(format!("{}: {error}", self.address))),
                 Err(error) => return Err(no_connection(&error)),
             }
         }
     }
 
     fn read_messages(&mut self, now: Instant, scheduler: &mut Scheduler) -> Result<(), RequestError> {
-        while let Some(decoded) = self.dialect.decode(self.input.unread(), &mut self.output.bytes)? {
+        while let Some(decoded) = self.codec.decode(self.input.unread(), &mut self.output.bytes)? {
             match decoded.message {
                 Message::Ready => {
                     self.is_ready = true;
@@ -173,38 +179,39 @@ impl<D: Codec> Connection<D> {
                 Message::Control => {}
                 Message::Response { slot, outcome } => {
                     let state = self.slots.get_mut(usize::from(slot.0)).filter(|state| state.operation.is_some());
-                    let state = state.ok_or_else(|| lost(format!("response to no request, id {}", slot.0)))?;
+                    let state =
+                        state.ok_or_else(|| connection_lost(format!("response to no request, id {}", slot.0)))?;
                     let read = state.recorded.take();
                     if let (Some(recorder), Some(begun)) = (&self.recorder, read) {
-                        recorder.end(begun, now, self.dialect.recorded_outcome(&self.input.unread()[..decoded.bytes]));
+                        recorder.end(begun, now, self.codec.recorded_outcome(&self.input.unread()[..decoded.bytes]));
                     }
                     if state.on_response(outcome, now, scheduler) {
                         self.free.push(slot);
                     } else {
-                        let key = scheduler.source.key(state.operation.expect("it goes on").key);
-                        let (value, context) = (scheduler.source.value(), state.context.as_deref());
+                        let key = scheduler.generator.key(state.operation.expect("it goes on").key);
+                        let (value, context) = (scheduler.generator.value(), state.context.as_deref());
                         let read = read.filter(|_| context.is_some());
                         state.recorded =
                             self.recorder.as_mut().map(|recorder| recorder.begin_put(&key, value, read, now));
                         let put = KeyRequest::Put { key: &key, value, context };
-                        self.dialect.encode(slot, put, now, &mut self.output.bytes);
+                        self.codec.encode(slot, put, now, &mut self.output.bytes);
                     }
                 }
             }
             self.received_at = now;
-            self.input.take(decoded.bytes);
+            self.input.consume(decoded.bytes);
         }
         Ok(())
     }
 
     /// Begins all operations that are due, as long as slots are free.
-    fn begin_due(&mut self, now: Instant, scheduler: &mut Scheduler) {
-        while self.begin_one(now, scheduler) {}
+    fn start_due(&mut self, now: Instant, scheduler: &mut Scheduler) {
+        while self.start_one(now, scheduler) {}
     }
 
     /// Begins one operation if it is due and a slot is free. Returns whether it did.
-    pub(super) fn begin_one(&mut self, now: Instant, scheduler: &mut Scheduler) -> bool {
-        if !self.is_ready || UNSENT_BYTES_MAX <= self.output.unsent() {
+    pub(super) fn start_one(&mut self, now: Instant, scheduler: &mut Scheduler) -> bool {
+        if !self.is_ready || MAX_UNSENT_BYTES <= self.output.unsent() {
             return false;
         }
         let Some(&slot) = self.free.last() else { return false };
@@ -215,12 +222,12 @@ impl<D: Codec> Connection<D> {
             self.received_at = now;
         }
         let state = &mut self.slots[usize::from(slot.0)];
-        (state.operation, state.began, state.is_writing) = (Some(operation), began, false);
-        let key = scheduler.source.key(operation.key);
+        (state.operation, state.start, state.is_writing) = (Some(operation), began, false);
+        let key = scheduler.generator.key(operation.key);
         let request = match operation.kind {
             OpKind::Get | OpKind::ReadModifyWrite => KeyRequest::Get { key: &key },
             OpKind::Put | OpKind::Insert => {
-                KeyRequest::Put { key: &key, value: scheduler.source.value(), context: None }
+                KeyRequest::Put { key: &key, value: scheduler.generator.value(), context: None }
             }
             OpKind::Delete => KeyRequest::Delete { key: &key },
         };
@@ -229,7 +236,7 @@ impl<D: Codec> Connection<D> {
             KeyRequest::Put { key, value, .. } => recorder.begin_put(key, value, None, now),
             KeyRequest::Delete { key } => recorder.begin_delete(key, now),
         });
-        self.dialect.encode(slot, request, now, &mut self.output.bytes);
+        self.codec.encode(slot, request, now, &mut self.output.bytes);
         true
     }
 
@@ -239,15 +246,15 @@ impl<D: Codec> Connection<D> {
             Ok(()) => {}
             // An event follows when the socket is connected.
             Err(error) if error.kind() == io::ErrorKind::NotConnected => {}
-            Err(error) => self.disconnect(&lost(format!("{}: {error}", self.address)), now, scheduler),
+            Err(error) => self.disconnect(&connection_lost(format!("{}: {error}", self.address)), now, scheduler),
         }
     }
 
     /// Closes the connection. All operations in flight fail.
     fn disconnect(&mut self, error: &RequestError, now: Instant, scheduler: &mut Scheduler) {
-        scheduler.tally.errors.add(error.kind, 1, &error.message);
+        scheduler.stats.errors.add(error.kind, 1, &error.message);
         self.fail_in_flight(now, scheduler);
-        let doublings = self.failures.min(BACKOFF_DOUBLINGS_MAX);
+        let doublings = self.failures.min(MAX_BACKOFF_DOUBLINGS);
         self.connect_at = now + BACKOFF * (1 << doublings);
         self.failures += 1;
         self.socket = None;
@@ -261,7 +268,7 @@ impl<D: Codec> Connection<D> {
         let error = RequestError::retryable("no response", "the connection broke before the response");
         for (slot, state) in self.slots.iter_mut().enumerate() {
             if let Some(operation) = state.operation.take() {
-                scheduler.failed(operation, state.began, now, &error);
+                scheduler.on_failure(operation, state.start, now, &error);
                 self.free.push(Slot(slot as u16));
                 if let (Some(recorder), Some(begun)) = (&self.recorder, state.recorded.take()) {
                     recorder.end(begun, now, sloop_checker::Outcome::Unknown);
@@ -276,18 +283,18 @@ impl SlotState {
     fn on_response(&mut self, outcome: Outcome<'_>, now: Instant, scheduler: &mut Scheduler) -> bool {
         let operation = self.operation.expect("its caller looked");
         match outcome {
-            Outcome::Written => scheduler.done(operation, self.began, now, false),
-            Outcome::Failed(error) => scheduler.failed(operation, self.began, now, &error),
+            Outcome::Written => scheduler.on_success(operation, self.start, now, false),
+            Outcome::Failed(error) => scheduler.on_failure(operation, self.start, now, &error),
             Outcome::Found { .. } | Outcome::Absent => {
                 let context = if let Outcome::Found { context } = outcome { Some(context) } else { None };
                 let is_found = context.is_some();
-                scheduler.read(self.began, is_found);
+                scheduler.record_read(self.start, is_found);
                 if operation.kind == OpKind::ReadModifyWrite && !self.is_writing {
-                    self.keep_context(context);
+                    self.save_context(context);
                     self.is_writing = true;
                     return false;
                 }
-                scheduler.done(operation, self.began, now, is_found);
+                scheduler.on_success(operation, self.start, now, is_found);
             }
         }
         self.operation = None;
@@ -295,7 +302,7 @@ impl SlotState {
     }
 
     /// Keeps the context of a read for the write that follows. If the key was absent, the write is blind.
-    fn keep_context(&mut self, context: Option<&[u8]>) {
+    fn save_context(&mut self, context: Option<&[u8]>) {
         let mut kept = self.context.take().unwrap_or_default();
         self.context = context.map(|context| {
             kept.clear();
@@ -305,7 +312,7 @@ impl SlotState {
     }
 }
 
-fn lost(message: String) -> RequestError {
+fn connection_lost(message: String) -> RequestError {
     RequestError::retryable("connection lost", message)
 }
 

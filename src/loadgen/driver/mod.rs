@@ -25,7 +25,7 @@ use std::time::Duration;
 use sloop_tls::ClientTls;
 
 use self::connection::Connection;
-use self::scheduler::{Pace, Schedule, Scheduler};
+use self::scheduler::{LoopMode, Schedule, Scheduler};
 use self::socket::Socket;
 use self::worker::Worker;
 use super::codec::{Codec, Decoded, HandshakeState, Message};
@@ -152,9 +152,10 @@ pub fn start_recorded<D: Codec>(
             barrier.wait();
             connected?;
             let now = now();
-            let pace = plan.rate.map_or(Pace::Closed, |rate| Pace::Open(Schedule::new(now, rate, thread, threads)));
+            let pace =
+                plan.rate.map_or(LoopMode::Closed, |rate| LoopMode::Open(Schedule::new(now, rate, thread, threads)));
             let limit = plan.limit.per_thread(thread as u64, threads as u64);
-            worker.scheduler.open(pace, now, &plan, limit);
+            worker.scheduler.start(pace, now, &plan, limit);
             worker.run()
         };
         running.push(Builder::new().name(format!("lab-{thread}")).spawn(work)?);

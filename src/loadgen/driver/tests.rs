@@ -11,7 +11,7 @@ use crate::workload::{OpKind, Workload};
 
 /// Each message has three bytes: the slot, and the kind of the request or of the response.
 #[derive(Clone, Debug)]
-struct TestDialect;
+struct TestCodec;
 
 const MESSAGE_BYTES: usize = 3;
 const GET: u8 = 0;
@@ -21,7 +21,7 @@ const DONE: u8 = 3;
 const FOUND: u8 = 4;
 const BUSY: u8 = 5;
 
-impl Codec for TestDialect {
+impl Codec for TestCodec {
     fn open(&mut self, _out: &mut Vec<u8>) -> HandshakeState {
         HandshakeState::Ready
     }
@@ -79,13 +79,13 @@ fn server(piece: usize, serve: impl Fn(&mut Vec<[u8; 3]>) -> Vec<u8> + Send + Cl
     address
 }
 
-fn answer(request: &[u8; 3]) -> [u8; 3] {
+fn respond(request: &[u8; 3]) -> [u8; 3] {
     let [low, high, kind] = *request;
     [low, high, if kind == GET { FOUND } else { DONE }]
 }
 
 /// A plan with one request at a time, on one connection.
-fn plan(address: SocketAddr, limit: Limit) -> LoadConfig {
+fn config(address: SocketAddr, limit: Limit) -> LoadConfig {
     LoadConfig {
         addresses: vec![address],
         tls: None,
@@ -100,8 +100,8 @@ fn plan(address: SocketAddr, limit: Limit) -> LoadConfig {
 }
 
 fn run(address: SocketAddr, limit: Limit, sources: Vec<OpGenerator>) -> RunStats {
-    let plan = LoadConfig { connections: 5, pipeline: 7, ..plan(address, limit) };
-    start(&plan, sources, &TestDialect).unwrap().join().unwrap()
+    let plan = LoadConfig { connections: 5, pipeline: 7, ..config(address, limit) };
+    start(&plan, sources, &TestCodec).unwrap().join().unwrap()
 }
 
 fn workload(name: &str) -> Workload {
@@ -109,9 +109,9 @@ fn workload(name: &str) -> Workload {
 }
 
 #[test]
-fn responses_arrive_in_any_order_and_in_any_pieces() {
+fn handles_reordered_and_fragmented_responses() {
     for piece in [1, 2, 1_000] {
-        let address = server(piece, |requests| requests.iter().rev().flat_map(answer).collect());
+        let address = server(piece, |requests| requests.iter().rev().flat_map(respond).collect());
         let tally = run(address, Limit::Operations(2_001), workload("f").generators(1, 2));
         assert_eq!((tally.operations(), tally.errors.count()), (2_001, 0), "{:?}", tally.errors);
         assert_eq!((tally.hits, tally.misses), (2_001, 0));
@@ -121,13 +121,13 @@ fn responses_arrive_in_any_order_and_in_any_pieces() {
 }
 
 #[test]
-fn a_load_retries_until_every_key_is_written() {
+fn preload_retries_until_every_key_is_written() {
     let count = Arc::new(AtomicUsize::new(0));
     let address = server(1_000, move |requests| {
         let busy_or_done = |request: &[u8; 3]| match count.fetch_add(1, Ordering::Relaxed) {
             // Some keys in the middle, and the last ones.
             100..200 | 1_080..1_140 => [request[0], request[1], BUSY],
-            _ => answer(request),
+            _ => respond(request),
         };
         requests.iter().flat_map(busy_or_done).collect()
     });
@@ -141,7 +141,7 @@ fn a_load_retries_until_every_key_is_written() {
 }
 
 #[test]
-fn a_response_without_a_request_ends_the_connection() {
+fn unexpected_response_closes_the_connection() {
     let address = server(1_000, |_| vec![200, 200, DONE]);
     let tally = run(address, Limit::Operations(50), workload("put").generators(1, 1));
     let kinds: Vec<_> = tally.errors.kinds().map(|(kind, failures)| (kind, failures.count)).collect();
@@ -154,10 +154,10 @@ fn a_response_without_a_request_ends_the_connection() {
 
 #[test]
 fn an_open_loop_keeps_its_rate() {
-    let address = server(1_000, |requests| requests.iter().flat_map(answer).collect());
+    let address = server(1_000, |requests| requests.iter().flat_map(respond).collect());
     let limit = Limit::Time(Duration::from_millis(500));
-    let plan = LoadConfig { connections: 4, rate: Some(1_000.0), samples: 300, ..plan(address, limit) };
-    let tally = start(&plan, workload("put").generators(1, 2), &TestDialect).unwrap().join().unwrap();
+    let plan = LoadConfig { connections: 4, rate: Some(1_000.0), samples: 300, ..config(address, limit) };
+    let tally = start(&plan, workload("put").generators(1, 2), &TestCodec).unwrap().join().unwrap();
     assert_eq!((tally.operations(), tally.unstarted, tally.errors.count()), (500, 0, 0));
     assert!(Duration::from_millis(500) <= tally.elapsed, "{:?}", tally.elapsed);
     let samples = tally.samples.into_vec();
@@ -167,16 +167,16 @@ fn an_open_loop_keeps_its_rate() {
 }
 
 #[test]
-fn a_response_after_the_deadline_is_an_error() {
+fn response_after_the_deadline_is_an_error() {
     let address = server(1_000, |requests| {
         #[expect(clippy::disallowed_methods, reason = "a slow server")]
         std::thread::sleep(Duration::from_millis(30));
-        requests.iter().flat_map(answer).collect()
+        requests.iter().flat_map(respond).collect()
     });
     let limit = Limit::Time(Duration::from_millis(300));
     let deadline = Some(Duration::from_millis(15));
-    let plan = LoadConfig { rate: Some(100.0), deadline, samples: 100, ..plan(address, limit) };
-    let tally = start(&plan, workload("put").generators(1, 1), &TestDialect).unwrap().join().unwrap();
+    let plan = LoadConfig { rate: Some(100.0), deadline, samples: 100, ..config(address, limit) };
+    let tally = start(&plan, workload("put").generators(1, 1), &TestCodec).unwrap().join().unwrap();
     let kinds: Vec<_> = tally.errors.kinds().map(|(kind, failures)| (kind, failures.count)).collect();
     assert_eq!((tally.operations(), kinds), (0, vec![("late", 30)]));
     assert_eq!(tally.samples.into_vec().len(), 30);
@@ -187,15 +187,15 @@ fn a_response_after_the_deadline_is_an_error() {
 fn scheduler_sheds_requests_that_would_miss_their_deadline() {
     let limit = Limit::Time(Duration::from_millis(600));
     let deadline = Some(Duration::from_millis(100));
-    let plan = LoadConfig { deadline, ..plan(([127, 0, 0, 1], 1).into(), limit) };
+    let plan = LoadConfig { deadline, ..config(([127, 0, 0, 1], 1).into(), limit) };
     let mut time = now();
     let mut scheduler = Scheduler::new(workload("put").generators(1, 1).remove(0), time);
-    scheduler.open(Pace::Open(Schedule::new(time, 200.0, 0, 1)), time, &plan, limit);
+    scheduler.start(LoopMode::Open(Schedule::new(time, 200.0, 0, 1)), time, &plan, limit);
     while let Some((operation, began)) = scheduler.next(time) {
         time += Duration::from_millis(20);
-        scheduler.done(operation, began, time, false);
+        scheduler.on_success(operation, began, time, false);
     }
-    let tally = scheduler.close(time);
+    let tally = scheduler.finish(time);
     assert_eq!((tally.operations(), tally.errors.count()), (33, 87));
 }
 
@@ -205,21 +205,21 @@ fn an_overloaded_server_still_completes_requests_in_time() {
     let address = server(1_000, |requests| {
         #[expect(clippy::disallowed_methods, reason = "a slow server")]
         std::thread::sleep(Duration::from_millis(20));
-        requests.iter().flat_map(answer).collect()
+        requests.iter().flat_map(respond).collect()
     });
     let limit = Limit::Time(Duration::from_millis(600));
     let deadline = Some(Duration::from_millis(100));
-    let plan = LoadConfig { rate: Some(200.0), deadline, ..plan(address, limit) };
-    let tally = start(&plan, workload("put").generators(1, 1), &TestDialect).unwrap().join().unwrap();
+    let plan = LoadConfig { rate: Some(200.0), deadline, ..config(address, limit) };
+    let tally = start(&plan, workload("put").generators(1, 1), &TestCodec).unwrap().join().unwrap();
     assert!(12 <= tally.operations(), "only {} of about 30", tally.operations());
 }
 
 #[test]
-fn a_run_can_be_stopped_although_the_server_is_silent() {
+fn run_stops_despite_an_unresponsive_server() {
     let address = server(1_000, |_| vec![]);
     let limit = Limit::Time(Duration::from_secs(600));
-    let plan = LoadConfig { connections: 2, pipeline: 3, ..plan(address, limit) };
-    let running = start(&plan, workload("put").generators(1, 1), &TestDialect).unwrap();
+    let plan = LoadConfig { connections: 2, pipeline: 3, ..config(address, limit) };
+    let running = start(&plan, workload("put").generators(1, 1), &TestCodec).unwrap();
     assert_eq!((running.progress(), running.is_finished()), (Progress::default(), false));
     running.stop();
     let tally = running.join().unwrap();

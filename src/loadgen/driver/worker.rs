@@ -20,7 +20,7 @@ use crate::now as clock;
 use crate::stats::RunStats;
 
 /// Maximum number of events that one poll returns.
-const EVENTS_MAX: usize = 1_024;
+const MAX_EVENTS: usize = 1_024;
 
 /// How often connections are maintained, and the stop flag is checked.
 const MAINTAIN_INTERVAL: Duration = Duration::from_millis(10);
@@ -53,14 +53,14 @@ impl<D: Codec> Worker<D> {
         let poll = Poll::new()?;
         let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
         poll.registry().register(&mut SourceFd(&timer.as_raw_fd()), TIMER, Interest::READABLE)?;
-        let (events, maintain_at) = (Events::with_capacity(EVENTS_MAX), clock());
+        let (events, maintain_at) = (Events::with_capacity(MAX_EVENTS), clock());
         Ok(Worker { connections, scheduler, poll, events, timer, shared, thread, maintain_at, next_connection: 0 })
     }
 
     /// Opens all connections. Returns when each is ready or has failed once, or after [`CONNECT_TIMEOUT`].
     pub(super) fn connect(&mut self) -> io::Result<()> {
         let begun = clock();
-        while !self.connections.iter().all(Connection::is_settled) && begun.elapsed() < CONNECT_TIMEOUT {
+        while !self.connections.iter().all(Connection::has_tried_connecting) && begun.elapsed() < CONNECT_TIMEOUT {
             self.poll_once()?;
             if self.shared.stop.load(Ordering::Relaxed) {
                 break;
@@ -78,8 +78,8 @@ impl<D: Codec> Worker<D> {
             if self.shared.stop.load(Ordering::Relaxed) {
                 self.scheduler.stop(now);
             }
-            if self.scheduler.is_over(now) {
-                return Ok(self.close(now));
+            if self.scheduler.is_finished(now) {
+                return Ok(self.finish(now));
             }
         }
     }
@@ -91,7 +91,7 @@ impl<D: Codec> Worker<D> {
             self.connections.iter_mut().for_each(|one| one.maintain(self.poll.registry(), now, &mut self.scheduler));
         }
         self.dispatch(now);
-        self.publish();
+        self.publish_progress();
         match self.poll.poll(&mut self.events, Some(MAINTAIN_INTERVAL)) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return Ok(()),
             end => end?,
@@ -111,7 +111,7 @@ impl<D: Codec> Worker<D> {
         let Some(due) = self.scheduler.due() else { return };
         let mut full = 0;
         while full < self.connections.len() && self.scheduler.due().is_some_and(|due| due <= now) {
-            let begun = self.connections[self.next_connection].begin_one(now, &mut self.scheduler);
+            let begun = self.connections[self.next_connection].start_one(now, &mut self.scheduler);
             full = if begun { 0 } else { full + 1 };
             self.next_connection = (self.next_connection + 1) % self.connections.len();
         }
@@ -124,16 +124,16 @@ impl<D: Codec> Worker<D> {
         }
     }
 
-    fn publish(&self) {
+    fn publish_progress(&self) {
         let progress = &self.shared.progress[self.thread];
-        progress.operations.store(self.scheduler.ended, Ordering::Relaxed);
-        progress.errors.store(self.scheduler.tally.errors.count(), Ordering::Relaxed);
+        progress.operations.store(self.scheduler.completed, Ordering::Relaxed);
+        progress.errors.store(self.scheduler.stats.errors.count(), Ordering::Relaxed);
     }
 
-    fn close(mut self, now: Instant) -> RunStats {
+    fn finish(mut self, now: Instant) -> RunStats {
         self.connections.iter_mut().for_each(|connection| connection.fail_in_flight(now, &mut self.scheduler));
-        self.publish();
-        self.scheduler.close(now)
+        self.publish_progress();
+        self.scheduler.finish(now)
     }
 }
 

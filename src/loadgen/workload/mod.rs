@@ -28,7 +28,7 @@ pub struct Workload {
     pub mix: Mix,
     /// How keys are chosen.
     pub distribution: Distribution,
-    /// Number of keys, from 1 to [`KEYS_MAX`].
+    /// Number of keys, from 1 to [`MAX_KEYS`].
     pub keys: u64,
     /// Size of a value in bytes.
     pub value_bytes: usize,

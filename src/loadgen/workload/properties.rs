@@ -58,7 +58,7 @@ impl Properties {
     /// # Errors
     /// The first property that is invalid or not supported, and why.
     pub fn parse(text: &str) -> Result<Properties, String> {
-        let mut given = Given { values: lines(text)? };
+        let mut given = RawProperties { values: lines(text)? };
         given.check_fixed()?;
         let field_bytes: usize = given.number("fieldlength", "a number of bytes")?.unwrap_or(100);
         let fields = given.number("fieldcount", "a number of fields")?.unwrap_or(10);
@@ -80,11 +80,11 @@ impl Properties {
 }
 
 /// Properties that are not parsed yet.
-struct Given<'a> {
+struct RawProperties<'a> {
     values: BTreeMap<&'a str, &'a str>,
 }
 
-impl Given<'_> {
+impl RawProperties<'_> {
     fn check_fixed(&mut self) -> Result<(), String> {
         for (name, supported, why) in FIXED {
             if let Some(value) = self.values.remove(name)
@@ -167,7 +167,7 @@ mod tests {
         requestdistribution=zipfian\n";
 
     #[test]
-    fn a_workload_file_of_ycsb_is_parsed() {
+    fn parses_ycsb_workload_a() {
         let a = Properties::parse(A).unwrap();
         assert_eq!((a.keys, a.operations, a.rate), (Some(1_000), Some(1_000), None));
         assert_eq!(a.mix.proportions, [(OpKind::Get, 0.5), (OpKind::Put, 0.5)]);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_those_of_ycsb() {
+    fn defaults_match_ycsb() {
         let empty = Properties::parse("").unwrap();
         assert_eq!(empty.mix.proportions, [(OpKind::Get, 0.95), (OpKind::Put, 0.05)]);
         assert_eq!((empty.distribution, empty.value_bytes), (Distribution::Uniform, 1_000));
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_three_separators_and_the_last_line_counts() {
+    fn separators_and_duplicates_follow_java_properties() {
         let text = "  fieldcount = 1\nfieldlength: 7\n! a comment\ntarget 500\nthreadcount=4\nfieldlength=8";
         let read = Properties::parse(text).unwrap();
         assert_eq!((read.value_bytes, read.rate), (8, Some(500.0)));
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn proportions_are_scaled_to_a_sum_of_one() {
+    fn proportions_are_normalized() {
         let text = "readproportion=1\nupdateproportion=0\ninsertproportion=2\nreadmodifywriteproportion=1";
         let read = Properties::parse(text).unwrap();
         assert_eq!(read.mix.proportions, [(OpKind::Get, 0.25), (OpKind::Insert, 0.5), (OpKind::ReadModifyWrite, 0.25)]);

@@ -41,7 +41,7 @@ fn operations(source: &mut OpGenerator, count: usize) -> Vec<Operation> {
 }
 
 #[test]
-fn every_choice_is_a_key() {
+fn chosen_keys_are_in_range() {
     for (_, distribution) in Distribution::NAMES {
         for keys in [1, 2, 3, 1_000] {
             assert!(counts(distribution, keys).keys().all(|&key| key < keys), "{distribution:?} of {keys}");
@@ -57,7 +57,7 @@ fn uniform_chooses_all_keys_equally_often() {
 }
 
 #[test]
-fn the_first_ranks_of_a_zipfian_have_their_share() {
+fn zipfian_frequencies_match_theory() {
     let (zipfian, mut random) = (Zipfian::new(1_000), Rng::new(1));
     let mut counts = BTreeMap::new();
     for _ in 0..DRAWS {
@@ -74,7 +74,7 @@ fn the_first_ranks_of_a_zipfian_have_their_share() {
 }
 
 #[test]
-fn scrambled_keys_have_the_shares_of_ycsb_and_are_scattered() {
+fn scrambled_zipfian_matches_ycsb() {
     let counts = counts(Distribution::Zipfian, 1_000_000);
     let shares = shares(&counts);
     // Ten billion items, with YCSB's zeta.
@@ -89,7 +89,7 @@ fn scrambled_keys_have_the_shares_of_ycsb_and_are_scattered() {
 }
 
 #[test]
-fn latest_prefers_the_newest_keys_also_after_inserts() {
+fn latest_prefers_newest_keys_after_inserts() {
     let (mut chooser, mut random) = (KeyGenerator::new(Distribution::Latest, 1_000), Rng::new(1));
     let mut newest = |keys: u64| (0..10_000).filter(|_| chooser.next_key(keys, &mut random) == keys - 1).count() as f64;
     let (before, after) = (newest(1_000) / 10_000.0, newest(5_000) / 10_000.0);
@@ -119,7 +119,7 @@ fn sessions_use_only_the_newest_keys() {
 }
 
 #[test]
-fn a_seed_repeats_and_threads_differ() {
+fn seed_is_reproducible_and_threads_differ() {
     let workload = workload("d", 1_000);
     let all = |seed| -> Vec<_> {
         let mut sources = workload.generators(seed, 2);
@@ -132,7 +132,7 @@ fn a_seed_repeats_and_threads_differ() {
 }
 
 #[test]
-fn a_mix_has_its_shares() {
+fn mix_matches_its_proportions() {
     for (name, ..) in BUILTIN {
         let workload = workload(name, 1_000);
         let operations = operations(&mut workload.generators(1, 1)[0], 100_000);
@@ -144,7 +144,7 @@ fn a_mix_has_its_shares() {
 }
 
 #[test]
-fn inserts_are_new_keys_and_only_completed_inserts_are_read() {
+fn reads_target_only_completed_inserts() {
     let mut sources = workload("d", 100).generators(1, 3);
     let mut inserted = BTreeSet::new();
     for (thread, source) in sources.iter_mut().enumerate() {
@@ -170,7 +170,7 @@ fn inserts_are_new_keys_and_only_completed_inserts_are_read() {
 }
 
 #[test]
-fn a_load_writes_every_key_and_repeats_failed_writes() {
+fn preload_writes_every_key_and_retries_failures() {
     let mut written = BTreeSet::new();
     for (thread, mut source) in workload("put", 1_000).preload(1, 3).into_iter().enumerate() {
         let mut failed = false;
@@ -187,7 +187,7 @@ fn a_load_writes_every_key_and_repeats_failed_writes() {
 }
 
 #[test]
-fn keys_and_values_have_their_size() {
+fn keys_and_values_have_configured_sizes() {
     assert_eq!(&key_bytes(0), b"user000000000000");
     assert_eq!(&key_bytes(123_456_789_012), b"user123456789012");
     let mut source = workload("put", 10).generators(1, 1).remove(0);

@@ -34,7 +34,7 @@ pub struct Packet {
     pub table_digest: u64,
     /// The current value of the sender's [`Watermark`](super::Watermark).
     pub watermark: u32,
-    /// The payload of SWIM, at most [`PAYLOAD_BYTES_MAX`](super::PAYLOAD_BYTES_MAX) bytes.
+    /// The payload of SWIM, at most [`MAX_PAYLOAD_BYTES`](super::PAYLOAD_BYTES_MAX) bytes.
     pub payload: Bytes,
     /// Timestamps to compare the wall clocks of nodes.
     pub timestamps: Timestamps,

@@ -1,0 +1,216 @@
+//! Translates jobs of Reactor, an actor framework for distributed systems. They have the sections `[[ops]]`,
+//! `[[nodes]]` and `[[placement.<op>]]`. Notes explain the translation.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+
+use serde::Deserialize;
+use toml::Value;
+
+use super::{Experiment, ExperimentError, Parsed};
+
+/// Duration of a run in seconds.
+const RUN_SECONDS: u64 = 10;
+
+/// Fields of actors that are translated, or that sloop does not need.
+const KNOWN_FIELDS: [&str; 8] = ["nodename", "node_id", "client_id", "nodes", "N", "R", "W", "script"];
+
+/// TCP retransmits a lost packet after about this time.
+const RETRANSMISSION_MS: u64 = 200;
+
+#[derive(Deserialize)]
+struct ReactorJob {
+    #[serde(default)]
+    nodes: Vec<Value>,
+    placement: BTreeMap<String, Vec<Actor>>,
+}
+
+#[derive(Deserialize)]
+struct Actor {
+    actor_name: String,
+    #[serde(default)]
+    replicas: Option<usize>,
+    #[serde(default)]
+    chaos: Chaos,
+    #[serde(flatten)]
+    payload: BTreeMap<String, Value>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Chaos {
+    crash: Option<Crash>,
+    msg_loss: Option<Loss>,
+    msg_duplication: Option<Value>,
+    msg_delay: Option<Delays>,
+}
+
+#[derive(Deserialize)]
+struct Crash {
+    #[serde(default)]
+    crash_ms: u64,
+    restart_ms: Option<u64>,
+}
+
+#[derive(Deserialize)]
+struct Loss {
+    #[serde(default)]
+    start_ms: u64,
+    stop_ms: Option<u64>,
+    probability: f64,
+}
+
+#[derive(Deserialize)]
+struct Delays {
+    #[serde(default)]
+    start_ms: u64,
+    stop_ms: Option<u64>,
+    delay_range_ms: (u64, u64),
+}
+
+/// Translates a job. Returns `None` if the text has another format.
+pub(super) fn translate(name: &str, text: &str) -> Result<Option<Parsed>, ExperimentError> {
+    let is_reactor = toml::from_str::<toml::Table>(text).is_ok_and(|table| table.contains_key("placement"));
+    if !is_reactor {
+        return Ok(None);
+    }
+    let job: ReactorJob = toml::from_str(text).map_err(|error| ExperimentError::from_toml(name, text, &error))?;
+    let mut translation = Translation::default();
+    translation.add(&job).map_err(|what| ExperimentError::at(name, text, None, what))?;
+    let ours = translation.text(name);
+    let Parsed { experiment: job, .. } = Experiment::parse(&format!("{name}, translated"), &ours)?;
+    let mut notes = translation.notes;
+    notes.push("the translated job is job.toml in the folder of the results".to_owned());
+    Ok(Some(Parsed { experiment: job, notes, text: ours }))
+}
+
+/// The parts of the translated job.
+#[derive(Default)]
+struct Translation {
+    /// Names of the actors that become nodes: the first one is n1, and so on.
+    nodes: Vec<String>,
+    quorum: Option<(i64, i64, i64)>,
+    clients: String,
+    faults: String,
+    notes: Vec<String>,
+}
+
+impl Translation {
+    fn add(&mut self, job: &ReactorJob) -> Result<(), String> {
+        let is_client = |actor: &Actor| ["script", "client_id"].iter().any(|field| actor.payload.contains_key(*field));
+        let actors = || job.placement.iter().flat_map(|(op, actors)| actors.iter().map(move |actor| (op, actor)));
+        for (_, actor) in actors().filter(|(_, actor)| !is_client(actor)) {
+            self.add_node(actor);
+        }
+        for (op, actor) in actors().filter(|(_, actor)| is_client(actor)) {
+            self.add_client(op, actor)?;
+        }
+        if self.nodes.is_empty() || self.clients.is_empty() {
+            return Err("the placement has no nodes, or no clients".to_owned());
+        }
+        if !job.nodes.is_empty() {
+            self.notes.push("[[nodes]] were left out: all nodes run on this machine".to_owned());
+        }
+        let fields =
+            actors().flat_map(|(_, actor)| actor.payload.keys()).filter(|name| !KNOWN_FIELDS.contains(&name.as_str()));
+        let unknown: BTreeSet<&str> = fields.map(String::as_str).collect();
+        if !unknown.is_empty() {
+            let unknown = Vec::from_iter(unknown).join(", ");
+            self.notes.push(format!("these fields were left out, because sloop has nothing like them: {unknown}"));
+        }
+        Ok(())
+    }
+
+    fn add_node(&mut self, actor: &Actor) {
+        for copy in 1..=actor.replicas.unwrap_or(1) {
+            let number = actor.replicas.map_or_else(String::new, |_| copy.to_string());
+            self.nodes.push(format!("{}{number}", actor.actor_name));
+            self.add_faults(&actor.chaos);
+        }
+        let number = |field: &str| actor.payload.get(field).and_then(Value::as_integer);
+        self.quorum = self.quorum.or_else(|| Some((number("N")?, number("R")?, number("W")?)));
+    }
+
+    /// Adds the faults of the last node.
+    fn add_faults(&mut self, chaos: &Chaos) {
+        let node = format!("n{}", self.nodes.len());
+        if let Some(Crash { crash_ms, restart_ms }) = chaos.crash {
+            self.add_fault(crash_ms, restart_ms, &format!("kill = \"{node}\""));
+            self.notes.push(format!("crash of {node}: the process is killed, and starts again on its data"));
+        }
+        if let Some(Loss { start_ms, stop_ms, probability }) = chaos.msg_loss {
+            let share = 100.0 * probability;
+            let what = format!("slow = \"{node}\"\ndelay = \"{RETRANSMISSION_MS}ms\"\nshare = {share:?}");
+            self.add_fault(start_ms, stop_ms, &what);
+            self.notes.push(format!(
+                "msg_loss of {node}: TCP sends lost packets again, so {share} % of its messages are \
+                 {RETRANSMISSION_MS} ms late"
+            ));
+        }
+        if let Some(Delays { start_ms, stop_ms, delay_range_ms: (least, most) }) = chaos.msg_delay {
+            self.add_fault(start_ms, stop_ms, &format!("slow = \"{node}\"\ndelay = \"{least}ms..{most}ms\""));
+            self.notes.push(format!("msg_delay of {node}: messages of all nodes to it are late"));
+        }
+        if chaos.msg_duplication.is_some() {
+            self.notes.push(format!("msg_duplication of {node} was left out: TCP delivers each message once"));
+        }
+    }
+
+    /// `until` is the end of the fault, or its duration if the value is below `at`.
+    fn add_fault(&mut self, at: u64, until: Option<u64>, what: &str) {
+        let _ = writeln!(self.faults, "[[faults]]\nat = \"{at}ms\"\n{what}");
+        if let Some(until) = until {
+            let _ = writeln!(self.faults, "for = \"{}ms\"", if at < until { until - at } else { until });
+        }
+        self.faults.push('\n');
+    }
+
+    fn add_client(&mut self, op: &str, actor: &Actor) -> Result<(), String> {
+        let name: String = actor.actor_name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect();
+        let _ = writeln!(self.clients, "[[clients]]\nname = {name:?}\nconnections = {}", actor.replicas.unwrap_or(1));
+        let steps = actor.payload.get("script").and_then(Value::as_array);
+        let verb = |step: &Value| step.get("op").and_then(Value::as_str).unwrap_or_default().to_lowercase();
+        let has = |verbs: &[&str]| steps.is_some_and(|steps| steps.iter().any(|step| verbs.contains(&&*verb(step))));
+        if op.contains("cart") || has(&["add", "remove"]) {
+            self.notes.push(format!("{name} fills shopping carts, and merges their siblings"));
+            self.clients.push_str("carts = 3\n");
+        } else if let Some(steps) = steps {
+            self.notes.push(format!("{name} carries out its script once: {} steps", steps.len()));
+            self.clients.push_str("script = [\n");
+            for step in steps {
+                let text_of = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+                let text = |field: &str| step.get(field).map(text_of);
+                let key = text("key").ok_or_else(|| format!("{name}: a step of the script has no key"))?;
+                let value = text("value").map(|value| format!(", value = {}", quoted(&value))).unwrap_or_default();
+                let _ = writeln!(self.clients, "    {{ op = {:?}, key = {}{value} }},", verb(step), quoted(&key));
+            }
+            self.clients.push_str("]\n");
+        } else {
+            self.notes.push(format!("{name} reads and writes 1,000 keys, half and half"));
+            self.clients.push_str("workload = \"a\"\n");
+        }
+        self.clients.push('\n');
+        Ok(())
+    }
+
+    fn text(&mut self, name: &str) -> String {
+        let nodes = self.nodes.len();
+        let (n, r, w) = self.quorum.unwrap_or((3, 2, 2));
+        let names: Vec<String> = self.nodes.iter().zip(1..).map(|(name, at)| format!("{name} is n{at}")).collect();
+        self.notes.insert(0, format!("{nodes} actors are nodes of sloop: {}", names.join(", ")));
+        let title = format!("{name}, a job of Reactor");
+        format!(
+            "title = {}\n\n[cluster]\nnodes = {nodes}\nquorum = \"N{n} R{r} W{w}\"\n\n[run]\n\
+             duration = \"{RUN_SECONDS}s\"\nwarmup = \"0s\"\n\n{}{}[[must]]\n\
+             that = \"No promise to a client is broken\"\nmeasure = \"violations\"\nat_most = 0\n",
+            quoted(&title),
+            self.clients,
+            self.faults
+        )
+    }
+}
+
+/// Formats a text as a TOML string.
+fn quoted(text: &str) -> String {
+    Value::String(text.to_owned()).to_string()
+}

@@ -1,0 +1,325 @@
+//! The types of values in a job, and their syntax.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use serde::de::value::SeqAccessDeserializer;
+use serde::de::{Error as _, IntoDeserializer, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use sloop_wire::duration::parse_duration;
+use sloop_wire::limits::MAX_REPLICATION_FACTOR;
+
+/// One value, or a list of values. The job runs with each of them.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Sweep<T>(pub Vec<T>);
+
+impl<T> From<T> for Sweep<T> {
+    fn from(value: T) -> Sweep<T> {
+        Sweep(vec![value])
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Sweep<T> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Sweep<T>, D::Error> {
+        from.deserialize_any(OneOrMany(PhantomData))
+    }
+}
+
+struct OneOrMany<T>(PhantomData<T>);
+
+impl<'de, T: Deserialize<'de>> Visitor<'de> for OneOrMany<T> {
+    type Value = Sweep<T>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a value, or a list of values to try")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<Sweep<T>, A::Error> {
+        let values = Vec::deserialize(SeqAccessDeserializer::new(list))?;
+        if values.is_empty() { Err(A::Error::custom("the list is empty")) } else { Ok(Sweep(values)) }
+    }
+
+    fn visit_str<E: serde::de::Error>(self, value: &str) -> Result<Sweep<T>, E> {
+        T::deserialize(value.into_deserializer()).map(Sweep::from)
+    }
+
+    fn visit_i64<E: serde::de::Error>(self, value: i64) -> Result<Sweep<T>, E> {
+        T::deserialize(value.into_deserializer()).map(Sweep::from)
+    }
+
+    fn visit_f64<E: serde::de::Error>(self, value: f64) -> Result<Sweep<T>, E> {
+        T::deserialize(value.into_deserializer()).map(Sweep::from)
+    }
+
+    fn visit_bool<E: serde::de::Error>(self, value: bool) -> Result<Sweep<T>, E> {
+        T::deserialize(value.into_deserializer()).map(Sweep::from)
+    }
+}
+
+/// A time, such as `"20ms"` or `"10s"`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Time(pub Duration);
+
+impl TryFrom<String> for Time {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Time, String> {
+        let time = parse_duration(&text);
+        time.map(Time).map_err(|error| format!("{text:?} is not a time such as \"20ms\" or \"10s\": {error}"))
+    }
+}
+
+impl fmt::Display for Time {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        humantime::format_duration(self.0).fmt(f)
+    }
+}
+
+/// A number of bytes, such as `100` or `"4KiB"`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "Text")]
+pub struct Size(pub u64);
+
+impl TryFrom<Text> for Size {
+    type Error = String;
+
+    fn try_from(Text(text): Text) -> Result<Size, String> {
+        let size = text.parse::<bytesize::ByteSize>();
+        size.map(|size| Size(size.0)).map_err(|_| format!("{text:?} is not a size such as 100 or \"4KiB\""))
+    }
+}
+
+/// Any single value as text.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Text(pub String);
+
+impl<'de> Deserialize<'de> for Text {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Text, D::Error> {
+        struct Any;
+        impl Visitor<'_> for Any {
+            type Value = Text;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a text, a number, or true or false")
+            }
+
+            fn visit_str<E>(self, value: &str) -> Result<Text, E> {
+                Ok(Text(value.to_owned()))
+            }
+
+            fn visit_i64<E>(self, value: i64) -> Result<Text, E> {
+                Ok(Text(value.to_string()))
+            }
+
+            fn visit_f64<E>(self, value: f64) -> Result<Text, E> {
+                Ok(Text(value.to_string()))
+            }
+
+            fn visit_bool<E>(self, value: bool) -> Result<Text, E> {
+                Ok(Text(value.to_string()))
+            }
+        }
+        from.deserialize_any(Any)
+    }
+}
+
+/// Copies and quorums, such as `"N3 R2 W2"`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Quorum {
+    /// Copies.
+    pub n: u8,
+    /// Copies that a read waits for.
+    pub r: u8,
+    /// Copies that a write waits for.
+    pub w: u8,
+}
+
+impl Quorum {
+    /// The default of a cluster.
+    pub(crate) const DEFAULT: Quorum = Quorum { n: 3, r: 2, w: 2 };
+
+    /// Whether R and W are from 1 to N, and N is at most [`MAX_REPLICATION_FACTOR`].
+    pub(crate) fn is_valid(self) -> bool {
+        let Quorum { n, r, w } = self;
+        (1..=MAX_REPLICATION_FACTOR).contains(&n) && (1..=n).contains(&r) && (1..=n).contains(&w)
+    }
+
+    /// Whether every read sees every acknowledged write.
+    pub(crate) fn overlaps(self) -> bool {
+        u16::from(self.n) < u16::from(self.r) + u16::from(self.w)
+    }
+}
+
+impl TryFrom<String> for Quorum {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Quorum, String> {
+        let wrong = || {
+            format!(
+                "{text:?} is not of the form \"N3 R2 W2\", with R and W from 1 to N and N up to {MAX_REPLICATION_FACTOR}"
+            )
+        };
+        let (mut n, mut r, mut w) = (None, None, None);
+        for word in text.split([' ', ',']).filter(|word| !word.is_empty()) {
+            let (name, number) = word.split_at_checked(1).ok_or_else(wrong)?;
+            let place = match name {
+                "N" | "n" => &mut n,
+                "R" | "r" => &mut r,
+                "W" | "w" => &mut w,
+                _ => return Err(wrong()),
+            };
+            *place = Some(number.trim_start_matches('=').parse::<u8>().map_err(|_| wrong())?);
+        }
+        let (Some(n), Some(r), Some(w)) = (n, r, w) else { return Err(wrong()) };
+        Some(Quorum { n, r, w }).filter(|quorum| quorum.is_valid()).ok_or_else(wrong)
+    }
+}
+
+impl fmt::Display for Quorum {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "N{} R{} W{}", self.n, self.r, self.w)
+    }
+}
+
+/// A delay: a time, or a range such as `"5ms..20ms"`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Delay {
+    pub min: Time,
+    pub max: Time,
+}
+
+impl TryFrom<String> for Delay {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Delay, String> {
+        let time = |text: &str| Time::try_from(text.trim().to_owned());
+        let (least, most) = match text.split_once("..") {
+            Some((least, most)) => (time(least)?, time(most)?),
+            None => (time(&text)?, time(&text)?),
+        };
+        if least <= most {
+            Ok(Delay { min: least, max: most })
+        } else {
+            Err(format!("{text:?}: the longer time comes last"))
+        }
+    }
+}
+
+impl fmt::Display for Delay {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.min == self.max { self.min.fmt(f) } else { write!(f, "{}..{}", self.min, self.max) }
+    }
+}
+
+/// Operations a second: a number, or a percentage of the cluster's capacity, such as `"70%"`.
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
+#[serde(try_from = "Text")]
+pub enum Rate {
+    Number(f64),
+    /// Percent of the capacity, which is measured first.
+    Percent(f64),
+}
+
+impl TryFrom<Text> for Rate {
+    type Error = String;
+
+    fn try_from(Text(text): Text) -> Result<Rate, String> {
+        let (number, is_percent) = match text.strip_suffix('%') {
+            Some(number) => (number.trim(), true),
+            None => (&*text, false),
+        };
+        let most = if is_percent { 1_000.0 } else { 1e7 };
+        match number.parse::<f64>() {
+            Ok(number) if 0.0 < number && number <= most && is_percent => Ok(Rate::Percent(number)),
+            Ok(number) if 0.0 < number && number <= most => Ok(Rate::Number(number)),
+            _ => Err(format!("{text:?} is not a rate such as 500 (operations a second) or \"70%\" (of the capacity)")),
+        }
+    }
+}
+
+impl fmt::Display for Rate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Rate::Number(number) => write!(f, "{number}"),
+            Rate::Percent(number) => write!(f, "{number}%"),
+        }
+    }
+}
+
+/// Which nodes: a number of them, a name, or a list of names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NodeSelector {
+    /// This many random nodes.
+    Any(usize),
+    /// The nodes with these names.
+    Named(Vec<String>),
+}
+
+impl<'de> Deserialize<'de> for NodeSelector {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<NodeSelector, D::Error> {
+        let Sweep(given) = Sweep::<Text>::deserialize(from)?;
+        let names: Vec<String> = given.into_iter().map(|Text(name)| name).collect();
+        match names[0].parse::<usize>() {
+            Ok(count @ 1..) if names.len() == 1 => Ok(NodeSelector::Any(count)),
+            Ok(0) => Err(D::Error::custom("0 nodes: give a number from 1, a name such as \"n2\", or a list of names")),
+            _ => Ok(NodeSelector::Named(names)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, Deserialize)]
+    struct One<T> {
+        one: T,
+    }
+
+    fn read<T: for<'de> Deserialize<'de>>(text: &str) -> Result<T, String> {
+        let read: Result<One<T>, _> = toml::from_str(&format!("one = {text}"));
+        read.map(|read| read.one).map_err(|error| error.message().to_owned())
+    }
+
+    #[test]
+    fn sweep_accepts_a_value_or_list() {
+        assert_eq!(read("3"), Ok(Sweep(vec![3u8])));
+        assert_eq!(read("[1, 2, 3]"), Ok(Sweep(vec![1u8, 2, 3])));
+        assert_eq!(read("[\"1s\", \"20ms\"]").map(|Sweep::<Time>(times)| times.len()), Ok(2));
+        assert!(read::<Sweep<u8>>("[]").unwrap_err().contains("empty"));
+        assert!(read::<Sweep<u8>>("300").is_err() && read::<Sweep<u8>>("\"x\"").is_err());
+    }
+
+    #[test]
+    fn quorums_are_parsed_and_checked() {
+        let quorum = Quorum { n: 5, r: 1, w: 4 };
+        assert_eq!((read("\"N5 R1 W4\""), read("\"W=4, N=5, R=1\"")), (Ok(quorum), Ok(quorum)));
+        assert_eq!((quorum.to_string().as_str(), quorum.overlaps()), ("N5 R1 W4", false));
+        for wrong in ["3", "N3 R2", "N3 R4 W1", "N3 R0 W1", "N99 R1 W1", "N3 R2 W2 X1", "Nx R2 W2"] {
+            assert!(read::<Quorum>(&format!("{wrong:?}")).unwrap_err().contains("\"N3 R2 W2\""), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn parses_rates_delays_sizes_and_nodes() {
+        assert_eq!((read("500"), read("\"70 %\"")), (Ok(Rate::Number(500.0)), Ok(Rate::Percent(70.0))));
+        assert!(read::<Rate>("0").is_err() && read::<Rate>("\"fast\"").unwrap_err().contains("\"fast\""));
+        let delay: Delay = read("\"5ms..20ms\"").unwrap();
+        assert_eq!((delay.max.0, delay.to_string().as_str()), (Duration::from_millis(20), "5ms..20ms"));
+        assert!(read::<Delay>("\"2s..1s\"").is_err());
+        assert_eq!((read("100"), read("\"4KiB\"")), (Ok(Size(100)), Ok(Size(4_096))));
+        assert_eq!(
+            (read("2"), read("\"n2\"")),
+            (Ok(NodeSelector::Any(2)), Ok(NodeSelector::Named(vec!["n2".to_owned()])))
+        );
+        assert_eq!(
+            read("[\"n1\", \"n3\"]").map(|nodes| matches!(nodes, NodeSelector::Named(names) if names.len() == 2)),
+            Ok(true)
+        );
+        assert!(read::<NodeSelector>("0").unwrap_err().contains("0 nodes"));
+    }
+}

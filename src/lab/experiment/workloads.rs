@@ -1,0 +1,80 @@
+//! Turns a group of clients in a job into its work.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use sloop_client::{Key, Value};
+use sloop_cluster::clients::RequestOptions;
+use sloop_cluster::{Carts, ClientWorkload, KeySpace, ReadAfterWrite, Script, Step, Ycsb};
+use sloop_wire::duration::parse_duration;
+
+use super::case::{Case, ClientCase};
+use super::format::{ClientSpec, ScriptStep};
+
+/// Parses the steps of a script. Fails if a key or value is too long.
+pub(super) fn parse_script(script: &[ScriptStep]) -> Result<Vec<Step>, String> {
+    let step = |ScriptStep { op, key, value }: &ScriptStep| {
+        let key = Key::new(key.as_bytes()).map_err(|error| format!("key {key:?}: {error}"))?;
+        let value = Value::new(value.0.clone()).map_err(|error| format!("the value of {key}: {error}"))?;
+        Ok(Step { verb: *op, key, value })
+    };
+    script.iter().map(step).collect()
+}
+
+impl ClientSpec {
+    /// The work of the group. Workloads use `keys`, scripts name their own keys, and all other keys begin with
+    /// `prefix`. `is_checked` says whether every read must show all acknowledged writes.
+    pub(crate) fn client_workload(
+        &self,
+        case: &ClientCase,
+        keys: &Arc<KeySpace>,
+        prefix: &str,
+        is_checked: bool,
+    ) -> ClientWorkload {
+        let prefix = format!("{prefix}{}-", self.name);
+        if let Some(workload) = &case.workload {
+            return ClientWorkload::Ycsb(Arc::new(Ycsb { workload: workload.clone(), keys: Arc::clone(keys) }));
+        }
+        if !self.script.is_empty() {
+            let steps = parse_script(&self.script).expect("the job was checked");
+            return ClientWorkload::Script(Arc::new(Script { steps, times: self.times }));
+        }
+        if let Some(count) = self.carts {
+            return ClientWorkload::Carts(Arc::new(Carts { count, prefix, is_checked }));
+        }
+        let delays = self.read_after.iter().map(|time| time.0).collect();
+        ClientWorkload::ReadAfterWrite(Arc::new(ReadAfterWrite {
+            delays,
+            trials: self.trials,
+            prefix,
+            started: AtomicU64::new(0),
+        }))
+    }
+
+    /// The options of the group's requests. `of_cluster` says whether they use the quorums of the cluster.
+    pub(crate) fn request_options(&self, case: &Case, group: usize, of_cluster: bool) -> RequestOptions {
+        let quorum = self.quorum.or_else(|| (!of_cluster).then_some(case.cluster.quorum));
+        RequestOptions {
+            read_quorum: quorum.map_or(0, |quorum| quorum.r),
+            write_quorum: quorum.map_or(0, |quorum| quorum.w),
+            deadline: case.clients[group].deadline,
+            staleness: self.staleness(),
+            // These requests must go through certain nodes.
+            routing: (!self.read_after.is_empty() || !self.via.is_empty()).then_some(false),
+        }
+    }
+
+    /// The staleness that reads accept; also `None` if the text is invalid.
+    pub(super) fn staleness(&self) -> Option<Duration> {
+        match self.staleness.as_ref()?.0.as_str() {
+            "any" => Some(Duration::MAX),
+            text => parse_duration(text).ok(),
+        }
+    }
+
+    /// Whether the group works until the end of the run.
+    pub(crate) fn runs_until_end(&self) -> bool {
+        self.workload.is_some() || self.carts.is_some()
+    }
+}

@@ -1,0 +1,126 @@
+//! Collects metrics of the nodes, for the claims and plots that use them.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+use sloop_cluster::Result;
+use sloop_loadgen::now;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+
+use super::MetricSample;
+use super::case::CaseRun;
+
+/// The file with all samples of metrics, in the directory of the results. It is written during the run, so that it
+/// survives an interruption.
+pub const METRICS: &str = "metrics.csv";
+
+/// The disk space that a node's data directory takes. The lab measures this itself; nodes do not export it.
+const DATA_DIRECTORY_BYTES: &str = "data_directory_bytes";
+
+/// Minimum time between two samples.
+const MIN_SCRAPE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Maximum number of samples of a metric per node and run. A plot cannot show more.
+const MAX_SAMPLES: u32 = 900;
+
+impl CaseRun<'_, '_> {
+    /// Collects the metrics that the job uses, from all running nodes, until the end of the run.
+    pub(super) async fn collect_metrics(&self, samples: &mut Vec<MetricSample>) -> Result<()> {
+        let (trial, names) = (&self.cluster.test_run, self.experiment.metrics());
+        if names.is_empty() {
+            return Ok(());
+        }
+        let mut file = open_csv(&self.options.directory.join(METRICS))?;
+        let period = MIN_SCRAPE_INTERVAL.max(self.experiment.run.duration.0 / MAX_SAMPLES);
+        while !trial.is_over() {
+            let begun = now();
+            for (node, http, directory) in trial.running() {
+                // A paused node does not respond.
+                let Ok(Some(text)) = timeout(period * 4 / 5, metrics(http)).await else { continue };
+                let at = now().saturating_duration_since(self.measure_start).as_secs_f64();
+                for &metric in &names {
+                    let value = match metric {
+                        DATA_DIRECTORY_BYTES => Some(allocated_bytes(&directory) as f64),
+                        _ => sum(&text, metric),
+                    };
+                    let Some(value) = value else { continue };
+                    file.write_all(format!("{},{at:.3},{node},{metric},{value}\n", self.index + 1).as_bytes())?;
+                    samples.push(MetricSample { at, node: node.clone(), metric: metric.to_owned(), value });
+                }
+            }
+            sleep(period.saturating_sub(begun.elapsed())).await;
+        }
+        Ok(())
+    }
+}
+
+/// Opens [`METRICS`] for appending, and writes its header if the file is new.
+fn open_csv(path: &Path) -> io::Result<File> {
+    let mut file = OpenOptions::new().create(true).append(true).open(path)?;
+    if file.metadata()?.len() == 0 {
+        file.write_all(b"run,seconds,node,metric,value\n")?;
+    }
+    Ok(file)
+}
+
+/// Returns the disk space of all files below a directory, as `du` counts it. Files that vanish are skipped.
+fn allocated_bytes(directory: &Path) -> u64 {
+    let mut bytes = 0;
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        let Ok(metadata) = entry.metadata() else { continue };
+        bytes += if metadata.is_dir() { allocated_bytes(&entry.path()) } else { 512 * metadata.blocks() };
+    }
+    bytes
+}
+
+/// Fetches all metrics of a node; `None` after an error.
+async fn metrics(http: SocketAddr) -> Option<String> {
+    let mut stream = TcpStream::connect(http).await.ok()?;
+    let request = format!("GET /metrics HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await.ok()?;
+    let mut reply = vec![];
+    stream.read_to_end(&mut reply).await.ok()?;
+    Some(String::from_utf8_lossy(&reply).into_owned())
+}
+
+/// The sum of a metric over all labels; `None` if the node does not export it, for example because it is starting.
+fn sum(text: &str, name: &str) -> Option<f64> {
+    let is_it = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with(['{', ' ']));
+    let value = |line: &str| line.rsplit(' ').next().and_then(|number| number.trim().parse::<f64>().ok());
+    text.lines().filter(is_it).filter_map(value).filter(|value| value.is_finite()).reduce(|sum, value| sum + value)
+}
+
+#[cfg(test)]
+mod tests {
+    use sloop_loadgen::workload::Rng;
+
+    use super::*;
+
+    #[test]
+    fn a_metric_is_summed_over_its_labels() {
+        let text = "# HELP a b\na{core=\"0\"} 1.5\na{core=\"1\"} 2\nab 7\na_total 9\na 0.5\na{core=\"2\"} NaN\n";
+        assert_eq!((sum(text, "a"), sum(text, "ab"), sum(text, "c")), (Some(4.0), Some(7.0), None));
+    }
+
+    #[test]
+    fn disk_use_includes_subdirectories_but_not_holes() {
+        const MIB: u64 = 1 << 20;
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("lsm")).unwrap();
+        // Random bytes, in case the file system compresses.
+        let mut random = Rng::new(1);
+        let bytes: Vec<u8> = (0..MIB / 8).flat_map(|_| random.next_u64().to_le_bytes()).collect();
+        let mut table = File::create(directory.path().join("lsm/table")).unwrap();
+        table.write_all(&bytes).unwrap();
+        table.sync_all().unwrap();
+        File::create(directory.path().join("sparse")).unwrap().set_len(100 * MIB).unwrap();
+        let found = allocated_bytes(directory.path());
+        assert!((MIB..10 * MIB).contains(&found), "{found}");
+    }
+}

@@ -11,7 +11,7 @@ use sloop_protocol::codec::gossip::{HEADER_BYTES, decode_packet, encode_packet};
 use sloop_protocol::codec::members::{
     decode_member_response, decode_member_request, encode_member_response, encode_member_request, get_persisted_state, put_persisted_state,
 };
-use sloop_protocol::codec::peer_handshake::{Claim, decode_auth_response, decode_challenge};
+use sloop_protocol::codec::peer_handshake::{Demand, decode_auth_response, decode_challenge};
 use sloop_protocol::codec::proof::Secret;
 use sloop_protocol::ring::Layout;
 use sloop_wire::Reader;
@@ -30,7 +30,7 @@ fuzz_target!(|bytes: &[u8]| {
         3 => packet(bytes),
         4 => map(bytes),
         5 => {
-            let _ = Claim::decode(bytes);
+            let _ = Demand::decode(bytes);
         }
         _ => {
             let _ = decode_challenge(bytes);

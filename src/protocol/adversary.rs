@@ -18,7 +18,7 @@ use crate::codec::versions::{decode_versions, encode_versions};
 const REPLICAS: usize = 3;
 
 /// Maximum number of steps in a run. Each step checks a whole set, so longer runs cost much and find little.
-const STEPS_MAX: usize = 48;
+const MAX_STEPS: usize = 48;
 
 /// Invented actors start here, above the actors of the replicas.
 const INVENTED_ACTORS: u64 = 1 << 32;
@@ -30,13 +30,13 @@ const INVENTED_ACTORS: u64 = 1 << 32;
 pub fn run(input: &[u8]) {
     let mut cluster = Cluster::new();
     let (steps, _) = input.as_chunks::<4>();
-    for step in steps.iter().take(STEPS_MAX) {
+    for step in steps.iter().take(MAX_STEPS) {
         cluster.step(*step);
     }
 }
 
 struct Replica {
-    set: VersionSet,
+    versions: VersionSet,
     actor: ActorId,
 }
 
@@ -54,7 +54,7 @@ impl Cluster {
     fn new() -> Cluster {
         let context_key = ContextKey::new(7);
         let key = Key::new("k").expect("one byte is a valid key");
-        let replica = |actor| Replica { set: VersionSet::default(), actor: ActorId(actor) };
+        let replica = |actor| Replica { versions: VersionSet::default(), actor: ActorId(actor) };
         Cluster {
             replicas: (0..REPLICAS as u64).map(replica).collect(),
             tokens: vec![Context::default().encode(context_key, &key)],
@@ -71,10 +71,10 @@ impl Cluster {
             0 => self.write(index, is_put, Supersedes::All),
             1 | 2 => {
                 let token = invent(shape, size).encode(self.context_key, &self.key);
-                self.write(index, is_put, self.open(&token));
+                self.write(index, is_put, self.decode(&token));
             }
             3 => {
-                let replayed = self.open(&self.tokens[usize::from(shape) % self.tokens.len()]);
+                let replayed = self.decode(&self.tokens[usize::from(shape) % self.tokens.len()]);
                 self.write(index, is_put, replayed);
             }
             4 => {
@@ -83,8 +83,8 @@ impl Cluster {
                 }
             }
             5 | 6 => {
-                let other = &self.replicas[usize::from(shape) % REPLICAS].set;
-                self.replicas[index].set = self.replicas[index].set.join(other);
+                let other = &self.replicas[usize::from(shape) % REPLICAS].versions;
+                self.replicas[index].versions = self.replicas[index].versions.join(other);
             }
             _ => {
                 self.sequence += 1;
@@ -94,7 +94,7 @@ impl Cluster {
         self.check(index);
     }
 
-    fn open(&self, token: &[u8]) -> Supersedes {
+    fn decode(&self, token: &[u8]) -> Supersedes {
         Supersedes::Seen(Context::decode(token, self.context_key, &self.key).expect("a node accepts its own contexts"))
     }
 
@@ -105,10 +105,10 @@ impl Cluster {
 
     fn write(&mut self, index: usize, is_put: bool, supersedes: Supersedes) {
         let dot = self.next_dot(index);
-        match self.replicas[index].set.create(dot, write(is_put, supersedes)) {
+        match self.replicas[index].versions.create(dot, write(is_put, supersedes)) {
             Ok(created) => {
                 self.tokens.push(created.delta().context_token(self.context_key, &self.key));
-                self.replicas[index].set = created.versions;
+                self.replicas[index].versions = created.versions;
             }
             Err(limit) => assert!(is_put, "a delete was rejected: {limit}"),
         }
@@ -116,7 +116,7 @@ impl Cluster {
 
     fn check(&mut self, index: usize) {
         let dot = self.next_dot(index);
-        let set = &self.replicas[index].set;
+        let set = &self.replicas[index].versions;
         assert!(decode_versions(&encode_versions(set)).as_ref() == Ok(set), "the stored set cannot be decoded");
         assert!(set.as_slice().len() <= REPLICAS * (MAX_SIBLINGS + 2), "{} versions", set.as_slice().len());
 
@@ -127,7 +127,7 @@ impl Cluster {
         encode_response(&mut frame, CorrelationId(1), &answer);
         assert!(decode_response(Frame::borrowed(&frame)) == Ok(answer), "a client cannot decode the context");
 
-        for supersedes in [Supersedes::All, self.open(&token)] {
+        for supersedes in [Supersedes::All, self.decode(&token)] {
             let deleted = set.create(dot, write(false, supersedes)).expect("a delete always succeeds");
             assert_eq!(deleted.versions.with_values().count(), 0, "values are left after a delete");
         }
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_history_of_any_length_can_be_decoded_and_deleted() {
+    fn huge_history_stays_decodable_and_deletable() {
         // A value, and then nine deletes that each add 16,384 actors.
         let deletes = (0..9).map(|i| [129, 0, 4 * i, 14]);
         let steps: Vec<[u8; 4]> = [[0; 4]].into_iter().chain(deletes).collect();

@@ -1,7 +1,8 @@
 //! The seahash of a list of numbers, without a buffer for their bytes.
 
 /// The initial state of [`seahash::hash`].
-const START: [u64; 4] = [0x16f1_1fe8_9b0d_677c, 0xb480_a793_d8e6_c86c, 0x6fe2_e5aa_f078_ebc9, 0x14f9_94a4_c525_9381];
+const INITIAL_STATE: [u64; 4] =
+    [0x16f1_1fe8_9b0d_677c, 0xb480_a793_d8e6_c86c, 0x6fe2_e5aa_f078_ebc9, 0x14f9_94a4_c525_9381];
 
 /// Hashes numbers one by one. The result equals [`seahash::hash`] of their little-endian bytes.
 pub(super) struct Digest(seahash::State);
@@ -9,7 +10,7 @@ pub(super) struct Digest(seahash::State);
 impl Digest {
     /// The digest of no numbers.
     pub(super) fn new() -> Digest {
-        let [a, b, c, d] = START;
+        let [a, b, c, d] = INITIAL_STATE;
         Digest(seahash::State::new(a, b, c, d))
     }
 

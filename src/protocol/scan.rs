@@ -14,7 +14,7 @@ use super::merkle::{LeafIndex, LeafSet, key_digest};
 use super::peer::List;
 
 /// How many bytes of a value that is read and not sent cost as much as one byte that is sent.
-const READ_BYTES: usize = 16;
+const READ_COST_DIVISOR: usize = 16;
 
 impl Scan {
     /// Whether the scan covers a key of its partition.
@@ -82,9 +82,9 @@ impl Scanner {
             return ControlFlow::Continue(());
         };
         match self.want {
-            ScanWant::Names { max } => self.take_name(max, key, &set),
-            ScanWant::Sets { bytes_max, .. } => self.take_set(bytes_max, key, set),
-            ScanWant::WithoutValues { live_max, bytes_max } => self.take_emptied(live_max, bytes_max, key, &set),
+            ScanWant::Names { max } => self.push_digest(max, key, &set),
+            ScanWant::Sets { bytes_max, .. } => self.push_versions(bytes_max, key, set),
+            ScanWant::WithoutValues { live_max, bytes_max } => self.push_without_values(live_max, bytes_max, key, &set),
         }
     }
 
@@ -99,7 +99,7 @@ impl Scanner {
         self.page
     }
 
-    fn take_name(&mut self, max: usize, key: Key, set: &VersionSet) -> ControlFlow<()> {
+    fn push_digest(&mut self, max: usize, key: Key, set: &VersionSet) -> ControlFlow<()> {
         if self.page.names.len() >= max {
             self.page.next = self.page.names.last().map(|name| name.key.clone());
             return ControlFlow::Break(());
@@ -109,7 +109,7 @@ impl Scanner {
         ControlFlow::Continue(())
     }
 
-    fn take_set(&mut self, bytes_max: usize, key: Key, set: Arc<VersionSet>) -> ControlFlow<()> {
+    fn push_versions(&mut self, bytes_max: usize, key: Key, set: Arc<VersionSet>) -> ControlFlow<()> {
         let digest = key_digest(&key, &set);
         let at = self.known.partition_point(|(known, _)| *known < digest);
         if let Some((_, which)) = self.known.get(at).filter(|(known, _)| *known == digest) {
@@ -117,10 +117,16 @@ impl Scanner {
             return ControlFlow::Continue(());
         }
         self.bytes += set.bytes();
-        self.add(bytes_max, key, set)
+        self.append(bytes_max, key, set)
     }
 
-    fn take_emptied(&mut self, live_max: usize, bytes_max: usize, key: Key, set: &VersionSet) -> ControlFlow<()> {
+    fn push_without_values(
+        &mut self,
+        live_max: usize,
+        bytes_max: usize,
+        key: Key,
+        set: &VersionSet,
+    ) -> ControlFlow<()> {
         let is_live = set.with_values().next().is_some();
         if is_live && live_max <= self.live {
             self.page.next = self.page.sets.last().map(|(last, _)| last.clone());
@@ -128,12 +134,12 @@ impl Scanner {
         }
         self.live += usize::from(is_live);
         let small = set.with_empty_values();
-        self.bytes += key.as_bytes().len() + small.bytes() + (set.bytes() - small.bytes()) / READ_BYTES;
-        self.add(bytes_max, key, Arc::new(small))
+        self.bytes += key.as_bytes().len() + small.bytes() + (set.bytes() - small.bytes()) / READ_COST_DIVISOR;
+        self.append(bytes_max, key, Arc::new(small))
     }
 
     /// Adds a set, and ends the page with it if the page has this many bytes.
-    fn add(&mut self, bytes_max: usize, key: Key, set: Arc<VersionSet>) -> ControlFlow<()> {
+    fn append(&mut self, bytes_max: usize, key: Key, set: Arc<VersionSet>) -> ControlFlow<()> {
         self.page.sets.push((key.clone(), set));
         if self.bytes < bytes_max {
             return ControlFlow::Continue(());

@@ -25,7 +25,7 @@ use sloop_wire::types::{ActorId, Instant, Key, NodeId, Now, WallTime};
 use super::background_work::BackgroundWork;
 use super::coordinator::staleness::bound_of_own_copy;
 use super::coordinator::{Coordinator, owners};
-use super::gc::GarbageCollection;
+use super::gc::GarbageCollector;
 use super::hints::delivery;
 use super::io::{Effect, Effects, Held, Input, ScanResult, SenderState, Surveyed, Unreadable};
 use super::limits::SYNCS_MAX;
@@ -49,7 +49,7 @@ pub struct Shard {
     state: ShardState,
     coordinator: Coordinator,
     repair: Repair,
-    gc: GarbageCollection,
+    gc: GarbageCollector,
     progress: ChangeProgress,
 }
 
@@ -59,7 +59,7 @@ impl Shard {
         let mut shard = Shard {
             coordinator: Coordinator::new(config.seed, config.spare),
             repair: Repair::new(&config),
-            gc: GarbageCollection::new(now, config.tombstone_grace, config.saved_clock),
+            gc: GarbageCollector::new(now, config.tombstone_grace, config.saved_clock),
             progress: ChangeProgress::default(),
             state: ShardState::new(Now { instant: now, wall: WallTime(0) }, config),
         };
@@ -282,7 +282,7 @@ impl Shard {
             Task::Create(requester) => coordinator.write_elsewhere(state, *requester, unreadable),
             Task::Serve(requester) => state.respond_to_waiting(*requester, PeerResponse::Refused(Refused::Unreadable)),
             Task::Merge(_) => {}
-            Task::DropValues => gc.on_values_handled(state, key),
+            Task::DropValues => gc.on_drop_finished(state, key),
             Task::Pulled(job, _) | Task::Drop(job, _) => repair.fail_job(state, *job),
             Task::Forget(round, _) => gc.on_key_handled(state, state.ring.partition(key), *round),
         }

@@ -32,33 +32,33 @@ pub(super) fn scan_cost(returned: usize, skipped: u64) -> u64 {
 }
 
 /// The lowest rate, as a part of the highest one.
-const RATE_MIN_PART: u64 = 16;
+const MIN_RATE_DIVISOR: u64 = 16;
 
 /// Work that restores missing copies keeps this part of the highest rate: a missing copy is a risk, and a late reply is
 /// not.
-const COPIES_RATE_MIN_PART: u64 = 4;
+const MIN_URGENT_RATE_DIVISOR: u64 = 4;
 
 /// The rate grows by this part of the highest one at a time.
-const RATE_STEP_PART: u64 = 32;
+const RATE_STEP_DIVISOR: u64 = 32;
 
-/// This many replies show within [`JUDGED_SOON`] whether clients wait for too long. With fewer replies, the core looks
-/// at [`JUDGED_LATE`].
-const REPLIES_ENOUGH: u32 = 64;
-const JUDGED_SOON: Duration = Duration::from_millis(100);
-const JUDGED_LATE: Duration = Duration::from_secs(1);
+/// This many replies show within [`SHORT_ADJUST_INTERVAL`] whether clients wait for too long. With fewer replies, the core looks
+/// at [`LONG_ADJUST_INTERVAL`].
+const MIN_SAMPLE_REPLIES: u32 = 64;
+const SHORT_ADJUST_INTERVAL: Duration = Duration::from_millis(100);
+const LONG_ADJUST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A single late reply has other reasons than background work.
-const LATE_REPLIES_MIN: u32 = 2;
+const MIN_SLOW_REPLIES: u32 = 2;
 
 /// No account is overdrawn for longer than this: copying one large value must not stop all other work for minutes.
-const DEBT_MAX: Duration = PEER_PAUSE_MAX;
+const MAX_DEBT: Duration = PEER_PAUSE_MAX;
 
 /// Work for other nodes may overdraw the account by this much less than the core's own work.
-const OTHERS_LATER: Duration = Duration::from_millis(80);
+const PEER_OVERDRAFT_PENALTY: Duration = Duration::from_millis(80);
 
 /// While a kind of work waits, its overdraft grows by one in this many parts of the time.
-const OVERDRAFT_GROWTH: u32 = 20;
-const OVERDRAFT_GROWTH_MAX: Duration = Duration::from_secs(1);
+const AGING_DIVISOR: u32 = 20;
+const MAX_AGING_BONUS: Duration = Duration::from_secs(1);
 
 impl BackgroundWork {
     /// How far the work may overdraw the account. An idle core looks every 100 ms whether work may go on, so a lower
@@ -78,23 +78,23 @@ impl BackgroundWork {
 #[derive(Debug)]
 pub(crate) struct Throttle {
     /// The highest rate, in bytes a second.
-    rate_max: u64,
+    max_rate: u64,
     rate: u64,
     /// At the present rate, everything so far is paid by this time.
     paid_until: Instant,
     /// When each kind of work last had its turn.
-    turns: [Instant; BackgroundWork::ALL.len()],
+    last_charged: [Instant; BackgroundWork::ALL.len()],
     /// What each kind of work has cost.
     spent: [u64; BackgroundWork::ALL.len()],
     /// Number of keys whose collection writes have paid for.
-    collection_credit: u32,
+    gc_credit: u32,
     /// Requests since the rate was last changed.
-    served: ServedRequests,
+    sample: ServedRequests,
     /// The store refuses writes, so this core should not ask other nodes for data.
     is_store_full: bool,
     /// Only the reserve of the disk is left.
     pub(crate) is_out_of_space: bool,
-    judged_at: Instant,
+    adjusted_at: Instant,
 }
 
 impl Throttle {
@@ -102,16 +102,16 @@ impl Throttle {
     pub(crate) fn new(now: Instant, rate_max: u64) -> Throttle {
         let rate_max = rate_max.max(1);
         Throttle {
-            rate_max,
+            max_rate: rate_max,
             rate: rate_max,
             paid_until: now,
-            turns: [now; BackgroundWork::ALL.len()],
+            last_charged: [now; BackgroundWork::ALL.len()],
             spent: [0; BackgroundWork::ALL.len()],
-            collection_credit: 0,
-            served: ServedRequests::default(),
+            gc_credit: 0,
+            sample: ServedRequests::default(),
             is_store_full: false,
             is_out_of_space: false,
-            judged_at: now,
+            adjusted_at: now,
         }
     }
 
@@ -134,27 +134,27 @@ impl Throttle {
         } else if self.allows(now, BackgroundWork::Gc) {
             usize::MAX
         } else {
-            (self.collection_credit as usize).saturating_sub(in_progress)
+            (self.gc_credit as usize).saturating_sub(in_progress)
         }
     }
 
     /// Pays for the collection of one key in advance.
     pub(crate) fn credit_gc(&mut self) {
-        self.collection_credit = (self.collection_credit + 1).min(COLLECTION_CREDIT_MAX);
+        self.gc_credit = (self.gc_credit + 1).min(COLLECTION_CREDIT_MAX);
     }
 
     /// Charges the removal of a key or of its expired values, unless a write has paid for it.
     pub(crate) fn charge_collected_key(&mut self, now: Instant) {
-        match self.collection_credit.checked_sub(1) {
-            Some(left) => self.collection_credit = left,
+        match self.gc_credit.checked_sub(1) {
+            Some(left) => self.gc_credit = left,
             None => self.charge(now, BackgroundWork::Gc, KEY_COST),
         }
     }
 
     /// How long the next piece of work has to wait.
     pub(crate) fn delay(&self, now: Instant, work: BackgroundWork) -> Duration {
-        let waited = now.since(self.turns[work as usize]);
-        let growth = (waited / OVERDRAFT_GROWTH).min(OVERDRAFT_GROWTH_MAX);
+        let waited = now.since(self.last_charged[work as usize]);
+        let growth = (waited / AGING_DIVISOR).min(MAX_AGING_BONUS);
         self.paid_until.since(now + work.overdraft() + growth)
     }
 
@@ -162,20 +162,20 @@ impl Throttle {
     /// The core's own work of the same kind comes first: if this node has the only copy of some data, no other node may
     /// know this.
     pub(crate) fn peer_pause(&self, now: Instant, work: BackgroundWork) -> Duration {
-        self.paid_until.since(now + work.overdraft().saturating_sub(OTHERS_LATER))
+        self.paid_until.since(now + work.overdraft().saturating_sub(PEER_OVERDRAFT_PENALTY))
     }
 
     /// Charges work to the account. `cost` is in bytes.
     pub(crate) fn charge(&mut self, now: Instant, work: BackgroundWork, cost: u64) {
         let rate = match work {
             BackgroundWork::Hints | BackgroundWork::Restore => {
-                self.rate.max(self.rate_max / COPIES_RATE_MIN_PART).max(1)
+                self.rate.max(self.max_rate / MIN_URGENT_RATE_DIVISOR).max(1)
             }
             _ => self.rate,
         };
         let paid_until = self.paid_until.max(now) + Duration::from_micros(cost.saturating_mul(1_000_000) / rate);
-        self.paid_until = paid_until.min(now + DEBT_MAX);
-        self.turns[work as usize] = now;
+        self.paid_until = paid_until.min(now + MAX_DEBT);
+        self.last_charged[work as usize] = now;
         self.spent[work as usize] += cost;
     }
 
@@ -183,22 +183,22 @@ impl Throttle {
     pub(crate) fn on_load_sample(&mut self, now: Instant, served: ServedRequests) {
         self.is_store_full = served.is_store_full;
         self.is_out_of_space = served.is_out_of_space;
-        let ServedRequests { replies, late, is_disk_behind, .. } = &mut self.served;
+        let ServedRequests { replies, late, is_disk_behind, .. } = &mut self.sample;
         *replies += served.replies;
         *late += served.late;
         *is_disk_behind |= served.is_disk_behind;
-        let is_clear = *replies == 0 || REPLIES_ENOUGH <= *replies || *is_disk_behind;
-        if now.since(self.judged_at) < if is_clear { JUDGED_SOON } else { JUDGED_LATE } {
+        let is_clear = *replies == 0 || MIN_SAMPLE_REPLIES <= *replies || *is_disk_behind;
+        if now.since(self.adjusted_at) < if is_clear { SHORT_ADJUST_INTERVAL } else { LONG_ADJUST_INTERVAL } {
             return;
         }
         // One reply in a hundred may be late.
-        let is_late = LATE_REPLIES_MIN <= *late && *replies < late.saturating_mul(100);
-        let rate_min = (self.rate_max / RATE_MIN_PART).max(1);
+        let is_late = MIN_SLOW_REPLIES <= *late && *replies < late.saturating_mul(100);
+        let rate_min = (self.max_rate / MIN_RATE_DIVISOR).max(1);
         self.rate = match is_late || *is_disk_behind {
             true => (self.rate / 2).max(rate_min),
-            false => (self.rate + self.rate_max / RATE_STEP_PART + 1).min(self.rate_max),
+            false => (self.rate + self.max_rate / RATE_STEP_DIVISOR + 1).min(self.max_rate),
         };
-        (self.served, self.judged_at) = (ServedRequests::default(), now);
+        (self.sample, self.adjusted_at) = (ServedRequests::default(), now);
     }
 
     /// Adds the present rate, and what each kind of work has cost, to `stats`.
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn urgent_work_comes_first_and_each_kind_gets_its_turn() {
+    fn urgent_work_has_priority_without_starvation() {
         use BackgroundWork::{Cleanup, Hints, Repair, Transfer};
         let alone = spent(&[Cleanup], 60)[0];
         assert!((60 * RATE..62 * RATE).contains(&alone), "idle capacity is used: {alone}");
@@ -245,14 +245,14 @@ mod tests {
         assert!(all.iter().all(|spent| 4 * 64 * 1_024 <= *spent), "{all:?}");
     }
 
-    fn served(replies: u32, late: u32) -> ServedRequests {
+    fn sample(replies: u32, late: u32) -> ServedRequests {
         ServedRequests { replies, late, ..ServedRequests::default() }
     }
 
     /// The rate after each of so many looks.
     fn rates(budget: &mut Throttle, now: &mut Instant, served: ServedRequests, looks: usize) -> Vec<u64> {
         let look = |_| {
-            *now = *now + JUDGED_SOON;
+            *now = *now + SHORT_ADJUST_INTERVAL;
             budget.on_load_sample(*now, served);
             budget.rate
         };
@@ -260,43 +260,43 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_halves_while_clients_wait_and_returns_afterwards() {
+    fn rate_halves_under_high_latency_and_recovers() {
         let (mut budget, mut now) = (Throttle::new(Instant(0), RATE), Instant(0));
-        assert_eq!(rates(&mut budget, &mut now, served(1_000, 10), 3), [RATE; 3], "one reply in a hundred may be late");
-        let late = rates(&mut budget, &mut now, served(1_000, 11), 6);
+        assert_eq!(rates(&mut budget, &mut now, sample(1_000, 10), 3), [RATE; 3], "one reply in a hundred may be late");
+        let late = rates(&mut budget, &mut now, sample(1_000, 11), 6);
         assert_eq!(late, [RATE / 2, RATE / 4, RATE / 8, RATE / 16, RATE / 16, RATE / 16]);
-        let back = rates(&mut budget, &mut now, served(1_000, 0), 30);
+        let back = rates(&mut budget, &mut now, sample(1_000, 0), 30);
         assert!(back.is_sorted() && back[15] < RATE && back[29] == RATE, "{back:?}");
-        let behind = ServedRequests { is_disk_behind: true, ..served(0, 0) };
+        let behind = ServedRequests { is_disk_behind: true, ..sample(0, 0) };
         assert_eq!(rates(&mut budget, &mut now, behind, 1), [RATE / 2]);
     }
 
     #[test]
-    fn a_core_asks_for_no_data_while_its_store_refuses_writes() {
+    fn pulls_pause_while_store_rejects_writes() {
         let (mut budget, now) = (Throttle::new(Instant(0), RATE), Instant(0));
         let mut allows = |is_store_full| {
-            budget.on_load_sample(now, ServedRequests { is_store_full, ..served(0, 0) });
+            budget.on_load_sample(now, ServedRequests { is_store_full, ..sample(0, 0) });
             [BackgroundWork::Repair, BackgroundWork::Cleanup].map(|work| budget.allows_more_data(now, work))
         };
         assert_eq!([allows(true), allows(false)], [[false, true], [true, true]]);
     }
 
     #[test]
-    fn few_replies_are_judged_once_a_second() {
+    fn small_samples_adjust_rate_once_per_second() {
         let (mut budget, mut now) = (Throttle::new(Instant(0), RATE), Instant(0));
-        let few = rates(&mut budget, &mut now, served(2, 1), 20);
+        let few = rates(&mut budget, &mut now, sample(2, 1), 20);
         assert_eq!((few[8], few[9], few[18], few[19]), (RATE, RATE / 2, RATE / 2, RATE / 4));
     }
 
     #[test]
-    fn missing_copies_keep_a_quarter_of_the_rate() {
+    fn urgent_work_keeps_a_quarter_of_rate() {
         let (mut budget, mut now) = (Throttle::new(Instant(0), RATE), Instant(0));
-        rates(&mut budget, &mut now, served(1_000, 1_000), 9);
+        rates(&mut budget, &mut now, sample(1_000, 1_000), 9);
         budget.charge(now, BackgroundWork::Hints, RATE / 4);
         assert_eq!(budget.paid_until.since(now), Duration::from_secs(1));
         budget.charge(now, BackgroundWork::Repair, RATE / 4);
         assert_eq!(budget.paid_until.since(now), Duration::from_secs(5));
         budget.charge(now, BackgroundWork::Repair, RATE);
-        assert_eq!(budget.paid_until.since(now), DEBT_MAX, "other work must have its turn");
+        assert_eq!(budget.paid_until.since(now), MAX_DEBT, "other work must have its turn");
     }
 }

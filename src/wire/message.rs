@@ -58,7 +58,7 @@ pub struct RequestOptions {
     pub retry: bool,
     /// The timeout in milliseconds, from the arrival of the request.
     pub timeout_ms: u32,
-    /// The worst staleness that a read accepts, in milliseconds; [`Terms::ANY_STALENESS`] accepts everything. `None`: R
+    /// The worst staleness that a read accepts, in milliseconds; [`Constraints::ANY_STALENESS`] accepts everything. `None`: R
     /// owners must respond.
     pub max_staleness_ms: Option<u32>,
     /// When the request was sent, so that no node begins it too late. `None` if the sender does not say.
@@ -321,7 +321,7 @@ pub struct ReadResult {
     pub context: Bytes,
     /// How many replicas took part in the read.
     pub quorum: QuorumReport,
-    /// The names of the owners that had responded; empty if the request does not ask for them ([`Terms::replica_names`]).
+    /// The names of the owners that had responded; empty if the request does not ask for them ([`Constraints::replica_names`]).
     pub replica_names: Vec<String>,
 }
 

@@ -18,12 +18,12 @@ type Seen = BTreeMap<Dot, Option<Operation>>;
 /// Every write that one replica knows of.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct History {
-    writes: BTreeMap<Dot, Known>,
+    writes: BTreeMap<Dot, KnownWrite>,
 }
 
 /// One write with its whole past.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Known {
+struct KnownWrite {
     value: Option<Value>,
     operation: Option<Operation>,
     past: Seen,
@@ -52,7 +52,7 @@ impl History {
     }
 
     /// The versions of the replica that are copies of operations in `seen`.
-    fn copies_of(&self, seen: &Seen) -> Seen {
+    fn duplicates_of(&self, seen: &Seen) -> Seen {
         let operations: BTreeSet<&Operation> = seen.values().filter_map(|operation| operation.as_ref()).collect();
         let versions = self.versions().into_iter().map(|dot| (dot, self.operation(&dot).cloned()));
         versions.filter(|(_, operation)| operation.as_ref().is_some_and(|one| operations.contains(one))).collect()
@@ -121,7 +121,7 @@ impl Step {
 }
 
 struct Replica {
-    set: VersionSet,
+    versions: VersionSet,
     history: History,
     actor: ActorId,
 }
@@ -134,7 +134,7 @@ struct Client {
 }
 
 /// The delta of a write, in both implementations.
-struct Sent {
+struct Delta {
     delta: VersionSet,
     history: History,
 }
@@ -144,34 +144,37 @@ struct Sent {
 pub struct World {
     replicas: Vec<Replica>,
     clients: Vec<Client>,
-    sent: Vec<Sent>,
+    deltas: Vec<Delta>,
     created: BTreeSet<Dot>,
     actors: u64,
     /// Counts the writes to all keys, so that the counters of this key have gaps.
     counter: u64,
-    operations: bool,
+    has_operation_ids: bool,
 }
 
 impl World {
     /// Empty replicas, and clients that have seen nothing. With `operations`, some writes are tries of the same
     /// operation.
     pub fn new(replicas: u8, clients: u8, operations: bool) -> World {
-        let replica =
-            |n: u8| Replica { set: VersionSet::default(), history: History::default(), actor: ActorId(u64::from(n)) };
+        let replica = |n: u8| Replica {
+            versions: VersionSet::default(),
+            history: History::default(),
+            actor: ActorId(u64::from(n)),
+        };
         World {
             replicas: (0..replicas).map(replica).collect(),
             clients: vec![Client::default(); usize::from(clients)],
-            sent: vec![],
+            deltas: vec![],
             created: BTreeSet::new(),
             actors: u64::from(replicas),
             counter: 0,
-            operations,
+            has_operation_ids: operations,
         }
     }
 
     /// The sets of all replicas.
-    pub fn sets(&self) -> Vec<VersionSet> {
-        self.replicas.iter().map(|replica| replica.set.clone()).collect()
+    pub fn version_sets(&self) -> Vec<VersionSet> {
+        self.replicas.iter().map(|replica| replica.versions.clone()).collect()
     }
 
     /// Takes one step, and compares both implementations.
@@ -186,8 +189,8 @@ impl World {
             Step::Read { client: c, replica: r } => self.read(client(c), replica(r)),
             Step::Write { client: c, replica: r, kind } => self.write(client(c), replica(r), kind),
             Step::Join { from, to } => self.join(replica(from), replica(to)),
-            Step::Arrive { .. } if self.sent.is_empty() => {}
-            Step::Arrive { delta, to } => self.arrive(usize::from(delta) % self.sent.len(), replica(to)),
+            Step::Arrive { .. } if self.deltas.is_empty() => {}
+            Step::Arrive { delta, to } => self.arrive(usize::from(delta) % self.deltas.len(), replica(to)),
             Step::Restart { replica: r } => {
                 self.replicas[replica(r)].actor = ActorId(self.actors);
                 self.actors += 1;
@@ -197,7 +200,7 @@ impl World {
 
     fn read(&mut self, client: usize, replica: usize) {
         let (client, replica) = (&mut self.clients[client], &self.replicas[replica]);
-        client.context = replica.set.context();
+        client.context = replica.versions.context();
         client.seen = replica.history.seen();
     }
 
@@ -205,8 +208,9 @@ impl World {
         self.counter += 1 + self.counter % 3;
         let (at, client) = (&mut self.replicas[replica], &mut self.clients[client]);
         let dot = Dot { actor: at.actor, counter: self.counter };
-        let operation = (self.operations && kind >= 5).then(|| operation(self.counter % 2, kind, &client.context));
-        if operation.as_ref().is_some_and(|operation| is_known(&at.set, operation)) {
+        let operation =
+            (self.has_operation_ids && kind >= 5).then(|| operation(self.counter % 2, kind, &client.context));
+        if operation.as_ref().is_some_and(|operation| is_known(&at.versions, operation)) {
             return;
         }
         let value = match kind {
@@ -226,9 +230,9 @@ impl World {
             Supersedes::All => at.history.seen(),
             Supersedes::Nothing => Seen::new(),
         };
-        past.extend(at.history.copies_of(&past));
+        past.extend(at.history.duplicates_of(&past));
         let before = at.history.versions();
-        let known = Known { value: value.clone(), operation: operation.clone(), past };
+        let known = KnownWrite { value: value.clone(), operation: operation.clone(), past };
         let alone = History { writes: [(dot, known)].into() };
         at.history.join(&alone);
         let replaced: Vec<Dot> = before.difference(&at.history.versions()).copied().collect();
@@ -237,7 +241,7 @@ impl World {
 
         // The same write, in ranges.
         let write = Write { value, supersedes, operation, is_retry: true, written_at: WallTime(0), expires_at: None };
-        let created = at.set.create(dot, write).expect("a simulation stays below every limit");
+        let created = at.versions.create(dot, write).expect("a simulation stays below every limit");
         assert_eq!(created.superseded[..], replaced[..], "the reply names what the write replaced");
         client.context = created.delta().context();
         self.created.insert(dot);
@@ -245,28 +249,28 @@ impl World {
             let covers = client.context.history().covers(*dot);
             assert_eq!(covers, client.seen.contains_key(dot), "the writer's context and {dot}");
         }
-        self.sent.push(Sent { delta: created.delta().clone(), history });
-        at.set = created.versions;
+        self.deltas.push(Delta { delta: created.delta().clone(), history });
+        at.versions = created.versions;
         self.compare(replica);
     }
 
     fn join(&mut self, from: usize, to: usize) {
-        let (set, history) = (self.replicas[from].set.clone(), self.replicas[from].history.clone());
+        let (set, history) = (self.replicas[from].versions.clone(), self.replicas[from].history.clone());
         let at = &mut self.replicas[to];
-        at.set = at.set.join(&set);
+        at.versions = at.versions.join(&set);
         at.history.join(&history);
         self.compare(to);
     }
 
     fn arrive(&mut self, delta: usize, to: usize) {
-        let (sent, at) = (&self.sent[delta], &mut self.replicas[to]);
-        at.set = at.set.join(&sent.delta);
+        let (sent, at) = (&self.deltas[delta], &mut self.replicas[to]);
+        at.versions = at.versions.join(&sent.delta);
         at.history.join(&sent.history);
         self.compare(to);
     }
 
     fn compare(&self, replica: usize) {
-        let Replica { set, history, .. } = &self.replicas[replica];
+        let Replica { versions: set, history, .. } = &self.replicas[replica];
         let versions: BTreeSet<Dot> = set.as_slice().iter().map(|version| version.dot).collect();
         assert_eq!(versions, history.versions(), "the versions that are left");
         for version in set.as_slice() {

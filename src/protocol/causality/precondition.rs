@@ -31,7 +31,7 @@ mod tests {
     use super::*;
     use crate::causality::{Context, Supersedes, Write};
 
-    fn written(to: &VersionSet, actor: u64, value: Option<&'static str>, supersedes: Supersedes) -> CreatedVersion {
+    fn apply_write(to: &VersionSet, actor: u64, value: Option<&'static str>, supersedes: Supersedes) -> CreatedVersion {
         let dot = Dot { actor: ActorId(actor), counter: to.history().max_counter(ActorId(actor)) + 1 };
         let value = value.map(|value| Value::new(value).unwrap());
         to.create(
@@ -44,16 +44,16 @@ mod tests {
     /// Whether a write with a context is allowed as a change of `now`.
     fn is_unchanged(now: Option<&VersionSet>, context: &Context) -> bool {
         let empty = VersionSet::default();
-        let created = written(now.unwrap_or(&empty), 9, Some("new"), Supersedes::Seen(context.clone()));
+        let created = apply_write(now.unwrap_or(&empty), 9, Some("new"), Supersedes::Seen(context.clone()));
         precondition_holds(Precondition::Unchanged, WallTime(0), now, !context.history().ranges().is_empty(), &created)
     }
 
     #[test]
-    fn a_key_is_unchanged_until_somebody_writes_or_deletes_it() {
-        let first = written(&VersionSet::default(), 1, Some("a"), Supersedes::All).versions;
+    fn unchanged_fails_after_write_or_delete() {
+        let first = apply_write(&VersionSet::default(), 1, Some("a"), Supersedes::All).versions;
         let read = first.context();
-        let beside = written(&first, 2, Some("b"), Supersedes::Nothing).versions;
-        let deleted = written(&first, 2, None, Supersedes::All).versions;
+        let beside = apply_write(&first, 2, Some("b"), Supersedes::Nothing).versions;
+        let deleted = apply_write(&first, 2, None, Supersedes::All).versions;
 
         assert!(is_unchanged(Some(&first), &read));
         assert!(!is_unchanged(Some(&beside), &read) && is_unchanged(Some(&beside), &beside.context()));
@@ -63,13 +63,13 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_absent_without_a_value_whatever_was_deleted() {
+    fn absent_holds_for_missing_and_deleted_keys() {
         let is_absent = |now: Option<&VersionSet>| {
-            let created = written(now.unwrap_or(&VersionSet::default()), 9, Some("new"), Supersedes::All);
+            let created = apply_write(now.unwrap_or(&VersionSet::default()), 9, Some("new"), Supersedes::All);
             precondition_holds(Precondition::Absent, WallTime(0), now, false, &created)
         };
-        let first = written(&VersionSet::default(), 1, Some("a"), Supersedes::All).versions;
-        let deleted = written(&first, 2, None, Supersedes::All).versions;
+        let first = apply_write(&VersionSet::default(), 1, Some("a"), Supersedes::All).versions;
+        let deleted = apply_write(&first, 2, None, Supersedes::All).versions;
         assert!(is_absent(None) && is_absent(Some(&deleted)) && !is_absent(Some(&first)));
     }
 }

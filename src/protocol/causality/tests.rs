@@ -48,7 +48,7 @@ fn delete(supersedes: Supersedes) -> Write {
     write(None, supersedes)
 }
 
-fn named(id: &str, text: &str) -> Write {
+fn put_with_id(id: &str, text: &str) -> Write {
     let operation = Operation::new(OperationId::new(id).unwrap(), 1);
     Write { operation: Some(operation), ..put(text, Supersedes::Nothing) }
 }
@@ -68,7 +68,7 @@ fn steps(most: usize) -> impl Strategy<Value = Vec<Step>> {
 fn simulate(operations: bool, steps: &[Step]) -> Vec<VersionSet> {
     let mut world = World::new(3, 4, operations);
     steps.iter().for_each(|step| world.step(*step));
-    world.sets()
+    world.version_sets()
 }
 
 proptest! {
@@ -102,7 +102,7 @@ proptest! {
         let (mut world, mut earlier) = (World::new(3, 4, operations), vec![]);
         for step in steps {
             world.step(step);
-            for set in world.sets() {
+            for set in world.version_sets() {
                 for older in &earlier {
                     prop_assert!(!set.supersedes(older) || set.join(older) == set);
                     prop_assert_eq!(set.is_in_sync(older), set.digest() == older.digest());
@@ -141,7 +141,7 @@ proptest! {
 }
 
 #[test]
-fn a_context_supersedes_exactly_what_it_has_seen() {
+fn context_supersedes_exactly_the_versions_read() {
     let empty = VersionSet::default();
     let seen = empty.create(dot(1, 1), put("seen", Supersedes::Nothing)).unwrap();
     let context = seen.versions.context();
@@ -156,7 +156,7 @@ fn a_context_supersedes_exactly_what_it_has_seen() {
 /// Plain version vectors lose writes here. If all writers use one coordinator, its own counter claims every write but
 /// the last.
 #[test]
-fn of_100_interleaved_writers_none_is_lost() {
+fn no_interleaved_write_is_lost() {
     let base = VersionSet::default().create(dot(1, 1), put("base", Supersedes::All)).unwrap().versions;
     let context = base.context();
 
@@ -171,7 +171,7 @@ fn of_100_interleaved_writers_none_is_lost() {
 }
 
 #[test]
-fn of_100_writers_only_the_concurrent_ones_are_siblings() {
+fn only_concurrent_writes_become_siblings() {
     let mut set = VersionSet::default();
     let mut contexts = vec![Context::default(); 10];
     for n in 0..100_usize {
@@ -188,7 +188,7 @@ fn of_100_writers_only_the_concurrent_ones_are_siblings() {
 }
 
 #[test]
-fn a_put_then_a_delete_leaves_nothing_to_get() {
+fn delete_leaves_only_a_tombstone() {
     let set = VersionSet::default().create(dot(1, 1), put("1", Supersedes::All)).unwrap().versions;
 
     let deleted = set.create(dot(1, 2), delete(Supersedes::All)).unwrap();
@@ -200,7 +200,7 @@ fn a_put_then_a_delete_leaves_nothing_to_get() {
 
 /// A delete that two of three replicas acknowledged once came back from the third replica.
 #[test]
-fn a_replica_that_missed_a_delete_does_not_bring_the_key_back() {
+fn stale_replica_cannot_resurrect_deleted_key() {
     let put = VersionSet::default().create(dot(1, 1), put("1", Supersedes::All)).unwrap();
     let asleep = put.versions.clone();
     let deleted = put.versions.create(dot(1, 2), delete(Supersedes::All)).unwrap().versions;
@@ -211,7 +211,7 @@ fn a_replica_that_missed_a_delete_does_not_bring_the_key_back() {
 }
 
 #[test]
-fn writes_that_arrive_in_any_order_lead_to_the_same_set() {
+fn deltas_converge_in_any_order() {
     let first = VersionSet::default().create(dot(1, 3), put("first", Supersedes::All)).unwrap();
     let second = first.versions.create(dot(1, 7), put("second", Supersedes::Nothing)).unwrap();
     let third = second.versions.create(dot(1, 9), put("third", Supersedes::Nothing)).unwrap();
@@ -227,7 +227,7 @@ fn writes_that_arrive_in_any_order_lead_to_the_same_set() {
 
 /// Once, a write did nothing if its coordinator had not seen the writer's last write.
 #[test]
-fn a_writer_replaces_its_own_last_write_through_any_coordinator() {
+fn writer_replaces_own_write_through_any_coordinator() {
     let other = VersionSet::default().create(dot(1, 1), put("other", Supersedes::Nothing)).unwrap();
     let mine = other.versions.create(dot(1, 2), put("mine", Supersedes::Nothing)).unwrap();
     assert!(mine.delta().context().history().covers(dot(1, 2)) && !mine.delta().context().history().covers(dot(1, 1)));
@@ -241,9 +241,9 @@ fn a_writer_replaces_its_own_last_write_through_any_coordinator() {
 
 /// The first try arrives late, after a write has replaced the version of the retry.
 #[test]
-fn a_write_that_replaces_a_retry_replaces_the_first_try_too() {
-    let late = VersionSet::default().create(dot(1, 1), named("op", "v")).unwrap().versions;
-    let retry = Write { is_retry: true, ..named("op", "v") };
+fn replacing_a_retry_replaces_the_first_attempt() {
+    let late = VersionSet::default().create(dot(1, 1), put_with_id("op", "v")).unwrap().versions;
+    let retry = Write { is_retry: true, ..put_with_id("op", "v") };
     let done = VersionSet::default().create(dot(2, 1), retry).unwrap().versions;
     let deleted = done.create(dot(2, 2), delete(Supersedes::Seen(done.context()))).unwrap().versions;
 
@@ -255,8 +255,8 @@ fn a_write_that_replaces_a_retry_replaces_the_first_try_too() {
 }
 
 #[test]
-fn a_set_stays_sound_if_a_forged_context_calls_its_own_write_replaced() {
-    let mut write = named("op", "value");
+fn forged_context_cannot_break_invariants() {
+    let mut write = put_with_id("op", "value");
     let operation = write.operation.as_ref().unwrap().hash();
     let mut history = CausalHistory::default();
     history.mark_replaced([ReplacedRetry { operation, logical_time: u64::MAX }]);
@@ -266,8 +266,8 @@ fn a_set_stays_sound_if_a_forged_context_calls_its_own_write_replaced() {
 }
 
 #[test]
-fn a_replica_is_told_which_operations_a_write_replaced() {
-    let first = VersionSet::default().create(dot(1, 1), named("op", "v")).unwrap().versions;
+fn merge_reports_replaced_operations() {
+    let first = VersionSet::default().create(dot(1, 1), put_with_id("op", "v")).unwrap().versions;
     let second = first.create(dot(1, 2), put("w", Supersedes::All)).unwrap().versions;
     let hash = first.as_slice()[0].operation().unwrap().hash();
     let expected = Replacement { operation: hash, logical_time: 4, by: dot(1, 2) };
@@ -280,9 +280,9 @@ fn a_replica_is_told_which_operations_a_write_replaced() {
 }
 
 #[test]
-fn without_one_copy_of_a_replaced_operation_no_other_copy_stays() {
-    let first = VersionSet::default().create(dot(1, 1), named("op", "v")).unwrap().versions;
-    let retry = Write { is_retry: true, ..named("op", "v") };
+fn without_replaced_removes_all_duplicates() {
+    let first = VersionSet::default().create(dot(1, 1), put_with_id("op", "v")).unwrap().versions;
+    let retry = Write { is_retry: true, ..put_with_id("op", "v") };
     let second = VersionSet::default().create(dot(2, 1), retry).unwrap().versions;
     let both = first.join(&second);
     let copy = both.version(dot(2, 1)).unwrap();
@@ -293,9 +293,9 @@ fn without_one_copy_of_a_replaced_operation_no_other_copy_stays() {
 }
 
 #[test]
-fn without_a_retried_copy_the_set_still_names_its_operation() {
-    let retried = Write { is_retry: true, ..named("o1", "again") };
-    let set = VersionSet::default().create(dot(1, 1), named("o2", "other")).unwrap().versions;
+fn without_replaced_records_the_retried_operation() {
+    let retried = Write { is_retry: true, ..put_with_id("o1", "again") };
+    let set = VersionSet::default().create(dot(1, 1), put_with_id("o2", "other")).unwrap().versions;
     let set = set.create(dot(1, 2), retried).unwrap().versions;
     let copy = set.as_slice().iter().find(|version| version.dot == dot(1, 2)).unwrap();
     let operation = copy.operation().unwrap().hash();
@@ -305,7 +305,7 @@ fn without_a_retried_copy_the_set_still_names_its_operation() {
 }
 
 #[test]
-fn a_history_keeps_the_operations_that_were_replaced_last() {
+fn history_retains_most_recently_replaced_operations() {
     let some = |from: u64, to: u64| {
         let mut history = CausalHistory::default();
         history.mark_replaced((from..to).map(|n| ReplacedRetry { operation: OperationHash(n), logical_time: n }));
@@ -319,10 +319,10 @@ fn a_history_keeps_the_operations_that_were_replaced_last() {
 }
 
 #[test]
-fn readers_see_one_copy_of_each_operation() {
-    let first = VersionSet::default().create(dot(1, 1), named("op", "v")).unwrap().versions;
-    let second = VersionSet::default().create(dot(2, 1), named("op", "v")).unwrap().versions;
-    let stranger = VersionSet::default().create(dot(3, 1), named("another", "v")).unwrap().versions;
+fn readers_see_one_version_per_operation() {
+    let first = VersionSet::default().create(dot(1, 1), put_with_id("op", "v")).unwrap().versions;
+    let second = VersionSet::default().create(dot(2, 1), put_with_id("op", "v")).unwrap().versions;
+    let stranger = VersionSet::default().create(dot(3, 1), put_with_id("another", "v")).unwrap().versions;
 
     let joined = second.join(&first).join(&stranger);
 
@@ -334,11 +334,11 @@ fn readers_see_one_copy_of_each_operation() {
 
 /// Each of three copies was once replaced on a replica that had another copy.
 #[test]
-fn copies_that_were_replaced_in_different_orders_never_all_disappear() {
-    let first = VersionSet::default().create(dot(1, 1), named("op", "v")).unwrap().versions;
+fn duplicates_never_all_replace_each_other() {
+    let first = VersionSet::default().create(dot(1, 1), put_with_id("op", "v")).unwrap().versions;
     let later = first.create(dot(1, 2), put("w", Supersedes::All)).unwrap().versions;
-    let second = VersionSet::default().create(dot(2, 1), named("op", "v")).unwrap().versions;
-    let upon = Write { supersedes: Supersedes::All, ..named("op", "v") };
+    let second = VersionSet::default().create(dot(2, 1), put_with_id("op", "v")).unwrap().versions;
+    let upon = Write { supersedes: Supersedes::All, ..put_with_id("op", "v") };
     let third = later.create(dot(3, 1), upon).unwrap().versions;
 
     let one = second.join(&first).join(&third);
@@ -350,7 +350,7 @@ fn copies_that_were_replaced_in_different_orders_never_all_disappear() {
 }
 
 #[test]
-fn writes_are_refused_above_100_siblings_and_joins_are_not() {
+fn sibling_limit_applies_to_writes_not_joins() {
     let full = |actor: u64| {
         (1..=MAX_SIBLINGS as u64).fold(VersionSet::default(), |set, n| {
             set.create(dot(actor, n), put("v", Supersedes::Nothing)).unwrap().versions
@@ -371,7 +371,7 @@ fn writes_are_refused_above_100_siblings_and_joins_are_not() {
 }
 
 #[test]
-fn writes_are_refused_above_the_bytes_of_a_set_and_joins_are_not() {
+fn size_limit_applies_to_writes_not_joins() {
     let large = || write(Some(Value::new(vec![0; MAX_VALUE_BYTES]).unwrap()), Supersedes::Nothing);
     let one = VersionSet::default().create(dot(1, 1), large()).unwrap().versions;
     let other = VersionSet::default().create(dot(2, 1), large()).unwrap().versions;
@@ -384,7 +384,7 @@ fn writes_are_refused_above_the_bytes_of_a_set_and_joins_are_not() {
 }
 
 #[test]
-fn writes_are_refused_above_the_entries_of_a_clock_and_joins_are_not() {
+fn clock_limit_applies_to_writes_not_joins() {
     let actors = |from: u64| (from..from + MAX_CLOCK_ENTRIES as u64).map(|actor| dot(actor, 1));
     let one = VersionSet::new(actors(1).collect(), vec![]).unwrap();
     let other = VersionSet::new(actors(1 << 32).collect(), vec![]).unwrap();
@@ -402,7 +402,7 @@ fn writes_are_refused_above_the_entries_of_a_clock_and_joins_are_not() {
 }
 
 #[test]
-fn a_context_cannot_exchange_ranges_of_a_full_history_for_new_ones() {
+fn context_cannot_add_ranges_to_full_history() {
     let alternating = |actor, phase: u64| (0..5_000_u64).map(move |i| DotRange::single(dot(actor, 2 * i + phase)));
     let set = VersionSet::new(alternating(1, 1).collect(), vec![]).unwrap();
     let context = Context::from_history(alternating(1, 2).chain(alternating(2, 1).take(4_990)).collect());
@@ -411,7 +411,7 @@ fn a_context_cannot_exchange_ranges_of_a_full_history_for_new_ones() {
 }
 
 #[test]
-fn deletes_with_an_outdated_context_succeed_and_do_not_pile_up() {
+fn stale_deletes_succeed_without_accumulating_tombstones() {
     let mut set = VersionSet::default();
     for n in 1..=MAX_SIBLINGS as u64 {
         set = set.create(dot(1, n), put("v", Supersedes::Nothing)).unwrap().versions;
@@ -423,7 +423,7 @@ fn deletes_with_an_outdated_context_succeed_and_do_not_pile_up() {
 }
 
 #[test]
-fn a_conditional_delete_notices_any_number_of_tombstones() {
+fn conditional_delete_detects_any_number_of_tombstones() {
     let mut set = VersionSet::default();
     for n in 1..=2 * MAX_SIBLINGS as u64 {
         let created = set.create(dot(1, n), delete(Supersedes::Seen(Context::default()))).unwrap();
@@ -433,7 +433,7 @@ fn a_conditional_delete_notices_any_number_of_tombstones() {
 }
 
 #[test]
-fn a_context_fits_in_a_response_and_covers_the_versions() {
+fn truncated_context_still_covers_the_versions() {
     let history: CausalHistory = (0..30_000).map(|actor| dot(actor, 1)).collect();
     let last = dot(u64::MAX, 1);
     let set = VersionSet::new(history, vec![]).unwrap().create(last, put("v", Supersedes::All)).unwrap().versions;
@@ -446,14 +446,14 @@ fn a_context_fits_in_a_response_and_covers_the_versions() {
 
 /// Fingerprints are not cryptographic, so a client can make those of two keys collide.
 #[test]
-fn a_context_cannot_be_moved_to_another_key_by_its_fingerprint() {
+fn fingerprint_collision_does_not_bypass_mac() {
     let mut token = Context::from_history(vector(&[(1, 1)])).encode(context_key(), &key("a")).to_vec();
     token[..9].copy_from_slice(&Context::default().encode(context_key(), &key("b"))[..9]);
     assert_eq!(Context::decode(&token, context_key(), &key("b")), Err(ContextError::Corrupt { bytes: 61 }));
 }
 
 #[test]
-fn a_set_that_breaks_its_own_invariants_is_refused() {
+fn new_rejects_invariant_violations() {
     let version =
         |at: Dot| VersionSet::default().create(at, put("v", Supersedes::All)).unwrap().versions.as_slice()[0].clone();
     let covered = || vector(&[(1, 2)]);
@@ -467,20 +467,20 @@ fn a_set_that_breaks_its_own_invariants_is_refused() {
 
 #[test]
 #[should_panic(expected = "used a second time")]
-fn a_dot_is_used_once() {
+fn reusing_a_dot_panics() {
     let set = VersionSet::default().create(dot(1, 1), put("1", Supersedes::All)).unwrap().versions;
     let _ = set.create(dot(1, 1), put("2", Supersedes::All));
 }
 
 #[test]
-fn a_context_is_refused_for_another_key_or_cluster() {
+fn rejects_context_of_other_key_or_cluster() {
     let token = Context::from_history(vector(&[(1, 1)])).encode(context_key(), &key("a"));
     assert_eq!(Context::decode(&token, context_key(), &key("b")), Err(ContextError::WrongKey));
     assert_eq!(Context::decode(&token, ContextKey::new(8), &key("a")), Err(ContextError::WrongCluster));
 }
 
 #[test]
-fn a_context_that_was_cut_or_lengthened_is_refused() {
+fn rejects_truncated_or_extended_context() {
     let context = Context::from_history(vector(&[(1, 1), (2, 9)]));
     let token = context.encode(context_key(), &key("k"));
     for length in 0..token.len() {
@@ -492,7 +492,7 @@ fn a_context_that_was_cut_or_lengthened_is_refused() {
 }
 
 #[test]
-fn a_context_of_another_format_is_refused_with_that_format() {
+fn rejects_unknown_context_format() {
     let mut token = Context::default().encode(context_key(), &key("k")).to_vec();
     token[0] = 2;
     assert_eq!(Context::decode(&token, context_key(), &key("k")), Err(ContextError::Format { format: 2 }));
@@ -500,7 +500,7 @@ fn a_context_of_another_format_is_refused_with_that_format() {
 
 /// The decoder must not trust a count before the bytes are there.
 #[test]
-fn a_context_with_a_wrong_count_allocates_nothing() {
+fn oversized_count_allocates_nothing() {
     let mut token = Context::default().encode(context_key(), &key("k")).to_vec();
     token[17..21].copy_from_slice(&u32::MAX.to_le_bytes());
     assert_eq!(Context::decode_unverified(&token), Err(ContextError::Corrupt { bytes: 37 }));
@@ -508,7 +508,7 @@ fn a_context_with_a_wrong_count_allocates_nothing() {
 
 /// Clients may keep tokens for any time, so these bytes must stay readable.
 #[test]
-fn the_bytes_of_a_context_never_change() {
+fn context_encoding_is_stable() {
     let mut history = vector(&[(1, 2), (0xfedc_ba98_7654_3210, 300)]);
     history.insert(DotRange::single(dot(5, 6)));
     history.mark_replaced([ReplacedRetry { operation: OperationHash(8), logical_time: 9 }]);

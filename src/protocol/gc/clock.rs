@@ -31,16 +31,16 @@ pub(super) struct GcClock {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Sample {
     /// What the clock showed when the monotonic clock showed 0, in milliseconds since 1970.
-    zero_ms: i64,
+    offset_ms: i64,
 }
 
 impl Sample {
     fn new(now: Instant, time: WallTime) -> Sample {
-        Sample { zero_ms: time.0.checked_signed_diff(now.0 / 1_000).unwrap_or(i64::MAX) }
+        Sample { offset_ms: time.0.checked_signed_diff(now.0 / 1_000).unwrap_or(i64::MAX) }
     }
 
     fn time(self, now: Instant) -> WallTime {
-        WallTime(now.0 / 1_000).offset_by(self.zero_ms)
+        WallTime(now.0 / 1_000).offset_by(self.offset_ms)
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn is_unknown_for_a_grace_period_without_a_saved_time() {
+    fn starts_unknown_without_saved_time() {
         let mut clock = GcClock::new(GRACE, None);
         clock.observe(Instant(0), WallTime(9_000_000));
         assert_eq!(clock.time(Instant(0)), None);

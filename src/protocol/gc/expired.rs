@@ -15,7 +15,7 @@ use std::time::Duration;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, WallTime};
 
-use super::GarbageCollection;
+use super::GarbageCollector;
 use super::clock::millis;
 use crate::gc_queue::{Deletion, GcQueue};
 use crate::io::Change;
@@ -27,7 +27,7 @@ use crate::state::key_queues::State;
 /// Takes the place of the grace period for expired values while the disk is full.
 const GRACE_WHEN_FULL: Duration = Duration::from_secs(10);
 
-impl GarbageCollection {
+impl GarbageCollector {
     /// Returns the latest expiry of the values that this core may drop by itself.
     pub(super) fn value_horizon(&self, state: &ShardState) -> Option<WallTime> {
         if state.budget.is_out_of_space && state.view.clock.is_reliable {
@@ -35,7 +35,7 @@ impl GarbageCollection {
             return Some(time.offset_by(-millis(self.grace.min(GRACE_WHEN_FULL))));
         }
         // Rounds can fail although all members are up, for example if the log of one has failed.
-        let time_for_rounds = if self.is_settled(state) { self.grace } else { Duration::ZERO };
+        let time_for_rounds = if self.is_cluster_stable(state) { self.grace } else { Duration::ZERO };
         Some(self.horizon(state)?.offset_by(-millis(time_for_rounds)))
     }
 
@@ -72,12 +72,12 @@ impl GarbageCollection {
             state.budget.charge_collected_key(state.now.instant);
             newest = Some(stripped);
         }
-        self.on_values_handled(state, key);
+        self.on_drop_finished(state, key);
         newest
     }
 
-    /// Counts a key of [`GarbageCollection::start_dropping`] as done, whether or not its values were dropped.
-    pub(crate) fn on_values_handled(&mut self, state: &mut ShardState, key: &Key) {
+    /// Counts a key of [`GarbageCollector::start_dropping`] as done, whether or not its values were dropped.
+    pub(crate) fn on_drop_finished(&mut self, state: &mut ShardState, key: &Key) {
         let partition = state.ring.partition(key);
         let Some(pending) = self.dropping.get_mut(&partition) else { return };
         *pending -= 1;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
-use super::GarbageCollection;
+use super::GarbageCollector;
 use crate::limits::{DRAIN_RETRY_DELAY_MAX, ROUND_KEYS_MAX, ROUND_KEYS_STEP, ROUND_TIMEOUT};
 use crate::peer::{Collect, CollectStep, PeerRequest, PeerResponse, PeerResult, Refused};
 use crate::state::ShardState;
@@ -40,7 +40,7 @@ enum Stage {
     ForgetHere,
 }
 
-impl GarbageCollection {
+impl GarbageCollector {
     /// Asks members again that had not drained, and ends rounds that take too long.
     pub(super) fn advance_rounds(&mut self, state: &mut ShardState) {
         let led: Vec<Partition> = self.rounds.keys().copied().collect();
@@ -58,7 +58,7 @@ impl GarbageCollection {
     /// Announces a round to all members, and its keys with their digests to the owners.
     pub(super) fn start_round(&mut self, state: &mut ShardState, partition: Partition, keys: Vec<(Key, u64)>) {
         state.stats.rounds += 1;
-        let highest_known = self.backlogs.get(&partition).map_or(0, |backlog| backlog.highest_known);
+        let highest_known = self.backlogs.get(&partition).map_or(0, |backlog| backlog.highest_round);
         let known = self.latest_round(state, partition);
         // A leader that has restarted must not use a number twice, even if all members have forgotten the number.
         let seconds = u32::try_from(state.now.wall.0 / 1_000).unwrap_or_default();
@@ -157,7 +157,7 @@ impl GarbageCollection {
             response => {
                 if let Ok(PeerResponse::Refused(Refused::Round(known))) = response {
                     let backlog = self.backlogs.entry(partition).or_default();
-                    backlog.highest_known = backlog.highest_known.max(known);
+                    backlog.highest_round = backlog.highest_round.max(known);
                 }
                 return self.fail_round(state, partition);
             }
@@ -185,7 +185,7 @@ impl GarbageCollection {
     /// Ends a complete round. Keys without agreement stay in the queue for a later sweep.
     fn close_round(&mut self, state: &mut ShardState, partition: Partition) {
         let Some(round) = self.rounds.remove(&partition) else { return };
-        self.round_keys = (self.round_keys + ROUND_KEYS_STEP).min(ROUND_KEYS_MAX);
+        self.round_size = (self.round_size + ROUND_KEYS_STEP).min(ROUND_KEYS_MAX);
         self.backlogs.entry(partition).or_default().has_failed |= round.agreed.contains(&false);
         self.on_page_done(state, partition);
     }
@@ -195,7 +195,7 @@ impl GarbageCollection {
         let Some(round) = self.rounds.remove(&partition) else { return };
         state.stats.rounds_ended += 1;
         if round.stage == Stage::Agree || round.stage == Stage::Forget {
-            self.round_keys = (self.round_keys / 2).max(ROUND_KEYS_STEP);
+            self.round_size = (self.round_size / 2).max(ROUND_KEYS_STEP);
         }
         let backlog = self.backlogs.entry(partition).or_default();
         backlog.has_failed = true;

@@ -68,7 +68,7 @@ const HOUSEKEEPING_PERIOD: Duration = Duration::from_secs(1);
 /// What a core knows of rounds: those that it leads, and what it has promised in the rounds of other leaders.
 /// [`core::fences`](super::state::fences) holds what other parts of the core must know of them.
 #[derive(Debug, Default)]
-pub(super) struct GarbageCollection {
+pub(super) struct GarbageCollector {
     /// Tombstones stay for at least this long.
     grace: Duration,
     clock: GcClock,
@@ -95,7 +95,7 @@ pub(super) struct GarbageCollection {
     dropping: BTreeMap<Partition, usize>,
     /// Maximum number of keys in the next round. It shrinks when rounds fail, since an owner with a slow disk or large
     /// values may need more time for a large round than a request has.
-    round_keys: usize,
+    round_size: usize,
     /// Steps that this core has to take in rounds that it leads.
     pub(super) own_steps: VecDeque<Collect>,
     next_housekeeping: Instant,
@@ -103,23 +103,23 @@ pub(super) struct GarbageCollection {
     next_clock_flush: Option<Instant>,
 }
 
-impl GarbageCollection {
+impl GarbageCollector {
     /// No round is known yet. Tombstones stay for at least `grace`. `saved_clock` is the last time of
     /// [`Effect::SaveClock`] that the store has.
-    pub(super) fn new(now: Instant, grace: Duration, saved_clock: Option<WallTime>) -> GarbageCollection {
-        GarbageCollection {
+    pub(super) fn new(now: Instant, grace: Duration, saved_clock: Option<WallTime>) -> GarbageCollector {
+        GarbageCollector {
             grace,
             clock: GcClock::new(grace, saved_clock),
-            round_keys: ROUND_KEYS_MAX,
+            round_size: ROUND_KEYS_MAX,
             started_at: now,
             next_clock_flush: saved_clock.and(Some(now + CLOCK_FLUSH_PERIOD_MIN.max(grace / 16))),
-            ..GarbageCollection::default()
+            ..GarbageCollector::default()
         }
     }
 
     /// Advances the rounds that this core leads, and starts the work that has become due.
     pub(super) fn on_tick(&mut self, state: &mut ShardState) {
-        self.note_new_entries(state);
+        self.record_new_entries(state);
         if state.view.epoch > 0 && state.view.clock.is_reliable {
             self.clock.observe(state.now.instant, state.cluster_time());
         }
@@ -174,7 +174,7 @@ impl GarbageCollection {
     }
 
     /// Whether all members respond, all owners have their data, and no layout change is in flight.
-    fn is_settled(&self, state: &ShardState) -> bool {
+    fn is_cluster_stable(&self, state: &ShardState) -> bool {
         let view = &state.view;
         let responds = |node| node == view.me || state.is_reachable(node);
         let is_placed = |node| view.member(node).is_some_and(|member| !member.is_removed);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key};
 
-use super::GarbageCollection;
+use super::GarbageCollector;
 use super::clock::millis;
 use crate::causality::{Version, VersionSet};
 use crate::ids::AppendId;
@@ -75,7 +75,7 @@ impl KnownRound {
     }
 }
 
-impl GarbageCollection {
+impl GarbageCollector {
     /// Takes a step of a round. `reply_to` is `None` if this core leads the round. `in_flight` lists everything that
     /// holds sets of the partition, if the step is to drain.
     pub(crate) fn take_part(

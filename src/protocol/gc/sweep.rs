@@ -12,7 +12,7 @@ use std::time::Duration;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, WallTime};
 
-use super::GarbageCollection;
+use super::GarbageCollector;
 use super::clock::millis;
 use crate::background_work::BackgroundWork;
 use crate::gc_queue::{GcQueue, QueuePage, QueuePosition, QueueRange};
@@ -24,7 +24,7 @@ use crate::state::ShardState;
 use crate::throttle::LOOKUP_COST;
 
 /// The budget does not shrink a page below this many keys, because a round has a high fixed cost.
-const PAGE_KEYS_MIN: usize = 64;
+const MIN_PAGE_KEYS: usize = 64;
 
 /// What a core knows of the queues of one partition.
 #[derive(Debug)]
@@ -43,9 +43,9 @@ pub(super) struct Backlog {
     /// No round starts before this time.
     backoff_until: Instant,
     /// The pause after the next failure.
-    pause: Duration,
+    backoff: Duration,
     /// The highest round number that a member has refused with.
-    pub(super) highest_known: u32,
+    pub(super) highest_round: u32,
     /// When to look for tombstones that are dated in the future, and whether the last probe found any.
     probe_at: Instant,
     has_future_tombstones: bool,
@@ -81,8 +81,8 @@ impl Default for Backlog {
             page_keys: 0,
             has_failed: false,
             backoff_until: Instant::default(),
-            pause: ROUND_PAUSE_MIN,
-            highest_known: 0,
+            backoff: ROUND_PAUSE_MIN,
+            highest_round: 0,
             probe_at: Instant::default(),
             has_future_tombstones: false,
         }
@@ -91,7 +91,7 @@ impl Default for Backlog {
 
 impl Backlog {
     /// Notes that a queue may have an entry with this time.
-    fn note(&mut self, queue: GcQueue, at: WallTime) {
+    fn record_entry(&mut self, queue: GcQueue, at: WallTime) {
         let oldest = &mut self.oldest[queue as usize];
         *oldest = Some(oldest.map_or(at, |oldest| oldest.min(at)));
     }
@@ -135,7 +135,7 @@ impl Backlog {
     /// Gives up the sweeps. What they have not read is left to later ones.
     pub(super) fn cancel_sweeps(&mut self) {
         while let Some(sweep) = self.sweeps.pop() {
-            self.note(sweep.queue, sweep.from.time);
+            self.record_entry(sweep.queue, sweep.from.time);
         }
     }
 
@@ -143,7 +143,7 @@ impl Backlog {
     fn advance(&mut self, page: &QueuePage) {
         let Some(mut sweep) = self.sweeps.pop() else { return };
         if let Some((first, _)) = page.entries.first() {
-            self.note(sweep.queue, first.time);
+            self.record_entry(sweep.queue, first.time);
             if sweep.action == Action::Probe {
                 self.has_future_tombstones = true;
                 return;
@@ -154,7 +154,7 @@ impl Backlog {
                 sweep.from = next.clone();
                 self.sweeps.push(sweep);
             }
-            Some(next) => self.note(sweep.queue, next.time),
+            Some(next) => self.record_entry(sweep.queue, next.time),
             None => {}
         }
     }
@@ -164,19 +164,19 @@ impl Backlog {
     fn finish(&mut self, now: Instant, grace: Duration) {
         self.is_sweeping = false;
         if std::mem::take(&mut self.has_failed) {
-            self.backoff_until = now + self.pause;
-            self.pause = (2 * self.pause).min(grace / 2).clamp(ROUND_PAUSE_MIN, ROUND_PAUSE_MAX);
+            self.backoff_until = now + self.backoff;
+            self.backoff = (2 * self.backoff).min(grace / 2).clamp(ROUND_PAUSE_MIN, ROUND_PAUSE_MAX);
         } else {
-            self.pause = ROUND_PAUSE_MIN;
+            self.backoff = ROUND_PAUSE_MIN;
         }
     }
 }
 
-impl GarbageCollection {
+impl GarbageCollector {
     /// Lowers the bounds of the queues to the entries that have become durable.
-    pub(super) fn note_new_entries(&mut self, state: &mut ShardState) {
+    pub(super) fn record_new_entries(&mut self, state: &mut ShardState) {
         while let Some((partition, deletion)) = state.keys.next_durable_deletion() {
-            self.backlogs.entry(partition).or_default().note(deletion.queue, deletion.time);
+            self.backlogs.entry(partition).or_default().record_entry(deletion.queue, deletion.time);
         }
     }
 
@@ -202,7 +202,7 @@ impl GarbageCollection {
                 self.next_visit = now;
             }
         }
-        let is_settled = self.is_settled(state);
+        let is_settled = self.is_cluster_stable(state);
         while self.next_visit <= now
             && let Some(partition) = self.unvisited.pop()
         {
@@ -254,10 +254,10 @@ impl GarbageCollection {
             let backlog = self.backlogs.entry(partition).or_default();
             let Some(sweep) = backlog.sweeps.last_mut() else { continue };
             let (horizon, max) = match sweep.action {
-                Action::Collect | Action::Probe => (horizon, self.round_keys),
+                Action::Collect | Action::Probe => (horizon, self.round_size),
                 Action::DropValues => (value_horizon, DROPPED_VALUES_AT_ONCE),
             };
-            let max = max.min(quota.max(PAGE_KEYS_MIN));
+            let max = max.min(quota.max(MIN_PAGE_KEYS));
             // Without a known clock, nothing is due.
             let until = *sweep.until.get_or_insert(horizon.unwrap_or_default());
             let range = QueueRange { partition, queue: sweep.queue, from: sweep.from.clone(), until, max };
@@ -276,7 +276,7 @@ impl GarbageCollection {
         page: Result<QueuePage, Unreadable>,
     ) {
         state.budget.charge(state.now.instant, BackgroundWork::Gc, LOOKUP_COST);
-        let is_settled = self.is_settled(state);
+        let is_settled = self.is_cluster_stable(state);
         let backlog = self.backlogs.entry(partition).or_default();
         let action = backlog.sweeps.last().map(|sweep| sweep.action);
         let action = action.filter(|action| action.is_possible(state, partition, is_settled));

@@ -328,7 +328,7 @@ mod tests {
     use super::*;
     use crate::causality::{Supersedes, Write};
 
-    fn set(counter: u64, value: Option<&'static str>) -> VersionSet {
+    fn versions(counter: u64, value: Option<&'static str>) -> VersionSet {
         let value = value.map(|value| Value::new(value).unwrap());
         let write = Write {
             value,
@@ -346,11 +346,11 @@ mod tests {
     }
 
     #[test]
-    fn deltas_give_the_same_tree_in_any_order_and_lead_back_to_an_empty_one() {
+    fn deltas_commute_and_are_reversible() {
         let ring = Ring::new(16);
         let steps: Vec<(Key, LeafDelta)> = (1..50)
             .flat_map(|n| {
-                let (first, second) = (set(n, Some("v")), set(n + 100, None));
+                let (first, second) = (versions(n, Some("v")), versions(n + 100, None));
                 [
                     (key(n), LeafDelta::between(&key(n), None, Some(&first))),
                     (key(n), LeafDelta::between(&key(n), Some(&first), Some(&second))),
@@ -377,21 +377,24 @@ mod tests {
 
         let mut emptied = merkle;
         for n in 1..50 {
-            let gone = LeafDelta::between(&key(n), Some(&set(n + 100, None)), None);
+            let gone = LeafDelta::between(&key(n), Some(&versions(n + 100, None)), None);
             emptied.apply_to_leaf(ring.partition(&key(n)), LeafIndex::of(ring, &key(n)), gone);
         }
         assert!((0..16).all(|n| emptied.summary(Partition(n)) == PartitionSummary::default()));
     }
 
     #[test]
-    fn leaves_and_digests_never_change() {
+    fn leaves_and_digests_are_stable() {
         let ring = Ring::new(1_024);
         let leaves: Vec<u8> = (0..4).map(|n| LeafIndex::of(ring, &key(n)).0).collect();
-        assert_eq!((leaves, key_digest(&key(1), &set(1, Some("v")))), (vec![28, 1, 41, 48], 0xd3ee_7021_fb42_36c3));
+        assert_eq!(
+            (leaves, key_digest(&key(1), &versions(1, Some("v")))),
+            (vec![28, 1, 41, 48], 0xd3ee_7021_fb42_36c3)
+        );
     }
 
     #[test]
-    fn a_leaf_set_contains_exactly_the_leaves_that_were_inserted() {
+    fn leaf_set_contains_inserted_leaves() {
         let some: LeafSet = [3, 40, 63].map(LeafIndex).into_iter().collect();
         let leaves =
             |set: LeafSet| (0..LEAVES_PER_TREE as u8).filter(|leaf| set.contains(LeafIndex(*leaf))).collect::<Vec<_>>();

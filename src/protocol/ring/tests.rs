@@ -14,7 +14,7 @@ fn key(n: u32) -> Key {
 }
 
 #[test]
-fn partitions_are_nearly_equal() {
+fn keys_spread_evenly_over_partitions() {
     let ring = Ring::new(16);
     let mut counts = [0; 16];
     (0..16_000).for_each(|n| counts[usize::from(ring.partition(&key(n)).0)] += 1);
@@ -22,18 +22,18 @@ fn partitions_are_nearly_equal() {
 }
 
 #[test]
-fn a_ring_of_one_partition_holds_every_key() {
+fn single_partition_ring_holds_every_key() {
     assert_eq!(Ring::new(1).partition(&key(7)), Partition(0));
 }
 
 #[test]
-fn the_place_of_a_key_never_changes() {
+fn key_placement_is_stable() {
     assert_eq!(Key::new("cart:17").unwrap().ring_hash(), 0x7920_2bf2_4fa6_9069);
     assert_eq!(ShardMap { count: 7, salt: 42 }.core_of(Partition(900)), CoreId(3));
 }
 
 #[test]
-fn a_tag_places_a_key_and_nothing_else() {
+fn hash_tag_determines_only_the_partition() {
     let place = |key: &str| Key::new(key).unwrap().ring_hash();
     let ring = Ring::new(MAX_PARTITIONS);
     let of = |key: &str| ring.partition(&Key::new(key).unwrap());
@@ -55,24 +55,24 @@ fn salts_spread_a_partition_over_different_cores() {
     assert_eq!(cores.len(), 8);
 }
 
-const WANTED: ReplicationConfig = ReplicationConfig { n: 3, r: 2, w: 2 };
+const REPLICATION: ReplicationConfig = ReplicationConfig { n: 3, r: 2, w: 2 };
 
-fn wanted(n: u8) -> ReplicationConfig {
+fn replication(n: u8) -> ReplicationConfig {
     ReplicationConfig { n, r: 1, w: 1 }
 }
 
-fn row(node: u64, zone: &str, weight: u32) -> LayoutNode {
+fn layout_node(node: u64, zone: &str, weight: u32) -> LayoutNode {
     // Ids are hashes, so their order differs from the order in which nodes join.
     LayoutNode { id: NodeId(seahash::hash(&node.to_le_bytes())), data_dir_id: node.into(), zone: zone.into(), weight }
 }
 
 /// Nodes of weight 1, distributed over this number of zones in turn.
-fn rows(nodes: std::ops::Range<u64>, zones: u64) -> Vec<LayoutNode> {
-    nodes.map(|node| row(node, &format!("zone-{}", node % zones), 1)).collect()
+fn uniform_nodes(nodes: std::ops::Range<u64>, zones: u64) -> Vec<LayoutNode> {
+    nodes.map(|node| layout_node(node, &format!("zone-{}", node % zones), 1)).collect()
 }
 
-fn founded(partitions: u16) -> Layout {
-    Layout::bootstrap(partitions, WANTED, row(0, "zone-0", 1))
+fn bootstrapped(partitions: u16) -> Layout {
+    Layout::bootstrap(partitions, REPLICATION, layout_node(0, "zone-0", 1))
 }
 
 /// The copies that nodes gained, and the least that they had to gain for their load. A node with another zone or weight
@@ -131,7 +131,7 @@ fn is_valid(layout: &Layout) -> bool {
             (weight(&rows), if names.len() <= copies { partitions } else { 0.0 }, most)
         })
         .collect();
-    let parts = levelled(partitions * copies as f64, &zones);
+    let parts = proportional_shares(partitions * copies as f64, &zones);
     let loads = layout.partition_counts();
     let near = |row: &LayoutNode, share: f64| {
         let at = layout.nodes().iter().position(|other| other == row).unwrap();
@@ -141,12 +141,12 @@ fn is_valid(layout: &Layout) -> bool {
         && names.iter().zip(parts).all(|(zone, part)| {
             let rows = members(zone);
             let claims: Vec<_> = rows.iter().map(|row| (f64::from(row.weight), 0.0, partitions)).collect();
-            rows.iter().zip(levelled(part, &claims)).all(|(row, share)| near(row, share))
+            rows.iter().zip(proportional_shares(part, &claims)).all(|(row, share)| near(row, share))
         })
 }
 
 /// Weights times a level, clamped to their bounds. Bisection finds the level.
-fn levelled(total: f64, claims: &[(f64, f64, f64)]) -> Vec<f64> {
+fn proportional_shares(total: f64, claims: &[(f64, f64, f64)]) -> Vec<f64> {
     let at = |level: f64| claims.iter().map(move |(weight, least, most)| (level * weight).clamp(*least, *most));
     let (mut low, mut high) = (0.0, total + 1.0);
     for _ in 0..200 {
@@ -156,22 +156,22 @@ fn levelled(total: f64, claims: &[(f64, f64, f64)]) -> Vec<f64> {
     at(high).collect()
 }
 
-fn small_rows() -> impl Strategy<Value = Vec<LayoutNode>> {
+fn few_nodes() -> impl Strategy<Value = Vec<LayoutNode>> {
     let node = (0..3_u8, prop_oneof![3 => Just(1_u32), 1 => 1..6_u32]);
     (prop::collection::btree_map(0..6_u64, node, 1..=5), any::<bool>()).prop_map(|(nodes, has_zones)| {
         let zone = |zone: u8| if has_zones { format!("zone-{zone}") } else { String::new() };
-        nodes.into_iter().map(|(node, (in_zone, weight))| row(node, &zone(in_zone), weight)).collect()
+        nodes.into_iter().map(|(node, (in_zone, weight))| layout_node(node, &zone(in_zone), weight)).collect()
     })
 }
 
 /// Rows of any number of nodes, zones and weights.
-fn any_rows(nodes_max: u64) -> impl Strategy<Value = Vec<LayoutNode>> {
+fn any_nodes(nodes_max: u64) -> impl Strategy<Value = Vec<LayoutNode>> {
     let picks = prop::collection::vec((any::<bool>(), 0..1_000_u64, 1..8_u32), nodes_max as usize);
     (picks, 1..=nodes_max, prop_oneof![Just(1_u64), 2..6_u64, Just(1_000)], any::<bool>()).prop_map(
         |(picks, nodes, zones, is_weighted)| {
             let picked = picks.into_iter().enumerate().filter(|(at, (is_in, ..))| *at == 0 || *is_in);
             let row = |(at, (_, zone, weight)): (usize, (bool, u64, u32))| {
-                row(at as u64, &format!("zone-{}", zone % zones), if is_weighted { weight } else { 1 })
+                layout_node(at as u64, &format!("zone-{}", zone % zones), if is_weighted { weight } else { 1 })
             };
             picked.take(nodes as usize).map(row).collect()
         },
@@ -183,12 +183,12 @@ proptest! {
 
     #[test]
     fn no_valid_placement_moves_fewer_copies_than_the_next_layout(
-        first in small_rows(), second in small_rows(), n in 1..=3_u8, partitions in 0..=2_u32,
+        first in few_nodes(), second in few_nodes(), n in 1..=3_u8, partitions in 0..=2_u32,
     ) {
         let partitions = 1 << partitions;
-        let before = Layout::bootstrap(partitions, wanted(n), row(0, "", 1)).next(first, wanted(n));
-        let after = before.next(second.clone(), wanted(n));
-        let valid = all_valid(&before, &second, wanted(n));
+        let before = Layout::bootstrap(partitions, replication(n), layout_node(0, "", 1)).next(first, replication(n));
+        let after = before.next(second.clone(), replication(n));
+        let valid = all_valid(&before, &second, replication(n));
         prop_assert!(!valid.is_empty(), "there is always one");
         prop_assert!(is_valid(&after));
         let fewest = valid.iter().map(|layout| moves(&before, layout).0).min().unwrap();
@@ -197,39 +197,39 @@ proptest! {
 
     #[test]
     fn the_check_agrees_with_a_second_implementation_of_the_rules(
-        rows in small_rows(), n in 1..=3_u8, owners in prop::collection::vec(0..5_u16, 12),
+        rows in few_nodes(), n in 1..=3_u8, owners in prop::collection::vec(0..5_u16, 12),
     ) {
-        let next = founded(4).next(rows.clone(), wanted(n));
+        let next = bootstrapped(4).next(rows.clone(), replication(n));
         let mut guess: Vec<u16> = next.all_replica_indices().to_vec();
         guess.iter_mut().zip(owners).for_each(|(owner, other)| {
             if other == 0 {
                 *owner = (*owner + 1) % rows.len() as u16;
             }
         });
-        let guess = Layout::new(2, wanted(n), next.nodes().to_vec(), guess);
+        let guess = Layout::new(2, replication(n), next.nodes().to_vec(), guess);
         if guess.validate_structure().is_ok() {
-            prop_assert_eq!(guess.validate(Some(&founded(4))).is_ok(), is_valid(&guess));
+            prop_assert_eq!(guess.validate(Some(&bootstrapped(4))).is_ok(), is_valid(&guess));
         }
     }
 
     /// `next` checks every layout that it returns, so this also tests the rules.
     #[test]
     fn any_clusters_can_follow_each_other(
-        kinds in prop::collection::vec((any_rows(60), 1..=5_u8), 1..5), partitions in 3..=8_u32,
+        kinds in prop::collection::vec((any_nodes(60), 1..=5_u8), 1..5), partitions in 3..=8_u32,
     ) {
-        let mut layout = founded(1 << partitions);
+        let mut layout = bootstrapped(1 << partitions);
         for (rows, n) in kinds {
-            let next = layout.next(rows.clone(), wanted(n));
+            let next = layout.next(rows.clone(), replication(n));
             let mut backwards = rows;
             backwards.reverse();
-            prop_assert_eq!(&next, &layout.next(backwards, wanted(n)), "whatever the order of the rows");
-            prop_assert!(first_owners_are_balanced(&next));
+            prop_assert_eq!(&next, &layout.next(backwards, replication(n)), "whatever the order of the rows");
+            prop_assert!(primaries_are_balanced(&next));
             layout = next;
         }
     }
 }
 
-fn first_owners_are_balanced(layout: &Layout) -> bool {
+fn primaries_are_balanced(layout: &Layout) -> bool {
     let mut firsts = vec![0; layout.nodes().len()];
     layout.all_replica_indices().iter().step_by(layout.replica_count()).for_each(|row| firsts[usize::from(*row)] += 1);
     let copies = layout.replica_count() as u32;
@@ -242,8 +242,8 @@ fn first_owners_are_balanced(layout: &Layout) -> bool {
 #[test]
 fn nothing_moves_when_nothing_changes() {
     for (nodes, zones) in [(1, 1), (3, 1), (7, 3), (50, 5), (64, 64)] {
-        let layout = founded(1_024).next(rows(0..nodes, zones), WANTED);
-        let same = layout.next(rows(0..nodes, zones), WANTED);
+        let layout = bootstrapped(1_024).next(uniform_nodes(0..nodes, zones), REPLICATION);
+        let same = layout.next(uniform_nodes(0..nodes, zones), REPLICATION);
         assert_eq!((same.all_replica_indices(), same.id().number), (layout.all_replica_indices(), 3), "{nodes} nodes");
     }
 }
@@ -251,9 +251,9 @@ fn nothing_moves_when_nothing_changes() {
 #[test]
 fn clusters_grow_and_shrink_with_the_fewest_moves() {
     for zones in [1, 3, 7, 1_000] {
-        let mut layout = founded(256);
+        let mut layout = bootstrapped(256);
         for nodes in [2, 3, 4, 5, 6, 9, 20, 21, 50, 49, 30, 29, 10, 7, 4, 3, 2] {
-            let next = layout.next(rows(0..nodes, zones), WANTED);
+            let next = layout.next(uniform_nodes(0..nodes, zones), REPLICATION);
             let (moved, least) = moves(&layout, &next);
             assert_eq!(moved, least, "{nodes} nodes, {zones} zones: no more than the loads ask for");
             layout = next;
@@ -262,18 +262,18 @@ fn clusters_grow_and_shrink_with_the_fewest_moves() {
 }
 
 #[test]
-fn a_node_with_another_data_directory_holds_nothing_yet() {
-    let before = founded(64).next(rows(0..3, 1), WANTED);
-    let mut replaced = rows(0..3, 1);
+fn replaced_data_directory_counts_as_empty() {
+    let before = bootstrapped(64).next(uniform_nodes(0..3, 1), REPLICATION);
+    let mut replaced = uniform_nodes(0..3, 1);
     replaced[1].data_dir_id = 77;
-    let after = before.next(replaced, WANTED);
+    let after = before.next(replaced, REPLICATION);
     assert_eq!(moves(&before, &after).0, 64);
 }
 
 #[test]
-fn owners_that_stay_keep_their_order_behind_the_first() {
-    let before = founded(256).next(rows(0..10, 1), WANTED);
-    let after = before.next(rows(0..11, 1), WANTED);
+fn remaining_replicas_keep_their_order() {
+    let before = bootstrapped(256).next(uniform_nodes(0..10, 1), REPLICATION);
+    let after = before.next(uniform_nodes(0..11, 1), REPLICATION);
     for partition in (0..256).map(Partition) {
         let place = |node: NodeId| before.replicas(partition).position(|owner| owner == node);
         let places: Vec<Option<usize>> = after.replicas(partition).skip(1).map(place).collect();
@@ -289,23 +289,29 @@ fn zones_take_precedence_over_weights() {
         nodes.iter().map(|row| layout.partition_counts()[at(row)]).collect()
     };
     // There are 3 * 64 = 192 copies in each case.
-    let by_weight = [row(0, "", 1), row(1, "", 1), row(2, "", 2), row(3, "", 2)];
-    assert_eq!(loads(&founded(64).next(by_weight.to_vec(), WANTED), &by_weight), [32, 32, 64, 64]);
-    let beyond_all = [row(0, "", 1), row(1, "", 1), row(2, "", 1), row(3, "", 100)];
-    let mut capped = loads(&founded(64).next(beyond_all.to_vec(), WANTED), &beyond_all);
+    let by_weight = [layout_node(0, "", 1), layout_node(1, "", 1), layout_node(2, "", 2), layout_node(3, "", 2)];
+    assert_eq!(loads(&bootstrapped(64).next(by_weight.to_vec(), REPLICATION), &by_weight), [32, 32, 64, 64]);
+    let beyond_all = [layout_node(0, "", 1), layout_node(1, "", 1), layout_node(2, "", 1), layout_node(3, "", 100)];
+    let mut capped = loads(&bootstrapped(64).next(beyond_all.to_vec(), REPLICATION), &beyond_all);
     assert_eq!(capped[3], 64, "no node holds a partition twice");
     capped.sort_unstable();
     assert_eq!(capped, [42, 43, 43, 64]);
-    let small_zone = [row(0, "a", 1), row(1, "b", 1), row(2, "c", 1), row(3, "c", 1)];
-    assert_eq!(loads(&founded(64).next(small_zone.to_vec(), WANTED), &small_zone), [64, 64, 32, 32]);
-    let scarce = [row(0, "a", 1), row(1, "b", 1), row(2, "b", 1), row(3, "b", 1), row(4, "b", 4)];
-    let of_scarce = loads(&founded(64).next(scarce.to_vec(), WANTED), &scarce);
+    let small_zone = [layout_node(0, "a", 1), layout_node(1, "b", 1), layout_node(2, "c", 1), layout_node(3, "c", 1)];
+    assert_eq!(loads(&bootstrapped(64).next(small_zone.to_vec(), REPLICATION), &small_zone), [64, 64, 32, 32]);
+    let scarce = [
+        layout_node(0, "a", 1),
+        layout_node(1, "b", 1),
+        layout_node(2, "b", 1),
+        layout_node(3, "b", 1),
+        layout_node(4, "b", 4),
+    ];
+    let of_scarce = loads(&bootstrapped(64).next(scarce.to_vec(), REPLICATION), &scarce);
     assert_eq!((of_scarce[0], of_scarce[4]), (64, 64), "one copy of each is in the small zone");
 }
 
 #[test]
-fn the_load_of_a_lost_node_spreads_over_many_nodes() {
-    let layout = founded(1_024).next(rows(0..100, 1), WANTED);
+fn failed_node_load_spreads_widely() {
+    let layout = bootstrapped(1_024).next(uniform_nodes(0..100, 1), REPLICATION);
     for row in layout.nodes() {
         let with = |partition: &Partition| layout.is_replica(row.id, *partition);
         let shared = (0..1_024).map(Partition).filter(with).flat_map(|partition| layout.replicas(partition));
@@ -315,18 +321,24 @@ fn the_load_of_a_lost_node_spreads_over_many_nodes() {
 }
 
 #[test]
-fn layouts_of_five_hundred_nodes_can_be_computed() {
-    let mut layout = founded(1_024);
+fn computes_layouts_of_500_nodes() {
+    let mut layout = bootstrapped(1_024);
     for (nodes, zones) in [(0..500, 1), (0..499, 1), (3..500, 1), (0..500, 5), (0..500, 1_000)] {
-        layout = layout.next(rows(nodes, zones), WANTED);
+        layout = layout.next(uniform_nodes(nodes, zones), REPLICATION);
     }
-    assert!(first_owners_are_balanced(&layout));
+    assert!(primaries_are_balanced(&layout));
 }
 
 #[test]
-fn a_layout_and_its_hash_never_change() {
-    let nodes = vec![row(0, "a", 1), row(1, "b", 2), row(2, "b", 1), row(3, "c", 3), row(4, "d", 1)];
-    let layout = founded(16).next(nodes, WANTED);
+fn layout_and_hash_are_stable() {
+    let nodes = vec![
+        layout_node(0, "a", 1),
+        layout_node(1, "b", 2),
+        layout_node(2, "b", 1),
+        layout_node(3, "c", 3),
+        layout_node(4, "d", 1),
+    ];
+    let layout = bootstrapped(16).next(nodes, REPLICATION);
     let owners: Vec<String> = layout.all_replica_indices().iter().map(u16::to_string).collect();
     assert_eq!(
         (owners.concat(), layout.id().hash),
@@ -335,14 +347,15 @@ fn a_layout_and_its_hash_never_change() {
 }
 
 #[test]
-fn each_broken_rule_is_reported_with_its_details() {
-    let good = founded(4).next(rows(0..4, 1), WANTED);
+fn validation_reports_each_violation() {
+    let good = bootstrapped(4).next(uniform_nodes(0..4, 1), REPLICATION);
     let with = |change: fn(&mut Vec<LayoutNode>, &mut Vec<u16>, &mut ReplicationConfig)| {
-        let (mut rows, mut owners, mut wanted) = (good.nodes().to_vec(), good.all_replica_indices().to_vec(), WANTED);
+        let (mut rows, mut owners, mut wanted) =
+            (good.nodes().to_vec(), good.all_replica_indices().to_vec(), REPLICATION);
         change(&mut rows, &mut owners, &mut wanted);
         let stamp = Layout::new(2, wanted, rows.clone(), owners.clone()).id();
         Layout::from_parts(stamp, wanted, rows, owners)
-            .and_then(|layout| layout.validate(Some(&founded(4))))
+            .and_then(|layout| layout.validate(Some(&bootstrapped(4))))
             .unwrap_err()
     };
     let node = |at: usize| good.nodes()[at].id;
@@ -371,18 +384,18 @@ fn each_broken_rule_is_reported_with_its_details() {
     let load = with(|rows, _, _| rows[0].weight = 2);
     assert!(matches!(load, InvalidLayout::Load { .. }), "{load}");
 
-    let third = good.next(rows(0..4, 1), WANTED);
-    assert_eq!(third.validate(Some(&founded(4))), Err(InvalidLayout::Number { found: 3, previous: 1 }));
+    let third = good.next(uniform_nodes(0..4, 1), REPLICATION);
+    assert_eq!(third.validate(Some(&bootstrapped(4))), Err(InvalidLayout::Number { found: 3, previous: 1 }));
     assert_eq!(third.validate(None), Ok(()), "one that comes from nowhere may have any number");
-    assert_eq!(good.validate(Some(&founded(8))), Err(InvalidLayout::Partitions { found: 4, expected: 8 }));
+    assert_eq!(good.validate(Some(&bootstrapped(8))), Err(InvalidLayout::Partitions { found: 4, expected: 8 }));
     let mut stamp = good.id();
     stamp.hash ^= 1;
-    let forged = Layout::from_parts(stamp, WANTED, good.nodes().to_vec(), good.all_replica_indices().to_vec());
+    let forged = Layout::from_parts(stamp, REPLICATION, good.nodes().to_vec(), good.all_replica_indices().to_vec());
     assert_eq!(forged, Err(InvalidLayout::Hash { claimed: stamp.hash, found: good.id().hash }));
 }
 
 #[test]
-fn of_two_layouts_the_higher_number_wins_then_the_lower_hash() {
+fn higher_number_wins_then_lower_hash() {
     let stamp = |number, hash| LayoutId { number, hash };
     assert!(stamp(3, 9).is_newer_than(stamp(2, 1)));
     assert!(stamp(2, 1).is_newer_than(stamp(2, 9)));
@@ -390,9 +403,9 @@ fn of_two_layouts_the_higher_number_wins_then_the_lower_hash() {
 }
 
 fn view(liveness: impl Fn(u64) -> Liveness) -> View {
-    let layout = founded(64).next(rows(0..6, 1), WANTED);
+    let layout = bootstrapped(64).next(uniform_nodes(0..6, 1), REPLICATION);
     let member = |at: u64| Member {
-        node: row(at, "", 1).id,
+        node: layout_node(at, "", 1).id,
         name: format!("node-{at}").into(),
         data_dir_id: 0,
         is_removed: false,
@@ -404,7 +417,7 @@ fn view(liveness: impl Fn(u64) -> Liveness) -> View {
     let mut members: Vec<Member> = (0..7).map(member).collect();
     members.sort_by_key(|member| member.node);
     View {
-        me: row(0, "", 1).id,
+        me: layout_node(0, "", 1).id,
         epoch: 1,
         layout: layout.into(),
         change: None,
@@ -414,16 +427,16 @@ fn view(liveness: impl Fn(u64) -> Liveness) -> View {
 }
 
 #[test]
-fn a_node_is_up_until_it_is_known_to_be_down() {
+fn suspect_nodes_count_as_up() {
     let view = view(|at| [Liveness::Down, Liveness::Up, Liveness::Suspect, Liveness::Down][at.min(3) as usize]);
-    let is_up = |at| view.is_up(row(at, "", 1).id);
+    let is_up = |at| view.is_up(layout_node(at, "", 1).id);
     assert!(is_up(0), "this node, whatever others say");
     assert!(is_up(1) && is_up(2));
     assert!(!is_up(3) && !is_up(99), "and a stranger is not");
 }
 
 #[test]
-fn fallbacks_are_all_other_nodes_in_an_order_that_depends_on_the_partition() {
+fn fallback_order_depends_on_partition() {
     let view = view(|_| Liveness::Up);
     let mut orders = BTreeSet::new();
     let mut bests = BTreeSet::new();
@@ -441,9 +454,9 @@ fn fallbacks_are_all_other_nodes_in_an_order_that_depends_on_the_partition() {
 
 /// The table in docs/ARCHITECTURE.md matches the computed layouts.
 #[test]
-fn the_documented_loads_and_moves_are_those_of_today() {
+fn documented_balance_table_is_current() {
     let documented = include_str!("../../../docs/ARCHITECTURE.md");
-    let cluster = |nodes| founded(1_024).next(rows(0..nodes, 1), WANTED);
+    let cluster = |nodes| bootstrapped(1_024).next(uniform_nodes(0..nodes, 1), REPLICATION);
     let mut missing = vec![];
     for nodes in [3, 4, 5, 10, 100] {
         let layout = cluster(nodes);
@@ -457,8 +470,8 @@ fn the_documented_loads_and_moves_are_those_of_today() {
             .iter()
             .step_by(layout.replica_count())
             .for_each(|row| firsts[usize::from(*row)] += 1);
-        let grown = layout.next(rows(0..nodes + 1, 1), WANTED);
-        let shrunk = layout.next(rows(1..nodes, 1), WANTED);
+        let grown = layout.next(uniform_nodes(0..nodes + 1, 1), REPLICATION);
+        let shrunk = layout.next(uniform_nodes(1..nodes, 1), REPLICATION);
         let (joined, left) = (moves(&layout, &grown), moves(&layout, &shrunk));
         assert_eq!((joined.0, left.0), (joined.1, left.1), "no more than the loads ask for");
         let part = joined.0 as f64 / 30.72;

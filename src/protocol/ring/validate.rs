@@ -27,7 +27,7 @@ impl Layout {
         if let Some(before) = before {
             self.validate_succession(before)?;
         }
-        let zones = Zones::of(self.nodes());
+        let zones = Zones::new(self.nodes());
         self.validate_zones(&zones)?;
         self.validate_balance(&zones)
     }
@@ -98,7 +98,7 @@ impl Layout {
         let mut stood: Vec<u16> = Vec::with_capacity(self.replica_count());
         for partition in (0..self.partitions()).map(Partition) {
             stood.clear();
-            stood.extend(self.replica_indices(partition).iter().map(|row| zones.of[usize::from(*row)]));
+            stood.extend(self.replica_indices(partition).iter().map(|row| zones.zone_of[usize::from(*row)]));
             stood.sort_unstable();
             stood.dedup();
             if stood.len() < needed {

@@ -219,7 +219,7 @@ mod tests {
         Arc::new(Layout::new(number, wanted, vec![row(1, mine), row(2, 1)], vec![u16::from(!is_mine)]))
     }
 
-    fn is_read_from(stored: (u128, bool), pending: (u128, bool), step: ChangeStep, mine: u128) -> bool {
+    fn serves_reads(stored: (u128, bool), pending: (u128, bool), step: ChangeStep, mine: u128) -> bool {
         let (stored, pending) = (layout(1, stored.0, stored.1), layout(2, pending.0, pending.1));
         let reads = Arc::clone(if step == ChangeStep::Read { &pending } else { &stored });
         let View { members, .. } = View::standalone("", ShardMap { count: 1, salt: 0 }, 1);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn an_actor_is_named_by_its_node_unless_two_may_be_meant() {
+    fn actor_name_is_node_name_unless_ambiguous() {
         let named = |name: &str| View::standalone(name, ShardMap { count: 1, salt: 0 }, 1).members.remove(0);
         let (a, b) = (named("node-a"), named("node-b"));
         let twin = Member { node: NodeId(a.node.0 ^ 1), ..named("twin") };
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layout_that_lost_is_outdated_once_reads_use_the_winner() {
+    fn competing_layout_is_outdated_once_reads_switch() {
         let [stored, pending] = [layout(1, 1, true), layout(2, 1, true)];
         let LayoutId { number, hash } = pending.id();
         let [lower, higher] = [hash - 1, hash + 1].map(|hash| LayoutId { number, hash });
@@ -263,19 +263,19 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_lost_its_data_is_not_read_from_in_any_step() {
+    fn node_with_lost_data_serves_no_reads() {
         for step in [ChangeStep::Write, ChangeStep::Transfer, ChangeStep::Read] {
             let (gained, kept, given) = ((1, false), (1, true), (1, true));
-            assert!(is_read_from(gained, (1, true), step, 1) && !is_read_from(gained, (1, true), step, 2));
-            assert!(is_read_from(kept, (1, true), step, 1) && !is_read_from(kept, (1, true), step, 2));
-            assert!(is_read_from(given, (1, false), step, 1) && !is_read_from(given, (1, false), step, 2));
-            assert!(!is_read_from((1, false), (1, false), step, 1), "it owns nothing");
+            assert!(serves_reads(gained, (1, true), step, 1) && !serves_reads(gained, (1, true), step, 2));
+            assert!(serves_reads(kept, (1, true), step, 1) && !serves_reads(kept, (1, true), step, 2));
+            assert!(serves_reads(given, (1, false), step, 1) && !serves_reads(given, (1, false), step, 2));
+            assert!(!serves_reads((1, false), (1, false), step, 1), "it owns nothing");
         }
     }
 
     #[test]
-    fn a_node_that_lost_its_disk_is_read_from_once_reads_use_the_layout_that_restored_its_data() {
-        let made_whole = |step| is_read_from((1, true), (2, true), step, 2);
+    fn restored_node_serves_reads_in_read_step() {
+        let made_whole = |step| serves_reads((1, true), (2, true), step, 2);
         assert_eq!([ChangeStep::Write, ChangeStep::Transfer, ChangeStep::Read].map(made_whole), [false, false, true]);
     }
 }

@@ -20,26 +20,26 @@ use std::collections::VecDeque;
 use super::share::Share;
 
 /// The input of an assignment. Nodes are numbered zone by zone.
-pub(super) struct Terms<'a> {
+pub(super) struct Constraints<'a> {
     /// Copies of each partition.
-    pub(super) copies: usize,
+    pub(super) replica_count: usize,
     /// The share of each node.
     pub(super) shares: &'a [Share],
     /// The zone of each node, ascending.
     pub(super) zones: &'a [u16],
     /// The nodes that held each partition before, and still exist.
-    pub(super) before: &'a [Vec<u16>],
+    pub(super) previous: &'a [Vec<u16>],
 }
 
 /// The holders of each partition. Nodes that held it before come first, in their order.
-pub(super) fn assign(terms: &Terms<'_>) -> Vec<Vec<u16>> {
+pub(super) fn assign(terms: &Constraints<'_>) -> Vec<Vec<u16>> {
     let mut assignment = Assignment::new(terms);
-    assignment.keep_in_place(terms.before);
-    while assignment.holders.iter().any(|holders| holders.len() < terms.copies) {
-        Round::new(&assignment).place(&mut assignment);
+    assignment.keep_in_place(terms.previous);
+    while assignment.replicas.iter().any(|holders| holders.len() < terms.replica_count) {
+        Phase::new(&assignment).augment_all(&mut assignment);
     }
-    let mut holders = assignment.holders;
-    for (holders, before) in holders.iter_mut().zip(terms.before) {
+    let mut holders = assignment.replicas;
+    for (holders, before) in holders.iter_mut().zip(terms.previous) {
         holders.sort_by_key(|node| before.iter().position(|held| held == node).unwrap_or(before.len()));
     }
     holders
@@ -54,7 +54,7 @@ enum Vertex {
     Zone(usize, usize),
     Node(usize),
     Bonus,
-    Out,
+    Sink,
 }
 
 /// The cost of a path: moves first, then edges.
@@ -63,10 +63,10 @@ type Distance = i64;
 const EDGE: Distance = 1;
 /// More than the edges of any path without a cycle.
 const MOVE: Distance = 1 << 32;
-const FAR: Distance = Distance::MAX;
+const UNREACHABLE: Distance = Distance::MAX;
 
 struct Assignment<'a> {
-    copies: usize,
+    replica_count: usize,
     /// Copies of a partition beyond one in each of its zones.
     spare: usize,
     shares: &'a [Share],
@@ -76,24 +76,24 @@ struct Assignment<'a> {
     /// How many nodes may have their ceil instead of their floor.
     bonus: usize,
 
-    holders: Vec<Vec<u16>>,
-    /// For each partition, and in it for each node: [`HOLDS`] and [`HELD`].
-    marks: Vec<u8>,
+    replicas: Vec<Vec<u16>>,
+    /// For each partition, and in it for each node: [`ASSIGNED`] and [`PREVIOUSLY_ASSIGNED`].
+    flags: Vec<u8>,
     /// For each partition, and in it for each zone: the number of copies.
     in_zone: Vec<u8>,
     /// For each partition, copies beyond the first in each zone.
-    spared: Vec<usize>,
+    spares_used: Vec<usize>,
     loads: Vec<u32>,
     /// Number of nodes above their floor.
-    above: usize,
+    above_floor: usize,
 }
 
-const HOLDS: u8 = 1;
-const HELD: u8 = 2;
+const ASSIGNED: u8 = 1;
+const PREVIOUSLY_ASSIGNED: u8 = 2;
 
 impl<'a> Assignment<'a> {
-    fn new(terms: &Terms<'a>) -> Assignment<'a> {
-        let (partitions, nodes) = (terms.before.len(), terms.shares.len());
+    fn new(terms: &Constraints<'a>) -> Assignment<'a> {
+        let (partitions, nodes) = (terms.previous.len(), terms.shares.len());
         let zones: Vec<_> = terms.zones.chunk_by(|one, next| one == next).map(<[u16]>::len).collect();
         let ends = zones.iter().scan(0, |end, nodes| {
             *end += nodes;
@@ -101,22 +101,22 @@ impl<'a> Assignment<'a> {
         });
         let floors: usize = terms.shares.iter().map(|share| share.floor as usize).sum();
         let mut marks = vec![0; partitions * nodes];
-        for (partition, before) in terms.before.iter().enumerate() {
-            before.iter().for_each(|node| marks[partition * nodes + usize::from(*node)] = HELD);
+        for (partition, before) in terms.previous.iter().enumerate() {
+            before.iter().for_each(|node| marks[partition * nodes + usize::from(*node)] = PREVIOUSLY_ASSIGNED);
         }
         Assignment {
-            copies: terms.copies,
-            spare: terms.copies - terms.copies.min(zones.len()),
+            replica_count: terms.replica_count,
+            spare: terms.replica_count - terms.replica_count.min(zones.len()),
             shares: terms.shares,
             zone_of: terms.zones,
             zones: ends.collect(),
-            bonus: partitions * terms.copies - floors,
-            holders: vec![Vec::with_capacity(terms.copies); partitions],
-            marks,
+            bonus: partitions * terms.replica_count - floors,
+            replicas: vec![Vec::with_capacity(terms.replica_count); partitions],
+            flags: marks,
             in_zone: vec![0; partitions * zones.len()],
-            spared: vec![0; partitions],
+            spares_used: vec![0; partitions],
             loads: vec![0; nodes],
-            above: 0,
+            above_floor: 0,
         }
     }
 
@@ -125,10 +125,12 @@ impl<'a> Assignment<'a> {
         for (partition, nodes) in before.iter().enumerate() {
             for node in nodes.iter().map(|node| usize::from(*node)) {
                 let zone = self.zone(node);
-                let has_place = self.holders[partition].len() < self.copies
-                    && (self.in_zone(partition, zone) == 0 || self.spared[partition] < self.spare);
-                if has_place && (self.has_floor(node) || (self.may_get_bonus(node) && self.above < self.bonus)) {
-                    self.give(partition, node);
+                let has_place = self.replicas[partition].len() < self.replica_count
+                    && (self.in_zone(partition, zone) == 0 || self.spares_used[partition] < self.spare);
+                if has_place
+                    && (self.is_below_floor(node) || (self.may_get_bonus(node) && self.above_floor < self.bonus))
+                {
+                    self.assign(partition, node);
                 }
             }
         }
@@ -142,20 +144,20 @@ impl<'a> Assignment<'a> {
         self.in_zone[partition * self.zones.len() + zone]
     }
 
-    fn marks(&self, partition: usize) -> &[u8] {
-        &self.marks[partition * self.loads.len()..][..self.loads.len()]
+    fn flags(&self, partition: usize) -> &[u8] {
+        &self.flags[partition * self.loads.len()..][..self.loads.len()]
     }
 
     /// The cost of giving the partition to the node.
     fn cost(&self, partition: usize, node: usize) -> Distance {
-        if self.marks(partition)[node] & HELD == 0 { MOVE } else { 0 }
+        if self.flags(partition)[node] & PREVIOUSLY_ASSIGNED == 0 { MOVE } else { 0 }
     }
 
     fn holds(&self, partition: usize, node: usize) -> bool {
-        self.marks(partition)[node] & HOLDS != 0
+        self.flags(partition)[node] & ASSIGNED != 0
     }
 
-    fn has_floor(&self, node: usize) -> bool {
+    fn is_below_floor(&self, node: usize) -> bool {
         self.loads[node] < self.shares[node].floor
     }
 
@@ -164,38 +166,38 @@ impl<'a> Assignment<'a> {
         self.loads[node] == self.shares[node].floor && self.shares[node].floor < self.shares[node].ceil
     }
 
-    fn is_above(&self, node: usize) -> bool {
+    fn is_above_floor(&self, node: usize) -> bool {
         self.shares[node].floor < self.loads[node]
     }
 
-    fn give(&mut self, partition: usize, node: usize) {
+    fn assign(&mut self, partition: usize, node: usize) {
         let (zone, nodes) = (self.zone(node), self.loads.len());
         let in_zone = &mut self.in_zone[partition * self.zones.len() + zone];
-        self.spared[partition] += usize::from(0 < *in_zone);
+        self.spares_used[partition] += usize::from(0 < *in_zone);
         *in_zone += 1;
-        self.marks[partition * nodes + node] |= HOLDS;
-        self.holders[partition].push(u16::try_from(node).expect("a layout has fewer nodes"));
-        self.above += usize::from(self.loads[node] == self.shares[node].floor);
+        self.flags[partition * nodes + node] |= ASSIGNED;
+        self.replicas[partition].push(u16::try_from(node).expect("a layout has fewer nodes"));
+        self.above_floor += usize::from(self.loads[node] == self.shares[node].floor);
         self.loads[node] += 1;
     }
 
-    fn take(&mut self, partition: usize, node: usize) {
+    fn unassign(&mut self, partition: usize, node: usize) {
         let (zone, nodes) = (self.zone(node), self.loads.len());
         let in_zone = &mut self.in_zone[partition * self.zones.len() + zone];
         *in_zone -= 1;
-        self.spared[partition] -= usize::from(0 < *in_zone);
-        self.marks[partition * nodes + node] &= !HOLDS;
-        self.holders[partition].retain(|holder| usize::from(*holder) != node);
+        self.spares_used[partition] -= usize::from(0 < *in_zone);
+        self.flags[partition * nodes + node] &= !ASSIGNED;
+        self.replicas[partition].retain(|holder| usize::from(*holder) != node);
         self.loads[node] -= 1;
-        self.above -= usize::from(self.loads[node] == self.shares[node].floor);
+        self.above_floor -= usize::from(self.loads[node] == self.shares[node].floor);
     }
 
     /// Moves one copy along a path.
-    fn move_copy(&mut self, path: &[Vertex]) {
+    fn augment(&mut self, path: &[Vertex]) {
         for steps in path.windows(2) {
             match *steps {
-                [Vertex::Node(node), Vertex::Zone(partition, _)] => self.take(partition, node),
-                [Vertex::Zone(partition, _), Vertex::Node(node)] => self.give(partition, node),
+                [Vertex::Node(node), Vertex::Zone(partition, _)] => self.unassign(partition, node),
+                [Vertex::Zone(partition, _), Vertex::Node(node)] => self.assign(partition, node),
                 _ => {}
             }
         }
@@ -203,64 +205,66 @@ impl<'a> Assignment<'a> {
 }
 
 /// One round: the distance of every vertex from the copies that have no node yet, and which edges were tried.
-struct Round {
+struct Phase {
     nodes: usize,
     zones: usize,
     partitions: usize,
     distance: Vec<Distance>,
-    out: Distance,
-    tried: Vec<u32>,
+    sink_distance: Distance,
+    next_edge: Vec<u32>,
     /// The partitions that each node holds at the start of the round.
     held: Vec<Vec<u16>>,
     queue: VecDeque<Vertex>,
     is_queued: Vec<bool>,
 }
 
-impl Round {
-    fn new(from: &Assignment<'_>) -> Round {
-        let (nodes, zones, partitions) = (from.loads.len(), from.zones.len(), from.holders.len());
+impl Phase {
+    fn new(from: &Assignment<'_>) -> Phase {
+        let (nodes, zones, partitions) = (from.loads.len(), from.zones.len(), from.replicas.len());
         let mut held = vec![Vec::new(); nodes];
-        for (partition, holders) in from.holders.iter().enumerate() {
+        for (partition, holders) in from.replicas.iter().enumerate() {
             let partition = u16::try_from(partition).expect("a ring has fewer partitions");
             holders.iter().for_each(|node| held[usize::from(*node)].push(partition));
         }
         let vertices = nodes + 1 + partitions * (2 + zones);
-        let mut round = Round {
+        let mut round = Phase {
             nodes,
             zones,
             partitions,
-            distance: vec![FAR; vertices],
-            out: FAR,
-            tried: vec![0; vertices],
+            distance: vec![UNREACHABLE; vertices],
+            sink_distance: UNREACHABLE,
+            next_edge: vec![0; vertices],
             held,
             queue: VecDeque::new(),
             is_queued: vec![false; vertices],
         };
         for partition in round.incomplete(from) {
-            round.reach(Vertex::Partition(partition), 0);
+            round.relax(Vertex::Partition(partition), 0);
         }
         while let Some(vertex) = round.queue.pop_front() {
             let at = round.index(vertex);
             round.is_queued[at] = false;
-            round.update_neighbours(from, vertex, round.distance[at]);
+            round.relax_neighbours(from, vertex, round.distance[at]);
         }
         round
     }
 
     /// Assigns copies along shortest paths until none is left.
-    fn place(mut self, assignment: &mut Assignment<'_>) {
-        assert!(self.out < FAR, "the shares leave room for every copy");
+    fn augment_all(mut self, assignment: &mut Assignment<'_>) {
+        assert!(self.sink_distance < UNREACHABLE, "the shares leave room for every copy");
         for partition in self.incomplete(assignment) {
-            while assignment.holders[partition].len() < assignment.copies
+            while assignment.replicas[partition].len() < assignment.replica_count
                 && let Some(path) = self.path(assignment, Vertex::Partition(partition))
             {
-                assignment.move_copy(&path);
+                assignment.augment(&path);
             }
         }
     }
 
     fn incomplete(&self, assignment: &Assignment<'_>) -> Vec<usize> {
-        (0..self.partitions).filter(|&partition| assignment.holders[partition].len() < assignment.copies).collect()
+        (0..self.partitions)
+            .filter(|&partition| assignment.replicas[partition].len() < assignment.replica_count)
+            .collect()
     }
 
     fn index(&self, vertex: Vertex) -> usize {
@@ -271,13 +275,13 @@ impl Round {
             Vertex::Partition(partition) => first + partition,
             Vertex::Spare(partition) => first + self.partitions + partition,
             Vertex::Zone(partition, zone) => first + 2 * self.partitions + partition * self.zones + zone,
-            Vertex::Out => unreachable!("no edge leaves `Out`"),
+            Vertex::Sink => unreachable!("no edge leaves `Sink`"),
         }
     }
 
-    fn reach(&mut self, vertex: Vertex, distance: Distance) {
-        if vertex == Vertex::Out {
-            self.out = self.out.min(distance);
+    fn relax(&mut self, vertex: Vertex, distance: Distance) {
+        if vertex == Vertex::Sink {
+            self.sink_distance = self.sink_distance.min(distance);
             return;
         }
         let at = self.index(vertex);
@@ -290,72 +294,72 @@ impl Round {
     }
 
     /// Updates the distances of all neighbours.
-    fn update_neighbours(&mut self, from: &Assignment<'_>, vertex: Vertex, distance: Distance) {
+    fn relax_neighbours(&mut self, from: &Assignment<'_>, vertex: Vertex, distance: Distance) {
         let next = distance + EDGE;
         match vertex {
             Vertex::Partition(partition) => {
                 for zone in (0..self.zones).filter(|&zone| from.in_zone(partition, zone) == 0) {
-                    self.reach_zone(from, partition, zone, next);
+                    self.relax_zone(from, partition, zone, next);
                 }
-                if from.spared[partition] < from.spare {
-                    self.reach(Vertex::Spare(partition), next);
+                if from.spares_used[partition] < from.spare {
+                    self.relax(Vertex::Spare(partition), next);
                 }
             }
             Vertex::Spare(partition) => {
-                (0..self.zones).for_each(|zone| self.reach_zone(from, partition, zone, next));
-                if 0 < from.spared[partition] {
-                    self.reach(Vertex::Partition(partition), next);
+                (0..self.zones).for_each(|zone| self.relax_zone(from, partition, zone, next));
+                if 0 < from.spares_used[partition] {
+                    self.relax(Vertex::Partition(partition), next);
                 }
             }
             Vertex::Zone(partition, zone) => {
-                self.reach_nodes(from, partition, zone, next);
+                self.relax_nodes(from, partition, zone, next);
                 if 0 < from.in_zone(partition, zone) {
-                    self.reach(Vertex::Partition(partition), next);
+                    self.relax(Vertex::Partition(partition), next);
                 }
                 if 1 < from.in_zone(partition, zone) {
-                    self.reach(Vertex::Spare(partition), next);
+                    self.relax(Vertex::Spare(partition), next);
                 }
             }
             Vertex::Node(node) => {
-                if from.has_floor(node) {
-                    self.reach(Vertex::Out, next);
+                if from.is_below_floor(node) {
+                    self.relax(Vertex::Sink, next);
                 } else if from.may_get_bonus(node) {
-                    self.reach(Vertex::Bonus, next);
+                    self.relax(Vertex::Bonus, next);
                 }
                 for held in 0..self.held[node].len() {
                     let partition = usize::from(self.held[node][held]);
-                    self.reach(Vertex::Zone(partition, from.zone(node)), next - from.cost(partition, node));
+                    self.relax(Vertex::Zone(partition, from.zone(node)), next - from.cost(partition, node));
                 }
             }
             Vertex::Bonus => {
-                if from.above < from.bonus {
-                    self.reach(Vertex::Out, next);
+                if from.above_floor < from.bonus {
+                    self.relax(Vertex::Sink, next);
                 }
                 (0..self.nodes)
-                    .filter(|&node| from.is_above(node))
-                    .for_each(|node| self.reach(Vertex::Node(node), next));
+                    .filter(|&node| from.is_above_floor(node))
+                    .for_each(|node| self.relax(Vertex::Node(node), next));
             }
-            Vertex::Out => {}
+            Vertex::Sink => {}
         }
     }
 
     /// A zone without a copy of the partition leads only to its nodes. So its nodes are reached at once, without the
     /// queue.
-    fn reach_zone(&mut self, from: &Assignment<'_>, partition: usize, zone: usize, distance: Distance) {
+    fn relax_zone(&mut self, from: &Assignment<'_>, partition: usize, zone: usize, distance: Distance) {
         if 0 < from.in_zone(partition, zone) {
-            return self.reach(Vertex::Zone(partition, zone), distance);
+            return self.relax(Vertex::Zone(partition, zone), distance);
         }
         let at = self.index(Vertex::Zone(partition, zone));
         if distance < self.distance[at] {
             self.distance[at] = distance;
-            self.reach_nodes(from, partition, zone, distance + EDGE);
+            self.relax_nodes(from, partition, zone, distance + EDGE);
         }
     }
 
-    fn reach_nodes(&mut self, from: &Assignment<'_>, partition: usize, zone: usize, distance: Distance) {
-        let marks = from.marks(partition);
-        for node in from.zones[zone].clone().filter(|&node| marks[node] & HOLDS == 0) {
-            self.reach(Vertex::Node(node), distance + if marks[node] & HELD == 0 { MOVE } else { 0 });
+    fn relax_nodes(&mut self, from: &Assignment<'_>, partition: usize, zone: usize, distance: Distance) {
+        let marks = from.flags(partition);
+        for node in from.zones[zone].clone().filter(|&node| marks[node] & ASSIGNED == 0) {
+            self.relax(Vertex::Node(node), distance + if marks[node] & PREVIOUSLY_ASSIGNED == 0 { MOVE } else { 0 });
         }
     }
 
@@ -364,16 +368,16 @@ impl Round {
         let mut path = vec![start];
         while let Some(&vertex) = path.last() {
             let at = self.index(vertex);
-            match self.edge(now, vertex, self.tried[at]) {
-                Edge::To(Vertex::Out) => return Some(path),
+            match self.edge(now, vertex, self.next_edge[at]) {
+                Edge::To(Vertex::Sink) => return Some(path),
                 Edge::To(next) => path.push(next),
-                Edge::Closed => self.tried[at] += 1,
+                Edge::Closed => self.next_edge[at] += 1,
                 // The edge that led here is closed as well.
-                Edge::None => {
+                Edge::Exhausted => {
                     path.pop();
                     if let Some(&before) = path.last() {
                         let before = self.index(before);
-                        self.tried[before] += 1;
+                        self.next_edge[before] += 1;
                     }
                 }
             }
@@ -391,13 +395,13 @@ impl Round {
                 (Vertex::Zone(partition, zone), now.in_zone(partition, zone) == 0, 0)
             }
             Vertex::Partition(partition) if number == self.zones => {
-                (Vertex::Spare(partition), now.spared[partition] < now.spare, 0)
+                (Vertex::Spare(partition), now.spares_used[partition] < now.spare, 0)
             }
             Vertex::Spare(partition) if number < self.zones => {
                 (Vertex::Zone(partition, scattered(partition, number, self.zones)), true, 0)
             }
             Vertex::Spare(partition) if number == self.zones => {
-                (Vertex::Partition(partition), 0 < now.spared[partition], 0)
+                (Vertex::Partition(partition), 0 < now.spares_used[partition], 0)
             }
             Vertex::Zone(partition, zone) => {
                 let nodes = now.zones[zone].clone();
@@ -409,24 +413,24 @@ impl Round {
                     }
                     Some(0) => (Vertex::Partition(partition), 0 < copies, 0),
                     Some(1) => (Vertex::Spare(partition), 1 < copies, 0),
-                    Some(_) => return Edge::None,
+                    Some(_) => return Edge::Exhausted,
                 }
             }
             Vertex::Node(node) => match number.checked_sub(2) {
-                None if number == 0 => (Vertex::Out, now.has_floor(node), 0),
+                None if number == 0 => (Vertex::Sink, now.is_below_floor(node), 0),
                 None => (Vertex::Bonus, now.may_get_bonus(node), 0),
                 Some(held) => {
-                    let Some(&partition) = self.held[node].get(held) else { return Edge::None };
+                    let Some(&partition) = self.held[node].get(held) else { return Edge::Exhausted };
                     let partition = usize::from(partition);
                     let zone = Vertex::Zone(partition, now.zone(node));
                     (zone, now.holds(partition, node), -now.cost(partition, node))
                 }
             },
-            Vertex::Bonus if number == 0 => (Vertex::Out, now.above < now.bonus, 0),
-            Vertex::Bonus if number <= self.nodes => (Vertex::Node(number - 1), now.is_above(number - 1), 0),
-            Vertex::Partition(_) | Vertex::Spare(_) | Vertex::Bonus | Vertex::Out => return Edge::None,
+            Vertex::Bonus if number == 0 => (Vertex::Sink, now.above_floor < now.bonus, 0),
+            Vertex::Bonus if number <= self.nodes => (Vertex::Node(number - 1), now.is_above_floor(number - 1), 0),
+            Vertex::Partition(_) | Vertex::Spare(_) | Vertex::Bonus | Vertex::Sink => return Edge::Exhausted,
         };
-        let there = if next == Vertex::Out { self.out } else { self.distance[self.index(next)] };
+        let there = if next == Vertex::Sink { self.sink_distance } else { self.distance[self.index(next)] };
         if is_open && there == here + EDGE + cost { Edge::To(next) } else { Edge::Closed }
     }
 }
@@ -434,7 +438,7 @@ impl Round {
 enum Edge {
     To(Vertex),
     Closed,
-    None,
+    Exhausted,
 }
 
 /// The `number`th of `count` items, in an order that depends on the partition. So the partitions of one node have their

@@ -9,8 +9,8 @@ pub(super) mod share;
 
 use sloop_wire::ring::Partition;
 
-use self::assignment::{Terms, assign};
-use self::primary::balance_first_owners;
+use self::assignment::{Constraints, assign};
+use self::primary::balance_primaries;
 use self::share::{Zones, shares};
 use super::{Layout, LayoutNode, ReplicationConfig};
 
@@ -24,21 +24,21 @@ impl Layout {
     pub fn next(&self, mut rows: Vec<LayoutNode>, wanted: ReplicationConfig) -> Layout {
         rows.sort_by_key(|row| row.id);
         let copies = rows.len().min(usize::from(wanted.n));
-        let zones = Zones::of(&rows);
+        let zones = Zones::new(&rows);
         // Indices of the rows, zone by zone.
         let mut order: Vec<usize> = (0..rows.len()).collect();
-        order.sort_by_key(|row| zones.of[*row]);
-        let before: Vec<Vec<u16>> = self.holders(&rows, &order);
+        order.sort_by_key(|row| zones.zone_of[*row]);
+        let before: Vec<Vec<u16>> = self.retained_replicas(&rows, &order);
 
         let shares = shares(self.partitions(), copies, &rows, &zones);
-        let terms = Terms {
-            copies,
+        let terms = Constraints {
+            replica_count: copies,
             shares: &order.iter().map(|row| shares[*row]).collect::<Vec<_>>(),
-            zones: &order.iter().map(|row| zones.of[*row]).collect::<Vec<_>>(),
-            before: &before,
+            zones: &order.iter().map(|row| zones.zone_of[*row]).collect::<Vec<_>>(),
+            previous: &before,
         };
         let mut owners = assign(&terms);
-        balance_first_owners(&mut owners, rows.len());
+        balance_primaries(&mut owners, rows.len());
 
         let row = |node: &u16| u16::try_from(order[usize::from(*node)]).expect("it was counted in 16 bits");
         let owners = owners.iter().flatten().map(row).collect();
@@ -48,7 +48,7 @@ impl Layout {
     }
 
     /// The rows, in their new order, that hold each partition of this layout.
-    fn holders(&self, rows: &[LayoutNode], order: &[usize]) -> Vec<Vec<u16>> {
+    fn retained_replicas(&self, rows: &[LayoutNode], order: &[usize]) -> Vec<Vec<u16>> {
         let now = |before: &LayoutNode| {
             let is_same = |row: &LayoutNode| (row.id, row.data_dir_id) == (before.id, before.data_dir_id);
             let at = order.iter().position(|row| is_same(&rows[*row]))?;

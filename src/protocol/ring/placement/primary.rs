@@ -6,35 +6,35 @@ use std::collections::{BTreeSet, VecDeque};
 /// Changes first owners until no node is first for too many or too few partitions. The fair number is what the node
 /// owns, divided by the copies, rounded down or up. Such an order always exists, for the reason that `share` gives. The
 /// other owners keep their order.
-pub(super) fn balance_first_owners(owners: &mut [Vec<u16>], nodes: usize) {
-    let mut firsts = FirstOwners::of(owners, nodes);
+pub(super) fn balance_primaries(owners: &mut [Vec<u16>], nodes: usize) {
+    let mut firsts = Primaries::new(owners, nodes);
     firsts.balance();
-    for (owners, first) in owners.iter_mut().zip(firsts.first) {
+    for (owners, first) in owners.iter_mut().zip(firsts.primary) {
         let at = owners.iter().position(|owner| usize::from(*owner) == first).expect("the first is an owner");
         owners[..=at].rotate_right(1);
     }
 }
 
-struct FirstOwners {
-    owners: Vec<Vec<usize>>,
+struct Primaries {
+    replicas: Vec<Vec<usize>>,
     /// The first owner of each partition.
-    first: Vec<usize>,
+    primary: Vec<usize>,
     /// The partitions that each node owns.
-    owned: Vec<Vec<usize>>,
+    replica_of: Vec<Vec<usize>>,
     /// The partitions for which each node is the first owner.
-    first_of: Vec<BTreeSet<usize>>,
+    primary_of: Vec<BTreeSet<usize>>,
 }
 
 /// One partition gets another first owner.
 #[derive(Clone, Copy)]
-struct FirstChange {
+struct PrimaryMove {
     partition: usize,
-    giver: usize,
-    taker: usize,
+    from: usize,
+    to: usize,
 }
 
-impl FirstOwners {
-    fn of(owners: &[Vec<u16>], nodes: usize) -> FirstOwners {
+impl Primaries {
+    fn new(owners: &[Vec<u16>], nodes: usize) -> Primaries {
         let owners: Vec<Vec<usize>> =
             owners.iter().map(|owners| owners.iter().map(|owner| usize::from(*owner)).collect()).collect();
         let first: Vec<usize> = owners.iter().map(|owners| owners[0]).collect();
@@ -43,51 +43,51 @@ impl FirstOwners {
             owners.iter().for_each(|owner| owned[*owner].push(partition));
             first_of[owners[0]].insert(partition);
         }
-        FirstOwners { owners, first, owned, first_of }
+        Primaries { replicas: owners, primary: first, replica_of: owned, primary_of: first_of }
     }
 
     fn balance(&mut self) {
-        for node in 0..self.owned.len() {
-            while self.most(node) < self.count(node) {
-                self.give_one(node);
+        for node in 0..self.replica_of.len() {
+            while self.max_count(node) < self.count(node) {
+                self.shed_one(node);
             }
         }
-        for node in 0..self.owned.len() {
-            while self.count(node) < self.least(node) {
-                self.take_one(node);
+        for node in 0..self.replica_of.len() {
+            while self.count(node) < self.min_count(node) {
+                self.acquire_one(node);
             }
         }
     }
 
-    fn copies(&self) -> usize {
-        self.owners[0].len()
+    fn replica_count(&self) -> usize {
+        self.replicas[0].len()
     }
 
     fn count(&self, node: usize) -> usize {
-        self.first_of[node].len()
+        self.primary_of[node].len()
     }
 
-    fn least(&self, node: usize) -> usize {
-        self.owned[node].len() / self.copies()
+    fn min_count(&self, node: usize) -> usize {
+        self.replica_of[node].len() / self.replica_count()
     }
 
-    fn most(&self, node: usize) -> usize {
-        self.owned[node].len().div_ceil(self.copies())
+    fn max_count(&self, node: usize) -> usize {
+        self.replica_of[node].len().div_ceil(self.replica_count())
     }
 
     /// Makes the node first for one partition less, and a node with room first for one more, by the fewest changes.
-    fn give_one(&mut self, node: usize) {
-        let mut reached: Vec<Option<FirstChange>> = vec![None; self.owned.len()];
+    fn shed_one(&mut self, node: usize) {
+        let mut reached: Vec<Option<PrimaryMove>> = vec![None; self.replica_of.len()];
         let mut queue = VecDeque::from([node]);
         while let Some(giver) = queue.pop_front() {
-            for &partition in &self.first_of[giver] {
-                for &taker in self.owners[partition].iter().filter(|taker| **taker != giver) {
+            for &partition in &self.primary_of[giver] {
+                for &taker in self.replicas[partition].iter().filter(|taker| **taker != giver) {
                     if taker == node || reached[taker].is_some() {
                         continue;
                     }
-                    reached[taker] = Some(FirstChange { partition, giver, taker });
-                    if self.count(taker) < self.most(taker) {
-                        return self.change(&reached, node, taker, |change| change.giver);
+                    reached[taker] = Some(PrimaryMove { partition, from: giver, to: taker });
+                    if self.count(taker) < self.max_count(taker) {
+                        return self.apply_path(&reached, node, taker, |change| change.from);
                     }
                     queue.push_back(taker);
                 }
@@ -98,18 +98,18 @@ impl FirstOwners {
 
     /// Makes the node first for one partition more, and a node that can spare one first for one less, by the fewest
     /// changes.
-    fn take_one(&mut self, node: usize) {
-        let mut reached: Vec<Option<FirstChange>> = vec![None; self.owned.len()];
+    fn acquire_one(&mut self, node: usize) {
+        let mut reached: Vec<Option<PrimaryMove>> = vec![None; self.replica_of.len()];
         let mut queue = VecDeque::from([node]);
         while let Some(taker) = queue.pop_front() {
-            for &partition in &self.owned[taker] {
-                let giver = self.first[partition];
+            for &partition in &self.replica_of[taker] {
+                let giver = self.primary[partition];
                 if giver == node || giver == taker || reached[giver].is_some() {
                     continue;
                 }
-                reached[giver] = Some(FirstChange { partition, giver, taker });
-                if self.least(giver) < self.count(giver) {
-                    return self.change(&reached, node, giver, |change| change.taker);
+                reached[giver] = Some(PrimaryMove { partition, from: giver, to: taker });
+                if self.min_count(giver) < self.count(giver) {
+                    return self.apply_path(&reached, node, giver, |change| change.to);
                 }
                 queue.push_back(giver);
             }
@@ -118,13 +118,13 @@ impl FirstOwners {
     }
 
     /// Makes all changes on the path from its end back to the node.
-    fn change(&mut self, reached: &[Option<FirstChange>], node: usize, end: usize, back: fn(FirstChange) -> usize) {
+    fn apply_path(&mut self, reached: &[Option<PrimaryMove>], node: usize, end: usize, back: fn(PrimaryMove) -> usize) {
         let mut at = end;
         while at != node {
             let change = reached[at].expect("the way led here");
-            self.first_of[change.giver].remove(&change.partition);
-            self.first_of[change.taker].insert(change.partition);
-            self.first[change.partition] = change.taker;
+            self.primary_of[change.from].remove(&change.partition);
+            self.primary_of[change.to].insert(change.partition);
+            self.primary[change.partition] = change.to;
             at = back(change);
         }
     }

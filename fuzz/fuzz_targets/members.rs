@@ -64,7 +64,7 @@ fn durable(bytes: &[u8]) {
 /// Every decoded layout can return the owners of its partitions.
 fn owners(layout: &Layout) {
     let nodes: BTreeSet<_> = layout.nodes().iter().map(|node| node.id).collect();
-    assert_eq!(layout.loads().len(), nodes.len());
+    assert_eq!(layout.partition_counts().len(), nodes.len());
     let _ = layout.validate(None);
 }
 

@@ -15,7 +15,8 @@ const ROOMS: [&str; 9] = ["io", "storage", "metrics", "sockets", "clients", "pee
 const PARTS: [&str; 6] = ["coordinator", "repair", "gc", "hints", "replica", "view_change"];
 
 /// Modules of a part that define fields of the shard state. They belong to the same layer as `state`.
-const SHARED_STATE: [&str; 1] = ["hints::table"];
+const SHARED_STATE: [&str; 5] =
+    ["hints::table", "gc::fences", "repair::divergent_keys", "repair::restore", "repair::sync_proofs"];
 
 /// Where a foreign crate may be named, by the beginnings of paths. Tests may stand in for a neighbour.
 const HOMES: [(&str, &[&str]); 13] = [

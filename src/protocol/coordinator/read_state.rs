@@ -14,10 +14,10 @@ use crate::causality::{CausalHistory, Operation, VersionSet};
 use crate::io::Unreadable;
 use crate::peer::{NoResponse, PeerResponse};
 use crate::quorum::{Quorum, Verdict};
+use crate::repair::divergent_keys::Doubt;
+use crate::repair::sync_proofs::age;
 use crate::state::ShardState;
-use crate::state::doubts::Doubt;
 use crate::state::key_queues::{State, are_in_sync};
-use crate::state::sync_proofs::age;
 
 /// A read in flight.
 #[derive(Debug)]

@@ -3,15 +3,15 @@
 //!
 //! A write is acknowledged by W of N owners. So N - W + 1 owners have every acknowledged write among them. An owner
 //! that did not respond counts too, as of the time when its copy was last proven equal to this core's copy
-//! ([`SyncProofs`](crate::state::sync_proofs::SyncProofs)), if this core's own copy was read.
+//! ([`SyncProofs`](crate::repair::sync_proofs::SyncProofs)), if this core's own copy was read.
 
 use std::time::Duration;
 
 use sloop_wire::ring::Partition;
 use smallvec::SmallVec;
 
+use crate::repair::sync_proofs::age;
 use crate::state::ShardState;
-use crate::state::sync_proofs::age;
 
 /// How fresh the copy of one owner is, as far as a read knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

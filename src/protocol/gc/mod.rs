@@ -43,6 +43,7 @@
 
 mod clock;
 mod expired;
+pub(crate) mod fences;
 mod participant;
 mod leader;
 mod sweep;
@@ -66,7 +67,7 @@ use super::state::ShardState;
 const HOUSEKEEPING_PERIOD: Duration = Duration::from_secs(1);
 
 /// What a core knows of rounds: those that it leads, and what it has promised in the rounds of other leaders.
-/// [`core::fences`](super::state::fences) holds what other parts of the core must know of them.
+/// [`core::fences`](super::gc::fences) holds what other parts of the core must know of them.
 #[derive(Debug, Default)]
 pub(super) struct GarbageCollector {
     /// Tombstones stay for at least this long.

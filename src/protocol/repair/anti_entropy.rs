@@ -17,9 +17,9 @@ use crate::io::Survey;
 use crate::limits::{COMPARE_AGAIN, COMPARE_PERIOD_READ, LEAVES_COMPARED_MAX};
 use crate::merkle::{LeafIndex, LeafSet, combine_digests};
 use crate::peer::{Compare, NoResponse, PeerRequest, PeerResponse, PeerResult, TreeLevel};
+use crate::repair::divergent_keys::Doubt;
 use crate::state::ShardState;
 use crate::state::continuations::{About, ComparisonId, Surveying};
-use crate::state::doubts::Doubt;
 use crate::stats::Stats;
 
 /// The partitions that this core shares with other nodes, and those that are out of sync.

@@ -24,6 +24,9 @@ mod exchange;
 mod anti_entropy;
 mod transfer;
 mod cleanup;
+pub(crate) mod divergent_keys;
+pub(crate) mod sync_proofs;
+pub(crate) mod restore;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -6,14 +6,10 @@
 
 pub(crate) mod actor;
 pub(crate) mod rpc;
-pub(crate) mod fences;
 pub(crate) mod key_queues;
-pub(crate) mod missing;
 pub(crate) mod pending_responses;
 pub(crate) mod config;
 mod store_reads;
-pub(crate) mod doubts;
-pub(crate) mod sync_proofs;
 pub(crate) mod continuations;
 pub(crate) mod request_table;
 
@@ -22,13 +18,14 @@ use std::sync::Arc;
 
 use super::dedup::Operations;
 use super::hints::table::Hints;
+use crate::gc::fences::Fences;
+use crate::repair::divergent_keys::{Doubt, Doubts};
+use crate::repair::restore::MissingPartitions;
+use crate::repair::sync_proofs::SyncProofs;
 use actor::Actor;
 use config::ShardConfig;
 use continuations::Requester;
-use doubts::{Doubt, Doubts};
-use fences::Fences;
 use key_queues::Keys;
-use missing::MissingPartitions;
 use pending_responses::Served;
 use request_table::Waiting;
 use rpc::PeerRequests;
@@ -38,7 +35,6 @@ use sloop_wire::message::{Outcome, Reply, ServerError};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{CoreId, Key, NodeId, Now, WallTime};
 use store_reads::Reads;
-use sync_proofs::SyncProofs;
 
 use super::causality::ContextKey;
 use super::ids::AppendId;

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key};
 
-use super::ShardState;
-use super::key_queues::State;
 use crate::causality::VersionSet;
 use crate::io::{ScanPage, SenderState};
 use crate::merkle::key_digest;
 use crate::peer::PeerRequest;
+use crate::state::ShardState;
+use crate::state::key_queues::State;
 
 /// What this core remembers of garbage collection rounds.
 #[derive(Debug, Default)]
@@ -73,7 +73,7 @@ impl Fences {
     }
 
     /// Something is appended. `partition` is computed only if a partition is watched.
-    pub(super) fn on_append(&mut self, partition: impl FnOnce() -> Partition) {
+    pub(crate) fn on_append(&mut self, partition: impl FnOnce() -> Partition) {
         if !self.quiet.is_empty() {
             self.quiet.remove(&partition());
         }

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 
-use super::ShardState;
 use crate::io::Effect;
+use crate::state::ShardState;
 
 /// All partitions that are not complete yet.
 #[derive(Debug, Default)]

@@ -6,8 +6,8 @@ use std::time::Duration;
 use divan::counter::{BytesCount, ItemsCount};
 use divan::{Bencher, black_box};
 use sloop_protocol::causality::{Supersedes, VersionSet};
-use sloop_protocol::ids::{AppendId, LogId};
-use sloop_protocol::io::{Append, Change};
+use sloop_protocol::ids::{LogId, Lsn};
+use sloop_protocol::io::{Append, Mutation};
 use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
 use sloop_store::wal::log::WalConfig;
 use sloop_store::wal::record::put_append;
@@ -30,7 +30,7 @@ fn append(n: usize, bytes: usize) -> Append {
     let id = n as u64 + 1;
     let created = VersionSet::default().create(dot(0, id), write(bytes, Supersedes::All)).unwrap();
     let state = Arc::new(created.versions);
-    Append { id: AppendId(id), key: key(n), change: Change::set(&key(n), None, Arc::clone(&state), state) }
+    Append { lsn: Lsn(id), key: key(n), mutation: Mutation::merge(&key(n), None, Arc::clone(&state), state) }
 }
 
 pub(crate) fn engine() -> Engine {

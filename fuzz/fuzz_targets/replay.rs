@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use sloop_protocol::causality::{CreatedVersion, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write};
-use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::ids::{Lsn, LogId};
 use sloop_protocol::io::{Append, Change, Hint};
 use sloop_protocol::merkle::LeafDelta;
 use sloop_store::keyspace::{hint_key, hint_prefix};
@@ -157,7 +157,7 @@ fn append(number: u8, set: &mut VersionSet) -> Append {
         8 | 11 => Change::Delivered { target },
         _ => written_here(&key, number, set),
     };
-    Append { id: AppendId(number.into()), key, change }
+    Append { id: Lsn(number.into()), key, change }
 }
 
 /// Returns the set of a key; `None` if it is empty.
@@ -248,9 +248,9 @@ fn forged(mut bytes: &[u8]) {
     let life = Life(7);
     let mut segment = vec![];
     let size = 16 * BLOCK as u64;
-    let header = Header { life, log: LOG, index: 0, first: AppendId(1), bytes: size, synced: AppendId(0) };
+    let header = Header { life, log: LOG, index: 0, first: Lsn(1), bytes: size, synced: Lsn(0) };
     header.put(&mut segment);
-    let statement = BatchHeader { life, log: LOG, next: AppendId(1), synced: AppendId(0) };
+    let statement = BatchHeader { life, log: LOG, next: Lsn(1), synced: Lsn(0) };
     statement.put(&mut segment);
     let mut sequence = 0_u64;
     while let Some((&[kind, high, low], rest)) = bytes.split_first_chunk() {

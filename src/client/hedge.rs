@@ -10,9 +10,9 @@ use std::pin::pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use sloop_hedging::HEDGE_AFTER;
+use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_hedging::budget::HedgeBudget;
-use sloop_hedging::peers::Peers;
+use sloop_hedging::peers::PeerTracker;
 use sloop_wire::message::{ClientRequest, ClientResponse, Reply, Request, ServerError};
 use sloop_wire::types::{CoreId, Instant as Micros, NodeId};
 use smallvec::SmallVec;
@@ -46,7 +46,7 @@ pub(super) struct Hedges {
 
 #[derive(Debug)]
 struct Known {
-    nodes: Peers,
+    nodes: PeerTracker,
     budget: HedgeBudget,
     /// When the last hedge was taken.
     hedged_at: Micros,
@@ -103,7 +103,7 @@ impl Hedges {
                 }
                 self.known().nodes.on_late(peer(node));
                 match second() {
-                    Some((other, _)) if !self.may_hedge(node, other) => delay = HEDGE_AFTER,
+                    Some((other, _)) if !self.may_hedge(node, other) => delay = DEFAULT_HEDGE_DELAY,
                     second => break second,
                 }
             },
@@ -147,7 +147,7 @@ impl Hedges {
 
     /// Forgets a node to which there is no connection, so that the next call opens one.
     pub(super) fn forget(&self, node: NodeId) {
-        self.known().nodes.forget(node);
+        self.known().nodes.remove(node);
     }
 
     /// The client's clock for [`Sent`](sloop_wire::message::Sent), in milliseconds.
@@ -158,7 +158,7 @@ impl Hedges {
     /// Whether `other` may get the call that `late` has not answered.
     fn may_hedge(&self, late: NodeId, other: NodeId) -> bool {
         let (now, mut known) = (self.now(), self.known());
-        let is_silent = SILENT_AFTER <= known.nodes.silence(peer(late), now);
+        let is_silent = SILENT_AFTER <= known.nodes.unresponsive_for(peer(late), now);
         is_silent || (!known.nodes.is_saturated(peer(other), now) && known.take_hedge(now))
     }
 
@@ -166,7 +166,7 @@ impl Hedges {
     fn on_response(&self, node: NodeId, mut answer: Result<ClientResponse>, sent: Instant) -> Result<ClientResponse> {
         let (now, mut known) = (self.now(), self.known());
         let Ok(response) = &mut answer else {
-            known.nodes.on_linked(node);
+            known.nodes.on_connected(node);
             return answer;
         };
         let is_read = matches!(response, ClientResponse::Single(Ok(Reply::Read(_))));
@@ -193,13 +193,18 @@ impl Hedges {
 
 impl Known {
     fn new(percent: u8) -> Known {
-        Known { nodes: Peers::default(), budget: HedgeBudget::new(percent), hedged_at: Micros(0), probe_at: Micros(0) }
+        Known {
+            nodes: PeerTracker::default(),
+            budget: HedgeBudget::new(percent),
+            hedged_at: Micros(0),
+            probe_at: Micros(0),
+        }
     }
 
     /// A client with few calls earns hardly any hedges, and would lose its first call to each node that stops. So each
     /// client may hedge one call a second (after the retry budget of Twitter's Finagle).
     fn take_hedge(&mut self, now: Micros) -> bool {
-        let is_allowed = self.budget.take() || Duration::from_secs(1) <= now.since(self.hedged_at);
+        let is_allowed = self.budget.try_acquire() || Duration::from_secs(1) <= now.since(self.hedged_at);
         if is_allowed {
             self.hedged_at = now;
         }
@@ -207,7 +212,7 @@ impl Known {
     }
 
     fn plan(&mut self, call: &ClientRequest, owners: SmallVec<[NodeId; 3]>, now: Micros) -> Plan {
-        let late = self.nodes.hedge_after(owners.iter().map(|owner| peer(*owner)));
+        let late = self.nodes.hedge_delay(owners.iter().map(|owner| peer(*owner)));
         let hedge_after = match call {
             // The second node needs time, too.
             ClientRequest::Single(Request::Get(get)) => {
@@ -219,7 +224,7 @@ impl Known {
             _ => None,
         };
         let mut avoided = owners.clone();
-        let is_silent = |owner| SILENT_AFTER <= self.nodes.silence(owner, now);
+        let is_silent = |owner| SILENT_AFTER <= self.nodes.unresponsive_for(owner, now);
         avoided.retain(|owner| self.nodes.is_slow(peer(*owner)) || is_silent(peer(*owner)));
         let probe = avoided.first().copied().filter(|_| self.probe_at <= now);
         if probe.is_some() {
@@ -338,7 +343,7 @@ mod tests {
                 .unwrap()
         };
         assert_eq!(hedge_after(&mut known, 20), Duration::from_millis(10));
-        assert_eq!([0, 1_000].map(|deadline_ms| hedge_after(&mut known, deadline_ms)), [2 * HEDGE_AFTER; 2]);
+        assert_eq!([0, 1_000].map(|deadline_ms| hedge_after(&mut known, deadline_ms)), [2 * DEFAULT_HEDGE_DELAY; 2]);
     }
 
     #[test]

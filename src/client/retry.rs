@@ -4,7 +4,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_hedging::HEDGE_AFTER;
+use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_wire::limits::MAX_TIMEOUT;
 use sloop_wire::message::{ClientRequest, ClientResponse, Get, Request, SendTime, ServerError};
 use sloop_wire::types::NodeId;
@@ -96,7 +96,7 @@ impl Client {
         let (links, hedges) = (Arc::clone(&self.shared.links.borrow()), &self.shared.hedges);
         let Plan { avoided, probe, hedge_after } = hedges.plan(call, links.owners(call));
         if let Some(node) = probe {
-            self.probe(&links, call, node, hedge_after.unwrap_or(HEDGE_AFTER));
+            self.probe(&links, call, node, hedge_after.unwrap_or(DEFAULT_HEDGE_DELAY));
         }
         let begin = begin(call, hedge_after, links.owners(call).nth(1).is_some());
         let again = |is_retry, begin: Option<Duration>| {

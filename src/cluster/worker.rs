@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use sloop_checker::{Action, Event, ObservedVersion, OpId, Outcome, Replaces};
 use sloop_client::{Client, ClientConfig, Entry, Error, Key, Value, WriteMode, WriteResult};
-use sloop_hedging::HEDGE_AFTER;
+use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_loadgen::now;
 use sloop_loadgen::samples::{OpResult, Sample};
 use sloop_loadgen::workload::Rng;
@@ -22,7 +22,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 
 /// If a write takes longer than this, the client or the node may have retried the write on another node.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
-const _: () = assert!(RETRY_AFTER.as_millis() < HEDGE_AFTER.as_millis());
+const _: () = assert!(RETRY_AFTER.as_millis() < DEFAULT_HEDGE_DELAY.as_millis());
 
 /// The group number of clients outside of any group: they write keys before a run, or read all keys of an idle cluster.
 const NO_GROUP: u16 = u16::MAX;

@@ -255,7 +255,7 @@ mod tests {
                 repair_order: RepairOrder::Urgency,
                 keeps_hints: true,
                 disk_delay: None,
-                hedge_percent: limits::HEDGE_PERCENT,
+                hedge_percent: limits::DEFAULT_HEDGE_PERCENT,
                 tombstone_grace: limits::TOMBSTONE_GRACE,
             };
             let metrics = Arc::new(Metrics::new("test"));

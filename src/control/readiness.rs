@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use sloop_protocol::membership::MemberRecord;
-use sloop_protocol::quorum::DefaultQuorums;
+use sloop_protocol::quorum::Quorums;
 use sloop_protocol::ring::{Member, View};
 use sloop_runtime::metrics::heartbeat::{LinkState, Unresponsive};
 use sloop_wire::types::{CoreId, NodeId};
@@ -159,7 +159,7 @@ fn peers(view: &View) -> impl Iterator<Item = &Member> {
 fn no_quorum(node: &NodeContext, view: &View) -> Option<Problem> {
     let is_linked = |peer: &NodeId| *peer == view.me || node.heartbeats.link_state(*peer) == LinkState::Working;
     view.write_layouts().find_map(|layout| {
-        let DefaultQuorums { r: read, w: write, .. } = DefaultQuorums::of(layout);
+        let Quorums { r: read, w: write, .. } = Quorums::of(layout);
         let up = layout.nodes().iter().map(|row| row.id).filter(|peer| view.is_up(*peer));
         let reachable = up.clone().filter(is_linked).count();
         let problem = Problem::NoQuorum { reachable, up: up.count(), all: layout.nodes().len(), read, write };

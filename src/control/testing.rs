@@ -159,10 +159,10 @@ impl FakeWorker {
                 match effect {
                     Effect::PeerRequest { .. }
                     | Effect::PeerResponse { .. }
-                    | Effect::Compare(_)
+                    | Effect::SyncLayout(_)
                     | Effect::Restored { .. }
                     | Effect::CheckTree { .. }
-                    | Effect::Reached { .. } => {
+                    | Effect::StepCompleted { .. } => {
                         unreachable!("a node alone asks nobody")
                     }
                     Effect::Survey { .. } => unreachable!("no time goes by"),
@@ -179,8 +179,8 @@ impl FakeWorker {
                         inputs.push(Input::Loaded { load, found: Ok(self.store.get(&key).cloned()) });
                     }
                     Effect::Append(append) => {
-                        inputs.push(Input::Appended { through: append.id });
-                        let state = append.state().map(Arc::clone);
+                        inputs.push(Input::Appended { through: append.lsn });
+                        let state = append.versions().map(Arc::clone);
                         self.store.extend(state.map(|state| (append.key, state)));
                     }
                     Effect::Reply { outcome, .. } => return outcome,

@@ -4,7 +4,7 @@
 //! a cluster at its limit cannot bear. So requests that ended well pay for these hedges, as in gRPC's retry throttling.
 
 /// The largest budget, in hedges: enough for the first moments of a fault.
-const HEDGES_MAX: u32 = 128;
+const MAX_BURST: u32 = 128;
 
 /// What one hedge costs.
 const COST: u32 = 100;
@@ -26,11 +26,11 @@ impl HedgeBudget {
     /// A request has ended well.
     #[inline]
     pub fn on_success(&mut self) {
-        self.credit = (self.credit + self.percent).min(HEDGES_MAX * COST);
+        self.credit = (self.credit + self.percent).min(MAX_BURST * COST);
     }
 
     /// Takes one hedge out of the budget. False if the budget is empty.
-    pub fn take(&mut self) -> bool {
+    pub fn try_acquire(&mut self) -> bool {
         let left = self.credit.checked_sub(COST);
         self.credit = left.unwrap_or(self.credit);
         left.is_some()
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     fn hedges(budget: &mut HedgeBudget) -> usize {
-        std::iter::from_fn(|| budget.take().then_some(())).count()
+        std::iter::from_fn(|| budget.try_acquire().then_some(())).count()
     }
 
     #[test]
@@ -59,6 +59,6 @@ mod tests {
     fn hedging_can_be_turned_off() {
         let mut budget = HedgeBudget::new(0);
         (0..1_000).for_each(|_| budget.on_success());
-        assert!(!budget.take());
+        assert!(!budget.try_acquire());
     }
 }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::HEDGE_AFTER;
+use crate::DEFAULT_HEDGE_DELAY;
 
 /// Buckets: four an octave, from 32 us to 2 s.
 const BUCKETS: usize = 64;
@@ -14,56 +14,56 @@ const BUCKETS: usize = 64;
 const FIRST_OCTAVE: u32 = 5;
 
 /// All counts are halved when they add up to this, so that old answers lose their weight.
-const COUNTED_MAX: u32 = 1_024;
+const MAX_SAMPLES: u32 = 1_024;
 
 /// With fewer answers nothing is known of the slowest hundredth.
-const COUNTED_MIN: u32 = 64;
+const MIN_SAMPLES: u32 = 64;
 
 /// The delay is computed again after so many answers.
-const COMPUTED_EACH: u32 = 32;
+const RECOMPUTE_INTERVAL: u32 = 32;
 
 /// The latency of one core of a peer.
 #[derive(Clone, Debug)]
-pub(crate) struct Latency {
+pub(crate) struct LatencyTracker {
     counts: [u16; BUCKETS],
-    counted: u32,
-    late: Duration,
+    samples: u32,
+    p99: Duration,
 }
 
-impl Default for Latency {
-    fn default() -> Latency {
-        Latency { counts: [0; BUCKETS], counted: 0, late: HEDGE_AFTER }
+impl Default for LatencyTracker {
+    fn default() -> LatencyTracker {
+        LatencyTracker { counts: [0; BUCKETS], samples: 0, p99: DEFAULT_HEDGE_DELAY }
     }
 }
 
-impl Latency {
+impl LatencyTracker {
     /// Counts one response.
     pub(crate) fn on_response(&mut self, took: Duration) {
         self.counts[bucket(took)] += 1;
-        self.counted += 1;
-        if self.counted == COUNTED_MAX {
+        self.samples += 1;
+        if self.samples == MAX_SAMPLES {
             self.counts.iter_mut().for_each(|count| *count /= 2);
-            self.counted = self.counts.iter().map(|count| u32::from(*count)).sum();
+            self.samples = self.counts.iter().map(|count| u32::from(*count)).sum();
         }
-        if COUNTED_MIN <= self.counted && self.counted.is_multiple_of(COMPUTED_EACH) {
-            self.late = self.percentile_99();
+        if MIN_SAMPLES <= self.samples && self.samples.is_multiple_of(RECOMPUTE_INTERVAL) {
+            self.p99 = self.percentile_99();
         }
     }
 
-    /// 99 of 100 responses take no longer. [`HEDGE_AFTER`] until 64 responses were counted.
-    pub(crate) fn late(&self) -> Duration {
-        self.late
+    /// 99 of 100 responses take no longer. [`DEFAULT_HEDGE_DELAY`] until 64 responses were counted.
+    pub(crate) fn p99(&self) -> Duration {
+        self.p99
     }
 
     fn percentile_99(&self) -> Duration {
-        let mut slower = self.counted / 100;
+        let mut slower = self.samples / 100;
         for (bucket, count) in self.counts.iter().enumerate().rev() {
             match slower.checked_sub(u32::from(*count)) {
                 Some(left) => slower = left,
                 None => return Duration::from_micros(lower_bound(bucket + 1)),
             }
         }
-        HEDGE_AFTER
+        DEFAULT_HEDGE_DELAY
     }
 }
 
@@ -94,16 +94,16 @@ mod tests {
 
     #[test]
     fn an_answer_is_late_when_99_of_100_are_faster() {
-        let mut latency = Latency::default();
-        for n in 0..COUNTED_MIN {
-            assert_eq!(latency.late(), HEDGE_AFTER, "unknown after {n} answers");
+        let mut latency = LatencyTracker::default();
+        for n in 0..MIN_SAMPLES {
+            assert_eq!(latency.p99(), DEFAULT_HEDGE_DELAY, "unknown after {n} answers");
             latency.on_response(Duration::from_micros(300));
         }
-        assert_eq!(latency.late(), Duration::from_micros(320));
+        assert_eq!(latency.p99(), Duration::from_micros(320));
         for n in 0..3_200 {
             // One in 50 is slow.
             latency.on_response(Duration::from_micros(if n % 50 == 0 { 9_000 } else { 300 }));
         }
-        assert_eq!(latency.late(), Duration::from_micros(10_240));
+        assert_eq!(latency.p99(), Duration::from_micros(10_240));
     }
 }

@@ -13,14 +13,14 @@ use std::time::Duration;
 
 /// How long a request without a quorum waits before the coordinator asks a further node (a hedge), as long as nothing
 /// is known of the latencies of the owners. This is several times the round trip and disk write of a healthy node.
-pub const HEDGE_AFTER: Duration = Duration::from_millis(25);
+pub const DEFAULT_HEDGE_DELAY: Duration = Duration::from_millis(25);
 
 /// The coordinator never hedges a read earlier than this.
-pub const HEDGE_AFTER_MIN: Duration = Duration::from_millis(1);
+pub const MIN_HEDGE_DELAY: Duration = Duration::from_millis(1);
 
 /// The coordinator never hedges a read later than this. What is known of an owner's latency includes past faults, and a
 /// core with few reads remembers them for long.
-pub const HEDGE_AFTER_MAX: Duration = Duration::from_millis(250);
+pub const MAX_HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 /// A core that has said that it is saturated gets no hedges for this long.
-pub const SATURATED_FOR: Duration = Duration::from_millis(100);
+pub const SATURATION_COOLDOWN: Duration = Duration::from_millis(100);

@@ -2,7 +2,7 @@
 //!
 //! A client may retry a write through another node while the first attempt still waits somewhere. An operation whose
 //! version still exists is recognised by that version. Once another write has replaced it, a replica remembers it here:
-//! for [`OPERATION_MEMORY`], or until newer operations need its space. The same id on another key is another operation.
+//! for [`DEDUP_WINDOW`], or until newer operations need its space. The same id on another key is another operation.
 //!
 //! Entries are numbered and kept in a FIFO queue. They are indexed by hash chains that run from newer to older entries,
 //! as in the sliding window of DEFLATE (RFC 1951, §4). A chain ends at the first entry that has left the queue, so
@@ -17,9 +17,9 @@ use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Dot, Instant, Key};
 
 use crate::causality::{OperationHash, Replacement, VersionSet};
-use crate::ids::AppendId;
-use crate::limits::OPERATION_MEMORY;
-use crate::table::Hashes;
+use crate::ids::Lsn;
+use crate::limits::DEDUP_WINDOW;
+use crate::table::SeededHasher;
 
 /// Bytes of memory per remembered operation, including its share of the index.
 pub const OPERATION_BYTES: u64 = 40;
@@ -31,7 +31,7 @@ const CHUNK: usize = 32 * 1024 / size_of::<Entry>();
 const _: () = assert!(8 * size_of::<Entry>() + 7 * size_of::<u32>() < 8 * OPERATION_BYTES as usize);
 
 /// Entries are indexed in groups of this many, so that their cache misses overlap.
-const UNINDEXED_MAX: usize = 32;
+const MAX_UNINDEXED: usize = 32;
 
 /// Entries that are added within this interval expire together.
 const AGE_RESOLUTION: Duration = Duration::from_secs(1);
@@ -67,10 +67,10 @@ impl ReplacedOperation {
 }
 
 /// The replaced operations that one core remembers.
-pub(crate) struct Operations {
+pub(crate) struct DedupTable {
     /// Independent hash functions for fingerprints and buckets. A false match would drop a write, so it needs both to
     /// collide: about once in a million years for a core that takes 100,000 writes per second.
-    hashes: [Hashes; 2],
+    hashes: [SeededHasher; 2],
     capacity: u64,
     /// The entries, oldest first. All chunks but the last are full.
     chunks: VecDeque<Vec<Entry>>,
@@ -86,7 +86,7 @@ pub(crate) struct Operations {
     /// The ages of the entries, oldest first.
     batches: VecDeque<Batch>,
     /// Appends that are not durable yet, each with the number of an entry that it has added.
-    unsynced: VecDeque<(AppendId, u64)>,
+    unsynced: VecDeque<(Lsn, u64)>,
     /// When the newest operation that had to be forgotten early was replaced.
     evicted_at: Option<Instant>,
 }
@@ -111,19 +111,19 @@ struct Batch {
     end: u64,
 }
 
-impl Operations {
+impl DedupTable {
     /// Creates a table for up to `capacity` operations, and fills it from the store, oldest first. Their age starts at
     /// `now`. Clients must not know `seed`.
-    pub(crate) fn new(now: Instant, capacity: u32, seed: u64, stored: &[ReplacedOperation]) -> Operations {
-        let mut operations = Operations {
-            hashes: [seed, !seed].map(Hashes::new),
+    pub(crate) fn new(now: Instant, capacity: u32, seed: u64, stored: &[ReplacedOperation]) -> DedupTable {
+        let mut operations = DedupTable {
+            hashes: [seed, !seed].map(SeededHasher::new),
             capacity: capacity.max(1).into(),
             chunks: VecDeque::new(),
             base: 1,
             oldest: 1,
             next: 1,
             buckets: vec![0; (capacity as usize / 8 * 7).max(1)],
-            unindexed: Vec::with_capacity(UNINDEXED_MAX),
+            unindexed: Vec::with_capacity(MAX_UNINDEXED),
             batches: VecDeque::new(),
             unsynced: VecDeque::new(),
             evicted_at: None,
@@ -169,20 +169,20 @@ impl Operations {
     }
 
     /// Remembers that an operation was replaced. `append` is the record that makes this durable.
-    pub(crate) fn remember(&mut self, now: Instant, key: &Key, replacement: Replacement, append: AppendId) {
+    pub(crate) fn insert(&mut self, now: Instant, key: &Key, replacement: Replacement, append: Lsn) {
         self.unsynced.push_back((append, self.next));
         self.push(now, KeyHash::of(key), replacement);
     }
 
-    /// Forgets the operations that were replaced more than [`OPERATION_MEMORY`] ago.
+    /// Forgets the operations that were replaced more than [`DEDUP_WINDOW`] ago.
     pub(crate) fn expire(&mut self, now: Instant) {
-        while let Some(batch) = self.batches.pop_front_if(|batch| now.since(batch.last_at) >= OPERATION_MEMORY) {
-            self.forget_before(batch.end);
+        while let Some(batch) = self.batches.pop_front_if(|batch| now.since(batch.last_at) >= DEDUP_WINDOW) {
+            self.evict_before(batch.end);
         }
     }
 
     /// Notes that all appends up to `through` are durable.
-    pub(crate) fn on_durable(&mut self, through: AppendId) {
+    pub(crate) fn on_durable(&mut self, through: Lsn) {
         while self.unsynced.pop_front_if(|(append, _)| *append <= through).is_some() {}
     }
 
@@ -201,19 +201,19 @@ impl Operations {
         self.next - self.oldest
     }
 
-    /// How far back this core remembers every replaced operation: at most [`OPERATION_MEMORY`].
+    /// How far back this core remembers every replaced operation: at most [`DEDUP_WINDOW`].
     pub(crate) fn window(&self, now: Instant) -> Duration {
-        self.evicted_at.map_or(OPERATION_MEMORY, |at| now.since(at).min(OPERATION_MEMORY))
+        self.evicted_at.map_or(DEDUP_WINDOW, |at| now.since(at).min(DEDUP_WINDOW))
     }
 
     fn push(&mut self, now: Instant, key: KeyHash, Replacement { operation, logical_time: rank, by }: Replacement) {
         if self.len() == self.capacity {
             self.evicted_at = self.batches.front().map(|batch| batch.last_at);
-            self.forget_before(self.oldest + 1);
+            self.evict_before(self.oldest + 1);
             self.batches.pop_front_if(|batch| batch.end == self.oldest);
         }
         let (fingerprint, bucket) = self.locate(key, operation);
-        if self.unindexed.len() == UNINDEXED_MAX {
+        if self.unindexed.len() == MAX_UNINDEXED {
             self.index();
         }
         self.unindexed.push((fingerprint, bucket));
@@ -239,7 +239,7 @@ impl Operations {
     /// Links the newest entries into their chains.
     fn index(&mut self) {
         let first = self.first_unindexed();
-        let mut previous = [0; UNINDEXED_MAX];
+        let mut previous = [0; MAX_UNINDEXED];
         for ((number, (_, bucket)), previous) in (first..).zip(self.unindexed.drain(..)).zip(&mut previous) {
             *previous = std::mem::replace(&mut self.buckets[bucket], number as u32);
         }
@@ -248,7 +248,7 @@ impl Operations {
         }
     }
 
-    fn forget_before(&mut self, number: u64) {
+    fn evict_before(&mut self, number: u64) {
         self.oldest = number;
         while self.base + CHUNK as u64 <= self.oldest {
             self.chunks.pop_front();
@@ -280,12 +280,12 @@ impl Operations {
 
     /// Returns the fingerprint and the bucket of an operation.
     fn locate(&self, key: KeyHash, operation: OperationHash) -> (u64, usize) {
-        let [fingerprint, hash] = self.hashes.each_ref().map(|hashes| hashes.of(&(key, operation)));
+        let [fingerprint, hash] = self.hashes.each_ref().map(|hashes| hashes.hash(&(key, operation)));
         (fingerprint, (((hash >> 32) * self.buckets.len() as u64) >> 32) as usize)
     }
 }
 
-impl fmt::Debug for Operations {
+impl fmt::Debug for DedupTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "({} operations)", self.len())
     }
@@ -316,11 +316,11 @@ mod tests {
         VersionSet::new(history, vec![]).unwrap()
     }
 
-    fn empty(capacity: u32) -> Operations {
-        Operations::new(Instant(0), capacity, 7, &[])
+    fn empty(capacity: u32) -> DedupTable {
+        DedupTable::new(Instant(0), capacity, 7, &[])
     }
 
-    fn rank_of(operations: &Operations, operation: u64) -> u64 {
+    fn rank_of(operations: &DedupTable, operation: u64) -> u64 {
         operations.rank_over(&key("k"), OperationHash(operation), &seen(1))
     }
 
@@ -328,7 +328,7 @@ mod tests {
     fn operation_matches_only_its_key_and_sets_that_saw_the_replacing_write() {
         let mut operations = empty(100);
         for rank in [3, 5, 4] {
-            operations.remember(Instant(0), &key("a"), replacement(7, rank), AppendId(1));
+            operations.insert(Instant(0), &key("a"), replacement(7, rank), Lsn(1));
         }
         let rank = |name, set: &VersionSet| operations.rank_over(&key(name), OperationHash(7), set);
         assert_eq!((rank("a", &seen(1)), rank("b", &seen(1)), rank("a", &seen(0))), (5, 0, 0));
@@ -339,21 +339,21 @@ mod tests {
         let (mut operations, mut now) = (empty(30), Instant(0));
         for n in 0..100 {
             now = now + SECOND;
-            operations.remember(now, &key("k"), replacement(n, 1), AppendId(n));
-            assert_eq!(operations.window(now), if n < 30 { OPERATION_MEMORY } else { 30 * SECOND });
+            operations.insert(now, &key("k"), replacement(n, 1), Lsn(n));
+            assert_eq!(operations.window(now), if n < 30 { DEDUP_WINDOW } else { 30 * SECOND });
         }
         assert_eq!((rank_of(&operations, 69), rank_of(&operations, 70)), (0, 1));
-        assert_eq!(operations.window(now + OPERATION_MEMORY), OPERATION_MEMORY);
+        assert_eq!(operations.window(now + DEDUP_WINDOW), DEDUP_WINDOW);
     }
 
     #[test]
     fn expiry_frees_memory() {
         let mut operations = empty(100_000);
         for n in 0..10_000 {
-            operations.remember(Instant(0), &key("k"), replacement(n, 1), AppendId(n));
+            operations.insert(Instant(0), &key("k"), replacement(n, 1), Lsn(n));
         }
-        operations.remember(Instant(0) + SECOND, &key("k"), replacement(10_000, 1), AppendId(10_000));
-        operations.expire(Instant(0) + OPERATION_MEMORY);
+        operations.insert(Instant(0) + SECOND, &key("k"), replacement(10_000, 1), Lsn(10_000));
+        operations.expire(Instant(0) + DEDUP_WINDOW);
         assert_eq!((rank_of(&operations, 9_999), rank_of(&operations, 10_000)), (0, 1));
         assert_eq!((operations.len(), operations.chunks.len()), (1, 1));
     }
@@ -375,9 +375,9 @@ mod tests {
     fn failed_log_discards_unsynced_replacements() {
         let mut operations = empty(100);
         for n in 0..4 {
-            operations.remember(Instant(0), &key("k"), replacement(n, 1), AppendId(n));
+            operations.insert(Instant(0), &key("k"), replacement(n, 1), Lsn(n));
         }
-        operations.on_durable(AppendId(1));
+        operations.on_durable(Lsn(1));
         operations.on_appends_failed();
         let is_known = |n| operations.replacement(&key("k"), OperationHash(n), &seen(1)).is_some();
         assert_eq!([0, 1, 2, 3].map(is_known), [true, true, false, false]);
@@ -390,9 +390,9 @@ mod tests {
             start in prop_oneof![Just(1), Just((1_u64 << 32) - 500)],
             added in prop::collection::vec((0..300_u64, 1..9_u64), 0..2_500),
         ) {
-            let mut operations = Operations { base: start, oldest: start, next: start, ..empty(capacity) };
+            let mut operations = DedupTable { base: start, oldest: start, next: start, ..empty(capacity) };
             for &(operation, rank) in &added {
-                operations.remember(Instant(0), &key("k"), replacement(operation, rank), AppendId(1));
+                operations.insert(Instant(0), &key("k"), replacement(operation, rank), Lsn(1));
             }
             let mut expected = [0; 300];
             for &(operation, rank) in added.iter().rev().take(capacity as usize) {

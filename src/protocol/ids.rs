@@ -46,12 +46,12 @@ pub struct LoadId(pub u64);
 /// The number of a record in the log: the order in which the core appends, from 1, without gaps. The log stores this
 /// number as the record's sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct AppendId(pub u64);
+pub struct Lsn(pub u64);
 
-impl AppendId {
+impl Lsn {
     /// The number of the next append.
     #[must_use]
-    pub fn next(self) -> AppendId {
-        AppendId(self.0 + 1)
+    pub fn next(self) -> Lsn {
+        Lsn(self.0 + 1)
     }
 }

@@ -14,9 +14,9 @@ use smallvec::SmallVec;
 use super::causality::{Replacement, VersionSet};
 use super::gc_queue::{QueuePage, QueueRange};
 use super::merkle::{LeafDelta, LeafSet, PartitionSummary};
-use super::peer::{NoResponse, PeerRequest, PeerResponse, Traffic};
+use super::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
 use super::ring::{ChangeStep, View};
-use crate::ids::{AppendId, LoadId, PeerRequestId, RequestId, ScanId, SurveyId, TicketId};
+use crate::ids::{LoadId, Lsn, PeerRequestId, RequestId, ScanId, SurveyId, TicketId};
 
 /// What a shard receives.
 #[derive(Clone, Debug)]
@@ -31,7 +31,7 @@ pub enum Input {
     /// The result of [`Effect::Load`]: the newest *durable* state of the key; `None` if the key has no set here.
     Loaded { load: LoadId, found: Result<Option<Arc<VersionSet>>, Unreadable> },
     /// The result of every [`Effect::Append`] up to this number: the records are durable.
-    Appended { through: AppendId },
+    Appended { through: Lsn },
     /// The result of every [`Effect::Append`] in flight: the log has failed, and the core will never write again.
     /// It continues as `actor`: the appends in flight may be on disk or not, so the old actor must not create further
     /// dots.
@@ -46,33 +46,33 @@ pub enum Input {
     /// after `deadline`.
     PeerRequest { ticket: TicketId, sender: SenderState, request: PeerRequest, held: Held, deadline: Instant },
     /// The result of [`Effect::PeerRequest`].
-    PeerResponse { request: PeerRequestId, response: Result<PeerResponse, NoResponse> },
+    PeerResponse { request: PeerRequestId, response: Result<PeerResponse, RpcError> },
     /// A new view of the cluster: another layout, other members, or other liveness.
     View(Arc<View>),
     /// This core has a connection to the peer again, after the connection was lost or had never been there.
-    Linked(NodeId),
+    Connected(NodeId),
     /// Whether this core is saturated: it has had no idle moment for
-    /// [`SATURATED_AFTER`](super::limits::SATURATED_AFTER).
+    /// [`SATURATION_THRESHOLD`](super::limits::SATURATED_AFTER).
     Saturated(bool),
     /// The core that responds to this request is saturated. The response itself follows.
     PeerSaturated(PeerRequestId),
-    /// The time of [`Shard::wakes_at`](super::shard::Shard::wakes_at) has come. All responses that have arrived were
+    /// The time of [`Shard::next_timer`](super::shard::Shard::wakes_at) has come. All responses that have arrived were
     /// handed in before. Otherwise a core that was paused would take its peers for slow ones.
     Timers,
     /// How fast the core has served requests since the last such input. Background work gets less room while clients
     /// wait for too long. No effect follows.
-    Served(ServedRequests),
+    LoadSample(LoadSample),
     /// Time has passed: the shard ends requests after their deadline, hedges slow ones, and starts background work.
     Tick,
 }
 
 /// Requests that a core has served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct ServedRequests {
+pub struct LoadSample {
     /// Reads and writes that have ended.
     pub replies: u32,
     /// How many of them took nearly as long as the latency objective allows, or longer.
-    pub late: u32,
+    pub slow: u32,
     /// Whether more data waits for the disk than the disk takes.
     pub is_disk_behind: bool,
     /// Whether the store refuses writes at the moment.
@@ -114,7 +114,7 @@ pub enum Effect {
     SaveClock { time: WallTime, flush: bool },
     /// This core has completed a step of the change to this layout. The shard repeats this until the next step begins.
     /// No input follows.
-    Reached { stamp: LayoutId, step: ChangeStep },
+    StepCompleted { stamp: LayoutId, step: ChangeStep },
     /// This core has copied a partition again whose data was lost to damage ([`ShardConfig::missing`]). No input
     /// follows.
     ///
@@ -136,7 +136,7 @@ pub enum Effect {
     /// Respond to a peer's request. No input follows.
     PeerResponse { ticket: TicketId, response: PeerResponse },
     /// A peer uses another layout: exchange layouts with it. A newer layout arrives as [`Input::View`].
-    Compare(LayoutId),
+    SyncLayout(LayoutId),
     /// Reply to a client. No input follows.
     Reply { id: RequestId, outcome: Outcome },
 }
@@ -145,37 +145,37 @@ pub enum Effect {
 #[derive(Clone, Debug)]
 pub struct Append {
     /// The record's number: the order in which this core appends, and the sequence number in the log.
-    pub id: AppendId,
+    pub lsn: Lsn,
     /// The key that the record is about.
     pub key: Key,
     /// How the record changes what this core keeps of the key.
-    pub change: Change,
+    pub mutation: Mutation,
 }
 
 /// How an append changes what a core keeps of a key.
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
-pub enum Change {
+pub enum Mutation {
     /// The core merged a set into the key's state: the delta of a write, or all that another node holds of the key.
-    Set {
+    Merge {
         /// The whole state after the merge. Readers see this state once the record is durable.
-        state: Arc<VersionSet>,
+        merged: Arc<VersionSet>,
         /// The set that was merged, which the log stores. The same `Arc` as `state` if the merge gave nothing beyond
         /// this set.
-        came: Arc<VersionSet>,
+        incoming: Arc<VersionSet>,
         /// The operations that this set replaced, for the store. The log need not name them, since they follow from
         /// `came`.
         replaced: SmallVec<[Replacement; 1]>,
-        shift: LeafDelta,
+        leaf_delta: LeafDelta,
     },
     /// The core deletes the key's set: all owners have the set, or it was garbage-collected.
-    Drop { shift: LeafDelta },
+    Remove { leaf_delta: LeafDelta },
     /// A node that is down lacks the key's set, and this core keeps a hint for that node.
     Hint(Hint),
     /// These operations on the key were replaced while this core lacked the key.
     Replaced(Vec<Replacement>),
     /// The target of a hint has the key's set, so the hint is deleted.
-    Delivered { target: NodeId },
+    HintDelivered { target: NodeId },
 }
 
 /// How up to date the sender of a request is. A replica refuses requests from before its own layout or garbage
@@ -185,9 +185,9 @@ pub struct SenderState {
     /// The newest layout that the sender knows.
     pub layout: LayoutId,
     /// Whether the sender's reads use that layout. This is so from the last step of the change to it.
-    pub reads: bool,
+    pub reads_use_layout: bool,
     /// The last garbage collection round of the partition for which the sender has drained, from 1; 0 for none.
-    pub round: u32,
+    pub gc_round: u32,
 }
 
 /// What to read from the Merkle trees.
@@ -230,32 +230,32 @@ pub struct Scan {
     /// Read only keys after this one.
     pub after: Option<Key>,
     /// What the page has to contain.
-    pub want: ScanWant,
+    pub mode: ScanMode,
 }
 
 /// What the page of a scan has to contain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the fields are named for what they hold")]
-pub enum ScanWant {
+pub enum ScanMode {
     /// The keys and the digests of their sets: `max` at the most.
-    Names { max: usize },
+    Digests { max: usize },
     /// The sets whose digests ([`digest`](super::merkle::digest)) are not in `known`, and which of the known digests
     /// were found. The page ends with the set that brings it to `bytes_max`.
-    Sets { known: Arc<[u64]>, bytes_max: usize },
+    Versions { known: Arc<[u64]>, max_bytes: usize },
     /// All sets, with an empty value in place of each value ([`VersionSet::with_empty_values`]). At most `live_max` of
     /// them have a value. The page ends at `bytes_max`. A byte of a value that was read counts a sixteenth.
-    WithoutValues { live_max: usize, bytes_max: usize },
+    WithoutValues { max_live: usize, max_bytes: usize },
 }
 
 /// One page of a scan, in the order of keys.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ScanPage {
-    /// For [`ScanWant::Names`]: keys and digests.
-    pub names: Vec<Name>,
-    /// For [`ScanWant::Sets`]: the sets that the peer does not have. For [`ScanWant::WithoutValues`]: all sets.
-    pub sets: Vec<(Key, Arc<VersionSet>)>,
-    /// For [`ScanWant::Sets`]: whether each known digest was found on this page, in the order of `known`.
-    pub met: Vec<bool>,
+    /// For [`ScanMode::Digests`]: keys and digests.
+    pub digests: Vec<KeyDigest>,
+    /// For [`ScanMode::Versions`]: the sets that the peer does not have. For [`ScanMode::WithoutValues`]: all sets.
+    pub entries: Vec<(Key, Arc<VersionSet>)>,
+    /// For [`ScanMode::Versions`]: whether each known digest was found on this page, in the order of `known`.
+    pub matched: Vec<bool>,
     /// The last key that the scan looked at, if there may be more keys after it.
     pub next: Option<Key>,
     /// How many keys the scan skipped, because they are deleted or in other leaves.
@@ -264,7 +264,7 @@ pub struct ScanPage {
 
 /// A key and the digest of its set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Name {
+pub struct KeyDigest {
     /// The key.
     pub key: Key,
     /// The [`digest`](super::merkle::digest) of the key and its set.
@@ -281,29 +281,34 @@ pub struct Hint {
     pub counted: bool,
 }
 
-impl Change {
+impl Mutation {
     /// The change of a key from the state `before` to `state`, after the set `came` was merged.
     #[inline]
-    pub fn set(key: &Key, before: Option<&VersionSet>, came: Arc<VersionSet>, state: Arc<VersionSet>) -> Change {
+    pub fn merge(key: &Key, before: Option<&VersionSet>, came: Arc<VersionSet>, state: Arc<VersionSet>) -> Mutation {
         let replaced = state.replacements(&came, before);
-        Change::Set { shift: LeafDelta::between(key, before, Some(&state)), state, came, replaced }
+        Mutation::Merge {
+            leaf_delta: LeafDelta::between(key, before, Some(&state)),
+            merged: state,
+            incoming: came,
+            replaced,
+        }
     }
 
     /// The operations that this change replaced.
     #[inline]
     pub fn replaced(&self) -> &[Replacement] {
         match self {
-            Change::Set { replaced, .. } => replaced,
-            Change::Replaced(replaced) => replaced,
-            Change::Drop { .. } | Change::Hint(_) | Change::Delivered { .. } => &[],
+            Mutation::Merge { replaced, .. } => replaced,
+            Mutation::Replaced(replaced) => replaced,
+            Mutation::Remove { .. } | Mutation::Hint(_) | Mutation::HintDelivered { .. } => &[],
         }
     }
 
     /// The change of the partition's Merkle tree; `None` if the key's set stays the same.
-    pub fn shift(&self) -> Option<LeafDelta> {
+    pub fn leaf_delta(&self) -> Option<LeafDelta> {
         match self {
-            Change::Set { shift, .. } | Change::Drop { shift } => Some(*shift),
-            Change::Replaced(_) | Change::Hint(_) | Change::Delivered { .. } => None,
+            Mutation::Merge { leaf_delta: shift, .. } | Mutation::Remove { leaf_delta: shift } => Some(*shift),
+            Mutation::Replaced(_) | Mutation::Hint(_) | Mutation::HintDelivered { .. } => None,
         }
     }
 }
@@ -311,15 +316,17 @@ impl Change {
 impl Append {
     /// Whether `state` holds more than the set that was merged, so that the log alone does not give the state.
     pub fn is_joined(&self) -> bool {
-        matches!(&self.change, Change::Set { state, came, .. } if !Arc::ptr_eq(state, came))
+        matches!(&self.mutation, Mutation::Merge { merged, incoming, .. } if !Arc::ptr_eq(state, came))
     }
 
     /// The state that readers see once this append is durable; `None` if the append deletes the set, or leaves it as it
     /// is.
-    pub fn state(&self) -> Option<&Arc<VersionSet>> {
-        match &self.change {
-            Change::Set { state, .. } => Some(state),
-            Change::Drop { .. } | Change::Replaced(_) | Change::Hint(_) | Change::Delivered { .. } => None,
+    pub fn versions(&self) -> Option<&Arc<VersionSet>> {
+        match &self.mutation {
+            Mutation::Merge { merged: state, .. } => Some(state),
+            Mutation::Remove { .. } | Mutation::Replaced(_) | Mutation::Hint(_) | Mutation::HintDelivered { .. } => {
+                None
+            }
         }
     }
 }
@@ -331,7 +338,7 @@ pub struct Unreadable {
     /// The store's error message, which names the file.
     pub reason: String,
     /// Whether the data is damaged. If not, a later try may succeed.
-    pub is_damage: bool,
+    pub is_corrupt: bool,
     /// Whether the store has read an entry that is not a valid set. It stays that way until a write replaces it.
     pub is_undecodable: bool,
 }

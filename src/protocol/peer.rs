@@ -1,6 +1,6 @@
 //! Requests and responses between two nodes, each between the cores that hold the same partition.
 //!
-//! Every request ends with a [`PeerResponse`], or with [`NoResponse`]. Data travels as a set: the delta of a write, or
+//! Every request ends with a [`PeerResponse`], or with [`RpcError`]. Data travels as a set: the delta of a write, or
 //! all that a node holds of a key. The receiver merges the set into its own state.
 
 use std::sync::Arc;
@@ -21,14 +21,14 @@ pub enum PeerRequest {
     /// Merge this set into yours, durably. Answered by [`PeerResponse::Stored`] or [`PeerResponse::Report`].
     Merge(Merge),
     /// Read the durable state of a key. `known` is the [`VersionSet::digest`] of the sender's set: an equal set need
-    /// not travel. Answered by [`PeerResponse::Set`] or [`PeerResponse::Same`].
+    /// not travel. Answered by [`PeerResponse::Versions`] or [`PeerResponse::DigestMatch`].
     Fetch { key: Key, known: Option<u64> },
     /// Read the newest appended state of a key, and whether the operation was replaced. Answered by
-    /// [`PeerResponse::Set`]. If the operation was replaced, the history of that set names it.
-    Recall { key: Key, operation: OperationHash },
+    /// [`PeerResponse::Versions`]. If the operation was replaced, the history of that set names it.
+    FindOperation { key: Key, operation: OperationHash },
     /// Coordinate this request, and do not forward it again. Answered by [`PeerResponse::Outcome`].
     Forward(Box<Request>),
-    /// Compare these partitions, which one core of the receiver holds. Answered by [`PeerResponse::Same`], or by
+    /// Compare these partitions, which one core of the receiver holds. Answered by [`PeerResponse::DigestMatch`], or by
     /// [`PeerResponse::Digests`] with the root or all leaves of each partition's tree.
     Compare(Compare),
     /// Send the sets under these leaves that I do not have. Answered by [`PeerResponse::Page`].
@@ -36,8 +36,8 @@ pub enum PeerRequest {
     /// Send your sets in this range of keys, with an empty value in place of each value. Answered by
     /// [`PeerResponse::Page`].
     List(Box<List>),
-    /// Take part in a step of garbage collection. Answered by [`PeerResponse::Collected`].
-    Collect(Box<Collect>),
+    /// Take part in a step of garbage collection. Answered by [`PeerResponse::Gc`].
+    Gc(Box<GcRequest>),
 }
 
 /// What a node sends a request to a peer for.
@@ -109,9 +109,9 @@ pub struct List {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
     /// By key: sets that the sender of a pull did not have, or all sets for a listing.
-    pub sets: Vec<(Key, Arc<VersionSet>)>,
+    pub entries: Vec<(Key, Arc<VersionSet>)>,
     /// For each `known` digest, whether the receiver has that set within this page. If not, the receiver lacks the set.
-    pub met: Vec<bool>,
+    pub matched: Vec<bool>,
     /// The last key of the page; `None` if the page is the last one.
     pub next: Option<Key>,
     /// Milliseconds for which the receiver of the page should ask for no further one: the clients of its sender come
@@ -121,18 +121,18 @@ pub struct Page {
 
 /// One step in a round of garbage collection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Collect {
+pub struct GcRequest {
     /// The partition whose tombstones are collected.
     pub partition: Partition,
     /// The number of the round. Rounds of a partition have ascending numbers.
     pub round: u32,
     /// The step to take part in.
-    pub step: CollectStep,
+    pub step: GcStep,
 }
 
 /// A step in a round of garbage collection (`gc/mod.rs`).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CollectStep {
+pub enum GcStep {
     /// To owners: which of these keys do you hold with exactly this digest?
     Agree(Vec<(Key, u64)>),
     /// To all members: has everything ended that was in flight for this partition when I first asked?
@@ -140,10 +140,10 @@ pub enum CollectStep {
     /// To all members, once all have drained: refuse copies from before this round. A member that is no owner also says
     /// whether anything of the partition has arrived since it drained.
     Fence,
-    /// To owners: neither show nor repair these keys any more. The flags refer to the keys of [`CollectStep::Agree`].
-    Retire(Vec<bool>),
-    /// To owners: delete these keys durably. The flags refer to the keys of [`CollectStep::Agree`].
-    Forget(Vec<bool>),
+    /// To owners: neither show nor repair these keys any more. The flags refer to the keys of [`GcStep::Agree`].
+    Hide(Vec<bool>),
+    /// To owners: delete these keys durably. The flags refer to the keys of [`GcStep::Agree`].
+    Purge(Vec<bool>),
 }
 
 /// A set for the receiver to merge.
@@ -152,11 +152,11 @@ pub struct Merge {
     /// The key of the set.
     pub key: Key,
     /// The set: the delta of a write, or all that the sender holds of the key.
-    pub set: Arc<VersionSet>,
+    pub versions: Arc<VersionSet>,
     /// The owner for which the receiver stands in as a fallback. The receiver also stores a hint for that owner.
-    pub stands_for: Option<NodeId>,
+    pub hint_for: Option<NodeId>,
     /// With a hint or a retry: operations on the key that may have been replaced while the receiver lacked it, up to
-    /// `HINT_OPERATIONS_MAX`.
+    /// `MAX_HINT_OPERATIONS`.
     pub replaced: Box<[Replacement]>,
     /// Whether the set is meant to replace everything, so that the receiver may answer [`PeerResponse::Report`].
     pub wants_report: bool,
@@ -165,7 +165,13 @@ pub struct Merge {
 impl Merge {
     /// Asks to merge a set, and nothing more.
     pub fn new(key: &Key, set: &Arc<VersionSet>, stands_for: Option<NodeId>) -> Merge {
-        Merge { key: key.clone(), set: Arc::clone(set), stands_for, replaced: Box::default(), wants_report: false }
+        Merge {
+            key: key.clone(),
+            versions: Arc::clone(set),
+            hint_for: stands_for,
+            replaced: Box::default(),
+            wants_report: false,
+        }
     }
 }
 
@@ -177,7 +183,7 @@ pub enum PeerResponse {
     /// The set is merged and durable, but may not have replaced everything. This has the merged state of the key if
     /// the receiver held more than the set covers, and `None` if the receiver may lack acknowledged writes.
     Report(Option<Arc<VersionSet>>),
-    /// Takes the place of [`PeerResponse::Set`] or [`PeerResponse::Report`] if the receiver remembers that an operation
+    /// Takes the place of [`PeerResponse::Versions`] or [`PeerResponse::Report`] if the receiver remembers that an operation
     /// of the request was replaced.
     Replaced {
         /// The receiver's state of the key.
@@ -186,20 +192,20 @@ pub enum PeerResponse {
         replaced: Box<[Replacement]>,
     },
     /// The receiver holds the same data as the sender.
-    Same,
+    DigestMatch,
     /// The state of the key; `None` if the receiver holds nothing of it.
-    Set(Option<Arc<VersionSet>>),
+    Versions(Option<Arc<VersionSet>>),
     /// The result of a forwarded request.
     Outcome(Box<Outcome>),
     /// Digests of Merkle trees, in the order of the request.
     Digests(Vec<u64>),
     /// One page of sets.
     Page(Box<Page>),
-    /// For [`CollectStep::Agree`]: whether the receiver holds each key with that digest. For every other step: one flag
+    /// For [`GcStep::Agree`]: whether the receiver holds each key with that digest. For every other step: one flag
     /// that says whether the step is done.
-    Collected(Vec<bool>),
+    Gc(Vec<bool>),
     /// The receiver refused the request. Nothing was stored.
-    Refused(Refused),
+    Rejected(Rejection),
 }
 
 impl TreeLevel {
@@ -214,7 +220,7 @@ impl TreeLevel {
 
 impl Pull {
     /// Whether the sender wants the sets. If not, the response only says which of the `known` sets the receiver has.
-    pub fn takes(&self) -> bool {
+    pub fn wants_data(&self) -> bool {
         self.work != BackgroundWork::Cleanup
     }
 }
@@ -226,21 +232,21 @@ impl PeerRequest {
     }
 
     /// Whether a healthy node responds at once. Scans, anti-entropy and garbage collection may wait for the store.
-    pub(super) fn is_urgent(&self) -> bool {
-        !matches!(self, PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::List(_) | PeerRequest::Collect(_))
+    pub(super) fn expects_prompt_response(&self) -> bool {
+        !matches!(self, PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::List(_) | PeerRequest::Gc(_))
     }
 
     /// Whether a client's read depends on the response, so that the receiver must have its data.
     pub fn is_read(&self) -> bool {
-        matches!(self, PeerRequest::Fetch { .. } | PeerRequest::Recall { .. } | PeerRequest::List(_))
+        matches!(self, PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } | PeerRequest::List(_))
     }
 
     /// Whether the request writes data.
     pub fn is_write(&self) -> bool {
         match self {
             PeerRequest::Merge(_) => true,
-            PeerRequest::Fetch { .. } | PeerRequest::Recall { .. } | PeerRequest::List(_) => false,
-            PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Collect(_) => false,
+            PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } | PeerRequest::List(_) => false,
+            PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::Gc(_) => false,
             PeerRequest::Forward(request) => request.is_write(),
         }
     }
@@ -248,7 +254,7 @@ impl PeerRequest {
     /// Whether the request is a write without any value, which a node accepts even if its disk is full.
     pub fn is_delete(&self) -> bool {
         match self {
-            PeerRequest::Merge(merge) => merge.set.with_values().next().is_none(),
+            PeerRequest::Merge(merge) => merge.versions.with_values().next().is_none(),
             PeerRequest::Forward(request) => request.is_delete(),
             _ => false,
         }
@@ -258,9 +264,9 @@ impl PeerRequest {
     pub fn key(&self) -> Option<&Key> {
         match self {
             PeerRequest::Merge(merge) => Some(&merge.key),
-            PeerRequest::Fetch { key, .. } | PeerRequest::Recall { key, .. } => Some(key),
+            PeerRequest::Fetch { key, .. } | PeerRequest::FindOperation { key, .. } => Some(key),
             PeerRequest::Forward(request) => request.key(),
-            PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::List(_) | PeerRequest::Collect(_) => None,
+            PeerRequest::Compare(_) | PeerRequest::Pull(_) | PeerRequest::List(_) | PeerRequest::Gc(_) => None,
         }
     }
 
@@ -269,26 +275,26 @@ impl PeerRequest {
         match self {
             PeerRequest::Merge(Merge { key, .. })
             | PeerRequest::Fetch { key, .. }
-            | PeerRequest::Recall { key, .. } => ring.partition(key),
+            | PeerRequest::FindOperation { key, .. } => ring.partition(key),
             PeerRequest::Forward(request) => request.partition(ring),
             PeerRequest::Compare(compare) => compare.partitions[0],
             PeerRequest::Pull(pull) => pull.partition,
             PeerRequest::List(list) => list.partition,
-            PeerRequest::Collect(collect) => collect.partition,
+            PeerRequest::Gc(collect) => collect.partition,
         }
     }
 }
 
 /// Why a peer refused a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
+pub enum Rejection {
     /// The peer knows a newer layout than the sender: exchange layouts, then send the request again.
-    Layout(LayoutId),
+    LayoutMismatch(LayoutId),
     /// The peer knows a later garbage collection round than the sender: the sender may send a copy from before that
     /// round.
-    Round(u32),
+    StaleRound(u32),
     /// The peer has lost its data, or never had it, or its copy of the partition is damaged: nobody may read from it.
-    LostData,
+    NoData,
     /// The peer has no room for another request.
     Overloaded,
     /// The peer's disk is full.
@@ -304,21 +310,21 @@ pub enum Refused {
     /// The peer is stopping.
     Stopping,
     /// The request's deadline passed before the peer was done. The peer may still do what the request asked for.
-    TooLate,
+    Timeout,
 }
 
 /// What became of a request to a peer.
-pub type PeerResult = Result<PeerResponse, NoResponse>;
+pub type PeerResult = Result<PeerResponse, RpcError>;
 
 /// Why a request has no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NoResponse {
-    /// There is no connection, so the request was not sent. [`Input::Linked`] says when there is one.
+pub enum RpcError {
+    /// There is no connection, so the request was not sent. [`Input::Connected`] says when there is one.
     ///
-    /// [`Input::Linked`]: super::io::Input::Linked
-    NotSent,
+    /// [`Input::Connected`]: super::io::Input::Linked
+    NotConnected,
     /// The connection had no room, or the peer did not understand the request. Nothing was done.
-    NotTaken,
+    NotAccepted,
     /// The connection was lost: the peer may have done what the request asked for.
     Lost,
 }

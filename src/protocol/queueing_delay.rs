@@ -15,7 +15,7 @@ const WINDOW: Duration = Duration::from_secs(10);
 
 /// A pause between two requests counts at most this much of a window. Otherwise a core that was paused would forget the
 /// least delay, and would take the requests that it then finds for new ones.
-const PAUSE_MAX: Duration = Duration::from_millis(100);
+const MAX_GAP: Duration = Duration::from_millis(100);
 
 /// Between two requests, the clocks of both sides may drift apart by one part in so many. If this did not count, the
 /// first request after a night would seem to be late.
@@ -34,13 +34,13 @@ pub struct QueueingDelay {
 impl QueueingDelay {
     /// How much longer than the fastest request this one was on its way. It was sent at `sent_ms` by the sender's
     /// clock, and is read now.
-    pub fn of(&mut self, now: Instant, sent_ms: u32) -> Duration {
+    pub fn measure(&mut self, now: Instant, sent_ms: u32) -> Duration {
         let offset = ((now.0 / 1_000) as u32).wrapping_sub(sent_ms);
         let pause = now.since(self.read_at);
         let drift = (pause.as_millis() / DRIFT_ONE_IN) as u32;
         let least = self.least.map(|(present, before)| (present.wrapping_add(drift), before.wrapping_add(drift)));
         let (mut present, mut before) = least.unwrap_or((offset, offset));
-        self.passed += pause.min(PAUSE_MAX);
+        self.passed += pause.min(MAX_GAP);
         self.read_at = now;
         if WINDOW <= self.passed {
             (present, before, self.passed) = (offset, present, Duration::ZERO);
@@ -63,7 +63,7 @@ mod tests {
     /// The delay of a request that is sent and read at these times, in milliseconds. The clock of the sender is about
     /// to wrap around.
     fn delay(delays: &mut QueueingDelay, sent: u32, read: u64) -> u128 {
-        delays.of(Instant(read * 1_000), (u32::MAX - 1_000).wrapping_add(sent)).as_millis()
+        delays.measure(Instant(read * 1_000), (u32::MAX - 1_000).wrapping_add(sent)).as_millis()
     }
 
     #[test]
@@ -99,7 +99,7 @@ mod tests {
         delay(&mut delays, 0, 0);
         let lost = 600_000;
         let believed = (1..).find(|n| delay(&mut delays, 100 * n, lost + 100 * u64::from(*n)) == 0);
-        let windows = 2 * WINDOW.as_millis() / PAUSE_MAX.as_millis();
+        let windows = 2 * WINDOW.as_millis() / MAX_GAP.as_millis();
         assert!(believed.is_some_and(|requests| u128::from(requests) <= windows + 1), "{believed:?}");
     }
 }

@@ -6,7 +6,7 @@ use crate::ring::{Layout, ReplicationConfig};
 
 /// N, and the default R and W.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DefaultQuorums {
+pub struct Quorums {
     /// N: how many owners a key has.
     pub n: u8,
     /// R: how many owners a read waits for.
@@ -15,14 +15,14 @@ pub struct DefaultQuorums {
     pub w: u8,
 }
 
-impl DefaultQuorums {
+impl Quorums {
     /// The N, R and W of a layout. If there are fewer nodes than N, every node keeps a copy, and R and W are
     /// majorities.
-    pub fn of(layout: &Layout) -> DefaultQuorums {
+    pub fn of(layout: &Layout) -> Quorums {
         let ReplicationConfig { n, r, w } = layout.replication();
         match u8::try_from(layout.replica_count()) {
-            Ok(copies) if copies < n => DefaultQuorums { n: copies, r: copies / 2 + 1, w: copies / 2 + 1 },
-            _ => DefaultQuorums { n, r, w },
+            Ok(copies) if copies < n => Quorums { n: copies, r: copies / 2 + 1, w: copies / 2 + 1 },
+            _ => Quorums { n, r, w },
         }
     }
 
@@ -53,7 +53,7 @@ impl DefaultQuorums {
     }
 
     /// The quorum of the read that checks a guard: R, or more if R owners may miss an acknowledged write.
-    pub fn guard(self) -> Quorum {
+    pub fn precondition_read(self) -> Quorum {
         Quorum::new(self.n, self.r.max(self.n + 1 - self.w))
     }
 
@@ -71,7 +71,7 @@ impl DefaultQuorums {
 pub struct Quorum {
     n: u8,
     needed: u8,
-    owners: u8,
+    replicas: u8,
     fallbacks: u8,
     failed: u8,
 }
@@ -79,18 +79,18 @@ pub struct Quorum {
 /// What a [`Quorum`] means for its request. The variants ascend from best to worst: with several quorums, the worst
 /// verdict counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
+pub enum QuorumStatus {
     /// Enough nodes have responded: reply now.
-    Enough,
+    Reached,
     /// Neither: wait for further responses.
-    Wait,
+    Pending,
     /// Too few nodes can still respond: fail now.
     Impossible,
 }
 
 impl Quorum {
     fn new(n: u8, needed: u8) -> Quorum {
-        Quorum { n, needed, owners: 0, fallbacks: 0, failed: 0 }
+        Quorum { n, needed, replicas: 0, fallbacks: 0, failed: 0 }
     }
 
     /// How many nodes have to respond.
@@ -99,13 +99,13 @@ impl Quorum {
     }
 
     /// N: how many copies there are.
-    pub fn copies(self) -> u8 {
+    pub fn replication_factor(self) -> u8 {
         self.n
     }
 
     /// One more owner has responded.
-    pub fn on_owner(&mut self) {
-        self.owners += 1;
+    pub fn on_replica(&mut self) {
+        self.replicas += 1;
     }
 
     /// One more fallback has stored a copy in place of an owner.
@@ -119,17 +119,17 @@ impl Quorum {
     }
 
     /// Whether the request has to reply, to fail or to wait.
-    pub fn verdict(self) -> Verdict {
+    pub fn status(self) -> QuorumStatus {
         match () {
-            () if self.got() >= self.needed => Verdict::Enough,
-            () if self.n.saturating_sub(self.failed) < self.needed => Verdict::Impossible,
-            () => Verdict::Wait,
+            () if self.got() >= self.needed => QuorumStatus::Reached,
+            () if self.n.saturating_sub(self.failed) < self.needed => QuorumStatus::Impossible,
+            () => QuorumStatus::Pending,
         }
     }
 
     /// The counts that the reply shows.
-    pub fn level(self) -> QuorumReport {
-        let Quorum { n, needed: quorum, owners, fallbacks, .. } = self;
+    pub fn report(self) -> QuorumReport {
+        let Quorum { n, needed: quorum, replicas: owners, fallbacks, .. } = self;
         QuorumReport { n, required: quorum, replicas: owners, fallbacks, ..QuorumReport::default() }
     }
 
@@ -139,7 +139,7 @@ impl Quorum {
     }
 
     fn got(self) -> u8 {
-        self.owners + self.fallbacks
+        self.replicas + self.fallbacks
     }
 }
 
@@ -159,9 +159,9 @@ mod tests {
 
     #[test]
     fn fewer_nodes_than_n_keep_majorities() {
-        assert_eq!(DefaultQuorums::of(&layout(1)), DefaultQuorums { n: 1, r: 1, w: 1 });
-        assert_eq!(DefaultQuorums::of(&layout(2)), DefaultQuorums { n: 2, r: 2, w: 2 });
-        assert_eq!(DefaultQuorums::of(&layout(500)), DefaultQuorums { n: 3, r: 2, w: 2 });
+        assert_eq!(Quorums::of(&layout(1)), Quorums { n: 1, r: 1, w: 1 });
+        assert_eq!(Quorums::of(&layout(2)), Quorums { n: 2, r: 2, w: 2 });
+        assert_eq!(Quorums::of(&layout(500)), Quorums { n: 3, r: 2, w: 2 });
     }
 
     #[test]
@@ -169,13 +169,13 @@ mod tests {
         for needed in 1..=3 {
             for got in 0..=3_u8 {
                 for failed in 0..=3 - got {
-                    let quorum = Quorum { n: 3, needed, owners: got, fallbacks: 0, failed };
+                    let quorum = Quorum { n: 3, needed, replicas: got, fallbacks: 0, failed };
                     let expected = match (got >= needed, 3 - failed >= needed) {
-                        (true, _) => Verdict::Enough,
-                        (false, false) => Verdict::Impossible,
-                        (false, true) => Verdict::Wait,
+                        (true, _) => QuorumStatus::Reached,
+                        (false, false) => QuorumStatus::Impossible,
+                        (false, true) => QuorumStatus::Pending,
                     };
-                    assert_eq!(quorum.verdict(), expected, "{quorum:?}");
+                    assert_eq!(quorum.status(), expected, "{quorum:?}");
                 }
             }
         }
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn a_quorum_larger_than_n_is_refused() {
-        let refused = DefaultQuorums::of(&layout(1)).write(2);
+        let refused = Quorums::of(&layout(1)).write(2);
         assert_eq!(refused, Err(ServerError::QuorumImpossible { requested: 2, replication_factor: 1 }));
     }
 }

@@ -6,60 +6,64 @@ use sloop_wire::types::{Key, NodeId};
 
 use super::causality::{Operation, OperationHash, Replacement, VersionSet};
 use super::io::{Held, ScanPage, ScanResult, Unreadable};
-use super::limits::HINT_OPERATIONS_MAX;
-use super::peer::{List, Merge, Page, PeerResponse, Refused};
+use super::limits::MAX_HINT_OPERATIONS;
+use super::peer::{List, Merge, Page, PeerResponse, Rejection};
 use super::state::ShardState;
-use super::state::continuations::{Load, ReplyTo, Requester, Scanning, Task};
-use super::state::key_queues::State;
-use super::state::pending_responses::{ReplicaRequest, Served};
-use crate::ids::AppendId;
+use super::state::continuations::{KeyTask, LoadPurpose, ReplyTo, Requester, ScanPurpose};
+use super::state::key_queues::KeyVersions;
+use super::state::pending_responses::{PendingResponse, ReplicaRequest};
+use crate::ids::Lsn;
 
 /// A peer reads the durable state of a key.
 pub(super) fn on_fetch(state: &mut ShardState, reply_to: ReplyTo, key: Key, known: Option<u64>, held: Held) {
     match held {
         Held::Known(set) => state.respond(reply_to.requester, fetched(state.shown(&key, set), known)),
         Held::Unknown => {
-            state.served.wait(reply_to, Served::Serve(Box::new(ReplicaRequest::Fetch(key.clone(), known))));
-            state.load(Load::Copy(reply_to.requester, 0), key);
+            state
+                .pending_responses
+                .insert(reply_to, PendingResponse::Load(Box::new(ReplicaRequest::Fetch(key.clone(), known))));
+            state.load(LoadPurpose::Read(reply_to.requester, 0), key);
         }
     }
 }
 
 /// The store has read the durable state that a peer asked for.
-pub(super) fn on_copy(state: &mut ShardState, requester: Requester, found: Result<State, Unreadable>) {
-    let Some((_, Served::Serve(request))) = state.served.take(requester) else { return };
+pub(super) fn on_copy(state: &mut ShardState, requester: Requester, found: Result<KeyVersions, Unreadable>) {
+    let Some((_, PendingResponse::Load(request))) = state.pending_responses.remove(requester) else { return };
     let ReplicaRequest::Fetch(key, known) = *request else { unreachable!("only a fetch waits for a durable copy") };
     let response = match found {
         Ok(set) => fetched(state.shown(&key, set), known),
-        Err(unreadable) if unreadable.is_undecodable => PeerResponse::Refused(Refused::Undecodable),
-        Err(_) => PeerResponse::Refused(Refused::Unreadable),
+        Err(unreadable) if unreadable.is_undecodable => PeerResponse::Rejected(Rejection::Undecodable),
+        Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
     };
     state.respond(requester, response);
 }
 
 /// A peer coordinates a listing, and asks for this core's sets.
 pub(super) fn on_list(state: &mut ShardState, reply_to: ReplyTo, list: List) {
-    if state.admit_look(reply_to, Served::Listing(list.partition)) {
-        state.scan(Scanning::ServeList(reply_to.requester), list.scan());
+    if state.admit_scan(reply_to, PendingResponse::Listing(list.partition)) {
+        state.scan(ScanPurpose::ServeList(reply_to.requester), list.scan());
     }
 }
 
 /// The store has read the sets for a peer's listing.
 pub(super) fn on_listed(state: &mut ShardState, requester: Requester, page: ScanResult) {
     let response = match page.map(|page| state.shown_page(page)) {
-        Ok(ScanPage { sets, next, .. }) => PeerResponse::Page(Box::new(Page { sets, met: vec![], next, pause_ms: 0 })),
-        Err(_) => PeerResponse::Refused(Refused::Unreadable),
+        Ok(ScanPage { entries: sets, next, .. }) => {
+            PeerResponse::Page(Box::new(Page { entries: sets, matched: vec![], next, pause_ms: 0 }))
+        }
+        Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
     };
     state.respond_to_waiting(requester, response);
 }
 
 /// A peer sends a set to merge.
 pub(super) fn on_merge(state: &mut ShardState, reply_to: ReplyTo, merge: Merge, held: Held) {
-    if state.stopped {
-        return state.respond(reply_to.requester, PeerResponse::Refused(Refused::WritesStopped));
+    if state.wal_failed {
+        return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::WritesStopped));
     }
-    if merge.stands_for.is_some() && !state.hints.has_room() {
-        return state.respond(reply_to.requester, PeerResponse::Refused(Refused::HintsFull));
+    if merge.hint_for.is_some() && !state.hints.has_capacity() {
+        return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::HintsFull));
     }
     serve_upon(state, reply_to, ReplicaRequest::Merge(merge), held);
 }
@@ -70,36 +74,36 @@ pub(super) fn serve_upon(state: &mut ShardState, reply_to: ReplyTo, request: Rep
         Held::Known(newest) => _ = serve(state, reply_to, request, newest),
         Held::Unknown => {
             let key = request.key().clone();
-            state.served.wait(reply_to, Served::Serve(Box::new(request)));
-            state.queue(&key, Task::Serve(reply_to.requester));
+            state.pending_responses.insert(reply_to, PendingResponse::Load(Box::new(request)));
+            state.enqueue(&key, KeyTask::Serve(reply_to.requester));
         }
     }
 }
 
 /// The newest state of a key is known, and a peer's request waits for it. Returns the state after that request.
-pub(super) fn on_state(state: &mut ShardState, requester: Requester, newest: State) -> State {
-    match state.served.take(requester) {
-        Some((reply_to, Served::Serve(request))) => serve(state, reply_to, *request, newest),
+pub(super) fn on_state(state: &mut ShardState, requester: Requester, newest: KeyVersions) -> KeyVersions {
+    match state.pending_responses.remove(requester) {
+        Some((reply_to, PendingResponse::Load(request))) => serve(state, reply_to, *request, newest),
         // The request has timed out.
         _ => newest,
     }
 }
 
-fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, newest: State) -> State {
+fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, newest: KeyVersions) -> KeyVersions {
     match request {
-        ReplicaRequest::Merge(Merge { key, set, stands_for, replaced, wants_report }) => {
+        ReplicaRequest::Merge(Merge { key, versions: set, hint_for: stands_for, replaced, wants_report }) => {
             state.learn_replaced(&key, &set, &replaced);
-            let (newest, append) = state.merge_in(&key, &set, newest);
+            let (newest, append) = state.merge(&key, &set, newest);
             let response = if wants_report { report(state, &key, &set, &newest) } else { PeerResponse::Stored };
             // An earlier request may have brought the same replacements, in a record that is not durable yet.
             let append = if replaced.is_empty() { append } else { state.keys.appended() };
             on_merged(state, reply_to, key, stands_for, append, response);
             newest
         }
-        ReplicaRequest::Recall(key, operation) => {
+        ReplicaRequest::FindOperation(key, operation) => {
             let response = newest.as_ref().and_then(|set| replaced_response(state, &key, set, [operation]));
-            let response = response.unwrap_or_else(|| PeerResponse::Set(newest.clone()));
-            state.respond_once_durable(reply_to, response, state.append_of(&key));
+            let response = response.unwrap_or_else(|| PeerResponse::Versions(newest.clone()));
+            state.respond_once_durable(reply_to, response, state.lsn_of(&key));
             newest
         }
         ReplicaRequest::Fetch(..) => unreachable!("a fetch reads the durable state, not the newest one"),
@@ -107,7 +111,7 @@ fn serve(state: &mut ShardState, reply_to: ReplyTo, request: ReplicaRequest, new
 }
 
 /// Acknowledges a set that is meant to replace everything (see [`Merge::wants_report`]).
-fn report(state: &ShardState, key: &Key, sent: &Arc<VersionSet>, merged: &State) -> PeerResponse {
+fn report(state: &ShardState, key: &Key, sent: &Arc<VersionSet>, merged: &KeyVersions) -> PeerResponse {
     match merged {
         Some(merged) if !Arc::ptr_eq(sent, merged) && !sent.history().covers_all(merged.history()) => {
             // The sender may be a late attempt of a put that has been replaced, and must then leave newer values alone.
@@ -115,7 +119,7 @@ fn report(state: &ShardState, key: &Key, sent: &Arc<VersionSet>, merged: &State)
             replaced_response(state, key, merged, operations)
                 .unwrap_or_else(|| PeerResponse::Report(Some(Arc::clone(merged))))
         }
-        _ if state.coordinates(state.ring.partition(key)) => PeerResponse::Stored,
+        _ if state.has_readable_copy(state.ring.partition(key)) => PeerResponse::Stored,
         _ => PeerResponse::Report(None),
     }
 }
@@ -127,8 +131,8 @@ fn replaced_response(
     set: &Arc<VersionSet>,
     operations: impl IntoIterator<Item = OperationHash>,
 ) -> Option<PeerResponse> {
-    let known = operations.into_iter().filter_map(|operation| state.keys.operations.replacement(key, operation, set));
-    let replaced: Box<[Replacement]> = known.take(HINT_OPERATIONS_MAX).collect();
+    let known = operations.into_iter().filter_map(|operation| state.keys.dedup.replacement(key, operation, set));
+    let replaced: Box<[Replacement]> = known.take(MAX_HINT_OPERATIONS).collect();
     (!replaced.is_empty()).then(|| PeerResponse::Replaced { set: Arc::clone(set), replaced })
 }
 
@@ -138,11 +142,11 @@ fn on_merged(
     reply_to: ReplyTo,
     key: Key,
     stands_for: Option<NodeId>,
-    append: AppendId,
+    append: Lsn,
     response: PeerResponse,
 ) {
-    if state.stopped {
-        return state.respond(reply_to.requester, PeerResponse::Refused(Refused::WritesStopped));
+    if state.wal_failed {
+        return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::WritesStopped));
     }
     let hint = stands_for.and_then(|owner| state.store_hint(owner, key, true));
     state.respond_once_durable(reply_to, response, hint.unwrap_or(append));
@@ -151,7 +155,7 @@ fn on_merged(
 /// The response to a read of the durable state: the set, unless the peer has an equal one.
 fn fetched(set: Option<Arc<VersionSet>>, known: Option<u64>) -> PeerResponse {
     match (&set, known) {
-        (Some(held), Some(known)) if held.digest() == known => PeerResponse::Same,
-        _ => PeerResponse::Set(set),
+        (Some(held), Some(known)) if held.digest() == known => PeerResponse::DigestMatch,
+        _ => PeerResponse::Versions(set),
     }
 }

@@ -8,8 +8,8 @@ use sloop_wire::ring::Ring;
 use sloop_wire::types::Key;
 
 use super::causality::VersionSet;
-use super::io::{Name, Scan, ScanPage, ScanWant};
-use super::limits::PULL_BYTES;
+use super::io::{KeyDigest, Scan, ScanMode, ScanPage};
+use super::limits::PAGE_BYTES;
 use super::merkle::{LeafIndex, LeafSet, key_digest};
 use super::peer::List;
 
@@ -32,15 +32,15 @@ impl List {
     /// What an owner reads for the page. All owners read by the same rule, so equal owners give equal pages.
     pub(super) fn scan(self) -> Scan {
         let List { partition, prefix, after, limit } = self;
-        let want = ScanWant::WithoutValues { live_max: limit.into(), bytes_max: PULL_BYTES };
-        Scan { partition, prefix, leaves: LeafSet::ALL, after, want }
+        let want = ScanMode::WithoutValues { max_live: limit.into(), max_bytes: PAGE_BYTES };
+        Scan { partition, prefix, leaves: LeafSet::ALL, after, mode: want }
     }
 }
 
 /// A page that is being filled, in the order of keys.
 #[derive(Debug)]
 pub struct Scanner {
-    want: ScanWant,
+    want: ScanMode,
     /// Digests that the requester already has, ascending, each with its position in the request.
     known: Vec<(u64, usize)>,
     page: ScanPage,
@@ -51,11 +51,11 @@ pub struct Scanner {
 
 impl Scanner {
     /// Creates an empty page.
-    pub fn new(want: ScanWant) -> Scanner {
+    pub fn new(want: ScanMode) -> Scanner {
         let mut page = ScanPage::default();
         let mut known = Vec::new();
-        if let ScanWant::Sets { known: digests, .. } = &want {
-            page.met = vec![false; digests.len()];
+        if let ScanMode::Versions { known: digests, .. } = &want {
+            page.matched = vec![false; digests.len()];
             known = digests.iter().copied().zip(0..).collect();
             known.sort_unstable();
         }
@@ -64,7 +64,7 @@ impl Scanner {
 
     /// Reads a page from a store that holds all its sets in memory.
     pub fn read(ring: Ring, of: &Scan, sets: &BTreeMap<Key, Arc<VersionSet>>) -> ScanPage {
-        let mut scanner = Scanner::new(of.want.clone());
+        let mut scanner = Scanner::new(of.mode.clone());
         let covered = sets.iter().filter(|(key, _)| ring.partition(key) == of.partition && of.covers(ring, key));
         for (key, set) in covered {
             if scanner.push(key.clone(), Some(Arc::clone(set))).is_break() {
@@ -82,9 +82,11 @@ impl Scanner {
             return ControlFlow::Continue(());
         };
         match self.want {
-            ScanWant::Names { max } => self.push_digest(max, key, &set),
-            ScanWant::Sets { bytes_max, .. } => self.push_versions(bytes_max, key, set),
-            ScanWant::WithoutValues { live_max, bytes_max } => self.push_without_values(live_max, bytes_max, key, &set),
+            ScanMode::Digests { max } => self.push_digest(max, key, &set),
+            ScanMode::Versions { max_bytes: bytes_max, .. } => self.push_versions(bytes_max, key, set),
+            ScanMode::WithoutValues { max_live: live_max, max_bytes: bytes_max } => {
+                self.push_without_values(live_max, bytes_max, key, &set)
+            }
         }
     }
 
@@ -100,12 +102,12 @@ impl Scanner {
     }
 
     fn push_digest(&mut self, max: usize, key: Key, set: &VersionSet) -> ControlFlow<()> {
-        if self.page.names.len() >= max {
-            self.page.next = self.page.names.last().map(|name| name.key.clone());
+        if self.page.digests.len() >= max {
+            self.page.next = self.page.digests.last().map(|name| name.key.clone());
             return ControlFlow::Break(());
         }
         let digest = key_digest(&key, set);
-        self.page.names.push(Name { key, digest });
+        self.page.digests.push(KeyDigest { key, digest });
         ControlFlow::Continue(())
     }
 
@@ -113,7 +115,7 @@ impl Scanner {
         let digest = key_digest(&key, &set);
         let at = self.known.partition_point(|(known, _)| *known < digest);
         if let Some((_, which)) = self.known.get(at).filter(|(known, _)| *known == digest) {
-            self.page.met[*which] = true;
+            self.page.matched[*which] = true;
             return ControlFlow::Continue(());
         }
         self.bytes += set.bytes();
@@ -129,7 +131,7 @@ impl Scanner {
     ) -> ControlFlow<()> {
         let is_live = set.with_values().next().is_some();
         if is_live && live_max <= self.live {
-            self.page.next = self.page.sets.last().map(|(last, _)| last.clone());
+            self.page.next = self.page.entries.last().map(|(last, _)| last.clone());
             return ControlFlow::Break(());
         }
         self.live += usize::from(is_live);
@@ -140,7 +142,7 @@ impl Scanner {
 
     /// Adds a set, and ends the page with it if the page has this many bytes.
     fn append(&mut self, bytes_max: usize, key: Key, set: Arc<VersionSet>) -> ControlFlow<()> {
-        self.page.sets.push((key.clone(), set));
+        self.page.entries.push((key.clone(), set));
         if self.bytes < bytes_max {
             return ControlFlow::Continue(());
         }

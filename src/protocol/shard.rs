@@ -28,20 +28,22 @@ use super::coordinator::{Coordinator, owners};
 use super::gc::GarbageCollector;
 use super::hints::delivery;
 use super::io::{Effect, Effects, Held, Input, ScanResult, SenderState, Surveyed, Unreadable};
-use super::limits::SYNCS_MAX;
-use super::peer::{Collect, CollectStep, NoResponse, PeerRequest, PeerResponse, PeerResult, Refused};
+use super::limits::MAX_CONCURRENT_SESSIONS;
+use super::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection, RpcError};
 use super::repair::{OutOfSync, Purpose, Repair};
 use super::replica;
 use super::ring::View;
 use super::state::ShardState;
 pub use super::state::config::ShardConfig;
-use super::state::continuations::{About, InFlight, Load, ReplyTo, Requester, Scanning, Surveying, Task};
-use super::state::key_queues::State;
-use super::state::pending_responses::{ReplicaRequest, Served};
-use super::state::rpc::PendingPeerRequest;
+use super::state::continuations::{
+    InFlight, KeyTask, LoadPurpose, ReplyTo, Requester, RpcPurpose, ScanPurpose, Surveying,
+};
+use super::state::key_queues::KeyVersions;
+use super::state::pending_responses::{PendingResponse, ReplicaRequest};
+use super::state::rpc::PendingRpc;
 use super::stats::Stats;
-use super::view_change::ChangeProgress;
-use crate::ids::{AppendId, LoadId, ScanId, SurveyId};
+use super::view_change::LayoutChangeProgress;
+use crate::ids::{LoadId, Lsn, ScanId, SurveyId};
 
 /// The state machine of one core.
 #[derive(Debug)]
@@ -50,17 +52,17 @@ pub struct Shard {
     coordinator: Coordinator,
     repair: Repair,
     gc: GarbageCollector,
-    progress: ChangeProgress,
+    progress: LayoutChangeProgress,
 }
 
 impl Shard {
     /// A shard without any request in flight.
     pub fn new(now: Instant, config: ShardConfig) -> Shard {
         let mut shard = Shard {
-            coordinator: Coordinator::new(config.seed, config.spare),
+            coordinator: Coordinator::new(config.seed, config.spare_actor),
             repair: Repair::new(&config),
             gc: GarbageCollector::new(now, config.tombstone_grace, config.saved_clock),
-            progress: ChangeProgress::default(),
+            progress: LayoutChangeProgress::default(),
             state: ShardState::new(Now { instant: now, wall: WallTime(0) }, config),
         };
         shard.repair.on_view(&mut shard.state);
@@ -86,13 +88,13 @@ impl Shard {
             }
             Input::Elsewhere { id, request, failure, deadline } => match request.validate() {
                 Ok(()) => coordinator.forward(state, client(id, deadline), request, Some(failure)),
-                Err(invalid) => state.finish(Requester::Client(id), Err(invalid)),
+                Err(invalid) => state.reply(Requester::Client(id), Err(invalid)),
             },
             Input::PeerRequest { ticket, sender, request, held, deadline } => {
                 self.on_peer_request(ReplyTo { requester: Requester::Peer(ticket), deadline }, sender, request, held);
             }
             Input::PeerResponse { request, response } => {
-                if let Some(request) = state.on_response(request, &response) {
+                if let Some(request) = state.complete_rpc(request, &response) {
                     self.on_response(request, response);
                 }
             }
@@ -103,8 +105,8 @@ impl Shard {
             Input::Appended { through } => self.on_appended(through),
             Input::AppendsFailed { actor } => self.on_appends_failed(actor),
             Input::View(view) => self.on_view(view),
-            Input::Linked(node) => {
-                state.peers.on_linked(node);
+            Input::Connected(node) => {
+                state.peers.on_connected(node);
                 repair.on_linked(state, node);
                 delivery::deliver(state);
             }
@@ -114,7 +116,7 @@ impl Shard {
                 coordinator.on_timers(state);
                 self.end_expired();
             }
-            Input::Served(served) => state.budget.on_load_sample(state.now.instant, served),
+            Input::LoadSample(served) => state.throttle.on_load_sample(state.now.instant, served),
             Input::Tick => self.on_tick(),
         }
     }
@@ -136,7 +138,7 @@ impl Shard {
     }
 
     /// When the shard needs [`Input::Timers`]: the owners that a request waits for are late then.
-    pub fn wakes_at(&mut self) -> Option<Instant> {
+    pub fn next_timer(&mut self) -> Option<Instant> {
         self.coordinator.wakes_at()
     }
 
@@ -144,17 +146,17 @@ impl Shard {
     pub fn stats(&self) -> Stats {
         let hints = &self.state.hints;
         let stats = Stats {
-            hints_waiting: hints.len() as u64,
+            hints_pending: hints.len() as u64,
             hints_bytes: hints.bytes() as u64,
-            partitions_marked: hints.lost.len() as u64,
+            partitions_with_lost_hints: hints.incomplete_partitions.len() as u64,
             partitions_missing: self.state.missing.len() as u64,
-            operations: self.state.keys.operations.len(),
-            dedup_window: self.state.keys.operations.window(self.state.now.instant),
+            dedup_operations: self.state.keys.dedup.len(),
+            dedup_window: self.state.keys.dedup.window(self.state.now.instant),
             rollbacks: self.state.actor.rollbacks,
             collection_lag_seconds: self.gc.lag(&self.state).as_secs(),
             ..self.state.stats
         };
-        let stats = self.state.budget.add_stats(self.repair.add_stats(stats));
+        let stats = self.state.throttle.add_stats(self.repair.add_stats(stats));
         Stats { differing_since: stats.differing_since.into_iter().chain(hints.oldest()).min(), ..stats }
     }
 
@@ -172,26 +174,26 @@ impl Shard {
     fn on_peer_request(&mut self, reply_to: ReplyTo, sender: SenderState, request: PeerRequest, held: Held) {
         let Shard { state, coordinator, repair, .. } = self;
         if let Some(refused) = refusal(state, sender, &request) {
-            return state.respond(reply_to.requester, PeerResponse::Refused(refused));
+            return state.respond(reply_to.requester, PeerResponse::Rejected(refused));
         }
         match request {
             PeerRequest::Forward(request) => coordinator.on_forwarded(state, reply_to, *request, held),
             PeerRequest::Fetch { key, known } => replica::on_fetch(state, reply_to, key, known, held),
             PeerRequest::Merge(merge) => replica::on_merge(state, reply_to, merge, held),
-            PeerRequest::Recall { key, operation } => {
-                replica::serve_upon(state, reply_to, ReplicaRequest::Recall(key, operation), held);
+            PeerRequest::FindOperation { key, operation } => {
+                replica::serve_upon(state, reply_to, ReplicaRequest::FindOperation(key, operation), held);
             }
             PeerRequest::Compare(compare) => repair.on_compare_request(state, reply_to, compare),
             PeerRequest::Pull(pull) => repair.on_pull_request(state, reply_to, pull),
             PeerRequest::List(list) => replica::on_list(state, reply_to, *list),
             // Both nodes must use the same layout, without a layout change.
-            PeerRequest::Collect(_)
-                if sender.layout != state.view.newest_layout_id() || state.view.change.is_some() =>
-            {
-                state
-                    .respond(reply_to.requester, PeerResponse::Refused(Refused::Layout(state.view.newest_layout_id())));
+            PeerRequest::Gc(_) if sender.layout != state.view.newest_layout_id() || state.view.change.is_some() => {
+                state.respond(
+                    reply_to.requester,
+                    PeerResponse::Rejected(Rejection::LayoutMismatch(state.view.newest_layout_id())),
+                );
             }
-            PeerRequest::Collect(collect) => self.take_part(Some(reply_to), *collect),
+            PeerRequest::Gc(collect) => self.take_part(Some(reply_to), *collect),
         }
     }
 
@@ -203,51 +205,55 @@ impl Shard {
     }
 
     /// Takes a step of garbage collection. Only the drain step has to wait for what is in flight.
-    fn take_part(&mut self, reply_to: Option<ReplyTo>, collect: Collect) {
-        let is_drain = collect.step == CollectStep::Drain;
+    fn take_part(&mut self, reply_to: Option<ReplyTo>, collect: GcRequest) {
+        let is_drain = collect.step == GcStep::Drain;
         let in_flight = if is_drain { self.in_flight(collect.partition) } else { BTreeSet::new() };
         self.gc.take_part(&mut self.state, reply_to, collect, in_flight);
     }
 
     /// A peer has responded, or will not respond.
-    fn on_response(&mut self, request: PendingPeerRequest, response: PeerResult) {
+    fn on_response(&mut self, request: PendingRpc, response: PeerResult) {
         let Shard { state, coordinator, repair, gc, .. } = self;
-        let PendingPeerRequest { to, partition, about, .. } = request;
+        let PendingRpc { to, partition, purpose: about, .. } = request;
         match about {
-            About::Read(requester, attempt) => coordinator.on_read_response(state, (requester, attempt), to, response),
-            About::List(requester, attempt) => coordinator.on_page_response(state, (requester, attempt), response),
-            About::Copy(requester, round, owner) => {
+            RpcPurpose::Read(requester, attempt) => {
+                coordinator.on_read_response(state, (requester, attempt), to, response)
+            }
+            RpcPurpose::List(requester, attempt) => coordinator.on_page_response(state, (requester, attempt), response),
+            RpcPurpose::Replicate(requester, round, owner) => {
                 coordinator.on_copy_response(state, (requester, round), owner, to, response);
             }
-            About::Forward(requester, number) => {
+            RpcPurpose::Forward(requester, number) => {
                 coordinator.on_forward_response(state, requester, number, response);
             }
-            About::Hint(due) => delivery::on_response(state, &due, &response),
-            About::Repair => {}
-            About::Same(look) => repair.on_compared(state, look, response),
-            About::Gains(look) => repair.on_gains_compared(state, look, response),
-            About::Synced(job, _) => repair.on_synced(state, job, response),
-            About::Lacking(job) => repair.on_lacking_response(state, job, response),
-            About::Collect(round) => gc.on_round_response(state, partition, round, to, response),
+            RpcPurpose::Hint(due) => delivery::on_response(state, &due, &response),
+            RpcPurpose::ReadRepair => {}
+            RpcPurpose::Compare(look) => repair.on_compared(state, look, response),
+            RpcPurpose::TransferCheck(look) => repair.on_gains_compared(state, look, response),
+            RpcPurpose::Session(job, _) => repair.on_synced(state, job, response),
+            RpcPurpose::Push(job) => repair.on_lacking_response(state, job, response),
+            RpcPurpose::Gc(round) => gc.on_round_response(state, partition, round, to, response),
         }
     }
 
     /// The store has read the durable state of a key.
-    fn on_loaded(&mut self, load: LoadId, found: Result<State, Unreadable>) {
+    fn on_loaded(&mut self, load: LoadId, found: Result<KeyVersions, Unreadable>) {
         let Shard { state, coordinator, repair, gc, .. } = self;
-        match state.reads.on_loaded(load) {
-            Load::Copy(requester, _) if state.served.contains(&requester) => replica::on_copy(state, requester, found),
-            Load::Copy(requester, attempt) => coordinator.on_copy(state, (requester, attempt), found),
-            Load::State(key) => self.on_state(&key, found),
-            Load::Hint(due) => delivery::on_loaded(state, due, found),
-            Load::Lacking(job, key) => repair.on_lacking_read(state, job, key, found),
-            Load::Agree(partition, round, at) => gc.on_agree_read(state, partition, round, at, found),
+        match state.store_reads.on_loaded(load) {
+            LoadPurpose::Read(requester, _) if state.pending_responses.contains(&requester) => {
+                replica::on_copy(state, requester, found)
+            }
+            LoadPurpose::Read(requester, attempt) => coordinator.on_copy(state, (requester, attempt), found),
+            LoadPurpose::KeyTasks(key) => self.on_state(&key, found),
+            LoadPurpose::Hint(due) => delivery::on_loaded(state, due, found),
+            LoadPurpose::Push(job, key) => repair.on_lacking_read(state, job, key, found),
+            LoadPurpose::Agree(partition, round, at) => gc.on_agree_read(state, partition, round, at, found),
         }
     }
 
     /// The durable state of a key is known: runs all tasks that wait for it. Each task builds on the state that the
     /// task before it left.
-    fn on_state(&mut self, key: &Key, found: Result<State, Unreadable>) {
+    fn on_state(&mut self, key: &Key, found: Result<KeyVersions, Unreadable>) {
         let tasks = self.state.keys.take_tasks(key);
         let mut newest = match found {
             Ok(newest) => newest,
@@ -263,35 +269,37 @@ impl Shard {
         }
     }
 
-    fn run_task(&mut self, key: &Key, task: Task, newest: State) -> State {
+    fn run_task(&mut self, key: &Key, task: KeyTask, newest: KeyVersions) -> KeyVersions {
         let Shard { state, coordinator, repair, gc, .. } = self;
         match task {
-            Task::Create(requester) => coordinator.on_state(state, requester, newest),
-            Task::Serve(requester) => replica::on_state(state, requester, newest),
-            Task::Merge(set) => state.merge_in(key, &set, newest).0,
-            Task::Pulled(job, set) => repair.merge_pulled(state, job, key, &set, newest),
-            Task::Drop(job, digest) => repair.drop_proven(state, job, key, digest, newest),
-            Task::Forget(round, digest) => gc.on_state(state, key, round, digest, newest),
-            Task::DropValues => gc.drop_values(state, key, newest),
+            KeyTask::Write(requester) => coordinator.on_state(state, requester, newest),
+            KeyTask::Serve(requester) => replica::on_state(state, requester, newest),
+            KeyTask::Merge(set) => state.merge(key, &set, newest).0,
+            KeyTask::Pulled(job, set) => repair.merge_pulled(state, job, key, &set, newest),
+            KeyTask::Cleanup(job, digest) => repair.drop_proven(state, job, key, digest, newest),
+            KeyTask::Purge(round, digest) => gc.on_state(state, key, round, digest, newest),
+            KeyTask::DropValues => gc.drop_values(state, key, newest),
         }
     }
 
-    fn fail_task(&mut self, key: &Key, task: &Task, unreadable: &Unreadable) {
+    fn fail_task(&mut self, key: &Key, task: &KeyTask, unreadable: &Unreadable) {
         let Shard { state, coordinator, repair, gc, .. } = self;
         match task {
-            Task::Create(requester) => coordinator.write_elsewhere(state, *requester, unreadable),
-            Task::Serve(requester) => state.respond_to_waiting(*requester, PeerResponse::Refused(Refused::Unreadable)),
-            Task::Merge(_) => {}
-            Task::DropValues => gc.on_drop_finished(state, key),
-            Task::Pulled(job, _) | Task::Drop(job, _) => repair.fail_job(state, *job),
-            Task::Forget(round, _) => gc.on_key_handled(state, state.ring.partition(key), *round),
+            KeyTask::Write(requester) => coordinator.write_elsewhere(state, *requester, unreadable),
+            KeyTask::Serve(requester) => {
+                state.respond_to_waiting(*requester, PeerResponse::Rejected(Rejection::Unreadable))
+            }
+            KeyTask::Merge(_) => {}
+            KeyTask::DropValues => gc.on_drop_finished(state, key),
+            KeyTask::Pulled(job, _) | KeyTask::Cleanup(job, _) => repair.fail_job(state, *job),
+            KeyTask::Purge(round, _) => gc.on_key_handled(state, state.ring.partition(key), *round),
         }
     }
 
     /// The store has read Merkle trees.
     fn on_surveyed(&mut self, survey: SurveyId, found: Surveyed) {
         let Shard { state, repair, gc, .. } = self;
-        match (state.reads.on_surveyed(survey), found) {
+        match (state.store_reads.on_surveyed(survey), found) {
             (Surveying::Drain(partition, round, reply_to), Surveyed::Sums(sums)) => {
                 gc.on_drain_surveyed(state, (partition, round, reply_to), sums[0].keys);
             }
@@ -302,22 +310,22 @@ impl Shard {
     /// The store has read a page of a partition's keys.
     fn on_scanned(&mut self, scan: ScanId, page: ScanResult) {
         let Shard { state, coordinator, repair, .. } = self;
-        match state.reads.on_scanned(scan) {
-            Scanning::List(requester, attempt) => coordinator.on_own_page(state, (requester, attempt), page),
-            Scanning::ServeList(requester) => replica::on_listed(state, requester, page),
-            Scanning::Pull(requester, pull) => repair.respond_with_page(state, requester, &pull, page),
-            Scanning::Job(job) => repair.on_job_scanned(state, job, page),
+        match state.store_reads.on_scanned(scan) {
+            ScanPurpose::List(requester, attempt) => coordinator.on_own_page(state, (requester, attempt), page),
+            ScanPurpose::ServeList(requester) => replica::on_listed(state, requester, page),
+            ScanPurpose::Pull(requester, pull) => repair.respond_with_page(state, requester, &pull, page),
+            ScanPurpose::Session(job) => repair.on_job_scanned(state, job, page),
         }
     }
 
     /// All appends up to `through` are durable: counts the copies of writes, and responds to peers.
-    fn on_appended(&mut self, through: AppendId) {
+    fn on_appended(&mut self, through: Lsn) {
         let Shard { state, coordinator, repair, .. } = self;
         state.keys.on_durable(through);
         while let Some(requester) = state.keys.next_awaited() {
-            match state.served.take(requester) {
-                Some((_, Served::Durable(response))) => state.respond(requester, response),
-                Some((reply_to, served)) => state.served.wait(reply_to, served),
+            match state.pending_responses.remove(requester) {
+                Some((_, PendingResponse::Durable(response))) => state.respond(requester, response),
+                Some((reply_to, served)) => state.pending_responses.insert(reply_to, served),
                 None => coordinator.on_own_copy(state, requester),
             }
         }
@@ -328,11 +336,11 @@ impl Shard {
     /// refuses writes.
     fn on_appends_failed(&mut self, actor: ActorId) {
         let Shard { state, coordinator, .. } = self;
-        state.stopped = true;
+        state.wal_failed = true;
         state.actor.replace(actor);
         for requester in state.keys.on_appends_failed() {
-            if state.served.contains(&requester) {
-                state.respond_to_waiting(requester, PeerResponse::Refused(Refused::WritesStopped));
+            if state.pending_responses.contains(&requester) {
+                state.respond_to_waiting(requester, PeerResponse::Rejected(Rejection::WritesStopped));
             } else {
                 coordinator.on_own_copy_failed(state, requester);
             }
@@ -348,7 +356,7 @@ impl Shard {
         let before = state.set_view(view);
         repair.on_view(state);
         if state.view.newest_layout_id() != before.newest_layout_id() {
-            state.refuse_outdated();
+            state.reject_outdated();
         }
         coordinator.on_view(state, &before);
         delivery::deliver(state);
@@ -358,9 +366,9 @@ impl Shard {
     }
 
     fn on_tick(&mut self) {
-        self.state.keys.operations.expire(self.state.now.instant);
+        self.state.keys.dedup.expire(self.state.now.instant);
         while let Some(request) = self.state.next_timed_out() {
-            self.on_response(request, Err(NoResponse::Lost));
+            self.on_response(request, Err(RpcError::Lost));
         }
         let Shard { state, coordinator, repair, gc, progress } = self;
         coordinator.on_timers(state);
@@ -376,36 +384,37 @@ impl Shard {
     fn end_expired(&mut self) {
         let Shard { state, coordinator, .. } = self;
         let now = state.now.instant;
-        if !coordinator.is_due(now) && !state.served.is_due(now) {
+        if !coordinator.is_due(now) && !state.pending_responses.is_due(now) {
             return;
         }
         let mut expired = coordinator.expired(now);
-        expired.extend(state.served.expired(now));
+        expired.extend(state.pending_responses.expired(now));
         expired.sort_unstable();
         for requester in expired {
-            if state.served.contains(&requester) {
-                state.respond_to_waiting(requester, PeerResponse::Refused(Refused::TooLate));
+            if state.pending_responses.contains(&requester) {
+                state.respond_to_waiting(requester, PeerResponse::Rejected(Rejection::Timeout));
             } else {
                 coordinator.on_deadline(state, requester);
             }
         }
         coordinator.forget_expired();
-        state.served.find_soonest();
-        let ShardState { keys, peer_requests, served, .. } = state;
+        state.pending_responses.update_earliest_deadline();
+        let ShardState { keys, rpcs: peer_requests, pending_responses: served, .. } = state;
         let is_waiting = |requester: &Requester| coordinator.is_waiting(requester) || served.contains(requester);
-        keys.forget(is_waiting);
-        peer_requests.forget(is_waiting);
+        keys.retain_requests(is_waiting);
+        peer_requests.retain_requests(is_waiting);
     }
 
     /// Everything in flight that holds sets of a partition. If a table were missing here, deleted values could return.
     fn in_flight(&self, partition: Partition) -> BTreeSet<InFlight> {
         let Shard { state, coordinator, repair, gc: _, progress: _ } = self;
         let requests = coordinator.requests_of(partition).into_iter();
-        let served = state.served.all(|served| served.partition(state.ring) == Some(partition)).into_iter();
-        let peer_requests = state.peer_requests.of(partition).into_iter().map(InFlight::PeerRequest);
-        let loads = state.reads.loads_of(partition).into_iter().map(InFlight::Load);
+        let served =
+            state.pending_responses.matching(|served| served.partition(state.ring) == Some(partition)).into_iter();
+        let peer_requests = state.rpcs.carrying(partition).into_iter().map(InFlight::PeerRequest);
+        let loads = state.store_reads.loads_of(partition).into_iter().map(InFlight::Load);
         let jobs =
-            repair.sessions.iter().filter(|(_, job)| job.partition == partition).map(|(id, _)| InFlight::Job(*id));
+            repair.sessions.iter().filter(|(_, job)| job.partition == partition).map(|(id, _)| InFlight::Session(*id));
         requests.chain(served).map(InFlight::Request).chain(peer_requests).chain(loads).chain(jobs).collect()
     }
 }
@@ -414,17 +423,17 @@ impl Shard {
 impl Shard {
     /// Repairs that this core has started with the core of another owner that holds a partition.
     pub fn repairs_with(&self, partition: Partition, owner: NodeId) -> u64 {
-        let group = self.state.peering((partition, owner)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
+        let group = self.state.peer_core((partition, owner)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
         group.map_or(0, |group| group.repairs)
     }
 
     /// How many repairs in a row have passed over an older difference with the same peer core, at most.
-    pub fn passed_over(&self) -> u64 {
+    pub fn max_repairs_skipped(&self) -> u64 {
         self.repair.comparisons.groups.values().map(|group| group.passed_over).max().unwrap_or(0)
     }
 
     /// Whether the next read of a key below the quorum has to hear one replica more, and can.
-    pub fn needs_more(&self, key: &Key) -> bool {
+    pub fn needs_extra_replica(&self, key: &Key) -> bool {
         let state = &self.state;
         let partition = state.ring.partition(key);
         let is_good = |owner: NodeId| {
@@ -432,20 +441,20 @@ impl Shard {
                 && state.can_reach(partition, owner)
                 && state.view.has_data(&state.view.layout, owner)
         };
-        let doubt = state.doubt_of(key);
+        let doubt = state.divergence_of(key);
         doubt.is_some_and(|doubt| doubt.may_be_behind)
-            && state.coordinates(partition)
+            && state.has_readable_copy(partition)
             && state.view.layout.replicas(partition).any(is_good)
     }
 
     /// Whether a write that has its reply has waited for silent owners for longer than this.
-    pub fn has_answered_write(&self, longer: Duration) -> bool {
+    pub fn has_stragglers_older_than(&self, longer: Duration) -> bool {
         self.coordinator.has_answered_write(self.state.now.instant, longer)
     }
 
     /// The time after which a read of a partition is late, and the time in which the fastest other owner answers 99 of
     /// 100 reads. `None` without other owners.
-    pub fn read_pace(&self, partition: Partition) -> Option<(Duration, Duration)> {
+    pub fn read_hedge_delay(&self, partition: Partition) -> Option<(Duration, Duration)> {
         owners::read_pace(&self.state, partition)
     }
 
@@ -455,60 +464,61 @@ impl Shard {
     }
 
     /// The mark of a key that a read has found up to date lately.
-    pub fn mark_of(&self, key: &Key) -> Option<u32> {
-        self.state.mark_of(key)
+    pub fn verification_of(&self, key: &Key) -> Option<u32> {
+        self.state.verification_of(key)
     }
 
     /// The partition and the peers of each sync in flight; `None` if no further repair may start now.
-    pub fn syncs(&self) -> Option<Vec<(Partition, &[NodeId])>> {
+    pub fn sessions(&self) -> Option<Vec<(Partition, &[NodeId])>> {
         let Shard { state, repair, .. } = self;
         let repairs = repair.sessions.values().filter(|job| job.purpose == Purpose::Repair).count();
-        let is_allowed = state.budget.allows(state.now.instant, BackgroundWork::Repair);
-        let may_start = repairs < SYNCS_MAX && is_allowed && state.has_room() && !state.stopped;
+        let is_allowed = state.throttle.allows(state.now.instant, BackgroundWork::Repair);
+        let may_start = repairs < MAX_CONCURRENT_SESSIONS && is_allowed && state.has_capacity() && !state.wal_failed;
         may_start.then(|| repair.sessions.values().map(|job| (job.partition, &job.peers[..])).collect())
     }
 
     /// Whether this core has compared the partitions that it shares with the core of another owner since its start.
     pub fn has_compared(&self, partition: Partition, owner: NodeId) -> bool {
-        let group = self.state.peering((partition, owner)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
+        let group = self.state.peer_core((partition, owner)).and_then(|peer| self.repair.comparisons.groups.get(&peer));
         group.is_some_and(|group| group.compared_at.is_some())
     }
 
     /// The number of entries in all tables: 0 once a shard has been idle for a while. Comparisons do not count, since
     /// anti-entropy never ends.
-    pub fn under_way(&self) -> usize {
+    pub fn table_entries(&self) -> usize {
         let Shard { state, coordinator, repair, gc, progress: _ } = self;
         state.in_flight() + coordinator.in_flight() + repair.sessions.len() + gc.in_flight()
     }
 }
 
 /// Why this core refuses a peer's request at once; `None` if it does not.
-fn refusal(state: &mut ShardState, sender: SenderState, request: &PeerRequest) -> Option<Refused> {
+fn refusal(state: &mut ShardState, sender: SenderState, request: &PeerRequest) -> Option<Rejection> {
     let (mine, stamp) = (state.view.newest_layout_id(), sender.layout);
     let is_outdated = state.view.is_outdated(stamp) || reads_old_owners(state, sender, request);
     if is_outdated {
-        return Some(Refused::Layout(mine));
+        return Some(Rejection::LayoutMismatch(mine));
     }
     if stamp.is_newer_than(mine) {
-        state.effects.push(Effect::Compare(stamp));
+        state.effects.push(Effect::SyncLayout(stamp));
     }
-    if !state.has_room() {
-        return Some(Refused::Overloaded);
+    if !state.has_capacity() {
+        return Some(Rejection::Overloaded);
     }
     if request.is_read() {
         let partition = request.partition(state.ring);
         if !state.view.serves_reads(partition) || state.is_missing(partition) {
-            return Some(Refused::LostData);
+            return Some(Rejection::NoData);
         }
     }
-    state.newer_fence(sender, request).map(Refused::Round)
+    state.newer_fence(sender, request).map(Rejection::StaleRound)
 }
 
 /// Whether the sender still reads from the old owners, while this node reads from the new ones. A node that was paused,
 /// and removed meanwhile, may lag so far behind that writes use the new owners alone. The reads of such a node would
 /// miss those writes.
 fn reads_old_owners(state: &ShardState, sender: SenderState, request: &PeerRequest) -> bool {
-    let is_behind = sender.layout == state.view.newest_layout_id() && !sender.reads && state.view.reads_use_newest();
+    let is_behind =
+        sender.layout == state.view.newest_layout_id() && !sender.reads_use_layout && state.view.reads_use_newest();
     is_behind && request.is_read()
 }
 

@@ -33,8 +33,8 @@ pub struct Stats {
     /// Requests that ended without their quorum.
     pub quorum_failures: u64,
     /// Reads and writes that reached their quorum with owners alone.
-    pub reads_by_owners: u64,
-    pub writes_by_owners: u64,
+    pub reads_by_replicas: u64,
+    pub writes_by_replicas: u64,
     /// Writes that needed fallbacks for their quorum.
     pub writes_with_fallbacks: u64,
     /// Reads in which one owner lacked something that another had.
@@ -46,9 +46,9 @@ pub struct Stats {
     /// Sets that read repair sent to owners.
     pub read_repairs: u64,
     /// Retries that were answered as their first try was, and wrote nothing.
-    pub remembered_writes: u64,
+    pub deduplicated_writes: u64,
     /// Replaced operations that this core remembers now.
-    pub operations: u64,
+    pub dedup_operations: u64,
     /// How long ago an operation may have been replaced and still be remembered for certain.
     pub dedup_window: Duration,
     /// Puts without a context that needed a second version, because their coordinator had missed a value.
@@ -58,18 +58,18 @@ pub struct Stats {
     /// Hedges: further nodes that reads, listings and forwarded requests asked, because others were late.
     pub hedges: u64,
     /// Hedges that were paid from the budget, because the late node was only slow.
-    pub hedges_of_slow: u64,
+    pub hedges_for_slow: u64,
     /// Reads in which the owner that was asked for a late one responded before the reply.
     pub hedges_won: u64,
     /// Reads with R + W > N, and reads below that, to which all owners have responded.
-    pub samples_of_quorum: ReadSamples,
+    pub samples_at_quorum: ReadSamples,
     pub samples_below_quorum: ReadSamples,
     /// Hedges that were not sent, because the budget was empty.
     pub hedges_denied_empty: u64,
     /// Hedges that were not sent, because this core or the next node was saturated.
     pub hedges_denied_saturated: u64,
     /// Reads that fewer than R owners answered, because the client accepts staleness.
-    pub reads_reduced: u64,
+    pub degraded_reads: u64,
     /// Rollbacks of the disk, revealed by a version that this core has created and forgotten.
     pub rollbacks: u64,
     /// Hints that were stored, delivered, and dropped for lack of room.
@@ -77,10 +77,10 @@ pub struct Stats {
     pub hints_delivered: u64,
     pub hints_dropped: u64,
     /// Hints that this core holds now, and their memory in bytes.
-    pub hints_waiting: u64,
+    pub hints_pending: u64,
     pub hints_bytes: u64,
     /// Partitions that lost a hint: an owner lacks data that no hint names.
-    pub partitions_marked: u64,
+    pub partitions_with_lost_hints: u64,
     /// Comparisons with cores of other owners, and those that found all partitions in sync.
     pub comparisons: u64,
     pub comparisons_equal: u64,
@@ -94,21 +94,21 @@ pub struct Stats {
     pub repairs_pulled: u64,
     pub repairs_pushed: u64,
     /// Sets that layout changes brought to this core, and their bytes.
-    pub transfers_sets: u64,
-    pub transfers_bytes: u64,
+    pub transferred_keys: u64,
+    pub transferred_bytes: u64,
     /// Transfers of the current layout change, and those that are not complete. One transfer copies one partition from
     /// one owner.
     pub transfers: u64,
     pub transfers_left: u64,
     /// Keys that this core deleted because its node does not own them, and all their owners have them.
-    pub leftovers_dropped: u64,
+    pub unowned_keys_removed: u64,
     /// Partitions that this node does not own, and of which this core still holds keys.
-    pub leftover_partitions: u64,
+    pub unowned_partitions: u64,
     /// Garbage collection rounds that this core led, and those of them that failed.
     pub rounds: u64,
-    pub rounds_ended: u64,
+    pub rounds_failed: u64,
     /// Keys that garbage collection removed here.
-    pub tombstones_forgotten: u64,
+    pub tombstones_purged: u64,
     /// Seconds for which the oldest dead key has been due, in the partitions whose rounds this core leads.
     pub collection_lag_seconds: u64,
     /// Partitions that are out of sync with another owner, as far as this core knows.

@@ -14,24 +14,24 @@ use hashbrown::HashTable;
 /// A map from keys to values.
 pub(super) struct Table<K, V> {
     entries: HashTable<(K, V)>,
-    hashes: Hashes,
+    hasher: SeededHasher,
 }
 
 /// The hash function. The random seed replaces the hasher's own constants too: with public constants, anybody could
 /// choose keys that collide for every start value.
-pub struct Hashes {
+pub struct SeededHasher {
     start: u64,
     mixed_in: SharedSeed,
 }
 
-impl Hashes {
+impl SeededHasher {
     /// Creates the hash function for a random `seed`.
-    pub fn new(seed: u64) -> Hashes {
-        Hashes { start: seed, mixed_in: SharedSeed::from_u64(seed) }
+    pub fn new(seed: u64) -> SeededHasher {
+        SeededHasher { start: seed, mixed_in: SharedSeed::from_u64(seed) }
     }
 
     /// Hashes a key.
-    pub fn of(&self, key: &(impl Hash + ?Sized)) -> u64 {
+    pub fn hash(&self, key: &(impl Hash + ?Sized)) -> u64 {
         let mut hasher = FoldHasher::with_seed(self.start, &self.mixed_in);
         key.hash(&mut hasher);
         hasher.finish()
@@ -41,7 +41,7 @@ impl Hashes {
 impl<K: Hash + Eq, V> Table<K, V> {
     /// An empty table that hashes by `seed`.
     pub(super) fn new(seed: u64) -> Table<K, V> {
-        Table { entries: HashTable::new(), hashes: Hashes::new(seed) }
+        Table { entries: HashTable::new(), hasher: SeededHasher::new(seed) }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -53,21 +53,21 @@ impl<K: Hash + Eq, V> Table<K, V> {
     }
 
     pub(super) fn get(&self, key: &K) -> Option<&V> {
-        self.entries.find(self.hashes.of(key), |(known, _)| known == key).map(|(_, value)| value)
+        self.entries.find(self.hasher.hash(key), |(known, _)| known == key).map(|(_, value)| value)
     }
 
     pub(super) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        self.entries.find_mut(self.hashes.of(key), |(known, _)| known == key).map(|(_, value)| value)
+        self.entries.find_mut(self.hasher.hash(key), |(known, _)| known == key).map(|(_, value)| value)
     }
 
     /// Inserts a value, and returns the value that it replaced.
     pub(super) fn insert(&mut self, key: K, value: V) -> Option<V> {
-        let hash = self.hashes.of(&key);
+        let hash = self.hasher.hash(&key);
         match self.entries.find_mut(hash, |(known, _)| *known == key) {
             Some((_, before)) => Some(std::mem::replace(before, value)),
             None => {
-                let hashes = &self.hashes;
-                self.entries.insert_unique(hash, (key, value), |(known, _)| hashes.of(known));
+                let hashes = &self.hasher;
+                self.entries.insert_unique(hash, (key, value), |(known, _)| hashes.hash(known));
                 None
             }
         }
@@ -79,7 +79,7 @@ impl<K: Hash + Eq, V> Table<K, V> {
 
     /// Removes a key if its value passes the test, and returns the value.
     pub(super) fn remove_if(&mut self, key: &K, passes: impl FnOnce(&V) -> bool) -> Option<V> {
-        let hash = self.hashes.of(key);
+        let hash = self.hasher.hash(key);
         let entry = self.entries.find_entry(hash, |(known, _)| known == key).ok()?;
         passes(&entry.get().1).then(|| entry.remove().0.1)
     }
@@ -91,7 +91,7 @@ impl<K: Hash + Eq, V> Table<K, V> {
     }
 
     /// The keys whose values pass the test, sorted.
-    pub(super) fn keys_of(&self, passes: impl Fn(&V) -> bool) -> Vec<K>
+    pub(super) fn keys_where(&self, passes: impl Fn(&V) -> bool) -> Vec<K>
     where
         K: Clone + Ord,
     {
@@ -102,7 +102,7 @@ impl<K: Hash + Eq, V> Table<K, V> {
     }
 
     /// The least result of `part` over all values.
-    pub(super) fn least<T: Ord>(&self, part: impl Fn(&V) -> T) -> Option<T> {
+    pub(super) fn min_of<T: Ord>(&self, part: impl Fn(&V) -> T) -> Option<T> {
         self.entries.iter().map(|(_, value)| part(value)).min()
     }
 }
@@ -144,8 +144,8 @@ mod tests {
                 }
                 prop_assert_eq!((table.len(), table.contains(&key)), (map.len(), map.contains_key(&key)));
                 prop_assert_eq!(table.get_mut(&key), map.get_mut(&key));
-                prop_assert_eq!(table.keys_of(|_| true), map.keys().copied().collect::<Vec<_>>());
-                prop_assert_eq!(table.least(|n| *n), map.values().copied().min());
+                prop_assert_eq!(table.keys_where(|_| true), map.keys().copied().collect::<Vec<_>>());
+                prop_assert_eq!(table.min_of(|n| *n), map.values().copied().min());
             }
         }
     }

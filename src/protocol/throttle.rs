@@ -16,8 +16,8 @@ use std::time::Duration;
 use sloop_wire::types::Instant;
 
 use super::background_work::BackgroundWork;
-use super::io::ServedRequests;
-use super::limits::{COLLECTION_CREDIT_MAX, PEER_PAUSE_MAX};
+use super::io::LoadSample;
+use super::limits::{MAX_GC_CREDIT, MAX_PEER_PAUSE};
 use super::stats::Stats;
 
 /// What a set costs beside its bytes: merging a set takes some 10 us, however small the set is.
@@ -51,7 +51,7 @@ const LONG_ADJUST_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_SLOW_REPLIES: u32 = 2;
 
 /// No account is overdrawn for longer than this: copying one large value must not stop all other work for minutes.
-const MAX_DEBT: Duration = PEER_PAUSE_MAX;
+const MAX_DEBT: Duration = MAX_PEER_PAUSE;
 
 /// Work for other nodes may overdraw the account by this much less than the core's own work.
 const PEER_OVERDRAFT_PENALTY: Duration = Duration::from_millis(80);
@@ -89,7 +89,7 @@ pub(crate) struct Throttle {
     /// Number of keys whose collection writes have paid for.
     gc_credit: u32,
     /// Requests since the rate was last changed.
-    sample: ServedRequests,
+    sample: LoadSample,
     /// The store refuses writes, so this core should not ask other nodes for data.
     is_store_full: bool,
     /// Only the reserve of the disk is left.
@@ -108,7 +108,7 @@ impl Throttle {
             last_charged: [now; BackgroundWork::ALL.len()],
             spent: [0; BackgroundWork::ALL.len()],
             gc_credit: 0,
-            sample: ServedRequests::default(),
+            sample: LoadSample::default(),
             is_store_full: false,
             is_out_of_space: false,
             adjusted_at: now,
@@ -140,7 +140,7 @@ impl Throttle {
 
     /// Pays for the collection of one key in advance.
     pub(crate) fn credit_gc(&mut self) {
-        self.gc_credit = (self.gc_credit + 1).min(COLLECTION_CREDIT_MAX);
+        self.gc_credit = (self.gc_credit + 1).min(MAX_GC_CREDIT);
     }
 
     /// Charges the removal of a key or of its expired values, unless a write has paid for it.
@@ -180,12 +180,12 @@ impl Throttle {
     }
 
     /// The core has served these requests since the last call. Changes the rate once that shows enough.
-    pub(crate) fn on_load_sample(&mut self, now: Instant, served: ServedRequests) {
+    pub(crate) fn on_load_sample(&mut self, now: Instant, served: LoadSample) {
         self.is_store_full = served.is_store_full;
         self.is_out_of_space = served.is_out_of_space;
-        let ServedRequests { replies, late, is_disk_behind, .. } = &mut self.sample;
+        let LoadSample { replies, slow: late, is_disk_behind, .. } = &mut self.sample;
         *replies += served.replies;
-        *late += served.late;
+        *late += served.slow;
         *is_disk_behind |= served.is_disk_behind;
         let is_clear = *replies == 0 || MIN_SAMPLE_REPLIES <= *replies || *is_disk_behind;
         if now.since(self.adjusted_at) < if is_clear { SHORT_ADJUST_INTERVAL } else { LONG_ADJUST_INTERVAL } {
@@ -198,7 +198,7 @@ impl Throttle {
             true => (self.rate / 2).max(rate_min),
             false => (self.rate + self.max_rate / RATE_STEP_DIVISOR + 1).min(self.max_rate),
         };
-        (self.sample, self.adjusted_at) = (ServedRequests::default(), now);
+        (self.sample, self.adjusted_at) = (LoadSample::default(), now);
     }
 
     /// Adds the present rate, and what each kind of work has cost, to `stats`.
@@ -245,12 +245,12 @@ mod tests {
         assert!(all.iter().all(|spent| 4 * 64 * 1_024 <= *spent), "{all:?}");
     }
 
-    fn sample(replies: u32, late: u32) -> ServedRequests {
-        ServedRequests { replies, late, ..ServedRequests::default() }
+    fn sample(replies: u32, late: u32) -> LoadSample {
+        LoadSample { replies, slow: late, ..LoadSample::default() }
     }
 
     /// The rate after each of so many looks.
-    fn rates(budget: &mut Throttle, now: &mut Instant, served: ServedRequests, looks: usize) -> Vec<u64> {
+    fn rates(budget: &mut Throttle, now: &mut Instant, served: LoadSample, looks: usize) -> Vec<u64> {
         let look = |_| {
             *now = *now + SHORT_ADJUST_INTERVAL;
             budget.on_load_sample(*now, served);
@@ -267,7 +267,7 @@ mod tests {
         assert_eq!(late, [RATE / 2, RATE / 4, RATE / 8, RATE / 16, RATE / 16, RATE / 16]);
         let back = rates(&mut budget, &mut now, sample(1_000, 0), 30);
         assert!(back.is_sorted() && back[15] < RATE && back[29] == RATE, "{back:?}");
-        let behind = ServedRequests { is_disk_behind: true, ..sample(0, 0) };
+        let behind = LoadSample { is_disk_behind: true, ..sample(0, 0) };
         assert_eq!(rates(&mut budget, &mut now, behind, 1), [RATE / 2]);
     }
 
@@ -275,7 +275,7 @@ mod tests {
     fn pulls_pause_while_store_rejects_writes() {
         let (mut budget, now) = (Throttle::new(Instant(0), RATE), Instant(0));
         let mut allows = |is_store_full| {
-            budget.on_load_sample(now, ServedRequests { is_store_full, ..sample(0, 0) });
+            budget.on_load_sample(now, LoadSample { is_store_full, ..sample(0, 0) });
             [BackgroundWork::Repair, BackgroundWork::Cleanup].map(|work| budget.allows_more_data(now, work))
         };
         assert_eq!([allows(true), allows(false)], [[false, true], [true, true]]);

@@ -4,26 +4,26 @@ use sloop_wire::ring::LayoutId;
 use sloop_wire::types::Instant;
 
 use super::io::Effect;
-use super::limits::REACHED_AGAIN;
+use super::limits::STEP_REPORT_INTERVAL;
 use super::ring::ChangeStep;
 use super::state::ShardState;
-use crate::ids::AppendId;
+use crate::ids::Lsn;
 
 /// The step of the layout change that this core is in; `None` if there is no change.
 #[derive(Debug, Default)]
-pub(super) struct ChangeProgress(Option<CurrentStep>);
+pub(super) struct LayoutChangeProgress(Option<CurrentStep>);
 
 #[derive(Debug)]
 struct CurrentStep {
     stamp: LayoutId,
     step: ChangeStep,
     /// The last append before the step began.
-    before: AppendId,
+    before: Lsn,
     /// When the core may report the step again.
     repeat_at: Instant,
 }
 
-impl ChangeProgress {
+impl LayoutChangeProgress {
     /// Enters the step of a new view, if that differs from the current one.
     pub(super) fn enter_step(&mut self, state: &ShardState) {
         let entered = state.view.change.as_ref().map(|change| (change.pending.id(), change.step));
@@ -39,12 +39,12 @@ impl ChangeProgress {
         let Some(current) = self.0.as_mut().filter(|current| current.repeat_at <= state.now.instant) else { return };
         let is_reached = match current.step {
             // If the log has failed, no append is in flight.
-            ChangeStep::Write | ChangeStep::Read => state.stopped || current.before <= state.keys.durable(),
+            ChangeStep::Write | ChangeStep::Read => state.wal_failed || current.before <= state.keys.durable(),
             ChangeStep::Transfer => has_fetched_all,
         };
         if is_reached {
-            state.effects.push(Effect::Reached { stamp: current.stamp, step: current.step });
-            current.repeat_at = state.now.instant + REACHED_AGAIN;
+            state.effects.push(Effect::StepCompleted { stamp: current.stamp, step: current.step });
+            current.repeat_at = state.now.instant + STEP_REPORT_INTERVAL;
         }
     }
 }

@@ -1,8 +1,8 @@
 //! What a run has reached: faults, errors, and states of the state machines. A point that no run reaches is not tested.
 
-use sloop_protocol::io::{Append, Change};
+use sloop_protocol::io::{Append, Mutation};
 use sloop_protocol::membership::MembershipEvent;
-use sloop_protocol::peer::{CollectStep, NoResponse, PeerRequest, PeerResponse, Refused, TreeLevel};
+use sloop_protocol::peer::{GcStep, PeerRequest, PeerResponse, Rejection, RpcError, TreeLevel};
 use sloop_protocol::ring::{ChangeStep, Liveness};
 use sloop_store::wal::Replay;
 use sloop_wire::message::{Outcome, Reply, ServerError};
@@ -212,7 +212,7 @@ impl Coverage {
         self.hit(match request {
             PeerRequest::Merge(_) => Point::RequestMerge,
             PeerRequest::Fetch { .. } => Point::RequestFetch,
-            PeerRequest::Recall { .. } => Point::RequestRecall,
+            PeerRequest::FindOperation { .. } => Point::RequestRecall,
             PeerRequest::Forward(_) => Point::RequestForward,
             PeerRequest::Compare(compare) => match compare.level {
                 TreeLevel::Root => Point::RequestCompare,
@@ -220,31 +220,31 @@ impl Coverage {
             },
             PeerRequest::Pull(_) => Point::RequestPull,
             PeerRequest::List(_) => Point::RequestList,
-            PeerRequest::Collect(collect) => match collect.step {
-                CollectStep::Agree(_) => Point::RoundAgree,
-                CollectStep::Drain => Point::RoundDrain,
-                CollectStep::Fence => Point::RoundFence,
-                CollectStep::Retire(_) => Point::RoundRetire,
-                CollectStep::Forget(_) => Point::RoundForget,
+            PeerRequest::Gc(collect) => match collect.step {
+                GcStep::Agree(_) => Point::RoundAgree,
+                GcStep::Drain => Point::RoundDrain,
+                GcStep::Fence => Point::RoundFence,
+                GcStep::Hide(_) => Point::RoundRetire,
+                GcStep::Purge(_) => Point::RoundForget,
             },
         });
     }
 
-    pub(super) fn response(&mut self, response: &Result<PeerResponse, NoResponse>) {
+    pub(super) fn response(&mut self, response: &Result<PeerResponse, RpcError>) {
         let point = match response {
-            Ok(PeerResponse::Refused(refused)) => match refused {
-                Refused::Layout(_) => Point::RefusedLayout,
-                Refused::Round(_) => Point::RefusedRound,
-                Refused::LostData => Point::RefusedLostData,
-                Refused::Overloaded => Point::RefusedOverloaded,
-                Refused::DiskFull => Point::RefusedDiskFull,
-                Refused::WritesStopped => Point::RefusedStopped,
-                Refused::TooLate => Point::RefusedTooLate,
-                Refused::HintsFull | Refused::Unreadable | Refused::Undecodable | Refused::Stopping => return,
+            Ok(PeerResponse::Rejected(refused)) => match refused {
+                Rejection::LayoutMismatch(_) => Point::RefusedLayout,
+                Rejection::StaleRound(_) => Point::RefusedRound,
+                Rejection::NoData => Point::RefusedLostData,
+                Rejection::Overloaded => Point::RefusedOverloaded,
+                Rejection::DiskFull => Point::RefusedDiskFull,
+                Rejection::WritesStopped => Point::RefusedStopped,
+                Rejection::Timeout => Point::RefusedTooLate,
+                Rejection::HintsFull | Rejection::Unreadable | Rejection::Undecodable | Rejection::Stopping => return,
             },
-            Err(NoResponse::NotSent) => Point::NotSent,
-            Err(NoResponse::NotTaken) => Point::NotTaken,
-            Err(NoResponse::Lost) => Point::RequestLost,
+            Err(RpcError::NotConnected) => Point::NotSent,
+            Err(RpcError::NotAccepted) => Point::NotTaken,
+            Err(RpcError::Lost) => Point::RequestLost,
             Ok(_) => return,
         };
         self.hit(point);
@@ -287,13 +287,13 @@ impl Coverage {
     }
 
     pub(super) fn appended(&mut self, append: &Append) {
-        let point = match &append.change {
-            Change::Hint(hint) if hint.counted => Point::CountedHint,
-            Change::Hint(_) => Point::HintKept,
-            Change::Delivered { .. } => Point::HintDelivered,
-            Change::Drop { .. } => Point::SetDropped,
-            Change::Replaced(_) => Point::OperationsLearned,
-            Change::Set { .. } => return,
+        let point = match &append.mutation {
+            Mutation::Hint(hint) if hint.counted => Point::CountedHint,
+            Mutation::Hint(_) => Point::HintKept,
+            Mutation::HintDelivered { .. } => Point::HintDelivered,
+            Mutation::Remove { .. } => Point::SetDropped,
+            Mutation::Replaced(_) => Point::OperationsLearned,
+            Mutation::Merge { .. } => return,
         };
         self.hit(point);
     }

@@ -3,9 +3,9 @@
 #[cfg(test)]
 use sloop_protocol::causality::Version;
 use sloop_protocol::causality::VersionSet;
-use sloop_protocol::io::{Append, Change};
+use sloop_protocol::io::{Append, Mutation};
 use sloop_protocol::membership::{CompletedStep, MembershipEvent};
-use sloop_protocol::peer::{CollectStep, NoResponse, PeerRequest, PeerResponse, Refused, TreeLevel};
+use sloop_protocol::peer::{GcStep, PeerRequest, PeerResponse, Rejection, RpcError, TreeLevel};
 use sloop_protocol::ring::Liveness;
 use sloop_wire::message::{Expiry, Outcome, Reply, Request, RequestOptions, WriteMode};
 use sloop_wire::types::{Dot, OperationId, Value};
@@ -65,11 +65,11 @@ pub(super) fn outcome(outcome: &Outcome) -> String {
 pub(super) fn peer_request(request: &PeerRequest) -> String {
     match request {
         PeerRequest::Merge(merge) => {
-            let stands = merge.stands_for.map_or(String::new(), |node| format!(" for {node}"));
-            format!("merge {} {}{stands}", merge.key, versions(&merge.set))
+            let stands = merge.hint_for.map_or(String::new(), |node| format!(" for {node}"));
+            format!("merge {} {}{stands}", merge.key, versions(&merge.versions))
         }
         PeerRequest::Fetch { key, .. } => format!("fetch {key}"),
-        PeerRequest::Recall { key, operation } => format!("recall {key} {:x}", operation.0),
+        PeerRequest::FindOperation { key, operation } => format!("recall {key} {:x}", operation.0),
         PeerRequest::Forward(of) => format!("do {}", self::request(of)),
         PeerRequest::Compare(compare) => match compare.level {
             TreeLevel::Root => format!("compare {} partitions", compare.partitions.len()),
@@ -77,13 +77,13 @@ pub(super) fn peer_request(request: &PeerRequest) -> String {
         },
         PeerRequest::Pull(pull) => format!("pull {:?}, {} known", pull.partition, pull.known.len()),
         PeerRequest::List(list) => format!("list {:?}", list.partition),
-        PeerRequest::Collect(collect) => {
+        PeerRequest::Gc(collect) => {
             let step = match collect.step {
-                CollectStep::Agree(_) => "agree",
-                CollectStep::Drain => "drain",
-                CollectStep::Fence => "fence",
-                CollectStep::Retire(_) => "retire",
-                CollectStep::Forget(_) => "forget",
+                GcStep::Agree(_) => "agree",
+                GcStep::Drain => "drain",
+                GcStep::Fence => "fence",
+                GcStep::Hide(_) => "retire",
+                GcStep::Purge(_) => "forget",
             };
             format!("collect {:?} round {}: {step}", collect.partition, collect.round)
         }
@@ -98,15 +98,17 @@ pub(super) fn peer_response(response: &PeerResponse) -> String {
         PeerResponse::Replaced { set, .. } => {
             format!("has {}, and knows that the operation was replaced", versions(set))
         }
-        PeerResponse::Same => "same".to_owned(),
-        PeerResponse::Set(None) => "nothing".to_owned(),
-        PeerResponse::Set(Some(set)) => format!("has {}", versions(set)),
+        PeerResponse::DigestMatch => "same".to_owned(),
+        PeerResponse::Versions(None) => "nothing".to_owned(),
+        PeerResponse::Versions(Some(set)) => format!("has {}", versions(set)),
         PeerResponse::Outcome(of) => outcome(of),
-        PeerResponse::Refused(Refused::Layout(stamp)) => format!("refuses: it knows layout {}", stamp.number),
-        PeerResponse::Refused(refused) => format!("refuses: {refused:?}"),
+        PeerResponse::Rejected(Rejection::LayoutMismatch(stamp)) => {
+            format!("refuses: it knows layout {}", stamp.number)
+        }
+        PeerResponse::Rejected(refused) => format!("refuses: {refused:?}"),
         PeerResponse::Digests(digests) => format!("{} digests", digests.len()),
-        PeerResponse::Page(page) => format!("{} sets", page.sets.len()),
-        PeerResponse::Collected(are_so) => {
+        PeerResponse::Page(page) => format!("{} sets", page.entries.len()),
+        PeerResponse::Gc(are_so) => {
             format!("yes to {} of {}", are_so.iter().filter(|is_so| **is_so).count(), are_so.len())
         }
     }
@@ -115,20 +117,20 @@ pub(super) fn peer_response(response: &PeerResponse) -> String {
 /// What the append does, in a few words.
 pub(super) fn append(append: &Append) -> String {
     let key = &append.key;
-    match &append.change {
-        Change::Set { state, .. } => format!("keeps {key} {}", versions(state)),
-        Change::Drop { .. } => format!("drops {key}"),
-        Change::Replaced(replaced) => format!("learns that {} operations on {key} were replaced", replaced.len()),
-        Change::Hint(hint) => format!("owes {key} to {}", hint.target),
-        Change::Delivered { target } => format!("owes {key} to {target} no more"),
+    match &append.mutation {
+        Mutation::Merge { merged: state, .. } => format!("keeps {key} {}", versions(state)),
+        Mutation::Remove { .. } => format!("drops {key}"),
+        Mutation::Replaced(replaced) => format!("learns that {} operations on {key} were replaced", replaced.len()),
+        Mutation::Hint(hint) => format!("owes {key} to {}", hint.target),
+        Mutation::HintDelivered { target } => format!("owes {key} to {target} no more"),
     }
 }
 
-pub(super) fn no_response(no_response: NoResponse) -> &'static str {
+pub(super) fn no_response(no_response: RpcError) -> &'static str {
     match no_response {
-        NoResponse::NotSent => "not sent",
-        NoResponse::NotTaken => "not taken",
-        NoResponse::Lost => "lost",
+        RpcError::NotConnected => "not sent",
+        RpcError::NotAccepted => "not taken",
+        RpcError::Lost => "lost",
     }
 }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use sloop_protocol::ids::{PeerRequestId, ScanId, TicketId};
 use sloop_protocol::io::Scan;
 use sloop_protocol::membership::{AdminCommand, CommandId, ExchangeId, Transport};
-use sloop_protocol::peer::NoResponse;
+use sloop_protocol::peer::RpcError;
 use sloop_protocol::ring::{ChangeStep, View};
 use sloop_store::wal::SpareSegment;
 use sloop_store::{KeyVersions, QueueRead};
@@ -82,7 +82,7 @@ pub(super) enum CoreEvent {
     },
     PeerResponse {
         request: PeerRequestId,
-        response: Result<Bytes, NoResponse>,
+        response: Result<Bytes, RpcError>,
     },
 }
 

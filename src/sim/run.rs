@@ -362,7 +362,7 @@ fn come_to_rest(world: &mut World) -> Result<(), Stuck> {
         return Ok(());
     }
     world.cluster.env.coverage.hit(Point::CameToRest);
-    if world.cluster.nodes.iter().flat_map(|node| node.stats()).any(|stats| 0 < stats.tombstones_forgotten) {
+    if world.cluster.nodes.iter().flat_map(|node| node.stats()).any(|stats| 0 < stats.tombstones_purged) {
         world.cluster.env.coverage.hit(Point::TombstonesForgotten);
     }
     let rest = at_rest(world);
@@ -423,7 +423,7 @@ pub(super) fn not_at_rest(world: &World) -> Option<String> {
         if let Some(other) = members.iter().find(|other| !sees(other)) {
             return Some(format!("n{at} does not see n{other} up"));
         }
-        let leftovers: u64 = node.stats().map(|stats| stats.leftover_partitions).sum();
+        let leftovers: u64 = node.stats().map(|stats| stats.unowned_partitions).sum();
         if 0 < leftovers {
             return Some(format!("n{at} has not cleaned up {leftovers} partitions"));
         }
@@ -434,7 +434,7 @@ pub(super) fn not_at_rest(world: &World) -> Option<String> {
     }
     // A node that has left still holds hints.
     for (at, node) in world.cluster.nodes.iter().enumerate() {
-        let hints: u64 = node.stats().map(|stats| stats.hints_waiting).sum();
+        let hints: u64 = node.stats().map(|stats| stats.hints_pending).sum();
         if 0 < hints {
             return Some(format!("n{at} has {hints} hints"));
         }

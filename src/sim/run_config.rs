@@ -5,7 +5,7 @@ use std::time::Duration;
 use sloop_protocol::causality::ContextKey;
 use sloop_protocol::codec::auth::Secret;
 use sloop_protocol::ids::LogId;
-use sloop_protocol::limits::HINTS_BYTES_MIN;
+use sloop_protocol::limits::MIN_HINT_BYTES;
 use sloop_protocol::ring::ReplicationConfig;
 use sloop_store::EngineConfig;
 use sloop_store::wal::log::WalConfig;
@@ -216,7 +216,7 @@ impl RunConfig {
             background_rate: random.pick(&[64 * kib, 1_024 * kib]),
             anti_entropy_interval: ms(random.pick(&[1_000, 3_000, 5_000])),
             keeps_hints: !random.per_mille(250),
-            hints_bytes_max: HINTS_BYTES_MIN,
+            hints_bytes_max: MIN_HINT_BYTES,
             tombstone_grace: ms(random.pick(&[3_000, 3_000, 10_000, 3_600_000])),
             clients: 2 + random.index(8),
             think: Duration::from_micros(random.pick(&[500, 2_000, 8_000])),

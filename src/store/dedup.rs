@@ -8,8 +8,8 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 
 use sloop_protocol::ReplacedOperation;
-use sloop_protocol::ids::{AppendId, LogId};
-use sloop_protocol::limits::OPERATION_MEMORY;
+use sloop_protocol::ids::{LogId, Lsn};
+use sloop_protocol::limits::DEDUP_WINDOW;
 use sloop_wire::ring::ShardMap;
 use sloop_wire::types::Instant;
 
@@ -19,7 +19,7 @@ pub struct BlockId {
     /// The log of the record.
     pub log: LogId,
     /// The record's sequence number.
-    pub lsn: AppendId,
+    pub lsn: Lsn,
 }
 
 /// A block of replaced operations in the LSM tree.
@@ -115,12 +115,12 @@ impl StoredBlocks {
     /// Takes over the blocks of earlier starts, and returns those that can be deleted at once.
     pub(crate) fn inherit(&mut self, now: Instant, blocks: InheritedBlocks) -> Vec<BlockId> {
         self.inherited = blocks.needed;
-        self.inherited_until = now + OPERATION_MEMORY;
+        self.inherited_until = now + DEDUP_WINDOW;
         blocks.obsolete
     }
 
     pub(crate) fn push(&mut self, now: Instant, id: BlockId, operations: usize) {
-        self.own.push_back(OwnBlock { id, operations, expires_at: now + OPERATION_MEMORY });
+        self.own.push_back(OwnBlock { id, operations, expires_at: now + DEDUP_WINDOW });
         self.operations += operations;
     }
 
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     fn id(start: u64, core: u16, append: u64) -> BlockId {
-        BlockId { log: LogId { start, core: CoreId(core) }, lsn: AppendId(append) }
+        BlockId { log: LogId { start, core: CoreId(core) }, lsn: Lsn(append) }
     }
 
     /// Loads two blocks of each of three logs into one core. Each block has one operation, numbered like the block.
@@ -178,6 +178,6 @@ mod tests {
         assert_eq!(blocks.inherit(Instant(0), load(5).blocks), [id(1, 0, 1)]);
         blocks.push(Instant(1), id(3, 0, 1), 100);
         assert_eq!(blocks.pop_obsolete(Instant(1)), None);
-        assert_eq!(std::iter::from_fn(|| blocks.pop_obsolete(Instant(0) + OPERATION_MEMORY)).count(), 5);
+        assert_eq!(std::iter::from_fn(|| blocks.pop_obsolete(Instant(0) + DEDUP_WINDOW)).count(), 5);
     }
 }

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use sloop_protocol::causality::VersionSet;
 use sloop_protocol::gc_queue::QueueRange;
-use sloop_protocol::ids::AppendId;
-use sloop_protocol::io::{Append, Change, Held, Scan, ScanWant, Survey, Surveyed};
+use sloop_protocol::ids::Lsn;
+use sloop_protocol::io::{Append, Held, Mutation, Scan, ScanMode, Survey, Surveyed};
 use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees, PartitionSummary};
 use sloop_protocol::scan::Scanner;
 use sloop_wire::ring::{Partition, Ring};
@@ -148,9 +148,9 @@ pub struct Engine {
     /// Fetches in flight. True if a newer state of the key became durable since the fetch began.
     fetches: BTreeMap<Key, bool>,
     /// The last record that the LSM tree has.
-    flushed_lsn: AppendId,
+    flushed_lsn: Lsn,
     /// A flush begins as soon as possible while `position` is below this record.
-    checkpoint_lsn: AppendId,
+    checkpoint_lsn: Lsn,
     /// Bytes of log since the last freeze, and bytes of log that the frozen flush covers.
     log_bytes: u64,
     log_bytes_frozen: u64,
@@ -192,8 +192,8 @@ impl Engine {
             cache_hits: 0,
             cache_misses: 0,
             fetches: BTreeMap::new(),
-            flushed_lsn: AppendId(0),
-            checkpoint_lsn: AppendId(0),
+            flushed_lsn: Lsn(0),
+            checkpoint_lsn: Lsn(0),
             log_bytes: 0,
             log_bytes_frozen: 0,
             batch_records: 0,
@@ -278,7 +278,7 @@ impl Engine {
 
     /// Ends a log write: its records are durable, and readers see them. Returns the last of these records. Takes the
     /// write back to reuse its buffer.
-    pub fn on_written(&mut self, write: WalWrite) -> AppendId {
+    pub fn on_written(&mut self, write: WalWrite) -> Lsn {
         self.log_bytes += write.bytes.len() as u64;
         self.writes += 1;
         let (appends, through) = self.log.on_written(write);
@@ -346,7 +346,7 @@ impl Engine {
 
     /// Makes the engine flush everything that is durable now, whatever its size. The LSM tree has it when
     /// [`Engine::flushed_lsn`] reaches the returned record.
-    pub fn checkpoint(&mut self) -> AppendId {
+    pub fn checkpoint(&mut self) -> Lsn {
         self.checkpoint_lsn = self.log.durable_lsn();
         self.checkpoint_lsn
     }
@@ -359,12 +359,12 @@ impl Engine {
     }
 
     /// The last durable record.
-    pub fn durable_lsn(&self) -> AppendId {
+    pub fn durable_lsn(&self) -> Lsn {
         self.log.durable_lsn()
     }
 
     /// The last record that the LSM tree has.
-    pub fn flushed_lsn(&self) -> AppendId {
+    pub fn flushed_lsn(&self) -> Lsn {
         self.flushed_lsn
     }
 
@@ -398,7 +398,7 @@ impl Engine {
     /// neither.
     pub fn scan_unflushed(&mut self, scan: &Scan) -> Vec<KeyVersions> {
         let frozen = self.frozen.as_ref().map(|frozen| &*frozen.flush);
-        let mut page = Scanner::new(scan.want.clone());
+        let mut page = Scanner::new(scan.mode.clone());
         let mut newer = Vec::new();
         for state in self.memtable.dirty_of(scan, frozen) {
             let is_full = page.push(state.key.clone(), state.versions.clone()).is_break();
@@ -412,7 +412,7 @@ impl Engine {
 
     /// Whether a scan is for a listing of a partition without keys, so that its page is empty without any read.
     pub fn is_empty_listing(&self, scan: &Scan) -> bool {
-        matches!(scan.want, ScanWant::WithoutValues { .. })
+        matches!(scan.mode, ScanMode::WithoutValues { .. })
             && self.merkle_trees.tree(scan.partition).is_none_or(MerkleTree::is_empty)
     }
 
@@ -497,21 +497,21 @@ impl Engine {
     /// Applies the leaf deltas of records to the Merkle trees, in one loop, so that their cache misses overlap.
     fn apply_deltas(&mut self, appends: &[Append]) {
         for append in appends {
-            if let Some(shift) = append.change.shift() {
+            if let Some(shift) = append.mutation.leaf_delta() {
                 self.merkle_trees.apply_delta(self.config.ring, &append.key, shift);
             }
         }
     }
 
     /// Makes a durable record visible to readers.
-    fn apply(&mut self, Append { id, key, change }: &Append) {
+    fn apply(&mut self, Append { lsn: id, key, mutation: change }: &Append) {
         self.memtable.add_operations(BlockId { log: self.config.log.id, lsn: *id }, key, change.replaced());
         match change {
-            Change::Set { state, shift, .. } => self.apply_versions(key, Some(state), *shift),
-            Change::Drop { shift } => self.apply_versions(key, None, *shift),
-            Change::Replaced(_) => {}
-            Change::Hint(hint) => self.memtable.hint(key, *hint),
-            Change::Delivered { target } => self.memtable.deliver(key, *target),
+            Mutation::Merge { merged: state, leaf_delta: shift, .. } => self.apply_versions(key, Some(state), *shift),
+            Mutation::Remove { leaf_delta: shift } => self.apply_versions(key, None, *shift),
+            Mutation::Replaced(_) => {}
+            Mutation::Hint(hint) => self.memtable.hint(key, *hint),
+            Mutation::HintDelivered { target } => self.memtable.deliver(key, *target),
         }
     }
 

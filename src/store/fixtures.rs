@@ -6,8 +6,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use sloop_protocol::causality::{Operation, Supersedes, VersionSet, Write};
-use sloop_protocol::ids::{AppendId, LogId};
-use sloop_protocol::io::{Append, Change};
+use sloop_protocol::ids::{LogId, Lsn};
+use sloop_protocol::io::{Append, Mutation};
 use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{ActorId, CoreId, Dot, Key, OperationId, Value, WallTime};
@@ -31,17 +31,17 @@ pub fn key(name: &str) -> Key {
 
 /// State of the key after the record.
 pub fn state(append: &Append) -> Arc<VersionSet> {
-    append.state().unwrap().clone()
+    append.versions().unwrap().clone()
 }
 
 /// The change that a shard appends when a set arrives that leads from one state to another.
-pub fn change(name: &str, before: Option<&VersionSet>, came: Arc<VersionSet>, state: Arc<VersionSet>) -> Change {
-    Change::set(&key(name), before, came, state)
+pub fn change(name: &str, before: Option<&VersionSet>, came: Arc<VersionSet>, state: Arc<VersionSet>) -> Mutation {
+    Mutation::merge(&key(name), before, came, state)
 }
 
 /// A key and its state after the record.
 pub fn key_state(append: &Append) -> KeyVersions {
-    KeyVersions { key: append.key.clone(), versions: append.state().cloned() }
+    KeyVersions { key: append.key.clone(), versions: append.versions().cloned() }
 }
 
 /// A flush of different keys, each in any partition.
@@ -131,8 +131,8 @@ impl Shard {
     }
 
     /// Appends a change of a key.
-    pub fn append(&mut self, name: &str, change: Change) -> Append {
+    pub fn append(&mut self, name: &str, change: Mutation) -> Append {
         self.appended += 1;
-        Append { id: AppendId(self.appended), key: key(name), change }
+        Append { lsn: Lsn(self.appended), key: key(name), mutation: change }
     }
 }

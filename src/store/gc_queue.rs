@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::ops::Bound;
 
 use sloop_protocol::gc_queue::{Deletion, GcQueue, QueuePage, QueuePosition, QueueRange};
-use sloop_protocol::limits::ROUND_BYTES_MAX;
+use sloop_protocol::limits::MAX_ROUND_BYTES;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 
@@ -136,7 +136,7 @@ impl QueueRead {
         let mut key_bytes = 0;
         // Deletions count towards the limit, since `add` has stopped there too.
         for (index, (position, digest)) in self.entries.into_iter().enumerate() {
-            if index == self.range.max || position.time > self.range.until || key_bytes >= ROUND_BYTES_MAX {
+            if index == self.range.max || position.time > self.range.until || key_bytes >= MAX_ROUND_BYTES {
                 page.next = Some(position);
                 break;
             }
@@ -168,7 +168,7 @@ mod tests {
 
     use proptest::prelude::*;
     use sloop_protocol::causality::{Supersedes, VersionSet, Write};
-    use sloop_protocol::ids::AppendId;
+    use sloop_protocol::ids::Lsn;
     use sloop_protocol::merkle::{LeafDelta, key_digest};
     use sloop_wire::ring::Ring;
     use sloop_wire::types::{ActorId, Dot, Value, WallTime};
@@ -212,7 +212,7 @@ mod tests {
                     continue;
                 }
                 match frozen.take() {
-                    None => frozen = Some(Arc::new(table.freeze(log_id(1), AppendId(counter)))),
+                    None => frozen = Some(Arc::new(table.freeze(log_id(1), Lsn(counter)))),
                     Some(flush) => {
                         tree.start_flush(flush);
                         tree.finish_flushes();

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 
 use sloop_protocol::causality::{OperationHash, Replacement, VersionSet};
 use sloop_protocol::gc_queue::{Deletion, GcQueue, QueuePosition};
-use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::Hint;
 use sloop_protocol::merkle::{LEAVES_PER_TREE, MerkleTree, PartitionSummary, key_digest};
 use sloop_protocol::{KeyHash, ReplacedOperation};
@@ -57,7 +57,7 @@ pub struct FlushedPositions {
     /// The tree has the complete logs of all starts before this one.
     pub closed_below: u64,
     /// The newest log of each core that was flushed: its start, and the last record that the tree has.
-    pub positions: BTreeMap<CoreId, (u64, AppendId)>,
+    pub positions: BTreeMap<CoreId, (u64, Lsn)>,
     /// The time of the garbage collection clockd when a core last saved it.
     pub clock: Option<WallTime>,
 }
@@ -225,7 +225,7 @@ fn block_id(key: &[u8]) -> Option<BlockId> {
     let (start, rest) = key.strip_prefix(&[OPERATION])?.split_first_chunk()?;
     let (core, append) = rest.split_first_chunk()?;
     let log = LogId { start: u64::from_be_bytes(*start), core: CoreId(u16::from_be_bytes(*core)) };
-    Some(BlockId { log, lsn: AppendId(u64::from_be_bytes(append.try_into().ok()?)) })
+    Some(BlockId { log, lsn: Lsn(u64::from_be_bytes(append.try_into().ok()?)) })
 }
 
 /// The first byte of the key of every Merkle tree.
@@ -328,7 +328,7 @@ pub fn closed_below_entry(start: u64) -> (Vec<u8>, Vec<u8>) {
 }
 
 /// Entry which says that the tree has a log up to `position`.
-pub fn position_entry(log: LogId, position: AppendId) -> (Vec<u8>, Vec<u8>) {
+pub fn position_entry(log: LogId, position: Lsn) -> (Vec<u8>, Vec<u8>) {
     let key = [&[META], POSITION, &log.core.0.to_be_bytes()].concat();
     let value = [log.start.to_le_bytes(), position.0.to_le_bytes()].concat();
     (key, value)
@@ -359,10 +359,10 @@ impl FlushedPositions {
     }
 
     /// The last record of the log that the tree has; 0 if it has none.
-    pub fn position(&self, log: LogId) -> AppendId {
+    pub fn position(&self, log: LogId) -> Lsn {
         match self.positions.get(&log.core) {
             Some((start, position)) if *start == log.start => *position,
-            _ => AppendId(0),
+            _ => Lsn(0),
         }
     }
 
@@ -373,7 +373,7 @@ impl FlushedPositions {
 
     fn learn_position(&mut self, core: CoreId, from: &mut Reader) -> Result<(), DecodeError> {
         let start = from.u64("start")?;
-        let position = AppendId(from.u64("position")?);
+        let position = Lsn(from.u64("position")?);
         self.positions.insert(core, (start, position));
         Ok(())
     }
@@ -385,7 +385,7 @@ mod tests {
 
     use super::*;
 
-    const BLOCK: BlockId = BlockId { log: LogId { start: 4, core: CoreId(258) }, lsn: AppendId(5) };
+    const BLOCK: BlockId = BlockId { log: LogId { start: 4, core: CoreId(258) }, lsn: Lsn(5) };
 
     fn place(partition: u16, key: &'static str) -> PartitionKey {
         PartitionKey { partition: Partition(partition), key: Key::new(key).unwrap() }
@@ -409,7 +409,7 @@ mod tests {
         assert_eq!(queue_key(Partition(258), GcQueue::Tombstones, &position), b"x\x01\x02\x01\0\0\0\0\0\0\x03\x04cart");
         assert_eq!(clock_entry(WallTime(3)), (b"mclock".to_vec(), vec![3, 0, 0, 0, 0, 0, 0, 0]));
         let log = LogId { start: 4, core: CoreId(258) };
-        let (key, value) = position_entry(log, AppendId(5));
+        let (key, value) = position_entry(log, Lsn(5));
         assert_eq!(key, b"mposition\x01\x02");
         assert_eq!(value, [4, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0]);
     }
@@ -474,15 +474,15 @@ mod tests {
         let log = |start, core| LogId { start, core: CoreId(core) };
         let mut known = FlushedPositions::default();
         let entries =
-            [closed_below_entry(4), position_entry(log(4, 1), AppendId(9)), (b"mother-name".to_vec(), vec![1, 2, 3])];
+            [closed_below_entry(4), position_entry(log(4, 1), Lsn(9)), (b"mother-name".to_vec(), vec![1, 2, 3])];
         for (key, value) in entries {
             known.decode_entry(&key, &value).unwrap();
         }
 
         assert!(known.is_closed(log(3, 1)) && !known.is_closed(log(4, 1)));
-        assert_eq!(known.position(log(4, 1)), AppendId(9));
-        assert_eq!(known.position(log(5, 1)), AppendId(0), "a position counts for its own start only");
-        assert_eq!(known.position(log(4, 0)), AppendId(0));
+        assert_eq!(known.position(log(4, 1)), Lsn(9));
+        assert_eq!(known.position(log(5, 1)), Lsn(0), "a position counts for its own start only");
+        assert_eq!(known.position(log(4, 0)), Lsn(0));
         assert!(known.decode_entry(b"mclosed-below", &[1]).is_err());
     }
 }

@@ -31,10 +31,10 @@ use hashbrown::hash_table::OccupiedEntry;
 use sloop_protocol::ReplacedOperation;
 use sloop_protocol::causality::{Replacement, VersionSet};
 use sloop_protocol::gc_queue::Deletion;
-use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::{Held, Hint, Scan};
 use sloop_protocol::merkle::{LeafDelta, key_digest};
-use sloop_protocol::table::Hashes;
+use sloop_protocol::table::SeededHasher;
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{Key, NodeId};
 
@@ -82,7 +82,7 @@ pub struct Share {
 /// The memtable and the cache of one core.
 pub struct Memtable {
     ring: Ring,
-    hashes: Hashes,
+    hashes: SeededHasher,
     /// For encoding the next entry.
     buffer: Vec<u8>,
     bytes_max: u64,
@@ -128,7 +128,7 @@ impl Memtable {
         let tables = (entries / TABLE_ENTRIES).clamp(1, TABLES_MAX).next_power_of_two();
         Memtable {
             ring,
-            hashes: Hashes::new(seed),
+            hashes: SeededHasher::new(seed),
             buffer: Vec::new(),
             bytes_max,
             slab: Slab::default(),
@@ -262,7 +262,7 @@ impl Memtable {
     ///
     /// # Panics
     /// If another flush is frozen.
-    pub fn freeze(&mut self, log: LogId, position: AppendId) -> Flush {
+    pub fn freeze(&mut self, log: LogId, position: Lsn) -> Flush {
         assert_eq!(self.flushed + 1, self.generation, "one flush is frozen at a time");
         let mut flush = std::mem::take(&mut self.unflushed);
         flush.set_position(log, position);
@@ -356,7 +356,7 @@ impl Memtable {
     fn insert(&mut self, hash: u64, encoded: &Encoded) -> Slot {
         let slot = self.slab.allocate(encoded.class());
         let (table, pages, hashes) = (self.table(hash), self.slab.pages(), &self.hashes);
-        self.index[table].insert_unique(hash, slot, |&other| pages.entry(other).with_key(|key| hashes.of(key)));
+        self.index[table].insert_unique(hash, slot, |&other| pages.entry(other).with_key(|key| hashes.hash(key)));
         slot
     }
 
@@ -417,7 +417,7 @@ impl Memtable {
 
     #[inline]
     fn hash(&self, name: &[u8]) -> u64 {
-        self.hashes.of(name)
+        self.hashes.hash(name)
     }
 }
 

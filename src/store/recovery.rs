@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use sloop_protocol::causality::{Replacement, VersionSet};
-use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::{Held, Unreadable};
 use sloop_protocol::merkle::{LeafDelta, MerkleTree, MerkleTrees};
 use sloop_wire::ring::{Partition, Ring};
@@ -96,7 +96,7 @@ where
     B: FnMut(&Key) -> Result<Option<Arc<VersionSet>>, Unreadable>,
     T: FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
 {
-    fn take(&mut self, log: LogId, append: AppendId, record: Record) -> Result<(), RecoveryError> {
+    fn take(&mut self, log: LogId, append: Lsn, record: Record) -> Result<(), RecoveryError> {
         match record {
             Record::Set { key, set: came, whole, shift } => {
                 self.grow(&key, shift)?;
@@ -134,7 +134,7 @@ where
         let before = match self.sets.get(key) {
             Held::Known(set) => set,
             Held::Unknown => match (self.base)(key) {
-                Err(unreadable) if unreadable.is_damage => {
+                Err(unreadable) if unreadable.is_corrupt => {
                     self.on_damage(self.ring.partition(key));
                     None
                 }
@@ -161,7 +161,7 @@ where
         let partition = self.ring.partition(key);
         if self.merkle_trees.tree(partition).is_none() {
             let tree = match (self.tree)(partition) {
-                Err(unreadable) if unreadable.is_damage => {
+                Err(unreadable) if unreadable.is_corrupt => {
                     self.on_damage(partition);
                     None
                 }
@@ -176,7 +176,7 @@ where
 
 #[cfg(test)]
 mod tests {
-    use sloop_protocol::io::{Append, Change, Hint};
+    use sloop_protocol::io::{Append, Hint, Mutation};
     use sloop_wire::types::NodeId;
 
     use super::*;
@@ -236,8 +236,8 @@ mod tests {
     fn the_last_hint_or_delivery_in_the_log_counts() {
         let mut shard = Shard::new();
         let [one, two] = [1, 2].map(NodeId);
-        let hint = |target, counted| Change::Hint(Hint { target, counted });
-        let delivered = |target| Change::Delivered { target };
+        let hint = |target, counted| Mutation::Hint(Hint { target, counted });
+        let delivered = |target| Mutation::HintDelivered { target };
         let log = [hint(one, false), hint(two, true), delivered(one), hint(one, true), delivered(two)];
         let records = log.into_iter().map(|change| replayed(&shard.append("a", change))).collect();
         let replay = Replay { logs: [(log_id(1), records)].into(), torn_tails: vec![] };
@@ -264,8 +264,8 @@ mod tests {
         let over = shard.put("a", b"2", &state(&first));
         // Another owner sends a set that does not name the operation.
         let elsewhere = change("a", Some(&state(&first)), state(&over), Arc::new(VersionSet::clone(&state(&over))));
-        for (change, whole) in [(over.change.clone(), true), (elsewhere, false)] {
-            let append = Append { change, ..over.clone() };
+        for (change, whole) in [(over.mutation.clone(), true), (elsewhere, false)] {
+            let append = Append { mutation: change, ..over.clone() };
             assert_eq!(append.is_joined(), !whole);
             let replay =
                 Replay { logs: [(log_id(1), vec![replayed(&first), replayed(&append)])].into(), torn_tails: vec![] };
@@ -286,7 +286,7 @@ mod tests {
         let first = shard.put("a", b"1", &VersionSet::default());
         let beside = replayed(&shard.put_beside("a", b"2", &state(&first)));
         let replay = Replay { logs: [(log_id(1), vec![beside])].into(), torn_tails: vec![] };
-        let unreadable = Unreadable { reason: "no luck".to_owned(), is_damage: false, is_undecodable: false };
+        let unreadable = Unreadable { reason: "no luck".to_owned(), is_corrupt: false, is_undecodable: false };
         let ended = recover(
             &replay,
             ring(),
@@ -314,13 +314,13 @@ mod tests {
         let mut shard = Shard::new();
         let first = shard.put("a", b"1", &VersionSet::default());
         let beside = shard.put_beside("a", b"2", &state(&first));
-        let damaged = Unreadable { reason: "a checksum differs".to_owned(), is_damage: true, is_undecodable: false };
+        let damaged = Unreadable { reason: "a checksum differs".to_owned(), is_corrupt: true, is_undecodable: false };
         let replay = Replay { logs: [(log_id(1), vec![replayed(&beside)])].into(), torn_tails: vec![] };
         let mut partitions = CorruptPartitions::default();
         let flush = recover(&replay, ring(), 2, 7, &mut partitions, |_| Err(damaged.clone()), |_| Ok(None)).unwrap();
         let partition = ring().partition(&key("a"));
         assert_eq!(partitions, CorruptPartitions { corruption_detected: true, partitions: [partition].into() });
-        let Change::Set { came, .. } = &beside.change else { panic!("a write changes a set") };
+        let Mutation::Merge { incoming: came, .. } = &beside.mutation else { panic!("a write changes a set") };
         assert_eq!(flush.sets_of(partition), [KeyVersions { key: key("a"), versions: Some(Arc::clone(came)) }]);
     }
 
@@ -329,7 +329,7 @@ mod tests {
         let mut shard = Shard::new();
         let first = shard.put("a", b"1", &VersionSet::default());
         let stored = state(&first);
-        let gone = |before| Change::Drop { shift: LeafDelta::between(&key("a"), Some(before), None) };
+        let gone = |before| Mutation::Remove { leaf_delta: LeafDelta::between(&key("a"), Some(before), None) };
         let dropped = replayed(&shard.append("a", gone(&stored)));
         assert_eq!(recovered(vec![dropped.clone()], Some(&stored)), Ok((None, 0)));
 
@@ -344,7 +344,7 @@ mod tests {
         let over = shard.put("a", b"2", &state(&a));
         let (mut stored, mut expected) = (MerkleTrees::default(), MerkleTrees::default());
         let grow = |merkle_trees: &mut MerkleTrees, append: &Append| {
-            let shift = LeafDelta::between(&append.key, None, append.state().map(|set| &**set));
+            let shift = LeafDelta::between(&append.key, None, append.versions().map(|set| &**set));
             merkle_trees.apply_delta(ring(), &append.key, shift);
         };
         grow(&mut stored, &a);

@@ -189,10 +189,10 @@ impl State {
                 match effect {
                     Effect::PeerRequest { .. }
                     | Effect::PeerResponse { .. }
-                    | Effect::Compare(_)
+                    | Effect::SyncLayout(_)
                     | Effect::Restored { .. }
                     | Effect::CheckTree { .. }
-                    | Effect::Reached { .. } => {
+                    | Effect::StepCompleted { .. } => {
                         unreachable!("a node alone asks nobody")
                     }
                     Effect::Load { load, key } => {
@@ -200,8 +200,8 @@ impl State {
                         inputs.push_back(Input::Loaded { load, found: Ok(found) });
                     }
                     Effect::Append(append) => {
-                        inputs.push_back(Input::Appended { through: append.id });
-                        let state = append.state().map(Arc::clone);
+                        inputs.push_back(Input::Appended { through: append.lsn });
+                        let state = append.versions().map(Arc::clone);
                         self.held.extend(state.map(|state| (append.key, state)));
                     }
                     // Without garbage collection queues, no key is ever due.

@@ -97,7 +97,7 @@ fn in_time(call: ClientRequest, now: Duration, delay: &mut QueueingDelay) -> Res
     if let ClientRequest::Single(request) = &call
         && let Some(sent) = request.options().send_time
     {
-        request.time_left(delay.of(Instant(0) + now, sent.sent_at_ms))?;
+        request.time_left(delay.measure(Instant(0) + now, sent.sent_at_ms))?;
     }
     Ok(call)
 }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_protocol::limits::{
-    ANTI_ENTROPY_INTERVAL, BACKGROUND_BYTES_PER_SECOND, HEDGE_PERCENT, LATENCY_OBJECTIVE, N_DEFAULT, SCRUB_INTERVAL,
-    TOMBSTONE_GRACE,
+    ANTI_ENTROPY_INTERVAL, BACKGROUND_BYTES_PER_SECOND, DEFAULT_HEDGE_PERCENT, DEFAULT_REPLICATION_FACTOR,
+    LATENCY_OBJECTIVE, SCRUB_INTERVAL, TOMBSTONE_GRACE,
 };
 use sloop_protocol::ring::ReplicationConfig;
 use sloop_runtime::clients::access::TokenHash;
@@ -78,7 +78,9 @@ impl Config {
             latency_objective: layers.parse("latency_objective", duration)?.unwrap_or(LATENCY_OBJECTIVE),
             scrub_interval: layers.parse("scrub_interval", duration_or_never)?.unwrap_or(Some(SCRUB_INTERVAL)),
             anti_entropy_interval: layers.parse("anti_entropy_interval", duration)?.unwrap_or(ANTI_ENTROPY_INTERVAL),
-            hedge_percent: layers.parse("hedge_percent", |text| integer(text, 0..=100))?.unwrap_or(HEDGE_PERCENT),
+            hedge_percent: layers
+                .parse("hedge_percent", |text| integer(text, 0..=100))?
+                .unwrap_or(DEFAULT_HEDGE_PERCENT),
             tombstone_grace: layers.parse("tombstone_grace", duration)?.unwrap_or(TOMBSTONE_GRACE),
             cores,
             // If other processes share the CPUs, the scheduler must be free to move a core.
@@ -245,7 +247,9 @@ fn hosts(layers: &Layers, machine: &Host) -> Vec<String> {
 
 /// The copies and quorums. The default of a quorum is a majority, which is the smallest one that sees every write.
 fn replication(layers: &Layers) -> Result<ReplicationConfig, Failed> {
-    let n = layers.parse("replicas", |text| integer(text, 1..=MAX_REPLICATION_FACTOR))?.unwrap_or(N_DEFAULT);
+    let n = layers
+        .parse("replicas", |text| integer(text, 1..=MAX_REPLICATION_FACTOR))?
+        .unwrap_or(DEFAULT_REPLICATION_FACTOR);
     let r = layers.parse("read_quorum", |text| integer(text, 1..=n))?.unwrap_or(n / 2 + 1);
     let w = layers.parse("write_quorum", |text| integer(text, 1..=n))?.unwrap_or(n / 2 + 1);
     Ok(ReplicationConfig { n, r, w })

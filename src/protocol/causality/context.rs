@@ -24,7 +24,7 @@ use sloop_wire::types::{ActorId, Dot, Key};
 use smallvec::{SmallVec, smallvec};
 
 use super::{CausalHistory, DotRange, OperationHash, ReplacedRetry};
-use crate::limits::REPLACED_OPERATIONS_MAX;
+use crate::limits::MAX_REPLACED_OPERATIONS;
 
 const FORMAT: u8 = 3;
 const RANGE_BYTES: usize = 24;
@@ -40,7 +40,7 @@ const MAX_RANGES: usize = 4 * MAX_CLOCK_ENTRIES;
 const MAX_VISIBLE: usize = 64 * MAX_SIBLINGS;
 
 const _: () = assert!(
-    FIXED_BYTES + MAX_RANGES * RANGE_BYTES + REPLACED_OPERATIONS_MAX * REPLACED_BYTES + MAX_VISIBLE * VISIBLE_BYTES
+    FIXED_BYTES + MAX_RANGES * RANGE_BYTES + MAX_REPLACED_OPERATIONS * REPLACED_BYTES + MAX_VISIBLE * VISIBLE_BYTES
         <= MAX_CONTEXT_BYTES
 );
 
@@ -265,7 +265,7 @@ fn get_entries(from: &mut &[u8]) -> Option<Context> {
         operation: OperationHash(from.get_u64_le()),
         logical_time: from.get_u64_le(),
     };
-    history.mark_replaced(get_list(from, REPLACED_OPERATIONS_MAX, REPLACED_BYTES, replaced)?);
+    history.mark_replaced(get_list(from, MAX_REPLACED_OPERATIONS, REPLACED_BYTES, replaced)?);
     let shown = |from: &mut &[u8]| VisibleOperation {
         operation: OperationHash(from.get_u64_le()),
         is_retry: from.get_u8() != 0,

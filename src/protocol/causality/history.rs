@@ -18,7 +18,7 @@ use sloop_wire::types::{ActorId, Dot};
 use smallvec::SmallVec;
 
 use super::{OperationHash, Version, VersionExtras};
-use crate::limits::REPLACED_OPERATIONS_MAX;
+use crate::limits::MAX_REPLACED_OPERATIONS;
 
 /// All dots of one key that were seen, and the retried operations that were replaced. Ranges are sorted, and no two of
 /// them touch. Operations are sorted by hash.
@@ -139,7 +139,7 @@ impl CausalHistory {
         }
     }
 
-    /// Marks operations as replaced. The highest rank of each counts. Beyond [`REPLACED_OPERATIONS_MAX`], the history
+    /// Marks operations as replaced. The highest rank of each counts. Beyond [`MAX_REPLACED_OPERATIONS`], the history
     /// forgets those that were replaced first.
     pub fn mark_replaced(&mut self, operations: impl IntoIterator<Item = ReplacedRetry>) {
         let mut operations = operations.into_iter().peekable();
@@ -153,9 +153,9 @@ impl CausalHistory {
     fn set_replaced(&mut self, mut all: Vec<ReplacedRetry>) {
         all.sort_unstable_by_key(|replaced| (replaced.operation, Reverse(replaced.logical_time)));
         all.dedup_by_key(|replaced| replaced.operation);
-        if REPLACED_OPERATIONS_MAX < all.len() {
+        if MAX_REPLACED_OPERATIONS < all.len() {
             all.sort_unstable_by_key(|replaced| Reverse((replaced.logical_time, replaced.operation)));
-            all.truncate(REPLACED_OPERATIONS_MAX);
+            all.truncate(MAX_REPLACED_OPERATIONS);
             all.sort_unstable_by_key(|replaced| replaced.operation);
         }
         self.replaced = all.into();

@@ -7,7 +7,7 @@ use sloop_wire::types::{ActorId, Dot, Key, OperationId, Value, WallTime};
 
 use super::naive::{Step, World};
 use super::*;
-use crate::limits::REPLACED_OPERATIONS_MAX;
+use crate::limits::MAX_REPLACED_OPERATIONS;
 
 fn context_key() -> ContextKey {
     ContextKey::new(7)
@@ -313,7 +313,7 @@ fn history_retains_most_recently_replaced_operations() {
     };
     let mut both = some(0, 40);
     both.join(&some(30, 100));
-    assert_eq!(both.replaced().len(), REPLACED_OPERATIONS_MAX);
+    assert_eq!(both.replaced().len(), MAX_REPLACED_OPERATIONS);
     assert_eq!([35, 36, 99, 100].map(|n| both.replaced_at(OperationHash(n))), [0, 36, 99, 0]);
     assert!(both.descends(&some(0, 100)) && !both.descends(&some(0, 101)));
 }

@@ -56,10 +56,10 @@ use super::versions::{get_replacements, get_versions, put_replacements, put_vers
 use crate::background_work::BackgroundWork;
 use crate::causality::{OperationHash, VersionSet};
 use crate::io::SenderState;
-use crate::limits::PAGE_SETS_MAX;
+use crate::limits::MAX_PAGE_ENTRIES;
 use crate::merkle::LeafSet;
 use crate::peer::{
-    Collect, CollectStep, Compare, List, Merge, Page, PeerRequest, PeerResponse, Pull, Refused, TreeLevel,
+    Compare, GcRequest, GcStep, List, Merge, Page, PeerRequest, PeerResponse, Pull, Rejection, TreeLevel,
 };
 
 const MERGE: u8 = 0x21;
@@ -129,15 +129,15 @@ pub struct PeerRequestTooLarge {
 /// Estimates the bytes of a request from its large parts, before it is encoded.
 pub fn peer_request_bytes(request: &PeerRequest) -> usize {
     let large_parts = match request {
-        PeerRequest::Merge(merge) => merge.set.bytes() + size_of_val(&*merge.replaced),
+        PeerRequest::Merge(merge) => merge.versions.bytes() + size_of_val(&*merge.replaced),
         PeerRequest::Forward(request) => request_bytes(request),
         PeerRequest::Pull(pull) => 8 * pull.known.len(),
         PeerRequest::List(list) => list.prefix.len(),
-        PeerRequest::Collect(collect) => match &collect.step {
-            CollectStep::Agree(keys) => keys.iter().map(|(key, _)| key.as_bytes().len() + 10).sum(),
-            CollectStep::Drain | CollectStep::Fence | CollectStep::Retire(_) | CollectStep::Forget(_) => 0,
+        PeerRequest::Gc(collect) => match &collect.step {
+            GcStep::Agree(keys) => keys.iter().map(|(key, _)| key.as_bytes().len() + 10).sum(),
+            GcStep::Drain | GcStep::Fence | GcStep::Hide(_) | GcStep::Purge(_) => 0,
         },
-        PeerRequest::Fetch { .. } | PeerRequest::Recall { .. } | PeerRequest::Compare(_) => 0,
+        PeerRequest::Fetch { .. } | PeerRequest::FindOperation { .. } | PeerRequest::Compare(_) => 0,
     };
     SMALL_PARTS_BYTES + large_parts
 }
@@ -157,8 +157,8 @@ pub fn encode_peer_request(
     put_frame(out, id, |out| {
         out.put_u8(request_kind(request));
         put_layout_id(out, sender.layout);
-        out.put_u8(sender.reads.into());
-        out.put_u32_le(sender.round);
+        out.put_u8(sender.reads_use_layout.into());
+        out.put_u32_le(sender.gc_round);
         out.put_u32_le(deadline_ms);
         put_request_body(out, request);
     });
@@ -174,7 +174,7 @@ fn request_kind(request: &PeerRequest) -> u8 {
     match request {
         PeerRequest::Merge(_) => MERGE,
         PeerRequest::Fetch { .. } => FETCH,
-        PeerRequest::Recall { .. } => RECALL,
+        PeerRequest::FindOperation { .. } => RECALL,
         PeerRequest::Forward(_) => FORWARD,
         PeerRequest::Compare(compare) => match compare.level {
             TreeLevel::Root => COMPARE,
@@ -182,7 +182,7 @@ fn request_kind(request: &PeerRequest) -> u8 {
         },
         PeerRequest::Pull(_) => PULL,
         PeerRequest::List(_) => LIST,
-        PeerRequest::Collect(_) => COLLECT,
+        PeerRequest::Gc(_) => COLLECT,
     }
 }
 
@@ -193,7 +193,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
             put_key(out, key);
             put_option(out, *known, |out, digest| out.put_u64_le(digest));
         }
-        PeerRequest::Recall { key, operation } => {
+        PeerRequest::FindOperation { key, operation } => {
             put_key(out, key);
             out.put_u64_le(operation.0);
         }
@@ -204,7 +204,7 @@ fn put_request_body(out: &mut BytesMut, request: &PeerRequest) {
         }
         PeerRequest::Pull(pull) => put_pull(out, pull),
         PeerRequest::List(list) => put_range(out, list.partition, &list.prefix, list.after.as_ref(), list.limit),
-        PeerRequest::Collect(collect) => put_collect(out, collect),
+        PeerRequest::Gc(collect) => put_collect(out, collect),
     }
 }
 
@@ -219,7 +219,7 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
         return Err(unknown_tag("kind of request", frame.kind));
     }
     let (layout, reads) = (get_layout_id(body)?, body.flag("flags between nodes")?);
-    let sender = SenderState { layout, reads, round: body.u32("round")? };
+    let sender = SenderState { layout, reads_use_layout: reads, gc_round: body.u32("round")? };
     let deadline_ms = body.u32("deadline")?;
     let request = match frame.kind {
         MERGE => PeerRequest::Merge(get_merge(body)?),
@@ -227,7 +227,7 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
             key: body.key()?,
             known: body.option("flags between nodes", |body| body.u64("digest"))?,
         },
-        RECALL => PeerRequest::Recall { key: body.key()?, operation: OperationHash(body.u64("operation")?) },
+        RECALL => PeerRequest::FindOperation { key: body.key()?, operation: OperationHash(body.u64("operation")?) },
         FORWARD => {
             let kind = body.u8("kind in a forward")?;
             PeerRequest::Forward(Box::new(get_request(body, kind)?))
@@ -235,7 +235,7 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
         COMPARE => PeerRequest::Compare(get_compare(body, TreeLevel::Root)?),
         LEAVES => PeerRequest::Compare(get_compare(body, TreeLevel::Leaves)?),
         PULL => PeerRequest::Pull(Box::new(get_pull(body)?)),
-        COLLECT => PeerRequest::Collect(Box::new(get_collect(body)?)),
+        COLLECT => PeerRequest::Gc(Box::new(get_collect(body)?)),
         _ => {
             let (partition, prefix, after, limit) = get_range(body)?;
             PeerRequest::List(Box::new(List { partition, prefix, after, limit }))
@@ -245,7 +245,7 @@ pub fn decode_peer_request(mut frame: Frame<'_>) -> Result<PeerEnvelope> {
     Ok(PeerEnvelope { sender, timeout_ms: deadline_ms, request })
 }
 
-fn put_merge(out: &mut BytesMut, Merge { key, set, stands_for, replaced, wants_report }: &Merge) {
+fn put_merge(out: &mut BytesMut, Merge { key, versions: set, hint_for: stands_for, replaced, wants_report }: &Merge) {
     put_key(out, key);
     out.put_u8(
         flag(stands_for.is_some(), STANDS_FOR)
@@ -266,7 +266,13 @@ fn get_merge(from: &mut Reader) -> Result<Merge> {
     let flags = from.flags("flags of a merge", STANDS_FOR | HAS_REPLACED | WANTS_REPORT)?;
     let stands_for = if flags & STANDS_FOR == 0 { None } else { Some(NodeId(from.u64("node")?)) };
     let replaced = if flags & HAS_REPLACED == 0 { Box::default() } else { get_replacements(from)?.into() };
-    Ok(Merge { key, set: Arc::new(get_versions(from)?), stands_for, replaced, wants_report: flags & WANTS_REPORT != 0 })
+    Ok(Merge {
+        key,
+        versions: Arc::new(get_versions(from)?),
+        hint_for: stands_for,
+        replaced,
+        wants_report: flags & WANTS_REPORT != 0,
+    })
 }
 
 /// Appends one frame. A response that does not fit into a frame becomes a refusal. An outcome that does not fit becomes
@@ -276,7 +282,7 @@ pub fn encode_peer_response(out: &mut BytesMut, id: CorrelationId, response: &Pe
     put_frame(out, id, |out| put_response(out, response));
     if MAX_PEER_FRAME_BYTES < out.len() - start {
         out.truncate(start);
-        return encode_peer_response(out, id, &PeerResponse::Refused(Refused::Unreadable), is_saturated);
+        return encode_peer_response(out, id, &PeerResponse::Rejected(Rejection::Unreadable), is_saturated);
     }
     xor_kind(&mut out[start..], flag(is_saturated, SATURATED));
 }
@@ -310,8 +316,8 @@ pub fn encode_peer_error(out: &mut BytesMut, id: CorrelationId, failure: &Server
 fn put_response(out: &mut BytesMut, response: &PeerResponse) {
     match response {
         PeerResponse::Stored => out.put_u8(STORED),
-        PeerResponse::Same => out.put_u8(SAME),
-        PeerResponse::Set(set) => {
+        PeerResponse::DigestMatch => out.put_u8(SAME),
+        PeerResponse::Versions(set) => {
             out.put_u8(SET);
             put_option(out, set.as_deref(), put_versions);
         }
@@ -328,7 +334,7 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
             out.put_u8(OUTCOME);
             put_outcome(out, &limit_size(outcome, MAX_PEER_FRAME_BYTES - FRAME_HEADER_BYTES - 1).0);
         }
-        PeerResponse::Refused(refused) => {
+        PeerResponse::Rejected(refused) => {
             out.put_u8(REFUSED);
             put_refused(out, *refused);
         }
@@ -340,7 +346,7 @@ fn put_response(out: &mut BytesMut, response: &PeerResponse) {
             out.put_u8(PAGE);
             put_page(out, page);
         }
-        PeerResponse::Collected(bits) => {
+        PeerResponse::Gc(bits) => {
             out.put_u8(COLLECTED);
             put_bits(out, bits);
         }
@@ -353,8 +359,8 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
     let body = &mut frame.body;
     let response = match kind {
         STORED => Ok(PeerResponse::Stored),
-        SAME => Ok(PeerResponse::Same),
-        SET => Ok(PeerResponse::Set(get_optional_set(body)?)),
+        SAME => Ok(PeerResponse::DigestMatch),
+        SET => Ok(PeerResponse::Versions(get_optional_set(body)?)),
         REPORT => Ok(PeerResponse::Report(get_optional_set(body)?)),
         REPLACED => {
             let replaced = get_replacements(body)?.into();
@@ -364,10 +370,10 @@ pub fn decode_peer_response(mut frame: Frame<'_>) -> Result<std::result::Result<
             let kind = body.u8("kind of an outcome")?;
             Ok(PeerResponse::Outcome(Box::new(get_outcome(body, kind)?)))
         }
-        REFUSED => Ok(PeerResponse::Refused(get_refused(body)?)),
+        REFUSED => Ok(PeerResponse::Rejected(get_refused(body)?)),
         DIGESTS => Ok(PeerResponse::Digests(get_digests(body)?)),
         PAGE => Ok(PeerResponse::Page(Box::new(get_page(body)?))),
-        COLLECTED => Ok(PeerResponse::Collected(get_bits(body)?)),
+        COLLECTED => Ok(PeerResponse::Gc(get_bits(body)?)),
         ERROR_KIND => Err(get_error(body)?),
         tag => return Err(unknown_tag("kind of response", tag)),
     };
@@ -380,22 +386,22 @@ fn get_optional_set(from: &mut Reader) -> Result<Option<Arc<VersionSet>>> {
 }
 
 /// Refusals that have no number, by their reason.
-const REFUSALS: [(u8, Refused); 9] = [
-    (1, Refused::Overloaded),
-    (2, Refused::DiskFull),
-    (3, Refused::WritesStopped),
-    (4, Refused::HintsFull),
-    (5, Refused::Unreadable),
-    (6, Refused::Stopping),
-    (7, Refused::TooLate),
-    (9, Refused::LostData),
-    (10, Refused::Undecodable),
+const REFUSALS: [(u8, Rejection); 9] = [
+    (1, Rejection::Overloaded),
+    (2, Rejection::DiskFull),
+    (3, Rejection::WritesStopped),
+    (4, Rejection::HintsFull),
+    (5, Rejection::Unreadable),
+    (6, Rejection::Stopping),
+    (7, Rejection::Timeout),
+    (9, Rejection::NoData),
+    (10, Rejection::Undecodable),
 ];
 
-fn put_refused(out: &mut BytesMut, refused: Refused) {
+fn put_refused(out: &mut BytesMut, refused: Rejection) {
     let (reason, stamp) = match refused {
-        Refused::Layout(stamp) => (0, stamp),
-        Refused::Round(round) => (8, LayoutId { number: round.into(), hash: 0 }),
+        Rejection::LayoutMismatch(stamp) => (0, stamp),
+        Rejection::StaleRound(round) => (8, LayoutId { number: round.into(), hash: 0 }),
         other => {
             let reason = REFUSALS.iter().find(|(_, refused)| *refused == other);
             (reason.expect("the list has every other refusal").0, LayoutId::default())
@@ -405,11 +411,11 @@ fn put_refused(out: &mut BytesMut, refused: Refused) {
     put_layout_id(out, stamp);
 }
 
-fn get_refused(from: &mut Reader) -> Result<Refused> {
+fn get_refused(from: &mut Reader) -> Result<Rejection> {
     let (reason, stamp) = (from.u8("reason of a refusal")?, get_layout_id(from)?);
     match reason {
-        0 => Ok(Refused::Layout(stamp)),
-        8 => u32::try_from(stamp.number).map(Refused::Round).map_err(|_| unknown_tag("round", stamp.number)),
+        0 => Ok(Rejection::LayoutMismatch(stamp)),
+        8 => u32::try_from(stamp.number).map(Rejection::StaleRound).map_err(|_| unknown_tag("round", stamp.number)),
         _ => {
             let refused = REFUSALS.iter().find(|(tag, _)| *tag == reason);
             refused.map(|(_, refused)| *refused).ok_or(unknown_tag("reason of a refusal", reason))
@@ -425,7 +431,7 @@ fn get_compare(from: &mut Reader, level: TreeLevel) -> Result<Compare> {
     }
     let partitions: Arc<[Partition]> =
         (first.0..).zip(bits).filter(|(_, is_set)| *is_set).map(|(at, _)| Partition(at)).collect();
-    if level == TreeLevel::Leaves && PAGE_SETS_MAX / level.digests() < partitions.len() {
+    if level == TreeLevel::Leaves && MAX_PAGE_ENTRIES / level.digests() < partitions.len() {
         return Err(unknown_tag("number of partitions", partitions.len() as u64));
     }
     Ok(Compare { partitions, level, digest: from.u64("digest")? })
@@ -460,8 +466,8 @@ fn get_pull(from: &mut Reader) -> Result<Pull> {
 fn put_page(out: &mut BytesMut, page: &Page) {
     out.put_u16_le(page.pause_ms);
     put_option(out, page.next.as_ref(), put_key);
-    put_bits(out, &page.met);
-    put_list(out, page.sets.iter(), |out, (key, set)| {
+    put_bits(out, &page.matched);
+    put_list(out, page.entries.iter(), |out, (key, set)| {
         put_key(out, key);
         put_versions(out, set);
     });
@@ -471,48 +477,49 @@ fn get_page(from: &mut Reader) -> Result<Page> {
     Ok(Page {
         pause_ms: from.u16("pause")?,
         next: from.option("flags between nodes", Reader::key)?,
-        met: get_bits(from)?,
-        sets: from.list("sets", PAGE_SETS_MAX, 2 + 1 + 1, |from| Ok((from.key()?, Arc::new(get_versions(from)?))))?,
+        matched: get_bits(from)?,
+        entries: from
+            .list("sets", MAX_PAGE_ENTRIES, 2 + 1 + 1, |from| Ok((from.key()?, Arc::new(get_versions(from)?))))?,
     })
 }
 
-fn put_collect(out: &mut BytesMut, collect: &Collect) {
+fn put_collect(out: &mut BytesMut, collect: &GcRequest) {
     out.put_u16_le(collect.partition.0);
     out.put_u32_le(collect.round);
     match &collect.step {
-        CollectStep::Agree(keys) => {
+        GcStep::Agree(keys) => {
             out.put_u8(0);
             put_list(out, keys.iter(), |out, (key, digest)| {
                 put_key(out, key);
                 out.put_u64_le(*digest);
             });
         }
-        CollectStep::Drain => out.put_u8(1),
-        CollectStep::Fence => out.put_u8(2),
-        CollectStep::Retire(bits) => {
+        GcStep::Drain => out.put_u8(1),
+        GcStep::Fence => out.put_u8(2),
+        GcStep::Hide(bits) => {
             out.put_u8(3);
             put_bits(out, bits);
         }
-        CollectStep::Forget(bits) => {
+        GcStep::Purge(bits) => {
             out.put_u8(4);
             put_bits(out, bits);
         }
     }
 }
 
-fn get_collect(from: &mut Reader) -> Result<Collect> {
+fn get_collect(from: &mut Reader) -> Result<GcRequest> {
     let (partition, round) = (from.partition()?, from.u32("round")?);
     let step = match from.u8("step of a round")? {
-        0 => CollectStep::Agree(
-            from.list("keys", PAGE_SETS_MAX, 2 + 1 + 8, |from| Ok((from.key()?, from.u64("digest")?)))?,
+        0 => GcStep::Agree(
+            from.list("keys", MAX_PAGE_ENTRIES, 2 + 1 + 8, |from| Ok((from.key()?, from.u64("digest")?)))?,
         ),
-        1 => CollectStep::Drain,
-        2 => CollectStep::Fence,
-        3 => CollectStep::Retire(get_bits(from)?),
-        4 => CollectStep::Forget(get_bits(from)?),
+        1 => GcStep::Drain,
+        2 => GcStep::Fence,
+        3 => GcStep::Hide(get_bits(from)?),
+        4 => GcStep::Purge(get_bits(from)?),
         tag => return Err(unknown_tag("step of a round", tag)),
     };
-    Ok(Collect { partition, round, step })
+    Ok(GcRequest { partition, round, step })
 }
 
 fn put_digests(out: &mut BytesMut, digests: &[u64]) {
@@ -520,7 +527,7 @@ fn put_digests(out: &mut BytesMut, digests: &[u64]) {
 }
 
 fn get_digests(from: &mut Reader) -> Result<Vec<u64>> {
-    from.list("digests", PAGE_SETS_MAX, 8, |from| from.u64("digest"))
+    from.list("digests", MAX_PAGE_ENTRIES, 8, |from| from.u64("digest"))
 }
 
 fn put_bits(out: &mut BytesMut, bits: &[bool]) {
@@ -531,7 +538,7 @@ fn put_bits(out: &mut BytesMut, bits: &[bool]) {
 }
 
 fn get_bits(from: &mut Reader) -> Result<Vec<bool>> {
-    let (count, max) = (from.u32("bits")? as usize, PAGE_SETS_MAX.min(8 * from.remaining()));
+    let (count, max) = (from.u32("bits")? as usize, MAX_PAGE_ENTRIES.min(8 * from.remaining()));
     if max < count {
         return Err(DecodeError::TooLong { what: "bits", found: count, max });
     }

@@ -25,7 +25,7 @@ use smallvec::SmallVec;
 use crate::causality::{
     CausalHistory, DotRange, Operation, OperationHash, ReplacedRetry, Replacement, Version, VersionExtras, VersionSet,
 };
-use crate::limits::{HINT_OPERATIONS_MAX, REPLACED_OPERATIONS_MAX};
+use crate::limits::{MAX_HINT_OPERATIONS, MAX_REPLACED_OPERATIONS};
 
 const HAS_VALUE: u8 = 1;
 const HAS_EXPIRY: u8 = 2;
@@ -94,9 +94,9 @@ pub fn put_replacements(out: &mut impl BufMut, replaced: &[Replacement]) {
     });
 }
 
-/// Decodes a count, and as many replaced operations. The count must not exceed [`HINT_OPERATIONS_MAX`].
+/// Decodes a count, and as many replaced operations. The count must not exceed [`MAX_HINT_OPERATIONS`].
 pub fn get_replacements(from: &mut Reader) -> Result<Vec<Replacement>> {
-    from.list("replaced operations", HINT_OPERATIONS_MAX, 16 + DOT_BYTES, |from| {
+    from.list("replaced operations", MAX_HINT_OPERATIONS, 16 + DOT_BYTES, |from| {
         let operation = OperationHash(from.u64("replaced operation")?);
         Ok(Replacement { operation, logical_time: from.u64("rank")?, by: get_dot(from)? })
     })
@@ -194,7 +194,7 @@ fn get_history(from: &mut Reader, history: &mut CausalHistory) -> Result<()> {
         let (actor, after) = (ActorId(from.u64("actor")?), from.varint("after")?);
         history.insert(DotRange { actor, after, through: after.saturating_add(from.varint("dots in a range")?) });
     }
-    let count = from.varint_count("replaced operations", REPLACED_OPERATIONS_MAX, REPLACED_BYTES_MIN)?;
+    let count = from.varint_count("replaced operations", MAX_REPLACED_OPERATIONS, REPLACED_BYTES_MIN)?;
     let replaced =
         |_| Ok(ReplacedRetry { operation: OperationHash(from.u64("operation")?), logical_time: from.varint("rank")? });
     if count != 0 {

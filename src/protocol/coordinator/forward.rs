@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use sloop_hedging::HEDGE_AFTER;
+use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_wire::message::{Delete, Outcome, Request, SendTime, ServerError, WriteMode};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId, OperationId};
@@ -11,10 +11,10 @@ use smallvec::SmallVec;
 
 use super::{Coordinated, Coordinator};
 use crate::io::Held;
-use crate::limits::{FALLBACK_AFTER, FORWARD_MAX, LIST_HEDGE_AFTER};
-use crate::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
+use crate::limits::{FALLBACK_DELAY, FORWARD_RETRY_DELAY, LIST_HEDGE_DELAY};
+use crate::peer::{PeerRequest, PeerResponse, Rejection, RpcError};
 use crate::ring::View;
-use crate::state::continuations::{About, ReplyTo, Requester};
+use crate::state::continuations::{ReplyTo, Requester, RpcPurpose};
 use crate::state::{MaybeWritten, ShardState};
 
 /// A request that another node coordinates.
@@ -55,7 +55,7 @@ impl Forward {
 
     /// The time after which the response is late. A page of a listing takes longer than a request for one key.
     fn hedge_after(&self) -> Duration {
-        if matches!(self.request, Request::ListKeys(_)) { LIST_HEDGE_AFTER } else { HEDGE_AFTER }
+        if matches!(self.request, Request::ListKeys(_)) { LIST_HEDGE_DELAY } else { DEFAULT_HEDGE_DELAY }
     }
 
     pub(crate) fn not_met(&self) -> ServerError {
@@ -84,13 +84,13 @@ impl Coordinator {
     /// Coordinates a client's request on this node, or forwards the request.
     pub(crate) fn route(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Held) {
         let is_possible_here = match &request {
-            Request::ListKeys(keys) => state.coordinates(keys.partition),
-            other => state.coordinates(other.partition(state.ring)),
+            Request::ListKeys(keys) => state.has_readable_copy(keys.partition),
+            other => state.has_readable_copy(other.partition(state.ring)),
         };
         match is_possible_here {
             // This node's log has failed. If no other node can do the write, the reply says so.
-            true if state.stopped && request.is_write() => {
-                let stopped = ServerError::WalFailed { core: state.id };
+            true if state.wal_failed && request.is_write() => {
+                let stopped = ServerError::WalFailed { core: state.core };
                 self.forward(state, reply_to, request, Some(stopped));
             }
             true => self.coordinate(state, reply_to, request, held),
@@ -106,8 +106,8 @@ impl Coordinator {
         request: Request,
         refused: Option<ServerError>,
     ) {
-        if !state.has_room() {
-            return state.finish(reply_to.requester, Err(ServerError::overloaded()));
+        if !state.has_capacity() {
+            return state.reply(reply_to.requester, Err(ServerError::overloaded()));
         }
         let partition = request.partition(state.ring);
         let is_possible_here = refused.is_none();
@@ -136,7 +136,7 @@ impl Coordinator {
     /// A peer has forwarded a request to this node, which may not forward the request again.
     pub(crate) fn on_forwarded(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Held) {
         if matches!(request, Request::Siblings(_)) {
-            return state.respond(reply_to.requester, PeerResponse::Refused(Refused::TooLate));
+            return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::Timeout));
         }
         let (partition, me) = (request.partition(state.ring), state.view.me);
         // Every layout change waits for all nodes of both layouts, so such a node knows from whom to read. Any other
@@ -146,7 +146,7 @@ impl Coordinator {
             false => state.view.write_layouts().any(|layout| layout.contains(me)),
         };
         if !is_able {
-            return state.respond(reply_to.requester, PeerResponse::Refused(Refused::LostData));
+            return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoData));
         }
         self.coordinate(state, reply_to, request, held);
     }
@@ -165,7 +165,7 @@ impl Coordinator {
                 let mut request = Box::new(forward.next_request());
                 // Another node gets the write meanwhile, unless this is the last one that can do it.
                 let is_limited = request.is_write() && !forward.candidates.is_empty();
-                let begin = if is_limited { FORWARD_MAX } else { Duration::ZERO };
+                let begin = if is_limited { FORWARD_RETRY_DELAY } else { Duration::ZERO };
                 if let Some(terms) = request.options_mut() {
                     terms.timeout_ms = left_ms;
                     terms.send_time = Some(sent(state.now.instant, begin));
@@ -177,32 +177,32 @@ impl Coordinator {
                 let late = forward.hedge_after();
                 self.wait(state, reply_to, Coordinated::Forward(forward));
                 self.set_timer(state, requester, late);
-                state.request(next, partition, request, About::Forward(requester, number));
+                state.send(next, partition, request, RpcPurpose::Forward(requester, number));
             }
             None if forward.in_flight == 0 => {
                 state.stats.quorum_failures += 1;
                 let failure = forward.not_met();
-                state.finish(requester, Err(failure));
+                state.reply(requester, Err(failure));
             }
             None => self.wait(state, reply_to, Coordinated::Forward(forward)),
         }
     }
 
     /// Hedges a forwarded request: the last node is late, so the next node is asked too. The budget has to allow it,
-    /// unless the last node is silent, or has not done the request after [`FORWARD_MAX`]: that node may be cut off from
+    /// unless the last node is silent, or has not done the request after [`FORWARD_RETRY_DELAY`]: that node may be cut off from
     /// the other owners. A fallback does not know what the owners hold, so fallbacks are asked only after
-    /// [`FALLBACK_AFTER`].
+    /// [`FALLBACK_DELAY`].
     pub(crate) fn hedge_forward(&mut self, state: &mut ShardState, requester: Requester) {
         let Some(Coordinated::Forward(forward)) = self.waiting.get_mut(requester) else { return };
         let (partition, waited) = (forward.partition, state.now.instant.since(forward.began));
         let next = forward.candidates.front().copied();
         let is_waited_for = 0 < forward.in_flight;
-        let is_silent =
-            FORWARD_MAX < waited || forward.asked.last().is_none_or(|asked| state.is_silent(partition, *asked));
+        let is_silent = FORWARD_RETRY_DELAY < waited
+            || forward.asked.last().is_none_or(|asked| state.is_unresponsive(partition, *asked));
         let is_allowed = match next {
             _ if !is_waited_for => true,
             None => false,
-            Some(next) if waited < FALLBACK_AFTER && !state.view.layout.is_replica(next, partition) => false,
+            Some(next) if waited < FALLBACK_DELAY && !state.view.layout.is_replica(next, partition) => false,
             Some(next) => is_silent || state.may_hedge(partition, next),
         };
         if !is_allowed {
@@ -212,7 +212,7 @@ impl Coordinator {
         if is_waited_for {
             forward.hedged = true;
             state.stats.hedges += 1;
-            state.stats.hedges_of_slow += u64::from(!is_silent);
+            state.stats.hedges_for_slow += u64::from(!is_silent);
         }
         self.ask_next_coordinator(state, requester);
     }
@@ -222,7 +222,7 @@ impl Coordinator {
         state: &mut ShardState,
         requester: Requester,
         number: u64,
-        response: Result<PeerResponse, NoResponse>,
+        response: Result<PeerResponse, RpcError>,
     ) {
         let Some(Coordinated::Forward(forward)) = self.waiting.get_mut(requester) else { return };
         if forward.number != number {
@@ -247,21 +247,23 @@ impl Coordinator {
                 }
                 self.answer(state, requester, *outcome)
             }
-            Ok(PeerResponse::Refused(Refused::Layout(newer))) => self.resume_once_known(state, requester, newer),
+            Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(newer))) => {
+                self.resume_once_known(state, requester, newer)
+            }
             other => {
                 let may_have_written = match &other {
                     Ok(PeerResponse::Outcome(outcome)) => {
                         outcome.as_ref().as_ref().is_err_and(|failure| failure.may_have_written())
                     }
-                    other => matches!(other, Err(NoResponse::Lost)),
+                    other => matches!(other, Err(RpcError::Lost)),
                 };
                 if may_have_written && forward.request.is_write() {
                     state.note_maybe_written(requester, forward.maybe_written());
                 }
                 let refused = match other {
                     Ok(PeerResponse::Outcome(outcome)) => outcome.err(),
-                    Ok(PeerResponse::Refused(Refused::Overloaded)) => Some(ServerError::overloaded()),
-                    Ok(PeerResponse::Refused(Refused::DiskFull)) => Some(ServerError::DiskFull),
+                    Ok(PeerResponse::Rejected(Rejection::Overloaded)) => Some(ServerError::overloaded()),
+                    Ok(PeerResponse::Rejected(Rejection::DiskFull)) => Some(ServerError::DiskFull),
                     _ => None,
                 };
                 forward.refused = refused.or(forward.refused.take());
@@ -283,7 +285,7 @@ impl Coordinator {
         let Some((reply_to, Coordinated::Forward(mut forward))) = self.take(state, requester) else {
             return;
         };
-        if forward.is_possible_here && state.coordinates(forward.partition) {
+        if forward.is_possible_here && state.has_readable_copy(forward.partition) {
             return self.coordinate_after_all(state, reply_to, &forward);
         }
         forward.candidates = self.coordinators(state, forward.partition, &forward.request, forward.is_possible_here);
@@ -302,7 +304,7 @@ impl Coordinator {
     ) -> VecDeque<NodeId> {
         let View { me, layout, .. } = &*state.view;
         let has_its_data = |owner: &NodeId| match owner == me {
-            true => state.coordinates(partition),
+            true => state.has_readable_copy(partition),
             false => layout.is_replica(*owner, partition) && state.view.has_data(layout, *owner),
         };
         let is_good = |node: &NodeId| if node == me { here } else { state.can_reach(partition, *node) };

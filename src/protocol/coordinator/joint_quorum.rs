@@ -8,7 +8,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 use smallvec::SmallVec;
 
-use crate::quorum::{DefaultQuorums, Quorum, Verdict};
+use crate::quorum::{Quorum, QuorumStatus, Quorums};
 use crate::ring::View;
 
 /// A short list of nodes.
@@ -65,7 +65,7 @@ impl JointQuorum {
     pub(super) fn rebase(&mut self, view: &View, partition: Partition, asked: u8) {
         self.counts.clear();
         for layout in view.write_layouts() {
-            let initial = DefaultQuorums::of(layout).write_at_most(asked);
+            let initial = Quorums::of(layout).write_at_most(asked);
             self.counts.push(LayoutCount { owners: layout.replicas(partition).collect(), initial });
         }
         self.drop_needless_copies();
@@ -151,15 +151,15 @@ impl JointQuorum {
     }
 
     /// Enough if every layout has its quorum; impossible if one layout cannot reach its quorum.
-    pub(super) fn verdict(&self) -> Verdict {
-        let verdicts = self.counts.iter().map(|count| self.count(count).verdict());
+    pub(super) fn verdict(&self) -> QuorumStatus {
+        let verdicts = self.counts.iter().map(|count| self.count(count).status());
         verdicts.max().expect("a view always has a layout")
     }
 
     /// The count of the layout that lacks the most owners.
     fn least(&self) -> Quorum {
         let counts = self.counts.iter().map(|count| self.count(count));
-        let owners = |quorum: &Quorum| i16::from(quorum.level().replicas) - i16::from(quorum.needed());
+        let owners = |quorum: &Quorum| i16::from(quorum.report().replicas) - i16::from(quorum.needed());
         counts.min_by_key(owners).expect("a view always has a layout")
     }
 
@@ -170,14 +170,15 @@ impl JointQuorum {
 
     /// The counts that the reply shows: those of the layout that lacks the most owners.
     pub(super) fn level(&self) -> QuorumReport {
-        self.least().level()
+        self.least().report()
     }
 
     /// The failure of a write that has timed out.
     pub(super) fn not_met(&self) -> ServerError {
         let counts = self.counts.iter().map(|count| self.count(count));
-        let unmet =
-            counts.filter(|quorum| quorum.verdict() != Verdict::Enough).min_by_key(|quorum| quorum.level().replicas);
+        let unmet = counts
+            .filter(|quorum| quorum.status() != QuorumStatus::Reached)
+            .min_by_key(|quorum| quorum.report().replicas);
         unmet.unwrap_or_else(|| self.least()).not_met()
     }
 
@@ -193,7 +194,7 @@ impl JointQuorum {
             };
             match state {
                 CopyState::Stored(node) if node == self.me && !self.own_settled => {}
-                CopyState::Stored(node) if node == *owner => quorum.on_owner(),
+                CopyState::Stored(node) if node == *owner => quorum.on_replica(),
                 CopyState::Stored(node) if !count.owners.contains(&node) && !fallbacks.contains(&node) => {
                     fallbacks.push(node);
                     quorum.on_fallback();
@@ -261,12 +262,12 @@ mod tests {
         assert_eq!(quorum.lacking().as_slice(), [2, 3, 4, 5].map(NodeId));
         quorum.own_settled = true;
         done(&mut quorum, 2, 2);
-        assert_eq!(quorum.verdict(), Verdict::Wait);
+        assert_eq!(quorum.verdict(), QuorumStatus::Pending);
         assert_eq!(quorum.not_met(), ServerError::QuorumNotMet { needed: 2, got: 0 });
         done(&mut quorum, 3, 3);
-        assert_eq!(quorum.verdict(), Verdict::Wait);
+        assert_eq!(quorum.verdict(), QuorumStatus::Pending);
         done(&mut quorum, 5, 5);
-        assert_eq!((quorum.verdict(), quorum.level().replicas), (Verdict::Enough, 2));
+        assert_eq!((quorum.verdict(), quorum.level().replicas), (QuorumStatus::Reached, 2));
     }
 
     #[test]
@@ -276,16 +277,16 @@ mod tests {
         // Node 4 has stored the copy for node 2, and is an owner itself in the next layout.
         done(&mut quorum, 2, 4);
         let level = quorum.level();
-        assert_eq!((quorum.verdict(), level.replicas, level.fallbacks), (Verdict::Enough, 1, 1));
+        assert_eq!((quorum.verdict(), level.replicas, level.fallbacks), (QuorumStatus::Reached, 1, 1));
 
         quorum.rebase(&view(&[1, 2, 3], Some(&[3, 4, 5])), ONE, 0);
         assert_eq!(quorum.lacking().as_slice(), [3, 5].map(NodeId));
         assert_eq!(
             (quorum.verdict(), quorum.not_met()),
-            (Verdict::Wait, ServerError::QuorumNotMet { needed: 2, got: 1 })
+            (QuorumStatus::Pending, ServerError::QuorumNotMet { needed: 2, got: 1 })
         );
         done(&mut quorum, 3, 3);
-        assert_eq!(quorum.verdict(), Verdict::Enough);
+        assert_eq!(quorum.verdict(), QuorumStatus::Reached);
 
         // Former owners are neither asked nor waited for.
         quorum.rebase(&view(&[3, 4, 5], None), ONE, 0);
@@ -304,9 +305,9 @@ mod tests {
         done(&mut quorum, 3, 7);
         done(&mut quorum, 5, 7);
         let level = quorum.level();
-        assert_eq!((quorum.verdict(), level.replicas, level.fallbacks), (Verdict::Enough, 0, 2));
+        assert_eq!((quorum.verdict(), level.replicas, level.fallbacks), (QuorumStatus::Reached, 0, 2));
         done(&mut quorum, 3, 1);
-        assert_eq!(quorum.verdict(), Verdict::Wait, "this node stands in for two, and is one");
+        assert_eq!(quorum.verdict(), QuorumStatus::Pending, "this node stands in for two, and is one");
     }
 
     #[test]
@@ -315,8 +316,8 @@ mod tests {
         quorum.own_settled = true;
         done(&mut quorum, 2, 2);
         quorum.copy_for(NodeId(4)).unwrap().state = CopyState::Hinted;
-        assert_eq!(quorum.verdict(), Verdict::Wait);
+        assert_eq!(quorum.verdict(), QuorumStatus::Pending);
         quorum.copy_for(NodeId(5)).unwrap().state = CopyState::Hinted;
-        assert_eq!(quorum.verdict(), Verdict::Impossible);
+        assert_eq!(quorum.verdict(), QuorumStatus::Impossible);
     }
 }

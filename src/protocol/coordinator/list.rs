@@ -15,11 +15,11 @@ use super::owners::find_other_owners;
 use super::{Coordinated, Coordinator};
 use crate::causality::VersionSet;
 use crate::io::{ScanPage, Unreadable};
-use crate::limits::{LIST_HEDGE_AFTER, LOOKS_MAX};
-use crate::peer::{List, NoResponse, PeerRequest, PeerResponse, Refused};
-use crate::quorum::{Quorum, Verdict};
+use crate::limits::{LIST_HEDGE_DELAY, MAX_SCANS_IN_FLIGHT};
+use crate::peer::{List, PeerRequest, PeerResponse, Rejection, RpcError};
+use crate::quorum::{Quorum, QuorumStatus};
 use crate::state::ShardState;
-use crate::state::continuations::{About, ReplyTo, Requester, Scanning};
+use crate::state::continuations::{ReplyTo, Requester, RpcPurpose, ScanPurpose};
 
 /// One page of a listing in flight.
 #[derive(Debug)]
@@ -70,7 +70,7 @@ impl Listing {
     fn add(&mut self, page: OwnerPage) -> bool {
         let advances = page.next.as_ref().is_none_or(|next| self.keys.after.as_ref().is_none_or(|after| after < next));
         if advances {
-            self.quorum.on_owner();
+            self.quorum.on_replica();
             self.pages.push(page);
         }
         advances
@@ -82,28 +82,28 @@ impl Coordinator {
     pub(super) fn on_keys(&mut self, state: &mut ShardState, reply_to: ReplyTo, keys: ListKeys) {
         match state.quorums.read(keys.options.quorum) {
             Ok(quorum) => self.list(state, reply_to, Listing::new(keys, quorum, 0)),
-            Err(failure) => state.finish(reply_to.requester, Err(failure)),
+            Err(failure) => state.reply(reply_to.requester, Err(failure)),
         }
     }
 
     /// Begins a page. This owner's own sets count as a response, and may be all that the page needs.
     fn list(&mut self, state: &mut ShardState, reply_to: ReplyTo, mut listing: Listing) {
-        if !state.has_room() || LOOKS_MAX <= state.reads.looks().max(self.listings) {
-            return state.finish(reply_to.requester, Err(ServerError::overloaded()));
+        if !state.has_capacity() || MAX_SCANS_IN_FLIGHT <= state.store_reads.scans_in_flight().max(self.listings) {
+            return state.reply(reply_to.requester, Err(ServerError::overloaded()));
         }
         let (requester, partition) = (reply_to.requester, listing.partition());
-        let is_read_here = state.coordinates(partition);
+        let is_read_here = state.has_readable_copy(partition);
         listing.not_asked = find_other_owners(state, partition).0;
         // Owners that are down or have lost their data are not asked. If too few others remain, the page fails at once.
-        let others = usize::from(listing.quorum.copies()) - usize::from(is_read_here);
+        let others = usize::from(listing.quorum.replication_factor()) - usize::from(is_read_here);
         (listing.not_asked.len()..others).for_each(|_| listing.quorum.on_failed());
         let more = usize::from(listing.quorum.needed()) - usize::from(is_read_here);
         if is_read_here {
-            state.scan(Scanning::List(requester, listing.attempt), listing.list().scan());
+            state.scan(ScanPurpose::List(requester, listing.attempt), listing.list().scan());
         }
         self.wait(state, reply_to, Coordinated::List(Box::new(listing)));
         (0..more).for_each(|_| self.ask_for_page(state, requester));
-        self.set_timer(state, requester, LIST_HEDGE_AFTER);
+        self.set_timer(state, requester, LIST_HEDGE_DELAY);
         self.check_list(state, requester);
     }
 
@@ -121,8 +121,9 @@ impl Coordinator {
             return;
         }
         let next = listing.not_asked.remove(0);
-        let (request, about) = (PeerRequest::List(Box::new(listing.list())), About::List(requester, listing.attempt));
-        state.request(next, listing.partition(), request, about);
+        let (request, about) =
+            (PeerRequest::List(Box::new(listing.list())), RpcPurpose::List(requester, listing.attempt));
+        state.send(next, listing.partition(), request, about);
     }
 
     /// An owner is late. One more owner is asked, at no cost to the budget of hedges.
@@ -132,7 +133,7 @@ impl Coordinator {
             listing.hedged = true;
             state.stats.hedges += 1;
             self.ask_for_page(state, requester);
-            self.set_timer(state, requester, LIST_HEDGE_AFTER);
+            self.set_timer(state, requester, LIST_HEDGE_DELAY);
         }
     }
 
@@ -145,7 +146,7 @@ impl Coordinator {
     ) {
         let Some(listing) = self.listing(requester, attempt) else { return };
         match page.map(|page| state.shown_page(page)) {
-            Ok(ScanPage { sets, next, .. }) => _ = listing.add(OwnerPage { sets, next }),
+            Ok(ScanPage { entries: sets, next, .. }) => _ = listing.add(OwnerPage { sets, next }),
             Err(Unreadable { reason, .. }) => {
                 listing.quorum.on_failed();
                 listing.failure = Some(ServerError::Unreadable { reason });
@@ -160,27 +161,27 @@ impl Coordinator {
         &mut self,
         state: &mut ShardState,
         (requester, attempt): (Requester, u32),
-        response: Result<PeerResponse, NoResponse>,
+        response: Result<PeerResponse, RpcError>,
     ) {
         let Some(listing) = self.listing(requester, attempt) else { return };
         let failure = match response {
             Ok(PeerResponse::Page(page)) => {
-                if listing.add(OwnerPage { sets: page.sets, next: page.next }) {
+                if listing.add(OwnerPage { sets: page.entries, next: page.next }) {
                     return self.check_list(state, requester);
                 }
                 None
             }
             // The peer is one step ahead, and reads by that layout already. This node soon gets there, and then begins
             // the page again.
-            Ok(PeerResponse::Refused(Refused::Layout(newer)))
+            Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(newer)))
                 if newer == state.view.newest_layout_id() && !state.view.reads_use_newest() =>
             {
                 return self.ask_for_page(state, requester);
             }
-            Ok(PeerResponse::Refused(Refused::Layout(newer))) => {
+            Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(newer))) => {
                 return self.resume_once_known(state, requester, newer);
             }
-            Ok(PeerResponse::Refused(Refused::Overloaded)) => Some(ServerError::overloaded()),
+            Ok(PeerResponse::Rejected(Rejection::Overloaded)) => Some(ServerError::overloaded()),
             _ => None,
         };
         listing.quorum.on_failed();
@@ -199,18 +200,18 @@ impl Coordinator {
 
     fn check_list(&mut self, state: &mut ShardState, requester: Requester) {
         let Some(Coordinated::List(listing)) = self.waiting.get(requester) else { return };
-        let verdict = listing.quorum.verdict();
-        if verdict == Verdict::Wait {
+        let verdict = listing.quorum.status();
+        if verdict == QuorumStatus::Pending {
             return;
         }
         let Some((_, Coordinated::List(listing))) = self.take(state, requester) else {
             unreachable!("the listing was in the table just before")
         };
-        if verdict == Verdict::Impossible {
+        if verdict == QuorumStatus::Impossible {
             state.stats.quorum_failures += 1;
-            return state.finish(requester, Err(listing.not_met()));
+            return state.reply(requester, Err(listing.not_met()));
         }
-        state.finish(requester, Ok(Reply::Keys(page(state, *listing))));
+        state.reply(requester, Ok(Reply::Keys(page(state, *listing))));
     }
 }
 
@@ -219,7 +220,7 @@ fn page(state: &ShardState, listing: Listing) -> Page {
     let Listing { keys, quorum, pages, hedged, .. } = listing;
     let horizon = horizon(&pages).cloned();
     let (keys, next) = merge(pages, horizon, keys.limit.into(), state.cluster_time());
-    let level = quorum.level();
+    let level = quorum.report();
     // R owners and W owners have one in common if there are fewer than R + W copies.
     let is_proven = state.quorums.n < level.replicas + state.quorums.w;
     Page { keys, next, quorum: QuorumReport { hedged, staleness_ms: is_proven.then_some(0), ..level } }
@@ -276,7 +277,7 @@ mod tests {
 
     use super::*;
     use crate::causality::{Supersedes, Write};
-    use crate::io::ScanWant;
+    use crate::io::ScanMode;
     use crate::scan::Scanner;
 
     /// What one owner holds, by key.
@@ -340,8 +341,8 @@ mod tests {
                 let read = |(owner, bytes_max): (&Owner, &usize)| {
                     let list = List { partition: Partition(0), prefix: Bytes::new(), after: after.clone(), limit };
                     let mut scan = list.scan();
-                    scan.want = ScanWant::WithoutValues { live_max: limit.into(), bytes_max: *bytes_max };
-                    let ScanPage { sets, next, .. } = Scanner::read(Ring::new(1), &scan, owner);
+                    scan.mode = ScanMode::WithoutValues { max_live: limit.into(), max_bytes: *bytes_max };
+                    let ScanPage { entries, next, .. } = Scanner::read(Ring::new(1), &scan, owner);
                     OwnerPage { sets, next }
                 };
                 let pages: Vec<OwnerPage> = owners.iter().zip(&bytes_max).take(responded).map(read).collect();

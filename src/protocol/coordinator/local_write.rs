@@ -37,12 +37,12 @@ pub(super) fn is_only_owner(state: &ShardState, partition: Partition) -> bool {
 /// Replies that a write is durable, and counts it.
 pub(super) fn acknowledge(state: &mut ShardState, requester: Requester, written: WriteResult) {
     state.hedge_budget.on_success();
-    state.stats.remembered_writes += u64::from(written.deduplicated);
+    state.stats.deduplicated_writes += u64::from(written.deduplicated);
     match written.quorum.fallbacks {
-        0 => state.stats.writes_by_owners += 1,
+        0 => state.stats.writes_by_replicas += 1,
         _ => state.stats.writes_with_fallbacks += 1,
     }
-    state.finish(requester, Ok(Reply::Write(written)));
+    state.reply(requester, Ok(Reply::Write(written)));
 }
 
 impl Coordinator {

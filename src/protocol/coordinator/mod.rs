@@ -37,7 +37,7 @@ use super::io::Held;
 use super::ring::View;
 use super::state::ShardState;
 use super::state::continuations::{ReplyTo, Requester};
-use super::state::request_table::Waiting;
+use super::state::request_table::RequestTable;
 use super::table::Table;
 use super::timers::Timers;
 
@@ -45,7 +45,7 @@ use super::timers::Timers;
 #[derive(Debug)]
 pub(super) struct Coordinator {
     /// Requests that have no reply yet, and writes that have a reply and still send copies to other owners.
-    waiting: Waiting<Coordinated>,
+    waiting: RequestTable<Coordinated>,
     /// One timer for each request in `waiting`: if the request still waits then, it may ask a further node.
     timers: Timers<Requester>,
     /// Requests that wait until this node knows this layout, or a newer one.
@@ -120,7 +120,7 @@ impl Coordinator {
     /// start.
     pub(super) fn new(seed: u64, own_ids: ActorId) -> Coordinator {
         Coordinator {
-            waiting: Waiting::new(seed),
+            waiting: RequestTable::new(seed),
             timers: Timers::default(),
             awaiting_layout: BTreeMap::new(),
             late: Table::new(seed),
@@ -135,14 +135,14 @@ impl Coordinator {
     /// A client's request.
     pub(super) fn on_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Request, held: Held) {
         if let Err(failure) = request.validate() {
-            return state.finish(reply_to.requester, Err(failure));
+            return state.reply(reply_to.requester, Err(failure));
         }
         match request {
             Request::Siblings(key) => self.on_siblings(state, reply_to, key, held),
             Request::ListKeys(keys) if !state.ring.contains(keys.partition) => {
                 let (partition, all) = (keys.partition, state.ring.partitions());
                 let reason = format!("there is no partition {partition}: the ring has {all} partitions, from 0 on");
-                state.finish(reply_to.requester, Err(ServerError::Malformed { reason }));
+                state.reply(reply_to.requester, Err(ServerError::Malformed { reason }));
             }
             request => self.route(state, reply_to, request, held),
         }
@@ -164,17 +164,17 @@ impl Coordinator {
     pub(super) fn on_view(&mut self, state: &mut ShardState, before: &View) {
         if !stamps(&state.view).eq(stamps(before)) {
             self.replicate_local_writes(state);
-            for requester in self.waiting.all(|request| matches!(request, Coordinated::Write(_))) {
+            for requester in self.waiting.matching(|request| matches!(request, Coordinated::Write(_))) {
                 self.rebase_write(state, requester);
             }
         }
         // Nodes that know the newer layout refuse requests that use the older one.
         let asked_by = |view: &View| (view.newest_layout_id(), view.layout.id());
         if asked_by(&state.view) != asked_by(before) {
-            for requester in self.waiting.all(|request| matches!(request, Coordinated::Read(_))) {
+            for requester in self.waiting.matching(|request| matches!(request, Coordinated::Read(_))) {
                 self.restart_read(state, requester);
             }
-            for requester in self.waiting.all(|request| matches!(request, Coordinated::List(_))) {
+            for requester in self.waiting.matching(|request| matches!(request, Coordinated::List(_))) {
                 self.restart_list(state, requester);
             }
         }
@@ -250,7 +250,7 @@ impl Coordinator {
                 if !replication.is_answered() {
                     state.stats.quorum_failures += 1;
                     replication.set_answered(state.now.instant);
-                    state.finish(requester, Err(replication.not_met()));
+                    state.reply(requester, Err(replication.not_met()));
                 }
                 self.hint_missing_replicas(state, &mut replication);
                 if replication.is_in_flight() {
@@ -260,7 +260,7 @@ impl Coordinator {
             }
             Some((_, request)) => {
                 state.stats.quorum_failures += 1;
-                state.finish(requester, Err(request.timeout_failure(state)));
+                state.reply(requester, Err(request.timeout_failure(state)));
             }
             None => {}
         }
@@ -269,7 +269,7 @@ impl Coordinator {
     /// Forgets what is kept for requests that have timed out.
     pub(super) fn forget_expired(&mut self) {
         let Coordinator { waiting, timers, awaiting_layout, .. } = self;
-        waiting.find_soonest();
+        waiting.update_earliest_deadline();
         awaiting_layout.retain(|requester, _| waiting.contains(requester));
         timers.retain(|requester| waiting.contains(requester));
     }
@@ -281,8 +281,8 @@ impl Coordinator {
 
     /// Requests that hold sets of a partition, also reads that have a reply already.
     pub(super) fn requests_of(&self, partition: Partition) -> Vec<Requester> {
-        let mut requests = self.waiting.all(|request| request.partition() == Some(partition));
-        requests.extend(self.late.keys_of(|read| read.partition() == partition));
+        let mut requests = self.waiting.matching(|request| request.partition() == Some(partition));
+        requests.extend(self.late.keys_where(|read| read.partition() == partition));
         requests
     }
 
@@ -292,7 +292,7 @@ impl Coordinator {
             Coordinated::Write(replication) => longer < replication.answered_for(now),
             _ => false,
         };
-        !self.waiting.all(is_old).is_empty()
+        !self.waiting.matching(is_old).is_empty()
     }
 
     /// The number of entries in all tables.
@@ -302,16 +302,16 @@ impl Coordinator {
 
     /// Adds a request to the table. The caller has checked that there is room.
     fn wait(&mut self, state: &mut ShardState, reply_to: ReplyTo, request: Coordinated) {
-        state.coordinated += 1;
+        state.coordinated_requests += 1;
         self.write_bytes += request.write_bytes();
         self.listings += usize::from(matches!(request, Coordinated::List(_)));
-        self.waiting.wait(reply_to, request);
+        self.waiting.insert(reply_to, request);
     }
 
     /// Removes a request from the table. The caller replies, or adds the request again.
     fn take(&mut self, state: &mut ShardState, requester: Requester) -> Option<(ReplyTo, Coordinated)> {
-        let (reply_to, request) = self.waiting.take(requester)?;
-        state.coordinated -= 1;
+        let (reply_to, request) = self.waiting.remove(requester)?;
+        state.coordinated_requests -= 1;
         self.write_bytes -= request.write_bytes();
         self.listings -= usize::from(matches!(request, Coordinated::List(_)));
         Some((reply_to, request))
@@ -320,7 +320,7 @@ impl Coordinator {
     /// Replies to a request, unless it has a reply already.
     fn answer(&mut self, state: &mut ShardState, requester: Requester, outcome: Outcome) {
         if self.take(state, requester).is_some() {
-            state.finish(requester, outcome);
+            state.reply(requester, outcome);
         }
     }
 }

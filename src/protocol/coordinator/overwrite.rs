@@ -20,7 +20,7 @@
 
 use std::sync::Arc;
 
-use sloop_hedging::HEDGE_AFTER;
+use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_wire::message::{ServerError, WriteResult};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Dot, Instant, NodeId};
@@ -28,9 +28,9 @@ use smallvec::SmallVec;
 
 use super::local_write::LocalWrite;
 use crate::causality::{Operation, Version, VersionSet};
-use crate::peer::{NoResponse, PeerResponse};
+use crate::peer::{PeerResponse, RpcError};
 use crate::state::ShardState;
-use crate::state::key_queues::State;
+use crate::state::key_queues::KeyVersions;
 
 /// What the replicas have reported about a put without a context.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ pub(super) struct Overwrite {
     is_remembered: bool,
     reports: SmallVec<[(NodeId, Report); 3]>,
     /// The union of the sets that hold more than the put covers.
-    pub(super) reported: State,
+    pub(super) reported: KeyVersions,
     /// The highest rank at which a replica remembers the put's operation as replaced; 0 if none does.
     replaced_rank: u64,
     phase: Phase,
@@ -117,7 +117,7 @@ impl Overwrite {
             overwrite.reported = Some(Arc::clone(&write.versions));
             overwrite.phase = Phase::Preliminary;
         }
-        if state.coordinates(write.partition) {
+        if state.has_readable_copy(write.partition) {
             overwrite.reports.push((state.view.me, Report::Covered));
         }
         Some(overwrite)
@@ -149,7 +149,7 @@ impl Overwrite {
     }
 
     /// Records the response of a node.
-    pub(super) fn on_response(&mut self, from: NodeId, response: &Result<PeerResponse, NoResponse>) {
+    pub(super) fn on_response(&mut self, from: NodeId, response: &Result<PeerResponse, RpcError>) {
         let report = match response {
             Ok(PeerResponse::Stored) => Report::Covered,
             Ok(PeerResponse::Report(Some(set))) => self.add_reported(set),
@@ -191,9 +191,9 @@ impl Overwrite {
         // has completed the quorum, it may be the only one that names an acknowledged value.
         let mut wait_until = self.report_deadline;
         if self.has_quorum_of_reports(state, partition, needed) {
-            wait_until = wait_until.min(self.started + HEDGE_AFTER);
+            wait_until = wait_until.min(self.started + DEFAULT_HEDGE_DELAY);
         }
-        let is_expected = |(node, report)| report == Report::Pending && !state.is_silent(partition, node);
+        let is_expected = |(node, report)| report == Report::Pending && !state.is_unresponsive(partition, node);
         if state.now.instant < wait_until && self.replicas(state, partition).any(is_expected) {
             return Next::Wait;
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sloop_hedging::peers::{Rank, hedge_after};
+use sloop_hedging::peers::{Rank, hedge_delay};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::NodeId;
 use smallvec::SmallVec;
@@ -18,7 +18,7 @@ pub(super) fn find_other_owners(state: &ShardState, partition: Partition) -> (Sm
     let owners = layout.replicas(partition).filter(is_good);
     let mut others: SmallVec<[(Rank, NodeId); 3]> = owners.map(|owner| (state.rank(partition, owner), owner)).collect();
     others.sort_unstable();
-    let late = hedge_after(others.iter().map(|(rank, _)| rank.late));
+    let late = hedge_delay(others.iter().map(|(rank, _)| rank.p99));
     (others.into_iter().map(|(_, owner)| owner).collect(), late)
 }
 
@@ -26,5 +26,5 @@ pub(super) fn find_other_owners(state: &ShardState, partition: Partition) -> (Sm
 /// reads. `None` without other owners.
 pub(crate) fn read_pace(state: &ShardState, partition: Partition) -> Option<(Duration, Duration)> {
     let (owners, late) = find_other_owners(state, partition);
-    Some((late, owners.iter().map(|owner| state.rank(partition, *owner).late).min()?))
+    Some((late, owners.iter().map(|owner| state.rank(partition, *owner).p99).min()?))
 }

@@ -5,8 +5,8 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, Value};
 
 use crate::causality::{ContextKey, Operation, Supersedes};
-use crate::quorum::{DefaultQuorums, Quorum};
-use crate::state::key_queues::State;
+use crate::quorum::{Quorum, Quorums};
+use crate::state::key_queues::KeyVersions;
 
 /// A write whose version is not created yet.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub(super) struct PendingWrite {
     /// When the value expires. The coordinator computes the time when it creates the version.
     pub(super) expiry: Option<Expiry>,
     /// What a read before this write has found on other owners. The new version builds on this state too.
-    pub(super) seen: State,
+    pub(super) seen: KeyVersions,
 }
 
 impl PendingWrite {
@@ -53,8 +53,8 @@ impl PendingWrite {
     }
 
     /// How many owners the coordinator reads before such a write.
-    pub(super) fn read_quorum(&self, quorums: DefaultQuorums) -> Quorum {
-        if self.guard.is_some() { quorums.guard() } else { quorums.read_at_most(0) }
+    pub(super) fn read_quorum(&self, quorums: Quorums) -> Quorum {
+        if self.guard.is_some() { quorums.precondition_read() } else { quorums.read_at_most(0) }
     }
 
     /// Whether this is a write without a context, which replaces all values.

@@ -16,12 +16,12 @@ use super::{Coordinated, Coordinator};
 use crate::background_work::BackgroundWork;
 use crate::causality::{Context, Version, VersionSet};
 use crate::io::{Held, Unreadable};
-use crate::limits::{FIRST_READ_MAX, READ_ALL_ONE_IN};
-use crate::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
-use crate::quorum::{Quorum, Verdict};
+use crate::limits::{MAX_EXTRA_REPLICA_WAIT, READ_ALL_ONE_IN};
+use crate::peer::{PeerRequest, PeerResponse, Rejection, RpcError};
+use crate::quorum::{Quorum, QuorumStatus};
 use crate::state::ShardState;
-use crate::state::continuations::{About, Load, ReplyTo, Requester};
-use crate::state::key_queues::State;
+use crate::state::continuations::{LoadPurpose, ReplyTo, Requester, RpcPurpose};
+use crate::state::key_queues::KeyVersions;
 use crate::throttle::LOOKUP_COST;
 
 impl Coordinator {
@@ -34,7 +34,7 @@ impl Coordinator {
                 }
                 self.read(state, reply_to, read, held);
             }
-            Err(failure) => state.finish(reply_to.requester, Err(failure)),
+            Err(failure) => state.reply(reply_to.requester, Err(failure)),
         }
     }
 
@@ -45,12 +45,12 @@ impl Coordinator {
 
     /// Begins a read. This owner's own copy counts as a response, and may be all that the read needs.
     pub(super) fn read(&mut self, state: &mut ShardState, reply_to: ReplyTo, mut read: Read, held: Held) {
-        if !state.has_room() {
-            return state.finish(reply_to.requester, Err(ServerError::overloaded()));
+        if !state.has_capacity() {
+            return state.reply(reply_to.requester, Err(ServerError::overloaded()));
         }
         read.half_over_at = state.now.instant + reply_to.deadline.since(state.now.instant) / 2;
         let is_local = matches!(read.purpose, ReadPurpose::Siblings);
-        let is_read_here = is_local || state.coordinates(read.partition);
+        let is_read_here = is_local || state.has_readable_copy(read.partition);
         read.quorum = self.quorum_for(state, &read);
         let mut more = usize::from(read.quorum.needed()) - usize::from(is_read_here);
         let is_all_here = is_read_here && (is_local || state.quorums.n == 1);
@@ -59,20 +59,20 @@ impl Coordinator {
             self.reads += 1;
             asks_all = self.reads.is_multiple_of(READ_ALL_ONE_IN);
             if let (ReadPurpose::Get, true) = (&read.purpose, is_read_here)
-                && let Some(doubt) = state.doubt_of(&read.key)
+                && let Some(doubt) = state.divergence_of(&read.key)
             {
                 let (now, needs_more) = (state.now.instant, read.needs_more(state, doubt));
                 // The repair of the key can wait for the budget, but a read that may miss writes cannot. Such a read
                 // costs no budget: it would delay the repair that makes such reads unnecessary.
-                let is_repair = !needs_more && state.budget.allows(now, BackgroundWork::ReadRepair);
+                let is_repair = !needs_more && state.throttle.allows(now, BackgroundWork::ReadRepair);
                 if is_repair {
                     let others = u64::from(state.quorums.n) - 1;
-                    state.budget.charge(now, BackgroundWork::ReadRepair, LOOKUP_COST * others);
+                    state.throttle.charge(now, BackgroundWork::ReadRepair, LOOKUP_COST * others);
                 }
                 asks_all |= needs_more || is_repair;
                 state.stats.first_reads += u64::from(needs_more || is_repair);
                 let left = reply_to.deadline.since(now);
-                let longest = FIRST_READ_MAX.min(left * 7 / 8);
+                let longest = MAX_EXTRA_REPLICA_WAIT.min(left * 7 / 8);
                 read.wait_for_more_until = needs_more.then(|| now + longest);
             }
         }
@@ -84,7 +84,7 @@ impl Coordinator {
             read.own = state.shown(&read.key, set.clone());
             let own = read.own.clone();
             read.add_response(state, state.view.me, own);
-            let is_enough = more == 0 && !asks_all && read.quorum.verdict() == Verdict::Enough;
+            let is_enough = more == 0 && !asks_all && read.quorum.status() == QuorumStatus::Reached;
             if is_enough && read.shortfall(state).is_none() {
                 return self.end_read(state, reply_to, read);
             }
@@ -93,14 +93,14 @@ impl Coordinator {
             (read.not_asked, read.hedge_after) = find_other_owners(state, read.partition);
             // Owners that are down or have lost their data are not asked. If too few others remain, the read fails at
             // once.
-            let others = usize::from(read.quorum.copies()) - usize::from(is_read_here);
+            let others = usize::from(read.quorum.replication_factor()) - usize::from(is_read_here);
             (read.not_asked.len()..others).for_each(|_| read.quorum.on_failed());
             more = if asks_all { read.not_asked.len() } else { more };
         }
         let (key, attempt) = (read.key.clone(), read.attempt);
         self.wait(state, reply_to, Coordinated::Read(Box::new(read)));
         if !is_known {
-            state.load(Load::Copy(reply_to.requester, attempt), key);
+            state.load(LoadPurpose::Read(reply_to.requester, attempt), key);
         }
         if !is_all_here {
             self.set_read_timer(state, reply_to.requester);
@@ -151,10 +151,10 @@ impl Coordinator {
         read.in_flight.push(next);
         let (key, partition, attempt) = (read.key.clone(), read.partition, read.attempt);
         let request = match &read.purpose {
-            ReadPurpose::Retry(pending) => PeerRequest::Recall { key, operation: pending.operation().hash() },
+            ReadPurpose::Retry(pending) => PeerRequest::FindOperation { key, operation: pending.operation().hash() },
             _ => PeerRequest::Fetch { key, known: read.own.as_ref().map(|own| own.digest()) },
         };
-        state.request(next, partition, request, About::Read(requester, attempt));
+        state.send(next, partition, request, RpcPurpose::Read(requester, attempt));
     }
 
     /// Looks at a read again when the owners that were asked should have responded.
@@ -181,10 +181,10 @@ impl Coordinator {
         }
         let partition = read.partition;
         let is_half_over = read.half_over_at <= state.now.instant && !state.is_saturated;
-        let is_silent = |node: &&NodeId| is_half_over || state.is_silent(partition, **node);
+        let is_silent = |node: &&NodeId| is_half_over || state.is_unresponsive(partition, **node);
         let silent = read.in_flight.iter().filter(is_silent).count();
         for node in &read.in_flight {
-            if let Some(peer) = state.peering((partition, *node)) {
+            if let Some(peer) = state.peer_core((partition, *node)) {
                 state.peers.on_late(peer);
             }
         }
@@ -196,7 +196,7 @@ impl Coordinator {
             read.replaced += usize::from(replaces_silent);
             read.hedged = Some(next);
             state.stats.hedges += 1;
-            state.stats.hedges_of_slow += u64::from(!replaces_silent);
+            state.stats.hedges_for_slow += u64::from(!replaces_silent);
             self.ask_next_owner(state, requester);
         }
         self.set_read_timer(state, requester);
@@ -205,7 +205,7 @@ impl Coordinator {
     /// Replies with what fewer than R owners hold, because the client accepts that.
     fn reply_reduced(&mut self, state: &mut ShardState, requester: Requester) {
         if let Some((reply_to, Coordinated::Read(read))) = self.take(state, requester) {
-            state.stats.reads_reduced += 1;
+            state.stats.degraded_reads += 1;
             self.end_read(state, reply_to, *read);
         }
     }
@@ -216,7 +216,7 @@ impl Coordinator {
         state: &mut ShardState,
         (requester, attempt): (Requester, u32),
         from: NodeId,
-        response: Result<PeerResponse, NoResponse>,
+        response: Result<PeerResponse, RpcError>,
     ) {
         if let Some(read) = self.late.get_mut(&requester) {
             if read.attempt != attempt {
@@ -235,7 +235,7 @@ impl Coordinator {
         if read.attempt != attempt {
             return;
         }
-        if let Ok(PeerResponse::Refused(Refused::Layout(newer))) = response {
+        if let Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(newer))) = response {
             read.in_flight.retain(|node| *node != from);
             if newer == state.view.newest_layout_id() && !state.view.reads_use_newest() {
                 // The peer is one step ahead, and reads by that layout already. This node soon gets there, and then
@@ -244,7 +244,7 @@ impl Coordinator {
             }
             return self.resume_once_known(state, requester, newer);
         }
-        if response == Ok(PeerResponse::Refused(Refused::Undecodable)) && read.ignores_undecodable() {
+        if response == Ok(PeerResponse::Rejected(Rejection::Undecodable)) && read.ignores_undecodable() {
             return self.count_undecodable(state, requester, from);
         }
         if !read.take_in(state, from, response) {
@@ -259,7 +259,7 @@ impl Coordinator {
         &mut self,
         state: &mut ShardState,
         (requester, attempt): (Requester, u32),
-        found: Result<State, Unreadable>,
+        found: Result<KeyVersions, Unreadable>,
     ) {
         let Some(Coordinated::Read(read)) = self.waiting.get_mut(requester) else { return };
         if read.attempt != attempt {
@@ -286,7 +286,7 @@ impl Coordinator {
     /// asks all other replicas and waits for them.
     fn count_undecodable(&mut self, state: &mut ShardState, requester: Requester, replica: NodeId) {
         let Some(Coordinated::Read(read)) = self.waiting.get_mut(requester) else { return };
-        read.take_in(state, replica, Ok(PeerResponse::Set(None)));
+        read.take_in(state, replica, Ok(PeerResponse::Versions(None)));
         read.waits_for_all = true;
         for _ in 0..read.not_asked.len() {
             self.ask_next_owner(state, requester);
@@ -299,16 +299,16 @@ impl Coordinator {
             return;
         };
         let verdict = match (read.verdict(), read.shortfall(state)) {
-            (Verdict::Wait, _) => return,
-            (Verdict::Enough, _) if read.waits_for_more(state) => return,
-            (Verdict::Enough, Some(failure)) => return self.read_on(state, requester, failure),
-            (Verdict::Impossible, _) if read.may_be_reduced(state) => return self.reply_reduced(state, requester),
+            (QuorumStatus::Pending, _) => return,
+            (QuorumStatus::Reached, _) if read.waits_for_more(state) => return,
+            (QuorumStatus::Reached, Some(failure)) => return self.read_on(state, requester, failure),
+            (QuorumStatus::Impossible, _) if read.may_be_reduced(state) => return self.reply_reduced(state, requester),
             (verdict, _) => verdict,
         };
         let Some((reply_to, Coordinated::Read(read))) = self.take(state, requester) else {
             unreachable!("the read was in the table just before")
         };
-        if verdict == Verdict::Enough {
+        if verdict == QuorumStatus::Reached {
             return self.end_read(state, reply_to, *read);
         }
         let (joined, not_met) = (read.joined(), read.not_met());
@@ -325,7 +325,7 @@ impl Coordinator {
             Some(Unreadable { reason, .. }) => ServerError::Unreadable { reason },
             None => not_met,
         };
-        state.finish(requester, Err(failure));
+        state.reply(requester, Err(failure));
     }
 
     /// R owners have responded, and the client asks for fresher data than theirs. One more owner is asked. If there is
@@ -353,17 +353,17 @@ impl Coordinator {
         match purpose {
             ReadPurpose::Get => {
                 state.hedge_budget.on_success();
-                state.stats.reads_by_owners += 1;
+                state.stats.reads_by_replicas += 1;
                 state.stats.stale_reads += u64::from(read.is_out_of_sync());
                 state.stats.hedges_won += u64::from(read.hedged.is_some_and(|owner| read.has_response_from(owner)));
                 read.answered = read.responses.len();
                 let outcome = self.show(state, joined.as_deref(), &read);
-                state.finish(reply_to.requester, outcome);
+                state.reply(reply_to.requester, outcome);
                 self.repair_later(state, reply_to.requester, read);
             }
             ReadPurpose::Siblings => {
                 let outcome = self.list_versions(state, joined.as_deref(), &read.key);
-                state.finish(reply_to.requester, outcome);
+                state.reply(reply_to.requester, outcome);
             }
             ReadPurpose::Write(mut pending) => {
                 pending.seen = joined;
@@ -435,7 +435,7 @@ fn read_level(state: &mut ShardState, read: &Read) -> QuorumReport {
     if staleness != Some(Duration::ZERO) {
         state.sync_proofs.on_read(state.now.instant);
     }
-    let level = read.quorum.level();
+    let level = read.quorum.report();
     QuorumReport {
         hedged: read.hedged.is_some(),
         degraded: level.replicas < level.required,

@@ -12,12 +12,12 @@ use super::pending::PendingWrite;
 use super::staleness::{self, OwnerFreshness};
 use crate::causality::{CausalHistory, Operation, VersionSet};
 use crate::io::Unreadable;
-use crate::peer::{NoResponse, PeerResponse};
-use crate::quorum::{Quorum, Verdict};
+use crate::peer::{PeerResponse, RpcError};
+use crate::quorum::{Quorum, QuorumStatus};
 use crate::repair::divergent_keys::Doubt;
 use crate::repair::sync_proofs::age;
 use crate::state::ShardState;
-use crate::state::key_queues::{State, are_in_sync};
+use crate::state::key_queues::{KeyVersions, are_in_sync};
 
 /// A read in flight.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub(super) struct Read {
     /// How often the read was restarted. Responses to earlier attempts are ignored.
     pub(super) attempt: u32,
     /// The responses, each with its node.
-    pub(super) responses: SmallVec<[(NodeId, State); 3]>,
+    pub(super) responses: SmallVec<[(NodeId, KeyVersions); 3]>,
     /// Owners that were not asked yet, the best first.
     pub(super) not_asked: SmallVec<[NodeId; 3]>,
     /// The time after which responses are late.
@@ -41,7 +41,7 @@ pub(super) struct Read {
     /// Nodes that were asked and have not responded.
     pub(super) in_flight: SmallVec<[NodeId; 3]>,
     /// This node's own copy. Peers with an equal set do not send theirs.
-    pub(super) own: State,
+    pub(super) own: KeyVersions,
     /// Why this node could not read its own copy.
     pub(super) unreadable: Option<Unreadable>,
     /// The worst staleness that the client accepts, in milliseconds.
@@ -144,8 +144,8 @@ impl Read {
         pending.value.is_none() && pending.is_blind()
     }
 
-    pub(super) fn add_response(&mut self, state: &ShardState, node: NodeId, set: State) {
-        self.quorum.on_owner();
+    pub(super) fn add_response(&mut self, state: &ShardState, node: NodeId, set: KeyVersions) {
+        self.quorum.on_replica();
         self.responses.push((node, set));
         if usize::from(state.quorums.n) < self.responses.len() + usize::from(state.quorums.w) {
             // The responses include every acknowledged write.
@@ -164,14 +164,14 @@ impl Read {
     }
 
     /// All responses, merged into one set.
-    pub(super) fn joined(&self) -> State {
+    pub(super) fn joined(&self) -> KeyVersions {
         joined(&self.responses)
     }
 
     /// Whether the reply lacked something that the other owners held, as far as is known. `None` if not all owners have
     /// responded since.
     pub(super) fn was_stale(&self) -> Option<bool> {
-        let is_known = 0 < self.answered && usize::from(self.quorum.copies()) == self.responses.len();
+        let is_known = 0 < self.answered && usize::from(self.quorum.replication_factor()) == self.responses.len();
         is_known.then(|| !are_in_sync(&joined(&self.responses[..self.answered]), &self.joined()))
     }
 
@@ -193,7 +193,7 @@ impl Read {
 
     /// The failure of a read that has timed out.
     pub(super) fn timeout_failure(&self, state: &ShardState) -> ServerError {
-        let is_quorum = self.quorum.verdict() == Verdict::Enough;
+        let is_quorum = self.quorum.status() == QuorumStatus::Reached;
         is_quorum.then(|| self.shortfall(state)).flatten().unwrap_or_else(|| self.not_met())
     }
 
@@ -202,17 +202,17 @@ impl Read {
         &mut self,
         state: &mut ShardState,
         from: NodeId,
-        response: Result<PeerResponse, NoResponse>,
+        response: Result<PeerResponse, RpcError>,
     ) -> bool {
         self.in_flight.retain(|node| *node != from);
         match response {
-            Ok(PeerResponse::Set(set)) => self.add_response(state, from, set),
+            Ok(PeerResponse::Versions(set)) => self.add_response(state, from, set),
             Ok(PeerResponse::Replaced { set, replaced }) => {
                 state.learn_replaced(&self.key, &set, &replaced);
                 self.is_known_replaced = true;
                 self.add_response(state, from, Some(set));
             }
-            Ok(PeerResponse::Same) => {
+            Ok(PeerResponse::DigestMatch) => {
                 let same = self.own.clone();
                 self.add_response(state, from, same);
             }
@@ -230,7 +230,7 @@ impl Read {
 
     /// Whether the store still reads this owner's own copy.
     pub(super) fn is_loading(&self, state: &ShardState) -> bool {
-        !self.has_response_from(state.view.me) && self.unreadable.is_none() && state.coordinates(self.partition)
+        !self.has_response_from(state.view.me) && self.unreadable.is_none() && state.has_readable_copy(self.partition)
     }
 
     /// Whether two owners hold different sets.
@@ -244,11 +244,11 @@ impl Read {
         self.is_known_replaced || sets.any(|set| knows_operation(set, operation))
     }
 
-    pub(super) fn verdict(&self) -> Verdict {
+    pub(super) fn verdict(&self) -> QuorumStatus {
         match &self.purpose {
             // One owner knows the first try, so the read needs no other response.
-            ReadPurpose::Retry(pending) if self.has_seen_operation(pending.operation()) => Verdict::Enough,
-            _ => self.quorum.verdict(),
+            ReadPurpose::Retry(pending) if self.has_seen_operation(pending.operation()) => QuorumStatus::Reached,
+            _ => self.quorum.status(),
         }
     }
 
@@ -265,7 +265,7 @@ impl Read {
         }
         let owner = |owner| OwnerFreshness {
             is_read: self.has_response_from(owner),
-            is_own: owner == state.view.me && state.coordinates(self.partition),
+            is_own: owner == state.view.me && state.has_readable_copy(self.partition),
             in_sync: self.in_sync.iter().find(|(node, _)| *node == owner).map(|(_, proof)| age(*proof, state.now)),
         };
         let owners: SmallVec<[OwnerFreshness; 3]> = state.view.layout.replicas(self.partition).map(owner).collect();
@@ -274,7 +274,7 @@ impl Read {
 
     /// Why the responses are not as fresh as the client asks for; `None` if they are.
     pub(super) fn shortfall(&self, state: &ShardState) -> Option<ServerError> {
-        let copies = self.quorum.copies();
+        let copies = self.quorum.replication_factor();
         let responded = u8::try_from(self.responses.len()).unwrap_or(u8::MAX);
         // If no owner has a write that the context has seen, the key was garbage-collected, or only a fallback has the
         // write. The reply then says `unseen`.
@@ -304,7 +304,7 @@ impl Read {
 }
 
 /// Responses, merged into one set.
-fn joined(responses: &[(NodeId, State)]) -> State {
+fn joined(responses: &[(NodeId, KeyVersions)]) -> KeyVersions {
     let mut sets = responses.iter().filter_map(|(_, set)| set.as_ref());
     let first = Arc::clone(sets.next()?);
     Some(sets.fold(first, |joined, set| if joined.is_in_sync(set) { joined } else { Arc::new(joined.join(set)) }))

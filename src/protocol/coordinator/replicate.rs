@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_hedging::HEDGE_AFTER;
+use sloop_hedging::DEFAULT_HEDGE_DELAY;
 use sloop_wire::message::{ServerError, WriteResult};
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
@@ -24,12 +24,12 @@ use super::local_write::{LocalWrite, acknowledge};
 use super::overwrite::{Next, Overwrite, Reconciliation};
 use super::{Coordinated, Coordinator};
 use crate::causality::{Replacement, VersionSet};
-use crate::ids::AppendId;
-use crate::limits::ANSWERED_WRITE_MAX;
-use crate::peer::{Merge, NoResponse, PeerRequest, PeerResponse, Refused};
-use crate::quorum::Verdict;
+use crate::ids::Lsn;
+use crate::limits::STRAGGLER_TIMEOUT;
+use crate::peer::{Merge, PeerRequest, PeerResponse, Rejection, RpcError};
+use crate::quorum::QuorumStatus;
 use crate::state::ShardState;
-use crate::state::continuations::{About, ReplyTo, Requester};
+use crate::state::continuations::{ReplyTo, Requester, RpcPurpose};
 
 /// A write whose version is created, and which waits for its copies.
 #[derive(Debug)]
@@ -146,7 +146,7 @@ impl Coordinator {
         state: &mut ShardState,
         reply_to: ReplyTo,
         mut replication: Box<Replication>,
-        mut append: AppendId,
+        mut append: Lsn,
         delta: &Arc<VersionSet>,
     ) {
         let requester = reply_to.requester;
@@ -155,7 +155,7 @@ impl Coordinator {
                 append = state.store_hint(owner, replication.key.clone(), true).unwrap_or(append);
             }
         }
-        replication.quorum.own_settled = state.counts(append);
+        replication.quorum.own_settled = state.is_durable(append);
         let settled = replication.quorum.own_settled;
         let owners = replication.quorum.lacking();
         let request = (!owners.is_empty()).then(|| replication.merge_request(delta, None));
@@ -163,11 +163,11 @@ impl Coordinator {
         self.wait_for_own(state, reply_to, replication, settled, append);
         if let Some(request) = request {
             self.send_to(state, requester, &owners, &request);
-            self.set_timer(state, requester, HEDGE_AFTER);
+            self.set_timer(state, requester, DEFAULT_HEDGE_DELAY);
         }
         if has_next_round {
             // The next round changes the key's state, which the caller is still using.
-            return self.set_timer(state, requester, HEDGE_AFTER);
+            return self.set_timer(state, requester, DEFAULT_HEDGE_DELAY);
         }
         self.check_write(state, requester);
     }
@@ -189,7 +189,7 @@ impl Coordinator {
         reply_to: ReplyTo,
         replication: Box<Replication>,
         settled: bool,
-        append: AppendId,
+        append: Lsn,
     ) {
         let requester = reply_to.requester;
         self.wait(state, reply_to, Coordinated::Write(replication));
@@ -227,7 +227,7 @@ impl Coordinator {
         if let Some(overwrite) = &mut replication.overwrite {
             overwrite.on_sent(to);
         }
-        state.request(to, replication.partition, request, About::Copy(requester, replication.round, owner));
+        state.send(to, replication.partition, request, RpcPurpose::Replicate(requester, replication.round, owner));
     }
 
     /// Lets the next fallback store the copy of an owner. If there is none, this node keeps a hint for the owner, which
@@ -279,7 +279,7 @@ impl Coordinator {
         (requester, round): (Requester, u8),
         owner: NodeId,
         from: NodeId,
-        response: Result<PeerResponse, NoResponse>,
+        response: Result<PeerResponse, RpcError>,
     ) {
         let Some(replication) = self.replication_mut(requester) else { return };
         if replication.round != round {
@@ -298,12 +298,14 @@ impl Coordinator {
             _ if is_stored && is_missing => copy.state = CopyState::Stored(from),
             // The request named an older garbage collection round than the peer's. This node has drained for the newer
             // round, so the write is not outdated, and is sent again.
-            Ok(PeerResponse::Refused(Refused::Round(_))) => {
+            Ok(PeerResponse::Rejected(Rejection::StaleRound(_))) => {
                 let stands_for = (from != owner).then_some(owner);
                 let Some(request) = self.merge_request(requester, stands_for) else { return };
                 self.ask_for_copy(state, requester, owner, from, request);
             }
-            Ok(PeerResponse::Refused(Refused::Layout(newer))) => self.resume_once_known(state, requester, newer),
+            Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(newer))) => {
+                self.resume_once_known(state, requester, newer)
+            }
             _ if is_missing && is_owner => self.ask_fallback(state, requester, owner),
             _ => {}
         }
@@ -311,11 +313,11 @@ impl Coordinator {
     }
 
     /// Some owners have not responded to a write. A fallback is asked for each silent owner; a slow owner is waited
-    /// for, as another copy would only add load. A write that has its reply waits for [`ANSWERED_WRITE_MAX`].
+    /// for, as another copy would only add load. A write that has its reply waits for [`STRAGGLER_TIMEOUT`].
     pub(crate) fn hedge_write(&mut self, state: &mut ShardState, requester: Requester) {
         let Some(replication) = self.replication_mut(requester) else { return };
         if let Some(answered_at) = replication.answered_at {
-            let left = (answered_at + ANSWERED_WRITE_MAX).since(state.now.instant);
+            let left = (answered_at + STRAGGLER_TIMEOUT).since(state.now.instant);
             if left.is_zero() {
                 return self.hint_late_replicas(state, requester);
             }
@@ -323,11 +325,11 @@ impl Coordinator {
         }
         let (partition, is_overwrite) = (replication.partition, replication.overwrite.is_some());
         for owner in replication.quorum.late() {
-            if state.is_silent(partition, owner) {
+            if state.is_unresponsive(partition, owner) {
                 self.ask_fallback(state, requester, owner);
             }
         }
-        self.set_timer(state, requester, HEDGE_AFTER);
+        self.set_timer(state, requester, DEFAULT_HEDGE_DELAY);
         if is_overwrite {
             self.check_write(state, requester);
         }
@@ -344,7 +346,7 @@ impl Coordinator {
 
     /// The layouts have changed: turns each local write into a write that counts its copies.
     pub(super) fn replicate_local_writes(&mut self, state: &mut ShardState) {
-        for requester in self.waiting.all(|request| matches!(request, Coordinated::LocalWrite(_))) {
+        for requester in self.waiting.matching(|request| matches!(request, Coordinated::LocalWrite(_))) {
             if let Some((reply_to, Coordinated::LocalWrite(write))) = self.take(state, requester) {
                 let quorum = JointQuorum::new(&state.view, write.partition, write.asked);
                 self.wait(state, reply_to, Coordinated::Write(Box::new(Replication::new(*write, quorum, 0, None))));
@@ -370,7 +372,7 @@ impl Coordinator {
         }
         let Some(request) = self.merge_request(requester, None) else { return };
         self.send_to(state, requester, &lacking, &request);
-        self.set_timer(state, requester, HEDGE_AFTER);
+        self.set_timer(state, requester, DEFAULT_HEDGE_DELAY);
     }
 
     /// This node's own copy is durable.
@@ -393,7 +395,7 @@ impl Coordinator {
             _ => false,
         };
         if needs_reply {
-            state.finish(requester, Err(ServerError::WalFailed { core: state.id }));
+            state.reply(requester, Err(ServerError::WalFailed { core: state.core }));
         }
     }
 
@@ -408,8 +410,8 @@ impl Coordinator {
         let Some(replication) = self.replication_mut(requester) else { return };
         if !replication.is_answered() {
             match replication.quorum.verdict() {
-                Verdict::Wait => return,
-                Verdict::Enough => match replication.next(state) {
+                QuorumStatus::Pending => return,
+                QuorumStatus::Reached => match replication.next(state) {
                     Next::Acknowledge => replication.acknowledge(state, requester),
                     Next::Wait => return,
                     Next::Reconcile => {
@@ -422,9 +424,9 @@ impl Coordinator {
                         return;
                     }
                 },
-                Verdict::Impossible => {
+                QuorumStatus::Impossible => {
                     state.stats.quorum_failures += 1;
-                    state.finish(requester, Err(replication.not_met()));
+                    state.reply(requester, Err(replication.not_met()));
                 }
             }
             replication.set_answered(state.now.instant);

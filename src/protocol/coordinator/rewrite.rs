@@ -12,8 +12,8 @@ use super::{Coordinated, Coordinator};
 use crate::causality::Version;
 use crate::io::Held;
 use crate::state::ShardState;
-use crate::state::continuations::{ReplyTo, Task};
-use crate::state::key_queues::State;
+use crate::state::continuations::{KeyTask, ReplyTo};
+use crate::state::key_queues::KeyVersions;
 
 impl Coordinator {
     /// Starts the next round of a put as soon as the newest state of its key is known.
@@ -21,7 +21,7 @@ impl Coordinator {
         match state.newest(&put.write.key, Held::Unknown) {
             Held::Known(newest) => _ = self.reconcile_with(state, reply_to, *put, newest),
             Held::Unknown => {
-                state.queue(&put.write.key, Task::Create(reply_to.requester));
+                state.enqueue(&put.write.key, KeyTask::Write(reply_to.requester));
                 self.wait(state, reply_to, Coordinated::Reconcile(put));
             }
         }
@@ -34,18 +34,18 @@ impl Coordinator {
         state: &mut ShardState,
         reply_to: ReplyTo,
         put: Reconciliation,
-        newest: State,
-    ) -> State {
+        newest: KeyVersions,
+    ) -> KeyVersions {
         let failure = put.quorum_failure();
         let Reconciliation { mut write, overwrite, round, needed } = put;
         let reported = overwrite.reported.clone().expect("only a put with a report is reconciled");
-        let (newest, mut append) = state.merge_in(&write.key, &reported, newest);
-        let may_coordinate =
-            state.view.is_write_replica(state.view.me, write.partition) || (!write.strict && state.hints.has_room());
+        let (newest, mut append) = state.merge(&write.key, &reported, newest);
+        let may_coordinate = state.view.is_write_replica(state.view.me, write.partition)
+            || (!write.strict && state.hints.has_capacity());
         let versions = match &newest {
-            Some(versions) if may_coordinate && !state.stopped => Arc::clone(versions),
+            Some(versions) if may_coordinate && !state.wal_failed => Arc::clone(versions),
             _ => {
-                state.finish(reply_to.requester, Err(failure));
+                state.reply(reply_to.requester, Err(failure));
                 return newest;
             }
         };
@@ -60,7 +60,7 @@ impl Coordinator {
                     (write.written, write.versions, append) = (appended.written, appended.versions, appended.append)
                 }
                 None => {
-                    state.finish(reply_to.requester, Err(failure));
+                    state.reply(reply_to.requester, Err(failure));
                     return newest;
                 }
             }

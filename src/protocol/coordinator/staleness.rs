@@ -54,7 +54,7 @@ pub(crate) fn bound_of_own_copy(state: &ShardState, partition: Partition) -> Opt
         in_sync: state.sync_proofs.of(partition, owner).map(|proof| age(proof, state.now)),
     };
     let owners: SmallVec<[OwnerFreshness; 3]> = state.view.layout.replicas(partition).map(owner).collect();
-    bound(&owners, state.quorums.w).filter(|_| state.coordinates(partition))
+    bound(&owners, state.quorums.w).filter(|_| state.has_readable_copy(partition))
 }
 
 #[cfg(test)]

@@ -19,19 +19,19 @@ use super::{Coordinated, Coordinator};
 use crate::causality::{
     Context, CreatedVersion, Operation, Replacement, Supersedes, Version, VersionSet, Write, precondition_holds,
 };
-use crate::ids::AppendId;
-use crate::io::{Change, Held, Unreadable};
-use crate::limits::WAITING_WRITE_BYTES_MAX;
+use crate::ids::Lsn;
+use crate::io::{Held, Mutation, Unreadable};
+use crate::limits::MAX_PENDING_WRITE_BYTES;
 use crate::state::ShardState;
-use crate::state::continuations::{ReplyTo, Requester, Task};
-use crate::state::key_queues::State;
+use crate::state::continuations::{KeyTask, ReplyTo, Requester};
+use crate::state::key_queues::KeyVersions;
 
 /// A write that is appended, or an earlier write that a retry has found.
 pub(super) struct AppendedWrite {
     /// The reply, without its counts.
     pub(super) written: WriteResult,
     /// The append that makes this node's copy durable.
-    pub(super) append: AppendId,
+    pub(super) append: Lsn,
     /// The newest state of the key, with the write in it.
     pub(super) versions: Arc<VersionSet>,
     /// The set that the other owners have to merge.
@@ -68,15 +68,15 @@ impl Coordinator {
         let is_owner = state.view.is_write_replica(state.view.me, partition);
         let pending = match self.pending(state, request) {
             // This node is no owner, so every copy would need a hint that counts.
-            Ok(pending) if !is_owner && (pending.needs_owner() || !state.hints.has_room()) => {
+            Ok(pending) if !is_owner && (pending.needs_owner() || !state.hints.has_capacity()) => {
                 state.stats.quorum_failures += 1;
-                return state.finish(reply_to.requester, Err(pending.not_met()));
+                return state.reply(reply_to.requester, Err(pending.not_met()));
             }
-            Ok(pending) if state.has_room() => pending,
-            Ok(_) => return state.finish(reply_to.requester, Err(ServerError::overloaded())),
-            Err(failure) => return state.finish(reply_to.requester, Err(failure)),
+            Ok(pending) if state.has_capacity() => pending,
+            Ok(_) => return state.reply(reply_to.requester, Err(ServerError::overloaded())),
+            Err(failure) => return state.reply(reply_to.requester, Err(failure)),
         };
-        let is_read_here = state.coordinates(partition);
+        let is_read_here = state.has_readable_copy(partition);
         if is_owner && !(is_read_here && state.quorums.n == 1) {
             if retry && pending.operation.is_some() && !self.knows_of(state, &pending, held.clone()) {
                 return self.read_first(state, reply_to, ReadPurpose::Retry, pending, held);
@@ -100,7 +100,7 @@ impl Coordinator {
     fn knows_of(&self, state: &ShardState, pending: &PendingWrite, held: Held) -> bool {
         let Held::Known(Some(set)) = state.newest(&pending.key, held) else { return false };
         let operation = pending.operation();
-        knows_operation(&set, operation) || 0 < state.keys.operations.rank_over(&pending.key, operation.hash(), &set)
+        knows_operation(&set, operation) || 0 < state.keys.dedup.rank_over(&pending.key, operation.hash(), &set)
     }
 
     fn read_first(
@@ -126,7 +126,12 @@ impl Coordinator {
     }
 
     /// The newest state of a key is known, and a write waits for it. Returns the state after the write.
-    pub(crate) fn on_state(&mut self, state: &mut ShardState, requester: Requester, newest: State) -> State {
+    pub(crate) fn on_state(
+        &mut self,
+        state: &mut ShardState,
+        requester: Requester,
+        newest: KeyVersions,
+    ) -> KeyVersions {
         match self.take(state, requester) {
             Some((reply_to, Coordinated::Create(pending))) => self.create(state, reply_to, *pending, newest),
             Some((reply_to, Coordinated::Reconcile(put))) => self.reconcile_with(state, reply_to, *put, newest),
@@ -138,7 +143,7 @@ impl Coordinator {
     fn create_later(&mut self, state: &mut ShardState, reply_to: ReplyTo, pending: PendingWrite) {
         let key = pending.key.clone();
         self.wait(state, reply_to, Coordinated::Create(Box::new(pending)));
-        state.queue(&key, Task::Create(reply_to.requester));
+        state.enqueue(&key, KeyTask::Write(reply_to.requester));
     }
 
     /// The store cannot read the key, so another owner has to do the write. If a peer forwarded the request, this node
@@ -150,8 +155,8 @@ impl Coordinator {
                 let request = pending.into_request(state.context_key);
                 self.forward(state, reply_to, request, Some(failure));
             }
-            Some((_, Coordinated::Reconcile(put))) => state.finish(requester, Err(put.quorum_failure())),
-            Some(_) => state.finish(requester, Err(failure)),
+            Some((_, Coordinated::Reconcile(put))) => state.reply(requester, Err(put.quorum_failure())),
+            Some(_) => state.reply(requester, Err(failure)),
             // The request has timed out.
             None => {}
         }
@@ -161,10 +166,10 @@ impl Coordinator {
         if request.key.is_reserved() {
             return Err(ServerError::ReservedKey);
         }
-        if state.stopped {
-            return Err(ServerError::WalFailed { core: state.id });
+        if state.wal_failed {
+            return Err(ServerError::WalFailed { core: state.core });
         }
-        if self.write_bytes >= WAITING_WRITE_BYTES_MAX {
+        if self.write_bytes >= MAX_PENDING_WRITE_BYTES {
             return Err(ServerError::overloaded());
         }
         let WriteRequest { key, value, causality, operation, terms } = request;
@@ -221,11 +226,11 @@ impl Coordinator {
         state: &mut ShardState,
         reply_to: ReplyTo,
         mut pending: PendingWrite,
-        mut newest: State,
-    ) -> State {
+        mut newest: KeyVersions,
+    ) -> KeyVersions {
         let seen = pending.seen.take();
         if let Some(seen) = state.shown(&pending.key, seen) {
-            (newest, _) = state.merge_in(&pending.key, &seen, newest);
+            (newest, _) = state.merge(&pending.key, &seen, newest);
         }
         let (key, partition) = (pending.key.clone(), pending.partition);
         let (strict, asked) = (pending.strict, pending.asked);
@@ -234,12 +239,12 @@ impl Coordinator {
         // Checked again, since the layout may have changed after the request arrived.
         if pending.needs_owner() && !state.view.is_write_replica(state.view.me, partition) {
             state.stats.quorum_failures += 1;
-            state.finish(reply_to.requester, Err(pending.not_met()));
+            state.reply(reply_to.requester, Err(pending.not_met()));
             return newest;
         }
         match self.create_version(state, pending, newest.clone()) {
             Err(failure) => {
-                state.finish(reply_to.requester, Err(failure));
+                state.reply(reply_to.requester, Err(failure));
                 newest
             }
             Ok(AppendedWrite { written, append, versions, delta, replaced }) => {
@@ -249,7 +254,7 @@ impl Coordinator {
                 // A sole replica has missed nothing, unless a fallback took the first attempt.
                 let may_have_missed = is_overwrite && (!is_local || write.written.deduplicated);
                 let overwrite = if may_have_missed { Overwrite::new(state, &write, reply_to.deadline) } else { None };
-                if is_local && overwrite.is_none() && !state.counts(append) {
+                if is_local && overwrite.is_none() && !state.is_durable(append) {
                     state.keys.await_append(append, reply_to.requester);
                     self.wait(state, reply_to, Coordinated::LocalWrite(Box::new(write)));
                 } else {
@@ -266,10 +271,10 @@ impl Coordinator {
         &mut self,
         state: &mut ShardState,
         pending: PendingWrite,
-        newest: State,
+        newest: KeyVersions,
     ) -> Result<AppendedWrite, ServerError> {
-        if state.stopped {
-            return Err(ServerError::WalFailed { core: state.id });
+        if state.wal_failed {
+            return Err(ServerError::WalFailed { core: state.core });
         }
         if let (Some(operation), Some(set)) = (&pending.operation, &newest)
             && let Some(appended) = self.find_first_try(state, &pending, operation, set)?
@@ -309,7 +314,7 @@ impl Coordinator {
     ) -> Result<Option<AppendedWrite>, ServerError> {
         let key = &pending.key;
         let hash = operation.hash();
-        let replacement = state.keys.operations.replacement(key, hash, newest);
+        let replacement = state.keys.dedup.replacement(key, hash, newest);
         let copies = || newest.as_slice().iter().filter(|version| version.operation() == Some(operation));
         let (version, rank) = match newest.version_of(operation) {
             Some(version) if version.operation() != Some(operation) => return Err(ServerError::OperationReused),
@@ -336,7 +341,7 @@ impl Coordinator {
         // The reply says that W owners have the write, so they must all recognise the next retry. This node may only
         // just have learned of the replacement, in a record that is not about the key's state.
         let replaced: Box<[Replacement]> = replacement.into_iter().collect();
-        let append = if replaced.is_empty() { state.append_of(key) } else { state.keys.appended() };
+        let append = if replaced.is_empty() { state.lsn_of(key) } else { state.keys.appended() };
         Ok(Some(AppendedWrite { written, append, versions: Arc::clone(newest), delta: Arc::clone(newest), replaced }))
     }
 
@@ -363,14 +368,14 @@ impl Coordinator {
         };
         let versions = Arc::new(set);
         let delta = delta.map_or_else(|| Arc::clone(&versions), Arc::new);
-        let mut change = Change::set(&key, before, Arc::clone(&delta), Arc::clone(&versions));
-        if let Change::Set { replaced, .. } = &mut change
+        let mut change = Mutation::merge(&key, before, Arc::clone(&delta), Arc::clone(&versions));
+        if let Mutation::Merge { replaced, .. } = &mut change
             && !replaced.is_empty()
         {
             state.retain_new(&key, replaced, before, &versions);
-            state.remember(&key, replaced);
+            state.record_replaced(&key, replaced);
         }
-        let append = state.append_state(key, Some(Arc::clone(&versions)), change);
+        let append = state.append_versions(key, Some(Arc::clone(&versions)), change);
         AppendedWrite { written, append, versions, delta, replaced: Box::default() }
     }
 }

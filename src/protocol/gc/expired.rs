@@ -18,11 +18,11 @@ use sloop_wire::types::{Key, WallTime};
 use super::GarbageCollector;
 use super::clock::millis;
 use crate::gc_queue::{Deletion, GcQueue};
-use crate::io::Change;
+use crate::io::Mutation;
 use crate::merkle::LeafDelta;
 use crate::state::ShardState;
-use crate::state::continuations::Task;
-use crate::state::key_queues::State;
+use crate::state::continuations::KeyTask;
+use crate::state::key_queues::KeyVersions;
 
 /// Takes the place of the grace period for expired values while the disk is full.
 const GRACE_WHEN_FULL: Duration = Duration::from_secs(10);
@@ -30,7 +30,7 @@ const GRACE_WHEN_FULL: Duration = Duration::from_secs(10);
 impl GarbageCollector {
     /// Returns the latest expiry of the values that this core may drop by itself.
     pub(super) fn value_horizon(&self, state: &ShardState) -> Option<WallTime> {
-        if state.budget.is_out_of_space && state.view.clock.is_reliable {
+        if state.throttle.is_out_of_space && state.view.clock.is_reliable {
             let time = self.clock.time_ignoring_restart(state.now.instant)?;
             return Some(time.offset_by(-millis(self.grace.min(GRACE_WHEN_FULL))));
         }
@@ -44,7 +44,7 @@ impl GarbageCollector {
         let mut pending = 0;
         for (key, _) in keys {
             if !state.keys.is_busy(&key) {
-                state.queue(&key, Task::DropValues);
+                state.enqueue(&key, KeyTask::DropValues);
                 pending += 1;
             }
         }
@@ -55,21 +55,21 @@ impl GarbageCollector {
     }
 
     /// Drops the values of a key if its newest state is still expired. Returns the state after the drop.
-    pub(crate) fn drop_values(&mut self, state: &mut ShardState, key: &Key, mut newest: State) -> State {
+    pub(crate) fn drop_values(&mut self, state: &mut ShardState, key: &Key, mut newest: KeyVersions) -> KeyVersions {
         let horizon = self.value_horizon(state);
         let is_due = |deletion: Deletion| {
             deletion.queue == GcQueue::Expiring && horizon.is_some_and(|horizon| deletion.time <= horizon)
         };
         if let Some(set) = newest.as_deref()
             && Deletion::of(set).is_some_and(is_due)
-            && !state.stopped
+            && !state.wal_failed
         {
             let stripped = Arc::new(set.without_values());
             let shift = LeafDelta::between(key, Some(set), Some(&stripped));
             let (came, replaced) = (Arc::clone(&stripped), Default::default());
-            let change = Change::Set { state: Arc::clone(&stripped), came, replaced, shift };
-            state.append_state(key.clone(), Some(Arc::clone(&stripped)), change);
-            state.budget.charge_collected_key(state.now.instant);
+            let change = Mutation::Merge { merged: Arc::clone(&stripped), incoming: came, replaced, leaf_delta: shift };
+            state.append_versions(key.clone(), Some(Arc::clone(&stripped)), change);
+            state.throttle.charge_collected_key(state.now.instant);
             newest = Some(stripped);
         }
         self.on_drop_finished(state, key);

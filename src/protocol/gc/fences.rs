@@ -108,7 +108,7 @@ impl ShardState {
             return None;
         }
         let fenced = self.fences.rounds.get(&request.partition(self.ring))?.fenced;
-        (sender.round < fenced).then_some(fenced)
+        (sender.gc_round < fenced).then_some(fenced)
     }
 
     /// Whether the key is hidden: its set has the digest that garbage collection is about to delete. Neither readers
@@ -120,13 +120,13 @@ impl ShardState {
     /// A page of sets as readers and peers see it: without hidden keys.
     pub(crate) fn shown_page(&self, mut page: ScanPage) -> ScanPage {
         if !self.fences.retired.is_empty() {
-            page.sets.retain(|(key, set)| !self.is_retired(key, key_digest(key, set)));
+            page.entries.retain(|(key, set)| !self.is_retired(key, key_digest(key, set)));
         }
         page
     }
 
     /// The key's set as readers and peers see it: `None` if the key is hidden.
-    pub(crate) fn shown(&self, key: &Key, set: State) -> State {
+    pub(crate) fn shown(&self, key: &Key, set: KeyVersions) -> KeyVersions {
         let is_any = !self.fences.retired.is_empty();
         set.filter(|set: &Arc<VersionSet>| !(is_any && self.is_retired(key, key_digest(key, set))))
     }

@@ -7,10 +7,10 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, Key, NodeId};
 
 use super::GarbageCollector;
-use crate::limits::{DRAIN_RETRY_DELAY_MAX, ROUND_KEYS_MAX, ROUND_KEYS_STEP, ROUND_TIMEOUT};
-use crate::peer::{Collect, CollectStep, PeerRequest, PeerResponse, PeerResult, Refused};
+use crate::limits::{MAX_DRAIN_RETRY_DELAY, MAX_ROUND_KEYS, ROUND_KEYS_STEP, ROUND_TIMEOUT};
+use crate::peer::{GcRequest, GcStep, PeerRequest, PeerResponse, PeerResult, Rejection};
 use crate::state::ShardState;
-use crate::state::continuations::About;
+use crate::state::continuations::RpcPurpose;
 
 /// A round that this core leads.
 #[derive(Debug)]
@@ -100,8 +100,8 @@ impl GarbageCollector {
         let me = state.view.me;
         for node in nodes.iter().copied().filter(|node| *node != me) {
             let Some(collect) = self.step_for(state, partition, node) else { return };
-            let (round, request) = (collect.round, PeerRequest::Collect(Box::new(collect)));
-            state.request(node, partition, request, About::Collect(round));
+            let (round, request) = (collect.round, PeerRequest::Gc(Box::new(collect)));
+            state.send(node, partition, request, RpcPurpose::Gc(round));
         }
         if nodes.contains(&me)
             && let Some(collect) = self.step_for(state, partition, me)
@@ -110,17 +110,17 @@ impl GarbageCollector {
         }
     }
 
-    fn step_for(&self, state: &ShardState, partition: Partition, node: NodeId) -> Option<Collect> {
+    fn step_for(&self, state: &ShardState, partition: Partition, node: NodeId) -> Option<GcRequest> {
         let round = self.rounds.get(&partition)?;
         let step = match round.stage {
-            Stage::Agree if state.view.layout.is_replica(node, partition) => CollectStep::Agree(round.keys.clone()),
-            Stage::Agree => CollectStep::Agree(Vec::new()),
-            Stage::Drain => CollectStep::Drain,
-            Stage::Fence => CollectStep::Fence,
-            Stage::Retire => CollectStep::Retire(round.agreed.clone()),
-            Stage::Forget | Stage::ForgetHere => CollectStep::Forget(round.agreed.clone()),
+            Stage::Agree if state.view.layout.is_replica(node, partition) => GcStep::Agree(round.keys.clone()),
+            Stage::Agree => GcStep::Agree(Vec::new()),
+            Stage::Drain => GcStep::Drain,
+            Stage::Fence => GcStep::Fence,
+            Stage::Retire => GcStep::Hide(round.agreed.clone()),
+            Stage::Forget | Stage::ForgetHere => GcStep::Purge(round.agreed.clone()),
         };
-        Some(Collect { partition, round: round.number, step })
+        Some(GcRequest { partition, round: round.number, step })
     }
 
     /// A member has responded to a step, or has not in time. A member that has not drained yet is asked again. Any
@@ -139,23 +139,23 @@ impl GarbageCollector {
             return;
         }
         match response {
-            Ok(PeerResponse::Collected(confirmed)) if round.stage == Stage::Agree => {
+            Ok(PeerResponse::Gc(confirmed)) if round.stage == Stage::Agree => {
                 match confirmed.len() == round.keys.len() {
                     true => round.agreed.iter_mut().zip(confirmed).for_each(|(agreed, confirmed)| *agreed &= confirmed),
                     false if is_owner => return self.fail_round(state, partition),
                     false => {}
                 }
             }
-            Ok(PeerResponse::Collected(confirmed)) if confirmed == [true] => {}
-            Ok(PeerResponse::Collected(confirmed)) if confirmed == [false] && round.stage == Stage::Drain => {
+            Ok(PeerResponse::Gc(confirmed)) if confirmed == [true] => {}
+            Ok(PeerResponse::Gc(confirmed)) if confirmed == [false] && round.stage == Stage::Drain => {
                 round.retry.push(from);
                 // Most members only wait for one write to the log. The longer it takes, the less often they are asked.
                 round.retry_at =
-                    state.now.instant + (state.now.instant.since(round.started_at) / 2).min(DRAIN_RETRY_DELAY_MAX);
+                    state.now.instant + (state.now.instant.since(round.started_at) / 2).min(MAX_DRAIN_RETRY_DELAY);
                 return;
             }
             response => {
-                if let Ok(PeerResponse::Refused(Refused::Round(known))) = response {
+                if let Ok(PeerResponse::Rejected(Rejection::StaleRound(known))) = response {
                     let backlog = self.backlogs.entry(partition).or_default();
                     backlog.highest_round = backlog.highest_round.max(known);
                 }
@@ -185,7 +185,7 @@ impl GarbageCollector {
     /// Ends a complete round. Keys without agreement stay in the queue for a later sweep.
     fn close_round(&mut self, state: &mut ShardState, partition: Partition) {
         let Some(round) = self.rounds.remove(&partition) else { return };
-        self.round_size = (self.round_size + ROUND_KEYS_STEP).min(ROUND_KEYS_MAX);
+        self.round_size = (self.round_size + ROUND_KEYS_STEP).min(MAX_ROUND_KEYS);
         self.backlogs.entry(partition).or_default().has_failed |= round.agreed.contains(&false);
         self.on_page_done(state, partition);
     }
@@ -193,7 +193,7 @@ impl GarbageCollector {
     /// Ends a failed round, and with it the sweeps of its partition.
     pub(super) fn fail_round(&mut self, state: &mut ShardState, partition: Partition) {
         let Some(round) = self.rounds.remove(&partition) else { return };
-        state.stats.rounds_ended += 1;
+        state.stats.rounds_failed += 1;
         if round.stage == Stage::Agree || round.stage == Stage::Forget {
             self.round_size = (self.round_size / 2).max(ROUND_KEYS_STEP);
         }

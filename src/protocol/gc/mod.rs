@@ -59,8 +59,8 @@ use sloop_wire::types::{Instant, WallTime};
 use sweep::Backlog;
 
 use super::io::Effect;
-use super::limits::{CLOCK_FLUSH_PERIOD_MIN, ROUND_KEYS_MAX};
-use super::peer::Collect;
+use super::limits::{MAX_ROUND_KEYS, MIN_CLOCK_FLUSH_INTERVAL};
+use super::peer::GcRequest;
 use super::state::ShardState;
 
 /// How often a core forgets what has timed out, and hands its clock to the store.
@@ -98,7 +98,7 @@ pub(super) struct GarbageCollector {
     /// values may need more time for a large round than a request has.
     round_size: usize,
     /// Steps that this core has to take in rounds that it leads.
-    pub(super) own_steps: VecDeque<Collect>,
+    pub(super) own_steps: VecDeque<GcRequest>,
     next_housekeeping: Instant,
     /// When the clock next needs a flush, if dead keys wait. `None` while the store has no clock at all.
     next_clock_flush: Option<Instant>,
@@ -111,9 +111,9 @@ impl GarbageCollector {
         GarbageCollector {
             grace,
             clock: GcClock::new(grace, saved_clock),
-            round_size: ROUND_KEYS_MAX,
+            round_size: MAX_ROUND_KEYS,
             started_at: now,
-            next_clock_flush: saved_clock.and(Some(now + CLOCK_FLUSH_PERIOD_MIN.max(grace / 16))),
+            next_clock_flush: saved_clock.and(Some(now + MIN_CLOCK_FLUSH_INTERVAL.max(grace / 16))),
             ..GarbageCollector::default()
         }
     }
@@ -169,7 +169,7 @@ impl GarbageCollector {
             (Some(deletion), Some(next)) => deletion <= state.cluster_time() && next <= state.now.instant,
         };
         if flush {
-            self.next_clock_flush = Some(state.now.instant + CLOCK_FLUSH_PERIOD_MIN.max(self.grace / 4));
+            self.next_clock_flush = Some(state.now.instant + MIN_CLOCK_FLUSH_INTERVAL.max(self.grace / 4));
         }
         state.effects.push(Effect::SaveClock { time, flush });
     }
@@ -181,7 +181,7 @@ impl GarbageCollector {
         let is_placed = |node| view.member(node).is_some_and(|member| !member.is_removed);
         0 < view.epoch
             && view.change.is_none()
-            && !state.stopped
+            && !state.wal_failed
             && view.members.iter().all(|member| member.is_removed || responds(member.node))
             && view.layout.nodes().iter().all(|row| is_placed(row.id) && view.has_data(&view.layout, row.id))
     }

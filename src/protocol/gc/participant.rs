@@ -8,15 +8,15 @@ use sloop_wire::types::{Instant, Key};
 use super::GarbageCollector;
 use super::clock::millis;
 use crate::causality::{Version, VersionSet};
-use crate::ids::AppendId;
-use crate::io::{Change, Held, Survey, Unreadable};
-use crate::limits::{CLOCK_SKEW_MAX, DROPPED_FOR, RETIRED_FOR, ROUND_LOADS_MAX, ROUND_LOADS_MIN};
+use crate::ids::Lsn;
+use crate::io::{Held, Mutation, Survey, Unreadable};
+use crate::limits::{HIDE_TIMEOUT, MAX_CLOCK_SKEW, MAX_ROUND_LOADS, MIN_ROUND_LOADS, PURGED_HIDE_TIME};
 use crate::merkle::{LeafDelta, key_digest};
-use crate::peer::{Collect, CollectStep, PeerResponse, Refused};
+use crate::peer::{GcRequest, GcStep, PeerResponse, Rejection};
 use crate::state::ShardState;
-use crate::state::continuations::{InFlight, Load, ReplyTo, Surveying, Task};
-use crate::state::key_queues::State;
-use crate::state::pending_responses::Served;
+use crate::state::continuations::{InFlight, KeyTask, LoadPurpose, ReplyTo, Surveying};
+use crate::state::key_queues::KeyVersions;
+use crate::state::pending_responses::PendingResponse;
 
 /// What a core has promised in the latest round of a partition that it knows of.
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ struct StepRequest {
 #[derive(Debug)]
 struct DrainStart {
     in_flight: BTreeSet<InFlight>,
-    appended: AppendId,
+    appended: Lsn,
 }
 
 /// A step for which the core has to look at each key before it can respond.
@@ -55,7 +55,7 @@ struct PendingStep {
     next: usize,
     in_flight: usize,
     /// The response waits until this append is durable.
-    append: AppendId,
+    append: Lsn,
     /// One flag for each key. In `Agree`: whether this core holds the key with this digest. In `Forget`: whether to
     /// drop the key.
     flags: Vec<bool>,
@@ -82,45 +82,45 @@ impl GarbageCollector {
         &mut self,
         state: &mut ShardState,
         reply_to: Option<ReplyTo>,
-        collect: Collect,
+        collect: GcRequest,
         in_flight: BTreeSet<InFlight>,
     ) {
-        let Collect { partition, round, step } = collect;
+        let GcRequest { partition, round, step } = collect;
         let request = StepRequest { partition, round, reply_to };
         let newest = self.latest_round(state, partition);
         let known_round = self.known_rounds.entry(partition).or_default();
         let is_next = match step {
-            CollectStep::Agree(_) => newest < round,
+            GcStep::Agree(_) => newest < round,
             _ => newest == round && known_round.pending.is_none(),
         };
         let is_listed = match &step {
-            CollectStep::Retire(flags) | CollectStep::Forget(flags) => flags.len() == known_round.keys.len(),
+            GcStep::Hide(flags) | GcStep::Purge(flags) => flags.len() == known_round.keys.len(),
             _ => true,
         };
         if !is_next || !is_listed {
-            return self.respond_to_leader(state, request, PeerResponse::Refused(Refused::Round(newest)));
+            return self.respond_to_leader(state, request, PeerResponse::Rejected(Rejection::StaleRound(newest)));
         }
         let is_done = match step {
-            CollectStep::Agree(keys) => return self.begin_round(state, request, keys),
-            CollectStep::Drain => return self.drain(state, request, in_flight),
-            CollectStep::Forget(flags) => return self.start_step(state, request, Kind::Forget, flags),
-            CollectStep::Fence => {
+            GcStep::Agree(keys) => return self.begin_round(state, request, keys),
+            GcStep::Drain => return self.drain(state, request, in_flight),
+            GcStep::Purge(flags) => return self.start_step(state, request, Kind::Forget, flags),
+            GcStep::Fence => {
                 let has_drained = state.fences.drained(partition) == round;
                 if has_drained {
                     state.fences.fence(partition, round);
                 }
                 let was_quiet = state.fences.end_watch(partition);
-                has_drained && (was_quiet || state.owns(partition))
+                has_drained && (was_quiet || state.is_replica(partition))
             }
-            CollectStep::Retire(flags) => {
-                let expires_at = state.now.instant + RETIRED_FOR;
+            GcStep::Hide(flags) => {
+                let expires_at = state.now.instant + HIDE_TIMEOUT;
                 for ((key, digest), _) in known_round.keys.iter().zip(flags).filter(|(_, is_one)| *is_one) {
                     state.fences.retire(key.clone(), *digest, expires_at);
                 }
                 true
             }
         };
-        self.respond_to_leader(state, request, PeerResponse::Collected(vec![is_done]));
+        self.respond_to_leader(state, request, PeerResponse::Gc(vec![is_done]));
     }
 
     /// Sends the result of a step to the leader of the round.
@@ -136,9 +136,9 @@ impl GarbageCollector {
         let flags = vec![false; keys.len()];
         let known_round = self.known_rounds.entry(request.partition).or_default();
         (known_round.number, known_round.keys) = (request.round, keys);
-        known_round.expires_at = state.now.instant + RETIRED_FOR;
-        if state.stopped {
-            return self.respond_to_leader(state, request, PeerResponse::Refused(Refused::WritesStopped));
+        known_round.expires_at = state.now.instant + HIDE_TIMEOUT;
+        if state.wal_failed {
+            return self.respond_to_leader(state, request, PeerResponse::Rejected(Rejection::WritesStopped));
         }
         self.start_step(state, request, Kind::Agree, flags);
     }
@@ -150,7 +150,7 @@ impl GarbageCollector {
         known_round.keys.drain(..).for_each(|(key, _)| state.fences.restore(&key));
         known_round.drain_start = None;
         if let Some(reply_to) = known_round.pending.take().and_then(|pending| pending.request.reply_to) {
-            state.respond_to_waiting(reply_to.requester, PeerResponse::Refused(Refused::TooLate));
+            state.respond_to_waiting(reply_to.requester, PeerResponse::Rejected(Rejection::Timeout));
         }
     }
 
@@ -164,9 +164,9 @@ impl GarbageCollector {
 
     fn start_step(&mut self, state: &mut ShardState, request: StepRequest, kind: Kind, flags: Vec<bool>) {
         if let Some(reply_to) = request.reply_to {
-            state.served.wait(reply_to, Served::Collect);
+            state.pending_responses.insert(reply_to, PendingResponse::Gc);
         }
-        let pending = PendingStep { request, kind, next: 0, in_flight: 0, append: AppendId::default(), flags };
+        let pending = PendingStep { request, kind, next: 0, in_flight: 0, append: Lsn::default(), flags };
         self.known_rounds.entry(request.partition).or_default().pending = Some(pending);
         self.advance_step(state, request.partition, request.round);
     }
@@ -179,25 +179,25 @@ impl GarbageCollector {
 
     /// Looks at the next keys, and responds once all are done.
     fn advance_step(&mut self, state: &mut ShardState, partition: Partition, round: u32) {
-        let other_loads = state.reads.loads().saturating_sub(self.loads);
-        let room = ROUND_LOADS_MAX.max(other_loads).saturating_sub(self.loads);
+        let other_loads = state.store_reads.loads_in_flight().saturating_sub(self.loads);
+        let room = MAX_ROUND_LOADS.max(other_loads).saturating_sub(self.loads);
         let Some((pending, keys)) = self.pending_step(partition, round) else { return };
         let in_flight_before = pending.in_flight;
-        while pending.next < keys.len() && pending.in_flight < ROUND_LOADS_MIN.max(in_flight_before + room) {
+        while pending.next < keys.len() && pending.in_flight < MIN_ROUND_LOADS.max(in_flight_before + room) {
             let at = pending.next;
             let (key, digest) = &keys[at];
             pending.next += 1;
             match pending.kind {
                 Kind::Agree => {
                     pending.in_flight += 1;
-                    state.load(Load::Agree(partition, round, at), key.clone());
+                    state.load(LoadPurpose::Agree(partition, round, at), key.clone());
                 }
                 Kind::Forget if !pending.flags[at] => {}
                 Kind::Forget => match state.newest(key, Held::Unknown) {
                     Held::Known(newest) => _ = drop_agreed(state, pending, key, *digest, newest),
                     Held::Unknown => {
                         pending.in_flight += 1;
-                        state.queue(key, Task::Forget(round, *digest));
+                        state.enqueue(key, KeyTask::Purge(round, *digest));
                     }
                 },
             }
@@ -213,16 +213,16 @@ impl GarbageCollector {
         let Some(known_round) = self.known_rounds.get_mut(&partition) else { return };
         let Some(pending) = known_round.pending.take() else { return };
         let response = match pending.kind {
-            Kind::Agree => PeerResponse::Collected(pending.flags),
-            Kind::Forget if state.stopped => PeerResponse::Refused(Refused::WritesStopped),
-            Kind::Forget => PeerResponse::Collected(vec![true]),
+            Kind::Agree => PeerResponse::Gc(pending.flags),
+            Kind::Forget if state.wal_failed => PeerResponse::Rejected(Rejection::WritesStopped),
+            Kind::Forget => PeerResponse::Gc(vec![true]),
         };
         if pending.kind == Kind::Forget {
             // Readers may still find what was dropped, so it stays hidden for a while.
             known_round.keys.clear();
         }
         match pending.request.reply_to {
-            Some(reply_to) if state.served.take(reply_to.requester).is_some() => {
+            Some(reply_to) if state.pending_responses.remove(reply_to.requester).is_some() => {
                 state.respond_once_durable(reply_to, response, pending.append)
             }
             // The deadline of the request has passed.
@@ -238,18 +238,18 @@ impl GarbageCollector {
         partition: Partition,
         round: u32,
         at: usize,
-        found: Result<State, Unreadable>,
+        found: Result<KeyVersions, Unreadable>,
     ) {
         self.loads -= 1;
         let grace = millis(self.grace);
         let Some((pending, keys)) = self.pending_step(partition, round) else { return };
         let (key, agreed) = &keys[at];
-        let is_at_rest = state.owns(partition) && !state.keys.is_busy(key) && !state.hints.has_hint(key);
+        let is_at_rest = state.is_replica(partition) && !state.keys.is_busy(key) && !state.hints.has_hint(key);
         // Each owner decides by itself whether the values have expired.
         let now = state.cluster_time();
         let is_over = |set: &VersionSet| set.expires_at().is_some_and(|expires_at| expires_at <= now);
         // The leader's queue lists a key with values by their expiry, but a tombstone beside them may be younger.
-        let recent = now.offset_by(1 - grace)..now.offset_by(millis(CLOCK_SKEW_MAX));
+        let recent = now.offset_by(1 - grace)..now.offset_by(millis(MAX_CLOCK_SKEW));
         let is_within_grace = |version: &Version| version.is_tombstone() && recent.contains(&version.written_at);
         let is_leader = pending.request.reply_to.is_none();
         let is_due = |set: &VersionSet| is_over(set) && !(is_leader && set.as_slice().iter().any(is_within_grace));
@@ -266,8 +266,8 @@ impl GarbageCollector {
         key: &Key,
         round: u32,
         agreed: u64,
-        newest: State,
-    ) -> State {
+        newest: KeyVersions,
+    ) -> KeyVersions {
         let partition = state.ring.partition(key);
         let newest = match self.pending_step(partition, round) {
             Some((pending, _)) => drop_agreed(state, pending, key, agreed, newest),
@@ -288,7 +288,7 @@ impl GarbageCollector {
     /// Responds whether everything has ended that was in flight when the leader first asked.
     fn drain(&mut self, state: &mut ShardState, request: StepRequest, in_flight: BTreeSet<InFlight>) {
         let StepRequest { partition, round, reply_to } = request;
-        let is_owner = state.owns(partition);
+        let is_owner = state.is_replica(partition);
         let known_round = self.known_rounds.entry(partition).or_default();
         if !is_owner && !state.fences.is_quiet(partition) {
             // A set of the partition has arrived since the last request, so the drain starts anew.
@@ -325,18 +325,24 @@ impl GarbageCollector {
         if is_done {
             state.fences.on_drained(request.partition, request.round);
         }
-        self.respond_to_leader(state, request, PeerResponse::Collected(vec![is_done]));
+        self.respond_to_leader(state, request, PeerResponse::Gc(vec![is_done]));
     }
 }
 
 /// Drops a key's set if it is still the agreed one, and returns the newest state.
-fn drop_agreed(state: &mut ShardState, pending: &mut PendingStep, key: &Key, agreed: u64, newest: State) -> State {
-    let is_at_rest = !state.stopped && !state.hints.has_hint(key);
+fn drop_agreed(
+    state: &mut ShardState,
+    pending: &mut PendingStep,
+    key: &Key,
+    agreed: u64,
+    newest: KeyVersions,
+) -> KeyVersions {
+    let is_at_rest = !state.wal_failed && !state.hints.has_hint(key);
     let Some(set) = newest.as_deref().filter(|set| is_at_rest && key_digest(key, set) == agreed) else { return newest };
-    let change = Change::Drop { shift: LeafDelta::between(key, Some(set), None) };
-    pending.append = state.append_state(key.clone(), None, change);
-    state.budget.charge_collected_key(state.now.instant);
-    state.stats.tombstones_forgotten += 1;
-    state.fences.retire(key.clone(), agreed, state.now.instant + DROPPED_FOR);
+    let change = Mutation::Remove { leaf_delta: LeafDelta::between(key, Some(set), None) };
+    pending.append = state.append_versions(key.clone(), None, change);
+    state.throttle.charge_collected_key(state.now.instant);
+    state.stats.tombstones_purged += 1;
+    state.fences.retire(key.clone(), agreed, state.now.instant + PURGED_HIDE_TIME);
     None
 }

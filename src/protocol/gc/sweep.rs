@@ -18,7 +18,8 @@ use crate::background_work::BackgroundWork;
 use crate::gc_queue::{GcQueue, QueuePage, QueuePosition, QueueRange};
 use crate::io::{Effect, Unreadable};
 use crate::limits::{
-    CLOCK_SKEW_MAX, CONCURRENT_SWEEPS_MAX, DROPPED_VALUES_AT_ONCE, ROUND_PAUSE_MAX, ROUND_PAUSE_MIN, SWEEP_PERIOD_MAX,
+    MAX_CLOCK_SKEW, MAX_CONCURRENT_SWEEPS, MAX_ROUND_BACKOFF, MAX_SWEEP_INTERVAL, MAX_VALUE_DROPS_IN_FLIGHT,
+    MIN_ROUND_BACKOFF,
 };
 use crate::state::ShardState;
 use crate::throttle::LOOKUP_COST;
@@ -81,7 +82,7 @@ impl Default for Backlog {
             page_keys: 0,
             has_failed: false,
             backoff_until: Instant::default(),
-            backoff: ROUND_PAUSE_MIN,
+            backoff: MIN_ROUND_BACKOFF,
             highest_round: 0,
             probe_at: Instant::default(),
             has_future_tombstones: false,
@@ -128,7 +129,7 @@ impl Backlog {
         }
         self.probe_at = state.now.instant + grace;
         let action = if std::mem::take(&mut self.has_future_tombstones) { Action::Collect } else { Action::Probe };
-        let from = QueuePosition::first_at(state.cluster_time().offset_by(millis(CLOCK_SKEW_MAX)));
+        let from = QueuePosition::first_at(state.cluster_time().offset_by(millis(MAX_CLOCK_SKEW)));
         self.sweeps.push(Sweep { action, queue: GcQueue::Tombstones, from, until: Some(WallTime(u64::MAX)) });
     }
 
@@ -165,9 +166,9 @@ impl Backlog {
         self.is_sweeping = false;
         if std::mem::take(&mut self.has_failed) {
             self.backoff_until = now + self.backoff;
-            self.backoff = (2 * self.backoff).min(grace / 2).clamp(ROUND_PAUSE_MIN, ROUND_PAUSE_MAX);
+            self.backoff = (2 * self.backoff).min(grace / 2).clamp(MIN_ROUND_BACKOFF, MAX_ROUND_BACKOFF);
         } else {
-            self.backoff = ROUND_PAUSE_MIN;
+            self.backoff = MIN_ROUND_BACKOFF;
         }
     }
 }
@@ -194,8 +195,8 @@ impl GarbageCollector {
         }
         if self.unvisited.is_empty() {
             // The first periods are short, so that a node that restarts often still reaches all of its partitions.
-            let period = SWEEP_PERIOD_MAX.min(self.grace / 4).min(now.since(self.started_at) / 2);
-            self.unvisited = state.partitions_of_core().collect();
+            let period = MAX_SWEEP_INTERVAL.min(self.grace / 4).min(now.since(self.started_at) / 2);
+            self.unvisited = state.partitions().collect();
             self.visit_interval = period / u32::try_from(self.unvisited.len().max(1)).unwrap_or(u32::MAX);
             // A core that was paused does not make up for the visits that it has missed.
             if now.since(self.next_visit) > period {
@@ -223,7 +224,7 @@ impl GarbageCollector {
         // Only the first action that is planned for a queue takes place. A full disk cannot wait for a round.
         if let Some(horizon) = value_horizon
             && Action::DropValues.is_possible(state, partition, is_settled)
-            && (!may_collect || state.budget.is_out_of_space)
+            && (!may_collect || state.throttle.is_out_of_space)
         {
             backlog.plan(Action::DropValues, GcQueue::Expiring, horizon);
         }
@@ -246,8 +247,8 @@ impl GarbageCollector {
 
     /// Reads the next page of the waiting partitions, as far as the limits allow.
     pub(super) fn read_pages(&mut self, state: &mut ShardState) {
-        while self.pages < CONCURRENT_SWEEPS_MAX
-            && let quota @ 1.. = state.budget.gc_quota(state.now.instant, self.page_keys)
+        while self.pages < MAX_CONCURRENT_SWEEPS
+            && let quota @ 1.. = state.throttle.gc_quota(state.now.instant, self.page_keys)
             && let Some(partition) = self.waiting.pop_front()
         {
             let (horizon, value_horizon) = (self.horizon(state), self.value_horizon(state));
@@ -255,7 +256,7 @@ impl GarbageCollector {
             let Some(sweep) = backlog.sweeps.last_mut() else { continue };
             let (horizon, max) = match sweep.action {
                 Action::Collect | Action::Probe => (horizon, self.round_size),
-                Action::DropValues => (value_horizon, DROPPED_VALUES_AT_ONCE),
+                Action::DropValues => (value_horizon, MAX_VALUE_DROPS_IN_FLIGHT),
             };
             let max = max.min(quota.max(MIN_PAGE_KEYS));
             // Without a known clock, nothing is due.
@@ -275,7 +276,7 @@ impl GarbageCollector {
         partition: Partition,
         page: Result<QueuePage, Unreadable>,
     ) {
-        state.budget.charge(state.now.instant, BackgroundWork::Gc, LOOKUP_COST);
+        state.throttle.charge(state.now.instant, BackgroundWork::Gc, LOOKUP_COST);
         let is_settled = self.is_cluster_stable(state);
         let backlog = self.backlogs.entry(partition).or_default();
         let action = backlog.sweeps.last().map(|sweep| sweep.action);
@@ -315,7 +316,7 @@ impl Action {
         match self {
             Action::Collect => is_settled && leads(state, partition),
             Action::Probe => leads(state, partition),
-            Action::DropValues => state.owns(partition) && !state.stopped,
+            Action::DropValues => state.is_replica(partition) && !state.wal_failed,
         }
     }
 }

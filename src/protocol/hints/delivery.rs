@@ -8,10 +8,10 @@ use sloop_wire::types::NodeId;
 use crate::background_work::BackgroundWork;
 use crate::causality::VersionSet;
 use crate::hints::table::DueHint;
-use crate::io::{Change, Unreadable};
-use crate::peer::{Merge, NoResponse, PeerRequest, PeerResponse};
+use crate::io::{Mutation, Unreadable};
+use crate::peer::{Merge, PeerRequest, PeerResponse, RpcError};
 use crate::state::ShardState;
-use crate::state::continuations::{About, Load};
+use crate::state::continuations::{LoadPurpose, RpcPurpose};
 use crate::throttle::copy_cost;
 
 /// Sends hints to every target that can be reached.
@@ -27,13 +27,13 @@ fn deliver_to(state: &mut ShardState, target: NodeId) {
     // Before the first view of the cluster the owners are unknown, and a hint for a former owner must go to the present
     // ones.
     let is_known = 0 < state.view.epoch;
-    let is_allowed = state.budget.allows(state.now.instant, BackgroundWork::Hints);
-    if state.stopped || !is_known || !is_allowed || (is_member && !state.is_reachable(target)) {
+    let is_allowed = state.throttle.allows(state.now.instant, BackgroundWork::Hints);
+    if state.wal_failed || !is_known || !is_allowed || (is_member && !state.is_reachable(target)) {
         return;
     }
     for due in state.hints.next_due(target, state.now.instant, state.keys.durable()) {
         let key = due.key.clone();
-        state.load(Load::Hint(due), key);
+        state.load(LoadPurpose::Hint(due), key);
     }
 }
 
@@ -45,18 +45,18 @@ pub(crate) fn on_loaded(state: &mut ShardState, due: DueHint, found: Result<Opti
         Ok(None) => on_delivered(state, &due),
         Ok(Some(set)) if state.view.is_write_replica(due.target, partition) => {
             let cost = copy_cost(due.key.as_bytes().len(), set.bytes());
-            state.budget.charge(state.now.instant, BackgroundWork::Hints, cost);
+            state.throttle.charge(state.now.instant, BackgroundWork::Hints, cost);
             let replaced = state.hints.replaced(&due.key);
             let request = PeerRequest::Merge(Merge { replaced, ..Merge::new(&due.key, &set, None) });
-            state.request(due.target, partition, request, About::Hint(due));
+            state.send(due.target, partition, request, RpcPurpose::Hint(due));
         }
-        Ok(Some(_)) if state.stopped => {}
+        Ok(Some(_)) if state.wal_failed => {}
         Ok(Some(_)) => pass_on(state, &due),
     }
 }
 
 /// The target has responded to a hint, or will not respond.
-pub(crate) fn on_response(state: &mut ShardState, due: &DueHint, response: &Result<PeerResponse, NoResponse>) {
+pub(crate) fn on_response(state: &mut ShardState, due: &DueHint, response: &Result<PeerResponse, RpcError>) {
     if *response == Ok(PeerResponse::Stored) {
         on_delivered(state, due);
         deliver_to(state, due.target);
@@ -78,8 +78,8 @@ fn pass_on(state: &mut ShardState, due: &DueHint) {
 
 /// Removes a hint. A core whose log has failed cannot do so durably: it delivers the hint again after its next start.
 fn on_delivered(state: &mut ShardState, due: &DueHint) {
-    if !state.stopped && state.hints.on_delivered(due) {
+    if !state.wal_failed && state.hints.on_delivered(due) {
         state.stats.hints_delivered += 1;
-        state.append_beside(due.key.clone(), Change::Delivered { target: due.target });
+        state.append_metadata(due.key.clone(), Mutation::HintDelivered { target: due.target });
     }
 }

@@ -13,9 +13,9 @@ use sloop_wire::types::{Instant, Key, NodeId};
 
 use crate::causality::Replacement;
 use crate::dedup::{KeyHash, ReplacedOperation};
-use crate::ids::AppendId;
+use crate::ids::Lsn;
 use crate::io::Hint;
-use crate::limits::{HINT_OPERATIONS_MAX, HINTS_IN_FLIGHT_MAX, HINTS_IN_FLIGHT_MIN, HINTS_PAUSE};
+use crate::limits::{HINT_RETRY_DELAY, MAX_HINT_OPERATIONS, MAX_HINTS_IN_FLIGHT, MIN_HINTS_IN_FLIGHT};
 
 /// Memory of a hint beside its key, in bytes.
 const HINT_BYTES: usize = 96;
@@ -25,18 +25,18 @@ const REPLACEMENT_BYTES: usize = size_of::<Replacement>();
 
 /// The hints of one core.
 #[derive(Debug, Default)]
-pub(crate) struct Hints {
+pub(crate) struct HintTable {
     /// Whether this core keeps hints for all writes that an owner misses. If not, it keeps only hints that count
     /// towards W.
-    keeps_all: bool,
+    stores_all: bool,
     /// Partitions that lost a hint: an owner lacks data that no hint names.
-    pub(crate) lost: BTreeSet<Partition>,
+    pub(crate) incomplete_partitions: BTreeSet<Partition>,
     targets: BTreeMap<NodeId, TargetHints>,
     /// By key: the operations that were replaced while a target lacked the key, the last ones at the end. The set that
     /// the target gets no longer names them all.
     replaced: BTreeMap<Key, VecDeque<Replacement>>,
     bytes: usize,
-    bytes_max: usize,
+    max_bytes: usize,
     count: usize,
     /// The time of the last tick. New hints get this time.
     now: Instant,
@@ -61,7 +61,7 @@ struct TargetHints {
 struct StoredHint {
     counted: bool,
     /// The record of the hint in the log. The hint is sent only once this record is durable.
-    append: AppendId,
+    lsn: Lsn,
     in_flight: bool,
     since: Instant,
 }
@@ -71,10 +71,10 @@ struct StoredHint {
 pub(crate) struct DueHint {
     pub(crate) target: NodeId,
     pub(crate) key: Key,
-    pub(crate) append: AppendId,
+    pub(crate) lsn: Lsn,
 }
 
-impl Hints {
+impl HintTable {
     /// `stored` and `replaced` are the hints and the replaced operations in the store. This node has `lost` the data of
     /// some partitions. Anti-entropy must repair these, like partitions that lost a hint.
     pub(crate) fn new(
@@ -83,32 +83,37 @@ impl Hints {
         stored: Vec<(Key, Hint)>,
         replaced: &[ReplacedOperation],
         lost: BTreeSet<Partition>,
-    ) -> Hints {
-        let mut hints = Hints { keeps_all, bytes_max, lost, ..Hints::default() };
+    ) -> HintTable {
+        let mut hints = HintTable {
+            stores_all: keeps_all,
+            max_bytes: bytes_max,
+            incomplete_partitions: lost,
+            ..HintTable::default()
+        };
         let mut keys = BTreeMap::new();
         for (key, Hint { target, counted }) in stored {
             keys.insert(KeyHash::of(&key), key.clone());
-            hints.keep(target, key, counted, AppendId::default());
+            hints.insert(target, key, counted, Lsn::default());
         }
         for operation in replaced {
             if let Some(key) = keys.get(&operation.key) {
-                hints.note_replaced(key, &[operation.replacement]);
+                hints.record_replaced(key, &[operation.replacement]);
             }
         }
         hints
     }
 
     /// Whether there is room for one more hint.
-    pub(crate) fn has_room(&self) -> bool {
-        self.bytes < self.bytes_max
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.bytes < self.max_bytes
     }
 
     /// Adds a hint, or renews the hint that the key already has for this target.
-    pub(crate) fn keep(&mut self, target: NodeId, key: Key, counted: bool, append: AppendId) {
+    pub(crate) fn insert(&mut self, target: NodeId, key: Key, counted: bool, append: Lsn) {
         let target_hints = self.targets.entry(target).or_insert_with(|| TargetHints {
             keys: BTreeMap::new(),
             in_flight: 0,
-            window: HINTS_IN_FLIGHT_MIN,
+            window: MIN_HINTS_IN_FLIGHT,
             pause_until: Instant::default(),
             cursor: None,
         });
@@ -116,10 +121,10 @@ impl Hints {
         match target_hints.keys.get_mut(&key) {
             Some(hint) => {
                 hint.counted |= counted;
-                hint.append = append;
+                hint.lsn = append;
             }
             None => {
-                target_hints.keys.insert(key, StoredHint { counted, append, in_flight: false, since: self.now });
+                target_hints.keys.insert(key, StoredHint { counted, lsn: append, in_flight: false, since: self.now });
                 *self.ages.entry(self.now).or_default() += 1;
                 self.bytes += bytes;
                 self.count += 1;
@@ -139,14 +144,14 @@ impl Hints {
 
     /// Notes that operations on a key were replaced, for the targets that lack the key. Once hints and notes use
     /// half of their memory, no more notes are kept.
-    pub(crate) fn note_replaced(&mut self, key: &Key, replaced: &[Replacement]) {
-        if replaced.is_empty() || self.count == 0 || self.bytes_max / 2 <= self.bytes || !self.has_hint(key) {
+    pub(crate) fn record_replaced(&mut self, key: &Key, replaced: &[Replacement]) {
+        if replaced.is_empty() || self.count == 0 || self.max_bytes / 2 <= self.bytes || !self.has_hint(key) {
             return;
         }
         let noted = self.replaced.entry(key.clone()).or_default();
         let before = noted.len();
         noted.extend(replaced);
-        noted.drain(..noted.len().saturating_sub(HINT_OPERATIONS_MAX));
+        noted.drain(..noted.len().saturating_sub(MAX_HINT_OPERATIONS));
         self.bytes = self.bytes + noted.len() * REPLACEMENT_BYTES - before * REPLACEMENT_BYTES;
     }
 
@@ -161,7 +166,7 @@ impl Hints {
     }
 
     /// Returns the durable hints to send to the target now, and marks them as in flight.
-    pub(crate) fn next_due(&mut self, target: NodeId, now: Instant, durable: AppendId) -> Vec<DueHint> {
+    pub(crate) fn next_due(&mut self, target: NodeId, now: Instant, durable: Lsn) -> Vec<DueHint> {
         let Some(target_hints) = self.targets.get_mut(&target).filter(|target_hints| target_hints.pause_until <= now)
         else {
             return Vec::new();
@@ -176,9 +181,9 @@ impl Hints {
             if due.len() == room {
                 break;
             }
-            if !hint.in_flight && hint.append <= durable {
+            if !hint.in_flight && hint.lsn <= durable {
                 hint.in_flight = true;
-                due.push(DueHint { target, key: key.clone(), append: hint.append });
+                due.push(DueHint { target, key: key.clone(), lsn: hint.lsn });
             }
         }
         // After the last key, the next call begins again with the first.
@@ -193,15 +198,15 @@ impl Hints {
             return false;
         };
         target_hints.in_flight -= 1;
-        target_hints.window = (target_hints.window + 1).min(HINTS_IN_FLIGHT_MAX);
+        target_hints.window = (target_hints.window + 1).min(MAX_HINTS_IN_FLIGHT);
         let Some(hint) = target_hints.keys.get_mut(&due.key) else {
             return false;
         };
         hint.in_flight = false;
-        if hint.append != due.append {
+        if hint.lsn != due.lsn {
             return false;
         }
-        self.forget(due.target, &due.key);
+        self.remove(due.target, &due.key);
         true
     }
 
@@ -211,8 +216,8 @@ impl Hints {
             return;
         };
         target_hints.in_flight -= 1;
-        target_hints.window = (target_hints.window / 2).max(HINTS_IN_FLIGHT_MIN);
-        target_hints.pause_until = now + HINTS_PAUSE;
+        target_hints.window = (target_hints.window / 2).max(MIN_HINTS_IN_FLIGHT);
+        target_hints.pause_until = now + HINT_RETRY_DELAY;
         if let Some(hint) = target_hints.keys.get_mut(&due.key) {
             hint.in_flight = false;
         }
@@ -239,7 +244,7 @@ impl Hints {
         self.ages.first_key_value().map(|(since, _)| *since)
     }
 
-    fn forget(&mut self, target: NodeId, key: &Key) {
+    fn remove(&mut self, target: NodeId, key: &Key) {
         let target_hints = self.targets.get_mut(&target).expect("the caller has just found the target");
         if let Some(StoredHint { since, .. }) = target_hints.keys.remove(key)
             && let Entry::Occupied(mut count) = self.ages.entry(since)
@@ -270,86 +275,86 @@ mod tests {
         Key::new(format!("{n:05}")).unwrap()
     }
 
-    fn hints(count: usize) -> Hints {
-        let mut hints = Hints::default();
-        (0..count).for_each(|n| hints.keep(ABSENT, key(n), false, AppendId(1)));
+    fn hints(count: usize) -> HintTable {
+        let mut hints = HintTable::default();
+        (0..count).for_each(|n| hints.insert(ABSENT, key(n), false, Lsn(1)));
         hints
     }
 
     #[test]
     fn delivered_hints_are_deleted_and_the_others_follow_in_order() {
-        let mut hints = hints(3 * HINTS_IN_FLIGHT_MIN);
+        let mut hints = hints(3 * MIN_HINTS_IN_FLIGHT);
         let mut delivered = Vec::new();
         while hints.len() > 0 {
-            let due = hints.next_due(ABSENT, Instant(0), AppendId(1));
-            assert!(!due.is_empty() && due.len() <= HINTS_IN_FLIGHT_MAX);
+            let due = hints.next_due(ABSENT, Instant(0), Lsn(1));
+            assert!(!due.is_empty() && due.len() <= MAX_HINTS_IN_FLIGHT);
             assert!(due.iter().all(|due| hints.on_delivered(due)));
             delivered.extend(due.into_iter().map(|due| due.key));
         }
-        assert_eq!(delivered, (0..3 * HINTS_IN_FLIGHT_MIN).map(key).collect::<Vec<_>>());
+        assert_eq!(delivered, (0..3 * MIN_HINTS_IN_FLIGHT).map(key).collect::<Vec<_>>());
         assert_eq!((hints.bytes(), hints.targets()), (0, vec![]));
     }
 
     #[test]
     fn a_hint_that_is_renewed_in_flight_is_delivered_again() {
         let mut hints = hints(1);
-        let due = hints.next_due(ABSENT, Instant(0), AppendId(1));
-        hints.keep(ABSENT, key(0), true, AppendId(2));
+        let due = hints.next_due(ABSENT, Instant(0), Lsn(1));
+        hints.insert(ABSENT, key(0), true, Lsn(2));
         assert!(!hints.on_delivered(&due[0]));
-        assert!(hints.next_due(ABSENT, Instant(0), AppendId(1)).is_empty(), "it is not durable yet");
-        let again = hints.next_due(ABSENT, Instant(0), AppendId(2));
-        assert_eq!((again.len(), again[0].append), (1, AppendId(2)));
+        assert!(hints.next_due(ABSENT, Instant(0), Lsn(1)).is_empty(), "it is not durable yet");
+        let again = hints.next_due(ABSENT, Instant(0), Lsn(2));
+        assert_eq!((again.len(), again[0].lsn), (1, Lsn(2)));
         assert!(hints.is_counted(ABSENT, &key(0)) && hints.on_delivered(&again[0]));
     }
 
     #[test]
     fn hints_that_always_fail_do_not_block_the_others() {
-        let (mut hints, mut now) = (hints(3 * HINTS_IN_FLIGHT_MIN), Instant(0));
+        let (mut hints, mut now) = (hints(3 * MIN_HINTS_IN_FLIGHT), Instant(0));
         for _ in 0..6 {
-            let mut due = hints.next_due(ABSENT, now, AppendId(1));
+            let mut due = hints.next_due(ABSENT, now, Lsn(1));
             // The core looks for hints again while some are in flight.
-            due.extend(hints.next_due(ABSENT, now, AppendId(1)));
+            due.extend(hints.next_due(ABSENT, now, Lsn(1)));
             for due in due {
                 // The first keys always fail.
-                if due.key < key(HINTS_IN_FLIGHT_MIN) {
+                if due.key < key(MIN_HINTS_IN_FLIGHT) {
                     hints.on_failed(&due, now);
                 } else {
                     assert!(hints.on_delivered(&due));
                 }
             }
-            now = now + HINTS_PAUSE;
+            now = now + HINT_RETRY_DELAY;
         }
-        assert_eq!(hints.len(), HINTS_IN_FLIGHT_MIN);
+        assert_eq!(hints.len(), MIN_HINTS_IN_FLIGHT);
     }
 
     #[test]
     fn the_oldest_hint_tells_since_when_a_target_misses_writes() {
-        let mut hints = Hints::default();
+        let mut hints = HintTable::default();
         assert_eq!(hints.oldest(), None);
         for (second, name) in [(5, 0), (6, 1), (7, 2), (8, 0)] {
             hints.tick(Instant(second));
-            hints.keep(ABSENT, key(name), true, AppendId(second));
+            hints.insert(ABSENT, key(name), true, Lsn(second));
         }
         assert_eq!(hints.oldest(), Some(Instant(5)), "a hint that is renewed has waited for as long");
-        let due = hints.next_due(ABSENT, Instant(9), AppendId(8));
+        let due = hints.next_due(ABSENT, Instant(9), Lsn(8));
         let left = due.iter().map(|due| (hints.on_delivered(due), hints.oldest()));
         assert_eq!(left.collect::<Vec<_>>(), [(true, Some(Instant(6))), (true, Some(Instant(7))), (true, None)]);
     }
 
     #[test]
     fn a_target_that_fails_gets_a_pause_and_then_fewer_hints_at_a_time() {
-        let mut hints = hints(10 * HINTS_IN_FLIGHT_MIN);
+        let mut hints = hints(10 * MIN_HINTS_IN_FLIGHT);
         for _ in 0..2 {
-            for due in hints.next_due(ABSENT, Instant(0), AppendId(1)) {
+            for due in hints.next_due(ABSENT, Instant(0), Lsn(1)) {
                 assert!(hints.on_delivered(&due));
             }
         }
-        let due = hints.next_due(ABSENT, Instant(0), AppendId(1));
-        assert!(due.len() > HINTS_IN_FLIGHT_MIN, "it had grown");
+        let due = hints.next_due(ABSENT, Instant(0), Lsn(1));
+        assert!(due.len() > MIN_HINTS_IN_FLIGHT, "it had grown");
         due.iter().for_each(|due| hints.on_failed(due, Instant(0)));
 
-        assert!(hints.next_due(ABSENT, Instant(0), AppendId(1)).is_empty());
-        let later = Instant(0) + HINTS_PAUSE;
-        assert_eq!(hints.next_due(ABSENT, later, AppendId(1)).len(), HINTS_IN_FLIGHT_MIN);
+        assert!(hints.next_due(ABSENT, Instant(0), Lsn(1)).is_empty());
+        let later = Instant(0) + HINT_RETRY_DELAY;
+        assert_eq!(hints.next_due(ABSENT, later, Lsn(1)).len(), MIN_HINTS_IN_FLIGHT);
     }
 }

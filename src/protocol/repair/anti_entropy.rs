@@ -14,12 +14,12 @@ use sloop_wire::types::{Instant, NodeId, Now};
 use super::divergence::{Certainty, Divergence, Pair};
 use super::{Repair, RepairOrder};
 use crate::io::Survey;
-use crate::limits::{COMPARE_AGAIN, COMPARE_PERIOD_READ, LEAVES_COMPARED_MAX};
+use crate::limits::{FAST_COMPARE_INTERVAL, MAX_PARTITIONS_PER_COMPARISON, RECOMPARE_DELAY};
 use crate::merkle::{LeafIndex, LeafSet, combine_digests};
-use crate::peer::{Compare, NoResponse, PeerRequest, PeerResponse, PeerResult, TreeLevel};
+use crate::peer::{Compare, PeerRequest, PeerResponse, PeerResult, RpcError, TreeLevel};
 use crate::repair::divergent_keys::Doubt;
 use crate::state::ShardState;
-use crate::state::continuations::{About, ComparisonId, Surveying};
+use crate::state::continuations::{ComparisonId, RpcPurpose, Surveying};
 use crate::stats::Stats;
 
 /// The partitions that this core shares with other nodes, and those that are out of sync.
@@ -73,7 +73,7 @@ impl Comparisons {
         let lost_hint = self.differing.iter().filter(|(_, differing)| differing.lost_hint);
         let marked: BTreeSet<Partition> = lost_hint.map(|((partition, _), _)| *partition).collect();
         Stats {
-            partitions_marked: stats.partitions_marked + marked.len() as u64,
+            partitions_with_lost_hints: stats.partitions_with_lost_hints + marked.len() as u64,
             partitions_differing: seen().count() as u64,
             leaves_differing: seen().map(Divergence::leaf_count).sum(),
             differing_since: seen().map(Divergence::since).min(),
@@ -129,7 +129,7 @@ impl Comparisons {
             let pair = (partition, owner);
             let difference =
                 self.differing.get(&pair).filter(|differing| differing.is_lasting(state.now.instant, period));
-            let group = state.peering(pair).and_then(|peer| self.groups.get(&peer));
+            let group = state.peer_core(pair).and_then(|peer| self.groups.get(&peer));
             let compared_at = group.and_then(|group| group.compared_at);
             let is_in_sync = compared_at.is_some_and(|compared_at| state.now.instant.since(compared_at) < 2 * period);
             if difference.is_none() && is_in_sync {
@@ -152,7 +152,7 @@ pub(super) fn compare_request(partitions: &Arc<[Partition]>, level: TreeLevel, d
 /// The digests of the peer, by its response to a comparison with the digests `mine`; `None` if the comparison failed.
 pub(super) fn peer_digests(response: PeerResult, mine: &[u64]) -> Option<Vec<u64>> {
     match response {
-        Ok(PeerResponse::Same) => Some(mine.to_vec()),
+        Ok(PeerResponse::DigestMatch) => Some(mine.to_vec()),
         Ok(PeerResponse::Digests(digests)) if digests.len() == mine.len() => Some(digests),
         _ => None,
     }
@@ -169,7 +169,7 @@ impl Repair {
     pub(super) fn plan_comparisons(&mut self, state: &mut ShardState) {
         let (view, me) = (Arc::clone(&state.view), state.view.me);
         let mut shared = BTreeMap::<PeerCore, Vec<Partition>>::new();
-        for partition in state.partitions_of_core().filter(|partition| view.layout.is_replica(me, *partition)) {
+        for partition in state.partitions().filter(|partition| view.layout.is_replica(me, *partition)) {
             for owner in view.layout.replicas(partition).filter(|owner| *owner != me) {
                 if let Some(member) = view.member(owner).filter(|member| !member.is_removed) {
                     shared.entry((owner, member.cores.core_of(partition))).or_default().push(partition);
@@ -187,7 +187,7 @@ impl Repair {
         differing.retain(|(partition, node), _| {
             groups.iter().any(|((other, _), group)| other == node && group.has(*partition))
         });
-        state.doubts.clear();
+        state.divergence.clear();
         let partitions: BTreeSet<Partition> =
             groups.values().flat_map(|group| group.partitions.iter().copied()).collect();
         self.update_doubts(state, &partitions.into_iter().collect::<Vec<_>>());
@@ -237,7 +237,7 @@ impl Repair {
                 let mut due: Vec<_> = differences.filter(|(_, difference)| difference.needs_leaves()).collect();
                 // Under load, more partitions may stay unconfirmed than one request takes, so they take turns.
                 due.sort_by_key(|(_, difference)| difference.unexamined_since());
-                let first = due.into_iter().take(LEAVES_COMPARED_MAX);
+                let first = due.into_iter().take(MAX_PARTITIONS_PER_COMPARISON);
                 let mut partitions: Vec<Partition> = first.map(|(partition, _)| *partition).collect();
                 partitions.sort_unstable();
                 partitions.into()
@@ -262,7 +262,7 @@ impl Repair {
         let Some(comparison) = comparison.filter(|comparison| comparison.id == id) else { return };
         comparison.digests = digests;
         let request = compare_request(&comparison.partitions, comparison.level, &comparison.digests);
-        state.request(peering.0, comparison.partitions[0], request, About::Same(id));
+        state.send(peering.0, comparison.partitions[0], request, RpcPurpose::Compare(id));
     }
 
     /// The peer has responded to a comparison.
@@ -277,8 +277,8 @@ impl Repair {
             let is_urgent = state.sync_proofs.are_wanted(state.now.instant);
             let pause = match response {
                 // The next comparison starts once there is a connection.
-                Err(NoResponse::NotSent) => COMPARE_PERIOD_READ,
-                _ if is_urgent => COMPARE_PERIOD_READ,
+                Err(RpcError::NotConnected) => FAST_COMPARE_INTERVAL,
+                _ if is_urgent => FAST_COMPARE_INTERVAL,
                 // The first comparisons with all peers come together, after a start. The next ones do not.
                 _ if group.compared_at.is_none() => part_of(period, self.seed, state.view.me, peering),
                 _ => period,
@@ -326,7 +326,7 @@ impl Repair {
         if needs_leaves {
             group.schedule_recheck(state.now.instant);
         }
-        if !state.doubts.is_empty() || digests != comparison.digests {
+        if !state.divergence.is_empty() || digests != comparison.digests {
             self.update_doubts(state, &comparison.partitions);
         }
     }
@@ -336,7 +336,7 @@ impl Repair {
         if self.repair_order == RepairOrder::Urgency {
             for partition in partitions {
                 let doubt = self.comparisons.doubt(state, *partition, self.anti_entropy_interval);
-                state.doubts.set(*partition, doubt);
+                state.divergence.set(*partition, doubt);
             }
         }
     }
@@ -350,9 +350,9 @@ impl Repair {
         }
         let view = Arc::clone(&state.view);
         let is_owned = |partition: &Partition| view.layout.is_replica(view.me, *partition);
-        let owned: Vec<Partition> = state.hints.lost.iter().copied().filter(is_owned).collect();
+        let owned: Vec<Partition> = state.hints.incomplete_partitions.iter().copied().filter(is_owned).collect();
         for partition in owned {
-            state.hints.lost.remove(&partition);
+            state.hints.incomplete_partitions.remove(&partition);
             for owner in view.layout.replicas(partition).filter(|owner| *owner != view.me) {
                 let suspected = Divergence::new(state.now.instant, None, Certainty::Suspected);
                 let differing = self.comparisons.differing.entry((partition, owner)).or_insert(suspected);
@@ -371,7 +371,7 @@ impl Group {
 
     /// Schedules another comparison of the partitions that are out of sync, unless one is scheduled already.
     fn schedule_recheck(&mut self, now: Instant) {
-        self.recheck_at.get_or_insert(now + COMPARE_AGAIN);
+        self.recheck_at.get_or_insert(now + RECOMPARE_DELAY);
     }
 }
 

@@ -6,11 +6,11 @@ use std::time::Duration;
 use sloop_hedging::peers::PeerCore;
 use sloop_wire::types::Instant;
 
-use crate::limits::{SYNC_PAUSE, SYNC_PAUSE_MAX};
+use crate::limits::{MAX_SESSION_BACKOFF, MIN_SESSION_BACKOFF};
 
-/// The delay after this many failures in a row: [`SYNC_PAUSE`] at first, doubled each time up to [`SYNC_PAUSE_MAX`].
+/// The delay after this many failures in a row: [`MIN_SESSION_BACKOFF`] at first, doubled each time up to [`MAX_SESSION_BACKOFF`].
 pub(super) fn backoff(failures: u32) -> Duration {
-    SYNC_PAUSE.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(SYNC_PAUSE_MAX)
+    MIN_SESSION_BACKOFF.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(MAX_SESSION_BACKOFF)
 }
 
 /// Peer cores that failed to serve a sync and have not sent a page since. The store thread of such a core may be busy

@@ -14,11 +14,11 @@ use sloop_wire::types::{Instant, Key};
 use super::Repair;
 use crate::background_work::BackgroundWork;
 use crate::io::Survey;
-use crate::limits::LEFTOVERS_PERIOD;
+use crate::limits::CLEANUP_INTERVAL;
 use crate::merkle::{PartitionSummary, key_digest};
 use crate::state::ShardState;
-use crate::state::continuations::{JobId, Surveying};
-use crate::state::key_queues::State;
+use crate::state::continuations::{SessionId, Surveying};
+use crate::state::key_queues::KeyVersions;
 use crate::throttle::KEY_COST;
 
 /// The cleanup of partitions that this node does not own.
@@ -37,7 +37,7 @@ pub(super) struct Cleanup {
 
 impl Repair {
     pub(super) fn plan_cleanup(&mut self, state: &mut ShardState) {
-        let foreign = state.partitions_of_core().filter(|partition| is_foreign(state, *partition));
+        let foreign = state.partitions().filter(|partition| is_foreign(state, *partition));
         let foreign: Arc<[Partition]> = foreign.collect();
         let cleanup = &mut self.cleanup;
         if state.view.epoch == 0 || *cleanup.foreign != *foreign {
@@ -48,14 +48,14 @@ impl Repair {
         cleanup.foreign = foreign;
     }
 
-    /// Surveys every [`LEFTOVERS_PERIOD`] which of these partitions hold keys.
+    /// Surveys every [`CLEANUP_INTERVAL`] which of these partitions hold keys.
     pub(super) fn survey_foreign_partitions(&mut self, state: &mut ShardState) {
         let is_settled = 0 < state.view.epoch && may_clean_up(state);
         let cleanup = &mut self.cleanup;
         let is_due = !cleanup.is_surveying && cleanup.due <= state.now.instant && !cleanup.foreign.is_empty();
         if is_settled && is_due {
             cleanup.is_surveying = true;
-            cleanup.due = state.now.instant + LEFTOVERS_PERIOD;
+            cleanup.due = state.now.instant + CLEANUP_INTERVAL;
             state.survey(Surveying::Cleanup, Survey::Sums(Arc::clone(&cleanup.foreign)));
         }
     }
@@ -78,11 +78,11 @@ impl Repair {
     pub(crate) fn drop_proven(
         &mut self,
         state: &mut ShardState,
-        id: JobId,
+        id: SessionId,
         key: &Key,
         digest: u64,
-        newest: State,
-    ) -> State {
+        newest: KeyVersions,
+    ) -> KeyVersions {
         let newest = self.drop_if_same(state, id, key, digest, newest);
         self.drop_next_keys(state, id);
         newest
@@ -92,20 +92,20 @@ impl Repair {
     pub(super) fn drop_if_same(
         &mut self,
         state: &mut ShardState,
-        id: JobId,
+        id: SessionId,
         key: &Key,
         proven: u64,
-        newest: State,
-    ) -> State {
+        newest: KeyVersions,
+    ) -> KeyVersions {
         let is_foreign = is_foreign(state, state.ring.partition(key)) && may_clean_up(state);
-        let may_drop = is_foreign && !state.stopped && !state.hints.has_hint(key);
+        let may_drop = is_foreign && !state.wal_failed && !state.hints.has_hint(key);
         let Some(job) = self.sessions.get_mut(&id) else { return newest };
         job.exchange.merging -= 1;
         match newest {
             Some(set) if may_drop && key_digest(key, &set) == proven => {
-                state.budget.charge(state.now.instant, BackgroundWork::Cleanup, KEY_COST);
-                job.append = state.append_drop(key.clone(), &set);
-                state.stats.leftovers_dropped += 1;
+                state.throttle.charge(state.now.instant, BackgroundWork::Cleanup, KEY_COST);
+                job.append = state.append_removal(key.clone(), &set);
+                state.stats.unowned_keys_removed += 1;
                 None
             }
             newest => newest,

@@ -7,7 +7,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId};
 
 use super::backoff::backoff;
-use crate::limits::{COMPARE_AGAIN, LEAF_MISMATCH_TIMEOUT, VAIN_SYNCS_MAX};
+use crate::limits::{LEAF_MISMATCH_TIMEOUT, MAX_EMPTY_SESSIONS, RECOMPARE_DELAY};
 use crate::merkle::{LeafIndex, LeafSet};
 
 /// A partition, and another owner of it.
@@ -138,7 +138,7 @@ impl Divergence {
         let (syncs, xor) = self.vain_syncs;
         let syncs = if xor == self.xor { syncs + 1 } else { 1 };
         self.vain_syncs = (syncs, self.xor);
-        syncs.is_multiple_of(VAIN_SYNCS_MAX)
+        syncs.is_multiple_of(MAX_EMPTY_SESSIONS)
     }
 
     /// A comparison that started at `begun` found that the roots differ by `xor`.
@@ -162,7 +162,7 @@ impl Divergence {
         // A difference that the last comparison did not find is younger than that comparison.
         let in_sync_at = self.leaves_compared_at.replace(begun).or(self.in_sync_at);
         let before = std::mem::take(&mut self.leaves);
-        let mut is_confirmed = begun.since(self.xor_since) >= COMPARE_AGAIN;
+        let mut is_confirmed = begun.since(self.xor_since) >= RECOMPARE_DELAY;
         for (leaf, xor) in leaves {
             let difference = match before.get(&leaf) {
                 Some(same) if same.xor == xor => {

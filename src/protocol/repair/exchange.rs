@@ -10,13 +10,13 @@ use super::serve::page_cost;
 use super::{Purpose, Repair};
 use crate::background_work::BackgroundWork;
 use crate::causality::VersionSet;
-use crate::io::{Held, Name, Unreadable};
-use crate::limits::{PEER_PAUSE_MAX, SYNC_SETS_AT_ONCE};
+use crate::io::{Held, KeyDigest, Unreadable};
+use crate::limits::{MAX_PEER_PAUSE, MAX_SESSION_KEYS_IN_FLIGHT};
 use crate::merkle::key_digest;
 use crate::peer::{Page, PeerRequest, PeerResponse, PeerResult, Pull};
 use crate::state::ShardState;
-use crate::state::continuations::{About, JobId, Load, Task};
-use crate::state::key_queues::State;
+use crate::state::continuations::{KeyTask, LoadPurpose, RpcPurpose, SessionId};
+use crate::state::key_queues::KeyVersions;
 use crate::throttle::copy_cost;
 
 /// How far the exchange of a window has come.
@@ -46,7 +46,7 @@ impl Exchange {
     }
 
     pub(super) fn has_room(&self) -> bool {
-        self.merging + self.sending < SYNC_SETS_AT_ONCE
+        self.merging + self.sending < MAX_SESSION_KEYS_IN_FLIGHT
     }
 
     /// Whether nothing is being merged, sent or dropped.
@@ -57,13 +57,13 @@ impl Exchange {
 
 impl Repair {
     /// Asks the peer for the next page, unless a budget delays the page.
-    pub(super) fn pull(&mut self, state: &mut ShardState, id: JobId) {
+    pub(super) fn pull(&mut self, state: &mut ShardState, id: SessionId) {
         let Some(job) = self.sessions.get_mut(&id) else { return };
         let (peer, purpose, partition, leaves) = (job.peer(), job.purpose, job.partition, job.leaves);
         let (now, work) = (state.now.instant, job.work(state));
         let (window, exchange) = (&job.window, &mut job.exchange);
-        let resume_at = state.peering((partition, peer)).and_then(|peer| self.resume_at.get(&(peer, work)));
-        exchange.is_paused = resume_at.is_some_and(|at| now < *at) || !state.budget.allows_more_data(now, work);
+        let resume_at = state.peer_core((partition, peer)).and_then(|peer| self.resume_at.get(&(peer, work)));
+        exchange.is_paused = resume_at.is_some_and(|at| now < *at) || !state.throttle.allows_more_data(now, work);
         if exchange.is_paused {
             return;
         }
@@ -71,23 +71,23 @@ impl Repair {
         let known: Arc<[u64]> = names_after(&window.names, after.as_ref()).iter().map(|name| name.digest).collect();
         exchange.listed = known.len();
         let pull = Pull { partition, leaves, after, through, known, work };
-        state.request(peer, partition, PeerRequest::Pull(Box::new(pull)), About::Synced(id, purpose.traffic()));
+        state.send(peer, partition, PeerRequest::Pull(Box::new(pull)), RpcPurpose::Session(id, purpose.traffic()));
     }
 
     /// Continues the exchanges that had to wait for a budget, if they may go on now.
     pub(super) fn resume_exchanges(&mut self, state: &mut ShardState) {
         let paused = self.sessions.iter().filter(|(_, job)| job.is_exchanging() && job.exchange.is_paused);
-        let paused: Vec<JobId> = paused.map(|(id, _)| *id).collect();
+        let paused: Vec<SessionId> = paused.map(|(id, _)| *id).collect();
         paused.into_iter().for_each(|id| self.exchange_more(state, id));
     }
 
-    pub(super) fn on_page(&mut self, state: &mut ShardState, id: JobId, page: Page) {
+    pub(super) fn on_page(&mut self, state: &mut ShardState, id: SessionId, page: Page) {
         let peer_core = self.peer_core_of(state, id);
         let ring = state.ring;
         let Some(job) = self.sessions.get_mut(&id) else { return };
         let (purpose, partition, work) = (job.purpose, job.partition, job.work(state));
         let (window, exchange) = (&job.window, &mut job.exchange);
-        let Page { sets, met, next, pause_ms } = page;
+        let Page { entries: sets, matched: met, next, pause_ms } = page;
         let advances = next.as_ref().is_none_or(|next| exchange.after.as_ref().is_none_or(|after| after < next));
         let is_in_partition = |(key, _): &(Key, _)| ring.partition(key) == partition;
         if met.len() != exchange.listed || !advances || !sets.iter().all(is_in_partition) {
@@ -108,7 +108,7 @@ impl Repair {
         exchange.after = next;
         if let Some(peer) = peer_core {
             self.busy_peers.on_page(peer);
-            let resume_at = state.now.instant + Duration::from_millis(pause_ms.into()).min(PEER_PAUSE_MAX);
+            let resume_at = state.now.instant + Duration::from_millis(pause_ms.into()).min(MAX_PEER_PAUSE);
             self.resume_at.insert((peer, work), resume_at);
         }
         self.exchange_more(state, id);
@@ -116,7 +116,7 @@ impl Repair {
 
     /// Merges and sends as many sets as there is room for. Once all are done, asks for the next page or ends the
     /// window.
-    fn exchange_more(&mut self, state: &mut ShardState, id: JobId) {
+    fn exchange_more(&mut self, state: &mut ShardState, id: SessionId) {
         loop {
             let Some(job) = self.sessions.get_mut(&id) else { return };
             let (work, exchange) = (job.work(state), &mut job.exchange);
@@ -127,17 +127,17 @@ impl Repair {
                 exchange.merging += 1;
                 match state.newest(&key, Held::Unknown) {
                     Held::Known(newest) => _ = self.merge_set(state, id, &key, &set, newest),
-                    Held::Unknown => state.queue(&key, Task::Pulled(id, set)),
+                    Held::Unknown => state.enqueue(&key, KeyTask::Pulled(id, set)),
                 }
                 continue;
             }
-            exchange.is_paused = !exchange.to_send.is_empty() && !state.budget.allows(state.now.instant, work);
+            exchange.is_paused = !exchange.to_send.is_empty() && !state.throttle.allows(state.now.instant, work);
             if exchange.is_paused {
                 return;
             }
             if let Some(key) = exchange.to_send.pop_front() {
                 exchange.sending += 1;
-                state.load(Load::Lacking(id, key.clone()), key);
+                state.load(LoadPurpose::Push(id, key.clone()), key);
             } else {
                 return match (exchange.is_idle(), exchange.is_last) {
                     (false, _) => {}
@@ -152,11 +152,11 @@ impl Repair {
     pub(crate) fn merge_pulled(
         &mut self,
         state: &mut ShardState,
-        id: JobId,
+        id: SessionId,
         key: &Key,
         set: &Arc<VersionSet>,
-        newest: State,
-    ) -> State {
+        newest: KeyVersions,
+    ) -> KeyVersions {
         let newest = self.merge_set(state, id, key, set, newest);
         self.exchange_more(state, id);
         newest
@@ -165,12 +165,12 @@ impl Repair {
     fn merge_set(
         &mut self,
         state: &mut ShardState,
-        id: JobId,
+        id: SessionId,
         key: &Key,
         set: &Arc<VersionSet>,
-        newest: State,
-    ) -> State {
-        let (newest, append) = state.merge_in(key, set, newest);
+        newest: KeyVersions,
+    ) -> KeyVersions {
+        let (newest, append) = state.merge(key, set, newest);
         if let Some(job) = self.sessions.get_mut(&id) {
             job.append = job.append.max(append);
             let has_more = newest.as_ref().is_some_and(|newest| !newest.is_in_sync(set));
@@ -185,9 +185,9 @@ impl Repair {
     pub(crate) fn on_lacking_read(
         &mut self,
         state: &mut ShardState,
-        id: JobId,
+        id: SessionId,
         key: Key,
-        found: Result<State, Unreadable>,
+        found: Result<KeyVersions, Unreadable>,
     ) {
         let Some(job) = self.sessions.get_mut(&id) else { return };
         let (peer, partition) = (job.peer(), job.partition);
@@ -198,15 +198,15 @@ impl Repair {
             Some(set) => {
                 job.has_copied = true;
                 let work = job.work(state);
-                state.budget.charge(state.now.instant, work, copy_cost(key.as_bytes().len(), set.bytes()));
+                state.throttle.charge(state.now.instant, work, copy_cost(key.as_bytes().len(), set.bytes()));
                 let request = PeerRequest::merge(&key, &set, None);
-                state.request(peer, partition, request, About::Lacking(id));
+                state.send(peer, partition, request, RpcPurpose::Push(id));
             }
             None => self.on_sent(state, id, Some(key)),
         }
     }
 
-    pub(crate) fn on_lacking_response(&mut self, state: &mut ShardState, id: JobId, response: PeerResult) {
+    pub(crate) fn on_lacking_response(&mut self, state: &mut ShardState, id: SessionId, response: PeerResult) {
         if response == Ok(PeerResponse::Stored) {
             state.stats.repairs_pushed += 1;
             self.on_sent(state, id, None);
@@ -216,7 +216,7 @@ impl Repair {
     }
 
     /// The peer has stored a set; or nothing was sent, since the state of the `unproven` key has changed.
-    fn on_sent(&mut self, state: &mut ShardState, id: JobId, unproven: Option<Key>) {
+    fn on_sent(&mut self, state: &mut ShardState, id: SessionId, unproven: Option<Key>) {
         if let Some(job) = self.sessions.get_mut(&id) {
             job.exchange.sending -= 1;
             job.unproven.extend(unproven);
@@ -228,17 +228,17 @@ impl Repair {
 /// Counts and charges the sets of a page.
 fn count_pulled(state: &mut ShardState, purpose: Purpose, work: BackgroundWork, sets: &[(Key, Arc<VersionSet>)]) {
     if purpose == Purpose::Transfer {
-        state.stats.transfers_sets += sets.len() as u64;
+        state.stats.transferred_keys += sets.len() as u64;
         let bytes = sets.iter().map(|(key, set)| key.as_bytes().len() + set.bytes()).sum::<usize>();
-        state.stats.transfers_bytes += bytes as u64;
+        state.stats.transferred_bytes += bytes as u64;
     } else {
         state.stats.repairs_pulled += sets.len() as u64;
     }
-    state.budget.charge(state.now.instant, work, page_cost(sets));
+    state.throttle.charge(state.now.instant, work, page_cost(sets));
 }
 
 /// The names that follow a key, in an ascending list.
-fn names_after<'a>(names: &'a [Name], after: Option<&Key>) -> &'a [Name] {
+fn names_after<'a>(names: &'a [KeyDigest], after: Option<&Key>) -> &'a [KeyDigest] {
     let first = after.map_or(0, |after| names.partition_point(|name| name.key <= *after));
     &names[first..]
 }

@@ -48,7 +48,7 @@ use super::peer::Traffic;
 use super::state::ShardState;
 pub use super::state::config::RepairOrder;
 use super::state::config::ShardConfig;
-use super::state::continuations::{ComparisonId, JobId, Surveying};
+use super::state::continuations::{ComparisonId, SessionId, Surveying};
 use super::stats::Stats;
 
 /// What a sync is for.
@@ -89,7 +89,7 @@ pub(crate) struct Repair {
     seed: u64,
     anti_entropy_interval: Duration,
     repair_order: RepairOrder,
-    pub(crate) sessions: BTreeMap<JobId, Session>,
+    pub(crate) sessions: BTreeMap<SessionId, Session>,
     begun: u64,
     busy_peers: BusyPeers,
     /// When this core may ask each peer core for the next page, by kind of work. Most syncs need only one page, so the
@@ -113,7 +113,7 @@ impl Repair {
     pub(crate) fn add_stats(&self, stats: Stats) -> Stats {
         let stats = self.comparisons.count(stats);
         let (transfers, transfers_left) = self.transfers.as_ref().map_or((0, 0), Transfers::count);
-        Stats { leftover_partitions: self.cleanup.found, transfers, transfers_left, ..stats }
+        Stats { unowned_partitions: self.cleanup.found, transfers, transfers_left, ..stats }
     }
 
     /// The store has read the Merkle trees.
@@ -140,7 +140,7 @@ impl Repair {
 
     /// Starts everything that is due.
     pub(crate) fn on_tick(&mut self, state: &mut ShardState) {
-        if state.stopped {
+        if state.wal_failed {
             self.sessions.clear();
             return;
         }

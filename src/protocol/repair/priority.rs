@@ -83,7 +83,7 @@ impl Comparisons {
         order: RepairOrder,
         can_sync: impl Fn(Pair) -> bool,
     ) -> Option<Choice> {
-        let allows = |work| state.budget.allows(state.now.instant, work);
+        let allows = |work| state.throttle.allows(state.now.instant, work);
         let is_any_allowed = allows(Purpose::Repair.work(state));
         if !is_any_allowed && (order == RepairOrder::Fifo || !allows(BackgroundWork::Restore)) {
             return None;
@@ -95,7 +95,7 @@ impl Comparisons {
                 && difference.not_before <= now
                 && (is_any_allowed || self.has_few_copies(state, *pair, difference))
                 && can_sync(*pair)
-                && let Some(peer) = state.peering(*pair)
+                && let Some(peer) = state.peer_core(*pair)
             {
                 due.entry(peer).or_default().push(*pair);
             }

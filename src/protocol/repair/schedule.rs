@@ -9,7 +9,7 @@ use super::priority::Choice;
 use super::session::Session;
 use super::{Purpose, Repair};
 use crate::io::Effect;
-use crate::limits::{CLEANUPS_MAX, SYNC_PAUSE, SYNCS_MAX};
+use crate::limits::{MAX_CONCURRENT_CLEANUPS, MAX_CONCURRENT_SESSIONS, MIN_SESSION_BACKOFF};
 use crate::state::ShardState;
 
 /// Which peer cores have room for one more sync.
@@ -24,7 +24,7 @@ impl<'a> Room<'a> {
     fn of(state: &'a ShardState, repair: &'a Repair) -> Room<'a> {
         let peers = |job: &Session| {
             let (purpose, partition) = (job.purpose, job.partition);
-            let peers = job.peers.iter().filter_map(move |node| state.peering((partition, *node)));
+            let peers = job.peers.iter().filter_map(move |node| state.peer_core((partition, *node)));
             peers.map(move |peer| (purpose, peer)).collect::<Vec<_>>()
         };
         Room { state, repair, in_progress: repair.sessions.values().flat_map(peers).collect() }
@@ -34,10 +34,10 @@ impl<'a> Room<'a> {
     /// of a repair depends on its partition, so `Comparisons::choose` checks that budget.
     fn has_slot(&self, purpose: Purpose) -> bool {
         let max = match purpose {
-            Purpose::Cleanup => CLEANUPS_MAX,
-            Purpose::Transfer | Purpose::Repair => SYNCS_MAX,
+            Purpose::Cleanup => MAX_CONCURRENT_CLEANUPS,
+            Purpose::Transfer | Purpose::Repair => MAX_CONCURRENT_SESSIONS,
         };
-        let is_allowed = || self.state.budget.allows(self.state.now.instant, purpose.work(self.state));
+        let is_allowed = || self.state.throttle.allows(self.state.now.instant, purpose.work(self.state));
         self.repair.sessions.values().filter(|job| job.purpose == purpose).count() < max
             && (purpose == Purpose::Repair || is_allowed())
     }
@@ -50,7 +50,7 @@ impl<'a> Room<'a> {
         if !state.is_reachable(pair.1) || repair.sessions.values().any(|job| job.partition == pair.0) {
             return false;
         }
-        let Some(peer) = state.peering(pair) else { return false };
+        let Some(peer) = state.peer_core(pair) else { return false };
         let mut others = in_progress.iter().filter(|(_, other)| *other == peer);
         match repair.busy_peers.not_before(peer) {
             Some(not_before) => not_before <= state.now.instant && others.next().is_none(),
@@ -71,7 +71,7 @@ impl<'a> Room<'a> {
 impl Repair {
     /// Starts syncs that are due, as far as there is room.
     pub(super) fn start_jobs(&mut self, state: &mut ShardState) {
-        while !state.stopped && state.has_room() {
+        while !state.wal_failed && state.has_capacity() {
             let Some((job, choice)) = self.next_job(state) else { return };
             let mut leaves = None;
             if let Some(choice) = choice {
@@ -128,7 +128,7 @@ impl Repair {
 
     /// A sync has ended: records the result, and starts the syncs that are due.
     pub(super) fn on_job_ended(&mut self, state: &mut ShardState, job: &Session, is_done: bool) {
-        let (partition, again) = (job.partition, state.now.instant + SYNC_PAUSE);
+        let (partition, again) = (job.partition, state.now.instant + MIN_SESSION_BACKOFF);
         match (job.purpose, &job.peers[..]) {
             (Purpose::Transfer, [from]) => {
                 if let Some(transfers) = &mut self.transfers {
@@ -150,7 +150,7 @@ impl Repair {
                 // The next survey finds what is still there.
                 self.cleanup.unsynced.retain(|other| *other != partition);
                 if is_done && !job.kept_any {
-                    state.hints.lost.remove(&partition);
+                    state.hints.incomplete_partitions.remove(&partition);
                 }
             }
         }

@@ -7,13 +7,13 @@ use sloop_wire::types::Key;
 
 use super::Repair;
 use crate::causality::VersionSet;
-use crate::io::{Scan, ScanPage, ScanResult, ScanWant, Survey};
-use crate::limits::{PULL_BYTES, SYNC_NAMES_SERVED};
+use crate::io::{Scan, ScanMode, ScanPage, ScanResult, Survey};
+use crate::limits::{DIGESTS_SERVED_PER_PAGE, PAGE_BYTES};
 use crate::merkle::{combine_digests, key_digest};
-use crate::peer::{Compare, Page, PeerResponse, Pull, Refused, TreeLevel};
+use crate::peer::{Compare, Page, PeerResponse, Pull, Rejection, TreeLevel};
 use crate::state::ShardState;
-use crate::state::continuations::{ReplyTo, Requester, Scanning, Surveying};
-use crate::state::pending_responses::Served;
+use crate::state::continuations::{ReplyTo, Requester, ScanPurpose, Surveying};
+use crate::state::pending_responses::PendingResponse;
 use crate::throttle::{copy_cost, scan_cost};
 
 impl Repair {
@@ -26,9 +26,9 @@ impl Repair {
             TreeLevel::Leaves => matches!(*compare.partitions, [partition] if state.missing.contains(partition)),
         };
         if lacks_data {
-            return state.respond(reply_to.requester, PeerResponse::Refused(Refused::LostData));
+            return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoData));
         }
-        if state.admit_look(reply_to, Served::Comparison) {
+        if state.admit_scan(reply_to, PendingResponse::Comparison) {
             let of = match compare.level {
                 TreeLevel::Root => Survey::Sums(Arc::clone(&compare.partitions)),
                 TreeLevel::Leaves => Survey::Leaves(Arc::clone(&compare.partitions)),
@@ -39,18 +39,18 @@ impl Repair {
 
     pub(crate) fn on_pull_request(&mut self, state: &mut ShardState, reply_to: ReplyTo, pull: Box<Pull>) {
         if state.missing.contains(pull.partition) {
-            return state.respond(reply_to.requester, PeerResponse::Refused(Refused::LostData));
+            return state.respond(reply_to.requester, PeerResponse::Rejected(Rejection::NoData));
         }
-        if !state.admit_look(reply_to, Served::Comparison) {
+        if !state.admit_scan(reply_to, PendingResponse::Comparison) {
             return;
         }
-        let want = match pull.takes() {
-            true => ScanWant::Sets { known: pull.known.clone(), bytes_max: PULL_BYTES },
-            false => ScanWant::Names { max: SYNC_NAMES_SERVED },
+        let want = match pull.wants_data() {
+            true => ScanMode::Versions { known: pull.known.clone(), max_bytes: PAGE_BYTES },
+            false => ScanMode::Digests { max: DIGESTS_SERVED_PER_PAGE },
         };
         let Pull { partition, leaves, .. } = *pull;
-        let of = Scan { partition, prefix: Bytes::new(), leaves, after: pull.after.clone(), want };
-        state.scan(Scanning::Pull(reply_to.requester, pull), of);
+        let of = Scan { partition, prefix: Bytes::new(), leaves, after: pull.after.clone(), mode: want };
+        state.scan(ScanPurpose::Pull(reply_to.requester, pull), of);
     }
 
     /// The store has read the keys that a peer pulls.
@@ -65,13 +65,14 @@ impl Repair {
             Ok(found) => {
                 let skipped = found.skipped;
                 let page = page(state, pull, found);
-                let (now, cost) = (state.now.instant, scan_cost(page.met.len(), skipped) + page_cost(&page.sets));
-                state.budget.charge(now, pull.work, cost);
-                let pause_ms = u16::try_from(state.budget.peer_pause(now, pull.work).as_millis()).unwrap_or(u16::MAX);
+                let (now, cost) =
+                    (state.now.instant, scan_cost(page.matched.len(), skipped) + page_cost(&page.entries));
+                state.throttle.charge(now, pull.work, cost);
+                let pause_ms = u16::try_from(state.throttle.peer_pause(now, pull.work).as_millis()).unwrap_or(u16::MAX);
                 PeerResponse::Page(Box::new(Page { pause_ms, ..page }))
             }
-            Err(unreadable) if unreadable.is_damage => PeerResponse::Refused(Refused::LostData),
-            Err(_) => PeerResponse::Refused(Refused::Unreadable),
+            Err(unreadable) if unreadable.is_corrupt => PeerResponse::Rejected(Rejection::NoData),
+            Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
         };
         state.respond_to_waiting(requester, response);
     }
@@ -86,13 +87,13 @@ pub(super) fn respond_compared(state: &mut ShardState, requester: Requester, com
         }
     }
     let is_same = combine_digests(&mine) == compare.digest;
-    state.respond_to_waiting(requester, if is_same { PeerResponse::Same } else { PeerResponse::Digests(mine) });
+    state.respond_to_waiting(requester, if is_same { PeerResponse::DigestMatch } else { PeerResponse::Digests(mine) });
 }
 
 fn page(state: &ShardState, pull: &Pull, found: ScanPage) -> Page {
-    let ScanPage { names, mut sets, met, next, .. } = found;
+    let ScanPage { digests: names, entries: mut sets, matched: met, next, .. } = found;
     let is_within = |key: &Key| pull.through.as_ref().is_none_or(|through| key <= through);
-    let met = if pull.takes() {
+    let met = if pull.wants_data() {
         met
     } else {
         let mut held: Vec<u64> = names.iter().map(|name| name.digest).collect();
@@ -101,7 +102,7 @@ fn page(state: &ShardState, pull: &Pull, found: ScanPage) -> Page {
     };
     sets.retain(|(key, set)| is_within(key) && !state.is_retired(key, key_digest(key, set)));
     let next = next.filter(|next| pull.through.as_ref().is_none_or(|through| next < through));
-    Page { sets, met, next, pause_ms: 0 }
+    Page { entries: sets, matched: met, next, pause_ms: 0 }
 }
 
 /// What it costs to copy these sets.

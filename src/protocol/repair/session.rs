@@ -15,13 +15,13 @@ use super::anti_entropy::{compare_request, differing_leaves, peer_digests};
 use super::exchange::Exchange;
 use super::{Purpose, Repair};
 use crate::background_work::BackgroundWork;
-use crate::ids::AppendId;
-use crate::io::{Held, Name, Scan, ScanPage, ScanResult, ScanWant, Survey};
-use crate::limits::SYNC_NAMES;
+use crate::ids::Lsn;
+use crate::io::{Held, KeyDigest, Scan, ScanMode, ScanPage, ScanResult, Survey};
+use crate::limits::DIGESTS_PER_PAGE;
 use crate::merkle::{LeafIndex, LeafSet};
-use crate::peer::{NoResponse, PeerResponse, PeerResult, Refused, TreeLevel};
+use crate::peer::{PeerResponse, PeerResult, Rejection, RpcError, TreeLevel};
 use crate::state::ShardState;
-use crate::state::continuations::{About, JobId, Scanning, Surveying, Task};
+use crate::state::continuations::{KeyTask, RpcPurpose, ScanPurpose, SessionId, Surveying};
 use crate::throttle::scan_cost;
 
 /// One sync of a partition.
@@ -39,7 +39,7 @@ pub(crate) struct Session {
     pub(super) window: Window,
     pub(super) exchange: Exchange,
     /// The last append of the sync. The sync is done when this append is durable.
-    pub(super) append: AppendId,
+    pub(super) append: Lsn,
     /// Keys that may be missing on an owner: they changed during the exchange, or are being garbage-collected.
     pub(super) unproven: BTreeSet<Key>,
     /// Whether the cleanup leaves a key on this node.
@@ -56,7 +56,7 @@ pub(super) struct Window {
     /// The last key of the window; `None` if the window ends with the partition.
     pub(super) through: Option<Key>,
     /// The keys that this node holds in the window, with their digests.
-    pub(super) names: Vec<Name>,
+    pub(super) names: Vec<KeyDigest>,
 }
 
 #[derive(Debug)]
@@ -84,7 +84,7 @@ impl Session {
             leaves: LeafSet::ALL,
             window: Window::default(),
             exchange: Exchange::default(),
-            append: AppendId::default(),
+            append: Lsn::default(),
             unproven: BTreeSet::new(),
             kept_any: false,
             has_copied: false,
@@ -113,7 +113,7 @@ impl Repair {
     /// Starts a sync of a partition. Without known `leaves`, it first finds out which of them differ.
     pub(super) fn start_job(&mut self, state: &mut ShardState, mut job: Session, leaves: Option<LeafSet>) {
         self.begun += 1;
-        let (id, partition) = (JobId(self.begun), job.partition);
+        let (id, partition) = (SessionId(self.begun), job.partition);
         let begins_with_keys = job.purpose == Purpose::Cleanup || leaves.is_some();
         job.leaves = leaves.unwrap_or(LeafSet::ALL);
         self.sessions.insert(id, job);
@@ -124,7 +124,7 @@ impl Repair {
     }
 
     /// The store has read the leaves of this node's Merkle tree.
-    pub(super) fn on_job_surveyed(&mut self, state: &mut ShardState, id: JobId, leaves: Vec<u64>) {
+    pub(super) fn on_job_surveyed(&mut self, state: &mut ShardState, id: SessionId, leaves: Vec<u64>) {
         let Some(job) = self.sessions.get_mut(&id) else { return };
         if leaves.iter().all(|leaf| *leaf == 0) {
             // This node holds nothing of the partition, so it lacks all keys of the peer.
@@ -132,14 +132,14 @@ impl Repair {
         }
         let request = compare_request(&[job.partition].into(), TreeLevel::Leaves, &leaves);
         job.stage = Stage::Leaves(leaves);
-        state.request(job.peer(), job.partition, request, About::Synced(id, job.purpose.traffic()));
+        state.send(job.peer(), job.partition, request, RpcPurpose::Session(id, job.purpose.traffic()));
     }
 
     /// The peer has compared the leaves, or has sent a page of keys.
-    pub(crate) fn on_synced(&mut self, state: &mut ShardState, id: JobId, response: PeerResult) {
+    pub(crate) fn on_synced(&mut self, state: &mut ShardState, id: SessionId, response: PeerResult) {
         let Some(job) = self.sessions.get_mut(&id) else { return };
         match (response, &job.stage) {
-            (Ok(response @ (PeerResponse::Same | PeerResponse::Digests(_))), Stage::Leaves(mine)) => {
+            (Ok(response @ (PeerResponse::DigestMatch | PeerResponse::Digests(_))), Stage::Leaves(mine)) => {
                 let Some(theirs) = peer_digests(Ok(response), mine) else { return self.fail_job(state, id) };
                 job.leaves = differing_leaves(mine, &theirs).map(|(leaf, _)| leaf).collect();
                 match job.leaves.is_empty() {
@@ -153,8 +153,8 @@ impl Repair {
     }
 
     /// Reads the keys of the next window.
-    fn next_window(&mut self, state: &mut ShardState, id: JobId, after: Option<Key>) {
-        if state.stopped {
+    fn next_window(&mut self, state: &mut ShardState, id: SessionId, after: Option<Key>) {
+        if state.wal_failed {
             return self.fail_job(state, id);
         }
         let Some(job) = self.sessions.get_mut(&id) else { return };
@@ -164,27 +164,27 @@ impl Repair {
         }
         job.window = Window { after: after.clone(), ..Window::default() };
         let Session { partition, leaves, .. } = *job;
-        let want = ScanWant::Names { max: SYNC_NAMES };
-        let of = Scan { partition, prefix: Bytes::new(), leaves, after, want };
-        state.scan(Scanning::Job(id), of);
+        let want = ScanMode::Digests { max: DIGESTS_PER_PAGE };
+        let of = Scan { partition, prefix: Bytes::new(), leaves, after, mode: want };
+        state.scan(ScanPurpose::Session(id), of);
     }
 
-    pub(crate) fn on_job_scanned(&mut self, state: &mut ShardState, id: JobId, found: ScanResult) {
+    pub(crate) fn on_job_scanned(&mut self, state: &mut ShardState, id: SessionId, found: ScanResult) {
         let Some(job) = self.sessions.get_mut(&id) else { return };
         let (purpose, partition, work, ring) = (job.purpose, job.partition, job.work(state), state.ring);
-        let ScanPage { names, next, skipped, .. } = match found {
+        let ScanPage { digests: names, next, skipped, .. } = match found {
             Ok(page) => page,
             Err(unreadable) => {
-                if unreadable.is_damage {
+                if unreadable.is_corrupt {
                     self.comparisons.on_damaged((partition, job.peer()));
                 }
                 return self.fail_job(state, id);
             }
         };
-        state.budget.charge(state.now.instant, work, scan_cost(names.len(), skipped));
-        let has_hint = |name: &Name| purpose == Purpose::Cleanup && state.hints.has_hint(&name.key);
+        state.throttle.charge(state.now.instant, work, scan_cost(names.len(), skipped));
+        let has_hint = |name: &KeyDigest| purpose == Purpose::Cleanup && state.hints.has_hint(&name.key);
         let all = names.len();
-        let names: Vec<Name> =
+        let names: Vec<KeyDigest> =
             names.into_iter().filter(|name| !has_hint(name) && !state.is_retired(&name.key, name.digest)).collect();
         job.kept_any |= names.len() < all;
         job.window.through = next.clone();
@@ -204,7 +204,7 @@ impl Repair {
     }
 
     /// Exchanges the window with the peer at this index.
-    fn begin_exchange(&mut self, state: &mut ShardState, id: JobId, at: usize) {
+    fn begin_exchange(&mut self, state: &mut ShardState, id: SessionId, at: usize) {
         let Some(job) = self.sessions.get_mut(&id) else { return };
         job.stage = Stage::Exchange(at);
         job.exchange = Exchange::after(job.window.after.clone());
@@ -213,7 +213,7 @@ impl Repair {
 
     /// The window is exchanged with one peer. Goes on with the next peer, then with the drops, then with the next
     /// window.
-    pub(super) fn on_exchanged(&mut self, state: &mut ShardState, id: JobId) {
+    pub(super) fn on_exchanged(&mut self, state: &mut ShardState, id: SessionId) {
         let Some(job) = self.sessions.get_mut(&id) else { return };
         match job.stage {
             Stage::Exchange(at) if at + 1 < job.peers.len() => self.begin_exchange(state, id, at + 1),
@@ -230,7 +230,7 @@ impl Repair {
         }
     }
 
-    fn on_window_done(&mut self, state: &mut ShardState, id: JobId) {
+    fn on_window_done(&mut self, state: &mut ShardState, id: SessionId) {
         let Some(job) = self.sessions.get_mut(&id) else { return };
         match job.window.through.take() {
             Some(through) => self.next_window(state, id, Some(through)),
@@ -239,7 +239,7 @@ impl Repair {
     }
 
     /// Drops keys that all owners have, some at a time. A key that has changed since stays.
-    pub(super) fn drop_next_keys(&mut self, state: &mut ShardState, id: JobId) {
+    pub(super) fn drop_next_keys(&mut self, state: &mut ShardState, id: SessionId) {
         loop {
             let Some(job) = self.sessions.get_mut(&id) else { return };
             let Stage::Drop(proven) = &mut job.stage else { return };
@@ -255,13 +255,13 @@ impl Repair {
             job.exchange.merging += 1;
             match state.newest(&key, Held::Unknown) {
                 Held::Known(newest) => _ = self.drop_if_same(state, id, &key, digest, newest),
-                Held::Unknown => state.queue(&key, Task::Drop(id, digest)),
+                Held::Unknown => state.enqueue(&key, KeyTask::Cleanup(id, digest)),
             }
         }
     }
 
     /// Everything is exchanged. The sync is done when all of it is durable.
-    fn end_job(&mut self, state: &mut ShardState, id: JobId) {
+    fn end_job(&mut self, state: &mut ShardState, id: SessionId) {
         if let Some(job) = self.sessions.get_mut(&id) {
             job.stage = Stage::Settle;
             self.settle_jobs(state);
@@ -273,31 +273,31 @@ impl Repair {
         let durable = state.keys.durable();
         let is_settled = |job: &Session| matches!(job.stage, Stage::Settle) && job.append <= durable;
         while let Some(id) = self.sessions.iter().find(|(_, job)| is_settled(job)).map(|(id, _)| *id) {
-            self.remove_job(state, id, !state.stopped);
+            self.remove_job(state, id, !state.wal_failed);
         }
     }
 
     /// Ends a sync without success. The scheduler tries the partition again later.
-    pub(crate) fn fail_job(&mut self, state: &mut ShardState, id: JobId) {
+    pub(crate) fn fail_job(&mut self, state: &mut ShardState, id: SessionId) {
         self.remove_job(state, id, false);
     }
 
     /// The peer did not serve the sync, so the sync fails. A peer core that is too busy gets a pause.
-    pub(super) fn on_unserved(&mut self, state: &mut ShardState, id: JobId, response: &PeerResult) {
+    pub(super) fn on_unserved(&mut self, state: &mut ShardState, id: SessionId, response: &PeerResult) {
         let is_busy = matches!(
             response,
-            Err(NoResponse::Lost | NoResponse::NotTaken)
-                | Ok(PeerResponse::Refused(Refused::Overloaded | Refused::TooLate))
+            Err(RpcError::Lost | RpcError::NotAccepted)
+                | Ok(PeerResponse::Rejected(Rejection::Overloaded | Rejection::Timeout))
         );
         if is_busy && let Some(peer) = self.peer_core_of(state, id) {
             self.busy_peers.on_failure(peer, state.now.instant);
         }
-        if let (Some(job), Ok(PeerResponse::Refused(refused))) = (self.sessions.get(&id), response) {
+        if let (Some(job), Ok(PeerResponse::Rejected(refused))) = (self.sessions.get(&id), response) {
             let source = (job.partition, job.peer());
-            if matches!(refused, Refused::LostData | Refused::Unreadable) {
+            if matches!(refused, Rejection::NoData | Rejection::Unreadable) {
                 self.comparisons.on_damaged(source);
             }
-            if *refused == Refused::LostData {
+            if *refused == Rejection::NoData {
                 state.missing.on_damaged(source.0, source.1);
                 self.transfers.iter_mut().for_each(|transfers| transfers.on_damaged(source));
             }
@@ -306,11 +306,11 @@ impl Repair {
     }
 
     /// The peer core that a sync exchanges data with.
-    pub(super) fn peer_core_of(&self, state: &ShardState, id: JobId) -> Option<PeerCore> {
-        self.sessions.get(&id).and_then(|job| state.peering((job.partition, job.peer())))
+    pub(super) fn peer_core_of(&self, state: &ShardState, id: SessionId) -> Option<PeerCore> {
+        self.sessions.get(&id).and_then(|job| state.peer_core((job.partition, job.peer())))
     }
 
-    fn remove_job(&mut self, state: &mut ShardState, id: JobId, is_done: bool) {
+    fn remove_job(&mut self, state: &mut ShardState, id: SessionId, is_done: bool) {
         if let Some(job) = self.sessions.remove(&id) {
             self.on_job_ended(state, &job, is_done);
         }

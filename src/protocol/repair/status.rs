@@ -63,7 +63,7 @@ impl Repair {
             Some(OutOfSync {
                 partition: pair.0,
                 replica: pair.1,
-                core: state.peering(*pair)?.1,
+                core: state.peer_core(*pair)?.1,
                 age: state.now.instant.since(difference.since()),
                 leaves: difference.leaf_count(),
                 is_outlier: self.comparisons.is_alone(state, pair.0),
@@ -77,16 +77,16 @@ impl Repair {
     fn state(&self, state: &ShardState, pair: Pair, difference: &Divergence) -> RepairState {
         let now = state.now.instant;
         let mut repairs = self.sessions.values().filter(|job| job.purpose == Purpose::Repair);
-        let busy_until = state.peering(pair).and_then(|peer| self.busy_peers.not_before(peer));
+        let busy_until = state.peer_core(pair).and_then(|peer| self.busy_peers.not_before(peer));
         match () {
-            () if state.stopped => RepairState::WritesStopped,
+            () if state.wal_failed => RepairState::WritesStopped,
             () if !state.is_reachable(pair.1) => RepairState::ReplicaDown,
             () if repairs.any(|job| (job.partition, job.peer()) == pair) => RepairState::Running,
             () if difference.is_damaged && now < difference.not_before => RepairState::Corrupt,
             () if difference.certainty == Certainty::Seen => RepairState::Unconfirmed,
             () if busy_until.is_some_and(|until| now < until) => RepairState::ReplicaBusy,
             () if now < difference.not_before => RepairState::Paused,
-            () if !state.budget.allows(now, Purpose::Repair.work(state)) => RepairState::Throttled,
+            () if !state.throttle.allows(now, Purpose::Repair.work(state)) => RepairState::Throttled,
             () => RepairState::Waiting,
         }
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId, Now};
 
-use crate::limits::STALENESS_READ_FOR;
+use crate::limits::FAST_COMPARE_WINDOW;
 
 /// The time since a proof.
 ///
@@ -57,6 +57,6 @@ impl SyncProofs {
 
     /// Whether a client has read below the quorum lately.
     pub(crate) fn are_wanted(&self, now: Instant) -> bool {
-        self.read_at.is_some_and(|read_at| now.since(read_at) < STALENESS_READ_FOR)
+        self.read_at.is_some_and(|read_at| now.since(read_at) < FAST_COMPARE_WINDOW)
     }
 }

@@ -20,7 +20,7 @@ use crate::merkle::PartitionSummary;
 use crate::peer::{PeerResult, TreeLevel};
 use crate::ring::{ChangeStep, LayoutChange};
 use crate::state::ShardState;
-use crate::state::continuations::{About, ComparisonId, Surveying};
+use crate::state::continuations::{ComparisonId, RpcPurpose, Surveying};
 
 /// A partition, and an owner that it is copied from.
 type Source = (Partition, NodeId);
@@ -108,7 +108,7 @@ impl Repair {
         let Some(gains) = self.gains.get_mut(&comparison) else { return };
         gains.roots = sums.iter().map(|sum| sum.root).collect();
         let request = compare_request(&gains.partitions, TreeLevel::Root, &gains.roots);
-        state.request(gains.from.0, gains.partitions[0], request, About::Gains(comparison));
+        state.send(gains.from.0, gains.partitions[0], request, RpcPurpose::TransferCheck(comparison));
     }
 
     /// The source has responded. Where the roots are equal, this node already holds everything that the source holds.
@@ -144,8 +144,7 @@ impl Repair {
             return;
         };
         let stamp = change.pending.id();
-        let wanted: Vec<Source> =
-            state.partitions_of_core().flat_map(|partition| sources(state, change, partition)).collect();
+        let wanted: Vec<Source> = state.partitions().flat_map(|partition| sources(state, change, partition)).collect();
         match &mut self.transfers {
             // A source that was removed since is no longer waited for.
             Some(transfers) if transfers.stamp == stamp => {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use sloop_wire::ring::{InvalidLayout, LayoutId, Partition};
 use sloop_wire::types::NodeId;
 
-use crate::limits::N_DEFAULT;
+use crate::limits::DEFAULT_REPLICATION_FACTOR;
 
 /// One node in a layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +34,11 @@ pub struct ReplicationConfig {
 
 impl Default for ReplicationConfig {
     fn default() -> ReplicationConfig {
-        ReplicationConfig { n: N_DEFAULT, r: N_DEFAULT / 2 + 1, w: N_DEFAULT / 2 + 1 }
+        ReplicationConfig {
+            n: DEFAULT_REPLICATION_FACTOR,
+            r: DEFAULT_REPLICATION_FACTOR / 2 + 1,
+            w: DEFAULT_REPLICATION_FACTOR / 2 + 1,
+        }
     }
 }
 

@@ -21,8 +21,8 @@ use crate::causality::{CausalHistory, Context, ContextKey, DotRange, Replacement
 use crate::dedup::ReplacedOperation;
 use crate::gc_queue::QueuePage;
 use crate::ids::RequestId;
-use crate::io::{Append, Change, Hint};
-use crate::limits::{OPERATION_MEMORY, WAITING_MAX, WAITING_WRITE_BYTES_MAX};
+use crate::io::{Append, Hint, Mutation};
+use crate::limits::{DEDUP_WINDOW, MAX_PENDING_REQUESTS, MAX_PENDING_WRITE_BYTES};
 use crate::scan::Scanner;
 
 /// One shard in a world of its own.
@@ -76,10 +76,10 @@ impl World {
             }
             match effect {
                 Effect::PeerRequest { .. }
-                | Effect::Compare(_)
+                | Effect::SyncLayout(_)
                 | Effect::Restored { .. }
                 | Effect::CheckTree { .. }
-                | Effect::Reached { .. } => {
+                | Effect::StepCompleted { .. } => {
                     unreachable!("a node alone asks nobody")
                 }
                 Effect::Load { load, key } => match &mut self.slow_loads {
@@ -125,10 +125,10 @@ impl World {
         self.syncs += 1;
         let batch = std::mem::take(&mut self.log);
         let Some(last) = batch.last() else { return };
-        let through = last.id;
-        let state = |append: &Append| Some((append.key.clone(), append.state()?.clone()));
+        let through = last.lsn;
+        let state = |append: &Append| Some((append.key.clone(), append.versions()?.clone()));
         self.durable.extend(batch.iter().filter_map(state));
-        self.replaced.extend(batch.iter().flat_map(|append| append.change.replaced()));
+        self.replaced.extend(batch.iter().flat_map(|append| append.mutation.replaced()));
         self.feed(Input::Appended { through });
     }
 
@@ -200,8 +200,8 @@ fn no_hint_is_given_up_before_the_cluster_was_seen() {
     let mut world = World { shard: Shard::new(Instant(0), config), ..World::new() };
     world.written(put("k", "1"));
     world.feed(Input::Tick);
-    world.feed(Input::Linked(hint.target));
-    assert!(world.log.is_empty() && world.shard.stats().hints_waiting == 1, "{:?}", world.log);
+    world.feed(Input::Connected(hint.target));
+    assert!(world.log.is_empty() && world.shard.stats().hints_pending == 1, "{:?}", world.log);
 }
 
 #[test]
@@ -406,7 +406,7 @@ fn a_retry_waits_for_its_first_try_and_not_for_what_came_between() {
     let between = world.request(put("b", "1"));
     let retry = world.request(request);
 
-    let through = world.log[0].id;
+    let through = world.log[0].lsn;
     world.feed(Input::Appended { through });
     assert!(world.outcome(first).is_ok() && world.outcome(retry).is_ok());
     assert!(!world.replies.contains_key(&between));
@@ -421,7 +421,7 @@ fn fault_08_operation_ids_survive_a_restart() {
     assert_eq!(world.written(request.clone()).dot, first.dot);
 
     world.request(put("a", "2"));
-    let Change::Set { replaced, .. } = &world.log[0].change else { panic!("{:?} is a set", world.log) };
+    let Mutation::Merge { replaced, .. } = &world.log[0].mutation else { panic!("{:?} is a set", world.log) };
     let replaced = vec![(key("a"), replaced[0])];
     world.sync();
     world.crash(replaced);
@@ -472,7 +472,7 @@ fn every_request_ends_by_its_deadline_with_numbers() {
     world.finish_loads();
     world.sync();
     assert!(world.replies.is_empty(), "a late end answers nobody twice");
-    assert_eq!(world.shard.state.coordinated, 0);
+    assert_eq!(world.shard.state.coordinated_requests, 0);
     assert_eq!(world.values("a"), ["1"], "a failed write may still surface");
     assert_eq!(world.values("b"), [""; 0], "a version that was not created in time never is");
 }
@@ -538,7 +538,7 @@ fn retry_after_the_deduplication_window_is_a_new_write() {
     let request = put_as("a", "1", WriteMode::Blind, Some("op-1"));
     world.written(request.clone());
     world.written(put("a", "2"));
-    for (elapsed, is_remembered) in [(OPERATION_MEMORY / 2, true), (OPERATION_MEMORY / 2, false)] {
+    for (elapsed, is_remembered) in [(DEDUP_WINDOW / 2, true), (DEDUP_WINDOW / 2, false)] {
         world.now = world.now + elapsed;
         world.feed(Input::Tick);
         assert_eq!(world.written(request.clone()).deduplicated, is_remembered);

@@ -36,14 +36,14 @@ pub struct ShardConfig {
     pub counter: u64,
     /// A fresh actor. The shard continues as this actor if it may have forgotten dots of `actor`. The operation ids
     /// that the shard gives to forwarded writes begin with it.
-    pub spare: ActorId,
+    pub spare_actor: ActorId,
     /// The cluster as the node knows it at the start.
     pub view: Arc<View>,
     /// The replaced operations that the store remembers, oldest first.
     pub replaced: Vec<ReplacedOperation>,
     /// Maximum number of replaced operations that the shard remembers, at [`OPERATION_BYTES`](crate::OPERATION_BYTES)
     /// each.
-    pub operations_max: u32,
+    pub dedup_capacity: u32,
     /// The hints that the store holds.
     pub hints: Vec<(Key, Hint)>,
     /// Partitions whose data was lost to damage, and is not copied from the other owners yet.
@@ -58,9 +58,9 @@ pub struct ShardConfig {
     pub repair_order: RepairOrder,
     /// Whether the shard stores hints for all writes that an owner misses. If not, it stores only hints that count
     /// towards W, and anti-entropy repairs the rest.
-    pub keeps_hints: bool,
+    pub hinted_handoff: bool,
     /// Maximum memory of the hints, in bytes.
-    pub hints_bytes_max: usize,
+    pub max_hint_bytes: usize,
     /// Hedges for 100 requests that end well; 0 turns hedging of slow replicas off.
     pub hedge_percent: u8,
     /// The age at which tombstones may be garbage-collected. It must exceed the time for which operations are
@@ -78,19 +78,19 @@ impl ShardConfig {
             core,
             actor,
             counter: 0,
-            spare: ActorId(u64::MAX),
+            spare_actor: ActorId(u64::MAX),
             view: Arc::new(view),
             replaced: vec![],
-            operations_max: 65_536,
+            dedup_capacity: 65_536,
             hints: vec![],
             missing: BTreeSet::new(),
             seed: 1,
             background_rate: limits::BACKGROUND_BYTES_PER_SECOND,
             anti_entropy_interval: limits::ANTI_ENTROPY_INTERVAL,
             repair_order: RepairOrder::Urgency,
-            keeps_hints: true,
-            hints_bytes_max: limits::HINTS_BYTES_MIN,
-            hedge_percent: limits::HEDGE_PERCENT,
+            hinted_handoff: true,
+            max_hint_bytes: limits::MIN_HINT_BYTES,
+            hedge_percent: limits::DEFAULT_HEDGE_PERCENT,
             tombstone_grace: limits::TOMBSTONE_GRACE,
             saved_clock: None,
         }

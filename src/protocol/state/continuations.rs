@@ -30,7 +30,7 @@ pub(crate) struct ReplyTo {
 
 /// The id of one sync of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct JobId(pub(crate) u64);
+pub(crate) struct SessionId(pub(crate) u64);
 
 /// The id of one comparison with a core of another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,72 +38,76 @@ pub(crate) struct ComparisonId(pub(crate) PeerCore, pub(crate) u64);
 
 /// What a request to a peer is for.
 #[derive(Clone, Debug)]
-pub(crate) enum About {
+pub(crate) enum RpcPurpose {
     /// A read, or the read before a write. The number counts how often the read was restarted.
     Read(Requester, u32),
     /// A page of a listing. The number counts how often the listing was restarted.
     List(Requester, u32),
     /// A copy of a write, for this owner: sent to the owner itself, or to a fallback. The number is the round of
     /// replication that it belongs to.
-    Copy(Requester, u8, NodeId),
+    Replicate(Requester, u8, NodeId),
     /// A forwarded request. The number is that of the attempt to forward the request.
     Forward(Requester, u64),
     /// The delivery of a hint.
     Hint(DueHint),
     /// A set for a replica that was behind. Nothing waits for the response.
-    Repair,
+    ReadRepair,
     /// A comparison: does the peer's core hold the same data?
-    Same(ComparisonId),
+    Compare(ComparisonId),
     /// A comparison before a transfer: which of the partitions that this core gains are in sync already?
-    Gains(ComparisonId),
+    TransferCheck(ComparisonId),
     /// A page of sets, or a part of a Merkle tree, for the sync of a partition: a transfer or a repair.
-    Synced(JobId, Traffic),
+    Session(SessionId, Traffic),
     /// A set that the peer lacks, sent by the sync of a partition.
-    Lacking(JobId),
+    Push(SessionId),
     /// A step in the garbage collection round of this number.
-    Collect(u32),
+    Gc(u32),
 }
 
 /// What a state that the store loads is for.
 #[derive(Debug)]
-pub(crate) enum Load {
+pub(crate) enum LoadPurpose {
     /// The durable copy for a read, or for a peer. The number counts how often the read was restarted.
-    Copy(Requester, u32),
+    Read(Requester, u32),
     /// The tasks that wait for the newest state of a key.
-    State(Key),
+    KeyTasks(Key),
     /// The delivery of a hint.
     Hint(DueHint),
     /// The sync of a partition, whose peer lacks this key.
-    Lacking(JobId, Key),
+    Push(SessionId, Key),
     /// A garbage collection round, which checks the key at this index.
     Agree(Partition, u32, usize),
 }
 
 /// What to do with the newest state of a key, once that state is known.
 #[derive(Debug)]
-pub(crate) enum Task {
+pub(crate) enum KeyTask {
     /// Create the version of a client's write.
-    Create(Requester),
+    Write(Requester),
     /// Serve a peer's request.
     Serve(Requester),
     /// Merge a set that read repair has put together.
     Merge(Arc<VersionSet>),
     /// Merge a set that anti-entropy or a transfer has copied here.
-    Pulled(JobId, Arc<VersionSet>),
+    Pulled(SessionId, Arc<VersionSet>),
     /// Delete the set if it still has this digest, since all owners have it.
-    Drop(JobId, u64),
+    Cleanup(SessionId, u64),
     /// Delete the set if it still has this digest, in the garbage collection round of this number.
-    Forget(u32, u64),
+    Purge(u32, u64),
     /// Drop the values, if they expired long ago.
     DropValues,
 }
 
-impl Task {
+impl KeyTask {
     /// The client or peer that waits for the task; `None` for background work.
     pub(crate) fn requester(&self) -> Option<Requester> {
         match self {
-            Task::Create(requester) | Task::Serve(requester) => Some(*requester),
-            Task::Merge(_) | Task::Pulled(..) | Task::Drop(..) | Task::Forget(..) | Task::DropValues => None,
+            KeyTask::Write(requester) | KeyTask::Serve(requester) => Some(*requester),
+            KeyTask::Merge(_)
+            | KeyTask::Pulled(..)
+            | KeyTask::Cleanup(..)
+            | KeyTask::Purge(..)
+            | KeyTask::DropValues => None,
         }
     }
 }
@@ -116,7 +120,7 @@ pub(crate) enum Surveying {
     /// A comparison that this core has started.
     Group(ComparisonId),
     /// A sync that this core has started.
-    Job(JobId),
+    Job(SessionId),
     /// A comparison of the partitions that this core gains in a layout change.
     Gains(ComparisonId),
     /// Cleanup: a search for data of partitions that this node does not own.
@@ -128,7 +132,7 @@ pub(crate) enum Surveying {
 
 /// What a scan of a partition's keys is for.
 #[derive(Debug)]
-pub(crate) enum Scanning {
+pub(crate) enum ScanPurpose {
     /// This core's own page of a listing. The number counts how often the listing was restarted.
     List(Requester, u32),
     /// A page for a peer's listing.
@@ -136,7 +140,7 @@ pub(crate) enum Scanning {
     /// A peer pulls a page of sets.
     Pull(Requester, Box<Pull>),
     /// A sync that this core has started.
-    Job(JobId),
+    Session(SessionId),
 }
 
 /// Something that holds sets of a partition in memory, or will soon hold some.
@@ -145,5 +149,5 @@ pub(crate) enum InFlight {
     Request(Requester),
     PeerRequest(PeerRequestId),
     Load(LoadId),
-    Job(JobId),
+    Session(SessionId),
 }

@@ -12,20 +12,20 @@ use sloop_wire::types::Key;
 use smallvec::SmallVec;
 
 use super::ShardState;
-use super::continuations::{Load, Requester, Task};
+use super::continuations::{KeyTask, LoadPurpose, Requester};
 use crate::causality::{Operation, Replacement, Version, VersionSet};
-use crate::dedup::Operations;
+use crate::dedup::DedupTable;
 use crate::gc_queue::Deletion;
-use crate::ids::AppendId;
-use crate::io::{Append, Change, Effect, Held};
+use crate::ids::Lsn;
+use crate::io::{Append, Effect, Held, Mutation};
 use crate::merkle::LeafDelta;
 use crate::table::Table;
 
 /// The state of a key; `None` if this core holds no set of the key.
-pub(crate) type State = Option<Arc<VersionSet>>;
+pub(crate) type KeyVersions = Option<Arc<VersionSet>>;
 
 /// Whether two states of a key are in sync. Two absent states are in sync.
-pub(crate) fn are_in_sync(one: &State, other: &State) -> bool {
+pub(crate) fn are_in_sync(one: &KeyVersions, other: &KeyVersions) -> bool {
     match (one, other) {
         (Some(one), Some(other)) => one.is_in_sync(other),
         _ => one.is_none() && other.is_none(),
@@ -34,44 +34,52 @@ pub(crate) fn are_in_sync(one: &State, other: &State) -> bool {
 
 /// The keys that are in use, and the appends of this core.
 #[derive(Debug)]
-pub(crate) struct Keys {
+pub(crate) struct KeyQueues {
     /// Keys whose state is being loaded, or whose newest state is not durable yet.
-    busy: Table<Key, Busy>,
+    busy: Table<Key, BusyKey>,
     /// Appended keys by their append, in order. When the append is durable, the key may leave `busy`.
-    settling: VecDeque<(AppendId, Key)>,
+    unsynced: VecDeque<(Lsn, Key)>,
     /// Requests by the append that they wait for, in order.
-    awaiting: VecDeque<(AppendId, Requester)>,
+    awaiting: VecDeque<(Lsn, Requester)>,
     /// Entries that appends add to the garbage collection queues, in order.
-    deletions: VecDeque<(AppendId, Partition, Deletion)>,
-    appended: AppendId,
-    durable: AppendId,
+    deletions: VecDeque<(Lsn, Partition, Deletion)>,
+    appended: Lsn,
+    durable: Lsn,
     /// Operations that were replaced on this core.
-    pub(crate) operations: Operations,
+    pub(crate) dedup: DedupTable,
 }
 
 #[derive(Debug)]
-enum Busy {
+enum BusyKey {
     /// The store loads the key's state. These tasks wait for the state, and then run one after the other.
-    Loading(VecDeque<Task>),
+    Loading(VecDeque<KeyTask>),
     /// The newest appended state, and the append that makes this state durable.
-    Appended(State, AppendId),
+    Appended(KeyVersions, Lsn),
 }
 
-impl Keys {
+impl KeyQueues {
     /// No keys in use. The tables hash by `seed`.
-    pub(crate) fn new(seed: u64, operations: Operations) -> Keys {
+    pub(crate) fn new(seed: u64, operations: DedupTable) -> KeyQueues {
         let (settling, awaiting) = (VecDeque::new(), VecDeque::new());
-        let (appended, durable) = (AppendId::default(), AppendId::default());
-        Keys { busy: Table::new(seed), settling, awaiting, deletions: VecDeque::new(), appended, durable, operations }
+        let (appended, durable) = (Lsn::default(), Lsn::default());
+        KeyQueues {
+            busy: Table::new(seed),
+            unsynced: settling,
+            awaiting,
+            deletions: VecDeque::new(),
+            appended,
+            durable,
+            dedup: operations,
+        }
     }
 
     /// The last append.
-    pub(crate) fn appended(&self) -> AppendId {
+    pub(crate) fn appended(&self) -> Lsn {
         self.appended
     }
 
     /// The last durable append.
-    pub(crate) fn durable(&self) -> AppendId {
+    pub(crate) fn durable(&self) -> Lsn {
         self.durable
     }
 
@@ -80,16 +88,16 @@ impl Keys {
     }
 
     /// Removes and returns the tasks that wait for the state of a key, which the store has just loaded.
-    pub(crate) fn take_tasks(&mut self, key: &Key) -> VecDeque<Task> {
+    pub(crate) fn take_tasks(&mut self, key: &Key) -> VecDeque<KeyTask> {
         match self.busy.remove(key) {
-            Some(Busy::Loading(tasks)) => tasks,
+            Some(BusyKey::Loading(tasks)) => tasks,
             _ => unreachable!("a key stays in the table until its load ends"),
         }
     }
 
     /// Lets a request wait for an append. The list is sorted by append. Only a retry may wait for an earlier append
     /// than the last request in the list.
-    pub(crate) fn await_append(&mut self, append: AppendId, requester: Requester) {
+    pub(crate) fn await_append(&mut self, append: Lsn, requester: Requester) {
         let at = match self.awaiting.back() {
             Some((last, _)) if append < *last => self.awaiting.partition_point(|(other, _)| *other <= append),
             _ => self.awaiting.len(),
@@ -103,11 +111,11 @@ impl Keys {
     }
 
     /// All appends up to `through` are durable: keys without a later append leave the table.
-    pub(crate) fn on_durable(&mut self, through: AppendId) {
+    pub(crate) fn on_durable(&mut self, through: Lsn) {
         self.durable = through;
-        self.operations.on_durable(through);
-        while let Some((append, key)) = self.settling.pop_front_if(|(append, _)| *append <= through) {
-            self.busy.remove_if(&key, |busy| matches!(busy, Busy::Appended(_, newest) if *newest == append));
+        self.dedup.on_durable(through);
+        while let Some((append, key)) = self.unsynced.pop_front_if(|(append, _)| *append <= through) {
+            self.busy.remove_if(&key, |busy| matches!(busy, BusyKey::Appended(_, newest) if *newest == append));
         }
     }
 
@@ -126,17 +134,17 @@ impl Keys {
     /// The log has failed: drops all appended states that are not durable. Returns the requests that wait for an
     /// append.
     pub(crate) fn on_appends_failed(&mut self) -> Vec<Requester> {
-        self.operations.on_appends_failed();
-        self.settling.clear();
-        self.busy.retain(|busy| matches!(busy, Busy::Loading(_)));
+        self.dedup.on_appends_failed();
+        self.unsynced.clear();
+        self.busy.retain(|busy| matches!(busy, BusyKey::Loading(_)));
         std::mem::take(&mut self.awaiting).into_iter().map(|(_, requester)| requester).collect()
     }
 
     /// Forgets requests that have their reply already. The store or the log may never finish the work for them.
-    pub(crate) fn forget(&mut self, is_waiting: impl Fn(&Requester) -> bool) {
+    pub(crate) fn retain_requests(&mut self, is_waiting: impl Fn(&Requester) -> bool) {
         self.awaiting.retain(|(_, requester)| is_waiting(requester));
         self.busy.retain(|busy| {
-            if let Busy::Loading(tasks) = busy {
+            if let BusyKey::Loading(tasks) = busy {
                 tasks.retain(|task| task.requester().is_none_or(|requester| is_waiting(&requester)));
             }
             true
@@ -147,7 +155,7 @@ impl Keys {
     #[cfg(test)]
     pub(crate) fn tasks(&self, key: &Key) -> usize {
         match self.busy.get(key) {
-            Some(Busy::Loading(tasks)) => tasks.len(),
+            Some(BusyKey::Loading(tasks)) => tasks.len(),
             state => panic!("{key:?} is not being loaded: {state:?}"),
         }
     }
@@ -159,8 +167,8 @@ impl Keys {
     }
 
     /// The number of entries in all tables.
-    pub(crate) fn in_use(&self) -> usize {
-        self.busy.len() + self.settling.len() + self.awaiting.len()
+    pub(crate) fn len(&self) -> usize {
+        self.busy.len() + self.unsynced.len() + self.awaiting.len()
     }
 }
 
@@ -168,37 +176,37 @@ impl ShardState {
     /// The newest state of a key, if memory has it. `held` is the durable state that came with the request.
     pub(crate) fn newest(&self, key: &Key, held: Held) -> Held {
         match (self.keys.busy.get(key), held) {
-            (Some(Busy::Appended(newest, _)), _) => Held::Known(newest.clone()),
-            (Some(Busy::Loading(_)), _) => Held::Unknown,
+            (Some(BusyKey::Appended(newest, _)), _) => Held::Known(newest.clone()),
+            (Some(BusyKey::Loading(_)), _) => Held::Unknown,
             (None, held) => held,
         }
     }
 
     /// Runs a task as soon as the newest state of its key is known.
-    pub(crate) fn queue(&mut self, key: &Key, task: Task) {
-        if let Some(Busy::Loading(queue)) = self.keys.busy.get_mut(key) {
+    pub(crate) fn enqueue(&mut self, key: &Key, task: KeyTask) {
+        if let Some(BusyKey::Loading(queue)) = self.keys.busy.get_mut(key) {
             return queue.push_back(task);
         }
-        self.keys.busy.insert(key.clone(), Busy::Loading([task].into()));
-        self.load(Load::State(key.clone()), key.clone());
+        self.keys.busy.insert(key.clone(), BusyKey::Loading([task].into()));
+        self.load(LoadPurpose::KeyTasks(key.clone()), key.clone());
     }
 
     /// Merges a set for which no request waits. If the disk is full, values are left to anti-entropy.
     pub(crate) fn merge_in_background(&mut self, key: Key, set: Arc<VersionSet>) {
-        if self.budget.is_out_of_space && set.with_values().next().is_some() {
+        if self.throttle.is_out_of_space && set.with_values().next().is_some() {
             return;
         }
         match self.newest(&key, Held::Unknown) {
             Held::Known(newest) => {
-                self.merge_in(&key, &set, newest);
+                self.merge(&key, &set, newest);
             }
-            Held::Unknown => self.queue(&key, Task::Merge(set)),
+            Held::Unknown => self.enqueue(&key, KeyTask::Merge(set)),
         }
     }
 
     /// Merges a set into the key's newest state, and appends the result if it is new. Copies of replaced operations are
     /// left out. Returns the newest state, and the append that makes all of it durable.
-    pub(crate) fn merge_in(&mut self, key: &Key, came: &Arc<VersionSet>, newest: State) -> (State, AppendId) {
+    pub(crate) fn merge(&mut self, key: &Key, came: &Arc<VersionSet>, newest: KeyVersions) -> (KeyVersions, Lsn) {
         self.actor.detect_rollback(came);
         let mut came = Arc::clone(came);
         let mut merged = Self::joined(newest.as_deref(), &came);
@@ -213,11 +221,11 @@ impl ShardState {
             came = rest;
         }
         let is_known = newest.as_ref().is_some_and(|newest| newest.is_in_sync(&merged));
-        if self.stopped || (is_known && replaced.is_empty()) {
-            let append = self.append_of(key);
+        if self.wal_failed || (is_known && replaced.is_empty()) {
+            let append = self.lsn_of(key);
             return (newest, append);
         }
-        self.remember(key, &replaced);
+        self.record_replaced(key, &replaced);
         let shift = LeafDelta::between(key, newest.as_deref(), Some(&merged));
         // If the log stores the whole state, recovery needs no earlier record. But the record must then name every
         // replaced operation, and have no expired value that this core has dropped.
@@ -226,8 +234,8 @@ impl ShardState {
             && replaced.iter().all(|one| came.as_slice().iter().any(|by| by.replaced().contains(&one.operation)));
         // `Append::is_joined` compares the pointers, so any other state needs an `Arc` of its own.
         let merged = if log_has_all { Arc::clone(&came) } else { Arc::new(Arc::unwrap_or_clone(merged)) };
-        let change = Change::Set { state: Arc::clone(&merged), came, replaced, shift };
-        let append = self.append_state(key.clone(), Some(Arc::clone(&merged)), change);
+        let change = Mutation::Merge { merged: Arc::clone(&merged), incoming: came, replaced, leaf_delta: shift };
+        let append = self.append_versions(key.clone(), Some(Arc::clone(&merged)), change);
         (Some(merged), append)
     }
 
@@ -248,27 +256,27 @@ impl ShardState {
                     && version.operation().map(Operation::hash) == Some(one.operation)
             };
             matches!(held, [version] if is_replaced_now(version))
-                || self.keys.operations.rank_over(key, one.operation, after) < one.logical_time
+                || self.keys.dedup.rank_over(key, one.operation, after) < one.logical_time
         });
     }
 
     /// Remembers the operations that the next append replaces.
-    pub(crate) fn remember(&mut self, key: &Key, replaced: &[Replacement]) {
+    pub(crate) fn record_replaced(&mut self, key: &Key, replaced: &[Replacement]) {
         let append = self.keys.appended.next();
         for replacement in replaced {
-            self.keys.operations.remember(self.now.instant, key, *replacement, append);
+            self.keys.dedup.insert(self.now.instant, key, *replacement, append);
         }
-        self.hints.note_replaced(key, replaced);
+        self.hints.record_replaced(key, replaced);
     }
 
     /// Remembers operations that were replaced while this core lacked the key, as a peer reports. `set` came with the
     /// report.
     pub(crate) fn learn_replaced(&mut self, key: &Key, set: &VersionSet, replaced: &[Replacement]) {
-        let rank = |one: &Replacement| self.keys.operations.rank_over(key, one.operation, set);
+        let rank = |one: &Replacement| self.keys.dedup.rank_over(key, one.operation, set);
         let new: Vec<Replacement> = replaced.iter().filter(|one| rank(one) < one.logical_time).copied().collect();
-        if !new.is_empty() && !self.stopped {
-            self.remember(key, &new);
-            self.append_beside(key.clone(), Change::Replaced(new));
+        if !new.is_empty() && !self.wal_failed {
+            self.record_replaced(key, &new);
+            self.append_metadata(key.clone(), Mutation::Replaced(new));
         }
     }
 
@@ -287,7 +295,7 @@ impl ShardState {
         let replaced_by = |version: &'a Version| {
             let operation = version.operation().map(Operation::hash)?;
             let given = replaced.iter().filter(|one| one.operation == operation).map(|one| one.logical_time).max();
-            let rank = given.unwrap_or(0).max(self.keys.operations.rank_over(key, operation, set));
+            let rank = given.unwrap_or(0).max(self.keys.dedup.rank_over(key, operation, set));
             (version.logical_time < rank).then_some((version, rank))
         };
         let outdated: SmallVec<[(&Version, u64); 1]> = set.as_slice().iter().filter_map(replaced_by).collect();
@@ -303,53 +311,53 @@ impl ShardState {
     }
 
     /// The append that makes the key's newest state durable.
-    pub(crate) fn append_of(&self, key: &Key) -> AppendId {
+    pub(crate) fn lsn_of(&self, key: &Key) -> Lsn {
         match self.keys.busy.get(key) {
-            Some(Busy::Appended(_, append)) => *append,
-            _ => AppendId::default(),
+            Some(BusyKey::Appended(_, append)) => *append,
+            _ => Lsn::default(),
         }
     }
 
     /// Appends a change that gives the key a new state; `None` if the change deletes the key's set.
-    pub(crate) fn append_state(&mut self, key: Key, state: State, change: Change) -> AppendId {
-        let id = self.next_append(&key);
-        if let Change::Set { state, shift, .. } = &change
+    pub(crate) fn append_versions(&mut self, key: Key, state: KeyVersions, change: Mutation) -> Lsn {
+        let id = self.next_lsn(&key);
+        if let Mutation::Merge { merged: state, leaf_delta: shift, .. } = &change
             && shift.after.queue().is_some()
             && let Some(deletion) = Deletion::of(state)
         {
             self.keys.deletions.push_back((id, self.ring.partition(&key), deletion));
             // Dropping expired values leaves the digest unchanged, and must not pay for itself.
             if shift.digest != 0 {
-                self.budget.credit_gc();
+                self.throttle.credit_gc();
             }
         }
-        self.keys.busy.insert(key.clone(), Busy::Appended(state, id));
-        self.keys.settling.push_back((id, key.clone()));
-        self.effects.push(Effect::Append(Append { id, key, change }));
+        self.keys.busy.insert(key.clone(), BusyKey::Appended(state, id));
+        self.keys.unsynced.push_back((id, key.clone()));
+        self.effects.push(Effect::Append(Append { lsn: id, key, mutation: change }));
         id
     }
 
     /// Appends that the key's set is deleted. The set may have held dots of the current actor, so that actor creates no
     /// further dots in the partition.
-    pub(crate) fn append_drop(&mut self, key: Key, newest: &VersionSet) -> AppendId {
+    pub(crate) fn append_removal(&mut self, key: Key, newest: &VersionSet) -> Lsn {
         self.actor.note_dropped(self.ring.partition(&key));
-        let change = Change::Drop { shift: LeafDelta::between(&key, Some(newest), None) };
-        self.append_state(key, None, change)
+        let change = Mutation::Remove { leaf_delta: LeafDelta::between(&key, Some(newest), None) };
+        self.append_versions(key, None, change)
     }
 
     /// Appends a change that leaves the key's state as it is, such as a hint.
-    pub(crate) fn append_beside(&mut self, key: Key, change: Change) -> AppendId {
-        let id = self.next_append(&key);
-        self.effects.push(Effect::Append(Append { id, key, change }));
+    pub(crate) fn append_metadata(&mut self, key: Key, change: Mutation) -> Lsn {
+        let id = self.next_lsn(&key);
+        self.effects.push(Effect::Append(Append { lsn: id, key, mutation: change }));
         id
     }
 
     /// Whether a copy counts as stored: its append must be durable.
-    pub(crate) fn counts(&self, append: AppendId) -> bool {
+    pub(crate) fn is_durable(&self, append: Lsn) -> bool {
         append <= self.keys.durable
     }
 
-    fn next_append(&mut self, key: &Key) -> AppendId {
+    fn next_lsn(&mut self, key: &Key) -> Lsn {
         let ring = self.ring;
         self.fences.on_append(|| ring.partition(key));
         self.keys.appended = self.keys.appended.next();

@@ -7,16 +7,16 @@ use crate::table::Table;
 
 /// Requests by the client or peer that waits for the reply.
 #[derive(Debug)]
-pub(crate) struct Waiting<T> {
+pub(crate) struct RequestTable<T> {
     requests: Table<Requester, (Instant, T)>,
     /// No deadline is earlier than this.
-    soonest: Option<Instant>,
+    earliest_deadline: Option<Instant>,
 }
 
-impl<T> Waiting<T> {
+impl<T> RequestTable<T> {
     /// An empty table that hashes by `seed`.
-    pub(crate) fn new(seed: u64) -> Waiting<T> {
-        Waiting { requests: Table::new(seed), soonest: None }
+    pub(crate) fn new(seed: u64) -> RequestTable<T> {
+        RequestTable { requests: Table::new(seed), earliest_deadline: None }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -36,35 +36,35 @@ impl<T> Waiting<T> {
     }
 
     /// Adds a request. A requester can wait only once.
-    pub(crate) fn wait(&mut self, reply_to: ReplyTo, request: T) {
+    pub(crate) fn insert(&mut self, reply_to: ReplyTo, request: T) {
         let ReplyTo { requester, deadline } = reply_to;
         let before = self.requests.insert(requester, (deadline, request));
         assert!(before.is_none(), "request {requester:?} was added twice");
-        self.soonest = Some(self.soonest.map_or(deadline, |soonest| soonest.min(deadline)));
+        self.earliest_deadline = Some(self.earliest_deadline.map_or(deadline, |soonest| soonest.min(deadline)));
     }
 
     /// Removes a request. The caller replies, or adds the request again.
-    pub(crate) fn take(&mut self, requester: Requester) -> Option<(ReplyTo, T)> {
+    pub(crate) fn remove(&mut self, requester: Requester) -> Option<(ReplyTo, T)> {
         self.requests.remove(&requester).map(|(deadline, request)| (ReplyTo { requester, deadline }, request))
     }
 
     /// The requesters whose request passes the test, sorted.
-    pub(crate) fn all(&self, passes: impl Fn(&T) -> bool) -> Vec<Requester> {
-        self.requests.keys_of(|(_, request)| passes(request))
+    pub(crate) fn matching(&self, passes: impl Fn(&T) -> bool) -> Vec<Requester> {
+        self.requests.keys_where(|(_, request)| passes(request))
     }
 
     /// Whether a deadline may have passed. The request in question may have its reply already.
     pub(crate) fn is_due(&self, now: Instant) -> bool {
-        self.soonest.is_some_and(|soonest| soonest <= now)
+        self.earliest_deadline.is_some_and(|soonest| soonest <= now)
     }
 
     /// The requesters whose deadline has passed, sorted.
     pub(crate) fn expired(&self, now: Instant) -> Vec<Requester> {
-        self.requests.keys_of(|(deadline, _)| *deadline <= now)
+        self.requests.keys_where(|(deadline, _)| *deadline <= now)
     }
 
     /// Computes the earliest deadline anew, after expired requests were removed.
-    pub(crate) fn find_soonest(&mut self) {
-        self.soonest = self.requests.least(|(deadline, _)| *deadline);
+    pub(crate) fn update_earliest_deadline(&mut self) {
+        self.earliest_deadline = self.requests.min_of(|(deadline, _)| *deadline);
     }
 }

@@ -7,73 +7,78 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Instant, NodeId};
 
 use super::ShardState;
-use super::continuations::{About, Requester};
+use super::continuations::{Requester, RpcPurpose};
 use crate::ids::PeerRequestId;
 use crate::io::{Effect, SenderState};
 use crate::limits::PEER_REQUEST_TIMEOUT;
-use crate::peer::{NoResponse, PeerRequest, PeerResponse, Refused, Traffic};
+use crate::peer::{PeerRequest, PeerResponse, Rejection, RpcError, Traffic};
 use crate::table::Table;
 
 /// All requests to peers that have no response yet.
 #[derive(Debug)]
-pub(crate) struct PeerRequests {
-    pending: Table<PeerRequestId, PendingPeerRequest>,
-    begun: u64,
+pub(crate) struct Rpcs {
+    pending: Table<PeerRequestId, PendingRpc>,
+    last_id: u64,
     /// Requests by their timeout, in order.
     timeouts: VecDeque<(Instant, PeerRequestId)>,
 }
 
 /// A request that has no response yet.
 #[derive(Debug)]
-pub(crate) struct PendingPeerRequest {
+pub(crate) struct PendingRpc {
     pub(crate) to: NodeId,
     peer: PeerCore,
     pub(crate) partition: Partition,
-    since: Instant,
-    pub(crate) about: About,
+    sent_at: Instant,
+    pub(crate) purpose: RpcPurpose,
 }
 
-impl PendingPeerRequest {
+impl PendingRpc {
     /// Whether the request brings or fetches sets of this partition.
     fn carries(&self, partition: Partition) -> bool {
         self.partition == partition
-            && !matches!(self.about, About::Forward(..) | About::Collect(_) | About::Same(_) | About::Gains(_))
+            && !matches!(
+                self.purpose,
+                RpcPurpose::Forward(..) | RpcPurpose::Gc(_) | RpcPurpose::Compare(_) | RpcPurpose::TransferCheck(_)
+            )
     }
 }
 
-impl PeerRequests {
+impl Rpcs {
     /// No requests in flight. The table hashes by `seed`.
-    pub(crate) fn new(seed: u64) -> PeerRequests {
-        PeerRequests { pending: Table::new(seed), begun: 0, timeouts: VecDeque::new() }
+    pub(crate) fn new(seed: u64) -> Rpcs {
+        Rpcs { pending: Table::new(seed), last_id: 0, timeouts: VecDeque::new() }
     }
 
     /// The requests that bring or fetch sets of the partition.
-    pub(crate) fn of(&self, partition: Partition) -> Vec<PeerRequestId> {
-        self.pending.keys_of(|request| request.carries(partition))
+    pub(crate) fn carrying(&self, partition: Partition) -> Vec<PeerRequestId> {
+        self.pending.keys_where(|request| request.carries(partition))
     }
 
     /// Forgets forwarded requests whose client has a reply already.
-    pub(crate) fn forget(&mut self, is_waiting: impl Fn(&Requester) -> bool) {
-        self.pending.retain(|request| match &request.about {
-            About::Forward(requester, _) => is_waiting(requester),
+    pub(crate) fn retain_requests(&mut self, is_waiting: impl Fn(&Requester) -> bool) {
+        self.pending.retain(|request| match &request.purpose {
+            RpcPurpose::Forward(requester, _) => is_waiting(requester),
             _ => true,
         });
     }
 
     /// The number of requests in flight, without comparisons, since anti-entropy never ends.
     pub(crate) fn in_flight(&self) -> usize {
-        self.pending.keys_of(|request| !matches!(request.about, About::Same(_))).len()
+        self.pending.keys_where(|request| !matches!(request.purpose, RpcPurpose::Compare(_))).len()
     }
 }
 
-impl About {
+impl RpcPurpose {
     fn traffic(&self) -> Traffic {
         match self {
-            About::Read(..) | About::List(..) | About::Copy(..) | About::Forward(..) => Traffic::Request,
-            About::Hint(_) => Traffic::Hint,
-            About::Synced(_, traffic) => *traffic,
-            About::Lacking(_) | About::Repair => Traffic::Repair,
-            About::Same(_) | About::Gains(_) | About::Collect(_) => Traffic::Check,
+            RpcPurpose::Read(..) | RpcPurpose::List(..) | RpcPurpose::Replicate(..) | RpcPurpose::Forward(..) => {
+                Traffic::Request
+            }
+            RpcPurpose::Hint(_) => Traffic::Hint,
+            RpcPurpose::Session(_, traffic) => *traffic,
+            RpcPurpose::Push(_) | RpcPurpose::ReadRepair => Traffic::Repair,
+            RpcPurpose::Compare(_) | RpcPurpose::TransferCheck(_) | RpcPurpose::Gc(_) => Traffic::Check,
         }
     }
 }
@@ -81,54 +86,58 @@ impl About {
 impl ShardState {
     /// Sends a request to a peer. The request times out after [`PEER_REQUEST_TIMEOUT`]; a forwarded request has the
     /// timeout of its client.
-    pub(crate) fn request(&mut self, to: NodeId, partition: Partition, request: PeerRequest, about: About) {
-        self.peer_requests.begun += 1;
-        let id = PeerRequestId(self.peer_requests.begun);
+    pub(crate) fn send(&mut self, to: NodeId, partition: Partition, request: PeerRequest, about: RpcPurpose) {
+        self.rpcs.last_id += 1;
+        let id = PeerRequestId(self.rpcs.last_id);
         let deadline = match &request {
             PeerRequest::Forward(request) => self.now.instant + request.timeout(),
             _ => {
                 let deadline = self.now.instant + PEER_REQUEST_TIMEOUT;
-                self.peer_requests.timeouts.push_back((deadline, id));
+                self.rpcs.timeouts.push_back((deadline, id));
                 deadline
             }
         };
         // A node that is not a member has left: its responses are of no use.
-        let peer = self.peering((partition, to)).unwrap_or((to, self.id));
-        if request.is_urgent() {
+        let peer = self.peer_core((partition, to)).unwrap_or((to, self.core));
+        if request.expects_prompt_response() {
             self.peers.on_request(peer, self.now.instant);
         }
         let (since, traffic) = (self.now.instant, about.traffic());
-        self.peer_requests.pending.insert(id, PendingPeerRequest { to, peer, partition, since, about });
+        self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at: since, purpose: about });
         let (layout, reads) = (self.view.newest_layout_id(), self.view.reads_use_newest());
-        let sender = SenderState { layout, reads, round: self.fences.drained(partition) };
+        let sender = SenderState { layout, reads_use_layout: reads, gc_round: self.fences.drained(partition) };
         self.effects.push(Effect::PeerRequest { to, partition, id, sender, request, traffic, deadline });
     }
 
     /// The core that responds to a request is saturated.
     pub(crate) fn on_peer_saturated(&mut self, id: PeerRequestId) {
-        if let Some(request) = self.peer_requests.pending.get(&id) {
+        if let Some(request) = self.rpcs.pending.get(&id) {
             self.peers.on_saturated(request.peer, self.now.instant);
         }
     }
 
     /// A peer has responded, or will not respond. Returns the request, unless it has timed out.
-    pub(crate) fn on_response(
+    pub(crate) fn complete_rpc(
         &mut self,
         id: PeerRequestId,
-        response: &Result<PeerResponse, NoResponse>,
-    ) -> Option<PendingPeerRequest> {
-        let request = self.peer_requests.pending.remove(&id)?;
+        response: &Result<PeerResponse, RpcError>,
+    ) -> Option<PendingRpc> {
+        let request = self.rpcs.pending.remove(&id)?;
         match response {
             Ok(response) => {
-                let is_read = matches!(response, PeerResponse::Set(_) | PeerResponse::Same);
-                self.peers.on_response(request.peer, is_read.then(|| self.now.instant.since(request.since)));
+                let is_read = matches!(response, PeerResponse::Versions(_) | PeerResponse::DigestMatch);
+                self.peers.on_response(request.peer, is_read.then(|| self.now.instant.since(request.sent_at)));
             }
-            Err(NoResponse::NotSent | NoResponse::Lost) => self.peers.on_lost(request.peer),
-            Err(NoResponse::NotTaken) => {}
+            Err(RpcError::NotConnected | RpcError::Lost) => self.peers.on_disconnected(request.peer),
+            Err(RpcError::NotAccepted) => {}
         }
         match response {
-            Ok(PeerResponse::Refused(Refused::Layout(stamp))) => self.effects.push(Effect::Compare(*stamp)),
-            Ok(PeerResponse::Refused(Refused::Round(round))) if !matches!(request.about, About::Collect(_)) => {
+            Ok(PeerResponse::Rejected(Rejection::LayoutMismatch(stamp))) => {
+                self.effects.push(Effect::SyncLayout(*stamp))
+            }
+            Ok(PeerResponse::Rejected(Rejection::StaleRound(round)))
+                if !matches!(request.purpose, RpcPurpose::Gc(_)) =>
+            {
                 self.fences.on_drained(request.partition, *round);
             }
             _ => {}
@@ -137,9 +146,9 @@ impl ShardState {
     }
 
     /// Removes and returns the next request that has timed out.
-    pub(crate) fn next_timed_out(&mut self) -> Option<PendingPeerRequest> {
-        while let Some((_, id)) = self.peer_requests.timeouts.pop_front_if(|(until, _)| *until <= self.now.instant) {
-            if let Some(request) = self.peer_requests.pending.remove(&id) {
+    pub(crate) fn next_timed_out(&mut self) -> Option<PendingRpc> {
+        while let Some((_, id)) = self.rpcs.timeouts.pop_front_if(|(until, _)| *until <= self.now.instant) {
+            if let Some(request) = self.rpcs.pending.remove(&id) {
                 return Some(request);
             }
         }

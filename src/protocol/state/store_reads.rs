@@ -6,41 +6,41 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::Key;
 
 use super::ShardState;
-use super::continuations::{Load, Scanning, Surveying};
+use super::continuations::{LoadPurpose, ScanPurpose, Surveying};
 use crate::ids::{LoadId, ScanId, SurveyId};
 use crate::io::{Effect, Scan, Survey};
 use crate::table::Table;
 
 /// Reads of the store that are in flight.
 #[derive(Debug)]
-pub(crate) struct Reads {
-    loads: Table<LoadId, (Partition, Load)>,
+pub(crate) struct StoreReads {
+    loads: Table<LoadId, (Partition, LoadPurpose)>,
     surveys: BTreeMap<SurveyId, Surveying>,
-    scans: BTreeMap<ScanId, Scanning>,
-    begun: u64,
+    scans: BTreeMap<ScanId, ScanPurpose>,
+    last_id: u64,
 }
 
-impl Reads {
+impl StoreReads {
     /// No reads in flight. The table hashes by `seed`.
-    pub(crate) fn new(seed: u64) -> Reads {
-        Reads { loads: Table::new(seed), surveys: BTreeMap::new(), scans: BTreeMap::new(), begun: 0 }
+    pub(crate) fn new(seed: u64) -> StoreReads {
+        StoreReads { loads: Table::new(seed), surveys: BTreeMap::new(), scans: BTreeMap::new(), last_id: 0 }
     }
 
     /// The number of loads in flight.
-    pub(crate) fn loads(&self) -> usize {
+    pub(crate) fn loads_in_flight(&self) -> usize {
         self.loads.len()
     }
 
     /// The number of surveys and scans in flight.
-    pub(crate) fn looks(&self) -> usize {
+    pub(crate) fn scans_in_flight(&self) -> usize {
         self.surveys.len() + self.scans.len()
     }
 
     pub(crate) fn loads_of(&self, partition: Partition) -> Vec<LoadId> {
-        self.loads.keys_of(|(of, _)| *of == partition)
+        self.loads.keys_where(|(of, _)| *of == partition)
     }
 
-    pub(crate) fn on_loaded(&mut self, load: LoadId) -> Load {
+    pub(crate) fn on_loaded(&mut self, load: LoadId) -> LoadPurpose {
         let ended = self.loads.remove(&load);
         ended.unwrap_or_else(|| unreachable!("load {load:?} ended twice")).1
     }
@@ -49,35 +49,35 @@ impl Reads {
         self.surveys.remove(&survey).unwrap_or_else(|| unreachable!("survey {survey:?} ended twice"))
     }
 
-    pub(crate) fn on_scanned(&mut self, scan: ScanId) -> Scanning {
+    pub(crate) fn on_scanned(&mut self, scan: ScanId) -> ScanPurpose {
         self.scans.remove(&scan).unwrap_or_else(|| unreachable!("scan {scan:?} ended twice"))
     }
 
     fn next(&mut self) -> u64 {
-        self.begun += 1;
-        self.begun
+        self.last_id += 1;
+        self.last_id
     }
 }
 
 impl ShardState {
     /// Loads the newest durable state of a key.
-    pub(crate) fn load(&mut self, load: Load, key: Key) {
-        let id = LoadId(self.reads.next());
-        self.reads.loads.insert(id, (self.ring.partition(&key), load));
+    pub(crate) fn load(&mut self, load: LoadPurpose, key: Key) {
+        let id = LoadId(self.store_reads.next());
+        self.store_reads.loads.insert(id, (self.ring.partition(&key), load));
         self.effects.push(Effect::Load { load: id, key });
     }
 
     /// Reads Merkle trees.
     pub(crate) fn survey(&mut self, why: Surveying, of: Survey) {
-        let survey = SurveyId(self.reads.next());
-        self.reads.surveys.insert(survey, why);
+        let survey = SurveyId(self.store_reads.next());
+        self.store_reads.surveys.insert(survey, why);
         self.effects.push(Effect::Survey { survey, of });
     }
 
     /// Reads a page of a partition's keys.
-    pub(crate) fn scan(&mut self, why: Scanning, of: Scan) {
-        let scan = ScanId(self.reads.next());
-        self.reads.scans.insert(scan, why);
+    pub(crate) fn scan(&mut self, why: ScanPurpose, of: Scan) {
+        let scan = ScanId(self.store_reads.next());
+        self.store_reads.scans.insert(scan, why);
         self.effects.push(Effect::Scan { scan, of });
     }
 }

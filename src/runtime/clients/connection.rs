@@ -378,7 +378,7 @@ impl Connection {
     pub fn delay_of(&self, now: Instant, request: &Request) -> Duration {
         let Some(sent) = request.options().send_time else { return Duration::ZERO };
         let mut delay = self.delay.get();
-        let waited = delay.of(now, sent.sent_at_ms);
+        let waited = delay.measure(now, sent.sent_at_ms);
         self.delay.set(delay);
         waited
     }

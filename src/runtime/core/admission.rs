@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use sloop_protocol::ids::RequestId;
 use sloop_protocol::io::{Held, Input};
-use sloop_protocol::limits::WAITING_WRITE_BYTES_MAX;
+use sloop_protocol::limits::MAX_PENDING_WRITE_BYTES;
 use sloop_wire::message::{Request, ServerError};
 use sloop_wire::types::Instant;
 
@@ -55,7 +55,7 @@ struct WaitingPage {
 impl Admission {
     /// Creates the shares. `bytes_max` must be below the size of the log's queue.
     pub(super) fn new(bytes_max: usize) -> Admission {
-        let capacity = bytes_max.min(WAITING_WRITE_BYTES_MAX);
+        let capacity = bytes_max.min(MAX_PENDING_WRITE_BYTES);
         Admission {
             bytes: FairShare::new(capacity),
             charge_max: capacity / 2,

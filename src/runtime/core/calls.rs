@@ -196,7 +196,7 @@ impl Core {
         if given_up.is_none() && kind.is_of_one_key() {
             self.served.replies += 1;
             let is_refused = matches!(outcome, Err(ServerError::TooLate { .. }));
-            self.served.late += u32::from(is_refused || self.parts.late_after < took);
+            self.served.slow += u32::from(is_refused || self.parts.late_after < took);
         }
         match origin {
             Origin::Connection(connection, call) => self.send(&connection, call, &ClientResponse::Single(outcome)),

@@ -14,9 +14,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::ids::{AppendId, LoadId};
-use sloop_protocol::io::{Effect, Effects, Input, ScanPage, ServedRequests};
-use sloop_protocol::limits::SATURATED_AFTER;
+use sloop_protocol::ids::{LoadId, Lsn};
+use sloop_protocol::io::{Effect, Effects, Input, LoadSample, ScanPage};
+use sloop_protocol::limits::SATURATION_THRESHOLD;
 use sloop_protocol::shard::Shard;
 use sloop_store::{Engine, MAX_PREFETCH};
 use sloop_wire::frame::CorrelationId;
@@ -109,13 +109,13 @@ pub struct Core {
     /// The loads that wait for each key that the store thread fetches.
     fetching: BTreeMap<Key, Vec<LoadId>>,
     fetches: Vec<Key>,
-    checkpoints: Vec<(AppendId, oneshot::Sender<Result<(), ServerError>>)>,
+    checkpoints: Vec<(Lsn, oneshot::Sender<Result<(), ServerError>>)>,
     /// Connections with bytes to send.
     dirty: Vec<Rc<Connection>>,
     /// Bytes of responses that have not been sent yet.
     replies: FairShare,
     /// Requests that the shard has served since the last tick.
-    served: ServedRequests,
+    served: LoadSample,
     hot_keys: HotKeys,
     /// This turn has appended to the log.
     appended: bool,
@@ -151,7 +151,7 @@ impl Core {
             fetches: Vec::new(),
             checkpoints: Vec::new(),
             dirty: Vec::new(),
-            served: ServedRequests::default(),
+            served: LoadSample::default(),
             hot_keys: HotKeys::new(entropy::word()),
             appended: false,
             phase: Phase::Serving,
@@ -175,7 +175,7 @@ impl Core {
         if was_idle {
             self.idle_at = self.now.instant;
         }
-        let is_saturated = SATURATED_AFTER < self.now.instant.since(self.idle_at);
+        let is_saturated = SATURATION_THRESHOLD < self.now.instant.since(self.idle_at);
         if std::mem::replace(&mut self.is_saturated, is_saturated) != is_saturated {
             self.feed(Input::Saturated(is_saturated));
         }
@@ -254,9 +254,8 @@ impl Core {
         let is_out_of_space = self.parts.engine.is_out_of_space();
         let is_disk_behind = !self.strain().is_zero();
         let is_store_full = self.parts.engine.admit().is_err();
-        let served =
-            ServedRequests { is_disk_behind, is_store_full, is_out_of_space, ..std::mem::take(&mut self.served) };
-        self.feed(Input::Served(served));
+        let served = LoadSample { is_disk_behind, is_store_full, is_out_of_space, ..std::mem::take(&mut self.served) };
+        self.feed(Input::LoadSample(served));
         self.feed(Input::Tick);
         self.give_up();
         self.expire_pages();
@@ -269,7 +268,7 @@ impl Core {
 
     /// When the shard wants to check a request that waits for peers.
     pub fn wakes_at(&mut self) -> Option<Instant> {
-        self.parts.shard.wakes_at()
+        self.parts.shard.next_timer()
     }
 
     /// Checks requests that have waited long for peers.
@@ -362,7 +361,7 @@ impl Core {
                 self.send_peer_request((to, partition), &question);
             }
             Effect::PeerResponse { ticket, response } => self.respond(ticket, &response),
-            Effect::Compare(stamp) => self.compare(stamp),
+            Effect::SyncLayout(stamp) => self.compare(stamp),
             Effect::Load { load, key } => self.load(load, key),
             Effect::Survey { survey, of } => {
                 let found = self.parts.engine.survey(&of);
@@ -377,7 +376,7 @@ impl Core {
             }
             Effect::ReadQueue(range) => self.hand_over(Job::ReadQueue(self.parts.engine.read_queue(range))),
             Effect::SaveClock { time, flush } => self.parts.engine.save_clock(time, flush),
-            Effect::Reached { stamp, step } => {
+            Effect::StepCompleted { stamp, step } => {
                 // If the channel is full, the core repeats this later.
                 let _ = self.parts.notices.try_send(Notice::Reached { core: self.parts.id, stamp, step });
             }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use sloop_protocol::codec::peer as wire;
 use sloop_protocol::ids::{PeerRequestId, TicketId};
 use sloop_protocol::io::{Held, Input};
-use sloop_protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
+use sloop_protocol::peer::{PeerRequest, PeerResponse, Rejection, RpcError};
 use sloop_protocol::ring::View;
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::limits::MAX_TIMEOUT;
@@ -48,13 +48,13 @@ impl Core {
         }
         let ticket = TicketId(self.tickets.insert((Rc::clone(connection), id)).data().as_ffi());
         if let Err(refused) = self.admit(&request) {
-            return self.respond(ticket, &PeerResponse::Refused(refused));
+            return self.respond(ticket, &PeerResponse::Rejected(refused));
         }
         let mut left = Duration::from_millis(deadline_ms.into()).min(MAX_TIMEOUT);
         if let PeerRequest::Forward(request) = &request {
             match request.time_left(connection.delay_of(self.now.instant, request)) {
                 Ok(time) => left = time,
-                Err(_too_late) => return self.respond(ticket, &PeerResponse::Refused(Refused::TooLate)),
+                Err(_too_late) => return self.respond(ticket, &PeerResponse::Rejected(Rejection::Timeout)),
             }
         }
         let held = request.key().map_or(Held::Unknown, |key| self.parts.engine.cached(key));
@@ -62,14 +62,17 @@ impl Core {
         self.feed(Input::PeerRequest { ticket, sender, request, held, deadline });
     }
 
-    fn admit(&self, request: &PeerRequest) -> Result<(), Refused> {
+    fn admit(&self, request: &PeerRequest) -> Result<(), Rejection> {
         if self.phase != Phase::Serving {
-            return Err(Refused::Stopping);
+            return Err(Rejection::Stopping);
         }
         if !request.is_write() {
             return Ok(());
         }
-        self.parts.engine.admit_to(|| request.partition(self.parts.ring), || request.is_delete()).map_err(Refused::from)
+        self.parts
+            .engine
+            .admit_to(|| request.partition(self.parts.ring), || request.is_delete())
+            .map_err(Rejection::from)
     }
 
     /// Responds to a peer. If unread responses fill the memory, large values are refused. The result of
@@ -79,7 +82,7 @@ impl Core {
         let (connection, id) = self.tickets.remove(place).expect("a request gets one response");
         let is_large = VALUES_BYTES_SMALL < value_bytes(response);
         let response = if is_large && self.replies_are_full(Tenant::PEERS) {
-            &PeerResponse::Refused(Refused::Overloaded)
+            &PeerResponse::Rejected(Rejection::Overloaded)
         } else {
             response
         };
@@ -134,7 +137,7 @@ impl Core {
         match link {
             Some(link) => {
                 self.links.on_up(link);
-                self.feed(Input::Linked(to.0));
+                self.feed(Input::Connected(to.0));
             }
             None => self.links.on_failed(self.now.instant, to),
         }
@@ -161,17 +164,17 @@ impl Core {
 
     fn lose(&mut self, requests: Vec<PeerRequestId>) {
         for request in requests {
-            self.feed(Input::PeerResponse { request, response: Err(NoResponse::Lost) });
+            self.feed(Input::PeerResponse { request, response: Err(RpcError::Lost) });
         }
     }
 }
 
 fn value_bytes(response: &PeerResponse) -> usize {
     match response {
-        PeerResponse::Stored | PeerResponse::Same | PeerResponse::Refused(_) => 0,
-        PeerResponse::Digests(_) | PeerResponse::Collected(_) => 0,
-        PeerResponse::Page(page) => page.sets.iter().map(|(_, set)| set.bytes()).sum(),
-        PeerResponse::Set(set) | PeerResponse::Report(set) => set.as_ref().map_or(0, |set| set.bytes()),
+        PeerResponse::Stored | PeerResponse::DigestMatch | PeerResponse::Rejected(_) => 0,
+        PeerResponse::Digests(_) | PeerResponse::Gc(_) => 0,
+        PeerResponse::Page(page) => page.entries.iter().map(|(_, set)| set.bytes()).sum(),
+        PeerResponse::Versions(set) | PeerResponse::Report(set) => set.as_ref().map_or(0, |set| set.bytes()),
         PeerResponse::Replaced { set, .. } => set.bytes(),
         PeerResponse::Outcome(outcome) => gather::value_bytes(outcome),
     }
@@ -181,8 +184,10 @@ fn value_bytes(response: &PeerResponse) -> usize {
 impl Core {
     /// If there is a spy, it gets what concerns peers, in place of the shard.
     pub(super) fn spied(&mut self, input: Input) -> Option<Input> {
-        let is_of_peers =
-            matches!(input, Input::PeerRequest { .. } | Input::PeerResponse { .. } | Input::View(_) | Input::Linked(_));
+        let is_of_peers = matches!(
+            input,
+            Input::PeerRequest { .. } | Input::PeerResponse { .. } | Input::View(_) | Input::Connected(_)
+        );
         match &mut self.spy {
             Some(spy) if is_of_peers => {
                 spy.push(input);

@@ -2,7 +2,7 @@
 
 use sloop_protocol::causality::{ContextKey, VersionSet};
 use sloop_protocol::ids::RequestId;
-use sloop_protocol::quorum::DefaultQuorums;
+use sloop_protocol::quorum::Quorums;
 use sloop_protocol::ring::{Layout, LayoutNode, ReplicationConfig, View};
 use sloop_store::AdmissionError;
 use sloop_wire::message::{Expiry, Get, Outcome, Put, ReadResult, Reply, Request, RequestOptions, WriteMode};
@@ -35,8 +35,7 @@ impl World {
 }
 
 fn found() -> Outcome {
-    let level =
-        DefaultQuorums::of(&View::standalone("a", ShardMap { count: 1, salt: 0 }, 1).layout).read(0).unwrap().level();
+    let level = Quorums::of(&View::standalone("a", ShardMap { count: 1, salt: 0 }, 1).layout).read(0).unwrap().report();
     let context = VersionSet::default().context().encode(ContextKey::new(7), &Key::new("a").unwrap());
     Ok(Reply::Read(ReadResult { siblings: vec![], context, quorum: level, replica_names: vec![] }))
 }

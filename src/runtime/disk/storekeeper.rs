@@ -115,7 +115,7 @@ impl Storekeeper {
         let page = match self.lsm.scan(self.ring, of, newer, go_on) {
             Ok(Some(page)) => Ok(page),
             Ok(None) => {
-                Err(Unreadable { reason: "the core has ended".to_owned(), is_damage: false, is_undecodable: false })
+                Err(Unreadable { reason: "the core has ended".to_owned(), is_corrupt: false, is_undecodable: false })
             }
             Err(error) => Err(self.unreadable(partition, &error)),
         };
@@ -155,7 +155,7 @@ impl Storekeeper {
             true => self.report(Order::Unreadable(partition)),
             false => tracing::error!(%error, "cannot read the store"),
         }
-        Unreadable { reason: error.to_string(), is_damage, is_undecodable: error.is_undecodable() }
+        Unreadable { reason: error.to_string(), is_corrupt: is_damage, is_undecodable: error.is_undecodable() }
     }
 
     fn report(&self, order: Order) {
@@ -207,8 +207,8 @@ impl Storekeeper {
 
 #[cfg(test)]
 mod tests {
-    use sloop_protocol::ids::{AppendId, LogId};
-    use sloop_protocol::io::ScanWant;
+    use sloop_protocol::ids::{LogId, Lsn};
+    use sloop_protocol::io::ScanMode;
     use sloop_protocol::merkle::LeafSet;
 
     use super::*;
@@ -228,13 +228,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (storekeeper, sender, finished) = storekeeper(folder.path());
         let (one, other) = (Key::new("a").unwrap(), Key::new("b").unwrap());
-        let want = || ScanWant::Names { max: 10 };
+        let want = || ScanMode::Digests { max: 10 };
         let of = || Scan {
             partition: Partition(3),
             prefix: bytes::Bytes::new(),
             leaves: LeafSet::ALL,
             after: None,
-            want: want(),
+            mode: want(),
         };
         let newer = vec![
             KeyVersions { key: one.clone(), versions: Some(Arc::default()) },
@@ -248,7 +248,7 @@ mod tests {
         for scan in [1, 2].map(ScanId) {
             match finished.recv().unwrap() {
                 Finished::Scanned { scan: found, page: Ok(page) } => {
-                    assert_eq!((found, page.names.len(), &page.names[0].key), (scan, 1, &one));
+                    assert_eq!((found, page.digests.len(), &page.digests[0].key), (scan, 1, &one));
                 }
                 other => panic!("{other:?}"),
             }
@@ -260,7 +260,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (storekeeper, sender, _finished) = storekeeper(folder.path());
         let mut flush = Flush::default();
-        flush.set_position(LogId { start: 1, core: CoreId(0) }, AppendId(1));
+        flush.set_position(LogId { start: 1, core: CoreId(0) }, Lsn(1));
         let held = Arc::new(flush);
 
         // The core ends during the flush, and never releases it.

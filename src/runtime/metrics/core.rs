@@ -140,7 +140,7 @@ impl PeerMetrics {
         self.health.set(match health {
             Health::Healthy => 0.0,
             Health::Slow => 1.0,
-            Health::Silent => 2.0,
+            Health::Unresponsive => 2.0,
         });
     }
 

@@ -27,14 +27,14 @@ const COUNTERS: [Row<Stats>; 18] = [
     ("sloop_sibling_reads_total", "Reads that found several values.", |stats| stats.sibling_reads),
     ("sloop_hedges_won_total", "Hedges whose owner responded before the reply.", |stats| stats.hedges_won),
     ("sloop_reads_reduced_total", "Reads that fewer than R owners answered, as their clients accept.", |stats| {
-        stats.reads_reduced
+        stats.degraded_reads
     }),
     ("sloop_first_reads_total", "Reads that asked all owners, as their copies differ.", |stats| stats.first_reads),
     ("sloop_read_repairs_total", "Keys sent to owners that a read found behind.", |stats| stats.read_repairs),
     ("sloop_hints_stored_total", "Hints stored for owners that were down.", |stats| stats.hints_stored),
     ("sloop_hints_delivered_total", "Hints that their targets have taken.", |stats| stats.hints_delivered),
     ("sloop_hints_dropped_total", "Hints dropped for lack of room.", |stats| stats.hints_dropped),
-    ("sloop_retries_deduplicated_total", "Retried writes that were not done again.", |stats| stats.remembered_writes),
+    ("sloop_retries_deduplicated_total", "Retried writes that were not done again.", |stats| stats.deduplicated_writes),
     (
         "sloop_put_rewrites_total",
         "Puts without a context that were written again to replace a missed value.",
@@ -43,27 +43,27 @@ const COUNTERS: [Row<Stats>; 18] = [
     ("sloop_rollbacks_detected_total", "Times that a core found its own disk rolled back.", |stats| stats.rollbacks),
     ("sloop_leaves_repaired_total", "Leaves that differed, and were found equal since.", |stats| stats.leaves_synced),
     ("sloop_transfer_bytes_total", "Bytes that transfers of layout changes have brought.", |stats| {
-        stats.transfers_bytes
+        stats.transferred_bytes
     }),
     ("sloop_cleanup_keys_deleted_total", "Keys of partitions no longer owned that were deleted.", |stats| {
-        stats.leftovers_dropped
+        stats.unowned_keys_removed
     }),
     ("sloop_tombstones_collected_total", "Keys removed for good: they had only tombstones, or had expired.", |stats| {
-        stats.tombstones_forgotten
+        stats.tombstones_purged
     }),
 ];
 
 const LABELLED_COUNTERS: [LabelledRow; 35] = [
-    (LEVELS, LEVELS_HELP, ("level", "read"), |stats| stats.reads_by_owners),
-    (LEVELS, LEVELS_HELP, ("level", "write"), |stats| stats.writes_by_owners),
+    (LEVELS, LEVELS_HELP, ("level", "read"), |stats| stats.reads_by_replicas),
+    (LEVELS, LEVELS_HELP, ("level", "write"), |stats| stats.writes_by_replicas),
     (LEVELS, LEVELS_HELP, ("level", "write_fallback"), |stats| stats.writes_with_fallbacks),
-    (HEDGES, HEDGES_HELP, ("cause", "silent"), |stats| stats.hedges - stats.hedges_of_slow),
-    (HEDGES, HEDGES_HELP, ("cause", "slow"), |stats| stats.hedges_of_slow),
+    (HEDGES, HEDGES_HELP, ("cause", "silent"), |stats| stats.hedges - stats.hedges_for_slow),
+    (HEDGES, HEDGES_HELP, ("cause", "slow"), |stats| stats.hedges_for_slow),
     (DENIED, DENIED_HELP, ("cause", "budget"), |stats| stats.hedges_denied_empty),
     (DENIED, DENIED_HELP, ("cause", "saturated"), |stats| stats.hedges_denied_saturated),
-    (SAMPLED, SAMPLED_HELP, ("level", "quorum"), |stats| stats.samples_of_quorum.reads),
+    (SAMPLED, SAMPLED_HELP, ("level", "quorum"), |stats| stats.samples_at_quorum.reads),
     (SAMPLED, SAMPLED_HELP, ("level", "below"), |stats| stats.samples_below_quorum.reads),
-    (STALE, STALE_HELP, ("level", "quorum"), |stats| stats.samples_of_quorum.stale),
+    (STALE, STALE_HELP, ("level", "quorum"), |stats| stats.samples_at_quorum.stale),
     (STALE, STALE_HELP, ("level", "below"), |stats| stats.samples_below_quorum.stale),
     (SESSIONS, SESSIONS_HELP, ("mode", "urgency"), |stats| stats.repairs_by_urgency.sessions),
     (SESSIONS, SESSIONS_HELP, ("mode", "fifo"), |stats| stats.repairs_by_age.sessions),
@@ -78,7 +78,7 @@ const LABELLED_COUNTERS: [LabelledRow; 35] = [
     (FOUND, FOUND_HELP, ("cause", "anti_entropy"), |stats| stats.partitions_differed),
     (REPAIRED, REPAIRED_HELP, ("cause", "read"), |stats| stats.read_repairs),
     (REPAIRED, REPAIRED_HELP, ("cause", "hint"), |stats| stats.hints_delivered),
-    (REPAIRED, REPAIRED_HELP, ("cause", "handoff"), |stats| stats.transfers_sets),
+    (REPAIRED, REPAIRED_HELP, ("cause", "handoff"), |stats| stats.transferred_keys),
     (REPAIRED, REPAIRED_HELP, ("cause", "anti_entropy"), |stats| stats.repairs_pulled + stats.repairs_pushed),
     (SPENT, SPENT_HELP, ("work", "hints"), |stats| spent(stats, BackgroundWork::Hints)),
     (SPENT, SPENT_HELP, ("work", "restore"), |stats| spent(stats, BackgroundWork::Restore)),
@@ -88,22 +88,22 @@ const LABELLED_COUNTERS: [LabelledRow; 35] = [
     (SPENT, SPENT_HELP, ("work", "cleanup"), |stats| spent(stats, BackgroundWork::Cleanup)),
     (SPENT, SPENT_HELP, ("work", "collection"), |stats| spent(stats, BackgroundWork::Gc)),
     (ROUNDS, ROUNDS_HELP, ("outcome", "started"), |stats| stats.rounds),
-    (ROUNDS, ROUNDS_HELP, ("outcome", "abandoned"), |stats| stats.rounds_ended),
+    (ROUNDS, ROUNDS_HELP, ("outcome", "abandoned"), |stats| stats.rounds_failed),
 ];
 
 const GAUGES: [Row<Stats>; 13] = [
-    ("sloop_dedup_operations", "Replaced operations that the core remembers.", |stats| stats.operations),
+    ("sloop_dedup_operations", "Replaced operations that the core remembers.", |stats| stats.dedup_operations),
     (
         "sloop_dedup_window_seconds",
         "How long after its value was replaced a retried write is still deduplicated.",
         |stats| stats.dedup_window.as_secs(),
     ),
-    ("sloop_hints", "Hints that wait for their targets.", |stats| stats.hints_waiting),
+    ("sloop_hints", "Hints that wait for their targets.", |stats| stats.hints_pending),
     ("sloop_hints_bytes", "Memory of hints.", |stats| stats.hints_bytes),
     (
         "sloop_partitions_with_dropped_hints",
         "Partitions in which a hint was dropped, and that are not repaired yet.",
-        |stats| stats.partitions_marked,
+        |stats| stats.partitions_with_lost_hints,
     ),
     ("sloop_partitions_missing", "Damaged partitions that are being copied from other owners.", |stats| {
         stats.partitions_missing
@@ -117,7 +117,7 @@ const GAUGES: [Row<Stats>; 13] = [
     ("sloop_background_rate_bytes", "Bytes a second that background work may cost now.", |stats| stats.background_rate),
     ("sloop_transfers", "Transfers of the layout change in progress.", |stats| stats.transfers),
     ("sloop_transfers_left", "Transfers that are not done.", |stats| stats.transfers_left),
-    ("sloop_cleanup_partitions", "Partitions no longer owned that still have keys.", |stats| stats.leftover_partitions),
+    ("sloop_cleanup_partitions", "Partitions no longer owned that still have keys.", |stats| stats.unowned_partitions),
     ("sloop_tombstone_collection_lag_seconds", "How long the oldest dead key has been due for collection.", |stats| {
         stats.collection_lag_seconds
     }),

@@ -14,7 +14,7 @@ use sloop_protocol::codec::peer::{
 };
 use sloop_protocol::ids::PeerRequestId;
 use sloop_protocol::io::SenderState;
-use sloop_protocol::peer::{NoResponse, PeerRequest, PeerResponse, Traffic};
+use sloop_protocol::peer::{PeerRequest, PeerResponse, RpcError, Traffic};
 use sloop_wire::codec::DecodeError;
 use sloop_wire::frame::{CorrelationId, Frame};
 use sloop_wire::handshake::kind_mask;
@@ -81,7 +81,7 @@ struct Sent {
 pub struct ReceivedResponse {
     pub request: PeerRequestId,
     /// The response, or why there is none.
-    pub response: Result<PeerResponse, NoResponse>,
+    pub response: Result<PeerResponse, RpcError>,
     pub took: Duration,
     pub traffic: Traffic,
     /// Bytes of the response.
@@ -186,7 +186,7 @@ impl Link {
                     // The peer did not execute an invalid request, so another peer may be asked.
                     tracing::debug!(node = %self.to.0, core = %self.to.1, %failure, "a peer refused a request as \
                                                                                      malformed");
-                    NoResponse::NotTaken
+                    RpcError::NotAccepted
                 });
                 let Sent { id: request, at, traffic, .. } = sent;
                 let took = now.since(at);

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use sloop_protocol::codec::peer::peer_request_bytes;
 use sloop_protocol::ids::PeerRequestId;
-use sloop_protocol::peer::{NoResponse, PeerResponse};
+use sloop_protocol::peer::{PeerResponse, RpcError};
 use sloop_protocol::ring::{Liveness, Member, View};
 use sloop_protocol::shard::Health;
 use sloop_wire::ring::Partition;
@@ -139,17 +139,17 @@ impl Links {
         lost
     }
 
-    /// Sends a request. Fails if there is no link ([`NoResponse::NotSent`]), or no room ([`NoResponse::NotTaken`]).
+    /// Sends a request. Fails if there is no link ([`RpcError::NotConnected`]), or no room ([`RpcError::NotAccepted`]).
     pub fn request(
         &mut self,
         now: Instant,
         (to, partition): (NodeId, Partition),
         question: &Question<'_>,
-    ) -> Result<(), NoResponse> {
-        let peer = self.peers.get(&to).ok_or(NoResponse::NotSent)?;
+    ) -> Result<(), RpcError> {
+        let peer = self.peers.get(&to).ok_or(RpcError::NotConnected)?;
         let sent = match &peer.lines[peer.member.cores.core_of(partition).index()].state {
             State::Up(link) => self.put(now, &Rc::clone(link), question),
-            State::Down | State::Dialing { .. } => Err(NoResponse::NotSent),
+            State::Down | State::Dialing { .. } => Err(RpcError::NotConnected),
         };
         let metrics = &self.peers[&to].metrics;
         match sent {
@@ -160,27 +160,27 @@ impl Links {
     }
 
     /// Returns the size of the request in bytes.
-    fn put(&mut self, now: Instant, link: &Rc<Link>, question: &Question<'_>) -> Result<usize, NoResponse> {
+    fn put(&mut self, now: Instant, link: &Rc<Link>, question: &Question<'_>) -> Result<usize, RpcError> {
         let bytes = peer_request_bytes(question.request);
         if link.is_closed() {
-            return Err(NoResponse::NotSent);
+            return Err(RpcError::NotConnected);
         }
         if link.is_full() {
-            return Err(NoResponse::NotTaken);
+            return Err(RpcError::NotAccepted);
         }
         if !self.has_room(link, bytes) {
             // The requests of a turn are sent at its end. Large ones may be sent earlier.
             self.send(link);
             if link.is_closed() {
-                return Err(NoResponse::NotSent);
+                return Err(RpcError::NotConnected);
             }
             if !self.has_room(link, bytes) {
-                return Err(NoResponse::NotTaken);
+                return Err(RpcError::NotAccepted);
             }
         }
         let bytes = link.put(now, question).map_err(|error| {
             tracing::warn!(node = %link.to().0, %error, "cannot send a request to a peer");
-            NoResponse::NotTaken
+            RpcError::NotAccepted
         })?;
         self.queued_bytes += bytes;
         if link.becomes_dirty() {

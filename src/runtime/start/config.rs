@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::repair::RepairOrder;
 use sloop_store::recovery::RecoveryError;
 use sloop_store::wal::{ReplayError, SegmentId};
@@ -99,7 +99,7 @@ pub enum Torn {
         "log of {log} ends at record {}, but the last stop left it at record {}: a segment in wal is missing or empty",
         .found.0, .last.0
     )]
-    End { log: LogId, found: AppendId, last: AppendId },
+    End { log: LogId, found: Lsn, last: Lsn },
     /// A node that has ever flushed its log keeps its segments.
     #[error("the log is missing: wal has no segments")]
     Log,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sloop_protocol::OPERATION_BYTES;
-use sloop_protocol::limits::HINTS_BYTES_MIN;
+use sloop_protocol::limits::MIN_HINT_BYTES;
 
 /// The smallest memory of a core, in bytes: the largest value fits three times, as it arrives, is stored, and leaves.
 pub const CORE_BYTES_MIN: u64 = 96 * MIB;
@@ -89,7 +89,7 @@ impl Memory {
             blocks_bytes: bytes / 4,
             replies_bytes_max: core / 10,
             operations_max: (core / 20 / OPERATION_BYTES).min(OPERATIONS_MAX) as u32,
-            hints_bytes_max: usize::try_from(core / 5).unwrap_or(usize::MAX).max(HINTS_BYTES_MIN),
+            hints_bytes_max: usize::try_from(core / 5).unwrap_or(usize::MAX).max(MIN_HINT_BYTES),
         })
     }
 }

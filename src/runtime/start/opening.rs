@@ -153,7 +153,7 @@ impl Logs<'_> {
             for part in ReplayBatch::split(self.replay(portion, &mut known)?, part_bytes) {
                 let unreadable = |error: LsmError| Unreadable {
                     reason: error.to_string(),
-                    is_damage: is_repairable && error.is_corruption(),
+                    is_corrupt: is_repairable && error.is_corruption(),
                     is_undecodable: error.is_undecodable(),
                 };
                 let before = damaged.clone();

@@ -366,7 +366,7 @@ fn has_no_data(path: &Path) -> Result<bool, DataDirError> {
 
 #[cfg(test)]
 mod tests {
-    use sloop_protocol::ids::AppendId;
+    use sloop_protocol::ids::Lsn;
 
     use super::*;
 
@@ -381,7 +381,7 @@ mod tests {
     }
 
     fn left(actor: u64, counter: u64) -> ShutdownState {
-        ShutdownState { actor: ActorId(actor), counter, last_lsn: AppendId(counter) }
+        ShutdownState { actor: ActorId(actor), counter, last_lsn: Lsn(counter) }
     }
 
     fn start(path: &Path, fresh: &[u64]) -> (DataDir, Vec<(ActorId, u64)>) {

@@ -313,7 +313,7 @@ impl Lsm {
         newer: Vec<KeyVersions>,
         mut go_on: impl FnMut() -> bool,
     ) -> Result<Option<ScanPage>, LsmError> {
-        let mut scanner = Scanner::new(of.want);
+        let mut scanner = Scanner::new(of.mode);
         let mut newer = newer.into_iter().peekable();
         let after = of.after.map(|key| PartitionKey { partition: of.partition, key });
         let range = page_range(of.partition, &of.prefix, after.as_ref());

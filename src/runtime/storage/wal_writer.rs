@@ -201,7 +201,7 @@ mod tests {
     use std::time::Duration;
 
     use sloop_protocol::causality::VersionSet;
-    use sloop_protocol::ids::AppendId;
+    use sloop_protocol::ids::Lsn;
     use sloop_store::fixtures::{Shard, log_id};
     use sloop_store::keyspace::FlushedPositions;
     use sloop_store::wal::log::{Wal, WalConfig};
@@ -274,7 +274,7 @@ mod tests {
         assert!(files.len() > 2 && files.iter().any(|file| file.bytes.len() == 4 * 1024 * 1024));
         let replayed = replay(&files, &FlushedPositions::default()).unwrap();
         let records = replayed.logs[&log_id(1)].len() as u64;
-        assert_eq!((AppendId(records), replayed.torn_tails), (log.durable_lsn(), vec![]));
+        assert_eq!((Lsn(records), replayed.torn_tails), (log.durable_lsn(), vec![]));
         assert!(records > 500);
     }
 

@@ -9,7 +9,7 @@ mod invariants;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sloop_protocol::io::{Append, Change};
+use sloop_protocol::io::{Append, Mutation};
 use sloop_protocol::ring::View;
 use sloop_wire::message::{Outcome, Reply, Request};
 use sloop_wire::types::{CoreId, Dot, Instant};
@@ -97,14 +97,14 @@ impl Checker {
     /// A core with this view appends to its log.
     pub(super) fn appended(&mut self, now: Instant, node: NodeIndex, view: &View, append: &Append) {
         let mut is_new = false;
-        match &append.change {
-            Change::Set { came, .. } => {
+        match &append.mutation {
+            Mutation::Merge { incoming: came, .. } => {
                 let history = &mut self.model.key(&append.key).history;
                 for version in came.as_slice() {
                     is_new |= history.created(now, version, came);
                 }
             }
-            Change::Drop { .. } => self.model.drops(node, view, &append.key),
+            Mutation::Remove { .. } => self.model.drops(node, view, &append.key),
             _ => {}
         }
         self.observe(now, &Observation::Appended { node, append, is_new });

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_protocol::causality::{CausalHistory, VersionSet};
-use sloop_protocol::io::{Append, Change, Hint};
+use sloop_protocol::io::{Append, Hint, Mutation};
 use sloop_protocol::merkle::MerkleTrees;
 use sloop_protocol::peer::PeerRequest;
 use sloop_protocol::ring::{ChangeStep, View};
@@ -243,16 +243,16 @@ impl Model {
     /// An append is durable on a node.
     pub(crate) fn keep(&mut self, node: NodeIndex, append: &Append) {
         let of_node = &mut self.nodes[node];
-        match &append.change {
-            Change::Set { state, .. } => {
+        match &append.mutation {
+            Mutation::Merge { merged: state, .. } => {
                 of_node.sets.insert(append.key.clone(), Arc::clone(state));
             }
-            Change::Drop { .. } => of_node.lose(&append.key),
-            Change::Replaced(_) => {}
-            Change::Hint(hint) => {
+            Mutation::Remove { .. } => of_node.lose(&append.key),
+            Mutation::Replaced(_) => {}
+            Mutation::Hint(hint) => {
                 of_node.hints.insert((append.key.clone(), hint.target), *hint);
             }
-            Change::Delivered { target } => {
+            Mutation::HintDelivered { target } => {
                 of_node.hints.remove(&(append.key.clone(), *target));
             }
         }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use sloop_protocol::codec::peer;
 use sloop_protocol::ids::{LoadId, PeerRequestId, RequestId, ScanId, TicketId};
-use sloop_protocol::io::{Append, Effect, Effects, Held, Input, Scan, ScanPage, SenderState, ServedRequests};
+use sloop_protocol::io::{Append, Effect, Effects, Held, Input, LoadSample, Scan, ScanPage, SenderState};
 use sloop_protocol::limits::LATENCY_OBJECTIVE;
-use sloop_protocol::peer::{NoResponse, PeerRequest, PeerResponse, Refused};
+use sloop_protocol::peer::{PeerRequest, PeerResponse, Rejection, RpcError};
 use sloop_protocol::queueing_delay::QueueingDelay;
 use sloop_protocol::shard::Shard;
 use sloop_store::engine::{AdmissionError, Engine, Lookup};
@@ -65,7 +65,7 @@ pub(super) struct Core {
     /// Partitions that the node has copied again, but that the disk still lists as missing.
     restored: Vec<Partition>,
     /// Calls that were answered since the last tick.
-    served: ServedRequests,
+    served: LoadSample,
     requests: u64,
     tickets: BTreeMap<TicketId, (ReplyTo, AboutPartition)>,
     /// How long requests wait in the sockets of each sender.
@@ -99,7 +99,7 @@ impl Core {
             fetching: BTreeMap::new(),
             calls: BTreeMap::new(),
             restored: Vec::new(),
-            served: ServedRequests::default(),
+            served: LoadSample::default(),
             requests: 0,
             tickets: BTreeMap::new(),
             delays: BTreeMap::new(),
@@ -138,7 +138,7 @@ impl Core {
                     env.open(self.place.node);
                 }
             }
-            CoreEvent::Linked(node) => self.feed(Input::Linked(node), env),
+            CoreEvent::Linked(node) => self.feed(Input::Connected(node), env),
             CoreEvent::ClientRequest { caller, frame } => self.on_called(caller, &frame, env),
             CoreEvent::PeerRequest { reply_to, frame } => self.on_peer_request(reply_to, &frame, env),
             CoreEvent::PeerResponse { request, response } => self.on_peer_response(request, response, env),
@@ -149,7 +149,7 @@ impl Core {
 
     /// Schedules the next timer of the shard, which checks requests that wait for peers.
     fn set_timer(&mut self, env: &mut Env) {
-        let Some(at) = self.shard.wakes_at().filter(|at| self.timer.is_none_or(|timer| *at < timer)) else { return };
+        let Some(at) = self.shard.next_timer().filter(|at| self.timer.is_none_or(|timer| *at < timer)) else { return };
         self.timer = Some(at);
         let wait = at.since(self.instant(env)).max(Duration::from_micros(1));
         env.after_by_its_clock(self.place.node, wait, Event::Core(self.place, CoreEvent::Timers(at)));
@@ -182,8 +182,8 @@ impl Core {
         self.check_load(env);
         let is_disk_behind = !self.engine.write_delay().is_zero();
         let is_store_full = self.engine.admit().is_err();
-        let served = ServedRequests { is_disk_behind, is_store_full, ..std::mem::take(&mut self.served) };
-        self.feed(Input::Served(served), env);
+        let served = LoadSample { is_disk_behind, is_store_full, ..std::mem::take(&mut self.served) };
+        self.feed(Input::LoadSample(served), env);
         self.feed(Input::Tick, env);
         self.tick += 1;
         self.is_idle = !self.is_busy();
@@ -209,7 +209,7 @@ impl Core {
     fn delay_of(&mut self, sender: Sender, request: &Request, env: &Env) -> Duration {
         let sent = request.options().send_time;
         let now = self.instant(env);
-        sent.map_or(Duration::ZERO, |sent| self.delays.entry(sender).or_default().of(now, sent.sent_at_ms))
+        sent.map_or(Duration::ZERO, |sent| self.delays.entry(sender).or_default().measure(now, sent.sent_at_ms))
     }
 
     fn tick_after(&self, wait: Duration, env: &mut Env) {
@@ -268,13 +268,15 @@ impl Core {
         if request.is_write()
             && let Err(refusal) = self.engine.admit_to(|| request.partition(env.ring()), || request.is_delete())
         {
-            return self.respond(reply_to.ticket, &PeerResponse::Refused(Refused::from(refusal)), env);
+            return self.respond(reply_to.ticket, &PeerResponse::Rejected(Rejection::from(refusal)), env);
         }
         let mut left = Duration::from_millis(deadline_ms.into()).min(MAX_TIMEOUT);
         if let PeerRequest::Forward(request) = &request {
             match request.time_left(self.delay_of(Sender::Peer(reply_to.place), request, env)) {
                 Ok(time) => left = time,
-                Err(_too_late) => return self.respond(reply_to.ticket, &PeerResponse::Refused(Refused::TooLate), env),
+                Err(_too_late) => {
+                    return self.respond(reply_to.ticket, &PeerResponse::Rejected(Rejection::Timeout), env);
+                }
             }
         }
         let held = request.key().map_or(Held::Unknown, |key| self.engine.cached(key));
@@ -283,13 +285,13 @@ impl Core {
         self.feed(Input::PeerRequest { ticket, sender, request, held, deadline }, env);
     }
 
-    fn on_peer_response(&mut self, request: PeerRequestId, response: Result<Bytes, NoResponse>, env: &mut Env) {
+    fn on_peer_response(&mut self, request: PeerRequestId, response: Result<Bytes, RpcError>, env: &mut Env) {
         if response.as_ref().is_ok_and(|frame| peer::is_saturated(&Frame::owned(frame))) {
             self.feed(Input::PeerSaturated(request), env);
         }
         let response = response.and_then(|frame| {
             let response = peer::decode_peer_response(Frame::owned(&frame)).expect("nodes encode valid responses");
-            response.map_err(|_| NoResponse::NotTaken)
+            response.map_err(|_| RpcError::NotAccepted)
         });
         env.coverage.response(&response);
         self.feed(Input::PeerResponse { request, response }, env);
@@ -308,7 +310,7 @@ impl Core {
         store.has_appended = true;
         self.durable = Some(write.segment);
         let through = self.engine.on_written(write);
-        while self.unsynced.front().is_some_and(|append| append.id <= through) {
+        while self.unsynced.front().is_some_and(|append| append.lsn <= through) {
             let append = self.unsynced.pop_front().expect("the queue is not empty");
             self.note_durable(&append, env);
         }
@@ -414,7 +416,7 @@ impl Core {
                 self.request((to, partition), (id, sender, deadline), &request, env);
             }
             Effect::PeerResponse { ticket, response } => self.respond(ticket, &response, env),
-            Effect::Compare(stamp) => self.compare(stamp, env),
+            Effect::SyncLayout(stamp) => self.compare(stamp, env),
             Effect::Load { load, key } => self.load(load, key, env),
             Effect::Survey { survey, of } => {
                 let found = self.engine.survey(&of);
@@ -434,7 +436,7 @@ impl Core {
                 env.after(took, Event::Core(self.place, CoreEvent::QueueRead(read)));
             }
             Effect::SaveClock { time, flush } => self.engine.save_clock(time, flush),
-            Effect::Reached { stamp, step } => {
+            Effect::StepCompleted { stamp, step } => {
                 env.coverage.reached(step);
                 self.notify_members(MembersEvent::Reached(self.place.core, stamp, step), env);
             }
@@ -464,8 +466,8 @@ impl Core {
         let mut frame = BytesMut::new();
         let encoded = peer::encode_peer_request(&mut frame, CorrelationId(id.0 + 1), sender, left, request);
         let no_response = match (encoded, env.at(to)) {
-            (Err(_), _) => Some(NoResponse::NotTaken),
-            (Ok(()), None) => Some(NoResponse::NotSent),
+            (Err(_), _) => Some(RpcError::NotAccepted),
+            (Ok(()), None) => Some(RpcError::NotConnected),
             (Ok(()), Some(node)) => {
                 let core = env.endpoints[node].cores.core_of(partition);
                 env.note(|_| format!("{} asks n{node} #{}: {}", self.place, id.0, describe::peer_request(request)));
@@ -495,7 +497,7 @@ impl Core {
         let (caller, begun) = self.calls.remove(&id).expect("a request is answered once");
         self.served.replies += 1;
         let is_refused = matches!(outcome, Err(ServerError::TooLate { .. }));
-        self.served.late += u32::from(is_refused || LATENCY_OBJECTIVE * 3 / 4 < self.instant(env).since(begun));
+        self.served.slow += u32::from(is_refused || LATENCY_OBJECTIVE * 3 / 4 < self.instant(env).since(begun));
         env.checker.answered(env.now, caller, &outcome);
         let mut frame = BytesMut::new();
         encode_response(&mut frame, CorrelationId(caller.number), &ClientResponse::Single(outcome));

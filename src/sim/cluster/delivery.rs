@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use sloop_protocol::ids::PeerRequestId;
 use sloop_protocol::membership::Transport;
-use sloop_protocol::peer::NoResponse;
+use sloop_protocol::peer::RpcError;
 use sloop_wire::types::CoreId;
 
 use super::stage::Env;
@@ -25,14 +25,14 @@ impl Env {
         request: PeerRequestId,
         frame: Bytes,
         repeatable: bool,
-    ) -> Option<NoResponse> {
+    ) -> Option<RpcError> {
         let (node, core) = to;
         let Some(pid) = self.endpoints[node].pid.filter(|_| self.serves(node)) else {
-            return Some(NoResponse::NotSent);
+            return Some(RpcError::NotConnected);
         };
         if self.network.clogged.contains(&(from.node, node)) {
             self.coverage.hit(Point::Clogged);
-            return Some(NoResponse::NotTaken);
+            return Some(RpcError::NotAccepted);
         }
         let ticket = self.ticket();
         let reply_to = ReplyTo { place: from, ticket, request };
@@ -81,7 +81,7 @@ impl Env {
 
     /// A node notices the end of a connection after this time, and connects again.
     fn lose(&mut self, reply_to: Place, peer: NodeIndex, request: PeerRequestId, wait: Duration) {
-        self.after(wait, Event::Core(reply_to, CoreEvent::PeerResponse { request, response: Err(NoResponse::Lost) }));
+        self.after(wait, Event::Core(reply_to, CoreEvent::PeerResponse { request, response: Err(RpcError::Lost) }));
         self.after(wait + Duration::from_millis(1), Event::World(WorldEvent::Reconnect(reply_to.node, peer)));
     }
 

@@ -91,5 +91,5 @@ impl Store {
 }
 
 fn damage() -> Unreadable {
-    Unreadable { reason: "a block is damaged".to_owned(), is_damage: true, is_undecodable: false }
+    Unreadable { reason: "a block is damaged".to_owned(), is_corrupt: true, is_undecodable: false }
 }

@@ -9,7 +9,7 @@ use sloop_protocol::ReplacedOperation;
 use sloop_protocol::Stats;
 use sloop_protocol::ids::LogId;
 use sloop_protocol::io::{Hint, Survey, Surveyed};
-use sloop_protocol::limits::HEDGE_PERCENT;
+use sloop_protocol::limits::DEFAULT_HEDGE_PERCENT;
 use sloop_protocol::membership::{
     BootInfo, Candidate, ClusterState, LastBoot, MemberRecord, MembershipConfig, PersistedState, admit,
 };
@@ -235,19 +235,19 @@ impl Node {
             core: id,
             actor,
             counter,
-            spare: ActorId(env.random.bits()),
+            spare_actor: ActorId(env.random.bits()),
             view: Arc::new(View::standalone(&self.name, self.cores, env.config.partitions)),
             replaced,
-            operations_max: OPERATIONS_MAX,
+            dedup_capacity: OPERATIONS_MAX,
             hints,
             missing: self.store.missing.iter().copied().filter(|missing| self.cores.core_of(*missing) == id).collect(),
             seed: env.random.bits(),
             background_rate: env.config.background_rate,
             anti_entropy_interval: env.config.anti_entropy_interval,
             repair_order: RepairOrder::Urgency,
-            keeps_hints: env.config.keeps_hints,
-            hints_bytes_max: env.config.hints_bytes_max,
-            hedge_percent: HEDGE_PERCENT,
+            hinted_handoff: env.config.keeps_hints,
+            max_hint_bytes: env.config.hints_bytes_max,
+            hedge_percent: DEFAULT_HEDGE_PERCENT,
             tombstone_grace: env.config.tombstone_grace,
             saved_clock: self.store.tree.flushed_positions().clock,
         };
@@ -343,7 +343,7 @@ impl Node {
         match event {
             Event::Core(place, event) => cores[place.core.index()].on_event(event, &mut self.store, env),
             Event::Members(_, _, event) => {
-                let has_data = |core: &Core| 0 < core.engine.summary().keys || 0 < core.shard.stats().hints_waiting;
+                let has_data = |core: &Core| 0 < core.engine.summary().keys || 0 < core.shard.stats().hints_pending;
                 if matches!(event, MembersEvent::Count) && std::mem::take(&mut self.store.has_appended) {
                     members.on_appended(env);
                 }
@@ -472,7 +472,7 @@ impl Node {
 
     /// Number of entries in the tables of its cores.
     pub(crate) fn in_flight(&self) -> usize {
-        self.running().map(|core| core.shard.under_way()).sum()
+        self.running().map(|core| core.shard.table_entries()).sum()
     }
 
     pub(crate) fn unsynced(&self) -> usize {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sloop_protocol::peer::Refused;
+use sloop_protocol::peer::Rejection;
 use sloop_wire::message::ServerError;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::CoreId;
@@ -60,13 +60,13 @@ impl AdmissionError {
 }
 
 /// The error that a peer gets.
-impl From<AdmissionError> for Refused {
-    fn from(refusal: AdmissionError) -> Refused {
+impl From<AdmissionError> for Rejection {
+    fn from(refusal: AdmissionError) -> Rejection {
         match refusal {
-            AdmissionError::Overloaded { .. } => Refused::Overloaded,
-            AdmissionError::DiskFull => Refused::DiskFull,
-            AdmissionError::WalFailed => Refused::WritesStopped,
-            AdmissionError::Corrupt(_) => Refused::Unreadable,
+            AdmissionError::Overloaded { .. } => Rejection::Overloaded,
+            AdmissionError::DiskFull => Rejection::DiskFull,
+            AdmissionError::WalFailed => Rejection::WritesStopped,
+            AdmissionError::Corrupt(_) => Rejection::Unreadable,
         }
     }
 }

@@ -1,5 +1,5 @@
 use sloop_protocol::io::Hint;
-use sloop_protocol::limits::OPERATION_MEMORY;
+use sloop_protocol::limits::DEDUP_WINDOW;
 use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, LeafIndex, LeafSet, PartitionSummary, key_digest};
 use sloop_wire::types::NodeId;
 
@@ -63,7 +63,7 @@ fn a_state_is_read_once_it_is_durable_and_not_before() {
     let write = engine.next_write(|| SegmentSalt(7)).unwrap();
     assert_eq!(engine.lookup(&append.key), Lookup::Fetching);
 
-    assert_eq!(engine.on_written(write), AppendId(1));
+    assert_eq!(engine.on_written(write), Lsn(1));
     assert_eq!(engine.lookup(&append.key), Lookup::Found(state(&append)));
 }
 
@@ -76,7 +76,7 @@ fn a_state_stays_readable_while_it_is_flushed() {
     engine.checkpoint();
     let flush = engine.next_flush(NOW).unwrap();
     assert_eq!(engine.lookup(&key("a")), found, "frozen");
-    assert_eq!(flush.position(), Some((log_id(1), AppendId(1))));
+    assert_eq!(flush.position(), Some((log_id(1), Lsn(1))));
     drop(flush);
 
     engine.on_flushed();
@@ -254,21 +254,21 @@ fn after_a_failed_write_reads_go_on_and_writes_do_not() {
     assert_eq!(engine.admit(), Err(AdmissionError::WalFailed));
     assert_eq!(engine.lookup(&key("a")), Lookup::Found(state(&durable)));
     flush_all(&mut engine);
-    assert_eq!(engine.flushed_lsn(), AppendId(1));
+    assert_eq!(engine.flushed_lsn(), Lsn(1));
 }
 
 /// A scan of all keys with this prefix, in one page.
 fn scan(partition: Partition, prefix: &'static str) -> Scan {
-    let want = ScanWant::Names { max: usize::MAX };
-    Scan { partition, prefix: prefix.into(), leaves: LeafSet::ALL, after: None, want }
+    let want = ScanMode::Digests { max: usize::MAX };
+    Scan { partition, prefix: prefix.into(), leaves: LeafSet::ALL, after: None, mode: want }
 }
 
 #[test]
 fn page_takes_only_as_many_unflushed_keys_as_fill_it() {
     let (mut engine, mut shard) = (engine(), Shard::new());
     let name = |n: u32| format!("{{tag}}{n:02}");
-    let want = ScanWant::WithoutValues { live_max: 3, bytes_max: usize::MAX };
-    let page = Scan { after: Some(key(&name(10))), want, ..scan(ring().partition(&key("{tag}")), "{tag}") };
+    let want = ScanMode::WithoutValues { max_live: 3, max_bytes: usize::MAX };
+    let page = Scan { after: Some(key(&name(10))), mode: want, ..scan(ring().partition(&key("{tag}")), "{tag}") };
     assert!(engine.is_empty_listing(&page));
     for (first, expected) in [(0, [12, 15, 18, 21]), (1, [12, 13, 15, 16]), (2, [11, 12, 13, 14])] {
         for n in (first..24).step_by(3).rev() {
@@ -322,8 +322,8 @@ fn a_replaced_operation_is_flushed_with_the_write_and_deleted_by_a_later_flush()
     engine.checkpoint();
     assert_eq!(values(&mut engine, NOW), [true]);
 
-    assert!(engine.next_flush(NOW + OPERATION_MEMORY).is_none(), "nothing is in a hurry");
-    assert_eq!(values(&mut engine, NOW + OPERATION_MEMORY + 60 * SECOND), [false]);
+    assert!(engine.next_flush(NOW + DEDUP_WINDOW).is_none(), "nothing is in a hurry");
+    assert_eq!(values(&mut engine, NOW + DEDUP_WINDOW + 60 * SECOND), [false]);
 }
 
 #[test]
@@ -381,8 +381,8 @@ fn a_fetch_that_a_whole_set_overtook_does_not_return_the_old_state() {
 fn only_the_newest_hint_or_delivery_is_flushed() {
     let (mut engine, mut shard) = (engine(), Shard::new());
     let [one, two] = [1, 2].map(NodeId);
-    let hint = |target| Change::Hint(Hint { target, counted: true });
-    let delivered = |target| Change::Delivered { target };
+    let hint = |target| Mutation::Hint(Hint { target, counted: true });
+    let delivered = |target| Mutation::HintDelivered { target };
     for change in [hint(one), hint(two), delivered(one)] {
         write(&mut engine, shard.append("a", change));
     }
@@ -475,7 +475,7 @@ fn a_dropped_key_stays_absent_and_its_deletion_is_flushed() {
     let full = survey(&engine);
 
     let shift = LeafDelta::between(&key("a"), Some(&state(&held)), None);
-    engine.append(shard.append("a", Change::Drop { shift }));
+    engine.append(shard.append("a", Mutation::Remove { leaf_delta: shift }));
     assert_eq!((engine.lookup(&key("a")), survey(&engine)), (Lookup::Found(state(&held)), full), "it is not durable");
     let write = engine.next_write(|| SegmentSalt(7)).unwrap();
     engine.on_written(write);

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use sloop_protocol::ReplacedOperation;
-use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::Hint;
 use sloop_protocol::merkle::MerkleTree;
 use sloop_wire::ring::Partition;
@@ -60,7 +60,7 @@ pub struct Flush {
     /// The time of the garbage collection clock.
     clock: Option<WallTime>,
     closed_below: Option<u64>,
-    position: Option<(LogId, AppendId)>,
+    position: Option<(LogId, Lsn)>,
     bytes: u64,
 }
 
@@ -140,7 +140,7 @@ impl Flush {
     }
 
     /// Adds the note that the LSM tree has the log up to `position`.
-    pub fn set_position(&mut self, log: LogId, position: AppendId) {
+    pub fn set_position(&mut self, log: LogId, position: Lsn) {
         self.position = Some((log, position));
     }
 
@@ -167,7 +167,7 @@ impl Flush {
     }
 
     /// The log that this flush covers, and the last record of it.
-    pub fn position(&self) -> Option<(LogId, AppendId)> {
+    pub fn position(&self) -> Option<(LogId, Lsn)> {
         self.position
     }
 
@@ -271,16 +271,16 @@ mod tests {
         let (mut table, mut shard) = (Memtable::new(ring(), u64::MAX, 7), Shard::new());
         for name in ["b", "a", "b"] {
             let append = shard.put(name, b"v", &VersionSet::default());
-            table.put(&append.key, append.state());
+            table.put(&append.key, append.versions());
         }
         let mut flush = table.into_unflushed();
-        flush.set_position(log_id(2), AppendId(3));
+        flush.set_position(log_id(2), Lsn(3));
         flush.close_logs_before(2);
         let by = Dot { actor: ActorId(1), counter: 3 };
         let replacement = Replacement { operation: OperationHash(7), logical_time: 5, by };
         let operation = ReplacedOperation { partition: Partition(3), key: KeyHash(6), replacement };
-        flush.add_operations(BlockId { log: log_id(2), lsn: AppendId(3) }, [operation].into_iter());
-        flush.delete_dedup_block(BlockId { log: log_id(1), lsn: AppendId(8) });
+        flush.add_operations(BlockId { log: log_id(2), lsn: Lsn(3) }, [operation].into_iter());
+        flush.delete_dedup_block(BlockId { log: log_id(1), lsn: Lsn(8) });
 
         let entries = entries(&flush);
         assert!(entries.is_sorted_by(|one, other| one.0 < other.0));
@@ -319,9 +319,9 @@ mod tests {
         let (mut table, mut shard) = (Memtable::new(ring(), u64::MAX, 7), Shard::new());
         let mut put = |bytes: usize| shard.put("a", &vec![0; bytes], &VersionSet::default());
         let (first, second) = (put(500), put(10));
-        table.put(&first.key, first.state());
+        table.put(&first.key, first.versions());
         let large = table.unflushed().bytes();
-        table.put(&second.key, second.state());
+        table.put(&second.key, second.versions());
 
         let flush = table.into_unflushed();
         assert_eq!((flush.sets_of(ring().partition(&first.key)), flush.len()), (vec![key_state(&second)], 1));

@@ -28,7 +28,7 @@ fn held(table: &mut Memtable, n: usize) -> Option<Set> {
 }
 
 fn flush_all(table: &mut Memtable) -> Flush {
-    let flush = table.freeze(log_id(1), AppendId(1));
+    let flush = table.freeze(log_id(1), Lsn(1));
     table.on_flushed();
     flush
 }
@@ -86,7 +86,7 @@ fn entries_that_are_read_often_stay() {
 fn an_entry_that_is_written_during_a_flush_stays_dirty() {
     let mut table = table(0);
     table.put(&name(1), Some(&set(1)));
-    let flush = table.freeze(log_id(1), AppendId(1));
+    let flush = table.freeze(log_id(1), Lsn(1));
     table.put(&name(1), Some(&set(2)));
     assert_eq!(flush.sets_of(ring().partition(&name(1))), [KeyVersions { key: name(1), versions: Some(set(1)) }]);
     table.on_flushed();
@@ -119,7 +119,7 @@ fn equal_inputs_and_seeds_give_equal_evictions() {
 fn another_thread_reads_a_frozen_flush_while_its_keys_are_written_again() {
     let mut table = table(u64::MAX);
     (0..2_000).for_each(|n| table.put(&name(n), Some(&set(n))));
-    let flush = table.freeze(log_id(1), AppendId(1));
+    let flush = table.freeze(log_id(1), Lsn(1));
     let expected = entries(&flush);
     std::thread::scope(|threads| {
         let reader = threads.spawn(|| (0..20).all(|_| entries(&flush) == expected));
@@ -176,7 +176,7 @@ proptest! {
                     }
                 }
                 (Step::FreezeOrEnd, None) => {
-                    frozen = Some((table.freeze(log_id(1), AppendId(1)), std::mem::take(&mut unflushed)));
+                    frozen = Some((table.freeze(log_id(1), Lsn(1)), std::mem::take(&mut unflushed)));
                 }
                 (Step::FreezeOrEnd, Some((flush, expected))) => {
                     let sets = flush.partitions().flat_map(|partition| flush.sets_of(partition));

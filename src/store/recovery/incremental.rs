@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sloop_protocol::causality::VersionSet;
-use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::ids::{LogId, Lsn};
 use sloop_protocol::io::Unreadable;
 use sloop_protocol::merkle::MerkleTree;
 use sloop_wire::ring::{Partition, Ring};
@@ -39,7 +39,7 @@ pub struct ReplaySegment {
 #[derive(Debug)]
 pub struct ReplayBatch {
     log: LogId,
-    last: AppendId,
+    last: Lsn,
     records: Replay,
 }
 

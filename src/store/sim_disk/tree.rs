@@ -95,7 +95,7 @@ impl SimLsm {
             sets.insert(key, set.map_err(|cause| undecodable(&cause))?);
         }
         sets.extend(newer.into_iter().map(|state| (state.key, state.versions)));
-        let mut scanner = Scanner::new(of.want);
+        let mut scanner = Scanner::new(of.mode);
         // A full page knows its end.
         let _full = sets.into_iter().try_for_each(|(key, set)| scanner.push(key, set));
         Ok(scanner.finish())
@@ -205,5 +205,5 @@ impl SimLsm {
 }
 
 fn undecodable(cause: &DecodeError) -> Unreadable {
-    Unreadable { reason: cause.to_string(), is_damage: false, is_undecodable: true }
+    Unreadable { reason: cause.to_string(), is_corrupt: false, is_undecodable: true }
 }

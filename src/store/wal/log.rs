@@ -15,8 +15,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use sloop_protocol::causality::Replacement;
-use sloop_protocol::ids::{AppendId, LogId};
-use sloop_protocol::io::{Append, Change};
+use sloop_protocol::ids::{LogId, Lsn};
+use sloop_protocol::io::{Append, Mutation};
 use sloop_wire::types::Instant;
 
 use super::record::{self, BATCH_HEADER_BYTES, BatchHeader};
@@ -68,11 +68,11 @@ pub struct Wal {
     queue_bytes: u64,
     writing: Option<Writing>,
     /// The last record that was appended, and the last that is durable.
-    appended: AppendId,
-    synced: AppendId,
+    appended: Lsn,
+    synced: Lsn,
     active: Option<Active>,
     /// Full segments, the oldest first, each with its last record.
-    behind: VecDeque<(SpareSegment, AppendId)>,
+    behind: VecDeque<(SpareSegment, Lsn)>,
     spares: VecDeque<SpareSegment>,
     segments_used: u64,
     segment_bytes_next: u64,
@@ -118,8 +118,8 @@ impl Wal {
             queue: VecDeque::new(),
             queue_bytes: 0,
             writing: None,
-            appended: AppendId(0),
-            synced: AppendId(0),
+            appended: Lsn(0),
+            synced: Lsn(0),
             active: None,
             behind: VecDeque::new(),
             spares: spares.into(),
@@ -141,8 +141,8 @@ impl Wal {
         if self.stopped {
             return;
         }
-        assert_eq!(append.id, self.appended.next(), "records are appended in order");
-        self.appended = append.id;
+        assert_eq!(append.lsn, self.appended.next(), "records are appended in order");
+        self.appended = append.lsn;
         self.queue_bytes += memory(&append);
         self.queue.push_back(append);
     }
@@ -163,11 +163,11 @@ impl Wal {
     ///
     /// # Panics
     /// If no write is in flight.
-    pub fn on_written(&mut self, write: WalWrite) -> (Vec<Append>, AppendId) {
+    pub fn on_written(&mut self, write: WalWrite) -> (Vec<Append>, Lsn) {
         let writing = self.writing.take().expect("a write that ends was in flight");
         self.buffer = write.bytes;
         self.queue_bytes -= writing.bytes;
-        self.synced = writing.appends.last().expect("a write holds at least one record").id;
+        self.synced = writing.appends.last().expect("a write holds at least one record").lsn;
         (writing.appends, self.synced)
     }
 
@@ -227,7 +227,7 @@ impl Wal {
     }
 
     /// Frees the segments whose records are all in the LSM tree, which has everything up to `position`.
-    pub fn recycle(&mut self, position: AppendId) {
+    pub fn recycle(&mut self, position: Lsn) {
         while let Some((file, _)) = self.behind.pop_front_if(|(_, last)| *last <= position) {
             self.spares.push_back(file);
         }
@@ -248,7 +248,7 @@ impl Wal {
     }
 
     /// The last durable record.
-    pub fn durable_lsn(&self) -> AppendId {
+    pub fn durable_lsn(&self) -> Lsn {
         self.synced
     }
 
@@ -369,13 +369,13 @@ fn memory(append: &Append) -> u64 {
     const VERSION: usize = 80;
     const RANGE: usize = 24;
     const REPLACED: usize = size_of::<Replacement>();
-    let bytes = match &append.change {
-        Change::Set { state, came, replaced, .. } => {
+    let bytes = match &append.mutation {
+        Mutation::Merge { merged: state, incoming: came, replaced, .. } => {
             let versions = VERSION * (came.as_slice().len() + state.as_slice().len());
             came.bytes() + RANGE * state.history().ranges().len() + versions + REPLACED * replaced.len()
         }
-        Change::Replaced(replaced) => REPLACED * replaced.len(),
-        Change::Drop { .. } | Change::Hint(_) | Change::Delivered { .. } => 0,
+        Mutation::Replaced(replaced) => REPLACED * replaced.len(),
+        Mutation::Remove { .. } | Mutation::Hint(_) | Mutation::HintDelivered { .. } => 0,
     };
     (FIXED + append.key.as_bytes().len() + bytes) as u64
 }
@@ -419,12 +419,12 @@ mod tests {
         let first = log.next_write(|| SegmentSalt(7)).unwrap();
         (0..5).for_each(|_| append(&mut log, &mut shard, 10));
         assert!(log.next_write(|| SegmentSalt(8)).is_none(), "one write at a time");
-        assert_eq!((log.queued(), log.durable_lsn()), (6, AppendId(0)));
+        assert_eq!((log.queued(), log.durable_lsn()), (6, Lsn(0)));
 
         let (durable, through) = log.on_written(first);
-        assert_eq!((durable.len(), through), (1, AppendId(1)));
+        assert_eq!((durable.len(), through), (1, Lsn(1)));
         assert_eq!(next(&mut log), Some((0, 2 * BLOCK as u64, 1, 5)));
-        assert_eq!((log.queued(), log.queue_bytes(), log.durable_lsn()), (0, 0, AppendId(6)));
+        assert_eq!((log.queued(), log.queue_bytes(), log.durable_lsn()), (0, 0, Lsn(6)));
         assert_eq!(next(&mut log), None);
     }
 
@@ -477,9 +477,9 @@ mod tests {
         append(&mut log, &mut shard, 10);
         assert_eq!(next(&mut log), None, "both segments are full");
 
-        log.recycle(AppendId(0));
+        log.recycle(Lsn(0));
         assert_eq!(next(&mut log), None);
-        log.recycle(AppendId(1));
+        log.recycle(Lsn(1));
         assert_eq!(next(&mut log), Some((0, 0, 2, 1)));
     }
 
@@ -497,7 +497,7 @@ mod tests {
         assert!(log.next_segment(NOW + Duration::from_secs(1)).is_some());
         log.on_segment_failed(NOW, true);
 
-        log.recycle(AppendId(1));
+        log.recycle(Lsn(1));
         assert_eq!(log.segment_failure(), None);
     }
 

@@ -31,8 +31,8 @@
 use bytes::{Buf, BufMut, Bytes};
 use sloop_protocol::causality::{Replacement, VersionSet};
 use sloop_protocol::codec::versions;
-use sloop_protocol::ids::{AppendId, LogId};
-use sloop_protocol::io::{Append, Change, Hint};
+use sloop_protocol::ids::{LogId, Lsn};
+use sloop_protocol::io::{Append, Hint, Mutation};
 use sloop_protocol::merkle::{KeyContent, LeafDelta};
 use sloop_wire::codec::{put_bytes16, put_varint};
 use sloop_wire::limits::MAX_KEY_BYTES;
@@ -104,7 +104,7 @@ pub enum Record {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawRecord {
     /// Sequence number of the record.
-    pub lsn: AppendId,
+    pub lsn: Lsn,
     /// Kind of the payload.
     pub kind: u8,
     /// Encoded content.
@@ -119,9 +119,9 @@ pub struct BatchHeader {
     /// Log that the segment belongs to.
     pub log: LogId,
     /// Sequence number of the first record in the write.
-    pub first_lsn: AppendId,
+    pub first_lsn: Lsn,
     /// Highest sequence number of the log that was known to be durable.
-    pub durable_lsn: AppendId,
+    pub durable_lsn: Lsn,
 }
 
 impl BatchHeader {
@@ -158,7 +158,7 @@ impl BatchHeader {
             salt: life,
             log: LogId { start, core },
             first_lsn: sequence,
-            durable_lsn: AppendId(rest.get_u64_le()),
+            durable_lsn: Lsn(rest.get_u64_le()),
         })
     }
 }
@@ -249,36 +249,36 @@ fn put_leaf_delta(out: &mut Vec<u8>, LeafDelta { digest, before, after, bytes, q
 
 /// Encodes a record of the log.
 pub fn put_append(out: &mut Vec<u8>, life: SegmentSalt, append: &Append) {
-    put_frame(out, life, append.id, kind(append), |out| {
+    put_frame(out, life, append.lsn, kind(append), |out| {
         put_bytes16(out, append.key.as_bytes());
-        match &append.change {
-            Change::Set { came, shift, .. } => {
+        match &append.mutation {
+            Mutation::Merge { incoming: came, leaf_delta: shift, .. } => {
                 put_leaf_delta(out, *shift);
                 versions::put_versions(out, came);
             }
-            Change::Drop { shift } => put_leaf_delta(out, *shift),
-            Change::Replaced(replaced) => versions::put_replacements(out, replaced),
-            Change::Hint(Hint { target, counted }) => {
+            Mutation::Remove { leaf_delta: shift } => put_leaf_delta(out, *shift),
+            Mutation::Replaced(replaced) => versions::put_replacements(out, replaced),
+            Mutation::Hint(Hint { target, counted }) => {
                 out.put_u64_le(target.0);
                 out.put_u8(u8::from(*counted));
             }
-            Change::Delivered { target } => out.put_u64_le(target.0),
+            Mutation::HintDelivered { target } => out.put_u64_le(target.0),
         }
     });
 }
 
 fn kind(append: &Append) -> u8 {
-    match append.change {
-        Change::Set { .. } if append.is_joined() => SET,
-        Change::Set { .. } => WHOLE,
-        Change::Drop { .. } => DROP,
-        Change::Replaced(_) => REPLACED,
-        Change::Hint(_) => HINT,
-        Change::Delivered { .. } => DELIVERED,
+    match append.mutation {
+        Mutation::Merge { .. } if append.is_joined() => SET,
+        Mutation::Merge { .. } => WHOLE,
+        Mutation::Remove { .. } => DROP,
+        Mutation::Replaced(_) => REPLACED,
+        Mutation::Hint(_) => HINT,
+        Mutation::HintDelivered { .. } => DELIVERED,
     }
 }
 
-fn put_frame(out: &mut Vec<u8>, life: SegmentSalt, sequence: AppendId, kind: u8, payload: impl FnOnce(&mut Vec<u8>)) {
+fn put_frame(out: &mut Vec<u8>, life: SegmentSalt, sequence: Lsn, kind: u8, payload: impl FnOnce(&mut Vec<u8>)) {
     let from = out.len();
     out.put_u64_le(0);
     out.put_u64_le(sequence.0);
@@ -291,7 +291,7 @@ fn put_frame(out: &mut Vec<u8>, life: SegmentSalt, sequence: AppendId, kind: u8,
 }
 
 /// Returns sequence number, kind, and length of the payload, if the checksum is correct.
-fn verify(mut bytes: &[u8], life: SegmentSalt) -> Option<(AppendId, u8, usize)> {
+fn verify(mut bytes: &[u8], life: SegmentSalt) -> Option<(Lsn, u8, usize)> {
     let length = bytes.try_get_u32_le().ok().filter(|&length| length != 0)?;
     let found = bytes.try_get_u32_le().ok()?;
     let covered = bytes.get(..usize::try_from(length).ok()?.checked_add(HEAD_BYTES - 8)?)?;
@@ -303,7 +303,7 @@ fn verify(mut bytes: &[u8], life: SegmentSalt) -> Option<(AppendId, u8, usize)> 
     if sequence == 0 || sequence == u64::MAX {
         return None;
     }
-    Some((AppendId(sequence), bytes.get_u8(), length as usize))
+    Some((Lsn(sequence), bytes.get_u8(), length as usize))
 }
 
 fn checksum(life: SegmentSalt, length: u32, covered: &[u8]) -> u32 {
@@ -324,7 +324,7 @@ mod tests {
     const LIFE: SegmentSalt = SegmentSalt(0x0807_0605_0403_0201);
 
     fn statement() -> BatchHeader {
-        BatchHeader { salt: LIFE, log: log_id(3), first_lsn: AppendId(5), durable_lsn: AppendId(4) }
+        BatchHeader { salt: LIFE, log: log_id(3), first_lsn: Lsn(5), durable_lsn: Lsn(4) }
     }
 
     fn encoded(append: &Append) -> Bytes {
@@ -352,11 +352,15 @@ mod tests {
             bytes: -0x0102,
             queued_at: WallTime(9),
         };
-        shard.append("k", Change::Delivered { target: NodeId(1) });
-        let hint = Change::Hint(Hint { target, counted });
-        let others =
-            [hint, Change::Delivered { target }, Change::Drop { shift }, Change::Replaced(vec![replacement()])]
-                .map(|change| shard.append("k", change));
+        shard.append("k", Mutation::HintDelivered { target: NodeId(1) });
+        let hint = Mutation::Hint(Hint { target, counted });
+        let others = [
+            hint,
+            Mutation::HintDelivered { target },
+            Mutation::Remove { leaf_delta: shift },
+            Mutation::Replaced(vec![replacement()]),
+        ]
+        .map(|change| shard.append("k", change));
         let records = [&put, &beside].into_iter().chain(&others).map(|append| hex::encode(encoded(append)));
         let found: Vec<String> = std::iter::once(hex::encode(&stated)).chain(records).collect();
 
@@ -382,8 +386,8 @@ mod tests {
         let bytes = encoded(&append);
 
         let frame = RawRecord::read(&bytes, 0, LIFE).unwrap();
-        assert_eq!((frame.lsn, frame.bytes()), (AppendId(1), bytes.len()));
-        let shift = append.change.shift().unwrap();
+        assert_eq!((frame.lsn, frame.bytes()), (Lsn(1), bytes.len()));
+        let shift = append.mutation.leaf_delta().unwrap();
         let expected = Record::Set { key: key("k"), set: VersionSet::clone(&state(&append)), whole: true, shift };
         assert_eq!(frame.decode(), Ok(expected));
         assert_eq!(RawRecord::read(&bytes, 0, SegmentSalt(7)), None);
@@ -411,11 +415,11 @@ mod tests {
 
         // A replica may hold more than the coordinator did, so the write alone is not the whole state here.
         let elsewhere = change("k", None, state(&first), state(&beside));
-        assert!(!whole(&Append { change: elsewhere, ..first }));
+        assert!(!whole(&Append { mutation: elsewhere, ..first }));
     }
 
-    fn read(change: Change) -> Record {
-        let bytes = encoded(&Append { id: AppendId(9), key: key("k"), change });
+    fn read(change: Mutation) -> Record {
+        let bytes = encoded(&Append { lsn: Lsn(9), key: key("k"), mutation: change });
         RawRecord::read(&bytes, 0, LIFE).unwrap().decode().unwrap()
     }
 
@@ -425,7 +429,7 @@ mod tests {
         let came = state(&shard.put("k", b"1", &VersionSet::default()));
         let held = state(&shard.put("k", b"2", &VersionSet::default()));
         let joined = change("k", Some(&held), Arc::clone(&came), Arc::new(held.join(&came)));
-        let (set, shift) = (VersionSet::clone(&came), joined.shift().unwrap());
+        let (set, shift) = (VersionSet::clone(&came), joined.leaf_delta().unwrap());
         assert_eq!(read(joined), Record::Set { key: key("k"), set, whole: false, shift });
     }
 
@@ -434,11 +438,11 @@ mod tests {
         let target = NodeId(7);
         for counted in [false, true] {
             let hint = Hint { target, counted };
-            assert_eq!(read(Change::Hint(hint)), Record::Hint { key: key("k"), hint });
+            assert_eq!(read(Mutation::Hint(hint)), Record::Hint { key: key("k"), hint });
         }
-        assert_eq!(read(Change::Delivered { target }), Record::Delivered { key: key("k"), target });
+        assert_eq!(read(Mutation::HintDelivered { target }), Record::Delivered { key: key("k"), target });
         let replaced = vec![replacement(); 2];
-        assert_eq!(read(Change::Replaced(replaced.clone())), Record::Replaced { key: key("k"), replaced });
+        assert_eq!(read(Mutation::Replaced(replaced.clone())), Record::Replaced { key: key("k"), replaced });
     }
 
     #[test]
@@ -447,7 +451,7 @@ mod tests {
             for (before, after) in (0..16).map(|bits: u8| (content(bits), content(bits >> 2))) {
                 let (queued_at, time_bytes) = if before.queue().is_some() { (1 << 41, 6) } else { (0, 0) };
                 let shift = LeafDelta { digest: u64::MAX - 5, before, after, bytes, queued_at: WallTime(queued_at) };
-                assert_eq!(read(Change::Drop { shift }), Record::Drop { key: key("k"), shift });
+                assert_eq!(read(Mutation::Remove { leaf_delta }), Record::Drop { key: key("k"), shift });
                 let mut encoded = Vec::new();
                 put_leaf_delta(&mut encoded, shift);
                 let length = encoded.len() - time_bytes;
@@ -481,7 +485,7 @@ mod tests {
     #[test]
     fn a_kind_of_a_later_version_is_named() {
         let mut bytes = Vec::new();
-        put_frame(&mut bytes, LIFE, AppendId(1), 8, |out| out.extend_from_slice(b"\x01\x00k"));
+        put_frame(&mut bytes, LIFE, Lsn(1), 8, |out| out.extend_from_slice(b"\x01\x00k"));
         let frame = RawRecord::read(&bytes.into(), 0, LIFE).unwrap();
         assert_eq!(frame.decode().unwrap_err().to_string(), "record kind: unknown tag 8");
     }

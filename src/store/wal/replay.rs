@@ -19,7 +19,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::ids::{LogId, Lsn};
 use sloop_wire::DecodeError;
 
 use super::record::{BATCH_HEADER_BYTES, BatchHeader, RawRecord, Record};
@@ -66,7 +66,7 @@ pub struct TornTail {
     /// Log that ends with the tail.
     pub log: LogId,
     /// First record that was dropped.
-    pub from: AppendId,
+    pub from: Lsn,
     /// Segment in which the complete records end.
     pub file: SegmentId,
     /// Offset in the file, in bytes.
@@ -81,9 +81,9 @@ pub struct WalCorruption {
     /// Log that lacks the record.
     pub log: LogId,
     /// The first missing record.
-    pub missing: AppendId,
+    pub missing: Lsn,
     /// The last record that the log calls durable.
-    pub synced: AppendId,
+    pub synced: Lsn,
     /// Segment and byte at which the record should be; `None` if its segment was not found.
     pub place: Option<(SegmentId, usize)>,
     /// Segments with an unreadable header.
@@ -113,7 +113,7 @@ pub enum ReplayError {
         /// Log of the record.
         log: LogId,
         /// Sequence number of the record.
-        sequence: AppendId,
+        sequence: Lsn,
         /// Segment of the record.
         file: SegmentId,
         /// Offset in the file, in bytes.
@@ -192,8 +192,8 @@ fn statements_of_any_life(bytes: &Bytes) -> impl Iterator<Item = BatchHeader> {
 
 /// Everything that was found of one log.
 struct Scan {
-    position: AppendId,
-    synced: AppendId,
+    position: Lsn,
+    synced: Lsn,
     /// Records in the order in which they were read, until [`Scan::sort`] sorts them.
     found: Vec<LoggedRecord>,
     breaks: Vec<Break>,
@@ -201,7 +201,7 @@ struct Scan {
 
 /// The end of a write's records. The records from `next` on should be there, or in the next write.
 struct Break {
-    next: AppendId,
+    next: Lsn,
     file: SegmentId,
     offset: usize,
     /// Whether something at `offset` is no record. Otherwise the rest of the block is zeros.
@@ -209,11 +209,11 @@ struct Break {
 }
 
 impl Scan {
-    fn behind(position: AppendId) -> Scan {
-        Scan { position, synced: AppendId(0), found: Vec::new(), breaks: Vec::new() }
+    fn behind(position: Lsn) -> Scan {
+        Scan { position, synced: Lsn(0), found: Vec::new(), breaks: Vec::new() }
     }
 
-    fn note_synced(&mut self, synced: AppendId) {
+    fn note_synced(&mut self, synced: Lsn) {
         self.synced = self.synced.max(synced);
     }
 
@@ -243,7 +243,7 @@ impl Scan {
     }
 
     /// Reads the record with this number at offset `at`. Returns its length in bytes.
-    fn read_record(&mut self, file: &SegmentFile, life: SegmentSalt, at: usize, next: AppendId) -> Option<usize> {
+    fn read_record(&mut self, file: &SegmentFile, life: SegmentSalt, at: usize, next: Lsn) -> Option<usize> {
         let frame = RawRecord::read(&file.bytes, at, life).filter(|frame| frame.lsn == next)?;
         let bytes = frame.bytes();
         if self.position < next {
@@ -259,8 +259,8 @@ impl Scan {
     }
 
     /// The first record after the position that is missing.
-    fn gap(&self) -> AppendId {
-        let first = AppendId(self.position.0.saturating_add(1));
+    fn gap(&self) -> Lsn {
+        let first = Lsn(self.position.0.saturating_add(1));
         self.found.iter().fold(first, |gap, found| if found.raw.lsn == gap { gap.next() } else { gap })
     }
 
@@ -275,7 +275,7 @@ impl Scan {
     }
 
     /// Segment and byte at which the search for this record ended.
-    fn place_of(&self, sequence: AppendId) -> Option<(SegmentId, usize)> {
+    fn place_of(&self, sequence: Lsn) -> Option<(SegmentId, usize)> {
         self.breaks.iter().filter(|at| at.next <= sequence).max_by_key(|at| at.next).map(|at| (at.file, at.offset))
     }
 

@@ -16,7 +16,7 @@
 use std::fmt;
 
 use bytes::{Buf, BufMut};
-use sloop_protocol::ids::{AppendId, LogId};
+use sloop_protocol::ids::{LogId, Lsn};
 use sloop_wire::types::CoreId;
 
 /// Unit of log writes, in bytes: each write begins and ends at a multiple. Direct I/O needs the block size of the
@@ -58,11 +58,11 @@ pub struct SegmentHeader {
     /// Position of the segment in the log, from 0.
     pub index: u64,
     /// Sequence number of the first record.
-    pub first_lsn: AppendId,
+    pub first_lsn: Lsn,
     /// Size of the segment in bytes.
     pub bytes: u64,
     /// Highest sequence number of the log that was known to be durable.
-    pub durable_lsn: AppendId,
+    pub durable_lsn: Lsn,
 }
 
 /// Why the first block of a file is no header.
@@ -145,9 +145,9 @@ impl SegmentHeader {
             salt: life,
             log: LogId { start, core },
             index: rest.get_u64_le(),
-            first_lsn: AppendId(rest.get_u64_le()),
+            first_lsn: Lsn(rest.get_u64_le()),
             bytes: rest.get_u64_le(),
-            durable_lsn: AppendId(rest.get_u64_le()),
+            durable_lsn: Lsn(rest.get_u64_le()),
         })
     }
 }
@@ -169,9 +169,9 @@ mod tests {
             salt: SegmentSalt(0x0807_0605_0403_0201),
             log,
             index: 4,
-            first_lsn: AppendId(5),
+            first_lsn: Lsn(5),
             bytes: 65_536,
-            durable_lsn: AppendId(6),
+            durable_lsn: Lsn(6),
         }
     }
 

@@ -25,7 +25,7 @@ use crate::causality::{
 use crate::codec::peer::PeerEnvelope;
 use crate::io::SenderState;
 use crate::merkle::LeafSet;
-use crate::peer::{Collect, CollectStep, Compare, List, Merge, PeerRequest, PeerResponse, Pull, Refused, TreeLevel};
+use crate::peer::{Compare, GcRequest, GcStep, List, Merge, PeerRequest, PeerResponse, Pull, Rejection, TreeLevel};
 
 fn bytes(length: impl Into<prop::collection::SizeRange>) -> BoxedStrategy<Bytes> {
     prop::collection::vec(any::<u8>(), length).prop_map(Bytes::from).boxed()
@@ -470,17 +470,17 @@ fn request_of_trees() -> BoxedStrategy<PeerRequest> {
         },
     );
     let step = prop_oneof![
-        prop::collection::vec((key(), any::<u64>()), 0..5).prop_map(CollectStep::Agree),
-        Just(CollectStep::Drain),
-        bits().prop_map(CollectStep::Retire),
-        bits().prop_map(CollectStep::Forget),
+        prop::collection::vec((key(), any::<u64>()), 0..5).prop_map(GcStep::Agree),
+        Just(GcStep::Drain),
+        bits().prop_map(GcStep::Hide),
+        bits().prop_map(GcStep::Purge),
     ];
     let collect =
-        (partition(), any::<u32>(), step).prop_map(|(partition, round, step)| Collect { partition, round, step });
+        (partition(), any::<u32>(), step).prop_map(|(partition, round, step)| GcRequest { partition, round, step });
     prop_oneof![
         compare.prop_map(PeerRequest::Compare),
         pull.prop_map(|pull| PeerRequest::Pull(Box::new(pull))),
-        collect.prop_map(|collect| PeerRequest::Collect(Box::new(collect))),
+        collect.prop_map(|collect| PeerRequest::Gc(Box::new(collect))),
     ]
     .boxed()
 }
@@ -488,11 +488,11 @@ fn request_of_trees() -> BoxedStrategy<PeerRequest> {
 fn response_of_trees() -> BoxedStrategy<PeerResponse> {
     let pulled = (key(), set().prop_map(Arc::new));
     let page = (prop::collection::vec(pulled, 0..4), bits(), prop::option::of(key()), any::<u16>())
-        .prop_map(|(sets, met, next, pause_ms)| crate::peer::Page { sets, met, next, pause_ms });
+        .prop_map(|(sets, met, next, pause_ms)| crate::peer::Page { entries: sets, matched: met, next, pause_ms });
     prop_oneof![
         digests().prop_map(PeerResponse::Digests),
         page.prop_map(|page| PeerResponse::Page(Box::new(page))),
-        bits().prop_map(PeerResponse::Collected),
+        bits().prop_map(PeerResponse::Gc),
     ]
     .boxed()
 }
@@ -507,8 +507,8 @@ fn request() -> BoxedStrategy<PeerRequest> {
     let merge = (key(), set().prop_map(Arc::new), stands_for(), replacements(), any::<bool>());
     let merge = merge.prop_map(|(key, set, stands_for, replaced, wants_report)| Merge {
         key,
-        set,
-        stands_for,
+        versions: set,
+        hint_for: stands_for,
         replaced,
         wants_report,
     });
@@ -517,7 +517,7 @@ fn request() -> BoxedStrategy<PeerRequest> {
         request_of_trees(),
         merge.prop_map(PeerRequest::Merge),
         (key(), any::<Option<u64>>()).prop_map(|(key, known)| PeerRequest::Fetch { key, known }),
-        (key(), operation_hash()).prop_map(|(key, operation)| PeerRequest::Recall { key, operation }),
+        (key(), operation_hash()).prop_map(|(key, operation)| PeerRequest::FindOperation { key, operation }),
         forwarded.prop_map(|request| PeerRequest::Forward(Box::new(request))),
         list().prop_map(|list| PeerRequest::List(Box::new(list))),
     ]
@@ -527,25 +527,25 @@ fn request() -> BoxedStrategy<PeerRequest> {
 pub(super) fn question() -> BoxedStrategy<PeerEnvelope> {
     (stamp(), any::<(bool, u32, u32)>(), request())
         .prop_map(|(layout, (reads, round, deadline_ms), request)| PeerEnvelope {
-            sender: SenderState { layout, reads, round },
+            sender: SenderState { layout, reads_use_layout: reads, gc_round: round },
             timeout_ms: deadline_ms,
             request,
         })
         .boxed()
 }
 
-fn refused() -> BoxedStrategy<Refused> {
+fn refused() -> BoxedStrategy<Rejection> {
     prop_oneof![
-        stamp().prop_map(Refused::Layout),
-        any::<u32>().prop_map(Refused::Round),
-        Just(Refused::LostData),
-        Just(Refused::Overloaded),
-        Just(Refused::DiskFull),
-        Just(Refused::WritesStopped),
-        Just(Refused::HintsFull),
-        prop_oneof![Just(Refused::Unreadable), Just(Refused::Undecodable)],
-        Just(Refused::Stopping),
-        Just(Refused::TooLate),
+        stamp().prop_map(Rejection::LayoutMismatch),
+        any::<u32>().prop_map(Rejection::StaleRound),
+        Just(Rejection::NoData),
+        Just(Rejection::Overloaded),
+        Just(Rejection::DiskFull),
+        Just(Rejection::WritesStopped),
+        Just(Rejection::HintsFull),
+        prop_oneof![Just(Rejection::Unreadable), Just(Rejection::Undecodable)],
+        Just(Rejection::Stopping),
+        Just(Rejection::Timeout),
     ]
     .boxed()
 }
@@ -554,12 +554,12 @@ pub(super) fn response() -> BoxedStrategy<PeerResponse> {
     prop_oneof![
         response_of_trees(),
         Just(PeerResponse::Stored),
-        Just(PeerResponse::Same),
-        prop::option::of(set().prop_map(Arc::new)).prop_map(PeerResponse::Set),
+        Just(PeerResponse::DigestMatch),
+        prop::option::of(set().prop_map(Arc::new)).prop_map(PeerResponse::Versions),
         prop::option::of(set().prop_map(Arc::new)).prop_map(PeerResponse::Report),
         (set(), replacements()).prop_map(|(set, replaced)| PeerResponse::Replaced { set: Arc::new(set), replaced }),
         outcome().prop_map(|outcome| PeerResponse::Outcome(Box::new(outcome))),
-        refused().prop_map(PeerResponse::Refused),
+        refused().prop_map(PeerResponse::Rejected),
     ]
     .boxed()
 }

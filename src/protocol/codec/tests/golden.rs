@@ -28,10 +28,11 @@ use crate::codec::peer::{
 use crate::io::SenderState;
 use crate::merkle::{LeafIndex, LeafSet};
 use crate::peer::{
-    Collect, CollectStep, Compare, List, Merge, Page as PulledPage, PeerRequest, PeerResponse, Pull, Refused, TreeLevel,
+    Compare, GcRequest, GcStep, List, Merge, Page as PulledPage, PeerRequest, PeerResponse, Pull, Rejection, TreeLevel,
 };
 
-const STAND: SenderState = SenderState { layout: LayoutId { number: 3, hash: 0x5eed }, reads: true, round: 2 };
+const STAND: SenderState =
+    SenderState { layout: LayoutId { number: 3, hash: 0x5eed }, reads_use_layout: true, gc_round: 2 };
 
 /// Result of decoding some bytes.
 #[derive(Debug, PartialEq)]
@@ -447,8 +448,8 @@ fn requests() -> Vec<Sample> {
         let set = Arc::new(two_versions());
         PeerRequest::Merge(Merge {
             key: key("cart:17"),
-            set,
-            stands_for,
+            versions: set,
+            hint_for: stands_for,
             replaced: replaced.into(),
             wants_report: false,
         })
@@ -464,7 +465,7 @@ fn requests() -> Vec<Sample> {
         Sample::request("merge-replaced", merge_after(None, &[replacement()])),
         Sample::request("fetch", fetch(None)),
         Sample::request("fetch-known", fetch(Some(0x1234))),
-        Sample::request("recall", PeerRequest::Recall { key: key("cart:17"), operation: operation().hash() }),
+        Sample::request("recall", PeerRequest::FindOperation { key: key("cart:17"), operation: operation().hash() }),
         Sample::request("forward", PeerRequest::Forward(Box::new(get))),
         Sample::request("list", PeerRequest::List(Box::new(list))),
     ]
@@ -478,58 +479,58 @@ fn requests_of_trees() -> Vec<Sample> {
         let (after, through) = (after.map(key), through.map(key));
         PeerRequest::Pull(Box::new(Pull { partition: Partition(5), leaves, after, through, known: known.into(), work }))
     };
-    let collect = |step| PeerRequest::Collect(Box::new(Collect { partition: Partition(5), round: 9, step }));
+    let collect = |step| PeerRequest::Gc(Box::new(GcRequest { partition: Partition(5), round: 9, step }));
     vec![
         Sample::request("compare", compare(TreeLevel::Root)),
         Sample::request("compare-leaves", compare(TreeLevel::Leaves)),
         Sample::request("pull", pull(None, None, &[], BackgroundWork::Repair)),
         Sample::request("pull-within", pull(Some("cart:17"), Some("cart:18"), &[1, 2], BackgroundWork::Cleanup)),
-        Sample::request("collect-agree", collect(CollectStep::Agree(vec![(key("cart:17"), 0x1234)]))),
-        Sample::request("collect-drain", collect(CollectStep::Drain)),
-        Sample::request("collect-retire", collect(CollectStep::Retire(vec![true, false, true]))),
-        Sample::request("collect-forget", collect(CollectStep::Forget(vec![false; 9]))),
+        Sample::request("collect-agree", collect(GcStep::Agree(vec![(key("cart:17"), 0x1234)]))),
+        Sample::request("collect-drain", collect(GcStep::Drain)),
+        Sample::request("collect-retire", collect(GcStep::Hide(vec![true, false, true]))),
+        Sample::request("collect-forget", collect(GcStep::Purge(vec![false; 9]))),
     ]
 }
 
 fn responses_of_trees() -> Vec<Sample> {
     let pulled = (key("cart:17"), Arc::new(two_versions()));
     let page = |sets, met, next: Option<&str>, pause_ms| {
-        Ok(PeerResponse::Page(Box::new(PulledPage { sets, met, next: next.map(key), pause_ms })))
+        Ok(PeerResponse::Page(Box::new(PulledPage { entries: sets, matched: met, next: next.map(key), pause_ms })))
     };
     vec![
         Sample::response("digests", Ok(PeerResponse::Digests(vec![1, 0x1234]))),
         Sample::response("page-empty", page(vec![], vec![], None, 0)),
         Sample::response("page", page(vec![pulled], vec![true, false], Some("cart:17"), 250)),
-        Sample::response("collected", Ok(PeerResponse::Collected(vec![true]))),
-        Sample::response("refused-round", Ok(PeerResponse::Refused(Refused::Round(7)))),
-        Sample::response("refused-hollow", Ok(PeerResponse::Refused(Refused::LostData))),
+        Sample::response("collected", Ok(PeerResponse::Gc(vec![true]))),
+        Sample::response("refused-round", Ok(PeerResponse::Rejected(Rejection::StaleRound(7)))),
+        Sample::response("refused-hollow", Ok(PeerResponse::Rejected(Rejection::NoData))),
     ]
 }
 
 fn response() -> Vec<Sample> {
     let set = || Some(Arc::new(two_versions()));
     let refused =
-        |name: &str, refused| Sample::response(&format!("refused-{name}"), Ok(PeerResponse::Refused(refused)));
+        |name: &str, refused| Sample::response(&format!("refused-{name}"), Ok(PeerResponse::Rejected(refused)));
     vec![
         Sample::response("stored", Ok(PeerResponse::Stored)),
-        Sample::response("same", Ok(PeerResponse::Same)),
-        Sample::response("set", Ok(PeerResponse::Set(set()))),
-        Sample::response("set-none", Ok(PeerResponse::Set(None))),
+        Sample::response("same", Ok(PeerResponse::DigestMatch)),
+        Sample::response("set", Ok(PeerResponse::Versions(set()))),
+        Sample::response("set-none", Ok(PeerResponse::Versions(None))),
         Sample::response("report", Ok(PeerResponse::Report(set()))),
         Sample::response(
             "replaced",
             Ok(PeerResponse::Replaced { set: Arc::new(two_versions()), replaced: [replacement()].into() }),
         ),
         Sample::response("outcome", Ok(PeerResponse::Outcome(Box::new(Err(ServerError::DiskFull))))),
-        refused("layout", Refused::Layout(LayoutId { number: 4, hash: 0xfeed })),
-        refused("overloaded", Refused::Overloaded),
-        refused("disk-full", Refused::DiskFull),
-        refused("writes-stopped", Refused::WritesStopped),
-        refused("hints-full", Refused::HintsFull),
-        refused("unreadable", Refused::Unreadable),
-        refused("undecodable", Refused::Undecodable),
-        refused("stopping", Refused::Stopping),
-        refused("too-late", Refused::TooLate),
+        refused("layout", Rejection::LayoutMismatch(LayoutId { number: 4, hash: 0xfeed })),
+        refused("overloaded", Rejection::Overloaded),
+        refused("disk-full", Rejection::DiskFull),
+        refused("writes-stopped", Rejection::WritesStopped),
+        refused("hints-full", Rejection::HintsFull),
+        refused("unreadable", Rejection::Unreadable),
+        refused("undecodable", Rejection::Undecodable),
+        refused("stopping", Rejection::Stopping),
+        refused("too-late", Rejection::Timeout),
         Sample::response(
             "misunderstood",
             Err(ServerError::Malformed { reason: "kind of ask: unknown tag 47".to_owned() }),

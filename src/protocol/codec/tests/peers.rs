@@ -10,7 +10,7 @@ use crate::codec::peer::{
     encode_peer_response, is_saturated, peer_request_bytes,
 };
 use crate::io::SenderState;
-use crate::peer::{Merge, PeerRequest, PeerResponse, Refused};
+use crate::peer::{Merge, PeerRequest, PeerResponse, Rejection};
 
 fn response_frame(response: &PeerResponse) -> BytesMut {
     let mut out = BytesMut::new();
@@ -97,8 +97,8 @@ fn a_set_beyond_a_frame_is_refused_and_one_below_it_travels() {
     assert!(matches!(refused, Err(PeerRequestTooLarge { bytes }) if MAX_PEER_FRAME_BYTES < bytes));
     assert_eq!(&out[..], b"before");
 
-    let decoded = only(response_frame(&PeerResponse::Set(Some(set_of(7)))), decode_peer_response);
-    assert_eq!(decoded, Ok(Ok(PeerResponse::Refused(Refused::Unreadable))));
+    let decoded = only(response_frame(&PeerResponse::Versions(Some(set_of(7)))), decode_peer_response);
+    assert_eq!(decoded, Ok(Ok(PeerResponse::Rejected(Rejection::Unreadable))));
 }
 
 #[test]

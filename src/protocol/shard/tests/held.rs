@@ -66,7 +66,7 @@ fn a_key_that_is_held_is_neither_loaded_nor_kept_waiting() {
     world.sync();
     assert_eq!(world.values("a"), ["1"]);
     assert_eq!(world.slow_loads.as_deref(), Some(&[][..]));
-    assert_eq!(world.shard.state.coordinated, 0);
+    assert_eq!(world.shard.state.coordinated_requests, 0);
 }
 
 #[test]

@@ -17,12 +17,12 @@ fn is_overloaded(outcome: Outcome) -> bool {
 fn a_store_that_hangs_holds_no_more_loads_than_requests_may_wait() {
     let mut world = hung();
     let get = |n: usize| Request::Get(Get::new(key(&n.to_string())));
-    for n in 0..WAITING_MAX {
+    for n in 0..MAX_PENDING_REQUESTS {
         world.request(get(n));
     }
     world.now = world.now + DEFAULT_TIMEOUT;
     world.feed(Input::Tick);
-    assert_eq!(world.shard.state.coordinated, 0, "all are answered");
+    assert_eq!(world.shard.state.coordinated_requests, 0, "all are answered");
 
     let id = world.request(get(0));
     assert!(is_overloaded(world.outcome(id)), "the store still owes as many");
@@ -54,7 +54,7 @@ fn a_store_that_hangs_keeps_no_write_whose_deadline_is_over() {
 #[test]
 fn writes_that_wait_for_a_store_that_hangs_are_bounded_by_their_bytes() {
     let mut world = hung();
-    let value = "x".repeat(WAITING_WRITE_BYTES_MAX / 4);
+    let value = "x".repeat(MAX_PENDING_WRITE_BYTES / 4);
     let taken: Vec<RequestId> = (0..4).map(|n| world.request(put(&format!("key {n}"), &value))).collect();
     let beyond = world.request(put("one more", "x"));
     assert!(is_overloaded(world.outcome(beyond)));

@@ -5,7 +5,7 @@ use sloop_wire::ring::Partition;
 
 use super::*;
 use crate::io::ScanPage;
-use crate::limits::LOOKS_MAX;
+use crate::limits::MAX_SCANS_IN_FLIGHT;
 
 fn keys(prefix: &'static str, after: Option<Key>, limit: u16) -> ListKeys {
     ListKeys { partition: Partition(3), prefix: prefix.into(), after, limit, options: RequestOptions::default() }
@@ -63,20 +63,20 @@ fn pages_are_bounded_until_the_store_has_read_them() {
         let deadline = Instant(0) + DEFAULT_TIMEOUT;
         shard.handle(Now::default(), Input::Request { id, request, held: Held::Unknown, deadline }, effects);
     };
-    (0..LOOKS_MAX).for_each(|id| request(&mut shard, id, &mut effects));
+    (0..MAX_SCANS_IN_FLIGHT).for_each(|id| request(&mut shard, id, &mut effects));
     let scans = std::mem::take(&mut effects);
-    assert!(scans.len() == LOOKS_MAX && scans.iter().all(|effect| matches!(effect, Effect::Scan { .. })));
+    assert!(scans.len() == MAX_SCANS_IN_FLIGHT && scans.iter().all(|effect| matches!(effect, Effect::Scan { .. })));
     let late = Now { instant: Instant(0) + DEFAULT_TIMEOUT, ..Now::default() };
     shard.handle(late, Input::Tick, &mut effects);
     effects.clear();
 
-    request(&mut shard, LOOKS_MAX, &mut effects);
+    request(&mut shard, MAX_SCANS_IN_FLIGHT, &mut effects);
     assert!(matches!(&effects[..], [Effect::Reply { outcome: Err(ServerError::Overloaded { .. }), .. }]));
     effects.clear();
     for effect in scans {
         let Effect::Scan { scan, .. } = effect else { unreachable!("they are all scans") };
         shard.handle(late, Input::Scanned { scan, page: Ok(ScanPage::default()) }, &mut effects);
     }
-    request(&mut shard, LOOKS_MAX + 1, &mut effects);
+    request(&mut shard, MAX_SCANS_IN_FLIGHT + 1, &mut effects);
     assert!(matches!(&effects[..], [Effect::Scan { .. }]));
 }

@@ -6,7 +6,7 @@ use super::*;
 use crate::ids::TicketId;
 use crate::io::SenderState;
 use crate::merkle::key_digest;
-use crate::peer::{Collect, CollectStep, Merge};
+use crate::peer::{GcRequest, GcStep, Merge};
 use crate::ring;
 use crate::ring::{ChangeStep, Layout, LayoutNode, ReplicationConfig};
 
@@ -49,9 +49,9 @@ fn an_owner_agrees_to_forget_an_expired_value_by_its_own_time_only() {
     let (key, partition) = (key("a"), world.shard.state.ring.partition(&key("a")));
     let keys = vec![(key.clone(), key_digest(&key, &world.durable[&key]))];
     for (round, is_over) in [(1, false), (2, true)] {
-        let step = CollectStep::Agree(keys.clone());
-        world.receive_request(PeerRequest::Collect(Box::new(Collect { partition, round, step })));
-        let response = format!("{:?}", PeerResponse::Collected(vec![is_over]));
+        let step = GcStep::Agree(keys.clone());
+        world.receive_request(PeerRequest::Gc(Box::new(GcRequest { partition, round, step })));
+        let response = format!("{:?}", PeerResponse::Gc(vec![is_over]));
         assert!(world.effects.last().is_some_and(|effect| effect.contains(&response)), "{:?}", world.effects.last());
         world.now = world.now + Duration::from_secs(2);
     }
@@ -74,13 +74,13 @@ fn a_write_of_the_only_owner_waits_for_a_new_owner_that_joins_meanwhile() {
     let now = Now { instant: world.now, wall: WallTime(0) };
     let mut effects = Effects::new();
     world.shard.handle(now, Input::View(Arc::new(view)), &mut effects);
-    world.shard.handle(now, Input::Appended { through: world.log[0].id }, &mut effects);
+    world.shard.handle(now, Input::Appended { through: world.log[0].lsn }, &mut effects);
 
     let is_acknowledged = |effect: &Effect| matches!(effect, Effect::Reply { id: of, outcome: Ok(_) } if *of == id);
     assert!(!effects.iter().any(is_acknowledged), "one copy is not enough any more: {effects:?}");
     let is_for_other = |effect: &Effect| match effect {
         Effect::PeerRequest { to, request: PeerRequest::Merge(_), .. } => *to == other,
-        Effect::Append(Append { change: Change::Hint(hint), .. }) => hint.target == other,
+        Effect::Append(Append { mutation: Mutation::Hint(hint), .. }) => hint.target == other,
         _ => false,
     };
     assert!(effects.iter().any(is_for_other), "the new owner gets the write, or a hint: {effects:?}");
@@ -90,7 +90,7 @@ impl World {
     /// Fails the loads that wait, and those that follow from them, because the stored set cannot be decoded.
     fn fail_loads_as_undecodable(&mut self) {
         while let Some((load, _)) = self.slow_loads.as_mut().and_then(Vec::pop) {
-            let unreadable = Unreadable { reason: "not a set".to_owned(), is_damage: false, is_undecodable: true };
+            let unreadable = Unreadable { reason: "not a set".to_owned(), is_corrupt: false, is_undecodable: true };
             self.feed(Input::Loaded { load, found: Err(unreadable) });
         }
     }
@@ -135,17 +135,17 @@ fn a_delete_succeeds_if_no_replica_can_decode_the_key() {
         for effect in effects {
             match effect {
                 Effect::Load { load, .. } => {
-                    let unreadable = Unreadable { reason: String::new(), is_damage: false, is_undecodable: true };
+                    let unreadable = Unreadable { reason: String::new(), is_corrupt: false, is_undecodable: true };
                     inputs.push_back(Input::Loaded { load, found: Err(unreadable) });
                 }
                 Effect::PeerRequest { id, request, .. } => {
                     let response = match request {
-                        PeerRequest::Fetch { .. } => PeerResponse::Refused(Refused::Undecodable),
+                        PeerRequest::Fetch { .. } => PeerResponse::Rejected(Rejection::Undecodable),
                         _ => PeerResponse::Stored,
                     };
                     inputs.push_back(Input::PeerResponse { request: id, response: Ok(response) });
                 }
-                Effect::Append(append) => inputs.push_back(Input::Appended { through: append.id }),
+                Effect::Append(append) => inputs.push_back(Input::Appended { through: append.lsn }),
                 Effect::Reply { outcome, .. } => reply = Some(outcome),
                 _ => {}
             }

@@ -29,10 +29,10 @@ use crate::sockets::poller::Poller;
 const LIMIT: Duration = Duration::from_secs(20);
 const ONE_CORE: ShardMap = ShardMap { count: 1, salt: 5 };
 const STAMP: LayoutId = LayoutId { number: 3, hash: 4 };
-const STAND: SenderState = SenderState { layout: STAMP, reads: true, round: 5 };
+const STAND: SenderState = SenderState { layout: STAMP, reads_use_layout: true, gc_round: 5 };
 
 /// How requests have ended, by id.
-type Ends = Vec<(u64, Result<PeerResponse, NoResponse>)>;
+type Ends = Vec<(u64, Result<PeerResponse, RpcError>)>;
 
 /// Nobody listens at this address: the test answers dial requests.
 fn nowhere() -> SocketAddr {
@@ -85,7 +85,7 @@ impl Here {
         here.see(&[("node-b", nowhere(), ONE_CORE)]);
         let dial_request = here.dial_request();
         let peer = here.connect(&dial_request);
-        assert!(matches!(here.spied()[..], [Input::View(_), Input::Linked(node)] if node == node_b()));
+        assert!(matches!(here.spied()[..], [Input::View(_), Input::Connected(node)] if node == node_b()));
         (here, peer)
     }
 
@@ -244,18 +244,18 @@ fn a_request_reaches_the_peer_with_its_remaining_time_and_the_response_comes_bac
 
     peer.respond(requests[1].0, &PeerResponse::Stored);
     assert_eq!(here.receive(1), [(2, Ok(PeerResponse::Stored))]);
-    peer.respond(requests[0].0, &PeerResponse::Set(None));
-    assert_eq!(here.receive(1), [(1, Ok(PeerResponse::Set(None)))]);
+    peer.respond(requests[0].0, &PeerResponse::Versions(None));
+    assert_eq!(here.receive(1), [(1, Ok(PeerResponse::Versions(None)))]);
 }
 
 /// What happens to a link with two requests in flight, and how those end.
 type Fate =
-    (&'static str, fn(&mut Here, Peer, [CorrelationId; 2]) -> Option<Peer>, [Result<PeerResponse, NoResponse>; 2]);
+    (&'static str, fn(&mut Here, Peer, [CorrelationId; 2]) -> Option<Peer>, [Result<PeerResponse, RpcError>; 2]);
 
 /// A part of a response.
 fn part(id: CorrelationId) -> BytesMut {
     let mut out = BytesMut::new();
-    encode_peer_response(&mut out, id, &PeerResponse::Set(None), false);
+    encode_peer_response(&mut out, id, &PeerResponse::Versions(None), false);
     out.truncate(out.len() - 1);
     out
 }
@@ -264,10 +264,10 @@ const FATES: [Fate; 9] = [
     (
         "it is answered",
         |_, mut peer, ids| {
-            ids.iter().rev().for_each(|id| peer.respond(*id, &PeerResponse::Same));
+            ids.iter().rev().for_each(|id| peer.respond(*id, &PeerResponse::DigestMatch));
             Some(peer)
         },
-        [Ok(PeerResponse::Same), Ok(PeerResponse::Same)],
+        [Ok(PeerResponse::DigestMatch), Ok(PeerResponse::DigestMatch)],
     ),
     (
         "it is not understood",
@@ -280,7 +280,7 @@ const FATES: [Fate; 9] = [
             peer.respond(ids[1], &PeerResponse::Stored);
             Some(peer)
         },
-        [Err(NoResponse::NotTaken), Ok(PeerResponse::Stored)],
+        [Err(RpcError::NotAccepted), Ok(PeerResponse::Stored)],
     ),
     (
         "the link is closed",
@@ -288,25 +288,25 @@ const FATES: [Fate; 9] = [
             drop(peer);
             None
         },
-        [Err(NoResponse::Lost), Err(NoResponse::Lost)],
+        [Err(RpcError::Lost), Err(RpcError::Lost)],
     ),
     (
         "the link is closed behind an answer, in the middle of the next",
         |_, mut peer, ids| {
-            peer.respond(ids[0], &PeerResponse::Same);
+            peer.respond(ids[0], &PeerResponse::DigestMatch);
             peer.say(&part(ids[1]));
             None
         },
-        [Ok(PeerResponse::Same), Err(NoResponse::Lost)],
+        [Ok(PeerResponse::DigestMatch), Err(RpcError::Lost)],
     ),
     (
         "garbage comes behind an answer",
         |_, mut peer, ids| {
-            peer.respond(ids[0], &PeerResponse::Same);
+            peer.respond(ids[0], &PeerResponse::DigestMatch);
             peer.say(&[7; 200]);
             Some(peer)
         },
-        [Ok(PeerResponse::Same), Err(NoResponse::Lost)],
+        [Ok(PeerResponse::DigestMatch), Err(RpcError::Lost)],
     ),
     (
         "a frame comes that is longer than any",
@@ -314,17 +314,17 @@ const FATES: [Fate; 9] = [
             peer.say(&[255; 4]);
             Some(peer)
         },
-        [Err(NoResponse::Lost), Err(NoResponse::Lost)],
+        [Err(RpcError::Lost), Err(RpcError::Lost)],
     ),
     (
         "an answer comes twice",
         |_, mut peer, ids| {
-            peer.respond(ids[0], &PeerResponse::Same);
-            peer.respond(ids[0], &PeerResponse::Same);
-            peer.respond(ids[1], &PeerResponse::Same);
+            peer.respond(ids[0], &PeerResponse::DigestMatch);
+            peer.respond(ids[0], &PeerResponse::DigestMatch);
+            peer.respond(ids[1], &PeerResponse::DigestMatch);
             Some(peer)
         },
-        [Ok(PeerResponse::Same), Err(NoResponse::Lost)],
+        [Ok(PeerResponse::DigestMatch), Err(RpcError::Lost)],
     ),
     (
         "the peer refuses the link",
@@ -335,7 +335,7 @@ const FATES: [Fate; 9] = [
             peer.say(&out);
             Some(peer)
         },
-        [Err(NoResponse::Lost), Err(NoResponse::Lost)],
+        [Err(RpcError::Lost), Err(RpcError::Lost)],
     ),
     (
         "the member moves",
@@ -343,7 +343,7 @@ const FATES: [Fate; 9] = [
             here.see(&[("node-b", ([127, 0, 0, 1], 10).into(), ONE_CORE)]);
             Some(peer)
         },
-        [Err(NoResponse::Lost), Err(NoResponse::Lost)],
+        [Err(RpcError::Lost), Err(RpcError::Lost)],
     ),
 ];
 
@@ -364,12 +364,12 @@ fn a_request_ends_once_whatever_becomes_of_its_link() {
         here.world.core.on_tick();
         assert_eq!(here.take_ended(), [], "{fate}");
 
-        if ends.contains(&Err(NoResponse::Lost)) {
+        if ends.contains(&Err(RpcError::Lost)) {
             here.request(3, fetch());
-            assert_eq!(here.receive(1), [(3, Err(NoResponse::NotSent))], "{fate}: there is no link now");
+            assert_eq!(here.receive(1), [(3, Err(RpcError::NotConnected))], "{fate}: there is no link now");
             let dial_request = here.dial_request();
             let mut peer = here.connect(&dial_request);
-            assert!(here.spied().iter().any(|input| matches!(input, Input::Linked(_))), "{fate}: it is up again");
+            assert!(here.spied().iter().any(|input| matches!(input, Input::Connected(_))), "{fate}: it is up again");
             here.request(4, fetch());
             let requests = peer.receive(&mut here, 1);
             peer.respond(requests[0].0, &PeerResponse::Stored);
@@ -385,7 +385,7 @@ fn a_core_that_was_paused_reads_the_responses_of_peers_before_its_time_advances(
     let requests = peer.receive(&mut here, 100);
     assert_eq!(here.take_ended(), []);
     let mut answers = BytesMut::new();
-    requests.iter().for_each(|(id, _)| encode_peer_response(&mut answers, *id, &PeerResponse::Same, false));
+    requests.iter().for_each(|(id, _)| encode_peer_response(&mut answers, *id, &PeerResponse::DigestMatch, false));
     peer.say(&answers);
     let State::Up(link) = &here.world.core.links().peers[&node_b()].lines[0].state else { panic!("it is up") };
     let (link, begun) = (Rc::clone(link), here.world.core.instant());
@@ -397,7 +397,7 @@ fn a_core_that_was_paused_reads_the_responses_of_peers_before_its_time_advances(
     here.connections.tick(&mut here.world.core);
     let response = here.take_ended();
     assert!(
-        response.iter().all(|(_, response)| *response == Ok(PeerResponse::Same)) && response.len() == 100,
+        response.iter().all(|(_, response)| *response == Ok(PeerResponse::DigestMatch)) && response.len() == 100,
         "{} were received",
         response.len()
     );
@@ -420,7 +420,7 @@ fn a_peer_that_never_answers_loses_its_link_some_time_after_the_deadline() {
         ended.extend(here.take_ended());
         !ended.is_empty()
     });
-    assert_eq!(ended, [(1, Err(NoResponse::Lost))]);
+    assert_eq!(ended, [(1, Err(RpcError::Lost))]);
     let after = here.world.core.instant().since(begun);
     assert!(after >= Duration::from_secs(1) && overdue_iterations < 10, "{after:?}, {overdue_iterations} iterations");
 }
@@ -430,15 +430,15 @@ fn an_answer_that_is_read_in_many_turns_is_received_whole() {
     let (mut here, mut peer) = Here::linked();
     here.request(1, fetch());
     let requests = peer.receive(&mut here, 1);
-    let PeerRequest::Merge(Merge { set, .. }) = large(3_000_000) else { unreachable!() };
+    let PeerRequest::Merge(Merge { versions: set, .. }) = large(3_000_000) else { unreachable!() };
     let mut out = BytesMut::new();
-    encode_peer_response(&mut out, requests[0].0, &PeerResponse::Set(Some(Arc::clone(&set))), false);
+    encode_peer_response(&mut out, requests[0].0, &PeerResponse::Versions(Some(Arc::clone(&set))), false);
     let mut sent = 0;
     here.turn_until("all is read", |_| {
         sent += peer.socket.write(&out[sent..]).unwrap_or(0);
         sent == out.len()
     });
-    assert_eq!(here.receive(1), [(1, Ok(PeerResponse::Set(Some(set))))]);
+    assert_eq!(here.receive(1), [(1, Ok(PeerResponse::Versions(Some(set))))]);
 }
 
 #[test]
@@ -452,7 +452,7 @@ fn a_peer_that_does_not_read_costs_bounded_memory_and_every_request_ends() {
     let queued = here.world.core.links().queued_bytes;
     assert!(queued <= 1024 * 1024 + 200_000, "{queued} bytes wait, where there is room for a megabyte");
     ended.extend(here.take_ended());
-    assert!(ended.iter().all(|(_, response)| *response == Err(NoResponse::NotTaken)) && 400 < ended.len());
+    assert!(ended.iter().all(|(_, response)| *response == Err(RpcError::NotAccepted)) && 400 < ended.len());
 
     drop(peer);
     here.turn_until("all requests end", |here| {
@@ -488,7 +488,7 @@ fn requests_in_flight_on_one_link_are_bounded() {
     (1..=max).for_each(|id| here.request(id, fetch()));
     assert_eq!(here.take_ended(), []);
     here.request(max + 1, fetch());
-    assert_eq!(here.take_ended(), [(max + 1, Err(NoResponse::NotTaken))]);
+    assert_eq!(here.take_ended(), [(max + 1, Err(RpcError::NotAccepted))]);
 
     let requests = peer.receive(&mut here, usize::try_from(max).unwrap());
     peer.respond(requests[0].0, &PeerResponse::Stored);
@@ -501,10 +501,10 @@ fn requests_in_flight_on_one_link_are_bounded() {
 fn who_is_in_no_view_is_not_asked() {
     let mut here = Here::new();
     here.request(1, fetch());
-    assert_eq!(here.take_ended(), [(1, Err(NoResponse::NotSent))]);
+    assert_eq!(here.take_ended(), [(1, Err(RpcError::NotConnected))]);
     here.see(&[("node-c", nowhere(), ONE_CORE)]);
     here.request(2, fetch());
-    assert_eq!(here.take_ended(), [(2, Err(NoResponse::NotSent))]);
+    assert_eq!(here.take_ended(), [(2, Err(RpcError::NotConnected))]);
 }
 
 #[test]
@@ -517,7 +517,7 @@ fn a_line_that_comes_late_is_dropped() {
     peer.socket.set_nonblocking(false).unwrap();
     assert_eq!(peer.socket.read(&mut [0]).unwrap_or(1), 0, "it is closed");
     here.request(1, fetch());
-    assert_eq!(here.take_ended(), [(1, Err(NoResponse::NotSent))]);
+    assert_eq!(here.take_ended(), [(1, Err(RpcError::NotConnected))]);
 
     let dial_request = here.dial_request();
     assert_eq!(dial_request.address, ([127, 0, 0, 1], 10).into());
@@ -532,11 +532,11 @@ fn a_layout_that_is_to_be_compared_is_told_once_in_a_while() {
     let mut here = Here::new();
     let other = LayoutId { number: 9, hash: 9 };
     here.world.core.begin_turn();
-    here.world.core.act([Effect::Compare(STAMP), Effect::Compare(STAMP), Effect::Compare(other)]);
+    here.world.core.act([Effect::SyncLayout(STAMP), Effect::SyncLayout(STAMP), Effect::SyncLayout(other)]);
     let notices: Vec<Notice> = here.world.notices.try_iter().collect();
     assert_eq!(notices, [Notice::Compare(STAMP), Notice::Compare(other)]);
     here.turn_until("the notice is repeated", |here| {
-        here.world.core.act([Effect::Compare(other)]);
+        here.world.core.act([Effect::SyncLayout(other)]);
         here.world.notices.try_recv() == Ok(Notice::Compare(other))
     });
 }

@@ -41,7 +41,7 @@ fn config(data_dir: &Path, cores: u16) -> NodeConfig {
         repair_order: RepairOrder::Urgency,
         keeps_hints: true,
         disk_delay: None,
-        hedge_percent: limits::HEDGE_PERCENT,
+        hedge_percent: limits::DEFAULT_HEDGE_PERCENT,
         tombstone_grace: limits::TOMBSTONE_GRACE,
     }
 }
@@ -132,7 +132,7 @@ fn concurrent_listing_pages_wait_instead_of_failing() {
         ListKeys { partition, prefix: "{tag}".into(), after: None, limit: 1_000, options: RequestOptions::default() };
     let outcomes = block_on(async {
         let mut pages = tokio::task::JoinSet::new();
-        for _ in 0..4 * limits::LOOKS_MAX {
+        for _ in 0..4 * limits::MAX_SCANS_IN_FLIGHT {
             let (door, request) = (node.door(), with_max_deadline(Request::ListKeys(page.clone())));
             pages.spawn(async move { door.request(request).await });
         }

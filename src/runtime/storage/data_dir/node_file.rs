@@ -10,7 +10,7 @@ use std::path::Path;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use sloop_protocol::causality::ContextKey;
-use sloop_protocol::ids::AppendId;
+use sloop_protocol::ids::Lsn;
 use sloop_wire::codec::put_count;
 use sloop_wire::types::{ActorId, ClusterId};
 use sloop_wire::{DecodeError, Reader};
@@ -59,7 +59,7 @@ pub struct ShutdownState {
     /// Counter of the last version that this actor created.
     pub counter: u64,
     /// Last record of the core's log. All records up to this one are durable.
-    pub last_lsn: AppendId,
+    pub last_lsn: Lsn,
 }
 
 pub(super) fn new_identity(founding: NewIdentity) -> NodeIdentity {
@@ -144,7 +144,7 @@ fn read(body: &[u8]) -> Result<NodeIdentity, DecodeError> {
                 let count = from.count("cores", MAX_CORES, 24)?;
                 let core = |from: &mut Reader| {
                     let (actor, counter) = (ActorId(from.u64("actor")?), from.u64("counter")?);
-                    Ok(ShutdownState { actor, counter, last_lsn: AppendId(from.u64("last record")?) })
+                    Ok(ShutdownState { actor, counter, last_lsn: Lsn(from.u64("last record")?) })
                 };
                 Some((0..count).map(|_| core(&mut from)).collect::<Result<_, DecodeError>>()?)
             }
@@ -168,7 +168,7 @@ mod tests {
         let founding = NewIdentity { cluster: ClusterId(7), context_key, data_dir_id: 8, partitions: 1_024, salt: 9 };
         let mut identity = new_identity(founding);
         identity.boot_count = 2;
-        identity.clean_shutdown = Some(vec![ShutdownState { actor: ActorId(3), counter: 4, last_lsn: AppendId(5) }]);
+        identity.clean_shutdown = Some(vec![ShutdownState { actor: ActorId(3), counter: 4, last_lsn: Lsn(5) }]);
         identity.actors = vec![ActorId(3)];
         let golden = "534c4f4f504e4f440700000007000000000000000000000000000000\
                       06000000000000000000000000000000080000000000000000000000\

@@ -3,8 +3,8 @@ use std::{fs, io};
 use bytes::Bytes;
 use rustix::io::Errno;
 use sloop_protocol::causality::{Supersedes, Write};
-use sloop_protocol::ids::AppendId;
-use sloop_protocol::io::{Name, ScanWant};
+use sloop_protocol::ids::Lsn;
+use sloop_protocol::io::{KeyDigest, ScanMode};
 use sloop_protocol::merkle::{LeafSet, MerkleTree, key_digest};
 use sloop_store::fixtures;
 use sloop_store::fixtures::{Shard, flush_of, key, log_id, ring, state};
@@ -152,7 +152,7 @@ fn reclaim_gives_back_the_room_of_deleted_keys() {
     assert!(full.bytes_on_disk > 8_000_000 && !lsm.needs_major_compaction().unwrap(), "{full:?}");
 
     let mut flush = placed_sets((0..50_000).map(|n| (placed(n), None)));
-    flush.set_position(log_id(1), AppendId(1));
+    flush.set_position(log_id(1), Lsn(1));
     (0..50_000).for_each(|n| flush.put_merkle_tree(placed(n).partition, &MerkleTree::default()));
     lsm.write_flush(&flush, || {}).unwrap();
     assert!(!lsm.holds_data().unwrap() && lsm.needs_major_compaction().unwrap(), "{:?}", lsm.size());
@@ -201,8 +201,8 @@ fn a_tree_is_wasteful_when_half_of_it_is_dead() {
     assert!(is_half_garbage(0, million, gib, 3 * gib) && !is_half_garbage(0, million, gib, 2 * gib));
 }
 
-fn scan(leaves: LeafSet, after: Option<Key>, want: ScanWant) -> Scan {
-    Scan { partition: Partition(0), prefix: Bytes::new(), leaves, after, want }
+fn scan(leaves: LeafSet, after: Option<Key>, want: ScanMode) -> Scan {
+    Scan { partition: Partition(0), prefix: Bytes::new(), leaves, after, mode: want }
 }
 
 /// The first `keys` keys of partition 0, in order, each with a set.
@@ -244,13 +244,13 @@ fn a_scan_merges_the_tree_with_newer_sets_in_memory() {
         [1, key_digest(&expected[7].0, &expected[7].1), key_digest(&expected[20].0, &expected[20].1)].into();
     let (mut merged, mut met, mut after) = (vec![], vec![false; 3], None);
     loop {
-        let want = ScanWant::Sets { known: known.clone(), bytes_max: 1_000 };
+        let want = ScanMode::Versions { known: known.clone(), max_bytes: 1_000 };
         let wanted = |key: &Key| after.as_ref().is_none_or(|after| after < key);
         let newer = newer.iter().filter(|state| wanted(&state.key)).cloned().collect();
         let page = lsm.scan(ring(), scan(LeafSet::ALL, after.clone(), want), newer, || true).unwrap().unwrap();
-        assert!(page.sets.len() < 10, "the page is bounded");
-        met.iter_mut().zip(&page.met).for_each(|(met, now)| *met |= now);
-        merged.extend(page.sets);
+        assert!(page.entries.len() < 10, "the page is bounded");
+        met.iter_mut().zip(&page.matched).for_each(|(met, now)| *met |= now);
+        merged.extend(page.entries);
         match page.next {
             Some(next) => after = Some(next),
             None => break,
@@ -278,19 +278,19 @@ fn a_scan_names_only_keys_of_its_leaves_and_the_age_of_tombstones() {
     sets[9].1 = Arc::new(sets[9].1.create(Dot { actor: ActorId(9), counter: 9 }, write).unwrap().versions);
     write_sets(&lsm, &sets);
     let names = |leaves, after, max| {
-        lsm.scan(ring(), scan(leaves, after, ScanWant::Names { max }), vec![], || true).unwrap().unwrap()
+        lsm.scan(ring(), scan(leaves, after, ScanMode::Digests { max }), vec![], || true).unwrap().unwrap()
     };
     let leaf = |key: &Key| LeafIndex::of(ring(), key);
     let leaves: LeafSet = [leaf(&sets[9].0), leaf(&sets[30].0)].into_iter().collect();
-    let named = |(key, set): &(Key, Arc<VersionSet>)| Name { key: key.clone(), digest: key_digest(key, set) };
-    let expected: Vec<Name> = sets.iter().filter(|(key, _)| leaves.contains(leaf(key))).map(named).collect();
+    let named = |(key, set): &(Key, Arc<VersionSet>)| KeyDigest { key: key.clone(), digest: key_digest(key, set) };
+    let expected: Vec<KeyDigest> = sets.iter().filter(|(key, _)| leaves.contains(leaf(key))).map(named).collect();
     let page = names(leaves, None, 100);
-    assert_eq!((page.names, page.next), (expected, None));
+    assert_eq!((page.digests, page.next), (expected, None));
 
     let page = names(LeafSet::ALL, None, 10);
-    assert_eq!((page.names.len(), page.next.as_ref()), (10, Some(&sets[9].0)));
+    assert_eq!((page.digests.len(), page.next.as_ref()), (10, Some(&sets[9].0)));
     let page = names(LeafSet::ALL, page.next, 50);
-    assert_eq!((page.names.len(), page.next), (50, None));
+    assert_eq!((page.digests.len(), page.next), (50, None));
 }
 
 #[test]
@@ -309,11 +309,11 @@ fn a_scan_reads_no_value_of_a_leaf_that_is_not_wanted() {
     }
     let names = |n: usize| {
         let leaves = [leaf(&sets[n].0)].into_iter().collect();
-        lsm.scan(ring(), scan(leaves, None, ScanWant::Names { max: 10 }), vec![], || true)
+        lsm.scan(ring(), scan(leaves, None, ScanMode::Digests { max: 10 }), vec![], || true)
     };
     assert!(names(0).is_err());
     let page = names(1).unwrap().unwrap();
-    assert_eq!(page.names.into_iter().map(|name| name.key).collect::<Vec<_>>(), [sets[1].0.clone()]);
+    assert_eq!(page.digests.into_iter().map(|name| name.key).collect::<Vec<_>>(), [sets[1].0.clone()]);
 }
 
 #[test]
@@ -321,9 +321,9 @@ fn a_scan_ends_when_nobody_waits_for_it() {
     let dir = tempfile::tempdir().unwrap();
     let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
     write_sets(&lsm, &scanned(YIELD_ENTRIES));
-    let all = || scan(LeafSet::ALL, None, ScanWant::Names { max: usize::MAX });
+    let all = || scan(LeafSet::ALL, None, ScanMode::Digests { max: usize::MAX });
     assert_eq!(lsm.scan(ring(), all(), vec![], || false).unwrap(), None);
-    assert_eq!(lsm.scan(ring(), all(), vec![], || true).unwrap().unwrap().names.len(), YIELD_ENTRIES);
+    assert_eq!(lsm.scan(ring(), all(), vec![], || true).unwrap().unwrap().digests.len(), YIELD_ENTRIES);
 }
 
 /// Every flipped bit of a manifest, or of the file that names it, is found. fjall would open some of them as another
@@ -372,9 +372,9 @@ fn an_undecodable_key_does_not_fail_the_rest_of_its_partition() {
 
     let error = lsm.get(&broken).unwrap_err();
     assert!(error.is_undecodable() && error.to_string().contains("Delete the key"), "{error}");
-    let all = scan(LeafSet::ALL, None, ScanWant::Names { max: 10 });
+    let all = scan(LeafSet::ALL, None, ScanMode::Digests { max: 10 });
     let page = lsm.scan(ring(), all, vec![], || true).unwrap().unwrap();
-    assert_eq!(page.names.iter().map(|name| &name.key).collect::<Vec<_>>(), [&sets[0].0, &sets[2].0]);
+    assert_eq!(page.digests.iter().map(|name| &name.key).collect::<Vec<_>>(), [&sets[0].0, &sets[2].0]);
     assert_eq!(lsm.snapshot().map(Result::unwrap).count(), 2);
     lsm.verify_partition(ring(), Partition(0), || {}).unwrap();
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sloop_protocol::limits::ANSWERED_WRITE_MAX;
+use sloop_protocol::limits::STRAGGLER_TIMEOUT;
 use sloop_protocol::peer::PeerRequest;
 use sloop_protocol::shard::Shard;
 use sloop_store::{Engine, EngineStats};
@@ -50,10 +50,10 @@ impl Invariant for Bounds {
 }
 
 fn check(model: &Model, node: NodeIndex, shard: &Shard, engine: &Engine) -> Checked {
-    if shard.has_answered_write(ANSWERED_WRITE_MAX + LATE) {
+    if shard.has_stragglers_older_than(STRAGGLER_TIMEOUT + LATE) {
         return problem(format!("n{node} still waits for silent owners of a write that it has answered"));
     }
-    let (config, in_flight) = (&model.config, shard.under_way());
+    let (config, in_flight) = (&model.config, shard.table_entries());
     let keys = usize::try_from(config.keys).expect("a few keys");
     let each = config.clients + keys + usize::from(config.partitions);
     if IN_FLIGHT_EACH * each + WRITE_BYTES * config.clients < in_flight {

@@ -33,7 +33,7 @@ fn agree(model: &Model, rest: &Rest) -> Checked {
 
 #[cfg(test)]
 mod tests {
-    use sloop_protocol::io::{Change, Hint};
+    use sloop_protocol::io::{Hint, Mutation};
 
     use super::super::fixture::{Fixture, append, dot, key, set};
     use super::*;
@@ -54,9 +54,9 @@ mod tests {
         fixture.hold(1, &whole);
         assert_eq!(check(&fixture), Ok(()));
         let hint = Hint { target: fixture.model.nodes[1].id, counted: false };
-        fixture.model.keep(0, &append(Change::Hint(hint)));
+        fixture.model.keep(0, &append(Mutation::Hint(hint)));
         assert!(check(&fixture).is_err(), "a hint is left");
-        fixture.model.keep(0, &append(Change::Delivered { target: hint.target }));
+        fixture.model.keep(0, &append(Mutation::HintDelivered { target: hint.target }));
         fixture.hold(2, &whole);
         assert!(check(&fixture).is_err(), "a node that is no owner holds the key");
     }

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use sloop_protocol::causality::{Context, Version, VersionSet};
-use sloop_protocol::io::{Append, Change};
+use sloop_protocol::io::{Append, Mutation};
 use sloop_wire::message::{ReadResult, Reply};
 use sloop_wire::types::{Dot, Key, WallTime};
 
@@ -27,16 +27,18 @@ impl Invariant for Expiry {
             (Observation::Answered { call, outcome: Ok(Reply::Read(found)) }, Some(now)) => {
                 self.read(model, now, call, found)
             }
-            (Observation::Appended { node, append: Append { key, change, .. }, is_new }, now) => match (change, now) {
-                (Change::Drop { .. }, now) => dropped(model, now, *node, key),
-                (Change::Set { came, .. }, None) => {
-                    self.unchecked.extend(emptied(came).map(|version| version.dot));
-                    Ok(())
+            (Observation::Appended { node, append: Append { key, mutation: change, .. }, is_new }, now) => {
+                match (change, now) {
+                    (Mutation::Remove { .. }, now) => dropped(model, now, *node, key),
+                    (Mutation::Merge { incoming: came, .. }, None) => {
+                        self.unchecked.extend(emptied(came).map(|version| version.dot));
+                        Ok(())
+                    }
+                    (Mutation::Merge { incoming: came, .. }, Some(now)) if *is_new => written(now, *node, key, came),
+                    (Mutation::Merge { incoming: came, .. }, Some(now)) => self.is_over(now, *node, key, came),
+                    _ => Ok(()),
                 }
-                (Change::Set { came, .. }, Some(now)) if *is_new => written(now, *node, key, came),
-                (Change::Set { came, .. }, Some(now)) => self.is_over(now, *node, key, came),
-                _ => Ok(()),
-            },
+            }
             _ => Ok(()),
         }
     }
@@ -164,7 +166,7 @@ mod tests {
         let mut fixture = Fixture::new(1);
         let version = expiring(&mut fixture);
         fixture.hold(0, &set(&[(1, 1)], &[&version]));
-        let drop = append(Change::Drop { shift: LeafDelta::default() });
+        let drop = append(Mutation::Remove { leaf_delta: LeafDelta::default() });
         let seen = Observation::Appended { node: 0, append: &drop, is_new: false };
         assert!(check(&mut fixture, 1_000, &seen).is_err());
         assert_eq!(check(&mut fixture, 20_000, &seen), Ok(()));

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use sloop_protocol::MARK_MAX_AGE;
-use sloop_protocol::limits::FIRST_READ_MAX;
+use sloop_protocol::limits::MAX_EXTRA_REPLICA_WAIT;
 use sloop_wire::message::{ReadResult, Reply};
 use sloop_wire::types::{CoreId, Key};
 
@@ -31,8 +31,8 @@ impl Invariant for FirstReads {
     fn observe(&mut self, model: &Model, now: Instant, seen: &Observation<'_>) -> Checked {
         match seen {
             Observation::Core { node, core, shard, .. } => {
-                self.check(model, now, (*node, *core), |key| shard.needs_more(key))?;
-                return self.check_marks(model, now, (*node, *core), |key| shard.mark_of(key));
+                self.check(model, now, (*node, *core), |key| shard.needs_extra_replica(key))?;
+                return self.check_marks(model, now, (*node, *core), |key| shard.verification_of(key));
             }
             Observation::Answered { call, outcome: Ok(Reply::Read(found)) } => {
                 self.answered(model, now, call, found);
@@ -96,7 +96,7 @@ impl FirstReads {
     fn answered(&mut self, model: &Model, now: Instant, call: &Call, found: &ReadResult) {
         let (key, level, wanted) = (call.key(), found.quorum, model.config.wanted);
         let is_below = level.n == wanted.n && level.required + wanted.w <= wanted.n && level.replicas <= level.required;
-        let longest = FIRST_READ_MAX.min(call.request.timeout());
+        let longest = MAX_EXTRA_REPLICA_WAIT.min(call.request.timeout());
         let is_soon = now.since(call.begun) < longest * 3 / 4;
         let node = &model.nodes[call.node];
         let partition = model.ring.partition(key);
@@ -151,7 +151,7 @@ mod tests {
     fn a_copy_that_may_be_behind_answers_alone_only_if_the_others_are_late() {
         let soon = Duration::from_millis(2);
         assert!(!may_answer(1, soon, [true, true]));
-        assert!(may_answer(2, soon, [true, true]) && may_answer(1, FIRST_READ_MAX, [true, true]));
+        assert!(may_answer(2, soon, [true, true]) && may_answer(1, MAX_EXTRA_REPLICA_WAIT, [true, true]));
         assert!(may_answer(1, soon, [false, true]) && may_answer(1, soon, [true, false]));
     }
 }

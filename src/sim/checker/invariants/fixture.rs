@@ -6,8 +6,8 @@ use std::sync::Arc;
 use sloop_protocol::causality::{
     CausalHistory, Context, ContextKey, DotRange, Operation, Version, VersionExtras, VersionSet,
 };
-use sloop_protocol::ids::{AppendId, LogId};
-use sloop_protocol::io::{Append, Change};
+use sloop_protocol::ids::{LogId, Lsn};
+use sloop_protocol::io::{Append, Mutation};
 use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
 use sloop_protocol::ring::{Layout, LayoutNode, ReplicationConfig, View};
 use sloop_store::Engine;
@@ -129,8 +129,8 @@ pub(super) fn set(vector: &[(u64, u64)], versions: &[&Version]) -> Arc<VersionSe
     Arc::new(VersionSet::new(history, versions).unwrap())
 }
 
-pub(super) fn append(change: Change) -> Append {
-    Append { id: AppendId(1), key: key(), change }
+pub(super) fn append(change: Mutation) -> Append {
+    Append { lsn: Lsn(1), key: key(), mutation: change }
 }
 
 /// An append of this version, which replaces all others.
@@ -146,11 +146,15 @@ pub(super) fn append_set(state: &Arc<VersionSet>, came: &Arc<VersionSet>) -> App
 
 pub(super) fn append_of(key: Key, state: &Arc<VersionSet>, came: &Arc<VersionSet>) -> Append {
     let (state, came, shift) = (Arc::clone(state), Arc::clone(came), LeafDelta::default());
-    Append { id: AppendId(1), key, change: Change::Set { state, came, replaced: SmallVec::new(), shift } }
+    Append {
+        lsn: Lsn(1),
+        key,
+        mutation: Mutation::Merge { merged: state, incoming: came, replaced: SmallVec::new(), leaf_delta: shift },
+    }
 }
 
 pub(super) fn numbered(id: u64, append: Append) -> Append {
-    Append { id: AppendId(id), ..append }
+    Append { lsn: Lsn(id), ..append }
 }
 
 pub(super) fn get() -> Request {

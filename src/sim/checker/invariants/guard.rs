@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use sloop_protocol::causality::Version;
-use sloop_protocol::io::{Append, Change};
+use sloop_protocol::io::{Append, Mutation};
 use sloop_wire::message::{Delete, Precondition, Reply, Request, ServerError, WriteMode, WriteResult};
 use sloop_wire::types::{Dot, Key, Value};
 
@@ -103,7 +103,7 @@ impl Guards {
 
     /// A retry may succeed later, when the key has changed again.
     fn created(&self, append: &Append) -> Checked {
-        let Change::Set { came, .. } = &append.change else { return Ok(()) };
+        let Mutation::Merge { incoming: came, .. } = &append.mutation else { return Ok(()) };
         let is_first_try = |version: &&Version| !version.is_retry();
         for version in came.as_slice().iter().filter(is_first_try) {
             let Some(value) = &version.value else { continue };

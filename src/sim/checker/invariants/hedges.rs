@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sloop_hedging::{HEDGE_AFTER, HEDGE_AFTER_MIN};
+use sloop_hedging::{DEFAULT_HEDGE_DELAY, MIN_HEDGE_DELAY};
 use sloop_protocol::Stats;
-use sloop_protocol::limits::HEDGE_PERCENT;
+use sloop_protocol::limits::DEFAULT_HEDGE_PERCENT;
 use sloop_protocol::shard::Shard;
 use sloop_wire::message::{Reply, Request};
 use sloop_wire::ring::Partition;
@@ -37,9 +37,9 @@ impl Hedges {
     }
 
     fn check(&mut self, now: Instant, node: NodeIndex, core: CoreId, stats: &Stats) -> Checked {
-        let ended = stats.reads_by_owners + stats.writes_by_owners + stats.writes_with_fallbacks + stats.forwarded;
-        if ended * u64::from(HEDGE_PERCENT) < stats.hedges_of_slow * 100 {
-            let sent = stats.hedges_of_slow;
+        let ended = stats.reads_by_replicas + stats.writes_by_replicas + stats.writes_with_fallbacks + stats.forwarded;
+        if ended * u64::from(DEFAULT_HEDGE_PERCENT) < stats.hedges_for_slow * 100 {
+            let sent = stats.hedges_for_slow;
             return problem(format!("n{node}/{core} has sent {sent} hedges to slow owners for {ended} requests"));
         }
         let Some((at, hedges)) = self.resumed.get(&(node, core)) else { return Ok(()) };
@@ -91,7 +91,7 @@ fn longest_read(config: &RunConfig) -> Duration {
     // The client's request and reply, a read of the own copy, a request to a peer, a hedge, and a request to another
     // peer.
     let healthy = 10 * config.hop + 3 * config.read;
-    2 * HEDGE_AFTER + 2 * healthy
+    2 * DEFAULT_HEDGE_DELAY + 2 * healthy
 }
 
 impl OneSlow {
@@ -132,8 +132,8 @@ impl OneSlow {
 fn pace(model: &Model, (node, core): (NodeIndex, CoreId), shard: &Shard) -> Checked {
     let mut partitions = (0..model.ring.partitions()).map(Partition);
     let partition = partitions.find(|partition| model.nodes[node].cores.core_of(*partition) == core);
-    match partition.and_then(|partition| shard.read_pace(partition)) {
-        Some((late, fastest)) if fastest.max(HEDGE_AFTER_MIN) < late => {
+    match partition.and_then(|partition| shard.read_hedge_delay(partition)) {
+        Some((late, fastest)) if fastest.max(MIN_HEDGE_DELAY) < late => {
             problem(format!("n{node} waits for {late:?}, though an owner answers 99 of 100 reads in {fastest:?}"))
         }
         _ => Ok(()),
@@ -163,7 +163,11 @@ mod tests {
 
     #[test]
     fn five_of_a_hundred_requests_may_be_hedged() {
-        let of = |reads_by_owners, hedges_of_slow| Stats { reads_by_owners, hedges_of_slow, ..Stats::default() };
+        let of = |reads_by_owners, hedges_of_slow| Stats {
+            reads_by_replicas: reads_by_owners,
+            hedges_for_slow: hedges_of_slow,
+            ..Stats::default()
+        };
         let mut hedges = Hedges::default();
         assert!(hedges.check(Instant(1), 0, CORE, &of(100, 5)).is_ok());
         assert!(hedges.check(Instant(1), 0, CORE, &of(100, 6)).is_err());

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sloop_protocol::causality::{CausalHistory, VersionSet};
-use sloop_protocol::io::{Append, Change};
+use sloop_protocol::io::{Append, Mutation};
 use sloop_wire::message::{Reply, WriteResult};
 use sloop_wire::types::{Dot, Key, NodeId};
 
@@ -26,9 +26,9 @@ pub(super) struct Hints {
 impl Invariant for Hints {
     fn observe(&mut self, model: &Model, now: Instant, seen: &Observation<'_>) -> Checked {
         match seen {
-            Observation::Durable { node, append: Append { key, change, .. } } => match change {
-                Change::Hint(hint) if hint.counted => self.store(*node, key, hint.target, &model.nodes[*node].sets),
-                Change::Delivered { target } => {
+            Observation::Durable { node, append: Append { key, mutation: change, .. } } => match change {
+                Mutation::Hint(hint) if hint.counted => self.store(*node, key, hint.target, &model.nodes[*node].sets),
+                Mutation::HintDelivered { target } => {
                     if let Some(hinted) = self.hinted.remove(&(*node, key.clone(), *target)) {
                         return delivered(model, now, (*node, key, *target), &hinted);
                     }
@@ -120,7 +120,7 @@ mod tests {
         fixture.acknowledge(dot(1, 1), 2);
         fixture.hold(0, &set(&[(1, 1)], &[&version]));
         let target = fixture.model.nodes[2].id;
-        let hint = append(Change::Hint(Hint { target, counted: true }));
+        let hint = append(Mutation::Hint(Hint { target, counted: true }));
         assert_eq!(hints.observe(&fixture.model, LATER, &Observation::Durable { node: 0, append: &hint }), Ok(()));
         fixture.model.keep(0, &hint);
         (fixture, hints, target)
@@ -133,7 +133,7 @@ mod tests {
             if has_arrived {
                 fixture.hold(2, &fixture.model.nodes[0].sets[&key()].clone());
             }
-            let gone = append(Change::Delivered { target });
+            let gone = append(Mutation::HintDelivered { target });
             let verdict = hints.observe(&fixture.model, LATER, &Observation::Durable { node: 0, append: &gone });
             assert_eq!(verdict.is_ok(), has_arrived);
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use sloop_protocol::causality::Version;
-use sloop_protocol::io::{Append, Change};
+use sloop_protocol::io::{Append, Mutation};
 use sloop_wire::message::{Request, ServerError};
 use sloop_wire::types::{Key, Value};
 
@@ -22,7 +22,7 @@ impl Invariant for NothingWritten {
                 self.refused(model, call, failure)
             }
             Observation::Appended {
-                append: Append { key, change: Change::Set { came, .. }, .. },
+                append: Append { key, mutation: Mutation::Merge { incoming: came, .. }, .. },
                 is_new: true,
                 ..
             } => {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use sloop_protocol::causality::Version;
-use sloop_protocol::io::{Append, Change};
+use sloop_protocol::io::{Append, Mutation};
 use sloop_wire::message::{Outcome, Reply};
 use sloop_wire::types::{Dot, Key, Value};
 
@@ -20,12 +20,14 @@ pub(super) struct OneDot {
 impl Invariant for OneDot {
     fn observe(&mut self, model: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
         match seen {
-            Observation::Appended { append: Append { key, change: Change::Set { came, .. }, .. }, is_new, .. } => {
-                came.as_slice().iter().try_for_each(|version| match is_new {
-                    true => self.created(model, key, version),
-                    false => is_same(model, key, version),
-                })
-            }
+            Observation::Appended {
+                append: Append { key, mutation: Mutation::Merge { incoming: came, .. }, .. },
+                is_new,
+                ..
+            } => came.as_slice().iter().try_for_each(|version| match is_new {
+                true => self.created(model, key, version),
+                false => is_same(model, key, version),
+            }),
             Observation::Answered { call, outcome } => answered(model, call, outcome),
             _ => Ok(()),
         }

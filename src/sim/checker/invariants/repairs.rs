@@ -36,7 +36,7 @@ struct Waiting {
 impl Invariant for Turns {
     fn observe(&mut self, _: &Model, now: Instant, seen: &Observation<'_>) -> Checked {
         let Observation::Core { node, core, shard, differences, .. } = seen else { return forget(&mut self.0, seen) };
-        let passed = shard.passed_over();
+        let passed = shard.max_repairs_skipped();
         if OLDEST_ONE_IN <= passed {
             return problem(format!("n{node} has passed over its oldest difference in {passed} repairs in a row"));
         }
@@ -103,7 +103,7 @@ impl Invariant for Apart {
             let cores = peers.iter().filter_map(|peer| Some((*peer, model.nodes[model.at(*peer)?].cores)));
             (partition, cores.map(|(peer, cores)| (peer, cores.core_of(partition))).collect())
         };
-        let syncs = shard.syncs().map(|syncs| syncs.into_iter().map(peers).collect::<Vec<_>>());
+        let syncs = shard.sessions().map(|syncs| syncs.into_iter().map(peers).collect::<Vec<_>>());
         self.check((*node, *core), now, differences, syncs.as_deref())
     }
 }
@@ -241,7 +241,7 @@ pub(super) fn budget(_: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
 }
 
 fn pays(node: NodeIndex, stats: &Stats) -> Checked {
-    let sets = stats.transfers_sets + stats.repairs_pulled + stats.repairs_pushed;
+    let sets = stats.transferred_keys + stats.repairs_pulled + stats.repairs_pushed;
     let paid: u64 = stats.background_bytes.iter().sum();
     match sets * KEY_COST <= paid {
         true => Ok(()),
@@ -311,7 +311,7 @@ mod tests {
     #[test]
     fn each_copied_set_is_paid_for() {
         let stats = |paid| {
-            let mut stats = Stats { transfers_sets: 2, repairs_pulled: 1, ..Stats::default() };
+            let mut stats = Stats { transferred_keys: 2, repairs_pulled: 1, ..Stats::default() };
             stats.background_bytes[0] = paid;
             stats
         };

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use sloop_protocol::causality::VersionSet;
-use sloop_protocol::ids::AppendId;
-use sloop_protocol::io::{Append, Change, Hint};
+use sloop_protocol::ids::Lsn;
+use sloop_protocol::io::{Append, Hint, Mutation};
 use sloop_protocol::peer::PeerResponse;
 use sloop_wire::types::{CoreId, Key, NodeId};
 
@@ -16,7 +16,7 @@ use crate::checker::AboutPartition;
 /// A node can read every set that it has logged, so that it can start again.
 pub(super) fn readable(_: &Model, _: Instant, seen: &Observation<'_>) -> Checked {
     let Observation::Durable { node, append } = seen else { return Ok(()) };
-    let Change::Set { came, .. } = &append.change else { return Ok(()) };
+    let Mutation::Merge { incoming: came, .. } = &append.mutation else { return Ok(()) };
     // Decoding a set ends with this check.
     match VersionSet::new(came.history().clone(), came.as_slice()) {
         Ok(_) => Ok(()),
@@ -38,7 +38,7 @@ pub(super) fn damage(model: &Model, _: Instant, seen: &Observation<'_>) -> Check
         _ if is_stored && *is_damaged => problem(format!(
             "n{node} stores a copy in partition {partition}, which its next start leaves out because of damage"
         )),
-        PeerResponse::Refused(_) => Ok(()),
+        PeerResponse::Rejected(_) => Ok(()),
         _ if *is_read && model.nodes[*node].missing.contains(partition) => {
             problem(format!("n{node} serves a read of partition {partition}, which it has not copied again yet"))
         }
@@ -67,7 +67,7 @@ enum Value {
 }
 
 struct Pending {
-    id: AppendId,
+    id: Lsn,
     /// What the append changes; `None` if it changes no cell.
     change: Option<(Cell, Value)>,
 }
@@ -94,9 +94,9 @@ impl Invariant for Restart {
             }
             Observation::Durable { node, append } => {
                 let first = self.of_core(model, *node, &append.key).pop_front();
-                match first.is_some_and(|first| first.id == append.id) {
+                match first.is_some_and(|first| first.id == append.lsn) {
                     true => Ok(()),
-                    false => about(&append.key, format!("n{node} confirms {:?} as durable out of order", append.id)),
+                    false => about(&append.key, format!("n{node} confirms {:?} as durable out of order", append.lsn)),
                 }
             }
             Observation::Restarted { node, found } => {
@@ -111,14 +111,14 @@ impl Invariant for Restart {
 
 fn pending(append: &Append) -> Pending {
     let key = append.key.clone();
-    let change = match &append.change {
-        Change::Set { state, .. } => Some((Cell::Set(key), Value::Set(Some(Arc::clone(state))))),
-        Change::Drop { .. } => Some((Cell::Set(key), Value::Set(None))),
-        Change::Replaced(_) => None,
-        Change::Hint(hint) => Some((Cell::Hint(key, hint.target), Value::Hint(Some(*hint)))),
-        Change::Delivered { target } => Some((Cell::Hint(key, *target), Value::Hint(None))),
+    let change = match &append.mutation {
+        Mutation::Merge { merged: state, .. } => Some((Cell::Set(key), Value::Set(Some(Arc::clone(state))))),
+        Mutation::Remove { .. } => Some((Cell::Set(key), Value::Set(None))),
+        Mutation::Replaced(_) => None,
+        Mutation::Hint(hint) => Some((Cell::Hint(key, hint.target), Value::Hint(Some(*hint)))),
+        Mutation::HintDelivered { target } => Some((Cell::Hint(key, *target), Value::Hint(None))),
     };
-    Pending { id: append.id, change }
+    Pending { id: append.lsn, change }
 }
 
 impl Restart {
@@ -172,7 +172,7 @@ fn is_prefix(pending: &VecDeque<Pending>, had: Held<'_>, has: Held<'_>) -> bool 
 
 #[cfg(test)]
 mod tests {
-    use sloop_protocol::peer::{PeerRequest, Refused};
+    use sloop_protocol::peer::{PeerRequest, Rejection};
 
     use super::super::fixture::{Fixture, append, append_of, append_set, dot, key, numbered, set};
     use super::*;
@@ -219,7 +219,7 @@ mod tests {
     fn hints_that_were_durable_are_found() {
         let mut fixture = Fixture::new(1);
         let hint = Hint { target: NodeId(7), counted: true };
-        fixture.model.keep(0, &append(Change::Hint(hint)));
+        fixture.model.keep(0, &append(Mutation::Hint(hint)));
         assert!(starts(&fixture, &mut Restart::default(), &[], &[(key(), hint)]));
         assert!(!starts(&fixture, &mut Restart::default(), &[], &[(key(), Hint { counted: false, ..hint })]));
         assert!(!starts(&fixture, &mut Restart::default(), &[], &[]));
@@ -248,12 +248,12 @@ mod tests {
             let seen = Observation::PeerResponse { node: 0, about, response };
             damage(model, Instant(0), &seen).is_ok()
         };
-        let (set, stored) = (PeerResponse::Set(None), PeerResponse::Stored);
+        let (set, stored) = (PeerResponse::Versions(None), PeerResponse::Stored);
         assert!(is_allowed(&fixture.model, &set) && is_allowed(&fixture.model, &stored));
 
         fixture.model.nodes[0].missing.insert(partition);
         assert!(!is_allowed(&fixture.model, &set));
-        assert!(is_allowed(&fixture.model, &PeerResponse::Refused(Refused::LostData)));
+        assert!(is_allowed(&fixture.model, &PeerResponse::Rejected(Rejection::NoData)));
 
         fixture.model.nodes[0].missing.clear();
         fixture.model.nodes[0].damaged.insert(partition);

@@ -1,7 +1,7 @@
 //! Data of a key does not return after its owners have garbage-collected the key: no node accepts it, no read shows it,
 //! and no owner holds it when the cluster is at rest.
 
-use sloop_protocol::io::{Append, Change};
+use sloop_protocol::io::{Append, Mutation};
 use sloop_wire::message::{ReadResult, Reply};
 
 use super::{Call, Checked, Instant, Model, NodeIndex, Observation, about};
@@ -31,8 +31,8 @@ fn read(model: &Model, call: &Call, found: &ReadResult) -> Checked {
 
 /// A node must not store a value that a garbage-collected set had replaced. The set itself may return, with its expired
 /// values, from an owner that has not dropped it durably. It must then stay invisible, and be collected again.
-fn durable(model: &Model, node: NodeIndex, Append { key, change, .. }: &Append) -> Checked {
-    let Change::Set { state, .. } = change else { return Ok(()) };
+fn durable(model: &Model, node: NodeIndex, Append { key, mutation: change, .. }: &Append) -> Checked {
+    let Mutation::Merge { merged: state, .. } = change else { return Ok(()) };
     let (forgotten, before) = (&model.keys[key].forgotten, model.nodes[node].sets.get(key));
     let is_new = |dot| before.is_none_or(|before| !before.contains(dot));
     let mut values = state.with_values().map(|(version, _)| version.dot);

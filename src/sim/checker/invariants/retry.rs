@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sloop_protocol::causality::Operation;
-use sloop_protocol::limits::OPERATION_MEMORY;
+use sloop_protocol::limits::DEDUP_WINDOW;
 use sloop_wire::message::{Reply, Request, ServerError, WriteResult};
 use sloop_wire::types::{Dot, Key};
 
@@ -12,7 +12,7 @@ use super::{Call, Checked, Instant, Invariant, KeyModel, Model, Observation, abo
 use crate::checker::history::named_operation;
 
 /// Replicas remember operations at least for this time.
-const REMEMBERED: Duration = Duration::from_secs(OPERATION_MEMORY.as_secs() / 2);
+const REMEMBERED: Duration = Duration::from_secs(DEDUP_WINDOW.as_secs() / 2);
 
 #[derive(Default)]
 pub(super) struct Retry {

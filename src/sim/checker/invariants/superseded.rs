@@ -2,7 +2,7 @@
 //! disappears.
 
 use sloop_protocol::causality::{Context, Version, VersionSet};
-use sloop_protocol::io::{Append, Change};
+use sloop_protocol::io::{Append, Mutation};
 use sloop_wire::message::{Reply, WriteMode, WriteResult};
 use sloop_wire::types::Dot;
 
@@ -34,8 +34,8 @@ fn answered(model: &Model, call: &Call, WriteResult { dot, superseded, .. }: &Wr
 }
 
 /// Every version that the node held or received is still there, or was replaced.
-fn durable(model: &Model, node: NodeIndex, Append { key, change, .. }: &Append) -> Checked {
-    let Change::Set { state: after, came, .. } = change else { return Ok(()) };
+fn durable(model: &Model, node: NodeIndex, Append { key, mutation: change, .. }: &Append) -> Checked {
+    let Mutation::Merge { merged: after, incoming: came, .. } = change else { return Ok(()) };
     let before = model.nodes[node].sets.get(key);
     let all = before.into_iter().chain([came]).flat_map(|set| set.as_slice());
     for gone in all.filter(|version| !after.contains(version.dot)) {

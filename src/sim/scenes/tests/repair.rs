@@ -7,7 +7,9 @@ use bytes::BytesMut;
 use sloop_protocol::Stats;
 use sloop_protocol::codec::peer::encode_peer_request;
 use sloop_protocol::io::SenderState;
-use sloop_protocol::limits::{COMPARE_AGAIN, LEAF_MISMATCH_TIMEOUT, PULL_BYTES, SYNC_NAMES, SYNCS_MAX};
+use sloop_protocol::limits::{
+    DIGESTS_PER_PAGE, LEAF_MISMATCH_TIMEOUT, MAX_CONCURRENT_SESSIONS, PAGE_BYTES, RECOMPARE_DELAY,
+};
 use sloop_protocol::peer::{Compare, PeerRequest, TreeLevel};
 use sloop_wire::frame::CorrelationId;
 use sloop_wire::message::{Put, Request, RequestOptions, WriteMode};
@@ -85,13 +87,13 @@ fn a_partition_with_a_dropped_hint_is_repaired_at_once() {
     script.world.cluster.end(2, false);
     write(&mut script, 0, 0..100, 100);
     script.world.run(SECOND);
-    assert!(0 < stats(&script, 0).hints_dropped && 0 < stats(&script, 0).partitions_marked);
+    assert!(0 < stats(&script, 0).hints_dropped && 0 < stats(&script, 0).partitions_with_lost_hints);
 
     script.world.start(2);
     // Two comparisons that confirm a difference take longer.
-    script.world.run(COMPARE_AGAIN);
+    script.world.run(RECOMPARE_DELAY);
     assert!((0..100).all(|n| holds_key(&script, 2, n)));
-    assert_eq!(stats(&script, 0).partitions_marked, 0);
+    assert_eq!(stats(&script, 0).partitions_with_lost_hints, 0);
 }
 
 #[test]
@@ -156,8 +158,8 @@ fn a_transfer_keeps_to_its_rate() {
     for second in 1..4 {
         script.world.run(SECOND);
         // One page for each partition in flight may exceed the rate.
-        let most = rate * second + rate / 8 + SYNCS_MAX as u64 * PULL_BYTES as u64;
-        let came = stats(&script, 2).transfers_bytes;
+        let most = rate * second + rate / 8 + MAX_CONCURRENT_SESSIONS as u64 * PAGE_BYTES as u64;
+        let came = stats(&script, 2).transferred_bytes;
         assert!(rate * second / 2 <= came && came <= most, "{came} bytes in {second} s");
     }
     assert!(!has_one_layout(&script.world), "the transfer has not ended");
@@ -170,14 +172,14 @@ fn an_interrupted_transfer_continues_where_it_stopped() {
         let mut script = cluster("nodes=2 n=2 rate=65536");
         write(&mut script, 0, 0..keys, 1_000);
         perform(&mut script, "join new1 by owner1 / wait 1s / order commit at owner1 / wait 3s");
-        let came = stats(&script, 2).transfers_sets;
+        let came = stats(&script, 2).transferred_keys;
         script.world.cluster.end(dies, false);
         script.world.run(SECOND);
         script.world.start(dies);
         script.wait(has_one_layout);
         let gained = (0..keys).filter(|n| owns(&script, 2, *n)).count() as u64;
         // A new process begins to count at 0.
-        let all = stats(&script, 2).transfers_sets + if dies == 2 { came } else { 0 };
+        let all = stats(&script, 2).transferred_keys + if dies == 2 { came } else { 0 };
         assert!(0 < came && came < gained, "{came} of {gained} sets had arrived when a node was killed");
         assert!(gained <= all && all <= gained * 11 / 10, "{all} sets were sent for {gained}");
     }
@@ -283,7 +285,7 @@ fn moved(script: &Script) -> [u64; 2] {
 
 #[test]
 fn a_repair_copies_only_the_keys_that_differ() {
-    let keys = SYNC_NAMES + 400;
+    let keys = DIGESTS_PER_PAGE + 400;
     let mut script = cluster("nodes=2 n=2 r=1 w=1 hints=off compare=5s partitions=1");
     perform(&mut script, "cut owner1 from owner2");
     (0..2).for_each(|node| write(&mut script, node, (node..keys).step_by(2), 10));

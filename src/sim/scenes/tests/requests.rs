@@ -1,6 +1,6 @@
 //! Replies to clients, and their latency, while nodes are down, silent or full.
 
-use sloop_protocol::limits::REPLACED_OPERATIONS_MAX;
+use sloop_protocol::limits::MAX_REPLACED_OPERATIONS;
 
 use super::holds;
 
@@ -231,7 +231,7 @@ fn a_node_that_was_stopped_does_not_take_new_writes_for_old_ones() {
 
 #[test]
 fn retry_is_recognised_when_the_history_of_its_key_is_full() {
-    let retries = (2..=REPLACED_OPERATIONS_MAX + 2).map(|n| format!("> put k {n} named op{n} retry at owner1\n"));
+    let retries = (2..=MAX_REPLACED_OPERATIONS + 2).map(|n| format!("> put k {n} named op{n} retry at owner1\n"));
     holds(&format!(
         "cluster nodes=3 hints=off
          > kill owner3

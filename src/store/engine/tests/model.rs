@@ -106,7 +106,7 @@ impl World {
         let mut append = self.shard.put(name, &vec![0; bytes], &VersionSet::default());
         let state = state(&append);
         let came = if whole { Arc::clone(&state) } else { Arc::new(VersionSet::clone(&state)) };
-        append.change = change(name, self.newest(&append.key).map(|set| &**set), came, Arc::clone(&state));
+        append.mutation = change(name, self.newest(&append.key).map(|set| &**set), came, Arc::clone(&state));
         self.unflushed.insert(append.key.clone(), Some(state));
         self.commit(append);
     }
@@ -116,7 +116,7 @@ impl World {
             return;
         }
         let shift = LeafDelta::between(&key(name), self.newest(&key(name)).map(|set| &**set), None);
-        let append = self.shard.append(name, Change::Drop { shift });
+        let append = self.shard.append(name, Mutation::Remove { leaf_delta: shift });
         self.unflushed.insert(append.key.clone(), None);
         self.commit(append);
     }
@@ -126,8 +126,8 @@ impl World {
             return;
         }
         let change = match counted {
-            Some(counted) => Change::Hint(Hint { target, counted }),
-            None => Change::Delivered { target },
+            Some(counted) => Mutation::Hint(Hint { target, counted }),
+            None => Mutation::HintDelivered { target },
         };
         let append = self.shard.append(name, change);
         self.hints.insert(hint_key(&PartitionKey::of(ring(), &append.key), target), counted);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use sloop_protocol::KeyHash;
 use sloop_protocol::causality::{OperationHash, VersionSet};
-use sloop_protocol::ids::AppendId;
-use sloop_protocol::io::{Append, Change, Hint};
+use sloop_protocol::ids::Lsn;
+use sloop_protocol::io::{Append, Hint, Mutation};
 use sloop_wire::types::{CoreId, Key, NodeId};
 
 use super::KEYS;
@@ -53,70 +53,64 @@ impl There {
 
 impl Appended {
     fn operations(&self) -> impl Iterator<Item = (KeyHash, OperationHash)> {
-        self.append.change.replaced().iter().map(|replaced| (KeyHash::of(&self.append.key), replaced.operation))
+        self.append.mutation.replaced().iter().map(|replaced| (KeyHash::of(&self.append.key), replaced.operation))
     }
 }
 
 /// The set of the key after a record; `None` if the record does not change the set.
 fn set_after(append: &Append) -> Option<Option<&Arc<VersionSet>>> {
-    match append.change {
-        Change::Drop { .. } => Some(None),
-        _ => append.state().map(Some),
+    match append.mutation {
+        Mutation::Remove { .. } => Some(None),
+        _ => append.versions().map(Some),
     }
 }
 
 impl Model {
     /// State of a key after the records of its core up to `through`.
-    pub(super) fn state_at(&self, key: &Key, through: AppendId) -> Option<&Arc<VersionSet>> {
+    pub(super) fn state_at(&self, key: &Key, through: Lsn) -> Option<&Arc<VersionSet>> {
         let newest = self.appended.iter().rev().map(|appended| &appended.append);
-        let newest = newest.filter(|append| append.id <= through && append.key == *key);
+        let newest = newest.filter(|append| append.lsn <= through && append.key == *key);
         newest.filter_map(set_after).chain([self.base.sets.get(key)]).next().flatten()
     }
 
     /// Hints of a core's keys after its records up to `through`.
-    fn hints_at(&self, core: CoreId, mine: impl Fn(&Key) -> bool, through: AppendId) -> BTreeMap<(Key, NodeId), bool> {
+    fn hints_at(&self, core: CoreId, mine: impl Fn(&Key) -> bool, through: Lsn) -> BTreeMap<(Key, NodeId), bool> {
         let mut hints: BTreeMap<_, _> = self.base.hints.clone().into_iter().filter(|((key, _), _)| mine(key)).collect();
-        let appended = self.appended.iter().filter(|appended| appended.core == core && appended.append.id <= through);
-        for Appended { append: Append { key, change, .. }, .. } in appended {
+        let appended = self.appended.iter().filter(|appended| appended.core == core && appended.append.lsn <= through);
+        for Appended { append: Append { key, mutation: change, .. }, .. } in appended {
             match change {
-                Change::Hint(hint) => {
+                Mutation::Hint(hint) => {
                     hints.insert((key.clone(), hint.target), hint.counted);
                 }
-                Change::Delivered { target } => {
+                Mutation::HintDelivered { target } => {
                     hints.remove(&(key.clone(), *target));
                 }
-                Change::Set { .. } | Change::Drop { .. } | Change::Replaced(_) => {}
+                Mutation::Merge { .. } | Mutation::Remove { .. } | Mutation::Replaced(_) => {}
             }
         }
         hints
     }
 
     /// Finds the prefix of a core's log that explains all sets and hints of its keys. It must include `durable`.
-    pub(super) fn through(
-        &self,
-        there: &There,
-        core: CoreId,
-        mine: impl Fn(&Key) -> bool,
-        durable: AppendId,
-    ) -> AppendId {
+    pub(super) fn through(&self, there: &There, core: CoreId, mine: impl Fn(&Key) -> bool, durable: Lsn) -> Lsn {
         let last = self.appended.iter().rev().find(|appended| appended.core == core);
-        let last = last.map_or(0, |appended| appended.append.id.0);
+        let last = last.map_or(0, |appended| appended.append.lsn.0);
         let keys: Vec<Key> = (0..KEYS).map(super::key).filter(&mine).collect();
         let hints: BTreeMap<_, _> = there.hints.clone().into_iter().filter(|((key, _), _)| mine(key)).collect();
-        let explains = |through: &AppendId| {
+        let explains = |through: &Lsn| {
             keys.iter().all(|key| self.state_at(key, *through) == there.sets.get(key))
                 && self.hints_at(core, &mine, *through) == hints
         };
-        let mut candidates = (durable.0..=last).map(AppendId);
+        let mut candidates = (durable.0..=last).map(Lsn);
         candidates
             .find(explains)
             .unwrap_or_else(|| panic!("core {core}: no prefix from {durable:?} on explains what is there"))
     }
 
     /// Checks the notes of replaced operations. Those of durable records must be there, others may be.
-    pub(super) fn judge_operations(&self, there: &There, durable: impl Fn(CoreId) -> AppendId) {
+    pub(super) fn judge_operations(&self, there: &There, durable: impl Fn(CoreId) -> Lsn) {
         let asked: BTreeSet<_> = self.appended.iter().flat_map(Appended::operations).collect();
-        let ours = self.appended.iter().filter(|appended| appended.append.id <= durable(appended.core));
+        let ours = self.appended.iter().filter(|appended| appended.append.lsn <= durable(appended.core));
         for expected in ours.flat_map(Appended::operations).chain(self.base.operations.iter().copied()) {
             assert!(there.operations.contains(&expected), "{expected:?} was forgotten");
         }

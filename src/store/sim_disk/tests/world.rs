@@ -8,8 +8,8 @@ use bytes::Bytes;
 use sloop_protocol::causality::{
     Context, CreatedVersion, Operation, OperationHash, Replacement, Supersedes, VersionSet, Write,
 };
-use sloop_protocol::ids::{AppendId, LogId};
-use sloop_protocol::io::{Append, Change, Hint, Survey, Surveyed};
+use sloop_protocol::ids::{LogId, Lsn};
+use sloop_protocol::io::{Append, Hint, Mutation, Survey, Surveyed};
 use sloop_protocol::merkle::{LEAVES_PER_TREE, LeafDelta, MerkleTrees, PartitionSummary};
 use sloop_wire::ring::{Partition, ShardMap};
 use sloop_wire::types::{ActorId, CoreId, Dot, Instant, Key, NodeId, OperationId, Value, WallTime};
@@ -54,10 +54,10 @@ pub(super) struct Core {
     pub(super) flushing: bool,
     segments_seen: Vec<SegmentId>,
     fetches: BTreeMap<Key, Option<Arc<VersionSet>>>,
-    appended: AppendId,
-    durable: AppendId,
+    appended: Lsn,
+    durable: Lsn,
     /// The highest number that statements on the disk call durable: everything before the last write.
-    stated: AppendId,
+    stated: Lsn,
 }
 
 fn partitions() -> impl Iterator<Item = Partition> {
@@ -234,9 +234,9 @@ impl World {
             flushing: false,
             segments_seen: Vec::new(),
             fetches: BTreeMap::new(),
-            appended: AppendId(0),
-            durable: AppendId(0),
-            stated: AppendId(0),
+            appended: Lsn(0),
+            durable: Lsn(0),
+            stated: Lsn(0),
         };
         self.cores = (0..).zip(spares).map(core).collect();
     }
@@ -298,19 +298,19 @@ impl World {
         let change = match self.rng.below(12) {
             0..=5 => self.write(core, &key),
             6 | 7 => self.receive(&key),
-            8 => Change::Drop { shift: self.shift(&key, None) },
-            9 => Change::Replaced(vec![self.replacement()]),
-            10 => Change::Hint(Hint { target: self.node(), counted: self.rng.percent(50) }),
-            _ => Change::Delivered { target: self.node() },
+            8 => Mutation::Remove { leaf_delta: self.shift(&key, None) },
+            9 => Mutation::Replaced(vec![self.replacement()]),
+            10 => Mutation::Hint(Hint { target: self.node(), counted: self.rng.percent(50) }),
+            _ => Mutation::HintDelivered { target: self.node() },
         };
         let state = &mut self.cores[core.index()];
         state.appended = state.appended.next();
-        let append = Append { id: state.appended, key, change };
+        let append = Append { lsn: state.appended, key, mutation: change };
         state.engine.append(append.clone());
-        if let Change::Drop { .. } = append.change {
+        if let Mutation::Remove { .. } = append.mutation {
             self.shards.remove(&append.key);
         }
-        self.shards.extend(append.state().map(|set| (append.key.clone(), set.clone())));
+        self.shards.extend(append.versions().map(|set| (append.key.clone(), set.clone())));
         self.model.appended.push(Appended { core, append });
     }
 
@@ -319,7 +319,7 @@ impl World {
     }
 
     /// Creates the record for a client's write.
-    fn write(&mut self, core: CoreId, key: &Key) -> Change {
+    fn write(&mut self, core: CoreId, key: &Key) -> Mutation {
         let held = self.shards.get(key).cloned().unwrap_or_default();
         let created = self.create(ActorId(self.start << 8 | u64::from(core.0)), key, &held);
         let state = Arc::new(created.versions);
@@ -327,8 +327,8 @@ impl World {
         self.change(key, came, state)
     }
 
-    fn change(&self, key: &Key, came: Arc<VersionSet>, state: Arc<VersionSet>) -> Change {
-        Change::set(key, self.shards.get(key).map(|set| &**set), came, state)
+    fn change(&self, key: &Key, came: Arc<VersionSet>, state: Arc<VersionSet>) -> Mutation {
+        Mutation::merge(key, self.shards.get(key).map(|set| &**set), came, state)
     }
 
     /// The leaf delta from what the shard holds to `after`.
@@ -338,7 +338,7 @@ impl World {
 
     /// Creates the record for a set of another replica, which had its own writes. That replica may know what this one
     /// holds.
-    fn receive(&mut self, key: &Key) -> Change {
+    fn receive(&mut self, key: &Key) -> Mutation {
         let held = self.shards.get(key).cloned().unwrap_or_default();
         let mut came = self.elsewhere.get(key).cloned().unwrap_or_default();
         if self.rng.percent(30) {

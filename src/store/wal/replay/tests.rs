@@ -73,7 +73,7 @@ fn all_segments_of_all_logs_are_read_in_any_order() {
 fn records_that_the_tree_has_are_not_replayed() {
     let files = written(log_id(4), 0, &[2, 2, 2, 2]);
     let mut known = FlushedPositions::default();
-    let (key, value) = keyspace::position_entry(log_id(4), AppendId(5));
+    let (key, value) = keyspace::position_entry(log_id(4), Lsn(5));
     known.decode_entry(&key, &value).unwrap();
     assert_eq!(records(&files, &known), 3);
 
@@ -94,7 +94,7 @@ fn a_torn_last_write_is_a_tail_that_is_dropped_and_reported() {
     let [tail] = replayed.torn_tails[..] else {
         panic!("{:?}", replayed.torn_tails);
     };
-    assert_eq!((tail.from, tail.file, tail.offset), (AppendId(4), SegmentId(0), offset));
+    assert_eq!((tail.from, tail.file, tail.offset), (Lsn(4), SegmentId(0), offset));
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn a_bad_record_that_was_durable_is_damage_with_its_place() {
     damage_at(&mut files, 0, offset + 20);
 
     let damage = damage(&files);
-    assert_eq!((damage.missing, damage.synced), (AppendId(4), AppendId(5)));
+    assert_eq!((damage.missing, damage.synced), (Lsn(4), Lsn(5)));
     assert_eq!(
         damage.to_string(),
         format!(
@@ -118,7 +118,7 @@ fn a_bad_record_that_was_durable_is_damage_with_its_place() {
 fn a_lost_statement_is_damage_if_a_later_one_calls_its_records_durable() {
     let mut files = written(log_id(1), 0, &[2, 3, 1]);
     damage_at(&mut files, 0, 2 * BLOCK + 30);
-    assert_eq!(damage(&files).missing, AppendId(3));
+    assert_eq!(damage(&files).missing, Lsn(3));
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn a_segment_that_is_gone_is_damage() {
     let mut files = written(log_id(1), 0, &[1; 7]);
     files.remove(1);
     let damage = damage(&files);
-    assert_eq!((damage.missing, damage.synced), (AppendId(4), AppendId(6)));
+    assert_eq!((damage.missing, damage.synced), (Lsn(4), Lsn(6)));
     files.remove(0);
     let lost = super::replay(&files, &FlushedPositions::default()).unwrap_err().to_string();
     assert!(lost.ends_with("its segment is missing"), "{lost}");
@@ -138,11 +138,11 @@ fn an_unreadable_header_is_reported_with_the_missing_record() {
     let mut files = written(log_id(1), 0, &[1, 2]);
     damage_at(&mut files, 0, 20);
     let damage = damage(&files);
-    assert_eq!((damage.missing, damage.synced), (AppendId(1), AppendId(1)));
+    assert_eq!((damage.missing, damage.synced), (Lsn(1), Lsn(1)));
     assert!(damage.to_string().ends_with("; the header of 00000000.seg is unreadable"));
 
     let mut known = FlushedPositions::default();
-    let (key, value) = keyspace::position_entry(log_id(1), AppendId(3));
+    let (key, value) = keyspace::position_entry(log_id(1), Lsn(3));
     known.decode_entry(&key, &value).unwrap();
     assert_eq!(records(&files, &known), 0, "nothing that is missing was needed");
 }
@@ -161,14 +161,13 @@ fn records_of_an_earlier_life_are_never_valid() {
     let replayed = replay(&files, &FlushedPositions::default()).unwrap();
     let records = replayed.logs[&log_id(2)].len();
     assert!((1..12).contains(&records), "{records}");
-    assert_eq!(replayed.torn_tails[0].from, AppendId(records as u64 + 1));
+    assert_eq!(replayed.torn_tails[0].from, Lsn(records as u64 + 1));
 }
 
 #[test]
 fn a_value_that_looks_like_a_statement_is_ignored() {
     let mut forged = Vec::new();
-    BatchHeader { salt: SegmentSalt(1), log: log_id(1), first_lsn: AppendId(9), durable_lsn: AppendId(1_000) }
-        .put(&mut forged);
+    BatchHeader { salt: SegmentSalt(1), log: log_id(1), first_lsn: Lsn(9), durable_lsn: Lsn(1_000) }.put(&mut forged);
     let mut files = written(log_id(1), 0, &[1, 1]);
     let mut bytes = files[0].bytes.to_vec();
     bytes[3 * BLOCK..3 * BLOCK + forged.len()].copy_from_slice(&forged);
@@ -223,7 +222,7 @@ fn any_bytes_at_all_are_read_without_panic() {
 }
 
 /// Number and offset of the n-th record in the write whose statement is at `at`.
-fn place_of_record(file: &SegmentFile, at: usize, n: usize) -> (AppendId, usize) {
+fn place_of_record(file: &SegmentFile, at: usize, n: usize) -> (Lsn, usize) {
     let mut offset = at + BATCH_HEADER_BYTES;
     for _ in 0..n {
         offset += RawRecord::read(&file.bytes, offset, SegmentSalt(77)).unwrap().bytes();

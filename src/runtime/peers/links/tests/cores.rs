@@ -3,7 +3,7 @@
 use sloop_protocol::codec::peer::{decode_peer_response, encode_peer_request};
 use sloop_protocol::ids::TicketId;
 use sloop_protocol::io::Held;
-use sloop_protocol::peer::{Refused, Traffic};
+use sloop_protocol::peer::{Rejection, Traffic};
 use sloop_wire::message::{ClientRequest, ClientResponse, Get, Request, RequestOptions, ServerError};
 use sloop_wire::{decode_response, encode_request};
 
@@ -154,7 +154,7 @@ fn a_core_sends_requests_to_another_and_receives_its_responses() {
     assert!(requests.iter().all(|(.., deadline)| *deadline <= latest));
 
     for (at, (ticket, ..)) in requests.iter().enumerate().rev() {
-        two.responder.respond(*ticket, if at % 2 == 0 { PeerResponse::Stored } else { PeerResponse::Same });
+        two.responder.respond(*ticket, if at % 2 == 0 { PeerResponse::Stored } else { PeerResponse::DigestMatch });
     }
     let mut ended = vec![];
     two.turn_until("all have a response", |two| {
@@ -162,7 +162,7 @@ fn a_core_sends_requests_to_another_and_receives_its_responses() {
         sent.len() <= ended.len()
     });
     ended.sort_by_key(|(id, _)| *id);
-    let expected = |id: u64| (id, Ok(if id % 2 == 1 { PeerResponse::Stored } else { PeerResponse::Same }));
+    let expected = |id: u64| (id, Ok(if id % 2 == 1 { PeerResponse::Stored } else { PeerResponse::DigestMatch }));
     assert_eq!(ended, (1..=1_000).map(expected).collect::<Vec<_>>());
     assert!(!two.responder.world.core.is_busy());
 }
@@ -181,7 +181,7 @@ fn a_peer_that_is_gone_is_told_nothing_and_leaves_nothing() {
     rustix::net::sockopt::set_socket_linger(&peer.socket, Some(Duration::ZERO)).unwrap();
     drop(peer);
     here.turn_until("it is gone", |here| here.connections.iter().count() == 0);
-    here.respond(requests[0].0, PeerResponse::Same);
+    here.respond(requests[0].0, PeerResponse::DigestMatch);
     assert!(!here.world.core.is_busy() && !here.world.core.replies_are_full(Tenant::PEERS));
 }
 
@@ -235,7 +235,7 @@ fn a_core_that_stops_or_writes_no_more_refuses_before_its_shard_is_asked() {
     let mut peer = here.peer();
     here.world.core.on_write_failed(5);
     peer.request(1, &merge());
-    assert_eq!(peer.response(&mut here), (1, Ok(PeerResponse::Refused(Refused::WritesStopped))));
+    assert_eq!(peer.response(&mut here), (1, Ok(PeerResponse::Rejected(Rejection::WritesStopped))));
     peer.request(2, &fetch_of(CoreId(0)));
     peer.request(3, &forward(get()));
     let mut requests = vec![];
@@ -247,18 +247,22 @@ fn a_core_that_stops_or_writes_no_more_refuses_before_its_shard_is_asked() {
     here.world.core.on_core_message(CoreMessage::Stop);
     for (id, request) in [(4, fetch_of(CoreId(0))), (5, merge()), (6, forward(get()))] {
         peer.request(id, &request);
-        assert_eq!(peer.response(&mut here), (id, Ok(PeerResponse::Refused(Refused::Stopping))));
+        assert_eq!(peer.response(&mut here), (id, Ok(PeerResponse::Rejected(Rejection::Stopping))));
     }
     assert!(here.take_requests().is_empty());
-    here.respond(requests[0].0, PeerResponse::Same);
-    assert_eq!(peer.response(&mut here), (2, Ok(PeerResponse::Same)), "a request in flight still gets its response");
+    here.respond(requests[0].0, PeerResponse::DigestMatch);
+    assert_eq!(
+        peer.response(&mut here),
+        (2, Ok(PeerResponse::DigestMatch)),
+        "a request in flight still gets its response"
+    );
 }
 
 #[test]
 fn large_values_are_refused_to_peers_where_unread_answers_fill_the_memory() {
     let mut here = Here::new();
     let set = |bytes| match large(bytes) {
-        PeerRequest::Merge(merge) => PeerResponse::Set(Some(merge.set)),
+        PeerRequest::Merge(merge) => PeerResponse::Versions(Some(merge.versions)),
         _ => unreachable!(),
     };
     let mut deaf = here.peer();
@@ -285,7 +289,7 @@ fn large_values_are_refused_to_peers_where_unread_answers_fill_the_memory() {
     });
     here.respond(requests[0].0, set(1_000_000));
     here.respond(requests[1].0, set(100));
-    assert_eq!(peer.response(&mut here), (1, Ok(PeerResponse::Refused(Refused::Overloaded))));
+    assert_eq!(peer.response(&mut here), (1, Ok(PeerResponse::Rejected(Rejection::Overloaded))));
     assert_eq!(peer.response(&mut here), (2, Ok(set(100))));
 }
 

@@ -7,17 +7,18 @@ use argh::{EarlyExit, FromArgs};
 use sloop_runtime::storage::data_dir;
 use sloop_wire::handshake::{SUPPORTED_VERSIONS, VersionRange};
 
-use super::manual;
+use super::man;
 
 /// Reads a command line, including the name of the program. Returns an `EarlyExit` if the command line is invalid, or
 /// only asks for a text, such as the help.
-pub(super) fn read<T: FromArgs>(arguments: impl Iterator<Item = OsString>) -> Result<T, EarlyExit> {
-    let words = split_values(arguments.skip(1).enumerate().map(text).collect::<Result<Vec<String>, String>>()?);
+pub(super) fn parse<T: FromArgs>(arguments: impl Iterator<Item = OsString>) -> Result<T, EarlyExit> {
+    let words =
+        split_values(arguments.skip(1).enumerate().map(utf8_argument).collect::<Result<Vec<String>, String>>()?);
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let output = match words[..] {
         ["--version" | "-V"] => version(),
-        ["__complete", ref words @ ..] => manual::completions::<T>(words),
-        ["__man"] => manual::page::<T>(),
+        ["__complete", ref words @ ..] => man::completions::<T>(words),
+        ["__man"] => man::page::<T>(),
         _ => return T::from_args(&["sloop"], &words),
     };
     Err(EarlyExit { output, status: Ok(()) })
@@ -35,7 +36,7 @@ fn version() -> String {
     )
 }
 
-fn text((at, argument): (usize, OsString)) -> Result<String, String> {
+fn utf8_argument((at, argument): (usize, OsString)) -> Result<String, String> {
     argument.into_string().map_err(|bytes| {
         format!(
             "argument {} is not UTF-8: \"{}\". Use --hex for binary keys, and --file for binary values",
@@ -81,23 +82,23 @@ mod tests {
     }
 
     fn greet(words: &[&str]) -> Result<Greet, EarlyExit> {
-        read(std::iter::once(&"sloop").chain(words).map(OsString::from))
+        parse(std::iter::once(&"sloop").chain(words).map(OsString::from))
     }
 
     #[test]
-    fn an_option_may_stand_in_one_word_with_its_value() {
+    fn option_value_may_follow_an_equals_sign() {
         let Ok(greet) = greet(&["--times=3", "you=me"]) else { panic!("not read") };
         assert_eq!((greet.times, greet.whom.as_str()), (Some(3), "you=me"));
     }
 
     #[test]
-    fn after_a_double_dash_nothing_is_an_option() {
+    fn double_dash_ends_the_options() {
         let Ok(greet) = greet(&["--", "--times=3"]) else { panic!("not read") };
         assert_eq!((greet.times, greet.whom.as_str()), (None, "--times=3"));
     }
 
     #[test]
-    fn help_and_version_are_no_errors_and_wrong_use_is_one() {
+    fn help_and_version_succeed_but_usage_errors_fail() {
         let is_whole = |text: &str| text.starts_with("sloop 0.") && text.contains(", protocol 1, data format ");
         let exit = |words: &[&str]| greet(words).unwrap_err();
         assert!(exit(&["--version"]).status.is_ok() && is_whole(&exit(&["--version"]).output));
@@ -107,9 +108,9 @@ mod tests {
     }
 
     #[test]
-    fn an_argument_that_is_not_text_is_named() {
+    fn non_utf8_argument_is_reported() {
         let words = [OsString::from("sloop"), OsString::from_vec(vec![b'a', 0xff])];
-        let exit = read::<Greet>(words.into_iter()).unwrap_err();
+        let exit = parse::<Greet>(words.into_iter()).unwrap_err();
         assert!(exit.status.is_err());
         assert_eq!(
             exit.output,

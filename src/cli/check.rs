@@ -9,7 +9,7 @@ use sloop_checker::consistency::{Violation, check};
 use sloop_checker::history::OutcomeCounts;
 use sloop_checker::{History, jsonl};
 
-use super::command::{CommandOutput, Failed};
+use super::command::{CliError, CommandOutput};
 
 /// Violations that are shown. The others are counted.
 const MAX_PRINTED_VIOLATIONS: usize = 20;
@@ -48,7 +48,7 @@ impl SubCommand for Check {
 
 impl Check {
     /// Reads the history, checks it, and prints the violations. Fails if a promise was broken.
-    pub(super) fn run(self) -> Result<CommandOutput, Failed> {
+    pub(super) fn run(self) -> Result<CommandOutput, CliError> {
         let history = self.read()?;
         let violations = check(&history);
         let mut output = CommandOutput::default();
@@ -65,19 +65,19 @@ impl Check {
         } else {
             String::new()
         };
-        let broken = || Failed::refused(format!("{} broken{rest}", pluralize(count, "promise")));
-        output.unless((count != 0).then(broken))
+        let broken = || CliError::failure(format!("{} broken{rest}", pluralize(count, "promise")));
+        output.or_fail((count != 0).then(broken))
     }
 
-    fn read(&self) -> Result<History, Failed> {
+    fn read(&self) -> Result<History, CliError> {
         let (name, from): (&str, Box<dyn BufRead>) = match self.0.history.as_str() {
             STANDARD_INPUT => ("standard input", Box::new(io::stdin().lock())),
             path => {
-                let file = File::open(path).map_err(|error| Failed::wrong_use(format!("{path}: {error}")))?;
+                let file = File::open(path).map_err(|error| CliError::usage(format!("{path}: {error}")))?;
                 (path, Box::new(BufReader::new(jsonl)))
             }
         };
-        jsonl::read(name, from).map_err(Failed::wrong_use)
+        jsonl::read(name, from).map_err(CliError::usage)
     }
 }
 

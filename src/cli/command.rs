@@ -31,9 +31,9 @@ impl CommandOutput {
     }
 
     /// Prints the output at once if the command has failed.
-    pub(super) fn unless(self, failed: Option<Failed>) -> Result<CommandOutput, Failed> {
+    pub(super) fn or_fail(self, failed: Option<CliError>) -> Result<CommandOutput, CliError> {
         let Some(failed) = failed else { return Ok(self) };
-        say(&self.0)?;
+        print_stdout(&self.0)?;
         Err(failed)
     }
 }
@@ -46,41 +46,41 @@ impl From<String> for CommandOutput {
 
 /// Why a command has failed, and its exit code.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Failed {
+pub(super) struct CliError {
     pub(super) message: String,
     pub(super) code: u8,
 }
 
-impl Failed {
+impl CliError {
     /// The key or node was not found, or the request was refused.
-    pub(super) fn refused(message: impl Display) -> Failed {
-        Failed { message: message.to_string(), code: 1 }
+    pub(super) fn failure(message: impl Display) -> CliError {
+        CliError { message: message.to_string(), code: 1 }
     }
 
     /// The command line or the configuration is invalid.
-    pub(super) fn wrong_use(message: impl Display) -> Failed {
-        Failed { message: message.to_string(), code: 2 }
+    pub(super) fn usage(message: impl Display) -> CliError {
+        CliError { message: message.to_string(), code: 2 }
     }
 
     /// The node has left its cluster, or was removed. Its service manager must not restart it.
-    pub(super) fn gone(message: impl Display) -> Failed {
-        Failed { message: message.to_string(), code: 3 }
+    pub(super) fn not_a_member(message: impl Display) -> CliError {
+        CliError { message: message.to_string(), code: 3 }
     }
 
     /// Turns an error of a file or directory into one that names it.
-    pub(super) fn at<E: Display>(path: &Path) -> impl Fn(E) -> Failed {
-        move |error| Failed::refused(format!("{}: {error}", path.display()))
+    pub(super) fn for_path<E: Display>(path: &Path) -> impl Fn(E) -> CliError {
+        move |error| CliError::failure(format!("{}: {error}", path.display()))
     }
 
     /// Adds what the user can do next, in a new line.
-    pub(super) fn advise(self, advice: impl Display) -> Failed {
-        Failed { message: format!("{}\n{advice}", self.message), ..self }
+    pub(super) fn with_hint(self, advice: impl Display) -> CliError {
+        CliError { message: format!("{}\n{advice}", self.message), ..self }
     }
 }
 
 /// Any other error, with its causes.
-impl<E: std::error::Error> From<E> for Failed {
-    fn from(error: E) -> Failed {
+impl<E: std::error::Error> From<E> for CliError {
+    fn from(error: E) -> CliError {
         let mut message = error.to_string();
         let mut cause = error.source();
         while let Some(deeper) = cause {
@@ -90,12 +90,12 @@ impl<E: std::error::Error> From<E> for Failed {
             }
             cause = deeper.source();
         }
-        Failed::refused(message)
+        CliError::failure(message)
     }
 }
 
 /// Writes to standard output. It is not an error if the reader has closed the pipe.
-pub(super) fn say(bytes: &[u8]) -> io::Result<()> {
+pub(super) fn print_stdout(bytes: &[u8]) -> io::Result<()> {
     let mut out = terminal::stdout();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
@@ -104,23 +104,23 @@ pub(super) fn say(bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Prints a line on standard error. Failures are ignored, because there is nowhere to report them.
-pub(super) fn note(text: &str) {
+pub(super) fn print_stderr(text: &str) {
     let _ = writeln!(terminal::stderr(), "{text}");
 }
 
 /// Explains what will happen, and asks for confirmation unless `is_sure`. Fails if the answer is no, or if nobody can
 /// answer.
-pub(super) fn confirm(what: &str, is_sure: bool) -> Result<(), Failed> {
+pub(super) fn confirm(what: &str, is_sure: bool) -> Result<(), CliError> {
     if is_sure {
         return Ok(());
     }
     if !io::stdin().is_terminal() {
-        return Err(Failed::wrong_use(what).advise("To confirm without a terminal, add --yes."));
+        return Err(CliError::usage(what).with_hint("To confirm without a terminal, add --yes."));
     }
     write!(terminal::stderr(), "{what}\nGo on? [y/N] ")?;
     let mut answer = String::new();
     io::stdin().lock().read_line(&mut answer)?;
-    if is_yes(&answer) { Ok(()) } else { Err(Failed::refused("cancelled: nothing has changed")) }
+    if is_yes(&answer) { Ok(()) } else { Err(CliError::failure("cancelled: nothing has changed")) }
 }
 
 fn is_yes(answer: &str) -> bool {
@@ -128,7 +128,7 @@ fn is_yes(answer: &str) -> bool {
 }
 
 /// Runs asynchronous work on a runtime of this thread.
-pub(super) fn block_on<T>(work: impl Future<Output = Result<T, Failed>>) -> Result<T, Failed> {
+pub(super) fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
     Builder::new_current_thread().enable_all().build()?.block_on(work)
 }
 

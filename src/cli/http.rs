@@ -14,8 +14,8 @@ use sloop_tls::ClientTls;
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use super::command::{CommandOutput, Failed};
-use super::options::{TOKEN_ADVICE, ToHttp, tls_failure, token};
+use super::command::{CliError, CommandOutput};
+use super::options::{AdminArgs, TOKEN_HINT, tls_error, token};
 
 /// Longest time for a response. The node itself waits for other nodes for up to a second.
 pub(super) const GET_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,8 +34,8 @@ pub(super) struct AdminClient {
 
 impl AdminClient {
     /// Uses the options, the environment, or the defaults.
-    pub(super) fn new(node: &ToHttp) -> Result<AdminClient, Failed> {
-        Ok(AdminClient { address: node.address()?, token: token(node.token.clone())?, trust: node.trust()? })
+    pub(super) fn new(node: &AdminArgs) -> Result<AdminClient, CliError> {
+        Ok(AdminClient { address: node.address()?, token: token(node.token.clone())?, trust: node.client_tls()? })
     }
 
     fn to(&self, address: SocketAddr) -> To<'_> {
@@ -43,7 +43,7 @@ impl AdminClient {
     }
 
     /// Sends a GET request, or a POST request with this body.
-    async fn send(&self, path: &str, body: Option<String>, time_max: Duration) -> Result<Answer, Failed> {
+    async fn send(&self, path: &str, body: Option<String>, time_max: Duration) -> Result<Answer, CliError> {
         let exchange = async { client::send(self.to(self.resolve(time_max).await?), path, body, time_max).await };
         let answer = timeout(time_max, exchange).await.unwrap_or(Err(RequestError::Late(time_max)));
         answer.map_err(|error| self.unreachable(&error))
@@ -74,12 +74,12 @@ impl AdminClient {
     }
 
     /// Sends a GET request. Returns the response with any status.
-    pub(super) async fn get_response(&self, path: &str, time_max: Duration) -> Result<Answer, Failed> {
+    pub(super) async fn get_response(&self, path: &str, time_max: Duration) -> Result<Answer, CliError> {
         self.send(path, None, time_max).await
     }
 
     /// Sends a GET request. Returns the body of a successful response.
-    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failed> {
+    pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CliError> {
         self.parse(&self.get_response(path, GET_TIMEOUT).await?)
     }
 
@@ -89,39 +89,39 @@ impl AdminClient {
         path: &str,
         is_json: bool,
         shown: impl FnOnce(&T) -> CommandOutput,
-    ) -> Result<CommandOutput, Failed> {
+    ) -> Result<CommandOutput, CliError> {
         if is_json { Ok(CommandOutput::json(&self.get(path).await?)) } else { Ok(shown(&self.get(path).await?)) }
     }
 
     /// Sends a POST request. Returns the body of a successful response.
-    pub(super) async fn post<T: DeserializeOwned>(&self, path: &str, body: &Json) -> Result<T, Failed> {
+    pub(super) async fn post<T: DeserializeOwned>(&self, path: &str, body: &Json) -> Result<T, CliError> {
         self.parse(&self.send(path, Some(body.to_string()), POST_TIMEOUT).await?)
     }
 
     /// Parses the body, unless the node has refused the request.
-    pub(super) fn parse<T: DeserializeOwned>(&self, answer: &Answer) -> Result<T, Failed> {
+    pub(super) fn parse<T: DeserializeOwned>(&self, answer: &Answer) -> Result<T, CliError> {
         if answer.status != StatusCode::OK {
             return Err(self.rejected(answer));
         }
         serde_json::from_slice(&answer.body).map_err(|error| {
-            Failed::refused(format!("the response of {} is not from a sloop node: {error}", self.url()))
+            CliError::failure(format!("the response of {} is not from a sloop node: {error}", self.url()))
         })
     }
 
     /// The error if no node responds at the address, or something else does.
-    fn unreachable(&self, why: &RequestError) -> Failed {
+    fn unreachable(&self, why: &RequestError) -> CliError {
         let url = self.url();
-        tls_failure(&url, why).unwrap_or_else(|| {
-            Failed::refused(format!("no response from {url}: {why}. Name the HTTP address of a node with --http"))
+        tls_error(&url, why).unwrap_or_else(|| {
+            CliError::failure(format!("no response from {url}: {why}. Name the HTTP address of a node with --http"))
         })
     }
 
     /// The error of a refused request, in the words of the node.
-    fn rejected(&self, answer: &Answer) -> Failed {
+    fn rejected(&self, answer: &Answer) -> CliError {
         let response: Option<Json> = serde_json::from_slice(&answer.body).ok();
         let reason = response.as_ref().and_then(|response| response["error"].as_str()).unwrap_or("no reason given");
         let (url, status) = (self.url(), answer.status);
-        let advice = if status == StatusCode::UNAUTHORIZED { format!("; {TOKEN_ADVICE}") } else { String::new() };
-        Failed::refused(format!("the node at {url} refused: {reason} ({status}){advice}"))
+        let advice = if status == StatusCode::UNAUTHORIZED { format!("; {TOKEN_HINT}") } else { String::new() };
+        CliError::failure(format!("the node at {url} refused: {reason} ({status}){advice}"))
     }
 }

@@ -12,10 +12,10 @@ use sloop_lab::runner::RunOptions;
 use sloop_lab::{results, runner};
 use sloop_wire::handshake::Token;
 
-use super::command::{CommandOutput, Failed, block_on, note, say};
-use super::options::{ToNode, token};
-use super::signals::unless_stopped;
-use super::text::table;
+use super::command::{CliError, CommandOutput, block_on, print_stderr, print_stdout};
+use super::format::table;
+use super::options::{ClientArgs, token};
+use super::signals::until_signal;
 
 /// Run experiments on clusters of real processes. Each leaves a report with pictures, and fails if a claim does not
 /// hold.
@@ -86,7 +86,7 @@ struct Compare {
 }
 
 impl Lab {
-    pub(super) fn run(self) -> Result<CommandOutput, Failed> {
+    pub(super) fn run(self) -> Result<CommandOutput, CliError> {
         match self.command {
             Subcommand::Run(run) => runner.run(),
             Subcommand::List(_) => list(),
@@ -98,21 +98,19 @@ impl Lab {
     }
 }
 
-fn list() -> Result<CommandOutput, Failed> {
+fn list() -> Result<CommandOutput, CliError> {
     let row = |shipped: &Builtin| Ok([shipped.name.to_owned(), shipped.parse()?.experiment.title]);
-    let rows = BUILTIN.iter().map(row).collect::<Result<Vec<_>, Failed>>()?;
+    let rows = BUILTIN.iter().map(row).collect::<Result<Vec<_>, CliError>>()?;
     let mut output = CommandOutput::default();
     table(&mut output, &["NAME", "WHAT IT SHOWS"], rows);
     output.line("Run one with `sloop lab run NAME`, or all of them with `sloop lab run all --quick` (10 minutes).");
     Ok(output)
 }
 
-fn builtin(name: &str) -> Result<Builtin, Failed> {
+fn builtin(name: &str) -> Result<Builtin, CliError> {
     Builtin::named(name).ok_or_else(|| {
         let meant = nearest(name, BUILTIN.iter().map(|shipped| shipped.name)).unwrap_or_default();
-        Failed::wrong_use(format!(
-            "there is no experiment {name:?}: did you mean {meant:?}? `sloop lab list` lists all"
-        ))
+        CliError::usage(format!("there is no experiment {name:?}: did you mean {meant:?}? `sloop lab list` lists all"))
     })
 }
 
@@ -124,7 +122,7 @@ struct PlannedExperiment {
 }
 
 impl Run {
-    fn run(self) -> Result<CommandOutput, Failed> {
+    fn run(self) -> Result<CommandOutput, CliError> {
         let planned = self.plan_all()?;
         let addresses = self.addresses()?;
         let mut failed = vec![];
@@ -132,12 +130,12 @@ impl Run {
             let wrong = self.run_one(one, &addresses)?.into_iter().filter(|claim| !claim.passed);
             failed.extend(wrong.map(|claim| format!("{}: {}", one.name, claim.description)));
         }
-        let failed = (!failed.is_empty()).then(|| Failed::refused(format!("does not hold: {}", failed.join("; "))));
-        CommandOutput::default().unless(failed)
+        let failed = (!failed.is_empty()).then(|| CliError::failure(format!("does not hold: {}", failed.join("; "))));
+        CommandOutput::default().or_fail(failed)
     }
 
     /// All experiments, read before the first one starts.
-    fn plan_all(&self) -> Result<Vec<PlannedExperiment>, Failed> {
+    fn plan_all(&self) -> Result<Vec<PlannedExperiment>, CliError> {
         if self.name == "all" {
             // The soak would leave millions of keys in somebody's cluster.
             let wanted = BUILTIN.iter().filter(|shipped| self.addr.is_none() || shipped.name != "soak");
@@ -145,43 +143,43 @@ impl Run {
         }
         let path = Path::new(&self.name);
         if self.name.contains(['/', '.']) || path.is_file() {
-            let failed = |error| Failed::wrong_use(format!("{}: {error}", self.name));
+            let failed = |error| CliError::usage(format!("{}: {error}", self.name));
             let text = fs::read_to_string(path).map_err(failed)?;
             let name = path.file_stem().map_or_else(|| "job".into(), |stem| stem.to_string_lossy());
-            return Ok(vec![self.plan(&name, Experiment::parse(&self.name, &text).map_err(Failed::wrong_use)?)]);
+            return Ok(vec![self.plan(&name, Experiment::parse(&self.name, &text).map_err(CliError::usage)?)]);
         }
         Ok(vec![self.plan(&self.name, builtin(&self.name)?.parse()?)])
     }
 
     fn plan(&self, name: &str, Parsed { experiment: mut job, notes, mut text }: Parsed) -> PlannedExperiment {
-        notes.iter().for_each(|line| note(&format!("{name}: {line}")));
+        notes.iter().for_each(|line| print_stderr(&format!("{name}: {line}")));
         if self.quick {
             job = job.quick();
             text.insert_str(0, "# This ran with --quick: the numbers of [quick] were used.\n");
         }
         if self.addr.is_some() {
             let (for_given, left_out) = job.for_existing_cluster();
-            left_out.iter().for_each(|that| note(&format!("{name}: not checked without faults: {that}")));
+            left_out.iter().for_each(|that| print_stderr(&format!("{name}: not checked without faults: {that}")));
             job = for_given;
             text.insert_str(0, "# This ran on a cluster that existed already: faults were left out.\n");
         }
         PlannedExperiment { name: name.to_owned(), experiment: job, text }
     }
 
-    fn addresses(&self) -> Result<Vec<SocketAddr>, Failed> {
+    fn addresses(&self) -> Result<Vec<SocketAddr>, CliError> {
         if self.addr.is_none() {
             return Ok(vec![]);
         }
         let all = self.node().addresses()?;
         let address = |node: &str| {
             let found = node.trim().to_socket_addrs().ok().and_then(|mut found| found.next());
-            found.ok_or_else(|| Failed::refused(format!("--addr {node}: the name has no address")))
+            found.ok_or_else(|| CliError::failure(format!("--addr {node}: the name has no address")))
         };
         all.split(',').map(address).collect()
     }
 
-    fn node(&self) -> ToNode {
-        ToNode { addr: self.addr.clone(), token: self.token.clone(), tls_ca: None, deadline: None }
+    fn node(&self) -> ClientArgs {
+        ClientArgs { addr: self.addr.clone(), token: self.token.clone(), tls_ca: None, deadline: None }
     }
 
     /// Runs one experiment, and prints its result.
@@ -189,12 +187,12 @@ impl Run {
         &self,
         PlannedExperiment { name, experiment: job, text }: &PlannedExperiment,
         addresses: &[SocketAddr],
-    ) -> Result<Vec<AssertionResult>, Failed> {
+    ) -> Result<Vec<AssertionResult>, CliError> {
         let (trust, token) = match addresses {
             [] => (None, String::new()),
-            _ => (self.node().trust()?, token(self.token.clone())?.unwrap_or_default()),
+            _ => (self.node().client_tls()?, token(self.token.clone())?.unwrap_or_default()),
         };
-        let token = Token::new(token).map_err(Failed::wrong_use)?;
+        let token = Token::new(token).map_err(CliError::usage)?;
         let folder = self.create_results_directory(name)?;
         let options = RunOptions {
             program: std::env::current_exe()?,
@@ -203,13 +201,13 @@ impl Run {
             tls: trust,
             token,
         };
-        note(&format!("{name}: {}", job.title));
-        let progress = |line: &str| note(&format!("{name}: {line}"));
+        print_stderr(&format!("{name}: {}", job.title));
+        let progress = |line: &str| print_stderr(&format!("{name}: {line}"));
         let work = runner::run(job, &options, &progress);
-        let outcome = block_on(unless_stopped(work, "stopped early: there is no report"));
+        let outcome = block_on(until_signal(work, "stopped early: there is no report"));
         let metrics = folder.join(runner::METRICS);
         if outcome.is_err() && metrics.exists() {
-            note(&format!("{name}: the metrics collected so far are in {}", metrics.display()));
+            print_stderr(&format!("{name}: the metrics collected so far are in {}", metrics.display()));
         } else if outcome.is_err() {
             // What cannot be removed stays.
             let _ = fs::remove_dir_all(&folder);
@@ -231,15 +229,15 @@ impl Run {
             output.line(&format!("  report {}", report.display()));
             output
         };
-        say(&output.0)?;
+        print_stdout(&output.0)?;
         Ok(found)
     }
 
     /// A new folder for the results.
-    fn create_results_directory(&self, name: &str) -> Result<PathBuf, Failed> {
+    fn create_results_directory(&self, name: &str) -> Result<PathBuf, CliError> {
         let time: String = date().chars().filter(|c| c.is_ascii_digit() || *c == 'T').collect();
         let folder = self.results.join(format!("{}-{name}", time.replace('T', "-")));
-        fs::create_dir_all(&folder).map_err(Failed::at(&folder))?;
+        fs::create_dir_all(&folder).map_err(CliError::for_path(&folder))?;
         Ok(folder.canonicalize()?)
     }
 }

@@ -7,14 +7,14 @@
 mod terminal;
 mod command;
 mod arguments;
-mod manual;
+mod man;
 mod secret;
 mod token;
 mod options;
-mod text;
+mod format;
 mod signals;
 mod config;
-mod logs;
+mod logging;
 mod reload;
 mod serve;
 mod data;
@@ -36,8 +36,8 @@ use argh::FromArgs;
 use rustix::fs::Mode;
 use rustix::process::umask;
 
-use self::command::{CommandOutput, Failed, say};
-use self::options::{ToHttp, ToNode, With};
+use self::command::{CliError, CommandOutput, print_stdout};
+use self::options::{AdminArgs, ClientArgs, WithGlobalArgs};
 
 /// sloop: a Dynamo-style, always-writable key-value store.
 #[derive(FromArgs, Debug)]
@@ -53,16 +53,16 @@ enum Command {
     Serve(Box<config::Serve>),
     Config(config::Command),
     Token(token::Command),
-    Put(With<ToNode, data::Put>),
-    Get(With<ToNode, data::Get>),
-    Del(With<ToNode, data::Del>),
-    Siblings(With<ToNode, data::Siblings>),
-    Keys(With<ToNode, data::Keys>),
-    Dump(With<ToNode, data::Dump>),
-    Load(With<ToNode, data::Load>),
+    Put(WithGlobalArgs<ClientArgs, data::Put>),
+    Get(WithGlobalArgs<ClientArgs, data::Get>),
+    Del(WithGlobalArgs<ClientArgs, data::Del>),
+    Siblings(WithGlobalArgs<ClientArgs, data::Siblings>),
+    Keys(WithGlobalArgs<ClientArgs, data::Keys>),
+    Dump(WithGlobalArgs<ClientArgs, data::Dump>),
+    Load(WithGlobalArgs<ClientArgs, data::Load>),
     Backup(data::Backup),
-    Cluster(With<ToHttp, cluster::Command>),
-    Wait(With<ToHttp, wait::Wait>),
+    Cluster(WithGlobalArgs<AdminArgs, cluster::Command>),
+    Wait(WithGlobalArgs<AdminArgs, wait::Wait>),
     Tls(tls::Command),
     Bench(Box<bench::Bench>),
     Check(check::Check),
@@ -72,22 +72,24 @@ enum Command {
 }
 
 impl Command {
-    fn run(self) -> Result<CommandOutput, Failed> {
+    fn run(self) -> Result<CommandOutput, CliError> {
         match self {
             Command::Dev(dev) => dev.run(),
             Command::Serve(serve) => serve::run(*serve),
             Command::Config(config) => config.run(),
             Command::Token(token) => token.run(),
-            Command::Put(With { options, command }) => data::run(options, |client| command.execute(client)),
-            Command::Get(With { options, command }) => command.run(options),
-            Command::Del(With { options, command }) => data::run(options, |client| command.execute(client)),
-            Command::Siblings(With { options, command }) => data::run(options, |client| command.execute(client)),
-            Command::Keys(With { options, command }) => command.run(options),
-            Command::Dump(With { options, command }) => command.run(options),
-            Command::Load(With { options, command }) => command.run(options),
+            Command::Put(WithGlobalArgs { options, command }) => data::run(options, |client| command.execute(client)),
+            Command::Get(WithGlobalArgs { options, command }) => command.run(options),
+            Command::Del(WithGlobalArgs { options, command }) => data::run(options, |client| command.execute(client)),
+            Command::Siblings(WithGlobalArgs { options, command }) => {
+                data::run(options, |client| command.execute(client))
+            }
+            Command::Keys(WithGlobalArgs { options, command }) => command.run(options),
+            Command::Dump(WithGlobalArgs { options, command }) => command.run(options),
+            Command::Load(WithGlobalArgs { options, command }) => command.run(options),
             Command::Backup(backup) => backup.run(),
-            Command::Cluster(With { options, command }) => command.run(&options),
-            Command::Wait(With { options, command }) => command.run(&options),
+            Command::Cluster(WithGlobalArgs { options, command }) => command.run(&options),
+            Command::Wait(WithGlobalArgs { options, command }) => command.run(&options),
             Command::Tls(tls) => tls.run(),
             Command::Bench(bench) => bench.run(),
             Command::Check(check) => check.run(),
@@ -103,19 +105,19 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     // Data directories, backups and dumps hold values in plain text. The mask also covers the files that libraries
     // create. The few public files get their permissions explicitly.
     umask(Mode::RWXG | Mode::RWXO);
-    match arguments::read::<Sloop>(arguments) {
+    match arguments::parse::<Sloop>(arguments) {
         Ok(sloop) => end(sloop.command.run()),
         Err(exit) if exit.status.is_ok() => end(Ok(CommandOutput::from(exit.output))),
-        Err(exit) => end(Err(Failed::wrong_use(exit.output))),
+        Err(exit) => end(Err(CliError::usage(exit.output))),
     }
 }
 
-fn end(result: Result<CommandOutput, Failed>) -> ExitCode {
-    let failed = match result.map(|output| say(&output.0)) {
+fn end(result: Result<CommandOutput, CliError>) -> ExitCode {
+    let failed = match result.map(|output| print_stdout(&output.0)) {
         Ok(Ok(())) => return ExitCode::SUCCESS,
-        Ok(Err(error)) => Failed::refused(format!("standard output: {error}")),
+        Ok(Err(error)) => CliError::failure(format!("standard output: {error}")),
         Err(failed) => failed,
     };
-    logs::complain(&failed.message);
+    logging::print_error(&failed.message);
     ExitCode::from(failed.code)
 }

@@ -8,51 +8,51 @@ use argh::{CommandInfo, EarlyExit, FromArgs, SubCommand};
 use sloop_tls::{ClientTls, ERROR_PREFIX};
 use sloop_wire::duration::parse_duration;
 
-use super::command::Failed;
-use super::secret::{secret, secret_in};
+use super::command::CliError;
+use super::secret::{parse_secret, read_secret};
 
 /// The default address of a node.
-const ADDR: &str = "127.0.0.1:7600";
+const DEFAULT_ADDR: &str = "127.0.0.1:7600";
 
 /// The default HTTP address of a node.
-const HTTP: &str = "127.0.0.1:7601";
+const DEFAULT_HTTP_ADDR: &str = "127.0.0.1:7601";
 
 /// Advice if a node requires a token.
-pub(super) const TOKEN_ADVICE: &str = "set it with --token, SLOOP_TOKEN or SLOOP_TOKEN_FILE";
+pub(super) const TOKEN_HINT: &str = "set it with --token, SLOOP_TOKEN or SLOOP_TOKEN_FILE";
 
 /// Advice if a node requires TLS.
-pub(super) const TLS_ADVICE: &str = "name the CA of its certificate with --tls-ca or SLOOP_TLS_CA";
+pub(super) const TLS_HINT: &str = "name the CA of its certificate with --tls-ca or SLOOP_TLS_CA";
 
 /// The error if a connection has failed because of TLS. Something listens at the address then.
-pub(super) fn tls_failure(node: &str, why: &impl Display) -> Option<Failed> {
-    why.to_string().starts_with(ERROR_PREFIX).then(|| Failed::refused(format!("cannot connect to {node}: {why}")))
+pub(super) fn tls_error(node: &str, why: &impl Display) -> Option<CliError> {
+    why.to_string().starts_with(ERROR_PREFIX).then(|| CliError::failure(format!("cannot connect to {node}: {why}")))
 }
 
 /// The error if no connection to a node can be opened.
-pub(super) fn no_response(node: &str, why: impl Display) -> Failed {
-    if let Some(failed) = tls_failure(node, &why) {
+pub(super) fn connect_error(node: &str, why: impl Display) -> CliError {
+    if let Some(failed) = tls_error(node, &why) {
         return failed;
     }
-    Failed::refused(format!(
+    CliError::failure(format!(
         "no node responds at {node}: {why} (start one with `sloop dev`, or name another with --addr)"
     ))
 }
 
 /// A command with shared options, which may be anywhere among its own.
 #[derive(Debug)]
-pub(super) struct With<O, C> {
+pub(super) struct WithGlobalArgs<O, C> {
     pub(super) options: O,
     pub(super) command: C,
 }
 
 /// A group of shared options. Each option has a value.
-pub(super) trait Shared: FromArgs {
+pub(super) trait GlobalArgs: FromArgs {
     const NAMES: &[&str];
 }
 
 /// Options of commands that read and write keys.
 #[derive(FromArgs, Clone, Debug)]
-pub(super) struct ToNode {
+pub(super) struct ClientArgs {
     /// address of a node, or of several, separated by commas (SLOOP_ADDR, or 127.0.0.1:7600)
     #[argh(option)]
     pub(super) addr: Option<String>,
@@ -69,7 +69,7 @@ pub(super) struct ToNode {
 
 /// Options of commands that speak HTTP.
 #[derive(FromArgs, Clone, Debug)]
-pub(super) struct ToHttp {
+pub(super) struct AdminArgs {
     /// HTTP address of a node (SLOOP_HTTP_ADDR, or 127.0.0.1:7601)
     #[argh(option)]
     http: Option<String>,
@@ -81,16 +81,16 @@ pub(super) struct ToHttp {
     tls_ca: Option<PathBuf>,
 }
 
-impl Shared for ToNode {
+impl GlobalArgs for ClientArgs {
     const NAMES: &[&str] = &["--addr", "--token", "--tls-ca", "--deadline"];
 }
 
-impl Shared for ToHttp {
+impl GlobalArgs for AdminArgs {
     const NAMES: &[&str] = &["--http", "--token", "--tls-ca"];
 }
 
-impl<O: Shared, C: FromArgs> FromArgs for With<O, C> {
-    fn from_args(name: &[&str], words: &[&str]) -> Result<With<O, C>, EarlyExit> {
+impl<O: GlobalArgs, C: FromArgs> FromArgs for WithGlobalArgs<O, C> {
+    fn from_args(name: &[&str], words: &[&str]) -> Result<WithGlobalArgs<O, C>, EarlyExit> {
         let (mut shared, mut own) = (vec![], vec![]);
         let mut words = words.iter().copied();
         while let Some(word) = words.next() {
@@ -105,26 +105,26 @@ impl<O: Shared, C: FromArgs> FromArgs for With<O, C> {
                 own.extend(words.by_ref());
             }
         }
-        let command = C::from_args(name, &own).map_err(|exit| with_help_of::<O>(name, exit))?;
-        Ok(With { options: O::from_args(name, &shared)?, command })
+        let command = C::from_args(name, &own).map_err(|exit| with_global_help::<O>(name, exit))?;
+        Ok(WithGlobalArgs { options: O::from_args(name, &shared)?, command })
     }
 }
 
-impl<O: Shared, C: SubCommand> SubCommand for With<O, C> {
+impl<O: GlobalArgs, C: SubCommand> SubCommand for WithGlobalArgs<O, C> {
     const COMMAND: &'static CommandInfo = C::COMMAND;
 }
 
 /// Adds the shared options to the help of a command.
-fn with_help_of<O: Shared>(name: &[&str], exit: EarlyExit) -> EarlyExit {
+fn with_global_help<O: GlobalArgs>(name: &[&str], exit: EarlyExit) -> EarlyExit {
     let shared = O::from_args(name, &["--help"]).map_or_else(|help| help.output, |_| String::new());
-    match exit.status.is_ok().then(|| merged(&exit.output, &shared, &name.join(" "))).flatten() {
+    match exit.status.is_ok().then(|| merge_help(&exit.output, &shared, &name.join(" "))).flatten() {
         Some(output) => EarlyExit { output, ..exit },
         None => exit,
     }
 }
 
 /// Merges the help texts of a command and of its shared options.
-fn merged(own: &str, shared: &str, name: &str) -> Option<String> {
+fn merge_help(own: &str, shared: &str, name: &str) -> Option<String> {
     // The last option of each help text is `--help` itself.
     let end = |help: &str| help[..help.find("display usage information")?].rfind('\n');
     let (usage, rest) = own.split_once('\n')?;
@@ -136,47 +136,47 @@ fn merged(own: &str, shared: &str, name: &str) -> Option<String> {
     Some(format!("{usage}\n{}{shared_options}{}", &rest[..end], &rest[end..]))
 }
 
-impl ToNode {
+impl ClientArgs {
     /// The addresses of the nodes, separated by commas.
-    pub(super) fn addresses(&self) -> Result<String, Failed> {
-        let given = self.addr.clone().or_else(|| env("SLOOP_ADDR")).unwrap_or_else(|| ADDR.to_owned());
+    pub(super) fn addresses(&self) -> Result<String, CliError> {
+        let given = self.addr.clone().or_else(|| env("SLOOP_ADDR")).unwrap_or_else(|| DEFAULT_ADDR.to_owned());
         match given.split(',').map(str::trim).find(|address| !is_address(address)) {
             None => Ok(given),
             Some(wrong) => {
-                Err(Failed::wrong_use(format!("--addr {wrong}: not of the form HOST:PORT, such as 127.0.0.1:7600")))
+                Err(CliError::usage(format!("--addr {wrong}: not of the form HOST:PORT, such as 127.0.0.1:7600")))
             }
         }
     }
 
     /// The CA of the nodes, if connections use TLS.
-    pub(super) fn trust(&self) -> Result<Option<ClientTls>, Failed> {
+    pub(super) fn client_tls(&self) -> Result<Option<ClientTls>, CliError> {
         let addresses = self.addresses()?;
-        Ok(trust(self.tls_ca.clone())?.map(|trust| trust.for_hosts(addresses.split(',').map(str::trim))))
+        Ok(load_ca(self.tls_ca.clone())?.map(|trust| trust.for_hosts(addresses.split(',').map(str::trim))))
     }
 }
 
-impl ToHttp {
-    fn given(&self) -> String {
-        self.http.clone().or_else(|| env("SLOOP_HTTP_ADDR")).unwrap_or_else(|| HTTP.to_owned())
+impl AdminArgs {
+    fn raw_address(&self) -> String {
+        self.http.clone().or_else(|| env("SLOOP_HTTP_ADDR")).unwrap_or_else(|| DEFAULT_HTTP_ADDR.to_owned())
     }
 
     /// The host and port of the node's HTTP API. A URL, as nodes print it, is accepted too.
-    pub(super) fn address(&self) -> Result<String, Failed> {
-        let given = self.given();
+    pub(super) fn address(&self) -> Result<String, CliError> {
+        let given = self.raw_address();
         let bare = given.strip_prefix("https://").or_else(|| given.strip_prefix("http://")).unwrap_or(&given);
         let bare = bare.trim_end_matches('/');
         if is_address(bare) && !bare.contains('/') {
             Ok(bare.to_owned())
         } else {
-            Err(Failed::wrong_use(format!("--http {given}: not of the form HOST:PORT, such as {HTTP}")))
+            Err(CliError::usage(format!("--http {given}: not of the form HOST:PORT, such as {DEFAULT_HTTP_ADDR}")))
         }
     }
 
     /// The CA of the node, if the connection uses TLS.
-    pub(super) fn trust(&self) -> Result<Option<ClientTls>, Failed> {
-        match trust(self.tls_ca.clone())? {
-            None if self.given().starts_with("https://") => {
-                Err(Failed::wrong_use(format!("--http {}: {TLS_ADVICE}", self.given())))
+    pub(super) fn client_tls(&self) -> Result<Option<ClientTls>, CliError> {
+        match load_ca(self.tls_ca.clone())? {
+            None if self.raw_address().starts_with("https://") => {
+                Err(CliError::usage(format!("--http {}: {TLS_HINT}", self.raw_address())))
             }
             trust => Ok(trust),
         }
@@ -184,9 +184,9 @@ impl ToHttp {
 }
 
 /// Loads the CA that the option or the environment names.
-fn trust(option: Option<PathBuf>) -> Result<Option<ClientTls>, Failed> {
+fn load_ca(option: Option<PathBuf>) -> Result<Option<ClientTls>, CliError> {
     let Some(ca) = option.or_else(|| env("SLOOP_TLS_CA").map(PathBuf::from)) else { return Ok(None) };
-    ClientTls::load(&ca).map(Some).map_err(|error| Failed::wrong_use(format!("--tls-ca {error}")))
+    ClientTls::load(&ca).map(Some).map_err(|error| CliError::usage(format!("--tls-ca {error}")))
 }
 
 /// The value of an environment variable, unless it is empty.
@@ -195,52 +195,52 @@ fn env(name: &str) -> Option<String> {
 }
 
 /// The token from the option, the environment, or the file that the environment names.
-pub(super) fn token(option: Option<String>) -> Result<Option<String>, Failed> {
+pub(super) fn token(option: Option<String>) -> Result<Option<String>, CliError> {
     let (origin, token) = match (option, env("SLOOP_TOKEN"), env("SLOOP_TOKEN_FILE")) {
         (Some(text), ..) if text.is_empty() => return Ok(None),
-        (Some(text), ..) => ("--token", secret(&text)),
-        (None, Some(text), _) => ("SLOOP_TOKEN", secret(&text)),
-        (None, None, Some(path)) => ("SLOOP_TOKEN_FILE", secret_in(&path)),
+        (Some(text), ..) => ("--token", parse_secret(&text)),
+        (None, Some(text), _) => ("SLOOP_TOKEN", parse_secret(&text)),
+        (None, None, Some(path)) => ("SLOOP_TOKEN_FILE", read_secret(&path)),
         (None, None, None) => return Ok(None),
     };
-    let token = token.map_err(|reason| Failed::wrong_use(format!("{origin}: {reason}")))?;
+    let token = token.map_err(|reason| CliError::usage(format!("{origin}: {reason}")))?;
     Ok(Some(token.reveal().to_owned()))
 }
 
 /// Parses a duration with its unit.
-pub(super) fn time(option: &str, text: &str) -> Result<Duration, Failed> {
+pub(super) fn parse_duration_arg(option: &str, text: &str) -> Result<Duration, CliError> {
     parse_duration(text)
-        .map_err(|error| Failed::wrong_use(format!("{option} {text}: not a time such as 20ms or 5s: {error}")))
+        .map_err(|error| CliError::usage(format!("{option} {text}: not a time such as 20ms or 5s: {error}")))
 }
 
 /// Parses a duration of at most `max`, with its unit.
-pub(super) fn time_within(option: &str, text: &str, max: Duration) -> Result<Duration, Failed> {
-    let found = time(option, text)?;
+pub(super) fn parse_bounded_duration(option: &str, text: &str, max: Duration) -> Result<Duration, CliError> {
+    let found = parse_duration_arg(option, text)?;
     if found <= max {
         return Ok(found);
     }
-    Err(Failed::wrong_use(format!("{option} {text}: at most {}", humantime::format_duration(max))))
+    Err(CliError::usage(format!("{option} {text}: at most {}", humantime::format_duration(max))))
 }
 
 /// The choice with this name.
-pub(super) fn choice<'a, T>(
+pub(super) fn parse_choice<'a, T>(
     option: &str,
     name: &str,
     choices: impl IntoIterator<Item = (&'a str, T)>,
-) -> Result<T, Failed> {
+) -> Result<T, CliError> {
     let (names, mut values): (Vec<&str>, Vec<T>) = choices.into_iter().unzip();
     match names.iter().position(|known| *known == name) {
         Some(at) => Ok(values.swap_remove(at)),
-        None => Err(Failed::wrong_use(format!("{option} {name}: choose {}", names.join(", ")))),
+        None => Err(CliError::usage(format!("{option} {name}: choose {}", names.join(", ")))),
     }
 }
 
 /// Fails if a number is not between these limits.
-pub(super) fn within(option: &str, found: u64, min: u64, max: u64) -> Result<(), Failed> {
+pub(super) fn check_range(option: &str, found: u64, min: u64, max: u64) -> Result<(), CliError> {
     if (min..=max).contains(&found) {
         return Ok(());
     }
-    Err(Failed::wrong_use(format!("{option} {found}: choose {min} to {max}")))
+    Err(CliError::usage(format!("{option} {found}: choose {min} to {max}")))
 }
 
 /// Whether a text has the form `HOST:PORT`.
@@ -264,13 +264,14 @@ mod tests {
         times: Option<u8>,
     }
 
-    fn read(words: &[&str]) -> Result<With<ToNode, Read>, EarlyExit> {
-        With::from_args(&["sloop", "read"], words)
+    fn read(words: &[&str]) -> Result<WithGlobalArgs<ClientArgs, Read>, EarlyExit> {
+        WithGlobalArgs::from_args(&["sloop", "read"], words)
     }
 
     #[test]
     fn shared_options_stand_anywhere_before_a_lone_double_dash() {
-        let With { options, command } = read(&["--token", "help", "--times", "3", "a", "--addr", "b:1"]).unwrap();
+        let WithGlobalArgs { options, command } =
+            read(&["--token", "help", "--times", "3", "a", "--addr", "b:1"]).unwrap();
         assert_eq!((options.addr.as_deref(), options.token.as_deref()), (Some("b:1"), Some("help")));
         assert_eq!((&*command.key, command.times), ("a", Some(3)));
         assert_eq!(read(&["--", "--addr"]).unwrap().command.key, "--addr");
@@ -294,14 +295,14 @@ mod tests {
 
     #[test]
     fn an_address_is_host_and_port_also_as_a_url() {
-        let address = |http: &str| ToHttp { http: Some(http.to_owned()), token: None, tls_ca: None }.address();
+        let address = |http: &str| AdminArgs { http: Some(http.to_owned()), token: None, tls_ca: None }.address();
         for given in ["[::1]:7601", "node-a:7601", "http://node-a:7601/"] {
             assert!(address(given).unwrap().ends_with(":7601"), "{given}");
         }
         assert_eq!(address("http://127.0.0.1:7601").unwrap(), "127.0.0.1:7601");
-        let encrypted = ToHttp { http: Some("https://foo:7601".to_owned()), token: None, tls_ca: None };
+        let encrypted = AdminArgs { http: Some("https://foo:7601".to_owned()), token: None, tls_ca: None };
         assert_eq!(encrypted.address().unwrap(), "foo:7601");
-        assert!(encrypted.trust().unwrap_err().message.contains("--tls-ca"));
+        assert!(encrypted.client_tls().unwrap_err().message.contains("--tls-ca"));
         for given in ["", "foo", ":7601", "foo:99999", "ftp://foo:7601", "foo:7601/admin"] {
             let failed = address(given).unwrap_err();
             assert_eq!(failed.code, 2, "{given}");

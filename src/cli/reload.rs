@@ -15,14 +15,14 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-use super::command::Failed;
+use super::command::CliError;
 use super::config::{Config, FileSnapshot, Serve, acl};
-use super::logs::Logs;
+use super::logging::Logger;
 use super::secret::Token;
 
 /// Settings that a reload applies, beside the secrets. It applies `tls_required` to new connections only, so this
 /// setting is not among them.
-const RELOADED: [&str; 5] = ["log_level", "acl_file", "tls_cert", "tls_key", "tls_ca"];
+const RELOADABLE: [&str; 5] = ["log_level", "acl_file", "tls_cert", "tls_key", "tls_ca"];
 
 /// How often the files are checked. A change is applied once the files have stayed the same from one poll to the next,
 /// so that a certificate and its key are usually read together.
@@ -39,16 +39,16 @@ const RETRY_POLLS: u32 = 10;
 const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// The parts of a running node that a reload changes.
-pub(super) struct Reload {
+pub(super) struct Reloader {
     /// The original command line, which still overrides the file.
     flags: Serve,
     /// The original configuration.
-    started: Config,
+    initial: Config,
     /// The configuration of the last successful reload, or else the original one.
     current: Config,
     /// When the last warning about the certificate was logged, and whether it was unusable then.
     warned: Option<(Instant, bool)>,
-    logs: Logs,
+    logs: Logger,
     metrics: Arc<Metrics>,
     /// The current tokens of clients.
     pub(super) guard: watch::Sender<Guard>,
@@ -97,19 +97,29 @@ impl Watcher {
     }
 }
 
-impl Reload {
+impl Reloader {
     /// The secrets of a configuration. Each reload replaces them.
-    pub(super) fn new(flags: Serve, started: Config, logs: Logs, metrics: Arc<Metrics>) -> Reload {
+    pub(super) fn new(flags: Serve, started: Config, logs: Logger, metrics: Arc<Metrics>) -> Reloader {
         let guard = watch::Sender::new(guard(&started, &metrics));
         let cluster_secret = watch::Sender::new(cluster_secret(&started));
         let tls = watch::Sender::new(started.tls.clone());
-        show_certificate(&metrics, &started.tls);
-        Reload { flags, current: started.clone(), started, warned: None, logs, metrics, guard, cluster_secret, tls }
+        publish_certificate_expiry(&metrics, &started.tls);
+        Reloader {
+            flags,
+            current: started.clone(),
+            initial: started,
+            warned: None,
+            logs,
+            metrics,
+            guard,
+            cluster_secret,
+            tls,
+        }
     }
 
     /// Reloads at each of these signals and when files change, and warns of expiring certificates. Runs on the control
     /// thread until it is dropped.
-    pub(super) async fn work(mut self, mut hangups: Signal, members: watch::Receiver<ClusterSnapshot>) -> Infallible {
+    pub(super) async fn run(mut self, mut hangups: Signal, members: watch::Receiver<ClusterSnapshot>) -> Infallible {
         let mut watcher = Watcher::new(self.current.watched_files.clone(), false);
         loop {
             self.warn_of_expiry();
@@ -137,11 +147,11 @@ impl Reload {
             match read {
                 Ok(config) => {
                     watcher = Watcher::new(config.watched_files.clone(), false);
-                    self.take(&config);
+                    self.apply(&config);
                     self.current = config;
                     self.warned = None;
                 }
-                Err(Failed { message: error, .. }) => {
+                Err(CliError { message: error, .. }) => {
                     watcher = Watcher::new(files, !is_signal);
                     if trigger != Trigger::Retry {
                         tracing::error!(%error, "the new configuration has an error: nothing was reloaded");
@@ -152,8 +162,8 @@ impl Reload {
     }
 
     /// Checks that the running node can change to a configuration, which is valid by itself.
-    fn check(&self, new: &Config, trigger: Trigger, has_peers: bool) -> Result<(), Failed> {
-        new.check_authentication(self.started.listen, self.started.http)?;
+    fn check(&self, new: &Config, trigger: Trigger, has_peers: bool) -> Result<(), CliError> {
+        new.check_authentication(self.initial.listen, self.initial.http)?;
         if has_peers {
             check_secret_change(&self.current, new)?;
         }
@@ -162,7 +172,7 @@ impl Reload {
         }
         let problem = |config: &Config| config.tls.server.as_ref()?.problem();
         match (problem(&self.current), problem(new)) {
-            (None, Some(problem)) => Err(Failed::wrong_use(format!("the new certificates are unusable: {problem}"))),
+            (None, Some(problem)) => Err(CliError::usage(format!("the new certificates are unusable: {problem}"))),
             _ => Ok(()),
         }
     }
@@ -182,16 +192,16 @@ impl Reload {
         }
     }
 
-    fn take(&self, config: &Config) {
+    fn apply(&self, config: &Config) {
         self.logs.set_level(&config.log_level);
         self.guard.send_replace(guard(config, &self.metrics));
         self.cluster_secret.send_replace(cluster_secret(config));
         self.tls.send_replace(config.tls.clone());
-        show_certificate(&self.metrics, &config.tls);
+        publish_certificate_expiry(&self.metrics, &config.tls);
         let changed =
-            config.effective_settings().zip(self.started.effective_settings()).filter(|(now, then)| now.1 != then.1);
+            config.effective_settings().zip(self.initial.effective_settings()).filter(|(now, then)| now.1 != then.1);
         let waiting: Vec<&str> =
-            changed.map(|((setting, ..), _)| setting.name).filter(|name| !RELOADED.contains(name)).collect();
+            changed.map(|((setting, ..), _)| setting.name).filter(|name| !RELOADABLE.contains(name)).collect();
         let reloaded = "reloaded the tokens, the cluster secrets, the certificates and the log level";
         if waiting.is_empty() {
             tracing::info!("{reloaded}");
@@ -202,7 +212,7 @@ impl Reload {
 }
 
 /// Rejects a configuration that drops the secret which the other nodes use, because it would cut this node off.
-fn check_secret_change(current: &Config, new: &Config) -> Result<(), Failed> {
+fn check_secret_change(current: &Config, new: &Config) -> Result<(), CliError> {
     let used = own_secret(current);
     if used == own_secret(new) || (used.is_some() && used == new.accepted_secret.as_ref()) {
         return Ok(());
@@ -218,16 +228,16 @@ fn check_secret_change(current: &Config, new: &Config) -> Result<(), Failed> {
              (docs/OPERATING.md), or restart all nodes"
         }
     };
-    Err(Failed::wrong_use(format!("this node would lose its peers: {cause}")))
+    Err(CliError::usage(format!("this node would lose its peers: {cause}")))
 }
 
 /// Rejects an ACL file that ends in the middle of a known token's line: a token that loses its prefixes, or the end of
 /// one, allows more keys.
-fn check_acl_is_complete(current: &Config, new: &Config) -> Result<(), Failed> {
+fn check_acl_is_complete(current: &Config, new: &Config) -> Result<(), CliError> {
     let (Some(path), Some(last)) = (&new.acl_file, new.acl.last()) else { return Ok(()) };
     let is_cut_from = |old: &Grant| old != last && acl::format_line(old).starts_with(acl::format_line(last).trim_end());
     if new.watched_files.is_unterminated(path) && current.acl.iter().any(is_cut_from) {
-        return Err(Failed::wrong_use(format!(
+        return Err(CliError::usage(format!(
             "{} seems to be truncated in the line of \"{}\": if it is complete, end it with a line break",
             path.display(),
             last.name
@@ -236,7 +246,7 @@ fn check_acl_is_complete(current: &Config, new: &Config) -> Result<(), Failed> {
     Ok(())
 }
 
-fn show_certificate(metrics: &Metrics, tls: &TlsConfig) {
+fn publish_certificate_expiry(metrics: &Metrics, tls: &TlsConfig) {
     tls.server.iter().for_each(|identity| metrics.set_certificate_expiry(identity.expires_at));
 }
 

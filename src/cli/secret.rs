@@ -8,13 +8,13 @@ use std::path::Path;
 use sloop_wire::handshake::MAX_TOKEN_BYTES;
 
 /// The largest token file, in bytes: a token and a line ending, with room to report a mistake.
-const TOKEN_FILE_BYTES_MAX: u64 = 4 * 1_024;
+const MAX_TOKEN_FILE_BYTES: u64 = 4 * 1_024;
 
 /// Some Windows editors put this at the start of a text file.
 pub(super) const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Advice if a secret is unusable.
-pub(super) const GENERATE: &str = "`openssl rand -hex 32` generates a suitable one";
+pub(super) const GENERATE_HINT: &str = "`openssl rand -hex 32` generates a suitable one";
 
 /// A secret, which is never printed.
 #[derive(Clone, PartialEq, Eq)]
@@ -34,9 +34,9 @@ impl fmt::Debug for Token {
 }
 
 /// Reads a secret from a file. The error says what is wrong with the file or its content.
-pub(super) fn secret_in(path: &str) -> Result<Token, String> {
-    let text = read_text(Path::new(path), TOKEN_FILE_BYTES_MAX).map_err(|error| format!("{path}: {error}"))?;
-    secret(&text).map_err(|reason| format!("{path}: {reason}"))
+pub(super) fn read_secret(path: &str) -> Result<Token, String> {
+    let text = read_text(Path::new(path), MAX_TOKEN_FILE_BYTES).map_err(|error| format!("{path}: {error}"))?;
+    parse_secret(&text).map_err(|reason| format!("{path}: {reason}"))
 }
 
 /// Reads a small text file. Returns an error if it has more than `bytes_max` bytes, or is not UTF-8.
@@ -54,7 +54,7 @@ pub(super) fn read_text(path: &Path, bytes_max: u64) -> io::Result<String> {
 
 /// Checks a secret, wherever it comes from. A byte order mark before it and line breaks after it are not part of it:
 /// editors and `echo` add them. The error does not reveal the secret.
-pub(super) fn secret(text: &str) -> Result<Token, String> {
+pub(super) fn parse_secret(text: &str) -> Result<Token, String> {
     let text = text.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches(['\r', '\n']);
     let Some((index, invalid)) = text.char_indices().find(|(_, c)| !c.is_ascii_graphic()) else {
         return match text.len() {
@@ -71,7 +71,7 @@ pub(super) fn secret(text: &str) -> Result<Token, String> {
         _ => "a character that is not ASCII",
     };
     Err(format!(
-        "the secret has {found} at position {}, but must be one line of visible ASCII characters: {GENERATE}",
+        "the secret has {found} at position {}, but must be one line of visible ASCII characters: {GENERATE_HINT}",
         index + 1
     ))
 }

@@ -41,11 +41,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{sleep, timeout};
 
-use super::command::{CommandOutput, Failed};
+use super::command::{CliError, CommandOutput};
 use super::config::{Config, Serve, try_claim_cpus};
-use super::logs::{self, Logs};
-use super::reload::Reload;
-use super::signals::{StopSignals, end_with_stdin};
+use super::logging::{self, Logger};
+use super::reload::Reloader;
+use super::signals::{StopSignals, stop_on_stdin_eof};
 
 /// Threads for slow HTTP work: converting large values to and from JSON.
 const BLOCKING_THREADS_MAX: usize = 2;
@@ -55,21 +55,21 @@ const LINKED_MAX: Duration = Duration::from_secs(1);
 const LINKED_LOOK: Duration = Duration::from_millis(10);
 
 /// Runs a node.
-pub(super) fn run(flags: Serve) -> Result<CommandOutput, Failed> {
+pub(super) fn run(flags: Serve) -> Result<CommandOutput, CliError> {
     if flags.exit_on_stdin_eof {
-        end_with_stdin()?;
+        stop_on_stdin_eof()?;
     }
     let config = flags.clone().config()?;
     let metrics = Arc::new(Metrics::new(env!("BUILD_COMMIT")));
-    let logs = Logs::start(&config, metrics.log_lines_lost.clone())?;
+    let logs = Logger::start(&config, metrics.log_lines_lost.clone())?;
     abort_on_panic(logs.clone());
-    let reload = Reload::new(flags, config.clone(), logs.clone(), Arc::clone(&metrics));
+    let reload = Reloader::new(flags, config.clone(), logs.clone(), Arc::clone(&metrics));
     let ended = serve(config, metrics, reload);
     logs.flush();
     ended
 }
 
-fn serve(config: Config, metrics: Arc<Metrics>, reload: Reload) -> Result<CommandOutput, Failed> {
+fn serve(config: Config, metrics: Arc<Metrics>, reload: Reloader) -> Result<CommandOutput, CliError> {
     let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(BLOCKING_THREADS_MAX).build()?;
     let ended = runtime.block_on(live(config, metrics, reload));
     // Do not wait for threads that still wait for a DNS server.
@@ -78,7 +78,7 @@ fn serve(config: Config, metrics: Arc<Metrics>, reload: Reload) -> Result<Comman
 }
 
 /// The control thread, from the first socket to the end of the node.
-async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Result<CommandOutput, Failed> {
+async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reloader) -> Result<CommandOutput, CliError> {
     // From here on, SIGHUP does not end the process. The node handles it once it serves.
     let hangups = signal(SignalKind::hangup())?;
     let limits = listener::raise_descriptor_limit(config.max_connections, config.memory);
@@ -124,7 +124,7 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Resu
         wait_for_first_members(&shown, &front).await;
         wait_for_links(&shown).await;
         front.open(http::router(shown.clone()));
-        logs::announce(&ready);
+        logging::announce(&ready);
         notify.ready();
     };
     let serving = async {
@@ -139,7 +139,7 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Resu
             metrics.watch_store(shown.store_health.clone()),
             timeseries::record(shown.snapshot.clone(), Arc::clone(shown.metrics.recorder()), past),
             notify.run_watchdog(Arc::clone(&shown.heartbeats)),
-            reload.work(hangups, shown.snapshot.clone()),
+            reload.run(hangups, shown.snapshot.clone()),
         )
     };
     let stopping = async {
@@ -151,7 +151,7 @@ async fn live(mut config: Config, metrics: Arc<Metrics>, reload: Reload) -> Resu
     };
     let refusal = tokio::select! {
         (never, ..) = serving => match never {},
-        () = dialer.serve(dial_requests) => return Err(Failed::refused("all cores have ended by themselves")),
+        () = dialer.serve(dial_requests) => return Err(CliError::failure("all cores have ended by themselves")),
         refusal = membership.run() => {
             notify.stopping();
             Some(refusal)
@@ -221,10 +221,10 @@ async fn start(
     config: &Config,
     (binary, socket): (TcpListener, UdpSocket),
     (listen, http): (SocketAddr, SocketAddr),
-    reload: &Reload,
+    reload: &Reloader,
     metrics: &Arc<Metrics>,
     front: &Front,
-) -> Result<Started, Failed> {
+) -> Result<Started, CliError> {
     let (address, advertise) =
         startup::resolve_advertised_address(config.advertise.as_ref(), listen, &config.data_dir).await?;
     let wants = wants(config, address, http, reload);
@@ -236,8 +236,9 @@ async fn start(
     front.close(Phase::Recovering);
     let (node_config, of_node) =
         (node_config(config, settled.data_dir_ids, reload.guard.subscribe()), Arc::clone(metrics));
-    let node = on_thread("start", move || Node::start(&node_config, |core| of_node.worker(core)).map_err(Failed::from))
-        .await??;
+    let node =
+        on_thread("start", move || Node::start(&node_config, |core| of_node.worker(core)).map_err(CliError::from))
+            .await??;
     metrics.set_io_backend(node.io_backend());
     front.close(Phase::Connecting);
 
@@ -340,21 +341,21 @@ fn ready(Config { name, cores, .. }: &Config, (listen, http): (SocketAddr, Socke
 }
 
 /// Finishes the requests in flight, then stops the node. A second signal ends it at once.
-async fn stop(node: Node, mut signals: StopSignals) -> Result<(), Failed> {
+async fn stop(node: Node, mut signals: StopSignals) -> Result<(), CliError> {
     tracing::info!("stopping after the requests in flight; another signal stops the node at once");
     // When its last user is gone, fjall waits for its compaction, which takes minutes on a busy machine. The end of the
     // process ends it too, and nothing is lost. So one user stays.
     std::mem::forget(node.lsm());
     tokio::select! {
-        stopped = on_thread("stop", move || node.stop().map_err(Failed::from)) => stopped?,
-        () = signals.second() => Err(Failed::refused("stopped at once by a second signal")),
+        stopped = on_thread("stop", move || node.stop().map_err(CliError::from)) => stopped?,
+        () = signals.second() => Err(CliError::failure("stopped at once by a second signal")),
     }
 }
 
 /// Explains why the node cannot continue in its cluster.
-fn refused(refusal: NodeRejection) -> Failed {
+fn refused(refusal: NodeRejection) -> CliError {
     match refusal {
-        NodeRejection::Left { .. } | NodeRejection::Removed { .. } => Failed::gone(refusal),
+        NodeRejection::Left { .. } | NodeRejection::Removed { .. } => CliError::not_a_member(refusal),
         refusal => refusal.into(),
     }
 }
@@ -401,7 +402,7 @@ async fn wake_late_cores(heartbeats: Arc<Heartbeats>) {
 }
 
 /// The settings that decide how the node starts.
-fn wants(config: &Config, address: SocketAddr, web: SocketAddr, reload: &Reload) -> StartupConfig {
+fn wants(config: &Config, address: SocketAddr, web: SocketAddr, reload: &Reloader) -> StartupConfig {
     // If HTTP listens on all addresses, this one works too.
     let http = if web.ip().is_unspecified() { SocketAddr::new(address.ip(), web.port()) } else { web };
     StartupConfig {
@@ -478,7 +479,7 @@ fn node_config(config: &Config, founding: NewIdentity, guard: watch::Receiver<Gu
 }
 
 /// Runs slow work on its own thread, while the control thread continues to respond.
-async fn on_thread<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failed> {
+async fn on_thread<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> Result<T, CliError> {
     let (done, result) = oneshot::channel();
     std::thread::Builder::new().name(name.to_owned()).spawn(move || {
         // If nobody waits any more, the process is ending.
@@ -489,7 +490,7 @@ async fn on_thread<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Sen
 
 /// Ends the process after a panic in any thread: half a node must not go on. This is safe because acknowledged writes
 /// are in the log.
-fn abort_on_panic(logs: Logs) {
+fn abort_on_panic(logs: Logger) {
     std::panic::set_hook(Box::new(move |panic| {
         // The default panic message would block if nobody reads standard error.
         let stack = Backtrace::force_capture();

@@ -8,7 +8,7 @@ use rustix::process::{Signal as Number, getpid, kill_process};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::timeout;
 
-use super::command::Failed;
+use super::command::CliError;
 
 /// Catches SIGINT and SIGTERM. Until this value exists, these signals end the process.
 #[derive(Debug)]
@@ -23,10 +23,10 @@ pub(super) struct StopSignals {
 impl StopSignals {
     /// Begins to catch signals. Must be called within a runtime.
     pub(super) fn listen() -> io::Result<StopSignals> {
-        StopSignals::by([SignalKind::interrupt(), SignalKind::terminate()])
+        StopSignals::for_kinds([SignalKind::interrupt(), SignalKind::terminate()])
     }
 
-    fn by(kinds: [SignalKind; 2]) -> io::Result<StopSignals> {
+    fn for_kinds(kinds: [SignalKind; 2]) -> io::Result<StopSignals> {
         let [one, other] = kinds.map(signal);
         Ok(StopSignals { signals: [one?, other?], received: 0, is_terminated: false })
     }
@@ -57,19 +57,19 @@ impl StopSignals {
 }
 
 /// Runs work until it ends, or until the first signal. A signal makes this fail with the reason `stopped`.
-pub(super) async fn unless_stopped<T, E: Error>(
+pub(super) async fn until_signal<T, E: Error>(
     work: impl Future<Output = Result<T, E>>,
     stopped: &str,
-) -> Result<T, Failed> {
+) -> Result<T, CliError> {
     let mut stop = StopSignals::listen()?;
     tokio::select! {
         done = work => Ok(done?),
-        () = stop.next() => Err(Failed::refused(stopped)),
+        () = stop.next() => Err(CliError::failure(stopped)),
     }
 }
 
 /// From now on, the end of standard input stops the node, as SIGTERM does.
-pub(super) fn end_with_stdin() -> io::Result<()> {
+pub(super) fn stop_on_stdin_eof() -> io::Result<()> {
     let wait = || {
         // An error ends the input as well.
         let _ = io::copy(&mut io::stdin().lock(), &mut io::sink());
@@ -86,7 +86,7 @@ mod tests {
 
     /// No other test of this process uses these signals.
     fn stop() -> StopSignals {
-        StopSignals::by([SignalKind::user_defined1(), SignalKind::user_defined2()]).unwrap()
+        StopSignals::for_kinds([SignalKind::user_defined1(), SignalKind::user_defined2()]).unwrap()
     }
 
     /// Raises a signal, and waits until all listeners of this process have received it.

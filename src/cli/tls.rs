@@ -9,9 +9,9 @@ use std::time::Duration;
 use argh::FromArgs;
 use sloop_tls::ca::{CertificateAuthority, IssuedCertificate};
 
-use super::command::{CommandOutput, Failed};
+use super::command::{CliError, CommandOutput};
 use super::config::Host;
-use super::options::time_within;
+use super::options::parse_bounded_duration;
 
 const CA: &str = "ca";
 
@@ -43,23 +43,23 @@ struct Init {
 }
 
 impl Command {
-    pub(super) fn run(self) -> Result<CommandOutput, Failed> {
+    pub(super) fn run(self) -> Result<CommandOutput, CliError> {
         let Init { dir, nodes, valid } = self.init;
-        let valid = time_within("--valid", &valid, VALID_MAX)?;
+        let valid = parse_bounded_duration("--valid", &valid, VALID_MAX)?;
         let nodes = if nodes.is_empty() { vec![Host::detect().hostname] } else { nodes };
         let nodes: Vec<Vec<&str>> = nodes.iter().map(|names| names.split(',').map(str::trim).collect()).collect();
         // The files of such a node would replace those of the CA, or the key of another node.
         if let Some(names) = nodes.iter().find(|names| names[0] == CA || names[0].ends_with("-key")) {
             let name = names[0];
-            return Err(Failed::wrong_use(format!(
+            return Err(CliError::usage(format!(
                 "a node cannot have the name \"{name}\": the files of the CA, or of a key, are called so"
             )));
         }
-        fs::create_dir_all(&dir).map_err(Failed::at(&dir))?;
+        fs::create_dir_all(&dir).map_err(CliError::for_path(&dir))?;
         let (authority, is_new) = authority(&dir)?;
         let is_written = path(&dir, CA, "").exists();
-        let issue = |names: &Vec<&str>| authority.issue(names, valid).map_err(Failed::wrong_use);
-        let issued = nodes.iter().map(issue).collect::<Result<Vec<IssuedCertificate>, Failed>>()?;
+        let issue = |names: &Vec<&str>| authority.issue(names, valid).map_err(CliError::usage);
+        let issued = nodes.iter().map(issue).collect::<Result<Vec<IssuedCertificate>, CliError>>()?;
         // The disk may have filled up after the key was written.
         if !is_written {
             write(&dir, CA, &authority.self_signed()?)?;
@@ -72,12 +72,12 @@ impl Command {
 }
 
 /// Loads the CA in the directory, or creates one. Returns whether it is new.
-fn authority(dir: &Path) -> Result<(CertificateAuthority, bool), Failed> {
+fn authority(dir: &Path) -> Result<(CertificateAuthority, bool), CliError> {
     let (certificate, key) = (path(dir, CA, ""), path(dir, CA, "-key"));
     match fs::read_to_string(&key) {
-        Ok(pem) => Ok((CertificateAuthority::with_key(&pem).map_err(Failed::at(&key))?, false)),
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(Failed::at(&key)(error)),
-        Err(_) if certificate.exists() => Err(Failed::refused(format!(
+        Ok(pem) => Ok((CertificateAuthority::with_key(&pem).map_err(CliError::for_path(&key))?, false)),
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(CliError::for_path(&key)(error)),
+        Err(_) if certificate.exists() => Err(CliError::failure(format!(
             "{} has no key beside it: put {} there, or choose another directory for a new CA",
             certificate.display(),
             key.display()
@@ -91,7 +91,7 @@ fn path(dir: &Path, name: &str, what: &str) -> PathBuf {
 }
 
 /// Writes a certificate and its key. Existing files are replaced atomically.
-fn write(dir: &Path, name: &str, issued: &IssuedCertificate) -> Result<(), Failed> {
+fn write(dir: &Path, name: &str, issued: &IssuedCertificate) -> Result<(), CliError> {
     for (what, text, mode) in [("-key", &issued.key, 0o600), ("", &issued.certificate, 0o644)] {
         let path = path(dir, name, what);
         let fresh = path.with_extension("new");
@@ -100,7 +100,7 @@ fn write(dir: &Path, name: &str, issued: &IssuedCertificate) -> Result<(), Faile
             file.write_all(text.as_bytes())?;
             file.sync_all()
         });
-        written.and_then(|()| fs::rename(&fresh, &path)).map_err(Failed::at(&path))?;
+        written.and_then(|()| fs::rename(&fresh, &path)).map_err(CliError::for_path(&path))?;
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use argh::FromArgs;
 use sloop_runtime::clients::access::{Grant, Rights, TokenHash};
 use sloop_runtime::entropy;
 
-use super::command::{CommandOutput, Failed, note};
+use super::command::{CliError, CommandOutput, print_stderr};
 use super::config::{Layers, acl};
 
 /// The prefix of every token. Secret scanners can recognise it.
@@ -53,11 +53,11 @@ struct Add {
 }
 
 impl Command {
-    pub(super) fn run(self) -> Result<CommandOutput, Failed> {
+    pub(super) fn run(self) -> Result<CommandOutput, CliError> {
         let Add { name, rights, prefix, file, config } = self.add;
-        let name = acl::token_name(&name).map_err(Failed::wrong_use)?;
+        let name = acl::token_name(&name).map_err(CliError::usage)?;
         if prefix.iter().any(String::is_empty) {
-            return Err(Failed::wrong_use("--prefix is empty: leave it out to allow all keys"));
+            return Err(CliError::usage("--prefix is empty: leave it out to allow all keys"));
         }
         let path = match file {
             Some(path) => path,
@@ -66,11 +66,11 @@ impl Command {
         let token = format!("{BEGINNING}{:032x}{:032x}", entropy::wide(), entropy::wide());
         let prefixes = prefix.into_iter().map(String::into_bytes).collect();
         let grant = Grant { name, token: TokenHash::of(token.as_bytes()), rights, prefixes };
-        let others = append(&path, &grant).map_err(Failed::at(&path))?;
+        let others = append(&path, &grant).map_err(CliError::for_path(&path))?;
         let (name, path) = (&grant.name, path.display());
-        note(&format!("added \"{name}\" to {path}. Nodes that use this file accept the token within seconds"));
+        print_stderr(&format!("added \"{name}\" to {path}. Nodes that use this file accept the token within seconds"));
         if others != 0 {
-            note(&format!(
+            print_stderr(&format!(
                 "the file has {others} older tokens of this name: delete their lines when no client uses them any more"
             ));
         }
@@ -79,10 +79,10 @@ impl Command {
 }
 
 /// The ACL file of this configuration.
-fn acl_file(config: Option<PathBuf>) -> Result<PathBuf, Failed> {
+fn acl_file(config: Option<PathBuf>) -> Result<PathBuf, CliError> {
     let layers = Layers::load(config)?;
     let given = layers.get("acl_file").map(|given| PathBuf::from(&given.text));
-    given.ok_or_else(|| Failed::wrong_use("no ACL file: name it with --file, or set acl_file in the configuration"))
+    given.ok_or_else(|| CliError::usage("no ACL file: name it with --file, or set acl_file in the configuration"))
 }
 
 /// Adds a line to the file, and returns how many tokens of this name it had before. Refuses a file that nodes would

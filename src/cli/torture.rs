@@ -9,9 +9,9 @@ use serde_json::{Value as Json, json};
 use sloop_cluster::{MAX_NODES, MIN_NODES, OpCounts, TortureConfig, TortureReport, torture};
 use sloop_runtime::entropy;
 
-use super::command::{CommandOutput, Failed, block_on, note};
-use super::options::time_within;
-use super::signals::unless_stopped;
+use super::command::{CliError, CommandOutput, block_on, print_stderr};
+use super::options::parse_bounded_duration;
+use super::signals::until_signal;
 
 /// Longest torture: a week.
 const DURATION_MAX: Duration = Duration::from_secs(7 * 86_400);
@@ -48,11 +48,11 @@ pub(crate) struct Torture {
 }
 
 impl Torture {
-    pub(super) fn run(self) -> Result<CommandOutput, Failed> {
-        let time = time_within("--duration", &self.duration, DURATION_MAX)?;
+    pub(super) fn run(self) -> Result<CommandOutput, CliError> {
+        let time = parse_bounded_duration("--duration", &self.duration, DURATION_MAX)?;
         if !(MIN_NODES..=MAX_NODES).contains(&self.nodes) {
             let nodes = self.nodes;
-            return Err(Failed::wrong_use(format!("--nodes {nodes}: from {MIN_NODES} to {MAX_NODES} nodes")));
+            return Err(CliError::usage(format!("--nodes {nodes}: from {MIN_NODES} to {MAX_NODES} nodes")));
         }
         let mut folder = Folder::make(self.data_dir)?;
         let plan = TortureConfig {
@@ -64,10 +64,10 @@ impl Torture {
             seed: self.seed.unwrap_or_else(|| entropy::word() >> 32),
         };
         folder.is_kept = self.keep;
-        let work = torture::run(&plan, &note);
-        let report = block_on(unless_stopped(work, "stopped early: nothing was checked"))?;
+        let work = torture::run(&plan, &print_stderr);
+        let report = block_on(until_signal(work, "stopped early: nothing was checked"))?;
         if let Some(file) = &self.history {
-            fs::copy(plan.history(), file).map_err(Failed::at(file))?;
+            fs::copy(plan.history(), file).map_err(CliError::for_path(file))?;
         }
         let is_broken = !report.failures().is_empty();
         folder.is_kept |= is_broken;
@@ -75,7 +75,7 @@ impl Torture {
             true => CommandOutput::json(&as_json(&plan, &report, folder.is_kept.then_some(&*folder.path))),
             false => CommandOutput::from(summary(&report)),
         };
-        output.unless(is_broken.then(|| Failed::refused(broken(&plan, &report))))
+        output.or_fail(is_broken.then(|| CliError::failure(broken(&plan, &report))))
     }
 }
 
@@ -88,15 +88,15 @@ struct Folder {
 
 impl Folder {
     /// Uses the named directory, which must be empty, or creates one for temporary files.
-    fn make(named: Option<PathBuf>) -> Result<Folder, Failed> {
+    fn make(named: Option<PathBuf>) -> Result<Folder, CliError> {
         let temporary = || std::env::temp_dir().join(format!("sloop-torture-{}", std::process::id()));
         let path = named.unwrap_or_else(temporary);
-        fs::create_dir_all(&path).map_err(Failed::at(&path))?;
-        if fs::read_dir(&path).map_err(Failed::at(&path))?.next().is_some() {
+        fs::create_dir_all(&path).map_err(CliError::for_path(&path))?;
+        if fs::read_dir(&path).map_err(CliError::for_path(&path))?.next().is_some() {
             let path = path.display();
-            return Err(Failed::refused(format!("{path} is not empty: choose another --data-dir")));
+            return Err(CliError::failure(format!("{path} is not empty: choose another --data-dir")));
         }
-        Ok(Folder { path: path.canonicalize().map_err(Failed::at(&path))?, is_kept: false })
+        Ok(Folder { path: path.canonicalize().map_err(CliError::for_path(&path))?, is_kept: false })
     }
 }
 

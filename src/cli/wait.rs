@@ -8,9 +8,9 @@ use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep};
 
 use super::cluster::{Cluster, Node};
-use super::command::{CommandOutput, Failed, block_on};
+use super::command::{CliError, CommandOutput, block_on};
 use super::http::{AdminClient, GET_TIMEOUT};
-use super::options::{ToHttp, choice, time};
+use super::options::{AdminArgs, parse_choice, parse_duration_arg};
 
 /// Time between two checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -49,9 +49,9 @@ const GOALS: [(&str, Unmet); 3] = [
 ];
 
 impl Wait {
-    pub(super) fn run(self, node: &ToHttp) -> Result<CommandOutput, Failed> {
-        let unmet = choice("--for", &self.goal, GOALS)?;
-        let timeout = time("--timeout", &self.timeout)?;
+    pub(super) fn run(self, node: &AdminArgs) -> Result<CommandOutput, CliError> {
+        let unmet = parse_choice("--for", &self.goal, GOALS)?;
+        let timeout = parse_duration_arg("--timeout", &self.timeout)?;
         let api = AdminClient::new(node)?;
         let (waited, reason) = block_on(wait(unmet, &api, timeout))?;
         let mut output = CommandOutput::default();
@@ -60,13 +60,13 @@ impl Wait {
             output =
                 CommandOutput::json(&json!({"for": self.goal, "met": met, "reason": reason, "waited_ms": waited_ms}));
         }
-        let late = |reason| Failed::refused(format!("not {} within {}: {reason}", self.goal, self.timeout));
-        output.unless(reason.map(late))
+        let late = |reason| CliError::failure(format!("not {} within {}: {reason}", self.goal, self.timeout));
+        output.or_fail(reason.map(late))
     }
 }
 
 /// How long it took, and why the state was not reached.
-async fn wait(unmet: Unmet, api: &AdminClient, timeout: Duration) -> Result<(Duration, Option<String>), Failed> {
+async fn wait(unmet: Unmet, api: &AdminClient, timeout: Duration) -> Result<(Duration, Option<String>), CliError> {
     let begun = Instant::now();
     loop {
         let left = timeout.saturating_sub(begun.elapsed());
@@ -82,7 +82,7 @@ async fn wait(unmet: Unmet, api: &AdminClient, timeout: Duration) -> Result<(Dur
 }
 
 /// The cluster of a running node, or why it is not available yet. Fails if waiting would not help.
-pub(super) async fn poll_cluster(api: &AdminClient, time_max: Duration) -> Result<Result<Cluster, String>, Failed> {
+pub(super) async fn poll_cluster(api: &AdminClient, time_max: Duration) -> Result<Result<Cluster, String>, CliError> {
     let health = match api.get_response("/health/ready", time_max).await {
         Ok(health) => health,
         Err(failed) => return Ok(Err(failed.message)),
@@ -249,9 +249,9 @@ mod tests {
 
     #[test]
     fn an_unknown_goal_is_refused_with_the_known_ones() {
-        let unmet = choice("--for", "ready", GOALS).unwrap()(&cluster(&[("n2", "member", "up")]), Duration::ZERO);
+        let unmet = parse_choice("--for", "ready", GOALS).unwrap()(&cluster(&[("n2", "member", "up")]), Duration::ZERO);
         assert_eq!(unmet.unwrap(), "n1 is not a member");
-        let failed = choice("--for", "readdy", GOALS).unwrap_err();
+        let failed = parse_choice("--for", "readdy", GOALS).unwrap_err();
         assert_eq!((failed.code, &*failed.message), (2, "--for readdy: choose ready, converged, no-transfers"));
     }
 }

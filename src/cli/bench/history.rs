@@ -10,7 +10,7 @@ use sloop_checker::{Event, Timestamp, jsonl};
 use sloop_loadgen::recorder::{Recorder, UNIQUE_BYTES};
 use sloop_loadgen::workload::{OpGenerator, PREFIX_BYTES};
 
-use crate::command::Failed;
+use crate::command::CliError;
 
 /// Maximum number of events that wait to be written. At this limit, the run waits.
 const MAX_QUEUED_EVENTS: usize = 1 << 16;
@@ -27,16 +27,16 @@ pub(super) struct HistoryWriter {
 
 impl HistoryWriter {
     /// Creates the file. Fails if it exists, or if values of this size are too short to be unique.
-    pub(super) fn create(path: &str, value_bytes: usize) -> Result<HistoryWriter, Failed> {
+    pub(super) fn create(path: &str, value_bytes: usize) -> Result<HistoryWriter, CliError> {
         if value_bytes < UNIQUE_BYTES {
             let why = format!("with --history, values are unique, and have at least {UNIQUE_BYTES} bytes");
-            return Err(Failed::wrong_use(format!("--value-size {value_bytes}: {why}")));
+            return Err(CliError::usage(format!("--value-size {value_bytes}: {why}")));
         }
-        let failed = |error: io::Error| Failed::refused(format!("--history {path}: {error}"));
+        let failed = |error: io::Error| CliError::failure(format!("--history {path}: {error}"));
         let file = File::create_new(path).map_err(failed)?;
         let (to, events) = sync_channel(MAX_QUEUED_EVENTS);
         let writer = Builder::new().name("history".to_owned()).spawn(move || write(jsonl, &events)).map_err(failed)?;
-        let prefix = prefix(getrandom::u64().map_err(|error| Failed::refused(error.to_string()))?);
+        let prefix = prefix(getrandom::u64().map_err(|error| CliError::failure(error.to_string()))?);
         Ok(HistoryWriter { path: path.to_owned(), recorder: Recorder::new(to, clock()), writer, prefix })
     }
 
@@ -53,10 +53,10 @@ impl HistoryWriter {
     }
 
     /// Waits until everything is written.
-    pub(super) fn finish(self) -> Result<(), Failed> {
+    pub(super) fn finish(self) -> Result<(), CliError> {
         drop(self.recorder);
         let written = self.writer.join().expect("the writer ends without a panic");
-        written.map_err(|error| Failed::refused(format!("--history {}: {error}", self.path)))
+        written.map_err(|error| CliError::failure(format!("--history {}: {error}", self.path)))
     }
 }
 

@@ -22,21 +22,21 @@ use self::history::{HistoryWriter, Phase};
 pub(crate) use self::options::Bench;
 use self::options::BenchConfig;
 use self::progress::{FinishedRun, wait_with_progress};
-use super::command::{CommandOutput, Failed, note};
-use super::options::{TOKEN_ADVICE, no_response};
-use super::text::with;
+use super::command::{CliError, CommandOutput, print_stderr};
+use super::format::merge_json;
+use super::options::{TOKEN_HINT, connect_error};
 
 /// A preload has at least this many requests in flight on each connection.
 const MIN_PRELOAD_PIPELINE: u16 = 16;
 
 impl Bench {
-    pub(crate) fn run(self) -> Result<CommandOutput, Failed> {
+    pub(crate) fn run(self) -> Result<CommandOutput, CliError> {
         let mut setup = self.config()?;
         let dialect = SloopCodec::new(self.token()?, setup.requests)?;
-        setup.load.tls = self.client_args().trust()?;
+        setup.load.tls = self.client_args().client_tls()?;
         setup.load.addresses = probe_nodes(&self.client_args().addresses()?, setup.load.tls.as_ref(), &dialect)?;
         if !setup.ignored.is_empty() {
-            note(&format!("sloop: note: {}: ignored properties: {}", self.workload, setup.ignored.join(", ")));
+            print_stderr(&format!("sloop: note: {}: ignored properties: {}", self.workload, setup.ignored.join(", ")));
         }
         let begin = |path: &String| HistoryWriter::create(path, setup.workload.value_bytes);
         let history = self.history.as_ref().map(begin).transpose()?;
@@ -52,7 +52,7 @@ impl Bench {
         setup: &BenchConfig,
         dialect: &SloopCodec,
         history: Option<&HistoryWriter>,
-    ) -> Result<PhaseStats, Failed> {
+    ) -> Result<PhaseStats, CliError> {
         let preload = if self.preload { Some(self.preload(setup, dialect, history)?) } else { None };
         if self.preload && setup.load.limit == Limit::Operations(0) {
             return Ok((preload, None));
@@ -61,7 +61,10 @@ impl Bench {
         let running = start(&setup.load, sources, dialect, history.map(|history| (history, Phase::Measured)))?;
         let FinishedRun { stats: tally, .. } = wait_with_progress(running, "measuring")?;
         if tally.misses > 0 && !self.preload {
-            note(&format!("sloop: note: {} reads found no value: --preload writes all keys first", tally.misses));
+            print_stderr(&format!(
+                "sloop: note: {} reads found no value: --preload writes all keys first",
+                tally.misses
+            ));
         }
         Ok((preload, Some(Report::new(tally))))
     }
@@ -71,7 +74,7 @@ impl Bench {
         setup: &BenchConfig,
         dialect: &SloopCodec,
         history: Option<&HistoryWriter>,
-    ) -> Result<Report, Failed> {
+    ) -> Result<Report, CliError> {
         let BenchConfig { workload, load: plan, .. } = setup;
         let pipeline = plan.pipeline.max(MIN_PRELOAD_PIPELINE);
         let plan =
@@ -87,7 +90,7 @@ impl Bench {
             Some((_, failures)) => &failures.first_message,
             None => "the node does not respond",
         };
-        Err(Failed::refused(format!(
+        Err(CliError::failure(format!(
             "preload: only {} of {} keys were written: {why}",
             tally.operations(),
             workload.keys
@@ -99,19 +102,19 @@ impl Bench {
         setup: &BenchConfig,
         preload: Option<Report>,
         measured: Option<Report>,
-    ) -> Result<CommandOutput, Failed> {
+    ) -> Result<CommandOutput, CliError> {
         let mut output = CommandOutput::default();
         if self.json {
             let report = measured.as_ref().map_or_else(|| Report::new(RunStats::new()).json(), Report::json);
             let load = preload.map(|load| json!({ "seconds": load.seconds(), "throughput": load.throughput() }));
-            let fields = with(self.config_json(setup), json!({ "preload": load }));
-            output.line(&with(fields, report).to_string());
+            let fields = merge_json(self.config_json(setup), json!({ "preload": load }));
+            output.line(&merge_json(fields, report).to_string());
         } else {
             preload.iter().for_each(|load| output.line(&format!("preload: {}", load.headline())));
             measured.iter().for_each(|report| output.bytes(report.table()));
         }
         let errors = measured.map_or(0, |report| report.tally().errors.count());
-        output.unless((errors != 0).then(|| Failed::refused(format!("{errors} errors"))))
+        output.or_fail((errors != 0).then(|| CliError::failure(format!("{errors} errors"))))
     }
 }
 
@@ -131,13 +134,13 @@ fn start(
 }
 
 /// Resolves a list of hosts and ports, and checks that a node responds at each.
-fn probe_nodes(list: &str, trust: Option<&ClientTls>, dialect: &SloopCodec) -> Result<Vec<SocketAddr>, Failed> {
+fn probe_nodes(list: &str, trust: Option<&ClientTls>, dialect: &SloopCodec) -> Result<Vec<SocketAddr>, CliError> {
     let one = |node: &str| {
-        let mut addresses = node.to_socket_addrs().map_err(|error| no_response(node, error))?;
-        let address = addresses.next().ok_or_else(|| no_response(node, "the name has no address"))?;
+        let mut addresses = node.to_socket_addrs().map_err(|error| connect_error(node, error))?;
+        let address = addresses.next().ok_or_else(|| connect_error(node, "the name has no address"))?;
         driver::probe(address, trust, dialect).map_err(|why| match why == ServerError::Unauthorized.to_string() {
-            true => Failed::refused(format!("{why}; {TOKEN_ADVICE}")),
-            false => no_response(node, why),
+            true => CliError::failure(format!("{why}; {TOKEN_HINT}")),
+            false => connect_error(node, why),
         })?;
         Ok(address)
     };

@@ -13,8 +13,8 @@ use sloop_loadgen::workload::{Distribution, MAX_KEYS, Properties, Workload};
 use sloop_wire::handshake::Token;
 use sloop_wire::limits::{MAX_TTL, MAX_VALUE_BYTES, MIN_TTL};
 
-use crate::command::Failed;
-use crate::options::{ToNode, choice, time, time_within, token, within};
+use crate::command::CliError;
+use crate::options::{ClientArgs, check_range, parse_bounded_duration, parse_choice, parse_duration_arg, token};
 
 const DEFAULT_KEYS: u64 = 1_000_000;
 const DEFAULT_VALUE_BYTES: usize = 100;
@@ -104,7 +104,7 @@ pub(super) struct BenchConfig {
 
 impl Bench {
     /// Reads all options except those of the connection. Options override the file of a workload.
-    pub(super) fn config(&self) -> Result<BenchConfig, Failed> {
+    pub(super) fn config(&self) -> Result<BenchConfig, CliError> {
         let named = Workload::named(&self.workload, self.keys.unwrap_or(DEFAULT_KEYS), DEFAULT_VALUE_BYTES);
         let (workload, operations, rate, ignored) = match named {
             Some(named) => (named, None, None, vec![]),
@@ -122,33 +122,33 @@ impl Bench {
         Ok(BenchConfig { workload, load: plan, requests, ignored })
     }
 
-    fn ttl(&self) -> Result<Option<Duration>, Failed> {
+    fn ttl(&self) -> Result<Option<Duration>, CliError> {
         let Some(text) = &self.ttl else { return Ok(None) };
         if self.history.is_some() {
-            return Err(Failed::wrong_use("--ttl and --history: choose one, because a history cannot record expiry"));
+            return Err(CliError::usage("--ttl and --history: choose one, because a history cannot record expiry"));
         }
-        let ttl = time("--ttl", text)?;
+        let ttl = parse_duration_arg("--ttl", text)?;
         if !(MIN_TTL..=MAX_TTL).contains(&ttl) {
-            return Err(Failed::wrong_use(format!("--ttl {text}: choose 1 second to 100 years")));
+            return Err(CliError::usage(format!("--ttl {text}: choose 1 second to 100 years")));
         }
         Ok(Some(ttl))
     }
 
-    fn apply_overrides(&self, mut workload: Workload) -> Result<Workload, Failed> {
-        within("--keys", workload.keys, 1, MAX_KEYS)?;
+    fn apply_overrides(&self, mut workload: Workload) -> Result<Workload, CliError> {
+        check_range("--keys", workload.keys, 1, MAX_KEYS)?;
         if let Some(text) = &self.value_size {
             workload.value_bytes = value_size(text)?;
         }
         if let Some(name) = &self.distribution {
-            workload.distribution = choice("--distribution", name, Distribution::NAMES)?;
+            workload.distribution = parse_choice("--distribution", name, Distribution::NAMES)?;
         }
         Ok(workload)
     }
 
-    fn limit(&self, of_file: Option<u64>) -> Result<Limit, Failed> {
+    fn limit(&self, of_file: Option<u64>) -> Result<Limit, CliError> {
         match (&self.duration, self.operations) {
-            (Some(_), Some(_)) => Err(Failed::wrong_use("--duration and --operations: choose one")),
-            (Some(duration), None) => Ok(Limit::Time(time_within("--duration", duration, MAX_DURATION)?)),
+            (Some(_), Some(_)) => Err(CliError::usage("--duration and --operations: choose one")),
+            (Some(duration), None) => Ok(Limit::Time(parse_bounded_duration("--duration", duration, MAX_DURATION)?)),
             (None, operations) => match operations.or(of_file) {
                 Some(operations) => Ok(Limit::Operations(operations)),
                 None => Ok(Limit::Time(DEFAULT_DURATION)),
@@ -156,17 +156,17 @@ impl Bench {
         }
     }
 
-    fn load_config(&self, limit: Limit, rate: Option<f64>) -> Result<LoadConfig, Failed> {
-        within("--threads", self.threads as u64, 1, 256)?;
-        within("--connections", self.connections as u64, self.threads as u64, 60_000)?;
-        within("--pipeline", self.pipeline.into(), 1, 10_000)?;
+    fn load_config(&self, limit: Limit, rate: Option<f64>) -> Result<LoadConfig, CliError> {
+        check_range("--threads", self.threads as u64, 1, 256)?;
+        check_range("--connections", self.connections as u64, self.threads as u64, 60_000)?;
+        check_range("--pipeline", self.pipeline.into(), 1, 10_000)?;
         if let Some(rate) = rate
             && !(0.001..=1e9).contains(&rate)
         {
-            return Err(Failed::wrong_use(format!("--rate {rate}: choose 0.001 to 1000000000 operations a second")));
+            return Err(CliError::usage(format!("--rate {rate}: choose 0.001 to 1000000000 operations a second")));
         }
         let warmup = match &self.warmup {
-            Some(warmup) => time_within("--warmup", warmup, MAX_DURATION)?,
+            Some(warmup) => parse_bounded_duration("--warmup", warmup, MAX_DURATION)?,
             None if matches!(limit, Limit::Time(_)) => DEFAULT_WARMUP,
             None => Duration::ZERO,
         };
@@ -183,13 +183,13 @@ impl Bench {
         })
     }
 
-    pub(super) fn token(&self) -> Result<Token, Failed> {
-        Token::new(token(self.token.clone())?.unwrap_or_default()).map_err(Failed::wrong_use)
+    pub(super) fn token(&self) -> Result<Token, CliError> {
+        Token::new(token(self.token.clone())?.unwrap_or_default()).map_err(CliError::usage)
     }
 
     /// The options of the connection.
-    pub(super) fn client_args(&self) -> ToNode {
-        ToNode { addr: self.addr.clone(), token: self.token.clone(), tls_ca: self.tls_ca.clone(), deadline: None }
+    pub(super) fn client_args(&self) -> ClientArgs {
+        ClientArgs { addr: self.addr.clone(), token: self.token.clone(), tls_ca: self.tls_ca.clone(), deadline: None }
     }
 
     /// The settings of the run, for the JSON output.
@@ -212,18 +212,18 @@ impl Bench {
     }
 }
 
-fn properties(path: &str) -> Result<Properties, Failed> {
+fn properties(path: &str) -> Result<Properties, CliError> {
     let text = fs::read_to_string(path).map_err(|error| {
         let names = Workload::names().collect::<Vec<_>>().join(", ");
-        Failed::wrong_use(format!("--workload {path}: choose {names}, or a file with YCSB's properties: {error}"))
+        CliError::usage(format!("--workload {path}: choose {names}, or a file with YCSB's properties: {error}"))
     })?;
-    Properties::parse(&text).map_err(|error| Failed::wrong_use(format!("--workload {path}: {error}")))
+    Properties::parse(&text).map_err(|error| CliError::usage(format!("--workload {path}: {error}")))
 }
 
-fn value_size(text: &str) -> Result<usize, Failed> {
-    let wrong = |error: String| Failed::wrong_use(format!("--value-size {text}: {error}"));
+fn value_size(text: &str) -> Result<usize, CliError> {
+    let wrong = |error: String| CliError::usage(format!("--value-size {text}: {error}"));
     let size: ByteSize = text.parse().map_err(wrong)?;
-    within("--value-size", size.as_u64(), 0, MAX_VALUE_BYTES as u64)?;
+    check_range("--value-size", size.as_u64(), 0, MAX_VALUE_BYTES as u64)?;
     Ok(size.as_u64() as usize)
 }
 
@@ -233,7 +233,7 @@ mod tests {
 
     use super::*;
 
-    fn parse(words: &[&str]) -> Result<BenchConfig, Failed> {
+    fn parse(words: &[&str]) -> Result<BenchConfig, CliError> {
         Bench::from_args(&["sloop", "bench"], words).expect("options that there are").config()
     }
 

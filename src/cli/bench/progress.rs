@@ -7,7 +7,7 @@ use sloop_loadgen::driver::{LoadHandle, Progress};
 use sloop_loadgen::stats::RunStats;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::command::{Failed, block_on};
+use crate::command::{CliError, block_on};
 use crate::signals::StopSignals;
 
 /// How often to check whether the run has ended.
@@ -25,12 +25,12 @@ pub(super) struct FinishedRun {
 }
 
 /// Waits for the end of a run. SIGINT and SIGTERM end it early.
-pub(super) fn wait_with_progress(running: LoadHandle, what: &str) -> Result<FinishedRun, Failed> {
+pub(super) fn wait_with_progress(running: LoadHandle, what: &str) -> Result<FinishedRun, CliError> {
     let is_stopped = block_on(wait(&running, what))?;
     Ok(FinishedRun { stats: running.join()?, interrupted: is_stopped })
 }
 
-async fn wait(running: &LoadHandle, what: &str) -> Result<bool, Failed> {
+async fn wait(running: &LoadHandle, what: &str) -> Result<bool, CliError> {
     let mut stop = StopSignals::listen()?;
     let mut look = interval(POLL_INTERVAL);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -5,9 +5,9 @@ use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
 use super::status::{Cluster, Node, Stamp};
-use crate::command::{CommandOutput, Failed, confirm};
+use crate::command::{CliError, CommandOutput, confirm};
+use crate::format::{age, bytes, or_unknown, table};
 use crate::http::AdminClient;
-use crate::text::{age, bytes, or_unknown, table};
 
 /// Stage that a node hands over its data, and leaves. `commit` starts the change.
 #[derive(FromArgs, Debug)]
@@ -119,7 +119,7 @@ pub(super) struct ShowPlan {
 }
 
 impl Leave {
-    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, Failed> {
+    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
         let then = "it hands them over to the other members, and leaves.";
         confirm_change(api, &self.node, then, self.yes).await?;
         stage(api, "leave", &json!({"node": self.node}), self.json).await
@@ -127,7 +127,7 @@ impl Leave {
 }
 
 impl Remove {
-    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, Failed> {
+    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
         let name = &self.node;
         let then = format!(
             "these copies count as lost, and the other members make new ones. Writes that only {name} has are lost, \
@@ -139,7 +139,7 @@ impl Remove {
 }
 
 impl Replace {
-    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, Failed> {
+    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
         let name = &self.node;
         let by = match &self.by {
             Some(by) => by.clone(),
@@ -155,7 +155,7 @@ impl Replace {
 }
 
 impl Commit {
-    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, Failed> {
+    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
         let plan: Plan = api.get("/admin/cluster/plan").await?;
         if plan.refusal.is_none() {
             let mut costs = CommandOutput::default();
@@ -177,16 +177,21 @@ impl Commit {
 }
 
 /// Stages a change, and shows the resulting plan.
-pub(super) async fn stage(api: &AdminClient, order: &str, body: &Json, is_json: bool) -> Result<CommandOutput, Failed> {
+pub(super) async fn stage(
+    api: &AdminClient,
+    order: &str,
+    body: &Json,
+    is_json: bool,
+) -> Result<CommandOutput, CliError> {
     let response: Json = api.post(&format!("/admin/cluster/{order}"), body).await?;
     if is_json { Ok(CommandOutput::json(&response)) } else { Ok(serde_json::from_value::<Plan>(response)?.shown()) }
 }
 
 /// Says what the node owns, and what happens `then` with its copies, and asks for confirmation unless `is_sure`. Fails
 /// also if there is no such node.
-async fn confirm_change(api: &AdminClient, name: &str, then: &str, is_sure: bool) -> Result<(), Failed> {
+async fn confirm_change(api: &AdminClient, name: &str, then: &str, is_sure: bool) -> Result<(), CliError> {
     let cluster: Cluster = api.get("/admin/cluster").await?;
-    let unknown = || Failed::refused(format!("there is no node \"{name}\": `sloop cluster status` lists the nodes"));
+    let unknown = || CliError::failure(format!("there is no node \"{name}\": `sloop cluster status` lists the nodes"));
     let Node { partitions, keys, bytes: size, .. } = cluster.node(name).ok_or_else(unknown)?;
     let data = match (keys, size) {
         (Some(keys), Some(size)) => format!(": {keys} keys, {}", bytes(*size)),

@@ -6,8 +6,8 @@ use serde::Deserialize;
 
 use super::list_unresponsive;
 use crate::command::CommandOutput;
+use crate::format::{BASE64, bytes, table};
 use crate::terminal::escape;
-use crate::text::{BASE64, bytes, table};
 
 /// The path of the report in the HTTP API.
 pub(super) const PATH: &str = "/admin/hotspots";

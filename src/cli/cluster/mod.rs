@@ -17,9 +17,9 @@ use self::hotspots::Hotspots;
 use self::repairs::Repairs;
 pub(super) use self::status::{Cluster, Node};
 use self::transfers::Transfers;
-use super::command::{CommandOutput, Failed, block_on};
+use super::command::{CliError, CommandOutput, block_on};
 use super::http::AdminClient;
-use super::options::ToHttp;
+use super::options::AdminArgs;
 
 /// Show and change a cluster.
 #[derive(FromArgs, Debug)]
@@ -49,7 +49,7 @@ enum Subcommand {
 }
 
 impl Command {
-    pub(super) fn run(self, node: &ToHttp) -> Result<CommandOutput, Failed> {
+    pub(super) fn run(self, node: &AdminArgs) -> Result<CommandOutput, CliError> {
         let api = &AdminClient::new(node)?;
         block_on(async {
             match self.subcommand {

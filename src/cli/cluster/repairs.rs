@@ -5,7 +5,7 @@ use serde::Deserialize;
 
 use super::list_unresponsive;
 use crate::command::CommandOutput;
-use crate::text::{age, bytes, or_unknown, table};
+use crate::format::{age, bytes, or_unknown, table};
 
 /// Show which nodes have copies that differ: since when, by how much, how long the repair takes, and what it waits for.
 #[derive(FromArgs, Debug)]

@@ -4,9 +4,9 @@ use argh::FromArgs;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Deserialize;
 
-use crate::command::{CommandOutput, Failed};
+use crate::command::{CliError, CommandOutput};
+use crate::format::{key, table};
 use crate::http::AdminClient;
-use crate::text::{key, table};
 
 /// Show the owners of a key, and its fallbacks.
 #[derive(FromArgs, Debug)]
@@ -40,7 +40,7 @@ struct Place {
 }
 
 impl Show {
-    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, Failed> {
+    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
         let key = key(&self.key, self.hex)?;
         let path = format!("/admin/ring/{}", percent_encode(key.as_bytes(), NON_ALPHANUMERIC));
         api.show(&path, self.json, placed).await

@@ -5,9 +5,9 @@ use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
 use super::list_unresponsive;
-use crate::command::{CommandOutput, Failed};
+use crate::command::{CliError, CommandOutput};
+use crate::format::{age, bytes, table};
 use crate::http::AdminClient;
-use crate::text::{age, bytes, table};
 
 /// Show whether the nodes' stores are sound. Each node reads its whole store once a week; --start does so at once.
 #[derive(FromArgs, Debug)]
@@ -49,7 +49,7 @@ struct Progress {
 }
 
 impl Scrub {
-    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, Failed> {
+    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
         let path = "/admin/scrub";
         let response: Json = if self.start { api.post(path, &json!({})).await? } else { api.get(path).await? };
         if self.json {

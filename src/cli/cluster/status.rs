@@ -4,9 +4,9 @@ use argh::FromArgs;
 use serde::Deserialize;
 
 use super::hotspots::{self, Hotspots};
-use crate::command::{CommandOutput, Failed};
+use crate::command::{CliError, CommandOutput};
+use crate::format::{age, bytes, number, or_unknown, table};
 use crate::http::AdminClient;
-use crate::text::{age, bytes, number, or_unknown, table};
 
 /// Clock offsets from this many milliseconds on are reported. NTP keeps clocks within a few milliseconds.
 const MAX_CLOCK_OFFSET_MS: u64 = 1_000;
@@ -24,7 +24,7 @@ pub(super) struct Show {
 }
 
 impl Show {
-    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, Failed> {
+    pub(super) async fn run(self, api: &AdminClient) -> Result<CommandOutput, CliError> {
         let status = api.show("/admin/cluster", self.json, Cluster::shown);
         if self.json {
             return status.await;

@@ -5,7 +5,7 @@ use serde::Deserialize;
 
 use super::status::Stamp;
 use crate::command::CommandOutput;
-use crate::text::{age, bytes, number, or_unknown, table};
+use crate::format::{age, bytes, number, or_unknown, table};
 
 /// Show the progress of the layout change.
 #[derive(FromArgs, Debug)]

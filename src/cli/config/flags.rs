@@ -10,7 +10,7 @@ use super::effective::{Config, TestOptions};
 use super::host::Host;
 use super::layers::{Layers, closest_setting};
 use super::settings::{SETTINGS, Setting, Value};
-use crate::command::Failed;
+use crate::command::CliError;
 
 const ABOUT: &str = "Run a node. You can set each option in a file (data_dir = \"..\") or in the environment \
                      (SLOOP_DATA_DIR), too. `sloop config show` prints the result.";
@@ -98,7 +98,7 @@ fn help(name: &[&str]) -> String {
 
 impl Serve {
     /// Computes the configuration.
-    pub(crate) fn config(self) -> Result<Config, Failed> {
+    pub(crate) fn config(self) -> Result<Config, CliError> {
         let mut layers = Layers::load(self.file)?;
         self.flags.into_iter().for_each(|(setting, text)| layers.add_flag(setting, text));
         Ok(Config { test_options: self.test_options, ..Config::resolve(&layers, &Host::detect())? })

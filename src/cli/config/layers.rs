@@ -8,7 +8,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::effective::Origin;
 use super::settings::{SETTINGS, Setting};
-use crate::command::Failed;
+use crate::command::CliError;
 use crate::secret::read_text;
 
 /// The largest configuration file, in bytes: a thousand times what one needs.
@@ -40,7 +40,7 @@ pub(crate) struct RawSetting {
 
 impl Layers {
     /// Loads this file, or the one that `SLOOP_CONFIG` names, and the environment of this process.
-    pub(crate) fn load(file: Option<PathBuf>) -> Result<Layers, Failed> {
+    pub(crate) fn load(file: Option<PathBuf>) -> Result<Layers, CliError> {
         let mut layers = Layers::default();
         if let Some(path) = file.or_else(|| std::env::var_os("SLOOP_CONFIG").map(PathBuf::from)) {
             layers.add_file(&path)?;
@@ -51,7 +51,7 @@ impl Layers {
                 Ok(text) => layers.add_environment([(name, text)]),
                 // Ignoring a token of random bytes would leave the node open.
                 Err(_) if name.starts_with(VARIABLE_PREFIX) => {
-                    return Err(Failed::wrong_use(format!("{name} holds binary data, not UTF-8 text")));
+                    return Err(CliError::usage(format!("{name} holds binary data, not UTF-8 text")));
                 }
                 Err(_) => {}
             }
@@ -59,28 +59,28 @@ impl Layers {
         Ok(layers)
     }
 
-    pub(super) fn add_file(&mut self, path: &Path) -> Result<(), Failed> {
-        let text = read_text(path, MAX_FILE_BYTES)
-            .map_err(|error| Failed::wrong_use(format!("{}: {error}", path.display())))?;
+    pub(super) fn add_file(&mut self, path: &Path) -> Result<(), CliError> {
+        let text =
+            read_text(path, MAX_FILE_BYTES).map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?;
         self.add_toml(path, &text)
     }
 
     /// Reads the text of a configuration file. Fails if it is not TOML, or has an unknown setting.
-    pub(super) fn add_toml(&mut self, path: &Path, text: &str) -> Result<(), Failed> {
+    pub(super) fn add_toml(&mut self, path: &Path, text: &str) -> Result<(), CliError> {
         let origin = |at: usize| Origin::File { path: path.to_owned(), line: 1 + text[..at].matches('\n').count() };
         let table = DeTable::parse(text).map_err(|error| {
             let origin = origin(error.span().map_or(0, |span| span.start));
-            Failed::wrong_use(format!("{origin}: {}", error.message()))
+            CliError::usage(format!("{origin}: {}", error.message()))
         })?;
         for (key, value) in table.get_ref() {
             let (name, origin) = (key.get_ref(), origin(key.span().start));
             let Some(Setting { name: setting, .. }) = Setting::named(name) else {
                 let nearest = closest_setting(name);
                 let reason = format!("unknown setting \"{name}\": did you mean \"{nearest}\"?");
-                return Err(Failed::wrong_use(format!("{origin}: {reason}")));
+                return Err(CliError::usage(format!("{origin}: {reason}")));
             };
             let text = toml_to_text(value.get_ref(), LIST_SETTINGS.contains(setting))
-                .map_err(|reason| Failed::wrong_use(format!("{setting}: {reason} ({origin})")))?;
+                .map_err(|reason| CliError::usage(format!("{setting}: {reason} ({origin})")))?;
             self.set(setting, text, origin);
         }
         Ok(())
@@ -120,15 +120,15 @@ impl Layers {
         &self,
         setting: &'static str,
         read: impl FnOnce(&str) -> Result<T, String>,
-    ) -> Result<Option<T>, Failed> {
+    ) -> Result<Option<T>, CliError> {
         let value = self.get(setting).map(|given| read(&given.text)).transpose();
         value.map_err(|reason| self.invalid(setting, &reason))
     }
 
     /// The error for a value that cannot be used.
-    pub(super) fn invalid(&self, setting: &str, reason: &str) -> Failed {
+    pub(super) fn invalid(&self, setting: &str, reason: &str) -> CliError {
         let origin = self.get(setting).map_or(&Origin::Default, |given| &given.origin);
-        Failed::wrong_use(format!("{setting}: {reason} ({origin})"))
+        CliError::usage(format!("{setting}: {reason} ({origin})"))
     }
 
     fn set(&mut self, setting: &'static str, text: String, origin: Origin) {

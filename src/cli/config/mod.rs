@@ -28,7 +28,7 @@ pub(crate) use self::host::{Host, try_claim_cpus};
 pub(crate) use self::layers::Layers;
 pub(crate) use self::settings::Setting;
 pub(crate) use self::snapshot::FileSnapshot;
-use super::command::{CommandOutput, Failed};
+use super::command::{CliError, CommandOutput};
 
 /// Check and show the configuration of a node.
 #[derive(FromArgs, Debug)]
@@ -64,7 +64,7 @@ struct Show {
 }
 
 impl Command {
-    pub(crate) fn run(self) -> Result<CommandOutput, Failed> {
+    pub(crate) fn run(self) -> Result<CommandOutput, CliError> {
         let config = |file| Config::resolve(&Layers::load(file)?, &Host::detect());
         match self.subcommand {
             Subcommand::Check(Check { config: file }) => Ok(render_check(&config(file)?)),

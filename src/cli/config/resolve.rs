@@ -25,8 +25,8 @@ use super::values::{
     addresses, boolean, byte_size, duration, duration_or_never, duration_or_zero, format_bytes, host_and_port, integer,
     io_backend, listen_address, log_format, log_level, name, path, rate, zone,
 };
-use crate::command::Failed;
-use crate::secret::{GENERATE, Token, secret, secret_in};
+use crate::command::CliError;
+use crate::secret::{GENERATE_HINT, Token, parse_secret, read_secret};
 
 /// What to do about a missing certificate.
 const TLS_INIT_ADVICE: &str = "`sloop tls init` makes all files";
@@ -47,7 +47,7 @@ const MIN_SECRET_DISTINCT_CHARS: usize = 5;
 impl Config {
     /// Parses all layers, and fills in the defaults. Fails if a value is invalid, or if a listener would be open to
     /// everybody.
-    pub(crate) fn resolve(layers: &Layers, machine: &Host) -> Result<Config, Failed> {
+    pub(crate) fn resolve(layers: &Layers, machine: &Host) -> Result<Config, CliError> {
         // Missing values follow from the given ones: less memory means fewer cores, and more cores mean more memory.
         let memory = layers.parse("memory", byte_size)?;
         let room = memory.unwrap_or(machine.memory / 2) / CORE_BYTES_MIN;
@@ -126,7 +126,7 @@ impl Config {
 
     /// An option without a name, from an empty variable in a script, would found a second cluster. A configuration file
     /// may have an empty value, because `config show` prints one. With both settings, the outcome would be unclear.
-    fn check_join_or_found(&self, layers: &Layers) -> Result<(), Failed> {
+    fn check_join_or_found(&self, layers: &Layers) -> Result<(), CliError> {
         match self.origins.get("join") {
             Some(Origin::Flag { .. }) if self.join.is_empty() => {
                 let reason = "it is empty: give the addresses of other nodes, or leave it out to found a cluster";
@@ -140,7 +140,7 @@ impl Config {
         }
     }
 
-    fn check_memory(&self, layers: &Layers, machine: &Host) -> Result<(), Failed> {
+    fn check_memory(&self, layers: &Layers, machine: &Host) -> Result<(), CliError> {
         let least = CORE_BYTES_MIN * u64::from(self.cores);
         let (given, cores) = (format_bytes(self.memory), self.cores);
         let reason = if self.memory < least {
@@ -155,7 +155,7 @@ impl Config {
     }
 
     /// Without this check, the error would say that another program uses the port.
-    fn check_ports(&self, layers: &Layers) -> Result<(), Failed> {
+    fn check_ports(&self, layers: &Layers) -> Result<(), CliError> {
         if self.listen != self.http || self.listen.port() == 0 {
             return Ok(());
         }
@@ -163,7 +163,7 @@ impl Config {
     }
 
     /// Other nodes cannot connect to a wildcard address such as 0.0.0.0.
-    fn check_advertised_address(&self, layers: &Layers) -> Result<(), Failed> {
+    fn check_advertised_address(&self, layers: &Layers) -> Result<(), CliError> {
         let (setting, address) = match &self.advertise {
             // The address of a name is not known yet.
             Some(advertise) => ("advertise", advertise.parse().ok()),
@@ -178,10 +178,10 @@ impl Config {
 
     /// Checks that clients need a token at these addresses, and other nodes the cluster secret, if other machines can
     /// reach them. A running node keeps its addresses when it reads a new configuration.
-    pub(crate) fn check_authentication(&self, listen: SocketAddr, http: SocketAddr) -> Result<(), Failed> {
+    pub(crate) fn check_authentication(&self, listen: SocketAddr, http: SocketAddr) -> Result<(), CliError> {
         let listeners = [("listen", listen), ("http", http)];
         let exposed = listeners.into_iter().find(|(_, address)| !address.ip().is_loopback());
-        self.check_secrets(exposed.is_some()).map_err(Failed::wrong_use)?;
+        self.check_secrets(exposed.is_some()).map_err(CliError::usage)?;
         let ((setting, address), lacks, files) = match exposed {
             _ if self.insecure => return Ok(()),
             Some(listener) if self.token.is_none() && self.acl.is_empty() => {
@@ -192,7 +192,7 @@ impl Config {
             }
             _ => return Ok(()),
         };
-        Err(Failed::wrong_use(format!(
+        Err(CliError::usage(format!(
             "other machines can reach {setting} = \"{address}\", and there is no {lacks}: set {files}, listen on \
              127.0.0.1, or add --insecure if you trust the network"
         )))
@@ -223,14 +223,14 @@ impl Config {
             }
             if self.token.as_ref() == Some(secret) {
                 return Err(format!(
-                    "{setting} is the same as token, so clients could pose as nodes: use another secret. {GENERATE}"
+                    "{setting} is the same as token, so clients could pose as nodes: use another secret. {GENERATE_HINT}"
                 ));
             }
             let distinct = text.bytes().collect::<BTreeSet<u8>>().len();
             if is_exposed && !self.insecure && (text.len() < MIN_SECRET_CHARS || distinct < MIN_SECRET_DISTINCT_CHARS) {
                 return Err(format!(
                     "{setting} is too short or too simple for a node that other machines can reach, because it could \
-                     be guessed offline: use at least {MIN_SECRET_CHARS} random characters. {GENERATE}"
+                     be guessed offline: use at least {MIN_SECRET_CHARS} random characters. {GENERATE_HINT}"
                 ));
             }
         }
@@ -246,7 +246,7 @@ fn hosts(layers: &Layers, machine: &Host) -> Vec<String> {
 }
 
 /// The copies and quorums. The default of a quorum is a majority, which is the smallest one that sees every write.
-fn replication(layers: &Layers) -> Result<ReplicationConfig, Failed> {
+fn replication(layers: &Layers) -> Result<ReplicationConfig, CliError> {
     let n = layers
         .parse("replicas", |text| integer(text, 1..=MAX_REPLICATION_FACTOR))?
         .unwrap_or(DEFAULT_REPLICATION_FACTOR);
@@ -256,7 +256,7 @@ fn replication(layers: &Layers) -> Result<ReplicationConfig, Failed> {
 }
 
 /// The files of the node's certificate. The settings have no meaning without each other.
-fn tls_files(layers: &Layers) -> Result<Option<TlsFiles>, Failed> {
+fn tls_files(layers: &Layers) -> Result<Option<TlsFiles>, CliError> {
     let [certificate, key, ca] = ["tls_cert", "tls_key", "tls_ca"];
     let missing =
         |setting, other: &str| Err(layers.invalid(setting, &format!("{other} is missing: {TLS_INIT_ADVICE}")));
@@ -270,7 +270,7 @@ fn tls_files(layers: &Layers) -> Result<Option<TlsFiles>, Failed> {
 }
 
 /// Loads the files now, so that the node does not start if one of them is invalid.
-fn tls(layers: &Layers, files: Option<&TlsFiles>) -> Result<TlsConfig, Failed> {
+fn tls(layers: &Layers, files: Option<&TlsFiles>) -> Result<TlsConfig, CliError> {
     let is_required = layers.parse("tls_required", boolean)?.unwrap_or(false);
     let Some(files) = files else {
         return match is_required {
@@ -287,7 +287,11 @@ fn tls(layers: &Layers, files: Option<&TlsFiles>) -> Result<TlsConfig, Failed> {
 }
 
 /// Reads a secret from the stronger one of its two settings.
-fn resolve_secret(layers: &Layers, setting: &'static str, setting_file: &'static str) -> Result<Option<Token>, Failed> {
+fn resolve_secret(
+    layers: &Layers,
+    setting: &'static str,
+    setting_file: &'static str,
+) -> Result<Option<Token>, CliError> {
     let rank = |setting| layers.get(setting).map(|given| given.origin.precedence());
     match (rank(setting), rank(setting_file)) {
         (Some(text), Some(file)) if text == file => {
@@ -298,8 +302,8 @@ fn resolve_secret(layers: &Layers, setting: &'static str, setting_file: &'static
             if text.contains('/') && Path::new(text).is_file() {
                 return Err(format!("it is the name of a file: to read the secret from there, set {setting_file}"));
             }
-            secret(text)
+            parse_secret(text)
         }),
-        _ => layers.parse(setting_file, secret_in),
+        _ => layers.parse(setting_file, read_secret),
     }
 }

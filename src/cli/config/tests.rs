@@ -13,7 +13,7 @@ fn host() -> Host {
     Host { hostname: "alder".to_owned(), cpus: 8, cores: 8, memory: 16 << 30 }
 }
 
-fn from_file(text: &str) -> Result<Config, Failed> {
+fn from_file(text: &str) -> Result<Config, CliError> {
     let mut layers = Layers::default();
     layers.add_toml("s.toml".as_ref(), text)?;
     Config::resolve(&layers, &host())

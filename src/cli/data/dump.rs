@@ -10,9 +10,9 @@ use sloop_client::{Client, Entry};
 use super::dump_format;
 use super::entries::Entries;
 use super::run::{CommandResult, Output, run};
-use crate::command::{CommandOutput, Failed};
-use crate::options::ToNode;
-use crate::text::prefix;
+use crate::command::{CliError, CommandOutput};
+use crate::format::prefix;
+use crate::options::ClientArgs;
 
 /// Print all keys with their values, as JSON lines for `sloop load`.
 #[derive(FromArgs, Debug)]
@@ -33,14 +33,14 @@ pub(crate) struct Dump {
 }
 
 impl Dump {
-    pub(crate) fn run(self, node: ToNode) -> Result<CommandOutput, Failed> {
+    pub(crate) fn run(self, node: ClientArgs) -> Result<CommandOutput, CliError> {
         if self.json && self.file.is_none() {
-            return Err(Failed::wrong_use("--json needs --file: the dump itself is JSON already"));
+            return Err(CliError::usage("--json needs --file: the dump itself is JSON already"));
         }
         run(node, async |client| self.execute(client, Output::open(self.file.as_deref())?).await)
     }
 
-    pub(super) async fn execute(&self, client: Client, out: Output<impl Write>) -> Result<CommandResult, Failed> {
+    pub(super) async fn execute(&self, client: Client, out: Output<impl Write>) -> Result<CommandResult, CliError> {
         let mut entries = Entries::new(&client, client.list(prefix(&self.prefix, self.hex)?));
         let mut dump = DumpWriter::new(out)?;
         while let Some(some) = entries.next().await? {
@@ -63,19 +63,19 @@ pub(super) struct DumpWriter<W: Write> {
 }
 
 impl<W: Write> DumpWriter<W> {
-    pub(super) fn new(out: Output<W>) -> Result<DumpWriter<W>, Failed> {
+    pub(super) fn new(out: Output<W>) -> Result<DumpWriter<W>, CliError> {
         let mut dump = DumpWriter { out, keys: 0, bytes: 0 };
         dump.line(&dump_format::header())?;
         Ok(dump)
     }
 
-    pub(super) fn write(&mut self, entry: &Entry) -> Result<(), Failed> {
+    pub(super) fn write(&mut self, entry: &Entry) -> Result<(), CliError> {
         self.keys += 1;
         self.line(&dump_format::entry(entry))
     }
 
     /// Writes the last line.
-    pub(super) fn finish(&mut self) -> Result<(), Failed> {
+    pub(super) fn finish(&mut self) -> Result<(), CliError> {
         self.line(&dump_format::trailer(self.keys))?;
         self.out.flush()
     }
@@ -84,7 +84,7 @@ impl<W: Write> DumpWriter<W> {
         self.out.into_inner()
     }
 
-    fn line(&mut self, text: &str) -> Result<(), Failed> {
+    fn line(&mut self, text: &str) -> Result<(), CliError> {
         self.bytes += text.len() as u64 + 1;
         self.out.line(text)
     }

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use sloop_client::{Entry, Key, Sibling, Value};
 use sloop_wire::types::WallTime;
 
-use crate::text::BASE64;
+use crate::format::BASE64;
 
 const FORMAT: u32 = 1;
 

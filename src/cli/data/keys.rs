@@ -8,10 +8,10 @@ use serde_json::json;
 use sloop_client::{Client, Cursor, Error, Key};
 
 use super::run::{CommandResult, Output, run};
-use crate::command::{CommandOutput, Failed};
-use crate::options::ToNode;
+use crate::command::{CliError, CommandOutput};
+use crate::format::{key_fields, prefix, shell_quote};
+use crate::options::ClientArgs;
 use crate::terminal::escape;
-use crate::text::{key_fields, prefix, quoted};
 
 /// List the keys of the cluster that have a value. Keys that are not plain text are escaped.
 #[derive(FromArgs, Debug)]
@@ -46,11 +46,11 @@ struct KeyCounts {
 }
 
 impl Keys {
-    pub(crate) fn run(self, node: ToNode) -> Result<CommandOutput, Failed> {
+    pub(crate) fn run(self, node: ClientArgs) -> Result<CommandOutput, CliError> {
         run(node, async |client| self.execute(client, Output::open(None)?).await)
     }
 
-    pub(super) async fn execute(self, client: Client, mut out: Output<impl Write>) -> Result<CommandResult, Failed> {
+    pub(super) async fn execute(self, client: Client, mut out: Output<impl Write>) -> Result<CommandResult, CliError> {
         let mut listing = client.list(prefix(&self.prefix, self.hex)?).quorum(self.quorum.unwrap_or(0));
         if let Some(cursor) = &self.after {
             listing = listing.after(cursor.clone());
@@ -69,7 +69,7 @@ impl Keys {
         Ok(CommandResult::default())
     }
 
-    fn print(&self, page: &[Key], listed: &mut KeyCounts, out: &mut Output<impl Write>) -> Result<(), Failed> {
+    fn print(&self, page: &[Key], listed: &mut KeyCounts, out: &mut Output<impl Write>) -> Result<(), CliError> {
         listed.keys += page.len() as u64;
         for key in page.iter().filter(|_| !self.count) {
             let plain = escape(key.as_bytes());
@@ -87,7 +87,7 @@ impl Keys {
         &self,
         &KeyCounts { keys, escaped }: &KeyCounts,
         mut out: Output<impl Write>,
-    ) -> Result<CommandResult, Failed> {
+    ) -> Result<CommandResult, CliError> {
         match (self.count, self.json) {
             (true, true) => out.line(&json!({ "keys": keys }).to_string())?,
             (true, false) => out.line(&keys.to_string())?,
@@ -104,10 +104,10 @@ impl Keys {
     }
 
     /// The message has the command that lists the rest.
-    fn interrupted(&self, error: Error, listed: &KeyCounts, cursor: Option<&Cursor>) -> Failed {
+    fn interrupted(&self, error: Error, listed: &KeyCounts, cursor: Option<&Cursor>) -> CliError {
         let Some(cursor) = cursor else { return error.into() };
         let (done, rest) = (if self.count { "counted" } else { "listed" }, resume_command(env::args(), cursor));
-        Failed::from(error).advise(format!("{} keys were {done}. For the rest, run: {rest}", listed.keys))
+        CliError::from(error).with_hint(format!("{} keys were {done}. For the rest, run: {rest}", listed.keys))
     }
 }
 
@@ -118,7 +118,7 @@ fn resume_command(mut words: impl Iterator<Item = String>, cursor: &Cursor) -> S
         match word.split('=').next() {
             Some("--after" | "--token") if !word.contains('=') => drop(words.next()),
             Some("--after" | "--token") => {}
-            _ => rest.push(quoted(&word)),
+            _ => rest.push(shell_quote(&word)),
         }
     }
     format!("{} --after {cursor}", rest.join(" "))

@@ -19,9 +19,9 @@ use tokio::task::JoinSet;
 use super::dump_format::{self, Line, SavedValue};
 use super::retry::with_retries;
 use super::run::{CommandResult, input, run};
-use crate::command::{CommandOutput, Failed};
-use crate::options::ToNode;
-use crate::text::scope;
+use crate::command::{CliError, CommandOutput};
+use crate::format::required_prefix;
+use crate::options::ClientArgs;
 
 /// Keys that are written at the same time, and the bytes of their values.
 const MAX_IN_FLIGHT_KEYS: usize = 64;
@@ -55,17 +55,17 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    pub(crate) fn run(self, node: ToNode) -> Result<CommandOutput, Failed> {
+    pub(crate) fn run(self, node: ClientArgs) -> Result<CommandOutput, CliError> {
         run(node, async |client| self.execute(client, input(self.file.as_deref())?).await)
     }
 
-    pub(super) async fn execute(&self, client: Client, from: impl Read) -> Result<CommandResult, Failed> {
-        let prefix = scope(self.prefix.as_deref(), self.hex, "leave it out to load all keys")?;
+    pub(super) async fn execute(&self, client: Client, from: impl Read) -> Result<CommandResult, CliError> {
+        let prefix = required_prefix(self.prefix.as_deref(), self.hex, "leave it out to load all keys")?;
         let mut loader = Loader::new(client, prefix, self.keep);
         let ended = loader.load(from).await;
         let loaded = loader.stats;
-        if let Err(Failed { message, code }) = ended {
-            return Err(Failed { message: format!("{message} ({} keys were loaded)", loaded.keys), code });
+        if let Err(CliError { message, code }) = ended {
+            return Err(CliError { message: format!("{message} ({} keys were loaded)", loaded.keys), code });
         }
         loaded.check()?;
         if self.json {
@@ -98,7 +98,7 @@ impl LoadStats {
     }
 
     /// Fails if some values could not be written.
-    pub(super) fn check(&self) -> Result<(), Failed> {
+    pub(super) fn check(&self) -> Result<(), CliError> {
         if self.oversized_keys.is_empty() {
             return Ok(());
         }
@@ -107,7 +107,7 @@ impl LoadStats {
             0 => String::new(),
             more => format!(" and {more} more"),
         };
-        Err(Failed::refused(format!(
+        Err(CliError::failure(format!(
             "{self}. These keys lack some of their values, because they have too many: {}{more}",
             named.join(", ")
         )))
@@ -144,7 +144,7 @@ impl Loader {
     }
 
     /// Writes all keys of a dump. Also after an error, no write is in flight any more.
-    pub(super) async fn load(&mut self, from: impl Read) -> Result<(), Failed> {
+    pub(super) async fn load(&mut self, from: impl Read) -> Result<(), CliError> {
         let mut ended = self.write_all(DumpReader::new(from)).await;
         while !self.writes.is_empty() {
             ended = ended.and(self.finish_one().await);
@@ -152,7 +152,7 @@ impl Loader {
         ended
     }
 
-    async fn write_all(&mut self, mut dump: DumpReader<impl Read>) -> Result<(), Failed> {
+    async fn write_all(&mut self, mut dump: DumpReader<impl Read>) -> Result<(), CliError> {
         while let Some((key, values)) = dump.next_key()? {
             if key.as_bytes().starts_with(&self.prefix) {
                 self.write(key, values).await?;
@@ -162,7 +162,7 @@ impl Loader {
     }
 
     /// Begins to write a key, as soon as there is room for it.
-    async fn write(&mut self, key: Key, values: Vec<SavedValue>) -> Result<(), Failed> {
+    async fn write(&mut self, key: Key, values: Vec<SavedValue>) -> Result<(), CliError> {
         let is_full = |loader: &Loader| {
             MAX_IN_FLIGHT_KEYS <= loader.in_flight.len() || MAX_IN_FLIGHT_BYTES <= loader.in_flight.values().sum()
         };
@@ -178,7 +178,7 @@ impl Loader {
         Ok(())
     }
 
-    async fn finish_one(&mut self) -> Result<(), Failed> {
+    async fn finish_one(&mut self) -> Result<(), CliError> {
         let Some(done) = self.writes.join_next().await else { return Ok(()) };
         let (key, written) = done?;
         self.in_flight.remove(&key);
@@ -195,7 +195,7 @@ impl Loader {
                 self.stats.oversized_keys.push(key.to_string());
                 Ok(())
             }
-            Err(error) => Err(Failed::refused(format!("key {key}: {}", Failed::from(error).message))),
+            Err(error) => Err(CliError::failure(format!("key {key}: {}", CliError::from(error).message))),
         }
     }
 }
@@ -275,7 +275,7 @@ impl<R: Read> DumpReader<R> {
     }
 
     /// Returns the next key with its values, or `None` at the end of a complete dump.
-    pub(super) fn next_key(&mut self) -> Result<Option<(Key, Vec<SavedValue>)>, Failed> {
+    pub(super) fn next_key(&mut self) -> Result<Option<(Key, Vec<SavedValue>)>, CliError> {
         if self.line_number == 0 && self.parse_line()? != Line::Header {
             return Err(self.error("this is no dump: the first line must be {\"sloop\":\"dump\",\"format\":1}"));
         }
@@ -299,7 +299,7 @@ impl<R: Read> DumpReader<R> {
         }
     }
 
-    fn parse_line(&mut self) -> Result<Line, Failed> {
+    fn parse_line(&mut self) -> Result<Line, CliError> {
         if !self.read_line()? {
             return Err(self.error("the dump is incomplete: its last line is missing"));
         }
@@ -307,7 +307,7 @@ impl<R: Read> DumpReader<R> {
     }
 
     /// Returns false at the end of the input.
-    fn read_line(&mut self) -> Result<bool, Failed> {
+    fn read_line(&mut self) -> Result<bool, CliError> {
         self.line_number += 1;
         self.line.clear();
         match self.reader.by_ref().take(MAX_LINE_BYTES + 1).read_until(b'\n', &mut self.line) {
@@ -319,8 +319,8 @@ impl<R: Read> DumpReader<R> {
         }
     }
 
-    fn error(&self, what: &str) -> Failed {
-        Failed::refused(format!("line {}: {what}", self.line_number))
+    fn error(&self, what: &str) -> CliError {
+        CliError::failure(format!("line {}: {what}", self.line_number))
     }
 }
 

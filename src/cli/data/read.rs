@@ -11,11 +11,11 @@ use sloop_runtime::clock::Clock;
 use sloop_wire::types::WallTime;
 
 use super::run::{CommandResult, run};
-use crate::command::{CommandOutput, Failed};
+use crate::command::{CliError, CommandOutput};
+use crate::format::{BASE64, context, key, key_fields, merge_json, quorum_fields};
 use crate::options;
-use crate::options::ToNode;
+use crate::options::ClientArgs;
 use crate::terminal::escape;
-use crate::text::{BASE64, context, key, key_fields, level_fields, with};
 
 /// The longest preview of a value in the output of `sloop siblings`.
 const PREVIEW_BYTES: usize = 60;
@@ -51,7 +51,7 @@ pub(crate) struct Get {
 }
 
 impl Get {
-    pub(crate) fn run(self, node: ToNode) -> Result<CommandOutput, Failed> {
+    pub(crate) fn run(self, node: ClientArgs) -> Result<CommandOutput, CliError> {
         let raw = !self.json;
         let mut output = run(node, |client| self.execute(client))?;
         if raw && io::stdout().is_terminal() {
@@ -61,7 +61,7 @@ impl Get {
         Ok(output)
     }
 
-    pub(super) async fn execute(self, client: Client) -> Result<CommandResult, Failed> {
+    pub(super) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let key = key(&self.key, self.hex)?;
         let mut get = client.get(key).quorum(self.quorum.unwrap_or(0));
         if self.verbose {
@@ -70,7 +70,7 @@ impl Get {
         match self.stale.as_deref() {
             None => {}
             Some("any") => get = get.staleness(Duration::MAX),
-            Some(text) => get = get.staleness(options::time("--stale", text)?),
+            Some(text) => get = get.staleness(options::parse_duration_arg("--stale", text)?),
         }
         if let Some(text) = &self.after {
             get = get.after(context("--after", text)?);
@@ -94,7 +94,7 @@ impl Get {
             result.notes.push(describe_quorum(entry));
         }
         match entry.siblings().len() {
-            0 => result.error = Some(Failed::refused(format!("not found: {}", entry.key()))),
+            0 => result.error = Some(CliError::failure(format!("not found: {}", entry.key()))),
             1 => {}
             _ if self.json => {}
             n => result.notes.push(format!(
@@ -143,9 +143,9 @@ fn entry_json(entry: &Entry) -> Json {
         "valueBase64": entry.latest().map(|sibling| BASE64.encode(sibling.value.as_bytes())),
         "siblings": entry.siblings().iter().map(sibling).collect::<Vec<_>>(),
         "context": BASE64.encode(entry.context()),
-        "level": level_fields(entry.quorum_report()),
+        "level": quorum_fields(entry.quorum_report()),
     });
-    with(fields, key_fields(entry.key()))
+    merge_json(fields, key_fields(entry.key()))
 }
 
 /// List all versions of a key on all owners: time, node, id, size, and the beginning of the value.
@@ -164,7 +164,7 @@ pub(crate) struct Siblings {
 }
 
 impl Siblings {
-    pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, Failed> {
+    pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let key = key(&self.key, self.hex)?;
         let owners = client.replica_states(key.as_bytes()).await?;
         let mut result = CommandResult::default();
@@ -175,7 +175,7 @@ impl Siblings {
                 "siblings": versions.iter().map(|copy| version_json(copy, now)).collect::<Vec<_>>(),
                 "context": BASE64.encode(client.get(key.as_bytes()).await?.context()),
             });
-            result.output.line(&with(fields, key_fields(&key)).to_string());
+            result.output.line(&merge_json(fields, key_fields(&key)).to_string());
         } else {
             versions.iter().for_each(|copy| result.output.line(&version_line(copy, now)));
         }
@@ -193,7 +193,7 @@ impl Siblings {
         if versions.is_empty() {
             let responds = owners.iter().any(|owner| owner.versions.is_ok());
             let missing = if responds { "not found" } else { "no owner responds, so nobody knows about" };
-            result.error = Some(Failed::refused(format!("{missing}: {key}")));
+            result.error = Some(CliError::failure(format!("{missing}: {key}")));
         }
         Ok(result)
     }

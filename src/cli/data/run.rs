@@ -7,8 +7,8 @@ use std::path::Path;
 use serde_json::Value as Json;
 use sloop_client::{Client, ClientConfig, Error, ServerError};
 
-use crate::command::{CommandOutput, Failed, block_on, note};
-use crate::options::{TOKEN_ADVICE, ToNode, no_response, time, token};
+use crate::command::{CliError, CommandOutput, block_on, print_stderr};
+use crate::options::{ClientArgs, TOKEN_HINT, connect_error, parse_duration_arg, token};
 use crate::terminal;
 
 /// The result of a command.
@@ -19,7 +19,7 @@ pub(crate) struct CommandResult {
     /// For standard error, a line each.
     pub(super) notes: Vec<String>,
     /// Why the exit code is not 0, although there is output.
-    pub(super) error: Option<Failed>,
+    pub(super) error: Option<CliError>,
 }
 
 impl CommandResult {
@@ -29,37 +29,37 @@ impl CommandResult {
 }
 
 /// Runs a command against a node.
-pub(crate) fn run<F: Future<Output = Result<CommandResult, Failed>>>(
-    node: ToNode,
+pub(crate) fn run<F: Future<Output = Result<CommandResult, CliError>>>(
+    node: ClientArgs,
     command: impl FnOnce(Client) -> F,
-) -> Result<CommandOutput, Failed> {
+) -> Result<CommandOutput, CliError> {
     let result = block_on(async { command(connect(&node).await?).await })?;
-    result.notes.iter().for_each(|text| note(&format!("sloop: note: {text}")));
-    result.output.unless(result.error)
+    result.notes.iter().for_each(|text| print_stderr(&format!("sloop: note: {text}")));
+    result.output.or_fail(result.error)
 }
 
-async fn connect(node: &ToNode) -> Result<Client, Failed> {
+async fn connect(node: &ClientArgs) -> Result<Client, CliError> {
     let mut options = ClientConfig::new(node.addresses()?);
     if let Some(token) = token(node.token.clone())? {
-        options.set_token(&token).map_err(Failed::wrong_use)?;
+        options.set_token(&token).map_err(CliError::usage)?;
     }
-    if let Some(trust) = node.trust()? {
+    if let Some(trust) = node.client_tls()? {
         options.set_tls(trust);
     }
     if let Some(deadline) = &node.deadline {
-        options.deadline = time("--deadline", deadline)?;
+        options.deadline = parse_duration_arg("--deadline", deadline)?;
     }
     options.connect().await.map_err(|error| match error {
-        Error::Connection { node, reason, .. } => no_response(&node, reason),
-        refused @ Error::Failure(ServerError::Unauthorized) => Failed::refused(format!("{refused}; {TOKEN_ADVICE}")),
+        Error::Connection { node, reason, .. } => connect_error(&node, reason),
+        refused @ Error::Failure(ServerError::Unauthorized) => CliError::failure(format!("{refused}; {TOKEN_HINT}")),
         other => other.into(),
     })
 }
 
 /// Opens a file, or standard input for `None` and `-`.
-pub(super) fn input(file: Option<&Path>) -> Result<Box<dyn Read>, Failed> {
+pub(super) fn input(file: Option<&Path>) -> Result<Box<dyn Read>, CliError> {
     match file.filter(|path| *path != Path::new("-")) {
-        Some(path) => Ok(Box::new(File::open(path).map_err(Failed::at(path))?)),
+        Some(path) => Ok(Box::new(File::open(path).map_err(CliError::for_path(path))?)),
         None => Ok(Box::new(io::stdin())),
     }
 }
@@ -74,11 +74,11 @@ pub(super) struct Output<W: Write> {
 
 impl Output<Box<dyn Write>> {
     /// Creates a new file, or uses standard output for `None` and `-`. An existing file is not overwritten.
-    pub(super) fn open(file: Option<&Path>) -> Result<Self, Failed> {
+    pub(super) fn open(file: Option<&Path>) -> Result<Self, CliError> {
         let Some(path) = file.filter(|path| *path != Path::new("-")) else {
             return Ok(Output::new("standard output", Box::new(BufWriter::new(terminal::stdout()))));
         };
-        let file = File::create_new(path).map_err(Failed::at(path))?;
+        let file = File::create_new(path).map_err(CliError::for_path(path))?;
         Ok(Output::new(&path.display().to_string(), Box::new(BufWriter::new(file))))
     }
 }
@@ -88,12 +88,12 @@ impl<W: Write> Output<W> {
         Output { writer: to, name: name.to_owned(), is_pipe_closed: false }
     }
 
-    pub(super) fn line(&mut self, text: &str) -> Result<(), Failed> {
+    pub(super) fn line(&mut self, text: &str) -> Result<(), CliError> {
         let written = self.writer.write_all(text.as_bytes()).and_then(|()| self.writer.write_all(b"\n"));
         self.check(written)
     }
 
-    pub(super) fn flush(&mut self) -> Result<(), Failed> {
+    pub(super) fn flush(&mut self) -> Result<(), CliError> {
         let flushed = self.writer.flush();
         self.check(flushed)
     }
@@ -102,10 +102,10 @@ impl<W: Write> Output<W> {
         self.writer
     }
 
-    fn check(&mut self, written: io::Result<()>) -> Result<(), Failed> {
+    fn check(&mut self, written: io::Result<()>) -> Result<(), CliError> {
         match written {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => self.is_pipe_closed = true,
-            Err(error) => return Err(Failed::refused(format!("{}: {error}", self.name))),
+            Err(error) => return Err(CliError::failure(format!("{}: {error}", self.name))),
             Ok(()) => {}
         }
         Ok(())

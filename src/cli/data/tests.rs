@@ -11,8 +11,8 @@ use sloop_wire::types::{ActorId, Dot, WallTime};
 
 use super::run::{CommandResult, Output};
 use super::*;
-use crate::command::Failed;
-use crate::options::{ToNode, With};
+use crate::command::CliError;
+use crate::options::{ClientArgs, WithGlobalArgs};
 
 /// A node, a client, and commands split into words as a shell does.
 struct Shell {
@@ -20,7 +20,7 @@ struct Shell {
     client: Client,
 }
 
-type Ran = Result<CommandResult, Failed>;
+type Ran = Result<CommandResult, CliError>;
 
 impl Shell {
     async fn start() -> Shell {
@@ -85,7 +85,7 @@ async fn value_is_printed_verbatim() {
     assert_eq!(stdout(shell.put(&["a", "two apples"]).await), "");
     assert_eq!(stdout(shell.get(&["a"]).await), "two apples");
     assert_eq!(stdout(shell.del(&["a"]).await), "");
-    assert_eq!(shell.get(&["a"]).await.unwrap().error.unwrap(), Failed::refused("not found: \"a\""));
+    assert_eq!(shell.get(&["a"]).await.unwrap().error.unwrap(), CliError::failure("not found: \"a\""));
 }
 
 #[tokio::test]
@@ -144,7 +144,7 @@ async fn accepts_hex_keys() {
     shell.put(&["--hex", "61", "1"]).await.unwrap();
     assert_eq!(stdout(shell.get(&["a"]).await), "1");
     assert_eq!(shell.get(&["--hex", "6"]).await.unwrap_err().code, 2);
-    assert_eq!(shell.get(&[""]).await.unwrap_err(), Failed::wrong_use("key has 0 bytes, allowed are 1 to 1024"));
+    assert_eq!(shell.get(&[""]).await.unwrap_err(), CliError::usage("key has 0 bytes, allowed are 1 to 1024"));
 }
 
 #[tokio::test]
@@ -390,7 +390,8 @@ async fn closed_pipe_is_not_an_error() {
 #[test]
 fn unreachable_node_reports_address() {
     let get = |words: &[&str]| {
-        let With { options, command } = With::<ToNode, Get>::from_args(&["get"], words).unwrap();
+        let WithGlobalArgs { options, command } =
+            WithGlobalArgs::<ClientArgs, Get>::from_args(&["get"], words).unwrap();
         command.run(options).unwrap_err()
     };
     let failed = get(&["a", "--addr", "127.0.0.1:1", "--deadline", "1s"]);

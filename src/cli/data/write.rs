@@ -12,10 +12,10 @@ use sloop_wire::types::Dot;
 use tokio::task::JoinSet;
 
 use super::run::{CommandResult, input};
-use crate::command::{Failed, confirm};
+use crate::command::{CliError, confirm};
+use crate::format::{BASE64, context, key, key_fields, merge_json, quorum_fields, required_prefix};
 use crate::options;
 use crate::terminal::escape;
-use crate::text::{BASE64, context, key, key_fields, level_fields, scope, with};
 
 /// Keys that are read, and then deleted, at the same time.
 const DELETE_BATCH_KEYS: usize = 64;
@@ -58,17 +58,17 @@ pub(crate) struct Put {
 }
 
 impl Put {
-    pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, Failed> {
+    pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         let key = key(&self.key, self.hex)?;
         let causality = write_mode(self.context, self.if_unchanged, self.if_absent)?;
         let has_read = matches!(causality, WriteMode::Context(_) | WriteMode::Unchanged(_));
         let mut put = client.put(&key, value(self.value, self.file.as_deref())?).context(causality);
         match self.ttl.as_deref() {
             Some("never") => {}
-            Some(ttl) => put = put.ttl(options::time("--ttl", ttl)?),
+            Some(ttl) => put = put.ttl(options::parse_duration_arg("--ttl", ttl)?),
             None if has_read => {
                 let advice = "The put reads the key to keep its expiry. Set --ttl, or --ttl never, to skip that";
-                let entry = client.get(&key).await.map_err(|error| Failed::from(error).advise(advice))?;
+                let entry = client.get(&key).await.map_err(|error| CliError::from(error).with_hint(advice))?;
                 if let Some(expires_at) = entry.expires_at() {
                     put = put.expires_at(expires_at);
                 }
@@ -79,35 +79,35 @@ impl Put {
     }
 }
 
-fn value(text: Option<String>, file: Option<&Path>) -> Result<Value, Failed> {
+fn value(text: Option<String>, file: Option<&Path>) -> Result<Value, CliError> {
     let bytes = match (text, file) {
         (Some(text), None) => text.into_bytes(),
         (None, Some(path)) => {
             let mut bytes = Vec::new();
             // One byte more than the limit is enough for the error.
             let mut from = input(file)?.take(MAX_VALUE_BYTES as u64 + 1);
-            from.read_to_end(&mut bytes).map_err(Failed::at(path))?;
+            from.read_to_end(&mut bytes).map_err(CliError::for_path(path))?;
             bytes
         }
         (None, None) => {
-            return Err(Failed::wrong_use(
+            return Err(CliError::usage(
                 "the value is missing: put KEY VALUE, or put KEY --file FILE (- for standard input)",
             ));
         }
-        (Some(_), Some(_)) => return Err(Failed::wrong_use("give a value or --file, not both")),
+        (Some(_), Some(_)) => return Err(CliError::usage("give a value or --file, not both")),
     };
-    Value::new(bytes).map_err(Failed::refused)
+    Value::new(bytes).map_err(CliError::failure)
 }
 
 /// What a write replaces, by its options.
-fn write_mode(given: Option<String>, if_unchanged: Option<String>, if_absent: bool) -> Result<WriteMode, Failed> {
+fn write_mode(given: Option<String>, if_unchanged: Option<String>, if_absent: bool) -> Result<WriteMode, CliError> {
     match (given.as_deref(), if_unchanged.as_deref(), if_absent) {
         (None, None, false) => Ok(WriteMode::Blind),
         (None, None, true) => Ok(WriteMode::Absent),
         (None, Some(text), false) => context("--if-unchanged", text).map(WriteMode::Unchanged),
         (Some("none"), None, false) => Ok(WriteMode::Sibling),
         (Some(text), None, false) => context("--context", text).map(WriteMode::Context),
-        _ => Err(Failed::wrong_use("give only one of --context, --if-unchanged and --if-absent")),
+        _ => Err(CliError::usage("give only one of --context, --if-unchanged and --if-absent")),
     }
 }
 
@@ -117,7 +117,7 @@ async fn write(
     tombstone: bool,
     write: Operation<WriteResult>,
     is_json: bool,
-) -> Result<CommandResult, Failed> {
+) -> Result<CommandResult, CliError> {
     let written = write.await?;
     let replaced = written.superseded.len();
     if is_json {
@@ -141,9 +141,9 @@ fn written_json(key: &Key, tombstone: bool, written: &WriteResult) -> Json {
         "remembered": written.deduplicated,
         "incomplete": written.incomplete,
         "context": BASE64.encode(&written.context),
-        "level": level_fields(written.quorum),
+        "level": quorum_fields(written.quorum),
     });
-    with(fields, key_fields(key))
+    merge_json(fields, key_fields(key))
 }
 
 /// Delete a key: all its values, or with --context, only those that you have read. With --prefix, delete all keys that
@@ -181,7 +181,7 @@ pub(crate) struct Del {
 }
 
 impl Del {
-    pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, Failed> {
+    pub(crate) async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
         match (&self.key, self.prefix.as_deref(), self.all) {
             (Some(name), None, false) => {
                 let key = key(name, self.hex)?;
@@ -190,17 +190,17 @@ impl Del {
             }
             (None, prefix @ Some(_), false) | (None, prefix @ None, true) => {
                 if self.context.is_some() || self.if_unchanged.is_some() {
-                    return Err(Failed::wrong_use(
+                    return Err(CliError::usage(
                         "a context belongs to one key: it cannot be used with --prefix or --all",
                     ));
                 }
-                self.delete_all(&client, scope(prefix, self.hex, "use --all to delete all keys")?).await
+                self.delete_all(&client, required_prefix(prefix, self.hex, "use --all to delete all keys")?).await
             }
-            _ => Err(Failed::wrong_use("give exactly one of a key, --prefix and --all")),
+            _ => Err(CliError::usage("give exactly one of a key, --prefix and --all")),
         }
     }
 
-    async fn delete_all(&self, client: &Client, prefix: Vec<u8>) -> Result<CommandResult, Failed> {
+    async fn delete_all(&self, client: &Client, prefix: Vec<u8>) -> Result<CommandResult, CliError> {
         if !self.yes {
             let (mut found, mut listing) = (0, client.list(prefix.clone()));
             while let Some(page) = listing.next_page().await? {
@@ -218,7 +218,7 @@ impl Del {
         let mut deleted = 0;
         if let Err(error) = self.delete_listed(client, prefix, &mut deleted).await {
             let advice = format!("{deleted} keys were deleted. Run the command again for the rest");
-            return Err(Failed::from(error).advise(advice));
+            return Err(CliError::from(error).with_hint(advice));
         }
         if self.json {
             return Ok(CommandResult::json(&json!({ "keys": deleted })));

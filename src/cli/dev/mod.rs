@@ -16,10 +16,10 @@ use self::nodes::{Ended, Nodes};
 pub(crate) use self::plan::Dev;
 use self::plan::{Plan, Planned};
 use super::cluster::Cluster;
-use super::command::{CommandOutput, Failed, block_on, say};
+use super::command::{CliError, CommandOutput, block_on, print_stdout};
+use super::format::shell_quote;
 use super::http::{AdminClient, GET_TIMEOUT};
 use super::signals::StopSignals;
-use super::text::quoted;
 
 /// Time between two checks of nodes that start.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -28,17 +28,17 @@ const PERIOD: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Dev {
-    pub(crate) fn run(self) -> Result<CommandOutput, Failed> {
+    pub(crate) fn run(self) -> Result<CommandOutput, CliError> {
         let plan = Plan::of(self)?;
         plan.check_ports()?;
-        std::fs::create_dir_all(&plan.data_dir).map_err(Failed::at(&plan.data_dir))?;
+        std::fs::create_dir_all(&plan.data_dir).map_err(CliError::for_path(&plan.data_dir))?;
         block_on(plan.supervise())
     }
 }
 
 /// Prints what happens. If standard output is full or gone, the nodes go on all the same.
 fn print(text: &str) {
-    let _ = say(text.as_bytes());
+    let _ = print_stdout(text.as_bytes());
 }
 
 /// Pauses between checks of starting nodes, and prints the progress.
@@ -62,7 +62,7 @@ impl Polling {
 
 impl Plan {
     /// Runs the nodes until all of them have ended, or a signal stops them.
-    async fn supervise(self) -> Result<CommandOutput, Failed> {
+    async fn supervise(self) -> Result<CommandOutput, CliError> {
         let mut stop = StopSignals::listen()?;
         let mut nodes = Nodes::default();
         let started = tokio::select! {
@@ -76,7 +76,7 @@ impl Plan {
                 // If other nodes end with an error now, this one is the cause.
                 let _ = self.stop(nodes, stop).await;
                 let name = &self.nodes[at].name;
-                return Err(Failed::refused(format!("{name} did not start ({how}): see its log above")));
+                return Err(CliError::failure(format!("{name} did not start ({how}): see its log above")));
             }
         }
         loop {
@@ -84,7 +84,7 @@ impl Plan {
                 Ended { at, how, .. } = nodes.next_end() => {
                     print(&self.exit_message(at, &how));
                     if nodes.running() == 0 {
-                        return Err(Failed::refused("all nodes have stopped"));
+                        return Err(CliError::failure("all nodes have stopped"));
                     }
                 }
                 () = stop.next() => return self.stop(nodes, stop).await,
@@ -94,7 +94,7 @@ impl Plan {
 
     /// Starts all nodes, and waits until they are one cluster or one of them has ended. Members whose data directories
     /// are lost are replaced: the others restore their data.
-    async fn start(&self, nodes: &mut Nodes) -> Result<Result<Cluster, Ended>, Failed> {
+    async fn start(&self, nodes: &mut Nodes) -> Result<Result<Cluster, Ended>, CliError> {
         nodes.start(self, (0..self.nodes.len()).filter(|at| !self.lost.contains(at)))?;
         if !self.lost.is_empty() {
             if let Err(ended) = unless_one_ends(nodes, self.stage_replacements()).await? {
@@ -108,7 +108,7 @@ impl Plan {
         unless_one_ends(nodes, self.ready()).await
     }
 
-    async fn stage_replacements(&self) -> Result<(), Failed> {
+    async fn stage_replacements(&self) -> Result<(), CliError> {
         for name in self.lost.iter().map(|at| &self.nodes[*at].name) {
             print(&format!("the data directory of {name} is gone: the other nodes restore its data\n"));
             self.send_order("replace", &json!({"node": name})).await?;
@@ -117,7 +117,7 @@ impl Plan {
     }
 
     /// Sends an order to the first node that has its data, and repeats the order while the node refuses it.
-    async fn send_order(&self, order: &str, body: &Json) -> Result<(), Failed> {
+    async fn send_order(&self, order: &str, body: &Json) -> Result<(), CliError> {
         let mut others = self.nodes.iter().enumerate().filter(|(at, _)| !self.lost.contains(at));
         let (_, node) = others.next().expect("a lost node is known from the data of another one");
         let mut polling = Polling::begin();
@@ -133,7 +133,7 @@ impl Plan {
 
     /// Waits until each node serves, and sees all nodes as members. If the cluster had data before, new nodes have
     /// copied their share by then. Fails if a node refuses to report its state, because waiting would not help.
-    async fn ready(&self) -> Result<Cluster, Failed> {
+    async fn ready(&self) -> Result<Cluster, CliError> {
         let mut polling = Polling::begin();
         loop {
             let mut seen = vec![];
@@ -148,7 +148,7 @@ impl Plan {
     }
 
     /// The cluster as a node sees it, or why the node is not ready.
-    async fn seen_by(&self, node: &Planned) -> Result<Result<Cluster, String>, Failed> {
+    async fn seen_by(&self, node: &Planned) -> Result<Result<Cluster, String>, CliError> {
         let cluster = match super::wait::poll_cluster(&self.api(node), GET_TIMEOUT).await? {
             Ok(cluster) => cluster,
             Err(reason) => return Ok(Err(format!("{}: {reason}", node.name))),
@@ -161,7 +161,7 @@ impl Plan {
     }
 
     /// Stops all nodes. A second signal ends them at once.
-    async fn stop(&self, mut nodes: Nodes, mut stop: StopSignals) -> Result<CommandOutput, Failed> {
+    async fn stop(&self, mut nodes: Nodes, mut stop: StopSignals) -> Result<CommandOutput, CliError> {
         nodes.stop();
         let mut unclean = vec![];
         while 0 < nodes.running() {
@@ -176,7 +176,7 @@ impl Plan {
         }
         nodes.finish_output().await;
         if !unclean.is_empty() {
-            return Err(Failed::refused(format!("not stopped cleanly: {}", unclean.join(", "))));
+            return Err(CliError::failure(format!("not stopped cleanly: {}", unclean.join(", "))));
         }
         Ok(CommandOutput::from("all nodes have stopped\n".to_owned()))
     }
@@ -211,7 +211,7 @@ impl Plan {
 
     /// Reports that a node has exited by itself, and how to start it again.
     fn exit_message(&self, at: usize, how: &str) -> String {
-        let again: Vec<String> = self.arguments(at).iter().map(|argument| quoted(argument)).collect();
+        let again: Vec<String> = self.arguments(at).iter().map(|argument| shell_quote(argument)).collect();
         format!(
             "{} has stopped ({how}). The other nodes go on. To start it again, run in another terminal:\n  {} serve \
              {}\n",
@@ -227,16 +227,16 @@ impl Plan {
 fn program() -> String {
     let called = std::env::args().next().unwrap_or_else(|| "sloop".to_owned());
     match std::path::absolute(&called) {
-        Ok(path) if called.contains('/') => quoted(&path.display().to_string()),
-        _ => quoted(&called),
+        Ok(path) if called.contains('/') => shell_quote(&path.display().to_string()),
+        _ => shell_quote(&called),
     }
 }
 
 /// The result of a wait, or the node that ended before.
 async fn unless_one_ends<T>(
     nodes: &mut Nodes,
-    wait: impl Future<Output = Result<T, Failed>>,
-) -> Result<Result<T, Ended>, Failed> {
+    wait: impl Future<Output = Result<T, CliError>>,
+) -> Result<Result<T, Ended>, CliError> {
     tokio::select! {
         done = wait => done.map(Ok),
         ended = nodes.next_end() => Ok(Err(ended)),

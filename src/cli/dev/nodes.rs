@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::plan::{Plan, VARIABLES_DROPPED};
-use crate::command::Failed;
+use crate::command::CliError;
 use crate::terminal::escape;
 
 /// Colours of node names on a terminal. Red and yellow would look like warnings.
@@ -42,7 +42,7 @@ pub(super) struct Nodes {
 
 impl Nodes {
     /// Starts these nodes of a plan. Must be called within a runtime.
-    pub(super) fn start(&mut self, plan: &Plan, which: impl IntoIterator<Item = usize>) -> Result<(), Failed> {
+    pub(super) fn start(&mut self, plan: &Plan, which: impl IntoIterator<Item = usize>) -> Result<(), CliError> {
         let program = std::env::current_exe()?;
         let is_coloured = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
         let width = plan.nodes.iter().map(|node| node.name.len()).max().unwrap_or(0);

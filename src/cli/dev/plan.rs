@@ -10,7 +10,7 @@ use sloop_runtime::storage::data_dir::DataDir;
 use sloop_runtime::storage::data_dir::cluster_file;
 use sloop_wire::types::NodeId;
 
-use crate::command::Failed;
+use crate::command::CliError;
 use crate::config::{Config, Host, Layers, Setting};
 
 /// The number of nodes, unless the options or the data say otherwise.
@@ -81,16 +81,16 @@ pub(super) struct Planned {
 
 impl Plan {
     /// Checks the options and the existing data. Changes nothing.
-    pub(super) fn of(dev: Dev) -> Result<Plan, Failed> {
+    pub(super) fn of(dev: Dev) -> Result<Plan, CliError> {
         // The commands that `sloop dev` prints must work in any directory.
         let data_dir =
-            std::path::absolute(&dev.data_dir).map_err(|error| Failed::wrong_use(format!("--data-dir: {error}")))?;
+            std::path::absolute(&dev.data_dir).map_err(|error| CliError::usage(format!("--data-dir: {error}")))?;
         let present = Present::of(&data_dir)?;
         let nodes = count(&dev, present.nodes)?;
         let most = u16::MAX - (nodes - 1) * PORTS_APART - 1;
         if !(1..=most).contains(&dev.base_port) {
             let port = dev.base_port;
-            return Err(Failed::wrong_use(format!(
+            return Err(CliError::usage(format!(
                 "--base-port {port}: for {nodes} nodes it is a port from 1 to {most}"
             )));
         }
@@ -116,13 +116,13 @@ impl Plan {
     }
 
     /// Fails with the first port that is not free, before anything starts.
-    pub(super) fn check_ports(&self) -> Result<(), Failed> {
+    pub(super) fn check_ports(&self) -> Result<(), CliError> {
         for node in &self.nodes {
             let refused = |what: &str, address: SocketAddr, error: std::io::Error| {
                 let (name, port) = (&node.name, address.port());
                 let in_use = error.kind() == std::io::ErrorKind::AddrInUse;
                 let why = if in_use { "it is taken".to_owned() } else { error.to_string() };
-                Failed::refused(format!(
+                CliError::failure(format!(
                     "{name} needs port {port} for {what}, and {why}: stop the program that uses it (another sloop \
                      dev?), or choose other ports with --base-port"
                 ))
@@ -166,7 +166,7 @@ struct Present {
 }
 
 impl Present {
-    fn of(data_dir: &Path) -> Result<Present, Failed> {
+    fn of(data_dir: &Path) -> Result<Present, CliError> {
         let mut there = BTreeSet::new();
         let mut newest: Option<PersistedState> = None;
         let number = |known: &PersistedState| known.layout.as_ref().map(|layout| layout.id().number);
@@ -188,13 +188,13 @@ impl Present {
 }
 
 /// The number of nodes to run.
-fn count(dev: &Dev, present: u16) -> Result<u16, Failed> {
+fn count(dev: &Dev, present: u16) -> Result<u16, CliError> {
     match dev.nodes {
         None => Ok(if present == 0 { NODES_DEFAULT } else { present }),
         Some(nodes) if !(1..=NODES_MAX).contains(&nodes) => {
-            Err(Failed::wrong_use(format!("--nodes {nodes}: from 1 to {NODES_MAX} nodes")))
+            Err(CliError::usage(format!("--nodes {nodes}: from 1 to {NODES_MAX} nodes")))
         }
-        Some(nodes) if nodes < present => Err(Failed::refused(format!(
+        Some(nodes) if nodes < present => Err(CliError::failure(format!(
             "--nodes {nodes}: {} has the data of {present} nodes. Start all of them, or choose another --data-dir",
             dev.data_dir
         ))),
@@ -203,7 +203,7 @@ fn count(dev: &Dev, present: u16) -> Result<u16, Failed> {
 }
 
 /// The configuration of a node. This reports an invalid value once, instead of once for each node.
-fn config(node: &Planned, settings: &[(&'static str, String)]) -> Result<Config, Failed> {
+fn config(node: &Planned, settings: &[(&'static str, String)]) -> Result<Config, CliError> {
     let mut layers = Layers::default();
     layers.add_environment(std::env::vars().filter(|(name, _)| !VARIABLES_DROPPED.contains(&&**name)));
     layers.add_flag("name", node.name.clone());

@@ -6,8 +6,8 @@ use argh::FromArgs;
 use sloop_sim::{Scenario, Sweep};
 
 use super::pool::{Limit, Work};
-use crate::command::Failed;
-use crate::options::{choice, time_within, within};
+use crate::command::CliError;
+use crate::options::{check_range, parse_bounded_duration, parse_choice};
 
 const SEEDS: u64 = 100;
 
@@ -61,14 +61,16 @@ pub(super) struct Setup {
 }
 
 impl Sim {
-    pub(super) fn setup(&self) -> Result<Setup, Failed> {
+    pub(super) fn setup(&self) -> Result<Setup, CliError> {
         self.check()?;
         let scenarios = Scenario::ALL.iter().map(|scenario| (scenario.name(), *scenario));
-        let scenario =
-            self.scenario.as_deref().map_or(Ok(Scenario::Default), |name| choice("--scenario", name, scenarios))?;
+        let scenario = self
+            .scenario
+            .as_deref()
+            .map_or(Ok(Scenario::Default), |name| parse_choice("--scenario", name, scenarios))?;
         let from = match self.seed.or(self.from) {
             Some(seed) => seed,
-            None => getrandom::u64().map_err(Failed::refused)? % DRAWN_BELOW,
+            None => getrandom::u64().map_err(CliError::failure)? % DRAWN_BELOW,
         };
         let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(THREADS_MAX));
         let work = Work {
@@ -81,15 +83,15 @@ impl Sim {
         Ok(Setup { is_drawn: self.seed.is_none() && self.from.is_none(), work })
     }
 
-    fn limit(&self) -> Result<Limit, Failed> {
+    fn limit(&self) -> Result<Limit, CliError> {
         match (self.seed, &self.duration) {
             (Some(_), _) => Ok(Limit::Seeds(1)),
-            (None, Some(duration)) => Ok(Limit::Time(time_within("--duration", duration, DURATION_MAX)?)),
+            (None, Some(duration)) => Ok(Limit::Time(parse_bounded_duration("--duration", duration, DURATION_MAX)?)),
             (None, None) => Ok(Limit::Seeds(self.seeds.unwrap_or(SEEDS))),
         }
     }
 
-    fn check(&self) -> Result<(), Failed> {
+    fn check(&self) -> Result<(), CliError> {
         let choices = [
             ("--seed", self.seed.is_some(), "--seeds", self.seeds.is_some()),
             ("--seed", self.seed.is_some(), "--from", self.from.is_some()),
@@ -100,12 +102,12 @@ impl Sim {
             ("--digest", self.digest, "--json", self.json),
         ];
         if let Some((one, _, other, _)) = choices.into_iter().find(|(_, one, _, other)| *one && *other) {
-            return Err(Failed::wrong_use(format!("{one} and {other}: choose one")));
+            return Err(CliError::usage(format!("{one} and {other}: choose one")));
         }
         if self.trace && self.seed.is_none() {
-            return Err(Failed::wrong_use("--trace needs one seed: add --seed"));
+            return Err(CliError::usage("--trace needs one seed: add --seed"));
         }
-        self.threads.map_or(Ok(()), |threads| within("--threads", threads as u64, 1, THREADS_MAX as u64))
+        self.threads.map_or(Ok(()), |threads| check_range("--threads", threads as u64, 1, THREADS_MAX as u64))
     }
 }
 
@@ -113,7 +115,7 @@ impl Sim {
 mod tests {
     use super::*;
 
-    fn setup(words: &[&str]) -> Result<Setup, Failed> {
+    fn setup(words: &[&str]) -> Result<Setup, CliError> {
         Sim::from_args(&["sloop", "sim"], words).expect("options that there are").setup()
     }
 

@@ -9,15 +9,15 @@ use rustix::io::Errno;
 use sha2::{Digest, Sha256};
 use tokio::task::spawn_blocking;
 
-use crate::command::Failed;
+use crate::command::CliError;
 
 /// Creates the directory of a backup. Fails if it holds anything but the `lost+found` of a new file system.
-pub(super) fn create_empty(dir: &Path) -> Result<(), Failed> {
+pub(super) fn create_empty(dir: &Path) -> Result<(), CliError> {
     let entries = fs::create_dir_all(dir).and_then(|()| fs::read_dir(dir));
     let is_empty = entries.map(|mut all| all.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")));
-    match is_empty.map_err(Failed::at(dir))? {
+    match is_empty.map_err(CliError::for_path(dir))? {
         true => Ok(()),
-        false => Err(Failed::refused(format!(
+        false => Err(CliError::failure(format!(
             "{} is not empty: choose a new directory, or delete this one if its backup was interrupted",
             dir.display()
         ))),
@@ -51,19 +51,19 @@ pub(super) fn open(path: &Path) -> io::Result<File> {
 }
 
 /// Creates a file under a temporary name.
-pub(super) fn create(dir: &Path, name: &str) -> Result<File, Failed> {
-    File::create_new(temp_path(dir, name)).map_err(Failed::at(&dir.join(name)))
+pub(super) fn create(dir: &Path, name: &str) -> Result<File, CliError> {
+    File::create_new(temp_path(dir, name)).map_err(CliError::for_path(&dir.join(name)))
 }
 
 /// Syncs a file and gives it its name, durably.
-pub(super) async fn publish(file: File, dir: &Path, name: &str) -> Result<(), Failed> {
+pub(super) async fn publish(file: File, dir: &Path, name: &str) -> Result<(), CliError> {
     let (from, to, folder) = (temp_path(dir, name), dir.join(name), dir.to_owned());
     let publish = move || {
         file.sync_all()?;
         fs::rename(from, to)?;
         File::open(folder)?.sync_all()
     };
-    spawn_blocking(publish).await?.map_err(Failed::at(&dir.join(name)))
+    spawn_blocking(publish).await?.map_err(CliError::for_path(&dir.join(name)))
 }
 
 fn temp_path(dir: &Path, name: &str) -> PathBuf {

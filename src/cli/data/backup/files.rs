@@ -11,7 +11,7 @@ use sloop_client::Entry;
 
 use super::directory::{HashingWriter, create, file_name, publish};
 use super::manifest::BackupFile;
-use crate::command::Failed;
+use crate::command::CliError;
 use crate::data::dump::DumpWriter;
 use crate::data::run::Output;
 
@@ -35,7 +35,7 @@ impl BackupWriter {
         BackupWriter { dir: dir.to_owned(), max_file_bytes: full, current: None, finished: vec![] }
     }
 
-    pub(super) async fn write(&mut self, entry: &Entry) -> Result<(), Failed> {
+    pub(super) async fn write(&mut self, entry: &Entry) -> Result<(), CliError> {
         let digit = entry.key().ring_hash() >> 60;
         let last = self.current.as_ref().filter(|open| open.digit == digit);
         let number = last.map_or(0, |open| open.number + u32::from(self.max_file_bytes <= open.dump.bytes));
@@ -49,16 +49,16 @@ impl BackupWriter {
     }
 
     /// Ends the last file. Returns all files.
-    pub(super) async fn finish(mut self) -> Result<Vec<BackupFile>, Failed> {
+    pub(super) async fn finish(mut self) -> Result<Vec<BackupFile>, CliError> {
         self.close().await?;
         Ok(self.finished)
     }
 
-    async fn close(&mut self) -> Result<(), Failed> {
+    async fn close(&mut self) -> Result<(), CliError> {
         let Some(OpenFile { digit, number, mut dump }) = self.current.take() else { return Ok(()) };
         dump.finish()?;
         let (name, keys, bytes) = (file_name(digit, number), dump.keys, dump.bytes);
-        let file = dump.into_inner().into_inner().map_err(Failed::at(&self.dir.join(&name)))?;
+        let file = dump.into_inner().into_inner().map_err(CliError::for_path(&self.dir.join(&name)))?;
         let (file, sha256) = file.finish();
         publish(file, &self.dir, &name).await?;
         self.finished.push(BackupFile { name, keys, bytes, sha256 });

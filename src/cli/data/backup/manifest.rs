@@ -10,7 +10,7 @@ use serde_json::Value as Json;
 
 use super::TARGET_FILE_BYTES;
 use super::directory::{HashingWriter, create, is_file_name, open, publish};
-use crate::command::Failed;
+use crate::command::CliError;
 use crate::data::load::{DumpReader, MAX_LINE_BYTES};
 use crate::terminal::escape;
 
@@ -59,14 +59,14 @@ impl Manifest {
     }
 
     /// Returns the prefix of the keys that are both wanted and covered by the backup. Fails if there can be none.
-    pub(super) fn intersect_prefix(&self, wanted: Vec<u8>) -> Result<Vec<u8>, Failed> {
+    pub(super) fn intersect_prefix(&self, wanted: Vec<u8>) -> Result<Vec<u8>, CliError> {
         if wanted.starts_with(&self.prefix) {
             return Ok(wanted);
         }
         if self.prefix.starts_with(&wanted) {
             return Ok(self.prefix.clone());
         }
-        Err(Failed::refused(format!(
+        Err(CliError::failure(format!(
             "the backup has only keys that begin with \"{}\", so none with \"{}\": use another backup",
             escape(&self.prefix),
             escape(&wanted)
@@ -78,32 +78,32 @@ impl Manifest {
     }
 
     /// Writes the manifest, which completes the backup.
-    pub(super) async fn write(&self, dir: &Path) -> Result<(), Failed> {
+    pub(super) async fn write(&self, dir: &Path) -> Result<(), CliError> {
         let text = serde_json::to_string_pretty(self)? + "\n";
         let mut file = create(dir, MANIFEST_NAME)?;
-        file.write_all(text.as_bytes()).map_err(Failed::at(&dir.join(MANIFEST_NAME)))?;
+        file.write_all(text.as_bytes()).map_err(CliError::for_path(&dir.join(MANIFEST_NAME)))?;
         publish(file, dir, MANIFEST_NAME).await
     }
 
     /// Reads the manifest, and compares all files with it. Fails if the backup is incomplete or damaged.
-    pub(super) fn verify(dir: &Path) -> Result<Manifest, Failed> {
+    pub(super) fn verify(dir: &Path) -> Result<Manifest, CliError> {
         let manifest = Manifest::read(dir)?;
         let damage: Vec<String> = manifest.files.iter().filter_map(|file| file.check(dir).err()).collect();
         if damage.is_empty() {
             return Ok(manifest);
         }
-        Err(Failed::refused(format!("{}\n{} is damaged: use another backup", damage.join("\n"), dir.display())))
+        Err(CliError::failure(format!("{}\n{} is damaged: use another backup", damage.join("\n"), dir.display())))
     }
 
-    fn read(dir: &Path) -> Result<Manifest, Failed> {
+    fn read(dir: &Path) -> Result<Manifest, CliError> {
         let path = dir.join(MANIFEST_NAME);
-        let wrong = Failed::at::<String>(&path);
+        let wrong = CliError::for_path::<String>(&path);
         let mut text = Vec::new();
         let read = open(&path).and_then(|file| file.take(MAX_MANIFEST_BYTES + 1).read_to_end(&mut text));
         read.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => {
                 let dir = dir.display();
-                Failed::refused(format!(
+                CliError::failure(format!(
                     "{dir} has no {MANIFEST_NAME}: it is no backup, or an interrupted one. Use another one"
                 ))
             }

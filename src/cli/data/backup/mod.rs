@@ -20,10 +20,10 @@ use self::manifest::{BackupFile, Manifest};
 use super::entries::Entries;
 use super::load::{LoadStats, Loader};
 use super::run::{CommandResult, run};
-use crate::command::{CommandOutput, Failed, confirm};
-use crate::options::{ToNode, With};
+use crate::command::{CliError, CommandOutput, confirm};
+use crate::format;
+use crate::options::{ClientArgs, WithGlobalArgs};
 use crate::terminal::escape;
-use crate::text;
 
 /// Parts of the keys that tasks read. Each part has whole files, because it has whole digits of hashes.
 const PARTS: usize = 16;
@@ -42,9 +42,9 @@ pub(crate) struct Backup {
 #[derive(FromArgs, Debug)]
 #[argh(subcommand)]
 enum Subcommand {
-    Create(With<ToNode, Create>),
+    Create(WithGlobalArgs<ClientArgs, Create>),
     Verify(Verify),
-    Restore(With<ToNode, Restore>),
+    Restore(WithGlobalArgs<ClientArgs, Restore>),
 }
 
 /// Write all keys of the cluster to files.
@@ -105,26 +105,26 @@ fn parse_directory(text: &str) -> Result<PathBuf, String> {
 }
 
 impl Backup {
-    pub(crate) fn run(self) -> Result<CommandOutput, Failed> {
+    pub(crate) fn run(self) -> Result<CommandOutput, CliError> {
         match self.subcommand {
-            Subcommand::Create(With { options, command }) => run(options, |client| command.execute(client)),
+            Subcommand::Create(WithGlobalArgs { options, command }) => run(options, |client| command.execute(client)),
             Subcommand::Verify(Verify { dir }) => Ok(render_summary(&dir, &Manifest::verify(&dir)?)),
-            Subcommand::Restore(With { options, command }) => run(options, |client| command.execute(client)),
+            Subcommand::Restore(WithGlobalArgs { options, command }) => run(options, |client| command.execute(client)),
         }
     }
 }
 
 impl Create {
-    async fn execute(self, client: Client) -> Result<CommandResult, Failed> {
-        let prefix = text::scope(self.prefix.as_deref(), self.hex, "leave it out to back up all keys")?;
+    async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
+        let prefix = format::required_prefix(self.prefix.as_deref(), self.hex, "leave it out to back up all keys")?;
         directory::create_empty(&self.dir)?;
         let manifest = self.write(&client, prefix).await.map_err(|failed| {
-            failed.advise(format!("The backup is incomplete: empty {}, and run this again", self.dir.display()))
+            failed.with_hint(format!("The backup is incomplete: empty {}, and run this again", self.dir.display()))
         })?;
         Ok(CommandResult { output: render_summary(&self.dir, &manifest), ..CommandResult::default() })
     }
 
-    async fn write(&self, client: &Client, prefix: Vec<u8>) -> Result<Manifest, Failed> {
+    async fn write(&self, client: &Client, prefix: Vec<u8>) -> Result<Manifest, CliError> {
         let parts = client.list(prefix.clone()).split(PARTS).await?;
         let write = |part| write_part(client.clone(), part, BackupWriter::new(&self.dir, TARGET_FILE_BYTES));
         let files = run_concurrently(self.jobs, parts.into_iter().map(write)).await?;
@@ -135,8 +135,8 @@ impl Create {
 }
 
 impl Restore {
-    async fn execute(self, client: Client) -> Result<CommandResult, Failed> {
-        let wanted = text::scope(self.prefix.as_deref(), self.hex, "leave it out to restore all keys")?;
+    async fn execute(self, client: Client) -> Result<CommandResult, CliError> {
+        let wanted = format::required_prefix(self.prefix.as_deref(), self.hex, "leave it out to restore all keys")?;
         let manifest = Manifest::verify(&self.dir)?;
         let prefix = manifest.intersect_prefix(wanted)?;
         if !self.keep && !self.yes && client.list(prefix.clone()).next_page().await?.is_some() {
@@ -147,14 +147,15 @@ impl Restore {
         let loader = || Loader::new(client.clone(), prefix.clone(), self.keep);
         let load = |file: &BackupFile| load_file(loader(), self.dir.join(&file.name));
         let loaded = run_concurrently(self.jobs, manifest.files.iter().map(load)).await;
-        let loaded = loaded.map_err(|failed| failed.advise("The restore is incomplete: run it again for the rest"))?;
+        let loaded =
+            loaded.map_err(|failed| failed.with_hint("The restore is incomplete: run it again for the rest"))?;
         let total = loaded.into_iter().fold(LoadStats::default(), LoadStats::merge);
         total.check()?;
         Ok(CommandResult { output: CommandOutput::from(format!("{total}\n")), ..CommandResult::default() })
     }
 }
 
-async fn write_part(client: Client, part: Listing, mut files: BackupWriter) -> Result<Vec<BackupFile>, Failed> {
+async fn write_part(client: Client, part: Listing, mut files: BackupWriter) -> Result<Vec<BackupFile>, CliError> {
     let mut entries = Entries::new(&client, part);
     while let Some(some) = entries.next().await? {
         for entry in &some {
@@ -164,17 +165,17 @@ async fn write_part(client: Client, part: Listing, mut files: BackupWriter) -> R
     files.finish().await
 }
 
-async fn load_file(mut loader: Loader, path: PathBuf) -> Result<LoadStats, Failed> {
-    let file = directory::open(&path).map_err(Failed::at(&path))?;
-    loader.load(file).await.map_err(|failed| failed.message).map_err(Failed::at(&path))?;
+async fn load_file(mut loader: Loader, path: PathBuf) -> Result<LoadStats, CliError> {
+    let file = directory::open(&path).map_err(CliError::for_path(&path))?;
+    loader.load(file).await.map_err(|failed| failed.message).map_err(CliError::for_path(&path))?;
     Ok(loader.stats)
 }
 
 /// Runs tasks, at most `jobs` of them at the same time. After an error, the others are cancelled.
 async fn run_concurrently<T: Send + 'static>(
     jobs: usize,
-    tasks: impl Iterator<Item = impl Future<Output = Result<T, Failed>> + Send + 'static>,
-) -> Result<Vec<T>, Failed> {
+    tasks: impl Iterator<Item = impl Future<Output = Result<T, CliError>> + Send + 'static>,
+) -> Result<Vec<T>, CliError> {
     let (mut running, mut results) = (JoinSet::new(), vec![]);
     for task in tasks {
         if jobs.max(1) <= running.len() {
@@ -189,7 +190,7 @@ async fn run_concurrently<T: Send + 'static>(
 }
 
 fn render_summary(dir: &Path, manifest: &Manifest) -> CommandOutput {
-    let (keys, files, bytes) = (manifest.keys, manifest.files.len(), text::bytes(manifest.bytes()));
+    let (keys, files, bytes) = (manifest.keys, manifest.files.len(), format::bytes(manifest.bytes()));
     let scope = match &manifest.prefix[..] {
         [] => String::new(),
         prefix => format!(" that begin with \"{}\"", escape(prefix)),

@@ -50,11 +50,11 @@ async fn connect(node: &TestNode) -> Client {
     Client::connect(node.addr()).await.unwrap()
 }
 
-async fn create(client: &Client, dir: &Path) -> Result<CommandResult, Failed> {
+async fn create(client: &Client, dir: &Path) -> Result<CommandResult, CliError> {
     Create { dir: dir.to_owned(), prefix: None, hex: false, jobs: 3 }.execute(client.clone()).await
 }
 
-async fn restore(client: &Client, dir: &Path, options: &[&str]) -> Result<String, Failed> {
+async fn restore(client: &Client, dir: &Path, options: &[&str]) -> Result<String, CliError> {
     let restore = Restore::from_args(&["restore"], &[&[dir.to_str().unwrap()], options].concat()).unwrap();
     Ok(String::from_utf8(restore.execute(client.clone()).await?.output.0).unwrap())
 }

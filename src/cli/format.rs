@@ -9,7 +9,7 @@ use bytesize::ByteSize;
 use serde_json::{Value as Json, json};
 use sloop_client::{Key, QuorumReport};
 
-use super::command::{CommandOutput, Failed};
+use super::command::{CliError, CommandOutput};
 use super::terminal::escape;
 
 /// Formats a size.
@@ -55,34 +55,34 @@ pub(super) fn table<R: Into<Vec<String>>>(
 }
 
 /// Parses the key on a command line.
-pub(super) fn key(text: &str, hex: bool) -> Result<Key, Failed> {
-    Key::new(decoded("key", text, hex)?).map_err(Failed::wrong_use)
+pub(super) fn key(text: &str, hex: bool) -> Result<Key, CliError> {
+    Key::new(decode_argument("key", text, hex)?).map_err(CliError::usage)
 }
 
-pub(super) fn prefix(text: &str, hex: bool) -> Result<Vec<u8>, Failed> {
-    decoded("prefix", text, hex)
+pub(super) fn prefix(text: &str, hex: bool) -> Result<Vec<u8>, CliError> {
+    decode_argument("prefix", text, hex)
 }
 
 /// Parses the `--prefix` that limits a write or a backup; without the option, the result is empty. An empty argument is
 /// rejected, because it is usually an unset shell variable. `for_all` says how to select all keys on purpose.
-pub(super) fn scope(text: Option<&str>, hex: bool, for_all: &str) -> Result<Vec<u8>, Failed> {
+pub(super) fn required_prefix(text: Option<&str>, hex: bool, for_all: &str) -> Result<Vec<u8>, CliError> {
     if text == Some("") {
-        return Err(Failed::wrong_use(format!("--prefix is empty, which would match every key: {for_all}")));
+        return Err(CliError::usage(format!("--prefix is empty, which would match every key: {for_all}")));
     }
     prefix(text.unwrap_or_default(), hex)
 }
 
-fn decoded(what: &str, text: &str, hex: bool) -> Result<Vec<u8>, Failed> {
+fn decode_argument(what: &str, text: &str, hex: bool) -> Result<Vec<u8>, CliError> {
     if !hex {
         return Ok(text.as_bytes().to_vec());
     }
-    hex::decode(text).map_err(|error| Failed::wrong_use(format!("the {what} {text:?} is not hexadecimal: {error}")))
+    hex::decode(text).map_err(|error| CliError::usage(format!("the {what} {text:?} is not hexadecimal: {error}")))
 }
 
 /// Parses the context that an option has.
-pub(super) fn context(option: &str, text: &str) -> Result<Bytes, Failed> {
+pub(super) fn context(option: &str, text: &str) -> Result<Bytes, CliError> {
     BASE64.decode(text).map(Bytes::from).map_err(|error| {
-        Failed::wrong_use(format!("{option} is not a context that `sloop get --context` has printed: {error}"))
+        CliError::usage(format!("{option} is not a context that `sloop get --context` has printed: {error}"))
     })
 }
 
@@ -92,7 +92,7 @@ pub(super) fn key_fields(key: &Key) -> Json {
     json!({ "key": String::from_utf8_lossy(bytes), "keyBase64": BASE64.encode(bytes) })
 }
 
-pub(super) fn level_fields(level: QuorumReport) -> Json {
+pub(super) fn quorum_fields(level: QuorumReport) -> Json {
     let QuorumReport {
         n,
         required: quorum,
@@ -111,7 +111,7 @@ pub(super) fn level_fields(level: QuorumReport) -> Json {
 }
 
 /// Adds the fields of `more` to those of `object`.
-pub(super) fn with(mut object: Json, more: Json) -> Json {
+pub(super) fn merge_json(mut object: Json, more: Json) -> Json {
     if let (Json::Object(object), Json::Object(more)) = (&mut object, more) {
         object.extend(more);
     }
@@ -119,7 +119,7 @@ pub(super) fn with(mut object: Json, more: Json) -> Json {
 }
 
 /// A word as a shell takes it.
-pub(super) fn quoted(word: &str) -> String {
+pub(super) fn shell_quote(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-:,=+@".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {
         word.to_owned()
@@ -134,9 +134,9 @@ mod tests {
 
     #[test]
     fn a_word_with_special_characters_is_quoted() {
-        assert_eq!(quoted("./sloop-dev/n1"), "./sloop-dev/n1");
-        assert_eq!(quoted("my data/n1"), "'my data/n1'");
-        assert_eq!(quoted("it's"), r"'it'\''s'");
-        assert_eq!(quoted(""), "''");
+        assert_eq!(shell_quote("./sloop-dev/n1"), "./sloop-dev/n1");
+        assert_eq!(shell_quote("my data/n1"), "'my data/n1'");
+        assert_eq!(shell_quote("it's"), r"'it'\''s'");
+        assert_eq!(shell_quote(""), "''");
     }
 }

@@ -23,23 +23,23 @@ use super::config::{Config, LogFormat};
 use super::terminal::{self, escape};
 
 /// Lines that may wait to be written. If the node logs faster than standard error accepts lines, lines are lost.
-const LINES_MAX: usize = 4_096;
+const MAX_QUEUED_LINES: usize = 4_096;
 
 /// How long the end of the node waits for the log.
-const FLUSH_MAX: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The log of this process. All clones share it.
 #[derive(Clone)]
-pub(super) struct Logs {
-    lines: Lines,
+pub(super) struct Logger {
+    lines: LogQueue,
     level: reload::Handle<Targets, Registry>,
 }
 
 /// The channel to the thread that writes.
 #[derive(Clone)]
-struct Lines {
+struct LogQueue {
     queue: flume::Sender<Line>,
-    lost: Lost,
+    lost: DroppedLines,
     /// Whether journald reads the log. Each line then begins with its priority, as in sd-daemon(3).
     have_priorities: bool,
 }
@@ -52,22 +52,22 @@ enum Line {
 
 /// Counts lost lines.
 #[derive(Clone)]
-struct Lost {
+struct DroppedLines {
     all: Counter,
     /// Lost lines that the log has not reported yet.
     unreported: Arc<AtomicU64>,
 }
 
-impl Logs {
+impl Logger {
     /// Starts the log with this configuration, and logs its warnings. `lost` counts lost lines. A process may call this
     /// only once.
-    pub(super) fn start(config: &Config, lost: Counter) -> io::Result<Logs> {
-        let (queue, queued) = flume::bounded(LINES_MAX);
+    pub(super) fn start(config: &Config, lost: Counter) -> io::Result<Logger> {
+        let (queue, queued) = flume::bounded(MAX_QUEUED_LINES);
         // The standard library holds a lock while it writes. A thread that waited for the lock would wait for the
         // reader of standard error.
         let log = File::from(io::stderr().as_fd().try_clone_to_owned()?);
-        let lost = Lost { all: lost, unreported: Arc::default() };
-        let lines = Lines { queue, lost: lost.clone(), have_priorities: is_journal(&log) };
+        let lost = DroppedLines { all: lost, unreported: Arc::default() };
+        let lines = LogQueue { queue, lost: lost.clone(), have_priorities: is_journal(&log) };
         std::thread::Builder::new().name("log".to_owned()).spawn(move || write(&queued, log, &lost))?;
         let (filter, level) = reload::Layer::new(filter(&config.log_level));
         let format = fmt::layer()
@@ -81,7 +81,7 @@ impl Logs {
         };
         tracing_subscriber::registry().with(filter).with(format).init();
         config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-        Ok(Logs { lines, level })
+        Ok(Logger { lines, level })
     }
 
     /// Changes the log level to a value of the setting `log_level`.
@@ -92,14 +92,14 @@ impl Logs {
     /// Waits until all lines are written, for a second or two at most.
     pub(super) fn flush(&self) {
         let (done, written) = flume::bounded(1);
-        if self.lines.queue.send_timeout(Line::Flush(done), FLUSH_MAX).is_ok() {
+        if self.lines.queue.send_timeout(Line::Flush(done), FLUSH_TIMEOUT).is_ok() {
             // If standard error accepts no lines, the waiting lines are lost.
-            let _ = written.recv_timeout(FLUSH_MAX);
+            let _ = written.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 }
 
-fn write(lines: &flume::Receiver<Line>, mut log: File, lost: &Lost) {
+fn write(lines: &flume::Receiver<Line>, mut log: File, lost: &DroppedLines) {
     for line in lines {
         match line {
             Line::Logged(text) => match log.write_all(&text) {
@@ -112,7 +112,7 @@ fn write(lines: &flume::Receiver<Line>, mut log: File, lost: &Lost) {
     }
 }
 
-impl Lost {
+impl DroppedLines {
     fn count(&self) {
         self.all.increment(1);
         self.unreported.fetch_add(1, Ordering::Relaxed);
@@ -126,7 +126,7 @@ impl Lost {
     }
 }
 
-impl Lines {
+impl LogQueue {
     fn send(&self, line: Line) {
         if self.queue.try_send(line).is_err() {
             self.lost.count();
@@ -158,9 +158,9 @@ pub(super) fn announce(line: &str) {
 
 /// Writes why the process ends to standard error. journald gets it as an error. A failure is ignored, because there is
 /// nowhere to report it.
-pub(super) fn complain(message: &str) {
+pub(super) fn print_error(message: &str) {
     let text = format!("sloop: {}\n", message.trim_end()).into_bytes();
-    let text = if is_journal(io::stderr()) { prioritized(&text, Level::ERROR) } else { text };
+    let text = if is_journal(io::stderr()) { with_syslog_priority(&text, Level::ERROR) } else { text };
     let _ = terminal::stderr().write_all(&text);
 }
 
@@ -171,7 +171,7 @@ fn is_journal(log: impl AsFd) -> bool {
 }
 
 /// Adds a syslog priority to the beginning of each line.
-fn prioritized(text: &[u8], level: Level) -> Vec<u8> {
+fn with_syslog_priority(text: &[u8], level: Level) -> Vec<u8> {
     let priority = match level {
         Level::ERROR => b"<3>",
         Level::WARN => b"<4>",
@@ -182,18 +182,18 @@ fn prioritized(text: &[u8], level: Level) -> Vec<u8> {
 }
 
 /// Receives one event with each write.
-struct Entry<'a> {
-    lines: &'a Lines,
+struct EventWriter<'a> {
+    lines: &'a LogQueue,
     level: Level,
 }
 
-impl Write for Entry<'_> {
+impl Write for EventWriter<'_> {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
         // Logs end up on terminals wherever they are written first. Continuation lines are indented, so that a line
         // break in a field cannot forge an event.
         let lines: Vec<String> = text.trim_ascii_end().split(|byte| *byte == b'\n').map(escape).collect();
         let event = (lines.join("\n    ") + "\n").into_bytes();
-        let logged = if self.lines.have_priorities { prioritized(&event, self.level) } else { event };
+        let logged = if self.lines.have_priorities { with_syslog_priority(&event, self.level) } else { event };
         self.lines.send(Line::Logged(logged));
         Ok(text.len())
     }
@@ -203,14 +203,14 @@ impl Write for Entry<'_> {
     }
 }
 
-impl<'a> MakeWriter<'a> for Lines {
-    type Writer = Entry<'a>;
+impl<'a> MakeWriter<'a> for LogQueue {
+    type Writer = EventWriter<'a>;
 
-    fn make_writer(&'a self) -> Entry<'a> {
-        Entry { lines: self, level: Level::INFO }
+    fn make_writer(&'a self) -> EventWriter<'a> {
+        EventWriter { lines: self, level: Level::INFO }
     }
 
-    fn make_writer_for(&'a self, event: &Metadata<'_>) -> Entry<'a> {
-        Entry { lines: self, level: *event.level() }
+    fn make_writer_for(&'a self, event: &Metadata<'_>) -> EventWriter<'a> {
+        EventWriter { lines: self, level: *event.level() }
     }
 }

@@ -9,7 +9,7 @@ use sloop_sim::coverage::{Kind, Point};
 use sloop_sim::{Coverage, Report, Scenario, Totals, Violation};
 
 use super::pool::{self, Work, now};
-use crate::command::Failed;
+use crate::command::CliError;
 
 /// Number of lines about the key that a report of a violation shows.
 const EVENTS: usize = 40;
@@ -138,10 +138,10 @@ pub(super) struct Found {
 
 impl Found {
     /// Runs the seed again, with its trace.
-    pub(super) fn again(work: &Work, seed: u64) -> Result<Found, Failed> {
+    pub(super) fn again(work: &Work, seed: u64) -> Result<Found, CliError> {
         let report = pool::one(work, seed)?;
         Found::of(work, seed, &report)
-            .ok_or_else(|| Failed::refused(format!("seed {seed} broke a promise, but not in a second run")))
+            .ok_or_else(|| CliError::failure(format!("seed {seed} broke a promise, but not in a second run")))
     }
 
     /// The violation in a report with a trace.

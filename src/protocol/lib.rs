@@ -37,5 +37,5 @@ pub mod codec;
 pub mod adversary;
 
 pub use self::dedup::{KeyHash, OPERATION_BYTES, ReplacedOperation};
-pub use self::repair::divergent_keys::MARK_MAX_AGE;
+pub use self::repair::divergent_keys::VERIFICATION_TTL;
 pub use self::stats::Stats;

@@ -17,7 +17,7 @@ use crate::ids::Lsn;
 /// A peer reads the durable state of a key.
 pub(super) fn on_fetch(state: &mut ShardState, reply_to: ReplyTo, key: Key, known: Option<u64>, held: Held) {
     match held {
-        Held::Known(set) => state.respond(reply_to.requester, fetched(state.shown(&key, set), known)),
+        Held::Known(set) => state.respond(reply_to.requester, fetched(state.visible(&key, set), known)),
         Held::Unknown => {
             state
                 .pending_responses
@@ -32,7 +32,7 @@ pub(super) fn on_copy(state: &mut ShardState, requester: Requester, found: Resul
     let Some((_, PendingResponse::Load(request))) = state.pending_responses.remove(requester) else { return };
     let ReplicaRequest::Fetch(key, known) = *request else { unreachable!("only a fetch waits for a durable copy") };
     let response = match found {
-        Ok(set) => fetched(state.shown(&key, set), known),
+        Ok(set) => fetched(state.visible(&key, set), known),
         Err(unreadable) if unreadable.is_undecodable => PeerResponse::Rejected(Rejection::Undecodable),
         Err(_) => PeerResponse::Rejected(Rejection::Unreadable),
     };
@@ -48,7 +48,7 @@ pub(super) fn on_list(state: &mut ShardState, reply_to: ReplyTo, list: List) {
 
 /// The store has read the sets for a peer's listing.
 pub(super) fn on_listed(state: &mut ShardState, requester: Requester, page: ScanResult) {
-    let response = match page.map(|page| state.shown_page(page)) {
+    let response = match page.map(|page| state.visible_page(page)) {
         Ok(ScanPage { entries: sets, next, .. }) => {
             PeerResponse::Page(Box::new(Page { entries: sets, matched: vec![], next, pause_ms: 0 }))
         }

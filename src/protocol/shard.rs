@@ -374,7 +374,7 @@ impl Shard {
         coordinator.on_timers(state);
         delivery::deliver(state);
         repair.on_tick(state);
-        state.end_restored();
+        state.finish_restores();
         progress.report(state, repair.has_transferred_all(state));
         gc.on_tick(state);
         self.end_expired();
@@ -442,7 +442,7 @@ impl Shard {
                 && state.view.has_data(&state.view.layout, owner)
         };
         let doubt = state.divergence_of(key);
-        doubt.is_some_and(|doubt| doubt.may_be_behind)
+        doubt.is_some_and(|doubt| doubt.may_be_stale)
             && state.has_readable_copy(partition)
             && state.view.layout.replicas(partition).any(is_good)
     }
@@ -510,7 +510,7 @@ fn refusal(state: &mut ShardState, sender: SenderState, request: &PeerRequest) -
             return Some(Rejection::NoData);
         }
     }
-    state.newer_fence(sender, request).map(Rejection::StaleRound)
+    state.fencing_round(sender, request).map(Rejection::StaleRound)
 }
 
 /// Whether the sender still reads from the old owners, while this node reads from the new ones. A node that was paused,

@@ -145,7 +145,7 @@ impl Coordinator {
         page: Result<ScanPage, Unreadable>,
     ) {
         let Some(listing) = self.listing(requester, attempt) else { return };
-        match page.map(|page| state.shown_page(page)) {
+        match page.map(|page| state.visible_page(page)) {
             Ok(ScanPage { entries: sets, next, .. }) => _ = listing.add(OwnerPage { sets, next }),
             Err(Unreadable { reason, .. }) => {
                 listing.quorum.on_failed();

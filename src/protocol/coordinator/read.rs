@@ -81,7 +81,7 @@ impl Coordinator {
             && is_read_here
         {
             is_known = true;
-            read.own = state.shown(&read.key, set.clone());
+            read.own = state.visible(&read.key, set.clone());
             let own = read.own.clone();
             read.add_response(state, state.view.me, own);
             let is_enough = more == 0 && !asks_all && read.quorum.status() == QuorumStatus::Reached;
@@ -267,7 +267,7 @@ impl Coordinator {
         }
         match found {
             Ok(set) => {
-                read.own = state.shown(&read.key, set);
+                read.own = state.visible(&read.key, set);
                 read.add_response(state, state.view.me, read.own.clone());
             }
             Err(unreadable) if unreadable.is_undecodable && read.ignores_undecodable() => {

@@ -34,7 +34,7 @@ impl Coordinator {
             samples.reads += 1;
             samples.stale += u64::from(was_stale);
         }
-        let joined = state.shown(&read.key, read.joined());
+        let joined = state.visible(&read.key, read.joined());
         if is_up_to_date(state, read, &joined) {
             state.mark_verified(&read.key);
         }

@@ -14,7 +14,7 @@ use crate::causality::{CausalHistory, Operation, VersionSet};
 use crate::io::Unreadable;
 use crate::peer::{PeerResponse, RpcError};
 use crate::quorum::{Quorum, QuorumStatus};
-use crate::repair::divergent_keys::Doubt;
+use crate::repair::divergent_keys::DivergentLeaves;
 use crate::repair::sync_proofs::age;
 use crate::state::ShardState;
 use crate::state::key_queues::{KeyVersions, are_in_sync};
@@ -155,7 +155,7 @@ impl Read {
             // The reply will include every acknowledged write, and needs no sync proof.
             return;
         }
-        let proof = |owner| Some((owner, state.sync_proofs.of(self.partition, owner)?));
+        let proof = |owner| Some((owner, state.sync_proofs.get(self.partition, owner)?));
         if node == state.view.me {
             self.in_sync = state.view.layout.replicas(self.partition).filter_map(proof).collect();
         } else if !self.has_response_from(state.view.me) {
@@ -254,8 +254,8 @@ impl Read {
 
     /// Whether the first read of a key has to hear one replica more than R: this core's copy may be behind, R owners
     /// need not have every acknowledged write, and the client accepts no staleness.
-    pub(super) fn needs_more(&self, state: &ShardState, doubt: Doubt) -> bool {
-        doubt.may_be_behind && self.is_below_quorum(state) && self.stale_ms.is_none()
+    pub(super) fn needs_more(&self, state: &ShardState, doubt: DivergentLeaves) -> bool {
+        doubt.may_be_stale && self.is_below_quorum(state) && self.stale_ms.is_none()
     }
 
     /// The time for which writes may be missing from the read. `None` if nothing is proven.

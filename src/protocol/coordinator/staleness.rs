@@ -51,7 +51,7 @@ pub(crate) fn bound_of_own_copy(state: &ShardState, partition: Partition) -> Opt
     let owner = |owner| OwnerFreshness {
         is_read: owner == me,
         is_own: owner == me,
-        in_sync: state.sync_proofs.of(partition, owner).map(|proof| age(proof, state.now)),
+        in_sync: state.sync_proofs.get(partition, owner).map(|proof| age(proof, state.now)),
     };
     let owners: SmallVec<[OwnerFreshness; 3]> = state.view.layout.replicas(partition).map(owner).collect();
     bound(&owners, state.quorums.w).filter(|_| state.has_readable_copy(partition))

@@ -229,7 +229,7 @@ impl Coordinator {
         mut newest: KeyVersions,
     ) -> KeyVersions {
         let seen = pending.seen.take();
-        if let Some(seen) = state.shown(&pending.key, seen) {
+        if let Some(seen) = state.visible(&pending.key, seen) {
             (newest, _) = state.merge(&pending.key, &seen, newest);
         }
         let (key, partition) = (pending.key.clone(), pending.partition);

@@ -17,16 +17,16 @@ use crate::state::key_queues::State;
 /// What this core remembers of garbage collection rounds.
 #[derive(Debug, Default)]
 pub(crate) struct Fences {
-    rounds: BTreeMap<Partition, Rounds>,
+    rounds: BTreeMap<Partition, RoundNumbers>,
     /// Keys that are about to be deleted or were deleted just now, with the digest on which all owners agreed.
-    retired: BTreeMap<Key, Retired>,
+    hidden: BTreeMap<Key, HiddenKey>,
     /// Partitions that this node does not own, and from which nothing was appended since this core began to drain.
     quiet: BTreeSet<Partition>,
 }
 
 /// Round numbers of one partition; 0 for none.
 #[derive(Clone, Copy, Debug, Default)]
-struct Rounds {
+struct RoundNumbers {
     /// The last round for which this core has drained, or that a peer named in a refusal.
     drained: u32,
     /// The last round for which this core refuses older copies.
@@ -34,14 +34,14 @@ struct Rounds {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Retired {
+struct HiddenKey {
     digest: u64,
     until: Instant,
 }
 
 impl Fences {
     /// The last round for which this core has drained. All requests about the partition name this round.
-    pub(crate) fn drained(&self, partition: Partition) -> u32 {
+    pub(crate) fn drained_round(&self, partition: Partition) -> u32 {
         self.rounds.get(&partition).map_or(0, |rounds| rounds.drained)
     }
 
@@ -80,29 +80,29 @@ impl Fences {
     }
 
     /// Hides a key as long as its set has this digest.
-    pub(crate) fn retire(&mut self, key: Key, digest: u64, until: Instant) {
-        self.retired.insert(key, Retired { digest, until });
+    pub(crate) fn hide(&mut self, key: Key, digest: u64, until: Instant) {
+        self.hidden.insert(key, HiddenKey { digest, until });
     }
 
     /// Shows a key again.
-    pub(crate) fn restore(&mut self, key: &Key) {
-        self.retired.remove(key);
+    pub(crate) fn unhide(&mut self, key: &Key) {
+        self.hidden.remove(key);
     }
 
     /// Keys are hidden for a limited time. Shows those again whose time is over.
-    pub(crate) fn restore_old(&mut self, now: Instant) {
-        self.retired.retain(|_, retired| now < retired.until);
+    pub(crate) fn unhide_expired(&mut self, now: Instant) {
+        self.hidden.retain(|_, retired| now < retired.until);
     }
 
     /// The number of hidden keys.
-    pub(crate) fn retired(&self) -> usize {
-        self.retired.len()
+    pub(crate) fn hidden_count(&self) -> usize {
+        self.hidden.len()
     }
 }
 
 impl ShardState {
     /// The round for which this core refuses the request: the request brings a copy from before that round.
-    pub(crate) fn newer_fence(&self, sender: SenderState, request: &PeerRequest) -> Option<u32> {
+    pub(crate) fn fencing_round(&self, sender: SenderState, request: &PeerRequest) -> Option<u32> {
         let PeerRequest::Merge(_) = request else { return None };
         if self.fences.rounds.is_empty() {
             return None;
@@ -113,21 +113,21 @@ impl ShardState {
 
     /// Whether the key is hidden: its set has the digest that garbage collection is about to delete. Neither readers
     /// nor repair see such a set.
-    pub(crate) fn is_retired(&self, key: &Key, digest: u64) -> bool {
-        self.fences.retired.get(key).is_some_and(|retired| retired.digest == digest)
+    pub(crate) fn is_hidden(&self, key: &Key, digest: u64) -> bool {
+        self.fences.hidden.get(key).is_some_and(|retired| retired.digest == digest)
     }
 
     /// A page of sets as readers and peers see it: without hidden keys.
-    pub(crate) fn shown_page(&self, mut page: ScanPage) -> ScanPage {
-        if !self.fences.retired.is_empty() {
-            page.entries.retain(|(key, set)| !self.is_retired(key, key_digest(key, set)));
+    pub(crate) fn visible_page(&self, mut page: ScanPage) -> ScanPage {
+        if !self.fences.hidden.is_empty() {
+            page.entries.retain(|(key, set)| !self.is_hidden(key, key_digest(key, set)));
         }
         page
     }
 
     /// The key's set as readers and peers see it: `None` if the key is hidden.
-    pub(crate) fn shown(&self, key: &Key, set: KeyVersions) -> KeyVersions {
-        let is_any = !self.fences.retired.is_empty();
-        set.filter(|set: &Arc<VersionSet>| !(is_any && self.is_retired(key, key_digest(key, set))))
+    pub(crate) fn visible(&self, key: &Key, set: KeyVersions) -> KeyVersions {
+        let is_any = !self.fences.hidden.is_empty();
+        set.filter(|set: &Arc<VersionSet>| !(is_any && self.is_hidden(key, key_digest(key, set))))
     }
 }

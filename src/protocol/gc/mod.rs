@@ -129,7 +129,7 @@ impl GarbageCollector {
         self.read_pages(state);
         if state.now.instant >= self.next_housekeeping {
             self.next_housekeeping = state.now.instant + HOUSEKEEPING_PERIOD;
-            state.fences.restore_old(state.now.instant);
+            state.fences.unhide_expired(state.now.instant);
             for known_round in self.known_rounds.values_mut() {
                 known_round.forget_keys_after(state.now.instant);
             }
@@ -189,6 +189,6 @@ impl GarbageCollector {
     /// The latest round of a partition that this core knows of, from a leader, or from a peer that refused an older
     /// one. No new round may have a lower number, whatever the clock of its leader says.
     fn latest_round(&self, state: &ShardState, partition: Partition) -> u32 {
-        self.known_rounds.get(&partition).map_or(0, |known| known.number).max(state.fences.drained(partition))
+        self.known_rounds.get(&partition).map_or(0, |known| known.number).max(state.fences.drained_round(partition))
     }
 }

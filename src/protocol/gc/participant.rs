@@ -105,7 +105,7 @@ impl GarbageCollector {
             GcStep::Drain => return self.drain(state, request, in_flight),
             GcStep::Purge(flags) => return self.start_step(state, request, Kind::Forget, flags),
             GcStep::Fence => {
-                let has_drained = state.fences.drained(partition) == round;
+                let has_drained = state.fences.drained_round(partition) == round;
                 if has_drained {
                     state.fences.fence(partition, round);
                 }
@@ -115,7 +115,7 @@ impl GarbageCollector {
             GcStep::Hide(flags) => {
                 let expires_at = state.now.instant + HIDE_TIMEOUT;
                 for ((key, digest), _) in known_round.keys.iter().zip(flags).filter(|(_, is_one)| *is_one) {
-                    state.fences.retire(key.clone(), *digest, expires_at);
+                    state.fences.hide(key.clone(), *digest, expires_at);
                 }
                 true
             }
@@ -147,7 +147,7 @@ impl GarbageCollector {
     fn end_promises(&mut self, state: &mut ShardState, partition: Partition) {
         state.fences.end_watch(partition);
         let Some(known_round) = self.known_rounds.get_mut(&partition) else { return };
-        known_round.keys.drain(..).for_each(|(key, _)| state.fences.restore(&key));
+        known_round.keys.drain(..).for_each(|(key, _)| state.fences.unhide(&key));
         known_round.drain_start = None;
         if let Some(reply_to) = known_round.pending.take().and_then(|pending| pending.request.reply_to) {
             state.respond_to_waiting(reply_to.requester, PeerResponse::Rejected(Rejection::Timeout));
@@ -343,6 +343,6 @@ fn drop_agreed(
     pending.append = state.append_versions(key.clone(), None, change);
     state.throttle.charge_collected_key(state.now.instant);
     state.stats.tombstones_purged += 1;
-    state.fences.retire(key.clone(), agreed, state.now.instant + PURGED_HIDE_TIME);
+    state.fences.hide(key.clone(), agreed, state.now.instant + PURGED_HIDE_TIME);
     None
 }

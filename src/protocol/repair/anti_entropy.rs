@@ -17,7 +17,7 @@ use crate::io::Survey;
 use crate::limits::{FAST_COMPARE_INTERVAL, MAX_PARTITIONS_PER_COMPARISON, RECOMPARE_DELAY};
 use crate::merkle::{LeafIndex, LeafSet, combine_digests};
 use crate::peer::{Compare, PeerRequest, PeerResponse, PeerResult, RpcError, TreeLevel};
-use crate::repair::divergent_keys::Doubt;
+use crate::repair::divergent_keys::DivergentLeaves;
 use crate::state::ShardState;
 use crate::state::continuations::{ComparisonId, RpcPurpose, Surveying};
 use crate::stats::Stats;
@@ -88,7 +88,7 @@ impl Comparisons {
         let differing = self.differing.get(&at)?;
         let is_known = differing.certainty == Certainty::Confirmed && !differing.lost_hint;
         let leaves = Some(differing.leaf_set()).filter(|leaves| is_known && *leaves != LeafSet::ALL);
-        leaves.filter(|_| !state.missing.waits_for(at.0, at.1))
+        leaves.filter(|_| !state.missing.needs_copy_from(at.0, at.1))
     }
 
     /// One of the two copies cannot be read.
@@ -122,9 +122,9 @@ impl Comparisons {
 
     /// What is in doubt about this core's copy of a partition. Owners that cannot be read from raise no doubt: nobody
     /// could ask them.
-    fn doubt(&self, state: &ShardState, partition: Partition, period: Duration) -> Doubt {
+    fn doubt(&self, state: &ShardState, partition: Partition, period: Duration) -> DivergentLeaves {
         let layout = &state.view.layout;
-        let (mut doubt, mut in_sync) = (Doubt::default(), 1);
+        let (mut doubt, mut in_sync) = (DivergentLeaves::default(), 1);
         for owner in layout.replicas(partition).filter(|owner| *owner != state.view.me) {
             let pair = (partition, owner);
             let difference =
@@ -139,7 +139,7 @@ impl Comparisons {
             }
         }
         // This many owners have every acknowledged write among them.
-        doubt.may_be_behind = in_sync < state.quorums.n + 1 - state.quorums.w;
+        doubt.may_be_stale = in_sync < state.quorums.n + 1 - state.quorums.w;
         doubt
     }
 }
@@ -274,7 +274,7 @@ impl Repair {
         let Some(comparison) = group.comparison.take_if(|comparison| comparison.id == id) else { return };
         let is_recheck = comparison.level == TreeLevel::Leaves;
         if !is_recheck {
-            let is_urgent = state.sync_proofs.are_wanted(state.now.instant);
+            let is_urgent = state.sync_proofs.are_in_demand(state.now.instant);
             let pause = match response {
                 // The next comparison starts once there is a connection.
                 Err(RpcError::NotConnected) => FAST_COMPARE_INTERVAL,
@@ -296,14 +296,14 @@ impl Repair {
         let both = comparison.digests.chunks(width).zip(digests.chunks(width));
         for (partition, (mine, theirs)) in comparison.partitions.iter().zip(both) {
             let at = (*partition, peering.0);
-            if mine == theirs && state.missing.waits_for(*partition, peering.0) {
+            if mine == theirs && state.missing.needs_copy_from(*partition, peering.0) {
                 // Equal roots prove nothing here: both copies may lack the same. A sync copies all that the peer has.
                 let suspected = Divergence::new(comparison.begun.instant, None, Certainty::Suspected);
                 differing.entry(at).or_insert(suspected).certainty = Certainty::Suspected;
                 continue;
             }
             if mine == theirs {
-                state.sync_proofs.prove(*partition, peering.0, comparison.begun);
+                state.sync_proofs.record(*partition, peering.0, comparison.begun);
                 state.stats.leaves_synced += differing.remove(&at).map_or(0, |synced| synced.leaf_count());
                 continue;
             }

@@ -194,7 +194,7 @@ impl Repair {
         let Ok(found) = found else { return self.fail_job(state, id) };
         let named = job.window.names.binary_search_by(|name| name.key.cmp(&key)).map(|at| job.window.names[at].digest);
         let set = found.filter(|set| job.purpose != Purpose::Cleanup || named == Ok(key_digest(&key, set)));
-        match set.filter(|set| !state.is_retired(&key, key_digest(&key, set))) {
+        match set.filter(|set| !state.is_hidden(&key, key_digest(&key, set))) {
             Some(set) => {
                 job.has_copied = true;
                 let work = job.work(state);

@@ -20,7 +20,7 @@ struct Sources {
     /// Owners of which everything is here.
     copied: BTreeSet<NodeId>,
     /// Owners that are restoring their own copy.
-    damaged: BTreeSet<NodeId>,
+    corrupt: BTreeSet<NodeId>,
 }
 
 impl MissingPartitions {
@@ -38,22 +38,22 @@ impl MissingPartitions {
     }
 
     /// Whether the partition still has to be copied from this owner.
-    pub(crate) fn waits_for(&self, partition: Partition, owner: NodeId) -> bool {
+    pub(crate) fn needs_copy_from(&self, partition: Partition, owner: NodeId) -> bool {
         !self.0.is_empty() && self.0.get(&partition).is_some_and(|sources| !sources.copied.contains(&owner))
     }
 
     /// Everything that the owner holds of the partition is here, and durable.
     pub(crate) fn on_copied(&mut self, partition: Partition, owner: NodeId) {
         if let Some(sources) = self.0.get_mut(&partition) {
-            sources.damaged.remove(&owner);
+            sources.corrupt.remove(&owner);
             sources.copied.insert(owner);
         }
     }
 
     /// The owner is restoring its own copy.
-    pub(crate) fn on_damaged(&mut self, partition: Partition, owner: NodeId) {
+    pub(crate) fn on_source_corrupt(&mut self, partition: Partition, owner: NodeId) {
         if let Some(sources) = self.0.get_mut(&partition) {
-            sources.damaged.insert(owner);
+            sources.corrupt.insert(owner);
         }
     }
 }
@@ -61,7 +61,7 @@ impl MissingPartitions {
 impl ShardState {
     /// Ends the restoring of partitions that are complete. An owner whose copy is damaged too is not waited for, since
     /// that owner may be waiting for this one. Repair then copies what both can still read.
-    pub(crate) fn end_restored(&mut self) {
+    pub(crate) fn finish_restores(&mut self) {
         if self.missing.0.is_empty() || self.view.epoch == 0 {
             return;
         }
@@ -69,7 +69,7 @@ impl ShardState {
         let is_waited_for = |owner: &NodeId| view.member(*owner).is_some_and(|member| !member.is_removed);
         let is_restored = |partition: Partition, sources: &Sources| {
             let mut others = view.layout.replicas(partition).filter(|owner| *owner != view.me && is_waited_for(owner));
-            let is_done = |owner: NodeId| sources.copied.contains(&owner) || sources.damaged.contains(&owner);
+            let is_done = |owner: NodeId| sources.copied.contains(&owner) || sources.corrupt.contains(&owner);
             !view.is_write_replica(view.me, partition) || others.all(is_done)
         };
         let restored = self.missing.0.iter().filter(|(partition, sources)| is_restored(**partition, sources));

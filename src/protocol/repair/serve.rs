@@ -100,7 +100,7 @@ fn page(state: &ShardState, pull: &Pull, found: ScanPage) -> Page {
         held.sort_unstable();
         pull.known.iter().map(|known| held.binary_search(known).is_ok()).collect()
     };
-    sets.retain(|(key, set)| is_within(key) && !state.is_retired(key, key_digest(key, set)));
+    sets.retain(|(key, set)| is_within(key) && !state.is_hidden(key, key_digest(key, set)));
     let next = next.filter(|next| pull.through.as_ref().is_none_or(|through| next < through));
     Page { entries: sets, matched: met, next, pause_ms: 0 }
 }

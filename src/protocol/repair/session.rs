@@ -185,7 +185,7 @@ impl Repair {
         let has_hint = |name: &KeyDigest| purpose == Purpose::Cleanup && state.hints.has_hint(&name.key);
         let all = names.len();
         let names: Vec<KeyDigest> =
-            names.into_iter().filter(|name| !has_hint(name) && !state.is_retired(&name.key, name.digest)).collect();
+            names.into_iter().filter(|name| !has_hint(name) && !state.is_hidden(&name.key, name.digest)).collect();
         job.kept_any |= names.len() < all;
         job.window.through = next.clone();
         if purpose == Purpose::Cleanup {
@@ -298,7 +298,7 @@ impl Repair {
                 self.comparisons.on_damaged(source);
             }
             if *refused == Rejection::NoData {
-                state.missing.on_damaged(source.0, source.1);
+                state.missing.on_source_corrupt(source.0, source.1);
                 self.transfers.iter_mut().for_each(|transfers| transfers.on_damaged(source));
             }
         }

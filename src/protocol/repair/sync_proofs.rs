@@ -33,7 +33,7 @@ pub(crate) struct SyncProofs {
 
 impl SyncProofs {
     /// The copies were equal after `began`, when the comparison began.
-    pub(crate) fn prove(&mut self, partition: Partition, owner: NodeId, began: Now) {
+    pub(crate) fn record(&mut self, partition: Partition, owner: NodeId, began: Now) {
         if self.since <= began.instant {
             self.proofs.insert((partition, owner), began);
         }
@@ -46,7 +46,7 @@ impl SyncProofs {
     }
 
     /// When this core held everything that the owner held, and the other way round. `None` if nothing is proven.
-    pub(crate) fn of(&self, partition: Partition, owner: NodeId) -> Option<Now> {
+    pub(crate) fn get(&self, partition: Partition, owner: NodeId) -> Option<Now> {
         self.proofs.get(&(partition, owner)).copied()
     }
 
@@ -56,7 +56,7 @@ impl SyncProofs {
     }
 
     /// Whether a client has read below the quorum lately.
-    pub(crate) fn are_wanted(&self, now: Instant) -> bool {
+    pub(crate) fn are_in_demand(&self, now: Instant) -> bool {
         self.read_at.is_some_and(|read_at| now.since(read_at) < FAST_COMPARE_WINDOW)
     }
 }

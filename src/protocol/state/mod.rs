@@ -19,7 +19,7 @@ use std::sync::Arc;
 use super::dedup::DedupTable;
 use super::hints::table::HintTable;
 use crate::gc::fences::Fences;
-use crate::repair::divergent_keys::{Doubt, Doubts};
+use crate::repair::divergent_keys::{DivergentKeys, DivergentLeaves};
 use crate::repair::restore::MissingPartitions;
 use crate::repair::sync_proofs::SyncProofs;
 use actor::Actor;
@@ -72,7 +72,7 @@ pub(crate) struct ShardState {
     pub(crate) sync_proofs: SyncProofs,
     pub(crate) missing: MissingPartitions,
     /// Partitions in which reads repair what differs.
-    pub(crate) divergence: Doubts,
+    pub(crate) divergence: DivergentKeys,
     pub(crate) hedge_budget: HedgeBudget,
     /// What background work may cost.
     pub(crate) throttle: Throttle,
@@ -136,7 +136,7 @@ impl ShardState {
             peers: PeerTracker::default(),
             sync_proofs: SyncProofs::default(),
             missing: MissingPartitions::new(missing),
-            divergence: Doubts::default(),
+            divergence: DivergentKeys::default(),
             hedge_budget: HedgeBudget::new(hedge_percent),
             throttle: Throttle::new(now.instant, background_rate),
             rpcs: Rpcs::new(seed),
@@ -161,7 +161,7 @@ impl ShardState {
             ..
         } = self;
         let requests = peer_requests.in_flight() + served.len() + maybe_written.len();
-        keys.len() + requests + reads.loads_in_flight() + reads.scans_in_flight() + fences.retired()
+        keys.len() + requests + reads.loads_in_flight() + reads.scans_in_flight() + fences.hidden_count()
     }
 
     /// The time of the cluster, which all nodes share up to a second or so. Versions have their times by it.
@@ -197,18 +197,18 @@ impl ShardState {
     }
 
     /// The doubt about this core's copy of a key, unless the key was found up to date lately.
-    pub(crate) fn divergence_of(&self, key: &Key) -> Option<Doubt> {
-        self.divergence.of(self.ring, key, self.now.instant)
+    pub(crate) fn divergence_of(&self, key: &Key) -> Option<DivergentLeaves> {
+        self.divergence.get(self.ring, key, self.now.instant)
     }
 
     /// All owners were asked for a key, and this core holds everything that they hold.
     pub(crate) fn mark_verified(&mut self, key: &Key) {
-        self.divergence.mark(key, self.now.instant);
+        self.divergence.mark_verified(key, self.now.instant);
     }
 
     /// The mark of a key that was found up to date lately.
     pub(crate) fn verification_of(&self, key: &Key) -> Option<u32> {
-        self.divergence.mark_of(key, self.now.instant)
+        self.divergence.verification_of(key, self.now.instant)
     }
 
     /// Whether this node is an owner that has lost its data.

@@ -105,7 +105,7 @@ impl ShardState {
         let (since, traffic) = (self.now.instant, about.traffic());
         self.rpcs.pending.insert(id, PendingRpc { to, peer, partition, sent_at: since, purpose: about });
         let (layout, reads) = (self.view.newest_layout_id(), self.view.reads_use_newest());
-        let sender = SenderState { layout, reads_use_layout: reads, gc_round: self.fences.drained(partition) };
+        let sender = SenderState { layout, reads_use_layout: reads, gc_round: self.fences.drained_round(partition) };
         self.effects.push(Effect::PeerRequest { to, partition, id, sender, request, traffic, deadline });
     }
 

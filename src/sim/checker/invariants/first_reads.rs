@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use sloop_protocol::MARK_MAX_AGE;
+use sloop_protocol::VERIFICATION_TTL;
 use sloop_protocol::limits::MAX_EXTRA_REPLICA_WAIT;
 use sloop_wire::message::{ReadResult, Reply};
 use sloop_wire::types::{CoreId, Key};
@@ -83,7 +83,7 @@ impl FirstReads {
         let mut marks = BTreeMap::new();
         for (key, mark) in model.keys.keys().filter_map(|key| Some((key, mark_of(key)?))) {
             let since = before.get(key).filter(|(old, _)| *old == mark).map_or(now, |(_, since)| *since);
-            if MARK_MAX_AGE + SLACK < now.since(since) {
+            if VERIFICATION_TTL + SLACK < now.since(since) {
                 return about(key, format!("n{} has treated its copy as up to date for too long", place.0));
             }
             marks.insert(key.clone(), (mark, since));
@@ -142,7 +142,7 @@ mod tests {
         let may_stay = |marks: [u32; 2]| {
             let mut reads = FirstReads::default();
             let mut check = |at, mark| reads.check_marks(&fixture.model, at, (0, CoreId(0)), |_| Some(mark)).is_ok();
-            check(BEGUN, marks[0]) && check(BEGUN + 2 * MARK_MAX_AGE, marks[1])
+            check(BEGUN, marks[0]) && check(BEGUN + 2 * VERIFICATION_TTL, marks[1])
         };
         assert!(may_stay([1, 3]) && !may_stay([1, 1]));
     }

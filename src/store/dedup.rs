@@ -1,8 +1,8 @@
-//! Persists replaced operations, so that retries are still deduplicated after a restart.
+//! Persists the deduplication table, so that retries of replaced operations are still recognized after a restart.
 //!
-//! The log already implies them, so they need no records of their own. Each flush appends those of its records to the
-//! LSM tree in a few large blocks, and deletes the blocks whose operations the shard has forgotten. The blocks are read
-//! only at startup.
+//! The WAL already implies these entries, so they need no records of their own. Each flush appends its entries to the
+//! LSM tree in a few large *dedup blocks*, and deletes the blocks whose entries have expired. The blocks are read only
+//! at startup.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -13,54 +13,54 @@ use sloop_protocol::limits::DEDUP_WINDOW;
 use sloop_wire::ring::ShardMap;
 use sloop_wire::types::Instant;
 
-/// Identifies a block by the log record that replaced its first operation. Ids ascend with time.
+/// Identifies a dedup block by the WAL record that produced its first entry. Ids increase over time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BlockId {
-    /// The log of the record.
+    /// The WAL that contains the record.
     pub log: LogId,
-    /// The record's sequence number.
+    /// The record's LSN.
     pub lsn: Lsn,
 }
 
 /// A block of replaced operations in the LSM tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DedupBlock {
-    /// The id of the block.
+    /// The block's id.
     pub id: BlockId,
     /// Its operations, in the order in which they were replaced.
     pub operations: Vec<ReplacedOperation>,
 }
 
-/// The replaced operations that a node finds at startup.
+/// The deduplication entries that a node loads at startup.
 #[derive(Debug, Default)]
 pub struct LoadedOperations {
-    /// For each core, the operations that it has to remember, oldest first.
+    /// The entries for each shard, oldest first.
     pub by_core: Vec<Vec<ReplacedOperation>>,
-    /// The blocks that they were in.
+    /// The blocks that contained them.
     pub blocks: InheritedBlocks,
 }
 
-/// Blocks that earlier starts have written.
+/// The dedup blocks written by earlier boots.
 #[derive(Debug, Default)]
 pub struct InheritedBlocks {
-    /// Blocks with an operation that some core remembers.
+    /// Blocks with at least one entry that was loaded.
     needed: Vec<BlockId>,
     obsolete: Vec<BlockId>,
 }
 
 impl LoadedOperations {
-    /// Distributes the newest operations among the cores, up to `capacity` for each. `ids` are all blocks in ascending
-    /// order, and `read` returns the operations of one.
+    /// Distributes the newest entries among the shards, up to `capacity` each. `ids` lists all blocks in ascending
+    /// order, and `read` returns the entries of one block.
     ///
     /// # Errors
-    /// The first error of `read`.
+    /// Returns the first error from `read`.
     pub fn load<E>(
         ids: &[BlockId],
         cores: ShardMap,
         capacity: u32,
         mut read: impl FnMut(BlockId) -> Result<Vec<ReplacedOperation>, E>,
     ) -> Result<LoadedOperations, E> {
-        // Blocks have no timestamps, so the logs of one start are taken to have advanced at the same pace.
+        // Blocks have no timestamps, so assume that the WALs of one boot advanced at the same rate.
         let logs = ids.chunk_by(|a, b| a.log == b.log);
         let mut newest_first: Vec<(usize, &BlockId)> = logs.flat_map(|log| log.iter().rev().enumerate()).collect();
         newest_first.sort_by_key(|(age, id)| (Reverse(id.log.start), *age));
@@ -85,15 +85,15 @@ impl LoadedOperations {
     }
 }
 
-/// The blocks that one core has to delete eventually.
+/// Tracks the dedup blocks that one shard must eventually delete.
 #[derive(Debug)]
 pub(crate) struct StoredBlocks {
-    /// The blocks of this core, oldest first.
+    /// The blocks written by this shard, oldest first.
     own: VecDeque<OwnBlock>,
-    /// The number of operations in them.
+    /// The total number of entries in `own`.
     operations: usize,
     capacity: usize,
-    /// Blocks of earlier starts, which hold operations of all cores, and when they expire.
+    /// Blocks from earlier boots, which hold entries of all shards. They expire together at `inherited_until`.
     inherited: Vec<BlockId>,
     inherited_until: Instant,
 }
@@ -106,13 +106,13 @@ struct OwnBlock {
 }
 
 impl StoredBlocks {
-    /// Creates an empty list for a shard that remembers up to `capacity` operations.
+    /// Creates an empty tracker for a shard whose deduplication table holds `capacity` entries.
     pub(crate) fn new(capacity: u32) -> StoredBlocks {
         let (own, inherited) = (VecDeque::new(), Vec::new());
         StoredBlocks { own, operations: 0, capacity: capacity as usize, inherited, inherited_until: Instant(0) }
     }
 
-    /// Takes over the blocks of earlier starts, and returns those that can be deleted at once.
+    /// Takes over the blocks from earlier boots, and returns those that can be deleted immediately.
     pub(crate) fn inherit(&mut self, now: Instant, blocks: InheritedBlocks) -> Vec<BlockId> {
         self.inherited = blocks.needed;
         self.inherited_until = now + DEDUP_WINDOW;
@@ -152,7 +152,7 @@ mod tests {
         BlockId { log: LogId { start, core: CoreId(core) }, lsn: Lsn(append) }
     }
 
-    /// Loads two blocks of each of three logs into one core. Each block has one operation, numbered like the block.
+    /// Loads three WALs of two blocks each into one shard. Each block has one operation, whose hash is the block's LSN.
     fn load(capacity: u32) -> LoadedOperations {
         let ids = [id(1, 0, 1), id(1, 0, 2), id(2, 0, 3), id(2, 0, 5), id(2, 1, 4), id(2, 1, 6)];
         let read = |id: BlockId| {

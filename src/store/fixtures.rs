@@ -1,4 +1,4 @@
-//! Sample records for the tests of the store.
+//! Test fixtures: WAL records and flushes.
 
 #![allow(missing_docs, clippy::unwrap_used, clippy::new_without_default, reason = "only tests use this module")]
 
@@ -29,22 +29,22 @@ pub fn key(name: &str) -> Key {
     Key::new(name).unwrap()
 }
 
-/// State of the key after the record.
+/// Returns the key's versions after the record.
 pub fn state(append: &Append) -> Arc<VersionSet> {
     append.versions().unwrap().clone()
 }
 
-/// The change that a shard appends when a set arrives that leads from one state to another.
+/// Returns the mutation that a shard appends when `incoming` changes a key's versions from `before` to `state`.
 pub fn change(name: &str, before: Option<&VersionSet>, came: Arc<VersionSet>, state: Arc<VersionSet>) -> Mutation {
     Mutation::merge(&key(name), before, came, state)
 }
 
-/// A key and its state after the record.
+/// Returns the key and its versions after the record.
 pub fn key_state(append: &Append) -> KeyVersions {
     KeyVersions { key: append.key.clone(), versions: append.versions().cloned() }
 }
 
-/// A flush of different keys, each in any partition.
+/// Builds a flush from distinct keys, each with an explicit partition.
 pub fn flush_of(sets: impl IntoIterator<Item = (Partition, Key, Set)>) -> Flush {
     let (mut flush, mut slab, mut buffer) = (Flush::default(), Slab::default(), Vec::new());
     for (partition, key, set) in sets {
@@ -56,7 +56,7 @@ pub fn flush_of(sets: impl IntoIterator<Item = (Partition, Key, Set)>) -> Flush 
     flush
 }
 
-/// A flush of sets and their Merkle trees into an empty LSM tree.
+/// Builds a flush for an empty LSM tree, with the keys and their Merkle trees.
 pub fn flush(ring: Ring, sets: impl IntoIterator<Item = (PartitionKey, VersionSet)>) -> Flush {
     let mut trees = MerkleTrees::default();
     let mut flush = flush_of(sets.into_iter().map(|(place, set)| {
@@ -67,7 +67,7 @@ pub fn flush(ring: Ring, sets: impl IntoIterator<Item = (PartitionKey, VersionSe
     flush
 }
 
-/// Key and value of an encoded entry.
+/// The key and value of an encoded entry.
 pub type Encoded = (Vec<u8>, Option<Vec<u8>>);
 
 /// Encodes all entries of a flush.
@@ -81,7 +81,7 @@ pub fn entries(flush: &Flush) -> Vec<Encoded> {
     entries
 }
 
-/// Creates one record after the other, as a shard does.
+/// Creates consecutive WAL records, as a shard does.
 pub struct Shard {
     appended: u64,
 }
@@ -91,22 +91,22 @@ impl Shard {
         Shard { appended: 0 }
     }
 
-    /// Leaves out the next record.
+    /// Skips one LSN.
     pub fn skip(&mut self) {
         self.appended += 1;
     }
 
-    /// Overwrites what `before` holds.
+    /// Overwrites the versions in `before`.
     pub fn put(&mut self, name: &str, value: &[u8], before: &VersionSet) -> Append {
         self.write(name, value, before, Supersedes::All, None)
     }
 
-    /// Writes a sibling of what `before` holds.
+    /// Adds a sibling to the versions in `before`.
     pub fn put_beside(&mut self, name: &str, value: &[u8], before: &VersionSet) -> Append {
         self.write(name, value, before, Supersedes::Nothing, None)
     }
 
-    /// Overwrites what `before` holds, under an operation id.
+    /// Overwrites the versions in `before`, with an operation id.
     pub fn put_as(&mut self, name: &str, value: &[u8], before: &VersionSet, id: &str) -> Append {
         let operation = Operation::new(OperationId::new(id).unwrap(), 7);
         self.write(name, value, before, Supersedes::All, Some(operation))
@@ -130,7 +130,7 @@ impl Shard {
         self.append(name, change(name, held, came, state))
     }
 
-    /// Appends a change of a key.
+    /// Returns the next record, with an arbitrary mutation.
     pub fn append(&mut self, name: &str, change: Mutation) -> Append {
         self.appended += 1;
         Append { lsn: Lsn(self.appended), key: key(name), mutation: change }

@@ -1,7 +1,7 @@
-//! The garbage collection queues ([`sloop_protocol::gc_queue`]) in the store.
+//! Storage for the garbage collection queues ([`sloop_protocol::gc_queue`]).
 //!
-//! The queues are a secondary index of the sets. A flush carries the changes to both, so the LSM tree always has
-//! exactly the entries of its sets. A read merges the tree with the changes that are still in memory.
+//! The queues are a secondary index over deleted and expiring keys. A flush updates the data and the index atomically,
+//! so they always match in the LSM tree. A read merges the tree with the changes that are still in memory.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,27 +15,27 @@ use sloop_wire::types::Key;
 
 use super::keyspace;
 
-/// Bytes of memory that a change takes in addition to its key, in a B-tree whose nodes are about half full.
+/// Memory overhead per change beyond its key, in bytes, assuming half-full B-tree nodes.
 const CHANGE_BYTES: usize = 128;
 
 /// The changes that one flush makes to the queues.
 #[derive(Debug, Default)]
 pub(crate) struct QueueChanges {
-    /// By partition, then by queue.
+    /// Indexed by partition, then by queue.
     partitions: Vec<[BTreeMap<QueuePosition, Change>; GcQueue::ALL.len()]>,
     bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Change {
-    /// The digest of the key's set; `None` deletes the entry.
+    /// The digest of the key's versions, or `None` to delete the entry.
     digest: Option<u64>,
-    /// Whether the entry existed before this flush. If not, it can vanish without leaving a deletion behind.
+    /// Whether the entry existed before this flush. If not, removing it needs no deletion in the LSM tree.
     existed: bool,
 }
 
 impl QueueChanges {
-    /// Adds the entry of a key whose set has this digest.
+    /// Adds a key's entry, with the digest of its versions.
     pub(crate) fn insert(&mut self, partition: Partition, key: &Key, deletion: Deletion, digest: u64) {
         match self.entry(partition, key, deletion) {
             Entry::Occupied(mut change) => change.get_mut().digest = Some(digest),
@@ -46,7 +46,7 @@ impl QueueChanges {
         }
     }
 
-    /// Deletes the entry of a key.
+    /// Deletes a key's entry.
     pub(crate) fn remove(&mut self, partition: Partition, key: &Key, deletion: Deletion) {
         match self.entry(partition, key, deletion) {
             Entry::Occupied(mut change) if change.get().existed => change.get_mut().digest = None,
@@ -61,7 +61,7 @@ impl QueueChanges {
         }
     }
 
-    /// Bytes of memory that the changes take.
+    /// Returns the memory usage in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -92,8 +92,8 @@ fn change_bytes(key: &Key) -> u64 {
     (CHANGE_BYTES + key.as_bytes().len()) as u64
 }
 
-/// A read of a queue that has seen memory, and has yet to see the LSM tree. In this order, an entry that is flushed in
-/// between appears in both, and never in neither.
+/// A queue read that has collected the unflushed changes and still has to read the LSM tree. In this order, an entry
+/// that is flushed in between is seen twice rather than missed.
 #[derive(Clone, Debug)]
 pub struct QueueRead {
     range: QueueRange,
@@ -102,7 +102,7 @@ pub struct QueueRead {
 }
 
 impl QueueRead {
-    /// Starts a read with the changes that the LSM tree may lack, the newest first.
+    /// Starts a read with the unflushed changes, newest first.
     pub(crate) fn new<'a>(range: QueueRange, unflushed: impl Iterator<Item = &'a QueueChanges>) -> QueueRead {
         let mut read = QueueRead { range, entries: BTreeMap::new() };
         for changes in unflushed {
@@ -114,22 +114,23 @@ impl QueueRead {
         read
     }
 
-    /// The partition whose queue is read.
+    /// Returns the partition whose queue is being read.
     pub fn partition(&self) -> Partition {
         self.range.partition
     }
 
-    /// The keys of the LSM tree that [`QueueRead::finish`] needs.
+    /// Returns the range of LSM keys that [`QueueRead::finish`] needs.
     pub fn stored_keys(&self) -> (Bound<Vec<u8>>, Bound<Vec<u8>>) {
         let QueueRange { partition, queue, from, .. } = &self.range;
         let first = keyspace::queue_key(*partition, *queue, from);
         (Bound::Included(first), Bound::Excluded(keyspace::queue_end(*partition, *queue)))
     }
 
-    /// Completes the page with the decoded entries of the LSM tree, in order. Takes at most one more than fit the page.
+    /// Completes the page with the decoded entries from the LSM tree, in order. Consumes at most one entry more than
+    /// fits.
     ///
     /// # Errors
-    /// The first error of `stored`.
+    /// Returns the first error from `stored`.
     pub fn finish<E>(mut self, stored: impl Iterator<Item = Result<(QueuePosition, u64), E>>) -> Result<QueuePage, E> {
         self.add(stored.map(|entry| entry.map(|(position, digest)| (position, Some(digest)))))?;
         let mut page = QueuePage::default();
@@ -148,7 +149,7 @@ impl QueueRead {
         Ok(page)
     }
 
-    /// Adds the entries of a source that is older than all so far, up to the first one that cannot be on the page.
+    /// Merges in a source that is older than all previous ones, up to its first entry that cannot be on the page.
     fn add<E>(&mut self, source: impl Iterator<Item = Result<(QueuePosition, Option<u64>), E>>) -> Result<(), E> {
         for entry in source.take(self.range.max + 1) {
             let (position, digest) = entry?;
@@ -178,7 +179,7 @@ mod tests {
     use crate::memtable::Memtable;
     use crate::sim_disk::SimLsm;
 
-    /// A lasting value, an expiring value, a tombstone or no set, by `kind`.
+    /// Returns a permanent value, an expiring value, a tombstone or nothing, depending on `kind`.
     fn set(kind: u8, time: u64, counter: u64) -> Option<Arc<VersionSet>> {
         let write = Write {
             value: (kind < 2).then(Value::default),

@@ -1,18 +1,18 @@
-//! The keyspace of the LSM tree: which key holds what. There is only one keyspace, so that a flush is atomic.
+//! The encoding of keys and values in the LSM tree. Everything shares one keyspace, so that a flush is atomic.
 //!
 //! ```text
 //! key                                                                    value
 //! 'h', node u64, partition u16, key                                      counted u8, 0 or 1
-//! 'k', partition u16, key                                                set (wire::sets)
+//! 'k', partition u16, key                                                versions (codec::versions)
 //! 'm', name                                                              by name:
 //!      "clock"                                                           time of garbage collection u64
-//!      "closed-below"                                                    start u64
-//!      "position", core u16                                              start u64, sequence number u64
-//! 'o', start u64, core u16, sequence number u64                          replaced operations, each: partition u16,
-//!                                                                        key hash u64, operation u64, rank u64, dot
+//!      "closed-below"                                                    boot u64
+//!      "position", shard u16                                             boot u64, LSN u64
+//! 'o', boot u64, shard u16, LSN u64                                      dedup block, per operation: partition u16,
+//!                                                                        key hash u64, id u64, logical time u64, dot
 //! 't', partition u16                                                     keys u64, tombstones u64, expiring u64,
 //!                                                                        bytes u64, 64 x u64
-//! 'x', partition u16, queue u8, deletion time u64, key                   digest of the set u64
+//! 'x', partition u16, queue u8, deletion time u64, key                   digest of the key's versions u64
 //! ```
 //! Integers in keys are big-endian, so that the tree sorts them correctly. Integers in values are little-endian.
 
@@ -42,57 +42,57 @@ const CLOCK: &[u8] = b"clock";
 const CLOSED_BELOW: &[u8] = b"closed-below";
 const POSITION: &[u8] = b"position";
 
-/// A key and its partition. Places have the order of the LSM tree: by partition, then by key.
+/// A key together with its partition. Sorts like the LSM tree: by partition, then by key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PartitionKey {
-    /// Partition of the key.
+    /// The key's partition.
     pub partition: Partition,
     /// The key.
     pub key: Key,
 }
 
-/// Which records of the logs the LSM tree has. A start does not replay these.
+/// How far each WAL has been flushed to the LSM tree. Recovery skips the records up to these positions.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct FlushedPositions {
-    /// The tree has the complete logs of all starts before this one.
+    /// The WALs of all boots before this one are completely flushed.
     pub closed_below: u64,
-    /// The newest log of each core that was flushed: its start, and the last record that the tree has.
+    /// For each shard, the boot number of its newest flushed WAL and the LSN of the last flushed record.
     pub positions: BTreeMap<CoreId, (u64, Lsn)>,
-    /// The time of the garbage collection clockd when a core last saved it.
+    /// The last saved time of the garbage collection clock.
     pub clock: Option<WallTime>,
 }
 
-/// An entry of the tree that cannot be decoded: it is damaged, or another program wrote it.
+/// An LSM entry that cannot be decoded, because it is corrupt or was written by another program.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyspaceError {
-    /// The key is unknown.
+    /// The key has an unknown format.
     #[error("the store holds an unknown key: \"{}\"", .0.escape_ascii())]
     Key(Vec<u8>),
     /// The value cannot be decoded.
     #[error("the store holds a value that cannot be decoded, under \"{}\": {cause}", .key.escape_ascii())]
     Value {
-        /// Key of the entry.
+        /// The entry's key.
         key: Vec<u8>,
-        /// What is wrong with the value.
+        /// The decoding error.
         cause: DecodeError,
     },
 }
 
 impl PartitionKey {
-    /// The place of a key.
+    /// Pairs a key with its partition in `ring`.
     pub fn of(ring: Ring, key: &Key) -> PartitionKey {
         PartitionKey { partition: ring.partition(key), key: key.clone() }
     }
 
-    /// Key of the set's entry.
+    /// Returns the LSM key under which the key's versions are stored.
     pub fn data_key(&self) -> Vec<u8> {
         data_key(self.partition, self.key.as_bytes())
     }
 
-    /// Decodes the place from the key of a set's entry.
+    /// Decodes the result of [`PartitionKey::data_key`].
     ///
     /// # Errors
-    /// [`KeyspaceError::Key`] if it is not the key of a set.
+    /// Returns [`KeyspaceError::Key`] for any other LSM key.
     pub fn from_data_key(key: &[u8]) -> Result<PartitionKey, KeyspaceError> {
         let foreign = || KeyspaceError::Key(key.to_vec());
         match key {
@@ -105,31 +105,31 @@ impl PartitionKey {
     }
 }
 
-/// First key of the sets of a partition whose names begin with `prefix`.
+/// Returns the LSM key for a user key, or the start of the range of user keys with a prefix.
 pub fn data_key(partition: Partition, prefix: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(3 + prefix.len());
     put_data_key(&mut key, partition, prefix);
     key
 }
 
-/// Encodes the key of a set's entry.
+/// Appends the LSM key for a user key to `out`.
 pub fn put_data_key(out: &mut Vec<u8>, partition: Partition, name: &[u8]) {
     out.push(SET);
     out.extend_from_slice(&partition.0.to_be_bytes());
     out.extend_from_slice(name);
 }
 
-/// The first byte of every set's key.
+/// Returns the prefix of all user data.
 pub const fn data_prefix() -> [u8; 1] {
     [SET]
 }
 
-/// The first byte of every hint's key.
+/// Returns the prefix of all hints.
 pub const fn hint_prefix() -> [u8; 1] {
     [HINT]
 }
 
-/// Key of a hint's entry. Hints are sorted by node, so that those of one node are read together.
+/// Returns the LSM key of a hint. Hints sort by target node, so that those for one node are adjacent.
 pub fn hint_key(place: &PartitionKey, target: NodeId) -> Vec<u8> {
     let name = place.key.as_bytes();
     let mut key = Vec::with_capacity(11 + name.len());
@@ -140,10 +140,10 @@ pub fn hint_key(place: &PartitionKey, target: NodeId) -> Vec<u8> {
     key
 }
 
-/// Decodes a hint and the place of its key.
+/// Decodes a hint and its key.
 ///
 /// # Errors
-/// [`KeyspaceError`] if the entry is no hint.
+/// Fails if the entry is not a valid hint.
 pub fn decode_hint(key: &[u8], value: &[u8]) -> Result<(PartitionKey, Hint), KeyspaceError> {
     let (place, target) = hint_place(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))?;
     let unreadable = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
@@ -169,35 +169,35 @@ fn hint_place(key: &[u8]) -> Option<(PartitionKey, NodeId)> {
     Some((place, NodeId(u64::from_be_bytes(*target))))
 }
 
-/// The first byte of every key that [`Known::decode_entry`] reads.
+/// Returns the prefix of the metadata entries, which [`FlushedPositions::decode_entry`] reads.
 pub const fn meta_prefix() -> [u8; 1] {
     [META]
 }
 
-/// The first byte of the key of every block of replaced operations.
+/// Returns the prefix of all dedup blocks.
 pub const fn dedup_prefix() -> [u8; 1] {
     [OPERATION]
 }
 
-/// Bytes of one operation in a block.
+/// Encoded size of one operation in a dedup block, in bytes.
 pub(crate) const OPERATION_ENTRY_BYTES: usize = 42;
 
-/// Key of the entry for a block of replaced operations.
+/// Returns the LSM key of a dedup block.
 pub fn dedup_block_key(BlockId { log, lsn: append }: BlockId) -> Vec<u8> {
     [&[OPERATION][..], &log.start.to_be_bytes(), &log.core.0.to_be_bytes(), &append.0.to_be_bytes()].concat()
 }
 
-/// Appends a replaced operation to the value of a block.
+/// Appends a replaced operation to an encoded dedup block.
 pub fn put_operation(out: &mut Vec<u8>, ReplacedOperation { partition, key, replacement }: &ReplacedOperation) {
     let Replacement { operation, logical_time: rank, by } = replacement;
     out.extend_from_slice(&partition.0.to_le_bytes());
     out.extend_from_slice([key.0, operation.0, *rank, by.actor.0, by.counter].map(u64::to_le_bytes).as_flattened());
 }
 
-/// Decodes a block of replaced operations.
+/// Decodes a dedup block.
 ///
 /// # Errors
-/// [`KeyspaceError`] if the entry is not such a block.
+/// Fails if the entry is not a valid dedup block.
 pub fn decode_dedup_block(key: &[u8], value: &[u8]) -> Result<DedupBlock, KeyspaceError> {
     let id = decode_block_id(key)?;
     let operations = value.chunks(OPERATION_ENTRY_BYTES).map(|entry| get_operation(&mut Reader::new(entry)));
@@ -205,10 +205,10 @@ pub fn decode_dedup_block(key: &[u8], value: &[u8]) -> Result<DedupBlock, Keyspa
     Ok(DedupBlock { id, operations: operations.map_err(|cause| KeyspaceError::Value { key: key.to_vec(), cause })? })
 }
 
-/// Decodes the key of a block of replaced operations.
+/// Decodes the LSM key of a dedup block.
 ///
 /// # Errors
-/// [`KeyspaceError::Key`] if it is another key.
+/// Returns [`KeyspaceError::Key`] for any other LSM key.
 pub fn decode_block_id(key: &[u8]) -> Result<BlockId, KeyspaceError> {
     block_id(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))
 }
@@ -228,27 +228,27 @@ fn block_id(key: &[u8]) -> Option<BlockId> {
     Some(BlockId { log, lsn: Lsn(u64::from_be_bytes(append.try_into().ok()?)) })
 }
 
-/// The first byte of the key of every Merkle tree.
+/// Returns the prefix of all Merkle trees.
 pub const fn merkle_prefix() -> [u8; 1] {
     [TREE]
 }
 
-/// Entry for the Merkle tree of a partition.
+/// Encodes a partition's Merkle tree as an LSM key and value.
 pub fn merkle_entry(partition: Partition, tree: &MerkleTree) -> (Vec<u8>, Vec<u8>) {
     let sum = tree.summary();
     let parts = [sum.keys, sum.tombstones, sum.expiring, sum.bytes].into_iter().chain(*tree.leaves());
     (merkle_key(partition), parts.flat_map(u64::to_le_bytes).collect())
 }
 
-/// Key of the entry for the Merkle tree of a partition.
+/// Returns the LSM key of a partition's Merkle tree.
 pub fn merkle_key(partition: Partition) -> Vec<u8> {
     [&[TREE][..], &partition.0.to_be_bytes()].concat()
 }
 
-/// Decodes the Merkle tree of a partition.
+/// Decodes a Merkle tree and its partition.
 ///
 /// # Errors
-/// [`KeyspaceError`] if the entry is no Merkle tree.
+/// Fails if the entry is not a valid Merkle tree.
 pub fn decode_merkle_tree(key: &[u8], value: &[u8]) -> Result<(Partition, MerkleTree), KeyspaceError> {
     let [TREE, high, low] = key else {
         return Err(KeyspaceError::Key(key.to_vec()));
@@ -267,39 +267,39 @@ fn get_tree(from: &mut Reader) -> Result<MerkleTree, DecodeError> {
     Ok(MerkleTree::from_parts(PartitionSummary { root: 0, keys, tombstones, expiring, bytes }, leaves))
 }
 
-/// The first byte of the key of every entry of the garbage collection queues.
+/// Returns the prefix of all garbage collection queues.
 pub const fn queue_prefix() -> [u8; 1] {
     [QUEUE]
 }
 
-/// Key of an entry of a garbage collection queue.
+/// Returns the LSM key of a garbage collection queue entry.
 pub fn queue_key(partition: Partition, queue: GcQueue, position: &QueuePosition) -> Vec<u8> {
     let [high, low] = partition.0.to_be_bytes();
     [&[QUEUE, high, low, queue as u8][..], &position.time.0.to_be_bytes(), position.key.as_bytes()].concat()
 }
 
-/// A key after all entries of a garbage collection queue, and before those of the next queue.
+/// Returns the exclusive upper bound of a garbage collection queue's LSM keys.
 pub fn queue_end(partition: Partition, queue: GcQueue) -> Vec<u8> {
     let [high, low] = partition.0.to_be_bytes();
     vec![QUEUE, high, low, queue as u8 + 1]
 }
 
-/// Value of an entry of a garbage collection queue, for a set with this digest.
+/// Encodes the value of a garbage collection queue entry: the digest of the key's versions.
 pub fn queue_value(digest: u64) -> [u8; 8] {
     digest.to_le_bytes()
 }
 
-/// Returns the entry of the garbage collection queues for a set; `None` if the set has a value that never expires.
+/// Returns a key's garbage collection queue entry, or `None` if the key has a value that never expires.
 pub fn queue_entry(place: &PartitionKey, set: &VersionSet) -> Option<(Vec<u8>, [u8; 8])> {
     let Deletion { queue, time: at } = Deletion::of(set)?;
     let position = QueuePosition { time: at, key: place.key.clone() };
     Some((queue_key(place.partition, queue, &position), queue_value(key_digest(&place.key, set))))
 }
 
-/// Decodes the position and the digest of an entry of a garbage collection queue.
+/// Decodes a garbage collection queue entry into its position and digest.
 ///
 /// # Errors
-/// [`KeyspaceError`] if the entry is not from a queue.
+/// Fails if the entry is not a valid queue entry.
 pub fn decode_queue_entry(key: &[u8], value: &[u8]) -> Result<(QueuePosition, u64), KeyspaceError> {
     let position = queue_position(key).ok_or_else(|| KeyspaceError::Key(key.to_vec()))?;
     let unreadable = |cause| KeyspaceError::Value { key: key.to_vec(), cause };
@@ -317,17 +317,17 @@ fn queue_position(key: &[u8]) -> Option<QueuePosition> {
     Some(QueuePosition { time: WallTime(u64::from_be_bytes(*at)), key: Key::new(name).ok()? })
 }
 
-/// Entry for the time of the garbage collection clock.
+/// Encodes the entry for the time of the garbage collection clock.
 pub fn clock_entry(time: WallTime) -> (Vec<u8>, Vec<u8>) {
     ([&[META], CLOCK].concat(), time.0.to_le_bytes().to_vec())
 }
 
-/// Entry which says that the tree has the complete logs of all starts before `start`.
+/// Encodes the entry that marks the WALs of all boots before `start` as completely flushed.
 pub fn closed_below_entry(start: u64) -> (Vec<u8>, Vec<u8>) {
     ([&[META], CLOSED_BELOW].concat(), start.to_le_bytes().to_vec())
 }
 
-/// Entry which says that the tree has a log up to `position`.
+/// Encodes the entry that marks `log` as flushed up to and including `position`.
 pub fn position_entry(log: LogId, position: Lsn) -> (Vec<u8>, Vec<u8>) {
     let key = [&[META], POSITION, &log.core.0.to_be_bytes()].concat();
     let value = [log.start.to_le_bytes(), position.0.to_le_bytes()].concat();
@@ -335,10 +335,10 @@ pub fn position_entry(log: LogId, position: Lsn) -> (Vec<u8>, Vec<u8>) {
 }
 
 impl FlushedPositions {
-    /// Decodes an entry whose key begins with [`meta_prefix`]. Unknown names are ignored.
+    /// Updates the positions from an entry under [`meta_prefix`]. Entries with unknown names are ignored.
     ///
     /// # Errors
-    /// [`KeyspaceError::Value`] if the value cannot be decoded.
+    /// Returns [`KeyspaceError::Value`] if the value cannot be decoded.
     pub fn decode_entry(&mut self, key: &[u8], value: &[u8]) -> Result<(), KeyspaceError> {
         let mut reader = Reader::new(value);
         let learned = match key.strip_prefix(&[META]) {
@@ -353,12 +353,12 @@ impl FlushedPositions {
         learned.and_then(|()| reader.finish()).map_err(|cause| KeyspaceError::Value { key: key.to_vec(), cause })
     }
 
-    /// Whether the tree has the whole log.
+    /// Returns whether `log` is completely flushed.
     pub fn is_closed(&self, log: LogId) -> bool {
         log.start < self.closed_below
     }
 
-    /// The last record of the log that the tree has; 0 if it has none.
+    /// Returns the LSN of the last flushed record of `log`, or 0 if none was flushed.
     pub fn position(&self, log: LogId) -> Lsn {
         match self.positions.get(&log.core) {
             Some((start, position)) if *start == log.start => *position,

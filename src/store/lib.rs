@@ -1,11 +1,10 @@
-//! Keeps every acknowledged write, through every crash (docs/STORAGE.md).
+//! The storage engine: write-ahead log (WAL), memtable and crash recovery (docs/STORAGE.md).
 //!
-//! A write goes to the write-ahead log of its core first ([`wal`]), and is durable when that log write ends. The
-//! [`memtable`] serves it from then on. Later a [`Flush`] writes many keys to the LSM tree (`lsm`).
+//! A write is appended to its shard's [`wal`], and is durable once that group commit completes. From then on the
+//! [`memtable`] serves it, until a [`Flush`] moves it to the LSM tree.
 //!
-//! The [`engine`] decides all of this for one core, and [`recovery`] restores the data after a crash. Both are pure
-//! state machines. The runtime drives them with real files, and the tests drive them with the simulated disk of
-//! [`sim_disk`].
+//! The [`engine`] ties these together for one shard, and [`recovery`] replays the WAL after a crash. Both are pure
+//! state machines: the runtime drives them with real files, and tests drive them with [`sim_disk`].
 
 pub mod dedup;
 pub mod keyspace;

@@ -1,23 +1,23 @@
-//! The memtable of one core: durable states of keys that the LSM tree does not have yet. The same table caches states
-//! that the LSM tree has too, and which keys are absent.
+//! A shard's memtable and read cache in one table. Dirty entries are durable in the WAL but not yet in the LSM tree.
+//! Clean entries cache the LSM tree, including the absence of keys.
 //!
 //! ```text
-//!               put                      freeze                    on_flushed            make_room
+//!               put                      freeze                    on_flushed              evict
 //!   (no entry) -----> dirty, unflushed ---------> dirty, frozen ------------> clean ----------> (no entry)
 //! ```
 //!
-//! `put` makes any entry dirty again, and `keep` adds a clean one that was read from the LSM tree. An entry stores the
-//! generation in which it became dirty. So freezing and the end of a flush only change a counter.
+//! `put` makes any entry dirty again, and `cache` adds a clean one after a cache miss. Each entry stores the generation
+//! in which it became dirty, so freezing and completing a flush only change a counter.
 //!
-//! Each entry has a slot in the slab (`slab.rs`), and a [`Flush`] lists the slots of its keys. A write overwrites the
-//! slot of its key, unless that slot is frozen. Then the key gets a new slot, and the old one is *retired*. A retired
-//! slot keeps its key and its set until the flush has ended.
+//! Each entry occupies a slot in the slab (`slab.rs`), and a [`Flush`] lists the slots of its keys. A write overwrites
+//! the key's slot in place, unless that slot is frozen. In that case the key gets a new slot, and the old one is
+//! *retired*: it retains its contents until the flush completes.
 //!
-//! The table never drops a dirty entry, and no call visits all entries. It consists of many small hash tables, so that
-//! growing moves few entries at a time. All randomness comes from the seed.
+//! Dirty entries are never evicted, and no operation visits all entries. The index is split into many small hash
+//! tables, so that a resize moves few entries. All randomness comes from the seed.
 //!
-//! Clean entries leave by the CLOCK algorithm with one bit (Corbató, 1968): the hand passes over entries that were
-//! read since its last round.
+//! Clean entries are evicted by the CLOCK algorithm (Corbató, 1968): the hand skips entries that were read since its
+//! last pass.
 
 pub mod flush;
 mod order;
@@ -44,63 +44,63 @@ use self::slab::{Age, Encoded, Entry, Slab, Slot};
 use super::dedup::BlockId;
 use super::keyspace::PartitionKey;
 
-/// Bytes of memory that an entry takes in addition to its slot: its part of the index, and of free slots.
+/// Memory overhead per entry beyond its slot, in bytes: its share of the index and of the free slots.
 const ENTRY_BYTES: u64 = 24;
 
-/// The age of a retired slot. No flush ever ends this generation, so the slot is never evicted.
+/// The age of a retired slot. This generation is never flushed, so the slot is never evicted.
 const RETIRED: Age = Age { generation: Age::GENERATION_MAX, is_touched: false };
 
-/// Usual number of entries in one table of the index. A larger table delays requests for longer when it doubles.
-/// Smaller tables make the list of tables longer, which causes more cache misses.
+/// Target number of entries per hash table of the index. Larger tables stall requests for longer when they double, and
+/// smaller ones lengthen the list of tables, which causes more CPU cache misses.
 const TABLE_ENTRIES: u64 = 8_192;
 
-/// Largest number of tables in the index. With more than 268 million entries, the tables grow larger.
+/// Maximum number of hash tables in the index. Beyond 268 million entries, the tables grow larger instead.
 const TABLES_MAX: u64 = 32_768;
 
-/// An entry with a short key and a short value takes about this many bytes.
+/// Approximate size of an entry with a short key and a short value, in bytes.
 const USUAL_BYTES: u64 = 176;
 
-/// Steps of the hand in each call, and one more step for this many added bytes.
+/// Steps of the CLOCK hand per call to [`Memtable::evict`], plus one for every [`BYTES_PER_EVICTION_STEP`] added.
 ///
-/// Each call marks at most one entry as read, which costs the hand one step later. Fewer than half of the
-/// entries are dirty. So this many steps find room, except while the hand passes a row of dirty entries.
+/// Each operation marks at most one entry as read, which costs the hand one step later, and fewer than half of the
+/// entries are dirty. So this many steps free enough memory, except while the hand passes a run of dirty entries.
 const STEPS: usize = 32;
 const STEP_BYTES: u64 = 16;
 
-/// Look-ups that are worth prefetching together. More would push each other out of the CPU caches.
+/// Maximum number of lookups to prefetch together. More would evict each other from the CPU caches.
 pub const MAX_PREFETCH: usize = 32;
 
-/// Number and size of the entries in one state.
+/// The number and size of the dirty, frozen or clean entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Share {
     /// Number of entries.
     pub keys: usize,
-    /// Bytes of memory.
+    /// Memory usage in bytes.
     pub bytes: u64,
 }
 
-/// The memtable and the cache of one core.
+/// The memtable and read cache of one shard.
 pub struct Memtable {
     ring: Ring,
     hashes: SeededHasher,
-    /// For encoding the next entry.
+    /// Scratch space for encoding an entry.
     buffer: Vec<u8>,
     bytes_max: u64,
     slab: Slab,
-    /// Slots by the hash of their key. Bits of the hash also choose the table.
+    /// Maps key hashes to slots. Some bits of the hash select the table.
     index: Vec<HashTable<Slot>>,
     /// Entries that became dirty in this generation.
     unflushed: Flush,
-    /// The order of the keys in that flush and in the frozen one, as far as scans have needed it.
+    /// The sort order of the keys in the unflushed and the frozen flush, computed lazily for scans.
     unflushed_order: KeyOrder,
     frozen_order: KeyOrder,
-    /// The current generation, from 1. The one before it may be frozen.
+    /// The current generation, starting at 1. The previous one may be frozen.
     generation: u32,
-    /// The LSM tree has all generations up to this one.
+    /// The last generation that was flushed to the LSM tree.
     flushed: u32,
-    /// Retired slots with their generation, the oldest first.
+    /// Retired slots with their generation, oldest first.
     retired: VecDeque<(u32, Slot)>,
-    /// Bytes of the frozen flush, with its retired slots.
+    /// Memory usage of the frozen flush in bytes, including its retired slots.
     frozen_bytes: u64,
     dirty: Share,
     frozen: Share,
@@ -108,7 +108,7 @@ pub struct Memtable {
 }
 
 impl Share {
-    /// Counts an entry. `bytes` does not include [`ENTRY_BYTES`].
+    /// Counts an entry. `bytes` excludes [`ENTRY_OVERHEAD_BYTES`].
     fn add(&mut self, bytes: u64) {
         self.keys += 1;
         self.bytes += ENTRY_BYTES + bytes;
@@ -121,8 +121,8 @@ impl Share {
 }
 
 impl Memtable {
-    /// Creates an empty table for about `bytes_max` bytes. Dirty entries alone may take more. With a known `seed`,
-    /// clients could choose keys that collide.
+    /// Creates an empty table that uses about `max_bytes`, or more if the dirty entries alone exceed that. `seed` must
+    /// be secret, so that clients cannot choose colliding keys.
     pub fn new(ring: Ring, bytes_max: u64, seed: u64) -> Memtable {
         let entries = bytes_max / USUAL_BYTES;
         let tables = (entries / TABLE_ENTRIES).clamp(1, TABLES_MAX).next_power_of_two();
@@ -146,8 +146,8 @@ impl Memtable {
         }
     }
 
-    /// Loads the entries of the first [`MAX_PREFETCH`] keys into the CPU caches. One look-up waits for several cache
-    /// misses, one after the other. The misses of different keys overlap.
+    /// Prefetches the entries of the first [`MAX_PREFETCH`] keys into the CPU caches. A single lookup incurs several
+    /// dependent cache misses, but those of different keys can overlap.
     pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
         let (mut hashes, mut count) = ([0; MAX_PREFETCH], 0);
         for (hash, key) in hashes.iter_mut().zip(keys) {
@@ -167,20 +167,19 @@ impl Memtable {
         entries[..count].iter().flatten().for_each(|entry| entry.prefetch());
     }
 
-    /// Returns what the table has of a key.
+    /// Looks up a key, and marks its entry as recently used.
     pub fn get(&mut self, key: &Key) -> Held {
         let Some(slot) = self.find(self.hash(key.as_bytes()), key) else { return Held::Unknown };
         let entry = self.entry(slot);
         let age = entry.age();
-        // A store would make the CPU write the cache line back.
+        // An unconditional store would dirty the cache line.
         if !age.is_touched {
             entry.set_age(Age { is_touched: true, ..age });
         }
         Held::Known(entry.set())
     }
 
-    /// Stores the newest durable state of a key, which the LSM tree does not have yet. `None` deletes the key from the
-    /// LSM tree.
+    /// Stores a key's latest durable versions as a dirty entry. `None` deletes the key from the LSM tree.
     pub fn put(&mut self, key: &Key, set: Option<&Arc<VersionSet>>) {
         let mut buffer = std::mem::take(&mut self.buffer);
         let encoded = Encoded::new(key, set, &mut buffer);
@@ -199,8 +198,8 @@ impl Memtable {
         self.evict(bytes);
     }
 
-    /// Makes the next flush move a key's entry in the garbage collection queues. `shift` describes the change that has
-    /// led to `set`.
+    /// Makes the next flush update a key's entry in the garbage collection queues. `leaf_delta` describes the change
+    /// that produced `versions`.
     #[inline]
     pub fn requeue(&mut self, key: &Key, shift: LeafDelta, set: Option<&VersionSet>) {
         if let Some(queue) = shift.before.queue() {
@@ -214,7 +213,7 @@ impl Memtable {
         }
     }
 
-    /// Caches what the LSM tree has of a key. The key must not be in the table.
+    /// Caches the result of a read from the LSM tree as a clean entry. The key must not be in the table.
     pub fn cache(&mut self, key: &Key, set: Option<&Arc<VersionSet>>) {
         let mut buffer = std::mem::take(&mut self.buffer);
         let encoded = Encoded::new(key, set, &mut buffer);
@@ -225,43 +224,43 @@ impl Memtable {
         self.evict(bytes);
     }
 
-    /// Adds the operations on `key` that a log record has replaced to the next flush.
+    /// Adds the operations on `key` that a WAL record replaced to the next flush.
     #[inline]
     pub fn add_operations(&mut self, record: BlockId, key: &Key, replaced: &[Replacement]) {
         let operations = replaced.iter().map(|replacement| ReplacedOperation::new(self.ring, key, *replacement));
         self.unflushed.add_operations(record, operations);
     }
 
-    /// Makes the next flush delete a block of replaced operations.
+    /// Makes the next flush delete a dedup block.
     pub fn delete_operations(&mut self, block: BlockId) {
         self.unflushed.delete_dedup_block(block);
     }
 
-    /// Adds a hint to the next flush. The table cannot look up hints.
+    /// Adds a hint to the next flush. Hints cannot be looked up in the memtable.
     pub fn hint(&mut self, key: &Key, hint: Hint) {
         self.unflushed.add_hint(&PartitionKey::of(self.ring, key), hint);
     }
 
-    /// Makes the next flush delete a key's hint for a node.
+    /// Makes the next flush delete a key's hint for `target`.
     pub fn deliver(&mut self, key: &Key, target: NodeId) {
         self.unflushed.delete_hint(&PartitionKey::of(self.ring, key), target);
     }
 
-    /// What the next flush will write.
+    /// Returns the contents of the next flush.
     pub fn unflushed(&self) -> &Flush {
         &self.unflushed
     }
 
-    /// Returns the next flush, which has all dirty entries if none was ever frozen.
+    /// Converts the table into its next flush, which holds all dirty entries unless an earlier flush was frozen.
     pub fn into_unflushed(self) -> Flush {
         self.unflushed
     }
 
-    /// Freezes the next flush, which covers the log up to `position`, and begins another one. [`Memtable::on_flushed`]
-    /// ends the frozen flush. Nobody may read its sets after that, because later writes change them.
+    /// Freezes the next flush, which covers `log` up to `position`, and starts a new one. The frozen flush must not be
+    /// read after [`Memtable::on_flushed`], because later writes reuse its slots.
     ///
     /// # Panics
-    /// If another flush is frozen.
+    /// Panics if another flush is still frozen.
     pub fn freeze(&mut self, log: LogId, position: Lsn) -> Flush {
         assert_eq!(self.flushed + 1, self.generation, "one flush is frozen at a time");
         let mut flush = std::mem::take(&mut self.unflushed);
@@ -273,7 +272,7 @@ impl Memtable {
         flush
     }
 
-    /// Ends the frozen flush. The LSM tree has its entries, so they are clean.
+    /// Marks the entries of the frozen flush as clean, now that they are in the LSM tree.
     pub fn on_flushed(&mut self) {
         self.flushed = self.generation - 1;
         let Share { keys, bytes } = std::mem::take(&mut self.frozen);
@@ -283,10 +282,10 @@ impl Memtable {
         self.frozen_order = KeyOrder::default();
     }
 
-    /// Returns the newest states of a partition's dirty keys that a scan covers, by key. `frozen` is the frozen flush,
-    /// if there is one.
+    /// Returns the dirty keys that a scan covers with their latest versions, sorted by key. `frozen` is the frozen
+    /// flush, if any.
     ///
-    /// Only keys that have arrived since the last call are sorted, so a page costs in proportion to its own keys.
+    /// Only keys added since the last call need sorting, so the cost of a page is proportional to its size.
     pub fn dirty_of<'a>(&'a mut self, scan: &'a Scan, frozen: Option<&'a Flush>) -> impl Iterator<Item = KeyVersions> {
         let (ring, pages) = (self.ring, self.slab.pages());
         let frozen = frozen.map_or(&[][..], |flush| flush.slots_of(scan.partition));
@@ -299,28 +298,28 @@ impl Memtable {
         })
     }
 
-    /// Number of keys in the table.
+    /// Returns the number of keys in the table.
     pub fn keys(&self) -> usize {
         self.dirty.keys + self.frozen.keys + self.clean.keys
     }
 
-    /// Bytes of memory that all entries take.
+    /// Returns the memory usage of all entries, in bytes.
     pub fn bytes(&self) -> u64 {
         self.unflushed.bytes() + self.frozen_bytes + self.clean.bytes
     }
 
-    /// Bytes of memory that the frozen flush takes.
+    /// Returns the memory usage of the frozen flush, in bytes.
     pub fn frozen_bytes(&self) -> u64 {
         self.frozen_bytes
     }
 
-    /// The clean entries, which can be evicted.
+    /// Returns the number and size of the clean entries, which can be evicted.
     pub fn clean(&self) -> Share {
         self.clean
     }
 
-    /// Frees some retired slots of ended flushes. Then evicts clean entries while the table is too large. `bytes` is
-    /// the size of the last addition: a larger addition allows more steps.
+    /// Frees some retired slots of completed flushes, then evicts clean entries while the table is over its limit. The
+    /// work is bounded in proportion to `bytes`, the size of the last insertion.
     pub fn evict(&mut self, bytes: u64) {
         let steps = STEPS + usize::try_from(bytes / STEP_BYTES).expect("a set has less than 4 GiB");
         let flushed = std::iter::from_fn(|| self.retired.pop_front_if(|(since, _)| *since <= self.flushed));
@@ -333,7 +332,7 @@ impl Memtable {
         }
     }
 
-    /// Moves the hand by one entry. Evicts this entry if it is clean and was not read.
+    /// Advances the CLOCK hand by one entry, and evicts that entry if it is clean and was not read recently.
     fn step(&mut self) {
         let Some(slot) = self.slab.next_in_use() else { return };
         let age = self.entry(slot).age();
@@ -352,7 +351,7 @@ impl Memtable {
         self.slab.free(slot);
     }
 
-    /// Returns a slot for a key that has none.
+    /// Allocates and indexes a slot for a new key.
     fn insert(&mut self, hash: u64, encoded: &Encoded) -> Slot {
         let slot = self.slab.allocate(encoded.class());
         let (table, pages, hashes) = (self.table(hash), self.slab.pages(), &self.hashes);
@@ -360,7 +359,7 @@ impl Memtable {
         slot
     }
 
-    /// Replaces the `old` entry of a key. Returns the slot for the newer state, and its position in the next flush.
+    /// Replaces a key's `old` entry. Returns the slot for the new entry, and its position in the next flush.
     fn replace(&mut self, hash: u64, old: Slot, partition: Partition, encoded: &Encoded) -> (Slot, u32) {
         let entry = self.entry(old);
         let (since, position, old_bytes) = (entry.age().generation, entry.position(), entry.bytes());
@@ -410,7 +409,7 @@ impl Memtable {
         self.index[table].find_entry(hash, |&other| other == slot).expect("every entry is in the index")
     }
 
-    /// Table of the index for a hash. Each table uses the highest and lowest bits itself, so others choose the table.
+    /// Selects the hash table for a hash, using the middle bits because the tables use the highest and lowest ones.
     fn table(&self, hash: u64) -> usize {
         (hash >> 40) as usize & (self.index.len() - 1)
     }

@@ -1,8 +1,8 @@
-//! Turns replayed records into a flush for the LSM tree.
+//! Crash recovery: turns replayed WAL records into a flush for the LSM tree.
 //!
-//! A start flushes everything that the logs of earlier starts still held, closes these logs, and serves only then. So
-//! no log is ever replayed together with a newer one, and a dropped tail never returns. All segments are free again at
-//! once. After a crash in the middle, the next start repeats the recovery.
+//! At startup, the node flushes everything that remains in the WALs of earlier boots and closes them before it serves
+//! requests. A WAL is therefore never replayed together with a newer one, a torn tail can never reappear, and all
+//! segments become reusable at once. If recovery itself crashes, the next boot repeats it.
 
 pub mod incremental;
 
@@ -23,43 +23,42 @@ use super::wal::record::Record;
 use super::wal::{Replay, ReplayError};
 use crate::memtable::flush::Flush;
 
-/// Why replayed records cannot be recovered. Nothing was changed.
+/// The reason why replayed records cannot be recovered. Nothing on disk was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecoveryError {
     /// The LSM tree could not be read.
     #[error("the store cannot be read: {0}")]
     Unreadable(#[from] Unreadable),
-    /// Another version of sloop wrote a record.
+    /// A record was written by an incompatible version of sloop.
     #[error(transparent)]
     Unknown(#[from] ReplayError),
-    /// The state of a key is not the one on which a later record builds. So the LSM tree has lost something that was
-    /// durable.
+    /// A record builds on versions that the key does not have, which means that the LSM tree has lost durable data.
     #[error("log of {log}: the store has lost a durable state of key {key}")]
     Lost {
-        /// Log of the record.
+        /// The WAL that contains the record.
         log: LogId,
-        /// Key of the record.
+        /// The record's key.
         key: Key,
     },
 }
 
-/// Partitions that a recovery cannot restore, because a block of the LSM tree is damaged.
+/// The partitions that recovery cannot restore because of corrupt blocks in the LSM tree.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct CorruptPartitions {
-    /// Whether any block is known to be damaged. Only then may states be missing on which later records build.
+    /// Whether any block is known to be corrupt. Only then may the versions that a record builds on be missing.
     pub corruption_detected: bool,
-    /// Partitions of which some keys have only what the log has of them.
+    /// Partitions in which some keys have only the versions found in the WAL.
     pub partitions: BTreeSet<Partition>,
 }
 
-/// Merges replayed records by key into one flush, which also closes all logs of starts before `start`.
+/// Merges replayed records into one flush, which also closes the WALs of all boots before `start`.
 ///
-/// `base` reads a set from the LSM tree. It is called only if the first record of a key does not have the key's whole
-/// state. `tree` reads the Merkle tree of a partition, to which the leaf deltas of the records are applied. `seed` is
-/// random, as for [`Memtable::new`]. Adds partitions with damaged sets to `damaged`; their Merkle trees are wrong.
+/// `read_versions` reads a key from the LSM tree, and is only called if the key's first record is a delta.
+/// `read_merkle_tree` reads the tree to which a partition's leaf deltas are applied. `seed` is passed to
+/// [`Memtable::new`]. Partitions with corrupt keys are added to `corrupt`; their Merkle trees are not reliable.
 ///
 /// # Errors
-/// [`RecoveryError`].
+/// Fails if the LSM tree is unreadable or has lost durable data, or if a record cannot be decoded.
 pub fn recover(
     replay: &Replay,
     ring: Ring,
@@ -122,8 +121,8 @@ where
         Ok(())
     }
 
-    /// Returns the state after a record, and the operations that the record replaced. The record's leaf delta must
-    /// match, unless the state before the record is damaged.
+    /// Merges a record into the key's versions. Returns the result and the operations that the record replaced. The
+    /// record's leaf delta must match, unless the previous versions were lost to corruption.
     fn joined(
         &mut self,
         log: LogId,
@@ -262,7 +261,7 @@ mod tests {
         let mut shard = Shard::new();
         let first = shard.put_as("a", b"1", &VersionSet::default(), "op");
         let over = shard.put("a", b"2", &state(&first));
-        // Another owner sends a set that does not name the operation.
+        // Another replica sends versions that do not mention the replaced operation.
         let elsewhere = change("a", Some(&state(&first)), state(&over), Arc::new(VersionSet::clone(&state(&over))));
         for (change, whole) in [(over.mutation.clone(), true), (elsewhere, false)] {
             let append = Append { mutation: change, ..over.clone() };

@@ -1,17 +1,16 @@
-//! The data directory: which node it belongs to, how often the node was started, and how each core was stopped.
+//! The data directory: the node's identity, its boot count, and the state of each shard at the last clean shutdown.
 //!
 //! ```text
-//! lock      locked while a node runs; a start locks it before it reads anything else
-//! node      the identity of the node (`node_file.rs`); always replaced as a whole, by rename
+//! lock      held while the node runs; taken at startup before anything else is read
+//! node      the node's identity (`node_file.rs`); replaced atomically, by rename
 //! wal/      the segments of the write-ahead logs
 //! lsm/      the LSM tree (fjall)
 //! cluster   the member table and the layouts (`cluster_file.rs`); replaced like `node`
-//! ballast   disk space that is held back for recovery (`lsm/space.rs`)
-//! damage    damage to the LSM tree (`corruption.rs`); replaced like `node`
+//! ballast   disk space reserved for recovery (`lsm/space.rs`)
+//! damage    known corruption of the LSM tree (`corruption.rs`); replaced like `node`
 //! ```
-//! A start replaces the file `node` before any core creates a version. It counts itself, removes the note of the clean
-//! stop, and adds the new actors. So an actor that may have created more versions than the note says is never used
-//! again.
+//! Startup rewrites `node` before any shard creates a version: it increments the boot count and removes the clean
+//! shutdown marker. An actor that may have created more versions than the marker records is therefore never reused.
 
 pub mod cluster_file;
 pub mod corruption;
@@ -28,36 +27,36 @@ use sloop_wire::types::{ActorId, ClusterId};
 
 pub use self::node_file::{FORMAT, NodeIdentity, ShutdownState};
 
-/// Why a data directory cannot be used. Nothing in it was changed.
+/// The reason why a data directory cannot be used. Its contents are unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// Another process holds the directory.
+    /// Another process holds the lock on the directory.
     #[error("another sloop uses {path}: stop it first, or choose another --data-dir")]
     Locked {
         /// The directory.
         path: PathBuf,
     },
-    /// An operation on a file failed.
+    /// A file operation failed.
     #[error("{doing} {path}: {cause}{hint}")]
     Io {
-        /// Failed operation, such as "cannot read".
+        /// The operation, such as "cannot read".
         doing: &'static str,
-        /// File or folder of the operation.
+        /// The file or directory.
         path: PathBuf,
-        /// Error of the kernel.
+        /// The OS error.
         cause: io::Error,
-        /// Advice in brackets, or empty.
+        /// Advice in parentheses, or empty.
         hint: &'static str,
     },
-    /// The directory holds files that sloop did not write.
+    /// The directory contains files that sloop did not write.
     #[error("{path} is not a data directory of sloop: {reason}; choose an empty one with --data-dir")]
     Foreign {
-        /// Directory or file.
+        /// The file or directory.
         path: PathBuf,
-        /// What sloop found.
+        /// Why it was not recognized.
         reason: String,
     },
-    /// Another version of sloop wrote the file.
+    /// The file was written by an incompatible version of sloop.
     #[error(
         "{path} has format {found}, and this version of sloop reads format {known}: use the version that wrote it, \
          or move the data with a backup or by replacing the node (docs/UPGRADING.md)"
@@ -65,17 +64,17 @@ pub enum DataDirError {
     Format {
         /// The file.
         path: PathBuf,
-        /// Format of the file.
+        /// The file's format version.
         found: u32,
-        /// Format that this version reads.
+        /// The format version that this build supports.
         known: u32,
     },
-    /// The file is damaged.
+    /// The file is corrupt.
     #[error("{path} is damaged ({reason}): treat the disk as lost (docs/OPERATING.md)")]
     Corrupt {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The check that failed.
         reason: String,
     },
 }
@@ -105,15 +104,15 @@ impl Drop for DirectoryLock {
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    /// Content of the file `node`.
+    /// The contents of the `node` file.
     pub identity: NodeIdentity,
     _lock: DirectoryLock,
 }
 
-/// Name of a file that exists until the first start is counted.
+/// Marker file that exists until the first boot has been recorded.
 const FIRST_BOOT_MARKER: &str = "founding";
 
-/// Names that a directory without a file `node` may contain.
+/// The entries that a directory may contain before its `node` file has been written.
 const FIRST_BOOT_FILES: &[&str] = &[
     "lock",
     "wal",
@@ -127,36 +126,38 @@ const FIRST_BOOT_FILES: &[&str] = &[
     "lost+found",
 ];
 
-/// Identity of a new data directory.
+/// The identity to assign to a new data directory.
 #[derive(Clone, Copy, Debug)]
 pub struct NewIdentity {
-    /// Id of the new cluster.
+    /// The id of the new cluster.
     pub cluster: ClusterId,
-    /// Key with which the cluster authenticates contexts.
+    /// The key that authenticates the cluster's causal contexts.
     pub context_key: ContextKey,
-    /// 128 random bits that identify the new directory.
+    /// A random id that distinguishes this directory from any earlier one of the same node.
     pub data_dir_id: u128,
-    /// Number of partitions of the new ring.
+    /// The number of partitions in the ring.
     pub partitions: u16,
-    /// Random number that spreads the partitions over the cores.
+    /// Random salt for the assignment of partitions to shards.
     pub salt: u64,
 }
 
-/// Random numbers of one start.
+/// The random ids for one boot of the node.
 #[derive(Clone, Debug)]
 pub struct Boot {
-    /// Random bits of this start.
+    /// Identifies this boot.
     pub boot_id: u64,
-    /// A new actor for each core, used if the old one cannot continue.
+    /// One new actor per shard, used if the previous actors cannot be reused.
     pub new_actors: Vec<ActorId>,
 }
 
 impl DataDir {
-    /// Counts a start, and returns the actor and its last counter for each core. After a clean stop, the cores continue
-    /// as their old actors. They get new actors if the number of cores has changed, or if the directory is a copy.
+    /// Records a boot in the `node` file, and returns each shard's actor and its last counter.
+    ///
+    /// Shards reuse their actors only after a clean shutdown, and only if the number of shards is unchanged and the
+    /// directory is not a copy.
     ///
     /// # Errors
-    /// [`DataDirError`]; nothing was changed then.
+    /// Returns [`DataDirError::Io`] if the `node` file cannot be written.
     pub fn record_boot(&mut self, start: Boot) -> Result<Vec<(ActorId, u64)>, DataDirError> {
         let place = self.inode()?;
         let identity = &mut self.identity;
@@ -181,25 +182,25 @@ impl DataDir {
         Ok(actors)
     }
 
-    /// Lets the cores continue as new actors: the node may forget versions that the old ones have created.
+    /// Forces new actors at the next boot, because the node may lose versions that the current ones created.
     pub fn renew_actors(&mut self) {
         self.identity.clean_shutdown = None;
     }
 
-    /// State of each core at the last stop; `None` if that stop was not clean, or if a start was counted since.
+    /// Returns each shard's state at the last shutdown, or `None` if it was unclean or a boot has been recorded since.
     pub fn shutdown_state(&self) -> Option<&[ShutdownState]> {
         self.identity.clean_shutdown.as_deref()
     }
 
-    /// Opens a data directory. An empty or missing one gets the identity in `founding`.
+    /// Opens and locks a data directory. An empty or missing directory is initialized with `new_identity`.
     ///
     /// # Errors
-    /// [`DataDirError`]; nothing was changed then.
+    /// Fails if the directory is locked, inaccessible, corrupt, in an unsupported format, or not a data directory.
     pub fn open(path: &Path, founding: NewIdentity) -> Result<DataDir, DataDirError> {
         fs::create_dir_all(path).map_err(|cause| io_error("cannot create", path, cause))?;
         // glommio cannot open relative paths.
         let path = &fs::canonicalize(path).map_err(|cause| io_error("cannot look at", path, cause))?;
-        // A directory with foreign files is left as it is, without even a lock file.
+        // A directory with unrelated files is left untouched: not even a lock file is created.
         if !path.join("node").exists() && !has_only_first_boot_files(path)? {
             let reason = "it holds other files".to_owned();
             return Err(DataDirError::Foreign { path: path.to_owned(), reason });
@@ -209,7 +210,7 @@ impl DataDir {
         for folder in ["wal", "lsm"] {
             let folder = path.join(folder);
             fs::create_dir_all(&folder).map_err(|cause| io_error("cannot create", &folder, cause))?;
-            // This check comes before the logs are replayed and the start is counted: a refused start changes nothing.
+            // Check permissions before the WAL is replayed, so that a failed startup changes nothing.
             let all = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
             access(&folder, all).map_err(|errno| io_error("cannot write in", &folder, errno.into()))?;
         }
@@ -231,11 +232,11 @@ impl DataDir {
         Ok(DataDir { path: path.to_owned(), identity, _lock: lock })
     }
 
-    /// Marks the data as that of a first start. If this start ends before it is counted, the next one deletes the data
-    /// and begins again. Does nothing if the directory has a file `node`.
+    /// Marks the first boot as in progress. If it is interrupted before [`DataDir::record_boot`], the next boot deletes
+    /// the data and starts over. Does nothing if the `node` file exists.
     ///
     /// # Errors
-    /// [`DataDirError`].
+    /// Returns [`DataDirError::Io`] if the marker cannot be written.
     pub fn mark_first_boot(&self) -> Result<(), DataDirError> {
         if self.path.join("node").exists() {
             return Ok(());
@@ -243,10 +244,10 @@ impl DataDir {
         write_atomically(&self.path.join(FIRST_BOOT_MARKER), b"")
     }
 
-    /// Reads the identity of a directory without opening it; `None` if the directory has no file `node`.
+    /// Reads a directory's identity without locking it. Returns `None` if there is no `node` file.
     ///
     /// # Errors
-    /// [`DataDirError`].
+    /// Fails if the `node` file is unreadable, corrupt or in an unsupported format.
     pub fn read_identity(path: &Path) -> Result<Option<NodeIdentity>, DataDirError> {
         let file = path.join("node");
         match fs::read(&file) {
@@ -256,31 +257,32 @@ impl DataDir {
         }
     }
 
-    /// Absolute path of the directory.
+    /// Returns the absolute path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Folder of the log segments.
+    /// Returns the directory of the WAL segments.
     pub fn wal_dir(&self) -> PathBuf {
         self.path.join("wal")
     }
 
-    /// Folder of the LSM tree.
+    /// Returns the directory of the LSM tree.
     pub fn lsm_dir(&self) -> PathBuf {
         self.path.join("lsm")
     }
 
-    /// Path of the ballast file.
+    /// Returns the path of the ballast file.
     pub fn ballast_path(&self) -> PathBuf {
         self.path.join("ballast")
     }
 
-    /// Notes a clean stop: the last counter of each actor. Everything must be durable before. This is the last write of
-    /// a process.
+    /// Writes the clean shutdown marker, with the last counter of each actor. All data must already be durable, and the
+    /// process must write nothing afterwards.
     ///
     /// # Errors
-    /// [`DataDirError`]. The next start then uses new actors, and nothing is lost.
+    /// Returns [`DataDirError::Io`] if the `node` file cannot be written. No data is lost: the next boot uses new
+    /// actors.
     pub fn record_clean_shutdown(&mut self, cores: Vec<ShutdownState>) -> Result<(), DataDirError> {
         self.identity.clean_shutdown = Some(cores);
         self.write_identity()
@@ -297,7 +299,7 @@ impl DataDir {
     }
 }
 
-/// Replaces a whole file by rename, durably. After a crash the file has its old or its new content.
+/// Replaces a file atomically and durably: writes and fsyncs a temporary file, renames it, and fsyncs the directory.
 pub(super) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), DataDirError> {
     let fresh = path.with_extension("tmp");
     let write = || -> io::Result<()> {
@@ -322,7 +324,7 @@ fn lock(path: &Path) -> Result<DirectoryLock, DataDirError> {
     }
 }
 
-/// Whether the directory holds only names that a first start may have created.
+/// Returns whether the directory contains only entries that a first boot may have created.
 fn has_only_first_boot_files(path: &Path) -> Result<bool, DataDirError> {
     let entries = fs::read_dir(path).map_err(|cause| io_error("cannot list", path, cause))?;
     for entry in entries {
@@ -335,7 +337,7 @@ fn has_only_first_boot_files(path: &Path) -> Result<bool, DataDirError> {
     Ok(true)
 }
 
-/// Deletes the data of a first start that was never counted. That start acknowledged nothing.
+/// Deletes the data of an interrupted first boot, which cannot have acknowledged any write.
 fn clear_first_boot(path: &Path) -> Result<(), DataDirError> {
     for folder in ["wal", "lsm"] {
         let folder = path.join(folder);
@@ -352,7 +354,7 @@ fn remove_file(file: &Path) -> Result<(), DataDirError> {
     }
 }
 
-/// Whether both data folders are empty. A crash during the first start can leave them like this.
+/// Returns whether `wal/` and `lsm/` are both empty, as they can be after a crash during the first boot.
 fn has_no_data(path: &Path) -> Result<bool, DataDirError> {
     for folder in ["wal", "lsm"] {
         let folder = path.join(folder);

@@ -1,7 +1,8 @@
-//! The LSM tree of a node (fjall). Flushes write sorted entries to it, and reads find sets by key or in order.
+//! The node's LSM tree, built on fjall: sorted flushes, point reads and range scans.
 //!
-//! All functions here block. Only store threads call them, and the main thread at start and stop. A flush is atomic,
-//! and durable when it returns. It bypasses fjall's own journal and memtables (docs/STORAGE.md).
+//! Every function here blocks, so only I/O threads call them, plus the main thread during startup and shutdown. A flush
+//! is ingested directly as tables, bypassing fjall's journal and memtables. It is atomic, and fsynced before it returns
+//! (docs/STORAGE.md).
 
 mod compaction;
 mod error;
@@ -40,7 +41,7 @@ use self::space::free_bytes;
 pub use self::space::{Ballast, DiskSpace};
 pub use self::verify::{FileStatus, TreeFile, VerifiedPartition};
 
-/// Sets of at least this many bytes are stored in separate files, so that compaction does not copy them.
+/// Threshold for key-value separation: larger values go to blob files, so that compaction does not copy them.
 const MIN_BLOB_BYTES: u32 = 32 * 1024;
 
 /// Blob files are garbage-collected as a whole, so a disk should hold at least this many.
@@ -50,54 +51,54 @@ const MIN_BLOB_FILES: u64 = 128;
 const MIN_BLOB_FILE_BYTES: u64 = 1024 * 1024;
 const MAX_BLOB_FILE_BYTES: u64 = 64 * 1024 * 1024;
 
-/// Level 0 is merged into the next level when it has this many tables. A flush makes one table for each 64 MiB.
+/// Number of level 0 tables that triggers a compaction into level 1. A flush writes one table per 64 MiB.
 ///
-/// With 12 tables, compaction costs 260 ns of CPU for each key; with fjall's default of 4 it costs 610 ns. In return,
-/// the tree takes 350 MB more disk, and a cold read takes a sixth more CPU. (Measured with flushes of 250,000 out of
-/// 1,000,000 keys of 100 bytes.)
+/// With 12 tables, compaction costs 260 ns of CPU per key, against 610 ns with fjall's default of 4. In exchange, the
+/// tree needs 350 MB more disk space and a cold read a sixth more CPU. (Measured with flushes of 250,000 out of
+/// 1,000,000 keys, at 100 bytes each.)
 const L0_COMPACTION_TRIGGER: u8 = 12;
 
-/// Flushes fail if level 0 has this many tables. fjall counts the flushes there with one byte, and cannot open a tree
-/// with 256.
+/// Number of level 0 tables at which flushes fail. fjall stores their count in one byte, and cannot open a tree that
+/// has 256.
 const L0_FAIL_TRIGGER: usize = 250;
 
-/// Entries that are read or written before the store thread looks for other work.
+/// Number of entries after which a flush or scan yields to other work on the I/O thread.
 const YIELD_ENTRIES: usize = 512;
 
-/// The same for the bytes of values that a scan reads.
+/// Number of value bytes after which a scan yields.
 const YIELD_BYTES: usize = 4 * 1024 * 1024;
 
-/// Keys that one page of a scan may read. That takes a few hundredths of a second, during which a flush may wait.
+/// Maximum number of keys read per scan page. This takes tens of milliseconds, during which a flush may have to wait.
 const MAX_SCAN_KEYS: usize = 32_768;
 
-/// The same for the bytes of their values.
+/// Maximum number of value bytes read per scan page.
 const MAX_SCAN_BYTES: usize = 16 * YIELD_BYTES;
 
-/// Tables that fjall keeps open. More would gain nothing.
+/// Upper bound on fjall's cache of open table files. A larger cache does not help.
 const MAX_OPEN_TABLES: u64 = 900;
 
-/// Number of tables that fjall keeps open: at most a quarter of the file descriptors.
+/// Returns the size of fjall's open file cache: at most a quarter of the file descriptor limit.
 fn max_open_tables() -> usize {
     // fjall needs at least ten.
     (max_open_files() / 4).clamp(10, MAX_OPEN_TABLES) as usize
 }
 
-/// Number of file descriptors that this process may have.
+/// Returns the process's file descriptor limit (`RLIMIT_NOFILE`).
 pub fn max_open_files() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Size of the LSM tree, as its tables report it.
+/// The size of the LSM tree, according to its table metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct TreeSize {
-    /// Number of entries in all tables: at least the number of keys. Hints, replaced operations and deletions also
-    /// count, and so do old states until compaction removes them.
+    /// Number of entries in all tables, which is an upper bound on the number of keys. It includes hints, dedup blocks,
+    /// deletions, and overwritten entries that have not been compacted yet.
     pub approximate_keys: u64,
-    /// Bytes that the tables and the files of large values take on the disk.
+    /// Total size of the tables and blob files, in bytes.
     pub bytes_on_disk: u64,
 }
 
-/// The LSM tree of a node. Clones share it.
+/// A handle to the node's LSM tree. Clones share the same tree.
 #[derive(Clone)]
 pub struct Lsm {
     path: PathBuf,
@@ -107,20 +108,20 @@ pub struct Lsm {
     space: Arc<DiskSpace>,
 }
 
-/// Which operations failed at their last try.
+/// The operations whose most recent attempt failed.
 #[derive(Debug, Default)]
 struct Failures {
-    /// A step of compaction. Also set while no step can be taken.
+    /// Whether compaction is failing or unable to run.
     compaction: AtomicBool,
-    /// Bytes of a flush that failed because the disk was full; 0 if none did.
+    /// The size of the last flush that hit a full disk, or 0.
     flush_bytes: AtomicU64,
 }
 
 impl Lsm {
-    /// Opens the tree, or creates it. `blocks_bytes` is the size of fjall's block cache.
+    /// Opens or creates the tree, with a block cache of `cache_bytes`.
     ///
     /// # Errors
-    /// [`LsmError`].
+    /// Fails if a file is corrupt or unreadable, or if another process has the tree open.
     pub fn open(path: &Path, blocks_bytes: u64) -> Result<Lsm, LsmError> {
         match manifest::find_corrupt_manifest(path) {
             Ok(None) => {}
@@ -148,21 +149,21 @@ impl Lsm {
         Ok(Lsm { path: path.to_owned(), database, data, failures: Arc::default(), space: Arc::default() })
     }
 
-    /// Makes the tree keep a reserve of disk space, partly in this ballast file.
+    /// Enables the disk space reserve, part of which is held in `ballast`.
     #[must_use]
     pub fn with_reserve(self, ballast: Ballast) -> Lsm {
         Lsm { space: Arc::new(DiskSpace::new(ballast)), ..self }
     }
 
-    /// Returns the accounting of disk space.
+    /// Returns the disk space accounting.
     pub fn space(&self) -> Arc<DiskSpace> {
         Arc::clone(&self.space)
     }
 
-    /// Reads the set of a key.
+    /// Reads a key's versions.
     ///
     /// # Errors
-    /// [`LsmError`].
+    /// Fails on an I/O error or a corrupt block, or with [`LsmError::Undecodable`] if only this entry is invalid.
     pub fn get(&self, place: &PartitionKey) -> Result<Option<VersionSet>, LsmError> {
         match self.data.get(place.data_key()).map_err(|cause| self.error("cannot read", cause))? {
             None => Ok(None),
@@ -170,18 +171,18 @@ impl Lsm {
         }
     }
 
-    /// Writes a flush. When this returns, the tree has all of it durably, or nothing of it. `between` is called every
-    /// 512 entries, to do other work.
+    /// Writes a flush atomically and fsyncs it. Calls `on_yield` every 512 entries, so that the thread can do other
+    /// work.
     ///
     /// # Errors
-    /// [`LsmError`]. Nothing was written.
+    /// Fails on an I/O error, if the disk is full, or if level 0 has too many tables. Nothing is written in that case.
     pub fn write_flush(&self, flush: &Flush, mut between: impl FnMut()) -> Result<(), LsmError> {
         if L0_FAIL_TRIGGER <= self.data.l0_table_count() {
             return Err(LsmError::CompactionStalled { path: self.path.clone() });
         }
         let _flushing = self.space.start_flush();
-        // A flush usually takes about two thirds of its memory on the disk, and less if it compresses well. So it is
-        // tried even if it may not fit, but not again and again.
+        // On disk, a flush usually takes two thirds of its size in memory, or less if it compresses well. So it gets
+        // one attempt even if it may not fit, but is not retried until there is enough space.
         let failed = self.failures.flush_bytes.load(Relaxed);
         let room = self.ensure_space(flush.bytes()).or_else(|_| self.ensure_space(flush.bytes() / 3 * 2));
         if 0 < failed {
@@ -199,7 +200,7 @@ impl Lsm {
         });
         match &written {
             Err(error) if error.is_disk_full() => self.failures.flush_bytes.store(flush.bytes(), Relaxed),
-            // A smaller flush proves nothing.
+            // The success of a smaller flush does not show that the failed one would fit.
             _ if failed <= flush.bytes() => self.failures.flush_bytes.store(0, Relaxed),
             _ => {}
         }
@@ -207,7 +208,7 @@ impl Lsm {
         written
     }
 
-    /// Writes all entries that `encode` passes on, unless it returns an error.
+    /// Ingests all entries that `encode` emits, or none if it returns an error.
     fn write_entries(&self, encode: impl FnOnce(Put) -> Result<(), LsmError>) -> Result<(), LsmError> {
         let failed = |cause| self.error("cannot write to", cause);
         let written = self.data.start_ingestion().map_err(failed).and_then(|mut ingestion| {
@@ -220,10 +221,10 @@ impl Lsm {
         written.inspect_err(|error| self.space.record_failure(error))
     }
 
-    /// Reads which records of the logs the tree has.
+    /// Reads how far each WAL has been flushed.
     ///
     /// # Errors
-    /// [`LsmError`].
+    /// Fails on an I/O error or a corrupt entry.
     pub fn flushed_positions(&self) -> Result<FlushedPositions, LsmError> {
         let mut known = FlushedPositions::default();
         for entry in self.data.prefix(keyspace::meta_prefix()) {
@@ -233,10 +234,10 @@ impl Lsm {
         Ok(known)
     }
 
-    /// Reads the Merkle tree of a partition; `None` if the partition has no sets.
+    /// Reads the Merkle tree of a partition. Returns `None` if the partition is empty.
     ///
     /// # Errors
-    /// [`LsmError`].
+    /// Fails on an I/O error or a corrupt entry.
     pub fn merkle_tree(&self, partition: Partition) -> Result<Option<MerkleTree>, LsmError> {
         let key = keyspace::merkle_key(partition);
         let Some(value) = self.data.get(&key).map_err(|cause| self.error("cannot read", cause))? else {
@@ -248,7 +249,7 @@ impl Lsm {
     /// Reads the Merkle trees of all partitions.
     ///
     /// # Errors
-    /// [`LsmError`].
+    /// Fails on an I/O error or a corrupt entry.
     pub fn merkle_trees(&self) -> Result<MerkleTrees, LsmError> {
         let mut merkle_trees = MerkleTrees::default();
         for (partition, tree) in self.collect_entries(keyspace::merkle_prefix(), keyspace::decode_merkle_tree)? {
@@ -257,10 +258,10 @@ impl Lsm {
         Ok(merkle_trees)
     }
 
-    /// Reads the newest replaced operations, up to `capacity` for each core.
+    /// Loads the newest entries of the deduplication tables, up to `capacity` per shard.
     ///
     /// # Errors
-    /// [`LsmError`].
+    /// Fails on an I/O error or a corrupt entry.
     pub fn load_dedup_blocks(&self, cores: ShardMap, capacity: u32) -> Result<LoadedOperations, LsmError> {
         let mut ids = Vec::new();
         for entry in self.data.prefix(keyspace::dedup_prefix()) {
@@ -275,10 +276,10 @@ impl Lsm {
         })
     }
 
-    /// Reads all hints and the places of their keys: by node, then by place.
+    /// Reads all hints with their keys, ordered by target node, partition and key.
     ///
     /// # Errors
-    /// [`LsmError`].
+    /// Fails on an I/O error or a corrupt entry.
     pub fn hints(&self) -> Result<Vec<(PartitionKey, Hint)>, LsmError> {
         self.collect_entries(keyspace::hint_prefix(), keyspace::decode_hint)
     }
@@ -299,13 +300,13 @@ impl Lsm {
         TreeSize { approximate_keys: self.data.approximate_len() as u64, bytes_on_disk: self.data.disk_space() }
     }
 
-    /// Returns one page of the sets of a partition. `newer` has the sets in memory that the tree may lack, by key. A
-    /// page reads at most 32,768 keys or 64 MiB of values.
+    /// Returns one page of a partition scan, merged with `newer`: the unflushed keys from the memtable, sorted by key.
+    /// A page reads at most 32,768 keys or 64 MiB of values.
     ///
-    /// `go_on` is called every 512 keys or 4 MiB. The result is `None` if it returns false.
+    /// Calls `should_continue` every 512 keys or 4 MiB, and returns `None` if it returns false.
     ///
     /// # Errors
-    /// [`LsmError`].
+    /// Fails on an I/O error or a corrupt block.
     pub fn scan(
         &self,
         ring: Ring,
@@ -317,7 +318,7 @@ impl Lsm {
         let mut newer = newer.into_iter().peekable();
         let after = of.after.map(|key| PartitionKey { partition: of.partition, key });
         let range = page_range(of.partition, &of.prefix, after.as_ref());
-        // Large values are in separate files. They are read only for the wanted leaves.
+        // Avoid reading blob files for keys outside the requested Merkle leaves.
         let is_wanted = |key: &fjall::UserKey| {
             PartitionKey::from_data_key(key).is_ok_and(|place| of.leaves.contains(LeafIndex::of(ring, &place.key)))
         };
@@ -357,7 +358,7 @@ impl Lsm {
     /// Completes a read of a garbage collection queue.
     ///
     /// # Errors
-    /// [`LsmError`].
+    /// Fails on an I/O error or a corrupt entry.
     pub fn read_queue(&self, read: QueueRead) -> Result<QueuePage, LsmError> {
         let stored = self.data.range(read.stored_keys()).map(|entry| {
             let (key, value) = entry.into_inner().map_err(|cause| self.error("cannot read", cause))?;
@@ -366,7 +367,7 @@ impl Lsm {
         read.finish(stored)
     }
 
-    /// Returns all sets as they are now, by place. Later writes do not change the result.
+    /// Iterates over a snapshot of all keys and their versions, ordered by partition and key.
     pub fn snapshot(&self) -> impl Iterator<Item = Result<(PartitionKey, VersionSet), LsmError>> + use<> {
         let lsm = self.clone();
         let snapshot = self.database.snapshot();
@@ -378,10 +379,10 @@ impl Lsm {
         sets.filter_map(Result::transpose)
     }
 
-    /// Makes everything in fjall durable before the node ends.
+    /// Fsyncs everything that fjall has written, and closes the tree.
     ///
     /// # Errors
-    /// [`LsmError`].
+    /// Fails on an I/O error.
     pub fn close(self) -> Result<(), LsmError> {
         self.database.persist(PersistMode::SyncAll).map_err(|cause| self.error("cannot close", cause))
     }
@@ -406,8 +407,8 @@ impl Lsm {
         })
     }
 
-    /// Decodes a set during a scan. One undecodable key must not fail the listings, backups and transfers of its whole
-    /// partition, so it is logged and skipped.
+    /// Decodes a key's versions during a scan. An undecodable entry is logged and skipped, so that it does not fail the
+    /// listings, backups and transfers of its whole partition.
     fn decode_or_skip(&self, key: &Key, value: &[u8]) -> Option<VersionSet> {
         self.decode(key, value).inspect_err(|error| tracing::error!(%error, "skipping a key")).ok()
     }
@@ -421,16 +422,17 @@ impl Lsm {
     }
 }
 
-/// Writes an entry with this key and value. `None` deletes the entry.
+/// Callback that writes one entry, given its key and value. A value of `None` deletes the entry.
 type Put<'a> = &'a mut dyn FnMut(&[u8], Option<&[u8]>) -> Result<(), LsmError>;
 
-/// Decodes the key and the value of an entry.
+/// Decodes an entry from its key and value.
 type Decode<T> = fn(&[u8], &[u8]) -> Result<T, KeyspaceError>;
 
-/// A range of keys of the tree.
+/// A range of raw LSM keys.
 type KeyRange = (Bound<Vec<u8>>, Bound<Vec<u8>>);
 
-/// Range of the sets of a partition whose keys begin with `prefix` and come after `after`; `None` if it is empty.
+/// Returns the LSM key range for the keys of `partition` that start with `prefix` and sort after `after`, or `None` if
+/// that range is empty.
 fn page_range(partition: Partition, prefix: &[u8], after: Option<&PartitionKey>) -> Option<KeyRange> {
     let from = keyspace::data_key(partition, prefix);
     let mut behind = from.clone();

@@ -1,7 +1,7 @@
-//! Performs the writes of a [`Log`](sloop_store::wal::Log) on real files.
+//! Performs the file I/O for a [`Wal`](sloop_store::wal::Wal). This is where a client's write becomes durable.
 //!
-//! Files are opened with `O_DSYNC`, so a write is durable when it completes, and needs no separate fsync. A
-//! segment is filled with zeros before its first use, so that later writes change no file metadata.
+//! Segments are opened with `O_DSYNC`, so a write is durable when it completes and needs no separate fsync. A segment
+//! is filled with zeros before its first use, so that later writes change no file metadata.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,22 +15,22 @@ use sloop_wire::types::CoreId;
 
 use crate::io::{Backend, OpenMode};
 
-/// Zeros for new segments, written in pieces of this size. A piece is large enough for the disk's full rate, and small
-/// enough to let commits in between.
+/// The buffer from which new segments are zero-filled. It is large enough to reach the disk's full throughput, and
+/// small enough not to delay group commits.
 static ZEROS: [u8; 1024 * 1024] = [0; 1024 * 1024];
 
-/// Why a file could not be written.
+/// An I/O error on a WAL segment.
 #[derive(Debug, thiserror::Error)]
 pub enum WalIoError {
-    /// The disk or the user's quota is full. The new segment was not created. Writes to existing segments need no room.
+    /// The disk or the user's quota is full, so a new segment was not created. Existing segments are still writable.
     #[error("the disk is full: cannot write {}: {cause}", .path.display())]
     DiskFull {
-        /// File that was to be written.
+        /// The file.
         path: PathBuf,
-        /// Error of the kernel.
+        /// The OS error.
         cause: io::Error,
     },
-    /// The file system has no direct I/O, which the io_uring backend needs. Nothing was left in the directory.
+    /// The file system does not support direct I/O, which the io_uring backend needs.
     #[error(
         "the file system of {} does not support direct I/O ({cause}): use a data directory on ext4 or xfs",
         .directory.display()
@@ -38,23 +38,23 @@ pub enum WalIoError {
     NoDirectIo {
         /// The directory.
         directory: PathBuf,
-        /// Error of the attempt.
+        /// The OS error.
         cause: io::Error,
     },
-    /// Another error. The content that the write left on the disk is unknown.
+    /// Any other error. The write may have reached the disk in part or in full.
     #[error("{operation} {}: {cause}", .path.display())]
     Failed {
-        /// Failed operation, such as "writing".
+        /// The operation, such as "writing".
         operation: &'static str,
-        /// File of the operation.
+        /// The file.
         path: PathBuf,
-        /// Error of the kernel.
+        /// The OS error.
         cause: io::Error,
     },
 }
 
 impl WalIoError {
-    /// Whether the disk or the quota is full.
+    /// Returns whether the disk or the quota is full.
     pub fn is_disk_full(&self) -> bool {
         matches!(self, WalIoError::DiskFull { .. })
     }
@@ -70,7 +70,7 @@ impl WalIoError {
 
 type Result<T> = std::result::Result<T, WalIoError>;
 
-/// The open segment files of one core.
+/// The open segment files of one shard.
 pub(crate) struct WalWriter<B: Backend> {
     backend: B,
     directory: PathBuf,
@@ -83,10 +83,10 @@ impl<B: Backend> WalWriter<B> {
         WalWriter { backend, directory: directory.to_owned(), open: BTreeMap::new() }
     }
 
-    /// Writes durably. Each file is opened at its first write, and stays open.
+    /// Writes a group commit durably (`O_DSYNC`). Each segment is opened on first use and stays open.
     ///
     /// # Errors
-    /// [`WalIoError`]. The content on the disk is unknown then, and the log must not be written again.
+    /// After any error, the contents of the segment are unknown and the WAL must not be written again.
     pub(crate) async fn write(&mut self, write: &WalWrite) -> Result<()> {
         let path = self.directory.join(write.segment.to_string());
         let file = match self.open.entry(write.segment) {
@@ -97,10 +97,10 @@ impl<B: Backend> WalWriter<B> {
     }
 }
 
-/// Creates a segment: a file of `bytes` zeros that is durable under its name.
+/// Creates a zero-filled segment of `bytes`, and fsyncs both the file and its directory.
 ///
 /// # Errors
-/// [`WalIoError`]; the file is removed then.
+/// Fails if the file exists, the disk is full, or a write fails. A partially written file is removed.
 pub(crate) async fn create_segment(
     backend: &impl Backend,
     directory: &Path,
@@ -116,19 +116,19 @@ pub(crate) async fn create_segment(
     }
     backend.close(file).await;
     if made.is_err() {
-        // Others need this space, and so does the next try. If the removal fails, the next start reuses the file.
+        // Free the space for the next attempt. If the removal fails, the next boot reuses the file.
         let _ = backend.remove(&path).await;
     }
     made.map(|()| SpareSegment { id, bytes })
 }
 
-/// Tests durable direct I/O with a small file: writes a block, and reads it back.
+/// Tests durable direct I/O by writing one block to a temporary file and reading it back.
 ///
-/// Each executor does this before it opens any other file. At a thread's first read from a device, glommio decides
-/// whether to poll this device. With an empty file it decides wrongly.
+/// Each worker calls this before it opens any other file: glommio decides whether to use polled I/O on a device at the
+/// thread's first read from it, and decides wrongly if that file is empty.
 ///
 /// # Errors
-/// [`WalIoError`], for example [`WalIoError::NoDirectIo`].
+/// Returns [`WalIoError::NoDirectIo`] if direct I/O is unsupported, and another variant for other I/O errors.
 pub(crate) async fn probe_direct_io(backend: &impl Backend, directory: &Path, core: CoreId) -> Result<()> {
     let path = directory.join(format!("probe-{core}"));
     let block = [0x5a; BLOCK];
@@ -179,8 +179,8 @@ async fn fill_with_zeros<B: Backend>(backend: &B, file: &B::File, path: &Path, b
     backend.sync_data(file).await.map_err(|cause| WalIoError::new("syncing", path, cause))
 }
 
-/// Writes whole blocks at a multiple of the block size. After a short write, for example because of a signal, it
-/// continues at the last whole block.
+/// Writes whole blocks at a block-aligned offset. After a short write, for example due to a signal, resumes after the
+/// last complete block.
 async fn write_all<B: Backend>(backend: &B, file: &B::File, path: &Path, bytes: &[u8], offset: u64) -> Result<()> {
     assert!(bytes.len().is_multiple_of(BLOCK) && offset.is_multiple_of(BLOCK as u64));
     let mut done = 0;

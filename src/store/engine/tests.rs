@@ -98,7 +98,7 @@ fn a_fetch_that_a_write_overtook_neither_serves_nor_caches_the_old_state() {
     let served = engine.on_fetched(key("a"), Some(state(&old)));
     assert_eq!(served, Lookup::Found(state(&new)), "the unflushed wins");
 
-    // The new state is flushed and evicted before the old fetch ends.
+    // The new versions are flushed and evicted before the old fetch completes.
     flush_all(&mut engine);
     assert!(engine.next_flush(NOW).is_none());
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
@@ -257,7 +257,7 @@ fn after_a_failed_write_reads_go_on_and_writes_do_not() {
     assert_eq!(engine.flushed_lsn(), Lsn(1));
 }
 
-/// A scan of all keys with this prefix, in one page.
+/// Returns a scan of all keys with this prefix, in one page.
 fn scan(partition: Partition, prefix: &'static str) -> Scan {
     let want = ScanMode::Digests { max: usize::MAX };
     Scan { partition, prefix: prefix.into(), leaves: LeafSet::ALL, after: None, mode: want }
@@ -337,12 +337,12 @@ fn block_of_operations_is_deleted_once_newer_ones_fill_the_memory() {
         write(&mut engine, append);
         flushes.push(encoded(&mut engine, b'o'));
     }
-    // The shard remembers four operations.
+    // The deduplication table holds four operations.
     let one = || vec![true];
     assert_eq!(flushes, [vec![], one(), one(), one(), one(), one(), vec![false, true]]);
 }
 
-/// Encodes the next flush. Returns the entries whose key begins with this byte: true if the entry has a value.
+/// Encodes the next flush. For each entry whose key starts with `first`, returns whether it has a value.
 fn encoded(engine: &mut Engine, first: u8) -> Vec<bool> {
     engine.checkpoint();
     let flush = engine.next_flush(NOW).unwrap();
@@ -421,7 +421,7 @@ fn a_core_holds_data_from_the_append_until_the_end_of_the_flush() {
 #[test]
 fn on_a_full_disk_a_flush_frees_segments_and_new_segments_are_small() {
     let (mut engine, mut shard) = (engine(), Shard::new());
-    // Fill the first spare segment, and begin the second one.
+    // Fill the first spare segment, and start the second one.
     while engine.stats().segments_spare > 0 {
         write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
         if engine.next_flush(NOW).is_some() {

@@ -1,10 +1,10 @@
-//! A flush: entries that the LSM tree gets together, or not at all.
+//! A flush: a batch of entries that is written to the LSM tree atomically.
 //!
-//! The memtable adds durable data to the next flush, and replaces older states of a key. Then it freezes the flush, and
-//! the store thread writes it to the LSM tree.
+//! The memtable collects durable writes in the next flush, keeping only the latest versions of each key. Once the flush
+//! is frozen, the I/O thread writes it to the LSM tree.
 //!
-//! A flush lists the memtable's slots by partition, in the order in which the keys arrived. The store thread sorts and
-//! reads them, so that freezing costs the core nothing.
+//! A flush lists memtable slots by partition, in arrival order. Sorting and encoding happen on the I/O thread, so
+//! freezing costs the worker nothing.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -22,40 +22,40 @@ use crate::dedup::BlockId;
 use crate::gc_queue::QueueChanges;
 use crate::keyspace::{self, OPERATION_ENTRY_BYTES, PartitionKey};
 
-/// Bytes of memory that a set takes in addition to its slot: its place in a list that doubles when it grows, its part
-/// of the memtable's index, and its part of fjall's buffers while the flush is written.
+/// Memory overhead per key beyond its slot, in bytes: its entry in a growing `Vec`, its share of the memtable's index,
+/// and its share of fjall's buffers during the flush.
 const SET_BYTES: u64 = 48;
 
-/// Bytes of memory that a hint or a block of operations takes in addition to its key or its operations.
+/// Memory overhead per hint or dedup block, in bytes.
 const ENTRY_BYTES: usize = 192;
 
-/// A block of replaced operations takes no further records once it has this many bytes.
+/// Size in bytes at which a dedup block is closed and a new one is started.
 const BLOCK_BYTES: usize = 3_000 * OPERATION_ENTRY_BYTES;
 
-/// A key and its durable state.
+/// A key and its durable versions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyVersions {
     /// The key.
     pub key: Key,
-    /// The set; `None` if the key has no set.
+    /// The key's versions, or `None` if the key does not exist.
     pub versions: Set,
 }
 
-/// Entries for the LSM tree.
+/// A batch of entries for the LSM tree.
 #[derive(Debug, Default)]
 pub struct Flush {
-    /// Slots by partition, one for each key. A key without a set is deleted.
+    /// One slot per key, grouped by partition. A slot without versions deletes its key.
     sets: Vec<Vec<Slot>>,
-    /// The pages of these slots.
+    /// The slab pages that contain these slots.
     pages: Pages,
     keys: usize,
-    /// Merkle trees of the partitions whose sets this flush changes, as they are after the flush.
+    /// The Merkle trees of the modified partitions, as of the end of this flush.
     trees: BTreeMap<Partition, Box<MerkleTree>>,
-    /// Encoded blocks of replaced operations. `None` deletes the block.
+    /// Encoded dedup blocks. `None` deletes the block.
     operations: BTreeMap<BlockId, Option<Vec<u8>>>,
-    /// Whether each hint counted towards W, by the key of the entry. `None` deletes the entry.
+    /// Hints by LSM key, each with whether it counted towards W. `None` deletes the hint.
     hints: BTreeMap<Vec<u8>, Option<bool>>,
-    /// What the sets change in the garbage collection queues.
+    /// The corresponding changes to the garbage collection queues.
     pub(crate) queues: QueueChanges,
     /// The time of the garbage collection clock.
     clock: Option<WallTime>,
@@ -65,8 +65,8 @@ pub struct Flush {
 }
 
 impl Flush {
-    /// Adds a key that the flush does not have. Its entry has a slot in `pages`, and takes this many bytes. Returns the
-    /// position of the key among those of its partition.
+    /// Adds a key that is not in the flush yet, whose entry of `bytes` is in `slot`. Returns the key's position within
+    /// its partition.
     pub(crate) fn add_set(&mut self, partition: Partition, pages: &Pages, slot: Slot, bytes: u64) -> u32 {
         let partition = usize::from(partition.0);
         if self.sets.len() <= partition {
@@ -80,28 +80,28 @@ impl Flush {
         u32::try_from(sets.len() - 1).expect("a partition has fewer than 2^32 dirty keys")
     }
 
-    /// The key at this position of a partition has moved to another slot in `pages`.
+    /// Updates the slot of the key at `position` within `partition`.
     pub(crate) fn move_set(&mut self, partition: Partition, position: u32, pages: &Pages, slot: Slot) {
         self.pages.share(pages, slot);
         self.sets[usize::from(partition.0)][position as usize] = slot;
     }
 
-    /// A key has a newer entry, which takes `bytes` and not `old_bytes`.
+    /// Accounts for an overwrite that changed an entry's size from `old_bytes` to `bytes`.
     pub(crate) fn resize_set(&mut self, old_bytes: u64, bytes: u64) {
         self.bytes = self.bytes + bytes - old_bytes;
     }
 
-    /// Adds the Merkle tree of a partition, as it is after this flush.
+    /// Adds the Merkle tree of a partition, as of the end of this flush.
     pub fn put_merkle_tree(&mut self, partition: Partition, tree: &MerkleTree) {
         self.trees.insert(partition, Box::new(tree.clone()));
     }
 
-    /// Partitions of which the flush has keys.
+    /// Returns the partitions that have keys in this flush.
     pub fn partitions(&self) -> impl Iterator<Item = Partition> {
         (0..).map(Partition).zip(&self.sets).filter(|(_, sets)| !sets.is_empty()).map(|(partition, _)| partition)
     }
 
-    /// Adds the operations that a log record has replaced. Records must be added in order.
+    /// Adds the operations that a WAL record replaced to the current dedup block. Records must be added in order.
     pub fn add_operations(&mut self, record: BlockId, operations: impl ExactSizeIterator<Item = ReplacedOperation>) {
         if operations.len() == 0 {
             return;
@@ -118,13 +118,13 @@ impl Flush {
         }
     }
 
-    /// Deletes a block of replaced operations that an earlier flush has written.
+    /// Deletes a dedup block that an earlier flush wrote.
     pub fn delete_dedup_block(&mut self, block: BlockId) {
         self.operations.insert(block, None);
         self.bytes += ENTRY_BYTES as u64;
     }
 
-    /// The blocks of replaced operations that this flush writes, each with the number of its operations.
+    /// Returns the dedup blocks that this flush writes, each with its number of operations.
     pub fn dedup_blocks(&self) -> impl Iterator<Item = (BlockId, usize)> {
         self.operations.iter().filter_map(|(id, block)| Some((*id, block.as_ref()?.len() / OPERATION_ENTRY_BYTES)))
     }
@@ -134,68 +134,68 @@ impl Flush {
         self.put_hint(keyspace::hint_key(place, hint.target), Some(hint.counted));
     }
 
-    /// Deletes the hint for a node.
+    /// Deletes a key's hint for `target`.
     pub fn delete_hint(&mut self, place: &PartitionKey, target: NodeId) {
         self.put_hint(keyspace::hint_key(place, target), None);
     }
 
-    /// Adds the note that the LSM tree has the log up to `position`.
+    /// Records that this flush covers `log` up to and including `position`.
     pub fn set_position(&mut self, log: LogId, position: Lsn) {
         self.position = Some((log, position));
     }
 
-    /// Adds the time of the garbage collection clock.
+    /// Records the time of the garbage collection clock.
     pub fn set_clock(&mut self, time: WallTime) {
         self.clock = Some(time);
     }
 
-    /// Adds the note that the LSM tree has the complete logs of all starts before `start`.
+    /// Records that the WALs of all boots before `start` are completely flushed.
     pub fn close_logs_before(&mut self, start: u64) {
         self.closed_below = Some(start);
     }
 
-    /// The slots of a partition's keys, not sorted.
+    /// Returns the slots of a partition's keys, unsorted.
     pub(crate) fn slots_of(&self, partition: Partition) -> &[Slot] {
         self.sets.get(usize::from(partition.0)).map_or(&[], Vec::as_slice)
     }
 
-    /// The keys of a partition with their sets, not sorted.
+    /// Returns the keys of a partition with their versions, unsorted.
     #[cfg(test)]
     pub(crate) fn sets_of(&self, partition: Partition) -> Vec<KeyVersions> {
         let entries = self.slots_of(partition).iter().map(|slot| self.pages.entry(*slot));
         entries.map(|entry| KeyVersions { key: entry.key(), versions: entry.set() }).collect()
     }
 
-    /// The log that this flush covers, and the last record of it.
+    /// Returns the WAL that this flush covers, and the LSN of the last record included.
     pub fn position(&self) -> Option<(LogId, Lsn)> {
         self.position
     }
 
-    /// Whether the flush has no effect.
+    /// Returns whether the flush has no effect.
     pub fn is_empty(&self) -> bool {
         self.len() == 0 && self.closed_below.is_none() && self.position.is_none() && self.clock.is_none()
     }
 
-    /// Number of keys.
+    /// Returns the number of keys.
     pub fn keys(&self) -> usize {
         self.keys
     }
 
-    /// Number of keys, hints and blocks of operations.
+    /// Returns the number of keys, hints and dedup blocks.
     pub fn len(&self) -> usize {
         self.keys + self.operations.len() + self.hints.len()
     }
 
-    /// Bytes of memory that the flush takes. The encoded entries never take more.
+    /// Returns the memory usage in bytes, which is also an upper bound on the encoded size.
     pub fn bytes(&self) -> u64 {
         self.bytes + self.queues.bytes()
     }
 
-    /// Encodes all entries, in strictly ascending order of their keys. `put` gets the key and the value, which is
-    /// `None` if the entry is to be deleted.
+    /// Calls `put` with the key and value of each entry, in strictly ascending key order. A value of `None` is a
+    /// deletion.
     ///
     /// # Errors
-    /// The first error of `put`, which ends the encoding.
+    /// Stops at the first error from `put`, and returns it.
     pub fn encode<E>(&self, mut put: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), E>) -> Result<(), E> {
         self.hints.iter().try_for_each(|(key, counted)| {
             let value = counted.map(|counted| [u8::from(counted)]);
@@ -216,7 +216,7 @@ impl Flush {
         self.queues.encode(put)
     }
 
-    /// Encodes the sets of a partition in the order of their keys.
+    /// Encodes the keys of one partition in ascending order.
     fn encode_sets<E>(
         &self,
         partition: Partition,
@@ -249,7 +249,7 @@ impl Flush {
     }
 }
 
-/// The first 16 bytes of a key, as a number that sorts like them. Comparing numbers is faster than comparing bytes.
+/// Returns the first 16 bytes of a key as an integer with the same sort order, which is faster to compare.
 fn head(key: &[u8]) -> u128 {
     let (mut head, length) = ([0; 16], key.len().min(16));
     head[..length].copy_from_slice(&key[..length]);

@@ -1,4 +1,4 @@
-//! Sorts the dirty keys of a partition on demand. Writes pay nothing for it, and scans sort each key once.
+//! Sorts a partition's dirty keys lazily, so that writes pay nothing and scans sort each key only once.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +8,13 @@ use sloop_wire::types::Key;
 
 use crate::memtable::slab::{Entry, Pages, Slot};
 
-/// For each partition that was scanned, the positions of its keys in a flush, sorted by key. A key keeps its position
-/// until the flush has ended, and new keys get the next ones.
+/// For each scanned partition, the positions of its keys within a flush, sorted by key. Positions are stable until the
+/// flush completes, and new keys are appended.
 #[derive(Debug, Default)]
 pub(super) struct KeyOrder(BTreeMap<Partition, Vec<u32>>);
 
 impl KeyOrder {
-    /// Returns the entries in the key range of a scan, by key. `slots` are those of its partition in the flush.
+    /// Returns the entries in a scan's key range, sorted by key. `slots` are the flush's slots for that partition.
     pub(super) fn range<'a>(
         &'a mut self,
         scan: &Scan,
@@ -29,7 +29,7 @@ impl KeyOrder {
         rest[..count].iter().map(move |&position| entry(position))
     }
 
-    /// Returns the sorted positions of a partition that now has `count` keys.
+    /// Returns the sorted positions for a partition that now has `count` keys.
     fn update<'a>(&mut self, partition: Partition, count: usize, entry: impl Fn(u32) -> Entry<'a>) -> &[u32] {
         if count == 0 {
             return &[];
@@ -38,7 +38,7 @@ impl KeyOrder {
         if sorted.len() < count {
             let mut added: Vec<_> = (sorted.len() as u32..count as u32).map(|i| (entry(i).key(), i)).collect();
             added.sort_unstable();
-            // Binary searches, because a plain merge would read all keys that are sorted already.
+            // Use binary search, because a linear merge would read every key that is already sorted.
             let mut merged = Vec::with_capacity(count);
             let mut rest = &sorted[..];
             for (key, position) in added {

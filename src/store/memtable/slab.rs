@@ -1,11 +1,11 @@
-//! The memory of the memtable: pages with slots of equal size. Each slot holds one [`Entry`].
+//! The memtable's slab allocator: pages of equally sized slots, each of which holds one [`Entry`].
 //!
-//! A key of 16 bytes with a value of 100 takes a slot of 152 bytes. An allocation of its own would take 184, with its
-//! reference counts and the pointer to it. A new state of the same size overwrites the old one, and allocates nothing.
+//! A 16-byte key with a 100-byte value fits into a 152-byte slot. A separate allocation would take 184 bytes, including
+//! its reference counts and the pointer to it. An overwrite of the same size class allocates nothing.
 //!
-//! The store thread reads the slots of a frozen flush, while the core writes other slots of the same pages. So a page
-//! consists of atomic words. Loads and stores are relaxed, because the channels between both threads order them. The
-//! memtable neither overwrites nor frees a frozen slot until its flush has ended.
+//! The I/O thread reads the slots of a frozen flush while the worker writes other slots in the same pages, so pages
+//! consist of atomic words. Relaxed ordering is enough, because the channels between the two threads provide
+//! synchronization. The memtable never overwrites or frees a frozen slot until its flush completes.
 #![expect(clippy::disallowed_types, reason = "each lock belongs to one slot, and no thread ever waits for it")]
 
 use std::collections::BTreeSet;
@@ -18,28 +18,28 @@ pub(crate) use self::entry::{Age, Encoded, Entry};
 
 mod entry;
 
-/// Largest number of slots in a page. Every page has at least half as many.
+/// Maximum number of slots per page. Every page has at least half as many.
 const SLOTS: usize = u128::BITS as usize;
 
-/// Words of the two counters in front of the content of an [`Arc`].
+/// Size of the two reference counts in front of an [`Arc`]'s contents, in words.
 const ARC_WORDS: usize = 2;
 
-/// Pages in one group of [`Pages`]. A flush allocates only the groups that it needs.
+/// Number of pages per group in [`Pages`]. A flush allocates only the groups that it needs.
 const GROUP_PAGES: usize = 256;
 
-/// The number of a slot.
+/// Identifies a slot by its page and its index within that page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Slot(u32);
 
-/// The kind of the slots in a page.
+/// The size class of a page's slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SizeClass {
     words: u16,
-    /// Whether each slot also points to a large set.
+    /// Whether each slot also has a pointer to versions that are too large to store inline.
     has_large_set: bool,
 }
 
-/// Pages by number: all pages of a slab, or those that a flush shares with it.
+/// A page table: either all pages of a slab, or those that a flush shares with it.
 #[derive(Default)]
 pub(crate) struct Pages(Vec<Vec<Option<Page>>>);
 
@@ -47,21 +47,21 @@ pub(crate) struct Pages(Vec<Vec<Option<Page>>>);
 struct Page {
     class: SizeClass,
     words: Arc<[AtomicU64]>,
-    /// No thread ever waits for these locks: both threads only read a frozen slot.
+    /// These locks are never contended, because both threads only read a frozen slot.
     large_sets: Option<Arc<[RwLock<Set>; SLOTS]>>,
 }
 
-/// The allocator of slots.
+/// The slot allocator.
 #[derive(Debug, Default)]
 pub(crate) struct Slab {
     pages: Pages,
-    /// For each page, one bit for each slot that is in use.
+    /// For each page, a bitmap of the slots in use.
     used: Vec<u128>,
-    /// Pages with a free slot. The page with the lowest number is filled first, so that others can become empty.
+    /// Pages with a free slot. The lowest page number is filled first, so that other pages can become empty.
     open: BTreeSet<(SizeClass, usize)>,
-    /// Numbers of pages that went back to the allocator.
+    /// Page numbers that can be reused, because their memory was freed.
     released: Vec<usize>,
-    /// The slot at which [`Slab::next_in_use`] continues.
+    /// The CLOCK hand: the slot at which [`Slab::next_in_use`] continues.
     hand: usize,
 }
 
@@ -80,30 +80,32 @@ impl Slot {
 }
 
 impl SizeClass {
-    /// The smallest class for this many bytes. Classes are 8 bytes apart up to 256 bytes. Then each doubling has 16.
+    /// Returns the smallest class that fits `bytes`. Classes are 8 bytes apart up to 256 bytes, with 16 per doubling
+    /// after that.
     fn new(bytes: usize, has_large_set: bool) -> SizeClass {
         let words = bytes.div_ceil(size_of::<u64>());
         let words = words.next_multiple_of((words.next_power_of_two() / 32).max(1));
         SizeClass { words: u16::try_from(words).expect("an entry has a few KiB at most"), has_large_set }
     }
 
-    /// Slots in a page. They fill a power of two as far as possible, because allocators have blocks of that size.
+    /// Returns the number of slots per page, chosen to nearly fill a power of two, since allocators use such block
+    /// sizes.
     fn slots(self) -> usize {
         let words = usize::from(self.words);
         ((words * SLOTS / 2 + 1).next_power_of_two() - ARC_WORDS) / words
     }
 
-    /// The bits of [`Slab::used`] for a full page.
+    /// Returns the bitmap of a full page.
     fn full(self) -> u128 {
         u128::MAX >> (SLOTS - self.slots())
     }
 }
 
 impl Pages {
-    /// The entry in a slot.
+    /// Returns the entry in a slot.
     ///
     /// # Panics
-    /// If the page of the slot does not exist.
+    /// Panics if the slot's page does not exist.
     #[inline]
     pub(crate) fn entry(&self, slot: Slot) -> Entry<'_> {
         let (page, index) = (self.page(slot.page()), slot.index());
@@ -111,12 +113,12 @@ impl Pages {
         Entry::new(&page.words[index * words..][..words], page.large_sets.as_ref().map(|sets| &sets[index]))
     }
 
-    /// The size class of a slot.
+    /// Returns the size class of a slot.
     pub(crate) fn class(&self, slot: Slot) -> SizeClass {
         self.page(slot.page()).class
     }
 
-    /// Adds the page that `all` has for this slot. Both then see the same entries in that page.
+    /// Shares the page of `all` that contains `slot`, so that both tables see the same entries in it.
     pub(crate) fn share(&mut self, all: &Pages, slot: Slot) {
         let (page, own) = (all.page(slot.page()), self.place(slot.page()));
         // The slab may have released an earlier page with this number.
@@ -159,12 +161,12 @@ impl Page {
 }
 
 impl Slab {
-    /// All pages.
+    /// Returns the page table.
     pub(crate) fn pages(&self) -> &Pages {
         &self.pages
     }
 
-    /// Returns a free slot of this class. The caller writes an entry into it.
+    /// Allocates a slot of this class. The caller must write an entry into it.
     pub(crate) fn allocate(&mut self, class: SizeClass) -> Slot {
         let open = self.open_pages(class).next();
         let page = open.unwrap_or_else(|| self.add_page(class));
@@ -176,10 +178,10 @@ impl Slab {
         Slot::new(page, index)
     }
 
-    /// Frees a slot. An empty page goes back to the allocator, unless no other page of its class has room.
+    /// Frees a slot. An empty page is deallocated, unless it is the only page of its class with free slots.
     ///
     /// # Panics
-    /// If the slot is free.
+    /// Panics if the slot is already free.
     pub(crate) fn free(&mut self, slot: Slot) {
         let (page, bit, class) = (slot.page(), 1 << slot.index(), self.pages.class(slot));
         assert!(self.used[page] & bit != 0, "a slot is freed once");
@@ -195,7 +197,8 @@ impl Slab {
         }
     }
 
-    /// Returns the next slot in use, or `None` at the end of a page. The first page follows the last one.
+    /// Advances the hand to the next slot in use. Returns `None` at the end of each page, and wraps around after the
+    /// last.
     pub(crate) fn next_in_use(&mut self) -> Option<Slot> {
         let (page, index) = (self.hand / SLOTS % self.used.len().max(1), self.hand % SLOTS);
         let ahead = self.used.get(page)? >> index;
@@ -204,7 +207,7 @@ impl Slab {
         found
     }
 
-    /// Number of slots in use, and number of pages.
+    /// Returns the number of slots in use and the number of pages.
     #[cfg(test)]
     pub(crate) fn count(&self) -> (usize, usize) {
         (self.used.iter().map(|used| used.count_ones() as usize).sum(), self.used.len() - self.released.len())

@@ -47,7 +47,7 @@ fn present_and_absent_keys_stay_while_there_is_room() {
 #[test]
 fn at_the_limit_clean_entries_are_evicted_and_dirty_ones_stay() {
     let mut table = table(256 * 1024);
-    // Bytes that may arrive while the hand passes the dirty entries.
+    // Allow for the bytes that are added while the hand passes the dirty entries.
     let slack = (500 / STEPS * 256) as u64;
     (0..500).for_each(|n| table.put(&name(n), Some(&set(n))));
     for n in 500..10_000 {
@@ -64,7 +64,7 @@ fn at_the_limit_clean_entries_are_evicted_and_dirty_ones_stay() {
 #[test]
 fn a_large_set_makes_its_own_room() {
     let mut table = table(1024 * 1024);
-    // These are the smallest entries. The hand passes each of them twice, because each was read.
+    // These are the smallest possible entries. The hand has to pass each one twice, because each was read.
     (0..30_000).for_each(|n| table.cache(&name(n), None));
     (0..30_000).for_each(|n| _ = held(&mut table, n));
     let large = state(&Shard::new().put("k", &vec![0; 900 * 1024], &VersionSet::default()));
@@ -130,7 +130,7 @@ fn another_thread_reads_a_frozen_flush_while_its_keys_are_written_again() {
     });
 }
 
-/// A step of the property test below. Keys are few, so that they are written again in every state.
+/// A step of the property test below. There are few keys, so that they are overwritten in every state.
 #[derive(Clone, Debug)]
 enum Step {
     Put(usize, Option<usize>),

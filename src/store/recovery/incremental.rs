@@ -1,10 +1,10 @@
-//! Recovery in portions, so that a long log needs no more memory than a short one.
+//! Incremental crash recovery, whose memory use does not depend on the length of the WAL.
 //!
-//! A portion is one segment. The header of the log's next segment names the last record that this one must have. So a
-//! portion is checked as strictly as the whole log ([`wal::replay`](crate::wal::replay())).
+//! The WAL is replayed one segment at a time. The header of the following segment says which record this one must end
+//! with, so the check is as strict as for the whole WAL ([`wal::replay`](crate::wal::replay())).
 //!
-//! The records of a portion are flushed in parts. Each part stores the new position of the log, so a crash in between
-//! repeats only the rest.
+//! A segment's records are flushed in batches. Each batch also stores the new WAL position, so recovery resumes from
+//! there after another crash.
 
 use std::sync::Arc;
 
@@ -22,20 +22,19 @@ use crate::keyspace::FlushedPositions;
 use crate::wal::segment::SegmentHeader;
 use crate::wal::{Replay, ReplayError, SegmentFile, SegmentId, replay};
 
-/// Bytes of memory that recovery needs for a record, in addition to the record itself: in the replay, in the memtable
-/// and in the flush.
+/// Memory overhead per record during recovery, in bytes, summed over the replay, the memtable and the flush.
 const RECORD_BYTES: usize = 400;
 
-/// One segment that a start replays.
+/// A WAL segment to replay, with the context needed to verify it.
 #[derive(Clone, Debug)]
 pub struct ReplaySegment {
     /// The segment to replay.
     pub segment: SegmentId,
-    /// First blocks of other segments: the next one of the log, and all without a readable header.
+    /// The first block of the WAL's next segment, and of every segment whose header is unreadable.
     heads: Vec<SegmentFile>,
 }
 
-/// Records of one log that are flushed together.
+/// Consecutive records of one WAL that are flushed together.
 #[derive(Debug)]
 pub struct ReplayBatch {
     log: LogId,
@@ -44,8 +43,7 @@ pub struct ReplayBatch {
 }
 
 impl ReplaySegment {
-    /// Returns the portions of all open logs, in the order of their replay. `heads` are the first blocks of the logs'
-    /// segments, in any order.
+    /// Returns the segments of all open WALs in replay order. `heads` holds the first block of each, in any order.
     pub fn plan(heads: Vec<SegmentFile>) -> Vec<ReplaySegment> {
         let (mut rows, mut unreadable) = (Vec::new(), Vec::new());
         for head in heads {
@@ -60,17 +58,16 @@ impl ReplaySegment {
             let heads = next.map(|(_, head)| head).into_iter().chain(&unreadable).cloned().collect();
             ReplaySegment { segment: head.id, heads }
         });
-        // Segments without a readable header come last. All records that their statements call durable must be known by
-        // then.
+        // Segments with an unreadable header come last, because every record that their batch headers mark as durable
+        // must have been replayed by then.
         let last = unreadable.iter().map(|head| ReplaySegment { segment: head.id, heads: Vec::new() });
         readable.chain(last).collect()
     }
 
-    /// Replays the segment, whose content is `bytes`. Skips records that the LSM tree has according to `known`, and
-    /// updates the positions there.
+    /// Replays the segment, whose contents are `bytes`. Skips the records up to `positions`, and then advances them.
     ///
     /// # Errors
-    /// [`ReplayError`].
+    /// Fails if a durable record is missing, or if the segment has an unsupported format.
     pub fn replay(&self, bytes: Bytes, known: &mut FlushedPositions) -> Result<Replay, ReplayError> {
         let mut files = vec![SegmentFile { id: self.segment, bytes }];
         files.extend(self.heads.iter().cloned());
@@ -85,7 +82,7 @@ impl ReplaySegment {
 }
 
 impl ReplayBatch {
-    /// Splits a replay into parts. The recovery of each part needs about `bytes_max` of memory.
+    /// Splits replayed records into batches that each need about `max_bytes` of memory to recover.
     pub fn split(replayed: Replay, bytes_max: u64) -> impl Iterator<Item = ReplayBatch> {
         replayed.logs.into_iter().flat_map(move |(log, mut records)| {
             std::iter::from_fn(move || {
@@ -103,10 +100,10 @@ impl ReplayBatch {
         })
     }
 
-    /// Creates the flush that writes this part to the LSM tree. The parameters are those of [`recover`].
+    /// Builds the flush that writes this batch to the LSM tree. The parameters are those of [`recover`].
     ///
     /// # Errors
-    /// [`RecoveryError`].
+    /// Fails under the same conditions as [`recover`].
     pub fn recover(
         &self,
         ring: Ring,
@@ -115,7 +112,7 @@ impl ReplayBatch {
         base: impl FnMut(&Key) -> Result<Option<Arc<VersionSet>>, Unreadable>,
         tree: impl FnMut(Partition) -> Result<Option<MerkleTree>, Unreadable>,
     ) -> Result<Flush, RecoveryError> {
-        // The start that wrote this log had closed all earlier logs, so this flush closes no other.
+        // The boot that wrote this WAL had already closed all earlier ones, so this flush closes nothing new.
         let mut flush = recover(&self.records, ring, self.log.start, seed, damaged, base, tree)?;
         flush.set_position(self.log, self.last);
         Ok(flush)

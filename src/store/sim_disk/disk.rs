@@ -1,4 +1,4 @@
-//! A simulated disk. A crash keeps everything that was synced, and random parts of the rest.
+//! A simulated disk for WAL segments. A crash preserves all fsynced data and a random subset of the rest.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::Rng;
 use crate::wal::segment::SpareSegment;
 use crate::wal::{SegmentFile, SegmentId, WalWrite};
 
-/// Size of a sector in bytes. A write can be torn between sectors, never within one.
+/// Sector size in bytes. A write can be torn between sectors, but never within one.
 const SECTOR: usize = 512;
 
 /// The segment files of one node.
@@ -27,19 +27,19 @@ struct Pending {
 }
 
 impl SimDisk {
-    /// Begins a write. It is durable after [`SimDisk::sync`]. A crash before that leaves random parts of it.
+    /// Starts a write, which becomes durable at [`SimDisk::sync`]. An earlier crash preserves random sectors of it.
     pub fn write(&mut self, write: &WalWrite) {
         let offset = usize::try_from(write.offset).expect("a segment fits in memory");
         self.put(write.segment, offset, write.bytes.clone());
     }
 
-    /// Begins to create a segment.
+    /// Starts creating a zero-filled segment.
     pub fn create_segment(&mut self, spare: SpareSegment) {
         let bytes = usize::try_from(spare.bytes).expect("a segment fits in memory");
         self.put(spare.id, 0, vec![0; bytes]);
     }
 
-    /// Ends all writes in flight.
+    /// Completes all writes in flight, like an fsync of every file.
     pub fn sync(&mut self) {
         for pending in std::mem::take(&mut self.pending) {
             let file = self.durable.entry(pending.segment).or_default();
@@ -47,7 +47,7 @@ impl SimDisk {
         }
     }
 
-    /// Ends the writes in flight to one segment.
+    /// Completes the writes in flight to one segment.
     pub fn sync_segment(&mut self, segment: SegmentId) {
         for pending in self.pending.extract_if(.., |pending| pending.segment == segment) {
             let file = self.durable.entry(pending.segment).or_default();
@@ -55,15 +55,15 @@ impl SimDisk {
         }
     }
 
-    /// Simulates a power failure. Of each write in flight, any sectors may be on the disk. A new file may have any
-    /// number of sectors, or be missing.
+    /// Simulates a power failure. Any subset of the sectors of each write in flight may survive. A new file may be
+    /// truncated or missing.
     pub fn crash(&mut self, rng: &mut Rng) {
         for pending in std::mem::take(&mut self.pending) {
             self.tear(&pending, rng);
         }
     }
 
-    /// Fails the write in flight to this segment, which leaves the same as a crash.
+    /// Fails the write in flight to a segment, tearing it as a crash would.
     pub fn fail(&mut self, segment: SegmentId, rng: &mut Rng) {
         let pending = std::mem::take(&mut self.pending);
         let (failed, others) = pending.into_iter().partition(|pending| pending.segment == segment);
@@ -78,7 +78,7 @@ impl SimDisk {
         file[bit / 8] ^= 1 << (bit % 8);
     }
 
-    /// Returns all files, as a start finds them.
+    /// Returns all files, as recovery would find them.
     pub fn files(&self) -> Vec<SegmentFile> {
         let file = |(id, bytes): (&SegmentId, &Vec<u8>)| SegmentFile { id: *id, bytes: Bytes::copy_from_slice(bytes) };
         self.durable.iter().map(file).collect()

@@ -1,5 +1,5 @@
-//! A simulated disk and LSM tree, for tests and for the simulator. The [`SimDisk`] loses, tears and reorders writes that
-//! were not durable yet, and flips bits. After a crash, the [`SimLsm`] has each flush completely or not at all.
+//! A simulated disk and LSM tree for tests and the simulator. [`SimDisk`] loses, tears and reorders writes that were
+//! not fsynced, and flips bits. After a crash, [`SimLsm`] contains each flush either completely or not at all.
 
 mod disk;
 mod rng;

@@ -1,13 +1,12 @@
-//! Thousands of random crash schedules, each reproducible from its seed. A node of one to three cores runs on a
-//! simulated disk and LSM tree. A simple model remembers every record that was appended.
+//! Randomized crash recovery tests, each reproducible from its seed. A node with one to three shards runs on a
+//! simulated disk and LSM tree, and is compared with a model that stores every appended record.
 //!
-//! After every crash, also after one during recovery:
-//! - Every record that was reported durable is there. Of each log there is a prefix, which explains both sets and
-//!   hints.
-//! - Nothing is there that was never appended.
-//! - The Merkle trees match the sets, in the store and in every core.
-//! - Without a flipped bit, no damage is reported.
-//! - After a flipped bit, every record that the log called durable is there, or damage is reported.
+//! After every crash, including one during recovery:
+//! - Every record that was reported durable survives. The data and hints match some prefix of each WAL.
+//! - Nothing appears that was never appended.
+//! - The Merkle trees match the data, both in the LSM tree and in every engine.
+//! - No corruption is reported unless a bit was flipped.
+//! - After a bit flip, either every record that the WAL marks as durable survives, or corruption is reported.
 
 mod model;
 mod world;
@@ -21,7 +20,7 @@ use self::model::There;
 use self::world::World;
 use crate::Flush;
 
-/// Few keys and few absent nodes, so that their changes meet often.
+/// The numbers of keys and of hint targets are small, so that changes to the same entry are frequent.
 const KEYS: usize = 24;
 const NODES: usize = 3;
 
@@ -33,7 +32,7 @@ fn key(n: usize) -> Key {
     Key::new(format!("key {n}")).unwrap()
 }
 
-/// Counts of what happened in the schedules. A test whose schedules never meet a case proves nothing about it.
+/// Coverage counters. The tests assert that each case occurred, since they would otherwise prove nothing about it.
 #[derive(Debug, Default)]
 struct Tally {
     crashes: usize,
@@ -132,7 +131,7 @@ fn what_is_written_after_a_torn_tail_survives_the_next_crash() {
     assert!(tally.tails > 20, "{tally:?}");
 }
 
-/// Regression: records that the tree already had were replayed again, and doubled siblings at each restart.
+/// Regression: flushed records were replayed again, which doubled the siblings at each restart.
 #[test]
 fn replaying_records_that_the_tree_already_has_changes_nothing() {
     for seed in 0..50 {
@@ -159,7 +158,7 @@ fn replaying_records_that_the_tree_already_has_changes_nothing() {
     }
 }
 
-/// Shows that the checks can fail: they detect a disk that loses data after a sync.
+/// Shows that the checks can fail, using a disk that loses data after an fsync.
 #[test]
 fn a_disk_that_loses_synced_data_is_detected() {
     let survives = |seed: &u64| {

@@ -1,4 +1,4 @@
-//! A simulated LSM tree with the guarantees that the store relies on: flushes are atomic, and written in order.
+//! A simulated LSM tree with the guarantees that the engine relies on: flushes are atomic and complete in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -21,7 +21,7 @@ use crate::keyspace;
 use crate::keyspace::{FlushedPositions, PartitionKey};
 use crate::memtable::flush::{Flush, KeyVersions};
 
-/// The LSM tree of one node, shared by its cores.
+/// The LSM tree of one node, shared by its shards.
 #[derive(Clone, Debug, Default)]
 pub struct SimLsm {
     entries: BTreeMap<Vec<u8>, Bytes>,
@@ -29,15 +29,15 @@ pub struct SimLsm {
 }
 
 impl SimLsm {
-    /// Begins a flush.
+    /// Starts a flush.
     pub fn start_flush(&mut self, flush: Arc<Flush>) {
         self.in_flight.push(flush);
     }
 
-    /// Ends all flushes in flight, in order.
+    /// Completes all flushes in flight, in order.
     ///
     /// # Panics
-    /// If the entries of a flush do not ascend. The real tree refuses them too.
+    /// Panics if the keys of a flush are not ascending, which the real tree also rejects.
     pub fn finish_flushes(&mut self) {
         for flush in std::mem::take(&mut self.in_flight) {
             let mut last = Vec::new();
@@ -54,13 +54,13 @@ impl SimLsm {
         }
     }
 
-    /// Simulates a power failure. The first of the flushes in flight may be in the tree.
+    /// Simulates a power failure, which preserves a random prefix of the flushes in flight.
     pub fn crash(&mut self, rng: &mut Rng) {
         self.in_flight.truncate(rng.below(self.in_flight.len() + 1));
         self.finish_flushes();
     }
 
-    /// Returns which records of the logs the tree has.
+    /// Returns how far each WAL has been flushed.
     pub fn flushed_positions(&self) -> FlushedPositions {
         let mut known = FlushedPositions::default();
         for (key, value) in &self.entries {
@@ -69,20 +69,20 @@ impl SimLsm {
         known
     }
 
-    /// Reads the set at a place.
+    /// Reads a key's versions.
     ///
     /// # Errors
-    /// [`Unreadable`] if the entry is no set.
+    /// Fails if the entry cannot be decoded.
     pub fn get(&self, place: &PartitionKey) -> Result<Option<Arc<VersionSet>>, Unreadable> {
         let set = |value: &Bytes| versions::decode_versions(value).map(Arc::new);
         let found = self.entries.get(&place.data_key()).map(set).transpose();
         found.map_err(|cause| undecodable(&cause))
     }
 
-    /// Returns one page of a scan. `newer` has the sets of the partition that are in memory, by key.
+    /// Returns one page of a scan, merged with `newer`: the partition's unflushed keys, sorted by key.
     ///
     /// # Errors
-    /// [`Unreadable`] if an entry is no set.
+    /// Fails if an entry cannot be decoded.
     pub fn scan(&self, ring: Ring, of: Scan, newer: Vec<KeyVersions>) -> Result<ScanPage, Unreadable> {
         let mut sets: BTreeMap<Key, Option<Arc<VersionSet>>> = BTreeMap::new();
         let first = keyspace::data_key(of.partition, b"");
@@ -96,7 +96,6 @@ impl SimLsm {
         }
         sets.extend(newer.into_iter().map(|state| (state.key, state.versions)));
         let mut scanner = Scanner::new(of.mode);
-        // A full page knows its end.
         let _full = sets.into_iter().try_for_each(|(key, set)| scanner.push(key, set));
         Ok(scanner.finish())
     }
@@ -104,14 +103,14 @@ impl SimLsm {
     /// Completes a read of a garbage collection queue.
     ///
     /// # Panics
-    /// If an entry cannot be decoded.
+    /// Panics if an entry cannot be decoded.
     pub fn read_queue(&self, read: QueueRead) -> QueuePage {
         let stored =
             self.entries.range(read.stored_keys()).map(|(key, value)| keyspace::decode_queue_entry(key, value));
         read.finish(stored).expect("a flush encoded it")
     }
 
-    /// Whether the garbage collection queues have exactly the entries of the sets.
+    /// Returns whether the garbage collection queues match the data exactly.
     pub fn queues_match_data(&self) -> bool {
         self.entries(keyspace::queue_prefix()).eq(&self.queues_of_sets())
     }
@@ -127,11 +126,11 @@ impl SimLsm {
         entries
     }
 
-    /// Leaves out the sets of these partitions, as a repair of the real tree does. Sets for which there are hints stay,
-    /// if they are not `damaged`.
+    /// Drops these partitions, as a salvage of the real tree does. Keys that have a hint are retained, unless they are
+    /// in `corrupt`.
     ///
     /// # Panics
-    /// If an entry is no set or no hint.
+    /// Panics if an entry cannot be decoded.
     pub fn drop_partitions(&mut self, ring: Ring, partitions: &BTreeSet<Partition>, damaged: &BTreeSet<Key>) {
         let hints: Vec<Vec<u8>> = self.entries(keyspace::hint_prefix()).map(|(key, _)| key.clone()).collect();
         let mut hinted = BTreeSet::new();
@@ -158,10 +157,10 @@ impl SimLsm {
         self.entries.append(&mut self.queues_of_sets());
     }
 
-    /// The Merkle tree of a partition, and the one of the sets that are there.
+    /// Returns a partition's stored Merkle tree, and the one recomputed from its data.
     ///
     /// # Panics
-    /// If an entry is no set.
+    /// Panics if an entry cannot be decoded.
     pub fn verify_partition(&self, ring: Ring, partition: Partition) -> (MerkleTree, MerkleTree) {
         let mut found = MerkleTrees::default();
         for place in self.keys().into_iter().filter(|place| place.partition == partition) {
@@ -181,7 +180,7 @@ impl SimLsm {
     /// Reads the Merkle trees of all partitions.
     ///
     /// # Panics
-    /// If an entry is no Merkle tree.
+    /// Panics if an entry cannot be decoded.
     pub fn merkle_trees(&self) -> MerkleTrees {
         let mut merkle_trees = MerkleTrees::default();
         for (key, value) in self.entries(keyspace::merkle_prefix()) {
@@ -192,12 +191,12 @@ impl SimLsm {
         merkle_trees
     }
 
-    /// All entries whose keys begin with `prefix`.
+    /// Returns all entries whose keys start with `prefix`.
     pub fn entries(&self, prefix: [u8; 1]) -> impl Iterator<Item = (&Vec<u8>, &Bytes)> {
         self.entries.iter().filter(move |(key, _)| key.starts_with(&prefix))
     }
 
-    /// The places of all sets.
+    /// Returns all user keys with their partitions.
     pub fn keys(&self) -> Vec<PartitionKey> {
         let sets = self.entries(keyspace::data_prefix());
         sets.map(|(key, _)| PartitionKey::from_data_key(key).expect("the tree has only entries of flushes")).collect()

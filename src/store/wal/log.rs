@@ -1,15 +1,15 @@
-//! The write-ahead log of one core: how it groups records into writes, and how it uses its segments.
+//! A shard's write-ahead log: group commit and segment recycling.
 //!
-//! Group commit needs no timer. The next write starts when the last one has ended, and takes all waiting records. At
-//! most one write is in flight, so everything before it is durable. Each write states this.
+//! Group commit needs no timer: the next write starts as soon as the previous one completes, and takes all queued
+//! records. At most one write is in flight, so everything before it is durable, which its batch header records.
 //!
 //! ```text
 //!            next_segment, on_segment_ready        next_write                    recycle
-//!  (no file) ------------------------------> spare ----------> active -> behind ---------> spare
+//!  (no file) ------------------------------> spare ----------> active -> sealed ---------> spare
 //! ```
 //!
-//! In one life of a segment, no byte is written twice. A segment is used again only when the LSM tree has all of its
-//! records.
+//! No byte of a segment is written twice until the segment is recycled, which happens only after all of its records
+//! have been flushed to the LSM tree.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -22,56 +22,56 @@ use sloop_wire::types::Instant;
 use super::record::{self, BATCH_HEADER_BYTES, BatchHeader};
 use super::segment::{BLOCK, MIN_SEGMENT_BYTES, SegmentHeader, SegmentId, SegmentSalt, SpareSegment, align};
 
-/// Settings of a log.
+/// The settings of a [`Wal`].
 #[derive(Clone, Copy, Debug)]
 pub struct WalConfig {
-    /// Start and core of the log.
+    /// The boot and the shard that the WAL belongs to.
     pub id: LogId,
-    /// A write takes no further record once it has this many bytes. Larger writes do not raise the throughput, and
+    /// Size in bytes at which a group commit takes no further records. Larger writes do not improve throughput, and
     /// delay the acknowledgement of their first records.
     pub max_write_bytes: usize,
-    /// Bytes of the first new segment. Each further one has twice the size of the largest so far.
+    /// Size of the first new segment, in bytes. Each further one is twice as large as the largest so far.
     pub min_segment_bytes: u64,
-    /// Largest size of new segments, in bytes. A larger record gets a segment of its own size.
+    /// Maximum size of new segments, in bytes. A larger record gets a segment sized to fit it.
     pub max_segment_bytes: u64,
-    /// Delay before a segment that could not be created is tried again.
+    /// Delay before a failed segment creation is retried.
     pub retry_delay: Duration,
 }
 
-/// One group commit: which bytes to write durably, and where.
+/// One group commit. The caller must make it durable, with `O_DSYNC` or an fsync, before reporting completion.
 #[derive(Debug)]
 pub struct WalWrite {
-    /// Segment to write to.
+    /// The segment to write to.
     pub segment: SegmentId,
-    /// Offset in the segment, in bytes; a multiple of [`BLOCK`].
+    /// The offset within the segment, in bytes. Always a multiple of [`BLOCK`].
     pub offset: u64,
-    /// Bytes to write; whole blocks.
+    /// The data, padded to whole blocks.
     pub bytes: Vec<u8>,
-    /// Whether this is the first write in a new life of the segment.
+    /// Whether this is the first write to a new or recycled segment.
     pub starts_segment: bool,
     /// Number of records.
     pub records: usize,
 }
 
-/// A request to create a segment, a file full of zeros, before it is needed.
+/// A request to preallocate a zero-filled segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentRequest {
-    /// Size of the file, in bytes.
+    /// The size of the file, in bytes.
     pub bytes: u64,
 }
 
-/// The write-ahead log. It refers to files by number only.
+/// The write-ahead log, as a state machine. It performs no I/O, and refers to segments by id.
 #[derive(Debug)]
 pub struct Wal {
     config: WalConfig,
     queue: VecDeque<Append>,
     queue_bytes: u64,
     writing: Option<Writing>,
-    /// The last record that was appended, and the last that is durable.
+    /// The LSN of the last appended record.
     appended: Lsn,
     synced: Lsn,
     active: Option<Active>,
-    /// Full segments, the oldest first, each with its last record.
+    /// Full segments with the LSN of their last record, oldest first.
     behind: VecDeque<(SpareSegment, Lsn)>,
     spares: VecDeque<SpareSegment>,
     segments_used: u64,
@@ -79,10 +79,10 @@ pub struct Wal {
     /// Limit on the size of new segments while disk space is short.
     segment_bytes_limit: u64,
     preparing: Preparing,
-    /// Bytes that a segment must have for the next record, if no spare segment has room for it.
+    /// The segment size needed for the next record, if no spare segment is large enough.
     needed: Option<u64>,
     stopped: bool,
-    /// Buffer of the last write, for the next one.
+    /// The buffer of the last write, retained for reuse.
     buffer: Vec<u8>,
 }
 
@@ -96,7 +96,7 @@ struct Writing {
 struct Active {
     file: SpareSegment,
     life: SegmentSalt,
-    /// Offset of the next write, in bytes.
+    /// The offset of the next write, in bytes.
     at: u64,
 }
 
@@ -108,7 +108,7 @@ enum Preparing {
 }
 
 impl Wal {
-    /// Creates an empty log. The spare segments must hold nothing that is still needed.
+    /// Creates an empty WAL. The contents of the spare segments will be overwritten.
     pub fn new(config: WalConfig, spares: Vec<SpareSegment>) -> Wal {
         assert!(MIN_SEGMENT_BYTES <= config.min_segment_bytes && config.min_segment_bytes <= config.max_segment_bytes);
         let largest = spares.iter().map(|spare| spare.bytes).max();
@@ -133,10 +133,10 @@ impl Wal {
         }
     }
 
-    /// Adds a record to the queue. After a failed write, the record is dropped and counts as failed.
+    /// Queues a record. After a failed write, the record is dropped and counts as failed.
     ///
     /// # Panics
-    /// If the record is not the next in order.
+    /// Panics if the record does not have the next LSN.
     pub fn append(&mut self, append: Append) {
         if self.stopped {
             return;
@@ -147,8 +147,8 @@ impl Wal {
         self.queue.push_back(append);
     }
 
-    /// Returns the next write, with all waiting records that fit. Returns `None` if a write is in flight, no record
-    /// waits, or no segment has room.
+    /// Returns the next group commit, with all queued records that fit. Returns `None` if a write is in flight, the
+    /// queue is empty, or no segment has enough space. `salt` is called for a random salt when a segment is started.
     pub fn next_write(&mut self, life: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
         if self.stopped || self.writing.is_some() || self.queue.is_empty() {
             return None;
@@ -159,10 +159,10 @@ impl Wal {
         }
     }
 
-    /// Ends the write in flight, which is durable. Returns its records, and the last of them.
+    /// Completes the write in flight, which is now durable. Returns its records and the LSN of the last one.
     ///
     /// # Panics
-    /// If no write is in flight.
+    /// Panics if no write is in flight.
     pub fn on_written(&mut self, write: WalWrite) -> (Vec<Append>, Lsn) {
         let writing = self.writing.take().expect("a write that ends was in flight");
         self.buffer = write.bytes;
@@ -171,9 +171,10 @@ impl Wal {
         (writing.appends, self.synced)
     }
 
-    /// Ends the write in flight, which has failed. The log is never written again, and all queued records fail.
+    /// Fails the write in flight and all queued records. The WAL is never written again.
     ///
-    /// A second try cannot help. After a failed sync, the kernel drops the data, and the next sync reports success.
+    /// Retrying would be unsafe: after a failed fsync the kernel drops the dirty pages, and the next fsync reports
+    /// success.
     pub fn on_write_failed(&mut self) {
         self.stopped = true;
         self.writing = None;
@@ -182,7 +183,8 @@ impl Wal {
         self.needed = None;
     }
 
-    /// Whether a segment should be created now. The log keeps one spare segment ready, with room for the next record.
+    /// Returns whether a segment should be created now. The WAL keeps one spare that is large enough for the next
+    /// record.
     pub fn needs_segment(&self, now: Instant) -> bool {
         let is_ready = match self.preparing {
             Preparing::No => true,
@@ -192,7 +194,7 @@ impl Wal {
         is_ready && !self.stopped && !self.has_room_ahead()
     }
 
-    /// Returns a segment to create now, at most one at a time.
+    /// Returns a request to create a segment, if one is needed and none is being created.
     pub fn next_segment(&mut self, now: Instant) -> Option<SegmentRequest> {
         if !self.needs_segment(now) {
             return None;
@@ -208,7 +210,7 @@ impl Wal {
         self.segment_bytes_limit = (bytes - bytes % min).max(min);
     }
 
-    /// Adds a new segment. It must be full of zeros, and durable under its name.
+    /// Adds a new segment, which must be zero-filled and fsynced along with its directory.
     pub fn on_segment_ready(&mut self, spare: SpareSegment) {
         self.preparing = Preparing::No;
         self.segment_bytes_next =
@@ -216,8 +218,8 @@ impl Wal {
         self.spares.push_back(spare);
     }
 
-    /// Notes that the segment could not be created. The log asks again after [`WalConfig::retry_delay`]. On a full disk it
-    /// asks for the smallest segment that will do.
+    /// Handles a failed segment creation. It is retried after [`WalConfig::retry_delay`], with the smallest possible
+    /// size if the disk was full.
     pub fn on_segment_failed(&mut self, now: Instant, full: bool) {
         if full {
             self.segment_bytes_next = self.config.min_segment_bytes;
@@ -226,20 +228,19 @@ impl Wal {
         self.preparing = Preparing::Failed { full, until };
     }
 
-    /// Frees the segments whose records are all in the LSM tree, which has everything up to `position`.
+    /// Recycles the segments whose records are all flushed, given that the LSM tree has everything up to `position`.
     pub fn recycle(&mut self, position: Lsn) {
         while let Some((file, _)) = self.behind.pop_front_if(|(_, last)| *last <= position) {
             self.spares.push_back(file);
         }
     }
 
-    /// Whether a failed write has stopped the log.
+    /// Returns whether a write has failed, which stops the WAL permanently.
     pub fn has_failed(&self) -> bool {
         self.stopped
     }
 
-    /// Whether the log lacks a segment because none could be created: `Some(true)` if the disk was full, `Some(false)`
-    /// after another error.
+    /// Returns why the last segment creation failed, if the WAL has no usable spare segment as a result.
     pub fn segment_failure(&self) -> Option<bool> {
         match self.preparing {
             Preparing::Failed { full, .. } if !self.has_room_ahead() => Some(full),
@@ -247,27 +248,27 @@ impl Wal {
         }
     }
 
-    /// The last durable record.
+    /// Returns the LSN of the last durable record.
     pub fn durable_lsn(&self) -> Lsn {
         self.synced
     }
 
-    /// Number of records that wait or are being written.
+    /// Returns the number of records that are queued or being written.
     pub fn queued(&self) -> usize {
         self.queue.len() + self.writing.as_ref().map_or(0, |writing| writing.appends.len())
     }
 
-    /// Bytes of memory that these records take.
+    /// Returns the memory used by the records that are queued or being written, in bytes.
     pub fn queue_bytes(&self) -> u64 {
         self.queue_bytes
     }
 
-    /// Number of segments that hold records, and number of spare segments.
+    /// Returns the number of segments that hold records, and the number of spare segments.
     pub fn segments(&self) -> (usize, usize) {
         (self.behind.len() + usize::from(self.active.is_some()), self.spares.len())
     }
 
-    /// Whether a spare segment has room for the next record.
+    /// Returns whether a spare segment is large enough for the next record.
     fn has_room_ahead(&self) -> bool {
         let needed = self.needed.unwrap_or(0);
         self.spares.iter().any(|spare| needed <= spare.bytes)
@@ -283,7 +284,7 @@ impl Wal {
         Some(self.begin(active, bytes, records))
     }
 
-    /// Begins the first spare segment that has room for the next record.
+    /// Starts writing to the first spare segment that is large enough for the next record.
     fn write_into_spare(&mut self, life: impl FnOnce() -> SegmentSalt) -> Option<WalWrite> {
         let needed = self.needed.unwrap_or_else(|| self.bytes_of_first());
         let Some(at) = self.spares.iter().position(|spare| needed <= spare.bytes) else {
@@ -311,7 +312,7 @@ impl Wal {
         Some(self.begin(active, bytes, records.expect("the spare segment has room for a record")))
     }
 
-    /// Bytes that a segment must have for the next record.
+    /// Returns the segment size needed for the next record, in bytes.
     fn bytes_of_first(&mut self) -> u64 {
         let mut bytes = self.empty_buffer();
         record::put_append(&mut bytes, SegmentSalt(0), &self.queue[0]);
@@ -320,8 +321,8 @@ impl Wal {
         needed as u64
     }
 
-    /// Appends a statement and as many records as fit, and fills the last block with zeros. `room` counts from the
-    /// start of `bytes`. Returns `None` if not even the first record fits.
+    /// Appends a batch header and as many records as fit, padded with zeros to a whole block. `capacity` counts from
+    /// the start of `bytes`. Returns the number of records, or `None` if not even one fits.
     fn put_records(&self, bytes: &mut Vec<u8>, life: SegmentSalt, room: u64) -> Option<usize> {
         let statement =
             BatchHeader { salt: life, log: self.config.id, first_lsn: self.synced.next(), durable_lsn: self.synced };
@@ -353,7 +354,7 @@ impl Wal {
         WalWrite { segment: active.file.id, offset: active.at, bytes, starts_segment: active.at == 0, records }
     }
 
-    /// Returns the buffer of the last write. It is made smaller if a large record had made it too large.
+    /// Returns the cleared buffer of the last write, shrinking it if a large record had inflated it.
     fn empty_buffer(&mut self) -> Vec<u8> {
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
@@ -362,8 +363,8 @@ impl Wal {
     }
 }
 
-/// Bytes of memory that a record takes while it waits. Its values count once, because the delta and the new state share
-/// them.
+/// Estimates the memory used by a queued record, in bytes. Values count once, because the delta and the merged versions
+/// share them.
 fn memory(append: &Append) -> u64 {
     const FIXED: usize = 312;
     const VERSION: usize = 80;

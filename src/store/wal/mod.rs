@@ -1,10 +1,11 @@
-//! The write-ahead log of one core: what it writes and when, and how it is replayed after a crash.
+//! A shard's write-ahead log (WAL): its format, group commit, and replay after a crash.
 //!
-//! A [`log`] is a list of [`segment`]s. Each segment is a file that is filled with zeros before its first use. It is
-//! used again when the LSM tree has all of its records. Each group commit is one write of [`record`]s.
+//! A [`log`] is a sequence of [`segment`]s: preallocated files that are recycled once all of their records have been
+//! flushed to the LSM tree. Each group commit is a single write of [`record`]s, which are numbered by consecutive log
+//! sequence numbers (LSNs).
 //!
-//! [`replay()`] reads the segments of all logs, and tells an unfinished tail from damage. The disk I/O is in
-//! `sloop-runtime`.
+//! [`replay()`] reads the segments of all WALs, and distinguishes a torn tail from corruption. The file I/O, and with
+//! it the fsync, is in `runtime/storage/wal_writer.rs`.
 
 pub mod log;
 pub mod segment;

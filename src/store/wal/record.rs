@@ -1,32 +1,32 @@
-//! A record of the log: one change of a key.
+//! The format of a WAL record, which holds one mutation of a key.
 //!
 //! ```text
 //!  0        4        8          16     17
 //! +--------+--------+----------+------+-----------+
-//! | length | crc32c | sequence | kind | payload   |     length = bytes of the payload, never 0
+//! | length | crc32c | LSN      | kind | payload   |     length = bytes of the payload, never 0
 //! +--------+--------+----------+------+-----------+
 //!
-//! kind 0, statement:  life u64, start u64, core u16, synced u64       begins every write; sequence = the next record's
-//! kind 2, whole:      key length u16, key, leaf delta, set            the set is the key's whole state
-//! kind 3, set:        the same                                        the set is merged with the state before it
-//! kind 4, hint:       key length u16, key, node u64, counted u8       that node lacks the key's set
-//! kind 5, delivered:  key length u16, key, node u64                   that node has it now
-//! kind 6, drop:       key length u16, key, leaf delta                 the key's set is deleted
-//! kind 7, replaced:   key length u16, key, replacements               these operations on the key were replaced
+//! kind 0, batch header: salt u64, boot u64, shard u16, durable LSN u64   starts every write; LSN = the next record's
+//! kind 2, full state:   key length u16, key, leaf delta, versions        replaces the key's versions
+//! kind 3, delta:        the same                                         is merged into the key's versions
+//! kind 4, hint:         key length u16, key, node u64, counted u8        that node lacks the key's versions
+//! kind 5, delivered:    key length u16, key, node u64                    the hint for that node was delivered
+//! kind 6, drop:         key length u16, key, leaf delta                  the key is removed, without a tombstone
+//! kind 7, replaced:     key length u16, key, replacements                these operations on the key were replaced
 //!
-//! leaf delta:         digest u64, contents u4, length u4, bytes,      the change to the partition's Merkle tree
-//!                     [queued at varint]                              and to its garbage collection queues
+//! leaf delta:           digest u64, contents u4, length u4, bytes,       the change to the partition's Merkle tree
+//!                       [queued at varint]                               and to its garbage collection queues
 //! ```
-//! Integers are little-endian. `wire::sets` encodes the set and the replacements. `counted` is 1 if the hint counted
-//! towards W.
+//! Integers are little-endian. Versions and replacements use the same encoding as on the network. `counted` is 1 if the
+//! hint counted towards W.
 //!
-//! In a leaf delta, `contents` says what the key held before (2 bits) and after (the next 2 bits): 0 nothing, 1 a value
-//! that never expires, 2 values that all expire, 3 only tombstones. The upper half of the byte has the length of
-//! `bytes`. The lowest bit of `bytes` is the sign. `queued at` follows if the key held contents 2 or 3 before.
-//! Without it, most leaf deltas take ten bytes, and none takes more than 17.
+//! In a leaf delta, `contents` describes the key before (2 bits) and after (the next 2 bits): 0 absent, 1 a value that
+//! never expires, 2 only expiring values, 3 only tombstones. The upper half of that byte is the length of `bytes`, the
+//! zigzag-encoded change in size. `queued at` follows if the previous contents were 2 or 3. Without it, most leaf
+//! deltas take 10 bytes, and none takes more than 17.
 //!
-//! The checksum covers the life of the segment, the length, and everything from the sequence number on. A statement
-//! repeats its life and log, so that recovery can trust it even if the header of the segment is damaged.
+//! The checksum covers the segment's salt, the length, and everything from the LSN on. A batch header repeats the salt
+//! and the WAL's id, so that recovery can use it even if the segment header is corrupt.
 
 use bytes::{Buf, BufMut, Bytes};
 use sloop_protocol::causality::{Replacement, VersionSet};
@@ -45,7 +45,7 @@ use crate::keyspace;
 const HEAD_BYTES: usize = 17;
 const STATEMENT_PAYLOAD_BYTES: usize = 26;
 
-/// Bytes of a statement, which every write has in addition to its records.
+/// Encoded size of a batch header, in bytes.
 pub const BATCH_HEADER_BYTES: usize = HEAD_BYTES + STATEMENT_PAYLOAD_BYTES;
 
 const STATEMENT: u8 = 0;
@@ -56,76 +56,76 @@ pub(crate) const DELIVERED: u8 = 5;
 pub(crate) const DROP: u8 = 6;
 const REPLACED: u8 = 7;
 
-/// The content of a record.
+/// A decoded WAL record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// A set arrived.
+    /// New versions of a key.
     Set {
-        /// Key of the set.
+        /// The key.
         key: Key,
-        /// The set that arrived.
+        /// The incoming versions.
         set: VersionSet,
-        /// Whether `set` is the key's whole state. Otherwise it is merged with the state before.
+        /// Whether `versions` is the key's full state, rather than a delta to merge into it.
         whole: bool,
-        /// Change to the Merkle tree of the key's partition.
+        /// The change to the partition's Merkle tree.
         shift: LeafDelta,
     },
-    /// The key's set was deleted.
+    /// The key was removed from this node, without leaving a tombstone.
     Drop {
-        /// Key that was deleted.
+        /// The key.
         key: Key,
-        /// Change to the Merkle tree of the key's partition.
+        /// The change to the partition's Merkle tree.
         shift: LeafDelta,
     },
     /// Operations on the key were replaced.
     Replaced {
-        /// Key of the operations.
+        /// The key.
         key: Key,
         /// The operations.
         replaced: Vec<Replacement>,
     },
-    /// A node lacks the key's set.
+    /// A hint that another node lacks the key's versions.
     Hint {
-        /// Key of the set.
+        /// The key.
         key: Key,
-        /// The node, and whether the hint counted towards W.
+        /// The target node, and whether the hint counted towards W.
         hint: Hint,
     },
-    /// A node has the key's set now.
+    /// A hint was delivered.
     Delivered {
-        /// Key of the set.
+        /// The key.
         key: Key,
-        /// Node that has the set.
+        /// The node that received the versions.
         target: NodeId,
     },
 }
 
-/// A record with a correct checksum, not decoded yet.
+/// A record whose checksum is valid but whose payload has not been decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawRecord {
-    /// Sequence number of the record.
+    /// The log sequence number.
     pub lsn: Lsn,
-    /// Kind of the payload.
+    /// The record type.
     pub kind: u8,
-    /// Encoded content.
+    /// The encoded contents.
     pub payload: Bytes,
 }
 
-/// The beginning of every write.
+/// The header at the start of every group commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchHeader {
-    /// Life of the segment that contains the statement.
+    /// The salt of the segment that contains this header.
     pub salt: SegmentSalt,
-    /// Log that the segment belongs to.
+    /// The WAL that the segment belongs to.
     pub log: LogId,
-    /// Sequence number of the first record in the write.
+    /// The LSN of the first record in the batch.
     pub first_lsn: Lsn,
-    /// Highest sequence number of the log that was known to be durable.
+    /// The highest LSN that was known to be durable when the batch was written.
     pub durable_lsn: Lsn,
 }
 
 impl BatchHeader {
-    /// Encodes the statement.
+    /// Appends the encoded header to `out`.
     pub fn put(&self, out: &mut Vec<u8>) {
         put_frame(out, self.salt, self.first_lsn, STATEMENT, |out| {
             out.put_u64_le(self.salt.0);
@@ -135,13 +135,13 @@ impl BatchHeader {
         });
     }
 
-    /// Decodes the statement at the start of `bytes`; `None` if it is not of this life of the segment.
+    /// Decodes the header at the start of `bytes`. Returns `None` if it is invalid or has a different salt.
     pub fn read(bytes: &[u8], life: SegmentSalt) -> Option<BatchHeader> {
         BatchHeader::read_with_any_salt(bytes).filter(|statement| statement.salt == life)
     }
 
-    /// Decodes a statement of any life. This is weaker than [`BatchHeader::read`]: a client may have written a value that
-    /// looks like a statement.
+    /// Decodes a header regardless of its salt. This is less trustworthy than [`BatchHeader::read`], because a client
+    /// can write a value that looks like a header.
     pub fn read_with_any_salt(bytes: &[u8]) -> Option<BatchHeader> {
         // The length field is not trusted: these bytes can be part of a value.
         let bytes = bytes.get(..BATCH_HEADER_BYTES)?;
@@ -164,24 +164,25 @@ impl BatchHeader {
 }
 
 impl RawRecord {
-    /// Reads the record at offset `at`; `None` if its checksum is wrong, or if it is a statement.
+    /// Reads the record at `offset`. Returns `None` if its checksum is wrong, or if it is a batch header.
     pub fn read(bytes: &Bytes, at: usize, life: SegmentSalt) -> Option<RawRecord> {
         let (sequence, kind, length) = verify(bytes.get(at..)?, life)?;
         let payload = bytes.slice(at + HEAD_BYTES..at + HEAD_BYTES + length);
         (kind != STATEMENT).then_some(RawRecord { lsn: sequence, kind, payload })
     }
 
-    /// Bytes that the record takes in the log.
+    /// Returns the encoded size of the record, in bytes.
     pub fn bytes(&self) -> usize {
         HEAD_BYTES + self.payload.len()
     }
 
-    /// Decodes the content.
+    /// Decodes the payload.
     ///
     /// # Errors
-    /// Any [`DecodeError`]. The checksum is correct, so another version of sloop wrote the record.
+    /// Fails if the payload is invalid. Since its checksum matched, an incompatible version of sloop must have written
+    /// it.
     pub fn decode(&self) -> Result<Record, DecodeError> {
-        // A large value keeps its segment in memory. The segment stays there anyway until all of it is flushed.
+        // A large value keeps its whole segment in memory, but the segment stays there until it is flushed anyway.
         let mut reader = Reader::shared(&self.payload);
         let key = Key::new(reader.bytes16("key", MAX_KEY_BYTES)?)?;
         let record = match self.kind {
@@ -224,7 +225,7 @@ fn get_leaf_delta(from: &mut Reader) -> Result<LeafDelta, DecodeError> {
     Ok(LeafDelta { digest, before, after, bytes, queued_at })
 }
 
-/// What a key holds, by its two bits.
+/// The key contents, indexed by their two-bit code.
 const CONTENTS: [KeyContent; 4] =
     [KeyContent::Absent, KeyContent::Permanent, KeyContent::Expiring, KeyContent::Tombstones];
 
@@ -247,7 +248,7 @@ fn put_leaf_delta(out: &mut Vec<u8>, LeafDelta { digest, before, after, bytes, q
     }
 }
 
-/// Encodes a record of the log.
+/// Appends an encoded record to `out`.
 pub fn put_append(out: &mut Vec<u8>, life: SegmentSalt, append: &Append) {
     put_frame(out, life, append.lsn, kind(append), |out| {
         put_bytes16(out, append.key.as_bytes());
@@ -290,7 +291,7 @@ fn put_frame(out: &mut Vec<u8>, life: SegmentSalt, sequence: Lsn, kind: u8, payl
     out[from + 4..from + 8].copy_from_slice(&checksum.to_le_bytes());
 }
 
-/// Returns sequence number, kind, and length of the payload, if the checksum is correct.
+/// Verifies a record's checksum, and returns its LSN, kind and payload length.
 fn verify(mut bytes: &[u8], life: SegmentSalt) -> Option<(Lsn, u8, usize)> {
     let length = bytes.try_get_u32_le().ok().filter(|&length| length != 0)?;
     let found = bytes.try_get_u32_le().ok()?;
@@ -299,7 +300,7 @@ fn verify(mut bytes: &[u8], life: SegmentSalt) -> Option<(Lsn, u8, usize)> {
         return None;
     }
     let sequence = bytes.get_u64_le();
-    // Sequence numbers begin at 1, and no log reaches the highest one.
+    // LSNs start at 1, and no WAL reaches the maximum.
     if sequence == 0 || sequence == u64::MAX {
         return None;
     }
@@ -413,7 +414,7 @@ mod tests {
         let over = shard.put("k", b"3", &state(&beside));
         assert_eq!([&first, &beside, &over].map(whole), [true, false, true]);
 
-        // A replica may hold more than the coordinator did, so the write alone is not the whole state here.
+        // A replica may have more versions than the coordinator did, so the write alone is not its full state.
         let elsewhere = change("k", None, state(&first), state(&beside));
         assert!(!whole(&Append { mutation: elsewhere, ..first }));
     }

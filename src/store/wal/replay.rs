@@ -1,20 +1,20 @@
-//! Replays logs after a crash, and tells an unfinished tail from damage.
+//! Replays WALs after a crash, distinguishing a torn tail from corruption.
 //!
-//! Only sequence numbers decide. The *position* is the last record that the LSM tree has. *S* is the highest number
-//! that any header or statement of the log calls durable.
+//! The decision depends only on LSNs. The *flushed LSN* is that of the last record in the LSM tree. The *durable LSN*
+//! is the highest one that any segment header or batch header of the WAL marks as durable.
 //!
-//! - Every record after the position and up to S must be there. If one is missing, the log has *damage*, which is an
-//!   error.
-//! - Records after S count up to the first gap. Everything behind that gap is the *tail*: unfinished writes, which are
-//!   dropped.
+//! - Every record after the flushed LSN and up to the durable LSN must exist. A missing one is *corruption*, which is
+//!   an error.
+//! - Records after the durable LSN are replayed up to the first gap. Everything after that gap is the *torn tail*:
+//!   incomplete writes, which are discarded.
 //!
-//! Every write begins at a block boundary with a statement. So after a bad record, the search continues at the next
-//! boundaries.
+//! Every write starts with a batch header at a block boundary, so after an invalid record the scan resumes at the
+//! following boundaries.
 //!
-//! A statement counts only if its life matches the header of its segment. No client knows the random bits of a life.
-//! Otherwise a client could write a value that looks like a statement, and the node would report damage.
+//! A batch header is accepted only if its salt matches the segment header. Clients do not know the salt, so they cannot
+//! provoke a corruption report by writing a value that looks like a batch header.
 //!
-//! If the header itself is unreadable, the log is damaged anyway, and every statement counts.
+//! If the segment header itself is unreadable, the WAL is corrupt anyway, and every batch header is accepted.
 
 use std::collections::BTreeMap;
 
@@ -26,99 +26,99 @@ use super::record::{BATCH_HEADER_BYTES, BatchHeader, RawRecord, Record};
 use super::segment::{BLOCK, FORMAT, HeaderError, SegmentHeader, SegmentId, SegmentSalt, align};
 use crate::keyspace::FlushedPositions;
 
-/// The file of one segment.
+/// A segment file that was read into memory.
 #[derive(Clone, Debug)]
 pub struct SegmentFile {
-    /// Number of the segment.
+    /// The segment's id.
     pub id: SegmentId,
-    /// Content of the file, or only its first block.
+    /// The contents of the file, or only its first block.
     pub bytes: Bytes,
 }
 
-/// Records of the logs that the LSM tree lacks.
+/// The WAL records that have not been flushed to the LSM tree.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Replay {
-    /// Records of each open log after its position, in order. Recovery decodes them one by one: decoded, they would
-    /// take several times the memory of the log.
+    /// The unflushed records of each open WAL, in order. Recovery decodes them one at a time, because decoded records
+    /// take several times as much memory.
     pub logs: BTreeMap<LogId, Vec<LoggedRecord>>,
-    /// Dropped writes, which were in flight when a log ended and were never acknowledged.
+    /// Discarded writes, which were in flight at the time of the crash and were never acknowledged.
     pub torn_tails: Vec<TornTail>,
 }
 
-/// A record with a correct checksum, and its place.
+/// A record with a valid checksum, and its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoggedRecord {
-    /// The record, not decoded yet.
+    /// The undecoded record.
     pub raw: RawRecord,
-    /// Segment of the record.
+    /// The segment that contains the record.
     pub file: SegmentId,
-    /// Offset in the file, in bytes.
+    /// The offset within the segment, in bytes.
     pub offset: usize,
 }
 
-/// Unfinished writes at the end of a log, which are dropped.
+/// Incomplete writes at the end of a WAL, which are discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "log of {log}: dropped an incomplete write from record {}, at least {bytes} bytes, in {file} at byte {offset}",
     .from.0
 )]
 pub struct TornTail {
-    /// Log that ends with the tail.
+    /// The affected WAL.
     pub log: LogId,
-    /// First record that was dropped.
+    /// The LSN of the first discarded record.
     pub from: Lsn,
-    /// Segment in which the complete records end.
+    /// The segment in which the complete records end.
     pub file: SegmentId,
-    /// Offset in the file, in bytes.
+    /// The offset within the segment, in bytes.
     pub offset: usize,
-    /// Bytes of the dropped records, and of the block with the broken one.
+    /// The size of the discarded records plus the rest of the torn block, in bytes.
     pub bytes: usize,
 }
 
-/// A durable record is missing. Nothing was changed.
+/// A record that was durable is missing from a WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WalCorruption {
-    /// Log that lacks the record.
+    /// The affected WAL.
     pub log: LogId,
-    /// The first missing record.
+    /// The LSN of the first missing record.
     pub missing: Lsn,
-    /// The last record that the log calls durable.
+    /// The highest LSN that the WAL marks as durable.
     pub synced: Lsn,
-    /// Segment and byte at which the record should be; `None` if its segment was not found.
+    /// The segment and byte offset at which the record was expected, or `None` if its segment is missing.
     pub place: Option<(SegmentId, usize)>,
     /// Segments with an unreadable header.
     pub unreadable: Vec<SegmentId>,
 }
 
-/// Why the logs cannot be replayed. Nothing was changed.
+/// The reason why the WALs cannot be replayed. Nothing on disk was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplayError {
     /// Durable records are missing.
     #[error(transparent)]
     Corrupt(#[from] WalCorruption),
-    /// Another version of sloop wrote a segment.
+    /// A segment was written by an incompatible version of sloop.
     #[error(
         "{file} has log format {found}, and this version of sloop reads format {FORMAT}: use the version that \
              wrote it"
     )]
     Format {
-        /// Segment with the other format.
+        /// The segment.
         file: SegmentId,
-        /// Format of the segment.
+        /// The segment's format version.
         found: u32,
     },
-    /// A record has a correct checksum, but unknown content. Another version of sloop wrote it.
+    /// A record has a valid checksum but cannot be decoded, so an incompatible version of sloop wrote it.
     #[error("log of {log}: record {} in {file} at byte {offset} cannot be read: {cause}", .sequence.0)]
     Unknown {
-        /// Log of the record.
+        /// The WAL that contains the record.
         log: LogId,
-        /// Sequence number of the record.
+        /// The record's LSN.
         sequence: Lsn,
-        /// Segment of the record.
+        /// The segment that contains the record.
         file: SegmentId,
-        /// Offset in the file, in bytes.
+        /// The offset within the segment, in bytes.
         offset: usize,
-        /// What is wrong with the content.
+        /// The decoding error.
         cause: DecodeError,
     },
 }
@@ -141,7 +141,7 @@ impl LoggedRecord {
     /// Decodes the record.
     ///
     /// # Errors
-    /// [`ReplayError::Unknown`].
+    /// Returns [`ReplayError::Unknown`] if the payload is invalid.
     pub fn decode(&self, log: LogId) -> Result<Record, ReplayError> {
         let unknown = |cause| {
             let (sequence, file, offset) = (self.raw.lsn, self.file, self.offset);
@@ -151,10 +151,11 @@ impl LoggedRecord {
     }
 }
 
-/// Reads the segments of all logs.
+/// Reads the unflushed records from the segments of all WALs, which may be given in any order.
 ///
 /// # Errors
-/// [`ReplayError`]. The node must not serve then: it would lose acknowledged writes.
+/// Fails if a durable record is missing or a segment has an unsupported format. The node must not start in that case,
+/// because it would lose acknowledged writes.
 pub fn replay(files: &[SegmentFile], known: &FlushedPositions) -> Result<Replay, ReplayError> {
     let mut scans: BTreeMap<LogId, Scan> = BTreeMap::new();
     let mut unreadable = Vec::new();
@@ -190,7 +191,7 @@ fn statements_of_any_life(bytes: &Bytes) -> impl Iterator<Item = BatchHeader> {
     bytes.chunks(BLOCK).filter_map(BatchHeader::read_with_any_salt)
 }
 
-/// Everything that was found of one log.
+/// Everything that was found of one WAL.
 struct Scan {
     position: Lsn,
     synced: Lsn,
@@ -199,12 +200,12 @@ struct Scan {
     breaks: Vec<Break>,
 }
 
-/// The end of a write's records. The records from `next` on should be there, or in the next write.
+/// The point at which a batch's valid records end. The record `next` should be either there or in the next batch.
 struct Break {
     next: Lsn,
     file: SegmentId,
     offset: usize,
-    /// Whether something at `offset` is no record. Otherwise the rest of the block is zeros.
+    /// Whether there is garbage at `offset`, rather than zero padding.
     torn: bool,
 }
 
@@ -229,7 +230,7 @@ impl Scan {
         }
     }
 
-    /// Reads the records of the write whose statement is at `at`. Returns the next block boundary.
+    /// Reads the records of the batch whose header is at `offset`. Returns the next block boundary.
     fn read_write(&mut self, file: &SegmentFile, at: usize, statement: BatchHeader) -> usize {
         self.note_synced(statement.durable_lsn);
         let (mut at, mut next) = (at + BATCH_HEADER_BYTES, statement.first_lsn);
@@ -242,7 +243,7 @@ impl Scan {
         align(at)
     }
 
-    /// Reads the record with this number at offset `at`. Returns its length in bytes.
+    /// Reads the record at `offset`, which must have the LSN `next`. Returns its size in bytes.
     fn read_record(&mut self, file: &SegmentFile, life: SegmentSalt, at: usize, next: Lsn) -> Option<usize> {
         let frame = RawRecord::read(&file.bytes, at, life).filter(|frame| frame.lsn == next)?;
         let bytes = frame.bytes();
@@ -252,13 +253,13 @@ impl Scan {
         Some(bytes)
     }
 
-    /// Sorts the records, because segments come in any order. Two records with the same number are equal.
+    /// Sorts the records, since segments are read in any order. Records with the same LSN are identical.
     fn sort(&mut self) {
         self.found.sort_by_key(|found| found.raw.lsn);
         self.found.dedup_by_key(|found| found.raw.lsn);
     }
 
-    /// The first record after the position that is missing.
+    /// Returns the first missing LSN after the flushed one.
     fn gap(&self) -> Lsn {
         let first = Lsn(self.position.0.saturating_add(1));
         self.found.iter().fold(first, |gap, found| if found.raw.lsn == gap { gap.next() } else { gap })
@@ -274,7 +275,7 @@ impl Scan {
         (dropped + broken != 0).then_some(TornTail { log, from, file, offset, bytes: dropped + broken })
     }
 
-    /// Segment and byte at which the search for this record ended.
+    /// Returns the segment and byte offset at which the search for a record ended.
     fn place_of(&self, sequence: Lsn) -> Option<(SegmentId, usize)> {
         self.breaks.iter().filter(|at| at.next <= sequence).max_by_key(|at| at.next).map(|at| (at.file, at.offset))
     }

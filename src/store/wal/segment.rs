@@ -1,17 +1,17 @@
-//! A segment: one file of a log. Its header block says what the segment holds in its current life.
+//! The format of a WAL segment: one file, which starts with a header block.
 //!
 //! ```text
 //!  0        8      12     14     16     24      32      40      48      56       64      68         4096
 //! +--------+------+------+------+------+-------+-------+-------+-------+--------+-------+----------+--------------
-//! | magic  |format| core | zero | life | start | index | first | bytes | synced | crc32c| zeros .. | writes ..
+//! | magic  |format| shard| zero | salt | boot  | index | first | bytes |durable | crc32c| zeros .. | writes ..
 //! +--------+------+------+------+------+-------+-------+-------+-------+--------+-------+----------+--------------
 //! ```
-//! Integers are little-endian. A file is used many times, each time in a new life with a new header. One write holds
-//! the header and the first records of a life. The fields of the header fit into one sector, so a torn write leaves the
-//! old header or the new one.
+//! Integers are little-endian. Segment files are recycled, and get a new header each time, which is written together
+//! with the first records. The header's fields fit into one sector, so a torn write leaves either the old header or the
+//! new one.
 //!
-//! Each life has 64 random bits, which are part of the checksum of all its records. So a record of an earlier life
-//! never passes its checksum.
+//! Each use of a file has a new random salt, which is part of every record's checksum. Stale records from an earlier
+//! use therefore never pass their checksum.
 
 use std::fmt;
 
@@ -19,65 +19,64 @@ use bytes::{Buf, BufMut};
 use sloop_protocol::ids::{LogId, Lsn};
 use sloop_wire::types::CoreId;
 
-/// Unit of log writes, in bytes: each write begins and ends at a multiple. Direct I/O needs the block size of the
-/// device, and 4 KiB is the largest in use.
+/// The alignment of WAL writes, in bytes. Direct I/O requires the device's block size, and 4 KiB is the largest in
+/// common use.
 pub const BLOCK: usize = 4_096;
 
-/// Smallest size of a segment in bytes: its header, and one block of records.
+/// Minimum size of a segment, in bytes: its header and one block of records.
 pub const MIN_SEGMENT_BYTES: u64 = 2 * BLOCK as u64;
 
 const MAGIC: [u8; 8] = *b"sloopwal";
 pub(super) const FORMAT: u32 = 2;
 const FIELDS_BYTES: usize = 64;
 
-/// Number of a segment, from which its file has its name. A node numbers the segments of all cores together, and never
-/// changes a number.
+/// A segment's number, which determines its file name. It is unique across all shards of a node, and never changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SegmentId(pub u32);
 
-/// The 64 random bits of one use of a segment's file.
+/// The random value that distinguishes one use of a segment file from earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentSalt(pub u64);
 
-/// A file that holds nothing which is still needed, ready to become the next segment.
+/// A new or recycled segment file that is ready to be written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SpareSegment {
-    /// Number of the segment.
+    /// The segment's id.
     pub id: SegmentId,
-    /// Size in bytes, a multiple of [`BLOCK`].
+    /// The size in bytes, a multiple of [`BLOCK`].
     pub bytes: u64,
 }
 
-/// The header of a segment, which describes its current life.
+/// The header of a segment, which describes its current use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// Random bits of this life, which are part of the checksum of every record.
+    /// The salt for the checksums of all records in the segment.
     pub salt: SegmentSalt,
-    /// Log that the segment belongs to.
+    /// The WAL that the segment belongs to.
     pub log: LogId,
-    /// Position of the segment in the log, from 0.
+    /// The segment's position within the WAL, starting at 0.
     pub index: u64,
-    /// Sequence number of the first record.
+    /// The LSN of the first record.
     pub first_lsn: Lsn,
-    /// Size of the segment in bytes.
+    /// The size of the segment, in bytes.
     pub bytes: u64,
-    /// Highest sequence number of the log that was known to be durable.
+    /// The highest LSN that was known to be durable when the segment was started.
     pub durable_lsn: Lsn,
 }
 
-/// Why the first block of a file is no header.
+/// The reason why a file does not start with a valid segment header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeaderError {
-    /// All bytes are zero: the file was never used.
+    /// The block is all zeros, so the file was never used.
     Blank,
-    /// Another version of sloop wrote the header, in this format.
+    /// The header has this unsupported format version.
     Format(u32),
-    /// The block holds something else, or is damaged.
+    /// The magic number or the checksum is wrong.
     Corrupt,
 }
 
 impl SegmentId {
-    /// Number of the segment with this file name; `None` if the name is not one of a segment.
+    /// Parses a segment's file name. Returns `None` for any other name.
     pub fn from_file_name(name: &str) -> Option<SegmentId> {
         let digits = name.strip_suffix(".seg")?;
         let id = SegmentId(digits.parse().ok()?);
@@ -85,7 +84,7 @@ impl SegmentId {
     }
 }
 
-/// Name of the segment's file.
+/// Formats the segment's file name.
 impl fmt::Display for SegmentId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:08}.seg", self.0)
@@ -93,7 +92,7 @@ impl fmt::Display for SegmentId {
 }
 
 impl SpareSegment {
-    /// Creates a spare segment from a file of this size; `None` if the file is too small.
+    /// Creates a spare segment from a file of this size. Returns `None` if the file is too small.
     pub fn new(id: SegmentId, file_bytes: u64) -> Option<SpareSegment> {
         let bytes = file_bytes - file_bytes % BLOCK as u64;
         (MIN_SEGMENT_BYTES <= bytes).then_some(SpareSegment { id, bytes })
@@ -101,7 +100,7 @@ impl SpareSegment {
 }
 
 impl SegmentHeader {
-    /// Encodes the header, and fills the block with zeros.
+    /// Appends the encoded header to `out`, padded with zeros to a whole block.
     pub fn put(&self, out: &mut Vec<u8>) {
         let from = out.len();
         out.put_slice(&MAGIC);
@@ -121,7 +120,7 @@ impl SegmentHeader {
     /// Decodes the header at the start of a segment.
     ///
     /// # Errors
-    /// [`HeaderError`] if the block was not written by [`Header::put`].
+    /// Fails if the block is blank, corrupt, or in an unsupported format.
     pub fn read(segment: &[u8]) -> Result<SegmentHeader, HeaderError> {
         let block = &segment[..segment.len().min(BLOCK)];
         if block.iter().all(|&byte| byte == 0) {

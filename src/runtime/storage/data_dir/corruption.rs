@@ -1,13 +1,13 @@
-//! Damage to the LSM tree, and how a start repairs the tree.
+//! Tracks corruption of the LSM tree, and swaps in a salvaged tree at startup.
 //!
-//! A damaged block cannot be cut out of the tree: older states of its keys, and deleted keys, would come back. So a
-//! start copies everything that can be read into a new tree, without the partitions of the damaged blocks. Other owners
-//! have the data of these partitions, and the node copies it from them.
+//! A corrupt block cannot simply be dropped, because that would resurrect older versions of its keys, including deleted
+//! ones. Instead, startup copies every fully readable partition into a new tree. The node then restores the remaining
+//! partitions from their other replicas.
 //!
 //! ```text
-//! damage        what is known of damage (below); replaced as a whole, by rename
+//! damage        the known corruption (below); replaced atomically, by rename
 //! lsm-repaired  the new tree, while it is being written
-//! lsm-damaged   the old tree, until all of its data is here again
+//! lsm-damaged   the old tree, until all of its data has been restored
 //!
 //! damage:  "SLOOPDMG"  format u32  suspected u8  count u32, missing partitions u16   crc32c u32 over all before it
 //! ```
@@ -32,20 +32,20 @@ const TREE_DIR: &str = "lsm";
 const SALVAGED_DIR: &str = "lsm-repaired";
 const CORRUPT_DIR: &str = "lsm-damaged";
 
-/// What a node knows of damage to its LSM tree.
+/// The known corruption of a node's LSM tree.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Corruption {
-    /// A file of the tree is damaged. The next start repairs the tree.
+    /// Whether a file of the tree is corrupt, so that the next startup must salvage the tree.
     pub needs_salvage: bool,
-    /// Partitions that a repair has left out, and that are not copied from other owners yet.
+    /// Partitions that a salvage dropped and that have not been restored from other replicas yet.
     pub missing: BTreeSet<Partition>,
 }
 
 impl Corruption {
-    /// Reads what is known of the damage in a data directory.
+    /// Reads the corruption state of a data directory. A missing file means that none is known.
     ///
     /// # Errors
-    /// [`DataDirError`].
+    /// Fails if the file is unreadable or corrupt.
     pub fn read(folder: &Path) -> Result<Corruption, DataDirError> {
         let path = folder.join(FILE);
         match fs::read(&path) {
@@ -55,10 +55,10 @@ impl Corruption {
         }
     }
 
-    /// Writes this durably.
+    /// Writes the corruption state atomically and durably.
     ///
     /// # Errors
-    /// [`DataDirError`].
+    /// Returns [`DataDirError::Io`] if the file cannot be written.
     pub fn write(&self, folder: &Path) -> Result<(), DataDirError> {
         write_atomically(&folder.join(FILE), &self.encode())
     }
@@ -97,10 +97,10 @@ fn get(from: &mut Reader) -> Result<Corruption, DecodeError> {
     Ok(Corruption { needs_salvage: is_suspected, missing })
 }
 
-/// An empty folder for the new tree.
+/// Creates an empty directory for the salvaged tree, and returns its path.
 ///
 /// # Errors
-/// [`DataDirError`].
+/// Returns [`DataDirError::Io`] if the directory cannot be created.
 pub fn start_salvage(folder: &Path) -> Result<PathBuf, DataDirError> {
     let path = folder.join(SALVAGED_DIR);
     remove(&path)?;
@@ -108,26 +108,26 @@ pub fn start_salvage(folder: &Path) -> Result<PathBuf, DataDirError> {
     Ok(path)
 }
 
-/// Removes an incomplete new tree. The node needs the disk space.
+/// Removes an incomplete salvaged tree to free its disk space.
 ///
 /// # Errors
-/// [`DataDirError`].
+/// Returns [`DataDirError::Io`] if it cannot be removed.
 pub fn cancel_salvage(folder: &Path) -> Result<(), DataDirError> {
     remove(&folder.join(SALVAGED_DIR))
 }
 
-/// Puts the new tree, which is complete and durable, in the place of the old one.
+/// Replaces the corrupt tree with the salvaged one, which must be complete and durable.
 ///
 /// # Errors
-/// [`DataDirError`]. The next start ends the exchange, or undoes it.
+/// Returns [`DataDirError::Io`] if a rename fails. The next startup completes the swap or rolls it back.
 pub fn finish_salvage(folder: &Path) -> Result<(), DataDirError> {
     remove(&folder.join(CORRUPT_DIR))?;
     rename(folder, TREE_DIR, CORRUPT_DIR)?;
     rename(folder, SALVAGED_DIR, TREE_DIR)
 }
 
-/// Ends an exchange of the trees that a crash has interrupted, and removes what an interrupted repair has left. This
-/// comes before anything else is done with the tree.
+/// Completes a swap of the trees that a crash interrupted, or removes the output of an interrupted salvage. Must run
+/// before the tree is opened.
 pub(super) fn resume_salvage(folder: &Path) -> Result<(), DataDirError> {
     let exists = |name: &str| folder.join(name).exists();
     if exists(CORRUPT_DIR) && !exists(TREE_DIR) {
@@ -136,10 +136,10 @@ pub(super) fn resume_salvage(folder: &Path) -> Result<(), DataDirError> {
     remove(&folder.join(SALVAGED_DIR))
 }
 
-/// Removes the old tree: all of its data is here again.
+/// Removes the corrupt tree, once all of its data has been restored.
 ///
 /// # Errors
-/// [`DataDirError`].
+/// Returns [`DataDirError::Io`] if it cannot be removed.
 pub fn remove_corrupt_tree(folder: &Path) -> Result<(), DataDirError> {
     remove(&folder.join(CORRUPT_DIR))
 }
@@ -180,7 +180,8 @@ mod tests {
         }
     }
 
-    /// The content of the tree after a start, if a crash has left these folders, each with its own name in it.
+    /// Simulates a restart after a crash left these directories. Returns the name of the one that became the tree, and
+    /// whether a salvaged tree remains.
     fn resumed(folders: &[&str]) -> (String, bool) {
         let home = tempfile::tempdir().unwrap();
         for name in folders {

@@ -1,4 +1,4 @@
-//! Compaction: merges tables of the LSM tree, and rewrites the whole tree when half of it is dead.
+//! Compaction: leveled compaction in the background, and a major compaction when half of the tree is garbage.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -9,19 +9,18 @@ use sloop_store::keyspace;
 
 use super::{L0_COMPACTION_TRIGGER, Lsm, LsmError, TreeSize};
 
-/// A flush waits for compaction while level 0 has more tables than this. Each table costs every read a look at its
-/// filter.
+/// Flushes stall while level 0 has more tables than this, because every read has to check the filter of each one.
 pub(super) const L0_STALL_TRIGGER: usize = 2 * L0_COMPACTION_TRIGGER as usize;
 
-/// While compaction fails, a flush waits only if level 0 has more tables than this.
+/// Replaces [`L0_STALL_TRIGGER`] while compaction is failing or unable to run.
 ///
-/// fjall cannot open a tree with 256 tables there, and the next start writes some more tables before it can repair a
-/// damaged tree.
+/// fjall cannot open a tree with 256 tables in level 0, and the next startup flushes a few more before it can salvage a
+/// corrupt tree.
 pub(super) const L0_HARD_STALL_TRIGGER: usize = 100;
 
-/// No larger tree is rewritten unless the disk is full. Compaction waits for a rewrite, and writes wait for compaction
-/// in the end: at 300 MB/s, this much takes two minutes. In larger trees, compaction frees the space of deleted keys in
-/// time.
+/// Size of the largest tree that gets a major compaction, unless the disk is full. A major compaction blocks regular
+/// compaction, which eventually stalls writes, and at 300 MB/s this size takes two minutes. Larger trees rely on
+/// regular compaction to reclaim the space of deleted keys.
 pub const MAX_MAJOR_COMPACTION_BYTES: u64 = 32 * 1024 * 1024 * 1024;
 
 /// A blob file is worth rewriting once a fifth of it is garbage.
@@ -30,25 +29,24 @@ pub(super) const BLOB_GC_STALE_DIVISOR: u8 = 5;
 /// One compaction rewrites the oldest eighth of those files, which bounds the space that it needs.
 pub(super) const BLOB_GC_DIVISOR: u8 = 8;
 
-/// The tree is never rewritten because of fewer deletions than this: there would be little to gain.
+/// Minimum number of deletions that can trigger a major compaction. With fewer, there is little to gain.
 const MIN_DELETIONS: u64 = 10_000;
 
-/// Bytes that a tree may take in addition to twice its live data, for the journal and for tables that are not merged
-/// yet.
+/// Bytes that a tree may use beyond twice its live data, to allow for the journal and for tables that await compaction.
 const MIN_GARBAGE_BYTES: u64 = 64 * 1024 * 1024;
 
 impl Lsm {
-    /// Whether a flush should wait for compaction.
+    /// Returns whether flushes must wait for compaction to drain level 0 (a write stall).
     pub fn should_stall_flushes(&self) -> bool {
         let tables = self.data.l0_table_count();
         tables > L0_STALL_TRIGGER && (tables > L0_HARD_STALL_TRIGGER || !self.failures.compaction.load(Relaxed))
     }
 
-    /// Takes one step of compaction, at the level that needs it most. Returns false if no level needs any. Only one
-    /// thread may compact.
+    /// Runs one compaction, on the level that needs it most. Returns false if none is needed. Must only be called from
+    /// one thread.
     ///
     /// # Errors
-    /// [`LsmError`], also if the output may not fit on the disk. No data was changed.
+    /// Fails on an I/O error or a corrupt block, or if the output may not fit on the disk. The data is unchanged.
     pub fn compact(&self) -> Result<bool, LsmError> {
         let Some(bytes) = self.next_step_bytes() else {
             self.failures.compaction.store(false, Relaxed);
@@ -62,7 +60,7 @@ impl Lsm {
         compacted.map(|()| true)
     }
 
-    /// From now on, flushes do not wait for compaction. The next step of [`Lsm::compact`] that succeeds ends this.
+    /// Lets flushes continue up to the hard limit on level 0, until the next successful [`Lsm::compact`].
     pub fn relax_flush_stall(&self) {
         self.failures.compaction.store(true, Relaxed);
     }
@@ -70,13 +68,13 @@ impl Lsm {
     /// Compacts until level 0 is small enough for the next flush.
     ///
     /// # Errors
-    /// [`LsmError`], at the first step that fails.
+    /// Returns the error of the first compaction that fails.
     pub fn compact_level_0(&self) -> Result<(), LsmError> {
         while self.data.l0_table_count() > L0_STALL_TRIGGER && self.compact()? {}
         Ok(())
     }
 
-    /// Maximum number of bytes that the next step of compaction writes; `None` if no step is due.
+    /// Returns an upper bound on the bytes that the next compaction writes, or `None` if none is due.
     #[expect(clippy::default_trait_access, reason = "lsm-tree does not export the type")]
     fn next_step_bytes(&self) -> Option<u64> {
         let version = self.data.tree.current_version();
@@ -101,7 +99,7 @@ impl Lsm {
         stale_files.saturating_sub(garbage) / u64::from(BLOB_GC_DIVISOR)
     }
 
-    /// Bytes of all keys with their versions, and of the replaced operations, without compression.
+    /// Returns the uncompressed size of all keys, their versions and the dedup blocks, in bytes.
     fn live_bytes(&self) -> Result<u64, LsmError> {
         let mut bytes = self.merkle_trees()?.total().bytes;
         for block in self.data.prefix(keyspace::dedup_prefix()) {
@@ -110,22 +108,22 @@ impl Lsm {
         Ok(bytes)
     }
 
-    /// Whether about half of the tree, by entries or by bytes, is deleted or replaced data. Both a deletion and the
-    /// entry that it deletes take room until compaction merges them.
+    /// Returns whether about half of the tree, by entries or by bytes, is deleted or overwritten data. A deletion and
+    /// the entry that it shadows both use space until compaction merges them.
     ///
     /// # Errors
-    /// [`LsmError`].
+    /// Fails on an I/O error or a corrupt entry.
     pub fn needs_major_compaction(&self) -> Result<bool, LsmError> {
         let deletions = self.data.tree.tombstone_count();
         let TreeSize { approximate_keys: keys_approximately, bytes_on_disk } = self.size();
         Ok(is_half_garbage(deletions, keys_approximately, self.live_bytes()?, bytes_on_disk))
     }
 
-    /// Rewrites the whole tree without deleted and replaced data. Reads and flushes go on meanwhile, and compaction
+    /// Rewrites the whole tree without deleted and overwritten data. Reads and flushes continue, but regular compaction
     /// waits.
     ///
     /// # Errors
-    /// [`LsmError`], also if the output may not fit on the disk. No data was changed.
+    /// Fails on an I/O error or a corrupt block, or if the output may not fit on the disk. The data is unchanged.
     pub fn major_compact(&self) -> Result<(), LsmError> {
         // The first pass only finds the garbage in blob files. Each further one collects a batch of them.
         self.rewrite_tables()?;
@@ -144,7 +142,7 @@ impl Lsm {
         let live = self.live_bytes()?;
         self.compact_within(self.table_bytes().min(live + live / 8) + self.blob_gc_bytes(), || {
             self.drop_old_versions()?;
-            // Compaction waits until the tree is rewritten.
+            // Regular compaction cannot drain level 0 until this one has finished.
             self.relax_flush_stall();
             self.data.major_compact().map_err(|cause| self.error("cannot compact", cause))
         })?;
@@ -160,7 +158,7 @@ impl Lsm {
         dropped.map_err(|cause| self.compaction_error(cause))
     }
 
-    /// The sequence number below which no reader needs replaced entries.
+    /// Returns the sequence number below which no reader needs overwritten entries.
     fn watermark(&self) -> u64 {
         self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc()
     }

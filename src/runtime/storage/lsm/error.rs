@@ -1,4 +1,4 @@
-//! Errors of the LSM tree, with advice.
+//! Errors of the LSM tree, with advice for the operator.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,19 +16,19 @@ pub enum LsmError {
     /// fjall returned an error.
     #[error("{doing} the store in {path}: {cause}{hint}")]
     Fjall {
-        /// Failed operation, such as "cannot read".
+        /// The operation, such as "cannot read".
         doing: &'static str,
-        /// Folder of the LSM tree.
+        /// The directory of the LSM tree.
         path: PathBuf,
-        /// Error of fjall.
+        /// The underlying error.
         cause: fjall::Error,
-        /// Advice in brackets, or empty.
+        /// Advice in parentheses, or empty.
         hint: Box<str>,
     },
     /// The disk has too little free space.
     #[error("the disk of {path} is nearly full: {free} bytes are free, and {needed} are needed")]
     NoSpace {
-        /// Folder of the LSM tree.
+        /// The directory of the LSM tree.
         path: PathBuf,
         /// Bytes that the operation may write.
         needed: u64,
@@ -38,10 +38,10 @@ pub enum LsmError {
     /// Compaction has failed for so long that a further flush would make the tree unreadable.
     #[error("compaction of the store in {path} fails: free some disk space, and restart the node")]
     CompactionStalled {
-        /// Folder of the LSM tree.
+        /// The directory of the LSM tree.
         path: PathBuf,
     },
-    /// The content of a file is not what was written.
+    /// A file does not match its checksum.
     #[error("{path} is damaged. Treat the disk as lost (docs/OPERATING.md)")]
     Corrupt {
         /// The file.
@@ -52,33 +52,33 @@ pub enum LsmError {
     Io {
         /// The file.
         path: PathBuf,
-        /// Error of the kernel.
+        /// The OS error.
         cause: io::Error,
     },
-    /// The stored set of a key cannot be decoded.
+    /// A key's stored versions cannot be decoded.
     #[error(
         "{path}: the stored versions of the key {key} cannot be decoded: {cause}. Delete the key or write it again"
     )]
     Undecodable {
-        /// Directory of the LSM tree.
+        /// The directory of the LSM tree.
         path: PathBuf,
         /// The key.
         key: Box<Key>,
-        /// What is wrong with the set.
+        /// The decoding error.
         cause: DecodeError,
     },
-    /// The LSM tree holds another entry that cannot be decoded.
+    /// An entry other than a key's versions cannot be decoded.
     #[error("{path}: {cause}. Treat the disk as lost (docs/OPERATING.md)")]
     Entry {
-        /// Folder of the LSM tree.
+        /// The directory of the LSM tree.
         path: PathBuf,
-        /// The entry, and what is wrong with it.
+        /// The entry and its decoding error.
         cause: KeyspaceError,
     },
 }
 
 impl LsmError {
-    /// Whether the disk is full.
+    /// Returns whether the operation failed for lack of disk space.
     pub fn is_disk_full(&self) -> bool {
         match self {
             LsmError::Fjall { cause, .. } => is_disk_full(cause),
@@ -89,13 +89,13 @@ impl LsmError {
         }
     }
 
-    /// Whether the set of one key cannot be decoded, while the rest of the tree is readable.
+    /// Returns whether a single key's versions cannot be decoded, while the rest of the tree is readable.
     pub fn is_undecodable(&self) -> bool {
         matches!(self, LsmError::Undecodable { .. })
     }
 
-    /// Whether a block of the tree is not what was written, or the disk cannot read the block. A value that matches its
-    /// checksum and cannot be decoded is another matter: more copies would not help.
+    /// Returns whether a block failed its checksum or the disk returned `EIO`. This excludes values that pass their
+    /// checksum but cannot be decoded, since salvaging the tree would not fix those.
     pub fn is_corruption(&self) -> bool {
         match self {
             LsmError::Fjall { cause: fjall::Error::Storage(cause), .. } => match cause {
@@ -117,7 +117,7 @@ fn is_disk_full(cause: &(dyn std::error::Error + 'static)) -> bool {
     matches!(os_error(cause), Some(Errno::NOSPC | Errno::DQUOT))
 }
 
-/// Finds the error of the kernel among the causes of an error.
+/// Finds the errno in an error's chain of sources.
 fn os_error(cause: &(dyn std::error::Error + 'static)) -> Option<Errno> {
     let here = cause.downcast_ref::<io::Error>().and_then(Errno::from_io_error);
     here.or_else(|| cause.source().and_then(os_error))
@@ -128,7 +128,7 @@ pub(super) fn error(doing: &'static str, path: &Path, cause: fjall::Error) -> Ls
     LsmError::Fjall { doing, path: path.to_owned(), cause, hint }
 }
 
-/// Advice for an error of the kernel that means a lack of something, and no damage.
+/// Returns advice for an errno that indicates missing resources or permissions rather than corruption.
 fn resource_hint(errno: Errno) -> Option<Box<str>> {
     match errno {
         Errno::NOSPC | Errno::DQUOT => Some(" (the disk is full: free some space)".into()),

@@ -1,8 +1,8 @@
 //! Verifies the checksums of fjall's manifests before fjall reads them.
 //!
-//! fjall stores the checksum of a manifest, but does not verify it when it opens a tree (seen in 3.1). A flipped bit
-//! could make fjall panic, or allocate more memory than there is. fjall could also take an older state for the newest
-//! one, and delete the tables that were written since.
+//! fjall stores a manifest's checksum, but does not verify it when it opens a tree (as of 3.1). A flipped bit could
+//! make it panic or run out of memory. It could also mistake an older version of the tree for the current one, and
+//! delete the tables written since.
 //!
 //! ```text
 //! keyspaces/N/current   id u64   xxh3 u128 over the whole manifest   kind of checksum u8, 0
@@ -14,13 +14,13 @@ use std::{fs, io};
 
 use xxhash_rust::xxh3::xxh3_128;
 
-/// The only kind of checksum that is verified here.
+/// The only checksum type that is verified here.
 const XXH3: u8 = 0;
 
-/// Returns the first damaged manifest below `lsm`, if there is one.
+/// Returns the path of the first corrupt manifest under `lsm`, if any.
 ///
 /// # Errors
-/// If a folder or file cannot be read, with its path.
+/// Returns the path and the OS error if a file or directory cannot be read.
 pub(super) fn find_corrupt_manifest(lsm: &Path) -> Result<Option<PathBuf>, (PathBuf, io::Error)> {
     let keyspaces = lsm.join("keyspaces");
     let failed = |cause| (keyspaces.clone(), cause);
@@ -40,7 +40,7 @@ pub(super) fn find_corrupt_manifest(lsm: &Path) -> Result<Option<PathBuf>, (Path
     Ok(None)
 }
 
-/// Number and checksum of the manifest.
+/// Parses a `current` file into the id and the checksum of the manifest.
 fn parse_current(current: &[u8]) -> Option<(u64, u128)> {
     let (id, rest) = current.split_first_chunk()?;
     let (sum, rest) = rest.split_first_chunk()?;
@@ -50,7 +50,7 @@ fn parse_current(current: &[u8]) -> Option<(u64, u128)> {
 fn read(path: &Path) -> Result<Option<Vec<u8>>, (PathBuf, io::Error)> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
-        // fjall was killed while it created this file or folder.
+        // fjall was killed while creating this file or directory.
         Err(cause) if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
         Err(cause) => Err((path.to_owned(), cause)),
     }

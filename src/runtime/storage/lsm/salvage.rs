@@ -1,4 +1,4 @@
-//! Copies what can be read of a damaged LSM tree into a new one.
+//! Salvages a corrupt LSM tree by copying its readable partitions into a new one.
 
 use std::collections::BTreeSet;
 
@@ -13,13 +13,14 @@ use sloop_wire::ring::{Partition, Ring};
 use super::{Decode, Lsm, LsmError, page_range};
 
 impl Lsm {
-    /// Copies the tree into the empty tree `to`, and returns the partitions that it leaves out: those of which a set
-    /// cannot be read, and all in `lost`. Sets of these partitions that other nodes lack, as hints say, are copied too.
+    /// Copies this tree into the empty tree `target`, and returns the partitions that were dropped: those in `lost`,
+    /// and those with a corrupt block. Readable keys of dropped partitions are still copied if they have a hint,
+    /// because another replica is known to lack them.
     ///
-    /// All logs must be closed.
+    /// All WALs must have been flushed and closed.
     ///
     /// # Errors
-    /// [`LsmError`]. Then `to` is useless, and this tree has not changed.
+    /// Fails on any error other than corruption of this tree. `target` must then be discarded; this tree is unchanged.
     pub fn salvage_into(
         &self,
         to: &Lsm,
@@ -83,8 +84,8 @@ impl Lsm {
         Ok(lost)
     }
 
-    /// Builds the garbage collection queues from the sets, whose Merkle trees are `trees`. The old queues cannot be
-    /// copied: they may be damaged themselves, and list keys that are lost.
+    /// Rebuilds the garbage collection queues from the data, whose Merkle trees are `trees`. The old queues cannot be
+    /// copied, because they may be corrupt or list keys that were dropped.
     fn build_queues(&self, trees: &MerkleTrees) -> Result<(), LsmError> {
         self.write_entries(|put| {
             for (partition, tree) in trees.iter() {
@@ -117,8 +118,8 @@ impl Lsm {
         Ok(())
     }
 
-    /// The entries under a prefix, up to the first one that is damaged. A lost hint is no loss of data: the set is
-    /// still there, and anti-entropy or cleanup brings it to its owners.
+    /// Returns the entries under a prefix, up to the first corrupt one. Losing a hint loses no data: the key is still
+    /// there, and anti-entropy or cleanup sends it to its replicas.
     fn readable_entries<T>(&self, prefix: [u8; 1], decode: Decode<T>) -> Result<Vec<T>, LsmError> {
         let mut found = Vec::new();
         for entry in self.entries(prefix, decode) {
@@ -149,7 +150,7 @@ mod tests {
         Lsm::open(folder, 1024 * 1024).unwrap()
     }
 
-    /// Keys of several blocks.
+    /// Returns enough keys to fill several blocks.
     fn places() -> Vec<(PartitionKey, VersionSet)> {
         let mut shard = Shard::new();
         let mut place = |n: u32| {
@@ -188,7 +189,7 @@ mod tests {
         assert_eq!(file.verify().unwrap(), FileStatus::Intact(bytes.len() as u64));
         tree.close().unwrap();
 
-        // A bit within the first half, where the data is.
+        // Flip a bit in the first half of the table, which holds the data blocks.
         let mut damaged = bytes.clone();
         damaged[bytes.len() / 4] ^= 8;
         fs::write(&file.path, &damaged).unwrap();

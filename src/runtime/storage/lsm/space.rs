@@ -1,8 +1,9 @@
-//! Accounting of disk space: how much of it puts may use, and the reserve that keeps a full node recoverable.
+//! Disk space accounting: how much space puts may use, and the reserve that keeps a full node recoverable.
 //!
-//! Deleting from an LSM tree takes space before it frees any: tombstones are logged and flushed, and compaction writes
-//! its output before it removes its input. So puts stop while the reserve for all that is still free. Other processes
-//! do not respect the reserve, so a part of it is held in a ballast file, which shrinks when the node needs the space.
+//! Deleting from an LSM tree consumes space before it frees any: tombstones are logged and flushed, and compaction
+//! writes its output before it removes its input. Puts are therefore rejected while the reserve for this work is still
+//! free. Other processes do not respect the reserve, so part of it is held in a ballast file, which shrinks when the
+//! node needs the space.
 
 #![expect(clippy::disallowed_types, reason = "only threads that block on the disk anyway take these locks")]
 
@@ -22,14 +23,14 @@ use super::{Lsm, LsmError};
 
 const MIB: u64 = 1024 * 1024;
 
-/// Free space that puts leave for each core, and once more for the node. It holds the writes that were admitted just
-/// before the disk became full, and then the log and the flushes of deletes.
+/// Free space reserved per shard, plus once for the node. It covers the writes that were admitted just before the disk
+/// filled up, and then the WAL and the flushes for deletes.
 const FLOOR_BYTES_PER_CORE: u64 = 8 * MIB;
 
 /// Headroom at which a full node accepts puts again, in addition to 1/32 of the tree. Keeps readiness from flapping.
 const RESUME_BYTES: u64 = 8 * MIB;
 
-/// Upper bound of that headroom. It also applies after each start, when a large node may not have been full at all.
+/// Upper bound on that headroom. The threshold also applies after a restart, when a large node may not have been full.
 const MAX_RESUME_BYTES: u64 = 256 * MIB;
 
 /// Allowance for small files such as manifests, which every operation writes.
@@ -40,40 +41,40 @@ const METADATA_BYTES: u64 = MIB;
 pub struct Ballast {
     path: PathBuf,
     wal: PathBuf,
-    /// Free space that neither puts nor the ballast may take, in bytes.
+    /// Free space that neither puts nor the ballast may use, in bytes.
     floor: u64,
-    /// Maximum size. On a small disk, the cores never have more than this to flush.
+    /// Maximum size of the ballast. On a small disk, the shards never have more than this to flush.
     max_bytes: u64,
 }
 
 impl Ballast {
-    /// Describes the ballast at `path`, for a node whose cores keep their log segments in `wal`.
+    /// Describes the ballast file at `path`, for a node with `cores` shards whose WAL segments are in `wal`.
     pub fn new(path: PathBuf, wal: PathBuf, cores: u16) -> Ballast {
         let disk = disk_bytes(&wal, |disk| disk.f_blocks);
         let floor = (FLOOR_BYTES_PER_CORE * (u64::from(cores) + 1)).min(disk / 4);
         Ballast { path, wal, floor, max_bytes: disk / 8 }
     }
 
-    /// Frees the whole ballast if the disk may be too full for recovery.
+    /// Frees the whole ballast if the disk may be too full for crash recovery.
     pub fn release_for_recovery(&self) {
         if free_bytes(&self.wal) < self.target_bytes() + self.floor {
             self.truncate(0);
         }
     }
 
-    /// The part that a running node never gives up, so that it can always start again.
+    /// Returns the size below which a running node never shrinks the ballast, so that it can always restart.
     fn min_bytes(&self) -> u64 {
         self.floor / 4
     }
 
-    /// The size at which recovery has room to flush every log segment.
+    /// Returns the size that leaves recovery enough space to flush every WAL segment.
     fn target_bytes(&self) -> u64 {
         let segments = fs::read_dir(&self.wal).into_iter().flatten().flatten();
         let logs: u64 = segments.filter_map(|segment| Some(segment.metadata().ok()?.len())).sum();
         (self.min_bytes() + logs).min(self.max_bytes)
     }
 
-    /// Allocated bytes. A copy of the file may be sparse.
+    /// Returns the allocated size, which is less than the length if the file is a sparse copy.
     fn bytes(&self) -> u64 {
         fs::metadata(&self.path).map_or(0, |file| file.len().min(file.blocks() * 512))
     }
@@ -109,14 +110,14 @@ impl Ballast {
     }
 }
 
-/// The state of the accounting, shared by all users of a tree.
+/// Disk space accounting, shared by all handles to a tree.
 #[derive(Debug, Default)]
 pub struct DiskSpace {
     ballast: Option<Ballast>,
-    /// The last measurement. It starts at 0, so a node that was full is still full after a restart.
+    /// The last measurement. It starts at 0, so a node that was full stays full after a restart.
     headroom: AtomicU64,
     ledger: Mutex<Ledger>,
-    /// Held for reading while a flush writes files that the tree does not list yet.
+    /// Read-locked while a flush is writing files that the manifest does not list yet.
     flushes: RwLock<()>,
     /// Whether a failed flush or compaction has left files behind.
     has_orphans: AtomicBool,
@@ -125,13 +126,13 @@ pub struct DiskSpace {
 
 #[derive(Debug, Default)]
 struct Ledger {
-    /// The usage when the running compaction started. Its output comes out of the reserve, and must not count twice.
+    /// The usage when the running compaction started. Its output comes out of the reserve, so it must not count twice.
     before_compaction: Option<Usage>,
     /// Files that compaction has replaced, but that readers may still keep on the disk.
     obsolete: Vec<PathBuf>,
 }
 
-/// What takes space on the disk, in bytes.
+/// Disk usage, in bytes.
 #[derive(Clone, Copy, Debug)]
 struct Usage {
     free: u64,
@@ -142,7 +143,8 @@ struct Usage {
 }
 
 impl Usage {
-    /// Bytes that puts may still add. The rest is reserved for a rewrite of the tables and one batch of blob files.
+    /// Returns the bytes that puts may still add. The rest is reserved for rewriting the tables and one batch of blob
+    /// files.
     fn headroom(self, floor: u64) -> u64 {
         let rewrite = self.tables.min(MAX_MAJOR_COMPACTION_BYTES) + self.tree / u64::from(BLOB_GC_DIVISOR);
         self.free.saturating_sub(floor + rewrite.saturating_sub(self.spare_ballast))
@@ -150,7 +152,7 @@ impl Usage {
 }
 
 impl DiskSpace {
-    /// Creates the accounting of a node's tree.
+    /// Creates the accounting for a tree with a reserve.
     pub fn new(ballast: Ballast) -> DiskSpace {
         DiskSpace { ballast: Some(ballast), ..DiskSpace::default() }
     }
@@ -164,7 +166,7 @@ impl DiskSpace {
         self.flushes.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has the output of a failed operation removed if it ran out of space or met damage.
+    /// Schedules the removal of a failed operation's output, if it ran out of space or hit corruption.
     pub(super) fn record_failure(&self, error: &LsmError) {
         if error.is_disk_full() || error.is_corruption() {
             self.has_orphans.store(true, Relaxed);
@@ -177,7 +179,7 @@ impl DiskSpace {
 }
 
 impl Lsm {
-    /// Measures the disk, and updates [`DiskSpace::headroom`].
+    /// Measures the disk usage, and updates [`DiskSpace::headroom`].
     pub fn measure_space(&self) {
         let Some(ballast) = &self.space.ballast else { return };
         let ledger = self.space.ledger();
@@ -194,7 +196,7 @@ impl Lsm {
         self.space.headroom.store(headroom, Relaxed);
     }
 
-    /// Whether the disk is full or nearly so, which makes any garbage worth collecting.
+    /// Returns whether the disk is full or nearly so, which makes any garbage worth collecting.
     pub fn is_short_of_space(&self) -> bool {
         self.space.headroom() <= self.size().bytes_on_disk / 8
     }
@@ -222,10 +224,10 @@ impl Lsm {
         self.measure_space();
     }
 
-    /// Makes sure that `bytes` can be written, and takes what is missing from the ballast.
+    /// Ensures that `bytes` can be written, shrinking the ballast if necessary.
     ///
     /// # Errors
-    /// [`LsmError::NoSpace`] if even the ballast is not enough. It is left as it is then.
+    /// Returns [`LsmError::NoSpace`], and leaves the ballast unchanged, if releasing it would not be enough.
     pub(super) fn ensure_space(&self, bytes: u64) -> Result<(), LsmError> {
         let (needed, free) = (bytes + METADATA_BYTES, free_bytes(&self.path));
         if needed <= free {
@@ -240,7 +242,7 @@ impl Lsm {
         }
     }
 
-    /// Makes room for the note of a clean stop, even if that takes from the last part of the ballast.
+    /// Frees space for the clean shutdown marker, even if that shrinks the ballast below its minimum.
     pub fn ensure_space_for_shutdown(&self) {
         if let Some(ballast) = &self.space.ballast
             && free_bytes(&self.path) < METADATA_BYTES
@@ -293,7 +295,7 @@ impl Lsm {
 
     /// Removes the output of failed operations, which fjall would keep until the next start.
     fn remove_orphans(&self) -> io::Result<()> {
-        // If only the last fsync failed, the manifest on the disk lists that output until the next one replaces it.
+        // If only the final fsync failed, the manifest on disk lists that output until the next manifest replaces it.
         let current = fs::read(self.data.path().join(lsm_tree::file::CURRENT_VERSION_FILE))?;
         if !current.starts_with(&self.data.tree.current_version().id().to_le_bytes()) {
             self.space.has_orphans.store(true, Relaxed);
@@ -323,7 +325,7 @@ impl Lsm {
     }
 }
 
-/// Bytes that an unprivileged user may still write to the file system of `path`; unlimited if it does not tell.
+/// Returns the bytes available to unprivileged users on the file system of `path`, or `u64::MAX` if that is unknown.
 pub(super) fn free_bytes(path: &Path) -> u64 {
     disk_bytes(path, |disk| disk.f_bavail)
 }

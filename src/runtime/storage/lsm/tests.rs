@@ -16,12 +16,12 @@ use super::*;
 
 const BLOCKS_BYTES: u64 = 1024 * 1024;
 
-/// A flush of sets, each at its place.
+/// Builds a flush from keys with explicit partitions.
 fn placed_sets(sets: impl IntoIterator<Item = (PartitionKey, Set)>) -> Flush {
     flush_of(sets.into_iter().map(|(PartitionKey { partition, key }, set)| (partition, key, set)))
 }
 
-/// Writes sets into partition 0.
+/// Flushes keys into partition 0.
 fn write_sets<'a>(lsm: &Lsm, sets: impl IntoIterator<Item = &'a (Key, Arc<VersionSet>)>) {
     let sets = sets.into_iter().map(|(key, set)| (Partition(0), key.clone(), Some(Arc::clone(set))));
     lsm.write_flush(&flush_of(sets), || {}).unwrap();
@@ -132,7 +132,7 @@ fn placed(n: usize) -> PartitionKey {
     PartitionKey::of(ring(), &key(&format!("key {n:05}")))
 }
 
-/// Random bytes, which cannot be compressed.
+/// Returns incompressible pseudo-random bytes.
 fn noise(n: usize, bytes: usize) -> Vec<u8> {
     (0..bytes.div_ceil(8) as u64)
         .flat_map(|at| seahash::hash(&[n as u64, at].map(u64::to_le_bytes).concat()).to_le_bytes())
@@ -205,7 +205,7 @@ fn scan(leaves: LeafSet, after: Option<Key>, want: ScanMode) -> Scan {
     Scan { partition: Partition(0), prefix: Bytes::new(), leaves, after, mode: want }
 }
 
-/// The first `keys` keys of partition 0, in order, each with a set.
+/// Returns `keys` keys of partition 0 with their versions, sorted by key.
 fn scanned(keys: usize) -> Vec<(Key, Arc<VersionSet>)> {
     let mut shard = Shard::new();
     let mut found: Vec<_> = (0..)
@@ -226,7 +226,7 @@ fn a_scan_merges_the_tree_with_newer_sets_in_memory() {
     let mut elsewhere = Shard::new();
     let newest = state(&elsewhere.put("k", &[8; 150], &VersionSet::default()));
     write_sets(&lsm, sets.iter().filter(|(key, _)| *key != sets[0].0 && *key != sets[59].0));
-    // Memory has the first and the last set, a newer state of one, and two deletions.
+    // The memtable has the first and the last key, a newer version of another one, and two deletions.
     let newer = [
         (0, Some(sets[0].1.clone())),
         (3, Some(newest.clone())),
@@ -303,7 +303,7 @@ fn a_scan_reads_no_value_of_a_leaf_that_is_not_wanted() {
     sets[0].1 = state(&Shard::new().put("k", &noise(1, 2 * MIN_BLOB_BYTES as usize), &VersionSet::default()));
     write_sets(&lsm, &sets);
 
-    // The first value is in a separate file, which is lost now. So every read of this value fails.
+    // Truncate the blob file of the first value, so that every read of it fails.
     for file in fs::read_dir(lsm.data.path().join("blobs")).unwrap() {
         fs::OpenOptions::new().write(true).open(file.unwrap().path()).unwrap().set_len(0).unwrap();
     }
@@ -326,8 +326,7 @@ fn a_scan_ends_when_nobody_waits_for_it() {
     assert_eq!(lsm.scan(ring(), all(), vec![], || true).unwrap().unwrap().digests.len(), YIELD_ENTRIES);
 }
 
-/// Every flipped bit of a manifest, or of the file that names it, is found. fjall would open some of them as another
-/// state.
+/// Every flipped bit in a manifest or in `current` is detected. fjall would open some of them as a different tree.
 #[test]
 fn a_manifest_that_is_not_as_it_was_written_is_refused_by_its_name() {
     let dir = tempfile::tempdir().unwrap();
@@ -340,7 +339,7 @@ fn a_manifest_that_is_not_as_it_was_written_is_refused_by_its_name() {
     let current = fs::read(folder.join("current")).unwrap();
     let id = u64::from_le_bytes(*current.first_chunk().unwrap());
     let manifest = folder.join(format!("v{id}"));
-    // This test checks the files that fjall writes. It fails first if an upgrade changes their format.
+    // This relies on fjall's file format, so it is the first test to fail if an upgrade changes that.
     let sums = current.len() - 1;
     for (path, bytes) in [(&manifest, fs::metadata(&manifest).unwrap().len() as usize), (&folder.join("current"), sums)]
     {

@@ -1,5 +1,4 @@
-//! Reads the LSM tree again to find damage: its files, against their checksums, and the sets of each partition, against
-//! the partition's Merkle tree.
+//! Detects corruption for a scrub: verifies files against their checksums, and partitions against their Merkle trees.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -15,48 +14,48 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{Lsm, LsmError, YIELD_ENTRIES, page_range};
 
-/// Bytes of a file that are read at a time.
+/// Size of the read buffer, in bytes.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// A file of the tree. It never changes, and compaction deletes it some time.
+/// A table or blob file. It is immutable until compaction deletes it.
 #[derive(Clone, Debug)]
 pub struct TreeFile {
-    /// The file.
+    /// The path of the file.
     pub path: PathBuf,
     checksum: u128,
 }
 
-/// What a file contains.
+/// The result of verifying a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileStatus {
-    /// What was written, in this many bytes.
+    /// The checksum matches. Holds the number of bytes read.
     Intact(u64),
-    /// Something else, in this many bytes.
+    /// The checksum does not match. Holds the number of bytes read.
     Corrupt(u64),
     /// Compaction has deleted the file.
     Deleted,
 }
 
-/// The Merkle tree of a partition as the store has it, and the one of the sets that are there.
+/// A partition's stored Merkle tree, and the one recomputed from its data. They differ only after corruption.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifiedPartition {
-    /// The tree that writes have maintained.
+    /// The tree that writes have maintained incrementally.
     pub stored: MerkleTree,
-    /// The tree of the sets.
+    /// The tree recomputed from the partition's keys.
     pub computed: MerkleTree,
 }
 
 impl TreeFile {
-    /// Reads the file, and compares its checksum. The kernel's cache is dropped first, so that the disk is read.
+    /// Verifies the file's checksum. Drops the file from the page cache first, so that the read reaches the disk.
     ///
     /// # Errors
-    /// Why the file cannot be read.
+    /// Fails if the file cannot be read.
     pub fn verify(&self) -> io::Result<FileStatus> {
         let mut file = match File::open(&self.path) {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(FileStatus::Deleted),
             file => file?,
         };
-        // Without this, the check only finds less.
+        // Best effort: if this fails, the cached pages are verified instead.
         let _ = fadvise(&file, 0, None, Advice::DontNeed);
         let (mut hasher, mut piece, mut bytes) = (Xxh3::new(), vec![0; CHUNK_BYTES], 0);
         loop {
@@ -73,7 +72,7 @@ impl TreeFile {
 }
 
 impl Lsm {
-    /// All files of the tree that hold data.
+    /// Returns all table and blob files of the current version of the tree.
     pub fn files(&self) -> Vec<TreeFile> {
         let version = self.data.tree.current_version();
         let tables = version.iter_tables().map(|table| (table.path.to_path_buf(), table.checksum().into_u128()));
@@ -81,11 +80,11 @@ impl Lsm {
         tables.chain(values).map(|(path, checksum)| TreeFile { path, checksum }).collect()
     }
 
-    /// Reads all sets of a partition, and builds their Merkle tree. `between` is called every 512 entries, to do other
-    /// work.
+    /// Recomputes a partition's Merkle tree from its data. Calls `on_yield` every 512 entries, so that the thread can
+    /// do other work.
     ///
     /// # Errors
-    /// [`LsmError`]; see [`LsmError::is_corruption`].
+    /// Fails on an I/O error or a corrupt block; see [`LsmError::is_corruption`].
     pub fn verify_partition(
         &self,
         ring: Ring,

@@ -1,5 +1,5 @@
-//! Compares the memory of the engine with a simple model of three maps. Random steps write, flush, evict and fetch keys
-//! in every order, and let flushes and fetches fail.
+//! Compares the engine with a model of three maps. Random steps write, flush, evict and fetch keys in any order, and
+//! make flushes and fetches fail.
 
 use proptest::prelude::{Strategy, any, prop_oneof, proptest};
 use sloop_protocol::merkle::LeafDelta;
@@ -7,7 +7,7 @@ use sloop_protocol::merkle::LeafDelta;
 use super::*;
 use crate::keyspace::{PartitionKey, decode_merkle_tree, hint_key};
 
-/// Few keys, so that steps with the same key meet often. Some keys share a partition.
+/// There are few keys, so that steps often affect the same one. Some keys share a partition.
 const KEYS: u8 = 40;
 
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +41,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// `None` where a set is to be deleted.
+/// Versions by key. `None` is a deletion.
 type Sets = BTreeMap<Key, Set>;
 type Hints = BTreeMap<Vec<u8>, Option<bool>>;
 
@@ -55,10 +55,10 @@ struct World {
     in_flight: Option<Arc<Flush>>,
     tree: BTreeMap<Key, Arc<VersionSet>>,
     trees: MerkleTrees,
-    /// Unflushed hints, and hints of the frozen flush. `None` deletes the hint.
+    /// The unflushed hints and those of the frozen flush. `None` deletes the hint.
     hints: Hints,
     hints_frozen: Hints,
-    /// What the tree had when each fetch began.
+    /// The contents of the LSM tree when each fetch started.
     fetches: BTreeMap<Key, Option<Arc<VersionSet>>>,
 }
 
@@ -240,7 +240,7 @@ impl World {
         assert_eq!(listed.into_iter().map(|state| (state.key, state.versions)).collect::<Sets>(), expected);
     }
 
-    /// Checks that the Merkle trees match these sets.
+    /// Checks that the Merkle trees match this data.
     fn assert_grown<'a>(&self, trees: &MerkleTrees, sets: impl Iterator<Item = (&'a Key, &'a Arc<VersionSet>)>) {
         let mut grown = MerkleTrees::default();
         for (key, set) in sets {
@@ -259,8 +259,8 @@ impl World {
         self.assert_grown(&self.engine.merkle_trees, sets.iter().map(|(key, set)| (key, set)));
     }
 
-    /// Checks that all dirty entries are held, and that clean ones stay within the limit after the CLOCK hand has made
-    /// two rounds.
+    /// Checks that all dirty entries are in memory, and that clean ones stay within the limit after two passes of the
+    /// CLOCK hand.
     fn assert_bounded(&mut self) {
         let memtable = &mut self.engine.memtable;
         (0..2 * KEYS).for_each(|_| memtable.evict(0));

@@ -1,10 +1,11 @@
-//! A key and its durable state in a slot.
+//! The layout of a key and its versions within a slot.
 //!
 //! ```text
-//! age u32, key length u16, set length u16, key, set, zeros, position in the flush u32
+//! age u32, key length u16, versions length u16, key, versions, zeros, position in the flush u32
 //! ```
-//! The set has the encoding of the LSM tree, so a flush only copies it. Its length is 0 if the key has no set, or if
-//! the set is large. A large set stays decoded beside the slot, and shares its values with the log and with replies.
+//! The versions use the LSM tree's encoding, so a flush only has to copy them. Their length is 0 if the key is absent
+//! or they are stored out of line. Large versions stay decoded outside the slot, and share their values with the WAL
+//! queue and with responses.
 
 use std::hint::black_box;
 use std::ops::Range;
@@ -19,35 +20,35 @@ use smallvec::SmallVec;
 
 use super::SizeClass;
 
-/// Largest set that is stored encoded, in bytes as [`VersionSet::bytes`] counts them. Each read decodes such a set.
+/// Maximum [`VersionSet::bytes`] for versions that are stored inline, which every read has to decode.
 const ENCODED_BYTES_MAX: usize = 1024;
 
-/// Bytes of memory that a large set takes in addition to [`VersionSet::bytes`]: pointers, and headers of allocations.
+/// Memory overhead of out-of-line versions beyond [`VersionSet::bytes`], for pointers and allocation headers.
 const DECODED_BYTES: usize = 264;
 
 const WORD: usize = size_of::<u64>();
 
-/// The state of a key; `None` if the key has no set.
+/// A key's versions, or `None` if the key does not exist.
 pub type Set = Option<Arc<VersionSet>>;
 
-/// When an entry was written, and whether it was read lately.
+/// When an entry was written, and whether it was used recently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Age {
-    /// The generation of the memtable in which the entry became dirty; 0 if the entry was read from the LSM tree. At
-    /// most [`Age::GENERATION_MAX`].
+    /// The memtable generation in which the entry became dirty, up to [`Age::MAX_GENERATION`], or 0 if it was read from
+    /// the LSM tree.
     pub(crate) generation: u32,
-    /// Whether the entry was used since the hand of the eviction passed it.
+    /// The CLOCK reference bit: whether the entry was used since the hand last passed it.
     pub(crate) is_touched: bool,
 }
 
-/// The content of a slot.
+/// A view of a slot's contents.
 #[derive(Clone, Copy)]
 pub(crate) struct Entry<'a> {
     words: &'a [AtomicU64],
     large_set: Option<&'a RwLock<Set>>,
 }
 
-/// A key and its state, ready for a slot of their class.
+/// A key and its versions, encoded for a slot of their size class.
 pub(crate) struct Encoded<'a> {
     /// The words of the slot, without the age and the position.
     bytes: &'a [u8],
@@ -56,7 +57,7 @@ pub(crate) struct Encoded<'a> {
 }
 
 impl Age {
-    /// Enough for 68 years with a flush a second.
+    /// Enough for 68 years at one flush per second.
     pub(crate) const GENERATION_MAX: u32 = u32::MAX >> 1;
 
     fn bits(self) -> u64 {
@@ -65,7 +66,7 @@ impl Age {
 }
 
 impl<'a> Encoded<'a> {
-    /// Encodes a key and its set into `buffer`.
+    /// Encodes a key and its versions into `buffer`.
     pub(crate) fn new(key: &Key, set: Option<&'a Arc<VersionSet>>, buffer: &'a mut Vec<u8>) -> Encoded<'a> {
         let (key, large_set) = (key.as_bytes(), set.filter(|set| ENCODED_BYTES_MAX < set.bytes()));
         buffer.clear();
@@ -87,7 +88,7 @@ impl<'a> Encoded<'a> {
         self.class
     }
 
-    /// Bytes of memory that the entry will take.
+    /// Returns the memory that the entry will use, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         (self.bytes.len() + self.large_set.map_or(0, |set| DECODED_BYTES + set.bytes())) as u64
     }
@@ -98,7 +99,7 @@ impl<'a> Entry<'a> {
         Entry { words, large_set }
     }
 
-    /// Replaces the content of the slot, which must have the class of `encoded`.
+    /// Overwrites the slot, which must have the size class of `encoded`.
     pub(crate) fn write(self, encoded: &Encoded, age: Age, position: u32) {
         let (words, _) = encoded.bytes.as_chunks();
         assert_eq!((words.len(), encoded.large_set.is_some()), (self.words.len(), self.large_set.is_some()));
@@ -114,17 +115,17 @@ impl<'a> Entry<'a> {
         Age { generation: bits >> 1, is_touched: bits & 1 == 1 }
     }
 
-    /// Changes the age. This is allowed in a frozen slot too, because the store thread ignores the age.
+    /// Sets the age. This is safe even in a frozen slot, because the I/O thread ignores the age.
     pub(crate) fn set_age(self, age: Age) {
         self.words[0].store(self.word(0) >> 32 << 32 | age.bits(), Relaxed);
     }
 
-    /// The position of the entry in the flush of its generation.
+    /// Returns the entry's position in the flush of its generation.
     pub(crate) fn position(self) -> u32 {
         (self.word(self.words.len() - 1) >> 32) as u32
     }
 
-    /// Whether the entry belongs to this key.
+    /// Returns whether the entry has this key.
     pub(crate) fn has_key(self, key: &[u8]) -> bool {
         let (whole, rest) = key.as_chunks();
         self.key_range().len() == key.len()
@@ -141,7 +142,7 @@ impl<'a> Entry<'a> {
         self.with_key(|bytes| Key::new(bytes).expect("these bytes were a key before"))
     }
 
-    /// Calls `read` with the set as the LSM tree stores it; with `None` if the key has no set.
+    /// Calls `read` with the versions in the LSM tree's encoding, or with `None` if the key is absent.
     pub(crate) fn with_encoded_set<T>(self, read: impl FnOnce(Option<&[u8]>) -> T) -> T {
         match self.large_set() {
             Some(large) => read(Some(&versions::encode_versions(&large))),
@@ -149,7 +150,7 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// The set; `None` if the key has no set.
+    /// Decodes the versions. Returns `None` if the key is absent.
     pub(crate) fn set(self) -> Set {
         let range = self.set_range();
         if range.is_empty() {
@@ -162,12 +163,12 @@ impl<'a> Entry<'a> {
         )
     }
 
-    /// Bytes of memory that the entry takes.
+    /// Returns the memory usage in bytes.
     pub(crate) fn bytes(self) -> u64 {
         (WORD * self.words.len() + self.large_set().map_or(0, |set| DECODED_BYTES + set.bytes())) as u64
     }
 
-    /// Loads the slot into the CPU caches. A slot of the usual size lies in three or four cache lines.
+    /// Prefetches the slot into the CPU caches. A typical slot spans three or four cache lines.
     pub(crate) fn prefetch(self) {
         let last = self.words.len() - 1;
         black_box(self.word(0) ^ self.word(last.min(8)) ^ self.word(last.min(16)) ^ self.word(last));
@@ -200,7 +201,7 @@ impl<'a> Entry<'a> {
         self.words[at].load(Relaxed)
     }
 
-    /// Calls `read` with a copy of these bytes of the slot.
+    /// Calls `read` with a copy of a byte range of the slot.
     fn with_bytes<T>(self, range: Range<usize>, read: impl FnOnce(&[u8]) -> T) -> T {
         let words = &self.words[range.start / WORD..range.end.div_ceil(WORD)];
         let mut copy = SmallVec::<[[u8; WORD]; 32]>::with_capacity(words.len());

@@ -1,4 +1,4 @@
-//! A simple model: it remembers every record that was appended, and finds the prefix of each log that a tree contains.
+//! The reference model: stores every appended record, and finds the prefix of each WAL that an LSM tree contains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,22 +13,22 @@ use super::KEYS;
 use crate::keyspace;
 use crate::sim_disk::SimLsm;
 
-/// The content of a tree, with one map for each kind of entry.
+/// The decoded contents of an LSM tree.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct There {
     pub(super) sets: BTreeMap<Key, Arc<VersionSet>>,
     pub(super) operations: BTreeSet<(KeyHash, OperationHash)>,
-    /// By key and node: whether the hint counted.
+    /// Whether each hint counted towards W, by key and target node.
     pub(super) hints: BTreeMap<(Key, NodeId), bool>,
 }
 
-/// A record, and the core that appended it.
+/// A record, and the shard that appended it.
 pub(super) struct Appended {
     pub(super) core: CoreId,
     pub(super) append: Append,
 }
 
-/// All records of one start, and the content of the tree when this start began.
+/// The contents of the LSM tree at boot, and all records appended since.
 #[derive(Default)]
 pub(super) struct Model {
     pub(super) base: There,
@@ -57,7 +57,7 @@ impl Appended {
     }
 }
 
-/// The set of the key after a record; `None` if the record does not change the set.
+/// Returns the key's versions after a record, or `None` if the record does not change them.
 fn set_after(append: &Append) -> Option<Option<&Arc<VersionSet>>> {
     match append.mutation {
         Mutation::Remove { .. } => Some(None),
@@ -66,14 +66,14 @@ fn set_after(append: &Append) -> Option<Option<&Arc<VersionSet>>> {
 }
 
 impl Model {
-    /// State of a key after the records of its core up to `through`.
+    /// Returns a key's versions after its shard's records up to `through`.
     pub(super) fn state_at(&self, key: &Key, through: Lsn) -> Option<&Arc<VersionSet>> {
         let newest = self.appended.iter().rev().map(|appended| &appended.append);
         let newest = newest.filter(|append| append.lsn <= through && append.key == *key);
         newest.filter_map(set_after).chain([self.base.sets.get(key)]).next().flatten()
     }
 
-    /// Hints of a core's keys after its records up to `through`.
+    /// Returns the hints for a shard's keys after its records up to `through`.
     fn hints_at(&self, core: CoreId, mine: impl Fn(&Key) -> bool, through: Lsn) -> BTreeMap<(Key, NodeId), bool> {
         let mut hints: BTreeMap<_, _> = self.base.hints.clone().into_iter().filter(|((key, _), _)| mine(key)).collect();
         let appended = self.appended.iter().filter(|appended| appended.core == core && appended.append.lsn <= through);
@@ -91,7 +91,7 @@ impl Model {
         hints
     }
 
-    /// Finds the prefix of a core's log that explains all sets and hints of its keys. It must include `durable`.
+    /// Finds the prefix of a shard's WAL that explains the data and hints of all its keys. It must include `durable`.
     pub(super) fn through(&self, there: &There, core: CoreId, mine: impl Fn(&Key) -> bool, durable: Lsn) -> Lsn {
         let last = self.appended.iter().rev().find(|appended| appended.core == core);
         let last = last.map_or(0, |appended| appended.append.lsn.0);
@@ -107,7 +107,7 @@ impl Model {
             .unwrap_or_else(|| panic!("core {core}: no prefix from {durable:?} on explains what is there"))
     }
 
-    /// Checks the notes of replaced operations. Those of durable records must be there, others may be.
+    /// Checks the dedup entries: those of durable records must exist, and those of other appended records may.
     pub(super) fn judge_operations(&self, there: &There, durable: impl Fn(CoreId) -> Lsn) {
         let asked: BTreeSet<_> = self.appended.iter().flat_map(Appended::operations).collect();
         let ours = self.appended.iter().filter(|appended| appended.append.lsn <= durable(appended.core));

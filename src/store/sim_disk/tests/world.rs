@@ -1,4 +1,4 @@
-//! A node of one to three cores on a simulated disk and LSM tree, driven by random numbers.
+//! A node with one to three shards on a simulated disk and LSM tree, driven by a seeded random number generator.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,9 +39,9 @@ pub(super) struct World {
     pub(super) cores: Vec<Core>,
     segments: u32,
     salt: u64,
-    /// The newest appended state of each key, as shards hold it.
+    /// The latest appended versions of each key, as a shard would track them.
     shards: BTreeMap<Key, Arc<VersionSet>>,
-    /// What another replica holds of each key.
+    /// Each key's versions on another replica.
     elsewhere: BTreeMap<Key, Arc<VersionSet>>,
     pub(super) model: Model,
     created: u64,
@@ -56,7 +56,7 @@ pub(super) struct Core {
     fetches: BTreeMap<Key, Option<Arc<VersionSet>>>,
     appended: Lsn,
     durable: Lsn,
-    /// The highest number that statements on the disk call durable: everything before the last write.
+    /// The highest LSN that batch headers on disk mark as durable, which covers everything before the last write.
     stated: Lsn,
 }
 
@@ -64,7 +64,7 @@ fn partitions() -> impl Iterator<Item = Partition> {
     (0..ring().partitions()).map(Partition)
 }
 
-/// Merkle trees of these sets.
+/// Builds the Merkle trees for this data.
 fn grown(sets: &BTreeMap<Key, Arc<VersionSet>>) -> MerkleTrees {
     let mut merkle_trees = MerkleTrees::default();
     for (key, set) in sets {
@@ -74,16 +74,16 @@ fn grown(sets: &BTreeMap<Key, Arc<VersionSet>>) -> MerkleTrees {
     merkle_trees
 }
 
-/// Content of all Merkle trees. An empty tree equals a missing one.
+/// Returns the contents of all Merkle trees, treating a missing tree as empty.
 fn sums(merkle_trees: &MerkleTrees) -> Vec<(PartitionSummary, [u64; LEAVES_PER_TREE])> {
     let leaves = |partition| merkle_trees.tree(partition).map_or([0; LEAVES_PER_TREE], |tree| *tree.leaves());
     partitions().map(|partition| (merkle_trees.summary(partition), leaves(partition))).collect()
 }
 
-/// Room for about 25 records.
+/// Enough for about 25 records.
 const PART_BYTES: u64 = 12_000;
 
-/// Portions of all open logs.
+/// Returns the segments of all open WALs, in replay order.
 fn portions(files: &[SegmentFile], known: &FlushedPositions) -> Vec<ReplaySegment> {
     let head = |file: &SegmentFile| SegmentFile { id: file.id, bytes: file.bytes.slice(..BLOCK.min(file.bytes.len())) };
     let is_open = |head: &SegmentFile| match SegmentHeader::read(&head.bytes) {
@@ -106,7 +106,7 @@ fn judge(
     Ok(known)
 }
 
-/// What the tree will have of the logs when all these records are flushed.
+/// Returns the positions after all replayed records have been flushed.
 fn records(replayed: &Replay, mut known: FlushedPositions) -> FlushedPositions {
     for (log, records) in &replayed.logs {
         if let Some(last) = records.last() {
@@ -141,14 +141,14 @@ impl World {
         world
     }
 
-    /// Starts the node: replays and flushes the logs of the last start, and begins new ones.
+    /// Boots the node: replays and flushes the WALs of the last boot, and starts new ones.
     pub(super) fn recover(&mut self) -> Result<(), ReplayError> {
         loop {
             self.start += 1;
             let (files, known) = (self.disk.files(), self.tree.flushed_positions());
             let portions = portions(&files, &known);
             let reach = judge(&portions, &files, known.clone());
-            // Portions must give the same result as the whole log, even after a flipped bit.
+            // Replaying segment by segment must give the same result as replaying everything, even after a bit flip.
             let replayed = replay(&files, &known).inspect_err(|_| assert!(reach.is_err()))?;
             assert_eq!(reach.unwrap(), records(&replayed, known.clone()));
             self.tally.tails += replayed.torn_tails.len();
@@ -169,7 +169,7 @@ impl World {
         Ok(())
     }
 
-    /// Flushes everything that the logs hold, and closes them. Returns false if a crash has interrupted this.
+    /// Flushes the contents of the WALs and closes them. Returns false if a simulated crash interrupted this.
     fn flush_logs(&mut self, portions: &[ReplaySegment], files: &[SegmentFile], mut known: FlushedPositions) -> bool {
         for portion in portions {
             let replayed = portion.replay(bytes(files, portion), &mut known).unwrap();
@@ -250,7 +250,7 @@ impl World {
         self.cores().core_of(ring().partition(key))
     }
 
-    /// Checks that the Merkle trees of a core match its durable sets.
+    /// Checks that a shard's Merkle trees match its durable data.
     fn judge_merkle_trees(&self, core: CoreId) {
         let Core { engine, durable, .. } = &self.cores[core.index()];
         let keys = (0..KEYS).map(super::key).filter(|key| self.core_of(key) == core);
@@ -331,13 +331,13 @@ impl World {
         Mutation::merge(key, self.shards.get(key).map(|set| &**set), came, state)
     }
 
-    /// The leaf delta from what the shard holds to `after`.
+    /// Returns the leaf delta from the key's current versions to `after`.
     fn shift(&self, key: &Key, after: Option<&VersionSet>) -> LeafDelta {
         LeafDelta::between(key, self.shards.get(key).map(|set| &**set), after)
     }
 
-    /// Creates the record for a set of another replica, which had its own writes. That replica may know what this one
-    /// holds.
+    /// Creates the record for versions from another replica, which has its own writes and may have seen those of this
+    /// one.
     fn receive(&mut self, key: &Key) -> Mutation {
         let held = self.shards.get(key).cloned().unwrap_or_default();
         let mut came = self.elsewhere.get(key).cloned().unwrap_or_default();
@@ -371,7 +371,7 @@ impl World {
         held.create(dot, write).unwrap()
     }
 
-    /// A random value: mostly small, sometimes several blocks, rarely larger than any segment.
+    /// Returns a random value: usually small, sometimes several blocks, and rarely larger than any segment.
     fn value(&mut self) -> Value {
         let length = match self.rng.below(100) {
             0 => 40_000,
@@ -407,7 +407,7 @@ impl World {
         }
     }
 
-    /// Fails a log write. The core then refuses writes, and still serves reads.
+    /// Fails a WAL write. The shard then rejects writes, but still serves reads.
     fn fail_write(&mut self, at: usize) {
         let core = &mut self.cores[at];
         if let Some(write) = core.writing.take() {
@@ -418,7 +418,7 @@ impl World {
         }
     }
 
-    /// Ends all disk writes in flight, of all cores.
+    /// Completes the disk writes in flight on all shards.
     pub(super) fn end_writes(&mut self) {
         if self.disk_lies {
             self.disk.crash(&mut self.rng);
@@ -455,7 +455,7 @@ impl World {
     fn tend_flushes(&mut self, at: usize) {
         let core = &mut self.cores[at];
         if core.flushing && self.rng.percent(20) {
-            // If the real tree fails, it writes nothing. Here the flush stays in flight, which has the same effect.
+            // A failed flush writes nothing to the real tree. Here it stays in flight, which has the same effect.
             core.engine.on_flush_failed(self.now, self.rng.percent(50));
             core.flushing = false;
         } else if core.flushing {
@@ -476,7 +476,7 @@ impl World {
         }
     }
 
-    /// Reads a key, and checks that its newest durable state is returned. A fetch from the tree takes several steps.
+    /// Reads a key, and checks that it has its latest durable versions. A fetch from the LSM tree takes several steps.
     fn read(&mut self) {
         let key = self.key();
         let core = self.core_of(&key);
@@ -514,7 +514,7 @@ impl World {
         assert_eq!(found.as_ref(), expected, "{key}");
     }
 
-    /// Compares the tree with the model, and begins a new model from what is there.
+    /// Compares the LSM tree with the model, and starts a new model from its contents.
     fn judge(&mut self) {
         let there = There::read(&self.tree);
         assert_eq!(sums(&self.tree.merkle_trees()), sums(&grown(&there.sets)), "the trees are those of the sets");
@@ -532,8 +532,7 @@ impl World {
         self.tree.crash(&mut self.rng);
     }
 
-    /// Flips one bit in a segment. From then on, only a record that a later write called durable is certain to be
-    /// missed.
+    /// Flips one bit in a segment. Recovery can only detect the loss of records that a later write marked as durable.
     pub(super) fn rot(&mut self) -> Option<(SegmentId, usize)> {
         let place = self.place_to_rot()?;
         self.disk.flip_bit(place.0, place.1);
@@ -542,7 +541,7 @@ impl World {
         Some(place)
     }
 
-    /// Chooses a random bit, mostly in a byte that is not zero.
+    /// Chooses a random bit in a nonzero byte.
     fn place_to_rot(&mut self) -> Option<(SegmentId, usize)> {
         let files = self.disk.files();
         for _ in 0..32 {

@@ -11,7 +11,7 @@ use crate::wal::segment::SpareSegment;
 
 const SEGMENT_BLOCKS: usize = 4;
 
-/// The segments of one log. Each has four blocks: a header, and up to three small writes.
+/// Writes the segments of one WAL. Each has four blocks: a header, and up to three small batches.
 fn written(log: LogId, first_file: u32, writes: &[usize]) -> Vec<SegmentFile> {
     written_in(SegmentSalt(77), log, first_file, writes)
 }
@@ -85,7 +85,7 @@ fn records_that_the_tree_has_are_not_replayed() {
 #[test]
 fn a_torn_last_write_is_a_tail_that_is_dropped_and_reported() {
     let mut files = written(log_id(1), 0, &[2, 3]);
-    // Damages the second record of the second write. The third record behind it is complete.
+    // Corrupt the second record of the second batch. The third record is intact.
     let (_, offset) = place_of_record(&files[0], 2 * BLOCK, 1);
     damage_at(&mut files, 0, offset + 20);
 
@@ -134,7 +134,7 @@ fn a_segment_that_is_gone_is_damage() {
 
 #[test]
 fn an_unreadable_header_is_reported_with_the_missing_record() {
-    // This is the only segment, so only its statements tell what was durable.
+    // This is the only segment, so only its batch headers say what was durable.
     let mut files = written(log_id(1), 0, &[1, 2]);
     damage_at(&mut files, 0, 20);
     let damage = damage(&files);
@@ -151,8 +151,8 @@ fn an_unreadable_header_is_reported_with_the_missing_record() {
 fn records_of_an_earlier_life_are_never_valid() {
     let old = written_in(SegmentSalt(77), log_id(1), 0, &[12, 12]);
     let mut files = written_in(SegmentSalt(78), log_id(2), 0, &[12]);
-    // Of the new life's only write, the header and one sector of records reached the disk. The old records behind it
-    // have the right numbers and places.
+    // Only the header and one sector of the new write reached the disk. The stale records after it have the expected
+    // LSNs and offsets.
     let mut bytes = old[0].bytes.to_vec();
     let kept = BLOCK + 512;
     bytes[..kept].copy_from_slice(&files[0].bytes[..kept]);
@@ -221,7 +221,7 @@ fn any_bytes_at_all_are_read_without_panic() {
     }
 }
 
-/// Number and offset of the n-th record in the write whose statement is at `at`.
+/// Returns the LSN and offset of the n-th record in the batch whose header is at `at`.
 fn place_of_record(file: &SegmentFile, at: usize, n: usize) -> (Lsn, usize) {
     let mut offset = at + BATCH_HEADER_BYTES;
     for _ in 0..n {

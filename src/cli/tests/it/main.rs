@@ -5,7 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod access;
-mod alarms;
+mod alerts;
 mod backends;
 mod bench;
 mod clients;
@@ -13,9 +13,9 @@ mod cluster;
 mod cluster_cli;
 mod destructive;
 mod dev;
-mod dice;
+mod settings;
 mod expiry;
-mod faults;
+mod regressions;
 mod harness;
 mod http;
 mod http_caching;
@@ -23,7 +23,7 @@ mod http_clients;
 mod lab;
 mod logs;
 mod machine;
-mod place;
+mod environment;
 mod protocol;
 mod sim;
 mod start;
@@ -31,4 +31,4 @@ mod timing;
 mod tls;
 mod torture;
 mod torture_command;
-mod units;
+mod systemd;

@@ -7,9 +7,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::dice::seed;
 use crate::harness::{eventually, files};
 use crate::machine;
+use crate::settings::seed;
 
 fn folder() -> TempDir {
     machine::reserve();

@@ -9,7 +9,7 @@ use serde_json::Value;
 use sloop_client::{Client, WriteMode};
 
 use super::clients::runtime;
-use super::fleet::{Fleet, Kind};
+use super::test_cluster::{Fleet, Kind};
 use crate::harness::eventually;
 
 const KEYS: usize = 300;

@@ -11,7 +11,7 @@ use sloop_cluster::clients::ClientGroup;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-use crate::dice::{seed, setting};
+use crate::settings::{seed, setting};
 
 /// Deadline of a request, retries included.
 const DEADLINE: Duration = Duration::from_secs(10);

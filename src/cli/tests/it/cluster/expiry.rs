@@ -9,9 +9,9 @@ use sloop_client::{Client, ClientConfig};
 use tokio::task::JoinSet;
 
 use super::clients::runtime;
-use super::fleet::{Fleet, Kind};
-use crate::dice::{seed, setting};
+use super::test_cluster::{Fleet, Kind};
 use crate::harness::{eventually, within};
+use crate::settings::{seed, setting};
 
 const SETTINGS: [&str; 4] = ["--tombstone-grace", "1s", "--anti-entropy-interval", "500ms"];
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::load::{Load, Record};
+use super::steady_load::{Load, Record};
 use super::{agree, drain, fault_time, now, seen, start, three};
 use crate::harness::{Home, Node, eventually, within};
 use crate::timing::Timing;

@@ -6,9 +6,9 @@ use sloop_client::{Client, Error, ServerError};
 use tokio::runtime::Runtime;
 
 use super::clients::runtime;
-use super::fleet::{Fleet, Kind};
-use crate::dice::{Dice, seed};
+use super::test_cluster::{Fleet, Kind};
 use crate::harness::{Home, SLOOP, eventually, within};
+use crate::settings::{Dice, seed};
 use crate::torture::mount::Mount;
 
 /// Limit for filling the disks.

@@ -3,7 +3,7 @@
 use sloop_client::ClientConfig;
 
 use super::clients::runtime;
-use super::fleet::{Fleet, Kind};
+use super::test_cluster::{Fleet, Kind};
 use crate::harness::{SLOOP, eventually};
 
 const TAG: &str = r#"{"filter":{"type":"js"}"#;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::{now, pass, three};
-use crate::dice::setting;
 use crate::harness::Home;
+use crate::settings::setting;
 
 /// Share of one core: ten times the documented one, because tests run without optimisation.
 const SHARE_MAX: f64 = 0.2;

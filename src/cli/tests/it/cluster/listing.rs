@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use sloop_client::Client;
 
 use super::clients::{self, delete_all, put_all};
-use super::fleet::{Fleet, Kind};
-use crate::dice::seed;
+use super::test_cluster::{Fleet, Kind};
+use crate::settings::seed;
 
 const KEYS: u64 = 3_000;
 

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use serde_json::Value;
 
 use super::clients::{self, Record};
-use super::fleet::{Fleet, Kind};
+use super::test_cluster::{Fleet, Kind};
 use crate::harness::eventually;
 
 const KEYS: u64 = 1_000;

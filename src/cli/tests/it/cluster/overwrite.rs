@@ -1,6 +1,6 @@
 //! A put without a context replaces every acknowledged value, whichever node coordinates it.
 
-use super::fleet::{Fleet, Kind};
+use super::test_cluster::{Fleet, Kind};
 
 const KEYS: usize = 100;
 

@@ -12,9 +12,9 @@ use sloop_loadgen::workload::Rng;
 use sloop_protocol::codec::peer_handshake::AuthRequest;
 use sloop_wire::types::NodeId;
 
-use super::fleet::{Fleet, Kind};
-use crate::dice::seed;
+use super::test_cluster::{Fleet, Kind};
 use crate::harness::LIMIT;
+use crate::settings::seed;
 
 const FRAMES: u64 = 400;
 

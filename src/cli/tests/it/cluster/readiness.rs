@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
-use super::fleet::{Fleet, Kind};
-use super::links::three_on;
-use super::net::Net;
+use super::netns::Net;
+use super::partitions::three_on;
+use super::test_cluster::{Fleet, Kind};
 use crate::harness::{Node, SLOOP, eventually, request};
 
 fn is_ready(node: &Node) -> bool {

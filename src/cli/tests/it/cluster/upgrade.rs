@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::clients::Record;
-use super::fleet::{Fleet, Kind};
 use super::pass;
+use super::test_cluster::{Fleet, Kind};
 use crate::harness::eventually;
 
 const NODES: [usize; 3] = [0, 1, 2];

@@ -21,7 +21,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, timeout};
 
-use super::silent::runtime;
+use super::idle_clients::runtime;
 use crate::harness::{Home, LIMIT, MERKLE_TREE, Node};
 use crate::machine::require_descriptors;
 use crate::timing::Timing;

@@ -15,10 +15,10 @@ use sloop_checker::judge::Broken;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
-use super::recorded::{Clients, Record, check, eras};
-use crate::dice::{Dice, seed, setting};
+use super::workload::{Clients, Record, check, eras};
 use crate::harness::{Home, LIMIT, Node, files};
 use crate::machine::private_listen;
+use crate::settings::{Dice, seed, setting};
 
 /// One in this many rounds ends with a clean stop.
 const CLEAN_ROUNDS: u32 = 5;

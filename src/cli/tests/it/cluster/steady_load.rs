@@ -20,8 +20,8 @@ use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
 use super::now;
-use crate::dice::{Dice, seed, setting};
 use crate::harness::{LIMIT, eventually, within};
+use crate::settings::{Dice, seed, setting};
 
 /// Time between two requests of a client.
 const PAUSE: Duration = Duration::from_millis(20);

@@ -7,10 +7,10 @@ use sloop_client::Client;
 use sloop_cluster::proxy::Traffic;
 
 use super::clients::{put_all, runtime};
-use super::fleet::{Fleet, Kind};
+use super::test_cluster::{Fleet, Kind};
 use super::{now, pass};
-use crate::dice::{Dice, seed, setting};
 use crate::harness::within;
+use crate::settings::{Dice, seed, setting};
 
 /// Kinds of frames between nodes (docs/PROTOCOL.md): comparisons, all requests, and all responses.
 const COMPARISONS: RangeInclusive<u8> = 0x25..=0x25;

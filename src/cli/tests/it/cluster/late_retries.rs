@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::fleet::{Fleet, Kind};
+use super::test_cluster::{Fleet, Kind};
 use crate::harness::{LIMIT, Metrics, Node, base64, eventually};
 
 const KEYS: usize = 60;

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use tokio::io::AsyncWriteExt;
 
-use super::bystander::Bystander;
-use super::silent::{assert_gone, connect, drips, lasts, put_large, runtime, send_and_never_read};
+use super::canary::Bystander;
+use super::idle_clients::{assert_gone, connect, drips, lasts, put_large, runtime, send_and_never_read};
 use crate::harness::{Home, eventually};
 use crate::timing::Timing;
 

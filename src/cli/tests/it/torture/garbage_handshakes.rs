@@ -22,11 +22,11 @@ use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::bystander::Bystander;
-use super::noise::{CONNECTIONS, GROWTH_MAX, mutated_request, our_handshake, real_requests};
-use crate::dice::{Dice, seed, setting};
+use super::canary::Bystander;
+use super::garbage_input::{CONNECTIONS, GROWTH_MAX, mutated_request, our_handshake, real_requests};
 use crate::harness::{Home, LIMIT, Node, eventually};
 use crate::machine::private_address;
+use crate::settings::{Dice, seed, setting};
 use crate::timing::Timing;
 use crate::tls::{Certificates, words};
 

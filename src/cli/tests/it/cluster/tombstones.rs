@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use super::clients::{delete_all, put_all, runtime};
-use super::fleet::{Fleet, Kind, TOMBSTONES};
+use super::test_cluster::{Fleet, Kind, TOMBSTONES};
 use super::{drain, now, pass};
-use crate::dice::{seed, setting};
 use crate::harness::{Node, eventually, within};
+use crate::settings::{seed, setting};
 
 /// Tombstones that are older than this may be garbage-collected.
 const GRACE: [&str; 2] = ["--tombstone-grace", "1s"];

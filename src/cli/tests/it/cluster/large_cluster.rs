@@ -11,9 +11,9 @@ use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 
 use super::{agree, flags, now, secret};
-use crate::dice::setting;
 use crate::harness::{Home, Node, eventually, files, within};
 use crate::machine::require_root;
+use crate::settings::setting;
 
 const NODES: usize = 8;
 

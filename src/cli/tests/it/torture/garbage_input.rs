@@ -17,9 +17,9 @@ use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::bystander::Bystander;
-use crate::dice::{Dice, seed, setting};
+use super::canary::Bystander;
 use crate::harness::{Home, LIMIT, Node};
+use crate::settings::{Dice, seed, setting};
 use crate::timing::Timing;
 
 pub(super) const CONNECTIONS: u64 = 8;

@@ -13,8 +13,8 @@ use sloop_cluster::proxy::{Delays, Proxy, Traffic};
 use sloop_loadgen::workload::Rng;
 
 use super::{flags, secret, seen};
-use crate::dice::{Dice, seed};
 use crate::harness::{Ended, Home, LIMIT, Metrics, Node, SLOOP, eventually, within};
+use crate::settings::{Dice, seed};
 
 /// Bytes that layout changes have transferred to a node since its start.
 pub(super) const TRANSFER_BYTES: &str = "sloop_transfer_bytes_total";

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use rustix::process::Signal;
 
 use super::clients::{Record, runtime, still_key};
-use super::fleet::{Fleet, Kind, Meter};
 use super::join::copy;
 use super::now;
-use crate::dice::{Dice, seed, setting};
+use super::test_cluster::{Fleet, Kind, Meter};
 use crate::harness::{Home, eventually};
+use crate::settings::{Dice, seed, setting};
 
 /// Bytes of a value, and what a transfer needs for a key in addition.
 const VALUE: u64 = 1_000;
@@ -118,7 +118,7 @@ fn a_node_with_another_name_can_replace_a_dead_node() {
 
 /// Bytes that transfers have brought to a node since its start.
 fn fetched(fleet: &Fleet, at: usize) -> f64 {
-    fleet.node(at).metric(super::fleet::TRANSFER_BYTES)
+    fleet.node(at).metric(super::test_cluster::TRANSFER_BYTES)
 }
 
 #[test]

@@ -9,9 +9,9 @@ use rustix::process::Signal;
 use tokio::runtime::Builder;
 use tokio::time::timeout;
 
-use super::recorded::{CLIENTS, Clients, Record, check, eras};
-use crate::dice::{Dice, seed};
+use super::workload::{CLIENTS, Clients, Record, check, eras};
 use crate::harness::{Home, LIMIT, Node, eventually};
+use crate::settings::{Dice, seed};
 
 /// Timeout of the clients, retries included.
 const DEADLINE: Duration = Duration::from_millis(500);

@@ -17,10 +17,10 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
 
-use super::bystander::Bystander;
-use crate::dice::setting;
+use super::canary::Bystander;
 use crate::harness::{Home, LIMIT, Node, eventually};
 use crate::machine::require_descriptors;
+use crate::settings::setting;
 use crate::timing::Timing;
 
 /// How much more memory the node may use after the connections are closed. The allocator keeps some freed memory, but

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::faults::{Fault, addresses, check};
-use super::load::Load;
-use super::net::Net;
+use super::netns::Net;
+use super::steady_load::Load;
 use super::{agree, drain, fault_time, flags, now, secret, together};
 use crate::harness::{Home, Node, eventually};
 use crate::timing::Timing;

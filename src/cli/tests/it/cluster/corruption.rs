@@ -5,9 +5,9 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use super::clients::{Record, put_all, runtime};
-use super::fleet::{Fleet, Kind, Meter};
-use crate::dice::{Dice, seed};
+use super::test_cluster::{Fleet, Kind, Meter};
 use crate::harness::{Metrics, eventually, files};
+use crate::settings::{Dice, seed};
 
 const KEYS: u64 = 8_000;
 const VALUE: usize = 500;

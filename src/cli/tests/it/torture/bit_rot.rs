@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::dice::{Dice, seed, setting};
 use crate::harness::{Ended, Home, Node, files};
+use crate::settings::{Dice, seed, setting};
 
 const FLAGS: [&str; 4] = ["--cores", "1", "--memory", "96MiB"];
 

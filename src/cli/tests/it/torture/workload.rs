@@ -18,7 +18,7 @@ use sloop_wire::types::{Dot, Key, Value};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 
-use crate::dice::Dice;
+use crate::settings::Dice;
 
 /// Clients that work at the same time, each on its own connection.
 pub(super) const CLIENTS: u32 = 16;

@@ -1,8 +1,8 @@
 //! Metrics behind the alarms of docs/OPERATING.md, during the faults that raise them.
 
-use crate::dice::{Dice, seed};
 use crate::harness::{Home, eventually};
 use crate::machine::require_root;
+use crate::settings::{Dice, seed};
 
 #[test]
 #[ignore = "needs root"]

@@ -7,8 +7,8 @@ use sloop_client::Client;
 use tokio::runtime::Builder;
 
 use super::{agree, now, start, three};
-use crate::dice::setting;
 use crate::harness::{Home, Metrics, Node, eventually};
+use crate::settings::setting;
 use crate::timing::Timing;
 
 /// Twice the documented time, for busy machines.

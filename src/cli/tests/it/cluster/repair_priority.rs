@@ -7,7 +7,7 @@ use sloop_wire::limits::DEFAULT_PARTITIONS;
 use sloop_wire::ring::Ring;
 
 use super::clients::{put_all, runtime};
-use super::fleet::{Fleet, Kind};
+use super::test_cluster::{Fleet, Kind};
 use crate::harness::within;
 use crate::timing::Timing;
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use super::clients::Record;
-use super::fleet::{Fleet, Kind, Meter};
+use super::test_cluster::{Fleet, Kind, Meter};
 use super::{now, pass};
-use crate::dice::{Dice, seed, setting};
 use crate::harness::eventually;
+use crate::settings::{Dice, seed, setting};
 
 /// Bytes of a value.
 const VALUE: u64 = 1_000;

@@ -9,7 +9,7 @@ use std::process::{Command, Output, Stdio};
 
 use rustix::process::Signal;
 
-use crate::harness::{Home, Node, SLOOP, eventually, request};
+use crate::harness::{NodeBuilder, SLOOP, TestNode, eventually, request};
 
 const ONE_CORE: [&str; 4] = ["--cores", "1", "--memory", "96MiB"];
 
@@ -34,7 +34,7 @@ fn fail(command: &mut Command) -> String {
     String::from_utf8(output.stderr).unwrap()
 }
 
-fn status(node: &Node, path: &str, token: &str) -> u16 {
+fn status(node: &TestNode, path: &str, token: &str) -> u16 {
     request(node.http, "GET", path, &[("Authorization", &format!("Bearer {token}"))], b"").status
 }
 
@@ -48,17 +48,17 @@ fn assert_private(path: &Path) {
 
 #[test]
 fn data_backups_and_dumps_are_private() {
-    let home = Home::new().run_with(&UMASK);
-    let node = home.start_with(&ONE_CORE);
+    let builder = NodeBuilder::new().with_wrapper(&UMASK);
+    let node = builder.start_with(&ONE_CORE);
     node.put("k", "v");
     node.flush();
-    let [backup, dump, tls] = ["backup", "dump", "tls"].map(|name| home.data_dir().with_extension(name));
-    let address = node.binary.to_string();
+    let [backup, dump, tls] = ["backup", "dump", "tls"].map(|name| builder.data_dir().with_extension(name));
+    let address = node.addr.to_string();
     succeed(sloop(&["backup", "create", "--addr", &address]).arg(&backup));
     succeed(sloop(&["dump", "--addr", &address, "--file"]).arg(&dump));
     succeed(sloop(&["tls", "init"]).arg(&tls).arg("n1"));
     node.kill();
-    for path in [home.data_dir(), backup, dump, tls.join("ca-key.pem"), tls.join("n1-key.pem")] {
+    for path in [builder.data_dir(), backup, dump, tls.join("ca-key.pem"), tls.join("n1-key.pem")] {
         assert_private(&path);
     }
     assert_eq!(fs::metadata(tls.join("ca.pem")).unwrap().permissions().mode() & 0o777, 0o644);
@@ -66,15 +66,15 @@ fn data_backups_and_dumps_are_private() {
 
 #[test]
 fn a_changed_acl_file_applies_without_a_signal_and_comments_grant_nothing() {
-    let home = Home::new();
-    let acl = home.data_dir().with_extension("acl");
+    let builder = NodeBuilder::new();
+    let acl = builder.data_dir().with_extension("acl");
     let add = |name| {
         let add = ["token", "add", name, "--rights", "read", "--prefix", "cart:", "--file"];
         succeed(sloop(&add).arg(&acl)).trim_end().to_owned()
     };
     let shop = add("shop");
     fs::write(&acl, fs::read_to_string(&acl).unwrap().replace("cart:\n", "cart:  # a token for the shop\n")).unwrap();
-    let node = home.start_with(&[&ONE_CORE[..], &["--acl-file", acl.to_str().unwrap()]].concat());
+    let node = builder.start_with(&[&ONE_CORE[..], &["--acl-file", acl.to_str().unwrap()]].concat());
     assert_eq!(status(&node, "/kv/cart:1", &shop), 404);
     assert_eq!(status(&node, "/kv/admin:password", &shop), 403);
 
@@ -86,13 +86,13 @@ fn a_changed_acl_file_applies_without_a_signal_and_comments_grant_nothing() {
 
 #[test]
 fn a_reload_that_would_cut_a_node_off_is_rejected() {
-    let homes = [Home::new(), Home::new()];
-    let file = homes[0].data_dir().with_extension("token");
+    let builders = [NodeBuilder::new(), NodeBuilder::new()];
+    let file = builders[0].data_dir().with_extension("token");
     fs::write(&file, "old\n").unwrap();
     let first =
-        homes[0].start_with(&[&ONE_CORE[..], &["--name", "n1", "--token-file", file.to_str().unwrap()]].concat());
-    let join = ["--name", "n2", "--token", "old", "--join", &first.binary.to_string()];
-    let _second = homes[1].start_with(&[&ONE_CORE[..], &join].concat());
+        builders[0].start_with(&[&ONE_CORE[..], &["--name", "n1", "--token-file", file.to_str().unwrap()]].concat());
+    let join = ["--name", "n2", "--token", "old", "--join", &first.addr.to_string()];
+    let _second = builders[1].start_with(&[&ONE_CORE[..], &join].concat());
     eventually("the first node knows the second", || {
         let cluster = request(first.http, "GET", "/admin/cluster", &[("Authorization", "Bearer old")], b"");
         String::from_utf8_lossy(&cluster.body).contains("\"n2\"")
@@ -150,9 +150,9 @@ fn a_secret_is_checked_alike_wherever_it_comes_from() {
 #[ignore = "needs script"]
 fn untrusted_text_is_escaped_on_a_terminal_and_exact_in_a_pipe() {
     const HOSTILE: &str = "<\x1b]0;title\x07\u{9b}2J\x7f\u{202e}>";
-    let home = Home::new();
-    let node = home.start_with(&[&ONE_CORE[..], &["--zone", HOSTILE]].concat());
-    let address = node.binary.to_string();
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&[&ONE_CORE[..], &["--zone", HOSTILE]].concat());
+    let address = node.addr.to_string();
     succeed(&mut sloop(&["put", HOSTILE, HOSTILE, "--addr", &address]));
     assert_eq!(succeed(&mut sloop(&["get", HOSTILE, "--addr", &address])), HOSTILE);
 
@@ -179,7 +179,7 @@ fn untrusted_text_is_escaped_on_a_terminal_and_exact_in_a_pipe() {
 
 #[test]
 fn logs_escape_untrusted_text() {
-    let home = Home::new().run_with(&["env", "SLOOP_\u{202e}\r\nERROR=1"]);
-    let log = home.start_with(&ONE_CORE).terminate().stderr;
+    let builder = NodeBuilder::new().with_wrapper(&["env", "SLOOP_\u{202e}\r\nERROR=1"]);
+    let log = builder.start_with(&ONE_CORE).terminate().stderr;
     assert!(log.contains("SLOOP_\\u202e\\r\n    ERROR"), "{log:?}");
 }

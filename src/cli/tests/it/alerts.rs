@@ -1,6 +1,6 @@
 //! Metrics behind the alarms of docs/OPERATING.md, during the faults that raise them.
 
-use crate::harness::{Home, eventually};
+use crate::harness::{NodeBuilder, eventually};
 use crate::machine::require_root;
 use crate::settings::{Dice, seed};
 
@@ -8,12 +8,12 @@ use crate::settings::{Dice, seed};
 #[ignore = "needs root"]
 fn metrics_show_a_full_data_disk() {
     require_root();
-    let home = Home::new();
-    let data = home.data_dir();
+    let builder = NodeBuilder::new();
+    let data = builder.data_dir();
     let folder = data.parent().unwrap().to_str().unwrap();
     let mount = "mount -t tmpfs -o size=96M none \"$0\" && exec \"$@\"";
-    let home = home.run_with(&["unshare", "-m", "sh", "-c", mount, folder]);
-    let node = home.start_with(&["--cores", "1", "--memory", "96MiB"]);
+    let builder = builder.with_wrapper(&["unshare", "-m", "sh", "-c", mount, folder]);
+    let node = builder.start_with(&["--cores", "1", "--memory", "96MiB"]);
     let free = || node.metric("sloop_data_disk_writable_bytes") / node.metric("sloop_data_disk_size_bytes");
     eventually("the disk is measured", || 0.5 < free());
 

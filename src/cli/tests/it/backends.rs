@@ -5,7 +5,7 @@ use std::thread;
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 use serde_json::{Value, json};
 
-use crate::harness::Home;
+use crate::harness::NodeBuilder;
 use crate::machine;
 
 /// The numbers of `io_uring_setup`, `io_uring_enter` and `io_uring_register`, which are the same on all architectures.
@@ -36,8 +36,8 @@ fn with_filter(program: &BpfProgram, test: impl FnOnce() + Send) {
 
 /// Starts a node with `setting`, and asserts that it serves on the `expected` backend and reports that exactly once.
 /// Returns the log line.
-fn assert_backend(home: &Home, setting: &str, expected: &str) -> String {
-    let node = home.start_with(&["--io-backend", setting]);
+fn assert_backend(builder: &NodeBuilder, setting: &str, expected: &str) -> String {
+    let node = builder.start_with(&["--io-backend", setting]);
     node.put("key", expected);
     assert_eq!(node.values("key"), [expected]);
     let metrics = String::from_utf8(node.get("/metrics").body).unwrap();
@@ -55,7 +55,7 @@ fn assert_backend(home: &Home, setting: &str, expected: &str) -> String {
 fn a_node_falls_back_if_seccomp_denies_io_uring() {
     for (call, errno) in IO_URING_CALLS.into_iter().zip([ENOSYS, EPERM, EPERM]) {
         with_call_denied(call, errno, || {
-            let logged = assert_backend(&Home::new(), "auto", "blocking");
+            let logged = assert_backend(&NodeBuilder::new(), "auto", "blocking");
             assert!(logged.contains("io_uring is unavailable"), "{logged}");
         });
     }
@@ -63,8 +63,8 @@ fn a_node_falls_back_if_seccomp_denies_io_uring() {
 
 #[test]
 fn a_node_falls_back_if_memlock_is_too_small() {
-    let home = Home::new().run_with(&["sh", "-c", "ulimit -l 64 && exec \"$@\"", "sh"]);
-    let logged = assert_backend(&home, "auto", "blocking");
+    let builder = NodeBuilder::new().with_wrapper(&["sh", "-c", "ulimit -l 64 && exec \"$@\"", "sh"]);
+    let logged = assert_backend(&builder, "auto", "blocking");
     assert!(logged.contains("ulimit -l"), "{logged}");
 }
 
@@ -72,7 +72,7 @@ fn a_node_falls_back_if_memlock_is_too_small() {
 #[test]
 fn a_node_falls_back_if_memlock_is_exhausted() {
     with_call_denied(IO_URING_CALLS[0], ENOMEM, || {
-        let logged = assert_backend(&Home::new(), "auto", "blocking");
+        let logged = assert_backend(&NodeBuilder::new(), "auto", "blocking");
         assert!(logged.contains("ulimit -l"), "{logged}");
     });
 }
@@ -91,15 +91,15 @@ fn the_container_profile_allows_both_backends() {
     // The profile also names calls that only other architectures have.
     let known: Vec<&String> = names.iter().filter(|name| compile(&[name]).is_ok()).collect();
     with_filter(&compile(&known).unwrap()["node"], || {
-        assert_backend(&Home::new(), "auto", "io_uring");
-        assert_backend(&Home::new(), "blocking", "blocking");
+        assert_backend(&NodeBuilder::new(), "auto", "io_uring");
+        assert_backend(&NodeBuilder::new(), "blocking", "blocking");
     });
 }
 
 #[test]
 fn a_node_that_requires_io_uring_does_not_fall_back() {
     with_call_denied(IO_URING_CALLS[0], EPERM, || {
-        let ended = Home::new().refused(&["--io-backend", "io_uring"]);
+        let ended = NodeBuilder::new().expect_failure(&["--io-backend", "io_uring"]);
         assert_eq!(ended.status.code(), Some(1));
         assert!(
             ended.stderr.contains("io_uring") && ended.stderr.contains("io_backend = \"auto\""),
@@ -111,18 +111,18 @@ fn a_node_that_requires_io_uring_does_not_fall_back() {
 
 #[test]
 fn the_blocking_backend_can_be_forced() {
-    assert_backend(&Home::new(), "blocking", "blocking");
+    assert_backend(&NodeBuilder::new(), "blocking", "blocking");
 }
 
 #[test]
 #[ignore = "needs io_uring"]
 fn io_uring_is_the_default_and_shares_its_format() {
-    let home = Home::new();
-    assert_backend(&home, "auto", "io_uring");
+    let builder = NodeBuilder::new();
+    assert_backend(&builder, "auto", "io_uring");
     for (writer, reader) in [("io_uring", "blocking"), ("blocking", "io_uring")] {
-        let node = home.start_with(&["--io-backend", writer]);
+        let node = builder.start_with(&["--io-backend", writer]);
         node.put("writer", writer);
         node.kill();
-        assert_eq!(home.start_with(&["--io-backend", reader]).values("writer"), [writer]);
+        assert_eq!(builder.start_with(&["--io-backend", reader]).values("writer"), [writer]);
     }
 }

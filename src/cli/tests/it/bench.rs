@@ -8,7 +8,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::harness::{Home, LIMIT, Node, eventually};
+use crate::harness::{NodeBuilder, TIMEOUT, TestNode, eventually};
 use crate::machine::private_listen;
 use crate::timing::Timing;
 
@@ -18,10 +18,10 @@ struct Run {
 }
 
 impl Run {
-    fn start(node: &Node, arguments: &[&str]) -> Run {
+    fn start(node: &TestNode, arguments: &[&str]) -> Run {
         let mut command = Command::new(env!("CARGO_BIN_EXE_sloop"));
         command.args(["bench", "--json", "--keys", "1000", "--connections", "8"]).args(arguments);
-        command.env("SLOOP_ADDR", node.binary.to_string()).env_remove("SLOOP_TOKEN");
+        command.env("SLOOP_ADDR", node.addr.to_string()).env_remove("SLOOP_TOKEN");
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         Run { child: command.spawn().expect("the binary starts") }
     }
@@ -43,7 +43,7 @@ impl Run {
 const IN_FLIGHT_MAX: f64 = 32.0;
 
 /// Waits until the run has received this many more responses.
-fn wait_for_requests(node: &Node, more: f64) {
+fn wait_for_requests(node: &TestNode, more: f64) {
     let count = || node.metric("sloop_operations_total");
     let before = count();
     eventually("the run sends requests", || before + more + IN_FLIGHT_MAX <= count());
@@ -55,8 +55,8 @@ fn number(value: &Value) -> f64 {
 
 #[test]
 fn reads_find_all_preloaded_keys() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let load = Run::start(&node, &["--preload", "--operations", "0"]);
     let (code, report, stderr) = load.end();
     assert_eq!((code, &report["operations"]), (Some(0), &Value::from(0)), "{stderr}");
@@ -87,8 +87,8 @@ fn check(history: &Path) -> (Option<i32>, Value, String) {
 
 #[test]
 fn check_accepts_a_recorded_run_and_finds_a_lost_write() {
-    let (home, folder) = (Home::new(), tempfile::tempdir().unwrap());
-    let node = home.start();
+    let (builder, folder) = (NodeBuilder::new(), tempfile::tempdir().unwrap());
+    let node = builder.start();
     let path = folder.path().join("a.jsonl");
     let history = ["--history", path.to_str().unwrap(), "--preload", "--operations", "2000"];
     let run = Run::start(&node, &[&history[..], &["--workload", "f", "--pipeline", "4"]].concat());
@@ -115,8 +115,8 @@ fn check_accepts_a_recorded_run_and_finds_a_lost_write() {
 
 #[test]
 fn a_recorded_run_with_deletes_passes_the_check() {
-    let (home, folder) = (Home::new(), tempfile::tempdir().unwrap());
-    let node = home.start();
+    let (builder, folder) = (NodeBuilder::new(), tempfile::tempdir().unwrap());
+    let node = builder.start();
     let path = folder.path().join("a.jsonl");
     let arguments =
         ["--history", path.to_str().unwrap(), "--preload", "--workload", "sessions", "--operations", "1000"];
@@ -130,13 +130,13 @@ fn a_recorded_run_with_deletes_passes_the_check() {
 
 #[test]
 fn invalid_histories_and_options_are_refused() {
-    let (home, folder) = (Home::new(), tempfile::tempdir().unwrap());
-    let node = home.start();
+    let (builder, folder) = (NodeBuilder::new(), tempfile::tempdir().unwrap());
+    let node = builder.start();
     let path = folder.path().join("a.jsonl");
     let bench = |arguments: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_sloop"));
         command.args(["bench", "--history", path.to_str().unwrap(), "--operations", "9"]).args(arguments);
-        let run = command.env("SLOOP_ADDR", node.binary.to_string()).output().expect("the binary starts");
+        let run = command.env("SLOOP_ADDR", node.addr.to_string()).output().expect("the binary starts");
         (run.status.code(), String::from_utf8_lossy(&run.stderr).into_owned())
     };
     let (code, stderr) = bench(&["--value-size", "15"]);
@@ -154,8 +154,8 @@ fn invalid_histories_and_options_are_refused() {
 
 #[test]
 fn an_interrupted_run_prints_its_report() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let run = Run::start(&node, &["--duration", "600s", "--warmup", "0s"]);
     wait_for_requests(&node, 100.0);
     run.signal(Signal::INT);
@@ -176,13 +176,13 @@ fn a_run_ends_on_time_when_its_node_dies() {
 }
 
 fn kill_node_during_run(timing: Timing) {
-    let home = Home::new();
-    let node = home.start_with(&["--listen", &private_listen()]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--listen", &private_listen()]);
     // The run must still be in progress when the node dies, however long the test takes to get there.
     let duration = if timing == Timing::Checked { "3s" } else { "600s" };
     let run = Run::start(&node, &["--duration", duration, "--warmup", "0s", "--pipeline", "4"]);
     wait_for_requests(&node, 100.0);
-    let address = node.binary;
+    let address = node.addr;
     node.kill();
     if timing == Timing::Unchecked {
         reject_reconnects(address);
@@ -208,7 +208,7 @@ fn reject_reconnects(address: SocketAddr) {
     eventually("the run tries to reconnect", || {
         if let Ok((socket, _)) = listener.accept() {
             // Closing a socket with an unread handshake resets the connection.
-            socket.set_read_timeout(Some(LIMIT)).unwrap();
+            socket.set_read_timeout(Some(TIMEOUT)).unwrap();
             socket.peek(&mut [0]).unwrap();
             attempts += 1;
         }
@@ -218,13 +218,13 @@ fn reject_reconnects(address: SocketAddr) {
 
 #[test]
 fn a_run_continues_after_a_restart_of_its_node() {
-    let home = Home::new();
-    let node = home.start_with(&["--listen", &private_listen()]);
-    let address = node.binary.to_string();
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--listen", &private_listen()]);
+    let address = node.addr.to_string();
     let run = Run::start(&node, &["--duration", "600s", "--warmup", "0s"]);
     wait_for_requests(&node, 100.0);
     node.kill();
-    let node = home.start_with(&["--listen", &address]);
+    let node = builder.start_with(&["--listen", &address]);
     wait_for_requests(&node, 100.0);
     run.signal(Signal::INT);
     let (code, report, stderr) = run.end();
@@ -244,8 +244,8 @@ fn a_run_catches_up_after_a_stall() {
 }
 
 fn stall_node_during_run(timing: Timing) {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let duration = if timing == Timing::Checked { "4s" } else { "600s" };
     let run = Run::start(&node, &["--duration", duration, "--warmup", "0s", "--rate", "500"]);
     wait_for_requests(&node, 100.0);

@@ -3,14 +3,14 @@
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use crate::harness::{Home, Node};
+use crate::harness::{NodeBuilder, TestNode};
 
 #[test]
 #[ignore = "needs python3"]
 fn the_python_client_and_the_node_follow_the_protocol() {
-    let home = Home::new();
-    let node = home.start();
-    run_script("python3", "check.py", &node.binary.to_string());
+    let builder = NodeBuilder::new();
+    let node = builder.start();
+    run_script("python3", "check.py", &node.addr.to_string());
 }
 
 /// Runs a script of `src/python/tests` with this interpreter. It must succeed.
@@ -24,16 +24,16 @@ fn run_script(python: &str, script: &str, argument: &str) {
 #[test]
 #[ignore = "needs python3"]
 fn the_python_client_fails_over_and_reconnects() {
-    let home = Home::new();
-    let node = home.start();
-    run_script("python3", "reconnects.py", &node.binary.to_string());
+    let builder = NodeBuilder::new();
+    let node = builder.start();
+    run_script("python3", "reconnects.py", &node.addr.to_string());
 }
 
 #[test]
 #[ignore = "needs schemathesis and openapi-python-client"]
 fn openapi_tools_work_against_a_node() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     run_script("/var/tmp/sloop-openapi-tools/bin/python", "openapi.py", &format!("http://{}", node.http));
 }
 
@@ -50,16 +50,16 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-fn sloop(node: &Node, arguments: &[&str]) -> Output {
+fn sloop(node: &TestNode, arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_sloop"));
-    command.args(arguments).env("SLOOP_ADDR", node.binary.to_string()).stdin(Stdio::null());
+    command.args(arguments).env("SLOOP_ADDR", node.addr.to_string()).stdin(Stdio::null());
     command.output().expect("the binary starts")
 }
 
 #[test]
 fn the_command_line_puts_gets_and_deletes() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let put = sloop(&node, &["put", "greeting", "hello"]);
     assert_eq!(put.status.code(), Some(0), "{}", text(&put.stderr));
 

@@ -6,7 +6,7 @@ use std::process::{Command, Output, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::harness::{Home, Node};
+use crate::harness::{NodeBuilder, TestNode};
 use crate::machine::{self, private_address};
 
 fn sloop(http: &str, arguments: &[&str]) -> Output {
@@ -15,7 +15,7 @@ fn sloop(http: &str, arguments: &[&str]) -> Output {
     command.output().expect("the binary starts")
 }
 
-fn of(node: &Node, arguments: &[&str]) -> Output {
+fn of(node: &TestNode, arguments: &[&str]) -> Output {
     sloop(&node.http.to_string(), arguments)
 }
 
@@ -30,8 +30,8 @@ fn done(output: &Output) -> String {
 
 #[test]
 fn a_single_node_shows_itself_and_owns_every_key() {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "2", "--name", "alder"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "2", "--name", "alder"]);
     done(&of(&node, &["wait", "--for", "ready"]));
     // An address can also be a URL, as nodes log it.
     done(&sloop(&format!("http://{}", node.http), &["wait", "--for", "ready"]));
@@ -65,8 +65,8 @@ fn a_single_node_shows_itself_and_owns_every_key() {
 
 #[test]
 fn a_single_node_has_nothing_to_plan_and_refuses_impossible_changes() {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "1", "--name", "alder"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "1", "--name", "alder"]);
     done(&of(&node, &["wait", "--for", "ready"]));
     assert_eq!(done(&of(&node, &["cluster", "plan"])), "No changes are staged.\n");
     assert_eq!(done(&of(&node, &["cluster", "transfers"])), "No layout change is in progress.\n");
@@ -119,8 +119,8 @@ fn errors_say_what_to_do_when_a_node_is_down_or_wants_a_token() {
     assert!(json["reason"].as_str().unwrap().contains("no response"), "{json}");
     assert!(text(&output.stderr).contains("not ready within 50ms"), "{}", text(&output.stderr));
 
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "1", "--token", "secret"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "1", "--token", "secret"]);
     for arguments in [&["cluster", "status"][..], &["cluster", "ring", "k"], &["wait", "--for", "ready"]] {
         let output = of(&node, arguments);
         let stderr = text(&output.stderr);

@@ -9,21 +9,21 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
-use crate::harness::{Home, Node, SLOOP};
+use crate::harness::{NodeBuilder, SLOOP, TestNode};
 
 const HEAD: &str = "{\"sloop\":\"dump\",\"format\":1}\n";
 
 /// A node with three keys, and a working directory for commands.
 struct Shell {
-    node: Node,
+    node: TestNode,
     dir: TempDir,
-    _home: Home,
+    _home: NodeBuilder,
 }
 
 impl Shell {
     fn start() -> Shell {
-        let home = Home::new();
-        let shell = Shell { node: home.start(), dir: tempfile::tempdir().unwrap(), _home: home };
+        let builder = NodeBuilder::new();
+        let shell = Shell { node: builder.start(), dir: tempfile::tempdir().unwrap(), _home: builder };
         shell.put_all("saved");
         shell
     }
@@ -43,8 +43,7 @@ impl Shell {
     fn run(&self, code: i32, arguments: &[&str]) -> String {
         let mut command = Command::new("timeout");
         command.args(["30", SLOOP]).args(arguments).current_dir(&self.dir).stdin(Stdio::null());
-        let output =
-            command.env("SLOOP_ADDR", self.node.binary.to_string()).env_remove("SLOOP_TOKEN").output().unwrap();
+        let output = command.env("SLOOP_ADDR", self.node.addr.to_string()).env_remove("SLOOP_TOKEN").output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {text}");
         text

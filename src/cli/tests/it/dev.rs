@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use sloop_cluster::addrs::probe;
 use tempfile::TempDir;
 
-use crate::harness::{LIMIT, eventually, try_exchange};
+use crate::harness::{TIMEOUT, eventually, try_exchange};
 use crate::machine;
 
 /// A running `sloop dev`. Dropping it kills the process, and its nodes stop, too.
@@ -80,7 +80,7 @@ impl Dev {
     /// Waits for the next line that contains this text.
     fn wait_for_line(&self, part: &str) -> String {
         loop {
-            let line = self.lines.recv_timeout(LIMIT).unwrap_or_else(|error| panic!("no {part:?}: {error}"));
+            let line = self.lines.recv_timeout(TIMEOUT).unwrap_or_else(|error| panic!("no {part:?}: {error}"));
             if line.contains(part) {
                 return line;
             }

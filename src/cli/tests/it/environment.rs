@@ -5,7 +5,7 @@ use std::process::Command;
 
 use rustix::process::Signal;
 
-use crate::harness::{Home, eventually, files, request};
+use crate::harness::{NodeBuilder, eventually, list_files, request};
 use crate::machine::require_root;
 
 const MIB: u64 = 1_024 * 1_024;
@@ -14,8 +14,8 @@ const MIB: u64 = 1_024 * 1_024;
 #[test]
 #[ignore = "slow"]
 fn a_start_stays_within_its_memory_however_long_the_log_is() {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "2", "--memory", "1GiB"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "2", "--memory", "1GiB"]);
     let (value, raw) = (vec![7; 2 * MIB as usize], [("Content-Type", "application/octet-stream")]);
     for n in 0..50 {
         assert_eq!(node.request("PUT", &format!("/kv/k{n}"), &raw, &value).status, 200);
@@ -23,10 +23,11 @@ fn a_start_stays_within_its_memory_however_long_the_log_is() {
     assert_eq!(node.metric("sloop_flushes_total"), 0.0, "all data is in the log");
     node.kill();
 
-    let node = home.start_with(&["--cores", "2", "--memory", "192MiB"]);
-    let peak = node.memory_peak();
+    let node = builder.start_with(&["--cores", "2", "--memory", "192MiB"]);
+    let peak = node.peak_rss();
     assert!(peak < 192 * MIB, "{} MiB", peak / MIB);
-    let mut segments = files(&home.data_dir().join("wal")).into_iter().map(|path| fs::metadata(path).unwrap().len());
+    let mut segments =
+        list_files(&builder.data_dir().join("wal")).into_iter().map(|path| fs::metadata(path).unwrap().len());
     assert!(segments.all(|bytes| bytes < 32 * MIB), "a later start with little memory can read all segments");
     assert_eq!(node.request("GET", "/kv/k49", &[("Accept", "application/octet-stream")], b"").body, value);
 }
@@ -35,22 +36,29 @@ fn a_start_stays_within_its_memory_however_long_the_log_is() {
 #[ignore = "needs root"]
 fn a_node_starts_without_sys() {
     require_root();
-    let home = Home::new().run_with(&["unshare", "-m", "sh", "-c", "mount -t tmpfs none /sys && exec \"$@\"", "sh"]);
-    let node = home.start_with(&["--cores", "2", "--pin"]);
+    let builder = NodeBuilder::new().with_wrapper(&[
+        "unshare",
+        "-m",
+        "sh",
+        "-c",
+        "mount -t tmpfs none /sys && exec \"$@\"",
+        "sh",
+    ]);
+    let node = builder.start_with(&["--cores", "2", "--pin"]);
     node.put("k", "v");
     assert_eq!(node.terminate().status.code(), Some(0));
 }
 
 #[test]
 fn sighup_reloads_the_token_and_the_log_level() {
-    let home = Home::new();
-    let (token, config) = (home.data_dir().with_extension("token"), home.data_dir().with_extension("toml"));
+    let builder = NodeBuilder::new();
+    let (token, config) = (builder.data_dir().with_extension("token"), builder.data_dir().with_extension("toml"));
     let configure = |secret: &str, level: &str| {
         fs::write(&token, secret).unwrap();
         fs::write(&config, format!("token_file = {token:?}\nlog_level = '{level}'\n")).unwrap();
     };
     configure("old", "error");
-    let mut node = home.start_with(&["--cores", "1", "--config", config.to_str().unwrap()]);
+    let mut node = builder.start_with(&["--cores", "1", "--config", config.to_str().unwrap()]);
     let http = node.http;
     let admits = |token: &str| {
         let shown = format!("Bearer {token}");
@@ -79,8 +87,8 @@ fn sighup_reloads_the_token_and_the_log_level() {
 
 #[test]
 fn tokens_can_be_created_limited_and_replaced_while_the_node_runs() {
-    let home = Home::new();
-    let acl = home.data_dir().with_extension("acl");
+    let builder = NodeBuilder::new();
+    let acl = builder.data_dir().with_extension("acl");
     let acl = acl.to_str().unwrap();
     let sloop = |arguments: &[&str]| {
         let output = Command::new(env!("CARGO_BIN_EXE_sloop")).args(arguments).output().unwrap();
@@ -97,8 +105,8 @@ fn tokens_can_be_created_limited_and_replaced_while_the_node_runs() {
     let (shop, ops) = (add("shop", "read,write", "cart:"), add("ops", "admin", ""));
     let text = fs::read_to_string(acl).unwrap();
     assert!(!text.contains(&shop) && text.contains("shop sha256:") && text.ends_with(" admin\n"), "{text}");
-    let node = home.start_with(&["--cores", "1", "--name", "n1", "--acl-file", acl]);
-    let address = node.binary.to_string();
+    let node = builder.start_with(&["--cores", "1", "--name", "n1", "--acl-file", acl]);
+    let address = node.addr.to_string();
     let put = |key, token: &str| sloop(&["put", key, "v", "--addr", &address, "--token", token]);
     assert_eq!(put("cart:1", &shop).0, 0);
     let (code, _, stderr) = put("user:1", &shop);
@@ -131,14 +139,14 @@ fn tokens_can_be_created_limited_and_replaced_while_the_node_runs() {
 
 #[test]
 fn sighup_reloads_the_cluster_secret() {
-    let (first, second) = (Home::new(), Home::new());
+    let (first, second) = (NodeBuilder::new(), NodeBuilder::new());
     let secret = first.data_dir().with_extension("secret");
     fs::write(&secret, "old").unwrap();
     let one_core = ["--cores", "1", "--memory", "96MiB"];
     let member = first.start_with(&[&one_core[..], &["--cluster-secret-file", secret.to_str().unwrap()]].concat());
-    let address = member.binary.to_string();
+    let address = member.addr.to_string();
     let joins = [&one_core[..], &["--name", "n2", "--join", &address, "--cluster-secret", "new"]].concat();
-    assert!(second.refused(&joins).stderr.contains("cluster_secret"));
+    assert!(second.expect_failure(&joins).stderr.contains("cluster_secret"));
 
     fs::write(&secret, "new").unwrap();
     member.signal(Signal::HUP);

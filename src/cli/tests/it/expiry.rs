@@ -4,27 +4,27 @@ use std::process::{Command, Output};
 
 use serde_json::{Value, json};
 
-use crate::harness::{Home, Node, SLOOP, eventually};
+use crate::harness::{NodeBuilder, SLOOP, TestNode, eventually};
 
-fn sloop(node: &Node, arguments: &[&str]) -> Output {
-    Command::new(SLOOP).args(arguments).env("SLOOP_ADDR", node.binary.to_string()).output().unwrap()
+fn sloop(node: &TestNode, arguments: &[&str]) -> Output {
+    Command::new(SLOOP).args(arguments).env("SLOOP_ADDR", node.addr.to_string()).output().unwrap()
 }
 
 /// Runs a command that must succeed, and returns its output.
-fn stdout(node: &Node, arguments: &[&str]) -> String {
+fn stdout(node: &TestNode, arguments: &[&str]) -> String {
     let output = sloop(node, arguments);
     assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn expires_at(node: &Node) -> Value {
+fn expires_at(node: &TestNode) -> Value {
     node.get("/kv/k").ok()["siblings"][0]["expiresAtMillis"].clone()
 }
 
 #[test]
 fn ambiguous_durations_are_rejected_on_every_interface() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     for text in ["30M", "30", "1 5s", "1m 1m", "18446744073709551615s 1000000000ns"] {
         assert_eq!(node.request("PUT", "/kv/k", &[("X-Sloop-Ttl", text)], b"v").status, 400, "{text}");
         let setting = Command::new(SLOOP).args(["config", "show"]).env("SLOOP_TOMBSTONE_GRACE", text).output().unwrap();
@@ -40,13 +40,13 @@ fn ambiguous_durations_are_rejected_on_every_interface() {
     for method in ["GET", "DELETE"] {
         assert_eq!(node.request(method, "/kv/k", &[ttl], b"").status, 400, "{method}");
     }
-    assert_eq!(node.copies("k"), Vec::<Value>::new(), "nothing was written");
+    assert_eq!(node.local_versions("k"), Vec::<Value>::new(), "nothing was written");
 }
 
 #[test]
 fn an_http_client_can_carry_the_expiry_from_a_read_to_a_write() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let first = node.request("PUT", "/kv/k", &[("X-Sloop-Ttl", "1h")], b"one").ok();
     let read = node.request("GET", "/kv/k", &[("Accept", "application/octet-stream")], b"");
     node.request("PUT", "/kv/k", &[("X-Sloop-Expires-At", &read.headers["x-sloop-expires-at"])], b"two").ok();
@@ -55,8 +55,8 @@ fn an_http_client_can_carry_the_expiry_from_a_read_to_a_write() {
 
 #[test]
 fn put_with_a_context_keeps_the_expiry() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     stdout(&node, &["put", "k", "one", "--ttl", "2h"]);
     let later = expires_at(&node);
     stdout(&node, &["put", "k", "two", "--ttl", "1h", "--context", "none"]);
@@ -71,13 +71,13 @@ fn put_with_a_context_keeps_the_expiry() {
 
 #[test]
 fn expired_values_are_shown_as_expired() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     stdout(&node, &["put", "brief", "v", "--ttl", "1s"]);
     stdout(&node, &["put", "lasting", "v", "--ttl", "1h"]);
     eventually("the value expires", || node.values("brief").is_empty());
     for (key, is_expired, word) in [("brief", true, "\texpired "), ("lasting", false, "\texpires ")] {
-        assert_eq!(node.copies(key)[0]["expired"], json!(is_expired));
+        assert_eq!(node.local_versions(key)[0]["expired"], json!(is_expired));
         assert_eq!(node.get(&format!("/admin/copies/{key}")).ok()["versions"][0]["expired"], json!(is_expired));
         eventually(&format!("`sloop siblings {key}` says {word:?}"), || {
             stdout(&node, &["siblings", key]).contains(word)

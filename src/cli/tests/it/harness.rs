@@ -22,29 +22,29 @@ use tokio::sync::watch;
 use crate::machine::{self, is_root};
 
 /// Longest time that a test waits for anything. No step takes this long, even on a busy machine.
-pub(crate) const LIMIT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Path of the Merkle tree, which is built from the LSM tree.
 pub(crate) const MERKLE_TREE: &str = "/admin/anti-entropy/merkle-snapshot";
 
 /// A data directory, and how its nodes are started. It stays when a node ends.
-pub(crate) struct Home {
+pub(crate) struct NodeBuilder {
     folder: TempDir,
     data: PathBuf,
     /// A command that starts the nodes, with its arguments. Empty: nodes are started directly.
     wrapper: Vec<String>,
     /// The binary of its nodes.
-    pub(crate) binary: String,
+    pub(crate) program: String,
 }
 
 /// The binary that is tested.
 pub(crate) const SLOOP: &str = env!("CARGO_BIN_EXE_sloop");
 
 /// A running node. Dropping it kills the process.
-pub(crate) struct Node {
+pub(crate) struct TestNode {
     child: Child,
     /// Address of the binary protocol.
-    pub(crate) binary: SocketAddr,
+    pub(crate) addr: SocketAddr,
     /// Address of the HTTP API.
     pub(crate) http: SocketAddr,
     stderr: Option<Stderr>,
@@ -57,26 +57,26 @@ struct Stderr {
 }
 
 /// How a node ended.
-pub(crate) struct Ended {
+pub(crate) struct Exit {
     pub(crate) status: ExitStatus,
     /// The output on standard error.
     pub(crate) stderr: String,
 }
 
-impl Home {
-    pub(crate) fn new() -> Home {
+impl NodeBuilder {
+    pub(crate) fn new() -> NodeBuilder {
         machine::reserve();
         let folder = folder();
-        Home { data: folder.path().join("data"), folder, wrapper: vec![], binary: SLOOP.to_owned() }
+        NodeBuilder { data: folder.path().join("data"), folder, wrapper: vec![], program: SLOOP.to_owned() }
     }
 
     /// Uses an existing data directory.
-    pub(crate) fn at(data: PathBuf) -> Home {
-        Home::new().keep_in(&data)
+    pub(crate) fn at(data: PathBuf) -> NodeBuilder {
+        NodeBuilder::new().with_data_dir(&data)
     }
 
     /// Runs the nodes as an ordinary user: as "nobody", if root runs the tests.
-    pub(crate) fn run_by_nobody(self) -> Home {
+    pub(crate) fn unprivileged(self) -> NodeBuilder {
         if !is_root() {
             return self;
         }
@@ -84,30 +84,30 @@ impl Home {
         // Other users may not be allowed to read the folder of the binary. This capability lets "nobody" read all
         // files.
         let reads = ["--inh-caps", "+dac_read_search", "--ambient-caps", "+dac_read_search"];
-        self.run_with(&["setpriv", "--reuid", "65534", "--regid", "65534", "--clear-groups"]).run_with(&reads)
+        self.with_wrapper(&["setpriv", "--reuid", "65534", "--regid", "65534", "--clear-groups"]).with_wrapper(&reads)
     }
 
     /// Starts the nodes with this command. It gets the command of the node as its last arguments, and must `exec` it.
-    pub(crate) fn run_with(mut self, wrapper: &[&str]) -> Home {
+    pub(crate) fn with_wrapper(mut self, wrapper: &[&str]) -> NodeBuilder {
         self.wrapper.extend(wrapper.iter().map(|&word| word.to_owned()));
         self
     }
 
     /// Uses another data directory.
-    pub(crate) fn keep_in(self, data: &Path) -> Home {
-        Home { data: data.to_owned(), ..self }
+    pub(crate) fn with_data_dir(self, data: &Path) -> NodeBuilder {
+        NodeBuilder { data: data.to_owned(), ..self }
     }
 
     pub(crate) fn data_dir(&self) -> PathBuf {
         self.data.clone()
     }
 
-    pub(crate) fn start(&self) -> Node {
+    pub(crate) fn start(&self) -> TestNode {
         self.start_with(&["--cores", "2"])
     }
 
     /// Starts a node, and waits until it is ready.
-    pub(crate) fn start_with(&self, flags: &[&str]) -> Node {
+    pub(crate) fn start_with(&self, flags: &[&str]) -> TestNode {
         match self.try_start(flags) {
             Ok(node) => node,
             Err(ended) => panic!("the node did not become ready: {}", ended.stderr),
@@ -124,14 +124,14 @@ impl Home {
     }
 
     /// Starts a node. If it ends instead, returns its exit status and output.
-    pub(crate) fn try_start(&self, flags: &[&str]) -> Result<Node, Ended> {
+    pub(crate) fn try_start(&self, flags: &[&str]) -> Result<TestNode, Exit> {
         let mut child = self.command(flags).stdout(Stdio::piped()).spawn().expect("the binary starts");
         let stderr = Stderr::collect(&mut child);
         let lines = read_lines(child.stdout.take().expect("piped"));
         let silence = loop {
             // If a test redirects the log to standard output, warnings may precede the line with the addresses.
-            match lines.recv_timeout(LIMIT).map(|line| addresses(&line)) {
-                Ok(Some((binary, http))) => return Ok(Node { child, binary, http, stderr: Some(stderr) }),
+            match lines.recv_timeout(TIMEOUT).map(|line| addresses(&line)) {
+                Ok(Some((addr, http))) => return Ok(TestNode { child, addr, http, stderr: Some(stderr) }),
                 Ok(None) => {}
                 Err(silence) => break silence,
             }
@@ -139,24 +139,24 @@ impl Home {
         if silence == RecvTimeoutError::Timeout {
             child.kill().expect("a child can be killed");
         }
-        Err(Ended { status: wait(&mut child), stderr: stderr.finish() })
+        Err(Exit { status: wait(&mut child), stderr: stderr.finish() })
     }
 
     /// Starts a node with this HTTP address, and does not wait until it is ready.
-    pub(crate) fn begin(&self, http: SocketAddr, flags: &[&str]) -> Node {
+    pub(crate) fn spawn(&self, http: SocketAddr, flags: &[&str]) -> TestNode {
         let address = http.to_string();
         let flags = [flags, &["--http", &address]].concat();
         let mut child = self.command(&flags).stdout(Stdio::null()).spawn().expect("the binary starts");
         let stderr = Stderr::collect(&mut child);
-        Node { child, binary: ([127, 0, 0, 1], 0).into(), http, stderr: Some(stderr) }
+        TestNode { child, addr: ([127, 0, 0, 1], 0).into(), http, stderr: Some(stderr) }
     }
 
     /// Starts a node that must refuse to start. Returns its exit status and output.
-    pub(crate) fn refused(&self, flags: &[&str]) -> Ended {
+    pub(crate) fn expect_failure(&self, flags: &[&str]) -> Exit {
         let mut child = self.command(flags).stdout(Stdio::null()).spawn().expect("the binary starts");
         let stderr = Stderr::collect(&mut child);
         let status = wait(&mut child);
-        Ended { status, stderr: stderr.finish() }
+        Exit { status, stderr: stderr.finish() }
     }
 
     fn command(&self, flags: &[&str]) -> Command {
@@ -183,9 +183,9 @@ impl Home {
     }
 
     fn sloop(&self) -> Command {
-        let Some((wrapper, arguments)) = self.wrapper.split_first() else { return Command::new(&self.binary) };
+        let Some((wrapper, arguments)) = self.wrapper.split_first() else { return Command::new(&self.program) };
         let mut command = Command::new(wrapper);
-        command.args(arguments).arg(&self.binary);
+        command.args(arguments).arg(&self.program);
         command
     }
 }
@@ -197,7 +197,7 @@ fn addresses(line: &str) -> Option<(SocketAddr, SocketAddr)> {
 }
 
 /// Runs a command that prepares a test. It needs root, and must succeed.
-pub(crate) fn prepare(command: &[&str]) {
+pub(crate) fn run_as_root(command: &[&str]) {
     machine::require_root();
     let ran = Command::new(command[0]).args(&command[1..]).stdin(Stdio::null()).output();
     let why = match ran {
@@ -213,15 +213,15 @@ fn folder() -> TempDir {
     folder.expect("a folder for the node")
 }
 
-impl Node {
+impl TestNode {
     /// Kills the node with SIGKILL.
-    pub(crate) fn kill(mut self) -> Ended {
+    pub(crate) fn kill(mut self) -> Exit {
         self.child.kill().expect("a child can be killed");
         self.end()
     }
 
     /// Stops the node with SIGTERM, as systemd does.
-    pub(crate) fn terminate(mut self) -> Ended {
+    pub(crate) fn terminate(mut self) -> Exit {
         self.signal(Signal::TERM);
         self.end()
     }
@@ -241,10 +241,10 @@ impl Node {
         eventually(&format!("the node logs {text:?}"), || stderr.text().contains(text));
     }
 
-    fn end(&mut self) -> Ended {
+    fn end(&mut self) -> Exit {
         let status = wait(&mut self.child);
         let stderr = self.stderr.take().expect("a node ends once");
-        Ended { status, stderr: stderr.finish() }
+        Exit { status, stderr: stderr.finish() }
     }
 
     pub(crate) fn get(&self, path: &str) -> Reply {
@@ -282,7 +282,7 @@ impl Node {
     }
 
     /// The node's own copies of a key, with tombstones.
-    pub(crate) fn copies(&self, key: &str) -> Vec<Value> {
+    pub(crate) fn local_versions(&self, key: &str) -> Vec<Value> {
         let copies = self.get(&format!("/debug/siblings/{key}")).ok();
         copies["siblings"].as_array().expect("a list of copies").clone()
     }
@@ -298,12 +298,12 @@ impl Node {
     }
 
     /// Resident memory of the process in bytes.
-    pub(crate) fn memory(&self) -> u64 {
+    pub(crate) fn rss(&self) -> u64 {
         self.status_bytes("VmRSS:")
     }
 
     /// Largest resident memory since the start, in bytes.
-    pub(crate) fn memory_peak(&self) -> u64 {
+    pub(crate) fn peak_rss(&self) -> u64 {
         self.status_bytes("VmHWM:")
     }
 
@@ -365,7 +365,7 @@ impl Metrics {
     }
 }
 
-impl Drop for Node {
+impl Drop for TestNode {
     fn drop(&mut self) {
         // The node may have ended already.
         let _ = self.child.kill();
@@ -417,8 +417,8 @@ pub(crate) fn exchange(to: SocketAddr, bytes: &[u8]) -> Reply {
 
 /// Like [`exchange`], but returns `None` without a response.
 pub(crate) fn try_exchange(to: SocketAddr, bytes: &[u8]) -> Option<Reply> {
-    let mut stream = TcpStream::connect_timeout(&to, LIMIT).ok()?;
-    stream.set_read_timeout(Some(LIMIT)).expect("a limit above zero");
+    let mut stream = TcpStream::connect_timeout(&to, TIMEOUT).ok()?;
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a limit above zero");
     // A node may refuse a request before it has read the whole body.
     let _ = stream.write_all(bytes);
     let mut received = vec![];
@@ -457,12 +457,12 @@ pub(crate) fn unbase64(value: &Value) -> String {
 
 /// Waits until a condition holds.
 pub(crate) fn eventually(what: &str, holds: impl FnMut() -> bool) {
-    within(LIMIT, what, holds);
+    eventually_within(TIMEOUT, what, holds);
 }
 
 /// Waits until a condition holds, for this time at most.
 #[expect(clippy::disallowed_methods, reason = "a limit needs a clock")]
-pub(crate) fn within(limit: Duration, what: &str, mut holds: impl FnMut() -> bool) {
+pub(crate) fn eventually_within(limit: Duration, what: &str, mut holds: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !holds() {
         assert!(begun.elapsed() < limit, "{what}: not within {limit:?}");
@@ -472,11 +472,11 @@ pub(crate) fn within(limit: Duration, what: &str, mut holds: impl FnMut() -> boo
 }
 
 /// Every file below a folder.
-pub(crate) fn files(folder: &Path) -> Vec<PathBuf> {
+pub(crate) fn list_files(folder: &Path) -> Vec<PathBuf> {
     let mut found = vec![];
     for entry in fs::read_dir(folder).expect("a folder") {
         let path = entry.expect("a readable folder").path();
-        if path.is_dir() { found.extend(files(&path)) } else { found.push(path) }
+        if path.is_dir() { found.extend(list_files(&path)) } else { found.push(path) }
     }
     found.sort();
     found

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use sloop_protocol::causality::{Context, ContextKey};
 use sloop_wire::types::{ActorId, Dot, Key};
 
-use crate::harness::{Home, MERKLE_TREE, Reply, base64, exchange, unbase64};
+use crate::harness::{MERKLE_TREE, NodeBuilder, Reply, base64, exchange, unbase64};
 
 /// Asserts that `value` is an object with at least these fields.
 fn assert_fields(value: &Value, fields: &[&str]) {
@@ -32,8 +32,8 @@ fn assert_refused(reply: &Reply, status: u16, words: &str) {
 
 #[test]
 fn put_replies_with_the_documented_fields() {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "2", "--name", "node-a"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "2", "--name", "node-a"]);
     for body in [
         json!({"valueBase64": "aGk="}),
         json!({"valueBase64": "aGk=", "nodeId": null, "opId": null}),
@@ -53,8 +53,8 @@ fn put_replies_with_the_documented_fields() {
 
 #[test]
 fn delete_replies_with_the_documented_fields() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     node.put("k", "hi");
     let with_body = json!({"nodeId": "a", "opId": "op-1"}).to_string();
     for (key, body) in [("k", ""), ("k", "{}"), ("k", &with_body), ("never-written", "")] {
@@ -68,8 +68,8 @@ fn delete_replies_with_the_documented_fields() {
 
 #[test]
 fn get_replies_with_the_documented_fields() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let absent = node.get("/kv/k");
     assert_eq!((absent.status, absent.json()), (404, json!({"found": false})));
 
@@ -86,8 +86,8 @@ fn get_replies_with_the_documented_fields() {
 
 #[test]
 fn debug_siblings_shows_this_nodes_own_copy() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     assert_eq!(node.get("/debug/siblings/k").ok()["siblings"], json!([]));
 
     node.put("k", "hi");
@@ -108,8 +108,8 @@ fn debug_siblings_shows_this_nodes_own_copy() {
 
 #[test]
 fn health_needs_no_token_and_everything_else_does() {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "1", "--token", "secret"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "1", "--token", "secret"]);
     for open in ["/admin/health", "/health/live", "/health/ready"] {
         assert_eq!(node.get(open).ok()["status"], "ok", "{open}");
     }
@@ -129,8 +129,8 @@ fn health_needs_no_token_and_everything_else_does() {
 
 #[test]
 fn invalid_requests_get_the_documented_status_and_a_helpful_message() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let put = |body: &str| node.request("PUT", "/kv/k", &[], body.as_bytes());
 
     for (body, words) in [
@@ -165,13 +165,13 @@ fn invalid_requests_get_the_documented_status_and_a_helpful_message() {
         assert_refused(&refused, 405, "method");
         assert!(refused.headers.contains_key("allow"), "{refused:?}");
     }
-    assert_eq!(node.copies("k"), Vec::<Value>::new(), "nothing was written");
+    assert_eq!(node.local_versions("k"), Vec::<Value>::new(), "nothing was written");
 }
 
 #[test]
 fn a_value_of_10_mib_is_accepted_and_a_larger_one_is_413() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let raw = [("Content-Type", "application/octet-stream")];
     let largest = vec![b'x'; 10 << 20];
     node.request("PUT", "/kv/large", &raw, &largest).ok();
@@ -187,8 +187,8 @@ fn a_value_of_10_mib_is_accepted_and_a_larger_one_is_413() {
 
 #[test]
 fn bytes_that_are_not_http_get_a_400() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     for nonsense in ["\r\n\r\n\0\0\0\0", "GET\r\n\r\n", "GET /kv/k HTTP/9.9\r\n\r\n", "SLOP\x17\0\x01\0\x01\0\r\n\r\n"]
     {
         assert_eq!(exchange(node.http, nonsense.as_bytes()).status, 400, "{nonsense:?}");
@@ -198,8 +198,8 @@ fn bytes_that_are_not_http_get_a_400() {
 
 #[test]
 fn the_key_is_the_decoded_rest_of_the_path() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     node.put("a/b%20c", "slash");
     node.put("%ff%00", "binary");
     assert_eq!(node.values("a%2Fb%20c"), ["slash"], "an encoded slash is a slash");
@@ -209,8 +209,8 @@ fn the_key_is_the_decoded_rest_of_the_path() {
 
 #[test]
 fn contexts_can_be_sent_in_the_body_or_in_the_header() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     node.put("k", "one");
     let read = node.get("/kv/k");
     let context = read.headers["x-sloop-context"].clone();
@@ -229,8 +229,8 @@ fn contexts_can_be_sent_in_the_body_or_in_the_header() {
 
 #[test]
 fn a_reply_names_its_quorum_and_what_it_replaced() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let first = node.put("k", "one");
     let second = node.put("k", "two");
     assert_eq!(second["superseded"], json!([first["dot"]]));
@@ -243,8 +243,8 @@ fn a_reply_names_its_quorum_and_what_it_replaced() {
 
 #[test]
 fn metrics_count_requests_and_log_records() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     for n in 0..10 {
         node.put(&format!("k{n}"), "v");
     }
@@ -258,8 +258,8 @@ fn metrics_count_requests_and_log_records() {
 /// not be enough to make one.
 #[test]
 fn a_forged_context_is_refused() {
-    let home = Home::new();
-    let mut node = home.start_with(&["--cores", "1"]);
+    let builder = NodeBuilder::new();
+    let mut node = builder.start_with(&["--cores", "1"]);
     let cluster = node.get("/admin/info").ok()["cluster"].as_str().map(|hex| u128::from_str_radix(hex, 16));
     let guessed = ContextKey::new(cluster.unwrap().unwrap());
     let dot = node.put("k", "v")["dot"].as_str().unwrap().to_owned();
@@ -278,8 +278,8 @@ fn a_forged_context_is_refused() {
 #[test]
 #[ignore = "needs promtool"]
 fn promtool_accepts_the_metrics() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     node.put("k", "v");
     let tool = Command::new("promtool").args(["check", "metrics"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut tool = tool.expect("promtool is installed (Debian: prometheus)");
@@ -290,8 +290,8 @@ fn promtool_accepts_the_metrics() {
 
 #[test]
 fn merkle_snapshots_show_which_leaves_differ() {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "2"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "2"]);
     let empty = node.get(MERKLE_TREE).ok();
     assert_fields(&empty, &["rootHashBase64", "leafCount", "digests"]);
     assert_eq!((&empty["leafCount"], &empty["digests"]), (&json!(1_024), &json!([])));

@@ -1,17 +1,17 @@
 //! Entity tags, conditional requests and cache headers.
 
-use crate::harness::{Home, Node, Reply, eventually};
+use crate::harness::{NodeBuilder, Reply, TestNode, eventually};
 
 const RAW: (&str, &str) = ("Accept", "application/octet-stream");
 
-fn get(node: &Node, headers: &[(&str, &str)]) -> Reply {
+fn get(node: &TestNode, headers: &[(&str, &str)]) -> Reply {
     node.request("GET", "/kv/k", headers, b"")
 }
 
 #[test]
 fn reads_are_revalidated_with_their_etag() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     assert_eq!(get(&node, &[("If-None-Match", "*")]).status, 404);
     let written = node.request("PUT", "/kv/k", &[], b"one");
     let (json, raw) = (get(&node, &[]), get(&node, &[RAW]));
@@ -45,8 +45,8 @@ fn reads_are_revalidated_with_their_etag() {
 
 #[test]
 fn no_response_can_be_served_stale_from_a_cache() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     node.put("k", "one");
     let found = get(&node, &[]);
     assert_eq!((found.headers["cache-control"].as_str(), found.headers["vary"].as_str()), ("no-cache", "Accept"));
@@ -57,8 +57,8 @@ fn no_response_can_be_served_stale_from_a_cache() {
 
 #[test]
 fn any_etag_of_a_key_is_a_precondition_for_a_write() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let put = |tag: &str| node.request("PUT", "/kv/k", &[("If-Match", tag)], b"new");
     let of_other_key = node.request("PUT", "/kv/other", &[], b"one").headers["etag"].clone();
     node.put("k", "one");
@@ -75,8 +75,8 @@ fn any_etag_of_a_key_is_a_precondition_for_a_write() {
 
 #[test]
 fn the_etag_changes_when_a_sibling_expires() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     node.put("k", "lasting");
     node.request("PUT", "/kv/k", &[("X-Sloop-Context", "none"), ("X-Sloop-Ttl", "1s")], b"brief").ok();
     let cached = get(&node, &[RAW]);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::harness::{Home, Node, Reply, eventually, exchange, request, unbase64};
+use crate::harness::{NodeBuilder, Reply, TestNode, eventually, exchange, request, unbase64};
 use crate::machine::{private_address, private_listen, require_descriptors};
 use crate::timing::Timing;
 
@@ -37,7 +37,7 @@ fn status(socket: &mut TcpStream) -> String {
 }
 
 /// The value of the key `k`.
-fn value(node: &Node) -> Vec<u8> {
+fn value(node: &TestNode) -> Vec<u8> {
     let reply = node.request("GET", "/kv/k", &[("Accept", "application/octet-stream")], b"");
     assert_eq!(reply.status, 200, "{reply:?}");
     reply.body
@@ -50,8 +50,8 @@ fn assert_refused(reply: &Reply, status: u16, words: &str) {
 
 #[test]
 fn a_condition_that_is_not_supported_is_refused_and_changes_nothing() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     node.put("k", "kept");
     let conditions = [
         ("If-None-Match", "\"another\""),
@@ -71,8 +71,8 @@ fn a_condition_that_is_not_supported_is_refused_and_changes_nothing() {
 
 #[test]
 fn a_conditional_write_succeeds_only_if_the_key_is_unchanged() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let write = |method, condition: (&str, &str), value: &[u8]| node.request(method, "/kv/k", &[RAW, condition], value);
     let context = || format!("\"{}\"", node.request("GET", "/kv/k", &[], b"").headers["x-sloop-context"]);
 
@@ -90,8 +90,8 @@ fn a_conditional_write_succeeds_only_if_the_key_is_unchanged() {
 
 #[test]
 fn requests_from_web_pages_of_other_origins_are_refused() {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "1", "--name", "n1.example.com"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "1", "--name", "n1.example.com"]);
     let port = node.http.port();
     let order = |headers: &str| {
         let path = "/admin/cluster/clear";
@@ -124,8 +124,8 @@ fn idle_connections_block_neither_health_checks_nor_requests() {
 
 fn request_beside_idle_connections(timing: Timing) {
     require_descriptors(900);
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let silent: Vec<TcpStream> = (0..300).map(|_| connect(node.http, timing)).collect();
     let used = (0..600).map(|_| {
         let mut socket = connect(node.http, timing);
@@ -148,8 +148,8 @@ fn a_thousand_clients_are_served_at_once() {
 
 fn serve_a_thousand_clients(timing: Timing) {
     require_descriptors(1_000);
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let mut clients: Vec<TcpStream> = (0..1_000).map(|_| connect(node.http, timing)).collect();
     let put = b"PUT /kv/k HTTP/1.1\r\nHost: a\r\nConnection: close\r\nContent-Length: 5\r\n\r\nhello";
     clients.iter_mut().for_each(|client| client.write_all(put).unwrap());
@@ -165,8 +165,8 @@ fn a_health_check_succeeds_while_all_connections_are_busy() {
 
 fn check_health_while_busy(timing: Timing) {
     require_descriptors(520);
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let uploads: Vec<TcpStream> = (0..520).map(|_| stalled(node.http, "Content-Length: 9", b"", timing)).collect();
     assert_eq!(status_of(node.http, "GET /health/ready HTTP/1.1\r\nHost: a\r\n\r\n", timing), "HTTP/1.1 200");
     drop(uploads);
@@ -186,8 +186,8 @@ fn stalled_uploads_do_not_block_others() {
 }
 
 fn upload_beside_stalled_uploads(timing: Timing) {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let chunked = "Transfer-Encoding: chunked";
     let piece = [b"8000\r\n".as_slice(), &[7; 0x8000], b"\r\n"].concat();
     for (length, sent) in
@@ -206,8 +206,8 @@ fn a_client_that_has_closed_its_sending_side_gets_a_response() {
 }
 
 fn request_and_half_close(timing: Timing) {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let put = b"PUT /kv/k HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello";
     for request in [put.as_slice(), b"GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n"] {
         let mut socket = connect(node.http, timing);
@@ -231,8 +231,8 @@ fn an_idle_connection_is_closed_on_time() {
 
 #[expect(clippy::disallowed_methods, reason = "the test measures how long a connection lasts")]
 fn wait_for_idle_timeout(timing: Timing) {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "1", "--http-idle-timeout", "700ms"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "1", "--http-idle-timeout", "700ms"]);
     for request in ["", "GET /admin/info HTTP/1.1\r\nHost: a\r\n\r\n"] {
         let begun = Instant::now();
         let mut socket = connect(node.http, timing);
@@ -254,8 +254,8 @@ fn a_client_can_send_a_body_that_is_too_large_and_then_read_the_error() {
 }
 
 fn send_oversized_bodies(timing: Timing) {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "1", "--token", "secret"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "1", "--token", "secret"]);
     let body = vec![7; 20 << 20];
     for (token, expected) in [("secret", "HTTP/1.1 413"), ("wrong", "HTTP/1.1 401")] {
         let mut socket = connect(node.http, timing);
@@ -282,8 +282,8 @@ fn no_response_waits_for_a_connection_to_time_out() {
 
 #[test]
 fn curl_can_store_a_value_without_a_content_type() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let (form, json_type) = ("application/x-www-form-urlencoded", "application/json");
     let put = |content_type: Option<&str>, body: &[u8]| {
         let length = body.len().to_string();
@@ -318,8 +318,8 @@ fn curl_can_store_a_value_without_a_content_type() {
 
 #[test]
 fn expect_100_continue_precedes_a_chunked_body() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let head =
         |path| format!("PUT {path} HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n");
     assert_eq!(status_of(node.http, &head("/kv/k?w=0"), Timing::Unchecked), "HTTP/1.1 400");
@@ -336,8 +336,8 @@ fn expect_100_continue_precedes_a_chunked_body() {
 
 #[test]
 fn accept_weights_and_form_encoded_queries_are_understood() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     node.put("a%20b", "v");
     for (accept, expected) in [
         ("application/octet-stream, */*", RAW.1),
@@ -353,8 +353,8 @@ fn accept_weights_and_form_encoded_queries_are_understood() {
 
 #[test]
 fn an_encoded_body_is_refused() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     for method in ["PUT", "DELETE"] {
         let refused = node.request(method, "/kv/k", &[RAW, ("Content-Encoding", "gzip")], b"\x1f\x8b");
         assert_refused(&refused, 415, "gzip");
@@ -369,8 +369,8 @@ fn an_encoded_body_is_refused() {
 
 #[test]
 fn options_and_head_work_everywhere_and_the_root_is_the_dashboard() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     node.put("k", "v");
     for path in ["/", "/kv/k", "/health/live", "/health/ready", "/admin/info", "/admin/cluster", "/metrics"] {
         let options = node.request("OPTIONS", path, &[], b"");
@@ -387,9 +387,9 @@ fn options_and_head_work_everywhere_and_the_root_is_the_dashboard() {
 
 #[test]
 fn a_node_that_waits_for_its_cluster_is_live_and_not_ready() {
-    let home = Home::new();
+    let builder = NodeBuilder::new();
     let (nobody, http) = (private_address(), private_address());
-    let node = home.begin(http, &["--cores", "1", "--join", &nobody.to_string()]);
+    let node = builder.spawn(http, &["--cores", "1", "--join", &nobody.to_string()]);
     eventually("the node accepts HTTP connections", || TcpStream::connect(http).is_ok());
     assert_eq!(request(http, "GET", "/health/live", &[], b"").ok(), json!({"status": "ok"}));
     let ready = request(http, "GET", "/health/ready", &[], b"");
@@ -403,8 +403,8 @@ fn a_node_that_waits_for_its_cluster_is_live_and_not_ready() {
 #[test]
 #[ignore = "slow"]
 fn a_node_that_recovers_its_data_is_live_and_not_ready() {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "1", "--memory", "1GiB"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "1", "--memory", "1GiB"]);
     let value = vec![7; 2 << 20];
     for n in 0..60 {
         node.request("PUT", &format!("/kv/k{n}"), &[RAW], &value).ok();
@@ -412,7 +412,7 @@ fn a_node_that_recovers_its_data_is_live_and_not_ready() {
     node.kill();
 
     let http = private_address();
-    let _node = home.begin(http, &["--cores", "1", "--memory", "96MiB"]);
+    let _node = builder.spawn(http, &["--cores", "1", "--memory", "96MiB"]);
     eventually("the node accepts HTTP connections", || TcpStream::connect(http).is_ok());
     let mut recovering = 0;
     eventually("it is ready", || {
@@ -427,13 +427,13 @@ fn a_node_that_recovers_its_data_is_live_and_not_ready() {
 
 #[test]
 fn a_node_without_a_quorum_is_live_and_not_ready() {
-    let homes = [Home::new(), Home::new()];
+    let builders = [NodeBuilder::new(), NodeBuilder::new()];
     let [a, b] = [(); 2].map(|()| private_listen());
-    let first = homes[0].start_with(&["--cores", "1", "--name", "a", "--listen", &a]);
+    let first = builders[0].start_with(&["--cores", "1", "--name", "a", "--listen", &a]);
     let second =
-        homes[1].start_with(&["--cores", "1", "--name", "b", "--listen", &b, "--join", &first.binary.to_string()]);
+        builders[1].start_with(&["--cores", "1", "--name", "b", "--listen", &b, "--join", &first.addr.to_string()]);
     eventually("both are members", || {
-        let is_member = |node: &Node| node.metric("sloop_layout_nodes") == 2.0;
+        let is_member = |node: &TestNode| node.metric("sloop_layout_nodes") == 2.0;
         [&first, &second].iter().all(|node| is_member(node) && node.metric("sloop_layout_change_step") == 0.0)
     });
     eventually("it is ready", || first.get("/health/ready").status == 200);
@@ -443,27 +443,27 @@ fn a_node_without_a_quorum_is_live_and_not_ready() {
         ready.status == 503 && ready.json()["status"].as_str().unwrap().contains("1 of 2")
     });
     assert_eq!(first.get("/health/live").status, 200);
-    let _second = homes[1].start_with(&["--cores", "1", "--name", "b"]);
+    let _second = builders[1].start_with(&["--cores", "1", "--name", "b"]);
     eventually("it is ready again", || first.get("/health/ready").status == 200);
 }
 
 #[test]
 fn errors_explain_how_to_give_a_token_an_address_and_a_time() {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "1", "--token", "secret"]);
-    let file = home.data_dir().with_extension("token");
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "1", "--token", "secret"]);
+    let file = builder.data_dir().with_extension("token");
     std::fs::write(&file, "secret\n").unwrap();
     let sloop = |arguments: &[&str], token_file: bool| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_sloop"));
         command.args(arguments).env_remove("SLOOP_TOKEN");
-        command.env("SLOOP_ADDR", node.binary.to_string()).env("SLOOP_HTTP_ADDR", node.http.to_string());
+        command.env("SLOOP_ADDR", node.addr.to_string()).env("SLOOP_HTTP_ADDR", node.http.to_string());
         if token_file {
             command.env("SLOOP_TOKEN_FILE", &file);
         }
         let output = command.output().unwrap();
         (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
     };
-    let backup = home.data_dir().with_extension("backup").to_str().unwrap().to_owned();
+    let backup = builder.data_dir().with_extension("backup").to_str().unwrap().to_owned();
     let wait = ["wait", "--for", "ready"];
     for command in [
         &["cluster", "status"][..],

@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::harness::{Home, eventually, files};
+use crate::harness::{NodeBuilder, eventually, list_files};
 use crate::machine;
 use crate::timing::Timing;
 
@@ -104,7 +104,7 @@ at_most = 0
 
     let result = result(folder.path());
     let names: Vec<String> =
-        files(&result).iter().map(|file| file.file_name().unwrap().to_str().unwrap().to_owned()).collect();
+        list_files(&result).iter().map(|file| file.file_name().unwrap().to_str().unwrap().to_owned()).collect();
     for name in ["report.html", "latency-over-time.png", "latency-over-time.svg", "samples.csv", "history-1.jsonl"] {
         assert!(names.iter().any(|known| known == name), "{name} is not in {names:?}");
     }
@@ -120,14 +120,14 @@ at_most = 0
 #[test]
 #[ignore = "slow"]
 fn an_experiment_can_use_an_existing_cluster() {
-    let (home, folder) = (Home::new(), folder());
-    let node = home.start();
+    let (builder, folder) = (NodeBuilder::new(), folder());
+    let node = builder.start();
     let job = "title = \"t\"\n[run]\nduration = \"500ms\"\nwarmup = \"100ms\"\n[[clients]]\nworkload = \"a\"\n\
                bare = true\nrate = \"50%\"\nkeys = 50\n[[faults]]\nkill = 1\n\
                [[must]]\nthat = \"all succeed\"\nmeasure = \"failed\"\nat_most = 0\n\
                [[must]]\nthat = \"it recovers\"\nmeasure = \"recovery\"\nat_most = 9\n";
     fs::write(folder.path().join("mine.toml"), job).unwrap();
-    let output = lab(folder.path(), &["run", "mine.toml", "--addr", &node.binary.to_string()]);
+    let output = lab(folder.path(), &["run", "mine.toml", "--addr", &node.addr.to_string()]);
     assert_eq!(output.status.code(), Some(0), "{}{}", text(&output.stdout), text(&output.stderr));
     let summary = fs::read_to_string(result(folder.path()).join("summary.csv")).unwrap();
     assert!(summary.starts_with("operation,operations,throughput,capacity,p50"), "{summary}");
@@ -180,7 +180,7 @@ fn an_interrupted_experiment_keeps_its_metrics() {
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     let stderr = text(&child.wait_with_output().unwrap().stderr);
     assert!(has_metrics() && stderr.contains("the metrics collected so far are in"), "{stderr}");
-    assert_eq!(files(&result(folder.path())).len(), 1, "the data of the nodes is removed");
+    assert_eq!(list_files(&result(folder.path())).len(), 1, "the data of the nodes is removed");
 }
 
 #[test]

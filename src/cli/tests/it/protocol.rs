@@ -15,7 +15,7 @@ use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, OperationId, Value, WallTime};
 use sloop_wire::{CorrelationId, encode_request};
 
-use crate::harness::{Home, LIMIT, Node, eventually};
+use crate::harness::{NodeBuilder, TIMEOUT, TestNode, eventually};
 
 /// The handshake from the example in docs/PROTOCOL.md.
 const HANDSHAKE: &str = "534c4f50110001000100000000000000000000ffff0000";
@@ -26,9 +26,9 @@ struct RawClient {
 }
 
 impl RawClient {
-    fn connect(node: &Node) -> RawClient {
-        let mut client = RawClient { socket: TcpStream::connect(node.binary).unwrap(), received: BytesMut::new() };
-        client.socket.set_read_timeout(Some(LIMIT)).unwrap();
+    fn connect(node: &TestNode) -> RawClient {
+        let mut client = RawClient { socket: TcpStream::connect(node.addr).unwrap(), received: BytesMut::new() };
+        client.socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         client.socket.write_all(&hex::decode(HANDSHAKE).unwrap()).unwrap();
         while decode_handshake_reply(&client.received).unwrap().is_none() {
             client.receive();
@@ -120,8 +120,8 @@ fn forge(authentic: &[u8], actors: u32) -> Bytes {
 
 #[test]
 fn every_request_rejects_an_invented_history() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let mut client = RawClient::connect(&node);
     let forged = forge(&client.write(plain_put("k", "old")).context, 4_095);
     let rejected = Err(ServerError::Context(ContextError::Corrupt { bytes: forged.len() }));
@@ -136,7 +136,7 @@ fn every_request_rejects_an_invented_history() {
     assert_eq!(client.request(get("k", Some(forged), terms)), rejected);
 
     node.kill();
-    let node = home.start();
+    let node = builder.start();
     assert_eq!(node.values("k"), ["old"]);
     node.put("k", "new");
     node.delete("/kv/k").ok();
@@ -144,25 +144,25 @@ fn every_request_rejects_an_invented_history() {
 
 #[test]
 fn a_context_outlives_a_crash_and_a_new_secret_but_not_its_cluster() {
-    let (home, other_home) = (Home::new(), Home::new());
-    let node = home.start_with(&["--cluster-secret", "the-secret-before-the-rotation-1"]);
+    let (builder, other_builder) = (NodeBuilder::new(), NodeBuilder::new());
+    let node = builder.start_with(&["--cluster-secret", "the-secret-before-the-rotation-1"]);
     let context = RawClient::connect(&node).write(plain_put("k", "old")).context;
     let replace = put("k", "new", WriteMode::Context(context), RequestOptions::default());
     node.kill();
 
     let secret = ["--cluster-secret", "the-secret-after-the-rotation-22"];
-    let node = home.start_with(&secret);
+    let node = builder.start_with(&secret);
     RawClient::connect(&node).write(replace.clone());
     assert_eq!(node.values("k"), ["new"]);
 
-    let other = other_home.start_with(&secret);
+    let other = other_builder.start_with(&secret);
     assert_eq!(RawClient::connect(&other).request(replace), Err(ServerError::Context(ContextError::WrongCluster)));
 }
 
 #[test]
 fn options_that_do_not_fit_a_request_are_rejected() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     node.put("k", "old");
     let mut client = RawClient::connect(&node);
     let none = RequestOptions::default();
@@ -190,8 +190,8 @@ fn options_that_do_not_fit_a_request_are_rejected() {
 
 #[test]
 fn an_invalid_request_rejects_its_whole_batch() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let mut client = RawClient::connect(&node);
     let expiries =
         [Expiry::After(999), Expiry::After(u64::MAX), Expiry::At(WallTime(1)), Expiry::At(WallTime(u64::MAX))];
@@ -205,8 +205,8 @@ fn an_invalid_request_rejects_its_whole_batch() {
 
 #[test]
 fn a_put_that_has_already_expired_is_rejected_unless_it_is_a_duplicate() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let mut client = RawClient::connect(&node);
     let now = client.write(plain_put("k", "old")).written_at.0;
     let put_until = |time| put("k", "new", WriteMode::Blind, expiring(Expiry::At(WallTime(time))));

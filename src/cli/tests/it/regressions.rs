@@ -7,7 +7,7 @@ use std::thread::scope;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Home, Node, base64, files, request};
+use crate::harness::{NodeBuilder, TestNode, base64, list_files, request};
 
 /// Runs this many clients at the same time, and returns their results.
 fn run_clients<T: Send>(jobs: usize, job: impl Fn(usize) -> T + Sync) -> Vec<T> {
@@ -18,22 +18,22 @@ fn run_clients<T: Send>(jobs: usize, job: impl Fn(usize) -> T + Sync) -> Vec<T> 
     })
 }
 
-fn dots(node: &Node, key: &str) -> Vec<String> {
-    node.copies(key).iter().map(|copy| copy["dot"].as_str().unwrap().to_owned()).collect()
+fn dots(node: &TestNode, key: &str) -> Vec<String> {
+    node.local_versions(key).iter().map(|copy| copy["dot"].as_str().unwrap().to_owned()).collect()
 }
 
 /// The fault: a deleted value returned, and replies hid tombstones.
 #[test]
 fn fault_03_a_deleted_key_stays_deleted() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     node.put("k", "v");
     assert_eq!(node.delete("/kv/k").ok()["tombstone"], json!(true), "the reply names the tombstone");
     node.kill();
     for _ in 0..3 {
-        let node = home.start();
+        let node = builder.start();
         assert_eq!(node.get("/kv/k").status, 404);
-        assert_eq!(node.copies("k")[0]["tombstone"], json!(true), "the node shows its tombstones");
+        assert_eq!(node.local_versions("k")[0]["tombstone"], json!(true), "the node shows its tombstones");
         node.kill();
     }
 }
@@ -42,21 +42,21 @@ fn fault_03_a_deleted_key_stays_deleted() {
 /// writes, whether the LSM tree has the first write or not.
 #[test]
 fn fault_04_a_later_write_does_not_hide_an_earlier_one() {
-    let home = Home::new();
+    let builder = NodeBuilder::new();
     for value in ["a", "b", "c"] {
-        let node = home.start();
+        let node = builder.start();
         node.put_json("k", &json!({"valueBase64": base64(value), "context": "none"})).ok();
         node.put_json("k", &json!({"valueBase64": base64(&value.repeat(2)), "context": "none"})).ok();
         node.kill();
     }
-    assert_eq!(home.start().values("k"), ["a", "aa", "b", "bb", "c", "cc"]);
+    assert_eq!(builder.start().values("k"), ["a", "aa", "b", "bb", "c", "cc"]);
 }
 
 /// The fault: without contexts, concurrent clients silently lost updates.
 #[test]
 fn fault_05_concurrent_clients_with_contexts_lose_nothing() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     node.put("k", "base");
     let context = node.get("/kv/k").ok()["context"].clone();
     let to = node.http;
@@ -75,8 +75,8 @@ fn fault_05_concurrent_clients_with_contexts_lose_nothing() {
 /// The fault: a write did not change its vector clock atomically, so different values had the same clock.
 #[test]
 fn fault_06_no_two_writes_get_one_dot() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     let to = node.http;
     let write = |n: usize| -> Vec<Value> {
         let body = |m: usize| json!({"valueBase64": base64(&format!("{n}/{m}"))}).to_string();
@@ -103,9 +103,9 @@ fn fault_06_no_two_writes_get_one_dot() {
 /// The fault: a write with the id of a write to another key stored nothing, and a restart lost all ids.
 #[test]
 fn fault_08_an_operation_id_belongs_to_its_key_and_survives_kill_9() {
-    let home = Home::new();
-    let node = home.start();
-    let put = |node: &Node, key: &str, value: &str| {
+    let builder = NodeBuilder::new();
+    let node = builder.start();
+    let put = |node: &TestNode, key: &str, value: &str| {
         node.put_json(key, &json!({"valueBase64": base64(value), "opId": "op-1"}))
     };
     let first = put(&node, "a", "v").ok();
@@ -123,7 +123,7 @@ fn fault_08_an_operation_id_belongs_to_its_key_and_survives_kill_9() {
     node.kill();
 
     for round in 0..3 {
-        let node = home.start_with(&["--cores", ["1", "3", "2"][round]]);
+        let node = builder.start_with(&["--cores", ["1", "3", "2"][round]]);
         let again = put(&node, "a", "v").ok();
         assert_eq!((&again["dot"], &again["remembered"]), (&json!(null), &json!(true)), "round {round}");
         assert_eq!(node.values("a"), ["later"], "the retry wrote nothing");
@@ -139,16 +139,16 @@ fn fault_08_an_operation_id_belongs_to_its_key_and_survives_kill_9() {
 #[test]
 #[ignore = "slow"]
 fn fault_09_every_segment_of_the_log_is_read() {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "1"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "1"]);
     let value = |n: usize| format!("{n}-{}", "x".repeat(700_000));
     for n in 0..30 {
         node.put(&format!("k{n}"), &value(n));
     }
     node.kill();
-    let segments = files(&home.data_dir().join("wal")).len();
+    let segments = list_files(&builder.data_dir().join("wal")).len();
     assert!(segments > 1, "21 MB in {segments} segments");
-    let node = home.start_with(&["--cores", "1"]);
+    let node = builder.start_with(&["--cores", "1"]);
     for n in 0..30 {
         assert_eq!(node.values(&format!("k{n}")), [value(n)], "k{n}");
     }
@@ -157,23 +157,23 @@ fn fault_09_every_segment_of_the_log_is_read() {
 /// The fault: recovery did not cut a torn tail, and lost the records that were written after it.
 #[test]
 fn fault_09_a_torn_tail_loses_no_acknowledged_write() {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "1"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "1"]);
     for n in 0..10 {
         node.put(&format!("k{n}"), "before");
     }
     node.kill();
-    tear(&home);
+    tear(&builder);
 
-    let node = home.start_with(&["--cores", "1"]);
+    let node = builder.start_with(&["--cores", "1"]);
     for n in 0..10 {
         assert_eq!(node.values(&format!("k{n}")), ["before"]);
         node.put(&format!("l{n}"), "behind it");
     }
     node.kill();
-    tear(&home);
+    tear(&builder);
 
-    let node = home.start_with(&["--cores", "1"]);
+    let node = builder.start_with(&["--cores", "1"]);
     for n in 0..10 {
         assert_eq!(node.values(&format!("k{n}")), ["before"]);
         assert_eq!(node.values(&format!("l{n}")), ["behind it"]);
@@ -181,10 +181,10 @@ fn fault_09_a_torn_tail_loses_no_acknowledged_write() {
 }
 
 /// Adds an incomplete record after the last write of each segment, like a write that was cut off.
-fn tear(home: &Home) {
+fn tear(builder: &NodeBuilder) {
     const BLOCK: usize = 4_096;
     let mut torn_segments = 0;
-    for path in files(&home.data_dir().join("wal")) {
+    for path in list_files(&builder.data_dir().join("wal")) {
         let mut bytes = fs::read(&path).unwrap();
         let used = bytes.iter().rposition(|&byte| byte != 0).map_or(0, |last| last / BLOCK + 1) * BLOCK;
         let torn: Vec<u8> = bytes.iter().skip(BLOCK).take(300).copied().collect();
@@ -200,8 +200,8 @@ fn tear(home: &Home) {
 /// The fault: a node did not start if a temporary file was left, and a replay of stored records duplicated siblings.
 #[test]
 fn fault_10_a_node_starts_despite_leftover_files_and_duplicates_nothing() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     for value in ["one", "two"] {
         node.put_json("k", &json!({"valueBase64": base64(value), "context": "none"})).ok();
     }
@@ -209,10 +209,10 @@ fn fault_10_a_node_starts_despite_leftover_files_and_duplicates_nothing() {
     node.kill();
 
     for leftover in ["node.tmp", "cluster.tmp", "wal/00000009.tmp", "wal/probe-9"] {
-        fs::write(home.data_dir().join(leftover), "half of it").unwrap();
+        fs::write(builder.data_dir().join(leftover), "half of it").unwrap();
     }
     for round in 0..4 {
-        let node = home.start();
+        let node = builder.start();
         assert_eq!(node.values("k"), ["one", "two"]);
         assert_eq!(dots(&node, "k"), before);
         if round % 2 == 0 {
@@ -226,12 +226,12 @@ fn fault_10_a_node_starts_despite_leftover_files_and_duplicates_nothing() {
 /// The fault: one sync for each record, under a global lock. More clients did not increase the throughput.
 #[test]
 fn fault_11_writes_of_many_connections_share_a_sync() {
-    let home = Home::new();
+    let builder = NodeBuilder::new();
     // Writes share a sync only if they arrive during the previous one, so the disk must be slower than the clients.
-    let delay_ms = home.data_dir().with_extension("delay");
+    let delay_ms = builder.data_dir().with_extension("delay");
     fs::write(&delay_ms, "10").unwrap();
-    let node = home.start_with(&["--cores", "1", "--disk-delay", delay_ms.to_str().unwrap()]);
-    let written = writes_of_64_connections(node.binary);
+    let node = builder.start_with(&["--cores", "1", "--disk-delay", delay_ms.to_str().unwrap()]);
+    let written = writes_of_64_connections(node.addr);
     let (records, syncs) = (node.metric("sloop_wal_records_total"), node.metric("sloop_wal_syncs_total"));
     println!("{written} writes of 64 connections: {records} records in {syncs} syncs");
     assert_eq!(records, f64::from(written));
@@ -260,14 +260,14 @@ fn writes_of_64_connections(to: SocketAddr) -> u32 {
 /// The fault: a snapshot blocked all writes for four seconds.
 #[test]
 fn fault_11_writes_go_on_during_a_backup() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     for n in 0..20 {
         node.put(&format!("k{n}"), &"v".repeat(500_000));
     }
     let mut backup = Command::new(env!("CARGO_BIN_EXE_sloop"));
-    backup.args(["backup", "create"]).arg(home.data_dir().with_extension("backup"));
-    let mut backup = backup.env("SLOOP_ADDR", node.binary.to_string()).spawn().unwrap();
+    backup.args(["backup", "create"]).arg(builder.data_dir().with_extension("backup"));
+    let mut backup = backup.env("SLOOP_ADDR", node.addr.to_string()).spawn().unwrap();
     let mut written = 0;
     let status = loop {
         node.put(&format!("meanwhile-{written}"), "v");

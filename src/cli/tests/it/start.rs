@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::harness::{Home, base64, eventually, files};
+use crate::harness::{NodeBuilder, base64, eventually, list_files};
 
 fn actor(dot: &serde_json::Value) -> String {
     dot.as_str().unwrap().split(':').next().unwrap().to_owned()
@@ -14,13 +14,13 @@ fn actor(dot: &serde_json::Value) -> String {
 
 #[test]
 fn a_clean_stop_keeps_the_data_and_the_actor() {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "1"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "1"]);
     let before = node.put("k", "v");
     let ended = node.terminate();
     assert_eq!(ended.status.code(), Some(0), "{}", ended.stderr);
 
-    let node = home.start_with(&["--cores", "1"]);
+    let node = builder.start_with(&["--cores", "1"]);
     assert_eq!(node.values("k"), ["v"]);
     let after = node.put("another", "v");
     assert_eq!(actor(&before["dot"]), actor(&after["dot"]), "a clean stop keeps the actor");
@@ -28,11 +28,11 @@ fn a_clean_stop_keeps_the_data_and_the_actor() {
 
 #[test]
 fn after_a_kill_the_node_uses_a_new_actor() {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "1"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "1"]);
     let before = node.put("k", "v");
     node.kill();
-    let node = home.start_with(&["--cores", "1"]);
+    let node = builder.start_with(&["--cores", "1"]);
     let after = node.put("k", "w");
     assert_ne!(actor(&before["dot"]), actor(&after["dot"]), "a dot is never used twice");
     assert_eq!(after["superseded"], json!([before["dot"]]));
@@ -43,9 +43,9 @@ fn after_a_kill_the_node_uses_a_new_actor() {
 fn a_first_start_can_be_repeated_after_it_was_killed() {
     // A first start takes some tens of milliseconds. The test kills it at different times.
     for moment in 0..24 {
-        let home = Home::new();
-        home.kill_start(std::time::Duration::from_millis(4 * moment));
-        let node = home.start_with(&["--cores", "1"]);
+        let builder = NodeBuilder::new();
+        builder.kill_start(std::time::Duration::from_millis(4 * moment));
+        let node = builder.start_with(&["--cores", "1"]);
         node.put("k", "v");
         assert_eq!(node.values("k"), ["v"]);
     }
@@ -53,19 +53,19 @@ fn a_first_start_can_be_repeated_after_it_was_killed() {
 
 #[test]
 fn ctrl_c_is_a_clean_stop_too() {
-    let home = Home::new();
-    let mut node = home.start();
+    let builder = NodeBuilder::new();
+    let mut node = builder.start();
     node.put("k", "v");
     node.signal(Signal::INT);
     eventually("the node stops", || !node.is_running());
-    assert_eq!(home.start().values("k"), ["v"]);
+    assert_eq!(builder.start().values("k"), ["v"]);
 }
 
 #[test]
 fn another_number_of_cores_serves_the_same_data() {
-    let home = Home::new();
+    let builder = NodeBuilder::new();
     for (round, cores) in ["1", "3", "2", "1"].into_iter().enumerate() {
-        let node = home.start_with(&["--cores", cores]);
+        let node = builder.start_with(&["--cores", cores]);
         for written in 0..round * 20 {
             assert_eq!(node.values(&format!("k{written}")), [format!("v{written}")], "on {cores} cores");
         }
@@ -85,29 +85,29 @@ fn a_port_in_use_is_named() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     for flag in ["--listen", "--http"] {
-        let home = Home::new();
-        let ended = home.refused(&[flag, &address]);
+        let builder = NodeBuilder::new();
+        let ended = builder.expect_failure(&[flag, &address]);
         assert_eq!(ended.status.code(), Some(1));
         assert!(ended.stderr.contains(&address) && ended.stderr.contains("another program uses"), "{}", ended.stderr);
-        assert!(!home.data_dir().exists(), "the data directory was not touched");
+        assert!(!builder.data_dir().exists(), "the data directory was not touched");
     }
 }
 
 #[test]
 fn a_port_in_use_by_another_node_is_named() {
-    let (home, other) = (Home::new(), Home::new());
-    let node = home.start();
-    let address = node.binary.to_string();
-    let ended = other.refused(&["--listen", &address]);
+    let (builder, other) = (NodeBuilder::new(), NodeBuilder::new());
+    let node = builder.start();
+    let address = node.addr.to_string();
+    let ended = other.expect_failure(&["--listen", &address]);
     assert_eq!(ended.status.code(), Some(1));
     assert!(ended.stderr.contains(&address), "{}", ended.stderr);
 }
 
 #[test]
 fn a_second_instance_on_one_data_directory_is_refused() {
-    let home = Home::new();
-    let node = home.start();
-    let ended = home.refused(&[]);
+    let builder = NodeBuilder::new();
+    let node = builder.start();
+    let ended = builder.expect_failure(&[]);
     assert_eq!(ended.status.code(), Some(1));
     assert!(ended.stderr.contains("another sloop uses"), "{}", ended.stderr);
     node.put("k", "the first node still serves");
@@ -115,9 +115,9 @@ fn a_second_instance_on_one_data_directory_is_refused() {
 
 #[test]
 fn an_unknown_on_disk_format_is_refused_and_unchanged() {
-    let home = Home::new();
-    home.start().terminate();
-    let path = home.data_dir().join("node");
+    let builder = NodeBuilder::new();
+    builder.start().terminate();
+    let path = builder.data_dir().join("node");
     let known = fs::read(&path).unwrap();
     let mut newer = known.clone();
     newer[8..12].copy_from_slice(&77_u32.to_le_bytes());
@@ -126,44 +126,45 @@ fn an_unknown_on_disk_format_is_refused_and_unchanged() {
     newer[end..].copy_from_slice(&crc);
     fs::write(&path, &newer).unwrap();
 
-    let ended = home.refused(&[]);
+    let ended = builder.expect_failure(&[]);
     assert_eq!(ended.status.code(), Some(1));
     assert!(ended.stderr.contains("77"), "the error names the format: {}", ended.stderr);
     assert_eq!(fs::read(&path).unwrap(), newer, "the file is unchanged");
 
     fs::write(&path, known).unwrap();
-    home.start();
+    builder.start();
 }
 
 #[test]
 fn a_directory_with_other_files_is_refused_and_unchanged() {
-    let home = Home::new();
-    fs::create_dir(home.data_dir()).unwrap();
-    fs::write(home.data_dir().join("thesis.txt"), "years of work").unwrap();
-    let ended = home.refused(&[]);
+    let builder = NodeBuilder::new();
+    fs::create_dir(builder.data_dir()).unwrap();
+    fs::write(builder.data_dir().join("thesis.txt"), "years of work").unwrap();
+    let ended = builder.expect_failure(&[]);
     assert!(ended.stderr.contains("not a data directory of sloop"), "{}", ended.stderr);
     assert!(!ended.status.success());
-    assert_eq!(files(&home.data_dir()).len(), 1, "the node has created no file");
+    assert_eq!(list_files(&builder.data_dir()).len(), 1, "the node has created no file");
 }
 
 /// A flipped bit in a durable record must prevent the start. Otherwise the node would serve without that record.
 #[test]
 fn damage_in_the_log_is_an_error_that_names_the_file() {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "1"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "1"]);
     for n in 0..50 {
         node.put(&format!("k{n}"), &"v".repeat(100));
     }
     node.kill();
     let is_used = |bytes: &[u8]| bytes[4096..].iter().any(|&byte| byte != 0);
-    let segment = files(&home.data_dir().join("wal")).into_iter().find(|path| is_used(&fs::read(path).unwrap()));
+    let segment =
+        list_files(&builder.data_dir().join("wal")).into_iter().find(|path| is_used(&fs::read(path).unwrap()));
     let segment = segment.expect("a segment with records");
     let mut bytes = fs::read(&segment).unwrap();
     let record = bytes.windows(4).position(|four| four == b"vvvv").expect("a value in the first record");
     bytes[record] ^= 1;
     fs::write(&segment, bytes).unwrap();
 
-    let ended = home.refused(&[]);
+    let ended = builder.expect_failure(&[]);
     assert_eq!(ended.status.code(), Some(1), "{}", ended.stderr);
     let name = segment.file_name().unwrap().to_str().unwrap();
     assert!(ended.stderr.contains(name) && ended.stderr.contains("damaged"), "{}", ended.stderr);
@@ -172,16 +173,16 @@ fn damage_in_the_log_is_an_error_that_names_the_file() {
 /// A missing part of the data directory must prevent the start. Otherwise the node would serve only the rest.
 #[test]
 fn a_data_directory_without_its_store_is_refused() {
-    let home = Home::new();
+    let builder = NodeBuilder::new();
     for n in 0..2 {
-        let node = home.start_with(&["--cores", "1"]);
+        let node = builder.start_with(&["--cores", "1"]);
         node.put(&format!("k{n}"), "v");
         node.terminate();
     }
-    fs::remove_dir_all(home.data_dir().join("lsm")).unwrap();
+    fs::remove_dir_all(builder.data_dir().join("lsm")).unwrap();
 
     for _ in 0..2 {
-        let ended = home.refused(&["--cores", "1"]);
+        let ended = builder.expect_failure(&["--cores", "1"]);
         assert_eq!(ended.status.code(), Some(1), "{}", ended.stderr);
         assert!(ended.stderr.contains("the store is missing"), "{}", ended.stderr);
     }
@@ -189,35 +190,36 @@ fn a_data_directory_without_its_store_is_refused() {
 
 #[test]
 fn a_data_directory_without_its_log_is_refused() {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "1"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "1"]);
     node.put("k", "v");
     node.flush();
     node.put("k", "w");
     node.kill();
-    for segment in files(&home.data_dir().join("wal")) {
+    for segment in list_files(&builder.data_dir().join("wal")) {
         fs::remove_file(segment).unwrap();
     }
 
-    let ended = home.refused(&["--cores", "1"]);
+    let ended = builder.expect_failure(&["--cores", "1"]);
     assert_eq!(ended.status.code(), Some(1), "{}", ended.stderr);
     assert!(ended.stderr.contains("the log is missing"), "{}", ended.stderr);
 }
 
 #[test]
 fn a_truncated_segment_is_refused() {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "1"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "1"]);
     for n in 0..20 {
         node.put(&format!("k{n}"), "v");
     }
     node.kill();
     let is_used = |bytes: &[u8]| bytes.iter().any(|&byte| byte != 0);
-    let segment = files(&home.data_dir().join("wal")).into_iter().find(|path| is_used(&fs::read(path).unwrap()));
+    let segment =
+        list_files(&builder.data_dir().join("wal")).into_iter().find(|path| is_used(&fs::read(path).unwrap()));
     let segment = segment.expect("a segment with records");
     fs::OpenOptions::new().write(true).open(&segment).unwrap().set_len(16_384).unwrap();
 
-    let ended = home.refused(&["--cores", "1"]);
+    let ended = builder.expect_failure(&["--cores", "1"]);
     assert_eq!(ended.status.code(), Some(1), "{}", ended.stderr);
     let name = segment.file_name().unwrap().to_str().unwrap();
     assert!(ended.stderr.contains(name) && ended.stderr.contains("truncated"), "{}", ended.stderr);
@@ -225,41 +227,41 @@ fn a_truncated_segment_is_refused() {
 
 #[test]
 fn a_node_refuses_to_start_until_a_missing_segment_is_back() {
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "1"]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "1"]);
     node.put("a", "1");
     node.terminate();
     let is_used = |bytes: &[u8]| bytes.iter().any(|&byte| byte != 0);
-    let used = files(&home.data_dir().join("wal")).into_iter().find(|path| is_used(&fs::read(path).unwrap()));
-    let (segment, aside) = (used.expect("a segment with records"), home.data_dir().with_extension("aside"));
+    let used = list_files(&builder.data_dir().join("wal")).into_iter().find(|path| is_used(&fs::read(path).unwrap()));
+    let (segment, aside) = (used.expect("a segment with records"), builder.data_dir().with_extension("aside"));
     fs::rename(&segment, &aside).unwrap();
 
     for _ in 0..2 {
-        let ended = home.refused(&["--cores", "1"]);
+        let ended = builder.expect_failure(&["--cores", "1"]);
         assert_eq!(ended.status.code(), Some(1), "{}", ended.stderr);
         assert!(ended.stderr.contains("a segment in wal is missing"), "{}", ended.stderr);
     }
     fs::rename(&aside, &segment).unwrap();
-    assert_eq!(home.start_with(&["--cores", "1"]).values("a"), ["1"]);
+    assert_eq!(builder.start_with(&["--cores", "1"]).values("a"), ["1"]);
 }
 
 #[test]
 fn listening_on_all_interfaces_needs_a_token_or_insecure() {
-    let home = Home::new();
-    let ended = home.refused(&["--listen", "0.0.0.0:0"]);
+    let builder = NodeBuilder::new();
+    let ended = builder.expect_failure(&["--listen", "0.0.0.0:0"]);
     assert!(matches!(ended.status.code(), Some(1 | 2)), "{}", ended.stderr);
     assert!(ended.stderr.contains("token") && ended.stderr.contains("insecure"), "{}", ended.stderr);
 }
 
 #[test]
 fn values_survive_three_kills() {
-    let home = Home::new();
-    let node = home.start();
+    let builder = NodeBuilder::new();
+    let node = builder.start();
     node.put_json("k", &json!({"valueBase64": base64("one"), "context": "none"})).ok();
     node.put_json("k", &json!({"valueBase64": base64("two"), "context": "none"})).ok();
     node.terminate();
     for _ in 0..3 {
-        let node = home.start();
+        let node = builder.start();
         assert_eq!(node.values("k"), ["one", "two"]);
         node.kill();
     }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::harness::{Home, prepare, request};
+use crate::harness::{NodeBuilder, request, run_as_root};
 use crate::machine::require_root;
 
 const UNITS: [&str; 2] = ["sloop.service", "sloop@.service"];
@@ -57,11 +57,11 @@ fn the_example_configuration_is_valid() {
 #[ignore = "needs root"]
 fn the_unit_gives_its_node_access_to_secrets_and_data_of_root() {
     require_root();
-    let home = Home::new().run_by_nobody();
-    home.start_with(&["--cores", "1"]).put("k", "v");
-    let (data, secrets) = (home.data_dir(), home.data_dir().with_extension("secrets"));
-    prepare(&["chown", "--recursive", "root:", data.to_str().unwrap()]);
-    assert!(home.refused(&["--cores", "1"]).stderr.contains("ermission denied"));
+    let builder = NodeBuilder::new().unprivileged();
+    builder.start_with(&["--cores", "1"]).put("k", "v");
+    let (data, secrets) = (builder.data_dir(), builder.data_dir().with_extension("secrets"));
+    run_as_root(&["chown", "--recursive", "root:", data.to_str().unwrap()]);
+    assert!(builder.expect_failure(&["--cores", "1"]).stderr.contains("ermission denied"));
 
     let unit = fs::read_to_string(path("sloop.service")).unwrap();
     let values = |name: &str| unit.lines().filter_map(|line| line.strip_prefix(name)).collect::<Vec<_>>();
@@ -70,15 +70,15 @@ fn the_unit_gives_its_node_access_to_secrets_and_data_of_root() {
         let (name, _) = credential.split_once(':').unwrap();
         fs::write(secrets.join(name), format!("{name}-of-the-cluster")).unwrap();
     }
-    prepare(&["chown", "--recursive", "nobody:", secrets.to_str().unwrap()]);
-    prepare(&["chmod", "--recursive", "u=rX,go=", secrets.to_str().unwrap()]);
+    run_as_root(&["chown", "--recursive", "nobody:", secrets.to_str().unwrap()]);
+    run_as_root(&["chmod", "--recursive", "u=rX,go=", secrets.to_str().unwrap()]);
     for command in values("ExecStartPre=+") {
         let command = command.replace("${STATE_DIRECTORY}", data.to_str().unwrap()).replace("sloop:", "nobody:");
-        prepare(&command.split(' ').collect::<Vec<_>>());
+        run_as_root(&command.split(' ').collect::<Vec<_>>());
     }
     let variables = values("Environment=").join(" ").replace("%d", secrets.to_str().unwrap());
     let environment = [&["env"], &variables.split(' ').collect::<Vec<_>>()[..]].concat();
-    let node = home.run_with(&environment).start_with(&["--cores", "1"]);
+    let node = builder.with_wrapper(&environment).start_with(&["--cores", "1"]);
     assert_eq!(request(node.http, "GET", "/kv/k", &[], b"").status, 401);
     let token = [("Authorization", "Bearer token-of-the-cluster")];
     assert_eq!(request(node.http, "GET", "/kv/k", &token, b"").status, 200);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::harness::LIMIT;
+use crate::harness::TIMEOUT;
 
 /// Whether a test checks upper limits on time.
 ///
@@ -23,11 +23,11 @@ impl Timing {
         }
     }
 
-    /// Returns `limit` if limits are checked, and the harness's generous [`LIMIT`] otherwise.
+    /// Returns `limit` if limits are checked, and the harness's generous [`TIMEOUT`] otherwise.
     pub(crate) fn timeout(self, limit: Duration) -> Duration {
         match self {
             Timing::Checked => limit,
-            Timing::Unchecked => LIMIT,
+            Timing::Unchecked => TIMEOUT,
         }
     }
 }

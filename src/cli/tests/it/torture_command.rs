@@ -7,7 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::harness::{eventually, files};
+use crate::harness::{eventually, list_files};
 use crate::machine;
 use crate::settings::seed;
 
@@ -60,7 +60,7 @@ fn a_short_torture_finds_no_violation_and_leaves_only_its_history() {
     assert!(100 < report["operations"]["writes"].as_u64().unwrap(), "{report}");
     assert!(report["violations"].as_array().unwrap().is_empty() && report["folder"].is_null(), "{report}");
     assert!(stderr.contains(" reads, "), "the command shows its progress: {stderr}");
-    assert_eq!(files(outer.path()), [history], "all other files are deleted");
+    assert_eq!(list_files(outer.path()), [history], "all other files are deleted");
     assert!(!is_used(&data));
 }
 

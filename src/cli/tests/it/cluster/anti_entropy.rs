@@ -9,7 +9,7 @@ use sloop_cluster::proxy::Traffic;
 use super::clients::{put_all, runtime};
 use super::test_cluster::{Fleet, Kind};
 use super::{now, pass};
-use crate::harness::within;
+use crate::harness::eventually_within;
 use crate::settings::{Dice, seed, setting};
 
 /// Kinds of frames between nodes (docs/PROTOCOL.md): comparisons, all requests, and all responses.
@@ -24,7 +24,7 @@ const DIFFERENT: usize = 100;
 const COMPARISON_BYTES_MAX: u64 = 1_024;
 const REPAIR_BYTES_MAX: u64 = 200 * 1_024;
 
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn name(number: u64) -> String {
     format!("key-{number:07}")
@@ -53,7 +53,7 @@ fn a_comparison_of_equal_replicas_takes_less_than_a_kibibyte() {
     let (fleet, keys) = two_equal(&["--anti-entropy-interval", "1s"]);
     let (before, comparisons) = (all(&fleet), fleet.traffic(&[COMPARISONS]).frames);
     let count = || fleet.traffic(&[COMPARISONS]).frames - comparisons;
-    within(LIMIT, "the nodes compare their trees", || 6 <= count());
+    eventually_within(TIMEOUT, "the nodes compare their trees", || 6 <= count());
     // Wait for the response to the last comparison.
     pass(Duration::from_millis(100));
 
@@ -87,9 +87,10 @@ fn a_hundred_different_keys_are_repaired_with_little_traffic() {
     let begun = now();
     fleet.start(1);
     let ready = begun.elapsed();
-    let dots =
-        |at: usize, key: &str| fleet.node(at).copies(key).iter().map(|copy| copy["dot"].clone()).collect::<Vec<_>>();
-    within(LIMIT, "the keys are equal again", || different.iter().all(|key| dots(0, key) == dots(1, key)));
+    let dots = |at: usize, key: &str| {
+        fleet.node(at).local_versions(key).iter().map(|copy| copy["dot"].clone()).collect::<Vec<_>>()
+    };
+    eventually_within(TIMEOUT, "the keys are equal again", || different.iter().all(|key| dots(0, key) == dots(1, key)));
     let repaired = begun.elapsed();
     fleet.converge(1);
 

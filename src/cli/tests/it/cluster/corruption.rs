@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use super::clients::{Record, put_all, runtime};
 use super::test_cluster::{Fleet, Kind, Meter};
-use crate::harness::{Metrics, eventually, files};
+use crate::harness::{Metrics, eventually, list_files};
 use crate::settings::{Dice, seed};
 
 const KEYS: u64 = 8_000;
@@ -17,7 +17,7 @@ const VICTIM: usize = 1;
 /// Flips bits in the data of the largest table file of a node. The data is in the first part of the file.
 fn flip_bits(fleet: &Fleet) {
     let is_table = |path: &PathBuf| path.components().any(|part| part.as_os_str() == "tables");
-    let tables = files(&fleet.data_dir(VICTIM).join("lsm")).into_iter().filter(is_table);
+    let tables = list_files(&fleet.data_dir(VICTIM).join("lsm")).into_iter().filter(is_table);
     let tables: Vec<(PathBuf, u64)> = tables.map(|path| (path.clone(), fs::metadata(path).unwrap().len())).collect();
     let (table, bytes) = tables.iter().max_by_key(|(_, bytes)| *bytes).expect("the node has data");
     let (file, mut dice) = (OpenOptions::new().read(true).write(true).open(table).unwrap(), Dice(seed()));

@@ -11,7 +11,7 @@ use sloop_cluster::addrs::NodeAddrs;
 use tempfile::TempDir;
 
 use super::{agree, flags, now, secret, together};
-use crate::harness::{Home, Node, SLOOP, eventually};
+use crate::harness::{NodeBuilder, SLOOP, TestNode, eventually};
 use crate::machine::require_root;
 use crate::timing::Timing;
 
@@ -44,8 +44,8 @@ impl Hosts {
         ["unshare", "--mount", "sh", "-c", mount, folder]
     }
 
-    fn homes(&self) -> [Home; 3] {
-        NAMES.map(|_| Home::new().run_with(&self.wrapper()))
+    fn builders(&self) -> [NodeBuilder; 3] {
+        NAMES.map(|_| NodeBuilder::new().with_wrapper(&self.wrapper()))
     }
 
     /// Writes the addresses of the nodes to the hosts file.
@@ -66,13 +66,13 @@ impl Hosts {
     }
 }
 
-fn start(home: &Home, name: &str, place: NodeAddrs) -> Node {
+fn start(builder: &NodeBuilder, name: &str, place: NodeAddrs) -> TestNode {
     let join = NAMES.map(|name| format!("{name}.sloop:7600")).join(",");
     let (listen, http, own) = (place.node().to_string(), place.http().to_string(), format!("{name}.sloop:7600"));
     let secret = secret();
     let mut flags = flags(name, &listen, &join, &secret);
     flags.extend(["--http", &http, "--advertise", &own]);
-    home.start_with(&flags)
+    builder.start_with(&flags)
 }
 
 fn places() -> [NodeAddrs; 3] {
@@ -89,12 +89,12 @@ fn nodes_restart_without_dns_and_find_each_other_once_it_has_their_new_addresses
 #[ignore = "needs root"]
 fn commands_get_past_a_paused_node_behind_a_name_with_several_addresses() {
     let hosts = Hosts::new();
-    let homes = [(); 2].map(|()| Home::new());
+    let builders = [(); 2].map(|()| NodeBuilder::new());
     let places = [(); 2].map(|()| NodeAddrs::find().unwrap());
     fs::write(hosts.file(), places.map(|place| format!("{} all.sloop\n", place.node().ip())).concat()).unwrap();
     let nodes = [0, 1].map(|i| {
         let (listen, http) = (places[i].node().to_string(), places[i].http().to_string());
-        homes[i].start_with(&["--cores", "1", "--listen", &listen, "--http", &http, "--token", "secret"])
+        builders[i].start_with(&["--cores", "1", "--listen", &listen, "--http", &http, "--token", "secret"])
     });
     // The resolver chooses the order of the addresses, so each node is paused in turn.
     for node in &nodes {
@@ -118,15 +118,15 @@ fn a_restart_does_not_wait_for_dns() {
 
 fn restart_without_dns(timing: Timing) {
     let hosts = Hosts::new();
-    let (homes, old) = (hosts.homes(), places());
+    let (builders, old) = (hosts.builders(), places());
     hosts.write(&old);
-    let [first, second, third] = together(|at| start(&homes[at], NAMES[at], old[at]));
+    let [first, second, third] = together(|at| start(&builders[at], NAMES[at], old[at]));
     eventually("all agree", || agree(&[&first, &second, &third], 3.0));
 
     hosts.forget();
     let begun = now();
     assert_eq!(first.terminate().status.code(), Some(0));
-    let first = start(&homes[0], NAMES[0], old[0]);
+    let first = start(&builders[0], NAMES[0], old[0]);
     timing.assert_below("a restart", begun.elapsed(), RESTART_MAX);
     eventually("all agree again", || agree(&[&first, &second, &third], 3.0));
 
@@ -134,7 +134,7 @@ fn restart_without_dns(timing: Timing) {
         assert_eq!(node.terminate().status.code(), Some(0));
     }
     let new = places();
-    let nodes = together(|at| start(&homes[at], NAMES[at], new[at]));
+    let nodes = together(|at| start(&builders[at], NAMES[at], new[at]));
     assert!(!agree(&nodes.each_ref(), 3.0), "the nodes do not know the new addresses yet");
     hosts.write(&new);
     eventually("all agree at their new addresses", || agree(&nodes.each_ref(), 3.0));

@@ -11,7 +11,7 @@ use sloop_cluster::addrs::NodeAddrs;
 
 use super::clients::{Record, runtime};
 use super::{agree, flags, secret, together};
-use crate::harness::{Home, eventually, exchange, try_exchange};
+use crate::harness::{NodeBuilder, eventually, exchange, try_exchange};
 use crate::machine::private_address;
 
 /// A drain period that outlasts every test.
@@ -25,8 +25,8 @@ fn put(key: u64, headers: &str) -> Vec<u8> {
 
 #[test]
 fn after_sigterm_a_node_is_unready_but_serves_until_a_second_signal() {
-    let home = Home::new().run_with(&LONG_DRAIN);
-    let node = home.start();
+    let builder = NodeBuilder::new().with_wrapper(&LONG_DRAIN);
+    let node = builder.start();
     node.signal(Signal::TERM);
     eventually("the node is not ready", || node.get("/health/ready").status == 503);
 
@@ -34,7 +34,7 @@ fn after_sigterm_a_node_is_unready_but_serves_until_a_second_signal() {
     let reply = exchange(node.http, &put(0, ""));
     assert_eq!((reply.status, &*reply.headers["connection"]), (200, "close"));
     runtime().block_on(async {
-        let client = sloop_client::Client::connect(node.binary.to_string()).await.unwrap();
+        let client = sloop_client::Client::connect(node.addr.to_string()).await.unwrap();
         client.get("http-0").await.unwrap();
     });
 
@@ -44,8 +44,8 @@ fn after_sigterm_a_node_is_unready_but_serves_until_a_second_signal() {
 
 #[test]
 fn a_request_that_began_before_sigterm_may_finish_after_the_drain_period() {
-    let home = Home::new().run_with(&["env", "SLOOP_DRAIN_PERIOD=1ms"]);
-    let node = home.start();
+    let builder = NodeBuilder::new().with_wrapper(&["env", "SLOOP_DRAIN_PERIOD=1ms"]);
+    let node = builder.start();
     let request = put(0, "Expect: 100-continue\r\nConnection: close\r\n");
     let (head, body) = request.split_at(request.len() - 1);
     let mut socket = TcpStream::connect(node.http).unwrap();
@@ -65,8 +65,8 @@ fn a_request_that_began_before_sigterm_may_finish_after_the_drain_period() {
 
 #[test]
 fn ctrl_c_skips_the_drain_period() {
-    let home = Home::new().run_with(&LONG_DRAIN);
-    let mut node = home.start();
+    let builder = NodeBuilder::new().with_wrapper(&LONG_DRAIN);
+    let mut node = builder.start();
     node.signal(Signal::INT);
     eventually("the node stops", || !node.is_running());
 }
@@ -76,7 +76,7 @@ struct Balancer(Child);
 
 impl Balancer {
     /// Checks the nodes every second, and otherwise keeps the defaults: a failed request is not sent to another node.
-    fn start(home: &Home, front: SocketAddr, nodes: &[NodeAddrs]) -> Balancer {
+    fn start(builder: &NodeBuilder, front: SocketAddr, nodes: &[NodeAddrs]) -> Balancer {
         let mut config = format!(
             "global\n maxconn 64\nlisten sloop\n mode http\n bind {front}\n timeout connect 30s\n timeout client 60s\n \
              timeout server 60s\n timeout check 30s\n option httpchk GET /health/ready\n"
@@ -84,7 +84,7 @@ impl Balancer {
         for (i, place) in nodes.iter().enumerate() {
             config.push_str(&format!(" server n{i} {} check inter 1s\n", place.http()));
         }
-        let file = home.data_dir().with_extension("cfg");
+        let file = builder.data_dir().with_extension("cfg");
         fs::write(&file, config).unwrap();
         let mut command = Command::new("/usr/sbin/haproxy");
         command.arg("-db").arg("-f").arg(file).stdin(Stdio::null()).stderr(Stdio::null());
@@ -114,19 +114,19 @@ impl Drop for SetOnDrop<'_> {
 #[test]
 #[ignore = "needs haproxy"]
 fn a_rolling_restart_behind_haproxy_fails_no_request() {
-    let homes = [(); 3].map(|()| Home::new().run_with(&["env", "-u", "SLOOP_DRAIN_PERIOD"]));
+    let builders = [(); 3].map(|()| NodeBuilder::new().with_wrapper(&["env", "-u", "SLOOP_DRAIN_PERIOD"]));
     let places = [(); 3].map(|()| NodeAddrs::find().unwrap());
     let (join, secret) = (places.map(|place| place.node().to_string()).join(","), secret());
     let start = |i: usize| {
         let (name, listen, http) = (format!("n{i}"), places[i].node().to_string(), places[i].http().to_string());
-        homes[i].start_with(&[&flags(&name, &listen, &join, &secret)[..], &["--http", &http]].concat())
+        builders[i].start_with(&[&flags(&name, &listen, &join, &secret)[..], &["--http", &http]].concat())
     };
     let mut nodes = together(start);
     eventually("all are ready", || {
         agree(&nodes.each_ref(), 3.0) && nodes.iter().all(|node| node.get("/health/ready").status == 200)
     });
     let front = private_address();
-    let _balancer = Balancer::start(&homes[0], front, &places);
+    let _balancer = Balancer::start(&builders[0], front, &places);
     let (mut record, addresses) = (Record::default(), places.map(|place| place.node()));
     let clients = record.start_clients(&addresses);
 

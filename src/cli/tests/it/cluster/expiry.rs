@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use super::clients::runtime;
 use super::test_cluster::{Fleet, Kind};
-use crate::harness::{eventually, within};
+use crate::harness::{eventually, eventually_within};
 use crate::settings::{seed, setting};
 
 const SETTINGS: [&str; 4] = ["--tombstone-grace", "1s", "--anti-entropy-interval", "500ms"];
@@ -86,11 +86,11 @@ fn sessions_end_on_all_nodes_at_once_with_one_clock_an_hour_off() {
     let library = wrong_clock(fleet.data_dir(2).parent().expect("a folder of its own").to_owned());
     fleet.stop(2);
     // A little more than an hour: the advice rounds down, and a measured offset can be a millisecond short.
-    fleet.run_with(2, &["env", &format!("LD_PRELOAD={library}"), "CLOCK_OFF=3700"]);
+    fleet.with_wrapper(2, &["env", &format!("LD_PRELOAD={library}"), "CLOCK_OFF=3700"]);
     fleet.start(2);
     fleet.see(3);
     let advice = || String::from_utf8(fleet.sloop(0, &["cluster", "status"]).stdout).unwrap();
-    within(FREE_MAX, "the wrong clock is named", || advice().contains("The clock of n2 is 1.0 h ahead"));
+    eventually_within(FREE_MAX, "the wrong clock is named", || advice().contains("The clock of n2 is 1.0 h ahead"));
 
     fleet.node(0).put("stays", "for ever");
     let runtime = runtime();
@@ -111,8 +111,8 @@ fn sessions_end_on_all_nodes_at_once_with_one_clock_an_hour_off() {
         let seen = runtime.block_on(shown(&fleet, at, count));
         assert_eq!(seen, 0, "seed {}: n{at} shows sessions 2 s after the last has ended", seed());
     }
-    within(FREE_MAX, "all keys but one are gone", || fleet.total("keys") == 3.0);
-    within(FREE_MAX, "the space is free", || fleet.total("bytes") <= full / 4.0);
+    eventually_within(FREE_MAX, "all keys but one are gone", || fleet.total("keys") == 3.0);
+    eventually_within(FREE_MAX, "the space is free", || fleet.total("bytes") <= full / 4.0);
     fleet.converge(0);
-    assert_eq!(fleet.node(2).copies("stays").len(), 1);
+    assert_eq!(fleet.node(2).local_versions("stays").len(), 1);
 }

@@ -7,7 +7,7 @@ use sloop_client::Client;
 use tokio::runtime::Builder;
 
 use super::{agree, now, start, three};
-use crate::harness::{Home, Metrics, Node, eventually};
+use crate::harness::{Metrics, NodeBuilder, TestNode, eventually};
 use crate::settings::setting;
 use crate::timing::Timing;
 
@@ -21,7 +21,7 @@ fn rounds() -> u64 {
     setting("SLOOP_TEST_CLUSTER_ROUNDS", 2)
 }
 
-fn knows_one_down(node: &Node) -> bool {
+fn knows_one_down(node: &TestNode) -> bool {
     let metrics = Metrics::of(node.http).expect("the node answers");
     metrics.sum_where("sloop_members", "liveness=\"down\"") == 1.0
 }
@@ -38,12 +38,12 @@ fn a_silent_node_is_known_to_be_down_within_two_seconds() {
 }
 
 fn pause_nodes(timing: Timing) {
-    let homes = [Home::new(), Home::new(), Home::new()];
-    let nodes = three(&homes);
+    let builders = [NodeBuilder::new(), NodeBuilder::new(), NodeBuilder::new()];
+    let nodes = three(&builders);
     let mut took = vec![];
     for round in 0..rounds() {
         let victim = usize::try_from(round % 3).unwrap();
-        let others: Vec<&Node> = (0..3).filter(|node| *node != victim).map(|node| &nodes[node]).collect();
+        let others: Vec<&TestNode> = (0..3).filter(|node| *node != victim).map(|node| &nodes[node]).collect();
         nodes[victim].signal(Signal::STOP);
         let begun = now();
         let mut known: [Option<Duration>; 2] = [None; 2];
@@ -75,19 +75,19 @@ fn requests_succeed_at_once_after_a_node_is_killed() {
 }
 
 fn kill_between_requests(timing: Timing) {
-    let homes = [Home::new(), Home::new(), Home::new()];
-    let [first, mut victim, third] = three(&homes);
+    let builders = [NodeBuilder::new(), NodeBuilder::new(), NodeBuilder::new()];
+    let [first, mut victim, third] = three(&builders);
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let client = |node: &Node| runtime.block_on(Client::connect(node.binary.to_string())).unwrap();
+    let client = |node: &TestNode| runtime.block_on(Client::connect(node.addr.to_string())).unwrap();
     let clients = [client(&first), client(&third)];
     for round in 0..rounds() {
-        let address = victim.binary.to_string();
+        let address = victim.addr.to_string();
         let warm = runtime.block_on(calls(&clients, &format!("warm-{round}"), Duration::from_millis(500)));
         victim.kill();
         let (count, most) = runtime.block_on(calls(&clients, &format!("cold-{round}"), Duration::from_secs(1)));
         println!("the slowest of {count} calls after a kill: {most:.1?}; before it, of {}: {:.1?}", warm.0, warm.1);
         timing.assert_below("a request after a kill", most, WAIT_MAX);
-        victim = start(&homes[1], "n1", &address, "");
+        victim = start(&builders[1], "n1", &address, "");
         eventually("all agree again", || agree(&[&first, &victim, &third], 3.0));
     }
 }

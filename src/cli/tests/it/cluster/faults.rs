@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 use super::steady_load::{Load, Record};
 use super::{agree, drain, fault_time, now, seen, start, three};
-use crate::harness::{Home, Node, eventually, within};
+use crate::harness::{NodeBuilder, TestNode, eventually, eventually_within};
 use crate::timing::Timing;
 
 /// Limit for the p99 latency during a fault.
@@ -51,14 +51,14 @@ fn check_latencies(what: &str, record: &Record, fault: &Fault, victim: Option<us
 }
 
 /// Waits until these nodes have stored hints for writes that the victim missed. Returns their number.
-fn wait_for_hints(nodes: [&Node; 2]) -> f64 {
+fn wait_for_hints(nodes: [&TestNode; 2]) -> f64 {
     let stored = || nodes.iter().map(|node| node.metric("sloop_hints_stored_total")).sum::<f64>();
     eventually("the node misses writes", || stored() > 0.0);
     stored()
 }
 
-pub(super) fn addresses(nodes: &[Node; 3]) -> [SocketAddr; 3] {
-    nodes.each_ref().map(|node| node.binary)
+pub(super) fn addresses(nodes: &[TestNode; 3]) -> [SocketAddr; 3] {
+    nodes.each_ref().map(|node| node.addr)
 }
 
 #[test]
@@ -73,9 +73,9 @@ fn a_killed_node_delays_no_other_client() {
 }
 
 fn kill_under_load(timing: Timing) {
-    let homes = [Home::new(), Home::new(), Home::new()];
-    let [first, victim, third] = three(&homes);
-    let addresses = [first.binary, victim.binary, third.binary];
+    let builders = [NodeBuilder::new(), NodeBuilder::new(), NodeBuilder::new()];
+    let [first, victim, third] = three(&builders);
+    let addresses = [first.addr, victim.addr, third.addr];
     let load = Load::begin(&addresses);
     load.run_for(fault_time() + Duration::from_secs(1));
 
@@ -84,7 +84,7 @@ fn kill_under_load(timing: Timing) {
     load.run_for(fault_time());
     let stored = wait_for_hints([&first, &third]);
     let over = now();
-    let nodes = [first, start(&homes[VICTIM], "n1", &addresses[VICTIM].to_string(), ""), third];
+    let nodes = [first, start(&builders[VICTIM], "n1", &addresses[VICTIM].to_string(), ""), third];
     let ready = over.elapsed();
     eventually("all agree again", || agree(&nodes.each_ref(), 3.0));
     drain(&nodes.each_ref());
@@ -111,8 +111,8 @@ fn a_paused_node_delays_no_other_client() {
 }
 
 fn pause_under_load(timing: Timing) {
-    let homes = [Home::new(), Home::new(), Home::new()];
-    let nodes = three(&homes);
+    let builders = [NodeBuilder::new(), NodeBuilder::new(), NodeBuilder::new()];
+    let nodes = three(&builders);
     let load = Load::begin(&addresses(&nodes));
     load.run_for(fault_time() + Duration::from_secs(1));
 
@@ -122,7 +122,9 @@ fn pause_under_load(timing: Timing) {
     let others = [&nodes[0], &nodes[2]];
     let stored = wait_for_hints(others);
     let detection_limit = timing.timeout(Duration::ZERO);
-    within(detection_limit, "the others detect the pause", || others.iter().all(|node| seen(node).up <= 2.0));
+    eventually_within(detection_limit, "the others detect the pause", || {
+        others.iter().all(|node| seen(node).up <= 2.0)
+    });
     let over = now();
     nodes[VICTIM].signal(Signal::CONT);
     eventually("all agree again", || agree(&nodes.each_ref(), 3.0));
@@ -141,11 +143,11 @@ fn pause_under_load(timing: Timing) {
 #[test]
 #[should_panic(expected = "not one of")]
 fn the_check_finds_a_lost_write() {
-    let homes = [Home::new(), Home::new(), Home::new()];
-    let nodes = three(&homes);
+    let builders = [NodeBuilder::new(), NodeBuilder::new(), NodeBuilder::new()];
+    let nodes = three(&builders);
     let load = Load::begin(&addresses(&nodes));
     // This is the first key that a client writes. Its next 39 requests write other keys.
-    eventually("the key is written", || !nodes[0].copies("c0-0").is_empty());
+    eventually("the key is written", || !nodes[0].local_versions("c0-0").is_empty());
     let record = load.end();
 
     nodes[0].delete("/kv/c0-0").ok();

@@ -7,7 +7,7 @@ use tokio::runtime::Runtime;
 
 use super::clients::runtime;
 use super::test_cluster::{Fleet, Kind};
-use crate::harness::{Home, SLOOP, eventually, within};
+use crate::harness::{NodeBuilder, SLOOP, eventually, eventually_within};
 use crate::settings::{Dice, seed};
 use crate::torture::mount::Mount;
 
@@ -29,9 +29,9 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn on(disks: Vec<Mount>, home: fn(Home) -> Home) -> Cluster {
-        let homes = disks.iter().map(|disk| home(Home::at(disk.path().join("data")))).collect();
-        let fleet = Fleet::in_homes(SLOOP, homes, Kind::Plain, &[]);
+    fn on(disks: Vec<Mount>, builder: fn(NodeBuilder) -> NodeBuilder) -> Cluster {
+        let builders = disks.iter().map(|disk| builder(NodeBuilder::at(disk.path().join("data")))).collect();
+        let fleet = Fleet::in_homes(SLOOP, builders, Kind::Plain, &[]);
         Cluster { fleet, runtime: runtime(), dice: Dice(seed()), keys: vec![], puts: 0, _disks: disks }
     }
 
@@ -42,7 +42,7 @@ impl Cluster {
     /// Puts incompressible values of this size until every node has stopped taking them.
     fn fill(&mut self, value_bytes: usize) {
         let client = self.client();
-        within(FILL_MAX, "all disks are full", || {
+        eventually_within(FILL_MAX, "all disks are full", || {
             let batch: Vec<(String, Vec<u8>)> =
                 (0..BATCH_BYTES / value_bytes).map(|_| self.next(value_bytes)).collect();
             let results = self.runtime.block_on(client.put_many(batch.clone()));
@@ -92,7 +92,7 @@ impl Cluster {
 #[test]
 #[ignore = "needs root"]
 fn three_full_nodes_restart_and_recover_through_deletes() {
-    let mut cluster = Cluster::on([330; 3].map(Mount::small).into(), |home| home);
+    let mut cluster = Cluster::on([330; 3].map(Mount::small).into(), |builder| builder);
     cluster.fill(100_000);
     println!("full after {} values", cluster.keys.len());
     assert!(cluster.keys.len() > 1_650, "at least half of the volume holds values");
@@ -108,7 +108,7 @@ fn three_full_nodes_restart_and_recover_through_deletes() {
 #[test]
 #[ignore = "needs root"]
 fn a_node_full_of_small_values_is_backed_up_and_recovers_through_deletes() {
-    let mut cluster = Cluster::on(vec![Mount::tmpfs(128)], Home::run_by_nobody);
+    let mut cluster = Cluster::on(vec![Mount::tmpfs(128)], NodeBuilder::unprivileged);
     cluster.fill(1_000);
     println!("full after {} values", cluster.keys.len());
     cluster.fleet.kill(0);
@@ -124,13 +124,13 @@ fn a_node_full_of_small_values_is_backed_up_and_recovers_through_deletes() {
 #[test]
 #[ignore = "needs root"]
 fn a_node_full_of_expired_values_recovers_by_itself() {
-    let mut cluster = Cluster::on(vec![Mount::tmpfs(96)], |home| home);
+    let mut cluster = Cluster::on(vec![Mount::tmpfs(96)], |builder| builder);
     let client = cluster.client();
     let put = |cluster: &mut Cluster| {
         let (key, value) = cluster.next(100_000);
         cluster.runtime.block_on(client.put(key, value).ttl(Duration::from_secs(1)).into_future()).map(drop)
     };
-    within(FILL_MAX, "the disk is full", || put(&mut cluster) == Err(Error::Failure(ServerError::DiskFull)));
+    eventually_within(FILL_MAX, "the disk is full", || put(&mut cluster) == Err(Error::Failure(ServerError::DiskFull)));
     let bytes = |cluster: &Cluster| cluster.fleet.node(0).get("/admin/node").ok()["diskBytes"].as_u64().unwrap();
     let full = bytes(&cluster);
     eventually("the space of expired values is free", || bytes(&cluster) + 2_000_000 < full);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{now, pass, three};
-use crate::harness::Home;
+use crate::harness::NodeBuilder;
 use crate::settings::setting;
 
 /// Share of one core: ten times the documented one, because tests run without optimisation.
@@ -12,8 +12,8 @@ const SHARE_MAX: f64 = 0.2;
 #[test]
 #[ignore = "timing"]
 fn three_idle_nodes_use_little_cpu_time() {
-    let homes = [Home::new(), Home::new(), Home::new()];
-    let nodes = three(&homes);
+    let builders = [NodeBuilder::new(), NodeBuilder::new(), NodeBuilder::new()];
+    let nodes = three(&builders);
     let time = Duration::from_secs(setting("SLOOP_TEST_IDLE_SECONDS", 3));
     // Wait until the gossip about the joins has ended.
     pass(Duration::from_secs(1));

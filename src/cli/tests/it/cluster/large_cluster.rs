@@ -11,7 +11,7 @@ use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 
 use super::{agree, flags, now, secret};
-use crate::harness::{Home, Node, eventually, files, within};
+use crate::harness::{NodeBuilder, TestNode, eventually, eventually_within, list_files};
 use crate::machine::require_root;
 use crate::settings::setting;
 
@@ -30,18 +30,19 @@ const CLIENTS: usize = 4;
 const PAUSED: usize = NODES - 1;
 
 /// Starts all nodes at the same time, with the same list of addresses.
-fn start_all(homes: &[Home]) -> Vec<Node> {
-    let (secret, places) = (secret(), homes.iter().map(|_| NodeAddrs::find().unwrap()).collect::<Vec<_>>());
+fn start_all(builders: &[NodeBuilder]) -> Vec<TestNode> {
+    let (secret, places) = (secret(), builders.iter().map(|_| NodeAddrs::find().unwrap()).collect::<Vec<_>>());
     let join = places.iter().map(|place| place.node().to_string()).collect::<Vec<_>>().join(",");
     let quorums = ["--replicas", "8", "--read-quorum", "4", "--write-quorum", "4"];
     let start = |number: usize| {
         let (name, place) = (format!("n{number}"), places[number]);
         let (listen, http) = (place.node().to_string(), place.http().to_string());
-        homes[number].start_with(&[&flags(&name, &listen, &join, &secret)[..], &["--http", &http], &quorums].concat())
+        builders[number]
+            .start_with(&[&flags(&name, &listen, &join, &secret)[..], &["--http", &http], &quorums].concat())
     };
     let start = &start;
     std::thread::scope(|scope| {
-        let starts: Vec<_> = (0..homes.len()).map(|number| scope.spawn(move || start(number))).collect();
+        let starts: Vec<_> = (0..builders.len()).map(|number| scope.spawn(move || start(number))).collect();
         starts.into_iter().map(|started| started.join().expect("the node starts")).collect()
     })
 }
@@ -49,8 +50,8 @@ fn start_all(homes: &[Home]) -> Vec<Node> {
 #[test]
 #[ignore = "slow"]
 fn eight_nodes_serve_while_one_is_paused() {
-    let homes: Vec<Home> = (0..NODES).map(|_| Home::new()).collect();
-    serve_while_one_is_paused(&homes, setting("SLOOP_TEST_CLUSTER_KEYS", 300));
+    let builders: Vec<NodeBuilder> = (0..NODES).map(|_| NodeBuilder::new()).collect();
+    serve_while_one_is_paused(&builders, setting("SLOOP_TEST_CLUSTER_KEYS", 300));
 }
 
 /// The nodes run as "nobody", because the limit on locked memory is shared with all other processes of their user.
@@ -59,12 +60,12 @@ fn eight_nodes_serve_while_one_is_paused() {
 fn twenty_nodes_start_as_an_ordinary_user() {
     require_root();
     let limits = ["env", "SLOOP_IO_BACKEND=io_uring", "prlimit", "--memlock=8388608", "--nofile=1024:"];
-    let limited = |_| Home::new().run_with(&limits).run_by_nobody();
-    let homes: Vec<Home> = (0..SINGLE_NODES).map(limited).collect();
+    let limited = |_| NodeBuilder::new().with_wrapper(&limits).unprivileged();
+    let builders: Vec<NodeBuilder> = (0..SINGLE_NODES).map(limited).collect();
     let _guard = run_alone();
     // The limits for locked memory and open files matter only at the start. So the nodes need not form one cluster.
-    let start = |home: &Home| home.start_with(&flags("alone", "127.0.0.1:0", "", &secret()));
-    show(&homes.iter().map(start).collect::<Vec<_>>(), &homes);
+    let start = |builder: &NodeBuilder| builder.start_with(&flags("alone", "127.0.0.1:0", "", &secret()));
+    show(&builders.iter().map(start).collect::<Vec<_>>(), &builders);
 }
 
 /// Waits until the other test with many processes has ended.
@@ -73,14 +74,14 @@ fn run_alone() -> MutexGuard<'static, ()> {
     ALONE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn serve_while_one_is_paused(homes: &[Home], keys: u64) {
+fn serve_while_one_is_paused(builders: &[NodeBuilder], keys: u64) {
     let _guard = run_alone();
     let begun = now();
-    let nodes = start_all(homes);
+    let nodes = start_all(builders);
     let started = begun.elapsed();
-    within(GROWN, "all agree", || agree(&nodes.iter().collect::<Vec<_>>(), 8.0));
+    eventually_within(GROWN, "all agree", || agree(&nodes.iter().collect::<Vec<_>>(), 8.0));
     println!("{NODES} nodes: started in {started:.1?}, in agreement after {:.1?}", begun.elapsed());
-    show(&nodes, homes);
+    show(&nodes, builders);
 
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let half = keys / 2;
@@ -97,16 +98,17 @@ fn serve_while_one_is_paused(homes: &[Home], keys: u64) {
     eventually("all agree again", || agree(&nodes.iter().collect::<Vec<_>>(), 8.0));
     eventually("the hints are delivered", || nodes.iter().all(|node| node.metric("sloop_hints") == 0.0));
     println!("in agreement and without hints {:.1?} after the pause", begun.elapsed());
-    show(&nodes, homes);
+    show(&nodes, builders);
 }
 
 /// Prints the memory and the disk space of all nodes.
-fn show(nodes: &[Node], homes: &[Home]) {
+fn show(nodes: &[TestNode], builders: &[NodeBuilder]) {
     let mib = |bytes: u64| bytes / 1_048_576;
-    let memory: Vec<u64> = nodes.iter().map(|node| mib(node.memory())).collect();
-    let bytes =
-        |home: &Home| files(&home.data_dir()).iter().map(|file| fs::metadata(file).map_or(0, |is| is.len())).sum();
-    let disk: Vec<u64> = homes.iter().map(|home| mib(bytes(home))).collect();
+    let memory: Vec<u64> = nodes.iter().map(|node| mib(node.rss())).collect();
+    let bytes = |builder: &NodeBuilder| {
+        list_files(&builder.data_dir()).iter().map(|file| fs::metadata(file).map_or(0, |is| is.len())).sum()
+    };
+    let disk: Vec<u64> = builders.iter().map(|builder| mib(bytes(builder))).collect();
     let (memory_all, disk_all): (u64, u64) = (memory.iter().sum(), disk.iter().sum());
     println!("RSS {memory_all} MiB ({:?} to {:?} each)", memory.iter().min(), memory.iter().max());
     println!("disk {disk_all} MiB ({:?} to {:?} each)", disk.iter().min(), disk.iter().max());
@@ -119,10 +121,10 @@ enum Kind {
 }
 
 /// Sends requests for these keys, by all clients at the same time. Returns a description of the latencies.
-async fn call_all(nodes: &[Node], from: u64, to: u64, kind: Kind) -> String {
+async fn call_all(nodes: &[TestNode], from: u64, to: u64, kind: Kind) -> String {
     let (begun, mut tasks) = (now(), JoinSet::new());
     for number in 0..CLIENTS {
-        let address = nodes[number * 2].binary.to_string();
+        let address = nodes[number * 2].addr.to_string();
         let keys = (from..to).skip(number).step_by(CLIENTS);
         tasks.spawn(async move {
             let client = Client::connect(address).await.expect("the node accepts connections");

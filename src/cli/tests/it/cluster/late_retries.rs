@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::test_cluster::{Fleet, Kind};
-use crate::harness::{LIMIT, Metrics, Node, base64, eventually};
+use crate::harness::{Metrics, TIMEOUT, TestNode, base64, eventually};
 
 const KEYS: usize = 60;
 
@@ -31,13 +31,13 @@ fn named_put(key: &str) -> Value {
 }
 
 /// Sends all writes at the same time, and does not wait for the replies.
-fn send_first_tries(to: &Node, keys: &[String], deadline: Duration) -> Vec<TcpStream> {
+fn send_first_tries(to: &TestNode, keys: &[String], deadline: Duration) -> Vec<TcpStream> {
     let ms = deadline.as_millis();
     let send = |key: &String| {
         let body = named_put(key).to_string();
         let head = format!("PUT /kv/{key}?deadline_ms={ms} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", to.http);
-        let mut stream = TcpStream::connect_timeout(&to.http, LIMIT).expect("the kernel accepts connections");
-        stream.set_read_timeout(Some(LIMIT)).expect("a limit above zero");
+        let mut stream = TcpStream::connect_timeout(&to.http, TIMEOUT).expect("the kernel accepts connections");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("a limit above zero");
         stream.write_all(format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).expect("it is read");
         stream
     };
@@ -54,24 +54,24 @@ fn count_created(tries: Vec<TcpStream>) -> usize {
     tries.into_iter().map(has_created).filter(|has_created| *has_created).count()
 }
 
-fn retry(node: &Node, key: &str, deadline: Duration) -> u16 {
+fn retry(node: &TestNode, key: &str, deadline: Duration) -> u16 {
     node.put_json(&format!("{key}?retry=true&deadline_ms={}", deadline.as_millis()), &named_put(key)).status
 }
 
 /// Reads the key on one node and deletes what it read there.
-fn read_and_delete(node: &Node, key: &str) {
+fn read_and_delete(node: &TestNode, key: &str) {
     let found = node.get(&format!("/kv/{key}")).ok();
     assert_eq!(found["valueBase64"], base64("tried"), "{key}");
     delete(node, key, &found["context"]);
 }
 
-fn delete(node: &Node, key: &str, context: &Value) {
+fn delete(node: &TestNode, key: &str, context: &Value) {
     let body = json!({ "context": context }).to_string();
     node.request("DELETE", &format!("/kv/{key}"), &[], body.as_bytes()).ok();
 }
 
 /// Whether a node has a connection to the victim.
-fn has_link(node: &Node) -> bool {
+fn has_link(node: &TestNode) -> bool {
     let metrics = Metrics::of(node.http).expect("the node answers");
     metrics.sum_where("sloop_peer_connections", &format!("peer=\"n{VICTIM}\"")) != 0.0
 }

@@ -6,8 +6,8 @@ use crate::logs::logging_to;
 
 #[test]
 fn nodes_that_cannot_log_keep_serving_when_another_is_killed() {
-    let homes = [(); 3].map(|()| logging_to("/dev/full"));
-    let [first, second, third] = three(&homes);
+    let builders = [(); 3].map(|()| logging_to("/dev/full"));
+    let [first, second, third] = three(&builders);
     first.put("k", "v");
     third.kill();
     eventually("the others see that it is down", || [&first, &second].iter().all(|node| seen(node).up == 2.0));

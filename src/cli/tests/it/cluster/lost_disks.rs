@@ -8,7 +8,7 @@ use super::clients::{Record, runtime, still_key};
 use super::join::copy;
 use super::now;
 use super::test_cluster::{Fleet, Kind, Meter};
-use crate::harness::{Home, eventually};
+use crate::harness::{NodeBuilder, eventually};
 use crate::settings::{Dice, seed, setting};
 
 /// Bytes of a value, and what a transfer needs for a key in addition.
@@ -110,8 +110,8 @@ fn a_node_with_another_name_can_replace_a_dead_node() {
     fleet.converge(0);
 
     assert_holds_all(&fleet, new, keys);
-    let home = fleet.take_home(2);
-    let stderr = fleet.refused(2, &home);
+    let builder = fleet.take_home(2);
+    let stderr = fleet.refused(2, &builder);
     assert!(stderr.contains("was removed"), "{stderr}");
     record.check("another name", &addresses(&fleet, &members));
 }
@@ -156,7 +156,7 @@ fn a_transfer_continues_after_its_target_and_a_source_were_killed() {
 
 #[test]
 fn an_image_of_the_last_run_is_rejected_and_the_peers_count_the_rollback() {
-    let (mut fleet, image) = (Fleet::of_three(Kind::Plain, &[]), Home::new());
+    let (mut fleet, image) = (Fleet::of_three(Kind::Plain, &[]), NodeBuilder::new());
     // After this, the member table no longer changes, so the file changes only for the watermark.
     fleet.node(2).put("k", "v");
     eventually("all hold data", || {
@@ -192,7 +192,7 @@ fn an_image_of_the_last_run_is_rejected_and_the_peers_count_the_rollback() {
 fn an_old_image_and_a_clone_of_a_node_with_data_are_refused_after_a_change() {
     let mut record = Record::default();
     let (mut fleet, _) = three_full(&mut record);
-    let (image, clone) = (Home::new(), Home::new());
+    let (image, clone) = (NodeBuilder::new(), NodeBuilder::new());
     fleet.stop(2);
     copy(&fleet.data_dir(2), &image.data_dir());
     fleet.start(2);

@@ -40,7 +40,7 @@ mod upgrade;
 
 use std::time::{Duration, Instant};
 
-use crate::harness::{Home, Metrics, Node, eventually};
+use crate::harness::{Metrics, NodeBuilder, TestNode, eventually};
 use crate::machine::private_listen;
 use crate::settings::setting;
 
@@ -51,13 +51,13 @@ fn secret() -> String {
 }
 
 /// Starts a cluster node with one core. `join` has the addresses of members.
-fn start(home: &Home, name: &str, listen: &str, join: &str) -> Node {
-    home.start_with(&flags(name, listen, join, &secret()))
+fn start(builder: &NodeBuilder, name: &str, listen: &str, join: &str) -> TestNode {
+    builder.start_with(&flags(name, listen, join, &secret()))
 }
 
 /// Starts a cluster node on a new address, which it can use again after a restart.
-fn start_new(home: &Home, name: &str, join: &str) -> Node {
-    start(home, name, &private_listen(), join)
+fn start_new(builder: &NodeBuilder, name: &str, join: &str) -> TestNode {
+    start(builder, name, &private_listen(), join)
 }
 
 fn flags<'a>(name: &'a str, listen: &'a str, join: &'a str, secret: &'a str) -> Vec<&'a str> {
@@ -85,7 +85,7 @@ struct Seen {
     is_changing: bool,
 }
 
-fn seen(node: &Node) -> Seen {
+fn seen(node: &TestNode) -> Seen {
     let metrics = Metrics::of(node.http).expect("the node answers");
     let sum = |name| metrics.sum(name);
     let up = metrics.sum_where("sloop_members", "liveness=\"up\"");
@@ -95,24 +95,24 @@ fn seen(node: &Node) -> Seen {
 }
 
 /// Whether all nodes have the same layout in force, with this number of members, and see all of them up.
-fn agree(nodes: &[&Node], members: f64) -> bool {
+fn agree(nodes: &[&TestNode], members: f64) -> bool {
     let seen: Vec<Seen> = nodes.iter().map(|node| seen(node)).collect();
     seen.iter()
         .all(|one| *one == seen[0] && one.nodes == members && one.up == members && one.is_connected && !one.is_changing)
 }
 
 /// Starts a cluster of three nodes.
-fn three(homes: &[Home; 3]) -> [Node; 3] {
-    let first = start_new(&homes[0], "n0", "");
-    let join = first.binary.to_string();
-    let (second, third) = (start_new(&homes[1], "n1", &join), start_new(&homes[2], "n2", &join));
+fn three(builders: &[NodeBuilder; 3]) -> [TestNode; 3] {
+    let first = start_new(&builders[0], "n0", "");
+    let join = first.addr.to_string();
+    let (second, third) = (start_new(&builders[1], "n1", &join), start_new(&builders[2], "n2", &join));
     let nodes = [first, second, third];
     eventually("all agree", || agree(&nodes.each_ref(), 3.0));
     nodes
 }
 
 /// Starts three nodes at the same time, because each may wait for the others.
-fn together(start: impl Fn(usize) -> Node + Sync) -> [Node; 3] {
+fn together(start: impl Fn(usize) -> TestNode + Sync) -> [TestNode; 3] {
     let start = &start;
     std::thread::scope(|scope| {
         let starts = [0, 1, 2].map(|at| scope.spawn(move || start(at)));
@@ -137,12 +137,12 @@ fn pass(time: Duration) {
 }
 
 /// The number of hints on all nodes.
-fn hints(nodes: &[&Node]) -> f64 {
+fn hints(nodes: &[&TestNode]) -> f64 {
     nodes.iter().map(|node| node.metric("sloop_hints")).sum()
 }
 
 /// Waits until no node has a hint, and returns how long that took.
-fn drain(nodes: &[&Node]) -> Duration {
+fn drain(nodes: &[&TestNode]) -> Duration {
     let begun = now();
     eventually("the hints are delivered", || hints(nodes) == 0.0);
     begun.elapsed()

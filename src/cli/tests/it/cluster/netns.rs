@@ -10,7 +10,7 @@
 
 use std::process::{Command, Stdio};
 
-use crate::harness::{Home, prepare};
+use crate::harness::{NodeBuilder, run_as_root};
 
 /// An unused link-layer address.
 const NOBODY: &str = "02:00:00:00:00:fe";
@@ -34,22 +34,22 @@ impl Net {
     fn build(&self) {
         let bridge = self.bridge();
         let here = format!("198.18.{}.254/24", self.subnet);
-        prepare(&["ip", "link", "add", &bridge, "type", "bridge"]);
-        prepare(&["ip", "addr", "add", &here, "dev", &bridge]);
-        prepare(&["ip", "link", "set", &bridge, "up"]);
+        run_as_root(&["ip", "link", "add", &bridge, "type", "bridge"]);
+        run_as_root(&["ip", "addr", "add", &here, "dev", &bridge]);
+        run_as_root(&["ip", "link", "set", &bridge, "up"]);
         (0..3).for_each(|node| self.add(node));
     }
 
     fn add(&self, node: usize) {
         let (space, bridge, end) = (self.space(node), self.bridge(), self.end(node));
         let address = format!("{}/24", self.address(node));
-        prepare(&["ip", "netns", "add", &space]);
-        prepare(&["ip", "link", "add", &end, "type", "veth", "peer", "name", "eth0", "netns", &space]);
-        prepare(&["ip", "link", "set", &end, "master", &bridge, "up"]);
-        prepare(&["ip", "-n", &space, "addr", "add", &address, "dev", "eth0"]);
+        run_as_root(&["ip", "netns", "add", &space]);
+        run_as_root(&["ip", "link", "add", &end, "type", "veth", "peer", "name", "eth0", "netns", &space]);
+        run_as_root(&["ip", "link", "set", &end, "master", &bridge, "up"]);
+        run_as_root(&["ip", "-n", &space, "addr", "add", &address, "dev", "eth0"]);
         // With segmentation offload, a veth pair would pass large packets whatever its MTU.
-        prepare(&["ip", "-n", &space, "link", "set", "eth0", "gso_max_segs", "1", "up"]);
-        prepare(&["ip", "-n", &space, "link", "set", "lo", "up"]);
+        run_as_root(&["ip", "-n", &space, "link", "set", "eth0", "gso_max_segs", "1", "up"]);
+        run_as_root(&["ip", "-n", &space, "link", "set", "lo", "up"]);
     }
 
     fn bridge(&self) -> String {
@@ -69,31 +69,44 @@ impl Net {
     }
 
     /// A data directory whose nodes run on this network.
-    pub(super) fn home(&self, node: usize) -> Home {
-        Home::new().run_with(&["ip", "netns", "exec", &self.space(node)])
+    pub(super) fn builder(&self, node: usize) -> NodeBuilder {
+        NodeBuilder::new().with_wrapper(&["ip", "netns", "exec", &self.space(node)])
     }
 
     /// Drops everything that one node sends to another.
     pub(super) fn cut(&self, from: usize, to: usize) {
         let (space, to) = (self.space(from), self.address(to));
-        prepare(&["ip", "-n", &space, "neigh", "replace", &to, "lladdr", NOBODY, "nud", "permanent", "dev", "eth0"]);
+        run_as_root(&[
+            "ip",
+            "-n",
+            &space,
+            "neigh",
+            "replace",
+            &to,
+            "lladdr",
+            NOBODY,
+            "nud",
+            "permanent",
+            "dev",
+            "eth0",
+        ]);
     }
 
     /// Sets the MTU of a node's port on the bridge. The node still assumes 1,500, so larger packets are lost silently.
     pub(super) fn set_mtu(&self, node: usize, mtu: u16) {
-        prepare(&["ip", "link", "set", &self.end(node), "mtu", &mtu.to_string()]);
+        run_as_root(&["ip", "link", "set", &self.end(node), "mtu", &mtu.to_string()]);
     }
 
     /// Adds (`"add"`) or deletes (`"del"`) rules that drop a node's TCP packets from and to port 7600. UDP passes.
     pub(super) fn block_tcp(&self, node: usize, verb: &str) {
         for port in ["sport", "dport"] {
-            prepare(&["ip", "-n", &self.space(node), "rule", verb, "ipproto", "tcp", port, "7600", "blackhole"]);
+            run_as_root(&["ip", "-n", &self.space(node), "rule", verb, "ipproto", "tcp", port, "7600", "blackhole"]);
         }
     }
 
     /// Ends [`Net::cut`].
     pub(super) fn heal(&self, from: usize, to: usize) {
-        prepare(&["ip", "-n", &self.space(from), "neigh", "del", &self.address(to), "dev", "eth0"]);
+        run_as_root(&["ip", "-n", &self.space(from), "neigh", "del", &self.address(to), "dev", "eth0"]);
     }
 }
 

@@ -43,7 +43,7 @@ fn every_node_lists_all_keys_and_shows_the_same_versions() {
     let key = still_key(7);
     // The write was acknowledged by two of its three replicas.
     eventually("all replicas have the key", || {
-        fleet.nodes().iter().filter(|node| !node.copies(&key).is_empty()).count() >= 3
+        fleet.nodes().iter().filter(|node| !node.local_versions(&key).is_empty()).count() >= 3
     });
     let versions: BTreeSet<String> = (0..5).map(|at| stdout_of(&fleet, at, &["siblings", &key])).collect();
     let clocks = fleet.nodes().into_iter().map(|node| node.get(&format!("/kv/{key}")).ok()["vectorClock"].to_string());

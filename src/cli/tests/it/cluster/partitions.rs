@@ -6,7 +6,7 @@ use super::faults::{Fault, addresses, check};
 use super::netns::Net;
 use super::steady_load::Load;
 use super::{agree, drain, fault_time, flags, now, secret, together};
-use crate::harness::{Home, Node, eventually};
+use crate::harness::{NodeBuilder, TestNode, eventually};
 use crate::timing::Timing;
 
 /// The links to cut, as pairs of sender and receiver.
@@ -15,14 +15,14 @@ const BOTH_WAYS: &[(usize, usize)] = &[(0, 1), (1, 0)];
 const ONE_WAY: &[(usize, usize)] = &[(0, 1)];
 
 /// Starts three nodes on a separate network.
-pub(super) fn three_on(net: &Net, homes: &[Home; 3]) -> [Node; 3] {
+pub(super) fn three_on(net: &Net, builders: &[NodeBuilder; 3]) -> [TestNode; 3] {
     let (secret, join) = (secret(), [0, 1, 2].map(|node| format!("{}:7600", net.address(node))).join(","));
     let nodes = together(|node| {
         let (name, address) = (format!("n{node}"), net.address(node));
         let (listen, http) = (format!("{address}:7600"), format!("{address}:7601"));
         let mut flags = flags(&name, &listen, &join, &secret);
         flags.extend(["--http", &http, "--insecure"]);
-        homes[node].start_with(&flags)
+        builders[node].start_with(&flags)
     });
     eventually("all agree", || agree(&nodes.each_ref(), 3.0));
     nodes
@@ -31,8 +31,8 @@ pub(super) fn three_on(net: &Net, homes: &[Home; 3]) -> [Node; 3] {
 /// Cuts these links under load, heals them, and checks the result. `isolated` is a node without any link.
 fn cut_and_heal(what: &str, number: u32, links: &[(usize, usize)], isolated: Option<usize>, timing: Timing) {
     let net = Net::for_three(number);
-    let homes = [0, 1, 2].map(|node| net.home(node));
-    let nodes = three_on(&net, &homes);
+    let builders = [0, 1, 2].map(|node| net.builder(node));
+    let nodes = three_on(&net, &builders);
     let load = Load::begin(&addresses(&nodes));
     load.run_for(fault_time() + Duration::from_secs(1));
 

@@ -13,7 +13,7 @@ use sloop_protocol::codec::peer_handshake::AuthRequest;
 use sloop_wire::types::NodeId;
 
 use super::test_cluster::{Fleet, Kind};
-use crate::harness::LIMIT;
+use crate::harness::TIMEOUT;
 use crate::settings::seed;
 
 const FRAMES: u64 = 400;
@@ -60,7 +60,7 @@ impl Connection {
         near.write_all(&handshake(1)).unwrap();
         let (far, _) = node.accept().unwrap();
         for end in [&near, &far] {
-            end.set_read_timeout(Some(LIMIT)).unwrap();
+            end.set_read_timeout(Some(TIMEOUT)).unwrap();
         }
         Connection { network, proxy, near, far }
     }
@@ -161,7 +161,7 @@ fn gossip_on_a_cut_link_is_lost() {
     let begin = |place, name| Proxy::begin(place, name, &network, Delays::NONE, Rng::new(seed())).unwrap();
     let (_here, proxy) = (begin(here, "here"), begin(there, "there"));
     let (from, to) = (UdpSocket::bind(here.node()).unwrap(), UdpSocket::bind(there.node()).unwrap());
-    to.set_read_timeout(Some(LIMIT)).unwrap();
+    to.set_read_timeout(Some(TIMEOUT)).unwrap();
     network.cut("here", "there", Cut::Stall);
     from.send_to(b"lost", proxy.address).unwrap();
     // A later packet from another sender arrives.

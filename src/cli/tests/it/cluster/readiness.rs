@@ -5,13 +5,13 @@ use std::process::Command;
 use super::netns::Net;
 use super::partitions::three_on;
 use super::test_cluster::{Fleet, Kind};
-use crate::harness::{Node, SLOOP, eventually, request};
+use crate::harness::{SLOOP, TestNode, eventually, request};
 
-fn is_ready(node: &Node) -> bool {
+fn is_ready(node: &TestNode) -> bool {
     node.get("/health/ready").status == 200
 }
 
-fn status(node: &Node) -> String {
+fn status(node: &TestNode) -> String {
     let mut command = Command::new(SLOOP);
     command.args(["cluster", "status", "--http", &node.http.to_string()]).env_remove("SLOOP_TOKEN");
     String::from_utf8(command.output().expect("the binary starts").stdout).unwrap()
@@ -20,8 +20,8 @@ fn status(node: &Node) -> String {
 /// Breaks the data links of n2 in an idle cluster with `set_broken(net, true)`, and repairs them again.
 fn only_the_affected_node_is_unready(number: u32, set_broken: impl Fn(&Net, bool)) {
     let net = Net::for_three(number);
-    let homes = [0, 1, 2].map(|node| net.home(node));
-    let nodes = three_on(&net, &homes);
+    let builders = [0, 1, 2].map(|node| net.builder(node));
+    let nodes = three_on(&net, &builders);
     eventually("all are ready", || nodes.iter().all(is_ready));
 
     set_broken(&net, true);

@@ -8,7 +8,7 @@ use sloop_wire::ring::Ring;
 
 use super::clients::{put_all, runtime};
 use super::test_cluster::{Fleet, Kind};
-use crate::harness::within;
+use crate::harness::eventually_within;
 use crate::timing::Timing;
 
 /// Keys that each of two nodes has missed.
@@ -17,7 +17,7 @@ const MISSED: u16 = 3_000;
 /// Writes that the third node alone holds.
 const LONE: usize = 20;
 
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn lone(number: usize) -> String {
     format!("lone-{number}")
@@ -72,13 +72,13 @@ fn repair_lone_and_missed_writes(timing: Timing) {
     fleet.start(1);
     fleet.start(2);
 
-    let has = |at: usize, key: &str| !fleet.node(at).copies(key).is_empty();
+    let has = |at: usize, key: &str| !fleet.node(at).local_versions(key).is_empty();
     let repaired = || {
         let sample = |at: usize| missed[at - 1].iter().step_by(30).filter(|key| has(at, key)).count();
         sample(1) + sample(2)
     };
     let before = repaired();
-    within(LIMIT, "each write has a second copy", || {
+    eventually_within(TIMEOUT, "each write has a second copy", || {
         (0..LONE).all(|number| has(1, &lone(number)) || has(2, &lone(number)))
     });
     let (after, all) = (repaired(), 2 * usize::from(MISSED) / 30);

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
 use super::now;
-use crate::harness::{LIMIT, eventually, within};
+use crate::harness::{TIMEOUT, eventually, eventually_within};
 use crate::settings::{Dice, seed, setting};
 
 /// Time between two requests of a client.
@@ -72,7 +72,9 @@ impl Load {
     pub(super) fn run_for(&self, time: Duration) {
         let requests = usize::try_from(time.as_millis() / PAUSE.as_millis()).unwrap();
         let goal = self.progress.load(Ordering::Relaxed) + requests;
-        within(time + LIMIT, "the clients make progress", || self.progress.load(Ordering::Relaxed) >= goal);
+        eventually_within(time + TIMEOUT, "the clients make progress", || {
+            self.progress.load(Ordering::Relaxed) >= goal
+        });
     }
 
     /// Stops the clients after their present requests.

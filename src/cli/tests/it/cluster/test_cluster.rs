@@ -13,7 +13,7 @@ use sloop_cluster::proxy::{Delays, Proxy, Traffic};
 use sloop_loadgen::workload::Rng;
 
 use super::{flags, secret, seen};
-use crate::harness::{Ended, Home, LIMIT, Metrics, Node, SLOOP, eventually, within};
+use crate::harness::{Exit, Metrics, NodeBuilder, SLOOP, TIMEOUT, TestNode, eventually, eventually_within};
 use crate::settings::{Dice, seed};
 
 /// Bytes that layout changes have transferred to a node since its start.
@@ -36,7 +36,7 @@ pub(super) enum Kind {
 pub(super) struct Fleet {
     kind: Kind,
     /// The binary of all nodes.
-    binary: String,
+    program: String,
     /// Additional settings of all nodes.
     settings: Vec<String>,
     network: Network,
@@ -50,10 +50,10 @@ pub(super) struct Fleet {
 struct NodeSlot {
     name: String,
     place: NodeAddrs,
-    home: Home,
+    builder: NodeBuilder,
     proxy: Option<Proxy>,
     /// `None` while the node is down.
-    node: Option<Node>,
+    node: Option<TestNode>,
     /// How often the node was started.
     starts: u32,
 }
@@ -71,33 +71,33 @@ impl Fleet {
 
     /// Starts nodes of another binary.
     pub(super) fn of_binary(binary: &str, nodes: usize, kind: Kind, settings: &[&str]) -> Fleet {
-        Fleet::in_homes(binary, (0..nodes).map(|_| Home::new()).collect(), kind, settings)
+        Fleet::in_homes(binary, (0..nodes).map(|_| NodeBuilder::new()).collect(), kind, settings)
     }
 
     /// Starts one node in each of these data directories.
-    pub(super) fn in_homes(binary: &str, homes: Vec<Home>, kind: Kind, settings: &[&str]) -> Fleet {
+    pub(super) fn in_homes(binary: &str, builders: Vec<NodeBuilder>, kind: Kind, settings: &[&str]) -> Fleet {
         let settings = settings.iter().map(|&setting| setting.to_owned()).collect();
         let mut fleet = Fleet {
             kind,
-            binary: binary.to_owned(),
+            program: binary.to_owned(),
             settings,
             network: Network::default(),
             slots: vec![],
             delays_frames: false,
             dice: Dice(seed()),
         };
-        let nodes: Vec<usize> = homes.into_iter().map(|home| fleet.add_in(home)).collect();
+        let nodes: Vec<usize> = builders.into_iter().map(|builder| fleet.add_in(builder)).collect();
         eventually("all agree", || fleet.is_settled(&nodes));
         fleet
     }
 
     /// Starts a new node, which joins the others. Returns its index.
     pub(super) fn add(&mut self) -> usize {
-        self.add_in(Home::new())
+        self.add_in(NodeBuilder::new())
     }
 
     /// Starts a new node with this data directory. Returns its index.
-    fn add_in(&mut self, home: Home) -> usize {
+    fn add_in(&mut self, builder: NodeBuilder) -> usize {
         let (at, place) = (self.slots.len(), NodeAddrs::find().unwrap());
         let (name, random) = (format!("n{at}"), Rng::new(self.dice.next()));
         let proxy = |delays| Some(Proxy::begin(place, &name, &self.network, delays, random).unwrap());
@@ -107,7 +107,7 @@ impl Fleet {
             Kind::Delayed => proxy(Delays::SOME),
         };
         proxy.iter().for_each(|proxy: &Proxy| proxy.delay_frames(self.delays_frames));
-        self.slots.push(NodeSlot { name, place, home, proxy, node: None, starts: 0 });
+        self.slots.push(NodeSlot { name, place, builder, proxy, node: None, starts: 0 });
         self.start(at);
         at
     }
@@ -116,15 +116,15 @@ impl Fleet {
     pub(super) fn start(&mut self, at: usize) {
         let flags = self.flags(at);
         let slot = &mut self.slots[at];
-        slot.home.binary.clone_from(&self.binary);
-        slot.node = Some(slot.home.start_with(&flags.iter().map(String::as_str).collect::<Vec<_>>()));
+        slot.builder.program.clone_from(&self.program);
+        slot.node = Some(slot.builder.start_with(&flags.iter().map(String::as_str).collect::<Vec<_>>()));
         slot.starts += 1;
     }
 
     /// Tries to start a node with another data directory, which must fail. Returns the error message.
-    pub(super) fn refused(&self, at: usize, home: &Home) -> String {
+    pub(super) fn refused(&self, at: usize, builder: &NodeBuilder) -> String {
         let flags = self.flags(at);
-        let ended = home.refused(&flags.iter().map(String::as_str).collect::<Vec<_>>());
+        let ended = builder.expect_failure(&flags.iter().map(String::as_str).collect::<Vec<_>>());
         assert!(matches!(ended.status.code(), Some(1 | 3)), "{}", ended.stderr);
         ended.stderr
     }
@@ -142,16 +142,16 @@ impl Fleet {
         all
     }
 
-    /// Makes a command start this node, which is down, from now on; see [`Home::run_with`].
-    pub(super) fn run_with(&mut self, at: usize, wrapper: &[&str]) {
+    /// Makes a command start this node, which is down, from now on; see [`NodeBuilder::with_wrapper`].
+    pub(super) fn with_wrapper(&mut self, at: usize, wrapper: &[&str]) {
         let slot = &mut self.slots[at];
         assert!(slot.node.is_none(), "its node is down");
-        slot.home = std::mem::replace(&mut slot.home, Home::new()).run_with(wrapper);
+        slot.builder = std::mem::replace(&mut slot.builder, NodeBuilder::new()).with_wrapper(wrapper);
     }
 
     /// Nodes that start from now on use the tested binary, and these additional settings.
     pub(super) fn set(&mut self, settings: &[&str]) {
-        SLOOP.clone_into(&mut self.binary);
+        SLOOP.clone_into(&mut self.program);
         self.settings = settings.iter().map(|&setting| setting.to_owned()).collect();
     }
 
@@ -166,7 +166,7 @@ impl Fleet {
     }
 
     /// Stops a node like [`Fleet::stop`], and returns its output.
-    pub(super) fn end(&mut self, at: usize) -> Ended {
+    pub(super) fn end(&mut self, at: usize) -> Exit {
         let ended = self.slots[at].node.take().expect("it runs").terminate();
         // A node that has left its cluster exits by itself, with code 3.
         assert!(matches!(ended.status.code(), Some(0 | 3)), "{}: {}", self.name(at), ended.stderr);
@@ -180,9 +180,9 @@ impl Fleet {
     }
 
     /// Returns the directory of a node that is down, and gives the node an empty one.
-    pub(super) fn take_home(&mut self, at: usize) -> Home {
+    pub(super) fn take_home(&mut self, at: usize) -> NodeBuilder {
         assert!(self.slots[at].node.is_none(), "its node is down");
-        std::mem::replace(&mut self.slots[at].home, Home::new())
+        std::mem::replace(&mut self.slots[at].builder, NodeBuilder::new())
     }
 
     pub(super) fn signal(&self, at: usize, signal: Signal) {
@@ -190,7 +190,7 @@ impl Fleet {
     }
 
     pub(super) fn data_dir(&self, at: usize) -> PathBuf {
-        self.slots[at].home.data_dir()
+        self.slots[at].builder.data_dir()
     }
 
     pub(super) fn name(&self, at: usize) -> &str {
@@ -209,12 +209,12 @@ impl Fleet {
         !output.status.success()
     }
 
-    pub(super) fn node(&self, at: usize) -> &Node {
+    pub(super) fn node(&self, at: usize) -> &TestNode {
         self.slots[at].node.as_ref().expect("it runs")
     }
 
     /// The running nodes.
-    pub(super) fn nodes(&self) -> Vec<&Node> {
+    pub(super) fn nodes(&self) -> Vec<&TestNode> {
         self.slots.iter().filter_map(|slot| slot.node.as_ref()).collect()
     }
 
@@ -264,7 +264,7 @@ impl Fleet {
     /// Waits until the layout has exactly these nodes, they see each other up, and no layout change is in progress. The
     /// meter counts meanwhile.
     pub(super) fn settle(&self, members: &[usize], meter: &mut Meter) {
-        within(2 * LIMIT, "the layout is in force on all of its nodes", || {
+        eventually_within(2 * TIMEOUT, "the layout is in force on all of its nodes", || {
             meter.look(self);
             self.is_settled(members)
         });
@@ -276,7 +276,7 @@ impl Fleet {
 
     /// Waits until all running nodes see this number of nodes up, and are connected to them.
     pub(super) fn see(&self, up: usize) {
-        let sees = |node: &&Node| {
+        let sees = |node: &&TestNode| {
             let seen = seen(node);
             seen.up == up as f64 && seen.is_connected
         };

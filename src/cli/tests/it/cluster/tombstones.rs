@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::clients::{delete_all, put_all, runtime};
 use super::test_cluster::{Fleet, Kind, TOMBSTONES};
 use super::{drain, now, pass};
-use crate::harness::{Node, eventually, within};
+use crate::harness::{TestNode, eventually, eventually_within};
 use crate::settings::{seed, setting};
 
 /// Tombstones that are older than this may be garbage-collected.
@@ -38,8 +38,8 @@ fn key(number: usize) -> String {
 }
 
 /// The values in the node's own copy of a key.
-fn own(node: &Node, key: &str) -> Vec<String> {
-    let copies = node.copies(key);
+fn own(node: &TestNode, key: &str) -> Vec<String> {
+    let copies = node.local_versions(key);
     let live = copies.iter().filter(|copy| copy["tombstone"] == false);
     live.map(|copy| crate::harness::unbase64(&copy["valueBase64"])).collect()
 }
@@ -52,11 +52,11 @@ fn check(fleet: &Fleet, when: &str) {
             Fate::Replaced => vec!["new"],
             Fate::Deleted => vec![],
         };
-        assert_eq!(own(node, &key(number)), expected, "{when}, seed {}: {} on {}", seed(), key(number), node.binary);
+        assert_eq!(own(node, &key(number)), expected, "{when}, seed {}: {} on {}", seed(), key(number), node.addr);
     }
 }
 
-fn change_all(node: &Node) {
+fn change_all(node: &TestNode) {
     for number in 0..KEYS {
         match fate(number) {
             Fate::Kept => {}
@@ -96,7 +96,7 @@ fn miss_deletes(more: &[&str]) -> Fleet {
     fleet.converge(0);
     println!("converged {:.1?} after the restart", begun.elapsed());
     check(&fleet, "a node came back");
-    within(COLLECTION_MAX, "all tombstones are collected", || is_collected(&fleet));
+    eventually_within(COLLECTION_MAX, "all tombstones are collected", || is_collected(&fleet));
     println!("tombstones collected {:.1?} after the restart", begun.elapsed());
     fleet.converge(0);
     check(&fleet, "all tombstones were collected");
@@ -152,12 +152,12 @@ fn a_fallback_with_hints_that_was_down_during_deletes_does_not_bring_keys_back()
             numbers.iter().flat_map(|number| fleet.nodes().into_iter().map(move |node| (number, node)))
         {
             let values = own(node, &key(*number));
-            assert!(values.is_empty(), "{when}, seed {}: {} on {}: {values:?}", seed(), key(*number), node.binary);
+            assert!(values.is_empty(), "{when}, seed {}: {} on {}: {values:?}", seed(), key(*number), node.addr);
         }
     };
     fleet.converge(0);
     none_is_back("the fallback came back");
-    within(COLLECTION_MAX, "all tombstones are collected", || is_collected(&fleet));
+    eventually_within(COLLECTION_MAX, "all tombstones are collected", || is_collected(&fleet));
     fleet.converge(0);
     none_is_back("all tombstones were collected");
 }
@@ -186,11 +186,11 @@ fn tombstones_are_collected_without_an_operator() {
     runtime().block_on(delete_all(&addresses, 0..count, name));
     let (begun, held) = (now(), fleet.sum(TOMBSTONES));
     let limit = COLLECTION_MAX * u32::try_from(1 + count / 10_000).unwrap();
-    within(limit, "all tombstones are collected", || is_collected(&fleet));
+    eventually_within(limit, "all tombstones are collected", || is_collected(&fleet));
     let collected = begun.elapsed();
-    within(limit, "no key is left", || keys(&fleet) == 0.0);
+    eventually_within(limit, "no key is left", || keys(&fleet) == 0.0);
     println!("{count} keys: {held} tombstones collected after {collected:.1?}, at {} MiB", disk(&fleet) / 1_048_576.0);
-    within(limit, "the disk is free again", || disk(&fleet) <= full / 4.0);
+    eventually_within(limit, "the disk is free again", || disk(&fleet) <= full / 4.0);
     let mib = |bytes: f64| bytes / 1_048_576.0;
     println!("disk {:.2} MiB full, {:.2} MiB after {:.1?}", mib(full), mib(disk(&fleet)), begun.elapsed());
 }

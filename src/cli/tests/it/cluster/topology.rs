@@ -162,7 +162,7 @@ fn the_check_finds_a_lost_key() {
     let addresses = [0, 1, 2].map(|at| fleet.address(at));
     let mut record = Record::default();
     record.fill(&addresses, 5, VALUE);
-    eventually("the node has the key", || !fleet.node(0).copies("still-3").is_empty());
+    eventually("the node has the key", || !fleet.node(0).local_versions("still-3").is_empty());
     fleet.node(0).delete("/kv/still-3").ok();
     record.check("a delete that is not in the history", &addresses);
 }

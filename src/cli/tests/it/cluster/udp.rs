@@ -7,7 +7,7 @@ use std::time::Duration;
 use sloop_cluster::addrs::NodeAddrs;
 
 use super::{agree, flags, pass, secret, together};
-use crate::harness::{Home, eventually};
+use crate::harness::{NodeBuilder, eventually};
 use crate::timing::Timing;
 
 const WARNING: &str = "UDP to a member is blocked";
@@ -45,7 +45,7 @@ fn without_udp_nodes_warn_promptly_and_suspect_nobody() {
 }
 
 fn run_without_udp(timing: Timing) {
-    let (homes, secret) = ([Home::new(), Home::new(), Home::new()], secret());
+    let (builders, secret) = ([NodeBuilder::new(), NodeBuilder::new(), NodeBuilder::new()], secret());
     let places = [(); 3].map(|()| NodeAddrs::find().unwrap());
     places.iter().for_each(|place| publish(place.proxy(), place.node()));
     let join = places.map(|place| place.proxy().to_string()).join(",");
@@ -54,7 +54,7 @@ fn run_without_udp(timing: Timing) {
         let (name, listen, http) = (format!("n{at}"), place.node().to_string(), place.http().to_string());
         let advertise = place.proxy().to_string();
         let own = ["--http", &http, "--advertise", &advertise];
-        homes[at].start_with(&[&flags(&name, &listen, &join, &secret)[..], &own].concat())
+        builders[at].start_with(&[&flags(&name, &listen, &join, &secret)[..], &own].concat())
     });
     eventually("all agree", || agree(&nodes.each_ref(), 3.0));
     match timing {

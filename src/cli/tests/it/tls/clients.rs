@@ -3,13 +3,13 @@
 use std::fs;
 
 use super::{Certificates, done, refused, sloop, text, words};
-use crate::harness::{Home, eventually};
+use crate::harness::{NodeBuilder, eventually};
 
 #[test]
 fn commands_read_and_write_over_tls() {
-    let (home, certificates) = (Home::new(), Certificates::new(&["n1"]));
-    let node = home.start_with(&words(&certificates.flags("n1")));
-    let run = |arguments: &[&str]| done(&certificates.run(node.binary, arguments));
+    let (builder, certificates) = (NodeBuilder::new(), Certificates::new(&["n1"]));
+    let node = builder.start_with(&words(&certificates.flags("n1")));
+    let run = |arguments: &[&str]| done(&certificates.run(node.addr, arguments));
     run(&["put", "greeting", "hello"]);
     assert_eq!(run(&["get", "greeting"]).trim_end(), "hello");
 
@@ -18,42 +18,42 @@ fn commands_read_and_write_over_tls() {
     let bytes: Vec<u8> = (0..9_000_000u32).map(|at| (at % 251) as u8).collect();
     fs::write(&large, &bytes).unwrap();
     run(&["put", "large", "--file", &large]);
-    fs::write(&back, certificates.run(node.binary, &["get", "large"]).stdout).unwrap();
+    fs::write(&back, certificates.run(node.addr, &["get", "large"]).stdout).unwrap();
     assert!(fs::read(&back).unwrap().starts_with(&bytes));
 
     let bench = ["bench", "--workload", "a", "--keys", "100", "--operations", "3000", "--connections", "8"];
     run(&[&bench[..], &["--pipeline", "4", "--preload"]].concat());
     assert!(done(&certificates.run_http(&node, &["cluster", "status"])).contains("127.0.0.1"));
 
-    let plain = done(&sloop(&["get", "greeting", "--addr", &node.binary.to_string()]));
+    let plain = done(&sloop(&["get", "greeting", "--addr", &node.addr.to_string()]));
     assert_eq!(plain.trim_end(), "hello", "the node also accepts clients without TLS");
     assert_eq!(node.values("greeting"), ["hello"]);
 }
 
 #[test]
 fn a_client_refuses_a_node_and_names_what_does_not_match() {
-    let (home, certificates) = (Home::new(), Certificates::new(&["n1"]));
+    let (builder, certificates) = (NodeBuilder::new(), Certificates::new(&["n1"]));
     let elsewhere = ["--listen", "127.0.0.2:0", "--insecure"];
-    let node = home.start_with(&[&words(&certificates.flags("n1"))[..], &elsewhere].concat());
-    let name = refused(&certificates.run(node.binary, &["get", "k"]));
+    let node = builder.start_with(&[&words(&certificates.flags("n1"))[..], &elsewhere].concat());
+    let name = refused(&certificates.run(node.addr, &["get", "k"]));
     assert!(name.contains("its certificate is for n1, localhost") && name.contains("and not for 127.0.0.2"), "{name}");
     assert!(!name.contains("sloop dev"), "a node is running: {name}");
     let stranger = refused(&Certificates::new(&["n1"]).run_http(&node, &["cluster", "status"]));
     assert!(stranger.contains("its certificate is not signed by the given CA"), "{stranger}");
 
-    let plain = Home::new().start_with(&["--cores", "1"]);
-    let plain = refused(&certificates.run(plain.binary, &["get", "k"]));
+    let plain = NodeBuilder::new().start_with(&["--cores", "1"]);
+    let plain = refused(&certificates.run(plain.addr, &["get", "k"]));
     assert!(plain.contains("it does not speak TLS"), "{plain}");
 }
 
 #[test]
 fn an_expired_certificate_is_refused() {
-    let (home, certificates) = (Home::new(), Certificates::new(&["n1"]));
+    let (builder, certificates) = (NodeBuilder::new(), Certificates::new(&["n1"]));
     let dir = certificates.file("");
     done(&sloop(&["tls", "init", &dir, "n1", "--valid", "1s"]));
-    let node = home.start_with(&words(&certificates.flags("n1")));
+    let node = builder.start_with(&words(&certificates.flags("n1")));
     eventually("the certificate expires", || {
-        let output = certificates.run(node.binary, &["get", "k"]);
+        let output = certificates.run(node.addr, &["get", "k"]);
         text(&output.stderr).contains("its certificate expired")
     });
     node.wait_for_log("the node's certificate \"n1\" expired");
@@ -62,9 +62,9 @@ fn an_expired_certificate_is_refused() {
 #[test]
 #[ignore = "needs curl"]
 fn a_node_that_requires_tls_is_not_ready_with_an_expired_certificate() {
-    let (home, certificates) = (Home::new(), Certificates::new(&["n1"]));
+    let (builder, certificates) = (NodeBuilder::new(), Certificates::new(&["n1"]));
     done(&sloop(&["tls", "init", &certificates.file(""), "n1", "--valid", "1s"]));
-    let node = home.start_with(&[words(&certificates.flags("n1")), vec!["--tls-required"]].concat());
+    let node = builder.start_with(&[words(&certificates.flags("n1")), vec!["--tls-required"]].concat());
     let url = format!("https://{}/health/ready", node.http);
     eventually("the readiness check fails", || {
         let arguments = ["--silent", "--insecure", "--noproxy", "*", "--write-out", "%{http_code}", &url];

@@ -10,7 +10,7 @@ use std::process::{Command, Output, Stdio};
 
 use tempfile::TempDir;
 
-use crate::harness::Node;
+use crate::harness::TestNode;
 
 /// A folder with a CA and certificates.
 pub(crate) struct Certificates {
@@ -53,7 +53,7 @@ impl Certificates {
     }
 
     /// Runs a command that uses the HTTP API over TLS.
-    fn run_http(&self, node: &Node, arguments: &[&str]) -> Output {
+    fn run_http(&self, node: &TestNode, arguments: &[&str]) -> Output {
         let (address, ca) = (format!("https://{}", node.http), self.file("ca.pem"));
         sloop(&[arguments, &["--http", &address, "--tls-ca", &ca]].concat())
     }

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use super::{Certificates, done, refused, text, words};
-use crate::harness::{Home, SLOOP};
+use crate::harness::{NodeBuilder, SLOOP};
 
 /// Defines `leaf NAME ISSUER EXTENSIONS [KEY OPTIONS]`, and creates a root, an intermediate and a valid node.
 const PRELUDE: &str = r#"
@@ -37,11 +37,11 @@ fn self_signed_certificates_work_as_in_curl() {
          cat bare.pem named.pem >ca.pem",
     );
     for name in ["bare", "named"] {
-        let home = Home::new();
-        let node = home.start_with(&words(&certificates.flags_with_ca(name)));
-        done(&certificates.run(node.binary, &["put", "k", "v"]));
+        let builder = NodeBuilder::new();
+        let node = builder.start_with(&words(&certificates.flags_with_ca(name)));
+        done(&certificates.run(node.addr, &["put", "k", "v"]));
         done(&certificates.run_http(&node, &["cluster", "status"]));
-        let untrusted = refused(&Certificates::new(&["n1"]).run(node.binary, &["get", "k"]));
+        let untrusted = refused(&Certificates::new(&["n1"]).run(node.addr, &["get", "k"]));
         assert!(untrusted.contains("is self-signed") && !untrusted.contains("sloop dev"), "{untrusted}");
     }
 }

@@ -11,7 +11,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use super::{Certificates, done, sloop, words};
-use crate::harness::{Home, eventually};
+use crate::harness::{NodeBuilder, eventually};
 
 /// An HTTP connection over TLS, for one request after the other.
 struct Connection(StreamOwned<ClientConnection, TcpStream>);
@@ -52,8 +52,8 @@ fn certificate(certificates: &Certificates, name: &str) -> CertificateDer<'stati
 
 #[test]
 fn new_connections_get_a_renewed_certificate_and_old_ones_stay_open() {
-    let (home, certificates) = (Home::new(), Certificates::new(&["n1"]));
-    let node = home.start_with(&words(&certificates.flags("n1")));
+    let (builder, certificates) = (NodeBuilder::new(), Certificates::new(&["n1"]));
+    let node = builder.start_with(&words(&certificates.flags("n1")));
     let before = certificate(&certificates, "n1");
     let mut old = Connection::open(node.http, &certificates);
     assert_eq!(old.certificate(), before);
@@ -73,7 +73,7 @@ fn new_connections_get_a_renewed_certificate_and_old_ones_stay_open() {
 /// Kubernetes mounts each file as a link into `..data`, and replaces that link. Other tools replace one file at a time.
 #[test]
 fn swapped_links_are_noticed_and_a_certificate_waits_for_its_key() {
-    let (home, certificates) = (Home::new(), Certificates::new(&["n1", "n2"]));
+    let (builder, certificates) = (NodeBuilder::new(), Certificates::new(&["n1", "n2"]));
     let file = |name: &str| certificates.file(name);
     let publish = |version: &str, certificate: &str, key: &str| {
         fs::create_dir(file(version)).unwrap();
@@ -86,7 +86,7 @@ fn swapped_links_are_noticed_and_a_certificate_waits_for_its_key() {
     for name in ["tls.pem", "tls-key.pem"] {
         symlink(format!("..data/{name}"), file(name)).unwrap();
     }
-    let node = home.start_with(&words(&certificates.flags("tls")));
+    let node = builder.start_with(&words(&certificates.flags("tls")));
     let served = || Connection::open(node.http, &certificates).certificate();
 
     publish("..2", "n2.pem", "n1-key.pem");
@@ -99,7 +99,7 @@ fn swapped_links_are_noticed_and_a_certificate_waits_for_its_key() {
 
 #[test]
 fn the_log_warns_of_a_certificate_that_expires_soon() {
-    let (home, certificates) = (Home::new(), Certificates::new(&["n1"]));
+    let (builder, certificates) = (NodeBuilder::new(), Certificates::new(&["n1"]));
     done(&sloop(&["tls", "init", &certificates.file(""), "n1", "--valid", "10days"]));
-    home.start_with(&words(&certificates.flags("n1"))).wait_for_log("the node's certificate \"n1\" expires in ");
+    builder.start_with(&words(&certificates.flags("n1"))).wait_for_log("the node's certificate \"n1\" expires in ");
 }

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::harness::{Ended, Home, Node, files};
+use crate::harness::{Exit, NodeBuilder, TestNode, list_files};
 use crate::settings::{Dice, seed, setting};
 
 const FLAGS: [&str; 4] = ["--cores", "1", "--memory", "96MiB"];
 
 /// A data directory, and the expected value of each key; `None` for a deleted key.
 struct Data {
-    home: Home,
+    builder: NodeBuilder,
     expected: BTreeMap<String, Option<String>>,
     dice: Dice,
 }
@@ -24,9 +24,9 @@ impl Data {
     /// Writes values of all sizes, and deletes keys. Two flushes bring most data to the LSM tree; the rest is only in
     /// the log.
     fn new() -> Data {
-        let mut data = Data { home: Home::new(), expected: BTreeMap::new(), dice: Dice(seed()) };
+        let mut data = Data { builder: NodeBuilder::new(), expected: BTreeMap::new(), dice: Dice(seed()) };
         for life in 0..3 {
-            let node = data.home.start_with(&FLAGS);
+            let node = data.builder.start_with(&FLAGS);
             for n in 0..40 {
                 let bytes = [10, 200, 5_000, 40_000][n % 4];
                 data.put(&node, format!("k{}", 25 * life + n), bytes);
@@ -42,33 +42,33 @@ impl Data {
         data
     }
 
-    fn put(&mut self, node: &Node, key: String, bytes: usize) {
+    fn put(&mut self, node: &TestNode, key: String, bytes: usize) {
         // Random digits, because compressed data would be too small a target.
         let value: String = (0..=bytes / 16).map(|_| format!("{:016x}", self.dice.next())).collect();
         node.put(&key, &value);
         self.expected.insert(key, Some(value));
     }
 
-    fn delete(&mut self, node: &Node, key: String) {
+    fn delete(&mut self, node: &TestNode, key: String) {
         node.delete(&format!("/kv/{key}")).ok();
         self.expected.insert(key, None);
     }
 
     /// A copy of the directory with a flipped bit.
-    fn flipped(&self, flip: &Flip) -> Home {
-        let home = Home::new();
-        copy(&self.home.data_dir(), &home.data_dir());
-        let path = home.data_dir().join(&flip.file);
+    fn flipped(&self, flip: &Flip) -> NodeBuilder {
+        let builder = NodeBuilder::new();
+        copy(&self.builder.data_dir(), &builder.data_dir());
+        let path = builder.data_dir().join(&flip.file);
         let mut bytes = fs::read(&path).unwrap();
         bytes[flip.at] ^= 1 << flip.bit;
         fs::write(path, bytes).unwrap();
-        home
+        builder
     }
 
     /// Starts a node on a copy with a flipped bit, and reads all keys.
     fn check(&self, flip: &Flip) -> Effect {
-        let home = self.flipped(flip);
-        let mut node = match home.try_start(&FLAGS) {
+        let builder = self.flipped(flip);
+        let mut node = match builder.try_start(&FLAGS) {
             Ok(node) => node,
             Err(ended) => return Effect::Refused(ended),
         };
@@ -104,14 +104,14 @@ struct Flip {
 /// The effect of a flipped bit.
 enum Effect {
     Harmless,
-    Refused(Ended),
+    Refused(Exit),
     /// Reads failed with this message.
     Unreadable(String),
     Wrong(String),
 }
 
 fn copy(from: &Path, to: &Path) {
-    for path in files(from) {
+    for path in list_files(from) {
         let there = to.join(path.strip_prefix(from).unwrap());
         fs::create_dir_all(there.parent().unwrap()).unwrap();
         fs::copy(&path, there).unwrap();
@@ -160,9 +160,10 @@ fn a_flipped_bit_in_the_log_is_harmless_or_reported_with_file_and_byte() {
     let mut dice = Dice(seed());
     let used = |path: &PathBuf| {
         let used = fs::read(path).unwrap().iter().rposition(|&byte| byte != 0)?;
-        Some((path.strip_prefix(data.home.data_dir()).unwrap().to_owned(), used + 1))
+        Some((path.strip_prefix(data.builder.data_dir()).unwrap().to_owned(), used + 1))
     };
-    let segments: Vec<(PathBuf, usize)> = files(&data.home.data_dir().join("wal")).iter().filter_map(used).collect();
+    let segments: Vec<(PathBuf, usize)> =
+        list_files(&data.builder.data_dir().join("wal")).iter().filter_map(used).collect();
     let flips = (0..flips()).map(|_| {
         let (file, used) = &segments[dice.index(segments.len())];
         Flip { file: file.clone(), at: dice.index(*used), bit: dice.index(8) as u8 }
@@ -177,9 +178,10 @@ fn a_flipped_bit_in_the_lsm_tree_is_harmless_or_reported() {
     let mut dice = Dice(seed());
     let lengths = |path: &PathBuf| {
         let length = fs::metadata(path).unwrap().len() as usize;
-        (length > 0).then(|| (path.strip_prefix(data.home.data_dir()).unwrap().to_owned(), length))
+        (length > 0).then(|| (path.strip_prefix(data.builder.data_dir()).unwrap().to_owned(), length))
     };
-    let tree: Vec<(PathBuf, usize)> = files(&data.home.data_dir().join("lsm")).iter().filter_map(lengths).collect();
+    let tree: Vec<(PathBuf, usize)> =
+        list_files(&data.builder.data_dir().join("lsm")).iter().filter_map(lengths).collect();
     let flips = (0..2 * flips()).map(|flip| {
         let (file, length) = &tree[dice.index(tree.len())];
         // Half of the bits are near the end of the file, where a table has its small index, filter and trailer.

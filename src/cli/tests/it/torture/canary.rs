@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use sloop_client::{Client, ClientConfig, Error};
 use tokio::runtime::Builder;
 
-use crate::harness::LIMIT;
+use crate::harness::TIMEOUT;
 use crate::timing::Timing;
 
 /// Longest time of a request. A core that does not respond for this long counts as hung (docs/HTTP.md).
@@ -34,8 +34,8 @@ impl Bystander {
         let mut options = ClientConfig::new(to.to_string());
         // With a single connection, the test can count those of the other clients.
         options.routing = false;
-        options.deadline = LIMIT;
-        options.connect_timeout = LIMIT;
+        options.deadline = TIMEOUT;
+        options.connect_timeout = TIMEOUT;
         let client = runtime.block_on(options.connect()).unwrap();
         let is_over = Arc::new(AtomicBool::new(false));
         let until = Arc::clone(&is_over);

@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, timeout};
 
 use super::idle_clients::runtime;
-use crate::harness::{Home, LIMIT, MERKLE_TREE, Node};
+use crate::harness::{MERKLE_TREE, NodeBuilder, TIMEOUT, TestNode};
 use crate::machine::require_descriptors;
 use crate::timing::Timing;
 use crate::tls::{Certificates, words};
@@ -36,17 +36,17 @@ const TOKENS: [(&str, &str); 4] =
 const HEALTH_CHECK: &[u8] = b"GET /health/live HTTP/1.1\r\nHost: a\r\n\r\n";
 
 /// Starts a node with one core, 256 MiB and [`TOKENS`].
-fn start(home: &Home, flags: &[&str]) -> Node {
+fn start(builder: &NodeBuilder, flags: &[&str]) -> TestNode {
     let line = |(name, rights): (&str, &str)| {
         format!("{name} sha256:{} {rights}\n", hex::encode(TokenHash::of(name.as_bytes()).0))
     };
-    let acl = home.data_dir().with_extension("acl");
+    let acl = builder.data_dir().with_extension("acl");
     std::fs::write(&acl, TOKENS.map(line).concat()).unwrap();
-    home.start_with(&[&["--cores", "1", "--memory", "256MiB", "--acl-file", acl.to_str().unwrap()], flags].concat())
+    builder.start_with(&[&["--cores", "1", "--memory", "256MiB", "--acl-file", acl.to_str().unwrap()], flags].concat())
 }
 
 fn run(scenario: impl Future<Output = ()>) {
-    runtime().block_on(async { timeout(LIMIT, scenario).await.expect("the node responds") });
+    runtime().block_on(async { timeout(TIMEOUT, scenario).await.expect("the node responds") });
 }
 
 /// A connection of the binary protocol.
@@ -56,8 +56,8 @@ struct Connection {
 }
 
 impl Connection {
-    async fn open(node: &Node, token: &str) -> Result<Connection, ServerError> {
-        Connection::shake_hands(Transport::Plain(TcpStream::connect(node.binary).await.unwrap()), token).await
+    async fn open(node: &TestNode, token: &str) -> Result<Connection, ServerError> {
+        Connection::shake_hands(Transport::Plain(TcpStream::connect(node.addr).await.unwrap()), token).await
     }
 
     async fn shake_hands(socket: Socket, token: &str) -> Result<Connection, ServerError> {
@@ -153,15 +153,15 @@ async fn status(socket: &mut (impl AsyncReadExt + Unpin)) -> u16 {
     std::str::from_utf8(&line[9..]).unwrap().parse().unwrap()
 }
 
-fn assert_growth_below(node: &Node, before: u64, mib: u64) {
-    let growth = node.memory_peak().saturating_sub(before) / MIB as u64;
+fn assert_growth_below(node: &TestNode, before: u64, mib: u64) {
+    let growth = node.peak_rss().saturating_sub(before) / MIB as u64;
     assert!(growth < mib, "resident memory has grown by {growth} MiB");
 }
 
 #[test]
 fn partial_frames_of_one_token_do_not_delay_a_large_put_of_another() {
-    let home = Home::new();
-    let node = start(&home, &[]);
+    let builder = NodeBuilder::new();
+    let node = start(&builder, &[]);
     run(async {
         let mut attackers = vec![];
         for _ in 0..16 {
@@ -179,9 +179,9 @@ fn partial_frames_of_one_token_do_not_delay_a_large_put_of_another() {
 #[ignore = "slow"]
 fn partial_small_frames_on_many_connections_use_bounded_memory() {
     require_descriptors(3_000);
-    let home = Home::new();
-    let node = start(&home, &[]);
-    let before = node.memory();
+    let builder = NodeBuilder::new();
+    let node = start(&builder, &[]);
+    let before = node.rss();
     run(async {
         let mut attackers = vec![];
         for _ in 0..3_000 {
@@ -196,8 +196,8 @@ fn partial_small_frames_on_many_connections_use_bounded_memory() {
 
 #[test]
 fn permissions_are_checked_before_an_http_body_is_read() {
-    let home = Home::new();
-    let node = start(&home, &[]);
+    let builder = NodeBuilder::new();
+    let node = start(&builder, &[]);
     run(async {
         for request in ["PUT /kv/k", "DELETE /kv/k", "POST /admin/cluster/commit"] {
             assert_eq!(status(&mut send(node.http, &head(request, "monitor", 8 * MIB)).await).await, 403, "{request}");
@@ -207,8 +207,8 @@ fn permissions_are_checked_before_an_http_body_is_read() {
 
 #[test]
 fn slow_uploads_of_one_token_do_not_block_an_upload_of_another() {
-    let home = Home::new();
-    let node = start(&home, &[]);
+    let builder = NodeBuilder::new();
+    let node = start(&builder, &[]);
     run(async {
         let mut attackers = JoinSet::new();
         for _ in 0..16 {
@@ -229,8 +229,8 @@ fn slow_uploads_of_one_token_do_not_block_an_upload_of_another() {
 
 #[test]
 fn stalled_large_request_heads_do_not_block_a_complete_one() {
-    let home = Home::new();
-    let node = start(&home, &[]);
+    let builder = NodeBuilder::new();
+    let node = start(&builder, &[]);
     let incomplete = [b"GET /health/live HTTP/1.1\r\nHost: a\r\nX: ".as_slice(), &[b'x'; 20_000]].concat();
     run(async {
         let mut attackers = JoinSet::new();
@@ -248,8 +248,8 @@ fn stalled_large_request_heads_do_not_block_a_complete_one() {
 
 #[test]
 fn listing_pages_of_one_token_do_not_fail_those_of_another() {
-    let home = Home::new();
-    let node = start(&home, &[]);
+    let builder = NodeBuilder::new();
+    let node = start(&builder, &[]);
     let keys = ListKeys { partition: Partition(0), prefix: Bytes::new(), after: None, limit: 1_000, options: terms() };
     let page = ClientRequest::Single(Request::ListKeys(keys));
     run(async {
@@ -263,8 +263,8 @@ fn listing_pages_of_one_token_do_not_fail_those_of_another() {
 
 #[test]
 fn unread_responses_of_one_token_do_not_fail_a_large_get_of_another() {
-    let home = Home::new();
-    let node = start(&home, &[]);
+    let builder = NodeBuilder::new();
+    let node = start(&builder, &[]);
     run(async {
         let mut app = Connection::open(&node, "app").await.unwrap();
         app.succeed(&put(10 * MIB), 1).await;
@@ -282,11 +282,11 @@ fn unread_responses_of_one_token_do_not_fail_a_large_get_of_another() {
 #[test]
 #[ignore = "slow"]
 fn unread_http_responses_use_bounded_memory() {
-    let home = Home::new();
-    let node = start(&home, &[]);
+    let builder = NodeBuilder::new();
+    let node = start(&builder, &[]);
     run(async {
         Connection::open(&node, "app").await.unwrap().succeed(&put(10 * MIB), 1).await;
-        let before = node.memory_peak();
+        let before = node.peak_rss();
         let mut attackers = vec![];
         for _ in 0..40 {
             attackers.push(send(node.http, &head("GET /kv/k", "reader", 0)).await);
@@ -301,8 +301,8 @@ fn unread_http_responses_use_bounded_memory() {
 
 #[test]
 fn one_token_gets_most_connections_but_not_all() {
-    let home = Home::new();
-    let node = start(&home, &["--max-connections", "32"]);
+    let builder = NodeBuilder::new();
+    let node = start(&builder, &["--max-connections", "32"]);
     run(async {
         let mut attackers = vec![];
         while let Ok(attacker) = Connection::open(&node, "monitor").await {
@@ -316,8 +316,8 @@ fn one_token_gets_most_connections_but_not_all() {
 #[test]
 fn with_few_descriptors_idle_clients_block_neither_health_checks_nor_the_store() {
     require_descriptors(1_500);
-    let home = Home::new().run_with(&["sh", "-c", "ulimit -n 300 && exec \"$@\"", "sh"]);
-    let node = start(&home, &[]);
+    let builder = NodeBuilder::new().with_wrapper(&["sh", "-c", "ulimit -n 300 && exec \"$@\"", "sh"]);
+    let node = start(&builder, &[]);
     run(async {
         let (mut clients, mut idle) = (vec![], vec![]);
         let refusal = loop {
@@ -332,7 +332,7 @@ fn with_few_descriptors_idle_clients_block_neither_health_checks_nor_the_store()
             assert_eq!(status(&mut socket).await, 200);
             idle.push(socket);
         }
-        for port in [node.http, node.binary] {
+        for port in [node.http, node.addr] {
             for _ in 0..600 {
                 idle.push(TcpStream::connect(port).await.unwrap());
             }
@@ -367,9 +367,9 @@ fn flood_with_incomplete_requests(timing: Timing) {
     let endless_header = [b"GET /health/live HTTP/1.1\r\nX: ".as_slice(), &[b'x'; 126_000]].concat();
     let floods = [(b"G".as_slice(), 4_500, 4_500), (&[0x16], 4_500, 4_500), (&endless_header, 1_000, 24)];
     for (first_bytes, count, kept) in floods {
-        let home = Home::new();
-        let node = start(&home, &words(&certificates.flags("n1")));
-        let before = node.memory();
+        let builder = NodeBuilder::new();
+        let node = start(&builder, &words(&certificates.flags("n1")));
+        let before = node.rss();
         run(async {
             let mut attackers = vec![];
             for _ in 0..count {
@@ -393,13 +393,13 @@ fn flood_with_incomplete_requests(timing: Timing) {
 #[ignore = "slow"]
 fn three_thousand_tls_clients_can_connect_at_once() {
     require_descriptors(10_000);
-    let (home, certificates) = (Home::new(), Certificates::new(&["n1,127.0.0.1"]));
-    let node = start(&home, &words(&certificates.flags("n1")));
-    let (trust, address) = (ClientTls::load(certificates.file("ca.pem").as_ref()).unwrap(), node.binary.to_string());
+    let (builder, certificates) = (NodeBuilder::new(), Certificates::new(&["n1,127.0.0.1"]));
+    let node = start(&builder, &words(&certificates.flags("n1")));
+    let (trust, address) = (ClientTls::load(certificates.file("ca.pem").as_ref()).unwrap(), node.addr.to_string());
     run(async {
         let mut handshakes = vec![];
         for _ in 0..3_000 {
-            let socket = TcpStream::connect(node.binary).await.unwrap();
+            let socket = TcpStream::connect(node.addr).await.unwrap();
             socket.writable().await.unwrap();
             // One poll sends the ClientHello. The handshake continues only after the node has accepted all clients.
             let mut handshake = Box::pin(trust.connect(&address, socket));
@@ -420,8 +420,8 @@ fn three_thousand_tls_clients_can_connect_at_once() {
 #[test]
 fn wrong_tokens_are_logged_once_with_the_address_and_answered_slowly() {
     for is_http in [false, true] {
-        let home = Home::new();
-        let node = start(&home, &[]);
+        let builder = NodeBuilder::new();
+        let node = start(&builder, &[]);
         run(async {
             let started = Instant::now();
             for _ in 0..3 {

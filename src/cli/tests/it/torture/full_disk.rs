@@ -8,7 +8,7 @@ use sloop_client::{Client, Error, ServerError};
 use tokio::runtime::Builder;
 
 use super::mount::Mount;
-use crate::harness::{Home, Node, eventually};
+use crate::harness::{NodeBuilder, TestNode, eventually};
 
 /// Large enough for an empty LSM tree, some log segments and a few flushes.
 const DISK_MIB: u64 = 96;
@@ -25,12 +25,12 @@ struct Written {
 
 impl Written {
     /// Writes until the node reports a full disk.
-    fn until_full(&mut self, node: &Node) {
+    fn until_full(&mut self, node: &TestNode) {
         eventually("the disk is full", || self.one(node) == 507);
     }
 
     /// Writes one key, and returns the status code.
-    fn one(&mut self, node: &Node) -> u16 {
+    fn one(&mut self, node: &TestNode) -> u16 {
         self.count += 1;
         let (key, value) = (format!("k{}", self.count), format!("{}-", self.count).repeat(REPEATS));
         let raw = [("Content-Type", "application/octet-stream")];
@@ -49,7 +49,7 @@ impl Written {
     }
 
     /// Asserts that every acknowledged value can be read.
-    fn check(&self, node: &Node) {
+    fn check(&self, node: &TestNode) {
         let raw = [("Accept", "application/octet-stream")];
         for (key, value) in &self.acknowledged {
             let reply = node.request("GET", &format!("/kv/{key}"), &raw, b"");
@@ -58,12 +58,12 @@ impl Written {
     }
 }
 
-fn put_by_binary(node: &Node) -> Result<(), Error> {
+fn put_by_binary(node: &TestNode) -> Result<(), Error> {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async { Client::connect(node.binary.to_string()).await?.put("k", "v").await.map(drop) })
+    runtime.block_on(async { Client::connect(node.addr.to_string()).await?.put("k", "v").await.map(drop) })
 }
 
-fn is_ready(node: &Node) -> bool {
+fn is_ready(node: &TestNode) -> bool {
     node.get("/health/ready").status == 200
 }
 
@@ -71,9 +71,9 @@ fn is_ready(node: &Node) -> bool {
 #[ignore = "needs root"]
 fn with_a_full_disk_a_node_refuses_writes_and_serves_reads() {
     let disk = Mount::small(DISK_MIB);
-    let home = Home::at(disk.path().join("data"));
+    let builder = NodeBuilder::at(disk.path().join("data"));
     let flags = ["--cores", "1", "--memory", "96MiB"];
-    let mut node = home.start_with(&flags);
+    let mut node = builder.start_with(&flags);
     let mut written = Written::default();
     for _ in 0..50 {
         assert_eq!(written.one(&node), 200);
@@ -106,11 +106,11 @@ fn with_a_full_disk_a_node_refuses_writes_and_serves_reads() {
 #[ignore = "needs root"]
 fn a_node_killed_with_a_full_disk_loses_no_acknowledged_write() {
     let disk = Mount::small(DISK_MIB);
-    let home = Home::at(disk.path().join("data"));
+    let builder = NodeBuilder::at(disk.path().join("data"));
     let flags = ["--cores", "1", "--memory", "96MiB"];
     let mut written = Written::default();
     for round in 0..3 {
-        let node = home.start_with(&flags);
+        let node = builder.start_with(&flags);
         for _ in 0..20 {
             assert_eq!(written.one(&node), 200, "round {round}");
         }
@@ -120,18 +120,18 @@ fn a_node_killed_with_a_full_disk_loses_no_acknowledged_write() {
 
         // The other process also takes whatever the node has released, before each start.
         disk.fill();
-        let node = home.start_with(&flags);
+        let node = builder.start_with(&flags);
         written.check(&node);
         disk.fill();
         let ended = node.terminate();
         assert!(ended.status.success(), "{}", ended.stderr);
         disk.fill();
-        let node = home.start_with(&flags);
+        let node = builder.start_with(&flags);
         written.check(&node);
         node.kill();
 
         fs::remove_file(ballast).unwrap();
-        let node = home.start_with(&flags);
+        let node = builder.start_with(&flags);
         written.check(&node);
         assert_eq!(written.one(&node), 200, "round {round}");
         node.kill();

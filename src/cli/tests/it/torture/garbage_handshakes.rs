@@ -24,7 +24,7 @@ use tokio::time::timeout;
 
 use super::canary::Bystander;
 use super::garbage_input::{CONNECTIONS, GROWTH_MAX, mutated_request, our_handshake, real_requests};
-use crate::harness::{Home, LIMIT, Node, eventually};
+use crate::harness::{NodeBuilder, TIMEOUT, TestNode, eventually};
 use crate::machine::private_address;
 use crate::settings::{Dice, seed, setting};
 use crate::timing::Timing;
@@ -49,25 +49,25 @@ fn random_first_bytes_delay_nobody() {
 
 fn send_random_first_bytes(timing: Timing) {
     let half = Duration::from_millis(500 * setting("SLOOP_TEST_NOISE_SECONDS", 1));
-    let (homes, certificates) = ([Home::new(), Home::new()], Certificates::new(&["n1"]));
+    let (builders, certificates) = ([NodeBuilder::new(), NodeBuilder::new()], Certificates::new(&["n1"]));
     let plain = ["--cores", "1", "--memory", "96MiB", "--cluster-secret", "secret"];
     let files = certificates.flags("n1");
     let with_tls = [&plain[..], &words(&files)].concat();
-    let nodes = [homes[0].start_with(&plain), homes[1].start_with(&with_tls)];
-    let clients = nodes.each_ref().map(|node| Bystander::begin(node.binary));
-    let open = nodes.each_ref().map(Node::sockets);
+    let nodes = [builders[0].start_with(&plain), builders[1].start_with(&with_tls)];
+    let clients = nodes.each_ref().map(|node| Bystander::begin(node.addr));
+    let open = nodes.each_ref().map(TestNode::sockets);
     let noise = Noise::new(&nodes, Path::new(&certificates.file("ca.pem")));
 
     let mut dice = Dice(seed());
     noise.make(half, &mut dice);
-    let memory = nodes.each_ref().map(Node::memory);
+    let memory = nodes.each_ref().map(TestNode::rss);
     noise.make(half, &mut dice);
     println!("{} connections, seed {}", noise.connections.load(Ordering::Relaxed), seed());
 
     for ((mut node, client), (open, half)) in nodes.into_iter().zip(clients).zip(open.into_iter().zip(memory)) {
         client.end("first bytes", timing);
         eventually("all connections are closed", || node.sockets() <= open);
-        let all = node.memory();
+        let all = node.rss();
         println!("memory: {} KiB after a half, {} KiB after all", half / 1_024, all / 1_024);
         assert!(node.is_running() && all < half + GROWTH_MAX);
         let stderr = node.terminate().stderr;
@@ -86,9 +86,9 @@ struct Noise {
 }
 
 impl Noise {
-    fn new(nodes: &[Node], ca: &Path) -> Noise {
-        let gossip: Vec<SocketAddr> = nodes.iter().map(|node| node.binary).collect();
-        let ports = nodes.iter().flat_map(|node| [node.binary, node.http]).collect();
+    fn new(nodes: &[TestNode], ca: &Path) -> Noise {
+        let gossip: Vec<SocketAddr> = nodes.iter().map(|node| node.addr).collect();
+        let ports = nodes.iter().flat_map(|node| [node.addr, node.http]).collect();
         let mut messages = real_requests();
         messages.extend(
             [ConnectionKind::Client, ConnectionKind::Peer, ConnectionKind::Membership, ConnectionKind::Gossip]
@@ -120,7 +120,7 @@ impl Noise {
                             let _ = udp.send_to(&packet, gossip[dice.index(gossip.len())]).await;
                         }
                         let (to, message) = (ports[dice.index(ports.len())], mutated_request(&messages, &mut dice));
-                        let ends = timeout(LIMIT, connect(to, &message, dice.below(4) == 0));
+                        let ends = timeout(TIMEOUT, connect(to, &message, dice.below(4) == 0));
                         ends.await.unwrap_or_else(|_| panic!("{to} stays open after {}", message.escape_ascii()));
                         connections.fetch_add(1, Ordering::Relaxed);
                     }
@@ -150,7 +150,7 @@ fn handshake(kind: ConnectionKind) -> Vec<u8> {
 }
 
 /// A gossip packet for the cluster of this node, with a wrong secret.
-fn packet(node: &Node) -> Vec<u8> {
+fn packet(node: &TestNode) -> Vec<u8> {
     let cluster = node.get("/admin/node").ok()["cluster"].as_str().map(|id| u128::from_str_radix(id, 16));
     let (layout, times) = (LayoutId { number: 1, hash: 2 }, Timestamps::default());
     let packet = Packet {

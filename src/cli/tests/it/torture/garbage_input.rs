@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::canary::Bystander;
-use crate::harness::{Home, LIMIT, Node};
+use crate::harness::{NodeBuilder, TIMEOUT, TestNode};
 use crate::settings::{Dice, seed, setting};
 use crate::timing::Timing;
 
@@ -47,17 +47,17 @@ fn random_frames_delay_nobody() {
 
 fn send_random_frames(timing: Timing) {
     let frames = setting("SLOOP_TEST_FRAMES", 30_000);
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "2", "--memory", MEMORY]);
-    let real = real_frames(node.binary);
-    let bystander = Bystander::begin(node.binary);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "2", "--memory", MEMORY]);
+    let real = real_frames(node.addr);
+    let bystander = Bystander::begin(node.addr);
     let mut dice = Dice(seed());
 
-    let empty = node.memory();
-    let first = make_noise(node.binary, &real, frames / 2, &mut dice);
-    let half = node.memory();
-    let second = make_noise(node.binary, &real, frames - frames / 2, &mut dice);
-    let all = node.memory();
+    let empty = node.rss();
+    let first = make_noise(node.addr, &real, frames / 2, &mut dice);
+    let half = node.rss();
+    let second = make_noise(node.addr, &real, frames - frames / 2, &mut dice);
+    let all = node.rss();
 
     bystander.end("noise on the binary port", timing);
     println!("{frames} frames, {} answers, seed {}", first + second, seed());
@@ -77,17 +77,17 @@ fn random_http_requests_delay_nobody() {
 
 fn send_random_http_requests(timing: Timing) {
     let requests = setting("SLOOP_TEST_FRAMES", 30_000) / 15;
-    let home = Home::new();
-    let node = home.start_with(&["--cores", "2", "--memory", MEMORY]);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--cores", "2", "--memory", MEMORY]);
     node.put("k", "v");
-    let bystander = Bystander::begin(node.binary);
+    let bystander = Bystander::begin(node.addr);
     let mut dice = Dice(seed());
 
-    let empty = node.memory();
+    let empty = node.rss();
     let first = make_http_noise(node.http, requests / 2, &mut dice);
-    let half = node.memory();
+    let half = node.rss();
     let second = make_http_noise(node.http, requests - requests / 2, &mut dice);
-    let all = node.memory();
+    let all = node.rss();
 
     bystander.end("noise on the HTTP port", timing);
     println!("{requests} requests, {} replies, seed {}", first + second, seed());
@@ -95,7 +95,7 @@ fn send_random_http_requests(timing: Timing) {
     assert_healthy(node, empty, half, all);
 }
 
-fn assert_healthy(mut node: Node, empty: u64, half: u64, all: u64) {
+fn assert_healthy(mut node: TestNode, empty: u64, half: u64, all: u64) {
     let mib = |bytes| bytes / 1_024 / 1_024;
     println!("memory: {} MiB at first, {} MiB after a half, {} MiB after all", mib(empty), mib(half), mib(all));
     assert!(node.is_running());
@@ -190,7 +190,7 @@ async fn make_noise_alone(to: SocketAddr, real: Vec<Vec<u8>>, frames: u64, mut d
         let mut bytes: Vec<u8> = (1..burst).flat_map(|_| mutated(&real, &mut dice)).collect();
         // Only the last frame may make the rest of the stream unreadable.
         bytes.extend(if dice.below(2) == 0 { mutated(&real, &mut dice) } else { broken(&real, &mut dice) });
-        let ends = timeout(LIMIT, converse(to, &handshake, &bytes));
+        let ends = timeout(TIMEOUT, converse(to, &handshake, &bytes));
         answers += ends.await.expect("the node answers, and closes the connection");
     }
     answers
@@ -322,7 +322,7 @@ fn make_http_noise(to: SocketAddr, requests: u64, dice: &mut Dice) -> u64 {
                 let mut replies = 0;
                 for _ in 0..requests / CONNECTIONS {
                     let request = mutated_request(&real, &mut dice);
-                    let ends = timeout(LIMIT, converse_http(to, &request));
+                    let ends = timeout(TIMEOUT, converse_http(to, &request));
                     replies += ends.await.expect("the node closes the connection");
                 }
                 replies

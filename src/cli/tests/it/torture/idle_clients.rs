@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
 
 use super::canary::Bystander;
-use crate::harness::{Home, LIMIT, Node, eventually};
+use crate::harness::{NodeBuilder, TIMEOUT, TestNode, eventually};
 use crate::machine::require_descriptors;
 use crate::settings::setting;
 use crate::timing::Timing;
@@ -92,7 +92,7 @@ pub(super) async fn lasts(mut socket: TcpStream) -> Duration {
         let mut ignored = [0; 4_096];
         while socket.read(&mut ignored).await.is_ok_and(|bytes| bytes > 0) {}
     };
-    timeout(LIMIT, ends).await.expect("the node closes the connection");
+    timeout(TIMEOUT, ends).await.expect("the node closes the connection");
     begun.elapsed()
 }
 
@@ -117,17 +117,17 @@ pub(super) async fn drips(socket: TcpStream, bytes: &[u8]) -> Duration {
     };
     tokio::select! {
         () = drip => {}
-        ended = timeout(LIMIT, closed) => ended.expect("the node closes the connection"),
+        ended = timeout(TIMEOUT, closed) => ended.expect("the node closes the connection"),
     }
     begun.elapsed()
 }
 
 /// Waits until only this number of connections is open, and their memory is free.
-pub(super) fn assert_gone(node: &Node, open: u32, memory_before: u64) {
+pub(super) fn assert_gone(node: &TestNode, open: u32, memory_before: u64) {
     eventually("the connections are closed", || node.metric("sloop_connections") == f64::from(open));
     let mut memory = 0;
     eventually("the memory is free", || {
-        memory = node.memory();
+        memory = node.rss();
         memory < memory_before + LEFT_MAX
     });
     println!("memory: {} MiB before, {} MiB after", memory_before / MIB, memory / MIB);
@@ -148,15 +148,15 @@ fn ten_thousand_silent_clients_delay_nobody() {
 fn run_silent_clients(timing: Timing) {
     let count = setting("SLOOP_TEST_CONNECTIONS", 10_000);
     require_descriptors(count);
-    let home = Home::new();
-    let node = home.start_with(&["--memory", "192MiB", "--max-connections", &(count + 100).to_string()]);
-    let bystander = Bystander::begin(node.binary);
-    let before = node.memory();
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--memory", "192MiB", "--max-connections", &(count + 100).to_string()]);
+    let bystander = Bystander::begin(node.addr);
+    let before = node.rss();
 
     let runtime = runtime();
-    let silent = runtime.block_on(connect_many(node.binary, count));
+    let silent = runtime.block_on(connect_many(node.addr, count));
     eventually("all are counted", || node.metric("sloop_connections") == (count + 1) as f64);
-    let full = node.memory();
+    let full = node.rss();
     println!("{count} connections: {} bytes each", (full - before) / count);
     assert!(full < before + count * CONNECTION_MAX, "{} MiB before, {} MiB", before / MIB, full / MIB);
 
@@ -180,22 +180,22 @@ fn connections_without_a_handshake_are_closed_on_time_and_delay_nobody() {
 
 fn connect_without_handshakes(timing: Timing) {
     require_descriptors(STRANGERS);
-    let home = Home::new();
-    let node = home.start_with(&["--memory", "192MiB"]);
-    let bystander = Bystander::begin(node.binary);
-    let before = node.memory();
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--memory", "192MiB"]);
+    let bystander = Bystander::begin(node.addr);
+    let before = node.rss();
 
     runtime().block_on(async {
         let mut strangers = JoinSet::new();
         for n in 0..STRANGERS {
-            let to = node.binary;
+            let to = node.addr;
             strangers.spawn(async move {
                 let socket = TcpStream::connect(to).await.unwrap();
                 if n % 2 == 0 { lasts(socket).await } else { drips(socket, &encoded_handshake()).await }
             });
         }
         for _ in 0..20 {
-            let mut options = ClientConfig::new(node.binary.to_string());
+            let mut options = ClientConfig::new(node.addr.to_string());
             options.connect_timeout = timing.timeout(options.connect_timeout);
             options.deadline = timing.timeout(options.deadline);
             let client = options.connect().await.expect("a handshake succeeds within the timeout of the client");
@@ -222,12 +222,12 @@ fn idle_clients_are_disconnected_on_time_and_delay_nobody() {
 
 fn run_idle_clients(timing: Timing) {
     require_descriptors(500);
-    let home = Home::new();
-    let node = home.start_with(&["--memory", "192MiB", "--idle-timeout", "2s"]);
-    let bystander = Bystander::begin(node.binary);
-    let before = node.memory();
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--memory", "192MiB", "--idle-timeout", "2s"]);
+    let bystander = Bystander::begin(node.addr);
+    let before = node.rss();
     runtime().block_on(async {
-        let idle: JoinSet<Duration> = connect_many(node.binary, 500).await.into_iter().map(lasts).collect();
+        let idle: JoinSet<Duration> = connect_many(node.addr, 500).await.into_iter().map(lasts).collect();
         let longest = idle.join_all().await.into_iter().max().unwrap();
         println!("500 idle connections lasted up to {longest:.1?}");
         timing.assert_below("a connection with an idle timeout of 2 s", longest, Duration::from_secs(2 + 3));
@@ -278,14 +278,14 @@ fn incomplete_requests_delay_nobody() {
 }
 
 fn send_incomplete_requests(timing: Timing) {
-    let home = Home::new();
-    let node = home.start_with(&["--memory", "192MiB"]);
-    let bystander = Bystander::begin(node.binary);
-    let before = node.memory();
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--memory", "192MiB"]);
+    let bystander = Bystander::begin(node.addr);
+    let before = node.rss();
     runtime().block_on(async {
-        let incomplete: JoinSet<TcpStream> = (0..60).map(|_| send_incomplete_put(node.binary)).collect();
+        let incomplete: JoinSet<TcpStream> = (0..60).map(|_| send_incomplete_put(node.addr)).collect();
         let incomplete = incomplete.join_all().await;
-        let most = node.memory();
+        let most = node.rss();
         println!("memory: {} MiB before, {} MiB with {} requests", before / MIB, most / MIB, incomplete.len());
         assert!(most < before + MEMORY / 2, "{} MiB", most / MIB);
     });
@@ -309,18 +309,18 @@ fn clients_that_never_read_delay_nobody() {
 
 fn run_clients_that_never_read(timing: Timing) {
     require_descriptors(200);
-    let home = Home::new();
-    let node = home.start_with(&["--memory", "192MiB"]);
-    let bystander = Bystander::begin(node.binary);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--memory", "192MiB"]);
+    let bystander = Bystander::begin(node.addr);
     let runtime = runtime();
-    runtime.block_on(put_large(node.binary));
-    let before = node.memory();
+    runtime.block_on(put_large(node.addr));
+    let before = node.rss();
     let (mut most, mut read) = (before, 0);
 
     runtime.block_on(async {
-        let never_reading: JoinSet<TcpStream> = (0..200).map(|_| send_and_never_read(node.binary, 200)).collect();
+        let never_reading: JoinSet<TcpStream> = (0..200).map(|_| send_and_never_read(node.addr, 200)).collect();
         let never_reading = never_reading.join_all().await;
-        let reader = Client::connect(node.binary.to_string()).await.unwrap();
+        let reader = Client::connect(node.addr.to_string()).await.unwrap();
         let reading = async {
             while node.metric("sloop_connections_dropped_total") == 0.0 || read < 20 {
                 match reader.get("large").await {
@@ -332,10 +332,10 @@ fn run_clients_that_never_read(timing: Timing) {
                         read += 1;
                     }
                 }
-                most = most.max(node.memory());
+                most = most.max(node.rss());
             }
         };
-        timeout(LIMIT, reading).await.expect("a client that reads is served once the others are dropped");
+        timeout(TIMEOUT, reading).await.expect("a client that reads is served once the others are dropped");
         drop(never_reading);
     });
     drop(runtime);

@@ -16,7 +16,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
 use super::workload::{Clients, Record, check, eras};
-use crate::harness::{Home, LIMIT, Node, files};
+use crate::harness::{NodeBuilder, TIMEOUT, TestNode, list_files};
 use crate::machine::private_listen;
 use crate::settings::{Dice, seed, setting};
 
@@ -30,21 +30,21 @@ const DEADLINE: Duration = Duration::from_secs(5);
 
 #[test]
 fn kill_9_loses_no_acknowledged_write() {
-    kill_repeatedly(&Home::new(), 3);
+    kill_repeatedly(&NodeBuilder::new(), 3);
 }
 
 #[test]
 fn kill_9_loses_no_write_on_the_blocking_backend() {
-    kill_repeatedly(&Home::new().run_with(&["env", "SLOOP_IO_BACKEND=blocking"]), 3);
+    kill_repeatedly(&NodeBuilder::new().with_wrapper(&["env", "SLOOP_IO_BACKEND=blocking"]), 3);
 }
 
 #[test]
 #[ignore = "slow"]
 fn many_kills_and_clean_stops_lose_no_acknowledged_write() {
-    kill_repeatedly(&Home::new(), u32::try_from(setting("SLOOP_TEST_ROUNDS", 12)).unwrap());
+    kill_repeatedly(&NodeBuilder::new(), u32::try_from(setting("SLOOP_TEST_ROUNDS", 12)).unwrap());
 }
 
-fn kill_repeatedly(home: &Home, rounds: u32) {
+fn kill_repeatedly(builder: &NodeBuilder, rounds: u32) {
     let (runtime, mut dice) = (runtime(), Dice(seed()));
     let mut record = Record::default();
     let listen = private_listen();
@@ -52,22 +52,22 @@ fn kill_repeatedly(home: &Home, rounds: u32) {
     for round in 1..=rounds {
         let cores = if round == 1 { 1 } else { 1 + dice.below(3) };
         let memory = format!("{}MiB", CORE_MEMORY_MIB * cores);
-        let node = home.start_with(&["--cores", &cores.to_string(), "--memory", &memory, "--listen", &listen]);
-        runtime.block_on(check(node.binary, round, std::iter::once(round), &mut record));
+        let node = builder.start_with(&["--cores", &cores.to_string(), "--memory", &memory, "--listen", &listen]);
+        runtime.block_on(check(node.addr, round, std::iter::once(round), &mut record));
         let enough = record.acknowledged() + 200 + dice.below(1_100);
         runtime.block_on(async {
-            let mut clients = Clients::begin(node.binary, round, DEADLINE, &mut dice);
+            let mut clients = Clients::begin(node.addr, round, DEADLINE, &mut dice);
             if round == 1 {
-                let recycled = write_until_recycled(home, &mut clients, &mut record);
-                timeout(3 * LIMIT, recycled).await.expect("the node recycles a segment");
+                let recycled = write_until_recycled(builder, &mut clients, &mut record);
+                timeout(3 * TIMEOUT, recycled).await.expect("the node recycles a segment");
                 assert!(node.metric("sloop_flushes_total") > 0.0, "no memtable was flushed");
             }
             finish_round(node, round, enough, clients, &mut record).await;
         });
     }
 
-    let node = home.start();
-    runtime.block_on(check(node.binary, 0, eras(rounds), &mut record));
+    let node = builder.start();
+    runtime.block_on(check(node.addr, 0, eras(rounds), &mut record));
     let (operations, acknowledged) = record.totals();
     println!("{rounds} rounds, {operations} operations, {acknowledged} acknowledged writes, seed {}", seed());
     let violations = record.violations();
@@ -77,17 +77,17 @@ fn kill_repeatedly(home: &Home, rounds: u32) {
 /// Shows that the check can fail: it finds the loss of a log.
 #[test]
 fn the_check_finds_a_lost_log() {
-    let (home, runtime, mut record) = (Home::new(), runtime(), Record::default());
-    let node = home.start_with(&["--listen", &private_listen()]);
+    let (builder, runtime, mut record) = (NodeBuilder::new(), runtime(), Record::default());
+    let node = builder.start_with(&["--listen", &private_listen()]);
     runtime.block_on(async {
-        let clients = Clients::begin(node.binary, 1, DEADLINE, &mut Dice(1));
+        let clients = Clients::begin(node.addr, 1, DEADLINE, &mut Dice(1));
         finish_round(node, 1, 200, clients, &mut record).await;
     });
-    for segment in files(&home.data_dir().join("wal")) {
+    for segment in list_files(&builder.data_dir().join("wal")) {
         fs::remove_file(segment).unwrap();
     }
-    let node = home.start();
-    runtime.block_on(check(node.binary, 0, eras(1), &mut record));
+    let node = builder.start();
+    runtime.block_on(check(node.addr, 0, eras(1), &mut record));
     let broken: BTreeSet<Broken> = judge(record.history()).into_iter().map(|violation| violation.promise).collect();
     assert!(broken.contains(&Broken::Lost), "{broken:?}");
 }
@@ -97,17 +97,17 @@ fn runtime() -> Runtime {
 }
 
 /// Runs the clients until the log is being written to a recycled segment, which still has records of its previous use.
-async fn write_until_recycled(home: &Home, clients: &mut Clients, record: &mut Record) {
-    while !has_recycled_segment(home) {
+async fn write_until_recycled(builder: &NodeBuilder, clients: &mut Clients, record: &mut Record) {
+    while !has_recycled_segment(builder) {
         let next = record.acknowledged() + 20;
         clients.until(record, |record| record.acknowledged() >= next).await;
     }
 }
 
 /// Checks whether a node with one core, on its first start, has overwritten the first segment of its log.
-fn has_recycled_segment(home: &Home) -> bool {
+fn has_recycled_segment(builder: &NodeBuilder) -> bool {
     let mut indexes = vec![];
-    for path in files(&home.data_dir().join("wal")) {
+    for path in list_files(&builder.data_dir().join("wal")) {
         // The header has the index of the segment in its log at byte 32 (docs/STORAGE.md, "Segment format"). A spare
         // segment has no header yet, and may be renamed at any time.
         let mut header = [0; 40];
@@ -120,7 +120,7 @@ fn has_recycled_segment(home: &Home) -> bool {
 }
 
 /// Runs the clients until enough writes are acknowledged, and ends the node while they work.
-async fn finish_round(node: Node, round: u32, enough: u64, mut clients: Clients, record: &mut Record) {
+async fn finish_round(node: TestNode, round: u32, enough: u64, mut clients: Clients, record: &mut Record) {
     clients.until(record, |record| record.acknowledged() >= enough).await;
     if round.is_multiple_of(CLEAN_ROUNDS) {
         terminate(node, &mut clients, record).await;
@@ -131,7 +131,7 @@ async fn finish_round(node: Node, round: u32, enough: u64, mut clients: Clients,
 }
 
 /// Stops the node cleanly, while the clients work.
-async fn terminate(node: Node, clients: &mut Clients, record: &mut Record) {
+async fn terminate(node: TestNode, clients: &mut Clients, record: &mut Record) {
     let mut stopping = tokio::task::spawn_blocking(move || node.terminate());
     loop {
         tokio::select! {

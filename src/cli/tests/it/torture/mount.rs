@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 
-use crate::harness::prepare;
+use crate::harness::run_as_root;
 
 /// A mounted file system. Dropping it unmounts the file system.
 pub(crate) struct Mount {
@@ -24,8 +24,8 @@ impl Mount {
         let (image, path) = (image.to_str().unwrap(), mount.path());
         let path = path.to_str().unwrap();
         // The node runs as root. Without reserved blocks, a full disk is also full for root.
-        prepare(&["mkfs.ext4", "-q", "-F", "-m", "0", image]);
-        prepare(&["mount", "-o", "loop", image, path]);
+        run_as_root(&["mkfs.ext4", "-q", "-F", "-m", "0", image]);
+        run_as_root(&["mount", "-o", "loop", image, path]);
         mount
     }
 
@@ -33,7 +33,7 @@ impl Mount {
     pub(crate) fn tmpfs(mib: u64) -> Mount {
         let mount = Mount { folder: folder() };
         fs::create_dir(mount.path()).unwrap();
-        prepare(&["mount", "-t", "tmpfs", "-o", &format!("size={mib}M"), "none", mount.path().to_str().unwrap()]);
+        run_as_root(&["mount", "-t", "tmpfs", "-o", &format!("size={mib}M"), "none", mount.path().to_str().unwrap()]);
         mount
     }
 
@@ -43,8 +43,8 @@ impl Mount {
         fs::create_dir(mount.path()).unwrap();
         let (of, path) = (of.to_str().unwrap(), mount.path());
         let path = path.to_str().unwrap();
-        prepare(&["mount", "--bind", of, path]);
-        prepare(&["mount", "-o", "remount,ro,bind", path]);
+        run_as_root(&["mount", "--bind", of, path]);
+        run_as_root(&["mount", "-o", "remount,ro,bind", path]);
         mount
     }
 

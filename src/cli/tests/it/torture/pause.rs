@@ -10,7 +10,7 @@ use tokio::runtime::Builder;
 use tokio::time::timeout;
 
 use super::workload::{CLIENTS, Clients, Record, check, eras};
-use crate::harness::{Home, LIMIT, Node, eventually};
+use crate::harness::{NodeBuilder, TIMEOUT, TestNode, eventually};
 use crate::settings::{Dice, seed};
 
 /// Timeout of the clients, retries included.
@@ -25,12 +25,12 @@ const PAUSES: u32 = 2;
 #[test]
 #[ignore = "slow"]
 fn a_paused_node_continues_and_has_lost_no_write() {
-    let (home, mut dice, mut record) = (Home::new(), Dice(seed()), Record::default());
+    let (builder, mut dice, mut record) = (NodeBuilder::new(), Dice(seed()), Record::default());
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    let mut node = home.start();
+    let mut node = builder.start();
 
     runtime.block_on(async {
-        let mut clients = Clients::begin(node.binary, 1, DEADLINE, &mut dice);
+        let mut clients = Clients::begin(node.addr, 1, DEADLINE, &mut dice);
         for _ in 0..PAUSES {
             let enough = record.acknowledged() + 300;
             clients.until(&mut record, |record| record.acknowledged() >= enough).await;
@@ -40,7 +40,7 @@ fn a_paused_node_continues_and_has_lost_no_write() {
 
             let enough = before + 600;
             let continues = clients.until(&mut record, |record| record.acknowledged() >= enough);
-            timeout(LIMIT, continues).await.expect("the clients are served again");
+            timeout(TIMEOUT, continues).await.expect("the clients are served again");
         }
         assert!(node.is_running(), "a jump in time does not stop the node");
         eventually("the node is ready again", || node.get("/health/ready").status == 200);
@@ -48,8 +48,8 @@ fn a_paused_node_continues_and_has_lost_no_write() {
         clients.end(&mut record).await;
     });
 
-    let node = home.start();
-    runtime.block_on(check(node.binary, 2, eras(1), &mut record));
+    let node = builder.start();
+    runtime.block_on(check(node.addr, 2, eras(1), &mut record));
     println!("{:?} operations and acknowledged writes, seed {}", record.totals(), seed());
     let violations = record.violations();
     assert!(violations.is_empty(), "seed {}:\n{}", seed(), violations.join("\n"));
@@ -57,11 +57,11 @@ fn a_paused_node_continues_and_has_lost_no_write() {
 
 /// Pauses and continues the node, while the clients work and reach their deadlines.
 #[expect(clippy::disallowed_methods, reason = "the test measures the length of the pause")]
-async fn pause(node: &Node, clients: &mut Clients, record: &mut Record) {
+async fn pause(node: &TestNode, clients: &mut Clients, record: &mut Record) {
     node.signal(Signal::STOP);
     let begun = Instant::now();
     let enough = record.overdue() + u64::from(CLIENTS);
     let paused = clients.until(record, |record| begun.elapsed() > PAUSE && record.overdue() >= enough);
-    timeout(LIMIT, paused).await.expect("clients notice their deadlines while the node is paused");
+    timeout(TIMEOUT, paused).await.expect("clients notice their deadlines while the node is paused");
     node.signal(Signal::CONT);
 }

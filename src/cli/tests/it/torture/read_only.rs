@@ -7,12 +7,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use super::mount::Mount;
-use crate::harness::{Ended, Home, files, prepare};
+use crate::harness::{Exit, NodeBuilder, list_files, run_as_root};
 use crate::machine::require_root;
 
 /// Starts a node once, and writes some keys.
-fn fill(home: &Home) {
-    let node = home.start_with(&["--cores", "1"]);
+fn fill(builder: &NodeBuilder) {
+    let node = builder.start_with(&["--cores", "1"]);
     for n in 0..10 {
         node.put(&format!("k{n}"), "v");
     }
@@ -22,7 +22,7 @@ fn fill(home: &Home) {
 /// Every file with its length and checksum.
 fn contents(folder: &Path) -> BTreeMap<PathBuf, (usize, u32)> {
     let sum = |bytes: Vec<u8>| (bytes.len(), crc32c::crc32c(&bytes));
-    files(folder).into_iter().map(|path| (path.clone(), sum(fs::read(path).unwrap()))).collect()
+    list_files(folder).into_iter().map(|path| (path.clone(), sum(fs::read(path).unwrap()))).collect()
 }
 
 /// The folder, and all folders and files in it.
@@ -48,7 +48,7 @@ fn allow(paths: &[PathBuf], writing: bool) {
 }
 
 /// Asserts that the node has printed exactly one error, with this path and reason.
-fn assert_reported(ended: &Ended, place: &Path, reason: &str) {
+fn assert_reported(ended: &Exit, place: &Path, reason: &str) {
     assert_eq!(ended.status.code(), Some(1), "{}", ended.stderr);
     let lines: Vec<&str> = ended.stderr.lines().filter(|line| line.starts_with("sloop: ")).collect();
     assert_eq!(lines.len(), 1, "{}", ended.stderr);
@@ -60,43 +60,43 @@ fn assert_reported(ended: &Ended, place: &Path, reason: &str) {
 
 #[test]
 fn a_directory_without_write_permission_is_refused_and_unchanged() {
-    let home = Home::new().run_by_nobody();
-    fill(&home);
-    let before = contents(&home.data_dir());
+    let builder = NodeBuilder::new().unprivileged();
+    fill(&builder);
+    let before = contents(&builder.data_dir());
     for name in ["wal", "lsm", "."] {
-        let part = all_below(&home.data_dir().join(name));
+        let part = all_below(&builder.data_dir().join(name));
         allow(&part, false);
-        let ended = home.refused(&["--cores", "1"]);
-        assert_reported(&ended, &home.data_dir(), "permission denied (os error 13) (run as the user who owns it");
-        assert_eq!(contents(&home.data_dir()), before, "{name}: nothing was changed");
+        let ended = builder.expect_failure(&["--cores", "1"]);
+        assert_reported(&ended, &builder.data_dir(), "permission denied (os error 13) (run as the user who owns it");
+        assert_eq!(contents(&builder.data_dir()), before, "{name}: nothing was changed");
         allow(&part, true);
     }
-    assert_eq!(home.start_with(&["--cores", "1"]).values("k7"), ["v"]);
+    assert_eq!(builder.start_with(&["--cores", "1"]).values("k7"), ["v"]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_directory_of_another_user_is_refused_and_unchanged() {
     require_root();
-    let home = Home::new().run_by_nobody();
-    fill(&home);
-    let before = contents(&home.data_dir());
-    prepare(&["chown", "--recursive", "root:", home.data_dir().to_str().unwrap()]);
+    let builder = NodeBuilder::new().unprivileged();
+    fill(&builder);
+    let before = contents(&builder.data_dir());
+    run_as_root(&["chown", "--recursive", "root:", builder.data_dir().to_str().unwrap()]);
 
-    let ended = home.refused(&["--cores", "1"]);
-    assert_reported(&ended, &home.data_dir(), "permission denied");
-    assert_eq!(contents(&home.data_dir()), before);
+    let ended = builder.expect_failure(&["--cores", "1"]);
+    assert_reported(&ended, &builder.data_dir(), "permission denied");
+    assert_eq!(contents(&builder.data_dir()), before);
 }
 
 #[test]
 fn a_parent_directory_without_write_permission_is_refused() {
-    let home = Home::new().run_by_nobody();
-    let parent = home.data_dir().with_file_name("parent");
+    let builder = NodeBuilder::new().unprivileged();
+    let parent = builder.data_dir().with_file_name("parent");
     fs::create_dir(&parent).unwrap();
     allow(std::slice::from_ref(&parent), false);
     let data = parent.join("data");
 
-    let ended = home.keep_in(&data).refused(&["--cores", "1"]);
+    let ended = builder.with_data_dir(&data).expect_failure(&["--cores", "1"]);
     assert_reported(&ended, &data, "permission denied");
     assert!(!data.exists());
 }
@@ -104,16 +104,16 @@ fn a_parent_directory_without_write_permission_is_refused() {
 #[test]
 #[ignore = "needs root"]
 fn a_read_only_file_system_is_refused_and_unchanged() {
-    let home = Home::new();
-    fill(&home);
-    let before = contents(&home.data_dir());
-    let mount = Mount::read_only(&home.data_dir());
+    let builder = NodeBuilder::new();
+    fill(&builder);
+    let before = contents(&builder.data_dir());
+    let mount = Mount::read_only(&builder.data_dir());
 
-    let ended = Home::at(mount.path()).refused(&["--cores", "1"]);
+    let ended = NodeBuilder::at(mount.path()).expect_failure(&["--cores", "1"]);
     assert_reported(&ended, &mount.path(), "read-only file system");
-    assert_eq!(contents(&home.data_dir()), before);
+    assert_eq!(contents(&builder.data_dir()), before);
     drop(mount);
-    assert_eq!(home.start_with(&["--cores", "1"]).values("k7"), ["v"]);
+    assert_eq!(builder.start_with(&["--cores", "1"]).values("k7"), ["v"]);
 }
 
 #[test]
@@ -122,8 +122,8 @@ fn an_empty_read_only_file_system_is_refused() {
     let empty = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mount = Mount::read_only(empty.path());
     for data in [mount.path(), mount.path().join("data")] {
-        let ended = Home::at(data.clone()).refused(&["--cores", "1"]);
+        let ended = NodeBuilder::at(data.clone()).expect_failure(&["--cores", "1"]);
         assert_reported(&ended, &data, "read-only file system");
     }
-    assert!(files(empty.path()).is_empty());
+    assert!(list_files(empty.path()).is_empty());
 }

@@ -7,11 +7,11 @@ use tokio::io::AsyncWriteExt;
 
 use super::canary::Bystander;
 use super::idle_clients::{assert_gone, connect, drips, lasts, put_large, runtime, send_and_never_read};
-use crate::harness::{Home, eventually};
+use crate::harness::{NodeBuilder, eventually};
 use crate::timing::Timing;
 
 /// The documented timeout.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const DOCUMENTED_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 #[ignore = "slow"]
@@ -27,33 +27,33 @@ fn slow_clients_are_disconnected_on_time_and_delay_nobody() {
 
 #[expect(clippy::disallowed_methods, reason = "the test measures how long connections last")]
 fn run_slow_clients(timing: Timing) {
-    let home = Home::new();
-    let node = home.start_with(&["--memory", "192MiB"]);
-    let bystander = Bystander::begin(node.binary);
+    let builder = NodeBuilder::new();
+    let node = builder.start_with(&["--memory", "192MiB"]);
+    let bystander = Bystander::begin(node.addr);
     let runtime = runtime();
-    runtime.block_on(put_large(node.binary));
-    let before = node.memory();
+    runtime.block_on(put_large(node.addr));
+    let before = node.rss();
     let begun = Instant::now();
 
     runtime.block_on(async {
-        let never_reads = send_and_never_read(node.binary, 20).await;
+        let never_reads = send_and_never_read(node.addr, 20).await;
         let mut frame = vec![0; 200];
         frame[0] = 196;
         let half = async {
-            let mut socket = connect(node.binary).await;
+            let mut socket = connect(node.addr).await;
             let sent = Instant::now();
             socket.write_all(&frame[..100]).await.unwrap();
             lasts(socket).await;
             sent.elapsed()
         };
-        let drip = async { drips(connect(node.binary).await, &frame).await };
+        let drip = async { drips(connect(node.addr).await, &frame).await };
         let (half, dripped) = tokio::join!(half, drip);
         eventually("all clients are dropped", || node.metric("sloop_connections_dropped_total") == 3.0);
         let unread = begun.elapsed();
         println!("half a frame: {half:.1?}, a byte a second: {dripped:.1?}, unread replies: {unread:.1?}");
         for lasted in [half, dripped, unread] {
-            assert!(lasted >= TIMEOUT, "disconnected after only {lasted:?}");
-            timing.assert_below("a slow connection", lasted, TIMEOUT + Duration::from_secs(3));
+            assert!(lasted >= DOCUMENTED_TIMEOUT, "disconnected after only {lasted:?}");
+            timing.assert_below("a slow connection", lasted, DOCUMENTED_TIMEOUT + Duration::from_secs(3));
         }
         drop(never_reads);
     });

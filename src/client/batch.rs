@@ -22,7 +22,7 @@ impl Client {
     /// Reads many keys. The results are in the order of the keys. Each read succeeds or fails by itself. The deadline
     /// counts anew for each frame that the client sends, so many keys can take longer than one.
     pub async fn get_many<K: AsRef<[u8]>>(&self, keys: impl IntoIterator<Item = K>) -> Vec<Result<Entry>> {
-        self.all(keys.into_iter().map(|key| self.get(key)).collect()).await
+        self.execute_all(keys.into_iter().map(|key| self.get(key)).collect()).await
     }
 
     /// Writes many keys, as [`Client::put`] does. The results are in the order of the pairs. Each write succeeds or
@@ -31,16 +31,16 @@ impl Client {
         &self,
         pairs: impl IntoIterator<Item = (K, V)>,
     ) -> Vec<Result<WriteResult>> {
-        self.all(pairs.into_iter().map(|(key, value)| self.put(key, value)).collect()).await
+        self.execute_all(pairs.into_iter().map(|(key, value)| self.put(key, value)).collect()).await
     }
 
     /// The results of many operations. Those that cannot be sent keep their error.
-    async fn all<T>(&self, operations: Vec<Operation<T>>) -> Vec<Result<T>> {
+    async fn execute_all<T>(&self, operations: Vec<Operation<T>>) -> Vec<Result<T>> {
         let mut requests = Vec::with_capacity(operations.len());
         let take = |operation: Operation<T>| {
             let (key, request) = operation.request?;
-            requests.push(self.named(request));
-            Ok((key, operation.result))
+            requests.push(self.with_operation_id(request));
+            Ok((key, operation.parse_reply))
         };
         let prepared: Vec<Result<_>> = operations.into_iter().map(take).collect();
         let mut replies = self.request_many(requests).await.into_iter();
@@ -50,16 +50,17 @@ impl Client {
 
     /// Sends each owner its part, all at the same time. The replies are in the order of the requests.
     async fn request_many(&self, requests: Vec<Request>) -> Vec<Result<Reply>> {
-        let mut parts = self.parts(requests);
+        let mut parts = self.group_by_replica(requests);
         if parts.len() <= 1 {
             let part = parts.pop_first().map(|(_, part)| part).unwrap_or_default();
-            return self.request_part(part.into_iter().map(|(_, request)| request).collect()).await;
+            return self.request_group(part.into_iter().map(|(_, request)| request).collect()).await;
         }
         let mut tasks = JoinSet::new();
         for part in parts.into_values() {
             let (places, requests): (Vec<usize>, Vec<Request>) = part.into_iter().unzip();
             let client = self.clone();
-            tasks.spawn(async move { places.into_iter().zip(client.request_part(requests).await).collect::<Vec<_>>() });
+            tasks
+                .spawn(async move { places.into_iter().zip(client.request_group(requests).await).collect::<Vec<_>>() });
         }
         let mut replies: Vec<(usize, Result<Reply>)> = tasks.join_all().await.into_iter().flatten().collect();
         replies.sort_unstable_by_key(|(place, _)| *place);
@@ -67,24 +68,24 @@ impl Client {
     }
 
     /// Groups the requests by owner, each with its index.
-    fn parts(&self, requests: Vec<Request>) -> BTreeMap<Option<NodeId>, Vec<(usize, Request)>> {
-        let links = Arc::clone(&self.shared.links.borrow());
+    fn group_by_replica(&self, requests: Vec<Request>) -> BTreeMap<Option<NodeId>, Vec<(usize, Request)>> {
+        let links = Arc::clone(&self.shared.table.borrow());
         let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (place, request) in requests.into_iter().enumerate() {
-            let owner = request.key().and_then(|key| links.owner(key));
+            let owner = request.key().and_then(|key| links.preferred_replica(key));
             parts.entry(owner).or_default().push((place, request));
         }
         parts
     }
 
     /// Sends the requests of one owner. The replies are in their order.
-    async fn request_part(&self, requests: Vec<Request>) -> Vec<Result<Reply>> {
+    async fn request_group(&self, requests: Vec<Request>) -> Vec<Result<Reply>> {
         let mut replies = Vec::with_capacity(requests.len());
-        for batch in batches(requests) {
+        for batch in split_into_batches(requests) {
             match self.request_batch(batch.clone()).await {
                 Ok(outcomes) => {
                     for (request, outcome) in batch.into_iter().zip(outcomes) {
-                        replies.push(self.settle(request, outcome).await);
+                        replies.push(self.retry_alone(request, outcome).await);
                     }
                 }
                 Err(error) => replies.extend(batch.iter().map(|_| Err(error.clone()))),
@@ -95,7 +96,7 @@ impl Client {
 
     async fn request_batch(&self, batch: Vec<Request>) -> Result<Vec<Outcome>> {
         let count = batch.len();
-        match self.call(ClientRequest::Batch(batch)).await? {
+        match self.execute(ClientRequest::Batch(batch)).await? {
             ClientResponse::Batch(outcomes) if outcomes.len() == count => Ok(outcomes),
             ClientResponse::Single(Err(failure)) => Err(failure.into()),
             other => Err(Error::unexpected("a batch", &other)),
@@ -103,7 +104,7 @@ impl Client {
     }
 
     /// Sends a request again, alone, if it failed only because it was part of a batch.
-    async fn settle(&self, request: Request, outcome: Outcome) -> Result<Reply> {
+    async fn retry_alone(&self, request: Request, outcome: Outcome) -> Result<Reply> {
         match outcome {
             Err(ServerError::Overloaded { .. } | ServerError::ShuttingDown | ServerError::TooLate { .. }) => {
                 self.request(request).await
@@ -115,7 +116,7 @@ impl Client {
 }
 
 /// Splits requests into batches that fit into a frame.
-fn batches(requests: Vec<Request>) -> Vec<Vec<Request>> {
+fn split_into_batches(requests: Vec<Request>) -> Vec<Vec<Request>> {
     let mut batches: Vec<Vec<Request>> = Vec::new();
     let mut room = 0;
     for request in requests {
@@ -153,7 +154,7 @@ mod tests {
             operation: None,
             options: RequestOptions::default(),
         };
-        for mut batch in batches((0..2_000).map(|number| Request::Put(put(number))).collect()) {
+        for mut batch in split_into_batches((0..2_000).map(|number| Request::Put(put(number))).collect()) {
             batch.iter_mut().for_each(|one| {
                 one.options_mut().unwrap().send_time = Some(SendTime { sent_at_ms: 1, max_delay_ms: 1 })
             });

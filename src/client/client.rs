@@ -10,12 +10,12 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::config::{ClientConfig, IntoAddrs};
-use super::connection::{self, JOBS_MAX};
+use super::connection::{self, MAX_QUEUED_REQUESTS};
 use super::error::{Error, Result};
-use super::hedge::Hedges;
-use super::pool::Driver;
-use super::ring::{Map, is_nowhere};
-use super::routing::{Command, Links};
+use super::hedge::Hedger;
+use super::pool::Pool;
+use super::ring::{Topology, is_unroutable};
+use super::routing::{PoolCommand, RoutingTable};
 
 /// A client of a cluster, for any number of tasks. Clones share its connections. They close when the last clone is
 /// dropped.
@@ -26,11 +26,11 @@ pub struct Client {
 
 #[derive(Debug)]
 pub(super) struct Shared {
-    pub(super) options: ClientConfig,
-    pub(super) ids: Ids,
-    pub(super) links: watch::Receiver<Arc<Links>>,
-    pub(super) commands: mpsc::Sender<Command>,
-    pub(super) hedges: Arc<Hedges>,
+    pub(super) config: ClientConfig,
+    pub(super) ids: IdGenerator,
+    pub(super) table: watch::Receiver<Arc<RoutingTable>>,
+    pub(super) commands: mpsc::Sender<PoolCommand>,
+    pub(super) hedger: Arc<Hedger>,
 }
 
 /// The versions of a key on one of its owners.
@@ -46,9 +46,9 @@ impl ClientConfig {
     /// Connects to the first node that accepts the handshake.
     ///
     /// # Errors
-    /// [`Error::Connection`] if no node can be reached, [`Error::Failure`] if a node refuses.
+    /// [`Error::Connection`] if no node can be reached, [`Error::Server`] if a node refuses.
     pub async fn connect(mut self) -> Result<Client> {
-        let ids = Ids::new()?;
+        let ids = IdGenerator::new()?;
         // The client reaches other nodes at addresses that it learns from the ring.
         #[cfg(feature = "tls")]
         if let Some(trust) = self.tls.take() {
@@ -56,11 +56,11 @@ impl ClientConfig {
         }
         let connection = connection::connect(&self, 0, Vec::new()).await?;
         self.cluster = Some(connection.cluster());
-        let (commands, queue) = mpsc::channel(JOBS_MAX);
+        let (commands, queue) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let (published, links) = watch::channel(Arc::default());
-        tokio::spawn(Driver::new(self.clone(), connection, queue, published).run());
-        let hedges = Arc::new(Hedges::new(self.hedge_percent));
-        Ok(Client { shared: Arc::new(Shared { options: self, ids, links, commands, hedges }) })
+        tokio::spawn(Pool::new(self.clone(), connection, queue, published).run());
+        let hedges = Arc::new(Hedger::new(self.hedge_percent));
+        Ok(Client { shared: Arc::new(Shared { config: self, ids, table: links, commands, hedger: hedges }) })
     }
 }
 
@@ -69,7 +69,7 @@ impl Client {
     /// `host:port`. Give a list, or one text with commas.
     ///
     /// # Errors
-    /// [`Error::Connection`] if no node can be reached, [`Error::Failure`] if a node refuses.
+    /// [`Error::Connection`] if no node can be reached, [`Error::Server`] if a node refuses.
     pub async fn connect(nodes: impl IntoAddrs) -> Result<Client> {
         ClientConfig::new(nodes).connect().await
     }
@@ -93,16 +93,16 @@ impl Client {
     /// Any [`Error`] if no node returns the ring. An owner that does not respond has its error in the result.
     pub async fn replica_states(&self, key: impl AsRef<[u8]>) -> Result<Vec<ReplicaState>> {
         let key = Key::new(key)?;
-        let ring = self.ring().await?;
+        let ring = self.fetch_topology().await?;
         let is_alone = ring.nodes.len() == 1;
         let mut tasks = JoinSet::new();
-        let owners = ring.owners(ring.ring.partition(&key)).filter_map(|owner| ring.node(owner.node)).cloned();
+        let owners = ring.replicas(ring.ring.partition(&key)).filter_map(|owner| ring.node(owner.node)).cloned();
         for (at, node) in owners.enumerate() {
             let (client, key) = (self.clone(), key.clone());
             tasks.spawn(async move {
                 // A single node may be reached at an address that it does not know, for example through a forwarded
                 // port.
-                let own = if is_alone { Ok(client) } else { client.of_node(&node).await };
+                let own = if is_alone { Ok(client) } else { client.connect_to_node(&node).await };
                 let copies = match own {
                     Ok(client) => client.local_versions(key).await,
                     Err(error) => Err(error),
@@ -120,7 +120,7 @@ impl Client {
     /// # Errors
     /// Any [`Error`].
     pub async fn ping(&self) -> Result<()> {
-        match self.call(ClientRequest::Ping).await? {
+        match self.execute(ClientRequest::Ping).await? {
             ClientResponse::Pong => Ok(()),
             other => Err(Error::unexpected("a ping", &other)),
         }
@@ -131,52 +131,52 @@ impl Client {
     /// # Errors
     /// Any [`Error`].
     pub async fn info(&self) -> Result<NodeInfo> {
-        match self.call(ClientRequest::Info).await? {
+        match self.execute(ClientRequest::Info).await? {
             ClientResponse::Info(info) => Ok(info),
             other => Err(Error::unexpected("an info request", &other)),
         }
     }
 
     /// The current ring.
-    async fn ring(&self) -> Result<Map> {
-        let answer = self.call(ClientRequest::Ring { known: LayoutId::default() }).await?;
+    async fn fetch_topology(&self) -> Result<Topology> {
+        let answer = self.execute(ClientRequest::Ring { known: LayoutId::default() }).await?;
         // Calls without a key use this connection.
-        let home = self.shared.links.borrow().home.map_or(NodeId(0), |home| home.node);
+        let home = self.shared.table.borrow().default_target.map_or(NodeId(0), |home| home.node);
         match answer {
             ClientResponse::Ring(map) if map.replicas.is_some() => {
-                Ok(Map::of(map, home, None).expect("the owners were sent"))
+                Ok(Topology::from_report(map, home, None).expect("the owners were sent"))
             }
             other => Err(Error::unexpected("a ring request", &other)),
         }
     }
 
     /// A client that uses only this node.
-    async fn of_node(&self, node: &RingNode) -> Result<Client> {
+    async fn connect_to_node(&self, node: &RingNode) -> Result<Client> {
         let failed = |reason| Error::connection(&format!("{} at {}", node.name, node.address), reason, false);
         if !node.is_up {
             return Err(failed("it is down"));
         }
-        if is_nowhere(node.address) {
+        if is_unroutable(node.address) {
             return Err(failed("its address is unknown: set `advertise` on that node"));
         }
         let nodes = vec![node.address.to_string()];
-        let options = ClientConfig { nodes, core: None, routing: false, ..self.shared.options.clone() };
+        let options = ClientConfig { nodes, core: None, routing: false, ..self.shared.config.clone() };
         let client = options.connect().await?;
-        let is_it = client.shared.links.borrow().home.is_some_and(|home| home.node == node.id);
+        let is_it = client.shared.table.borrow().default_target.is_some_and(|home| home.node == node.id);
         if is_it { Ok(client) } else { Err(failed("another node responds at its address")) }
     }
 
     /// Sends a request, and waits for its reply.
     pub(super) async fn request(&self, request: Request) -> Result<Reply> {
-        match self.call(ClientRequest::Single(self.named(request))).await? {
+        match self.execute(ClientRequest::Single(self.with_operation_id(request))).await? {
             ClientResponse::Single(outcome) => Ok(outcome?),
             other => Err(Error::unexpected("a request", &other)),
         }
     }
 
     /// Gives a write an operation id, unless it has one or the options turn ids off.
-    pub(super) fn named(&self, mut request: Request) -> Request {
-        if self.shared.options.operation_ids
+    pub(super) fn with_operation_id(&self, mut request: Request) -> Request {
+        if self.shared.config.operation_ids
             && let Some(operation @ None) = request.operation_mut()
         {
             *operation = Some(self.shared.ids.next());
@@ -187,29 +187,29 @@ impl Client {
 
 /// Creates unique operation ids: 64 random bits for each client, and a counter.
 #[derive(Debug)]
-pub(super) struct Ids {
-    drawn: u64,
-    count: AtomicU64,
+pub(super) struct IdGenerator {
+    prefix: u64,
+    counter: AtomicU64,
 }
 
-impl Ids {
-    pub(super) fn new() -> Result<Ids> {
+impl IdGenerator {
+    pub(super) fn new() -> Result<IdGenerator> {
         let drawn = getrandom::u64().map_err(|error| Error::Random { reason: error.to_string() })?;
-        Ok(Ids { drawn, count: AtomicU64::new(0) })
+        Ok(IdGenerator { prefix: drawn, counter: AtomicU64::new(0) })
     }
 
     /// An id of some 18 letters and digits. People read it in lists of versions.
     pub(super) fn next(&self) -> OperationId {
-        let name = format!("{:016x}-{:x}", self.drawn, self.count());
+        let name = format!("{:016x}-{:x}", self.prefix, self.next_count());
         OperationId::new(name).expect("two numbers in hexadecimal digits take 33 bytes at most")
     }
 
     /// A number from 0 to 1 that differs from client to client and from call to call; not for secrets.
-    pub(super) fn fraction(&self) -> f64 {
-        f64::from(seahash::hash(&(self.drawn ^ self.count()).to_le_bytes()) as u32) / f64::from(u32::MAX)
+    pub(super) fn random_fraction(&self) -> f64 {
+        f64::from(seahash::hash(&(self.prefix ^ self.next_count()).to_le_bytes()) as u32) / f64::from(u32::MAX)
     }
 
-    fn count(&self) -> u64 {
-        self.count.fetch_add(1, Ordering::Relaxed)
+    fn next_count(&self) -> u64 {
+        self.counter.fetch_add(1, Ordering::Relaxed)
     }
 }

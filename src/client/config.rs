@@ -84,7 +84,7 @@ impl ClientConfig {
     /// Sets the authentication token.
     ///
     /// # Errors
-    /// [`Error::Failure`](super::Error::Failure) if it is longer than 256 bytes.
+    /// [`Error::Server`](super::Error::Failure) if it is longer than 256 bytes.
     pub fn set_token(&mut self, token: &str) -> Result<()> {
         self.token = Token::new(token.to_owned())?;
         Ok(())

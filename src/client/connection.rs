@@ -29,23 +29,23 @@ use super::ring::Target;
 use super::transport::{self, Reader, Socket, Writer};
 
 /// Calls in the queue of a connection. Further calls wait in their own tasks.
-pub(super) const JOBS_MAX: usize = 1_024;
+pub(super) const MAX_QUEUED_REQUESTS: usize = 1_024;
 
 /// Bytes of one read from the socket.
 const READ_BYTES: usize = 16 * 1024;
 
 /// The connection accepts calls while fewer bytes than this wait to be written. Above it, the node does not read.
-const UNWRITTEN_BYTES_MAX: usize = 256 * 1024;
+const MAX_WRITE_BUFFER_BYTES: usize = 256 * 1024;
 
 /// A node responds by the deadline of each call. A node that is silent for this much longer is lost.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// A ping needs no disk. A node that does not respond to it within this time is paused or unreachable.
-const PING_MAX: Duration = Duration::from_millis(500);
+const PING_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A node with calls in flight that is silent for this long is quiet: new calls prefer other nodes. A group commit on a
 /// busy disk takes less.
-const QUIET: Duration = Duration::from_millis(250);
+const SUSPECT_AFTER: Duration = Duration::from_millis(250);
 
 /// TCP keepalive probes start after this much idle time, and repeat at this interval. They keep the connection in the
 /// tables of firewalls and NAT gateways.
@@ -53,22 +53,22 @@ const KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// A call for the connection.
 #[derive(Debug)]
-pub(super) struct Job {
-    pub call: ClientRequest,
-    pub ends: Instant,
+pub(super) struct QueuedRequest {
+    pub request: ClientRequest,
+    pub deadline: Instant,
     /// To the caller, which may have given up.
-    pub answer: oneshot::Sender<Result<ClientResponse>>,
+    pub responder: oneshot::Sender<Result<ClientResponse>>,
 }
 
 /// The other end of a connection.
 #[derive(Debug, Default)]
 pub(super) struct Remote {
     /// The index of the node in [`Options::nodes`], if it is one of them.
-    pub place: Option<usize>,
+    pub seed_index: Option<usize>,
     /// The address at which the client reached the node.
     pub address: String,
-    /// Whether calls are in flight and the node has been silent for [`QUIET`].
-    pub is_quiet: AtomicBool,
+    /// Whether calls are in flight and the node has been silent for [`SUSPECT_AFTER`].
+    pub is_suspect: AtomicBool,
 }
 
 /// An open connection, and its calls in flight.
@@ -79,20 +79,20 @@ pub(super) struct Connection {
     welcome: Welcome,
     reader: Reader,
     writer: Writer,
-    read: BytesMut,
-    unwritten: BytesMut,
+    read_buffer: BytesMut,
+    write_buffer: BytesMut,
     /// Whether encrypted bytes may wait in the writer.
     is_unflushed: bool,
-    pending: BTreeMap<CorrelationId, Pending>,
-    last: CorrelationId,
-    leaving: bool,
+    pending: BTreeMap<CorrelationId, PendingRequest>,
+    last_id: CorrelationId,
+    is_draining: bool,
 }
 
 #[derive(Debug)]
-struct Pending {
+struct PendingRequest {
     /// The node is lost if it has not responded by then.
-    gone_at: Instant,
-    answer: oneshot::Sender<Result<ClientResponse>>,
+    timeout_at: Instant,
+    responder: oneshot::Sender<Result<ClientResponse>>,
 }
 
 /// Connects to the first node that accepts the handshake: first those of the options, beginning at `start`, then the
@@ -108,7 +108,7 @@ pub(super) async fn connect(options: &ClientConfig, start: usize, others: Vec<St
         let options = options.clone();
         attempts.push(async move {
             match connect_to(&options, place, node, options.core).await {
-                Err(error) if !is_final(&error) => Err(error),
+                Err(error) if !is_fatal(&error) => Err(error),
                 outcome => Ok(outcome),
             }
         });
@@ -122,8 +122,8 @@ pub(super) async fn connect(options: &ClientConfig, start: usize, others: Vec<St
 }
 
 /// Returns whether every other node would reject the handshake in the same way.
-fn is_final(error: &Error) -> bool {
-    matches!(error, Error::Failure(ServerError::Unauthorized | ServerError::UnsupportedVersion { .. }))
+fn is_fatal(error: &Error) -> bool {
+    matches!(error, Error::Server(ServerError::Unauthorized | ServerError::UnsupportedVersion { .. }))
 }
 
 /// Connects to one `host:port`. If the name has several addresses, the first to accept the handshake wins.
@@ -134,55 +134,55 @@ pub(super) async fn connect_to(
     core: Option<CoreId>,
 ) -> Result<Connection> {
     let failed = |reason: String| Error::connection(&address, reason, false);
-    let resolved = within(options.connect_timeout, lookup_host(&address)).await;
+    let resolved = with_timeout(options.connect_timeout, lookup_host(&address)).await;
     let mut attempts = Vec::new();
     for socket_address in resolved.map_err(|error| failed(error.to_string()))? {
         let (options, address) = (options.clone(), address.clone());
         attempts.push(async move {
-            let handshake = shake_hands(&options, &address, socket_address, core);
-            match within(options.connect_timeout, handshake).await? {
+            let handshake = perform_handshake(&options, &address, socket_address, core);
+            match with_timeout(options.connect_timeout, handshake).await? {
                 Ok((_, welcome, _)) if options.cluster.is_some_and(|cluster| cluster != welcome.cluster) => {
                     Err(io::Error::other("the node belongs to another cluster now: restart this program to use it"))
                 }
-                Err(failure) if !is_final(&Error::Failure(failure.clone())) => Err(io::Error::other(failure)),
+                Err(failure) if !is_fatal(&Error::Server(failure.clone())) => Err(io::Error::other(failure)),
                 shaken => Ok(shaken),
             }
         });
     }
     let shaken = race(attempts).await.map_err(|errors| match errors.into_iter().min_by_key(is_unreachable) {
-        Some(error) => error.downcast().map_or_else(|error| failed(error.to_string()), Error::Failure),
+        Some(error) => error.downcast().map_or_else(|error| failed(error.to_string()), Error::Server),
         None => failed("the name has no address".to_owned()),
     });
     let (stream, welcome, read) = shaken??;
     let (reader, writer) = stream.into_split();
     Ok(Connection {
-        remote: Arc::new(Remote { place, address, is_quiet: AtomicBool::new(false) }),
+        remote: Arc::new(Remote { seed_index: place, address, is_suspect: AtomicBool::new(false) }),
         received_at: Instant::now(),
         welcome,
         reader,
         writer,
-        read,
-        unwritten: BytesMut::new(),
+        read_buffer: read,
+        write_buffer: BytesMut::new(),
         is_unflushed: false,
         pending: BTreeMap::new(),
-        last: CorrelationId::NONE,
-        leaving: false,
+        last_id: CorrelationId::NONE,
+        is_draining: false,
     })
 }
 
-async fn within<T>(limit: Duration, operation: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_timeout<T>(limit: Duration, operation: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let late = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no response within {} ms", limit.as_millis()));
     timeout(limit, operation).await.map_err(late)?
 }
 
-type Shaken = std::result::Result<(Socket, Welcome, BytesMut), ServerError>;
+type HandshakeOutcome = std::result::Result<(Socket, Welcome, BytesMut), ServerError>;
 
-async fn shake_hands(
+async fn perform_handshake(
     options: &ClientConfig,
     node: &str,
     address: SocketAddr,
     core: Option<CoreId>,
-) -> io::Result<Shaken> {
+) -> io::Result<HandshakeOutcome> {
     let socket = TcpStream::connect(address).await?;
     socket.set_nodelay(true)?;
     SockRef::from(&socket).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;
@@ -226,50 +226,50 @@ impl Connection {
     ///
     /// All connections of a client share `suspicion`. A firewall that has dropped one idle connection has probably
     /// dropped them all, so when one goes quiet, the idle ones ping their nodes instead of failing one call each.
-    pub(super) async fn carry(mut self, mut jobs: mpsc::Receiver<Job>, suspicion: Arc<Notify>) -> bool {
-        let Err(error) = self.carry_on(&mut jobs, &suspicion).await else { return false };
+    pub(super) async fn run(mut self, mut jobs: mpsc::Receiver<QueuedRequest>, suspicion: Arc<Notify>) -> bool {
+        let Err(error) = self.event_loop(&mut jobs, &suspicion).await else { return false };
         let was_idle = self.pending.is_empty() && error.kind() == io::ErrorKind::UnexpectedEof;
         let reason = error.to_string();
-        self.turn_away(&mut jobs, &reason);
+        self.reject_queued(&mut jobs, &reason);
         for pending in self.pending.into_values() {
-            let _ = pending.answer.send(Err(Error::connection(&self.remote.address, &reason, true)));
+            let _ = pending.responder.send(Err(Error::connection(&self.remote.address, &reason, true)));
         }
         !was_idle
     }
 
     /// Returns when no client uses the connection any more.
-    async fn carry_on(&mut self, jobs: &mut mpsc::Receiver<Job>, suspicion: &Notify) -> io::Result<()> {
+    async fn event_loop(&mut self, jobs: &mut mpsc::Receiver<QueuedRequest>, suspicion: &Notify) -> io::Result<()> {
         let mut suspected = pin!(suspicion.notified());
-        let mut silence = interval(QUIET / 2);
+        let mut silence = interval(SUSPECT_AFTER / 2);
         silence.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            if self.leaving {
-                self.turn_away(jobs, &ServerError::ShuttingDown.to_string());
+            if self.is_draining {
+                self.reject_queued(jobs, &ServerError::ShuttingDown.to_string());
                 if self.pending.is_empty() {
                     return Err(io::Error::other(ServerError::ShuttingDown));
                 }
             }
-            reserve_frame(&mut self.read, MAX_RESPONSE_FRAME_BYTES).map_err(invalid)?;
-            if self.read.capacity() == self.read.len() {
-                self.read.reserve(READ_BYTES);
+            reserve_frame(&mut self.read_buffer, MAX_RESPONSE_FRAME_BYTES).map_err(invalid)?;
+            if self.read_buffer.capacity() == self.read_buffer.len() {
+                self.read_buffer.reserve(READ_BYTES);
             }
-            let has_unsent = self.is_unflushed || !self.unwritten.is_empty();
+            let has_unsent = self.is_unflushed || !self.write_buffer.is_empty();
             tokio::select! {
-                job = jobs.recv(), if self.may_take() => match job {
-                    Some(job) => self.take(job, jobs),
+                job = jobs.recv(), if self.has_capacity() => match job {
+                    Some(job) => self.write_queued(job, jobs),
                     None => return Ok(()),
                 },
-                read = self.reader.read_buf(&mut self.read) => match read? {
+                read = self.reader.read_buf(&mut self.read_buffer) => match read? {
                     0 => return Err(closed()),
                     _ => self.read_responses()?,
                 },
-                sent = send(&mut self.writer, &mut self.unwritten), if has_unsent => {
+                sent = send(&mut self.writer, &mut self.write_buffer), if has_unsent => {
                     self.is_unflushed = sent?;
                 }
-                _ = silence.tick(), if !self.pending.is_empty() => self.check_silence(suspicion)?,
+                _ = silence.tick(), if !self.pending.is_empty() => self.check_liveness(suspicion)?,
                 () = &mut suspected => {
                     suspected.set(suspicion.notified());
-                    if self.pending.is_empty() && self.received_at.elapsed() > QUIET {
+                    if self.pending.is_empty() && self.received_at.elapsed() > SUSPECT_AFTER {
                         self.received_at = Instant::now();
                         self.ping();
                     }
@@ -278,35 +278,35 @@ impl Connection {
         }
     }
 
-    fn may_take(&self) -> bool {
-        !self.leaving
+    fn has_capacity(&self) -> bool {
+        !self.is_draining
             && self.pending.len() < self.welcome.limits.in_flight as usize
-            && self.unwritten.len() < UNWRITTEN_BYTES_MAX
+            && self.write_buffer.len() < MAX_WRITE_BUFFER_BYTES
     }
 
     /// Takes a call and all other calls in the queue, to send them in one write.
-    fn take(&mut self, first: Job, jobs: &mut mpsc::Receiver<Job>) {
-        self.add_call(first);
-        while self.may_take()
+    fn write_queued(&mut self, first: QueuedRequest, jobs: &mut mpsc::Receiver<QueuedRequest>) {
+        self.write_request(first);
+        while self.has_capacity()
             && let Ok(job) = jobs.try_recv()
         {
-            self.add_call(job);
+            self.write_request(job);
         }
     }
 
-    fn add_call(&mut self, job: Job) {
-        let Job { call, ends, answer } = job;
+    fn write_request(&mut self, job: QueuedRequest) {
+        let QueuedRequest { request: call, deadline: ends, responder: answer } = job;
         if answer.is_closed() {
             return;
         }
         if self.pending.is_empty() {
             self.received_at = Instant::now();
         }
-        let id = CorrelationId(self.last.0 + 1);
-        match encode_request(&mut self.unwritten, id, &call) {
+        let id = CorrelationId(self.last_id.0 + 1);
+        match encode_request(&mut self.write_buffer, id, &call) {
             Ok(()) => {
-                self.last = id;
-                self.pending.insert(id, Pending { gone_at: ends + SILENCE_MAX, answer });
+                self.last_id = id;
+                self.pending.insert(id, PendingRequest { timeout_at: ends + RESPONSE_GRACE_PERIOD, responder: answer });
             }
             Err(error) => drop(answer.send(Err(error.into()))),
         }
@@ -314,18 +314,20 @@ impl Connection {
 
     fn read_responses(&mut self) -> io::Result<()> {
         self.received_at = Instant::now();
-        self.remote.is_quiet.store(false, Ordering::Relaxed);
+        self.remote.is_suspect.store(false, Ordering::Relaxed);
         let read = |frame: Frame<'_>| (frame.id, decode_response(frame));
-        while let Some((id, answer)) = next_frame(&mut self.read, MAX_RESPONSE_FRAME_BYTES, read).map_err(invalid)? {
+        while let Some((id, answer)) =
+            next_frame(&mut self.read_buffer, MAX_RESPONSE_FRAME_BYTES, read).map_err(invalid)?
+        {
             let answer = answer.map_err(invalid)?;
             if let ClientResponse::Single(Err(failure)) = &answer {
-                self.leaving |= *failure == ServerError::ShuttingDown;
+                self.is_draining |= *failure == ServerError::ShuttingDown;
                 if id == CorrelationId::NONE {
                     return Err(io::Error::other(failure.clone()));
                 }
             }
             if let Some(pending) = self.pending.remove(&id) {
-                let _ = pending.answer.send(Ok(answer));
+                let _ = pending.responder.send(Ok(answer));
             }
         }
         Ok(())
@@ -333,33 +335,35 @@ impl Connection {
 
     /// Pings a node that is silent, to learn whether it is slow or lost. If the ping fails, the node is lost, and its
     /// calls can be retried on other nodes.
-    fn check_silence(&mut self, suspicion: &Notify) -> io::Result<()> {
+    fn check_liveness(&mut self, suspicion: &Notify) -> io::Result<()> {
         let now = Instant::now();
-        if self.received_at + QUIET < now && !self.remote.is_quiet.swap(true, Ordering::Relaxed) {
+        if self.received_at + SUSPECT_AFTER < now && !self.remote.is_suspect.swap(true, Ordering::Relaxed) {
             self.ping();
             suspicion.notify_waiters();
         }
-        match self.pending.values().find(|pending| pending.gone_at < now) {
+        match self.pending.values().find(|pending| pending.timeout_at < now) {
             Some(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "the node stopped responding")),
             None => Ok(()),
         }
     }
 
-    /// Sends a ping that the node must answer within [`PING_MAX`], unless the connection is full.
+    /// Sends a ping that the node must answer within [`PING_TIMEOUT`], unless the connection is full.
     fn ping(&mut self) {
-        if self.may_take() {
+        if self.has_capacity() {
             let (answer, _) = oneshot::channel();
-            self.last = CorrelationId(self.last.0 + 1);
-            encode_request(&mut self.unwritten, self.last, &ClientRequest::Ping).expect("a ping fits in any frame");
-            self.pending.insert(self.last, Pending { gone_at: Instant::now() + PING_MAX, answer });
+            self.last_id = CorrelationId(self.last_id.0 + 1);
+            encode_request(&mut self.write_buffer, self.last_id, &ClientRequest::Ping)
+                .expect("a ping fits in any frame");
+            self.pending
+                .insert(self.last_id, PendingRequest { timeout_at: Instant::now() + PING_TIMEOUT, responder: answer });
         }
     }
 
     /// Refuses further calls. Those in the queue go to other nodes.
-    fn turn_away(&self, jobs: &mut mpsc::Receiver<Job>, reason: &str) {
+    fn reject_queued(&self, jobs: &mut mpsc::Receiver<QueuedRequest>, reason: &str) {
         jobs.close();
         while let Ok(job) = jobs.try_recv() {
-            let _ = job.answer.send(Err(Error::connection(&self.remote.address, reason, false)));
+            let _ = job.responder.send(Err(Error::connection(&self.remote.address, reason, false)));
         }
     }
 }

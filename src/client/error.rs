@@ -19,7 +19,7 @@ pub enum Error {
     /// The node refused the request, or could not do it. Each [`Failure`] says what happened to the data. The client
     /// itself returns this error for a key or value that is too long.
     #[error(transparent)]
-    Failure(#[from] ServerError),
+    Server(#[from] ServerError),
     /// No node could be reached, or the connection was lost. If `sent`, a write may have happened.
     #[error("{node}: {reason}")]
     Connection {
@@ -71,7 +71,7 @@ impl Error {
     /// Whether a write that failed with this error may have happened. If not, it certainly did not.
     pub fn may_have_written(&self) -> bool {
         match self {
-            Error::Failure(failure) => failure.may_have_written(),
+            Error::Server(failure) => failure.may_have_written(),
             Error::Connection { sent, .. } => *sent,
             Error::Deadline { .. } | Error::Unexpected { .. } => true,
             Error::TooLarge(_) | Error::Undecodable { .. } | Error::Random { .. } => false,
@@ -85,7 +85,7 @@ impl Error {
     }
 
     /// The task of the connection has ended: the connection was lost just now, or the tokio runtime was shut down.
-    pub(super) fn gone(sent: bool) -> Error {
+    pub(super) fn disconnected(sent: bool) -> Error {
         Error::connection("client", "the connection is gone", sent)
     }
 
@@ -98,12 +98,12 @@ impl Error {
 
 impl From<LengthError> for Error {
     fn from(error: LengthError) -> Error {
-        Error::Failure(error.into())
+        Error::Server(error.into())
     }
 }
 
 /// Whether the node reached too few owners. A node that is cut off from the others meets no quorum; another may.
-pub(super) fn is_unmet(failure: &ServerError) -> bool {
+pub(super) fn is_quorum_error(failure: &ServerError) -> bool {
     matches!(
         failure,
         ServerError::QuorumNotMet { .. }

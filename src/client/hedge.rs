@@ -18,7 +18,7 @@ use sloop_wire::types::{CoreId, Instant as Micros, NodeId};
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout};
 
-use super::error::{Error, Result, is_unmet};
+use super::error::{Error, Result, is_quorum_error};
 
 /// A write is not sent to a second node before this: that node first has to ask the owners for the write of the first
 /// one.
@@ -26,26 +26,26 @@ const WRITE_HEDGE_AFTER: Duration = Duration::from_millis(50);
 
 /// A node that has not responded to any call for this long is silent. A client with one call at a time cannot tell a
 /// silent node from a busy one any earlier, and more calls would make a busy cluster busier.
-pub(super) const SILENT_AFTER: Duration = Duration::from_millis(200);
+pub(super) const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(200);
 
 /// The client probes nodes that it avoids, to learn when they are well again. This is the time between the response to
 /// one probe and the next.
-const PROBE_PERIOD: Duration = Duration::from_millis(100);
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The deadline of a probe. If the node does not respond, the client sends the next probe after this time. Otherwise a
 /// node would find many probes after a pause.
-pub(super) const PROBE_MAX: Duration = Duration::from_secs(1);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How fast nodes respond to this client, and how many more calls it may hedge.
 #[derive(Debug)]
-pub(super) struct Hedges {
-    is_on: bool,
-    began: Instant,
-    known: Mutex<Known>,
+pub(super) struct Hedger {
+    is_enabled: bool,
+    started: Instant,
+    state: Mutex<HedgeState>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct HedgeState {
     nodes: PeerTracker,
     budget: HedgeBudget,
     /// When the last hedge was taken.
@@ -56,7 +56,7 @@ struct Known {
 
 /// Where a call should go, and when it should go to a second node.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Plan {
+pub(super) struct HedgePlan {
     /// The owners that should not get the call first, because they are slow or silent. None if all of them are: then
     /// the whole cluster is slow.
     pub avoided: SmallVec<[NodeId; 3]>,
@@ -66,20 +66,20 @@ pub(super) struct Plan {
     pub hedge_after: Option<Duration>,
 }
 
-impl Hedges {
+impl Hedger {
     /// Hedges at most `percent` of the calls, or one each second, because their node is slow; none at all if that is 0.
-    pub(super) fn new(percent: u8) -> Hedges {
-        let known = Known::new(percent);
-        Hedges { is_on: 0 < percent, began: Instant::now(), known: Mutex::new(known) }
+    pub(super) fn new(percent: u8) -> Hedger {
+        let known = HedgeState::new(percent);
+        Hedger { is_enabled: 0 < percent, started: Instant::now(), state: Mutex::new(known) }
     }
 
     /// What to do with a call to these owners.
-    pub(super) fn plan(&self, call: &ClientRequest, owners: impl Iterator<Item = NodeId>) -> Plan {
-        if !self.is_on {
-            return Plan::default();
+    pub(super) fn plan(&self, call: &ClientRequest, owners: impl Iterator<Item = NodeId>) -> HedgePlan {
+        if !self.is_enabled {
+            return HedgePlan::default();
         }
         let now = self.now();
-        self.known().plan(call, owners.collect(), now)
+        self.state().plan(call, owners.collect(), now)
     }
 
     /// Waits for the response of a node. If there is none after `hedge_after`, the call goes to a second node, and the
@@ -94,14 +94,14 @@ impl Hedges {
         second: impl Fn() -> Option<(NodeId, F)>,
     ) -> (Result<ClientResponse>, bool) {
         let (sent, mut first) = (Instant::now(), pin!(first));
-        self.known().nodes.on_request(peer(node), self.now());
+        self.state().nodes.on_request(peer(node), self.now());
         let second = match hedge_after {
             None => None,
             Some(mut delay) => loop {
                 if let Ok(answer) = timeout(delay, &mut first).await {
                     return (self.on_response(node, answer, sent), false);
                 }
-                self.known().nodes.on_late(peer(node));
+                self.state().nodes.on_late(peer(node));
                 match second() {
                     Some((other, _)) if !self.may_hedge(node, other) => delay = DEFAULT_HEDGE_DELAY,
                     second => break second,
@@ -116,14 +116,14 @@ impl Hedges {
             biased;
             answer = &mut first => match self.on_response(node, answer, sent) {
                 answer if is_final(&answer) => answer,
-                answer => of_both(is_write, answer, self.on_response(other, second.await, hedged_at)),
+                answer => combine_responses(is_write, answer, self.on_response(other, second.await, hedged_at)),
             },
             answer = &mut second => match self.on_response(other, answer, hedged_at) {
                 answer if is_final(&answer) => answer,
-                answer => of_both(is_write, answer, self.on_response(node, first.await, sent)),
+                answer => combine_responses(is_write, answer, self.on_response(node, first.await, sent)),
             },
         };
-        (hedged(answer), true)
+        (mark_hedged(answer), true)
     }
 
     /// Sends a read to a node that the client avoids, and notes how the node responds. Nobody waits for the response.
@@ -137,17 +137,17 @@ impl Hedges {
         let answer = match timeout(late, &mut response).await {
             Ok(answer) => answer,
             Err(_) => {
-                self.known().nodes.on_late(peer(node));
+                self.state().nodes.on_late(peer(node));
                 response.await
             }
         };
         drop(self.on_response(node, answer, sent));
-        self.known().probe_at = self.now() + PROBE_PERIOD;
+        self.state().probe_at = self.now() + PROBE_INTERVAL;
     }
 
     /// Forgets a node to which there is no connection, so that the next call opens one.
     pub(super) fn forget(&self, node: NodeId) {
-        self.known().nodes.remove(node);
+        self.state().nodes.remove(node);
     }
 
     /// The client's clock for [`Sent`](sloop_wire::message::Sent), in milliseconds.
@@ -157,14 +157,14 @@ impl Hedges {
 
     /// Whether `other` may get the call that `late` has not answered.
     fn may_hedge(&self, late: NodeId, other: NodeId) -> bool {
-        let (now, mut known) = (self.now(), self.known());
-        let is_silent = SILENT_AFTER <= known.nodes.unresponsive_for(peer(late), now);
+        let (now, mut known) = (self.now(), self.state());
+        let is_silent = UNRESPONSIVE_AFTER <= known.nodes.unresponsive_for(peer(late), now);
         is_silent || (!known.nodes.is_saturated(peer(other), now) && known.take_hedge(now))
     }
 
     /// Notes the response of a node.
     fn on_response(&self, node: NodeId, mut answer: Result<ClientResponse>, sent: Instant) -> Result<ClientResponse> {
-        let (now, mut known) = (self.now(), self.known());
+        let (now, mut known) = (self.now(), self.state());
         let Ok(response) = &mut answer else {
             known.nodes.on_connected(node);
             return answer;
@@ -183,17 +183,17 @@ impl Hedges {
     }
 
     fn now(&self) -> Micros {
-        Micros(0) + self.began.elapsed()
+        Micros(0) + self.started.elapsed()
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, HedgeState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Known {
-    fn new(percent: u8) -> Known {
-        Known {
+impl HedgeState {
+    fn new(percent: u8) -> HedgeState {
+        HedgeState {
             nodes: PeerTracker::default(),
             budget: HedgeBudget::new(percent),
             hedged_at: Micros(0),
@@ -211,7 +211,7 @@ impl Known {
         is_allowed
     }
 
-    fn plan(&mut self, call: &ClientRequest, owners: SmallVec<[NodeId; 3]>, now: Micros) -> Plan {
+    fn plan(&mut self, call: &ClientRequest, owners: SmallVec<[NodeId; 3]>, now: Micros) -> HedgePlan {
         let late = self.nodes.hedge_delay(owners.iter().map(|owner| peer(*owner)));
         let hedge_after = match call {
             // The second node needs time, too.
@@ -224,16 +224,16 @@ impl Known {
             _ => None,
         };
         let mut avoided = owners.clone();
-        let is_silent = |owner| SILENT_AFTER <= self.nodes.unresponsive_for(owner, now);
+        let is_silent = |owner| UNRESPONSIVE_AFTER <= self.nodes.unresponsive_for(owner, now);
         avoided.retain(|owner| self.nodes.is_slow(peer(*owner)) || is_silent(peer(*owner)));
         let probe = avoided.first().copied().filter(|_| self.probe_at <= now);
         if probe.is_some() {
-            self.probe_at = now + PROBE_MAX;
+            self.probe_at = now + PROBE_TIMEOUT;
         }
         if avoided.len() == owners.len() {
             avoided.clear();
         }
-        Plan { avoided, probe, hedge_after }
+        HedgePlan { avoided, probe, hedge_after }
     }
 }
 
@@ -243,7 +243,7 @@ fn peer(node: NodeId) -> (NodeId, CoreId) {
 }
 
 /// The answer to a call that two nodes got. If one of them refuses a conditional write, the other may have done it.
-fn hedged(mut answer: Result<ClientResponse>) -> Result<ClientResponse> {
+fn mark_hedged(mut answer: Result<ClientResponse>) -> Result<ClientResponse> {
     match &mut answer {
         Ok(ClientResponse::Single(Err(ServerError::PreconditionFailed { is_retry, .. }))) => *is_retry = true,
         Ok(ClientResponse::Single(Ok(reply))) => {
@@ -260,15 +260,19 @@ fn hedged(mut answer: Result<ClientResponse>) -> Result<ClientResponse> {
 fn is_final(answer: &Result<ClientResponse>) -> bool {
     match answer {
         Err(Error::Connection { .. }) => false,
-        Ok(ClientResponse::Single(Err(failure))) => !is_unmet(failure) && !failure.is_node_local(),
+        Ok(ClientResponse::Single(Err(failure))) => !is_quorum_error(failure) && !failure.is_node_local(),
         _ => true,
     }
 }
 
 /// The answer to a call that was sent to two nodes, after the first node has answered with a failure. If either node
 /// may have done the write, the answer must not say that nothing was written.
-fn of_both(is_write: bool, earlier: Result<ClientResponse>, later: Result<ClientResponse>) -> Result<ClientResponse> {
-    let later = hedged(later);
+fn combine_responses(
+    is_write: bool,
+    earlier: Result<ClientResponse>,
+    later: Result<ClientResponse>,
+) -> Result<ClientResponse> {
+    let later = mark_hedged(later);
     let doubt = |answer: &Result<ClientResponse>| match answer {
         Err(error) => Some(error.may_have_written()),
         Ok(ClientResponse::Single(Err(failure))) => Some(failure.may_have_written()),
@@ -292,20 +296,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_saturated_node_gets_no_call_in_place_of_a_slow_one() {
-        let hedges = Hedges::new(100);
-        (0..9).for_each(|_| hedges.known().budget.on_success());
+        let hedges = Hedger::new(100);
+        (0..9).for_each(|_| hedges.state().budget.on_success());
         assert!(hedges.may_hedge(A, B));
-        hedges.known().nodes.on_saturated(peer(B), hedges.now());
+        hedges.state().nodes.on_saturated(peer(B), hedges.now());
         assert_eq!((hedges.may_hedge(A, B), hedges.may_hedge(B, A)), (false, true));
     }
 
     #[tokio::test]
     async fn a_hedged_write_that_one_node_may_have_done_does_not_fail_as_if_nothing_was_written() {
         let overloaded = || async { Ok(ClientResponse::Single(Err(ServerError::overloaded()))) };
-        let lost = || async { Err(Error::gone(true)) };
+        let lost = || async { Err(Error::disconnected(true)) };
         for is_first_lost in [true, false] {
-            let hedges = Hedges::new(100);
-            (0..9).for_each(|_| hedges.known().budget.on_success());
+            let hedges = Hedger::new(100);
+            (0..9).for_each(|_| hedges.state().budget.on_success());
             let hedged = Notify::new();
             let first = async {
                 hedged.notified().await;
@@ -324,7 +328,7 @@ mod tests {
 
     #[test]
     fn a_client_with_few_calls_may_hedge_one_each_second() {
-        let mut known = Known::new(2);
+        let mut known = HedgeState::new(2);
         assert!(!known.take_hedge(Micros(999_999)));
         let later = Micros(2_500_000);
         assert_eq!([(); 2].map(|()| known.take_hedge(later)), [true, false]);
@@ -333,8 +337,8 @@ mod tests {
 
     #[test]
     fn a_read_goes_to_a_second_node_after_half_of_its_deadline_at_the_latest() {
-        let mut known = Known::new(2);
-        let hedge_after = |known: &mut Known, deadline_ms| {
+        let mut known = HedgeState::new(2);
+        let hedge_after = |known: &mut HedgeState, deadline_ms| {
             let mut get = Get::new(Key::new("a").unwrap());
             get.options.timeout_ms = deadline_ms;
             known
@@ -348,20 +352,20 @@ mod tests {
 
     #[test]
     fn a_silent_node_is_probed_by_time_and_used_again_once_it_responds() {
-        let mut known = Known::new(2);
+        let mut known = HedgeState::new(2);
         let get = ClientRequest::Single(Request::Get(Get::new(Key::new("a").unwrap())));
-        let plan = |known: &mut Known, now| known.plan(&get, [A, B].into_iter().collect(), now);
+        let plan = |known: &mut HedgeState, now| known.plan(&get, [A, B].into_iter().collect(), now);
         let sent = Micros(7);
         known.nodes.on_request(peer(A), sent);
         assert_eq!((plan(&mut known, sent).avoided.len(), plan(&mut known, sent).probe), (0, None));
 
-        let silent = sent + SILENT_AFTER;
+        let silent = sent + UNRESPONSIVE_AFTER;
         let avoided = plan(&mut known, silent);
         assert_eq!((&avoided.avoided[..], avoided.probe), (&[A][..], Some(A)));
-        assert_eq!(plan(&mut known, silent + PROBE_PERIOD).probe, None, "one probe at a time");
-        assert_eq!(plan(&mut known, silent + PROBE_MAX).probe, Some(A));
+        assert_eq!(plan(&mut known, silent + PROBE_INTERVAL).probe, None, "one probe at a time");
+        assert_eq!(plan(&mut known, silent + PROBE_TIMEOUT).probe, Some(A));
 
         known.nodes.on_response(peer(A), None);
-        assert!(plan(&mut known, silent + PROBE_PERIOD).avoided.is_empty());
+        assert!(plan(&mut known, silent + PROBE_INTERVAL).avoided.is_empty());
     }
 }

@@ -34,7 +34,7 @@ pub struct Operation<T> {
     client: Client,
     /// An error if the key or value is too long. The caller gets it when it awaits the operation.
     pub(super) request: Result<(Key, Request)>,
-    pub(super) result: fn(Key, Reply) -> Result<T>,
+    pub(super) parse_reply: fn(Key, Reply) -> Result<T>,
 }
 
 /// A key as one read saw it. The entry carries the context of that read: a write with it
@@ -42,13 +42,13 @@ pub struct Operation<T> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     key: Key,
-    found: ReadResult,
+    result: ReadResult,
 }
 
 impl Client {
     /// Reads all live siblings of a key, and the context for the next write.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Operation<Entry> {
-        Operation::new(self, key, |key| Ok(Request::Get(Get::new(key))), found)
+        Operation::new(self, key, |key| Ok(Request::Get(Get::new(key))), parse_read)
     }
 
     /// Writes a value. It replaces all values of the key, including those that you have not read. With
@@ -58,7 +58,7 @@ impl Client {
         let (causality, operation, terms) = (WriteMode::Blind, None, RequestOptions::default());
         let put =
             |key| Ok(Request::Put(Put { key, value: Value::new(value)?, mode: causality, operation, options: terms }));
-        Operation::new(self, key, put, written)
+        Operation::new(self, key, put, parse_write)
     }
 
     /// Deletes all values that the owners of the key have. Deleting an absent key succeeds.
@@ -68,7 +68,7 @@ impl Client {
             self,
             key,
             |key| Ok(Request::Delete(Delete { key, mode: causality, operation, options: terms })),
-            written,
+            parse_write,
         )
     }
 }
@@ -81,35 +81,35 @@ impl<T> Operation<T> {
         result: fn(Key, Reply) -> Result<T>,
     ) -> Operation<T> {
         let request = Key::new(key).map_err(Error::from).and_then(|key| Ok((key.clone(), request(key)?)));
-        Operation { client: client.clone(), request, result }
+        Operation { client: client.clone(), request, parse_reply: result }
     }
 
     /// Waits for this many copies: R of a read, W of a write. 0 is the default of the cluster.
     pub fn quorum(self, replicas: u8) -> Operation<T> {
-        self.with_terms(|terms| terms.quorum = replicas)
+        self.with_options(|terms| terms.quorum = replicas)
     }
 
     /// Counts only owners of the key, and no fallbacks for owners that are down (no sloppy quorum).
     pub fn strict(self) -> Operation<T> {
-        self.with_terms(|terms| terms.strict = true)
+        self.with_options(|terms| terms.strict = true)
     }
 
     /// Ends the operation after this time, retries included, instead of after
     /// [`Options::deadline`](super::Options::deadline). Less than 1 ms counts as 1 ms.
     pub fn deadline(self, time: Duration) -> Operation<T> {
         let deadline_ms = u32::try_from(time.as_millis()).unwrap_or(u32::MAX).max(1);
-        self.with_terms(|terms| terms.timeout_ms = deadline_ms)
+        self.with_options(|terms| terms.timeout_ms = deadline_ms)
     }
 
-    fn with_terms(self, change: impl FnOnce(&mut RequestOptions)) -> Operation<T> {
-        self.with(|request| {
+    fn with_options(self, change: impl FnOnce(&mut RequestOptions)) -> Operation<T> {
+        self.with_request(|request| {
             if let Some(terms) = request.options_mut() {
                 change(terms);
             }
         })
     }
 
-    fn with(mut self, change: impl FnOnce(&mut Request)) -> Operation<T> {
+    fn with_request(mut self, change: impl FnOnce(&mut Request)) -> Operation<T> {
         if let Ok((_, request)) = &mut self.request {
             change(request);
         }
@@ -121,7 +121,7 @@ impl Entry {
     /// Wraps the reply to a read of `key`.
     #[doc(hidden)]
     pub fn new(key: Key, found: ReadResult) -> Entry {
-        Entry { key, found }
+        Entry { key, result: found }
     }
 
     /// The key.
@@ -131,19 +131,19 @@ impl Entry {
 
     /// All live siblings. There are several if clients have written the key at the same time.
     pub fn siblings(&self) -> &[Sibling] {
-        &self.found.siblings
+        &self.result.siblings
     }
 
     /// Whether the key has no value: it was never written, or was deleted.
     pub fn is_absent(&self) -> bool {
-        self.found.siblings.is_empty()
+        self.result.siblings.is_empty()
     }
 
     /// The latest sibling, by the clocks of the nodes. The other siblings are live, too: merge them before you write
     /// this value back.
     pub fn latest(&self) -> Option<&Sibling> {
         let age = |sibling: &&Sibling| (sibling.written_at, sibling.dot);
-        self.found.siblings.iter().max_by_key(age)
+        self.result.siblings.iter().max_by_key(age)
     }
 
     /// When the last sibling expires; `None` if one of them never does, or if the key is absent. Pass it to
@@ -158,31 +158,31 @@ impl Entry {
 
     /// The context as bytes, to save it where the entry itself cannot be saved, such as in a web form.
     pub fn context(&self) -> &Bytes {
-        &self.found.context
+        &self.result.context
     }
 
     /// How many copies have responded.
     pub fn quorum_report(&self) -> QuorumReport {
-        self.found.quorum
+        self.result.quorum
     }
 
     /// The names of the owners that have responded, if the read asked for [`names`](super::Operation::names).
     pub fn replica_names(&self) -> &[String] {
-        &self.found.replica_names
+        &self.result.replica_names
     }
 }
 
 impl Operation<Entry> {
     /// Asks which owners respond to a read. [`Entry::replica_names`] has their names.
     pub fn with_replica_names(self) -> Operation<Entry> {
-        self.with_terms(|terms| terms.replica_names = true)
+        self.with_options(|terms| terms.replica_names = true)
     }
 
     /// Accepts a read that is at most this stale, if the quorum does not respond in time. [`Entry::quorum_report`] says how
     /// stale the read can be. [`Duration::MAX`] accepts everything.
     pub fn staleness(self, most: Duration) -> Operation<Entry> {
         let stale_ms = u32::try_from(most.as_millis()).unwrap_or(RequestOptions::ANY_STALENESS);
-        self.with_terms(|terms| terms.max_staleness_ms = Some(stale_ms))
+        self.with_options(|terms| terms.max_staleness_ms = Some(stale_ms))
     }
 
     /// Shows everything that an earlier [`Entry`] or [`Written`] of this key has seen, or what replaced it. So a client
@@ -202,7 +202,7 @@ impl Operation<Entry> {
     /// # }
     /// ```
     pub fn after(self, seen: impl Into<WriteMode>) -> Operation<Entry> {
-        self.with(|request| {
+        self.with_request(|request| {
             if let (Request::Get(get), WriteMode::Context(context)) = (request, seen.into()) {
                 get.after = Some(context);
             }
@@ -215,7 +215,7 @@ impl Operation<WriteResult> {
     /// What other clients wrote since stays as a sibling. A saved [`Entry::context`] does the same, and
     /// [`WriteMode::Sibling`] replaces nothing.
     pub fn context(self, context: impl Into<WriteMode>) -> Operation<WriteResult> {
-        self.with(|request| {
+        self.with_request(|request| {
             if let Request::Put(Put { mode: causality, .. }) | Request::Delete(Delete { mode: causality, .. }) = request
             {
                 *causality = context.into();
@@ -227,7 +227,7 @@ impl Operation<WriteResult> {
     /// write has its own expiry, also if it replaces a value that had one.
     pub fn ttl(self, time: Duration) -> Operation<WriteResult> {
         let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        self.with_terms(|terms| terms.expiry = Some(Expiry::After(ms)))
+        self.with_options(|terms| terms.expiry = Some(Expiry::After(ms)))
     }
 
     /// Lets the value expire at this time, by the clocks of the nodes. If that time has passed, the put fails with
@@ -235,7 +235,7 @@ impl Operation<WriteResult> {
     pub fn expires_at(self, time: SystemTime) -> Operation<WriteResult> {
         let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
         let time = WallTime(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX));
-        self.with_terms(|terms| terms.expiry = Some(Expiry::At(time)))
+        self.with_options(|terms| terms.expiry = Some(Expiry::At(time)))
     }
 
     /// Writes only if the key has no value. Otherwise the write fails with [`Failure::PreconditionFailed`], and nothing is
@@ -263,7 +263,7 @@ impl Operation<WriteResult> {
     /// it. Nodes remember an id for up to ten minutes after its value was replaced. Without this call, the client
     /// creates a random id for each write.
     pub fn operation_id(self, id: OperationId) -> Operation<WriteResult> {
-        self.with(|request| {
+        self.with_request(|request| {
             if let Some(operation) = request.operation_mut() {
                 *operation = Some(id);
             }
@@ -276,7 +276,7 @@ impl<T: 'static> IntoFuture for Operation<T> {
     type IntoFuture = Pin<Box<dyn Future<Output = Result<T>> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Operation { client, request, result } = self;
+        let Operation { client, request, parse_reply: result } = self;
         Box::pin(async move {
             let (key, request) = request?;
             request.validate()?;
@@ -286,7 +286,7 @@ impl<T: 'static> IntoFuture for Operation<T> {
 }
 
 /// The result of a get.
-fn found(key: Key, reply: Reply) -> Result<Entry> {
+fn parse_read(key: Key, reply: Reply) -> Result<Entry> {
     match reply {
         Reply::Read(found) => Ok(Entry::new(key, found)),
         other => Err(Error::unexpected("a get", &other)),
@@ -294,7 +294,7 @@ fn found(key: Key, reply: Reply) -> Result<Entry> {
 }
 
 /// The result of a put or delete.
-fn written(_: Key, reply: Reply) -> Result<WriteResult> {
+fn parse_write(_: Key, reply: Reply) -> Result<WriteResult> {
     match reply {
         Reply::Write(written) => Ok(written),
         other => Err(Error::unexpected("a write", &other)),

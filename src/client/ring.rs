@@ -15,20 +15,21 @@ pub(super) struct Target {
 
 /// The ring, with its nodes and owners.
 #[derive(Debug)]
-pub(super) struct Map {
-    pub stamp: LayoutId,
+pub(super) struct Topology {
+    pub layout_id: LayoutId,
     pub ring: Ring,
-    copies: usize,
+    replication_factor: usize,
     /// All nodes of the layout.
     pub nodes: Vec<RingNode>,
-    owners: Vec<u16>,
+    replicas: Vec<u16>,
 }
 
-impl Map {
+impl Topology {
     /// The ring as `from` reports it. If the report has no owners, they are those of `before`. `None` if `before` has
     /// another layout.
-    pub(super) fn of(reported: RingMap, from: NodeId, before: Option<&Map>) -> Option<Map> {
-        let known = || before.filter(|before| before.stamp == reported.layout_id).map(|before| before.owners.clone());
+    pub(super) fn from_report(reported: RingMap, from: NodeId, before: Option<&Topology>) -> Option<Topology> {
+        let known =
+            || before.filter(|before| before.layout_id == reported.layout_id).map(|before| before.replicas.clone());
         let owners = reported.replicas.or_else(known)?;
         let mut nodes = reported.nodes;
         // A node that sees most nodes as down is probably disconnected itself. If it sees half of them as down, both
@@ -41,13 +42,19 @@ impl Map {
             }
         }
         let ring = Ring::new(reported.partitions);
-        Some(Map { stamp: reported.layout_id, ring, copies: reported.replication_factor.into(), nodes, owners })
+        Some(Topology {
+            layout_id: reported.layout_id,
+            ring,
+            replication_factor: reported.replication_factor.into(),
+            nodes,
+            replicas: owners,
+        })
     }
 
     /// The owners of a partition with their cores, in the order of the preference list.
-    pub(super) fn owners(&self, partition: Partition) -> impl Iterator<Item = Target> {
-        let first = usize::from(partition.0) * self.copies;
-        self.owners[first..first + self.copies].iter().map(move |row| {
+    pub(super) fn replicas(&self, partition: Partition) -> impl Iterator<Item = Target> {
+        let first = usize::from(partition.0) * self.replication_factor;
+        self.replicas[first..first + self.replication_factor].iter().map(move |row| {
             let node = &self.nodes[usize::from(*row)];
             Target { node: node.id, core: node.shard_map.core_of(partition) }
         })
@@ -61,7 +68,7 @@ impl Map {
     /// The addresses of all nodes, those that are up first.
     pub(super) fn addresses(&self) -> Vec<String> {
         let is = |is_up| self.nodes.iter().filter(move |node| node.is_up == is_up);
-        let nodes = is(true).chain(is(false)).filter(|node| !is_nowhere(node.address));
+        let nodes = is(true).chain(is(false)).filter(|node| !is_unroutable(node.address));
         nodes.map(|node| node.address.to_string()).collect()
     }
 
@@ -71,6 +78,6 @@ impl Map {
 }
 
 /// Whether an address is useless on another machine.
-pub(super) fn is_nowhere(address: SocketAddr) -> bool {
+pub(super) fn is_unroutable(address: SocketAddr) -> bool {
     address.port() == 0 || address.ip().is_unspecified()
 }

@@ -10,97 +10,104 @@ use sloop_wire::types::{CoreId, Key, NodeId};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::connection::{Job, Remote};
-use super::ring::{Map, Target};
+use super::connection::{QueuedRequest, Remote};
+use super::ring::{Target, Topology};
 
 /// An open connection, which a task serves.
 #[derive(Clone, Debug)]
-pub(super) struct Link {
-    pub jobs: mpsc::Sender<Job>,
+pub(super) struct ConnectionHandle {
+    pub requests: mpsc::Sender<QueuedRequest>,
     pub remote: Arc<Remote>,
 }
 
 /// The open connections and the ring. The driver publishes a new value when something changes.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Links {
-    pub map: Option<Arc<Map>>,
-    pub open: BTreeMap<Target, Link>,
+pub(super) struct RoutingTable {
+    pub map: Option<Arc<Topology>>,
+    pub connections: BTreeMap<Target, ConnectionHandle>,
     /// The connection for calls without a key: to the first node that the user has named, as long as it is up.
-    pub home: Option<Target>,
+    pub default_target: Option<Target>,
     /// Lost nodes, and until when the client avoids them.
-    pub aside: BTreeMap<NodeId, Instant>,
+    pub backoff_until: BTreeMap<NodeId, Instant>,
 }
 
 /// A command for the driver.
 #[derive(Debug)]
-pub(super) enum Command {
+pub(super) enum PoolCommand {
     /// Open a connection to this core.
-    Open(Target),
+    Connect(Target),
     /// Request the ring, because a node is silent.
-    Look,
+    RefreshRing,
     /// Connect to any node, and send this call.
-    Carry(Job),
+    Send(QueuedRequest),
     /// This node is late, or reaches too few owners. If the client has no connection to another node, it now gets one.
-    Leave(NodeId),
+    FailOver(NodeId),
 }
 
-impl Links {
+impl RoutingTable {
     /// The best connection for a call, except those to the nodes in `tried`: to the right core of the first owner that
     /// is up, to another core of it, to another owner, or to any node, which forwards the call. `None` if no connection
     /// is open. The command would give the next call a better route.
-    pub(super) fn way(&self, call: &ClientRequest, tried: &[NodeId]) -> (Option<(NodeId, &Link)>, Option<Command>) {
+    pub(super) fn route(
+        &self,
+        call: &ClientRequest,
+        tried: &[NodeId],
+    ) -> (Option<(NodeId, &ConnectionHandle)>, Option<PoolCommand>) {
         let mut command = None;
-        let is_fit = |node: NodeId| !tried.contains(&node) && !self.aside.contains_key(&node);
-        if let Some((map, partition, is_alone)) = self.subject(call) {
-            for owner in map.owners(partition).filter(|owner| is_fit(owner.node) && map.is_up(owner.node)) {
-                let exact = self.open.get(&owner).filter(|link| !link.jobs.is_closed());
+        let is_fit = |node: NodeId| !tried.contains(&node) && !self.backoff_until.contains_key(&node);
+        if let Some((map, partition, is_alone)) = self.routing_partition(call) {
+            for owner in map.replicas(partition).filter(|owner| is_fit(owner.node) && map.is_up(owner.node)) {
+                let exact = self.connections.get(&owner).filter(|link| !link.requests.is_closed());
                 if let Some(link) = exact.filter(|link| link.is_usable()) {
                     return (Some((owner.node, link)), command);
                 }
-                let link = self.of_node(owner.node).find(|link| link.is_usable());
-                if exact.is_some_and(Link::is_quiet) {
-                    command = command.or(Some(Command::Look));
+                let link = self.connections_to(owner.node).find(|link| link.is_usable());
+                if exact.is_some_and(ConnectionHandle::is_suspect) {
+                    command = command.or(Some(PoolCommand::RefreshRing));
                 } else if exact.is_none() && (is_alone || link.is_none()) {
-                    command = command.or(Some(Command::Open(owner)));
+                    command = command.or(Some(PoolCommand::Connect(owner)));
                 }
                 if let Some(link) = link {
                     return (Some((owner.node, link)), command);
                 }
             }
         }
-        let home = self.home.and_then(|home| self.open.get_key_value(&home));
-        let all = || home.into_iter().chain(&self.open).map(|(target, link)| (target.node, link));
+        let home = self.default_target.and_then(|home| self.connections.get_key_value(&home));
+        let all = || home.into_iter().chain(&self.connections).map(|(target, link)| (target.node, link));
         let is_up = |node| self.map.as_ref().is_none_or(|map| map.is_up(node));
         let link = all()
             .find(|(node, link)| is_fit(*node) && is_up(*node) && link.is_usable())
             .or_else(|| all().find(|(node, link)| is_fit(*node) && link.is_usable()))
             .or_else(|| all().find(|(_, link)| link.is_usable()))
-            .or_else(|| all().find(|(_, link)| !link.jobs.is_closed()));
-        let is_quiet = link.is_some_and(|(_, link)| link.is_quiet());
-        (link, command.or(is_quiet.then_some(Command::Look)))
+            .or_else(|| all().find(|(_, link)| !link.requests.is_closed()));
+        let is_quiet = link.is_some_and(|(_, link)| link.is_suspect());
+        (link, command.or(is_quiet.then_some(PoolCommand::RefreshRing)))
     }
 
     /// The best open connection to a node, also if the node is silent.
-    pub(super) fn to_node(&self, node: NodeId, key: &Key) -> Option<&Link> {
-        let owners = |map: &Map| map.owners(map.ring.partition(key)).find(|owner| owner.node == node);
+    pub(super) fn connection_to(&self, node: NodeId, key: &Key) -> Option<&ConnectionHandle> {
+        let owners = |map: &Topology| map.replicas(map.ring.partition(key)).find(|owner| owner.node == node);
         let exact = self.map.as_deref().and_then(owners);
-        let exact = exact.and_then(|owner| self.open.get(&owner));
-        exact.into_iter().chain(self.of_node(node)).find(|link| !link.jobs.is_closed())
+        let exact = exact.and_then(|owner| self.connections.get(&owner));
+        exact.into_iter().chain(self.connections_to(node)).find(|link| !link.requests.is_closed())
     }
 
     /// Whether there is a usable connection to a node that is none of these.
     pub(super) fn has_other_than(&self, nodes: &[NodeId]) -> bool {
-        self.open.iter().any(|(target, link)| !nodes.contains(&target.node) && link.is_usable())
+        self.connections.iter().any(|(target, link)| !nodes.contains(&target.node) && link.is_usable())
     }
 
     /// The nodes that own the partition of a call, if the ring is known.
-    pub(super) fn owners(&self, call: &ClientRequest) -> impl Iterator<Item = NodeId> {
-        self.subject(call).into_iter().flat_map(|(map, partition, _)| map.owners(partition)).map(|owner| owner.node)
+    pub(super) fn replicas(&self, call: &ClientRequest) -> impl Iterator<Item = NodeId> {
+        self.routing_partition(call)
+            .into_iter()
+            .flat_map(|(map, partition, _)| map.replicas(partition))
+            .map(|owner| owner.node)
     }
 
     /// The partition that decides the route of a call, and whether the call has no other. All keys of a batch have the
     /// same owner. `None` if the call is about one node, or if the ring is not known.
-    fn subject(&self, call: &ClientRequest) -> Option<(&Map, Partition, bool)> {
+    fn routing_partition(&self, call: &ClientRequest) -> Option<(&Topology, Partition, bool)> {
         let (request, is_alone) = match call {
             ClientRequest::Single(Request::Siblings(_))
             | ClientRequest::Ping
@@ -115,26 +122,26 @@ impl Links {
     }
 
     /// The owner that a request of a batch is sent to, if the ring is known.
-    pub(super) fn owner(&self, key: &Key) -> Option<NodeId> {
+    pub(super) fn preferred_replica(&self, key: &Key) -> Option<NodeId> {
         let map = self.map.as_ref()?;
-        let is_fit = |owner: &Target| !self.aside.contains_key(&owner.node) && map.is_up(owner.node);
-        map.owners(map.ring.partition(key)).find(is_fit).map(|owner| owner.node)
+        let is_fit = |owner: &Target| !self.backoff_until.contains_key(&owner.node) && map.is_up(owner.node);
+        map.replicas(map.ring.partition(key)).find(is_fit).map(|owner| owner.node)
     }
 
     /// The open connections to a node.
-    pub(super) fn of_node(&self, node: NodeId) -> impl Iterator<Item = &Link> {
+    pub(super) fn connections_to(&self, node: NodeId) -> impl Iterator<Item = &ConnectionHandle> {
         let first = Target { node, core: CoreId(0) };
-        self.open.range(first..).take_while(move |(target, _)| target.node == node).map(|(_, link)| link)
+        self.connections.range(first..).take_while(move |(target, _)| target.node == node).map(|(_, link)| link)
     }
 }
 
-impl Link {
-    pub(super) fn is_quiet(&self) -> bool {
-        self.remote.is_quiet.load(Ordering::Relaxed)
+impl ConnectionHandle {
+    pub(super) fn is_suspect(&self) -> bool {
+        self.remote.is_suspect.load(Ordering::Relaxed)
     }
 
     fn is_usable(&self) -> bool {
-        !self.jobs.is_closed() && !self.is_quiet()
+        !self.requests.is_closed() && !self.is_suspect()
     }
 }
 
@@ -152,12 +159,12 @@ mod tests {
     }
 
     /// Nodes 0 to 4 with two cores each. Nodes 1, 2 and 3 own the only partition, each with the same core.
-    fn map(is_up: impl Fn(u64) -> bool) -> Map {
+    fn map(is_up: impl Fn(u64) -> bool) -> Topology {
         map_of(HOME.node, None, is_up)
     }
 
     /// The same ring, as a node reports it to a client with an older one.
-    fn map_of(from: NodeId, before: Option<&Map>, is_up: impl Fn(u64) -> bool) -> Map {
+    fn map_of(from: NodeId, before: Option<&Topology>, is_up: impl Fn(u64) -> bool) -> Topology {
         let node = |node| RingNode {
             id: NodeId(node),
             name: String::new(),
@@ -169,18 +176,19 @@ mod tests {
         let nodes = (0..5).map(node).collect();
         let reported =
             RingMap { layout_id: LayoutId::default(), partitions: 1, replication_factor: 3, nodes, replicas: owners };
-        Map::of(reported, from, before).unwrap()
+        Topology::from_report(reported, from, before).unwrap()
     }
 
     /// Open connections. Drop the receiver to close one.
-    fn links(open: &[Target], is_up: impl Fn(u64) -> bool) -> (Links, Vec<mpsc::Receiver<Job>>) {
-        let (mut links, mut receivers) = (Links { map: Some(map(is_up).into()), ..Links::default() }, Vec::new());
+    fn links(open: &[Target], is_up: impl Fn(u64) -> bool) -> (RoutingTable, Vec<mpsc::Receiver<QueuedRequest>>) {
+        let (mut links, mut receivers) =
+            (RoutingTable { map: Some(map(is_up).into()), ..RoutingTable::default() }, Vec::new());
         for target in open {
             let (jobs, receiver) = mpsc::channel(1);
-            links.open.insert(*target, Link { jobs, remote: Arc::default() });
+            links.connections.insert(*target, ConnectionHandle { requests: jobs, remote: Arc::default() });
             receivers.push(receiver);
         }
-        links.home = links.open.contains_key(&HOME).then_some(HOME);
+        links.default_target = links.connections.contains_key(&HOME).then_some(HOME);
         (links, receivers)
     }
 
@@ -189,19 +197,19 @@ mod tests {
     }
 
     /// The node of the route, and the connection that the driver should open.
-    fn way(links: &Links, call: &ClientRequest, tried: &[u64]) -> (Option<u64>, Option<Target>) {
+    fn way(links: &RoutingTable, call: &ClientRequest, tried: &[u64]) -> (Option<u64>, Option<Target>) {
         let tried: Vec<NodeId> = tried.iter().copied().map(NodeId).collect();
-        let (link, command) = links.way(call, &tried);
+        let (link, command) = links.route(call, &tried);
         let command = command.and_then(|command| match command {
-            Command::Open(target) => Some(target),
-            Command::Look | Command::Carry(_) | Command::Leave(_) => None,
+            PoolCommand::Connect(target) => Some(target),
+            PoolCommand::RefreshRing | PoolCommand::Send(_) | PoolCommand::FailOver(_) => None,
         });
         (link.map(|(node, _)| node.0), command)
     }
 
     #[test]
     fn the_best_connection_that_is_there_is_taken_and_a_better_one_wished_for() {
-        let core = map(|_| true).owners(Partition(0)).next().unwrap().core.0;
+        let core = map(|_| true).replicas(Partition(0)).next().unwrap().core.0;
         let best = |node| target(node, core);
         let other = |node| target(node, 1 - core);
         let wished = |node| Some(best(node));
@@ -229,21 +237,21 @@ mod tests {
 
     #[test]
     fn who_is_down_quiet_aside_or_closed_is_passed_over_while_there_is_anybody_else() {
-        let core = map(|_| true).owners(Partition(0)).next().unwrap().core.0;
+        let core = map(|_| true).replicas(Partition(0)).next().unwrap().core.0;
         let open = [HOME, target(1, core), target(2, core)];
 
         let (down, _receivers) = links(&open, |node| node != 1);
         assert_eq!(way(&down, &get(), &[]), (Some(2), None));
 
         let (mut aside, _receivers) = links(&open, |_| true);
-        aside.aside.insert(NodeId(1), Instant::now());
+        aside.backoff_until.insert(NodeId(1), Instant::now());
         assert_eq!(way(&aside, &get(), &[]), (Some(2), None));
-        assert_eq!(aside.owner(&Key::new("a").unwrap()), Some(NodeId(2)));
+        assert_eq!(aside.preferred_replica(&Key::new("a").unwrap()), Some(NodeId(2)));
 
         let (quiet, _receivers) = links(&open, |_| true);
-        quiet.open[&open[1]].remote.is_quiet.store(true, Ordering::Relaxed);
+        quiet.connections[&open[1]].remote.is_suspect.store(true, Ordering::Relaxed);
         assert_eq!(way(&quiet, &get(), &[]), (Some(2), None));
-        assert!(matches!(quiet.way(&get(), &[]).1, Some(Command::Look)));
+        assert!(matches!(quiet.route(&get(), &[]).1, Some(PoolCommand::RefreshRing)));
 
         let (closed, mut receivers) = links(&open, |_| true);
         drop(receivers.remove(1));
@@ -252,7 +260,7 @@ mod tests {
         assert_eq!(way(&closed, &get(), &[]).0, None, "all are closed");
 
         let (silent, _receivers) = links(&open, |_| true);
-        silent.open.values().for_each(|link| link.remote.is_quiet.store(true, Ordering::Relaxed));
+        silent.connections.values().for_each(|link| link.remote.is_suspect.store(true, Ordering::Relaxed));
         assert_eq!(way(&silent, &get(), &[]).0, Some(0), "one that is quiet is better than none");
     }
 
@@ -278,12 +286,12 @@ mod tests {
         assert_eq!(way(&links, &get(), &[]).0, Some(2));
 
         // The client prefers connected nodes for forwarding.
-        links.open.retain(|target, _| [1, 4].map(NodeId).contains(&target.node));
-        links.home = Some(target(1, 0));
+        links.connections.retain(|target, _| [1, 4].map(NodeId).contains(&target.node));
+        links.default_target = Some(target(1, 0));
         assert_eq!(way(&links, &get(), &[]).0, Some(4));
 
         // Without the other nodes, node 1 is better than none.
-        links.open.retain(|target, _| target.node == NodeId(1));
+        links.connections.retain(|target, _| target.node == NodeId(1));
         assert_eq!(way(&links, &get(), &[]).0, Some(1));
     }
 }

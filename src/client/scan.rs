@@ -35,7 +35,7 @@ pub struct Listing {
     /// Where the listing begins; `None` for the first key.
     start: Option<Cursor>,
     /// `None` before the first page.
-    pages: Option<Pages>,
+    pages: Option<PageFetcher>,
 }
 
 impl Client {
@@ -85,7 +85,7 @@ impl Listing {
     /// The position after the last page; `None` before the first call of [`Listing::next_page`]. A listing on any node
     /// continues from there, also days later.
     pub fn cursor(&self) -> Option<&Cursor> {
-        self.pages.as_ref().map(|pages| pages.walk.cursor()).or(self.start.as_ref())
+        self.pages.as_ref().map(|pages| pages.pager.cursor()).or(self.start.as_ref())
     }
 
     /// The keys of the next page, at least one; `None` after the last page. After an error, call this again to retry
@@ -95,7 +95,7 @@ impl Listing {
     /// Any [`Error`]: [`Failure::QuorumNotMet`] if too few owners of some keys respond.
     pub async fn next_page(&mut self) -> Result<Option<Vec<Key>>> {
         if self.pages.is_none() {
-            self.pages = Some(Pages { walk: Pager::new(self.position().await?), in_flight: JoinSet::new() });
+            self.pages = Some(PageFetcher { pager: Pager::new(self.position().await?), in_flight: JoinSet::new() });
         }
         let pages = self.pages.as_mut().expect("they are there now");
         let (prefix, terms) =
@@ -133,26 +133,26 @@ impl Listing {
 
 /// The pages of a listing that were asked for.
 #[derive(Debug)]
-struct Pages {
-    walk: Pager<Error>,
+struct PageFetcher {
+    pager: Pager<Error>,
     in_flight: JoinSet<(Partition, Result<Page>)>,
 }
 
-impl Pages {
+impl PageFetcher {
     /// The keys of the next page that has any.
     async fn next(&mut self, client: &Client, request: &ListKeys) -> Result<Option<Vec<Key>>> {
-        while self.walk.cursor().partition().is_some() {
-            let page = self.walk.take().transpose()?;
+        while self.pager.cursor().partition().is_some() {
+            let page = self.pager.take().transpose()?;
             // The next pages are read while the caller uses this one.
-            while let Some((partition, after)) = self.walk.next_request() {
+            while let Some((partition, after)) = self.pager.next_request() {
                 let (client, keys) = (client.clone(), ListKeys { partition, after, ..request.clone() });
-                self.in_flight.spawn(async move { (partition, read(&client, keys).await) });
+                self.in_flight.spawn(async move { (partition, fetch_page(&client, keys).await) });
             }
             match page {
                 Some(page) if !page.keys.is_empty() => return Ok(Some(page.keys)),
                 Some(_) => {}
                 None => match self.in_flight.join_next().await.expect("the next page was asked for") {
-                    Ok((partition, result)) => self.walk.on_result(partition, result),
+                    Ok((partition, result)) => self.pager.on_result(partition, result),
                     Err(error) => resume_unwind(error.into_panic()),
                 },
             }
@@ -161,7 +161,7 @@ impl Pages {
     }
 }
 
-async fn read(client: &Client, keys: ListKeys) -> Result<Page> {
+async fn fetch_page(client: &Client, keys: ListKeys) -> Result<Page> {
     match client.request(Request::ListKeys(keys)).await? {
         Reply::Keys(page) => Ok(page),
         other => Err(Error::unexpected("a listing", &other)),

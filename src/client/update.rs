@@ -177,7 +177,7 @@ impl Client {
         let put = self.put(entry.key(), value).context(entry);
         let Some(expires_at) = entry.expires_at() else { return put.await.map(Some) };
         match put.expires_at(expires_at).await {
-            Err(Error::Failure(ServerError::AlreadyExpired { .. })) => Ok(None),
+            Err(Error::Server(ServerError::AlreadyExpired { .. })) => Ok(None),
             outcome => outcome.map(Some),
         }
     }

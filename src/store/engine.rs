@@ -31,7 +31,7 @@ use super::gc_queue::QueueRead;
 use super::memtable::{MAX_PREFETCH, Memtable};
 use super::wal::log::WalConfig;
 use super::wal::{SegmentRequest, SegmentSalt, SpareSegment, Wal, WalWrite};
-use crate::memtable::flush::{Flush, KeyVersions, Set};
+use crate::memtable::flush::{Flush, KeyVersions, StoredVersions};
 
 mod admission;
 
@@ -207,7 +207,7 @@ impl Engine {
     /// deleted at once, so that they do not pile up on a node that keeps restarting.
     pub fn inherit_dedup_blocks(&mut self, now: Instant, blocks: InheritedBlocks) {
         for block in self.dedup_blocks.inherit(now, blocks) {
-            self.memtable.delete_operations(block);
+            self.memtable.delete_dedup_block(block);
             self.is_flush_urgent = true;
         }
     }
@@ -327,7 +327,7 @@ impl Engine {
     pub fn next_flush(&mut self, now: Instant) -> Option<Arc<Flush>> {
         self.memtable.evict(0);
         while let Some(block) = self.dedup_blocks.pop_obsolete(now) {
-            self.memtable.delete_operations(block);
+            self.memtable.delete_dedup_block(block);
         }
         if self.unflushed_since.is_none() && !self.unflushed().is_empty() {
             self.unflushed_since = Some(now);
@@ -400,7 +400,7 @@ impl Engine {
         let frozen = self.frozen.as_ref().map(|frozen| &*frozen.flush);
         let mut page = Scanner::new(scan.mode.clone());
         let mut newer = Vec::new();
-        for state in self.memtable.dirty_of(scan, frozen) {
+        for state in self.memtable.scan_dirty(scan, frozen) {
             let is_full = page.push(state.key.clone(), state.versions.clone()).is_break();
             newer.push(state);
             if is_full {
@@ -510,8 +510,8 @@ impl Engine {
             Mutation::Merge { merged: state, leaf_delta: shift, .. } => self.apply_versions(key, Some(state), *shift),
             Mutation::Remove { leaf_delta: shift } => self.apply_versions(key, None, *shift),
             Mutation::Replaced(_) => {}
-            Mutation::Hint(hint) => self.memtable.hint(key, *hint),
-            Mutation::HintDelivered { target } => self.memtable.deliver(key, *target),
+            Mutation::Hint(hint) => self.memtable.add_hint(key, *hint),
+            Mutation::HintDelivered { target } => self.memtable.delete_hint(key, *target),
         }
     }
 
@@ -573,7 +573,7 @@ impl Engine {
     }
 }
 
-fn lookup_result(set: Set) -> Lookup {
+fn lookup_result(set: StoredVersions) -> Lookup {
     set.map_or(Lookup::Absent, Lookup::Found)
 }
 

@@ -12,7 +12,7 @@ use sloop_protocol::merkle::{LeafDelta, MerkleTrees};
 use sloop_wire::ring::{Partition, Ring};
 use sloop_wire::types::{ActorId, CoreId, Dot, Key, OperationId, Value, WallTime};
 
-use crate::memtable::flush::Set;
+use crate::memtable::flush::StoredVersions;
 use crate::memtable::slab::{self, Age, Slab};
 use crate::{Flush, KeyVersions, PartitionKey};
 
@@ -45,7 +45,7 @@ pub fn key_state(append: &Append) -> KeyVersions {
 }
 
 /// Builds a flush from distinct keys, each with an explicit partition.
-pub fn flush_of(sets: impl IntoIterator<Item = (Partition, Key, Set)>) -> Flush {
+pub fn flush_of(sets: impl IntoIterator<Item = (Partition, Key, StoredVersions)>) -> Flush {
     let (mut flush, mut slab, mut buffer) = (Flush::default(), Slab::default(), Vec::new());
     for (partition, key, set) in sets {
         let encoded = slab::Encoded::new(&key, set.as_ref(), &mut buffer);
@@ -82,13 +82,13 @@ pub fn entries(flush: &Flush) -> Vec<Encoded> {
 }
 
 /// Creates consecutive WAL records, as a shard does.
-pub struct Shard {
+pub struct TestShard {
     appended: u64,
 }
 
-impl Shard {
-    pub fn new() -> Shard {
-        Shard { appended: 0 }
+impl TestShard {
+    pub fn new() -> TestShard {
+        TestShard { appended: 0 }
     }
 
     /// Skips one LSN.

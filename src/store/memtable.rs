@@ -232,17 +232,17 @@ impl Memtable {
     }
 
     /// Makes the next flush delete a dedup block.
-    pub fn delete_operations(&mut self, block: BlockId) {
+    pub fn delete_dedup_block(&mut self, block: BlockId) {
         self.unflushed.delete_dedup_block(block);
     }
 
     /// Adds a hint to the next flush. Hints cannot be looked up in the memtable.
-    pub fn hint(&mut self, key: &Key, hint: Hint) {
+    pub fn add_hint(&mut self, key: &Key, hint: Hint) {
         self.unflushed.add_hint(&PartitionKey::of(self.ring, key), hint);
     }
 
     /// Makes the next flush delete a key's hint for `target`.
-    pub fn deliver(&mut self, key: &Key, target: NodeId) {
+    pub fn delete_hint(&mut self, key: &Key, target: NodeId) {
         self.unflushed.delete_hint(&PartitionKey::of(self.ring, key), target);
     }
 
@@ -286,7 +286,11 @@ impl Memtable {
     /// flush, if any.
     ///
     /// Only keys added since the last call need sorting, so the cost of a page is proportional to its size.
-    pub fn dirty_of<'a>(&'a mut self, scan: &'a Scan, frozen: Option<&'a Flush>) -> impl Iterator<Item = KeyVersions> {
+    pub fn scan_dirty<'a>(
+        &'a mut self,
+        scan: &'a Scan,
+        frozen: Option<&'a Flush>,
+    ) -> impl Iterator<Item = KeyVersions> {
         let (ring, pages) = (self.ring, self.slab.pages());
         let frozen = frozen.map_or(&[][..], |flush| flush.slots_of(scan.partition));
         let unflushed = self.unflushed.slots_of(scan.partition);

@@ -97,7 +97,7 @@ where
 {
     fn take(&mut self, log: LogId, append: Lsn, record: Record) -> Result<(), RecoveryError> {
         match record {
-            Record::Set { key, set: came, whole, shift } => {
+            Record::Versions { key, set: came, whole, shift } => {
                 self.grow(&key, shift)?;
                 let (set, replaced) = match whole {
                     true => (came.clone(), came.replacements(&came, None)),
@@ -115,8 +115,8 @@ where
             Record::Replaced { key, replaced } => {
                 self.sets.add_operations(BlockId { log, lsn: append }, &key, &replaced);
             }
-            Record::Hint { key, hint } => self.sets.hint(&key, hint),
-            Record::Delivered { key, target } => self.sets.deliver(&key, target),
+            Record::Hint { key, hint } => self.sets.add_hint(&key, hint),
+            Record::Delivered { key, target } => self.sets.delete_hint(&key, target),
         }
         Ok(())
     }
@@ -179,7 +179,7 @@ mod tests {
     use sloop_wire::types::NodeId;
 
     use super::*;
-    use crate::fixtures::{Shard, change, entries, key, log_id, ring, state};
+    use crate::fixtures::{TestShard, change, entries, key, log_id, ring, state};
     use crate::keyspace::PartitionKey;
     use crate::wal::record::{RawRecord, put_append};
     use crate::wal::segment::SegmentSalt;
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn the_lsm_tree_is_read_only_if_the_log_lacks_the_whole_state() {
-        let mut shard = Shard::new();
+        let mut shard = TestShard::new();
         let first = shard.put("a", b"1", &VersionSet::default());
         let beside = shard.put_beside("a", b"2", &state(&first));
         let (one, two) = (replayed(&first), replayed(&beside));
@@ -222,7 +222,7 @@ mod tests {
 
     #[test]
     fn a_set_joins_what_the_tree_holds() {
-        let mut shard = Shard::new();
+        let mut shard = TestShard::new();
         let stored = state(&shard.put("a", b"1", &VersionSet::default()));
         let came = state(&shard.put("a", b"2", &VersionSet::default()));
         let merged = Arc::new(stored.join(&came));
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn the_last_hint_or_delivery_in_the_log_counts() {
-        let mut shard = Shard::new();
+        let mut shard = TestShard::new();
         let [one, two] = [1, 2].map(NodeId);
         let hint = |target, counted| Mutation::Hint(Hint { target, counted });
         let delivered = |target| Mutation::HintDelivered { target };
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn replaced_operations_are_recovered_from_every_kind_of_record() {
-        let mut shard = Shard::new();
+        let mut shard = TestShard::new();
         let first = shard.put_as("a", b"1", &VersionSet::default(), "op");
         let over = shard.put("a", b"2", &state(&first));
         // Another replica sends versions that do not mention the replaced operation.
@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn a_tree_that_cannot_be_read_ends_the_recovery() {
-        let mut shard = Shard::new();
+        let mut shard = TestShard::new();
         let first = shard.put("a", b"1", &VersionSet::default());
         let beside = replayed(&shard.put_beside("a", b"2", &state(&first)));
         let replay = Replay { logs: [(log_id(1), vec![beside])].into(), torn_tails: vec![] };
@@ -310,7 +310,7 @@ mod tests {
 
     #[test]
     fn a_damaged_state_leaves_what_the_log_has_and_its_partition_is_named() {
-        let mut shard = Shard::new();
+        let mut shard = TestShard::new();
         let first = shard.put("a", b"1", &VersionSet::default());
         let beside = shard.put_beside("a", b"2", &state(&first));
         let damaged = Unreadable { reason: "a checksum differs".to_owned(), is_corrupt: true, is_undecodable: false };
@@ -325,7 +325,7 @@ mod tests {
 
     #[test]
     fn a_dropped_key_is_deleted_and_a_later_write_begins_anew() {
-        let mut shard = Shard::new();
+        let mut shard = TestShard::new();
         let first = shard.put("a", b"1", &VersionSet::default());
         let stored = state(&first);
         let gone = |before| Mutation::Remove { leaf_delta: LeafDelta::between(&key("a"), Some(before), None) };
@@ -338,7 +338,7 @@ mod tests {
 
     #[test]
     fn merkle_trees_continue_from_those_of_the_store() {
-        let mut shard = Shard::new();
+        let mut shard = TestShard::new();
         let (a, b) = (shard.put("a", b"1", &VersionSet::default()), shard.put("b", b"1", &VersionSet::default()));
         let over = shard.put("a", b"2", &state(&a));
         let (mut stored, mut expected) = (MerkleTrees::default(), MerkleTrees::default());

@@ -32,41 +32,44 @@ pub(super) struct Target {
 pub(super) const NAME: &str = "test-node";
 
 /// What the nodes and the tests ask of the memory.
-pub(super) enum Order {
-    Call { at: Target, call: ClientRequest, reaction: oneshot::Sender<Reaction> },
-    Fault(Fault, oneshot::Sender<()>),
-    View { members: Vec<Member>, layout: Option<Layout>, done: oneshot::Sender<()> },
-    Faults(oneshot::Sender<usize>),
-    Map(oneshot::Sender<RingMap>),
-    Silence(NodeId, bool, oneshot::Sender<()>),
-    Received(oneshot::Sender<Vec<(Target, Key, bool)>>),
+pub(super) enum Command {
+    Request { at: Target, call: ClientRequest, reaction: oneshot::Sender<Action> },
+    Inject(Fault, oneshot::Sender<()>),
+    SetView { members: Vec<Member>, layout: Option<Layout>, done: oneshot::Sender<()> },
+    PendingFaults(oneshot::Sender<usize>),
+    RingMap(oneshot::Sender<RingMap>),
+    SetUnresponsive(NodeId, bool, oneshot::Sender<()>),
+    TakeReceived(oneshot::Sender<Vec<(Target, Key, bool)>>),
 }
 
 /// What a connection does after a request.
-pub(super) enum Reaction {
-    Answer(ClientResponse),
-    Nothing,
-    HangUp,
+pub(super) enum Action {
+    Respond(ClientResponse),
+    Ignore,
+    Close,
 }
 
 /// Sends an order, and waits until it is done.
-pub(super) async fn carry_out<T>(orders: &mpsc::Sender<Order>, order: impl FnOnce(oneshot::Sender<T>) -> Order) -> T {
+pub(super) async fn send_command<T>(
+    orders: &mpsc::Sender<Command>,
+    order: impl FnOnce(oneshot::Sender<T>) -> Command,
+) -> T {
     let (done, result) = oneshot::channel();
     drop(orders.send(order(done)).await);
     result.await.expect("the memory lives as long as its nodes")
 }
 
 /// The one task that owns the state. It ends with the last node.
-pub(super) async fn run(mut state: State, mut queue: mpsc::Receiver<Order>) {
+pub(super) async fn run(mut state: Backend, mut queue: mpsc::Receiver<Command>) {
     let mut faults = VecDeque::new();
     let mut silent = BTreeSet::new();
     while let Some(order) = queue.recv().await {
         match order {
-            Order::Fault(fault, done) => {
+            Command::Inject(fault, done) => {
                 faults.push_back(fault);
                 let _ = done.send(());
             }
-            Order::Silence(node, is_silent, done) => {
+            Command::SetUnresponsive(node, is_silent, done) => {
                 if is_silent {
                     silent.insert(node)
                 } else {
@@ -74,32 +77,32 @@ pub(super) async fn run(mut state: State, mut queue: mpsc::Receiver<Order>) {
                 };
                 let _ = done.send(());
             }
-            Order::View { members, layout, done } => {
+            Command::SetView { members, layout, done } => {
                 state.members = members;
                 state.layout = layout.map(Arc::new).or(state.layout);
                 let _ = done.send(());
             }
-            Order::Faults(done) => drop(done.send(faults.len())),
-            Order::Map(done) => drop(done.send(state.map(NodeId::from_name(NAME), LayoutId::default()))),
-            Order::Received(done) => drop(done.send(std::mem::take(&mut state.received))),
-            Order::Call { at, reaction, .. } if silent.contains(&at.node) => drop(reaction.send(Reaction::Nothing)),
-            Order::Call { at, call: ClientRequest::Ring { known }, reaction } => {
-                drop(reaction.send(Reaction::Answer(ClientResponse::Ring(state.map(at.node, known)))));
+            Command::PendingFaults(done) => drop(done.send(faults.len())),
+            Command::RingMap(done) => drop(done.send(state.ring_map(NodeId::from_name(NAME), LayoutId::default()))),
+            Command::TakeReceived(done) => drop(done.send(std::mem::take(&mut state.received))),
+            Command::Request { at, reaction, .. } if silent.contains(&at.node) => drop(reaction.send(Action::Ignore)),
+            Command::Request { at, call: ClientRequest::Ring { known }, reaction } => {
+                drop(reaction.send(Action::Respond(ClientResponse::Ring(state.ring_map(at.node, known)))));
             }
-            Order::Call { at, call, reaction } => {
-                state.note(at, &call);
-                drop(reaction.send(state.obey(call, faults.pop_front())));
+            Command::Request { at, call, reaction } => {
+                state.record(at, &call);
+                drop(reaction.send(state.handle(call, faults.pop_front())));
             }
         }
     }
 }
 
 /// One core, with a map as its store.
-pub(super) struct State {
+pub(super) struct Backend {
     shard: Shard,
     cluster: ClusterId,
     ring: Ring,
-    held: BTreeMap<Key, Arc<VersionSet>>,
+    data: BTreeMap<Key, Arc<VersionSet>>,
     requests: u64,
     started: tokio::time::Instant,
     /// None for a single node.
@@ -109,19 +112,19 @@ pub(super) struct State {
     received: Vec<(Target, Key, bool)>,
 }
 
-impl State {
-    pub(super) fn new(actor: u64) -> State {
+impl Backend {
+    pub(super) fn new(actor: u64) -> Backend {
         let cluster = ClusterId(u128::from(actor).rotate_left(64) | 1);
         let shard_config = {
             let actor = ActorId::new(NodeId::from_name(NAME), actor);
             let view = View::standalone(NAME, ShardMap { count: 1, salt: 0 }, DEFAULT_PARTITIONS);
             ShardConfig::new(ContextKey::new(cluster.0), CoreId(0), actor, view)
         };
-        State {
+        Backend {
             shard: Shard::new(Instant(0), shard_config),
             cluster,
             ring: Ring::new(DEFAULT_PARTITIONS),
-            held: BTreeMap::new(),
+            data: BTreeMap::new(),
             requests: 0,
             started: tokio::time::Instant::now(),
             layout: None,
@@ -131,7 +134,7 @@ impl State {
     }
 
     /// The ring as the node reports it.
-    fn map(&self, me: NodeId, known: LayoutId) -> RingMap {
+    fn ring_map(&self, me: NodeId, known: LayoutId) -> RingMap {
         match &self.layout {
             None => self.shard.view().ring_map(known),
             Some(layout) => {
@@ -141,41 +144,41 @@ impl State {
         }
     }
 
-    fn note(&mut self, at: Target, call: &ClientRequest) {
+    fn record(&mut self, at: Target, call: &ClientRequest) {
         if self.layout.is_some() {
             let batched = matches!(call, ClientRequest::Batch(_));
             self.received.extend(call.keys().map(|key| (at, key.clone(), batched)));
         }
     }
 
-    fn obey(&mut self, call: ClientRequest, fault: Option<Fault>) -> Reaction {
+    fn handle(&mut self, call: ClientRequest, fault: Option<Fault>) -> Action {
         match fault {
-            None => Reaction::Answer(self.answer(call)),
+            None => Action::Respond(self.respond(call)),
             Some(Fault::DropResponse) => {
-                self.answer(call);
-                Reaction::HangUp
+                self.respond(call);
+                Action::Close
             }
-            Some(Fault::DropRequest) => Reaction::HangUp,
-            Some(Fault::Ignore) => Reaction::Nothing,
-            Some(Fault::Reject(failure)) => Reaction::Answer(ClientResponse::Single(Err(failure))),
+            Some(Fault::DropRequest) => Action::Close,
+            Some(Fault::Ignore) => Action::Ignore,
+            Some(Fault::Reject(failure)) => Action::Respond(ClientResponse::Single(Err(failure))),
         }
     }
 
-    fn answer(&mut self, call: ClientRequest) -> ClientResponse {
+    fn respond(&mut self, call: ClientRequest) -> ClientResponse {
         match call {
-            ClientRequest::Single(request) => ClientResponse::Single(self.decide(request)),
+            ClientRequest::Single(request) => ClientResponse::Single(self.execute(request)),
             ClientRequest::Batch(requests) => match validate_batch(&requests, self.now().wall) {
-                Ok(()) => ClientResponse::Batch(requests.into_iter().map(|request| self.decide(request)).collect()),
+                Ok(()) => ClientResponse::Batch(requests.into_iter().map(|request| self.execute(request)).collect()),
                 Err(invalid) => ClientResponse::Single(Err(invalid)),
             },
             ClientRequest::Ping => ClientResponse::Pong,
             ClientRequest::Info => ClientResponse::Info(self.info()),
-            ClientRequest::Ring { known } => ClientResponse::Ring(self.map(NodeId::from_name(NAME), known)),
+            ClientRequest::Ring { known } => ClientResponse::Ring(self.ring_map(NodeId::from_name(NAME), known)),
         }
     }
 
     /// Gives a request to the shard, and carries out its effects until it responds. Memory counts as durable.
-    fn decide(&mut self, request: Request) -> Outcome {
+    fn execute(&mut self, request: Request) -> Outcome {
         self.requests += 1;
         let now = self.now();
         let deadline = now.instant + DEFAULT_TIMEOUT;
@@ -196,13 +199,13 @@ impl State {
                         unreachable!("a node alone asks nobody")
                     }
                     Effect::Load { load, key } => {
-                        let found = self.held.get(&key).cloned();
+                        let found = self.data.get(&key).cloned();
                         inputs.push_back(Input::Loaded { load, found: Ok(found) });
                     }
                     Effect::Append(append) => {
                         inputs.push_back(Input::Appended { through: append.lsn });
                         let state = append.versions().map(Arc::clone);
-                        self.held.extend(state.map(|state| (append.key, state)));
+                        self.data.extend(state.map(|state| (append.key, state)));
                     }
                     // Without garbage collection queues, no key is ever due.
                     Effect::ReadQueue(range) => {
@@ -211,7 +214,7 @@ impl State {
                     }
                     Effect::SaveClock { .. } => {}
                     Effect::Scan { scan, of } => {
-                        let page = Scanner::read(self.ring, &of, &self.held);
+                        let page = Scanner::read(self.ring, &of, &self.data);
                         inputs.push_back(Input::Scanned { scan, page: Ok(page) });
                     }
                     // Everything is held in memory, without Merkle trees.

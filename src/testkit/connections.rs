@@ -15,11 +15,11 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use super::backend::{Order, Reaction};
+use super::backend::{Action, Command};
 use crate::backend::Target;
 
 /// The one task of a node. Its connections end with it.
-pub(super) async fn accept(listener: TcpListener, token: Token, welcome: Welcome, orders: mpsc::Sender<Order>) {
+pub(super) async fn accept(listener: TcpListener, token: Token, welcome: Welcome, orders: mpsc::Sender<Command>) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
@@ -32,7 +32,7 @@ pub(super) async fn accept(listener: TcpListener, token: Token, welcome: Welcome
 }
 
 /// One connection, from the handshake to its end. Any error ends it.
-async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, orders: mpsc::Sender<Order>) -> io::Result<()> {
+async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, orders: mpsc::Sender<Command>) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut read = BytesMut::new();
     let handshake_reply = loop {
@@ -70,11 +70,11 @@ async fn serve(mut stream: TcpStream, token: Token, welcome: Welcome, orders: mp
             let answer = match call {
                 Err(failure) => ClientResponse::Single(Err(failure)),
                 Ok(call) => {
-                    orders.send(Order::Call { at, call, reaction }).await.map_err(io::Error::other)?;
+                    orders.send(Command::Request { at, call, reaction }).await.map_err(io::Error::other)?;
                     match received.await.map_err(io::Error::other)? {
-                        Reaction::Answer(answer) => answer,
-                        Reaction::Nothing => continue,
-                        Reaction::HangUp => return Ok(()),
+                        Action::Respond(answer) => answer,
+                        Action::Ignore => continue,
+                        Action::Close => return Ok(()),
                     }
                 }
             };

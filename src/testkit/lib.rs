@@ -31,7 +31,7 @@ mod backend;
 
 use std::io;
 
-use backend::{NAME, Order, State, Target, carry_out, run};
+use backend::{Backend, Command, NAME, Target, run, send_command};
 #[cfg(feature = "test-clock")]
 pub use clock::ignore_stalls;
 use connections::accept;
@@ -49,7 +49,7 @@ use tokio::task::JoinHandle;
 #[derive(Debug)]
 pub struct TestNode {
     addr: String,
-    orders: mpsc::Sender<Order>,
+    orders: mpsc::Sender<Command>,
     task: JoinHandle<()>,
 }
 
@@ -62,7 +62,7 @@ pub struct TestCluster {
     reserved_ports: Vec<TcpSocket>,
     members: Vec<Member>,
     welcome: Welcome,
-    orders: mpsc::Sender<Order>,
+    orders: mpsc::Sender<Command>,
 }
 
 /// A request that a node of a [`TestCluster`] has received.
@@ -107,7 +107,7 @@ impl TestNode {
     /// bytes.
     pub async fn start_with_token(token: &str) -> io::Result<TestNode> {
         let token = Token::new(token.to_owned()).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-        let state = State::new(getrandom::u64().map_err(io::Error::other)?);
+        let state = Backend::new(getrandom::u64().map_err(io::Error::other)?);
         let (welcome, cores) = (state.welcome(), ShardMap { count: 1, salt: 0 });
         let (orders, queue) = mpsc::channel(1);
         tokio::spawn(run(state, queue));
@@ -119,7 +119,7 @@ impl TestNode {
         token: Token,
         welcome: Welcome,
         cores: ShardMap,
-        orders: mpsc::Sender<Order>,
+        orders: mpsc::Sender<Command>,
     ) -> io::Result<TestNode> {
         let listener = TcpListener::bind(addr).await?;
         let addr = listener.local_addr()?.to_string();
@@ -135,7 +135,7 @@ impl TestNode {
 
     /// Injects a fault into the next request.
     pub async fn inject(&self, fault: Fault) {
-        carry_out(&self.orders, |done| Order::Fault(fault, done)).await;
+        send_command(&self.orders, |done| Command::Inject(fault, done)).await;
     }
 }
 
@@ -146,7 +146,7 @@ impl TestCluster {
     /// # Errors
     /// The error of the operating system about the ports.
     pub async fn start(nodes: usize, cores: u16) -> io::Result<TestCluster> {
-        let state = State::new(getrandom::u64().map_err(io::Error::other)?);
+        let state = Backend::new(getrandom::u64().map_err(io::Error::other)?);
         let welcome = state.welcome();
         let (orders, queue) = mpsc::channel(1);
         tokio::spawn(run(state, queue));
@@ -191,11 +191,11 @@ impl TestCluster {
 
     /// The first owner of a key, and the core that serves it there.
     pub async fn primary(&self, key: &Key) -> (usize, CoreId) {
-        let map = carry_out(&self.orders, Order::Map).await;
+        let map = send_command(&self.orders, Command::RingMap).await;
         let partition = Ring::new(map.partitions).partition(key);
         let owners = map.replicas.expect("nothing is known beforehand");
         let owner = &map.nodes[usize::from(owners[usize::from(partition.0) * usize::from(map.replication_factor)])];
-        (self.place(owner.id), owner.shard_map.core_of(partition))
+        (self.index_of(owner.id), owner.shard_map.core_of(partition))
     }
 
     /// Makes these nodes the only owners.
@@ -209,14 +209,14 @@ impl TestCluster {
         let wanted = ReplicationConfig { n: 3, r: 2, w: 2 };
         let rows: Vec<LayoutNode> = nodes.iter().map(row).collect();
         let layout = Layout::bootstrap(DEFAULT_PARTITIONS, wanted, rows[0].clone()).next(rows, wanted);
-        self.view(Some(layout)).await;
+        self.publish_view(Some(layout)).await;
     }
 
     /// Stops a node: its connections close, and the other nodes report it as down.
     pub async fn stop(&mut self, node: usize) {
         self.nodes[node] = None;
         self.members[node].liveness = Liveness::Down;
-        self.view(None).await;
+        self.publish_view(None).await;
     }
 
     /// Starts a stopped node again, at its old address.
@@ -229,31 +229,31 @@ impl TestCluster {
         let (addr, orders) = (self.addr(node), self.orders.clone());
         self.nodes[node] = Some(TestNode::listen(&addr, Token::default(), welcome, cores, orders).await?);
         self.members[node].liveness = Liveness::Up;
-        self.view(None).await;
+        self.publish_view(None).await;
         Ok(())
     }
 
     /// Makes a node accept requests without responding, or respond again. The other nodes report it as up.
     pub async fn set_unresponsive(&self, node: usize, is_silent: bool) {
         let node = self.members[node].node;
-        carry_out(&self.orders, |done| Order::Silence(node, is_silent, done)).await;
+        send_command(&self.orders, |done| Command::SetUnresponsive(node, is_silent, done)).await;
     }
 
     /// Injects a fault into the next request to any node.
     pub async fn inject(&self, fault: Fault) {
-        carry_out(&self.orders, |done| Order::Fault(fault, done)).await;
+        send_command(&self.orders, |done| Command::Inject(fault, done)).await;
     }
 
     /// Number of faults that have not happened yet.
     pub async fn pending_faults(&self) -> usize {
-        carry_out(&self.orders, Order::Faults).await
+        send_command(&self.orders, Command::PendingFaults).await
     }
 
     /// All requests for keys since the last call of this function.
     pub async fn take_received(&self) -> Vec<ReceivedRequest> {
-        let received = carry_out(&self.orders, Order::Received).await;
+        let received = send_command(&self.orders, Command::TakeReceived).await;
         let one = |(at, key, batched): (Target, Key, bool)| ReceivedRequest {
-            node: self.place(at.node),
+            node: self.index_of(at.node),
             core: at.core,
             key,
             batched,
@@ -261,14 +261,14 @@ impl TestCluster {
         received.into_iter().map(one).collect()
     }
 
-    fn place(&self, node: NodeId) -> usize {
+    fn index_of(&self, node: NodeId) -> usize {
         self.members.iter().position(|member| member.node == node).expect("a node of this cluster")
     }
 
-    async fn view(&self, layout: Option<Layout>) {
+    async fn publish_view(&self, layout: Option<Layout>) {
         let mut members = self.members.clone();
         members.sort_by_key(|member| member.node);
-        carry_out(&self.orders, |done| Order::View { members, layout, done }).await;
+        send_command(&self.orders, |done| Command::SetView { members, layout, done }).await;
     }
 }
 

@@ -189,7 +189,7 @@ impl Loader {
                 self.stats.written += u64::from(is_written);
                 Ok(())
             }
-            Err(sloop_client::Error::Failure(ServerError::VersionLimit(_))) => {
+            Err(sloop_client::Error::Server(ServerError::VersionLimit(_))) => {
                 self.stats.keys += 1;
                 self.stats.written += 1;
                 self.stats.oversized_keys.push(key.to_string());
@@ -243,7 +243,7 @@ async fn load_key(
         };
         match with_retries(put).await {
             Ok(_) => is_replaced = true,
-            Err(sloop_client::Error::Failure(ServerError::AlreadyExpired { .. })) => expired += 1,
+            Err(sloop_client::Error::Server(ServerError::AlreadyExpired { .. })) => expired += 1,
             Err(error) => return Err(error),
         }
     }

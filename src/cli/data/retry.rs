@@ -43,7 +43,7 @@ pub(super) async fn with_retries<T: 'static>(operation: impl Fn() -> Operation<T
 fn is_transient(error: &Error) -> bool {
     match error {
         Error::Connection { .. } | Error::Deadline { .. } => true,
-        Error::Failure(failure) => matches!(
+        Error::Server(failure) => matches!(
             failure,
             ServerError::QuorumNotMet { .. }
                 | ServerError::Overloaded { .. }

@@ -51,7 +51,7 @@ async fn connect(node: &ClientArgs) -> Result<Client, CliError> {
     }
     options.connect().await.map_err(|error| match error {
         Error::Connection { node, reason, .. } => connect_error(&node, reason),
-        refused @ Error::Failure(ServerError::Unauthorized) => CliError::failure(format!("{refused}; {TOKEN_HINT}")),
+        refused @ Error::Server(ServerError::Unauthorized) => CliError::failure(format!("{refused}; {TOKEN_HINT}")),
         other => other.into(),
     })
 }

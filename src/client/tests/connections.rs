@@ -40,7 +40,7 @@ async fn nobody_there_is_an_error_with_the_address() {
 async fn a_wrong_token_is_refused_at_the_door() {
     ignore_stalls();
     let node = TestNode::start_with_token("secret").await.unwrap();
-    assert_eq!(Client::connect(node.addr()).await.unwrap_err(), Error::Failure(ServerError::Unauthorized));
+    assert_eq!(Client::connect(node.addr()).await.unwrap_err(), Error::Server(ServerError::Unauthorized));
     let client = with(&node, |options| options.set_token("secret").unwrap()).await;
     client.ping().await.unwrap();
 }
@@ -174,7 +174,7 @@ async fn a_node_that_has_calls_and_says_nothing_is_quiet_and_one_that_answers_a_
     let remote = Arc::clone(&connection.remote);
     let becomes = async |expected| {
         let turned = async {
-            while remote.is_quiet.load(Ordering::Relaxed) != expected {
+            while remote.is_suspect.load(Ordering::Relaxed) != expected {
                 tokio::task::yield_now().await
             }
         };
@@ -182,9 +182,9 @@ async fn a_node_that_has_calls_and_says_nothing_is_quiet_and_one_that_answers_a_
     };
     cluster.inject(Fault::Ignore).await;
     let (jobs, queue) = mpsc::channel(1);
-    let carried = tokio::spawn(connection.carry(queue, Arc::default()));
+    let carried = tokio::spawn(connection.run(queue, Arc::default()));
     let (answer, _received) = tokio::sync::oneshot::channel();
-    let job = connection::Job { call: ClientRequest::Info, ends: Instant::now() + LIMIT, answer };
+    let job = connection::QueuedRequest { request: ClientRequest::Info, deadline: Instant::now() + LIMIT, responder };
     jobs.send(job).await.unwrap();
     becomes(true).await;
     becomes(false).await;
@@ -256,14 +256,14 @@ async fn a_quiet_connection_makes_idle_ones_detect_that_they_were_dropped() {
     for _ in 0..3 {
         let (jobs, queue) = mpsc::channel(1);
         let connection = connection::connect(&options, 0, Vec::new()).await.unwrap();
-        connections.push((jobs, tokio::spawn(connection.carry(queue, Arc::clone(&suspicion)))));
+        connections.push((jobs, tokio::spawn(connection.run(queue, Arc::clone(&suspicion)))));
     }
     drop_all.send_replace(());
 
     let (answer, _received) = tokio::sync::oneshot::channel();
     connections[0]
         .0
-        .send(connection::Job { call: ClientRequest::Info, ends: Instant::now() + LIMIT, answer })
+        .send(connection::QueuedRequest { request: ClientRequest::Info, deadline: Instant::now() + LIMIT, responder })
         .await
         .unwrap();
     for (_jobs, carried) in connections {

@@ -47,10 +47,10 @@ async fn a_listing_continues_at_its_cursor_also_after_an_error() {
 
     let mut listing = client.list("{cart}/").after(saved.clone()).quorum(2);
     let refused = listing.next_page().await;
-    assert!(matches!(refused, Err(Error::Failure(ServerError::QuorumImpossible { .. }))), "{refused:?}");
+    assert!(matches!(refused, Err(Error::Server(ServerError::QuorumImpossible { .. }))), "{refused:?}");
     assert_eq!(listing.cursor(), Some(&saved), "nothing was skipped");
     assert_eq!(all(&mut listing.quorum(0)).await, keys[1_000..]);
 
     let foreign = client.list("").after("16-0-16-".parse().unwrap()).next_page().await;
-    assert!(matches!(foreign, Err(Error::Failure(ServerError::Malformed { .. }))));
+    assert!(matches!(foreign, Err(Error::Server(ServerError::Malformed { .. }))));
 }

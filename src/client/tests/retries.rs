@@ -79,7 +79,7 @@ async fn a_full_disk_is_not_asked_again() {
     let (node, client) = pair().await;
     node.inject(Fault::Reject(ServerError::DiskFull)).await;
     let error = client.put("a", "1").await.unwrap_err();
-    assert_eq!(error, Error::Failure(ServerError::DiskFull));
+    assert_eq!(error, Error::Server(ServerError::DiskFull));
     assert!(!error.may_have_written());
 }
 

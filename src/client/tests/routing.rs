@@ -108,7 +108,7 @@ async fn what_met_no_quorum_on_one_node_is_tried_on_two_others_and_no_more() {
     options.operation_ids = false;
     let nameless = options.connect().await.unwrap();
     cluster.inject(Fault::Reject(unmet())).await;
-    assert!(matches!(nameless.put("key 1", "2").await, Err(Error::Failure(ServerError::QuorumNotMet { .. }))));
+    assert!(matches!(nameless.put("key 1", "2").await, Err(Error::Server(ServerError::QuorumNotMet { .. }))));
 }
 
 /// A node that is cut off from the others still answers, and a client without the ring knows only this node.

@@ -42,7 +42,7 @@ async fn a_guard_refuses_whoever_comes_late() {
         client.delete("page").if_unchanged(&page).await,
     ] {
         let refused = late.unwrap_err();
-        assert!(matches!(refused, Error::Failure(ServerError::PreconditionFailed { .. })), "{refused}");
+        assert!(matches!(refused, Error::Server(ServerError::PreconditionFailed { .. })), "{refused}");
         assert!(!refused.may_have_written());
     }
     assert_eq!(value(&client, "page").await.unwrap(), b"2");

@@ -202,7 +202,7 @@ mod tests {
 
     use sloop_protocol::causality::VersionSet;
     use sloop_protocol::ids::Lsn;
-    use sloop_store::fixtures::{Shard, log_id};
+    use sloop_store::fixtures::{TestShard, log_id};
     use sloop_store::keyspace::FlushedPositions;
     use sloop_store::wal::log::{Wal, WalConfig};
     use sloop_store::wal::{SegmentFile, SegmentSalt, replay};
@@ -256,7 +256,7 @@ mod tests {
         };
         let mut log = Wal::new(config, vec![]);
         let mut writer = WalWriter::new(backend.clone(), directory);
-        let mut shard = Shard::new();
+        let mut shard = TestShard::new();
         for turn in 0..300 {
             let value = vec![7; 20_000];
             (0..turn % 4 + 1).for_each(|_| log.append(shard.put("k", &value, &VersionSet::default())));

@@ -5,7 +5,7 @@ use sloop_wire::types::NodeId;
 
 use super::admission::MAX_WRITE_DELAY;
 use super::*;
-use crate::fixtures::{Shard, change, entries, key, key_state, log_id, ring, state};
+use crate::fixtures::{TestShard, change, entries, key, key_state, log_id, ring, state};
 use crate::wal::SegmentId;
 
 mod model;
@@ -56,7 +56,7 @@ fn flush_all(engine: &mut Engine) {
 
 #[test]
 fn a_state_is_read_once_it_is_durable_and_not_before() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     let append = shard.put("a", b"1", &VersionSet::default());
     engine.append(append.clone());
     assert_eq!(engine.lookup(&append.key), Lookup::Fetch);
@@ -69,7 +69,7 @@ fn a_state_is_read_once_it_is_durable_and_not_before() {
 
 #[test]
 fn a_state_stays_readable_while_it_is_flushed() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     let append = shard.put("a", b"1", &VersionSet::default());
     let found = Lookup::Found(state(&append));
     write(&mut engine, append);
@@ -86,7 +86,7 @@ fn a_state_stays_readable_while_it_is_flushed() {
 
 #[test]
 fn a_fetch_that_a_write_overtook_neither_serves_nor_caches_the_old_state() {
-    let (mut engine, mut shard) = (engine_that_keeps(0), Shard::new());
+    let (mut engine, mut shard) = (engine_that_keeps(0), TestShard::new());
     let old = shard.put("a", b"1", &VersionSet::default());
     write(&mut engine, old.clone());
     flush_all(&mut engine);
@@ -113,7 +113,7 @@ fn a_fetch_that_a_write_overtook_neither_serves_nor_caches_the_old_state() {
 
 #[test]
 fn the_absence_of_a_key_is_cached_until_it_is_written() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     assert!(matches!(engine.cached(&key("a")), Held::Unknown), "and no fetch is begun");
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
     assert_eq!(engine.on_fetched(key("a"), None), Lookup::Absent);
@@ -136,7 +136,7 @@ fn a_fetch_that_failed_is_asked_for_again() {
 
 #[test]
 fn a_flush_begins_by_size_by_age_by_length_of_the_log_and_on_request() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     assert!(engine.next_flush(NOW).is_none(), "there is nothing to freeze");
     write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
     assert!(engine.next_flush(NOW).is_none());
@@ -164,7 +164,7 @@ fn a_flush_begins_by_size_by_age_by_length_of_the_log_and_on_request() {
 
 #[test]
 fn without_headroom_only_deletes_are_admitted_and_they_are_flushed_early() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
     assert!(engine.next_flush(NOW).is_none() && engine.next_flush(NOW + FLUSH_AGE_WHEN_FULL).is_none());
 
@@ -179,7 +179,7 @@ fn without_headroom_only_deletes_are_admitted_and_they_are_flushed_early() {
 
 #[test]
 fn a_failed_flush_is_repeated_and_a_full_disk_refuses_writes_until_then() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
     engine.checkpoint();
     let flush = engine.next_flush(NOW).unwrap();
@@ -203,7 +203,7 @@ fn a_damaged_partition_takes_no_writes_and_the_others_do() {
 
 #[test]
 fn writes_are_refused_with_numbers_while_too_much_waits() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     engine.append(shard.put("a", &[0; 5_000], &VersionSet::default()));
     let Err(AdmissionError::Overloaded { held, max: 4_096 }) = engine.admit() else {
         panic!("{:?}", engine.admit());
@@ -221,7 +221,7 @@ fn writes_are_refused_with_numbers_while_too_much_waits() {
 
 #[test]
 fn while_flushes_fail_the_log_of_an_overwritten_key_stays_bounded() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
     engine.checkpoint();
     engine.next_flush(NOW).unwrap();
@@ -244,7 +244,7 @@ fn while_flushes_fail_the_log_of_an_overwritten_key_stays_bounded() {
 
 #[test]
 fn after_a_failed_write_reads_go_on_and_writes_do_not() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     let durable = shard.put("a", b"1", &VersionSet::default());
     write(&mut engine, durable.clone());
     engine.append(shard.put("a", b"2", &state(&durable)));
@@ -265,7 +265,7 @@ fn scan(partition: Partition, prefix: &'static str) -> Scan {
 
 #[test]
 fn page_takes_only_as_many_unflushed_keys_as_fill_it() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     let name = |n: u32| format!("{{tag}}{n:02}");
     let want = ScanMode::WithoutValues { max_live: 3, max_bytes: usize::MAX };
     let page = Scan { after: Some(key(&name(10))), mode: want, ..scan(ring().partition(&key("{tag}")), "{tag}") };
@@ -284,7 +284,7 @@ fn page_takes_only_as_many_unflushed_keys_as_fill_it() {
 
 #[test]
 fn unflushed_keys_are_listed_in_order_with_their_newest_state() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     for name in ["a", "b", "c", "d"] {
         write(&mut engine, shard.put(name, b"old", &VersionSet::default()));
     }
@@ -308,7 +308,7 @@ fn unflushed_keys_are_listed_in_order_with_their_newest_state() {
 
 #[test]
 fn a_replaced_operation_is_flushed_with_the_write_and_deleted_by_a_later_flush() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     let named = shard.put_as("a", b"1", &VersionSet::default(), "op");
     let over = shard.put("a", b"2", &state(&named));
     [named, over].into_iter().for_each(|append| write(&mut engine, append));
@@ -328,7 +328,7 @@ fn a_replaced_operation_is_flushed_with_the_write_and_deleted_by_a_later_flush()
 
 #[test]
 fn block_of_operations_is_deleted_once_newer_ones_fill_the_memory() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     let mut held = VersionSet::default();
     let mut flushes = Vec::new();
     for n in 0..7 {
@@ -352,10 +352,10 @@ fn encoded(engine: &mut Engine, first: u8) -> Vec<bool> {
 
 #[test]
 fn a_merged_set_is_readable_when_it_is_durable_and_its_replaced_operation_is_flushed() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     let held = shard.put("a", b"1", &VersionSet::default());
     write(&mut engine, held.clone());
-    let mut elsewhere = Shard::new();
+    let mut elsewhere = TestShard::new();
     let before = elsewhere.put_as("a", b"1", &VersionSet::default(), "op");
     let came = state(&elsewhere.put("a", b"2", &state(&before)));
     let joined = Arc::new(state(&held).join(&came));
@@ -370,16 +370,16 @@ fn a_merged_set_is_readable_when_it_is_durable_and_its_replaced_operation_is_flu
 
 #[test]
 fn a_fetch_that_a_whole_set_overtook_does_not_return_the_old_state() {
-    let (mut engine, mut shard) = (engine_that_keeps(0), Shard::new());
+    let (mut engine, mut shard) = (engine_that_keeps(0), TestShard::new());
     assert_eq!(engine.lookup(&key("a")), Lookup::Fetch);
-    let came = state(&Shard::new().put("a", b"1", &VersionSet::default()));
+    let came = state(&TestShard::new().put("a", b"1", &VersionSet::default()));
     write(&mut engine, shard.append("a", change("a", None, came.clone(), came.clone())));
     assert_eq!(engine.on_fetched(key("a"), None), Lookup::Found(came));
 }
 
 #[test]
 fn only_the_newest_hint_or_delivery_is_flushed() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     let [one, two] = [1, 2].map(NodeId);
     let hint = |target| Mutation::Hint(Hint { target, counted: true });
     let delivered = |target| Mutation::HintDelivered { target };
@@ -398,7 +398,7 @@ fn only_the_newest_hint_or_delivery_is_flushed() {
 
 #[test]
 fn a_core_holds_data_from_the_append_until_the_end_of_the_flush() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     assert!(!engine.holds_data());
     engine.append(shard.put("a", b"1", &VersionSet::default()));
     assert!(engine.holds_data(), "it waits");
@@ -420,7 +420,7 @@ fn a_core_holds_data_from_the_append_until_the_end_of_the_flush() {
 
 #[test]
 fn on_a_full_disk_a_flush_frees_segments_and_new_segments_are_small() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     // Fill the first spare segment, and start the second one.
     while engine.stats().segments_spare > 0 {
         write(&mut engine, shard.put("a", b"1", &VersionSet::default()));
@@ -447,7 +447,7 @@ fn on_a_full_disk_a_flush_frees_segments_and_new_segments_are_small() {
 
 #[test]
 fn writes_are_delayed_more_and_more_before_they_are_refused() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     let mut waits = vec![engine.write_delay()];
     for n in 0.. {
         if engine.admit().is_err() {
@@ -466,7 +466,7 @@ fn writes_are_delayed_more_and_more_before_they_are_refused() {
 
 #[test]
 fn a_dropped_key_stays_absent_and_its_deletion_is_flushed() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     let held = shard.put("a", b"1", &VersionSet::default());
     write(&mut engine, held.clone());
     flush_all(&mut engine);
@@ -495,7 +495,7 @@ fn a_dropped_key_stays_absent_and_its_deletion_is_flushed() {
 
 #[test]
 fn surveys_return_the_leaves_of_durable_data() {
-    let (mut engine, mut shard) = (engine(), Shard::new());
+    let (mut engine, mut shard) = (engine(), TestShard::new());
     let append = shard.put("a", b"1", &VersionSet::default());
     write(&mut engine, append.clone());
     let partition = ring().partition(&key("a"));

@@ -16,7 +16,7 @@ use sloop_protocol::merkle::MerkleTree;
 use sloop_wire::ring::Partition;
 use sloop_wire::types::{Key, NodeId, WallTime};
 
-pub use super::slab::Set;
+pub use super::slab::StoredVersions;
 use super::slab::{Entry, Pages, Slot};
 use crate::dedup::BlockId;
 use crate::gc_queue::QueueChanges;
@@ -38,7 +38,7 @@ pub struct KeyVersions {
     /// The key.
     pub key: Key,
     /// The key's versions, or `None` if the key does not exist.
-    pub versions: Set,
+    pub versions: StoredVersions,
 }
 
 /// A batch of entries for the LSM tree.
@@ -263,12 +263,12 @@ mod tests {
     use sloop_wire::types::{ActorId, Dot};
 
     use super::*;
-    use crate::fixtures::{Encoded, Shard, entries, flush_of, key, key_state, log_id, ring};
+    use crate::fixtures::{Encoded, TestShard, entries, flush_of, key, key_state, log_id, ring};
     use crate::memtable::Memtable;
 
     #[test]
     fn entries_ascend_and_their_bytes_never_change() {
-        let (mut table, mut shard) = (Memtable::new(ring(), u64::MAX, 7), Shard::new());
+        let (mut table, mut shard) = (Memtable::new(ring(), u64::MAX, 7), TestShard::new());
         for name in ["b", "a", "b"] {
             let append = shard.put(name, b"v", &VersionSet::default());
             table.put(&append.key, append.versions());
@@ -316,7 +316,7 @@ mod tests {
 
     #[test]
     fn a_newer_state_of_a_key_replaces_the_older_one() {
-        let (mut table, mut shard) = (Memtable::new(ring(), u64::MAX, 7), Shard::new());
+        let (mut table, mut shard) = (Memtable::new(ring(), u64::MAX, 7), TestShard::new());
         let mut put = |bytes: usize| shard.put("a", &vec![0; bytes], &VersionSet::default());
         let (first, second) = (put(500), put(10));
         table.put(&first.key, first.versions());

@@ -13,7 +13,7 @@ use std::fmt;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, RwLock};
 
-pub use self::entry::Set;
+pub use self::entry::StoredVersions;
 pub(crate) use self::entry::{Age, Encoded, Entry};
 
 mod entry;
@@ -48,7 +48,7 @@ struct Page {
     class: SizeClass,
     words: Arc<[AtomicU64]>,
     /// These locks are never contended, because both threads only read a frozen slot.
-    large_sets: Option<Arc<[RwLock<Set>; SLOTS]>>,
+    large_sets: Option<Arc<[RwLock<StoredVersions>; SLOTS]>>,
 }
 
 /// The slot allocator.

@@ -5,8 +5,8 @@ use proptest::prelude::*;
 use sloop_protocol::causality::VersionSet;
 
 use super::*;
-use crate::fixtures::{Shard, entries, key, log_id, ring, state};
-use crate::memtable::flush::Set;
+use crate::fixtures::{TestShard, entries, key, log_id, ring, state};
+use crate::memtable::flush::StoredVersions;
 
 fn table(bytes_max: u64) -> Memtable {
     Memtable::new(ring(), bytes_max, 7)
@@ -17,10 +17,10 @@ fn name(n: usize) -> Key {
 }
 
 fn set(n: usize) -> Arc<VersionSet> {
-    state(&Shard::new().put("k", &n.to_le_bytes(), &VersionSet::default()))
+    state(&TestShard::new().put("k", &n.to_le_bytes(), &VersionSet::default()))
 }
 
-fn held(table: &mut Memtable, n: usize) -> Option<Set> {
+fn held(table: &mut Memtable, n: usize) -> Option<StoredVersions> {
     match table.get(&name(n)) {
         Held::Known(set) => Some(set),
         Held::Unknown => None,
@@ -67,7 +67,7 @@ fn a_large_set_makes_its_own_room() {
     // These are the smallest possible entries. The hand has to pass each one twice, because each was read.
     (0..30_000).for_each(|n| table.cache(&name(n), None));
     (0..30_000).for_each(|n| _ = held(&mut table, n));
-    let large = state(&Shard::new().put("k", &vec![0; 900 * 1024], &VersionSet::default()));
+    let large = state(&TestShard::new().put("k", &vec![0; 900 * 1024], &VersionSet::default()));
     table.put(&key("large"), Some(&large));
     assert!(table.bytes() <= 1024 * 1024, "{} bytes", table.bytes());
 }
@@ -153,9 +153,9 @@ proptest! {
         bytes_max in 0..20_000_u64,
         steps in prop::collection::vec(step(), 0..300),
     ) {
-        let (mut table, mut shard) = (table(bytes_max), Shard::new());
-        let (mut newest, mut unflushed) = (BTreeMap::<Key, Set>::new(), BTreeMap::new());
-        let mut frozen: Option<(Flush, BTreeMap<Key, Set>)> = None;
+        let (mut table, mut shard) = (table(bytes_max), TestShard::new());
+        let (mut newest, mut unflushed) = (BTreeMap::<Key, StoredVersions>::new(), BTreeMap::new());
+        let mut frozen: Option<(Flush, BTreeMap<Key, StoredVersions>)> = None;
         for step in steps.into_iter().chain(std::iter::repeat_n(Step::FreezeOrEnd, 4)) {
             match (step, &frozen) {
                 (Step::Put(n, bytes), _) => {

@@ -386,7 +386,7 @@ mod tests {
     use sloop_protocol::causality::VersionSet;
 
     use super::*;
-    use crate::fixtures::{Shard, log_id};
+    use crate::fixtures::{TestShard, log_id};
 
     const NOW: Instant = Instant(0);
 
@@ -402,7 +402,7 @@ mod tests {
         Wal::new(config, (0..).zip(spares).map(spare).collect())
     }
 
-    fn append(log: &mut Wal, shard: &mut Shard, bytes: usize) {
+    fn append(log: &mut Wal, shard: &mut TestShard, bytes: usize) {
         log.append(shard.put("k", &vec![1; bytes], &VersionSet::default()));
     }
 
@@ -415,7 +415,7 @@ mod tests {
 
     #[test]
     fn a_write_takes_all_that_waits_and_the_next_waits_for_its_end() {
-        let (mut log, mut shard) = (log(&[8]), Shard::new());
+        let (mut log, mut shard) = (log(&[8]), TestShard::new());
         append(&mut log, &mut shard, 10);
         let first = log.next_write(|| SegmentSalt(7)).unwrap();
         (0..5).for_each(|_| append(&mut log, &mut shard, 10));
@@ -431,7 +431,7 @@ mod tests {
 
     #[test]
     fn a_write_is_bounded_by_bytes_and_by_its_segment() {
-        let (mut log, mut shard) = (log(&[6, 8]), Shard::new());
+        let (mut log, mut shard) = (log(&[6, 8]), TestShard::new());
         (0..7).for_each(|_| append(&mut log, &mut shard, BLOCK));
 
         assert_eq!(next(&mut log), Some((0, 0, 4, 2)), "header and two records reach the bound of a write");
@@ -457,7 +457,7 @@ mod tests {
 
     #[test]
     fn a_record_larger_than_any_segment_gets_one_of_its_own_size() {
-        let (mut log, mut shard) = (log(&[8]), Shard::new());
+        let (mut log, mut shard) = (log(&[8]), TestShard::new());
         append(&mut log, &mut shard, 30 * BLOCK);
         assert_eq!(next(&mut log), None);
         assert_eq!(log.next_segment(NOW), Some(SegmentRequest { bytes: 32 * BLOCK as u64 }));
@@ -470,7 +470,7 @@ mod tests {
 
     #[test]
     fn a_segment_is_used_again_once_all_of_it_is_in_the_tree() {
-        let (mut log, mut shard) = (log(&[2, 2]), Shard::new());
+        let (mut log, mut shard) = (log(&[2, 2]), TestShard::new());
         for _ in 0..2 {
             append(&mut log, &mut shard, 10);
             next(&mut log).unwrap();
@@ -486,7 +486,7 @@ mod tests {
 
     #[test]
     fn on_a_full_disk_creation_is_tried_again_and_a_recycled_segment_ends_the_lack() {
-        let (mut log, mut shard) = (log(&[2, 2]), Shard::new());
+        let (mut log, mut shard) = (log(&[2, 2]), TestShard::new());
         for _ in 0..2 {
             append(&mut log, &mut shard, 10);
             next(&mut log).unwrap();
@@ -504,7 +504,7 @@ mod tests {
 
     #[test]
     fn after_a_failed_write_nothing_is_written_again() {
-        let (mut log, mut shard) = (log(&[8]), Shard::new());
+        let (mut log, mut shard) = (log(&[8]), TestShard::new());
         append(&mut log, &mut shard, 10);
         log.next_write(|| SegmentSalt(7)).unwrap();
         log.on_write_failed();

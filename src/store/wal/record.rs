@@ -60,7 +60,7 @@ const REPLACED: u8 = 7;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// New versions of a key.
-    Set {
+    Versions {
         /// The key.
         key: Key,
         /// The incoming versions.
@@ -206,7 +206,7 @@ impl RawRecord {
 fn get_set(from: &mut Reader, key: Key, whole: bool) -> Result<Record, DecodeError> {
     let shift = get_leaf_delta(from)?;
     let set = versions::get_versions(from)?;
-    Ok(Record::Set { key, set, whole, shift })
+    Ok(Record::Versions { key, set, whole, shift })
 }
 
 fn get_leaf_delta(from: &mut Reader) -> Result<LeafDelta, DecodeError> {
@@ -320,7 +320,7 @@ mod tests {
     use sloop_wire::types::{ActorId, Dot};
 
     use super::*;
-    use crate::fixtures::{Shard, change, key, log_id, state};
+    use crate::fixtures::{TestShard, change, key, log_id, state};
 
     const LIFE: SegmentSalt = SegmentSalt(0x0807_0605_0403_0201);
 
@@ -342,7 +342,7 @@ mod tests {
     fn the_bytes_of_records_never_change() {
         let mut stated = Vec::new();
         statement().put(&mut stated);
-        let mut shard = Shard::new();
+        let mut shard = TestShard::new();
         let put = shard.put_as("k", b"v", &VersionSet::default(), "op");
         let beside = shard.put_beside("k", b"w", &state(&put));
         let (target, counted) = (NodeId(LIFE.0), true);
@@ -383,20 +383,20 @@ mod tests {
 
     #[test]
     fn a_record_is_valid_only_in_its_own_life() {
-        let append = Shard::new().put_as("k", b"value", &VersionSet::default(), "op");
+        let append = TestShard::new().put_as("k", b"value", &VersionSet::default(), "op");
         let bytes = encoded(&append);
 
         let frame = RawRecord::read(&bytes, 0, LIFE).unwrap();
         assert_eq!((frame.lsn, frame.bytes()), (Lsn(1), bytes.len()));
         let shift = append.mutation.leaf_delta().unwrap();
-        let expected = Record::Set { key: key("k"), set: VersionSet::clone(&state(&append)), whole: true, shift };
+        let expected = Record::Versions { key: key("k"), set: VersionSet::clone(&state(&append)), whole: true, shift };
         assert_eq!(frame.decode(), Ok(expected));
         assert_eq!(RawRecord::read(&bytes, 0, SegmentSalt(7)), None);
     }
 
     #[test]
     fn a_record_with_any_bit_flipped_is_invalid() {
-        let bytes = encoded(&Shard::new().put("k", b"value", &VersionSet::default()));
+        let bytes = encoded(&TestShard::new().put("k", b"value", &VersionSet::default()));
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.to_vec();
             flipped[bit / 8] ^= 1 << (bit % 8);
@@ -406,7 +406,7 @@ mod tests {
 
     #[test]
     fn a_record_says_whether_it_has_the_whole_state() {
-        let mut shard = Shard::new();
+        let mut shard = TestShard::new();
         let whole = |append: &Append| RawRecord::read(&encoded(append), 0, LIFE).unwrap().kind == WHOLE;
 
         let first = shard.put("k", b"1", &VersionSet::default());
@@ -426,12 +426,12 @@ mod tests {
 
     #[test]
     fn a_merged_set_is_logged_as_it_arrived() {
-        let mut shard = Shard::new();
+        let mut shard = TestShard::new();
         let came = state(&shard.put("k", b"1", &VersionSet::default()));
         let held = state(&shard.put("k", b"2", &VersionSet::default()));
         let joined = change("k", Some(&held), Arc::clone(&came), Arc::new(held.join(&came)));
         let (set, shift) = (VersionSet::clone(&came), joined.leaf_delta().unwrap());
-        assert_eq!(read(joined), Record::Set { key: key("k"), set, whole: false, shift });
+        assert_eq!(read(joined), Record::Versions { key: key("k"), set, whole: false, shift });
     }
 
     #[test]
@@ -479,7 +479,7 @@ mod tests {
         assert_eq!(BatchHeader::read_with_any_salt(&bytes), Some(statement()));
         assert_eq!(RawRecord::read(&bytes.into(), 0, LIFE), None);
 
-        let record = encoded(&Shard::new().put("k", b"value", &VersionSet::default()));
+        let record = encoded(&TestShard::new().put("k", b"value", &VersionSet::default()));
         assert_eq!(BatchHeader::read_with_any_salt(&record), None);
     }
 

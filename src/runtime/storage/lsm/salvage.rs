@@ -141,7 +141,7 @@ mod tests {
     use std::fs;
 
     use sloop_store::fixtures;
-    use sloop_store::fixtures::{Shard, ring, state};
+    use sloop_store::fixtures::{TestShard, ring, state};
 
     use super::*;
     use crate::storage::lsm::FileStatus;
@@ -152,7 +152,7 @@ mod tests {
 
     /// Returns enough keys to fill several blocks.
     fn places() -> Vec<(PartitionKey, VersionSet)> {
-        let mut shard = Shard::new();
+        let mut shard = TestShard::new();
         let mut place = |n: u32| {
             let append = shard.put(&format!("key {n}"), &n.to_le_bytes().repeat(25), &VersionSet::default());
             (PartitionKey::of(ring(), &append.key), VersionSet::clone(&state(&append)))

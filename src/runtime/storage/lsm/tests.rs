@@ -7,8 +7,8 @@ use sloop_protocol::ids::Lsn;
 use sloop_protocol::io::{KeyDigest, ScanMode};
 use sloop_protocol::merkle::{LeafSet, MerkleTree, key_digest};
 use sloop_store::fixtures;
-use sloop_store::fixtures::{Shard, flush_of, key, log_id, ring, state};
-use sloop_store::memtable::flush::Set;
+use sloop_store::fixtures::{TestShard, flush_of, key, log_id, ring, state};
+use sloop_store::memtable::flush::StoredVersions;
 use sloop_wire::types::{ActorId, Dot, Key, NodeId, WallTime};
 
 use super::compaction::{L0_HARD_STALL_TRIGGER, L0_STALL_TRIGGER, is_half_garbage};
@@ -17,7 +17,7 @@ use super::*;
 const BLOCKS_BYTES: u64 = 1024 * 1024;
 
 /// Builds a flush from keys with explicit partitions.
-fn placed_sets(sets: impl IntoIterator<Item = (PartitionKey, Set)>) -> Flush {
+fn placed_sets(sets: impl IntoIterator<Item = (PartitionKey, StoredVersions)>) -> Flush {
     flush_of(sets.into_iter().map(|(PartitionKey { partition, key }, set)| (partition, key, set)))
 }
 
@@ -28,7 +28,7 @@ fn write_sets<'a>(lsm: &Lsm, sets: impl IntoIterator<Item = &'a (Key, Arc<Versio
 }
 
 fn write_key(lsm: &Lsm, name: &str) {
-    let set = state(&Shard::new().put(name, b"x", &VersionSet::default()));
+    let set = state(&TestShard::new().put(name, b"x", &VersionSet::default()));
     lsm.write_flush(&placed_sets([(PartitionKey::of(ring(), &key(name)), Some(set))]), || {}).unwrap();
 }
 
@@ -145,7 +145,7 @@ fn reclaim_gives_back_the_room_of_deleted_keys() {
     let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
     let set = |n: usize| {
         let bytes = if n.is_multiple_of(1_000) { 2 * MIN_BLOB_BYTES as usize } else { 100 };
-        VersionSet::clone(&state(&Shard::new().put("k", &noise(n, bytes), &VersionSet::default())))
+        VersionSet::clone(&state(&TestShard::new().put("k", &noise(n, bytes), &VersionSet::default())))
     };
     lsm.write_flush(&fixtures::flush(ring(), (0..50_000).map(|n| (placed(n), set(n)))), || {}).unwrap();
     let full = lsm.size();
@@ -170,7 +170,7 @@ fn reclaim_gives_back_the_room_of_deleted_keys() {
 fn reads_go_on_during_a_reclaim() {
     let dir = tempfile::tempdir().unwrap();
     let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
-    let set = |n| Some(state(&Shard::new().put("k", &noise(n, 1_000), &VersionSet::default())));
+    let set = |n| Some(state(&TestShard::new().put("k", &noise(n, 1_000), &VersionSet::default())));
     lsm.write_flush(&placed_sets((0..1_000).map(|n| (placed(n), set(n)))), || {}).unwrap();
     let mut reader = lsm.snapshot();
     assert!(reader.next().is_some());
@@ -207,7 +207,7 @@ fn scan(leaves: LeafSet, after: Option<Key>, want: ScanMode) -> Scan {
 
 /// Returns `keys` keys of partition 0 with their versions, sorted by key.
 fn scanned(keys: usize) -> Vec<(Key, Arc<VersionSet>)> {
-    let mut shard = Shard::new();
+    let mut shard = TestShard::new();
     let mut found: Vec<_> = (0..)
         .map(placed)
         .filter(|place| place.partition == Partition(0))
@@ -223,7 +223,7 @@ fn a_scan_merges_the_tree_with_newer_sets_in_memory() {
     let dir = tempfile::tempdir().unwrap();
     let lsm = Lsm::open(dir.path(), BLOCKS_BYTES).unwrap();
     let sets = scanned(60);
-    let mut elsewhere = Shard::new();
+    let mut elsewhere = TestShard::new();
     let newest = state(&elsewhere.put("k", &[8; 150], &VersionSet::default()));
     write_sets(&lsm, sets.iter().filter(|(key, _)| *key != sets[0].0 && *key != sets[59].0));
     // The memtable has the first and the last key, a newer version of another one, and two deletions.
@@ -300,7 +300,7 @@ fn a_scan_reads_no_value_of_a_leaf_that_is_not_wanted() {
     let mut sets = scanned(2);
     let leaf = |key: &Key| LeafIndex::of(ring(), key);
     assert_ne!(leaf(&sets[0].0), leaf(&sets[1].0));
-    sets[0].1 = state(&Shard::new().put("k", &noise(1, 2 * MIN_BLOB_BYTES as usize), &VersionSet::default()));
+    sets[0].1 = state(&TestShard::new().put("k", &noise(1, 2 * MIN_BLOB_BYTES as usize), &VersionSet::default()));
     write_sets(&lsm, &sets);
 
     // Truncate the blob file of the first value, so that every read of it fails.

@@ -42,12 +42,12 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// Versions by key. `None` is a deletion.
-type Sets = BTreeMap<Key, Set>;
+type Sets = BTreeMap<Key, StoredVersions>;
 type Hints = BTreeMap<Vec<u8>, Option<bool>>;
 
 struct World {
     engine: Engine,
-    shard: Shard,
+    shard: TestShard,
     segments: u32,
     now: Instant,
     unflushed: Sets,
@@ -66,7 +66,7 @@ impl World {
     fn new(cache_bytes: u64) -> World {
         World {
             engine: engine_that_keeps(cache_bytes),
-            shard: Shard::new(),
+            shard: TestShard::new(),
             segments: 1,
             now: NOW,
             unflushed: Sets::new(),
@@ -146,7 +146,7 @@ impl World {
         self.dirty(key).map_or_else(|| self.tree.get(key), Option::as_ref)
     }
 
-    fn dirty(&self, key: &Key) -> Option<&Set> {
+    fn dirty(&self, key: &Key) -> Option<&StoredVersions> {
         self.unflushed.get(key).or_else(|| self.frozen.as_ref()?.get(key))
     }
 

@@ -29,7 +29,7 @@ const DECODED_BYTES: usize = 264;
 const WORD: usize = size_of::<u64>();
 
 /// A key's versions, or `None` if the key does not exist.
-pub type Set = Option<Arc<VersionSet>>;
+pub type StoredVersions = Option<Arc<VersionSet>>;
 
 /// When an entry was written, and whether it was used recently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub(crate) struct Age {
 #[derive(Clone, Copy)]
 pub(crate) struct Entry<'a> {
     words: &'a [AtomicU64],
-    large_set: Option<&'a RwLock<Set>>,
+    large_set: Option<&'a RwLock<StoredVersions>>,
 }
 
 /// A key and its versions, encoded for a slot of their size class.
@@ -95,7 +95,7 @@ impl<'a> Encoded<'a> {
 }
 
 impl<'a> Entry<'a> {
-    pub(super) fn new(words: &'a [AtomicU64], large_set: Option<&'a RwLock<Set>>) -> Entry<'a> {
+    pub(super) fn new(words: &'a [AtomicU64], large_set: Option<&'a RwLock<StoredVersions>>) -> Entry<'a> {
         Entry { words, large_set }
     }
 
@@ -151,7 +151,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Decodes the versions. Returns `None` if the key is absent.
-    pub(crate) fn set(self) -> Set {
+    pub(crate) fn set(self) -> StoredVersions {
         let range = self.set_range();
         if range.is_empty() {
             return self.large_set();
@@ -178,13 +178,13 @@ impl<'a> Entry<'a> {
         self.replace_large_set(None);
     }
 
-    fn replace_large_set(self, set: Set) {
+    fn replace_large_set(self, set: StoredVersions) {
         if let Some(lock) = self.large_set {
             *lock.write().unwrap_or_else(PoisonError::into_inner) = set;
         }
     }
 
-    fn large_set(self) -> Set {
+    fn large_set(self) -> StoredVersions {
         self.large_set?.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -215,7 +215,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::fixtures::{Shard, key, state};
+    use crate::fixtures::{TestShard, key, state};
     use crate::memtable::slab::Slab;
 
     proptest! {
@@ -227,7 +227,7 @@ mod tests {
             is_touched: bool,
             position: u32,
         ) {
-            let put = |bytes| state(&Shard::new().put("k", &vec![0xff; bytes], &VersionSet::default()));
+            let put = |bytes| state(&TestShard::new().put("k", &vec![0xff; bytes], &VersionSet::default()));
             let (mut slab, mut buffer, set) = (Slab::default(), Vec::new(), value_bytes.map(put));
             let encoded = Encoded::new(&key(&name), set.as_ref(), &mut buffer);
             let (slot, age) = (slab.allocate(encoded.class()), Age { generation, is_touched });
@@ -247,7 +247,7 @@ mod tests {
 
     #[test]
     fn a_key_of_16_and_a_value_of_100_bytes_take_152_bytes() {
-        let mut shard = Shard::new();
+        let mut shard = TestShard::new();
         (0..2_000_000).for_each(|_| shard.skip());
         let set = state(&shard.put("a", &[7; 100], &VersionSet::default()));
         assert!(Encoded::new(&key("0123456789abcdef"), Some(&set), &mut Vec::new()).bytes() <= 152);

@@ -4,7 +4,7 @@ use sloop_protocol::causality::VersionSet;
 use sloop_wire::types::CoreId;
 
 use super::*;
-use crate::fixtures::{Shard, log_id};
+use crate::fixtures::{TestShard, log_id};
 use crate::keyspace;
 use crate::wal::log::{Wal, WalConfig};
 use crate::wal::segment::SpareSegment;
@@ -28,7 +28,7 @@ fn written_in(life: SegmentSalt, log: LogId, first_file: u32, writes: &[usize]) 
     let spare = |at| SpareSegment { id: SegmentId(first_file + at), bytes };
     let mut files = vec![vec![0; SEGMENT_BLOCKS * BLOCK]; 4];
     let mut log = Wal::new(config, (0..4).map(spare).collect());
-    let mut shard = Shard::new();
+    let mut shard = TestShard::new();
     for records in writes {
         (0..*records).for_each(|_| log.append(shard.put("k", b"value", &VersionSet::default())));
         let write = log.next_write(|| life).unwrap();

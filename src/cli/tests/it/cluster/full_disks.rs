@@ -46,7 +46,7 @@ impl Cluster {
             let batch: Vec<(String, Vec<u8>)> =
                 (0..BATCH_BYTES / value_bytes).map(|_| self.next(value_bytes)).collect();
             let results = self.runtime.block_on(client.put_many(batch.clone()));
-            let is_rejected = results.contains(&Err(Error::Failure(ServerError::DiskFull)));
+            let is_rejected = results.contains(&Err(Error::Server(ServerError::DiskFull)));
             let acknowledged = batch.into_iter().zip(results).filter(|(_, result)| result.is_ok());
             self.keys.extend(acknowledged.map(|((key, _), _)| key));
             is_rejected && self.ready_nodes() == 0
@@ -130,7 +130,7 @@ fn a_node_full_of_expired_values_recovers_by_itself() {
         let (key, value) = cluster.next(100_000);
         cluster.runtime.block_on(client.put(key, value).ttl(Duration::from_secs(1)).into_future()).map(drop)
     };
-    eventually_within(FILL_MAX, "the disk is full", || put(&mut cluster) == Err(Error::Failure(ServerError::DiskFull)));
+    eventually_within(FILL_MAX, "the disk is full", || put(&mut cluster) == Err(Error::Server(ServerError::DiskFull)));
     let bytes = |cluster: &Cluster| cluster.fleet.node(0).get("/admin/node").ok()["diskBytes"].as_u64().unwrap();
     let full = bytes(&cluster);
     eventually("the space of expired values is free", || bytes(&cluster) + 2_000_000 < full);

@@ -82,7 +82,7 @@ fn with_a_full_disk_a_node_refuses_writes_and_serves_reads() {
     for _ in 0..2 {
         let ballast = disk.fill();
         written.until_full(&node);
-        assert_eq!(put_by_binary(&node), Err(Error::Failure(ServerError::DiskFull)));
+        assert_eq!(put_by_binary(&node), Err(Error::Server(ServerError::DiskFull)));
         written.check(&node);
         eventually("the readiness check reports the full disk", || {
             let ready = node.get("/health/ready");

@@ -325,7 +325,7 @@ fn run_clients_that_never_read(timing: Timing) {
             while node.metric("sloop_connections_dropped_total") == 0.0 || read < 20 {
                 match reader.get("large").await {
                     // The memory for replies is full until the node disconnects a client that does not read.
-                    Err(Error::Failure(ServerError::Overloaded { .. })) => {}
+                    Err(Error::Server(ServerError::Overloaded { .. })) => {}
                     Err(Error::Deadline { .. }) if timing == Timing::Unchecked => {}
                     large => {
                         assert_eq!(large.expect("a client that reads is served").siblings()[0].value.len(), LARGE);

@@ -403,11 +403,11 @@ impl Worker {
         }
         match error {
             Error::Connection { .. } => return ControlFlow::Break(()),
-            Error::Deadline { .. } | Error::Failure(ServerError::QuorumNotMet { .. } | ServerError::TooLate { .. }) => {
+            Error::Deadline { .. } | Error::Server(ServerError::QuorumNotMet { .. } | ServerError::TooLate { .. }) => {
                 self.report(Report::Overdue)
             }
             // The queue is full, the node is stopping, or the key has too many siblings.
-            Error::Failure(
+            Error::Server(
                 ServerError::Overloaded { .. } | ServerError::ShuttingDown | ServerError::VersionLimit(_),
             ) => {}
             other => self.report(Report::Unexpected(format!("{name:?}: {other}"))),

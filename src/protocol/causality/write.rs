@@ -112,7 +112,7 @@ impl VersionSet {
         let extras = VersionExtras { expires_at, operation, is_retry, replaced }.boxed();
         let is_put = value.is_some();
         let mut delta =
-            VersionSet { history, versions: smallvec![Version { dot, value, written_at, logical_time, extras }] };
+            VersionSet { history, versions: smallvec![Version { dot, value, written_at, logical_time: rank, extras }] };
         // Most writes have seen everything that is stored. Then their delta is the whole state.
         let is_whole =
             delta.supersedes(self) && !delta.versions.iter().any(|version| is_replaced(&delta.history, version));

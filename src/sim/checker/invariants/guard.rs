@@ -70,6 +70,10 @@ pub(super) fn deleted(model: &Model, _: Instant, seen: &Observation<'_>) -> Chec
     let (key, of_key) = model.key_of(call);
     let history = &of_key.history;
     let (r, is_forgotten) = (reads_before_write(model, level.n), |dot: &Dot| of_key.forgotten.contains(dot));
+    // As for conditional writes, a removed node may still read its own stale copy.
+    if r == 1 && model.nodes[call.node].is_removed {
+        return Ok(());
+    }
     for (w, known) in of_key.known.iter().filter(|(w, _)| level.n < r + **w) {
         let stays = |dot: &Dot| !is_forgotten(dot) && !history.leads_to([*by], *dot);
         if let Some(dot) = known.dots_before(call).find(stays) {
